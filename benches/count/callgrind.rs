@@ -34,7 +34,7 @@ pub fn count<'a>(
     for entry in std::fs::read_dir(dir.path()).map_err(|error| error.to_string())? {
         let path = entry.map_err(|error| error.to_string())?.path();
         let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
-        if let Some((name, instructions)) = read(&text) {
+        if let Some((name, instructions)) = parse_dump(&text) {
             *counted.entry(name).or_default() += instructions;
         }
     }
@@ -43,7 +43,7 @@ pub fn count<'a>(
 
 /// Parses a dump into its function and instruction count. Returns `None` for the dump at program
 /// exit.
-fn read(dump: &str) -> Option<(String, u64)> {
+fn parse_dump(dump: &str) -> Option<(String, u64)> {
     let trigger = dump.lines().find(|line| line.starts_with("desc: Trigger:"))?;
     let name: String = trigger
         .split_once(PREFIX)?
@@ -64,7 +64,7 @@ mod tests {
     fn a_dump_is_read() {
         let dump =
             "version: 1\ndesc: Trigger: --dump-after=count::steps::counted_get_hot\n\nevents: Ir\nsummary: 12345\n";
-        assert_eq!(read(dump), Some(("get_hot".to_owned(), 12345)));
-        assert_eq!(read("desc: Trigger: Program termination\nsummary: 5\n"), None);
+        assert_eq!(parse_dump(dump), Some(("get_hot".to_owned(), 12345)));
+        assert_eq!(parse_dump("desc: Trigger: Program termination\nsummary: 5\n"), None);
     }
 }

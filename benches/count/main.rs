@@ -45,8 +45,8 @@ fn main() -> ExitCode {
     match done {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        Err(why) => {
-            eprintln!("count: {why}");
+        Err(error) => {
+            eprintln!("count: {error}");
             ExitCode::FAILURE
         }
     }
@@ -58,8 +58,8 @@ fn path() -> PathBuf {
 
 fn rustc() -> Result<String, String> {
     let program = std::env::var_os("RUSTC").unwrap_or("rustc".into());
-    let said = Command::new(program).arg("--version").output().map_err(|error| format!("rustc: {error}"))?;
-    Ok(String::from_utf8_lossy(&said.stdout).trim().to_owned())
+    let output = Command::new(program).arg("--version").output().map_err(|error| format!("rustc: {error}"))?;
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Measures the instructions per operation of each step.
@@ -70,11 +70,11 @@ fn count() -> Result<Vec<(&'static str, f64)>, String> {
         );
     }
     let counted = callgrind::count(&["steps"], "count::steps", steps::STEPS.iter().map(|(name, _)| *name))?;
-    let of = |(name, operations): &(&'static str, u64)| match counted.get(*name) {
+    let per_operation = |(name, operations): &(&'static str, u64)| match counted.get(*name) {
         Some(instructions) => Ok((*name, *instructions as f64 / *operations as f64)),
         None => Err(format!("step {name} was not seen by valgrind")),
     };
-    steps::STEPS.iter().map(of).collect()
+    steps::STEPS.iter().map(per_operation).collect()
 }
 
 fn update() -> Result<(), String> {
@@ -99,8 +99,8 @@ fn check() -> Result<bool, String> {
     let text = std::fs::read_to_string(path()).map_err(|error| format!("{}: {error}", path().display()))?;
     let expected: Expected = toml::from_str(&text).map_err(|error| format!("{}: {error}", path().display()))?;
     let rustc = rustc()?;
-    let judged = rustc == expected.rustc;
-    let mut longer = Vec::new();
+    let same_compiler = rustc == expected.rustc;
+    let mut regressed = Vec::new();
     println!("{:<28} {:>12} {:>12} {:>8}", "instructions", "expected", "counted", "change");
     for (name, counted) in count()? {
         let Some(before) = expected.steps.get(name).copied() else {
@@ -109,21 +109,21 @@ fn check() -> Result<bool, String> {
         let change = counted / before - 1.0;
         println!("{name:<28} {before:>12.1} {counted:>12.1} {:>7.1}%", change * 100.0);
         if change > TOLERANCE {
-            longer.push(name);
+            regressed.push(name);
         }
     }
-    if !judged {
+    if !same_compiler {
         println!(
             "SKIPPED count: the expected counts are those of {}, this is {rustc}; run count --update",
             expected.rustc
         );
         return Ok(true);
     }
-    if !longer.is_empty() {
+    if !regressed.is_empty() {
         println!(
             "over 5 % more instructions: {}. If that is intended, run count --update and explain why in the commit",
-            longer.join(", ")
+            regressed.join(", ")
         );
     }
-    Ok(longer.is_empty())
+    Ok(regressed.is_empty())
 }

@@ -10,19 +10,19 @@ use std::hint::black_box;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use corering_benches::data::{KS, VALUE, at, key};
+use corering_benches::data::{KS, VALUE, with_durability, key};
 use corering_engine::format::block::Op;
 use corering_engine::format::frame::{self, frame_len};
 use corering_engine::format::record::{self, OpRef, RecordRef};
-use corering_engine::lock::table::{Ask, Decision, LockTable};
+use corering_engine::lock::table::{LockSpec, Decision, LockTable};
 use corering_engine::ring::{Ring, VNODES};
 use corering_engine::runtime::Host;
 use corering_engine::{
-    Acquire, Client, CommitTs, Compression, Durability, Engine, Expiry, FencingToken, Kind, Life, LockHandle, Lsn,
+    Acquire, Client, CommitTs, Compression, Durability, Engine, Expiry, FencingToken, Kind, Epoch, LockHandle, Lsn,
     Mode, NewSession, Options, Pending, Scan, ScanRange, SessionId, SessionKey, Wait, WriteBatch, WriteOptions,
 };
-use corering_resp::{Decoder, Limits, Next};
-use corering_simulator::{Disk, Latency, Pace, Policy, Sim, SimConfig};
+use corering_resp::{Decoder, Limits, Decoded};
+use corering_simulator::{Disk, Latency, StepTiming, SchedulePolicy, Sim, SimConfig};
 
 /// The number of keys: just past a growth of the index and the insertions that it is spread over,
 /// so that no growth falls into a step.
@@ -32,7 +32,7 @@ const TIMES: usize = 200;
 const MANY: usize = 16;
 const ROWS: u64 = 2000;
 const LIMITS: Limits =
-    Limits { authenticated: true, bulk_len: 1 << 20, kept_bulk_len: 1 << 20, kept_request_len: 1 << 20 };
+    Limits { authenticated: true, bulk_len: 1 << 20, stored_bulk_len: 1 << 20, stored_request_len: 1 << 20 };
 
 /// Each step's name, and the number of operations in one run of it.
 pub const STEPS: &[(&str, u64)] = &[
@@ -66,10 +66,10 @@ pub const STEPS: &[(&str, u64)] = &[
 
 /// Runs all steps in this order.
 pub fn run() {
-    bytes();
+    codec_steps();
     let keys: Vec<[u8; 16]> = (0..TIMES as u64).map(|i| key(i * 97 % KEYS)).collect();
-    with_engine(Compression::None, |sim, engine| plain(sim, engine, &keys));
-    with_engine(Compression::Lz4, |sim, engine| packed(sim, engine, &keys));
+    with_engine(Compression::None, |sim, engine| uncompressed_steps(sim, engine, &keys));
+    with_engine(Compression::Lz4, |sim, engine| compressed_steps(sim, engine, &keys));
 }
 
 fn with_engine(compression: Compression, steps: impl FnOnce(&Sim, &Engine)) {
@@ -81,8 +81,8 @@ fn with_engine(compression: Compression, steps: impl FnOnce(&Sim, &Engine)) {
             name_ns: (1000, 1000),
             tail_one_in: u64::MAX,
         },
-        policy: Policy::Oldest,
-        pace: Pace::Steady,
+        policy: SchedulePolicy::Oldest,
+        pace: StepTiming::Steady,
         durable_way: None,
         region_points: false,
         ..SimConfig::of_seed(1)
@@ -96,7 +96,7 @@ fn with_engine(compression: Compression, steps: impl FnOnce(&Sim, &Engine)) {
     sim.power_off();
 }
 
-fn plain(sim: &Sim, engine: &Engine, keys: &[[u8; 16]]) {
+fn uncompressed_steps(sim: &Sim, engine: &Engine, keys: &[[u8; 16]]) {
     let client = engine.client();
     wait(sim, from_memory(&client, keys));
     counted_checkpoint(sim, engine);
@@ -106,7 +106,7 @@ fn plain(sim: &Sim, engine: &Engine, keys: &[[u8; 16]]) {
     counted_merge(sim, engine);
 }
 
-fn packed(sim: &Sim, engine: &Engine, keys: &[[u8; 16]]) {
+fn compressed_steps(sim: &Sim, engine: &Engine, keys: &[[u8; 16]]) {
     let client = engine.client();
     wait(sim, load(&client));
     counted_checkpoint_lz4(sim, engine);
@@ -116,11 +116,11 @@ fn packed(sim: &Sim, engine: &Engine, keys: &[[u8; 16]]) {
         for i in 0..KEYS {
             put_entry(&client, key(i)).await.expect("a change");
         }
-        settle(&client).await;
+        drain_writes(&client).await;
         counted_collection_put(&client, keys);
-        client.put(KS, b"long", &vec![1; 1 << 20], at(Durability::None)).await.expect("a put");
+        client.put(KS, b"long", &vec![1; 1 << 20], with_durability(Durability::None)).await.expect("a put");
         patch(&client, 0).await.expect("a change");
-        settle(&client).await;
+        drain_writes(&client).await;
         counted_long_value_patch(&client);
     });
 }
@@ -129,13 +129,13 @@ fn wait<T>(sim: &Sim, future: impl Future<Output = T>) -> T {
     sim.block_on(future).expect("the simulation runs to its end")
 }
 
-fn bytes() {
+fn codec_steps() {
     let ring = Ring::new(2, VNODES);
     counted_ring_lookup(&ring);
     let key = key(1);
     let op =
         OpRef { keyspace: KS, key: &key, change: Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value: &VALUE } };
-    let mut encoded = vec![0; record::encoded_len(record::ALONE, std::iter::once(op))];
+    let mut encoded = vec![0; record::encoded_len(record::SINGLE_SHARD, std::iter::once(op))];
     counted_record_encode(&mut encoded, op);
     counted_record_decode(&encoded);
     let mut framed = vec![0x5a; frame_len(encoded.len())];
@@ -153,25 +153,25 @@ async fn from_memory(client: &Client, keys: &[[u8; 16]]) {
     counted_get_hot(client, keys);
     counted_get_absent(client, &absent);
     counted_multi_get(client, &many);
-    settle(client).await;
+    drain_writes(client).await;
     counted_put_none(client, keys);
-    settle(client).await;
+    drain_writes(client).await;
     counted_put_new_key_none(client, &absent);
-    settle(client).await;
+    drain_writes(client).await;
     let pending = counted_put_sync_until_flush(client, keys);
     counted_put_sync_flush_and_answer(pending);
-    settle(client).await;
+    drain_writes(client).await;
     counted_batch_of_100_none(client, batches());
-    settle(client).await;
+    drain_writes(client).await;
     let session = NewSession { ttl: std::time::Duration::from_secs(3600), label: Vec::new() };
     let session = client.create_session(session).await.expect("a session");
     counted_lock_in_table(&mut LockTable::new(7), keys);
     // The first acquire below `sync` writes a reservation to the superblock, which makes the
     // simulator scan its shared memory.
     lock_and_unlock(client, session);
-    settle(client).await;
+    drain_writes(client).await;
     counted_lock_and_unlock(client, session);
-    settle(client).await;
+    drain_writes(client).await;
     // The first scan makes the shard's memtable keep key order. Only the second is counted.
     let first = client.snapshot_async().await.expect("a snapshot");
     rows(&mut client.scan_async(&first, ScanRange::all(KS)).await.expect("a scan"));
@@ -194,13 +194,13 @@ async fn from_tables(client: &Client, keys: &[[u8; 16]]) {
 
 async fn load(client: &Client) {
     for i in 0..KEYS {
-        client.put(KS, &key(i), &VALUE, at(Durability::None)).await.expect("a put");
+        client.put(KS, &key(i), &VALUE, with_durability(Durability::None)).await.expect("a put");
     }
-    settle(client).await;
+    drain_writes(client).await;
 }
 
 /// Drains pending writes, so that the log's next batch starts empty.
-async fn settle(client: &Client) {
+async fn drain_writes(client: &Client) {
     client.sync().await.expect("a sync");
 }
 
@@ -227,8 +227,8 @@ fn counted_ring_lookup(ring: &Ring) {
 fn counted_record_encode(out: &mut [u8], op: OpRef<'_>) {
     for _ in 0..TIMES {
         let op = black_box(op);
-        assert_eq!(record::encoded_len(record::ALONE, std::iter::once(op)), out.len());
-        record::encode(black_box(&mut *out), CommitTs(7), record::ALONE, std::iter::once(op));
+        assert_eq!(record::encoded_len(record::SINGLE_SHARD, std::iter::once(op)), out.len());
+        record::encode(black_box(&mut *out), CommitTs(7), record::SINGLE_SHARD, std::iter::once(op));
     }
 }
 
@@ -243,14 +243,14 @@ fn counted_record_decode(bytes: &[u8]) {
 #[inline(never)]
 fn counted_frame_encode(out: &mut [u8], payload_len: usize) {
     for _ in 0..TIMES {
-        frame::finish(black_box(&mut *out), payload_len, Lsn(4160), Life(7));
+        frame::finish(black_box(&mut *out), payload_len, Lsn(4160), Epoch(7));
     }
 }
 
 #[inline(never)]
 fn counted_frame_decode(bytes: &[u8]) {
     for _ in 0..TIMES {
-        assert!(frame::decode(black_box(bytes), Lsn(4160), Life(7)).is_some());
+        assert!(frame::decode(black_box(bytes), Lsn(4160), Epoch(7)).is_some());
     }
 }
 
@@ -259,7 +259,7 @@ fn counted_resp_parse(decoder: &mut Decoder, bytes: &[u8]) {
     decoder.feed(bytes);
     for _ in 0..TIMES {
         match decoder.next(&LIMITS) {
-            Ok(Next::Request(request)) => assert_eq!(black_box(request.arg(1)).len(), 16),
+            Ok(Decoded::Request(request)) => assert_eq!(black_box(request.arg(1)).len(), 16),
             _ => panic!("complete requests were fed"),
         }
     }
@@ -268,7 +268,7 @@ fn counted_resp_parse(decoder: &mut Decoder, bytes: &[u8]) {
 #[inline(never)]
 fn counted_get_hot(client: &Client, keys: &[[u8; 16]]) {
     for key in keys {
-        assert!(client.get_with(KS, key, |value| value.is_some_and(|it| it.bytes.len() == 100)).expect("a get"));
+        assert!(client.get_with(KS, key, |value| value.is_some_and(|stored| stored.bytes.len() == 100)).expect("a get"));
     }
 }
 
@@ -302,14 +302,14 @@ fn counted_put_new_key_none(client: &Client, keys: &[[u8; 16]]) {
 
 fn put_none(client: &Client, keys: &[[u8; 16]]) {
     for key in keys {
-        let pending = client.put(KS, key, &VALUE, at(Durability::None));
+        let pending = client.put(KS, key, &VALUE, with_durability(Durability::None));
         assert!(pending.is_ready(), "the write completed inline");
     }
 }
 
 #[inline(never)]
 fn counted_put_sync_until_flush(client: &Client, keys: &[[u8; 16]]) -> Vec<Pending<CommitTs>> {
-    keys.iter().map(|key| client.put(KS, key, &VALUE, at(Durability::Sync))).collect()
+    keys.iter().map(|key| client.put(KS, key, &VALUE, with_durability(Durability::Sync))).collect()
 }
 
 /// Includes the simulated disk's instructions, which are as constant as the engine's.
@@ -331,17 +331,17 @@ fn counted_batch_of_100_none(client: &Client, batches: Vec<WriteBatch>) {
 /// Acquires and releases a lock in a shard's lock table alone, as the shard does.
 #[inline(never)]
 fn counted_lock_in_table(table: &mut LockTable<u64>, names: &[[u8; 16]]) {
-    let ask = Ask { session: SessionId(7), mode: Mode::Exclusive, lease_ms: None };
+    let request = LockSpec { session: SessionId(7), mode: Mode::Exclusive, lease_ms: None };
     for (token, name) in (1..).zip(names) {
         let id = table.find_or_add(black_box(name));
-        match table.decide(id, &ask, 0, 0) {
-            Ok(Decision::Grant(hold)) => table.enter(id, hold, FencingToken(token), 0),
+        match table.decide(id, &request, 0, 0) {
+            Ok(Decision::Grant(hold)) => table.insert_hold(id, hold, FencingToken(token), 0),
             other => panic!("{other:?}"),
         }
         let id = table.find(black_box(name)).expect("it is held");
-        table.decide_release(id, ask.session, None, 0).expect("it is held");
-        table.remove(id, ask.session);
-        table.settle(id);
+        table.decide_release(id, request.session, None, 0).expect("it is held");
+        table.remove(id, request.session);
+        table.remove_if_idle(id);
     }
 }
 
@@ -433,7 +433,7 @@ fn counted_collection_put(client: &Client, fields: &[[u8; 16]]) {
 }
 
 fn put_entry(client: &Client, field: [u8; 16]) -> Pending<()> {
-    client.run(b"hash", at(Durability::None), move |tx| {
+    client.run(b"hash", with_durability(Durability::None), move |tx| {
         let mut value = VALUE;
         value[..8].copy_from_slice(&tx.last_commit().0.to_le_bytes());
         tx.edit(KS, b"hash", Kind::FIRST_COLLECTION, 1, |edit| edit.put_if(0, &field, &value, |_| true)).map(drop)
@@ -446,6 +446,6 @@ fn counted_long_value_patch(client: &Client) {
     (0..TIMES).for_each(|i| assert!(patch(client, i * 5000).is_ready(), "the write completed inline"));
 }
 
-fn patch(client: &Client, place: usize) -> Pending<usize> {
-    client.run(b"long", at(Durability::None), move |tx| tx.patch(KS, b"long", &[(place, b"x")]))
+fn patch(client: &Client, offset: usize) -> Pending<usize> {
+    client.run(b"long", with_durability(Durability::None), move |tx| tx.patch(KS, b"long", &[(offset, b"x")]))
 }

@@ -20,18 +20,18 @@ const FRAME: usize = 256;
 const OK: &[u8] = b"+OK\r\n";
 
 /// A fully preallocated file that is overwritten circularly.
-struct Ring {
+struct RingFile {
     file: File,
     block: AlignedBuf,
     written: u64,
 }
 
-impl Ring {
-    fn create(path: &str) -> io::Result<Ring> {
+impl RingFile {
+    fn create(path: &str) -> io::Result<RingFile> {
         let flags = (OFlags::DIRECT | OFlags::DSYNC).bits().cast_signed();
         let file = OpenOptions::new().write(true).create_new(true).custom_flags(flags).open(path)?;
         file.write_all_at(&AlignedBuf::zeroed(BLOCKS as usize * BLOCK), 0)?;
-        Ok(Ring { file, block: AlignedBuf::zeroed(BLOCK), written: 0 })
+        Ok(RingFile { file, block: AlignedBuf::zeroed(BLOCK), written: 0 })
     }
 
     fn store(&mut self, frame: &[u8]) -> io::Result<()> {
@@ -42,58 +42,58 @@ impl Ring {
 }
 
 /// A peer, and the number of reply bytes outstanding from it.
-struct Other(TcpStream, usize);
+struct Peer(TcpStream, usize);
 
 /// Waits until one peer has replied to all requests.
-fn await_one(others: &mut [Other]) -> io::Result<()> {
-    while others.iter().all(|other| other.1 > 0) {
-        let mut asked: Vec<PollFd<'_>> = others.iter().map(|other| PollFd::new(&other.0, PollFlags::IN)).collect();
-        poll(&mut asked, None)?;
-        let ready: Vec<bool> = asked.iter().map(|one| !one.revents().is_empty()).collect();
-        for (other, _) in others.iter_mut().zip(ready).filter(|(_, is_ready)| *is_ready) {
-            other.1 -=
-                Some(other.0.read(&mut [0; 4096])?).filter(|len| *len > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
+fn await_one(peers: &mut [Peer]) -> io::Result<()> {
+    while peers.iter().all(|peer| peer.1 > 0) {
+        let mut poll_fds: Vec<PollFd<'_>> = peers.iter().map(|peer| PollFd::new(&peer.0, PollFlags::IN)).collect();
+        poll(&mut poll_fds, None)?;
+        let ready: Vec<bool> = poll_fds.iter().map(|one| !one.revents().is_empty()).collect();
+        for (peer, _) in peers.iter_mut().zip(ready).filter(|(_, is_ready)| *is_ready) {
+            peer.1 -=
+                Some(peer.0.read(&mut [0; 4096])?).filter(|len| *len > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
         }
     }
     Ok(())
 }
 
-fn serve(mut client: TcpStream, ring: &mut Ring, others: &mut [Other]) -> io::Result<()> {
+fn serve(mut client: TcpStream, ring: &mut RingFile, peers: &mut [Peer]) -> io::Result<()> {
     client.set_nodelay(true)?;
     let mut frame = [0; FRAME];
     loop {
-        if others.is_empty() {
+        if peers.is_empty() {
             client.read_exact(&mut frame)?;
             ring.store(&frame)?;
         } else {
             if client.read(&mut frame)? == 0 {
                 return Ok(());
             }
-            for other in others.iter_mut() {
-                other.0.write_all(&frame)?;
-                other.1 += OK.len();
+            for peer in peers.iter_mut() {
+                peer.0.write_all(&frame)?;
+                peer.1 += OK.len();
             }
             ring.store(&frame)?;
-            await_one(others)?;
+            await_one(peers)?;
         }
         client.write_all(OK)?;
     }
 }
 
 fn main() -> io::Result<()> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [port, path, others @ ..] = &words[..] else {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [port, path, peers @ ..] = &args[..] else {
         return Err(io::Error::other("usage: floor PORT FILE [OTHER_PORT ...]"));
     };
-    let mut ring = Ring::create(path)?;
+    let mut ring = RingFile::create(path)?;
     let connect = |port: &String| {
         let stream = TcpStream::connect(format!("127.0.0.1:{port}"))?;
-        stream.set_nodelay(true).map(|()| Other(stream, 0))
+        stream.set_nodelay(true).map(|()| Peer(stream, 0))
     };
-    let mut others: Vec<Other> = others.iter().map(connect).collect::<io::Result<_>>()?;
+    let mut peers: Vec<Peer> = peers.iter().map(connect).collect::<io::Result<_>>()?;
     for client in TcpListener::bind(format!("127.0.0.1:{port}"))?.incoming() {
         // Clients disconnect without notice.
-        let _ = serve(client?, &mut ring, &mut others);
+        let _ = serve(client?, &mut ring, &mut peers);
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use corering_benches::data::{Database, options};
 use corering_engine::lock::Mode;
-use corering_engine::lock::table::{Ask, Decision, LockTable, Wanted};
+use corering_engine::lock::table::{LockSpec, Decision, LockTable, WaitRequest};
 use corering_engine::{
     Acquire, AskId, Client, Durability, FencingToken, LockHandle, NewSession, SessionId, SessionKey, Wait,
 };
@@ -27,20 +27,20 @@ const CONTENDERS: [usize; 4] = [1, 2, 16, 64];
 const LEVELS: [(Durability, &str); 2] = [(Durability::None, "none"), (Durability::Sync, "sync")];
 const DAY: Duration = Duration::from_secs(86_400);
 
-fn number(variable: &str, default: u64) -> u64 {
+fn env_number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 /// Prints a result as a text line and as a JSON line.
-fn tell(what: &str, facts: &[(&str, f64)]) {
-    let text: Vec<String> = facts.iter().map(|(name, value)| format!("{name} {value:.1}")).collect();
+fn report(what: &str, metrics: &[(&str, f64)]) {
+    let text: Vec<String> = metrics.iter().map(|(name, value)| format!("{name} {value:.1}")).collect();
     eprintln!("{what:<48} {}", text.join(", "));
-    let json: Vec<String> = facts.iter().map(|(name, value)| format!("\"{name}\":{value:.3}")).collect();
+    let json: Vec<String> = metrics.iter().map(|(name, value)| format!("\"{name}\":{value:.3}")).collect();
     println!("{{\"what\":\"{what}\",{}}}", json.join(","));
 }
 
 fn main() {
-    let seconds = number("LOCK_BENCH_SECONDS", 2);
+    let seconds = env_number("LOCK_BENCH_SECONDS", 2);
     table_steps();
     table_memory();
     let database = Database::create("locks", options());
@@ -50,30 +50,30 @@ fn main() {
             contend(&client, contenders, level, name, Duration::from_secs(seconds));
         }
     }
-    crowd(&client, number("LOCK_BENCH_WAITERS", 1_000_000));
+    long_wait_queue(&client, env_number("LOCK_BENCH_WAITERS", 1_000_000));
 }
 
 fn session(client: &Client) -> SessionKey {
     client.create_session(NewSession { ttl: DAY, label: Vec::new() }).wait().expect("a session")
 }
 
-fn ask(session: u64) -> Ask {
-    Ask { session: SessionId(session), mode: Mode::Exclusive, lease_ms: None }
+fn request(session: u64) -> LockSpec {
+    LockSpec { session: SessionId(session), mode: Mode::Exclusive, lease_ms: None }
 }
 
-fn take(table: &mut LockTable<u64>, name: &[u8], ask: &Ask, token: u64) {
+fn acquire_in_table(table: &mut LockTable<u64>, name: &[u8], request: &LockSpec, token: u64) {
     let id = table.find_or_add(name);
-    match table.decide(id, ask, 0, 0) {
-        Ok(Decision::Grant(hold)) => table.enter(id, hold, FencingToken(token), 0),
+    match table.decide(id, request, 0, 0) {
+        Ok(Decision::Grant(hold)) => table.insert_hold(id, hold, FencingToken(token), 0),
         other => panic!("{other:?}"),
     }
 }
 
-fn drop_it(table: &mut LockTable<u64>, name: &[u8], ask: &Ask) {
+fn release_in_table(table: &mut LockTable<u64>, name: &[u8], request: &LockSpec) {
     let id = table.find(name).expect("it is held");
-    table.decide_release(id, ask.session, None, 0).expect("it is held");
-    table.remove(id, ask.session);
-    table.settle(id);
+    table.decide_release(id, request.session, None, 0).expect("it is held");
+    table.remove(id, request.session);
+    table.remove_if_idle(id);
 }
 
 /// Measures acquire and release in the lock table alone, without log, session deadlines or threads.
@@ -83,16 +83,16 @@ fn table_steps() {
         [(0, "table: acquire+release, nothing else held"), (200_000, "table: the same beside 200,000 locks")]
     {
         let mut table: LockTable<u64> = LockTable::new(7);
-        (0..held).for_each(|n| take(&mut table, format!("lock:{n:012}").as_bytes(), &ask(n % 1000), n + 1));
+        (0..held).for_each(|n| acquire_in_table(&mut table, format!("lock:{n:012}").as_bytes(), &request(n % 1000), n + 1));
         let names: Vec<Vec<u8>> = (0..64).map(|n| format!("free:{n:012}").into_bytes()).collect();
-        let asks: Vec<Ask> = (1..=4).map(ask).collect();
-        let began = Instant::now();
+        let requests: Vec<LockSpec> = (1..=4).map(request).collect();
+        let started = Instant::now();
         for n in 0..STEPS {
-            let (name, ask) = (&names[n as usize % 64], &asks[n as usize % 4]);
-            take(&mut table, name, ask, held + n + 1);
-            drop_it(&mut table, name, ask);
+            let (name, request) = (&names[n as usize % 64], &requests[n as usize % 4]);
+            acquire_in_table(&mut table, name, request, held + n + 1);
+            release_in_table(&mut table, name, request);
         }
-        tell(what, &[("ns", began.elapsed().as_nanos() as f64 / STEPS as f64)]);
+        report(what, &[("ns", started.elapsed().as_nanos() as f64 / STEPS as f64)]);
     }
 }
 
@@ -104,41 +104,41 @@ fn table_memory() {
     };
     let region = Region::new(COUNTED);
     let mut table: LockTable<u64> = LockTable::new(7);
-    (0..N).for_each(|n| take(&mut table, format!("lock:{n:012}").as_bytes(), &ask(n % 1000), n + 1));
-    tell("table: a lock of 17 bytes with its holder", &[("bytes", live(&region))]);
+    (0..N).for_each(|n| acquire_in_table(&mut table, format!("lock:{n:012}").as_bytes(), &request(n % 1000), n + 1));
+    report("table: a lock of 17 bytes with its holder", &[("bytes", live(&region))]);
     let region = Region::new(COUNTED);
     let id = table.find_or_add(b"lock:000000000000");
     (0..N).for_each(|n| {
-        let wanted = Wanted { ask: ask(500), until_ms: u64::MAX, id: None, reply: n };
-        table.stand_in_line(id, wanted, 0);
+        let waiter = WaitRequest { spec: request(500), until_ms: u64::MAX, id: None, reply: n };
+        table.enqueue(id, waiter, 0);
     });
-    tell("table: a waiter, all of one session", &[("bytes", live(&region))]);
+    report("table: a waiter, all of one session", &[("bytes", live(&region))]);
     drop(table);
     let mut table: LockTable<u64> = LockTable::new(7);
-    take(&mut table, b"one", &ask(0), 1);
+    acquire_in_table(&mut table, b"one", &request(0), 1);
     let id = table.find_or_add(b"one");
     let region = Region::new(COUNTED);
     (1..=N).for_each(|n| {
-        let wanted = Wanted { ask: ask(n), until_ms: 1_000_000 + n, id: None, reply: n };
-        table.stand_in_line(id, wanted, 0);
+        let waiter = WaitRequest { spec: request(n), until_ms: 1_000_000 + n, id: None, reply: n };
+        table.enqueue(id, waiter, 0);
     });
-    tell("table: a waiter with session and deadline of its own", &[("bytes", live(&region))]);
+    report("table: a waiter with session and deadline of its own", &[("bytes", live(&region))]);
     drop(table);
     let mut table: LockTable<u64> = LockTable::new(7);
     let region = Region::new(COUNTED);
-    (1..=N).for_each(|n| take(&mut table, b"one", &Ask { mode: Mode::Shared, ..ask(n) }, n));
-    tell("table: a shared hold of one lock", &[("bytes", live(&region))]);
+    (1..=N).for_each(|n| acquire_in_table(&mut table, b"one", &LockSpec { mode: Mode::Shared, ..request(n) }, n));
+    report("table: a shared hold of one lock", &[("bytes", live(&region))]);
 }
 
 /// Measures threads that contend for one lock, each with its own session.
 fn contend(client: &Client, contenders: usize, level: Durability, level_name: &str, time: Duration) {
-    let (begin, over) = (Barrier::new(contenders + 1), AtomicBool::new(false));
+    let (begin, stop) = (Barrier::new(contenders + 1), AtomicBool::new(false));
     let mut times: Vec<Vec<u32>> = Vec::new();
     let mut elapsed = 0.0;
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..contenders)
             .map(|_| {
-                let (begin, over) = (&begin, &over);
+                let (begin, stop) = (&begin, &stop);
                 scope.spawn(move || {
                     let key = session(client);
                     let wait = Wait::AsLongAsTheSession;
@@ -146,12 +146,12 @@ fn contend(client: &Client, contenders: usize, level: Durability, level_name: &s
                         Acquire { session: key, mode: Mode::Exclusive, wait, lease: None, durability: Some(level) };
                     let mut times = Vec::new();
                     begin.wait();
-                    while !over.load(Ordering::Relaxed) {
-                        let began = Instant::now();
+                    while !stop.load(Ordering::Relaxed) {
+                        let started = Instant::now();
                         let grant = client.acquire(b"contended", acquire).wait().expect("a lock");
                         let lock = LockHandle { name: b"contended", session: key, token: Some(grant.token) };
                         client.release(lock, Some(level)).wait().expect("a release");
-                        times.push(u32::try_from(began.elapsed().as_nanos()).unwrap_or(u32::MAX));
+                        times.push(u32::try_from(started.elapsed().as_nanos()).unwrap_or(u32::MAX));
                     }
                     client.end_session(key).wait().expect("the end of a session");
                     times
@@ -159,18 +159,18 @@ fn contend(client: &Client, contenders: usize, level: Durability, level_name: &s
             })
             .collect();
         begin.wait();
-        let began = Instant::now();
+        let started = Instant::now();
         std::thread::sleep(time);
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         times = threads.into_iter().map(|thread| thread.join().expect("a contender")).collect();
-        elapsed = began.elapsed().as_secs_f64();
+        elapsed = started.elapsed().as_secs_f64();
     });
     let least = times.iter().map(Vec::len).min().unwrap_or(0);
     let most = times.iter().map(Vec::len).max().unwrap_or(0);
     let mut all: Vec<u32> = times.into_iter().flatten().collect();
     all.sort_unstable();
     let at = |part: f64| f64::from(all[((all.len() - 1) as f64 * part) as usize]) / 1000.0;
-    tell(
+    report(
         &format!("in process: {contenders} contenders, {level_name}"),
         &[
             ("per_s", all.len() as f64 / elapsed),
@@ -182,46 +182,46 @@ fn contend(client: &Client, contenders: usize, level: Durability, level_name: &s
 }
 
 /// Queues a million waiters on one lock and measures each operation at that queue length.
-fn crowd(client: &Client, waiters: u64) {
+fn long_wait_queue(client: &Client, waiters: u64) {
     let (holder, many) = (session(client), session(client));
-    let ask = |session, wait| Acquire {
+    let request = |session, wait| Acquire {
         session,
         mode: Mode::Exclusive,
         wait,
         lease: None,
         durability: Some(Durability::None),
     };
-    client.acquire(b"crowd", ask(holder, Wait::No)).wait().expect("a free lock");
+    client.acquire(b"crowd", request(holder, Wait::No)).wait().expect("a free lock");
     let region = Region::new(COUNTED);
-    let began = Instant::now();
-    let ask_one = |n| {
+    let started = Instant::now();
+    let enqueue_one = |n| {
         loop {
-            let answer = client.acquire_as(AskId(n), b"crowd", ask(many, Wait::AsLongAsTheSession));
-            if !answer.is_ready() {
-                break answer;
+            let pending = client.acquire_as(AskId(n), b"crowd", request(many, Wait::AsLongAsTheSession));
+            if !pending.is_ready() {
+                break pending;
             }
             // The shard's inbox is temporarily full.
-            assert!(answer.wait().is_err_and(|error| error.is_retryable()), "no waiter is granted the lock yet");
+            assert!(pending.wait().is_err_and(|error| error.is_retryable()), "no waiter is granted the lock yet");
             std::thread::yield_now();
         }
     };
-    let line: Vec<_> = (0..waiters).map(ask_one).collect();
-    let each = began.elapsed().as_nanos() as f64 / waiters as f64;
+    let queue: Vec<_> = (0..waiters).map(enqueue_one).collect();
+    let each = started.elapsed().as_nanos() as f64 / waiters as f64;
     let change = region.change();
     let bytes = (change.bytes_allocated as f64 - change.bytes_deallocated as f64) / waiters as f64;
-    tell(&format!("crowd of {waiters}: to stand in line"), &[("ns", each), ("bytes", bytes)]);
+    report(&format!("crowd of {waiters}: to stand in line"), &[("ns", each), ("bytes", bytes)]);
 
     let steps = 1000.min(waiters / 4);
     let timed = |what: &str, mut step: Box<dyn FnMut(u64) + '_>| {
-        let (began, mut longest) = (Instant::now(), Duration::ZERO);
+        let (started, mut longest) = (Instant::now(), Duration::ZERO);
         for n in 0..steps {
             let one = Instant::now();
             step(n);
             longest = longest.max(one.elapsed());
         }
-        let each = began.elapsed().as_nanos() as f64 / steps as f64;
+        let each = started.elapsed().as_nanos() as f64 / steps as f64;
         let name = format!("crowd of {waiters}: {what}");
-        tell(&name, &[("ns", each), ("longest_us", longest.as_nanos() as f64 / 1000.0)]);
+        report(&name, &[("ns", each), ("longest_us", longest.as_nanos() as f64 / 1000.0)]);
     };
     timed(
         "cancel one in the middle",
@@ -237,18 +237,18 @@ fn crowd(client: &Client, waiters: u64) {
     timed(
         "acquire+release of another lock",
         Box::new(|_| {
-            let token = client.acquire(b"{crowd}other", ask(holder, Wait::No)).wait().expect("a lock").token;
+            let token = client.acquire(b"{crowd}other", request(holder, Wait::No)).wait().expect("a lock").token;
             let lock = LockHandle { name: b"{crowd}other", session: holder, token: Some(token) };
             client.release(lock, Some(Durability::None)).wait().expect("a release");
         }),
     );
     let lock = LockHandle { name: b"crowd", session: holder, token: None };
     client.release(lock, Some(Durability::None)).wait().expect("a release");
-    let began = Instant::now();
-    let granted = line.into_iter().filter_map(|answer| answer.wait().ok()).count() as u64;
+    let started = Instant::now();
+    let granted = queue.into_iter().filter_map(|pending| pending.wait().ok()).count() as u64;
     // All waiters share one session, which then holds the lock once per request.
     assert_eq!(granted, waiters - steps);
-    let ns = began.elapsed().as_nanos() as f64 / granted as f64;
-    tell(&format!("crowd of {waiters}: grants down the line"), &[("ns", ns)]);
+    let ns = started.elapsed().as_nanos() as f64 / granted as f64;
+    report(&format!("crowd of {waiters}: grants down the line"), &[("ns", ns)]);
     client.end_session(many).wait().expect("the end of a session");
 }

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use corering_benches::{place, trial};
+use corering_benches::{temp_dir, is_smoke_test};
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::{AlignedBuf, BLOCK, File, Host, OpenMode};
 use criterion::{Criterion, Throughput};
@@ -13,7 +13,7 @@ use criterion::{Criterion, Throughput};
 const FILE_BYTES: u64 = 16 << 20;
 
 pub fn benches(c: &mut Criterion) {
-    let dir = place::new_dir("disk");
+    let dir = temp_dir::new_dir("disk");
     let machine = Machine::new(dir.path(), false).expect("the directory was made");
     let file = machine.fs().open(Path::new("raw"), OpenMode::CreateNewDirect).expect("a new file");
     zero(&file);
@@ -35,7 +35,7 @@ pub fn benches(c: &mut Criterion) {
 
 fn zero(file: &Arc<dyn File>) {
     let zeroes = AlignedBuf::zeroed(1 << 20);
-    let bytes = if trial() { 16 * BLOCK as u64 } else { FILE_BYTES };
+    let bytes = if is_smoke_test() { 16 * BLOCK as u64 } else { FILE_BYTES };
     file.allocate(FILE_BYTES).expect("free space on the disk");
     for offset in (0..bytes).step_by(zeroes.len()) {
         file.write_blocking(offset, &zeroes).expect("a write");

@@ -3,7 +3,7 @@
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use corering_benches::data::{Database, KS, Numbers, VALUE, at, key, options};
+use corering_benches::data::{Database, KS, RandomNumbers, VALUE, with_durability, key, options};
 use corering_engine::{Client, Durability, WriteBatch};
 use criterion::{Criterion, Throughput};
 
@@ -33,7 +33,7 @@ pub fn benches(c: &mut Criterion) {
         let mut next = 0;
         b.iter(|| {
             next = (next + BATCH) % KEYS;
-            client.write_batch(batch_from(next), at(Durability::Sync)).wait().expect("a batch")
+            client.write_batch(batch_from(next), with_durability(Durability::Sync)).wait().expect("a batch")
         });
     });
     group.finish();
@@ -48,10 +48,10 @@ fn put_from(client: &Client, threads: u64, puts: u64, level: Durability) -> Dura
             let share = puts / threads + u64::from(thread < puts % threads);
             let (start, end) = (&start, &end);
             scope.spawn(move || {
-                let mut numbers = Numbers::new(thread, KEYS);
+                let mut numbers = RandomNumbers::new(thread, KEYS);
                 start.wait();
                 for _ in 0..share {
-                    client.put(KS, &key(numbers.draw()), &VALUE, at(level)).wait().expect("a put");
+                    client.put(KS, &key(numbers.draw()), &VALUE, with_durability(level)).wait().expect("a put");
                 }
                 end.wait();
             });

@@ -2,7 +2,7 @@
 
 use std::hint::black_box;
 
-use corering_benches::data::{Numbers, key};
+use corering_benches::data::{RandomNumbers, key};
 use corering_engine::ring::{Ring, VNODES};
 use criterion::{BenchmarkId, Criterion};
 
@@ -11,7 +11,7 @@ pub fn benches(c: &mut Criterion) {
     for shards in [2, 64] {
         let ring = Ring::new(shards, VNODES);
         group.bench_function(BenchmarkId::new("owner_of_key", shards), |b| {
-            let mut numbers = Numbers::new(1, 1 << 20);
+            let mut numbers = RandomNumbers::new(1, 1 << 20);
             b.iter(|| ring.owner_of_key(black_box(&key(numbers.draw()))));
         });
     }

@@ -1,12 +1,12 @@
 //! Benchmarks a full scan across all shards in key order, from memtables and from tables.
 
 use corering_benches::data::{Database, KS};
-use corering_benches::trial;
+use corering_benches::is_smoke_test;
 use corering_engine::{Client, ScanRange};
 use criterion::{Criterion, Throughput};
 
 pub fn benches(c: &mut Criterion) {
-    let count = if trial() { 1_000 } else { 100_000 };
+    let count = if is_smoke_test() { 1_000 } else { 100_000 };
     let mut group = c.benchmark_group("scan");
     group.throughput(Throughput::Elements(count));
     let mut database = None;

@@ -5,7 +5,7 @@
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use corering_benches::data::{Database, KS, Numbers, VALUE, at, key, options};
+use corering_benches::data::{Database, KS, RandomNumbers, VALUE, with_durability, key, options};
 use corering_engine::{Client, Durability, Transaction, TransactionOptions, WriteBatch};
 use criterion::{Criterion, Throughput};
 
@@ -18,35 +18,35 @@ pub fn benches(c: &mut Criterion) {
     group.throughput(Throughput::Elements(1));
     group.bench_function("one_put", |b| {
         let database = Database::create("txn", options());
-        let (client, mut numbers) = (database.engine.client(), Numbers::new(1, KEYS));
-        b.iter(|| client.put(KS, &key(numbers.draw()), &VALUE, at(Durability::Sync)).wait().expect("a put"));
+        let (client, mut numbers) = (database.engine.client(), RandomNumbers::new(1, KEYS));
+        b.iter(|| client.put(KS, &key(numbers.draw()), &VALUE, with_durability(Durability::Sync)).wait().expect("a put"));
     });
     group.bench_function("one_shard", |b| {
         let database = Database::create("txn", options());
-        let (client, mut numbers) = (database.engine.client(), Numbers::new(1, KEYS));
+        let (client, mut numbers) = (database.engine.client(), RandomNumbers::new(1, KEYS));
         b.iter(|| commit(&client, &[numbers.draw()]));
     });
     group.bench_function("two_shards", |b| {
         let database = Database::create("txn", options());
-        let (client, mut numbers) = (database.engine.client(), Numbers::new(1, KEYS));
-        b.iter(|| commit(&client, &apart(&client, &mut numbers)));
+        let (client, mut numbers) = (database.engine.client(), RandomNumbers::new(1, KEYS));
+        b.iter(|| commit(&client, &keys_on_two_shards(&client, &mut numbers)));
     });
     group.bench_function("two_shards_batch", |b| {
         let database = Database::create("txn", options());
-        let (client, mut numbers) = (database.engine.client(), Numbers::new(1, KEYS));
+        let (client, mut numbers) = (database.engine.client(), RandomNumbers::new(1, KEYS));
         b.iter(|| {
             let mut batch = WriteBatch::new();
-            for n in apart(&client, &mut numbers) {
+            for n in keys_on_two_shards(&client, &mut numbers) {
                 batch.put(KS, &key(n), &VALUE);
             }
-            client.write_batch(batch, at(Durability::Sync)).wait().expect("a batch")
+            client.write_batch(batch, with_durability(Durability::Sync)).wait().expect("a batch")
         });
     });
     group.bench_function("read_only_of_ten", |b| {
         let database = Database::create("txn", options());
-        let (client, mut numbers) = (database.engine.client(), Numbers::new(1, KEYS));
+        let (client, mut numbers) = (database.engine.client(), RandomNumbers::new(1, KEYS));
         for n in 0..KEYS {
-            client.put(KS, &key(n), &VALUE, at(Durability::None)).wait().expect("a put");
+            client.put(KS, &key(n), &VALUE, with_durability(Durability::None)).wait().expect("a put");
         }
         b.iter(|| {
             let options = TransactionOptions { read_only: true, ..TransactionOptions::default() };
@@ -72,7 +72,7 @@ fn commit(client: &Client, keys: &[u64]) {
 }
 
 /// Two keys on different shards.
-fn apart(client: &Client, numbers: &mut Numbers) -> [u64; 2] {
+fn keys_on_two_shards(client: &Client, numbers: &mut RandomNumbers) -> [u64; 2] {
     let one = numbers.draw();
     loop {
         let two = numbers.draw();
@@ -91,17 +91,17 @@ fn orders_from(client: &Client, threads: u64, orders: u64) -> Duration {
             let share = orders / threads + u64::from(thread < orders % threads);
             let (start, end) = (&start, &end);
             scope.spawn(move || {
-                let (mut district, mut stock) = (Numbers::new(thread, DISTRICTS), Numbers::new(thread, STOCK));
+                let (mut district, mut stock) = (RandomNumbers::new(thread, DISTRICTS), RandomNumbers::new(thread, STOCK));
                 start.wait();
                 for n in 0..share {
-                    let (place, lines) = (district.draw(), if n % 2 == 0 { 10 } else { 1 });
+                    let (district_id, lines) = (district.draw(), if n % 2 == 0 { 10 } else { 1 });
                     let items: Vec<u64> = (0..lines).map(|_| stock.draw()).collect();
                     let order = |tx: &mut Transaction| {
-                        let number = next(tx, format!("district:{place}").as_bytes(), true)?;
+                        let number = increment(tx, format!("district:{district_id}").as_bytes(), true)?;
                         for item in &items {
-                            next(tx, format!("stock:{item}").as_bytes(), false)?;
+                            increment(tx, format!("stock:{item}").as_bytes(), false)?;
                         }
-                        tx.put(KS, format!("order:{place}:{number}").as_bytes(), &VALUE)
+                        tx.put(KS, format!("order:{district_id}:{number}").as_bytes(), &VALUE)
                     };
                     client.transact(TransactionOptions::default(), order).expect("an order");
                 }
@@ -109,15 +109,15 @@ fn orders_from(client: &Client, threads: u64, orders: u64) -> Duration {
             });
         }
         start.wait();
-        let began = Instant::now();
+        let started = Instant::now();
         end.wait();
-        began.elapsed()
+        started.elapsed()
     })
 }
 
 /// Increments a key. With `for_update` the key is locked first, for hot keys.
-fn next(tx: &mut Transaction, key: &[u8], keep: bool) -> corering_engine::Result<u64> {
-    let found = if keep { tx.get_for_update(KS, key)? } else { tx.get(KS, key)? };
+fn increment(tx: &mut Transaction, key: &[u8], for_update: bool) -> corering_engine::Result<u64> {
+    let found = if for_update { tx.get_for_update(KS, key)? } else { tx.get(KS, key)? };
     let number = found.map_or(0, |value| u64::from_le_bytes(value.bytes[..].try_into().expect("eight bytes"))) + 1;
     tx.put(KS, key, &number.to_le_bytes())?;
     Ok(number)

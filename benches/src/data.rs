@@ -17,14 +17,14 @@ pub fn key(i: u64) -> [u8; 16] {
 
 /// Generates numbers below `bound` in an order that the CPU cannot predict (Lehmer's generator,
 /// with PCG's constants).
-pub struct Numbers {
+pub struct RandomNumbers {
     state: u64,
     bound: u64,
 }
 
-impl Numbers {
-    pub fn new(seed: u64, bound: u64) -> Numbers {
-        Numbers { state: seed, bound }
+impl RandomNumbers {
+    pub fn new(seed: u64, bound: u64) -> RandomNumbers {
+        RandomNumbers { state: seed, bound }
     }
 
     pub fn draw(&mut self) -> u64 {
@@ -38,7 +38,7 @@ pub fn options() -> Options {
     Options { memtable_bytes: 4 << 30, ..Options::default() }
 }
 
-pub fn at(level: Durability) -> WriteOptions {
+pub fn with_durability(level: Durability) -> WriteOptions {
     WriteOptions { durability: Some(level), ..WriteOptions::default() }
 }
 
@@ -46,7 +46,7 @@ pub fn at(level: Durability) -> WriteOptions {
 pub fn load(client: &Client, count: u64) {
     let mut in_flight = std::collections::VecDeque::new();
     for i in 0..count {
-        in_flight.push_back(client.put(KS, &key(i), &VALUE, at(Durability::None)));
+        in_flight.push_back(client.put(KS, &key(i), &VALUE, with_durability(Durability::None)));
         if in_flight.len() == 64 {
             in_flight.pop_front().expect("64 are there").wait().expect("64 puts are in flight");
         }
@@ -66,7 +66,7 @@ pub struct Database {
 
 impl Database {
     pub fn create(what: &str, options: Options) -> Database {
-        let dir = crate::place::new_dir(what);
+        let dir = crate::temp_dir::new_dir(what);
         let engine = Engine::open(dir.path(), options).unwrap_or_else(|e| panic!("cannot open a database: {e}"));
         Database { engine, dir }
     }

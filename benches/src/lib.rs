@@ -3,11 +3,11 @@
 #![deny(unsafe_code)]
 
 pub mod data;
-pub mod place;
+pub mod temp_dir;
 
 /// Whether each benchmark runs only once as a smoke test, as under `cargo test --benches` and
 /// `-- --test`. Databases are small then.
-pub fn trial() -> bool {
+pub fn is_smoke_test() -> bool {
     let given = |name: &str| std::env::args().any(|argument| argument == name);
     !given("--bench") || given("--test")
 }

@@ -11,7 +11,7 @@ use corering_exec::exit::Failure;
 /// Fails if `dir` is missing or is a file. `what` names it in the message.
 pub fn require(what: &str, dir: &Path) -> Result<(), Failure> {
     let problem = match std::fs::metadata(dir) {
-        Ok(found) if !found.is_dir() => "is not a directory",
+        Ok(metadata) if !metadata.is_dir() => "is not a directory",
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => "does not exist",
         Ok(_) | Err(_) => return Ok(()),
     };
@@ -38,9 +38,9 @@ pub fn refuse_inside_backup(new: &Path) -> Result<(), Failure> {
     let Ok(absolute) = std::path::absolute(new) else { return Ok(()) };
     let parent = match absolute.canonicalize() {
         Ok(real) => real.parent().map(Path::to_path_buf),
-        Err(_) => absolute.ancestors().find_map(|above| above.canonicalize().ok()),
+        Err(_) => absolute.ancestors().find_map(|ancestor| ancestor.canonicalize().ok()),
     };
-    match parent.iter().flat_map(|parent| parent.ancestors()).find(|above| is_backup(above)) {
+    match parent.iter().flat_map(|parent| parent.ancestors()).find(|ancestor| is_backup(ancestor)) {
         Some(backup) => Err(Failure::usage(format!(
             "{} is inside the backup {}, and would make later backups to it fail; choose a directory outside it",
             new.display(),

@@ -29,13 +29,13 @@ const ECS_VERSION: &str = "8.11";
 #[derive(Clone)]
 pub struct LevelHandle {
     level: Option<reload::Handle<LevelFilter, Registry>>,
-    repeats: Repeats,
+    repeats: RepeatFilter,
 }
 
 impl LevelHandle {
     /// A handle that does nothing, for when logging is not started.
     pub fn none() -> LevelHandle {
-        LevelHandle { level: None, repeats: Repeats::default() }
+        LevelHandle { level: None, repeats: RepeatFilter::default() }
     }
 
     pub fn set(&self, level: LogLevel) {
@@ -46,13 +46,13 @@ impl LevelHandle {
     }
 
     /// Logs a summary of each repeated warning that has stopped. Called periodically.
-    pub fn tell_ended(&self) {
-        self.repeats.tell_ended(Instant::now());
+    pub fn report_ended_repeats(&self) {
+        self.repeats.report_ended(Instant::now());
     }
 
     /// Logs the summaries of all suppressed warnings. Called at shutdown.
-    pub fn tell_all(&self) {
-        self.repeats.tell_ended(Instant::now() + QUIET);
+    pub fn report_all_repeats(&self) {
+        self.repeats.report_ended(Instant::now() + QUIET_PERIOD);
     }
 }
 
@@ -75,11 +75,11 @@ pub fn start(level: LogLevel, format: LogFormat) -> LevelHandle {
         LogFormat::Text => true,
         LogFormat::Json => false,
     };
-    let repeats = Repeats::default();
+    let repeats = RepeatFilter::default();
     let registry = tracing_subscriber::registry().with(filter).with(repeats.clone());
     let started = if text {
         let layer = tracing_subscriber::fmt::layer()
-            .with_writer(move || OneLine { has_colours: terminal })
+            .with_writer(move || SingleLineWriter { has_colours: terminal })
             .with_target(false)
             .with_ansi(terminal);
         tracing::subscriber::set_global_default(registry.with(layer)).is_ok()
@@ -91,11 +91,11 @@ pub fn start(level: LogLevel, format: LogFormat) -> LevelHandle {
 
 /// Writes one text-format event, which arrives in a single write. Escapes control characters, so
 /// that client input cannot forge a log line.
-struct OneLine {
+struct SingleLineWriter {
     has_colours: bool,
 }
 
-impl std::io::Write for OneLine {
+impl std::io::Write for SingleLineWriter {
     fn write(&mut self, event: &[u8]) -> std::io::Result<usize> {
         const ESCAPE: u8 = 0x1b;
         let mut line = Vec::with_capacity(event.len());
@@ -116,21 +116,21 @@ impl std::io::Write for OneLine {
 }
 
 /// A warning that has not recurred for this long has ended.
-const QUIET: Duration = Duration::from_secs(10);
+const QUIET_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum number of distinct warnings tracked. Further ones are logged every time.
 const REPEATS_MAX: usize = 1000;
 
 /// Suppresses repeats of the same warning or error.
 #[derive(Clone, Default)]
-struct Repeats(Arc<Mutex<HashMap<String, Repeat>>>);
+struct RepeatFilter(Arc<Mutex<HashMap<String, Repeat>>>);
 
 struct Repeat {
     message: String,
     last: Instant,
-    held_back: u64,
+    suppressed: u64,
 }
 
-impl Repeats {
+impl RepeatFilter {
     /// Records an occurrence, and returns whether it should be logged.
     fn is_new(&self, text: &str, now: Instant) -> bool {
         // Ignore digits, so that messages that differ only in a file number, shard or time count as
@@ -139,21 +139,21 @@ impl Repeats {
         let mut repeats = self.0.lock();
         if let Some(repeat) = repeats.get_mut(&key) {
             repeat.last = now;
-            repeat.held_back += 1;
+            repeat.suppressed += 1;
             return false;
         }
         if repeats.len() < REPEATS_MAX {
-            repeats.insert(key, Repeat { message: text.to_owned(), last: now, held_back: 0 });
+            repeats.insert(key, Repeat { message: text.to_owned(), last: now, suppressed: 0 });
         }
         true
     }
 
-    fn tell_ended(&self, now: Instant) {
+    fn report_ended(&self, now: Instant) {
         let mut ended = Vec::new();
         self.0.lock().retain(|_, repeat| {
-            let is_over = now.saturating_duration_since(repeat.last) >= QUIET;
-            if is_over && repeat.held_back > 0 {
-                ended.push((std::mem::take(&mut repeat.message), repeat.held_back));
+            let is_over = now.saturating_duration_since(repeat.last) >= QUIET_PERIOD;
+            if is_over && repeat.suppressed > 0 {
+                ended.push((std::mem::take(&mut repeat.message), repeat.suppressed));
             }
             !is_over
         });
@@ -163,12 +163,12 @@ impl Repeats {
     }
 }
 
-impl<S: Subscriber> Layer<S> for Repeats {
+impl<S: Subscriber> Layer<S> for RepeatFilter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         if *event.metadata().level() > Level::WARN {
             return true;
         }
-        let mut text = Told::default();
+        let mut text = EventText::default();
         event.record(&mut text);
         self.is_new(&(text.message + &text.error), Instant::now())
     }
@@ -176,12 +176,12 @@ impl<S: Subscriber> Layer<S> for Repeats {
 
 /// An event's message and error, without the fields that identify its subject.
 #[derive(Default)]
-struct Told {
+struct EventText {
     message: String,
     error: String,
 }
 
-impl Visit for Told {
+impl Visit for EventText {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         match field.name() {
             "message" => _ = write!(self.message, "{value:?}"),
@@ -212,7 +212,7 @@ fn timestamp() -> String {
 
 fn render(event: &Event<'_>, timestamp: &str) -> String {
     let metadata = event.metadata();
-    let mut fields = Fields::default();
+    let mut fields = EcsFields::default();
     event.record(&mut fields);
     let mut line = Map::new();
     line.insert("@timestamp".to_owned(), timestamp.into());
@@ -238,12 +238,12 @@ fn level_name(level: &Level) -> &'static str {
 }
 
 #[derive(Default)]
-struct Fields {
+struct EcsFields {
     message: String,
     others: Map<String, Value>,
 }
 
-impl Fields {
+impl EcsFields {
     fn insert(&mut self, field: &Field, value: Value) {
         // Names with a dot are ECS fields. All others go into the `corering` namespace.
         let name = field.name();
@@ -252,7 +252,7 @@ impl Fields {
     }
 }
 
-impl Visit for Fields {
+impl Visit for EcsFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if field.name() == "message" {
             let _ = write!(self.message, "{value:?}");
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn events_have_the_names_of_ecs() {
+    fn events_use_ecs_field_names() {
         let captured = Captured::default();
         let subscriber = tracing_subscriber::registry().with(captured.clone());
         tracing::subscriber::with_default(subscriber, || {
@@ -311,8 +311,8 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_again_and_again_is_told_when_it_begins_and_when_it_is_over() {
-        let (captured, repeats) = (Captured::default(), Repeats::default());
+    fn a_repeated_warning_is_logged_when_it_starts_and_ends() {
+        let (captured, repeats) = (Captured::default(), RepeatFilter::default());
         let subscriber = tracing_subscriber::registry().with(repeats.clone()).with(captured.clone());
         tracing::subscriber::with_default(subscriber, || {
             for shard in 0..17 {
@@ -320,8 +320,8 @@ mod tests {
                 tracing::info!(shard, "not a warning");
             }
             tracing::warn!(error = "another", "a checkpoint failed");
-            repeats.tell_ended(Instant::now());
-            repeats.tell_ended(Instant::now() + QUIET);
+            repeats.report_ended(Instant::now());
+            repeats.report_ended(Instant::now() + QUIET_PERIOD);
             tracing::warn!(error = "another", "a checkpoint failed");
         });
         let lines = captured.0.lock();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timestamp_is_in_the_form_of_rfc_3339() {
+    fn timestamps_are_rfc_3339() {
         let text = timestamp();
         assert!(text.ends_with('Z') && text.len() >= 20 && text.as_bytes()[10] == b'T', "{text}");
     }

@@ -50,7 +50,7 @@ fn main() {
 
 fn serve(matches: &clap::ArgMatches) -> Result<(), Failure> {
     let file = matches.get_one::<PathBuf>("config").cloned();
-    let config::Loaded { settings, warnings } =
+    let config::LoadedSettings { settings, warnings } =
         config::load(file.as_deref(), utf8_variables(), cli::flags_given(matches)).map_err(Failure::usage)?;
     if matches.get_flag("check") {
         // Warnings first: they may explain an error.

@@ -12,9 +12,9 @@ pub struct Memory {
     pub rss: u64,
     pub peak_rss: u64,
     /// Anonymous resident memory. Excludes file mappings, which the kernel can reclaim at any time.
-    pub own: u64,
+    pub anonymous: u64,
     /// Virtual address space, whether or not it is backed by memory.
-    pub addresses: u64,
+    pub virtual_size: u64,
     pub system: u64,
 }
 
@@ -53,8 +53,8 @@ impl Process {
         Memory {
             rss: bytes(status.vmrss),
             peak_rss: bytes(status.vmhwm),
-            own: bytes(status.rssanon),
-            addresses: bytes(status.vmsize),
+            anonymous: bytes(status.rssanon),
+            virtual_size: bytes(status.vmsize),
             system,
         }
     }
@@ -72,8 +72,8 @@ impl Process {
     }
 
     pub fn disk(dir: &Path) -> Option<Disk> {
-        let found = rustix::fs::statvfs(dir).ok()?;
-        Some(Disk { free: found.f_bavail * found.f_frsize, size: found.f_blocks * found.f_frsize })
+        let stats = rustix::fs::statvfs(dir).ok()?;
+        Some(Disk { free: stats.f_bavail * stats.f_frsize, size: stats.f_blocks * stats.f_frsize })
     }
 
     pub fn descriptors() -> Descriptors {
@@ -119,15 +119,15 @@ mod tests {
     fn this_process_uses_memory_and_time() {
         let memory = Process::memory();
         assert!(memory.rss > 100_000 && memory.peak_rss >= memory.rss && memory.system > memory.rss, "{memory:?}");
-        assert!(memory.own > 0 && memory.own <= memory.rss && memory.addresses > memory.rss, "{memory:?}");
+        assert!(memory.anonymous > 0 && memory.anonymous <= memory.rss && memory.virtual_size > memory.rss, "{memory:?}");
         let disk = Process::disk(Path::new("/")).unwrap();
         assert!(disk.size > 0 && disk.free <= disk.size, "{disk:?}");
         let descriptors = Process::descriptors();
         assert!((3..=descriptors.max).contains(&descriptors.open), "{descriptors:?}");
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs_f64();
         assert!((now - 86_400.0..now + 2.0).contains(&Process::started().unwrap()));
-        let began = std::time::Instant::now();
-        while began.elapsed().as_millis() < 50 {
+        let started = std::time::Instant::now();
+        while started.elapsed().as_millis() < 50 {
             std::hint::spin_loop();
         }
         assert!(Process::cpu_times().user > 0.0);

@@ -23,13 +23,13 @@ use corering_base::pending::Pending;
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, LocalFuture, RingUse};
 
-use crate::client::{Client, Shared};
-use crate::open::{Running, Serving, open};
-use crate::pulse;
+use crate::client::{Client, ClientShared};
+use crate::open::{RunningShards, OpenDb, open};
+use crate::copy_detector;
 use crate::report::{OpenReport, ShardStats, Stats};
 use crate::shard::service::SpawnTask;
 use crate::watch::dispatch::dispatch;
-use crate::{wall, warden};
+use crate::{wall_clock, session_reaper};
 
 /// An open database.
 ///
@@ -38,15 +38,15 @@ use crate::{wall, warden};
 /// [`Engine::client`].
 #[derive(Clone)]
 pub struct Engine {
-    inner: Arc<Inner>,
+    inner: Arc<EngineInner>,
 }
 
-struct Inner {
+struct EngineInner {
     client: Client,
-    shared: Arc<Shared>,
+    shared: Arc<ClientShared>,
     spawns: Vec<Arc<Mailbox<SpawnTask>>>,
     /// Taken by the first call that closes the database.
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<RunningShards>>,
     report: OpenReport,
     path: PathBuf,
     io: RingUse,
@@ -69,7 +69,7 @@ impl Engine {
         let path = path.as_ref();
         let host: Arc<dyn Host> = Arc::new(if options.read_only {
             let original = Machine::new(path, false)?;
-            Machine::apart_from(path, &is_table, check::lock(&original.fs())?)?
+            Machine::with_scratch_copy(path, &is_table, check::lock(&original.fs())?)?
         } else {
             Machine::new(path, options.create_if_missing)?
         });
@@ -80,10 +80,10 @@ impl Engine {
     pub async fn open_on(host: Arc<dyn Host>, options: Options) -> Result<Engine> {
         // A read-only open works on a temporary copy, whose log positions must not reach the
         // archive.
-        let kept_log = options.keep_log.as_ref().filter(|_| !options.read_only);
-        let kept_log = kept_log.map(|dir| host.fs_at(dir)).transpose()?;
-        let serving = open(&host, options).await?;
-        let mut engine = Engine::of(host, serving, kept_log)?;
+        let archive_dir = options.keep_log.as_ref().filter(|_| !options.read_only);
+        let archive_dir = archive_dir.map(|dir| host.fs_at(dir)).transpose()?;
+        let opened = open(&host, options).await?;
+        let mut engine = Engine::from_open_db(host, opened, archive_dir)?;
         // Start the archive before the first write. The report says whether it has a gap.
         let archive_error = engine.inner.backups.seal_archive().await.err();
         let archive_gap = engine.backup_stats().archive.and_then(|archive| archive.gap);
@@ -93,22 +93,22 @@ impl Engine {
     }
 
     /// Wraps a database whose shards are running, and starts its background tasks.
-    pub(crate) fn of(host: Arc<dyn Host>, serving: Serving, kept_log: Option<Arc<dyn Fs>>) -> Result<Engine> {
-        let Serving { shared, spawns, pulse, report, running } = serving;
+    pub(crate) fn from_open_db(host: Arc<dyn Host>, opened: OpenDb, archive_dir: Option<Arc<dyn Fs>>) -> Result<Engine> {
+        let OpenDb { shared, spawns, copy_detector: pulse, report, running } = opened;
         let client = Client::new(Arc::clone(&shared));
         let (path, io) = (host.fs().root(), host.ring_use());
         let running = Mutex::new(Some(running));
-        let inner = Inner { client, shared, spawns, running, report, path, io, host, backups: Backups::new() };
+        let inner = EngineInner { client, shared, spawns, running, report, path, io, host, backups: Backups::new() };
         let engine = Engine { inner: Arc::new(inner) };
-        engine.spawn_on(ShardId(0), |local| Box::pin(warden::watch(local)))?;
+        engine.spawn_on(ShardId(0), |local| Box::pin(session_reaper::run(local)))?;
         engine.spawn_on(ShardId(0), |local| Box::pin(dispatch(local)))?;
         let root = Arc::clone(&engine.inner.shared.root);
-        engine.spawn_on(ShardId(0), |local| Box::pin(wall::keep(local, root)))?;
+        engine.spawn_on(ShardId(0), |local| Box::pin(wall_clock::persist_clock(local, root)))?;
         if let Some(pulse) = pulse {
             let shards = engine.inner.shared.shards.clone();
-            engine.spawn_on(ShardId(0), |local| Box::pin(pulse::keep(local, pulse, shards)))?;
+            engine.spawn_on(ShardId(0), |local| Box::pin(copy_detector::run_copy_detector(local, pulse, shards)))?;
         }
-        if let Some(dir) = kept_log {
+        if let Some(dir) = archive_dir {
             engine.inner.backups.start_archive(&*engine.inner.host, engine.client(), dir)?;
         }
         Ok(engine)
@@ -165,18 +165,18 @@ impl Engine {
     ///
     /// Fails if the database is read-only.
     pub fn compact(&self) -> Result<()> {
-        self.inner.shared.check_writes()?;
+        self.inner.shared.check_writable()?;
         self.checkpoint()?;
-        self.inner.client.merge().wait()
+        self.inner.client.compact().wait()
     }
 
     /// Async version of [`Engine::compact`].
     pub fn compact_async(&self) -> LocalFuture<'static, Result<()>> {
         let (client, shared) = (self.inner.client.clone(), Arc::clone(&self.inner.shared));
         Box::pin(async move {
-            shared.check_writes()?;
+            shared.check_writable()?;
             client.checkpoint().await?;
-            client.merge().await
+            client.compact().await
         })
     }
 
@@ -194,7 +194,7 @@ impl Engine {
     /// With `None`, the default after opening, the thread of each key's shard does it.
     pub fn make_durable_on(&self, shard: Option<ShardId>) {
         if let Some(handle) = self.inner.shared.shards.first() {
-            handle.journal.write_from(shard);
+            handle.journal.set_writer_shard(shard);
         }
     }
 
@@ -225,7 +225,7 @@ impl Engine {
     pub fn close(&self) -> Result<()> {
         let backups = futures_lite::future::block_on(self.inner.backups.close());
         let closed = match self.inner.begin_close() {
-            Some(running) => futures_lite::future::block_on(running.end(true)),
+            Some(running) => futures_lite::future::block_on(running.wait_for_shutdown(true)),
             None => Ok(()),
         };
         backups.join();
@@ -236,7 +236,7 @@ impl Engine {
     pub async fn close_async(&self) -> Result<()> {
         let backups = self.inner.backups.close().await;
         let closed = match self.inner.begin_close() {
-            Some(running) => running.end(false).await,
+            Some(running) => running.wait_for_shutdown(false).await,
             None => Ok(()),
         };
         backups.ended().await;
@@ -244,8 +244,8 @@ impl Engine {
     }
 }
 
-impl Inner {
-    fn begin_close(&self) -> Option<Running> {
+impl EngineInner {
+    fn begin_close(&self) -> Option<RunningShards> {
         self.shared.close();
         let running = self.running.lock().take()?;
         self.shared.hub.end(&Error::Closed);
@@ -257,7 +257,7 @@ impl Inner {
     }
 }
 
-impl Drop for Inner {
+impl Drop for EngineInner {
     fn drop(&mut self) {
         let backups = self.backups.cancel();
         let Some(running) = self.begin_close() else { return };

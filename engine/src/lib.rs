@@ -11,14 +11,14 @@ pub mod check;
 pub mod client;
 pub mod engine;
 mod open;
-mod pulse;
+mod copy_detector;
 pub mod replication;
 pub mod report;
 pub mod root;
 pub mod salvage;
 pub mod shard;
-mod wall;
-mod warden;
+mod wall_clock;
+mod session_reaper;
 pub mod watch;
 mod write_batch;
 
@@ -38,11 +38,11 @@ pub use client::{
     PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,
 };
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
-pub use corering_base::crowd::{Awaited, Wakes};
+pub use corering_base::wait_group::{Awaited, Wakes};
 pub use engine::{Engine, Local};
 pub use error::{Error, Poisoned, Result, Stage};
-pub use ids::{CommitTs, Expiry, FencingToken, Keyspace, Kind, Life, Lsn, SessionId, ShardId, Token};
-pub use lock::look::{LockInfo, WaitInfo};
+pub use ids::{CommitTs, Expiry, FencingToken, Keyspace, Kind, Epoch, Lsn, SessionId, ShardId, Token};
+pub use lock::inspect::{LockInfo, WaitInfo};
 pub use lock::sessions::{LockLost, SessionInfo};
 pub use lock::table::Hold;
 pub use lock::{AskId, Grant, Guard, LockError, Mode, SessionKey};

@@ -5,7 +5,7 @@ use std::fmt;
 use corering_base::error::Error;
 use corering_base::ids::{CommitTs, ShardId};
 use corering_runtime::RingUse;
-use corering_txn::fate::Decided;
+use corering_txn::outcome::Decided;
 use corering_txn::stats::TxStats;
 
 use crate::backup::{ArchiveGap, BackupStats};
@@ -17,7 +17,7 @@ use crate::shard::{Counters, ShardHandle, Stages};
 
 /// What recovery did before the shards started serving.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct RecoveryOutcome {
     pub resharded: Option<Resharded>,
     pub decided: Decided,
 }
@@ -40,8 +40,8 @@ pub struct OpenReport {
 }
 
 impl OpenReport {
-    pub fn new(db_id: u64, shards: Vec<ShardReport>, found: Found) -> OpenReport {
-        let Found { resharded, decided } = found;
+    pub fn new(db_id: u64, shards: Vec<ShardReport>, outcome: RecoveryOutcome) -> OpenReport {
+        let RecoveryOutcome { resharded, decided } = outcome;
         OpenReport { db_id, shards, resharded, decided, archive_gap: None, archive_error: None }
     }
 
@@ -198,7 +198,7 @@ impl ShardStats {
                 log_file_bytes: core.log().file_bytes(),
                 tables: tables.table_count(),
                 table_bytes: tables.bytes(),
-                unpacked_bytes: tables.tables().map(|table| table.shelf().bytes()).sum(),
+                unpacked_bytes: tables.tables().map(|table| table.cache().bytes()).sum(),
                 runs: tables.runs().len() as u64,
                 damaged_blocks: tables.damaged_blocks(),
                 expired_keys: core.expired_keys,

@@ -15,22 +15,22 @@ use corering_format::superblock::Superblock;
 use corering_runtime::{Clock, Host};
 use parking_lot::Mutex;
 
-use crate::wall::WallClock;
+use crate::wall_clock::WallClock;
 
 /// Commit numbers reserved ahead. At two million commits per second, they last half an hour without
 /// a checkpoint.
-const RESERVE: u64 = 1 << 32;
+const RESERVED_COMMITS: u64 = 1 << 32;
 /// Commit numbers that a leader reserves per shard. This is several times the commits that fit into
 /// a shard's log buffer, where they wait until Raft commits them. A failover skips the reservation,
 /// so it is limited to one second of [`COMMITS_PER_MS`]. A group's numbers then stay near the
 /// clock, which is all that a restore knows about failovers since its backup.
-const RESERVE_OF_SHARD: u64 = 1 << 20;
+const LEADER_RESERVE_PER_SHARD: u64 = 1 << 20;
 /// Extra commit numbers that a replica records beyond a reservation, so that it seldom saves the
 /// superblock.
 const REPLICA_SLACK: u64 = 1 << 20;
 /// An epoch's commit numbers start at the wall clock's milliseconds times this, or a million per
 /// second. See [`Root::begin_epoch`].
-const COMMITS_OF_A_MS: u64 = 1 << 10;
+const COMMITS_PER_MS: u64 = 1 << 10;
 /// A clock beyond the year 2109 is wrong. The cap also keeps commit numbers below 2^53, for clients
 /// whose numbers are doubles.
 const CLOCK_MS_MAX: u64 = 1 << 42;
@@ -38,36 +38,36 @@ const CLOCK_MS_MAX: u64 = 1 << 42;
 /// How far a restored database's commit numbers start above both the original's known reservation
 /// and the wall clock. Each later crash of the original may have skipped [`RESERVED_COMMITS`]
 /// numbers.
-const AHEAD_OF_ORIGINAL: u64 = 1 << 40;
+const RESTORE_COMMIT_GAP: u64 = 1 << 40;
 
 /// Returns a commit number above every commit number and fencing token that the `original` database
 /// may have issued so far, unless it has crashed hundreds of times since.
-pub fn behind_all_given_out(original: &Superblock, last: CommitTs, now_ms: u64) -> CommitTs {
-    let known = original.reserved_commits.max(last).max(by_clock(now_ms));
-    CommitTs(known.0 + AHEAD_OF_ORIGINAL)
+pub fn above_all_issued(original: &Superblock, last: CommitTs, now_ms: u64) -> CommitTs {
+    let known = original.reserved_commits.max(last).max(commit_ts_from_clock(now_ms));
+    CommitTs(known.0 + RESTORE_COMMIT_GAP)
 }
 
 /// Returns how many commit numbers a leader with `shards` shards reserves with each proposal.
 pub fn leader_reserve(shards: usize) -> u64 {
-    shards as u64 * RESERVE_OF_SHARD
+    shards as u64 * LEADER_RESERVE_PER_SHARD
 }
 
-fn by_clock(now_ms: u64) -> CommitTs {
-    CommitTs(now_ms.min(CLOCK_MS_MAX) * COMMITS_OF_A_MS)
+fn commit_ts_from_clock(now_ms: u64) -> CommitTs {
+    CommitTs(now_ms.min(CLOCK_MS_MAX) * COMMITS_PER_MS)
 }
 
 /// The superblock of an open database.
 pub struct Root {
-    kept: Mutex<(MirrorFile, Superblock)>,
+    state: Mutex<(MirrorFile, Superblock)>,
     boot: u64,
     /// The longest unsynced lease that is durably recorded for this boot. Read without the lock.
     promised_ms: AtomicU64,
     clock: Arc<WallClock>,
     /// The identity of the superblock's file, or zero if it is unknown.
-    place: u64,
+    file_identity: u64,
     /// End of the grace period after a machine crash, on the monotonic clock. Until then a lock may
     /// be held that was never on disk.
-    closed_until_ms: u64,
+    grace_until_ms: u64,
 }
 
 impl Root {
@@ -75,15 +75,15 @@ impl Root {
     pub fn new(host: &Arc<dyn Host>, clock: Arc<dyn Clock>, mirror: MirrorFile, record: Superblock) -> Root {
         let boot = host.boot();
         let clock = Arc::new(WallClock::new(clock, record.latest_ms, record.set_backs));
-        let closed_until_ms = clock.monotonic_ms() + lost_ms(&record, boot);
-        let place = mirror.place();
-        let kept = Mutex::new((mirror, record));
-        Root { kept, boot, promised_ms: AtomicU64::new(0), clock, place, closed_until_ms }
+        let grace_until_ms = clock.monotonic_ms() + lost_lease_ms(&record, boot);
+        let file_identity = mirror.identity();
+        let state = Mutex::new((mirror, record));
+        Root { state, boot, promised_ms: AtomicU64::new(0), clock, file_identity, grace_until_ms }
     }
 
     /// Returns whether the database is a file-by-file copy of one that was not closed.
     pub fn is_copy(&self) -> bool {
-        self.record().is_copied_to(self.place)
+        self.record().is_copied_to(self.file_identity)
     }
 
     pub fn clock(&self) -> Arc<WallClock> {
@@ -91,12 +91,12 @@ impl Root {
     }
 
     pub fn record(&self) -> Superblock {
-        self.kept.lock().1
+        self.state.lock().1
     }
 
     /// Updates the superblock durably. After a failure the old one stays in effect.
     pub fn change(&self, change: impl FnOnce(&mut Superblock)) -> Result<Superblock> {
-        let (mirror, record) = &mut *self.kept.lock();
+        let (mirror, record) = &mut *self.state.lock();
         let mut changed = *record;
         change(&mut changed);
         if changed != *record {
@@ -113,17 +113,17 @@ impl Root {
     /// clock was set back, it is also above all numbers issued by a database of which this one is
     /// an older copy. The logs must already hold the journal's records. New journal records carry
     /// `journal_salt`.
-    pub fn begin_life(&self, found: CommitTs, journal_salt: u64) -> Result<(Superblock, CommitTs)> {
-        let start = found.max(self.record().reserved_commits).max(by_clock(self.clock.wall_ms()));
-        let (latest_ms, set_backs) = self.clock.noted(start);
+    pub fn begin_epoch(&self, recovered: CommitTs, journal_salt: u64) -> Result<(Superblock, CommitTs)> {
+        let start = recovered.max(self.record().reserved_commits).max(commit_ts_from_clock(self.clock.wall_ms()));
+        let (latest_ms, set_backs) = self.clock.persistent_state(start);
         let record = self.change(|record| {
             (record.latest_ms, record.set_backs) = (latest_ms, set_backs);
-            record.life = record.life.next();
+            record.epoch = record.epoch.next();
             record.journal_salt = journal_salt;
-            (record.place, record.is_noted) = (self.place, true);
-            record.reserved_commits = CommitTs(start.0 + reserve_of(record));
+            (record.file_identity, record.has_segment_markers) = (self.file_identity, true);
+            record.reserved_commits = CommitTs(start.0 + epoch_reserve(record));
             // Only once per boot: sessions that are created afterwards have lost nothing.
-            if lost_ms(record, self.boot) > 0 && record.sessions_lost_boot != self.boot {
+            if lost_lease_ms(record, self.boot) > 0 && record.sessions_lost_boot != self.boot {
                 (record.sessions_lost, record.sessions_lost_boot) = (start, self.boot);
             }
         })?;
@@ -134,18 +134,18 @@ impl Root {
     /// far fewer than half of the reserved numbers are used between two checkpoints.
     pub fn reserve_ahead_of(&self, last: CommitTs) -> Result<()> {
         let record = self.record();
-        if record.is_copy_of_group {
+        if record.is_replica {
             // The log entries with these reservations are about to be dropped.
-            return self.note_reserved(CommitTs(last.0 + leader_reserve(record.shards.into())));
+            return self.record_reserved(CommitTs(last.0 + leader_reserve(record.shards.into())));
         }
-        if last.0 + RESERVE / 2 < record.reserved_commits.0 {
+        if last.0 + RESERVED_COMMITS / 2 < record.reserved_commits.0 {
             return Ok(());
         }
-        self.change(|record| record.reserved_commits = CommitTs(last.0 + RESERVE)).map(drop)
+        self.change(|record| record.reserved_commits = CommitTs(last.0 + RESERVED_COMMITS)).map(drop)
     }
 
     /// Records that another replica may have issued commit numbers up to `reserved`.
-    pub fn note_reserved(&self, reserved: CommitTs) -> Result<()> {
+    pub fn record_reserved(&self, reserved: CommitTs) -> Result<()> {
         if reserved <= self.record().reserved_commits {
             return Ok(());
         }
@@ -153,19 +153,19 @@ impl Root {
     }
 
     /// Persists the current time and the clock's set-backs. Returns the persisted time.
-    pub fn note_time(&self) -> Result<u64> {
-        let (latest_ms, set_backs) = self.clock.noted(CommitTs::MAX);
+    pub fn persist_time(&self) -> Result<u64> {
+        let (latest_ms, set_backs) = self.clock.persistent_state(CommitTs::MAX);
         self.change(|record| (record.latest_ms, record.set_backs) = (latest_ms, set_backs)).map(|_| latest_ms)
     }
 
     /// Durably records that a lock may be held for up to `lease_ms` without being on disk.
-    pub fn promise_unsynced(&self, lease_ms: u64) -> Result<()> {
+    pub fn record_unsynced_lease(&self, lease_ms: u64) -> Result<()> {
         if lease_ms <= self.promised_ms.load(Ordering::Acquire) {
             return Ok(());
         }
         let record = self.record();
         // The previous boot stays on record during its grace period.
-        let boot = if self.is_waiting() { record.boot } else { self.boot };
+        let boot = if self.in_grace_period() { record.boot } else { self.boot };
         let record = if lease_ms <= record.unsynced_lease_ms && boot == record.boot {
             record
         } else {
@@ -180,24 +180,24 @@ impl Root {
         Ok(())
     }
 
-    pub fn closed_until_ms(&self) -> u64 {
-        self.closed_until_ms
+    pub fn grace_until_ms(&self) -> u64 {
+        self.grace_until_ms
     }
 
     /// Returns whether leases of a previous boot may still be running.
-    fn is_waiting(&self) -> bool {
-        self.clock.monotonic_ms() < self.closed_until_ms
+    fn in_grace_period(&self) -> bool {
+        self.clock.monotonic_ms() < self.grace_until_ms
     }
 
     /// Ends the epoch. All its commits must be on disk, in the logs and tables.
-    pub fn end_life(&self, last: CommitTs) -> Result<()> {
-        let waiting = self.is_waiting();
-        let (latest_ms, set_backs) = self.clock.noted(last);
+    pub fn end_epoch(&self, last: CommitTs) -> Result<()> {
+        let in_grace_period = self.in_grace_period();
+        let (latest_ms, set_backs) = self.clock.persistent_state(last);
         self.change(|record| {
-            (record.journal_salt, record.place) = (0, 0);
+            (record.journal_salt, record.file_identity) = (0, 0);
             (record.latest_ms, record.set_backs) = (latest_ms, set_backs);
             record.reserved_commits = last;
-            if !waiting {
+            if !in_grace_period {
                 record.unsynced_lease_ms = 0;
             }
         })
@@ -206,11 +206,11 @@ impl Root {
 }
 
 /// Returns how many commit numbers a new epoch reserves.
-fn reserve_of(record: &Superblock) -> u64 {
-    if record.is_copy_of_group { leader_reserve(record.shards.into()) + REPLICA_SLACK } else { RESERVE }
+fn epoch_reserve(record: &Superblock) -> u64 {
+    if record.is_replica { leader_reserve(record.shards.into()) + REPLICA_SLACK } else { RESERVED_COMMITS }
 }
 
 /// Returns the longest lock lease that may have been lost when another boot ended, or zero.
-fn lost_ms(record: &Superblock, boot: u64) -> u64 {
+fn lost_lease_ms(record: &Superblock, boot: u64) -> u64 {
     if record.boot == boot { 0 } else { record.unsynced_lease_ms }
 }

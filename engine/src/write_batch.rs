@@ -6,7 +6,7 @@
 use corering_base::ids::{Expiry, Keyspace, Kind};
 use corering_format::block::Op;
 use corering_format::record::OpRef;
-use corering_lsm::collection::recent::Ticket;
+use corering_lsm::collection::recent::CacheTicket;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
@@ -16,40 +16,40 @@ const UNUSED_MIN: usize = 64 << 10;
 /// Where a write is applied. Only collection edits and their pages go to a single destination
 /// (`shard/edits.rs`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Goes {
-    Everywhere,
-    ToLog,
-    ToMemory,
+pub(crate) enum Destination {
+    LogAndMemory,
+    LogOnly,
+    MemoryOnly,
 }
 
 /// An iterator over writes and their destinations.
-pub(crate) trait Bound<'a>: Iterator<Item = (OpRef<'a>, Goes)> + Clone {
+pub(crate) trait RoutedOps<'a>: Iterator<Item = (OpRef<'a>, Destination)> + Clone {
     #[inline(always)]
     fn logged(self) -> impl Iterator<Item = OpRef<'a>> + Clone {
-        self.filter_map(|(op, goes)| (goes != Goes::ToMemory).then_some(op))
+        self.filter_map(|(op, destination)| (destination != Destination::MemoryOnly).then_some(op))
     }
 
     #[inline(always)]
-    fn kept(self) -> impl Iterator<Item = OpRef<'a>> + Clone {
-        self.filter_map(|(op, goes)| (goes != Goes::ToLog).then_some(op))
+    fn in_memory(self) -> impl Iterator<Item = OpRef<'a>> + Clone {
+        self.filter_map(|(op, destination)| (destination != Destination::LogOnly).then_some(op))
     }
 }
 
-impl<'a, I: Iterator<Item = (OpRef<'a>, Goes)> + Clone> Bound<'a> for I {}
+impl<'a, I: Iterator<Item = (OpRef<'a>, Destination)> + Clone> RoutedOps<'a> for I {}
 
 /// The position of one write in the buffer, and its metadata.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct WriteSlot {
     /// Offset of the key. The value follows it directly.
     start: usize,
     key_len: usize,
     /// `None` for a delete.
     put: Option<Put>,
     keyspace: Keyspace,
-    goes: Goes,
+    destination: Destination,
 }
 
-impl Place {
+impl WriteSlot {
     /// Returns the total length of the key and the value.
     fn byte_len(&self) -> usize {
         self.key_len + self.put.map_or(0, |put| put.value_len)
@@ -70,13 +70,13 @@ struct Put {
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     bytes: Vec<u8>,
-    places: Vec<Place>,
+    slots: Vec<WriteSlot>,
     /// Bytes in `bytes` that belong to replaced writes.
     unused: usize,
     /// The tag of the client that writes the batch; see `Client::marked`.
-    pub(crate) mark: u64,
+    pub(crate) writer_tag: u64,
     /// The collection that this batch's operation leaves cached for later operations.
-    pub(crate) recent: Ticket,
+    pub(crate) cache_ticket: CacheTicket,
     /// Number of leading writes that are known to have distinct keys.
     distinct: usize,
 }
@@ -90,13 +90,13 @@ impl WriteBatch {
     /// Creates an empty batch with capacity for `writes` writes and `bytes` total bytes of keys and
     /// values.
     pub fn with_capacity(writes: usize, bytes: usize) -> WriteBatch {
-        WriteBatch { bytes: Vec::with_capacity(bytes), places: Vec::with_capacity(writes), ..WriteBatch::default() }
+        WriteBatch { bytes: Vec::with_capacity(bytes), slots: Vec::with_capacity(writes), ..WriteBatch::default() }
     }
 
     /// Reserves capacity for additional writes and bytes.
     pub(crate) fn reserve(&mut self, writes: usize, bytes: usize) {
         self.bytes.reserve(bytes);
-        self.places.reserve(writes);
+        self.slots.reserve(writes);
     }
 
     /// Adds a put of plain bytes that do not expire.
@@ -124,52 +124,52 @@ impl WriteBatch {
     /// Declares that the writes so far have distinct keys, which saves the search for duplicates.
     /// If a key does occur twice, watches report both writes.
     pub fn promise_distinct_keys(&mut self) {
-        self.distinct = self.places.len();
+        self.distinct = self.slots.len();
     }
 
     pub(crate) fn push(&mut self, op: OpRef<'_>) -> &mut WriteBatch {
-        let place = self.store(op);
-        self.places.push(place);
+        let slot = self.store(op);
+        self.slots.push(slot);
         self
     }
 
     /// Replaces the write at index `at` and returns the old write's length in bytes. However often
     /// writes are replaced, the batch takes at most about twice the memory of its live writes.
     pub(crate) fn replace(&mut self, at: usize, op: OpRef<'_>) -> usize {
-        let place = self.places[at];
-        let old = place.byte_len();
-        debug_assert_eq!((place.keyspace, self.key(&place)), (op.keyspace, op.key), "a replacement has the same key");
-        if let (Some(put), Op::Put { kind, expiry, value }) = (place.put, op.change)
+        let slot = self.slots[at];
+        let old = slot.byte_len();
+        debug_assert_eq!((slot.keyspace, self.key(&slot)), (op.keyspace, op.key), "a replacement has the same key");
+        if let (Some(put), Op::Put { kind, expiry, value }) = (slot.put, op.change)
             && put.value_len == value.len()
         {
-            let start = place.start + place.key_len;
+            let start = slot.start + slot.key_len;
             self.bytes[start..start + value.len()].copy_from_slice(value);
-            self.places[at].put = Some(Put { value_len: value.len(), kind, expiry });
+            self.slots[at].put = Some(Put { value_len: value.len(), kind, expiry });
             return old;
         }
-        self.places[at] = self.store(op);
+        self.slots[at] = self.store(op);
         self.unused += old;
         // Compacting then costs no more than writing the replaced bytes did.
-        if self.unused > UNUSED_MIN + self.byte_len() + self.places.len() * size_of::<Place>() {
-            self.close_up();
+        if self.unused > UNUSED_MIN + self.byte_len() + self.slots.len() * size_of::<WriteSlot>() {
+            self.compact();
         }
         old
     }
 
     /// Frees the memory of replaced writes.
-    fn close_up(&mut self) {
+    fn compact(&mut self) {
         // The buffer grows by as much again before the next compaction.
         let mut bytes = Vec::with_capacity(2 * self.byte_len() + UNUSED_MIN);
-        for place in &mut self.places {
+        for slot in &mut self.slots {
             let start = bytes.len();
-            bytes.extend_from_slice(&self.bytes[place.start..place.start + place.byte_len()]);
-            place.start = start;
+            bytes.extend_from_slice(&self.bytes[slot.start..slot.start + slot.byte_len()]);
+            slot.start = start;
         }
         self.bytes = bytes;
         self.unused = 0;
     }
 
-    fn store(&mut self, op: OpRef<'_>) -> Place {
+    fn store(&mut self, op: OpRef<'_>) -> WriteSlot {
         let OpRef { keyspace, key, change } = op;
         let start = self.bytes.len();
         self.bytes.reserve(op.byte_len());
@@ -181,12 +181,12 @@ impl WriteBatch {
             }
             Op::Delete => None,
         };
-        Place { start, key_len: key.len(), put, keyspace, goes: Goes::Everywhere }
+        WriteSlot { start, key_len: key.len(), put, keyspace, destination: Destination::LogAndMemory }
     }
 
     /// Returns the number of writes.
     pub fn len(&self) -> usize {
-        self.places.len()
+        self.slots.len()
     }
 
     /// Returns the keys of all writes, in order.
@@ -196,13 +196,13 @@ impl WriteBatch {
 
     /// Returns whether the batch has no writes.
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.slots.is_empty()
     }
 
     /// Removes all writes, but keeps the allocated memory for reuse.
     pub fn clear(&mut self) {
         self.bytes.clear();
-        self.places.clear();
+        self.slots.clear();
         self.distinct = 0;
         self.unused = 0;
     }
@@ -213,73 +213,73 @@ impl WriteBatch {
     }
 
     pub(crate) fn ops(&self) -> impl Iterator<Item = OpRef<'_>> + Clone {
-        self.places.iter().map(|place| self.op(place))
+        self.slots.iter().map(|slot| self.op(slot))
     }
 
-    pub(crate) fn bound(&self) -> impl Bound<'_> {
-        self.places.iter().map(|place| (self.op(place), place.goes))
+    pub(crate) fn routed_ops(&self) -> impl RoutedOps<'_> {
+        self.slots.iter().map(|slot| (self.op(slot), slot.destination))
     }
 
-    pub(crate) fn goes(&self, at: usize) -> Goes {
-        self.places[at].goes
+    pub(crate) fn destination(&self, at: usize) -> Destination {
+        self.slots[at].destination
     }
 
-    pub(crate) fn send(&mut self, at: usize, goes: Goes) {
-        self.places[at].goes = goes;
+    pub(crate) fn set_destination(&mut self, at: usize, destination: Destination) {
+        self.slots[at].destination = destination;
     }
 
     pub(crate) fn at(&self, at: usize) -> OpRef<'_> {
-        self.op(&self.places[at])
+        self.op(&self.slots[at])
     }
 
     pub(crate) fn key_at(&self, at: usize) -> (Keyspace, &[u8]) {
-        let place = &self.places[at];
-        (place.keyspace, self.key(place))
+        let slot = &self.slots[at];
+        (slot.keyspace, self.key(slot))
     }
 
-    fn key(&self, place: &Place) -> &[u8] {
-        &self.bytes[place.start..place.start + place.key_len]
+    fn key(&self, slot: &WriteSlot) -> &[u8] {
+        &self.bytes[slot.start..slot.start + slot.key_len]
     }
 
-    fn op(&self, place: &Place) -> OpRef<'_> {
-        let change = match place.put {
+    fn op(&self, slot: &WriteSlot) -> OpRef<'_> {
+        let change = match slot.put {
             Some(Put { value_len, kind, expiry }) => {
-                let start = place.start + place.key_len;
+                let start = slot.start + slot.key_len;
                 Op::Put { kind, expiry, value: &self.bytes[start..start + value_len] }
             }
             None => Op::Delete,
         };
-        OpRef { keyspace: place.keyspace, key: self.key(place), change }
+        OpRef { keyspace: slot.keyspace, key: self.key(slot), change }
     }
 
     /// Removes all but the last write of each key, preserving order. A secret seed prevents hash
     /// flooding.
     pub(crate) fn keep_last_of_each_key(&mut self, seed: u64) {
-        if self.places.len() <= self.distinct.max(1) {
+        if self.slots.len() <= self.distinct.max(1) {
             return;
         }
         let hash = |at: usize| {
             let (keyspace, key) = self.key_at(at);
             keyspace.hash(key, seed)
         };
-        let mut last: HashTable<usize> = HashTable::with_capacity(self.places.len());
-        let mut gone = Vec::new();
-        for at in 0..self.places.len() {
-            match last.entry(hash(at), |known| self.key_at(*known) == self.key_at(at), |known| hash(*known)) {
-                Entry::Occupied(mut known) => gone.push(std::mem::replace(known.get_mut(), at)),
+        let mut last: HashTable<usize> = HashTable::with_capacity(self.slots.len());
+        let mut superseded = Vec::new();
+        for at in 0..self.slots.len() {
+            match last.entry(hash(at), |seen| self.key_at(*seen) == self.key_at(at), |seen| hash(*seen)) {
+                Entry::Occupied(mut seen) => superseded.push(std::mem::replace(seen.get_mut(), at)),
                 Entry::Vacant(free) => {
                     free.insert(at);
                 }
             }
         }
-        if gone.is_empty() {
+        if superseded.is_empty() {
             return;
         }
-        gone.sort_unstable();
-        let (mut at, mut gone) = (0, gone.into_iter().peekable());
-        self.places.retain(|_| {
+        superseded.sort_unstable();
+        let (mut at, mut superseded) = (0, superseded.into_iter().peekable());
+        self.slots.retain(|_| {
             at += 1;
-            gone.next_if_eq(&(at - 1)).is_none()
+            superseded.next_if_eq(&(at - 1)).is_none()
         });
     }
 }
@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_come_back_as_they_were_given() {
+    fn writes_are_returned_as_they_were_added() {
         let mut batch = WriteBatch::new();
         batch.put(Keyspace(3), b"", b"").delete(Keyspace(0), b"gone");
         batch.put_full(Keyspace(0), b"key", b"value", Kind(7), Expiry::at_ms(5));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_replaced_again_and_again_take_no_more_memory() {
+    fn repeated_replacement_uses_bounded_memory() {
         fn put(value: &[u8]) -> OpRef<'_> {
             let change = Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value };
             OpRef { keyspace: Keyspace(0), key: b"b", change }
@@ -342,9 +342,9 @@ mod tests {
                 };
                 last.insert((keyspace, key), at);
             }
-            let whole = batch.clone();
+            let original = batch.clone();
             batch.keep_last_of_each_key(7);
-            let expected = whole.ops().enumerate().filter(|(at, op)| last[&(op.keyspace, op.key)] == *at);
+            let expected = original.ops().enumerate().filter(|(at, op)| last[&(op.keyspace, op.key)] == *at);
             prop_assert!(batch.ops().eq(expected.map(|(_, op)| op)));
         }
     }

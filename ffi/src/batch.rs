@@ -13,7 +13,7 @@ use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
 use crate::options::{self, corering_write_options};
 use crate::status::corering_status::{self, *};
-use crate::write::Write;
+use crate::write::WriteParams;
 
 /// An atomic write batch: all of its writes take effect or none, across any shards. For one thread
 /// at a time.
@@ -25,12 +25,12 @@ pub(crate) struct Batch {
     pub writes: WriteBatch,
     /// Bytes of keys and values in `writes`.
     bytes: usize,
-    given: Given,
+    summary: OptionsSummary,
 }
 
 /// A summary of the options passed with a batch's writes.
 #[derive(Default)]
-struct Given {
+struct OptionsSummary {
     has_puts: bool,
     has_expiry: bool,
     /// The keyspaces used, except the default one.
@@ -41,9 +41,9 @@ struct Given {
     sessions: BTreeMap<usize, SessionKey>,
 }
 
-impl Given {
+impl OptionsSummary {
     #[inline]
-    fn note(&mut self, write: &Write) {
+    fn record(&mut self, write: &WriteParams) {
         if write.keyspace != Keyspace::DEFAULT {
             self.keyspaces.insert(write.keyspace);
         }
@@ -75,23 +75,23 @@ impl Batch {
 
     /// Checks the commit's options against those of the writes, and raises its durability to the
     /// strictest level that any write requested.
-    pub(crate) fn commit_options(&self, mut write: Write) -> Result<Write, Failure> {
-        let given = &self.given;
+    pub(crate) fn commit_options(&self, mut write: WriteParams) -> Result<WriteParams, Failure> {
+        let summary = &self.summary;
         write.check_applied(
-            |keyspace| !self.writes.is_empty() && !given.keyspaces.contains(&keyspace),
-            || given.has_puts && !given.has_expiry,
+            |keyspace| !self.writes.is_empty() && !summary.keyspaces.contains(&keyspace),
+            || summary.has_puts && !summary.has_expiry,
         )?;
-        if let Some(level) = given.durability {
+        if let Some(level) = summary.durability {
             let own = write.options.durability.unwrap_or(self.db.client.default_durability());
             write.options.durability = Some(stricter(own, level));
         }
         Ok(write)
     }
 
-    pub(crate) fn commit(&self, write: Write) -> Pending<CommitTs> {
+    pub(crate) fn commit(&self, write: WriteParams) -> Pending<CommitTs> {
         let (client, writes) = (&self.db.client, self.writes.clone());
-        if !self.given.sessions.is_empty() {
-            return client.write_batch_with_sessions(writes, self.given.sessions.clone(), write.guards, write.options);
+        if !self.summary.sessions.is_empty() {
+            return client.write_batch_with_sessions(writes, self.summary.sessions.clone(), write.guards, write.options);
         }
         if write.is_guarded() {
             return client.write_batch_guarded(writes, write.guards, write.options);
@@ -118,7 +118,7 @@ pub unsafe extern "C" fn corering_batch_new(db: *mut corering_db, batch: *mut *m
     guarded!(|c| {
         let out = c.out(batch).required("batch")?;
         let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
-        let new = Batch { db, writes: WriteBatch::new(), bytes: 0, given: Given::default() };
+        let new = Batch { db, writes: WriteBatch::new(), bytes: 0, summary: OptionsSummary::default() };
         out.set(object::publish(Object::Batch(Box::new(Mutex::new(new))))?);
         Ok(CORERING_OK)
     })
@@ -165,12 +165,12 @@ pub unsafe extern "C" fn corering_batch_put(
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
         let write = options::write(c, options, &batch.db)?.without_guards()?;
         batch.grow(key.len() + value.len())?;
-        batch.given.note(&write);
-        batch.given.has_puts = true;
-        batch.given.has_expiry |= !write.options.expiry.is_never();
+        batch.summary.record(&write);
+        batch.summary.has_puts = true;
+        batch.summary.has_expiry |= !write.options.expiry.is_never();
         if let Some(session) = write.options.session {
             let at = batch.writes.len();
-            batch.given.sessions.insert(at, session);
+            batch.summary.sessions.insert(at, session);
         }
         batch.writes.put_full(write.keyspace, key, value, Kind::BYTES, write.options.expiry);
         Ok(CORERING_OK)
@@ -198,7 +198,7 @@ pub unsafe extern "C" fn corering_batch_delete(
         let key = c.key(key, key_len)?;
         let write = options::write(c, options, &batch.db)?.without_guards()?;
         batch.grow(key.len())?;
-        batch.given.note(&write);
+        batch.summary.record(&write);
         batch.writes.delete(write.keyspace, key);
         Ok(CORERING_OK)
     })
@@ -218,7 +218,7 @@ pub unsafe extern "C" fn corering_batch_clear(batch: *mut corering_batch) -> cor
         let mut batch = lock(&batch)?;
         batch.writes.clear();
         batch.bytes = 0;
-        batch.given = Given::default();
+        batch.summary = OptionsSummary::default();
         Ok(CORERING_OK)
     })
 }

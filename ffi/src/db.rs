@@ -27,13 +27,13 @@ pub(crate) struct Db {
     pub client: Client,
     closed: AtomicBool,
     /// The next id for a lock request made through a queue.
-    asked: AtomicU64,
+    next_request_id: AtomicU64,
 }
 
 impl Db {
     fn open(path: &Path, options: Options) -> Result<Db, Failure> {
         let engine = process::without_signals(|| Engine::open(path, options))?;
-        Ok(Db { client: engine.client(), engine, closed: AtomicBool::new(false), asked: AtomicU64::new(0) })
+        Ok(Db { client: engine.client(), engine, closed: AtomicBool::new(false), next_request_id: AtomicU64::new(0) })
     }
 
     fn close(&self) -> Result<(), Failure> {
@@ -46,8 +46,8 @@ impl Db {
     }
 
     /// Returns a unique id for a lock request.
-    pub(crate) fn new_ask(&self) -> AskId {
-        AskId(self.asked.fetch_add(1, Ordering::Relaxed))
+    pub(crate) fn new_request_id(&self) -> AskId {
+        AskId(self.next_request_id.fetch_add(1, Ordering::Relaxed))
     }
 
     pub(crate) fn is(&self, other: &Db) -> bool {
@@ -74,7 +74,7 @@ pub unsafe extern "C" fn corering_open(
     guarded!(|c| {
         let out = c.out(db).required("db")?;
         if !version::accepts(abi_version) {
-            return Err(Failure::Abi { asked: abi_version });
+            return Err(Failure::Abi { requested: abi_version });
         }
         let path = Path::new(OsStr::from_bytes(c.text("the path", path)?.to_bytes()));
         if path.as_os_str().is_empty() {

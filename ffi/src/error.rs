@@ -64,7 +64,7 @@ pub unsafe extern "C" fn corering_error_message(
 ) -> corering_status {
     guarded!(|c| {
         let len = c.out(len);
-        let text = failure::last_text();
+        let text = failure::last_message();
         let Ok(buffer) = c.buffer(buffer.cast::<c_void>(), capacity) else {
             return Ok(CORERING_ERROR_INVALID_ARGUMENT);
         };
@@ -84,5 +84,5 @@ pub unsafe extern "C" fn corering_error_message(
 /// Safety: no pointers.
 #[unsafe(no_mangle)]
 pub extern "C" fn corering_error_errno() -> i32 {
-    failure::of_last(failure::Failure::errno)
+    failure::with_last(failure::Failure::errno)
 }

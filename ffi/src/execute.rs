@@ -11,85 +11,85 @@ use crate::engine::{Error, Pending, ShardId};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::using;
-use crate::op::{Answer, Op, corering_op, corering_result};
+use crate::op::{Outcome, Op, corering_op, corering_result};
 use crate::options::{self, corering_write_options};
 use crate::raw::Outs;
 use crate::status::corering_status::{self, *};
-use crate::write::{self, Write};
+use crate::write::{self, WriteParams};
 
 /// The most bytes in one request to a shard. This keeps a log record well below the engine's limit,
 /// and a shard is not held for long.
-const HOP_BYTES_MAX: usize = 8 << 20;
+const CHUNK_BYTES_MAX: usize = 8 << 20;
 
 /// An operation and its index in the caller's array.
-type Placed = (usize, Op);
+type IndexedOp = (usize, Op);
 
 /// Runs `ops` and stores the outcome of each.
-fn run(db: &Arc<Db>, ops: Vec<Placed>, write: &Write, answers: &mut [Option<Answer>]) {
+fn run(db: &Arc<Db>, ops: Vec<IndexedOp>, write: &WriteParams, outcomes: &mut [Option<Outcome>]) {
     let mut reads = Vec::new();
-    let mut hops: Vec<(Vec<usize>, Pending<Vec<Answer>>)> = Vec::new();
+    let mut chunks: Vec<(Vec<usize>, Pending<Vec<Outcome>>)> = Vec::new();
     for (_, group) in by_shard(db, ops) {
         if !write.is_guarded() && group.iter().all(|(_, op)| op.is_read()) {
             reads.extend(group);
             continue;
         }
-        for hop in split(group) {
-            hops.push(send(db, hop, write));
+        for chunk in split(group) {
+            chunks.push(send(db, chunk, write));
         }
     }
     // Reads on shards that get no write run on this thread, while the writes go to disk.
-    for (place, op) in reads {
+    for (index, op) in reads {
         let found = db.client.get(op.keyspace, &op.key);
-        answers[place] = Some(found.map_or_else(|error| Answer::Failed(error.into()), Answer::Value));
+        outcomes[index] = Some(found.map_or_else(|error| Outcome::Failed(error.into()), Outcome::Value));
     }
-    for (places, pending) in hops {
+    for (indexes, pending) in chunks {
         match pending.wait() {
-            Ok(given) => places.into_iter().zip(given).for_each(|(place, answer)| answers[place] = Some(answer)),
-            Err(error) => fail(&places, &error, answers),
+            Ok(chunk_outcomes) => indexes.into_iter().zip(chunk_outcomes).for_each(|(index, outcome)| outcomes[index] = Some(outcome)),
+            Err(error) => fail(&indexes, &error, outcomes),
         }
     }
 }
 
 /// Fails every operation of a chunk that had no effect, or whose outcome is unknown.
-fn fail(places: &[usize], error: &Error, answers: &mut [Option<Answer>]) {
-    for place in places {
-        answers[*place] = Some(Answer::Failed(error.clone().into()));
+fn fail(indexes: &[usize], error: &Error, outcomes: &mut [Option<Outcome>]) {
+    for index in indexes {
+        outcomes[*index] = Some(Outcome::Failed(error.clone().into()));
     }
 }
 
-fn by_shard(db: &Db, ops: Vec<Placed>) -> BTreeMap<u16, Vec<Placed>> {
-    let mut groups: BTreeMap<u16, Vec<Placed>> = BTreeMap::new();
-    for (place, op) in ops {
+fn by_shard(db: &Db, ops: Vec<IndexedOp>) -> BTreeMap<u16, Vec<IndexedOp>> {
+    let mut groups: BTreeMap<u16, Vec<IndexedOp>> = BTreeMap::new();
+    for (index, op) in ops {
         let ShardId(shard) = db.client.shard_of(&op.key);
-        groups.entry(shard).or_default().push((place, op));
+        groups.entry(shard).or_default().push((index, op));
     }
     groups
 }
 
 /// Splits a shard's operations into chunks of bounded size, keeping their order.
-fn split(group: Vec<Placed>) -> Vec<Vec<Placed>> {
-    let mut hops = vec![Vec::new()];
+fn split(group: Vec<IndexedOp>) -> Vec<Vec<IndexedOp>> {
+    let mut chunks = vec![Vec::new()];
     let mut bytes = 0;
-    for placed in group {
-        if bytes > 0 && bytes + placed.1.len() > HOP_BYTES_MAX {
-            hops.push(Vec::new());
+    for indexed in group {
+        if bytes > 0 && bytes + indexed.1.len() > CHUNK_BYTES_MAX {
+            chunks.push(Vec::new());
             bytes = 0;
         }
-        bytes += placed.1.len();
-        hops.last_mut().expect("the list starts with one chunk").push(placed);
+        bytes += indexed.1.len();
+        chunks.last_mut().expect("the list starts with one chunk").push(indexed);
     }
-    hops
+    chunks
 }
 
-fn send(db: &Db, hop: Vec<Placed>, write: &Write) -> (Vec<usize>, Pending<Vec<Answer>>) {
-    let (places, ops): (Vec<usize>, Vec<Op>) = hop.into_iter().unzip();
-    (places, write::start(db, ops, write.guards.clone(), write.options))
+fn send(db: &Db, chunk: Vec<IndexedOp>, write: &WriteParams) -> (Vec<usize>, Pending<Vec<Outcome>>) {
+    let (indexes, ops): (Vec<usize>, Vec<Op>) = chunk.into_iter().unzip();
+    (indexes, write::start(db, ops, write.guards.clone(), write.options))
 }
 
-fn deliver(answers: Vec<Option<Answer>>, ops: &[corering_op], results: &Outs<'_, corering_result>) {
-    for (place, answer) in answers.into_iter().enumerate() {
-        let answer = answer.unwrap_or_else(|| Answer::Failed(Failure::Panic("an operation has no outcome".into())));
-        results.set(place, answer.into_c(ops[place].user_data, ops[place].kind));
+fn deliver(outcomes: Vec<Option<Outcome>>, ops: &[corering_op], results: &Outs<'_, corering_result>) {
+    for (index, outcome) in outcomes.into_iter().enumerate() {
+        let outcome = outcome.unwrap_or_else(|| Outcome::Failed(Failure::Panic("an operation has no outcome".into())));
+        results.set(index, outcome.into_c(ops[index].user_data, ops[index].kind));
     }
 }
 
@@ -119,22 +119,22 @@ pub unsafe extern "C" fn corering_execute(
     guarded!(|c| {
         let results = c.outs("results", results, count)?;
         let db = using::<Arc<Db>, _>(db)?;
-        let given = c.array("ops", ops, count)?;
+        let c_ops = c.array("ops", ops, count)?;
         let write = options::write(c, options, &db)?;
-        write.check_applied_to(given)?;
-        let mut answers: Vec<Option<Answer>> = Vec::with_capacity(count);
-        let mut good = Vec::with_capacity(count);
-        for (place, op) in given.iter().enumerate() {
+        write.check_applied_to(c_ops)?;
+        let mut outcomes: Vec<Option<Outcome>> = Vec::with_capacity(count);
+        let mut valid = Vec::with_capacity(count);
+        for (index, op) in c_ops.iter().enumerate() {
             match Op::from_c(c, op, &db) {
                 Ok(op) => {
-                    good.push((place, op));
-                    answers.push(None);
+                    valid.push((index, op));
+                    outcomes.push(None);
                 }
-                Err(failure) => answers.push(Some(Answer::Failed(failure))),
+                Err(failure) => outcomes.push(Some(Outcome::Failed(failure))),
             }
         }
-        run(&db, good, &write, &mut answers);
-        deliver(answers, given, &results);
+        run(&db, valid, &write, &mut outcomes);
+        deliver(outcomes, c_ops, &results);
         Ok(CORERING_OK)
     })
 }

@@ -14,16 +14,16 @@ pub(crate) enum Failure {
     Engine(Error),
     Argument(Cow<'static, str>),
     Handle(HandleFault),
-    Abi { asked: u32 },
+    Abi { requested: u32 },
     TooManyHandles { limit: u64 },
     Panic(String),
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum HandleFault {
-    Null { wanted: HandleKind },
-    Unknown { wanted: HandleKind },
-    WrongKind { wanted: HandleKind, found: Option<HandleKind> },
+    Null { expected: HandleKind },
+    Unknown { expected: HandleKind },
+    WrongKind { expected: HandleKind, found: Option<HandleKind> },
     Closed { kind: HandleKind },
     Forked,
 }
@@ -76,9 +76,9 @@ impl fmt::Display for Failure {
             Failure::Engine(error) => error.fmt(f),
             Failure::Argument(what) => write!(f, "invalid argument: {what}"),
             Failure::Handle(fault) => fault.fmt(f),
-            Failure::Abi { asked } => write!(
+            Failure::Abi { requested } => write!(
                 f,
-                "the program was compiled for ABI {asked}, but this library has ABI {}: recompile it with this library's corering.h",
+                "the program was compiled for ABI {requested}, but this library has ABI {}: recompile it with this library's corering.h",
                 crate::version::CORERING_ABI_VERSION
             ),
             Failure::TooManyHandles { limit } => write!(f, "{limit} handles are open; close some"),
@@ -90,15 +90,15 @@ impl fmt::Display for Failure {
 impl fmt::Display for HandleFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            HandleFault::Null { wanted } => write!(f, "expected a handle ({}), got a null pointer", wanted.noun()),
-            HandleFault::Unknown { wanted } => {
-                write!(f, "expected a handle ({}), got a pointer that is not a handle of this library", wanted.noun())
+            HandleFault::Null { expected } => write!(f, "expected a handle ({}), got a null pointer", expected.noun()),
+            HandleFault::Unknown { expected } => {
+                write!(f, "expected a handle ({}), got a pointer that is not a handle of this library", expected.noun())
             }
-            HandleFault::WrongKind { wanted, found: Some(found) } => {
-                write!(f, "wrong kind of handle: got {}, expected {}", found.noun(), wanted.noun())
+            HandleFault::WrongKind { expected, found: Some(found) } => {
+                write!(f, "wrong kind of handle: got {}, expected {}", found.noun(), expected.noun())
             }
-            HandleFault::WrongKind { wanted, found: None } => {
-                write!(f, "expected a handle ({}), got a pointer that is not a handle of this library", wanted.noun())
+            HandleFault::WrongKind { expected, found: None } => {
+                write!(f, "expected a handle ({}), got a pointer that is not a handle of this library", expected.noun())
             }
             HandleFault::Closed { kind } => write!(f, "the {} is already closed", kind.noun()),
             HandleFault::Forked => f.write_str(
@@ -114,7 +114,7 @@ thread_local! {
 
 /// Stores `failure` as the calling thread's last failure and returns its status.
 #[cold]
-pub(crate) fn keep(failure: Failure) -> corering_status {
+pub(crate) fn set_last(failure: Failure) -> corering_status {
     let status = failure.status();
     // An exiting thread may have lost its thread-local storage. It gets only the status.
     let _ = LAST.try_with(|last| {
@@ -126,12 +126,12 @@ pub(crate) fn keep(failure: Failure) -> corering_status {
 }
 
 /// The message of the calling thread's last failure.
-pub(crate) fn last_text() -> String {
-    of_last(Failure::to_string)
+pub(crate) fn last_message() -> String {
+    with_last(Failure::to_string)
 }
 
 /// Applies `read` to the calling thread's last failure. Returns the default if there is none.
-pub(crate) fn of_last<T: Default>(read: impl FnOnce(&Failure) -> T) -> T {
+pub(crate) fn with_last<T: Default>(read: impl FnOnce(&Failure) -> T) -> T {
     LAST.try_with(|last| last.try_borrow().ok().and_then(|last| last.as_ref().map(read)))
         .ok()
         .flatten()

@@ -14,12 +14,12 @@ pub(crate) fn run(body: impl FnOnce() -> Result<corering_status, Failure>) -> co
     // or in the engine, which poisons the shard.
     match catch_unwind(AssertUnwindSafe(body)) {
         Ok(Ok(status)) => status,
-        Ok(Err(failure)) => failure::keep(failure),
-        Err(payload) => failure::keep(Failure::Panic(text(payload.as_ref()))),
+        Ok(Err(failure)) => failure::set_last(failure),
+        Err(payload) => failure::set_last(Failure::Panic(panic_message(payload.as_ref()))),
     }
 }
 
-fn text(payload: &(dyn Any + Send)) -> String {
+fn panic_message(payload: &(dyn Any + Send)) -> String {
     match (payload.downcast_ref::<&str>(), payload.downcast_ref::<String>()) {
         (Some(text), _) => (*text).to_owned(),
         (_, Some(text)) => text.clone(),
@@ -49,6 +49,6 @@ mod tests {
     fn a_panic_becomes_a_status_and_its_text_is_kept() {
         let status = run(|| panic!("the {} is gone", "moon"));
         assert_eq!(status, CORERING_ERROR_PANIC);
-        assert!(failure::last_text().contains("the moon is gone"), "{}", failure::last_text());
+        assert!(failure::last_message().contains("the moon is gone"), "{}", failure::last_message());
     }
 }

@@ -14,7 +14,7 @@ use crate::guard::guarded;
 use crate::key_type::corering_type;
 use crate::object::{self, HandleKind, Object, using};
 use crate::options::{self, corering_scan_flags::*};
-use crate::range::Limits;
+use crate::range::ScanLimits;
 use crate::raw::{Caller, c_struct};
 use crate::snapshot::corering_snapshot;
 use crate::status::corering_status::{self, *};
@@ -27,7 +27,7 @@ const PAGE_MAX: usize = 256;
 /// A transaction's page, and a short fill, end with the entry that reaches this many bytes.
 const FILL_BYTES: usize = 1 << 20;
 /// The flags that allow a short fill.
-const SELECTING: u32 =
+const SHORT_FILL_FLAGS: u32 =
     CORERING_SCAN_STRINGS_ONLY as u32 | CORERING_SCAN_KEYS_ONLY as u32 | CORERING_SCAN_SHORT_FILLS as u32;
 
 /// Iterates over keys in order. For one thread at a time.
@@ -111,10 +111,10 @@ impl corering_scan_options {
         let known = CORERING_SCAN_REVERSE as u32
             | CORERING_SCAN_LOWER_EXCLUSIVE as u32
             | CORERING_SCAN_UPPER_INCLUSIVE as u32
-            | SELECTING;
+            | SHORT_FILL_FLAGS;
         options::check_flags("flags", self.flags, known)?;
         let has = |flag: options::corering_scan_flags| self.flags & flag as u32 != 0;
-        let limits = Limits {
+        let limits = ScanLimits {
             lower: key_if_given(caller, self.lower, self.lower_len)?,
             lower_exclusive: has(CORERING_SCAN_LOWER_EXCLUSIVE),
             upper: key_if_given(caller, self.upper, self.upper_len)?,
@@ -139,19 +139,19 @@ enum Source {
 
 /// A transaction's entries, page by page.
 struct Pages {
-    of: Weak<Txn>,
+    txn: Weak<Txn>,
     /// The range after the current page; `None` at the end.
     rest: Option<ScanRange>,
     page: Vec<Entry>,
     at: usize,
     /// Earlier pages, to which the program may still hold pointers.
-    read: Vec<Vec<Entry>>,
-    ask: usize,
+    retained: Vec<Vec<Entry>>,
+    page_len: usize,
 }
 
 impl Pages {
-    fn next_ref(&mut self, most: u64) -> Result<Option<(&[u8], ValueRef<'_>)>, Failure> {
-        if self.at == self.page.len() && !self.fill(most)? {
+    fn next_ref(&mut self, limit: u64) -> Result<Option<(&[u8], ValueRef<'_>)>, Failure> {
+        if self.at == self.page.len() && !self.fill(limit)? {
             return Ok(None);
         }
         let Entry { key, value } = &self.page[self.at];
@@ -159,18 +159,18 @@ impl Pages {
         Ok(Some((key, value.lend())))
     }
 
-    fn fill(&mut self, most: u64) -> Result<bool, Failure> {
-        let txn = self.of.upgrade().ok_or(Failure::Handle(HandleFault::Closed { kind: HandleKind::Tx }))?;
+    fn fill(&mut self, limit: u64) -> Result<bool, Failure> {
+        let txn = self.txn.upgrade().ok_or(Failure::Handle(HandleFault::Closed { kind: HandleKind::Tx }))?;
         let Some(range) = self.rest.clone() else { return Ok(false) };
-        let ask = self.ask.min(usize::try_from(most).unwrap_or(usize::MAX));
-        let (page, is_full) = txn.lock()?.scan_page(range, ask, FILL_BYTES)?;
-        self.read.push(std::mem::replace(&mut self.page, page));
+        let page_len = self.page_len.min(usize::try_from(limit).unwrap_or(usize::MAX));
+        let (page, is_full) = txn.lock()?.scan_page(range, page_len, FILL_BYTES)?;
+        self.retained.push(std::mem::replace(&mut self.page, page));
         self.at = 0;
-        self.ask = PAGE_MAX.min(2 * self.ask);
+        self.page_len = PAGE_MAX.min(2 * self.page_len);
         match (self.page.last(), &mut self.rest) {
             (Some(last), Some(rest)) if is_full => {
-                let behind = Bound::Excluded(last.key.clone());
-                if rest.reverse { rest.upper = behind } else { rest.lower = behind }
+                let after_last = Bound::Excluded(last.key.clone());
+                if rest.reverse { rest.upper = after_last } else { rest.lower = after_last }
             }
             _ => self.rest = None,
         }
@@ -180,21 +180,21 @@ impl Pages {
 
 impl Source {
     /// Releases the entries returned earlier, which the program may no longer use.
-    fn forget(&mut self) {
+    fn release(&mut self) {
         match self {
             Source::Stored(scan) => scan.release(),
-            Source::Transaction(pages) => pages.read.clear(),
+            Source::Transaction(pages) => pages.retained.clear(),
         }
     }
 
     /// Emits the next entries without copying: at most `capacity`, and at most `limit`. Returns
     /// their number and the reason for stopping.
-    fn fill(&mut self, room: usize, most: u64, give: impl FnMut(usize, corering_entry)) -> (usize, End) {
+    fn fill(&mut self, capacity: usize, limit: u64, emit: impl FnMut(usize, corering_entry)) -> (usize, FillEnd) {
         // One loop per source, so that there is no dispatch per row.
         match self {
-            Source::Stored(scan) => fill(room, most, give, |_| Ok(scan.next_kept()?.map(corering_entry::of))),
+            Source::Stored(scan) => fill(capacity, limit, emit, |_| Ok(scan.next_kept()?.map(corering_entry::of))),
             Source::Transaction(pages) => {
-                fill(room, most, give, |most| Ok(pages.next_ref(most)?.map(corering_entry::of)))
+                fill(capacity, limit, emit, |limit| Ok(pages.next_ref(limit)?.map(corering_entry::of)))
             }
         }
     }
@@ -204,39 +204,39 @@ impl Source {
     fn fill_selected(
         &mut self,
         flags: u32,
-        room: usize,
-        most: u64,
-        mut give: impl FnMut(usize, corering_entry),
-    ) -> (usize, End) {
+        capacity: usize,
+        limit: u64,
+        mut emit: impl FnMut(usize, corering_entry),
+    ) -> (usize, FillEnd) {
         let strings_only = flags & CORERING_SCAN_STRINGS_ONLY as u32 != 0;
         let keys_only = flags & CORERING_SCAN_KEYS_ONLY as u32 != 0;
         let (mut filled, mut bytes) = (0, 0);
-        while filled < room && bytes < FILL_BYTES {
-            if filled as u64 == most {
-                return (filled, End::Last);
+        while filled < capacity && bytes < FILL_BYTES {
+            if filled as u64 == limit {
+                return (filled, FillEnd::Last);
             }
             let next = match self {
                 Source::Stored(scan) if keys_only => scan.next_stored_kept().map_err(Failure::from),
                 Source::Stored(scan) => scan.next_kept().map_err(Failure::from),
-                Source::Transaction(pages) => pages.next_ref(most - filled as u64),
+                Source::Transaction(pages) => pages.next_ref(limit - filled as u64),
             };
             let (key, value) = match next {
                 Ok(Some(row)) => row,
-                Ok(None) => return (filled, End::Last),
-                Err(failure) => return (filled, End::Failed(failure)),
+                Ok(None) => return (filled, FillEnd::Last),
+                Err(failure) => return (filled, FillEnd::Failed(failure)),
             };
             // Skipped entries count too: their block stays in memory until the next call.
             bytes += key.len() + value.bytes.len();
             if !strings_only || is_string(value.kind) {
                 let entry = corering_entry::of((key, value));
-                give(filled, if keys_only { corering_entry { value_len: 0, ..entry } } else { entry });
+                emit(filled, if keys_only { corering_entry { value_len: 0, ..entry } } else { entry });
                 filled += 1;
             } else if filled == 0 {
-                self.forget();
+                self.release();
                 bytes = 0;
             }
         }
-        (filled, End::Full)
+        (filled, FillEnd::Full)
     }
 }
 
@@ -245,7 +245,7 @@ fn is_string(kind: Kind) -> bool {
 }
 
 /// Why a fill stopped.
-enum End {
+enum FillEnd {
     Full,
     Last,
     Failed(Failure),
@@ -254,24 +254,24 @@ enum End {
 /// The fill loop. `next` receives the number of entries left within the limit.
 #[inline]
 fn fill(
-    room: usize,
-    most: u64,
-    mut give: impl FnMut(usize, corering_entry),
+    capacity: usize,
+    limit: u64,
+    mut emit: impl FnMut(usize, corering_entry),
     mut next: impl FnMut(u64) -> Result<Option<corering_entry>, Failure>,
-) -> (usize, End) {
+) -> (usize, FillEnd) {
     let mut filled = 0;
-    while filled < room {
-        if filled as u64 == most {
-            return (filled, End::Last);
+    while filled < capacity {
+        if filled as u64 == limit {
+            return (filled, FillEnd::Last);
         }
-        match next(most - filled as u64) {
-            Ok(Some(entry)) => give(filled, entry),
-            Ok(None) => return (filled, End::Last),
-            Err(failure) => return (filled, End::Failed(failure)),
+        match next(limit - filled as u64) {
+            Ok(Some(entry)) => emit(filled, entry),
+            Ok(None) => return (filled, FillEnd::Last),
+            Err(failure) => return (filled, FillEnd::Failed(failure)),
         }
         filled += 1;
     }
-    (filled, End::Full)
+    (filled, FillEnd::Full)
 }
 
 pub(crate) struct Iter {
@@ -279,7 +279,7 @@ pub(crate) struct Iter {
     scan: Source,
     left: u64,
     /// The flags of [`SHORT_FILL_FLAGS`] that are set.
-    selecting: u32,
+    short_fill_flags: u32,
     /// An error that followed some entries. The next call returns it.
     failed: Option<Failure>,
 }
@@ -305,34 +305,34 @@ impl Iter {
         }
         let rest = Some(options.range(caller)?);
         txn.lock()?.check_open()?;
-        let pages = Pages { of: Arc::downgrade(txn), rest, page: Vec::new(), at: 0, read: Vec::new(), ask: PAGE_FIRST };
+        let pages = Pages { txn: Arc::downgrade(txn), rest, page: Vec::new(), at: 0, retained: Vec::new(), page_len: PAGE_FIRST };
         Ok(Iter::new(&txn.db, Source::Transaction(pages), &options))
     }
 
     fn new(db: &Arc<Db>, scan: Source, options: &corering_scan_options) -> Iter {
         let left = if options.limit == 0 { u64::MAX } else { options.limit };
-        Iter { db: Arc::clone(db), scan, left, selecting: options.flags & SELECTING, failed: None }
+        Iter { db: Arc::clone(db), scan, left, short_fill_flags: options.flags & SHORT_FILL_FLAGS, failed: None }
     }
 
     /// Prepares for a call that returns entries.
     fn begin(&mut self) -> Result<(), Failure> {
         self.db.check_open()?;
-        self.scan.forget();
+        self.scan.release();
         self.failed.take().map_or(Ok(()), Err)
     }
 
     /// Emits up to `capacity` entries without copying, and returns their number.
-    fn fill(&mut self, room: usize, give: impl FnMut(usize, corering_entry)) -> Result<usize, Failure> {
-        let (filled, end) = match self.selecting {
-            0 => self.scan.fill(room, self.left, give),
-            flags => self.scan.fill_selected(flags, room, self.left, give),
+    fn fill(&mut self, capacity: usize, emit: impl FnMut(usize, corering_entry)) -> Result<usize, Failure> {
+        let (filled, end) = match self.short_fill_flags {
+            0 => self.scan.fill(capacity, self.left, emit),
+            flags => self.scan.fill_selected(flags, capacity, self.left, emit),
         };
         self.left -= filled as u64;
         match end {
-            End::Full => {}
-            End::Last => self.left = 0,
-            End::Failed(failure) if filled == 0 => return Err(failure),
-            End::Failed(failure) => self.failed = Some(failure),
+            FillEnd::Full => {}
+            FillEnd::Last => self.left = 0,
+            FillEnd::Failed(failure) if filled == 0 => return Err(failure),
+            FillEnd::Failed(failure) => self.failed = Some(failure),
         }
         Ok(filled)
     }
@@ -430,7 +430,7 @@ pub unsafe extern "C" fn corering_iterator_fill(
         let iter = using::<Mutex<Iter>, _>(iterator)?;
         let mut iter = lock(&iter)?;
         iter.begin()?;
-        let filled = iter.fill(capacity, |place, entry| outs.set(place, entry))?;
+        let filled = iter.fill(capacity, |index, entry| outs.set(index, entry))?;
         count.set(filled);
         Ok(if filled == 0 { CORERING_END } else { CORERING_OK })
     })

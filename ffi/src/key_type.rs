@@ -31,7 +31,7 @@ pub enum corering_type {
 use corering_type::*;
 
 impl corering_type {
-    /// The collections' kind numbers are stored on disk. `daemon/exec/src/found.rs` assigns them.
+    /// The collections' kind numbers are stored on disk. `daemon/exec/src/key_view.rs` assigns them.
     pub(crate) fn of(kind: Kind) -> corering_type {
         match kind.0.checked_sub(Kind::FIRST_COLLECTION.0).filter(|_| kind != Kind::PIECES) {
             None => CORERING_TYPE_STRING,

@@ -9,7 +9,7 @@ use crate::db::{Db, corering_db};
 use crate::engine::PutIf;
 use crate::guard::guarded;
 use crate::object::using;
-use crate::op::{Action, Answer};
+use crate::op::{Action, Outcome};
 use crate::op::{corering_bytes, corering_condition};
 use crate::options::{self, corering_read_options, corering_write_options};
 use crate::raw::{Buffer, Out, Outs};
@@ -172,16 +172,16 @@ pub unsafe extern "C" fn corering_multi_get_into(
         let buffer = c.buffer(buffer, capacity)?;
         let read = options::read(c, options, &db)?;
         let keys = keys.iter().map(|key| c.key(key.data, key.len)).collect::<Result<Vec<_>, _>>()?;
-        let mut copied = Copied { buffer, outs: &outs, count: 0, len: 0, all_fit: true };
+        let mut copier = ValueCopier { buffer, outs: &outs, count: 0, len: 0, all_fit: true };
         let done = match &read.snapshot {
             Some(snapshot) => keys.iter().try_for_each(|key| {
                 let found = db.client.get_at(&snapshot.view, read.keyspace, key)?;
-                copied.add(found.as_ref().map(|found| &found.bytes[..]));
+                copier.add(found.as_ref().map(|found| &found.bytes[..]));
                 Ok(())
             }),
-            None => db.client.multi_get_with(read.keyspace, &keys, |found| copied.add(found.map(|found| found.bytes))),
+            None => db.client.multi_get_with(read.keyspace, &keys, |found| copier.add(found.map(|found| found.bytes))),
         };
-        let Copied { len: needed, all_fit, .. } = copied;
+        let ValueCopier { len: needed, all_fit, .. } = copier;
         if done.is_err() || !all_fit {
             outs.clear();
         }
@@ -192,7 +192,7 @@ pub unsafe extern "C" fn corering_multi_get_into(
 }
 
 /// Copies values back to back into the caller's buffer.
-struct Copied<'o, 'c> {
+struct ValueCopier<'o, 'c> {
     buffer: Buffer<'c>,
     /// Receives the location of each value.
     outs: &'o Outs<'c, corering_bytes>,
@@ -201,13 +201,13 @@ struct Copied<'o, 'c> {
     all_fit: bool,
 }
 
-impl Copied<'_, '_> {
+impl ValueCopier<'_, '_> {
     /// Copies the next value, if it exists. After one does not fit, only the lengths are summed.
     fn add(&mut self, found: Option<&[u8]>) {
         if let Some(bytes) = found {
             self.len += bytes.len();
-            let place = if self.all_fit { self.buffer.append(bytes) } else { None };
-            match place {
+            let address = if self.all_fit { self.buffer.append(bytes) } else { None };
+            match address {
                 Some(data) => self.outs.set(self.count, corering_bytes { data, len: bytes.len() }),
                 None => self.all_fit = false,
             }
@@ -221,17 +221,17 @@ fn publish_all(
     found: Vec<Option<crate::engine::Value>>,
     outs: &Outs<'_, corering_value>,
 ) -> Result<(), crate::failure::Failure> {
-    let mut given = Vec::with_capacity(found.len());
+    let mut published = Vec::with_capacity(found.len());
     for value in found {
         match value.map_or(Ok(corering_value::NONE), corering_value::publish) {
-            Ok(value) => given.push(value),
+            Ok(value) => published.push(value),
             Err(failure) => {
-                given.into_iter().for_each(|value| drop(value.free()));
+                published.into_iter().for_each(|value| drop(value.free()));
                 return Err(failure);
             }
         }
     }
-    given.into_iter().enumerate().for_each(|(index, value)| outs.set(index, value));
+    published.into_iter().enumerate().for_each(|(index, value)| outs.set(index, value));
     Ok(())
 }
 
@@ -261,7 +261,7 @@ pub unsafe extern "C" fn corering_put(
         let write = options::write(c, options, &db)?;
         if write.is_guarded() {
             let action = Action::Put { value: value.to_vec(), expiry: write.options.expiry };
-            if let Answer::Written { version } = write.guarded(&db, key, action)? {
+            if let Outcome::Written { version } = write.guarded(&db, key, action)? {
                 out.set(version);
             }
             return Ok(CORERING_OK);
@@ -293,7 +293,7 @@ pub unsafe extern "C" fn corering_delete(
         let key = c.key(key, key_len)?;
         let write = options::write(c, options, &db)?;
         if write.is_guarded() {
-            out.set(matches!(write.guarded(&db, key, Action::Delete)?, Answer::Existed(true)));
+            out.set(matches!(write.guarded(&db, key, Action::Delete)?, Outcome::Existed(true)));
             return Ok(CORERING_OK);
         }
         out.set(db.client.delete(write.keyspace, key, write.options).wait()?);
@@ -327,13 +327,13 @@ pub unsafe extern "C" fn corering_put_if(
         let out: Out<'_, u64> = c.out(version);
         let db = using::<Arc<Db>, _>(db)?;
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
-        let condition = c.one("the condition", condition)?.to_engine(c)?;
+        let condition = c.read_struct("the condition", condition)?.to_engine(c)?;
         let write = options::write(c, options, &db)?;
         if write.is_guarded() {
             let action = Action::PutIf { value: value.to_vec(), expiry: write.options.expiry, condition };
             let (status, version) = match write.guarded(&db, key, action)? {
-                Answer::Written { version } => (CORERING_OK, version),
-                Answer::Refused { version } => (CORERING_REFUSED, version),
+                Outcome::Written { version } => (CORERING_OK, version),
+                Outcome::Refused { version } => (CORERING_REFUSED, version),
                 _ => (CORERING_OK, 0),
             };
             out.set(version);
@@ -377,7 +377,7 @@ pub unsafe extern "C" fn corering_incr(
         let write = options::write(c, options, &db)?;
         if write.is_guarded() {
             let action = Action::Incr { by, expiry: write.options.expiry };
-            if let Answer::Number(number) = write.guarded(&db, key, action)? {
+            if let Outcome::Number(number) = write.guarded(&db, key, action)? {
                 out.set(number);
             }
             return Ok(CORERING_OK);

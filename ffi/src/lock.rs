@@ -154,9 +154,9 @@ impl corering_lock_options {
         lease_ms: 0,
     };
 
-    fn read(caller: &Caller, given: *const corering_lock_options) -> Result<corering_lock_options, Failure> {
-        let options = caller.options(given, corering_lock_options::NEW)?;
-        options::zero("reserved", options.reserved)?;
+    fn read(caller: &Caller, raw: *const corering_lock_options) -> Result<corering_lock_options, Failure> {
+        let options = caller.options(raw, corering_lock_options::NEW)?;
+        options::check_zero("reserved", options.reserved)?;
         Ok(options)
     }
 
@@ -176,7 +176,7 @@ impl corering_lock_options {
     }
 
     fn acquire(&self, session: SessionKey) -> Result<Acquire, Failure> {
-        let wait = match span::at_most(self.wait_ms)? {
+        let wait = match span::timeout(self.wait_ms)? {
             Some(Duration::ZERO) => Wait::No,
             Some(_) => Wait::Ms(self.wait_ms),
             None => Wait::AsLongAsTheSession,
@@ -207,7 +207,7 @@ fn token_of(token: u64) -> Option<FencingToken> {
 }
 
 /// Converts the guards of a write.
-pub(crate) fn guards(caller: &Caller, given: *const corering_guard, count: usize) -> Result<Vec<Guard>, Failure> {
+pub(crate) fn guards(caller: &Caller, raw: *const corering_guard, count: usize) -> Result<Vec<Guard>, Failure> {
     if count > GUARDS_MAX {
         return Err(Failure::argument(format!("guards_len is {count}; a write may have at most {GUARDS_MAX} guards")));
     }
@@ -215,7 +215,7 @@ pub(crate) fn guards(caller: &Caller, given: *const corering_guard, count: usize
         let name = name_of(caller, guard.name, guard.name_len)?.to_vec();
         Ok(Guard { name, token: FencingToken(guard.token) })
     };
-    caller.array("guards", given, count)?.iter().map(owned).collect()
+    caller.array("guards", raw, count)?.iter().map(owned).collect()
 }
 
 /// Fills `options` with the defaults: exclusive, no wait, held as long as the session lives,
@@ -262,7 +262,7 @@ pub unsafe extern "C" fn corering_lock_acquire(
     guarded!(|c| {
         let out = c.out(grant);
         let db = using::<Arc<Db>, _>(db)?;
-        let (session, name) = (session::given(c, session)?, name_of(c, name, name_len)?);
+        let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
         let acquire = corering_lock_options::read(c, options)?.acquire(session)?;
         out.set(corering_grant::of(db.client.acquire(name, acquire).wait()?));
         Ok(CORERING_OK)
@@ -297,7 +297,7 @@ pub unsafe extern "C" fn corering_lock_release(
     guarded!(|c| {
         let (count, expired) = (c.out(count), c.out(expired));
         let db = using::<Arc<Db>, _>(db)?;
-        let (session, name) = (session::given(c, session)?, name_of(c, name, name_len)?);
+        let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
         let options = corering_lock_options::read(c, options)?;
         let level = options::durability(options.durability, options.interval_ms)?;
         let lock = LockHandle { name, session, token: token_of(token) };
@@ -330,7 +330,7 @@ pub unsafe extern "C" fn corering_lock_renew(
     guarded!(|c| {
         let out = c.out(current);
         let db = using::<Arc<Db>, _>(db)?;
-        let (session, name) = (session::given(c, session)?, name_of(c, name, name_len)?);
+        let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
         let lock = LockHandle { name, session, token: token_of(token) };
         out.set(db.client.renew(lock).wait()?.0);
         Ok(CORERING_OK)
@@ -360,7 +360,7 @@ pub unsafe extern "C" fn corering_lock_downgrade(
     guarded!(|c| {
         let out = c.out(grant);
         let db = using::<Arc<Db>, _>(db)?;
-        let (session, name) = (session::given(c, session)?, name_of(c, name, name_len)?);
+        let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
         let options = corering_lock_options::read(c, options)?;
         let level = options::durability(options.durability, options.interval_ms)?;
         let lock = LockHandle { name, session, token: token_of(token) };
@@ -404,7 +404,7 @@ pub unsafe extern "C" fn corering_lock_info(
             .waiting
             .iter()
             .map(|wait| corering_lock_part { waited_ms: wait.waited_ms, ..part(wait.session.0, wait.mode) });
-        holds.chain(waits).take(capacity).enumerate().for_each(|(place, part)| outs.set(place, part));
+        holds.chain(waits).take(capacity).enumerate().for_each(|(index, part)| outs.set(index, part));
         let all = info.holders + info.waiters;
         count.set(all);
         Ok(if all <= capacity { CORERING_OK } else { CORERING_BUFFER_TOO_SMALL })
@@ -440,12 +440,12 @@ pub unsafe extern "C" fn corering_lock_scan(
         }
         let filter = LockFilter { matches: Arc::new(|_| true), at_most: capacity, shown_max: 0 };
         let (found, after) = db.client.locks(LockCursor(cursor), filter).wait()?;
-        for (place, info) in found.iter().take(capacity).enumerate() {
+        for (index, info) in found.iter().take(capacity).enumerate() {
             let mut name = [0; CORERING_LOCK_NAME_MAX];
             let len = info.name.len().min(name.len());
             name[..len].copy_from_slice(&info.name[..len]);
             let (holders, waiters) = (info.holders as u64, info.waiters as u64);
-            outs.set(place, corering_lock_entry { holders, waiters, name_len: len as u32, reserved: 0, name });
+            outs.set(index, corering_lock_entry { holders, waiters, name_len: len as u32, reserved: 0, name });
         }
         count.set(found.len());
         next.set(after.map_or(0, |after| after.0));
@@ -497,7 +497,7 @@ pub unsafe extern "C" fn corering_queue_acquire(
 ) -> corering_status {
     guarded!(|c| {
         let queue = using::<Queue, _>(queue)?;
-        let (session, name) = (session::given(c, session)?, name_of(c, name, name_len)?);
+        let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
         let acquire = corering_lock_options::read(c, options)?.acquire(session)?;
         queue.acquire(user_data, name, acquire)?;
         Ok(CORERING_OK)

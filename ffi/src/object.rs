@@ -7,7 +7,7 @@ use crate::db::Db;
 use crate::failure::{Failure, HandleFault};
 use crate::iterator::Iter;
 use crate::queue::Queue;
-use crate::registry::{self, Held, Retired};
+use crate::registry::{self, PinnedObject, Retired};
 use crate::snapshot::Snap;
 use crate::transaction::Txn;
 use crate::watch::Watcher;
@@ -102,28 +102,28 @@ kinded! {
 }
 
 /// An object that is pinned for the duration of a call.
-pub(crate) struct Using<T> {
-    held: Held,
+pub(crate) struct HandleGuard<T> {
+    pinned: PinnedObject,
     kind: std::marker::PhantomData<T>,
 }
 
-impl<T: Kinded> std::ops::Deref for Using<T> {
+impl<T: Kinded> std::ops::Deref for HandleGuard<T> {
     type Target = T;
     #[inline]
     fn deref(&self) -> &T {
-        T::of(self.held.object()).expect("the handle carries its object's kind")
+        T::of(self.pinned.object()).expect("the handle carries its object's kind")
     }
 }
 
 /// Finds the object of type `T` behind the number that C sees as a pointer.
 #[inline]
-pub(crate) fn using<T: Kinded, C>(handle: *mut C) -> Result<Using<T>, Failure> {
-    Ok(Using { held: registry::hold(handle.addr() as u64, T::KIND)?, kind: std::marker::PhantomData })
+pub(crate) fn using<T: Kinded, C>(handle: *mut C) -> Result<HandleGuard<T>, Failure> {
+    Ok(HandleGuard { pinned: registry::pin(handle.addr() as u64, T::KIND)?, kind: std::marker::PhantomData })
 }
 
 /// Like [`using`], but a null handle gives `None`.
 #[inline]
-pub(crate) fn using_if_given<T: Kinded, C>(handle: *mut C) -> Result<Option<Using<T>>, Failure> {
+pub(crate) fn using_if_given<T: Kinded, C>(handle: *mut C) -> Result<Option<HandleGuard<T>>, Failure> {
     if handle.is_null() { Ok(None) } else { using(handle).map(Some) }
 }
 

@@ -152,7 +152,7 @@ impl corering_condition {
         const PRESENT: u32 = CORERING_IF_PRESENT as u32;
         const EQUAL: u32 = CORERING_IF_EQUAL as u32;
         const VERSION: u32 = CORERING_IF_VERSION as u32;
-        options::zero("the condition's reserved field", self.reserved)?;
+        options::check_zero("the condition's reserved field", self.reserved)?;
         match self.kind {
             ALWAYS => Ok(Condition::Always),
             ABSENT => Ok(Condition::Absent),
@@ -183,7 +183,7 @@ pub(crate) enum Action {
 }
 
 /// The outcome of an operation.
-pub(crate) enum Answer {
+pub(crate) enum Outcome {
     Value(Option<Value>),
     /// Written, but the commit version is not known yet.
     Put,
@@ -202,29 +202,29 @@ pub(crate) enum Answer {
     Done,
     Failed(Failure),
     /// Evaluated on the program's thread that reaps the result.
-    Later(Box<dyn FnOnce() -> Answer + Send>),
+    Deferred(Box<dyn FnOnce() -> Outcome + Send>),
 }
 
 impl Op {
-    pub(crate) fn from_c(caller: &Caller, given: &corering_op, db: &Db) -> Result<Op, Failure> {
+    pub(crate) fn from_c(caller: &Caller, c_op: &corering_op, db: &Db) -> Result<Op, Failure> {
         const GET: u32 = CORERING_OP_GET as u32;
         const PUT: u32 = CORERING_OP_PUT as u32;
         const DELETE: u32 = CORERING_OP_DELETE as u32;
         const PUT_IF: u32 = CORERING_OP_PUT_IF as u32;
         const INCR: u32 = CORERING_OP_INCR as u32;
         const SYNC: u32 = CORERING_OP_SYNC as u32;
-        options::zero("the operation's reserved field", given.reserved.iter().fold(0, |all, part| all | part))?;
-        let value = || Ok::<_, Failure>(caller.value(given.value, given.value_len)?.to_vec());
-        let expiry = || options::expiry(given.expires_at_ms, given.ttl_ms, db);
-        let action = match given.kind {
+        options::check_zero("the operation's reserved field", c_op.reserved.iter().fold(0, |all, part| all | part))?;
+        let value = || Ok::<_, Failure>(caller.value(c_op.value, c_op.value_len)?.to_vec());
+        let expiry = || options::expiry(c_op.expires_at_ms, c_op.ttl_ms, db);
+        let action = match c_op.kind {
             GET => Action::Get,
             PUT => Action::Put { value: value()?, expiry: expiry()? },
             DELETE => Action::Delete,
             PUT_IF => {
-                let condition = given.condition.to_engine(caller)?;
+                let condition = c_op.condition.to_engine(caller)?;
                 Action::PutIf { value: value()?, expiry: expiry()?, condition }
             }
-            INCR => Action::Incr { by: given.delta, expiry: expiry()? },
+            INCR => Action::Incr { by: c_op.delta, expiry: expiry()? },
             SYNC => Action::Sync,
             kind => {
                 return Err(Failure::argument(format!(
@@ -232,8 +232,8 @@ impl Op {
                 )));
             }
         };
-        let key = caller.key(given.key, given.key_len)?.to_vec();
-        Ok(Op { keyspace: options::keyspace(given.keyspace)?, key, action })
+        let key = caller.key(c_op.key, c_op.key_len)?.to_vec();
+        Ok(Op { keyspace: options::keyspace(c_op.keyspace)?, key, action })
     }
 
     pub(crate) fn is_read(&self) -> bool {
@@ -252,46 +252,46 @@ impl Op {
 
     /// Runs the operation on its shard. An error becomes its own outcome, so that the other
     /// operations are not rolled back.
-    pub(crate) fn run(&self, tx: &mut Tx<'_>, owner: Option<SessionId>) -> Answer {
-        self.try_run(tx, owner).unwrap_or_else(|error| Answer::Failed(error.into()))
+    pub(crate) fn run(&self, tx: &mut Tx<'_>, owner: Option<SessionId>) -> Outcome {
+        self.try_run(tx, owner).unwrap_or_else(|error| Outcome::Failed(error.into()))
     }
 
-    fn try_run(&self, tx: &mut Tx<'_>, owner: Option<SessionId>) -> Result<Answer, Error> {
+    fn try_run(&self, tx: &mut Tx<'_>, owner: Option<SessionId>) -> Result<Outcome, Error> {
         let (keyspace, key) = (self.keyspace, self.key.as_slice());
         match &self.action {
-            Action::Get => Ok(Answer::Value(tx.get(keyspace, key)?.map(ValueRef::to_value))),
+            Action::Get => Ok(Outcome::Value(tx.get(keyspace, key)?.map(ValueRef::to_value))),
             Action::Put { value, expiry } => {
                 tx.put_as(keyspace, key, value, Kind::BYTES, *expiry, owner)?;
-                Ok(Answer::Put)
+                Ok(Outcome::Put)
             }
             Action::Delete => {
                 let existed = tx.stored(keyspace, key)?.is_some();
                 if existed {
                     tx.delete(keyspace, key)?;
                 }
-                Ok(Answer::Existed(existed))
+                Ok(Outcome::Existed(existed))
             }
             Action::PutIf { value, expiry, condition } => {
                 Ok(match tx.put_if(keyspace, key, value, condition, *expiry, owner)? {
-                    Ok(()) => Answer::Put,
-                    Err(Refused { current }) => Answer::Refused { version: current.map_or(0, |version| version.0) },
+                    Ok(()) => Outcome::Put,
+                    Err(Refused { current }) => Outcome::Refused { version: current.map_or(0, |version| version.0) },
                 })
             }
-            Action::Incr { by, expiry } => tx.incr(keyspace, key, *by, *expiry, owner).map(Answer::Number),
+            Action::Incr { by, expiry } => tx.incr(keyspace, key, *by, *expiry, owner).map(Outcome::Number),
             Action::Sync => Err(Error::invalid("CORERING_OP_SYNC is only valid in a queue; call corering_sync")),
         }
     }
 }
 
-impl Answer {
+impl Outcome {
     /// Fills in the commit version once it is known: for the chunk's writes, and for its reads of
     /// those writes.
-    pub(crate) fn committed(self, commit: CommitTs) -> Answer {
-        let known = |version: CommitTs| if version == CommitTs::MAX { commit } else { version };
+    pub(crate) fn committed(self, commit: CommitTs) -> Outcome {
+        let resolve = |version: CommitTs| if version == CommitTs::MAX { commit } else { version };
         match self {
-            Answer::Put => Answer::Written { version: commit.0 },
-            Answer::Value(Some(value)) => Answer::Value(Some(Value { version: known(value.version), ..value })),
-            Answer::Refused { version } => Answer::Refused { version: known(CommitTs(version)).0 },
+            Outcome::Put => Outcome::Written { version: commit.0 },
+            Outcome::Value(Some(value)) => Outcome::Value(Some(Value { version: resolve(value.version), ..value })),
+            Outcome::Refused { version } => Outcome::Refused { version: resolve(CommitTs(version)).0 },
             other => other,
         }
     }
@@ -309,28 +309,28 @@ impl Answer {
             reserved: [0; 2],
         };
         match self {
-            Answer::Value(Some(value)) => {
+            Outcome::Value(Some(value)) => {
                 result.version = value.version.0;
                 match corering_value::publish(value) {
                     Ok(value) => result.value = value,
                     Err(failure) => result.status = failure.status(),
                 }
             }
-            Answer::Value(None) => result.status = CORERING_NOT_FOUND,
-            Answer::Written { version } => result.version = version,
-            Answer::Refused { version } => {
+            Outcome::Value(None) => result.status = CORERING_NOT_FOUND,
+            Outcome::Written { version } => result.version = version,
+            Outcome::Refused { version } => {
                 result.status = CORERING_REFUSED;
                 result.version = version;
             }
-            Answer::Existed(existed) => result.integer = existed.into(),
-            Answer::Number(number) => result.integer = number,
-            Answer::Granted { token, count } => {
+            Outcome::Existed(existed) => result.integer = existed.into(),
+            Outcome::Number(number) => result.integer = number,
+            Outcome::Granted { token, count } => {
                 result.version = token;
                 result.integer = count.into();
             }
-            Answer::Put | Answer::Done => {}
-            Answer::Later(ask) => return ask().into_c(user_data, kind),
-            Answer::Failed(failure) => {
+            Outcome::Put | Outcome::Done => {}
+            Outcome::Deferred(evaluate) => return evaluate().into_c(user_data, kind),
+            Outcome::Failed(failure) => {
                 result.status = failure.status();
                 result.integer = failure.errno().into();
                 let text = failure.to_string().into_bytes();

@@ -18,7 +18,7 @@ use crate::session::{self, corering_session};
 use crate::snapshot::{Snap, corering_snapshot};
 use crate::span;
 use crate::status::corering_status::{self, *};
-use crate::write::Write;
+use crate::write::WriteParams;
 
 /// When a write is acknowledged. At every level, killing the process loses no acknowledged write.
 /// Only a machine crash can, at the levels `interval` and `none`.
@@ -193,7 +193,7 @@ impl corering_options {
             | CORERING_OPEN_COMPRESS_NONE as u32
             | CORERING_OPEN_COMPRESS_ZSTD as u32;
         check_flags("flags", self.flags, known)?;
-        zero("reserved", self.reserved)?;
+        check_zero("reserved", self.reserved)?;
         let default = Options::default();
         let has = |flag: corering_open_flags| self.flags & flag as u32 != 0;
         Ok(Options {
@@ -252,41 +252,41 @@ impl corering_read_options {
 
 /// Converts a call's write options: keyspace, engine options and guards.
 #[inline]
-pub(crate) fn write(caller: &Caller, given: *const corering_write_options, db: &Db) -> Result<Write, Failure> {
-    if given.is_null() {
-        return Ok(Write::plain());
+pub(crate) fn write(caller: &Caller, raw: *const corering_write_options, db: &Db) -> Result<WriteParams, Failure> {
+    if raw.is_null() {
+        return Ok(WriteParams::plain());
     }
-    let options = caller.options(given, corering_write_options::NEW)?;
-    zero("reserved", options.reserved)?;
+    let options = caller.options(raw, corering_write_options::NEW)?;
+    check_zero("reserved", options.reserved)?;
     let durability = durability(options.durability, options.interval_ms)?;
     let expiry = expiry(options.expires_at_ms, options.ttl_ms, db)?;
     let guards = lock::guards(caller, options.guards, options.guards_len)?;
-    let session = if options.session.is_null() { None } else { Some(session::given(caller, options.session)?) };
-    Ok(Write { keyspace: keyspace(options.keyspace)?, options: WriteOptions { durability, expiry, session }, guards })
+    let session = if options.session.is_null() { None } else { Some(session::read_key(caller, options.session)?) };
+    Ok(WriteParams { keyspace: keyspace(options.keyspace)?, options: WriteOptions { durability, expiry, session }, guards })
 }
 
 /// A call's parsed `corering_read_options`.
-pub(crate) struct Read {
+pub(crate) struct ReadParams {
     pub keyspace: Keyspace,
-    pub snapshot: Option<object::Using<std::sync::Arc<Snap>>>,
+    pub snapshot: Option<object::HandleGuard<std::sync::Arc<Snap>>>,
 }
 
 #[inline]
-pub(crate) fn read(caller: &Caller, given: *const corering_read_options, db: &Db) -> Result<Read, Failure> {
-    if given.is_null() {
-        return Ok(Read { keyspace: Keyspace::DEFAULT, snapshot: None });
+pub(crate) fn read(caller: &Caller, raw: *const corering_read_options, db: &Db) -> Result<ReadParams, Failure> {
+    if raw.is_null() {
+        return Ok(ReadParams { keyspace: Keyspace::DEFAULT, snapshot: None });
     }
-    let options = caller.options(given, corering_read_options::NEW)?;
-    zero("reserved", options.reserved)?;
-    Ok(Read { keyspace: keyspace(options.keyspace)?, snapshot: snapshot_of(options.snapshot, db)? })
+    let options = caller.options(raw, corering_read_options::NEW)?;
+    check_zero("reserved", options.reserved)?;
+    Ok(ReadParams { keyspace: keyspace(options.keyspace)?, snapshot: snapshot_of(options.snapshot, db)? })
 }
 
 /// Looks up the snapshot in the options, if any, and checks that it belongs to this database.
 pub(crate) fn snapshot_of(
-    given: *mut corering_snapshot,
+    handle: *mut corering_snapshot,
     db: &Db,
-) -> Result<Option<object::Using<std::sync::Arc<Snap>>>, Failure> {
-    let snapshot = object::using_if_given::<std::sync::Arc<Snap>, _>(given)?;
+) -> Result<Option<object::HandleGuard<std::sync::Arc<Snap>>>, Failure> {
+    let snapshot = object::using_if_given::<std::sync::Arc<Snap>, _>(handle)?;
     if let Some(snapshot) = &snapshot {
         snapshot.check_db(db)?;
     }
@@ -327,19 +327,19 @@ pub(crate) fn expiry(expires_at_ms: u64, ttl_ms: u64, db: &Db) -> Result<Expiry,
     }
 }
 
-pub(crate) fn check_flags(what: &'static str, given: u32, known: u32) -> Result<(), Failure> {
-    match given & !known {
+pub(crate) fn check_flags(what: &'static str, flags: u32, known: u32) -> Result<(), Failure> {
+    match flags & !known {
         0 => Ok(()),
         unknown => Err(Failure::argument(format!("{what}: {unknown:#x} is unknown to this version of the library"))),
     }
 }
 
-pub(crate) fn zero(what: &'static str, given: impl Into<u64>) -> Result<(), Failure> {
-    if given.into() == 0 { Ok(()) } else { Err(Failure::argument(format!("{what} is not zero"))) }
+pub(crate) fn check_zero(what: &'static str, value: impl Into<u64>) -> Result<(), Failure> {
+    if value.into() == 0 { Ok(()) } else { Err(Failure::argument(format!("{what} is not zero"))) }
 }
 
-fn or_default(given: u64, default: u64) -> u64 {
-    if given == 0 { default } else { given }
+fn or_default(value: u64, default: u64) -> u64 {
+    if value == 0 { default } else { value }
 }
 
 /// Fills `options` with the defaults: one shard for each processor, at most 4, durability sync.

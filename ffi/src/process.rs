@@ -14,28 +14,28 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 
 const PAGE_LEN: usize = 4096;
-const HERE: u32 = 0x0ca5_ca1e;
+const MARK: u32 = 0x0ca5_ca1e;
 
 /// Identifies the process that created it. Never freed: it belongs to a registry, which lives as
 /// long as its process.
-pub(crate) struct Birthplace {
+pub(crate) struct ForkDetector {
     mark: Option<&'static AtomicU32>,
     pid: u32,
 }
 
-impl Birthplace {
-    pub(crate) fn here() -> Birthplace {
+impl ForkDetector {
+    pub(crate) fn new() -> ForkDetector {
         let mark = wiped_page();
         if let Some(mark) = mark {
-            mark.store(HERE, Ordering::Relaxed);
+            mark.store(MARK, Ordering::Relaxed);
         }
-        Birthplace { mark, pid: std::process::id() }
+        ForkDetector { mark, pid: std::process::id() }
     }
 
     /// Whether this is still the process that called `new`.
-    pub(crate) fn is_here(&self) -> bool {
+    pub(crate) fn is_same_process(&self) -> bool {
         match self.mark {
-            Some(mark) => mark.load(Ordering::Relaxed) == HERE,
+            Some(mark) => mark.load(Ordering::Relaxed) == MARK,
             None => std::process::id() == self.pid,
         }
     }
@@ -103,9 +103,9 @@ mod tests {
     }
 
     #[test]
-    fn the_process_that_made_it_is_here() {
-        let place = Birthplace::here();
-        assert!(place.mark.is_some(), "the kernel has had MADV_WIPEONFORK since 4.14");
-        assert!(place.is_here());
+    fn the_creating_process_is_recognised() {
+        let detector = ForkDetector::new();
+        assert!(detector.mark.is_some(), "the kernel has had MADV_WIPEONFORK since 4.14");
+        assert!(detector.is_same_process());
     }
 }

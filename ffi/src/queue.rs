@@ -26,13 +26,13 @@ use crate::engine::{Acquire, Awaited, CommitTs, Error, Grant, Pending, PutIf, Va
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
-use crate::op::{Action, Answer, Op, corering_op, corering_op_kind, corering_result};
+use crate::op::{Action, Outcome, Op, corering_op, corering_op_kind, corering_result};
 use crate::options::{self, corering_write_options};
 use crate::raw::{Caller, Out, Outs};
 use crate::span;
 use crate::status::corering_status::{self, *};
-use crate::waits::Waits;
-use crate::write::{self, Write};
+use crate::waits::LockWaits;
+use crate::write::{self, WriteParams};
 
 /// A completion queue: operations in flight, and completions not yet reaped. Any number of threads
 /// may use it at the same time.
@@ -47,20 +47,20 @@ const WAITS_MAX: u64 = 1 << 20;
 /// One wait in [`QueueState::outstanding`].
 const WAIT: u64 = 1 << 32;
 
-struct Done {
+struct Completion {
     user_data: u64,
     kind: u32,
-    answer: Answer,
+    outcome: Outcome,
 }
 
 /// The part of a queue that is shared with the shards' threads. It outlives the handle while
 /// operations are in flight.
-struct Shared {
-    done: Completions<Done>,
+struct QueueState {
+    done: Completions<Completion>,
     /// Operations submitted and not yet reaped: slots in the lower half, waits without a slot in the upper half.
-    open: AtomicU64,
+    outstanding: AtomicU64,
     /// Waits that have ended and have no slot yet.
-    backlog: Mutex<VecDeque<Done>>,
+    backlog: Mutex<VecDeque<Completion>>,
     capacity: u32,
     event: OwnedFd,
     /// The descriptor is readable, or about to be.
@@ -68,8 +68,8 @@ struct Shared {
     /// The parties to notify of completions. A listener registers here before it checks for
     /// completions, and a producer checks here after it has pushed one.
     listeners: Mutex<Listeners>,
-    came: Condvar,
-    waits: Waits,
+    completed: Condvar,
+    waits: LockWaits,
 }
 
 #[derive(Default)]
@@ -79,28 +79,28 @@ struct Listeners {
     /// The program has requested the descriptor.
     polls: bool,
     /// The queue was freed.
-    is_over: bool,
+    is_freed: bool,
 }
 
 pub(crate) struct Queue {
     db: Arc<Db>,
-    shared: Arc<Shared>,
+    shared: Arc<QueueState>,
 }
 
-impl Shared {
-    fn new(capacity: u32) -> Result<Shared, Failure> {
+impl QueueState {
+    fn new(capacity: u32) -> Result<QueueState, Failure> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .map_err(|errno| Error::io("eventfd", "the completion queue", errno.into()))?;
-        Ok(Shared {
+        Ok(QueueState {
             done: Completions::new(capacity as usize),
-            open: AtomicU64::new(0),
+            outstanding: AtomicU64::new(0),
             backlog: Mutex::default(),
             capacity,
             event,
             raised: AtomicBool::new(false),
             listeners: Mutex::default(),
-            came: Condvar::new(),
-            waits: Waits::default(),
+            completed: Condvar::new(),
+            waits: LockWaits::default(),
         })
     }
 
@@ -110,11 +110,11 @@ impl Shared {
     }
 
     fn update(&self, change: impl FnMut(u64) -> Option<u64>) -> bool {
-        self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change).is_ok()
+        self.outstanding.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change).is_ok()
     }
 
     /// Completes a wait.
-    fn complete_wait(self: &Arc<Self>, done: Done, wakes: &mut Wakes) {
+    fn complete_wait(self: &Arc<Self>, done: Completion, wakes: &mut Wakes) {
         self.admit(Some(done), wakes);
     }
 
@@ -122,24 +122,24 @@ impl Shared {
     /// frees a slot while there are waits calls this afterwards, so the backlog is never left
     /// waiting while a slot is free.
     #[cold]
-    fn admit(self: &Arc<Self>, ended: Option<Done>, wakes: &mut Wakes) {
+    fn admit(self: &Arc<Self>, ended: Option<Completion>, wakes: &mut Wakes) {
         let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
         backlog.extend(ended);
         while !backlog.is_empty()
             && self.update(|open| ((open as u32) < self.capacity).then(|| open - WAIT + 1))
             && let Some(done) = backlog.pop_front()
         {
-            self.complete_among(done, wakes);
+            self.complete_batched(done, wakes);
         }
     }
 
     /// Completes an operation that has reserved a slot.
-    fn complete(self: &Arc<Self>, done: Done) {
-        self.complete_among(done, &mut Wakes::default());
+    fn complete(self: &Arc<Self>, done: Completion) {
+        self.complete_batched(done, &mut Wakes::default());
     }
 
     /// Like [`QueueState::complete`], but pollers are woken once per batch of completions.
-    fn complete_among(self: &Arc<Self>, done: Done, wakes: &mut Wakes) {
+    fn complete_batched(self: &Arc<Self>, done: Completion, wakes: &mut Wakes) {
         // The ring is full only if more operations were submitted than slots reserved. The only
         // damage is then one lost completion.
         let pushed = self.done.push(done).is_ok();
@@ -162,20 +162,20 @@ impl Shared {
     fn wake_sleepers(&self, listeners: MutexGuard<'_, Listeners>) {
         if listeners.sleeping > 0 {
             drop(listeners);
-            self.came.notify_all();
+            self.completed.notify_all();
         }
     }
 
     /// Marks the queue as freed and wakes all sleepers.
-    fn end(&self) {
+    fn close(&self) {
         let mut listeners = self.listeners();
-        listeners.is_over = true;
+        listeners.is_freed = true;
         self.wake_sleepers(listeners);
     }
 
     /// Whether waiting is pointless: a completion is available, or none will arrive.
     fn is_settled(&self) -> bool {
-        !self.done.is_empty() || self.open.load(Ordering::Acquire) == 0
+        !self.done.is_empty() || self.outstanding.load(Ordering::Acquire) == 0
     }
 
     /// Sleeps until a completion is available, none can arrive, or `at_most` has passed. Returns
@@ -183,16 +183,16 @@ impl Shared {
     fn sleep(&self, at_most: Option<Duration>) -> bool {
         let mut listeners = self.listeners();
         listeners.sleeping += 1;
-        let nothing = |listeners: &mut Listeners| !listeners.is_over && !self.is_settled();
+        let must_wait = |listeners: &mut Listeners| !listeners.is_freed && !self.is_settled();
         let mut listeners = match at_most {
             Some(time) => {
-                let slept = self.came.wait_timeout_while(listeners, time, nothing);
+                let slept = self.completed.wait_timeout_while(listeners, time, must_wait);
                 slept.unwrap_or_else(PoisonError::into_inner).0
             }
-            None => self.came.wait_while(listeners, nothing).unwrap_or_else(PoisonError::into_inner),
+            None => self.completed.wait_while(listeners, must_wait).unwrap_or_else(PoisonError::into_inner),
         };
         listeners.sleeping -= 1;
-        !listeners.is_over
+        !listeners.is_freed
     }
 
     fn raise(&self) {
@@ -214,16 +214,16 @@ impl Shared {
         }
     }
 
-    fn reap(self: &Arc<Self>) -> Option<Done> {
+    fn reap(self: &Arc<Self>) -> Option<Completion> {
         let done = self.done.pop()?;
-        if self.open.fetch_sub(1, Ordering::Relaxed) >= WAIT {
+        if self.outstanding.fetch_sub(1, Ordering::Relaxed) >= WAIT {
             self.admit(None, &mut Wakes::default());
         }
         Some(done)
     }
 }
 
-impl Awaited for Shared {
+impl Awaited for QueueState {
     fn wake(&self) {
         // A running thread may already have reaped everything.
         if self.done.is_empty() {
@@ -239,28 +239,28 @@ impl Awaited for Shared {
 }
 
 /// A wait on a queue. It always completes: with CLOSED if it is dropped.
-pub(crate) struct Slot {
-    shared: Arc<Shared>,
+pub(crate) struct WaitGuard {
+    shared: Arc<QueueState>,
     user_data: u64,
     kind: u32,
-    answered: bool,
+    completed: bool,
 }
 
-impl Slot {
-    pub(crate) fn complete(mut self, answer: Answer) {
-        self.give(answer);
+impl WaitGuard {
+    pub(crate) fn complete(mut self, outcome: Outcome) {
+        self.deliver(outcome);
     }
 
-    fn give(&mut self, answer: Answer) {
-        self.answered = true;
-        self.shared.complete_wait(Done { user_data: self.user_data, kind: self.kind, answer }, &mut Wakes::default());
+    fn deliver(&mut self, outcome: Outcome) {
+        self.completed = true;
+        self.shared.complete_wait(Completion { user_data: self.user_data, kind: self.kind, outcome }, &mut Wakes::default());
     }
 }
 
-impl Drop for Slot {
+impl Drop for WaitGuard {
     fn drop(&mut self) {
-        if !self.answered {
-            self.give(Answer::Failed(Error::Closed.into()));
+        if !self.completed {
+            self.deliver(Outcome::Failed(Error::Closed.into()));
         }
     }
 }
@@ -276,9 +276,9 @@ impl Queue {
     }
 
     /// Starts a wait that the caller completes.
-    pub(crate) fn begin_wait(&self, user_data: u64, kind: u32) -> Result<Slot, Failure> {
+    pub(crate) fn begin_wait(&self, user_data: u64, kind: u32) -> Result<WaitGuard, Failure> {
         self.reserve_wait()?;
-        Ok(Slot { shared: Arc::clone(&self.shared), user_data, kind, answered: false })
+        Ok(WaitGuard { shared: Arc::clone(&self.shared), user_data, kind, completed: false })
     }
 
     /// Submits as many operations as there are free slots, and returns their number. The caller
@@ -294,16 +294,16 @@ impl Queue {
         write.check_applied_to(ops)?;
         self.db.check_open()?;
         let mut taken = 0;
-        for given in ops {
+        for c_op in ops {
             if !self.shared.reserve() {
                 break;
             }
-            match Op::from_c(c, given, &self.db) {
-                Ok(op) => self.start(given.user_data, given.kind, op, &write),
-                Err(failure) => self.shared.complete(Done {
-                    user_data: given.user_data,
-                    kind: given.kind,
-                    answer: Answer::Failed(failure),
+            match Op::from_c(c, c_op, &self.db) {
+                Ok(op) => self.start(c_op.user_data, c_op.kind, op, &write),
+                Err(failure) => self.shared.complete(Completion {
+                    user_data: c_op.user_data,
+                    kind: c_op.kind,
+                    outcome: Outcome::Failed(failure),
                 }),
             }
             taken += 1;
@@ -318,14 +318,14 @@ impl Queue {
         while reaped < outs.len()
             && let Some(done) = self.shared.reap()
         {
-            outs.set(reaped, done.answer.into_c(done.user_data, done.kind));
+            outs.set(reaped, done.outcome.into_c(done.user_data, done.kind));
             reaped += 1;
             count.set(reaped);
         }
         if self.shared.done.is_empty() {
             self.shared.lower();
         }
-        if reaped > 0 && self.shared.open.load(Ordering::Acquire) == 0 {
+        if reaped > 0 && self.shared.outstanding.load(Ordering::Acquire) == 0 {
             self.shared.wake_sleepers(self.shared.listeners());
         }
         reaped
@@ -335,10 +335,10 @@ impl Queue {
     /// flushes the log itself if no other is doing so.
     fn wait(&self, at_most: Option<Duration>, reap: impl Fn() -> usize) -> Result<(), Failure> {
         let clock = self.db.client.clock();
-        let began_ns = clock.monotonic_ns();
+        let started_ns = clock.monotonic_ns();
         self.db.client.help(&|| at_most == Some(Duration::ZERO) || self.shared.is_settled());
-        while reap() == 0 && self.shared.open.load(Ordering::Acquire) > 0 {
-            let passed = Duration::from_nanos(clock.monotonic_ns() - began_ns);
+        while reap() == 0 && self.shared.outstanding.load(Ordering::Acquire) > 0 {
+            let passed = Duration::from_nanos(clock.monotonic_ns() - started_ns);
             let left = at_most.map(|at_most| at_most.saturating_sub(passed));
             if left == Some(Duration::ZERO) {
                 break;
@@ -351,40 +351,40 @@ impl Queue {
     }
 
     /// Submits one operation whose slot is already reserved.
-    fn start(&self, user_data: u64, kind: u32, op: Op, write: &Write) {
+    fn start(&self, user_data: u64, kind: u32, op: Op, write: &WriteParams) {
         let options = &write.options;
         if write.is_guarded() && !matches!(op.action, Action::Sync) {
             let pending = write::start(&self.db, vec![op], write.guards.clone(), *options);
-            return self.follow(user_data, kind, pending, |answers| answers.into_iter().next().unwrap_or(Answer::Done));
+            return self.complete_when_ready(user_data, kind, pending, |outcomes| outcomes.into_iter().next().unwrap_or(Outcome::Done));
         }
         let Op { keyspace, key, action } = op;
         let client = &self.db.client;
         let with = |expiry| WriteOptions { expiry, ..*options };
-        let written = |version: CommitTs| Answer::Written { version: version.0 };
+        let written = |version: CommitTs| Outcome::Written { version: version.0 };
         match action {
             Action::Put { value, expiry } => {
-                self.follow(user_data, kind, client.put(keyspace, &key, &value, with(expiry)), written);
+                self.complete_when_ready(user_data, kind, client.put(keyspace, &key, &value, with(expiry)), written);
             }
             Action::Delete => {
-                self.follow(user_data, kind, client.delete(keyspace, &key, *options), Answer::Existed);
+                self.complete_when_ready(user_data, kind, client.delete(keyspace, &key, *options), Outcome::Existed);
             }
             Action::PutIf { value, expiry, condition } => {
                 let pending = client.put_if(keyspace, &key, &value, condition, with(expiry));
-                self.follow(user_data, kind, pending, |outcome| match outcome {
-                    PutIf::Done(version) => Answer::Written { version: version.0 },
-                    PutIf::Refused { current } => Answer::Refused { version: current.map_or(0, |version| version.0) },
+                self.complete_when_ready(user_data, kind, pending, |outcome| match outcome {
+                    PutIf::Done(version) => Outcome::Written { version: version.0 },
+                    PutIf::Refused { current } => Outcome::Refused { version: current.map_or(0, |version| version.0) },
                 });
             }
             Action::Incr { by, expiry } => {
-                self.follow(user_data, kind, client.incr(keyspace, &key, by, with(expiry)), Answer::Number);
+                self.complete_when_ready(user_data, kind, client.incr(keyspace, &key, by, with(expiry)), Outcome::Number);
             }
             // Runs on the shard, so that it sees the writes submitted before it.
             Action::Get => {
                 let route = key.clone();
                 let read = client.run(&route, *options, move |tx| Ok(tx.get(keyspace, &key)?.map(ValueRef::to_value)));
-                self.follow(user_data, kind, read, Answer::Value);
+                self.complete_when_ready(user_data, kind, read, Outcome::Value);
             }
-            Action::Sync => self.follow(user_data, kind, client.sync(), |()| Answer::Done),
+            Action::Sync => self.complete_when_ready(user_data, kind, client.sync(), |()| Outcome::Done),
         }
     }
 
@@ -393,33 +393,33 @@ impl Queue {
         &self,
         user_data: u64,
         kind: u32,
-        answer: impl FnOnce(T) -> Answer + Send + 'static,
+        to_outcome: impl FnOnce(T) -> Outcome + Send + 'static,
         start: impl FnOnce(&Db) -> Pending<T>,
     ) -> Result<(), Failure> {
         self.db.check_open()?;
         if !self.shared.reserve() {
             return Err(self.full());
         }
-        self.follow(user_data, kind, start(&self.db), answer);
+        self.complete_when_ready(user_data, kind, start(&self.db), to_outcome);
         self.db.client.kick();
         Ok(())
     }
 
     /// Starts a wait, unless `start` fails at once. The outcome is computed when the completion is
     /// reaped.
-    pub(crate) fn submit_later<T: Send + 'static>(
+    pub(crate) fn submit_wait<T: Send + 'static>(
         &self,
         user_data: u64,
         kind: u32,
         start: impl FnOnce(&Db) -> Result<Pending<T>, Failure>,
-        answer: impl FnOnce(Result<T, Error>) -> Result<Answer, Failure> + Send + 'static,
+        to_outcome: impl FnOnce(Result<T, Error>) -> Result<Outcome, Failure> + Send + 'static,
     ) -> Result<(), Failure> {
         self.reserve_wait()?;
-        let pending = start(&self.db).inspect_err(|_| _ = self.shared.open.fetch_sub(WAIT, Ordering::Relaxed))?;
+        let pending = start(&self.db).inspect_err(|_| _ = self.shared.outstanding.fetch_sub(WAIT, Ordering::Relaxed))?;
         let shared = Arc::clone(&self.shared);
         pending.on_ready_among(move |outcome, wakes| {
-            let later = move || answer(outcome).unwrap_or_else(Answer::Failed);
-            shared.complete_wait(Done { user_data, kind, answer: Answer::Later(Box::new(later)) }, wakes);
+            let later = move || to_outcome(outcome).unwrap_or_else(Outcome::Failed);
+            shared.complete_wait(Completion { user_data, kind, outcome: Outcome::Deferred(Box::new(later)) }, wakes);
         });
         Ok(())
     }
@@ -427,16 +427,16 @@ impl Queue {
     /// Requests a lock, and registers the wait for [`Queue::cancel`].
     pub(crate) fn acquire(&self, user_data: u64, name: &[u8], acquire: Acquire) -> Result<(), Failure> {
         self.reserve_wait()?;
-        let id = self.db.new_ask();
+        let id = self.db.new_request_id();
         let client = &self.db.client;
         let waits = &self.shared.waits;
         let pending = waits.send(user_data, id, name, acquire.session.id, || client.acquire_as(id, name, acquire));
         let shared = Arc::clone(&self.shared);
         pending.on_ready_among(move |outcome, wakes| {
             shared.waits.remove(user_data, id);
-            let granted = |grant: Grant| Answer::Granted { token: grant.token.0, count: grant.count };
-            let answer = outcome.map_or_else(|error| Answer::Failed(error.into()), granted);
-            shared.complete_wait(Done { user_data, kind: corering_op_kind::CORERING_OP_ACQUIRE as u32, answer }, wakes);
+            let granted = |grant: Grant| Outcome::Granted { token: grant.token.0, count: grant.count };
+            let outcome = outcome.map_or_else(|error| Outcome::Failed(error.into()), granted);
+            shared.complete_wait(Completion { user_data, kind: corering_op_kind::CORERING_OP_ACQUIRE as u32, outcome }, wakes);
         });
         Ok(())
     }
@@ -452,17 +452,17 @@ impl Queue {
     }
 
     /// Pushes a completion when `pending` resolves. The caller must trigger the log flush.
-    fn follow<T: Send + 'static>(
+    fn complete_when_ready<T: Send + 'static>(
         &self,
         user_data: u64,
         kind: u32,
         pending: Pending<T>,
-        answer: impl FnOnce(T) -> Answer + Send + 'static,
+        to_outcome: impl FnOnce(T) -> Outcome + Send + 'static,
     ) {
         let shared = Arc::clone(&self.shared);
         pending.on_ready_unhurried(move |outcome, wakes| {
-            let answer = outcome.map_or_else(|error| Answer::Failed(error.into()), answer);
-            shared.complete_among(Done { user_data, kind, answer }, wakes);
+            let outcome = outcome.map_or_else(|error| Outcome::Failed(error.into()), to_outcome);
+            shared.complete_batched(Completion { user_data, kind, outcome }, wakes);
         });
     }
 
@@ -492,7 +492,7 @@ pub unsafe extern "C" fn corering_queue_new(
         if !(1..=CAPACITY_MAX).contains(&capacity) {
             return Err(Failure::argument(format!("capacity is {capacity}; it must be 1 to {CAPACITY_MAX}")));
         }
-        let shared = Arc::new(Shared::new(capacity)?);
+        let shared = Arc::new(QueueState::new(capacity)?);
         out.set(object::publish(Object::Queue(Box::new(Queue { db, shared })))?);
         Ok(CORERING_OK)
     })
@@ -584,7 +584,7 @@ pub unsafe extern "C" fn corering_queue_submit_and_wait(
         if !ops.is_empty() {
             queue.submit_all(c, ops, options, accepted)?;
         }
-        let at_most = if capacity == 0 { Some(Duration::ZERO) } else { span::at_most(wait_ms)? };
+        let at_most = if capacity == 0 { Some(Duration::ZERO) } else { span::timeout(wait_ms)? };
         queue.wait(at_most, || queue.reap(&results, reaped))?;
         Ok(CORERING_OK)
     })
@@ -615,7 +615,7 @@ pub unsafe extern "C" fn corering_queue_submit_batch(
         }
         let write = batch.commit_options(options::write(c, options, &queue.db)?)?;
         let kind = corering_op_kind::CORERING_OP_BATCH as u32;
-        let written = |version: CommitTs| Answer::Written { version: version.0 };
+        let written = |version: CommitTs| Outcome::Written { version: version.0 };
         queue.submit(user_data, kind, written, |_| batch.commit(write))?;
         Ok(CORERING_OK)
     })
@@ -659,7 +659,7 @@ pub unsafe extern "C" fn corering_queue_reap(
 pub unsafe extern "C" fn corering_queue_free(queue: *mut corering_queue) -> corering_status {
     guarded!(|_c| {
         if let Ok(queue) = using::<Queue, _>(queue) {
-            queue.shared.end();
+            queue.shared.close();
         }
         if let Some(retired) = object::retire(queue, HandleKind::Queue)? {
             drop(retired.finish());

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 /// The bounds and prefix of a scan as the program passes them. Each is optional.
 #[derive(Default)]
-pub(crate) struct Limits<'a> {
+pub(crate) struct ScanLimits<'a> {
     pub lower: Option<&'a [u8]>,
     pub lower_exclusive: bool,
     pub upper: Option<&'a [u8]>,
@@ -12,7 +12,7 @@ pub(crate) struct Limits<'a> {
     pub prefix: Option<&'a [u8]>,
 }
 
-impl Limits<'_> {
+impl ScanLimits<'_> {
     /// The bounds of the keys that satisfy all limits.
     pub(crate) fn bounds(&self) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
         let own_lower = self.lower.map(|key| bound(key.to_vec(), !self.lower_exclusive));
@@ -25,7 +25,7 @@ impl Limits<'_> {
             Some(own) if key_of(&own) >= prefix => own,
             _ => Bound::Included(prefix.to_vec()),
         };
-        let upper = match (own_upper, after(prefix)) {
+        let upper = match (own_upper, prefix_successor(prefix)) {
             (Some(own), Some(end)) if key_of(&own) < end.as_slice() => own,
             (_, Some(end)) => Bound::Excluded(end),
             (Some(own), None) => own,
@@ -47,7 +47,7 @@ fn key_of(bound: &Bound<Vec<u8>>) -> &[u8] {
 }
 
 /// The smallest key after all keys with `prefix`; `None` if there is no such key.
-fn after(prefix: &[u8]) -> Option<Vec<u8>> {
+fn prefix_successor(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;
@@ -58,7 +58,7 @@ fn after(prefix: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    fn holds(limits: &Limits<'_>, key: &[u8]) -> bool {
+    fn holds(limits: &ScanLimits<'_>, key: &[u8]) -> bool {
         let (lower, upper) = limits.bounds();
         (match &lower {
             Bound::Included(l) => key >= l.as_slice(),
@@ -88,7 +88,7 @@ mod tests {
             for upper in &marks {
                 for prefix in &marks {
                     for flags in 0..4 {
-                        let limits = Limits {
+                        let limits = ScanLimits {
                             lower: *lower,
                             lower_exclusive: flags & 1 != 0,
                             upper: *upper,

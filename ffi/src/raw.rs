@@ -125,7 +125,7 @@ impl Caller {
 
     /// Reads a required struct.
     #[inline]
-    pub(crate) fn one<T: Plain>(&self, what: &'static str, data: *const T) -> Result<T, Failure> {
+    pub(crate) fn read_struct<T: Plain>(&self, what: &'static str, data: *const T) -> Result<T, Failure> {
         if data.is_null() {
             return Err(Failure::argument(format!("{what} is null")));
         }
@@ -136,13 +136,13 @@ impl Caller {
     /// Reads an options struct of any version. Fields unknown to the program come from `default`.
     /// Fields unknown to this library must be zero. Null gives the default.
     #[inline]
-    pub(crate) fn options<T: Growing>(&self, given: *const T, default: T) -> Result<T, Failure> {
-        if given.is_null() { Ok(default) } else { self.read_options(given, default) }
+    pub(crate) fn options<T: Growing>(&self, raw: *const T, default: T) -> Result<T, Failure> {
+        if raw.is_null() { Ok(default) } else { self.read_options(raw, default) }
     }
 
-    fn read_options<T: Growing>(&self, given: *const T, default: T) -> Result<T, Failure> {
+    fn read_options<T: Growing>(&self, raw: *const T, default: T) -> Result<T, Failure> {
         // SAFETY: not null; the caller promises a struct that begins with its size.
-        let len = unsafe { given.cast::<usize>().read_unaligned() };
+        let len = unsafe { raw.cast::<usize>().read_unaligned() };
         if !(T::LEN_MIN..=STRUCT_LEN_MAX).contains(&len) {
             return Err(Failure::argument(format!(
                 "struct_size is {len}; set it to the size of the struct, or call the struct's _init function"
@@ -151,9 +151,9 @@ impl Caller {
         let known = len.min(size_of::<T>());
         let mut options = default;
         // SAFETY: the caller promises `len` readable bytes; `known` of them fit; every bit pattern is a `T`.
-        unsafe { ptr::copy_nonoverlapping(given.cast::<u8>(), ptr::from_mut(&mut options).cast::<u8>(), known) };
+        unsafe { ptr::copy_nonoverlapping(raw.cast::<u8>(), ptr::from_mut(&mut options).cast::<u8>(), known) };
         // SAFETY: as above, the rest of the `len` bytes.
-        let unknown = unsafe { std::slice::from_raw_parts(given.cast::<u8>().add(known), len - known) };
+        let unknown = unsafe { std::slice::from_raw_parts(raw.cast::<u8>().add(known), len - known) };
         if unknown.iter().any(|byte| *byte != 0) {
             return Err(Failure::argument(
                 "the options set a field that is unknown to this version of the library",
@@ -163,8 +163,8 @@ impl Caller {
     }
 
     /// Fills an options struct of `len` bytes, of whatever version, with `default`.
-    pub(crate) fn init_options<T: Growing>(&self, given: *mut T, len: usize, default: &T) -> Result<(), Failure> {
-        if given.is_null() {
+    pub(crate) fn init_options<T: Growing>(&self, raw: *mut T, len: usize, default: &T) -> Result<(), Failure> {
+        if raw.is_null() {
             return Err(Failure::argument("the options are null"));
         }
         if !(T::LEN_MIN..=STRUCT_LEN_MAX).contains(&len) {
@@ -173,17 +173,17 @@ impl Caller {
         let known = len.min(size_of::<T>());
         // SAFETY: the caller promises `len` writable bytes; `default` has `known` of them.
         unsafe {
-            ptr::write_bytes(given.cast::<u8>(), 0, len);
-            ptr::copy_nonoverlapping(ptr::from_ref(default).cast::<u8>(), given.cast::<u8>(), known);
-            given.cast::<usize>().write_unaligned(len);
+            ptr::write_bytes(raw.cast::<u8>(), 0, len);
+            ptr::copy_nonoverlapping(ptr::from_ref(default).cast::<u8>(), raw.cast::<u8>(), known);
+            raw.cast::<usize>().write_unaligned(len);
         }
         Ok(())
     }
 
     /// Fills an extensible output struct, up to the `struct_size` that the program has set.
-    pub(crate) fn fill<T: Growing>(&self, given: *mut T, filled: &T) -> Result<(), Failure> {
-        let len = self.one("the struct", given.cast_const().cast::<usize>())?;
-        self.init_options(given, len, filled)
+    pub(crate) fn fill<T: Growing>(&self, raw: *mut T, filled: &T) -> Result<(), Failure> {
+        let len = self.read_struct("the struct", raw.cast_const().cast::<usize>())?;
+        self.init_options(raw, len, filled)
     }
 
     /// Reads a zero-terminated string.
@@ -197,36 +197,36 @@ impl Caller {
 
     /// Zeroes and wraps one output. Writes to a null pointer are ignored.
     #[inline]
-    pub(crate) fn out<T: Zeroable>(&self, place: *mut T) -> Out<'_, T> {
-        if !place.is_null() {
+    pub(crate) fn out<T: Zeroable>(&self, dest: *mut T) -> Out<'_, T> {
+        if !dest.is_null() {
             // SAFETY: not null; the caller promises that it is writable.
-            unsafe { ptr::write_bytes(place.cast::<u8>(), 0, size_of::<T>()) };
+            unsafe { ptr::write_bytes(dest.cast::<u8>(), 0, size_of::<T>()) };
         }
-        Out { place, call: PhantomData }
+        Out { dest, call: PhantomData }
     }
 
     /// Zeroes and wraps an array of `count` outputs.
     pub(crate) fn outs<T: Zeroable>(
         &self,
         what: &'static str,
-        places: *mut T,
+        dest: *mut T,
         count: usize,
     ) -> Result<Outs<'_, T>, Failure> {
         if count > 0 {
-            check_array(what, places, count)?;
+            check_array(what, dest, count)?;
             // SAFETY: not null, aligned, of a possible size; the caller promises that it is writable.
-            unsafe { ptr::write_bytes(places, 0, count) };
+            unsafe { ptr::write_bytes(dest, 0, count) };
         }
-        Ok(Outs { places, count, call: PhantomData })
+        Ok(Outs { dest, count, call: PhantomData })
     }
 
     /// Wraps the caller's byte buffer.
     #[inline]
-    pub(crate) fn buffer(&self, place: *mut c_void, capacity: usize) -> Result<Buffer<'_>, Failure> {
-        if place.is_null() && capacity > 0 {
+    pub(crate) fn buffer(&self, dest: *mut c_void, capacity: usize) -> Result<Buffer<'_>, Failure> {
+        if dest.is_null() && capacity > 0 {
             return Err(Failure::argument("the buffer is null, but its capacity is not 0"));
         }
-        Ok(Buffer { place: place.cast(), capacity, call: PhantomData })
+        Ok(Buffer { dest: dest.cast(), capacity, call: PhantomData })
     }
 }
 
@@ -252,7 +252,7 @@ fn array_fault<T>(what: &'static str, data: *const T, count: usize) -> Failure {
 /// One output parameter.
 #[derive(Clone, Copy)]
 pub(crate) struct Out<'c, T> {
-    place: *mut T,
+    dest: *mut T,
     call: PhantomData<&'c Caller>,
 }
 
@@ -260,7 +260,7 @@ impl<T: Zeroable> Out<'_, T> {
     /// Rejects null for a required output.
     #[inline]
     pub(crate) fn required(self, what: &'static str) -> Result<Self, Failure> {
-        if self.place.is_null() {
+        if self.dest.is_null() {
             return Err(Failure::argument(format!("the output {what} is null")));
         }
         Ok(self)
@@ -268,16 +268,16 @@ impl<T: Zeroable> Out<'_, T> {
 
     #[inline]
     pub(crate) fn set(self, value: T) {
-        if !self.place.is_null() {
+        if !self.dest.is_null() {
             // SAFETY: not null; the caller promises that it is writable; no alignment is required.
-            unsafe { self.place.write_unaligned(value) };
+            unsafe { self.dest.write_unaligned(value) };
         }
     }
 }
 
 /// An output array.
 pub(crate) struct Outs<'c, T> {
-    places: *mut T,
+    dest: *mut T,
     count: usize,
     call: PhantomData<&'c Caller>,
 }
@@ -290,20 +290,20 @@ impl<T: Zeroable> Outs<'_, T> {
     /// Zeroes all outputs again.
     pub(crate) fn clear(&self) {
         // SAFETY: the array that was checked when this was made; empty ones may be null, and nothing is written there.
-        (0..self.count).for_each(|index| unsafe { ptr::write_bytes(self.places.add(index), 0, 1) });
+        (0..self.count).for_each(|index| unsafe { ptr::write_bytes(self.dest.add(index), 0, 1) });
     }
 
     pub(crate) fn set(&self, index: usize, value: T) {
         assert!(index < self.count, "an output beyond the end of the array");
         // SAFETY: within the array that was checked when this was made.
-        unsafe { self.places.add(index).write(value) };
+        unsafe { self.dest.add(index).write(value) };
     }
 }
 
 /// The caller's buffer, for output whose length is not known in advance.
 #[derive(Clone, Copy)]
 pub(crate) struct Buffer<'c> {
-    place: *mut u8,
+    dest: *mut u8,
     capacity: usize,
     call: PhantomData<&'c Caller>,
 }
@@ -317,7 +317,7 @@ impl Buffer<'_> {
         }
         if !bytes.is_empty() {
             // SAFETY: the caller promises `capacity` writable bytes, which are at least as many; `copy` lets them overlap.
-            unsafe { ptr::copy(bytes.as_ptr(), self.place, bytes.len()) };
+            unsafe { ptr::copy(bytes.as_ptr(), self.dest, bytes.len()) };
         }
         true
     }
@@ -325,25 +325,25 @@ impl Buffer<'_> {
     /// Like [`Buffer::put`], but advances past the copied bytes. Returns their address.
     #[inline]
     pub(crate) fn append(&mut self, bytes: &[u8]) -> Option<*const c_void> {
-        let place = self.place;
-        if place.is_null() || !self.put(bytes) {
+        let dest = self.dest;
+        if dest.is_null() || !self.put(bytes) {
             return None;
         }
         // SAFETY: `bytes.len()` bytes of the buffer were just written.
-        self.place = unsafe { place.add(bytes.len()) };
+        self.dest = unsafe { dest.add(bytes.len()) };
         self.capacity -= bytes.len();
-        Some(place.cast())
+        Some(dest.cast())
     }
 
     /// Copies as much of `text` as fits, and zero-terminates it unless the capacity is 0.
     pub(crate) fn put_text(self, text: &str) {
-        let Some(room) = self.capacity.checked_sub(1) else { return };
-        let mut kept = room.min(text.len());
-        while !text.is_char_boundary(kept) {
-            kept -= 1;
+        let Some(text_capacity) = self.capacity.checked_sub(1) else { return };
+        let mut len = text_capacity.min(text.len());
+        while !text.is_char_boundary(len) {
+            len -= 1;
         }
-        self.put(&text.as_bytes()[..kept]);
+        self.put(&text.as_bytes()[..len]);
         // SAFETY: `kept` is less than `capacity`.
-        unsafe { self.place.add(kept).write(0) };
+        unsafe { self.dest.add(len).write(0) };
     }
 }

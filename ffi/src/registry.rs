@@ -38,7 +38,7 @@ use crossbeam_utils::{Backoff, CachePadded};
 
 use crate::failure::{Failure, HandleFault};
 use crate::object::{HandleKind, Object};
-use crate::process::Birthplace;
+use crate::process::ForkDetector;
 
 const HANDLE_BIT: u64 = 1 << 63;
 const KIND_SHIFT: u32 = 60;
@@ -53,7 +53,7 @@ const INCARNATION_MAX: u64 = 0xff;
 const CHUNK_LEN: u32 = 64;
 const CHUNKS: usize = 18;
 /// The most handles that one call uses at the same time.
-const LANES: usize = 3;
+const HAZARDS_PER_THREAD: usize = 3;
 
 const _: () = assert!(CHUNK_LEN as u64 * ((1 << CHUNKS) - 1) + CHUNK_LEN as u64 == INDEX_COUNT as u64);
 
@@ -69,22 +69,22 @@ struct Slot {
 }
 
 /// One thread's hazard pointers: the handles that it is using.
-struct Record {
-    lanes: [AtomicU64; LANES],
+struct HazardRecord {
+    hazards: [AtomicU64; HAZARDS_PER_THREAD],
     taken: AtomicBool,
-    next: *const CachePadded<Record>,
+    next: *const CachePadded<HazardRecord>,
     registry: *const Registry,
 }
 
 pub(crate) struct Registry {
-    birthplace: Birthplace,
+    fork_detector: ForkDetector,
     incarnation: u64,
     chunks: [AtomicPtr<Slot>; CHUNKS],
     /// Slots ever used.
     used: AtomicU32,
     /// Stack of free slots: a counter against ABA in the upper half, index + 1 in the lower.
     free: AtomicU64,
-    records: AtomicPtr<CachePadded<Record>>,
+    records: AtomicPtr<CachePadded<HazardRecord>>,
 }
 
 // SAFETY: a slot's object is written only by the thread that took the slot from the free stack or
@@ -98,16 +98,16 @@ static REGISTRY: AtomicPtr<Registry> = AtomicPtr::new(ptr::null_mut());
 thread_local! {
     // Has no destructor, so it can be used while the thread's other thread-locals are being
     // destroyed.
-    static MINE: Cell<Option<&'static Record>> = const { Cell::new(None) };
+    static THREAD_RECORD: Cell<Option<&'static HazardRecord>> = const { Cell::new(None) };
 }
 
 /// Called by the C library at thread exit, in as many rounds as needed. If a later destructor calls
 /// into this library, it takes a record again, and this function runs again. (Rust's thread-locals
 /// get only one round.)
 unsafe extern "C" fn release_at_exit(record: *mut c_void) {
-    MINE.set(None);
+    THREAD_RECORD.set(None);
     // SAFETY: `first_record` stored a record under this key, and records are never freed.
-    unsafe { &*record.cast::<Record>() }.taken.store(false, Release);
+    unsafe { &*record.cast::<HazardRecord>() }.taken.store(false, Release);
 }
 
 /// The pthread key that holds a thread's record until it exits; `None` if the process has run out
@@ -127,7 +127,7 @@ fn exit_key() -> Option<libc::pthread_key_t> {
 fn registry() -> Result<&'static Registry, Failure> {
     // SAFETY: null, or a registry that was leaked by `start`.
     match unsafe { REGISTRY.load(Acquire).as_ref() } {
-        Some(registry) if registry.birthplace.is_here() => Ok(registry),
+        Some(registry) if registry.fork_detector.is_same_process() => Ok(registry),
         other => start(other),
     }
 }
@@ -141,7 +141,7 @@ fn start(inherited: Option<&'static Registry>) -> Result<&'static Registry, Fail
         return Err(Failure::Handle(HandleFault::Forked));
     }
     let new = Box::into_raw(Box::new(Registry {
-        birthplace: Birthplace::here(),
+        fork_detector: ForkDetector::new(),
         incarnation,
         chunks: [const { AtomicPtr::new(ptr::null_mut()) }; CHUNKS],
         used: AtomicU32::new(0),
@@ -152,11 +152,11 @@ fn start(inherited: Option<&'static Registry>) -> Result<&'static Registry, Fail
     match REGISTRY.compare_exchange(old, new, AcqRel, Acquire) {
         // SAFETY: just leaked, never freed.
         Ok(_) => Ok(unsafe { &*new }),
-        Err(theirs) => {
+        Err(winner) => {
             // SAFETY: `new` was never published; `winner` was leaked by another thread's `start`.
             unsafe {
                 drop(Box::from_raw(new));
-                Ok(&*theirs)
+                Ok(&*winner)
             }
         }
     }
@@ -182,17 +182,17 @@ pub(crate) fn insert(object: Object) -> Result<u64, Failure> {
 
 /// Keeps the object behind `handle` alive until the guard is dropped.
 #[inline]
-pub(crate) fn hold(handle: u64, kind: HandleKind) -> Result<Held, Failure> {
+pub(crate) fn pin(handle: u64, kind: HandleKind) -> Result<PinnedObject, Failure> {
     let registry = registry()?;
     let slot = registry.find(handle, kind)?;
     let (record, borrowed) = registry.record();
     // Only this thread sets its hazard pointers.
-    let Some(lane) = record.lanes.iter().find(|lane| lane.load(Relaxed) == 0) else {
+    let Some(hazard) = record.hazards.iter().find(|hazard| hazard.load(Relaxed) == 0) else {
         return Err(Failure::Panic("a call uses more handles than a thread has hazard pointers".into()));
     };
-    lane.store(handle, SeqCst);
-    let held = Held { slot, lane, record, borrowed, not_send: PhantomData };
-    if slot.live.load(SeqCst) == handle { Ok(held) } else { Err(slot.fault(handle, kind)) }
+    hazard.store(handle, SeqCst);
+    let pinned = PinnedObject { slot, hazard, record, borrowed, not_send: PhantomData };
+    if slot.live.load(SeqCst) == handle { Ok(pinned) } else { Err(slot.fault(handle, kind)) }
 }
 
 /// Closes `handle` for all threads. If several threads race, exactly one gets the object.
@@ -206,16 +206,16 @@ pub(crate) fn retire(handle: u64, kind: HandleKind) -> Result<Retired, Failure> 
 }
 
 /// An object that is pinned for this call.
-pub(crate) struct Held {
+pub(crate) struct PinnedObject {
     slot: &'static Slot,
-    lane: &'static AtomicU64,
-    record: &'static Record,
+    hazard: &'static AtomicU64,
+    record: &'static HazardRecord,
     /// The record is for this call only, because the thread could not keep one until its exit.
     borrowed: bool,
     not_send: PhantomData<*const ()>,
 }
 
-impl Held {
+impl PinnedObject {
     #[inline]
     pub(crate) fn object(&self) -> &Object {
         // SAFETY: the hazard pointer was set before `live` was seen to be this handle, so a closing
@@ -224,10 +224,10 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for PinnedObject {
     #[inline]
     fn drop(&mut self) {
-        self.lane.store(0, Release);
+        self.hazard.store(0, Release);
         if self.borrowed {
             self.record.taken.store(false, Release);
         }
@@ -259,7 +259,7 @@ impl Retired {
         // SAFETY: `live` is zero, so no new call finds the object, and the calls that had found it
         // have returned.
         let object = unsafe { (*self.slot.object.get()).take() }.expect("a retired slot has its object");
-        self.registry.give_back(self.slot, self.handle);
+        self.registry.free_slot(self.slot, self.handle);
         object
     }
 }
@@ -289,12 +289,12 @@ impl Registry {
         if handle >> INCARNATION_SHIFT & INCARNATION_MAX != self.incarnation {
             return Err(Failure::Handle(HandleFault::Forked));
         }
-        self.slot(index_of(handle)).ok_or(Failure::Handle(HandleFault::Unknown { wanted: kind }))
+        self.slot(index_of(handle)).ok_or(Failure::Handle(HandleFault::Unknown { expected: kind }))
     }
 
     #[inline]
     fn slot(&self, index: u32) -> Option<&Slot> {
-        let (chunk, offset) = place(index);
+        let (chunk, offset) = locate(index);
         let first = self.chunks.get(chunk)?.load(Acquire);
         if first.is_null() {
             return None;
@@ -318,7 +318,7 @@ impl Registry {
             self.used.fetch_sub(1, Relaxed);
             return Err(Failure::TooManyHandles { limit: u64::from(INDEX_COUNT - CHUNK_LEN) });
         }
-        self.grow_to(place(index).0);
+        self.grow_to(locate(index).0);
         Ok(index)
     }
 
@@ -338,7 +338,7 @@ impl Registry {
 
     /// Frees the slot for reuse, unless its generations are exhausted: a closed handle must never
     /// become valid again.
-    fn give_back(&self, slot: &Slot, handle: u64) {
+    fn free_slot(&self, slot: &Slot, handle: u64) {
         let generation = slot.generation.load(Relaxed);
         slot.generation.store(generation + 1, Release);
         if generation == GENERATION_MAX {
@@ -371,7 +371,7 @@ impl Registry {
         let mut record = self.records.load(SeqCst).cast_const();
         // SAFETY: records are fully initialized before they are published, and never freed.
         while let Some(r) = unsafe { record.as_ref() } {
-            if r.lanes.iter().any(|lane| lane.load(SeqCst) == handle) {
+            if r.hazards.iter().any(|hazard| hazard.load(SeqCst) == handle) {
                 return true;
             }
             record = r.next;
@@ -381,27 +381,27 @@ impl Registry {
 
     /// The calling thread's record, and whether it must be released after the call.
     #[inline]
-    fn record(&self) -> (&'static Record, bool) {
-        match MINE.get() {
+    fn record(&self) -> (&'static HazardRecord, bool) {
+        match THREAD_RECORD.get() {
             Some(record) if ptr::eq(record.registry, self) => (record, false),
             _ => self.first_record(),
         }
     }
 
     #[cold]
-    fn first_record(&self) -> (&'static Record, bool) {
+    fn first_record(&self) -> (&'static HazardRecord, bool) {
         let record = self.take_record();
-        let place = ptr::from_ref(record).cast::<c_void>();
+        let address = ptr::from_ref(record).cast::<c_void>();
         // SAFETY: the key was made by `exit_key`.
-        let kept = exit_key().is_some_and(|key| unsafe { libc::pthread_setspecific(key, place) } == 0);
-        if kept {
-            MINE.set(Some(record));
+        let registered = exit_key().is_some_and(|key| unsafe { libc::pthread_setspecific(key, address) } == 0);
+        if registered {
+            THREAD_RECORD.set(Some(record));
         }
         // Without a registered destructor, nothing would release the record at thread exit.
-        (record, !kept)
+        (record, !registered)
     }
 
-    fn take_record(&self) -> &'static Record {
+    fn take_record(&self) -> &'static HazardRecord {
         let mut at = self.records.load(Acquire).cast_const();
         // SAFETY: records are fully initialized before they are published, and never freed.
         while let Some(record) = unsafe { at.as_ref() } {
@@ -410,8 +410,8 @@ impl Registry {
             }
             at = record.next;
         }
-        let new = Box::leak(Box::new(CachePadded::new(Record {
-            lanes: [const { AtomicU64::new(0) }; LANES],
+        let new = Box::leak(Box::new(CachePadded::new(HazardRecord {
+            hazards: [const { AtomicU64::new(0) }; HAZARDS_PER_THREAD],
             taken: AtomicBool::new(true),
             next: ptr::null(),
             registry: self,
@@ -439,23 +439,23 @@ impl Slot {
 
     /// Explains why `handle` is not the slot's current handle.
     #[cold]
-    fn fault(&self, handle: u64, wanted: HandleKind) -> Failure {
-        let given = handle as u32 & GENERATION_MAX;
-        let known = given != 0 && given <= self.generation.load(Acquire);
-        Failure::Handle(if known { HandleFault::Closed { kind: wanted } } else { HandleFault::Unknown { wanted } })
+    fn fault(&self, handle: u64, expected: HandleKind) -> Failure {
+        let generation = handle as u32 & GENERATION_MAX;
+        let was_issued = generation != 0 && generation <= self.generation.load(Acquire);
+        Failure::Handle(if was_issued { HandleFault::Closed { kind: expected } } else { HandleFault::Unknown { expected } })
     }
 }
 
 #[cold]
-fn not_of_kind(handle: u64, wanted: HandleKind) -> Failure {
+fn not_of_kind(handle: u64, expected: HandleKind) -> Failure {
     Failure::Handle(if handle == 0 {
-        HandleFault::Null { wanted }
+        HandleFault::Null { expected }
     } else if handle & HANDLE_BIT == 0 {
-        HandleFault::Unknown { wanted }
+        HandleFault::Unknown { expected }
     } else {
         // An all-ones pointer is never a handle, although its kind bits are valid.
         let found = HandleKind::from_bits(kind_bits(handle)).filter(|_| handle != u64::MAX);
-        HandleFault::WrongKind { wanted, found }
+        HandleFault::WrongKind { expected, found }
     })
 }
 
@@ -465,7 +465,7 @@ fn chunk_len(chunk: usize) -> usize {
 
 /// Maps a slot index to its chunk and the offset in it.
 #[inline]
-fn place(index: u32) -> (usize, usize) {
+fn locate(index: u32) -> (usize, usize) {
     let chunk = (index / CHUNK_LEN + 1).ilog2();
     (chunk as usize, (index - CHUNK_LEN * ((1 << chunk) - 1)) as usize)
 }
@@ -478,7 +478,7 @@ mod tests {
         insert(Object::Value(bytes.to_vec())).expect("a slot is free")
     }
 
-    fn fault(result: Result<Held, Failure>) -> HandleFault {
+    fn fault(result: Result<PinnedObject, Failure>) -> HandleFault {
         match result {
             Err(Failure::Handle(fault)) => fault,
             Err(other) => panic!("{other}"),
@@ -487,36 +487,36 @@ mod tests {
     }
 
     #[test]
-    fn places_follow_each_other_without_gap_or_overlap() {
+    fn slot_locations_have_no_gap_or_overlap() {
         let mut expected = (0, 0);
         for index in 0..100_000 {
-            assert_eq!(place(index), expected, "{index}");
+            assert_eq!(locate(index), expected, "{index}");
             expected.1 += 1;
             if expected.1 == chunk_len(expected.0) {
                 expected = (expected.0 + 1, 0);
             }
         }
-        assert_eq!(place(INDEX_COUNT - CHUNK_LEN - 1), (CHUNKS - 1, chunk_len(CHUNKS - 1) - 1));
+        assert_eq!(locate(INDEX_COUNT - CHUNK_LEN - 1), (CHUNKS - 1, chunk_len(CHUNKS - 1) - 1));
     }
 
     #[test]
-    fn whatever_is_no_live_handle_is_told_apart() {
+    fn each_kind_of_invalid_handle_is_distinguished() {
         let live = value(b"here");
-        assert!(matches!(fault(hold(0, HandleKind::Value)), HandleFault::Null { .. }));
-        assert!(matches!(fault(hold(0x7fff_1234_5678, HandleKind::Value)), HandleFault::Unknown { .. }));
+        assert!(matches!(fault(pin(0, HandleKind::Value)), HandleFault::Null { .. }));
+        assert!(matches!(fault(pin(0x7fff_1234_5678, HandleKind::Value)), HandleFault::Unknown { .. }));
         for kind in [HandleKind::Value, HandleKind::Watch] {
-            assert!(matches!(fault(hold(u64::MAX, kind)), HandleFault::WrongKind { found: None, .. }));
+            assert!(matches!(fault(pin(u64::MAX, kind)), HandleFault::WrongKind { found: None, .. }));
         }
-        let as_db = fault(hold(live, HandleKind::Db));
+        let as_db = fault(pin(live, HandleKind::Db));
         assert!(matches!(as_db, HandleFault::WrongKind { found: Some(HandleKind::Value), .. }));
         let never = live | u64::from(INDEX_COUNT - 1) << INDEX_SHIFT;
-        assert!(matches!(fault(hold(never, HandleKind::Value)), HandleFault::Unknown { .. }));
+        assert!(matches!(fault(pin(never, HandleKind::Value)), HandleFault::Unknown { .. }));
         let later = live + 5;
-        assert!(matches!(fault(hold(later, HandleKind::Value)), HandleFault::Unknown { .. }));
+        assert!(matches!(fault(pin(later, HandleKind::Value)), HandleFault::Unknown { .. }));
         let other_process = live ^ 1 << INCARNATION_SHIFT;
-        assert!(matches!(fault(hold(other_process, HandleKind::Value)), HandleFault::Forked));
+        assert!(matches!(fault(pin(other_process, HandleKind::Value)), HandleFault::Forked));
         drop(retire(live, HandleKind::Value).expect("the handle is live").finish());
-        assert!(matches!(fault(hold(live, HandleKind::Value)), HandleFault::Closed { .. }));
+        assert!(matches!(fault(pin(live, HandleKind::Value)), HandleFault::Closed { .. }));
         assert!(retire(live, HandleKind::Value).is_err());
     }
 
@@ -525,12 +525,12 @@ mod tests {
         let old = value(b"old");
         drop(retire(old, HandleKind::Value).expect("the handle is live"));
         let all: Vec<u64> = (0..200).map(|n| value(&[n])).collect();
-        assert!(matches!(fault(hold(old, HandleKind::Value)), HandleFault::Closed { .. }));
+        assert!(matches!(fault(pin(old, HandleKind::Value)), HandleFault::Closed { .. }));
         all.into_iter().for_each(|handle| drop(retire(handle, HandleKind::Value).expect("the handle is live")));
     }
 
     #[test]
-    fn of_many_threads_that_close_one_gets_the_object() {
+    fn exactly_one_of_several_closing_threads_gets_the_object() {
         for _ in 0..200 {
             let handle = value(b"x");
             let won: usize = std::thread::scope(|scope| {
@@ -555,8 +555,8 @@ mod tests {
             for _ in 0..3 {
                 scope.spawn(|| {
                     while !stop.load(Relaxed) {
-                        if let Ok(held) = hold(shared.load(Relaxed), HandleKind::Value) {
-                            let Object::Value(bytes) = held.object() else { panic!("a value became something else") };
+                        if let Ok(pinned) = pin(shared.load(Relaxed), HandleKind::Value) {
+                            let Object::Value(bytes) = pinned.object() else { panic!("a value became something else") };
                             assert!(bytes.iter().all(|byte| *byte == bytes[0]) && bytes.len() == 64);
                             seen.fetch_add(1, Relaxed);
                         }

@@ -13,8 +13,8 @@ use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::lock::CORERING_LOCK_NAME_MAX;
 use crate::object::using;
-use crate::op::{Answer, corering_op_kind};
-use crate::options::{check_flags, zero};
+use crate::op::{Outcome, corering_op_kind};
+use crate::options::{check_flags, check_zero};
 use crate::queue::{Queue, corering_queue};
 use crate::raw::{Caller, c_struct};
 use crate::span;
@@ -122,8 +122,8 @@ impl corering_session_options {
     };
 }
 
-pub(crate) fn given(caller: &Caller, session: *const corering_session) -> Result<SessionKey, Failure> {
-    Ok(caller.one("the session", session)?.key())
+pub(crate) fn read_key(caller: &Caller, session: *const corering_session) -> Result<SessionKey, Failure> {
+    Ok(caller.read_struct("the session", session)?.key())
 }
 
 /// Fills `options` with the defaults: a time to live of ten seconds, no label.
@@ -165,14 +165,14 @@ pub unsafe extern "C" fn corering_session_open(
         let db = using::<Arc<Db>, _>(db)?;
         let options = c.options(options, corering_session_options::NEW)?;
         check_flags("flags", options.flags, CORERING_SESSION_TRANSIENT as u32)?;
-        zero("reserved", options.reserved)?;
+        check_zero("reserved", options.reserved)?;
         if options.label_len > CORERING_SESSION_LABEL_MAX {
             return Err(Failure::argument(format!("a label has at most {CORERING_SESSION_LABEL_MAX} bytes")));
         }
         let label = c.bytes("the label", options.label, options.label_len)?.to_vec();
         let ttl_ms = match span::checked("ttl_ms", options.ttl_ms)? {
             0 => TTL_MS_DEFAULT,
-            given => given,
+            ms => ms,
         };
         let new = NewSession { ttl: Duration::from_millis(ttl_ms), label };
         let key = match options.flags & CORERING_SESSION_TRANSIENT as u32 {
@@ -199,7 +199,7 @@ pub unsafe extern "C" fn corering_session_persist(
 ) -> corering_status {
     guarded!(|c| {
         let db = using::<Arc<Db>, _>(db)?;
-        db.client.persist_session(given(c, session)?).wait()?;
+        db.client.persist_session(read_key(c, session)?).wait()?;
         Ok(CORERING_OK)
     })
 }
@@ -218,7 +218,7 @@ pub unsafe extern "C" fn corering_session_keep_alive(
 ) -> corering_status {
     guarded!(|c| {
         let db = using::<Arc<Db>, _>(db)?;
-        db.client.keep_alive(given(c, session)?)?;
+        db.client.keep_alive(read_key(c, session)?)?;
         Ok(CORERING_OK)
     })
 }
@@ -237,7 +237,7 @@ pub unsafe extern "C" fn corering_session_end(
 ) -> corering_status {
     guarded!(|c| {
         let db = using::<Arc<Db>, _>(db)?;
-        db.client.end_session(given(c, session)?).wait()?;
+        db.client.end_session(read_key(c, session)?).wait()?;
         Ok(CORERING_OK)
     })
 }
@@ -281,12 +281,12 @@ pub unsafe extern "C" fn corering_session_list(
         let db = using::<Arc<Db>, _>(db)?;
         db.check_open()?;
         let all = db.client.sessions();
-        for (place, session) in all.iter().take(capacity).enumerate() {
+        for (index, session) in all.iter().take(capacity).enumerate() {
             let mut label = [0; CORERING_SESSION_LABEL_MAX];
             let len = session.label.len().min(label.len());
             label[..len].copy_from_slice(&session.label[..len]);
             let (id, ttl_ms, left_ms) = (session.id.0, session.ttl_ms, session.left_ms);
-            outs.set(place, corering_session_info { id, ttl_ms, left_ms, label_len: len as u32, reserved: 0, label });
+            outs.set(index, corering_session_info { id, ttl_ms, left_ms, label_len: len as u32, reserved: 0, label });
         }
         count.set(all.len());
         Ok(if all.len() <= capacity { CORERING_OK } else { CORERING_BUFFER_TOO_SMALL })
@@ -315,8 +315,8 @@ pub unsafe extern "C" fn corering_session_lost(
     guarded!(|c| {
         let out = c.out(loss).required("loss")?;
         let db = using::<Arc<Db>, _>(db)?;
-        let session = given(c, session)?;
-        let Some(lost) = db.client.take_loss(session, span::at_most(wait_ms)?)? else { return Ok(CORERING_END) };
+        let session = read_key(c, session)?;
+        let Some(lost) = db.client.take_loss(session, span::timeout(wait_ms)?)? else { return Ok(CORERING_END) };
         let mut name = [0; CORERING_LOCK_NAME_MAX];
         let len = lost.name.len().min(name.len());
         name[..len].copy_from_slice(&lost.name[..len]);
@@ -343,13 +343,13 @@ pub unsafe extern "C" fn corering_queue_lost(
 ) -> corering_status {
     guarded!(|c| {
         let queue = using::<Queue, _>(queue)?;
-        let session = given(c, session)?;
+        let session = read_key(c, session)?;
         let kind = corering_op_kind::CORERING_OP_LOST as u32;
-        queue.submit_later(
+        queue.submit_wait(
             user_data,
             kind,
             |db| Ok(db.client.loss_ready(session)),
-            |lost| Ok(lost.map(|()| Answer::Done)?),
+            |lost| Ok(lost.map(|()| Outcome::Done)?),
         )?;
         Ok(CORERING_OK)
     })

@@ -25,7 +25,7 @@ pub(crate) fn checked(what: &'static str, ms: u64) -> Result<u64, Failure> {
 
 /// Converts a timeout; `None` means no timeout. Huge positive values are accepted, since programs
 /// may use, say, INT64_MAX for "forever".
-pub(crate) fn at_most(wait_ms: u64) -> Result<Option<Duration>, Failure> {
+pub(crate) fn timeout(wait_ms: u64) -> Result<Option<Duration>, Failure> {
     match wait_ms {
         CORERING_WAIT_FOREVER => Ok(None),
         ms if i64::try_from(ms).is_ok() => Ok(Some(Duration::from_millis(ms))),
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_over_has_no_long_life() {
+    fn negative_and_excessive_durations_are_rejected() {
         assert_eq!(checked("ttl_ms", 1).ok(), Some(1));
         assert_eq!(checked("ttl_ms", SPAN_MS_MAX).ok(), Some(SPAN_MS_MAX));
         let over = checked("ttl_ms", 999_000u64.wrapping_sub(1_000_000)).expect_err("it is below zero").to_string();
@@ -48,10 +48,10 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_below_zero_is_not_for_ever() {
-        assert_eq!(at_most(0).ok(), Some(Some(Duration::ZERO)));
-        assert_eq!(at_most(CORERING_WAIT_FOREVER).ok(), Some(None));
-        assert!(matches!(at_most(i64::MAX as u64), Ok(Some(_))));
-        assert!(at_most(u64::MAX - 1).is_err());
+    fn a_negative_timeout_does_not_mean_forever() {
+        assert_eq!(timeout(0).ok(), Some(Some(Duration::ZERO)));
+        assert_eq!(timeout(CORERING_WAIT_FOREVER).ok(), Some(None));
+        assert!(matches!(timeout(i64::MAX as u64), Ok(Some(_))));
+        assert!(timeout(u64::MAX - 1).is_err());
     }
 }

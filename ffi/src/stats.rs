@@ -152,7 +152,7 @@ impl corering_stats {
         sessions: usize,
         backups: &BackupStats,
     ) -> corering_stats {
-        let sum = |of: fn(&ShardStats) -> u64| shards.iter().map(of).sum();
+        let sum = |field: fn(&ShardStats) -> u64| shards.iter().map(field).sum();
         let mut stages = Stages::default();
         shards.iter().for_each(|shard| stages.add(&shard.stages));
         let (mut counts, mut waits) = (LockCounts::default(), Waits::default());

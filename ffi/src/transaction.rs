@@ -20,7 +20,7 @@ use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::lock::{self as locks, corering_guard};
 use crate::object::{self, HandleKind, Object, using};
-use crate::op::{Answer, corering_op_kind};
+use crate::op::{Outcome, corering_op_kind};
 use crate::options;
 use crate::queue::{Queue, corering_queue};
 use crate::raw::c_struct;
@@ -174,19 +174,19 @@ pub(crate) struct Txn {
     number: TxNumber,
     /// Only `corering_transact` may commit it, so that the retry loop knows whether a retry is
     /// safe.
-    is_transacted: bool,
+    is_managed: bool,
     inner: Mutex<Transaction>,
 }
 
 impl Txn {
-    fn begin(db: &Arc<Db>, options: TransactionOptions, is_transacted: bool) -> Result<Txn, Failure> {
+    fn begin(db: &Arc<Db>, options: TransactionOptions, is_managed: bool) -> Result<Txn, Failure> {
         let transaction = db.client.begin(options)?;
         let (id, number) = (transaction.id(), transaction.number());
-        Ok(Txn { db: Arc::clone(db), id, number, is_transacted, inner: Mutex::new(transaction) })
+        Ok(Txn { db: Arc::clone(db), id, number, is_managed, inner: Mutex::new(transaction) })
     }
 
     fn check_commit(&self) -> Result<(), Failure> {
-        if self.is_transacted {
+        if self.is_managed {
             return Err(Failure::argument(
                 "corering_transact commits this transaction itself: return 0 from the function instead",
             ));
@@ -205,18 +205,18 @@ impl Txn {
         let granted = self.lock()?.keep(keyspace, key)?;
         match granted.wait() {
             Ok(()) => Ok(self.lock()?.get_kept(keyspace, key)?),
-            Err(error) => Err(self.why_not_granted(error)),
+            Err(error) => Err(self.wait_failure(error)),
         }
     }
 
     /// Waits for the transaction's turn without holding its mutex.
     pub(crate) fn wait_turn(&self) -> Result<(), Failure> {
         let waits = self.lock()?.turn()?;
-        waits.into_iter().try_for_each(Pending::wait).map_err(|error| self.why_not_granted(error))
+        waits.into_iter().try_for_each(Pending::wait).map_err(|error| self.wait_failure(error))
     }
 
     /// Maps the error of a failed wait. If the transaction has ended, reports that instead.
-    pub(crate) fn why_not_granted(&self, error: Error) -> Failure {
+    pub(crate) fn wait_failure(&self, error: Error) -> Failure {
         match self.lock() {
             Ok(mut inner) if !inner.is_open() => inner.rollback().map_or_else(Failure::from, |()| error.into()),
             Ok(_) => error.into(),
@@ -225,20 +225,20 @@ impl Txn {
     }
 
     /// Commits or aborts, according to the return value of the `corering_transact` callback.
-    fn do_as_answered(&self, answer: i32) -> Result<Attempt, Failure> {
-        if answer >= 0 {
+    fn finish_attempt(&self, returned: i32) -> Result<Attempt, Failure> {
+        if returned >= 0 {
             let pending = self.lock()?.commit();
             return match pending.wait() {
                 Ok(commit) => Ok(Attempt::Committed(commit)),
-                Err(error) if error.is_lost_race() => Ok(Attempt::Again),
+                Err(error) if error.is_lost_race() => Ok(Attempt::Retry),
                 Err(error) => Err(error.into()),
             };
         }
-        match corering_status::from_number(answer) {
-            Some(status) if status.is_lost_race() => Ok(Attempt::Again),
-            Some(status) => Ok(Attempt::GaveUp(status)),
+        match corering_status::from_number(returned) {
+            Some(status) if status.is_lost_race() => Ok(Attempt::Retry),
+            Some(status) => Ok(Attempt::Aborted(status)),
             None => Err(Failure::argument(format!(
-                "the function returned {answer}, which is not a valid corering_status; nothing was written"
+                "the function returned {returned}, which is not a valid corering_status; nothing was written"
             ))),
         }
     }
@@ -502,7 +502,7 @@ pub unsafe extern "C" fn corering_tx_fate(
         let out = c.out(version);
         let db = using::<Arc<Db>, _>(db)?;
         db.check_open()?;
-        let id = c.one("the id", id)?;
+        let id = c.read_struct("the id", id)?;
         match db.client.fate(TransactionId(u128::from_be_bytes(id.bytes))).wait()? {
             Fate::Committed(commit) => {
                 out.set(commit.0);
@@ -517,23 +517,23 @@ pub unsafe extern "C" fn corering_tx_fate(
 enum Attempt {
     Committed(CommitTs),
     /// The attempt lost to concurrent work and had no effect.
-    Again,
+    Retry,
     /// The callback returned this error. The thread's message is that of the call that failed in
     /// the callback.
-    GaveUp(corering_status),
+    Aborted(corering_status),
 }
 
 /// Runs the callback once, then commits or aborts according to its return value.
 fn attempt(txn: &Arc<Txn>, function: impl FnOnce(*mut corering_tx) -> i32) -> Result<Attempt, Failure> {
     if let Err(failure) = txn.wait_turn() {
         txn.end();
-        return if failure.is_lost_race() { Ok(Attempt::Again) } else { Err(failure) };
+        return if failure.is_lost_race() { Ok(Attempt::Retry) } else { Err(failure) };
     }
     let tx = object::publish::<corering_tx>(Object::Tx(Arc::clone(txn)))?;
-    let answer = function(tx);
+    let returned = function(tx);
     // Invalidate the handle. The callback may already have freed it.
     let retired = object::retire(tx, HandleKind::Tx).ok().flatten();
-    let attempt = txn.do_as_answered(answer);
+    let attempt = txn.finish_attempt(returned);
     // Wake any call that waits for a key lock, so that no call uses the transaction any more.
     txn.end();
     drop(retired.map(Retired::finish));
@@ -590,8 +590,8 @@ pub unsafe extern "C" fn corering_transact(
                     out.set(commit.0);
                     return Ok(CORERING_OK);
                 }
-                Attempt::GaveUp(status) => return Ok(status),
-                Attempt::Again => std::thread::sleep(db.client.pause(options.again, attempts)),
+                Attempt::Aborted(status) => return Ok(status),
+                Attempt::Retry => std::thread::sleep(db.client.pause(options.again, attempts)),
             }
             attempts = attempts.saturating_add(1);
         }
@@ -661,17 +661,17 @@ pub unsafe extern "C" fn corering_queue_wait_turn(
 ) -> corering_status {
     guarded!(|_c| {
         let queue = using::<Queue, _>(queue)?;
-        let txn = of_queue(&queue, tx)?;
+        let txn = txn_for_queue(&queue, tx)?;
         let mut inner = txn.lock()?;
-        let of = Arc::downgrade(&txn);
+        let weak_txn = Arc::downgrade(&txn);
         let kind = corering_op_kind::CORERING_OP_TURN as u32;
-        queue.submit_later(
+        queue.submit_wait(
             user_data,
             kind,
             |_| Ok(Pending::all(inner.turn()?)),
-            move |turns| match (turns, of.upgrade()) {
-                (Ok(_), _) => Ok(Answer::Done),
-                (Err(error), Some(txn)) => Err(txn.why_not_granted(error)),
+            move |turns| match (turns, weak_txn.upgrade()) {
+                (Ok(_), _) => Ok(Outcome::Done),
+                (Err(error), Some(txn)) => Err(txn.wait_failure(error)),
                 (Err(error), None) => Err(error.into()),
             },
         )?;
@@ -696,17 +696,17 @@ pub unsafe extern "C" fn corering_queue_commit(
 ) -> corering_status {
     guarded!(|_c| {
         let queue = using::<Queue, _>(queue)?;
-        let txn = of_queue(&queue, tx)?;
+        let txn = txn_for_queue(&queue, tx)?;
         txn.check_commit()?;
         let mut inner = txn.lock()?;
         let kind = corering_op_kind::CORERING_OP_COMMIT as u32;
-        queue.submit(user_data, kind, |commit: CommitTs| Answer::Written { version: commit.0 }, |_| inner.commit())?;
+        queue.submit(user_data, kind, |commit: CommitTs| Outcome::Written { version: commit.0 }, |_| inner.commit())?;
         Ok(CORERING_OK)
     })
 }
 
 /// Looks up a transaction, and checks that it belongs to the queue's database.
-pub(crate) fn of_queue(queue: &Queue, tx: *mut corering_tx) -> Result<object::Using<Arc<Txn>>, Failure> {
+pub(crate) fn txn_for_queue(queue: &Queue, tx: *mut corering_tx) -> Result<object::HandleGuard<Arc<Txn>>, Failure> {
     let txn = using::<Arc<Txn>, _>(tx)?;
     if txn.db.is(queue.db()) { Ok(txn) } else { Err(Failure::argument("the transaction belongs to another database")) }
 }

@@ -10,18 +10,18 @@ use crate::failure::{Failure, HandleFault};
 use crate::guard::guarded;
 use crate::iterator::{Iter, corering_iterator, corering_scan_options};
 use crate::object::{self, HandleKind, Object, using};
-use crate::op::{Answer, corering_condition, corering_op_kind};
+use crate::op::{Outcome, corering_condition, corering_op_kind};
 use crate::options::{self, corering_read_options, corering_write_options};
 use crate::queue::{Queue, corering_queue};
 use crate::raw::{Caller, Out};
 use crate::status::corering_status::{self, *};
-use crate::transaction::{Txn, corering_tx, of_queue};
+use crate::transaction::{Txn, corering_tx, txn_for_queue};
 use crate::value::corering_value;
-use crate::write::Write;
+use crate::write::WriteParams;
 
 /// Returns the keyspace of a read. Rejects a snapshot: a transaction reads from its own view.
-fn keyspace(caller: &Caller, given: *const corering_read_options, txn: &Txn) -> Result<Keyspace, Failure> {
-    let read = options::read(caller, given, &txn.db)?;
+fn keyspace(caller: &Caller, raw: *const corering_read_options, txn: &Txn) -> Result<Keyspace, Failure> {
+    let read = options::read(caller, raw, &txn.db)?;
     match read.snapshot {
         None => Ok(read.keyspace),
         Some(_) => Err(Failure::argument("a transaction reads from its own view; do not pass a snapshot")),
@@ -30,15 +30,15 @@ fn keyspace(caller: &Caller, given: *const corering_read_options, txn: &Txn) -> 
 
 /// Converts the options of a write. Rejects durability and guards, which are set for the whole
 /// transaction.
-fn write(caller: &Caller, given: *const corering_write_options, txn: &Txn) -> Result<Write, Failure> {
-    let write = options::write(caller, given, &txn.db)?.without_guards()?;
+fn write(caller: &Caller, raw: *const corering_write_options, txn: &Txn) -> Result<WriteParams, Failure> {
+    let write = options::write(caller, raw, &txn.db)?.without_guards()?;
     match write.options.durability {
         None => Ok(write),
         Some(_) => Err(Failure::argument("durability cannot be set per write in a transaction; set it in corering_tx_options")),
     }
 }
 
-fn put(tx: &mut Transaction, key: &[u8], value: &[u8], write: &Write) -> Result<(), Failure> {
+fn put(tx: &mut Transaction, key: &[u8], value: &[u8], write: &WriteParams) -> Result<(), Failure> {
     Ok(match write.options.session {
         None => tx.put_full(write.keyspace, key, value, Kind::BYTES, write.options.expiry),
         Some(session) => tx.put_ephemeral(write.keyspace, key, value, write.options.expiry, session),
@@ -182,7 +182,7 @@ pub unsafe extern "C" fn corering_tx_put_if(
     guarded!(|c| {
         let txn = using::<Arc<Txn>, _>(tx)?;
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
-        let condition: Condition = c.one("the condition", condition)?.to_engine(c)?;
+        let condition: Condition = c.read_struct("the condition", condition)?.to_engine(c)?;
         let write = write(c, options, &txn)?;
         let mut inner = txn.lock()?;
         if !inner.may_put(write.keyspace, key, &condition)? {
@@ -243,29 +243,29 @@ pub unsafe extern "C" fn corering_queue_get_for_update(
 ) -> corering_status {
     guarded!(|c| {
         let queue = using::<Queue, _>(queue)?;
-        let txn = of_queue(&queue, tx)?;
+        let txn = txn_for_queue(&queue, tx)?;
         let key = c.key(key, key_len)?;
         let keyspace = keyspace(c, options, &txn)?;
         let mut inner = txn.lock()?;
-        let of = Arc::downgrade(&txn);
+        let weak_txn = Arc::downgrade(&txn);
         let key = key.to_vec();
         let kind = corering_op_kind::CORERING_OP_GET_FOR_UPDATE as u32;
         inner.check_open()?;
         // A key that the transaction has already locked is granted at once, however busy the shard
         // is.
-        let is_kept = inner.is_keeping(keyspace, &key);
-        let keep = |_: &_| Ok(if is_kept { Pending::ready(Ok(())) } else { inner.keep(keyspace, &key)? });
-        queue.submit_later(user_data, kind, keep, {
+        let is_locked = inner.is_keeping(keyspace, &key);
+        let lock_key = |_: &_| Ok(if is_locked { Pending::ready(Ok(())) } else { inner.keep(keyspace, &key)? });
+        queue.submit_wait(user_data, kind, lock_key, {
             let key = key.clone();
             move |granted| {
                 // Runs on the reaping thread: a shard's thread must not wait for a thread that uses
                 // the transaction.
-                let Some(txn) = of.upgrade() else {
+                let Some(txn) = weak_txn.upgrade() else {
                     return Err(Failure::Handle(HandleFault::Closed { kind: HandleKind::Tx }));
                 };
                 match granted {
-                    Ok(()) => Ok(Answer::Value(txn.lock()?.get_kept(keyspace, &key)?)),
-                    Err(error) => Err(txn.why_not_granted(error)),
+                    Ok(()) => Ok(Outcome::Value(txn.lock()?.get_kept(keyspace, &key)?)),
+                    Err(error) => Err(txn.wait_failure(error)),
                 }
             }
         })?;

@@ -63,9 +63,9 @@ pub unsafe extern "C" fn corering_value_free(value: *mut corering_value) -> core
         if value.is_null() {
             return Ok(CORERING_OK);
         }
-        let given = c.one("the value", value.cast_const())?;
+        let to_free = c.read_struct("the value", value.cast_const())?;
         c.out(value);
-        given.free()?;
+        to_free.free()?;
         Ok(CORERING_OK)
     })
 }

@@ -13,8 +13,8 @@ pub const CORERING_ABI_VERSION: u32 = 3;
 
 const _: () = assert!(CORERING_ABI_VERSION == CORERING_ABI_MAJOR << 16 | CORERING_ABI_MINOR);
 
-pub(crate) fn accepts(asked: u32) -> bool {
-    asked >> 16 == CORERING_ABI_MAJOR && asked & 0xffff <= CORERING_ABI_MINOR
+pub(crate) fn accepts(requested: u32) -> bool {
+    requested >> 16 == CORERING_ABI_MAJOR && requested & 0xffff <= CORERING_ABI_MINOR
 }
 
 /// The ABI of this library, as in CORERING_ABI_VERSION.

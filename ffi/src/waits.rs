@@ -9,23 +9,23 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
 use crate::engine::{AskId, Client, Error, SessionId};
 
-struct Wait {
+struct LockWait {
     name: Box<[u8]>,
     session: SessionId,
 }
 
 #[derive(Default)]
-pub(crate) struct Waits {
+pub(crate) struct LockWaits {
     /// Keyed by tag and request id. Completions take this mutex, so it is held only briefly, and
     /// never across a call into the engine.
-    open: Mutex<BTreeMap<(u64, u64), Wait>>,
+    open: Mutex<BTreeMap<(u64, u64), LockWait>>,
     /// Held shared to send a request, and exclusively to cancel, so that a cancellation never finds
     /// a wait whose request has not reached its shard.
     sending: RwLock<()>,
 }
 
-impl Waits {
-    fn open(&self) -> MutexGuard<'_, BTreeMap<(u64, u64), Wait>> {
+impl LockWaits {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<(u64, u64), LockWait>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -39,7 +39,7 @@ impl Waits {
         send: impl FnOnce() -> T,
     ) -> T {
         let _sending = self.sending.read().unwrap_or_else(PoisonError::into_inner);
-        self.open().insert((user_data, id.0), Wait { name: name.into(), session });
+        self.open().insert((user_data, id.0), LockWait { name: name.into(), session });
         send()
     }
 
@@ -51,7 +51,7 @@ impl Waits {
     /// Cancels all waits with this tag. Returns false if there are none. A rejected cancellation
     /// may be retried.
     pub(crate) fn cancel(&self, client: &Client, user_data: u64) -> Result<bool, Error> {
-        let _alone = self.sending.write().unwrap_or_else(PoisonError::into_inner);
+        let _exclusive = self.sending.write().unwrap_or_else(PoisonError::into_inner);
         let of_tag = (user_data, 0)..=(user_data, u64::MAX);
         let found: Vec<_> =
             self.open().range(of_tag).map(|((_, id), wait)| (AskId(*id), wait.name.clone(), wait.session)).collect();

@@ -15,9 +15,9 @@ use crate::engine::{Change, CommitTs, Error, Watch, WatchEvent, WatchKeys, Watch
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
-use crate::op::{Answer, corering_op_kind};
+use crate::op::{Outcome, corering_op_kind};
 use crate::options::{self, corering_read_options, corering_write_options};
-use crate::queue::{Queue, Slot, corering_queue};
+use crate::queue::{Queue, WaitGuard, corering_queue};
 use crate::raw::{Caller, c_struct};
 use crate::span;
 use crate::status::corering_status::{self, *};
@@ -115,11 +115,11 @@ impl corering_watch_options {
         if self.from != 0 && !has(CORERING_WATCH_FROM) {
             return Err(Failure::argument("from is set without CORERING_WATCH_FROM"));
         }
-        let given = WatchOptions {
+        let watch_options = WatchOptions {
             from: has(CORERING_WATCH_FROM).then_some(CommitTs(self.from)),
             limit_bytes: if self.limit_bytes == 0 { default.limit_bytes } else { self.limit_bytes },
         };
-        Ok(db.client.watch(options::keyspace(self.keyspace)?, keys, given)?)
+        Ok(db.client.watch(options::keyspace(self.keyspace)?, keys, watch_options)?)
     }
 }
 
@@ -127,15 +127,15 @@ impl corering_watch_options {
 pub(crate) struct Watcher {
     db: Arc<Db>,
     watch: Watch,
-    taken: Mutex<Taken>,
+    cursor: Mutex<EventCursor>,
     /// The commit that still has unread changes; 0: none.
-    under_way: AtomicU64,
+    partial_commit: AtomicU64,
     /// The earliest retained version, once the watch has failed with COMPACTED; 0 before.
     oldest: AtomicU64,
 }
 
 #[derive(Default)]
-struct Taken {
+struct EventCursor {
     event: Option<WatchEvent>,
     next: usize,
 }
@@ -145,23 +145,23 @@ impl Watcher {
         Watcher {
             db: Arc::clone(db),
             watch,
-            taken: Mutex::default(),
-            under_way: AtomicU64::new(0),
+            cursor: Mutex::default(),
+            partial_commit: AtomicU64::new(0),
             oldest: AtomicU64::new(0),
         }
     }
 
     /// Returns the next change, or `None` on timeout.
-    fn next(&self, taken: &mut Taken, wait: Option<Duration>) -> Result<Option<corering_change>, Failure> {
-        if taken.event.as_ref().is_none_or(|event| taken.next >= event.changes.len()) {
-            *taken = Taken { event: self.wait(wait)?, next: 0 };
+    fn next(&self, cursor: &mut EventCursor, wait: Option<Duration>) -> Result<Option<corering_change>, Failure> {
+        if cursor.event.as_ref().is_none_or(|event| cursor.next >= event.changes.len()) {
+            *cursor = EventCursor { event: self.wait(wait)?, next: 0 };
         }
-        let Some(event) = &taken.event else { return Ok(None) };
-        let change = &event.changes[taken.next];
-        taken.next += 1;
-        let more = taken.next < event.changes.len();
-        self.under_way.store(if more { event.at.0 } else { 0 }, Ordering::Release);
-        Ok(Some(shown(event.at, change, more)))
+        let Some(event) = &cursor.event else { return Ok(None) };
+        let change = &event.changes[cursor.next];
+        cursor.next += 1;
+        let more = cursor.next < event.changes.len();
+        self.partial_commit.store(if more { event.at.0 } else { 0 }, Ordering::Release);
+        Ok(Some(to_c_change(event.at, change, more)))
     }
 
     fn wait(&self, at_most: Option<Duration>) -> Result<Option<WatchEvent>, Failure> {
@@ -175,7 +175,7 @@ impl Watcher {
     }
 
     fn progress(&self) -> u64 {
-        let progress = match self.under_way.load(Ordering::Acquire) {
+        let progress = match self.partial_commit.load(Ordering::Acquire) {
             0 => self.watch.progress().0,
             at => at - 1,
         };
@@ -183,8 +183,8 @@ impl Watcher {
     }
 }
 
-fn shown(at: CommitTs, change: &Change, more: bool) -> corering_change {
-    let (value, expires_at_ms, gone) = match &change.what {
+fn to_c_change(at: CommitTs, change: &Change, more: bool) -> corering_change {
+    let (value, expires_at_ms, deleted) = match &change.what {
         What::Put { value, expiry, .. } => (value.as_slice(), expiry.0, false),
         What::Deleted => (&[][..], 0, true),
     };
@@ -197,7 +197,7 @@ fn shown(at: CommitTs, change: &Change, more: bool) -> corering_change {
         version: at.0,
         expires_at_ms,
         keyspace: change.keyspace.0.into(),
-        flags: flag(gone, CORERING_CHANGE_DELETED) | flag(more, CORERING_CHANGE_MORE),
+        flags: flag(deleted, CORERING_CHANGE_DELETED) | flag(more, CORERING_CHANGE_MORE),
     }
 }
 
@@ -239,8 +239,8 @@ pub unsafe extern "C" fn corering_watch_new(
     guarded!(|c| {
         let out = c.out(watch).required("watch")?;
         let db = using::<Arc<Db>, _>(db)?;
-        let begun = c.options(options, corering_watch_options::NEW)?.open(c, &db)?;
-        out.set(object::publish(Object::Watch(Box::new(Watcher::new(&db, begun))))?);
+        let engine_watch = c.options(options, corering_watch_options::NEW)?.open(c, &db)?;
+        out.set(object::publish(Object::Watch(Box::new(Watcher::new(&db, engine_watch))))?);
         Ok(CORERING_OK)
     })
 }
@@ -266,7 +266,7 @@ pub unsafe extern "C" fn corering_watch_next(
     guarded!(|c| {
         let out = c.out(change).required("change")?;
         let watcher = using::<Watcher, _>(watch)?;
-        let next = watcher.next(&mut *lock(&watcher.taken)?, span::at_most(wait_ms)?)?;
+        let next = watcher.next(&mut *lock(&watcher.cursor)?, span::timeout(wait_ms)?)?;
         let Some(next) = next else { return Ok(CORERING_END) };
         out.set(next);
         Ok(CORERING_OK)
@@ -318,12 +318,12 @@ pub unsafe extern "C" fn corering_queue_watch(
     })
 }
 
-fn notify_once(slot: Slot) -> impl Fn() + Send + Sync + 'static {
+fn notify_once(slot: WaitGuard) -> impl Fn() + Send + Sync + 'static {
     let slot = Mutex::new(Some(slot));
     move || {
         let slot = slot.lock().ok().and_then(|mut slot| slot.take());
         if let Some(slot) = slot {
-            slot.complete(Answer::Done);
+            slot.complete(Outcome::Done);
         }
     }
 }
@@ -379,7 +379,7 @@ pub unsafe extern "C" fn corering_put_sequential(
         let len_out = len_out.required("key_len")?;
         let db = using::<Arc<Db>, _>(db)?;
         let (prefix, value) = (c.key(prefix, prefix_len)?, c.value(value, value_len)?);
-        let room = c.buffer(key, capacity)?;
+        let key_buffer = c.buffer(key, capacity)?;
         let write = options::write(c, options, &db)?;
         if write.is_guarded() {
             return Err(Failure::argument("a sequential key cannot be guarded"));
@@ -390,10 +390,10 @@ pub unsafe extern "C" fn corering_put_sequential(
             len_out.set(needed);
             return Ok(CORERING_BUFFER_TOO_SMALL);
         }
-        let made = db.client.put_sequential(write.keyspace, prefix, value, write.options).wait()?;
-        room.put(&made.key);
-        len_out.set(made.key.len());
-        version_out.set(made.version.0);
+        let created = db.client.put_sequential(write.keyspace, prefix, value, write.options).wait()?;
+        key_buffer.put(&created.key);
+        len_out.set(created.key.len());
+        version_out.set(created.version.0);
         Ok(CORERING_OK)
     })
 }

@@ -4,22 +4,22 @@ use crate::db::Db;
 use crate::engine::{Guard, Keys, Keyspace, Pending, Tx, WriteOptions};
 use crate::failure::Failure;
 use crate::op::corering_op_kind::*;
-use crate::op::{Action, Answer, Op, corering_op};
+use crate::op::{Action, Outcome, Op, corering_op};
 
 /// A call's parsed `corering_write_options`.
-pub(crate) struct Write {
+pub(crate) struct WriteParams {
     pub keyspace: Keyspace,
     pub options: WriteOptions,
     pub guards: Vec<Guard>,
 }
 
-impl Write {
-    pub(crate) fn plain() -> Write {
-        Write { keyspace: Keyspace::DEFAULT, options: WriteOptions::default(), guards: Vec::new() }
+impl WriteParams {
+    pub(crate) fn plain() -> WriteParams {
+        WriteParams { keyspace: Keyspace::DEFAULT, options: WriteOptions::default(), guards: Vec::new() }
     }
 
     /// Rejects guards, for calls whose writes are buffered. Guards belong on the commit.
-    pub(crate) fn without_guards(self) -> Result<Write, Failure> {
+    pub(crate) fn without_guards(self) -> Result<WriteParams, Failure> {
         if self.guards.is_empty() {
             return Ok(self);
         }
@@ -65,22 +65,22 @@ impl Write {
     }
 
     /// Runs one guarded operation and waits for its outcome.
-    pub(crate) fn guarded(self, db: &Db, key: &[u8], action: Action) -> Result<Answer, Failure> {
+    pub(crate) fn guarded(self, db: &Db, key: &[u8], action: Action) -> Result<Outcome, Failure> {
         let op = Op { keyspace: self.keyspace, key: key.to_vec(), action };
         match start(db, vec![op], self.guards, self.options).wait()?.pop() {
-            Some(Answer::Failed(failure)) => Err(failure),
-            Some(answer) => Ok(answer),
+            Some(Outcome::Failed(failure)) => Err(failure),
+            Some(outcome) => Ok(outcome),
             None => Err(Failure::Panic("an operation has no outcome".into())),
         }
     }
 }
 
 /// Executes operations on one shard in a single commit, under the guards, if any.
-pub(crate) fn start(db: &Db, ops: Vec<Op>, guards: Vec<Guard>, options: WriteOptions) -> Pending<Vec<Answer>> {
+pub(crate) fn start(db: &Db, ops: Vec<Op>, guards: Vec<Guard>, options: WriteOptions) -> Pending<Vec<Outcome>> {
     let key = ops.first().map(|op| op.key.clone()).unwrap_or_default();
     let owner = options.owner();
-    let all = move |tx: &mut Tx<'_>| Ok(ops.iter().map(|op| op.run(tx, owner)).collect::<Vec<Answer>>());
-    let committed = |answers: Vec<Answer>, commit| answers.into_iter().map(|answer| answer.committed(commit)).collect();
+    let all = move |tx: &mut Tx<'_>| Ok(ops.iter().map(|op| op.run(tx, owner)).collect::<Vec<Outcome>>());
+    let committed = |outcomes: Vec<Outcome>, commit| outcomes.into_iter().map(|outcome| outcome.committed(commit)).collect();
     if guards.is_empty() {
         return db.client.run_commit(&key, options, all, committed);
     }

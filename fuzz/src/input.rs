@@ -45,7 +45,7 @@ impl<'a> Input<'a> {
     }
 
     /// A slice with a one-byte length prefix.
-    pub fn short(&mut self) -> &'a [u8] {
+    pub fn short_slice(&mut self) -> &'a [u8] {
         let len = self.u8();
         self.slice(len.into())
     }

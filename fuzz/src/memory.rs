@@ -6,21 +6,21 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-struct Counting;
+struct CountingAllocator;
 
 #[global_allocator]
-static COUNTING: Counting = Counting;
+static COUNTING: CountingAllocator = CountingAllocator;
 
 thread_local! {
-    static HELD: Cell<isize> = const { Cell::new(0) };
+    static ALLOCATED: Cell<isize> = const { Cell::new(0) };
     static PEAK: Cell<isize> = const { Cell::new(0) };
 }
 
 /// The counters may already be destroyed when a thread exits.
 fn count(change: isize) {
-    let _ = HELD.try_with(|held| {
-        let now = held.get().saturating_add(change);
-        held.set(now);
+    let _ = ALLOCATED.try_with(|allocated| {
+        let now = allocated.get().saturating_add(change);
+        allocated.set(now);
         let _ = PEAK.try_with(|peak| peak.set(peak.get().max(now)));
     });
 }
@@ -31,7 +31,7 @@ fn signed(size: usize) -> isize {
 
 // SAFETY: every call is forwarded unchanged to the system allocator. The counters are plain cells
 // that do not allocate.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(signed(layout.size()));
         // SAFETY: the caller's guarantees are forwarded.
@@ -61,7 +61,7 @@ unsafe impl GlobalAlloc for Counting {
 /// Runs `work` and asserts that its peak allocation is at most `bytes_max` above the level at the
 /// start.
 pub fn at_most<T>(bytes_max: usize, what: &str, work: impl FnOnce() -> T) -> T {
-    let before = HELD.get();
+    let before = ALLOCATED.get();
     PEAK.set(before);
     let result = work();
     let peak = PEAK.get() - before;
@@ -70,4 +70,4 @@ pub fn at_most<T>(bytes_max: usize, what: &str, work: impl FnOnce() -> T) -> T {
 }
 
 /// The allowance for an error message.
-pub const TEXT: usize = 2 << 10;
+pub const ERROR_TEXT: usize = 2 << 10;

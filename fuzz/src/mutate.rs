@@ -11,13 +11,13 @@ const NUMBERS: [u64; 12] = [0, 1, 2, 7, 64, 127, 255, 4096, 0xffff, 0x7fff_ffff,
 pub fn mutate(rng: &mut Rng, seed: &[u8], other: &[u8]) -> Vec<u8> {
     let mut bytes = seed.to_vec();
     for _ in 0..rng.usize(1..=5) {
-        once(rng, &mut bytes, other);
+        mutate_once(rng, &mut bytes, other);
     }
     bytes.truncate(LEN_MAX);
     bytes
 }
 
-fn once(rng: &mut Rng, bytes: &mut Vec<u8>, other: &[u8]) {
+fn mutate_once(rng: &mut Rng, bytes: &mut Vec<u8>, other: &[u8]) {
     let at = rng.usize(0..=bytes.len());
     let end = rng.usize(at..=bytes.len());
     match rng.u8(0..9) {

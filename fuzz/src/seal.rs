@@ -32,7 +32,7 @@ pub fn sparse(len: usize, start: &[u8], rest: &[u8]) -> Vec<u8> {
 }
 
 /// Returns `input` with `magic` at its start, followed by the checksum of all remaining bytes.
-pub fn whole(magic: &[u8], input: &[u8]) -> Vec<u8> {
+pub fn with_magic_and_crc(magic: &[u8], input: &[u8]) -> Vec<u8> {
     let mut bytes = input.to_vec();
     put(&mut bytes, 0, magic);
     crc(&mut bytes, magic.len(), magic.len() + 4..input.len());

@@ -46,18 +46,18 @@ fn inputs(name: &str) -> impl Iterator<Item = Vec<u8>> {
 /// Whether a check fails on the input. Its panic message is suppressed.
 fn fails(check: fn(&[u8]), input: &[u8]) -> bool {
     static QUIET: Once = Once::new();
-    thread_local!(static HUSHED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
+    thread_local!(static SILENCED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
     QUIET.call_once(|| {
-        let loud = take_hook();
+        let default_hook = take_hook();
         set_hook(Box::new(move |info| {
-            if !HUSHED.get() {
-                loud(info);
+            if !SILENCED.get() {
+                default_hook(info);
             }
         }));
     });
-    HUSHED.set(true);
+    SILENCED.set(true);
     let failed = catch_unwind(AssertUnwindSafe(|| check(input))).is_err();
-    HUSHED.set(false);
+    SILENCED.set(false);
     failed
 }
 
@@ -83,7 +83,7 @@ fn holds(name: &str) {
     }
 }
 
-fn finds_its_planted_mistake(name: &str) {
+fn finds_its_planted_bug(name: &str) {
     let planted = target(name).planted;
     let tries = inputs(name).position(|input| fails(planted, &input));
     assert!(tries.is_some(), "the planted bug of {name} was not found");
@@ -94,51 +94,51 @@ macro_rules! for_each_target {
         mod holds {
             $(#[test] fn $name() { super::holds(stringify!($name)) })*
         }
-        mod planted_mistake_is_found {
-            $(#[test] fn $name() { super::finds_its_planted_mistake(stringify!($name)) })*
+        mod planted_bug_is_found {
+            $(#[test] fn $name() { super::finds_its_planted_bug(stringify!($name)) })*
         }
         const TESTED: &[&str] = &[$(stringify!($name)),*];
     };
 }
 
 for_each_target!(
+    backup,
     batch,
-    begun,
     block,
     bloom,
-    cut,
+    compressed,
+    copy_marker,
     der,
     edits,
     entry,
     entry_log,
     ephemeral,
-    fill,
     footer,
     frame,
     glob,
     health,
     hold,
-    image,
-    index,
     journal,
-    kept,
+    log_archive,
+    log_buffer,
     long_double,
     lost_keys,
     manifest,
     member,
     mirror,
     number,
-    packed,
     page,
     peer,
-    pulse,
+    proposal,
     rdb,
     record,
     reply,
     request,
     segment,
-    stage,
+    segment_marker,
+    snapshot_wire,
     superblock,
+    table_index,
 );
 
 #[test]
@@ -146,17 +146,18 @@ fn every_target_is_tested() {
     assert_eq!(TARGETS.iter().map(|target| target.name).collect::<Vec<_>>(), TESTED);
 }
 
-/// Files of `format/` whose target has another name.
-const COVERED_BY: [(&str, &str); 4] =
-    [("change", "record"), ("le", "record"), ("set_backs", "cut"), ("table_index", "index")];
-/// Files of `format/` that decode nothing.
-const WITHOUT_DECODER: [&str; 4] = ["damage", "fate", "mod", "placement"];
-/// The decoders outside `format/`: those of the log buffer and of client input.
-const OTHER_DECODERS: [&str; 8] = ["der", "glob", "long_double", "number", "rdb", "reply", "request", "stage"];
+/// The directories that hold the formats of disk files and peer messages.
+const FORMAT_DIRS: [&str; 3] = ["../engine/format/src", "../engine/raft/src/format", "../engine/src/replication/format"];
+/// Format files that another file's target covers.
+const COVERED_BY: [(&str, &str); 3] = [("change", "record"), ("le", "record"), ("set_backs", "proposal")];
+/// Format files that decode nothing.
+const WITHOUT_DECODER: [&str; 6] = ["commit_outcome", "damage", "lib", "mirror_file", "mod", "placement"];
+/// The other decoders: those of the log buffer and of client input.
+const OTHER_DECODERS: [&str; 8] = ["der", "glob", "log_buffer", "long_double", "number", "rdb", "reply", "request"];
 
 #[test]
 fn every_decoder_has_a_target() {
-    let files = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/src/format")).unwrap();
+    let files = FORMAT_DIRS.iter().flat_map(|dir| Path::new(env!("CARGO_MANIFEST_DIR")).join(dir).read_dir().unwrap());
     let names = files.map(|file| file.unwrap().path().file_stem().unwrap().to_str().unwrap().to_owned());
     let decoders = names.filter(|name| !name.ends_with("_tests") && !WITHOUT_DECODER.contains(&name.as_str()));
     let target_of = |name: String| COVERED_BY.iter().find(|pair| pair.0 == name).map_or(name, |pair| pair.1.to_owned());

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The sizes and file system options of a disk.
-pub struct Shape {
+pub struct DiskSpec {
     pub tmpfs_mib: u64,
     pub ext4_mib: u64,
     /// Options of mkfs.ext4.
@@ -37,8 +37,8 @@ pub struct SmallDisk {
 
 /// Reports a skipped test, bypassing the harness, which hides the output of passing tests.
 /// `make test` lists the lines of the file named by `CORERING_TEST_SKIPS`.
-pub fn say_skipped(test: &str, why: &str) {
-    let line = format!("SKIPPED {test}: {}\n", why.replace('\n', " "));
+pub fn report_skipped(test: &str, reason: &str) {
+    let line = format!("SKIPPED {test}: {}\n", reason.replace('\n', " "));
     let _ = std::io::stderr().write_all(line.as_bytes());
     if let Some(path) = std::env::var_os("CORERING_TEST_SKIPS") {
         let file = std::fs::File::options().create(true).append(true).open(path);
@@ -57,38 +57,38 @@ fn run(program: &str, args: &[&std::ffi::OsStr]) -> Result<(), String> {
 impl SmallDisk {
     /// Returns `None` if the disk cannot be created here, and reports `test` as skipped with the
     /// reason.
-    pub fn make(test: &str, shape: &Shape) -> Option<SmallDisk> {
-        match SmallDisk::try_make(shape) {
+    pub fn create(test: &str, spec: &DiskSpec) -> Option<SmallDisk> {
+        match SmallDisk::try_create(spec) {
             Ok(disk) => Some(disk),
-            Err(why) => {
-                say_skipped(test, &format!("no small disk can be mounted here ({why})"));
+            Err(reason) => {
+                report_skipped(test, &format!("no small disk can be mounted here ({reason})"));
                 None
             }
         }
     }
 
-    fn try_make(shape: &Shape) -> Result<SmallDisk, String> {
+    fn try_create(spec: &DiskSpec) -> Result<SmallDisk, String> {
         let home = tempfile::tempdir().map_err(|error| error.to_string())?;
         let (under, image) = (home.path().join("under"), home.path().join("under/image"));
         std::fs::create_dir(&under).map_err(|error| error.to_string())?;
-        let size = format!("size={}m", shape.tmpfs_mib);
+        let size = format!("size={}m", spec.tmpfs_mib);
         run(
             "mount",
             &["-t".as_ref(), "tmpfs".as_ref(), "-o".as_ref(), size.as_ref(), "none".as_ref(), under.as_ref()],
         )?;
         let tmpfs = Mounted(under);
         let file = std::fs::File::create(&image).map_err(|error| error.to_string())?;
-        file.set_len(shape.ext4_mib << 20).map_err(|error| error.to_string())?;
+        file.set_len(spec.ext4_mib << 20).map_err(|error| error.to_string())?;
         // Preallocate an image that fits, so that a later memory shortage does not look like a disk
         // failure.
-        let fits = shape.ext4_mib < shape.tmpfs_mib;
+        let fits = spec.ext4_mib < spec.tmpfs_mib;
         if fits {
-            run("fallocate", &["-l".as_ref(), format!("{}MiB", shape.ext4_mib).as_ref(), image.as_ref()])?;
+            run("fallocate", &["-l".as_ref(), format!("{}MiB", spec.ext4_mib).as_ref(), image.as_ref()])?;
         }
         // By default mkfs gives such a small disk 1 KiB blocks. Two writes could then share a page
         // of the image, and the failure of one would destroy data that the other had made durable.
         let mut args: Vec<&std::ffi::OsStr> = ["-q", "-F", "-m", "0", "-b", "4096"].map(std::ffi::OsStr::new).into();
-        args.extend(shape.mkfs.iter().map(std::ffi::OsStr::new));
+        args.extend(spec.mkfs.iter().map(std::ffi::OsStr::new));
         if fits {
             args.extend(["-E", "nodiscard"].map(std::ffi::OsStr::new));
         }
@@ -113,7 +113,7 @@ impl SmallDisk {
     }
 
     /// A directory next to the mount point, on a healthy disk.
-    pub fn beside(&self) -> &Path {
+    pub fn healthy_dir(&self) -> &Path {
         self.home.path()
     }
 
@@ -122,23 +122,23 @@ impl SmallDisk {
         fill(&self.path().join("filler"));
     }
 
-    pub fn empty(&self) {
+    pub fn free_space(&self) {
         std::fs::remove_file(self.path().join("filler")).unwrap();
     }
 
     /// Uses up the free space of the backing tmpfs, so that writes to blocks never written before
     /// fail with EIO.
-    pub fn starve(&self) {
+    pub fn fill_backing_store(&self) {
         fill(&self.tmpfs.0.join("filler"));
     }
 
     /// Triggers a file system error, like a disk failure under the ext4 journal. If created with
     /// `-e remount-ro`, the file system then rejects all writes. Returns the reason if the kernel
     /// does not allow this.
-    pub fn end(&self) -> Result<(), String> {
+    pub fn trigger_fs_error(&self) -> Result<(), String> {
         let mounts = std::fs::read_to_string("/proc/mounts").map_err(|error| error.to_string())?;
-        let place = self.path().display().to_string();
-        let line = mounts.lines().find(|line| line.split(' ').nth(1) == Some(&place)).ok_or("the disk is not mounted")?;
+        let mount_point = self.path().display().to_string();
+        let line = mounts.lines().find(|line| line.split(' ').nth(1) == Some(&mount_point)).ok_or("the disk is not mounted")?;
         let device = line.split(' ').next().unwrap_or_default().trim_start_matches("/dev/");
         let trigger = format!("/sys/fs/ext4/{device}/trigger_fs_error");
         std::fs::write(&trigger, "a test").map_err(|error| format!("{trigger}: {error}"))

@@ -12,8 +12,8 @@ use std::time::Instant;
 
 /// How a call completed, as seen by its client.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum End<R> {
-    Answered {
+pub enum Completion<R> {
+    Returned {
         at: u64,
         ret: R,
     },
@@ -23,12 +23,12 @@ pub enum End<R> {
 
 /// What a client learned about its call (Jepsen's `ok`, `fail` and `info`).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Told<R> {
-    Answer(R),
+pub enum CallResult<R> {
+    Ok(R),
     /// The call had no effect and never will.
-    Refused,
+    Failed,
     /// The call may have taken effect, or may do so later.
-    Nothing,
+    Indeterminate,
 }
 
 /// One call of one client.
@@ -37,8 +37,8 @@ pub struct Call<O, R> {
     pub client: u32,
     pub key: u64,
     pub op: O,
-    pub asked: u64,
-    pub end: End<R>,
+    pub invoked: u64,
+    pub completion: Completion<R>,
 }
 
 /// The calls of all clients, in no particular order.
@@ -92,28 +92,28 @@ impl<C: Clock, O, R> Client<C, O, R> {
     }
 
     /// Records an invocation. Call it before the request is sent.
-    pub fn ask(&mut self, key: u64, op: O) {
+    pub fn invoke(&mut self, key: u64, op: O) {
         assert!(!self.open, "a client has one call at a time");
         self.open = true;
-        self.calls.push(Call { client: self.number, key, op, asked: self.clock.now(), end: End::Unknown });
+        self.calls.push(Call { client: self.number, key, op, invoked: self.clock.now(), completion: Completion::Unknown });
     }
 
-    fn end_last(&mut self) -> &mut Call<O, R> {
+    fn finish_last(&mut self) -> &mut Call<O, R> {
         assert!(std::mem::take(&mut self.open), "a call completes only once");
         self.calls.last_mut().expect("a call was invoked")
     }
 
     /// Records a completion. Call it after the reply has arrived.
-    pub fn told(&mut self, told: Told<R>) {
+    pub fn complete(&mut self, complete: CallResult<R>) {
         let at = self.clock.now();
-        match told {
-            Told::Answer(ret) => self.end_last().end = End::Answered { at, ret },
-            Told::Refused => {
-                self.end_last();
+        match complete {
+            CallResult::Ok(ret) => self.finish_last().completion = Completion::Returned { at, ret },
+            CallResult::Failed => {
+                self.finish_last();
                 self.calls.pop();
             }
-            Told::Nothing => {
-                self.end_last();
+            CallResult::Indeterminate => {
+                self.finish_last();
             }
         }
     }

@@ -15,12 +15,12 @@
 pub mod disk;
 pub mod files;
 pub mod history;
-pub mod linear;
-pub mod load;
+pub mod linearizability;
+pub mod workload;
 pub mod register;
 pub mod text;
 pub mod txn;
 
-pub use history::{Call, Client, Clock, End, History, Monotonic, Ticks, Told};
-pub use linear::check;
+pub use history::{Call, Client, Clock, Completion, History, Monotonic, Ticks, CallResult};
+pub use linearizability::check;
 pub use register::{Condition, Op, Ret};

@@ -29,21 +29,21 @@ pub enum Ret {
     /// The result of a delete: whether the key existed.
     Existed(bool),
     /// The result of a conditional put: whether it was applied.
-    Taken(bool),
+    Applied(bool),
     /// The result of an increment: the new value.
     Sum(i64),
 }
 
 /// The value of a key.
-pub type State = Option<i64>;
+pub type RegisterState = Option<i64>;
 
 impl Op {
-    pub fn changes_nothing(self) -> bool {
+    pub fn is_read_only(self) -> bool {
         matches!(self, Op::Get)
     }
 
     /// Returns the new state and the operation's result.
-    pub fn apply(self, state: State) -> (State, Ret) {
+    pub fn apply(self, state: RegisterState) -> (RegisterState, Ret) {
         match self {
             Op::Get => (state, Ret::Value(state)),
             Op::Put(value) => (Some(value), Ret::Done),
@@ -52,9 +52,9 @@ impl Op {
                 let holds = match condition {
                     Condition::Absent => state.is_none(),
                     Condition::Present => state.is_some(),
-                    Condition::Equal(wanted) => state == Some(wanted),
+                    Condition::Equal(expected) => state == Some(expected),
                 };
-                (if holds { Some(value) } else { state }, Ret::Taken(holds))
+                (if holds { Some(value) } else { state }, Ret::Applied(holds))
             }
             Op::Incr(by) => {
                 // Tests add small numbers to small numbers.
@@ -73,7 +73,7 @@ impl fmt::Display for Op {
             Op::Delete => f.write_str("delete"),
             Op::PutIf(Condition::Absent, value) => write!(f, "put {value} if absent"),
             Op::PutIf(Condition::Present, value) => write!(f, "put {value} if present"),
-            Op::PutIf(Condition::Equal(wanted), value) => write!(f, "put {value} if {wanted}"),
+            Op::PutIf(Condition::Equal(expected), value) => write!(f, "put {value} if {expected}"),
             Op::Incr(by) => write!(f, "add {by}"),
         }
     }
@@ -86,7 +86,7 @@ impl fmt::Display for Ret {
             Ret::Value(Some(value)) => write!(f, "{value}"),
             Ret::Done => f.write_str("done"),
             Ret::Existed(existed) => f.write_str(if *existed { "deleted" } else { "did not exist" }),
-            Ret::Taken(taken) => f.write_str(if *taken { "applied" } else { "not applied" }),
+            Ret::Applied(applied) => f.write_str(if *applied { "applied" } else { "not applied" }),
             Ret::Sum(sum) => write!(f, "sum {sum}"),
         }
     }

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Call, End, History};
+use crate::history::{Call, Completion, History};
 use crate::register::{Condition, Op, Ret};
 
 /// Parses the lines of one process. `first_client` is added to its client numbers.
@@ -21,12 +21,12 @@ pub fn parse(text: &str, first_client: u32) -> Result<History<Op, Ret>, String> 
     let mut open: BTreeMap<u32, Call<Op, Ret>> = BTreeMap::new();
     let mut history = Vec::new();
     // Anything after the last newline is a truncated line.
-    let whole = text.rfind('\n').map_or("", |end| &text[..end]);
-    for line in whole.lines() {
-        let wrong = || format!("invalid history line: {line}");
+    let complete_lines = text.rfind('\n').map_or("", |end| &text[..end]);
+    for line in complete_lines.lines() {
+        let invalid = || format!("invalid history line: {line}");
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        let number = |at: usize| words.get(at).and_then(|word| word.parse::<i64>().ok()).ok_or_else(wrong);
-        let client = u32::try_from(number(1)?).map_err(|_| wrong())? + first_client;
+        let number = |at: usize| words.get(at).and_then(|word| word.parse::<i64>().ok()).ok_or_else(invalid);
+        let client = u32::try_from(number(1)?).map_err(|_| invalid())? + first_client;
         match words.first() {
             Some(&"ask") => {
                 let op = match words.get(4) {
@@ -37,10 +37,10 @@ pub fn parse(text: &str, first_client: u32) -> Result<History<Op, Ret>, String> 
                     Some(&"present") => Op::PutIf(Condition::Present, number(5)?),
                     Some(&"equal") => Op::PutIf(Condition::Equal(number(5)?), number(6)?),
                     Some(&"add") => Op::Incr(number(5)?),
-                    _ => return Err(wrong()),
+                    _ => return Err(invalid()),
                 };
-                let (asked, key) = (number(2)?.cast_unsigned(), number(3)?.cast_unsigned());
-                if open.insert(client, Call { client, key, op, asked, end: End::Unknown }).is_some() {
+                let (invoked, key) = (number(2)?.cast_unsigned(), number(3)?.cast_unsigned());
+                if open.insert(client, Call { client, key, op, invoked, completion: Completion::Unknown }).is_some() {
                     return Err(format!("client {client} has two calls at a time: {line}"));
                 }
             }
@@ -49,18 +49,18 @@ pub fn parse(text: &str, first_client: u32) -> Result<History<Op, Ret>, String> 
                     (Some(&"nothing"), None) => Ret::Value(None),
                     (Some(&"done"), None) => Ret::Done,
                     (Some(&"existed"), Some(_)) => Ret::Existed(number(4)? != 0),
-                    (Some(&"taken"), Some(_)) => Ret::Taken(number(4)? != 0),
+                    (Some(&"taken"), Some(_)) => Ret::Applied(number(4)? != 0),
                     (Some(&"sum"), Some(_)) => Ret::Sum(number(4)?),
                     _ => Ret::Value(Some(number(3)?)),
                 };
-                let mut call = open.remove(&client).ok_or_else(wrong)?;
-                call.end = End::Answered { at: number(2)?.cast_unsigned(), ret };
+                let mut call = open.remove(&client).ok_or_else(invalid)?;
+                call.completion = Completion::Returned { at: number(2)?.cast_unsigned(), ret };
                 history.push(call);
             }
             Some(&"ref") => {
-                open.remove(&client).ok_or_else(wrong)?;
+                open.remove(&client).ok_or_else(invalid)?;
             }
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         }
     }
     history.extend(open.into_values());
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_become_calls_and_a_cut_line_is_left_out() {
+    fn lines_become_calls_and_a_truncated_line_is_ignored() {
         let text = "ask 0 10 7 put 5\nask 1 11 7 get\nans 1 12 nothing\nans 0 13 done\nask 0 14 7 add -2\nans 0 15 su";
         let history = parse(text, 100).unwrap();
         assert_eq!(
@@ -82,17 +82,17 @@ mod tests {
                     client: 101,
                     key: 7,
                     op: Op::Get,
-                    asked: 11,
-                    end: End::Answered { at: 12, ret: Ret::Value(None) }
+                    invoked: 11,
+                    completion: Completion::Returned { at: 12, ret: Ret::Value(None) }
                 },
-                Call { client: 100, key: 7, op: Op::Put(5), asked: 10, end: End::Answered { at: 13, ret: Ret::Done } },
-                Call { client: 100, key: 7, op: Op::Incr(-2), asked: 14, end: End::Unknown },
+                Call { client: 100, key: 7, op: Op::Put(5), invoked: 10, completion: Completion::Returned { at: 13, ret: Ret::Done } },
+                Call { client: 100, key: 7, op: Op::Incr(-2), invoked: 14, completion: Completion::Unknown },
             ]
         );
     }
 
     #[test]
-    fn what_is_no_history_is_refused() {
+    fn invalid_histories_are_rejected() {
         for bad in
             ["ans 0 1 done\n", "ask 0 1 1 jump\n", "ask 0 1 1 get\nask 0 2 1 get\n", "ask 0 1 1 put\n", "hello\n"]
         {

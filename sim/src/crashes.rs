@@ -17,20 +17,20 @@ use corering_engine::{
     WriteOptions,
 };
 use corering_simulator::SimConfig;
-use corering_simulator::harness::{Failure, Life, Plan, Summary, enumerate, replay};
+use corering_simulator::harness::{Failure, RunContext, CrashPlan, Summary, enumerate, replay};
 
-use crate::account::Account;
-use crate::scenario::REPLAY;
-use crate::support::{check_closed, check_what_a_crash_left, text};
-use crate::swarm::model::{Content, Model, State};
+use crate::stats::RunStats;
+use crate::scenario::REPLAY_SEPARATOR;
+use crate::support::{check_closed, check_after_crash, text};
+use crate::swarm::model::{Content, Model, KeyState};
 
 /// Later than the end of any run.
-const FAR: Expiry = Expiry(4_000_000_000_000);
+const FAR_FUTURE: Expiry = Expiry(4_000_000_000_000);
 /// Long before the start of the first run.
 const PAST: Expiry = Expiry(1);
 
 const SYNC: Durability = Durability::Sync;
-const LATER: Durability = Durability::None;
+const NO_SYNC: Durability = Durability::None;
 
 /// One step of a script; keys are numbers.
 #[derive(Clone, Copy, Debug)]
@@ -65,27 +65,27 @@ pub const SCRIPTS: [Script; 10] = [
         shards: 2,
         steps: &[
             Put(0, 20, SYNC),
-            Put(1, 9_000, LATER),
-            Put(2, 300, LATER),
-            Put(0, 3_000, LATER),
+            Put(1, 9_000, NO_SYNC),
+            Put(2, 300, NO_SYNC),
+            Put(0, 3_000, NO_SYNC),
             Put(3, 8, SYNC),
-            Put(1, 8, LATER),
+            Put(1, 8, NO_SYNC),
         ],
     },
     Script {
         name: "batch",
         shards: 2,
-        steps: &[Batch(0, SYNC), Batch(1, LATER), Batch(2, LATER), Put(3, 200, SYNC), Batch(0, LATER), Batch(5, SYNC)],
+        steps: &[Batch(0, SYNC), Batch(1, NO_SYNC), Batch(2, NO_SYNC), Put(3, 200, SYNC), Batch(0, NO_SYNC), Batch(5, SYNC)],
     },
     Script {
         name: "delete",
         shards: 2,
         steps: &[
             Put(0, 50, SYNC),
-            Put(1, 50, LATER),
-            Delete(0, LATER),
+            Put(1, 50, NO_SYNC),
+            Delete(0, NO_SYNC),
             Delete(1, SYNC),
-            Put(0, 9, LATER),
+            Put(0, 9, NO_SYNC),
             Checkpoint,
             Delete(0, SYNC),
             Checkpoint,
@@ -96,13 +96,13 @@ pub const SCRIPTS: [Script; 10] = [
         name: "ttl",
         shards: 2,
         steps: &[
-            Expiring(0, FAR, SYNC),
-            Expiring(1, PAST, LATER),
-            Put(2, 50, LATER),
+            Expiring(0, FAR_FUTURE, SYNC),
+            Expiring(1, PAST, NO_SYNC),
+            Put(2, 50, NO_SYNC),
             Expiring(2, PAST, SYNC),
             Checkpoint,
             Expiring(0, PAST, SYNC),
-            Expiring(3, FAR, LATER),
+            Expiring(3, FAR_FUTURE, NO_SYNC),
             Put(1, 20, SYNC),
         ],
     },
@@ -110,15 +110,15 @@ pub const SCRIPTS: [Script; 10] = [
         name: "checkpoint",
         shards: 2,
         steps: &[
-            Put(0, 500, LATER),
+            Put(0, 500, NO_SYNC),
             Put(1, 9_000, SYNC),
             Checkpoint,
             Put(0, 20, SYNC),
-            Delete(1, LATER),
+            Delete(1, NO_SYNC),
             Checkpoint,
-            Put(2, 300, LATER),
+            Put(2, 300, NO_SYNC),
             Sync,
-            Put(3, 9, LATER),
+            Put(3, 9, NO_SYNC),
         ],
     },
     Script {
@@ -139,7 +139,7 @@ pub const SCRIPTS: [Script; 10] = [
             Checkpoint,
             Put(0, 8, SYNC),
             Checkpoint,
-            Put(4, 9, LATER),
+            Put(4, 9, NO_SYNC),
             Checkpoint,
             Put(1, 30, SYNC),
         ],
@@ -164,31 +164,31 @@ pub const SCRIPTS: [Script; 10] = [
         name: "commit",
         shards: 3,
         steps: &[
-            Put(0, 50, LATER),
+            Put(0, 50, NO_SYNC),
             Commit(0, SYNC),
-            Put(1, 50, LATER),
-            Commit(1, LATER),
+            Put(1, 50, NO_SYNC),
+            Commit(1, NO_SYNC),
             Checkpoint,
-            Put(2, 300, LATER),
+            Put(2, 300, NO_SYNC),
             Commit(2, SYNC),
-            Put(2, 9, LATER),
+            Put(2, 9, NO_SYNC),
             Commit(3, SYNC),
             Reopen(2),
-            Commit(4, LATER),
+            Commit(4, NO_SYNC),
         ],
     },
-    Script { name: "close", shards: 2, steps: &[Put(0, 500, LATER), Put(1, 9_000, LATER), Put(2, 8, SYNC)] },
+    Script { name: "close", shards: 2, steps: &[Put(0, 500, NO_SYNC), Put(1, 9_000, NO_SYNC), Put(2, 8, SYNC)] },
 ];
 
 /// The oracle's state, which survives crashes.
 #[derive(Clone)]
-struct Known {
+struct Oracle {
     model: Model,
     next: u64,
     shards: u16,
 }
 
-fn name(key: usize) -> Vec<u8> {
+fn key_name(key: usize) -> Vec<u8> {
     format!("key:{key}").into_bytes()
 }
 
@@ -204,65 +204,65 @@ async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
 }
 
 /// Runs a script's steps during one epoch.
-struct Hands {
-    known: Rc<RefCell<Known>>,
+struct ScriptClient {
+    oracle: Rc<RefCell<Oracle>>,
     client: Client,
 }
 
-impl Hands {
+impl ScriptClient {
     fn content(&self, len: usize, expiry: Expiry) -> Content {
-        let mut known = self.known.borrow_mut();
-        known.next += 1;
-        let mut bytes = vec![known.next as u8; len.max(8)];
-        bytes[..8].copy_from_slice(&known.next.to_le_bytes());
+        let mut oracle = self.oracle.borrow_mut();
+        oracle.next += 1;
+        let mut bytes = vec![oracle.next as u8; len.max(8)];
+        bytes[..8].copy_from_slice(&oracle.next.to_le_bytes());
         Content { bytes: bytes.into(), expiry }
     }
 
     /// Writes the changes as one record on each affected shard.
-    async fn write(&self, changes: Vec<(usize, State)>, level: Durability) -> Result<(), String> {
-        let shards: BTreeSet<u16> = changes.iter().map(|(key, _)| self.client.shard_of(&name(*key)).0).collect();
-        let at_sync = level == SYNC || shards.len() > 1;
-        let id = self.known.borrow_mut().model.begin(shards.into_iter().collect(), at_sync, changes.clone());
+    async fn write(&self, changes: Vec<(usize, KeyState)>, level: Durability) -> Result<(), String> {
+        let shards: BTreeSet<u16> = changes.iter().map(|(key, _)| self.client.shard_of(&key_name(*key)).0).collect();
+        let durable_on_ack = level == SYNC || shards.len() > 1;
+        let id = self.oracle.borrow_mut().model.on_invoke(shards.into_iter().collect(), durable_on_ack, changes.clone());
         let options = WriteOptions { durability: Some(level), ..WriteOptions::default() };
         let commit: Result<CommitTs, Error> = match &changes[..] {
             [(key, Some(content))] => {
                 let options = WriteOptions { expiry: content.expiry, ..options };
-                self.client.put(Keyspace::DEFAULT, &name(*key), &content.bytes, options).await
+                self.client.put(Keyspace::DEFAULT, &key_name(*key), &content.bytes, options).await
             }
             _ => {
                 let mut batch = WriteBatch::new();
                 for (key, state) in &changes {
                     match state {
                         Some(content) => {
-                            batch.put_full(Keyspace::DEFAULT, &name(*key), &content.bytes, Kind::BYTES, content.expiry)
+                            batch.put_full(Keyspace::DEFAULT, &key_name(*key), &content.bytes, Kind::BYTES, content.expiry)
                         }
-                        None => batch.delete(Keyspace::DEFAULT, &name(*key)),
+                        None => batch.delete(Keyspace::DEFAULT, &key_name(*key)),
                     };
                 }
                 self.client.write_batch(batch, options).await
             }
         };
         let commit = commit.map_err(text)?;
-        self.known.borrow_mut().model.answered(id, Some(commit))
+        self.oracle.borrow_mut().model.on_ack(id, Some(commit))
     }
 
-    async fn commit(&self, read: usize, changes: Vec<(usize, State)>, level: Durability) -> Result<(), String> {
+    async fn commit(&self, read: usize, changes: Vec<(usize, KeyState)>, level: Durability) -> Result<(), String> {
         let options = TransactionOptions { durability: Some(level), ..TransactionOptions::default() };
         let mut tx = self.client.begin(options).map_err(text)?;
-        let found = tx.get(Keyspace::DEFAULT, &name(read)).map_err(text)?;
-        self.known.borrow_mut().model.read(read, found.as_ref(), self.client.clock().wall_ms())?;
+        let found = tx.get(Keyspace::DEFAULT, &key_name(read)).map_err(text)?;
+        self.oracle.borrow_mut().model.check_read(read, found.as_ref(), self.client.clock().wall_ms())?;
         for (key, state) in &changes {
             match state {
-                Some(content) => tx.put(Keyspace::DEFAULT, &name(*key), &content.bytes),
-                None => tx.delete(Keyspace::DEFAULT, &name(*key)),
+                Some(content) => tx.put(Keyspace::DEFAULT, &key_name(*key), &content.bytes),
+                None => tx.delete(Keyspace::DEFAULT, &key_name(*key)),
             }
             .map_err(text)?;
         }
-        let shards = (0..KEYS).map(|key| self.client.shard_of(&name(key)).0).collect::<BTreeSet<u16>>();
-        let at_sync = level == SYNC || shards.len() > 1;
-        let id = self.known.borrow_mut().model.begin(shards.into_iter().collect(), at_sync, changes);
+        let shards = (0..KEYS).map(|key| self.client.shard_of(&key_name(key)).0).collect::<BTreeSet<u16>>();
+        let durable_on_ack = level == SYNC || shards.len() > 1;
+        let id = self.oracle.borrow_mut().model.on_invoke(shards.into_iter().collect(), durable_on_ack, changes);
         let commit = tx.commit().await.map_err(text)?;
-        self.known.borrow_mut().model.answered(id, Some(commit))
+        self.oracle.borrow_mut().model.on_ack(id, Some(commit))
     }
 
     async fn step(&self, engine: &Engine, step: Step) -> Result<(), String> {
@@ -271,8 +271,8 @@ impl Hands {
             Expiring(key, expiry, level) => self.write(vec![(key, Some(self.content(60, expiry)))], level).await,
             Delete(key, level) => self.write(vec![(key, None)], level).await,
             Batch(first, level) => {
-                let shard = self.client.shard_of(&name(first));
-                let keys = (0..KEYS).filter(|key| self.client.shard_of(&name(*key)) == shard);
+                let shard = self.client.shard_of(&key_name(first));
+                let keys = (0..KEYS).filter(|key| self.client.shard_of(&key_name(*key)) == shard);
                 let change = |key: usize| (key, (key % 3 != 2).then(|| self.content(40 + key * 100, Expiry::NEVER)));
                 self.write(keys.map(change).collect(), level).await
             }
@@ -285,13 +285,13 @@ impl Hands {
                 self.commit(read, changes, level).await
             }
             Checkpoint | Sync => {
-                let answered = self.known.borrow().model.sync_begins();
+                let acked = self.oracle.borrow().model.begin_sync();
                 match step {
                     Sync => self.client.sync().await,
                     _ => engine.checkpoint_async().await,
                 }
                 .map_err(text)?;
-                self.known.borrow_mut().model.synced(answered);
+                self.oracle.borrow_mut().model.finish_sync(acked);
                 Ok(())
             }
             Reopen(_) => unreachable!("run_script handles Reopen"),
@@ -299,26 +299,26 @@ impl Hands {
     }
 }
 
-async fn close(engine: &Engine, known: &Rc<RefCell<Known>>) -> Result<(), String> {
-    let answered = known.borrow().model.sync_begins();
+async fn close(engine: &Engine, oracle: &Rc<RefCell<Oracle>>) -> Result<(), String> {
+    let acked = oracle.borrow().model.begin_sync();
     engine.close_async().await.map_err(text)?;
-    known.borrow_mut().model.synced(answered);
+    oracle.borrow_mut().model.finish_sync(acked);
     Ok(())
 }
 
 /// Opens the database and compares its contents with the model.
-async fn opened(life: &Life<Known>) -> Result<(Engine, Hands), String> {
-    let shards = life.model.borrow().shards;
-    let engine = open(&life.host, shards).await?;
+async fn open_and_verify(ctx: &RunContext<Oracle>) -> Result<(Engine, ScriptClient), String> {
+    let shards = ctx.model.borrow().shards;
+    let engine = open(&ctx.host, shards).await?;
     let client = engine.client();
     let found =
-        (0..KEYS).map(|key| client.get(Keyspace::DEFAULT, &name(key))).collect::<Result<Vec<_>, _>>().map_err(text)?;
+        (0..KEYS).map(|key| client.get(Keyspace::DEFAULT, &key_name(key))).collect::<Result<Vec<_>, _>>().map_err(text)?;
     let now_ms = client.clock().wall_ms();
     let compared =
-        life.model.borrow_mut().model.recovered(found, now_ms).map_err(|e| format!("{e}\n{}", engine.report()));
-    let hands = Hands { known: Rc::clone(&life.model), client };
+        ctx.model.borrow_mut().model.check_recovered(found, now_ms).map_err(|e| format!("{e}\n{}", engine.report()));
+    let script_client = ScriptClient { oracle: Rc::clone(&ctx.model), client };
     match compared {
-        Ok(()) => Ok((engine, hands)),
+        Ok(()) => Ok((engine, script_client)),
         Err(error) => {
             // The last handle must not be dropped inside a task while the shards run.
             let _ = engine.close_async().await;
@@ -327,35 +327,35 @@ async fn opened(life: &Life<Known>) -> Result<(Engine, Hands), String> {
     }
 }
 
-async fn play(life: Life<Known>, steps: &'static [Step]) -> Result<(), String> {
-    let mut open = Some(opened(&life).await?);
+async fn run_script(ctx: RunContext<Oracle>, steps: &'static [Step]) -> Result<(), String> {
+    let mut open = Some(open_and_verify(&ctx).await?);
     for step in steps {
-        let (engine, hands) = open.as_ref().expect("the database is open between steps");
+        let (engine, script_client) = open.as_ref().expect("the database is open between steps");
         match *step {
             Reopen(shards) => {
-                close(engine, &life.model).await?;
+                close(engine, &ctx.model).await?;
                 // No handle of the previous engine may keep its files open.
                 drop(open.take());
-                life.model.borrow_mut().shards = shards;
-                open = Some(opened(&life).await?);
+                ctx.model.borrow_mut().shards = shards;
+                open = Some(open_and_verify(&ctx).await?);
             }
-            step => hands.step(engine, step).await?,
+            step => script_client.step(engine, step).await?,
         }
     }
     let (engine, _) = open.as_ref().expect("the database is open after the last step");
-    close(engine, &life.model).await
+    close(engine, &ctx.model).await
 }
 
-async fn check(life: Life<Known>) -> Result<(), String> {
-    if let Some(kind) = life.died_of {
-        life.model.borrow_mut().model.ended(Some(kind));
+async fn check(ctx: RunContext<Oracle>) -> Result<(), String> {
+    if let Some(kind) = ctx.previous_crash {
+        ctx.model.borrow_mut().model.on_epoch_end(Some(kind));
     }
-    check_what_a_crash_left(&life.host).await?;
-    let (engine, hands) = opened(&life).await?;
-    let written = hands.step(&engine, Put(KEYS - 1, 30, SYNC)).await;
-    let closed = close(&engine, &life.model).await;
+    check_after_crash(&ctx.host).await?;
+    let (engine, script_client) = open_and_verify(&ctx).await?;
+    let written = script_client.step(&engine, Put(KEYS - 1, 30, SYNC)).await;
+    let closed = close(&engine, &ctx.model).await;
     written.and(closed)?;
-    check_closed(&life.host).await
+    check_closed(&ctx.host).await
 }
 
 /// Runs a script and crashes it at up to `points_max` crash points, or at all of them if `None`.
@@ -363,26 +363,26 @@ pub fn run(
     script: &'static Script,
     seed: u64,
     points_max: Option<usize>,
-    again: Option<&str>,
-) -> Result<Account, String> {
-    let mut plan = Plan::new(script.name, seed);
+    replay_text: Option<&str>,
+) -> Result<RunStats, String> {
+    let mut plan = CrashPlan::new(script.name, seed);
     plan.config = SimConfig { step_budget: 300_000, ..plan.config };
     plan.points_max = points_max;
     plan.damages = 2;
-    let names = (0..KEYS).map(|key| (Keyspace::DEFAULT, name(key))).collect();
-    let known = Known { model: Model::new(names), next: 0, shards: script.shards };
-    let play = |life: Life<Known>| -> LocalFuture<'static, _> { Box::pin(play(life, script.steps)) };
-    let check = |life: Life<Known>| -> LocalFuture<'static, _> { Box::pin(check(life)) };
-    let done: Result<Summary, Box<Failure>> = match again {
-        None => enumerate(&plan, known, play, check),
-        Some(text) => replay(&plan, text, known, play, check),
+    let names = (0..KEYS).map(|key| (Keyspace::DEFAULT, key_name(key))).collect();
+    let oracle = Oracle { model: Model::new(names), next: 0, shards: script.shards };
+    let run_script = |ctx: RunContext<Oracle>| -> LocalFuture<'static, _> { Box::pin(run_script(ctx, script.steps)) };
+    let check = |ctx: RunContext<Oracle>| -> LocalFuture<'static, _> { Box::pin(check(ctx)) };
+    let done: Result<Summary, Box<Failure>> = match replay_text {
+        None => enumerate(&plan, oracle, run_script, check),
+        Some(text) => replay(&plan, text, oracle, run_script, check),
     };
-    done.map(|summary| Account::of_enumeration(&summary)).map_err(|failure| {
-        format!("{}: {}\n  {}{REPLAY}{}", script.name, failure.message, failure.story.join("\n  "), failure.replay())
+    done.map(|summary| RunStats::from_enumeration(&summary)).map_err(|failure| {
+        format!("{}: {}\n  {}{REPLAY_SEPARATOR}{}", script.name, failure.message, failure.descriptions.join("\n  "), failure.replay())
     })
 }
 
 /// Runs the script that the seed selects, crashing it at every crash point.
-pub fn of_seed(seed: u64, again: Option<&str>) -> Result<Account, String> {
-    run(&SCRIPTS[(seed / 50 % SCRIPTS.len() as u64) as usize], seed, None, again)
+pub fn run_seed(seed: u64, replay_text: Option<&str>) -> Result<RunStats, String> {
+    run(&SCRIPTS[(seed / 50 % SCRIPTS.len() as u64) as usize], seed, None, replay_text)
 }

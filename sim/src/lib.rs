@@ -4,7 +4,7 @@
 
 #![deny(unsafe_code)]
 
-pub mod account;
+pub mod stats;
 pub mod crashes;
 pub mod fence;
 pub mod rot;

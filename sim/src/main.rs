@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use corering_sim::scenario::{self, Scenario, find, pins_hold, run_range};
+use corering_sim::scenario::{self, Scenario, find, check_pinned_seeds, run_range};
 use corering_simulator::harness::parse_seeds;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -80,11 +80,11 @@ fn command() -> Command {
 
 fn list() {
     for scenario in &scenario::ALL {
-        println!("{:<18} {}", scenario.name, scenario.claim);
+        println!("{:<18} {}", scenario.name, scenario.property);
     }
 }
 
-fn named(name: &str) -> Result<&'static Scenario, String> {
+fn find_scenario(name: &str) -> Result<&'static Scenario, String> {
     find(name).ok_or_else(|| format!("unknown scenario {name}; see `corering-sim list`"))
 }
 
@@ -95,17 +95,17 @@ fn run(args: &ArgMatches) -> Result<(), String> {
     let threads = args.get_one::<usize>("threads").copied().unwrap_or_else(cores);
     let failures_max = *args.get_one::<usize>("failures").expect("the argument has a default");
     let only: Vec<&Scenario> = match args.get_many::<String>("only") {
-        Some(names) => names.map(|name| named(name)).collect::<Result<_, _>>()?,
+        Some(names) => names.map(|name| find_scenario(name)).collect::<Result<_, _>>()?,
         None => scenario::all(),
     };
-    let pinned = pins_hold();
-    let began = Instant::now();
-    let progress = Progress::new(seeds.end.saturating_sub(seeds.start), began);
-    let (account, failures) =
-        run_range(&only, seeds, threads, failures_max, |done, failed| progress.tell(done, failed));
+    let pinned = check_pinned_seeds();
+    let started = Instant::now();
+    let progress = Progress::new(seeds.end.saturating_sub(seeds.start), started);
+    let (stats, failures) =
+        run_range(&only, seeds, threads, failures_max, |done, failed| progress.update(done, failed));
     progress.bar.finish_and_clear();
-    println!("{account}");
-    println!("time          {:.1} s on {threads} threads", began.elapsed().as_secs_f64());
+    println!("{stats}");
+    println!("time          {:.1} s on {threads} threads", started.elapsed().as_secs_f64());
     println!("failures      {}", failures.len());
     for failure in &failures {
         println!("\n{}", failure.message);
@@ -120,33 +120,33 @@ fn replay(args: &ArgMatches) -> Result<(), String> {
     let [scenario, what] = ["scenario", "what"].map(|arg| args.get_one::<String>(arg).expect("the argument is required"));
     let seed = what.split('/').next().unwrap_or_default();
     let seed = seed.parse().map_err(|e| format!("{what} does not start with a seed: {e}"))?;
-    let account = (named(scenario)?.run)(seed, Some(what))?;
-    println!("{account}\nno failure");
+    let stats = (find_scenario(scenario)?.run)(seed, Some(what))?;
+    println!("{stats}\nno failure");
     Ok(())
 }
 
 /// Shows a progress bar on a terminal, and prints lines otherwise.
 struct Progress {
     bar: ProgressBar,
-    began: Instant,
+    started: Instant,
     total: u64,
     next_line_s: AtomicU64,
 }
 
 impl Progress {
-    fn new(total: u64, began: Instant) -> Progress {
+    fn new(total: u64, started: Instant) -> Progress {
         let bar = ProgressBar::new(total);
         let style = ProgressStyle::with_template("{wide_bar} {pos}/{len} seeds, {msg} failed, {per_sec}, {eta} left");
         bar.set_style(style.expect("the template is valid"));
         bar.set_message("0");
         bar.enable_steady_tick(Duration::from_millis(200));
-        Progress { bar, began, total, next_line_s: AtomicU64::new(LINE_EVERY_S) }
+        Progress { bar, started, total, next_line_s: AtomicU64::new(LINE_EVERY_S) }
     }
 
-    fn tell(&self, done: u64, failed: usize) {
+    fn update(&self, done: u64, failed: usize) {
         self.bar.set_position(done);
         self.bar.set_message(failed.to_string());
-        let seconds = self.began.elapsed().as_secs();
+        let seconds = self.started.elapsed().as_secs();
         let next = self.next_line_s.load(Ordering::Relaxed);
         let is_due = seconds >= next
             && self

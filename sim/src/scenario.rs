@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use corering_simulator::harness::{SeedFailure, run_seeds};
 
-use crate::account::Account;
+use crate::stats::RunStats;
 use crate::{crashes, fence, rot, swarm};
 
 /// A seeded test. Given a replay string (the seed, plus the crashes for an enumeration), it runs
@@ -12,48 +12,48 @@ use crate::{crashes, fence, rot, swarm};
 pub struct Scenario {
     pub name: &'static str,
     /// The property that a passing seed demonstrates.
-    pub claim: &'static str,
+    pub property: &'static str,
     /// The scenario runs for one in this many seeds of a range.
     pub one_in: u64,
-    pub run: fn(seed: u64, replay: Option<&str>) -> Result<Account, String>,
+    pub run: fn(seed: u64, replay: Option<&str>) -> Result<RunStats, String>,
 }
 
 pub const ALL: [Scenario; 6] = [
     Scenario {
         name: "swarm",
-        claim: "under any mix of operations and faults, every result matches the model, in every epoch",
+        property: "under any mix of operations and faults, every result matches the model, in every epoch",
         one_in: 1,
         run: swarm::run,
     },
-    Scenario { name: "twice", claim: "a seed is deterministic: two runs are identical", one_in: 20, run: twice },
+    Scenario { name: "twice", property: "a seed is deterministic: two runs are identical", one_in: 20, run: run_twice },
     Scenario {
         name: "crashes",
-        claim: "a script survives a crash at each crash point, and two more during recovery",
+        property: "a script survives a crash at each crash point, and two more during recovery",
         one_in: 50,
-        run: crashes::of_seed,
+        run: crashes::run_seed,
     },
     Scenario {
         name: "fence",
-        claim: "no guarded write succeeds after its lease expires or after the next holder's write; 50000 consecutive seeds run a million races",
+        property: "no guarded write succeeds after its lease expires or after the next holder's write; 50000 consecutive seeds run a million races",
         one_in: 20,
         run: fence::run,
     },
     Scenario {
         name: "bits",
-        claim: "every bit flip in a closed database is harmless or reported with its location; 1000 consecutive seeds flip all bits",
+        property: "every bit flip in a closed database is harmless or reported with its location; 1000 consecutive seeds flip all bits",
         one_in: 1,
-        run: rot::flips,
+        run: rot::run_bit_flips,
     },
     Scenario {
         name: "blocks",
-        claim: "every swap of two blocks is harmless or reported with its location; 1000 consecutive seeds try all swaps",
+        property: "every swap of two blocks is harmless or reported with its location; 1000 consecutive seeds try all swaps",
         one_in: 1,
-        run: rot::exchanges,
+        run: rot::run_block_swaps,
     },
 ];
 
 /// Runs a swarm seed twice and compares the statistics and traces.
-fn twice(seed: u64, replay: Option<&str>) -> Result<Account, String> {
+fn run_twice(seed: u64, replay: Option<&str>) -> Result<RunStats, String> {
     let (first, second) = (swarm::run(seed, replay)?, swarm::run(seed, replay)?);
     if first == second { Ok(second) } else { Err(format!("the seed is not deterministic:\n{first}\n{second}")) }
 }
@@ -69,12 +69,12 @@ pub fn all() -> Vec<&'static Scenario> {
 }
 
 /// Runs one seed through each scenario whose `one_in` selects it.
-pub fn run_seed(scenarios: &[&Scenario], seed: u64) -> Result<Account, String> {
-    let mut account = Account { seeds: 1, ..Account::default() };
+pub fn run_seed(scenarios: &[&Scenario], seed: u64) -> Result<RunStats, String> {
+    let mut stats = RunStats { seeds: 1, ..RunStats::default() };
     for scenario in scenarios.iter().filter(|scenario| seed.is_multiple_of(scenario.one_in)) {
-        account.absorb(&(scenario.run)(seed, None).map_err(|e| told(scenario, seed, &e))?);
+        stats.merge(&(scenario.run)(seed, None).map_err(|e| format_failure(scenario, seed, &e))?);
     }
-    Ok(account)
+    Ok(stats)
 }
 
 /// Runs a range of seeds on `threads` threads. `progress` receives the numbers of finished and of
@@ -85,18 +85,18 @@ pub fn run_range(
     threads: usize,
     failures_max: usize,
     progress: impl Fn(u64, usize) + Sync,
-) -> (Account, Vec<SeedFailure>) {
+) -> (RunStats, Vec<SeedFailure>) {
     let run = |seed: u64| run_seed(scenarios, seed);
-    let (accounts, failures) = run_seeds(seeds, threads, failures_max, run, progress);
-    let mut total = Account::default();
-    accounts.values().for_each(|account| total.absorb(account));
+    let (per_seed, failures) = run_seeds(seeds, threads, failures_max, run, progress);
+    let mut total = RunStats::default();
+    per_seed.values().for_each(|stats| total.merge(stats));
     (total, failures)
 }
 
 /// Formats a failure with the command that replays it. An enumeration appends its own replay string
 /// to its message.
-fn told(scenario: &Scenario, seed: u64, message: &str) -> String {
-    let (message, replay) = match message.rsplit_once(REPLAY) {
+fn format_failure(scenario: &Scenario, seed: u64, message: &str) -> String {
+    let (message, replay) = match message.rsplit_once(REPLAY_SEPARATOR) {
         Some((message, replay)) => (message, replay.to_owned()),
         None => (message, seed.to_string()),
     };
@@ -107,7 +107,7 @@ fn told(scenario: &Scenario, seed: u64, message: &str) -> String {
 }
 
 /// Separates an enumeration's message from its replay string.
-pub const REPLAY: &str = "\u{0}replay ";
+pub const REPLAY_SEPARATOR: &str = "\u{0}replay ";
 
 /// Swarm seeds with their trace hashes. Every build must produce the same hashes: the tests check
 /// them in debug mode, the program in release mode. A change in the engine's behaviour changes
@@ -116,8 +116,8 @@ pub const PINNED: [(u64, u64); 3] =
     [(0, 0xb183_f04c_941d_8954), (7, 0xbab6_95d2_76bc_f8b0), (11, 0x29ea_b4c4_7922_5d7d)];
 
 /// Checks that the pinned seeds still produce their trace hashes.
-pub fn pins_hold() -> Result<(), String> {
-    let now = PINNED.map(|(seed, _)| swarm::run(seed, None).map(|account| (seed, account.trace_hash)));
+pub fn check_pinned_seeds() -> Result<(), String> {
+    let now = PINNED.map(|(seed, _)| swarm::run(seed, None).map(|stats| (seed, stats.trace_hash)));
     let now = now.into_iter().collect::<Result<Vec<_>, _>>()?;
     if now == PINNED {
         return Ok(());

@@ -13,12 +13,12 @@ pub fn text(e: impl Display) -> String {
 
 /// Checks that `check`, like recovery, reports no damage after a crash. The exception is a torn
 /// copy of a root record, which is indistinguishable from a damaged one.
-pub async fn check_what_a_crash_left(host: &Arc<dyn Host>) -> Result<(), String> {
-    check_but_for(host, &|_| false).await
+pub async fn check_after_crash(host: &Arc<dyn Host>) -> Result<(), String> {
+    check_ignoring(host, &|_| false).await
 }
 
 /// Like [`check_after_crash`], but also tolerates the damage that `known` accepts.
-pub async fn check_but_for(host: &Arc<dyn Host>, known: &dyn Fn(&str) -> bool) -> Result<(), String> {
+pub async fn check_ignoring(host: &Arc<dyn Host>, known: &dyn Fn(&str) -> bool) -> Result<(), String> {
     let report = match check_on(Arc::clone(host), &mut |_| ()).await {
         Ok(report) => report,
         // Nothing was created yet.

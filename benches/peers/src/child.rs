@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use crate::measure::Measured;
+use crate::measure::Measurement;
 use crate::spin::Spinners;
 use crate::store::{Outcome, System};
 use crate::work::{Group, Size, limits, recovery, store, transactions};
@@ -40,7 +40,7 @@ impl Condition {
 }
 
 /// What is to be measured.
-pub struct Order {
+pub struct Job {
     pub group: Group,
     pub system: String,
     pub size: Size,
@@ -63,7 +63,7 @@ impl Reporter {
     }
 
     /// Measure a workload under each condition, if it is wanted. `None`: the system cannot do it.
-    pub fn measure(&mut self, workload: &str, mut measure: impl FnMut() -> Outcome<Option<Measured>>) {
+    pub fn measure(&mut self, workload: &str, mut measure: impl FnMut() -> Outcome<Option<Measurement>>) {
         if !self.wants(workload) {
             return;
         }
@@ -100,8 +100,8 @@ fn print(line: &Value) {
     let _ = out.flush();
 }
 
-pub fn run(order: Order) -> Outcome<()> {
-    let Order { group, system, size, dir, only, conditions } = order;
+pub fn run(job: Job) -> Outcome<()> {
+    let Job { group, system, size, dir, only, conditions } = job;
     let mut reporter = Reporter { only, conditions };
     match (group, system.as_str()) {
         (Group::Server, _) => server::measure(&system, size, &dir, &mut reporter),

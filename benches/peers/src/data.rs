@@ -120,7 +120,7 @@ pub fn random() -> u64 {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Choice {
+pub enum KeyDistribution {
     Uniform,
     /// With the exponent 0.99 of YCSB; popular keys are spread over all of them.
     Zipf,
@@ -130,23 +130,23 @@ pub enum Choice {
 const DRAWS: usize = 1 << 20;
 
 /// Numbers below a bound, for one thread.
-pub struct Numbers {
+pub struct IndexGenerator {
     state: u64,
     bound: u64,
     drawn: Option<Vec<u64>>,
     at: usize,
 }
 
-impl Numbers {
-    pub fn new(choice: Choice, bound: u64, thread: u64) -> Numbers {
-        let drawn = match (choice, Zipf::new(bound as f64, 0.99)) {
-            (Choice::Zipf, Ok(zipf)) => {
+impl IndexGenerator {
+    pub fn new(distribution: KeyDistribution, bound: u64, thread: u64) -> IndexGenerator {
+        let drawn = match (distribution, Zipf::new(bound as f64, 0.99)) {
+            (KeyDistribution::Zipf, Ok(zipf)) => {
                 let mut rng = SmallRng::seed_from_u64(thread);
                 Some((0..DRAWS).map(|_| (zipf.sample(&mut rng) as u64).wrapping_mul(SCATTER) % bound).collect())
             }
             _ => None,
         };
-        Numbers { state: thread.wrapping_mul(SCATTER) ^ 0x5555, bound, drawn, at: 0 }
+        IndexGenerator { state: thread.wrapping_mul(SCATTER) ^ 0x5555, bound, drawn, at: 0 }
     }
 
     pub fn draw(&mut self) -> u64 {
@@ -195,13 +195,13 @@ mod tests {
 
     #[test]
     fn zipf_prefers_some_keys_and_uniform_does_not() {
-        let most = |choice| {
-            let mut numbers = Numbers::new(choice, 1000, 1);
+        let max_count = |distribution| {
+            let mut numbers = IndexGenerator::new(distribution, 1000, 1);
             let mut counts = vec![0; 1000];
             (0..100_000).for_each(|_| counts[numbers.draw() as usize] += 1);
             counts.into_iter().max().unwrap_or(0)
         };
-        assert!(most(Choice::Uniform) < 200, "{}", most(Choice::Uniform));
-        assert!(most(Choice::Zipf) > 8_000, "{}", most(Choice::Zipf));
+        assert!(max_count(KeyDistribution::Uniform) < 200, "{}", max_count(KeyDistribution::Uniform));
+        assert!(max_count(KeyDistribution::Zipf) > 8_000, "{}", max_count(KeyDistribution::Zipf));
     }
 }

@@ -7,9 +7,9 @@ use crate::results::{OUTDATED, Results, Series};
 use crate::store::Outcome;
 use crate::text::{rate, ratio, time};
 
-/// A table and its caption stand between this mark, with the table's number, and [`END`].
-const MARK: &str = "<!-- made by `make bench`, table ";
-const END: &str = "<!-- end of the table -->";
+/// A table and its caption stand between this mark, with the table's number, and [`END_MARKER`].
+const START_MARKER: &str = "<!-- made by `make bench`, table ";
+const END_MARKER: &str = "<!-- end of the table -->";
 
 /// Where this system was measured, it gets a row under that of the defaults.
 const TUNED: (&str, &str) = ("corering-tuned", "↳ tuned: Corering's memtables hold all keys");
@@ -94,7 +94,7 @@ fn table(all: &[Results], rows: &[(&str, &str)]) -> String {
 fn row(table: &mut String, label: &str, ours: &Series, results: &Results) {
     let median = |series: &Series, field| series.median(field).unwrap_or_default();
     let comparison = results.best_peer("free").and_then(|(peer, theirs)| {
-        let (times, rounds) = (ours.times("per_second", theirs)?, ours.times_by_round("per_second", theirs)?);
+        let (times, rounds) = (ours.ratio("per_second", theirs)?, ours.ratio_by_round("per_second", theirs)?);
         let peer_rate = rate(median(theirs, "per_second"));
         Some(format!("{peer} {peer_rate} | {} | {} to {}", ratio(times), ratio(rounds.min), ratio(rounds.max)))
     });
@@ -121,13 +121,13 @@ fn describe_run(results: &Results, rounds: usize) -> String {
 }
 
 /// The page with its tables as the results are now.
-pub fn renewed(page: &str, all: &[Results]) -> Outcome<String> {
+pub fn update_tables(page: &str, all: &[Results]) -> Outcome<String> {
     let mut page = page.to_owned();
     for (number, rows) in TABLES.iter().enumerate() {
-        let mark = format!("{MARK}{} -->\n", number + 1);
+        let mark = format!("{START_MARKER}{} -->\n", number + 1);
         let missing = |line: &str| format!("docs/performance.md has no line {}", line.trim());
         let start = page.find(&mark).ok_or_else(|| missing(&mark))? + mark.len();
-        let len = page[start..].find(END).ok_or_else(|| missing(END))?;
+        let len = page[start..].find(END_MARKER).ok_or_else(|| missing(END_MARKER))?;
         page.replace_range(start..start + len, &table(all, rows));
     }
     Ok(page)
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tuned_row_stands_under_its_default_row_and_never_in_its_place() {
+    fn tuned_row_follows_its_default_row_and_never_replaces_it() {
         let all = [
             results("get_1m_uniform_1", "a", &[("corering", 40.0), ("corering-tuned", 500.0), ("lmdb", 100.0)]),
             results("get_10m_uniform_1", "a", &[("corering-tuned", 500.0), ("lmdb", 100.0)]),

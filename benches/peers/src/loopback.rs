@@ -13,12 +13,12 @@ use rustix::io::retry_on_intr;
 use crate::store::Outcome;
 
 /// Larger than what 16 requests of the longest kind have.
-const RECEIVED: usize = 64 << 10;
+const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 
 struct Connection {
     stream: TcpStream,
     /// What came of a request that is not whole.
-    begun: Vec<u8>,
+    partial: Vec<u8>,
     request: Option<Request>,
 }
 
@@ -30,7 +30,7 @@ struct Request {
 
 impl Request {
     /// The request at the front, if all of it is there.
-    fn first_of(bytes: &[u8]) -> Option<Request> {
+    fn parse_first(bytes: &[u8]) -> Option<Request> {
         // The number behind a mark, and where its line ends.
         let number = |at: usize, mark: u8| {
             let line = bytes.get(at..)?.split(|byte| *byte == b'\n').next()?;
@@ -65,21 +65,21 @@ fn reply_to(command: &[u8]) -> &'static [u8] {
 impl Connection {
     /// Answers what came. False: nobody is there any more.
     fn serve(&mut self, received: &mut [u8], replies: &mut Vec<u8>) -> std::io::Result<bool> {
-        let came = match self.stream.read(received) {
+        let input = match self.stream.read(received) {
             Ok(0) => return Ok(false),
             Ok(len) => &received[..len],
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(true),
             Err(error) => return Err(error),
         };
-        self.begun.extend_from_slice(came);
+        self.partial.extend_from_slice(input);
         if self.request.is_none() {
-            self.request = Request::first_of(&self.begun);
+            self.request = Request::parse_first(&self.partial);
         }
         let Some(Request { len, reply }) = self.request else { return Ok(true) };
-        let whole = self.begun.len() / len;
-        self.begun.drain(..whole * len);
+        let complete = self.partial.len() / len;
+        self.partial.drain(..complete * len);
         replies.clear();
-        (0..whole).for_each(|_| replies.extend_from_slice(reply));
+        (0..complete).for_each(|_| replies.extend_from_slice(reply));
         // It fits into the socket's buffer: the client sends no more before it has this.
         self.stream.write_all(replies).map(|()| true)
     }
@@ -95,7 +95,7 @@ pub fn serve(port: u16) -> Outcome<()> {
     };
     watch(&listener, 0)?;
     let mut connections: Vec<Option<Connection>> = vec![None];
-    let (mut received, mut replies) = (vec![0; RECEIVED], Vec::new());
+    let (mut received, mut replies) = (vec![0; RECEIVE_BUFFER_BYTES], Vec::new());
     let mut events = Vec::with_capacity(64);
     loop {
         events.clear();
@@ -108,7 +108,7 @@ pub fn serve(port: u16) -> Outcome<()> {
                 let (stream, _) = listener.accept().map_err(fault)?;
                 stream.set_nonblocking(true).and_then(|()| stream.set_nodelay(true)).map_err(fault)?;
                 watch(&stream, connections.len())?;
-                connections.push(Some(Connection { stream, begun: Vec::new(), request: None }));
+                connections.push(Some(Connection { stream, partial: Vec::new(), request: None }));
             } else if let Some(connection) = &mut connections[number]
                 && !connection.serve(&mut received, &mut replies).unwrap_or(false)
             {
@@ -123,18 +123,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_known_when_it_is_whole() {
+    fn a_request_is_parsed_once_it_is_complete() {
         let request = b"*3\r\n$3\r\nSET\r\n$2\r\n\r\n\r\n$1\r\nv\r\n";
         for len in 0..request.len() {
-            assert_eq!(Request::first_of(&request[..len]), None, "{len}");
+            assert_eq!(Request::parse_first(&request[..len]), None, "{len}");
         }
         let twice = request.repeat(2);
-        assert_eq!(Request::first_of(&twice), Some(Request { len: request.len(), reply: b"+OK\r\n" }));
+        assert_eq!(Request::parse_first(&twice), Some(Request { len: request.len(), reply: b"+OK\r\n" }));
         assert_eq!(reply_to(b"GET").len(), 100 + 8);
     }
 
     #[test]
-    fn each_request_is_answered() {
+    fn each_request_gets_a_reply() {
         let port = crate::server::free_port().unwrap();
         // It ends with the process.
         std::thread::spawn(move || serve(port));

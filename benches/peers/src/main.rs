@@ -3,7 +3,7 @@
 #![deny(unsafe_code)]
 
 mod child;
-mod cramped;
+mod memory_limit;
 mod data;
 mod headlines;
 mod loopback;
@@ -98,7 +98,7 @@ fn main() {
         Some(("page", matches)) => write_page(&results_dir(matches), &page_path(matches)),
         Some(("plot", matches)) => write_charts(&results_dir(matches), dir(matches)),
         Some(("list", _)) => list(),
-        Some(("child", matches)) => one_child(matches),
+        Some(("child", matches)) => run_child(matches),
         Some(("spin", matches)) => {
             text(matches, "parent").parse().map(spin::spin).map_err(|_| "no process id".to_owned())
         }
@@ -184,7 +184,7 @@ fn write_page(results: &Path, page: &Path) -> Outcome<()> {
     if page == Path::new(HERE).join(REPORT) {
         let headlines = Path::new(HERE).join(HEADLINES);
         let old = std::fs::read_to_string(&headlines).map_err(|error| format!("{}: {error}", headlines.display()))?;
-        write(&headlines, headlines::renewed(&old, &all)?)?;
+        write(&headlines, headlines::update_tables(&old, &all)?)?;
     }
     for name in page::missing(&all) {
         eprintln!("peers: no results of {name}");
@@ -213,12 +213,12 @@ fn list() -> Outcome<()> {
     Ok(())
 }
 
-fn one_child(matches: &ArgMatches) -> Outcome<()> {
+fn run_child(matches: &ArgMatches) -> Outcome<()> {
     let name = text(matches, "group");
     let group = Group::ALL.into_iter().find(|group| group.name() == name).ok_or("there is no such group")?;
     let conditions = matches.get_many::<String>("condition").into_iter().flatten();
     let conditions: Option<Vec<_>> = conditions.map(|name| child::Condition::parse(name)).collect();
-    child::run(child::Order {
+    child::run(child::Job {
         group,
         system: text(matches, "system").to_owned(),
         size: size(matches)?,
@@ -238,15 +238,15 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_what_the_results_and_remarks_make() {
+    fn committed_pages_match_the_results_and_remarks() {
         let all = Results::read_all(&Path::new(HERE).join("../results")).expect("results that can be read");
         let remarks = page::Remarks::read(&Path::new(HERE).join("remarks.toml")).expect("remarks that can be read");
         let read = |page| std::fs::read_to_string(Path::new(HERE).join(page)).expect("the page is there");
         assert!(read(REPORT) == page::page(&all, &remarks), "make it again: cargo run -p corering-peers -- page");
         let headlines = read(HEADLINES);
-        let renewed = headlines::renewed(&headlines, &all).expect("the page has its marks");
+        let updated = headlines::update_tables(&headlines, &all).expect("the page has its marks");
         assert!(
-            renewed == headlines,
+            updated == headlines,
             "docs/performance.md is not what the results say: cargo run -p corering-peers -- page"
         );
     }

@@ -19,13 +19,13 @@ const COUNT: u8 = 1;
 const OVER: u8 = 2;
 
 #[derive(Clone, Copy, Debug)]
-pub struct Times {
+pub struct PhaseDurations {
     pub warm: Duration,
     pub count: Duration,
 }
 
 /// What one run of one workload took.
-pub struct Measured {
+pub struct Measurement {
     pub per_second: f64,
     pub operations: u64,
     /// Of each step, in nanoseconds.
@@ -34,7 +34,7 @@ pub struct Measured {
     pub cpu_us: Option<f64>,
 }
 
-impl Measured {
+impl Measurement {
     pub fn to_json(&self) -> Value {
         let at = |quantile| self.latencies.value_at_quantile(quantile);
         let mut json = json!({
@@ -68,7 +68,7 @@ impl<F: FnMut() -> Outcome<u64>> Worker for F {
 }
 
 /// What one thread counted.
-struct Counted {
+struct ThreadCounts {
     operations: u64,
     /// The end of the last step that counts.
     ended: Instant,
@@ -76,7 +76,7 @@ struct Counted {
 }
 
 /// Let `threads` workers step for as long as `times` says. `start` is called in each thread.
-pub fn run<W: Worker>(threads: u64, times: Times, start: impl Fn(u64) -> Outcome<W> + Sync) -> Outcome<Measured> {
+pub fn run<W: Worker>(threads: u64, times: PhaseDurations, start: impl Fn(u64) -> Outcome<W> + Sync) -> Outcome<Measurement> {
     let phase = AtomicU8::new(WARM);
     let ready = Barrier::new(threads as usize + 1);
     std::thread::scope(|scope| {
@@ -90,8 +90,8 @@ pub fn run<W: Worker>(threads: u64, times: Times, start: impl Fn(u64) -> Outcome
         };
         let running: Vec<_> = (0..threads).map(spawn).collect();
         ready.wait();
-        let (began, cpu) = watch(&phase, times);
-        let counted: Outcome<Vec<Counted>> = running
+        let (began, cpu) = advance_phases(&phase, times);
+        let counted: Outcome<Vec<ThreadCounts>> = running
             .into_iter()
             .map(|thread| thread.join().unwrap_or_else(|_| Err("a thread panicked".to_owned())))
             .collect();
@@ -100,7 +100,7 @@ pub fn run<W: Worker>(threads: u64, times: Times, start: impl Fn(u64) -> Outcome
 }
 
 /// So many steps, without a warm-up, that do so many operations together.
-pub fn timed(steps: u64, operations: u64, mut step: impl FnMut() -> Outcome<()>) -> Outcome<Measured> {
+pub fn timed(steps: u64, operations: u64, mut step: impl FnMut() -> Outcome<()>) -> Outcome<Measurement> {
     let (cpu, began, mut latencies) = (cpu_time(), Instant::now(), histogram());
     for _ in 0..steps {
         let step_began = Instant::now();
@@ -109,11 +109,11 @@ pub fn timed(steps: u64, operations: u64, mut step: impl FnMut() -> Outcome<()>)
     }
     let per_second = operations as f64 / began.elapsed().as_secs_f64();
     let cpu_us = Some((cpu_time() - cpu).as_secs_f64() * 1e6 / operations as f64);
-    Ok(Measured { per_second, operations, latencies, cpu_us })
+    Ok(Measurement { per_second, operations, latencies, cpu_us })
 }
 
 /// Pass through the phases; the begin of the one that counts, and its processor time.
-fn watch(phase: &AtomicU8, times: Times) -> (Instant, Duration) {
+fn advance_phases(phase: &AtomicU8, times: PhaseDurations) -> (Instant, Duration) {
     std::thread::sleep(times.warm);
     let (began, before) = (Instant::now(), cpu_time());
     phase.store(COUNT, Ordering::Relaxed);
@@ -122,9 +122,9 @@ fn watch(phase: &AtomicU8, times: Times) -> (Instant, Duration) {
     (began, cpu_time() - before)
 }
 
-fn steps(mut worker: impl Worker, phase: &AtomicU8) -> Outcome<Counted> {
+fn steps(mut worker: impl Worker, phase: &AtomicU8) -> Outcome<ThreadCounts> {
     let mut began = Instant::now();
-    let mut counted = Counted { operations: 0, ended: began, latencies: histogram() };
+    let mut counted = ThreadCounts { operations: 0, ended: began, latencies: histogram() };
     loop {
         let seen = phase.load(Ordering::Relaxed);
         // A single step may be longer than the time: it counts all the same.
@@ -142,9 +142,9 @@ fn steps(mut worker: impl Worker, phase: &AtomicU8) -> Outcome<Counted> {
     }
 }
 
-fn sum(counted: Vec<Counted>, began: Instant, cpu: Duration) -> Outcome<Measured> {
+fn sum(counted: Vec<ThreadCounts>, began: Instant, cpu: Duration) -> Outcome<Measurement> {
     let mut last = began;
-    let mut measured = Measured { per_second: 0.0, operations: 0, latencies: histogram(), cpu_us: None };
+    let mut measured = Measurement { per_second: 0.0, operations: 0, latencies: histogram(), cpu_us: None };
     for one in counted {
         measured.operations += one.operations;
         last = last.max(one.ended);
@@ -162,15 +162,15 @@ fn sum(counted: Vec<Counted>, began: Instant, cpu: Duration) -> Outcome<Measured
 pub fn run_async(
     store: &dyn Store,
     depth: usize,
-    times: Times,
+    times: PhaseDurations,
     values: &mut Values,
     key: impl FnMut() -> Key + Send,
-) -> Option<Outcome<Measured>> {
+) -> Option<Outcome<Measurement>> {
     let phase = AtomicU8::new(WARM);
-    let counted = Counted { operations: 0, ended: Instant::now(), latencies: histogram() };
+    let counted = ThreadCounts { operations: 0, ended: Instant::now(), latencies: histogram() };
     let mut run = Async { depth, phase: &phase, key, counted };
     let watched = std::thread::scope(|scope| {
-        let watching = scope.spawn(|| watch(&phase, times));
+        let watching = scope.spawn(|| advance_phases(&phase, times));
         let done = store.put_async(&mut run, values);
         // Whoever has no such call is done at once.
         let watched = watching.join().map_err(|_| "a thread panicked".to_owned());
@@ -183,7 +183,7 @@ struct Async<'a, F> {
     depth: usize,
     phase: &'a AtomicU8,
     key: F,
-    counted: Counted,
+    counted: ThreadCounts,
 }
 
 impl<F: FnMut() -> Key> AsyncRun for Async<'_, F> {
@@ -224,8 +224,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_counted_only_while_it_counts() {
-        let times = Times { warm: Duration::from_millis(30), count: Duration::from_millis(60) };
+    fn steps_are_counted_only_in_the_measurement_phase() {
+        let times = PhaseDurations { warm: Duration::from_millis(30), count: Duration::from_millis(60) };
         let measured = run(2, times, |_| {
             Ok(|| {
                 std::thread::sleep(Duration::from_millis(1));
@@ -241,8 +241,8 @@ mod tests {
 
     /// One thread keeps what all need; the others are served when it is over.
     #[test]
-    fn threads_that_starve_add_what_they_did_and_no_more() {
-        let times = Times { warm: Duration::from_millis(20), count: Duration::from_millis(100) };
+    fn starved_threads_do_not_inflate_the_rate() {
+        let times = PhaseDurations { warm: Duration::from_millis(20), count: Duration::from_millis(100) };
         let (turn, lucky) = (std::sync::Mutex::new(()), AtomicU8::new(0));
         let measured = run(20, times, |_| {
             let first = lucky.fetch_add(1, Ordering::Relaxed) == 0;
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn a_step_longer_than_the_time_counts_and_an_error_ends_it() {
-        let times = Times { warm: Duration::from_millis(1), count: Duration::from_millis(1) };
+        let times = PhaseDurations { warm: Duration::from_millis(1), count: Duration::from_millis(1) };
         let slow = run(1, times, |_| {
             Ok(|| {
                 std::thread::sleep(Duration::from_millis(20));

@@ -78,9 +78,9 @@ impl Remarks {
 }
 
 /// Where a goal stands: what it says, what was measured, and whether that is enough.
-struct Standing {
-    says: String,
-    is: String,
+struct GoalStatus {
+    target: String,
+    actual: String,
     verdict: Verdict,
 }
 
@@ -113,7 +113,7 @@ impl Verdict {
 }
 
 impl Goal {
-    fn standing(&self, here: &Results, all: &[Results]) -> Option<Standing> {
+    fn evaluate(&self, here: &Results, all: &[Results]) -> Option<GoalStatus> {
         // Goals are for default settings.
         let (_, ours) = here.ours("free").filter(|_| !here.is_outdated())?;
         Some(match self {
@@ -126,58 +126,58 @@ impl Goal {
                     Some(name) => (name.as_str(), there.series("free", name)?),
                     None => there.best_peer("free")?,
                 };
-                let is = ours.times("per_second", series)?;
-                let where_it_is = beside.as_ref().map_or(String::new(), |name| format!(" in {name}"));
+                let actual = ours.ratio("per_second", series)?;
+                let workload_suffix = beside.as_ref().map_or(String::new(), |name| format!(" in {name}"));
                 let limit =
-                    here.limit("free").and_then(|(name, limit)| Some((name, limit.times("per_second", series)?)));
-                Standing {
-                    says: format!("{at_least} x {peer}{where_it_is}"),
-                    is: ratio(is) + &alone(limit, ratio),
-                    verdict: Verdict::of(is >= *at_least, limit.map(|(_, limit)| limit >= *at_least)),
+                    here.limit("free").and_then(|(name, limit)| Some((name, limit.ratio("per_second", series)?)));
+                GoalStatus {
+                    target: format!("{at_least} x {peer}{workload_suffix}"),
+                    actual: ratio(actual) + &limit_suffix(limit, ratio),
+                    verdict: Verdict::of(actual >= *at_least, limit.map(|(_, limit)| limit >= *at_least)),
                 }
             }
             Goal::P50OfLimit { at_most } => {
                 let (limit, series) = here.limit("free")?;
-                let is = ours.times("p50_ns", series)?;
-                let says = format!("p50 at most {at_most} of the {limit}'s");
-                Standing { says, is: ratio(is), verdict: Verdict::of(is <= *at_most, None) }
+                let actual = ours.ratio("p50_ns", series)?;
+                let target = format!("p50 at most {at_most} of the {limit}'s");
+                GoalStatus { target, actual: ratio(actual), verdict: Verdict::of(actual <= *at_most, None) }
             }
             Goal::RateOfLimit { at_least } => {
                 let (limit, series) = here.limit("free")?;
-                let is = ours.times("per_second", series)?;
-                let says = format!("{at_least} of the {limit}'s rate");
-                Standing { says, is: ratio(is), verdict: Verdict::of(is >= *at_least, None) }
+                let actual = ours.ratio("per_second", series)?;
+                let target = format!("{at_least} of the {limit}'s rate");
+                GoalStatus { target, actual: ratio(actual), verdict: Verdict::of(actual >= *at_least, None) }
             }
             Goal::P999BusyUs { at_most } => p999_under(Condition::Busy, here, *at_most)?,
             Goal::P999RealTimeUs { at_most } => p999_under(Condition::RealTime, here, *at_most)?,
             Goal::GigabytesPerSecond { at_least } => {
                 let gigabytes = |series: &Series| Some(series.median("per_second")? / 1e9);
-                let is = gigabytes(ours)?;
+                let actual = gigabytes(ours)?;
                 let limit = here.limit("free").and_then(|(name, limit)| Some((name, gigabytes(limit)?)));
                 let text = |rate| format!("{rate:.2} GB/s");
-                Standing {
-                    says: format!("{at_least} GB/s"),
-                    is: text(is) + &alone(limit, text),
-                    verdict: Verdict::of(is >= *at_least, limit.map(|(_, limit)| limit >= *at_least)),
+                GoalStatus {
+                    target: format!("{at_least} GB/s"),
+                    actual: text(actual) + &limit_suffix(limit, text),
+                    verdict: Verdict::of(actual >= *at_least, limit.map(|(_, limit)| limit >= *at_least)),
                 }
             }
         })
     }
 }
 
-fn p999_under(condition: Condition, here: &Results, at_most_us: f64) -> Option<Standing> {
+fn p999_under(condition: Condition, here: &Results, at_most_us: f64) -> Option<GoalStatus> {
     let (_, ours) = here.ours(condition.name())?;
-    let is = ours.median("p999_ns")?;
-    let says = format!("{}: p99.9 at most {}", condition.name(), time(at_most_us * 1e3));
+    let actual = ours.median("p999_ns")?;
+    let target = format!("{}: p99.9 at most {}", condition.name(), time(at_most_us * 1e3));
     let limit = here.limit(condition.name()).and_then(|(name, series)| Some((name, series.median("p999_ns")?)));
     let is_met = |ns: f64| ns <= at_most_us * 1e3;
-    let verdict = Verdict::of(is_met(is), limit.map(|(_, limit)| is_met(limit)));
-    Some(Standing { says, is: time(is) + &alone(limit, time), verdict })
+    let verdict = Verdict::of(is_met(actual), limit.map(|(_, limit)| is_met(limit)));
+    Some(GoalStatus { target, actual: time(actual) + &limit_suffix(limit, time), verdict })
 }
 
 /// What the machine's limit comes to, behind what we do.
-fn alone(limit: Option<(&str, f64)>, text: impl Fn(f64) -> String) -> String {
-    limit.map_or(String::new(), |(name, is)| format!("; the {name} alone {}", text(is)))
+fn limit_suffix(limit: Option<(&str, f64)>, text: impl Fn(f64) -> String) -> String {
+    limit.map_or(String::new(), |(name, value)| format!("; the {name} alone {}", text(value)))
 }
 
 /// The page. It is the same for the same results and remarks.
@@ -217,18 +217,18 @@ fn machine(page: &mut String, all: &[Results]) {
 }
 
 pub fn machine_of(results: &Results) -> String {
-    let it = |name: &str| match &results.machine[name] {
+    let fact = |name: &str| match &results.machine[name] {
         serde_json::Value::String(text) => text.clone(),
         other => other.to_string(),
     };
     format!(
         "{} processors ({}), {} MiB, Linux {}, {}; {}",
-        it("processors"),
-        it("processor"),
-        it("memory_mib"),
-        it("kernel"),
-        it("file_system"),
-        it("rustc")
+        fact("processors"),
+        fact("processor"),
+        fact("memory_mib"),
+        fact("kernel"),
+        fact("file_system"),
+        fact("rustc")
     )
 }
 
@@ -250,7 +250,7 @@ fn overview(page: &mut String, all: &[Results], remarks: &Remarks) {
             } else {
                 String::new()
             };
-            let goal = if condition == "free" { met(results, all, remarks) } else { String::new() };
+            let goal = if condition == "free" { summarize_goals(results, all, remarks) } else { String::new() };
             let _ = writeln!(
                 page,
                 "| {name} | {condition} | {} | {} | {} | {} | {} | {} | {goal} |",
@@ -258,7 +258,7 @@ fn overview(page: &mut String, all: &[Results], remarks: &Remarks) {
                 time(median(ours, "p50_ns")),
                 time(median(ours, "p999_ns")),
                 peer.map_or("–".to_owned(), |(name, it)| format!("{name} {}", rate(median(it, "per_second")))),
-                peer.and_then(|(_, it)| ours.times("per_second", it)).map_or("–".to_owned(), ratio),
+                peer.and_then(|(_, it)| ours.ratio("per_second", it)).map_or("–".to_owned(), ratio),
                 limit.map_or("–".to_owned(), |(name, it)| format!(
                     "{name} {}, {}, {}",
                     rate(median(it, "per_second")),
@@ -274,10 +274,10 @@ fn overview(page: &mut String, all: &[Results], remarks: &Remarks) {
 }
 
 /// Whether the goals of a workload are met.
-fn met(results: &Results, all: &[Results], remarks: &Remarks) -> String {
+fn summarize_goals(results: &Results, all: &[Results], remarks: &Remarks) -> String {
     let goals = remarks.workload.get(results.workload.name).map_or(&[][..], |remark| &remark.goals);
     let verdicts: Vec<Verdict> =
-        goals.iter().filter_map(|goal| goal.standing(results, all)).map(|it| it.verdict).collect();
+        goals.iter().filter_map(|goal| goal.evaluate(results, all)).map(|it| it.verdict).collect();
     let count = |verdict| verdicts.iter().filter(|it| **it == verdict).count();
     let counted = |verdict: Verdict| match count(verdict) {
         0 => None,
@@ -291,12 +291,12 @@ fn goals(page: &mut String, all: &[Results], remarks: &Remarks) {
     let _ = writeln!(page, "\n## Goals\n\n| workload | goal | is | |\n|---|---|---|---|");
     for results in all {
         let Some(remark) = remarks.workload.get(results.workload.name) else { continue };
-        for standing in remark.goals.iter().filter_map(|goal| goal.standing(results, all)) {
-            let verdict = match standing.verdict {
+        for status in remark.goals.iter().filter_map(|goal| goal.evaluate(results, all)) {
+            let verdict = match status.verdict {
                 Verdict::NotMet => "**not met**",
                 other => other.name(),
             };
-            let _ = writeln!(page, "| {} | {} | {} | {verdict} |", results.workload.name, standing.says, standing.is);
+            let _ = writeln!(page, "| {} | {} | {} | {verdict} |", results.workload.name, status.target, status.actual);
         }
     }
 }
@@ -317,7 +317,7 @@ fn details(page: &mut String, results: &Results, first: &Results, remark: Option
     );
     for (condition, systems) in results.conditions() {
         for (system, series) in systems {
-            let Some(it) = series.of("per_second") else {
+            let Some(spread) = series.of("per_second") else {
                 let why = series.failed().unwrap_or("not measured");
                 let _ = writeln!(page, "| {condition} | {system} | failed: {why} | | | | | |");
                 continue;
@@ -326,10 +326,10 @@ fn details(page: &mut String, results: &Results, first: &Results, remark: Option
             let _ = writeln!(
                 page,
                 "| {condition} | {system} | {} ({}: {}–{}) | {} | {} | {} | {} | {} |",
-                rate(it.median),
+                rate(spread.median),
                 series.len(),
-                rate(it.min),
-                rate(it.max),
+                rate(spread.min),
+                rate(spread.max),
                 latency("p50_ns"),
                 latency("p99_ns"),
                 latency("p999_ns"),
@@ -359,6 +359,6 @@ fn settings(page: &mut String, all: &[Results]) {
 
 /// The workloads of which there are no results.
 pub fn missing(all: &[Results]) -> Vec<&'static str> {
-    let there = |name: &str| all.iter().any(|results| results.workload.name == name);
-    WORKLOADS.iter().map(|workload| workload.name).filter(|name| !there(name)).collect()
+    let has_results = |name: &str| all.iter().any(|results| results.workload.name == name);
+    WORKLOADS.iter().map(|workload| workload.name).filter(|name| !has_results(name)).collect()
 }

@@ -56,24 +56,24 @@ fn panel(body: &mut String, top: f64, condition: &str, systems: &[(String, Serie
             escape(system)
         );
         match series.of("per_second") {
-            Some(it) => {
+            Some(spread) => {
                 let scaled = |value: f64| BARS_WIDTH * value / most;
                 let _ = writeln!(
                     body,
                     r##"<rect x="{BARS_AT}" y="{:.1}" width="{:.1}" height="{}" fill="{color}"/><line x1="{:.1}" x2="{:.1}" y1="{middle:.1}" y2="{middle:.1}" stroke="#222222"/>"##,
                     y + 3.0,
-                    scaled(it.median).max(0.5),
+                    scaled(spread.median).max(0.5),
                     ROW - 6.0,
-                    BARS_AT + scaled(it.min),
-                    BARS_AT + scaled(it.max),
+                    BARS_AT + scaled(spread.min),
+                    BARS_AT + scaled(spread.max),
                 );
                 let latency = |field| series.of(field).map_or(String::new(), |it| time(it.median));
                 let _ = writeln!(
                     body,
                     r##"<text x="{:.1}" y="{}">{}</text><text x="{}" y="{}" text-anchor="end" fill="#666666">{} / {}</text>"##,
-                    BARS_AT + scaled(it.max) + 6.0,
+                    BARS_AT + scaled(spread.max) + 6.0,
                     middle + 4.0,
-                    rate(it.median),
+                    rate(spread.median),
                     WIDTH - 10.0,
                     middle + 4.0,
                     latency("p50_ns"),

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::child::Reporter;
 use crate::data::{Content, POOL_VALUES, VALUE_LEN, Values};
-use crate::measure::{Measured, histogram};
+use crate::measure::{Measurement, histogram};
 use crate::store::Outcome;
 use crate::work::{Group, Size};
 
@@ -23,9 +23,9 @@ pub fn measure(system: &str, size: Size, dir: &Path, reporter: &mut Reporter) ->
         reporter.measure(name, || {
             let _ = std::fs::remove_dir_all(dir);
             std::fs::create_dir_all(dir).map_err(|error| error.to_string())?;
-            let told = program(&python, system, what, size, dir)?;
-            settings = told["settings"].as_str().map(str::to_owned);
-            measured(&told).map(Some)
+            let output = run_script(&python, system, what, size, dir)?;
+            settings = output["settings"].as_str().map(str::to_owned);
+            parse_measurement(&output).map(Some)
         });
     }
     if let Some(settings) = settings {
@@ -41,7 +41,7 @@ fn interpreter() -> Outcome<PathBuf> {
         .ok_or_else(|| format!("no Python environment ({VARIABLE}); scripts/bench.sh makes one"))
 }
 
-fn program(python: &Path, system: &str, what: &str, size: Size, dir: &Path) -> Outcome<Value> {
+fn run_script(python: &Path, system: &str, what: &str, size: Size, dir: &Path) -> Outcome<Value> {
     let times = size.times();
     let (values, dir) = (dir.join("values"), dir.join("database"));
     std::fs::write(&values, Values::new(Content::Json, VALUE_LEN).take(POOL_VALUES))
@@ -58,19 +58,19 @@ fn program(python: &Path, system: &str, what: &str, size: Size, dir: &Path) -> O
     let text = String::from_utf8_lossy(&done.stdout);
     let line = text.lines().last().unwrap_or_default();
     serde_json::from_str(line).map_err(|_| {
-        let complaint = String::from_utf8_lossy(&done.stderr);
-        format!("{}: {}", done.status, complaint.lines().last().unwrap_or("it says nothing"))
+        let stderr = String::from_utf8_lossy(&done.stderr);
+        format!("{}: {}", done.status, stderr.lines().last().unwrap_or("it says nothing"))
     })
 }
 
-fn measured(told: &Value) -> Outcome<Measured> {
-    let number = |name: &str| told[name].as_f64().ok_or_else(|| format!("the program tells no {name}"));
+fn parse_measurement(output: &Value) -> Outcome<Measurement> {
+    let number = |name: &str| output[name].as_f64().ok_or_else(|| format!("the program tells no {name}"));
     let mut latencies = histogram();
-    for pair in told["latencies_ns"].as_array().ok_or("the program tells no latencies")? {
+    for pair in output["latencies_ns"].as_array().ok_or("the program tells no latencies")? {
         let (ns, count) = (pair[0].as_u64().unwrap_or(0), pair[1].as_u64().unwrap_or(0));
         latencies.saturating_record_n(ns, count);
     }
-    Ok(Measured {
+    Ok(Measurement {
         per_second: number("per_second")?,
         operations: number("operations")? as u64,
         latencies,

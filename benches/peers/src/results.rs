@@ -46,7 +46,7 @@ impl Series {
         self.failed.get_or_insert_with(|| why.to_owned());
     }
 
-    pub fn settle(&mut self, settings: &str) {
+    pub fn set_settings(&mut self, settings: &str) {
         if !settings.is_empty() {
             settings.clone_into(&mut self.settings);
         }
@@ -79,12 +79,12 @@ impl Series {
 
     /// The median of a field as a multiple of another system's median, so that a ratio agrees with
     /// the figures beside it.
-    pub fn times(&self, field: &str, other: &Series) -> Option<f64> {
+    pub fn ratio(&self, field: &str, other: &Series) -> Option<f64> {
         Some(self.median(field)? / other.median(field)?)
     }
 
     /// The same ratio within each round.
-    pub fn times_by_round(&self, field: &str, other: &Series) -> Option<Spread> {
+    pub fn ratio_by_round(&self, field: &str, other: &Series) -> Option<Spread> {
         let of = |run: &Value| run[field].as_f64();
         let rounds = self.runs.iter().zip(&other.runs).filter_map(|(ours, theirs)| Some(of(ours)? / of(theirs)?));
         Spread::of(rounds.collect())
@@ -173,7 +173,7 @@ impl Results {
     }
 
     /// Whether it was measured with this size and of what is there now.
-    pub fn is_of(&self, size: Size, machine: &Value) -> bool {
+    pub fn is_current(&self, size: Size, machine: &Value) -> bool {
         self.size == size && self.machine["commit"] == machine["commit"]
     }
 
@@ -223,8 +223,8 @@ impl Results {
 
     /// All that are there, in the order of the workloads.
     pub fn read_all(dir: &Path) -> Outcome<Vec<Results>> {
-        let there = crate::work::WORKLOADS.iter().filter(|it| dir.join(format!("{}.json", it.name)).exists());
-        there.map(|workload| Results::read(dir, workload.name)).collect()
+        let present = crate::work::WORKLOADS.iter().filter(|it| dir.join(format!("{}.json", it.name)).exists());
+        present.map(|workload| Results::read(dir, workload.name)).collect()
     }
 }
 
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn medians_and_ends() {
+    fn spread_has_median_min_and_max() {
         assert_eq!(series(&[3.0, 1.0, 2.0]).of("per_second"), Some(Spread { median: 2.0, min: 1.0, max: 3.0 }));
         assert_eq!(series(&[1.0, 2.0]).of("per_second").map(|it| it.median), Some(1.5));
         assert_eq!(series(&[]).of("per_second"), None);
@@ -249,13 +249,13 @@ mod tests {
     #[test]
     fn a_ratio_is_that_of_the_medians() {
         let (ours, theirs) = (series(&[10.0, 20.0, 20.0]), series(&[5.0, 10.0, 5.0]));
-        assert_eq!(ours.times("per_second", &theirs), Some(4.0));
-        assert_eq!(ours.times_by_round("per_second", &theirs), Some(Spread { median: 2.0, min: 2.0, max: 4.0 }));
-        assert_eq!(ours.times("cpu_us", &theirs), None);
+        assert_eq!(ours.ratio("per_second", &theirs), Some(4.0));
+        assert_eq!(ours.ratio_by_round("per_second", &theirs), Some(Spread { median: 2.0, min: 2.0, max: 4.0 }));
+        assert_eq!(ours.ratio("cpu_us", &theirs), None);
     }
 
     #[test]
-    fn what_is_written_is_read_and_the_best_peer_found() {
+    fn results_round_trip_and_the_best_peer_is_found() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let workload = find("put_durable_1").expect("it is a workload");
         let mut results = Results::new(workload, Size::Tiny, &json!({ "commit": "abc" }));
@@ -270,7 +270,7 @@ mod tests {
         assert_eq!(read.ours("free").map(|(name, _)| name), Some("corering"));
         assert_eq!(read.limit("free").map(|(name, _)| name), Some("disk"));
         assert!(
-            read.is_of(Size::Tiny, &json!({ "commit": "abc" })) && !read.is_of(Size::Full, &json!({ "commit": "abc" }))
+            read.is_current(Size::Tiny, &json!({ "commit": "abc" })) && !read.is_current(Size::Full, &json!({ "commit": "abc" }))
         );
         assert!(read.best_peer("busy").is_none());
         assert!(!read.is_outdated());

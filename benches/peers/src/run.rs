@@ -13,7 +13,7 @@ use crate::child::Condition;
 use crate::results::{Results, Series};
 use crate::spin::at_priority;
 use crate::store::Outcome;
-use crate::turns::{Came, Step, Turns};
+use crate::turns::{TurnResult, Step, SystemProcess};
 use crate::work::{Group, Size, WORKLOADS, Workload};
 
 pub struct Plan {
@@ -43,7 +43,7 @@ impl Plan {
 }
 
 /// What one system was found to do in one group: by workload and condition.
-type Found = BTreeMap<(String, String), Series>;
+type GroupSeries = BTreeMap<(String, String), Series>;
 
 pub fn run(plan: &Plan) -> Outcome<Vec<Results>> {
     let began = Instant::now();
@@ -54,7 +54,7 @@ pub fn run(plan: &Plan) -> Outcome<Vec<Results>> {
         if wanted.is_empty() {
             continue;
         }
-        let mut found = vec![Found::new(); group.systems().len()];
+        let mut found = vec![GroupSeries::new(); group.systems().len()];
         let rounds = plan.rounds.unwrap_or(plan.size.rounds(group));
         measure(plan, group, &wanted, rounds, false, &mut found);
         // Where latency is what counts. A server would have to be told apart from the load that is put on it.
@@ -84,7 +84,7 @@ pub fn run(plan: &Plan) -> Outcome<Vec<Results>> {
 fn wanted(plan: &Plan, group: Group, machine: &Value) -> Vec<&'static Workload> {
     let named = |workload: &Workload| plan.names.iter().any(|name| name == workload.name || name == group.name());
     let done = |workload: &Workload| {
-        plan.resume && Results::read(&plan.results, workload.name).is_ok_and(|old| old.is_of(plan.size, machine))
+        plan.resume && Results::read(&plan.results, workload.name).is_ok_and(|old| old.is_current(plan.size, machine))
     };
     let here = WORKLOADS.iter().filter(|workload| workload.group == group);
     here.filter(|workload| if plan.names.is_empty() { !plan.size.leaves_out(group) } else { named(workload) })
@@ -97,25 +97,25 @@ fn may_be_real_time() -> Outcome<()> {
     if tried.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&tried.stderr).trim().to_owned()) }
 }
 
-fn measure(plan: &Plan, group: Group, wanted: &[&Workload], rounds: u32, real_time: bool, found: &mut [Found]) {
+fn measure(plan: &Plan, group: Group, wanted: &[&Workload], rounds: u32, real_time: bool, found: &mut [GroupSeries]) {
     let systems = group.systems();
     let mut failed = vec![false; systems.len()];
     for round in 0..rounds {
         // Each round begins with another one, so that no system is always the first.
         let order = (0..systems.len()).map(|turn| (turn + round as usize) % systems.len());
-        let order: Vec<usize> = order.filter(|place| !failed[*place]).collect();
+        let order: Vec<usize> = order.filter(|index| !failed[*index]).collect();
         let priority = if real_time { " at real-time priority" } else { "" };
         eprintln!("peers: {}{priority}, round {} of {rounds}", group.name(), round + 1);
         // Memory holds several small databases, but not several large ones.
         let at_once = if matches!(group, Group::Large | Group::Cold) { 1 } else { systems.len() };
-        for places in order.chunks(at_once) {
-            for (place, why) in in_turn(plan, group, wanted, places, real_time, found) {
-                eprintln!("peers: {} is skipped: {why}", systems[place]);
-                failed[place] = true;
+        for indexes in order.chunks(at_once) {
+            for (index, why) in measure_interleaved(plan, group, wanted, indexes, real_time, found) {
+                eprintln!("peers: {} is skipped: {why}", systems[index]);
+                failed[index] = true;
                 for workload in wanted {
                     for condition in plan.conditions(real_time) {
                         let key = (workload.name.to_owned(), condition.name().to_owned());
-                        found[place].entry(key).or_default().fail(&why);
+                        found[index].entry(key).or_default().fail(&why);
                     }
                 }
             }
@@ -132,27 +132,27 @@ fn dir_of(plan: &Plan, group: Group, system: &str) -> PathBuf {
 
 /// One of the systems that are measured side by side.
 struct Runner {
-    place: usize,
-    turns: Turns,
-    next: Came,
+    index: usize,
+    turns: SystemProcess,
+    next: TurnResult,
     settings: String,
 }
 
 /// Measure each workload with one of these systems after the other, so that the machine is as fast for all, and only then the next workload.
 /// Gives those that failed.
-fn in_turn(
+fn measure_interleaved(
     plan: &Plan,
     group: Group,
     wanted: &[&Workload],
-    places: &[usize],
+    indexes: &[usize],
     real_time: bool,
-    found: &mut [Found],
+    found: &mut [GroupSeries],
 ) -> Vec<(usize, String)> {
     let (mut failed, mut runners) = (Vec::new(), Vec::new());
-    for place in places {
-        match begin(plan, group, wanted, *place, real_time, &mut found[*place]) {
+    for index in indexes {
+        match start_runner(plan, group, wanted, *index, real_time, &mut found[*index]) {
             Ok(runner) => runners.push(runner),
-            Err(why) => failed.push((*place, why)),
+            Err(why) => failed.push((*index, why)),
         }
     }
     while let Some(step) = runners.iter().filter_map(Runner::step).min_by_key(|step| order_of(step)).cloned() {
@@ -161,23 +161,23 @@ fn in_turn(
                 runners.push(runner);
                 continue;
             }
-            let Runner { place, turns, settings, .. } = &mut runner;
-            match turns.go_on(&mut |line| take(line, settings, &mut found[*place])) {
+            let Runner { index, turns, settings, .. } = &mut runner;
+            match turns.resume(&mut |line| record_line(line, settings, &mut found[*index])) {
                 Ok(next) => {
                     runner.next = next;
                     runners.push(runner);
                 }
                 Err(why) => {
-                    failed.push((*place, why));
+                    failed.push((*index, why));
                     runner.turns.kill();
                 }
             }
         }
     }
-    for Runner { place, turns, settings, .. } in runners {
-        found[place].values_mut().for_each(|series| series.settle(&settings));
-        if let Err(why) = turns.end() {
-            failed.push((place, why));
+    for Runner { index, turns, settings, .. } in runners {
+        found[index].values_mut().for_each(|series| series.set_settings(&settings));
+        if let Err(why) = turns.finish() {
+            failed.push((index, why));
         }
     }
     failed
@@ -187,8 +187,8 @@ impl Runner {
     /// What it waits for the turn of; none once it has ended.
     fn step(&self) -> Option<&Step> {
         match &self.next {
-            Came::Next(step) => Some(step),
-            Came::Ended => None,
+            TurnResult::Next(step) => Some(step),
+            TurnResult::Ended => None,
         }
     }
 }
@@ -198,15 +198,15 @@ fn order_of(step: &Step) -> (Option<usize>, bool) {
     (WORKLOADS.iter().position(|workload| workload.name == step.workload), step.condition != "free")
 }
 
-fn begin(
+fn start_runner(
     plan: &Plan,
     group: Group,
     wanted: &[&Workload],
-    place: usize,
+    index: usize,
     is_real_time: bool,
-    found: &mut Found,
+    found: &mut GroupSeries,
 ) -> Outcome<Runner> {
-    let system = group.systems()[place];
+    let system = group.systems()[index];
     let dir = dir_of(plan, group, system);
     if matches!(group, Group::Durable | Group::NoWait | Group::Ycsb) {
         let _ = std::fs::remove_dir_all(&dir);
@@ -218,10 +218,10 @@ fn begin(
         command.args(["--condition", condition.name()]);
     }
     command.args(wanted.iter().map(|workload| workload.name));
-    let mut turns = Turns::start(&mut command, plan.size.patience(group))?;
+    let mut turns = SystemProcess::start(&mut command, plan.size.timeout(group))?;
     let mut settings = String::new();
-    match turns.until_next(&mut |line| take(line, &mut settings, found)) {
-        Ok(next) => Ok(Runner { place, turns, next, settings }),
+    match turns.run_until_next_step(&mut |line| record_line(line, &mut settings, found)) {
+        Ok(next) => Ok(Runner { index, turns, next, settings }),
         Err(why) => {
             turns.kill();
             Err(why)
@@ -229,13 +229,13 @@ fn begin(
     }
 }
 
-fn take(line: Value, settings: &mut String, found: &mut Found) {
-    if let Some(told) = line["settings"].as_str() {
-        return told.clone_into(settings);
+fn record_line(line: Value, settings: &mut String, found: &mut GroupSeries) {
+    if let Some(reported) = line["settings"].as_str() {
+        return reported.clone_into(settings);
     }
     let text = |name: &str| line[name].as_str().unwrap_or_default().to_owned();
     let series = found.entry((text("workload"), text("condition"))).or_default();
-    series.settle(settings);
+    series.set_settings(settings);
     match line["failed"].as_str() {
         Some(why) => series.fail(why),
         None => series.push(&line),

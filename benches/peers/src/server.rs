@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::child::Reporter;
-use crate::measure::{Measured, cpu_time_of, histogram};
+use crate::measure::{Measurement, cpu_time_of, histogram};
 use crate::store::Outcome;
 use crate::work::{Size, is_ours};
 
@@ -18,7 +18,7 @@ const VALUE: &str =
     r#"{"id":"__rand_int__","customer":"__rand_int__","status":"paid","cents":"__rand_int__","note":"gift"}"#;
 const _: () = assert!(VALUE.len() == crate::data::VALUE_LEN);
 /// A server that does not answer so long after its start has failed.
-const PATIENCE: Duration = Duration::from_secs(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Server {
     child: Child,
@@ -52,12 +52,12 @@ impl Server {
             .spawn()
             .map_err(|error| format!("{system}: {error}"))?;
         let mut server = Server { child, port };
-        server.wait_until_it_answers(dir)?;
+        server.wait_until_listening(dir)?;
         Ok(server)
     }
 
-    fn wait_until_it_answers(&mut self, dir: &Path) -> Outcome<()> {
-        let until = Instant::now() + PATIENCE;
+    fn wait_until_listening(&mut self, dir: &Path) -> Outcome<()> {
+        let until = Instant::now() + STARTUP_TIMEOUT;
         while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
             let ended = self.child.try_wait().is_ok_and(|status| status.is_some());
             if ended || Instant::now() > until {
@@ -139,7 +139,7 @@ fn request(test: &str) -> Vec<&'static str> {
     }
 }
 
-fn benchmark(server: &Server, test: &str, pipeline: u32, keys: u64, requests: u64) -> Outcome<Measured> {
+fn benchmark(server: &Server, test: &str, pipeline: u32, keys: u64, requests: u64) -> Outcome<Measurement> {
     let pid = server.child.id().to_string();
     let before = cpu_time_of(&pid).ok_or("the server is gone")?;
     let done = Command::new("redis-benchmark")
@@ -161,9 +161,9 @@ fn benchmark(server: &Server, test: &str, pipeline: u32, keys: u64, requests: u6
 }
 
 /// What redis-benchmark 7 prints without `-q`.
-fn parse(text: &str) -> Option<Measured> {
+fn parse(text: &str) -> Option<Measurement> {
     let number = |word: Option<&str>| word?.parse::<f64>().ok();
-    let mut measured = Measured { per_second: 0.0, operations: 0, latencies: histogram(), cpu_us: None };
+    let mut measured = Measurement { per_second: 0.0, operations: 0, latencies: histogram(), cpu_us: None };
     let mut before = 0;
     let mut in_percentiles = false;
     for line in text.split(['\n', '\r']).map(str::trim) {
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_redis_benchmark_prints_is_read() {
+    fn parses_redis_benchmark_output() {
         let text = "====== SET ======\n  1000 requests completed in 0.01 seconds\n\nLatency by percentile distribution:\n\
             0.000% <= 0.103 milliseconds (cumulative count 10)\n50.000% <= 0.255 milliseconds (cumulative count 500)\n\
             99.902% <= 0.911 milliseconds (cumulative count 1000)\n100.000% <= 0.911 milliseconds (cumulative count 1000)\n\n\

@@ -46,20 +46,20 @@ pub fn table(all: &[Results]) -> String {
 }
 
 fn line(series: &Series, ours: Option<&Series>) -> String {
-    let Some(it) = series.of("per_second") else {
+    let Some(spread) = series.of("per_second") else {
         return format!("failed: {}", series.failed().unwrap_or("not measured"));
     };
     let latency = |field| series.of(field).map_or(String::new(), |it| time(it.median));
     let mut line = format!(
         "{:>9} {:>19} {:>9} {:>9} {:>9} {:>9} {:>9} {:>8}",
-        rate(it.median),
-        format!("({}: {}–{})", series.len(), rate(it.min), rate(it.max)),
+        rate(spread.median),
+        format!("({}: {}–{})", series.len(), rate(spread.min), rate(spread.max)),
         latency("p50_ns"),
         latency("p99_ns"),
         latency("p999_ns"),
         latency("max_ns"),
         series.of("cpu_us").map_or(String::new(), |it| time(it.median * 1e3)),
-        ours.and_then(|ours| ours.times("per_second", series)).map_or(String::new(), ratio),
+        ours.and_then(|ours| ours.ratio("per_second", series)).map_or(String::new(), ratio),
     );
     if let Some(why) = series.failed() {
         let _ = write!(line, "  (once: {why})");
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_for_people() {
+    fn formats_rates_times_and_ratios() {
         assert_eq!(
             (rate(999.0).as_str(), rate(14_200.0).as_str(), rate(1_234_000.0).as_str()),
             ("999", "14.2k", "1.23M")

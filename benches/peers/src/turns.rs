@@ -22,24 +22,24 @@ pub struct Step {
 }
 
 /// What came of a turn.
-pub enum Came {
+pub enum TurnResult {
     /// It waits for the turn of this.
     Next(Step),
     Ended,
 }
 
-pub struct Turns {
+pub struct SystemProcess {
     child: Child,
-    go: Option<ChildStdin>,
+    stdin: Option<ChildStdin>,
     lines: Receiver<String>,
-    complaints: JoinHandle<Option<String>>,
-    left: Duration,
-    heard: bool,
+    stderr: JoinHandle<Option<String>>,
+    time_left: Duration,
+    has_output: bool,
 }
 
-impl Turns {
+impl SystemProcess {
     /// Start `command`, which may work for `time` in all.
-    pub fn start(command: &mut Command, time: Duration) -> Outcome<Turns> {
+    pub fn start(command: &mut Command, time: Duration) -> Outcome<SystemProcess> {
         let started = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -48,9 +48,9 @@ impl Turns {
             .process_group(0)
             .spawn();
         let mut child = started.map_err(|error| error.to_string())?;
-        let go = child.stdin.take();
+        let stdin = child.stdin.take();
         let out = child.stdout.take().ok_or("no output")?;
-        let complaints = child.stderr.take().ok_or("no standard error")?;
+        let stderr = child.stderr.take().ok_or("no standard error")?;
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
@@ -59,57 +59,57 @@ impl Turns {
                 }
             }
         });
-        let complaints = std::thread::spawn(move || {
-            BufReader::new(complaints).lines().map_while(Result::ok).filter(|line| !line.trim().is_empty()).last()
+        let stderr = std::thread::spawn(move || {
+            BufReader::new(stderr).lines().map_while(Result::ok).filter(|line| !line.trim().is_empty()).last()
         });
-        Ok(Turns { child, go, lines, complaints, left: time, heard: false })
+        Ok(SystemProcess { child, stdin, lines, stderr, time_left: time, has_output: false })
     }
 
     /// Let it measure what it waits for, and make ready for the next. `take` is given what it tells meanwhile.
-    pub fn go_on(&mut self, take: &mut dyn FnMut(Value)) -> Outcome<Came> {
+    pub fn resume(&mut self, on_line: &mut dyn FnMut(Value)) -> Outcome<TurnResult> {
         self.signal("-CONT");
-        if let Some(go) = &mut self.go {
+        if let Some(stdin) = &mut self.stdin {
             // If it is gone, its output says so.
-            let _ = writeln!(go, "go");
+            let _ = writeln!(stdin, "go");
         }
-        self.until_next(take)
+        self.run_until_next_step(on_line)
     }
 
     /// From the start, or from its turn, until it waits for the next.
-    pub fn until_next(&mut self, take: &mut dyn FnMut(Value)) -> Outcome<Came> {
+    pub fn run_until_next_step(&mut self, on_line: &mut dyn FnMut(Value)) -> Outcome<TurnResult> {
         let began = Instant::now();
-        let came = loop {
-            match self.lines.recv_timeout(self.left.saturating_sub(began.elapsed())) {
+        let result = loop {
+            match self.lines.recv_timeout(self.time_left.saturating_sub(began.elapsed())) {
                 Ok(line) => {
                     let Ok(line) = serde_json::from_str::<Value>(&line) else { continue };
-                    self.heard = true;
+                    self.has_output = true;
                     if let (Some(workload), Some(condition)) = (line["next"].as_str(), line["condition"].as_str()) {
                         let (workload, condition) = (workload.to_owned(), condition.to_owned());
-                        break Came::Next(Step { workload, condition });
+                        break TurnResult::Next(Step { workload, condition });
                     }
-                    take(line);
+                    on_line(line);
                 }
-                Err(RecvTimeoutError::Disconnected) => break Came::Ended,
+                Err(RecvTimeoutError::Disconnected) => break TurnResult::Ended,
                 Err(RecvTimeoutError::Timeout) => return Err("stopped, for its time was over".to_owned()),
             }
         };
-        self.left = self.left.saturating_sub(began.elapsed());
-        if matches!(came, Came::Next(_)) {
+        self.time_left = self.time_left.saturating_sub(began.elapsed());
+        if matches!(result, TurnResult::Next(_)) {
             self.signal("-STOP");
         }
-        Ok(came)
+        Ok(result)
     }
 
     /// Once it has ended: whether it did so well.
-    pub fn end(mut self) -> Outcome<()> {
+    pub fn finish(mut self) -> Outcome<()> {
         let status = self.child.wait().map_err(|error| error.to_string())?;
         // What it may have left.
         self.signal("-KILL");
-        if status.success() && self.heard {
+        if status.success() && self.has_output {
             return Ok(());
         }
-        let complaint = self.complaints.join().ok().flatten();
-        Err(complaint.unwrap_or_else(|| format!("it ended: {status}")))
+        let last_error = self.stderr.join().ok().flatten();
+        Err(last_error.unwrap_or_else(|| format!("it ended: {status}")))
     }
 
     /// End it with all that it started.
@@ -129,30 +129,30 @@ impl Turns {
 mod tests {
     use super::*;
 
-    fn script(text: &str, time: Duration) -> Turns {
-        Turns::start(Command::new("sh").args(["-c", text]), time).expect("a shell")
+    fn script(text: &str, time: Duration) -> SystemProcess {
+        SystemProcess::start(Command::new("sh").args(["-c", text]), time).expect("a shell")
     }
 
     #[test]
-    fn it_works_when_it_is_its_turn() {
+    fn the_child_runs_only_on_its_turn() {
         let two = r#"echo '{"next":"a","condition":"free"}'; read go; echo "{\"told\":\"$go\"}""#;
         let mut turns = script(two, Duration::from_secs(20));
-        let mut told = Vec::new();
-        let came = turns.until_next(&mut |line| told.push(line)).expect("it waits for its turn");
-        assert!(matches!(came, Came::Next(step) if step.workload == "a" && step.condition == "free"));
-        assert!(told.is_empty());
-        assert!(matches!(turns.go_on(&mut |line| told.push(line)), Ok(Came::Ended)));
-        assert_eq!(told, [serde_json::json!({ "told": "go" })]);
-        turns.end().expect("it ended well");
+        let mut lines = Vec::new();
+        let result = turns.run_until_next_step(&mut |line| lines.push(line)).expect("it waits for its turn");
+        assert!(matches!(result, TurnResult::Next(step) if step.workload == "a" && step.condition == "free"));
+        assert!(lines.is_empty());
+        assert!(matches!(turns.resume(&mut |line| lines.push(line)), Ok(TurnResult::Ended)));
+        assert_eq!(lines, [serde_json::json!({ "told": "go" })]);
+        turns.finish().expect("it ended well");
     }
 
     #[test]
-    fn it_ends_when_its_time_is_over_and_its_last_words_are_told() {
+    fn a_timeout_and_the_last_stderr_line_are_reported() {
         let mut slow = script("sleep 60", Duration::from_millis(50));
-        assert!(slow.until_next(&mut |_| ()).is_err());
+        assert!(slow.run_until_next_step(&mut |_| ()).is_err());
         slow.kill();
         let mut bad = script("echo broken >&2; exit 3", Duration::from_secs(20));
-        assert!(matches!(bad.until_next(&mut |_| ()), Ok(Came::Ended)));
-        assert_eq!(bad.end().err().as_deref(), Some("broken"));
+        assert!(matches!(bad.run_until_next_step(&mut |_| ()), Ok(TurnResult::Ended)));
+        assert_eq!(bad.finish().err().as_deref(), Some("broken"));
     }
 }

@@ -5,7 +5,7 @@
 use std::process::Command;
 
 #[test]
-fn every_system_is_measured_and_a_page_is_made() {
+fn every_system_is_measured_and_a_report_is_generated() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory beside the build");
     let page = dir.path().join("page.md");
     let done = Command::new(env!("CARGO_BIN_EXE_peers"))
@@ -22,8 +22,8 @@ fn every_system_is_measured_and_a_page_is_made() {
     let (table, log) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
     assert!(done.status.success(), "{log}");
     // Nor is etcd, which is another program.
-    let is_here = |line: &&str| !line.contains("corering-c ") && !line.contains("etcd ");
-    let failed: Vec<&str> = table.lines().filter(|line| line.contains("failed")).filter(is_here).collect();
+    let is_available = |line: &&str| !line.contains("corering-c ") && !line.contains("etcd ");
+    let failed: Vec<&str> = table.lines().filter(|line| line.contains("failed")).filter(is_available).collect();
     assert!(failed.is_empty(), "{failed:#?}\n{log}");
     for (workload, system) in [
         ("put_durable_1", "corering"),

@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{Catalog, DEFAULT_USER, Log, User, Users};
+use super::{Catalog, DEFAULT_USER, AclLog, User, Users};
 
 pub struct Accounts {
     users: ArcSwap<Users>,
     /// Incremented on each change, so that connections only need to check this number.
     version: AtomicU64,
-    changing: Mutex<()>,
-    log: Mutex<Log>,
+    change_lock: Mutex<()>,
+    log: Mutex<AclLog>,
 }
 
 impl Accounts {
@@ -24,7 +24,7 @@ impl Accounts {
         Accounts {
             users: ArcSwap::from_pointee(users),
             version: AtomicU64::new(0),
-            changing: Mutex::new(()),
+            change_lock: Mutex::new(()),
             log: Mutex::default(),
         }
     }
@@ -33,39 +33,39 @@ impl Accounts {
         self.users.load()
     }
 
-    pub fn log(&self) -> MutexGuard<'_, Log> {
+    pub fn log(&self) -> MutexGuard<'_, AclLog> {
         self.log.lock()
     }
 
     /// Applies `change` to a copy of the users, and activates the copy unless `change` fails.
     pub fn change<T, E>(&self, change: impl FnOnce(&mut Users) -> Result<T, E>) -> Result<T, E> {
-        let _one_at_a_time = self.changing.lock();
+        let _guard = self.change_lock.lock();
         let mut users = Users::clone(&self.users.load());
-        let done = change(&mut users)?;
+        let result = change(&mut users)?;
         self.users.store(Arc::new(users));
         self.version.fetch_add(1, Ordering::Release);
-        Ok(done)
+        Ok(result)
     }
 
     /// Whether any client may connect as `default`, without a password.
-    pub fn are_open(&self) -> bool {
-        self.users.load().default_user().is_open()
+    pub fn allows_anonymous(&self) -> bool {
+        self.users.load().default_user().allows_anonymous()
     }
 
     /// Returns the named user if the password authenticates it.
-    pub fn admit(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
-        self.users.load().get(name).filter(|user| user.admits(password)).cloned()
+    pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
+        self.users.load().get(name).filter(|user| user.accepts_password(password)).cloned()
     }
 }
 
 /// The effect of an ACL change on a connection's user.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Followed {
+pub enum LoginRefresh {
     /// The permissions are unchanged.
-    Same,
+    Unchanged,
     Changed,
     /// The user was deleted.
-    Gone,
+    Deleted,
 }
 
 /// A connection's identity. A connection that has not authenticated is `default`, and may need a
@@ -73,9 +73,9 @@ pub enum Followed {
 #[derive(Clone, Debug)]
 pub struct Login {
     user: Arc<User>,
-    proved: bool,
+    authenticated: bool,
     /// `default` needs no password.
-    is_open: bool,
+    allows_anonymous: bool,
     version: u64,
     catalog: Arc<Catalog>,
 }
@@ -86,8 +86,8 @@ impl Login {
         let version = accounts.version.load(Ordering::Acquire);
         let users = accounts.users.load();
         let user = Arc::clone(users.default_user());
-        let is_open = user.is_open();
-        Login { user, proved: is_open, is_open, version, catalog: Arc::clone(users.catalog()) }
+        let allows_anonymous = user.allows_anonymous();
+        Login { user, authenticated: allows_anonymous, allows_anonymous, version, catalog: Arc::clone(users.catalog()) }
     }
 
     pub fn user(&self) -> &Arc<User> {
@@ -99,11 +99,11 @@ impl Login {
     }
 
     pub fn is_authenticated(&self) -> bool {
-        self.proved || self.is_open
+        self.authenticated || self.allows_anonymous
     }
 
-    pub fn become_user(&mut self, user: Arc<User>) {
-        (self.user, self.proved) = (user, true);
+    pub fn switch_user(&mut self, user: Arc<User>) {
+        (self.user, self.authenticated) = (user, true);
     }
 
     /// Whether the users have changed since the last [`refresh`](Login::refresh).
@@ -113,27 +113,27 @@ impl Login {
 
     /// Reloads the current permissions. If the user was deleted, the connection loses its
     /// authentication and must be closed.
-    pub fn follow(&mut self, accounts: &Accounts) -> Followed {
-        let now = Login::new(accounts);
-        let known = accounts.users.load().get(self.user.name()).filter(|user| user.is_same(&self.user)).cloned();
-        let followed = match &known {
-            None => Followed::Gone,
-            Some(user) if user.has_rights_of(&self.user) => Followed::Same,
-            Some(_) => Followed::Changed,
+    pub fn refresh(&mut self, accounts: &Accounts) -> LoginRefresh {
+        let fresh = Login::new(accounts);
+        let current = accounts.users.load().get(self.user.name()).filter(|user| user.is_same(&self.user)).cloned();
+        let outcome = match &current {
+            None => LoginRefresh::Deleted,
+            Some(user) if user.has_same_permissions(&self.user) => LoginRefresh::Unchanged,
+            Some(_) => LoginRefresh::Changed,
         };
-        let proved = self.proved && followed != Followed::Gone;
-        *self = Login { user: known.unwrap_or_else(|| Arc::clone(&now.user)), proved, ..now };
-        followed
+        let authenticated = self.authenticated && outcome != LoginRefresh::Deleted;
+        *self = Login { user: current.unwrap_or_else(|| Arc::clone(&fresh.user)), authenticated, ..fresh };
+        outcome
     }
 
     /// Whether the user has all permissions.
-    pub fn is_unbounded(&self) -> bool {
-        self.user.is_unbounded()
+    pub fn is_unrestricted(&self) -> bool {
+        self.user.is_unrestricted()
     }
 
     /// Whether the connection is authenticated and unrestricted, so that no check is needed.
     pub fn may_do_all(&self) -> bool {
-        self.is_authenticated() && self.is_unbounded()
+        self.is_authenticated() && self.is_unrestricted()
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use super::patterns::has_blank;
+use super::patterns::has_whitespace;
 use super::{Catalog, RuleError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ struct Rule {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Commands {
+pub struct CommandRules {
     /// `+@all` applies without exceptions, so no lookup is needed.
     all: bool,
     /// The rules start with `+@all`, not `-@all`.
@@ -24,21 +24,21 @@ pub struct Commands {
     bits: Vec<u64>,
     rules: Vec<Rule>,
     /// First arguments with which an otherwise denied command is allowed.
-    first_words: Vec<(u32, Vec<u8>)>,
+    first_args: Vec<(u32, Vec<u8>)>,
 }
 
-impl Commands {
+impl CommandRules {
     pub fn set_all(&mut self, catalog: &Catalog, grant: bool) {
         let bits = if grant { u64::MAX } else { 0 };
-        *self = Commands {
+        *self = CommandRules {
             all: grant,
             from_all: grant,
             bits: vec![bits; catalog.len().div_ceil(64)],
-            ..Commands::default()
+            ..CommandRules::default()
         };
     }
 
-    pub fn are_all(&self) -> bool {
+    pub fn allows_all(&self) -> bool {
         self.all
     }
 
@@ -46,7 +46,7 @@ impl Commands {
         self.bits.get(command as usize / 64).is_some_and(|word| word & (1 << (command % 64)) != 0)
     }
 
-    fn put(&mut self, catalog: &Catalog, command: u32, grant: bool) {
+    fn set_allowed(&mut self, catalog: &Catalog, command: u32, grant: bool) {
         let word = command as usize / 64;
         if self.bits.len() <= word {
             self.bits.resize(catalog.len().div_ceil(64), 0);
@@ -56,14 +56,14 @@ impl Commands {
             *word = if grant { *word | bit } else { *word & !bit };
         }
         self.all &= grant;
-        self.first_words.retain(|(other, _)| *other != command);
+        self.first_args.retain(|(other, _)| *other != command);
     }
 
-    pub fn grant(&self, command: u32, first_word: Option<&[u8]>) -> bool {
-        let with = |word: &[u8]| {
-            self.first_words.iter().any(|(other, granted)| *other == command && granted.eq_ignore_ascii_case(word))
+    pub fn allows(&self, command: u32, first_arg: Option<&[u8]>) -> bool {
+        let is_allowed_arg = |word: &[u8]| {
+            self.first_args.iter().any(|(other, granted)| *other == command && granted.eq_ignore_ascii_case(word))
         };
-        self.all || self.has(command) || !self.first_words.is_empty() && first_word.is_some_and(with)
+        self.all || self.has(command) || !self.first_args.is_empty() && first_arg.is_some_and(is_allowed_arg)
     }
 
     /// Applies a rule. `name` is the rule without its sign.
@@ -71,38 +71,38 @@ impl Commands {
         if let Some(category) = name.strip_prefix('@') {
             let bit = catalog.category(category).ok_or(RuleError::Unknown)?;
             for command in catalog.families(bit) {
-                self.put(catalog, command, grants);
+                self.set_allowed(catalog, command, grants);
             }
         } else if let Some((command, word)) = name.rsplit_once('|').filter(|_| grants) {
             let parent = catalog.find(command).ok_or(RuleError::Unknown)?;
             if command.contains('|') {
-                return Err(RuleError::FirstWordOfSubcommand);
+                return Err(RuleError::FirstArgOfSubcommand);
             }
             // A rule with whitespace could not be read back from a file.
-            if word.is_empty() || has_blank(word.as_bytes()) {
+            if word.is_empty() || has_whitespace(word.as_bytes()) {
                 return Err(RuleError::Syntax);
             }
             if catalog.has_subcommands(parent) {
-                self.put(catalog, catalog.find(name).ok_or(RuleError::Unknown)?, true);
+                self.set_allowed(catalog, catalog.find(name).ok_or(RuleError::Unknown)?, true);
             } else {
                 let allowed = (parent, word.to_ascii_lowercase().into_bytes());
-                if !self.first_words.contains(&allowed) {
-                    self.first_words.push(allowed);
+                if !self.first_args.contains(&allowed) {
+                    self.first_args.push(allowed);
                 }
             }
         } else {
             let command = catalog.find(name).ok_or(RuleError::Unknown)?;
             for command in catalog.family(command) {
-                self.put(catalog, command, grants);
+                self.set_allowed(catalog, command, grants);
             }
         }
-        self.remember(Rule { grants, name: name.to_ascii_lowercase() });
+        self.record_rule(Rule { grants, name: name.to_ascii_lowercase() });
         Ok(())
     }
 
     /// Records a rule, and drops the earlier rules that it supersedes: those about the same name or
     /// a part of it.
-    fn remember(&mut self, rule: Rule) {
+    fn record_rule(&mut self, rule: Rule) {
         let is_part =
             |other: &str| other.strip_prefix(&rule.name).is_some_and(|rest| rest.is_empty() || rest.starts_with('|'));
         self.rules.retain(|other| !is_part(&other.name));
@@ -110,7 +110,7 @@ impl Commands {
     }
 }
 
-impl fmt::Display for Commands {
+impl fmt::Display for CommandRules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.from_all { "+@all" } else { "-@all" })?;
         for rule in &self.rules {

@@ -12,7 +12,7 @@ pub enum RuleError {
     ChannelsAfterAll,
     NoSuchPassword,
     NotAHash,
-    FirstWordOfSubcommand,
+    FirstArgOfSubcommand,
     /// Valkey's rules that limit a user to some databases.
     Databases,
 }
@@ -34,7 +34,7 @@ impl fmt::Display for RuleError {
             RuleError::NotAHash => {
                 "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
             }
-            RuleError::FirstWordOfSubcommand => "Allowing first-arg of a subcommand is not supported",
+            RuleError::FirstArgOfSubcommand => "Allowing first-arg of a subcommand is not supported",
             RuleError::Databases => "Permissions for single databases are not supported; only 'alldbs' is accepted",
         })
     }

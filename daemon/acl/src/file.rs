@@ -7,7 +7,7 @@ use std::fmt::{self, Write as _};
 use std::io::Write as _;
 use std::path::Path;
 
-use super::{RuleError, Users, is_name};
+use super::{RuleError, Users, is_valid_user_name};
 use crate::redact::redacted_path;
 
 const HIDDEN: &str = "(not shown: it may be a password)";
@@ -18,8 +18,8 @@ pub struct LoadError(pub String);
 
 impl fmt::Display for LoadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nothing = "WARNING: ACL errors detected, no change to the previously active ACL rules was performed";
-        write!(f, "{}{nothing}", self.0)
+        let summary = "WARNING: ACL errors detected, no change to the previously active ACL rules was performed";
+        write!(f, "{}{summary}", self.0)
     }
 }
 
@@ -37,14 +37,14 @@ impl Users {
     /// Parses an ACL file. Users that already exist keep their identity and get the new
     /// permissions. `file` is the name for error messages.
     pub fn read(&self, text: &[u8], file: &str) -> Result<Users, LoadError> {
-        let (mut users, mut mistakes) = (self.emptied(), String::new());
+        let (mut users, mut errors) = (self.without_users(), String::new());
         let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
         for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
-            if let Err(mistake) = users.read_line(line, file, number) {
-                mistakes.push_str(&mistake);
+            if let Err(line_error) = users.read_line(line, file, number) {
+                errors.push_str(&line_error);
             }
         }
-        if mistakes.is_empty() { Ok(users.completed(self)) } else { Err(LoadError(mistakes)) }
+        if errors.is_empty() { Ok(users.finish_load(self)) } else { Err(LoadError(errors)) }
     }
 
     /// Reads an ACL file and parses it with [`read`](Users::read).
@@ -75,12 +75,12 @@ impl Users {
         let (Some(b"user"), Some(name)) = (words.next(), words.next()) else {
             return Err(format!("{file}:{number} should start with user keyword followed by the username. "));
         };
-        let shown = quoted(name).unwrap_or_else(|| HIDDEN.to_owned());
-        if !is_name(name) {
-            return Err(format!("'{file}:{number}: username {shown} contains invalid characters. "));
+        let quoted_name = quoted(name).unwrap_or_else(|| HIDDEN.to_owned());
+        if !is_valid_user_name(name) {
+            return Err(format!("'{file}:{number}: username {quoted_name} contains invalid characters. "));
         }
         if self.get(name).is_some() {
-            return Err(format!("WARNING: Duplicate user {shown} found on line {number}. "));
+            return Err(format!("WARNING: Duplicate user {quoted_name} found on line {number}. "));
         }
         let words: Vec<&[u8]> = words.filter(|word| !word.is_empty()).collect();
         let comment = words.iter().position(|word| starts_comment(word));
@@ -90,26 +90,26 @@ impl Users {
         // Create the user even if all of its rules are invalid, so that a duplicate line is still
         // reported.
         let _ = self.set::<&[u8]>(name, &[]);
-        let mut mistakes = String::new();
+        let mut errors = String::new();
         for (position, rule) in (1..).zip(&rules) {
             if let Err(bad) = self.set(name, &[rule.trim_ascii()]) {
                 let _ = write!(
-                    mistakes,
+                    errors,
                     "{file}:{number}: Error in applying operation {}: {}. ",
-                    name_rule(rule, position, bad.why),
-                    bad.why
+                    describe_rule(rule, position, bad.error),
+                    bad.error
                 );
             }
         }
         if comment.is_some() {
             let _ = write!(
-                mistakes,
+                errors,
                 "{file}:{number}: Error in applying operation number {} {HIDDEN}: A comment must be on a line of its \
                  own; among rules, # starts a password hash of 64 lowercase hexadecimal characters. ",
                 rules.len() + 1
             );
         }
-        if mistakes.is_empty() { Ok(()) } else { Err(mistakes) }
+        if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 }
 
@@ -147,9 +147,9 @@ fn join_selectors(mut words: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
 
 /// Quotes an invalid rule. A rule that may be a password, or part of one, is identified by its
 /// position instead.
-fn name_rule(rule: &[u8], position: usize, why: RuleError) -> String {
+fn describe_rule(rule: &[u8], position: usize, error: RuleError) -> String {
     let words = rule.strip_prefix(b"(").unwrap_or(rule).split(|byte| *byte == b' ');
     let has_sign = |word: &[u8]| matches!(word, [] | [b'+' | b'-' | b'~' | b'%' | b'&' | b')', ..]);
-    let is_rule = words.clone().all(has_sign) || why == RuleError::Databases && words.count() == 1;
+    let is_rule = words.clone().all(has_sign) || error == RuleError::Databases && words.count() == 1;
     quoted(rule).filter(|_| is_rule).unwrap_or_else(|| format!("number {position} {HIDDEN}"))
 }

@@ -49,7 +49,7 @@ fn matches_folded(pattern: &[u8], text: &[u8], fold: impl Fn(u8) -> u8) -> bool 
             ([], _) => None,
             // Only stars match the empty text, and they were handled above.
             (_, []) => return false,
-            (_, [byte, text_tail @ ..]) => one(pattern_rest, *byte, &fold).map(|tail| (tail, text_tail)),
+            (_, [byte, text_tail @ ..]) => match_one(pattern_rest, *byte, &fold).map(|tail| (tail, text_tail)),
         };
         (pattern_rest, text_rest) = match (stepped, &mut retry) {
             (Some(next), _) => next,
@@ -64,7 +64,7 @@ fn matches_folded(pattern: &[u8], text: &[u8], fold: impl Fn(u8) -> u8) -> bool 
 }
 
 /// Matches one byte against the first element of `pattern`, and returns the rest of the pattern.
-fn one<'p>(pattern: &'p [u8], byte: u8, fold: &impl Fn(u8) -> u8) -> Option<&'p [u8]> {
+fn match_one<'p>(pattern: &'p [u8], byte: u8, fold: &impl Fn(u8) -> u8) -> Option<&'p [u8]> {
     match pattern {
         [b'?', tail @ ..] => Some(tail),
         [b'[', class @ ..] => {
@@ -162,32 +162,32 @@ mod tests {
     }
 
     #[test]
-    fn many_stars_take_no_time() {
+    fn many_stars_match_quickly() {
         let pattern = b"*a".repeat(40);
         let text = b"b".repeat(60_000);
         assert!(!matches(&pattern, &text));
     }
 
     /// The textbook definition. It is exponential, so it suits only short texts.
-    fn slow(pattern: &[u8], text: &[u8]) -> bool {
+    fn matches_reference(pattern: &[u8], text: &[u8]) -> bool {
         match pattern {
             [] => text.is_empty(),
-            [b'*', tail @ ..] => (0..=text.len()).any(|i| slow(tail, &text[i..])),
+            [b'*', tail @ ..] => (0..=text.len()).any(|i| matches_reference(tail, &text[i..])),
             _ => match text {
                 [] => false,
-                [byte, rest @ ..] => one(pattern, *byte, &|b| b).is_some_and(|tail| slow(tail, rest)),
+                [byte, rest @ ..] => match_one(pattern, *byte, &|b| b).is_some_and(|tail| matches_reference(tail, rest)),
             },
         }
     }
 
     proptest! {
         #[test]
-        fn as_the_definition(pattern in "[ab*?\\\\\\[\\]^-]{0,8}", text in "[ab\\]-]{0,8}") {
-            prop_assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), slow(pattern.as_bytes(), text.as_bytes()));
+        fn matches_agree_with_the_reference(pattern in "[ab*?\\\\\\[\\]^-]{0,8}", text in "[ab\\]-]{0,8}") {
+            prop_assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), matches_reference(pattern.as_bytes(), text.as_bytes()));
         }
 
         #[test]
-        fn what_matches_begins_with_the_prefix(pattern in "[ab*?\\\\\\[\\]]{0,8}", text in "[ab*?\\[]{0,8}") {
+        fn every_match_starts_with_the_literal_prefix(pattern in "[ab*?\\\\\\[\\]]{0,8}", text in "[ab*?\\[]{0,8}") {
             if matches(pattern.as_bytes(), text.as_bytes()) {
                 prop_assert!(text.as_bytes().starts_with(&literal_prefix(pattern.as_bytes())));
             }

@@ -24,16 +24,16 @@ mod selector;
 mod user;
 mod users;
 
-pub use accounts::{Accounts, Followed, Login};
-pub use catalog::{Catalog, Row};
+pub use accounts::{Accounts, LoginRefresh, Login};
+pub use catalog::{Catalog, CatalogEntry};
 pub use error::RuleError;
 pub use file::LoadError;
-pub use live::{Lasting, LiveRights, WaitCheck, WaitKind};
-pub use log::{Context, Log, Reason, Record, Refusal};
+pub use live::{StandingRequest, LivePermissions, WaitCheck, WaitKind};
+pub use log::{DenialContext, AclLog, DenialReason, AclLogEntry, AclDenial};
 pub use password::{PASSWORD_BITS_DEFAULT, PASSWORD_BITS_MAX, generate};
 pub use selector::Selector;
 pub use user::User;
-pub use users::{DEFAULT_USER, Users, is_name, merge_selectors};
+pub use users::{DEFAULT_USER, Users, is_valid_user_name, merge_selectors};
 
 pub use self::password_hash::PasswordHash;
 
@@ -47,20 +47,20 @@ pub enum DefaultChannels {
 /// The access that a command needs to a key. A command that neither reads nor writes only tests
 /// whether the key exists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Need {
+pub struct KeyPermission {
     pub reads: bool,
     pub writes: bool,
 }
 
-impl Need {
-    pub const READ: Need = Need { reads: true, writes: false };
-    pub const WRITE: Need = Need { reads: false, writes: true };
-    pub const BOTH: Need = Need { reads: true, writes: true };
+impl KeyPermission {
+    pub const READ: KeyPermission = KeyPermission { reads: true, writes: false };
+    pub const WRITE: KeyPermission = KeyPermission { reads: false, writes: true };
+    pub const BOTH: KeyPermission = KeyPermission { reads: true, writes: true };
 }
 
 /// The keys that an argument refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Target<'a> {
+pub enum KeyTarget<'a> {
     Key(&'a [u8]),
     /// All keys with this prefix; an empty prefix means all keys.
     Prefix(&'a [u8]),
@@ -68,45 +68,45 @@ pub enum Target<'a> {
 
 /// The key access that the argument at `position` requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Wanted<'a> {
-    pub place: usize,
-    pub target: Target<'a>,
-    pub need: Need,
+pub struct KeyRequirement<'a> {
+    pub position: usize,
+    pub target: KeyTarget<'a>,
+    pub permission: KeyPermission,
 }
 
-impl<'a> Wanted<'a> {
-    pub fn key(place: usize, key: &'a [u8], need: Need) -> Wanted<'a> {
-        Wanted { place, target: Target::Key(key), need }
+impl<'a> KeyRequirement<'a> {
+    pub fn key(position: usize, key: &'a [u8], permission: KeyPermission) -> KeyRequirement<'a> {
+        KeyRequirement { position, target: KeyTarget::Key(key), permission }
     }
 
-    pub fn prefix(place: usize, prefix: &'a [u8], need: Need) -> Wanted<'a> {
-        Wanted { place, target: Target::Prefix(prefix), need }
+    pub fn prefix(position: usize, prefix: &'a [u8], permission: KeyPermission) -> KeyRequirement<'a> {
+        KeyRequirement { position, target: KeyTarget::Prefix(prefix), permission }
     }
 }
 
 /// A channel or channel pattern at `position` among the arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Channel<'a> {
-    pub place: usize,
+    pub position: usize,
     pub name: &'a [u8],
     pub is_pattern: bool,
 }
 
 /// A command with its arguments, as the permission check sees it. Keys and channels are queried
 /// only if the user is restricted in them.
-pub trait Attempt {
+pub trait AclRequest {
     /// The command's index in the catalog.
     fn command(&self) -> u32;
     /// The first argument after the command name.
-    fn first_word(&self) -> Option<&[u8]>;
-    fn keys(&self) -> impl Iterator<Item = Wanted<'_>>;
+    fn first_arg(&self) -> Option<&[u8]>;
+    fn keys(&self) -> impl Iterator<Item = KeyRequirement<'_>>;
     fn channels(&self) -> impl Iterator<Item = Channel<'_>>;
 }
 
 /// What the user lacks permission for: the command, or the argument at this position. Of two
 /// values, the greater is more specific.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Refused {
+pub enum PermissionError {
     Command,
     Key(usize),
     Channel(usize),

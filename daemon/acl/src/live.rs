@@ -17,10 +17,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use super::{Accounts, Attempt, Catalog, Channel, Refused, User, Wanted};
+use super::{Accounts, AclRequest, Catalog, Channel, PermissionError, User, KeyRequirement};
 
 /// Checks a blocked request against a user.
-pub type WaitCheck = Box<dyn Fn(&User, &Catalog) -> Result<(), Refused> + Send>;
+pub type WaitCheck = Box<dyn Fn(&User, &Catalog) -> Result<(), PermissionError> + Send>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WaitKind {
@@ -34,12 +34,12 @@ enum Wait {
     #[default]
     None,
     Allowed(WaitKind, WaitCheck),
-    Revoked(WaitKind, Refused),
-    Interrupted(Refused),
+    Revoked(WaitKind, PermissionError),
+    Interrupted(PermissionError),
 }
 
 #[derive(Default)]
-struct State {
+struct PermissionState {
     /// `None` if the user was deleted.
     user: Option<Arc<User>>,
     wait: Wait,
@@ -47,22 +47,22 @@ struct State {
 
 /// One connection's current permissions, as other threads see them.
 #[derive(Default)]
-pub struct LiveRights {
-    state: Mutex<State>,
+pub struct LivePermissions {
+    state: Mutex<PermissionState>,
     /// Mirrors `Wait::Revoked`, for the threads that serve waiters.
     revoked: AtomicBool,
 }
 
-impl LiveRights {
+impl LivePermissions {
     /// Applies `change`, and then the current rules. They are loaded under the lock, so that older
     /// rules never replace newer ones.
-    fn update(&self, accounts: &Accounts, change: impl FnOnce(&mut State)) {
+    fn update(&self, accounts: &Accounts, change: impl FnOnce(&mut PermissionState)) {
         let mut state = self.state.lock();
         change(&mut state);
         let users = accounts.users();
         state.user = state.user.take().and_then(|old| users.get(old.name()).filter(|user| user.is_same(&old)).cloned());
         if let Wait::Allowed(kind, check) = &state.wait
-            && let Err(refused) = state.user.as_ref().map_or(Err(Refused::Command), |user| check(user, users.catalog()))
+            && let Err(refused) = state.user.as_ref().map_or(Err(PermissionError::Command), |user| check(user, users.catalog()))
         {
             state.wait = Wait::Revoked(*kind, refused);
             self.revoked.store(true, Ordering::SeqCst);
@@ -107,7 +107,7 @@ impl LiveRights {
     }
 
     /// Returns the refusal if the wait was interrupted.
-    pub fn end_wait(&self) -> Option<Refused> {
+    pub fn end_wait(&self) -> Option<PermissionError> {
         let mut state = self.state.lock();
         self.revoked.store(false, Ordering::SeqCst);
         match std::mem::take(&mut state.wait) {
@@ -118,23 +118,23 @@ impl LiveRights {
 }
 
 /// A subscription, watch or connection mode, expressed as the request that would start it again.
-pub struct Lasting<'a> {
+pub struct StandingRequest<'a> {
     pub command: u32,
-    pub first_word: Option<&'a [u8]>,
-    pub key: Option<Wanted<'a>>,
+    pub first_arg: Option<&'a [u8]>,
+    pub key: Option<KeyRequirement<'a>>,
     pub channel: Option<Channel<'a>>,
 }
 
-impl Attempt for Lasting<'_> {
+impl AclRequest for StandingRequest<'_> {
     fn command(&self) -> u32 {
         self.command
     }
 
-    fn first_word(&self) -> Option<&[u8]> {
-        self.first_word
+    fn first_arg(&self) -> Option<&[u8]> {
+        self.first_arg
     }
 
-    fn keys(&self) -> impl Iterator<Item = Wanted<'_>> {
+    fn keys(&self) -> impl Iterator<Item = KeyRequirement<'_>> {
         self.key.into_iter()
     }
 

@@ -6,60 +6,60 @@
 use std::collections::VecDeque;
 
 /// Identical denials within this interval share one entry.
-const SAME_WITHIN_MS: u64 = 60_000;
+const GROUPING_WINDOW_MS: u64 = 60_000;
 /// Number of recent entries searched for an identical denial.
-const LOOKED_AT: usize = 10;
+const GROUPING_SEARCH_LEN: usize = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reason {
+pub enum DenialReason {
     Command,
     Key,
     Channel,
     Auth,
 }
 
-impl Reason {
+impl DenialReason {
     pub fn name(self) -> &'static str {
         match self {
-            Reason::Command => "command",
-            Reason::Key => "key",
-            Reason::Channel => "channel",
-            Reason::Auth => "auth",
+            DenialReason::Command => "command",
+            DenialReason::Key => "key",
+            DenialReason::Channel => "channel",
+            DenialReason::Auth => "auth",
         }
     }
 }
 
 /// The context in which the command was issued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Context {
+pub enum DenialContext {
     TopLevel,
     Multi,
     Lua,
 }
 
-impl Context {
+impl DenialContext {
     pub fn name(self) -> &'static str {
         match self {
-            Context::TopLevel => "toplevel",
-            Context::Multi => "multi",
-            Context::Lua => "lua",
+            DenialContext::TopLevel => "toplevel",
+            DenialContext::Multi => "multi",
+            DenialContext::Lua => "lua",
         }
     }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Refusal {
-    pub reason: Reason,
-    pub context: Context,
+pub struct AclDenial {
+    pub reason: DenialReason,
+    pub context: DenialContext,
     /// The command, the key or the channel.
     pub object: Vec<u8>,
     pub user: Vec<u8>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Record {
+pub struct AclLogEntry {
     pub id: u64,
-    pub refusal: Refusal,
+    pub denial: AclDenial,
     pub count: u64,
     pub first_ms: u64,
     pub last_ms: u64,
@@ -68,27 +68,27 @@ pub struct Record {
 }
 
 #[derive(Debug, Default)]
-pub struct Log {
+pub struct AclLog {
     /// Newest first.
-    records: VecDeque<Record>,
-    made: u64,
+    records: VecDeque<AclLogEntry>,
+    next_id: u64,
     /// Denials since startup by reason, for INFO.
     counts: [u64; 4],
 }
 
-impl Log {
+impl AclLog {
     /// Records a denial at the wall-clock time `now_ms`.
-    pub fn note(&mut self, refusal: Refusal, client: String, now_ms: u64, len_max: usize) {
-        if let Some(count) = self.counts.get_mut(refusal.reason as usize) {
+    pub fn record(&mut self, denial: AclDenial, client: String, now_ms: u64, len_max: usize) {
+        if let Some(count) = self.counts.get_mut(denial.reason as usize) {
             *count += 1;
         }
-        let is_same = |record: &Record| record.refusal == refusal && now_ms.abs_diff(record.last_ms) <= SAME_WITHIN_MS;
-        let same = self.records.iter().take(LOOKED_AT).position(is_same);
-        let record = match same.and_then(|at| self.records.remove(at)) {
-            Some(known) => Record { count: known.count + 1, last_ms: now_ms, client, ..known },
+        let is_same = |record: &AclLogEntry| record.denial == denial && now_ms.abs_diff(record.last_ms) <= GROUPING_WINDOW_MS;
+        let same = self.records.iter().take(GROUPING_SEARCH_LEN).position(is_same);
+        let record = match same.and_then(|index| self.records.remove(index)) {
+            Some(existing) => AclLogEntry { count: existing.count + 1, last_ms: now_ms, client, ..existing },
             None => {
-                self.made += 1;
-                Record { id: self.made - 1, refusal, count: 1, first_ms: now_ms, last_ms: now_ms, client }
+                self.next_id += 1;
+                AclLogEntry { id: self.next_id - 1, denial, count: 1, first_ms: now_ms, last_ms: now_ms, client }
             }
         };
         self.records.push_front(record);
@@ -96,7 +96,7 @@ impl Log {
     }
 
     /// The entries, newest first.
-    pub fn records(&self) -> impl ExactSizeIterator<Item = &Record> {
+    pub fn records(&self) -> impl ExactSizeIterator<Item = &AclLogEntry> {
         self.records.iter()
     }
 
@@ -104,7 +104,7 @@ impl Log {
         self.records.clear();
     }
 
-    pub fn count(&self, reason: Reason) -> u64 {
+    pub fn count(&self, reason: DenialReason) -> u64 {
         self.counts.get(reason as usize).copied().unwrap_or(0)
     }
 }

@@ -35,7 +35,7 @@ impl PasswordHash {
     }
 
     /// Compares in constant time.
-    pub fn is(&self, other: &PasswordHash) -> bool {
+    pub fn constant_time_eq(&self, other: &PasswordHash) -> bool {
         constant_time::verify_slices_are_equal(&self.0, &other.0).is_ok()
     }
 }

@@ -1,29 +1,29 @@
 //! The key and channel patterns of a selector.
 
-use super::{Channel, Need, RuleError, Target, Wanted};
+use super::{Channel, KeyPermission, RuleError, KeyTarget, KeyRequirement};
 use crate::glob;
 
 /// Whether `text` contains whitespace or NUL. Names in rules must not, because whitespace separates
 /// rules.
-pub(super) fn has_blank(text: &[u8]) -> bool {
+pub(super) fn has_whitespace(text: &[u8]) -> bool {
     text.iter().any(|byte| matches!(byte, b' ' | b'\t'..=b'\r' | 0))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyPattern {
-    need: Need,
+    permission: KeyPermission,
     glob: Vec<u8>,
 }
 
 impl KeyPattern {
-    fn grants(&self, wanted: &Wanted<'_>) -> bool {
-        let Need { reads, writes } = wanted.need;
-        if reads && !self.need.reads || writes && !self.need.writes {
+    fn allows(&self, required: &KeyRequirement<'_>) -> bool {
+        let KeyPermission { reads, writes } = required.permission;
+        if reads && !self.permission.reads || writes && !self.permission.writes {
             return false;
         }
-        match wanted.target {
-            Target::Key(key) => glob::matches(&self.glob, key),
-            Target::Prefix(prefix) => covers(&self.glob, prefix),
+        match required.target {
+            KeyTarget::Key(key) => glob::matches(&self.glob, key),
+            KeyTarget::Prefix(prefix) => covers(&self.glob, prefix),
         }
     }
 }
@@ -46,7 +46,7 @@ impl KeyPatterns {
         *self = KeyPatterns { all, patterns: Vec::new() };
     }
 
-    pub fn are_all(&self) -> bool {
+    pub fn allows_all(&self) -> bool {
         self.all
     }
 
@@ -55,31 +55,31 @@ impl KeyPatterns {
         if self.all {
             return Err(RuleError::KeysAfterAll);
         }
-        let (need, glob) = match rule {
-            [b'~', glob @ ..] => (Need::BOTH, glob),
+        let (permission, glob) = match rule {
+            [b'~', glob @ ..] => (KeyPermission::BOTH, glob),
             _ => {
                 let tilde = rule.iter().position(|byte| *byte == b'~').ok_or(RuleError::Syntax)?;
-                let need = match rule.get(1..tilde).unwrap_or_default().to_ascii_uppercase().as_slice() {
-                    b"R" => Need::READ,
-                    b"W" => Need::WRITE,
-                    b"RW" | b"WR" => Need::BOTH,
+                let permission = match rule.get(1..tilde).unwrap_or_default().to_ascii_uppercase().as_slice() {
+                    b"R" => KeyPermission::READ,
+                    b"W" => KeyPermission::WRITE,
+                    b"RW" | b"WR" => KeyPermission::BOTH,
                     _ => return Err(RuleError::Syntax),
                 };
-                (need, rule.get(tilde + 1..).unwrap_or_default())
+                (permission, rule.get(tilde + 1..).unwrap_or_default())
             }
         };
-        if has_blank(glob) {
+        if has_whitespace(glob) {
             return Err(RuleError::Syntax);
         }
-        match self.patterns.iter_mut().find(|known| known.glob == glob) {
-            Some(known) => {
-                known.need.reads |= need.reads;
-                known.need.writes |= need.writes;
+        match self.patterns.iter_mut().find(|existing| existing.glob == glob) {
+            Some(existing) => {
+                existing.permission.reads |= permission.reads;
+                existing.permission.writes |= permission.writes;
             }
-            None => self.patterns.push(KeyPattern { need, glob: glob.to_vec() }),
+            None => self.patterns.push(KeyPattern { permission, glob: glob.to_vec() }),
         }
         // `~*` next to other patterns would be rejected when the rules are parsed again.
-        if self.patterns.iter().any(|pattern| pattern.glob == b"*" && pattern.need == Need::BOTH) {
+        if self.patterns.iter().any(|pattern| pattern.glob == b"*" && pattern.permission == KeyPermission::BOTH) {
             self.set_all(true);
         }
         Ok(())
@@ -88,13 +88,13 @@ impl KeyPatterns {
     /// Whether this list has every pattern of `other`, with at least the same access.
     pub fn includes(&self, other: &KeyPatterns) -> bool {
         let has = |old: &KeyPattern| {
-            self.patterns.iter().any(|new| new.glob == old.glob && (new.need == old.need || new.need == Need::BOTH))
+            self.patterns.iter().any(|new| new.glob == old.glob && (new.permission == old.permission || new.permission == KeyPermission::BOTH))
         };
         self.all || !other.all && other.patterns.iter().all(has)
     }
 
-    pub fn grant(&self, wanted: &Wanted<'_>) -> bool {
-        self.all || self.patterns.iter().any(|pattern| pattern.grants(wanted))
+    pub fn allows(&self, required: &KeyRequirement<'_>) -> bool {
+        self.all || self.patterns.iter().any(|pattern| pattern.allows(required))
     }
 }
 
@@ -110,7 +110,7 @@ impl ChannelPatterns {
         *self = ChannelPatterns { all, patterns: Vec::new() };
     }
 
-    pub fn are_all(&self) -> bool {
+    pub fn allows_all(&self) -> bool {
         self.all
     }
 
@@ -119,10 +119,10 @@ impl ChannelPatterns {
         if self.all {
             return Err(RuleError::ChannelsAfterAll);
         }
-        if has_blank(glob) {
+        if has_whitespace(glob) {
             return Err(RuleError::Syntax);
         }
-        if !self.patterns.iter().any(|known| known == glob) {
+        if !self.patterns.iter().any(|existing| existing == glob) {
             self.patterns.push(glob.to_vec());
         }
         Ok(())
@@ -130,7 +130,7 @@ impl ChannelPatterns {
 
     /// A requested pattern is allowed only if a rule has exactly that pattern. The channels that it
     /// would match are not computed.
-    pub fn grant(&self, channel: &Channel<'_>) -> bool {
+    pub fn allows(&self, channel: &Channel<'_>) -> bool {
         let matches = |glob: &Vec<u8>| {
             if channel.is_pattern { glob == channel.name } else { glob::matches(glob, channel.name) }
         };
@@ -149,9 +149,9 @@ impl KeyPatterns {
             return b"~*".to_vec();
         }
         join(self.patterns.iter().map(|pattern| {
-            let sign: &[u8] = match pattern.need {
-                Need::READ => b"%R~",
-                Need::WRITE => b"%W~",
+            let sign: &[u8] = match pattern.permission {
+                KeyPermission::READ => b"%R~",
+                KeyPermission::WRITE => b"%W~",
                 _ => b"~",
             };
             [sign, &pattern.glob].concat()

@@ -1,13 +1,13 @@
 //! ACL selectors: a set of commands, with the keys and channels that they may use. A user has a
 //! root selector, and one more for each parenthesized group of rules.
 
-use super::commands::Commands;
+use super::commands::CommandRules;
 use super::patterns::{ChannelPatterns, KeyPatterns};
-use super::{Attempt, Catalog, DefaultChannels, Refused, RuleError};
+use super::{AclRequest, Catalog, DefaultChannels, PermissionError, RuleError};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector {
-    commands: Commands,
+    commands: CommandRules,
     keys: KeyPatterns,
     channels: ChannelPatterns,
 }
@@ -21,7 +21,7 @@ impl Selector {
     }
 
     /// Parses the rules between `(` and `)`.
-    pub(super) fn of(catalog: &Catalog, channels: DefaultChannels, rules: &[u8]) -> Result<Selector, RuleError> {
+    pub(super) fn parse(catalog: &Catalog, channels: DefaultChannels, rules: &[u8]) -> Result<Selector, RuleError> {
         let mut selector = Selector::new(channels);
         for rule in rules.split(u8::is_ascii_whitespace).filter(|rule| !rule.is_empty()) {
             selector.apply(catalog, rule)?;
@@ -53,30 +53,30 @@ impl Selector {
     }
 
     /// Whether it allows all commands, keys and channels.
-    pub(super) fn is_all(&self) -> bool {
-        self.commands.are_all() && self.keys.are_all() && self.channels.are_all()
+    pub(super) fn allows_all(&self) -> bool {
+        self.commands.allows_all() && self.keys.allows_all() && self.channels.allows_all()
     }
 
     /// Whether it allows all keys of `other`, and each of `commands` that `other` allows.
     pub(super) fn retains(&self, other: &Selector, commands: &[u32]) -> bool {
-        let is_kept = |command: &u32| self.commands.grant(*command, None) || !other.commands.grant(*command, None);
-        self.keys.includes(&other.keys) && commands.iter().all(is_kept)
+        let is_retained = |command: &u32| self.commands.allows(*command, None) || !other.commands.allows(*command, None);
+        self.keys.includes(&other.keys) && commands.iter().all(is_retained)
     }
 
-    pub(super) fn may(&self, catalog: &Catalog, attempt: &impl Attempt) -> Result<(), Refused> {
-        let command = attempt.command();
-        if !self.commands.grant(command, attempt.first_word()) && !catalog.is_free(command) {
-            return Err(Refused::Command);
+    pub(super) fn check_permission(&self, catalog: &Catalog, request: &impl AclRequest) -> Result<(), PermissionError> {
+        let command = request.command();
+        if !self.commands.allows(command, request.first_arg()) && !catalog.is_always_allowed(command) {
+            return Err(PermissionError::Command);
         }
-        if !self.keys.are_all()
-            && let Some(refused) = attempt.keys().find(|wanted| !self.keys.grant(wanted))
+        if !self.keys.allows_all()
+            && let Some(denied) = request.keys().find(|required| !self.keys.allows(required))
         {
-            return Err(Refused::Key(refused.place));
+            return Err(PermissionError::Key(denied.position));
         }
-        if !self.channels.are_all()
-            && let Some(refused) = attempt.channels().find(|channel| !self.channels.grant(channel))
+        if !self.channels.allows_all()
+            && let Some(denied) = request.channels().find(|channel| !self.channels.allows(channel))
         {
-            return Err(Refused::Channel(refused.place));
+            return Err(PermissionError::Channel(denied.position));
         }
         Ok(())
     }
@@ -97,7 +97,7 @@ impl Selector {
     /// Formats the selector as one line of rules.
     pub(super) fn describe(&self) -> Vec<u8> {
         let [(_, commands), (_, keys), (_, channels)] = self.parts();
-        let reset: &[u8] = if self.channels.are_all() { b"" } else { b"resetchannels" };
+        let reset: &[u8] = if self.channels.allows_all() { b"" } else { b"resetchannels" };
         let parts = [&keys, reset, &channels, &commands];
         parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(&b' ')
     }

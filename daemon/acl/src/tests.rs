@@ -23,59 +23,59 @@ fn catalog() -> Arc<Catalog> {
         ("auth", FAST),
         ("publish", FAST),
     ];
-    let rows = rows.map(|(name, categories)| Row { name: name.to_owned(), categories, is_free: name == "auth" });
+    let rows = rows.map(|(name, categories)| CatalogEntry { name: name.to_owned(), categories, is_always_allowed: name == "auth" });
     let categories = vec![("string", STRING), ("fast", FAST), ("slow", SLOW), ("dangerous", DANGEROUS)];
     Arc::new(Catalog::new(rows.to_vec(), categories))
 }
 
 /// A test request such as `get r:a w:b rw:c p:d x`. Each prefix gives the argument's access; `c:`
 /// is a channel and `cp:` a channel pattern.
-struct Line<'a> {
+struct TestRequest<'a> {
     command: u32,
     words: Vec<&'a str>,
 }
 
-impl<'a> Line<'a> {
-    fn new(catalog: &Catalog, line: &'a str) -> Line<'a> {
+impl<'a> TestRequest<'a> {
+    fn new(catalog: &Catalog, line: &'a str) -> TestRequest<'a> {
         let mut words = line.split(' ');
         let command = catalog.find(words.next().unwrap()).expect("a command of the catalog");
-        Line { command, words: words.collect() }
+        TestRequest { command, words: words.collect() }
     }
 }
 
-impl Attempt for Line<'_> {
+impl AclRequest for TestRequest<'_> {
     fn command(&self) -> u32 {
         self.command
     }
 
-    fn first_word(&self) -> Option<&[u8]> {
+    fn first_arg(&self) -> Option<&[u8]> {
         self.words.first().map(|word| word.as_bytes())
     }
 
-    fn keys(&self) -> impl Iterator<Item = Wanted<'_>> {
-        self.words.iter().enumerate().filter_map(|(at, word)| {
+    fn keys(&self) -> impl Iterator<Item = KeyRequirement<'_>> {
+        self.words.iter().enumerate().filter_map(|(index, word)| {
             let (kind, name) = word.split_once(':')?;
-            let (need, name) = match kind {
-                "r" => (Need::READ, Target::Key(name.as_bytes())),
-                "w" => (Need::WRITE, Target::Key(name.as_bytes())),
-                "rw" => (Need::BOTH, Target::Key(name.as_bytes())),
-                "is" => (Need::default(), Target::Key(name.as_bytes())),
-                "p" => (Need::READ, Target::Prefix(name.as_bytes())),
+            let (permission, name) = match kind {
+                "r" => (KeyPermission::READ, KeyTarget::Key(name.as_bytes())),
+                "w" => (KeyPermission::WRITE, KeyTarget::Key(name.as_bytes())),
+                "rw" => (KeyPermission::BOTH, KeyTarget::Key(name.as_bytes())),
+                "is" => (KeyPermission::default(), KeyTarget::Key(name.as_bytes())),
+                "p" => (KeyPermission::READ, KeyTarget::Prefix(name.as_bytes())),
                 _ => return None,
             };
-            Some(Wanted { place: at + 1, target: name, need })
+            Some(KeyRequirement { position: index + 1, target: name, permission })
         })
     }
 
     fn channels(&self) -> impl Iterator<Item = Channel<'_>> {
-        self.words.iter().enumerate().filter_map(|(at, word)| {
+        self.words.iter().enumerate().filter_map(|(index, word)| {
             let (kind, name) = word.split_once(':')?;
             let is_pattern = match kind {
                 "c" => false,
                 "cp" => true,
                 _ => return None,
             };
-            Some(Channel { place: at + 1, name: name.as_bytes(), is_pattern })
+            Some(Channel { position: index + 1, name: name.as_bytes(), is_pattern })
         })
     }
 }
@@ -92,9 +92,9 @@ fn describe(rules: &str) -> String {
     String::from_utf8(line).unwrap().strip_prefix("user u ").unwrap().replace(" sanitize-payload", "")
 }
 
-fn may(rules: &str, line: &str) -> Result<(), Refused> {
+fn check_permission(rules: &str, line: &str) -> Result<(), PermissionError> {
     let users = users_with(rules);
-    users.get(b"u").unwrap().may(users.catalog(), &Line::new(users.catalog(), line))
+    users.get(b"u").unwrap().check_permission(users.catalog(), &TestRequest::new(users.catalog(), line))
 }
 
 #[test]
@@ -128,15 +128,15 @@ fn rules_are_described_as_redis_does() {
 }
 
 #[test]
-fn wrong_rules_are_told_apart_and_change_nothing() {
+fn invalid_rules_have_distinct_errors_and_change_nothing() {
     let mut users = users_with("on");
-    for (rule, why) in [
+    for (rule, error) in [
         ("foo", RuleError::Syntax),
         ("+nosuch", RuleError::Unknown),
         ("-@nosuch", RuleError::Unknown),
         ("+client|nosuch", RuleError::Unknown),
         ("-select|0", RuleError::Unknown),
-        ("+client|id|x", RuleError::FirstWordOfSubcommand),
+        ("+client|id|x", RuleError::FirstArgOfSubcommand),
         ("+get|", RuleError::Syntax),
         ("%~a", RuleError::Syntax),
         ("%RR~a", RuleError::Syntax),
@@ -147,69 +147,69 @@ fn wrong_rules_are_told_apart_and_change_nothing() {
         ("(on)", RuleError::Syntax),
     ] {
         let bad = users.set(b"u", &["+get", rule]).unwrap_err();
-        assert_eq!((bad.rule.as_slice(), bad.why), (rule.as_bytes(), why));
+        assert_eq!((bad.rule.as_slice(), bad.error), (rule.as_bytes(), error));
         assert_eq!(users.get(b"u").unwrap().describe(), b"user u on sanitize-payload resetchannels -@all");
     }
-    let after_all = |users: &mut Users, rules: [&str; 2]| users.set(b"u", &rules).unwrap_err().why;
+    let after_all = |users: &mut Users, rules: [&str; 2]| users.set(b"u", &rules).unwrap_err().error;
     assert_eq!(after_all(&mut users, ["~*", "~a"]), RuleError::KeysAfterAll);
     assert_eq!(after_all(&mut users, ["&*", "&a"]), RuleError::ChannelsAfterAll);
 }
 
 #[test]
-fn rights_are_those_of_the_rules() {
+fn permissions_follow_the_rules() {
     for (rules, line, expected) in [
         ("+@all ~* &*", "flushall", Ok(())),
-        ("+get", "get r:a", Err(Refused::Key(1))),
-        ("~a", "get r:a", Err(Refused::Command)),
+        ("+get", "get r:a", Err(PermissionError::Key(1))),
+        ("~a", "get r:a", Err(PermissionError::Command)),
         ("+get ~a", "get r:a", Ok(())),
-        ("+get %W~a", "get r:a", Err(Refused::Key(1))),
+        ("+get %W~a", "get r:a", Err(PermissionError::Key(1))),
         ("+get %W~a", "get is:a", Ok(())),
         ("+set %W~a", "set w:a x", Ok(())),
-        ("+set %W~a", "set rw:a x", Err(Refused::Key(1))),
+        ("+set %W~a", "set rw:a x", Err(PermissionError::Key(1))),
         // Patterns do not combine: neither allows both reading and writing.
-        ("+set %W~a* %R~*b", "set rw:ab x", Err(Refused::Key(1))),
-        ("+get ~a*", "get r:ab r:b", Err(Refused::Key(2))),
+        ("+set %W~a* %R~*b", "set rw:ab x", Err(PermissionError::Key(1))),
+        ("+get ~a*", "get r:ab r:b", Err(PermissionError::Key(2))),
         ("+get ~a*", "get p:ab", Ok(())),
-        ("+get ~ab*", "get p:a", Err(Refused::Key(1))),
-        ("+get ~a?*", "get p:ab", Err(Refused::Key(1))),
+        ("+get ~ab*", "get p:a", Err(PermissionError::Key(1))),
+        ("+get ~a?*", "get p:ab", Err(PermissionError::Key(1))),
         ("+get ~*", "get p:", Ok(())),
         ("+client", "client|id", Ok(())),
-        ("+client", "clients", Err(Refused::Command)),
-        ("+client -client|kill", "client|kill", Err(Refused::Command)),
+        ("+client", "clients", Err(PermissionError::Command)),
+        ("+client -client|kill", "client|kill", Err(PermissionError::Command)),
         ("+client|id", "client|id", Ok(())),
-        ("+client|id", "client|kill", Err(Refused::Command)),
-        ("+@all -@dangerous", "client|kill", Err(Refused::Command)),
+        ("+client|id", "client|kill", Err(PermissionError::Command)),
+        ("+@all -@dangerous", "client|kill", Err(PermissionError::Command)),
         ("+select|0", "select 0", Ok(())),
-        ("+select|0", "select 1", Err(Refused::Command)),
-        ("+select|0", "select", Err(Refused::Command)),
-        ("+select|0 -select", "select 0", Err(Refused::Command)),
+        ("+select|0", "select 1", Err(PermissionError::Command)),
+        ("+select|0", "select", Err(PermissionError::Command)),
+        ("+select|0 -select", "select 0", Err(PermissionError::Command)),
         ("off", "auth x", Ok(())),
-        ("+publish", "publish c:x", Err(Refused::Channel(1))),
+        ("+publish", "publish c:x", Err(PermissionError::Channel(1))),
         ("+publish &x*", "publish c:xy", Ok(())),
-        ("+publish &x*", "publish cp:xy*", Err(Refused::Channel(1))),
+        ("+publish &x*", "publish cp:xy*", Err(PermissionError::Channel(1))),
         ("+publish &x*", "publish cp:x*", Ok(())),
-        ("~a +get (~b +set)", "get r:b", Err(Refused::Key(1))),
+        ("~a +get (~b +set)", "get r:b", Err(PermissionError::Key(1))),
         ("~a +get (~b +set)", "set w:b x", Ok(())),
-        ("~a +get (~b +set)", "set w:a x", Err(Refused::Key(1))),
-        ("~a +get (~b +set)", "flushall", Err(Refused::Command)),
+        ("~a +get (~b +set)", "set w:a x", Err(PermissionError::Key(1))),
+        ("~a +get (~b +set)", "flushall", Err(PermissionError::Command)),
         ("+get (+@all ~* &*)", "flushall", Ok(())),
     ] {
-        assert_eq!(may(rules, line), expected, "{rules}: {line}");
+        assert_eq!(check_permission(rules, line), expected, "{rules}: {line}");
     }
 }
 
 #[test]
-fn a_password_lets_in_only_who_is_on() {
-    let admits = |rules: &str, password: &str| users_with(rules).get(b"u").unwrap().admits(password.as_bytes());
-    assert!(admits("on >a >b", "b") && !admits("on >a >b", "c") && !admits("on >a <a", "a"));
-    assert!(admits("on nopass", "whatever") && !admits("on", "") && !admits(">a", "a") && !admits("on nopass >a", "b"));
-    assert!(admits("on #ca978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb", "a"));
+fn only_enabled_users_authenticate() {
+    let authenticates = |rules: &str, password: &str| users_with(rules).get(b"u").unwrap().accepts_password(password.as_bytes());
+    assert!(authenticates("on >a >b", "b") && !authenticates("on >a >b", "c") && !authenticates("on >a <a", "a"));
+    assert!(authenticates("on nopass", "whatever") && !authenticates("on", "") && !authenticates(">a", "a") && !authenticates("on nopass >a", "b"));
+    assert!(authenticates("on #ca978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb", "a"));
     let shown = format!("{:?}", users_with("on >secret"));
     assert!(!shown.contains("secret") && !shown.contains("2bb80d53"), "{shown}");
 }
 
 #[test]
-fn a_file_is_taken_whole_or_not_at_all() {
+fn a_file_loads_atomically() {
     let users = users_with("on >a ~x +get (~y +@all)");
     let text = users.to_text();
     let read = users.read(&text, "users.acl").unwrap();
@@ -219,9 +219,9 @@ fn a_file_is_taken_whole_or_not_at_all() {
     assert!(read.get(b"u").is_none());
     assert_eq!(read.get(DEFAULT_USER).unwrap().describe(), b"user default on nopass sanitize-payload ~* &* +@all");
     let broken = b"user a on\nuser a off\nusr b\nuser\nuser c +nosuch ~x foo\nuser d (~x\n";
-    let why = users.read(broken, "f").unwrap_err().to_string();
+    let error = users.read(broken, "f").unwrap_err().to_string();
     assert_eq!(
-        why,
+        error,
         "WARNING: Duplicate user 'a' found on line 2. f:3 should start with user keyword followed by the username. \
          f:4 should start with user keyword followed by the username. \
          f:5: Error in applying operation '+nosuch': Unknown command or category name in ACL. \
@@ -231,7 +231,7 @@ fn a_file_is_taken_whole_or_not_at_all() {
 }
 
 #[test]
-fn one_who_was_deleted_is_not_the_next_of_that_name() {
+fn a_recreated_user_has_a_new_identity() {
     let mut users = users_with("on");
     let first = Arc::clone(users.get(b"u").unwrap());
     users.set(b"u", &["off"]).unwrap();
@@ -242,35 +242,35 @@ fn one_who_was_deleted_is_not_the_next_of_that_name() {
 }
 
 #[test]
-fn the_log_counts_what_comes_again_and_stays_short() {
-    let refusal = |object: &str| Refusal {
-        reason: Reason::Key,
-        context: Context::TopLevel,
+fn the_log_groups_repeats_and_is_bounded() {
+    let denial = |object: &str| AclDenial {
+        reason: DenialReason::Key,
+        context: DenialContext::TopLevel,
         object: object.into(),
         user: b"u".to_vec(),
     };
-    let mut log = Log::default();
-    log.note(refusal("a"), "first".to_owned(), 1000, 2);
-    log.note(refusal("b"), "first".to_owned(), 2000, 2);
-    log.note(refusal("a"), "second".to_owned(), 61_000, 2);
-    let seen = |log: &Log| {
+    let mut log = AclLog::default();
+    log.record(denial("a"), "first".to_owned(), 1000, 2);
+    log.record(denial("b"), "first".to_owned(), 2000, 2);
+    log.record(denial("a"), "second".to_owned(), 61_000, 2);
+    let seen = |log: &AclLog| {
         log.records()
-            .map(|r| (r.id, r.refusal.object.clone(), r.count, r.last_ms, r.client.clone()))
+            .map(|r| (r.id, r.denial.object.clone(), r.count, r.last_ms, r.client.clone()))
             .collect::<Vec<_>>()
     };
     assert_eq!(
         seen(&log),
         [(0, b"a".to_vec(), 2, 61_000, "second".to_owned()), (1, b"b".to_vec(), 1, 2000, "first".to_owned())]
     );
-    log.note(refusal("a"), "third".to_owned(), 121_001, 2);
+    log.record(denial("a"), "third".to_owned(), 121_001, 2);
     assert_eq!(log.records().map(|r| r.id).collect::<Vec<_>>(), [2, 0], "a repeat after more than a minute is a new entry");
-    assert_eq!((log.count(Reason::Key), log.count(Reason::Auth)), (4, 0));
+    assert_eq!((log.count(DenialReason::Key), log.count(DenialReason::Auth)), (4, 0));
     log.clear();
     assert_eq!(log.records().len(), 0);
 }
 
 #[test]
-fn passwords_have_the_bits_asked_for() {
+fn generated_passwords_have_the_requested_bits() {
     for (bits, digits) in [(1, 1), (4, 1), (5, 2), (9, 3), (256, 64), (4096, 1024)] {
         assert_eq!(generate(bits).unwrap().len(), digits);
     }
@@ -304,7 +304,7 @@ fn rule() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn a_description_makes_the_same_user_again(
+    fn a_description_recreates_the_same_user(
         root in prop::collection::vec(rule(), 0..12),
         inner in prop::collection::vec("[+-](get|client|client\\|id|@fast|@slow)|[~&]\\(?a", 0..5),
     ) {
@@ -316,8 +316,8 @@ proptest! {
         let [before, after] = [text, again.to_text()].map(|text| String::from_utf8(text).unwrap());
         prop_assert_eq!(after, before);
         for line in ["get r:a", "set w:a 1", "client|id", "client|kill", "select 0", "select 1", "flushall", "publish c:a"] {
-            let line = Line::new(users.catalog(), line);
-            let [before, after] = [&users, &again].map(|users| users.get(b"u").unwrap().may(users.catalog(), &line));
+            let line = TestRequest::new(users.catalog(), line);
+            let [before, after] = [&users, &again].map(|users| users.get(b"u").unwrap().check_permission(users.catalog(), &line));
             prop_assert_eq!(before, after);
         }
     }

@@ -1,7 +1,7 @@
 //! An ACL user: its passwords and selectors.
 
 use super::selector::Selector;
-use super::{Attempt, Catalog, DefaultChannels, PasswordHash, Refused, RuleError};
+use super::{AclRequest, Catalog, DefaultChannels, PasswordHash, PermissionError, RuleError};
 
 /// Redis's flag for deep validation of RESTORE payloads. It is stored and reported, as in Redis.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,15 +15,15 @@ pub struct User {
     name: Vec<u8>,
     /// Distinguishes this user from a deleted one of the same name.
     pub(super) serial: u64,
-    on: bool,
+    enabled: bool,
     /// Any password is accepted.
     nopass: bool,
     sanitize: Sanitize,
     passwords: Vec<PasswordHash>,
     root: Selector,
-    others: Vec<Selector>,
+    extra_selectors: Vec<Selector>,
     /// The user has all permissions, so no lookup is needed.
-    unbounded: bool,
+    unrestricted: bool,
 }
 
 impl User {
@@ -32,13 +32,13 @@ impl User {
         User {
             name: name.to_vec(),
             serial,
-            on: false,
+            enabled: false,
             nopass: false,
             sanitize: Sanitize::Yes,
             passwords: Vec::new(),
             root: Selector::new(channels),
-            others: Vec::new(),
-            unbounded: false,
+            extra_selectors: Vec::new(),
+            unrestricted: false,
         }
     }
 
@@ -46,13 +46,13 @@ impl User {
         &self.name
     }
 
-    pub fn is_on(&self) -> bool {
-        self.on
+    pub fn is_enabled(&self) -> bool {
+        self.enabled
     }
 
     /// Whether any client may authenticate as this user.
-    pub fn is_open(&self) -> bool {
-        self.on && self.nopass
+    pub fn allows_anonymous(&self) -> bool {
+        self.enabled && self.nopass
     }
 
     pub fn needs_no_password(&self) -> bool {
@@ -65,39 +65,39 @@ impl User {
     }
 
     /// Whether both users have the same permissions.
-    pub fn has_rights_of(&self, other: &User) -> bool {
-        self.root == other.root && self.others == other.others
+    pub fn has_same_permissions(&self, other: &User) -> bool {
+        self.root == other.root && self.extra_selectors == other.extra_selectors
     }
 
-    pub fn is_unbounded(&self) -> bool {
-        self.unbounded
+    pub fn is_unrestricted(&self) -> bool {
+        self.unrestricted
     }
 
     /// Whether this password authenticates the user.
-    pub fn admits(&self, password: &[u8]) -> bool {
+    pub fn accepts_password(&self, password: &[u8]) -> bool {
         let given = PasswordHash::of(password);
         // Compare all hashes, so that timing does not reveal which one matched.
-        let known = self.passwords.iter().fold(false, |found, known| found | known.is(&given));
-        self.on && (self.nopass || known)
+        let known = self.passwords.iter().fold(false, |found, known| found | known.constant_time_eq(&given));
+        self.enabled && (self.nopass || known)
     }
 
     /// Checks a request against the user's permissions. If all selectors deny it, returns the error
     /// of the one that came closest to allowing it.
-    pub fn may(&self, catalog: &Catalog, attempt: &impl Attempt) -> Result<(), Refused> {
-        if self.unbounded {
+    pub fn check_permission(&self, catalog: &Catalog, request: &impl AclRequest) -> Result<(), PermissionError> {
+        if self.unrestricted {
             return Ok(());
         }
-        let mut refused = match self.root.may(catalog, attempt) {
+        let mut denied = match self.root.check_permission(catalog, request) {
             Ok(()) => return Ok(()),
-            Err(refused) => refused,
+            Err(denied) => denied,
         };
-        for selector in &self.others {
-            match selector.may(catalog, attempt) {
+        for selector in &self.extra_selectors {
+            match selector.check_permission(catalog, request) {
                 Ok(()) => return Ok(()),
-                Err(other) => refused = refused.max(other),
+                Err(other) => denied = denied.max(other),
             }
         }
-        Err(refused)
+        Err(denied)
     }
 
     /// Whether the user is certain to keep access, with these commands, to all keys that `before`
@@ -111,22 +111,22 @@ impl User {
     }
 
     /// Whether the user has this key access, regardless of the command.
-    pub fn may_touch(&self, wanted: &super::Wanted<'_>) -> bool {
-        self.selectors().any(|selector| selector.keys().grant(wanted))
+    pub fn may_access_keys(&self, required: &super::KeyRequirement<'_>) -> bool {
+        self.selectors().any(|selector| selector.keys().allows(required))
     }
 
     pub(super) fn apply(&mut self, catalog: &Catalog, channels: DefaultChannels, rule: &[u8]) -> Result<(), RuleError> {
         let applied = self.apply_one(catalog, channels, rule);
-        let unbounded = self.selectors().any(Selector::is_all);
-        self.unbounded = unbounded;
+        let unrestricted = self.selectors().any(Selector::allows_all);
+        self.unrestricted = unrestricted;
         applied
     }
 
     fn apply_one(&mut self, catalog: &Catalog, channels: DefaultChannels, rule: &[u8]) -> Result<(), RuleError> {
         match rule.to_ascii_lowercase().as_slice() {
             b"" => {}
-            b"on" => self.on = true,
-            b"off" => self.on = false,
+            b"on" => self.enabled = true,
+            b"off" => self.enabled = false,
             b"skip-sanitize-payload" => self.sanitize = Sanitize::Skip,
             b"sanitize-payload" => self.sanitize = Sanitize::Yes,
             b"nopass" => {
@@ -137,14 +137,14 @@ impl User {
                 self.nopass = false;
                 self.passwords.clear();
             }
-            b"clearselectors" => self.others.clear(),
+            b"clearselectors" => self.extra_selectors.clear(),
             b"reset" => *self = User::new(&self.name, self.serial, channels),
             _ => match rule {
                 [b'>', password @ ..] => self.add_password(PasswordHash::of(password)),
                 [b'#', hash @ ..] => self.add_password(PasswordHash::parse(hash).ok_or(RuleError::NotAHash)?),
                 [b'<', password @ ..] => self.remove_password(PasswordHash::of(password))?,
                 [b'!', hash @ ..] => self.remove_password(PasswordHash::parse(hash).ok_or(RuleError::NotAHash)?)?,
-                [b'(', rules @ .., b')'] => self.others.push(Selector::of(catalog, channels, rules)?),
+                [b'(', rules @ .., b')'] => self.extra_selectors.push(Selector::parse(catalog, channels, rules)?),
                 _ => self.root.apply(catalog, rule)?,
             },
         }
@@ -159,13 +159,13 @@ impl User {
     }
 
     fn remove_password(&mut self, hash: PasswordHash) -> Result<(), RuleError> {
-        let at = self.passwords.iter().position(|known| *known == hash).ok_or(RuleError::NoSuchPassword)?;
-        self.passwords.remove(at);
+        let index = self.passwords.iter().position(|known| *known == hash).ok_or(RuleError::NoSuchPassword)?;
+        self.passwords.remove(index);
         Ok(())
     }
 
     pub fn flags(&self) -> Vec<&'static str> {
-        let mut flags = vec![if self.on { "on" } else { "off" }];
+        let mut flags = vec![if self.enabled { "on" } else { "off" }];
         if self.nopass {
             flags.push("nopass");
         }
@@ -183,7 +183,7 @@ impl User {
 
     /// The root selector, followed by the parenthesized ones.
     pub fn selectors(&self) -> impl Iterator<Item = &Selector> {
-        std::iter::once(&self.root).chain(&self.others)
+        std::iter::once(&self.root).chain(&self.extra_selectors)
     }
 
     /// The line that recreates this user: `user NAME RULE ...`.
@@ -192,7 +192,7 @@ impl User {
         words.extend(self.flags().into_iter().map(|flag| flag.as_bytes().to_vec()));
         words.extend(self.password_hashes().map(|hash| format!("#{hash}").into_bytes()));
         words.push(self.root.describe());
-        words.extend(self.others.iter().map(|selector| [b"(", selector.describe().as_slice(), b")"].concat()));
+        words.extend(self.extra_selectors.iter().map(|selector| [b"(", selector.describe().as_slice(), b")"].concat()));
         words.join(&b' ')
     }
 }

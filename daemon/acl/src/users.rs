@@ -5,14 +5,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::patterns::has_blank;
+use super::patterns::has_whitespace;
 use super::{Catalog, DefaultChannels, PasswordHash, RuleError, User};
 
 pub const DEFAULT_USER: &[u8] = b"default";
 
 /// Whether `name` is a valid user name.
-pub fn is_name(name: &[u8]) -> bool {
-    !has_blank(name)
+pub fn is_valid_user_name(name: &[u8]) -> bool {
+    !has_whitespace(name)
 }
 
 /// Copy-on-write: each change modifies a clone, which then replaces the original.
@@ -21,7 +21,7 @@ pub struct Users {
     catalog: Arc<Catalog>,
     users: BTreeMap<Vec<u8>, Arc<User>>,
     /// Number of users created so far, which is the highest serial.
-    made: u64,
+    last_serial: u64,
     /// The password of `default`, unless rules override it.
     default_password: Option<PasswordHash>,
     default_channels: DefaultChannels,
@@ -31,7 +31,7 @@ pub struct Users {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BadRule {
     pub rule: Vec<u8>,
-    pub why: RuleError,
+    pub error: RuleError,
 }
 
 impl Users {
@@ -40,7 +40,7 @@ impl Users {
         let mut users = Users {
             catalog,
             users: BTreeMap::new(),
-            made: 0,
+            last_serial: 0,
             default_password: None,
             default_channels: DefaultChannels::None,
         };
@@ -67,13 +67,13 @@ impl Users {
 
     /// A copy without any users, not even `default`, into which a file is loaded. Users created in
     /// it get new serials.
-    pub(super) fn emptied(&self) -> Users {
+    pub(super) fn without_users(&self) -> Users {
         Users { users: BTreeMap::new(), ..self.clone() }
     }
 
     /// Finishes loading a file: ensures that `default` exists, and that users from `before` keep
     /// their identity.
-    pub(super) fn completed(mut self, before: &Users) -> Users {
+    pub(super) fn finish_load(mut self, before: &Users) -> Users {
         if !self.users.contains_key(DEFAULT_USER) {
             self.add_default();
         }
@@ -82,17 +82,17 @@ impl Users {
             self.set_default_password(self.default_password);
         }
         for (name, user) in &mut self.users {
-            if let Some(known) = before.users.get(name) {
-                Arc::make_mut(user).serial = known.serial;
+            if let Some(existing) = before.users.get(name) {
+                Arc::make_mut(user).serial = existing.serial;
             }
         }
         self
     }
 
     /// Replaces all users with those loaded from a file.
-    pub fn replace(&mut self, read: Users) {
-        let made = self.made.max(read.made);
-        *self = Users { made, ..read };
+    pub fn replace(&mut self, loaded: Users) {
+        let last_serial = self.last_serial.max(loaded.last_serial);
+        *self = Users { last_serial, ..loaded };
     }
 
     pub fn catalog(&self) -> &Arc<Catalog> {
@@ -110,13 +110,13 @@ impl Users {
 
     /// Creates or modifies a user. The rules must have passed through `merge_selectors`.
     pub fn set<R: AsRef<[u8]>>(&mut self, name: &[u8], rules: &[R]) -> Result<(), BadRule> {
-        let known = self.users.get(name).map(|user| User::clone(user));
-        let mut user = known.unwrap_or_else(|| User::new(name, self.made + 1, self.default_channels));
+        let existing = self.users.get(name).map(|user| User::clone(user));
+        let mut user = existing.unwrap_or_else(|| User::new(name, self.last_serial + 1, self.default_channels));
         for rule in rules.iter().map(AsRef::as_ref) {
             user.apply(&self.catalog, self.default_channels, rule)
-                .map_err(|why| BadRule { rule: rule.to_vec(), why })?;
+                .map_err(|error| BadRule { rule: rule.to_vec(), error })?;
         }
-        self.made = self.made.max(user.serial);
+        self.last_serial = self.last_serial.max(user.serial);
         self.users.insert(name.to_vec(), Arc::new(user));
         Ok(())
     }

@@ -24,7 +24,7 @@ pub struct Access {
 
 impl Access {
     pub fn protection(&self) -> Protection {
-        Protection::of(&self.settings, &self.users)
+        Protection::from_settings(&self.settings, &self.users)
     }
 
     /// A digest that is equal on nodes with the same users, passwords and TLS mode. It is keyed, so
@@ -66,7 +66,7 @@ impl LiveAccess {
         self.service.lock().as_ref()?.upgrade()
     }
 
-    pub fn begin_service(&self, service: &Arc<impl ClientService + 'static>) {
+    pub fn attach_service(&self, service: &Arc<impl ClientService + 'static>) {
         *self.last.lock() = service.access();
         *self.service.lock() = Some(Arc::downgrade(service) as Weak<dyn ClientService>);
     }
@@ -88,11 +88,11 @@ pub struct Protection {
 }
 
 impl Protection {
-    pub fn of(settings: &Settings, users: &Users) -> Protection {
+    pub fn from_settings(settings: &Settings, users: &Users) -> Protection {
         let (default, requires_tls) = (users.default_user(), settings.tls == TlsMode::Yes);
         Protection {
-            requires_password: !default.is_open(),
-            limits_anonymous: !default.is_open() || !default.is_unbounded(),
+            requires_password: !default.allows_anonymous(),
+            limits_anonymous: !default.allows_anonymous() || !default.is_unrestricted(),
             requires_tls,
             requires_certificate: requires_tls && settings.tls_ca_cert_file.is_some(),
             protected_mode: settings.protected_mode,

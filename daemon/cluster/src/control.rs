@@ -5,36 +5,36 @@ use std::sync::mpsc;
 use corering_engine::{Engine, Error};
 use futures_channel::oneshot;
 
-pub enum Event {
+pub enum ControlEvent {
     Stop {
         save: bool,
-        why: &'static str,
+        reason: &'static str,
     },
     EngineFailed(Error),
     /// Bootstrap a cluster with this server as its first node. The reply is an invitation or an
     /// error message. The string is the local address of the client's connection.
-    Found(oneshot::Sender<Result<String, String>>, String),
+    CreateCluster(oneshot::Sender<Result<String, String>>, String),
     /// The replica became the leader. This engine serves the clients.
-    Leads(Engine),
+    BecameLeader(Engine),
     /// The replica is no longer the leader.
-    LeadsNoMore,
+    LostLeadership,
     /// The replica failed and cannot continue.
     NodeFailed(Error),
     /// The replica cannot catch up from another node's log. It must be rebuilt from a snapshot.
-    LeftBehind,
+    NeedsRebuild,
 }
 
 /// The sending end of the control channel. Any thread may use it.
 #[derive(Clone)]
-pub struct Control(mpsc::Sender<Event>);
+pub struct ControlSender(mpsc::Sender<ControlEvent>);
 
-impl Control {
-    pub fn new() -> (Control, mpsc::Receiver<Event>) {
+impl ControlSender {
+    pub fn new() -> (ControlSender, mpsc::Receiver<ControlEvent>) {
         let (sender, receiver) = mpsc::channel();
-        (Control(sender), receiver)
+        (ControlSender(sender), receiver)
     }
 
-    pub fn send(&self, event: Event) {
+    pub fn send(&self, event: ControlEvent) {
         // The receiver is gone once the main thread is closing the engine. Events no longer matter
         // then.
         let _ = self.0.send(event);

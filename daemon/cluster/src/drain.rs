@@ -12,39 +12,39 @@
 
 use std::sync::Arc;
 
-use corering_engine::raft::{CopyId, Group as _, Member, Members};
+use corering_engine::raft::{ReplicaId, RaftGroup as _, Member, Members};
 
-use super::about::{About, is_drained, may_vote};
+use super::node_info::{NodeInfo, is_drained, may_vote};
 use super::node::Node;
-use super::words::Refusal;
-use super::{hand_over, members};
+use super::protocol::Refusal;
+use super::{leadership_transfer, members};
 
-fn marked(member: &Member, is_drained: bool) -> Member {
-    let about = About::of(member).map(|about| About { is_drained, ..about }.to_bytes().into());
-    Member { about: about.unwrap_or_else(|| member.about.clone()), ..member.clone() }
+fn with_drained(member: &Member, is_drained: bool) -> Member {
+    let info = NodeInfo::from_member(member).map(|info| NodeInfo { is_drained, ..info }.to_bytes().into());
+    Member { metadata: info.unwrap_or_else(|| member.metadata.clone()), ..member.clone() }
 }
 
 /// Returns the membership after draining `target`, or why that is unsafe. `caught_up` lists the
 /// replicas that respond and are up to date.
-fn plan(members: &Members, whole: &[CopyId], target: &Member) -> Result<Members, String> {
+fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Result<Members, String> {
     let number = target.node;
-    if !whole.contains(&target.id) {
+    if !caught_up.contains(&target.id) {
         return Err(format!("node {number} is unresponsive or lagging: the quorum does not depend on it"));
     }
-    let stays = |member: &Member| member.id != target.id && whole.contains(&member.id) && !is_drained(member);
-    let is_spare = |member: &&Member| target.votes && !member.votes && may_vote(member) && stays(member);
+    let stays = |member: &Member| member.id != target.id && caught_up.contains(&member.id) && !is_drained(member);
+    let is_spare = |member: &&Member| target.is_voter && !member.is_voter && may_vote(member) && stays(member);
     let spare = members.iter().find(is_spare).map(|member| member.id);
     let after = |member: &Member| match member.id {
-        id if id == target.id => Member { votes: member.votes && spare.is_none(), ..marked(member, true) },
-        id => Member { votes: member.votes || spare == Some(id), ..member.clone() },
+        id if id == target.id => Member { is_voter: member.is_voter && spare.is_none(), ..with_drained(member, true) },
+        id => Member { is_voter: member.is_voter || spare == Some(id), ..member.clone() },
     };
     let next: Members = members.iter().map(after).collect();
-    let voters: Vec<&Member> = next.iter().filter(|member| member.votes).collect();
-    if target.votes && voters.len() < 3 {
+    let voters: Vec<&Member> = next.iter().filter(|member| member.is_voter).collect();
+    if target.is_voter && voters.len() < 3 {
         return Err(format!("writes would stop without node {number}: there are fewer than three voters"));
     }
     let missing: Vec<&&Member> = voters.iter().filter(|voter| !stays(voter)).collect();
-    if target.votes && 2 * missing.len() >= voters.len() {
+    if target.is_voter && 2 * missing.len() >= voters.len() {
         let cause = |other: &&Member| {
             let what = if is_drained(other) { "is drained" } else { "is unresponsive or lagging" };
             format!("node {} {what}", other.node)
@@ -58,26 +58,26 @@ fn plan(members: &Members, whole: &[CopyId], target: &Member) -> Result<Members,
 /// Drains the named node. If that is the leader, it transfers leadership, and the operator's tool
 /// repeats the command at the new leader.
 pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
-    let (status, whole) = members::whole(node)?;
+    let (status, caught_up) = members::await_caught_up(node)?;
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
-    let next = plan(&status.members, &whole, target).map_err(Refusal::Refused)?;
+    let next = plan_drain(&status.members, &caught_up, target).map_err(Refusal::Refused)?;
     let number = target.node;
     if target.id == status.id {
-        let heir = hand_over::best_heir(&status, node.failover).filter(|heir| !is_drained(heir));
-        let heir = heir.ok_or_else(|| Refusal::Refused(format!("no other node can take over leadership from node {number}")))?;
-        hand_over::run(node, heir.id);
+        let successor = leadership_transfer::best_successor(&status, node.failover).filter(|successor| !is_drained(successor));
+        let successor = successor.ok_or_else(|| Refusal::Refused(format!("no other node can take over leadership from node {number}")))?;
+        leadership_transfer::run(node, successor.id);
         return Err(Refusal::Wait(format!("node {number} is transferring leadership")));
     }
-    replace(node, &status.members, &next)?;
+    replace_members(node, &status.members, &next)?;
     // The node must have the flag to clear it at its next start, and the membership change must be
     // complete.
-    if !members::whole(node)?.1.contains(&target.id) {
+    if !members::await_caught_up(node)?.1.contains(&target.id) {
         return Err(Refusal::Wait(format!("node {number} has not acknowledged that it is drained")));
     }
-    let gained = next.iter().zip(&status.members).find(|(after, before)| after.votes && !before.votes);
-    let vote = match gained {
+    let promoted = next.iter().zip(&status.members).find(|(after, before)| after.is_voter && !before.is_voter);
+    let vote = match promoted {
         Some((spare, _)) => format!(" Node {} replaces it as a voter.", spare.node),
-        None if target.votes => " No node can replace it as a voter: do not stop another node until it is back.".to_owned(),
+        None if target.is_voter => " No node can replace it as a voter: do not stop another node until it is back.".to_owned(),
         None => String::new(),
     };
     tracing::info!("node {number} is drained");
@@ -88,28 +88,28 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
 pub fn resume(node: &Node, name: &str) -> Result<String, Refusal> {
     let status = node.group.status();
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
-    let after = |member: &Member| if member.id == target.id { marked(member, false) } else { member.clone() };
-    replace(node, &status.members, &status.members.iter().map(after).collect())?;
+    let after = |member: &Member| if member.id == target.id { with_drained(member, false) } else { member.clone() };
+    replace_members(node, &status.members, &status.members.iter().map(after).collect())?;
     tracing::info!("node {} is no longer drained", target.node);
     Ok(format!("Node {} is no longer drained.", target.node))
 }
 
 /// Changes the membership to `next`, unless it no longer equals `expected`.
-fn replace(node: &Node, judged: &Members, next: &Members) -> Result<(), Refusal> {
-    let changed = members::change(&*node.group, |status| {
-        if status.members == *judged { Ok(next.clone()) } else { Err("the membership has just changed".to_owned()) }
+fn replace_members(node: &Node, expected: &Members, next: &Members) -> Result<(), Refusal> {
+    let changed = members::change_members(&*node.group, |status| {
+        if status.members == *expected { Ok(next.clone()) } else { Err("the membership has just changed".to_owned()) }
     });
     changed.map(drop).map_err(Refusal::Wait)
 }
 
 /// Transfers leadership if this node won an election while drained and another node can take over.
-pub fn pass_lead_on(node: &Arc<Node>) {
+pub fn step_down_if_drained(node: &Arc<Node>) {
     let status = node.group.status();
     if members::leader(&status).is_some_and(|leader| leader.id == status.id && is_drained(leader))
-        && let Some(heir) = hand_over::best_heir(&status, node.failover).filter(|heir| !is_drained(heir))
-        && let Err(why) = hand_over::begin(node, heir.id)
+        && let Some(successor) = leadership_transfer::best_successor(&status, node.failover).filter(|successor| !is_drained(successor))
+        && let Err(reason) = leadership_transfer::start(node, successor.id)
     {
-        tracing::warn!("this node is drained but remains the leader: {why}");
+        tracing::warn!("this node is drained but remains the leader: {reason}");
     }
 }
 
@@ -121,25 +121,25 @@ mod tests {
 
     /// One letter per node: `v` voter, `f` learner, `r` reader. Upper case means drained. Node 0 is
     /// the one to drain.
-    fn planned(nodes: &str, silent: &[u64]) -> Result<String, String> {
+    fn planned(nodes: &str, unresponsive: &[u64]) -> Result<String, String> {
         let member = |(letter, id): (char, u16)| {
             let is_drained = letter.is_uppercase();
-            let about = About { is_drained, is_reader: letter == 'r', ..About::default() };
+            let info = NodeInfo { is_drained, is_reader: letter == 'r', ..NodeInfo::default() };
             let votes = letter.eq_ignore_ascii_case(&'v');
-            Member { id: CopyId(id.into()), node: NodeId(id), votes, about: about.to_bytes().into() }
+            Member { id: ReplicaId(id.into()), node: NodeId(id), is_voter: votes, metadata: info.to_bytes().into() }
         };
         let members: Members = nodes.chars().zip(0..).map(member).collect();
-        let whole: Vec<CopyId> = members.iter().map(|member| member.id).filter(|id| !silent.contains(&id.0)).collect();
+        let caught_up: Vec<ReplicaId> = members.iter().map(|member| member.id).filter(|id| !unresponsive.contains(&id.0)).collect();
         let letter = |member: &Member| {
-            let letter = if member.votes { 'v' } else { 'f' };
+            let letter = if member.is_voter { 'v' } else { 'f' };
             if is_drained(member) { letter.to_ascii_uppercase() } else { letter }
         };
-        Ok(plan(&members, &whole, &members[0])?.iter().map(letter).collect())
+        Ok(plan_drain(&members, &caught_up, &members[0])?.iter().map(letter).collect())
     }
 
     #[test]
-    fn a_vote_goes_to_a_spare_node_or_stays() {
-        for (nodes, silent, after) in [
+    fn a_drained_voter_is_replaced_by_a_spare_or_keeps_its_vote() {
+        for (nodes, unresponsive, after) in [
             ("vvv", &[][..], "Vvv"),
             ("Vvv", &[], "Vvv"),
             ("vvvf", &[], "Fvvv"),
@@ -149,13 +149,13 @@ mod tests {
             ("vvvr", &[], "Vvvf"),
             ("fv", &[], "Fv"),
         ] {
-            assert_eq!(planned(nodes, silent).as_deref(), Ok(after), "{nodes}, unresponsive: {silent:?}");
+            assert_eq!(planned(nodes, unresponsive).as_deref(), Ok(after), "{nodes}, unresponsive: {unresponsive:?}");
         }
     }
 
     #[test]
     fn a_drain_that_would_stop_writes_is_refused_with_its_cause() {
-        for (nodes, silent, cause) in [
+        for (nodes, unresponsive, cause) in [
             ("v", &[][..], "fewer than three"),
             ("vf", &[], "fewer than three"),
             ("vv", &[], "fewer than three"),
@@ -164,8 +164,8 @@ mod tests {
             ("vvvf", &[2, 3], ": node 2 is unresponsive"),
             ("vvv", &[0], "node 0 is unresponsive"),
         ] {
-            let refused = planned(nodes, silent).unwrap_err();
-            assert!(refused.contains(cause), "{nodes}, unresponsive: {silent:?}: {refused}");
+            let refused = planned(nodes, unresponsive).unwrap_err();
+            assert!(refused.contains(cause), "{nodes}, unresponsive: {unresponsive:?}: {refused}");
         }
     }
 }

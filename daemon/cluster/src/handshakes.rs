@@ -16,10 +16,10 @@ const PENDING_MAX: usize = 64;
 const DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub struct Handshakes(Mutex<State>);
+pub struct Handshakes(Mutex<PendingHandshakes>);
 
 #[derive(Default)]
-struct State {
+struct PendingHandshakes {
     last_id: u64,
     pending: VecDeque<(u64, Instant, TcpStream)>,
 }
@@ -27,10 +27,10 @@ struct State {
 impl Handshakes {
     /// Registers a connection and closes overdue ones. The other nodes' health checks call this
     /// every second.
-    pub fn begin(&self, stream: &TcpStream) -> io::Result<u64> {
+    pub fn register(&self, stream: &TcpStream) -> io::Result<u64> {
         let (stream, mut state) = (stream.try_clone()?, self.0.lock());
-        while let Some((_, began, oldest)) = state.pending.front()
-            && (state.pending.len() >= PENDING_MAX || began.elapsed() > DEADLINE)
+        while let Some((_, started_at, oldest)) = state.pending.front()
+            && (state.pending.len() >= PENDING_MAX || started_at.elapsed() > DEADLINE)
         {
             let peer = oldest.peer_addr().map_or_else(|_| String::new(), |peer| peer.to_string());
             tracing::warn!(client.address = %peer, "closed a connection to the cluster port: its handshake is too slow");
@@ -45,7 +45,7 @@ impl Handshakes {
         Ok(id)
     }
 
-    pub fn end(&self, id: u64) {
+    pub fn unregister(&self, id: u64) {
         self.0.lock().pending.retain(|(other, ..)| *other != id);
     }
 }

@@ -5,81 +5,81 @@
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 
-use corering_engine::raft::Group as _;
+use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::net::connect;
 use serde_json::{Value, json};
 
-use super::about::About;
+use super::node_info::NodeInfo;
 use super::access::Protection;
-use super::book::CONNECT_TIMEOUT;
-use super::door::{NO_MEMBER, set_patience};
+use super::peers::CONNECT_TIMEOUT;
+use super::listener::{NOT_A_MEMBER, set_timeouts};
 use super::members;
 use super::node::Node;
-use super::removals::{Removals, is_proved};
-use super::secure::Fingerprint;
-use super::words::{self, Refusal, is_unknown_request};
+use super::removals::{Removals, has_valid_proof};
+use super::tls::Fingerprint;
+use super::protocol::{self, Refusal, is_unknown_request};
 
-fn message(node: &Node, to: &Fingerprint) -> Value {
-    let mut message = node.book.greeting(to);
+fn health_message(node: &Node, to: &Fingerprint) -> Value {
+    let mut message = node.peers.greeting(to);
     message["want"] = "health".into();
-    message["removals"] = node.book.removals().to_json();
-    message["others"] = node.book.others().iter().map(|(_, about)| about.to_json()).collect();
-    message["refuses_writes"] = node.book.access.service().is_some_and(|service| service.refuses_writes()).into();
+    message["removals"] = node.peers.removals().to_json();
+    message["others"] = node.peers.others().iter().map(|(_, info)| info.to_json()).collect();
+    message["refuses_writes"] = node.peers.access.service().is_some_and(|service| service.refuses_writes()).into();
     message
 }
 
-fn note_message(node: &Node, from: &Fingerprint, message: &Value) {
-    let book = &node.book;
-    book.note_greeting(from, message);
-    book.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
-    let seen = message["others"].as_array().into_iter().flatten().filter_map(About::from_json);
-    let known = book.others();
-    for seen in seen.filter(|seen| known.iter().any(|(_, it)| it.key == seen.key && it.nodes != seen.nodes)) {
-        book.update_peer(&seen.key, |peer| peer.hint = Some(seen.nodes.clone()));
+fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
+    let peers = &node.peers;
+    peers.record_greeting(from, message);
+    peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
+    let seen = message["others"].as_array().into_iter().flatten().filter_map(NodeInfo::from_json);
+    let known = peers.others();
+    for seen in seen.filter(|seen| known.iter().any(|(_, listed)| listed.key == seen.key && listed.cluster_address != seen.cluster_address)) {
+        peers.update_peer(&seen.key, |peer| peer.address_hint = Some(seen.cluster_address.clone()));
     }
     let removals = Removals::from_json(&message["removals"]);
-    if let Err(failure) = book.update_identity(|identity| identity.removals.merge(removals)) {
+    if let Err(failure) = peers.update_identity(|identity| identity.removals.merge(removals)) {
         tracing::warn!("cannot save the list of removed nodes: {failure}");
     }
 }
 
 /// Returns the reply to a health check from the node with this key.
-pub(super) fn answer(node: &Node, key: &Fingerprint, request: &Value) -> Value {
+pub(super) fn handle_check(node: &Node, key: &Fingerprint, request: &Value) -> Value {
     if was_removed(node, key, request) {
         return json!({ "removed": true });
     }
-    if !node.book.trusts(key, request) {
-        return Refusal::Wait(NO_MEMBER.to_owned()).to_json();
+    if !node.peers.trusts(key, request) {
+        return Refusal::Wait(NOT_A_MEMBER.to_owned()).to_json();
     }
-    note_message(node, key, request);
+    record_message(node, key, request);
     // The request itself may have reported the removal.
-    if node.book.removals().contains(key) { json!({ "removed": true }) } else { message(node, key) }
+    if node.peers.removals().contains(key) { json!({ "removed": true }) } else { health_message(node, key) }
 }
 
 /// A leader of an older release records no removals. So a confirmed leader also checks its member
 /// list.
 fn was_removed(node: &Node, key: &Fingerprint, request: &Value) -> bool {
-    let book = &node.book;
-    book.removals().contains(key)
-        || book.with_key(key).is_none()
-            && is_proved(&request["proofs"], &book.first_secret, [key, &book.secure.fingerprint])
+    let peers = &node.peers;
+    peers.removals().contains(key)
+        || peers.node_id_by_key(key).is_none()
+            && has_valid_proof(&request["proofs"], &peers.first_secret, [key, &peers.tls.fingerprint])
             && members::await_committed(&*node.group).is_ok_and(|status| !members::has_key(&status, key))
 }
 
 /// Checks one node and records the result.
-pub(super) fn check(node: &Node, other: &About) {
-    let mut checked = exchange(node, &other.nodes, &other.key);
-    if checked.is_err()
-        && let Some(hint) = node.book.peer(&other.key).hint.filter(|hint| *hint != other.nodes)
+pub(super) fn check(node: &Node, other: &NodeInfo) {
+    let mut result = exchange(node, &other.cluster_address, &other.key);
+    if result.is_err()
+        && let Some(hint) = node.peers.peer(&other.key).address_hint.filter(|hint| *hint != other.cluster_address)
     {
-        checked = exchange(node, &hint, &other.key).or(checked);
+        result = exchange(node, &hint, &other.key).or(result);
     }
-    node.book.update_peer(&other.key, |peer| peer.unreachable = checked.err().map(|error| cause(&error)));
+    node.peers.update_peer(&other.key, |peer| peer.unreachable = result.err().map(|error| describe_failure(&error)));
     if needs_probe(node, &other.key) {
         let term = node.group.status().term;
-        if let Some(protection) = probe_client_port(&other.clients) {
-            node.book
-                .update_peer(&other.key, |peer| (peer.protection, peer.probed_in) = (Some(protection), Some(term)));
+        if let Some(protection) = probe_client_port(&other.client_address) {
+            node.peers
+                .update_peer(&other.key, |peer| (peer.protection, peer.probed_term) = (Some(protection), Some(term)));
         }
     }
 }
@@ -87,7 +87,7 @@ pub(super) fn check(node: &Node, other: &About) {
 /// Checks all other nodes in parallel and waits for the results.
 pub(super) fn check_all(node: &Node) {
     std::thread::scope(|scope| {
-        for (_, other) in node.book.others() {
+        for (_, other) in node.peers.others() {
             // If the thread cannot be started, the periodic check covers this node.
             let _ = std::thread::Builder::new().spawn_scoped(scope, move || check(node, &other));
         }
@@ -95,22 +95,22 @@ pub(super) fn check_all(node: &Node) {
 }
 
 fn exchange(node: &Node, address: &str, key: &Fingerprint) -> io::Result<()> {
-    let mut stream = node.book.open(address, key, CONNECT_TIMEOUT)?;
-    let request = message(node, key);
+    let mut stream = node.peers.connect(address, key, CONNECT_TIMEOUT)?;
+    let request = health_message(node, key);
     // The node may have been removed during the handshake, and must not get the new secret.
-    if node.book.removals().contains(key) {
+    if node.peers.removals().contains(key) {
         return Ok(());
     }
-    match words::ask(&mut stream, &request) {
+    match protocol::call(&mut stream, &request) {
         Ok(reply) if reply["removed"] == true => node.stop_as_removed(),
-        Ok(reply) => note_message(node, key, &reply),
-        Err(error) if is_unknown_request(&error) => node.book.update_peer(key, |peer| peer.is_legacy = true),
+        Ok(reply) => record_message(node, key, &reply),
+        Err(error) if is_unknown_request(&error) => node.peers.update_peer(key, |peer| peer.is_legacy = true),
         Err(error) => return Err(error),
     }
     Ok(())
 }
 
-fn cause(error: &io::Error) -> String {
+fn describe_failure(error: &io::Error) -> String {
     match error.kind() {
         // A socket timeout, as opposed to a `wait` reply from the peer.
         ErrorKind::WouldBlock if error.raw_os_error().is_some() => {
@@ -125,33 +125,33 @@ fn cause(error: &io::Error) -> String {
 /// Finds out which member is at `address`. This lets nodes find each other after all of them have
 /// moved.
 pub(super) fn check_seed(node: &Node, address: &str) {
-    let meet = || {
+    let handshake = || {
         let stream = connect(address, CONNECT_TIMEOUT)?;
-        set_patience(&stream, Some(CONNECT_TIMEOUT))?;
-        node.book.secure.meet(stream)
+        set_timeouts(&stream, Some(CONNECT_TIMEOUT))?;
+        node.peers.tls.connect_any(stream)
     };
-    if let Ok((_, key)) = meet()
-        && node.book.with_key(&key).is_some()
+    if let Ok((_, key)) = handshake()
+        && node.peers.node_id_by_key(&key).is_some()
     {
-        node.book.update_peer(&key, |peer| peer.hint = Some(address.to_owned()));
+        node.peers.update_peer(&key, |peer| peer.address_hint = Some(address.to_owned()));
     }
 }
 
 /// Whether this key belongs to a legacy leader whose protection matters here and is unknown for
 /// this term.
 pub(super) fn needs_probe(node: &Node, key: &Fingerprint) -> bool {
-    let (peer, status) = (node.book.peer(key), node.group.status());
+    let (peer, status) = (node.peers.peer(key), node.group.status());
     peer.is_legacy
-        && peer.probed_in != Some(status.term)
-        && members::leader(&status).and_then(About::of).is_some_and(|leader| leader.key == *key)
-        && Protection::default().shortfall(node.book.access.get().protection()).is_some()
+        && peer.probed_term != Some(status.term)
+        && members::leader(&status).and_then(NodeInfo::from_member).is_some_and(|leader| leader.key == *key)
+        && Protection::default().shortfall(node.peers.access.get().protection()).is_some()
 }
 
 /// Infers a legacy leader's protection from its reply to a plain `PING`. Protection that the reply
 /// cannot show is assumed to be present.
 fn probe_client_port(address: &str) -> Option<Protection> {
     let mut stream = connect(address, CONNECT_TIMEOUT).ok()?;
-    set_patience(&stream, Some(CONNECT_TIMEOUT)).ok()?;
+    set_timeouts(&stream, Some(CONNECT_TIMEOUT)).ok()?;
     stream.write_all(b"*1\r\n$4\r\nPING\r\n").ok()?;
     let mut reply = String::new();
     BufReader::new(stream.take(1024)).read_line(&mut reply).ok()?;

@@ -15,22 +15,22 @@ use corering_exec::exit;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
-use super::about::About;
+use super::node_info::NodeInfo;
 use super::removals::Removals;
-use super::secure::Secure;
+use super::tls::NodeTls;
 
 pub type Secret = [u8; 32];
 
 #[derive(Clone, PartialEq, Eq)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// The private key, as PKCS #8.
     pub key: Vec<u8>,
     /// Shared by all nodes of the cluster. It signs invitations until the first removal.
     pub secret: Secret,
     /// Nodes from which this one can request a snapshot. Empty until the node is admitted.
-    pub peers: Vec<About>,
+    pub peers: Vec<NodeInfo>,
     /// The local replica is unusable and must be rebuilt.
-    pub is_left_behind: bool,
+    pub needs_rebuild: bool,
     pub removals: Removals,
     /// This node was notified of its removal from the cluster.
     pub is_removed: bool,
@@ -46,7 +46,7 @@ pub fn unhex(text: &str) -> Option<Vec<u8>> {
     pairs.map(|pair| if let [a, b] = pair { Some((digit(a)? << 4 | digit(b)?) as u8) } else { None }).collect()
 }
 
-pub fn random<const N: usize>() -> [u8; N] {
+pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     rand::fill(&mut bytes).expect("the kernel's random source cannot fail after boot");
     bytes
@@ -58,21 +58,21 @@ pub fn new_key() -> io::Result<Vec<u8>> {
     key.map(|key| key.as_ref().to_vec()).map_err(|_| io::Error::other("cannot generate a node key"))
 }
 
-impl Identity {
+impl NodeIdentity {
     /// Loads the directory's identity. Creates and saves one if there is none.
-    pub fn of(dir: &Path) -> Result<Identity, Failure> {
+    pub fn load_or_create(dir: &Path) -> Result<NodeIdentity, Failure> {
         let path = dir.join(NODE_FILE);
         let failed = |error: io::Error| Failure::new(exit::DISK, format!("{}: {error}", path.display()));
         match std::fs::read(&path) {
-            Ok(bytes) => Identity::parse(&bytes)
+            Ok(bytes) => NodeIdentity::parse(&bytes)
                 .ok_or_else(|| Failure::new(exit::DAMAGED, format!("{} does not contain a valid node key", path.display()))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let key = new_key().map_err(failed)?;
-                let identity = Identity {
+                let identity = NodeIdentity {
                     key,
-                    secret: random(),
+                    secret: random_bytes(),
                     peers: Vec::new(),
-                    is_left_behind: false,
+                    needs_rebuild: false,
                     removals: Removals::default(),
                     is_removed: false,
                 };
@@ -84,34 +84,34 @@ impl Identity {
     }
 
     /// The TLS configuration for connections between nodes.
-    pub fn secure(&self) -> Result<Secure, Failure> {
-        Secure::new(&self.key).map_err(|error| Failure::new(exit::DAMAGED, format!("invalid node key: {error}")))
+    pub fn tls(&self) -> Result<NodeTls, Failure> {
+        NodeTls::new(&self.key).map_err(|error| Failure::new(exit::DAMAGED, format!("invalid node key: {error}")))
     }
 
-    fn parse(bytes: &[u8]) -> Option<Identity> {
+    fn parse(bytes: &[u8]) -> Option<NodeIdentity> {
         let value: Value = serde_json::from_slice(bytes).ok()?;
         let field = |name: &str| unhex(value.get(name)?.as_str()?);
-        let peers = value.get("peers")?.as_array()?.iter().map(About::from_json).collect::<Option<_>>()?;
-        let is_left_behind = value.get("is_left_behind")?.as_bool()?;
+        let peers = value.get("peers")?.as_array()?.iter().map(NodeInfo::from_json).collect::<Option<_>>()?;
+        let needs_rebuild = value.get("is_left_behind")?.as_bool()?;
         let (removals, is_removed) = (Removals::from_json(&value["removals"]), value["is_removed"] == true);
-        Some(Identity {
+        Some(NodeIdentity {
             key: field("key")?,
             secret: field("secret")?.try_into().ok()?,
             peers,
-            is_left_behind,
+            needs_rebuild,
             removals,
             is_removed,
         })
     }
 
     pub fn save(&self, dir: &Path) -> Result<(), Failure> {
-        let (path, new) = (dir.join(NODE_FILE), dir.join(format!("{NODE_FILE}.new")));
-        let peers: Vec<Value> = self.peers.iter().map(About::to_json).collect();
+        let (path, temporary) = (dir.join(NODE_FILE), dir.join(format!("{NODE_FILE}.new")));
+        let peers: Vec<Value> = self.peers.iter().map(NodeInfo::to_json).collect();
         let text = json!({
             "key": hex(&self.key),
             "secret": hex(&self.secret),
             "peers": peers,
-            "is_left_behind": self.is_left_behind,
+            "is_left_behind": self.needs_rebuild,
             "removals": self.removals.to_json(),
             "is_removed": self.is_removed,
         })
@@ -119,10 +119,10 @@ impl Identity {
         let write = || {
             std::fs::create_dir_all(dir)?;
             let mut options = std::fs::OpenOptions::new();
-            let mut file = options.create(true).truncate(true).write(true).mode(0o600).open(&new)?;
+            let mut file = options.create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
-            std::fs::rename(&new, &path)?;
+            std::fs::rename(&temporary, &path)?;
             std::fs::File::open(dir)?.sync_all()
         };
         write().map_err(|error| Failure::new(exit::DISK, format!("{}: {error}", path.display())))
@@ -136,19 +136,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_one_key_for_ever_and_keeps_it_to_itself() {
+    fn the_node_key_is_persistent_and_private() {
         let dir = tempfile::tempdir().unwrap();
-        let made = Identity::of(dir.path()).unwrap();
-        let found = Identity::of(dir.path()).unwrap();
-        assert_eq!((made.key, made.secret), (found.key, found.secret));
+        let created = NodeIdentity::load_or_create(dir.path()).unwrap();
+        let loaded = NodeIdentity::load_or_create(dir.path()).unwrap();
+        assert_eq!((created.key, created.secret), (loaded.key, loaded.secret));
         let path = dir.path().join(NODE_FILE);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::write(&path, "{}").unwrap();
-        assert_eq!(Identity::of(dir.path()).err().map(|failure| failure.status), Some(exit::DAMAGED));
+        assert_eq!(NodeIdentity::load_or_create(dir.path()).err().map(|failure| failure.status), Some(exit::DAMAGED));
     }
 
     #[test]
-    fn bytes_as_text() {
+    fn hex_encodes_and_decodes() {
         assert_eq!(hex(&[0, 0xa7, 255]), "00a7ff");
         assert_eq!(unhex("00a7FF"), Some(vec![0, 0xa7, 255]));
         assert_eq!([unhex("0"), unhex("0g"), unhex("é")], [None, None, None]);

@@ -14,10 +14,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use aws_lc_rs::{constant_time, hmac};
 
 use super::identity::{Secret, hex, unhex};
-use super::secure::Fingerprint;
+use super::tls::Fingerprint;
 
 /// How long an invitation is valid.
-pub(super) const GOOD_FOR: Duration = Duration::from_secs(3600);
+pub(super) const VALIDITY: Duration = Duration::from_secs(3600);
 const KEY_LEN: usize = 16;
 const LEN: usize = 40;
 
@@ -35,18 +35,18 @@ pub(super) fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 
-fn seal(secret: &Secret, until: [u8; 8]) -> [u8; 16] {
+fn ticket_mac(secret: &Secret, expiry: [u8; 8]) -> [u8; 16] {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
-    let tag = hmac::sign(&key, &[b"invitation".as_slice(), &until].concat());
-    let mut seal = [0; 16];
-    seal.copy_from_slice(&tag.as_ref()[..16]);
-    seal
+    let tag = hmac::sign(&key, &[b"invitation".as_slice(), &expiry].concat());
+    let mut mac = [0; 16];
+    mac.copy_from_slice(&tag.as_ref()[..16]);
+    mac
 }
 
 /// Creates a ticket to present to a cluster node. Nodes that have the secret create their own.
 pub fn ticket(secret: &Secret) -> String {
-    let until = (now_s() + GOOD_FOR.as_secs()).to_le_bytes();
-    hex(&until) + &hex(&seal(secret, until))
+    let expiry = (now_s() + VALIDITY.as_secs()).to_le_bytes();
+    hex(&expiry) + &hex(&ticket_mac(secret, expiry))
 }
 
 /// Creates the text of an invitation from the node at `address`.
@@ -55,10 +55,10 @@ pub fn invite(address: &str, key: &Fingerprint, secret: &Secret) -> String {
 }
 
 /// Whether the ticket belongs to this cluster and has not expired.
-pub fn is_good(ticket: &str, secret: &Secret) -> bool {
+pub fn is_valid_ticket(ticket: &str, secret: &Secret) -> bool {
     let Some(bytes) = unhex(ticket).filter(|bytes| bytes.len() == LEN - KEY_LEN) else { return false };
-    let Some((until, shown)) = bytes.split_first_chunk::<8>() else { return false };
-    constant_time::verify_slices_are_equal(shown, &seal(secret, *until)).is_ok() && now_s() < u64::from_le_bytes(*until)
+    let Some((expiry, presented)) = bytes.split_first_chunk::<8>() else { return false };
+    constant_time::verify_slices_are_equal(presented, &ticket_mac(secret, *expiry)).is_ok() && now_s() < u64::from_le_bytes(*expiry)
 }
 
 /// Whether `text` has the form `host:port`.
@@ -82,16 +82,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_invitation_is_good_for_its_cluster_and_its_hour() {
+    fn an_invitation_is_valid_only_for_its_cluster_and_one_hour() {
         let (key, secret) = ([3; 32], [4; 32]);
         let text = invite("10.0.0.1:16380", &key, &secret);
         let invitation = Invitation::parse(&text).unwrap();
         assert_eq!((invitation.address.as_str(), invitation.key), ("10.0.0.1:16380", [3; 16]));
-        assert!(is_good(&invitation.ticket, &secret));
-        assert!(!is_good(&invitation.ticket, &[5; 32]));
-        assert!(!is_good("", &secret));
+        assert!(is_valid_ticket(&invitation.ticket, &secret));
+        assert!(!is_valid_ticket(&invitation.ticket, &[5; 32]));
+        assert!(!is_valid_ticket("", &secret));
         let past = (now_s() - 1).to_le_bytes();
-        assert!(!is_good(&format!("{}{}", hex(&past), hex(&seal(&secret, past))), &secret));
+        assert!(!is_valid_ticket(&format!("{}{}", hex(&past), hex(&ticket_mac(&secret, past))), &secret));
         for wrong in ["", "10.0.0.1:16380", "10.0.0.1/00", "a:x/00", &text[1..text.len() - 1]] {
             assert_eq!(Invitation::parse(wrong), None, "{wrong}");
         }

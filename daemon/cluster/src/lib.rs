@@ -8,16 +8,16 @@
 
 #![deny(unsafe_code)]
 
-pub mod about;
+pub mod node_info;
 pub mod access;
-pub mod bell;
-pub mod book;
+pub mod notifier;
+pub mod peers;
 pub mod chaos;
 mod chunks;
 pub mod control;
-pub mod door;
+pub mod listener;
 pub mod drain;
-pub mod hand_over;
+pub mod leadership_transfer;
 mod handshakes;
 mod health;
 pub mod identity;
@@ -26,12 +26,12 @@ pub mod join;
 pub mod members;
 pub mod monitor;
 pub mod node;
-pub mod orders;
+pub mod operator;
 mod removals;
 mod remove;
-mod secure;
+mod tls;
 pub mod shared_secret;
 mod shutdown;
 pub mod status;
 pub mod transfer;
-mod words;
+mod protocol;

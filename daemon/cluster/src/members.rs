@@ -6,64 +6,64 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use corering_engine::raft::{CopyId, Group, Index, Member, Members, Place, Refused, Status};
+use corering_engine::raft::{ReplicaId, RaftGroup, LogIndex, Member, Members, LogId, RaftError, RaftStatus};
 use corering_engine::runtime::peers::NodeId;
 
-use super::about::{About, is_drained};
+use super::node_info::{NodeInfo, is_drained};
 use super::node::Node;
-use super::secure::Fingerprint;
-use super::words::Refusal;
-use crate::status::{ClusterReport, Does, NodeReport, TransferReport};
+use super::tls::Fingerprint;
+use super::protocol::Refusal;
+use crate::status::{ClusterReport, NodeRole, NodeReport, TransferReport};
 
 /// A node counts as unresponsive after this time without contact.
-const SILENT: Duration = Duration::from_secs(2);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
 /// A membership change takes a round trip and two writes.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum time that nodes get to show that they are caught up, however short `failover` is.
-const ANSWER_MIN: Duration = Duration::from_secs(1);
-const LOOK: Duration = Duration::from_millis(5);
+const ACK_WAIT_MIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The last entry that a replica has acknowledged to the leader.
-pub fn matched(status: &Status, id: CopyId) -> Option<Index> {
-    status.behind.iter().find(|(copy, _)| *copy == id).map(|(_, matched)| *matched)
+pub fn match_index(status: &RaftStatus, id: ReplicaId) -> Option<LogIndex> {
+    status.match_indexes.iter().find(|(replica, _)| *replica == id).map(|(_, match_index)| *match_index)
 }
 
 /// The time since the leader last heard from a replica.
-pub fn silent(status: &Status, id: CopyId) -> Option<Duration> {
-    status.silent.iter().find(|(copy, _)| *copy == id).map(|(_, time)| *time)
+pub fn since_last_contact(status: &RaftStatus, id: ReplicaId) -> Option<Duration> {
+    status.since_last_contact.iter().find(|(replica, _)| *replica == id).map(|(_, time)| *time)
 }
 
 /// The leader, as far as this node knows.
-pub fn leader(status: &Status) -> Option<&Member> {
+pub fn leader(status: &RaftStatus) -> Option<&Member> {
     status.members.iter().find(|member| Some(member.id) == status.leader)
 }
 
 /// This node's entry. A node that has just joined has none yet.
-pub fn own(status: &Status) -> Option<&Member> {
+pub fn own_member(status: &RaftStatus) -> Option<&Member> {
     status.members.iter().find(|member| member.id == status.id)
 }
 
-pub fn has_key(status: &Status, key: &Fingerprint) -> bool {
-    status.members.iter().filter_map(About::of).any(|about| about.key == *key)
+pub fn has_key(status: &RaftStatus, key: &Fingerprint) -> bool {
+    status.members.iter().filter_map(NodeInfo::from_member).any(|info| info.key == *key)
 }
 
 /// Waits until a quorum has confirmed this leader and its member list is committed. Returns the
 /// status.
-pub fn await_committed(group: &dyn Group) -> Result<Status, String> {
-    let (until, first) = (Instant::now() + PATIENCE, group.status());
+pub fn await_committed(group: &dyn RaftGroup) -> Result<RaftStatus, String> {
+    let (deadline, initial) = (Instant::now() + CHANGE_TIMEOUT, group.status());
     // A change of voters takes two entries. The second is appended when the first is committed.
     for _ in 0..2 {
-        let last = group.status().log.1;
-        futures_lite::future::block_on(group.ask(first.term)).map_err(|refused| refused.to_string())?;
-        while group.status().agreed < last {
-            if Instant::now() > until {
+        let last = group.status().log_range.1;
+        futures_lite::future::block_on(group.read_index(initial.term)).map_err(|error| error.to_string())?;
+        while group.status().commit_index < last {
+            if Instant::now() > deadline {
                 return Err("the member list is not committed yet".to_owned());
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     let status = group.status();
-    let is_same = status.term == first.term && status.members == first.members;
+    let is_same = status.term == initial.term && status.members == initial.members;
     if is_same { Ok(status) } else { Err("the leader or the membership has just changed".to_owned()) }
 }
 
@@ -72,63 +72,63 @@ pub fn await_committed(group: &dyn Group) -> Result<Status, String> {
 ///
 /// Waits for all of them, for at most one failover timeout. An earlier response is not enough,
 /// because that node may have just been stopped.
-pub fn whole(node: &Node) -> Result<(Status, Vec<CopyId>), Refusal> {
-    let (began, first) = (Instant::now(), node.group.status());
+pub fn await_caught_up(node: &Node) -> Result<(RaftStatus, Vec<ReplicaId>), Refusal> {
+    let (started_at, initial) = (Instant::now(), node.group.status());
     // The read index request sends a heartbeat immediately. The responses show up in the status.
-    drop(node.group.ask(first.term));
+    drop(node.group.read_index(initial.term));
     loop {
-        let (waited, status) = (began.elapsed(), node.group.status());
-        let (is_late, is_agreed) = (waited > ANSWER_MIN.max(node.failover), status.agreed >= first.log.1);
-        if status.term != first.term || status.leader != Some(status.id) || is_late && !is_agreed {
+        let (waited, status) = (started_at.elapsed(), node.group.status());
+        let (timed_out, is_committed) = (waited > ACK_WAIT_MIN.max(node.failover), status.commit_index >= initial.log_range.1);
+        if status.term != initial.term || status.leader != Some(status.id) || timed_out && !is_committed {
             return Err(Refusal::Wait("this node is no longer the leader".to_owned()));
         }
-        let has_all =
-            |id| silent(&status, id).is_some_and(|time| time < waited) && matched(&status, id) >= Some(first.log.1);
+        let is_caught_up =
+            |id| since_last_contact(&status, id).is_some_and(|time| time < waited) && match_index(&status, id) >= Some(initial.log_range.1);
         let ids = status.members.iter().map(|member| member.id);
-        let whole: Vec<CopyId> = ids.filter(|id| *id == status.id || has_all(*id)).collect();
-        if is_late || is_agreed && whole.len() == status.members.len() {
-            return Ok((status, whole));
+        let caught_up: Vec<ReplicaId> = ids.filter(|id| *id == status.id || is_caught_up(*id)).collect();
+        if timed_out || is_committed && caught_up.len() == status.members.len() {
+            return Ok((status, caught_up));
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Proposes a membership change and waits until it is committed.
-pub fn change(group: &dyn Group, change: impl Fn(&Status) -> Result<Members, String>) -> Result<Status, String> {
-    let until = Instant::now() + PATIENCE;
-    let wait = |why: &str| {
-        std::thread::sleep(LOOK);
-        if Instant::now() < until { Ok(()) } else { Err(why.to_owned()) }
+pub fn change_members(group: &dyn RaftGroup, compute_next: impl Fn(&RaftStatus) -> Result<Members, String>) -> Result<RaftStatus, String> {
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    let wait = |reason: &str| {
+        std::thread::sleep(POLL_INTERVAL);
+        if Instant::now() < deadline { Ok(()) } else { Err(reason.to_owned()) }
     };
-    let place: Place = loop {
+    let log_id: LogId = loop {
         let status = group.status();
-        match group.change(&status, change(&status)?) {
-            Ok(place) => break place,
-            Err(Refused::Members { why }) => wait(why)?,
-            Err(Refused::Full | Refused::HandingOver) => wait("the cluster is busy")?,
-            Err(refused @ Refused::NotLeading { .. }) => return Err(refused.to_string()),
+        match group.change_members(&status, compute_next(&status)?) {
+            Ok(log_id) => break log_id,
+            Err(RaftError::InvalidMembership { reason }) => wait(reason)?,
+            Err(RaftError::TooManyUncommitted | RaftError::TransferInProgress) => wait("the cluster is busy")?,
+            Err(error @ RaftError::NotLeader { .. }) => return Err(error.to_string()),
         }
     };
     loop {
         let status = group.status();
-        if status.term != place.term {
+        if status.term != log_id.term {
             return Err("the leader has changed; the outcome of the membership change is unknown".to_owned());
         }
-        if status.agreed >= place.index {
+        if status.commit_index >= log_id.index {
             return Ok(status);
         }
         wait("the membership change is not committed yet; a quorum may still commit it")?;
     }
 }
 
-pub fn find<'a>(status: &'a Status, name: &str) -> Result<&'a Member, String> {
-    let is_meant = |member: &&Member| {
-        let about = About::of(member);
-        let address = about.as_ref().map_or("", |about| about.clients.as_str());
+pub fn find<'a>(status: &'a RaftStatus, name: &str) -> Result<&'a Member, String> {
+    let matches_name = |member: &&Member| {
+        let info = NodeInfo::from_member(member);
+        let address = info.as_ref().map_or("", |info| info.client_address.as_str());
         let host = address.rsplit_once(':').map_or("", |(host, _)| host);
-        member.node.0.to_string() == name || address == name || host == name || long_id(member.id) == name
+        member.node.0.to_string() == name || address == name || host == name || redis_node_id(member.id) == name
     };
-    let mut found = status.members.iter().filter(is_meant);
+    let mut found = status.members.iter().filter(matches_name);
     match (found.next(), found.next()) {
         (Some(member), None) => Ok(member),
         (None, _) => Err(format!("unknown node {name}: specify its number or address")),
@@ -137,38 +137,38 @@ pub fn find<'a>(status: &'a Status, name: &str) -> Result<&'a Member, String> {
 }
 
 /// Replaces a node's metadata in the member list, for example after it moved or its drain ended.
-pub fn move_to(group: &dyn Group, about: &About) -> Result<(), String> {
-    let moved = |member: &Member| {
-        let is_it = About::of(member).is_some_and(|before| before.key == about.key);
-        if is_it { Member { about: about.to_bytes().into(), ..member.clone() } } else { member.clone() }
+pub fn update_node_info(group: &dyn RaftGroup, info: &NodeInfo) -> Result<(), String> {
+    let updated = |member: &Member| {
+        let is_target = NodeInfo::from_member(member).is_some_and(|before| before.key == info.key);
+        if is_target { Member { metadata: info.to_bytes().into(), ..member.clone() } } else { member.clone() }
     };
-    change(group, |status| Ok(status.members.iter().map(moved).collect())).map(drop)
+    change_members(group, |status| Ok(status.members.iter().map(updated).collect())).map(drop)
 }
 
-fn long_id(id: CopyId) -> String {
+fn redis_node_id(id: ReplicaId) -> String {
     format!("{:040x}", id.0)
 }
 
-pub fn report(status: &Status, transfers: Vec<TransferReport>) -> ClusterReport {
-    let last = status.log.1;
+pub fn report(status: &RaftStatus, transfers: Vec<TransferReport>) -> ClusterReport {
+    let last = status.log_range.1;
     let nodes = status.members.iter().map(|member| {
-        let About { clients, nodes, version, .. } = About::of(member).unwrap_or_default();
-        let does = match member.votes {
-            _ if Some(member.id) == status.leader => Does::Leads,
-            true => Does::Votes,
-            false => Does::Follows,
+        let NodeInfo { client_address, cluster_address, version, .. } = NodeInfo::from_member(member).unwrap_or_default();
+        let role = match member.is_voter {
+            _ if Some(member.id) == status.leader => NodeRole::Leader,
+            true => NodeRole::Voter,
+            false => NodeRole::Learner,
         };
-        let is_silent = is_silent(status, member);
-        let behind = if member.id == status.id { Some(last) } else { matched(status, member.id) };
-        let behind = behind.filter(|index| *index > Index::ZERO && !is_silent);
+        let is_unresponsive = is_unresponsive(status, member);
+        let acked = if member.id == status.id { Some(last) } else { match_index(status, member.id) };
+        let acked = acked.filter(|index| *index > LogIndex::ZERO && !is_unresponsive);
         NodeReport {
-            id: long_id(member.id),
+            id: redis_node_id(member.id),
             number: member.node.0,
-            address: clients,
-            nodes_address: nodes,
+            address: client_address,
+            cluster_address,
             version,
-            does,
-            behind: behind.map(|index| last.0.saturating_sub(index.0)),
+            role,
+            lag_entries: acked.map(|index| last.0.saturating_sub(index.0)),
         }
     });
     let mut nodes: Vec<NodeReport> = nodes.collect();
@@ -176,10 +176,10 @@ pub fn report(status: &Status, transfers: Vec<TransferReport>) -> ClusterReport 
     let drained = status.members.iter().filter(|member| is_drained(member));
     let drained: String = drained.map(|member| format!("node {} is drained; ", member.node)).collect();
     ClusterReport {
-        own_id: long_id(status.id),
+        own_id: redis_node_id(status.id),
         term: status.term.0,
-        last: last.0,
-        agreed: status.agreed.0,
+        last_index: last.0,
+        commit_index: status.commit_index.0,
         nodes,
         advice: drained + &advice(status, transfers.len()),
         transfers,
@@ -188,52 +188,52 @@ pub fn report(status: &Status, transfers: Vec<TransferReport>) -> ClusterReport 
     }
 }
 
-pub fn is_silent(status: &Status, member: &Member) -> bool {
-    silent(status, member.id).is_some_and(|time| time > SILENT)
+pub fn is_unresponsive(status: &RaftStatus, member: &Member) -> bool {
+    since_last_contact(status, member.id).is_some_and(|time| time > UNRESPONSIVE_AFTER)
 }
 
 /// Marks a node that refuses connections as unresponsive immediately.
-pub fn mark_silent(status: &mut Status, node: NodeId) {
+pub fn mark_unresponsive(status: &mut RaftStatus, node: NodeId) {
     for member in status.members.iter().filter(|member| member.node == node) {
-        status.silent.retain(|(id, _)| *id != member.id);
-        status.silent.push((member.id, 2 * SILENT));
+        status.since_last_contact.retain(|(id, _)| *id != member.id);
+        status.since_last_contact.push((member.id, 2 * UNRESPONSIVE_AFTER));
     }
 }
 
 /// Describes the quorum that an election needs.
-pub fn quorum(status: &Status) -> String {
-    let voters = status.members.iter().filter(|member| member.votes).count();
+pub fn describe_quorum(status: &RaftStatus) -> String {
+    let voters = status.members.iter().filter(|member| member.is_voter).count();
     format!("{} of the {voters} voters must reach each other", voters / 2 + 1)
 }
 
-fn advice(status: &Status, transfers: usize) -> String {
+fn advice(status: &RaftStatus, transfers: usize) -> String {
     match leader(status) {
-        None => return format!("no leader: {}; this node's log ends at entry {}", quorum(status), status.log.1),
+        None => return format!("no leader: {}; this node's log ends at entry {}", describe_quorum(status), status.log_range.1),
         Some(leader) if leader.id != status.id => {
             return format!("this is a follower's view: only the leader, node {}, knows the replication lag of each node", leader.node);
         }
         Some(_) => {}
     }
-    let voters = status.members.iter().filter(|member| member.votes).count();
-    let silent = status.members.iter().filter(|member| member.votes && is_silent(status, member)).count();
+    let voters = status.members.iter().filter(|member| member.is_voter).count();
+    let unresponsive = status.members.iter().filter(|member| member.is_voter && is_unresponsive(status, member)).count();
     match (voters, status.members.len()) {
         (1, _) if transfers > 0 => "one voter; learners are promoted once two of them have received their snapshot".to_owned(),
         (1, 1) => "one node: invite two more to tolerate the failure of any node".to_owned(),
         (1, _) => "one voter: writes stop if it fails; with three nodes, any one can fail".to_owned(),
         (2, _) => "two voters: writes stop if either fails; with three nodes, any one can fail".to_owned(),
-        (voters, _) if silent > 0 => match ((voters - 1) / 2).saturating_sub(silent) {
+        (voters, _) if unresponsive > 0 => match ((voters - 1) / 2).saturating_sub(unresponsive) {
             0 => "a voter is unresponsive: writes stop if another one fails".to_owned(),
-            more => format!("{silent} of {voters} voters unresponsive; {more} more can fail without loss of quorum"),
+            more => format!("{unresponsive} of {voters} voters unresponsive; {more} more can fail without loss of quorum"),
         },
         (voters, _) => format!("{} of {voters} voters can fail without loss of quorum", (voters - 1) / 2),
     }
 }
 
 /// Whether a trusted node has this address.
-pub fn has_address(status: &Status, ip: IpAddr, is_trusted: impl Fn(&About) -> bool) -> bool {
+pub fn has_address(status: &RaftStatus, ip: IpAddr, is_trusted: impl Fn(&NodeInfo) -> bool) -> bool {
     let is_at = |member: &Member| {
-        let about = About::of(member).filter(&is_trusted)?;
-        let (host, _) = about.clients.rsplit_once(':')?;
+        let info = NodeInfo::from_member(member).filter(&is_trusted)?;
+        let (host, _) = info.client_address.rsplit_once(':')?;
         Some(host.trim_matches(['[', ']']).parse::<IpAddr>().ok()? == ip.to_canonical())
     };
     status.members.iter().any(|member| is_at(member) == Some(true))
@@ -245,52 +245,52 @@ mod tests {
 
     use super::*;
 
-    fn status(members: &[(u64, bool, u64)]) -> Status {
+    fn status(members: &[(u64, bool, u64)]) -> RaftStatus {
         let member = |(id, votes, _): &(u64, bool, u64)| Member {
-            id: CopyId(*id),
+            id: ReplicaId(*id),
             node: NodeId(*id as u16),
-            votes: *votes,
-            about: About {
-                clients: format!("10.0.0.{id}:6380"),
-                nodes: format!("10.0.0.{id}:16380"),
-                ..About::default()
+            is_voter: *votes,
+            metadata: NodeInfo {
+                client_address: format!("10.0.0.{id}:6380"),
+                cluster_address: format!("10.0.0.{id}:16380"),
+                ..NodeInfo::default()
             }
             .to_bytes()
             .into(),
         };
-        Status {
-            id: CopyId(1),
+        RaftStatus {
+            id: ReplicaId(1),
             term: Term(2),
-            leader: Some(CopyId(1)),
+            leader: Some(ReplicaId(1)),
             members: members.iter().map(member).collect(),
-            log: (Index(1), Index(5000)),
-            durable: Index(5000),
-            agreed: Index(5000),
-            behind: members[1..].iter().map(|(id, _, matched)| (CopyId(*id), Index(*matched))).collect(),
-            silent: Vec::new(),
+            log_range: (LogIndex(1), LogIndex(5000)),
+            durable_index: LogIndex(5000),
+            commit_index: LogIndex(5000),
+            match_indexes: members[1..].iter().map(|(id, _, match_index)| (ReplicaId(*id), LogIndex(*match_index))).collect(),
+            since_last_contact: Vec::new(),
         }
     }
 
     #[test]
-    fn the_advice_counts_who_is_silent() {
+    fn the_advice_counts_unresponsive_voters() {
         let mut status = status(&[(1, true, 0), (2, true, 9), (3, true, 9)]);
         assert_eq!(report(&status, Vec::new()).advice, "1 of 3 voters can fail without loss of quorum");
-        status.silent = vec![(CopyId(3), 2 * SILENT)];
+        status.since_last_contact = vec![(ReplicaId(3), 2 * UNRESPONSIVE_AFTER)];
         assert_eq!(report(&status, Vec::new()).advice, "a voter is unresponsive: writes stop if another one fails");
     }
 
     #[test]
     fn nodes_are_found_by_number_and_address() {
         let mut status = status(&[(1, true, 0), (2, true, 9), (3, false, 9)]);
-        for name in ["2", "10.0.0.2", "10.0.0.2:6380", &long_id(CopyId(2))] {
-            assert_eq!(find(&status, name).unwrap().id, CopyId(2), "{name}");
+        for name in ["2", "10.0.0.2", "10.0.0.2:6380", &redis_node_id(ReplicaId(2))] {
+            assert_eq!(find(&status, name).unwrap().id, ReplicaId(2), "{name}");
         }
         assert!(find(&status, "10.0.0.4").is_err() && find(&status, "").is_err());
         assert!(has_address(&status, "::ffff:10.0.0.3".parse().unwrap(), |_| true));
         assert!(!has_address(&status, "10.0.0.4".parse().unwrap(), |_| true));
-        status.silent = vec![(CopyId(3), SILENT * 2)];
+        status.since_last_contact = vec![(ReplicaId(3), UNRESPONSIVE_AFTER * 2)];
         let report = report(&status, Vec::new());
-        let told: Vec<_> = report.nodes.iter().map(|node| (node.does.as_str(), node.behind)).collect();
-        assert_eq!(told, [("leads", Some(0)), ("votes", Some(4991)), ("follows", None)]);
+        let reported: Vec<_> = report.nodes.iter().map(|node| (node.role.as_str(), node.lag_entries)).collect();
+        assert_eq!(reported, [("leads", Some(0)), ("votes", Some(4991)), ("follows", None)]);
     }
 }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use corering_engine::raft::{Group as _, Status, Term};
+use corering_engine::raft::{RaftGroup as _, RaftStatus, Term};
 use corering_engine::runtime::peers::NodeId;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 
-use super::about::About;
+use super::node_info::NodeInfo;
 use super::node::Node;
-use super::secure::Fingerprint;
+use super::tls::Fingerprint;
 use super::{health, members};
 
 const TICK: Duration = Duration::from_millis(100);
@@ -22,49 +22,49 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_GAP: Duration = Duration::from_secs(11);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Kind {
+pub enum ProblemKind {
     Unreachable,
-    Silent,
+    Unresponsive,
     /// The node requires less of clients than this node, or more.
     Protection,
     OtherUsers,
 }
 
 /// The problems with other nodes, as this node sees them.
-pub fn problems(node: &Node, status: &Status) -> BTreeMap<(NodeId, Kind), String> {
-    let (mut problems, own) = (BTreeMap::new(), node.book.access.get().protection());
-    let own_name = members::own(status).map_or_else(|| "this node".to_owned(), |own| format!("node {}", own.node));
-    for (number, about) in node.book.others() {
+pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKind), String> {
+    let (mut problems, own_protection) = (BTreeMap::new(), node.peers.access.get().protection());
+    let own_name = members::own_member(status).map_or_else(|| "this node".to_owned(), |own| format!("node {}", own.node));
+    for (number, info) in node.peers.others() {
         let Some(number) = number else { continue };
-        let (peer, name) = (node.book.peer(&about.key), format!("node {number} at {}", about.nodes));
-        let mut copies = status.members.iter().filter(|member| member.node == number);
+        let (peer, name) = (node.peers.peer(&info.key), format!("node {number} at {}", info.cluster_address));
+        let mut replicas = status.members.iter().filter(|member| member.node == number);
         if let Some(cause) = &peer.unreachable {
-            problems.insert((number, Kind::Unreachable), format!("{name} is unreachable: {cause}"));
-        } else if copies.all(|member| members::is_silent(status, member)) {
-            problems.insert((number, Kind::Silent), format!("{name} does not acknowledge heartbeats"));
+            problems.insert((number, ProblemKind::Unreachable), format!("{name} is unreachable: {cause}"));
+        } else if replicas.all(|member| members::is_unresponsive(status, member)) {
+            problems.insert((number, ProblemKind::Unresponsive), format!("{name} does not acknowledge heartbeats"));
         }
-        let weaker = peer.protection.and_then(|theirs| theirs.shortfall(own));
-        let stronger = peer.protection.filter(|_| !peer.is_legacy).and_then(|theirs| own.shortfall(theirs));
+        let weaker = peer.protection.and_then(|theirs| theirs.shortfall(own_protection));
+        let stronger = peer.protection.filter(|_| !peer.is_legacy).and_then(|theirs| own_protection.shortfall(theirs));
         let other_name = format!("node {number}");
         let unequal = weaker.map(|what| (&other_name, what, &own_name));
         if let Some((weak, what, strong)) = unequal.or(stronger.map(|what| (&own_name, what, &other_name))) {
             let text = format!("{weak} {what}, unlike {strong}: {strong} rejects its clients while {weak} is the leader");
-            problems.insert((number, Kind::Protection), text);
+            problems.insert((number, ProblemKind::Protection), text);
         } else if peer.has_other_users {
             let text = format!("{other_name} and {own_name} have different users, passwords or TLS settings");
-            problems.insert((number, Kind::OtherUsers), text);
+            problems.insert((number, ProblemKind::OtherUsers), text);
         }
     }
     problems
 }
 
-struct Monitor {
+struct ClusterMonitor {
     node: Arc<Node>,
     /// The address in the setting `join`.
     seed: Option<String>,
     /// The latest check of each node. The key `None` is for the seed.
     checks: HashMap<Option<Fingerprint>, (Instant, JoinHandle<()>)>,
-    problems: BTreeMap<(NodeId, Kind), Instant>,
+    problems: BTreeMap<(NodeId, ProblemKind), Instant>,
     last_warning: Option<Instant>,
     leader: Option<(NodeId, Term)>,
     /// When the leader was lost, and whether that was logged.
@@ -74,7 +74,7 @@ struct Monitor {
 
 /// Monitors the cluster until the process exits.
 pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
-    let mut monitor = Monitor {
+    let mut monitor = ClusterMonitor {
         node: Arc::clone(node),
         seed,
         checks: HashMap::new(),
@@ -98,18 +98,18 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
     started.map(drop).map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot start the cluster monitor thread: {error}")))
 }
 
-fn roles(status: &Status) -> BTreeMap<NodeId, String> {
+fn roles(status: &RaftStatus) -> BTreeMap<NodeId, String> {
     let mut members: Vec<_> = status.members.iter().collect();
     // A node that is being rebuilt is briefly listed twice. Its voter entry wins.
-    members.sort_by_key(|member| member.votes);
+    members.sort_by_key(|member| member.is_voter);
     let role = |votes| if votes { "a voter" } else { "a learner" };
-    let described = members.into_iter().filter_map(|it| Some((it.node, About::of(it)?.clients, role(it.votes))));
+    let described = members.into_iter().filter_map(|member| Some((member.node, NodeInfo::from_member(member)?.client_address, role(member.is_voter))));
     described.map(|(node, address, role)| (node, format!("{role} at {address}"))).collect()
 }
 
-impl Monitor {
-    fn start_checks(&mut self, status: &Status) {
-        let others = self.node.book.others();
+impl ClusterMonitor {
+    fn start_checks(&mut self, status: &RaftStatus) {
+        let others = self.node.peers.others();
         self.checks.retain(|key, _| key.is_none_or(|key| others.iter().any(|(_, other)| other.key == key)));
         for (_, other) in others {
             let interval = if health::needs_probe(&self.node, &other.key) { TICK } else { CHECK_INTERVAL };
@@ -121,49 +121,49 @@ impl Monitor {
     }
 
     /// Runs each check on its own thread, so that an unresponsive node delays no other check.
-    fn start_check(&mut self, of: Option<Fingerprint>, interval: Duration, check: impl FnOnce(&Node) + Send + 'static) {
-        if self.checks.get(&of).is_some_and(|(began, thread)| began.elapsed() < interval || !thread.is_finished()) {
+    fn start_check(&mut self, peer_key: Option<Fingerprint>, interval: Duration, check: impl FnOnce(&Node) + Send + 'static) {
+        if self.checks.get(&peer_key).is_some_and(|(started_at, thread)| started_at.elapsed() < interval || !thread.is_finished()) {
             return;
         }
         let node = Arc::clone(&self.node);
         match thread::Builder::new().name("corering-check".to_owned()).spawn(move || check(&node)) {
-            Ok(thread) => drop(self.checks.insert(of, (Instant::now(), thread))),
+            Ok(thread) => drop(self.checks.insert(peer_key, (Instant::now(), thread))),
             Err(error) => tracing::warn!(%error, "cannot start a health check thread"),
         }
     }
 
-    fn log_members(&mut self, status: &Status) {
-        let now = roles(status);
-        for (node, role) in now.iter().filter(|(node, role)| self.members.get(node) != Some(role)) {
+    fn log_members(&mut self, status: &RaftStatus) {
+        let current = roles(status);
+        for (node, role) in current.iter().filter(|(node, role)| self.members.get(node) != Some(role)) {
             tracing::info!("node {node} is now {role}");
         }
-        for node in self.members.keys().filter(|node| !now.contains_key(node)) {
+        for node in self.members.keys().filter(|node| !current.contains_key(node)) {
             tracing::info!("node {node} was removed from the cluster");
         }
-        self.members = now;
+        self.members = current;
     }
 
-    fn log_problems(&mut self, status: &Status) {
-        let now = problems(&self.node, status);
-        self.problems.retain(|problem @ (node, kind), began| {
-            let (is_over, seconds) = (!now.contains_key(problem), began.elapsed().as_secs());
+    fn log_problems(&mut self, status: &RaftStatus) {
+        let current = problems(&self.node, status);
+        self.problems.retain(|problem @ (node, kind), started_at| {
+            let (is_resolved, seconds) = (!current.contains_key(problem), started_at.elapsed().as_secs());
             let is_superseded = match kind {
-                Kind::Unreachable => false,
-                Kind::Silent => now.contains_key(&(*node, Kind::Unreachable)) || status.leader != Some(status.id),
-                Kind::Protection => now.contains_key(&(*node, Kind::OtherUsers)),
-                Kind::OtherUsers => now.contains_key(&(*node, Kind::Protection)),
+                ProblemKind::Unreachable => false,
+                ProblemKind::Unresponsive => current.contains_key(&(*node, ProblemKind::Unreachable)) || status.leader != Some(status.id),
+                ProblemKind::Protection => current.contains_key(&(*node, ProblemKind::OtherUsers)),
+                ProblemKind::OtherUsers => current.contains_key(&(*node, ProblemKind::Protection)),
             };
-            if is_over && !is_superseded && self.members.contains_key(node) {
-                let end = match kind {
-                    Kind::Unreachable => "is reachable again",
-                    Kind::Silent => "acknowledges heartbeats again",
-                    Kind::Protection | Kind::OtherUsers => "has the same users and TLS settings as this node again",
+            if is_resolved && !is_superseded && self.members.contains_key(node) {
+                let resolution = match kind {
+                    ProblemKind::Unreachable => "is reachable again",
+                    ProblemKind::Unresponsive => "acknowledges heartbeats again",
+                    ProblemKind::Protection | ProblemKind::OtherUsers => "has the same users and TLS settings as this node again",
                 };
-                tracing::info!("node {node} {end}, after {seconds} s");
+                tracing::info!("node {node} {resolution}, after {seconds} s");
             }
-            !is_over
+            !is_resolved
         });
-        for (problem, text) in now {
+        for (problem, text) in current {
             if self.problems.contains_key(&problem) {
                 continue;
             }
@@ -177,14 +177,14 @@ impl Monitor {
         }
     }
 
-    fn log_leader(&mut self, status: &Status) {
+    fn log_leader(&mut self, status: &RaftStatus) {
         if status.leader.is_none() {
             let (since, is_logged) = self.leaderless.get_or_insert((Instant::now(), false));
             // A normal election finishes within this time.
             if since.elapsed() > (2 * self.node.failover).max(2 * CHECK_INTERVAL) && !std::mem::replace(is_logged, true)
             {
                 let causes: String = problems(&self.node, status).values().map(|text| format!("; {text}")).collect();
-                tracing::warn!("the cluster has no leader: {}{causes}", members::quorum(status));
+                tracing::warn!("the cluster has no leader: {}{causes}", members::describe_quorum(status));
             }
             return;
         }

@@ -19,11 +19,11 @@ use std::time::Duration;
 use corering_engine::layout::NODE_FILE;
 use corering_engine::pending::pending;
 use corering_engine::raft::format::peer::may_overtake;
-use corering_engine::raft::{Group, Node as GroupNode, NodeOptions, OFF_MS_MAX, Term};
-use corering_engine::replication::{Copy, Monitor, Taken, Voting, fit_to_disk, found, send_snapshot};
+use corering_engine::raft::{RaftGroup, RaftNode as GroupNode, RaftOptions, CLOCK_SKEW_MS_MAX, Term};
+use corering_engine::replication::{Replica, HealthMonitor, Promotion, VoterPolicy, fit_to_disk, convert_to_replica, send_snapshot};
 use corering_engine::runtime::host::Machine;
-use corering_engine::runtime::links::{Dial, Links};
-use corering_engine::runtime::peers::{NodeId, Peers};
+use corering_engine::runtime::links::{Dial, PeerLinks};
+use corering_engine::runtime::peers::{NodeId, PeerTransport};
 use corering_engine::runtime::{Executor, Host, TaskClass};
 use corering_engine::{Client, Error, Options};
 use corering_exec::exit;
@@ -32,30 +32,30 @@ use futures_lite::future;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::about::{About, may_vote};
+use super::node_info::{NodeInfo, may_vote};
 use super::access::{LiveAccess, Protection};
-use super::book::Book;
-use super::chaos::{Chaos, Cuttable, Slowable};
-use super::chunks::Over;
-use super::hand_over::{self, Release};
-use super::identity::Identity;
+use super::peers::PeerDirectory;
+use super::chaos::{Chaos, ChaosTransport, ChaosExecutor};
+use super::chunks::FramedChunks;
+use super::leadership_transfer::{self, ReleaseClients};
+use super::identity::NodeIdentity;
 use super::invitation::invite;
-use super::secure::Incoming;
+use super::tls::IncomingStream;
 use super::shared_secret::SharedSecret;
-use super::transfer::{Progress, Transfer};
+use super::transfer::{TransferProgress, SnapshotTransfer};
 use super::{members, monitor, shutdown};
-use crate::bell::Bell;
-use crate::control::{Control, Event};
-use crate::status::{Cluster, ClusterReport, Does, TransferReport};
+use crate::notifier::Notifier;
+use crate::control::{ControlSender, ControlEvent};
+use crate::status::{Cluster, ClusterReport, NodeRole, TransferReport};
 
 /// How long a follower replica may take to shut down.
-const LEAVE: Duration = Duration::from_secs(5);
-const CLOCK_LOOK: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The leader to which clients are relayed.
 pub struct Upstream {
     pub number: u16,
-    pub about: About,
+    pub info: NodeInfo,
     /// The leader runs a release that accepts no administrative commands on its cluster port.
     pub is_legacy: bool,
     /// What this node requires of clients and the leader does not. If set, no client may be
@@ -64,71 +64,71 @@ pub struct Upstream {
 }
 
 /// The arguments of [`Node::start`].
-pub struct Given {
+pub struct NodeConfig {
     pub dir: PathBuf,
     pub options: Options,
     pub failover: Duration,
     pub leases: bool,
-    pub copies: u8,
+    pub voter_count: u8,
     pub shared_secret: Option<SharedSecret>,
     pub allows_chaos: bool,
     pub access: Arc<LiveAccess>,
-    pub control: Control,
+    pub control: ControlSender,
 }
 
 pub struct Node {
     pub group: Arc<GroupNode>,
-    pub book: Arc<Book>,
-    pub links: Arc<Links>,
+    pub peers: Arc<PeerDirectory>,
+    pub links: Arc<PeerLinks>,
     pub shared_secret: Option<SharedSecret>,
     pub failover: Duration,
     pub chaos: Arc<Chaos>,
     /// Held while an operator command is validated and executed, so that no two rely on the same
     /// spare node.
-    pub orders: Mutex<()>,
+    pub operator_lock: Mutex<()>,
     /// The local addresses of the relay's connections to the leader.
     pub relayed: Mutex<HashSet<String>>,
-    pub(super) control: Control,
+    pub(super) control: ControlSender,
     is_removed: AtomicBool,
     /// Snapshots that this node is sending, with the number and the client address of each receiver.
-    transfers: Mutex<Vec<(NodeId, String, Weak<Transfer>)>>,
+    transfers: Mutex<Vec<(NodeId, String, Weak<SnapshotTransfer>)>>,
     this: Weak<Node>,
     machine: Arc<Machine>,
-    bells: Arc<Bells>,
+    signals: Arc<NodeSignals>,
     /// A client of the engine, while this process serves clients.
     client: Mutex<Option<Client>>,
     /// The term in which this process serves clients, and the callback that releases them.
-    release: Mutex<Option<(Term, Release)>>,
+    release: Mutex<Option<(Term, ReleaseClients)>>,
     /// The last node id that was assigned.
-    number: Mutex<NodeId>,
+    last_node_id: Mutex<NodeId>,
     ended: Mutex<mpsc::Receiver<()>>,
     /// Keeps a second process out even while the engine is closed.
     _lock: File,
 }
 
 #[derive(Default)]
-struct Bells {
+struct NodeSignals {
     /// The engine was closed after the loss of leadership.
-    closed: Bell,
+    engine_closed: Notifier,
     /// The process is stopping.
-    leaves: Bell,
+    stop_replica: Notifier,
     /// The Raft log must be closed.
-    exits: Bell,
+    close_log: Notifier,
 }
 
 /// The state of the Raft thread.
-struct Life {
+struct NodeRunner {
     host: Arc<dyn Host>,
     machine: Arc<Machine>,
-    node_options: NodeOptions,
+    raft_options: RaftOptions,
     options: Options,
-    voting: Voting,
-    control: Control,
-    bells: Arc<Bells>,
+    voter_policy: VoterPolicy,
+    control: ControlSender,
+    signals: Arc<NodeSignals>,
 }
 
 /// Locks a node's directory against other processes.
-pub fn lock(dir: &Path) -> Result<File, Failure> {
+pub fn lock_directory(dir: &Path) -> Result<File, Failure> {
     let failed = |error: io::Error| Failure::new(exit::DISK, format!("{}: {error}", dir.display()));
     let opened = File::open(dir.join(NODE_FILE)).map_err(failed)?;
     match opened.try_lock() {
@@ -143,93 +143,93 @@ pub fn lock(dir: &Path) -> Result<File, Failure> {
 impl Node {
     /// Starts the node in the configured directory. It reports its state changes as events to
     /// `control`.
-    pub fn start(given: Given) -> Result<Arc<Node>, Failure> {
-        let Given { dir, options, failover, leases, copies, shared_secret, allows_chaos, access, control } = given;
+    pub fn start(config: NodeConfig) -> Result<Arc<Node>, Failure> {
+        let NodeConfig { dir, options, failover, leases, voter_count, shared_secret, allows_chaos, access, control } = config;
         let own_control = control.clone();
-        let identity = Identity::of(&dir)?;
-        let lock = lock(&dir)?;
-        let book = Arc::new(Book::new(&dir, identity, access)?);
-        let links = Arc::new(Links::new(Arc::clone(&book) as Arc<dyn Dial>, may_overtake));
+        let identity = NodeIdentity::load_or_create(&dir)?;
+        let lock = lock_directory(&dir)?;
+        let peer_directory = Arc::new(PeerDirectory::new(&dir, identity, access)?);
+        let links = Arc::new(PeerLinks::new(Arc::clone(&peer_directory) as Arc<dyn Dial>, may_overtake));
         let machine = Arc::new(Machine::new(&dir, false)?);
         let host: Arc<dyn Host> = Arc::clone(&machine) as Arc<dyn Host>;
-        let (bells, (tell, told), (end, ended)) = (Arc::<Bells>::default(), mpsc::sync_channel(1), mpsc::channel());
-        let voting = Voting { votes: copies.into(), may_vote };
-        let node_options =
-            NodeOptions { failover, leases, history_bytes: options.history_bytes, ..NodeOptions::default() };
-        let node_options = fit_to_disk(node_options, &*host.fs());
-        let life = Life {
+        let (signals, (sender, receiver), (end, ended)) = (Arc::<NodeSignals>::default(), mpsc::sync_channel(1), mpsc::channel());
+        let voter_policy = VoterPolicy { voters: voter_count.into(), may_vote };
+        let raft_options =
+            RaftOptions { failover, leases, history_bytes: options.history_bytes, ..RaftOptions::default() };
+        let raft_options = fit_to_disk(raft_options, &*host.fs());
+        let runner = NodeRunner {
             host,
             machine: Arc::clone(&machine),
-            node_options,
+            raft_options,
             options,
-            voting,
+            voter_policy,
             control,
-            bells: Arc::clone(&bells),
+            signals: Arc::clone(&signals),
         };
         let chaos = Arc::new(Chaos::new(allows_chaos));
-        let (to_read, of_group) = (Arc::clone(&links), Arc::clone(&chaos));
+        let (thread_links, thread_chaos) = (Arc::clone(&links), Arc::clone(&chaos));
         let thread = machine.start_thread("corering-group", move |executor| {
             Box::pin(async move {
-                to_read.read_on(&executor);
-                let (mut peers, mut of_log) = (to_read as Arc<dyn Peers>, Rc::clone(&executor));
-                if of_group.is_allowed {
-                    peers = Arc::new(Cuttable { peers, chaos: Arc::clone(&of_group) });
-                    of_log = Rc::new(Slowable { executor: of_log, chaos: of_group });
+                thread_links.spawn_reader(&executor);
+                let (mut peers, mut log_executor) = (thread_links as Arc<dyn PeerTransport>, Rc::clone(&executor));
+                if thread_chaos.is_allowed {
+                    peers = Arc::new(ChaosTransport { peers, chaos: Arc::clone(&thread_chaos) });
+                    log_executor = Rc::new(ChaosExecutor { executor: log_executor, chaos: thread_chaos });
                 }
-                let group = GroupNode::open(&life.host, Arc::clone(&peers), &of_log, node_options).map(Arc::new);
+                let group = GroupNode::open(&runner.host, Arc::clone(&peers), &log_executor, raft_options).map(Arc::new);
                 let opened = group.as_ref().ok().cloned();
-                if tell.send(group).is_ok()
+                if sender.send(group).is_ok()
                     && let Some(group) = opened
                 {
-                    life.live(executor, group, peers).await;
+                    runner.run(executor, group, peers).await;
                 }
                 drop(end);
             })
         })?;
         thread.started()?;
-        let opened = told.recv().map_err(|_| Failure::new(exit::DISK, "the Raft thread exited during startup"))?;
+        let opened = receiver.recv().map_err(|_| Failure::new(exit::DISK, "the Raft thread exited during startup"))?;
         let group = opened?;
-        let _ = book.group.set(Arc::clone(&group));
+        let _ = peer_directory.group.set(Arc::clone(&group));
         Ok(Arc::new_cyclic(|this| Node {
             group,
-            book,
+            peers: peer_directory,
             links,
             shared_secret,
             failover,
             chaos,
-            orders: Mutex::default(),
+            operator_lock: Mutex::default(),
             relayed: Mutex::default(),
             control: own_control,
             is_removed: AtomicBool::new(false),
             transfers: Mutex::default(),
             this: Weak::clone(this),
             machine,
-            bells,
+            signals,
             client: Mutex::default(),
             release: Mutex::default(),
-            number: Mutex::new(NodeId(0)),
+            last_node_id: Mutex::new(NodeId(0)),
             ended: Mutex::new(ended),
             _lock: lock,
         }))
     }
 
     /// Records that this engine serves the clients.
-    pub fn begin_service(&self, client: Client, release: Release) {
-        let mut kept = self.release.lock();
+    pub fn start_serving(&self, client: Client, release: ReleaseClients) {
+        let mut slot = self.release.lock();
         *self.client.lock() = Some(client);
-        *kept = Some((self.group.status().term, release));
+        *slot = Some((self.group.status().term, release));
     }
 
     /// Records that this node no longer serves clients. Waits for a release in progress.
-    pub fn end_service(&self) {
+    pub fn stop_serving(&self) {
         *self.release.lock() = None;
         *self.client.lock() = None;
     }
 
     /// Runs this term's [`ReleaseClients`] callback, at most once.
     pub fn release_clients(&self, term: Term) {
-        let mut kept = self.release.lock();
-        if let Some((_, release)) = kept.take_if(|(of, _)| *of == term) {
+        let mut slot = self.release.lock();
+        if let Some((_, release)) = slot.take_if(|(serving_term, _)| *serving_term == term) {
             *self.client.lock() = None;
             release();
         }
@@ -240,8 +240,8 @@ impl Node {
     }
 
     /// Allocates a node id that no other node has.
-    pub fn next_number(&self) -> NodeId {
-        let mut last = self.number.lock();
+    pub fn next_node_id(&self) -> NodeId {
+        let mut last = self.last_node_id.lock();
         let known = self.group.status().members.iter().map(|member| member.node).max();
         last.0 = known.map_or(last.0, |known| known.0.max(last.0)).saturating_add(1);
         *last
@@ -249,12 +249,12 @@ impl Node {
 
     /// Whether a request carries a valid invitation.
     pub fn accepts_ticket(&self, request: &Value) -> bool {
-        self.book.removals().accepts_ticket(request["ticket"].as_str().unwrap_or_default(), &self.book.first_secret)
+        self.peers.removals().accepts_ticket(request["ticket"].as_str().unwrap_or_default(), &self.peers.first_secret)
     }
 
     /// Lists a snapshot transfer to that node in the status until the returned value is dropped.
-    pub fn begin_transfer(&self, to: NodeId, address: String) -> Arc<Transfer> {
-        let transfer = Arc::<Transfer>::default();
+    pub fn register_transfer(&self, to: NodeId, address: String) -> Arc<SnapshotTransfer> {
+        let transfer = Arc::<SnapshotTransfer>::default();
         let mut transfers = self.transfers.lock();
         transfers.retain(|(node, _, transfer)| *node != to && transfer.strong_count() > 0);
         transfers.push((to, address, Arc::downgrade(&transfer)));
@@ -262,28 +262,28 @@ impl Node {
     }
 
     /// Sends a snapshot to the joining node at the other end of the stream.
-    pub fn give(&self, client: Client, stream: Incoming, transfer: Arc<Transfer>) -> Result<(), Error> {
-        let group = Arc::clone(&self.group) as Arc<dyn Group>;
-        let (tell, told) = mpsc::sync_channel(1);
+    pub fn transfer_snapshot(&self, client: Client, stream: IncomingStream, transfer: Arc<SnapshotTransfer>) -> Result<(), Error> {
+        let group = Arc::clone(&self.group) as Arc<dyn RaftGroup>;
+        let (sender, receiver) = mpsc::sync_channel(1);
         let thread = self.machine.start_thread("corering-give", move |executor| {
             Box::pin(async move {
-                let given = send_snapshot(&client, &group, &executor, &mut Over(stream), &transfer).await;
-                let _ = tell.send(given);
+                let result = send_snapshot(&client, &group, &executor, &mut FramedChunks(stream), &transfer).await;
+                let _ = sender.send(result);
             })
         })?;
         thread.started()?;
-        let given = told.recv().unwrap_or(Err(Error::Closed));
-        match &given {
+        let result = receiver.recv().unwrap_or(Err(Error::Closed));
+        match &result {
             Ok(copy) => tracing::info!(%copy, "a node has joined"),
             Err(error) => tracing::warn!(%error, "snapshot transfer failed; the joining node will retry"),
         }
-        given.map(drop)
+        result.map(drop)
     }
 
     /// Records that the replica must be rebuilt, and which nodes to ask for the snapshot.
-    pub fn note_left_behind(&self) -> Result<(), Failure> {
-        let peers = self.book.others().into_iter().map(|(_, about)| about).collect();
-        self.book.update_identity(|identity| (identity.peers, identity.is_left_behind) = (peers, true))
+    pub fn mark_for_rebuild(&self) -> Result<(), Failure> {
+        let peers = self.peers.others().into_iter().map(|(_, info)| info).collect();
+        self.peers.update_identity(|identity| (identity.peers, identity.needs_rebuild) = (peers, true))
     }
 
     /// Stops this node because another one reported its removal.
@@ -291,10 +291,10 @@ impl Node {
         if self.is_removed.swap(true, Ordering::Relaxed) {
             return;
         }
-        if let Err(failure) = self.book.update_identity(|identity| identity.is_removed = true) {
+        if let Err(failure) = self.peers.update_identity(|identity| identity.is_removed = true) {
             tracing::warn!("cannot record that this node was removed: {failure}");
         }
-        self.control.send(Event::Stop { save: true, why: "this node was removed from the cluster" });
+        self.control.send(ControlEvent::Stop { save: true, reason: "this node was removed from the cluster" });
     }
 
     pub fn is_removed(&self) -> bool {
@@ -302,23 +302,23 @@ impl Node {
     }
 
     /// Reports that the engine was closed after the loss of leadership.
-    pub fn has_closed(&self) {
-        self.bells.closed.ring();
+    pub fn notify_engine_closed(&self) {
+        self.signals.engine_closed.notify();
     }
 
     /// Closes the Raft log, so that the next start can distinguish corruption of its last entries
     /// from a torn write.
     pub fn close_log(&self) {
-        self.bells.exits.ring();
-        let _ = self.ended.lock().recv_timeout(LEAVE);
+        self.signals.close_log.notify();
+        let _ = self.ended.lock().recv_timeout(SHUTDOWN_TIMEOUT);
     }
 
     /// Stops the follower replica before the process exits, and waits for it.
-    pub fn leave(&self) {
-        self.bells.leaves.ring();
+    pub fn stop_follower(&self) {
+        self.signals.stop_replica.notify();
         // The sender is dropped when the thread exits. Whatever the replica has not applied by then
         // is in the log.
-        let _ = self.ended.lock().recv_timeout(LEAVE);
+        let _ = self.ended.lock().recv_timeout(SHUTDOWN_TIMEOUT);
     }
 
     /// The leader that serves clients now. Also `None` while it is unknown whether the leader meets
@@ -326,25 +326,25 @@ impl Node {
     pub fn leader(&self) -> Option<Upstream> {
         let status = self.group.status();
         let leader = members::leader(&status)?;
-        let (number, about) = (leader.node.0, About::of(leader)?);
+        let (number, info) = (leader.node.0, NodeInfo::from_member(leader)?);
         if leader.id == status.id {
-            return self.client().map(|_| Upstream { number, about, is_legacy: false, shortfall: None });
+            return self.client().map(|_| Upstream { number, info, is_legacy: false, shortfall: None });
         }
-        let (peer, required) = (self.book.peer(&about.key), self.book.access.get().protection());
-        let shortfall = match peer.protection.filter(|_| !peer.is_legacy || peer.probed_in == Some(status.term)) {
+        let (peer, required) = (self.peers.peer(&info.key), self.peers.access.get().protection());
+        let shortfall = match peer.protection.filter(|_| !peer.is_legacy || peer.probed_term == Some(status.term)) {
             Some(protection) => protection.shortfall(required),
             None if Protection::default().shortfall(required).is_some() => return None,
             None => None,
         };
-        Some(Upstream { number, about: self.book.locate(about), is_legacy: peer.is_legacy, shortfall })
+        Some(Upstream { number, info: self.peers.with_current_address(info), is_legacy: peer.is_legacy, shortfall })
     }
 }
 
 impl Cluster for Node {
     fn report(&self) -> ClusterReport {
         let mut status = self.group.status();
-        let running = |(node, address, transfer): &(NodeId, String, Weak<Transfer>)| {
-            let Progress { bytes_done, bytes_total } = transfer.upgrade()?.progress();
+        let running = |(node, address, transfer): &(NodeId, String, Weak<SnapshotTransfer>)| {
+            let TransferProgress { bytes_done, bytes_total } = transfer.upgrade()?.progress();
             Some(TransferReport { number: node.0, address: address.clone(), bytes_done, bytes_total })
         };
         let transfers = self.transfers.lock().iter().filter_map(running).collect();
@@ -352,12 +352,12 @@ impl Cluster for Node {
         let quarantine = self.group.quarantine_cause().map(|cause| {
             format!("this node does not vote and will be rebuilt from a snapshot once the others have a leader: {cause}")
         });
-        let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::Kind::Unreachable);
-        unreachable.clone().for_each(|(node, _)| members::mark_silent(&mut status, *node));
+        let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
+        unreachable.clone().for_each(|(node, _)| members::mark_unresponsive(&mut status, *node));
         let mut report = members::report(&status, transfers);
         if quarantine.is_some() {
             // The member list still counts it as a voter.
-            report.nodes.iter_mut().filter(|node| node.id == report.own_id).for_each(|own| own.does = Does::Follows);
+            report.nodes.iter_mut().filter(|node| node.id == report.own_id).for_each(|own| own.role = NodeRole::Learner);
         }
         ClusterReport {
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
@@ -367,17 +367,17 @@ impl Cluster for Node {
     }
 
     fn invite(&self) -> String {
-        let own = members::own(&self.group.status()).and_then(About::of);
-        let secret = *self.book.removals().latest_secret(&self.book.first_secret);
-        invite(&own.map_or_else(String::new, |about| about.nodes), &self.book.secure.fingerprint, &secret)
+        let own = members::own_member(&self.group.status()).and_then(NodeInfo::from_member);
+        let secret = *self.peers.removals().latest_secret(&self.peers.first_secret);
+        invite(&own.map_or_else(String::new, |info| info.cluster_address), &self.peers.tls.fingerprint, &secret)
     }
 
-    fn lead(&self, node: &str) -> Result<(), String> {
-        hand_over::to_named(&self.this.upgrade().ok_or("the server is shutting down")?, node)
+    fn transfer_leadership(&self, node: &str) -> Result<(), String> {
+        leadership_transfer::start_by_name(&self.this.upgrade().ok_or("the server is shutting down")?, node)
     }
 
     fn remove(&self, node: &str) -> Result<(), String> {
-        let _alone = self.orders.lock();
+        let _guard = self.operator_lock.lock();
         super::remove::remove(self, node)
     }
 
@@ -387,23 +387,23 @@ impl Cluster for Node {
 
     fn has_address(&self, ip: IpAddr) -> bool {
         // Trusting a node that relays any client would bypass this node's protected mode.
-        let is_trusted = |about: &About| !self.book.peer(&about.key).protection.is_some_and(Protection::is_public);
+        let is_trusted = |info: &NodeInfo| !self.peers.peer(&info.key).protection.is_some_and(Protection::is_public);
         members::has_address(&self.group.status(), ip, is_trusted)
     }
 }
 
 /// Logs when this machine's clock is skewed, and when it recovers.
 async fn watch_clock(group: Arc<GroupNode>, executor: Rc<dyn Executor>) {
-    let (mut was_off, mut is_told) = (false, false);
+    let (mut was_skewed, mut is_logged) = (false, false);
     loop {
-        executor.sleep(CLOCK_LOOK).await;
-        let off_ms = group.clock_off_ms();
-        let is_off = off_ms.abs() > OFF_MS_MAX;
+        executor.sleep(CLOCK_CHECK_INTERVAL).await;
+        let off_ms = group.clock_skew_ms();
+        let is_skewed = off_ms.abs() > CLOCK_SKEW_MS_MAX;
         // Require two samples in a row, because a delayed heartbeat looks like skew.
-        if std::mem::replace(&mut was_off, is_off) != is_off || std::mem::replace(&mut is_told, is_off) == is_off {
+        if std::mem::replace(&mut was_skewed, is_skewed) != is_skewed || std::mem::replace(&mut is_logged, is_skewed) == is_skewed {
             continue;
         }
-        if is_off {
+        if is_skewed {
             tracing::warn!(off_ms, "this machine's clock differs from the other nodes' clocks; keys expire by theirs");
         } else {
             tracing::info!("this machine's clock agrees with the other nodes again");
@@ -411,17 +411,17 @@ async fn watch_clock(group: Arc<GroupNode>, executor: Rc<dyn Executor>) {
     }
 }
 
-impl Life {
-    async fn live(self, executor: Rc<dyn Executor>, group: Arc<GroupNode>, peers: Arc<dyn Peers>) {
-        let monitor = Monitor::new(&self.host, Arc::clone(&group) as _, Arc::clone(&peers), self.node_options);
-        let (of_frames, of_reports) = (Arc::clone(&group), Arc::clone(&monitor));
+impl NodeRunner {
+    async fn run(self, executor: Rc<dyn Executor>, group: Arc<GroupNode>, peers: Arc<dyn PeerTransport>) {
+        let monitor = HealthMonitor::new(&self.host, Arc::clone(&group) as _, Arc::clone(&peers), self.raft_options);
+        let (raft, health) = (Arc::clone(&group), Arc::clone(&monitor));
         let receive = async move {
             loop {
-                let arrived = peers.receive().await;
-                if !of_reports.arrived(&arrived)
-                    && let Err(why) = of_frames.arrived(&arrived)
+                let frame = peers.receive().await;
+                if !health.on_frame(&frame)
+                    && let Err(reason) = raft.on_frame(&frame)
                 {
-                    tracing::debug!("ignored a frame that is not for this node: {why}");
+                    tracing::debug!("ignored a frame that is not for this node: {reason}");
                 }
             }
         };
@@ -429,19 +429,19 @@ impl Life {
         executor.spawn(TaskClass::Foreground, Box::pin(watch_clock(Arc::clone(&group), Rc::clone(&executor))));
         if group.quarantine_cause().is_some() {
             // Do not open the tables: they will be replaced, and may be as unusable as the log.
-            let hears_leader = async {
-                group.await_refill().await;
+            let await_rebuild = async {
+                group.await_needs_snapshot().await;
                 // These tables may be the last intact ones. Every replica reports within a second.
                 let reports = || executor.sleep(Duration::from_millis(1200));
                 reports().await;
                 while monitor.are_others_damaged() {
                     reports().await;
                 }
-                self.control.send(Event::LeftBehind);
+                self.control.send(ControlEvent::NeedsRebuild);
             };
-            return future::or(hears_leader, self.bells.leaves.heard()).await;
+            return future::or(await_rebuild, self.signals.stop_replica.notified()).await;
         }
-        let (log, bells) = (Arc::clone(&group), Arc::clone(&self.bells));
+        let (log, signals) = (Arc::clone(&group), Arc::clone(&self.signals));
         // The replica waits for shard locks and for its disk, and copies large values. Heartbeats
         // must not wait for that, so the replica has its own thread.
         let (machine, control, (end, ended)) = (Arc::clone(&self.machine), self.control.clone(), pending(None));
@@ -449,61 +449,61 @@ impl Life {
             Box::pin(async move { end.complete(self.replicate(&executor, group, &monitor).await) })
         });
         let replicated = async { thread?.started().map(|()| ended)?.await };
-        let exits = async {
-            bells.exits.heard().await;
+        let close_requested = async {
+            signals.close_log.notified().await;
             Ok(())
         };
-        if let Err(error) = future::or(replicated, exits).await {
-            control.send(Event::NodeFailed(error));
+        if let Err(error) = future::or(replicated, close_requested).await {
+            control.send(ControlEvent::NodeFailed(error));
         }
-        log.end().await;
+        log.shutdown().await;
     }
 
     async fn replicate(
         &self,
         executor: &Rc<dyn Executor>,
-        group: Arc<dyn Group>,
-        monitor: &Arc<Monitor>,
+        group: Arc<dyn RaftGroup>,
+        monitor: &Arc<HealthMonitor>,
     ) -> Result<(), Error> {
         monitor.start(executor);
         let Err(error) = self.follow_and_lead(executor, group, monitor).await else { return Ok(()) };
-        if !monitor.await_refill(&error, &**executor).await {
+        if !monitor.await_rebuild_permission(&error, &**executor).await {
             return Err(error);
         }
-        self.control.send(Event::LeftBehind);
+        self.control.send(ControlEvent::NeedsRebuild);
         Ok(())
     }
 
     async fn follow_and_lead(
         &self,
         executor: &Rc<dyn Executor>,
-        group: Arc<dyn Group>,
-        monitor: &Arc<Monitor>,
+        group: Arc<dyn RaftGroup>,
+        monitor: &Arc<HealthMonitor>,
     ) -> Result<(), Error> {
-        let mut copy = self.open(&group).await?.monitored(Arc::clone(monitor));
+        let mut replica = self.open_replica(&group).await?.with_monitor(Arc::clone(monitor));
         loop {
-            let leads = async { Some(copy.follow().await) };
-            let leaves = async {
-                self.bells.leaves.heard().await;
+            let elected = async { Some(replica.follow().await) };
+            let stopped = async {
+                self.signals.stop_replica.notified().await;
                 None
             };
-            let Some(term) = future::or(leads, leaves).await else {
-                copy.leave().await;
+            let Some(term) = future::or(elected, stopped).await else {
+                replica.close().await;
                 return Ok(());
             };
-            if copy.is_left_behind() {
-                copy.leave().await;
-                self.control.send(Event::LeftBehind);
+            if replica.needs_snapshot() {
+                replica.close().await;
+                self.control.send(ControlEvent::NeedsRebuild);
                 return Ok(());
             }
-            copy = match copy.lead(term?, Rc::clone(executor)).await? {
-                Taken::Follows(copy) => *copy,
-                Taken::Leads(engine, lead) => {
-                    self.control.send(Event::Leads(engine));
-                    lead.ended().await?;
-                    self.control.send(Event::LeadsNoMore);
-                    self.bells.closed.heard().await;
-                    self.open(&group).await?.monitored(Arc::clone(monitor))
+            replica = match replica.promote(term?, Rc::clone(executor)).await? {
+                Promotion::Follower(replica) => *replica,
+                Promotion::Leader(engine, leadership) => {
+                    self.control.send(ControlEvent::BecameLeader(engine));
+                    leadership.ended().await?;
+                    self.control.send(ControlEvent::LostLeadership);
+                    self.signals.engine_closed.notified().await;
+                    self.open_replica(&group).await?.with_monitor(Arc::clone(monitor))
                 }
             };
         }
@@ -511,15 +511,15 @@ impl Life {
 
     /// Opens the replica. A directory that has just joined or bootstrapped a cluster may still hold
     /// a standalone database, or none.
-    async fn open(&self, group: &Arc<dyn Group>) -> Result<Copy, Error> {
-        let open = || Copy::open(Arc::clone(&self.host), self.options.clone(), Arc::clone(group));
+    async fn open_replica(&self, group: &Arc<dyn RaftGroup>) -> Result<Replica, Error> {
+        let open = || Replica::open(Arc::clone(&self.host), self.options.clone(), Arc::clone(group));
         let opened = match open().await {
             Err(error @ Error::InvalidArgument { .. }) => {
-                found(&self.host, self.options.clone()).await.map_err(|_| error)?;
+                convert_to_replica(&self.host, self.options.clone()).await.map_err(|_| error)?;
                 open().await
             }
             opened => opened,
         };
-        Ok(opened?.voting(self.voting))
+        Ok(opened?.voting(self.voter_policy))
     }
 }

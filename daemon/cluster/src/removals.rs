@@ -19,12 +19,12 @@
 use aws_lc_rs::hmac;
 use serde_json::{Value, json};
 
-use super::identity::{Secret, hex, random, unhex};
-use super::invitation::{self, GOOD_FOR, now_s};
-use super::secure::Fingerprint;
+use super::identity::{Secret, hex, random_bytes, unhex};
+use super::invitation::{self, VALIDITY, now_s};
+use super::tls::Fingerprint;
 
 /// Older removals are dropped, so that the list fits into one message. Their secrets stay replaced.
-const KEPT_MAX: usize = 64;
+const REMOVALS_MAX: usize = 64;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Removal {
@@ -39,15 +39,15 @@ struct Removal {
 pub struct Removals(Vec<Removal>);
 
 /// The fingerprints of the caller and the callee.
-type Ends<'a> = [&'a Fingerprint; 2];
+type Endpoints<'a> = [&'a Fingerprint; 2];
 
-fn proof_input([from, to]: Ends<'_>) -> Vec<u8> {
+fn proof_input([from, to]: Endpoints<'_>) -> Vec<u8> {
     [b"member".as_slice(), from, to].concat()
 }
 
 /// Whether one of `proofs` was made with `secret` for this connection.
-pub fn is_proved(proofs: &Value, secret: &Secret, ends: Ends<'_>) -> bool {
-    let (key, input) = (hmac::Key::new(hmac::HMAC_SHA256, secret), proof_input(ends));
+pub fn has_valid_proof(proofs: &Value, secret: &Secret, endpoints: Endpoints<'_>) -> bool {
+    let (key, input) = (hmac::Key::new(hmac::HMAC_SHA256, secret), proof_input(endpoints));
     let mut proofs = proofs.as_array().into_iter().flatten().filter_map(|proof| unhex(proof.as_str()?));
     proofs.any(|proof| hmac::verify(&key, &input, &proof).is_ok())
 }
@@ -56,14 +56,14 @@ impl Removals {
     pub fn add(&mut self, key: Fingerprint) {
         // The new removal must sort last even if this machine's clock is behind.
         let time_s = self.0.last().map_or(0, |last| last.time_s.saturating_add(1)).max(now_s());
-        self.merge(Removals(vec![Removal { time_s, key, secret: random() }]));
+        self.merge(Removals(vec![Removal { time_s, key, secret: random_bytes() }]));
     }
 
     pub fn merge(&mut self, other: Removals) {
         self.0.extend(other.0);
         self.0.sort();
         self.0.dedup();
-        self.0.drain(..self.0.len().saturating_sub(KEPT_MAX));
+        self.0.drain(..self.0.len().saturating_sub(REMOVALS_MAX));
     }
 
     pub fn contains(&self, key: &Fingerprint) -> bool {
@@ -81,30 +81,30 @@ impl Removals {
     }
 
     pub fn accepts_ticket(&self, ticket: &str, first: &Secret) -> bool {
-        let ends = self.0.iter().map(|next| next.time_s.saturating_add(GOOD_FOR.as_secs())).chain([u64::MAX]);
-        self.secrets(first).zip(ends).any(|(secret, end_s)| now_s() < end_s && invitation::is_good(ticket, secret))
+        let expiries = self.0.iter().map(|next| next.time_s.saturating_add(VALIDITY.as_secs())).chain([u64::MAX]);
+        self.secrets(first).zip(expiries).any(|(secret, end_s)| now_s() < end_s && invitation::is_valid_ticket(ticket, secret))
     }
 
-    /// Proofs of membership for one connection; see [`is_proved`].
-    pub fn proofs(&self, first: &Secret, ends: Ends<'_>) -> Value {
-        let input = proof_input(ends);
+    /// Proofs of membership for one connection; see [`has_valid_proof`].
+    pub fn proofs(&self, first: &Secret, endpoints: Endpoints<'_>) -> Value {
+        let input = proof_input(endpoints);
         let prove = |secret: &Secret| hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), &input).as_ref());
         self.secrets(first).map(prove).collect()
     }
 
     pub fn to_json(&self) -> Value {
-        let one = |it: &Removal| json!({ "time_s": it.time_s, "key": hex(&it.key), "secret": hex(&it.secret) });
-        self.0.iter().map(one).collect()
+        let encode = |removal: &Removal| json!({ "time_s": removal.time_s, "key": hex(&removal.key), "secret": hex(&removal.secret) });
+        self.0.iter().map(encode).collect()
     }
 
     /// Returns an empty list for a node of an older release, which has none.
     pub fn from_json(value: &Value) -> Removals {
-        let one = |it: &Value| {
-            let bytes = |name: &str| unhex(it[name].as_str()?)?.try_into().ok();
-            Some(Removal { time_s: it["time_s"].as_u64()?, key: bytes("key")?, secret: bytes("secret")? })
+        let decode = |item: &Value| {
+            let bytes = |name: &str| unhex(item[name].as_str()?)?.try_into().ok();
+            Some(Removal { time_s: item["time_s"].as_u64()?, key: bytes("key")?, secret: bytes("secret")? })
         };
         let mut removals = Removals::default();
-        removals.merge(Removals(value.as_array().into_iter().flatten().filter_map(one).collect()));
+        removals.merge(Removals(value.as_array().into_iter().flatten().filter_map(decode).collect()));
         removals
     }
 }
@@ -117,22 +117,22 @@ mod tests {
     const FIRST: Secret = [1; 32];
 
     #[test]
-    fn the_secret_of_a_removed_node_makes_invitations_for_one_more_hour() {
+    fn a_replaced_secret_validates_invitations_for_one_more_hour() {
         let mut removals = Removals::default();
         removals.add([2; 32]);
         assert!(removals.accepts_ticket(&ticket(&FIRST), &FIRST));
-        removals.0[0].time_s -= GOOD_FOR.as_secs();
+        removals.0[0].time_s -= VALIDITY.as_secs();
         assert!(!removals.accepts_ticket(&ticket(&FIRST), &FIRST));
         assert!(removals.accepts_ticket(&ticket(removals.latest_secret(&FIRST)), &FIRST));
     }
 
     #[test]
-    fn a_proof_convinces_nodes_that_know_no_later_secret() {
-        let (stale, mut current, ends) = (Removals::default(), Removals::default(), [&[3; 32], &[4; 32]]);
+    fn a_proof_is_accepted_by_nodes_that_know_no_later_secret() {
+        let (stale, mut current, endpoints) = (Removals::default(), Removals::default(), [&[3; 32], &[4; 32]]);
         current.add([2; 32]);
-        assert!(is_proved(&current.proofs(&FIRST, ends), stale.latest_secret(&FIRST), ends));
-        assert!(!is_proved(&stale.proofs(&FIRST, ends), current.latest_secret(&FIRST), ends));
-        assert!(!is_proved(&current.proofs(&FIRST, ends), &FIRST, [&[5; 32], &[4; 32]]));
+        assert!(has_valid_proof(&current.proofs(&FIRST, endpoints), stale.latest_secret(&FIRST), endpoints));
+        assert!(!has_valid_proof(&stale.proofs(&FIRST, endpoints), current.latest_secret(&FIRST), endpoints));
+        assert!(!has_valid_proof(&current.proofs(&FIRST, endpoints), &FIRST, [&[5; 32], &[4; 32]]));
     }
 
     #[test]

@@ -4,25 +4,25 @@
 //! recorded (`removals.rs`) only once it is committed: until then an election may still need the
 //! node's vote.
 
-use corering_engine::raft::{CopyId, Group as _, Member, Members};
+use corering_engine::raft::{ReplicaId, RaftGroup as _, Member, Members};
 
-use super::about::{About, is_drained};
+use super::node_info::{NodeInfo, is_drained};
 use super::node::Node;
-use super::words::Refusal;
+use super::protocol::Refusal;
 use super::{health, members};
 
 /// Rejects a removal after which writes would stop. `caught_up` lists the replicas that respond and
 /// are up to date.
-fn check_quorum(members: &Members, whole: &[CopyId], target: &Member) -> Result<(), String> {
-    let voters: Vec<&Member> = members.iter().filter(|member| member.votes && member.id != target.id).collect();
-    let cause = |voter: &&Member| match whole.contains(&voter.id) {
+fn check_quorum(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Result<(), String> {
+    let voters: Vec<&Member> = members.iter().filter(|member| member.is_voter && member.id != target.id).collect();
+    let cause = |voter: &&Member| match caught_up.contains(&voter.id) {
         false => Some(format!("node {} is unresponsive or lagging", voter.node)),
         // A drained node is about to stop. That is no reason to keep a node that is already gone.
-        true if is_drained(voter) && whole.contains(&target.id) => Some(format!("node {} is drained", voter.node)),
+        true if is_drained(voter) && caught_up.contains(&target.id) => Some(format!("node {} is drained", voter.node)),
         true => None,
     };
     let causes: Vec<String> = voters.iter().filter_map(cause).collect();
-    if target.votes && 2 * causes.len() >= voters.len() {
+    if target.is_voter && 2 * causes.len() >= voters.len() {
         return Err(format!("writes would stop without node {}: {}", target.node, causes.join("; ")));
     }
     Ok(())
@@ -35,21 +35,21 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     if id == status.id {
         return Err("that node is the leader: transfer leadership first (`corering cluster lead`)".to_owned());
     }
-    let (_, whole) = members::whole(node).map_err(|(Refusal::Wait(why) | Refusal::Refused(why))| why)?;
-    members::change(&*node.group, |status| {
+    let (_, caught_up) = members::await_caught_up(node).map_err(|(Refusal::Wait(reason) | Refusal::Refused(reason))| reason)?;
+    members::change_members(&*node.group, |status| {
         if let Some(target) = status.members.iter().find(|member| member.id == id) {
-            check_quorum(&status.members, &whole, target)?;
+            check_quorum(&status.members, &caught_up, target)?;
         }
         Ok(status.members.iter().filter(|member| member.id != id).cloned().collect())
     })?;
-    let Some(about) = About::of(members::find(&status, name)?) else { return Ok(()) };
-    let unrecorded = |why: String| format!("the node was removed, but its key could not be revoked: {why}");
+    let Some(info) = NodeInfo::from_member(members::find(&status, name)?) else { return Ok(()) };
+    let unrecorded = |reason: String| format!("the node was removed, but its key could not be revoked: {reason}");
     let committed = || members::await_committed(&*node.group);
     // The leader may promote a spare learner meanwhile.
     let status = committed().or_else(|_| committed()).map_err(unrecorded)?;
     // A node that is being rebuilt is listed twice.
-    if !members::has_key(&status, &about.key) {
-        let recorded = node.book.update_identity(|identity| identity.removals.add(about.key));
+    if !members::has_key(&status, &info.key) {
+        let recorded = node.peers.update_identity(|identity| identity.removals.add(info.key));
         recorded.map_err(|failure| unrecorded(failure.message))?;
         health::check_all(node);
     }
@@ -63,9 +63,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removal_must_leave_a_quorum_that_answers() {
+    fn a_removal_must_leave_a_responsive_quorum() {
         // `v` is a voter, `f` a learner, `d` a drained voter. Node 0 is the one to remove.
-        for (nodes, silent, refusal) in [
+        for (nodes, unresponsive, refusal) in [
             ("vvv", &[][..], None),
             ("vvv", &[0], None),
             ("vv", &[], None),
@@ -78,15 +78,15 @@ mod tests {
             ("vvd", &[], Some("node 2 is drained")),
         ] {
             let member = |(letter, id): (char, u16)| {
-                let about = About { is_drained: letter == 'd', ..About::default() }.to_bytes().into();
-                Member { id: CopyId(id.into()), node: NodeId(id), votes: letter != 'f', about }
+                let info = NodeInfo { is_drained: letter == 'd', ..NodeInfo::default() }.to_bytes().into();
+                Member { id: ReplicaId(id.into()), node: NodeId(id), is_voter: letter != 'f', metadata: info }
             };
             let members: Members = nodes.chars().zip(0..).map(member).collect();
-            let whole: Vec<CopyId> = members.iter().map(|it| it.id).filter(|id| !silent.contains(&id.0)).collect();
-            match (check_quorum(&members, &whole, &members[0]), refusal) {
+            let caught_up: Vec<ReplicaId> = members.iter().map(|member| member.id).filter(|id| !unresponsive.contains(&id.0)).collect();
+            match (check_quorum(&members, &caught_up, &members[0]), refusal) {
                 (Ok(()), None) => {}
-                (Err(why), Some(cause)) if why.contains(cause) => {}
-                (checked, _) => panic!("{nodes}, unresponsive: {silent:?}: {checked:?}"),
+                (Err(reason), Some(cause)) if reason.contains(cause) => {}
+                (result, _) => panic!("{nodes}, unresponsive: {unresponsive:?}: {result:?}"),
             }
         }
     }

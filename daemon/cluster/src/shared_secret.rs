@@ -15,27 +15,27 @@ use corering_engine::runtime::net::connect;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
-use super::door::set_patience;
+use super::listener::set_timeouts;
 use super::identity::{hex, unhex};
 use super::invitation::Invitation;
-use super::secure::{Fingerprint, Secure};
-use super::words::{self, Refusal};
+use super::tls::{Fingerprint, NodeTls};
+use super::protocol::{self, Refusal};
 
 /// The contacted peer sees a MAC and can guess secrets against it offline.
 const LEN_MIN: usize = 32;
-const PATIENCE: Duration = Duration::from_secs(2);
-const ASKS: &[u8] = b"asks";
-const INVITES: &[u8] = b"invites";
+const TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_LABEL: &[u8] = b"asks";
+const REPLY_LABEL: &[u8] = b"invites";
 
 pub struct SharedSecret(hmac::Key);
 
 /// The fingerprints of the caller and the callee.
-type Ends<'a> = [&'a Fingerprint; 2];
+type Endpoints<'a> = [&'a Fingerprint; 2];
 
 impl SharedSecret {
     /// Reads the secret, without surrounding whitespace and a leading UTF-8 byte order mark.
     pub fn read(path: &Path) -> Result<SharedSecret, Failure> {
-        let refused = |why: String| Failure::usage(format!("cluster-secret-file: {}: {why}", redacted_path(path)));
+        let refused = |reason: String| Failure::usage(format!("cluster-secret-file: {}: {reason}", redacted_path(path)));
         let bytes = std::fs::read(path).map_err(|error| refused(error.to_string()))?;
         let secret = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).trim_ascii();
         if secret.len() < LEN_MIN {
@@ -44,33 +44,33 @@ impl SharedSecret {
         Ok(SharedSecret(hmac::Key::new(hmac::HMAC_SHA256, secret)))
     }
 
-    fn seal(&self, what: &[u8], [asks, asked]: Ends<'_>) -> String {
-        hex(hmac::sign(&self.0, &[what, asks, asked].concat()).as_ref())
+    fn mac(&self, label: &[u8], [caller, callee]: Endpoints<'_>) -> String {
+        hex(hmac::sign(&self.0, &[label, caller, callee].concat()).as_ref())
     }
 
-    fn is_sealed(&self, words: &Value, what: &[u8], [asks, asked]: Ends<'_>) -> bool {
-        let seal = words["seal"].as_str().and_then(unhex);
-        seal.is_some_and(|seal| hmac::verify(&self.0, &[what, asks, asked].concat(), &seal).is_ok())
+    fn has_valid_mac(&self, message: &Value, label: &[u8], [caller, callee]: Endpoints<'_>) -> bool {
+        let mac = message["seal"].as_str().and_then(unhex);
+        mac.is_some_and(|mac| hmac::verify(&self.0, &[label, caller, callee].concat(), &mac).is_ok())
     }
 
     /// Requests an invitation from the node at this address.
-    pub fn ask(&self, address: &str, secure: &Secure) -> io::Result<Invitation> {
-        let stream = connect(address, PATIENCE)?;
-        set_patience(&stream, Some(PATIENCE))?;
-        let (mut stream, key) = secure.meet(stream)?;
-        let ends = [&secure.fingerprint, &key];
-        let answer = words::ask(&mut stream, &json!({ "want": "invitation", "seal": self.seal(ASKS, ends) }))?;
-        let invitation = answer["invitation"].as_str().and_then(Invitation::parse);
-        let invitation = invitation.filter(|_| self.is_sealed(&answer, INVITES, ends));
+    pub fn request_invitation(&self, address: &str, tls: &NodeTls) -> io::Result<Invitation> {
+        let stream = connect(address, TIMEOUT)?;
+        set_timeouts(&stream, Some(TIMEOUT))?;
+        let (mut stream, key) = tls.connect_any(stream)?;
+        let endpoints = [&tls.fingerprint, &key];
+        let reply = protocol::call(&mut stream, &json!({ "want": "invitation", "seal": self.mac(REQUEST_LABEL, endpoints) }))?;
+        let invitation = reply["invitation"].as_str().and_then(Invitation::parse);
+        let invitation = invitation.filter(|_| self.has_valid_mac(&reply, REPLY_LABEL, endpoints));
         invitation
             .ok_or_else(|| io::Error::new(io::ErrorKind::PermissionDenied, "the peer does not have the cluster secret"))
     }
 }
 
 /// Returns the reply to an [invitation request](SharedSecret::request_invitation).
-pub fn answer(secret: Option<&SharedSecret>, wish: &Value, ends: Ends<'_>, invite: impl FnOnce() -> String) -> Value {
-    match secret.filter(|secret| secret.is_sealed(wish, ASKS, ends)) {
-        Some(secret) => json!({ "invitation": invite(), "seal": secret.seal(INVITES, ends) }),
+pub fn handle_request(secret: Option<&SharedSecret>, request: &Value, endpoints: Endpoints<'_>, invite: impl FnOnce() -> String) -> Value {
+    match secret.filter(|secret| secret.has_valid_mac(request, REQUEST_LABEL, endpoints)) {
+        Some(secret) => json!({ "invitation": invite(), "seal": secret.mac(REPLY_LABEL, endpoints) }),
         None => {
             Refusal::Refused("the contacted node has a different cluster-secret-file, or none".to_owned()).to_json()
         }
@@ -94,30 +94,30 @@ mod tests {
     }
 
     #[test]
-    fn a_seal_holds_for_its_secret_and_its_two_keys() {
-        let (secret, [one, other, between]) = (read(SECRET).unwrap(), [[1; 32], [2; 32], [3; 32]]);
-        let wish = json!({ "seal": secret.seal(ASKS, [&one, &other]) });
-        let is_invited = |secret, ends| answer(secret, &wish, ends, String::new).get("invitation").is_some();
+    fn a_mac_is_valid_only_for_its_secret_and_both_keys() {
+        let (secret, [one, other, middleman]) = (read(SECRET).unwrap(), [[1; 32], [2; 32], [3; 32]]);
+        let request = json!({ "seal": secret.mac(REQUEST_LABEL, [&one, &other]) });
+        let is_invited = |secret, endpoints| handle_request(secret, &request, endpoints, String::new).get("invitation").is_some();
         let (as_saved, another) = (read(&format!("\u{feff}{SECRET}\r\n")).unwrap(), read(&SECRET.repeat(2)).unwrap());
         assert!(is_invited(Some(&as_saved), [&one, &other]));
         assert!(!is_invited(Some(&another), [&one, &other]) && !is_invited(None, [&one, &other]));
-        assert!(!is_invited(Some(&secret), [&between, &other]) && !is_invited(Some(&secret), [&one, &between]));
+        assert!(!is_invited(Some(&secret), [&middleman, &other]) && !is_invited(Some(&secret), [&one, &middleman]));
         assert!(read(&SECRET[1..]).is_err_and(|failure| failure.message.contains("at least 32 bytes")));
     }
 
     #[test]
-    fn a_stranger_that_gives_the_seal_back_is_not_taken_for_the_cluster() {
-        let [own, stranger] = [(), ()].map(|()| Secure::new(&new_key().unwrap()).unwrap());
+    fn an_impostor_that_echoes_the_mac_is_rejected() {
+        let [own, impostor] = [(), ()].map(|()| NodeTls::new(&new_key().unwrap()).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let (mut stream, _) = stranger.accept(listener.accept().unwrap().0).unwrap();
-                let seal = words::hear(&mut stream).unwrap()["seal"].clone();
-                let invitation = invite(&address, &stranger.fingerprint, &[0; 32]);
-                words::say(&mut stream, &json!({ "invitation": invitation, "seal": seal })).unwrap();
+                let (mut stream, _) = impostor.accept(listener.accept().unwrap().0).unwrap();
+                let mac = protocol::read_message(&mut stream).unwrap()["seal"].clone();
+                let invitation = invite(&address, &impostor.fingerprint, &[0; 32]);
+                protocol::write_message(&mut stream, &json!({ "invitation": invitation, "seal": mac })).unwrap();
             });
-            let refused = read(SECRET).unwrap().ask(&address, &own).unwrap_err();
+            let refused = read(SECRET).unwrap().request_invitation(&address, &own).unwrap_err();
             assert_eq!(refused.to_string(), "the peer does not have the cluster secret");
         });
     }

@@ -8,19 +8,19 @@ pub const ADMIN_CLIENT: &str = "corering-cluster";
 
 /// A node's role in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Does {
-    Leads,
-    Votes,
+pub enum NodeRole {
+    Leader,
+    Voter,
     /// Replicates all data, but does not count towards a quorum.
-    Follows,
+    Learner,
 }
 
-impl Does {
+impl NodeRole {
     pub fn as_str(self) -> &'static str {
         match self {
-            Does::Leads => "leads",
-            Does::Votes => "votes",
-            Does::Follows => "follows",
+            NodeRole::Leader => "leads",
+            NodeRole::Voter => "votes",
+            NodeRole::Learner => "follows",
         }
     }
 }
@@ -34,12 +34,12 @@ pub struct NodeReport {
     /// Host and port for clients.
     pub address: String,
     /// Host and port for other nodes.
-    pub nodes_address: String,
+    pub cluster_address: String,
     /// The program version.
     pub version: String,
-    pub does: Does,
+    pub role: NodeRole,
     /// Log entries that the node has not acknowledged. `None` if it is unresponsive.
-    pub behind: Option<u64>,
+    pub lag_entries: Option<u64>,
 }
 
 /// A node that is receiving a snapshot from the leader. It may not be a member yet.
@@ -57,8 +57,8 @@ pub struct ClusterReport {
     pub own_id: String,
     pub term: u64,
     /// The index of the last log entry.
-    pub last: u64,
-    pub agreed: u64,
+    pub last_index: u64,
+    pub commit_index: u64,
     pub nodes: Vec<NodeReport>,
     /// A sentence on how many node failures the cluster tolerates now.
     pub advice: String,
@@ -75,7 +75,7 @@ pub trait Cluster: Send + Sync {
     /// Creates an invitation for `--join`.
     fn invite(&self) -> String;
     /// Transfers leadership to the named node.
-    fn lead(&self, node: &str) -> Result<(), String>;
+    fn transfer_leadership(&self, node: &str) -> Result<(), String>;
     /// Removes the named node from the cluster.
     fn remove(&self, node: &str) -> Result<(), String>;
     /// If another node relays the client at this address, stops that node and returns true. Blocks.

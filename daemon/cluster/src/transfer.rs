@@ -1,7 +1,7 @@
 //! The progress of a snapshot transfer, as logs and `corering cluster` show it.
 
-pub use corering_engine::replication::{Progress, Transfer};
+pub use corering_engine::replication::{TransferProgress, SnapshotTransfer};
 
-pub fn describe(Progress { bytes_done, bytes_total }: Progress) -> String {
+pub fn describe(TransferProgress { bytes_done, bytes_total }: TransferProgress) -> String {
     format!("{:.1} of {:.1} MB", bytes_done as f64 / 1e6, bytes_total as f64 / 1e6)
 }

@@ -7,36 +7,36 @@ use corering_engine::CommitTs;
 use parking_lot::Mutex;
 
 /// Maximum number of samples. Above it, every second sample of the older half is dropped.
-const NOTES_MAX: usize = 1024;
+const SAMPLES_MAX: usize = 1024;
 
 /// Samples of (seconds since server start, latest commit at that time), oldest first.
 #[derive(Default)]
-pub struct Ages(Mutex<Vec<(u64, CommitTs)>>);
+pub struct KeyAges(Mutex<Vec<(u64, CommitTs)>>);
 
-impl Ages {
+impl KeyAges {
     /// Records a sample. Calls `last` at most once a second.
-    pub fn note(&self, now_s: u64, last: impl FnOnce() -> Option<CommitTs>) {
-        let mut notes = self.0.lock();
-        if notes.last().is_some_and(|(noted_s, _)| *noted_s >= now_s) {
+    pub fn sample(&self, now_s: u64, last: impl FnOnce() -> Option<CommitTs>) {
+        let mut samples = self.0.lock();
+        if samples.last().is_some_and(|(sampled_s, _)| *sampled_s >= now_s) {
             return;
         }
-        notes.extend(last().map(|last| (now_s, last)));
-        if notes.len() > NOTES_MAX {
-            let mut place = 0;
-            notes.retain(|_| {
-                place += 1;
-                place > NOTES_MAX / 2 || place % 2 == 1
+        samples.extend(last().map(|last| (now_s, last)));
+        if samples.len() > SAMPLES_MAX {
+            let mut position = 0;
+            samples.retain(|_| {
+                position += 1;
+                position > SAMPLES_MAX / 2 || position % 2 == 1
             });
         }
     }
 
     /// Seconds since `commit`, at most the server's uptime.
-    pub fn since(&self, commit: CommitTs, now_s: u64) -> u64 {
-        let notes = self.0.lock();
+    pub fn seconds_since(&self, commit: CommitTs, now_s: u64) -> u64 {
+        let samples = self.0.lock();
         // The commit happened after the last sample that does not include it.
-        let behind = notes.partition_point(|(_, last)| *last < commit);
-        let noted_s = behind.checked_sub(1).and_then(|at| notes.get(at)).map_or(0, |(noted_s, _)| *noted_s);
-        now_s.saturating_sub(noted_s)
+        let older_count = samples.partition_point(|(_, last)| *last < commit);
+        let sampled_s = older_count.checked_sub(1).and_then(|at| samples.get(at)).map_or(0, |(sampled_s, _)| *sampled_s);
+        now_s.saturating_sub(sampled_s)
     }
 }
 
@@ -45,17 +45,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages_are_those_of_the_last_note_before() {
-        let ages = Ages::default();
+    fn age_is_measured_from_the_preceding_sample() {
+        let ages = KeyAges::default();
         for second in 1..=4000 {
-            ages.note(second, || Some(CommitTs(10 * second)));
-            ages.note(second, || unreachable!("once a second"));
+            ages.sample(second, || Some(CommitTs(10 * second)));
+            ages.sample(second, || unreachable!("once a second"));
         }
-        assert!(ages.0.lock().len() <= NOTES_MAX);
-        assert_eq!(ages.since(CommitTs(40_000), 4000), 1);
-        assert_eq!(ages.since(CommitTs(39_995), 4000), 1);
-        assert_eq!(ages.since(CommitTs(1), 4000), 4000, "older than all samples");
-        let old = ages.since(CommitTs(20_000), 4000);
+        assert!(ages.0.lock().len() <= SAMPLES_MAX);
+        assert_eq!(ages.seconds_since(CommitTs(40_000), 4000), 1);
+        assert_eq!(ages.seconds_since(CommitTs(39_995), 4000), 1);
+        assert_eq!(ages.seconds_since(CommitTs(1), 4000), 4000, "older than all samples");
+        let old = ages.seconds_since(CommitTs(20_000), 4000);
         assert!((2000..2200).contains(&old), "{old}");
     }
 }

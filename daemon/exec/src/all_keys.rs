@@ -5,34 +5,34 @@ use std::rc::Rc;
 use corering_engine::runtime::Executor;
 use corering_engine::{Client, Error, Keyspace, ScanRange, ValueRef};
 
-use super::hub::Hub;
+use super::services::KeyspaceServices;
 use crate::config::DATABASES;
 
 /// Number of keys to visit between yields.
-const LOOK_MAX: usize = 128;
+const KEYS_PER_YIELD: usize = 128;
 
 /// Calls `visit` for each key of one snapshot. Returns early if the server is stopping.
-pub async fn look_at_all(
-    hub: &Hub,
+pub async fn scan_all_keys(
+    services: &KeyspaceServices,
     client: &Client,
     executor: &Rc<dyn Executor>,
-    mut look: impl FnMut(Keyspace, &[u8], ValueRef<'_>) -> Result<(), Error>,
+    mut visit: impl FnMut(Keyspace, &[u8], ValueRef<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let snapshot = client.snapshot_async().await?;
     for keyspace in (0..DATABASES).map(Keyspace) {
         let mut scan = client.scan_async(&snapshot, ScanRange::all(keyspace)).await?;
         loop {
-            let mut looked = 0;
-            while looked < LOOK_MAX
+            let mut visited = 0;
+            while visited < KEYS_PER_YIELD
                 && let Some((key, value)) = scan.next_stored()?
             {
-                looked += 1;
-                look(keyspace, key, value)?;
+                visited += 1;
+                visit(keyspace, key, value)?;
             }
-            if hub.is_stopping() {
+            if services.is_stopping() {
                 return Ok(());
             }
-            if looked < LOOK_MAX {
+            if visited < KEYS_PER_YIELD {
                 break;
             }
             executor.yield_now().await;

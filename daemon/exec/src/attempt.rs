@@ -18,147 +18,147 @@ use corering_engine::{CommitTs, Draft, Error, Expiry, Guard, Keys, Keyspace, Pen
 use corering_resp::{Value, direct};
 use parking_lot::Mutex;
 
-use super::asker::Asker;
-use super::cell::Answer;
+use super::context::CommandContext;
+use super::cell::Response;
 use super::errors::CommandError;
-use super::hub::Audience;
-use super::steps::{Told, undoes};
-use super::watched::Watched;
-use super::work::Program;
+use super::services::Audience;
+use super::operation::{Notification, rollback_error};
+use super::watched::WatchedKey;
+use super::work::PreparedCommand;
 use crate::config::DATABASES;
 
 /// One execution attempt of a script.
 #[derive(Default)]
-pub struct Attempt {
+pub struct ScriptAttempt {
     /// One key for each shard that the script needs. An operation over these keys may use any key
     /// of their shards.
-    places: BTreeMap<ShardId, Vec<u8>>,
+    shard_keys: BTreeMap<ShardId, Vec<u8>>,
     guards: Vec<Guard>,
-    known: HashSet<(Keyspace, Vec<u8>)>,
-    watched: Vec<Watched>,
+    seen_keys: HashSet<(Keyspace, Vec<u8>)>,
+    watched: Vec<WatchedKey>,
     /// The latest commit when the script first read all keys, if it did.
-    whole: Option<CommitTs>,
+    full_scan_ts: Option<CommitTs>,
     draft: Draft,
-    told: Vec<Told>,
+    notifications: Vec<Notification>,
     /// The script published a message. It must be delivered even if keyspace notifications are off.
     publishes: bool,
 }
 
 /// The result of one command of a script.
-pub enum Tried<T = Value> {
-    Answered(T),
+pub enum AttemptResult<T = Value> {
+    Done(T),
     /// A shard has no capacity at the moment. Restart the script when this completes.
-    NotNow(Pending<()>),
+    Retry(Pending<()>),
     Failed(CommandError),
 }
 
-impl<T> Tried<T> {
-    pub fn map<U>(self, f: impl FnOnce(T) -> U) -> Tried<U> {
+impl<T> AttemptResult<T> {
+    pub fn map<U>(self, f: impl FnOnce(T) -> U) -> AttemptResult<U> {
         match self {
-            Tried::Answered(answer) => Tried::Answered(f(answer)),
-            Tried::NotNow(pending) => Tried::NotNow(pending),
-            Tried::Failed(error) => Tried::Failed(error),
+            AttemptResult::Done(response) => AttemptResult::Done(f(response)),
+            AttemptResult::Retry(pending) => AttemptResult::Retry(pending),
+            AttemptResult::Failed(error) => AttemptResult::Failed(error),
         }
     }
 }
 
-impl Attempt {
+impl ScriptAttempt {
     /// Queues a message for publication after the commit. Returns the current number of receivers.
-    pub fn publish(&mut self, asker: &Asker, to: Audience, channel: &[u8], message: &[u8]) -> usize {
+    pub fn publish(&mut self, ctx: &CommandContext, to: Audience, channel: &[u8], message: &[u8]) -> usize {
         self.publishes = true;
-        self.told.push(Told::Published { to, channel: channel.into(), message: message.into() });
-        asker.hub.receivers(to, channel)
+        self.notifications.push(Notification::Published { audience: to, channel: channel.into(), message: message.into() });
+        ctx.services.receivers(to, channel)
     }
 }
 
 /// Passes an operation's result to the script, from whichever thread runs the operation.
-type Slot = Arc<Mutex<Option<Result<Tryout, Error>>>>;
+type ResultSlot = Arc<Mutex<Option<Result<DraftResult, Error>>>>;
 
-struct Tryout {
-    answer: Answer,
-    told: Vec<Told>,
+struct DraftResult {
+    response: Response,
+    notifications: Vec<Notification>,
     draft: Draft,
-    looked: Vec<Watched>,
+    read_set: Vec<WatchedKey>,
     last: CommitTs,
 }
 
-impl Asker {
+impl CommandContext {
     /// Starts an attempt that commits only if the `watched` keys have not changed.
-    pub fn attempt_if(&self, watched: &[Watched]) -> Attempt {
-        let mut attempt = Attempt { watched: watched.to_vec(), ..Attempt::default() };
+    pub fn attempt_if(&self, watched: &[WatchedKey]) -> ScriptAttempt {
+        let mut attempt = ScriptAttempt { watched: watched.to_vec(), ..ScriptAttempt::default() };
         for watched in watched {
             let key = watched.key();
-            attempt.places.entry(self.client().shard_of(key)).or_insert_with(|| key.to_vec());
+            attempt.shard_keys.entry(self.client().shard_of(key)).or_insert_with(|| key.to_vec());
         }
         attempt
     }
 
     /// Runs a prepared command as the script's next command.
-    pub async fn try_step(&self, attempt: &mut Attempt, program: Program) -> Tried {
-        match self.try_answer(attempt, program).await {
-            Tried::Answered(answer) => value_of(answer),
-            Tried::NotNow(pending) => Tried::NotNow(pending),
-            Tried::Failed(error) => Tried::Failed(error),
+    pub async fn try_command(&self, attempt: &mut ScriptAttempt, program: PreparedCommand) -> AttemptResult {
+        match self.try_command_response(attempt, program).await {
+            AttemptResult::Done(response) => value_of(response),
+            AttemptResult::Retry(pending) => AttemptResult::Retry(pending),
+            AttemptResult::Failed(error) => AttemptResult::Failed(error),
         }
     }
 
     /// Like [`CommandContext::try_command`], but returns the response as a client would get it.
-    pub async fn try_answer(&self, attempt: &mut Attempt, mut program: Program) -> Tried<Answer> {
+    pub async fn try_command_response(&self, attempt: &mut ScriptAttempt, mut program: PreparedCommand) -> AttemptResult<Response> {
         attempt.guards.append(&mut program.guards);
-        let Some(mut step) = program.step.take() else { return Tried::Answered(program.said) };
-        let looks_at_all = program.all_keys && attempt.whole.is_none();
+        let Some(mut op) = program.op.take() else { return AttemptResult::Done(program.response) };
+        let starts_full_scan = program.all_keys && attempt.full_scan_ts.is_none();
         if program.all_keys
             && let Err(error) = self.client().in_order().await
         {
-            return Tried::Failed(error.into());
+            return AttemptResult::Failed(error.into());
         }
         let keyspace = self.keyspace();
-        let mut new = Vec::new();
+        let mut new_keys = Vec::new();
         for key in program.keys {
-            if attempt.known.insert((keyspace, key.clone())) {
-                attempt.places.entry(self.client().shard_of(&key)).or_insert_with(|| key.clone());
-                new.push(key);
+            if attempt.seen_keys.insert((keyspace, key.clone())) {
+                attempt.shard_keys.entry(self.client().shard_of(&key)).or_insert_with(|| key.clone());
+                new_keys.push(key);
             }
         }
-        let slot = Slot::default();
-        let (place, mut draft) = (Arc::clone(&slot), Some(std::mem::take(&mut attempt.draft)));
+        let slot = ResultSlot::default();
+        let (result_slot, mut draft) = (Arc::clone(&slot), Some(std::mem::take(&mut attempt.draft)));
         let program = move |tx: &mut Tx<'_>| {
             let mut run = || {
-                let looked =
-                    new.iter().map(|key| Watched::look(tx, keyspace, key.clone())).collect::<Result<_, _>>()?;
+                let read_set =
+                    new_keys.iter().map(|key| WatchedKey::capture(tx, keyspace, key.clone())).collect::<Result<_, _>>()?;
                 // The operation commits no write that could run out of capacity, so it runs only
                 // once.
                 tx.resume(draft.take().unwrap_or_default());
-                let (answer, told) = step(tx)?;
-                Ok(Tryout { answer, told, draft: tx.take_draft(), looked, last: tx.last_commit() })
+                let (response, notifications) = op(tx)?;
+                Ok(DraftResult { response, notifications, draft: tx.take_draft(), read_set, last: tx.last_commit() })
             };
-            let done = run();
-            if done.is_err() {
+            let result = run();
+            if result.is_err() {
                 // Discard the draft, so that none of it is committed.
                 drop(tx.take_draft());
             }
-            *place.lock() = Some(done);
+            *result_slot.lock() = Some(result);
             Ok(())
         };
-        let keys: Vec<&[u8]> = attempt.places.values().map(Vec::as_slice).collect();
-        let keys = if looks_at_all || attempt.whole.is_some() { Keys::All } else { Keys::Of(&keys) };
+        let keys: Vec<&[u8]> = attempt.shard_keys.values().map(Vec::as_slice).collect();
+        let keys = if starts_full_scan || attempt.full_scan_ts.is_some() { Keys::All } else { Keys::Of(&keys) };
         // This runs at once on the calling thread, unless a shard has no capacity. The final
         // operation waits until everything that was read is durable.
-        let answer = self.client().run_over(keys, Vec::new(), self.write_options(Expiry::NEVER), program);
-        let done = slot.lock().take();
-        match done {
-            None => Tried::NotNow(answer),
-            Some(Err(error)) => Tried::Failed(error.into()),
-            Some(Ok(Tryout { answer, mut told, draft, mut looked, last })) => {
+        let pending = self.client().run_over(keys, Vec::new(), self.write_options(Expiry::NEVER), program);
+        let result = slot.lock().take();
+        match result {
+            None => AttemptResult::Retry(pending),
+            Some(Err(error)) => AttemptResult::Failed(error.into()),
+            Some(Ok(DraftResult { response, mut notifications, draft, mut read_set, last })) => {
                 attempt.draft = draft;
-                if looks_at_all {
-                    attempt.whole = Some(last);
+                if starts_full_scan {
+                    attempt.full_scan_ts = Some(last);
                 }
-                attempt.watched.append(&mut looked);
-                attempt.told.append(&mut told);
-                match undoes(&answer) {
-                    Some(error) => Tried::Failed(error.into()),
-                    None => Tried::Answered(answer),
+                attempt.watched.append(&mut read_set);
+                attempt.notifications.append(&mut notifications);
+                match rollback_error(&response) {
+                    Some(error) => AttemptResult::Failed(error.into()),
+                    None => AttemptResult::Done(response),
                 }
             }
         }
@@ -166,27 +166,27 @@ impl Asker {
 
     /// Commits the script's writes. Returns false, without any effect, if something that it read
     /// has changed.
-    pub async fn commit_script(&self, attempt: Attempt) -> Result<bool, CommandError> {
-        let Attempt { places, guards, watched, whole, draft, mut told, publishes, .. } = attempt;
-        if places.is_empty() && whole.is_none() {
+    pub async fn commit_script(&self, attempt: ScriptAttempt) -> Result<bool, CommandError> {
+        let ScriptAttempt { shard_keys, guards, watched, full_scan_ts, draft, mut notifications, publishes, .. } = attempt;
+        if shard_keys.is_empty() && full_scan_ts.is_none() {
             if publishes {
-                self.hub.place().tell(told);
+                self.services.reserve_slot().publish(notifications);
             }
             return Ok(true);
         }
-        if whole.is_some() {
+        if full_scan_ts.is_some() {
             self.client().in_order().await?;
         }
-        let (hub, tells) = (Arc::clone(&self.hub), publishes || self.tells());
-        let grown: Vec<(Keyspace, Box<[u8]>)> =
-            told.iter().filter_map(Told::as_grown).map(|(keyspace, key)| (keyspace, key.into())).collect();
+        let (services, notifies) = (Arc::clone(&self.services), publishes || self.notifies());
+        let ready_keys: Vec<(Keyspace, Box<[u8]>)> =
+            notifications.iter().filter_map(Notification::as_ready_key).map(|(keyspace, key)| (keyspace, key.into())).collect();
         let program = move |tx: &mut Tx<'_>| {
             for watched in &watched {
                 if watched.has_changed(tx)? {
                     return Ok(None);
                 }
             }
-            if let Some(since) = whole {
+            if let Some(since) = full_scan_ts {
                 for database in 0..DATABASES {
                     if tx.has_changed_after(ScanRange::all(Keyspace(database)), since)? {
                         return Ok(None);
@@ -194,31 +194,31 @@ impl Asker {
                 }
             }
             tx.resume(draft.clone());
-            let grown = grown.iter().map(|(keyspace, key)| Told::grown(*keyspace, key)).collect();
-            Ok(Some(hub.serve(tx, &mut Vec::new(), grown, tells)))
+            let ready_keys = ready_keys.iter().map(|(keyspace, key)| Notification::key_ready(*keyspace, key)).collect();
+            Ok(Some(services.serve(tx, &mut Vec::new(), ready_keys, notifies)))
         };
-        let others = self.hub.poppers.others_of(told.iter().filter_map(Told::as_grown));
-        let keys: Vec<&[u8]> = places.values().map(Vec::as_slice).chain(others.iter().map(|key| &**key)).collect();
-        let keys = if whole.is_some() { Keys::All } else { Keys::Of(&keys) };
+        let extra_keys = self.services.blocked_clients.extra_keys_across(notifications.iter().filter_map(Notification::as_ready_key));
+        let keys: Vec<&[u8]> = shard_keys.values().map(Vec::as_slice).chain(extra_keys.iter().map(|key| &**key)).collect();
+        let keys = if full_scan_ts.is_some() { Keys::All } else { Keys::Of(&keys) };
         let options = self.write_options(Expiry::NEVER);
-        let done = self.client().run_over(keys, guards, options, program).await?;
-        let Some(mut news) = done else { return Ok(false) };
-        news.begin_with(&mut told);
-        news.tell();
+        let result = self.client().run_over(keys, guards, options, program).await?;
+        let Some(mut outbox) = result else { return Ok(false) };
+        outbox.prepend(&mut notifications);
+        outbox.publish();
         Ok(true)
     }
 }
 
-fn value_of(answer: Answer) -> Tried {
-    match answer {
-        Answer::Ok => Tried::Answered(Value::Simple(b"OK".to_vec())),
-        Answer::Null => Tried::Answered(Value::Null),
-        Answer::Integer(number) => Tried::Answered(Value::Integer(number)),
-        Answer::Bulk(bytes) => Tried::Answered(Value::Bulk(bytes)),
-        Answer::Raw(bytes) => match direct::read(&bytes) {
-            Some((value, _)) => Tried::Answered(value),
-            None => Tried::Failed(CommandError::fixed("ERR the command's reply cannot be converted for a script")),
+fn value_of(response: Response) -> AttemptResult {
+    match response {
+        Response::Ok => AttemptResult::Done(Value::Simple(b"OK".to_vec())),
+        Response::Null => AttemptResult::Done(Value::Null),
+        Response::Integer(number) => AttemptResult::Done(Value::Integer(number)),
+        Response::Bulk(bytes) => AttemptResult::Done(Value::Bulk(bytes)),
+        Response::Raw(bytes) => match direct::read(&bytes) {
+            Some((value, _)) => AttemptResult::Done(value),
+            None => AttemptResult::Failed(CommandError::fixed("ERR the command's reply cannot be converted for a script")),
         },
-        Answer::Failed(error) => Tried::Answered(Value::Error(error.as_bytes().to_vec())),
+        Response::Failed(error) => AttemptResult::Done(Value::Error(error.as_bytes().to_vec())),
     }
 }

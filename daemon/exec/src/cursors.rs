@@ -27,7 +27,7 @@ const PREFIX_BITS: u32 = 16;
 
 /// The position at which an iteration resumes.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum ScanPosition {
     Start,
     After(Vec<u8>),
     /// At the first key that is greater than or equal to this one.
@@ -35,13 +35,13 @@ pub enum Place {
 }
 
 #[derive(Default)]
-struct Table {
+struct CursorTable {
     keys: HashMap<u64, Box<[u8]>>,
     order: VecDeque<u64>,
     bytes: usize,
 }
 
-impl Table {
+impl CursorTable {
     fn insert(&mut self, id: u64, key: Box<[u8]>, len_max: usize) {
         self.bytes += key.len();
         self.keys.insert(id, key);
@@ -65,9 +65,9 @@ impl Table {
 }
 
 #[derive(Default)]
-struct Tables {
-    live: Table,
-    used: Table,
+struct CursorTables {
+    live: CursorTable,
+    used: CursorTable,
     /// The last id issued; `None` before the first. Ids are sequential, so an evicted cursor never
     /// refers to another cursor's entry.
     last_id: Option<u64>,
@@ -76,29 +76,29 @@ struct Tables {
 /// The cursors of all connections.
 #[derive(Default)]
 pub struct Cursors {
-    tables: Mutex<Tables>,
+    tables: Mutex<CursorTables>,
 }
 
 impl Cursors {
     /// The position that `cursor` stands for. The cursor stays valid in case the client retries.
-    pub fn place(&self, cursor: u64) -> Place {
+    pub fn position(&self, cursor: u64) -> ScanPosition {
         // No valid cursor is this large. Only a restart from the beginning is sure to miss no key.
         if cursor == 0 || cursor >> (ID_BITS + PREFIX_BITS) != 0 {
-            return Place::Start;
+            return ScanPosition::Start;
         }
         let id = cursor & ID_MASK;
         let mut tables = self.tables.lock();
         if let Some(key) = tables.live.remove(id) {
             tables.used.insert(id, key.clone(), USED_MAX);
-            return Place::After(key.into_vec());
+            return ScanPosition::After(key.into_vec());
         }
         match tables.used.keys.get(&id) {
-            Some(key) => Place::After(key.to_vec()),
+            Some(key) => ScanPosition::After(key.to_vec()),
             None => {
                 // A trailing zero may be padding for a shorter key.
                 let prefix = ((cursor >> ID_BITS) as u16).to_be_bytes();
                 let len = prefix.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-                Place::From(prefix.get(..len).unwrap_or_default().to_vec())
+                ScanPosition::From(prefix.get(..len).unwrap_or_default().to_vec())
             }
         }
     }
@@ -131,62 +131,62 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_stands_for_its_key_again_and_again() {
+    fn a_cursor_can_be_reused() {
         let cursors = Cursors::default();
         let random = counter(0);
         let cursor = cursors.after(b"key:17", &random);
         assert_ne!(cursor, 0);
         for _ in 0..3 {
-            assert_eq!(cursors.place(cursor), Place::After(b"key:17".to_vec()));
+            assert_eq!(cursors.position(cursor), ScanPosition::After(b"key:17".to_vec()));
         }
-        assert_eq!(cursors.place(0), Place::Start);
-        assert_eq!(cursors.place(u64::MAX), Place::Start, "not a valid cursor");
+        assert_eq!(cursors.position(0), ScanPosition::Start);
+        assert_eq!(cursors.position(u64::MAX), ScanPosition::Start, "not a valid cursor");
     }
 
     #[test]
-    fn a_cursor_passes_through_a_double_and_a_signed_number() {
+    fn a_cursor_fits_a_double_and_a_signed_integer() {
         for seed in [0, 1, u64::MAX, u64::MAX - 1, 1 << 35] {
             for key in [&b"user:17"[..], b"", "ключ:1".as_bytes(), b"\xff\xff\xff"] {
                 let cursors = Cursors::default();
                 let cursor = cursors.after(key, || seed);
                 assert!(cursor != 0 && cursor < 1 << 53, "{cursor}");
                 assert_eq!(cursor as f64 as u64, cursor);
-                assert_eq!(cursors.place(cursor), Place::After(key.to_vec()));
+                assert_eq!(cursors.position(cursor), ScanPosition::After(key.to_vec()));
             }
         }
     }
 
     #[test]
-    fn a_forgotten_cursor_never_names_the_place_of_another() {
+    fn an_evicted_cursor_never_refers_to_another_entry() {
         let cursors = Cursors::default();
         let first = cursors.after(b"a", || 0);
         for i in 0..2 * LIVE_MAX {
             cursors.after(&i.to_be_bytes(), || 0);
         }
-        assert_eq!(cursors.place(first), Place::From(b"a".to_vec()));
+        assert_eq!(cursors.position(first), ScanPosition::From(b"a".to_vec()));
     }
 
     #[test]
-    fn a_forgotten_cursor_goes_back_never_forward() {
+    fn an_evicted_cursor_never_skips_keys() {
         let cursors = Cursors::default();
         for key in [&b"key:17"[..], b"k", b"", b"\0", b"\0\0", b"k\0x", b"\xff\xff\xff"] {
             let cursor = cursors.after(key, counter(5));
-            let Place::From(from) = Cursors::default().place(cursor) else { panic!("the cursor should be unknown") };
+            let ScanPosition::From(from) = Cursors::default().position(cursor) else { panic!("the cursor should be unknown") };
             assert!(from.as_slice() <= key, "{from:?} {key:?}");
         }
     }
 
     #[test]
-    fn one_busy_iteration_does_not_push_out_a_slow_one() {
+    fn a_busy_iteration_does_not_evict_a_slow_one() {
         let cursors = Cursors::default();
         let random = counter(1);
         let slow = cursors.after(b"slow", &random);
         let mut busy = cursors.after(b"busy", &random);
         for i in 0..200_000u32 {
-            assert!(matches!(cursors.place(busy), Place::After(_)));
+            assert!(matches!(cursors.position(busy), ScanPosition::After(_)));
             busy = cursors.after(&i.to_be_bytes(), &random);
         }
-        assert_eq!(cursors.place(slow), Place::After(b"slow".to_vec()));
+        assert_eq!(cursors.position(slow), ScanPosition::After(b"slow".to_vec()));
         let tables = cursors.tables.lock();
         assert!(tables.used.keys.len() <= USED_MAX && tables.used.order.len() <= 2 * USED_MAX + 1);
     }

@@ -122,10 +122,10 @@ impl Deadlines {
     /// Removes the entries of one keyspace, or everything.
     pub fn clear(&mut self, keyspace: Option<Keyspace>) {
         let Some(keyspace) = keyspace else { return *self = Deadlines::new(self.len_max, self.bytes_max) };
-        for (key, _) in self.entries.extract_if(|(own, _), _| *own == keyspace) {
+        for (key, _) in self.entries.extract_if(|(entry_keyspace, _), _| *entry_keyspace == keyspace) {
             self.bytes -= Deadlines::bytes_of(&key);
         }
-        self.order.retain(|(_, (own, _))| *own != keyspace);
+        self.order.retain(|(_, (entry_keyspace, _))| *entry_keyspace != keyspace);
     }
 }
 

@@ -94,7 +94,7 @@ impl CommandError {
 
 impl From<Error> for CommandError {
     fn from(error: Error) -> CommandError {
-        let told = match &error {
+        let reply = match &error {
             Error::NotAnInteger => CommandError::NOT_AN_INTEGER,
             Error::Overflow => CommandError::OVERFLOW,
             // Clients know this code: nothing was done, and a retry may succeed.
@@ -102,17 +102,17 @@ impl From<Error> for CommandError {
             // Clients know this code too: writes are refused because of the disk, but reads still
             // work.
             Error::NoSpace { .. } => CommandError::text(format!("MISCONF {error}")),
-            Error::Lock(refusal) => CommandError::text(format!("{} {refusal}", lock_code(refusal))),
-            Error::Tx(refusal) => CommandError::text(format!("{} {refusal}", tx_code(refusal))),
+            Error::Lock(cause) => CommandError::text(format!("{} {cause}", lock_code(cause))),
+            Error::Tx(cause) => CommandError::text(format!("{} {cause}", tx_code(cause))),
             _ => CommandError::text(format!("ERR {error}")),
         };
-        CommandError { cause: Some(Arc::new(error)), ..told }
+        CommandError { cause: Some(Arc::new(error)), ..reply }
     }
 }
 
 /// The error code of a transaction error.
-fn tx_code(refusal: &TxError) -> &'static str {
-    match refusal {
+fn tx_code(cause: &TxError) -> &'static str {
+    match cause {
         TxError::Changed { .. } | TxError::RangeChanged | TxError::Kept { .. } | TxError::Wounded => "CONFLICT",
         TxError::Ended { .. } => "NOTX",
         TxError::TooOld { .. } | TxError::Forgotten { .. } => "TXTOOOLD",
@@ -123,8 +123,8 @@ fn tx_code(refusal: &TxError) -> &'static str {
 }
 
 /// The error code of a lock or session error.
-fn lock_code(refusal: &LockError) -> &'static str {
-    match refusal {
+fn lock_code(cause: &LockError) -> &'static str {
+    match cause {
         LockError::Held => "LOCKED",
         LockError::NotYet { .. } => "LOCKNOTYET",
         LockError::TimedOut => "LOCKTIMEOUT",
@@ -140,7 +140,7 @@ fn lock_code(refusal: &LockError) -> &'static str {
 }
 
 /// Whether a command succeeded.
-pub type Outcome = Result<(), CommandError>;
+pub type CommandResult = Result<(), CommandError>;
 
 #[cfg(test)]
 mod tests {

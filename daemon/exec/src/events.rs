@@ -14,12 +14,12 @@ use corering_engine::runtime::{Executor, TaskClass};
 use corering_engine::{Client, Expiry, Keyspace};
 use parking_lot::Mutex;
 
-use super::all_keys::look_at_all;
+use super::all_keys::scan_all_keys;
 use super::deadlines::Deadlines;
-use super::hub::{Audience, Hub};
+use super::services::{Audience, KeyspaceServices};
 
 /// Maximum number of keys whose expiry is tracked. The earliest to expire are kept.
-const WATCHED_MAX: usize = 1 << 20;
+const TRACKED_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
@@ -87,13 +87,13 @@ pub struct KeyEvents {
     pub expiry: Expiry,
 }
 
-struct Watched {
+struct TrackedKeys {
     deadlines: Deadlines,
     /// The scan of the stored keys has finished or is running.
-    is_surveyed: bool,
+    is_scanned: bool,
 }
 
-impl Watched {
+impl TrackedKeys {
     fn set(&mut self, keyspace: Keyspace, key: &[u8], due_ms: Option<u64>) {
         match due_ms {
             Some(due_ms) => self.deadlines.set((keyspace, key.into()), due_ms),
@@ -103,18 +103,18 @@ impl Watched {
 }
 
 /// Tracks the keys for which an `expired` event will be published.
-pub struct Expiries(Mutex<Watched>);
+pub struct ExpiryTracker(Mutex<TrackedKeys>);
 
-impl Default for Expiries {
+impl Default for ExpiryTracker {
     /// Bounded only by the number of keys.
-    fn default() -> Expiries {
-        Expiries::new(usize::MAX)
+    fn default() -> ExpiryTracker {
+        ExpiryTracker::new(usize::MAX)
     }
 }
 
-impl Expiries {
-    pub fn new(bytes_max: usize) -> Expiries {
-        Expiries(Mutex::new(Watched { deadlines: Deadlines::new(WATCHED_MAX, bytes_max), is_surveyed: false }))
+impl ExpiryTracker {
+    pub fn new(bytes_max: usize) -> ExpiryTracker {
+        ExpiryTracker(Mutex::new(TrackedKeys { deadlines: Deadlines::new(TRACKED_MAX, bytes_max), is_scanned: false }))
     }
 
     pub fn set(&self, keyspace: Keyspace, key: &[u8], expiry: Expiry) {
@@ -128,97 +128,97 @@ impl Expiries {
 
     /// Stops tracking the keys of one database, or of all.
     pub fn clear(&self, keyspace: Option<Keyspace>) {
-        let mut watched = self.0.lock();
-        watched.deadlines.clear(keyspace);
-        watched.is_surveyed &= keyspace.is_some();
+        let mut tracked = self.0.lock();
+        tracked.deadlines.clear(keyspace);
+        tracked.is_scanned &= keyspace.is_some();
     }
 
     /// Whether the stored keys must be scanned now. If so, marks them as scanned.
-    pub fn begin_survey(&self) -> bool {
-        let mut watched = self.0.lock();
-        let is_short = watched.deadlines.dropped_from_ms.is_some() && !watched.deadlines.is_half_full();
-        if watched.is_surveyed && !is_short {
+    pub fn begin_scan(&self) -> bool {
+        let mut tracked = self.0.lock();
+        let needs_refill = tracked.deadlines.dropped_from_ms.is_some() && !tracked.deadlines.is_half_full();
+        if tracked.is_scanned && !needs_refill {
             return false;
         }
-        (watched.is_surveyed, watched.deadlines.dropped_from_ms) = (true, None);
+        (tracked.is_scanned, tracked.deadlines.dropped_from_ms) = (true, None);
         true
     }
 
     /// Tracks a key that the scan found. Reads its current expiry, because the events of later
     /// changes are applied after this.
-    fn learn(&self, client: &Client, keyspace: Keyspace, key: &[u8]) -> corering_engine::Result<()> {
-        let mut watched = self.0.lock();
+    fn track_scanned_key(&self, client: &Client, keyspace: Keyspace, key: &[u8]) -> corering_engine::Result<()> {
+        let mut tracked = self.0.lock();
         let due_ms = client.expiry_of(keyspace, key)?.and_then(Expiry::unix_ms);
         if due_ms.is_some() {
-            watched.set(keyspace, key, due_ms);
+            tracked.set(keyspace, key, due_ms);
         }
         Ok(())
     }
 }
 
 /// Scans all keys for those that have an expiry.
-pub async fn survey(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>, expiries: Arc<Expiries>) {
-    let look = look_at_all(&hub, &client, &executor, |keyspace, key, value| {
+pub async fn scan_expiring_keys(client: Client, executor: Rc<dyn Executor>, services: Arc<KeyspaceServices>, expiries: Arc<ExpiryTracker>) {
+    let scan = scan_all_keys(&services, &client, &executor, |keyspace, key, value| {
         if !value.expiry.is_never() {
-            expiries.learn(&client, keyspace, key)?;
+            expiries.track_scanned_key(&client, keyspace, key)?;
         }
         Ok(())
     });
-    if let Err(error) = look.await {
+    if let Err(error) = scan.await {
         tracing::warn!(error.message = %error, "expiry scan failed; some expired events will not be published");
     }
 }
 
-impl Hub {
+impl KeyspaceServices {
     /// Whether keyspace notifications are enabled.
-    pub fn tells(&self) -> bool {
-        self.settings().notify_keyspace_events.tells()
+    pub fn notifies(&self) -> bool {
+        self.settings().notify_keyspace_events.notifies()
     }
 
     /// Publishes a key's events. The write must be durable.
-    pub fn tell_events(&self, keyspace: Keyspace, key: &[u8], what: &KeyEvents) {
-        if what.events.is_empty() {
+    pub fn publish_events(&self, keyspace: Keyspace, key: &[u8], key_events: &KeyEvents) {
+        if key_events.events.is_empty() {
             return;
         }
-        if self.settings().notify_keyspace_events.tells_expired() {
-            self.expiries.set(keyspace, key, what.expiry);
+        if self.settings().notify_keyspace_events.notifies_expired() {
+            self.expiries.set(keyspace, key, key_events.expiry);
         }
-        what.events.iter().for_each(|event| self.tell_event(keyspace, key, *event));
+        key_events.events.iter().for_each(|event| self.publish_event(keyspace, key, *event));
     }
 
     /// Publishes `expired` for the tracked keys that have expired. Called periodically by one
     /// thread.
-    pub fn tell_expired(self: &Arc<Self>, client: &Client, executor: &Rc<dyn Executor>) {
-        if !self.settings().notify_keyspace_events.tells_expired() {
+    pub fn publish_expired(self: &Arc<Self>, client: &Client, executor: &Rc<dyn Executor>) {
+        if !self.settings().notify_keyspace_events.notifies_expired() {
             return;
         }
-        if !self.is_silent() && self.expiries.begin_survey() {
-            let survey = survey(client.clone(), Rc::clone(executor), Arc::clone(self), Arc::clone(&self.expiries));
-            executor.spawn(TaskClass::Background, Box::pin(survey));
+        if !self.has_no_subscribers() && self.expiries.begin_scan() {
+            let scan = scan_expiring_keys(client.clone(), Rc::clone(executor), Arc::clone(self), Arc::clone(&self.expiries));
+            executor.spawn(TaskClass::Background, Box::pin(scan));
         }
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {
             match client.expiry_of(keyspace, &key) {
-                Ok(None) => self.tell_event(keyspace, &key, Event::Expired),
+                Ok(None) => self.publish_event(keyspace, &key, Event::Expired),
                 // The expiry was changed without a notification.
                 Ok(Some(expiry)) => self.expiries.set(keyspace, &key, expiry),
-                Err(error) => self.note(&error),
+                Err(error) => self.report_error(&error),
             }
         }
     }
 
-    pub fn tell_renamed(&self, keyspace: Keyspace, from: &[u8], to: &[u8], expiry: Expiry) {
-        if self.settings().notify_keyspace_events.tells_expired() {
+    pub fn publish_renamed(&self, keyspace: Keyspace, from: &[u8], to: &[u8], expiry: Expiry) {
+        if self.settings().notify_keyspace_events.notifies_expired() {
             self.expiries.set(keyspace, from, Expiry::NEVER);
             self.expiries.set(keyspace, to, expiry);
         }
-        self.tell_event(keyspace, to, Event::New);
-        self.tell_event(keyspace, from, Event::RenameFrom);
-        self.tell_event(keyspace, to, Event::RenameTo);
+        self.publish_event(keyspace, to, Event::New);
+        self.publish_event(keyspace, from, Event::RenameFrom);
+        self.publish_event(keyspace, to, Event::RenameTo);
     }
 
-    pub fn tell_event(&self, keyspace: Keyspace, key: &[u8], event: Event) {
+    pub fn publish_event(&self, keyspace: Keyspace, key: &[u8], event: Event) {
         let classes = self.settings().notify_keyspace_events;
-        if !classes.has(event.class()) || self.is_silent() {
+        if !classes.has(event.class()) || self.has_no_subscribers() {
             return;
         }
         let (database, name) = (keyspace.0, event.name());
@@ -237,8 +237,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watched_key_is_due_once_and_at_its_last_time() {
-        let expiries = Expiries::default();
+    fn a_tracked_key_is_due_once_at_its_latest_expiry() {
+        let expiries = ExpiryTracker::default();
         let (zero, one) = (Keyspace(0), Keyspace(1));
         expiries.set(zero, b"a", Expiry::at_ms(10));
         expiries.set(zero, b"a", Expiry::at_ms(20));
@@ -254,17 +254,17 @@ mod tests {
     }
 
     #[test]
-    fn those_that_end_first_are_kept_and_the_others_looked_for_later() {
-        let expiries = Expiries::default();
-        assert!(expiries.begin_survey() && !expiries.begin_survey());
-        for due_ms in (1..=WATCHED_MAX as u64 + 1).rev() {
+    fn earliest_expiries_are_kept_and_the_rest_are_scanned_for_later() {
+        let expiries = ExpiryTracker::default();
+        assert!(expiries.begin_scan() && !expiries.begin_scan());
+        for due_ms in (1..=TRACKED_MAX as u64 + 1).rev() {
             expiries.set(Keyspace(0), &due_ms.to_be_bytes(), Expiry::at_ms(due_ms));
         }
-        assert!(!expiries.begin_survey(), "the table is still full");
-        for due_ms in 1..=WATCHED_MAX as u64 {
+        assert!(!expiries.begin_scan(), "the table is still full");
+        for due_ms in 1..=TRACKED_MAX as u64 {
             assert_eq!(expiries.take_due(u64::MAX), Some((Keyspace(0), due_ms.to_be_bytes().to_vec())));
         }
         assert_eq!(expiries.take_due(u64::MAX), None);
-        assert!(expiries.begin_survey() && !expiries.begin_survey());
+        assert!(expiries.begin_scan() && !expiries.begin_scan());
     }
 }

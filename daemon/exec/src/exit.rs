@@ -45,11 +45,11 @@ impl fmt::Display for Failure {
 
 /// Prints to standard output. A reader that closes the pipe early is not an error.
 pub fn print(report: fmt::Arguments<'_>) -> Result<(), Failure> {
-    print_more(report).map(drop)
+    print_while_open(report).map(drop)
 }
 
 /// Like [`print`], for repeated output. Returns false once the reader has closed the pipe.
-pub fn print_more(report: fmt::Arguments<'_>) -> Result<bool, Failure> {
+pub fn print_while_open(report: fmt::Arguments<'_>) -> Result<bool, Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_fmt(report).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses() {
+    fn engine_errors_map_to_exit_statuses() {
         assert_eq!(status_of(&Error::corrupt("/d", 3, "bad")), DAMAGED);
         assert_eq!(status_of(&Error::Unsupported { what: "no io_uring".into() }), UNSUPPORTED);
         assert_eq!(status_of(&Error::Locked { path: "/d".into(), holder_pid: Some(1) }), IN_USE);

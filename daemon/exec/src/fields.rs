@@ -28,29 +28,29 @@ fn by_field(field: &[u8]) -> Vec<u8> {
     [&[BY_FIELD][..], field].concat()
 }
 
-fn number(bytes: &[u8]) -> u64 {
+fn decode_ms(bytes: &[u8]) -> u64 {
     bytes.try_into().map_or(0, u64::from_be_bytes)
 }
 
 /// The hash's expiry tree, if it ever had an expiring field.
-fn times<'a>(hash: &Collection<'a>) -> Result<Option<Tree<'a>>, Error> {
+fn expiry_tree<'a>(hash: &Collection<'a>) -> Result<Option<Tree<'a>>, Error> {
     if hash.trees() > TIMES { hash.tree(TIMES).map(Some) } else { Ok(None) }
 }
 
 /// A field's expiry time. `None` if the field never expires or does not exist.
-pub fn time_of(hash: &Collection<'_>, field: &[u8]) -> Result<Option<u64>, Error> {
-    let Some(times) = times(hash)? else { return Ok(None) };
-    Ok(times.get(&by_field(field))?.map(number))
+pub fn expiry_of(hash: &Collection<'_>, field: &[u8]) -> Result<Option<u64>, Error> {
+    let Some(times) = expiry_tree(hash)? else { return Ok(None) };
+    Ok(times.get(&by_field(field))?.map(decode_ms))
 }
 
 /// The earliest expiry time of the hash's fields. It may be in the past.
-pub fn first_time(hash: &Collection<'_>) -> Result<Option<u64>, Error> {
-    let first = times(hash)?.map(|times| times.at(0)).transpose()?.flatten();
-    Ok(first.and_then(|(key, _)| key.get(1..9).filter(|_| key[0] == BY_TIME)).map(number))
+pub fn first_expiry(hash: &Collection<'_>) -> Result<Option<u64>, Error> {
+    let first = expiry_tree(hash)?.map(|times| times.at(0)).transpose()?.flatten();
+    Ok(first.and_then(|(key, _)| key.get(1..9).filter(|_| key[0] == BY_TIME)).map(decode_ms))
 }
 
 /// Sets a field's expiry time, or clears it with `None`.
-pub fn set_time(hash: &mut Edit<'_>, field: &[u8], at_ms: Option<u64>) -> Result<(), Error> {
+pub fn set_expiry(hash: &mut Edit<'_>, field: &[u8], at_ms: Option<u64>) -> Result<(), Error> {
     if hash.trees() <= TIMES {
         if at_ms.is_none() {
             return Ok(());
@@ -62,26 +62,26 @@ pub fn set_time(hash: &mut Edit<'_>, field: &[u8], at_ms: Option<u64>) -> Result
         None => hash.remove(TIMES, &by_field(field))?,
     };
     if let Some(before) = before {
-        hash.remove(TIMES, &by_time(number(&before), field))?;
+        hash.remove(TIMES, &by_time(decode_ms(&before), field))?;
     }
     at_ms.map_or(Ok(()), |at_ms| hash.put(TIMES, &by_time(at_ms, field), &[]).map(drop))
 }
 
 /// Removes a field and its expiry. Returns whether the field existed.
 pub fn remove(hash: &mut Edit<'_>, field: &[u8]) -> Result<bool, Error> {
-    set_time(hash, field, None)?;
+    set_expiry(hash, field, None)?;
     Ok(hash.remove(FIELDS, field)?.is_some())
 }
 
 /// How many of the stored fields have expired.
 pub fn expired_count(hash: &Collection<'_>, now_ms: u64) -> Result<u64, Error> {
-    let Some(times) = times(hash)? else { return Ok(0) };
+    let Some(times) = expiry_tree(hash)? else { return Ok(0) };
     Ok(times.rank(&by_time(now_ms.saturating_add(1), &[]))?.0)
 }
 
 /// Whether a stored field has expired.
 pub fn is_expired(hash: &Collection<'_>, field: &[u8], now_ms: u64) -> Result<bool, Error> {
-    Ok(time_of(hash, field)?.is_some_and(|at_ms| at_ms <= now_ms))
+    Ok(expiry_of(hash, field)?.is_some_and(|at_ms| at_ms <= now_ms))
 }
 
 /// Limits for one call of [`remove_expired`]. It stops when either is reached.

@@ -13,9 +13,9 @@ use std::ops::Range;
 use corering_engine::{Client, CommitTs, Error, Expiry, Keyspace, ScanRange, Snapshot, WriteBatch, WriteOptions};
 use futures_lite::future;
 
-use super::asker::Asker;
-use super::cell::Answer;
-use super::steps::{Step, Told};
+use super::context::CommandContext;
+use super::cell::Response;
+use super::operation::{Operation, Notification};
 use crate::config::DATABASES;
 
 /// Maximum keys and bytes that one batch deletes. A flush that fits into one batch is atomic and
@@ -23,24 +23,24 @@ use crate::config::DATABASES;
 const BATCH_LEN: usize = 1024;
 const BATCH_BYTES: usize = 1 << 20;
 /// Number of entries to scan between yields.
-const ENTRIES_PER_TURN: usize = 256;
+const ENTRIES_PER_YIELD: usize = 256;
 /// The keyspace of the server's own metadata. Clients cannot access it.
-const NOTES: Keyspace = Keyspace(0xfe00);
-const UNDER_WAY: &[u8] = b"flush";
+const METADATA: Keyspace = Keyspace(0xfe00);
+const INTENT_PREFIX: &[u8] = b"flush";
 
 /// Deletes all keys of one database, or of all. Calls `yield_now` periodically to let other tasks
 /// run.
 pub async fn run<F: Future<Output = ()>>(
-    asker: &Asker,
+    ctx: &CommandContext,
     keyspace: Option<Keyspace>,
-    rest: impl Fn() -> F,
+    yield_now: impl Fn() -> F,
 ) -> Result<(), Error> {
-    let options = asker.write_options(Expiry::NEVER);
-    Sweep { client: asker.client(), databases: databases(keyspace), options, rest }.run().await?;
-    asker.hub.poppers.look_at_all();
-    asker.hub.field_times.request_pruning();
-    if asker.tells() {
-        asker.hub.expiries.clear(keyspace);
+    let options = ctx.write_options(Expiry::NEVER);
+    Sweep { client: ctx.client(), databases: databases(keyspace), options, yield_now }.run().await?;
+    ctx.services.blocked_clients.wake_all_consumers();
+    ctx.services.field_expiry.request_pruning();
+    if ctx.notifies() {
+        ctx.services.expiries.clear(keyspace);
     }
     Ok(())
 }
@@ -50,7 +50,7 @@ fn databases(keyspace: Option<Keyspace>) -> Range<u16> {
 }
 
 /// Returns an operation that deletes the keys atomically.
-pub fn in_step(keyspace: Option<Keyspace>) -> Step {
+pub fn flush_op(keyspace: Option<Keyspace>) -> Operation {
     Box::new(move |tx| {
         let mut keys = Vec::new();
         for keyspace in databases(keyspace).map(Keyspace) {
@@ -60,41 +60,41 @@ pub fn in_step(keyspace: Option<Keyspace>) -> Step {
             })?;
         }
         keys.iter().try_for_each(|(keyspace, key)| tx.delete(*keyspace, key))?;
-        Ok((Answer::Ok, vec![Told::Flushed(keyspace)]))
+        Ok((Response::Ok, vec![Notification::Flushed(keyspace)]))
     })
 }
 
 /// Completes the flushes that an earlier server run left unfinished.
-pub fn finish(client: &Client) -> Result<(), Error> {
+pub fn finish_interrupted(client: &Client) -> Result<(), Error> {
     future::block_on(async {
         let snapshot = client.snapshot_async().await?;
-        let mut notes = client.scan_once(&snapshot, ScanRange::prefix(NOTES, UNDER_WAY)).await?;
+        let mut intents = client.scan_once(&snapshot, ScanRange::prefix(METADATA, INTENT_PREFIX)).await?;
         let mut found = Vec::new();
-        while let Some((key, _)) = notes.next_ref()? {
+        while let Some((key, _)) = intents.next_ref()? {
             found.push(key.to_vec());
         }
-        for note in found {
-            let Some((databases, upto)) = parse_note(&note) else { continue };
+        for intent in found {
+            let Some((databases, upto)) = decode_intent(&intent) else { continue };
             tracing::info!(
                 from = databases.start,
                 to = databases.end - 1,
                 "emptying databases: resuming a FLUSHDB or FLUSHALL that a shutdown or crash interrupted"
             );
-            let sweep = Sweep { client, databases, options: WriteOptions::default(), rest: || future::ready(()) };
+            let sweep = Sweep { client, databases, options: WriteOptions::default(), yield_now: || future::ready(()) };
             sweep.delete_all(&snapshot, upto).await?;
-            client.delete(NOTES, &note, sweep.options).await?;
+            client.delete(METADATA, &intent, sweep.options).await?;
         }
         Ok(())
     })
 }
 
 /// The key of an intent record: `flush`, the range of databases, and the last commit affected.
-fn note(databases: &Range<u16>, upto: CommitTs) -> Vec<u8> {
-    [UNDER_WAY, &databases.start.to_be_bytes(), &databases.end.to_be_bytes(), &upto.0.to_be_bytes()].concat()
+fn encode_intent(databases: &Range<u16>, upto: CommitTs) -> Vec<u8> {
+    [INTENT_PREFIX, &databases.start.to_be_bytes(), &databases.end.to_be_bytes(), &upto.0.to_be_bytes()].concat()
 }
 
-fn parse_note(note: &[u8]) -> Option<(Range<u16>, CommitTs)> {
-    let (start, rest) = note.strip_prefix(UNDER_WAY)?.split_first_chunk()?;
+fn decode_intent(intent: &[u8]) -> Option<(Range<u16>, CommitTs)> {
+    let (start, rest) = intent.strip_prefix(INTENT_PREFIX)?.split_first_chunk()?;
     let (end, rest) = rest.split_first_chunk()?;
     let databases = u16::from_be_bytes(*start)..u16::from_be_bytes(*end);
     let upto = CommitTs(u64::from_be_bytes(rest.try_into().ok()?));
@@ -107,7 +107,7 @@ struct Sweep<'a, R> {
     databases: Range<u16>,
     options: WriteOptions,
     /// Lets other tasks run.
-    rest: R,
+    yield_now: R,
 }
 
 impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
@@ -115,20 +115,20 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
         // The snapshot sees every commit up to its version and no later one. So after a crash, the
         // version alone identifies the keys to delete.
         let snapshot = self.client.snapshot_async().await?;
-        if let Some(few) = self.few(&snapshot).await? {
-            return self.client.write_batch(few, self.options).await.map(drop);
+        if let Some(single_batch) = self.single_batch(&snapshot).await? {
+            return self.client.write_batch(single_batch, self.options).await.map(drop);
         }
-        let note = note(&self.databases, snapshot.version());
-        self.client.put(NOTES, &note, b"", self.options).await?;
+        let intent = encode_intent(&self.databases, snapshot.version());
+        self.client.put(METADATA, &intent, b"", self.options).await?;
         let deleted = self.delete_all(&snapshot, snapshot.version()).await;
         // Delete the intent record after an error too, so that the remaining keys do not vanish
         // unexpectedly later.
-        let forgotten = self.client.delete(NOTES, &note, self.options).await;
-        deleted.and(forgotten.map(drop))
+        let cleared = self.client.delete(METADATA, &intent, self.options).await;
+        deleted.and(cleared.map(drop))
     }
 
     /// A batch that deletes all keys, if they fit into one.
-    async fn few(&self, snapshot: &Snapshot) -> Result<Option<WriteBatch>, Error> {
+    async fn single_batch(&self, snapshot: &Snapshot) -> Result<Option<WriteBatch>, Error> {
         let (mut batch, mut bytes) = (WriteBatch::new(), 0);
         for keyspace in self.databases.clone().map(Keyspace) {
             let mut scan = self.client.scan_async(snapshot, ScanRange::all(keyspace)).await?;
@@ -152,8 +152,8 @@ impl<R: Fn() -> F, F: Future<Output = ()>> Sweep<'_, R> {
             let mut scan = self.client.scan_async(snapshot, ScanRange::all(keyspace)).await?;
             while let Some((key, value)) = scan.next_stored()? {
                 seen += 1;
-                if seen.is_multiple_of(ENTRIES_PER_TURN) {
-                    (self.rest)().await;
+                if seen.is_multiple_of(ENTRIES_PER_YIELD) {
+                    (self.yield_now)().await;
                 }
                 let Some((batch, bytes)) = batches.get_mut(self.client.shard_of(key).index()) else { continue };
                 if value.version > upto {
@@ -187,13 +187,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_says_which_databases_and_up_to_which_commit() {
+    fn an_intent_record_holds_the_databases_and_the_last_commit() {
         for databases in [0..DATABASES, 3..4] {
-            assert_eq!(parse_note(&note(&databases, CommitTs(1 << 40))), Some((databases, CommitTs(1 << 40))));
+            assert_eq!(decode_intent(&encode_intent(&databases, CommitTs(1 << 40))), Some((databases, CommitTs(1 << 40))));
         }
         for torn in [&b"flush"[..], b"flush\0\0\0\x10\0", b"other"] {
-            assert_eq!(parse_note(torn), None);
+            assert_eq!(decode_intent(torn), None);
         }
-        assert_eq!(parse_note(&note(&(3..3), CommitTs(1))), None, "no database");
+        assert_eq!(decode_intent(&encode_intent(&(3..3), CommitTs(1))), None, "no database");
     }
 }

@@ -18,9 +18,9 @@ impl KeyCounts {
         (Instant::now() < *until).then(|| Arc::clone(counts))
     }
 
-    pub fn remember(&self, counts: Vec<KeyCount>, took: Duration) -> Arc<Vec<KeyCount>> {
+    pub fn store(&self, counts: Vec<KeyCount>, elapsed: Duration) -> Arc<Vec<KeyCount>> {
         let counts = Arc::new(counts);
-        *self.0.lock() = Some((Arc::clone(&counts), Instant::now() + took * 100));
+        *self.0.lock() = Some((Arc::clone(&counts), Instant::now() + elapsed * 100));
         counts
     }
 }

@@ -6,17 +6,17 @@
 use std::collections::VecDeque;
 
 use corering_engine::{CommitTs, Error, Pending, ShardId};
-use corering_resp::{Form, Reply};
+use corering_resp::{ReplyFormat, Reply};
 
-use super::cell::Answer;
+use super::cell::Response;
 use super::errors::CommandError;
 use super::shard_set::ShardSet;
-use super::together::{Before, Joined};
+use super::batcher::{Predecessors, BatchTicket};
 
 /// Above this, replies are sent before more requests are run.
 pub const FULL_BYTES: usize = 256 << 10;
 /// Maximum number of pending replies. At the limit they are awaited before more requests run.
-const WAITING_MAX: usize = 1024;
+const PENDING_MAX: usize = 1024;
 /// Maximum bytes of values in flight to shards.
 const SUBMITTED_BYTES_MAX: usize = 4 << 20;
 /// Size charged for a read that is queued behind writes, whose real size is not known yet.
@@ -25,51 +25,51 @@ pub const UNKNOWN_BYTES: usize = 256 << 10;
 const IDLE_CAPACITY_MAX: usize = 16 << 10;
 
 /// An in-flight write, whose result determines the reply.
-pub enum Waiting {
+pub enum PendingReply {
     /// `OK`.
     Stored(Pending<CommitTs>),
     /// 1 if the key existed.
     Deleted(Pending<bool>),
-    Answer(Pending<Answer>),
+    Response(Pending<Response>),
     /// Part of a batch.
-    Joined(Joined),
+    Batched(BatchTicket),
 }
 
-impl Waiting {
+impl PendingReply {
     /// Whether the write has already completed and is visible to all clients.
     #[inline(always)]
     fn is_done(&self) -> bool {
         match self {
-            Waiting::Stored(pending) => pending.is_ready(),
-            Waiting::Deleted(pending) => pending.is_ready(),
-            Waiting::Answer(pending) => pending.is_ready(),
-            Waiting::Joined(_) => false,
+            PendingReply::Stored(pending) => pending.is_ready(),
+            PendingReply::Deleted(pending) => pending.is_ready(),
+            PendingReply::Response(pending) => pending.is_ready(),
+            PendingReply::Batched(_) => false,
         }
     }
 
-    fn has_place(&self) -> bool {
+    fn is_ordered(&self) -> bool {
         match self {
-            Waiting::Stored(pending) => pending.has_place(),
-            Waiting::Deleted(pending) => pending.has_place(),
-            Waiting::Answer(pending) => pending.has_place(),
+            PendingReply::Stored(pending) => pending.has_place(),
+            PendingReply::Deleted(pending) => pending.has_place(),
+            PendingReply::Response(pending) => pending.has_place(),
             // Later commands check all batches for this; see `Batcher::could_be_overtaken`.
-            Waiting::Joined(_) => true,
+            PendingReply::Batched(_) => true,
         }
     }
 
-    async fn answer(self) -> Result<Answer, Error> {
+    async fn response(self) -> Result<Response, Error> {
         match self {
-            Waiting::Stored(pending) => pending.await.map(|_| Answer::Ok),
-            Waiting::Deleted(pending) => pending.await.map(|existed| Answer::Integer(i64::from(existed))),
-            Waiting::Answer(pending) => pending.await,
-            Waiting::Joined(joined) => joined.answer().await,
+            PendingReply::Stored(pending) => pending.await.map(|_| Response::Ok),
+            PendingReply::Deleted(pending) => pending.await.map(|existed| Response::Integer(i64::from(existed))),
+            PendingReply::Response(pending) => pending.await,
+            PendingReply::Batched(ticket) => ticket.response().await,
         }
     }
 }
 
 struct Entry {
-    waiting: Waiting,
-    form: Form,
+    waiting: PendingReply,
+    form: ReplyFormat,
     /// The client wants no reply.
     muted: bool,
     /// Bytes of `staged` that precede this reply.
@@ -77,7 +77,7 @@ struct Entry {
     command: u32,
 }
 
-pub struct Output {
+pub struct OutputQueue {
     /// Replies that are ready to send.
     ready: Vec<u8>,
     /// Replies queued behind the first pending one.
@@ -91,34 +91,34 @@ pub struct Output {
     /// A reply has been pending since the queue was last settled.
     has_waited: bool,
     /// Some pending replies belong to batches.
-    joined: bool,
+    has_batched: bool,
     /// Some unbatched commands did not complete immediately.
-    apart: bool,
+    has_unbatched: bool,
     /// A pending operation could be overtaken, so nothing more is submitted until it completes.
-    comes_again: bool,
+    can_be_overtaken: bool,
     /// The current command's index in the command table.
     pub command: u32,
 }
 
 /// A command that failed after it had been counted.
-pub struct Failed {
+pub struct FailedCommand {
     pub error: CommandError,
     pub command: u32,
 }
 
-impl Output {
-    pub fn new(shard_count: u16) -> Output {
-        Output {
+impl OutputQueue {
+    pub fn new(shard_count: u16) -> OutputQueue {
+        OutputQueue {
             ready: Vec::new(),
             staged: Vec::new(),
             moved: 0,
             waiting: VecDeque::new(),
-            shards: ShardSet::with_room_for(shard_count),
-            apart: false,
+            shards: ShardSet::with_capacity(shard_count),
+            has_unbatched: false,
             submitted_bytes: 0,
             has_waited: false,
-            joined: false,
-            comes_again: false,
+            has_batched: false,
+            can_be_overtaken: false,
             command: u32::MAX,
         }
     }
@@ -132,18 +132,18 @@ impl Output {
     pub fn push(
         &mut self,
         shards: impl Iterator<Item = ShardId>,
-        waiting: Waiting,
+        waiting: PendingReply,
         muted: bool,
-        form: Form,
+        form: ReplyFormat,
         bytes: usize,
     ) {
         if !waiting.is_done() {
             shards.for_each(|shard| self.shards.insert(shard));
-            let joined = matches!(waiting, Waiting::Joined(_));
-            self.joined |= joined;
-            self.apart |= !joined;
+            let is_batched = matches!(waiting, PendingReply::Batched(_));
+            self.has_batched |= is_batched;
+            self.has_unbatched |= !is_batched;
         }
-        self.comes_again |= !waiting.has_place();
+        self.can_be_overtaken |= !waiting.is_ordered();
         self.has_waited = true;
         self.submitted_bytes += bytes;
         self.waiting.push_back(Entry { waiting, form, muted, staged: self.staged.len(), command: self.command });
@@ -156,31 +156,31 @@ impl Output {
 
     /// The shards with in-flight writes of this connection. Its writes to other shards must be
     /// ordered behind these too.
-    pub fn under_way(&self) -> Option<&ShardSet> {
+    pub fn in_flight_shards(&self) -> Option<&ShardSet> {
         (!self.waiting.is_empty()).then_some(&self.shards)
     }
 
     /// The in-flight work that the next command must be ordered behind.
-    pub fn before(&self) -> Before<'_> {
-        let joined = match self.waiting.back() {
-            Some(Entry { waiting: Waiting::Joined(joined), .. }) => Some(joined),
+    pub fn predecessors(&self) -> Predecessors<'_> {
+        let ticket = match self.waiting.back() {
+            Some(Entry { waiting: PendingReply::Batched(ticket), .. }) => Some(ticket),
             _ => None,
         };
-        Before { shards: self.under_way(), joined }
+        Predecessors { shards: self.in_flight_shards(), ticket }
     }
 
     /// Whether an unbatched command may still be pending.
-    pub fn has_apart(&self) -> bool {
-        self.apart
+    pub fn has_unbatched(&self) -> bool {
+        self.has_unbatched
     }
 
     /// Whether a batched command may still be pending.
-    pub fn has_joined(&self) -> bool {
-        self.joined
+    pub fn has_batched(&self) -> bool {
+        self.has_batched
     }
 
     /// Number of pending replies.
-    pub fn waiting(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         self.waiting.len()
     }
 
@@ -189,14 +189,14 @@ impl Output {
     }
 
     /// Whether no reply is pending and the state of earlier pending replies has been reset.
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         !self.has_waited
     }
 
     /// Whether the pending replies must be awaited before more commands are submitted.
     pub fn must_settle(&self) -> bool {
-        self.comes_again
-            || self.waiting.len() >= WAITING_MAX
+        self.can_be_overtaken
+            || self.waiting.len() >= PENDING_MAX
             || self.submitted_bytes >= SUBMITTED_BYTES_MAX
             || self.staged.len() >= FULL_BYTES
     }
@@ -219,16 +219,16 @@ impl Output {
     }
 
     /// Awaits the first pending reply and writes it. Returns `None` if no reply is pending.
-    pub async fn settle_one(&mut self) -> Option<Result<(), Failed>> {
+    pub async fn settle_one(&mut self) -> Option<Result<(), FailedCommand>> {
         let Some(entry) = self.waiting.pop_front() else {
-            self.settled();
+            self.reset_pending();
             return None;
         };
         let Entry { waiting, form, muted, staged, command } = entry;
         self.move_staged(staged);
-        let answer = waiting.answer().await.unwrap_or_else(|error| Answer::Failed(error.into()));
+        let response = waiting.response().await.unwrap_or_else(|error| Response::Failed(error.into()));
         // An error is written here, and returned so that it is counted.
-        Some(self.write(answer, form, muted).map_err(|error| Failed { error, command }))
+        Some(self.write(response, form, muted).map_err(|error| FailedCommand { error, command }))
     }
 
     /// Writes the leading batched replies that have completed without error, until the buffer is
@@ -236,15 +236,15 @@ impl Output {
     pub fn settle_ready(&mut self) -> usize {
         let mut count = 0;
         while !self.is_full()
-            && let Some(Entry { waiting: Waiting::Joined(joined), form, muted, staged, .. }) = self.waiting.front()
+            && let Some(Entry { waiting: PendingReply::Batched(ticket), form, muted, staged, .. }) = self.waiting.front()
         {
             let (form, muted, staged) = (*form, *muted, *staged);
-            if joined.is_stored() && !muted && staged == self.moved {
+            if ticket.is_stored() && !muted && staged == self.moved {
                 Reply::new(&mut self.ready, form).ok();
             } else {
-                let Some(answer) = joined.is_stored().then_some(Answer::Ok).or_else(|| joined.now()) else { break };
+                let Some(response) = ticket.is_stored().then_some(Response::Ok).or_else(|| ticket.try_take_response()) else { break };
                 self.move_staged(staged);
-                let written = self.write(answer, form, muted);
+                let written = self.write(response, form, muted);
                 debug_assert!(written.is_ok(), "errors are left to settle_one");
             }
             self.waiting.pop_front();
@@ -253,9 +253,9 @@ impl Output {
         count
     }
 
-    fn write(&mut self, answer: Answer, form: Form, muted: bool) -> Result<(), CommandError> {
-        let mut void = Vec::new();
-        answer.write(&mut Reply::new(if muted { &mut void } else { &mut self.ready }, form))
+    fn write(&mut self, response: Response, form: ReplyFormat, muted: bool) -> Result<(), CommandError> {
+        let mut discarded = Vec::new();
+        response.write(&mut Reply::new(if muted { &mut discarded } else { &mut self.ready }, form))
     }
 
     fn move_staged(&mut self, until: usize) {
@@ -264,16 +264,16 @@ impl Output {
         self.moved = until;
     }
 
-    fn settled(&mut self) {
+    fn reset_pending(&mut self) {
         self.move_staged(self.staged.len());
         self.staged.clear();
         self.moved = 0;
         self.shards.clear();
         self.submitted_bytes = 0;
         self.has_waited = false;
-        self.joined = false;
-        self.apart = false;
-        self.comes_again = false;
+        self.has_batched = false;
+        self.has_unbatched = false;
+        self.can_be_overtaken = false;
     }
 
     /// Takes the bytes to send. Return the buffer with [`OutputQueue::restore`].
@@ -289,7 +289,7 @@ impl Output {
     }
 
     /// Frees memory that an idle connection does not need.
-    pub fn rest(&mut self) {
+    pub fn shrink(&mut self) {
         if self.staged.capacity() > IDLE_CAPACITY_MAX {
             self.staged = Vec::new();
         }

@@ -7,7 +7,7 @@ use corering_engine::ShardId;
 pub struct ShardSet(Vec<u64>);
 
 impl ShardSet {
-    pub fn with_room_for(shards: u16) -> ShardSet {
+    pub fn with_capacity(shards: u16) -> ShardSet {
         ShardSet(vec![0; usize::from(shards).div_ceil(64)])
     }
 
@@ -19,7 +19,7 @@ impl ShardSet {
         self.0[word] |= 1 << (shard.index() % 64);
     }
 
-    pub fn add(&mut self, others: &ShardSet) {
+    pub fn union_with(&mut self, others: &ShardSet) {
         if self.0.len() < others.0.len() {
             self.0.resize(others.0.len(), 0);
         }

@@ -3,17 +3,17 @@
 
 use corering_engine::{CommitTs, Error, Expiry, Keys, Keyspace, Tx};
 
-use super::asker::Asker;
+use super::context::CommandContext;
 use super::errors::CommandError;
-use super::found::Found;
+use super::key_view::KeyView;
 
 /// For a value to which some writes do not count as changes, returns the part that must stay the
 /// same. Returns `None` for any other value.
-pub type Summarize = fn(&Found<'_>) -> Option<Vec<u8>>;
+pub type Summarize = fn(&KeyView<'_>) -> Option<Vec<u8>>;
 
 /// A key that must not have changed.
 #[derive(Clone, Debug)]
-pub struct Watched {
+pub struct WatchedKey {
     keyspace: Keyspace,
     key: Vec<u8>,
     /// The value's version. `None` if the key did not exist or had expired.
@@ -22,19 +22,19 @@ pub struct Watched {
     summary: Option<(Summarize, Vec<u8>)>,
 }
 
-impl Watched {
+impl WatchedKey {
     pub fn key(&self) -> &[u8] {
         &self.key
     }
 
-    pub fn is_of(&self, keyspace: Keyspace, key: &[u8]) -> bool {
+    pub fn is_key(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         self.keyspace == keyspace && self.key == key
     }
 
-    pub fn look(tx: &Tx<'_>, keyspace: Keyspace, key: Vec<u8>) -> Result<Watched, Error> {
+    pub fn capture(tx: &Tx<'_>, keyspace: Keyspace, key: Vec<u8>) -> Result<WatchedKey, Error> {
         let version = tx.stored(keyspace, &key)?.map(|value| value.version);
         let last_change = tx.last_change(keyspace, &key)?;
-        Ok(Watched { keyspace, key, version, last_change, summary: None })
+        Ok(WatchedKey { keyspace, key, version, last_change, summary: None })
     }
 
     /// A key that was absent, then set and deleted again, also counts as changed, unless no trace
@@ -44,35 +44,35 @@ impl Watched {
         let is_written = version != self.version || tx.last_change(self.keyspace, &self.key)? > self.last_change;
         Ok(match &self.summary {
             Some((summarize, before)) if is_written => {
-                summarize(&Found::of(tx, self.keyspace, &self.key)?).as_ref() != Some(before)
+                summarize(&KeyView::new(tx, self.keyspace, &self.key)?).as_ref() != Some(before)
             }
             _ => is_written,
         })
     }
 }
 
-impl Asker {
+impl CommandContext {
     /// Captures the current state of `keys`.
-    pub async fn look_at(&self, keys: &[&[u8]], summarize: Summarize) -> Result<Vec<Watched>, CommandError> {
-        let (keyspace, own) = (self.keyspace, keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>());
-        let look = move |tx: &mut Tx<'_>| {
-            let one = |key: &Vec<u8>| {
-                let summary = summarize(&Found::of(tx, keyspace, key)?).map(|summary| (summarize, summary));
-                Ok(Watched { summary, ..Watched::look(tx, keyspace, key.clone())? })
+    pub async fn watch_keys(&self, keys: &[&[u8]], summarize: Summarize) -> Result<Vec<WatchedKey>, CommandError> {
+        let (keyspace, owned) = (self.keyspace, keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>());
+        let op = move |tx: &mut Tx<'_>| {
+            let capture = |key: &Vec<u8>| {
+                let summary = summarize(&KeyView::new(tx, keyspace, key)?).map(|summary| (summarize, summary));
+                Ok(WatchedKey { summary, ..WatchedKey::capture(tx, keyspace, key.clone())? })
             };
-            own.iter().map(one).collect::<Result<Vec<_>, Error>>()
+            owned.iter().map(capture).collect::<Result<Vec<_>, Error>>()
         };
-        Ok(self.client.run_over(Keys::Of(keys), Vec::new(), self.write_options(Expiry::NEVER), look).await?)
+        Ok(self.client.run_over(Keys::Of(keys), Vec::new(), self.write_options(Expiry::NEVER), op).await?)
     }
 
     /// Whether one of these keys has changed.
-    pub async fn have_changed(&self, watched: &[Watched]) -> Result<bool, CommandError> {
-        let own = watched.to_vec();
-        let keys: Vec<&[u8]> = watched.iter().map(Watched::key).collect();
+    pub async fn any_changed(&self, watched: &[WatchedKey]) -> Result<bool, CommandError> {
+        let owned = watched.to_vec();
+        let keys: Vec<&[u8]> = watched.iter().map(WatchedKey::key).collect();
         if keys.is_empty() {
             return Ok(false);
         }
-        let look = move |tx: &mut Tx<'_>| own.iter().try_fold(false, |any, one| Ok(any || one.has_changed(tx)?));
-        Ok(self.client.run_over(Keys::Of(&keys), Vec::new(), self.write_options(Expiry::NEVER), look).await?)
+        let op = move |tx: &mut Tx<'_>| owned.iter().try_fold(false, |any, key| Ok(any || key.has_changed(tx)?));
+        Ok(self.client.run_over(Keys::Of(&keys), Vec::new(), self.write_options(Expiry::NEVER), op).await?)
     }
 }

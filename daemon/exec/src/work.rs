@@ -7,36 +7,36 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use corering_engine::{BATCH_BYTES_MAX, Error, Expiry, Guard, Keyspace, Tx, ValueRef};
-use corering_resp::{KeptRequest, Reply, Request};
+use corering_resp::{OwnedRequest, Reply, Request};
 
-use super::asker::Asker;
-use super::cell::{Answer, Cell};
-use super::errors::{CommandError, Outcome};
+use super::context::CommandContext;
+use super::cell::{Response, KeyCell};
+use super::errors::{CommandError, CommandResult};
 use super::events::Event;
 use super::flush;
-use super::found::{Found, Type};
-use super::steps::{Done, Step, Told};
-use super::stretch::{Find, Shape};
-use super::wait::Wait;
-use super::walk::{Visit, Walk, visit_in_step, walk_in_step};
+use super::key_view::{KeyView, CollectionType};
+use super::operation::{OpOutput, Operation, Notification};
+use super::entry_range::{FindRangeFn, ReplyShape};
+use super::wait::BlockingPop;
+use super::scan::{KeyVisitor, KeyScan, visitor_op, scan_op};
 
 /// The return type of a key command's handler.
-pub type Wanted<'a> = Result<Work<'a>, CommandError>;
+pub type WorkResult<'a> = Result<Work<'a>, CommandError>;
 
 /// Writes the reply, given a key's value.
-pub type Read = fn(Option<ValueRef<'_>>, &mut Reply<'_>) -> Outcome;
+pub type ReadFn = fn(Option<ValueRef<'_>>, &mut Reply<'_>) -> CommandResult;
 /// Writes the reply, given a key and its collection.
-pub type Look = Box<dyn FnMut(&Found<'_>, &mut Reply<'_>) -> Outcome + Send>;
+pub type InspectFn = Box<dyn FnMut(&KeyView<'_>, &mut Reply<'_>) -> CommandResult + Send>;
 /// Like [`InspectFn`], with the request's arguments.
-pub type LookBy = fn(&Found<'_>, Request<'_>, &mut Reply<'_>) -> Outcome;
+pub type InspectWithArgsFn = fn(&KeyView<'_>, Request<'_>, &mut Reply<'_>) -> CommandResult;
 /// Modifies a key.
-pub type Change = Box<dyn FnMut(&mut Cell<'_, '_>) -> Result<Answer, CommandError> + Send>;
+pub type UpdateFn = Box<dyn FnMut(&mut KeyCell<'_, '_>) -> Result<Response, CommandError> + Send>;
 /// Like [`UpdateFn`], with the request's arguments.
-pub type ChangeBy = fn(&mut Cell<'_, '_>, Request<'_>) -> Result<Answer, CommandError>;
+pub type UpdateWithArgsFn = fn(&mut KeyCell<'_, '_>, Request<'_>) -> Result<Response, CommandError>;
 
 /// The keys that a command names.
 #[derive(Clone)]
-pub enum Named<'a> {
+pub enum WorkKeys<'a> {
     One(&'a [u8]),
     Several(Vec<&'a [u8]>),
     /// Every second argument.
@@ -47,21 +47,21 @@ pub enum Named<'a> {
     None,
 }
 
-impl<'a> Named<'a> {
+impl<'a> WorkKeys<'a> {
     pub fn all(&self) -> Cow<'_, [&'a [u8]]> {
         match self {
-            Named::One(key) => Cow::Borrowed(std::slice::from_ref(key)),
-            Named::Several(keys) => Cow::Borrowed(keys),
-            Named::Pairs(request) => Cow::Owned(pairs(*request).map(|(key, _)| key).collect()),
-            Named::All | Named::None => Cow::Borrowed(&[]),
+            WorkKeys::One(key) => Cow::Borrowed(std::slice::from_ref(key)),
+            WorkKeys::Several(keys) => Cow::Borrowed(keys),
+            WorkKeys::Pairs(request) => Cow::Owned(pairs(*request).map(|(key, _)| key).collect()),
+            WorkKeys::All | WorkKeys::None => Cow::Borrowed(&[]),
         }
     }
 
     /// The key, if the command names exactly one.
     pub fn only(&self) -> Option<&'a [u8]> {
         match self {
-            Named::One(key) => Some(key),
-            Named::Several(keys) if keys.len() == 1 => keys.first().copied(),
+            WorkKeys::One(key) => Some(key),
+            WorkKeys::Several(keys) if keys.len() == 1 => keys.first().copied(),
             _ => None,
         }
     }
@@ -69,50 +69,50 @@ impl<'a> Named<'a> {
     /// The command's first key. Empty if it has none.
     pub fn first(&self) -> &'a [u8] {
         match self {
-            Named::One(key) => key,
-            Named::Several(keys) => keys.first().copied().unwrap_or_default(),
-            Named::Pairs(request) => request.arg(1),
-            Named::All | Named::None => &[],
+            WorkKeys::One(key) => key,
+            WorkKeys::Several(keys) => keys.first().copied().unwrap_or_default(),
+            WorkKeys::Pairs(request) => request.arg(1),
+            WorkKeys::All | WorkKeys::None => &[],
         }
     }
 }
 
 /// A range of collection entries to reply with, and the reply's shape.
 #[derive(Clone, Copy)]
-pub struct Entries {
-    pub of: Type,
-    pub find: Find,
-    pub shape: Shape,
+pub struct RangeRead {
+    pub value_type: CollectionType,
+    pub find: FindRangeFn,
+    pub shape: ReplyShape,
     /// The range is already known to be too large to reply without yielding.
-    pub are_many: bool,
+    pub is_large: bool,
 }
 
 /// What a command does. Kept small, because it is passed around for every command.
-pub enum Kind<'a> {
-    Said(Answer),
-    Read(Read),
-    Look(Look),
-    LookBy(Request<'a>, LookBy),
+pub enum WorkKind<'a> {
+    Respond(Response),
+    Read(ReadFn),
+    Inspect(InspectFn),
+    InspectWithArgs(Request<'a>, InspectWithArgsFn),
     /// Replies with a range of collection entries, of any size.
-    Stretch(Request<'a>, Box<Entries>),
+    Range(Request<'a>, Box<RangeRead>),
     /// Sets a string unconditionally.
     Put(&'a [u8], Expiry),
     /// Sets several strings. The arguments are alternating keys and values.
     PutAll(Request<'a>),
     Delete,
-    Change(Change),
-    ChangeBy(Request<'a>, ChangeBy),
+    Update(UpdateFn),
+    UpdateWithArgs(Request<'a>, UpdateWithArgsFn),
     /// An operation over all named keys, and the approximate number of bytes that it carries.
-    Step(Step, usize),
+    Atomic(Operation, usize),
     /// An operation that uses keys which the command does not name. Memtables are kept in key order
     /// for it, so it may scan.
-    Over(Step),
+    OverAllKeys(Operation),
     /// Visits the named keys in order, in one snapshot.
-    Visit(Box<dyn Visit>),
+    Visit(Box<dyn KeyVisitor>),
     /// Scans all keys, or some of them.
-    Walk(Box<dyn Walk>),
+    Scan(Box<dyn KeyScan>),
     /// Pops something, and blocks if nothing is available.
-    Wait(Box<Wait>),
+    Block(Box<BlockingPop>),
     /// Deletes all keys of one database, or of all.
     Flush(Option<Keyspace>),
     /// Lock guards for the other commands of an EXEC. Does nothing on its own.
@@ -121,150 +121,150 @@ pub enum Kind<'a> {
 
 /// A command's keys and what it will do with them.
 pub struct Work<'a> {
-    pub keys: Named<'a>,
-    pub kind: Kind<'a>,
+    pub keys: WorkKeys<'a>,
+    pub kind: WorkKind<'a>,
     /// The work modifies a collection. Several such commands on the same key may share a batch.
-    pub repeats: bool,
+    pub shares_key: bool,
     /// The work may add elements that a blocked client waits for.
-    pub adds: bool,
+    pub may_unblock: bool,
     /// The work takes effect only while these locks are held.
     pub guards: Vec<Guard>,
 }
 
 impl<'a> Work<'a> {
-    fn new(keys: Named<'a>, kind: Kind<'a>) -> Work<'a> {
-        Work { keys, kind, repeats: false, adds: false, guards: Vec::new() }
+    fn new(keys: WorkKeys<'a>, kind: WorkKind<'a>) -> Work<'a> {
+        Work { keys, kind, shares_key: false, may_unblock: false, guards: Vec::new() }
     }
 
     /// Replies without accessing any key.
-    pub fn said(answer: Answer) -> Wanted<'a> {
-        Ok(Work::new(Named::None, Kind::Said(answer)))
+    pub fn respond(response: Response) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::None, WorkKind::Respond(response)))
     }
 
     /// Lets `f` write the reply from a key's value.
-    pub fn read(key: &'a [u8], f: Read) -> Wanted<'a> {
-        Ok(Work::new(Named::One(key), Kind::Read(f)))
+    pub fn read(key: &'a [u8], f: ReadFn) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::One(key), WorkKind::Read(f)))
     }
 
     /// Lets `f` write the reply from a key and its collection.
-    pub fn look(key: &'a [u8], f: impl FnMut(&Found<'_>, &mut Reply<'_>) -> Outcome + Send + 'static) -> Wanted<'a> {
-        Ok(Work::new(Named::One(key), Kind::Look(Box::new(f))))
+    pub fn inspect(key: &'a [u8], f: impl FnMut(&KeyView<'_>, &mut Reply<'_>) -> CommandResult + Send + 'static) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::One(key), WorkKind::Inspect(Box::new(f))))
     }
 
     /// Like [`Work::inspect`], with the request's arguments. The first argument is the key.
-    pub fn look_for(request: Request<'a>, f: LookBy) -> Wanted<'a> {
-        Ok(Work::new(Named::One(request.arg(1)), Kind::LookBy(request, f)))
+    pub fn inspect_with_args(request: Request<'a>, f: InspectWithArgsFn) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::One(request.arg(1)), WorkKind::InspectWithArgs(request, f)))
     }
 
     /// Replies with a range of collection entries.
-    pub fn stretch(request: Request<'a>, of: Type, find: Find, shape: Shape) -> Wanted<'a> {
+    pub fn range(request: Request<'a>, value_type: CollectionType, find: FindRangeFn, shape: ReplyShape) -> WorkResult<'a> {
         Ok(Work::new(
-            Named::One(request.arg(1)),
-            Kind::Stretch(request, Box::new(Entries { of, find, shape, are_many: false })),
+            WorkKeys::One(request.arg(1)),
+            WorkKind::Range(request, Box::new(RangeRead { value_type, find, shape, is_large: false })),
         ))
     }
 
     /// Sets a string unconditionally.
-    pub fn put(key: &'a [u8], value: &'a [u8], expiry: Expiry) -> Wanted<'a> {
-        Ok(Work::new(Named::One(key), Kind::Put(value, expiry)))
+    pub fn put(key: &'a [u8], value: &'a [u8], expiry: Expiry) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::One(key), WorkKind::Put(value, expiry)))
     }
 
-    pub fn put_all(request: Request<'a>) -> Wanted<'a> {
-        Ok(Work::new(Named::Pairs(request), Kind::PutAll(request)))
+    pub fn put_all(request: Request<'a>) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::Pairs(request), WorkKind::PutAll(request)))
     }
 
     /// Deletes a key and replies whether it existed.
-    pub fn delete(key: &'a [u8]) -> Wanted<'a> {
-        Ok(Work::new(Named::One(key), Kind::Delete))
+    pub fn delete(key: &'a [u8]) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::One(key), WorkKind::Delete))
     }
 
     /// Modifies a key.
     pub fn update(
         key: &'a [u8],
-        f: impl FnMut(&mut Cell<'_, '_>) -> Result<Answer, CommandError> + Send + 'static,
-    ) -> Wanted<'a> {
-        Ok(Work::new(Named::One(key), Kind::Change(Box::new(f))))
+        f: impl FnMut(&mut KeyCell<'_, '_>) -> Result<Response, CommandError> + Send + 'static,
+    ) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::One(key), WorkKind::Update(Box::new(f))))
     }
 
     /// Modifies a key's collection.
     pub fn update_collection(
         key: &'a [u8],
-        f: impl FnMut(&mut Cell<'_, '_>) -> Result<Answer, CommandError> + Send + 'static,
-    ) -> Wanted<'a> {
-        Ok(Work { repeats: true, ..Work::update(key, f)? })
+        f: impl FnMut(&mut KeyCell<'_, '_>) -> Result<Response, CommandError> + Send + 'static,
+    ) -> WorkResult<'a> {
+        Ok(Work { shares_key: true, ..Work::update(key, f)? })
     }
 
     /// Modifies a key's collection, with the request's arguments. The first argument is the key.
-    pub fn change(request: Request<'a>, f: ChangeBy) -> Wanted<'a> {
-        Ok(Work { repeats: true, ..Work::new(Named::One(request.arg(1)), Kind::ChangeBy(request, f)) })
+    pub fn update_with_args(request: Request<'a>, f: UpdateWithArgsFn) -> WorkResult<'a> {
+        Ok(Work { shares_key: true, ..Work::new(WorkKeys::One(request.arg(1)), WorkKind::UpdateWithArgs(request, f)) })
     }
 
     /// Like [`Work::update_with_args`], for a command that may add elements for blocked clients.
     pub fn add_elements(
         request: Request<'a>,
-        mut f: impl FnMut(&mut Cell<'_, '_>, Request<'_>) -> Result<Answer, CommandError> + Send + 'static,
-    ) -> Wanted<'a> {
-        let kept = KeptRequest::new(request);
-        Ok(Work { adds: true, ..Work::update_collection(request.arg(1), move |cell| f(cell, kept.request()))? })
+        mut f: impl FnMut(&mut KeyCell<'_, '_>, Request<'_>) -> Result<Response, CommandError> + Send + 'static,
+    ) -> WorkResult<'a> {
+        let kept = OwnedRequest::new(request);
+        Ok(Work { may_unblock: true, ..Work::update_collection(request.arg(1), move |cell| f(cell, kept.request()))? })
     }
 
     /// Runs an atomic operation over several keys. It carries about `bytes`.
-    pub fn step(
+    pub fn atomic(
         keys: Vec<&'a [u8]>,
         bytes: usize,
-        f: impl FnMut(&mut Tx<'_>) -> Result<Done, Error> + Send + 'static,
-    ) -> Wanted<'a> {
-        Ok(Work::new(Named::Several(keys), Kind::Step(Box::new(f), bytes)))
+        f: impl FnMut(&mut Tx<'_>) -> Result<OpOutput, Error> + Send + 'static,
+    ) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::Several(keys), WorkKind::Atomic(Box::new(f), bytes)))
     }
 
     /// Like [`Work::atomic`], for an operation that may add elements for blocked clients.
-    pub fn step_adding(
+    pub fn atomic_unblocking(
         keys: Vec<&'a [u8]>,
-        f: impl FnMut(&mut Tx<'_>) -> Result<Done, Error> + Send + 'static,
-    ) -> Wanted<'a> {
-        Ok(Work { adds: true, ..Work::step(keys, 0, f)? })
+        f: impl FnMut(&mut Tx<'_>) -> Result<OpOutput, Error> + Send + 'static,
+    ) -> WorkResult<'a> {
+        Ok(Work { may_unblock: true, ..Work::atomic(keys, 0, f)? })
     }
 
     /// Like [`Work::atomic_unblocking`], for an operation that uses keys which the command does not
     /// name.
-    pub fn over_all(f: impl FnMut(&mut Tx<'_>) -> Result<Done, Error> + Send + 'static) -> Wanted<'a> {
-        Ok(Work { adds: true, ..Work::new(Named::All, Kind::Over(Box::new(f))) })
+    pub fn over_all_keys(f: impl FnMut(&mut Tx<'_>) -> Result<OpOutput, Error> + Send + 'static) -> WorkResult<'a> {
+        Ok(Work { may_unblock: true, ..Work::new(WorkKeys::All, WorkKind::OverAllKeys(Box::new(f))) })
     }
 
-    pub fn visit(keys: Vec<&'a [u8]>, visit: impl Visit + 'static) -> Wanted<'a> {
-        Ok(Work::new(Named::Several(keys), Kind::Visit(Box::new(visit))))
+    pub fn visit(keys: Vec<&'a [u8]>, visit: impl KeyVisitor + 'static) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::Several(keys), WorkKind::Visit(Box::new(visit))))
     }
 
-    pub fn walk(walk: impl Walk + 'static) -> Wanted<'a> {
-        Ok(Work::new(Named::All, Kind::Walk(Box::new(walk))))
+    pub fn scan(scan: impl KeyScan + 'static) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::All, WorkKind::Scan(Box::new(scan))))
     }
 
-    pub fn wait(keys: Vec<&'a [u8]>, wait: Wait) -> Wanted<'a> {
-        Ok(Work { adds: true, ..Work::new(Named::Several(keys), Kind::Wait(Box::new(wait))) })
+    pub fn wait(keys: Vec<&'a [u8]>, wait: BlockingPop) -> WorkResult<'a> {
+        Ok(Work { may_unblock: true, ..Work::new(WorkKeys::Several(keys), WorkKind::Block(Box::new(wait))) })
     }
 
-    pub fn flush(keyspace: Option<Keyspace>) -> Wanted<'a> {
-        Ok(Work::new(Named::All, Kind::Flush(keyspace)))
+    pub fn flush(keyspace: Option<Keyspace>) -> WorkResult<'a> {
+        Ok(Work::new(WorkKeys::All, WorkKind::Flush(keyspace)))
     }
 
     /// Makes the other commands of an EXEC conditional on locks.
-    pub fn guards(guards: Vec<Guard>) -> Wanted<'a> {
-        Ok(Work { guards, ..Work::new(Named::None, Kind::Guards) })
+    pub fn guards(guards: Vec<Guard>) -> WorkResult<'a> {
+        Ok(Work { guards, ..Work::new(WorkKeys::None, WorkKind::Guards) })
     }
 
     /// Whether the work is read-only, so that its order relative to writes on other shards does not
     /// matter.
-    pub fn only_reads(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         matches!(
             self.kind,
-            Kind::Said(_)
-                | Kind::Read(_)
-                | Kind::Look(_)
-                | Kind::LookBy(..)
-                | Kind::Stretch(..)
-                | Kind::Visit(_)
-                | Kind::Walk(_)
-                | Kind::Guards
+            WorkKind::Respond(_)
+                | WorkKind::Read(_)
+                | WorkKind::Inspect(_)
+                | WorkKind::InspectWithArgs(..)
+                | WorkKind::Range(..)
+                | WorkKind::Visit(_)
+                | WorkKind::Scan(_)
+                | WorkKind::Guards
         )
     }
 
@@ -272,73 +272,73 @@ impl<'a> Work<'a> {
     /// drop.
     #[inline(always)]
     pub fn only_borrows(&self) -> bool {
-        matches!(self.kind, Kind::Read(_) | Kind::Put(..) | Kind::PutAll(_) | Kind::Guards)
-            && !matches!(self.keys, Named::Several(_))
+        matches!(self.kind, WorkKind::Read(_) | WorkKind::Put(..) | WorkKind::PutAll(_) | WorkKind::Guards)
+            && !matches!(self.keys, WorkKeys::Several(_))
             && self.guards.capacity() == 0
     }
 
     /// Converts the work into an owned operation, which can run later or with others.
-    pub fn into_program(self, asker: &Asker) -> Program {
+    pub fn prepare(self, ctx: &CommandContext) -> PreparedCommand {
         let keys: Vec<Vec<u8>> = self.keys.all().iter().map(|key| key.to_vec()).collect();
-        let all_keys = matches!(self.keys, Named::All);
-        let Work { kind, adds, guards, .. } = self;
-        let (step, said) = match kind {
-            Kind::Said(answer) => (None, answer),
-            Kind::Guards => (None, Answer::Ok),
-            kind => (Some(step_of(kind, &keys, adds, asker)), Answer::Null),
+        let all_keys = matches!(self.keys, WorkKeys::All);
+        let Work { kind, may_unblock, guards, .. } = self;
+        let (op, response) = match kind {
+            WorkKind::Respond(response) => (None, response),
+            WorkKind::Guards => (None, Response::Ok),
+            kind => (Some(build_op(kind, &keys, may_unblock, ctx)), Response::Null),
         };
-        Program { keys, all_keys, guards, step, said }
+        PreparedCommand { keys, all_keys, guards, op, response }
     }
 }
 
 /// A command prepared to run as part of a larger atomic operation.
-pub struct Program {
+pub struct PreparedCommand {
     pub keys: Vec<Vec<u8>>,
     /// The command reads keys that it does not name.
     pub all_keys: bool,
     pub guards: Vec<Guard>,
-    pub step: Option<Step>,
+    pub op: Option<Operation>,
     /// The response if there is no operation.
-    pub said: Answer,
+    pub response: Response,
 }
 
-impl Program {
+impl PreparedCommand {
     /// A command whose response is already known.
-    pub fn said(answer: Answer) -> Program {
-        Program { keys: Vec::new(), all_keys: false, guards: Vec::new(), step: None, said: answer }
+    pub fn with_response(response: Response) -> PreparedCommand {
+        PreparedCommand { keys: Vec::new(), all_keys: false, guards: Vec::new(), op: None, response }
     }
 }
 
-fn look_in_step(
+fn inspect_op(
     key: Vec<u8>,
-    asker: &Asker,
-    mut f: impl FnMut(&Found<'_>, &mut Reply<'_>) -> Outcome + Send + 'static,
-) -> Step {
-    let (keyspace, form, max) = (asker.keyspace(), asker.form(), asker.reply_bytes_max());
+    ctx: &CommandContext,
+    mut f: impl FnMut(&KeyView<'_>, &mut Reply<'_>) -> CommandResult + Send + 'static,
+) -> Operation {
+    let (keyspace, form, max) = (ctx.keyspace(), ctx.form(), ctx.reply_bytes_max());
     Box::new(move |tx| {
         let mut bytes = Vec::new();
-        let outcome = f(&Found::of(tx, keyspace, &key)?, &mut Reply::new(&mut bytes, form));
-        Ok((outcome.map_or_else(Answer::Failed, |()| Answer::reply(bytes, max)), Vec::new()))
+        let outcome = f(&KeyView::new(tx, keyspace, &key)?, &mut Reply::new(&mut bytes, form));
+        Ok((outcome.map_or_else(Response::Failed, |()| Response::encoded(bytes, max)), Vec::new()))
     })
 }
 
-fn change_in_step(
+fn update_op(
     key: Vec<u8>,
-    adds: bool,
-    asker: &Asker,
-    mut f: impl FnMut(&mut Cell<'_, '_>) -> Result<Answer, CommandError> + Send + 'static,
-) -> Step {
-    let (keyspace, tells) = (asker.keyspace(), asker.tells());
-    let poppers = adds.then(|| std::sync::Arc::clone(&asker.hub.poppers));
+    may_unblock: bool,
+    ctx: &CommandContext,
+    mut f: impl FnMut(&mut KeyCell<'_, '_>) -> Result<Response, CommandError> + Send + 'static,
+) -> Operation {
+    let (keyspace, notifies) = (ctx.keyspace(), ctx.notifies());
+    let blocked_clients = may_unblock.then(|| std::sync::Arc::clone(&ctx.services.blocked_clients));
     Box::new(move |tx| {
-        let mut cell = Cell::new(tx, keyspace, &key, tells);
-        let answer = f(&mut cell).unwrap_or_else(Answer::Failed);
-        let is_awaited = cell.is_changed() && poppers.as_ref().is_some_and(|poppers| poppers.are_waiting());
-        let mut told = cell.into_told().map_or_else(Vec::new, |told| vec![told]);
+        let mut cell = KeyCell::new(tx, keyspace, &key, notifies);
+        let response = f(&mut cell).unwrap_or_else(Response::Failed);
+        let is_awaited = cell.is_changed() && blocked_clients.as_ref().is_some_and(|blocked_clients| blocked_clients.has_waiters());
+        let mut notifications = cell.into_notification().map_or_else(Vec::new, |notifications| vec![notifications]);
         if is_awaited {
-            told.push(Told::grown(keyspace, &key));
+            notifications.push(Notification::key_ready(keyspace, &key));
         }
-        Ok((answer, told))
+        Ok((response, notifications))
     })
 }
 
@@ -355,15 +355,15 @@ fn excessive_bytes(request: Request<'_>) -> Option<u64> {
     (bytes > BATCH_BYTES_MAX && last_values.len() > 1).then_some(bytes as u64)
 }
 
-fn put_all(request: Request<'_>, asker: &Asker) -> Step {
+fn put_all_op(request: Request<'_>, ctx: &CommandContext) -> Operation {
     // Refuse it before the request is copied here, and copied again by the operation.
     if request.extent() > BATCH_BYTES_MAX
         && let Some(bytes) = excessive_bytes(request)
     {
         return Box::new(move |_| Err(Error::BatchTooLarge { bytes, max: BATCH_BYTES_MAX as u64 }));
     }
-    let (kept, keyspace, tells) = (KeptRequest::new(request), asker.keyspace(), asker.tells());
-    Box::new(move |tx| Ok((Answer::Ok, set_all(tx, keyspace, pairs(kept.request()), tells)?)))
+    let (kept, keyspace, notifies) = (OwnedRequest::new(request), ctx.keyspace(), ctx.notifies());
+    Box::new(move |tx| Ok((Response::Ok, set_all(tx, keyspace, pairs(kept.request()), notifies)?)))
 }
 
 /// Sets strings unconditionally. Returns the notifications, if they are enabled.
@@ -371,73 +371,73 @@ pub fn set_all<'p>(
     tx: &mut Tx<'_>,
     keyspace: Keyspace,
     pairs: impl IntoIterator<Item = (&'p [u8], &'p [u8])>,
-    tells: bool,
-) -> Result<Vec<Told>, Error> {
-    let mut told = Vec::new();
+    notifies: bool,
+) -> Result<Vec<Notification>, Error> {
+    let mut notifications = Vec::new();
     for (key, value) in pairs {
-        if tells {
-            told.extend((!tx.has(keyspace, key)?).then(|| Told::one(keyspace, key, Event::New)));
-            told.push(Told::one(keyspace, key, Event::Set));
+        if notifies {
+            notifications.extend((!tx.has(keyspace, key)?).then(|| Notification::single_event(keyspace, key, Event::New)));
+            notifications.push(Notification::single_event(keyspace, key, Event::Set));
         }
         tx.put(keyspace, key, value, corering_engine::Kind::BYTES, Expiry::NEVER)?;
     }
-    Ok(told)
+    Ok(notifications)
 }
 
 /// Builds the operation for one kind of work on `keys`.
-pub fn step_of<K: AsRef<[u8]>>(kind: Kind<'_>, keys: &[K], adds: bool, asker: &Asker) -> Step {
+pub fn build_op<K: AsRef<[u8]>>(kind: WorkKind<'_>, keys: &[K], may_unblock: bool, ctx: &CommandContext) -> Operation {
     let key = || keys.first().map(|key| key.as_ref().to_vec()).unwrap_or_default();
     match kind {
-        Kind::Read(f) => look_in_step(key(), asker, move |found, reply| found.with_whole(|value| f(value, reply))?),
-        Kind::Look(f) => look_in_step(key(), asker, f),
-        Kind::LookBy(request, f) => {
-            let kept = KeptRequest::new(request);
-            look_in_step(key(), asker, move |found, reply| f(found, kept.request(), reply))
+        WorkKind::Read(f) => inspect_op(key(), ctx, move |found, reply| found.with_full_value(|value| f(value, reply))?),
+        WorkKind::Inspect(f) => inspect_op(key(), ctx, f),
+        WorkKind::InspectWithArgs(request, f) => {
+            let kept = OwnedRequest::new(request);
+            inspect_op(key(), ctx, move |found, reply| f(found, kept.request(), reply))
         }
-        Kind::Stretch(request, entries) => {
-            let Entries { of, find, shape, .. } = *entries;
-            let kept = KeptRequest::new(request);
-            look_in_step(key(), asker, move |found, reply| {
-                found.with(of, |collection| {
-                    let stretch = find(collection, kept.request())?;
-                    (shape.head)(reply, stretch.len());
-                    shape.write(collection, &stretch, reply)
+        WorkKind::Range(request, entries) => {
+            let RangeRead { value_type, find, shape, .. } = *entries;
+            let kept = OwnedRequest::new(request);
+            inspect_op(key(), ctx, move |found, reply| {
+                found.with_collection(value_type, |collection| {
+                    let range = find(collection, kept.request())?;
+                    (shape.header)(reply, range.len());
+                    shape.write(collection, &range, reply)
                 })
             })
         }
-        Kind::Put(value, expiry) => {
+        WorkKind::Put(value, expiry) => {
             let value = value.to_vec();
-            change_in_step(key(), adds, asker, move |cell| {
+            update_op(key(), may_unblock, ctx, move |cell| {
                 cell.put(&value, expiry)?;
-                cell.tell_expire(expiry);
-                Ok(Answer::Ok)
+                cell.notify_expire(expiry);
+                Ok(Response::Ok)
             })
         }
-        Kind::PutAll(request) => put_all(request, asker),
-        Kind::Delete => change_in_step(key(), adds, asker, |cell| {
+        WorkKind::PutAll(request) => put_all_op(request, ctx),
+        WorkKind::Delete => update_op(key(), may_unblock, ctx, |cell| {
             let existed = cell.exists()?;
             if existed {
                 cell.delete()?;
             }
-            Ok(Answer::Integer(i64::from(existed)))
+            Ok(Response::Integer(i64::from(existed)))
         }),
-        Kind::Change(f) => change_in_step(key(), adds, asker, f),
+        WorkKind::Update(f) => update_op(key(), may_unblock, ctx, f),
         // The kept request includes the key, so that needs no separate copy.
-        Kind::ChangeBy(request, f) => {
-            let (kept, keyspace, tells) = (KeptRequest::new(request), asker.keyspace(), asker.tells());
+        WorkKind::UpdateWithArgs(request, f) => {
+            let (kept, keyspace, notifies) = (OwnedRequest::new(request), ctx.keyspace(), ctx.notifies());
             Box::new(move |tx| {
                 let request = kept.request();
-                let mut cell = Cell::new(tx, keyspace, request.arg(1), tells);
-                let answer = f(&mut cell, request).unwrap_or_else(Answer::Failed);
-                Ok((answer, cell.into_told().into_iter().collect()))
+                let mut cell = KeyCell::new(tx, keyspace, request.arg(1), notifies);
+                let response = f(&mut cell, request).unwrap_or_else(Response::Failed);
+                Ok((response, cell.into_notification().into_iter().collect()))
             })
         }
-        Kind::Step(step, _) | Kind::Over(step) => step,
-        Kind::Visit(visit) => visit_in_step(visit, keys, asker),
-        Kind::Walk(walk) => walk_in_step(walk),
-        Kind::Wait(wait) => wait.into_step(),
-        Kind::Flush(keyspace) => flush::in_step(keyspace),
+        WorkKind::Atomic(op, _) | WorkKind::OverAllKeys(op) => op,
+        WorkKind::Visit(visit) => visitor_op(visit, keys, ctx),
+        WorkKind::Scan(scan) => scan_op(scan),
+        WorkKind::Block(wait) => wait.into_op(),
+        WorkKind::Flush(keyspace) => flush::flush_op(keyspace),
         // These need no operation.
-        Kind::Said(_) | Kind::Guards => Box::new(|_| Ok((Answer::Null, Vec::new()))),
+        WorkKind::Respond(_) | WorkKind::Guards => Box::new(|_| Ok((Response::Null, Vec::new()))),
     }
 }

@@ -3,24 +3,24 @@
 use std::borrow::Cow;
 
 use super::numbers;
-use super::plain::Plain;
+use super::owned_value::OwnedValue;
 
 /// The arguments of one call.
 pub struct Arguments {
     /// The function's name in Lua.
     pub name: &'static str,
-    pub items: Vec<Plain>,
+    pub items: Vec<OwnedValue>,
 }
 
 /// Formats Lua's error for an invalid argument. `index` starts at 1.
-pub fn bad_argument(name: &str, at: usize, why: &str) -> String {
-    format!("bad argument #{at} to '{name}' ({why})")
+pub fn bad_argument(name: &str, index: usize, reason: &str) -> String {
+    format!("bad argument #{index} to '{name}' ({reason})")
 }
 
 /// Parses a string as a number, like C's `strtod`.
-pub fn number_of(text: &[u8]) -> Option<f64> {
+pub fn parse_number(text: &[u8]) -> Option<f64> {
     let text =
-        std::str::from_utf8(text).ok()?.trim_matches(|letter: char| letter.is_ascii_whitespace() || letter == '\x0b');
+        std::str::from_utf8(text).ok()?.trim_matches(|character: char| character.is_ascii_whitespace() || character == '\x0b');
     let unsigned = text.trim_start_matches(['-', '+']);
     if let Some(digits) = unsigned.strip_prefix("0x").or_else(|| unsigned.strip_prefix("0X")) {
         let value = u64::from_str_radix(digits, 16).ok()? as f64;
@@ -30,42 +30,42 @@ pub fn number_of(text: &[u8]) -> Option<f64> {
 }
 
 impl Arguments {
-    pub fn bad<T>(&self, at: usize, why: &str) -> Result<T, String> {
-        Err(bad_argument(self.name, at + 1, why))
+    pub fn arg_error<T>(&self, index: usize, reason: &str) -> Result<T, String> {
+        Err(bad_argument(self.name, index + 1, reason))
     }
 
-    fn not_a<T>(&self, at: usize, wanted: &str) -> Result<T, String> {
-        let got = self.items.get(at).map_or("no value", Plain::type_name);
-        self.bad(at, &format!("{wanted} expected, got {got}"))
+    fn type_error<T>(&self, index: usize, expected: &str) -> Result<T, String> {
+        let got = self.items.get(index).map_or("no value", OwnedValue::type_name);
+        self.arg_error(index, &format!("{expected} expected, got {got}"))
     }
 
     /// Treats nil as a missing argument.
-    pub fn is_given(&self, at: usize) -> bool {
-        !matches!(self.items.get(at), None | Some(Plain::Nil))
+    pub fn is_present(&self, index: usize) -> bool {
+        !matches!(self.items.get(index), None | Some(OwnedValue::Nil))
     }
 
-    pub fn text(&self, at: usize) -> Result<Cow<'_, [u8]>, String> {
-        match self.items.get(at) {
-            Some(Plain::Text(text)) => Ok(Cow::Borrowed(text)),
-            Some(Plain::Number(number)) => Ok(Cow::Owned(numbers::lua_text(*number).into_bytes())),
-            _ => self.not_a(at, "string"),
+    pub fn text(&self, index: usize) -> Result<Cow<'_, [u8]>, String> {
+        match self.items.get(index) {
+            Some(OwnedValue::Text(text)) => Ok(Cow::Borrowed(text)),
+            Some(OwnedValue::Number(number)) => Ok(Cow::Owned(numbers::format_lua(*number).into_bytes())),
+            _ => self.type_error(index, "string"),
         }
     }
 
-    pub fn number(&self, at: usize) -> Result<f64, String> {
-        let number = match self.items.get(at) {
-            Some(Plain::Number(number)) => Some(*number),
-            Some(Plain::Text(text)) => number_of(text),
+    pub fn number(&self, index: usize) -> Result<f64, String> {
+        let number = match self.items.get(index) {
+            Some(OwnedValue::Number(number)) => Some(*number),
+            Some(OwnedValue::Text(text)) => parse_number(text),
             _ => None,
         };
-        number.map_or_else(|| self.not_a(at, "number"), Ok)
+        number.map_or_else(|| self.type_error(index, "number"), Ok)
     }
 
-    pub fn integer(&self, at: usize) -> Result<i64, String> {
-        self.number(at).map(numbers::to_i64)
+    pub fn integer(&self, index: usize) -> Result<i64, String> {
+        self.number(index).map(numbers::to_i64)
     }
 
-    pub fn integer_or(&self, at: usize, default: i64) -> Result<i64, String> {
-        if self.is_given(at) { self.integer(at) } else { Ok(default) }
+    pub fn integer_or(&self, index: usize, default: i64) -> Result<i64, String> {
+        if self.is_present(index) { self.integer(index) } else { Ok(default) }
     }
 }

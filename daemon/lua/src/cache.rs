@@ -9,10 +9,10 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use super::functions::Functions;
-use super::running::Busy;
+use super::busy::BusyTracker;
 
 /// Maximum number of cached scripts that came from EVAL.
-const RUN_MAX: usize = 500;
+const EVALUATED_MAX: usize = 500;
 /// Maximum total size of the scripts from SCRIPT LOAD.
 const LOADED_BYTES_MAX: usize = 64 << 20;
 
@@ -47,67 +47,67 @@ impl Sha {
 }
 
 #[derive(Default)]
-struct Known {
+struct ScriptCache {
     loaded: HashMap<Sha, Arc<[u8]>>,
     loaded_bytes: usize,
-    run: HashMap<Sha, Arc<[u8]>>,
-    order: VecDeque<Sha>,
+    evaluated: HashMap<Sha, Arc<[u8]>>,
+    eviction_order: VecDeque<Sha>,
 }
 
 #[derive(Default)]
 pub struct Scripts {
-    known: RwLock<Known>,
+    cache: RwLock<ScriptCache>,
     /// Long-running scripts.
-    pub busy: Arc<Busy>,
+    pub busy: Arc<BusyTracker>,
     pub functions: Functions,
 }
 
 impl Scripts {
     pub fn get(&self, sha: &Sha) -> Option<Arc<[u8]>> {
-        let known = self.known.read();
-        known.loaded.get(sha).or_else(|| known.run.get(sha)).cloned()
+        let cache = self.cache.read();
+        cache.loaded.get(sha).or_else(|| cache.evaluated.get(sha)).cloned()
     }
 
     /// Returns the number of distinct cached scripts.
     pub fn count(&self) -> usize {
-        let known = self.known.read();
-        known.loaded.len() + known.run.keys().filter(|sha| !known.loaded.contains_key(*sha)).count()
+        let cache = self.cache.read();
+        cache.loaded.len() + cache.evaluated.keys().filter(|sha| !cache.loaded.contains_key(*sha)).count()
     }
 
     /// Caches a script that was passed to EVAL.
-    pub fn remember(&self, sha: &Sha, source: &[u8]) -> Arc<[u8]> {
-        if let Some(known) = self.get(sha) {
-            return known;
+    pub fn cache_evaluated(&self, sha: &Sha, source: &[u8]) -> Arc<[u8]> {
+        if let Some(cached) = self.get(sha) {
+            return cached;
         }
         let source: Arc<[u8]> = source.into();
-        let mut known = self.known.write();
-        if known.run.insert(sha.clone(), Arc::clone(&source)).is_none() {
-            known.order.push_back(sha.clone());
+        let mut cache = self.cache.write();
+        if cache.evaluated.insert(sha.clone(), Arc::clone(&source)).is_none() {
+            cache.eviction_order.push_back(sha.clone());
         }
-        if known.order.len() > RUN_MAX
-            && let Some(oldest) = known.order.pop_front()
+        if cache.eviction_order.len() > EVALUATED_MAX
+            && let Some(oldest) = cache.eviction_order.pop_front()
         {
-            known.run.remove(&oldest);
+            cache.evaluated.remove(&oldest);
         }
         source
     }
 
     /// Caches a script for SCRIPT LOAD. Returns false if the cache is full.
     pub fn load(&self, sha: &Sha, source: &[u8]) -> bool {
-        let mut known = self.known.write();
-        if known.loaded.contains_key(sha) {
+        let mut cache = self.cache.write();
+        if cache.loaded.contains_key(sha) {
             return true;
         }
-        if known.loaded_bytes + source.len() > LOADED_BYTES_MAX {
+        if cache.loaded_bytes + source.len() > LOADED_BYTES_MAX {
             return false;
         }
-        known.loaded_bytes += source.len();
-        known.loaded.insert(sha.clone(), source.into());
+        cache.loaded_bytes += source.len();
+        cache.loaded.insert(sha.clone(), source.into());
         true
     }
 
     pub fn flush(&self) {
-        *self.known.write() = Known::default();
+        *self.cache.write() = ScriptCache::default();
     }
 }
 
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_what_is_kept() {
+    fn scripts_are_cached_by_sha_within_limits() {
         let sha = Sha::of(b"return 1");
         assert_eq!(sha.hex(), "e0e1f9fabfc9d4800c877a703b823ac0578ff8db");
         assert_eq!(Sha::parse(sha.hex().to_uppercase().as_bytes()), Some(sha.clone()));
@@ -125,9 +125,9 @@ mod tests {
         );
         let scripts = Scripts::default();
         assert!(scripts.get(&sha).is_none() && scripts.load(&sha, b"return 1"));
-        for n in 0..RUN_MAX + 1 {
+        for n in 0..EVALUATED_MAX + 1 {
             let source = n.to_string();
-            scripts.remember(&Sha::of(source.as_bytes()), source.as_bytes());
+            scripts.cache_evaluated(&Sha::of(source.as_bytes()), source.as_bytes());
         }
         assert!(scripts.get(&Sha::of(b"0")).is_none(), "the oldest script was not evicted");
         assert!(scripts.get(&Sha::of(b"1")).is_some() && scripts.get(&sha).is_some());

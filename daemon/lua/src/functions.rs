@@ -21,7 +21,7 @@ pub struct Function {
 }
 
 impl Function {
-    pub fn reads_only(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         self.flags.iter().any(|flag| flag == b"no-writes")
     }
 }
@@ -38,7 +38,7 @@ pub struct Library {
 }
 
 /// Parses the library's name from its first line, `#!lua name=NAME`.
-pub fn name_of(source: &[u8]) -> Result<Vec<u8>, String> {
+pub fn parse_library_name(source: &[u8]) -> Result<Vec<u8>, String> {
     let line = source.strip_prefix(b"#!").ok_or("Missing library metadata")?;
     let words = shebang::words(line).ok_or("Invalid library metadata")?;
     let mut words = words.iter().map(Vec::as_slice);
@@ -68,9 +68,9 @@ const BAD_NAME: &str =
 
 impl Library {
     /// `registration` is the RESP reply, produced by running the library, that lists its functions.
-    pub fn new(source: &[u8], told: &[u8]) -> Option<Library> {
+    pub fn new(source: &[u8], registration: &[u8]) -> Option<Library> {
         let mut reader = ReplyReader::new();
-        reader.feed(told);
+        reader.feed(registration);
         let functions = reader.next_value().ok()??;
         let functions = functions.as_array()?.iter().map(|function| {
             let [name, description, flags] = function.as_array()? else { return None };
@@ -83,13 +83,13 @@ impl Library {
         });
         let functions = functions.collect::<Option<_>>()?;
         let body = shebang::body(source).into();
-        Some(Library { name: name_of(source).ok()?, source: source.to_vec(), body, sha: Sha::of(source), functions })
+        Some(Library { name: parse_library_name(source).ok()?, source: source.to_vec(), body, sha: Sha::of(source), functions })
     }
 }
 
 impl Library {
     /// Writes the function list that [`Library::new`] parses.
-    pub fn tell(&self, reply: &mut Reply<'_>) {
+    pub fn write_registration(&self, reply: &mut Reply<'_>) {
         reply.array(self.functions.len());
         for Function { name, description, flags } in &self.functions {
             reply.array(3);
@@ -105,14 +105,14 @@ impl Library {
 }
 
 /// All libraries, by name.
-pub type All = BTreeMap<Vec<u8>, Arc<Library>>;
+pub type LibraryMap = BTreeMap<Vec<u8>, Arc<Library>>;
 
 /// A library, and the index of one of its functions.
 type Location = (Arc<Library>, usize);
 
 #[derive(Default)]
-struct Loaded {
-    all: Arc<All>,
+struct Registry {
+    libraries: Arc<LibraryMap>,
     by_name: HashMap<Vec<u8>, Location>,
     /// The first of the functions whose names differ only in case.
     by_lowercase_name: HashMap<Vec<u8>, Location>,
@@ -120,22 +120,22 @@ struct Loaded {
 
 #[derive(Default)]
 pub struct Functions {
-    loaded: RwLock<Loaded>,
-    is_changing: AtomicBool,
+    registry: RwLock<Registry>,
+    is_updating: AtomicBool,
 }
 
 /// Exclusive right to update the libraries.
-pub struct Change<'a>(&'a Functions);
+pub struct UpdateGuard<'a>(&'a Functions);
 
-impl Drop for Change<'_> {
+impl Drop for UpdateGuard<'_> {
     fn drop(&mut self) {
-        self.0.is_changing.store(false, Ordering::Release);
+        self.0.is_updating.store(false, Ordering::Release);
     }
 }
 
 /// What happens to existing libraries when new ones are loaded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Policy {
+pub enum LoadPolicy {
     /// All existing libraries are deleted.
     Flush,
     /// An existing library of the same name is an error.
@@ -145,56 +145,56 @@ pub enum Policy {
 }
 
 impl Functions {
-    pub fn all(&self) -> Arc<All> {
-        Arc::clone(&self.loaded.read().all)
+    pub fn libraries(&self) -> Arc<LibraryMap> {
+        Arc::clone(&self.registry.read().libraries)
     }
 
     /// Returns `None` if another update is in progress.
-    pub fn begin_change(&self) -> Option<Change<'_>> {
-        (!self.is_changing.swap(true, Ordering::Acquire)).then(|| Change(self))
+    pub fn try_begin_update(&self) -> Option<UpdateGuard<'_>> {
+        (!self.is_updating.swap(true, Ordering::Acquire)).then(|| UpdateGuard(self))
     }
 
     /// Looks up a function by name, ignoring case, and returns it with its library.
     pub fn find(&self, name: &[u8]) -> Option<(Arc<Library>, Function)> {
-        let loaded = self.loaded.read();
+        let registry = self.registry.read();
         let (library, index) =
-            loaded.by_name.get(name).or_else(|| loaded.by_lowercase_name.get(&name.to_ascii_lowercase()))?;
+            registry.by_name.get(name).or_else(|| registry.by_lowercase_name.get(&name.to_ascii_lowercase()))?;
         Some((Arc::clone(library), library.functions[*index].clone()))
     }
 
     /// Returns the current libraries merged with `new` according to `policy`.
-    pub fn with(&self, new: Vec<Library>, policy: Policy) -> Result<All, String> {
-        let mut all = if policy == Policy::Flush { All::new() } else { (*self.all()).clone() };
+    pub fn merged_with(&self, new: Vec<Library>, policy: LoadPolicy) -> Result<LibraryMap, String> {
+        let mut libraries = if policy == LoadPolicy::Flush { LibraryMap::new() } else { (*self.libraries()).clone() };
         for library in new {
-            if policy != Policy::Append {
-                all.remove(&library.name);
+            if policy != LoadPolicy::Append {
+                libraries.remove(&library.name);
             }
-            if all.contains_key(&library.name) {
+            if libraries.contains_key(&library.name) {
                 return Err(format!("Library {} already exists", String::from_utf8_lossy(&library.name)));
             }
             let is_taken = |name: &[u8]| {
-                all.values().flat_map(|other| &other.functions).any(|other| other.name.eq_ignore_ascii_case(name))
+                libraries.values().flat_map(|other| &other.functions).any(|other| other.name.eq_ignore_ascii_case(name))
             };
             if let Some(taken) = library.functions.iter().find(|function| is_taken(&function.name)) {
                 return Err(format!("Function {} already exists", String::from_utf8_lossy(&taken.name)));
             }
-            all.insert(library.name.clone(), Arc::new(library));
+            libraries.insert(library.name.clone(), Arc::new(library));
         }
-        Ok(all)
+        Ok(libraries)
     }
 }
 
-impl Change<'_> {
+impl UpdateGuard<'_> {
     /// Replaces all libraries.
-    pub fn set(&self, all: All) {
+    pub fn set(&self, libraries: LibraryMap) {
         let (mut by_name, mut by_lowercase_name) = (HashMap::new(), HashMap::new());
-        for library in all.values() {
+        for library in libraries.values() {
             for (index, Function { name, .. }) in library.functions.iter().enumerate() {
                 by_name.insert(name.clone(), (Arc::clone(library), index));
                 by_lowercase_name.entry(name.to_ascii_lowercase()).or_insert_with(|| (Arc::clone(library), index));
             }
         }
-        *self.0.loaded.write() = Loaded { all: Arc::new(all), by_name, by_lowercase_name };
+        *self.0.registry.write() = Registry { libraries: Arc::new(libraries), by_name, by_lowercase_name };
     }
 }
 
@@ -206,12 +206,12 @@ mod tests {
         let source = format!("#!lua name={name}\n");
         let functions =
             functions.split_whitespace().map(|name| format!("*3\r\n${}\r\n{name}\r\n$-1\r\n*0\r\n", name.len()));
-        let told = format!("*{}\r\n{}", functions.clone().count(), functions.collect::<String>());
-        Library::new(source.as_bytes(), told.as_bytes()).unwrap()
+        let registration = format!("*{}\r\n{}", functions.clone().count(), functions.collect::<String>());
+        Library::new(source.as_bytes(), registration.as_bytes()).unwrap()
     }
 
     #[test]
-    fn first_lines_name_a_library_or_say_why_not() {
+    fn the_shebang_names_the_library_or_is_rejected() {
         for (source, name) in [
             ("#!lua name=a_1\nx", Ok("a_1")),
             ("#!LUA NAME=b\n", Ok("b")),
@@ -226,26 +226,26 @@ mod tests {
             ("#!lua name=a name=a\n", Err("Invalid metadata value, name argument was given multiple times")),
             ("#!lua foo\n", Err("Invalid metadata value given: foo")),
         ] {
-            assert_eq!(name_of(source.as_bytes()), name.map(|name| name.into()).map_err(str::to_owned), "{source}");
+            assert_eq!(parse_library_name(source.as_bytes()), name.map(|name| name.into()).map_err(str::to_owned), "{source}");
         }
         assert_eq!(shebang::body(b"#!lua name=a\nx"), b"\nx");
     }
 
     #[test]
-    fn names_are_there_once() {
+    fn library_and_function_names_are_unique() {
         let functions = Functions::default();
-        let change = functions.begin_change().unwrap();
-        assert!(functions.begin_change().is_none());
-        change.set(functions.with(vec![library("one", "f g")], Policy::Append).unwrap());
-        drop(change);
-        assert!(functions.begin_change().is_some());
+        let update = functions.try_begin_update().unwrap();
+        assert!(functions.try_begin_update().is_none());
+        update.set(functions.merged_with(vec![library("one", "f g")], LoadPolicy::Append).unwrap());
+        drop(update);
+        assert!(functions.try_begin_update().is_some());
         assert_eq!(functions.find(b"F").unwrap().0.name, b"one");
         assert!(functions.find(b"h").is_none());
-        let with = |new, policy| functions.with(vec![new], policy).map(|all| all.len());
-        assert_eq!(with(library("one", "h"), Policy::Append), Err("Library one already exists".to_owned()));
-        assert_eq!(with(library("one", "f"), Policy::Replace), Ok(1));
-        assert_eq!(with(library("two", "G"), Policy::Replace), Err("Function G already exists".to_owned()));
-        assert_eq!(with(library("two", "g"), Policy::Flush), Ok(1));
-        assert_eq!(with(library("two", "h"), Policy::Append), Ok(2));
+        let merge = |new, policy| functions.merged_with(vec![new], policy).map(|libraries| libraries.len());
+        assert_eq!(merge(library("one", "h"), LoadPolicy::Append), Err("Library one already exists".to_owned()));
+        assert_eq!(merge(library("one", "f"), LoadPolicy::Replace), Ok(1));
+        assert_eq!(merge(library("two", "G"), LoadPolicy::Replace), Err("Function G already exists".to_owned()));
+        assert_eq!(merge(library("two", "g"), LoadPolicy::Flush), Ok(1));
+        assert_eq!(merge(library("two", "h"), LoadPolicy::Append), Ok(2));
     }
 }

@@ -4,15 +4,15 @@
 //! Guards: decoding is bounded in depth, and encoding in length.
 
 use super::numbers;
-use super::plain::Plain;
+use super::owned_value::OwnedValue;
 
 /// Maximum length in bytes of an encoded value.
 const LEN_MAX: usize = 512 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InvalidNumbers {
-    Refused,
-    Written,
+    Reject,
+    Allow,
     Null,
 }
 
@@ -38,7 +38,7 @@ impl Default for Options {
             sparse_safe: 10,
             encode_depth: 1000,
             decode_depth: 1000,
-            encode_invalid: InvalidNumbers::Refused,
+            encode_invalid: InvalidNumbers::Reject,
             decode_invalid: true,
             precision: 14,
             keep_buffer: true,
@@ -48,51 +48,51 @@ impl Default for Options {
 
 // -- encoding
 
-pub fn encode(value: &Plain, options: &Options) -> Result<Vec<u8>, String> {
+pub fn encode(value: &OwnedValue, options: &Options) -> Result<Vec<u8>, String> {
     let mut out = Vec::new();
     write(&mut out, value, options)?;
     Ok(out)
 }
 
-fn refused<T>(value: &Plain, why: &str) -> Result<T, String> {
-    Err(format!("Cannot serialise {}: {why}", value.type_name()))
+fn encode_error<T>(value: &OwnedValue, reason: &str) -> Result<T, String> {
+    Err(format!("Cannot serialise {}: {reason}", value.type_name()))
 }
 
-fn write(out: &mut Vec<u8>, value: &Plain, options: &Options) -> Result<(), String> {
+fn write(out: &mut Vec<u8>, value: &OwnedValue, options: &Options) -> Result<(), String> {
     if out.len() > LEN_MAX {
-        return refused(value, "the result is too long");
+        return encode_error(value, "the result is too long");
     }
     match value {
-        Plain::Nil | Plain::Null => out.extend_from_slice(b"null"),
-        Plain::Boolean(is) => out.extend_from_slice(if *is { b"true" } else { b"false" }),
-        Plain::Number(number) => write_number(out, *number, options)?,
-        Plain::Text(text) => write_text(out, text),
-        Plain::List(items) => write_items(out, items.iter().map(Some), options)?,
-        Plain::Table(pairs) => match array_len(value, pairs, options)? {
+        OwnedValue::Nil | OwnedValue::Null => out.extend_from_slice(b"null"),
+        OwnedValue::Boolean(flag) => out.extend_from_slice(if *flag { b"true" } else { b"false" }),
+        OwnedValue::Number(number) => write_number(out, *number, options)?,
+        OwnedValue::Text(text) => write_text(out, text),
+        OwnedValue::List(items) => write_items(out, items.iter().map(Some), options)?,
+        OwnedValue::Table(pairs) => match array_len(value, pairs, options)? {
             Some(len) => {
                 let mut items = vec![None; len];
                 for (key, item) in pairs {
-                    if let Plain::Number(at) = key
-                        && let Some(place) = items.get_mut(*at as usize - 1)
+                    if let OwnedValue::Number(index) = key
+                        && let Some(slot) = items.get_mut(*index as usize - 1)
                     {
-                        *place = Some(item);
+                        *slot = Some(item);
                     }
                 }
                 write_items(out, items.into_iter(), options)?;
             }
             None => write_object(out, pairs, options)?,
         },
-        Plain::Other(_) => return refused(value, "type not supported"),
+        OwnedValue::Other(_) => return encode_error(value, "type not supported"),
     }
     Ok(())
 }
 
 /// Returns the table's length as a JSON array, or `None` if it is encoded as an object.
-fn array_len(table: &Plain, pairs: &[(Plain, Plain)], options: &Options) -> Result<Option<usize>, String> {
+fn array_len(table: &OwnedValue, pairs: &[(OwnedValue, OwnedValue)], options: &Options) -> Result<Option<usize>, String> {
     let mut max = 0.0_f64;
     for (key, _) in pairs {
         match key {
-            Plain::Number(at) if at.fract() == 0.0 && *at >= 1.0 => max = max.max(*at),
+            OwnedValue::Number(index) if index.fract() == 0.0 && *index >= 1.0 => max = max.max(*index),
             _ => return Ok(None),
         }
     }
@@ -102,41 +102,41 @@ fn array_len(table: &Plain, pairs: &[(Plain, Plain)], options: &Options) -> Resu
         return Ok(None);
     }
     if is_sparse || max > LEN_MAX as f64 / 8.0 {
-        return refused(table, "excessively sparse array");
+        return encode_error(table, "excessively sparse array");
     }
     Ok((max > 0.0).then_some(max as usize))
 }
 
 fn write_items<'a>(
     out: &mut Vec<u8>,
-    items: impl Iterator<Item = Option<&'a Plain>>,
+    items: impl Iterator<Item = Option<&'a OwnedValue>>,
     options: &Options,
 ) -> Result<(), String> {
     out.push(b'[');
-    for (at, item) in items.enumerate() {
-        if at > 0 {
+    for (index, item) in items.enumerate() {
+        if index > 0 {
             out.push(b',');
         }
-        write(out, item.unwrap_or(&Plain::Nil), options)?;
+        write(out, item.unwrap_or(&OwnedValue::Nil), options)?;
     }
     out.push(b']');
     Ok(())
 }
 
-fn write_object(out: &mut Vec<u8>, pairs: &[(Plain, Plain)], options: &Options) -> Result<(), String> {
+fn write_object(out: &mut Vec<u8>, pairs: &[(OwnedValue, OwnedValue)], options: &Options) -> Result<(), String> {
     out.push(b'{');
-    for (at, (key, value)) in pairs.iter().enumerate() {
-        if at > 0 {
+    for (index, (key, value)) in pairs.iter().enumerate() {
+        if index > 0 {
             out.push(b',');
         }
         match key {
-            Plain::Text(text) => write_text(out, text),
-            Plain::Number(number) => {
+            OwnedValue::Text(text) => write_text(out, text),
+            OwnedValue::Number(number) => {
                 out.push(b'"');
                 write_number(out, *number, options)?;
                 out.push(b'"');
             }
-            other => return refused(other, "table key must be a number or string"),
+            other => return encode_error(other, "table key must be a number or string"),
         }
         out.push(b':');
         write(out, value, options)?;
@@ -148,19 +148,19 @@ fn write_object(out: &mut Vec<u8>, pairs: &[(Plain, Plain)], options: &Options) 
 fn write_number(out: &mut Vec<u8>, number: f64, options: &Options) -> Result<(), String> {
     if !number.is_finite() {
         match options.encode_invalid {
-            InvalidNumbers::Refused => return refused(&Plain::Number(number), "must not be NaN or Inf"),
+            InvalidNumbers::Reject => return encode_error(&OwnedValue::Number(number), "must not be NaN or Inf"),
             InvalidNumbers::Null => {
                 out.extend_from_slice(b"null");
                 return Ok(());
             }
-            InvalidNumbers::Written if number.is_nan() => {
+            InvalidNumbers::Allow if number.is_nan() => {
                 out.extend_from_slice(b"nan");
                 return Ok(());
             }
-            InvalidNumbers::Written => {}
+            InvalidNumbers::Allow => {}
         }
     }
-    out.extend_from_slice(numbers::general(number, options.precision as usize).as_bytes());
+    out.extend_from_slice(numbers::format_general(number, options.precision as usize).as_bytes());
     Ok(())
 }
 
@@ -181,8 +181,8 @@ fn write_text(out: &mut Vec<u8>, text: &[u8]) {
                 out.extend_from_slice(format!("\\u{byte:04x}").as_bytes());
                 continue;
             }
-            plain => {
-                out.push(*plain);
+            unescaped => {
+                out.push(*unescaped);
                 continue;
             }
         };
@@ -206,7 +206,7 @@ enum Token {
     Colon,
     Comma,
     End,
-    Bad(&'static str),
+    Invalid(&'static str),
 }
 
 impl Token {
@@ -223,25 +223,25 @@ impl Token {
             Token::Colon => "T_COLON",
             Token::Comma => "T_COMMA",
             Token::End => "T_END",
-            Token::Bad(why) => why,
+            Token::Invalid(reason) => reason,
         }
     }
 }
 
 struct Parser<'a> {
     text: &'a [u8],
-    at: usize,
+    offset: usize,
     /// Offset of the start of the last token, or of its error.
-    place: usize,
+    token_offset: usize,
     depth: u32,
     options: &'a Options,
 }
 
-pub fn decode(text: &[u8], options: &Options) -> Result<Plain, String> {
+pub fn decode(text: &[u8], options: &Options) -> Result<OwnedValue, String> {
     if text.len() >= 2 && (text[0] == 0 || text[1] == 0) {
         return Err("JSON parser does not support UTF-16 or UTF-32".to_owned());
     }
-    let mut parser = Parser { text, at: 0, place: 0, depth: 0, options };
+    let mut parser = Parser { text, offset: 0, token_offset: 0, depth: 0, options };
     let first = parser.next();
     let value = parser.value(first)?;
     match parser.next() {
@@ -251,8 +251,8 @@ pub fn decode(text: &[u8], options: &Options) -> Result<Plain, String> {
 }
 
 impl Parser<'_> {
-    fn unexpected(&self, wanted: &str, found: &Token) -> String {
-        format!("Expected {wanted} but found {} at character {}", found.name(), self.place + 1)
+    fn unexpected(&self, expected: &str, found: &Token) -> String {
+        format!("Expected {expected} but found {} at character {}", found.name(), self.token_offset + 1)
     }
 
     fn descend(&mut self) -> Result<(), String> {
@@ -260,22 +260,22 @@ impl Parser<'_> {
         if self.depth <= self.options.decode_depth.min(super::DEPTH_MAX as u32) {
             return Ok(());
         }
-        Err(format!("Found too many nested data structures ({}) at character {}", self.depth, self.at))
+        Err(format!("Found too many nested data structures ({}) at character {}", self.depth, self.offset))
     }
 
-    fn value(&mut self, token: Token) -> Result<Plain, String> {
+    fn value(&mut self, token: Token) -> Result<OwnedValue, String> {
         Ok(match token {
-            Token::Text(text) => Plain::Text(text),
-            Token::Number(number) => Plain::Number(number),
-            Token::Boolean(is) => Plain::Boolean(is),
-            Token::Null => Plain::Null,
+            Token::Text(text) => OwnedValue::Text(text),
+            Token::Number(number) => OwnedValue::Number(number),
+            Token::Boolean(flag) => OwnedValue::Boolean(flag),
+            Token::Null => OwnedValue::Null,
             Token::ObjectBegin => self.object()?,
             Token::ArrayBegin => self.array()?,
             other => return Err(self.unexpected("value", &other)),
         })
     }
 
-    fn object(&mut self) -> Result<Plain, String> {
+    fn object(&mut self) -> Result<OwnedValue, String> {
         self.descend()?;
         let mut pairs = Vec::new();
         let mut token = self.next();
@@ -286,7 +286,7 @@ impl Parser<'_> {
                 return Err(self.unexpected("colon", &colon));
             }
             let first = self.next();
-            pairs.push((Plain::Text(key), self.value(first)?));
+            pairs.push((OwnedValue::Text(key), self.value(first)?));
             token = match self.next() {
                 Token::ObjectEnd => break,
                 Token::Comma => self.next(),
@@ -297,15 +297,15 @@ impl Parser<'_> {
             }
         }
         self.depth -= 1;
-        Ok(Plain::Table(pairs))
+        Ok(OwnedValue::Table(pairs))
     }
 
-    fn array(&mut self) -> Result<Plain, String> {
+    fn array(&mut self) -> Result<OwnedValue, String> {
         self.descend()?;
         let mut items = Vec::new();
         let mut token = self.next();
         while token != Token::ArrayEnd {
-            items.push((Plain::Number((items.len() + 1) as f64), self.value(token)?));
+            items.push((OwnedValue::Number((items.len() + 1) as f64), self.value(token)?));
             token = match self.next() {
                 Token::ArrayEnd => break,
                 Token::Comma => self.next(),
@@ -316,15 +316,15 @@ impl Parser<'_> {
             }
         }
         self.depth -= 1;
-        Ok(Plain::Table(items))
+        Ok(OwnedValue::Table(items))
     }
 
     fn next(&mut self) -> Token {
-        while let Some(b' ' | b'\t' | b'\n' | b'\r') = self.text.get(self.at) {
-            self.at += 1;
+        while let Some(b' ' | b'\t' | b'\n' | b'\r') = self.text.get(self.offset) {
+            self.offset += 1;
         }
-        self.place = self.at;
-        let rest = &self.text[self.at..];
+        self.token_offset = self.offset;
+        let rest = &self.text[self.offset..];
         let (token, len) = match rest.first() {
             None | Some(0) => return Token::End,
             Some(b'{') => (Token::ObjectBegin, 1),
@@ -335,37 +335,37 @@ impl Parser<'_> {
             Some(b',') => (Token::Comma, 1),
             Some(b'"') => return self.string(),
             Some(b'-' | b'0'..=b'9') if !self.options.decode_invalid && is_invalid_number(rest) => {
-                (Token::Bad("invalid number"), 0)
+                (Token::Invalid("invalid number"), 0)
             }
-            Some(b'-' | b'0'..=b'9') => number(rest),
+            Some(b'-' | b'0'..=b'9') => parse_number(rest),
             Some(b't') if rest.starts_with(b"true") => (Token::Boolean(true), 4),
             Some(b'f') if rest.starts_with(b"false") => (Token::Boolean(false), 5),
             Some(b'n') if rest.starts_with(b"null") => (Token::Null, 4),
             Some(b'+' | b'i' | b'I' | b'n' | b'N') if self.options.decode_invalid && is_invalid_number(rest) => {
-                number(rest)
+                parse_number(rest)
             }
-            Some(_) => (Token::Bad("invalid token"), 0),
+            Some(_) => (Token::Invalid("invalid token"), 0),
         };
-        self.at += len;
+        self.offset += len;
         token
     }
 
     fn string(&mut self) -> Token {
         let mut text = Vec::new();
-        let begin = self.at;
-        self.at += 1;
+        let start = self.offset;
+        self.offset += 1;
         loop {
-            let rest = &self.text[self.at..];
-            let plain = memchr::memchr3(b'"', b'\\', 0, rest).unwrap_or(rest.len());
-            text.extend_from_slice(&rest[..plain]);
-            self.at += plain;
-            self.place = self.at;
-            match rest.get(plain) {
+            let rest = &self.text[self.offset..];
+            let literal_len = memchr::memchr3(b'"', b'\\', 0, rest).unwrap_or(rest.len());
+            text.extend_from_slice(&rest[..literal_len]);
+            self.offset += literal_len;
+            self.token_offset = self.offset;
+            match rest.get(literal_len) {
                 Some(b'"') => break,
                 Some(b'\\') => {}
-                _ => return Token::Bad("unexpected end of string"),
+                _ => return Token::Invalid("unexpected end of string"),
             }
-            let escape = rest.get(plain + 1).copied().unwrap_or(0);
+            let escape = rest.get(literal_len + 1).copied().unwrap_or(0);
             let byte = match escape {
                 b'"' | b'\\' | b'/' => escape,
                 b'b' => 0x08,
@@ -374,33 +374,33 @@ impl Parser<'_> {
                 b'r' => b'\r',
                 b't' => b'\t',
                 b'u' => {
-                    let Some((letter, len)) = unicode(&rest[plain..]) else {
-                        return Token::Bad("invalid unicode escape code");
+                    let Some((character, len)) = decode_unicode_escape(&rest[literal_len..]) else {
+                        return Token::Invalid("invalid unicode escape code");
                     };
-                    text.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
-                    self.at += len;
+                    text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+                    self.offset += len;
                     continue;
                 }
-                _ => return Token::Bad("invalid escape code"),
+                _ => return Token::Invalid("invalid escape code"),
             };
             text.push(byte);
-            self.at += 2;
+            self.offset += 2;
         }
-        self.at += 1;
-        self.place = begin;
+        self.offset += 1;
+        self.token_offset = start;
         Token::Text(text)
     }
 }
 
 /// Decodes `\uXXXX` or a surrogate pair. Returns the character and the bytes consumed.
-fn unicode(text: &[u8]) -> Option<(char, usize)> {
+fn decode_unicode_escape(text: &[u8]) -> Option<(char, usize)> {
     let unit = |text: &[u8]| {
         let digits = text.strip_prefix(b"\\u")?.get(..4).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit))?;
         u32::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
     };
     let first = unit(text)?;
-    if let Some(letter) = char::from_u32(first) {
-        return Some((letter, 6));
+    if let Some(character) = char::from_u32(first) {
+        return Some((character, 6));
     }
     let second = unit(text.get(6..)?).filter(|second| (0xdc00..0xe000).contains(second))?;
     let high = first.checked_sub(0xd800).filter(|high| *high < 0x400)?;
@@ -421,7 +421,7 @@ fn is_invalid_number(text: &[u8]) -> bool {
 }
 
 /// Parses the number at the start of `text`, like C's `strtod`.
-fn number(text: &[u8]) -> (Token, usize) {
+fn parse_number(text: &[u8]) -> (Token, usize) {
     let digits = |from: usize| text[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
     let sign = usize::from(matches!(text.first(), Some(b'-' | b'+')));
     let negative = text.first() == Some(&b'-');
@@ -448,7 +448,7 @@ fn number(text: &[u8]) -> (Token, usize) {
         end += 1 + after;
     }
     if count == 0 {
-        return (Token::Bad("invalid number"), 0);
+        return (Token::Invalid("invalid number"), 0);
     }
     if let Some(b'e' | b'E') = text.get(end) {
         let from = end + 1 + usize::from(matches!(text.get(end + 1), Some(b'-' | b'+')));
@@ -457,5 +457,5 @@ fn number(text: &[u8]) -> (Token, usize) {
         }
     }
     let parsed = std::str::from_utf8(&text[..end]).ok().and_then(|text| text.parse().ok());
-    (parsed.map_or(Token::Bad("invalid number"), Token::Number), end)
+    (parsed.map_or(Token::Invalid("invalid number"), Token::Number), end)
 }

@@ -15,20 +15,20 @@ mod convert;
 pub mod functions;
 mod json;
 mod library;
-mod machine;
+mod vm;
 mod msgpack;
 #[allow(unsafe_code)]
 mod native;
 mod numbers;
 mod pattern;
 #[allow(unsafe_code)]
-mod plain;
-mod running;
+mod owned_value;
+mod busy;
 pub mod shebang;
 mod strings;
 mod structs;
 #[allow(unsafe_code)]
-mod talk;
+mod host;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -37,12 +37,12 @@ use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult};
 
 pub use self::cache::{Scripts, Sha};
-pub use self::running::{Called, Kill, Run};
-pub use self::talk::{Answer, Ask};
+pub use self::busy::{FunctionCall, KillResult, RunGuard};
+pub use self::host::{HostResponse, HostRequest};
 
 use corering_resp::Protocol;
 
-use self::machine::Machine;
+use self::vm::Vm;
 
 /// Maximum nesting of tables when values are read or written.
 const DEPTH_MAX: usize = 1000;
@@ -51,30 +51,30 @@ const TEXT_LEN_MAX: usize = 512 << 20;
 /// Size in bytes of a script's coroutine stack. Only the used part takes memory.
 const STACK_LEN: usize = 8 << 20;
 /// Maximum number of idle VMs that a thread keeps for reuse.
-const KEPT_MAX: usize = 2;
+const POOL_MAX: usize = 2;
 
 /// Why a script produced no reply.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Failure {
+pub enum ScriptError {
     /// The error reply, starting with its code. As in Redis, the script's writes are not rolled
     /// back.
     Error(Vec<u8>),
     /// The host aborted the script.
-    Stopped,
+    Aborted,
     /// The script exceeded its memory limit.
-    NoMemory,
+    OutOfMemory,
 }
 
 /// Settings shared by all VMs.
 #[derive(Clone, Copy, Debug)]
-pub struct Setup<'a> {
+pub struct VmConfig<'a> {
     pub memory_max: usize,
     pub redis_version: &'a str,
 }
 
 /// How a piece of Lua source is run.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Of {
+pub enum SourceKind {
     /// A script. Its return value is the reply.
     Script,
     /// A function library. The reply lists the name, description and flags of each function.
@@ -85,8 +85,8 @@ pub enum Of {
 }
 
 /// The source to run, with its keys and arguments.
-pub struct Given {
-    pub of: Of,
+pub struct ScriptInput {
+    pub kind: SourceKind,
     pub sha: Sha,
     pub source: Arc<[u8]>,
     pub keys: Vec<Vec<u8>>,
@@ -96,54 +96,54 @@ pub struct Given {
 }
 
 /// A VM and the coroutine stack that its scripts run on.
-struct Place {
-    machine: Machine,
+struct VmSlot {
+    vm: Vm,
     stack: DefaultStack,
 }
 
 thread_local! {
-    static KEPT: RefCell<Vec<Place>> = const { RefCell::new(Vec::new()) };
+    static POOL: RefCell<Vec<VmSlot>> = const { RefCell::new(Vec::new()) };
 }
 
-type Ended = (Machine, Result<Vec<u8>, Failure>);
+type RunOutput = (Vm, Result<Vec<u8>, ScriptError>);
 
 /// A running script.
 pub struct Script {
     /// `None` once the script has finished.
-    side: Option<Coroutine<Answer, Ask, Ended, DefaultStack>>,
+    coroutine: Option<Coroutine<HostResponse, HostRequest, RunOutput, DefaultStack>>,
     memory_max: usize,
 }
 
 /// The result of resuming a script.
 #[derive(Debug)]
-pub enum Next {
-    Asks(Ask),
-    Ended(Result<Vec<u8>, Failure>),
+pub enum ScriptStatus {
+    Yielded(HostRequest),
+    Finished(Result<Vec<u8>, ScriptError>),
 }
 
 impl Script {
-    pub fn new(given: Given, setup: &Setup<'_>) -> Result<Script, Failure> {
-        let Place { machine, stack } = place(setup)?;
-        let side = Coroutine::with_stack(stack, move |side, _: Answer| {
-            let ran = machine.run(given, side);
-            (machine, ran)
+    pub fn new(input: ScriptInput, config: &VmConfig<'_>) -> Result<Script, ScriptError> {
+        let VmSlot { vm, stack } = acquire_vm(config)?;
+        let coroutine = Coroutine::with_stack(stack, move |coroutine, _: HostResponse| {
+            let result = vm.run(input, coroutine);
+            (vm, result)
         });
-        Ok(Script { side: Some(side), memory_max: setup.memory_max })
+        Ok(Script { coroutine: Some(coroutine), memory_max: config.memory_max })
     }
 
     /// Runs the script until it yields or finishes. The first call passes
     /// [`HostResponse::Continue`].
-    pub fn go_on(&mut self, answer: Answer) -> Next {
-        let Some(side) = &mut self.side else { return Next::Ended(Err(Failure::Stopped)) };
-        match side.resume(answer) {
-            CoroutineResult::Yield(ask) => Next::Asks(ask),
-            CoroutineResult::Return((machine, ended)) => {
-                if let Some(side) = self.side.take()
-                    && machine.can_be_used_again(self.memory_max)
+    pub fn resume(&mut self, response: HostResponse) -> ScriptStatus {
+        let Some(coroutine) = &mut self.coroutine else { return ScriptStatus::Finished(Err(ScriptError::Aborted)) };
+        match coroutine.resume(response) {
+            CoroutineResult::Yield(request) => ScriptStatus::Yielded(request),
+            CoroutineResult::Return((vm, result)) => {
+                if let Some(coroutine) = self.coroutine.take()
+                    && vm.is_reusable(self.memory_max)
                 {
-                    keep(Place { machine, stack: side.into_stack() });
+                    release_vm(VmSlot { vm, stack: coroutine.into_stack() });
                 }
-                Next::Ended(ended)
+                ScriptStatus::Finished(result)
             }
         }
     }
@@ -152,41 +152,41 @@ impl Script {
 /// Aborts an unfinished script, because its stack cannot be freed while it holds Lua frames.
 impl Drop for Script {
     fn drop(&mut self) {
-        while self.side.as_ref().is_some_and(Coroutine::started) {
-            self.go_on(Answer::End);
+        while self.coroutine.as_ref().is_some_and(Coroutine::started) {
+            self.resume(HostResponse::Abort);
         }
     }
 }
 
-fn place(setup: &Setup<'_>) -> Result<Place, Failure> {
-    let kept = KEPT.with_borrow_mut(Vec::pop);
-    if let Some(kept) = kept.filter(|kept| kept.machine.can_be_used_again(setup.memory_max)) {
-        return Ok(kept);
+fn acquire_vm(config: &VmConfig<'_>) -> Result<VmSlot, ScriptError> {
+    let pooled = POOL.with_borrow_mut(Vec::pop);
+    if let Some(pooled) = pooled.filter(|pooled| pooled.vm.is_reusable(config.memory_max)) {
+        return Ok(pooled);
     }
-    let failed = |why: String| Failure::Error(format!("ERR cannot create a Lua VM: {why}").into_bytes());
-    let stack = DefaultStack::new(STACK_LEN).map_err(|error| failed(error.to_string()))?;
-    Ok(Place { machine: Machine::new(setup).map_err(|error| failed(error.to_string()))?, stack })
+    let startup_error = |reason: String| ScriptError::Error(format!("ERR cannot create a Lua VM: {reason}").into_bytes());
+    let stack = DefaultStack::new(STACK_LEN).map_err(|error| startup_error(error.to_string()))?;
+    Ok(VmSlot { vm: Vm::new(config).map_err(|error| startup_error(error.to_string()))?, stack })
 }
 
-fn keep(place: Place) {
-    KEPT.with_borrow_mut(|kept| {
-        if kept.len() < KEPT_MAX {
-            kept.push(place);
+fn release_vm(slot: VmSlot) {
+    POOL.with_borrow_mut(|pool| {
+        if pool.len() < POOL_MAX {
+            pool.push(slot);
         }
     });
 }
 
 /// Checks that a script compiles. The error holds the reply for the client.
-pub fn check(sha: &Sha, source: &[u8], setup: &Setup<'_>) -> Result<(), Failure> {
-    let place = place(setup)?;
-    let compiled = place.machine.compile(sha, source, &Of::Script).map(drop);
-    keep(place);
+pub fn check_syntax(sha: &Sha, source: &[u8], config: &VmConfig<'_>) -> Result<(), ScriptError> {
+    let slot = acquire_vm(config)?;
+    let compiled = slot.vm.compile(sha, source, &SourceKind::Script).map(drop);
+    release_vm(slot);
     compiled
 }
 
 /// Drops this thread's idle VMs and their compiled scripts.
-pub fn forget() {
-    KEPT.take();
+pub fn clear_vm_pool() {
+    POOL.take();
 }
 
 #[cfg(test)]

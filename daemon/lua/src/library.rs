@@ -7,73 +7,73 @@ use mlua::{Function, Lua, MultiValue, Table, Value as LuaValue};
 
 use super::arguments::{Arguments, bad_argument};
 use super::json::{InvalidNumbers, Options};
-use super::plain::{Depth, Plain, Unread};
-use super::{DEPTH_MAX, bits, json, msgpack, native, plain, structs};
+use super::owned_value::{DepthLimit, OwnedValue, ReadError};
+use super::{DEPTH_MAX, bits, json, msgpack, native, owned_value, structs};
 
 /// The depth limit for arguments that must not be tables.
-pub const FLAT: Depth = Depth::Refuse(0);
+pub const FLAT: DepthLimit = DepthLimit::Reject(0);
 const INT_MAX: i64 = i32::MAX as i64;
 /// Exclusive upper bound of the integers that [`Rand48`] generates.
-const DRAWN_BELOW: u64 = i32::MAX as u64;
+const RANDOM_LIMIT: u64 = i32::MAX as u64;
 
 /// Wraps a function over [`OwnedValue`]s as a Lua function. `depth` limits the nesting of tables in
 /// its arguments.
-pub fn function(
+pub fn wrap_function(
     lua: &Lua,
     name: &'static str,
-    depth: impl Fn() -> Depth + 'static,
-    f: impl Fn(&Arguments) -> Result<Vec<Plain>, String> + 'static,
+    depth: impl Fn() -> DepthLimit + 'static,
+    f: impl Fn(&Arguments) -> Result<Vec<OwnedValue>, String> + 'static,
 ) -> mlua::Result<Function> {
     let run = move |lua: &Lua, (list, count): (LuaValue, usize)| -> mlua::Result<MultiValue> {
-        let answer = match items(lua, list, count, depth()) {
+        let outcome = match read_arguments(lua, list, count, depth()) {
             Ok(items) => f(&Arguments { name, items }),
-            Err(Unread::TooDeep) => Err(format!("Cannot serialise, excessive nesting ({})", depth().levels() + 1)),
-            Err(Unread::Lua(error)) => return Err(error),
+            Err(ReadError::TooDeep) => Err(format!("Cannot serialise, excessive nesting ({})", depth().levels() + 1)),
+            Err(ReadError::Lua(error)) => return Err(error),
         };
-        let mut results = match answer {
-            Ok(results) => plain::write_all(lua, &results)?,
-            Err(problem) => return Ok(MultiValue::from_iter([LuaValue::String(lua.create_string(problem)?)])),
+        let mut results = match outcome {
+            Ok(results) => owned_value::write_all(lua, &results)?,
+            Err(message) => return Ok(MultiValue::from_iter([LuaValue::String(lua.create_string(message)?)])),
         };
         results.push_front(LuaValue::Nil);
         Ok(results)
     };
-    native::failing_with_list(lua, lua.create_function(run)?)
+    native::fallible_variadic(lua, lua.create_function(run)?)
 }
 
 /// Reads `count` arguments from a table that may have gaps.
-pub fn items(lua: &Lua, list: LuaValue, count: usize, depth: Depth) -> Result<Vec<Plain>, Unread> {
-    let mut items = vec![Plain::Nil; count];
-    if let Plain::Table(pairs) = plain::read(lua, list, depth.with_levels(depth.levels() + 1))? {
+pub fn read_arguments(lua: &Lua, list: LuaValue, count: usize, depth: DepthLimit) -> Result<Vec<OwnedValue>, ReadError> {
+    let mut items = vec![OwnedValue::Nil; count];
+    if let OwnedValue::Table(pairs) = owned_value::read(lua, list, depth.with_levels(depth.levels() + 1))? {
         for (key, value) in pairs {
-            if let Plain::Number(at) = key
-                && let Some(place) = items.get_mut(at as usize - 1)
+            if let OwnedValue::Number(index) = key
+                && let Some(slot) = items.get_mut(index as usize - 1)
             {
-                *place = value;
+                *slot = value;
             }
         }
     }
     Ok(items)
 }
 
-pub fn bit(lua: &Lua) -> mlua::Result<Table> {
+pub fn bit_library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     for name in bits::NAMES {
-        library.raw_set(*name, function(lua, name, || FLAT, bits::run)?)?;
+        library.raw_set(*name, wrap_function(lua, name, || FLAT, bits::run)?)?;
     }
     Ok(library)
 }
 
-pub fn structures(lua: &Lua) -> mlua::Result<Table> {
+pub fn struct_library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
-    library.raw_set("pack", function(lua, "pack", || FLAT, structs::pack)?)?;
-    library.raw_set("unpack", function(lua, "unpack", || FLAT, structs::unpack)?)?;
-    library.raw_set("size", function(lua, "size", || FLAT, structs::size)?)?;
+    library.raw_set("pack", wrap_function(lua, "pack", || FLAT, structs::pack)?)?;
+    library.raw_set("unpack", wrap_function(lua, "unpack", || FLAT, structs::unpack)?)?;
+    library.raw_set("size", wrap_function(lua, "size", || FLAT, structs::size)?)?;
     Ok(library)
 }
 
 // -- cmsgpack
 
-pub fn message_pack(lua: &Lua) -> mlua::Result<Table> {
+pub fn cmsgpack_library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     library.raw_set("_NAME", "cmsgpack")?;
     library.raw_set("_VERSION", "lua-cmsgpack 0.4.0")?;
@@ -85,20 +85,20 @@ pub fn message_pack(lua: &Lua) -> mlua::Result<Table> {
         }
         let mut out = Vec::new();
         args.items.iter().for_each(|item| msgpack::pack(&mut out, item));
-        Ok(vec![Plain::Text(out)])
+        Ok(vec![OwnedValue::Text(out)])
     };
-    library.raw_set("pack", function(lua, "pack", || Depth::Cut(msgpack::NESTING_MAX), pack)?)?;
-    library.raw_set("unpack", function(lua, "unpack", || FLAT, |args| unpack(args, 0, 0))?)?;
+    library.raw_set("pack", wrap_function(lua, "pack", || DepthLimit::Truncate(msgpack::NESTING_MAX), pack)?)?;
+    library.raw_set("unpack", wrap_function(lua, "unpack", || FLAT, |args| unpack(args, 0, 0))?)?;
     library
-        .raw_set("unpack_one", function(lua, "unpack_one", || FLAT, |args| unpack(args, 1, args.integer_or(1, 0)?))?)?;
+        .raw_set("unpack_one", wrap_function(lua, "unpack_one", || FLAT, |args| unpack(args, 1, args.integer_or(1, 0)?))?)?;
     let limited = |args: &Arguments| unpack(args, args.integer(1)?, args.integer_or(2, 0)?);
-    library.raw_set("unpack_limit", function(lua, "unpack_limit", || FLAT, limited)?)?;
+    library.raw_set("unpack_limit", wrap_function(lua, "unpack_limit", || FLAT, limited)?)?;
     Ok(library)
 }
 
 /// Decodes at most `limit` values from `offset`, and returns them preceded by the next offset. If
 /// both are zero, returns all values and no offset.
-fn unpack(args: &Arguments, limit: i64, offset: i64) -> Result<Vec<Plain>, String> {
+fn unpack(args: &Arguments, limit: i64, offset: i64) -> Result<Vec<OwnedValue>, String> {
     let bytes = args.text(0)?;
     let len = bytes.len();
     let (Ok(max), Ok(from)) = (usize::try_from(limit), usize::try_from(offset)) else {
@@ -116,7 +116,7 @@ fn unpack(args: &Arguments, limit: i64, offset: i64) -> Result<Vec<Plain>, Strin
     }
     if !all {
         let next = if rest.is_empty() { -1.0 } else { (len - rest.len()) as f64 };
-        values.insert(0, Plain::Number(next));
+        values.insert(0, OwnedValue::Number(next));
     }
     Ok(values)
 }
@@ -124,139 +124,139 @@ fn unpack(args: &Arguments, limit: i64, offset: i64) -> Result<Vec<Plain>, Strin
 // -- cjson
 
 /// Creates a `cjson` instance with its own options.
-pub fn json(lua: &Lua, options: Rc<RefCell<Options>>) -> mlua::Result<Table> {
+pub fn cjson_library(lua: &Lua, options: Rc<RefCell<Options>>) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     library.raw_set("_NAME", "cjson")?;
     library.raw_set("_VERSION", "2.1.0")?;
     library.raw_set("null", LuaValue::NULL)?;
-    let own = Rc::clone(&options);
-    let depth = move || Depth::Refuse((own.borrow().encode_depth as usize).min(DEPTH_MAX));
-    let own = Rc::clone(&options);
-    let encode = function(lua, "encode", depth, move |args| match &args.items[..] {
-        [value] => Ok(vec![Plain::Text(json::encode(value, &own.borrow())?)]),
-        _ => args.bad(0, "expected 1 argument"),
+    let shared = Rc::clone(&options);
+    let depth = move || DepthLimit::Reject((shared.borrow().encode_depth as usize).min(DEPTH_MAX));
+    let shared = Rc::clone(&options);
+    let encode = wrap_function(lua, "encode", depth, move |args| match &args.items[..] {
+        [value] => Ok(vec![OwnedValue::Text(json::encode(value, &shared.borrow())?)]),
+        _ => args.arg_error(0, "expected 1 argument"),
     })?;
     library.raw_set("encode", encode)?;
-    let own = Rc::clone(&options);
-    let decode = function(
+    let shared = Rc::clone(&options);
+    let decode = wrap_function(
         lua,
         "decode",
-        || Depth::Refuse(1),
+        || DepthLimit::Reject(1),
         move |args| match args.items.len() {
-            1 => Ok(vec![json::decode(&args.text(0)?, &own.borrow())?]),
-            _ => args.bad(0, "expected 1 argument"),
+            1 => Ok(vec![json::decode(&args.text(0)?, &shared.borrow())?]),
+            _ => args.arg_error(0, "expected 1 argument"),
         },
     )?;
     library.raw_set("decode", decode)?;
-    for (name, choose) in CHOICES {
-        let own = Rc::clone(&options);
-        let choose = function(lua, name, || Depth::Refuse(1), move |args| choose(args, &mut own.borrow_mut()))?;
-        library.raw_set(*name, choose)?;
+    for (name, configure) in OPTION_SETTERS {
+        let shared = Rc::clone(&options);
+        let configure = wrap_function(lua, name, || DepthLimit::Reject(1), move |args| configure(args, &mut shared.borrow_mut()))?;
+        library.raw_set(*name, configure)?;
     }
-    let new = lua.create_function(|lua, ()| json(lua, Rc::default()))?;
+    let new = lua.create_function(|lua, ()| cjson_library(lua, Rc::default()))?;
     library.raw_set("new", new)?;
     Ok(library)
 }
 
-type Choose = fn(&Arguments, &mut Options) -> Result<Vec<Plain>, String>;
+type OptionSetter = fn(&Arguments, &mut Options) -> Result<Vec<OwnedValue>, String>;
 
 /// Each function sets the options that are passed and returns their current values.
-const CHOICES: &[(&str, Choose)] = &[
+const OPTION_SETTERS: &[(&str, OptionSetter)] = &[
     ("encode_sparse_array", |args, options| {
-        at_most(args, 3)?;
-        options.sparse_convert = yes_no(args, options.sparse_convert)?;
-        options.sparse_ratio = count(args, 1, 0, INT_MAX, options.sparse_ratio)?;
-        options.sparse_safe = count(args, 2, 0, INT_MAX, options.sparse_safe)?;
-        let counts = [options.sparse_ratio, options.sparse_safe].map(|count| Plain::Number(f64::from(count)));
-        Ok([Plain::Boolean(options.sparse_convert)].into_iter().chain(counts).collect())
+        check_max_args(args, 3)?;
+        options.sparse_convert = boolean_option(args, options.sparse_convert)?;
+        options.sparse_ratio = integer_option(args, 1, 0, INT_MAX, options.sparse_ratio)?;
+        options.sparse_safe = integer_option(args, 2, 0, INT_MAX, options.sparse_safe)?;
+        let counts = [options.sparse_ratio, options.sparse_safe].map(|count| OwnedValue::Number(f64::from(count)));
+        Ok([OwnedValue::Boolean(options.sparse_convert)].into_iter().chain(counts).collect())
     }),
-    ("encode_max_depth", |args, options| choose_count(args, 1, INT_MAX, &mut options.encode_depth)),
-    ("decode_max_depth", |args, options| choose_count(args, 1, INT_MAX, &mut options.decode_depth)),
-    ("encode_number_precision", |args, options| choose_count(args, 1, 14, &mut options.precision)),
-    ("encode_keep_buffer", |args, options| choose_yes_no(args, &mut options.keep_buffer)),
-    ("decode_invalid_numbers", |args, options| choose_yes_no(args, &mut options.decode_invalid)),
+    ("encode_max_depth", |args, options| set_integer_option(args, 1, INT_MAX, &mut options.encode_depth)),
+    ("decode_max_depth", |args, options| set_integer_option(args, 1, INT_MAX, &mut options.decode_depth)),
+    ("encode_number_precision", |args, options| set_integer_option(args, 1, 14, &mut options.precision)),
+    ("encode_keep_buffer", |args, options| set_boolean_option(args, &mut options.keep_buffer)),
+    ("decode_invalid_numbers", |args, options| set_boolean_option(args, &mut options.decode_invalid)),
     ("encode_invalid_numbers", |args, options| {
-        at_most(args, 1)?;
-        if matches!(args.items.first(), Some(Plain::Text(text)) if text == b"null") {
+        check_max_args(args, 1)?;
+        if matches!(args.items.first(), Some(OwnedValue::Text(text)) if text == b"null") {
             options.encode_invalid = InvalidNumbers::Null;
-        } else if args.is_given(0) {
-            let written = yes_no(args, false)?;
-            options.encode_invalid = if written { InvalidNumbers::Written } else { InvalidNumbers::Refused };
+        } else if args.is_present(0) {
+            let allowed = boolean_option(args, false)?;
+            options.encode_invalid = if allowed { InvalidNumbers::Allow } else { InvalidNumbers::Reject };
         }
         Ok(vec![match options.encode_invalid {
-            InvalidNumbers::Null => Plain::text(b"null"),
-            other => Plain::Boolean(other == InvalidNumbers::Written),
+            InvalidNumbers::Null => OwnedValue::text(b"null"),
+            other => OwnedValue::Boolean(other == InvalidNumbers::Allow),
         }])
     }),
 ];
 
-fn at_most(args: &Arguments, count: usize) -> Result<(), String> {
-    if args.items.len() > count { args.bad(count, "found too many arguments") } else { Ok(()) }
+fn check_max_args(args: &Arguments, count: usize) -> Result<(), String> {
+    if args.items.len() > count { args.arg_error(count, "found too many arguments") } else { Ok(()) }
 }
 
-fn choose_count(args: &Arguments, min: i64, max: i64, value: &mut u32) -> Result<Vec<Plain>, String> {
-    at_most(args, 1)?;
-    *value = count(args, 0, min, max, *value)?;
-    Ok(vec![Plain::Number(f64::from(*value))])
+fn set_integer_option(args: &Arguments, min: i64, max: i64, value: &mut u32) -> Result<Vec<OwnedValue>, String> {
+    check_max_args(args, 1)?;
+    *value = integer_option(args, 0, min, max, *value)?;
+    Ok(vec![OwnedValue::Number(f64::from(*value))])
 }
 
-fn choose_yes_no(args: &Arguments, value: &mut bool) -> Result<Vec<Plain>, String> {
-    at_most(args, 1)?;
-    *value = yes_no(args, *value)?;
-    Ok(vec![Plain::Boolean(*value)])
+fn set_boolean_option(args: &Arguments, value: &mut bool) -> Result<Vec<OwnedValue>, String> {
+    check_max_args(args, 1)?;
+    *value = boolean_option(args, *value)?;
+    Ok(vec![OwnedValue::Boolean(*value)])
 }
 
-fn count(args: &Arguments, at: usize, min: i64, max: i64, before: u32) -> Result<u32, String> {
-    let count = args.integer_or(at, i64::from(before))?;
+fn integer_option(args: &Arguments, index: usize, min: i64, max: i64, current: u32) -> Result<u32, String> {
+    let count = args.integer_or(index, i64::from(current))?;
     if (min..=max).contains(&count) {
         return Ok(count as u32);
     }
-    args.bad(0, &format!("expected integer between {min} and {max}"))
+    args.arg_error(0, &format!("expected integer between {min} and {max}"))
 }
 
-fn yes_no(args: &Arguments, before: bool) -> Result<bool, String> {
+fn boolean_option(args: &Arguments, current: bool) -> Result<bool, String> {
     match args.items.first() {
-        None | Some(Plain::Nil) => Ok(before),
-        Some(Plain::Boolean(is)) => Ok(*is),
-        Some(Plain::Text(text)) if text == b"on" => Ok(true),
-        Some(Plain::Text(text)) if text == b"off" => Ok(false),
-        Some(_) => args.bad(0, &format!("invalid option '{}'", String::from_utf8_lossy(&args.text(0)?))),
+        None | Some(OwnedValue::Nil) => Ok(current),
+        Some(OwnedValue::Boolean(flag)) => Ok(*flag),
+        Some(OwnedValue::Text(text)) if text == b"on" => Ok(true),
+        Some(OwnedValue::Text(text)) if text == b"off" => Ok(false),
+        Some(_) => args.arg_error(0, &format!("invalid option '{}'", String::from_utf8_lossy(&args.text(0)?))),
     }
 }
 
 // -- random numbers
 
 /// C's `lrand48` generator. After `randomseed` it produces the same sequence as Redis.
-pub struct Chance(Cell<u64>);
+pub struct Rand48(Cell<u64>);
 
-impl Chance {
-    pub fn new() -> Chance {
-        Chance(Cell::new(0))
+impl Rand48 {
+    pub fn new() -> Rand48 {
+        Rand48(Cell::new(0))
     }
 
-    pub fn begin(&self, seed: i32) {
+    pub fn seed(&self, seed: i32) {
         self.0.set((u64::from(seed as u32) << 16) | 0x330e);
     }
 
     /// Returns a number in `[0, 1)`.
-    fn draw(&self) -> f64 {
+    fn next_fraction(&self) -> f64 {
         let next = self.0.get().wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & 0xffff_ffff_ffff;
         self.0.set(next);
-        ((next >> 17) % DRAWN_BELOW) as f64 / DRAWN_BELOW as f64
+        ((next >> 17) % RANDOM_LIMIT) as f64 / RANDOM_LIMIT as f64
     }
 
-    pub fn random(&self, args: &Arguments) -> Result<Vec<Plain>, String> {
-        let drawn = self.draw();
+    pub fn random(&self, args: &Arguments) -> Result<Vec<OwnedValue>, String> {
+        let fraction = self.next_fraction();
         let (low, high) = match args.items.len() {
-            0 => return Ok(vec![Plain::Number(drawn)]),
+            0 => return Ok(vec![OwnedValue::Number(fraction)]),
             1 => (1, args.integer(0)?),
             2 => (args.integer(0)?, args.integer(1)?),
             _ => return Err("wrong number of arguments".to_owned()),
         };
         if low > high {
-            return args.bad(args.items.len() - 1, "interval is empty");
+            return args.arg_error(args.items.len() - 1, "interval is empty");
         }
         let width = high.wrapping_sub(low) as f64 + 1.0;
-        Ok(vec![Plain::Number((drawn * width).floor() + low as f64)])
+        Ok(vec![OwnedValue::Number((fraction * width).floor() + low as f64)])
     }
 }

@@ -1,6 +1,6 @@
 //! MessagePack encoding and decoding for Redis's Lua library `cmsgpack` 0.4.
 
-use super::plain::Plain;
+use super::owned_value::OwnedValue;
 
 /// Maximum nesting of encoded tables. Deeper tables are encoded as nil.
 pub const NESTING_MAX: usize = 16;
@@ -11,18 +11,18 @@ pub const BAD_FORMAT: &str = "Bad data format in input.";
 pub const MISSING_BYTES: &str = "Missing bytes in input.";
 
 /// `value` was read with a depth of [`NESTING_MAX`], which bounds the recursion.
-pub fn pack(out: &mut Vec<u8>, value: &Plain) {
+pub fn pack(out: &mut Vec<u8>, value: &OwnedValue) {
     match value {
-        Plain::Boolean(is) => out.push(if *is { 0xc3 } else { 0xc2 }),
-        Plain::Number(number) => pack_number(out, *number),
-        Plain::Text(text) => pack_text(out, text),
-        Plain::Table(pairs) => match sequence(pairs) {
+        OwnedValue::Boolean(flag) => out.push(if *flag { 0xc3 } else { 0xc2 }),
+        OwnedValue::Number(number) => pack_number(out, *number),
+        OwnedValue::Text(text) => pack_text(out, text),
+        OwnedValue::Table(pairs) => match sequence(pairs) {
             Some(items) => {
-                pack_head(out, items.len(), (0x90, 15), None, 0xdc);
+                pack_header(out, items.len(), (0x90, 15), None, 0xdc);
                 items.iter().for_each(|item| pack(out, item));
             }
             None => {
-                pack_head(out, pairs.len(), (0x80, 15), None, 0xde);
+                pack_header(out, pairs.len(), (0x80, 15), None, 0xde);
                 for (key, value) in pairs {
                     pack(out, key);
                     pack(out, value);
@@ -34,43 +34,43 @@ pub fn pack(out: &mut Vec<u8>, value: &Plain) {
 }
 
 /// Returns the values of a table whose keys are 1, 2, 3 … without a gap.
-fn sequence(pairs: &[(Plain, Plain)]) -> Option<Vec<&Plain>> {
+fn sequence(pairs: &[(OwnedValue, OwnedValue)]) -> Option<Vec<&OwnedValue>> {
     let mut items = vec![None; pairs.len()];
     for (key, value) in pairs {
-        let Plain::Number(at) = key else { return None };
-        if at.fract() != 0.0 || *at < 1.0 {
+        let OwnedValue::Number(index) = key else { return None };
+        if index.fract() != 0.0 || *index < 1.0 {
             return None;
         }
-        *items.get_mut(*at as usize - 1)? = Some(value);
+        *items.get_mut(*index as usize - 1)? = Some(value);
     }
     items.into_iter().collect()
 }
 
 /// Writes a type and a length: in one byte up to `short.1`, in two if the type has an 8-bit marker,
 /// otherwise in three or five.
-fn pack_head(out: &mut Vec<u8>, len: usize, short: (u8, usize), byte: Option<u8>, wide: u8) {
-    match (len, byte) {
+fn pack_header(out: &mut Vec<u8>, len: usize, short: (u8, usize), marker_8: Option<u8>, marker_16: u8) {
+    match (len, marker_8) {
         (len, _) if len <= short.1 => out.push(short.0 | len as u8),
-        (0..=0xff, Some(mark)) => out.extend_from_slice(&[mark, len as u8]),
+        (0..=0xff, Some(marker)) => out.extend_from_slice(&[marker, len as u8]),
         (0..=0xffff, _) => {
-            out.push(wide);
+            out.push(marker_16);
             out.extend_from_slice(&(len as u16).to_be_bytes());
         }
         _ => {
-            out.push(wide + 1);
+            out.push(marker_16 + 1);
             out.extend_from_slice(&(len as u32).to_be_bytes());
         }
     }
 }
 
 fn pack_text(out: &mut Vec<u8>, text: &[u8]) {
-    pack_head(out, text.len(), (0xa0, 31), Some(0xd9), 0xda);
+    pack_header(out, text.len(), (0xa0, 31), Some(0xd9), 0xda);
     out.extend_from_slice(text);
 }
 
 fn pack_number(out: &mut Vec<u8>, number: f64) {
-    let whole = number as i64;
-    if whole as f64 != number || number >= 9_223_372_036_854_775_808.0 {
+    let integer = number as i64;
+    if integer as f64 != number || number >= 9_223_372_036_854_775_808.0 {
         let narrow = number as f32;
         if f64::from(narrow) == number {
             out.push(0xca);
@@ -81,9 +81,9 @@ fn pack_number(out: &mut Vec<u8>, number: f64) {
         }
         return;
     }
-    let bytes = whole.to_be_bytes();
-    let (mark, len) = match whole {
-        -32..=127 => return out.push(whole as u8),
+    let bytes = integer.to_be_bytes();
+    let (marker, len) = match integer {
+        -32..=127 => return out.push(integer as u8),
         128..=0xff => (0xcc, 1),
         0x100..=0xffff => (0xcd, 2),
         0x1_0000..=0xffff_ffff => (0xce, 4),
@@ -93,12 +93,12 @@ fn pack_number(out: &mut Vec<u8>, number: f64) {
         -0x8000_0000..=-0x8001 => (0xd2, 4),
         _ => (0xd3, 8),
     };
-    out.push(mark);
+    out.push(marker);
     out.extend_from_slice(&bytes[8 - len..]);
 }
 
 /// Decodes the first value and returns it with the remaining bytes.
-pub fn unpack(bytes: &[u8]) -> Result<(Plain, &[u8]), &'static str> {
+pub fn unpack(bytes: &[u8]) -> Result<(OwnedValue, &[u8]), &'static str> {
     let mut reader = Reader(bytes);
     let value = reader.value(0)?;
     Ok((value, reader.0))
@@ -117,61 +117,61 @@ impl<'a> Reader<'a> {
         Ok(self.take(len)?.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte)))
     }
 
-    fn signed(&mut self, len: usize) -> Result<Plain, &'static str> {
+    fn signed(&mut self, len: usize) -> Result<OwnedValue, &'static str> {
         let unused = 64 - 8 * len as u32;
-        Ok(Plain::Number(((self.unsigned(len)? << unused) as i64 >> unused) as f64))
+        Ok(OwnedValue::Number(((self.unsigned(len)? << unused) as i64 >> unused) as f64))
     }
 
-    fn text(&mut self, len: u64) -> Result<Plain, &'static str> {
-        Ok(Plain::text(self.take(len as usize)?))
+    fn text(&mut self, len: u64) -> Result<OwnedValue, &'static str> {
+        Ok(OwnedValue::text(self.take(len as usize)?))
     }
 
-    fn value(&mut self, depth: usize) -> Result<Plain, &'static str> {
+    fn value(&mut self, depth: usize) -> Result<OwnedValue, &'static str> {
         if depth > READ_DEPTH_MAX {
             return Err(BAD_FORMAT);
         }
-        let mark = self.take(1)?[0];
-        match mark {
-            0..=0x7f => Ok(Plain::Number(f64::from(mark))),
-            0xe0.. => Ok(Plain::Number(f64::from(mark as i8))),
-            0x80..=0x8f => self.map(u64::from(mark & 15), depth),
-            0x90..=0x9f => self.array(u64::from(mark & 15), depth),
-            0xa0..=0xbf => self.text(u64::from(mark & 31)),
-            0xc0 => Ok(Plain::Nil),
-            0xc2 | 0xc3 => Ok(Plain::Boolean(mark == 0xc3)),
-            0xca => Ok(Plain::Number(f64::from(f32::from_bits(self.unsigned(4)? as u32)))),
-            0xcb => Ok(Plain::Number(f64::from_bits(self.unsigned(8)?))),
-            0xcc..=0xcf => Ok(Plain::Number(self.unsigned(1 << (mark - 0xcc))? as f64)),
-            0xd0..=0xd3 => self.signed(1 << (mark - 0xd0)),
+        let marker = self.take(1)?[0];
+        match marker {
+            0..=0x7f => Ok(OwnedValue::Number(f64::from(marker))),
+            0xe0.. => Ok(OwnedValue::Number(f64::from(marker as i8))),
+            0x80..=0x8f => self.map(u64::from(marker & 15), depth),
+            0x90..=0x9f => self.array(u64::from(marker & 15), depth),
+            0xa0..=0xbf => self.text(u64::from(marker & 31)),
+            0xc0 => Ok(OwnedValue::Nil),
+            0xc2 | 0xc3 => Ok(OwnedValue::Boolean(marker == 0xc3)),
+            0xca => Ok(OwnedValue::Number(f64::from(f32::from_bits(self.unsigned(4)? as u32)))),
+            0xcb => Ok(OwnedValue::Number(f64::from_bits(self.unsigned(8)?))),
+            0xcc..=0xcf => Ok(OwnedValue::Number(self.unsigned(1 << (marker - 0xcc))? as f64)),
+            0xd0..=0xd3 => self.signed(1 << (marker - 0xd0)),
             0xd9..=0xdb => {
-                let len = self.unsigned(1 << (mark - 0xd9))?;
+                let len = self.unsigned(1 << (marker - 0xd9))?;
                 self.text(len)
             }
             0xdc | 0xdd => {
-                let len = self.unsigned(2 << (mark - 0xdc))?;
+                let len = self.unsigned(2 << (marker - 0xdc))?;
                 self.array(len, depth)
             }
             0xde | 0xdf => {
-                let len = self.unsigned(2 << (mark - 0xde))?;
+                let len = self.unsigned(2 << (marker - 0xde))?;
                 self.map(len, depth)
             }
             _ => Err(BAD_FORMAT),
         }
     }
 
-    fn array(&mut self, len: u64, depth: usize) -> Result<Plain, &'static str> {
+    fn array(&mut self, len: u64, depth: usize) -> Result<OwnedValue, &'static str> {
         let mut items = Vec::new();
-        for at in 1..=len {
-            items.push((Plain::Number(at as f64), self.value(depth + 1)?));
+        for index in 1..=len {
+            items.push((OwnedValue::Number(index as f64), self.value(depth + 1)?));
         }
-        Ok(Plain::Table(items))
+        Ok(OwnedValue::Table(items))
     }
 
-    fn map(&mut self, len: u64, depth: usize) -> Result<Plain, &'static str> {
+    fn map(&mut self, len: u64, depth: usize) -> Result<OwnedValue, &'static str> {
         let mut pairs = Vec::new();
         for _ in 0..len {
             pairs.push((self.value(depth + 1)?, self.value(depth + 1)?));
         }
-        Ok(Plain::Table(pairs))
+        Ok(OwnedValue::Table(pairs))
     }
 }

@@ -20,16 +20,16 @@ const LEVELS_MAX: c_int = 4;
 /// Wraps `f`, whose first result is its error: nil for none, a string, which is prefixed with the
 /// call's location, or any other value, which is raised unchanged. The remaining results are
 /// returned to the caller.
-pub fn failing(lua: &Lua, f: Function) -> mlua::Result<Function> {
+pub fn fallible(lua: &Lua, f: Function) -> mlua::Result<Function> {
     // SAFETY: the one argument on the stack becomes the closure's only upvalue.
-    unsafe { lua.exec_raw(f, |state| ffi::lua_pushcclosure(state, call_failing, 1)) }
+    unsafe { lua.exec_raw(f, |state| ffi::lua_pushcclosure(state, call_fallible, 1)) }
 }
 
 /// Like [`fallible`], but `f` receives a table of the arguments and their count, so it accepts as
 /// many as Lua allows.
-pub fn failing_with_list(lua: &Lua, f: Function) -> mlua::Result<Function> {
+pub fn fallible_variadic(lua: &Lua, f: Function) -> mlua::Result<Function> {
     // SAFETY: as above.
-    unsafe { lua.exec_raw(f, |state| ffi::lua_pushcclosure(state, call_with_list, 1)) }
+    unsafe { lua.exec_raw(f, |state| ffi::lua_pushcclosure(state, call_variadic, 1)) }
 }
 
 /// Creates a `pairs` that iterates over the real table behind a read-only proxy in `sealed`.
@@ -40,9 +40,9 @@ pub fn pairs(lua: &Lua, next: Function, sealed: Table) -> mlua::Result<Function>
 
 /// Creates `pcall` and `xpcall` that reserve a stack slot for the status, however many results
 /// follow.
-pub fn protected(lua: &Lua) -> mlua::Result<(Function, Function)> {
+pub fn protected_calls(lua: &Lua) -> mlua::Result<(Function, Function)> {
     // SAFETY: neither has upvalues.
-    unsafe { Ok((lua.create_c_function(call_protected)?, lua.create_c_function(call_handled)?)) }
+    unsafe { Ok((lua.create_c_function(call_pcall)?, lua.create_c_function(call_xpcall)?)) }
 }
 
 /// Creates `get(f, n)`, which returns whether `f` has an nth upvalue and its value, and
@@ -73,7 +73,7 @@ unsafe extern "C-unwind" fn set_upvalue(state: *mut lua_State) -> c_int {
     }
 }
 
-unsafe extern "C-unwind" fn call_protected(state: *mut lua_State) -> c_int {
+unsafe extern "C-unwind" fn call_pcall(state: *mut lua_State) -> c_int {
     // SAFETY: the first argument is checked to exist. The call pops it and its arguments, and
     // pushes its results.
     unsafe {
@@ -86,7 +86,7 @@ unsafe extern "C-unwind" fn call_protected(state: *mut lua_State) -> c_int {
     }
 }
 
-unsafe extern "C-unwind" fn call_handled(state: *mut lua_State) -> c_int {
+unsafe extern "C-unwind" fn call_xpcall(state: *mut lua_State) -> c_int {
     // SAFETY: as above. The handler stays below the results, and the status replaces it.
     unsafe {
         ffi::luaL_checkany(state, 2);
@@ -100,36 +100,36 @@ unsafe extern "C-unwind" fn call_handled(state: *mut lua_State) -> c_int {
     }
 }
 
-unsafe extern "C-unwind" fn call_failing(state: *mut lua_State) -> c_int {
+unsafe extern "C-unwind" fn call_fallible(state: *mut lua_State) -> c_int {
     // SAFETY: a C function may use twenty slots besides its arguments. This one needs three.
     unsafe {
-        let given = ffi::lua_gettop(state);
+        let arg_count = ffi::lua_gettop(state);
         ffi::lua_pushvalue(state, ffi::lua_upvalueindex(1));
         ffi::lua_insert(state, 1);
-        ffi::lua_call(state, given, ffi::LUA_MULTRET);
-        finish(state)
+        ffi::lua_call(state, arg_count, ffi::LUA_MULTRET);
+        return_or_raise(state)
     }
 }
 
-unsafe extern "C-unwind" fn call_with_list(state: *mut lua_State) -> c_int {
+unsafe extern "C-unwind" fn call_variadic(state: *mut lua_State) -> c_int {
     // SAFETY: as above. The arguments are popped from the top of the stack, last first.
     unsafe {
-        let given = ffi::lua_gettop(state);
-        ffi::lua_createtable(state, given, 0);
+        let arg_count = ffi::lua_gettop(state);
+        ffi::lua_createtable(state, arg_count, 0);
         ffi::lua_insert(state, 1);
-        for at in (1..=given).rev() {
-            ffi::lua_rawseti(state, 1, at.into());
+        for index in (1..=arg_count).rev() {
+            ffi::lua_rawseti(state, 1, index.into());
         }
-        ffi::lua_pushinteger(state, given.into());
+        ffi::lua_pushinteger(state, arg_count.into());
         ffi::lua_pushvalue(state, ffi::lua_upvalueindex(1));
         ffi::lua_insert(state, 1);
         ffi::lua_call(state, 2, ffi::LUA_MULTRET);
-        finish(state)
+        return_or_raise(state)
     }
 }
 
 /// Returns or raises the wrapped function's results, which are the only values on the stack.
-unsafe fn finish(state: *mut lua_State) -> c_int {
+unsafe fn return_or_raise(state: *mut lua_State) -> c_int {
     // SAFETY: a call leaves stack space for its results and twenty more slots.
     unsafe {
         match ffi::lua_type(state, 1) {
@@ -138,7 +138,7 @@ unsafe fn finish(state: *mut lua_State) -> c_int {
             ffi::LUA_TSTRING => {
                 ffi::lua_settop(state, 1);
                 ffi::luaL_checkstack(state, 4, ptr::null());
-                push_place(state);
+                push_location(state);
                 ffi::lua_insert(state, 1);
                 ffi::lua_concat(state, 2);
                 ffi::lua_error(state)
@@ -153,7 +153,7 @@ unsafe fn finish(state: *mut lua_State) -> c_int {
 
 /// Pushes the call's location in the script, as the prefix of an error message. Skips the prelude's
 /// frames. Pushes an empty string if the caller is a C function.
-unsafe fn push_place(state: *mut lua_State) {
+unsafe fn push_location(state: *mut lua_State) {
     // SAFETY: the level exists, and `lua_getinfo` fills the fields that are read here.
     unsafe {
         let mut frame = mem::zeroed::<ffi::lua_Debug>();

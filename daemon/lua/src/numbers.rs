@@ -3,7 +3,7 @@
 use corering_resp::double_text;
 
 /// Formats like `%.*g`.
-pub fn general(value: f64, precision: usize) -> String {
+pub fn format_general(value: f64, precision: usize) -> String {
     let sign = if value.is_sign_negative() { "-" } else { "" };
     if value.is_nan() {
         return format!("{sign}nan");
@@ -23,30 +23,30 @@ pub fn general(value: f64, precision: usize) -> String {
     if exponent < -4 || exponent >= precision as i32 {
         let (first, rest) = digits.split_at(1);
         let mantissa = trimmed(format!("{first}.{rest}"));
-        let mark = if exponent < 0 { '-' } else { '+' };
-        return format!("{sign}{mantissa}e{mark}{:02}", exponent.abs());
+        let exponent_sign = if exponent < 0 { '-' } else { '+' };
+        return format!("{sign}{mantissa}e{exponent_sign}{:02}", exponent.abs());
     }
     let body = if exponent < 0 {
         format!("0.{}{digits}", "0".repeat(-(exponent + 1) as usize))
     } else {
-        let (whole, rest) = digits.split_at(exponent as usize + 1);
-        format!("{whole}.{rest}")
+        let (integer_part, rest) = digits.split_at(exponent as usize + 1);
+        format!("{integer_part}.{rest}")
     };
     format!("{sign}{}", trimmed(body))
 }
 
 /// Formats a command argument: the shortest text that round-trips, and zero without a sign.
-pub fn word(value: f64) -> String {
+pub fn format_argument(value: f64) -> String {
     match value {
         0.0 => "0".to_owned(),
-        _ if value.is_nan() => general(value, 1),
+        _ if value.is_nan() => format_general(value, 1),
         _ => double_text(value),
     }
 }
 
 /// Formats like Lua's `..` and `tostring`.
-pub fn lua_text(value: f64) -> String {
-    general(value, 14)
+pub fn format_lua(value: f64) -> String {
+    format_general(value, 14)
 }
 
 /// Converts like a C cast: an out-of-range value becomes `i64::MIN`.
@@ -61,11 +61,11 @@ mod tests {
 
     #[test]
     fn arguments_are_short_and_exact() {
-        assert_eq!([-0.0, 0.1, -7.0, 1e15, 1e20].map(word), ["0", "0.1", "-7", "1000000000000000", "1e+20"]);
+        assert_eq!([-0.0, 0.1, -7.0, 1e15, 1e20].map(format_argument), ["0", "0.1", "-7", "1000000000000000", "1e+20"]);
     }
 
     #[test]
-    fn as_printf_does() {
+    fn formatting_matches_printf() {
         for (value, seventeen, fourteen) in [
             (0.0, "0", "0"),
             (-0.0, "-0", "-0"),
@@ -80,7 +80,7 @@ mod tests {
             (f64::INFINITY, "inf", "inf"),
             (-f64::NAN, "-nan", "-nan"),
         ] {
-            assert_eq!((general(value, 17).as_str(), lua_text(value).as_str()), (seventeen, fourteen), "{value}");
+            assert_eq!((format_general(value, 17).as_str(), format_lua(value).as_str()), (seventeen, fourteen), "{value}");
         }
         assert_eq!((to_i64(f64::NAN), to_i64(2f64.powi(63)), to_i64(-3.9)), (i64::MIN, i64::MIN, -3));
     }

@@ -9,28 +9,28 @@ const CAPTURES_MAX: usize = 32;
 /// Maximum recursion depth. Each open pattern item takes a frame of the script's stack.
 const DEPTH_MAX: u32 = 2000;
 /// Matching steps between two abort checks.
-const STEPS_PER_LOOK: u32 = 20_000;
+const STEPS_PER_CHECK: u32 = 20_000;
 /// Bytes with a special meaning in a pattern.
 const SPECIALS: &[u8] = b"^$*+?.([%-";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Problem {
+pub enum MatchError {
     /// Lua's error message for the pattern.
-    Bad(&'static str),
+    Invalid(&'static str),
     /// `should_continue` returned false.
-    Stopped,
+    Aborted,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Capture {
     Open { from: usize },
     Text { from: usize, to: usize },
-    Place(usize),
+    Position(usize),
 }
 
 /// The range and captures of a match.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Found {
+pub struct PatternMatch {
     pub from: usize,
     pub to: usize,
     pub captures: Vec<Capture>,
@@ -39,10 +39,10 @@ pub struct Found {
 /// Whether a pattern is a literal string.
 pub fn is_plain(pattern: &[u8]) -> bool {
     // Like a C string, the pattern ends at a NUL byte.
-    !until_zero(pattern).iter().any(|byte| SPECIALS.contains(byte))
+    !until_nul(pattern).iter().any(|byte| SPECIALS.contains(byte))
 }
 
-fn until_zero(pattern: &[u8]) -> &[u8] {
+fn until_nul(pattern: &[u8]) -> &[u8] {
     memchr::memchr(0, pattern).map_or(pattern, |end| &pattern[..end])
 }
 
@@ -53,25 +53,25 @@ pub struct Matcher<'a> {
     level: usize,
     depth: u32,
     steps: u32,
-    goes_on: &'a dyn Fn() -> bool,
+    should_continue: &'a dyn Fn() -> bool,
 }
 
-type Matched = Result<Option<usize>, Problem>;
+type MatchResult = Result<Option<usize>, MatchError>;
 
 impl<'a> Matcher<'a> {
     /// `should_continue` is polled periodically.
-    pub fn new(text: &'a [u8], pattern: &'a [u8], goes_on: &'a dyn Fn() -> bool) -> Matcher<'a> {
-        let captures = [Capture::Place(0); CAPTURES_MAX];
-        Matcher { text, pattern: until_zero(pattern), captures, level: 0, depth: 0, steps: 0, goes_on }
+    pub fn new(text: &'a [u8], pattern: &'a [u8], should_continue: &'a dyn Fn() -> bool) -> Matcher<'a> {
+        let captures = [Capture::Position(0); CAPTURES_MAX];
+        Matcher { text, pattern: until_nul(pattern), captures, level: 0, depth: 0, steps: 0, should_continue }
     }
 
     /// Finds the first match at or after `from`. With `anchored`, tries only `from`.
-    pub fn find(&mut self, from: usize, anchored: bool) -> Result<Option<Found>, Problem> {
+    pub fn find(&mut self, from: usize, anchored: bool) -> Result<Option<PatternMatch>, MatchError> {
         for at in from..=self.text.len() {
             self.level = 0;
             self.depth = 0;
             if let Some(to) = self.matches(at, 0)? {
-                return Ok(Some(Found { from: at, to, captures: self.captures[..self.level].to_vec() }));
+                return Ok(Some(PatternMatch { from: at, to, captures: self.captures[..self.level].to_vec() }));
             }
             if anchored {
                 break;
@@ -80,24 +80,24 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    fn count(&mut self, steps: usize) -> Result<(), Problem> {
+    fn count_steps(&mut self, steps: usize) -> Result<(), MatchError> {
         self.steps = self.steps.saturating_add(u32::try_from(steps).unwrap_or(u32::MAX));
-        if self.steps < STEPS_PER_LOOK {
+        if self.steps < STEPS_PER_CHECK {
             return Ok(());
         }
         self.steps = 0;
-        if (self.goes_on)() { Ok(()) } else { Err(Problem::Stopped) }
+        if (self.should_continue)() { Ok(()) } else { Err(MatchError::Aborted) }
     }
 
-    fn at(&self, place: usize) -> Option<u8> {
-        self.pattern.get(place).copied()
+    fn pattern_byte(&self, index: usize) -> Option<u8> {
+        self.pattern.get(index).copied()
     }
 
     /// Matches the pattern from offset `p` against the text from offset `s`. Returns the end of the
     /// match.
-    fn matches(&mut self, s: usize, p: usize) -> Matched {
+    fn matches(&mut self, s: usize, p: usize) -> MatchResult {
         if self.depth == DEPTH_MAX {
-            return Err(Problem::Bad("pattern too complex"));
+            return Err(MatchError::Invalid("pattern too complex"));
         }
         self.depth += 1;
         let matched = self.matches_here(s, p);
@@ -105,24 +105,24 @@ impl<'a> Matcher<'a> {
         matched
     }
 
-    fn matches_here(&mut self, mut s: usize, mut p: usize) -> Matched {
+    fn matches_here(&mut self, mut s: usize, mut p: usize) -> MatchResult {
         loop {
-            self.count(1)?;
-            let Some(first) = self.at(p) else { return Ok(Some(s)) };
-            match (first, self.at(p + 1)) {
-                (b'(', Some(b')')) => return self.open(s, p + 2, Capture::Place(s)),
-                (b'(', _) => return self.open(s, p + 1, Capture::Open { from: s }),
-                (b')', _) => return self.close(s, p + 1),
+            self.count_steps(1)?;
+            let Some(first) = self.pattern_byte(p) else { return Ok(Some(s)) };
+            match (first, self.pattern_byte(p + 1)) {
+                (b'(', Some(b')')) => return self.open_capture(s, p + 2, Capture::Position(s)),
+                (b'(', _) => return self.open_capture(s, p + 1, Capture::Open { from: s }),
+                (b')', _) => return self.close_capture(s, p + 1),
                 (b'$', None) => return Ok((s == self.text.len()).then_some(s)),
                 (b'%', Some(b'b')) => {
-                    let Some(end) = self.balanced(s, p + 2)? else { return Ok(None) };
+                    let Some(end) = self.match_balanced(s, p + 2)? else { return Ok(None) };
                     (s, p) = (end, p + 4);
                     continue;
                 }
                 (b'%', Some(b'f')) => {
                     p += 2;
-                    if self.at(p) != Some(b'[') {
-                        return Err(Problem::Bad("missing '[' after '%f' in pattern"));
+                    if self.pattern_byte(p) != Some(b'[') {
+                        return Err(MatchError::Invalid("missing '[' after '%f' in pattern"));
                     }
                     let end = self.item_end(p)?;
                     let before = if s == 0 { 0 } else { self.text[s - 1] };
@@ -134,36 +134,36 @@ impl<'a> Matcher<'a> {
                     continue;
                 }
                 (b'%', Some(digit @ b'0'..=b'9')) => {
-                    let Some(end) = self.again(s, digit)? else { return Ok(None) };
+                    let Some(end) = self.match_back_reference(s, digit)? else { return Ok(None) };
                     (s, p) = (end, p + 2);
                     continue;
                 }
                 _ => {}
             }
             let end = self.item_end(p)?;
-            let fits = self.fits(s, p, end);
-            match self.at(end) {
+            let is_match = self.matches_item(s, p, end);
+            match self.pattern_byte(end) {
                 Some(b'?') => {
-                    if fits && let Some(found) = self.matches(s + 1, end + 1)? {
+                    if is_match && let Some(found) = self.matches(s + 1, end + 1)? {
                         return Ok(Some(found));
                     }
                     p = end + 1;
                 }
-                Some(b'*') => return self.longest(s, p, end),
-                Some(b'+') => return if fits { self.longest(s + 1, p, end) } else { Ok(None) },
-                Some(b'-') => return self.shortest(s, p, end),
-                _ if fits => (s, p) = (s + 1, end),
+                Some(b'*') => return self.match_greedy(s, p, end),
+                Some(b'+') => return if is_match { self.match_greedy(s + 1, p, end) } else { Ok(None) },
+                Some(b'-') => return self.match_lazy(s, p, end),
+                _ if is_match => (s, p) = (s + 1, end),
                 _ => return Ok(None),
             }
         }
     }
 
-    fn longest(&mut self, s: usize, p: usize, end: usize) -> Matched {
+    fn match_greedy(&mut self, s: usize, p: usize, end: usize) -> MatchResult {
         let mut count = 0;
-        while self.fits(s + count, p, end) {
+        while self.matches_item(s + count, p, end) {
             count += 1;
         }
-        self.count(count)?;
+        self.count_steps(count)?;
         for count in (0..=count).rev() {
             if let Some(found) = self.matches(s + count, end + 1)? {
                 return Ok(Some(found));
@@ -172,21 +172,21 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    fn shortest(&mut self, mut s: usize, p: usize, end: usize) -> Matched {
+    fn match_lazy(&mut self, mut s: usize, p: usize, end: usize) -> MatchResult {
         loop {
             if let Some(found) = self.matches(s, end + 1)? {
                 return Ok(Some(found));
             }
-            if !self.fits(s, p, end) {
+            if !self.matches_item(s, p, end) {
                 return Ok(None);
             }
             s += 1;
         }
     }
 
-    fn open(&mut self, s: usize, p: usize, capture: Capture) -> Matched {
+    fn open_capture(&mut self, s: usize, p: usize, capture: Capture) -> MatchResult {
         if self.level == CAPTURES_MAX {
-            return Err(Problem::Bad("too many captures"));
+            return Err(MatchError::Invalid("too many captures"));
         }
         self.captures[self.level] = capture;
         self.level += 1;
@@ -197,10 +197,10 @@ impl<'a> Matcher<'a> {
         Ok(matched)
     }
 
-    fn close(&mut self, s: usize, p: usize) -> Matched {
+    fn close_capture(&mut self, s: usize, p: usize) -> MatchResult {
         let open = self.captures[..self.level].iter().rposition(|capture| matches!(capture, Capture::Open { .. }));
         let Some((at, Capture::Open { from })) = open.map(|at| (at, self.captures[at])) else {
-            return Err(Problem::Bad("invalid pattern capture"));
+            return Err(MatchError::Invalid("invalid pattern capture"));
         };
         self.captures[at] = Capture::Text { from, to: s };
         let matched = self.matches(s, p)?;
@@ -211,9 +211,9 @@ impl<'a> Matcher<'a> {
     }
 
     /// Matches `%b()`: up to the delimiter that balances the one at `s`.
-    fn balanced(&mut self, s: usize, p: usize) -> Matched {
-        let (Some(opens), Some(closes)) = (self.at(p), self.at(p + 1)) else {
-            return Err(Problem::Bad("unbalanced pattern"));
+    fn match_balanced(&mut self, s: usize, p: usize) -> MatchResult {
+        let (Some(opens), Some(closes)) = (self.pattern_byte(p), self.pattern_byte(p + 1)) else {
+            return Err(MatchError::Invalid("unbalanced pattern"));
         };
         if self.text.get(s) != Some(&opens) {
             return Ok(None);
@@ -231,39 +231,39 @@ impl<'a> Matcher<'a> {
                 open += 1;
             }
         }
-        self.count(end.unwrap_or(self.text.len()) - s)?;
+        self.count_steps(end.unwrap_or(self.text.len()) - s)?;
         Ok(end)
     }
 
     /// Matches a back reference such as `%1`.
-    fn again(&mut self, s: usize, digit: u8) -> Matched {
+    fn match_back_reference(&mut self, s: usize, digit: u8) -> MatchResult {
         let at = usize::from(digit).wrapping_sub(usize::from(b'1'));
         let Some(Capture::Text { from, to }) = self.captures[..self.level].get(at).copied() else {
             return match self.captures[..self.level].get(at) {
                 // A position capture has no text to match.
-                Some(Capture::Place(_)) => Ok(None),
-                _ => Err(Problem::Bad("invalid capture index")),
+                Some(Capture::Position(_)) => Ok(None),
+                _ => Err(MatchError::Invalid("invalid capture index")),
             };
         };
-        self.count(to - from)?;
+        self.count_steps(to - from)?;
         Ok(self.text[s..].starts_with(&self.text[from..to]).then_some(s + (to - from)))
     }
 
     /// Returns the offset after the pattern item that starts at `p`.
-    fn item_end(&self, p: usize) -> Result<usize, Problem> {
-        match self.at(p) {
-            Some(b'%') if self.at(p + 1).is_none() => Err(Problem::Bad("malformed pattern (ends with '%')")),
+    fn item_end(&self, p: usize) -> Result<usize, MatchError> {
+        match self.pattern_byte(p) {
+            Some(b'%') if self.pattern_byte(p + 1).is_none() => Err(MatchError::Invalid("malformed pattern (ends with '%')")),
             Some(b'%') => Ok(p + 2),
             Some(b'[') => {
-                let missing = Problem::Bad("malformed pattern (missing ']')");
-                let mut at = p + 1 + usize::from(self.at(p + 1) == Some(b'^'));
+                let missing = MatchError::Invalid("malformed pattern (missing ']')");
+                let mut at = p + 1 + usize::from(self.pattern_byte(p + 1) == Some(b'^'));
                 // A `]` in the first position is a literal.
                 loop {
-                    match self.at(at).ok_or(missing)? {
+                    match self.pattern_byte(at).ok_or(missing)? {
                         b'%' => at += 2,
                         _ => at += 1,
                     }
-                    if self.at(at).ok_or(missing)? == b']' {
+                    if self.pattern_byte(at).ok_or(missing)? == b']' {
                         return Ok(at + 1);
                     }
                 }
@@ -272,13 +272,13 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn fits(&self, s: usize, p: usize, end: usize) -> bool {
+    fn matches_item(&self, s: usize, p: usize, end: usize) -> bool {
         let Some(byte) = self.text.get(s).copied() else { return false };
         match self.pattern[p] {
             b'.' => true,
             b'%' => in_class(byte, self.pattern[p + 1]),
             b'[' => self.in_set(byte, p, end - 1),
-            wanted => wanted == byte,
+            literal => literal == byte,
         }
     }
 
@@ -300,8 +300,8 @@ impl<'a> Matcher<'a> {
                     }
                     after
                 }
-                (own, after) => {
-                    if *own == byte {
+                (literal, after) => {
+                    if *literal == byte {
                         return !negated;
                     }
                     after
@@ -313,7 +313,7 @@ impl<'a> Matcher<'a> {
 }
 
 fn in_class(byte: u8, class: u8) -> bool {
-    let is = match class.to_ascii_lowercase() {
+    let is_member = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
         b'c' => byte.is_ascii_control(),
         b'd' => byte.is_ascii_digit(),
@@ -326,7 +326,7 @@ fn in_class(byte: u8, class: u8) -> bool {
         b'z' => byte == 0,
         _ => return class == byte,
     };
-    is != class.is_ascii_uppercase()
+    is_member != class.is_ascii_uppercase()
 }
 
 #[cfg(test)]
@@ -335,13 +335,13 @@ mod tests {
 
     use super::*;
 
-    fn find(text: &str, pattern: &str) -> Result<Option<(usize, usize)>, Problem> {
+    fn find(text: &str, pattern: &str) -> Result<Option<(usize, usize)>, MatchError> {
         let found = Matcher::new(text.as_bytes(), pattern.as_bytes(), &|| true).find(0, false)?;
         Ok(found.map(|found| (found.from, found.to)))
     }
 
     #[test]
-    fn patterns_find_what_the_manual_says() {
+    fn patterns_match_as_the_manual_specifies() {
         for (text, pattern, expected) in [
             ("hello world", "o w", Some((4, 7))),
             ("hello", "l+", Some((2, 4))),
@@ -361,7 +361,7 @@ mod tests {
             let expected = if text.starts_with("key") { Some((0, 11)) } else { expected };
             assert_eq!(find(text, pattern), Ok(expected), "{pattern}");
         }
-        for (pattern, why) in [
+        for (pattern, message) in [
             ("%", "malformed pattern (ends with '%')"),
             ("[a", "malformed pattern (missing ']')"),
             ("[%", "malformed pattern (missing ']')"),
@@ -370,21 +370,21 @@ mod tests {
             ("%1", "invalid capture index"),
             ("%b(", "unbalanced pattern"),
         ] {
-            assert_eq!(find("a", pattern), Err(Problem::Bad(why)), "{pattern}");
+            assert_eq!(find("a", pattern), Err(MatchError::Invalid(message)), "{pattern}");
         }
     }
 
     #[test]
-    fn a_match_is_bounded_in_depth_and_can_be_stopped() {
+    fn a_match_is_bounded_in_depth_and_can_be_aborted() {
         let (text, pattern) = ("a".repeat(300_000), "a?".repeat(300_000));
-        assert_eq!(find(&text, &pattern), Err(Problem::Bad("pattern too complex")));
-        let looks = Cell::new(0);
-        let goes_on = || {
-            looks.set(looks.get() + 1);
-            looks.get() < 100
+        assert_eq!(find(&text, &pattern), Err(MatchError::Invalid("pattern too complex")));
+        let checks = Cell::new(0);
+        let should_continue = || {
+            checks.set(checks.get() + 1);
+            checks.get() < 100
         };
         let (text, pattern) = ("a".repeat(500), format!("{}b", ".-".repeat(12)));
-        let found = Matcher::new(text.as_bytes(), pattern.as_bytes(), &goes_on).find(0, false);
-        assert_eq!((found, looks.get()), (Err(Problem::Stopped), 100));
+        let found = Matcher::new(text.as_bytes(), pattern.as_bytes(), &should_continue).find(0, false);
+        assert_eq!((found, checks.get()), (Err(MatchError::Aborted), 100));
     }
 }

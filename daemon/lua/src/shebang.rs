@@ -4,8 +4,8 @@ use corering_resp::split_inline;
 
 /// Splits the line after `#!` like an inline request. Returns `None` if it has no newline or its
 /// quotes are unbalanced.
-pub fn words(after_mark: &[u8]) -> Option<Vec<Vec<u8>>> {
-    split_inline(&after_mark[..memchr::memchr(b'\n', after_mark)?])
+pub fn words(after_shebang: &[u8]) -> Option<Vec<Vec<u8>>> {
+    split_inline(&after_shebang[..memchr::memchr(b'\n', after_shebang)?])
 }
 
 /// Returns the source without its first line. The newline stays, to preserve line numbers.

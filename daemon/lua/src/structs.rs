@@ -2,31 +2,31 @@
 
 use super::arguments::{Arguments, bad_argument};
 use super::numbers;
-use super::plain::Plain;
+use super::owned_value::OwnedValue;
 
 /// Maximum size of an integer in bytes.
-const INTEGER_MAX: usize = 32;
+const INTEGER_SIZE_MAX: usize = 32;
 /// The alignment that `!` selects without a number.
 const ALIGN_MAX: usize = 8;
 
 /// A parser for a format string.
-struct Format<'a> {
+struct FormatParser<'a> {
     /// The calling function's name, for errors.
     name: &'static str,
     rest: &'a [u8],
-    little: bool,
+    little_endian: bool,
     align: usize,
 }
 
 /// One format item: its type code and its size in bytes.
-struct Item {
-    letter: u8,
+struct FormatItem {
+    code: u8,
     size: usize,
 }
 
-impl<'a> Format<'a> {
-    fn new(name: &'static str, format: &'a [u8]) -> Format<'a> {
-        Format { name, rest: format, little: true, align: 1 }
+impl<'a> FormatParser<'a> {
+    fn new(name: &'static str, format: &'a [u8]) -> FormatParser<'a> {
+        FormatParser { name, rest: format, little_endian: true, align: 1 }
     }
 
     fn number(&mut self, default: usize) -> Result<usize, String> {
@@ -41,10 +41,10 @@ impl<'a> Format<'a> {
     }
 
     /// Returns the next item, after applying any byte order and alignment options before it.
-    fn next(&mut self) -> Result<Option<Item>, String> {
-        while let Some((letter, rest)) = self.rest.split_first() {
+    fn next(&mut self) -> Result<Option<FormatItem>, String> {
+        while let Some((code, rest)) = self.rest.split_first() {
             self.rest = rest;
-            let size = match letter {
+            let size = match code {
                 b'x' | b'b' | b'B' => 1,
                 b'h' | b'H' => 2,
                 b'f' => 4,
@@ -53,18 +53,18 @@ impl<'a> Format<'a> {
                 b'c' => self.number(1)?,
                 b'i' | b'I' => {
                     let size = self.number(4)?;
-                    if size > INTEGER_MAX {
-                        return Err(format!("integral size {size} is larger than limit of {INTEGER_MAX}"));
+                    if size > INTEGER_SIZE_MAX {
+                        return Err(format!("integral size {size} is larger than limit of {INTEGER_SIZE_MAX}"));
                     }
                     size
                 }
                 b' ' => continue,
                 b'>' => {
-                    self.little = false;
+                    self.little_endian = false;
                     continue;
                 }
                 b'<' => {
-                    self.little = true;
+                    self.little_endian = true;
                     continue;
                 }
                 b'!' => {
@@ -75,121 +75,121 @@ impl<'a> Format<'a> {
                     self.align = align;
                     continue;
                 }
-                other if !other.is_ascii_alphanumeric() => return Err(unknown(self.name, *other)),
+                other if !other.is_ascii_alphanumeric() => return Err(invalid_option(self.name, *other)),
                 // `pack` and `unpack` reject an unknown code.
                 _ => 0,
             };
-            return Ok(Some(Item { letter: *letter, size }));
+            return Ok(Some(FormatItem { code: *code, size }));
         }
         Ok(None)
     }
 
     /// Returns the padding that aligns `item` at `offset`. It matches Redis for sizes that are not
     /// a power of two, too.
-    fn gap(&self, at: usize, item: &Item) -> usize {
+    fn padding(&self, offset: usize, item: &FormatItem) -> usize {
         let size = item.size.min(self.align);
-        if size == 0 || item.letter == b'c' { 0 } else { size.wrapping_sub(at & (size - 1)) & (size - 1) }
+        if size == 0 || item.code == b'c' { 0 } else { size.wrapping_sub(offset & (size - 1)) & (size - 1) }
     }
 }
 
-pub fn pack(args: &Arguments) -> Result<Vec<Plain>, String> {
+pub fn pack(args: &Arguments) -> Result<Vec<OwnedValue>, String> {
     let text = args.text(0)?;
-    let mut format = Format::new(args.name, &text);
+    let mut format = FormatParser::new(args.name, &text);
     let mut out = Vec::new();
-    let mut at = 1;
+    let mut arg_index = 1;
     while let Some(item) = format.next()? {
-        out.resize(out.len() + format.gap(out.len(), &item), 0);
-        match item.letter {
+        out.resize(out.len() + format.padding(out.len(), &item), 0);
+        match item.code {
             b'x' => {
                 out.push(0);
                 continue;
             }
-            b'f' => put(&mut out, &(args.number(at)? as f32).to_le_bytes(), format.little),
-            b'd' => put(&mut out, &args.number(at)?.to_le_bytes(), format.little),
+            b'f' => put_in_byte_order(&mut out, &(args.number(arg_index)? as f32).to_le_bytes(), format.little_endian),
+            b'd' => put_in_byte_order(&mut out, &args.number(arg_index)?.to_le_bytes(), format.little_endian),
             b's' | b'c' => {
-                let value = args.text(at)?;
+                let value = args.text(arg_index)?;
                 let size = if item.size == 0 { value.len() } else { item.size };
-                let Some(value) = value.get(..size) else { return args.bad(at + 1, "string too short") };
+                let Some(value) = value.get(..size) else { return args.arg_error(arg_index + 1, "string too short") };
                 out.extend_from_slice(value);
-                if item.letter == b's' {
+                if item.code == b's' {
                     out.push(0);
                 }
             }
-            letter if !is_integer(letter) => return Err(unknown(args.name, letter)),
+            code if !is_integer(code) => return Err(invalid_option(args.name, code)),
             _ => {
-                let number = args.number(at)?;
-                let whole = if number < 0.0 { numbers::to_i64(number) as u64 } else { number as u64 };
-                let mut bytes = [0; INTEGER_MAX];
-                bytes[..8].copy_from_slice(&whole.to_le_bytes());
-                put(&mut out, &bytes[..item.size], format.little);
+                let number = args.number(arg_index)?;
+                let bits = if number < 0.0 { numbers::to_i64(number) as u64 } else { number as u64 };
+                let mut bytes = [0; INTEGER_SIZE_MAX];
+                bytes[..8].copy_from_slice(&bits.to_le_bytes());
+                put_in_byte_order(&mut out, &bytes[..item.size], format.little_endian);
             }
         }
-        at += 1;
+        arg_index += 1;
     }
-    Ok(vec![Plain::Text(out)])
+    Ok(vec![OwnedValue::Text(out)])
 }
 
-fn is_integer(letter: u8) -> bool {
-    b"bBhHlLTiI".contains(&letter)
+fn is_integer(code: u8) -> bool {
+    b"bBhHlLTiI".contains(&code)
 }
 
-fn unknown(name: &str, letter: u8) -> String {
-    bad_argument(name, 1, &format!("invalid format option '{}'", char::from(letter)))
+fn invalid_option(name: &str, code: u8) -> String {
+    bad_argument(name, 1, &format!("invalid format option '{}'", char::from(code)))
 }
 
-fn put(out: &mut Vec<u8>, bytes: &[u8], little: bool) {
+fn put_in_byte_order(out: &mut Vec<u8>, bytes: &[u8], little_endian: bool) {
     let from = out.len();
     out.extend_from_slice(bytes);
-    if !little {
+    if !little_endian {
         out[from..].reverse();
     }
 }
 
-pub fn unpack(args: &Arguments) -> Result<Vec<Plain>, String> {
+pub fn unpack(args: &Arguments) -> Result<Vec<OwnedValue>, String> {
     let (text, data) = (args.text(0)?, args.text(1)?);
-    let mut format = Format::new(args.name, &text);
-    let Some(mut at) = usize::try_from(args.integer_or(2, 1)?).ok().and_then(|place| place.checked_sub(1)) else {
-        return args.bad(2, "offset must be 1 or greater");
+    let mut format = FormatParser::new(args.name, &text);
+    let Some(mut offset) = usize::try_from(args.integer_or(2, 1)?).ok().and_then(|position| position.checked_sub(1)) else {
+        return args.arg_error(2, "offset must be 1 or greater");
     };
-    let mut out: Vec<Plain> = Vec::new();
-    let short = || args.bad(1, "data string too short");
+    let mut out: Vec<OwnedValue> = Vec::new();
+    let too_short = || args.arg_error(1, "data string too short");
     while let Some(mut item) = format.next()? {
-        at += format.gap(at, &item);
-        let Some(rest) = data.get(at..).filter(|rest| rest.len() >= item.size) else { return short() };
-        if item.letter == b'c' && item.size == 0 {
-            let Some(Plain::Number(len)) = out.pop() else {
+        offset += format.padding(offset, &item);
+        let Some(rest) = data.get(offset..).filter(|rest| rest.len() >= item.size) else { return too_short() };
+        if item.code == b'c' && item.size == 0 {
+            let Some(OwnedValue::Number(len)) = out.pop() else {
                 return Err("format 'c0' needs a previous size".to_owned());
             };
             item.size = len as usize;
             if len < 0.0 || rest.len() < item.size {
-                return short();
+                return too_short();
             }
         }
         let mut bytes = rest[..item.size].to_vec();
-        if !format.little && !matches!(item.letter, b'c' | b's') {
+        if !format.little_endian && !matches!(item.code, b'c' | b's') {
             bytes.reverse();
         }
-        let value = match item.letter {
+        let value = match item.code {
             b'x' => None,
-            b'f' => bytes.try_into().ok().map(|bytes| Plain::Number(f64::from(f32::from_le_bytes(bytes)))),
-            b'd' => bytes.try_into().ok().map(|bytes| Plain::Number(f64::from_le_bytes(bytes))),
-            b'c' => Some(Plain::Text(bytes)),
+            b'f' => bytes.try_into().ok().map(|bytes| OwnedValue::Number(f64::from(f32::from_le_bytes(bytes)))),
+            b'd' => bytes.try_into().ok().map(|bytes| OwnedValue::Number(f64::from_le_bytes(bytes))),
+            b'c' => Some(OwnedValue::Text(bytes)),
             b's' => {
                 let Some(end) = memchr::memchr(0, rest) else { return Err("unfinished string in data".to_owned()) };
                 item.size = end + 1;
-                Some(Plain::text(&rest[..end]))
+                Some(OwnedValue::text(&rest[..end]))
             }
-            letter if !is_integer(letter) => return Err(unknown(args.name, letter)),
-            letter => Some(Plain::Number(integer(&bytes, letter.is_ascii_lowercase()))),
+            code if !is_integer(code) => return Err(invalid_option(args.name, code)),
+            code => Some(OwnedValue::Number(decode_integer(&bytes, code.is_ascii_lowercase()))),
         };
-        at += item.size;
+        offset += item.size;
         out.extend(value);
     }
-    out.push(Plain::Number((at + 1) as f64));
+    out.push(OwnedValue::Number((offset + 1) as f64));
     Ok(out)
 }
 
-fn integer(bytes: &[u8], signed: bool) -> f64 {
+fn decode_integer(bytes: &[u8], signed: bool) -> f64 {
     let mut low = [0; 8];
     let len = bytes.len().min(8);
     low[..len].copy_from_slice(&bytes[..len]);
@@ -201,17 +201,17 @@ fn integer(bytes: &[u8], signed: bool) -> f64 {
     ((value.checked_shl(unused).unwrap_or(0) as i64).checked_shr(unused).unwrap_or(0)) as f64
 }
 
-pub fn size(args: &Arguments) -> Result<Vec<Plain>, String> {
+pub fn size(args: &Arguments) -> Result<Vec<OwnedValue>, String> {
     let text = args.text(0)?;
-    let mut format = Format::new(args.name, &text);
-    let mut at: usize = 0;
+    let mut format = FormatParser::new(args.name, &text);
+    let mut offset: usize = 0;
     while let Some(item) = format.next()? {
-        match (item.letter, item.size) {
-            (b's', _) => return args.bad(0, "option 's' has no fixed size"),
-            (b'c', 0) => return args.bad(0, "option 'c0' has no fixed size"),
+        match (item.code, item.size) {
+            (b's', _) => return args.arg_error(0, "option 's' has no fixed size"),
+            (b'c', 0) => return args.arg_error(0, "option 'c0' has no fixed size"),
             _ => {}
         }
-        at = at.saturating_add(format.gap(at, &item)).saturating_add(item.size);
+        offset = offset.saturating_add(format.padding(offset, &item)).saturating_add(item.size);
     }
-    Ok(vec![Plain::Number(at as f64)])
+    Ok(vec![OwnedValue::Number(offset as f64)])
 }

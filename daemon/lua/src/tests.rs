@@ -5,27 +5,27 @@ use corering_resp::{ReplyReader, Value};
 
 use super::*;
 
-const SETUP: Setup<'_> = Setup { memory_max: 64 << 20, redis_version: "7.2.4" };
+const CONFIG: VmConfig<'_> = VmConfig { memory_max: 64 << 20, redis_version: "7.2.4" };
 
 fn script(source: &str) -> Script {
-    let given = Given {
-        of: Of::Script,
+    let input = ScriptInput {
+        kind: SourceKind::Script,
         sha: Sha::of(source.as_bytes()),
         source: source.as_bytes().into(),
         keys: vec![b"k1".to_vec(), b"k2".to_vec()],
         args: vec![b"a1".to_vec(), vec![0xff, 0]],
         protocol: Protocol::Resp2,
     };
-    Script::new(given, &SETUP).unwrap()
+    Script::new(input, &CONFIG).unwrap()
 }
 
-fn command(words: &[Vec<u8>]) -> Value {
-    match words[0].as_slice() {
+fn stub_command(args: &[Vec<u8>]) -> Value {
+    match args[0].as_slice() {
         b"one" => Value::Integer(1),
         b"ok" => Value::Simple(b"OK".to_vec()),
         b"nothing" => Value::Null,
-        b"echo" => Value::Bulk(words[1].clone()),
-        b"count" => Value::Integer(words.len() as i64),
+        b"echo" => Value::Bulk(args[1].clone()),
+        b"count" => Value::Integer(args.len() as i64),
         b"many" => Value::Array(vec![Value::Integer(1), Value::Null, Value::Bulk(b"x".to_vec())]),
         b"long" => Value::Array(vec![Value::Integer(7); 100_000]),
         _ => Value::Error(b"WRONGTYPE it is".to_vec()),
@@ -33,30 +33,30 @@ fn command(words: &[Vec<u8>]) -> Value {
 }
 
 /// Runs a script to completion, or aborts it after `yields_max` yields.
-fn run(source: &str, pauses_max: u32) -> Result<Value, Failure> {
+fn run(source: &str, yields_max: u32) -> Result<Value, ScriptError> {
     let mut script = script(source);
-    let (mut answer, mut pauses) = (Answer::GoOn, 0);
+    let (mut response, mut yields) = (HostResponse::Continue, 0);
     loop {
-        answer = match script.go_on(answer) {
-            Next::Ended(ended) => {
+        response = match script.resume(response) {
+            ScriptStatus::Finished(result) => {
                 let mut reader = ReplyReader::new();
-                reader.feed(&ended?);
+                reader.feed(&result?);
                 return Ok(reader.next_value().unwrap().unwrap());
             }
-            Next::Asks(Ask::Call { words, .. }) => Answer::Reply(command(&words)),
-            Next::Asks(Ask::Check { .. }) => Answer::Reply(Value::Integer(1)),
-            Next::Asks(Ask::Pause) if pauses == pauses_max => Answer::End,
-            Next::Asks(Ask::Pause) => {
-                pauses += 1;
-                Answer::GoOn
+            ScriptStatus::Yielded(HostRequest::Call { args, .. }) => HostResponse::Reply(stub_command(&args)),
+            ScriptStatus::Yielded(HostRequest::AclCheck { .. }) => HostResponse::Reply(Value::Integer(1)),
+            ScriptStatus::Yielded(HostRequest::Yield) if yields == yields_max => HostResponse::Abort,
+            ScriptStatus::Yielded(HostRequest::Yield) => {
+                yields += 1;
+                HostResponse::Continue
             }
         }
     }
 }
 
 fn eval(source: &str) -> Result<Value, String> {
-    run(source, u32::MAX).map_err(|failure| match failure {
-        Failure::Error(text) => String::from_utf8_lossy(&text).into_owned(),
+    run(source, u32::MAX).map_err(|error| match error {
+        ScriptError::Error(text) => String::from_utf8_lossy(&text).into_owned(),
         other => format!("{other:?}"),
     })
 }
@@ -66,7 +66,7 @@ fn bulk(text: &str) -> Value {
 }
 
 #[test]
-fn values_come_and_go_by_the_rules() {
+fn values_are_converted_by_redis_rules() {
     assert_eq!(eval("return -3.99"), Ok(Value::Integer(-3)));
     assert_eq!(eval("return true"), Ok(Value::Integer(1)));
     assert_eq!(eval("return false"), Ok(Value::Null));
@@ -97,7 +97,7 @@ fn replies_and_arguments_have_any_length() {
 }
 
 #[test]
-fn errors_say_where_they_are() {
+fn errors_include_their_location() {
     assert!(eval("\nreturn redis.call('bad')").unwrap_err().ends_with(", on @user_script:2."));
     assert_eq!(eval("return redis.pcall('bad').err"), Ok(bulk("WRONGTYPE it is")));
     assert_eq!(eval("local ok, e = pcall(redis.call, 'bad') return {ok == false, e}"), {
@@ -109,13 +109,13 @@ fn errors_say_where_they_are() {
         eval("('a'):gsub('a', function() error({err = 'MY boom'}) end)").unwrap_err().starts_with("MY boom script")
     );
     assert!(matches!(
-        check(&Sha::of(b"return 1 +"), b"return 1 +", &SETUP),
-        Err(Failure::Error(text)) if text.starts_with(b"ERR Error compiling script (new function): user_script:1:")
+        check_syntax(&Sha::of(b"return 1 +"), b"return 1 +", &CONFIG),
+        Err(ScriptError::Error(text)) if text.starts_with(b"ERR Error compiling script (new function): user_script:1:")
     ));
 }
 
 #[test]
-fn a_script_reaches_nothing_else_and_leaves_nothing_behind() {
+fn a_script_cannot_escape_the_sandbox_or_leave_state_behind() {
     for name in "io debug package require loadfile dofile print getfenv setfenv newproxy module rust".split_whitespace()
     {
         assert!(eval(&format!("return {name}")).unwrap_err().contains("nonexistent global variable"), "{name}");
@@ -145,14 +145,14 @@ fn a_script_reaches_nothing_else_and_leaves_nothing_behind() {
     assert_eq!(eval("cjson.encode_number_precision(3) KEYS.x = 1 return cjson.encode(0.12345)"), Ok(bulk("0.123")));
     assert_eq!(eval("return cjson.encode({0.12345, KEYS.x})"), Ok(bulk("[0.12345]")));
     // Bytecode is rejected.
-    assert!(check(&Sha::of(b"\x1bLua"), b"\x1bLuaQ\0", &SETUP).is_err());
+    assert!(check_syntax(&Sha::of(b"\x1bLua"), b"\x1bLuaQ\0", &CONFIG).is_err());
     assert_eq!(eval("return loadstring('\\27LuaQ')"), Ok(Value::Null));
 }
 
 /// Scripts that crashed Redis servers according to CVE entries, and scripts that never finish.
 #[test]
-fn nothing_that_a_script_does_ends_or_hangs_its_thread() {
-    for (source, why) in [
+fn no_script_crashes_or_hangs_its_thread() {
+    for (source, expected) in [
         // CVE-2025-46817
         ("return unpack({1, 2, 3}, -2, 2147483647)", "too many results to unpack"),
         ("return unpack({}, 0, 2147483647)", "too many results to unpack"),
@@ -173,15 +173,15 @@ fn nothing_that_a_script_does_ends_or_hangs_its_thread() {
         ("return struct.pack('i2147483648', 1)", "integral size overflow"),
         ("return ('x'):rep(1e18)", "too large"),
     ] {
-        let said = eval(source).unwrap_err();
-        assert!(said.contains(why), "{source}: {said}");
+        let message = eval(source).unwrap_err();
+        assert!(message.contains(expected), "{source}: {message}");
     }
     assert_eq!(eval("return bit.tohex(65535, -2147483648)"), Ok(bulk("0000FFFF")));
     assert_eq!(eval("local f = function(a, b, c, d, e, f, g, h, ...) return select('#', ...) end return f()"), {
         Ok(Value::Integer(0))
     });
     let no_memory = "local t = {} while true do t[#t + 1] = #t .. ('x'):rep(1e6) end";
-    assert_eq!(run(no_memory, u32::MAX), Err(Failure::NoMemory));
+    assert_eq!(run(no_memory, u32::MAX), Err(ScriptError::OutOfMemory));
     for source in [
         "while true do end",
         "while true do pcall(function() while true do end end) end",
@@ -193,40 +193,40 @@ fn nothing_that_a_script_does_ends_or_hangs_its_thread() {
         "table.insert({}, -2147483648, 1)",
         "load(function() return ' ' end)",
     ] {
-        assert_eq!(run(source, 20), Err(Failure::Stopped), "{source}");
+        assert_eq!(run(source, 20), Err(ScriptError::Aborted), "{source}");
         // Dropping an unfinished script aborts it, too.
         let mut dropped = script(source);
-        assert!(matches!(dropped.go_on(Answer::GoOn), Next::Asks(_)), "{source}");
+        assert!(matches!(dropped.resume(HostResponse::Continue), ScriptStatus::Yielded(_)), "{source}");
     }
     assert_eq!(eval("return 1"), Ok(Value::Integer(1)));
 }
 
 #[test]
-fn others_run_while_one_waits() {
+fn other_scripts_run_while_one_is_suspended() {
     let mut first = script("local a = redis.call('x') return a .. KEYS[1]");
-    assert!(matches!(first.go_on(Answer::GoOn), Next::Asks(Ask::Call { .. })));
+    assert!(matches!(first.resume(HostResponse::Continue), ScriptStatus::Yielded(HostRequest::Call { .. })));
     assert_eq!(eval("return redis.call('echo', 'second')"), Ok(bulk("second")));
-    let Next::Ended(ended) = first.go_on(Answer::Reply(bulk("first "))) else { panic!("the script did not finish") };
-    assert_eq!(ended, Ok(b"$8\r\nfirst k1\r\n".to_vec()));
+    let ScriptStatus::Finished(result) = first.resume(HostResponse::Reply(bulk("first "))) else { panic!("the script did not finish") };
+    assert_eq!(result, Ok(b"$8\r\nfirst k1\r\n".to_vec()));
 }
 
 /// Calls a library function on this thread's VM. Also returns the number of yields, which grows
 /// with the instructions executed.
-fn fcall(library: &str, name: &str) -> (Result<String, Failure>, u32) {
-    let given = Given {
-        of: Of::Function(name.into()),
+fn fcall(library: &str, name: &str) -> (Result<String, ScriptError>, u32) {
+    let input = ScriptInput {
+        kind: SourceKind::Function(name.into()),
         sha: Sha::of(library.as_bytes()),
         source: library.as_bytes().into(),
         keys: Vec::new(),
         args: Vec::new(),
         protocol: Protocol::Resp2,
     };
-    let mut script = Script::new(given, &SETUP).unwrap();
-    let mut turns = 0;
+    let mut script = Script::new(input, &CONFIG).unwrap();
+    let mut yields = 0;
     loop {
-        match script.go_on(Answer::GoOn) {
-            Next::Ended(ended) => return (ended.map(|reply| String::from_utf8(reply).unwrap()), turns),
-            Next::Asks(_) => turns += 1,
+        match script.resume(HostResponse::Continue) {
+            ScriptStatus::Finished(result) => return (result.map(|reply| String::from_utf8(reply).unwrap()), yields),
+            ScriptStatus::Yielded(_) => yields += 1,
         }
     }
 }
@@ -260,7 +260,7 @@ fn each_call_finds_the_variables_of_its_library_as_they_were_loaded() {
         redis.register_function('replace', function() bump, nested = nil, nil return 1 end)
         redis.register_function('protect', function() setmetatable(nested, { __index = { new = 4 }, __metatable = 1 }) return 1 end)
         redis.register_function('word', function() return words() end)";
-    let answers = [
+    let cases = [
         ("change", Some("$9\r\n1,0,2,3,0\r\n")),
         ("bump", Some(":1\r\n")),
         ("fail", None),
@@ -268,17 +268,17 @@ fn each_call_finds_the_variables_of_its_library_as_they_were_loaded() {
         ("protect", Some(":1\r\n")),
         ("word", Some("$1\r\na\r\n")),
     ];
-    for first in answers {
-        for second in answers {
-            for (name, answer) in [first, second] {
-                assert_eq!(fcall(library, name).0.ok().as_deref(), answer, "{name} in {} then {}", first.0, second.0);
+    for first in cases {
+        for second in cases {
+            for (name, expected) in [first, second] {
+                assert_eq!(fcall(library, name).0.ok().as_deref(), expected, "{name} in {} then {}", first.0, second.0);
             }
         }
     }
 }
 
 #[test]
-fn tables_that_refer_to_each_other_many_times_are_refused() {
-    let refusal = eval("local t = {} for n = 1, 60 do t = { t, t } end return t").unwrap_err();
-    assert!(refusal.contains("too many values"), "{refusal}");
+fn exponentially_shared_tables_are_rejected() {
+    let message = eval("local t = {} for n = 1, 60 do t = { t, t } end return t").unwrap_err();
+    assert!(message.contains("too many values"), "{message}");
 }

@@ -68,14 +68,14 @@ pub fn put_string(out: &mut Vec<u8>, text: &[u8]) {
 pub struct Reader<'a> {
     bytes: &'a [u8],
     /// Maximum length of a string.
-    max: usize,
+    string_len_max: usize,
     /// Total size of the strings read so far, after decompression.
     decoded: usize,
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(bytes: &'a [u8], max: usize) -> Reader<'a> {
-        Reader { bytes, max, decoded: 0 }
+    pub fn new(bytes: &'a [u8], string_len_max: usize) -> Reader<'a> {
+        Reader { bytes, string_len_max, decoded: 0 }
     }
 
     /// Accounts for bytes that are about to be allocated. Compression and shared field names let a
@@ -110,10 +110,10 @@ impl<'a> Reader<'a> {
 
     pub fn len(&mut self) -> Result<u64> {
         let first = self.byte()?;
-        self.len_of(first)
+        self.decode_len(first)
     }
 
-    fn len_of(&mut self, first: u8) -> Result<u64> {
+    fn decode_len(&mut self, first: u8) -> Result<u64> {
         match first {
             0..0x40 => Ok(u64::from(first)),
             0x40..0x80 => Ok(u64::from(first & 0x3f) << 8 | u64::from(self.byte()?)),
@@ -124,9 +124,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a string length and checks it against the limit.
-    fn size(&mut self) -> Result<usize> {
+    fn string_len(&mut self) -> Result<usize> {
         let len = self.len()?;
-        usize::try_from(len).ok().filter(|len| *len <= self.max).ok_or(Damaged)
+        usize::try_from(len).ok().filter(|len| *len <= self.string_len_max).ok_or(Damaged)
     }
 
     pub fn string(&mut self) -> Result<Vec<u8>> {
@@ -136,13 +136,13 @@ impl<'a> Reader<'a> {
             INTEGER_2 => Ok(text(i64::from(i16::from_le_bytes(self.array()?)))),
             INTEGER_4 => Ok(text(i64::from(i32::from_le_bytes(self.array()?)))),
             COMPRESSED => {
-                let (compressed, len) = (self.size()?, self.size()?);
+                let (compressed, len) = (self.string_len()?, self.string_len()?);
                 let compressed = self.take(compressed)?;
                 self.charge(len)?;
-                lzf::expand(compressed, len)
+                lzf::decompress(compressed, len)
             }
             first => {
-                let len = usize::try_from(self.len_of(first)?).ok().filter(|len| *len <= self.max).ok_or(Damaged)?;
+                let len = usize::try_from(self.decode_len(first)?).ok().filter(|len| *len <= self.string_len_max).ok_or(Damaged)?;
                 let text = self.take(len)?;
                 self.charge(len)?;
                 Ok(text.to_vec())
@@ -151,9 +151,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a count and then that many items. Each item takes at least one byte.
-    pub fn many<T>(&mut self, mut one: impl FnMut(&mut Reader<'a>) -> Result<T>) -> Result<Vec<T>> {
+    pub fn read_counted<T>(&mut self, mut read_item: impl FnMut(&mut Reader<'a>) -> Result<T>) -> Result<Vec<T>> {
         let count = usize::try_from(self.len()?).ok().filter(|count| *count <= self.bytes.len()).ok_or(Damaged)?;
-        (0..count).map(|_| one(self)).collect()
+        (0..count).map(|_| read_item(self)).collect()
     }
 
     pub fn double(&mut self) -> Result<f64> {
@@ -161,7 +161,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a double stored as text, as Redis wrote it before 4.0.
-    pub fn old_double(&mut self) -> Result<f64> {
+    pub fn text_double(&mut self) -> Result<f64> {
         match self.byte()? {
             253 => Err(Damaged),
             254 => Ok(f64::INFINITY),

@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_are_those_of_redis() {
+    fn checksums_match_redis() {
         assert_eq!(checksum(b"123456789"), 0xe9c6_d914_c4b8_d9ca);
         assert_eq!(checksum(b""), 0);
         let long = b"This is a test of the emergency broadcast system.";

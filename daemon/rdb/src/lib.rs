@@ -25,11 +25,11 @@ use std::collections::HashSet;
 use self::bytes::{Reader, put_len, put_string};
 pub use self::crc64::checksum;
 use self::listpack::BackLength;
-pub use self::stream::{Consumer, Entry, Group, Id, Open, Stream};
+pub use self::stream::{Consumer, Entry, Group, Id, PendingEntry, Stream};
 pub use self::target::Target;
 
 /// A field, its value, and its expiry time in Unix milliseconds (0: never).
-pub type FieldWithTime = (Vec<u8>, Vec<u8>, u64);
+pub type FieldWithExpiry = (Vec<u8>, Vec<u8>, u64);
 
 /// A key's value, independent of how a server stores it.
 #[derive(Clone, PartialEq, Debug)]
@@ -42,7 +42,7 @@ pub enum Value {
     /// Fields and their values.
     Hash(Vec<(Vec<u8>, Vec<u8>)>),
     /// A hash in which some fields expire.
-    HashWithTimes(Vec<FieldWithTime>),
+    HashWithExpiry(Vec<FieldWithExpiry>),
     Stream(Stream),
 }
 
@@ -59,9 +59,9 @@ pub enum RestoreError {
 
 /// Why a payload of function libraries cannot be restored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refusal {
+pub enum RestoreFunctionsError {
     /// The checksum is wrong.
-    Foreign,
+    Checksum,
     /// The payload holds something other than function libraries.
     OtherType,
     Damaged,
@@ -71,9 +71,9 @@ pub enum Refusal {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Damaged;
 
-impl From<Damaged> for Refusal {
-    fn from(_: Damaged) -> Refusal {
-        Refusal::Damaged
+impl From<Damaged> for RestoreFunctionsError {
+    fn from(_: Damaged) -> RestoreFunctionsError {
+        RestoreFunctionsError::Damaged
     }
 }
 
@@ -146,8 +146,8 @@ impl Value {
                 out.push(kinds::STRING);
                 put_string(&mut out, text);
             }
-            Value::List(elements) => put_all(&mut out, kinds::LIST, elements),
-            Value::Set(members) => put_all(&mut out, kinds::SET, members),
+            Value::List(elements) => put_strings(&mut out, kinds::LIST, elements),
+            Value::Set(members) => put_strings(&mut out, kinds::SET, members),
             Value::SortedSet(members) => {
                 out.push(kinds::ZSET_2);
                 put_len(&mut out, members.len() as u64);
@@ -166,7 +166,7 @@ impl Value {
                     put_string(&mut out, value);
                 }
             }
-            Value::HashWithTimes(fields) if target.is_valkey => {
+            Value::HashWithExpiry(fields) if target.is_valkey => {
                 out.push(kinds::VALKEY_HASH_2);
                 put_len(&mut out, fields.len() as u64);
                 for (field, value, at_ms) in fields {
@@ -174,9 +174,9 @@ impl Value {
                     put_string(&mut out, value);
                     out.extend_from_slice(&if *at_ms == 0 { VALKEY_NO_EXPIRY } else { *at_ms as i64 }.to_le_bytes());
                 }
-                return sign(out, VERSION_VALKEY);
+                return append_footer(out, VERSION_VALKEY);
             }
-            Value::HashWithTimes(fields) => {
+            Value::HashWithExpiry(fields) => {
                 out.push(kinds::HASH_METADATA);
                 let first = fields.iter().map(|(_, _, at_ms)| *at_ms).filter(|at_ms| *at_ms > 0).min().unwrap_or(0);
                 out.extend_from_slice(&first.to_le_bytes());
@@ -186,22 +186,22 @@ impl Value {
                     put_string(&mut out, field);
                     put_string(&mut out, value);
                 }
-                return sign(out, VERSION_FIELD_EXPIRY);
+                return append_footer(out, VERSION_FIELD_EXPIRY);
             }
             Value::Stream(stream) => {
                 out.push(kinds::STREAM_LISTPACKS_2);
                 stream.put(&mut out, target.back_length);
                 if target.back_length == BackLength::Minimal && stream.depends_on_form() {
-                    return sign(out, if target.is_valkey { VERSION_VALKEY } else { VERSION_MINIMAL_BACK_LENGTH });
+                    return append_footer(out, if target.is_valkey { VERSION_VALKEY } else { VERSION_MINIMAL_BACK_LENGTH });
                 }
             }
         }
-        sign(out, VERSION)
+        append_footer(out, VERSION)
     }
 
     /// Decodes a payload. `max` limits the length of each string, whatever length it declares.
     pub fn restore(dump: &[u8], max: usize) -> std::result::Result<Value, RestoreError> {
-        let (value, version) = signed(dump).ok_or(RestoreError::Checksum)?;
+        let (value, version) = verify_footer(dump).ok_or(RestoreError::Checksum)?;
         let mut reader = Reader::new(value, max);
         // Like Redis, ignore any bytes after the value.
         Value::read(&mut reader, version)
@@ -212,24 +212,24 @@ impl Value {
     fn read(reader: &mut Reader<'_>, version: u16) -> std::result::Result<Value, RestoreError> {
         let value = match reader.byte()? {
             kinds::STRING => return Ok(Value::String(reader.string()?)),
-            kinds::LIST => Value::List(strings(reader)?),
-            kinds::SET => Value::Set(strings(reader)?),
+            kinds::LIST => Value::List(read_strings(reader)?),
+            kinds::SET => Value::Set(read_strings(reader)?),
             kind @ (kinds::ZSET | kinds::ZSET_2) => {
-                let score = if kind == kinds::ZSET { Reader::old_double } else { Reader::double };
-                Value::SortedSet(reader.many(|reader| Ok((reader.string()?, score(reader)?)))?)
+                let score = if kind == kinds::ZSET { Reader::text_double } else { Reader::double };
+                Value::SortedSet(reader.read_counted(|reader| Ok((reader.string()?, score(reader)?)))?)
             }
-            kinds::HASH => Value::Hash(reader.many(|reader| Ok((reader.string()?, reader.string()?)))?),
+            kinds::HASH => Value::Hash(reader.read_counted(|reader| Ok((reader.string()?, reader.string()?)))?),
             kinds::LIST_ZIPLIST => Value::List(ziplist::read(&reader.string()?)?),
-            kinds::LIST_QUICKLIST => Value::List(flatten(reader.many(|reader| ziplist::read(&reader.string()?))?)),
-            kinds::LIST_QUICKLIST_2 => Value::List(flatten(reader.many(quicklist_node)?)),
+            kinds::LIST_QUICKLIST => Value::List(flatten(reader.read_counted(|reader| ziplist::read(&reader.string()?))?)),
+            kinds::LIST_QUICKLIST_2 => Value::List(flatten(reader.read_counted(quicklist_node)?)),
             kinds::SET_INTSET => Value::Set(ziplist::read_intset(&reader.string()?)?),
             kinds::SET_LISTPACK => Value::Set(listpack::read(&reader.string()?)?),
-            kinds::HASH_ZIPMAP => Value::Hash(pairs(ziplist::read_zipmap(&reader.string()?)?)?),
-            kinds::HASH_ZIPLIST => Value::Hash(pairs(ziplist::read(&reader.string()?)?)?),
-            kinds::HASH_LISTPACK => Value::Hash(pairs(listpack::read(&reader.string()?)?)?),
-            kinds::ZSET_ZIPLIST => Value::SortedSet(scored(ziplist::read(&reader.string()?)?)?),
-            kinds::ZSET_LISTPACK => Value::SortedSet(scored(listpack::read(&reader.string()?)?)?),
-            kinds::VALKEY_HASH_2 if version >= VERSION_VALKEY => Value::HashWithTimes(reader.many(|reader| {
+            kinds::HASH_ZIPMAP => Value::Hash(into_pairs(ziplist::read_zipmap(&reader.string()?)?)?),
+            kinds::HASH_ZIPLIST => Value::Hash(into_pairs(ziplist::read(&reader.string()?)?)?),
+            kinds::HASH_LISTPACK => Value::Hash(into_pairs(listpack::read(&reader.string()?)?)?),
+            kinds::ZSET_ZIPLIST => Value::SortedSet(into_scored_members(ziplist::read(&reader.string()?)?)?),
+            kinds::ZSET_LISTPACK => Value::SortedSet(into_scored_members(listpack::read(&reader.string()?)?)?),
+            kinds::VALKEY_HASH_2 if version >= VERSION_VALKEY => Value::HashWithExpiry(reader.read_counted(|reader| {
                 let (field, value) = (reader.string()?, reader.string()?);
                 let at_ms = match i64::from_le_bytes(reader.array()?) {
                     VALKEY_NO_EXPIRY => 0,
@@ -242,17 +242,17 @@ impl Value {
             }
             kind @ (kinds::HASH_METADATA | kinds::HASH_METADATA_PRE_GA) => {
                 let first = if kind == kinds::HASH_METADATA { u64::from_le_bytes(reader.array()?) } else { 1 };
-                let date = |after: u64| if after == 0 { Ok(0) } else { first.checked_add(after - 1).ok_or(Damaged) };
-                Value::HashWithTimes(reader.many(|reader| {
-                    let at_ms = date(reader.len()?)?;
+                let expiry_ms = |delta: u64| if delta == 0 { Ok(0) } else { first.checked_add(delta - 1).ok_or(Damaged) };
+                Value::HashWithExpiry(reader.read_counted(|reader| {
+                    let at_ms = expiry_ms(reader.len()?)?;
                     Ok((reader.string()?, reader.string()?, at_ms))
                 })?)
             }
             kinds::HASH_LISTPACK_EX => {
                 reader.array::<8>()?;
-                Value::HashWithTimes(with_times(listpack::read(&reader.string()?)?)?)
+                Value::HashWithExpiry(into_fields_with_expiry(listpack::read(&reader.string()?)?)?)
             }
-            kinds::HASH_LISTPACK_EX_PRE_GA => Value::HashWithTimes(with_times(listpack::read(&reader.string()?)?)?),
+            kinds::HASH_LISTPACK_EX_PRE_GA => Value::HashWithExpiry(into_fields_with_expiry(listpack::read(&reader.string()?)?)?),
             kinds::STREAM_LISTPACKS => return Ok(Value::Stream(Stream::read(reader, 1)?)),
             kinds::STREAM_LISTPACKS_2 => return Ok(Value::Stream(Stream::read(reader, 2)?)),
             kinds::STREAM_LISTPACKS_3 => return Ok(Value::Stream(Stream::read(reader, 3)?)),
@@ -264,30 +264,30 @@ impl Value {
             kind @ kinds::ARRAY => return Err(RestoreError::Unsupported(kind, "an array")),
             kind => return Err(RestoreError::Unsupported(kind, "an unknown type")),
         };
-        if value.is_sound() { Ok(value) } else { Err(RestoreError::Damaged) }
+        if value.is_valid() { Ok(value) } else { Err(RestoreError::Damaged) }
     }
 
     /// Checks that a collection is not empty and has no duplicate member or field.
-    fn is_sound(&self) -> bool {
-        fn differ<'a>(names: impl ExactSizeIterator<Item = &'a Vec<u8>>) -> bool {
+    fn is_valid(&self) -> bool {
+        fn are_nonempty_and_unique<'a>(names: impl ExactSizeIterator<Item = &'a Vec<u8>>) -> bool {
             let len = names.len();
             len > 0 && names.collect::<HashSet<_>>().len() == len
         }
         match self {
             Value::String(_) | Value::Stream(_) => true,
             Value::List(elements) => !elements.is_empty(),
-            Value::Set(members) => differ(members.iter()),
+            Value::Set(members) => are_nonempty_and_unique(members.iter()),
             Value::SortedSet(members) => {
-                members.iter().all(|(_, score)| !score.is_nan()) && differ(members.iter().map(|(member, _)| member))
+                members.iter().all(|(_, score)| !score.is_nan()) && are_nonempty_and_unique(members.iter().map(|(member, _)| member))
             }
-            Value::Hash(fields) => differ(fields.iter().map(|(field, _)| field)),
-            Value::HashWithTimes(fields) => differ(fields.iter().map(|(field, _, _)| field)),
+            Value::Hash(fields) => are_nonempty_and_unique(fields.iter().map(|(field, _)| field)),
+            Value::HashWithExpiry(fields) => are_nonempty_and_unique(fields.iter().map(|(field, _, _)| field)),
         }
     }
 }
 
 /// Appends the version and the checksum.
-fn sign(mut out: Vec<u8>, version: u16) -> Vec<u8> {
+fn append_footer(mut out: Vec<u8>, version: u16) -> Vec<u8> {
     out.extend_from_slice(&version.to_le_bytes());
     let checksum = crc64::checksum(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
@@ -295,7 +295,7 @@ fn sign(mut out: Vec<u8>, version: u16) -> Vec<u8> {
 }
 
 /// Verifies the checksum and returns the payload's body and version.
-fn signed(dump: &[u8]) -> Option<(&[u8], u16)> {
+fn verify_footer(dump: &[u8]) -> Option<(&[u8], u16)> {
     let (covered, checksum) = dump.split_last_chunk()?;
     let (body, version) = covered.split_last_chunk()?;
     (crc64::checksum(covered) == u64::from_le_bytes(*checksum)).then_some((body, u16::from_le_bytes(*version)))
@@ -328,24 +328,24 @@ pub fn dump_functions<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
         out.push(FUNCTION);
         put_string(&mut out, source);
     }
-    sign(out, VERSION)
+    append_footer(out, VERSION)
 }
 
 /// Decodes the library sources in a payload of [`dump_functions`].
-pub fn restore_functions(dump: &[u8], max: usize) -> std::result::Result<Vec<Vec<u8>>, Refusal> {
-    let (libraries, _) = signed(dump).ok_or(Refusal::Foreign)?;
+pub fn restore_functions(dump: &[u8], max: usize) -> std::result::Result<Vec<Vec<u8>>, RestoreFunctionsError> {
+    let (libraries, _) = verify_footer(dump).ok_or(RestoreFunctionsError::Checksum)?;
     let mut reader = Reader::new(libraries, max);
     let mut sources = Vec::new();
     while !reader.is_at_end() {
         if reader.byte()? != FUNCTION {
-            return Err(Refusal::OtherType);
+            return Err(RestoreFunctionsError::OtherType);
         }
         sources.push(reader.string()?);
     }
     Ok(sources)
 }
 
-fn put_all(out: &mut Vec<u8>, kind: u8, strings: &[Vec<u8>]) {
+fn put_strings(out: &mut Vec<u8>, kind: u8, strings: &[Vec<u8>]) {
     out.push(kind);
     put_len(out, strings.len() as u64);
     strings.iter().for_each(|string| put_string(out, string));
@@ -355,8 +355,8 @@ fn flatten(nodes: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
     nodes.into_iter().flatten().collect()
 }
 
-fn strings(reader: &mut Reader<'_>) -> Result<Vec<Vec<u8>>> {
-    reader.many(Reader::string)
+fn read_strings(reader: &mut Reader<'_>) -> Result<Vec<Vec<u8>>> {
+    reader.read_counted(Reader::string)
 }
 
 /// Reads a quicklist node: a listpack of elements, or one element that is too long for a listpack.
@@ -370,7 +370,7 @@ fn quicklist_node(reader: &mut Reader<'_>) -> Result<Vec<Vec<u8>>> {
     }
 }
 
-fn pairs(strings: Vec<Vec<u8>>) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+fn into_pairs(strings: Vec<Vec<u8>>) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
     if strings.len() % 2 == 1 {
         return Err(Damaged);
     }
@@ -379,17 +379,17 @@ fn pairs(strings: Vec<Vec<u8>>) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
 }
 
 /// Groups strings into triples of field, value and expiry time.
-fn with_times(strings: Vec<Vec<u8>>) -> Result<Vec<FieldWithTime>> {
+fn into_fields_with_expiry(strings: Vec<Vec<u8>>) -> Result<Vec<FieldWithExpiry>> {
     if !strings.len().is_multiple_of(3) {
         return Err(Damaged);
     }
-    let date = |text: &[u8]| corering_resp::parse_u64(text).ok_or(Damaged);
-    strings.chunks(3).map(|field| Ok((field[0].clone(), field[1].clone(), date(&field[2])?))).collect()
+    let expiry_ms = |text: &[u8]| corering_resp::parse_u64(text).ok_or(Damaged);
+    strings.chunks(3).map(|field| Ok((field[0].clone(), field[1].clone(), expiry_ms(&field[2])?))).collect()
 }
 
-fn scored(strings: Vec<Vec<u8>>) -> Result<Vec<(Vec<u8>, f64)>> {
+fn into_scored_members(strings: Vec<Vec<u8>>) -> Result<Vec<(Vec<u8>, f64)>> {
     let score = |text: Vec<u8>| std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok()).ok_or(Damaged);
-    pairs(strings)?.into_iter().map(|(member, text)| Ok((member, score(text)?))).collect()
+    into_pairs(strings)?.into_iter().map(|(member, text)| Ok((member, score(text)?))).collect()
 }
 
 #[cfg(test)]

@@ -12,11 +12,11 @@ use corering_resp::parse_i64;
 
 use super::{Damaged, Result};
 
-const HEAD: usize = 6;
+const HEADER_LEN: usize = 6;
 const END: u8 = 0xff;
-const MANY: u16 = u16::MAX;
+const UNKNOWN_COUNT: u16 = u16::MAX;
 /// Header length of a string of 4,096 bytes or more.
-const LONG_STRING_HEAD: usize = 5;
+const LONG_STRING_HEADER_LEN: usize = 5;
 
 /// The form of the back length for entries of 16,383, 2,097,151 and 268,435,455 bytes. No encoding suits both kinds of server,
 /// and by default neither checks a stream when it is restored: the first read of the wrong form aborts the server.
@@ -36,7 +36,7 @@ pub struct Writer {
 
 impl Writer {
     pub fn new(form: BackLength) -> Writer {
-        Writer { form, bytes: vec![0; HEAD], entries: 0 }
+        Writer { form, bytes: vec![0; HEADER_LEN], entries: 0 }
     }
 
     pub fn integer(&mut self, number: i64) {
@@ -79,9 +79,9 @@ impl Writer {
 
     fn end_entry(&mut self, start: usize) {
         let len = self.bytes.len() - start;
-        let more = back_len(len, self.form) - 1;
-        self.bytes.push((len >> (7 * more)) as u8);
-        self.bytes.extend((0..more).rev().map(|nth| (len >> (7 * nth)) as u8 & 0x7f | 0x80));
+        let extra_bytes = back_len(len, self.form) - 1;
+        self.bytes.push((len >> (7 * extra_bytes)) as u8);
+        self.bytes.extend((0..extra_bytes).rev().map(|nth| (len >> (7 * nth)) as u8 & 0x7f | 0x80));
         self.entries += 1;
     }
 
@@ -89,8 +89,8 @@ impl Writer {
         self.bytes.push(END);
         let len = self.bytes.len() as u32;
         self.bytes[..4].copy_from_slice(&len.to_le_bytes());
-        let entries = u16::try_from(self.entries).unwrap_or(MANY);
-        self.bytes[4..HEAD].copy_from_slice(&entries.to_le_bytes());
+        let entries = u16::try_from(self.entries).unwrap_or(UNKNOWN_COUNT);
+        self.bytes[4..HEADER_LEN].copy_from_slice(&entries.to_le_bytes());
         self.bytes
     }
 }
@@ -103,38 +103,38 @@ fn back_len(len: usize, form: BackLength) -> usize {
 
 /// Whether a listpack with this string differs between the forms of [`BackLength`].
 pub fn depends_on_form(text: &[u8]) -> bool {
-    let len = text.len() + LONG_STRING_HEAD;
+    let len = text.len() + LONG_STRING_HEADER_LEN;
     back_len(len, BackLength::Padded) != back_len(len, BackLength::Minimal)
 }
 
 /// Decodes all entries. Integers are returned as text.
 pub fn read(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
-    let (head, mut rest) = bytes.split_at_checked(HEAD).ok_or(Damaged)?;
-    let (len, count) = head.split_first_chunk().ok_or(Damaged)?;
+    let (header, mut rest) = bytes.split_at_checked(HEADER_LEN).ok_or(Damaged)?;
+    let (len, count) = header.split_first_chunk().ok_or(Damaged)?;
     let count = u16::from_le_bytes(count.try_into().map_err(|_| Damaged)?);
     if u32::from_le_bytes(*len) as usize != bytes.len() {
         return Err(Damaged);
     }
     let mut entries = Vec::new();
     while rest != [END] {
-        let (entry, len) = entry(rest)?;
+        let (entry, len) = read_entry(rest)?;
         entries.push(entry);
         let form = if rest.get(len) == Some(&0) { BackLength::Padded } else { BackLength::Minimal };
         rest = rest.get(len + back_len(len, form)..).ok_or(Damaged)?;
     }
-    if count == MANY || usize::from(count) == entries.len() { Ok(entries) } else { Err(Damaged) }
+    if count == UNKNOWN_COUNT || usize::from(count) == entries.len() { Ok(entries) } else { Err(Damaged) }
 }
 
 /// Decodes the first entry and returns it with its size, excluding the back length.
-fn entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
+fn read_entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
     let first = *bytes.first().ok_or(Damaged)?;
-    let string = |head: usize, len: usize| {
-        let text = bytes.get(head..head.checked_add(len).ok_or(Damaged)?).ok_or(Damaged)?;
-        Ok((text.to_vec(), head + len))
+    let string = |header: usize, len: usize| {
+        let text = bytes.get(header..header.checked_add(len).ok_or(Damaged)?).ok_or(Damaged)?;
+        Ok((text.to_vec(), header + len))
     };
     let integer = |len: usize| {
         let bytes = bytes.get(1..1 + len).ok_or(Damaged)?;
-        Ok((integer(bytes).to_string().into_bytes(), 1 + len))
+        Ok((decode_integer(bytes).to_string().into_bytes(), 1 + len))
     };
     let second = || bytes.get(1).copied().map(usize::from).ok_or(Damaged);
     match first {
@@ -148,7 +148,7 @@ fn entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
         0xe0..0xf0 => string(2, usize::from(first & 0x0f) << 8 | second()?),
         0xf0 => {
             let len = bytes.get(1..5).and_then(|len| len.try_into().ok()).ok_or(Damaged)?;
-            string(LONG_STRING_HEAD, u32::from_le_bytes(len) as usize)
+            string(LONG_STRING_HEADER_LEN, u32::from_le_bytes(len) as usize)
         }
         0xf1 => integer(2),
         0xf2 => integer(3),
@@ -159,10 +159,10 @@ fn entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
 }
 
 /// Decodes a signed little-endian integer.
-pub fn integer(bytes: &[u8]) -> i64 {
-    let mut all = [if bytes.last().is_some_and(|last| last >> 7 == 1) { 0xff } else { 0 }; 8];
-    all[..bytes.len()].copy_from_slice(bytes);
-    i64::from_le_bytes(all)
+pub fn decode_integer(bytes: &[u8]) -> i64 {
+    let mut extended = [if bytes.last().is_some_and(|last| last >> 7 == 1) { 0xff } else { 0 }; 8];
+    extended[..bytes.len()].copy_from_slice(bytes);
+    i64::from_le_bytes(extended)
 }
 
 #[cfg(test)]
@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    fn written(strings: &[Vec<u8>]) -> Vec<u8> {
+    fn encode(strings: &[Vec<u8>]) -> Vec<u8> {
         let mut writer = Writer::new(BackLength::Padded);
         strings.iter().for_each(|string| writer.string(string));
         writer.finish()
@@ -181,7 +181,7 @@ mod tests {
     fn golden_bytes() {
         let strings = ["a", "1", "-1", "300"].map(|text| text.as_bytes().to_vec());
         let expected = b"\x12\0\0\0\x04\0\x81a\x02\x01\x01\xdf\xff\x02\xc1\x2c\x02\xff";
-        assert_eq!(written(&strings), expected);
+        assert_eq!(encode(&strings), expected);
     }
 
     #[test]
@@ -199,7 +199,7 @@ mod tests {
                 writer.string(&text);
                 writer.integer(0);
                 let bytes = writer.finish();
-                assert_eq!(bytes[HEAD + LONG_STRING_HEAD + len..], [back_length, &[0, 1, END]].concat());
+                assert_eq!(bytes[HEADER_LEN + LONG_STRING_HEADER_LEN + len..], [back_length, &[0, 1, END]].concat());
                 assert_eq!(read(&bytes), Ok(vec![text.clone(), b"0".to_vec()]));
             }
         }
@@ -207,16 +207,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_back(
+        fn listpacks_round_trip(
             numbers in prop::collection::vec(any::<i64>(), 0..20), shifts in 0_u32..64, lens in prop::collection::vec(0_usize..20_000, 0..5),
         ) {
             let numbers = numbers.iter().map(|number| (number >> shifts).to_string().into_bytes());
             let strings: Vec<Vec<u8>> = numbers.chain(lens.iter().map(|len| vec![b'x'; *len])).collect();
-            prop_assert_eq!(read(&written(&strings)), Ok(strings));
+            prop_assert_eq!(read(&encode(&strings)), Ok(strings));
         }
 
         #[test]
-        fn any_bytes_are_read_or_refused(mut bytes in prop::collection::vec(any::<u8>(), 7..60)) {
+        fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 7..60)) {
             let len = bytes.len() as u32;
             bytes[..4].copy_from_slice(&len.to_le_bytes());
             bytes[4..6].copy_from_slice(&[0xff, 0xff]);

@@ -14,7 +14,7 @@ use super::{Damaged, Result};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Id {
     pub ms: u64,
-    pub number: u64,
+    pub sequence: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,11 +26,11 @@ pub struct Entry {
 
 /// An entry of the pending entries list (PEL): delivered but not acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Open {
+pub struct PendingEntry {
     pub id: Id,
-    pub since_ms: u64,
+    pub delivered_ms: u64,
     /// Number of times the entry was delivered.
-    pub count: u64,
+    pub delivery_count: u64,
     /// Index of the owner in the group's consumers.
     pub consumer: usize,
 }
@@ -44,11 +44,11 @@ pub struct Consumer {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Group {
     pub name: Vec<u8>,
-    pub last: Id,
+    pub last_delivered: Id,
     /// Number of entries up to the last delivered one, if known.
-    pub read: Option<u64>,
+    pub entries_read: Option<u64>,
     /// Sorted by ID.
-    pub open: Vec<Open>,
+    pub pending: Vec<PendingEntry>,
     pub consumers: Vec<Consumer>,
 }
 
@@ -56,11 +56,11 @@ pub struct Group {
 pub struct Stream {
     /// Sorted by ID.
     pub entries: Vec<Entry>,
-    pub last: Id,
+    pub last_id: Id,
     /// The highest deleted ID.
-    pub deleted: Id,
+    pub max_deleted_id: Id,
     /// Number of entries ever added.
-    pub added: u64,
+    pub entries_added: u64,
     pub groups: Vec<Group>,
 }
 
@@ -70,25 +70,25 @@ const SAME_FIELDS: i64 = 2;
 const NODE_ENTRIES_MAX: usize = 100;
 const NODE_BYTES_MAX: usize = 4096;
 /// Encodes an unknown `entries_read` counter.
-const UNKNOWN: u64 = u64::MAX;
+const ENTRIES_READ_UNKNOWN: u64 = u64::MAX;
 
 impl Id {
     fn put(self, out: &mut Vec<u8>) {
         put_len(out, self.ms);
-        put_len(out, self.number);
+        put_len(out, self.sequence);
     }
 
     fn read(reader: &mut Reader<'_>) -> Result<Id> {
-        Ok(Id { ms: reader.len()?, number: reader.len()? })
+        Ok(Id { ms: reader.len()?, sequence: reader.len()? })
     }
 
     fn bytes(self) -> [u8; 16] {
-        (u128::from(self.ms) << 64 | u128::from(self.number)).to_be_bytes()
+        (u128::from(self.ms) << 64 | u128::from(self.sequence)).to_be_bytes()
     }
 
     fn from_bytes(bytes: [u8; 16]) -> Id {
         let both = u128::from_be_bytes(bytes);
-        Id { ms: (both >> 64) as u64, number: both as u64 }
+        Id { ms: (both >> 64) as u64, sequence: both as u64 }
     }
 }
 
@@ -99,17 +99,17 @@ impl Stream {
     }
 
     pub(super) fn put(&self, out: &mut Vec<u8>, form: BackLength) {
-        let nodes = nodes(&self.entries, form);
+        let nodes = encode_nodes(&self.entries, form);
         put_len(out, nodes.len() as u64);
         for (first, node) in nodes {
             put_string(out, &first.bytes());
             put_string(out, &node);
         }
         put_len(out, self.entries.len() as u64);
-        self.last.put(out);
+        self.last_id.put(out);
         self.entries.first().map_or(Id::default(), |first| first.id).put(out);
-        self.deleted.put(out);
-        put_len(out, self.added);
+        self.max_deleted_id.put(out);
+        put_len(out, self.entries_added);
         put_len(out, self.groups.len() as u64);
         self.groups.iter().for_each(|group| group.put(out));
     }
@@ -117,7 +117,7 @@ impl Stream {
     /// `version`: 2 adds the entry counters, 3 the consumers' active time, 4 idempotent producers,
     /// 5 entries released by XNACK.
     pub fn read(reader: &mut Reader<'_>, version: u8) -> Result<Stream> {
-        let nodes = reader.many(|reader| {
+        let nodes = reader.read_counted(|reader| {
             let first = reader.string()?.try_into().map_err(|_| Damaged)?;
             read_node(Id::from_bytes(first), &reader.string()?, reader)
         })?;
@@ -129,18 +129,18 @@ impl Stream {
         } else {
             (Id::default(), len)
         };
-        let mut groups = reader.many(|reader| Group::read(reader, version))?;
+        let mut groups = reader.read_counted(|reader| Group::read(reader, version))?;
         if version == 1 {
-            groups.iter_mut().for_each(|group| group.read = entries_read(&entries, last, group.last));
+            groups.iter_mut().for_each(|group| group.entries_read = entries_read(&entries, last, group.last_delivered));
         }
         if version >= 4 {
             skip_idempotent_producers(reader)?;
         }
-        let ascend = entries.windows(2).all(|pair| pair[0].id < pair[1].id);
-        if len != entries.len() as u64 || !ascend || entries.last().is_some_and(|entry| entry.id > last) {
+        let is_ascending = entries.windows(2).all(|pair| pair[0].id < pair[1].id);
+        if len != entries.len() as u64 || !is_ascending || entries.last().is_some_and(|entry| entry.id > last) {
             return Err(Damaged);
         }
-        Ok(Stream { entries, last, deleted, added, groups })
+        Ok(Stream { entries, last_id: last, max_deleted_id: deleted, entries_added: added, groups })
     }
 }
 
@@ -157,9 +157,9 @@ fn entries_read(entries: &[Entry], last: Id, delivered: Id) -> Option<u64> {
 /// Skips the state that `XADD … IDMP` uses to recognise a retry.
 fn skip_idempotent_producers(reader: &mut Reader<'_>) -> Result<()> {
     let (_duration_s, _size_max) = (reader.len()?, reader.len()?);
-    reader.many(|reader| {
+    reader.read_counted(|reader| {
         reader.string()?;
-        reader.many(|reader| reader.string().and_then(|_| Id::read(reader))).map(drop)
+        reader.read_counted(|reader| reader.string().and_then(|_| Id::read(reader))).map(drop)
     })?;
     let (_added, _duplicates) = (reader.len()?, reader.len()?);
     Ok(())
@@ -168,47 +168,47 @@ fn skip_idempotent_producers(reader: &mut Reader<'_>) -> Result<()> {
 impl Group {
     fn put(&self, out: &mut Vec<u8>) {
         put_string(out, &self.name);
-        self.last.put(out);
-        put_len(out, self.read.unwrap_or(UNKNOWN));
-        put_len(out, self.open.len() as u64);
-        for open in &self.open {
-            out.extend_from_slice(&open.id.bytes());
-            out.extend_from_slice(&open.since_ms.to_le_bytes());
-            put_len(out, open.count);
+        self.last_delivered.put(out);
+        put_len(out, self.entries_read.unwrap_or(ENTRIES_READ_UNKNOWN));
+        put_len(out, self.pending.len() as u64);
+        for entry in &self.pending {
+            out.extend_from_slice(&entry.id.bytes());
+            out.extend_from_slice(&entry.delivered_ms.to_le_bytes());
+            put_len(out, entry.delivery_count);
         }
         put_len(out, self.consumers.len() as u64);
-        let mut pending = vec![Vec::new(); self.consumers.len()];
-        for open in &self.open {
-            pending.get_mut(open.consumer).into_iter().for_each(|own| own.push(open.id));
+        let mut ids_by_consumer = vec![Vec::new(); self.consumers.len()];
+        for entry in &self.pending {
+            ids_by_consumer.get_mut(entry.consumer).into_iter().for_each(|ids| ids.push(entry.id));
         }
-        for (consumer, own) in self.consumers.iter().zip(pending) {
+        for (consumer, ids) in self.consumers.iter().zip(ids_by_consumer) {
             put_string(out, &consumer.name);
             out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
-            put_len(out, own.len() as u64);
-            own.iter().for_each(|id| out.extend_from_slice(&id.bytes()));
+            put_len(out, ids.len() as u64);
+            ids.iter().for_each(|id| out.extend_from_slice(&id.bytes()));
         }
     }
 
     fn read(reader: &mut Reader<'_>, version: u8) -> Result<Group> {
         let (name, last) = (reader.string()?, Id::read(reader)?);
-        let read = if version >= 2 { reader.len()? } else { UNKNOWN };
+        let read = if version >= 2 { reader.len()? } else { ENTRIES_READ_UNKNOWN };
         // The owners of pending entries are stored later, with the consumers.
-        const NOBODY: usize = usize::MAX;
-        let mut open = reader.many(|reader| {
+        const NO_OWNER: usize = usize::MAX;
+        let mut pending = reader.read_counted(|reader| {
             let id = Id::from_bytes(reader.array()?);
-            Ok(Open { id, since_ms: u64::from_le_bytes(reader.array()?), count: reader.len()?, consumer: NOBODY })
+            Ok(PendingEntry { id, delivered_ms: u64::from_le_bytes(reader.array()?), delivery_count: reader.len()?, consumer: NO_OWNER })
         })?;
-        open.sort_by_key(|open| open.id);
+        pending.sort_by_key(|entry| entry.id);
         let mut read_pending_of = |consumer: usize, reader: &mut Reader<'_>| {
-            reader.many(|reader| {
+            reader.read_counted(|reader| {
                 let id = Id::from_bytes(reader.array()?);
-                let at = open.binary_search_by_key(&id, |open| open.id).map_err(|_| Damaged)?;
-                open[at].consumer = consumer;
+                let index = pending.binary_search_by_key(&id, |entry| entry.id).map_err(|_| Damaged)?;
+                pending[index].consumer = consumer;
                 Ok(id)
             })
         };
         let mut consumers: Vec<Consumer> = Vec::new();
-        reader.many(|reader| {
+        reader.read_counted(|reader| {
             let (name, seen_ms) = (reader.string()?, u64::from_le_bytes(reader.array()?));
             if version >= 3 {
                 reader.array::<8>()?;
@@ -225,15 +225,15 @@ impl Group {
                 consumers.push(Consumer { name: Vec::new(), seen_ms: 0 });
             }
         }
-        if open.iter().any(|open| open.consumer == NOBODY) || open.windows(2).any(|pair| pair[0].id == pair[1].id) {
+        if pending.iter().any(|entry| entry.consumer == NO_OWNER) || pending.windows(2).any(|pair| pair[0].id == pair[1].id) {
             return Err(Damaged);
         }
-        Ok(Group { name, last, read: (read != UNKNOWN).then_some(read), open, consumers })
+        Ok(Group { name, last_delivered: last, entries_read: (read != ENTRIES_READ_UNKNOWN).then_some(read), pending, consumers })
     }
 }
 
 /// Splits entries into listpack nodes, each with the ID of its first entry.
-fn nodes(mut entries: &[Entry], form: BackLength) -> Vec<(Id, Vec<u8>)> {
+fn encode_nodes(mut entries: &[Entry], form: BackLength) -> Vec<(Id, Vec<u8>)> {
     let mut nodes = Vec::new();
     while let Some(first) = entries.first() {
         let (mut bytes, mut len) = (0, 0);
@@ -241,14 +241,14 @@ fn nodes(mut entries: &[Entry], form: BackLength) -> Vec<(Id, Vec<u8>)> {
             bytes += entries[len].fields.iter().map(|field| field.len() + 2).sum::<usize>();
             len += 1;
         }
-        let (own, rest) = entries.split_at(len);
-        nodes.push((first.id, node(own, form)));
+        let (chunk, rest) = entries.split_at(len);
+        nodes.push((first.id, encode_node(chunk, form)));
         entries = rest;
     }
     nodes
 }
 
-fn node(entries: &[Entry], form: BackLength) -> Vec<u8> {
+fn encode_node(entries: &[Entry], form: BackLength) -> Vec<u8> {
     let first = &entries[0];
     let names = |entry: &Entry| entry.fields.iter().step_by(2).cloned().collect::<Vec<_>>();
     let common = names(first);
@@ -262,7 +262,7 @@ fn node(entries: &[Entry], form: BackLength) -> Vec<u8> {
         let is_same = names(entry) == common;
         out.integer(if is_same { SAME_FIELDS } else { 0 });
         out.integer(entry.id.ms.wrapping_sub(first.id.ms) as i64);
-        out.integer(entry.id.number.wrapping_sub(first.id.number) as i64);
+        out.integer(entry.id.sequence.wrapping_sub(first.id.sequence) as i64);
         if is_same {
             entry.fields.iter().skip(1).step_by(2).for_each(|value| out.string(value));
             out.integer(common.len() as i64 + 3);
@@ -280,15 +280,15 @@ fn read_node(first: Id, bytes: &[u8], reader: &mut Reader<'_>) -> Result<Vec<Ent
     let mut next = || items.next().ok_or(Damaged);
     let number = |text: Vec<u8>| corering_resp::parse_i64(&text).ok_or(Damaged);
     let count = |text: Vec<u8>| number(text).and_then(|count| usize::try_from(count).map_err(|_| Damaged));
-    let (alive, deleted, names) = (count(next()?)?, count(next()?)?, count(next()?)?);
+    let (live, deleted, names) = (count(next()?)?, count(next()?)?, count(next()?)?);
     let names = (0..names).map(|_| next()).collect::<Result<Vec<_>>>()?;
     next()?;
     let mut entries = Vec::new();
-    for _ in 0..alive.checked_add(deleted).ok_or(Damaged)? {
+    for _ in 0..live.checked_add(deleted).ok_or(Damaged)? {
         let flags = number(next()?)?;
         let id = Id {
             ms: first.ms.wrapping_add(number(next()?)? as u64),
-            number: first.number.wrapping_add(number(next()?)? as u64),
+            sequence: first.sequence.wrapping_add(number(next()?)? as u64),
         };
         let mut fields = Vec::new();
         if flags & SAME_FIELDS != 0 {
@@ -306,5 +306,5 @@ fn read_node(first: Id, bytes: &[u8], reader: &mut Reader<'_>) -> Result<Vec<Ent
             entries.push(Entry { id, fields });
         }
     }
-    if entries.len() == alive && items.next().is_none() { Ok(entries) } else { Err(Damaged) }
+    if entries.len() == live && items.next().is_none() { Ok(entries) } else { Err(Damaged) }
 }

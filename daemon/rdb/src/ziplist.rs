@@ -7,39 +7,39 @@
 //! ```
 
 use super::bytes::Reader;
-use super::listpack::integer;
+use super::listpack::decode_integer;
 use super::{Damaged, Result};
 
-const HEAD: usize = 10;
+const HEADER_LEN: usize = 10;
 const END: u8 = 0xff;
-const MANY: u16 = u16::MAX;
-const LONG_BEFORE: u8 = 0xfe;
+const UNKNOWN_COUNT: u16 = u16::MAX;
+const LONG_LEN_MARKER: u8 = 0xfe;
 
 /// Decodes all entries. Integers are returned as text.
 pub fn read(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
-    let (head, mut rest) = bytes.split_at_checked(HEAD).ok_or(Damaged)?;
-    let (len, count) = (&head[..4], &head[8..]);
+    let (header, mut rest) = bytes.split_at_checked(HEADER_LEN).ok_or(Damaged)?;
+    let (len, count) = (&header[..4], &header[8..]);
     let count = u16::from_le_bytes(count.try_into().map_err(|_| Damaged)?);
     if len != (bytes.len() as u32).to_le_bytes() {
         return Err(Damaged);
     }
     let mut entries = Vec::new();
     while rest != [END] {
-        let before = match *rest.first().ok_or(Damaged)? {
-            LONG_BEFORE => 5,
+        let prev_len_size = match *rest.first().ok_or(Damaged)? {
+            LONG_LEN_MARKER => 5,
             END => return Err(Damaged),
             _ => 1,
         };
-        let (entry, len) = entry(rest.get(before..).ok_or(Damaged)?)?;
+        let (entry, len) = read_entry(rest.get(prev_len_size..).ok_or(Damaged)?)?;
         entries.push(entry);
-        rest = rest.get(before + len..).ok_or(Damaged)?;
+        rest = rest.get(prev_len_size + len..).ok_or(Damaged)?;
     }
-    if count == MANY || usize::from(count) == entries.len() { Ok(entries) } else { Err(Damaged) }
+    if count == UNKNOWN_COUNT || usize::from(count) == entries.len() { Ok(entries) } else { Err(Damaged) }
 }
 
-fn entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
+fn read_entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
     let first = *bytes.first().ok_or(Damaged)?;
-    let (head, len): (usize, usize) = match first >> 6 {
+    let (header, len): (usize, usize) = match first >> 6 {
         0 => (1, usize::from(first)),
         1 => (2, usize::from(first & 0x3f) << 8 | usize::from(*bytes.get(1).ok_or(Damaged)?)),
         2 => {
@@ -56,24 +56,24 @@ fn entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
                 0xf1..=0xfd => return Ok(((first - 0xf1).to_string().into_bytes(), 1)),
                 _ => return Err(Damaged),
             };
-            let number = integer(bytes.get(1..1 + len).ok_or(Damaged)?);
+            let number = decode_integer(bytes.get(1..1 + len).ok_or(Damaged)?);
             return Ok((number.to_string().into_bytes(), 1 + len));
         }
     };
-    let text = bytes.get(head..head.checked_add(len).ok_or(Damaged)?).ok_or(Damaged)?;
-    Ok((text.to_vec(), head + len))
+    let text = bytes.get(header..header.checked_add(len).ok_or(Damaged)?).ok_or(Damaged)?;
+    Ok((text.to_vec(), header + len))
 }
 
 /// Decodes an intset: `integer width: 4 | count: 4 | integers, ascending`.
 pub fn read_intset(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
-    let (head, integers) = bytes.split_at_checked(8).ok_or(Damaged)?;
-    let (width, count) = head.split_first_chunk().ok_or(Damaged)?;
+    let (header, integers) = bytes.split_at_checked(8).ok_or(Damaged)?;
+    let (width, count) = header.split_first_chunk().ok_or(Damaged)?;
     let width = u32::from_le_bytes(*width) as usize;
     let count = u32::from_le_bytes(count.try_into().map_err(|_| Damaged)?) as usize;
     if ![2, 4, 8].contains(&width) || count.checked_mul(width) != Some(integers.len()) {
         return Err(Damaged);
     }
-    Ok(integers.chunks(width).map(|bytes| integer(bytes).to_string().into_bytes()).collect())
+    Ok(integers.chunks(width).map(|bytes| decode_integer(bytes).to_string().into_bytes()).collect())
 }
 
 /// Decodes a zipmap, the fields and values of a hash in Redis before 2.6.
@@ -89,7 +89,7 @@ pub fn read_zipmap(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
     loop {
         let len = match reader.byte()? {
             END => break,
-            LONG_BEFORE => u32::from_le_bytes(reader.array()?) as usize,
+            LONG_LEN_MARKER => u32::from_le_bytes(reader.array()?) as usize,
             len => usize::from(len),
         };
         let is_value = entries.len() % 2 == 1;
@@ -97,8 +97,8 @@ pub fn read_zipmap(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
         entries.push(reader.take(len)?.to_vec());
         reader.take(usize::from(unused))?;
     }
-    let is_counted = count >= LONG_BEFORE || 2 * usize::from(count) == entries.len();
-    if is_counted && reader.is_at_end() { Ok(entries) } else { Err(Damaged) }
+    let count_matches = count >= LONG_LEN_MARKER || 2 * usize::from(count) == entries.len();
+    if count_matches && reader.is_at_end() { Ok(entries) } else { Err(Damaged) }
 }
 
 #[cfg(test)]

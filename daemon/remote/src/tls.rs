@@ -96,9 +96,9 @@ fn config(options: &TlsOptions<'_>) -> Result<ClientConfig, String> {
     let Some((cert, key)) = options.identity else { return Ok(builder.with_no_client_auth()) };
     let private =
         PrivateKeyDer::from_pem_file(key).map_err(|error| format!("--key {}: {error}", redacted_path(key)))?;
-    let own = certified_key(certificates("--cert", cert)?, private, &provider);
-    let own = own.map_err(|error| format!("--cert and --key: {error}"))?;
-    Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))))
+    let identity = certified_key(certificates("--cert", cert)?, private, &provider);
+    let identity = identity.map_err(|error| format!("--cert and --key: {error}"))?;
+    Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
 }
 
 /// Completes the handshake with the server at `address`.

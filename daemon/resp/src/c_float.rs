@@ -5,7 +5,7 @@
 
 /// The number that `strtod` parsed at the start of its input.
 #[derive(Clone, Copy, PartialEq, Debug)]
-struct Found<'a> {
+struct ParsedFloat<'a> {
     value: f64,
     /// The number overflows, or underflows to zero.
     out_of_range: bool,
@@ -22,65 +22,65 @@ pub fn parse_float(text: &[u8]) -> Option<f64> {
         return Some(text.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')) as f64);
     }
     strtod(text)
-        .filter(|found| found.rest.is_empty() && !found.out_of_range && !found.value.is_nan())
-        .map(|found| found.value)
+        .filter(|parsed| parsed.rest.is_empty() && !parsed.out_of_range && !parsed.value.is_nan())
+        .map(|parsed| parsed.value)
 }
 
 /// Parses a bound of a score range. Like Redis, treats the text as a C string and an empty one as 0.
 pub fn parse_bound(text: &[u8]) -> Option<f64> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
-    let Some(found) = strtod(text) else { return text.is_empty().then_some(0.0) };
-    (found.rest.is_empty() && !found.value.is_nan()).then_some(found.value)
+    let Some(parsed) = strtod(text) else { return text.is_empty().then_some(0.0) };
+    (parsed.rest.is_empty() && !parsed.value.is_nan()).then_some(parsed.value)
 }
 
 /// Returns `None` if the text does not start with a number.
-fn strtod(text: &[u8]) -> Option<Found<'_>> {
+fn strtod(text: &[u8]) -> Option<ParsedFloat<'_>> {
     // Skip whitespace as C's `isspace` defines it. Rust's definition omits the vertical tab.
-    let begin = text.iter().position(|byte| !byte.is_ascii_whitespace() && *byte != 0x0b)?;
-    let text = text.get(begin..)?;
+    let start = text.iter().position(|byte| !byte.is_ascii_whitespace() && *byte != 0x0b)?;
+    let text = text.get(start..)?;
     let (negative, unsigned) = match text {
         [b'-', rest @ ..] => (true, rest),
         [b'+', rest @ ..] => (false, rest),
         rest => (false, rest),
     };
-    let found = named(unsigned).or_else(|| hexadecimal(unsigned)).or_else(|| decimal(unsigned))?;
-    Some(if negative { Found { value: -found.value, ..found } } else { found })
+    let parsed = parse_inf_or_nan(unsigned).or_else(|| parse_hexadecimal(unsigned)).or_else(|| parse_decimal(unsigned))?;
+    Some(if negative { ParsedFloat { value: -parsed.value, ..parsed } } else { parsed })
 }
 
-fn named(text: &[u8]) -> Option<Found<'_>> {
+fn parse_inf_or_nan(text: &[u8]) -> Option<ParsedFloat<'_>> {
     let names = [("infinity", f64::INFINITY), ("inf", f64::INFINITY), ("nan", f64::NAN)];
     names.into_iter().find_map(|(name, value)| {
         let (word, rest) = text.split_at_checked(name.len())?;
-        word.eq_ignore_ascii_case(name.as_bytes()).then_some(Found { value, out_of_range: false, rest })
+        word.eq_ignore_ascii_case(name.as_bytes()).then_some(ParsedFloat { value, out_of_range: false, rest })
     })
 }
 
 /// Counts the leading digits.
-fn digits(text: &[u8], is_digit: fn(&u8) -> bool) -> usize {
+fn count_digits(text: &[u8], is_digit: fn(&u8) -> bool) -> usize {
     text.iter().position(|byte| !is_digit(byte)).unwrap_or(text.len())
 }
 
 /// Returns the digits before and after the point, and the rest. Returns `None` if there is no
 /// digit.
-fn mantissa(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(&[u8], &[u8], &[u8])> {
-    let (whole, rest) = text.split_at(digits(text, is_digit));
+fn split_mantissa(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(&[u8], &[u8], &[u8])> {
+    let (integer_part, rest) = text.split_at(count_digits(text, is_digit));
     let (fraction, rest) = match rest {
-        [b'.', rest @ ..] => rest.split_at(digits(rest, is_digit)),
+        [b'.', rest @ ..] => rest.split_at(count_digits(rest, is_digit)),
         rest => (&[][..], rest),
     };
-    (!whole.is_empty() || !fraction.is_empty()).then_some((whole, fraction, rest))
+    (!integer_part.is_empty() || !fraction.is_empty()).then_some((integer_part, fraction, rest))
 }
 
 /// Parses an exponent introduced by one of `letters`. Returns 0 and consumes nothing if there is
 /// none.
-fn exponent(text: &[u8], letters: [u8; 2]) -> (i64, &[u8]) {
+fn parse_exponent(text: &[u8], letters: [u8; 2]) -> (i64, &[u8]) {
     let Some((_, signed)) = text.split_first().filter(|(letter, _)| letters.contains(letter)) else { return (0, text) };
     let (negative, unsigned) = match signed {
         [b'-', rest @ ..] => (true, rest),
         [b'+', rest @ ..] => (false, rest),
         rest => (false, rest),
     };
-    let (number, rest) = unsigned.split_at(digits(unsigned, u8::is_ascii_digit));
+    let (number, rest) = unsigned.split_at(count_digits(unsigned, u8::is_ascii_digit));
     if number.is_empty() {
         return (0, text);
     }
@@ -89,21 +89,21 @@ fn exponent(text: &[u8], letters: [u8; 2]) -> (i64, &[u8]) {
     (if negative { -value } else { value }, rest)
 }
 
-fn decimal(text: &[u8]) -> Option<Found<'_>> {
-    let (whole, fraction, rest) = mantissa(text, u8::is_ascii_digit)?;
-    let (_, rest) = exponent(rest, *b"eE");
+fn parse_decimal(text: &[u8]) -> Option<ParsedFloat<'_>> {
+    let (integer_part, fraction, rest) = split_mantissa(text, u8::is_ascii_digit)?;
+    let (_, rest) = parse_exponent(rest, *b"eE");
     let value: f64 = std::str::from_utf8(text.get(..text.len() - rest.len())?).ok()?.parse().ok()?;
-    let is_zero = whole.iter().chain(fraction).all(|digit| *digit == b'0');
-    Some(Found { value, out_of_range: value.is_infinite() || value == 0.0 && !is_zero, rest })
+    let is_zero = integer_part.iter().chain(fraction).all(|digit| *digit == b'0');
+    Some(ParsedFloat { value, out_of_range: value.is_infinite() || value == 0.0 && !is_zero, rest })
 }
 
-fn hexadecimal(text: &[u8]) -> Option<Found<'_>> {
+fn parse_hexadecimal(text: &[u8]) -> Option<ParsedFloat<'_>> {
     let [b'0', b'x' | b'X', text @ ..] = text else { return None };
-    let (whole, fraction, rest) = mantissa(text, u8::is_ascii_hexdigit)?;
-    let (power, rest) = exponent(rest, *b"pP");
+    let (integer_part, fraction, rest) = split_mantissa(text, u8::is_ascii_hexdigit)?;
+    let (power, rest) = parse_exponent(rest, *b"pP");
     // Keep at least the first 60 bits. The lowest is a sticky bit for the dropped digits.
     let (mut bits, mut dropped) = (0u64, 0i64);
-    for byte in whole.iter().chain(fraction) {
+    for byte in integer_part.iter().chain(fraction) {
         let digit = char::from(*byte).to_digit(16).map_or(0, u64::from);
         if bits >> 60 == 0 {
             bits = bits << 4 | digit;
@@ -114,7 +114,7 @@ fn hexadecimal(text: &[u8]) -> Option<Found<'_>> {
     }
     let power = power + dropped - 4 * fraction.len() as i64;
     let value = scale(bits as f64, power);
-    Some(Found { value, out_of_range: value.is_infinite() || value == 0.0 && bits != 0, rest })
+    Some(ParsedFloat { value, out_of_range: value.is_infinite() || value == 0.0 && bits != 0, rest })
 }
 
 /// Returns `value * 2^power`.
@@ -134,7 +134,7 @@ mod tests {
 
     /// The expected values come from C's `strtod` and redis-server 7.0.
     #[test]
-    fn scores_are_read_as_by_c() {
+    fn scores_are_parsed_like_strtod() {
         for (text, value) in [
             ("1.5", Some(1.5)),
             ("+1e3", Some(1000.0)),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_read_as_strings_of_c() {
+    fn bounds_are_parsed_as_c_strings() {
         for (text, value) in [
             ("", Some(0.0)),
             (" 1", Some(1.0)),

@@ -17,7 +17,7 @@ pub(super) fn split(line: &[u8], text: &mut Vec<u8>, mut arg: impl FnMut(usize, 
     let mut rest = line;
     loop {
         while let [first, tail @ ..] = rest
-            && is_blank(*first)
+            && is_space(*first)
         {
             rest = tail;
         }
@@ -25,18 +25,18 @@ pub(super) fn split(line: &[u8], text: &mut Vec<u8>, mut arg: impl FnMut(usize, 
             return Ok(());
         }
         let start = text.len();
-        rest = one(rest, text)?;
+        rest = parse_argument(rest, text)?;
         arg(start, text.len());
     }
 }
 
-fn one<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], Unbalanced> {
+fn parse_argument<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], Unbalanced> {
     loop {
         match rest {
             [] => return Ok(rest),
-            [byte, ..] if is_blank(*byte) => return Ok(rest),
-            [b'"', tail @ ..] => return closed(double_quoted(tail, text)?),
-            [b'\'', tail @ ..] => return closed(single_quoted(tail, text)?),
+            [byte, ..] if is_space(*byte) => return Ok(rest),
+            [b'"', tail @ ..] => return check_after_quote(double_quoted(tail, text)?),
+            [b'\'', tail @ ..] => return check_after_quote(single_quoted(tail, text)?),
             [byte, tail @ ..] => {
                 text.push(*byte);
                 rest = tail;
@@ -46,9 +46,9 @@ fn one<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], Unbalance
 }
 
 /// Checks that whitespace or the end of the line follows a closing quote.
-fn closed(rest: &[u8]) -> Result<&[u8], Unbalanced> {
+fn check_after_quote(rest: &[u8]) -> Result<&[u8], Unbalanced> {
     match rest {
-        [byte, ..] if !is_blank(*byte) => Err(Unbalanced),
+        [byte, ..] if !is_space(*byte) => Err(Unbalanced),
         _ => Ok(rest),
     }
 }
@@ -107,7 +107,7 @@ fn hex(digit: u8) -> u8 {
 }
 
 /// C's `isspace`.
-fn is_blank(byte: u8) -> bool {
+fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c)
 }
 

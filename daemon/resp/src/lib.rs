@@ -7,7 +7,7 @@
 
 #![deny(unsafe_code)]
 
-pub mod ahead;
+pub mod lookahead;
 mod c_float;
 pub mod direct;
 mod inline;
@@ -21,5 +21,5 @@ pub use self::c_float::{parse_bound, parse_float};
 pub use self::inline::split_inline;
 pub use self::number::{parse_i64, parse_u64};
 pub use self::reader::{ReplyReader, Value};
-pub use self::reply::{Form, Protocol, Reply, double_text};
-pub use self::request::{Decoder, KeptRequest, Limits, Next, ProtocolError, Refusal, Request};
+pub use self::reply::{ReplyFormat, Protocol, Reply, double_text};
+pub use self::request::{Decoder, OwnedRequest, Limits, Decoded, ProtocolError, Oversized, Request};

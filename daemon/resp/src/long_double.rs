@@ -45,7 +45,7 @@ impl LongDouble {
     }
 
     /// Whether it is less than `other`. The two zeros are equal.
-    pub fn is_below(self, other: LongDouble) -> bool {
+    pub fn is_less_than(self, other: LongDouble) -> bool {
         match (self.kind, other.kind) {
             (Kind::Infinite, _) => self.negative && self != other,
             (_, Kind::Infinite) => !other.negative,
@@ -89,8 +89,8 @@ impl LongDouble {
             return LongDouble { negative: self.negative, kind: Kind::Infinite };
         };
         let exp = a_exp.min(b_exp);
-        let signed = |negative: bool, mantissa: u64, own: i64| {
-            let magnitude = BigUint::from(mantissa) << (own - exp) as u64;
+        let signed = |negative: bool, mantissa: u64, operand_exp: i64| {
+            let magnitude = BigUint::from(mantissa) << (operand_exp - exp) as u64;
             BigInt::from_biguint(if negative { Sign::Minus } else { Sign::Plus }, magnitude)
         };
         let sum = signed(self.negative, a, a_exp) + signed(other.negative, b, b_exp);
@@ -108,11 +108,11 @@ impl LongDouble {
             if exp >= 0 { scaled << exp as u64 } else { shift_right_to_even(scaled, exp.unsigned_abs(), false) };
         let digits = scaled.to_string();
         let digits = format!("{digits:0>width$}", width = FRACTION_DIGITS as usize + 1);
-        let (whole, fraction) = digits.split_at(digits.len() - FRACTION_DIGITS as usize);
+        let (integer_part, fraction) = digits.split_at(digits.len() - FRACTION_DIGITS as usize);
         let fraction = fraction.trim_end_matches('0');
         let point = if fraction.is_empty() { "" } else { "." };
-        let sign = if self.negative && (whole != "0" || !fraction.is_empty()) { "-" } else { "" };
-        Some(format!("{sign}{whole}{point}{fraction}"))
+        let sign = if self.negative && (integer_part != "0" || !fraction.is_empty()) { "-" } else { "" };
+        Some(format!("{sign}{integer_part}{point}{fraction}"))
     }
 }
 
@@ -202,22 +202,22 @@ fn parse_hexadecimal(text: &[u8]) -> Option<(Kind, bool)> {
 /// point, and the rest.
 fn split_digits(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(Vec<u8>, i64, &[u8])> {
     let run = |text: &[u8]| text.iter().position(|byte| !is_digit(byte)).unwrap_or(text.len());
-    let (whole, rest) = text.split_at(run(text));
+    let (integer_part, rest) = text.split_at(run(text));
     let (fraction, rest) = match rest {
         [b'.', tail @ ..] => tail.split_at(run(tail)),
         _ => (&[][..], rest),
     };
-    if whole.is_empty() && fraction.is_empty() {
+    if integer_part.is_empty() && fraction.is_empty() {
         return None;
     }
-    Some(([whole, fraction].concat(), fraction.len() as i64, rest))
+    Some(([integer_part, fraction].concat(), fraction.len() as i64, rest))
 }
 
 /// Parses the optional exponent after the digits. It is clamped to a size that no number of digits
 /// can offset.
-fn parse_exponent(text: &[u8], mark: u8) -> Option<i64> {
+fn parse_exponent(text: &[u8], marker: u8) -> Option<i64> {
     let [first, rest @ ..] = text else { return Some(0) };
-    if first.to_ascii_lowercase() != mark {
+    if first.to_ascii_lowercase() != marker {
         return None;
     }
     let (negative, digits) = match rest {
@@ -243,7 +243,7 @@ mod tests {
 
     /// Expected values were printed by C on x86-64 with `long double` and `%.17Lf`.
     #[test]
-    fn sums_as_the_hardware_gives_them() {
+    fn sums_match_the_hardware() {
         for (a, b, expected) in [
             ("0", "0.1", "0.1"),
             ("0.1", "0.2", "0.3"),
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number() {
+    fn invalid_numbers_are_rejected() {
         for text in [
             "",
             " 1",

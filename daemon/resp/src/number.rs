@@ -12,12 +12,12 @@ pub fn parse_u64(text: &[u8]) -> Option<u64> {
 /// `None` if the line is incomplete or not in the usual form: at most nine digits, without a sign
 /// or a leading zero.
 #[inline(always)]
-pub fn usual_header(bytes: &[u8], mark: u8) -> Option<(usize, &[u8])> {
+pub fn parse_header_fast(bytes: &[u8], type_byte: u8) -> Option<(usize, &[u8])> {
     // Nearly all headers have at most three digits, so load them as one 64-bit word.
-    let Some(word) = bytes.first_chunk().map(|word| u64::from_le_bytes(*word)) else { return long_header(bytes, mark) };
-    let digit = |at: usize| usize::from(((word >> (8 * at)) as u8).wrapping_sub(b'0'));
-    let ends_at = |at: usize| (word >> (8 * at)) as u16 == u16::from_le_bytes(*b"\r\n");
-    if word as u8 != mark || digit(1) > 9 {
+    let Some(word) = bytes.first_chunk().map(|word| u64::from_le_bytes(*word)) else { return parse_header_bytewise(bytes, type_byte) };
+    let digit = |index: usize| usize::from(((word >> (8 * index)) as u8).wrapping_sub(b'0'));
+    let ends_at = |index: usize| (word >> (8 * index)) as u16 == u16::from_le_bytes(*b"\r\n");
+    if word as u8 != type_byte || digit(1) > 9 {
         return None;
     }
     if ends_at(2) {
@@ -30,14 +30,14 @@ pub fn usual_header(bytes: &[u8], mark: u8) -> Option<(usize, &[u8])> {
     if ends_at(3) {
         return Some((two, &bytes[5..]));
     }
-    if ends_at(4) && digit(3) <= 9 { Some((two * 10 + digit(3), &bytes[6..])) } else { long_header(bytes, mark) }
+    if ends_at(4) && digit(3) <= 9 { Some((two * 10 + digit(3), &bytes[6..])) } else { parse_header_bytewise(bytes, type_byte) }
 }
 
 #[inline(never)]
-fn long_header(bytes: &[u8], mark: u8) -> Option<(usize, &[u8])> {
+fn parse_header_bytewise(bytes: &[u8], type_byte: u8) -> Option<(usize, &[u8])> {
     const DIGITS_MAX: usize = 9;
-    let digit = |at: usize| bytes.get(at).map(|byte| usize::from(byte.wrapping_sub(b'0'))).filter(|digit| *digit < 10);
-    if *bytes.first()? != mark {
+    let digit = |index: usize| bytes.get(index).map(|byte| usize::from(byte.wrapping_sub(b'0'))).filter(|digit| *digit < 10);
+    if *bytes.first()? != type_byte {
         return None;
     }
     let mut value = digit(1)?;
@@ -74,14 +74,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_means_the_same_whether_it_is_read_as_a_word_or_not() {
+    fn wordwise_and_bytewise_header_parsing_agree() {
         let letters = *b"019/:\r\n$";
         for mut choice in 0..letters.len().pow(6) {
             let mut bytes = [b'x'; 9];
             for byte in &mut bytes[..6] {
                 (*byte, choice) = (letters[choice % letters.len()], choice / letters.len());
             }
-            assert_eq!(usual_header(&bytes, b'$'), long_header(&bytes, b'$'), "{}", bytes.escape_ascii());
+            assert_eq!(parse_header_fast(&bytes, b'$'), parse_header_bytewise(&bytes, b'$'), "{}", bytes.escape_ascii());
         }
     }
 

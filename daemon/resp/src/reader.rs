@@ -72,12 +72,12 @@ impl std::error::Error for BadReply {}
 #[derive(Default, Debug)]
 pub struct ReplyReader {
     buf: Vec<u8>,
-    at: usize,
+    start: usize,
     /// Bytes of the current reply that hold complete elements, so that a long reply is not
     /// rescanned from its start.
-    walked: usize,
+    scanned: usize,
     /// Number of elements remaining at each open nesting level.
-    open: Vec<u64>,
+    remaining: Vec<u64>,
 }
 
 impl ReplyReader {
@@ -86,9 +86,9 @@ impl ReplyReader {
     }
 
     pub fn feed(&mut self, bytes: &[u8]) {
-        if self.at > 0 && self.at >= self.buf.len() / 2 {
-            self.buf.drain(..self.at);
-            self.at = 0;
+        if self.start > 0 && self.start >= self.buf.len() / 2 {
+            self.buf.drain(..self.start);
+            self.start = 0;
         }
         self.buf.extend_from_slice(bytes);
     }
@@ -96,60 +96,60 @@ impl ReplyReader {
     /// Returns the next reply, if it is complete.
     pub fn next_value(&mut self) -> Result<Option<Value>, BadReply> {
         Ok(match self.next_raw()? {
-            Some(bytes) => Some(value(&bytes)?),
+            Some(bytes) => Some(parse_reply(&bytes)?),
             None => None,
         })
     }
 
     /// Returns the bytes of the next reply, if it is complete.
     pub fn next_raw(&mut self) -> Result<Option<Vec<u8>>, BadReply> {
-        if !self.walk()? {
+        if !self.scan()? {
             return Ok(None);
         }
-        let end = self.at + self.walked;
-        let bytes = self.buf.get(self.at..end).unwrap_or_default().to_vec();
+        let end = self.start + self.scanned;
+        let bytes = self.buf.get(self.start..end).unwrap_or_default().to_vec();
         self.skip(end);
         Ok(Some(bytes))
     }
 
     /// Skips the next reply and returns whether it was an error, or `None` if it is incomplete.
     pub fn next_is_error(&mut self) -> Result<Option<bool>, BadReply> {
-        if !self.walk()? {
+        if !self.scan()? {
             return Ok(None);
         }
-        let is_error = self.buf.get(self.at) == Some(&b'-');
-        self.skip(self.at + self.walked);
+        let is_error = self.buf.get(self.start) == Some(&b'-');
+        self.skip(self.start + self.scanned);
         Ok(Some(is_error))
     }
 
     fn skip(&mut self, end: usize) {
-        self.at = end;
-        self.walked = 0;
-        if self.at == self.buf.len() {
+        self.start = end;
+        self.scanned = 0;
+        if self.start == self.buf.len() {
             self.buf.clear();
-            self.at = 0;
+            self.start = 0;
         }
     }
 
     /// Scans complete elements. Returns true at the end of the reply.
-    fn walk(&mut self) -> Result<bool, BadReply> {
+    fn scan(&mut self) -> Result<bool, BadReply> {
         loop {
-            let rest = self.buf.get(self.at + self.walked..).unwrap_or_default();
-            let Some(element) = element(rest)? else { return Ok(false) };
-            self.walked += element.len;
-            if let Some(level) = self.open.last_mut() {
+            let rest = self.buf.get(self.start + self.scanned..).unwrap_or_default();
+            let Some(element) = parse_element(rest)? else { return Ok(false) };
+            self.scanned += element.len;
+            if let Some(level) = self.remaining.last_mut() {
                 *level -= 1;
             }
             if element.children > 0 {
-                if self.open.len() == DEPTH_MAX {
+                if self.remaining.len() == DEPTH_MAX {
                     return Err(BadReply("nesting is too deep"));
                 }
-                self.open.push(element.children);
+                self.remaining.push(element.children);
             }
-            while self.open.last() == Some(&0) {
-                self.open.pop();
+            while self.remaining.last() == Some(&0) {
+                self.remaining.pop();
             }
-            if self.open.is_empty() {
+            if self.remaining.is_empty() {
                 return Ok(true);
             }
         }
@@ -158,7 +158,7 @@ impl ReplyReader {
 
 /// One element without its children, and the number of children that follow.
 struct Element<'a> {
-    mark: u8,
+    type_byte: u8,
     line: &'a [u8],
     data: &'a [u8],
     null: bool,
@@ -166,7 +166,7 @@ struct Element<'a> {
     children: u64,
 }
 
-fn element(bytes: &[u8]) -> Result<Option<Element<'_>>, BadReply> {
+fn parse_element(bytes: &[u8]) -> Result<Option<Element<'_>>, BadReply> {
     let Some(line_end) = memchr::memchr(b'\r', bytes.get(..bytes.len().min(LINE_LEN_MAX)).unwrap_or_default()) else {
         return if bytes.len() > LINE_LEN_MAX { Err(BadReply("a line is too long")) } else { Ok(None) };
     };
@@ -175,32 +175,32 @@ fn element(bytes: &[u8]) -> Result<Option<Element<'_>>, BadReply> {
         Some(b'\n') => {}
         Some(_) => return Err(BadReply("a line does not end with CR LF")),
     }
-    let head = line_end + 2;
-    let [mark, line @ ..] = bytes.get(..line_end).unwrap_or_default() else {
+    let header_len = line_end + 2;
+    let [type_byte, line @ ..] = bytes.get(..line_end).unwrap_or_default() else {
         return Err(BadReply("empty line"));
     };
-    let mut element = Element { mark: *mark, line, data: &[], null: false, len: head, children: 0 };
-    match mark {
+    let mut element = Element { type_byte: *type_byte, line, data: &[], null: false, len: header_len, children: 0 };
+    match type_byte {
         b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(' => {}
-        b'$' | b'=' => match length(line)? {
+        b'$' | b'=' => match parse_length(line)? {
             None => element.null = true,
             Some(len) => {
-                let end = head + len as usize;
+                let end = header_len + len as usize;
                 if bytes.len() < end + 2 {
                     return Ok(None);
                 }
                 if bytes.get(end..end + 2) != Some(b"\r\n") {
                     return Err(BadReply("a string does not end with CR LF"));
                 }
-                element.data = bytes.get(head..end).unwrap_or_default();
+                element.data = bytes.get(header_len..end).unwrap_or_default();
                 element.len = end + 2;
             }
         },
-        b'*' | b'~' | b'>' => match length(line)? {
+        b'*' | b'~' | b'>' => match parse_length(line)? {
             None => element.null = true,
             Some(len) => element.children = len,
         },
-        b'%' => match length(line)? {
+        b'%' => match parse_length(line)? {
             None => element.null = true,
             Some(len) => element.children = 2 * len,
         },
@@ -209,7 +209,7 @@ fn element(bytes: &[u8]) -> Result<Option<Element<'_>>, BadReply> {
     Ok(Some(element))
 }
 
-fn length(line: &[u8]) -> Result<Option<u64>, BadReply> {
+fn parse_length(line: &[u8]) -> Result<Option<u64>, BadReply> {
     match super::parse_i64(line) {
         Some(-1) => Ok(None),
         Some(len @ 0..=LEN_MAX) => Ok(Some(len as u64)),
@@ -218,7 +218,7 @@ fn length(line: &[u8]) -> Result<Option<u64>, BadReply> {
 }
 
 /// Parses the complete reply in `bytes`. The scan has already bounded its depth.
-fn value(bytes: &[u8]) -> Result<Value, BadReply> {
+fn parse_reply(bytes: &[u8]) -> Result<Value, BadReply> {
     let (value, rest) = parse(bytes, 0)?;
     if rest.is_empty() { Ok(value) } else { Err(BadReply("trailing bytes after the reply")) }
 }
@@ -227,7 +227,7 @@ fn parse(bytes: &[u8], depth: usize) -> Result<(Value, &[u8]), BadReply> {
     if depth > DEPTH_MAX {
         return Err(BadReply("nesting is too deep"));
     }
-    let element = element(bytes)?.ok_or(BadReply("the reply is truncated"))?;
+    let element = parse_element(bytes)?.ok_or(BadReply("the reply is truncated"))?;
     let mut rest = bytes.get(element.len..).unwrap_or_default();
     if element.null {
         return Ok((Value::Null, rest));
@@ -238,7 +238,7 @@ fn parse(bytes: &[u8], depth: usize) -> Result<(Value, &[u8]), BadReply> {
         children.push(child);
         rest = after;
     }
-    let value = match element.mark {
+    let value = match element.type_byte {
         b'+' => Value::Simple(element.line.to_vec()),
         b'-' => Value::Error(element.line.to_vec()),
         b':' => Value::Integer(super::parse_i64(element.line).ok_or(BadReply("invalid integer"))?),
@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_sort_of_reply_in_any_pieces() {
+    fn every_reply_type_is_parsed_in_any_chunking() {
         let bytes = b"+OK\r\n-ERR x\r\n:-3\r\n$2\r\nhi\r\n$-1\r\n*-1\r\n_\r\n*2\r\n*1\r\n:1\r\n$0\r\n\r\n%1\r\n+a\r\n#t\r\n~0\r\n,1.5\r\n=6\r\ntxt:hi\r\n>1\r\n+m\r\n";
         let expected = [
             Value::Simple(b"OK".to_vec()),
@@ -284,21 +284,21 @@ mod tests {
             Value::Verbatim(b"hi".to_vec()),
             Value::Push(vec![Value::Simple(b"m".to_vec())]),
         ];
-        for piece in [1, 2, 3, 7, bytes.len()] {
+        for chunk_len in [1, 2, 3, 7, bytes.len()] {
             let mut reader = ReplyReader::new();
             let mut got = Vec::new();
-            for chunk in bytes.chunks(piece) {
+            for chunk in bytes.chunks(chunk_len) {
                 reader.feed(chunk);
                 while let Some(value) = reader.next_value().unwrap() {
                     got.push(value);
                 }
             }
-            assert_eq!(got, expected, "in chunks of {piece}");
+            assert_eq!(got, expected, "in chunks of {chunk_len}");
         }
     }
 
     #[test]
-    fn nonsense_is_an_error() {
+    fn malformed_replies_are_errors() {
         for bytes in [&b"?\r\n"[..], b"$x\r\n", b"$1\r\nabc", b"*-2\r\n", b"+a\rb", b"\r\n"] {
             let mut reader = ReplyReader::new();
             reader.feed(bytes);

@@ -22,30 +22,30 @@ impl Protocol {
 /// How a reply is encoded: as RESP for a client, or with the same elements for a reader in this
 /// process (`direct.rs`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Form {
+pub struct ReplyFormat {
     pub protocol: Protocol,
     pub is_direct: bool,
 }
 
-impl Form {
+impl ReplyFormat {
     pub fn is_resp3(self) -> bool {
         self.protocol == Protocol::Resp3
     }
 }
 
-impl From<Protocol> for Form {
-    fn from(protocol: Protocol) -> Form {
-        Form { protocol, is_direct: false }
+impl From<Protocol> for ReplyFormat {
+    fn from(protocol: Protocol) -> ReplyFormat {
+        ReplyFormat { protocol, is_direct: false }
     }
 }
 
 /// Integral values up to this are written with all their digits, because clients parse them as
 /// integers.
-const WHOLE_MAX: f64 = (1u64 << 62) as f64;
+const INTEGRAL_MAX: f64 = (1u64 << 62) as f64;
 
 /// Formats the shortest decimal that round-trips. An integral value is written with all its digits.
 pub fn double_text(value: f64) -> String {
-    if value.fract() == 0.0 && value.abs() <= WHOLE_MAX {
+    if value.fract() == 0.0 && value.abs() <= INTEGRAL_MAX {
         // Redis keeps the sign of -0 here.
         return if value == 0.0 && value.is_sign_negative() { "-0".to_owned() } else { (value as i64).to_string() };
     }
@@ -55,7 +55,7 @@ pub fn double_text(value: f64) -> String {
         if value > 0.0 { "inf" } else { "-inf" }.to_owned()
     } else {
         let scientific = format!("{value:e}");
-        match is_written_plainly(&scientific) {
+        match uses_fixed_notation(&scientific) {
             true => format!("{value}"),
             false if scientific.contains("e-") => scientific,
             false => scientific.replace('e', "e+"),
@@ -65,7 +65,7 @@ pub fn double_text(value: f64) -> String {
 
 /// Whether Redis writes this number without an exponent: it has at most seven trailing zeros or six
 /// digits after the point, or its magnitude is near 1.
-fn is_written_plainly(scientific: &str) -> bool {
+fn uses_fixed_notation(scientific: &str) -> bool {
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((scientific, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
     let digits = mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
@@ -76,11 +76,11 @@ fn is_written_plainly(scientific: &str) -> bool {
 /// Appends reply elements to a buffer.
 pub struct Reply<'a> {
     out: &'a mut Vec<u8>,
-    form: Form,
+    form: ReplyFormat,
 }
 
 impl<'a> Reply<'a> {
-    pub fn new(out: &'a mut Vec<u8>, form: impl Into<Form>) -> Reply<'a> {
+    pub fn new(out: &'a mut Vec<u8>, form: impl Into<ReplyFormat>) -> Reply<'a> {
         Reply { out, form: form.into() }
     }
 
@@ -88,7 +88,7 @@ impl<'a> Reply<'a> {
         self.form.protocol
     }
 
-    pub fn form(&self) -> Form {
+    pub fn form(&self) -> ReplyFormat {
         self.form
     }
 
@@ -125,15 +125,15 @@ impl<'a> Reply<'a> {
         self.out.reserve(bytes.len() + 24);
         self.header(b'$', bytes.len() as i64);
         self.out.extend_from_slice(bytes);
-        self.end();
+        self.terminate();
     }
 
     pub fn null(&mut self) {
-        self.none(b"$-1\r\n");
+        self.write_null(b"$-1\r\n");
     }
 
     pub fn null_array(&mut self) {
-        self.none(b"*-1\r\n");
+        self.write_null(b"*-1\r\n");
     }
 
     /// Starts an array of `len` elements.
@@ -194,7 +194,7 @@ impl<'a> Reply<'a> {
                 self.out.extend_from_slice(format.as_bytes());
                 self.out.push(b':');
                 self.out.extend_from_slice(text);
-                self.end();
+                self.terminate();
             }
         }
     }
@@ -204,39 +204,39 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(bytes);
     }
 
-    fn none(&mut self, resp2: &[u8]) {
+    fn write_null(&mut self, resp2: &[u8]) {
         match self.form {
-            Form { is_direct: true, .. } => self.out.push(b'_'),
-            Form { protocol: Protocol::Resp2, .. } => self.out.extend_from_slice(resp2),
-            Form { protocol: Protocol::Resp3, .. } => self.out.extend_from_slice(b"_\r\n"),
+            ReplyFormat { is_direct: true, .. } => self.out.push(b'_'),
+            ReplyFormat { protocol: Protocol::Resp2, .. } => self.out.extend_from_slice(resp2),
+            ReplyFormat { protocol: Protocol::Resp3, .. } => self.out.extend_from_slice(b"_\r\n"),
         }
     }
 
-    fn line(&mut self, mark: u8, text: &[u8]) {
+    fn line(&mut self, type_byte: u8, text: &[u8]) {
         if self.form.is_direct {
-            self.header(mark, text.len() as i64);
+            self.header(type_byte, text.len() as i64);
         } else {
-            self.out.push(mark);
+            self.out.push(type_byte);
         }
         self.out.extend_from_slice(text);
-        self.end();
+        self.terminate();
     }
 
     #[inline]
-    fn header(&mut self, mark: u8, n: i64) {
+    fn header(&mut self, type_byte: u8, n: i64) {
         let digit = |n: i64| b'0' + (n % 10) as u8;
         match n {
-            _ if self.form.is_direct => self.long_header(mark, n),
-            0..10 => self.out.extend_from_slice(&[mark, digit(n), b'\r', b'\n']),
-            10..100 => self.out.extend_from_slice(&[mark, digit(n / 10), digit(n), b'\r', b'\n']),
-            100..1000 => self.out.extend_from_slice(&[mark, digit(n / 100), digit(n / 10), digit(n), b'\r', b'\n']),
-            _ => self.long_header(mark, n),
+            _ if self.form.is_direct => self.long_header(type_byte, n),
+            0..10 => self.out.extend_from_slice(&[type_byte, digit(n), b'\r', b'\n']),
+            10..100 => self.out.extend_from_slice(&[type_byte, digit(n / 10), digit(n), b'\r', b'\n']),
+            100..1000 => self.out.extend_from_slice(&[type_byte, digit(n / 100), digit(n / 10), digit(n), b'\r', b'\n']),
+            _ => self.long_header(type_byte, n),
         }
     }
 
     #[inline(never)]
-    fn long_header(&mut self, mark: u8, n: i64) {
-        self.out.push(mark);
+    fn long_header(&mut self, type_byte: u8, n: i64) {
+        self.out.push(type_byte);
         if self.form.is_direct {
             return self.out.extend_from_slice(&n.to_le_bytes());
         }
@@ -245,7 +245,7 @@ impl<'a> Reply<'a> {
     }
 
     /// Terminates an element.
-    fn end(&mut self) {
+    fn terminate(&mut self) {
         if !self.form.is_direct {
             self.out.extend_from_slice(b"\r\n");
         }

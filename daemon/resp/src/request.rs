@@ -4,33 +4,33 @@
 //! and a declared length reserves nothing. A value too large to store is discarded as it arrives.
 //! A request's arguments are slices of the input buffer. Only inline arguments are copied.
 
-use super::ahead::look_ahead;
+use super::lookahead::look_ahead;
 use super::inline;
-use super::number::{parse_i64, usual_header};
+use super::number::{parse_i64, parse_header_fast};
 
 /// Maximum length of a line: an inline command, or the header of an array or a bulk string.
 const LINE_LEN_MAX: usize = 64 << 10;
 /// Maximum number of arguments, as in Redis. In practice the request's size limits them.
 const ARGS_MAX: i64 = i32::MAX as i64;
 /// Requests with more arguments are parsed incrementally.
-const ARGS_AT_ONCE: usize = 256;
+const FAST_PATH_ARGS_MAX: usize = 256;
 /// Redis's limits per request before authentication.
 const UNAUTHENTICATED_ARGS_MAX: i64 = 10;
 const UNAUTHENTICATED_BULK_LEN_MAX: i64 = 16 << 10;
 /// The line limit before authentication. It fits any header and an inline AUTH.
 const UNAUTHENTICATED_LINE_LEN_MAX: usize = 16 << 10;
 /// Minimum and maximum free space offered to the next receive.
-const ROOM_MIN: usize = 1 << 10;
-const ROOM_MAX: usize = 64 << 10;
+const RECEIVE_SPACE_MIN: usize = 1 << 10;
+const RECEIVE_SPACE_MAX: usize = 64 << 10;
 /// Maximum buffer capacity that an idle decoder retains.
 const IDLE_CAPACITY_MAX: usize = 64 << 10;
 /// A buffer of at least this size grows in few steps, and is freed as soon as its request has been
 /// dispatched.
-const LARGE: usize = 1 << 20;
+const LARGE_BUFFER_LEN: usize = 1 << 20;
 /// A large buffer grows by at most this factor. Reserved memory costs only address space until it
 /// is written.
 const LARGE_GROWTH: usize = 8;
-const SPANS_KEPT_MAX: usize = 1 << 10;
+const IDLE_SPANS_MAX: usize = 1 << 10;
 
 /// Limits on what a peer may send. A value over `stored_bulk_len` is skipped and rejected with an
 /// error reply. One over `bulk_len` is a protocol error, which closes the connection.
@@ -38,9 +38,9 @@ const SPANS_KEPT_MAX: usize = 1 << 10;
 pub struct Limits {
     pub authenticated: bool,
     pub bulk_len: i64,
-    pub kept_bulk_len: usize,
+    pub stored_bulk_len: usize,
     /// Maximum total size of one request's arguments.
-    pub kept_request_len: usize,
+    pub stored_request_len: usize,
 }
 
 /// An error after which the stream cannot be parsed. The messages are Redis's.
@@ -86,7 +86,7 @@ impl ProtocolError {
 
 /// A well-formed request that exceeded a size limit. All of its bytes have been skipped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refusal {
+pub enum Oversized {
     Bulk { len: u64, max: u64 },
     Request { max: u64 },
 }
@@ -99,7 +99,7 @@ struct Span {
 
 impl Span {
     #[inline(always)]
-    fn of(self, bytes: &[u8]) -> Option<&[u8]> {
+    fn slice(self, bytes: &[u8]) -> Option<&[u8]> {
         bytes.get(self.start as usize..self.start as usize + self.len as usize)
     }
 }
@@ -134,7 +134,7 @@ impl<'a> Request<'a> {
     /// Returns argument `i`, or `None` past the end.
     #[inline]
     pub fn get(&self, i: usize) -> Option<&'a [u8]> {
-        self.spans.get(i)?.of(self.bytes)
+        self.spans.get(i)?.slice(self.bytes)
     }
 
     /// Iterates over the arguments in pairs, ignoring an odd last one.
@@ -145,7 +145,7 @@ impl<'a> Request<'a> {
             .as_chunks()
             .0
             .iter()
-            .map(move |pair: &[Span; 2]| (pair[0].of(bytes).unwrap_or_default(), pair[1].of(bytes).unwrap_or_default()))
+            .map(move |pair: &[Span; 2]| (pair[0].slice(bytes).unwrap_or_default(), pair[1].slice(bytes).unwrap_or_default()))
     }
 
     /// Returns argument `i`, or an empty slice past the end. Handlers run after the arity check.
@@ -171,31 +171,31 @@ impl<'a> Request<'a> {
 
 /// A request that owns its bytes, for later execution.
 #[derive(Debug)]
-pub struct KeptRequest {
+pub struct OwnedRequest {
     bytes: Vec<u8>,
     spans: Vec<Span>,
 }
 
-impl KeptRequest {
-    pub fn new(request: Request<'_>) -> KeptRequest {
+impl OwnedRequest {
+    pub fn new(request: Request<'_>) -> OwnedRequest {
         // Copy one range, including the few framing bytes between the arguments.
         let start = request.spans.first().map_or(0, |first| first.start);
         let bytes = request.bytes.get(start as usize..start as usize + request.extent()).unwrap_or_default();
-        KeptRequest {
+        OwnedRequest {
             bytes: bytes.to_vec(),
             spans: request.spans.iter().map(|span| Span { start: span.start - start, len: span.len }).collect(),
         }
     }
 
     /// Builds a request from arguments that did not come from a client.
-    pub fn of(words: &[Vec<u8>]) -> KeptRequest {
-        let mut kept = KeptRequest { bytes: words.concat(), spans: Vec::with_capacity(words.len()) };
+    pub fn from_args(args: &[Vec<u8>]) -> OwnedRequest {
+        let mut owned = OwnedRequest { bytes: args.concat(), spans: Vec::with_capacity(args.len()) };
         let mut start = 0;
-        for word in words {
-            kept.spans.push(Span { start, len: word.len() as u32 });
-            start += word.len() as u32;
+        for arg in args {
+            owned.spans.push(Span { start, len: arg.len() as u32 });
+            start += arg.len() as u32;
         }
-        kept
+        owned
     }
 
     pub fn request(&self) -> Request<'_> {
@@ -204,7 +204,7 @@ impl KeptRequest {
 
     /// Returns the memory used, in bytes.
     pub fn size(&self) -> usize {
-        self.bytes.len() + self.spans.len() * size_of::<Span>() + size_of::<KeptRequest>()
+        self.bytes.len() + self.spans.len() * size_of::<Span>() + size_of::<OwnedRequest>()
     }
 }
 
@@ -216,15 +216,15 @@ impl std::fmt::Debug for Request<'_> {
 
 /// The result of decoding the bytes received so far.
 #[derive(Debug)]
-pub enum Next<'a> {
+pub enum Decoded<'a> {
     /// More bytes are needed.
     Incomplete,
     Request(Request<'a>),
-    Refused(Refusal),
+    Rejected(Oversized),
 }
 
 #[derive(Clone, Copy, Debug)]
-enum State {
+enum DecoderState {
     /// Between requests.
     Start,
     /// Before the next bulk header of an array with `left` elements remaining.
@@ -240,7 +240,7 @@ enum State {
     /// including CR LF.
     SkipData {
         left: u32,
-        todo: u64,
+        bytes_left: u64,
     },
     SkipHeader {
         left: u32,
@@ -256,14 +256,14 @@ pub struct Decoder {
     /// Offset of the current request in `buf`. Its spans are relative to this.
     start: usize,
     /// Everything before this offset has been parsed.
-    at: usize,
+    cursor: usize,
     /// Everything before this offset has been searched for a line end.
     searched: usize,
-    state: State,
+    state: DecoderState,
     spans: Vec<Span>,
     /// Unquoted arguments of an inline command.
     inline: Vec<u8>,
-    refusal: Option<Refusal>,
+    oversized: Option<Oversized>,
     /// Size of the last receive, which decides the space offered to the next.
     received: usize,
 }
@@ -274,12 +274,12 @@ impl Default for Decoder {
     }
 }
 
-enum Step {
-    Again,
+enum StepResult {
+    Continue,
     Incomplete,
     Array,
     Inline,
-    Refused(Refusal),
+    Rejected(Oversized),
 }
 
 impl Decoder {
@@ -287,12 +287,12 @@ impl Decoder {
         Decoder {
             buf: Vec::new(),
             start: 0,
-            at: 0,
+            cursor: 0,
             searched: 0,
-            state: State::Start,
+            state: DecoderState::Start,
             spans: Vec::new(),
             inline: Vec::new(),
-            refusal: None,
+            oversized: None,
             received: 0,
         }
     }
@@ -305,30 +305,30 @@ impl Decoder {
 
     /// Takes the buffer, with free space for a receive after its contents. Return it with
     /// [`Decoder::return_buffer`].
-    pub fn lend(&mut self) -> Vec<u8> {
+    pub fn take_buffer(&mut self) -> Vec<u8> {
         self.compact();
-        let room = self.received.next_power_of_two().saturating_mul(2).clamp(ROOM_MIN, ROOM_MAX);
-        if self.buf.is_empty() && self.buf.capacity() > room.max(IDLE_CAPACITY_MAX) {
+        let space = self.received.next_power_of_two().saturating_mul(2).clamp(RECEIVE_SPACE_MIN, RECEIVE_SPACE_MAX);
+        if self.buf.is_empty() && self.buf.capacity() > space.max(IDLE_CAPACITY_MAX) {
             self.buf = Vec::new();
         }
-        if self.buf.is_empty() && self.buf.capacity() > room.saturating_mul(4) {
-            self.buf = Vec::with_capacity(room);
+        if self.buf.is_empty() && self.buf.capacity() > space.saturating_mul(4) {
+            self.buf = Vec::with_capacity(space);
         }
-        if self.buf.capacity() - self.buf.len() < room {
-            self.buf.reserve_exact(self.growth(room));
+        if self.buf.capacity() - self.buf.len() < space {
+            self.buf.reserve_exact(self.growth(space));
         }
         std::mem::take(&mut self.buf)
     }
 
     /// Takes the buffer back after `received` bytes were appended to it.
-    pub fn restore(&mut self, buf: Vec<u8>, received: usize) {
+    pub fn return_buffer(&mut self, buf: Vec<u8>, received: usize) {
         self.buf = buf;
         self.received = received;
     }
 
     /// Returns the number of buffered bytes that have not been parsed.
     pub fn buffered(&self) -> usize {
-        self.buf.len() - self.at
+        self.buf.len() - self.cursor
     }
 
     /// Returns the allocated memory, in bytes.
@@ -337,46 +337,46 @@ impl Decoder {
     }
 
     /// Collects the likely keys of buffered requests. See [`look_ahead`].
-    pub fn ahead<'a>(&'a self, found: &mut [&'a [u8]]) -> usize {
+    pub fn peek_keys<'a>(&'a self, keys: &mut [&'a [u8]]) -> usize {
         match self.state {
-            State::Start => look_ahead(self.buf.get(self.at..).unwrap_or_default(), found),
+            DecoderState::Start => look_ahead(self.buf.get(self.cursor..).unwrap_or_default(), keys),
             _ => 0,
         }
     }
 
     /// Whether part of a request has arrived.
-    pub fn is_midway(&self) -> bool {
-        !matches!(self.state, State::Start) || self.at < self.buf.len()
+    pub fn has_partial_request(&self) -> bool {
+        !matches!(self.state, DecoderState::Start) || self.cursor < self.buf.len()
     }
 
     /// Returns how much to grow a full buffer, at least `space`. Growth follows the bytes received,
     /// so announcing a long value reserves no memory. Each step copies the buffer, so a large
     /// request grows in few steps, and the last copies only a small part of it.
-    fn growth(&self, room: usize) -> usize {
-        let held = self.buf.len();
-        let (missing, to_come) = match self.state {
-            State::BulkData { left, len } => ((self.at + len as usize + 2).saturating_sub(held), left as usize - 1),
-            State::BulkHeader { left } => (0, left as usize),
-            _ => return room,
+    fn growth(&self, space: usize) -> usize {
+        let filled = self.buf.len();
+        let (missing, elements_left) = match self.state {
+            DecoderState::BulkData { left, len } => ((self.cursor + len as usize + 2).saturating_sub(filled), left as usize - 1),
+            DecoderState::BulkHeader { left } => (0, left as usize),
+            _ => return space,
         };
-        if held < LARGE {
-            return room.max(held.min(missing));
+        if filled < LARGE_BUFFER_LEN {
+            return space.max(filled.min(missing));
         }
         // Expect the remaining elements to be as long as those so far, or slightly longer.
-        let expected = (self.at / self.spans.len().max(1)).saturating_mul(to_come);
-        let margin = if to_come > 0 { held / 8 } else { 0 };
-        let mut size = (held + missing + margin + 2 * ROOM_MAX).saturating_add(expected).saturating_add(expected / 8);
-        while size > LARGE_GROWTH * held {
+        let expected = (self.cursor / self.spans.len().max(1)).saturating_mul(elements_left);
+        let margin = if elements_left > 0 { filled / 8 } else { 0 };
+        let mut size = (filled + missing + margin + 2 * RECEIVE_SPACE_MAX).saturating_add(expected).saturating_add(expected / 8);
+        while size > LARGE_GROWTH * filled {
             size /= LARGE_GROWTH / 2;
         }
-        size - held
+        size - filled
     }
 
     /// Frees the buffer of a large request that has been handled, so that it is not held while the reply is awaited.
     pub fn free_large_request(&mut self) {
-        if self.at - self.start >= LARGE && matches!(self.state, State::Start) {
-            self.buf = self.buf.split_off(self.at);
-            (self.start, self.at, self.searched) = (0, 0, 0);
+        if self.cursor - self.start >= LARGE_BUFFER_LEN && matches!(self.state, DecoderState::Start) {
+            self.buf = self.buf.split_off(self.cursor);
+            (self.start, self.cursor, self.searched) = (0, 0, 0);
             self.release();
         }
     }
@@ -388,83 +388,83 @@ impl Decoder {
             return;
         }
         self.buf.drain(..self.start);
-        self.at -= self.start;
+        self.cursor -= self.start;
         self.searched = self.searched.saturating_sub(self.start);
         self.start = 0;
     }
 
     /// Releases the request that was returned last.
     fn release(&mut self) {
-        if !matches!(self.state, State::Start) {
+        if !matches!(self.state, DecoderState::Start) {
             return;
         }
-        self.start = self.at;
+        self.start = self.cursor;
         self.spans.clear();
         self.inline.clear();
-        if self.spans.capacity() > SPANS_KEPT_MAX {
+        if self.spans.capacity() > IDLE_SPANS_MAX {
             self.spans = Vec::new();
         }
-        if self.inline.capacity() > ROOM_MIN {
+        if self.inline.capacity() > RECEIVE_SPACE_MIN {
             self.inline = Vec::new();
         }
     }
 
     /// Returns the next request, if it is complete. After an error, every call returns that error.
     #[inline(always)]
-    pub fn next(&mut self, limits: &Limits) -> Result<Next<'_>, ProtocolError> {
-        if let State::Start = self.state
-            && self.spans.capacity() <= SPANS_KEPT_MAX
+    pub fn next(&mut self, limits: &Limits) -> Result<Decoded<'_>, ProtocolError> {
+        if let DecoderState::Start = self.state
+            && self.spans.capacity() <= IDLE_SPANS_MAX
             && self.inline.is_empty()
         {
-            self.start = self.at;
+            self.start = self.cursor;
             self.spans.clear();
-            if self.at == self.buf.len() {
-                return Ok(Next::Incomplete);
+            if self.cursor == self.buf.len() {
+                return Ok(Decoded::Incomplete);
             }
-            if self.step_whole(limits) {
-                return Ok(Next::Request(self.array()));
+            if self.try_fast_path(limits) {
+                return Ok(Decoded::Request(self.array()));
             }
         }
-        self.next_by_steps(limits)
+        self.next_incremental(limits)
     }
 
     #[inline(always)]
     fn array(&self) -> Request<'_> {
-        Request { bytes: self.buf.get(self.start..self.at).unwrap_or_default(), spans: &self.spans }
+        Request { bytes: self.buf.get(self.start..self.cursor).unwrap_or_default(), spans: &self.spans }
     }
 
     #[inline(never)]
-    fn next_by_steps(&mut self, limits: &Limits) -> Result<Next<'_>, ProtocolError> {
+    fn next_incremental(&mut self, limits: &Limits) -> Result<Decoded<'_>, ProtocolError> {
         self.release();
         loop {
             let step = match self.state {
-                State::Start => self.step_start(limits),
-                State::BulkHeader { left } => self.step_bulk_header(left, limits),
-                State::BulkData { left, len } => self.step_bulk_data(left, len),
-                State::SkipHeader { left } => self.step_skip_header(left, limits),
-                State::SkipData { left, todo } => Ok(self.step_skip_data(left, todo)),
-                State::Failed(error) => return Err(error),
+                DecoderState::Start => self.step_start(limits),
+                DecoderState::BulkHeader { left } => self.step_bulk_header(left, limits),
+                DecoderState::BulkData { left, len } => self.step_bulk_data(left, len),
+                DecoderState::SkipHeader { left } => self.step_skip_header(left, limits),
+                DecoderState::SkipData { left, bytes_left } => Ok(self.step_skip_data(left, bytes_left)),
+                DecoderState::Failed(error) => return Err(error),
             };
             match step {
-                Ok(Step::Again) => {}
-                Ok(Step::Incomplete) => return Ok(Next::Incomplete),
-                Ok(Step::Refused(refusal)) => return Ok(Next::Refused(refusal)),
-                Ok(Step::Array) => return Ok(Next::Request(self.array())),
-                Ok(Step::Inline) => return Ok(Next::Request(Request { bytes: &self.inline, spans: &self.spans })),
+                Ok(StepResult::Continue) => {}
+                Ok(StepResult::Incomplete) => return Ok(Decoded::Incomplete),
+                Ok(StepResult::Rejected(oversized)) => return Ok(Decoded::Rejected(oversized)),
+                Ok(StepResult::Array) => return Ok(Decoded::Request(self.array())),
+                Ok(StepResult::Inline) => return Ok(Decoded::Request(Request { bytes: &self.inline, spans: &self.spans })),
                 Err(error) => {
-                    self.state = State::Failed(error);
+                    self.state = DecoderState::Failed(error);
                     self.buf = Vec::new();
                     self.spans = Vec::new();
-                    (self.start, self.at, self.searched) = (0, 0, 0);
+                    (self.start, self.cursor, self.searched) = (0, 0, 0);
                     return Err(error);
                 }
             }
         }
     }
 
-    fn step_start(&mut self, limits: &Limits) -> Result<Step, ProtocolError> {
-        match self.buf.get(self.at).copied() {
-            None => Ok(Step::Incomplete),
+    fn step_start(&mut self, limits: &Limits) -> Result<StepResult, ProtocolError> {
+        match self.buf.get(self.cursor).copied() {
+            None => Ok(StepResult::Incomplete),
             Some(b'*') => self.step_count(limits),
             Some(_) => self.step_inline(limits),
         }
@@ -473,30 +473,30 @@ impl Decoder {
     /// The fast path: parses a complete request in the usual form at once. Otherwise returns false
     /// and consumes nothing.
     #[inline(always)]
-    fn step_whole(&mut self, limits: &Limits) -> bool {
-        let here = self.buf.get(self.at..).unwrap_or_default();
-        let len_max = (limits.bulk_len as usize).min(limits.kept_bulk_len);
+    fn try_fast_path(&mut self, limits: &Limits) -> bool {
+        let unparsed = self.buf.get(self.cursor..).unwrap_or_default();
+        let len_max = (limits.bulk_len as usize).min(limits.stored_bulk_len);
         let spans = &mut self.spans;
         let mut take = || {
-            let (count, mut rest) = usual_header(here, b'*').filter(|(count, _)| (1..=ARGS_AT_ONCE).contains(count))?;
+            let (count, mut rest) = parse_header_fast(unparsed, b'*').filter(|(count, _)| (1..=FAST_PATH_ARGS_MAX).contains(count))?;
             for _ in 0..count {
-                let (len, value) = usual_header(rest, b'$').filter(|(len, _)| *len <= len_max)?;
-                spans.push(Span { start: (here.len() - value.len()) as u32, len: len as u32 });
+                let (len, value) = parse_header_fast(rest, b'$').filter(|(len, _)| *len <= len_max)?;
+                spans.push(Span { start: (unparsed.len() - value.len()) as u32, len: len as u32 });
                 rest = value.get(len..)?.strip_prefix(b"\r\n")?;
             }
-            Some(here.len() - rest.len()).filter(|len| *len <= limits.kept_request_len)
+            Some(unparsed.len() - rest.len()).filter(|len| *len <= limits.stored_request_len)
         };
         let len = if limits.authenticated { take() } else { None };
         match len {
-            Some(len) => self.pass(len),
+            Some(len) => self.advance(len),
             None => self.spans.clear(),
         }
         len.is_some()
     }
 
-    fn step_count(&mut self, limits: &Limits) -> Result<Step, ProtocolError> {
+    fn step_count(&mut self, limits: &Limits) -> Result<StepResult, ProtocolError> {
         let Some(line) = self.header(limits, ProtocolError::CountLineTooBig, ProtocolError::InvalidCount)? else {
-            return Ok(Step::Incomplete);
+            return Ok(StepResult::Incomplete);
         };
         let count = parse_i64(line.get(1..).unwrap_or_default()).ok_or(ProtocolError::InvalidCount)?;
         let line_len = line.len();
@@ -506,29 +506,29 @@ impl Decoder {
         if count > UNAUTHENTICATED_ARGS_MAX && !limits.authenticated {
             return Err(ProtocolError::UnauthenticatedCount);
         }
-        self.pass(line_len + 2);
+        self.advance(line_len + 2);
         if count <= 0 {
             // Redis ignores an empty or null array.
-            self.start = self.at;
-            return Ok(Step::Again);
+            self.start = self.cursor;
+            return Ok(StepResult::Continue);
         }
-        self.state = State::BulkHeader { left: count as u32 };
-        Ok(Step::Again)
+        self.state = DecoderState::BulkHeader { left: count as u32 };
+        Ok(StepResult::Continue)
     }
 
-    fn step_bulk_header(&mut self, left: u32, limits: &Limits) -> Result<Step, ProtocolError> {
-        let Some(len) = self.bulk_len(limits)? else { return Ok(Step::Incomplete) };
-        let kept = self.at - self.start;
-        if len > limits.kept_bulk_len as u64 {
-            self.refuse(Refusal::Bulk { len, max: limits.kept_bulk_len as u64 });
-        } else if kept as u64 + len > limits.kept_request_len as u64 {
-            self.refuse(Refusal::Request { max: limits.kept_request_len as u64 });
+    fn step_bulk_header(&mut self, left: u32, limits: &Limits) -> Result<StepResult, ProtocolError> {
+        let Some(len) = self.bulk_len(limits)? else { return Ok(StepResult::Incomplete) };
+        let request_len = self.cursor - self.start;
+        if len > limits.stored_bulk_len as u64 {
+            self.reject(Oversized::Bulk { len, max: limits.stored_bulk_len as u64 });
+        } else if request_len as u64 + len > limits.stored_request_len as u64 {
+            self.reject(Oversized::Request { max: limits.stored_request_len as u64 });
         }
-        self.state = match self.refusal {
-            Some(_) => State::SkipData { left, todo: len + 2 },
-            None => State::BulkData { left, len: len as u32 },
+        self.state = match self.oversized {
+            Some(_) => DecoderState::SkipData { left, bytes_left: len + 2 },
+            None => DecoderState::BulkData { left, len: len as u32 },
         };
-        Ok(Step::Again)
+        Ok(StepResult::Continue)
     }
 
     /// Parses and consumes `$<len>\r\n`.
@@ -546,7 +546,7 @@ impl Decoder {
                     return Err(ProtocolError::UnauthenticatedBulkLen);
                 }
                 let line_len = line.len();
-                self.pass(line_len + 2);
+                self.advance(line_len + 2);
                 Ok(Some(len as u64))
             }
             [got, ..] => Err(ProtocolError::ExpectedBulk { got: *got }),
@@ -554,90 +554,90 @@ impl Decoder {
         }
     }
 
-    fn step_bulk_data(&mut self, left: u32, len: u32) -> Result<Step, ProtocolError> {
-        let end = self.at + len as usize;
+    fn step_bulk_data(&mut self, left: u32, len: u32) -> Result<StepResult, ProtocolError> {
+        let end = self.cursor + len as usize;
         match self.buf.get(end..end + 2) {
-            None => return Ok(Step::Incomplete),
+            None => return Ok(StepResult::Incomplete),
             Some(b"\r\n") => {}
             // Redis skips these two bytes unchecked. The peer's length is wrong, so the rest would
             // be misparsed.
             Some(_) => return Err(ProtocolError::InvalidBulkLen),
         }
-        let start = (self.at - self.start) as u32;
+        let start = (self.cursor - self.start) as u32;
         self.spans.push(Span { start, len });
-        self.pass(len as usize + 2);
+        self.advance(len as usize + 2);
         Ok(self.after_element(left))
     }
 
-    fn step_skip_header(&mut self, left: u32, limits: &Limits) -> Result<Step, ProtocolError> {
-        let Some(len) = self.bulk_len(limits)? else { return Ok(Step::Incomplete) };
-        self.state = State::SkipData { left, todo: len + 2 };
-        Ok(Step::Again)
+    fn step_skip_header(&mut self, left: u32, limits: &Limits) -> Result<StepResult, ProtocolError> {
+        let Some(len) = self.bulk_len(limits)? else { return Ok(StepResult::Incomplete) };
+        self.state = DecoderState::SkipData { left, bytes_left: len + 2 };
+        Ok(StepResult::Continue)
     }
 
-    fn step_skip_data(&mut self, left: u32, todo: u64) -> Step {
-        let here = (self.buf.len() - self.at) as u64;
-        let passed = here.min(todo);
-        self.pass(passed as usize);
-        self.start = self.at;
-        if passed < todo {
-            self.state = State::SkipData { left, todo: todo - passed };
+    fn step_skip_data(&mut self, left: u32, bytes_left: u64) -> StepResult {
+        let available = (self.buf.len() - self.cursor) as u64;
+        let skipped = available.min(bytes_left);
+        self.advance(skipped as usize);
+        self.start = self.cursor;
+        if skipped < bytes_left {
+            self.state = DecoderState::SkipData { left, bytes_left: bytes_left - skipped };
             self.buf.clear();
-            (self.start, self.at, self.searched) = (0, 0, 0);
-            return Step::Incomplete;
+            (self.start, self.cursor, self.searched) = (0, 0, 0);
+            return StepResult::Incomplete;
         }
         self.after_element(left)
     }
 
-    fn after_element(&mut self, left: u32) -> Step {
+    fn after_element(&mut self, left: u32) -> StepResult {
         let left = left - 1;
-        match (self.refusal, left) {
+        match (self.oversized, left) {
             (None, 0) => {
-                self.state = State::Start;
-                Step::Array
+                self.state = DecoderState::Start;
+                StepResult::Array
             }
-            (Some(refusal), 0) => {
-                self.state = State::Start;
-                self.refusal = None;
-                Step::Refused(refusal)
+            (Some(oversized), 0) => {
+                self.state = DecoderState::Start;
+                self.oversized = None;
+                StepResult::Rejected(oversized)
             }
             (None, _) => {
-                self.state = State::BulkHeader { left };
-                Step::Again
+                self.state = DecoderState::BulkHeader { left };
+                StepResult::Continue
             }
             (Some(_), _) => {
-                self.state = State::SkipHeader { left };
-                Step::Again
+                self.state = DecoderState::SkipHeader { left };
+                StepResult::Continue
             }
         }
     }
 
     /// Discards the buffered part of this request. The rest is skipped as it arrives.
-    fn refuse(&mut self, refusal: Refusal) {
-        self.refusal = Some(refusal);
+    fn reject(&mut self, oversized: Oversized) {
+        self.oversized = Some(oversized);
         self.spans = Vec::new();
-        self.buf = self.buf.split_off(self.at);
-        (self.start, self.at, self.searched) = (0, 0, 0);
+        self.buf = self.buf.split_off(self.cursor);
+        (self.start, self.cursor, self.searched) = (0, 0, 0);
     }
 
-    fn step_inline(&mut self, limits: &Limits) -> Result<Step, ProtocolError> {
+    fn step_inline(&mut self, limits: &Limits) -> Result<StepResult, ProtocolError> {
         let max = if limits.authenticated { LINE_LEN_MAX } else { UNAUTHENTICATED_LINE_LEN_MAX };
         let Some(len) = self.find(b'\n', max).map_err(|TooLong| ProtocolError::InlineTooBig)? else {
-            return Ok(Step::Incomplete);
+            return Ok(StepResult::Incomplete);
         };
-        let line = self.buf.get(self.at..self.at + len).unwrap_or_default();
+        let line = self.buf.get(self.cursor..self.cursor + len).unwrap_or_default();
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         let spans = &mut self.spans;
         inline::split(line, &mut self.inline, |start, end| {
             spans.push(Span { start: start as u32, len: (end - start) as u32 });
         })
         .map_err(|inline::Unbalanced| ProtocolError::UnbalancedQuotes)?;
-        self.pass(len + 1);
+        self.advance(len + 1);
         if self.spans.is_empty() {
-            self.start = self.at;
-            return Ok(Step::Again);
+            self.start = self.cursor;
+            return Ok(StepResult::Continue);
         }
-        Ok(Step::Inline)
+        Ok(StepResult::Inline)
     }
 
     /// Returns the current header line without its CR LF, once it is complete.
@@ -649,9 +649,9 @@ impl Decoder {
     ) -> Result<Option<&[u8]>, ProtocolError> {
         let max = if limits.authenticated { LINE_LEN_MAX } else { UNAUTHENTICATED_LINE_LEN_MAX };
         let Some(len) = self.find(b'\r', max).map_err(|TooLong| too_long)? else { return Ok(None) };
-        match self.buf.get(self.at + len + 1) {
+        match self.buf.get(self.cursor + len + 1) {
             None => Ok(None),
-            Some(b'\n') => Ok(self.buf.get(self.at..self.at + len)),
+            Some(b'\n') => Ok(self.buf.get(self.cursor..self.cursor + len)),
             // Redis skips this byte unchecked. Any other byte means that the peer's framing is
             // wrong.
             Some(_) => Err(bad_end),
@@ -660,16 +660,16 @@ impl Decoder {
 
     /// Returns the distance to the next `byte`, if it has arrived. Each byte is searched once.
     fn find(&mut self, byte: u8, max: usize) -> Result<Option<usize>, TooLong> {
-        let from = self.searched.max(self.at);
-        let until = self.buf.len().min(self.at + max + 1);
+        let from = self.searched.max(self.cursor);
+        let until = self.buf.len().min(self.cursor + max + 1);
         let window = self.buf.get(from..until).unwrap_or_default();
         match memchr::memchr(byte, window) {
-            Some(found) => {
+            Some(offset) => {
                 // The same line is searched again if only its LF is missing.
-                self.searched = from + found;
-                Ok(Some(from + found - self.at))
+                self.searched = from + offset;
+                Ok(Some(from + offset - self.cursor))
             }
-            None if self.buf.len() - self.at > max => Err(TooLong),
+            None if self.buf.len() - self.cursor > max => Err(TooLong),
             None => {
                 self.searched = until;
                 Ok(None)
@@ -677,9 +677,9 @@ impl Decoder {
         }
     }
 
-    fn pass(&mut self, bytes: usize) {
-        self.at += bytes;
-        self.searched = self.at;
+    fn advance(&mut self, bytes: usize) {
+        self.cursor += bytes;
+        self.searched = self.cursor;
     }
 }
 

@@ -2,55 +2,55 @@ use super::*;
 use proptest::prelude::*;
 
 const LIMITS: Limits =
-    Limits { authenticated: true, bulk_len: 512 << 20, kept_bulk_len: 64 << 20, kept_request_len: 128 << 20 };
-const STRANGER: Limits = Limits { authenticated: false, ..LIMITS };
+    Limits { authenticated: true, bulk_len: 512 << 20, stored_bulk_len: 64 << 20, stored_request_len: 128 << 20 };
+const UNAUTHENTICATED: Limits = Limits { authenticated: false, ..LIMITS };
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Got {
+enum Event {
     Request(Vec<Vec<u8>>),
-    Refused(Refusal),
+    Rejected(Oversized),
     Error(ProtocolError),
 }
 
 /// Feeds `bytes` in chunks of the given lengths, then the rest at once, and collects all results.
-fn decode_in_pieces(bytes: &[u8], pieces: &[usize], limits: &Limits) -> Vec<Got> {
+fn decode_in_chunks(bytes: &[u8], chunk_lens: &[usize], limits: &Limits) -> Vec<Event> {
     let mut decoder = Decoder::new();
-    let mut got = Vec::new();
+    let mut events = Vec::new();
     let mut rest = bytes;
-    let mut pieces = pieces.iter().copied();
+    let mut chunk_lens = chunk_lens.iter().copied();
     loop {
         match decoder.next(limits) {
-            Ok(Next::Request(request)) => got.push(Got::Request(request.iter().map(<[u8]>::to_vec).collect())),
-            Ok(Next::Refused(refusal)) => got.push(Got::Refused(refusal)),
+            Ok(Decoded::Request(request)) => events.push(Event::Request(request.iter().map(<[u8]>::to_vec).collect())),
+            Ok(Decoded::Rejected(oversized)) => events.push(Event::Rejected(oversized)),
             Err(error) => {
-                got.push(Got::Error(error));
+                events.push(Event::Error(error));
                 assert_eq!(decoder.next(limits).unwrap_err(), error, "an error must be permanent");
-                return got;
+                return events;
             }
-            Ok(Next::Incomplete) => {
+            Ok(Decoded::Incomplete) => {
                 if rest.is_empty() {
-                    return got;
+                    return events;
                 }
-                let len = pieces.next().unwrap_or(rest.len()).clamp(1, rest.len());
-                let (piece, tail) = rest.split_at(len);
-                let mut buf = decoder.lend();
-                buf.extend_from_slice(piece);
-                decoder.restore(buf, len);
+                let len = chunk_lens.next().unwrap_or(rest.len()).clamp(1, rest.len());
+                let (chunk, tail) = rest.split_at(len);
+                let mut buf = decoder.take_buffer();
+                buf.extend_from_slice(chunk);
+                decoder.return_buffer(buf, len);
                 rest = tail;
             }
         }
     }
 }
 
-fn decode(bytes: &[u8]) -> Vec<Got> {
-    let whole = decode_in_pieces(bytes, &[], &LIMITS);
-    let single = decode_in_pieces(bytes, &vec![1; bytes.len()], &LIMITS);
-    assert_eq!(whole, single, "decoding byte by byte must give the same result");
-    whole
+fn decode(bytes: &[u8]) -> Vec<Event> {
+    let at_once = decode_in_chunks(bytes, &[], &LIMITS);
+    let bytewise = decode_in_chunks(bytes, &vec![1; bytes.len()], &LIMITS);
+    assert_eq!(at_once, bytewise, "decoding byte by byte must give the same result");
+    at_once
 }
 
-fn request(args: &[&str]) -> Got {
-    Got::Request(args.iter().map(|arg| arg.as_bytes().to_vec()).collect())
+fn request(args: &[&str]) -> Event {
+    Event::Request(args.iter().map(|arg| arg.as_bytes().to_vec()).collect())
 }
 
 fn encode(args: &[Vec<u8>]) -> Vec<u8> {
@@ -64,7 +64,7 @@ fn encode(args: &[Vec<u8>]) -> Vec<u8> {
 }
 
 #[test]
-fn arrays_and_lines_mix() {
+fn arrays_and_inline_commands_can_be_mixed() {
     assert_eq!(
         decode(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\nPING\r\n\r\n*0\r\n*-1\r\n  set \"a b\" 'c'\n*1\r\n$0\r\n\r\n"),
         [request(&["GET", "k"]), request(&["PING"]), request(&["set", "a b", "c"]), request(&[""])]
@@ -72,7 +72,7 @@ fn arrays_and_lines_mix() {
 }
 
 #[test]
-fn errors_have_the_texts_of_redis() {
+fn error_messages_match_redis() {
     for (bytes, text) in [
         (&b"*x\r\n"[..], "ERR Protocol error: invalid multibulk length"),
         (b"*\r\n", "ERR Protocol error: invalid multibulk length"),
@@ -89,23 +89,23 @@ fn errors_have_the_texts_of_redis() {
         (b"*1\r\n$4\r\nPINGxx", "ERR Protocol error: invalid bulk length"),
         (b"set \"k\r\n", "ERR Protocol error: unbalanced quotes in request"),
     ] {
-        let got = decode(bytes);
-        let [Got::Error(error)] = got.as_slice() else { panic!("{}: {got:?}", bytes.escape_ascii()) };
+        let events = decode(bytes);
+        let [Event::Error(error)] = events.as_slice() else { panic!("{}: {events:?}", bytes.escape_ascii()) };
         assert_eq!(String::from_utf8(error.message()).unwrap(), text, "{}", bytes.escape_ascii());
     }
 }
 
 #[test]
-fn a_peer_without_a_password_may_send_little() {
+fn an_unauthenticated_peer_has_lower_limits() {
     let args: Vec<Vec<u8>> = (0..11).map(|_| b"x".to_vec()).collect();
-    assert_eq!(decode_in_pieces(&encode(&args), &[], &STRANGER), [Got::Error(ProtocolError::UnauthenticatedCount)]);
+    assert_eq!(decode_in_chunks(&encode(&args), &[], &UNAUTHENTICATED), [Event::Error(ProtocolError::UnauthenticatedCount)]);
     assert_eq!(
-        decode_in_pieces(b"*1\r\n$16385\r\n", &[], &STRANGER),
-        [Got::Error(ProtocolError::UnauthenticatedBulkLen)]
+        decode_in_chunks(b"*1\r\n$16385\r\n", &[], &UNAUTHENTICATED),
+        [Event::Error(ProtocolError::UnauthenticatedBulkLen)]
     );
-    assert_eq!(decode_in_pieces(&encode(&args[..10]), &[], &STRANGER).len(), 1);
-    assert_eq!(decode_in_pieces(&[b'x'; 20 << 10], &[], &STRANGER), [Got::Error(ProtocolError::InlineTooBig)]);
-    assert_eq!(decode_in_pieces(&[b'x'; 20 << 10], &[], &LIMITS), []);
+    assert_eq!(decode_in_chunks(&encode(&args[..10]), &[], &UNAUTHENTICATED).len(), 1);
+    assert_eq!(decode_in_chunks(&[b'x'; 20 << 10], &[], &UNAUTHENTICATED), [Event::Error(ProtocolError::InlineTooBig)]);
+    assert_eq!(decode_in_chunks(&[b'x'; 20 << 10], &[], &LIMITS), []);
 }
 
 #[test]
@@ -116,43 +116,43 @@ fn lines_are_bounded_however_they_arrive() {
         (b"*1\r\n$1", ProtocolError::BulkLineTooBig),
     ] {
         let bytes = [start, &[b'1'; 65 << 10], b"\r\n"].concat();
-        for pieces in [&[][..], &[1; 9000], &[4096; 20]] {
-            assert_eq!(decode_in_pieces(&bytes, pieces, &LIMITS), [Got::Error(error)]);
+        for chunk_lens in [&[][..], &[1; 9000], &[4096; 20]] {
+            assert_eq!(decode_in_chunks(&bytes, chunk_lens, &LIMITS), [Event::Error(error)]);
         }
     }
     let longest = [b"x".repeat(64 << 10), b"\n".to_vec()].concat();
-    assert!(matches!(decode_in_pieces(&longest, &[60_000], &LIMITS).as_slice(), [Got::Request(_)]));
+    assert!(matches!(decode_in_chunks(&longest, &[60_000], &LIMITS).as_slice(), [Event::Request(_)]));
 }
 
 #[test]
-fn a_value_too_long_to_store_is_read_past_without_being_kept() {
-    let limits = Limits { kept_bulk_len: 1000, kept_request_len: 4000, ..LIMITS };
+fn an_oversized_value_is_skipped_without_buffering() {
+    let limits = Limits { stored_bulk_len: 1000, stored_request_len: 4000, ..LIMITS };
     let mut decoder = Decoder::new();
     decoder.feed(b"*4\r\n$3\r\nSET\r\n$1\r\nk\r\n$300000\r\n");
     let mut peak = 0;
     for _ in 0..300 {
-        assert!(matches!(decoder.next(&limits), Ok(Next::Incomplete)));
-        let mut buf = decoder.lend();
+        assert!(matches!(decoder.next(&limits), Ok(Decoded::Incomplete)));
+        let mut buf = decoder.take_buffer();
         buf.extend_from_slice(&[b'v'; 1000]);
-        decoder.restore(buf, 1000);
+        decoder.return_buffer(buf, 1000);
         peak = peak.max(decoder.capacity());
     }
     decoder.feed(b"\r\n$2\r\nNX\r\n*1\r\n$4\r\nPING\r\n");
-    let Ok(Next::Refused(refusal)) = decoder.next(&limits) else { panic!("the request was not rejected") };
-    assert_eq!(refusal, Refusal::Bulk { len: 300_000, max: 1000 });
-    let Ok(Next::Request(next)) = decoder.next(&limits) else { panic!("the next request is lost") };
+    let Ok(Decoded::Rejected(oversized)) = decoder.next(&limits) else { panic!("the request was not rejected") };
+    assert_eq!(oversized, Oversized::Bulk { len: 300_000, max: 1000 });
+    let Ok(Decoded::Request(next)) = decoder.next(&limits) else { panic!("the next request is lost") };
     assert_eq!(next.arg(0), b"PING");
     assert!(peak < 16 << 10, "{peak} bytes held");
 }
 
 #[test]
-fn a_request_too_long_in_sum_is_refused() {
-    let limits = Limits { kept_bulk_len: 1000, kept_request_len: 1500, ..LIMITS };
+fn an_oversized_request_is_rejected() {
+    let limits = Limits { stored_bulk_len: 1000, stored_request_len: 1500, ..LIMITS };
     let args = vec![vec![b'a'; 900]; 4];
     let bytes = [encode(&args), encode(&args[..1])].concat();
     assert_eq!(
-        decode_in_pieces(&bytes, &[7; 40], &limits),
-        [Got::Refused(Refusal::Request { max: 1500 }), Got::Request(args[..1].to_vec())]
+        decode_in_chunks(&bytes, &[7; 40], &limits),
+        [Event::Rejected(Oversized::Request { max: 1500 }), Event::Request(args[..1].to_vec())]
     );
 }
 
@@ -160,47 +160,47 @@ fn a_request_too_long_in_sum_is_refused() {
 fn an_announced_value_reserves_nothing() {
     let mut decoder = Decoder::new();
     decoder.feed(b"*2\r\n$3\r\nGET\r\n$60000000\r\nabc");
-    assert!(matches!(decoder.next(&LIMITS), Ok(Next::Incomplete)));
-    let buf = decoder.lend();
+    assert!(matches!(decoder.next(&LIMITS), Ok(Decoded::Incomplete)));
+    let buf = decoder.take_buffer();
     assert!(buf.capacity() <= 4 << 10, "{} bytes", buf.capacity());
-    decoder.restore(buf, 0);
+    decoder.return_buffer(buf, 0);
 }
 
 #[test]
-fn memory_is_given_back_after_a_long_value() {
+fn memory_is_freed_after_a_long_value() {
     let mut decoder = Decoder::new();
     let bytes = encode(&[b"SET".to_vec(), b"k".to_vec(), vec![b'v'; 8 << 20]]);
-    for piece in bytes.chunks(64 << 10) {
-        assert!(matches!(decoder.next(&LIMITS), Ok(Next::Incomplete)));
-        let mut buf = decoder.lend();
-        buf.extend_from_slice(piece);
-        decoder.restore(buf, piece.len());
+    for chunk in bytes.chunks(64 << 10) {
+        assert!(matches!(decoder.next(&LIMITS), Ok(Decoded::Incomplete)));
+        let mut buf = decoder.take_buffer();
+        buf.extend_from_slice(chunk);
+        decoder.return_buffer(buf, chunk.len());
     }
-    assert!(matches!(decoder.next(&LIMITS), Ok(Next::Request(_))));
-    assert!(matches!(decoder.next(&LIMITS), Ok(Next::Incomplete)));
-    let buf = decoder.lend();
+    assert!(matches!(decoder.next(&LIMITS), Ok(Decoded::Request(_))));
+    assert!(matches!(decoder.next(&LIMITS), Ok(Decoded::Incomplete)));
+    let buf = decoder.take_buffer();
     assert!(buf.capacity() <= 128 << 10, "{} bytes", buf.capacity());
-    decoder.restore(buf, 0);
+    decoder.return_buffer(buf, 0);
 }
 
 #[test]
-fn long_values_arrive_without_copying_them_again_and_again() {
+fn a_long_value_causes_few_reallocations() {
     let mut decoder = Decoder::new();
     decoder.feed(b"*1\r\n$33554432\r\n");
     let mut moves = 0;
     let mut sent = 0;
-    let mut place = std::ptr::null();
+    let mut address = std::ptr::null();
     while sent < (32 << 20) + 2 {
-        assert!(matches!(decoder.next(&LIMITS), Ok(Next::Incomplete)));
-        let mut buf = decoder.lend();
-        moves += usize::from(!std::ptr::eq(buf.as_ptr(), place));
-        place = buf.as_ptr();
-        let piece = (16 << 10).min((32 << 20) + 2 - sent);
-        buf.extend((sent..sent + piece).map(|i| b"\r\n"[i % 2]));
-        sent += piece;
-        decoder.restore(buf, piece);
+        assert!(matches!(decoder.next(&LIMITS), Ok(Decoded::Incomplete)));
+        let mut buf = decoder.take_buffer();
+        moves += usize::from(!std::ptr::eq(buf.as_ptr(), address));
+        address = buf.as_ptr();
+        let chunk_len = (16 << 10).min((32 << 20) + 2 - sent);
+        buf.extend((sent..sent + chunk_len).map(|i| b"\r\n"[i % 2]));
+        sent += chunk_len;
+        decoder.return_buffer(buf, chunk_len);
     }
-    assert!(matches!(decoder.next(&LIMITS), Ok(Next::Request(_))));
+    assert!(matches!(decoder.next(&LIMITS), Ok(Decoded::Request(_))));
     assert!(moves < 40, "{moves} reallocations");
 }
 
@@ -208,8 +208,8 @@ fn long_values_arrive_without_copying_them_again_and_again() {
 fn a_million_deep_array_is_an_error_at_its_second_level() {
     let bytes = b"*1\r\n".repeat(1 << 20);
     assert_eq!(
-        decode_in_pieces(&bytes, &[65536; 64], &LIMITS),
-        [Got::Error(ProtocolError::ExpectedBulk { got: b'*' })]
+        decode_in_chunks(&bytes, &[65536; 64], &LIMITS),
+        [Event::Error(ProtocolError::ExpectedBulk { got: b'*' })]
     );
 }
 
@@ -234,48 +234,48 @@ proptest! {
     #[test]
     fn any_split_gives_the_same_requests(
         bytes in stream(),
-        pieces in proptest::collection::vec(1usize..40, 0..400),
+        chunk_lens in proptest::collection::vec(1usize..40, 0..400),
         authenticated: bool,
     ) {
-        let limits = Limits { authenticated, bulk_len: 2900, kept_bulk_len: 2000, kept_request_len: 4000 };
+        let limits = Limits { authenticated, bulk_len: 2900, stored_bulk_len: 2000, stored_request_len: 4000 };
         prop_assert_eq!(
-            decode_in_pieces(&bytes, &pieces, &limits),
-            decode_in_pieces(&bytes, &[], &limits)
+            decode_in_chunks(&bytes, &chunk_lens, &limits),
+            decode_in_chunks(&bytes, &[], &limits)
         );
     }
 
     #[test]
-    fn what_was_encoded_is_decoded(
+    fn requests_round_trip(
         requests in proptest::collection::vec(
             proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..200), 1..8), 0..8),
-        pieces in proptest::collection::vec(1usize..300, 0..60),
+        chunk_lens in proptest::collection::vec(1usize..300, 0..60),
     ) {
         let bytes: Vec<u8> = requests.iter().flat_map(|args| encode(args)).collect();
-        let expected: Vec<Got> = requests.into_iter().map(Got::Request).collect();
-        prop_assert_eq!(decode_in_pieces(&bytes, &pieces, &LIMITS), expected);
+        let expected: Vec<Event> = requests.into_iter().map(Event::Request).collect();
+        prop_assert_eq!(decode_in_chunks(&bytes, &chunk_lens, &LIMITS), expected);
     }
 
     #[test]
     fn random_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..500)) {
-        decode_in_pieces(&bytes, &[3; 200], &LIMITS);
+        decode_in_chunks(&bytes, &[3; 200], &LIMITS);
     }
 }
 
 /// Feeds a request as a socket would. Returns the bytes copied by buffer growth.
 fn copied_while_receiving(decoder: &mut Decoder, bytes: &[u8]) -> usize {
-    let limits = Limits { bulk_len: 1 << 30, kept_bulk_len: 1 << 30, kept_request_len: 1 << 30, ..LIMITS };
+    let limits = Limits { bulk_len: 1 << 30, stored_bulk_len: 1 << 30, stored_request_len: 1 << 30, ..LIMITS };
     let (mut copied, mut capacity) = (0, 0);
-    for piece in bytes.chunks(50_000) {
-        assert!(matches!(decoder.next(&limits), Ok(Next::Incomplete)));
-        let mut buf = decoder.lend();
+    for chunk in bytes.chunks(50_000) {
+        assert!(matches!(decoder.next(&limits), Ok(Decoded::Incomplete)));
+        let mut buf = decoder.take_buffer();
         assert!(buf.capacity() <= 8 * buf.len() + (256 << 10), "{} bytes for {}", buf.capacity(), buf.len());
         if std::mem::replace(&mut capacity, buf.capacity()) != buf.capacity() {
             copied += buf.len();
         }
-        buf.extend_from_slice(piece);
-        decoder.restore(buf, piece.len());
+        buf.extend_from_slice(chunk);
+        decoder.return_buffer(buf, chunk.len());
     }
-    assert!(matches!(decoder.next(&limits), Ok(Next::Request(_))));
+    assert!(matches!(decoder.next(&limits), Ok(Decoded::Request(_))));
     copied
 }
 
@@ -290,6 +290,6 @@ fn a_large_request_is_copied_little_and_freed_once_it_is_handled() {
         assert!(copied < request.len() * 3 / 4, "{copied} bytes copied for {}", request.len());
         decoder.free_large_request();
         assert!(decoder.capacity() < 64 << 10, "{} bytes", decoder.capacity());
-        assert!(matches!(decoder.next(&LIMITS), Ok(Next::Request(request)) if request.arg(0) == b"PING"));
+        assert!(matches!(decoder.next(&LIMITS), Ok(Decoded::Request(request)) if request.arg(0) == b"PING"));
     }
 }

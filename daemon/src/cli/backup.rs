@@ -14,14 +14,14 @@ use rustix::fs::Access;
 use serde_json::{Value, json};
 
 use crate::directories;
-use crate::moment::{print_moment, read_moment};
+use crate::timestamp::{format_timestamp, parse_timestamp};
 use crate::server::backups;
 
 /// A backup of a closed database retains this much of each log, which its server's watches and log
 /// archive may still need.
 const HISTORY_BYTES: u64 = 1 << 40;
 
-fn dir(name: &'static str, value: &'static str, help: &'static str) -> Arg {
+fn dir_arg(name: &'static str, value: &'static str, help: &'static str) -> Arg {
     Arg::new(name).value_name(value).required(true).value_parser(value_parser!(PathBuf)).help(help)
 }
 
@@ -32,8 +32,8 @@ fn json_flag() -> Arg {
 pub fn backup_command() -> Command {
     Command::new("backup")
         .about("Create a consistent backup of a running or closed database")
-        .arg(dir("dir", "DIR", "Database directory"))
-        .arg(dir("dest", "DEST", "Backup directory. It must be missing, empty, or hold an earlier backup of this database, which is replaced"))
+        .arg(dir_arg("dir", "DIR", "Database directory"))
+        .arg(dir_arg("dest", "DEST", "Backup directory. It must be missing, empty, or hold an earlier backup of this database, which is replaced"))
         .arg(
             Arg::new("replace")
                 .long("replace")
@@ -51,8 +51,8 @@ pub fn backup_command() -> Command {
 pub fn restore_command() -> Command {
     Command::new("restore")
         .about("Restore a database from a backup, optionally to a later point in time")
-        .arg(dir("image", "IMAGE", "Backup directory; it is not modified"))
-        .arg(dir("dir", "DIR", "Directory for the new database; must be missing or empty"))
+        .arg(dir_arg("image", "IMAGE", "Backup directory; it is not modified"))
+        .arg(dir_arg("dir", "DIR", "Directory for the new database; must be missing or empty"))
         .arg(
             Arg::new("log")
                 .long("log")
@@ -96,9 +96,9 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     let dest = std::path::absolute(&dest).map_err(|error| Failure::usage(format!("{}: {error}", dest.display())))?;
     let mut options = BackupOptions::default();
     options.replace_other = matches.get_flag("replace");
-    let report = match ask_server(&dir, &dest, options)? {
+    let report = match backup_via_server(&dir, &dest, options)? {
         Some(report) => report,
-        None => backups::as_json(&make_here(&dir, &dest, options)?),
+        None => backups::as_json(&backup_offline(&dir, &dest, options)?),
     };
     for range in report["lost_keys"].as_array().into_iter().flatten() {
         let [first, last] = ["first", "last"].map(|end| range[end].as_str().unwrap_or_default());
@@ -111,7 +111,7 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     exit::print(format_args!(
         "{}: the database as of {}, in {} tables of {} bytes; {} bytes already present, {} shared with the database, {} written\n",
         dest.display(),
-        print_moment(number("time_ms")),
+        format_timestamp(number("time_ms")),
         number("tables"),
         number("bytes"),
         number("bytes_there"),
@@ -139,9 +139,9 @@ pub fn check_directories(settings: &Settings) -> Result<(), Failure> {
 /// Checks that files can be created in `dir` or, if it is missing, in its nearest existing
 /// ancestor.
 fn check_writable(dir: &Path) -> std::io::Result<()> {
-    for above in std::path::absolute(dir)?.ancestors() {
-        match std::fs::metadata(above) {
-            Ok(found) if found.is_dir() => return Ok(rustix::fs::access(above, Access::WRITE_OK | Access::EXEC_OK)?),
+    for ancestor in std::path::absolute(dir)?.ancestors() {
+        match std::fs::metadata(ancestor) {
+            Ok(metadata) if metadata.is_dir() => return Ok(rustix::fs::access(ancestor, Access::WRITE_OK | Access::EXEC_OK)?),
             Ok(_) => return Err(ErrorKind::NotADirectory.into()),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -152,19 +152,19 @@ fn check_writable(dir: &Path) -> std::io::Result<()> {
 
 /// Requests the backup from the server that has the database open, and returns its report. `None`
 /// if there is no server.
-fn ask_server(dir: &Path, dest: &Path, options: BackupOptions) -> Result<Option<Value>, Failure> {
-    let answer = backups::ask(dir, dest, options)
+fn backup_via_server(dir: &Path, dest: &Path, options: BackupOptions) -> Result<Option<Value>, Failure> {
+    let reply = backups::request_backup(dir, dest, options)
         .map_err(|error| Failure::new(exit::DISK, format!("cannot request a backup from the server of {}: {error}", dir.display())))?;
-    let Some(mut answer) = answer else { return Ok(None) };
-    if let Some(message) = answer["error"].as_str() {
-        let status = answer["status"].as_i64().and_then(|status| i32::try_from(status).ok()).unwrap_or(exit::DISK);
+    let Some(mut reply) = reply else { return Ok(None) };
+    if let Some(message) = reply["error"].as_str() {
+        let status = reply["status"].as_i64().and_then(|status| i32::try_from(status).ok()).unwrap_or(exit::DISK);
         return Err(Failure::new(status, message));
     }
-    Ok(Some(answer["report"].take()))
+    Ok(Some(reply["report"].take()))
 }
 
 /// Backs up a database that no server has open, by opening it for the duration of the backup.
-fn make_here(dir: &Path, dest: &Path, backup: BackupOptions) -> Result<Backup, Failure> {
+fn backup_offline(dir: &Path, dest: &Path, backup: BackupOptions) -> Result<Backup, Failure> {
     let options = Options { create_if_missing: false, history_bytes: HISTORY_BYTES, ..Options::default() };
     let engine = Engine::open(dir, options).map_err(|error| {
         if matches!(error, Error::InvalidArgument { .. }) && !dir.join(SUPERBLOCK_FILE).exists() {
@@ -177,22 +177,22 @@ fn make_here(dir: &Path, dest: &Path, backup: BackupOptions) -> Result<Backup, F
         }
         failure
     })?;
-    let made = backups::make(&engine, dest, backup);
+    let result = backups::create_backup(&engine, dest, backup);
     engine.close()?;
-    made
+    result
 }
 
 pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
-    let (image, dir) = (path(matches, "image"), path(matches, "dir"));
+    let (backup_dir, dir) = (path(matches, "image"), path(matches, "dir"));
     let log = matches.get_one::<PathBuf>("log");
-    let until = matches.get_one::<String>("until").map(|time| read_moment(time)).transpose().map_err(Failure::usage)?;
-    directories::require("the backup directory", &image)?;
+    let until = matches.get_one::<String>("until").map(|time| parse_timestamp(time)).transpose().map_err(Failure::usage)?;
+    directories::require("the backup directory", &backup_dir)?;
     log.map_or(Ok(()), |log| directories::require("the --log directory", log))?;
     directories::refuse_inside_backup(&dir)?;
     let options = RestoreOptions { until_ms: until };
-    let report = backup::restore(&image, log.map(PathBuf::as_path), &dir, &options).map_err(|error| {
+    let report = backup::restore(&backup_dir, log.map(PathBuf::as_path), &dir, &options).map_err(|error| {
         let is_in_table =
-            matches!(&error, Error::Corrupt { path, .. } if path.extension().is_some_and(|it| it == "table"));
+            matches!(&error, Error::Corrupt { path, .. } if path.extension().is_some_and(|extension| extension == "table"));
         let mut failure = Failure::from(error);
         if is_in_table {
             failure.message += "; `corering salvage` copies the intact part of a backup";
@@ -221,7 +221,7 @@ pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
     exit::print(format_args!(
         "{}: the database as of {}, in {} tables of {} bytes; {} commits replayed from the log\n",
         dir.display(),
-        print_moment(report.wall_ms),
+        format_timestamp(report.wall_ms),
         report.tables,
         report.bytes,
         report.commits_from_logs,

@@ -5,36 +5,36 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use corering_cluster::chaos::{Kind, TIME_MAX, process};
-use corering_cluster::orders;
-use corering_cluster::orders::Refusal;
+use corering_cluster::chaos::{FaultKind, DURATION_MAX, process};
+use corering_cluster::operator;
+use corering_cluster::operator::Refusal;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
 use crate::cli::cluster::invitation;
-use crate::cli::connect::with_address;
+use crate::cli::connect::with_connection_flags;
 
 /// Delay between attempts while the cluster is not healthy.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub fn command() -> Command {
     let flag = |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
     let hidden = |name: &'static str| {
         Command::new(name).hide(true).arg(Arg::new("ms").required(true).value_parser(value_parser!(u64)))
     };
-    with_address(Command::new("chaos"))
+    with_connection_flags(Command::new("chaos"))
         .about("Inject faults into a running cluster, one at a time; every node needs `chaos = yes`")
         .arg(
             Arg::new("faults")
                 .value_name("FAULT,...")
                 .required(true)
                 .value_delimiter(',')
-                .value_parser(Kind::ALL.map(Kind::name))
+                .value_parser(FaultKind::ALL.map(FaultKind::name))
                 .help("Faults to choose from at random"),
         )
-        .arg(flag("every", "TIME").value_parser(read_time).default_value("10m").help("Time from one fault to the next"))
-        .arg(flag("for", "TIME").value_parser(read_time).default_value("30s").help("Duration of each fault, at most 30s"))
+        .arg(flag("every", "TIME").value_parser(parse_duration).default_value("10m").help("Time from one fault to the next"))
+        .arg(flag("for", "TIME").value_parser(parse_duration).default_value("30s").help("Duration of each fault, at most 30s"))
         .arg(flag("count", "N").value_parser(value_parser!(u64).range(1..)).help("Stop after this many faults"))
         .arg(flag("node", "NODE").help("Target node, by number or address [default: drawn each time]"))
         .args_conflicts_with_subcommands(true)
@@ -48,7 +48,7 @@ pub fn command() -> Command {
 }
 
 /// Parses a whole number followed by `ms`, `s`, `m` or `h`.
-fn read_time(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let in_unit = |(unit, ms): (&str, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(ms);
     let ms = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)].into_iter().find_map(in_unit);
     ms.map(Duration::from_millis).ok_or_else(|| "expected a whole number followed by ms, s, m or h".to_owned())
@@ -57,22 +57,22 @@ fn read_time(text: &str) -> Result<Duration, String> {
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let Some((name, matches)) = matches.subcommand() else { return inject(matches) };
     let time = Duration::from_millis(matches.get_one("ms").copied().unwrap_or_default());
-    let done = if name == process::STOP_PARENT {
+    let result = if name == process::STOP_PARENT {
         process::stop_parent(time, matches.get_one("pid").copied().unwrap_or_default())
     } else {
         Err(process::restart(time, matches.get_many::<OsString>("arguments").unwrap_or_default()))
     };
-    done.map_err(|error| Failure::new(exit::UNSUPPORTED, format!("chaos {name}: {error}")))
+    result.map_err(|error| Failure::new(exit::UNSUPPORTED, format!("chaos {name}: {error}")))
 }
 
 fn inject(matches: &ArgMatches) -> Result<(), Failure> {
     let [every, time] = ["every", "for"].map(|name| matches.get_one::<Duration>(name).copied().unwrap_or_default());
-    if time > TIME_MAX {
-        return Err(Failure::usage(format!("--for: a fault lasts at most {TIME_MAX:?}")));
+    if time > DURATION_MAX {
+        return Err(Failure::usage(format!("--for: a fault lasts at most {DURATION_MAX:?}")));
     }
     let faults: Vec<&String> = matches.get_many("faults").unwrap_or_default().collect();
     let node = matches.get_one::<String>("node");
-    let order = json!({ "do": "chaos", "faults": faults, "node": node, "for_ms": time.as_millis() as u64 });
+    let request = json!({ "do": "chaos", "faults": faults, "node": node, "for_ms": time.as_millis() as u64 });
     // Fail at once on a wrong address or password. Later errors are retried, because this node may
     // be the fault's target.
     invitation(matches)?;
@@ -80,27 +80,27 @@ fn inject(matches: &ArgMatches) -> Result<(), Failure> {
         if nth > 0 {
             std::thread::sleep(every.saturating_sub(time));
         }
-        exit::print(format_args!("{}\n", next_fault(matches, &order)?))?;
+        exit::print(format_args!("{}\n", next_fault(matches, &request)?))?;
         std::thread::sleep(time);
     }
     Ok(())
 }
 
 /// Repeats the request until a fault starts, and prints each new reason for waiting.
-fn next_fault(matches: &ArgMatches, order: &Value) -> Result<String, Failure> {
-    let mut told = String::new();
+fn next_fault(matches: &ArgMatches, request: &Value) -> Result<String, Failure> {
+    let mut last_reason = String::new();
     loop {
         let invited = invitation(matches).map_err(|failure| Refusal::Wait(failure.message));
-        match invited.and_then(|invitation| orders::give(&invitation, order)) {
+        match invited.and_then(|invitation| operator::send_command(&invitation, request)) {
             Ok(fault) => return Ok(fault),
-            Err(Refusal::Refused(why)) => return Err(Failure::usage(why)),
-            Err(Refusal::Wait(why)) if why == told => {}
-            Err(Refusal::Wait(why)) => {
-                exit::print(format_args!("waiting: {why}\n"))?;
-                told = why;
+            Err(Refusal::Refused(reason)) => return Err(Failure::usage(reason)),
+            Err(Refusal::Wait(reason)) if reason == last_reason => {}
+            Err(Refusal::Wait(reason)) => {
+                exit::print(format_args!("waiting: {reason}\n"))?;
+                last_reason = reason;
             }
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(RETRY_DELAY);
     }
 }
 
@@ -109,8 +109,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_a_unit() {
-        let read = |text| read_time(text).ok().map(|time| time.as_millis());
+    fn durations_need_a_unit() {
+        let read = |text| parse_duration(text).ok().map(|time| time.as_millis());
         assert_eq!(["250ms", "30s", "10m", "1h"].map(read), [250, 30_000, 600_000, 3_600_000].map(Some));
         assert_eq!(["10", "m", "-1s", "1.5s", "99999999999999999h"].map(read), [None; 5]);
     }

@@ -5,24 +5,24 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use corering_cluster::orders::Refusal;
+use corering_cluster::operator::Refusal;
 use corering_cluster::status::ADMIN_CLIENT;
-use corering_cluster::{join, orders, transfer};
+use corering_cluster::{join, operator, transfer};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use corering_resp::Value;
 use serde_json::json;
 
-use crate::cli::connect::{connect_as, with_address};
+use crate::cli::connect::{connect_as, with_connection_flags};
 
 /// How long a request is retried during a leader change.
-const TRIES: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 pub fn command() -> Command {
     let node =
         || Arg::new("node").value_name("NODE").required(true).help("Node number or address, as shown by `corering cluster`");
-    with_address(Command::new("cluster"))
+    with_connection_flags(Command::new("cluster"))
         // The flags are accepted before and after the subcommand.
         .mut_args(|flag| flag.global(true))
         .about("Show cluster status, create a cluster, or change its members")
@@ -49,24 +49,24 @@ pub fn command() -> Command {
 }
 
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
-    let order = |name: &str, matches: &ArgMatches, done: &str| {
+    let run_node_command = |name: &str, matches: &ArgMatches, outcome: &str| {
         let node = matches.get_one::<String>("node").map_or("", String::as_str);
         call(matches, &["CLUSTER", name, node])?;
-        exit::print(format_args!("node {node} {done}\n"))
+        exit::print(format_args!("node {node} {outcome}\n"))
     };
     match matches.subcommand() {
         Some(("start", matches)) => invite("START", matches),
         Some(("invite", matches)) => invite("INVITE", matches),
-        Some(("lead", matches)) => order("LEAD", matches, "is taking over as leader"),
-        Some((what @ ("drain" | "resume"), matches)) => {
-            let done = insist(matches, &json!({ "do": what, "node": matches.get_one::<String>("node") }))?;
-            exit::print(format_args!("{done}\n"))
+        Some(("lead", matches)) => run_node_command("LEAD", matches, "is taking over as leader"),
+        Some((action @ ("drain" | "resume"), matches)) => {
+            let reply = request_with_retry(matches, &json!({ "do": action, "node": matches.get_one::<String>("node") }))?;
+            exit::print(format_args!("{reply}\n"))
         }
-        Some(("remove", matches)) => order("REMOVE", matches, "was removed from the cluster"),
+        Some(("remove", matches)) => run_node_command("REMOVE", matches, "was removed from the cluster"),
         Some(("alone", matches)) => {
             let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
-            let last = crate::cli::last_entry::LastEntry::of(&dir);
-            join::leave(&dir)?;
+            let last = crate::cli::last_entry::LastEntry::read(&dir);
+            join::convert_to_standalone(&dir)?;
             if let Ok(Some(last)) = last {
                 exit::print(format_args!("{last}\n"))?;
             }
@@ -74,7 +74,7 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         }
         _ => {
             let status = call(matches, &["CLUSTER", "STATUS"])?;
-            exit::print(format_args!("{}", table(&status)))?;
+            exit::print(format_args!("{}", format_status_table(&status)))?;
             let down = "CLUSTERDOWN this node reaches no leader; the table shows its local view";
             if is_from_leader(&status) || leader(&status).is_some_and(|leader| !is_unreachable(&status, leader)) {
                 Ok(())
@@ -103,20 +103,20 @@ pub fn invitation(matches: &ArgMatches) -> Result<String, Failure> {
 
 /// Sends a request to the leader, and retries while the leader asks to wait. Only the first
 /// connection must succeed.
-fn insist(matches: &ArgMatches, order: &serde_json::Value) -> Result<String, Failure> {
-    let (until, mut invited) = (Instant::now() + TRIES, Ok(invitation(matches)?));
+fn request_with_retry(matches: &ArgMatches, request: &serde_json::Value) -> Result<String, Failure> {
+    let (deadline, mut invited) = (Instant::now() + RETRY_TIMEOUT, Ok(invitation(matches)?));
     loop {
-        match invited.and_then(|invitation: String| orders::give(&invitation, order)) {
-            Ok(done) => return Ok(done),
-            Err(Refusal::Wait(_)) if Instant::now() < until => std::thread::sleep(PAUSE),
-            Err(Refusal::Wait(why) | Refusal::Refused(why)) => return Err(Failure::usage(why)),
+        match invited.and_then(|invitation: String| operator::send_command(&invitation, request)) {
+            Ok(reply) => return Ok(reply),
+            Err(Refusal::Wait(_)) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
+            Err(Refusal::Wait(reason) | Refusal::Refused(reason)) => return Err(Failure::usage(reason)),
         }
         invited = invitation(matches).map_err(|failure| Refusal::Wait(failure.message));
     }
 }
 
-fn invite(how: &str, matches: &ArgMatches) -> Result<(), Failure> {
-    let reply = call(matches, &["CLUSTER", how])?;
+fn invite(subcommand: &str, matches: &ArgMatches) -> Result<(), Failure> {
+    let reply = call(matches, &["CLUSTER", subcommand])?;
     let text = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default()).into_owned();
     exit::print(format_args!(
         "On another machine, within an hour:\n\n  corering serve --bind ADDRESS --join {text}\n\n\
@@ -155,18 +155,18 @@ fn is_unreachable(status: &Value, number: &Value) -> bool {
     items(status, "unreachable").contains(number)
 }
 
-fn table(status: &Value) -> String {
-    let row = |[number, address, version, does, copy, behind]: [&str; 6]| {
-        format!("{number:<5} {address:<22} {version:<8} {does:<8} {copy:<8} {behind}").trim_end().to_owned() + "\n"
+fn format_status_table(status: &Value) -> String {
+    let row = |[number, address, version, role, replica, behind]: [&str; 6]| {
+        format!("{number:<5} {address:<22} {version:<8} {role:<8} {replica:<8} {behind}").trim_end().to_owned() + "\n"
     };
-    let mut shown = row(["node", "address", "version", "role", "replica", "behind"]);
+    let mut output = row(["node", "address", "version", "role", "replica", "behind"]);
     let transfers = items(status, "transfers");
     for node in items(status, "nodes") {
         let number = field(node, "node");
         if transfers.iter().any(|transfer| field(transfer, "node") == number) {
             continue;
         }
-        let (copy, behind) = match field(node, "behind").as_integer() {
+        let (replica, behind) = match field(node, "behind").as_integer() {
             // Only the leader knows how far behind a node is.
             _ if !is_from_leader(status) && !is_unreachable(status, number) => ("-", String::new()),
             None => ("silent", String::new()),
@@ -174,24 +174,24 @@ fn table(status: &Value) -> String {
             Some(1) => ("lagging", "1 entry".to_owned()),
             Some(entries) => (if entries < 1000 { "lagging" } else { "syncing" }, format!("{entries} entries")),
         };
-        let [number, address, version, does] =
+        let [number, address, version, role] =
             ["node", "address", "version", "does"].map(|name| text(field(node, name)));
-        shown += &row([&number, &address, &version, &does, copy, &behind]);
+        output += &row([&number, &address, &version, &role, replica, &behind]);
     }
     for transfer in transfers {
         let bytes = |name: &str| field(transfer, name).as_integer().unwrap_or_default().unsigned_abs();
-        let progress = transfer::describe(transfer::Progress {
+        let progress = transfer::describe(transfer::TransferProgress {
             bytes_done: bytes("bytes_done"),
             bytes_total: bytes("bytes_total"),
         }) + " sent";
         let [number, address] = ["node", "address"].map(|name| text(field(transfer, name)));
-        shown += &row([&number, &address, "-", "joins", "syncing", &progress]);
+        output += &row([&number, &address, "-", "joins", "syncing", &progress]);
     }
-    let _ = writeln!(shown, "\n{}", text(field(status, "advice")));
+    let _ = writeln!(output, "\n{}", text(field(status, "advice")));
     for warning in items(status, "warnings") {
-        let _ = writeln!(shown, "{}", text(warning));
+        let _ = writeln!(output, "{}", text(warning));
     }
-    shown
+    output
 }
 
 #[cfg(test)]
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_of_nodes() {
+    fn the_status_table_lists_each_node() {
         let text = |text: &str| Value::Bulk(text.as_bytes().to_vec());
         let node = |number, does: &str, behind| {
             let address = (text("address"), text(&format!("10.0.0.{number}:6380")));
@@ -214,7 +214,7 @@ mod tests {
         ];
         let status = Value::Map(vec![(text("nodes"), Value::Array(nodes)), (text("advice"), text("all is well"))]);
         assert_eq!(
-            table(&status),
+            format_status_table(&status),
             "node  address                version  role     replica  behind\n\
              0     10.0.0.0:6380          0.1.0    leads    in-sync  -\n\
              1     10.0.0.1:6380          0.1.0    votes    lagging  3 entries\n\

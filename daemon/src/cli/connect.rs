@@ -16,7 +16,7 @@ pub fn flag(name: &'static str, value: &'static str, help: &'static str) -> Arg 
 }
 
 /// Adds the flags for the server's address, user and TLS.
-pub fn with_address(command: Command) -> Command {
+pub fn with_connection_flags(command: Command) -> Command {
     command
         .after_help(format!("The password is read from the URL, or else from the environment variable {PASSWORD_VARIABLE}."))
         .arg(
@@ -50,7 +50,7 @@ pub fn connect_as(matches: &ArgMatches, name: Option<&str>) -> Result<Connection
         (None, Some(path)) => (if path.contains('/') { path } else { format!("./{path}") }, None),
         (None, None) => {
             let port = matches.get_one::<u16>("port").copied().unwrap_or_default();
-            (corering_cluster::about::address(&text("host").unwrap_or_default(), port), None)
+            (corering_cluster::node_info::format_address(&text("host").unwrap_or_default(), port), None)
         }
     };
     let password = password.or_else(|| std::env::var(PASSWORD_VARIABLE).ok());
@@ -67,18 +67,18 @@ pub fn connect_as(matches: &ArgMatches, name: Option<&str>) -> Result<Connection
 
 /// Returns `HOST:PORT` and the password.
 fn parse_url(url: &str) -> Result<(String, Option<String>), Failure> {
-    let bad = || Failure::usage("--url must look like redis://[:PASSWORD@]HOST[:PORT], or begin with rediss://");
-    let rest = url.strip_prefix("redis://").or_else(|| url.strip_prefix("rediss://")).ok_or_else(bad)?;
+    let invalid_url = || Failure::usage("--url must look like redis://[:PASSWORD@]HOST[:PORT], or begin with rediss://");
+    let rest = url.strip_prefix("redis://").or_else(|| url.strip_prefix("rediss://")).ok_or_else(invalid_url)?;
     let (password, rest) = match rest.rsplit_once('@') {
         Some((user, rest)) => (user.split_once(':').map(|(_, password)| password.to_owned()), rest),
         None => (None, rest),
     };
-    let place = rest.split('/').next().unwrap_or_default();
-    if place.is_empty() {
-        return Err(bad());
+    let address = rest.split('/').next().unwrap_or_default();
+    if address.is_empty() {
+        return Err(invalid_url());
     }
-    let has_port = place.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    Ok((if has_port { place.to_owned() } else { format!("{place}:6380") }, password))
+    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    Ok((if has_port { address.to_owned() } else { format!("{address}:6380") }, password))
 }
 
 /// A connection whose errors, including error replies, are failures of the subcommand.
@@ -115,13 +115,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_of_a_url() {
+    fn a_url_is_split_into_address_and_password() {
         let parsed = |url: &str| parse_url(url).ok();
-        let at = |place: &str, password: Option<&str>| Some((place.to_owned(), password.map(str::to_owned)));
-        assert_eq!(parsed("redis://h"), at("h:6380", None));
-        assert_eq!(parsed("redis://h:1/0"), at("h:1", None));
-        assert_eq!(parsed("redis://:p@ss@h:1"), at("h:1", Some("p@ss")));
-        assert_eq!(parsed("redis://me:secret@[::1]:5"), at("[::1]:5", Some("secret")));
+        let expected = |address: &str, password: Option<&str>| Some((address.to_owned(), password.map(str::to_owned)));
+        assert_eq!(parsed("redis://h"), expected("h:6380", None));
+        assert_eq!(parsed("redis://h:1/0"), expected("h:1", None));
+        assert_eq!(parsed("redis://:p@ss@h:1"), expected("h:1", Some("p@ss")));
+        assert_eq!(parsed("redis://me:secret@[::1]:5"), expected("[::1]:5", Some("secret")));
         for bad in ["h:1", "redis://", "http://h"] {
             assert_eq!(parsed(bad), None, "{bad}");
         }

@@ -9,25 +9,25 @@ use corering_engine::runtime::host::Machine;
 use corering_engine::{Error, replication as copy};
 use serde_json::{Value, json};
 
-use crate::moment::print_moment;
+use crate::timestamp::format_timestamp;
 
 pub struct LastEntry(copy::LastEntry);
 
 impl LastEntry {
     /// `None` if the directory does not belong to a cluster node.
-    pub fn of(dir: &Path) -> Result<Option<LastEntry>, Error> {
+    pub fn read(dir: &Path) -> Result<Option<LastEntry>, Error> {
         Ok(last_entry(&Machine::new(dir, false)?.fs())?.map(LastEntry))
     }
 
     pub fn to_json(&self) -> Value {
-        let copy::LastEntry { place, unix_ms } = self.0;
+        let copy::LastEntry { log_id: place, unix_ms } = self.0;
         json!({ "term": place.term.0, "index": place.index.0, "unix_ms": unix_ms })
     }
 }
 
 impl fmt::Display for LastEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let copy::LastEntry { place, unix_ms } = self.0;
-        write!(f, "last log entry: term {}, index {}; last write at {}", place.term, place.index, print_moment(unix_ms))
+        let copy::LastEntry { log_id: place, unix_ms } = self.0;
+        write!(f, "last log entry: term {}, index {}; last write at {}", place.term, place.index, format_timestamp(unix_ms))
     }
 }

@@ -8,14 +8,14 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 
-use crate::cli::connect::{Connection, connect, with_address};
+use crate::cli::connect::{Connection, connect, with_connection_flags};
 
 /// Adds the flags of `--live` to `stat`.
 pub fn with_flags(command: Command) -> Command {
     let flag = |name: &'static str, value: &'static str, help: &'static str| {
         Arg::new(name).long(name).value_name(value).help(help).requires("live")
     };
-    with_address(command)
+    with_connection_flags(command)
         .arg(
             Arg::new("live")
                 .long("live")
@@ -33,34 +33,34 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let seconds = matches.get_one::<f64>("interval").copied().unwrap_or(1.0);
     let interval = Duration::try_from_secs_f64(seconds)
         .map_err(|_| Failure::usage(format!("--interval {seconds}: expected a positive number of seconds")))?;
-    let looks = matches.get_one::<u64>("looks").copied().unwrap_or(u64::MAX);
+    let samples = matches.get_one::<u64>("looks").copied().unwrap_or(u64::MAX);
     let mut connection = connect(matches)?;
-    let mut before: Option<Fields> = None;
-    for look in 0..looks {
-        if look > 0 {
+    let mut previous: Option<InfoFields> = None;
+    for sample in 0..samples {
+        if sample > 0 {
             std::thread::sleep(interval);
         }
-        let now = fields(&mut connection)?;
-        let shown = if matches.get_flag("json") { as_json(&now) } else { as_text(&now, before.as_ref(), interval) };
-        if !exit::print_more(format_args!("{shown}"))? {
+        let now = fetch_info(&mut connection)?;
+        let output = if matches.get_flag("json") { as_json(&now) } else { as_text(&now, previous.as_ref(), interval) };
+        if !exit::print_while_open(format_args!("{output}"))? {
             return Ok(());
         }
-        before = Some(now);
+        previous = Some(now);
     }
     Ok(())
 }
 
 /// The fields of INFO, by name.
-type Fields = BTreeMap<String, String>;
+type InfoFields = BTreeMap<String, String>;
 
-fn fields(connection: &mut Connection) -> Result<Fields, Failure> {
+fn fetch_info(connection: &mut Connection) -> Result<InfoFields, Failure> {
     let reply = connection.call(&["INFO", "stats", "stages", "clients", "persistence", "transactions", "locks"])?;
     let text =
         reply.as_bytes().ok_or_else(|| Failure::new(exit::DISK, "the reply to INFO is not a string"))?;
     Ok(parse(&String::from_utf8_lossy(text)))
 }
 
-fn parse(text: &str) -> Fields {
+fn parse(text: &str) -> InfoFields {
     let pairs = text.lines().filter_map(|line| line.trim_end().split_once(':'));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
@@ -72,15 +72,15 @@ fn parts(value: &str) -> BTreeMap<&str, &str> {
     value.split(',').filter_map(|part| part.split_once('=')).collect()
 }
 
-fn as_text(now: &Fields, before: Option<&Fields>, interval: Duration) -> String {
+fn as_text(now: &InfoFields, previous: Option<&InfoFields>, interval: Duration) -> String {
     let number =
-        |fields: &Fields, name: &str| fields.get(name).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
+        |fields: &InfoFields, name: &str| fields.get(name).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
     let rate = |name: &str| {
-        let done = before.map_or(0, |before| number(now, name).saturating_sub(number(before, name)));
+        let done = previous.map_or(0, |previous| number(now, name).saturating_sub(number(previous, name)));
         done as f64 / interval.as_secs_f64()
     };
     let text = |name: &str| now.get(name).map_or("?", String::as_str);
-    let mut shown = format!(
+    let mut output = format!(
         "{:.0} commands/s, {:.0} kB/s in, {:.0} kB/s out; {} clients; durability {}\n",
         rate("total_commands_processed"),
         rate("total_net_input_bytes") / 1e3,
@@ -88,12 +88,12 @@ fn as_text(now: &Fields, before: Option<&Fields>, interval: Duration) -> String 
         text("connected_clients"),
         text("durability"),
     );
-    let _ = writeln!(shown, "{:>10} {:>12} {:>12} {:>12} {:>12} {:>12}", "us", "count", "p50", "p99", "p99.9", "max");
+    let _ = writeln!(output, "{:>10} {:>12} {:>12} {:>12} {:>12} {:>12}", "us", "count", "p50", "p99", "p99.9", "max");
     for stage in STAGES {
         let parts = parts(text(&format!("stage_{stage}")).trim()).into_iter().collect::<BTreeMap<_, _>>();
         let part = |name: &str| parts.get(name).copied().unwrap_or("?");
         let _ = writeln!(
-            shown,
+            output,
             "{stage:>10} {:>12} {:>12} {:>12} {:>12} {:>12}",
             part("count"),
             part("p50"),
@@ -102,18 +102,18 @@ fn as_text(now: &Fields, before: Option<&Fields>, interval: Duration) -> String 
             part("max")
         );
     }
-    shown.push_str(&transactions(now, &rate));
-    shown.push_str(&locks(now, &rate));
-    shown
+    output.push_str(&format_transactions(now, &rate));
+    output.push_str(&format_locks(now, &rate));
+    output
 }
 
 /// Formats the transaction statistics. Rates are since the previous sample; the other counts are
 /// since the server started.
-fn transactions(now: &Fields, rate: &dyn Fn(&str) -> f64) -> String {
+fn format_transactions(now: &InfoFields, rate: &dyn Fn(&str) -> f64) -> String {
     let text = |name: &str| now.get(name).map_or("?", String::as_str);
     let aborted = ["changed", "kept", "wounded", "too_old"];
     let reasons: Vec<String> =
-        aborted.iter().map(|why| format!("{} {}", text(&format!("transactions_aborted_{why}")), why)).collect();
+        aborted.iter().map(|reason| format!("{} {}", text(&format!("transactions_aborted_{reason}")), reason)).collect();
     format!(
         "transactions: {:.0} commits/s, {:.0} EXEC/s; aborted {}, {} failed, {} rolled back, {} retried; {} key lock waits; \
          {} open, the oldest for {} ms; {} EXEC refused by WATCH\n",
@@ -131,7 +131,7 @@ fn transactions(now: &Fields, rate: &dyn Fn(&str) -> f64) -> String {
 }
 
 /// Formats the lock statistics, like those of transactions.
-fn locks(now: &Fields, rate: &dyn Fn(&str) -> f64) -> String {
+fn format_locks(now: &InfoFields, rate: &dyn Fn(&str) -> f64) -> String {
     let text = |name: &str| now.get(name).map_or("?", String::as_str);
     format!(
         "locks: {:.0} grants/s, {} held, {} waiting, {} sessions; waits p50 {} ms, p99 {} ms, max {} ms; {} refused, {} timed out, \
@@ -154,7 +154,7 @@ fn locks(now: &Fields, rate: &dyn Fn(&str) -> f64) -> String {
 }
 
 /// Formats one sample as a line of JSON.
-fn as_json(now: &Fields) -> String {
+fn as_json(now: &InfoFields) -> String {
     let value = |(name, value): (&String, &String)| {
         let json = match value.parse::<f64>() {
             Ok(number) => serde_json::json!(number),
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn info_is_read_and_shown() {
+    fn info_is_parsed_and_formatted() {
         let info = |commands: u64| {
             parse(&format!(
                 "# Stats\r\ntotal_commands_processed:{commands}\r\ndurability:sync\r\n\

@@ -9,10 +9,10 @@ use corering_exec::exit::Failure;
 use corering_resp::Value;
 use serde_json::json;
 
-use super::connect::{connect, flag, with_address};
+use super::connect::{connect, flag, with_connection_flags};
 
 pub fn command() -> Command {
-    with_address(Command::new("locks"))
+    with_connection_flags(Command::new("locks"))
         .about("List the locks of a running server, with their holders and waiters")
         .arg(flag("match", "GLOB", "Show only locks whose names match this pattern"))
         .arg(
@@ -30,8 +30,8 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let pattern = text("match").unwrap_or_else(|| "*".to_owned());
     let list = connection.call(&["LOCK.LIST", "COUNT", &count, "MATCH", &pattern])?;
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64);
-    let shown = if matches.get_flag("json") { format!("{:#}\n", as_json(&list)) } else { as_text(&list, now_ms) };
-    exit::print(format_args!("{shown}"))
+    let output = if matches.get_flag("json") { format!("{:#}\n", to_json(&list)) } else { format_text(&list, now_ms) };
+    exit::print(format_args!("{output}"))
 }
 
 fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
@@ -45,21 +45,21 @@ fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
 }
 
 /// Formats a value with control characters escaped, so that it is safe to print to a terminal.
-fn shown(value: &Value) -> String {
+fn printable(value: &Value) -> String {
     match value {
         Value::Integer(n) => n.to_string(),
         other => match other.as_bytes() {
-            Some(bytes) => String::from_utf8_lossy(bytes).chars().flat_map(printed).collect(),
+            Some(bytes) => String::from_utf8_lossy(bytes).chars().flat_map(escape_control).collect(),
             None => String::new(),
         },
     }
 }
 
-fn printed(c: char) -> Vec<char> {
+fn escape_control(c: char) -> Vec<char> {
     if c.is_control() { c.escape_default().collect() } else { vec![c] }
 }
 
-fn time(ms: u64) -> String {
+fn format_duration(ms: u64) -> String {
     match ms {
         0..1000 => format!("{ms} ms"),
         1000..60_000 => format!("{:.1} s", ms as f64 / 1000.0),
@@ -68,49 +68,49 @@ fn time(ms: u64) -> String {
     }
 }
 
-fn who(entry: &Value) -> String {
-    let label = shown(field(entry, "label"));
-    let session = shown(field(entry, "session"));
+fn format_session(entry: &Value) -> String {
+    let label = printable(field(entry, "label"));
+    let session = printable(field(entry, "session"));
     if label.is_empty() { format!("session {session}") } else { format!("session {session} ({label})") }
 }
 
 /// Returns how many holders or waiters the reply counts but does not list.
-fn more(lock: &Value, count: &str, told: &str) -> Option<i64> {
-    let all = field(lock, count).as_integer()?;
-    Some(all - items(lock, told).len() as i64).filter(|more| *more > 0)
+fn unlisted_count(lock: &Value, count_field: &str, list_field: &str) -> Option<i64> {
+    let total = field(lock, count_field).as_integer()?;
+    Some(total - items(lock, list_field).len() as i64).filter(|more| *more > 0)
 }
 
-fn as_text(list: &Value, now_ms: u64) -> String {
+fn format_text(list: &Value, now_ms: u64) -> String {
     let locks = list.as_array().unwrap_or_default();
     let mut text = String::new();
     let ms = |value: &Value| value.as_integer().and_then(|ms| u64::try_from(ms).ok());
     for lock in locks {
-        let _ = writeln!(text, "{}", shown(field(lock, "name")));
+        let _ = writeln!(text, "{}", printable(field(lock, "name")));
         for hold in items(lock, "holders") {
-            let since = ms(field(hold, "since-unix-ms")).map(|since| time(now_ms.saturating_sub(since)));
+            let since = ms(field(hold, "since-unix-ms")).map(|since| format_duration(now_ms.saturating_sub(since)));
             let lease = match ms(field(hold, "lease-left-ms")) {
-                Some(left) => format!("lease ends in {}", time(left)),
+                Some(left) => format!("lease ends in {}", format_duration(left)),
                 None => "held until the session ends".to_owned(),
             };
             let _ = writeln!(
                 text,
                 "  held {} by {}: for {}, token {}, hold count {}, {lease}",
-                shown(field(hold, "mode")),
-                who(hold),
+                printable(field(hold, "mode")),
+                format_session(hold),
                 since.unwrap_or_default(),
-                shown(field(hold, "token")),
-                shown(field(hold, "count")),
+                printable(field(hold, "token")),
+                printable(field(hold, "count")),
             );
         }
-        if let Some(more) = more(lock, "holder-count", "holders") {
+        if let Some(more) = unlisted_count(lock, "holder-count", "holders") {
             let _ = writeln!(text, "  and {more} more holders");
         }
-        for (place, waiter) in items(lock, "waiting").iter().enumerate() {
-            let waited = time(ms(field(waiter, "waited-ms")).unwrap_or(0));
+        for (position, waiter) in items(lock, "waiting").iter().enumerate() {
+            let waited = format_duration(ms(field(waiter, "waited-ms")).unwrap_or(0));
             let _ =
-                writeln!(text, "  {}. waiting {waited} for {}: {}", place + 1, shown(field(waiter, "mode")), who(waiter));
+                writeln!(text, "  {}. waiting {waited} for {}: {}", position + 1, printable(field(waiter, "mode")), format_session(waiter));
         }
-        if let Some(more) = more(lock, "waiting-count", "waiting") {
+        if let Some(more) = unlisted_count(lock, "waiting-count", "waiting") {
             let _ = writeln!(text, "  and {more} more waiters");
         }
     }
@@ -119,12 +119,12 @@ fn as_text(list: &Value, now_ms: u64) -> String {
     text
 }
 
-fn as_json(value: &Value) -> serde_json::Value {
+fn to_json(value: &Value) -> serde_json::Value {
     match value {
         Value::Integer(n) => json!(n),
-        Value::Map(pairs) => pairs.iter().map(|(key, value)| (shown(key), as_json(value))).collect(),
+        Value::Map(pairs) => pairs.iter().map(|(key, value)| (printable(key), to_json(value))).collect(),
         other => match (other.as_array(), other.as_bytes()) {
-            (Some(items), _) => items.iter().map(as_json).collect(),
+            (Some(items), _) => items.iter().map(to_json).collect(),
             (None, Some(bytes)) => json!(String::from_utf8_lossy(bytes)),
             (None, None) => serde_json::Value::Null,
         },
@@ -136,10 +136,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_do_not_write_over_the_terminal() {
-        assert_eq!(shown(&Value::Bulk(b"a\x1b[2J\nb".to_vec())), "a\\u{1b}[2J\\nb");
+    fn control_characters_are_escaped_and_durations_are_formatted() {
+        assert_eq!(printable(&Value::Bulk(b"a\x1b[2J\nb".to_vec())), "a\\u{1b}[2J\\nb");
         assert_eq!(
-            (time(5), time(2500), time(120_000), time(9_000_000)),
+            (format_duration(5), format_duration(2500), format_duration(120_000), format_duration(9_000_000)),
             ("5 ms".to_owned(), "2.5 s".to_owned(), "2 min".to_owned(), "2.5 h".to_owned())
         );
     }

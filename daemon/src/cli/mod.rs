@@ -14,7 +14,7 @@ pub mod salvage;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use corering_exec::config::{Change, SETTINGS, Setting};
+use corering_exec::config::{Mutability, SETTINGS, Setting};
 
 const EXIT_STATUSES: &str = "Exit status: 0 done; 1 wrong usage or settings; 2 the data is damaged; 3 the kernel, the container or a limit \
 does not allow what is needed; 4 the disk failed or is full; 5 the directory or the address is in use; 130 ended by a second signal.";
@@ -64,11 +64,11 @@ fn serve() -> Command {
 }
 
 fn is_flag(setting: &Setting) -> bool {
-    matches!(setting.change, Change::AtStart | Change::AtRuntime)
+    matches!(setting.mutability, Mutability::AtStart | Mutability::AtRuntime)
 }
 
 fn flag(setting: &'static Setting) -> Arg {
-    let action = if setting.list { ArgAction::Append } else { ArgAction::Set };
+    let action = if setting.is_list { ArgAction::Append } else { ArgAction::Set };
     // Some values may start with a dash: a password, an optional address, and -1.
     let argument = Arg::new(setting.name).long(setting.name).value_name(setting.value_name).help(setting.help);
     // Also accept the spelling with underscores, as the file does.
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_taken_with_all_their_values() {
+    fn repeated_flags_keep_all_values() {
         let matches = command()
             .try_get_matches_from(["corering", "serve", "--bind", "-::1", "--bind", "10.0.0.1", "--tcp_keepalive", "0"])
             .unwrap();

@@ -49,13 +49,13 @@ fn dir(matches: &ArgMatches) -> Result<PathBuf, Failure> {
 
 pub fn run_check(matches: &ArgMatches) -> Result<(), Failure> {
     let dir = dir(matches)?;
-    let bar = progress();
+    let bar = progress_bar();
     let result = check::check(&dir, &mut |progress| {
         bar.set_position(progress.bytes_read);
-        bar.set_message(shown(&progress.path, &dir));
+        bar.set_message(relative_path(&progress.path, &dir));
     });
     bar.finish_and_clear();
-    let report = result.map_err(while_open)?;
+    let report = result.map_err(with_locked_hint)?;
     let printed = if matches.get_flag("json") {
         exit::print(format_args!("{}\n", check_json(&report)))
     } else {
@@ -73,8 +73,8 @@ pub fn run_stat(matches: &ArgMatches) -> Result<(), Failure> {
     }
     let dir = dir(matches)?;
     directories::refuse_backup(&dir)?;
-    let stat = check::stat(&dir).map_err(while_open)?;
-    let last = crate::cli::last_entry::LastEntry::of(&dir)?;
+    let stat = check::stat(&dir).map_err(with_locked_hint)?;
+    let last = crate::cli::last_entry::LastEntry::read(&dir)?;
     if matches.get_flag("json") {
         let mut json = stat_json(&stat);
         json["last_entry"] = last.map_or(Value::Null, |last| last.to_json());
@@ -86,7 +86,7 @@ pub fn run_stat(matches: &ArgMatches) -> Result<(), Failure> {
 
 /// Converts an error. Files that are in use cannot be checked, so a lock error gets a hint about
 /// alternatives.
-fn while_open(error: Error) -> Failure {
+fn with_locked_hint(error: Error) -> Failure {
     let mut failure = Failure::from(error.clone());
     if matches!(error, Error::Locked { .. }) {
         failure.message += ", or use a file system snapshot; `corering stat --live` queries a running server";
@@ -95,11 +95,11 @@ fn while_open(error: Error) -> Failure {
 }
 
 /// Formats a path relative to the database directory.
-fn shown(path: &Path, dir: &Path) -> String {
+fn relative_path(path: &Path, dir: &Path) -> String {
     path.strip_prefix(dir).unwrap_or(path).display().to_string()
 }
 
-fn progress() -> ProgressBar {
+fn progress_bar() -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }

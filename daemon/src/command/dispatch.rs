@@ -3,16 +3,16 @@
 use corering_exec::errors::CommandError;
 use corering_resp::Request;
 
-use super::table::{self, Entry, LastCommand};
+use super::table::{self, CommandEntry, LastCommand};
 
 /// Maximum bytes of the command name, and of all arguments together, that an error message quotes.
 const ECHO_LEN_MAX: usize = 128;
 
 /// The result of resolving a request.
 pub enum Resolved {
-    Run(&'static Entry),
+    Run(&'static CommandEntry),
     /// An HTTP request that a web page made a browser send. The sender is not a Redis client.
-    CloseAtOnce,
+    CloseConnection,
 }
 
 /// Resolves a request to its command. `last` caches the previous command, which is likely to be
@@ -22,14 +22,14 @@ pub fn resolve(last: &LastCommand, request: Request<'_>) -> Result<Resolved, Com
     let name = request.arg(0);
     let Some(mut entry) = last.find(name) else {
         if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
-            return Ok(Resolved::CloseAtOnce);
+            return Ok(Resolved::CloseConnection);
         }
         return Err(unknown_command(request));
     };
     if !entry.subcommands.is_empty() && request.len() > 1 {
         entry = table::find_sub(entry, request.arg(1)).ok_or_else(|| unknown_subcommand(entry, request))?;
     }
-    if !entry.command.takes(request.len()) {
+    if !entry.command.accepts_argc(request.len()) {
         return Err(CommandError::arity(&entry.full_name));
     }
     Ok(Resolved::Run(entry))
@@ -48,16 +48,16 @@ fn unknown_command(request: Request<'_>) -> CommandError {
         if args.len() >= ECHO_LEN_MAX {
             break;
         }
-        let room = ECHO_LEN_MAX - args.len();
+        let remaining = ECHO_LEN_MAX - args.len();
         args.push(b'\'');
-        args.extend_from_slice(c_string(arg, room));
+        args.extend_from_slice(c_string(arg, remaining));
         args.extend_from_slice(b"' ");
     }
     let name = c_string(request.arg(0), ECHO_LEN_MAX);
     CommandError::bytes([b"ERR unknown command '", name, b"', with args beginning with: ", args.as_slice()].concat())
 }
 
-fn unknown_subcommand(entry: &Entry, request: Request<'_>) -> CommandError {
+fn unknown_subcommand(entry: &CommandEntry, request: Request<'_>) -> CommandError {
     let name = c_string(request.arg(1), ECHO_LEN_MAX);
     let container = entry.command.name.to_ascii_uppercase();
     CommandError::bytes([b"ERR unknown subcommand '", name, b"'. Try ", container.as_bytes(), b" HELP."].concat())

@@ -2,17 +2,17 @@
 
 use std::sync::LazyLock;
 
-use corering_types::hash::{fields, hashes};
+use corering_types::hash::{field_expiry, hashes};
 use corering_types::key::{databases, dump, keys, object, sort};
 use corering_types::list::{list_pops, lists};
 use corering_types::set::sets;
 use corering_types::stream::{group_reads, groups, info as stream_info, streams};
-use corering_types::string::{bits, lcs, multi_key, sketch_debug, sketches, strings};
-use corering_types::zset::{combined, geo, sorted_sets};
+use corering_types::string::{bitmaps, lcs, multi_key, hyperloglog_debug, hyperloglog, strings};
+use corering_types::zset::{set_ops, geo, sorted_sets};
 
 use super::admin::{
     acl, client, config as config_command, connection, debug, docs, latency, memory, modules, monitor, pubsub, scripts,
-    server, several, slow_log,
+    server, multi_node, slow_log,
 };
 use super::functions;
 use super::lock::{guard, locks, sessions};
@@ -36,17 +36,17 @@ fn families() -> Vec<&'static [Command]> {
     vec![
         bind(strings::COMMANDS),
         bind(lcs::COMMANDS),
-        bind(bits::COMMANDS),
-        bind(sketches::COMMANDS),
-        bind(sketch_debug::COMMANDS),
+        bind(bitmaps::COMMANDS),
+        bind(hyperloglog::COMMANDS),
+        bind(hyperloglog_debug::COMMANDS),
         bind(multi_key::COMMANDS),
         bind(hashes::COMMANDS),
-        bind(fields::COMMANDS),
+        bind(field_expiry::COMMANDS),
         bind(lists::COMMANDS),
         bind(list_pops::COMMANDS),
         bind(sets::COMMANDS),
         bind(sorted_sets::COMMANDS),
-        bind(combined::COMMANDS),
+        bind(set_ops::COMMANDS),
         bind(geo::COMMANDS),
         bind(streams::COMMANDS),
         bind(groups::COMMANDS),
@@ -69,7 +69,7 @@ fn families() -> Vec<&'static [Command]> {
         debug::COMMANDS,
         memory::COMMANDS,
         modules::COMMANDS,
-        several::COMMANDS,
+        multi_node::COMMANDS,
         latency::COMMANDS,
         sessions::COMMANDS,
         locks::COMMANDS,

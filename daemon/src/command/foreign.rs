@@ -3,7 +3,7 @@
 //! Guards: a rule that names one of them grants nothing. If the daemon has a command of the same
 //! name, the entry here is ignored.
 
-use corering_acl::Row;
+use corering_acl::CatalogEntry;
 
 use super::table;
 use crate::command::spec::Categories;
@@ -19,9 +19,9 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
 const CATEGORIES: [&str; 9] = ["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
 
 /// The commands that the daemon lacks. They are in no category.
-pub fn commands() -> impl Iterator<Item = Row> {
-    let missing = COMMANDS.split(' ').filter(|name| table::find_full(name.as_bytes()).is_none());
-    missing.map(|name| Row { name: name.to_owned(), categories: 0, is_free: false })
+pub fn commands() -> impl Iterator<Item = CatalogEntry> {
+    let missing = COMMANDS.split(' ').filter(|name| table::find_by_full_name(name.as_bytes()).is_none());
+    missing.map(|name| CatalogEntry { name: name.to_owned(), categories: 0, is_always_allowed: false })
 }
 
 /// The categories that the daemon lacks. They have no bit, and so no members.

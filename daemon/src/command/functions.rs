@@ -9,120 +9,120 @@ use std::sync::Arc;
 use corering_acl::glob;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{Client, Error, Expiry, Keyspace, ScanRange, WriteBatch};
-use corering_exec::errors::{CommandError, Outcome};
-use corering_lua::functions::{All, Change, Function, Functions, Library, Policy, name_of};
-use corering_lua::{Answer, Ask, Failure, Given, Next, Of, Script, Sha, shebang};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_lua::functions::{LibraryMap, UpdateGuard, Function, Functions, Library, LoadPolicy, parse_library_name};
+use corering_lua::{HostResponse, HostRequest, ScriptError, ScriptInput, ScriptStatus, SourceKind, Script, Sha, shebang};
 use corering_rdb as rdb;
-use corering_rdb::Refusal;
+use corering_rdb::RestoreFunctionsError;
 use corering_resp::{Protocol, Reply, Request, Value};
 use corering_types::args::integer;
 use futures_lite::future;
 
-use super::script::{EVAL, EVAL_RO, KEYS, KEYS_RO, Ready, execute, row, setup};
-use crate::command::spec::{Command, Flags, Group, Handler};
+use super::script::{EVAL, EVAL_RO, KEYS, KEYS_RO, PreparedScript, execute, row, setup};
+use crate::command::spec::{Command, Flags, CommandGroup, Handler};
 use crate::connection::session::Session;
 
 const WRITE: Flags = Flags::WRITE.or(Flags::NOSCRIPT);
 const ON_ALL: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
 
 pub const COMMANDS: &[Command] = &[
-    row("fcall", -3, "7.0.0", EVAL, Handler::Later(fcall))
+    row("fcall", -3, "7.0.0", EVAL, Handler::Async(fcall))
         .keys(KEYS)
         .usage("<function> <numkeys> [<key> ...] [<arg> ...]")
         .complexity("Depends on the function.")
         .summary("Runs a library function atomically.")
         .differs("A library's variables do not keep their values between calls."),
-    row("fcall_ro", -3, "7.0.0", EVAL_RO, Handler::Later(fcall_ro))
+    row("fcall_ro", -3, "7.0.0", EVAL_RO, Handler::Async(fcall_ro))
         .keys(KEYS_RO)
         .usage("<function> <numkeys> [<key> ...] [<arg> ...]")
         .complexity("Depends on the function.")
         .summary("Runs a read-only function."),
-    Command::new("function", -2, Group::Scripting, "7.0.0", Handler::Container)
+    Command::new("function", -2, CommandGroup::Scripting, "7.0.0", Handler::Container)
         .complexity("Depends on subcommand.")
         .summary("Groups the subcommands for function libraries.")
         .subcommands(SUBCOMMANDS),
 ];
 
 const SUBCOMMANDS: &[Command] = &[
-    row("delete", 3, "7.0.0", WRITE, Handler::Later(delete))
+    row("delete", 3, "7.0.0", WRITE, Handler::Async(delete))
         .usage("<library-name>")
         .tips(ON_ALL)
         .summary("Deletes a library and its functions.")
         .differs("Not allowed inside `MULTI`."),
-    row("dump", 2, "7.0.0", Flags::NOSCRIPT, Handler::Now(dump))
+    row("dump", 2, "7.0.0", Flags::NOSCRIPT, Handler::Immediate(dump))
         .complexity("O(N) where N is the number of functions")
         .differs("The payload has the format of Redis 7.0, which later servers read too.")
         .summary("Returns all libraries as a payload for FUNCTION RESTORE, here or in Redis."),
-    row("flush", -2, "7.0.0", WRITE, Handler::Later(flush))
+    row("flush", -2, "7.0.0", WRITE, Handler::Async(flush))
         .usage("[ASYNC | SYNC]")
         .tips(ON_ALL)
         .complexity("O(N) where N is the number of functions deleted")
         .summary("Deletes all libraries.")
         .differs("Not allowed inside `MULTI`."),
     row("help", 2, "7.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
-    row("kill", 2, "7.0.0", Flags::NOSCRIPT.or(Flags::ALLOW_BUSY), Handler::Now(kill))
+    row("kill", 2, "7.0.0", Flags::NOSCRIPT.or(Flags::ALLOW_BUSY), Handler::Immediate(kill))
         .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
         .summary("Stops the longest-running function, if it has not written anything."),
-    row("list", -2, "7.0.0", Flags::NOSCRIPT, Handler::Now(list))
+    row("list", -2, "7.0.0", Flags::NOSCRIPT, Handler::Immediate(list))
         .usage("[LIBRARYNAME <library-name-pattern>] [WITHCODE]")
         .tips(&["nondeterministic_output_order"])
         .complexity("O(N) where N is the number of functions")
         .summary("Returns the libraries and their functions."),
-    row("load", -3, "7.0.0", WRITE.or(Flags::DENYOOM), Handler::Later(load))
+    row("load", -3, "7.0.0", WRITE.or(Flags::DENYOOM), Handler::Async(load))
         .usage("[REPLACE] <function-code>")
         .tips(ON_ALL)
         .complexity("O(1), not counting compilation")
         .summary("Stores a function library and returns its name.")
         .differs("Not allowed inside `MULTI`."),
-    row("restore", -3, "7.0.0", WRITE.or(Flags::DENYOOM), Handler::Later(restore))
+    row("restore", -3, "7.0.0", WRITE.or(Flags::DENYOOM), Handler::Async(restore))
         .usage("<serialized-value> [FLUSH | APPEND | REPLACE]")
         .tips(ON_ALL)
         .complexity("O(N) where N is the number of functions in the value")
         .summary("Restores the libraries in a FUNCTION DUMP payload from this server or from Redis.")
         .differs("Not allowed inside `MULTI`."),
-    row("stats", 2, "7.0.0", Flags::NOSCRIPT.or(Flags::ALLOW_BUSY), Handler::Now(stats))
+    row("stats", 2, "7.0.0", Flags::NOSCRIPT.or(Flags::ALLOW_BUSY), Handler::Immediate(stats))
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .summary("Returns the running function, and the number of libraries and functions."),
 ];
 
-fn refused(why: impl Into<String>) -> CommandError {
-    CommandError::text(format!("ERR {}", why.into()))
+fn command_error(reason: impl Into<String>) -> CommandError {
+    CommandError::text(format!("ERR {}", reason.into()))
 }
 
 // -- Storage
 
 /// The keyspace for server metadata. Clients cannot access it.
-const NOTES: Keyspace = Keyspace(0xfe00);
+const METADATA: Keyspace = Keyspace(0xfe00);
 /// A library's key is this prefix and its name. Its value is: length of the registration: 4 |
 /// registration of its functions | source.
 const PREFIX: &[u8] = b"library/";
 
-fn note(library: &Library) -> Vec<u8> {
-    let mut told = Vec::new();
-    library.tell(&mut Reply::new(&mut told, Protocol::Resp2));
-    [&(told.len() as u32).to_le_bytes()[..], &told, &library.source].concat()
+fn encode_library(library: &Library) -> Vec<u8> {
+    let mut registration = Vec::new();
+    library.write_registration(&mut Reply::new(&mut registration, Protocol::Resp2));
+    [&(registration.len() as u32).to_le_bytes()[..], &registration, &library.source].concat()
 }
 
-fn read_note(note: &[u8]) -> Option<Library> {
-    let (len, rest) = note.split_first_chunk()?;
-    let (told, source) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-    Library::new(source, told)
+fn decode_library(bytes: &[u8]) -> Option<Library> {
+    let (len, rest) = bytes.split_first_chunk()?;
+    let (registration, source) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+    Library::new(source, registration)
 }
 
 /// Loads the libraries that an earlier run of the server stored.
-pub fn find_kept(client: &Client, functions: &Functions) -> Result<(), Error> {
+pub fn load_stored_libraries(client: &Client, functions: &Functions) -> Result<(), Error> {
     future::block_on(async {
         let snapshot = client.snapshot_async().await?;
-        let mut notes = client.scan_once(&snapshot, ScanRange::prefix(NOTES, PREFIX)).await?;
+        let mut records = client.scan_once(&snapshot, ScanRange::prefix(METADATA, PREFIX)).await?;
         let mut found = Vec::new();
-        while let Some((key, value)) = notes.next_ref()? {
-            match read_note(value.bytes) {
+        while let Some((key, value)) = records.next_ref()? {
+            match decode_library(value.bytes) {
                 Some(library) => found.push(library),
                 None => tracing::error!(key = %key.escape_ascii(), "cannot decode a stored function library"),
             }
         }
-        match functions.with(found, Policy::Flush) {
-            Ok(all) => functions.begin_change().iter().for_each(|change| change.set(all.clone())),
+        match functions.merged_with(found, LoadPolicy::Flush) {
+            Ok(all) => functions.try_begin_update().iter().for_each(|change| change.set(all.clone())),
             Err(why) => tracing::error!(why, "the stored function libraries conflict with each other"),
         }
         Ok(())
@@ -130,9 +130,9 @@ pub fn find_kept(client: &Client, functions: &Functions) -> Result<(), Error> {
 }
 
 /// Waits for exclusive access to change the libraries.
-async fn begin_change<'f>(session: &Session, functions: &'f Functions) -> Change<'f> {
+async fn begin_change<'f>(session: &Session, functions: &'f Functions) -> UpdateGuard<'f> {
     loop {
-        match functions.begin_change() {
+        match functions.try_begin_update() {
             Some(change) => return change,
             None => session.yield_now().await,
         }
@@ -141,20 +141,20 @@ async fn begin_change<'f>(session: &Session, functions: &'f Functions) -> Change
 
 /// Replaces the current libraries with those that `build` returns, first in the database and then
 /// in memory.
-async fn change(session: &Session, wanted: impl FnOnce(&Functions) -> Result<All, String>) -> Outcome {
+async fn replace_libraries(session: &Session, build: impl FnOnce(&Functions) -> Result<LibraryMap, String>) -> CommandResult {
     let functions = &session.scripts().functions;
     let change = begin_change(session, functions).await;
-    let (before, after) = (functions.all(), wanted(functions).map_err(refused)?);
+    let (before, after) = (functions.libraries(), build(functions).map_err(command_error)?);
     let mut batch = WriteBatch::new();
     let key = |name: &[u8]| [PREFIX, name].concat();
     for name in before.keys().filter(|name| !after.contains_key(*name)) {
-        batch.delete(NOTES, &key(name));
+        batch.delete(METADATA, &key(name));
     }
     for (name, library) in after.iter().filter(|(name, library)| before.get(*name) != Some(library)) {
-        batch.put(NOTES, &key(name), &note(library));
+        batch.put(METADATA, &key(name), &encode_library(library));
     }
     if !batch.is_empty() {
-        session.client().write_batch(batch, session.asker().write_options(Expiry::NEVER)).await?;
+        session.client().write_batch(batch, session.ctx().write_options(Expiry::NEVER)).await?;
     }
     change.set(after);
     Ok(())
@@ -166,97 +166,97 @@ async fn change(session: &Session, wanted: impl FnOnce(&Functions) -> Result<All
 const LOAD_MS_MAX: u64 = 500;
 
 async fn run_library(session: &Session, source: &[u8]) -> Result<Library, CommandError> {
-    name_of(source).map_err(refused)?;
-    let given = Given {
+    parse_library_name(source).map_err(command_error)?;
+    let input = ScriptInput {
         sha: Sha::of(source),
         source: shebang::body(source).into(),
         keys: Vec::new(),
         args: Vec::new(),
         protocol: Protocol::Resp2,
-        of: Of::Library,
+        kind: SourceKind::Library,
     };
-    let registering = |why: &[u8]| CommandError::bytes([b"ERR Error registering functions: ", why].concat());
-    let failed = |failure| match failure {
-        Failure::Error(text) if text.starts_with(b"ERR Error compiling") => CommandError::bytes(text),
-        Failure::Error(text) => registering(&text),
-        Failure::Stopped => registering(b"ERR FUNCTION LOAD timeout"),
-        Failure::NoMemory => registering(b"ERR not enough memory"),
+    let registration_error = |reason: &[u8]| CommandError::bytes([b"ERR Error registering functions: ", reason].concat());
+    let to_error = |failure| match failure {
+        ScriptError::Error(text) if text.starts_with(b"ERR Error compiling") => CommandError::bytes(text),
+        ScriptError::Error(text) => registration_error(&text),
+        ScriptError::Aborted => registration_error(b"ERR FUNCTION LOAD timeout"),
+        ScriptError::OutOfMemory => registration_error(b"ERR not enough memory"),
     };
-    let mut script = Script::new(given, &setup(session)).map_err(failed)?;
-    let (until_ms, mut answer) = (session.monotonic_ms() + LOAD_MS_MAX, Answer::GoOn);
-    let told = loop {
-        answer = match script.go_on(answer) {
-            Next::Ended(ended) => break ended.map_err(failed)?,
-            Next::Asks(Ask::Pause) if session.monotonic_ms() > until_ms => Answer::End,
-            Next::Asks(Ask::Pause) => {
+    let mut script = Script::new(input, &setup(session)).map_err(to_error)?;
+    let (deadline_ms, mut response) = (session.monotonic_ms() + LOAD_MS_MAX, HostResponse::Continue);
+    let registration = loop {
+        response = match script.resume(response) {
+            ScriptStatus::Finished(result) => break result.map_err(to_error)?,
+            ScriptStatus::Yielded(HostRequest::Yield) if session.monotonic_ms() > deadline_ms => HostResponse::Abort,
+            ScriptStatus::Yielded(HostRequest::Yield) => {
                 session.yield_now().await;
-                Answer::GoOn
+                HostResponse::Continue
             }
             // A library cannot call commands while it is loading.
-            Next::Asks(Ask::Call { .. } | Ask::Check { .. }) => Answer::Reply(Value::Error(b"ERR commands cannot be called while a library is loading".to_vec())),
+            ScriptStatus::Yielded(HostRequest::Call { .. } | HostRequest::AclCheck { .. }) => HostResponse::Reply(Value::Error(b"ERR commands cannot be called while a library is loading".to_vec())),
         };
     };
-    let library = Library::new(source, &told).ok_or_else(|| refused("cannot read the functions that the library registered"))?;
+    let library = Library::new(source, &registration).ok_or_else(|| command_error("cannot read the functions that the library registered"))?;
     if library.functions.is_empty() {
-        return Err(refused("No functions registered"));
+        return Err(command_error("No functions registered"));
     }
     Ok(library)
 }
 
-fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let source = request.arg(request.len() - 1);
-        let mut policy = Policy::Append;
+        let mut policy = LoadPolicy::Append;
         for option in request.iter().take(request.len() - 1).skip(2) {
             if !option.eq_ignore_ascii_case(b"replace") {
                 return Err(CommandError::bytes([b"ERR Unknown option given: ", option].concat()));
             }
-            policy = Policy::Replace;
+            policy = LoadPolicy::Replace;
         }
-        let name = name_of(source).map_err(refused)?;
+        let name = parse_library_name(source).map_err(command_error)?;
         // Redis quotes the name here, but not in FUNCTION RESTORE.
-        let there = || refused(format!("Library '{}' already exists", String::from_utf8_lossy(&name)));
-        if policy == Policy::Append && session.scripts().functions.all().contains_key(&name) {
-            return Err(there());
+        let already_exists = || command_error(format!("Library '{}' already exists", String::from_utf8_lossy(&name)));
+        if policy == LoadPolicy::Append && session.scripts().functions.libraries().contains_key(&name) {
+            return Err(already_exists());
         }
         let library = run_library(session, source).await?;
-        change(session, |functions| functions.with(vec![library], policy)).await?;
+        replace_libraries(session, |functions| functions.merged_with(vec![library], policy)).await?;
         session.reply().bulk(&name);
         Ok(())
     })
 }
 
-fn restore<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn restore<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let policy = match request.get(3).map(<[u8]>::to_ascii_lowercase).as_deref() {
             _ if request.len() > 4 => return Err(CommandError::subcommand(request)),
-            None | Some(b"append") => Policy::Append,
-            Some(b"replace") => Policy::Replace,
-            Some(b"flush") => Policy::Flush,
+            None | Some(b"append") => LoadPolicy::Append,
+            Some(b"replace") => LoadPolicy::Replace,
+            Some(b"flush") => LoadPolicy::Flush,
             Some(_) => {
-                return Err(refused("Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."));
+                return Err(command_error("Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."));
             }
         };
         let max = session.settings().value_len_max() as usize;
         let sources = rdb::restore_functions(request.arg(2), max).map_err(|refusal| match refusal {
-            Refusal::Foreign => refused("DUMP payload version or checksum are wrong"),
-            Refusal::OtherType => refused("given type is not a function"),
-            Refusal::Damaged => refused("failed loading functions payload"),
+            RestoreFunctionsError::Checksum => command_error("DUMP payload version or checksum are wrong"),
+            RestoreFunctionsError::OtherType => command_error("given type is not a function"),
+            RestoreFunctionsError::Damaged => command_error("failed loading functions payload"),
         })?;
         let mut libraries = Vec::with_capacity(sources.len());
         for source in sources {
             libraries.push(run_library(session, &source).await?);
         }
-        change(session, |functions| functions.with(libraries, policy)).await?;
+        replace_libraries(session, |functions| functions.merged_with(libraries, policy)).await?;
         session.reply().ok();
         Ok(())
     })
 }
 
-fn delete<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn delete<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        change(session, |functions| {
-            let mut all = (*functions.all()).clone();
+        replace_libraries(session, |functions| {
+            let mut all = (*functions.libraries()).clone();
             all.remove(request.arg(2)).map(|_| all).ok_or_else(|| "Library not found".to_owned())
         })
         .await?;
@@ -265,16 +265,16 @@ fn delete<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a,
     })
 }
 
-fn flush<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn flush<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let how = request.get(2).unwrap_or(b"SYNC");
+        let mode = request.get(2).unwrap_or(b"SYNC");
         if request.len() > 3 {
             return Err(CommandError::subcommand(request));
         }
-        if !(how.eq_ignore_ascii_case(b"sync") || how.eq_ignore_ascii_case(b"async")) {
-            return Err(refused("FUNCTION FLUSH only supports SYNC|ASYNC option"));
+        if !(mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async")) {
+            return Err(command_error("FUNCTION FLUSH only supports SYNC|ASYNC option"));
         }
-        change(session, |functions| functions.with(Vec::new(), Policy::Flush)).await?;
+        replace_libraries(session, |functions| functions.merged_with(Vec::new(), LoadPolicy::Flush)).await?;
         session.reply().ok();
         Ok(())
     })
@@ -282,27 +282,27 @@ fn flush<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
 
 // -- Inspection
 
-fn dump(session: &mut Session, _: Request<'_>) -> Outcome {
-    let all = session.scripts().functions.all();
+fn dump(session: &mut Session, _: Request<'_>) -> CommandResult {
+    let all = session.scripts().functions.libraries();
     let dump = rdb::dump_functions(all.values().map(|library| library.source.as_slice()));
     session.reply().bulk(&dump);
     Ok(())
 }
 
-fn list(session: &mut Session, request: Request<'_>) -> Outcome {
+fn list(session: &mut Session, request: Request<'_>) -> CommandResult {
     let (mut with_code, mut pattern, mut words) = (false, None, request.skip(2).iter());
     while let Some(word) = words.next() {
         if word.eq_ignore_ascii_case(b"withcode") && !with_code {
             with_code = true;
         } else if word.eq_ignore_ascii_case(b"libraryname") && pattern.is_none() {
-            pattern = Some(words.next().ok_or_else(|| refused("library name argument was not given"))?);
+            pattern = Some(words.next().ok_or_else(|| command_error("library name argument was not given"))?);
         } else {
             return Err(CommandError::bytes([b"ERR Unknown argument ", word].concat()));
         }
     }
-    let all = session.scripts().functions.all();
-    let wanted = |name: &[u8]| pattern.is_none_or(|pattern| glob::matches_ignoring_case(pattern, name));
-    let libraries: Vec<&Library> = all.values().map(|library| &**library).filter(|one| wanted(&one.name)).collect();
+    let all = session.scripts().functions.libraries();
+    let is_match = |name: &[u8]| pattern.is_none_or(|pattern| glob::matches_ignoring_case(pattern, name));
+    let libraries: Vec<&Library> = all.values().map(|library| &**library).filter(|library| is_match(&library.name)).collect();
     let mut reply = session.reply();
     reply.array(libraries.len());
     for library in libraries {
@@ -338,52 +338,52 @@ fn describe(function: &Function, reply: &mut Reply<'_>) {
 
 // -- Running
 
-fn fcall<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn fcall<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(run(session, request, false))
 }
 
-fn fcall_ro<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn fcall_ro<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(run(session, request, true))
 }
 
-async fn run(session: &mut Session, request: Request<'_>, reads_only: bool) -> Outcome {
-    let ready = ready(session, request, reads_only)?;
-    execute(session, request, &ready).await
+async fn run(session: &mut Session, request: Request<'_>, read_only: bool) -> CommandResult {
+    let prepared = prepare(session, request, read_only)?;
+    execute(session, request, &prepared).await
 }
 
 /// Looks up the function that a request names and checks the request's arguments.
-pub(super) fn ready(session: &Session, request: Request<'_>, reads_only: bool) -> Result<Ready, CommandError> {
+pub(super) fn prepare(session: &Session, request: Request<'_>, read_only: bool) -> Result<PreparedScript, CommandError> {
     let (library, function) =
-        session.scripts().functions.find(request.arg(1)).ok_or_else(|| refused("Function not found"))?;
-    let key_count = key_count(request)?;
-    if reads_only && !function.reads_only() {
-        return Err(refused("Can not execute a script with write flag using *_ro command."));
+        session.scripts().functions.find(request.arg(1)).ok_or_else(|| command_error("Function not found"))?;
+    let key_count = parse_key_count(request)?;
+    if read_only && !function.is_read_only() {
+        return Err(command_error("Can not execute a script with write flag using *_ro command."));
     }
-    Ok(Ready {
+    Ok(PreparedScript {
         sha: library.sha.clone(),
         source: Arc::clone(&library.body),
         key_count,
-        reads_only: function.reads_only(),
-        of: Of::Function(function.name),
+        read_only: function.is_read_only(),
+        kind: SourceKind::Function(function.name),
     })
 }
 
-fn key_count(request: Request<'_>) -> Result<usize, CommandError> {
-    let count = integer(request.arg(2)).map_err(|_| refused("Bad number of keys provided"))?;
+fn parse_key_count(request: Request<'_>) -> Result<usize, CommandError> {
+    let count = integer(request.arg(2)).map_err(|_| command_error("Bad number of keys provided"))?;
     match usize::try_from(count) {
-        Err(_) => Err(refused("Number of keys can't be negative")),
-        Ok(count) if count > request.len() - 3 => Err(refused("Number of keys can't be greater than number of args")),
+        Err(_) => Err(command_error("Number of keys can't be negative")),
+        Ok(count) if count > request.len() - 3 => Err(command_error("Number of keys can't be greater than number of args")),
         Ok(count) => Ok(count),
     }
 }
 
-fn kill(session: &mut Session, _: Request<'_>) -> Outcome {
-    super::admin::scripts::end_longest(session, true)
+fn kill(session: &mut Session, _: Request<'_>) -> CommandResult {
+    super::admin::scripts::kill_longest_running(session, true)
 }
 
-fn stats(session: &mut Session, _: Request<'_>) -> Outcome {
+fn stats(session: &mut Session, _: Request<'_>) -> CommandResult {
     let (all, called, now_ms) =
-        (session.scripts().functions.all(), session.scripts().busy.function(), session.monotonic_ms());
+        (session.scripts().functions.libraries(), session.scripts().busy.running_function(), session.monotonic_ms());
     let mut reply = session.reply();
     reply.map(2);
     reply.bulk(b"running_script");
@@ -394,10 +394,10 @@ fn stats(session: &mut Session, _: Request<'_>) -> Outcome {
             reply.bulk(b"name");
             reply.bulk(&called.name);
             reply.bulk(b"command");
-            reply.array(called.words.len());
-            called.words.iter().for_each(|word| reply.bulk(word));
+            reply.array(called.command.len());
+            called.command.iter().for_each(|word| reply.bulk(word));
             reply.bulk(b"duration_ms");
-            reply.integer(now_ms.saturating_sub(called.began_ms) as i64);
+            reply.integer(now_ms.saturating_sub(called.started_ms) as i64);
         }
     }
     reply.bulk(b"engines");

@@ -1,13 +1,13 @@
 //! The HELP subcommand of container commands.
 
-use corering_exec::errors::Outcome;
+use corering_exec::errors::CommandResult;
 use corering_resp::Request;
 
 use super::table;
 use crate::connection::Session;
 
 /// Replies with the usage and summary of each subcommand.
-pub fn reply_help(session: &mut Session, request: Request<'_>) -> Outcome {
+pub fn reply_help(session: &mut Session, request: Request<'_>) -> CommandResult {
     let parent = table::find(request.arg(0)).expect("the request was resolved to a subcommand").command;
     let container = parent.name.to_ascii_uppercase();
     let mut lines = vec![format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:")];

@@ -2,182 +2,182 @@
 
 use std::sync::atomic::Ordering;
 
-use corering_exec::cell::Answer;
-use corering_exec::desk::Ran;
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::work::{Program, Wanted, Work};
+use corering_exec::cell::Response;
+use corering_exec::executor::Progress;
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::work::{PreparedCommand, WorkResult, Work};
 use corering_resp::Request;
 
 use super::key_audit::audit;
-use super::rights;
-use super::secrets::{REDACTED, secrets};
-use super::table::{self, Entry};
+use super::permissions;
+use super::secrets::{REDACTED, secret_positions};
+use super::table::{self, CommandEntry};
 use crate::command::spec::{Flags, Handler};
 use crate::connection::session::Session;
-use crate::connection::stats::command_times::{Busy, HELD_UP_NS, SLOW_ARG_BYTES_MAX, SLOW_ARGS_MAX, Slow};
+use crate::connection::stats::command_times::{BusyTime, STALL_NS, SLOW_ARG_BYTES_MAX, SLOW_ARGS_MAX, SlowLogEntry};
 
 /// The result of starting a request.
 pub enum Started<'a> {
-    Ended(Outcome),
+    Finished(CommandResult),
     /// The request is not a key command, has to wait, or has to yield. [`finish`] completes it.
-    Waits(Left<'a>),
+    Pending(Remaining<'a>),
 }
 
 /// The remaining work of a request.
-pub enum Left<'a> {
+pub enum Remaining<'a> {
     All,
     /// It must be ordered after an operation that has not finished.
     Work(Box<Work<'a>>, Option<usize>),
     /// It has started, and has used this much of the thread's time.
-    Rest(Box<Work<'a>>, Busy),
+    Rest(Box<Work<'a>>, BusyTime),
 }
 
 /// Runs a top-level request as far as possible without waiting, batched with others if it can be.
 #[inline(always)]
-pub fn start<'a>(session: &mut Session, entry: &Entry, request: Request<'a>) -> Started<'a> {
-    let Some(wants) = entry.command.handler.wants() else { return Started::Waits(Left::All) };
-    let began_ns = begin(session);
+pub fn start<'a>(session: &mut Session, entry: &CommandEntry, request: Request<'a>) -> Started<'a> {
+    let Some(handler) = entry.command.handler.key_handler() else { return Started::Pending(Remaining::All) };
+    let started_ns = start_timer(session);
     // The result stays where the handler put it, because moving it costs as much as inspecting it.
-    let mut wanted = wants(session.asker(), request);
-    audit(entry, request, &mut wanted);
-    let Ok(work) = &mut wanted else {
-        let busy = end(session, began_ns);
-        count(session, entry, request, busy, true);
-        return Started::Ended(wanted.map(drop));
+    let mut work_result = handler(session.ctx(), request);
+    audit(entry, request, &mut work_result);
+    let Ok(work) = &mut work_result else {
+        let busy = stop_timer(session, started_ns);
+        record_call(session, entry, request, busy, true);
+        return Started::Finished(work_result.map(drop));
     };
-    let is_short = matches!(entry.command.handler, Handler::Short(_));
-    let joins = session.desk.joins(work, request, is_short);
-    if !session.comes_behind_at_once(joins) {
-        return waits(wanted, |work| Left::Work(work, joins));
+    let is_batchable = matches!(entry.command.handler, Handler::Batchable(_));
+    let batch_bytes = session.executor.batch_bytes(work, request, is_batchable);
+    if !session.try_order_after_batches(batch_bytes) {
+        return into_pending(work_result, |work| Remaining::Work(work, batch_bytes));
     }
-    match run_work(session, entry, request, work, joins, began_ns) {
-        (Ok(Ran::Whole), _) => {
+    match run_work(session, entry, request, work, batch_bytes, started_ns) {
+        (Ok(Progress::Finished), _) => {
             if work.only_borrows() {
-                std::mem::forget(wanted);
+                std::mem::forget(work_result);
             }
-            Started::Ended(Ok(()))
+            Started::Finished(Ok(()))
         }
-        (Ok(Ran::Begun), busy) => waits(wanted, |work| Left::Rest(work, busy)),
-        (Err(error), _) => Started::Ended(Err(error)),
+        (Ok(Progress::Unfinished), busy) => into_pending(work_result, |work| Remaining::Rest(work, busy)),
+        (Err(error), _) => Started::Finished(Err(error)),
     }
 }
 
-fn waits<'a>(wanted: Wanted<'a>, left: impl FnOnce(Box<Work<'a>>) -> Left<'a>) -> Started<'a> {
-    wanted.map_or_else(|error| Started::Ended(Err(error)), |work| Started::Waits(left(Box::new(work))))
+fn into_pending<'a>(work_result: WorkResult<'a>, remaining: impl FnOnce(Box<Work<'a>>) -> Remaining<'a>) -> Started<'a> {
+    work_result.map_or_else(|error| Started::Finished(Err(error)), |work| Started::Pending(remaining(Box::new(work))))
 }
 
 /// Runs the remaining work of a request.
-pub async fn finish(session: &mut Session, entry: &Entry, request: Request<'_>, left: Left<'_>) -> Outcome {
-    let may_block = rights::begin_wait(session, entry, request);
-    let outcome = run_rest(session, entry, request, left).await;
+pub async fn finish(session: &mut Session, entry: &CommandEntry, request: Request<'_>, remaining: Remaining<'_>) -> CommandResult {
+    let may_block = permissions::begin_wait(session, entry, request);
+    let outcome = run_rest(session, entry, request, remaining).await;
     if may_block {
-        rights::end_wait(session, entry, request)?;
+        permissions::end_wait(session, entry, request)?;
     }
     outcome
 }
 
-async fn run_rest(session: &mut Session, entry: &Entry, request: Request<'_>, left: Left<'_>) -> Outcome {
-    let (rest, busy) = match left {
-        Left::All => {
-            session.come_behind_joined(None).await;
+async fn run_rest(session: &mut Session, entry: &CommandEntry, request: Request<'_>, remaining: Remaining<'_>) -> CommandResult {
+    let (rest, busy) = match remaining {
+        Remaining::All => {
+            session.order_after_batches(None).await;
             // A message must not be delivered before the effects of earlier requests are visible.
-            if matches!(entry.command.handler, Handler::Later(_)) || entry.command.flags.has(Flags::PUBSUB) {
+            if matches!(entry.command.handler, Handler::Async(_)) || entry.command.flags.has(Flags::PUBSUB) {
                 session.settle().await;
             }
-            return run_here(session, entry, request).await;
+            return run_on_connection(session, entry, request).await;
         }
-        Left::Work(mut work, joins) => {
-            session.come_behind_joined(joins).await;
-            let began_ns = begin(session);
-            let (ran, busy) = run_work(session, entry, request, &mut work, joins, began_ns);
-            if ran? == Ran::Whole {
+        Remaining::Work(mut work, batch_bytes) => {
+            session.order_after_batches(batch_bytes).await;
+            let started_ns = start_timer(session);
+            let (progress, busy) = run_work(session, entry, request, &mut work, batch_bytes, started_ns);
+            if progress? == Progress::Finished {
                 return Ok(());
             }
             (work, busy)
         }
-        Left::Rest(rest, busy) => (rest, busy),
+        Remaining::Rest(rest, busy) => (rest, busy),
     };
     session.settle().await;
-    let (outcome, more) = Busy::of(session.go_on(*rest)).await;
+    let (outcome, more_busy) = BusyTime::measure(session.continue_work(*rest)).await;
     session.interrupt_timing();
-    count(session, entry, request, busy.and(more), outcome.is_err());
+    record_call(session, entry, request, busy.plus(more_busy), outcome.is_err());
     outcome
 }
 
-fn begin(session: &Session) -> u64 {
+fn start_timer(session: &Session) -> u64 {
     session.shard_stats().map_or(0, |stats| stats.commands_by_name.begin())
 }
 
-fn end(session: &Session, began_ns: u64) -> Busy {
-    session.shard_stats().map_or(Busy::default(), |stats| stats.commands_by_name.end(began_ns))
+fn stop_timer(session: &Session, started_ns: u64) -> BusyTime {
+    session.shard_stats().map_or(BusyTime::default(), |stats| stats.commands_by_name.end(started_ns))
 }
 
 /// Runs work, and records its statistics unless part of it remains.
 #[inline(always)]
 fn run_work(
     session: &mut Session,
-    entry: &Entry,
+    entry: &CommandEntry,
     request: Request<'_>,
     work: &mut Work<'_>,
-    joins: Option<usize>,
-    began_ns: u64,
-) -> (Result<Ran, CommandError>, Busy) {
-    let ran = session.desk.run(work, joins);
-    let busy = end(session, began_ns);
-    if !matches!(ran, Ok(Ran::Begun)) {
-        count(session, entry, request, busy, ran.is_err());
+    batch_bytes: Option<usize>,
+    started_ns: u64,
+) -> (Result<Progress, CommandError>, BusyTime) {
+    let progress = session.executor.run(work, batch_bytes);
+    let busy = stop_timer(session, started_ns);
+    if !matches!(progress, Ok(Progress::Unfinished)) {
+        record_call(session, entry, request, busy, progress.is_err());
     }
-    (ran, busy)
+    (progress, busy)
 }
 
-fn run_now(
+fn run_immediate(
     session: &mut Session,
-    entry: &Entry,
+    entry: &CommandEntry,
     request: Request<'_>,
-    run: for<'a> fn(&'a mut Session, Request<'a>) -> Outcome,
-) -> Outcome {
-    let began_ns = begin(session);
+    run: for<'a> fn(&'a mut Session, Request<'a>) -> CommandResult,
+) -> CommandResult {
+    let started_ns = start_timer(session);
     let outcome = run(session, request);
     if let Some(stats) = session.shard_stats() {
-        let busy = stats.commands_by_name.end(began_ns);
-        count(session, entry, request, busy, outcome.is_err());
+        let busy = stats.commands_by_name.end(started_ns);
+        record_call(session, entry, request, busy, outcome.is_err());
     }
     outcome
 }
 
 /// Runs a command that does not operate on keys.
-pub async fn run_here(session: &mut Session, entry: &Entry, request: Request<'_>) -> Outcome {
+pub async fn run_on_connection(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
     match entry.command.handler {
-        Handler::Now(run) => run_now(session, entry, request, run),
-        Handler::Help => run_now(session, entry, request, super::help::reply_help),
-        Handler::Later(run) => {
-            let (outcome, busy) = Busy::of(run(session, request)).await;
+        Handler::Immediate(run) => run_immediate(session, entry, request, run),
+        Handler::Help => run_immediate(session, entry, request, super::help::reply_help),
+        Handler::Async(run) => {
+            let (outcome, busy) = BusyTime::measure(run(session, request)).await;
             session.interrupt_timing();
-            count(session, entry, request, busy, outcome.is_err());
+            record_call(session, entry, request, busy, outcome.is_err());
             outcome
         }
-        Handler::Keys(_) | Handler::Short(_) | Handler::Container => Err(CommandError::arity(&entry.full_name)),
+        Handler::Keys(_) | Handler::Batchable(_) | Handler::Container => Err(CommandError::arity(&entry.full_name)),
     }
 }
 
 /// Prepares a command as part of an atomic operation. A command that does not operate on keys runs
 /// immediately, and the result holds its reply.
-pub async fn program_of(session: &mut Session, entry: &Entry, request: Request<'_>) -> Result<Program, CommandError> {
-    if let Some(wants) = entry.command.handler.wants() {
-        let began_ns = begin(session);
-        let mut wanted = wants(session.asker(), request);
-        audit(entry, request, &mut wanted);
-        let program = wanted.map(|work| work.into_program(session.asker()));
+pub async fn prepare_command(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> Result<PreparedCommand, CommandError> {
+    if let Some(handler) = entry.command.handler.key_handler() {
+        let started_ns = start_timer(session);
+        let mut work_result = handler(session.ctx(), request);
+        audit(entry, request, &mut work_result);
+        let prepared = work_result.map(|work| work.prepare(session.ctx()));
         if let Some(stats) = session.shard_stats() {
-            let busy = stats.commands_by_name.end(began_ns);
-            count(session, entry, request, busy, program.is_err());
+            let busy = stats.commands_by_name.end(started_ns);
+            record_call(session, entry, request, busy, prepared.is_err());
         }
-        return program;
+        return prepared;
     }
-    session.desk.capture();
-    let outcome = run_here(session, entry, request).await;
-    let said = Answer::Raw(session.desk.take_captured());
-    outcome.map(|()| Program::said(said))
+    session.executor.capture();
+    let outcome = run_on_connection(session, entry, request).await;
+    let response = Response::Raw(session.executor.take_captured());
+    outcome.map(|()| PreparedCommand::with_response(response))
 }
 
 /// Counts a request that was rejected before it ran.
@@ -185,62 +185,62 @@ pub fn count_rejected(session: &Session, request: Request<'_>) {
     let command = table::find(request.arg(0));
     let sub = command.filter(|_| request.len() > 1).and_then(|command| table::find_sub(command, request.arg(1)));
     if let (Some(entry), Some(stats)) = (sub.or(command), session.shard_stats()) {
-        stats.commands_by_name.rejected(entry.index);
+        stats.commands_by_name.record_rejected(entry.index);
     }
 }
 
 /// Returns the arguments for a slow log entry: truncated, and with secrets redacted.
-fn kept(entry: &Entry, request: Request<'_>) -> Vec<Vec<u8>> {
-    let hidden = secrets(entry, request);
-    let cut = |(place, arg): (usize, &[u8])| match arg.get(..SLOW_ARG_BYTES_MAX) {
-        _ if hidden.binary_search(&place).is_ok() => REDACTED.to_vec(),
-        Some(begin) if arg.len() > SLOW_ARG_BYTES_MAX => {
-            [begin, format!("... ({} more bytes)", arg.len() - SLOW_ARG_BYTES_MAX).as_bytes()].concat()
+fn slow_log_args(entry: &CommandEntry, request: Request<'_>) -> Vec<Vec<u8>> {
+    let hidden = secret_positions(entry, request);
+    let shorten = |(position, arg): (usize, &[u8])| match arg.get(..SLOW_ARG_BYTES_MAX) {
+        _ if hidden.binary_search(&position).is_ok() => REDACTED.to_vec(),
+        Some(head) if arg.len() > SLOW_ARG_BYTES_MAX => {
+            [head, format!("... ({} more bytes)", arg.len() - SLOW_ARG_BYTES_MAX).as_bytes()].concat()
         }
         _ => arg.to_vec(),
     };
     if request.len() <= SLOW_ARGS_MAX {
-        return request.iter().enumerate().map(cut).collect();
+        return request.iter().enumerate().map(shorten).collect();
     }
-    let mut args: Vec<Vec<u8>> = request.iter().enumerate().take(SLOW_ARGS_MAX - 1).map(cut).collect();
+    let mut args: Vec<Vec<u8>> = request.iter().enumerate().take(SLOW_ARGS_MAX - 1).map(shorten).collect();
     args.push(format!("... ({} more arguments)", request.len() - SLOW_ARGS_MAX + 1).into_bytes());
     args
 }
 
 /// Records the statistics of a command that has run.
 #[inline(always)]
-fn count(session: &Session, entry: &Entry, request: Request<'_>, busy: Busy, failed: bool) {
+fn record_call(session: &Session, entry: &CommandEntry, request: Request<'_>, busy: BusyTime, failed: bool) {
     if let Some(stats) = session.shard_stats() {
-        stats.commands_by_name.ran(entry.index, busy.all_ns, failed);
+        stats.commands_by_name.record_call(entry.index, busy.total_ns, failed);
     }
-    if busy.all_ns >= session.notable_ns() {
-        note_slow(session, entry, request, busy);
+    if busy.total_ns >= session.slow_threshold_ns() {
+        record_slow(session, entry, request, busy);
     }
 }
 
 #[cold]
-fn note_slow(session: &Session, entry: &Entry, request: Request<'_>, busy: Busy) {
+fn record_slow(session: &Session, entry: &CommandEntry, request: Request<'_>, busy: BusyTime) {
     let threshold_ms = session.settings().latency_monitor_threshold_ms;
-    if threshold_ms > 0 && busy.all_ns / 1_000_000 >= threshold_ms {
+    if threshold_ms > 0 && busy.total_ns / 1_000_000 >= threshold_ms {
         let event = if entry.command.flags.has(Flags::FAST) { "fast-command" } else { "command" };
-        session.stats().latency.add(event, session.wall_us() / 1_000_000, busy.all_ns / 1_000_000);
+        session.stats().latency.add(event, session.wall_us() / 1_000_000, busy.total_ns / 1_000_000);
     }
     let limit = session.settings().slowlog_log_slower_than_us;
-    if limit >= 0 && busy.all_ns >= (limit as u64).saturating_mul(1000) && !entry.command.flags.has(Flags::SKIP_SLOWLOG)
+    if limit >= 0 && busy.total_ns >= (limit as u64).saturating_mul(1000) && !entry.command.flags.has(Flags::SKIP_SLOWLOG)
     {
         session.stats().slow_commands.fetch_add(1, Ordering::Relaxed);
-        let slow = Slow {
+        let slow = SlowLogEntry {
             id: 0,
             unix_s: session.wall_us() / 1_000_000,
-            us: busy.all_ns / 1000,
-            args: kept(entry, request),
+            us: busy.total_ns / 1000,
+            args: slow_log_args(entry, request),
             address: session.info().addr.clone(),
             name: session.info().name(),
         };
         session.stats().slow_log.push(slow, session.settings().slowlog_max_len as usize);
     }
-    if busy.longest_ns >= HELD_UP_NS {
-        session.stats().held_up.fetch_add(1, Ordering::Relaxed);
+    if busy.longest_ns >= STALL_NS {
+        session.stats().stalls.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(
             command = %entry.full_name,
             client.address = %session.info().addr,

@@ -8,36 +8,36 @@
 use std::sync::Arc;
 
 use corering_engine::runtime::LocalFuture;
-use corering_exec::attempt::{Attempt, Tried};
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::hub::Audience;
+use corering_exec::attempt::{ScriptAttempt, AttemptResult};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::services::Audience;
 use corering_lua as script;
-use corering_lua::{Answer, Ask, Failure, Given, Next, Of, Script, Setup, Sha, shebang};
-use corering_resp::{KeptRequest, Request, Value};
+use corering_lua::{HostResponse, HostRequest, ScriptError, ScriptInput, ScriptStatus, SourceKind, Script, VmConfig, Sha, shebang};
+use corering_resp::{OwnedRequest, Request, Value};
 use corering_types::args::integer;
 
-use super::admit::{Way, admit};
-use super::rights;
-use super::table::Entry;
-use super::turns::Turns;
+use super::admit::{Origin, admit};
+use super::permissions;
+use super::table::CommandEntry;
+use super::script_scheduler::ScriptScheduler;
 use super::{functions, run, table};
-use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
 use crate::connection::registry::ClientFlags;
 use crate::connection::session::Session;
 
 pub(super) const EVAL: Flags =
     Flags::NOSCRIPT.or(Flags::STALE).or(Flags::SKIP_MONITOR).or(Flags::NO_MANDATORY_KEYS).or(Flags::MOVABLEKEYS);
 pub(super) const EVAL_RO: Flags = EVAL.or(Flags::READONLY);
-const CHANGED: Keys = Keys::counted(2, Access::RW.or(Access::ACCESS).or(Access::UPDATE));
-const READ: Keys = Keys::counted(2, Access::RO.or(Access::ACCESS));
-pub(super) const KEYS: &[Keys] =
-    &[CHANGED.noted("We cannot tell how the keys will be used so we assume the worst, RW and UPDATE")];
-pub(super) const KEYS_RO: &[Keys] =
-    &[READ.noted("We cannot tell how the keys will be used so we assume the worst, RO and ACCESS")];
+const WRITE_KEYS: KeySpec = KeySpec::counted(2, Access::RW.or(Access::ACCESS).or(Access::UPDATE));
+const READ_KEYS: KeySpec = KeySpec::counted(2, Access::RO.or(Access::ACCESS));
+pub(super) const KEYS: &[KeySpec] =
+    &[WRITE_KEYS.noted("We cannot tell how the keys will be used so we assume the worst, RW and UPDATE")];
+pub(super) const KEYS_RO: &[KeySpec] =
+    &[READ_KEYS.noted("We cannot tell how the keys will be used so we assume the worst, RO and ACCESS")];
 /// Maximum attempts of one script before the client gets an error because other clients keep
 /// changing its keys.
 pub const ATTEMPTS_MAX: u32 = 1000;
-pub const ALWAYS_CHANGED: CommandError =
+pub const TOO_MANY_CONFLICTS: CommandError =
     CommandError::fixed("TRYAGAIN other clients keep changing the script's keys; try again");
 
 pub(super) const fn row(
@@ -47,50 +47,50 @@ pub(super) const fn row(
     flags: Flags,
     handler: Handler,
 ) -> Command {
-    Command::new(name, arity, Group::Scripting, since, handler).flags(flags).categories(Categories::SCRIPTING)
+    Command::new(name, arity, CommandGroup::Scripting, since, handler).flags(flags).categories(Categories::SCRIPTING)
 }
 
 pub const COMMANDS: &[Command] = &[
-    row("eval", -3, "2.6.0", EVAL, Handler::Later(eval))
+    row("eval", -3, "2.6.0", EVAL, Handler::Async(eval))
         .keys(KEYS)
         .complexity("Depends on the script.")
         .summary("Runs a Lua script atomically.")
         .differs("Other clients are served while it runs ([scripts](scripts-and-channels.md))."),
-    row("evalsha", -3, "2.6.0", EVAL, Handler::Later(evalsha))
-        .keys(&[CHANGED])
+    row("evalsha", -3, "2.6.0", EVAL, Handler::Async(evalsha))
+        .keys(&[WRITE_KEYS])
         .complexity("Depends on the script.")
         .summary("Runs a cached script, given its SHA-1."),
-    row("eval_ro", -3, "7.0.0", EVAL_RO, Handler::Later(eval_ro))
+    row("eval_ro", -3, "7.0.0", EVAL_RO, Handler::Async(eval_ro))
         .keys(KEYS_RO)
         .complexity("Depends on the script.")
         .summary("Runs a read-only script."),
-    row("evalsha_ro", -3, "7.0.0", EVAL_RO, Handler::Later(evalsha_ro))
-        .keys(&[READ])
+    row("evalsha_ro", -3, "7.0.0", EVAL_RO, Handler::Async(evalsha_ro))
+        .keys(&[READ_KEYS])
         .complexity("Depends on the script.")
         .summary("Runs a cached read-only script, given its SHA-1."),
 ];
 
 const NO_SCRIPT: CommandError = CommandError::fixed("NOSCRIPT No matching script. Please use EVAL.");
 
-fn eval<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn eval<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(run_source(session, request, false))
 }
 
-fn eval_ro<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn eval_ro<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(run_source(session, request, true))
 }
 
-fn evalsha<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
-    Box::pin(run_known(session, request, false))
+fn evalsha<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(run_cached(session, request, false))
 }
 
-fn evalsha_ro<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
-    Box::pin(run_known(session, request, true))
+fn evalsha_ro<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(run_cached(session, request, true))
 }
 
 /// `redis-cli --ldb` ignores the error from SCRIPT DEBUG and sends its script, whose writes the
 /// user expects to be rolled back.
-fn refuse_if_debugging(session: &Session) -> Outcome {
+fn refuse_if_debugging(session: &Session) -> CommandResult {
     if !session.info().has(ClientFlags::WANTS_DEBUGGER) {
         return Ok(());
     }
@@ -98,46 +98,46 @@ fn refuse_if_debugging(session: &Session) -> Outcome {
     Err(CommandError::fixed("ERR the script was not run: this connection requested script debugging, which is not supported"))
 }
 
-async fn run_source(session: &mut Session, request: Request<'_>, reads_only: bool) -> Outcome {
+async fn run_source(session: &mut Session, request: Request<'_>, read_only: bool) -> CommandResult {
     refuse_if_debugging(session)?;
-    let ready = Ready::of_source(session, request, reads_only)?;
-    execute(session, request, &ready).await
+    let prepared = PreparedScript::from_source(session, request, read_only)?;
+    execute(session, request, &prepared).await
 }
 
-async fn run_known(session: &mut Session, request: Request<'_>, reads_only: bool) -> Outcome {
+async fn run_cached(session: &mut Session, request: Request<'_>, read_only: bool) -> CommandResult {
     refuse_if_debugging(session)?;
-    let ready = Ready::of_known(session, request, reads_only)?;
-    execute(session, request, &ready).await
+    let prepared = PreparedScript::from_cache(session, request, read_only)?;
+    execute(session, request, &prepared).await
 }
 
 /// A script or function that has been validated and is ready to run.
-pub(super) struct Ready {
-    pub of: Of,
+pub(super) struct PreparedScript {
+    pub kind: SourceKind,
     pub sha: Sha,
     pub source: Arc<[u8]>,
     pub key_count: usize,
-    pub reads_only: bool,
+    pub read_only: bool,
 }
 
-impl Ready {
-    fn of_source(session: &Session, request: Request<'_>, reads_only: bool) -> Result<Ready, CommandError> {
+impl PreparedScript {
+    fn from_source(session: &Session, request: Request<'_>, read_only: bool) -> Result<PreparedScript, CommandError> {
         let sha = Sha::of(request.arg(1));
-        check_keys(request)?;
-        compile(session, &sha, body(request.arg(1))?.0)?;
-        let source = session.scripts().remember(&sha, request.arg(1));
-        Ready::new(request, sha, &source, reads_only)
+        parse_key_count(request)?;
+        compile(session, &sha, parse_shebang(request.arg(1))?.0)?;
+        let source = session.scripts().cache_evaluated(&sha, request.arg(1));
+        PreparedScript::new(request, sha, &source, read_only)
     }
 
-    fn of_known(session: &Session, request: Request<'_>, reads_only: bool) -> Result<Ready, CommandError> {
+    fn from_cache(session: &Session, request: Request<'_>, read_only: bool) -> Result<PreparedScript, CommandError> {
         let sha = Sha::parse(request.arg(1)).ok_or(NO_SCRIPT)?;
         let source = session.scripts().get(&sha).ok_or(NO_SCRIPT)?;
-        Ready::new(request, sha, &source, reads_only)
+        PreparedScript::new(request, sha, &source, read_only)
     }
 
-    fn new(request: Request<'_>, sha: Sha, source: &[u8], reads_only: bool) -> Result<Ready, CommandError> {
-        let key_count = check_keys(request)?;
-        let (source, says_reads_only) = body(source)?;
-        Ok(Ready { of: Of::Script, sha, source: source.into(), key_count, reads_only: reads_only || says_reads_only })
+    fn new(request: Request<'_>, sha: Sha, source: &[u8], read_only: bool) -> Result<PreparedScript, CommandError> {
+        let key_count = parse_key_count(request)?;
+        let (source, declares_no_writes) = parse_shebang(source)?;
+        Ok(PreparedScript { kind: SourceKind::Script, sha, source: source.into(), key_count, read_only: read_only || declares_no_writes })
     }
 
     /// Runs the script within an uncommitted attempt and returns its reply. As in Redis, writes
@@ -146,123 +146,123 @@ impl Ready {
         &self,
         session: &mut Session,
         request: Request<'_>,
-        attempt: &mut Attempt,
-        turns: &mut Turns,
-    ) -> Tried<Vec<u8>> {
+        attempt: &mut ScriptAttempt,
+        scheduler: &mut ScriptScheduler,
+    ) -> AttemptResult<Vec<u8>> {
         let mut words = request.iter().skip(3).map(<[u8]>::to_vec);
-        let given = Given {
-            of: self.of.clone(),
+        let input = ScriptInput {
+            kind: self.kind.clone(),
             sha: self.sha.clone(),
             source: Arc::clone(&self.source),
             keys: words.by_ref().take(self.key_count).collect(),
             args: words.collect(),
             protocol: session.protocol(),
         };
-        let mut script = match Script::new(given, &setup(session)) {
+        let mut script = match Script::new(input, &setup(session)) {
             Ok(script) => script,
-            Err(failure) => return failed(failure),
+            Err(failure) => return failure_result(failure),
         };
-        let (before, protocol) = (session.keyspace(), session.protocol());
-        let mut answer = Answer::GoOn;
-        let ended = loop {
-            let asked = match script.go_on(answer) {
-                Next::Ended(Ok(reply)) => break Tried::Answered(reply),
-                Next::Ended(Err(failure)) => break failed(failure),
-                Next::Asks(asked) => asked,
+        let (selected, protocol) = (session.keyspace(), session.protocol());
+        let mut response = HostResponse::Continue;
+        let result = loop {
+            let script_request = match script.resume(response) {
+                ScriptStatus::Finished(Ok(reply)) => break AttemptResult::Done(reply),
+                ScriptStatus::Finished(Err(failure)) => break failure_result(failure),
+                ScriptStatus::Yielded(script_request) => script_request,
             };
-            answer = match asked {
-                Ask::Pause => Answer::GoOn,
-                Ask::Check { words } => Answer::Reply(match check(session, KeptRequest::of(&words).request()) {
-                    Ok(may) => Value::Integer(i64::from(may)),
+            response = match script_request {
+                HostRequest::Yield => HostResponse::Continue,
+                HostRequest::AclCheck { args: words } => HostResponse::Reply(match is_permitted(session, OwnedRequest::from_args(&words).request()) {
+                    Ok(is_allowed) => Value::Integer(i64::from(is_allowed)),
                     Err(error) => Value::Error(error.as_bytes().to_vec()),
                 }),
-                Ask::Call { words, protocol } => {
-                    session.speak(protocol);
-                    match call(session, attempt, turns, &words, self.reads_only).await {
-                        Ok(Tried::Answered(value)) => Answer::Reply(value),
+                HostRequest::Call { args: words, protocol } => {
+                    session.swap_protocol(protocol);
+                    match call_command(session, attempt, scheduler, &words, self.read_only).await {
+                        Ok(AttemptResult::Done(value)) => HostResponse::Reply(value),
                         // The script can handle a command's error. Backpressure or an engine
                         // failure ends the attempt.
-                        Err(refusal) => Answer::Reply(Value::Error(refusal.as_bytes().to_vec())),
-                        Ok(Tried::NotNow(pending)) => break Tried::NotNow(pending),
-                        Ok(Tried::Failed(error)) => break Tried::Failed(error),
+                        Err(error) => HostResponse::Reply(Value::Error(error.as_bytes().to_vec())),
+                        Ok(AttemptResult::Retry(pending)) => break AttemptResult::Retry(pending),
+                        Ok(AttemptResult::Failed(error)) => break AttemptResult::Failed(error),
                     }
                 }
             };
-            if let Err(why) = turns.take(session).await {
-                let place = format!(" script: {}, on @user_script:1.", self.sha.hex());
-                break Tried::Failed(CommandError::text(format!("{why}{place}")));
+            if let Err(reason) = scheduler.maybe_yield(session).await {
+                let location = format!(" script: {}, on @user_script:1.", self.sha.hex());
+                break AttemptResult::Failed(CommandError::text(format!("{reason}{location}")));
             }
         };
         // Dropping the script ends it if it has not finished.
         drop(script);
-        session.select(before);
-        session.speak(protocol);
-        ended
+        session.select(selected);
+        session.swap_protocol(protocol);
+        result
     }
 }
 
 /// An error raised by the script is its reply. After any other failure, its writes are discarded.
-fn failed(failure: Failure) -> Tried<Vec<u8>> {
+fn failure_result(failure: ScriptError) -> AttemptResult<Vec<u8>> {
     match failure {
-        Failure::Error(text) => Tried::Answered([b"-", &text[..], b"\r\n"].concat()),
-        Failure::Stopped => Tried::Failed(CommandError::fixed("ERR the script was aborted")),
-        Failure::NoMemory => Tried::Failed(CommandError::fixed(
+        ScriptError::Error(text) => AttemptResult::Done([b"-", &text[..], b"\r\n"].concat()),
+        ScriptError::Aborted => AttemptResult::Failed(CommandError::fixed("ERR the script was aborted")),
+        ScriptError::OutOfMemory => AttemptResult::Failed(CommandError::fixed(
             "ERR the script exceeded script-memory-max; none of its writes were applied",
         )),
     }
 }
 
-pub(super) fn setup(session: &Session) -> Setup<'_> {
+pub(super) fn setup(session: &Session) -> VmConfig<'_> {
     let settings = session.settings();
-    Setup { memory_max: settings.script_memory_max as usize, redis_version: &settings.redis_version }
+    VmConfig { memory_max: settings.script_memory_max as usize, redis_version: &settings.redis_version }
 }
 
 pub(super) fn compile(session: &Session, sha: &Sha, source: &[u8]) -> Result<(), CommandError> {
-    script::check(sha, source, &setup(session)).map_err(|failure| match failure {
-        Failure::Error(text) => CommandError::bytes(text),
-        Failure::Stopped | Failure::NoMemory => CommandError::fixed("ERR not enough memory to compile the script"),
+    script::check_syntax(sha, source, &setup(session)).map_err(|failure| match failure {
+        ScriptError::Error(text) => CommandError::bytes(text),
+        ScriptError::Aborted | ScriptError::OutOfMemory => CommandError::fixed("ERR not enough memory to compile the script"),
     })
 }
 
 /// Returns whether a script declares that it does not write, in its shebang line or in its library.
-pub fn says_it_only_reads(session: &Session, entry: &Entry, request: Request<'_>) -> bool {
-    let ready = match entry.command.name {
-        "fcall" | "fcall_ro" => functions::ready(session, request, false),
-        name if name.starts_with("evalsha") => Ready::of_known(session, request, false),
-        _ => check_keys(request).and_then(|_| Ready::new(request, Sha::of(request.arg(1)), request.arg(1), false)),
+pub fn declares_read_only(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
+    let prepared = match entry.command.name {
+        "fcall" | "fcall_ro" => functions::prepare(session, request, false),
+        name if name.starts_with("evalsha") => PreparedScript::from_cache(session, request, false),
+        _ => parse_key_count(request).and_then(|_| PreparedScript::new(request, Sha::of(request.arg(1)), request.arg(1), false)),
     };
-    ready.is_ok_and(|ready| ready.reads_only)
+    prepared.is_ok_and(|prepared| prepared.read_only)
 }
 
 /// Whether a command runs a script.
-pub fn runs_script(entry: &Entry) -> bool {
-    entry.command.group == Group::Scripting && !entry.command.keys.is_empty()
+pub fn runs_script(entry: &CommandEntry) -> bool {
+    entry.command.group == CommandGroup::Scripting && !entry.command.keys.is_empty()
 }
 
 /// Runs a script as part of an EXEC and returns its reply.
-pub async fn try_within(
+pub async fn run_in_exec(
     session: &mut Session,
-    entry: &Entry,
+    entry: &CommandEntry,
     request: Request<'_>,
-    attempt: &mut Attempt,
-    turns: &mut Turns,
-) -> Tried<Vec<u8>> {
-    let reads_only = entry.command.flags.has(Flags::READONLY);
-    let ready = if entry.command.name.starts_with("fcall") {
-        functions::ready(session, request, reads_only)
+    attempt: &mut ScriptAttempt,
+    scheduler: &mut ScriptScheduler,
+) -> AttemptResult<Vec<u8>> {
+    let read_only = entry.command.flags.has(Flags::READONLY);
+    let prepared = if entry.command.name.starts_with("fcall") {
+        functions::prepare(session, request, read_only)
     } else if entry.command.name.starts_with("evalsha") {
-        refuse_if_debugging(session).and_then(|()| Ready::of_known(session, request, reads_only))
+        refuse_if_debugging(session).and_then(|()| PreparedScript::from_cache(session, request, read_only))
     } else {
-        refuse_if_debugging(session).and_then(|()| Ready::of_source(session, request, reads_only))
+        refuse_if_debugging(session).and_then(|()| PreparedScript::from_source(session, request, read_only))
     };
-    match ready {
-        Ok(ready) => ready.run(session, request, attempt, turns).await,
-        Err(error) => failed(Failure::Error(error.as_bytes().to_vec())),
+    match prepared {
+        Ok(prepared) => prepared.run(session, request, attempt, scheduler).await,
+        Err(error) => failure_result(ScriptError::Error(error.as_bytes().to_vec())),
     }
 }
 
 /// Parses and validates the `numkeys` argument.
-fn check_keys(request: Request<'_>) -> Result<usize, CommandError> {
+fn parse_key_count(request: Request<'_>) -> Result<usize, CommandError> {
     let count = integer(request.arg(2))?;
     match usize::try_from(count) {
         Err(_) => Err(CommandError::fixed("ERR Number of keys can't be negative")),
@@ -275,7 +275,7 @@ fn check_keys(request: Request<'_>) -> Result<usize, CommandError> {
 
 /// Returns the script without its shebang line (`#!lua flags=no-writes`), if it has one, and
 /// whether the script is read-only.
-pub(super) fn body(source: &[u8]) -> Result<(&[u8], bool), CommandError> {
+pub(super) fn parse_shebang(source: &[u8]) -> Result<(&[u8], bool), CommandError> {
     let Some(rest) = source.strip_prefix(b"#!") else { return Ok((source, false)) };
     if !rest.contains(&b'\n') {
         return Err(CommandError::fixed("ERR Invalid script shebang"));
@@ -286,39 +286,39 @@ pub(super) fn body(source: &[u8]) -> Result<(&[u8], bool), CommandError> {
     if engine != "lua" {
         return Err(CommandError::text(format!("ERR Unexpected engine in script shebang: #!{engine}")));
     }
-    let mut reads_only = false;
+    let mut read_only = false;
     for word in words {
         let Some(flags) = word.strip_prefix("flags=") else {
             return Err(CommandError::text(format!("ERR Unknown lua shebang option: {word}")));
         };
         for flag in flags.split(',').filter(|flag| !flag.is_empty()) {
             match flag {
-                "no-writes" => reads_only = true,
+                "no-writes" => read_only = true,
                 "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
                 other => return Err(CommandError::text(format!("ERR Unexpected flag in script shebang: {other}"))),
             }
         }
     }
-    Ok((shebang::body(source), reads_only))
+    Ok((shebang::body(source), read_only))
 }
 
-pub(super) async fn execute(session: &mut Session, request: Request<'_>, ready: &Ready) -> Outcome {
-    let mut turns = Turns::begin(session);
-    if let Of::Function(name) = &ready.of {
-        turns.called = Some((name.clone(), KeptRequest::new(request)));
+pub(super) async fn execute(session: &mut Session, request: Request<'_>, prepared: &PreparedScript) -> CommandResult {
+    let mut scheduler = ScriptScheduler::start(session);
+    if let SourceKind::Function(name) = &prepared.kind {
+        scheduler.function = Some((name.clone(), OwnedRequest::new(request)));
     }
     for _ in 0..ATTEMPTS_MAX {
-        let mut attempt = Attempt::default();
-        let reply = match ready.run(session, request, &mut attempt, &mut turns).await {
-            Tried::Answered(reply) => reply,
-            Tried::NotNow(pending) => {
+        let mut attempt = ScriptAttempt::default();
+        let reply = match prepared.run(session, request, &mut attempt, &mut scheduler).await {
+            AttemptResult::Done(reply) => reply,
+            AttemptResult::Retry(pending) => {
                 pending.await?;
                 continue;
             }
-            Tried::Failed(error) => return Err(error),
+            AttemptResult::Failed(error) => return Err(error),
         };
-        if !session.asker().commit_script(attempt).await? {
-            turns.undone(session).await;
+        if !session.ctx().commit_script(attempt).await? {
+            scheduler.record_conflict(session).await;
             continue;
         }
         // The reply is already encoded, but an error is returned as one so that it is counted.
@@ -328,11 +328,11 @@ pub(super) async fn execute(session: &mut Session, request: Request<'_>, ready: 
         session.reply().raw(&reply);
         return Ok(());
     }
-    Err(ALWAYS_CHANGED)
+    Err(TOO_MANY_CONFLICTS)
 }
 
 /// Resolves a command that a script calls.
-fn find(request: &Request<'_>) -> Result<&'static Entry, CommandError> {
+fn resolve_command(request: &Request<'_>) -> Result<&'static CommandEntry, CommandError> {
     const UNKNOWN: CommandError = CommandError::fixed("ERR Unknown Redis command called from script");
     let entry = table::find(request.arg(0)).ok_or(UNKNOWN)?;
     if !entry.subcommands.is_empty() && request.len() > 1 {
@@ -342,36 +342,36 @@ fn find(request: &Request<'_>) -> Result<&'static Entry, CommandError> {
 }
 
 /// Returns whether the script's caller may run a command.
-fn check(session: &Session, request: Request<'_>) -> Result<bool, CommandError> {
-    let (entry, login) = (find(&request)?, session.login());
-    Ok(rights::judge(login.user(), login.catalog(), entry, request).is_ok())
+fn is_permitted(session: &Session, request: Request<'_>) -> Result<bool, CommandError> {
+    let (entry, login) = (resolve_command(&request)?, session.login());
+    Ok(permissions::authorize(login.user(), login.catalog(), entry, request).is_ok())
 }
 
 /// Runs one command of a script.
-async fn call(
+async fn call_command(
     session: &mut Session,
-    attempt: &mut Attempt,
-    turns: &mut Turns,
+    attempt: &mut ScriptAttempt,
+    scheduler: &mut ScriptScheduler,
     words: &[Vec<u8>],
-    reads_only: bool,
-) -> Result<Tried, CommandError> {
-    let kept = KeptRequest::of(words);
-    let request = kept.request();
-    let entry = find(&request)?;
-    if !entry.command.takes(request.len()) {
+    read_only: bool,
+) -> Result<AttemptResult, CommandError> {
+    let owned = OwnedRequest::from_args(words);
+    let request = owned.request();
+    let entry = resolve_command(&request)?;
+    if !entry.command.accepts_argc(request.len()) {
         return Err(CommandError::fixed("ERR Wrong number of args calling Redis command from script"));
     }
-    admit(session, entry, request, Way::Script { reads_only })?;
+    admit(session, entry, request, Origin::Script { read_only })?;
     if let "publish" | "spublish" = entry.command.name {
-        let to = if entry.command.name == "publish" { Audience::All } else { Audience::Shard };
-        let heard = attempt.publish(session.asker(), to, request.arg(1), request.arg(2));
-        return Ok(Tried::Answered(Value::Integer(heard as i64)));
+        let audience = if entry.command.name == "publish" { Audience::All } else { Audience::Shard };
+        let receivers = attempt.publish(session.ctx(), audience, request.arg(1), request.arg(2));
+        return Ok(AttemptResult::Done(Value::Integer(receivers as i64)));
     }
     // A command on keys is only prepared here, and does not run yet.
-    session.desk.asker.is_script = true;
-    let program = run::program_of(session, entry, request).await;
-    session.desk.asker.is_script = false;
-    let program = program?;
-    turns.wrote |= entry.command.flags.has(Flags::WRITE);
-    Ok(session.asker().try_step(attempt, program).await)
+    session.executor.ctx.is_script = true;
+    let command = run::prepare_command(session, entry, request).await;
+    session.executor.ctx.is_script = false;
+    let command = command?;
+    scheduler.wrote |= entry.command.flags.has(Flags::WRITE);
+    Ok(session.ctx().try_command(attempt, command).await)
 }

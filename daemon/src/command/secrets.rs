@@ -3,8 +3,8 @@
 
 use corering_resp::Request;
 
-use super::table::Entry;
-use crate::command::spec::Group;
+use super::table::CommandEntry;
+use crate::command::spec::CommandGroup;
 
 /// The text shown in place of a secret.
 pub const REDACTED: &[u8] = b"(redacted)";
@@ -14,36 +14,36 @@ const SETTINGS: [&str; 6] =
     ["requirepass", "user", "masterauth", "masteruser", "tls-key-file-pass", "tls-client-key-file-pass"];
 
 /// Returns the positions of the secret arguments, in ascending order.
-pub fn secrets(entry: &Entry, request: Request<'_>) -> Vec<usize> {
+pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize> {
     // Each mark is a keyword and the offset of a secret after it.
-    let behind = |marks: &[(&str, usize)]| {
-        let is_at = |at: usize, word: &str| at > 0 && request.arg(at).eq_ignore_ascii_case(word.as_bytes());
-        let is_secret = |at: &usize| marks.iter().any(|(word, distance)| is_at(at.saturating_sub(*distance), word));
+    let after = |marks: &[(&str, usize)]| {
+        let is_at = |position: usize, word: &str| position > 0 && request.arg(position).eq_ignore_ascii_case(word.as_bytes());
+        let is_secret = |position: &usize| marks.iter().any(|(word, distance)| is_at(position.saturating_sub(*distance), word));
         (1..request.len()).filter(is_secret).collect()
     };
     match entry.full_name.as_str() {
         "auth" => (1..request.len()).collect(),
         "acl|setuser" => (2..request.len()).collect(),
-        "hello" => behind(&[("auth", 1), ("auth", 2)]),
-        "migrate" => behind(&[("auth", 1), ("auth2", 1), ("auth2", 2)]),
-        "config|set" => behind(&SETTINGS.map(|name| (name, 1))),
+        "hello" => after(&[("auth", 1), ("auth", 2)]),
+        "migrate" => after(&[("auth", 1), ("auth2", 1), ("auth2", 2)]),
+        "config|set" => after(&SETTINGS.map(|name| (name, 1))),
         name if name.starts_with("session.") => vec![2],
         // A GUARD can wrap any of these commands.
-        name if entry.command.group == Group::Lock || name.starts_with("key.") => behind(&[("session", 2)]),
+        name if entry.command.group == CommandGroup::Lock || name.starts_with("key.") => after(&[("session", 2)]),
         _ => Vec::new(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use corering_resp::KeptRequest;
+    use corering_resp::OwnedRequest;
 
     use super::*;
     use crate::command::table;
 
     fn hidden(line: &str) -> Vec<usize> {
-        let kept = KeptRequest::of(&line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>());
-        secrets(table::find_whole(kept.request()).unwrap(), kept.request())
+        let owned = OwnedRequest::from_args(&line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>());
+        secret_positions(table::find_for_request(owned.request()).unwrap(), owned.request())
     }
 
     #[test]

@@ -11,21 +11,21 @@ use crate::command::families;
 use crate::command::spec::Command;
 
 /// Maps lower-case names to entries. It is consulted for each request.
-pub type Names = HashMap<&'static [u8], Entry, DefaultHashBuilder>;
+pub type EntryMap = HashMap<&'static [u8], CommandEntry, DefaultHashBuilder>;
 
 /// A command or subcommand with its full name (`client|id`).
-pub struct Entry {
+pub struct CommandEntry {
     pub command: &'static Command,
     pub full_name: String,
     /// The name in upper case, as most clients send it.
     upper: String,
-    pub subcommands: Names,
+    pub subcommands: EntryMap,
     /// Its index in [`CommandTable::names`].
     pub index: u32,
 }
 
-pub struct Table {
-    entries: Names,
+pub struct CommandTable {
+    entries: EntryMap,
     /// Full names by index.
     names: Vec<String>,
 }
@@ -33,34 +33,34 @@ pub struct Table {
 /// Upper bound on the length of a command name.
 const NAME_LEN_MAX: usize = 32;
 
-static TABLE: LazyLock<Table> = LazyLock::new(Table::build);
+static TABLE: LazyLock<CommandTable> = LazyLock::new(CommandTable::build);
 
-impl Table {
-    fn build() -> Table {
+impl CommandTable {
+    fn build() -> CommandTable {
         let mut names = Vec::new();
         let entries = families::commands()
-            .map(|command| (command.name.as_bytes(), Table::entry(command, None, &mut names)))
+            .map(|command| (command.name.as_bytes(), CommandTable::build_entry(command, None, &mut names)))
             .collect();
-        Table { entries, names }
+        CommandTable { entries, names }
     }
 
-    fn entry(command: &'static Command, parent: Option<&str>, names: &mut Vec<String>) -> Entry {
+    fn build_entry(command: &'static Command, parent: Option<&str>, names: &mut Vec<String>) -> CommandEntry {
         let full_name = parent.map_or_else(|| command.name.to_owned(), |parent| format!("{parent}|{}", command.name));
         let index = names.len() as u32;
         names.push(full_name.clone());
         let subcommands = command
             .subcommands
             .iter()
-            .map(|sub| (sub.name.as_bytes(), Table::entry(sub, Some(command.name), names)))
+            .map(|sub| (sub.name.as_bytes(), CommandTable::build_entry(sub, Some(command.name), names)))
             .collect();
-        Entry { command, full_name, upper: command.name.to_ascii_uppercase(), subcommands, index }
+        CommandEntry { command, full_name, upper: command.name.to_ascii_uppercase(), subcommands, index }
     }
 }
 
-impl Entry {
+impl CommandEntry {
     /// Returns whether `name` is this command's name, in any case.
     #[inline(always)]
-    fn is_called(&self, name: &[u8]) -> bool {
+    fn has_name(&self, name: &[u8]) -> bool {
         let upper = self.upper.as_bytes();
         // Most names are so short that an inline comparison is faster than a call.
         let is_upper = match (upper, name) {
@@ -72,7 +72,7 @@ impl Entry {
     }
 }
 
-fn lookup<'t>(entries: &'t Names, name: &[u8]) -> Option<&'t Entry> {
+fn lookup<'t>(entries: &'t EntryMap, name: &[u8]) -> Option<&'t CommandEntry> {
     let mut lower = [0; NAME_LEN_MAX];
     let lower = lower.get_mut(..name.len())?;
     for (to, from) in lower.iter_mut().zip(name) {
@@ -82,24 +82,24 @@ fn lookup<'t>(entries: &'t Names, name: &[u8]) -> Option<&'t Entry> {
 }
 
 /// Finds the command called `name`, in any case.
-pub fn find(name: &[u8]) -> Option<&'static Entry> {
+pub fn find(name: &[u8]) -> Option<&'static CommandEntry> {
     lookup(&TABLE.entries, name)
 }
 
 /// Caches the most recently found command.
 #[derive(Default)]
-pub struct LastCommand(Cell<Option<&'static Entry>>);
+pub struct LastCommand(Cell<Option<&'static CommandEntry>>);
 
 impl LastCommand {
     /// Returns whether the last command was SET or MSET.
-    pub fn sets(&self) -> bool {
+    pub fn is_set_or_mset(&self) -> bool {
         self.0.get().is_some_and(|last| matches!(last.command.name, "set" | "mset"))
     }
 
     /// Like [`find`], but checks the cached command first.
     #[inline(always)]
-    pub fn find(&self, name: &[u8]) -> Option<&'static Entry> {
-        let same = self.0.get().filter(|last| last.is_called(name));
+    pub fn find(&self, name: &[u8]) -> Option<&'static CommandEntry> {
+        let same = self.0.get().filter(|last| last.has_name(name));
         same.or_else(|| {
             self.0.set(find(name));
             self.0.get()
@@ -108,18 +108,18 @@ impl LastCommand {
 }
 
 /// Finds the subcommand of `entry` called `name`.
-pub fn find_sub(entry: &'static Entry, name: &[u8]) -> Option<&'static Entry> {
+pub fn find_sub(entry: &'static CommandEntry, name: &[u8]) -> Option<&'static CommandEntry> {
     lookup(&entry.subcommands, name)
 }
 
 /// Finds the command or subcommand of a request.
-pub fn find_whole(request: Request<'_>) -> Option<&'static Entry> {
+pub fn find_for_request(request: Request<'_>) -> Option<&'static CommandEntry> {
     let entry = find(request.arg(0))?;
     if entry.subcommands.is_empty() || request.len() < 2 { Some(entry) } else { find_sub(entry, request.arg(1)) }
 }
 
 /// Finds a command by its full name, which has `|` between a container and its subcommand.
-pub fn find_full(name: &[u8]) -> Option<&'static Entry> {
+pub fn find_by_full_name(name: &[u8]) -> Option<&'static CommandEntry> {
     match name.iter().position(|byte| *byte == b'|') {
         None => find(name),
         Some(bar) => find_sub(find(name.get(..bar)?)?, name.get(bar + 1..)?),
@@ -132,8 +132,8 @@ pub fn name_at(index: u32) -> &'static str {
 }
 
 /// Returns the command or subcommand at `index`.
-pub fn at(index: u32) -> Option<&'static Entry> {
-    find_full(name_at(index).as_bytes())
+pub fn entry_at(index: u32) -> Option<&'static CommandEntry> {
+    find_by_full_name(name_at(index).as_bytes())
 }
 
 /// Returns the number of commands and subcommands.
@@ -171,19 +171,19 @@ mod tests {
     }
 
     #[test]
-    fn names_are_found_in_any_case_and_once() {
+    fn names_are_unique_and_case_insensitive() {
         assert_eq!(count(), families::commands().count(), "two rows share a name");
         for command in families::commands() {
             assert!(std::ptr::eq(find(command.name.to_ascii_uppercase().as_bytes()).unwrap().command, command));
         }
         assert!(find(b"").is_none() && find(b"nosuch").is_none() && find(&[0xff; 5]).is_none());
         assert!(find(&[b'a'; 1000]).is_none());
-        let id = find_full(b"CLIENT|id").unwrap();
+        let id = find_by_full_name(b"CLIENT|id").unwrap();
         assert_eq!((id.full_name.as_str(), name_at(id.index)), ("client|id", "client|id"));
     }
 
     #[test]
-    fn every_command_of_the_issue_is_there() {
+    fn the_basic_commands_are_in_the_table() {
         for name in "get set setnx setex psetex getset getdel getex mget mset msetnx append strlen getrange setrange incr \
             decr incrby decrby incrbyfloat del unlink exists type touch expire pexpire expireat pexpireat ttl pttl persist \
             expiretime pexpiretime rename renamenx keys scan randomkey dbsize flushdb flushall hello auth client command \

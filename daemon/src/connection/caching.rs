@@ -4,15 +4,15 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use corering_exec::errors::Outcome;
+use corering_exec::errors::CommandResult;
 
 use super::session::Session;
-use super::tracking::{Mode, Tracker};
+use super::tracking::{TrackingOptions, Tracker};
 
 /// The scope of the last CLIENT CACHING command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Said {
-    Nothing,
+enum OverrideScope {
+    Unset,
     /// The next command that is not a connection command.
     Next,
     /// The current command. After MULTI, all commands up to EXEC.
@@ -23,38 +23,38 @@ enum Said {
 #[derive(Clone, Debug)]
 pub struct Caching {
     pub tracker: Arc<Tracker>,
-    said: Cell<Said>,
+    scope: Cell<OverrideScope>,
 }
 
 impl Caching {
     /// Applies CLIENT CACHING YES or NO, whichever the tracking mode accepts. Inside EXEC it holds
     /// for the rest of the transaction.
-    pub fn say(&self, is_in_exec: bool) {
-        self.said.set(if is_in_exec { Said::Now } else { Said::Next });
+    pub fn set_override(&self, is_in_exec: bool) {
+        self.scope.set(if is_in_exec { OverrideScope::Now } else { OverrideScope::Next });
     }
 
-    fn is_said(&self) -> bool {
-        self.said.get() != Said::Nothing
+    fn has_override(&self) -> bool {
+        self.scope.get() != OverrideScope::Unset
     }
 
     /// Whether CLIENT CACHING applies to the next command.
-    pub fn will_hold(&self, is_queueing: bool) -> bool {
-        self.said.get() == Said::Next || is_queueing && self.is_said()
+    pub fn override_applies_next(&self, is_queueing: bool) -> bool {
+        self.scope.get() == OverrideScope::Next || is_queueing && self.has_override()
     }
 
     /// Advances the scope. Called for each command that is not a connection command.
-    pub fn go_on(&self, is_in_exec: bool) {
-        self.said.set(match self.said.get() {
-            Said::Next => Said::Now,
-            Said::Now if is_in_exec => Said::Now,
-            Said::Now | Said::Nothing => Said::Nothing,
+    pub fn advance(&self, is_in_exec: bool) {
+        self.scope.set(match self.scope.get() {
+            OverrideScope::Next => OverrideScope::Now,
+            OverrideScope::Now if is_in_exec => OverrideScope::Now,
+            OverrideScope::Now | OverrideScope::Unset => OverrideScope::Unset,
         });
     }
 
     /// Whether the keys that the client reads now are tracked.
-    pub fn notes(&self) -> bool {
-        let Mode { broadcasts, opt_in, opt_out, .. } = self.tracker.mode;
-        !broadcasts && if opt_in { self.is_said() } else { !(opt_out && self.is_said()) }
+    pub fn tracks_reads(&self) -> bool {
+        let TrackingOptions { broadcasts, opt_in, opt_out, .. } = self.tracker.mode;
+        !broadcasts && if opt_in { self.has_override() } else { !(opt_out && self.has_override()) }
     }
 }
 
@@ -69,38 +69,38 @@ impl Session {
     }
 
     /// Enables tracking.
-    pub async fn begin_tracking(&mut self, mode: Mode) -> Outcome {
+    pub async fn start_tracking(&mut self, mode: TrackingOptions) -> CommandResult {
         let shared = Arc::clone(&self.server.shared);
-        let (tracker, begun) = shared.tracking.begin(&self.connection.info, mode, &self.server.client);
-        begun.await?;
-        if self.info().runs("exec") {
+        let (tracker, started) = shared.tracking.enable(&self.connection.info, mode, &self.server.client);
+        started.await?;
+        if self.info().is_running("exec") {
             // The transaction has read its keys already, untracked: the client must not keep them.
-            shared.tracking.tell(&tracker, None, &[]);
+            shared.tracking.invalidate(&tracker, None, &[]);
         }
-        self.go_on_caching(Some(Caching { tracker, said: Cell::new(Said::Nothing) }));
+        self.set_caching(Some(Caching { tracker, scope: Cell::new(OverrideScope::Unset) }));
         Ok(())
     }
 
     /// Invalidates `keys` again after the reply to a blocking read, because their first
     /// invalidation was sent before that reply.
-    pub fn outdate(&self, keys: &[&[u8]]) {
+    pub fn invalidate_again(&self, keys: &[&[u8]]) {
         if let Some(caching) = self.caching.as_ref().filter(|caching| !caching.tracker.mode.broadcasts) {
-            keys.iter().for_each(|key| self.server.shared.tracking.tell(&caching.tracker, None, &[key]));
+            keys.iter().for_each(|key| self.server.shared.tracking.invalidate(&caching.tracker, None, &[key]));
         }
     }
 
-    pub fn end_tracking(&mut self) {
+    pub fn stop_tracking(&mut self) {
         if self.caching.take().is_some() {
-            self.server.shared.tracking.end(&self.connection.info);
-            self.go_on_caching(None);
+            self.server.shared.tracking.disable(&self.connection.info);
+            self.set_caching(None);
         }
     }
 
     /// Installs the caching state. Also used when a connection migrates from another thread.
-    pub(super) fn go_on_caching(&mut self, caching: Option<Caching>) {
-        let knows_own = caching.as_ref().is_some_and(|caching| caching.tracker.mode.no_loop);
+    pub(super) fn set_caching(&mut self, caching: Option<Caching>) {
+        let marks_writes = caching.as_ref().is_some_and(|caching| caching.tracker.mode.no_loop);
         let client = &self.server.client;
-        self.desk.asker.client = if knows_own { client.marked(self.connection.info.id) } else { client.clone() };
+        self.executor.ctx.client = if marks_writes { client.marked(self.connection.info.id) } else { client.clone() };
         self.caching = caching;
     }
 }

@@ -7,7 +7,7 @@ use corering_exec::config::OutputLimit;
 
 use super::registry::ClientInfo;
 use super::transactions::Transactions;
-use super::wire::Wire;
+use super::transport::Transport;
 
 /// What a connection's task is doing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,42 +25,42 @@ pub enum Phase {
 
 pub struct Connection {
     pub info: Arc<ClientInfo>,
-    pub stream: Wire,
+    pub stream: Transport,
     pub transactions: Transactions,
     pub phase: Cell<Phase>,
     pub since_ms: Cell<u64>,
     /// Since when the queued messages have exceeded the soft limit. Zero if they do not.
-    pub overfull_ms: Cell<u64>,
+    pub over_limit_since_ms: Cell<u64>,
     /// The thread-balancing round in which the connection last had a request.
-    pub active: Cell<u32>,
+    pub active_round: Cell<u32>,
 }
 
 impl Connection {
-    pub fn new(info: Arc<ClientInfo>, stream: Wire) -> Connection {
+    pub fn new(info: Arc<ClientInfo>, stream: Transport) -> Connection {
         Connection {
             info,
             stream,
             transactions: Transactions::default(),
             phase: Cell::new(Phase::Working),
             since_ms: Cell::new(0),
-            overfull_ms: Cell::new(0),
-            active: Cell::new(0),
+            over_limit_since_ms: Cell::new(0),
+            active_round: Cell::new(0),
         }
     }
 
     /// Whether the queued messages have exceeded the soft limit for longer than `limit` allows.
-    pub fn is_overfull(&self, limit: OutputLimit, now_ms: u64) -> bool {
+    pub fn exceeds_soft_limit(&self, limit: OutputLimit, now_ms: u64) -> bool {
         if limit.soft_bytes == 0 || (self.info.mailbox.bytes() as u64) < limit.soft_bytes {
-            self.overfull_ms.set(0);
+            self.over_limit_since_ms.set(0);
             return false;
         }
-        if self.overfull_ms.get() == 0 {
-            self.overfull_ms.set(now_ms.max(1));
+        if self.over_limit_since_ms.get() == 0 {
+            self.over_limit_since_ms.set(now_ms.max(1));
         }
-        now_ms.saturating_sub(self.overfull_ms.get()) > limit.soft_seconds * 1000
+        now_ms.saturating_sub(self.over_limit_since_ms.get()) > limit.soft_seconds * 1000
     }
 
-    pub fn enter(&self, phase: Phase, now_ms: u64) {
+    pub fn set_phase(&self, phase: Phase, now_ms: u64) {
         self.phase.set(phase);
         self.since_ms.set(now_ms);
     }

@@ -6,109 +6,109 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use corering_cluster::bell::Bell;
+use corering_cluster::notifier::Notifier;
 use parking_lot::Mutex;
 
-use super::tracking::Form;
+use super::tracking::InvalidationForm;
 
-enum Letter {
-    Written(Arc<[u8]>),
+enum Message {
+    Encoded(Arc<[u8]>),
     /// Invalidated keys with a common prefix. More keys may be merged in while the message is
     /// queued.
-    Keys(Form, Box<[u8]>, BTreeSet<Box<[u8]>>),
+    Keys(InvalidationForm, Box<[u8]>, BTreeSet<Box<[u8]>>),
 }
 
 #[derive(Default)]
-struct Letters {
-    queue: VecDeque<Letter>,
+struct MessageQueue {
+    queue: VecDeque<Message>,
     bytes: usize,
 }
 
 #[derive(Default)]
 pub struct Mailbox {
-    letters: Mutex<Letters>,
-    bell: Bell,
+    messages: Mutex<MessageQueue>,
+    notify: Notifier,
 }
 
 impl Mailbox {
     /// Queues a message encoded in the connection's protocol. Returns the bytes now queued.
-    pub fn put(&self, letter: Arc<[u8]>) -> usize {
+    pub fn put(&self, message: Arc<[u8]>) -> usize {
         let bytes = {
-            let mut letters = self.letters.lock();
-            letters.bytes += letter.len();
-            letters.queue.push_back(Letter::Written(letter));
-            letters.bytes
+            let mut messages = self.messages.lock();
+            messages.bytes += message.len();
+            messages.queue.push_back(Message::Encoded(message));
+            messages.bytes
         };
-        self.bell.ring();
+        self.notify.notify();
         bytes
     }
 
     /// Queues an invalidation of `keys`, merged into a trailing message for the same prefix if
     /// there is one. Returns the bytes now queued.
-    pub fn put_keys(&self, form: Form, prefix: &[u8], keys: &[&[u8]]) -> usize {
+    pub fn put_keys(&self, form: InvalidationForm, prefix: &[u8], keys: &[&[u8]]) -> usize {
         let bytes = {
-            let mut letters = self.letters.lock();
-            let Letters { queue, bytes } = &mut *letters;
-            let last = queue.iter_mut().rev().map_while(|letter| match letter {
-                Letter::Keys(of, prefix, keys) => Some((*of, prefix, keys)),
-                Letter::Written(_) => None,
+            let mut messages = self.messages.lock();
+            let MessageQueue { queue, bytes } = &mut *messages;
+            let last = queue.iter_mut().rev().map_while(|message| match message {
+                Message::Keys(other_form, prefix, keys) => Some((*other_form, prefix, keys)),
+                Message::Encoded(_) => None,
             });
             let mut new = BTreeSet::new();
-            let own = match last.into_iter().find(|(of, other, _)| *of == form && &***other == prefix) {
+            let merged = match last.into_iter().find(|(other_form, other, _)| *other_form == form && &***other == prefix) {
                 Some((_, _, keys)) => keys,
                 None => &mut new,
             };
-            *bytes += keys.iter().filter(|key| own.insert(Box::from(**key))).map(|key| key.len()).sum::<usize>();
+            *bytes += keys.iter().filter(|key| merged.insert(Box::from(**key))).map(|key| key.len()).sum::<usize>();
             if !new.is_empty() {
-                queue.push_back(Letter::Keys(form, prefix.into(), new));
+                queue.push_back(Message::Keys(form, prefix.into(), new));
             }
             *bytes
         };
-        self.bell.ring();
+        self.notify.notify();
         bytes
     }
 
     /// Appends queued messages to `out`, up to about `max` bytes. Returns true if none is left.
     pub fn take(&self, out: &mut Vec<u8>, max: usize) -> bool {
-        let mut letters = self.letters.lock();
+        let mut messages = self.messages.lock();
         let mut taken = 0;
         while taken < max
-            && let Some(letter) = letters.queue.pop_front()
+            && let Some(message) = messages.queue.pop_front()
         {
-            match letter {
-                Letter::Written(letter) => {
-                    letters.bytes -= letter.len();
-                    taken += letter.len();
-                    out.extend_from_slice(&letter);
+            match message {
+                Message::Encoded(message) => {
+                    messages.bytes -= message.len();
+                    taken += message.len();
+                    out.extend_from_slice(&message);
                 }
-                Letter::Keys(form, _, keys) => {
-                    letters.bytes -= keys.iter().map(|key| key.len()).sum::<usize>();
+                Message::Keys(form, _, keys) => {
+                    messages.bytes -= keys.iter().map(|key| key.len()).sum::<usize>();
                     let keys: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
-                    let letter = form.write(&keys);
-                    taken += letter.len();
-                    out.extend_from_slice(&letter);
+                    let message = form.write(&keys);
+                    taken += message.len();
+                    out.extend_from_slice(&message);
                 }
             }
         }
-        letters.queue.is_empty()
+        messages.queue.is_empty()
     }
 
     pub fn bytes(&self) -> usize {
-        self.letters.lock().bytes
+        self.messages.lock().bytes
     }
 
     /// Wakes the connection's task, for a message or any other reason.
-    pub fn ring(&self) {
-        self.bell.ring();
+    pub fn wake(&self) {
+        self.notify.notify();
     }
 
     /// Whether there is a wake-up that the connection's task has not handled.
-    pub fn is_rung(&self) -> bool {
-        self.bell.is_rung()
+    pub fn is_notified(&self) -> bool {
+        self.notify.is_notified()
     }
 
-    pub async fn heard(&self) {
-        self.bell.heard().await;
+    pub async fn notified(&self) {
+        self.notify.notified().await;
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_come_out_in_order_and_as_many_as_are_asked_for() {
+    fn messages_are_taken_in_order_up_to_the_limit() {
         let mailbox = Mailbox::default();
         assert_eq!(mailbox.put(Arc::from(b"abc".as_slice())), 3);
         assert_eq!(mailbox.put(Arc::from(b"de".as_slice())), 5);
@@ -126,6 +126,6 @@ mod tests {
         assert_eq!((out.as_slice(), mailbox.bytes()), (b"abc".as_slice(), 2));
         assert!(mailbox.take(&mut out, usize::MAX));
         assert_eq!((out.as_slice(), mailbox.bytes()), (b"abcde".as_slice(), 0));
-        futures_lite::future::block_on(mailbox.heard());
+        futures_lite::future::block_on(mailbox.notified());
     }
 }

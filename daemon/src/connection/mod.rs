@@ -3,17 +3,17 @@
 
 pub mod caching;
 pub mod handle;
-mod holding;
-mod known;
-pub mod listening;
-pub mod lockers;
+mod lock_binding;
+mod key_queries;
+pub mod subscriptions;
+pub mod lock_sessions;
 pub mod mailbox;
 pub mod migrations;
 pub mod monitors;
 pub mod names;
 pub mod pauses;
 pub mod pubsub;
-pub mod queue;
+pub mod multi;
 pub mod registry;
 mod replies;
 mod run;
@@ -26,6 +26,6 @@ pub mod tracking;
 pub mod transactions;
 mod users;
 pub mod watches;
-pub mod wire;
+pub mod transport;
 
-pub use self::session::{Carried, ReplyMode, Session};
+pub use self::session::{MigratedSession, ReplyMode, Session};

@@ -16,7 +16,7 @@ pub struct Monitors {
 }
 
 impl Monitors {
-    pub fn are_there(&self) -> bool {
+    pub fn has_any(&self) -> bool {
         self.count.load(Ordering::Relaxed) > 0
     }
 
@@ -39,11 +39,11 @@ impl Monitors {
     }
 
     /// Sends a line to each monitor. Calls `check_limit` with the bytes queued in each mailbox.
-    pub fn show(&self, line: &[u8], overfull: impl Fn(&ClientInfo, usize)) {
+    pub fn broadcast(&self, line: &[u8], check_limit: impl Fn(&ClientInfo, usize)) {
         let line: Arc<[u8]> = line.into();
         for client in self.all.read().iter().filter(|client| !client.is_killed()) {
-            let waiting = client.mailbox.put(Arc::clone(&line));
-            overfull(client, waiting);
+            let queued_bytes = client.mailbox.put(Arc::clone(&line));
+            check_limit(client, queued_bytes);
         }
     }
 }

@@ -4,5 +4,5 @@
 pub struct CommandNames {
     pub count: usize,
     /// Returns the full name of the command at an index.
-    pub at: fn(u32) -> &'static str,
+    pub name_at: fn(u32) -> &'static str,
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 /// The commands that a pause delays.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub enum Held {
+pub enum PauseMode {
     /// Commands that may change keys or publish messages.
     #[default]
     Writes,
@@ -18,8 +18,8 @@ pub enum Held {
 }
 
 #[derive(Default)]
-struct State {
-    held: Held,
+struct PauseState {
+    mode: PauseMode,
     /// `None` if there is no pause.
     until_ms: Option<u64>,
     waiting: Vec<oneshot::Sender<()>>,
@@ -27,32 +27,32 @@ struct State {
 
 #[derive(Default)]
 pub struct Pauses {
-    is_on: AtomicBool,
-    state: Mutex<State>,
+    is_active: AtomicBool,
+    state: Mutex<PauseState>,
 }
 
 impl Pauses {
     /// Whether a pause may be in effect.
-    pub fn is_on(&self) -> bool {
-        self.is_on.load(Ordering::Relaxed)
+    pub fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Relaxed)
     }
 
     /// Starts a pause. If one is in effect, the later end and the stricter mode apply.
-    pub fn begin(&self, held: Held, until_ms: u64) {
+    pub fn start(&self, mode: PauseMode, until_ms: u64) {
         let mut state = self.state.lock();
         let before = state.until_ms;
-        state.held = if before.is_some() { state.held.max(held) } else { held };
+        state.mode = if before.is_some() { state.mode.max(mode) } else { mode };
         state.until_ms = Some(before.unwrap_or(0).max(until_ms));
-        self.is_on.store(true, Ordering::Relaxed);
+        self.is_active.store(true, Ordering::Relaxed);
     }
 
     pub fn end(&self) {
-        self.end_in(&mut self.state.lock());
+        self.end_locked(&mut self.state.lock());
     }
 
-    fn end_in(&self, state: &mut State) {
+    fn end_locked(&self, state: &mut PauseState) {
         state.until_ms = None;
-        self.is_on.store(false, Ordering::Relaxed);
+        self.is_active.store(false, Ordering::Relaxed);
         // Dropping the senders wakes the waiters.
         state.waiting.clear();
     }
@@ -63,10 +63,10 @@ impl Pauses {
         let mut state = self.state.lock();
         let until_ms = state.until_ms?;
         if until_ms <= now_ms {
-            self.end_in(&mut state);
+            self.end_locked(&mut state);
             return None;
         }
-        if state.held == Held::Writes && !writes {
+        if state.mode == PauseMode::Writes && !writes {
             return None;
         }
         let (sender, ended) = oneshot::channel();
@@ -80,13 +80,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longer_and_the_stricter_of_two_pauses_holds() {
+    fn overlapping_pauses_use_the_later_end_and_the_stricter_mode() {
         let pauses = Pauses::default();
-        pauses.begin(Held::All, 200);
-        pauses.begin(Held::Writes, 10);
+        pauses.start(PauseMode::All, 200);
+        pauses.start(PauseMode::Writes, 10);
         assert_eq!(pauses.wait(false, 50).map(|(_, left_ms)| left_ms), Some(150));
-        assert!(pauses.wait(true, 200).is_none() && !pauses.is_on());
-        pauses.begin(Held::Writes, 300);
+        assert!(pauses.wait(true, 200).is_none() && !pauses.is_active());
+        pauses.start(PauseMode::Writes, 300);
         assert!(pauses.wait(false, 250).is_none() && pauses.wait(true, 250).is_some());
         pauses.end();
         assert!(pauses.wait(true, 250).is_none());

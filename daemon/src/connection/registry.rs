@@ -8,10 +8,10 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
-use corering_acl::{DEFAULT_USER, LiveRights};
-use corering_cluster::bell::Bell;
+use corering_acl::{DEFAULT_USER, LivePermissions};
+use corering_cluster::notifier::Notifier;
 use corering_engine::{Keyspace, ShardId};
-use corering_exec::poppers::Waiter;
+use corering_exec::blocked_clients::Waiter;
 use corering_resp::Protocol;
 use parking_lot::Mutex;
 
@@ -41,7 +41,7 @@ impl ClientFlags {
 
 /// The names that a client has set.
 #[derive(Default)]
-struct Names {
+struct ClientNames {
     name: Vec<u8>,
     lib_name: Vec<u8>,
     lib_version: Vec<u8>,
@@ -59,9 +59,9 @@ pub struct ClientInfo {
     pub laddr: String,
     connected_ms: u64,
     active_ms: AtomicU64,
-    names: Mutex<Names>,
+    names: Mutex<ClientNames>,
     /// Returns the name of the command at an index.
-    names_of: fn(u32) -> &'static str,
+    command_name: fn(u32) -> &'static str,
     flags: AtomicU32,
     killed: AtomicBool,
     keyspace: AtomicU16,
@@ -84,7 +84,7 @@ pub struct ClientInfo {
     queued_bytes: AtomicUsize,
     /// Out-of-band messages for the client.
     pub mailbox: Mailbox,
-    pub rights: LiveRights,
+    pub rights: LivePermissions,
 }
 
 const NO_COMMAND: u32 = u32::MAX;
@@ -186,7 +186,7 @@ impl ClientInfo {
     }
 
     /// Whether the client has a subscription or a key watch.
-    pub fn listens(&self) -> bool {
+    pub fn is_subscriber(&self) -> bool {
         self.subscriptions() + self.shard_subscriptions() > 0 || self.watches.load(Ordering::Relaxed) > 0
     }
 
@@ -205,10 +205,10 @@ impl ClientInfo {
 
     /// Whether `name` is the client's current top-level command. Commands inside an EXEC do not
     /// count.
-    pub fn runs(&self, name: &str) -> bool {
+    pub fn is_running(&self, name: &str) -> bool {
         match self.command.load(Ordering::Relaxed) {
             NO_COMMAND => false,
-            index => (self.names_of)(index) == name,
+            index => (self.command_name)(index) == name,
         }
     }
 
@@ -243,7 +243,7 @@ impl ClientInfo {
     }
 
     /// The connection's line in CLIENT LIST.
-    pub fn line(&self, now_ms: u64) -> String {
+    pub fn list_line(&self, now_ms: u64) -> String {
         let names = self.names.lock();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let seconds = |since: u64| now_ms.saturating_sub(since) / 1000;
@@ -251,7 +251,7 @@ impl ClientInfo {
         if self.is_monitor() {
             flags.push('O');
         }
-        if self.listens() {
+        if self.is_subscriber() {
             flags.push('P');
         }
         let queued = self.queued.load(Ordering::Relaxed);
@@ -277,11 +277,11 @@ impl ClientInfo {
         }
         let command = match self.command.load(Ordering::Relaxed) {
             NO_COMMAND => "NULL",
-            index => (self.names_of)(index),
+            index => (self.command_name)(index),
         };
-        let mut line = String::new();
+        let mut list_line = String::new();
         let _ = write!(
-            line,
+            list_line,
             "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={} sub={} psub={} ssub={} multi={queued} \
              watch={} qbuf={} qbuf-free={} argv-mem=0 multi-mem={} rbs=0 rbp=0 obl={} oll=0 omem=0 tot-mem={} events=r cmd={command} \
              user={} redir={} resp={} lib-name={} lib-ver={}",
@@ -307,7 +307,7 @@ impl ClientInfo {
             text(&names.lib_name),
             text(&names.lib_version),
         );
-        line
+        list_line
     }
 }
 
@@ -326,9 +326,9 @@ type Clients = HashMap<u64, Arc<ClientInfo>>;
 pub struct Registry {
     names: CommandNames,
     /// Connections, striped by id, so that threads that accept at the same time rarely contend.
-    places: Vec<Mutex<Clients>>,
+    stripes: Vec<Mutex<Clients>>,
     /// One per shard. Wakes the housekeeping task of the shard's thread.
-    bells: Vec<Bell>,
+    wakers: Vec<Notifier>,
     last_id: AtomicU64,
     count: AtomicUsize,
 }
@@ -337,15 +337,15 @@ impl Registry {
     pub fn new(shards: u16, names: CommandNames) -> Registry {
         Registry {
             names,
-            places: (0..shards.max(1)).map(|_| Mutex::default()).collect(),
-            bells: (0..shards).map(|_| Bell::default()).collect(),
+            stripes: (0..shards.max(1)).map(|_| Mutex::default()).collect(),
+            wakers: (0..shards).map(|_| Notifier::default()).collect(),
             last_id: AtomicU64::new(0),
             count: AtomicUsize::new(0),
         }
     }
 
-    fn place_of(&self, id: u64) -> &Mutex<Clients> {
-        &self.places[id as usize % self.places.len()]
+    fn stripe_of(&self, id: u64) -> &Mutex<Clients> {
+        &self.stripes[id as usize % self.stripes.len()]
     }
 
     /// Number of connections.
@@ -355,7 +355,7 @@ impl Registry {
 
     /// Registers a new connection on `thread`. Returns `None` if there are already `max`
     /// connections.
-    pub fn enter(
+    pub fn register(
         &self,
         thread: ShardId,
         addr: String,
@@ -375,7 +375,7 @@ impl Registry {
             connected_ms: now_ms,
             active_ms: AtomicU64::new(now_ms),
             names: Mutex::default(),
-            names_of: self.names.at,
+            command_name: self.names.name_at,
             flags: AtomicU32::new(0),
             killed: AtomicBool::new(false),
             keyspace: AtomicU16::new(0),
@@ -394,14 +394,14 @@ impl Registry {
             queued: AtomicI64::new(-1),
             queued_bytes: AtomicUsize::new(0),
             mailbox: Mailbox::default(),
-            rights: LiveRights::default(),
+            rights: LivePermissions::default(),
         });
-        self.place_of(info.id).lock().insert(info.id, Arc::clone(&info));
+        self.stripe_of(info.id).lock().insert(info.id, Arc::clone(&info));
         Some(info)
     }
 
-    pub fn leave(&self, info: &ClientInfo) {
-        if self.place_of(info.id).lock().remove(&info.id).is_some() {
+    pub fn unregister(&self, info: &ClientInfo) {
+        if self.stripe_of(info.id).lock().remove(&info.id).is_some() {
             self.count.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -409,29 +409,29 @@ impl Registry {
     /// All connections that were not killed, in no particular order.
     pub fn all(&self) -> Vec<Arc<ClientInfo>> {
         let alive = |client: &&Arc<ClientInfo>| !client.is_killed();
-        self.places.iter().flat_map(|place| place.lock().values().filter(alive).cloned().collect::<Vec<_>>()).collect()
+        self.stripes.iter().flat_map(|stripe| stripe.lock().values().filter(alive).cloned().collect::<Vec<_>>()).collect()
     }
 
     pub fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
-        let found = self.place_of(id).lock().get(&id).cloned();
+        let found = self.stripe_of(id).lock().get(&id).cloned();
         found.filter(|client| !client.is_killed())
     }
 
     /// Kills a connection. It is unlisted at once, and its socket is closed soon.
     pub fn kill(&self, info: &ClientInfo) {
         info.killed.store(true, Ordering::Release);
-        info.mailbox.ring();
-        self.ring(ShardId(info.thread.load(Ordering::Relaxed)));
+        info.mailbox.wake();
+        self.wake_thread(ShardId(info.thread.load(Ordering::Relaxed)));
     }
 
-    pub fn ring(&self, shard: ShardId) {
-        if let Some(bell) = self.bell(shard) {
-            bell.ring();
+    pub fn wake_thread(&self, shard: ShardId) {
+        if let Some(waker) = self.waker(shard) {
+            waker.notify();
         }
     }
 
-    pub fn bell(&self, shard: ShardId) -> Option<&Bell> {
-        self.bells.get(shard.index())
+    pub fn waker(&self, shard: ShardId) -> Option<&Notifier> {
+        self.wakers.get(shard.index())
     }
 }
 
@@ -439,30 +439,30 @@ impl Registry {
 mod tests {
     use super::*;
 
-    const NAMES: CommandNames = CommandNames { count: 1, at: |_| "get" };
+    const NAMES: CommandNames = CommandNames { count: 1, name_at: |_| "get" };
 
-    fn enter(registry: &Registry, shard: u16, max: usize) -> Option<Arc<ClientInfo>> {
-        registry.enter(ShardId(shard), "1.2.3.4:5".to_owned(), "5.6.7.8:9".to_owned(), 1000, max)
+    fn register(registry: &Registry, shard: u16, max: usize) -> Option<Arc<ClientInfo>> {
+        registry.register(ShardId(shard), "1.2.3.4:5".to_owned(), "5.6.7.8:9".to_owned(), 1000, max)
     }
 
     #[test]
-    fn no_more_than_allowed_come_in_and_leaving_makes_room() {
+    fn the_connection_limit_holds_and_unregistering_frees_a_slot() {
         let registry = Registry::new(2, NAMES);
-        let first = enter(&registry, 0, 2).unwrap();
-        let second = enter(&registry, 1, 2).unwrap();
+        let first = register(&registry, 0, 2).unwrap();
+        let second = register(&registry, 1, 2).unwrap();
         assert!(first.id < second.id);
-        assert!(enter(&registry, 0, 2).is_none());
+        assert!(register(&registry, 0, 2).is_none());
         assert_eq!(registry.count(), 2);
-        registry.leave(&first);
-        registry.leave(&first);
+        registry.unregister(&first);
+        registry.unregister(&first);
         assert_eq!(registry.count(), 1, "unregistering twice counts once");
-        assert!(enter(&registry, 0, 2).is_some());
+        assert!(register(&registry, 0, 2).is_some());
     }
 
     #[test]
-    fn the_killed_are_not_listed() {
+    fn killed_clients_are_not_listed() {
         let registry = Registry::new(1, NAMES);
-        let client = enter(&registry, 0, 9).unwrap();
+        let client = register(&registry, 0, 9).unwrap();
         assert!(registry.find(client.id).is_some());
         registry.kill(&client);
         assert!(client.is_killed() && registry.find(client.id).is_none() && registry.all().is_empty());
@@ -470,19 +470,19 @@ mod tests {
     }
 
     #[test]
-    fn a_line_for_each() {
+    fn client_list_line_shows_the_client_state() {
         let registry = Registry::new(1, NAMES);
-        let client = enter(&registry, 0, 9).unwrap();
+        let client = register(&registry, 0, 9).unwrap();
         client.set_name(b"web");
         client.set(ClientFlags::NO_EVICT, true);
         client.set_keyspace(Keyspace(3));
         client.set_protocol(Protocol::Resp3);
         client.set_active(4000);
-        let line = client.line(9500);
+        let list_line = client.list_line(9500);
         assert!(
-            line.starts_with("id=1 addr=1.2.3.4:5 laddr=5.6.7.8:9 fd=-1 name=web age=8 idle=5 flags=e db=3 "),
-            "{line}"
+            list_line.starts_with("id=1 addr=1.2.3.4:5 laddr=5.6.7.8:9 fd=-1 name=web age=8 idle=5 flags=e db=3 "),
+            "{list_line}"
         );
-        assert!(line.ends_with(" cmd=NULL user=default redir=-1 resp=3 lib-name= lib-ver="), "{line}");
+        assert!(list_line.ends_with(" cmd=NULL user=default redir=-1 resp=3 lib-name= lib-ver="), "{list_line}");
     }
 }

@@ -11,14 +11,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use corering_engine::runtime::LocalFuture;
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::output::Failed;
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::output::FailedCommand;
 use corering_resp::Reply;
 use futures_lite::future;
 
 use super::registry::ClientFlags;
 use super::session::Session;
-use super::thread::Thread;
+use super::thread::ServerThread;
 use crate::connection::handle::{Connection, Phase};
 
 /// Maximum bytes per send. A peer that accepts less within its timeout counts as not reading.
@@ -26,141 +26,141 @@ const SEND_BYTES_MAX: usize = 256 << 10;
 
 /// Sends up to this size are not awaited. They fit into the socket buffer unless the peer does not
 /// read, and then the next send waits.
-const UNWATCHED_BYTES_MAX: usize = 4 << 10;
+const UNAWAITED_BYTES_MAX: usize = 4 << 10;
 
 /// Maximum bytes read ahead from a blocked client, in order to detect a disconnect. Beyond this, a
 /// disconnect goes unnoticed.
-const EARLY_BYTES_MAX: usize = 64 << 10;
-const EARLY_RECEIVE: usize = 4 << 10;
+const READ_AHEAD_BYTES_MAX: usize = 64 << 10;
+const BLOCKED_RECV_BYTES: usize = 4 << 10;
 
 /// A client that has not read its replies for this long may still be writing.
-const BEFORE_TAKING_IN: Duration = Duration::from_millis(5);
-const TAKEN_IN: usize = 64 << 10;
+const READ_AHEAD_DELAY: Duration = Duration::from_millis(5);
+const STALLED_RECV_BYTES: usize = 64 << 10;
 
 /// The event that ends one iteration of a long wait.
-enum Seen<T> {
-    Answer(T),
+enum WaitEvent<T> {
+    Done(T),
     /// `None` at the end of the stream.
     Bytes(Option<Vec<u8>>),
     Mail,
 }
 
 /// The peer has disconnected. This error is never sent.
-pub const GONE: CommandError = CommandError::fixed("GONE");
+pub const DISCONNECTED: CommandError = CommandError::fixed("GONE");
 
 impl Session {
     pub fn reply(&mut self) -> Reply<'_> {
-        self.desk.reply()
+        self.executor.reply()
     }
 
     /// A writer for output that is sent regardless of the reply mode.
-    pub fn news(&mut self) -> Reply<'_> {
-        Reply::new(self.desk.output.buffer(), self.desk.asker.protocol)
+    pub fn unmuted_reply(&mut self) -> Reply<'_> {
+        Reply::new(self.executor.output.buffer(), self.executor.ctx.protocol)
     }
 
     /// Moves all mailbox messages to the output, ahead of the next reply.
-    pub fn hear(&mut self) {
+    pub fn drain_mailbox(&mut self) {
         self.take_messages(usize::MAX);
     }
 
     /// Maximum size of one reply, in bytes.
     pub fn reply_bytes_max(&self) -> u64 {
-        self.desk.asker.reply_bytes_max()
+        self.executor.ctx.reply_bytes_max()
     }
 
-    pub fn must_relieve(&self) -> bool {
-        self.desk.output.is_full()
+    pub fn is_output_full(&self) -> bool {
+        self.executor.output.is_full()
     }
 
     /// Sends the ready output if the buffer is full, then yields.
-    pub async fn relieve(&mut self) -> Outcome {
-        self.relieve_if_full().await?;
+    pub async fn flush_and_yield(&mut self) -> CommandResult {
+        self.send_if_full().await?;
         self.yield_now().await;
         Ok(())
     }
 
-    pub async fn relieve_if_full(&mut self) -> Outcome {
-        if self.desk.output.is_full() {
+    pub async fn send_if_full(&mut self) -> CommandResult {
+        if self.executor.output.is_full() {
             self.send().await;
         }
-        if self.gone { Err(GONE) } else { Ok(()) }
+        if self.disconnected { Err(DISCONNECTED) } else { Ok(()) }
     }
 
     /// Awaits all pending replies. Sends whenever the buffer is full.
     pub async fn settle(&mut self) {
         self.interrupt_timing();
-        if self.desk.output.has_joined() && self.server.together.has_gathered() {
+        if self.executor.output.has_batched() && self.server.batcher.has_pending() {
             // Yield first, so that other connections can add to the batch.
             self.yield_now().await;
-            self.server.together.run_together();
+            self.server.batcher.submit_all();
         }
         loop {
-            self.server.together.room.give_back(self.desk.output.settle_ready());
-            let Some(settled) = self.desk.output.settle_one().await else { break };
-            self.server.together.room.give_back(1);
-            if let Err(Failed { error, command }) = settled {
+            self.server.batcher.write_budget.release(self.executor.output.settle_ready());
+            let Some(settled) = self.executor.output.settle_one().await else { break };
+            self.server.batcher.write_budget.release(1);
+            if let Err(FailedCommand { error, command }) = settled {
                 self.count_error(&error);
                 if let Some(stats) = self.shard_stats() {
-                    stats.commands_by_name.failed(command);
+                    stats.commands_by_name.record_failed(command);
                 }
             }
-            if self.desk.output.is_full() {
+            if self.executor.output.is_full() {
                 self.send().await;
             }
         }
     }
 
     /// The non-waiting part of [`Session::order_after_batches`]. Returns false if a wait is needed.
-    pub fn comes_behind_at_once(&mut self, joins: Option<usize>) -> bool {
-        if self.desk.must_settle_apart(joins) {
+    pub fn try_order_after_batches(&mut self, batch_bytes: Option<usize>) -> bool {
+        if self.executor.must_settle_unbatched(batch_bytes) {
             return false;
         }
-        if !self.desk.output.has_joined() {
+        if !self.executor.output.has_batched() {
             return true;
         }
-        if joins.is_none() {
+        if batch_bytes.is_none() {
             self.interrupt_timing();
-            self.desk.company.parted();
-            self.server.together.run_together();
+            self.executor.batching.record_boundary();
+            self.server.batcher.submit_all();
         }
-        !self.server.together.could_be_overtaken()
+        !self.server.batcher.could_be_overtaken()
     }
 
     /// Orders the next command behind the connection's batched commands. If it is batched itself
     /// (`batch_bytes` is set), the batches stay pending for it.
-    pub async fn come_behind_joined(&mut self, joins: Option<usize>) {
-        if self.desk.must_settle_apart(joins) {
+    pub async fn order_after_batches(&mut self, batch_bytes: Option<usize>) {
+        if self.executor.must_settle_unbatched(batch_bytes) {
             self.settle().await;
         }
-        if !self.desk.output.has_joined() {
+        if !self.executor.output.has_batched() {
             return;
         }
-        if joins.is_none() {
+        if batch_bytes.is_none() {
             self.interrupt_timing();
-            self.desk.company.parted();
-            self.server.together.run_together();
+            self.executor.batching.record_boundary();
+            self.server.batcher.submit_all();
         }
-        if self.server.together.could_be_overtaken() {
+        if self.server.batcher.could_be_overtaken() {
             self.settle().await;
         }
     }
 
     /// Sends the ready output. If the peer has disconnected, the output is dropped.
     pub async fn send(&mut self) {
-        let ready = self.desk.output.take_ready();
-        if ready.is_empty() || self.gone {
-            self.desk.output.restore(Vec::new());
+        let ready = self.executor.output.take_ready();
+        if ready.is_empty() || self.disconnected {
+            self.executor.output.restore(Vec::new());
             return;
         }
         if let Some(stats) = self.shard_stats() {
             stats.sends.add(1);
             stats.output_bytes.add(ready.len() as u64);
         }
-        self.info().set_buffers(0, 0, ready.len(), ready.capacity() + self.desk.output.capacity());
+        self.info().set_buffers(0, 0, ready.len(), ready.capacity() + self.executor.output.capacity());
         let (connection, server) = (Rc::clone(&self.connection), Rc::clone(&self.server));
-        connection.enter(Phase::Sending { bytes: ready.len() as u64 }, server.now_ms());
+        connection.set_phase(Phase::Sending { bytes: ready.len() as u64 }, server.now_ms());
         let mut sending = pin!(async {
-            if ready.len() <= UNWATCHED_BYTES_MAX {
+            if ready.len() <= UNAWAITED_BYTES_MAX {
                 connection.stream.send(ready).await
             } else if ready.len() <= SEND_BYTES_MAX {
                 connection.stream.send_all(ready).await
@@ -168,34 +168,34 @@ impl Session {
                 send_in_chunks(&connection, &server, &ready).await
             }
         });
-        let patience = async {
-            server.executor.sleep(BEFORE_TAKING_IN).await;
+        let stall_timer = async {
+            server.executor.sleep(READ_AHEAD_DELAY).await;
             None
         };
-        let sent = match future::or(async { Some(sending.as_mut().await) }, patience).await {
+        let sent = match future::or(async { Some(sending.as_mut().await) }, stall_timer).await {
             Some(sent) => sent,
             // Boxed, so that an idle connection's future does not include its space.
-            None => Box::pin(self.take_in_while(sending)).await,
+            None => Box::pin(self.read_ahead_while(sending)).await,
         };
-        self.connection.enter(Phase::Working, 0);
+        self.connection.set_phase(Phase::Working, 0);
         match sent {
-            Ok(buffer) => self.desk.output.restore(buffer),
-            Err(_) => self.gone = true,
+            Ok(buffer) => self.executor.output.restore(buffer),
+            Err(_) => self.disconnected = true,
         }
     }
 
     /// Many clients write a whole pipeline before they read a reply. So while a send is stalled,
     /// this keeps reading requests and lets the client finish. Otherwise both sides would deadlock.
-    async fn take_in_while<T>(&mut self, mut sending: Pin<&mut impl Future<Output = T>>) -> T {
+    async fn read_ahead_while<T>(&mut self, mut sending: Pin<&mut impl Future<Output = T>>) -> T {
         let connection = Rc::clone(&self.connection);
-        while self.early.len() < self.limits.kept_request_len {
-            let received = async { Err(connection.stream.recv(Vec::with_capacity(TAKEN_IN)).await) };
+        while self.read_ahead.len() < self.limits.stored_request_len {
+            let received = async { Err(connection.stream.recv(Vec::with_capacity(STALLED_RECV_BYTES)).await) };
             match future::or(async { Ok(sending.as_mut().await) }, received).await {
                 Ok(sent) => return sent,
                 Err((Ok(1..), bytes)) => {
-                    self.early.extend_from_slice(&bytes);
+                    self.read_ahead.extend_from_slice(&bytes);
                     // The client is making progress, so restart its timeout.
-                    connection.enter(connection.phase.get(), self.server.now_ms());
+                    connection.set_phase(connection.phase.get(), self.server.now_ms());
                 }
                 // The client sends no more, but may still read its replies.
                 Err(_) => break,
@@ -206,28 +206,28 @@ impl Session {
 
     /// Waits until all earlier sends have completed.
     pub async fn flush(&mut self) {
-        self.connection.enter(Phase::Sending { bytes: UNWATCHED_BYTES_MAX as u64 }, self.server.now_ms());
-        self.gone |= self.connection.stream.sent().await.is_err();
-        self.connection.enter(Phase::Working, 0);
+        self.connection.set_phase(Phase::Sending { bytes: UNAWAITED_BYTES_MAX as u64 }, self.server.now_ms());
+        self.disconnected |= self.connection.stream.sent().await.is_err();
+        self.connection.set_phase(Phase::Working, 0);
     }
 
     /// Sends the mailbox messages.
-    pub async fn deliver(&mut self) {
+    pub async fn send_messages(&mut self) {
         loop {
             let all = self.take_messages(SEND_BYTES_MAX);
             self.send().await;
-            if all || self.gone || self.info().is_killed() {
+            if all || self.disconnected || self.info().is_killed() {
                 return;
             }
         }
     }
 
-    pub async fn pause(&self, time: Duration) {
+    pub async fn sleep(&self, time: Duration) {
         self.server.executor.sleep(time).await;
     }
 
     /// A future that completes after `time`, or never for `None`.
-    pub fn sleeper(&self, time: Option<Duration>) -> LocalFuture<'static, ()> {
+    pub fn timer(&self, time: Option<Duration>) -> LocalFuture<'static, ()> {
         time.map_or_else(
             || Box::pin(future::pending()) as LocalFuture<'static, ()>,
             |time| self.server.executor.sleep(time),
@@ -237,63 +237,63 @@ impl Session {
     /// Awaits a slow `result` while watching the peer. Returns `None` if the peer has disconnected,
     /// the connection must close, or the user has lost the permission for the request. The caller
     /// then writes no reply.
-    pub async fn wait_watching<F: Future + Unpin>(&mut self, answer: &mut F) -> Option<F::Output> {
+    pub async fn wait_blocked<F: Future + Unpin>(&mut self, result: &mut F) -> Option<F::Output> {
         self.send().await;
         let connection = Rc::clone(&self.connection);
         let blocked = &Rc::clone(&self.server).shared.blocked;
         blocked.fetch_add(1, Ordering::Relaxed);
         connection.info.set(ClientFlags::BLOCKED, true);
         let mut is_interrupted = false;
-        let answered = loop {
-            connection.enter(Phase::Blocked, self.server.now_ms());
+        let completed = loop {
+            connection.set_phase(Phase::Blocked, self.server.now_ms());
             let was_revoked = connection.info.rights.is_wait_revoked();
             if was_revoked && self.interrupt_revoked_wait() {
                 is_interrupted = true;
                 break None;
             }
-            if self.is_closing() || connection.info.is_killed() || self.server.shared.hub.is_stopping() {
+            if self.is_closing() || connection.info.is_killed() || self.server.shared.services.is_stopping() {
                 break None;
             }
-            let has_room = self.early.len() < EARLY_BYTES_MAX;
+            let can_read_ahead = self.read_ahead.len() < READ_AHEAD_BYTES_MAX;
             // A revocation takes precedence over a result that arrived after it.
-            let answered = future::poll_fn(|context| {
+            let completed = future::poll_fn(|context| {
                 if !was_revoked && connection.info.rights.is_wait_revoked() {
-                    return Poll::Ready(Seen::Mail);
+                    return Poll::Ready(WaitEvent::Mail);
                 }
-                Pin::new(&mut *answer).poll(context).map(Seen::Answer)
+                Pin::new(&mut *result).poll(context).map(WaitEvent::Done)
             });
             let received = async {
-                if !has_room {
+                if !can_read_ahead {
                     return future::pending().await;
                 }
-                let (received, bytes) = connection.stream.recv(Vec::with_capacity(EARLY_RECEIVE)).await;
-                Seen::Bytes(received.is_ok_and(|count| count > 0).then_some(bytes))
+                let (received, bytes) = connection.stream.recv(Vec::with_capacity(BLOCKED_RECV_BYTES)).await;
+                WaitEvent::Bytes(received.is_ok_and(|count| count > 0).then_some(bytes))
             };
-            let told = async {
-                connection.info.mailbox.heard().await;
-                Seen::Mail
+            let notified = async {
+                connection.info.mailbox.notified().await;
+                WaitEvent::Mail
             };
-            match future::or(answered, future::or(received, told)).await {
-                Seen::Answer(answer) => break Some(answer),
-                Seen::Bytes(Some(bytes)) => self.early.extend_from_slice(&bytes),
-                Seen::Bytes(None) => break None,
-                Seen::Mail => self.deliver().await,
+            match future::or(completed, future::or(received, notified)).await {
+                WaitEvent::Done(result) => break Some(result),
+                WaitEvent::Bytes(Some(bytes)) => self.read_ahead.extend_from_slice(&bytes),
+                WaitEvent::Bytes(None) => break None,
+                WaitEvent::Mail => self.send_messages().await,
             }
         };
-        connection.enter(Phase::Working, 0);
+        connection.set_phase(Phase::Working, 0);
         connection.info.set(ClientFlags::BLOCKED, false);
         blocked.fetch_sub(1, Ordering::Relaxed);
-        self.gone |= answered.is_none() && !is_interrupted;
-        answered
+        self.disconnected |= completed.is_none() && !is_interrupted;
+        completed
     }
 }
 
-async fn send_in_chunks(connection: &Connection, server: &Thread, ready: &[u8]) -> io::Result<Vec<u8>> {
+async fn send_in_chunks(connection: &Connection, server: &ServerThread, ready: &[u8]) -> io::Result<Vec<u8>> {
     let mut buffer = Vec::with_capacity(SEND_BYTES_MAX);
     let mut left = ready.len();
     for chunk in ready.chunks(SEND_BYTES_MAX) {
         // Each chunk gets its own timeout.
-        connection.enter(Phase::Sending { bytes: left as u64 }, server.now_ms());
+        connection.set_phase(Phase::Sending { bytes: left as u64 }, server.now_ms());
         buffer.clear();
         buffer.extend_from_slice(chunk);
         buffer = connection.stream.send_all(buffer).await?;

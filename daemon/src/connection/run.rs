@@ -6,17 +6,17 @@
 use std::time::Duration;
 
 use corering_engine::Tx;
-use corering_exec::cell::Answer;
-use corering_exec::desk::{Desk, ENTRIES_PER_TURN};
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::found::{Found, STREAM};
-use corering_exec::poppers::{InLine, Waited, Wish};
-use corering_exec::steps::whole;
-use corering_exec::stretch::Stretch;
-use corering_exec::wait::{Until, Wait};
-use corering_exec::walk::{Visit, Walk};
-use corering_exec::work::{Entries, Kind, Work};
-use corering_exec::{flush, walk};
+use corering_exec::cell::Response;
+use corering_exec::executor::{CommandExecutor, ENTRIES_PER_YIELD};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::key_view::{KeyView, STREAM};
+use corering_exec::blocked_clients::{WaitGuard, WaitOutcome, BlockRequest};
+use corering_exec::operation::lift_engine_error;
+use corering_exec::entry_range::EntryRange;
+use corering_exec::wait::{WaitDeadline, BlockingPop};
+use corering_exec::scan::{KeyVisitor, KeyScan};
+use corering_exec::work::{RangeRead, WorkKind, Work};
+use corering_exec::{flush, scan};
 use corering_resp::Request;
 use futures_lite::future;
 
@@ -24,38 +24,38 @@ use super::session::Session;
 use super::tracking;
 
 /// Chunk size for writing a long response.
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// Number of entries to read between yields when they are not written to the reply.
-const ENTRIES_READ_PER_TURN: u64 = 4 * ENTRIES_PER_TURN;
+const ENTRIES_READ_PER_YIELD: u64 = 4 * ENTRIES_PER_YIELD;
 
 impl Session {
     /// Continues work that the executor returned unfinished. All earlier commands have been
     /// answered.
-    pub async fn go_on(&mut self, mut work: Work<'_>) -> Outcome {
+    pub async fn continue_work(&mut self, mut work: Work<'_>) -> CommandResult {
         let keys = work.keys.all().into_owned();
         match work.kind {
-            Kind::Stretch(request, entries) => {
-                if !entries.are_many && self.desk.reply_short(keys[0], request, &entries)? {
+            WorkKind::Range(request, entries) => {
+                if !entries.is_large && self.executor.reply_small_range(keys[0], request, &entries)? {
                     return Ok(());
                 }
-                self.reply_stretch(request, keys[0], *entries).await
+                self.reply_large_range(request, keys[0], *entries).await
             }
-            Kind::Over(step) => {
+            WorkKind::OverAllKeys(op) => {
                 self.client().in_order().await?;
-                let answer = self.desk.ask_over_all(work.guards, step).await?;
-                self.answer(answer).await
+                let response = self.executor.run_over_all_keys(work.guards, op).await?;
+                self.response(response).await
             }
-            Kind::Visit(visit) => self.visit(&keys, visit).await,
-            Kind::Walk(walk) => self.walk(walk).await,
-            Kind::Wait(wait) => self.wait(&keys, *wait).await,
-            Kind::Flush(keyspace) => {
-                let (mut asker, server) = (self.desk.asker.clone(), std::rc::Rc::clone(&self.server));
+            WorkKind::Visit(visit) => self.visit(&keys, visit).await,
+            WorkKind::Scan(key_scan) => self.key_scan(key_scan).await,
+            WorkKind::Block(wait) => self.blocking_pop(&keys, *wait).await,
+            WorkKind::Flush(keyspace) => {
+                let (mut ctx, server) = (self.executor.ctx.clone(), std::rc::Rc::clone(&self.server));
                 let tracking = &server.shared.tracking;
-                if tracking.is_on() {
-                    asker.client = server.client.marked(tracking::FLUSH);
+                if tracking.is_active() {
+                    ctx.client = server.client.marked(tracking::FLUSH_MARK);
                 }
-                let flushed = flush::run(&asker, keyspace, || server.executor.yield_now()).await;
-                tracking.flushed();
+                let flushed = flush::run(&ctx, keyspace, || server.executor.yield_now()).await;
+                tracking.invalidate_all();
                 flushed?;
                 self.reply().ok();
                 Ok(())
@@ -63,59 +63,59 @@ impl Session {
             // No other kind of work yields.
             kind => {
                 work.kind = kind;
-                self.desk.run(&mut work, None).map(drop)
+                self.executor.run(&mut work, None).map(drop)
             }
         }
     }
 
     /// Writes a response of any length.
-    async fn answer(&mut self, answer: Answer) -> Outcome {
-        match answer {
-            Answer::Failed(error) => Err(error),
-            Answer::Raw(bytes) if bytes.len() > CHUNK => {
-                for chunk in bytes.chunks(CHUNK) {
+    async fn response(&mut self, response: Response) -> CommandResult {
+        match response {
+            Response::Failed(error) => Err(error),
+            Response::Raw(bytes) if bytes.len() > CHUNK_BYTES => {
+                for chunk in bytes.chunks(CHUNK_BYTES) {
                     self.reply().raw(chunk);
-                    self.relieve().await?;
+                    self.flush_and_yield().await?;
                 }
                 Ok(())
             }
-            answer => answer.write(&mut self.reply()),
+            response => response.write(&mut self.reply()),
         }
     }
 
-    async fn reply_stretch(
+    async fn reply_large_range(
         &mut self,
         request: Request<'_>,
         key: &[u8],
-        Entries { of, find, shape, .. }: Entries,
-    ) -> Outcome {
+        RangeRead { value_type, find, shape, .. }: RangeRead,
+    ) -> CommandResult {
         let (snapshot, keyspace) = (self.client().view()?, self.keyspace());
-        let mut left = {
-            let looked = self.client().look_at(&snapshot, key, |look| {
-                Found::of(look, keyspace, key)?.with(of, |collection| find(collection, request))
+        let mut remaining = {
+            let range = self.client().look_at(&snapshot, key, |view| {
+                KeyView::new(view, keyspace, key)?.with_collection(value_type, |collection| find(collection, request))
             });
-            looked??
+            range??
         };
         // Once the header is sent, a lost page can no longer be reported as an error. So all pages
         // are read first.
-        let mut unread = Stretch { places: left.places.clone(), ..left };
+        let mut unread = EntryRange { ranks: remaining.ranks.clone(), ..remaining };
         while !unread.is_empty() {
-            let (now, rest) = unread.split(ENTRIES_READ_PER_TURN);
-            self.client().look_at(&snapshot, key, |look| {
-                Found::of(look, keyspace, key)?.with(of, |collection| {
-                    Ok(collection.tree(now.tree)?.walk(now.places.clone(), now.direction, |_, _| true).map(drop)?)
+            let (chunk, rest) = unread.split(ENTRIES_READ_PER_YIELD);
+            self.client().look_at(&snapshot, key, |view| {
+                KeyView::new(view, keyspace, key)?.with_collection(value_type, |collection| {
+                    Ok(collection.tree(chunk.tree)?.walk(chunk.ranks.clone(), chunk.direction, |_, _| true).map(drop)?)
                 })
             })??;
-            self.relieve().await?;
+            self.flush_and_yield().await?;
             unread = rest;
         }
-        (shape.head)(&mut self.reply(), left.len());
-        while !left.is_empty() {
-            let (now, rest) = left.split(ENTRIES_PER_TURN);
+        (shape.header)(&mut self.reply(), remaining.len());
+        while !remaining.is_empty() {
+            let (chunk, rest) = remaining.split(ENTRIES_PER_YIELD);
             let client = self.client().clone();
             let mut reply = self.reply();
-            let written = client.look_at(&snapshot, key, |look| {
-                Found::of(look, keyspace, key)?.with(of, |collection| shape.write(collection, &now, &mut reply))
+            let written = client.look_at(&snapshot, key, |view| {
+                KeyView::new(view, keyspace, key)?.with_collection(value_type, |collection| shape.write(collection, &chunk, &mut reply))
             });
             // The header is already sent, so the client would mistake an error for an element.
             if let Err(error) = written.map_err(CommandError::from).and_then(|written| written) {
@@ -123,19 +123,19 @@ impl Session {
                 self.abandon();
                 return Ok(());
             }
-            self.relieve().await?;
-            left = rest;
+            self.flush_and_yield().await?;
+            remaining = rest;
         }
         Ok(())
     }
 
-    async fn visit(&mut self, keys: &[&[u8]], mut visit: Box<dyn Visit>) -> Outcome {
+    async fn visit(&mut self, keys: &[&[u8]], mut visit: Box<dyn KeyVisitor>) -> CommandResult {
         let (snapshot, keyspace) = (self.client().view()?, self.keyspace());
         let client = self.client().clone();
         visit.begin(keys.len(), &mut self.reply());
         for (i, key) in keys.iter().enumerate() {
-            let visited = client.look_at(&snapshot, key, |look| {
-                let found = Found::of(look, keyspace, key)?;
+            let visited = client.look_at(&snapshot, key, |view| {
+                let found = KeyView::new(view, keyspace, key)?;
                 self.count_lookup(key, found.value.is_some());
                 visit.visit(&found, &mut self.reply());
                 Ok(())
@@ -143,91 +143,91 @@ impl Session {
             if let Err(error) = visited.flatten() {
                 visit.fail(error.into(), &mut self.reply())?;
             }
-            if self.must_relieve() || Desk::is_turn_over(i + 1) {
-                self.relieve().await?;
+            if self.is_output_full() || CommandExecutor::should_yield(i + 1) {
+                self.flush_and_yield().await?;
             }
         }
         visit.end(&mut self.reply());
         Ok(())
     }
 
-    async fn walk(&mut self, mut walk: Box<dyn Walk>) -> Outcome {
-        if let Some(asked) = walk.asks()
-            && let Some(known) = self.known(asked).await?
+    async fn key_scan(&mut self, mut key_scan: Box<dyn KeyScan>) -> CommandResult {
+        if let Some(query) = key_scan.shortcut()
+            && let Some(response) = self.answer_query(query).await?
         {
-            return self.answer(known).await;
+            return self.response(response).await;
         }
-        self.look_through(&mut *walk).await?;
-        self.answer(walk.answer()).await
+        self.scan_keys(&mut *key_scan).await?;
+        self.response(key_scan.response()).await
     }
 
     /// Feeds `key_scan` all keys of its ranges, from one snapshot.
-    pub async fn look_through(&self, walk: &mut dyn Walk) -> Outcome {
+    pub async fn scan_keys(&self, key_scan: &mut dyn KeyScan) -> CommandResult {
         let client = self.client().clone();
         let snapshot = client.view()?;
-        let mut range = Some(walk.begin());
+        let mut range = Some(key_scan.begin());
         let mut seen = 0_usize;
         while let Some(next) = range {
             let mut scan = client.scan_async(&snapshot, next).await?;
             while let Some((key, value)) = scan.next_stored()? {
-                if !walk.pass(key, value) {
+                if !key_scan.visit(key, value) {
                     break;
                 }
                 seen += 1;
-                if seen.is_multiple_of(walk::ENTRIES_PER_TURN) {
+                if seen.is_multiple_of(scan::ENTRIES_PER_YIELD) {
                     self.yield_now().await;
                 }
             }
-            range = walk.next();
+            range = key_scan.next();
         }
         Ok(())
     }
 
     /// Runs `pop` until it finds something or the wait times out.
-    async fn wait(&mut self, all: &[&[u8]], wait: Wait) -> Outcome {
-        let Wait { of, others, consumer, until, mut pop, .. } = wait;
-        let (keys, others) = all.split_at(all.len() - others);
+    async fn blocking_pop(&mut self, all: &[&[u8]], blocking_pop: BlockingPop) -> CommandResult {
+        let BlockingPop { value_type, extra_key_count, consumer, until, mut pop, .. } = blocking_pop;
+        let (keys, extra_keys) = all.split_at(all.len() - extra_key_count);
         // A killed client does not block.
-        let client = self.registry().find(self.info().id).filter(|_| until != Until::Now);
-        let line = client.map(|client| {
-            let mut pop = pop.copy();
-            let own = |keys: &[&[u8]]| keys.iter().map(|key| Box::from(*key)).collect();
-            let wish = Wish {
-                of,
+        let client = self.registry().find(self.info().id).filter(|_| until != WaitDeadline::Now);
+        let guard = client.map(|client| {
+            let mut pop = pop.clone_box();
+            let to_owned = |keys: &[&[u8]]| keys.iter().map(|key| Box::from(*key)).collect();
+            let request = BlockRequest {
+                value_type,
                 keyspace: self.keyspace(),
-                keys: own(keys),
-                others: own(others),
+                keys: to_owned(keys),
+                extra_keys: to_owned(extra_keys),
                 consumer,
                 take: Box::new(move |tx, key| pop.pop(tx, Some(key))),
             };
-            self.asker().hub.poppers.wish(client, wish)
+            self.ctx().services.blocked_clients.new_wait(client, request)
         });
-        let place = line.as_ref().map(|line| line.place.clone());
-        let look = move |tx: &mut Tx<'_>| {
+        let waiter = guard.as_ref().map(|guard| guard.handle.clone());
+        let first_attempt = move |tx: &mut Tx<'_>| {
             let found = pop.pop(tx, None);
-            let found = found.or_else(|error| whole(Err(error)).map(|(answer, told)| (Some(answer), told)))?;
-            if let (None, Some(place)) = (&found.0, &place) {
-                place.join(tx);
+            let found = found.or_else(|error| lift_engine_error(Err(error)).map(|(response, notifications)| (Some(response), notifications)))?;
+            if let (None, Some(waiter)) = (&found.0, &waiter) {
+                waiter.enqueue(tx);
             }
             Ok(found)
         };
-        let mut answer = self.desk.ask_elements(all, look).await?;
-        if answer.is_none()
-            && let Some(line) = line
+        let mut response = self.executor.run_unblocking(all, first_attempt).await?;
+        if response.is_none()
+            && let Some(guard) = guard
         {
-            match self.wait_in_line(&line, all, until).await? {
+            match self.wait_until_served(&guard, all, until).await? {
                 // The client has disconnected.
                 None => return Ok(()),
-                Some(Waited::TimedOut) => {}
-                Some(Waited::Answer(given)) => answer = Some(given),
+                Some(WaitOutcome::TimedOut) => {}
+                Some(WaitOutcome::Response(served)) => response = Some(served),
             }
-            if of == STREAM {
-                self.outdate(keys);
+            if value_type == STREAM {
+                self.invalidate_again(keys);
             }
         }
-        match answer {
-            Some(Answer::Failed(error)) => Err(error),
-            Some(answer) => answer.write(&mut self.reply()),
+        match response {
+            Some(Response::Failed(error)) => Err(error),
+            Some(response) => response.write(&mut self.reply()),
             None => {
                 self.reply().null_array();
                 Ok(())
@@ -236,36 +236,36 @@ impl Session {
     }
 
     /// Waits until the client is served or times out. Returns `None` if it has disconnected.
-    async fn wait_in_line(
+    async fn wait_until_served(
         &mut self,
-        line: &InLine,
+        guard: &WaitGuard,
         keys: &[&[u8]],
-        until: Until,
-    ) -> Result<Option<Waited>, CommandError> {
+        until: WaitDeadline,
+    ) -> Result<Option<WaitOutcome>, CommandError> {
         loop {
-            if let Some(end) = line.take_end() {
-                return Ok(Some(end));
+            if let Some(outcome) = guard.take_outcome() {
+                return Ok(Some(outcome));
             }
-            if line.take_wake(self.wall_ms()) {
-                let place = line.place.clone();
-                self.desk.ask_elements(keys, move |tx| Ok(((), place.look(tx)))).await?;
+            if guard.take_wake(self.wall_ms()) {
+                let waiter = guard.handle.clone();
+                self.executor.run_unblocking(keys, move |tx| Ok(((), waiter.retry(tx)))).await?;
                 continue;
             }
             let left_ms = match until {
-                Until::At(ms) => Some(ms.saturating_sub(self.monotonic_ms())),
-                Until::Now | Until::Ever => None,
+                WaitDeadline::At(ms) => Some(ms.saturating_sub(self.monotonic_ms())),
+                WaitDeadline::Now | WaitDeadline::Forever => None,
             };
-            if left_ms == Some(0) && line.give_up() {
-                return Ok(Some(Waited::TimedOut));
+            if left_ms == Some(0) && guard.cancel() {
+                return Ok(Some(WaitOutcome::TimedOut));
             }
-            let (changed, ends_ms) = line.sleep();
-            let ends_ms = ends_ms.map(|at_ms| at_ms.saturating_sub(self.wall_ms()) + 1);
-            let nap_ms = left_ms.filter(|ms| *ms > 0).into_iter().chain(ends_ms).min();
-            let timer = self.sleeper(nap_ms.map(Duration::from_millis));
+            let (changed, retry_ms) = guard.sleep();
+            let retry_ms = retry_ms.map(|at_ms| at_ms.saturating_sub(self.wall_ms()) + 1);
+            let sleep_ms = left_ms.filter(|ms| *ms > 0).into_iter().chain(retry_ms).min();
+            let timer = self.timer(sleep_ms.map(Duration::from_millis));
             let woken = async {
                 let _ = changed.await;
             };
-            if self.wait_watching(&mut Box::pin(future::or(woken, timer))).await.is_none() {
+            if self.wait_blocked(&mut Box::pin(future::or(woken, timer))).await.is_none() {
                 return Ok(None);
             }
         }

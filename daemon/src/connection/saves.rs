@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 /// The kind of save.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Save {
+pub enum SaveKind {
     /// Flushes the memtables. Makes a full backup instead if a destination is configured.
     Checkpoint,
     /// Compacts all data.
@@ -22,7 +22,7 @@ pub struct Saves(Mutex<SaveStatus>);
 
 #[derive(Clone, Copy, Debug)]
 pub struct SaveStatus {
-    pub running: Option<Save>,
+    pub running: Option<SaveKind>,
     /// Whether the last save of each kind failed.
     pub checkpoint_failed: bool,
     pub compaction_failed: bool,
@@ -65,7 +65,7 @@ impl Saves {
     }
 
     /// Starts a save. With `backup_dir`, a checkpoint makes a backup there instead.
-    pub fn start(self: &Arc<Saves>, engine: &Engine, what: Save, image: Option<PathBuf>) -> SaveStart {
+    pub fn start(self: &Arc<Saves>, engine: &Engine, what: SaveKind, backup_dir: Option<PathBuf>) -> SaveStart {
         {
             let mut status = self.0.lock();
             if status.running.is_some() {
@@ -77,10 +77,10 @@ impl Saves {
         let (saves, engine) = (Arc::clone(self), engine.clone());
         let writes = engine.stats().sum(|shard| shard.counters.writes);
         let thread = std::thread::Builder::new().name("corering-save".to_owned()).spawn(move || {
-            let result = match (what, image) {
-                (Save::Checkpoint, Some(dest)) => engine.backup(dest).map(drop),
-                (Save::Checkpoint, None) => engine.checkpoint(),
-                (Save::Compaction, _) => engine.compact(),
+            let result = match (what, backup_dir) {
+                (SaveKind::Checkpoint, Some(dest)) => engine.backup(dest).map(drop),
+                (SaveKind::Checkpoint, None) => engine.checkpoint(),
+                (SaveKind::Compaction, _) => engine.compact(),
             };
             saves.finish(what, result.is_ok().then_some(writes));
             if let Err(error) = &result {
@@ -97,12 +97,12 @@ impl Saves {
     }
 
     /// `writes` is the number of writes that the save covers, or `None` if it failed.
-    fn finish(&self, what: Save, writes: Option<u64>) {
+    fn finish(&self, what: SaveKind, writes: Option<u64>) {
         let mut status = self.0.lock();
         let ok = writes.is_some();
         match what {
-            Save::Checkpoint => status.checkpoint_failed = !ok,
-            Save::Compaction => status.compaction_failed = !ok,
+            SaveKind::Checkpoint => status.checkpoint_failed = !ok,
+            SaveKind::Compaction => status.compaction_failed = !ok,
         }
         if let Some(writes) = writes {
             status.last_unix_s = unix_s();

@@ -13,40 +13,40 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::Guard;
 use corering_acl::Login;
-use corering_cluster::control::Event;
+use corering_cluster::control::ControlEvent;
 use corering_cluster::status::Cluster;
-use corering_engine::raft::OFF_MS_MAX;
+use corering_engine::raft::CLOCK_SKEW_MS_MAX;
 use corering_engine::runtime::off_core;
 use corering_engine::{Client, Error, Keyspace, SessionId, SessionKey, TransactionId, TransactionOptions};
-use corering_exec::asker::Asker;
+use corering_exec::context::CommandContext;
 use corering_exec::config::Settings;
 use corering_exec::cursors::Cursors;
-use corering_exec::desk::Desk;
+use corering_exec::executor::CommandExecutor;
 use corering_exec::errors::CommandError;
-use corering_exec::hub::Audience;
+use corering_exec::services::Audience;
 use corering_exec::key_counts::KeyCounts;
-use corering_exec::output::Output;
-use corering_exec::watched::Watched;
+use corering_exec::output::OutputQueue;
+use corering_exec::watched::WatchedKey;
 use corering_lua::Scripts;
 use corering_resp::{Limits, Protocol};
 use corering_tls::Tls;
 use futures_channel::oneshot;
 
 use super::caching::Caching;
-use super::listening::Subscriptions;
-use super::lockers::Lockers;
+use super::subscriptions::Subscriptions;
+use super::lock_sessions::LockSessions;
 use super::pubsub::PubSub;
-use super::queue::Queue;
+use super::multi::MultiQueue;
 use super::registry::{ClientFlags, ClientInfo, Registry};
-use super::replies::GONE;
-use super::saves::{Save, SaveStart, SaveStatus};
+use super::replies::DISCONNECTED;
+use super::saves::{SaveKind, SaveStart, SaveStatus};
 use super::shared::{Identity, Shared};
 use super::stats::{ShardStats, Stats};
-use super::thread::Thread;
+use super::thread::ServerThread;
 use super::transactions::{OpenTransactions, Transactions};
 use super::watches::Watches;
 use crate::connection::handle::Connection;
-use crate::connection::stats::command_times::notable_ns;
+use crate::connection::stats::command_times::slow_threshold_ns;
 
 /// Which replies the client wants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,7 +61,7 @@ pub enum ReplyMode {
 
 /// A session's state while its connection migrates to another thread.
 #[derive(Debug)]
-pub struct Carried {
+pub struct MigratedSession {
     keyspace: Keyspace,
     protocol: Protocol,
     login: Login,
@@ -74,25 +74,25 @@ pub struct Carried {
 
 pub struct Session {
     /// Runs the connection's key commands.
-    pub desk: Desk,
-    pub(super) server: Rc<Thread>,
+    pub executor: CommandExecutor,
+    pub(super) server: Rc<ServerThread>,
     pub(super) connection: Rc<Connection>,
     pub(super) limits: Limits,
     /// The settings version that the session last loaded.
-    settings_changes: u64,
+    settings_version: u64,
     /// A command faster than this counts neither as slow nor as a stall.
-    notable_ns: u64,
+    slow_threshold_ns: u64,
     pub(super) login: Login,
     pub(super) reply_mode: ReplyMode,
     pub(super) closing: bool,
-    pub(super) gone: bool,
+    pub(super) disconnected: bool,
     /// The lock sessions bound to this connection, and their grace periods.
     pub(super) bound: Vec<(SessionId, Duration)>,
     /// Set between MULTI and EXEC.
-    pub queue: Option<Queue>,
-    pub watched: Vec<Watched>,
+    pub queue: Option<MultiQueue>,
+    pub watched: Vec<WatchedKey>,
     /// Input read ahead while the connection was blocked or a send was stalled.
-    pub(super) early: Vec<u8>,
+    pub(super) read_ahead: Vec<u8>,
     pub(super) subscriptions: Subscriptions,
     pub(super) watches: Watches,
     /// Set while tracking is enabled.
@@ -100,37 +100,37 @@ pub struct Session {
 }
 
 impl Session {
-    pub fn new(server: Rc<Thread>, connection: Rc<Connection>) -> Session {
-        let hub = Arc::clone(&server.shared.hub);
-        let (settings_changes, settings) = (hub.settings_changes(), Arc::clone(&hub.settings()));
+    pub fn new(server: Rc<ServerThread>, connection: Rc<Connection>) -> Session {
+        let services = Arc::clone(&server.shared.services);
+        let (settings_version, settings) = (services.settings_version(), Arc::clone(&services.settings()));
         let login = Login::new(&server.shared.accounts);
         connection.info.rights.set_user(&server.shared.accounts, login.user());
         Session {
             limits: settings.request_limits(login.is_authenticated()),
-            settings_changes,
-            notable_ns: notable_ns(&settings),
-            desk: Desk::new(
-                Asker {
+            settings_version,
+            slow_threshold_ns: slow_threshold_ns(&settings),
+            executor: CommandExecutor::new(
+                CommandContext {
                     client: server.client.clone(),
-                    hub,
+                    services,
                     settings,
                     keyspace: Keyspace::DEFAULT,
                     protocol: Protocol::Resp2,
                     is_script: false,
                     lock_session: None,
                 },
-                Rc::clone(&server.together),
+                Rc::clone(&server.batcher),
             ),
             server,
             connection,
             login,
             reply_mode: ReplyMode::On,
             closing: false,
-            gone: false,
+            disconnected: false,
             bound: Vec::new(),
             queue: None,
             watched: Vec::new(),
-            early: Vec::new(),
+            read_ahead: Vec::new(),
             subscriptions: Subscriptions::default(),
             watches: Watches::default(),
             caching: None,
@@ -138,14 +138,14 @@ impl Session {
     }
 
     /// Resumes a connection that migrated from another thread.
-    pub fn carry_on(&mut self, carried: Carried) {
-        let Carried { keyspace, protocol, login, reply_mode, lock_session, bound, caching } = carried;
-        self.go_on_caching(caching);
-        (self.desk.asker.keyspace, self.desk.asker.protocol) = (keyspace, protocol);
+    pub fn resume(&mut self, migrated: MigratedSession) {
+        let MigratedSession { keyspace, protocol, login, reply_mode, lock_session, bound, caching } = migrated;
+        self.set_caching(caching);
+        (self.executor.ctx.keyspace, self.executor.ctx.protocol) = (keyspace, protocol);
         self.login = login;
-        (self.reply_mode, self.desk.asker.lock_session) = (reply_mode, lock_session);
-        self.desk.muted = self.reply_mode != ReplyMode::On;
-        self.see_login();
+        (self.reply_mode, self.executor.ctx.lock_session) = (reply_mode, lock_session);
+        self.executor.muted = self.reply_mode != ReplyMode::On;
+        self.apply_login();
         for (id, key, grace) in bound {
             self.bound.push((id, grace));
             key.into_iter().for_each(|key| self.server.keep_alive(key, self.connection.info.id));
@@ -154,70 +154,70 @@ impl Session {
 
     /// Whether the connection can migrate once its stream is idle: it has nothing in flight and
     /// nothing tied to this thread.
-    pub fn can_leave(&self) -> bool {
+    pub fn can_migrate(&self) -> bool {
         self.queue.is_none()
             && self.watched.is_empty()
-            && !self.info().listens()
+            && !self.info().is_subscriber()
             && !self.info().is_monitor()
             && self.transactions().is_empty()
-            && self.early.is_empty()
-            && self.desk.output.is_settled()
-            && self.desk.output.is_empty()
+            && self.read_ahead.is_empty()
+            && self.executor.output.is_settled()
+            && self.executor.output.is_empty()
             && !self.is_closing()
     }
 
     /// Detaches the state that another thread needs. The connection must be [able to
     /// migrate](Session::can_migrate).
-    pub fn leave(mut self) -> Carried {
+    pub fn detach(mut self) -> MigratedSession {
         let client = self.connection.info.id;
         let bound = std::mem::take(&mut self.bound);
-        Carried {
+        MigratedSession {
             caching: self.caching.take(),
-            keyspace: self.desk.asker.keyspace,
-            protocol: self.desk.asker.protocol,
+            keyspace: self.executor.ctx.keyspace,
+            protocol: self.executor.ctx.protocol,
             login: self.login.clone(),
             reply_mode: self.reply_mode,
-            lock_session: self.desk.asker.lock_session.take(),
-            bound: bound.into_iter().map(|(id, grace)| (id, self.server.let_go_of(id, client), grace)).collect(),
+            lock_session: self.executor.ctx.lock_session.take(),
+            bound: bound.into_iter().map(|(id, grace)| (id, self.server.release_bound(id, client), grace)).collect(),
         }
     }
 
     // -- accessors for handlers
 
-    pub fn asker(&self) -> &Asker {
-        &self.desk.asker
+    pub fn ctx(&self) -> &CommandContext {
+        &self.executor.ctx
     }
 
     pub fn client(&self) -> &Client {
-        &self.desk.asker.client
+        &self.executor.ctx.client
     }
 
     pub fn count_lookup(&self, key: &[u8], found: bool) {
-        self.desk.count_lookup(key, found);
+        self.executor.count_lookup(key, found);
     }
 
     pub fn settings(&self) -> &Settings {
-        &self.desk.asker.settings
+        &self.executor.ctx.settings
     }
 
     pub fn keyspace(&self) -> Keyspace {
-        self.desk.asker.keyspace
+        self.executor.ctx.keyspace
     }
 
     pub fn protocol(&self) -> Protocol {
-        self.desk.asker.protocol
+        self.executor.ctx.protocol
     }
 
-    pub fn lockers(&self) -> &Lockers {
-        &self.server.shared.lockers
+    pub fn lock_sessions(&self) -> &LockSessions {
+        &self.server.shared.lock_sessions
     }
 
     pub fn pubsub(&self) -> &PubSub {
         &self.server.shared.pubsub
     }
 
-    pub fn publish(&self, to: Audience, channel: &[u8], message: &[u8]) -> usize {
-        self.server.shared.hub.publish(to, channel, message)
+    pub fn publish(&self, audience: Audience, channel: &[u8], message: &[u8]) -> usize {
+        self.server.shared.services.publish(audience, channel, message)
     }
 
     pub fn blocked_clients(&self) -> usize {
@@ -241,11 +241,11 @@ impl Session {
     }
 
     pub fn cursors(&self) -> &Cursors {
-        &self.server.shared.hub.cursors
+        &self.server.shared.services.cursors
     }
 
     pub fn key_counts(&self) -> &KeyCounts {
-        &self.server.shared.hub.key_counts
+        &self.server.shared.services.key_counts
     }
 
     pub fn identity(&self) -> Guard<Arc<Identity>> {
@@ -265,11 +265,11 @@ impl Session {
     pub fn wall_us(&self) -> u64 {
         let own_us = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_micros() as u64);
         let wall_ms = self.wall_ms();
-        if wall_ms.abs_diff(own_us / 1_000) < OFF_MS_MAX.cast_unsigned() { own_us } else { wall_ms * 1_000 }
+        if wall_ms.abs_diff(own_us / 1_000) < CLOCK_SKEW_MS_MAX.cast_unsigned() { own_us } else { wall_ms * 1_000 }
     }
 
     pub fn monotonic_ms(&self) -> u64 {
-        self.server.shared.hub.monotonic_ms()
+        self.server.shared.services.monotonic_ms()
     }
 
     pub fn random(&self) -> u64 {
@@ -289,9 +289,9 @@ impl Session {
         self.server.shared.engine.stats()
     }
 
-    pub fn start_save(&self, what: Save) -> SaveStart {
+    pub fn start_save(&self, what: SaveKind) -> SaveStart {
         let shared = &self.server.shared;
-        shared.saves.start(&shared.engine, what, shared.hub.settings().save_to.clone())
+        shared.saves.start(&shared.engine, what, shared.services.settings().save_to.clone())
     }
 
     pub fn save_status(&self) -> SaveStatus {
@@ -303,7 +303,7 @@ impl Session {
     }
 
     pub fn stop_server(&self, save: bool) {
-        self.server.shared.control.send(Event::Stop { save, why: "the command SHUTDOWN" });
+        self.server.shared.control.send(ControlEvent::Stop { save, reason: "the command SHUTDOWN" });
     }
 
     /// The cluster of which this server is a node, if any.
@@ -312,28 +312,28 @@ impl Session {
     }
 
     /// Requests that this database become the first replica of a new cluster.
-    pub fn found_cluster(&self) -> oneshot::Receiver<Result<String, String>> {
-        let (tell, told) = oneshot::channel();
-        self.server.shared.control.send(Event::Found(tell, self.info().laddr.clone()));
-        told
+    pub fn create_cluster(&self) -> oneshot::Receiver<Result<String, String>> {
+        let (sender, receiver) = oneshot::channel();
+        self.server.shared.control.send(ControlEvent::CreateCluster(sender, self.info().laddr.clone()));
+        receiver
     }
 
     // -- mutators for handlers
 
     pub fn select(&mut self, keyspace: Keyspace) {
-        self.desk.asker.keyspace = keyspace;
+        self.executor.ctx.keyspace = keyspace;
         self.info().set_keyspace(keyspace);
     }
 
     pub fn set_protocol(&mut self, protocol: Protocol) {
-        self.desk.asker.protocol = protocol;
+        self.executor.ctx.protocol = protocol;
         self.info().set_protocol(protocol);
     }
 
     /// Switches the reply protocol temporarily, without updating the client info. Returns the
     /// previous protocol.
-    pub fn speak(&mut self, protocol: Protocol) -> Protocol {
-        std::mem::replace(&mut self.desk.asker.protocol, protocol)
+    pub fn swap_protocol(&mut self, protocol: Protocol) -> Protocol {
+        std::mem::replace(&mut self.executor.ctx.protocol, protocol)
     }
 
     pub fn scripts(&self) -> &Scripts {
@@ -345,7 +345,7 @@ impl Session {
         if !(mode == ReplyMode::SkipNext && self.reply_mode == ReplyMode::Off) {
             self.reply_mode = mode;
         }
-        self.desk.muted = self.reply_mode != ReplyMode::On;
+        self.executor.muted = self.reply_mode != ReplyMode::On;
     }
 
     /// Resets the session to the state of a new connection.
@@ -354,12 +354,12 @@ impl Session {
         self.set_protocol(Protocol::Resp2);
         self.log_out();
         self.reply_mode = ReplyMode::On;
-        self.end_queue();
+        self.end_multi();
         self.unwatch();
         self.transactions().clear();
-        self.let_go_of_sessions();
-        self.stop_listening();
-        self.end_tracking();
+        self.release_lock_sessions();
+        self.unsubscribe_all();
+        self.stop_tracking();
         self.info().set_name(b"");
         self.info().set(ClientFlags::NO_EVICT, false);
         self.info().set(ClientFlags::NO_TOUCH, false);
@@ -395,11 +395,11 @@ impl Session {
             shared.tls.store(tls.map(Arc::new));
         }
         shared.levels.set(settings.log_level);
-        if !settings.notify_keyspace_events.tells_expired() {
-            shared.hub.expiries.clear(None);
+        if !settings.notify_keyspace_events.notifies_expired() {
+            shared.services.expiries.clear(None);
         }
-        shared.hub.set_settings(settings);
-        self.refresh();
+        shared.services.set_settings(settings);
+        self.refresh_settings();
     }
 
     // -- for the connection's loop
@@ -408,30 +408,30 @@ impl Session {
         &self.limits
     }
 
-    pub fn notable_ns(&self) -> u64 {
-        self.notable_ns
+    pub fn slow_threshold_ns(&self) -> u64 {
+        self.slow_threshold_ns
     }
 
     /// Reloads the settings if they have changed.
     #[inline]
-    pub fn refresh(&mut self) {
-        let hub = &self.server.shared.hub;
-        let changes = hub.settings_changes();
-        if changes != self.settings_changes {
-            let settings = Arc::clone(&hub.settings());
-            (self.settings_changes, self.notable_ns) = (changes, notable_ns(&settings));
+    pub fn refresh_settings(&mut self) {
+        let services = &self.server.shared.services;
+        let version = services.settings_version();
+        if version != self.settings_version {
+            let settings = Arc::clone(&services.settings());
+            (self.settings_version, self.slow_threshold_ns) = (version, slow_threshold_ns(&settings));
             self.limits = settings.request_limits(self.login.is_authenticated());
-            self.desk.asker.settings = settings;
+            self.executor.ctx.settings = settings;
         }
     }
 
     pub fn is_closing(&self) -> bool {
-        self.closing || self.gone
+        self.closing || self.disconnected
     }
 
     /// Closes the connection without sending anything more.
     pub fn abandon(&mut self) {
-        self.gone = true;
+        self.disconnected = true;
     }
 
     /// Advances the reply mode. Called for each command.
@@ -441,12 +441,12 @@ impl Session {
             ReplyMode::Skip => ReplyMode::On,
             mode => mode,
         };
-        self.desk.muted = self.reply_mode != ReplyMode::On;
+        self.executor.muted = self.reply_mode != ReplyMode::On;
     }
 
     /// Writes a command's error reply.
     pub fn fail(&mut self, error: &CommandError) {
-        if *error == GONE {
+        if *error == DISCONNECTED {
             return;
         }
         self.count_error(error);
@@ -459,7 +459,7 @@ impl Session {
         }
         self.stats().count_error(error.code());
         if let Some(cause) = error.cause() {
-            self.server.shared.hub.note(cause);
+            self.server.shared.services.report_error(cause);
             if matches!(cause, Error::Poisoned(_)) && self.server.shared.cluster.is_some() {
                 // Another node is the leader and serves the client after it reconnects. This node
                 // cannot know the outcome of the request.
@@ -479,24 +479,24 @@ impl Session {
         }
     }
 
-    pub fn output(&self) -> &Output {
-        &self.desk.output
+    pub fn output(&self) -> &OutputQueue {
+        &self.executor.output
     }
 
-    pub fn has_early(&self) -> bool {
-        !self.early.is_empty()
+    pub fn has_read_ahead(&self) -> bool {
+        !self.read_ahead.is_empty()
     }
 
     /// Takes the input that was read ahead. It follows the input received earlier.
-    pub fn take_early(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.early)
+    pub fn take_read_ahead(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.read_ahead)
     }
 
     /// Frees spare buffers before waiting for the next request.
-    pub fn rest(&mut self) {
-        self.desk.output.rest();
-        if self.desk.void.capacity() > 0 {
-            self.desk.void = Vec::new();
+    pub fn shrink_buffers(&mut self) {
+        self.executor.output.shrink();
+        if self.executor.discarded.capacity() > 0 {
+            self.executor.discarded = Vec::new();
         }
     }
 }
@@ -504,9 +504,9 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.transactions().clear();
-        self.let_go_of_sessions();
-        self.stop_listening();
-        self.end_tracking();
-        self.server.together.room.give_back(self.desk.output.waiting());
+        self.release_lock_sessions();
+        self.unsubscribe_all();
+        self.stop_tracking();
+        self.server.batcher.write_budget.release(self.executor.output.pending_count());
     }
 }

@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use corering_acl::Accounts;
 use corering_cluster::access::{Access, ClientService};
-use corering_cluster::control::{Control, Event};
+use corering_cluster::control::{ControlSender, ControlEvent};
 use corering_cluster::status::Cluster;
 use corering_engine::{Engine, Error, ShardId};
 use corering_exec::config::Settings;
-use corering_exec::hub::{Audience, Host, Hub};
+use corering_exec::services::{Audience, Host, KeyspaceServices};
 use corering_lua::Scripts;
 use corering_tls::Tls;
 use parking_lot::{Condvar, Mutex};
 
-use super::lockers::Lockers;
+use super::lock_sessions::LockSessions;
 use super::migrations::Migrations;
 use super::monitors::Monitors;
 use super::names::CommandNames;
@@ -39,45 +39,45 @@ pub struct Identity {
 }
 
 /// Gives operations access to the server's clients.
-struct Clients {
+struct ClientHost {
     registry: Arc<Registry>,
     pubsub: Arc<PubSub>,
     stats: Arc<Stats>,
-    control: Control,
+    control: ControlSender,
 }
 
-impl Host for Clients {
-    fn is_silent(&self) -> bool {
-        self.pubsub.is_silent()
+impl Host for ClientHost {
+    fn has_no_subscribers(&self) -> bool {
+        self.pubsub.has_no_subscribers()
     }
 
-    fn receivers(&self, of: Audience, channel: &[u8]) -> usize {
-        self.pubsub.receivers(of, channel)
+    fn receivers(&self, audience: Audience, channel: &[u8]) -> usize {
+        self.pubsub.receivers(audience, channel)
     }
 
-    fn publish(&self, to: Audience, channel: &[u8], message: &[u8], bytes_max: u64) -> usize {
-        self.pubsub.publish(to, channel, message, |client, waiting| {
-            if bytes_max > 0 && waiting as u64 > bytes_max {
-                self.stats.count_ended("unread_messages");
+    fn publish(&self, audience: Audience, channel: &[u8], message: &[u8], bytes_max: u64) -> usize {
+        self.pubsub.publish(audience, channel, message, |client, queued_bytes| {
+            if bytes_max > 0 && queued_bytes as u64 > bytes_max {
+                self.stats.count_disconnect("unread_messages");
                 tracing::warn!(client.address = %client.addr, client_id = client.id, "disconnecting a client: it does not read its messages");
                 self.registry.kill(client);
             }
         })
     }
 
-    fn note(&self, error: &Error) {
+    fn report_error(&self, error: &Error) {
         if matches!(error, Error::Poisoned(_)) {
-            self.control.send(Event::EngineFailed(error.clone()));
+            self.control.send(ControlEvent::EngineFailed(error.clone()));
         }
     }
 }
 
 /// What a server needs to start, besides its engine.
-pub struct Given {
+pub struct SharedInit {
     pub settings: Settings,
     pub accounts: Accounts,
     pub tls: Option<Tls>,
-    pub control: Control,
+    pub control: ControlSender,
     pub levels: LevelHandle,
     pub identity: Identity,
     pub names: CommandNames,
@@ -86,14 +86,14 @@ pub struct Given {
 }
 
 pub struct Shared {
-    pub hub: Arc<Hub>,
+    pub services: Arc<KeyspaceServices>,
     pub accounts: Accounts,
     pub engine: Engine,
     pub shard_count: u16,
     /// The TLS configuration for new connections.
     pub tls: ArcSwapOption<Tls>,
     pub registry: Arc<Registry>,
-    pub lockers: Arc<Lockers>,
+    pub lock_sessions: Arc<LockSessions>,
     pub pubsub: Arc<PubSub>,
     pub tracking: Arc<Tracking>,
     pub pauses: Pauses,
@@ -105,33 +105,33 @@ pub struct Shared {
     pub stats: Arc<Stats>,
     pub saves: Arc<Saves>,
     pub scripts: Scripts,
-    pub control: Control,
+    pub control: ControlSender,
     pub levels: LevelHandle,
     pub identity: ArcSwap<Identity>,
     pub cluster: Option<Arc<dyn Cluster>>,
     /// The time of the last tick of each shard's housekeeping task.
-    beats_ms: Vec<AtomicU64>,
+    heartbeats_ms: Vec<AtomicU64>,
     /// Number of shards whose connections have all closed.
     drained: Mutex<u16>,
     drained_changed: Condvar,
 }
 
 impl Shared {
-    pub fn new(engine: Engine, given: Given) -> Shared {
-        let Given { settings, accounts, tls, control, levels, identity, names, cluster } = given;
+    pub fn new(engine: Engine, init: SharedInit) -> Shared {
+        let SharedInit { settings, accounts, tls, control, levels, identity, names, cluster } = init;
         let shard_count = engine.shard_count();
         let registry = Arc::new(Registry::new(shard_count, names));
         let (pubsub, stats) = (Arc::<PubSub>::default(), Arc::new(Stats::new(shard_count, names)));
-        let clients = Clients {
+        let host = ClientHost {
             registry: Arc::clone(&registry),
             pubsub: Arc::clone(&pubsub),
             stats: Arc::clone(&stats),
             control: control.clone(),
         };
-        let hub = Arc::new(Hub::new(Box::new(clients), settings));
+        let services = Arc::new(KeyspaceServices::new(Box::new(host), settings));
         Shared {
-            tracking: Arc::new(Tracking::new(Arc::clone(&registry), Arc::clone(&hub))),
-            hub,
+            tracking: Arc::new(Tracking::new(Arc::clone(&registry), Arc::clone(&services))),
+            services,
             pauses: Pauses::default(),
             monitors: Monitors::default(),
             migrations: Migrations::default(),
@@ -140,7 +140,7 @@ impl Shared {
             shard_count,
             tls: ArcSwapOption::from_pointee(tls),
             registry,
-            lockers: Arc::default(),
+            lock_sessions: Arc::default(),
             pubsub,
             transactions: OpenTransactions::default(),
             blocked: AtomicUsize::new(0),
@@ -151,7 +151,7 @@ impl Shared {
             levels,
             identity: ArcSwap::from_pointee(identity),
             cluster,
-            beats_ms: (0..shard_count).map(|_| AtomicU64::new(0)).collect(),
+            heartbeats_ms: (0..shard_count).map(|_| AtomicU64::new(0)).collect(),
             drained: Mutex::new(0),
             drained_changed: Condvar::new(),
         }
@@ -163,27 +163,27 @@ impl Shared {
 
     /// Stops accepting connections. The open ones close once their replies are sent.
     pub fn stop(&self) {
-        self.hub.begin_stop();
+        self.services.begin_stop();
         for shard in self.shards() {
-            self.registry.ring(shard);
+            self.registry.wake_thread(shard);
         }
     }
 
     /// Records that a shard's thread is running its tasks.
-    pub fn beat(&self, shard: ShardId, now_ms: u64) {
-        if let Some(beat) = self.beats_ms.get(shard.index()) {
-            beat.store(now_ms, Ordering::Relaxed);
+    pub fn heartbeat(&self, shard: ShardId, now_ms: u64) {
+        if let Some(heartbeat) = self.heartbeats_ms.get(shard.index()) {
+            heartbeat.store(now_ms, Ordering::Relaxed);
         }
     }
 
     /// Whether every shard's thread has recorded a heartbeat within `within`.
     pub fn is_alive(&self, within: Duration) -> bool {
-        let oldest = self.beats_ms.iter().map(|beat| beat.load(Ordering::Relaxed)).min().unwrap_or(0);
-        self.hub.monotonic_ms().saturating_sub(oldest) <= within.as_millis() as u64
+        let oldest = self.heartbeats_ms.iter().map(|heartbeat| heartbeat.load(Ordering::Relaxed)).min().unwrap_or(0);
+        self.services.monotonic_ms().saturating_sub(oldest) <= within.as_millis() as u64
     }
 
     /// Records that the last connection of a shard has closed.
-    pub fn drained(&self, _: ShardId) {
+    pub fn mark_drained(&self, _: ShardId) {
         *self.drained.lock() += 1;
         self.drained_changed.notify_all();
     }
@@ -203,7 +203,7 @@ impl Shared {
 
 impl ClientService for Shared {
     fn access(&self) -> Access {
-        let (settings, users) = (Arc::clone(&self.hub.settings()), Arc::clone(&self.accounts.users()));
+        let (settings, users) = (Arc::clone(&self.services.settings()), Arc::clone(&self.accounts.users()));
         Access { settings, users, tls: self.tls.load_full() }
     }
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use corering_engine::runtime::{Executor, TaskClass};
 use corering_engine::{Client, Local, SessionId, SessionKey, ShardId};
-use corering_exec::together::Together;
+use corering_exec::batcher::Batcher;
 
 use super::shared::Shared;
 
-pub struct Thread {
+pub struct ServerThread {
     pub shared: Arc<Shared>,
     pub client: Client,
     pub executor: Rc<dyn Executor>,
@@ -20,18 +20,18 @@ pub struct Thread {
     /// Milliseconds since the start, as of the last tick.
     now_ms: Cell<u64>,
     /// Batches the commands of this thread's connections.
-    pub together: Rc<Together>,
+    pub batcher: Rc<Batcher>,
     /// The lock sessions bound to this thread's connections.
     bound: RefCell<HashMap<(SessionId, u64), SessionKey>>,
 }
 
-impl Thread {
-    pub fn new(shared: Arc<Shared>, local: Local) -> Thread {
+impl ServerThread {
+    pub fn new(shared: Arc<Shared>, local: Local) -> ServerThread {
         let lookups = shared.stats.shard(local.shard).map(|stats| Arc::clone(&stats.lookups)).unwrap_or_default();
-        let hub = Arc::clone(&shared.hub);
-        Thread {
-            now_ms: Cell::new(hub.monotonic_ms()),
-            together: Rc::new(Together::new(hub, local.client.clone(), Rc::clone(&local.executor), lookups)),
+        let services = Arc::clone(&shared.services);
+        ServerThread {
+            now_ms: Cell::new(services.monotonic_ms()),
+            batcher: Rc::new(Batcher::new(services, local.client.clone(), Rc::clone(&local.executor), lookups)),
             shared,
             client: local.client,
             executor: local.executor,
@@ -51,7 +51,7 @@ impl Thread {
 
     /// Binds a lock session to a connection of this thread, which keeps it alive from now on.
     pub fn bind(&self, key: SessionKey, client: u64) {
-        self.shared.lockers.own(key.id, client);
+        self.shared.lock_sessions.own(key.id, client);
         self.keep_alive(key, client);
     }
 
@@ -62,7 +62,7 @@ impl Thread {
 
     /// Stops keeping a session alive, because another thread takes over. Returns `None` if the
     /// session has ended.
-    pub fn let_go_of(&self, id: SessionId, client: u64) -> Option<SessionKey> {
+    pub fn release_bound(&self, id: SessionId, client: u64) -> Option<SessionKey> {
         self.bound.borrow_mut().remove(&(id, client))
     }
 
@@ -70,16 +70,16 @@ impl Thread {
     /// client adopts it.
     pub fn unbind(self: &Rc<Self>, id: SessionId, client: u64, grace: Duration) {
         self.bound.borrow_mut().remove(&(id, client));
-        if !self.shared.lockers.disown(id, client) || self.shared.hub.is_stopping() {
+        if !self.shared.lock_sessions.disown(id, client) || self.shared.services.is_stopping() {
             return;
         }
-        let number = self.shared.lockers.orphan(id);
+        let number = self.shared.lock_sessions.orphan(id);
         let thread = Rc::clone(self);
         let end = async move {
             if !grace.is_zero() {
                 thread.executor.sleep(grace).await;
             }
-            if thread.shared.lockers.give_up(id, number) && !thread.shared.hub.is_stopping() {
+            if thread.shared.lock_sessions.take_orphan(id, number) && !thread.shared.services.is_stopping() {
                 // The session may have ended already.
                 let _ = thread.client.kill_session(id).await;
             }

@@ -16,12 +16,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use corering_acl::{Need, Wanted};
+use corering_acl::{KeyPermission, KeyRequirement};
 use corering_engine::runtime::{Executor, TaskClass};
 use corering_engine::{Client, Expiry, Follower, Keyspace, Pending, Touched};
 use corering_exec::config::DATABASES;
-use corering_exec::events::{Expiries, survey};
-use corering_exec::hub::Hub;
+use corering_exec::events::{ExpiryTracker, scan_expiring_keys};
+use corering_exec::services::KeyspaceServices;
 use corering_resp::{Protocol, Reply};
 use hashbrown::DefaultHashBuilder;
 use parking_lot::{Mutex, RwLock};
@@ -31,13 +31,13 @@ use super::registry::{ClientFlags, ClientInfo, Registry};
 /// The channel on which RESP2 clients receive invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 /// The write mark of FLUSHALL and FLUSHDB. Clients get one invalidation for them, not one per key.
-pub const FLUSH: u64 = u64::MAX;
+pub const FLUSH_MARK: u64 = u64::MAX;
 /// Number of stripes of the tracking table, to reduce lock contention.
-const PARTS: usize = 64;
+const STRIPES: usize = 64;
 
 /// A client's tracking options.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Mode {
+pub struct TrackingOptions {
     /// BCAST: invalidate all keys with one of the prefixes, whether or not the client read them.
     pub broadcasts: bool,
     pub prefixes: Vec<Vec<u8>>,
@@ -54,7 +54,7 @@ pub struct Mode {
 /// A client that has tracking enabled.
 pub struct Tracker {
     client: Arc<ClientInfo>,
-    pub mode: Mode,
+    pub mode: TrackingOptions,
     /// The redirect target has disconnected.
     is_broken: AtomicBool,
 }
@@ -72,14 +72,14 @@ impl Tracker {
 }
 
 #[derive(Default)]
-struct Part {
+struct Stripe {
     /// The ids of the clients that read each key since its last change.
     readers: HashMap<Box<[u8]>, Vec<u64>>,
 }
 
 /// Sizes of the tracking table, for INFO.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Counts {
+pub struct TrackingCounts {
     pub clients: usize,
     pub keys: usize,
     pub items: usize,
@@ -88,40 +88,40 @@ pub struct Counts {
 
 pub struct Tracking {
     registry: Arc<Registry>,
-    hub: Arc<Hub>,
+    services: Arc<KeyspaceServices>,
     trackers: RwLock<HashMap<u64, Arc<Tracker>>>,
     /// The BCAST clients of each prefix.
     broadcasts: RwLock<BTreeMap<Vec<u8>, Vec<Arc<Tracker>>>>,
-    parts: Vec<Mutex<Part>>,
+    stripes: Vec<Mutex<Stripe>>,
     hasher: DefaultHashBuilder,
     keys: AtomicUsize,
     items: AtomicUsize,
     /// The expiry times of tracked keys.
-    expiries: Arc<Expiries>,
+    expiries: Arc<ExpiryTracker>,
     /// The engine is reporting changes.
-    follows: Mutex<bool>,
+    is_following: Mutex<bool>,
 }
 
 impl Tracking {
-    pub fn new(registry: Arc<Registry>, hub: Arc<Hub>) -> Tracking {
+    pub fn new(registry: Arc<Registry>, services: Arc<KeyspaceServices>) -> Tracking {
         Tracking {
             registry,
-            hub,
+            services,
             trackers: RwLock::default(),
             broadcasts: RwLock::default(),
-            parts: (0..PARTS).map(|_| Mutex::default()).collect(),
+            stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),
             hasher: DefaultHashBuilder::default(),
             keys: AtomicUsize::new(0),
             items: AtomicUsize::new(0),
             expiries: Arc::default(),
-            follows: Mutex::new(false),
+            is_following: Mutex::new(false),
         }
     }
 
     /// Enables tracking for a client. It takes effect once the returned future completes.
-    pub fn begin(self: &Arc<Self>, info: &Arc<ClientInfo>, mode: Mode, client: &Client) -> (Arc<Tracker>, Pending<()>) {
+    pub fn enable(self: &Arc<Self>, info: &Arc<ClientInfo>, mode: TrackingOptions, client: &Client) -> (Arc<Tracker>, Pending<()>) {
         let tracker = Arc::new(Tracker { client: Arc::clone(info), mode, is_broken: AtomicBool::new(false) });
-        let mut follows = self.follows.lock();
+        let mut is_following = self.is_following.lock();
         self.remove(info.id);
         self.trackers.write().insert(info.id, Arc::clone(&tracker));
         let mut broadcasts = self.broadcasts.write();
@@ -129,16 +129,16 @@ impl Tracking {
             broadcasts.entry(prefix.clone()).or_default().push(Arc::clone(&tracker));
         }
         drop(broadcasts);
-        self.show(info, Some(&tracker.mode));
-        *follows = true;
+        self.update_client_info(info, Some(&tracker.mode));
+        *is_following = true;
         let follower: Arc<dyn Follower> = Arc::clone(self) as Arc<dyn Follower>;
         (tracker, client.follow(&follower))
     }
 
-    pub fn end(&self, info: &ClientInfo) {
-        let _order = self.follows.lock();
+    pub fn disable(&self, info: &ClientInfo) {
+        let _order = self.is_following.lock();
         self.remove(info.id);
-        self.show(info, None);
+        self.update_client_info(info, None);
     }
 
     fn remove(&self, id: u64) {
@@ -153,7 +153,7 @@ impl Tracking {
     }
 
     /// Updates the tracking fields of CLIENT LIST.
-    fn show(&self, info: &ClientInfo, mode: Option<&Mode>) {
+    fn update_client_info(&self, info: &ClientInfo, mode: Option<&TrackingOptions>) {
         info.set(ClientFlags::TRACKING, mode.is_some());
         info.set(ClientFlags::BROADCASTS, mode.is_some_and(|mode| mode.broadcasts));
         info.set(ClientFlags::BROKEN_REDIRECT, false);
@@ -161,12 +161,12 @@ impl Tracking {
     }
 
     /// Whether any client has tracking enabled.
-    pub fn is_on(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         !self.trackers.read().is_empty()
     }
 
-    pub fn counts(&self) -> Counts {
-        Counts {
+    pub fn counts(&self) -> TrackingCounts {
+        TrackingCounts {
             clients: self.trackers.read().len(),
             keys: self.keys.load(Ordering::Relaxed),
             items: self.items.load(Ordering::Relaxed),
@@ -174,49 +174,49 @@ impl Tracking {
         }
     }
 
-    fn part(&self, key: &[u8]) -> &Mutex<Part> {
-        &self.parts[self.hasher.hash_one(key) as usize % PARTS]
+    fn stripe(&self, key: &[u8]) -> &Mutex<Stripe> {
+        &self.stripes[self.hasher.hash_one(key) as usize % STRIPES]
     }
 
     /// Records that a client is about to read a key.
-    pub fn remember(&self, id: u64, client: &Client, keyspace: Keyspace, key: &[u8]) {
-        let mut part = self.part(key).lock();
-        if !part.readers.contains_key(key) {
+    pub fn record_read(&self, id: u64, client: &Client, keyspace: Keyspace, key: &[u8]) {
+        let mut stripe = self.stripe(key).lock();
+        if !stripe.readers.contains_key(key) {
             self.keys.fetch_add(1, Ordering::Relaxed);
         }
-        let readers = part.readers.entry(key.into()).or_default();
+        let readers = stripe.readers.entry(key.into()).or_default();
         if readers.contains(&id) {
             return;
         }
         readers.push(id);
         self.items.fetch_add(1, Ordering::Relaxed);
-        drop(part);
+        drop(stripe);
         // If the key changes in between, it is invalidated anyway.
         if let Ok(Some(expiry)) = client.expiry_of(keyspace, key)
             && !expiry.is_never()
         {
             self.expiries.set(keyspace, key, expiry);
         }
-        self.keep_below_max();
+        self.evict_excess();
     }
 
     /// Evicts keys above the table's limit. Their readers get invalidations, as if the keys had
     /// changed.
-    fn keep_below_max(&self) {
-        let max = self.hub.settings().tracking_table_max_keys;
+    fn evict_excess(&self) {
+        let max = self.services.settings().tracking_table_max_keys;
         while max > 0 && self.keys.load(Ordering::Relaxed) as u64 > max {
-            let begin = fastrand::usize(..PARTS);
-            let one = |part: &Mutex<Part>| part.lock().readers.keys().next().cloned();
-            let Some(key) = (begin..begin + PARTS).find_map(|at| one(&self.parts[at % PARTS])) else { return };
-            self.tell_readers(&key, 0);
+            let start = fastrand::usize(..STRIPES);
+            let any_key = |stripe: &Mutex<Stripe>| stripe.lock().readers.keys().next().cloned();
+            let Some(key) = (start..start + STRIPES).find_map(|at| any_key(&self.stripes[at % STRIPES])) else { return };
+            self.invalidate_readers(&key, 0);
         }
     }
 
-    fn tell_readers(&self, key: &[u8], writer: u64) {
+    fn invalidate_readers(&self, key: &[u8], writer: u64) {
         if self.keys.load(Ordering::Acquire) == 0 {
             return;
         }
-        let Some(readers) = self.part(key).lock().readers.remove(key) else { return };
+        let Some(readers) = self.stripe(key).lock().readers.remove(key) else { return };
         self.keys.fetch_sub(1, Ordering::Relaxed);
         self.items.fetch_sub(readers.len(), Ordering::Relaxed);
         let trackers = self.trackers.read();
@@ -224,7 +224,7 @@ impl Tracking {
             let is_own = tracker.mode.no_loop && tracker.client.id == writer;
             // A client that is now in BCAST mode may have read the key before.
             if !is_own && !tracker.mode.broadcasts {
-                self.tell(tracker, None, &[key]);
+                self.invalidate(tracker, None, &[key]);
             }
         }
     }
@@ -233,12 +233,12 @@ impl Tracking {
     /// per commit and prefix.
     fn broadcast<'t>(&self, touched: impl Iterator<Item = &'t Touched> + Clone) {
         for (prefix, trackers) in &*self.broadcasts.read() {
-            let mine: Vec<&Touched> = touched.clone().filter(|one| one.key.starts_with(prefix)).collect();
+            let matching: Vec<&Touched> = touched.clone().filter(|change| change.key.starts_with(prefix)).collect();
             for tracker in trackers {
-                let is_told = |one: &&&Touched| !(tracker.mode.no_loop && tracker.client.id == one.mark);
-                let keys: Vec<&[u8]> = mine.iter().filter(is_told).map(|one| &*one.key).collect();
+                let is_reported = |change: &&&Touched| !(tracker.mode.no_loop && tracker.client.id == change.mark);
+                let keys: Vec<&[u8]> = matching.iter().filter(is_reported).map(|change| &*change.key).collect();
                 if !keys.is_empty() {
-                    self.tell(tracker, Some(prefix), &keys);
+                    self.invalidate(tracker, Some(prefix), &keys);
                 }
             }
         }
@@ -246,15 +246,15 @@ impl Tracking {
 
     /// Queues an invalidation for the client or its redirect target. Empty `keys` invalidates all
     /// keys. Keys that the client's user may not access are omitted.
-    pub fn tell(&self, tracker: &Tracker, prefix: Option<&[u8]>, keys: &[&[u8]]) {
+    pub fn invalidate(&self, tracker: &Tracker, prefix: Option<&[u8]>, keys: &[&[u8]]) {
         let Some(user) = tracker.client.rights.user() else { return };
         let permitted: Vec<&[u8]>;
-        let keys = if user.is_unbounded() || keys.is_empty() {
+        let keys = if user.is_unrestricted() || keys.is_empty() {
             keys
         } else {
             // Without BCAST the client has named the key itself, perhaps to EXISTS, for which any permission is enough.
-            let need = if tracker.mode.broadcasts { Need::READ } else { Need::default() };
-            permitted = keys.iter().copied().filter(|key| user.may_touch(&Wanted::key(0, key, need))).collect();
+            let need = if tracker.mode.broadcasts { KeyPermission::READ } else { KeyPermission::default() };
+            permitted = keys.iter().copied().filter(|key| user.may_access_keys(&KeyRequirement::key(0, key, need))).collect();
             if permitted.is_empty() {
                 return;
             }
@@ -262,30 +262,30 @@ impl Tracking {
         };
         let redirect = tracker.mode.redirect;
         let other = (redirect != 0).then(|| self.registry.find(redirect));
-        let to = match &other {
+        let target = match &other {
             None => &tracker.client,
             Some(Some(other)) => other,
-            Some(None) => return self.tell_broken(tracker),
+            Some(None) => return self.notify_broken_redirect(tracker),
         };
-        let form = match to.protocol() {
-            Protocol::Resp3 => Form::Push,
-            Protocol::Resp2 if redirect != 0 && to.subscriptions() > 0 => Form::Message,
+        let form = match target.protocol() {
+            Protocol::Resp3 => InvalidationForm::Push,
+            Protocol::Resp2 if redirect != 0 && target.subscriptions() > 0 => InvalidationForm::Message,
             // Such a client could not distinguish the message from a reply.
             Protocol::Resp2 => return,
         };
-        let waiting = match prefix {
-            Some(prefix) => to.mailbox.put_keys(form, prefix, keys),
-            None => to.mailbox.put(form.write(keys).into()),
+        let queued_bytes = match prefix {
+            Some(prefix) => target.mailbox.put_keys(form, prefix, keys),
+            None => target.mailbox.put(form.write(keys).into()),
         };
-        let settings = self.hub.settings();
-        let limit = if to.listens() { settings.listener_output_limit } else { settings.client_output_buffer_limit };
-        if limit.hard_bytes > 0 && waiting as u64 > limit.hard_bytes {
-            tracing::warn!(client.address = %to.addr, client_id = to.id, "disconnecting a client: it does not read its messages");
-            self.registry.kill(to);
+        let settings = self.services.settings();
+        let limit = if target.is_subscriber() { settings.pubsub_output_limit } else { settings.client_output_buffer_limit };
+        if limit.hard_bytes > 0 && queued_bytes as u64 > limit.hard_bytes {
+            tracing::warn!(client.address = %target.addr, client_id = target.id, "disconnecting a client: it does not read its messages");
+            self.registry.kill(target);
         }
     }
 
-    fn tell_broken(&self, tracker: &Tracker) {
+    fn notify_broken_redirect(&self, tracker: &Tracker) {
         tracker.is_broken.store(true, Ordering::Relaxed);
         tracker.client.set(ClientFlags::BROKEN_REDIRECT, true);
         if tracker.client.protocol() == Protocol::Resp3 {
@@ -299,45 +299,45 @@ impl Tracking {
     }
 
     /// Called after FLUSHDB or FLUSHALL. Invalidates all keys for all tracking clients.
-    pub fn flushed(&self) {
-        if !self.is_on() {
+    pub fn invalidate_all(&self) {
+        if !self.is_active() {
             return;
         }
-        for part in &self.parts {
-            let readers = std::mem::take(&mut part.lock().readers);
+        for stripe in &self.stripes {
+            let readers = std::mem::take(&mut stripe.lock().readers);
             self.keys.fetch_sub(readers.len(), Ordering::Relaxed);
             self.items.fetch_sub(readers.values().map(Vec::len).sum(), Ordering::Relaxed);
         }
-        self.trackers.read().values().for_each(|tracker| self.tell(tracker, None, &[]));
+        self.trackers.read().values().for_each(|tracker| self.invalidate(tracker, None, &[]));
     }
 
     /// Periodic maintenance, called by one thread.
     pub fn tick(self: &Arc<Self>, client: &Client, executor: &Rc<dyn Executor>) {
-        let mut follows = self.follows.lock();
-        if !*follows {
+        let mut is_following = self.is_following.lock();
+        if !*is_following {
             return;
         }
         if self.trackers.read().is_empty() {
             client.unfollow();
-            *follows = false;
-            self.parts.iter().for_each(|part| part.lock().readers = HashMap::new());
+            *is_following = false;
+            self.stripes.iter().for_each(|stripe| stripe.lock().readers = HashMap::new());
             self.keys.store(0, Ordering::Relaxed);
             self.items.store(0, Ordering::Relaxed);
             self.expiries.clear(None);
             return;
         }
-        drop(follows);
-        if !self.broadcasts.read().is_empty() && self.expiries.begin_survey() {
-            let hub = Arc::clone(&self.hub);
-            let survey = survey(client.clone(), Rc::clone(executor), hub, Arc::clone(&self.expiries));
-            executor.spawn(TaskClass::Background, Box::pin(survey));
+        drop(is_following);
+        if !self.broadcasts.read().is_empty() && self.expiries.begin_scan() {
+            let services = Arc::clone(&self.services);
+            let scan = scan_expiring_keys(client.clone(), Rc::clone(executor), services, Arc::clone(&self.expiries));
+            executor.spawn(TaskClass::Background, Box::pin(scan));
         }
-        self.keep_below_max();
+        self.evict_excess();
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {
             match client.expiry_of(keyspace, &key) {
                 Ok(None) => self.touched(&[Touched { keyspace, key: key.into(), expiry: Expiry::NEVER, mark: 0 }]),
                 Ok(Some(expiry)) => self.expiries.set(keyspace, &key, expiry),
-                Err(error) => self.hub.note(&error),
+                Err(error) => self.services.report_error(&error),
             }
         }
     }
@@ -345,32 +345,32 @@ impl Tracking {
 
 impl Follower for Tracking {
     fn touched(&self, touched: &[Touched]) {
-        let of_clients = |one: &&Touched| one.keyspace.0 < DATABASES && one.mark != FLUSH;
+        let is_client_write = |change: &&Touched| change.keyspace.0 < DATABASES && change.mark != FLUSH_MARK;
         if !self.broadcasts.read().is_empty() {
-            for one in touched.iter().filter(of_clients).filter(|one| !one.expiry.is_never()) {
-                self.expiries.set(one.keyspace, &one.key, one.expiry);
+            for change in touched.iter().filter(is_client_write).filter(|change| !change.expiry.is_never()) {
+                self.expiries.set(change.keyspace, &change.key, change.expiry);
             }
-            self.broadcast(touched.iter().filter(of_clients));
+            self.broadcast(touched.iter().filter(is_client_write));
         }
-        touched.iter().filter(of_clients).for_each(|one| self.tell_readers(&one.key, one.mark));
+        touched.iter().filter(is_client_write).for_each(|change| self.invalidate_readers(&change.key, change.mark));
     }
 }
 
 /// The encoding of an invalidation message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Form {
+pub enum InvalidationForm {
     Push,
     /// A pub/sub message, for RESP2.
     Message,
 }
 
-impl Form {
+impl InvalidationForm {
     /// Encodes an invalidation of `keys`, or of all keys if there are none.
     pub fn write(self, keys: &[&[u8]]) -> Vec<u8> {
         let mut bytes = Vec::new();
-        let protocol = if self == Form::Push { Protocol::Resp3 } else { Protocol::Resp2 };
+        let protocol = if self == InvalidationForm::Push { Protocol::Resp3 } else { Protocol::Resp2 };
         let mut reply = Reply::new(&mut bytes, protocol);
-        if self == Form::Push {
+        if self == InvalidationForm::Push {
             reply.push(2);
             reply.bulk(b"invalidate");
         } else {

@@ -14,7 +14,7 @@ use corering_engine::{
 };
 use corering_exec::errors::CommandError;
 use corering_exec::events::{Event as KeyEvent, KeyEvents};
-use corering_exec::steps::Told;
+use corering_exec::operation::Notification;
 use parking_lot::Mutex;
 
 use super::shared::Shared;
@@ -26,87 +26,87 @@ const ENDED_MAX: usize = 32;
 
 const UNKNOWN: CommandError =
     CommandError::fixed("NOTX this connection has no such transaction: start one with TX.BEGIN, or check its outcome with TX.FATE");
-const ASKED_ABOUT: CommandError =
+const ABORTED_BY_QUERY: CommandError =
     CommandError::fixed("NOTX the transaction has ended: another connection ran TX.FATE on it; begin another");
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum TxState {
     Open,
     /// The commit is in progress.
-    Ending,
+    Committing,
     /// A client was told that the transaction did not commit.
-    Refused,
+    Aborted,
 }
 
 /// The server's status of a transaction whose commit outcome is requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum TxStatus {
     /// The transaction is not open, or can no longer commit. The database knows its outcome.
-    Over,
-    Ending,
+    Ended,
+    Committing,
 }
 
 /// The open transactions of all connections.
 #[derive(Default)]
-pub struct OpenTransactions(Mutex<HashMap<TransactionId, State>>);
+pub struct OpenTransactions(Mutex<HashMap<TransactionId, TxState>>);
 
 impl OpenTransactions {
     /// Makes a transaction's outcome final before it is reported. An open transaction can no longer
     /// commit afterwards.
-    pub fn settle(&self, id: TransactionId) -> Standing {
+    pub fn finalize_outcome(&self, id: TransactionId) -> TxStatus {
         let mut states = self.0.lock();
         match states.get_mut(&id) {
-            None => Standing::Over,
-            Some(State::Ending) => Standing::Ending,
+            None => TxStatus::Ended,
+            Some(TxState::Committing) => TxStatus::Committing,
             Some(state) => {
-                *state = State::Refused;
-                Standing::Over
+                *state = TxState::Aborted;
+                TxStatus::Ended
             }
         }
     }
 
-    fn is_refused(&self, id: TransactionId) -> bool {
-        self.0.lock().get(&id) == Some(&State::Refused)
+    fn is_aborted(&self, id: TransactionId) -> bool {
+        self.0.lock().get(&id) == Some(&TxState::Aborted)
     }
 
     /// Returns whether the transaction may commit. If so, it can no longer be aborted by an outcome
     /// query.
-    fn begin_end(&self, id: TransactionId) -> bool {
+    fn start_commit(&self, id: TransactionId) -> bool {
         let mut states = self.0.lock();
         match states.get_mut(&id) {
-            Some(state @ State::Open) => {
-                *state = State::Ending;
+            Some(state @ TxState::Open) => {
+                *state = TxState::Committing;
                 true
             }
-            Some(State::Ending | State::Refused) | None => false,
+            Some(TxState::Committing | TxState::Aborted) | None => false,
         }
     }
 }
 
 /// Keeps a transaction in the set of open ones until it is dropped.
-struct Listed {
+struct Registration {
     shared: Arc<Shared>,
     id: TransactionId,
 }
 
-impl Drop for Listed {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.shared.transactions.0.lock().remove(&self.id);
     }
 }
 
 /// One transaction of a connection.
-pub struct Interactive {
+pub struct InteractiveTx {
     transaction: Transaction,
     pub isolation: &'static str,
     pub read_only: bool,
-    listed: Option<Listed>,
+    registration: Option<Registration>,
     /// The notifications to publish after the commit.
-    told: Vec<Told>,
+    notifications: Vec<Notification>,
     savepoints: Vec<(Savepoint, usize)>,
 }
 
-impl Interactive {
+impl InteractiveTx {
     pub fn id(&self) -> TransactionId {
         self.transaction.id()
     }
@@ -116,21 +116,21 @@ impl Interactive {
     }
 
     /// The engine's transaction. Fails if it has ended or must be rolled back.
-    pub fn open(&mut self) -> Result<&mut Transaction, CommandError> {
-        if let Some(listed) = &self.listed
-            && listed.shared.transactions.is_refused(listed.id)
+    pub fn check_open(&mut self) -> Result<&mut Transaction, CommandError> {
+        if let Some(registration) = &self.registration
+            && registration.shared.transactions.is_aborted(registration.id)
         {
             // It may have ended already.
             let _ = self.transaction.rollback();
-            return Err(ASKED_ABOUT);
+            return Err(ABORTED_BY_QUERY);
         }
         self.transaction.check_open()?;
         Ok(&mut self.transaction)
     }
 
-    fn tell(&mut self, tells: bool, told: impl FnOnce() -> Told) {
-        if tells {
-            self.told.push(told());
+    fn record_notification(&mut self, notifies: bool, build: impl FnOnce() -> Notification) {
+        if notifies {
+            self.notifications.push(build());
         }
     }
 
@@ -140,61 +140,61 @@ impl Interactive {
         key: &[u8],
         value: &[u8],
         expiry: Expiry,
-        tells: bool,
+        notifies: bool,
     ) -> Result<(), CommandError> {
-        self.open()?.put_full(keyspace, key, value, Kind::BYTES, expiry)?;
-        self.tell(tells, || {
+        self.check_open()?.put_full(keyspace, key, value, Kind::BYTES, expiry)?;
+        self.record_notification(notifies, || {
             let mut events = vec![KeyEvent::Set];
             events.extend((!expiry.is_never()).then_some(KeyEvent::Expire));
-            Told::Changed(keyspace, key.into(), KeyEvents { events, expiry })
+            Notification::Changed(keyspace, key.into(), KeyEvents { events, expiry })
         });
         Ok(())
     }
 
     /// Deletes a key and returns whether it existed.
-    pub fn delete(&mut self, keyspace: Keyspace, key: &[u8], tells: bool) -> Result<bool, CommandError> {
-        let transaction = self.open()?;
+    pub fn delete(&mut self, keyspace: Keyspace, key: &[u8], notifies: bool) -> Result<bool, CommandError> {
+        let transaction = self.check_open()?;
         if transaction.get(keyspace, key)?.is_none() {
             return Ok(false);
         }
         transaction.delete(keyspace, key)?;
-        self.tell(tells, || Told::one(keyspace, key, KeyEvent::Del));
+        self.record_notification(notifies, || Notification::single_event(keyspace, key, KeyEvent::Del));
         Ok(true)
     }
 
     pub fn savepoint(&mut self) -> Result<Savepoint, CommandError> {
-        let savepoint = self.open()?.savepoint()?;
-        self.savepoints.push((savepoint, self.told.len()));
+        let savepoint = self.check_open()?.savepoint()?;
+        self.savepoints.push((savepoint, self.notifications.len()));
         Ok(savepoint)
     }
 
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), CommandError> {
-        self.open()?.rollback_to(savepoint)?;
-        if let Some((_, told)) = self.savepoints.iter().find(|(own, _)| *own == savepoint) {
-            self.told.truncate(*told);
+        self.check_open()?.rollback_to(savepoint)?;
+        if let Some((_, len)) = self.savepoints.iter().find(|(other, _)| *other == savepoint) {
+            self.notifications.truncate(*len);
         }
         Ok(())
     }
 
     pub fn rollback(&mut self) -> Result<(), CommandError> {
-        self.open()?.rollback()?;
+        self.check_open()?.rollback()?;
         Ok(())
     }
 
     /// Commits the transaction, and then publishes its notifications.
     pub fn commit(&mut self) -> Result<Pending<CommitTs>, CommandError> {
-        self.open()?;
-        if let Some(listed) = &self.listed
-            && !listed.shared.transactions.begin_end(listed.id)
+        self.check_open()?;
+        if let Some(registration) = &self.registration
+            && !registration.shared.transactions.start_commit(registration.id)
         {
-            return Err(ASKED_ABOUT);
+            return Err(ABORTED_BY_QUERY);
         }
-        let told = std::mem::take(&mut self.told);
-        let shared = self.listed.as_ref().map(|listed| Arc::clone(&listed.shared));
+        let notifications = std::mem::take(&mut self.notifications);
+        let shared = self.registration.as_ref().map(|registration| Arc::clone(&registration.shared));
         Ok(self.transaction.commit().then(move |commit| {
             if let Some(shared) = shared {
-                told.iter().for_each(|told| told.tell(&shared.hub));
-                shared.hub.poppers.look_at_all();
+                notifications.iter().for_each(|notification| notification.publish(&shared.services));
+                shared.services.blocked_clients.wake_all_consumers();
             }
             Ok(commit)
         }))
@@ -202,15 +202,15 @@ impl Interactive {
 }
 
 #[derive(Default)]
-struct Held {
-    open: Vec<Interactive>,
+struct TxLists {
+    open: Vec<InteractiveTx>,
     /// Oldest first.
-    ended: VecDeque<Interactive>,
+    ended: VecDeque<InteractiveTx>,
 }
 
 /// The transactions of one connection.
 #[derive(Default)]
-pub struct Transactions(RefCell<Held>);
+pub struct Transactions(RefCell<TxLists>);
 
 impl Transactions {
     pub fn begin(
@@ -220,8 +220,8 @@ impl Transactions {
         options: TransactionOptions,
         isolation: &'static str,
     ) -> Result<TransactionId, CommandError> {
-        let mut held = self.0.borrow_mut();
-        if held.open.len() >= OPEN_MAX {
+        let mut lists = self.0.borrow_mut();
+        if lists.open.len() >= OPEN_MAX {
             return Err(CommandError::text(format!(
                 "TXTOOMANY a connection may have at most {OPEN_MAX} open transactions; commit or roll back one"
             )));
@@ -229,53 +229,53 @@ impl Transactions {
         let read_only = options.read_only;
         let transaction = client.begin(options)?;
         let id = transaction.id();
-        shared.transactions.0.lock().insert(id, State::Open);
-        let listed = Some(Listed { shared: Arc::clone(shared), id });
-        let (told, savepoints) = (Vec::new(), Vec::new());
-        held.open.push(Interactive { transaction, isolation, read_only, listed, told, savepoints });
+        shared.transactions.0.lock().insert(id, TxState::Open);
+        let registration = Some(Registration { shared: Arc::clone(shared), id });
+        let (notifications, savepoints) = (Vec::new(), Vec::new());
+        lists.open.push(InteractiveTx { transaction, isolation, read_only, registration, notifications, savepoints });
         Ok(id)
     }
 
     /// The age of one of this connection's transactions, open or ended.
     pub fn age_of(&self, id: TransactionId) -> Result<TxNumber, CommandError> {
-        let held = self.0.borrow();
-        let found = held.open.iter().chain(&held.ended).find(|own| own.id() == id);
-        found.map(|own| own.transaction.number()).ok_or(UNKNOWN)
+        let lists = self.0.borrow();
+        let found = lists.open.iter().chain(&lists.ended).find(|tx| tx.id() == id);
+        found.map(|tx| tx.transaction.number()).ok_or(UNKNOWN)
     }
 
     /// Calls `f` with a transaction.
     pub fn with<T>(
         &self,
         id: TransactionId,
-        f: impl FnOnce(&mut Interactive) -> Result<T, CommandError>,
+        f: impl FnOnce(&mut InteractiveTx) -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
         let mut interactive = self.take(id)?;
-        let done = f(&mut interactive);
+        let result = f(&mut interactive);
         self.put_back(interactive);
-        done
+        result
     }
 
     /// Takes a transaction out for use across awaits. Return it with [`Transactions::put_back`].
-    pub fn take(&self, id: TransactionId) -> Result<Interactive, CommandError> {
-        let mut held = self.0.borrow_mut();
-        if let Some(at) = held.open.iter().position(|own| own.id() == id) {
-            return Ok(held.open.swap_remove(at));
+    pub fn take(&self, id: TransactionId) -> Result<InteractiveTx, CommandError> {
+        let mut lists = self.0.borrow_mut();
+        if let Some(at) = lists.open.iter().position(|tx| tx.id() == id) {
+            return Ok(lists.open.swap_remove(at));
         }
-        let at = held.ended.iter().position(|own| own.id() == id).ok_or(UNKNOWN)?;
-        held.ended.remove(at).ok_or(UNKNOWN)
+        let at = lists.ended.iter().position(|tx| tx.id() == id).ok_or(UNKNOWN)?;
+        lists.ended.remove(at).ok_or(UNKNOWN)
     }
 
-    pub fn put_back(&self, mut interactive: Interactive) {
-        let mut held = self.0.borrow_mut();
+    pub fn put_back(&self, mut interactive: InteractiveTx) {
+        let mut lists = self.0.borrow_mut();
         if interactive.transaction.is_open() {
-            held.open.push(interactive);
+            lists.open.push(interactive);
             return;
         }
-        (interactive.listed, interactive.told, interactive.savepoints) = (None, Vec::new(), Vec::new());
-        if held.ended.len() >= ENDED_MAX {
-            held.ended.pop_front();
+        (interactive.registration, interactive.notifications, interactive.savepoints) = (None, Vec::new(), Vec::new());
+        if lists.ended.len() >= ENDED_MAX {
+            lists.ended.pop_front();
         }
-        held.ended.push_back(interactive);
+        lists.ended.push_back(interactive);
     }
 
     /// Drops a transaction whose id was never sent to the client.
@@ -285,32 +285,32 @@ impl Transactions {
 
     /// Whether the connection has no open transaction and remembers no ended one.
     pub fn is_empty(&self) -> bool {
-        let held = self.0.borrow();
-        held.open.is_empty() && held.ended.is_empty()
+        let lists = self.0.borrow();
+        lists.open.is_empty() && lists.ended.is_empty()
     }
 
     /// Number of open transactions.
-    pub fn open(&self) -> usize {
+    pub fn open_count(&self) -> usize {
         self.0.borrow().open.len()
     }
 
     /// Whether the transaction is open on this connection.
     pub fn has_open(&self, id: TransactionId) -> bool {
-        self.0.borrow().open.iter().any(|own| own.id() == id)
+        self.0.borrow().open.iter().any(|tx| tx.id() == id)
     }
 
     /// Ends the transactions that have timed out or were aborted by an outcome query.
     pub fn expire(&self) {
-        let ids: Vec<TransactionId> = self.0.borrow().open.iter().map(Interactive::id).collect();
+        let ids: Vec<TransactionId> = self.0.borrow().open.iter().map(InteractiveTx::id).collect();
         for id in ids {
             // The client gets this error at its next command.
-            let _ = self.with(id, |own| own.open().map(drop));
+            let _ = self.with(id, |tx| tx.check_open().map(drop));
         }
     }
 
     /// Drops all transactions, when the connection closes or is reset.
     pub fn clear(&self) {
-        let held = std::mem::take(&mut *self.0.borrow_mut());
-        drop(held);
+        let lists = std::mem::take(&mut *self.0.borrow_mut());
+        drop(lists);
     }
 }

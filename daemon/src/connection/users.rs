@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use corering_acl::{Accounts, Channel, Followed, Lasting, Login, Need, User, Users, WaitKind, Wanted};
-use corering_exec::cell::Answer;
+use corering_acl::{Accounts, Channel, LoginRefresh, StandingRequest, Login, KeyPermission, User, Users, WaitKind, KeyRequirement};
+use corering_exec::cell::Response;
 use corering_exec::errors::CommandError;
-use corering_exec::poppers::Waited;
+use corering_exec::blocked_clients::WaitOutcome;
 
-use super::pubsub::Kind;
+use super::pubsub::SubscriptionKind;
 use super::session::Session;
 
 impl Session {
@@ -28,25 +28,25 @@ impl Session {
 
     /// Logs in as a user. Returns whether the password was accepted.
     pub fn authenticate(&mut self, name: &[u8], password: &[u8]) -> bool {
-        let Some(user) = self.accounts().admit(name, password) else { return false };
+        let Some(user) = self.accounts().authenticate(name, password) else { return false };
         let before = Arc::clone(self.login.user());
-        self.login.become_user(user);
-        self.see_login();
+        self.login.switch_user(user);
+        self.apply_login();
         self.drop_lost_rights(&before);
         true
     }
 
     /// Logs in as the user that the client's certificate names, if the settings enable that.
     /// Otherwise keeps the current user.
-    pub fn be_certified(&mut self) {
+    pub fn authenticate_by_certificate(&mut self) {
         if !self.settings().users_by_certificate {
             return;
         }
         let Some(name) = self.connection.stream.peer_name() else { return };
-        match self.accounts().users().get(&name).filter(|user| user.is_on()).cloned() {
+        match self.accounts().users().get(&name).filter(|user| user.is_enabled()).cloned() {
             Some(user) => {
-                self.login.become_user(user);
-                self.see_login();
+                self.login.switch_user(user);
+                self.apply_login();
             }
             None => tracing::info!(
                 client.address = %self.info().addr,
@@ -59,11 +59,11 @@ impl Session {
     /// Reverts the client to the `default` user.
     pub(super) fn log_out(&mut self) {
         self.login = Login::new(self.accounts());
-        self.see_login();
+        self.apply_login();
     }
 
-    pub(super) fn see_login(&mut self) {
-        self.limits = self.desk.asker.settings.request_limits(self.login.is_authenticated());
+    pub(super) fn apply_login(&mut self) {
+        self.limits = self.executor.ctx.settings.request_limits(self.login.is_authenticated());
         self.info().set_user(self.login.user().name());
         self.info().rights.set_user(self.accounts(), self.login.user());
     }
@@ -77,39 +77,39 @@ impl Session {
         let changed = self.accounts().change(change)?;
         for client in self.registry().all() {
             client.rights.refresh(self.accounts());
-            client.mailbox.ring();
+            client.mailbox.wake();
         }
         Ok(changed)
     }
 
     /// Applies the current permissions, before each command and each message. Returns false if the
     /// connection must close.
-    pub fn follow_users(&mut self) -> bool {
-        !self.login.is_outdated(&self.server.shared.accounts) || self.follow_changed_users()
+    pub fn refresh_user(&mut self) -> bool {
+        !self.login.is_outdated(&self.server.shared.accounts) || self.refresh_changed_user()
     }
 
     #[cold]
-    fn follow_changed_users(&mut self) -> bool {
+    fn refresh_changed_user(&mut self) -> bool {
         let before = Arc::clone(self.login.user());
-        let followed = self.login.follow(&self.server.shared.accounts);
-        if followed == Followed::Gone {
-            self.cut_off("its user was deleted");
+        let followed = self.login.refresh(&self.server.shared.accounts);
+        if followed == LoginRefresh::Deleted {
+            self.disconnect("its user was deleted");
             return false;
         }
-        self.see_login();
-        followed == Followed::Same || self.drop_lost_rights(&before)
+        self.apply_login();
+        followed == LoginRefresh::Unchanged || self.drop_lost_rights(&before)
     }
 
-    fn cut_off(&mut self, why: &str) {
+    fn disconnect(&mut self, why: &str) {
         tracing::info!(client.address = %self.info().addr, client_id = self.info().id, "disconnecting a client: {why}");
-        self.server.shared.stats.count_ended("user_changed");
+        self.server.shared.stats.count_disconnect("user_changed");
         self.close_after_reply();
     }
 
     /// Ends what the connection started as user `before` and may no longer do. Returns false if the
     /// connection must close.
     fn drop_lost_rights(&mut self, before: &User) -> bool {
-        if self.login.is_unbounded() {
+        if self.login.is_unrestricted() {
             return true;
         }
         let (user, catalog) = (self.login.user(), self.login.catalog());
@@ -117,41 +117,41 @@ impl Session {
             // A transaction does not record which permissions it has used.
             self.transactions().clear();
         }
-        if !self.may_still_listen() {
-            self.cut_off("its user lost the permission for a subscription, a watch, tracking or MONITOR");
+        if !self.may_keep_subscriptions() {
+            self.disconnect("its user lost the permission for a subscription, a watch, tracking or MONITOR");
             return false;
         }
         if let Some(caching) = &self.caching
             && !user.retains(before, &[])
         {
             // Changes of the lost keys are no longer reported, so the client must empty its cache.
-            self.server.shared.tracking.tell(&caching.tracker, None, &[]);
+            self.server.shared.tracking.invalidate(&caching.tracker, None, &[]);
         }
         true
     }
 
     /// Whether the user is still permitted everything that sends this connection messages.
-    fn may_still_listen(&self) -> bool {
+    fn may_keep_subscriptions(&self) -> bool {
         let (user, catalog) = (self.login.user(), self.login.catalog());
         let may = |command: &str, first_word, key, channel| {
             catalog
                 .find(command)
-                .is_some_and(|command| user.may(catalog, &Lasting { command, first_word, key, channel }).is_ok())
+                .is_some_and(|command| user.check_permission(catalog, &StandingRequest { command, first_arg: first_word, key, channel }).is_ok())
         };
-        let hears = |(kind, command): (Kind, &str)| {
-            self.subscriptions.of(kind).iter().all(|name| {
-                let channel = Channel { place: 1, name, is_pattern: kind == Kind::Pattern };
+        let may_subscribe = |(kind, command): (SubscriptionKind, &str)| {
+            self.subscriptions.names(kind).iter().all(|name| {
+                let channel = Channel { position: 1, name, is_pattern: kind == SubscriptionKind::Pattern };
                 may(command, Some(name.as_slice()), None, Some(channel))
             })
         };
-        let sees = |(key, is_prefix)| {
-            let wanted = if is_prefix { Wanted::prefix(1, key, Need::READ) } else { Wanted::key(1, key, Need::READ) };
+        let may_watch = |(key, is_prefix)| {
+            let wanted = if is_prefix { KeyRequirement::prefix(1, key, KeyPermission::READ) } else { KeyRequirement::key(1, key, KeyPermission::READ) };
             may("key.watch", Some(key), Some(wanted), None)
         };
-        [(Kind::Channel, "subscribe"), (Kind::Pattern, "psubscribe"), (Kind::Shard, "ssubscribe")]
+        [(SubscriptionKind::Channel, "subscribe"), (SubscriptionKind::Pattern, "psubscribe"), (SubscriptionKind::Shard, "ssubscribe")]
             .into_iter()
-            .all(hears)
-            && self.watches.keys().all(sees)
+            .all(may_subscribe)
+            && self.watches.keys().all(may_watch)
             && (!self.tracks() || may("client|tracking", None, None, None))
             && (!self.info().is_monitor() || may("monitor", None, None, None))
     }
@@ -160,13 +160,13 @@ impl Session {
     /// The request then fails with NOPERM.
     pub(super) fn interrupt_revoked_wait(&mut self) -> bool {
         let Some(kind) = self.info().rights.revoked_wait() else { return false };
-        if !self.follow_users() || self.is_closing() {
+        if !self.refresh_user() || self.is_closing() {
             return false;
         }
         // An element that was popped for the client before the change must still reach it, so the
         // wait queue decides.
-        let refusal = Waited::Answer(Answer::Failed(CommandError::fixed("NOPERM")));
-        if kind == WaitKind::Other || self.server.shared.hub.poppers.unblock(self.info().id, refusal) {
+        let refusal = WaitOutcome::Response(Response::Failed(CommandError::fixed("NOPERM")));
+        if kind == WaitKind::Other || self.server.shared.services.blocked_clients.unblock(self.info().id, refusal) {
             self.info().rights.interrupt_wait();
         }
         kind == WaitKind::Other
@@ -175,13 +175,13 @@ impl Session {
     /// Moves mailbox messages to the output, up to about `bytes_max`. Returns true if none is left
     /// to send.
     pub(super) fn take_messages(&mut self, bytes_max: usize) -> bool {
-        let start = self.desk.output.buffer().len();
-        let took_all = self.connection.info.mailbox.take(self.desk.output.buffer(), bytes_max);
+        let start = self.executor.output.buffer().len();
+        let took_all = self.connection.info.mailbox.take(self.executor.output.buffer(), bytes_max);
         // Checked afterwards: a message may have arrived after a change of users.
-        if self.follow_users() && !self.closing {
+        if self.refresh_user() && !self.closing {
             return took_all;
         }
-        self.desk.output.buffer().truncate(start);
+        self.executor.output.buffer().truncate(start);
         true
     }
 }

@@ -16,26 +16,26 @@ use corering_resp::{Protocol, Reply};
 use super::registry::ClientInfo;
 
 /// A watch pauses while the mailbox holds more than this number of bytes.
-const MAIL_MAX: usize = 1 << 20;
+const MAILBOX_BYTES_MAX: usize = 1 << 20;
 /// How often a paused watch checks the mailbox.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub struct Watches {
     all: BTreeMap<u64, (Arc<Watch>, WatchKeys)>,
-    last: u64,
+    last_id: u64,
 }
 
 impl Watches {
     /// Starts forwarding a watch's events to the client. Returns its id within the connection.
     pub fn add(&mut self, watch: Watch, keys: WatchKeys, executor: &Rc<dyn Executor>, client: &Arc<ClientInfo>) -> u64 {
-        self.last += 1;
+        self.last_id += 1;
         let watch = Arc::new(watch);
-        self.all.insert(self.last, (Arc::clone(&watch), keys));
+        self.all.insert(self.last_id, (Arc::clone(&watch), keys));
         client.set_watches(self.all.len());
-        let carried = carry(watch, self.last, Rc::clone(executor), Arc::clone(client));
-        executor.spawn(TaskClass::Foreground, Box::pin(carried));
-        self.last
+        let task = forward_events(watch, self.last_id, Rc::clone(executor), Arc::clone(client));
+        executor.spawn(TaskClass::Foreground, Box::pin(task));
+        self.last_id
     }
 
     pub fn remove(&mut self, id: u64, client: &ClientInfo) -> bool {
@@ -62,41 +62,41 @@ impl Watches {
     }
 }
 
-async fn carry(watch: Arc<Watch>, id: u64, executor: Rc<dyn Executor>, client: Arc<ClientInfo>) {
+async fn forward_events(watch: Arc<Watch>, id: u64, executor: Rc<dyn Executor>, client: Arc<ClientInfo>) {
     loop {
         let event = watch.next().await;
-        let (letter, is_last) = match event {
-            Ok(event) => (message(id, &event, client.protocol()), false),
+        let (bytes, is_last) = match event {
+            Ok(event) => (encode_event(id, &event, client.protocol()), false),
             // The watch was stopped, or the server is stopping.
             Err(Error::Closed) => return,
-            Err(error) => (end(id, &error, watch.progress(), client.protocol()), true),
+            Err(error) => (encode_end(id, &error, watch.progress(), client.protocol()), true),
         };
-        client.mailbox.put(letter);
+        client.mailbox.put(bytes);
         if is_last {
             return;
         }
-        while client.mailbox.bytes() > MAIL_MAX && !client.is_killed() {
-            executor.sleep(LOOK).await;
+        while client.mailbox.bytes() > MAILBOX_BYTES_MAX && !client.is_killed() {
+            executor.sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn written(protocol: Protocol, write: impl FnOnce(&mut Reply<'_>)) -> Arc<[u8]> {
+fn encode(protocol: Protocol, write: impl FnOnce(&mut Reply<'_>)) -> Arc<[u8]> {
     let mut bytes = Vec::new();
     write(&mut Reply::new(&mut bytes, protocol));
     bytes.into()
 }
 
-pub fn number(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
+pub fn resp_integer(resp_integer: u64) -> i64 {
+    i64::try_from(resp_integer).unwrap_or(i64::MAX)
 }
 
-fn message(id: u64, event: &WatchEvent, protocol: Protocol) -> Arc<[u8]> {
-    written(protocol, |reply| {
+fn encode_event(id: u64, event: &WatchEvent, protocol: Protocol) -> Arc<[u8]> {
+    encode(protocol, |reply| {
         reply.push(4);
         reply.bulk(b"key-change");
-        reply.integer(number(id));
-        reply.integer(number(event.at.0));
+        reply.integer(resp_integer(id));
+        reply.integer(resp_integer(event.at.0));
         reply.array(event.changes.len());
         for change in &event.changes {
             match &change.what {
@@ -110,7 +110,7 @@ fn message(id: u64, event: &WatchEvent, protocol: Protocol) -> Arc<[u8]> {
                     } else {
                         reply.null()
                     }
-                    reply.integer(expiry.unix_ms().map_or(-1, number));
+                    reply.integer(expiry.unix_ms().map_or(-1, resp_integer));
                 }
                 What::Deleted => {
                     reply.array(2);
@@ -122,18 +122,18 @@ fn message(id: u64, event: &WatchEvent, protocol: Protocol) -> Arc<[u8]> {
     })
 }
 
-fn end(id: u64, error: &Error, reached: CommitTs, protocol: Protocol) -> Arc<[u8]> {
-    let (why, from) = match error {
+fn encode_end(id: u64, error: &Error, reached: CommitTs, protocol: Protocol) -> Arc<[u8]> {
+    let (reason, from) = match error {
         Error::Lagged { resume } => (b"LAGGED".as_slice(), *resume),
         Error::Compacted { oldest } => (b"COMPACTED".as_slice(), *oldest),
         _ => (b"ERR".as_slice(), reached),
     };
-    written(protocol, |reply| {
+    encode(protocol, |reply| {
         reply.push(5);
         reply.bulk(b"key-watch-end");
-        reply.integer(number(id));
-        reply.bulk(why);
-        reply.integer(number(from.0));
+        reply.integer(resp_integer(id));
+        reply.bulk(reason);
+        reply.integer(resp_integer(from.0));
         reply.bulk(error.to_string().as_bytes());
     })
 }

@@ -14,26 +14,26 @@ use std::time::{Duration, Instant};
 
 use corering_acl::{DEFAULT_USER, User};
 use corering_cluster::access::{Access, LiveAccess, Protection};
-use corering_cluster::control::{Control, Event};
+use corering_cluster::control::{ControlSender, ControlEvent};
 use corering_cluster::identity::{hex, unhex};
 use corering_cluster::invitation::invite;
 use corering_cluster::node::{Node, Upstream};
 use corering_cluster::status::Cluster as _;
-use corering_engine::raft::Group as _;
+use corering_engine::raft::RaftGroup as _;
 use corering_exec::errors::CommandError;
-use corering_resp::{KeptRequest, Protocol, Reply, Request};
+use corering_resp::{OwnedRequest, Protocol, Reply, Request};
 use futures_lite::future::block_on;
 use serde_json::{Value, json};
 
 use crate::command::admin::cluster::write_status;
-use crate::command::admin::server::shutdown_saves;
+use crate::command::admin::server::parse_shutdown_save;
 use crate::command::dispatch::{Resolved, resolve};
-use crate::command::rights;
-use crate::command::table::{Entry, LastCommand};
+use crate::command::permissions;
+use crate::command::table::{CommandEntry, LastCommand};
 
 /// The maximum time that `CLUSTER STATUS` waits for an election.
 const STATUS_WAIT_MAX: Duration = Duration::from_secs(3);
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 pub const NO_LEADER: &str = "CLUSTERDOWN the cluster has no leader: a quorum of the voters is required";
 pub const ALREADY_A_NODE: &str = "this server is already a cluster node";
@@ -47,7 +47,7 @@ pub struct Caller {
     /// The user name and the password of `AUTH`.
     pub login: Option<[Vec<u8>; 2]>,
     /// The name in the client's TLS certificate.
-    pub certified: Option<Vec<u8>>,
+    pub certificate_name: Option<Vec<u8>>,
     pub protocol: Protocol,
     pub is_unix: bool,
     /// This node's end of the connection.
@@ -58,18 +58,18 @@ impl Caller {
     fn user(&self, access: &Access) -> Result<Arc<User>, CommandError> {
         let users = &access.users;
         if let Some([name, password]) = &self.login {
-            let user = users.get(name).filter(|user| user.admits(password));
+            let user = users.get(name).filter(|user| user.accepts_password(password));
             return user.cloned().ok_or(CommandError::fixed(WRONG_PASSWORD));
         }
-        let certified = self.certified.as_ref().filter(|_| access.settings.users_by_certificate);
-        let user = certified.and_then(|name| users.get(name)).filter(|user| user.is_on());
-        let user = user.or_else(|| users.get(DEFAULT_USER).filter(|user| user.is_open()));
+        let certificate_name = self.certificate_name.as_ref().filter(|_| access.settings.users_by_certificate);
+        let user = certificate_name.and_then(|name| users.get(name)).filter(|user| user.is_enabled());
+        let user = user.or_else(|| users.get(DEFAULT_USER).filter(|user| user.allows_anonymous()));
         user.cloned().ok_or(CommandError::fixed("NOAUTH Authentication required."))
     }
 
-    fn authorize(&self, access: &Access, entry: &Entry, request: Request<'_>) -> Result<(), CommandError> {
+    fn authorize(&self, access: &Access, entry: &CommandEntry, request: Request<'_>) -> Result<(), CommandError> {
         let user = self.user(access)?;
-        if entry.full_name == "auth" || rights::judge(&user, access.users.catalog(), entry, request).is_ok() {
+        if entry.full_name == "auth" || permissions::authorize(&user, access.users.catalog(), entry, request).is_ok() {
             return Ok(());
         }
         let (user, command) = (String::from_utf8_lossy(user.name()), &entry.full_name);
@@ -77,38 +77,38 @@ impl Caller {
     }
 }
 
-fn entry_of(request: Request<'_>) -> Result<&'static Entry, CommandError> {
+fn resolve_entry(request: Request<'_>) -> Result<&'static CommandEntry, CommandError> {
     match resolve(&LastCommand::default(), request)? {
         Resolved::Run(entry) => Ok(entry),
-        Resolved::CloseAtOnce => Err(CommandError::fixed("ERR unknown command")),
+        Resolved::CloseConnection => Err(CommandError::fixed("ERR unknown command")),
     }
 }
 
 /// The bytes of a reply.
-type Answer = Result<Vec<u8>, CommandError>;
+type ReplyResult = Result<Vec<u8>, CommandError>;
 
-fn written(protocol: Protocol, write: impl FnOnce(&mut Reply<'_>)) -> Answer {
+fn encode_reply(protocol: Protocol, write: impl FnOnce(&mut Reply<'_>)) -> ReplyResult {
     let mut bytes = Vec::new();
     write(&mut Reply::new(&mut bytes, protocol));
     Ok(bytes)
 }
 
-fn refused(why: impl AsRef<str>) -> CommandError {
-    CommandError::text(format!("ERR {}", why.as_ref()))
+fn generic_error(reason: impl AsRef<str>) -> CommandError {
+    CommandError::text(format!("ERR {}", reason.as_ref()))
 }
 
 pub fn unprotected_leader(leader: u16, shortfall: &str) -> String {
     format!("CLUSTERDOWN the leader, node {leader}, {shortfall}, unlike this node: give all nodes the same settings")
 }
 
-pub struct Admin {
+pub struct AdminService {
     /// `None` while the server waits for `corering cluster start`.
     pub node: Option<Arc<Node>>,
     pub access: Arc<LiveAccess>,
-    pub control: Control,
+    pub control: ControlSender,
 }
 
-impl Admin {
+impl AdminService {
     /// How long a client waits for a leader.
     pub fn leader_wait(&self) -> Duration {
         self.node.as_ref().map_or(Duration::ZERO, |node| (3 * node.failover).max(Duration::from_secs(2)))
@@ -116,14 +116,14 @@ impl Admin {
 
     /// Runs a command and blocks until it is done. `AUTH` uses the credentials in `caller`. An
     /// empty reply closes the connection.
-    pub fn run(&self, caller: &Caller, words: &[Vec<u8>]) -> Answer {
-        let (kept, access) = (KeptRequest::of(words), self.access.get());
-        let (request, entry) = (kept.request(), entry_of(kept.request())?);
+    pub fn run(&self, caller: &Caller, args: &[Vec<u8>]) -> ReplyResult {
+        let (owned, access) = (OwnedRequest::from_args(args), self.access.get());
+        let (request, entry) = (owned.request(), resolve_entry(owned.request())?);
         let authorized = caller.authorize(&access, entry, request);
         match (entry.full_name.as_str(), &self.node) {
-            ("auth", _) if authorized.is_ok() => written(caller.protocol, |reply| reply.ok()),
+            ("auth", _) if authorized.is_ok() => encode_reply(caller.protocol, |reply| reply.ok()),
             ("auth" | "cluster|status" | "cluster|invite" | "cluster|lead" | "cluster|remove", Some(node)) => {
-                self.run_at_leader(node, caller, entry, words, authorized)
+                self.run_at_leader(node, caller, entry, args, authorized)
             }
             (name, node) => {
                 authorized?;
@@ -132,24 +132,24 @@ impl Admin {
         }
     }
 
-    fn run_here(&self, node: Option<&Node>, caller: &Caller, name: &str, request: Request<'_>) -> Answer {
+    fn run_here(&self, node: Option<&Node>, caller: &Caller, name: &str, request: Request<'_>) -> ReplyResult {
         match (name, node) {
-            ("ping", _) => written(caller.protocol, |reply| match request.get(1) {
+            ("ping", _) => encode_reply(caller.protocol, |reply| match request.get(1) {
                 Some(text) => reply.bulk(text),
                 None => reply.simple("PONG"),
             }),
             // Over TCP, `SHUTDOWN` goes through the leader, whose users may have changed since this
             // node read its own.
             ("shutdown", _) if caller.is_unix || node.is_none() => {
-                self.control.send(Event::Stop { save: shutdown_saves(request)?, why: "SHUTDOWN command" });
+                self.control.send(ControlEvent::Stop { save: parse_shutdown_save(request)?, reason: "SHUTDOWN command" });
                 Ok(Vec::new())
             }
-            ("cluster|start", Some(_)) => Err(refused(ALREADY_A_NODE)),
+            ("cluster|start", Some(_)) => Err(generic_error(ALREADY_A_NODE)),
             ("cluster|start", None) => {
                 let (sender, receiver) = futures_channel::oneshot::channel();
-                self.control.send(Event::Found(sender, caller.local_address.clone()));
-                let invitation = block_on(receiver).map_err(|_| refused("the server is shutting down"))?.map_err(refused)?;
-                written(caller.protocol, |reply| reply.bulk(invitation.as_bytes()))
+                self.control.send(ControlEvent::CreateCluster(sender, caller.local_address.clone()));
+                let invitation = block_on(receiver).map_err(|_| generic_error("the server is shutting down"))?.map_err(generic_error)?;
+                encode_reply(caller.protocol, |reply| reply.bulk(invitation.as_bytes()))
             }
             (_, None) => Err(CommandError::fixed(WAITS_FOR_START)),
             (_, Some(_)) => Err(CommandError::fixed(
@@ -164,18 +164,18 @@ impl Admin {
         &self,
         node: &Node,
         caller: &Caller,
-        entry: &Entry,
-        words: &[Vec<u8>],
+        entry: &CommandEntry,
+        args: &[Vec<u8>],
         authorized: Result<(), CommandError>,
-    ) -> Answer {
-        let (name, kept) = (entry.full_name.as_str(), KeptRequest::of(words));
+    ) -> ReplyResult {
+        let (name, owned) = (entry.full_name.as_str(), OwnedRequest::from_args(args));
         let is_read = matches!(name, "auth" | "cluster|status");
-        let until = Instant::now() + if is_read { self.leader_wait().min(STATUS_WAIT_MAX) } else { self.leader_wait() };
+        let deadline = Instant::now() + if is_read { self.leader_wait().min(STATUS_WAIT_MAX) } else { self.leader_wait() };
         let failure = loop {
             let failure = match node.leader() {
                 None => CommandError::fixed(NO_LEADER),
-                Some(leader) if leader.about.key == node.book.secure.fingerprint => {
-                    return authorized.and_then(|()| execute(node, caller.protocol, name, kept.request()));
+                Some(leader) if leader.info.key == node.peers.tls.fingerprint => {
+                    return authorized.and_then(|()| execute(node, caller.protocol, name, owned.request()));
                 }
                 // A legacy leader accepts no forwarded commands, and may require a password that
                 // this node does not.
@@ -184,45 +184,45 @@ impl Admin {
                         && name == "cluster|invite"
                         && (caller.is_unix || self.access.get().protection().requires_password) =>
                 {
-                    let text = invite(&leader.about.nodes, &leader.about.key, &node.book.first_secret);
-                    return authorized.and_then(|()| written(caller.protocol, |reply| reply.bulk(text.as_bytes())));
+                    let text = invite(&leader.info.cluster_address, &leader.info.key, &node.peers.first_secret);
+                    return authorized.and_then(|()| encode_reply(caller.protocol, |reply| reply.bulk(text.as_bytes())));
                 }
-                Some(Upstream { is_legacy: true, about, .. }) => {
-                    break refused(format!("the leader runs an older release: send this command to {}", about.clients));
+                Some(Upstream { is_legacy: true, info, .. }) => {
+                    break generic_error(format!("the leader runs an older release: send this command to {}", info.client_address));
                 }
                 Some(leader) => {
                     if leader.shortfall.is_some() {
                         authorized.clone()?;
                     }
-                    match self.forward(node, &leader, caller, words) {
-                        Ok(answer) => return answer,
+                    match self.forward(node, &leader, caller, args) {
+                        Ok(result) => return result,
                         Err(error) => CommandError::text(format!(
                             "CLUSTERDOWN the leader, node {} at {}, does not respond: {error}",
-                            leader.number, leader.about.nodes
+                            leader.number, leader.info.cluster_address
                         )),
                     }
                 }
             };
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 break failure;
             }
-            std::thread::sleep(RETRY);
+            std::thread::sleep(RETRY_INTERVAL);
         };
         authorized?;
-        if is_read { execute(node, caller.protocol, name, kept.request()) } else { Err(failure) }
+        if is_read { execute(node, caller.protocol, name, owned.request()) } else { Err(failure) }
     }
 
-    fn forward(&self, node: &Node, leader: &Upstream, caller: &Caller, words: &[Vec<u8>]) -> std::io::Result<Answer> {
-        let encoded = |words: &[Vec<u8>]| words.iter().map(|word| hex(word)).collect::<Value>();
+    fn forward(&self, node: &Node, leader: &Upstream, caller: &Caller, args: &[Vec<u8>]) -> std::io::Result<ReplyResult> {
+        let encoded = |args: &[Vec<u8>]| args.iter().map(|arg| hex(arg)).collect::<Value>();
         let request = json!({
             "want": "admin",
-            "words": encoded(words),
+            "words": encoded(args),
             "login": caller.login.as_ref().map(|login| encoded(login)),
-            "certified": caller.certified.as_deref().map(hex),
+            "certified": caller.certificate_name.as_deref().map(hex),
             "resp3": caller.protocol == Protocol::Resp3,
             "tcp": (!caller.is_unix).then(|| self.access.get().protection().to_json()),
         });
-        let reply = node.book.ask(&leader.about, &request)?;
+        let reply = node.peers.call(&leader.info, &request)?;
         let bytes = |name: &str| reply[name].as_str().and_then(unhex);
         Ok(bytes("reply").ok_or_else(|| CommandError::bytes(bytes("error").unwrap_or_default())))
     }
@@ -235,27 +235,27 @@ pub fn run_forwarded(node: &Node, request: &Value) -> Value {
         return json!({ "wait": "it is no longer the leader" });
     }
     let decoded =
-        |words: &Value| words.as_array()?.iter().map(|word| unhex(word.as_str()?)).collect::<Option<Vec<_>>>();
+        |args: &Value| args.as_array()?.iter().map(|arg| unhex(arg.as_str()?)).collect::<Option<Vec<_>>>();
     let caller = Caller {
         login: decoded(&request["login"]).and_then(|login| login.try_into().ok()),
-        certified: request["certified"].as_str().and_then(unhex),
+        certificate_name: request["certified"].as_str().and_then(unhex),
         protocol: if request["resp3"] == true { Protocol::Resp3 } else { Protocol::Resp2 },
         ..Caller::default()
     };
     let run = || {
-        let access = node.book.access.get();
+        let access = node.peers.access.get();
         if let Some(follower) = Protection::from_json(&request["tcp"]) {
             let required = access.protection();
             let exposed = (follower.is_public() && required.is_local_only()).then_some("is not in protected mode");
             if let Some(what) = follower.transport_shortfall(required).or(exposed) {
-                return Err(refused(format!("this node {what}, unlike the leader: give all nodes the same settings")));
+                return Err(generic_error(format!("this node {what}, unlike the leader: give all nodes the same settings")));
             }
         }
-        let words = decoded(&request["words"]).filter(|words| !words.is_empty());
-        let kept = KeptRequest::of(&words.ok_or_else(|| refused("the forwarded command is malformed"))?);
-        let entry = entry_of(kept.request())?;
-        caller.authorize(&access, entry, kept.request())?;
-        execute(node, caller.protocol, &entry.full_name, kept.request())
+        let args = decoded(&request["words"]).filter(|args| !args.is_empty());
+        let owned = OwnedRequest::from_args(&args.ok_or_else(|| generic_error("the forwarded command is malformed"))?);
+        let entry = resolve_entry(owned.request())?;
+        caller.authorize(&access, entry, owned.request())?;
+        execute(node, caller.protocol, &entry.full_name, owned.request())
     };
     match run() {
         Ok(reply) => json!({ "reply": hex(&reply) }),
@@ -263,15 +263,15 @@ pub fn run_forwarded(node: &Node, request: &Value) -> Value {
     }
 }
 
-fn execute(node: &Node, protocol: Protocol, name: &str, request: Request<'_>) -> Answer {
+fn execute(node: &Node, protocol: Protocol, name: &str, request: Request<'_>) -> ReplyResult {
     let target = || String::from_utf8_lossy(request.arg(2));
     match name {
-        "cluster|status" => return written(protocol, |reply| write_status(reply, &node.report())),
-        "cluster|invite" => return written(protocol, |reply| reply.bulk(node.invite().as_bytes())),
-        "cluster|lead" => node.lead(&target()).map_err(refused)?,
-        "cluster|remove" => node.remove(&target()).map_err(refused)?,
+        "cluster|status" => return encode_reply(protocol, |reply| write_status(reply, &node.report())),
+        "cluster|invite" => return encode_reply(protocol, |reply| reply.bulk(node.invite().as_bytes())),
+        "cluster|lead" => node.transfer_leadership(&target()).map_err(generic_error)?,
+        "cluster|remove" => node.remove(&target()).map_err(generic_error)?,
         "auth" => {}
-        _ => return Err(refused(format!("the leader does not accept '{name}' from another node"))),
+        _ => return Err(generic_error(format!("the leader does not accept '{name}' from another node"))),
     }
-    written(protocol, |reply| reply.ok())
+    encode_reply(protocol, |reply| reply.ok())
 }

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use corering_acl::DEFAULT_USER;
 use corering_cluster::status::ADMIN_CLIENT;
 use corering_exec::errors::CommandError;
-use corering_resp::{Decoder, Next, Protocol, Reply};
+use corering_resp::{Decoder, Decoded, Protocol, Reply};
 use futures_channel::oneshot;
 
-use super::admin::{Admin, Caller};
-use crate::connection::wire::Wire;
+use super::admin::{AdminService, Caller};
+use crate::connection::transport::Transport;
 
 /// The maximum number of concurrent commands. Each runs on its own thread, because it may wait for
 /// other nodes.
@@ -35,35 +35,35 @@ pub fn is_admin_client(first: &[u8]) -> bool {
     }
 }
 
-pub struct Sessions {
-    pub admin: Arc<Admin>,
+pub struct AdminSessions {
+    pub admin: Arc<AdminService>,
     running: AtomicUsize,
 }
 
-impl Sessions {
-    pub fn new(admin: Admin) -> Sessions {
-        Sessions { admin: Arc::new(admin), running: AtomicUsize::new(0) }
+impl AdminSessions {
+    pub fn new(admin: AdminService) -> AdminSessions {
+        AdminSessions { admin: Arc::new(admin), running: AtomicUsize::new(0) }
     }
 
     /// Serves a client until it disconnects or a command closes the connection.
-    pub async fn serve(&self, wire: &Wire, mut caller: Caller, peer: &str) {
+    pub async fn serve(&self, transport: &Transport, mut caller: Caller, peer: &str) {
         // The tight limits for unauthenticated clients are enough for these commands.
         let (mut decoder, limits) = (Decoder::new(), self.admin.access.get().settings.request_limits(false));
         loop {
-            let words: Vec<Vec<u8>> = match decoder.next(&limits) {
-                Ok(Next::Request(request)) => request.iter().map(<[u8]>::to_vec).collect(),
-                Ok(Next::Incomplete) => {
-                    let (received, bytes) = wire.recv(Vec::new()).await;
+            let args: Vec<Vec<u8>> = match decoder.next(&limits) {
+                Ok(Decoded::Request(request)) => request.iter().map(<[u8]>::to_vec).collect(),
+                Ok(Decoded::Incomplete) => {
+                    let (received, bytes) = transport.recv(Vec::new()).await;
                     if !matches!(received, Ok(1..)) {
                         break;
                     }
                     decoder.feed(&bytes);
-                    caller.certified = caller.certified.take().or_else(|| wire.peer_name());
+                    caller.certificate_name = caller.certificate_name.take().or_else(|| transport.peer_name());
                     continue;
                 }
-                Ok(Next::Refused(_)) | Err(_) => {
+                Ok(Decoded::Rejected(_)) | Err(_) => {
                     // The connection is closed whether or not this is delivered.
-                    let _ = wire
+                    let _ = transport
                         .send_all(
                             b"-ERR this node is not serving data; the request is too long or malformed\r\n".to_vec(),
                         )
@@ -71,7 +71,7 @@ impl Sessions {
                     break;
                 }
             };
-            let reply = self.answer(&mut caller, words).await.unwrap_or_else(|error| {
+            let reply = self.handle_command(&mut caller, args).await.unwrap_or_else(|error| {
                 if error.code() == b"WRONGPASS" {
                     tracing::warn!(client.address = %peer, "a client gave a wrong password");
                 }
@@ -82,20 +82,20 @@ impl Sessions {
             // Close after `CLUSTERDOWN`: a client that reconnects is served as soon as this node is
             // the leader.
             let is_last = reply.is_empty() || reply.starts_with(b"-CLUSTERDOWN");
-            if !reply.is_empty() && wire.send_all(reply).await.is_err() || is_last {
+            if !reply.is_empty() && transport.send_all(reply).await.is_err() || is_last {
                 break;
             }
         }
-        wire.say_goodbye().await;
-        wire.shutdown();
+        transport.send_close_notify().await;
+        transport.shutdown();
     }
 
-    async fn answer(&self, caller: &mut Caller, words: Vec<Vec<u8>>) -> Result<Vec<u8>, CommandError> {
-        if words.iter().map(Vec::len).sum::<usize>() > COMMAND_LEN_MAX {
+    async fn handle_command(&self, caller: &mut Caller, args: Vec<Vec<u8>>) -> Result<Vec<u8>, CommandError> {
+        if args.iter().map(Vec::len).sum::<usize>() > COMMAND_LEN_MAX {
             return Err(CommandError::fixed("ERR this node is not serving data; the request is too long"));
         }
         let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-        match words.as_slice() {
+        match args.as_slice() {
             [name, password] if is(name, "auth") => self.log_in(caller, DEFAULT_USER, password).await,
             [name, user, password] if is(name, "auth") => self.log_in(caller, user, password).await,
             [name, arguments @ ..] if is(name, "hello") => {
@@ -124,7 +124,7 @@ impl Sessions {
                 reply.integer(protocol.number());
                 Ok(bytes)
             }
-            _ => self.run(caller.clone(), words).await,
+            _ => self.run(caller.clone(), args).await,
         }
     }
 
@@ -135,9 +135,9 @@ impl Sessions {
         Ok(reply)
     }
 
-    async fn run(&self, caller: Caller, words: Vec<Vec<u8>>) -> Result<Vec<u8>, CommandError> {
+    async fn run(&self, caller: Caller, args: Vec<Vec<u8>>) -> Result<Vec<u8>, CommandError> {
         let (admin, (sender, receiver)) = (Arc::clone(&self.admin), oneshot::channel());
-        let run = move || drop(sender.send(admin.run(&caller, &words)));
+        let run = move || drop(sender.send(admin.run(&caller, &args)));
         if self.running.fetch_add(1, Ordering::Relaxed) < RUNNING_MAX {
             // If the thread cannot start, the sender is dropped and the client gets the error
             // below.
@@ -145,8 +145,8 @@ impl Sessions {
         } else {
             drop(run);
         }
-        let answer = receiver.await;
+        let result = receiver.await;
         self.running.fetch_sub(1, Ordering::Relaxed);
-        answer.unwrap_or(Err(CommandError::fixed("TRYAGAIN too many administrative commands are running")))
+        result.unwrap_or(Err(CommandError::fixed("TRYAGAIN too many administrative commands are running")))
     }
 }

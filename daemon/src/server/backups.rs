@@ -28,12 +28,12 @@ const REPLACE: &[u8] = b"replace\0";
 
 /// A socket path that is short enough however deep the directory is. It is valid while the
 /// directory is open.
-fn socket_in(dir: &File) -> PathBuf {
+fn socket_path(dir: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}/{CONTROL_FILE}", dir.as_raw_fd()))
 }
 
 /// Serves backup requests until it is stopped.
-pub struct Backups {
+pub struct BackupServer {
     dir: File,
     /// `None` after the stop.
     engine: Arc<Mutex<Option<Engine>>>,
@@ -41,9 +41,9 @@ pub struct Backups {
 
 /// Starts serving backup requests. This process owns the directory, so an existing socket was left
 /// by a killed process.
-pub fn serve(dir: &Path, engine: &Engine) -> io::Result<Backups> {
+pub fn serve(dir: &Path, engine: &Engine) -> io::Result<BackupServer> {
     let dir = File::open(dir)?;
-    let path = socket_in(&dir);
+    let path = socket_path(&dir);
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -51,23 +51,23 @@ pub fn serve(dir: &Path, engine: &Engine) -> io::Result<Backups> {
     let listener = UnixListener::bind(&path)?;
     std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
     let engine = Arc::new(Mutex::new(Some(engine.clone())));
-    let of_thread = Arc::clone(&engine);
-    let answer_all = move || {
+    let thread_engine = Arc::clone(&engine);
+    let accept_loop = move || {
         for client in listener.incoming() {
-            let Some(engine) = of_thread.lock().clone() else { return };
-            if let Err(error) = client.and_then(|client| answer(client, &engine)) {
+            let Some(engine) = thread_engine.lock().clone() else { return };
+            if let Err(error) = client.and_then(|client| handle_request(client, &engine)) {
                 tracing::warn!(error.message = %error, "backup request aborted");
             }
         }
     };
-    std::thread::Builder::new().name("corering-backup".to_owned()).spawn(answer_all)?;
-    Ok(Backups { dir, engine })
+    std::thread::Builder::new().name("corering-backup".to_owned()).spawn(accept_loop)?;
+    Ok(BackupServer { dir, engine })
 }
 
-impl Backups {
+impl BackupServer {
     /// Stops accepting requests.
-    pub fn end(self) {
-        let path = socket_in(&self.dir);
+    pub fn stop(self) {
+        let path = socket_path(&self.dir);
         self.engine.lock().take();
         // Wake the thread so that it exits.
         let _ = UnixStream::connect(&path);
@@ -75,21 +75,21 @@ impl Backups {
     }
 }
 
-fn answer(mut client: UnixStream, engine: &Engine) -> io::Result<()> {
+fn handle_request(mut client: UnixStream, engine: &Engine) -> io::Result<()> {
     let mut path = Vec::new();
     (&mut client).take(REPLACE.len() as u64 + PATH_LEN_MAX).read_to_end(&mut path)?;
     let mut options = BackupOptions::default();
     options.replace_other = path.starts_with(REPLACE);
     let dest = Path::new(OsStr::from_bytes(path.strip_prefix(REPLACE).unwrap_or(&path)));
-    let answer = match make(engine, dest, options) {
+    let reply = match create_backup(engine, dest, options) {
         Ok(backup) => json!({ "report": as_json(&backup) }),
         Err(Failure { status, message }) => json!({ "status": status, "error": message }),
     };
-    client.write_all(answer.to_string().as_bytes())
+    client.write_all(reply.to_string().as_bytes())
 }
 
 /// Creates a backup and logs it.
-pub fn make(engine: &Engine, dest: &Path, options: BackupOptions) -> Result<Backup, Failure> {
+pub fn create_backup(engine: &Engine, dest: &Path, options: BackupOptions) -> Result<Backup, Failure> {
     if !dest.is_absolute() {
         return Err(Failure::usage(format!("{}: the backup directory must be an absolute path", dest.display())));
     }
@@ -107,9 +107,9 @@ pub fn make(engine: &Engine, dest: &Path, options: BackupOptions) -> Result<Back
 
 /// Requests a backup from the server that has this directory open. Returns `None` if there is no
 /// such server.
-pub fn ask(dir: &Path, dest: &Path, options: BackupOptions) -> io::Result<Option<Value>> {
+pub fn request_backup(dir: &Path, dest: &Path, options: BackupOptions) -> io::Result<Option<Value>> {
     let dir = File::open(dir)?;
-    let mut server = match UnixStream::connect(socket_in(&dir)) {
+    let mut server = match UnixStream::connect(socket_path(&dir)) {
         Ok(server) => server,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
             return Ok(None);
@@ -121,9 +121,9 @@ pub fn ask(dir: &Path, dest: &Path, options: BackupOptions) -> io::Result<Option
     }
     server.write_all(dest.as_os_str().as_bytes())?;
     server.shutdown(std::net::Shutdown::Write)?;
-    let mut answer = String::new();
-    server.read_to_string(&mut answer)?;
-    serde_json::from_str(&answer).map(Some).map_err(|_| io::Error::other("the server exited before the backup was complete"))
+    let mut reply = String::new();
+    server.read_to_string(&mut reply)?;
+    serde_json::from_str(&reply).map(Some).map_err(|_| io::Error::other("the server exited before the backup was complete"))
 }
 
 pub fn as_json(Backup { report, lost, .. }: &Backup) -> Value {

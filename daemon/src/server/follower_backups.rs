@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corering_cluster::about::About;
+use corering_cluster::node_info::NodeInfo;
 use corering_cluster::members;
 use corering_cluster::node::Node;
 use corering_engine::layout::CONTROL_FILE;
-use corering_engine::raft::Group as _;
+use corering_engine::raft::RaftGroup as _;
 use corering_exec::exit;
 use serde_json::json;
 
@@ -27,7 +27,7 @@ pub struct FollowerBackups {
     /// The socket's path goes through this descriptor, so that it is short enough.
     _dir: File,
     socket: PathBuf,
-    has_ended: Arc<AtomicBool>,
+    is_stopped: Arc<AtomicBool>,
 }
 
 impl FollowerBackups {
@@ -38,35 +38,35 @@ impl FollowerBackups {
         let _ = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket)?;
         std::fs::set_permissions(&socket, Permissions::from_mode(0o600))?;
-        let (has_ended, node) = (Arc::<AtomicBool>::default(), Arc::clone(node));
-        let of_thread = Arc::clone(&has_ended);
+        let (is_stopped, node) = (Arc::<AtomicBool>::default(), Arc::clone(node));
+        let thread_stopped = Arc::clone(&is_stopped);
         std::thread::Builder::new().name("corering-backup".to_owned()).spawn(move || {
-            for client in listener.incoming().take_while(|_| !of_thread.load(Ordering::SeqCst)) {
-                if client.and_then(|client| answer(client, &node)).is_err() {
+            for client in listener.incoming().take_while(|_| !thread_stopped.load(Ordering::SeqCst)) {
+                if client.and_then(|client| handle_request(client, &node)).is_err() {
                     // For example, the process is out of file descriptors.
                     std::thread::sleep(Duration::from_millis(100));
                 }
             }
         })?;
-        Ok(FollowerBackups { _dir: dir, socket, has_ended })
+        Ok(FollowerBackups { _dir: dir, socket, is_stopped })
     }
 }
 
 impl Drop for FollowerBackups {
     fn drop(&mut self) {
-        self.has_ended.store(true, Ordering::SeqCst);
+        self.is_stopped.store(true, Ordering::SeqCst);
         // Wake the thread so that it exits.
         let _ = UnixStream::connect(&self.socket);
         let _ = std::fs::remove_file(&self.socket);
     }
 }
 
-fn answer(mut client: UnixStream, node: &Node) -> io::Result<()> {
+fn handle_request(mut client: UnixStream, node: &Node) -> io::Result<()> {
     client.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     io::copy(&mut (&mut client).take(REQUEST_LEN_MAX), &mut io::sink())?;
     let status = node.group.status();
-    let leader = match members::leader(&status).and_then(|leader| Some((leader.node, About::of(leader)?))) {
-        Some((number, about)) => format!("the leader is node {number} at {}", about.clients),
+    let leader = match members::leader(&status).and_then(|leader| Some((leader.node, NodeInfo::from_member(leader)?))) {
+        Some((number, info)) => format!("the leader is node {number} at {}", info.client_address),
         None => "there is currently no leader".to_owned(),
     };
     let error = format!("this node is a follower, and only the leader creates backups: {leader}");

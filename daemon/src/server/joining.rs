@@ -5,22 +5,22 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use corering_cluster::control::Event;
+use corering_cluster::control::ControlEvent;
 use corering_cluster::join;
-use corering_cluster::join::Addresses;
+use corering_cluster::join::AdvertisedAddresses;
 use corering_cluster::shared_secret::SharedSecret;
-use corering_cluster::transfer::{Transfer, describe};
+use corering_cluster::transfer::{SnapshotTransfer, describe};
 use corering_engine::layout::SUPERBLOCK_FILE;
 use corering_exec::config::Settings;
 use corering_exec::exit::Failure;
 
-use super::admin::Admin;
-use super::program::Program;
+use super::admin::AdminService;
+use super::process_state::ProcessState;
 use super::relay::Relay;
-use super::service::SAMPLE;
-use super::sockets::{Sockets, Whose};
+use super::service::SAMPLE_INTERVAL;
+use super::sockets::{Sockets, PortSharing};
 use super::start::announce;
-use super::{nodes, notify};
+use super::{cluster_node, notify};
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// A transfer without progress for this long counts as hung, and the service manager may kill the
@@ -29,15 +29,15 @@ const STALL_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Joins the cluster, or rebuilds the replica from it. Returns false if the process must stop.
 pub fn receive_snapshot(
-    program: &mut Program,
-    addresses: &Addresses,
+    program: &mut ProcessState,
+    addresses: &AdvertisedAddresses,
     shared_secret: Option<&SharedSecret>,
 ) -> Result<bool, Failure> {
-    let (transfer, metrics) = (Arc::<Transfer>::default(), program.metrics()?);
+    let (transfer, metrics) = (Arc::<SnapshotTransfer>::default(), program.metrics()?);
     let (settings, protection) = (&program.settings, program.access.get().protection());
     metrics.set_transfer(&transfer);
     metrics.set_node(Weak::new(), settings.dir.clone());
-    let stops = || program.events.try_iter().any(|event| matches!(event, Event::Stop { .. }));
+    let should_stop = || program.events.try_iter().any(|event| matches!(event, ControlEvent::Stop { .. }));
     std::thread::scope(|scope| {
         let ((_running, ended), watched) = (mpsc::channel::<()>(), &*transfer);
         let reporter = std::thread::Builder::new().name("corering-progress".to_owned());
@@ -45,26 +45,26 @@ pub fn receive_snapshot(
             tracing::warn!(%error, "cannot start the thread that reports snapshot transfer progress");
         }
         let join = settings.join.as_deref().unwrap_or_default();
-        join::join(&settings.dir, addresses, join, shared_secret, protection, &transfer, stops)
+        join::join(&settings.dir, addresses, join, shared_secret, protection, &transfer, should_stop)
     })
 }
 
 /// Reports progress to the log and the service manager until the sender of `ended` is dropped.
-fn report_progress(transfer: &Transfer, ended: &mpsc::Receiver<()>) {
-    let interval = notify::watchdog_interval().map_or(SAMPLE, |interval| interval.min(SAMPLE));
-    let (mut logged, mut moved, mut before) = (Instant::now(), Instant::now(), transfer.progress());
+fn report_progress(transfer: &SnapshotTransfer, ended: &mpsc::Receiver<()>) {
+    let interval = notify::watchdog_interval().map_or(SAMPLE_INTERVAL, |interval| interval.min(SAMPLE_INTERVAL));
+    let (mut logged_at, mut progressed_at, mut before) = (Instant::now(), Instant::now(), transfer.progress());
     loop {
         let progress = transfer.progress();
         if std::mem::replace(&mut before, progress) != progress {
-            moved = Instant::now();
+            progressed_at = Instant::now();
         }
         let status = format!("receiving a snapshot from the leader: {}", describe(progress));
-        if moved.elapsed() < STALL_MAX {
+        if progressed_at.elapsed() < STALL_MAX {
             notify::still_starting(&status);
         }
-        if logged.elapsed() >= LOG_INTERVAL {
+        if logged_at.elapsed() >= LOG_INTERVAL {
             tracing::info!("{status}");
-            logged = Instant::now();
+            logged_at = Instant::now();
         }
         if ended.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
             return;
@@ -81,13 +81,13 @@ pub fn must_wait_for_start(settings: &Settings) -> bool {
 
 /// Serves no data until `corering cluster start`. Returns true if the directory is now the first
 /// node of a cluster.
-pub fn wait_for_start(program: &mut Program) -> Result<bool, Failure> {
-    let sockets = Sockets::bind(&program.listen_settings(), 1, Whose::Alone)?;
+pub fn wait_for_start(program: &mut ProcessState) -> Result<bool, Failure> {
+    let sockets = Sockets::bind(&program.listen_settings(), 1, PortSharing::Exclusive)?;
     program.settings.port = sockets.port;
     let dir = program.settings.dir.clone();
     std::fs::create_dir_all(&dir).map_err(|error| corering_engine::Error::io("create", &dir, error))?;
     program.metrics()?;
-    let admin = Admin { node: None, access: Arc::clone(&program.access), control: program.control.clone() };
+    let admin = AdminService { node: None, access: Arc::clone(&program.access), control: program.control.clone() };
     let relay = Relay::start(admin)?;
     relay.listen(sockets.shards.into_iter().flatten().collect())?;
     tracing::warn!(
@@ -96,23 +96,23 @@ pub fn wait_for_start(program: &mut Program) -> Result<bool, Failure> {
         dir.display()
     );
     announce(program, &sockets.addresses.join(", "), "waiting for `corering cluster start`")?;
-    let interval = notify::watchdog_interval().map_or(SAMPLE, |interval| interval.min(SAMPLE));
+    let interval = notify::watchdog_interval().map_or(SAMPLE_INTERVAL, |interval| interval.min(SAMPLE_INTERVAL));
     let first_node = loop {
         match program.events.recv_timeout(interval) {
-            Ok(Event::Found(reply, called_at)) => {
-                if let Some(addresses) = nodes::answer_start(program, reply, &called_at) {
+            Ok(ControlEvent::CreateCluster(reply, local_address)) => {
+                if let Some(addresses) = cluster_node::handle_cluster_start(program, reply, &local_address) {
                     break Some(addresses);
                 }
             }
-            Ok(Event::Stop { why, .. }) => {
-                tracing::info!("stopping: {why}");
+            Ok(ControlEvent::Stop { reason, .. }) => {
+                tracing::info!("stopping: {reason}");
                 notify::stopping();
                 break None;
             }
             Ok(_) | Err(_) => notify::alive(),
         }
     };
-    relay.finish(SAMPLE);
-    relay.end();
-    first_node.map_or(Ok(false), |addresses| join::found(&dir, &addresses).map(|()| true))
+    relay.finish(SAMPLE_INTERVAL);
+    relay.stop();
+    first_node.map_or(Ok(false), |addresses| join::bootstrap_cluster(&dir, &addresses).map(|()| true))
 }

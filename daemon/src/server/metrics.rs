@@ -15,10 +15,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use corering_cluster::chaos::{Chaos, Kind};
+use corering_cluster::chaos::{Chaos, FaultKind};
 use corering_cluster::node::Node;
-use corering_cluster::status::{Cluster as _, ClusterReport, Does};
-use corering_cluster::transfer::Transfer;
+use corering_cluster::status::{Cluster as _, ClusterReport, NodeRole};
+use corering_cluster::transfer::SnapshotTransfer;
 use corering_engine::ShardStats;
 use corering_engine::shard::stages::Stage;
 use corering_exec::exit;
@@ -29,7 +29,7 @@ use crate::connection::shared::Shared;
 use crate::process::Process;
 
 /// The maximum number of concurrent connections. A scrape takes a few milliseconds.
-const PEERS_MAX: usize = 64;
+const CONNECTIONS_MAX: usize = 64;
 
 /// Histogram bucket bounds for write latency, in nanoseconds: from a memory hit to a hung disk.
 const BOUNDS_NS: [u64; 16] = [
@@ -58,46 +58,46 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
 
 /// Open connections, oldest first.
 #[derive(Default)]
-struct Peers(Mutex<VecDeque<(u64, TcpStream)>>);
+struct ScrapeConnections(Mutex<VecDeque<(u64, TcpStream)>>);
 
-impl Peers {
-    fn enter(&self, id: u64, stream: TcpStream) {
-        let mut peers = self.0.lock();
-        if peers.len() >= PEERS_MAX
-            && let Some((_, oldest)) = peers.pop_front()
+impl ScrapeConnections {
+    fn register(&self, id: u64, stream: TcpStream) {
+        let mut connections = self.0.lock();
+        if connections.len() >= CONNECTIONS_MAX
+            && let Some((_, oldest)) = connections.pop_front()
         {
             // This wakes the connection's thread. An error means that the peer is already gone.
             let _ = oldest.shutdown(Shutdown::Both);
         }
-        peers.push_back((id, stream));
+        connections.push_back((id, stream));
     }
 
-    fn leave(&self, id: u64) {
+    fn unregister(&self, id: u64) {
         self.0.lock().retain(|(other, _)| *other != id);
     }
 }
 
 /// The objects that metrics are read from.
 #[derive(Clone, Default)]
-struct Sources {
+struct MetricSources {
     /// Cannot be upgraded while a cluster node is not the leader.
     server: Weak<Shared>,
     /// The cluster node and its directory.
     node: Option<(Weak<Node>, PathBuf)>,
     /// The snapshot that this node is receiving.
-    transfer: Weak<Transfer>,
+    transfer: Weak<SnapshotTransfer>,
 }
 
 /// A handle for switching the sources of the metrics.
 #[derive(Clone, Default)]
-pub struct Current(Arc<Mutex<Sources>>);
+pub struct MetricsHandle(Arc<Mutex<MetricSources>>);
 
-impl Current {
-    pub fn set(&self, shared: &Arc<Shared>) {
+impl MetricsHandle {
+    pub fn set_server(&self, shared: &Arc<Shared>) {
         self.0.lock().server = Arc::downgrade(shared);
     }
 
-    pub fn set_transfer(&self, transfer: &Arc<Transfer>) {
+    pub fn set_transfer(&self, transfer: &Arc<SnapshotTransfer>) {
         self.0.lock().transfer = Arc::downgrade(transfer);
     }
 
@@ -107,28 +107,28 @@ impl Current {
 }
 
 /// Serves scrapes on background threads until the process exits.
-pub fn serve(listener: TcpListener, current: Current) {
+pub fn serve(listener: TcpListener, handle: MetricsHandle) {
     if let Ok(address) = listener.local_addr() {
         tracing::info!("metrics at http://{address}/metrics");
     }
-    let peers = Arc::new(Peers::default());
+    let connections = Arc::new(ScrapeConnections::default());
     let accept = move || {
         for (id, stream) in (0..).zip(listener.incoming()) {
-            let known = stream.and_then(|stream| Ok((stream.try_clone()?, stream)));
-            let Ok((known, stream)) = known else {
+            let duplicate = stream.and_then(|stream| Ok((stream.try_clone()?, stream)));
+            let Ok((duplicate, stream)) = duplicate else {
                 // For example, the process is out of file descriptors. Do not retry immediately.
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             };
-            peers.enter(id, known);
-            let (sources, of_thread) = (current.0.lock().clone(), Arc::clone(&peers));
+            connections.register(id, duplicate);
+            let (sources, thread_connections) = (handle.0.lock().clone(), Arc::clone(&connections));
             let started = std::thread::Builder::new().name("metrics-peer".to_owned()).spawn(move || {
                 // Errors are ignored, because the scraper retries.
-                let _ = http::serve_request(stream, || text_of(&sources));
-                of_thread.leave(id);
+                let _ = http::serve_request(stream, || render(&sources));
+                thread_connections.unregister(id);
             });
             if started.is_err() {
-                peers.leave(id);
+                connections.unregister(id);
             }
         }
     };
@@ -139,18 +139,18 @@ pub fn serve(listener: TcpListener, current: Current) {
 
 /// A page in the Prometheus text exposition format.
 #[derive(Default)]
-struct Text(String);
+struct Exposition(String);
 
-impl Text {
+impl Exposition {
     fn family(&mut self, name: &str, kind: &str, help: &str) {
         let _ = write!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
     fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: impl Display) {
         self.0.push_str(name);
-        for (at, (label, of)) in labels.iter().enumerate() {
-            let of = of.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let _ = write!(self.0, "{}{label}=\"{of}\"", if at == 0 { '{' } else { ',' });
+        for (at, (label, label_value)) in labels.iter().enumerate() {
+            let label_value = label_value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            let _ = write!(self.0, "{}{label}=\"{label_value}\"", if at == 0 { '{' } else { ',' });
         }
         if !labels.is_empty() {
             self.0.push('}');
@@ -158,16 +158,16 @@ impl Text {
         let _ = writeln!(self.0, " {value}");
     }
 
-    fn one(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
+    fn single(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
         self.family(name, kind, help);
         self.sample(name, &[], value);
     }
 
     /// Writes a metric with one sample per shard.
-    fn shards(&mut self, all: &[ShardStats], name: &str, kind: &str, help: &str, of: fn(&ShardStats) -> u64) {
+    fn per_shard(&mut self, all: &[ShardStats], name: &str, kind: &str, help: &str, value_of: fn(&ShardStats) -> u64) {
         self.family(name, kind, help);
         for shard in all {
-            self.sample(name, &[("shard", &shard.shard.to_string())], of(shard));
+            self.sample(name, &[("shard", &shard.shard.to_string())], value_of(shard));
         }
     }
 }
@@ -175,65 +175,65 @@ impl Text {
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
 
-fn text_of(sources: &Sources) -> Option<String> {
-    let mut text = Text::default();
+fn render(sources: &MetricSources) -> Option<String> {
+    let mut text = Exposition::default();
     let server = sources.server.upgrade();
     let is_serving = server.is_some();
     if let Some(shared) = server {
-        of_server(&shared, &mut text);
-        of_commands(&shared, &mut text);
-        of_process(&shared.hub.settings().dir, &mut text);
-        of_engine(&shared, &mut text);
+        write_server(&shared, &mut text);
+        write_commands(&shared, &mut text);
+        write_process(&shared.services.settings().dir, &mut text);
+        write_engine(&shared, &mut text);
     } else {
-        of_process(&sources.node.as_ref()?.1, &mut text);
+        write_process(&sources.node.as_ref()?.1, &mut text);
     }
     if let Some((node, _)) = &sources.node {
         let (node, transfer) = (node.upgrade(), sources.transfer.upgrade());
         let follower = node.as_deref().filter(|_| !is_serving);
         for (name, help, value) in super::node_metrics::gauges(follower, transfer.as_deref()) {
-            text.one(name, GAUGE, help, value);
+            text.single(name, GAUGE, help, value);
         }
         let Some(node) = node else { return Some(text.0) };
-        of_cluster(&node.report(), &mut text);
+        write_cluster(&node.report(), &mut text);
         let ahead = "Offset of this machine's clock from the cluster time that is used for key expiry; positive if ahead.";
-        text.one("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.group.clock_off_ms() as f64 / 1e3);
+        text.single("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.group.clock_skew_ms() as f64 / 1e3);
         if node.chaos.is_allowed {
-            of_chaos(&node.chaos, &mut text);
+            write_chaos(&node.chaos, &mut text);
         }
     }
     Some(text.0)
 }
 
-fn of_chaos(chaos: &Chaos, text: &mut Text) {
+fn write_chaos(chaos: &Chaos, text: &mut Exposition) {
     text.family("corering_chaos_faults_total", COUNTER, "Faults injected by `corering chaos`, on any node.");
-    for kind in Kind::ALL {
+    for kind in FaultKind::ALL {
         text.sample("corering_chaos_faults_total", &[("fault", kind.name())], chaos.count(kind));
     }
-    text.one("corering_chaos_fault_under_way", GAUGE, "1 while a fault is active.", u8::from(chaos.is_under_way()));
+    text.single("corering_chaos_fault_under_way", GAUGE, "1 while a fault is active.", u8::from(chaos.has_active_fault()));
 }
 
-fn of_cluster(report: &ClusterReport, text: &mut Text) {
-    let leader = report.nodes.iter().find(|node| node.does == Does::Leads);
-    let leads = leader.is_some_and(|node| node.id == report.own_id);
-    let voters = || report.nodes.iter().filter(|node| node.does != Does::Follows);
-    text.one("corering_cluster_leads", GAUGE, "1 if this node is the leader.", u8::from(leads));
-    text.one("corering_cluster_has_leader", GAUGE, "1 if this node knows of a leader.", u8::from(leader.is_some()));
-    text.one("corering_cluster_term", GAUGE, "Current Raft term.", report.term);
-    text.one("corering_cluster_nodes", GAUGE, "Number of cluster members.", report.nodes.len());
-    text.one("corering_cluster_voters", GAUGE, "Number of voters, including the leader.", voters().count());
-    text.one("corering_cluster_agreed_entry", GAUGE, "Raft commit index known to this node.", report.agreed);
+fn write_cluster(report: &ClusterReport, text: &mut Exposition) {
+    let leader = report.nodes.iter().find(|node| node.role == NodeRole::Leader);
+    let is_leader = leader.is_some_and(|node| node.id == report.own_id);
+    let voters = || report.nodes.iter().filter(|node| node.role != NodeRole::Learner);
+    text.single("corering_cluster_leads", GAUGE, "1 if this node is the leader.", u8::from(is_leader));
+    text.single("corering_cluster_has_leader", GAUGE, "1 if this node knows of a leader.", u8::from(leader.is_some()));
+    text.single("corering_cluster_term", GAUGE, "Current Raft term.", report.term);
+    text.single("corering_cluster_nodes", GAUGE, "Number of cluster members.", report.nodes.len());
+    text.single("corering_cluster_voters", GAUGE, "Number of voters, including the leader.", voters().count());
+    text.single("corering_cluster_agreed_entry", GAUGE, "Raft commit index known to this node.", report.commit_index);
     // Only the leader has contact with all nodes.
-    if !leads {
+    if !is_leader {
         return;
     }
-    let spare = voters().filter(|node| node.behind.is_some()).count().saturating_sub(voters().count() / 2 + 1);
-    text.one("corering_cluster_spare_voters", GAUGE, "Number of further voters that can fail without loss of quorum.", spare);
+    let spare = voters().filter(|node| node.lag_entries.is_some()).count().saturating_sub(voters().count() / 2 + 1);
+    text.single("corering_cluster_spare_voters", GAUGE, "Number of further voters that can fail without loss of quorum.", spare);
     text.family("corering_cluster_node_heard", GAUGE, "1 if the node is responding to the leader.");
     for node in &report.nodes {
         text.sample(
             "corering_cluster_node_heard",
             &[("node", &node.number.to_string())],
-            u8::from(node.behind.is_some()),
+            u8::from(node.lag_entries.is_some()),
         );
     }
     text.family(
@@ -241,19 +241,19 @@ fn of_cluster(report: &ClusterReport, text: &mut Text) {
         GAUGE,
         "Log entries that a responsive node has not acknowledged.",
     );
-    for (number, behind) in report.nodes.iter().filter_map(|node| Some((node.number, node.behind?))) {
-        text.sample("corering_cluster_node_behind_entries", &[("node", &number.to_string())], behind);
+    for (number, lag_entries) in report.nodes.iter().filter_map(|node| Some((node.number, node.lag_entries?))) {
+        text.sample("corering_cluster_node_behind_entries", &[("node", &number.to_string())], lag_entries);
     }
 }
 
-fn of_server(shared: &Shared, text: &mut Text) {
-    let settings = shared.hub.settings();
+fn write_server(shared: &Shared, text: &mut Exposition) {
+    let settings = shared.services.settings();
     text.family("corering_build_info", GAUGE, "Server version, as a label; always 1.");
     text.sample("corering_build_info", &[("version", &settings.server_version)], 1);
     let clients = shared.registry.all().len();
-    text.one("corering_connected_clients", GAUGE, "Open client connections.", clients);
+    text.single("corering_connected_clients", GAUGE, "Open client connections.", clients);
     let blocked = shared.blocked.load(Ordering::Relaxed);
-    text.one("corering_blocked_clients", GAUGE, "Clients blocked on a lock or an element.", blocked);
+    text.single("corering_blocked_clients", GAUGE, "Clients blocked on a lock or an element.", blocked);
     let sum = shared.stats.total();
     for (name, help, value) in [
         ("corering_connections_total", "Connections accepted.", sum.connections),
@@ -267,12 +267,12 @@ fn of_server(shared: &Shared, text: &mut Text) {
         ("corering_exec_total", "EXEC commands that committed.", sum.exec_committed),
         ("corering_exec_refused_total", "EXEC commands aborted because a watched key had changed.", sum.exec_watched),
     ] {
-        text.one(name, COUNTER, help, value);
+        text.single(name, COUNTER, help, value);
     }
 }
 
 /// Writes command statistics, errors and forced disconnects.
-fn of_commands(shared: &Shared, text: &mut Text) {
+fn write_commands(shared: &Shared, text: &mut Exposition) {
     let stats = &shared.stats;
     let commands = stats.total_commands();
     text.family("corering_command_calls_total", COUNTER, "Commands executed, by name.");
@@ -288,50 +288,50 @@ fn of_commands(shared: &Shared, text: &mut Text) {
         text.sample("corering_errors_total", &[("code", &code)], count);
     }
     let slow = stats.slow_commands.load(Ordering::Relaxed);
-    text.one("corering_slow_commands_total", COUNTER, "Commands slower than slowlog-log-slower-than.", slow);
-    let held_up = stats.held_up.load(Ordering::Relaxed);
-    text.one("corering_held_up_total", COUNTER, "Commands that stalled other clients for over 0.1 s.", held_up);
+    text.single("corering_slow_commands_total", COUNTER, "Commands slower than slowlog-log-slower-than.", slow);
+    let stalls = stats.stalls.load(Ordering::Relaxed);
+    text.single("corering_held_up_total", COUNTER, "Commands that stalled other clients for over 0.1 s.", stalls);
     text.family("corering_ended_connections_total", COUNTER, "Connections closed or rejected by the server, by reason.");
-    let ended = stats.ended();
+    let ended = stats.disconnects();
     for reason in ["maxclients", "protected_mode", "timeout", "tls", "unread_messages", "unread_replies"] {
         let count = ended.get(reason).copied().unwrap_or(0);
         text.sample("corering_ended_connections_total", &[("reason", reason)], count);
     }
-    text.one(
+    text.single(
         "corering_refused_writes_total",
         COUNTER,
         "Writes rejected because the disk is full.",
         stats.no_space(),
     );
     let refuses = u8::from(stats.refuses_writes());
-    text.one("corering_refuses_writes", GAUGE, "1 while writes are rejected because the disk is full.", refuses);
+    text.single("corering_refuses_writes", GAUGE, "1 while writes are rejected because the disk is full.", refuses);
 }
 
-fn of_process(dir: &Path, text: &mut Text) {
+fn write_process(dir: &Path, text: &mut Exposition) {
     let (memory, times) = (Process::memory(), Process::cpu_times());
-    text.one("process_resident_memory_bytes", GAUGE, "Resident memory size in bytes.", memory.rss);
-    text.one("process_virtual_memory_bytes", GAUGE, "Virtual memory size in bytes.", memory.addresses);
-    text.one(
+    text.single("process_resident_memory_bytes", GAUGE, "Resident memory size in bytes.", memory.rss);
+    text.single("process_virtual_memory_bytes", GAUGE, "Virtual memory size in bytes.", memory.virtual_size);
+    text.single(
         "corering_own_memory_bytes",
         GAUGE,
         "Anonymous resident memory; excludes file mappings, which the kernel can reclaim.",
-        memory.own,
+        memory.anonymous,
     );
     let cpu = times.user + times.system;
-    text.one("process_cpu_seconds_total", COUNTER, "Total user and system CPU time in seconds.", cpu);
+    text.single("process_cpu_seconds_total", COUNTER, "Total user and system CPU time in seconds.", cpu);
     if let Some(started) = Process::started() {
-        text.one("process_start_time_seconds", GAUGE, "Start time of the process, in seconds since 1970.", started);
+        text.single("process_start_time_seconds", GAUGE, "Start time of the process, in seconds since 1970.", started);
     }
     let descriptors = Process::descriptors();
-    text.one("process_open_fds", GAUGE, "Number of open file descriptors.", descriptors.open);
-    text.one("process_max_fds", GAUGE, "Maximum number of open file descriptors.", descriptors.max);
+    text.single("process_open_fds", GAUGE, "Number of open file descriptors.", descriptors.open);
+    text.single("process_max_fds", GAUGE, "Maximum number of open file descriptors.", descriptors.max);
     if let Some(disk) = Process::disk(dir) {
-        text.one("corering_disk_free_bytes", GAUGE, "Free space on the data disk.", disk.free);
-        text.one("corering_disk_size_bytes", GAUGE, "Size of the data disk.", disk.size);
+        text.single("corering_disk_free_bytes", GAUGE, "Free space on the data disk.", disk.free);
+        text.single("corering_disk_size_bytes", GAUGE, "Size of the data disk.", disk.size);
     }
 }
 
-fn of_engine(shared: &Shared, text: &mut Text) {
+fn write_engine(shared: &Shared, text: &mut Exposition) {
     let stats = shared.engine.stats();
     let shards = &stats.shards;
     type Row = (&'static str, &'static str, &'static str, fn(&ShardStats) -> u64);
@@ -354,14 +354,14 @@ fn of_engine(shared: &Shared, text: &mut Text) {
         }),
         ("corering_waiting_writes", GAUGE, "Writes waiting for the disk.", |s| s.waiting),
     ];
-    for (name, kind, help, of) in rows {
-        text.shards(shards, name, kind, help, of);
+    for (name, kind, help, value_of) in rows {
+        text.per_shard(shards, name, kind, help, value_of);
     }
     backups::write(&stats.backups, text);
     let counts = stats.lock_counts();
-    text.one("corering_lock_sessions", GAUGE, "Live lock sessions.", shared.engine.client().session_count());
-    text.one("corering_locks_held", GAUGE, "Lock grants currently held.", stats.sum(|shard| shard.lock_holds));
-    text.one("corering_lock_waiters", GAUGE, "Requests waiting for a lock.", stats.sum(|shard| shard.lock_waiters));
+    text.single("corering_lock_sessions", GAUGE, "Live lock sessions.", shared.engine.client().session_count());
+    text.single("corering_locks_held", GAUGE, "Lock grants currently held.", stats.sum(|shard| shard.lock_holds));
+    text.single("corering_lock_waiters", GAUGE, "Requests waiting for a lock.", stats.sum(|shard| shard.lock_waiters));
     text.family(
         "corering_lock_outcomes_total",
         COUNTER,
@@ -380,8 +380,8 @@ fn of_engine(shared: &Shared, text: &mut Text) {
         text.sample("corering_lock_outcomes_total", &[("outcome", outcome)], count);
     }
     let tx = &stats.transactions;
-    text.one("corering_transactions_open", GAUGE, "Open transactions.", tx.open);
-    text.one(
+    text.single("corering_transactions_open", GAUGE, "Open transactions.", tx.open);
+    text.single(
         "corering_transactions_oldest_seconds",
         GAUGE,
         "Age of the oldest open transaction.",
@@ -423,9 +423,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_as_prometheus_reads_it() {
-        let mut text = Text::default();
-        text.one("a_total", COUNTER, "All.", 3);
+    fn output_follows_the_prometheus_text_format() {
+        let mut text = Exposition::default();
+        text.single("a_total", COUNTER, "All.", 3);
         text.family("b", GAUGE, "Some.");
         text.sample("b", &[("x", "a\"b\\c\n"), ("y", "")], 0.5);
         assert_eq!(

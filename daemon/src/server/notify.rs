@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-fn tell(state: &str) {
+fn notify(state: &str) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else { return };
     if let Err(error) = send(&name, state) {
         tracing::warn!(error.message = %error, "cannot notify the service manager");
@@ -25,21 +25,21 @@ fn send(name: &OsStr, state: &str) -> io::Result<()> {
 }
 
 pub fn ready(status: &str) {
-    tell(&format!("READY=1\nSTATUS={status}\n"));
+    notify(&format!("READY=1\nSTATUS={status}\n"));
 }
 
 /// Reports that a long startup is making progress. The watchdog is already armed if the process has
 /// restarted itself.
 pub fn still_starting(status: &str) {
-    tell(&format!("EXTEND_TIMEOUT_USEC=900000000\nWATCHDOG=1\nSTATUS={status}\n"));
+    notify(&format!("EXTEND_TIMEOUT_USEC=900000000\nWATCHDOG=1\nSTATUS={status}\n"));
 }
 
 pub fn stopping() {
-    tell("STOPPING=1\n");
+    notify("STOPPING=1\n");
 }
 
 pub fn alive() {
-    tell("WATCHDOG=1\n");
+    notify("WATCHDOG=1\n");
 }
 
 /// The interval for watchdog pings: half of the watchdog timeout.

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use corering_cluster::node::{Node, Upstream};
 use corering_cluster::status::Cluster as _;
 use corering_engine::runtime::host::Machine;
-use corering_engine::runtime::net::{Address, Bound, Listener, Net, Stream};
+use corering_engine::runtime::net::{Address, BoundSocket, Listener, Net, Stream};
 use corering_engine::runtime::{Executor, ShardThread, TaskClass};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
@@ -26,23 +26,23 @@ use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures_channel::oneshot;
 use futures_lite::{StreamExt as _, future};
 
-use super::admin::{Admin, Caller, NO_LEADER, unprotected_leader};
-use super::admin_session::{Sessions, is_admin_client};
+use super::admin::{AdminService, Caller, NO_LEADER, unprotected_leader};
+use super::admin_session::{AdminSessions, is_admin_client};
 use super::sockets::PROTECTED;
-use crate::connection::wire::Wire;
+use crate::connection::transport::Transport;
 
 /// A client that sends nothing for this long is not `corering cluster`.
-const FIRST_BYTES: Duration = Duration::from_secs(2);
-const CONNECT: Duration = Duration::from_millis(300);
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How often the relay checks for a leader or a leader change.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-const FULL: &str = "-ERR max number of clients reached\r\n";
+const MAX_CLIENTS_REPLY: &str = "-ERR max number of clients reached\r\n";
 
-enum Order {
+enum RelayCommand {
     /// Relay the clients of these sockets, and acknowledge once accepting has started.
-    Listen(Vec<Bound>, mpsc::Sender<()>),
+    Listen(Vec<BoundSocket>, mpsc::Sender<()>),
     /// Stop accepting clients. Existing connections continue.
     Pause,
     /// Stop accepting clients and requests, and acknowledge once the relayed requests have their
@@ -52,19 +52,19 @@ enum Order {
 
 /// The handle of the relay thread.
 pub struct Relay {
-    orders: UnboundedSender<Order>,
+    commands: UnboundedSender<RelayCommand>,
     is_listening: AtomicBool,
     thread: Box<dyn ShardThread>,
 }
 
-struct Passer {
-    sessions: Sessions,
+struct RelayWorker {
+    sessions: AdminSessions,
     executor: Rc<dyn Executor>,
     net: Net,
-    next: Cell<u64>,
-    connections: RefCell<HashMap<u64, Rc<Passed>>>,
+    next_id: Cell<u64>,
+    connections: RefCell<HashMap<u64, Rc<RelayedConnection>>>,
     /// Connections that this node serves itself.
-    answered: RefCell<HashMap<u64, Rc<Wire>>>,
+    admin_connections: RefCell<HashMap<u64, Rc<Transport>>>,
     /// The number of admitted clients, including those that wait for a leader.
     clients: Cell<usize>,
     /// Resolves when the latest connection attempt has finished.
@@ -73,44 +73,44 @@ struct Passer {
 }
 
 /// A client connection and its upstream connection to the leader.
-struct Passed {
+struct RelayedConnection {
     client: Stream,
     server: Stream,
     leader: u16,
 }
 
 impl Relay {
-    pub fn start(admin: Admin) -> Result<Relay, Failure> {
-        let (orders, given) = unbounded();
+    pub fn start(admin: AdminService) -> Result<Relay, Failure> {
+        let (commands, command_receiver) = unbounded();
         let machine = Machine::new(&admin.access.get().settings.dir, false)?;
         let thread = machine.start_thread("corering-relay", move |executor| {
             Box::pin(async move {
                 let Some(net) = executor.net() else { return };
-                let passer = Passer {
-                    sessions: Sessions::new(admin),
-                    answered: RefCell::default(),
+                let worker = RelayWorker {
+                    sessions: AdminSessions::new(admin),
+                    admin_connections: RefCell::default(),
                     clients: Cell::new(0),
                     executor,
                     net,
-                    next: Cell::new(0),
+                    next_id: Cell::new(0),
                     connections: RefCell::default(),
                     last_attempt: Cell::new(None),
                     is_finishing: Cell::new(false),
                 };
-                Rc::new(passer).obey(given).await;
+                Rc::new(worker).run(command_receiver).await;
             })
         })?;
         thread.started()?;
-        Ok(Relay { orders, is_listening: AtomicBool::new(false), thread })
+        Ok(Relay { commands, is_listening: AtomicBool::new(false), thread })
     }
 
     /// Returns once the relay accepts clients.
-    pub fn listen(&self, bound: Vec<Bound>) -> Result<(), Failure> {
-        let (tell, told) = mpsc::channel();
+    pub fn listen(&self, bound: Vec<BoundSocket>) -> Result<(), Failure> {
+        let (sender, receiver) = mpsc::channel();
         let ended = |_| Failure::new(exit::UNSUPPORTED, "the relay thread has exited");
-        self.orders.unbounded_send(Order::Listen(bound, tell)).map_err(|_| ended(mpsc::RecvError))?;
+        self.commands.unbounded_send(RelayCommand::Listen(bound, sender)).map_err(|_| ended(mpsc::RecvError))?;
         self.is_listening.store(true, Ordering::SeqCst);
-        told.recv().map_err(ended)
+        receiver.recv().map_err(ended)
     }
 
     pub fn is_listening(&self) -> bool {
@@ -120,26 +120,26 @@ impl Relay {
     pub fn pause(&self) {
         self.is_listening.store(false, Ordering::SeqCst);
         // If the thread has exited, it is not listening anyway.
-        let _ = self.orders.unbounded_send(Order::Pause);
+        let _ = self.commands.unbounded_send(RelayCommand::Pause);
     }
 
     /// Waits for the replies to the relayed requests, for at most `timeout`. Called before the
     /// process exits.
-    pub fn finish(&self, patience: Duration) {
-        let (tell, told) = mpsc::channel();
-        if self.orders.unbounded_send(Order::Finish(tell)).is_ok() {
-            let _ = told.recv_timeout(patience);
+    pub fn finish(&self, timeout: Duration) {
+        let (sender, receiver) = mpsc::channel();
+        if self.commands.unbounded_send(RelayCommand::Finish(sender)).is_ok() {
+            let _ = receiver.recv_timeout(timeout);
         }
     }
 
     /// Stops the thread and closes all its sockets.
-    pub fn end(self) {
-        drop(self.orders);
+    pub fn stop(self) {
+        drop(self.commands);
         self.thread.join();
     }
 }
 
-impl Passer {
+impl RelayWorker {
     fn leader(&self) -> Option<Upstream> {
         self.sessions.admin.node.as_ref()?.leader()
     }
@@ -148,35 +148,35 @@ impl Passer {
         self.executor.spawn(TaskClass::Foreground, Box::pin(task));
     }
 
-    async fn obey(self: Rc<Self>, mut orders: UnboundedReceiver<Order>) {
-        let watching = Rc::clone(&self);
+    async fn run(self: Rc<Self>, mut commands: UnboundedReceiver<RelayCommand>) {
+        let watcher = Rc::clone(&self);
         self.spawn(async move {
             loop {
-                watching.executor.sleep(LOOK).await;
-                watching.cut_those_of_others();
+                watcher.executor.sleep(POLL_INTERVAL).await;
+                watcher.close_stale_connections();
             }
         });
         let mut listeners: Vec<Rc<Listener>> = Vec::new();
-        while let Some(order) = orders.next().await {
+        while let Some(command) = commands.next().await {
             listeners.drain(..).for_each(|listener| listener.close());
-            match order {
-                Order::Listen(bound, tell) => {
+            match command {
+                RelayCommand::Listen(bound, sender) => {
                     for bound in bound {
                         let listener = Rc::new(self.net.listener(bound));
                         listeners.push(Rc::clone(&listener));
                         self.spawn(Rc::clone(&self).accept_all(listener));
                     }
-                    let _ = tell.send(());
+                    let _ = sender.send(());
                 }
-                Order::Pause => {}
-                Order::Finish(tell) => {
+                RelayCommand::Pause => {}
+                RelayCommand::Finish(sender) => {
                     self.is_finishing.set(true);
-                    self.connections.borrow().values().for_each(|passed| passed.client.stop_receiving());
-                    self.answered.borrow().values().for_each(|wire| wire.stop_receiving());
-                    while !self.connections.borrow().is_empty() || !self.answered.borrow().is_empty() {
-                        self.executor.sleep(LOOK).await;
+                    self.connections.borrow().values().for_each(|relayed| relayed.client.stop_receiving());
+                    self.admin_connections.borrow().values().for_each(|transport| transport.stop_receiving());
+                    while !self.connections.borrow().is_empty() || !self.admin_connections.borrow().is_empty() {
+                        self.executor.sleep(POLL_INTERVAL).await;
                     }
-                    let _ = tell.send(());
+                    let _ = sender.send(());
                 }
             }
         }
@@ -184,15 +184,15 @@ impl Passer {
 
     /// Closes the connections to former leaders, which may be hung, and to a leader that has
     /// lowered its protection.
-    fn cut_those_of_others(&self) {
+    fn close_stale_connections(&self) {
         if self.connections.borrow().is_empty() {
             return;
         }
         let Some(Upstream { number, shortfall, .. }) = self.leader() else { return };
-        for passed in self.connections.borrow().values().filter(|passed| passed.leader != number || shortfall.is_some())
+        for relayed in self.connections.borrow().values().filter(|relayed| relayed.leader != number || shortfall.is_some())
         {
             // The client's end is closed later, after the replies that have already arrived.
-            passed.server.shutdown();
+            relayed.server.shutdown();
         }
     }
 
@@ -216,27 +216,27 @@ impl Passer {
             !ip.to_canonical().is_loopback() && !admin.node.as_ref().is_some_and(|node| node.has_address(ip))
         };
         if access.protection().is_local_only() && matches!(client.peer(), Address::Tcp(peer) if is_remote(peer.ip())) {
-            return turn_away(client, PROTECTED.to_owned()).await;
+            return reject(client, PROTECTED.to_owned()).await;
         }
         if self.clients.get() >= access.settings.maxclients as usize {
-            return turn_away(client, FULL.to_owned()).await;
+            return reject(client, MAX_CLIENTS_REPLY.to_owned()).await;
         }
         self.clients.update(|clients| clients + 1);
         match (&admin.node, client.peer()) {
-            (_, Address::Unix(_)) | (None, _) => self.answer(client, Vec::new()).await,
+            (_, Address::Unix(_)) | (None, _) => self.serve_admin(client, Vec::new()).await,
             (Some(node), Address::Tcp(_)) => {
                 let received = async { client.recv(Vec::new()).await.1 };
                 let first = future::or(received, async {
-                    self.executor.sleep(FIRST_BYTES).await;
+                    self.executor.sleep(FIRST_BYTES_TIMEOUT).await;
                     Vec::new()
                 });
                 let first = first.await;
                 // A leader of an older release accepts these commands only on its client port.
                 let is_legacy = || node.leader().is_some_and(|leader| leader.is_legacy && leader.shortfall.is_none());
                 if is_admin_client(&first) && !is_legacy() {
-                    self.answer(client, first).await;
+                    self.serve_admin(client, first).await;
                 } else {
-                    self.pass(node, client, first).await;
+                    self.relay(node, client, first).await;
                 }
             }
         }
@@ -244,86 +244,86 @@ impl Passer {
     }
 
     /// `first` holds the bytes that were already received.
-    async fn answer(&self, client: Stream, first: Vec<u8>) {
+    async fn serve_admin(&self, client: Stream, first: Vec<u8>) {
         let (is_unix, peer) = (matches!(client.peer(), Address::Unix(_)), client.peer().to_string());
         let caller = Caller { is_unix, local_address: client.local().to_string(), ..Caller::default() };
         client.put_back(first);
-        let wire = Rc::new(Wire::new(client, self.sessions.admin.access.get().tls.filter(|_| !is_unix)));
-        let id = self.next.replace(self.next.get() + 1);
-        self.answered.borrow_mut().insert(id, Rc::clone(&wire));
-        self.sessions.serve(&wire, caller, &peer).await;
-        self.answered.borrow_mut().remove(&id);
+        let transport = Rc::new(Transport::new(client, self.sessions.admin.access.get().tls.filter(|_| !is_unix)));
+        let id = self.next_id.replace(self.next_id.get() + 1);
+        self.admin_connections.borrow_mut().insert(id, Rc::clone(&transport));
+        self.sessions.serve(&transport, caller, &peer).await;
+        self.admin_connections.borrow_mut().remove(&id);
     }
 
-    async fn pass(&self, node: &Arc<Node>, client: Stream, first: Vec<u8>) {
-        let (leader, server) = match self.reach(node).await {
-            Ok(reached) => reached,
-            Err(why) => return turn_away(client, format!("-{why}\r\n")).await,
+    async fn relay(&self, node: &Arc<Node>, client: Stream, first: Vec<u8>) {
+        let (leader, server) = match self.connect_to_leader(node).await {
+            Ok(connected) => connected,
+            Err(reason) => return reject(client, format!("-{reason}\r\n")).await,
         };
         if self.is_finishing.get() {
             return client.shutdown();
         }
-        let id = self.next.replace(self.next.get() + 1);
+        let id = self.next_id.replace(self.next_id.get() + 1);
         let relayed_from = server.local().to_string();
         node.relayed.lock().insert(relayed_from.clone());
         client.put_back(first);
-        let passed = Rc::new(Passed { client, server, leader });
-        self.connections.borrow_mut().insert(id, Rc::clone(&passed));
-        let there = async {
-            copy(&passed.client, &passed.server).await;
+        let relayed = Rc::new(RelayedConnection { client, server, leader });
+        self.connections.borrow_mut().insert(id, Rc::clone(&relayed));
+        let upstream = async {
+            pump(&relayed.client, &relayed.server).await;
             // Half-close, so that the replies to the requests already sent still arrive.
-            let _ = passed.server.finish();
+            let _ = relayed.server.finish();
         };
-        let back = async {
-            copy(&passed.server, &passed.client).await;
-            passed.client.shutdown();
+        let downstream = async {
+            pump(&relayed.server, &relayed.client).await;
+            relayed.client.shutdown();
         };
-        future::zip(there, back).await;
+        future::zip(upstream, downstream).await;
         node.relayed.lock().remove(&relayed_from);
-        passed.server.shutdown();
+        relayed.server.shutdown();
         self.connections.borrow_mut().remove(&id);
     }
 
     /// Connects to the leader, and waits for one if necessary.
-    async fn reach(&self, node: &Arc<Node>) -> Result<(u16, Stream), String> {
-        let until = Instant::now() + self.sessions.admin.leader_wait();
+    async fn connect_to_leader(&self, node: &Arc<Node>) -> Result<(u16, Stream), String> {
+        let deadline = Instant::now() + self.sessions.admin.leader_wait();
         loop {
             if let Some(Upstream { number, shortfall: Some(shortfall), .. }) = node.leader() {
                 return Err(unprotected_leader(number, shortfall));
             }
-            if let Some(reached) = self.attempt(node).await {
-                return Ok(reached);
+            if let Some(connected) = self.try_connect(node).await {
+                return Ok(connected);
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 return Err(NO_LEADER.to_owned());
             }
-            self.executor.sleep(LOOK).await;
+            self.executor.sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Makes one attempt to connect to the leader. Attempts run one at a time, and one to a dead
     /// node takes [`CONNECT_TIMEOUT`]. So an attempt looks up the leader only when its turn comes,
     /// and is cancelled when that node loses leadership.
-    async fn attempt(&self, node: &Arc<Node>) -> Option<(u16, Stream)> {
+    async fn try_connect(&self, node: &Arc<Node>) -> Option<(u16, Stream)> {
         let (_turn, ended) = oneshot::channel();
-        if let Some(before) = self.last_attempt.replace(Some(ended)) {
-            let _ = before.await;
+        if let Some(previous) = self.last_attempt.replace(Some(ended)) {
+            let _ = previous.await;
         }
-        let Upstream { number, about, .. } = node.leader().filter(|leader| leader.shortfall.is_none())?;
+        let Upstream { number, info, .. } = node.leader().filter(|leader| leader.shortfall.is_none())?;
         let node = Arc::clone(node);
-        let still_leads = move || node.leader().is_some_and(|leader| leader.number == number);
-        Some((number, self.net.connect(&*self.executor, about.clients, CONNECT, still_leads).await.ok()?))
+        let is_still_leader = move || node.leader().is_some_and(|leader| leader.number == number);
+        Some((number, self.net.connect(&*self.executor, info.client_address, CONNECT_TIMEOUT, is_still_leader).await.ok()?))
     }
 }
 
-async fn turn_away(client: Stream, reply: String) {
+async fn reject(client: Stream, reply: String) {
     // The client is rejected whether or not it reads this.
     let _ = client.send_all(reply.into_bytes()).await;
     client.shutdown();
 }
 
 /// Copies bytes from one stream to the other until either is closed.
-async fn copy(from: &Stream, to: &Stream) {
+async fn pump(from: &Stream, to: &Stream) {
     let mut buffer = Vec::new();
     loop {
         let (received, filled) = from.recv(buffer).await;

@@ -3,50 +3,50 @@
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use corering_cluster::control::Event;
+use corering_cluster::control::ControlEvent;
 use corering_cluster::status::Cluster;
 use corering_engine::{Engine, Error};
 use corering_exec::exit::Failure;
 use corering_exec::{exit, flush};
 use futures_channel::oneshot;
 
-use super::backups::Backups;
-use super::program::Program;
+use super::backups::BackupServer;
+use super::process_state::ProcessState;
 use super::shard::ShardServer;
 use super::sockets::Sockets;
-use super::threads::Threads;
+use super::threads::ServingThreads;
 use super::{backups, notify};
 use crate::command::{functions, table};
 use crate::connection::names::CommandNames;
-use crate::connection::shared::{Given, Shared};
-use crate::connection::stats::RefusedNews;
+use crate::connection::shared::{SharedInit, Shared};
+use crate::connection::stats::RefusalChange;
 use crate::process::Process;
 
 /// How often the main thread samples rates.
-pub const SAMPLE: Duration = Duration::from_secs(1);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A shard counts as hung if its thread runs no task for this long.
-const HANG: Duration = Duration::from_secs(10);
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// The extra time that a shutdown waits for the shards to notice, beyond the clients' timeout.
 const DRAIN_GRACE: Duration = Duration::from_secs(2);
 
 /// Why a service stopped.
-pub enum End {
-    Asked {
+pub enum StopReason {
+    Requested {
         save: bool,
     },
     Failed(Error),
     /// The database must become the first replica of a cluster. The reply is an invitation. See
     /// [`ControlEvent::CreateCluster`].
-    Founds(oneshot::Sender<Result<String, String>>, String),
+    CreateCluster(oneshot::Sender<Result<String, String>>, String),
     /// This cluster node is no longer the leader.
-    LeadsNoMore,
+    LostLeadership,
 }
 
 pub struct Service {
     pub shared: Arc<Shared>,
-    threads: Arc<Threads>,
+    threads: Arc<ServingThreads>,
     engine: Engine,
-    backups: Option<Backups>,
+    backups: Option<BackupServer>,
 }
 
 /// Closes the engine and returns `failure`. An error from closing would add nothing, so it is
@@ -59,22 +59,22 @@ pub fn close_after(engine: &Engine, failure: Failure) -> Failure {
 impl Service {
     /// Starts serving on these sockets. `cluster` is set on a cluster node. Closes the engine on
     /// failure.
-    pub fn begin(
-        program: &mut Program,
+    pub fn start(
+        program: &mut ProcessState,
         engine: &Engine,
         sockets: Sockets,
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Result<Service, Failure> {
-        let begun = Service::prepare(program, engine, sockets.port, cluster);
-        let service = begun.map_err(|failure| close_after(engine, failure))?;
+        let prepared = Service::prepare(program, engine, sockets.port, cluster);
+        let service = prepared.map_err(|failure| close_after(engine, failure))?;
         match start_shards(&service.shared, &service.threads, sockets) {
             Ok(()) => Ok(service),
-            Err(failure) => Err(service.end(Err(failure)).err().unwrap_or_else(|| Failure::usage("no shard is listening"))),
+            Err(failure) => Err(service.shutdown(Err(failure)).err().unwrap_or_else(|| Failure::usage("no shard is listening"))),
         }
     }
 
     fn prepare(
-        program: &mut Program,
+        program: &mut ProcessState,
         engine: &Engine,
         port: u16,
         cluster: Option<Arc<dyn Cluster>>,
@@ -84,110 +84,110 @@ impl Service {
         let backups = backups::serve(&settings.dir, engine)
             .inspect_err(|error| tracing::warn!(error.message = %error, "`corering backup` cannot connect to this server"));
         let client = engine.client();
-        flush::finish(&client)?;
+        flush::finish_interrupted(&client)?;
         program.identity.port = port;
-        let given = Given {
+        let init = SharedInit {
             tls: program.tls(),
             accounts: program.accounts(),
             settings,
             control: program.control.clone(),
             levels: program.levels.clone(),
             identity: program.identity.clone(),
-            names: CommandNames { count: table::name_count(), at: table::name_at },
+            names: CommandNames { count: table::name_count(), name_at: table::name_at },
             cluster,
         };
-        let shared = Arc::new(Shared::new(engine.clone(), given));
-        functions::find_kept(&client, &shared.scripts.functions)?;
-        let threads = Arc::new(Threads::new(engine.shard_count()));
-        let lockers = Arc::clone(&shared.lockers);
-        engine.client().on_lock_lost(move |lost| lockers.tell_lost(lost));
-        metrics.set(&shared);
-        program.access.begin_service(&shared);
+        let shared = Arc::new(Shared::new(engine.clone(), init));
+        functions::load_stored_libraries(&client, &shared.scripts.functions)?;
+        let threads = Arc::new(ServingThreads::new(engine.shard_count()));
+        let lock_sessions = Arc::clone(&shared.lock_sessions);
+        engine.client().on_lock_lost(move |lost| lock_sessions.notify_lock_lost(lost));
+        metrics.set_server(&shared);
+        program.access.attach_service(&shared);
         Ok(Service { shared, threads, engine: engine.clone(), backups: backups.ok() })
     }
 
     /// Serves until there is a reason to stop.
-    pub fn run(&self, events: &mpsc::Receiver<Event>) -> End {
+    pub fn run(&self, events: &mpsc::Receiver<ControlEvent>) -> StopReason {
         let shared = &*self.shared;
         let watchdog = notify::watchdog_interval();
-        let mut told = Instant::now();
+        let mut last_ping = Instant::now();
         loop {
-            match events.recv_timeout(watchdog.map_or(SAMPLE, |interval| interval.min(SAMPLE))) {
-                Ok(Event::Stop { save, why }) => {
-                    tracing::info!("stopping: {why}");
-                    return End::Asked { save };
+            match events.recv_timeout(watchdog.map_or(SAMPLE_INTERVAL, |interval| interval.min(SAMPLE_INTERVAL))) {
+                Ok(ControlEvent::Stop { save, reason }) => {
+                    tracing::info!("stopping: {reason}");
+                    return StopReason::Requested { save };
                 }
-                Ok(Event::EngineFailed(error)) => return End::Failed(error),
-                Ok(Event::NodeFailed(error)) => return End::Failed(error),
-                Ok(Event::Found(reply, called_at)) => return End::Founds(reply, called_at),
-                Ok(Event::LeadsNoMore | Event::Leads(_) | Event::LeftBehind) => return End::LeadsNoMore,
+                Ok(ControlEvent::EngineFailed(error)) => return StopReason::Failed(error),
+                Ok(ControlEvent::NodeFailed(error)) => return StopReason::Failed(error),
+                Ok(ControlEvent::CreateCluster(reply, local_address)) => return StopReason::CreateCluster(reply, local_address),
+                Ok(ControlEvent::LostLeadership | ControlEvent::BecameLeader(_) | ControlEvent::NeedsRebuild) => return StopReason::LostLeadership,
                 // `shared` holds a sender, so this error is a timeout.
                 Err(_) => {
                     let now = Instant::now();
                     shared.stats.sample(now);
-                    look_at_writes(shared, now);
-                    shared.levels.tell_ended();
+                    log_write_rejections(shared, now);
+                    shared.levels.report_ended_repeats();
                 }
             }
             if let Some(interval) = watchdog
-                && told.elapsed() >= interval
-                && shared.is_alive(HANG)
+                && last_ping.elapsed() >= interval
+                && shared.is_alive(HANG_TIMEOUT)
             {
                 notify::alive();
-                told = Instant::now();
+                last_ping = Instant::now();
             }
         }
     }
 
     /// Shuts down gracefully: replies to the accepted requests, writes a checkpoint and closes the
     /// engine.
-    pub fn end(self, ended: Result<End, Failure>) -> Result<(), Failure> {
+    pub fn shutdown(self, stop_reason: Result<StopReason, Failure>) -> Result<(), Failure> {
         let Service { shared, threads, engine, backups } = self;
-        let began = Instant::now();
+        let started_at = Instant::now();
         shared.stop();
-        threads.ring_all();
-        shared.levels.tell_all();
-        let time = shared.hub.settings().shutdown_timeout + DRAIN_GRACE;
-        if !shared.wait_until_drained(time) {
+        threads.notify_all();
+        shared.levels.report_all_repeats();
+        let timeout = shared.services.settings().shutdown_timeout + DRAIN_GRACE;
+        if !shared.wait_until_drained(timeout) {
             tracing::warn!("some clients did not read their replies in time; closing their connections");
         }
-        let save = match ended? {
-            End::Failed(error) => return Err(close_after(&engine, Failure::new(exit::DISK, error.to_string()))),
-            End::Asked { save } => save,
-            End::Founds(..) | End::LeadsNoMore => true,
+        let save = match stop_reason? {
+            StopReason::Failed(error) => return Err(close_after(&engine, Failure::new(exit::DISK, error.to_string()))),
+            StopReason::Requested { save } => save,
+            StopReason::CreateCluster(..) | StopReason::LostLeadership => true,
         };
         if save && let Err(error) = engine.checkpoint() {
             return Err(close_after(&engine, error.into()));
         }
         engine.close()?;
         if let Some(backups) = backups {
-            backups.end();
+            backups.stop();
         }
-        tracing::info!(took_ms = began.elapsed().as_millis() as u64, "stopped; everything is on disk");
+        tracing::info!(took_ms = started_at.elapsed().as_millis() as u64, "stopped; everything is on disk");
         Ok(())
     }
 
     /// Stops after the loss of leadership: disconnects all clients and closes the engine. Clients
     /// find the new leader by reconnecting. State that was only in memory is discarded.
-    pub fn cut(self) {
+    pub fn abort(self) {
         let Service { shared, threads, engine, backups } = self;
-        let mut settings = shared.hub.settings().as_ref().clone();
+        let mut settings = shared.services.settings().as_ref().clone();
         settings.shutdown_timeout = Duration::ZERO;
-        shared.hub.set_settings(settings);
+        shared.services.set_settings(settings);
         shared.stop();
-        threads.ring_all();
+        threads.notify_all();
         if !shared.wait_until_drained(DRAIN_GRACE) {
             tracing::warn!("some client connections are still open after the loss of leadership");
         }
         // The error would only report the loss of leadership.
         let _ = engine.close();
         if let Some(backups) = backups {
-            backups.end();
+            backups.stop();
         }
     }
 }
 
-fn start_shards(shared: &Arc<Shared>, threads: &Arc<Threads>, sockets: Sockets) -> Result<(), Failure> {
+fn start_shards(shared: &Arc<Shared>, threads: &Arc<ServingThreads>, sockets: Sockets) -> Result<(), Failure> {
     let (started, results) = mpsc::channel();
     for (shard, bound) in shared.shards().zip(sockets.shards) {
         let (shared, threads, started) = (Arc::clone(shared), Arc::clone(threads), started.clone());
@@ -201,7 +201,7 @@ fn start_shards(shared: &Arc<Shared>, threads: &Arc<Threads>, sockets: Sockets) 
                 let _ = started.send(listening);
                 drop(started);
                 if serves {
-                    server.keep().await;
+                    server.run_housekeeping().await;
                 }
             })
         })?;
@@ -214,24 +214,24 @@ fn start_shards(shared: &Arc<Shared>, threads: &Arc<Threads>, sockets: Sockets) 
 }
 
 /// Logs when writes start to be rejected for lack of disk space, and when that ends.
-fn look_at_writes(shared: &Shared, now: Instant) {
+fn log_write_rejections(shared: &Shared, now: Instant) {
     let refused = shared.stats.no_space();
     // Most servers never get past this check.
     if refused == 0 {
         return;
     }
     let done = shared.engine.stats().sum(|shard| shard.counters.writes);
-    let settings = shared.hub.settings();
+    let settings = shared.services.settings();
     let dir = settings.dir.display();
-    match shared.stats.refused_writes.look(refused, done, now) {
+    match shared.stats.refused_writes.check(refused, done, now) {
         None => {}
-        Some(RefusedNews::Began) => {
+        Some(RefusalChange::Started) => {
             let free = Process::disk(&settings.dir).map_or_else(String::new, |disk| {
                 format!(" ({} MB of {} MB are free)", disk.free >> 20, disk.size >> 20)
             });
             tracing::error!("writes are refused: the disk of {dir} is full{free}; reads and deletes still work");
         }
-        Some(RefusedNews::Ended { after, refused }) => {
+        Some(RefusalChange::Ended { after, refused }) => {
             tracing::info!(refused, "writes succeed again after {} s; {refused} were refused", after.as_secs());
         }
     }

@@ -11,44 +11,44 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_cluster::bell::Bell;
+use corering_cluster::notifier::Notifier;
 use corering_engine::runtime::TaskClass;
-use corering_engine::runtime::net::{Address, Bound, Listener, Stream};
+use corering_engine::runtime::net::{Address, BoundSocket, Listener, Stream};
 use corering_engine::{Local, ShardId};
 use futures_lite::future;
 
 use super::connection;
 use super::sockets::{PROTECTED, is_denied};
-use super::threads::{Arrival, Threads};
+use super::threads::{MigratingConnection, ServingThreads};
 use crate::connection::handle::{Connection, Phase};
 use crate::connection::registry::{ClientFlags, ClientInfo};
-use crate::connection::session::Carried;
+use crate::connection::session::MigratedSession;
 use crate::connection::shared::Shared;
-use crate::connection::thread::Thread;
-use crate::connection::wire::Wire;
+use crate::connection::thread::ServerThread;
+use crate::connection::transport::Transport;
 
 /// The housekeeping interval, unless the task is notified earlier.
 const TICK: Duration = Duration::from_millis(100);
 /// How often housekeeping checks every connection.
 const SWEEP_MS: u64 = 1000;
 /// How often shard 0 rebalances connections.
-const LOOK_MS: u64 = 200;
+const REBALANCE_MS: u64 = 200;
 /// How often housekeeping renews the lock sessions that are bound to connections.
-const KEEP_MS: u64 = 300;
+const KEEPALIVE_MS: u64 = 300;
 /// The pause after an accept fails for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 pub struct ShardServer {
-    pub thread: Rc<Thread>,
-    threads: Arc<Threads>,
+    pub thread: Rc<ServerThread>,
+    threads: Arc<ServingThreads>,
     connections: RefCell<HashMap<u64, Rc<Connection>>>,
     listeners: RefCell<Vec<Rc<Listener>>>,
 }
 
 impl ShardServer {
-    pub fn new(shared: Arc<Shared>, threads: Arc<Threads>, local: Local) -> Rc<ShardServer> {
+    pub fn new(shared: Arc<Shared>, threads: Arc<ServingThreads>, local: Local) -> Rc<ShardServer> {
         Rc::new(ShardServer {
-            thread: Rc::new(Thread::new(shared, local)),
+            thread: Rc::new(ServerThread::new(shared, local)),
             threads,
             connections: RefCell::default(),
             listeners: RefCell::default(),
@@ -56,7 +56,7 @@ impl ShardServer {
     }
 
     /// Starts accepting connections.
-    pub fn listen(self: &Rc<Self>, bound: Vec<Bound>) -> io::Result<()> {
+    pub fn listen(self: &Rc<Self>, bound: Vec<BoundSocket>) -> io::Result<()> {
         let net = self.thread.executor.net().ok_or_else(|| io::Error::other("this shard's thread has no network"))?;
         for bound in bound {
             let listener = Rc::new(net.listener(bound));
@@ -70,10 +70,10 @@ impl ShardServer {
     }
 
     async fn accept_all(self: Rc<Self>, listener: &Listener) {
-        while !self.thread.shared.hub.is_stopping() {
+        while !self.thread.shared.services.is_stopping() {
             match listener.accept().await {
-                Ok(stream) => self.welcome(stream),
-                Err(_) if self.thread.shared.hub.is_stopping() => return,
+                Ok(stream) => self.admit(stream),
+                Err(_) if self.thread.shared.services.is_stopping() => return,
                 Err(error) => {
                     let address = listener.local_address();
                     tracing::warn!(error.message = %error, server.address = %address, "cannot accept a connection");
@@ -83,38 +83,38 @@ impl ShardServer {
         }
     }
 
-    fn welcome(self: &Rc<Self>, stream: Stream) {
+    fn admit(self: &Rc<Self>, stream: Stream) {
         let stats = self.thread.shared.stats.shard(self.thread.shard);
-        if self.thread.shared.hub.is_stopping() {
+        if self.thread.shared.services.is_stopping() {
             return;
         }
-        let settings = self.thread.shared.hub.settings();
+        let settings = self.thread.shared.services.settings();
         if is_denied(stream.peer(), &settings, &self.thread.shared.accounts) && !self.is_node(stream.peer()) {
-            self.thread.shared.stats.count_ended("protected_mode");
-            tracing::warn!(client.address = %shown(stream.peer()), "rejected a client from another host: no password is set (protected-mode)");
+            self.thread.shared.stats.count_disconnect("protected_mode");
+            tracing::warn!(client.address = %format_address(stream.peer()), "rejected a client from another host: no password is set (protected-mode)");
             self.thread
                 .executor
-                .spawn(TaskClass::Foreground, Box::pin(async move { turn_away(stream, PROTECTED).await }));
+                .spawn(TaskClass::Foreground, Box::pin(async move { reject(stream, PROTECTED).await }));
             return;
         }
         let max = settings.maxclients as usize;
-        let (peer, local) = (shown(stream.peer()), shown(stream.local()));
+        let (peer, local) = (format_address(stream.peer()), format_address(stream.local()));
         let is_unix = matches!(stream.local(), Address::Unix(_));
         // The client's end of a Unix socket has no name. Redis shows the socket's path instead.
         let peer = if is_unix { local.clone() } else { peer };
-        let Some(info) = self.thread.shared.registry.enter(
+        let Some(info) = self.thread.shared.registry.register(
             self.thread.shard,
             peer,
             local,
-            self.thread.shared.hub.monotonic_ms(),
+            self.thread.shared.services.monotonic_ms(),
             max,
         ) else {
             if let Some(stats) = stats {
                 stats.rejected.add(1);
             }
-            self.thread.shared.stats.count_ended("maxclients");
+            self.thread.shared.stats.count_disconnect("maxclients");
             tracing::warn!("rejected a client: the maxclients limit is reached");
-            self.thread.executor.spawn(TaskClass::Foreground, Box::pin(async move { turn_away(stream, FULL).await }));
+            self.thread.executor.spawn(TaskClass::Foreground, Box::pin(async move { reject(stream, MAX_CLIENTS_REPLY).await }));
             return;
         };
         if let Some(stats) = stats {
@@ -122,7 +122,7 @@ impl ShardServer {
         }
         info.set(ClientFlags::UNIX_SOCKET, is_unix);
         let tls = if is_unix { None } else { self.thread.shared.tls.load_full() };
-        self.serve(info, Wire::new(stream, tls), None);
+        self.serve(info, Transport::new(stream, tls), None);
     }
 
     /// Whether the peer is a cluster node that relays a client. That node has already checked the
@@ -133,161 +133,161 @@ impl ShardServer {
     }
 
     /// Serves a new connection, or one that migrated from another thread.
-    fn serve(self: &Rc<Self>, info: Arc<ClientInfo>, stream: Wire, state: Option<Carried>) {
+    fn serve(self: &Rc<Self>, info: Arc<ClientInfo>, stream: Transport, state: Option<MigratedSession>) {
         let connection = Rc::new(Connection::new(info, stream));
         self.connections.borrow_mut().insert(connection.info.id, Rc::clone(&connection));
-        self.thread.together.set_connections(self.connections.borrow().len());
+        self.thread.batcher.set_connections(self.connections.borrow().len());
         let server = Rc::clone(self);
         self.thread.executor.spawn(
             TaskClass::Foreground,
             Box::pin(async move {
                 let served = connection::serve(Rc::clone(&server), Rc::clone(&connection), state);
-                let left = match server.thread.shared.stats.shard(server.thread.shard) {
-                    Some(stats) => stats.commands_by_name.in_turns(served).await,
+                let migrated = match server.thread.shared.stats.shard(server.thread.shard) {
+                    Some(stats) => stats.commands_by_name.count_polls(served).await,
                     None => served.await,
                 };
                 server.connections.borrow_mut().remove(&connection.info.id);
-                server.thread.together.set_connections(server.connections.borrow().len());
+                server.thread.batcher.set_connections(server.connections.borrow().len());
                 let info = Arc::clone(&connection.info);
-                if let Some((to, state)) = left
-                    && let Some(stream) = Rc::into_inner(connection).and_then(|connection| connection.stream.part())
+                if let Some((to, state)) = migrated
+                    && let Some(stream) = Rc::into_inner(connection).and_then(|connection| connection.stream.detach())
                 {
                     if let Some(stats) = server.thread.shared.stats.shard(server.thread.shard) {
                         stats.moved.add(1);
                     }
-                    return server.threads.send(to, Arrival { stream, info, state });
+                    return server.threads.send(to, MigratingConnection { stream, info, state });
                 }
-                server.thread.shared.registry.leave(&info);
-                if server.thread.shared.hub.is_stopping() {
-                    server.thread.shared.registry.ring(server.thread.shard);
+                server.thread.shared.registry.unregister(&info);
+                if server.thread.shared.services.is_stopping() {
+                    server.thread.shared.registry.wake_thread(server.thread.shard);
                 }
             }),
         );
     }
 
     /// Serves the connections that migrate from other threads, until the server stops.
-    async fn take_in(self: Rc<Self>) {
+    async fn receive_migrations(self: Rc<Self>) {
         let Some(net) = self.thread.executor.net() else { return };
         loop {
-            let arrivals = self.threads.arrivals(self.thread.shard).await;
-            if self.thread.shared.hub.is_stopping() {
-                return arrivals.iter().for_each(|arrival| self.thread.shared.registry.leave(&arrival.info));
+            let migrations = self.threads.take_incoming(self.thread.shard).await;
+            if self.thread.shared.services.is_stopping() {
+                return migrations.iter().for_each(|migration| self.thread.shared.registry.unregister(&migration.info));
             }
-            for Arrival { stream, info, state } in arrivals {
-                self.serve(info, stream.on(&net), Some(state));
+            for MigratingConnection { stream, info, state } in migrations {
+                self.serve(info, stream.attach(&net), Some(state));
             }
         }
     }
 
     /// Whether this thread must move connections to another.
-    pub fn gives(&self) -> bool {
-        self.threads.gives(self.thread.shard) && !self.thread.shared.hub.is_stopping()
+    pub fn should_migrate(&self) -> bool {
+        self.threads.should_migrate(self.thread.shard) && !self.thread.shared.services.is_stopping()
     }
 
     /// Returns the target thread for one connection that can migrate.
-    pub fn leave(&self) -> Option<ShardId> {
-        self.threads.leave(self.thread.shard)
+    pub fn take_migration_target(&self) -> Option<ShardId> {
+        self.threads.take_migration_target(self.thread.shard)
     }
 
     pub fn count_active(&self, connection: &Connection) {
-        connection.active.set(self.threads.count_active(self.thread.shard, connection.active.get()));
+        connection.active_round.set(self.threads.count_active(self.thread.shard, connection.active_round.get()));
     }
 
     /// Runs periodic housekeeping until the server has stopped and all connections are closed.
-    pub async fn keep(self: Rc<Self>) {
-        let Some(bell) = self.thread.shared.registry.bell(self.thread.shard) else { return };
-        self.thread.executor.spawn(TaskClass::Foreground, Box::pin(Rc::clone(&self).take_in()));
-        let (mut swept_ms, mut kept_ms, mut looked_ms) = (0, 0, 0);
-        let mut stop_by_ms = None;
+    pub async fn run_housekeeping(self: Rc<Self>) {
+        let Some(notifier) = self.thread.shared.registry.waker(self.thread.shard) else { return };
+        self.thread.executor.spawn(TaskClass::Foreground, Box::pin(Rc::clone(&self).receive_migrations()));
+        let (mut swept_ms, mut keepalive_ms, mut rebalanced_ms) = (0, 0, 0);
+        let mut stop_deadline_ms = None;
         loop {
-            let called = self.tick(bell).await;
-            let now_ns = self.thread.shared.hub.monotonic_ns();
+            let is_notified = self.tick(notifier).await;
+            let now_ns = self.thread.shared.services.monotonic_ns();
             let now_ms = now_ns / 1_000_000;
             self.thread.tick(now_ms);
-            self.thread.shared.beat(self.thread.shard, now_ms);
+            self.thread.shared.heartbeat(self.thread.shard, now_ms);
             let threads = &self.threads;
-            threads.tell(self.thread.shard, now_ns, self.thread.executor.usage());
+            threads.report_usage(self.thread.shard, now_ns, self.thread.executor.usage());
             self.thread
-                .together
-                .room
-                .share(threads.serving().count(), threads.serving().any(|shard| shard == self.thread.shard));
+                .batcher
+                .write_budget
+                .rebalance(threads.serving().count(), threads.serving().any(|shard| shard == self.thread.shard));
             if self.thread.shard.index() == 0 {
-                let (hub, client) = (&self.thread.shared.hub, &self.thread.client);
-                hub.tell_expired(client, &self.thread.executor);
+                let (hub, client) = (&self.thread.shared.services, &self.thread.client);
+                hub.publish_expired(client, &self.thread.executor);
                 hub.remove_expired_fields(client, &self.thread.executor);
-                hub.ages.note(now_ms / 1000, || client.view().ok().map(|view| view.version()));
+                hub.ages.sample(now_ms / 1000, || client.view().ok().map(|view| view.version()));
                 self.thread.shared.tracking.tick(client, &self.thread.executor);
-                if now_ms - looked_ms >= LOOK_MS {
-                    looked_ms = now_ms;
-                    let moves = self.thread.shared.hub.settings().move_connections;
-                    self.thread.shared.engine.make_durable_on(threads.look(now_ns, moves));
+                if now_ms - rebalanced_ms >= REBALANCE_MS {
+                    rebalanced_ms = now_ms;
+                    let may_migrate = self.thread.shared.services.settings().move_connections;
+                    self.thread.shared.engine.make_durable_on(threads.rebalance(now_ns, may_migrate));
                 }
             }
-            if now_ms - kept_ms >= KEEP_MS {
-                kept_ms = now_ms;
+            if now_ms - keepalive_ms >= KEEPALIVE_MS {
+                keepalive_ms = now_ms;
                 self.thread.keep_bound_alive();
             }
-            if called || now_ms - swept_ms >= SWEEP_MS {
+            if is_notified || now_ms - swept_ms >= SWEEP_MS {
                 swept_ms = now_ms;
                 self.sweep(now_ms);
             }
-            if self.thread.shared.hub.is_stopping() {
-                let timeout_ms = self.thread.shared.hub.settings().shutdown_timeout.as_millis() as u64;
-                if self.stop(now_ms, *stop_by_ms.get_or_insert(now_ms + timeout_ms)) {
+            if self.thread.shared.services.is_stopping() {
+                let timeout_ms = self.thread.shared.services.settings().shutdown_timeout.as_millis() as u64;
+                if self.stop(now_ms, *stop_deadline_ms.get_or_insert(now_ms + timeout_ms)) {
                     break;
                 }
             }
         }
-        self.thread.shared.drained(self.thread.shard);
+        self.thread.shared.mark_drained(self.thread.shard);
     }
 
     /// Returns true when notified, or false after one tick.
-    async fn tick(&self, bell: &Bell) -> bool {
-        let rung = async {
-            bell.heard().await;
+    async fn tick(&self, notifier: &Notifier) -> bool {
+        let notified = async {
+            notifier.notified().await;
             true
         };
-        let passed = async {
+        let elapsed = async {
             self.thread.executor.sleep(TICK).await;
             false
         };
-        future::or(rung, passed).await
+        future::or(notified, elapsed).await
     }
 
     /// Expires transactions, and closes connections that were killed, are idle too long or do not
     /// read their replies.
     fn sweep(&self, now_ms: u64) {
-        let settings = self.thread.shared.hub.settings();
-        let silent_ms = u64::from(settings.timeout) * 1000;
+        let settings = self.thread.shared.services.settings();
+        let idle_timeout_ms = u64::from(settings.timeout) * 1000;
         let limit = settings.client_output_buffer_limit;
-        let listener_limit = settings.listener_output_limit;
+        let listener_limit = settings.pubsub_output_limit;
         let stuck_ms = limit.soft_seconds * 1000;
         for connection in self.connections.borrow().values() {
             connection.transactions.expire();
             let idle_ms = now_ms.saturating_sub(connection.since_ms.get());
             let client = &connection.info;
-            let (reason, why) = match connection.phase.get() {
+            let (reason, detail) = match connection.phase.get() {
                 // The killer has already reported it.
                 _ if client.is_killed() => {
                     connection.stream.shutdown();
                     continue;
                 }
-                _ if connection.is_overfull(listener_limit, now_ms) => {
+                _ if connection.exceeds_soft_limit(listener_limit, now_ms) => {
                     ("unread_messages", "it does not read its messages")
                 }
-                Phase::Receiving if client.listens() => continue,
-                Phase::Receiving if silent_ms > 0 && idle_ms > silent_ms => ("timeout", "it was idle for too long"),
+                Phase::Receiving if client.is_subscriber() => continue,
+                Phase::Receiving if idle_timeout_ms > 0 && idle_ms > idle_timeout_ms => ("timeout", "it was idle for too long"),
                 Phase::Sending { bytes } if limit.soft_bytes > 0 && bytes >= limit.soft_bytes && idle_ms > stuck_ms => {
                     ("unread_replies", "it does not read its replies")
                 }
                 _ => continue,
             };
-            self.thread.shared.stats.count_ended(reason);
+            self.thread.shared.stats.count_disconnect(reason);
             let (address, id) = (&client.addr, client.id);
             if reason == "timeout" {
-                tracing::debug!(client.address = %address, client_id = id, "disconnected a client: {why}");
+                tracing::debug!(client.address = %address, client_id = id, "disconnected a client: {detail}");
             } else {
-                tracing::warn!(client.address = %address, client_id = id, "disconnected a client: {why}");
+                tracing::warn!(client.address = %address, client_id = id, "disconnected a client: {detail}");
             }
             connection.stream.shutdown();
         }
@@ -295,25 +295,25 @@ impl ShardServer {
 
     /// Advances the shutdown and returns whether all connections are closed. Connections that wait
     /// for a request are closed now. The others finish by themselves or are closed at the deadline.
-    fn stop(&self, now_ms: u64, by_ms: u64) -> bool {
+    fn stop(&self, now_ms: u64, deadline_ms: u64) -> bool {
         for listener in self.listeners.borrow_mut().drain(..) {
             listener.close();
         }
         for connection in self.connections.borrow().values() {
-            if now_ms >= by_ms {
+            if now_ms >= deadline_ms {
                 connection.stream.shutdown();
             } else if matches!(connection.phase.get(), Phase::Receiving | Phase::Blocked) {
                 // The last reply may still be in flight.
                 connection.stream.stop_receiving();
             }
-            connection.info.mailbox.ring();
+            connection.info.mailbox.wake();
         }
         self.connections.borrow().is_empty()
     }
 }
 
 /// Formats an address as Redis clients expect it.
-fn shown(address: &Address) -> String {
+fn format_address(address: &Address) -> String {
     match address {
         Address::Tcp(address) => address.to_string(),
         Address::Unix(Some(path)) => format!("{}:0", path.display()),
@@ -321,10 +321,10 @@ fn shown(address: &Address) -> String {
     }
 }
 
-const FULL: &str = "-ERR max number of clients reached\r\n";
+const MAX_CLIENTS_REPLY: &str = "-ERR max number of clients reached\r\n";
 
-async fn turn_away(stream: Stream, why: &str) {
+async fn reject(stream: Stream, reply: &str) {
     // The client is rejected whether or not it reads this.
-    let _ = stream.send_all(why.as_bytes().to_vec()).await;
+    let _ = stream.send_all(reply.as_bytes().to_vec()).await;
     stream.shutdown();
 }

@@ -2,13 +2,13 @@
 //! immediately. SIGHUP, which closed terminals and log rotation scripts send, is ignored: the
 //! server has no log file of its own.
 
-use corering_cluster::control::{Control, Event};
+use corering_cluster::control::{ControlSender, ControlEvent};
 use corering_exec::exit;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 /// Starts forwarding signals to `control`.
-pub fn listen(control: Control) -> std::io::Result<()> {
+pub fn listen(control: ControlSender) -> std::io::Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
     std::thread::Builder::new().name("corering-signal".to_owned()).spawn(move || {
         let mut stopping = false;
@@ -22,8 +22,8 @@ pub fn listen(control: Control) -> std::io::Result<()> {
                 exit::now(exit::SECOND_SIGNAL);
             }
             stopping = true;
-            let why = if signal == SIGTERM { "SIGTERM" } else { "SIGINT" };
-            control.send(Event::Stop { save: true, why });
+            let reason = if signal == SIGTERM { "SIGTERM" } else { "SIGINT" };
+            control.send(ControlEvent::Stop { save: true, reason });
         }
     })?;
     Ok(())

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use corering_acl::Accounts;
 use corering_cluster::access::Protection;
-use corering_engine::runtime::net::{Address, Bound, TcpOptions, listener};
+use corering_engine::runtime::net::{Address, BoundSocket, TcpOptions, listener};
 use corering_exec::config::Settings;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
@@ -20,21 +20,21 @@ pub const PROTECTED: &str = "-DENIED Redis is running in protected mode because 
 
 /// The kernel releases a killed server's sockets shortly after the process is gone, because its
 /// io_uring instances hold them.
-const LET_GO: Duration = Duration::from_millis(500);
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const ADDR_IN_USE_TIMEOUT: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Whether the port may already have a listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Whose {
+pub enum PortSharing {
     /// No other listener is allowed.
-    Alone,
+    Exclusive,
     /// This process may be listening already, as it switches between serving and relaying clients.
-    Node,
+    WithinProcess,
 }
 
 pub struct Sockets {
     /// The sockets on which each shard accepts.
-    pub shards: Vec<Vec<Bound>>,
+    pub shards: Vec<Vec<BoundSocket>>,
     /// The TCP port. The kernel chooses it if the setting is 0.
     pub port: u16,
     /// All addresses, for display.
@@ -42,7 +42,7 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    pub fn bind(settings: &Settings, shards: u16, whose: Whose) -> Result<Sockets, Failure> {
+    pub fn bind(settings: &Settings, shards: u16, sharing: PortSharing) -> Result<Sockets, Failure> {
         let mut sockets =
             Sockets { shards: (0..shards).map(|_| Vec::new()).collect(), port: settings.port, addresses: Vec::new() };
         let options = TcpOptions {
@@ -50,13 +50,13 @@ impl Sockets {
             keepalive: (settings.tcp_keepalive > 0).then(|| Duration::from_secs(u64::from(settings.tcp_keepalive))),
             backlog: settings.tcp_backlog,
         };
-        for Wanted { ip, may_be_missing } in wanted(settings)? {
-            sockets.bind_tcp(SocketAddr::new(ip, sockets.port), options, may_be_missing, whose)?;
+        for BindAddress { ip, is_optional } in bind_addresses(settings)? {
+            sockets.bind_tcp(SocketAddr::new(ip, sockets.port), options, is_optional, sharing)?;
         }
         if let Some(path) = &settings.unixsocket {
             let shown = path.display();
             let failed = |error| socket_failure(path, &error);
-            let bind = if whose == Whose::Alone { Bound::unix } else { Bound::unix_replacing };
+            let bind = if sharing == PortSharing::Exclusive { BoundSocket::unix } else { BoundSocket::unix_replacing };
             let bound = bind(path, settings.unixsocketperm, settings.tcp_backlog).map_err(failed)?;
             for shard in &mut sockets.shards {
                 shard.push(bound.try_clone().map_err(failed)?);
@@ -64,10 +64,10 @@ impl Sockets {
             sockets.addresses.push(format!("unix:{shown}"));
         }
         if sockets.addresses.is_empty() {
-            let wanted = settings.bind.join(", ");
-            return Err(match wanted.as_str() {
+            let configured = settings.bind.join(", ");
+            return Err(match configured.as_str() {
                 "" => Failure::usage("no address to listen on: set bind or unixsocket"),
-                _ => Failure::new(exit::IN_USE, format!("this machine has none of the addresses in bind: {wanted}")),
+                _ => Failure::new(exit::IN_USE, format!("this machine has none of the addresses in bind: {configured}")),
             });
         }
         Ok(sockets)
@@ -77,14 +77,14 @@ impl Sockets {
         &mut self,
         address: SocketAddr,
         options: TcpOptions,
-        may_be_missing: bool,
-        whose: Whose,
+        is_optional: bool,
+        sharing: PortSharing,
     ) -> Result<(), Failure> {
-        let bind = if whose == Whose::Alone { Bound::tcp } else { Bound::tcp_beside };
-        let Some(bound) = when_free(address, may_be_missing, || bind(address, self.shards.len(), options))? else {
+        let bind = if sharing == PortSharing::Exclusive { BoundSocket::tcp } else { BoundSocket::tcp_additional };
+        let Some(bound) = bind_with_retry(address, is_optional, || bind(address, self.shards.len(), options))? else {
             return Ok(());
         };
-        if let Some(Address::Tcp(chosen)) = bound.first().map(Bound::local_address) {
+        if let Some(Address::Tcp(chosen)) = bound.first().map(BoundSocket::local_address) {
             self.port = chosen.port();
             self.addresses.push(chosen.to_string());
         }
@@ -98,12 +98,12 @@ impl Sockets {
 /// Fails if another process uses a configured address. Does not listen. Returns the TCP port.
 pub fn check_free(settings: &Settings) -> Result<u16, Failure> {
     let mut port = settings.port;
-    for Wanted { ip, may_be_missing } in wanted(settings)? {
+    for BindAddress { ip, is_optional } in bind_addresses(settings)? {
         let address = SocketAddr::new(ip, port);
-        port = when_free(address, may_be_missing, || Bound::check_tcp(address))?.map_or(port, |free| free.port());
+        port = bind_with_retry(address, is_optional, || BoundSocket::check_tcp(address))?.map_or(port, |free| free.port());
     }
     if let Some(path) = &settings.unixsocket {
-        Bound::check_unix(path).map_err(|error| socket_failure(path, &error))?;
+        BoundSocket::check_unix(path).map_err(|error| socket_failure(path, &error))?;
     }
     Ok(port)
 }
@@ -114,19 +114,19 @@ fn socket_failure(path: &Path, error: &io::Error) -> Failure {
 
 /// Binds an address, and retries briefly if it is in use. Returns `None` if the machine lacks an
 /// optional address.
-fn when_free<T>(
+fn bind_with_retry<T>(
     address: SocketAddr,
-    may_be_missing: bool,
+    is_optional: bool,
     bind: impl Fn() -> io::Result<T>,
 ) -> Result<Option<T>, Failure> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         match bind() {
             Ok(bound) => return Ok(Some(bound)),
-            Err(error) if error.kind() == ErrorKind::AddrInUse && began.elapsed() < LET_GO => {
-                std::thread::sleep(LOOK_AGAIN)
+            Err(error) if error.kind() == ErrorKind::AddrInUse && started_at.elapsed() < ADDR_IN_USE_TIMEOUT => {
+                std::thread::sleep(RETRY_INTERVAL)
             }
-            Err(error) if may_be_missing && is_missing(&error) => {
+            Err(error) if is_optional && is_missing(&error) => {
                 tracing::debug!(error.message = %error, "skipping the optional address {}: this machine does not have it", address.ip());
                 return Ok(None);
             }
@@ -137,18 +137,18 @@ fn when_free<T>(
 
 /// `bind` with its host names resolved, so that binding again needs no DNS.
 pub fn resolved_bind(settings: &Settings) -> Result<Vec<String>, Failure> {
-    let literal = |wanted: Wanted| format!("{}{}", if wanted.may_be_missing { "-" } else { "" }, wanted.ip);
-    Ok(wanted(settings)?.into_iter().map(literal).collect())
+    let literal = |wanted: BindAddress| format!("{}{}", if wanted.is_optional { "-" } else { "" }, wanted.ip);
+    Ok(bind_addresses(settings)?.into_iter().map(literal).collect())
 }
 
 /// Binds the cluster port on the addresses in `bind`.
-pub fn listeners(settings: &Settings, port: u16) -> Result<Vec<TcpListener>, Failure> {
+pub fn bind_cluster_port(settings: &Settings, port: u16) -> Result<Vec<TcpListener>, Failure> {
     let mut found = Vec::new();
-    for Wanted { ip, may_be_missing } in wanted(settings)? {
+    for BindAddress { ip, is_optional } in bind_addresses(settings)? {
         let address = SocketAddr::new(ip, port);
         match listener(address) {
             Ok(listener) => found.push(listener),
-            Err(error) if may_be_missing && is_missing(&error) => {}
+            Err(error) if is_optional && is_missing(&error) => {}
             Err(error) => {
                 let what = format!("cannot listen on {address} for other nodes (cluster-port): {error}");
                 return Err(Failure::new(exit::IN_USE, what));
@@ -166,14 +166,14 @@ fn is_missing(error: &io::Error) -> bool {
 
 /// An address to listen on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Wanted {
+struct BindAddress {
     ip: IpAddr,
-    may_be_missing: bool,
+    is_optional: bool,
 }
 
 /// The addresses in `bind`, without duplicates.
-fn wanted(settings: &Settings) -> Result<Vec<Wanted>, Failure> {
-    let mut all: Vec<Wanted> = Vec::new();
+fn bind_addresses(settings: &Settings) -> Result<Vec<BindAddress>, Failure> {
+    let mut all: Vec<BindAddress> = Vec::new();
     for name in &settings.bind {
         for wanted in resolve(name)? {
             if all.iter().all(|other| other.ip != wanted.ip) {
@@ -185,12 +185,12 @@ fn wanted(settings: &Settings) -> Result<Vec<Wanted>, Failure> {
 }
 
 /// Resolves a name in `bind`. As in Redis, a leading dash makes it optional.
-fn resolve(name: &str) -> Result<Vec<Wanted>, Failure> {
-    let (name, may_be_missing) = name.strip_prefix('-').map_or((name, false), |name| (name, true));
-    let wanted = |ip| Wanted { ip, may_be_missing };
+fn resolve(name: &str) -> Result<Vec<BindAddress>, Failure> {
+    let (name, is_optional) = name.strip_prefix('-').map_or((name, false), |name| (name, true));
+    let wanted = |ip| BindAddress { ip, is_optional };
     if name == "*" {
         // If IPv6 is disabled, `*` means IPv4 only.
-        let v6 = Wanted { ip: IpAddr::V6(Ipv6Addr::UNSPECIFIED), may_be_missing: true };
+        let v6 = BindAddress { ip: IpAddr::V6(Ipv6Addr::UNSPECIFIED), is_optional: true };
         return Ok(vec![wanted(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), v6]);
     }
     if name == "::*" {
@@ -201,7 +201,7 @@ fn resolve(name: &str) -> Result<Vec<Wanted>, Failure> {
     }
     match (name, 0).to_socket_addrs() {
         Ok(found) => Ok(found.map(|address| wanted(address.ip())).collect()),
-        Err(_) if may_be_missing => Ok(Vec::new()),
+        Err(_) if is_optional => Ok(Vec::new()),
         Err(error) => {
             // `EAI_AGAIN`, as glibc and musl word it. The service manager restarts after any status
             // but `USAGE`.
@@ -214,7 +214,7 @@ fn resolve(name: &str) -> Result<Vec<Wanted>, Failure> {
 }
 
 /// Whether an address in `bind` is unreachable from other hosts.
-pub fn is_of_this_host(name: &str) -> bool {
+pub fn is_loopback_name(name: &str) -> bool {
     let name = name.trim_start_matches('-');
     let ip = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     ip.map_or(name == "localhost", |ip| ip.is_loopback())
@@ -224,7 +224,7 @@ pub fn is_of_this_host(name: &str) -> bool {
 /// certificate is required.
 pub fn is_denied(peer: &Address, settings: &Settings, accounts: &Accounts) -> bool {
     let Address::Tcp(peer) = peer else { return false };
-    !peer.ip().to_canonical().is_loopback() && Protection::of(settings, &accounts.users()).is_local_only()
+    !peer.ip().to_canonical().is_loopback() && Protection::from_settings(settings, &accounts.users()).is_local_only()
 }
 
 #[cfg(test)]
@@ -235,8 +235,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_addresses() {
-        let wanted = |ip: IpAddr, may_be_missing| [Wanted { ip, may_be_missing }];
+    fn bind_names_are_resolved() {
+        let wanted = |ip: IpAddr, is_optional| [BindAddress { ip, is_optional }];
         assert_eq!(resolve("127.0.0.1").unwrap(), wanted(Ipv4Addr::LOCALHOST.into(), false));
         assert_eq!(resolve("[::1]").unwrap(), wanted(Ipv6Addr::LOCALHOST.into(), false));
         assert_eq!(resolve("-::1").unwrap(), wanted(Ipv6Addr::LOCALHOST.into(), true));
@@ -249,25 +249,25 @@ mod tests {
     #[test]
     fn each_shard_gets_a_socket_of_one_port() {
         let settings = Settings { port: 0, ..Settings::default() };
-        let sockets = Sockets::bind(&settings, 3, Whose::Alone).unwrap();
+        let sockets = Sockets::bind(&settings, 3, PortSharing::Exclusive).unwrap();
         assert_eq!(sockets.shards.len(), 3);
         assert!(sockets.port > 0);
         for shard in &sockets.shards {
             let [bound] = shard.as_slice() else { panic!("one socket each") };
             assert_eq!(bound.local_address().to_string(), format!("127.0.0.1:{}", sockets.port));
         }
-        let again = Sockets::bind(&Settings { port: sockets.port, ..settings }, 1, Whose::Alone)
+        let again = Sockets::bind(&Settings { port: sockets.port, ..settings }, 1, PortSharing::Exclusive)
             .err()
             .map(|failure| failure.status);
         assert_eq!(again, Some(exit::IN_USE));
     }
 
     #[test]
-    fn an_address_may_be_missing_if_that_is_said() {
+    fn only_an_optional_address_may_be_missing() {
         // 192.0.2.1 is reserved for documentation, so no machine has it.
         let bind = |names: &[&str]| {
             let bind = names.iter().map(|name| (*name).to_owned()).collect();
-            Sockets::bind(&Settings { port: 0, bind, ..Settings::default() }, 1, Whose::Alone)
+            Sockets::bind(&Settings { port: 0, bind, ..Settings::default() }, 1, PortSharing::Exclusive)
         };
         assert_eq!(bind(&["127.0.0.1", "-192.0.2.1"]).unwrap().addresses.len(), 1);
         assert_eq!(bind(&["127.0.0.1", "192.0.2.1"]).err().map(|failure| failure.status), Some(exit::IN_USE));
@@ -279,14 +279,14 @@ mod tests {
     fn other_nodes_get_one_socket_for_one_address() {
         let bind = ["127.0.0.1", "-127.0.0.1"].map(str::to_owned).to_vec();
         let free = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
-        assert_eq!(listeners(&Settings { bind, ..Settings::default() }, free).unwrap().len(), 1);
+        assert_eq!(bind_cluster_port(&Settings { bind, ..Settings::default() }, free).unwrap().len(), 1);
     }
 
     #[test]
     fn without_a_password_only_this_host_is_served() {
         let from = |ip: &str| Address::Tcp(SocketAddr::new(ip.parse().unwrap(), 5));
         let denies =
-            |ip: &str, settings: &Settings| is_denied(&from(ip), settings, &users::at_start(settings).unwrap());
+            |ip: &str, settings: &Settings| is_denied(&from(ip), settings, &users::load(settings).unwrap());
         let open = Settings::default();
         for (ip, denied) in [
             ("127.0.0.1", false),
@@ -297,7 +297,7 @@ mod tests {
         ] {
             assert_eq!(denies(ip, &open), denied, "{ip}");
         }
-        assert!(!is_denied(&Address::Unix(None), &open, &users::at_start(&open).unwrap()));
+        assert!(!is_denied(&Address::Unix(None), &open, &users::load(&open).unwrap()));
         assert!(!denies("10.0.0.1", &Settings { protected_mode: false, ..open.clone() }));
         assert!(!denies("10.0.0.1", &Settings { requirepass: format!("#{}", "0".repeat(64)), ..open.clone() }));
         let ca = Some("ca.crt".into());
@@ -308,6 +308,6 @@ mod tests {
     #[test]
     fn no_address_is_an_error() {
         let settings = Settings { bind: Vec::new(), ..Settings::default() };
-        assert_eq!(Sockets::bind(&settings, 1, Whose::Alone).err().map(|failure| failure.status), Some(exit::USAGE));
+        assert_eq!(Sockets::bind(&settings, 1, PortSharing::Exclusive).err().map(|failure| failure.status), Some(exit::USAGE));
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-use corering_cluster::control::Control;
+use corering_cluster::control::ControlSender;
 use corering_cluster::{chaos, join};
 use corering_engine::Engine;
 use corering_exec::config::Settings;
@@ -11,10 +11,10 @@ use corering_exec::exit;
 use corering_exec::exit::Failure;
 use corering_tls::Tls;
 
-use super::program::Program;
-use super::service::{End, Service, close_after};
-use super::sockets::{Sockets, Whose, check_free, is_of_this_host};
-use super::{joining, nodes, notify, signals, users};
+use super::process_state::ProcessState;
+use super::service::{StopReason, Service, close_after};
+use super::sockets::{Sockets, PortSharing, check_free, is_loopback_name};
+use super::{joining, cluster_node, notify, signals, users};
 use crate::directories;
 use crate::logging::LevelHandle;
 
@@ -24,7 +24,7 @@ const OWN_DESCRIPTORS: u64 = 512;
 /// Validates the settings as far as possible without opening the database or any socket.
 pub fn check(settings: &Settings) -> Result<(), Failure> {
     Tls::load(settings).map(drop).map_err(Failure::usage)?;
-    let shared_secret = nodes::shared_secret(settings)?;
+    let shared_secret = cluster_node::shared_secret(settings)?;
     directories::refuse_backup(&settings.dir)?;
     // A directory that is already a node needs no invitation.
     if let Some(setting) = &settings.join
@@ -33,64 +33,64 @@ pub fn check(settings: &Settings) -> Result<(), Failure> {
         join::check_directory(&settings.dir)?;
         join::check_setting(setting, shared_secret.as_ref())?;
     }
-    users::at_start(settings).map(drop).map_err(Failure::usage)
+    users::load(settings).map(drop).map_err(Failure::usage)
 }
 
 /// Serves until the process must stop.
 pub fn serve(mut settings: Settings, levels: LevelHandle, config_file: Option<&Path>) -> Result<(), Failure> {
     chaos::process::restore_name();
-    let (control, events) = Control::new();
+    let (control, events) = ControlSender::new();
     signals::listen(control.clone())
         .map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot handle signals: {error}")))?;
     users::warn_of_ignored_password(&settings);
-    settings.maxclients = allow_clients(settings.maxclients);
+    settings.maxclients = fit_maxclients(settings.maxclients);
     check(&settings)?;
     let is_node = join::is_node(&settings.dir)? || settings.join.is_some();
     let config_file = config_file.map(|path| path.display().to_string()).unwrap_or_default();
-    let mut program = Program::new(settings, levels, config_file, control, events)?;
-    let first = if joining::must_wait_for_start(&program.settings) { joining::wait_for_start } else { alone };
-    if is_node || first(&mut program)? { nodes::live(&mut program) } else { Ok(()) }
+    let mut program = ProcessState::new(settings, levels, config_file, control, events)?;
+    let first = if joining::must_wait_for_start(&program.settings) { joining::wait_for_start } else { serve_standalone };
+    if is_node || first(&mut program)? { cluster_node::run(&mut program) } else { Ok(()) }
 }
 
 /// Serves a standalone database. Returns true if it has become the first replica of a cluster.
-fn alone(program: &mut Program) -> Result<bool, Failure> {
+fn serve_standalone(program: &mut ProcessState) -> Result<bool, Failure> {
     // Detect an address conflict before recovery, which may take long.
     check_free(&program.listen_settings())?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let engine = Engine::open(&program.settings.dir, program.settings.engine_options())?;
-    let sockets = Sockets::bind(&program.listen_settings(), engine.shard_count(), Whose::Alone);
+    let sockets = Sockets::bind(&program.listen_settings(), engine.shard_count(), PortSharing::Exclusive);
     tracing::info!(
-        took_ms = began.elapsed().as_millis() as u64,
+        took_ms = started_at.elapsed().as_millis() as u64,
         "opened {}: {}",
         program.settings.dir.display(),
         engine.report()
     );
     let sockets = sockets.map_err(|failure| close_after(&engine, failure))?;
     let addresses = sockets.addresses.join(", ");
-    let service = Service::begin(program, &engine, sockets, None)?;
+    let service = Service::start(program, &engine, sockets, None)?;
     program.settings.port = program.identity.port;
-    let mut ended = announce(program, &addresses, &format!("{} shards", service.shared.shard_count))
+    let mut stop_reason = announce(program, &addresses, &format!("{} shards", service.shared.shard_count))
         .map(|()| service.run(&program.events));
-    while let Ok(End::Founds(reply, called_at)) = ended {
-        program.learn(&service.shared);
+    while let Ok(StopReason::CreateCluster(reply, local_address)) = stop_reason {
+        program.save_runtime_config(&service.shared);
         program.settings.port = program.identity.port;
-        if let Some(addresses) = nodes::answer_start(program, reply, &called_at) {
+        if let Some(addresses) = cluster_node::handle_cluster_start(program, reply, &local_address) {
             drop(engine);
-            service.end(Ok(End::Asked { save: true }))?;
-            join::found(&program.settings.dir, &addresses)?;
+            service.shutdown(Ok(StopReason::Requested { save: true }))?;
+            join::bootstrap_cluster(&program.settings.dir, &addresses)?;
             return Ok(true);
         }
-        ended = Ok(service.run(&program.events));
+        stop_reason = Ok(service.run(&program.events));
     }
     notify::stopping();
-    if let Ok(End::Failed(error)) = &ended {
+    if let Ok(StopReason::Failed(error)) = &stop_reason {
         tracing::error!(error.message = %error, "stopping: the engine has failed");
     }
-    service.end(ended).map(|()| false)
+    service.shutdown(stop_reason).map(|()| false)
 }
 
 /// Announces readiness in the port file, in the log and to the service manager.
-pub fn announce(program: &Program, addresses: &str, what: &str) -> Result<(), Failure> {
+pub fn announce(program: &ProcessState, addresses: &str, description: &str) -> Result<(), Failure> {
     let (settings, port) = (&program.settings, program.settings.port);
     if let Some(path) = &settings.port_file {
         write_port_file(path, port)?;
@@ -99,9 +99,9 @@ pub fn announce(program: &Program, addresses: &str, what: &str) -> Result<(), Fa
     tracing::info!(
         server.address = %addresses,
         server.port = port,
-        "ready on {addresses}: data in {dir}, {what}, durability {durability}"
+        "ready on {addresses}: data in {dir}, {description}, durability {durability}"
     );
-    if program.access.get().protection().is_local_only() && settings.bind.iter().any(|name| !is_of_this_host(name)) {
+    if program.access.get().protection().is_local_only() && settings.bind.iter().any(|name| !is_loopback_name(name)) {
         tracing::warn!(
             "only clients on this host are served: no password is set (see requirepass and protected-mode)"
         );
@@ -112,7 +112,7 @@ pub fn announce(program: &Program, addresses: &str, what: &str) -> Result<(), Fa
 
 /// Raises the open file limit for `wanted` clients. Returns a lower client limit if that is not
 /// possible.
-fn allow_clients(wanted: u32) -> u32 {
+fn fit_maxclients(wanted: u32) -> u32 {
     let needed = u64::from(wanted) + OWN_DESCRIPTORS;
     match rlimit::increase_nofile_limit(needed) {
         Ok(limit) if limit < needed => {

@@ -3,17 +3,17 @@
 use corering_acl::{Accounts, Users};
 use corering_exec::config::Settings;
 
-use crate::command::rights::catalog;
+use crate::command::permissions::catalog;
 
 /// Loads the users from the setting `user` or from `aclfile`. An error names the setting to change.
-pub fn at_start(settings: &Settings) -> Result<Accounts, String> {
-    const TWICE: &str =
+pub fn load(settings: &Settings) -> Result<Accounts, String> {
+    const CONFLICT: &str =
         "users are defined both in the setting `user` and in `aclfile`: use only one of them";
     let mut users = Users::new(catalog());
     users.set_default_password(settings.default_password());
     users.set_default_channels(settings.default_channels);
     let users = match &settings.aclfile {
-        Some(_) if !settings.users.is_empty() => return Err(TWICE.to_owned()),
+        Some(_) if !settings.users.is_empty() => return Err(CONFLICT.to_owned()),
         Some(path) => users.read_file(path)?,
         None => {
             let lines: Vec<String> = settings.users.iter().map(|line| format!("user {line}")).collect();
@@ -26,13 +26,13 @@ pub fn at_start(settings: &Settings) -> Result<Accounts, String> {
 
 /// Warns if the ACL rules give the user `default` passwords other than `requirepass`.
 pub fn warn_of_ignored_password(settings: &Settings) {
-    let (Some(password), Ok(accounts)) = (settings.default_password(), at_start(settings)) else { return };
+    let (Some(password), Ok(accounts)) = (settings.default_password(), load(settings)) else { return };
     let users = accounts.users();
-    if users.default_user().is_on() && !users.default_user().has_password(&password) {
-        let place =
+    if users.default_user().is_enabled() && !users.default_user().has_password(&password) {
+        let source =
             settings.aclfile.as_ref().map_or("the setting `user`".to_owned(), |path| path.display().to_string());
         tracing::warn!(
-            "`requirepass` is ignored: {place} sets different passwords for the user `default`; remove one of the two"
+            "`requirepass` is ignored: {source} sets different passwords for the user `default`; remove one of the two"
         );
     }
 }

@@ -2,50 +2,50 @@
 
 mod archive;
 mod directories;
-mod images;
+mod backups;
 mod usage;
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::backup::{done, text};
+use crate::backup::{expect_success, text};
 use crate::common::{Client, Server, corering, until};
-use crate::operators::{metrics_port, scrape};
+use crate::operations::{metrics_port, scrape};
 
 const KEYS: usize = 3000;
 const ONE_SHARD: [&str; 2] = ["--shards", "1"];
 
 /// A temporary directory for databases, backups and archives.
-struct Home(tempfile::TempDir);
+struct TestDir(tempfile::TempDir);
 
-impl Home {
-    fn new() -> Home {
-        Home(tempfile::tempdir().unwrap())
+impl TestDir {
+    fn new() -> TestDir {
+        TestDir(tempfile::tempdir().unwrap())
     }
 
-    fn at(&self, name: &str) -> PathBuf {
+    fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
     fn serve(&self, name: &str, flags: &[&str]) -> Server {
-        Server::start_in(&self.at(name), &[&ONE_SHARD, flags].concat())
+        Server::start_in(&self.path(name), &[&ONE_SHARD, flags].concat())
     }
 
     /// Runs a subcommand on the named subdirectories.
     fn run(&self, tool: &str, dirs: &[&str], flags: &[&str]) -> Output {
-        let dirs: Vec<PathBuf> = dirs.iter().map(|name| self.at(name)).collect();
+        let dirs: Vec<PathBuf> = dirs.iter().map(|name| self.path(name)).collect();
         corering(&[&[tool], &dirs.iter().map(|dir| text(dir)).collect::<Vec<_>>()[..], flags].concat())
     }
 
     /// Makes a copy that shares no file with the original, as if on another disk.
     fn copy(&self, from: &str, to: &str) {
-        done(&Command::new("cp").arg("-a").arg(self.at(from)).arg(self.at(to)).output().unwrap());
+        expect_success(&Command::new("cp").arg("-a").arg(self.path(from)).arg(self.path(to)).output().unwrap());
     }
 
     /// Lists the files in `dir` with this extension, sorted by name.
     fn files(&self, dir: &str, extension: &str) -> Vec<PathBuf> {
-        let all = std::fs::read_dir(self.at(dir)).unwrap().map(|entry| entry.unwrap().path());
+        let all = std::fs::read_dir(self.path(dir)).unwrap().map(|entry| entry.unwrap().path());
         let mut files: Vec<PathBuf> = all.filter(|path| path.extension().is_some_and(|it| it == extension)).collect();
         files.sort();
         files
@@ -68,15 +68,15 @@ fn fill(client: &mut Client) {
 }
 
 fn compact(client: &mut Client) {
-    assert!(!client.words("BGREWRITEAOF").is_error());
+    assert!(!client.cmd("BGREWRITEAOF").is_error());
     until("the compaction ends", || client.text("INFO persistence").contains("aof_rewrite_in_progress:0"));
 }
 
-fn flip(path: &Path, at: u64) {
+fn flip_bit(path: &Path, offset: u64) {
     let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
-    file.read_exact_at(&mut byte, at).unwrap();
-    file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
 }
 
 #[track_caller]

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use corering_resp::Value;
 
 use crate::common::client::encode;
-use crate::common::{Client, Server, crowd, until};
+use crate::common::{Client, Server, run_with_backpressure, until};
 
 fn bulk(text: &str) -> Value {
     Value::Bulk(text.as_bytes().to_vec())
 }
 
 #[test]
-fn a_pipeline_is_answered_in_order_and_sees_its_own_writes() {
+fn a_pipeline_replies_in_order_and_reads_its_own_writes() {
     for durability in ["sync", "none"] {
         let server = Server::start(&["--shards", "2", "--durability", durability]);
         let mut client = server.client();
@@ -49,7 +49,7 @@ fn a_pipeline_is_answered_in_order_and_sees_its_own_writes() {
 }
 
 #[test]
-fn many_clients_count_together() {
+fn concurrent_increments_are_not_lost() {
     let server = Server::start(&["--shards", "2"]);
     std::thread::scope(|scope| {
         for _ in 0..16 {
@@ -73,8 +73,8 @@ fn many_clients_count_together() {
 }
 
 #[test]
-fn no_client_is_told_to_try_again_for_want_of_room() {
-    let servers = crowd(|client, writer| {
+fn a_full_shard_inbox_causes_no_tryagain_error() {
+    let servers = run_with_backpressure(|client, writer| {
         let mut bytes = Vec::new();
         for i in 0..60 {
             bytes.extend(encode(&["SET", &format!("{writer}:{i}"), "v"]));
@@ -98,7 +98,7 @@ fn no_client_is_told_to_try_again_for_want_of_room() {
 }
 
 #[test]
-fn values_of_all_lengths_come_back() {
+fn values_of_all_lengths_round_trip() {
     let server = Server::start(&["--durability", "none", "--client-query-buffer-limit", "65mb"]);
     let mut client = server.client();
     for len in [0, 1, 4095, 4096, 65_535, 65_536, 1 << 20, (16 << 20) + 7] {
@@ -113,7 +113,7 @@ fn values_of_all_lengths_come_back() {
     let too_long = vec![b'x'; (65 << 20) + 1];
     let Value::Error(text) = client.call(&[b"SET".as_slice(), b"k2", &too_long]) else { panic!("the oversized value was accepted") };
     assert_eq!(text, b"ERR the value has 68157441 bytes; at most 68157440 are allowed (client-query-buffer-limit)");
-    assert_eq!(client.words("PING"), Value::Simple(b"PONG".to_vec()), "the connection stays usable");
+    assert_eq!(client.cmd("PING"), Value::Simple(b"PONG".to_vec()), "the connection stays usable");
     let long_key = "k".repeat((64 << 10) + 1);
     let Value::Error(text) = client.call(&["SET", &long_key, "v"]) else { panic!("the oversized key was accepted") };
     assert_eq!(text, b"ERR the key has 65537 bytes; at most 65536 are allowed");
@@ -121,7 +121,7 @@ fn values_of_all_lengths_come_back() {
 }
 
 #[test]
-fn a_scan_gives_every_key_that_stays() {
+fn scan_returns_every_key_that_exists_throughout() {
     let server = Server::start(&["--shards", "2", "--durability", "none"]);
     let mut client = server.client();
     let mut bytes = Vec::new();
@@ -177,7 +177,7 @@ fn a_scan_gives_every_key_that_stays() {
 }
 
 #[test]
-fn a_cursor_of_an_earlier_run_misses_nothing() {
+fn a_scan_cursor_survives_a_restart() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     let mut server = Server::start_in(&dir, &[]);
@@ -185,13 +185,13 @@ fn a_cursor_of_an_earlier_run_misses_nothing() {
     for i in 0..200 {
         client.ok(&format!("SET {:02}:{i} v", i / 10));
     }
-    let reply = client.words("SCAN 0 COUNT 100");
+    let reply = client.cmd("SCAN 0 COUNT 100");
     let mut seen: BTreeSet<Vec<u8>> =
         reply.as_array().unwrap()[1].as_array().unwrap().iter().map(|key| key.as_bytes().unwrap().to_vec()).collect();
     let cursor = String::from_utf8(reply.as_array().unwrap()[0].as_bytes().unwrap().to_vec()).unwrap();
     server.stop();
     let server = Server::start_in(&dir, &[]);
-    let rest = server.client().words(&format!("SCAN {cursor} COUNT 1000"));
+    let rest = server.client().cmd(&format!("SCAN {cursor} COUNT 1000"));
     assert_eq!(rest.as_array().unwrap()[0].as_bytes().unwrap(), b"0");
     let rest = rest.as_array().unwrap()[1].as_array().unwrap().to_vec();
     assert!(rest.len() < 200, "the scan does not restart from the beginning");
@@ -200,7 +200,7 @@ fn a_cursor_of_an_earlier_run_misses_nothing() {
 }
 
 #[test]
-fn random_keys_are_of_the_database_and_differ() {
+fn randomkey_returns_varied_existing_keys() {
     let server = Server::start(&["--durability", "none"]);
     let mut client = server.client();
     for i in 0..500 {
@@ -225,7 +225,7 @@ fn connections_are_listed_named_and_killed() {
         other.ok(&format!("CLIENT SETNAME worker-{i}"));
         other.ok(&format!("SELECT {i}"));
     }
-    others[3].words("HELLO 3");
+    others[3].cmd("HELLO 3");
     let list = admin.text("CLIENT LIST");
     assert_eq!(list.lines().count(), 11, "{list}");
     let line = list.lines().find(|line| line.contains("name=worker-3 ")).unwrap();
@@ -272,7 +272,7 @@ fn a_killed_connection_runs_nothing_more() {
 }
 
 #[test]
-fn replies_can_be_left_out() {
+fn client_reply_off_and_skip_suppress_replies() {
     let server = Server::start(&[]);
     let mut client = server.client();
     let lines = [
@@ -303,12 +303,12 @@ fn replies_can_be_left_out() {
 }
 
 #[test]
-fn no_more_clients_than_allowed() {
+fn maxclients_is_enforced() {
     let server = Server::start(&["--maxclients", "5"]);
     let clients: Vec<Client> = (0..5)
         .map(|_| {
             let mut client = server.client();
-            client.words("PING");
+            client.cmd("PING");
             client
         })
         .collect();
@@ -320,35 +320,35 @@ fn no_more_clients_than_allowed() {
 }
 
 #[test]
-fn silent_clients_are_let_go() {
+fn idle_clients_are_disconnected_after_the_timeout() {
     let server = Server::start(&[]);
     let mut admin = server.client();
     let mut silent = server.client();
-    silent.words("PING");
+    silent.cmd("PING");
     admin.ok("CONFIG SET timeout 1");
-    let began = Instant::now();
+    let started = Instant::now();
     let mut buffer = Vec::new();
     std::io::Read::read_to_end(&mut silent.stream(), &mut buffer).unwrap();
-    let waited = began.elapsed();
+    let waited = started.elapsed();
     assert!((Duration::from_millis(500)..Duration::from_secs(8)).contains(&waited), "{waited:?}");
 }
 
 #[test]
-fn durability_changes_while_it_runs() {
+fn durability_can_be_changed_at_runtime() {
     let server = Server::start(&["--durability", "none"]);
     let mut client = server.client();
     for (set, get) in [("sync", "always"), ("interval:20", "everysec"), ("none", "no")] {
         client.ok(&format!("CONFIG SET durability {set}"));
-        assert_eq!(client.words("CONFIG GET appendfsync").as_array().unwrap()[1], bulk(get));
+        assert_eq!(client.cmd("CONFIG GET appendfsync").as_array().unwrap()[1], bulk(get));
         client.ok("SET k v");
         assert!(client.text("INFO persistence").contains(&format!("durability:{set}\r\n")));
     }
     client.ok("SAVE");
-    assert_eq!(client.words("BGSAVE"), Value::Simple(b"Background saving started".to_vec()));
+    assert_eq!(client.cmd("BGSAVE"), Value::Simple(b"Background saving started".to_vec()));
 }
 
 #[test]
-fn a_rewrite_frees_the_space_of_what_was_deleted() {
+fn bgrewriteaof_reclaims_the_space_of_deleted_keys() {
     let server = Server::start(&["--durability", "none", "--compression", "none"]);
     let mut client = server.client();
     let bytes = |client: &mut Client| -> u64 {
@@ -362,26 +362,26 @@ fn a_rewrite_frees_the_space_of_what_was_deleted() {
     client.ok("SAVE");
     let before = bytes(&mut client);
     for key in 0..90 {
-        client.words(&format!("DEL k{key}"));
+        client.cmd(&format!("DEL k{key}"));
     }
     let started = Value::Simple(b"Background append only file rewriting started".to_vec());
-    assert_eq!(client.words("BGREWRITEAOF"), started);
+    assert_eq!(client.cmd("BGREWRITEAOF"), started);
     until("it is done", || client.text("INFO persistence").contains("aof_rewrite_in_progress:0\r\n"));
     assert!(client.text("INFO persistence").contains("aof_last_bgrewrite_status:ok\r\n"));
     assert!(bytes(&mut client) < before / 5, "{} of {before} bytes", bytes(&mut client));
-    assert_eq!(client.words("EXISTS k89 k90"), Value::Integer(1));
+    assert_eq!(client.cmd("EXISTS k89 k90"), Value::Integer(1));
 }
 
 #[test]
-fn info_counts() {
+fn info_reports_accurate_counters() {
     let server = Server::start(&["--durability", "none"]);
     let mut client = server.client();
     client.ok("SET a 1");
     client.ok("SET b 1 EX 1000");
-    client.words("GET a");
-    client.words("GET none");
-    client.words("NOSUCH");
-    client.words("SELECT 3");
+    client.cmd("GET a");
+    client.cmd("GET none");
+    client.cmd("NOSUCH");
+    client.cmd("SELECT 3");
     client.ok("SET c 1");
     let info = client.text("INFO");
     for line in [
@@ -406,7 +406,7 @@ fn info_counts() {
     client.ok("CONFIG RESETSTAT");
     assert!(client.text("INFO stats").contains("total_commands_processed:1\r\n"));
     // This command fails during execution, after it has been counted as a call.
-    client.words("LPUSH c x");
+    client.cmd("LPUSH c x");
     let commands = client.text("INFO commandstats");
     let pushes = commands.lines().find(|line| line.starts_with("cmdstat_lpush:calls=1,"));
     assert!(pushes.is_some_and(|line| line.ends_with(",failed_calls=1")), "{commands}");
@@ -416,7 +416,7 @@ fn info_counts() {
 
 /// Returns the COMMAND DOCS fields of one command.
 fn docs(client: &mut Client, name: &str) -> Vec<(String, Value)> {
-    let reply = client.words(&format!("COMMAND DOCS {name}"));
+    let reply = client.cmd(&format!("COMMAND DOCS {name}"));
     let [_, Value::Array(fields)] = reply.as_array().unwrap() else { panic!("{name}: {reply:?}") };
     let text = |value: &Value| String::from_utf8(value.as_bytes().unwrap().to_vec()).unwrap();
     fields.chunks_exact(2).map(|field| (text(&field[0]), field[1].clone())).collect()
@@ -424,10 +424,10 @@ fn docs(client: &mut Client, name: &str) -> Vec<(String, Value)> {
 
 /// Apart from the manual, COMMAND DOCS is the only documentation of these commands.
 #[test]
-fn our_own_commands_are_told_about_with_their_options() {
+fn command_docs_covers_our_own_commands_and_their_options() {
     let server = Server::start(&["--shards", "1"]);
     let mut client = server.client();
-    let names = client.words("COMMAND LIST");
+    let names = client.cmd("COMMAND LIST");
     let names = names.as_array().unwrap().iter().map(|name| String::from_utf8_lossy(name.as_bytes().unwrap()));
     let families =
         [("lock.", 7), ("session.", 7), ("key.", 6), ("tx.", 14), ("guard", 1), ("delifeq", 1), ("delex", 1)];
@@ -458,7 +458,7 @@ fn our_own_commands_are_told_about_with_their_options() {
 /// Lightly loaded threads migrate their connections to a single thread. Clients do not notice,
 /// whatever state a connection is in.
 #[test]
-fn a_connection_goes_on_wherever_it_is_served() {
+fn a_connection_keeps_its_state_when_it_moves_to_another_thread() {
     let server = Server::start(&["--shards", "2", "--requirepass", "secret", "--move-connections", "no"]);
     let connect = || {
         let mut client = server.client();
@@ -469,14 +469,14 @@ fn a_connection_goes_on_wherever_it_is_served() {
         .map(|i| {
             let mut client = connect();
             if i % 3 == 0 {
-                client.words("HELLO 3");
+                client.cmd("HELLO 3");
             }
             client.ok(&format!("SELECT {}", i % 4));
             client.ok(&format!("SET own:{i} {i}"));
             client
         })
         .collect();
-    let mut within: Vec<_> = (0..8)
+    let mut in_multi: Vec<_> = (0..8)
         .map(|i| {
             let mut client = connect();
             client.ok("MULTI");
@@ -487,13 +487,13 @@ fn a_connection_goes_on_wherever_it_is_served() {
     let mut holders: Vec<_> = (0..8)
         .map(|i| {
             let mut client = connect();
-            client.words("SESSION.OPEN TTL 2000 BIND 0");
-            client.words(&format!("LOCK.ACQUIRE held:{i}"));
+            client.cmd("SESSION.OPEN TTL 2000 BIND 0");
+            client.cmd(&format!("LOCK.ACQUIRE held:{i}"));
             client
         })
         .collect();
     let mut listener = connect();
-    listener.words("SUBSCRIBE news");
+    listener.cmd("SUBSCRIBE news");
     let mut admin = connect();
     let moved = |admin: &mut Client| {
         let info = admin.text("INFO stats");
@@ -505,34 +505,34 @@ fn a_connection_goes_on_wherever_it_is_served() {
     until("connections to move", || {
         for (i, client) in others.iter_mut().enumerate() {
             assert_eq!(client.text(&format!("GET own:{i}")), i.to_string());
-            assert_eq!(matches!(client.words("CONFIG GET port"), Value::Map(_)), i % 3 == 0, "its protocol");
+            assert_eq!(matches!(client.cmd("CONFIG GET port"), Value::Map(_)), i % 3 == 0, "its protocol");
         }
         moved(&mut admin) > 3
     });
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_millis(2500) {
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_millis(2500) {
         holders.iter_mut().for_each(|client| assert_eq!(client.text("PING"), "PONG"));
         std::thread::sleep(Duration::from_millis(10));
     }
     let held =
-        |admin: &mut Client| (0..8).filter(|i| admin.words(&format!("LOCK.INFO held:{i}")) != Value::Null).count();
+        |admin: &mut Client| (0..8).filter(|i| admin.cmd(&format!("LOCK.INFO held:{i}")) != Value::Null).count();
     assert_eq!(held(&mut admin), 8, "their sessions are kept alive");
     drop(holders);
     until("the locks to go with their connections", || held(&mut admin) == 0);
-    for (i, client) in within.iter_mut().enumerate() {
-        assert_eq!(client.words("EXEC"), Value::Array(vec![Value::Simple(b"OK".to_vec())]));
+    for (i, client) in in_multi.iter_mut().enumerate() {
+        assert_eq!(client.cmd("EXEC"), Value::Array(vec![Value::Simple(b"OK".to_vec())]));
         assert_eq!(client.text(&format!("GET within:{i}")), i.to_string());
     }
     assert_eq!(admin.integer("PUBLISH news hello"), 1);
-    assert!(matches!(listener.reply().unwrap(), Value::Array(told) if told[2] == Value::Bulk(b"hello".to_vec())));
+    assert!(matches!(listener.reply().unwrap(), Value::Array(parts) if parts[2] == Value::Bulk(b"hello".to_vec())));
     // New connections may be migrated before their first request is read.
     for i in 0..100 {
         let mut client = server.client();
         let requests = [&["AUTH", "secret"][..], &["SET", "later", &i.to_string()], &["GET", "later"]];
         client.send_raw(&requests.iter().flat_map(|request| encode(request)).collect::<Vec<u8>>()).unwrap();
-        for answer in [Value::Simple(b"OK".to_vec()), Value::Simple(b"OK".to_vec()), Value::Bulk(i.to_string().into())]
+        for expected in [Value::Simple(b"OK".to_vec()), Value::Simple(b"OK".to_vec()), Value::Bulk(i.to_string().into())]
         {
-            assert_eq!(client.reply().unwrap(), answer);
+            assert_eq!(client.reply().unwrap(), expected);
         }
     }
     assert!(moved(&mut admin) > 20);
@@ -543,8 +543,8 @@ fn a_connection_goes_on_wherever_it_is_served() {
 
 /// Returns a random command on a few keys. Some of the commands are batched in a pipeline, others
 /// are not.
-fn any_command(random: &mut fastrand::Rng, whose: u64) -> String {
-    let (key, other) = (format!("{whose}:{}", random.u8(..6)), format!("{whose}:{}", random.u8(..6)));
+fn random_command(random: &mut fastrand::Rng, client_id: u64) -> String {
+    let (key, other) = (format!("{client_id}:{}", random.u8(..6)), format!("{client_id}:{}", random.u8(..6)));
     let n = random.u8(..);
     match random.u8(..24) {
         0..=2 => format!("SET {key} {n}"),
@@ -577,26 +577,26 @@ fn text_of(value: &Value) -> &str {
 }
 
 #[test]
-fn a_pipeline_does_what_its_commands_do_one_by_one() {
+fn a_pipeline_is_equivalent_to_running_its_commands_one_by_one() {
     for (durability, events) in [("none", ""), ("sync", ""), ("none", "KA")] {
         let server = Server::start(&["--shards", "2", "--durability", durability, "--notify-keyspace-events", events]);
         let mut listener = server.client();
-        listener.words("PSUBSCRIBE __keyspace@*");
+        listener.cmd("PSUBSCRIBE __keyspace@*");
         std::thread::scope(|scope| {
-            for whose in 0..4 {
+            for client_id in 0..4 {
                 let server = &server;
                 scope.spawn(move || {
-                    let mut random = fastrand::Rng::with_seed(whose);
+                    let mut random = fastrand::Rng::with_seed(client_id);
                     let (mut pipelined, mut one_by_one) = (server.client(), server.client());
                     one_by_one.ok("SELECT 1");
                     for round in 0..80 {
                         let commands: Vec<String> =
-                            (0..random.usize(1..60)).map(|_| any_command(&mut random, whose)).collect();
+                            (0..random.usize(1..60)).map(|_| random_command(&mut random, client_id)).collect();
                         let bytes = commands.iter().flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>()));
                         pipelined.send_raw(&bytes.collect::<Vec<u8>>()).unwrap();
                         for (at, command) in commands.iter().enumerate() {
-                            let (is, should_be) = (pipelined.reply().unwrap(), one_by_one.words(command));
-                            assert_eq!(is, should_be, "client {whose}, round {round}: {:?}", &commands[..=at]);
+                            let (actual, expected) = (pipelined.reply().unwrap(), one_by_one.cmd(command));
+                            assert_eq!(actual, expected, "client {client_id}, round {round}: {:?}", &commands[..=at]);
                         }
                     }
                 });
@@ -610,31 +610,31 @@ fn a_pipeline_does_what_its_commands_do_one_by_one() {
         client.ok("SELECT 1");
         client.ok("SET end 0");
         // Keyspace events, by database and key.
-        let mut heard = [BTreeMap::<String, Vec<String>>::new(), BTreeMap::new()];
-        while heard.iter().any(|told| !told.contains_key("end")) {
+        let mut received = [BTreeMap::<String, Vec<String>>::new(), BTreeMap::new()];
+        while received.iter().any(|key_events| !key_events.contains_key("end")) {
             let message = listener.reply().unwrap();
             let [.., channel, event] = message.as_array().unwrap() else { panic!("no message: {message:?}") };
             let channel = text_of(channel);
             let (database, key) = channel.strip_prefix("__keyspace@").unwrap().split_once("__:").unwrap();
-            heard[database.parse::<usize>().unwrap()]
+            received[database.parse::<usize>().unwrap()]
                 .entry(key.to_owned())
                 .or_default()
                 .push(text_of(event).to_owned());
         }
-        assert!(heard[0].values().map(Vec::len).sum::<usize>() > 1000);
-        for (key, told) in &heard[0] {
-            let should_be = &heard[1][key];
-            let differs = told.iter().zip(should_be).position(|(is, should_be)| is != should_be);
+        assert!(received[0].values().map(Vec::len).sum::<usize>() > 1000);
+        for (key, key_events) in &received[0] {
+            let expected = &received[1][key];
+            let differs = key_events.iter().zip(expected).position(|(actual, expected)| actual != expected);
             let from = differs.unwrap_or(0).saturating_sub(5);
             let part = |events: &'_ [String]| events.iter().skip(from).take(12).cloned().collect::<Vec<_>>();
-            assert_eq!(part(told), part(should_be), "{key}, from event {from}: every change is published, in order");
-            assert_eq!(told.len(), should_be.len(), "{key}");
+            assert_eq!(part(key_events), part(expected), "{key}, from event {from}: every change is published, in order");
+            assert_eq!(key_events.len(), expected.len(), "{key}");
         }
     }
 }
 
 #[test]
-fn values_read_behind_writes_are_not_all_held_at_once() {
+fn pipelined_reads_after_a_write_use_bounded_memory() {
     let server = Server::start(&["--shards", "1", "--durability", "none"]);
     let mut client = server.client();
     let value = "v".repeat(1 << 20);
@@ -659,7 +659,7 @@ fn values_read_behind_writes_are_not_all_held_at_once() {
 
 /// An atomic operation on several keys has a lower size limit than a single value has.
 #[test]
-fn long_strings_are_kept_and_changed() {
+fn very_long_strings_can_be_stored_and_modified() {
     let server = Server::start(&["--durability", "none", "--shards", "1"]);
     let mut client = server.client();
     let len = 130 << 20;
@@ -667,7 +667,7 @@ fn long_strings_are_kept_and_changed() {
     assert_eq!(client.integer("APPEND k !"), len + 1);
     assert_eq!(client.text(&format!("GETRANGE k {} -1", len - 4)), "\0end!");
     client.ok("MULTI");
-    client.words("SET other 1");
+    client.cmd("SET other 1");
     client.try_call(&["SET", "k", &"v".repeat(len as usize)]).unwrap();
     let refused = client.text("EXEC");
     assert!(refused.contains("134217728"), "the limit is named: {refused}");

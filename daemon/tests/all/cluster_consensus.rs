@@ -8,7 +8,7 @@ use std::process::Command;
 use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
-use crate::common::{Client, Guarded, Server, corering, until};
+use crate::common::{Client, KillOnDrop, Server, corering, until};
 
 const KEYS: i64 = 20;
 const QUARANTINED: &str = "this node does not vote";
@@ -70,11 +70,11 @@ fn move_by_copying(dir: &Path) {
 
 /// Waits until the node has received a snapshot and rejoined as a voter. Then checks that it counts
 /// towards a quorum.
-fn await_refill(cluster: &mut Cluster, at: usize, joins: usize) {
+fn await_rejoin(cluster: &mut Cluster, at: usize, joins: usize) {
     until("the node gets a snapshot", || log_of(cluster, at).matches("joined the cluster").count() >= joins);
     until("it votes again", || {
-        let does = cluster.does();
-        does.len() == NODES && does.iter().all(|does| does != "follows") && cluster.behind(at) == Some(0)
+        let roles = cluster.roles();
+        roles.len() == NODES && roles.iter().all(|role| role != "follows") && cluster.lag(at) == Some(0)
     });
     kill(cluster, (at + 1) % NODES);
     assert_eq!(count_keys(cluster, at), KEYS);
@@ -82,7 +82,7 @@ fn await_refill(cluster: &mut Cluster, at: usize, joins: usize) {
 }
 
 #[test]
-fn a_node_with_a_damaged_log_loses_no_acknowledged_write_and_is_refilled() {
+fn a_node_with_a_damaged_log_loses_no_acknowledged_write_and_gets_a_snapshot() {
     let mut cluster = Cluster::new(&[]);
     kill(&mut cluster, 2);
     write_keys(&cluster, 0);
@@ -100,7 +100,7 @@ fn a_node_with_a_damaged_log_loses_no_acknowledged_write_and_is_refilled() {
 
     cluster.start(0, &[]);
     assert_eq!(count_keys(&cluster, 0), KEYS);
-    await_refill(&mut cluster, 1, 2);
+    await_rejoin(&mut cluster, 1, 2);
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn the_only_voter_refuses_a_log_whose_last_write_is_damaged() {
 }
 
 #[test]
-fn a_moved_node_is_refilled_and_a_moved_copy_can_stand_alone() {
+fn a_moved_replica_gets_a_snapshot_and_can_be_made_standalone() {
     let mut cluster = Cluster::new(&[]);
     write_keys(&cluster, 0);
     // A killed leader leaves its database marked as open.
@@ -135,7 +135,7 @@ fn a_moved_node_is_refilled_and_a_moved_copy_can_stand_alone() {
     move_by_copying(&cluster.dir(leader));
     cluster.start(leader, &[]);
     assert!(log_of(&cluster, leader).contains(QUARANTINED), "{}", cluster.logs());
-    await_refill(&mut cluster, leader, 1 + usize::from(leader > 0));
+    await_rejoin(&mut cluster, leader, 1 + usize::from(leader > 0));
 
     kill(&mut cluster, leader);
     let dir = cluster.dir(leader);
@@ -148,26 +148,26 @@ fn a_moved_node_is_refilled_and_a_moved_copy_can_stand_alone() {
 #[test]
 fn a_copied_node_without_a_leader_shows_that_it_does_not_vote() {
     let mut cluster = Cluster::new(&[]);
-    until("all nodes have the member list", || (0..NODES).all(|at| cluster.behind(at) == Some(0)));
+    until("all nodes have the member list", || (0..NODES).all(|at| cluster.lag(at) == Some(0)));
     (0..NODES).for_each(|at| kill(&mut cluster, at));
     move_by_copying(&cluster.dir(0));
     // An existing member ignores `join`, whatever its value.
     cluster.start(0, &["--join", "stale"]);
     let table = corering(&["cluster", "--port", &cluster.port(0).to_string()]).stdout;
     let table = String::from_utf8_lossy(&table);
-    let does: Vec<&str> = table.lines().skip(1).take(NODES).filter_map(|row| row.split_whitespace().nth(3)).collect();
-    assert_eq!(does, ["follows", "votes", "votes"], "{table}");
+    let roles: Vec<&str> = table.lines().skip(1).take(NODES).filter_map(|row| row.split_whitespace().nth(3)).collect();
+    assert_eq!(roles, ["follows", "votes", "votes"], "{table}");
     assert!(table.contains(QUARANTINED) && table.contains("was copied"), "{table}");
 }
 
 #[test]
-fn systemd_hears_a_follower_while_it_joins_follows_and_is_refilled() {
+fn a_learner_notifies_systemd_while_it_joins_follows_and_gets_a_snapshot() {
     let cluster = Cluster::new(&[]);
     let (dir, (port, cluster_port)) = (cluster.dir(NODES), cluster.ports[NODES]);
     let path = dir.with_extension("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_nonblocking(true).unwrap();
-    let hear = |start: &str| {
+    let await_notification = |start: &str| {
         let mut buffer = [0; 4096];
         until(start, || socket.recv(&mut buffer).is_ok_and(|len| buffer[..len].starts_with(start.as_bytes())));
     };
@@ -178,21 +178,21 @@ fn systemd_hears_a_follower_while_it_joins_follows_and_is_refilled() {
     serve.stderr(std::fs::File::create(dir.with_extension("log")).unwrap());
     // The second start is of a copied directory, for which the node restarts itself to get a snapshot.
     for _ in 0..2 {
-        let mut node = Guarded(serve.spawn().unwrap());
+        let mut node = KillOnDrop(serve.spawn().unwrap());
         for message in ["EXTEND_TIMEOUT_USEC=900000000\nWATCHDOG=1\n", "READY=1\n", "WATCHDOG=1\n", "WATCHDOG=1\n"] {
-            hear(message);
+            await_notification(message);
         }
         let pid = node.0.id().to_string();
         assert_eq!(std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap(), "corering\n");
         assert!(Command::new("kill").arg(&pid).status().unwrap().success());
-        hear("STOPPING=1\n");
+        await_notification("STOPPING=1\n");
         assert!(node.0.wait().unwrap().success());
         move_by_copying(&dir);
     }
 }
 
 #[test]
-fn a_leader_with_a_longer_failover_serves_no_stale_read_when_it_is_cut_off() {
+fn an_isolated_leader_with_a_longer_failover_timeout_serves_no_stale_read() {
     let mut cluster = Cluster::new(&[]);
     cluster.stop(0);
     // Its lease would last 21 s.

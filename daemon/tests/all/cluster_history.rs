@@ -9,14 +9,14 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use corering_proof::txn::load::{Course, Judged, judge};
-use corering_proof::{Monotonic, linear};
+use corering_proof::txn::workload::{WorkloadInstance, CheckSummary, check_history};
+use corering_proof::{Monotonic, linearizability};
 
-use crate::common::SetAtEnd;
+use crate::common::SetOnDrop;
 use crate::common::cluster::{Cluster, NODES};
-use crate::common::door::Door;
+use crate::common::endpoint::Endpoint;
 use crate::history::{CLIENTS, run_client};
-use crate::txn_history::played;
+use crate::txn_history::record_history;
 
 /// Length of one round of register operations. Each round uses new keys, so that operations with an
 /// unknown outcome do not accumulate.
@@ -24,16 +24,16 @@ const ROUND: Duration = Duration::from_secs(3);
 
 /// Checks register histories until `stop` is set. Returns the number of operations that got a
 /// reply.
-fn judge_registers(door: Door<'_>, over: &AtomicBool) -> u32 {
-    let answered = AtomicU32::new(0);
-    for round in (0..).take_while(|_| !over.load(Ordering::SeqCst)) {
+fn check_registers(endpoint: Endpoint<'_>, stop: &AtomicBool) -> u32 {
+    let completed = AtomicU32::new(0);
+    for round in (0..).take_while(|_| !stop.load(Ordering::SeqCst)) {
         let (prefix, clock) = (format!("register:{round}"), Monotonic::start());
-        let (numbers, is_round_over) = (AtomicU32::new(0), AtomicBool::new(false));
+        let (numbers, stop_round) = (AtomicU32::new(0), AtomicBool::new(false));
         let call = || {
             let mut history = Vec::new();
-            while !is_round_over.load(Ordering::Relaxed) {
+            while !stop_round.load(Ordering::Relaxed) {
                 let number = numbers.fetch_add(1, Ordering::Relaxed);
-                history.extend(run_client(door, &prefix, clock, number, &answered, &is_round_over));
+                history.extend(run_client(endpoint, &prefix, clock, number, &completed, &stop_round));
                 std::thread::sleep(Duration::from_millis(10));
             }
             history
@@ -41,48 +41,48 @@ fn judge_registers(door: Door<'_>, over: &AtomicBool) -> u32 {
         let history = std::thread::scope(|scope| {
             let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(call)).collect();
             std::thread::sleep(ROUND);
-            is_round_over.store(true, Ordering::Relaxed);
+            stop_round.store(true, Ordering::Relaxed);
             clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
         });
-        linear::check(history).unwrap_or_else(|refusal| panic!("round {round}: {refusal}"));
+        linearizability::check(history).unwrap_or_else(|violation| panic!("round {round}: {violation}"));
     }
-    answered.into_inner()
+    completed.into_inner()
 }
 
-fn judge_transactions(door: Door<'_>, over: &AtomicBool) -> Judged {
-    let mut total = Judged::default();
-    while !over.load(Ordering::SeqCst) {
-        let course = Course::of(total.courses);
-        total.add(&judge(&played(door, course)).unwrap_or_else(|why| panic!("{course:?}: {why}")));
+fn check_transactions(endpoint: Endpoint<'_>, stop: &AtomicBool) -> CheckSummary {
+    let mut total = CheckSummary::default();
+    while !stop.load(Ordering::SeqCst) {
+        let workload = WorkloadInstance::new(total.histories);
+        total.add(&check_history(&record_history(endpoint, workload)).unwrap_or_else(|why| panic!("{workload:?}: {why}")));
     }
     total
 }
 
 /// Records and checks histories while `inject_faults` runs.
-fn judge_during(door: Door<'_>, disturb: impl FnOnce()) {
-    let over = AtomicBool::new(false);
+fn check_during(endpoint: Endpoint<'_>, inject_faults: impl FnOnce()) {
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let registers = scope.spawn(|| judge_registers(door, &over));
-        let transactions = scope.spawn(|| judge_transactions(door, &over));
-        let ends = SetAtEnd(&over);
-        disturb();
-        drop(ends);
-        let (calls, judged) = (registers.join().unwrap(), transactions.join().unwrap());
-        println!("judged: {calls} calls on registers; {judged}");
-        assert!(calls > 0 && judged.committed * 2 > judged.transactions, "{calls} calls; {judged}");
+        let registers = scope.spawn(|| check_registers(endpoint, &stop));
+        let transactions = scope.spawn(|| check_transactions(endpoint, &stop));
+        let stop_guard = SetOnDrop(&stop);
+        inject_faults();
+        drop(stop_guard);
+        let (calls, totals) = (registers.join().unwrap(), transactions.join().unwrap());
+        println!("judged: {calls} calls on registers; {totals}");
+        assert!(calls > 0 && totals.committed * 2 > totals.transactions, "{calls} calls; {totals}");
     });
 }
 
 #[test]
-fn what_clients_see_over_take_overs_is_linearizable_and_strictly_serializable() {
+fn histories_across_failovers_are_linearizable_and_strictly_serializable() {
     if let Ok(nodes) = std::env::var("CORERING_TEST_NODES") {
         let nodes: Vec<SocketAddr> = nodes.split(',').map(|node| node.parse().unwrap()).collect();
         let wait = || drop(std::io::read_to_string(std::io::stdin()));
-        return judge_during(Door::Nodes(&nodes, Duration::from_millis(30)), wait);
+        return check_during(Endpoint::Cluster(&nodes, Duration::from_millis(30)), wait);
     }
     let mut cluster = Cluster::new(&["--chaos", "yes"]);
     let nodes: Vec<SocketAddr> = (0..NODES).map(|at| ([127, 0, 0, 1], cluster.port(at)).into()).collect();
-    judge_during(Door::Nodes(&nodes, Duration::from_millis(3)), || {
+    check_during(Endpoint::Cluster(&nodes, Duration::from_millis(3)), || {
         for fault in ["cut", "stop", "lead", "kill"] {
             std::thread::sleep(Duration::from_millis(300));
             let leader = cluster.leader();

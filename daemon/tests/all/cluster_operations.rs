@@ -9,19 +9,19 @@ use crate::common::cluster::{Cluster, NODES};
 use crate::common::{Client, Server, corering, until};
 
 /// Sends one request on a new connection. Returns `None` if the connection fails.
-fn ask(cluster: &Cluster, at: usize, request: &[&str]) -> Option<Value> {
+fn try_call(cluster: &Cluster, at: usize, request: &[&str]) -> Option<Value> {
     Client::try_connect(cluster.port(at)).ok()?.try_call(request).ok()
 }
 
 fn await_write(cluster: &Cluster, at: usize) {
-    until("a write is acknowledged", || ask(cluster, at, &["SET", "k", "v"]) == Some(Value::Simple(b"OK".to_vec())));
+    until("a write is acknowledged", || try_call(cluster, at, &["SET", "k", "v"]) == Some(Value::Simple(b"OK".to_vec())));
 }
 
 fn await_log(cluster: &Cluster, at: usize, text: &str) {
     until(text, || std::fs::read_to_string(cluster.dir(at).with_extension("log")).unwrap().contains(text));
 }
 
-fn followers(cluster: &Cluster) -> (usize, usize, usize) {
+fn leader_and_followers(cluster: &Cluster) -> (usize, usize, usize) {
     let leader = cluster.leader();
     (leader, (leader + 1) % NODES, (leader + 2) % NODES)
 }
@@ -34,7 +34,7 @@ fn a_node_that_joins_after_a_leadership_transfer_follows() {
     await_write(&cluster, 0);
     cluster.add_spare();
     await_write(&cluster, NODES);
-    until("the new node has caught up", || cluster.behind(NODES) == Some(0));
+    until("the new node has caught up", || cluster.lag(NODES) == Some(0));
 }
 
 #[test]
@@ -43,30 +43,30 @@ fn a_node_that_missed_a_join_follows_the_new_node() {
     cluster.stop(2);
     await_write(&cluster, 0);
     cluster.add_spare();
-    until("the new node has caught up", || cluster.behind(NODES) == Some(0));
-    cluster.order("drain", 1);
+    until("the new node has caught up", || cluster.lag(NODES) == Some(0));
+    cluster.admin("drain", 1);
     until("the new node leads", || cluster.run(&["cluster", "lead", "3"]).is_ok());
     cluster.start(2, &[]);
-    until("the old node has caught up", || cluster.behind(2) == Some(0));
+    until("the old node has caught up", || cluster.lag(2) == Some(0));
 }
 
 #[test]
-fn a_removal_that_would_stop_writes_is_refused() {
+fn a_removal_that_would_lose_the_quorum_is_refused() {
     let mut cluster = Cluster::new(&[]);
-    let (leader, sound, dead) = followers(&cluster);
+    let (leader, healthy, dead) = leader_and_followers(&cluster);
     cluster.nodes[dead] = None;
-    until("the leader notices the dead node", || cluster.status().is_some() && cluster.behind(dead).is_none());
-    let refusal = cluster.run(&["cluster", "remove", &sound.to_string()]).unwrap_err();
-    assert!(refusal.contains(&format!("without node {sound}: node {dead} is unresponsive")), "{refusal}");
+    until("the leader notices the dead node", || cluster.status().is_some() && cluster.lag(dead).is_none());
+    let refusal = cluster.run(&["cluster", "remove", &healthy.to_string()]).unwrap_err();
+    assert!(refusal.contains(&format!("without node {healthy}: node {dead} is unresponsive")), "{refusal}");
     await_write(&cluster, leader);
 }
 
 #[test]
-fn a_removed_node_says_so_and_exits() {
+fn a_removed_node_logs_its_removal_and_exits() {
     let mut cluster = Cluster::new(&[]);
     let removed = 1 + cluster.leader() % 2;
-    let said = cluster.run(&["cluster", "remove", &removed.to_string()]).unwrap();
-    assert_eq!(said, format!("node {removed} was removed from the cluster\n"));
+    let output = cluster.run(&["cluster", "remove", &removed.to_string()]).unwrap();
+    assert_eq!(output, format!("node {removed} was removed from the cluster\n"));
     let mut node = cluster.nodes[removed].take().unwrap();
     assert_eq!(node.wait().code(), Some(1));
     assert!(node.log_text().contains("this node was removed from its cluster"), "{}", node.log_text());
@@ -114,7 +114,7 @@ fn a_standalone_server_points_to_cluster_start() {
 }
 
 #[test]
-fn two_nodes_that_move_at_once_find_the_third() {
+fn two_nodes_that_change_address_at_once_find_the_third() {
     let mut cluster = Cluster::new(&[]);
     cluster.stop(1);
     cluster.stop(2);
@@ -126,7 +126,7 @@ fn two_nodes_that_move_at_once_find_the_third() {
 }
 
 #[test]
-fn a_node_without_a_leader_reports_who_is_missing() {
+fn a_node_without_a_leader_reports_the_missing_nodes() {
     let mut cluster = Cluster::new(&[]);
     cluster.nodes[1] = None;
     cluster.nodes[2] = None;
@@ -142,13 +142,13 @@ fn a_node_without_a_leader_reports_who_is_missing() {
 #[test]
 fn shutdown_stops_the_node_that_was_called() {
     let mut cluster = Cluster::new(&[]);
-    let (leader, called, other) = followers(&cluster);
+    let (leader, called, other) = leader_and_followers(&cluster);
     await_write(&cluster, called);
     // The connection of `corering cluster` is not relayed, so it would bypass the leader's ACL.
     let mut direct = Client::connect(cluster.port(called));
-    direct.words("HELLO 3 SETNAME corering-cluster");
-    assert!(direct.words("SHUTDOWN").is_error());
-    ask(&cluster, called, &["SHUTDOWN"]);
+    direct.cmd("HELLO 3 SETNAME corering-cluster");
+    assert!(direct.cmd("SHUTDOWN").is_error());
+    try_call(&cluster, called, &["SHUTDOWN"]);
     assert!(cluster.nodes[called].take().unwrap().wait().success());
     await_write(&cluster, other);
     assert!(cluster.nodes[leader].as_mut().unwrap().is_running());
@@ -173,7 +173,7 @@ fn a_server_with_the_shared_secret_and_no_data_waits_for_a_cluster() {
     std::fs::write(&secret, "s".repeat(40)).unwrap();
     let mut cluster = Cluster::unstarted(&[]);
     cluster.start(0, &["--cluster-secret-file", secret.to_str().unwrap()]);
-    let refusal = ask(&cluster, 0, &["SET", "k", "v"]).unwrap();
+    let refusal = try_call(&cluster, 0, &["SET", "k", "v"]).unwrap();
     assert!(refusal.is_error() && refusal.as_bytes().unwrap().starts_with(b"CLUSTERDOWN"), "{refusal:?}");
     cluster.run(&["cluster", "start"]).unwrap();
     await_write(&cluster, 0);
@@ -184,7 +184,7 @@ fn a_follower_answers_on_its_unix_socket_and_names_the_leader_for_a_backup() {
     let home = tempfile::tempdir().unwrap();
     let socket = home.path().join("socket");
     let mut cluster = Cluster::new(&[]);
-    let (_, follower, _) = followers(&cluster);
+    let (_, follower, _) = leader_and_followers(&cluster);
     cluster.stop(follower);
     cluster.start(follower, &["--unixsocket", socket.to_str().unwrap()]);
     until("the socket answers", || corering(&["cluster", "--socket", socket.to_str().unwrap()]).status.success());
@@ -197,38 +197,38 @@ fn a_follower_answers_on_its_unix_socket_and_names_the_leader_for_a_backup() {
 }
 
 #[test]
-fn a_broken_file_of_users_does_not_stop_a_new_leader() {
+fn an_invalid_acl_file_does_not_stop_a_new_leader() {
     let home = tempfile::tempdir().unwrap();
     let users = home.path().join("users.acl");
     std::fs::write(&users, "user default on nopass ~* &* +@all\n").unwrap();
     let mut cluster = Cluster::new(&[]);
-    let (_, heir, _) = followers(&cluster);
-    cluster.stop(heir);
-    cluster.start(heir, &["--aclfile", users.to_str().unwrap()]);
+    let (_, successor, _) = leader_and_followers(&cluster);
+    cluster.stop(successor);
+    cluster.start(successor, &["--aclfile", users.to_str().unwrap()]);
     std::fs::write(&users, "user app on +pingg\n").unwrap();
-    until("it leads", || cluster.run(&["cluster", "lead", &heir.to_string()]).is_ok());
-    await_write(&cluster, heir);
-    assert!(cluster.nodes[heir].as_mut().unwrap().is_running());
+    until("it leads", || cluster.run(&["cluster", "lead", &successor.to_string()]).is_ok());
+    await_write(&cluster, successor);
+    assert!(cluster.nodes[successor].as_mut().unwrap().is_running());
 }
 
 #[test]
-fn slow_strangers_do_not_keep_a_member_from_the_cluster_port() {
+fn slow_unauthenticated_peers_do_not_block_the_cluster_port() {
     let mut cluster = Cluster::new(&[]);
-    let (leader, restarted, other) = followers(&cluster);
+    let (leader, restarted, other) = leader_and_followers(&cluster);
     cluster.stop(restarted);
     let connect = |at: usize| TcpStream::connect(("127.0.0.1", cluster.ports[at].1)).unwrap();
-    let mut strangers: Vec<TcpStream> = [leader, other].repeat(80).into_iter().map(connect).collect();
+    let mut slow_peers: Vec<TcpStream> = [leader, other].repeat(80).into_iter().map(connect).collect();
     // Send the header of a long TLS record. Its bytes then arrive one at a time.
-    strangers.iter_mut().for_each(|stranger| _ = stranger.write(&[22, 3, 1, 60, 0]));
+    slow_peers.iter_mut().for_each(|peer| _ = peer.write(&[22, 3, 1, 60, 0]));
     cluster.start(restarted, &[]);
     until("the member reconnects", || {
-        strangers.iter_mut().for_each(|stranger| _ = stranger.write(&[0]));
-        ask(&cluster, restarted, &["PING"]).is_some_and(|reply| !reply.is_error())
+        slow_peers.iter_mut().for_each(|peer| _ = peer.write(&[0]));
+        try_call(&cluster, restarted, &["PING"]).is_some_and(|reply| !reply.is_error())
     });
 }
 
 #[test]
-fn connections_that_are_reset_before_accept_are_no_errors() {
+fn a_connection_reset_before_accept_logs_no_error() {
     let server = Server::start(&["--shards", "1"]);
     server.signal("STOP");
     for _ in 0..30 {

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use corering_proof::disk::{Shape, SmallDisk};
+use corering_proof::disk::{DiskSpec, SmallDisk};
 use corering_resp::Value;
 
 use crate::common::cluster::{Cluster, NODES};
-use crate::common::{Client, Server, SetAtEnd, corering, until};
+use crate::common::{Client, Server, SetOnDrop, corering, until};
 
 /// Returns `len` incompressible bytes.
 fn value(n: usize, len: usize) -> Vec<u8> {
@@ -30,12 +30,12 @@ fn value(n: usize, len: usize) -> Vec<u8> {
 fn call<A: AsRef<[u8]>>(cluster: &Cluster, args: &[A]) -> Value {
     let mut reply = None;
     until("a leader answers", || {
-        let answer = Client::try_connect(cluster.port(cluster.leader())).and_then(|mut client| client.try_call(args));
-        let is_final = |answer: &Value| match answer {
+        let response = Client::try_connect(cluster.port(cluster.leader())).and_then(|mut client| client.try_call(args));
+        let is_final = |response: &Value| match response {
             Value::Error(text) => text.starts_with(b"MISCONF") || String::from_utf8_lossy(text).contains("damaged"),
             _ => true,
         };
-        reply = answer.ok().filter(is_final);
+        reply = response.ok().filter(is_final);
         reply.is_some()
     });
     reply.unwrap()
@@ -45,7 +45,7 @@ fn set(cluster: &Cluster, n: usize, len: usize) -> Value {
     call(cluster, &[b"SET".to_vec(), format!("key:{n}").into_bytes(), value(n, len)])
 }
 
-fn has(cluster: &Cluster, n: usize, len: usize) -> bool {
+fn has_value(cluster: &Cluster, n: usize, len: usize) -> bool {
     call(cluster, &["GET", &format!("key:{n}")]) == Value::Bulk(value(n, len))
 }
 
@@ -54,35 +54,35 @@ fn term(cluster: &Cluster) -> String {
     info.lines().find(|line| line.starts_with("cluster_current_epoch")).unwrap().to_owned()
 }
 
-fn lead(cluster: &Cluster, at: usize) {
+fn transfer_leadership(cluster: &Cluster, node: usize) {
     until("the node leads", || {
-        let _ = cluster.run(&["cluster", "lead", &at.to_string()]);
-        cluster.leader() == at
+        let _ = cluster.run(&["cluster", "lead", &node.to_string()]);
+        cluster.leader() == node
     });
 }
 
-fn log(cluster: &Cluster, at: usize) -> String {
-    cluster.nodes[at].as_ref().unwrap().log_text()
+fn log(cluster: &Cluster, node: usize) -> String {
+    cluster.nodes[node].as_ref().unwrap().log_text()
 }
 
 fn run_on(words: &[&str], dir: &Path) -> String {
-    let ran = corering(&[words, &[dir.to_str().unwrap()]].concat());
-    assert!(ran.status.success(), "{ran:?}");
-    String::from_utf8(ran.stdout).unwrap()
+    let output = corering(&[words, &[dir.to_str().unwrap()]].concat());
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
 fn full_disks_refuse_writes_and_nodes_restart_on_them() {
     const LEN: usize = 200_000;
-    let shape = Shape { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
-    let disks = (0..NODES).map(|_| SmallDisk::make("full_disks_refuse_writes_and_nodes_restart_on_them", &shape));
+    let shape = DiskSpec { tmpfs_mib: 80, ext4_mib: 64, mkfs: &[] };
+    let disks = (0..NODES).map(|_| SmallDisk::create("full_disks_refuse_writes_and_nodes_restart_on_them", &shape));
     let Some(disks) = disks.collect::<Option<Vec<_>>>() else { return };
-    let mut cluster = Cluster::founded_after(&[], |cluster| {
+    let mut cluster = Cluster::bootstrap_after(&[], |cluster| {
         cluster.stop(0);
         std::fs::remove_dir_all(cluster.dir(0)).unwrap();
-        for (at, disk) in disks.iter().enumerate() {
+        for (node, disk) in disks.iter().enumerate() {
             std::fs::create_dir(disk.path().join("data")).unwrap();
-            std::os::unix::fs::symlink(disk.path().join("data"), cluster.dir(at)).unwrap();
+            std::os::unix::fs::symlink(disk.path().join("data"), cluster.dir(node)).unwrap();
         }
         cluster.start(0, &[]);
     });
@@ -102,12 +102,12 @@ fn full_disks_refuse_writes_and_nodes_restart_on_them() {
     assert!(cluster.nodes.iter_mut().flatten().all(Server::is_running), "{}", cluster.logs());
 
     cluster.nodes.iter_mut().filter_map(Option::take).for_each(|mut node| node.kill());
-    (0..NODES).for_each(|at| cluster.start(at, &[]));
-    assert!((0..stored).step_by(7).all(|n| has(&cluster, n, LEN)));
-    until("node 2 has everything", || cluster.behind(2) == Some(0));
+    (0..NODES).for_each(|node| cluster.start(node, &[]));
+    assert!((0..stored).step_by(7).all(|n| has_value(&cluster, n, LEN)));
+    until("node 2 has everything", || cluster.lag(2) == Some(0));
     cluster.stop(2);
     run_on(&["cluster", "alone"], &cluster.dir(2));
-    let alone = Server::start_logging(&cluster.dir(2), disks[2].beside(), &[]).unwrap();
+    let alone = Server::start_logging(&cluster.dir(2), disks[2].healthy_dir(), &[]).unwrap();
     assert_eq!(alone.client().integer("DBSIZE"), stored as i64);
 
     assert!(!call(&cluster, &["DEL", "key:0"]).is_error());
@@ -124,29 +124,29 @@ fn files_in(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_node_with_a_damaged_table_is_refilled_from_a_sound_one() {
+fn a_replica_with_a_corrupt_table_is_rebuilt_from_a_healthy_one() {
     const KEYS: usize = 20;
     const LEN: usize = 100_000;
     // The other nodes get these keys as tables.
-    let mut cluster = Cluster::founded_after(&[], |cluster| {
+    let mut cluster = Cluster::bootstrap_after(&[], |cluster| {
         let mut client = Client::connect(cluster.port(0));
         (0..KEYS).for_each(|n| drop(client.call(&[b"SET".to_vec(), format!("key:{n}").into_bytes(), value(n, LEN)])));
     });
     cluster.stop(1);
     let table = files_in(&cluster.dir(1)).into_iter().find(|path| path.extension().is_some_and(|end| end == "table"));
-    let (table, at) = (table.unwrap(), LEN / 2);
+    let (table, offset) = (table.unwrap(), LEN / 2);
     let mut bytes = std::fs::read(&table).unwrap();
-    bytes[at] ^= 4;
+    bytes[offset] ^= 4;
     std::fs::write(&table, bytes).unwrap();
     cluster.start(1, &[]);
     until("node 1 reads the damage", || {
-        lead(&cluster, 1);
-        !(0..KEYS).all(|n| has(&cluster, n, LEN))
+        transfer_leadership(&cluster, 1);
+        !(0..KEYS).all(|n| has_value(&cluster, n, LEN))
     });
     until("node 1 gets a snapshot", || log(&cluster, 1).matches("joined the cluster").count() == 2);
-    cluster.await_votes(NODES);
-    lead(&cluster, 1);
-    assert!((0..KEYS).all(|n| has(&cluster, n, LEN)), "{}", cluster.logs());
+    cluster.await_voters(NODES);
+    transfer_leadership(&cluster, 1);
+    assert!((0..KEYS).all(|n| has_value(&cluster, n, LEN)), "{}", cluster.logs());
 }
 
 /// Whether `work` finishes in the term in which it started, in one of three attempts. A busy
@@ -165,7 +165,7 @@ fn a_large_value_is_replicated_without_an_election() {
     let write =
         |mut client: Client| client.try_call(&[b"SET", b"large".as_slice(), &large]).is_ok_and(|ok| !ok.is_error());
     assert!(keeps_the_leadership(&cluster, write), "{}", cluster.logs());
-    lead(&cluster, (cluster.leader() + 1) % NODES);
+    transfer_leadership(&cluster, (cluster.leader() + 1) % NODES);
     assert!(call(&cluster, &["GET", "large"]) == Value::Bulk(large));
 }
 
@@ -175,13 +175,13 @@ fn a_long_transaction_beside_other_writers_causes_no_election() {
     set(&cluster, 0, 4 << 20);
     let mut commands = 16;
     let long_exec = |mut client: Client| {
-        let (is_over, port) = (AtomicBool::new(false), cluster.port(cluster.leader()));
+        let (stop, port) = (AtomicBool::new(false), cluster.port(cluster.leader()));
         std::thread::scope(|scope| {
-            let _end = SetAtEnd(&is_over);
+            let _end = SetOnDrop(&stop);
             for n in 0..8 {
-                let (mut writer, key, is_over) = (Client::connect(port), format!("other:{n}"), &is_over);
+                let (mut writer, key, stop) = (Client::connect(port), format!("other:{n}"), &stop);
                 scope.spawn(
-                    move || while !is_over.load(Ordering::Relaxed) && writer.try_call(&["INCR", &key]).is_ok() {},
+                    move || while !stop.load(Ordering::Relaxed) && writer.try_call(&["INCR", &key]).is_ok() {},
                 );
             }
             // Double the transaction until it holds its shard for three times the `failover`
@@ -190,11 +190,11 @@ fn a_long_transaction_beside_other_writers_causes_no_election() {
                 let mut queue =
                     [&["MULTI"][..]].into_iter().chain(std::iter::repeat_n(&["BITCOUNT", "key:0"][..], commands));
                 let is_queued = queue.all(|command| client.try_call(command).is_ok());
-                let began = Instant::now();
+                let started = Instant::now();
                 if !is_queued || !client.try_call(&["EXEC"]).is_ok_and(|reply| !reply.is_error()) {
                     return false;
                 }
-                if began.elapsed() > Duration::from_millis(2100) {
+                if started.elapsed() > Duration::from_millis(2100) {
                     return true;
                 }
                 commands *= 2;
@@ -204,27 +204,27 @@ fn a_long_transaction_beside_other_writers_causes_no_election() {
     assert!(keeps_the_leadership(&cluster, long_exec), "{}", cluster.logs());
 }
 
-fn token(mut client: Client) -> Option<i64> {
+fn acquire_token(mut client: Client) -> Option<i64> {
     client.try_call(&["SESSION.OPEN"]).ok()?;
     client.try_call(&["LOCK.ACQUIRE", "door"]).ok()?.as_array()?[0].as_integer()
 }
 
 #[test]
-fn a_stale_node_made_alone_shows_its_last_entry_and_repeats_no_token() {
+fn a_stale_replica_made_standalone_shows_its_last_entry_and_reuses_no_token() {
     let now_ms = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
     let mut cluster = Cluster::new(&[]);
     cluster.stop(2);
     let stopped_ms = now_ms();
-    [1, 0, 1].into_iter().for_each(|at| lead(&cluster, at));
+    [1, 0, 1].into_iter().for_each(|node| transfer_leadership(&cluster, node));
     let mut before = None;
     until("the lock is granted", || {
-        before = token(Client::connect(cluster.port(cluster.leader())));
+        before = acquire_token(Client::connect(cluster.port(cluster.leader())));
         before.is_some()
     });
     cluster.nodes.iter_mut().filter_map(Option::take).for_each(|mut node| node.kill());
 
-    let [latest, stale] = [1, 2].map(|at| {
-        let stat: serde_json::Value = serde_json::from_str(&run_on(&["stat", "--json"], &cluster.dir(at))).unwrap();
+    let [latest, stale] = [1, 2].map(|node| {
+        let stat: serde_json::Value = serde_json::from_str(&run_on(&["stat", "--json"], &cluster.dir(node))).unwrap();
         ["term", "index", "unix_ms"].map(|name| stat["last_entry"][name].as_u64().unwrap())
     });
     assert!(stale[0] < latest[0] && stale[1] < latest[1], "{stale:?}, {latest:?}");
@@ -234,30 +234,30 @@ fn a_stale_node_made_alone_shows_its_last_entry_and_repeats_no_token() {
     assert!(run_on(&["cluster", "alone"], &cluster.dir(2)).contains(&line));
 
     let alone = Server::start_in(&cluster.dir(2), &[]);
-    let after = token(alone.client()).unwrap();
+    let after = acquire_token(alone.client()).unwrap();
     // The clock alone would put the new token above the old one. The margin covers a cluster whose
     // tokens ran ahead of its clock.
     assert!(after > before.unwrap() + (1 << 39), "{after} after {before:?}");
 }
 
 #[test]
-fn a_lost_leadership_under_writes_logs_no_error() {
+fn losing_leadership_under_write_load_logs_no_error() {
     let cluster = Cluster::new(&[]);
-    let is_over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _end = SetAtEnd(&is_over);
+        let _end = SetOnDrop(&stop);
         for _ in 0..4 {
             scope.spawn(|| {
-                while !is_over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     let Ok(mut client) = Client::try_connect(cluster.port(0)) else { continue };
                     let keys = ["MSET", "a", "1", "b", "1", "c", "1", "d", "1", "e", "1", "f", "1"];
-                    while client.try_call(&keys).is_ok_and(|ok| !ok.is_error()) && !is_over.load(Ordering::Relaxed) {
+                    while client.try_call(&keys).is_ok_and(|ok| !ok.is_error()) && !stop.load(Ordering::Relaxed) {
                         std::thread::yield_now();
                     }
                 }
             });
         }
-        lead(&cluster, 0);
+        transfer_leadership(&cluster, 0);
         call(&cluster, &["DEL", "a"]);
         until("clients write", || call(&cluster, &["EXISTS", "a"]) == Value::Integer(1));
         let followers = |signal| cluster.nodes[1..].iter().flatten().for_each(|node| node.signal(signal));

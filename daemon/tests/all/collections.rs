@@ -5,7 +5,7 @@ use corering_resp::Value;
 
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
-use crate::compat::{Compare, Findings, Pair, Random, compare_all};
+use crate::compat::{Compare, Mismatches, ClientPair, Random, compare_all};
 
 /// A command template, and how its replies are compared. The placeholders are key (`K`), member
 /// (`M`), value (`V`), index (`I`), number (`N`), score (`S`), bit offset (`P`), bit (`B`) and
@@ -150,7 +150,7 @@ const BITS: &[Template] = &[
     ("BITFIELD_RO K GET W P GET W P", Compare::Bytes),
 ];
 
-const SKETCHES: &[Template] = &[
+const HYPERLOGLOGS: &[Template] = &[
     ("PFADD K M M M M M M", Compare::Bytes),
     ("PFADD K M", Compare::Bytes),
     ("PFADD K V", Compare::Bytes),
@@ -171,7 +171,7 @@ const KEYS: &[Template] = &[
 /// Value lengths. Short ones are common, and every length occurs.
 const LENGTHS: [usize; 16] = [0, 1, 1, 3, 3, 3, 20, 20, 20, 20, 60, 60, 60, 70, 300, 1500];
 
-fn fill(template: &str, members: u64, random: &mut Random, clock: &mut u64) -> Vec<Vec<u8>> {
+fn instantiate(template: &str, members: u64, random: &mut Random, clock: &mut u64) -> Vec<Vec<u8>> {
     let word = |word: &str| match word {
         "K" => format!("key:{}", random.below(3)),
         "M" => format!("m{}", random.below(members)),
@@ -203,15 +203,15 @@ fn fill(template: &str, members: u64, random: &mut Random, clock: &mut u64) -> V
 fn compare(name: &str, templates: &[Template]) {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--durability", "none", "--memtable-bytes", "1mb"]);
-    let mut findings = Findings::default();
+    let mut findings = Mismatches::default();
     for (protocol, members, count) in [(2, 8, 4_000), (3, 60, 4_000), (2, 2_000, 10_000)] {
-        let mut pair = Pair::new(&redis, &server, protocol);
+        let mut pair = ClientPair::new(&redis, &server, protocol);
         pair.flush();
         let (mut random, mut clock) = (Random(members), 0);
         let commands = (0..count).map(|n| {
             // Generic key commands are rare enough to let collections grow.
-            let of_keys = random.below(members) == 0 && n % 2 == 0;
-            let (template, compare) = if of_keys {
+            let is_generic = random.below(members) == 0 && n % 2 == 0;
+            let (template, compare) = if is_generic {
                 &KEYS[random.below(KEYS.len() as u64) as usize]
             } else {
                 let mut one = || &templates[random.below(templates.len() as u64) as usize];
@@ -219,11 +219,11 @@ fn compare(name: &str, templates: &[Template]) {
                 let first = one();
                 if members > 100 && first.1 == Compare::Sorted && n % 16 != 0 { one() } else { first }
             };
-            (fill(template, members, &mut random, &mut clock), compare.clone())
+            (instantiate(template, members, &mut random, &mut clock), compare.clone())
         });
         compare_all(&mut findings, name, &mut pair, commands.collect());
     }
-    findings.done(name);
+    findings.assert_none(name);
 }
 
 /// Applications rely on this: the first call of a scan returns all of a collection that Redis
@@ -244,9 +244,9 @@ fn a_compact_collection_is_scanned_in_one_call() {
             for n in 1..=most + 1 {
                 client.integer(&add.replace("NAME", &format!("{n:x>64}")).replace('N', &n.to_string()));
                 if n >= most {
-                    let reply = client.words(&format!("{scan} k 0"));
-                    let is_whole = reply.as_array().unwrap()[0].as_bytes() == Some(b"0");
-                    assert_eq!(is_whole, n == most, "{add}, {n} times, ours: {}", port == ours.port);
+                    let reply = client.cmd(&format!("{scan} k 0"));
+                    let is_complete = reply.as_array().unwrap()[0].as_bytes() == Some(b"0");
+                    assert_eq!(is_complete, n == most, "{add}, {n} times, ours: {}", port == ours.port);
                 }
             }
         }
@@ -259,8 +259,8 @@ fn random_bits() {
 }
 
 #[test]
-fn random_sketches() {
-    compare("sketches", SKETCHES);
+fn random_hyperloglogs() {
+    compare("sketches", HYPERLOGLOGS);
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn random_lists() {
 /// Blocked clients are served in arrival order, one element each, whichever command adds the
 /// elements.
 #[test]
-fn who_waits_for_elements_is_served_in_order() {
+fn blocked_clients_are_served_in_arrival_order() {
     let server = Server::start(&[]);
     let mut pushing = server.client();
     let mut waiting: Vec<_> = (0..6).map(|_| server.client()).collect();
@@ -298,13 +298,13 @@ fn who_waits_for_elements_is_served_in_order() {
     assert!(count(&mut pushing));
     assert_eq!(pushing.integer("RPUSH queue a b"), 2);
     pushing.ok("MULTI");
-    pushing.words("RPUSH queue c");
-    pushing.words("EXEC");
-    pushing.words("EVAL return(redis.call('RPUSH',KEYS[1],'d')) 1 queue");
-    pushing.words("RPUSH elsewhere e");
+    pushing.cmd("RPUSH queue c");
+    pushing.cmd("EXEC");
+    pushing.cmd("EVAL return(redis.call('RPUSH',KEYS[1],'d')) 1 queue");
+    pushing.cmd("RPUSH elsewhere e");
     pushing.ok("RENAME elsewhere queue");
-    pushing.words("RPUSH elsewhere f");
-    pushing.words("LMOVE elsewhere queue LEFT LEFT");
+    pushing.cmd("RPUSH elsewhere f");
+    pushing.cmd("LMOVE elsewhere queue LEFT LEFT");
     for (client, element) in waiting.iter_mut().zip(["a", "b", "c", "d", "e", "f"]) {
         let expected = Value::Array(vec![Value::Bulk(b"queue".to_vec()), Value::Bulk(element.into())]);
         assert_eq!(client.reply().unwrap(), expected);
@@ -321,33 +321,33 @@ fn who_waits_for_elements_is_served_in_order() {
 
 /// Every element leaves the queue exactly once, with several producers, movers and consumers.
 #[test]
-fn no_element_of_a_queue_is_lost_or_taken_twice() {
+fn no_element_of_a_queue_is_lost_or_popped_twice() {
     const EACH: usize = 300;
     let server = Server::start(&["--shards", "2"]);
     let mut taken = std::thread::scope(|scope| {
         let server = &server;
-        for who in 0..4 {
+        for producer in 0..4 {
             scope.spawn(move || {
                 let mut client = server.client();
                 for n in 0..EACH {
-                    client.call(&["RPUSH", "in", &format!("{who}:{n}")]);
+                    client.call(&["RPUSH", "in", &format!("{producer}:{n}")]);
                 }
             });
             scope.spawn(move || {
                 let mut client = server.client();
-                (0..EACH).for_each(|_| assert!(client.words("BLMOVE in out LEFT RIGHT 20").as_bytes().is_some()));
+                (0..EACH).for_each(|_| assert!(client.cmd("BLMOVE in out LEFT RIGHT 20").as_bytes().is_some()));
             });
         }
-        let takers: Vec<_> = (0..4)
+        let consumers: Vec<_> = (0..4)
             .map(|_| {
                 scope.spawn(move || {
                     let mut client = server.client();
-                    let mut take = |_| client.words("BLPOP out 20").as_array().unwrap()[1].as_bytes().unwrap().to_vec();
+                    let mut take = |_| client.cmd("BLPOP out 20").as_array().unwrap()[1].as_bytes().unwrap().to_vec();
                     (0..EACH).map(&mut take).collect::<Vec<_>>()
                 })
             })
             .collect();
-        takers.into_iter().flat_map(|taker| taker.join().unwrap()).collect::<Vec<_>>()
+        consumers.into_iter().flat_map(|consumer| consumer.join().unwrap()).collect::<Vec<_>>()
     });
     taken.sort_unstable();
     taken.dedup();
@@ -360,18 +360,18 @@ fn random_hashes() {
 }
 
 #[test]
-fn a_walk_reads_its_options_once_it_has_found_the_key() {
+fn a_collection_scan_parses_its_options_after_the_key_lookup() {
     let server = Server::start(&["--shards", "1"]);
     let mut client = server.client();
-    client.words("SET text x");
-    client.words("SADD set a");
-    for walk in ["SSCAN", "HSCAN", "ZSCAN"] {
+    client.cmd("SET text x");
+    client.cmd("SADD set a");
+    for scan in ["SSCAN", "HSCAN", "ZSCAN"] {
         let nothing = Value::Array(vec![Value::Bulk(b"0".to_vec()), Value::Array(Vec::new())]);
-        assert_eq!(client.words(&format!("{walk} nokey 0 COUNT 0")), nothing, "{walk}");
-        let refused = client.words(&format!("{walk} text 0 COUNT 0"));
-        assert!(matches!(&refused, Value::Error(text) if text.starts_with(b"WRONGTYPE")), "{walk}");
+        assert_eq!(client.cmd(&format!("{scan} nokey 0 COUNT 0")), nothing, "{scan}");
+        let refused = client.cmd(&format!("{scan} text 0 COUNT 0"));
+        assert!(matches!(&refused, Value::Error(text) if text.starts_with(b"WRONGTYPE")), "{scan}");
     }
-    assert!(matches!(client.words("SSCAN set 0 COUNT 0"), Value::Error(text) if text.ends_with(b"syntax error")));
+    assert!(matches!(client.cmd("SSCAN set 0 COUNT 0"), Value::Error(text) if text.ends_with(b"syntax error")));
 }
 
 /// Covers both strategies: looking up the members of a small set in a large one, and merging two
@@ -382,7 +382,7 @@ fn sorted_sets_of_very_different_sizes_are_combined_as_by_redis() {
     let server = Server::start(&[]);
     let mut clients = [server.client(), redis.client()];
     let mut both = |line: &str| {
-        let [ours, theirs] = clients.each_mut().map(|client| client.words(line));
+        let [ours, theirs] = clients.each_mut().map(|client| client.cmd(line));
         assert!(ours == theirs, "{line:.80}");
     };
     let scored = |step: usize, to: usize| (0..to).step_by(step).map(|n| format!(" {} m{n}", n * step % 7)).collect();

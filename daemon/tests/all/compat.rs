@@ -17,7 +17,7 @@
 
 use std::fmt::Write as _;
 
-use corering_resp::{Decoder, Limits, Next, ReplyReader, Value};
+use corering_resp::{Decoder, Limits, Decoded, ReplyReader, Value};
 
 use crate::common::redis::Redis;
 use crate::common::{Client, Server};
@@ -64,12 +64,12 @@ struct Line {
 
 /// Splits a line like an inline command. Uses our own parser, which has its own tests.
 pub fn split(text: &str) -> Vec<Vec<u8>> {
-    let limits = Limits { authenticated: true, bulk_len: 1 << 20, kept_bulk_len: 1 << 20, kept_request_len: 1 << 20 };
+    let limits = Limits { authenticated: true, bulk_len: 1 << 20, stored_bulk_len: 1 << 20, stored_request_len: 1 << 20 };
     let mut decoder = Decoder::new();
     decoder.feed(text.as_bytes());
     decoder.feed(b"\n");
     match decoder.next(&limits) {
-        Ok(Next::Request(request)) => request.iter().map(<[u8]>::to_vec).collect(),
+        Ok(Decoded::Request(request)) => request.iter().map(<[u8]>::to_vec).collect(),
         other => panic!("{text:?} is no command: {other:?}"),
     }
 }
@@ -97,7 +97,7 @@ fn parse(number: usize, text: &str) -> Line {
     Line { compare, args: split(command) }
 }
 
-pub struct Pair {
+pub struct ClientPair {
     redis: Client,
     ours: Client,
 }
@@ -127,7 +127,7 @@ fn sorted(value: Value) -> Value {
     }
 }
 
-fn agree(compare: &Compare, redis: &[u8], ours: &[u8]) -> bool {
+fn replies_match(compare: &Compare, redis: &[u8], ours: &[u8]) -> bool {
     match compare {
         Compare::Bytes => redis == ours,
         Compare::Sorted if redis == ours => true,
@@ -140,23 +140,23 @@ fn agree(compare: &Compare, redis: &[u8], ours: &[u8]) -> bool {
 
 /// Whether two replies are equal, except that integers at any depth may differ by up to
 /// `tolerance`.
-fn near(a: &Value, b: &Value, by: i64) -> bool {
+fn near(a: &Value, b: &Value, tolerance: i64) -> bool {
     match (a, b) {
-        (Value::Integer(a), Value::Integer(b)) => a.abs_diff(*b) <= by.unsigned_abs(),
-        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| near(a, b, by)),
+        (Value::Integer(a), Value::Integer(b)) => a.abs_diff(*b) <= tolerance.unsigned_abs(),
+        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| near(a, b, tolerance)),
         (Value::Map(a), Value::Map(b)) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| near(&a.0, &b.0, by) && near(&a.1, &b.1, by))
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| near(&a.0, &b.0, tolerance) && near(&a.1, &b.1, tolerance))
         }
         (a, b) => a == b,
     }
 }
 
-impl Pair {
-    pub fn new(redis: &Redis, server: &Server, protocol: u8) -> Pair {
-        let mut pair = Pair { redis: redis.client(), ours: server.client() };
+impl ClientPair {
+    pub fn new(redis: &Redis, server: &Server, protocol: u8) -> ClientPair {
+        let mut pair = ClientPair { redis: redis.client(), ours: server.client() };
         if protocol == 3 {
-            pair.redis.words("HELLO 3");
-            pair.ours.words("HELLO 3");
+            pair.redis.cmd("HELLO 3");
+            pair.ours.cmd("HELLO 3");
         }
         pair
     }
@@ -185,37 +185,37 @@ impl Pair {
     }
 }
 
-fn shown(args: &[Vec<u8>]) -> String {
+fn format_command(args: &[Vec<u8>]) -> String {
     args.iter().map(|arg| arg.escape_ascii().to_string()).collect::<Vec<_>>().join(" ")
 }
 
 /// Collects mismatches and reports them together at the end of a test.
 #[derive(Default)]
-pub struct Findings {
+pub struct Mismatches {
     compared: usize,
     allowed: usize,
     text: String,
 }
 
-impl Findings {
-    fn check(&mut self, place: &str, compare: &Compare, args: &[Vec<u8>], replies: &(Vec<u8>, Vec<u8>)) {
+impl Mismatches {
+    fn check(&mut self, location: &str, compare: &Compare, args: &[Vec<u8>], replies: &(Vec<u8>, Vec<u8>)) {
         self.compared += 1;
         let (redis, ours) = replies;
         if matches!(compare, Compare::Differs(_)) {
             self.allowed += 1;
         }
-        if !agree(compare, redis, ours) {
+        if !replies_match(compare, redis, ours) {
             let _ = writeln!(
                 self.text,
-                "{place}: {}  [{compare:?}]\n    redis: {}\n    ours:  {}",
-                shown(args),
+                "{location}: {}  [{compare:?}]\n    redis: {}\n    ours:  {}",
+                format_command(args),
                 redis.escape_ascii(),
                 ours.escape_ascii()
             );
         }
     }
 
-    pub fn done(self, what: &str) {
+    pub fn assert_none(self, what: &str) {
         println!("{what}: {} replies compared, {} of them known to differ", self.compared, self.allowed);
         let lines = self.text.lines().count() / 3;
         assert!(self.text.is_empty(), "{lines} replies differ:\n{}", self.text);
@@ -223,13 +223,13 @@ impl Findings {
 }
 
 #[test]
-fn scripts() {
+fn command_scripts_match_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--durability", "none"]);
-    let mut findings = Findings::default();
+    let mut mismatches = Mismatches::default();
     for protocol in [2, 3] {
         for (name, script) in SCRIPTS {
-            let mut pair = Pair::new(&redis, &server, protocol);
+            let mut pair = ClientPair::new(&redis, &server, protocol);
             pair.flush();
             let mut is_block_left_out = false;
             for (i, text) in script.lines().enumerate() {
@@ -241,8 +241,8 @@ fn scripts() {
                 if text.is_empty() || text.starts_with('#') || is_block_left_out {
                     continue;
                 }
-                let place = format!("RESP{protocol} {name}:{}", i + 1);
-                let (text, is_compared) = redis.strip_since(text, &place);
+                let location = format!("RESP{protocol} {name}:{}", i + 1);
+                let (text, is_compared) = redis.strip_since(text, &location);
                 if text.is_empty() {
                     is_block_left_out = !is_compared;
                     continue;
@@ -250,12 +250,12 @@ fn scripts() {
                 let line = parse(i + 1, text);
                 let replies = pair.both(&line.args);
                 if is_compared {
-                    findings.check(&place, &line.compare, &line.args, &replies);
+                    mismatches.check(&location, &line.compare, &line.args, &replies);
                 }
             }
         }
     }
-    findings.done("scripts");
+    mismatches.assert_none("scripts");
 }
 
 fn words(line: &str) -> Vec<Vec<u8>> {
@@ -288,28 +288,28 @@ fn on_each_state(commands: impl Iterator<Item = String>) -> Vec<(Vec<Vec<u8>>, C
     all
 }
 
-pub fn compare_all(findings: &mut Findings, what: &str, pair: &mut Pair, commands: Vec<(Vec<Vec<u8>>, Compare)>) {
+pub fn compare_all(mismatches: &mut Mismatches, what: &str, pair: &mut ClientPair, commands: Vec<(Vec<Vec<u8>>, Compare)>) {
     let args: Vec<Vec<Vec<u8>>> = commands.iter().map(|(args, _)| args.clone()).collect();
     let replies = pair.pipeline(&args);
     for ((args, compare), replies) in commands.iter().zip(&replies) {
-        findings.check(what, compare, args, replies);
+        mismatches.check(what, compare, args, replies);
     }
 }
 
 #[test]
-fn all_combinations_of_options() {
+fn all_combinations_of_options_match_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--durability", "none"]);
-    let mut findings = Findings::default();
+    let mut mismatches = Mismatches::default();
     for protocol in [2, 3] {
-        let mut pair = Pair::new(&redis, &server, protocol);
+        let mut pair = ClientPair::new(&redis, &server, protocol);
         let set =
             ["NX", "xx", "GET", "keepttl", "EX 100", "px 100000", "EXAT 9999999999", "PXAT 1", "EX", "PERSIST", "EX 0"];
         let set = sequences(&set, 3).into_iter().map(|options| format!("SET k new{options}"));
-        compare_all(&mut findings, "SET", &mut pair, on_each_state(set));
+        compare_all(&mut mismatches, "SET", &mut pair, on_each_state(set));
         let getex = ["PERSIST", "EX 100", "PX 100000", "EXAT 9999999999", "PXAT 1", "EX x", "PX -1", "NX", "EXAT"];
         let getex = sequences(&getex, 2).into_iter().map(|options| format!("GETEX k{options}"));
-        compare_all(&mut findings, "GETEX", &mut pair, on_each_state(getex));
+        compare_all(&mut mismatches, "GETEX", &mut pair, on_each_state(getex));
         for command in ["EXPIRE", "PEXPIRE", "EXPIREAT", "PEXPIREAT"] {
             for time in [
                 "1000000",
@@ -326,11 +326,11 @@ fn all_combinations_of_options() {
                 // could differ if the new expiry were close to the current one, but none of the
                 // numbers above is.
                 let commands = options.into_iter().map(|options| format!("{command} k {time}{options}"));
-                compare_all(&mut findings, command, &mut pair, on_each_state(commands));
+                compare_all(&mut mismatches, command, &mut pair, on_each_state(commands));
             }
         }
     }
-    findings.done("options");
+    mismatches.assert_none("options");
 }
 
 /// A small seeded generator, so that failures are reproducible.
@@ -385,10 +385,10 @@ impl Random {
 }
 
 #[test]
-fn random_numbers() {
+fn random_numbers_match_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--durability", "none"]);
-    let mut pair = Pair::new(&redis, &server, 2);
+    let mut pair = ClientPair::new(&redis, &server, 2);
     let mut random = Random(20_251_121);
     let mut commands = Vec::new();
     for _ in 0..4000 {
@@ -421,16 +421,16 @@ fn random_numbers() {
             }
         }
     }
-    let mut findings = Findings::default();
-    compare_all(&mut findings, "numbers", &mut pair, commands);
-    findings.done("numbers");
+    let mut mismatches = Mismatches::default();
+    compare_all(&mut mismatches, "numbers", &mut pair, commands);
+    mismatches.assert_none("numbers");
 }
 
 #[test]
-fn random_ranges_and_patterns() {
+fn random_ranges_and_patterns_match_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--durability", "none"]);
-    let mut pair = Pair::new(&redis, &server, 2);
+    let mut pair = ClientPair::new(&redis, &server, 2);
     let mut random = Random(7);
     let mut commands = Vec::new();
     let number = |random: &mut Random| match random.below(10) {
@@ -447,8 +447,8 @@ fn random_ranges_and_patterns() {
         commands.push((vec![b"SETRANGE".to_vec(), b"s".to_vec(), offset.to_string().into(), part], Compare::Bytes));
         commands.push((words("GET s"), Compare::Bytes));
     }
-    let mut findings = Findings::default();
-    compare_all(&mut findings, "ranges", &mut pair, commands);
+    let mut mismatches = Mismatches::default();
+    compare_all(&mut mismatches, "ranges", &mut pair, commands);
 
     pair.flush();
     let alphabet = [b"a".as_slice(), b"b", b"ab", b"*", b"?", b"[", b"]", b"-", b"^", b"\\", b"a-c", b"\xe9", b"A"];
@@ -466,21 +466,21 @@ fn random_ranges_and_patterns() {
     for _ in 0..4000 {
         commands.push((vec![b"KEYS".to_vec(), text(&mut random, 8)], Compare::Sorted));
     }
-    compare_all(&mut findings, "patterns", &mut pair, commands);
-    findings.done("ranges and patterns");
+    compare_all(&mut mismatches, "patterns", &mut pair, commands);
+    mismatches.assert_none("ranges and patterns");
 }
 
 /// Sends raw bytes on a new connection and returns everything that the server sends until it
 /// closes.
-fn conversation(port: u16, bytes: &[u8]) -> Vec<u8> {
+fn exchange_raw(port: u16, bytes: &[u8]) -> Vec<u8> {
     let mut client = Client::connect(port);
     client.send_raw(bytes).unwrap();
-    client.finish();
+    client.shutdown_write();
     client.read_to_end().unwrap()
 }
 
 #[test]
-fn malformed_requests() {
+fn replies_to_malformed_requests_match_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--durability", "none"]);
     let long_name = b"x".repeat(300);
@@ -524,17 +524,17 @@ fn malformed_requests() {
         ([b"*1".as_slice(), &b"1".repeat(70_000)].concat(), None),
         ([b"*1\r\n$1".as_slice(), &b"1".repeat(70_000)].concat(), None),
     ];
-    let mut findings = Findings::default();
+    let mut mismatches = Mismatches::default();
     for (bytes, differs) in cases {
-        let replies = (conversation(redis.port, &bytes), conversation(server.port, &bytes));
+        let replies = (exchange_raw(redis.port, &bytes), exchange_raw(server.port, &bytes));
         let compare = differs.map_or(Compare::Bytes, |reason| Compare::Differs(reason.to_owned()));
-        findings.compared += 1;
-        findings.allowed += usize::from(differs.is_some());
+        mismatches.compared += 1;
+        mismatches.allowed += usize::from(differs.is_some());
         let same = replies.0 == replies.1;
         if same == matches!(compare, Compare::Differs(_)) {
             let head = bytes.escape_ascii().to_string();
             let _ = writeln!(
-                findings.text,
+                mismatches.text,
                 "{}\n    redis: {}\n    ours:  {}",
                 &head[..head.len().min(100)],
                 replies.0.escape_ascii(),
@@ -542,14 +542,14 @@ fn malformed_requests() {
             );
         }
     }
-    findings.done("malformed requests");
+    mismatches.assert_none("malformed requests");
 }
 
 #[test]
-fn a_password() {
+fn authentication_matches_redis() {
     let Some(redis) = Redis::start(&["--requirepass", "secret"]) else { return };
     let server = Server::start(&["--durability", "none", "--requirepass", "secret"]);
-    let mut findings = Findings::default();
+    let mut mismatches = Mismatches::default();
     let script = "
         PING
         GET k
@@ -587,13 +587,13 @@ fn a_password() {
         AUTH default anything
         CONFIG SET requirepass secret
         GET k";
-    let mut pair = Pair::new(&redis, &server, 2);
+    let mut pair = ClientPair::new(&redis, &server, 2);
     for (i, text) in script.lines().enumerate().filter(|(_, text)| !text.trim().is_empty()) {
         let (text, is_compared) = redis.strip_since(text.trim(), text.trim());
         let line = parse(i, text);
         let replies = pair.both(&line.args);
         if is_compared {
-            findings.check("password", &line.compare, &line.args, &replies);
+            mismatches.check("password", &line.compare, &line.args, &replies);
         }
     }
     // Request size limits for unauthenticated clients.
@@ -602,20 +602,20 @@ fn a_password() {
         b"*1\r\n$16385\r\n".to_vec(),
         [b"*2\r\n$4\r\nECHO\r\n$16384\r\n".as_slice(), &b"e".repeat(16384), b"\r\n"].concat(),
     ] {
-        let replies = (conversation(redis.port, &bytes), conversation(server.port, &bytes));
-        findings.check("stranger", &Compare::Bytes, &[bytes[..20.min(bytes.len())].to_vec()], &replies);
+        let replies = (exchange_raw(redis.port, &bytes), exchange_raw(server.port, &bytes));
+        mismatches.check("stranger", &Compare::Bytes, &[bytes[..20.min(bytes.len())].to_vec()], &replies);
     }
-    findings.done("password");
+    mismatches.assert_none("password");
 }
 
 /// Formats values for failure messages.
-fn plain(values: &[Value]) -> String {
+fn format_values(values: &[Value]) -> String {
     let one = |value: &Value| match value {
         Value::Integer(n) => n.to_string(),
-        Value::Array(items) => format!("[{}]", plain(items)),
-        Value::Set(items) => format!("~[{}]", plain(items)),
+        Value::Array(items) => format!("[{}]", format_values(items)),
+        Value::Set(items) => format!("~[{}]", format_values(items)),
         Value::Map(pairs) => {
-            let pairs = pairs.iter().map(|(key, value)| plain(&[key.clone(), value.clone()]));
+            let pairs = pairs.iter().map(|(key, value)| format_values(&[key.clone(), value.clone()]));
             format!("%[{}]", pairs.collect::<Vec<_>>().join("; "))
         }
         other => other.as_bytes().map_or_else(|| "nil".to_owned(), |bytes| String::from_utf8_lossy(bytes).into_owned()),
@@ -624,10 +624,10 @@ fn plain(values: &[Value]) -> String {
 }
 
 #[test]
-fn command_tables() {
+fn command_info_matches_redis() {
     let Some(redis) = Redis::start(&[]).filter(|redis| redis.since("7.4", "the tables of commands")) else { return };
     let server = Server::start(&["--durability", "none"]);
-    let mut findings = Findings::default();
+    let mut mismatches = Mismatches::default();
     // Our own commands, and those from Redis 8 and Valkey 9.
     let own = [
         "guard", "delex", "delifeq", "digest", "increx", "msetex", "xackdel", "xcfgset", "xdelex", "xnack", "hgetdel",
@@ -635,8 +635,8 @@ fn command_tables() {
     ];
     let newer = ["script|show", "cluster|start", "cluster|invite", "cluster|status", "cluster|lead", "cluster|remove"];
     for protocol in [2, 3] {
-        let mut pair = Pair::new(&redis, &server, protocol);
-        let names = pair.ours.words("COMMAND LIST");
+        let mut pair = ClientPair::new(&redis, &server, protocol);
+        let names = pair.ours.cmd("COMMAND LIST");
         for name in names.as_array().unwrap() {
             let name = String::from_utf8(name.as_bytes().unwrap().to_vec()).unwrap();
             if name.contains('|') {
@@ -646,16 +646,16 @@ fn command_tables() {
             if own.contains(&name.as_str())
                 || ["lock.", "session.", "key.", "tx."].iter().any(|family| name.starts_with(family))
             {
-                findings.allowed += 1;
+                mismatches.allowed += 1;
                 continue;
             }
             let (redis, ours) = pair.both(&["COMMAND", "INFO", &name]);
             let (redis, ours) = (value(&redis), value(&ours));
             let (redis, ours) = (redis.as_array().unwrap()[0].clone(), ours.as_array().unwrap()[0].clone());
             let (redis, ours) = (redis.as_array().unwrap(), ours.as_array().unwrap());
-            findings.compared += 1;
+            mismatches.compared += 1;
             if sorted(Value::Array(redis[..9].to_vec())) != sorted(Value::Array(ours[..9].to_vec())) {
-                let _ = writeln!(findings.text, "{name}\n  {}\n  {}", plain(&redis[..9]), plain(&ours[..9]));
+                let _ = writeln!(mismatches.text, "{name}\n  {}\n  {}", format_values(&redis[..9]), format_values(&ours[..9]));
             }
             // We implement only some of the subcommands.
             for sub in ours[9].as_array().unwrap() {
@@ -665,21 +665,21 @@ fn command_tables() {
                     .unwrap()
                     .iter()
                     .find(|other| other.as_array().unwrap()[0] == sub.as_array().unwrap()[0]);
-                findings.compared += 1;
+                mismatches.compared += 1;
                 match theirs {
-                    None if newer.contains(&sub_name.as_str()) => findings.allowed += 1,
+                    None if newer.contains(&sub_name.as_str()) => mismatches.allowed += 1,
                     Some(theirs) if sorted(theirs.clone()) == sorted(sub.clone()) => {}
                     theirs => {
                         let _ = writeln!(
-                            findings.text,
+                            mismatches.text,
                             "{sub_name}\n  {:?}\n  {}",
-                            theirs.map(|v| plain(v.as_array().unwrap())),
-                            plain(sub.as_array().unwrap())
+                            theirs.map(|v| format_values(v.as_array().unwrap())),
+                            format_values(sub.as_array().unwrap())
                         );
                     }
                 }
             }
         }
     }
-    findings.done("command tables");
+    mismatches.assert_none("command tables");
 }

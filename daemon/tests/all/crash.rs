@@ -13,19 +13,19 @@ use std::time::Duration;
 use corering_resp::Value;
 
 use crate::common::client::encode;
-use crate::common::{Client, Guarded, Server};
+use crate::common::{Client, KillOnDrop, Server};
 
 const WRITERS: usize = 6;
 /// Number of steps that a writer sends before it reads the replies.
 const PIPELINE: u64 = 8;
 /// A key is deleted this many steps after it was written.
-const KEPT: u64 = 40;
+const DELETE_LAG: u64 = 40;
 
 /// A writer's progress: every step up to `acked` was acknowledged, and no step above `sent` was
 /// sent.
 #[derive(Clone, Copy, Default, Debug)]
-struct Known {
-    answered: u64,
+struct Progress {
+    acked: u64,
     sent: u64,
 }
 
@@ -52,10 +52,10 @@ fn step_requests(writer: usize, step: u64) -> Vec<u8> {
     // Two keys of one shard, written atomically.
     let (a, b) = (format!("{{pair{writer}}}a"), format!("{{pair{writer}}}b"));
     bytes.extend(encode(&["MSET", &a, &step.to_string(), &b, &step.to_string()]));
-    let old = step.saturating_sub(KEPT);
+    let old = step.saturating_sub(DELETE_LAG);
     bytes.extend(encode(&["DEL", &format!("w{writer}:{old}")]));
     // Keys on any shards: written by one command, and by a transaction.
-    let [wide, exec] = [WIDE, EXEC].map(|way| (0..3).map(move |n| far_key(way, writer, n)).collect::<Vec<_>>());
+    let [wide, exec] = [MSET_PREFIX, EXEC_PREFIX].map(|prefix| (0..3).map(move |n| cross_shard_key(prefix, writer, n)).collect::<Vec<_>>());
     let now = step.to_string();
     bytes.extend(encode(&["MSET", &wide[0], &now, &wide[1], &now, &wide[2], &now]));
     bytes.extend(encode(&["MULTI"]));
@@ -67,98 +67,98 @@ fn step_requests(writer: usize, step: u64) -> Vec<u8> {
 const REPLIES_PER_STEP: u64 = 11;
 
 /// Prefixes of the keys that are written atomically across shards, by MSET and by EXEC.
-const WIDE: &str = "wide";
-const EXEC: &str = "exec";
+const MSET_PREFIX: &str = "wide";
+const EXEC_PREFIX: &str = "exec";
 
-fn far_key(way: &str, writer: usize, n: usize) -> String {
-    format!("{way}{writer}:{n}")
+fn cross_shard_key(prefix: &str, writer: usize, n: usize) -> String {
+    format!("{prefix}{writer}:{n}")
 }
 
 /// Writes until the connection fails.
-fn write(port: u16, writer: usize, mut known: Known, over: &AtomicBool) -> Known {
-    let Ok(mut client) = Client::try_connect(port) else { return known };
-    while !over.load(Ordering::Relaxed) {
+fn write(port: u16, writer: usize, mut progress: Progress, stop: &AtomicBool) -> Progress {
+    let Ok(mut client) = Client::try_connect(port) else { return progress };
+    while !stop.load(Ordering::Relaxed) {
         let mut bytes = Vec::new();
-        for step in known.answered + 1..=known.answered + PIPELINE {
+        for step in progress.acked + 1..=progress.acked + PIPELINE {
             bytes.extend(step_requests(writer, step));
         }
-        known.sent = known.answered + PIPELINE;
+        progress.sent = progress.acked + PIPELINE;
         if client.send_raw(&bytes).is_err() {
-            return known;
+            return progress;
         }
         for _ in 0..PIPELINE {
             for _ in 0..REPLIES_PER_STEP {
                 match client.reply() {
                     Ok(Value::Error(text)) => panic!("writer {writer}: {}", text.escape_ascii()),
                     Ok(_) => {}
-                    Err(_) => return known,
+                    Err(_) => return progress,
                 }
             }
-            known.answered += 1;
+            progress.acked += 1;
         }
     }
-    known
+    progress
 }
 
 /// Checks the stored data against the writer's progress, then resets it to the last acknowledged
 /// step.
-fn verify(client: &mut Client, writer: usize, known: Known, place: &str) -> Known {
+fn verify(client: &mut Client, writer: usize, progress: Progress, context: &str) -> Progress {
     let number = |client: &mut Client, key: String| match client.call(&["GET", &key]) {
         Value::Bulk(bytes) => String::from_utf8(bytes).unwrap().parse::<u64>().unwrap(),
         Value::Null => 0,
-        other => panic!("{place}: {key} is {other:?}"),
+        other => panic!("{context}: {key} is {other:?}"),
     };
-    let Known { answered, sent } = known;
+    let Progress { acked, sent } = progress;
     let latest = number(client, format!("latest{writer}"));
-    assert!((answered..=sent).contains(&latest), "{place}: writer {writer} has {known:?}, stored is {latest}");
+    assert!((acked..=sent).contains(&latest), "{context}: writer {writer} has {progress:?}, stored is {latest}");
     let count = number(client, format!("count{writer}"));
-    assert!((answered..=sent).contains(&count), "{place}: writer {writer} counted {known:?}, stored is {count}");
+    assert!((acked..=sent).contains(&count), "{context}: writer {writer} counted {progress:?}, stored is {count}");
     let (a, b) = (number(client, format!("{{pair{writer}}}a")), number(client, format!("{{pair{writer}}}b")));
-    assert_eq!(a, b, "{place}: a batch of writer {writer} is only partly applied");
-    assert!((answered..=sent).contains(&a), "{place}: writer {writer} has {known:?}, the pair is at {a}");
-    for way in [WIDE, EXEC] {
-        let far = [0, 1, 2].map(|n| number(client, far_key(way, writer, n)));
-        assert!(far.iter().all(|n| *n == far[0]), "{place}: {way} of writer {writer} is only partly applied: {far:?}");
-        assert!((answered..=sent).contains(&far[0]), "{place}: writer {writer} has {known:?}, {way} is at {far:?}");
+    assert_eq!(a, b, "{context}: a batch of writer {writer} is only partly applied");
+    assert!((acked..=sent).contains(&a), "{context}: writer {writer} has {progress:?}, the pair is at {a}");
+    for prefix in [MSET_PREFIX, EXEC_PREFIX] {
+        let values = [0, 1, 2].map(|n| number(client, cross_shard_key(prefix, writer, n)));
+        assert!(values.iter().all(|n| *n == values[0]), "{context}: {prefix} of writer {writer} is only partly applied: {values:?}");
+        assert!((acked..=sent).contains(&values[0]), "{context}: writer {writer} has {progress:?}, {prefix} is at {values:?}");
     }
-    for step in answered.saturating_sub(2 * KEPT).max(1)..=sent {
+    for step in acked.saturating_sub(2 * DELETE_LAG).max(1)..=sent {
         let stored = client.call(&["GET", &format!("w{writer}:{step}")]);
         let expected = Value::Bulk(value(writer, step).into_bytes());
         // The key's write, and the later step's delete of it, are each acknowledged, only sent, or
         // not sent.
-        let written = step <= answered;
-        let deleted = step + KEPT <= answered;
-        let may_be_deleted = step + KEPT <= sent;
+        let written = step <= acked;
+        let deleted = step + DELETE_LAG <= acked;
+        let may_be_deleted = step + DELETE_LAG <= sent;
         match stored {
-            Value::Null => assert!(!written || may_be_deleted, "{place}: w{writer}:{step} is lost; known {known:?}"),
+            Value::Null => assert!(!written || may_be_deleted, "{context}: w{writer}:{step} is lost; known {progress:?}"),
             found => {
-                assert_eq!(found, expected, "{place}: w{writer}:{step}");
-                assert!(!deleted, "{place}: w{writer}:{step} is back after its deletion; known {known:?}");
+                assert_eq!(found, expected, "{context}: w{writer}:{step}");
+                assert!(!deleted, "{context}: w{writer}:{step} is back after its deletion; known {progress:?}");
             }
         }
     }
     // Undo the steps that were sent but not acknowledged, whatever their outcome. The writer
     // repeats them.
-    client.call(&["SET", &format!("latest{writer}"), &answered.to_string()]);
-    client.call(&["SET", &format!("count{writer}"), &answered.to_string()]);
+    client.call(&["SET", &format!("latest{writer}"), &acked.to_string()]);
+    client.call(&["SET", &format!("count{writer}"), &acked.to_string()]);
     let (a, b) = (format!("{{pair{writer}}}a"), format!("{{pair{writer}}}b"));
-    client.call(&["MSET", &a, &answered.to_string(), &b, &answered.to_string()]);
-    for way in [WIDE, EXEC] {
-        let (now, keys) = (answered.to_string(), [0, 1, 2].map(|n| far_key(way, writer, n)));
+    client.call(&["MSET", &a, &acked.to_string(), &b, &acked.to_string()]);
+    for prefix in [MSET_PREFIX, EXEC_PREFIX] {
+        let (now, keys) = (acked.to_string(), [0, 1, 2].map(|n| cross_shard_key(prefix, writer, n)));
         client.call(&["MSET", &keys[0], &now, &keys[1], &now, &keys[2], &now]);
     }
-    for step in answered + 1..=sent {
+    for step in acked + 1..=sent {
         client.call(&["DEL", &format!("w{writer}:{step}")]);
         // An in-flight delete may have removed an older key.
-        if let Some(old @ 1..) = step.checked_sub(KEPT) {
+        if let Some(old @ 1..) = step.checked_sub(DELETE_LAG) {
             client.call(&["SET", &format!("w{writer}:{old}"), &value(writer, old)]);
         }
     }
-    Known { answered, sent: answered }
+    Progress { acked, sent: acked }
 }
 
 /// Starts a server and kills it during startup.
-fn die_while_starting(dir: &Path, flags: &[&str], after: Duration) {
+fn crash_during_startup(dir: &Path, flags: &[&str], after: Duration) {
     let child = Command::new(env!("CARGO_BIN_EXE_corering"))
         .args(["serve", "--port", "0", "--dir", dir.to_str().unwrap()])
         .args(flags)
@@ -166,7 +166,7 @@ fn die_while_starting(dir: &Path, flags: &[&str], after: Duration) {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let mut child = Guarded(child);
+    let mut child = KillOnDrop(child);
     std::thread::sleep(after);
     child.0.kill().unwrap();
     child.0.wait().unwrap();
@@ -177,103 +177,103 @@ fn run(flags: &[&str], seed: u64) {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     let mut random = Random(seed);
-    let mut known = [Known::default(); WRITERS];
+    let mut progress = [Progress::default(); WRITERS];
     let (mut total, mut round) = (0, 0);
     // On a slow machine the server may be killed before it acknowledges anything.
     while round < rounds || total == 0 && round < 50 {
-        let place = format!("{flags:?}, seed {seed}, round {round}");
+        let context = format!("{flags:?}, seed {seed}, round {round}");
         let mut server = Server::start_in(&dir, flags);
         let mut client = server.client();
-        for (writer, known) in known.iter_mut().enumerate() {
-            *known = verify(&mut client, writer, *known, &place);
+        for (writer, progress) in progress.iter_mut().enumerate() {
+            *progress = verify(&mut client, writer, *progress, &context);
         }
-        let over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         let port = server.port;
-        let life = Duration::from_millis(20 + random.below(300));
+        let uptime = Duration::from_millis(20 + random.below(300));
         std::thread::scope(|scope| {
-            let writers: Vec<_> = known
+            let writers: Vec<_> = progress
                 .iter()
                 .enumerate()
-                .map(|(writer, known)| {
-                    let (known, over) = (*known, &over);
-                    scope.spawn(move || write(port, writer, known, over))
+                .map(|(writer, progress)| {
+                    let (progress, stop) = (*progress, &stop);
+                    scope.spawn(move || write(port, writer, progress, stop))
                 })
                 .collect();
-            std::thread::sleep(life);
+            std::thread::sleep(uptime);
             server.kill();
-            over.store(true, Ordering::Relaxed);
-            for (known, writer) in known.iter_mut().zip(writers) {
-                *known = writer.join().unwrap();
+            stop.store(true, Ordering::Relaxed);
+            for (progress, writer) in progress.iter_mut().zip(writers) {
+                *progress = writer.join().unwrap();
             }
         });
-        total = known.iter().map(|known| known.answered).sum();
+        total = progress.iter().map(|progress| progress.acked).sum();
         if random.below(3) == 0 {
-            die_while_starting(&dir, flags, Duration::from_millis(random.below(60)));
+            crash_during_startup(&dir, flags, Duration::from_millis(random.below(60)));
         }
         round += 1;
     }
     let server = Server::start_in(&dir, flags);
     let mut client = server.client();
-    for (writer, known) in known.into_iter().enumerate() {
-        verify(&mut client, writer, known, &format!("{flags:?}, seed {seed}, at the end"));
+    for (writer, progress) in progress.into_iter().enumerate() {
+        verify(&mut client, writer, progress, &format!("{flags:?}, seed {seed}, at the end"));
     }
     println!("{flags:?}: {total} steps of {REPLIES_PER_STEP} writes were acknowledged across {round} crashes; none is lost");
     assert!(total > 0, "nothing was written");
 }
 
 #[test]
-fn nothing_answered_is_lost_at_sync() {
+fn no_acknowledged_write_is_lost_at_sync() {
     run(&["--durability", "sync", "--shards", "2"], 1);
 }
 
 #[test]
-fn nothing_answered_is_lost_at_interval() {
+fn no_acknowledged_write_is_lost_at_interval() {
     run(&["--durability", "interval:50", "--shards", "2"], 2);
 }
 
 #[test]
-fn nothing_answered_is_lost_at_none() {
+fn no_acknowledged_write_is_lost_at_none() {
     run(&["--durability", "none", "--shards", "2"], 3);
 }
 
 #[test]
-fn nothing_answered_is_lost_while_checkpoints_run() {
+fn no_acknowledged_write_is_lost_during_memtable_flushes() {
     // Small memtables and segments, so that each round uses many of both.
     run(&["--durability", "none", "--shards", "2", "--memtable-bytes", "256kb", "--segment-bytes", "256kb"], 4);
 }
 
 #[test]
-fn the_comparison_sees_a_loss_a_half_batch_and_a_resurrection() {
+fn the_checker_detects_a_lost_write_a_partial_batch_and_a_resurrected_key() {
     let server = Server::start(&["--durability", "none"]);
     let mut client = server.client();
-    let steps = 3 * KEPT;
+    let steps = 3 * DELETE_LAG;
     for step in 1..=steps {
         client.send_raw(&step_requests(0, step)).unwrap();
         for _ in 0..REPLIES_PER_STEP {
             client.reply().unwrap();
         }
     }
-    let known = Known { answered: steps, sent: steps };
+    let progress = Progress { acked: steps, sent: steps };
     let latest = steps.to_string();
     let before_latest = (steps - 1).to_string();
     let lost = format!("w0:{}", steps - 3);
-    let back = format!("w0:{}", steps - KEPT - 3);
-    let (wide, exec) = (far_key(WIDE, 0, 1), far_key(EXEC, 0, 2));
-    let spoils: [(&[&str], &[&str]); 6] = [
+    let back = format!("w0:{}", steps - DELETE_LAG - 3);
+    let (wide, exec) = (cross_shard_key(MSET_PREFIX, 0, 1), cross_shard_key(EXEC_PREFIX, 0, 2));
+    let corruptions: [(&[&str], &[&str]); 6] = [
         (&["SET", &wide, &before_latest], &["SET", &wide, &latest]),
         (&["SET", &exec, &before_latest], &["SET", &exec, &latest]),
         (&["DEL", &lost], &["SET", &lost, &value(0, steps - 3)]),
         (&["SET", "{pair0}a", &before_latest], &["SET", "{pair0}a", &latest]),
-        (&["SET", &back, &value(0, steps - KEPT - 3)], &["DEL", &back]),
+        (&["SET", &back, &value(0, steps - DELETE_LAG - 3)], &["DEL", &back]),
         (&["SET", "latest0", &before_latest], &["SET", "latest0", &latest]),
     ];
-    verify(&mut client, 0, known, "intact");
-    for (spoil, mend) in spoils {
-        client.call(spoil);
+    verify(&mut client, 0, progress, "intact");
+    for (corrupt, repair) in corruptions {
+        client.call(corrupt);
         let port = server.port;
-        let seen = std::thread::spawn(move || verify(&mut Client::connect(port), 0, known, "corrupted")).join();
-        assert!(seen.is_err(), "{spoil:?} was not detected");
-        client.call(mend);
+        let seen = std::thread::spawn(move || verify(&mut Client::connect(port), 0, progress, "corrupted")).join();
+        assert!(seen.is_err(), "{corrupt:?} was not detected");
+        client.call(repair);
     }
-    verify(&mut client, 0, known, "repaired");
+    verify(&mut client, 0, progress, "repaired");
 }

@@ -49,12 +49,12 @@ fn fill_stream(client: &mut Client, key: &str, len: u64, random: &mut Random) {
             _ => client.call(&["XADD", key, &id, "a", &first, "b", &other]),
         };
     }
-    client.words(&format!("XDEL {key} 5-1 6-4"));
-    client.words(&format!("XGROUP CREATE {key} g 0"));
-    client.words(&format!("XREADGROUP GROUP g one COUNT 4 STREAMS {key} >"));
-    client.words(&format!("XREADGROUP GROUP g two COUNT 9 STREAMS {key} >"));
-    client.words(&format!("XACK {key} g 6-5"));
-    client.words(&format!("XGROUP CREATE {key} h $"));
+    client.cmd(&format!("XDEL {key} 5-1 6-4"));
+    client.cmd(&format!("XGROUP CREATE {key} g 0"));
+    client.cmd(&format!("XREADGROUP GROUP g one COUNT 4 STREAMS {key} >"));
+    client.cmd(&format!("XREADGROUP GROUP g two COUNT 9 STREAMS {key} >"));
+    client.cmd(&format!("XACK {key} g 6-5"));
+    client.cmd(&format!("XGROUP CREATE {key} h $"));
 }
 
 fn bytes(value: &Value) -> &[u8] {
@@ -63,21 +63,21 @@ fn bytes(value: &Value) -> &[u8] {
 
 /// Returns Redis's order-independent digest of a value, and its XINFO STREAM reply.
 fn digest(redis: &mut Client, key: &str) -> (Value, Value) {
-    (redis.words(&format!("DEBUG DIGEST-VALUE {key}")), redis.words(&format!("XINFO STREAM {key} FULL COUNT 0")))
+    (redis.cmd(&format!("DEBUG DIGEST-VALUE {key}")), redis.cmd(&format!("XINFO STREAM {key} FULL COUNT 0")))
 }
 
 /// Returns an XINFO STREAM reply without the fields that depend on the storage format.
-fn of_stream(info: &Value) -> Value {
+fn comparable_stream_info(info: &Value) -> Value {
     // Payloads in the Redis 7.0 format lack `active-time`.
     let is_left_out =
         |name: &Value| matches!(name.as_bytes(), Some(b"radix-tree-keys" | b"radix-tree-nodes" | b"active-time"));
     let Some(items) = info.as_array() else { return info.clone() };
     let is_kept = |at: &usize| !items[at.saturating_sub(1)..=*at].iter().any(is_left_out);
-    Value::Array((0..items.len()).filter(is_kept).map(|at| of_stream(&items[at])).collect())
+    Value::Array((0..items.len()).filter(is_kept).map(|at| comparable_stream_info(&items[at])).collect())
 }
 
 #[test]
-fn values_go_from_redis_to_us_and_back() {
+fn values_round_trip_between_redis_and_this_server() {
     let Some(redis) = Redis::start(&["--enable-debug-command", "yes"]) else { return };
     let server = Server::start(&["--durability", "none"]);
     let (mut redis, mut ours, mut random) = (redis.client(), server.client(), Random(12));
@@ -89,13 +89,13 @@ fn values_go_from_redis_to_us_and_back() {
         let dump = redis.call(&["DUMP", &key]);
         let restored = ours.call(&[b"RESTORE", key.as_bytes(), b"0", bytes(&dump)]);
         assert_eq!(restored, Value::Simple(b"OK".to_vec()), "value {nth}: {dump:?}");
-        assert_eq!(ours.words(&format!("TYPE {key}")), redis.words(&format!("TYPE {key}")));
+        assert_eq!(ours.cmd(&format!("TYPE {key}")), redis.cmd(&format!("TYPE {key}")));
         let back = ours.call(&["DUMP", &key]);
         let restored = redis.call(&[&b"RESTORE"[..], b"back", b"0", bytes(&back)]);
         assert_eq!(restored, Value::Simple(b"OK".to_vec()), "value {nth}: {back:?}");
         let (before, after) = (digest(&mut redis, &key), digest(&mut redis, "back"));
         assert_eq!(before.0, after.0, "value {nth}");
-        assert_eq!(of_stream(&before.1), of_stream(&after.1), "value {nth}");
+        assert_eq!(comparable_stream_info(&before.1), comparable_stream_info(&after.1), "value {nth}");
     }
 }
 
@@ -122,7 +122,7 @@ pub fn flat(reply: &Value) -> String {
 #[track_caller]
 pub fn expect(client: &mut Client, lines: &[(&str, &str)]) {
     for (line, expected) in lines {
-        assert_eq!(flat(&client.words(line)), *expected, "{line}");
+        assert_eq!(flat(&client.cmd(line)), *expected, "{line}");
     }
 }
 
@@ -151,7 +151,7 @@ fn payloads_of_redis_8_and_valkey_9_are_restored() {
     assert_eq!(restore(&mut client, "y", payloads::STREAM_WITH_PRODUCER), "OK");
     assert_eq!(client.integer("XLEN y"), 2);
     assert_eq!(restore(&mut client, "long", payloads::STREAM_WITH_MINIMAL_BACK_LENGTH), "OK");
-    assert_eq!(flat(&client.words("XRANGE long - +")), format!("1-1 f {} 2-1 f y", "x".repeat(16_378)));
+    assert_eq!(flat(&client.cmd("XRANGE long - +")), format!("1-1 f {} 2-1 f y", "x".repeat(16_378)));
     for hex in payloads::FUNCTIONS {
         client.ok("FUNCTION FLUSH");
         assert_eq!(restore(&mut client, "", hex), "OK");
@@ -169,7 +169,7 @@ fn payloads_of_old_types_are_restored() {
     assert_eq!(restore(&mut client, "h", payloads::HASH_OF_RELEASE_CANDIDATE), "OK");
     expect(&mut client, &[("HGETALL map", "a 1 bb "), ("HPEXPIRETIME h FIELDS 2 a b", "4000000000000 -1")]);
     assert_eq!(restore(&mut client, "x", payloads::STREAM_WITHOUT_COUNTERS), "OK");
-    let groups = client.words("XINFO GROUPS x");
+    let groups = client.cmd("XINFO GROUPS x");
     let read = groups.as_array().unwrap().iter().map(|group| flat(&group.as_array().unwrap()[9]));
     assert_eq!(read.collect::<Vec<_>>(), ["0", "1", "nil", "2"]);
 }
@@ -188,36 +188,36 @@ fn a_stream_is_read_correctly_or_refused_and_always_migrated() {
     let server = Server::start(&["--durability", "none"]);
     let (mut ours, peers) = (server.client(), peers().collect::<Vec<_>>());
     for (len, version) in [(16_377, 10), (16_378, 14), (16_379, 10), (2_097_146, 14)] {
-        ours.words("DEL x");
+        ours.cmd("DEL x");
         ours.call(&["XADD", "x", "1-1", "f", &"x".repeat(len)]);
-        ours.words("XADD x 2-1 f y");
-        let (entries, dump) = (ours.words("XRANGE x - +"), ours.words("DUMP x"));
+        ours.cmd("XADD x 2-1 f y");
+        let (entries, dump) = (ours.cmd("XRANGE x - +"), ours.cmd("DUMP x"));
         assert_eq!(bytes(&dump).last_chunk::<10>().unwrap()[..2], [version, 0], "{len}");
         ours.call(&[&b"RESTORE"[..], b"x", b"0", bytes(&dump), b"REPLACE"]);
-        assert!(ours.words("XRANGE x - +") == entries, "{len}");
+        assert!(ours.cmd("XRANGE x - +") == entries, "{len}");
         for peer in &peers {
             let mut other = peer.client();
             match flat(&other.call(&[&b"RESTORE"[..], b"x", b"0", bytes(&dump), b"REPLACE"])).as_str() {
-                "OK" => assert!(other.words("XRANGE x - +") == entries, "{len}"),
+                "OK" => assert!(other.cmd("XRANGE x - +") == entries, "{len}"),
                 refusal => assert_eq!((refusal, version), ("ERR DUMP payload version or checksum are wrong", 14)),
             }
-            other.words("DEL x");
+            other.cmd("DEL x");
             ours.ok(&format!("MIGRATE 127.0.0.1 {} x 0 60000 COPY", peer.port));
-            assert!(other.words("XRANGE x - +") == entries, "{len}");
+            assert!(other.cmd("XRANGE x - +") == entries, "{len}");
         }
     }
 }
 
 #[test]
-fn a_hash_with_expiring_fields_is_migrated_to_each_server_that_has_them() {
+fn a_hash_with_expiring_fields_migrates_to_each_server_that_supports_them() {
     let server = Server::start(&["--durability", "none"]);
     let mut ours = server.client();
     for peer in peers() {
         let mut other = peer.client();
-        ours.words("HSET h a 1 b 2");
-        ours.words("HPEXPIREAT h 4000000000000 FIELDS 1 a");
+        ours.cmd("HSET h a 1 b 2");
+        ours.cmd("HPEXPIREAT h 4000000000000 FIELDS 1 a");
         let migrated = ours.text(&format!("MIGRATE 127.0.0.1 {} h 0 60000", peer.port));
-        if other.words("HTTL h FIELDS 1 a").is_error() {
+        if other.cmd("HTTL h FIELDS 1 a").is_error() {
             assert!(migrated.starts_with("ERR Target instance replied") && ours.integer("HLEN h") == 2, "{migrated}");
             continue;
         }
@@ -237,7 +237,7 @@ fn a_collection_above_the_limit_of_a_batch_is_restored_under_the_longest_key() {
     let mut restore_fields = |count: usize| {
         let fields = (0..count).flat_map(|nth| [nth.to_string(), value.clone()]);
         client.call(&["HSET", "h"].map(str::to_owned).into_iter().chain(fields).collect::<Vec<_>>());
-        let dump = client.words("DUMP h");
+        let dump = client.cmd("DUMP h");
         flat(&client.call(&[b"RESTORE", key.as_bytes(), b"86400000", bytes(&dump), b"REPLACE"]))
     };
     assert_eq!(restore_fields(2100), "OK");
@@ -248,6 +248,6 @@ fn a_collection_above_the_limit_of_a_batch_is_restored_under_the_longest_key() {
     let server = Server::start_in(&dir, &flags);
     let mut client = server.client();
     assert!(client.integer(&format!("TTL {key}")) > 80_000);
-    assert_eq!(client.words(&format!("HVALS {key}")).as_array().unwrap().len(), 2101);
-    assert_eq!(flat(&client.words(&format!("HMGET {key} 2099 later"))), format!("{value} 1"));
+    assert_eq!(client.cmd(&format!("HVALS {key}")).as_array().unwrap().len(), 2101);
+    assert_eq!(flat(&client.cmd(&format!("HMGET {key} 2099 later"))), format!("{value} 1"));
 }

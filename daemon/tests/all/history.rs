@@ -8,12 +8,12 @@
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 use std::time::Duration;
 
-use corering_proof::load::Load;
-use corering_proof::{Client as Recorder, Condition, History, Monotonic, Op, Ret, Told, linear};
+use corering_proof::workload::OpGenerator;
+use corering_proof::{Client as Recorder, Condition, History, Monotonic, Op, Ret, CallResult, linearizability};
 use corering_resp::Value;
 
 use crate::common::Server;
-use crate::common::door::Door;
+use crate::common::endpoint::Endpoint;
 
 pub const CLIENTS: u32 = 5;
 const KEYS: u64 = 6;
@@ -37,46 +37,46 @@ fn command(prefix: &str, key: u64, op: Op) -> Vec<String> {
     words
 }
 
-fn told(op: Op, reply: std::io::Result<Value>) -> Told<Ret> {
-    let Ok(reply) = reply else { return Told::Nothing };
-    Told::Answer(match (op, &reply) {
+fn parse_outcome(op: Op, reply: std::io::Result<Value>) -> CallResult<Ret> {
+    let Ok(reply) = reply else { return CallResult::Indeterminate };
+    CallResult::Ok(match (op, &reply) {
         (Op::Get, Value::Null) => Ret::Value(None),
         (Op::Get, Value::Bulk(bytes)) => {
             Ret::Value(Some(std::str::from_utf8(bytes).unwrap().parse().expect("only integers are written")))
         }
         (Op::Put(_), Value::Simple(_)) => Ret::Done,
-        (Op::PutIf(..), Value::Simple(_)) => Ret::Taken(true),
-        (Op::PutIf(..), Value::Null) => Ret::Taken(false),
+        (Op::PutIf(..), Value::Simple(_)) => Ret::Applied(true),
+        (Op::PutIf(..), Value::Null) => Ret::Applied(false),
         (Op::Delete, Value::Integer(n)) => Ret::Existed(*n == 1),
         (Op::Incr(_), Value::Integer(n)) => Ret::Sum(*n),
-        (_, Value::Error(text)) if text.starts_with(b"TRYAGAIN") => return Told::Refused,
+        (_, Value::Error(text)) if text.starts_with(b"TRYAGAIN") => return CallResult::Failed,
         _ => panic!("unexpected reply to {op}: {reply:?}"),
     })
 }
 
 /// Runs operations until the connection fails or `stop` is set. The keys start with `prefix`.
 pub fn run_client(
-    door: Door<'_>,
+    endpoint: Endpoint<'_>,
     prefix: &str,
     clock: Monotonic,
     number: u32,
-    answered: &AtomicU32,
-    over: &AtomicBool,
+    completed: &AtomicU32,
+    stop: &AtomicBool,
 ) -> History<Op, Ret> {
     let mut recorder = Recorder::new(clock, number);
-    let mut load = Load::new(fastrand::u64(..), number, KEYS).without_comparisons();
-    let Some(mut client) = door.connect() else { return Vec::new() };
-    while !over.load(Ordering::Relaxed) {
-        door.pause();
-        let (key, op) = load.draw();
-        recorder.ask(key, op);
-        let told = told(op, door.heard(client.try_call(&command(prefix, key, op))));
-        let gone = told == Told::Nothing;
-        recorder.told(told);
-        if gone {
+    let mut load = OpGenerator::new(fastrand::u64(..), number, KEYS).without_comparisons();
+    let Some(mut client) = endpoint.connect() else { return Vec::new() };
+    while !stop.load(Ordering::Relaxed) {
+        endpoint.pause();
+        let (key, op) = load.next_op();
+        recorder.invoke(key, op);
+        let outcome = parse_outcome(op, endpoint.check_reply(client.try_call(&command(prefix, key, op))));
+        let is_disconnected = outcome == CallResult::Indeterminate;
+        recorder.complete(outcome);
+        if is_disconnected {
             break;
         }
-        answered.fetch_add(1, Ordering::Relaxed);
+        completed.fetch_add(1, Ordering::Relaxed);
     }
     recorder.into_calls()
 }
@@ -96,13 +96,13 @@ fn run(flags: &[&str], seed: u64) {
     let mut history = Vec::new();
     for round in 0..rounds() {
         let mut server = Server::start_in(&dir, flags);
-        let (answered, over) = (AtomicU32::new(0), AtomicBool::new(false));
+        let (completed, stop) = (AtomicU32::new(0), AtomicBool::new(false));
         let port = AtomicU16::new(server.port);
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..CLIENTS)
                 .map(|n| {
-                    let (door, answered, over, number) = (Door::Alone(&port), &answered, &over, round * CLIENTS + n);
-                    scope.spawn(move || run_client(door, "register", clock, number, answered, over))
+                    let (endpoint, completed, stop, number) = (Endpoint::Standalone(&port), &completed, &stop, round * CLIENTS + n);
+                    scope.spawn(move || run_client(endpoint, "register", clock, number, completed, stop))
                 })
                 .collect();
             for _ in 0..3 {
@@ -118,35 +118,35 @@ fn run(flags: &[&str], seed: u64) {
                 }
                 _ => server.kill(),
             }
-            over.store(true, Ordering::Relaxed);
+            stop.store(true, Ordering::Relaxed);
             clients.into_iter().for_each(|client| history.extend(client.join().unwrap()));
         });
-        assert!(answered.into_inner() > 0, "{flags:?}, seed {seed}, round {round}: no operation completed");
+        assert!(completed.into_inner() > 0, "{flags:?}, seed {seed}, round {round}: no operation completed");
     }
     // The final state is part of the history.
     let server = Server::start_in(&dir, flags);
     let mut client = server.client();
     let mut recorder = Recorder::new(clock, rounds() * CLIENTS);
     for key in 0..KEYS {
-        recorder.ask(key, Op::Get);
-        recorder.told(told(Op::Get, client.try_call(&command("register", key, Op::Get))));
+        recorder.invoke(key, Op::Get);
+        recorder.complete(parse_outcome(Op::Get, client.try_call(&command("register", key, Op::Get))));
     }
     history.extend(recorder.into_calls());
-    let accepted = linear::check(history).unwrap_or_else(|refusal| panic!("{flags:?}, seed {seed}: {refusal}"));
+    let accepted = linearizability::check(history).unwrap_or_else(|violation| panic!("{flags:?}, seed {seed}: {violation}"));
     println!("{flags:?}: {accepted:?}");
 }
 
 #[test]
-fn what_clients_of_the_daemon_see_is_linearizable_at_sync() {
+fn client_histories_are_linearizable_at_sync() {
     run(&["--durability", "sync", "--shards", "2"], 1);
 }
 
 #[test]
-fn what_clients_of_the_daemon_see_is_linearizable_at_interval() {
+fn client_histories_are_linearizable_at_interval() {
     run(&["--durability", "interval:20", "--shards", "2"], 2);
 }
 
 #[test]
-fn what_clients_of_the_daemon_see_is_linearizable_at_none() {
+fn client_histories_are_linearizable_at_none() {
     run(&["--durability", "none", "--shards", "2", "--memtable-bytes", "256kb", "--segment-bytes", "256kb"], 3);
 }

@@ -9,18 +9,18 @@ use std::time::Duration;
 use corering_resp::Value;
 use serde_json::Value as Json;
 
-use crate::common::{Client, Guarded, Server, corering, until};
+use crate::common::{Client, KillOnDrop, Server, corering, until};
 
 fn status(output: &Output) -> i32 {
     output.status.code().unwrap_or(-1)
 }
 
-fn errors(output: &Output) -> String {
+fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 #[test]
-fn what_was_stored_is_there_after_a_stop() {
+fn data_survives_a_clean_restart() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     for durability in ["sync", "interval:50", "none"] {
@@ -41,7 +41,7 @@ fn what_was_stored_is_there_after_a_stop() {
 }
 
 #[test]
-fn a_stop_answers_what_was_taken() {
+fn writes_acknowledged_during_shutdown_are_durable() {
     for signal in ["TERM", "INT"] {
         let mut server = Server::start(&["--durability", "sync"]);
         let mut client = server.client();
@@ -54,9 +54,9 @@ fn a_stop_answers_what_was_taken() {
         // Wait for the first reply, so that the server is in the middle of the pipeline.
         assert_eq!(client.reply().unwrap(), Value::Simple(b"OK".to_vec()));
         server.signal(signal);
-        let mut answered = 1;
+        let mut acked = 1;
         while client.reply().is_ok() {
-            answered += 1;
+            acked += 1;
         }
         assert!(server.wait().success());
         let log = server.log_text();
@@ -66,8 +66,8 @@ fn a_stop_answers_what_was_taken() {
         let dir = server.dir().to_path_buf();
         let again = Server::start_in(&dir, &[]);
         let mut client = again.client();
-        for i in 0..answered {
-            assert_eq!(client.text(&format!("GET k{i}")), "v", "{answered} were acknowledged");
+        for i in 0..acked {
+            assert_eq!(client.text(&format!("GET k{i}")), "v", "{acked} were acknowledged");
         }
     }
 }
@@ -75,7 +75,7 @@ fn a_stop_answers_what_was_taken() {
 /// No client reads before the shutdown. Each requests one more reply than the previous one, so for
 /// some of them the last reply waits for socket buffer space.
 #[test]
-fn a_stop_waits_until_what_was_answered_is_taken() {
+fn shutdown_waits_until_pending_replies_are_read() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("s");
     let mut server = Server::start(&["--unixsocket", path.to_str().unwrap()]);
@@ -94,9 +94,9 @@ fn a_stop_waits_until_what_was_answered_is_taken() {
             stream
         })
         .collect();
-    let mut looks = 0;
+    let mut polls = 0;
     let mut commands = || {
-        looks += 1;
+        polls += 1;
         let info = watcher.text("INFO stats");
         let line = info.lines().find_map(|line| line.strip_prefix("total_commands_processed:")).unwrap();
         line.parse::<usize>().unwrap()
@@ -109,7 +109,7 @@ fn a_stop_waits_until_what_was_answered_is_taken() {
         last == before + 1
     });
     // Subtract the `SET` and the polls.
-    let gets = last - 1 - looks;
+    let gets = last - 1 - polls;
     server.signal("TERM");
     std::thread::sleep(Duration::from_millis(300));
     let read = |stream: &mut UnixStream| {
@@ -125,7 +125,7 @@ fn a_stop_waits_until_what_was_answered_is_taken() {
 }
 
 #[test]
-fn the_command_shutdown_stops() {
+fn the_shutdown_command_stops_the_server() {
     for line in ["SHUTDOWN", "SHUTDOWN NOSAVE", "shutdown save"] {
         let mut server = Server::start(&[]);
         let mut client = server.client();
@@ -140,7 +140,7 @@ fn the_command_shutdown_stops() {
 }
 
 #[test]
-fn who_comes_second_is_told_who_was_first() {
+fn a_second_server_reports_that_the_directory_or_port_is_in_use() {
     let mut first = Server::start(&[]);
     let dir = first.dir().to_path_buf();
     let second = Server::try_start_in(&dir, &[]).err();
@@ -153,24 +153,24 @@ fn who_comes_second_is_told_who_was_first() {
     let output =
         corering(&["serve", "--dir", &other.path().join("d").display().to_string(), "--port", &first.port.to_string()]);
     assert_eq!(status_and_text(&output).0, 5);
-    assert!(errors(&output).contains("in use"), "{}", errors(&output));
+    assert!(stderr(&output).contains("in use"), "{}", stderr(&output));
 }
 
 fn status_and_text(output: &Output) -> (i32, String) {
-    (status(output), errors(output))
+    (status(output), stderr(output))
 }
 
 /// The kernel releases a killed server's sockets shortly after the process has exited.
 #[test]
-fn who_follows_a_killed_server_has_its_port() {
+fn a_server_restarted_after_a_crash_gets_its_port() {
     let mut first = Server::start(&["--shards", "2"]);
     let (dir, port) = (first.dir().to_path_buf(), first.port);
-    let ask_and_leave = || {
+    let send_without_reading = || {
         let mut clients: Vec<Client> = (0..50).map(|_| Client::connect(port)).collect();
         clients.iter_mut().for_each(|client| client.send(&["SET", "key", "value"]).unwrap());
         clients
     };
-    let mut clients = ask_and_leave();
+    let mut clients = send_without_reading();
     first.kill();
     for _ in 0..8 {
         let next = Command::new(env!("CARGO_BIN_EXE_corering"))
@@ -179,12 +179,12 @@ fn who_follows_a_killed_server_has_its_port() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let mut next = Guarded(next);
+        let mut next = KillOnDrop(next);
         until("the next server replies", || {
             assert_eq!(next.0.try_wait().unwrap(), None, "the server could not bind the port");
             Client::try_connect(port).is_ok_and(|mut client| client.try_call(&["PING"]).is_ok())
         });
-        clients = ask_and_leave();
+        clients = send_without_reading();
         next.0.kill().unwrap();
         next.0.wait().unwrap();
     }
@@ -192,7 +192,7 @@ fn who_follows_a_killed_server_has_its_port() {
 }
 
 #[test]
-fn wrong_settings_are_named() {
+fn invalid_settings_are_named_in_the_error() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("c.toml");
     std::fs::write(&file, "prot = 1").unwrap();
@@ -223,7 +223,7 @@ fn settings_come_from_file_environment_and_flags() {
     let server = Server::start(&["--config", file.to_str().unwrap(), "--maxclients", "13"]);
     let mut client = server.client();
     let get = |client: &mut crate::common::Client, name: &str| {
-        client.words(&format!("CONFIG GET {name}")).as_array().unwrap()[1].as_bytes().unwrap().to_vec()
+        client.cmd(&format!("CONFIG GET {name}")).as_array().unwrap()[1].as_bytes().unwrap().to_vec()
     };
     assert_eq!(get(&mut client, "timeout"), b"11");
     assert_eq!(get(&mut client, "maxclients"), b"13");
@@ -234,7 +234,7 @@ fn settings_come_from_file_environment_and_flags() {
 }
 
 #[test]
-fn a_unix_socket_and_its_file() {
+fn the_unix_socket_has_its_mode_and_is_removed_at_shutdown() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("s");
     let mut server = Server::start(&["--unixsocket", path.to_str().unwrap(), "--unixsocketperm", "750"]);
@@ -253,7 +253,7 @@ fn a_unix_socket_and_its_file() {
 }
 
 #[test]
-fn logs_are_json_lines_where_nobody_watches() {
+fn logs_are_json_lines_without_a_terminal() {
     let home = tempfile::tempdir().unwrap();
     let log = home.path().join("log");
     let dir = home.path().join("data");
@@ -271,7 +271,7 @@ fn logs_are_json_lines_where_nobody_watches() {
         .stderr(std::fs::File::create(&log).unwrap())
         .spawn()
         .unwrap();
-    let mut child = Guarded(child);
+    let mut child = KillOnDrop(child);
     until("the file with the port", || home.path().join("port").exists());
     Command::new("kill").arg(child.0.id().to_string()).status().unwrap();
     assert!(child.0.wait().unwrap().success());
@@ -298,7 +298,7 @@ fn logs_are_json_lines_where_nobody_watches() {
 }
 
 #[test]
-fn systemd_hears_ready_and_stopping_and_alive() {
+fn systemd_is_notified_of_ready_watchdog_and_stopping() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
@@ -314,26 +314,26 @@ fn systemd_hears_ready_and_stopping_and_alive() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let mut child = Guarded(child);
-    let hear = |wanted: &str| {
+    let mut child = KillOnDrop(child);
+    let await_notification = |wanted: &str| {
         let mut buffer = [0; 4096];
         loop {
             let n = socket.recv(&mut buffer).unwrap_or_else(|error| panic!("{wanted} was not sent: {error}"));
-            let said = String::from_utf8_lossy(&buffer[..n]).into_owned();
-            if said.lines().any(|line| line == wanted) {
+            let message = String::from_utf8_lossy(&buffer[..n]).into_owned();
+            if message.lines().any(|line| line == wanted) {
                 return;
             }
         }
     };
-    hear("READY=1");
-    hear("WATCHDOG=1");
+    await_notification("READY=1");
+    await_notification("WATCHDOG=1");
     Command::new("kill").arg(child.0.id().to_string()).status().unwrap();
-    hear("STOPPING=1");
+    await_notification("STOPPING=1");
     assert!(child.0.wait().unwrap().success());
 }
 
 #[test]
-fn a_second_signal_does_not_wait() {
+fn a_second_signal_exits_immediately() {
     let mut server = Server::start(&["--shutdown-timeout", "30"]);
     // A client that reads no replies delays the graceful shutdown.
     let mut client = server.client();
@@ -350,7 +350,7 @@ fn a_second_signal_does_not_wait() {
 }
 
 #[test]
-fn check_and_stat_of_a_closed_database() {
+fn check_and_stat_report_on_a_closed_database() {
     let mut server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     for i in 0..300 {
@@ -372,7 +372,7 @@ fn check_and_stat_of_a_closed_database() {
     assert_eq!(status(&corering(&["check", "/no/such/dir"])), status(&corering(&["stat", "/no/such/dir"])));
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
     assert_eq!(corering_into(full.into(), &["stat", &dir]), 4);
-    assert_eq!(corering_into(nobody(), &["stat", &dir]), 0);
+    assert_eq!(corering_into(closed_pipe(), &["stat", &dir]), 0);
 
     let table = find_file(Path::new(&dir), "tables");
     let mut bytes = std::fs::read(&table).unwrap();
@@ -385,25 +385,25 @@ fn check_and_stat_of_a_closed_database() {
     let json: Json = serde_json::from_slice(&corering(&["check", "--json", &dir]).stdout).unwrap();
     assert_eq!(json["clean"], false);
     assert_eq!(json["damages"][0]["file"], table.display().to_string());
-    assert_eq!(corering_into(nobody(), &["check", &dir]), 2);
+    assert_eq!(corering_into(closed_pipe(), &["check", &dir]), 2);
 }
 
 #[test]
-fn stat_shows_what_a_running_server_does_as_long_as_somebody_reads() {
+fn stat_live_reports_until_its_output_is_closed() {
     let server = Server::start(&[]);
     server.client().ok("SET key value");
     let port = server.port.to_string();
-    let live = |looks| ["stat", "--live", "--port", &port, "--interval", "0.01", "--looks", looks];
+    let live = |samples| ["stat", "--live", "--port", &port, "--interval", "0.01", "--looks", samples];
     let output = corering(&live("2"));
     assert_eq!(status(&output), 0, "{output:?}");
     assert_eq!(String::from_utf8_lossy(&output.stdout).matches("commands/s").count(), 2);
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
     assert_eq!(corering_into(full.into(), &live("1")), 4);
-    assert_eq!(corering_into(nobody(), &live("1000000")), 0);
+    assert_eq!(corering_into(closed_pipe(), &live("1000000")), 0);
 }
 
 /// Returns a pipe whose reader is closed, as after `| head -1`.
-fn nobody() -> Stdio {
+fn closed_pipe() -> Stdio {
     std::io::pipe().unwrap().1.into()
 }
 
@@ -430,7 +430,7 @@ fn find_file(dir: &Path, parent: &str) -> std::path::PathBuf {
 }
 
 #[test]
-fn the_benchmark_counts_what_it_did() {
+fn bench_reports_its_operations_and_latencies() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("bench").display().to_string();
     let all = ["put", "get", "incr", "batch", "scan"];
@@ -468,7 +468,7 @@ fn the_benchmark_counts_what_it_did() {
     }
     // The 500 preloaded keys, plus the counters.
     let mut client = server.client();
-    let counters = client.words("KEYS n:*").as_array().unwrap().len() as i64;
+    let counters = client.cmd("KEYS n:*").as_array().unwrap().len() as i64;
     assert_eq!(client.integer("DBSIZE"), 500 + counters);
     let text = corering(&["bench", "put", "--socket", &address, "--ops", "10"]);
     assert!(String::from_utf8_lossy(&text.stdout).contains("p99.9"));
@@ -479,14 +479,14 @@ fn the_benchmark_counts_what_it_did() {
 fn http(port: u16, request: &str) -> (String, String) {
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.lines().next().unwrap().to_owned(), body.to_owned())
 }
 
 #[test]
-fn prometheus_is_answered() {
+fn the_metrics_endpoint_serves_prometheus() {
     let server = Server::start(&["--metrics", "127.0.0.1:0", "--shards", "2"]);
     let log = server.log_text();
     let port = log.split("metrics at http://127.0.0.1:").nth(1).and_then(|rest| rest.split('/').next()).unwrap();
@@ -495,7 +495,7 @@ fn prometheus_is_answered() {
     for n in 0..100 {
         client.ok(&format!("SET key:{n} v"));
     }
-    client.words("NOSUCH");
+    client.cmd("NOSUCH");
     let (status, body) = http(port, "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
     assert_eq!(status, "HTTP/1.1 200 OK");
     let value = |name: &str| -> f64 {
@@ -538,9 +538,9 @@ fn a_server_keeps_no_key_order_until_a_client_scans() {
     let mut client = server.client();
     for line in ["FCALL one 0", "SET a 1 EX 100", "MSET b 2 c 3", "HSET h f v", "HGETALL h", "DEL b", "DBSIZE", "INFO"]
     {
-        assert!(!client.words(line).is_error(), "{line}");
+        assert!(!client.cmd(line).is_error(), "{line}");
     }
     assert!(!server.log_text().contains(SORTS));
-    assert!(!client.words("SCAN 0").is_error());
+    assert!(!client.cmd("SCAN 0").is_error());
     until("it is in the log", || server.log_text().contains(SORTS));
 }

@@ -10,18 +10,18 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use corering_proof::{Client as Recorder, Condition, History, Monotonic, Op, Ret, Told, linear};
+use corering_proof::{Client as Recorder, Condition, History, Monotonic, Op, Ret, CallResult, linearizability};
 use corering_resp::Value;
 
-use crate::common::server::Guarded;
+use crate::common::server::KillOnDrop;
 use crate::common::{Client, Server};
 
-fn asked(variable: &str, default: u64) -> u64 {
+fn env_or(variable: &str, default: u64) -> u64 {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-fn open(client: &mut Client, options: &str) -> (String, String) {
-    let reply = client.words(&format!("SESSION.OPEN {options}"));
+fn open_session(client: &mut Client, options: &str) -> (String, String) {
+    let reply = client.cmd(&format!("SESSION.OPEN {options}"));
     let text = |i: usize| String::from_utf8(reply.as_array().unwrap()[i].as_bytes().unwrap().to_vec()).unwrap();
     (text(0), text(1))
 }
@@ -30,17 +30,17 @@ fn open(client: &mut Client, options: &str) -> (String, String) {
 fn token(reply: &Value) -> Result<i64, String> {
     match reply.as_array() {
         Some([token, _]) => Ok(token.as_integer().unwrap()),
-        _ => Err(code(reply)),
+        _ => Err(error_code(reply)),
     }
 }
 
-fn code(reply: &Value) -> String {
+fn error_code(reply: &Value) -> String {
     assert!(reply.is_error(), "{reply:?}");
     String::from_utf8_lossy(reply.as_bytes().unwrap()).split(' ').next().unwrap().to_owned()
 }
 
 /// Builds a guarded write that appends the token to the lock's data key, a list in text form.
-fn guarded(name: &str, token: i64) -> Vec<String> {
+fn guarded_append(name: &str, token: i64) -> Vec<String> {
     ["GUARD", name, &token.to_string(), "APPEND", &format!("{{{name}}}data"), &format!("{token} ")]
         .map(str::to_owned)
         .to_vec()
@@ -50,10 +50,10 @@ const NAMES: u64 = 100;
 
 /// Takes leases of a few milliseconds on many locks over one connection, and writes under them
 /// while they expire. A rival then acquires each lock.
-fn rounds(port: u16, thread: u64, rounds: u64, fenced: &AtomicU64) {
+fn race_leases(port: u16, thread: u64, rounds: u64, fenced: &AtomicU64) {
     let (mut holder, mut rival) = (Client::connect(port), Client::connect(port));
-    open(&mut holder, "TTL 600000 BIND 0");
-    open(&mut rival, "TTL 600000 BIND 0");
+    open_session(&mut holder, "TTL 600000 BIND 0");
+    open_session(&mut rival, "TTL 600000 BIND 0");
     let mut random = fastrand::Rng::with_seed(thread);
     for round in 0..rounds {
         let level = if round.is_multiple_of(4) { "SYNC" } else { "NONE" };
@@ -65,26 +65,26 @@ fn rounds(port: u16, thread: u64, rounds: u64, fenced: &AtomicU64) {
         let tokens: Vec<i64> = names.iter().map(|_| token(&holder.reply().unwrap()).unwrap()).collect();
         // The holder keeps writing while its leases expire. The rival then acquires the locks one
         // by one, and the old holder writes after each grant.
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_millis(u64::from(lease) + 3) {
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_millis(u64::from(lease) + 3) {
             let n = random.usize(..names.len());
-            match holder.call(&guarded(&names[n], tokens[n])) {
+            match holder.call(&guarded_append(&names[n], tokens[n])) {
                 Value::Integer(_) => {}
-                refusal => assert_eq!(code(&refusal), "FENCED"),
+                refusal => assert_eq!(error_code(&refusal), "FENCED"),
             }
         }
         for (name, stale) in names.iter().zip(&tokens) {
             rival.send(&["LOCK.ACQUIRE", name, "BLOCK", level]).unwrap();
             // Sent while the next grant is in progress.
-            holder.send(&guarded(name, *stale)).unwrap();
+            holder.send(&guarded_append(name, *stale)).unwrap();
             let next = token(&rival.reply().unwrap()).unwrap();
             assert!(next > *stale);
             let during = holder.reply().unwrap();
-            assert!(matches!(during, Value::Integer(_)) || code(&during) == "FENCED", "{during:?}");
+            assert!(matches!(during, Value::Integer(_)) || error_code(&during) == "FENCED", "{during:?}");
             // Sent after the grant was acknowledged.
-            assert_eq!(code(&holder.call(&guarded(name, *stale))), "FENCED");
+            assert_eq!(error_code(&holder.call(&guarded_append(name, *stale))), "FENCED");
             fenced.fetch_add(1, Ordering::Relaxed);
-            assert!(matches!(rival.call(&guarded(name, next)), Value::Integer(_)));
+            assert!(matches!(rival.call(&guarded_append(name, next)), Value::Integer(_)));
             assert_eq!(rival.call(&["LOCK.RELEASE", name, level]), Value::Integer(0));
         }
     }
@@ -97,42 +97,42 @@ fn rounds(port: u16, thread: u64, rounds: u64, fenced: &AtomicU64) {
 }
 
 #[test]
-fn no_write_of_a_stale_holder_gets_in_over_sockets() {
+fn every_write_of_a_stale_holder_is_fenced() {
     let server = Server::start(&["--shards", "2"]);
-    let (threads, races) = (2, asked("CORERING_TEST_FENCE_RACES", 2_000));
+    let (threads, races) = (2, env_or("CORERING_TEST_FENCE_RACES", 2_000));
     let (each, fenced) = (races.div_ceil(threads * NAMES), AtomicU64::new(0));
     std::thread::scope(|scope| {
         for thread in 0..threads {
             let (port, fenced) = (server.port, &fenced);
-            scope.spawn(move || rounds(port, thread, each, fenced));
+            scope.spawn(move || race_leases(port, thread, each, fenced));
         }
     });
     println!("{} leases expired, and no stale write was accepted", fenced.load(Ordering::Relaxed));
     assert!(fenced.into_inner() >= races);
 }
 
-const ROLE: &str = "CORERING_TEST_HOLDER_PORT";
+const HOLDER_PORT_VAR: &str = "CORERING_TEST_HOLDER_PORT";
 
 /// Not a test by itself: the child process that
 /// [`a_holder_that_was_stopped_beyond_its_lease_is_fenced`] starts, pauses and resumes. It acquires
 /// the lock, then runs each command from standard input and prints the outcome.
 #[test]
 fn holder_in_a_process_of_its_own() {
-    let Some(port) = std::env::var(ROLE).ok().and_then(|port| port.parse().ok()) else { return };
+    let Some(port) = std::env::var(HOLDER_PORT_VAR).ok().and_then(|port| port.parse().ok()) else { return };
     let mut client = Client::connect(port);
     // The session is bound, so the server keeps it alive while the connection is open. The
     // connection stays open while this process is paused.
-    open(&mut client, "TTL 600000 BIND 0");
-    let held = token(&client.words("LOCK.ACQUIRE stopped LEASE 300")).unwrap();
+    open_session(&mut client, "TTL 600000 BIND 0");
+    let held = token(&client.cmd("LOCK.ACQUIRE stopped LEASE 300")).unwrap();
     eprintln!("holds {held}");
     for line in std::io::stdin().lines() {
         let reply = match line.unwrap().as_str() {
-            "write" => client.call(&guarded("stopped", held)),
-            "release" => client.words(&format!("LOCK.RELEASE stopped TOKEN {held}")),
-            "renew" => client.words("LOCK.RENEW stopped"),
+            "write" => client.call(&guarded_append("stopped", held)),
+            "release" => client.cmd(&format!("LOCK.RELEASE stopped TOKEN {held}")),
+            "renew" => client.cmd("LOCK.RENEW stopped"),
             other => panic!("{other}"),
         };
-        let text = if reply.is_error() { code(&reply) } else { "done".to_owned() };
+        let text = if reply.is_error() { error_code(&reply) } else { "done".to_owned() };
         eprintln!("{text}");
     }
 }
@@ -141,12 +141,12 @@ fn holder_in_a_process_of_its_own() {
 fn a_holder_that_was_stopped_beyond_its_lease_is_fenced() {
     let server = Server::start(&["--shards", "2"]);
     let mut next = server.client();
-    open(&mut next, "TTL 600000");
+    open_session(&mut next, "TTL 600000");
     for round in 0..3 {
-        let mut holder = Guarded(
+        let mut holder = KillOnDrop(
             Command::new(std::env::current_exe().unwrap())
                 .args(["--exact", "lock_races::holder_in_a_process_of_its_own", "--nocapture"])
-                .env(ROLE, server.port.to_string())
+                .env(HOLDER_PORT_VAR, server.port.to_string())
                 .stdin(Stdio::piped())
                 .stdout(Stdio::null())
                 .stderr(Stdio::piped())
@@ -161,12 +161,12 @@ fn a_holder_that_was_stopped_beyond_its_lease_is_fenced() {
                 break held.parse().unwrap();
             }
         };
-        let mut tell = |order: &str| {
+        let mut run_in_holder = |order: &str| {
             writeln!(orders, "{order}").unwrap();
             lines.next().unwrap().unwrap()
         };
         // On a busy machine even the first write may come after the lease has expired.
-        let first = tell("write");
+        let first = run_in_holder("write");
         assert!(first == "done" || first == "FENCED", "{first}");
         let signal = |name: &str| {
             let done = Command::new("kill").args([&format!("-{name}"), &holder.0.id().to_string()]).status().unwrap();
@@ -174,37 +174,37 @@ fn a_holder_that_was_stopped_beyond_its_lease_is_fenced() {
         };
         signal("STOP");
         // Granted once the lease and the margin have passed, without a release or a disconnect.
-        let fresh = token(&next.words("LOCK.ACQUIRE stopped BLOCK")).unwrap();
+        let fresh = token(&next.cmd("LOCK.ACQUIRE stopped BLOCK")).unwrap();
         assert!(fresh > stale);
-        assert!(matches!(next.call(&guarded("stopped", fresh)), Value::Integer(_)));
+        assert!(matches!(next.call(&guarded_append("stopped", fresh)), Value::Integer(_)));
         signal("CONT");
         // The holder resumes, unaware that it was paused.
-        assert_eq!(tell("write"), "FENCED", "round {round}");
-        assert_eq!(tell("renew"), "NOTHELD");
-        assert_eq!(tell("release"), "NOTHELD");
+        assert_eq!(run_in_holder("write"), "FENCED", "round {round}");
+        assert_eq!(run_in_holder("renew"), "NOTHELD");
+        assert_eq!(run_in_holder("release"), "NOTHELD");
         assert_eq!(next.integer("LOCK.RELEASE stopped"), 0);
-        assert_eq!(tell("write"), "FENCED", "the token stays fenced while the lock is free");
+        assert_eq!(run_in_holder("write"), "FENCED", "the token stays fenced while the lock is free");
     }
 }
 
 #[test]
-fn a_server_that_was_stopped_beyond_a_lease_wakes_to_its_end() {
+fn a_lease_expires_while_the_server_is_paused() {
     let server = Server::start(&["--shards", "2"]);
     let (mut old, mut next) = (server.client(), server.client());
-    open(&mut old, "TTL 600000");
-    open(&mut next, "TTL 600000");
+    open_session(&mut old, "TTL 600000");
+    open_session(&mut next, "TTL 600000");
     for _ in 0..5 {
-        let stale = token(&old.words("LOCK.ACQUIRE l LEASE 100")).unwrap();
+        let stale = token(&old.cmd("LOCK.ACQUIRE l LEASE 100")).unwrap();
         next.send(&["LOCK.ACQUIRE", "l", "BLOCK"]).unwrap();
         server.signal("STOP");
         // Both requests are in the socket when the server resumes. The write is too late, and the
         // renewal must not revive the lease.
-        old.send(&guarded("l", stale)).unwrap();
+        old.send(&guarded_append("l", stale)).unwrap();
         old.send(&["LOCK.RENEW", "l"]).unwrap();
         std::thread::sleep(Duration::from_millis(250));
         server.signal("CONT");
-        assert_eq!(code(&old.reply().unwrap()), "FENCED");
-        let renewed = code(&old.reply().unwrap());
+        assert_eq!(error_code(&old.reply().unwrap()), "FENCED");
+        let renewed = error_code(&old.reply().unwrap());
         assert!(renewed == "LEASEEXPIRED" || renewed == "NOTHELD", "{renewed}");
         let fresh = token(&next.reply().unwrap()).unwrap();
         assert!(fresh > stale);
@@ -218,13 +218,13 @@ const LOCKS: u64 = 3;
 
 /// Acquires and releases locks until the connection fails. Each session has a unique number and is
 /// added to `leftover_sessions`, to be killed after the restart.
-fn takes(
+fn run_lock_client(
     port: u16,
     clock: Monotonic,
     client_number: u32,
     sessions: &AtomicU64,
-    over: &AtomicBool,
-    left: &mut Vec<(String, i64)>,
+    stop: &AtomicBool,
+    leftover_sessions: &mut Vec<(String, i64)>,
 ) -> History<Op, Ret> {
     let mut recorder = Recorder::new(clock, client_number);
     let mut random = fastrand::Rng::with_seed(u64::from(client_number));
@@ -232,9 +232,9 @@ fn takes(
     let number = sessions.fetch_add(1, Ordering::Relaxed) as i64;
     let Ok(reply) = client.try_call(&["SESSION.OPEN", "TTL", "600000"]) else { return Vec::new() };
     let id = String::from_utf8(reply.as_array().unwrap()[0].as_bytes().unwrap().to_vec()).unwrap();
-    left.push((id, number));
+    leftover_sessions.push((id, number));
     let mut held = [false; LOCKS as usize];
-    while !over.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) {
         let key = random.u64(..LOCKS);
         let (op, words) = if std::mem::take(&mut held[key as usize]) {
             (Op::PutIf(Condition::Equal(number), FREE), format!("LOCK.RELEASE lock:{key}"))
@@ -242,25 +242,25 @@ fn takes(
             let wait = ["", " WAIT 5", " WAIT 100"][random.usize(..3)];
             (Op::PutIf(Condition::Equal(FREE), number), format!("LOCK.ACQUIRE lock:{key}{wait}"))
         };
-        recorder.ask(key, op);
-        let told = match client.try_call(&words.split(' ').collect::<Vec<_>>()) {
-            Err(_) => Told::Nothing,
-            Ok(Value::Integer(0)) => Told::Answer(Ret::Taken(true)),
+        recorder.invoke(key, op);
+        let outcome = match client.try_call(&words.split(' ').collect::<Vec<_>>()) {
+            Err(_) => CallResult::Indeterminate,
+            Ok(Value::Integer(0)) => CallResult::Ok(Ret::Applied(true)),
             Ok(reply) => match token(&reply) {
                 Ok(_) => {
                     held[key as usize] = true;
-                    Told::Answer(Ret::Taken(true))
+                    CallResult::Ok(Ret::Applied(true))
                 }
                 // A refusal can be due to queued waiters, so it says nothing about the holder.
                 Err(code) if ["LOCKED", "LOCKTIMEOUT", "DEADLOCK", "TRYAGAIN"].contains(&code.as_str()) => {
-                    Told::Refused
+                    CallResult::Failed
                 }
                 Err(_) => panic!("{words}: {reply:?}"),
             },
         };
-        let gone = told == Told::Nothing;
-        recorder.told(told);
-        if gone {
+        let is_disconnected = outcome == CallResult::Indeterminate;
+        recorder.complete(outcome);
+        if is_disconnected {
             break;
         }
     }
@@ -268,52 +268,52 @@ fn takes(
 }
 
 #[test]
-fn takes_and_releases_are_linearizable_through_kills_and_pauses() {
+fn acquires_and_releases_are_linearizable_across_crashes_and_pauses() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     let clock = Monotonic::start();
     let mut random = fastrand::Rng::with_seed(5);
     let mut recorder = Recorder::new(clock, 999);
     for key in 0..LOCKS {
-        recorder.ask(key, Op::Put(FREE));
-        recorder.told(Told::Answer(Ret::Done));
+        recorder.invoke(key, Op::Put(FREE));
+        recorder.complete(CallResult::Ok(Ret::Done));
     }
     let sessions = AtomicU64::new(1);
     let mut history = Vec::new();
-    let mut left: Vec<(String, i64)> = Vec::new();
-    let lives = asked("CORERING_TEST_HISTORY_ROUNDS", 5) as u32;
-    for life in 0..=lives {
+    let mut leftover_sessions: Vec<(String, i64)> = Vec::new();
+    let rounds = env_or("CORERING_TEST_HISTORY_ROUNDS", 5) as u32;
+    for round in 0..=rounds {
         let mut server = Server::start_in(&dir, &["--shards", "2"]);
         // Release whatever the previous round's sessions still hold. Record one operation per lock.
         let mut killer = server.client();
-        for (id, number) in left.drain(..) {
-            let mut open: Vec<_> = (0..LOCKS).map(|_| Recorder::new(clock, 1000)).collect();
-            for (key, recorder) in (0..).zip(&mut open) {
-                recorder.ask(key, Op::PutIf(Condition::Equal(number), FREE));
+        for (id, number) in leftover_sessions.drain(..) {
+            let mut pending: Vec<_> = (0..LOCKS).map(|_| Recorder::new(clock, 1000)).collect();
+            for (key, recorder) in (0..).zip(&mut pending) {
+                recorder.invoke(key, Op::PutIf(Condition::Equal(number), FREE));
             }
             killer.ok(&format!("SESSION.KILL {id}"));
             // The outcomes stay unknown. Later operations show whether the session held the locks.
-            open.into_iter().for_each(|recorder| history.extend(recorder.into_calls()));
+            pending.into_iter().for_each(|recorder| history.extend(recorder.into_calls()));
         }
-        if life == lives {
+        if round == rounds {
             // All locks are free now, so each can be acquired immediately.
-            open(&mut killer, "");
+            open_session(&mut killer, "");
             for key in 0..LOCKS {
-                recorder.ask(key, Op::PutIf(Condition::Equal(FREE), 0));
-                token(&killer.words(&format!("LOCK.ACQUIRE lock:{key}"))).unwrap();
-                recorder.told(Told::Answer(Ret::Taken(true)));
+                recorder.invoke(key, Op::PutIf(Condition::Equal(FREE), 0));
+                token(&killer.cmd(&format!("LOCK.ACQUIRE lock:{key}"))).unwrap();
+                recorder.complete(CallResult::Ok(Ret::Applied(true)));
             }
             break;
         }
-        let over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         let port = server.port;
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..5)
                 .map(|n| {
-                    let (sessions, over) = (&sessions, &over);
+                    let (sessions, stop) = (&sessions, &stop);
                     scope.spawn(move || {
-                        let mut left = Vec::new();
-                        (takes(port, clock, life * 5 + n, sessions, over, &mut left), left)
+                        let mut leftover_sessions = Vec::new();
+                        (run_lock_client(port, clock, round * 5 + n, sessions, stop, &mut leftover_sessions), leftover_sessions)
                     })
                 })
                 .collect();
@@ -331,16 +331,16 @@ fn takes_and_releases_are_linearizable_through_kills_and_pauses() {
                 }
                 _ => server.kill(),
             }
-            over.store(true, Ordering::Relaxed);
+            stop.store(true, Ordering::Relaxed);
             for client in clients {
                 let (calls, own) = client.join().unwrap();
                 history.extend(calls);
-                left.extend(own);
+                leftover_sessions.extend(own);
             }
         });
     }
     history.extend(recorder.into_calls());
-    let accepted = linear::check(history).unwrap_or_else(|refusal| panic!("{refusal}"));
+    let accepted = linearizability::check(history).unwrap_or_else(|violation| panic!("{violation}"));
     println!("{accepted:?}");
-    assert!(accepted.calls > 20 * lives as usize, "{accepted:?}");
+    assert!(accepted.calls > 20 * rounds as usize, "{accepted:?}");
 }

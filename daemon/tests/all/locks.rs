@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use corering_engine::format::mirror::{self, CopyAt};
+use corering_engine::format::mirror::{self, DecodedCopy};
 use corering_engine::format::superblock::Superblock;
 use corering_engine::root::SUPERBLOCK_FILE;
 use corering_resp::Value;
@@ -12,8 +12,8 @@ use crate::common::client::encode;
 use crate::common::{Client, Server, until};
 
 /// Opens a session and returns its id and secret.
-fn open(client: &mut Client, options: &str) -> (String, String) {
-    let reply = client.words(&format!("SESSION.OPEN {options}"));
+fn open_session(client: &mut Client, options: &str) -> (String, String) {
+    let reply = client.cmd(&format!("SESSION.OPEN {options}"));
     let text = |i: usize| {
         let part = reply.as_array().unwrap_or_else(|| panic!("{reply:?}"))[i].as_bytes().unwrap();
         String::from_utf8(part.to_vec()).unwrap()
@@ -30,13 +30,13 @@ fn grant(reply: &Value) -> (i64, i64) {
 }
 
 fn acquire(client: &mut Client, line: &str) -> (i64, i64) {
-    let reply = client.words(&format!("LOCK.ACQUIRE {line}"));
+    let reply = client.cmd(&format!("LOCK.ACQUIRE {line}"));
     grant(&reply)
 }
 
 /// Runs a command that must fail, and returns its error code.
-fn code(client: &mut Client, line: &str) -> String {
-    let reply = client.words(line);
+fn error_code(client: &mut Client, line: &str) -> String {
+    let reply = client.cmd(line);
     assert!(reply.is_error(), "{line}: {reply:?}");
     String::from_utf8_lossy(reply.as_bytes().unwrap()).split(' ').next().unwrap().to_owned()
 }
@@ -52,57 +52,57 @@ fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
     found.unwrap_or_else(|| panic!("{name} in {value:?}"))
 }
 
-fn len(client: &mut Client, name: &str, what: &str) -> usize {
-    match client.words(&format!("LOCK.INFO {name}")) {
+fn info_len(client: &mut Client, name: &str, list: &str) -> usize {
+    match client.cmd(&format!("LOCK.INFO {name}")) {
         Value::Null => 0,
-        info => field(&info, what).as_array().unwrap().len(),
+        info => field(&info, list).as_array().unwrap().len(),
     }
 }
 
 #[test]
-fn two_clients_share_a_lock_by_turns() {
+fn two_clients_take_turns_on_a_lock() {
     let server = Server::start(&["--shards", "2"]);
     let (mut a, mut b) = (server.client(), server.client());
-    assert_eq!(code(&mut a, "LOCK.ACQUIRE l"), "NOSESSION");
-    open(&mut a, "LABEL a");
-    open(&mut b, "LABEL b");
+    assert_eq!(error_code(&mut a, "LOCK.ACQUIRE l"), "NOSESSION");
+    open_session(&mut a, "LABEL a");
+    open_session(&mut b, "LABEL b");
     let (first, count) = acquire(&mut a, "l");
     assert!(first > 0 && count == 1);
     assert_eq!(acquire(&mut a, "l"), (first, 2));
-    assert_eq!(code(&mut b, "LOCK.ACQUIRE l"), "LOCKED");
-    assert_eq!(code(&mut b, "LOCK.ACQUIRE l WAIT 50"), "LOCKTIMEOUT");
-    assert_eq!(code(&mut b, "LOCK.RELEASE l"), "NOTHELD");
-    assert_eq!(code(&mut a, "LOCK.RELEASE l TOKEN 1"), "WRONGTOKEN");
+    assert_eq!(error_code(&mut b, "LOCK.ACQUIRE l"), "LOCKED");
+    assert_eq!(error_code(&mut b, "LOCK.ACQUIRE l WAIT 50"), "LOCKTIMEOUT");
+    assert_eq!(error_code(&mut b, "LOCK.RELEASE l"), "NOTHELD");
+    assert_eq!(error_code(&mut a, "LOCK.RELEASE l TOKEN 1"), "WRONGTOKEN");
     assert_eq!(a.integer("LOCK.RELEASE l"), 1);
     assert_eq!(a.integer(&format!("LOCK.RELEASE l TOKEN {first}")), 0);
-    assert_eq!(code(&mut a, "LOCK.RELEASE l"), "NOTHELD");
+    assert_eq!(error_code(&mut a, "LOCK.RELEASE l"), "NOTHELD");
     let (second, _) = acquire(&mut b, "l BLOCK");
     assert!(second > first);
     assert_eq!(b.integer("LOCK.RENEW l"), second);
-    let down = b.words("LOCK.DOWNGRADE l");
+    let down = b.cmd("LOCK.DOWNGRADE l");
     assert_eq!(grant(&down), (second, 1));
     acquire(&mut a, "l SHARED");
-    assert_eq!(code(&mut a, "LOCK.ACQUIRE l"), "LOCKED");
+    assert_eq!(error_code(&mut a, "LOCK.ACQUIRE l"), "LOCKED");
     // Both sessions hold the lock in shared mode.
-    assert_eq!(len(&mut a, "l", "holders"), 2);
+    assert_eq!(info_len(&mut a, "l", "holders"), 2);
 }
 
 #[test]
-fn waiters_are_served_in_the_order_in_which_they_came_and_hold_up_nobody() {
+fn waiters_are_served_in_arrival_order_and_block_no_other_client() {
     let server = Server::start(&["--shards", "1"]);
     let mut holder = server.client();
-    open(&mut holder, "");
+    open_session(&mut holder, "");
     acquire(&mut holder, "l");
     let mut waiters: Vec<Client> = Vec::new();
     for i in 0..12 {
         let mut client = server.client();
-        open(&mut client, "");
+        open_session(&mut client, "");
         client.send(&["LOCK.ACQUIRE", "l", "BLOCK"]).unwrap();
         // A request pipelined after a blocking acquire runs after it.
         client.send(&["ECHO", "later"]).unwrap();
         waiters.push(client);
         // Other clients of the same shard are still served.
-        until("the waiter is queued", || len(&mut holder, "l", "waiting") == i + 1);
+        until("the waiter is queued", || info_len(&mut holder, "l", "waiting") == i + 1);
         holder.ok("SET k v");
     }
     assert!(holder.text("INFO clients").contains("blocked_clients:12"));
@@ -119,63 +119,63 @@ fn waiters_are_served_in_the_order_in_which_they_came_and_hold_up_nobody() {
 }
 
 #[test]
-fn a_connection_that_ends_while_it_waits_leaves_the_line() {
+fn a_waiter_that_disconnects_leaves_the_wait_queue() {
     let server = Server::start(&["--shards", "2"]);
     let mut holder = server.client();
-    open(&mut holder, "");
+    open_session(&mut holder, "");
     acquire(&mut holder, "l");
-    let (id, secret) = open(&mut server.client(), "TTL 600000");
+    let (id, secret) = open_session(&mut server.client(), "TTL 600000");
     let begin_wait = |holder: &mut Client| {
-        let before = len(holder, "l", "waiting");
+        let before = info_len(holder, "l", "waiting");
         let mut client = server.client();
         client.ok(&format!("SESSION.USE {id} {secret}"));
         client.send(&["LOCK.ACQUIRE", "l", "BLOCK"]).unwrap();
-        until("it waits", || len(holder, "l", "waiting") == before + 1);
+        until("it waits", || info_len(holder, "l", "waiting") == before + 1);
         client
     };
     let (gone, mut stays) = (begin_wait(&mut holder), begin_wait(&mut holder));
     drop(gone);
-    until("the dead one has left", || len(&mut holder, "l", "waiting") == 1);
+    until("the dead one has left", || info_len(&mut holder, "l", "waiting") == 1);
     let killed = begin_wait(&mut holder);
     let addr = killed.stream().local_addr().unwrap();
     holder.ok(&format!("CLIENT KILL {addr}"));
-    until("the killed one has left", || len(&mut holder, "l", "waiting") == 1);
+    until("the killed one has left", || info_len(&mut holder, "l", "waiting") == 1);
     holder.integer("LOCK.RELEASE l");
     let (_, count) = grant(&stays.reply().unwrap());
     assert_eq!(count, 1, "the cancelled waits added no holds");
     assert_eq!(stays.integer("LOCK.RELEASE l"), 0);
-    assert_eq!(len(&mut holder, "l", "holders"), 0);
+    assert_eq!(info_len(&mut holder, "l", "holders"), 0);
 }
 
 #[test]
 fn a_bound_session_ends_with_its_connection_unless_it_is_taken_over() {
     let server = Server::start(&["--shards", "2"]);
     let mut other = server.client();
-    open(&mut other, "");
+    open_session(&mut other, "");
     // Without a grace period the session ends immediately.
     let mut client = server.client();
-    open(&mut client, "TTL 600000 BIND 0");
+    open_session(&mut client, "TTL 600000 BIND 0");
     acquire(&mut client, "l");
     other.send(&["LOCK.ACQUIRE", "l", "BLOCK"]).unwrap();
     drop(client);
     grant(&other.reply().unwrap());
     // USE and KEEPALIVE take the session over during its grace period.
-    for takes in ["SESSION.USE", "SESSION.KEEPALIVE"] {
+    for command in ["SESSION.USE", "SESSION.KEEPALIVE"] {
         let mut client = server.client();
-        let (id, secret) = open(&mut client, "TTL 600000 BIND 300");
-        acquire(&mut client, takes);
+        let (id, secret) = open_session(&mut client, "TTL 600000 BIND 300");
+        acquire(&mut client, command);
         drop(client);
         std::thread::sleep(Duration::from_millis(50));
-        other.ok(&format!("{takes} {id} {secret}"));
+        other.ok(&format!("{command} {id} {secret}"));
         std::thread::sleep(Duration::from_millis(600));
-        assert_eq!(len(&mut other, takes, "holders"), 1, "{takes}");
+        assert_eq!(info_len(&mut other, command, "holders"), 1, "{command}");
         other.ok(&format!("SESSION.CLOSE {id} {secret}"));
-        assert_eq!(len(&mut other, takes, "holders"), 0);
+        assert_eq!(info_len(&mut other, command, "holders"), 0);
     }
     // The session follows the connection that bound it last, on any shard's thread.
     for _ in 0..4 {
         let (mut first, mut second) = (server.client(), server.client());
-        let (id, secret) = open(&mut first, "TTL 600000 BIND 0");
+        let (id, secret) = open_session(&mut first, "TTL 600000 BIND 0");
         acquire(&mut first, "moved");
         second.ok(&format!("SESSION.USE {id} {secret} BIND 0"));
         drop(first);
@@ -183,20 +183,20 @@ fn a_bound_session_ends_with_its_connection_unless_it_is_taken_over() {
         assert_eq!(second.integer("LOCK.RELEASE moved"), 0);
         acquire(&mut second, "moved");
         drop(second);
-        until("its lock is free", || len(&mut other, "moved", "holders") == 0);
+        until("its lock is free", || info_len(&mut other, "moved", "holders") == 0);
     }
     // The session is kept alive exactly as long as its connection.
     let mut client = server.client();
-    let (id, _) = open(&mut client, "TTL 2000 BIND 100");
+    let (id, _) = open_session(&mut client, "TTL 2000 BIND 100");
     std::thread::sleep(Duration::from_millis(2600));
     acquire(&mut client, "kept");
     drop(client);
     until("it has ended", || code_or_ok(&mut other, &format!("SESSION.INFO {id}")) == "NOSESSION");
-    until("its lock is free", || len(&mut other, "kept", "holders") == 0);
+    until("its lock is free", || info_len(&mut other, "kept", "holders") == 0);
 }
 
 fn code_or_ok(client: &mut Client, line: &str) -> String {
-    let reply = client.words(line);
+    let reply = client.cmd(line);
     if !reply.is_error() {
         return String::new();
     }
@@ -207,7 +207,7 @@ fn code_or_ok(client: &mut Client, line: &str) -> String {
 fn a_killed_process_holds_nothing_and_waits_for_nothing() {
     let server = Server::start(&["--shards", "2"]);
     let mut other = server.client();
-    open(&mut other, "");
+    open_session(&mut other, "");
     acquire(&mut other, "wanted");
     // A separate process that holds one lock, waits for another, and is then killed without
     // cleanup.
@@ -217,20 +217,20 @@ fn a_killed_process_holds_nothing_and_waits_for_nothing() {
         server.port
     );
     let child = std::process::Command::new("bash").args(["-c", &script]).spawn().unwrap();
-    let mut child = crate::common::Guarded(child);
+    let mut child = crate::common::KillOnDrop(child);
     until("it holds and waits", || {
-        len(&mut other, "held", "holders") == 1 && len(&mut other, "wanted", "waiting") == 1
+        info_len(&mut other, "held", "holders") == 1 && info_len(&mut other, "wanted", "waiting") == 1
     });
     child.0.kill().unwrap();
     child.0.wait().unwrap();
     acquire(&mut other, "held WAIT 10000");
-    until("the waiter has left", || len(&mut other, "wanted", "waiting") == 0);
+    until("the waiter has left", || info_len(&mut other, "wanted", "waiting") == 0);
     assert_eq!(other.integer("LOCK.RELEASE wanted"), 0);
-    assert_eq!(len(&mut other, "wanted", "holders"), 0);
+    assert_eq!(info_len(&mut other, "wanted", "holders"), 0);
 }
 
 #[test]
-fn locks_and_tokens_outlive_a_killed_server() {
+fn locks_and_fencing_tokens_survive_a_crash() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     let mut last = 0;
@@ -240,15 +240,15 @@ fn locks_and_tokens_outlive_a_killed_server() {
         let mut server = Server::start_in(&dir, &["--shards", "2"]);
         let mut client = server.client();
         if let Some((id, secret, token)) = &held {
-            open(&mut client, "");
-            assert_eq!(code(&mut client, "LOCK.ACQUIRE l"), "LOCKED", "round {round}");
-            assert_eq!(client.words(&format!("GUARD l {token} SET k {round}")), Value::Simple(b"OK".to_vec()));
+            open_session(&mut client, "");
+            assert_eq!(error_code(&mut client, "LOCK.ACQUIRE l"), "LOCKED", "round {round}");
+            assert_eq!(client.cmd(&format!("GUARD l {token} SET k {round}")), Value::Simple(b"OK".to_vec()));
             client.ok(&format!("SESSION.USE {id} {secret}"));
             assert_eq!(acquire(&mut client, "l"), (*token, 2));
             client.ok(&format!("SESSION.CLOSE {id} {secret}"));
-            assert_eq!(code(&mut client, &format!("GUARD l {token} SET k stale")), "FENCED");
+            assert_eq!(error_code(&mut client, &format!("GUARD l {token} SET k stale")), "FENCED");
         }
-        let (id, secret) = open(&mut client, "TTL 600000");
+        let (id, secret) = open_session(&mut client, "TTL 600000");
         for i in 0..20 {
             let (token, _) = acquire(&mut client, &format!("l{}", i % 5));
             assert!(token > last, "round {round}: {token} after {last}");
@@ -267,8 +267,8 @@ fn locks_and_tokens_outlive_a_killed_server() {
 fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
     let server = Server::start(&["--shards", "2"]);
     let (mut old, mut new) = (server.client(), server.client());
-    let (id, _) = open(&mut old, "TTL 600000");
-    let (live, secret) = open(&mut new, "");
+    let (id, _) = open_session(&mut old, "TTL 600000");
+    let (live, secret) = open_session(&mut new, "");
     let put = format!("KEY.PUT k v SESSION {live} {secret}");
     let (stale, _) = acquire(&mut old, "l");
     old.ok(&format!("GUARD l {stale} SET k mine"));
@@ -386,9 +386,9 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
         &put,
     ];
     for write in writes {
-        assert_eq!(code(&mut old, &format!("GUARD l {stale} {write}")), "FENCED", "{write}");
-        assert_eq!(code(&mut old, &format!("GUARD nobody {fresh} {write}")), "FENCED", "{write}");
-        assert_eq!(code(&mut old, &format!("GUARD l {fresh} GUARD l {stale} {write}")), "FENCED", "{write}");
+        assert_eq!(error_code(&mut old, &format!("GUARD l {stale} {write}")), "FENCED", "{write}");
+        assert_eq!(error_code(&mut old, &format!("GUARD nobody {fresh} {write}")), "FENCED", "{write}");
+        assert_eq!(error_code(&mut old, &format!("GUARD l {fresh} GUARD l {stale} {write}")), "FENCED", "{write}");
     }
     let Value::Bulk(dump) = old.call(&["DUMP", "k"]) else { panic!("there is no k") };
     let token = stale.to_string();
@@ -399,7 +399,7 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
     assert_eq!(old.integer("EXISTS n m"), 0);
     assert_eq!(old.integer("PTTL k"), -1);
     // The list covers every command that writes named keys, so none bypasses the guard.
-    let names = old.words("COMMAND LIST FILTERBY ACLCAT write");
+    let names = old.cmd("COMMAND LIST FILTERBY ACLCAT write");
     for name in names.as_array().unwrap() {
         let name = String::from_utf8(name.as_bytes().unwrap().to_vec()).unwrap().to_ascii_uppercase();
         let name = name.split('|').next().unwrap();
@@ -415,7 +415,7 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
         assert!(tried != refused, "{name}");
     }
     for line in ["GET k", "FLUSHALL", "NOSUCH", "PING", "LOCK.RELEASE l", "TX.SET 1 k v", "BLPOP n 1"] {
-        assert_eq!(code(&mut new, &format!("GUARD l {fresh} {line}")), "ERR", "{line}");
+        assert_eq!(error_code(&mut new, &format!("GUARD l {fresh} {line}")), "ERR", "{line}");
     }
     // The current holder's writes succeed, in a pipeline too.
     let mut bytes = Vec::new();
@@ -428,54 +428,54 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
     new.send_raw(&bytes).unwrap();
     for i in 0..50 {
         new.reply().unwrap();
-        let answer = new.reply().unwrap();
+        let reply = new.reply().unwrap();
         let expected = i / 2 + 1;
         if i % 2 == 0 {
-            assert_eq!(answer, Value::Integer(expected));
+            assert_eq!(reply, Value::Integer(expected));
         } else {
-            assert!(answer.is_error());
+            assert!(reply.is_error());
         }
         assert_eq!(new.reply().unwrap().as_bytes().unwrap(), expected.to_string().as_bytes());
     }
 }
 
 #[test]
-fn semaphores_and_deadlocks() {
+fn semaphores_count_permits_and_deadlocks_are_detected() {
     let server = Server::start(&["--shards", "2"]);
     let (mut a, mut b, mut c) = (server.client(), server.client(), server.client());
     for client in [&mut a, &mut b, &mut c] {
-        open(client, "");
+        open_session(client, "");
     }
     acquire(&mut a, "s PERMITS 3 UNITS 2");
     acquire(&mut b, "s PERMITS 3");
-    assert_eq!(code(&mut c, "LOCK.ACQUIRE s PERMITS 3"), "LOCKED");
-    assert_eq!(code(&mut c, "LOCK.ACQUIRE s PERMITS 4"), "OTHERPERMITS");
+    assert_eq!(error_code(&mut c, "LOCK.ACQUIRE s PERMITS 3"), "LOCKED");
+    assert_eq!(error_code(&mut c, "LOCK.ACQUIRE s PERMITS 4"), "OTHERPERMITS");
     acquire(&mut a, "x");
     acquire(&mut b, "y");
     a.send(&["LOCK.ACQUIRE", "y", "BLOCK"]).unwrap();
-    until("it waits", || len(&mut c, "y", "waiting") == 1);
+    until("it waits", || info_len(&mut c, "y", "waiting") == 1);
     // The latest waiter is the victim, and waiters are ordered by millisecond.
     std::thread::sleep(Duration::from_millis(20));
-    let began = Instant::now();
-    assert_eq!(code(&mut b, "LOCK.ACQUIRE x BLOCK"), "DEADLOCK");
-    assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+    let started = Instant::now();
+    assert_eq!(error_code(&mut b, "LOCK.ACQUIRE x BLOCK"), "DEADLOCK");
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     assert_eq!(b.integer("LOCK.RELEASE y"), 0);
     grant(&a.reply().unwrap());
 }
 
 #[test]
-fn what_is_told_of_locks_and_sessions() {
+fn info_and_list_commands_describe_locks_and_sessions() {
     let server = Server::start(&["--shards", "2"]);
     for protocol in ["HELLO 2", "HELLO 3"] {
         let (mut a, mut b) = (server.client(), server.client());
-        a.words(protocol);
-        let (id, secret) = open(&mut a, "LABEL worker-1 TTL 60000");
-        open(&mut b, "LABEL worker-2");
+        a.cmd(protocol);
+        let (id, secret) = open_session(&mut a, "LABEL worker-1 TTL 60000");
+        open_session(&mut b, "LABEL worker-2");
         let (token, _) = acquire(&mut a, "jobs:1 LEASE 50000");
         acquire(&mut a, "jobs:2");
         b.send(&["LOCK.ACQUIRE", "jobs:1", "SHARED", "BLOCK"]).unwrap();
-        until("it waits", || len(&mut a, "jobs:1", "waiting") == 1);
-        let info = a.words("LOCK.INFO jobs:1");
+        until("it waits", || info_len(&mut a, "jobs:1", "waiting") == 1);
+        let info = a.cmd("LOCK.INFO jobs:1");
         let holder = &field(&info, "holders").as_array().unwrap()[0];
         assert_eq!(field(holder, "session").as_bytes().unwrap(), id.as_bytes());
         assert_eq!(field(holder, "label").as_bytes().unwrap(), b"worker-1");
@@ -485,58 +485,58 @@ fn what_is_told_of_locks_and_sessions() {
         let waiter = &field(&info, "waiting").as_array().unwrap()[0];
         assert_eq!(field(waiter, "mode").as_bytes().unwrap(), b"shared");
         assert!(field(waiter, "waited-ms").as_integer().unwrap() < 20_000);
-        let list = a.words("LOCK.LIST MATCH jobs:*");
+        let list = a.cmd("LOCK.LIST MATCH jobs:*");
         assert_eq!(list.as_array().unwrap().len(), 2);
         assert_eq!(field(&list.as_array().unwrap()[1], "name").as_bytes().unwrap(), b"jobs:2");
-        assert_eq!(a.words("LOCK.LIST COUNT 1").as_array().unwrap().len(), 1);
-        assert_eq!(a.words("LOCK.LIST MATCH none").as_array().unwrap().len(), 0);
-        let session = a.words(&format!("SESSION.INFO {id}"));
+        assert_eq!(a.cmd("LOCK.LIST COUNT 1").as_array().unwrap().len(), 1);
+        assert_eq!(a.cmd("LOCK.LIST MATCH none").as_array().unwrap().len(), 0);
+        let session = a.cmd(&format!("SESSION.INFO {id}"));
         assert_eq!(field(&session, "ttl-ms").as_integer().unwrap(), 60_000);
-        assert_eq!(a.words("SESSION.LIST").as_array().unwrap().len(), 2);
+        assert_eq!(a.cmd("SESSION.LIST").as_array().unwrap().len(), 2);
         a.ok(&format!("SESSION.CLOSE {id} {secret}"));
         grant(&b.reply().unwrap());
-        let all = b.words("SESSION.LIST");
+        let all = b.cmd("SESSION.LIST");
         let id = field(&all.as_array().unwrap()[0], "id").as_bytes().unwrap().to_vec();
         b.ok(&format!("SESSION.KILL {}", String::from_utf8(id).unwrap()));
-        assert_eq!(b.words("LOCK.INFO jobs:1"), Value::Null);
+        assert_eq!(b.cmd("LOCK.INFO jobs:1"), Value::Null);
     }
 }
 
 #[test]
-fn a_lost_lock_is_told_to_who_uses_its_session() {
+fn a_lost_lock_is_pushed_to_the_client_of_its_session() {
     let server = Server::start(&["--shards", "2"]);
     let (mut a, mut b) = (server.client(), server.client());
-    a.words("HELLO 3");
-    let (id, _) = open(&mut a, "TTL 600000");
+    a.cmd("HELLO 3");
+    let (id, _) = open_session(&mut a, "TTL 600000");
     let (token, _) = acquire(&mut a, "leased LEASE 100");
     let lost = |name: &str, token: i64| {
         let bulk = |text: &str| Value::Bulk(text.as_bytes().to_vec());
         Value::Push(vec![bulk("lock-lost"), bulk(name), Value::Integer(token)])
     };
     assert_eq!(a.reply().unwrap(), lost("leased", token));
-    assert_eq!(code(&mut a, "LOCK.RELEASE leased"), "NOTHELD");
+    assert_eq!(error_code(&mut a, "LOCK.RELEASE leased"), "NOTHELD");
     let (token, _) = acquire(&mut a, "held");
     assert_eq!(a.integer("LOCK.RELEASE held"), 0);
     assert!(acquire(&mut a, "held").0 > token);
     let (token, _) = acquire(&mut a, "held");
     b.ok(&format!("SESSION.KILL {id}"));
     assert_eq!(a.reply().unwrap(), lost("held", token));
-    assert_eq!(code(&mut a, "LOCK.ACQUIRE held"), "NOSESSION");
+    assert_eq!(error_code(&mut a, "LOCK.ACQUIRE held"), "NOSESSION");
 }
 
 #[test]
-fn hostile_inputs() {
+fn invalid_lock_and_session_requests_are_rejected() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
-    let (id, secret) = open(&mut client, "");
+    let (id, secret) = open_session(&mut client, "");
     let wrong = "0".repeat(32);
     for line in ["SESSION.USE", "SESSION.KEEPALIVE", "SESSION.CLOSE"] {
-        assert_eq!(code(&mut client, &format!("{line} {id} {wrong}")), "WRONGSECRET", "{line}");
-        assert_eq!(code(&mut client, &format!("{line} {} {secret}", "0".repeat(16))), "NOSESSION", "{line}");
-        assert_eq!(code(&mut client, &format!("{line} x {secret}")), "ERR", "{line}");
-        assert_eq!(code(&mut client, &format!("{line} {id} x")), "ERR", "{line}");
+        assert_eq!(error_code(&mut client, &format!("{line} {id} {wrong}")), "WRONGSECRET", "{line}");
+        assert_eq!(error_code(&mut client, &format!("{line} {} {secret}", "0".repeat(16))), "NOSESSION", "{line}");
+        assert_eq!(error_code(&mut client, &format!("{line} x {secret}")), "ERR", "{line}");
+        assert_eq!(error_code(&mut client, &format!("{line} {id} x")), "ERR", "{line}");
     }
-    assert_eq!(code(&mut client, &format!("LOCK.ACQUIRE l SESSION {id} {wrong}")), "WRONGSECRET");
+    assert_eq!(error_code(&mut client, &format!("LOCK.ACQUIRE l SESSION {id} {wrong}")), "WRONGSECRET");
     for line in [
         "SESSION.OPEN TTL",
         "SESSION.OPEN TTL 0",
@@ -572,10 +572,10 @@ fn hostile_inputs() {
         "GUARD l 5 GUARD l",
         "GUARD l 99999999999999999999 SET k v",
     ] {
-        assert_eq!(code(&mut client, line), "ERR", "{line}");
+        assert_eq!(error_code(&mut client, line), "ERR", "{line}");
     }
     let deep = "GUARD l 5 ".repeat(17);
-    assert_eq!(code(&mut client, &format!("{deep} SET k v")), "ERR");
+    assert_eq!(error_code(&mut client, &format!("{deep} SET k v")), "ERR");
     let label = "x".repeat(257);
     assert!(client.call(&["SESSION.OPEN", "LABEL", &label]).is_error());
     assert!(client.call(&["LOCK.ACQUIRE", ""]).is_error());
@@ -586,7 +586,7 @@ fn hostile_inputs() {
     assert_eq!(client.call(&[b"LOCK.RELEASE".as_slice(), b"\0\r\n\xff{}"]), Value::Integer(0));
     // The server bounds how much it reads from a client that keeps sending while it is blocked.
     let mut other = server.client();
-    open(&mut other, "");
+    open_session(&mut other, "");
     acquire(&mut client, "l");
     other.send(&["LOCK.ACQUIRE", "l", "WAIT", "1500"]).unwrap();
     let flood = encode(&["PING"]).repeat(200_000);
@@ -598,40 +598,40 @@ fn hostile_inputs() {
 }
 
 #[test]
-fn a_server_that_stops_does_not_wait_for_waiters() {
+fn shutdown_does_not_wait_for_lock_waiters() {
     let mut server = Server::start(&["--shards", "2"]);
     let (mut a, mut b) = (server.client(), server.client());
-    open(&mut a, "");
-    open(&mut b, "");
+    open_session(&mut a, "");
+    open_session(&mut b, "");
     acquire(&mut a, "l");
     b.send(&["LOCK.ACQUIRE", "l", "BLOCK"]).unwrap();
-    until("it waits", || len(&mut a, "l", "waiting") == 1);
-    let began = Instant::now();
+    until("it waits", || info_len(&mut a, "l", "waiting") == 1);
+    let started = Instant::now();
     assert_eq!(server.stop().code(), Some(0));
-    assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
 }
 
 #[test]
-fn the_program_tells_who_holds_and_who_waits() {
+fn the_locks_subcommand_shows_holders_and_waiters() {
     let home = tempfile::tempdir().unwrap();
     let socket = home.path().join("socket");
     let server = Server::start(&["--shards", "2", "--requirepass", "secret", "--unixsocket", socket.to_str().unwrap()]);
     let (mut a, mut b) = (server.client(), server.client());
     a.ok("AUTH secret");
     b.ok("AUTH secret");
-    let (id, _) = open(&mut a, "LABEL printer");
-    open(&mut b, "LABEL second");
+    let (id, _) = open_session(&mut a, "LABEL printer");
+    open_session(&mut b, "LABEL second");
     let (token, _) = acquire(&mut a, "jobs LEASE 100000");
     acquire(&mut a, "other");
     b.send(&["LOCK.ACQUIRE", "jobs", "SHARED", "BLOCK"]).unwrap();
-    until("it waits", || len(&mut a, "jobs", "waiting") == 1);
+    until("it waits", || info_len(&mut a, "jobs", "waiting") == 1);
     let run = |args: &[&str], password: &str| {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_corering"));
         command.arg("locks").args(args).env("CORERING_REQUIREPASS", password).output().unwrap()
     };
     let port = server.port.to_string();
-    for place in [&["--port", port.as_str()][..], &["--socket", socket.to_str().unwrap()]] {
-        let output = run(place, "secret");
+    for address in [&["--port", port.as_str()][..], &["--socket", socket.to_str().unwrap()]] {
+        let output = run(address, "secret");
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         assert!(text.contains(&format!("held exclusive by session {id} (printer)")), "{text}");
@@ -656,7 +656,7 @@ fn the_program_tells_who_holds_and_who_waits() {
 /// The common lock pattern for Redis 8.4 and Valkey 9: SET NX of a unique value with an expiry, and
 /// a conditional delete by the owner.
 #[test]
-fn the_lock_that_everybody_writes_excludes() {
+fn the_set_nx_lock_pattern_gives_mutual_exclusion() {
     let server = Server::start(&["--shards", "2"]);
     server.client().ok("SET counter 0");
     std::thread::scope(|scope| {
@@ -666,7 +666,7 @@ fn the_lock_that_everybody_writes_excludes() {
                 let mut client = server.client();
                 for round in 0..15 {
                     let value = format!("{worker}-{round}");
-                    while client.words(&format!("SET lock {value} NX PX 30000")) == Value::Null {
+                    while client.cmd(&format!("SET lock {value} NX PX 30000")) == Value::Null {
                         std::thread::sleep(Duration::from_millis(1));
                     }
                     // Not atomic without the lock.
@@ -681,20 +681,20 @@ fn the_lock_that_everybody_writes_excludes() {
 }
 
 #[test]
-fn a_holder_that_pauses_beyond_its_lease_writes_nothing_when_it_wakes() {
+fn a_holder_that_pauses_beyond_its_lease_cannot_write_afterwards() {
     let server = Server::start(&["--shards", "2"]);
     let (mut paused, mut next) = (server.client(), server.client());
-    open(&mut paused, "TTL 600000");
-    open(&mut next, "");
+    open_session(&mut paused, "TTL 600000");
+    open_session(&mut next, "");
     for round in 0..5 {
         let (stale, _) = acquire(&mut paused, "l LEASE 60 WAIT 10000");
         let (fresh, _) = acquire(&mut next, "l WAIT 10000");
         assert!(fresh > stale);
         next.ok(&format!("GUARD l {fresh} SET k next{round}"));
         // The old holder resumes and still believes that it holds the lock.
-        assert_eq!(code(&mut paused, &format!("GUARD l {stale} SET k stale")), "FENCED");
-        assert_eq!(code(&mut paused, &format!("LOCK.RENEW l TOKEN {stale}")), "NOTHELD");
-        assert_eq!(code(&mut paused, &format!("LOCK.RELEASE l TOKEN {stale}")), "NOTHELD");
+        assert_eq!(error_code(&mut paused, &format!("GUARD l {stale} SET k stale")), "FENCED");
+        assert_eq!(error_code(&mut paused, &format!("LOCK.RENEW l TOKEN {stale}")), "NOTHELD");
+        assert_eq!(error_code(&mut paused, &format!("LOCK.RELEASE l TOKEN {stale}")), "NOTHELD");
         assert_eq!(next.text("GET k"), format!("next{round}"));
         assert_eq!(next.integer(&format!("LOCK.RELEASE l TOKEN {fresh}")), 0);
     }
@@ -702,10 +702,10 @@ fn a_holder_that_pauses_beyond_its_lease_writes_nothing_when_it_wakes() {
 
 /// Edits the superblock as if the machine had crashed while a lock was held that had not been
 /// synced to disk.
-fn stop_the_machine(dir: &Path, lease_ms: u64) {
+fn simulate_machine_crash(dir: &Path, lease_ms: u64) {
     let path = dir.join(SUPERBLOCK_FILE);
     let mut bytes = std::fs::read(&path).unwrap();
-    let CopyAt::Valid { sequence, payload } = mirror::decode(&bytes) else { panic!("{}", path.display()) };
+    let DecodedCopy::Valid { sequence, payload } = mirror::decode(&bytes) else { panic!("{}", path.display()) };
     let mut record = Superblock::decode(&payload).unwrap();
     (record.boot, record.unsynced_lease_ms) = (record.boot ^ 1, lease_ms);
     let copy = mirror::encode(sequence + 1, &record.encode());
@@ -716,35 +716,35 @@ fn stop_the_machine(dir: &Path, lease_ms: u64) {
 }
 
 #[test]
-fn after_the_machine_was_stopped_a_try_says_how_long_no_lock_is_granted() {
+fn after_a_machine_crash_acquire_reports_how_long_grants_are_delayed() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     Server::start_in(&dir, &["--shards", "2"]).stop();
-    stop_the_machine(&dir, 1500);
+    simulate_machine_crash(&dir, 1500);
     let server = Server::start_in(&dir, &["--shards", "2"]);
     let mut client = server.client();
-    open(&mut client, "");
-    let refused = client.words("LOCK.ACQUIRE l");
+    open_session(&mut client, "");
+    let refused = client.cmd("LOCK.ACQUIRE l");
     let text = String::from_utf8_lossy(refused.as_bytes().unwrap()).into_owned();
     assert!(refused.is_error() && text.starts_with("LOCKNOTYET no lock is granted for "), "{text}");
-    assert_eq!(client.words("LOCK.INFO l"), Value::Null);
+    assert_eq!(client.cmd("LOCK.INFO l"), Value::Null);
     acquire(&mut client, "l WAIT 20000");
     acquire(&mut client, "m");
 }
 
 #[test]
-fn info_counts() {
+fn info_locks_reports_accurate_counters() {
     let server = Server::start(&["--shards", "2"]);
     let (mut a, mut b) = (server.client(), server.client());
-    let (id, _) = open(&mut a, "");
-    open(&mut b, "");
+    let (id, _) = open_session(&mut a, "");
+    open_session(&mut b, "");
     acquire(&mut a, "one");
     acquire(&mut a, "two");
-    assert_eq!(code(&mut b, "LOCK.ACQUIRE one WAIT 20"), "LOCKTIMEOUT");
-    assert_eq!(code(&mut b, "GUARD one 1 SET k v"), "FENCED");
-    assert_eq!(code(&mut b, "LOCK.ACQUIRE one"), "LOCKED");
+    assert_eq!(error_code(&mut b, "LOCK.ACQUIRE one WAIT 20"), "LOCKTIMEOUT");
+    assert_eq!(error_code(&mut b, "GUARD one 1 SET k v"), "FENCED");
+    assert_eq!(error_code(&mut b, "LOCK.ACQUIRE one"), "LOCKED");
     b.send(&["LOCK.ACQUIRE", "one", "BLOCK"]).unwrap();
-    until("it waits", || len(&mut a, "one", "waiting") == 1);
+    until("it waits", || info_len(&mut a, "one", "waiting") == 1);
     let info = a.text("INFO locks");
     for line in [
         "# Locks",
@@ -775,9 +775,9 @@ fn info_counts() {
     until("the lease runs out", || a.text("INFO locks").contains("lock_expiries:1\r\nlock_lost_with_session:2\r\n"));
     // A wait is cancelled when its connection closes.
     let mut gone = server.client();
-    open(&mut gone, "");
+    open_session(&mut gone, "");
     gone.send(&["LOCK.ACQUIRE", "one", "BLOCK"]).unwrap();
-    until("it waits", || len(&mut a, "one", "waiting") == 1);
+    until("it waits", || info_len(&mut a, "one", "waiting") == 1);
     drop(gone);
     until("it left", || a.text("INFO locks").contains("lock_cancelled:1\r\n"));
     assert!(a.text("INFO locks").contains("lock_waiters:0\r\n"));
@@ -790,10 +790,10 @@ fn info_counts() {
 fn conditional_sets_and_deletes() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
-    assert_eq!(client.words("SET k v IFEQ v"), Value::Null, "it is not there");
+    assert_eq!(client.cmd("SET k v IFEQ v"), Value::Null, "it is not there");
     client.ok("SET k v IFNE v");
-    assert_eq!(client.words("SET k w IFNE v"), Value::Null);
-    assert_eq!(client.words("SET k w IFEQ x"), Value::Null);
+    assert_eq!(client.cmd("SET k w IFNE v"), Value::Null);
+    assert_eq!(client.cmd("SET k w IFEQ x"), Value::Null);
     client.ok("SET k w IFEQ v PX 100000");
     assert!(client.integer("PTTL k") > 0);
     assert_eq!(client.text("SET k x IFEQ w GET KEEPTTL"), "w");
@@ -814,32 +814,32 @@ fn conditional_sets_and_deletes() {
     client.ok("SET k v");
     assert_eq!(client.integer("DELEX k"), 1);
     assert_eq!(client.text("DELEX k IFEQ"), "ERR wrong number of arguments for 'delex' command");
-    assert_eq!(code(&mut client, "DELEX k ODD v"), "ERR");
+    assert_eq!(error_code(&mut client, "DELEX k ODD v"), "ERR");
     // The common SET NX lock pattern.
     client.ok("SET lock me NX PX 200");
-    assert_eq!(client.words("SET lock you NX PX 200"), Value::Null);
+    assert_eq!(client.cmd("SET lock you NX PX 200"), Value::Null);
     assert_eq!(client.integer("DELIFEQ lock you"), 0);
-    until("it has expired", || client.words("SET lock you NX PX 60000") != Value::Null);
+    until("it has expired", || client.cmd("SET lock you NX PX 60000") != Value::Null);
     assert_eq!(client.integer("DELEX lock IFEQ me"), 0);
     assert_eq!(client.integer("DELEX lock IFEQ you"), 1);
 }
 
 #[test]
-fn all_locks_are_found_page_by_page_and_waits_are_measured() {
+fn lock_scan_finds_all_locks_and_wait_times_are_measured() {
     let server = Server::start(&["--shards", "2"]);
     let (mut a, mut b) = (server.client(), server.client());
-    open(&mut a, "");
-    open(&mut b, "");
+    open_session(&mut a, "");
+    open_session(&mut b, "");
     for i in 0..60 {
         acquire(&mut a, &format!("page:{i}"));
     }
     acquire(&mut a, "waited");
     b.send(&["LOCK.ACQUIRE", "waited", "BLOCK"]).unwrap();
-    until("it waits", || len(&mut a, "waited", "waiting") == 1);
+    until("it waits", || info_len(&mut a, "waited", "waiting") == 1);
     std::thread::sleep(Duration::from_millis(30));
     let (mut cursor, mut names) = ("0".to_owned(), Vec::new());
     loop {
-        let page = a.words(&format!("LOCK.SCAN {cursor} MATCH page:* COUNT 7"));
+        let page = a.cmd(&format!("LOCK.SCAN {cursor} MATCH page:* COUNT 7"));
         let [next, found] = page.as_array().unwrap() else { panic!("{page:?}") };
         let found = found.as_array().unwrap();
         assert!(found.len() <= 7);
@@ -852,10 +852,10 @@ fn all_locks_are_found_page_by_page_and_waits_are_measured() {
     let all: std::collections::BTreeSet<_> = names.iter().cloned().collect();
     assert_eq!((names.len(), all.len()), (60, 60));
     // LOCK.LIST returns the first matches in name order.
-    let list = a.words("LOCK.LIST COUNT 2 MATCH page:1*");
+    let list = a.cmd("LOCK.LIST COUNT 2 MATCH page:1*");
     let first: Vec<_> = list.as_array().unwrap().iter().map(|lock| field(lock, "name").as_bytes().unwrap()).collect();
     assert_eq!(first, [b"page:1".as_slice(), b"page:10"]);
-    assert_eq!(field(&a.words("LOCK.INFO waited"), "waiting-count"), &Value::Integer(1));
+    assert_eq!(field(&a.cmd("LOCK.INFO waited"), "waiting-count"), &Value::Integer(1));
     assert_eq!(a.integer("LOCK.RELEASE waited"), 0);
     grant(&b.reply().unwrap());
     let info = a.text("INFO locks");
@@ -866,8 +866,8 @@ fn all_locks_are_found_page_by_page_and_waits_are_measured() {
     assert_eq!((number("lock_waits"), number("lock_waiters")), (1, 0));
     assert!((29..20_000).contains(&number("lock_wait_ms_max")), "{info}");
     for bad in ["LOCK.SCAN x", "LOCK.SCAN 0 COUNT 0", "LOCK.SCAN 0 MATCH"] {
-        assert_eq!(code(&mut a, bad), "ERR", "{bad}");
+        assert_eq!(error_code(&mut a, bad), "ERR", "{bad}");
     }
     // An invalid cursor ends the scan and does no harm.
-    assert_eq!(a.words("LOCK.SCAN 18446744073709551615").as_array().unwrap()[0].as_bytes(), Some(b"0".as_slice()));
+    assert_eq!(a.cmd("LOCK.SCAN 18446744073709551615").as_array().unwrap()[0].as_bytes(), Some(b"0".as_slice()));
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::common::client::encode;
-use crate::common::{Server, SetAtEnd, until};
+use crate::common::{Server, SetOnDrop, until};
 use crate::dumps::flat;
 
 const MIB: usize = 1 << 20;
@@ -29,7 +29,7 @@ fn peak_growth_mib(server: &Server, work: impl FnOnce()) -> usize {
         peak
     };
     std::thread::scope(|scope| {
-        let (sampler, done) = (scope.spawn(sample), SetAtEnd(&is_done));
+        let (sampler, done) = (scope.spawn(sample), SetOnDrop(&is_done));
         work();
         drop(done);
         (sampler.join().unwrap() - before) / MIB
@@ -65,7 +65,7 @@ fn renewing_a_field_takes_no_memory() {
 }
 
 #[test]
-fn the_tables_of_expiry_times_stay_within_memory() {
+fn the_expiry_tables_stay_within_the_memory_limit() {
     let padding = "k".repeat(2000);
     let (fields, keys) = (start("16mb", &[]), start("16mb", &["--notify-keyspace-events", "Ex"]));
     let grown = growth_by(&fields, COMMANDS, |nth| format!("HSETEX {nth}{padding} PXAT {IN_FUTURE_MS} FIELDS 1 a 1"));
@@ -76,7 +76,7 @@ fn the_tables_of_expiry_times_stay_within_memory() {
 
 /// Compaction runs continuously, and must not keep flushed memtables alive.
 #[test]
-fn random_writes_to_a_large_collection_stay_near_memory() {
+fn random_writes_to_a_large_collection_stay_near_the_memory_limit() {
     let (server, value) = (start("32mb", &[]), "v".repeat(200));
     let field = |nth: u64| nth.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let grown = growth_by(&server, 60_000, |nth| format!("HSET h {} {value}", field(nth)));
@@ -98,7 +98,7 @@ fn hashes_that_do_not_fit_into_the_expiry_table_are_removed_too() {
 fn a_request_is_limited_by_memory_and_needs_less_than_four_times_its_size() {
     let server = start("256mb", &[]);
     let mut client = server.client();
-    assert_eq!(flat(&client.words("CONFIG GET client-query-buffer-limit")), "client-query-buffer-limit 67108864");
+    assert_eq!(flat(&client.cmd("CONFIG GET client-query-buffer-limit")), "client-query-buffer-limit 67108864");
     let value = "v".repeat(65 * MIB);
     let grown = peak_growth_mib(&server, || {
         let refusal = flat(&client.call(&["SET", "k", &value]));

@@ -19,7 +19,7 @@ const FILL: &[&str] = &[
     "XADD stream 1-1 a 1",
     "XGROUP CREATE stream g 0",
 ];
-const LOOK: &[&str] = &[
+const READS: &[&str] = &[
     "GET string",
     "LRANGE list 0 -1",
     "HGET hash b",
@@ -29,25 +29,25 @@ const LOOK: &[&str] = &[
     "XLEN stream",
     "EXISTS string expires list hash set zset stream",
 ];
-const ALL: &str = "KEYS string expires list hash set zset stream";
+const ALL_KEYS: &str = "KEYS string expires list hash set zset stream";
 
-fn moves(from: &mut Client, to: &mut Client, port: u16) {
-    FILL.iter().for_each(|line| drop(from.words(line)));
-    let before: Vec<Value> = LOOK.iter().map(|line| from.words(line)).collect();
+fn check_migration(from: &mut Client, to: &mut Client, port: u16) {
+    FILL.iter().for_each(|line| drop(from.cmd(line)));
+    let before: Vec<Value> = READS.iter().map(|line| from.cmd(line)).collect();
     let with = |more: &str| -> Vec<String> {
         let mut words: Vec<String> = vec!["MIGRATE".into(), "127.0.0.1".into(), port.to_string(), String::new()];
         words.extend(["0", "10000"].into_iter().chain(more.split(' ')).map(str::to_owned));
         words
     };
-    assert_eq!(from.call(&with(&format!("COPY {ALL}"))), Value::Simple(b"OK".to_vec()));
+    assert_eq!(from.call(&with(&format!("COPY {ALL_KEYS}"))), Value::Simple(b"OK".to_vec()));
     assert_eq!(from.integer("DBSIZE"), 7);
-    assert!(from.call(&with(ALL)).is_error(), "the keys exist on the target");
+    assert!(from.call(&with(ALL_KEYS)).is_error(), "the keys exist on the target");
     assert_eq!(from.integer("DBSIZE"), 7, "refused keys stay on the source");
-    assert_eq!(from.call(&with(&format!("REPLACE {ALL}"))), Value::Simple(b"OK".to_vec()));
+    assert_eq!(from.call(&with(&format!("REPLACE {ALL_KEYS}"))), Value::Simple(b"OK".to_vec()));
     assert_eq!(from.integer("DBSIZE"), 0);
-    assert_eq!(LOOK.iter().map(|line| to.words(line)).collect::<Vec<_>>(), before);
+    assert_eq!(READS.iter().map(|line| to.cmd(line)).collect::<Vec<_>>(), before);
     assert!(to.integer("PTTL expires") > 900_000 && to.integer("PTTL string") == -1);
-    assert_eq!(from.call(&with(ALL)), Value::Simple(b"NOKEY".to_vec()));
+    assert_eq!(from.call(&with(ALL_KEYS)), Value::Simple(b"NOKEY".to_vec()));
 }
 
 #[test]
@@ -63,19 +63,19 @@ fn keys_move_between_servers() {
     to.ok("SELECT 3");
     assert_eq!((to.text("GET k").as_str(), from.integer("EXISTS k")), ("v", 0));
     to.ok("SELECT 0");
-    moves(&mut to, &mut from, one.port);
+    check_migration(&mut to, &mut from, one.port);
     let Some(redis) = Redis::start(&[]) else { return };
     let mut redis_client = redis.client();
-    from.words("FLUSHALL");
-    moves(&mut from, &mut redis_client, redis.port);
-    redis_client.words("FLUSHALL");
-    moves(&mut redis_client, &mut from, one.port);
+    from.cmd("FLUSHALL");
+    check_migration(&mut from, &mut redis_client, redis.port);
+    redis_client.cmd("FLUSHALL");
+    check_migration(&mut redis_client, &mut from, one.port);
 }
 
 /// Each key is incremented while it migrates. Every increment must end up on the source or the
 /// target.
 #[test]
-fn no_write_is_lost_while_a_key_moves() {
+fn no_write_is_lost_while_a_key_migrates() {
     const KEYS: usize = 40;
     const COUNTS: i64 = 30;
     let (one, other) = (Server::start(&["--shards", "2"]), Server::start(&["--shards", "2"]));
@@ -94,7 +94,7 @@ fn no_write_is_lost_while_a_key_moves() {
         }
     });
     let (mut here, mut there) = (one.client(), other.client());
-    let count = |client: &mut Client, key| match client.words(&format!("GET k{key}")) {
+    let count = |client: &mut Client, key| match client.cmd(&format!("GET k{key}")) {
         Value::Null => 0,
         value => String::from_utf8(value.as_bytes().unwrap().to_vec()).unwrap().parse().unwrap(),
     };
@@ -108,25 +108,25 @@ fn no_write_is_lost_while_a_key_moves() {
 }
 
 #[test]
-fn a_key_stays_if_the_other_server_dies() {
+fn a_key_stays_if_the_target_crashes() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     client.ok("SET k v");
     let target = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = target.local_addr().unwrap().port();
     // The target receives the key and disconnects before it acknowledges.
-    let dies = std::thread::spawn(move || {
+    let target_thread = std::thread::spawn(move || {
         let (mut stream, _) = target.accept().unwrap();
         let mut buffer = [0; 4096];
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         stream.write_all(b"+OK\r\n").unwrap();
-        while !heard.windows(7).any(|part| part == b"RESTORE") {
+        while !received.windows(7).any(|part| part == b"RESTORE") {
             let count = stream.read(&mut buffer).unwrap();
-            heard.extend_from_slice(&buffer[..count]);
+            received.extend_from_slice(&buffer[..count]);
         }
     });
     assert!(client.text(&format!("MIGRATE 127.0.0.1 {port} k 0 5000")).starts_with("IOERR"));
-    dies.join().unwrap();
+    target_thread.join().unwrap();
     assert!(client.text(&format!("MIGRATE 127.0.0.1 {port} k 0 200")).starts_with("IOERR"), "the target is down");
     assert_eq!(client.text("GET k"), "v");
 }
@@ -153,7 +153,7 @@ fn slow_link(target: u16, connections: usize) -> (u16, mpsc::Receiver<()>, mpsc:
 }
 
 #[test]
-fn a_key_that_is_deleted_on_its_way_does_not_live_on() {
+fn a_key_deleted_during_migration_is_not_resurrected() {
     let (one, other) = (Server::start(&["--shards", "1"]), Server::start(&["--shards", "1"]));
     let (port, arrived, release) = slow_link(other.port, 2);
     let (mut mover, mut worker) = (one.client(), one.client());

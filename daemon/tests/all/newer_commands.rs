@@ -36,29 +36,29 @@ fn matches(expected: &str, got: &str) -> bool {
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Way {
-    Alone,
+enum CallMode {
+    Direct,
     InMulti,
     InScript,
 }
 
-impl Way {
+impl CallMode {
     fn call(self, client: &mut Client, command: Vec<Vec<u8>>) -> Value {
         match self {
-            Way::Alone => client.call(&command),
-            Way::InMulti => {
+            CallMode::Direct => client.call(&command),
+            CallMode::InMulti => {
                 client.ok("MULTI");
                 assert_eq!(show(&client.call(&command)), "+QUEUED");
-                client.words("EXEC").as_array().unwrap()[0].clone()
+                client.cmd("EXEC").as_array().unwrap()[0].clone()
             }
-            Way::InScript => client.call(&[split("EVAL 'return redis.pcall(unpack(ARGV))' 0"), command].concat()),
+            CallMode::InScript => client.call(&[split("EVAL 'return redis.pcall(unpack(ARGV))' 0"), command].concat()),
         }
     }
 }
 
 /// Returns the names of the events published since the last call.
 fn events(client: &mut Client, listener: &mut Client) -> Vec<String> {
-    client.words("PUBLISH __keyevent@0__:end now");
+    client.cmd("PUBLISH __keyevent@0__:end now");
     let next = || show(&listener.reply().unwrap().as_array().unwrap()[2]).replace("__keyevent@0__:", "");
     std::iter::repeat_with(next).take_while(|name| name != "end").collect()
 }
@@ -66,9 +66,9 @@ fn events(client: &mut Client, listener: &mut Client) -> Vec<String> {
 fn check(server: &str, port: u16, script: &str) {
     let (mut client, mut listener) = (Client::connect(port), Client::connect(port));
     client.ok("CONFIG SET notify-keyspace-events EAn");
-    listener.words("PSUBSCRIBE __keyevent@0__:*");
-    let mut wrong = Vec::new();
-    for way in [Way::Alone, Way::InMulti, Way::InScript] {
+    listener.cmd("PSUBSCRIBE __keyevent@0__:*");
+    let mut mismatches = Vec::new();
+    for mode in [CallMode::Direct, CallMode::InMulti, CallMode::InScript] {
         client.ok("FLUSHALL");
         for line in script.lines().filter(|line| !line.starts_with('#')) {
             let Some((command, expected)) = line.split_once(" => ") else {
@@ -76,19 +76,19 @@ fn check(server: &str, port: u16, script: &str) {
                 client.ok("FLUSHALL");
                 continue;
             };
-            let mut got = show(&way.call(&mut client, split(command)));
+            let mut got = show(&mode.call(&mut client, split(command)));
             let events = events(&mut client, &mut listener);
             if !events.is_empty() {
                 got += &format!(" {{{}}}", events.join(","));
             }
             // Lua's numbers have 53 bits.
-            let is_rounded = way == Way::InScript && expected.contains(&format!(":{}", i64::MAX));
+            let is_rounded = mode == CallMode::InScript && expected.contains(&format!(":{}", i64::MAX));
             if !matches(expected, &got) && !is_rounded {
-                wrong.push(format!("{server}, {way:?}: {command}\n  expected: {expected}\n  got:      {got}"));
+                mismatches.push(format!("{server}, {mode:?}: {command}\n  expected: {expected}\n  got:      {got}"));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 fn check_all(reference: Option<Redis>, script: &str) {
@@ -132,18 +132,18 @@ fn new_commands_have_the_keys_categories_and_documentation_of_redis_8() {
         ("XCFGSET k IDMP-MAXSIZE 1", "[[k [+RW +update]]]", "[+@write +@stream +@fast]"),
     ] {
         let (name, mut client) = (request.split(' ').next().unwrap(), ours.client());
-        assert_eq!(show(&client.words(&format!("COMMAND GETKEYSANDFLAGS {request}"))), keys);
-        let info = show(&client.words(&format!("COMMAND INFO {name}")));
+        assert_eq!(show(&client.cmd(&format!("COMMAND GETKEYSANDFLAGS {request}"))), keys);
+        let info = show(&client.cmd(&format!("COMMAND INFO {name}")));
         assert!(info.contains(categories), "{info}");
-        assert!(show(&client.words(&format!("COMMAND DOCS {name}"))).contains("[name key type key"), "{name}");
+        assert!(show(&client.cmd(&format!("COMMAND DOCS {name}"))).contains("[name key type key"), "{name}");
         if let Some(reference) = &reference {
-            assert_eq!(info, show(&reference.client().words(&format!("COMMAND INFO {name}"))));
+            assert_eq!(info, show(&reference.client().cmd(&format!("COMMAND INFO {name}"))));
         }
     }
 }
 
 #[test]
-fn a_duplicate_is_detected_after_a_crash_and_until_its_time_is_over() {
+fn a_duplicate_xadd_is_detected_across_a_crash_until_its_record_expires() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::start_in(dir.path(), &[]);
     let mut client = server.client();
@@ -167,7 +167,7 @@ fn a_duplicate_is_detected_after_a_crash_and_until_its_time_is_over() {
 }
 
 #[test]
-fn records_of_producers_that_are_gone_are_removed() {
+fn idempotency_records_of_inactive_producers_are_removed() {
     let server = Server::start(&["--durability", "none"]);
     let mut client = server.client();
     client.ok("XGROUP CREATE s g $ MKSTREAM");
@@ -183,7 +183,7 @@ fn records_of_producers_that_are_gone_are_removed() {
 }
 
 /// Returns a client that has sent `command` and is blocked on it.
-pub fn waiter(server: &Server, command: &str) -> Client {
+pub fn blocked_client(server: &Server, command: &str) -> Client {
     let (mut client, mut observer) = (server.client(), server.client());
     let id = client.integer("CLIENT ID");
     client.send(&split(command)).unwrap();
@@ -196,11 +196,11 @@ fn a_waiting_consumer_claims_entries_when_they_are_released_or_have_been_idle() 
     let server = Server::start(&["--durability", "none"]);
     let mut client = server.client();
     client.ok("XGROUP CREATE s g $ MKSTREAM");
-    let mut plain = waiter(&server, "XREADGROUP GROUP g plain BLOCK 0 STREAMS s >");
-    let mut idle = waiter(&server, "XREADGROUP GROUP g idle BLOCK 0 STREAMS s >");
-    let mut patient = waiter(&server, "XREADGROUP GROUP g patient BLOCK 0 CLAIM 900000 STREAMS s >");
-    let mut first = waiter(&server, "XREADGROUP GROUP g first BLOCK 0 CLAIM 100 STREAMS s >");
-    let mut second = waiter(&server, "XREADGROUP GROUP g second BLOCK 0 CLAIM 100 STREAMS s >");
+    let mut plain = blocked_client(&server, "XREADGROUP GROUP g plain BLOCK 0 STREAMS s >");
+    let mut idle = blocked_client(&server, "XREADGROUP GROUP g idle BLOCK 0 STREAMS s >");
+    let mut patient = blocked_client(&server, "XREADGROUP GROUP g patient BLOCK 0 CLAIM 900000 STREAMS s >");
+    let mut first = blocked_client(&server, "XREADGROUP GROUP g first BLOCK 0 CLAIM 100 STREAMS s >");
+    let mut second = blocked_client(&server, "XREADGROUP GROUP g second BLOCK 0 CLAIM 100 STREAMS s >");
     let next = |client: &mut Client| show(&client.reply().unwrap());
     client.text("XADD s 1 f v");
     assert_eq!(next(&mut plain), "[[s [[1-0 [f v]]]]]");
@@ -218,7 +218,7 @@ fn a_waiting_consumer_claims_entries_when_they_are_released_or_have_been_idle() 
 #[test]
 fn reading_the_last_entry_of_an_empty_stream_waits_for_one() {
     let server = Server::start(&["--durability", "none"]);
-    let mut reader = waiter(&server, "XREAD BLOCK 0 STREAMS s +");
+    let mut reader = blocked_client(&server, "XREAD BLOCK 0 STREAMS s +");
     server.client().text("XADD s 5 f v");
     assert_eq!(show(&reader.reply().unwrap()), "[[s [[5-0 [f v]]]]]");
 }

@@ -5,7 +5,7 @@ use corering_resp::Value;
 use crate::common::Server;
 
 #[test]
-fn numbers_are_read_and_written_as_redis_does() {
+fn numbers_are_parsed_and_formatted_as_in_redis() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     assert_eq!(client.integer("ZADD z 0x10 hex 20190509102112650 long -0 zero"), 3);
@@ -19,12 +19,12 @@ fn numbers_are_read_and_written_as_redis_does() {
     assert_eq!(client.text("ZRANGE z 0 1 BYSCORE BYSCORE"), "ERR syntax error");
     assert_eq!(client.text("ZINTERCARD 0 z"), "ERR at least 1 input key is needed for 'zintercard' command");
     // The string grows although the increment overflows.
-    assert_eq!(client.words("BITFIELD bits OVERFLOW FAIL INCRBY u8 0 -1"), Value::Array(vec![Value::Null]));
+    assert_eq!(client.cmd("BITFIELD bits OVERFLOW FAIL INCRBY u8 0 -1"), Value::Array(vec![Value::Null]));
     assert_eq!(client.integer("STRLEN bits"), 1);
 }
 
 #[test]
-fn encodings_are_told_as_by_redis() {
+fn object_encoding_matches_redis() {
     let server = Server::start(&["--shards", "2", "--durability", "none"]);
     let mut client = server.client();
     let long = "x".repeat(70);
@@ -42,7 +42,7 @@ fn encodings_are_told_as_by_redis() {
 }
 
 #[test]
-fn a_command_may_have_more_than_a_million_words() {
+fn a_command_may_have_more_than_a_million_arguments() {
     let server = Server::start(&["--shards", "2", "--durability", "none"]);
     let mut client = server.client();
     const MEMBERS: usize = 1_100_000;

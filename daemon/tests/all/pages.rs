@@ -9,7 +9,7 @@ fn root() -> &'static Path {
 }
 
 /// Collects the project's files with these endings, skipping built, downloaded and hidden ones.
-fn files(below: &Path, endings: &[&str], found: &mut Vec<PathBuf>) {
+fn collect_files(below: &Path, endings: &[&str], found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(below).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
@@ -17,7 +17,7 @@ fn files(below: &Path, endings: &[&str], found: &mut Vec<PathBuf>) {
             continue;
         }
         if path.is_dir() {
-            files(&path, endings, found);
+            collect_files(&path, endings, found);
         } else if endings.iter().any(|ending| name.ends_with(ending)) {
             found.push(path);
         }
@@ -37,15 +37,15 @@ fn headings(page: &str) -> BTreeSet<String> {
 }
 
 /// Returns an error message if `link` in `page` is broken.
-fn fault(page: &Path, link: &str) -> Option<String> {
+fn link_error(page: &Path, link: &str) -> Option<String> {
     let (target, heading) = link.split_once('#').unwrap_or((link, ""));
     let path = if target.is_empty() { page.to_path_buf() } else { page.parent().unwrap().join(target) };
-    let place = page.strip_prefix(root()).unwrap_or(page).display();
+    let location = page.strip_prefix(root()).unwrap_or(page).display();
     if !path.exists() {
-        return Some(format!("{place}: {link}: there is no such file"));
+        return Some(format!("{location}: {link}: there is no such file"));
     }
-    let is_there = heading.is_empty() || headings(&std::fs::read_to_string(&path).unwrap()).contains(heading);
-    (!is_there).then(|| format!("{place}: {link}: that page has no such heading"))
+    let exists = heading.is_empty() || headings(&std::fs::read_to_string(&path).unwrap()).contains(heading);
+    (!exists).then(|| format!("{location}: {link}: that page has no such heading"))
 }
 
 /// Returns the targets of `[text](target)` links outside code blocks.
@@ -60,27 +60,27 @@ fn links(text: &str) -> Vec<&str> {
 }
 
 #[test]
-fn links_between_pages_lead_somewhere() {
+fn links_between_pages_resolve() {
     let mut pages = Vec::new();
-    files(root(), &[".md"], &mut pages);
+    collect_files(root(), &[".md"], &mut pages);
     assert!(pages.len() > 15);
     let of_page = |page: &PathBuf| {
         let text = std::fs::read_to_string(page).unwrap();
-        links(&text).into_iter().filter_map(|link| fault(page, link)).collect::<Vec<_>>()
+        links(&text).into_iter().filter_map(|link| link_error(page, link)).collect::<Vec<_>>()
     };
-    let faults: Vec<String> = pages.iter().flat_map(of_page).collect();
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    let errors: Vec<String> = pages.iter().flat_map(of_page).collect();
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 /// Checks references such as `docs/a.md` and `docs/b/c.md#heading` in comments, scripts and
 /// configuration.
 #[test]
-fn pages_that_sources_name_are_there() {
+fn pages_named_in_sources_exist() {
     let mut sources = Vec::new();
     let endings =
         [".rs", ".py", ".pyi", ".sh", ".toml", ".h", ".hpp", ".c", ".cpp", ".mk", ".service", "Makefile", ".md"];
-    files(root(), &endings, &mut sources);
-    let mut faults = Vec::new();
+    collect_files(root(), &endings, &mut sources);
+    let mut errors = Vec::new();
     let mut named = 0;
     for source in sources.iter().filter(|source| !source.ends_with("tests/all/pages.rs")) {
         let Ok(text) = std::fs::read_to_string(source) else { continue };
@@ -90,19 +90,19 @@ fn pages_that_sources_name_are_there() {
             let name = rest[..end].trim_end_matches('.');
             if name.contains(".md") {
                 named += 1;
-                faults.extend(fault(&root().join("README.md"), name).map(|why| format!("{}: {why}", source.display())));
+                errors.extend(link_error(&root().join("README.md"), name).map(|why| format!("{}: {why}", source.display())));
             }
         }
     }
     assert!(named > 30);
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 #[test]
-fn a_link_that_leads_nowhere_is_found() {
+fn a_broken_link_is_detected() {
     let page = root().join("README.md");
-    assert_eq!(fault(&page, "LICENSE-MIT"), None);
-    assert!(fault(&page, "docs/nothing.md").is_some() && fault(&page, "#no-such-heading").is_some());
+    assert_eq!(link_error(&page, "LICENSE-MIT"), None);
+    assert!(link_error(&page, "docs/nothing.md").is_some() && link_error(&page, "#no-such-heading").is_some());
     assert_eq!(links("[a](b.md) `x` [c](d#e)\n```\n[f](g)\n```\n[h](https://i)"), ["b.md", "d#e"]);
     assert!(headings("# What is *this*, `then`?\n").contains("what-is-this-then"));
 }

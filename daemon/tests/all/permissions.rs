@@ -1,7 +1,7 @@
 //! ACL permissions cannot be bypassed.
 
 mod generated;
-mod lasting;
+mod revocation;
 
 use corering_resp::Value;
 
@@ -19,7 +19,7 @@ fn start() -> (Server, Client) {
 fn log_in(server: &Server, rules: &str) -> Client {
     server.client().ok(&format!("ACL SETUSER u reset on nopass {rules}"));
     let mut client = server.client();
-    assert!(!client.words("HELLO 3 AUTH u x").is_error());
+    assert!(!client.cmd("HELLO 3 AUTH u x").is_error());
     client
 }
 
@@ -29,7 +29,7 @@ fn text(reply: &Value) -> String {
 
 #[test]
 fn migrate_moves_only_permitted_keys() {
-    let ((source, mut admin), (target, mut there)) = (start(), start());
+    let ((source, mut admin), (target, mut target_admin)) = (start(), start());
     for key in ["", "hr:pay", "shop:a", "keys"] {
         admin.call(&["SET", key, "value"]);
     }
@@ -42,15 +42,15 @@ fn migrate_moves_only_permitted_keys() {
     for options in ["KEYS hr:pay keys shop:a", "KEYS shop:a keys", "", "COPY", "AUTH keys", "AUTH2 keys shop:a"] {
         assert_eq!(migrate(options), NO_KEY, "{options}");
     }
-    assert_eq!((admin.integer("DBSIZE"), there.integer("DBSIZE")), (4, 0));
+    assert_eq!((admin.integer("DBSIZE"), target_admin.integer("DBSIZE")), (4, 0));
     assert_eq!(migrate("AUTH2 default keys KEYS shop:a"), "OK");
-    assert_eq!(there.text("GET shop:a"), "value");
+    assert_eq!(target_admin.text("GET shop:a"), "value");
     let keys = admin.call_raw(&["COMMAND", "GETKEYS", "MIGRATE", "h", "p", "", "0", "0", "KEYS", "a", "keys", "b"]);
     assert_eq!(keys, b"*3\r\n$1\r\na\r\n$4\r\nkeys\r\n$1\r\nb\r\n");
 }
 
 #[test]
-fn a_bound_called_prefix_is_no_prefix() {
+fn a_scan_bound_named_prefix_is_not_taken_for_the_option() {
     let (server, mut admin) = start();
     admin.ok("SET secret 1");
     let mut user = log_in(&server, "+@transaction ~TO* ~PREFIX*");
@@ -60,7 +60,7 @@ fn a_bound_called_prefix_is_no_prefix() {
 }
 
 #[test]
-fn refusals_have_the_texts_of_redis() {
+fn acl_errors_match_redis() {
     let (server, mut admin) = start();
     let mut user = log_in(&server, "+get +publish +eval ~a");
     assert_eq!(user.text("CONFIG GET port"), "NOPERM User u has no permissions to run the 'config|get' command");
@@ -72,7 +72,7 @@ fn refusals_have_the_texts_of_redis() {
     // redis-py sends this when it connects.
     admin.ok("ACL LOG RESET");
     assert!(user.text("CLIENT MAINT_NOTIFICATIONS ON").starts_with("ERR unknown subcommand"));
-    assert_eq!(admin.words("ACL LOG"), Value::Array(Vec::new()));
+    assert_eq!(admin.cmd("ACL LOG"), Value::Array(Vec::new()));
 }
 
 #[test]

@@ -11,8 +11,8 @@ use crate::common::{Server, until};
 
 const REQUESTS: usize = 20_000;
 
-const END: &str = "*2\r\n$4\r\nECHO\r\n$3\r\nend\r\n";
-const ENDED: &str = "$3\r\nend\r\n";
+const END_REQUEST: &str = "*2\r\n$4\r\nECHO\r\n$3\r\nend\r\n";
+const END_REPLY: &str = "$3\r\nend\r\n";
 
 fn connect(path: &Path) -> UnixStream {
     let stream = UnixStream::connect(path).unwrap();
@@ -32,15 +32,15 @@ fn a_client_may_write_all_its_requests_before_it_reads() {
     server.client().ok(&format!("SET {key} {value}"));
     let mut stream = connect(&path);
     let request = format!("*2\r\n$3\r\nGET\r\n$60\r\n{key}\r\n");
-    stream.write_all((request.repeat(REQUESTS) + END).as_bytes()).unwrap();
-    let expected = format!("$1000\r\n{value}\r\n").repeat(REQUESTS) + ENDED;
+    stream.write_all((request.repeat(REQUESTS) + END_REQUEST).as_bytes()).unwrap();
+    let expected = format!("$1000\r\n{value}\r\n").repeat(REQUESTS) + END_REPLY;
     let mut replies = vec![0; expected.len()];
     stream.read_exact(&mut replies).unwrap();
     assert!(replies == expected.as_bytes(), "replies are missing or out of order");
 }
 
 #[test]
-fn messages_under_way_do_not_keep_a_client_from_writing() {
+fn pending_pubsub_messages_do_not_block_a_client_that_writes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
     let server = Server::start(&["--durability", "none", "--unixsocket", path.to_str().unwrap()]);
@@ -52,10 +52,10 @@ fn messages_under_way_do_not_keep_a_client_from_writing() {
         assert_eq!(other.call(&["PUBLISH", "news", &message]), Value::Integer(1));
     }
     let request = format!("*2\r\n$4\r\nECHO\r\n$60\r\n{}\r\n", "e".repeat(60));
-    stream.write_all((request.repeat(REQUESTS) + END).as_bytes()).unwrap();
+    stream.write_all((request.repeat(REQUESTS) + END_REQUEST).as_bytes()).unwrap();
     let mut replies = Vec::new();
     let mut buffer = vec![0; 1 << 16];
-    while !replies.ends_with(ENDED.as_bytes()) {
+    while !replies.ends_with(END_REPLY.as_bytes()) {
         let count = stream.read(&mut buffer).unwrap();
         assert!(count > 0, "the connection ended");
         replies.extend_from_slice(&buffer[..count]);

@@ -17,29 +17,29 @@ fn next(client: &mut Client, count: usize) -> Vec<String> {
 
 /// Subscribes, runs `commands` on another connection, and returns what the subscriber receives
 /// before a final marker message.
-fn heard(port: u16, protocol: u8, subscribe: &[&str], commands: &[&str]) -> Vec<String> {
-    let (mut listener, mut speaker) = (Client::connect(port), Client::connect(port));
-    listener.words(&format!("HELLO {protocol}"));
+fn capture_messages(port: u16, protocol: u8, subscribe: &[&str], commands: &[&str]) -> Vec<String> {
+    let (mut subscriber, mut publisher) = (Client::connect(port), Client::connect(port));
+    subscriber.cmd(&format!("HELLO {protocol}"));
     let mut all = Vec::new();
     for line in subscribe {
-        listener.send(&line.split(' ').collect::<Vec<_>>()).unwrap();
-        all.extend(next(&mut listener, line.split(' ').count() - 1));
+        subscriber.send(&line.split(' ').collect::<Vec<_>>()).unwrap();
+        all.extend(next(&mut subscriber, line.split(' ').count() - 1));
     }
-    listener.send(&["SUBSCRIBE", "the end"]).unwrap();
-    all.extend(next(&mut listener, 1));
+    subscriber.send(&["SUBSCRIBE", "the end"]).unwrap();
+    all.extend(next(&mut subscriber, 1));
     for line in commands {
         match line.strip_prefix("pause ") {
             Some(ms) => std::thread::sleep(Duration::from_millis(ms.parse().unwrap())),
-            None => drop(speaker.words(line)),
+            None => drop(publisher.cmd(line)),
         }
     }
     // The server may notice the previous subscriber's disconnect only after a delay.
     until("the marker channel has one subscriber", || {
-        speaker.call(&["PUBSUB", "NUMSUB", "the end"]).as_array().unwrap()[1] == Value::Integer(1)
+        publisher.call(&["PUBSUB", "NUMSUB", "the end"]).as_array().unwrap()[1] == Value::Integer(1)
     });
-    assert_eq!(speaker.call(&["PUBLISH", "the end", ""]), Value::Integer(1));
+    assert_eq!(publisher.call(&["PUBLISH", "the end", ""]), Value::Integer(1));
     loop {
-        let [message] = &next(&mut listener, 1)[..] else { unreachable!() };
+        let [message] = &next(&mut subscriber, 1)[..] else { unreachable!() };
         if message.contains("the end") {
             return all;
         }
@@ -49,8 +49,8 @@ fn heard(port: u16, protocol: u8, subscribe: &[&str], commands: &[&str]) -> Vec<
 
 fn compare(redis: &Redis, server: &Server, protocols: &[u8], subscribe: &[&str], commands: &[&str]) {
     for &protocol in protocols {
-        let theirs = heard(redis.port, protocol, subscribe, commands);
-        let ours = heard(server.port, protocol, subscribe, commands);
+        let theirs = capture_messages(redis.port, protocol, subscribe, commands);
+        let ours = capture_messages(server.port, protocol, subscribe, commands);
         assert!(theirs.len() > subscribe.len());
         let shared = ours.iter().zip(&theirs).take_while(|(ours, theirs)| ours == theirs).count();
         let from =
@@ -60,7 +60,7 @@ fn compare(redis: &Redis, server: &Server, protocols: &[u8], subscribe: &[&str],
 }
 
 #[test]
-fn messages_reach_listeners_as_redis_sends_them() {
+fn subscribers_get_the_same_messages_as_from_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--shards", "2"]);
     let commands = ["PUBLISH a 1", "PUBLISH b 2", "PUBLISH abc 3", "PUBLISH A 4", "PUBLISH nobody 5", "PUBLISH a 6"];
@@ -70,23 +70,23 @@ fn messages_reach_listeners_as_redis_sends_them() {
 
 /// A subscriber that receives a message sees the writes that precede the PUBLISH in its pipeline.
 #[test]
-fn who_hears_a_message_sees_the_writes_before_it() {
+fn a_subscriber_sees_the_writes_that_precede_a_message() {
     let server = Server::start(&["--shards", "2"]);
-    let (mut listener, mut reader, mut speaker) = (server.client(), server.client(), server.client());
-    listener.words("SUBSCRIBE news");
+    let (mut subscriber, mut reader, mut publisher) = (server.client(), server.client(), server.client());
+    subscriber.cmd("SUBSCRIBE news");
     for i in 0..100 {
         let now = i.to_string();
         let write =
             if i % 2 == 0 { encode(&["SET", "a", &now]) } else { encode(&["MSET", "a", &now, "b", &now, "c", &now]) };
-        speaker.send_raw(&[write, encode(&["PUBLISH", "news", &now])].concat()).unwrap();
-        next(&mut listener, 1);
+        publisher.send_raw(&[write, encode(&["PUBLISH", "news", &now])].concat()).unwrap();
+        next(&mut subscriber, 1);
         assert_eq!(reader.text("GET a"), now);
-        assert_eq!(next(&mut speaker, 2)[1], r":1\r\n");
+        assert_eq!(next(&mut publisher, 2)[1], r":1\r\n");
     }
 }
 
 #[test]
-fn channels_of_shards_are_a_world_of_their_own() {
+fn shard_channels_are_a_separate_namespace() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--shards", "2"]);
     let lines = "
@@ -119,7 +119,7 @@ fn channels_of_shards_are_a_world_of_their_own() {
 }
 
 #[test]
-fn events_of_keys_are_those_of_redis() {
+fn keyspace_events_match_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--shards", "2"]);
     let commands = [
@@ -195,25 +195,25 @@ fn events_of_keys_are_those_of_redis() {
     // No events are published once the setting is off again.
     let mut client = server.client();
     assert_eq!(client.call(&["CONFIG", "SET", "notify-keyspace-events", ""]), Value::Simple(b"OK".to_vec()));
-    let told = heard(server.port, 2, &["PSUBSCRIBE __key*"], &["SET a 1 PX 10", "DEL a", "pause 200"]);
-    assert_eq!(told.len(), 2, "{told:?}");
+    let messages = capture_messages(server.port, 2, &["PSUBSCRIBE __key*"], &["SET a 1 PX 10", "DEL a", "pause 200"]);
+    assert_eq!(messages.len(), 2, "{messages:?}");
 }
 
 #[test]
 fn guarded_writes_and_conditional_deletes_are_events_too() {
     let server = Server::start(&["--shards", "2", "--notify-keyspace-events", "Kg$"]);
     let mut client = server.client();
-    client.words("SESSION.OPEN");
-    let token = client.words("LOCK.ACQUIRE l").as_array().unwrap()[0].as_integer().unwrap();
+    client.cmd("SESSION.OPEN");
+    let token = client.cmd("LOCK.ACQUIRE l").as_array().unwrap()[0].as_integer().unwrap();
     let guarded = format!("GUARD l {token} SET k v");
     let stale = "GUARD l 1 SET k v";
-    let told = heard(
+    let messages = capture_messages(
         server.port,
         2,
         &["PSUBSCRIBE __key*"],
         &[&guarded, stale, "DELIFEQ k w", "DELIFEQ k v", "DELEX k IFEQ v"],
     );
-    let events: Vec<&str> = told[2..].iter().map(|message| message.rsplit("\\r\\n").nth(1).unwrap()).collect();
+    let events: Vec<&str> = messages[2..].iter().map(|message| message.rsplit("\\r\\n").nth(1).unwrap()).collect();
     assert_eq!(events, ["set", "del"]);
 }
 
@@ -222,7 +222,7 @@ fn a_message_is_in_order_with_replies() {
     let server = Server::start(&["--shards", "2"]);
     for protocol in [2, 3] {
         let (mut a, mut b) = (server.client(), server.client());
-        a.words(&format!("HELLO {protocol}"));
+        a.cmd(&format!("HELLO {protocol}"));
         for round in 0..50 {
             a.send(&["SUBSCRIBE", "c"]).unwrap();
             let reply = a.reply().unwrap();
@@ -238,19 +238,19 @@ fn a_message_is_in_order_with_replies() {
 }
 
 #[test]
-fn many_listen_and_many_speak() {
+fn every_subscriber_gets_every_publishers_messages_in_order() {
     let server = Server::start(&["--shards", "2"]);
-    let mut listeners: Vec<Client> = (0..20).map(|_| server.client()).collect();
-    for listener in &mut listeners {
-        listener.words("SUBSCRIBE c");
+    let mut subscribers: Vec<Client> = (0..20).map(|_| server.client()).collect();
+    for subscriber in &mut subscribers {
+        subscriber.cmd("SUBSCRIBE c");
     }
     std::thread::scope(|scope| {
-        for speaker in 0..4 {
+        for publisher in 0..4 {
             let server = &server;
             scope.spawn(move || {
                 let mut client = server.client();
                 let bytes: Vec<u8> =
-                    (0..500).flat_map(|i| encode(&["PUBLISH", "c", &format!("{speaker} {i}")])).collect();
+                    (0..500).flat_map(|i| encode(&["PUBLISH", "c", &format!("{publisher} {i}")])).collect();
                 client.send_raw(&bytes).unwrap();
                 for _ in 0..500 {
                     assert_eq!(client.reply().unwrap(), Value::Integer(20));
@@ -258,43 +258,43 @@ fn many_listen_and_many_speak() {
             });
         }
     });
-    for listener in &mut listeners {
+    for subscriber in &mut subscribers {
         let mut last = [-1i32; 4];
         for _ in 0..2000 {
-            let message = listener.reply().unwrap();
+            let message = subscriber.reply().unwrap();
             let text = String::from_utf8(message.as_array().unwrap()[2].as_bytes().unwrap().to_vec()).unwrap();
-            let (speaker, i) = text.split_once(' ').unwrap();
-            let (speaker, i): (usize, i32) = (speaker.parse().unwrap(), i.parse().unwrap());
-            assert_eq!(i, last[speaker] + 1, "each publisher's messages arrive complete and in order");
-            last[speaker] = i;
+            let (publisher, i) = text.split_once(' ').unwrap();
+            let (publisher, i): (usize, i32) = (publisher.parse().unwrap(), i.parse().unwrap());
+            assert_eq!(i, last[publisher] + 1, "each publisher's messages arrive complete and in order");
+            last[publisher] = i;
         }
     }
 }
 
 #[test]
-fn a_listener_that_does_not_read_is_given_up() {
+fn a_subscriber_that_does_not_read_is_disconnected() {
     let server = Server::start(&["--shards", "2", "--client-output-buffer-limit", "pubsub 4mb 1mb 1"]);
     let mut client = server.client();
     let message = "m".repeat(100 << 10);
     // The hard limit disconnects immediately. The kernel's socket buffers hold some of the data.
     let (mut slow, mut quick) = (server.client(), server.client());
-    slow.words("SUBSCRIBE c");
-    quick.words("SUBSCRIBE c");
-    let began = Instant::now();
+    slow.cmd("SUBSCRIBE c");
+    quick.cmd("SUBSCRIBE c");
+    let started = Instant::now();
     let mut published = 0;
     while client.call(&["PUBLISH", "c", &message]) == Value::Integer(2) {
         quick.reply().unwrap();
         published += 1;
         assert!(published < 2000, "200 MB are buffered for one subscriber");
     }
-    assert!(began.elapsed() < Duration::from_secs(20));
+    assert!(started.elapsed() < Duration::from_secs(20));
     quick.reply().unwrap();
     let mut sink = Vec::new();
     let _ = slow.stream().read_to_end(&mut sink);
     assert!(sink.len() < published * (100 << 10));
     // The soft limit disconnects after its grace period.
     let mut slow = server.client();
-    slow.words("SUBSCRIBE s");
+    slow.cmd("SUBSCRIBE s");
     let line = |client: &mut Client| client.text("CLIENT LIST TYPE pubsub").lines().count();
     assert_eq!(line(&mut client), 2);
     assert_eq!(
@@ -305,28 +305,28 @@ fn a_listener_that_does_not_read_is_given_up() {
     // of it is sent.
     assert_eq!(client.call(&["PUBLISH", "s", &message]), Value::Integer(1));
     for _ in 1..400 {
-        let heard = client.call(&["PUBLISH", "s", &message]);
-        assert!(matches!(heard, Value::Integer(0 | 1)), "{heard:?}");
+        let receivers = client.call(&["PUBLISH", "s", &message]);
+        assert!(matches!(receivers, Value::Integer(0 | 1)), "{receivers:?}");
     }
     until("the slow subscriber is disconnected", || line(&mut client) < 2);
     assert!(server.rss() < 400 << 20);
 }
 
 #[test]
-fn a_listener_that_ends_is_forgotten() {
+fn a_disconnect_removes_the_subscriptions() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
-    let mut listener = server.client();
-    listener.words("SUBSCRIBE c");
-    listener.words("PSUBSCRIBE p*");
+    let mut subscriber = server.client();
+    subscriber.cmd("SUBSCRIBE c");
+    subscriber.cmd("PSUBSCRIBE p*");
     assert!(client.text("INFO stats").contains("pubsub_channels:1"));
     assert_eq!(client.integer("PUBSUB NUMPAT"), 1);
     let line = client.text("CLIENT LIST TYPE pubsub");
     assert!(line.contains("flags=P") && line.contains("sub=1 psub=1"), "{line}");
-    drop(listener);
+    drop(subscriber);
     until("its patterns are forgotten", || client.integer("PUBSUB NUMPAT") == 0);
     assert_eq!(client.integer("PUBLISH c m"), 0);
-    assert_eq!(client.words("PUBSUB CHANNELS"), Value::Array(Vec::new()));
+    assert_eq!(client.cmd("PUBSUB CHANNELS"), Value::Array(Vec::new()));
 }
 
 /// A client with replies turned off still gets subscription confirmations. In RESP3 a client also
@@ -335,7 +335,7 @@ fn a_listener_that_ends_is_forgotten() {
 fn confirmations_and_own_messages_come_as_redis_sends_them() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--shards", "2"]);
-    let scenes: &[(&str, usize)] = &[
+    let scenarios: &[(&str, usize)] = &[
         (
             "HELLO 3|SUBSCRIBE c|PUBLISH c one|PSUBSCRIBE c*|PUBLISH c two|PUBLISH d three|UNSUBSCRIBE c|PUBLISH c four",
             12,
@@ -344,25 +344,25 @@ fn confirmations_and_own_messages_come_as_redis_sends_them() {
         ("CLIENT REPLY SKIP|SUBSCRIBE c|PING", 2),
         ("HELLO 3|CLIENT REPLY OFF|SUBSCRIBE c|PUBLISH c one|CLIENT REPLY ON|PING", 5),
     ];
-    for (scene, replies) in scenes {
-        if scene.contains("PUBLISH c two") && !redis.since("7.2", "a publisher's own message") {
+    for (scenario, replies) in scenarios {
+        if scenario.contains("PUBLISH c two") && !redis.since("7.2", "a publisher's own message") {
             continue;
         }
         let [expected, got] = [redis.client(), server.client()].map(|mut client| {
             let bytes: Vec<u8> =
-                scene.split('|').flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>())).collect();
+                scenario.split('|').flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>())).collect();
             client.send_raw(&bytes).unwrap();
             let mut all = next(&mut client, *replies);
             // Drop the HELLO reply, which has the server's version.
             all.retain(|reply| !reply.contains("server"));
             all
         });
-        assert_eq!(got, expected, "{scene}");
+        assert_eq!(got, expected, "{scenario}");
     }
 }
 
 #[test]
-fn keys_that_are_new_or_missed_are_events() {
+fn new_key_and_key_miss_events_match_redis() {
     let Some(redis) = Redis::start(&["--notify-keyspace-events", "KEAmn"]) else { return };
     let server = Server::start(&["--shards", "2", "--notify-keyspace-events", "KEAmn"]);
     let commands = [
@@ -395,19 +395,19 @@ fn keys_that_are_new_or_missed_are_events() {
 }
 
 #[test]
-fn keys_from_before_the_start_or_the_setting_are_told_of_when_they_expire() {
+fn expired_events_cover_keys_from_before_the_restart_or_the_setting() {
     // On a busy machine the restart takes longer than the keys' TTL. Retry with a longer TTL then.
-    let told = [4000, 16_000, 64_000].into_iter().find_map(hear_of_old_keys).expect("a server starts within a minute");
+    let messages = [4000, 16_000, 64_000].into_iter().find_map(expired_events_of_old_keys).expect("a server starts within a minute");
     let expected = ["before:start", "before:setting", "list", "since"];
-    assert!(told.iter().zip(expected).all(|(told, key)| told.contains(key)), "{told:?}");
+    assert!(messages.iter().zip(expected).all(|(messages, key)| messages.contains(key)), "{messages:?}");
 }
 
 /// Returns the expired events of four keys with a TTL of `ms`, or `None` if the setup took too
 /// long.
-fn hear_of_old_keys(ms: u64) -> Option<Vec<String>> {
+fn expired_events_of_old_keys(ms: u64) -> Option<Vec<String>> {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::start_in(dir.path(), &["--shards", "2"]);
-    let (mut client, began) = (server.client(), Instant::now());
+    let (mut client, started) = (server.client(), Instant::now());
     client.ok(&format!("SET before:start 1 PX {ms}"));
     client.integer("RPUSH list x");
     client.integer(&format!("PEXPIRE list {ms}"));
@@ -417,26 +417,26 @@ fn hear_of_old_keys(ms: u64) -> Option<Vec<String>> {
     let mut client = server.client();
     client.ok(&format!("SET before:setting 1 PX {ms}"));
     client.ok("CONFIG SET notify-keyspace-events Ex");
-    let mut listener = server.client();
-    listener.words("SUBSCRIBE __keyevent@0__:expired");
+    let mut subscriber = server.client();
+    subscriber.cmd("SUBSCRIBE __keyevent@0__:expired");
     client.integer("DEL deleted");
     client.ok(&format!("SET since 1 PX {ms}"));
     // The scan of stored keys takes a tick or two.
-    if began.elapsed() > Duration::from_millis(ms * 3 / 4) {
+    if started.elapsed() > Duration::from_millis(ms * 3 / 4) {
         return None;
     }
-    let mut told = next(&mut listener, 4);
+    let mut messages = next(&mut subscriber, 4);
     // The messages sort by key length, which precedes the key.
-    told.sort();
-    Some(told)
+    messages.sort();
+    Some(messages)
 }
 
 #[test]
-fn a_publisher_hears_its_own_message_after_the_reply() {
+fn a_publisher_receives_its_own_message_after_the_reply() {
     let server = Server::start(&["--shards", "1"]);
     let mut client = server.client();
-    client.words("HELLO 3");
-    client.words("SUBSCRIBE c");
+    client.cmd("HELLO 3");
+    client.cmd("SUBSCRIBE c");
     client.send_raw(b"PUBLISH c m\r\nPING\r\n").unwrap();
     let kinds = [0; 3].map(|_| client.raw_reply().unwrap()[0]);
     assert_eq!(&kinds, b":>+");

@@ -8,58 +8,58 @@ use std::fmt::Write;
 use std::path::Path;
 
 use corering_daemon::command::admin::docs::syntax;
-use corering_daemon::command::spec::{Command, Group, Handler};
+use corering_daemon::command::spec::{Command, CommandGroup, Handler};
 use corering_daemon::command::{families, table};
 use corering_engine::lock::{LOCK_NAME_MAX, WAITERS_MAX};
 use corering_engine::options::{BATCH_BYTES_MAX, KEY_LEN_MAX, SHARDS_MAX, VALUE_LEN_MAX};
 use corering_engine::watch::WATCH_LIMIT_BYTES;
-use corering_exec::config::{Change, DATABASES, Known, SETTINGS, Setting, known, known_names};
+use corering_exec::config::{Mutability, DATABASES, ConfigParameter, SETTINGS, Setting, find_parameter, parameter_names};
 
 /// A section of the command reference: its heading, its introduction, and a predicate that selects
 /// its commands.
-struct Part {
+struct Section {
     heading: &'static str,
     intro: &'static str,
-    has: fn(&Command) -> bool,
+    includes: fn(&Command) -> bool,
 }
 
-const fn of_redis(heading: &'static str, has: fn(&Command) -> bool) -> Part {
-    Part { heading, intro: "", has }
+const fn redis_section(heading: &'static str, includes: fn(&Command) -> bool) -> Section {
+    Section { heading, intro: "", includes }
 }
 
-const PARTS: &[Part] = &[
-    of_redis("Strings", |command| matches!(command.group, Group::String | Group::Bitmap | Group::HyperLogLog)),
-    of_redis("Hashes", |command| command.group == Group::Hash),
-    of_redis("Lists", |command| command.group == Group::List),
-    of_redis("Sets", |command| command.group == Group::Set),
-    of_redis("Sorted sets and geospatial indexes", |command| matches!(command.group, Group::SortedSet | Group::Geo)),
-    of_redis("Streams", |command| command.group == Group::Stream),
-    of_redis("Generic key commands", |command| command.group == Group::Generic && !is_ours(command)),
-    of_redis("Scripts and functions", |command| command.group == Group::Scripting),
-    of_redis("Pub/Sub", |command| command.group == Group::Pubsub),
-    of_redis("Transactions", |command| command.group == Group::Transactions && !is_ours(command)),
-    of_redis("Connection management", |command| command.group == Group::Connection),
-    of_redis("Server management", |command| command.group == Group::Server),
-    Part {
+const SECTIONS: &[Section] = &[
+    redis_section("Strings", |command| matches!(command.group, CommandGroup::String | CommandGroup::Bitmap | CommandGroup::HyperLogLog)),
+    redis_section("Hashes", |command| command.group == CommandGroup::Hash),
+    redis_section("Lists", |command| command.group == CommandGroup::List),
+    redis_section("Sets", |command| command.group == CommandGroup::Set),
+    redis_section("Sorted sets and geospatial indexes", |command| matches!(command.group, CommandGroup::SortedSet | CommandGroup::Geo)),
+    redis_section("Streams", |command| command.group == CommandGroup::Stream),
+    redis_section("Generic key commands", |command| command.group == CommandGroup::Generic && !is_extension(command)),
+    redis_section("Scripts and functions", |command| command.group == CommandGroup::Scripting),
+    redis_section("Pub/Sub", |command| command.group == CommandGroup::Pubsub),
+    redis_section("Transactions", |command| command.group == CommandGroup::Transactions && !is_extension(command)),
+    redis_section("Connection management", |command| command.group == CommandGroup::Connection),
+    redis_section("Server management", |command| command.group == CommandGroup::Server),
+    Section {
         heading: "Sessions and locks",
         intro: "These commands are Corering extensions. See [locks](locks.md) for leases, fencing tokens and their guarantees.",
-        has: |command| command.group == Group::Lock,
+        includes: |command| command.group == CommandGroup::Lock,
     },
-    Part {
+    Section {
         heading: "Transactions, step by step",
         intro: "These commands are Corering extensions for interactive transactions. See [transactions](transactions.md) for their guarantees.",
-        has: |command| command.name.starts_with("tx."),
+        includes: |command| command.name.starts_with("tx."),
     },
-    Part {
+    Section {
         heading: "Keys of sessions, numbered keys, watches",
         intro: "These commands are Corering extensions for ephemeral keys, sequential keys and watches. See [watch](watch.md) for their guarantees.",
-        has: |command| command.name.starts_with("key."),
+        includes: |command| command.name.starts_with("key."),
     },
 ];
 
 /// Whether a command is a Corering extension. Ours have a `since` of 0.x, while Redis's start at
 /// 1.0.
-fn is_ours(command: &Command) -> bool {
+fn is_extension(command: &Command) -> bool {
     command.since.starts_with("0.")
 }
 
@@ -67,10 +67,10 @@ fn is_ours(command: &Command) -> bool {
 fn wrap(text: &mut String, indent: &str, paragraph: &str) {
     const WIDTH: usize = 140;
     let (mut width, mut word, mut is_code) = (indent.len(), String::new(), false);
-    for letter in paragraph.chars().chain([' ']) {
-        is_code ^= letter == '`';
-        if letter != ' ' || is_code {
-            word.push(letter);
+    for character in paragraph.chars().chain([' ']) {
+        is_code ^= character == '`';
+        if character != ' ' || is_code {
+            word.push(character);
             continue;
         }
         let len = word.chars().count();
@@ -95,23 +95,23 @@ fn wrap(text: &mut String, indent: &str, paragraph: &str) {
 fn write_command(text: &mut String, command: &Command, full_name: &str) {
     let name = full_name.replace('|', " ").to_ascii_uppercase();
     let indent = if full_name.contains('|') { "  " } else { "" };
-    let written = syntax(command, full_name).unwrap_or(name);
-    let mut said = format!("`{written}`: {}", command.summary);
+    let usage = syntax(command, full_name).unwrap_or(name);
+    let mut description = format!("`{usage}`: {}", command.summary);
     if !command.details.is_empty() {
-        _ = write!(said, " {}", command.details);
+        _ = write!(description, " {}", command.details);
     }
     if !command.differs.is_empty() {
-        _ = write!(said, " **Differs from Redis:** {}", command.differs);
+        _ = write!(description, " **Differs from Redis:** {}", command.differs);
     }
     _ = write!(text, "{indent}- ");
-    wrap(text, &format!("{indent}  "), &said);
+    wrap(text, &format!("{indent}  "), &description);
     // Every container has a HELP subcommand. List it only if it differs from Redis.
     for sub in command.subcommands.iter().filter(|sub| sub.name != "help" || !sub.differs.is_empty()) {
         write_command(text, sub, &format!("{}|{}", command.name, sub.name));
     }
 }
 
-fn commands() -> String {
+fn render_commands() -> String {
     let mut text = "<!-- Generated by `make references` from the tables in daemon/src/command/. Do not edit. -->\n\n\
         # Commands\n\n\
         This page lists the syntax and effect of every command. The daemon behaves as Redis 7.4 and also has newer commands of Redis 8.8 and\n\
@@ -125,12 +125,12 @@ fn commands() -> String {
         | `...` | may be repeated |\n\n\
         `COMMAND DOCS` returns the syntax and summary of each command at runtime.\n"
         .to_owned();
-    for Part { heading, intro, has } in PARTS {
+    for Section { heading, intro, includes } in SECTIONS {
         _ = write!(text, "\n## {heading}\n\n");
         if !intro.is_empty() {
             _ = write!(text, "{intro}\n\n");
         }
-        let mut found: Vec<&Command> = families::commands().filter(|command| has(command)).collect();
+        let mut found: Vec<&Command> = families::commands().filter(|command| includes(command)).collect();
         found.sort_by_key(|command| command.name);
         found.iter().for_each(|command| write_command(&mut text, command, command.name));
     }
@@ -145,7 +145,7 @@ fn split_help(setting: &Setting) -> (&'static str, &'static str) {
     }
 }
 
-fn settings() -> String {
+fn render_settings() -> String {
     let mut text = "<!-- Generated by `make references` from the tables in daemon/exec/src/config/. Do not edit. -->\n\n\
         # Settings\n\n\
         Every setting can be given in three ways, listed here from highest to lowest precedence:\n\n\
@@ -158,9 +158,9 @@ fn settings() -> String {
         | name | value | default | live | description |\n|---|---|---|---|---|\n"
         .to_owned();
     let cell = |text: &str| text.replace('|', "\\|");
-    for setting in SETTINGS.iter().filter(|setting| matches!(setting.change, Change::AtStart | Change::AtRuntime)) {
+    for setting in SETTINGS.iter().filter(|setting| matches!(setting.mutability, Mutability::AtStart | Mutability::AtRuntime)) {
         let (help, default) = split_help(setting);
-        let runtime = if setting.change == Change::AtRuntime { "yes" } else { "" };
+        let runtime = if setting.mutability == Mutability::AtRuntime { "yes" } else { "" };
         let (value, help, default) = (cell(setting.value_name), cell(help), cell(default));
         _ = writeln!(text, "| `{}` | {value} | {default} | {runtime} | {help} |", setting.name);
     }
@@ -179,20 +179,20 @@ fn settings() -> String {
     for setting in SETTINGS {
         assert!(text.contains(&format!("| `{}` |", setting.name)), "{} is in no table", setting.name);
     }
-    let (mut idle, mut others) = (Vec::new(), Vec::new());
-    for name in known_names() {
-        match known(name) {
-            Some(Known::Redis(setting)) if setting.name == name => idle.push(format!("`{name}`")),
-            Some(other) if other.name() != name => others.push(format!("`{name}` ({})", other.name())),
+    let (mut ignored, mut aliases) = (Vec::new(), Vec::new());
+    for name in parameter_names() {
+        match find_parameter(name) {
+            Some(ConfigParameter::Redis(setting)) if setting.name == name => ignored.push(format!("`{name}`")),
+            Some(other) if other.name() != name => aliases.push(format!("`{name}` ({})", other.name())),
             _ => {}
         }
     }
     text.push_str("\n## Other Redis settings\n\n");
-    let taken = "These settings have no effect, except that `stream-node-max-bytes` and `stream-node-max-entries` control approximate \
+    let intro = "These settings have no effect, except that `stream-node-max-bytes` and `stream-node-max-entries` control approximate \
         stream trimming. `CONFIG SET` accepts the same values for them as Redis does, and `CONFIG GET` returns them:";
-    wrap(&mut text, "", &format!("{taken} {}.", idle.join(", ")));
+    wrap(&mut text, "", &format!("{intro} {}.", ignored.join(", ")));
     text.push('\n');
-    wrap(&mut text, "", &format!("These older names are accepted as aliases: {}.", others.join(", ")));
+    wrap(&mut text, "", &format!("These older names are accepted as aliases: {}.", aliases.join(", ")));
     text
 }
 
@@ -208,17 +208,17 @@ fn compare(name: &str, new: &str) {
 
 #[test]
 fn the_committed_references_are_the_daemons() {
-    compare("commands.md", &commands());
-    compare("settings.md", &settings());
+    compare("commands.md", &render_commands());
+    compare("settings.md", &render_settings());
 }
 
 /// Formats a size as docs/limits.md does.
-fn bytes(n: usize) -> String {
+fn format_bytes(n: usize) -> String {
     if n >= 1 << 20 { format!("{} MiB", n >> 20) } else { format!("{} KiB", n >> 10) }
 }
 
 /// Formats a number with thousands separators.
-fn count(n: usize) -> String {
+fn format_count(n: usize) -> String {
     let digits = n.to_string();
     let groups: Vec<&str> =
         digits.as_bytes().rchunks(3).rev().map(|group| std::str::from_utf8(group).unwrap()).collect();
@@ -226,20 +226,20 @@ fn count(n: usize) -> String {
 }
 
 #[test]
-fn the_limits_that_are_marked_are_the_codes() {
+fn the_marked_limits_in_the_manual_match_the_code() {
     let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/limits.md")).unwrap();
     let rows = [
-        ("a key", bytes(KEY_LEN_MAX)),
-        ("a value", bytes(VALUE_LEN_MAX)),
+        ("a key", format_bytes(KEY_LEN_MAX)),
+        ("a value", format_bytes(VALUE_LEN_MAX)),
         (
             "what one command, `EXEC`, script, transaction or batch writes, if it is more than one value",
-            bytes(BATCH_BYTES_MAX),
+            format_bytes(BATCH_BYTES_MAX),
         ),
         ("databases for Redis clients", DATABASES.to_string()),
-        ("shards", count(usize::from(SHARDS_MAX))),
-        ("the name of a lock", format!("{} bytes", count(LOCK_NAME_MAX))),
-        ("who waits for locks of one shard", count(WAITERS_MAX)),
-        ("changes that wait for a watch", format!("{}, or its `LIMIT`", bytes(WATCH_LIMIT_BYTES as usize))),
+        ("shards", format_count(usize::from(SHARDS_MAX))),
+        ("the name of a lock", format!("{} bytes", format_count(LOCK_NAME_MAX))),
+        ("who waits for locks of one shard", format_count(WAITERS_MAX)),
+        ("changes that wait for a watch", format!("{}, or its `LIMIT`", format_bytes(WATCH_LIMIT_BYTES as usize))),
     ];
     for (what, limit) in &rows {
         let row = format!("| {what} * | {limit} |");
@@ -251,11 +251,11 @@ fn the_limits_that_are_marked_are_the_codes() {
 /// Every difference that the comparison with redis-server allows must be documented, in the
 /// command's entry or in docs/redis-differences.md.
 #[test]
-fn what_differs_from_redis_is_in_the_reference() {
+fn every_known_difference_from_redis_is_documented() {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/all");
     let scripts = std::fs::read_dir(tests.join("compat_scripts")).unwrap().map(|entry| entry.unwrap().path());
     let page = std::fs::read_to_string(tests.join("../../../docs/redis-differences.md")).unwrap();
-    let mut untold = Vec::new();
+    let mut undocumented = Vec::new();
     for path in scripts.chain([tests.join("compat.rs")]) {
         let text = std::fs::read_to_string(&path).unwrap();
         let marked = text.lines().filter_map(|line| line.trim().strip_prefix("~differs ")?.split_once(" | "));
@@ -264,28 +264,28 @@ fn what_differs_from_redis_is_in_the_reference() {
             marked.filter(|(reason, _)| !reason.starts_with("Redis 7.0") && !reason.starts_with("Redis 8"))
         {
             let words: Vec<&str> = line.split_whitespace().collect();
-            let sub = words.get(1).and_then(|sub| table::find_full(format!("{}|{sub}", words[0]).as_bytes()));
+            let sub = words.get(1).and_then(|sub| table::find_by_full_name(format!("{}|{sub}", words[0]).as_bytes()));
             let found = sub.or_else(|| table::find(words[0].as_bytes()).filter(|entry| entry.subcommands.is_empty()));
-            let is_untold = |entry: &table::Entry| {
+            let is_undocumented = |entry: &table::CommandEntry| {
                 let name = entry.full_name.replace('|', " ").to_ascii_uppercase();
                 entry.command.differs.is_empty() && !page.contains(&format!("`{name}`"))
             };
-            if found.is_some_and(is_untold) {
-                untold.push(format!("{line}: {reason}"));
+            if found.is_some_and(is_undocumented) {
+                undocumented.push(format!("{line}: {reason}"));
             }
         }
     }
-    assert!(untold.is_empty(), "describe these differences in the command's `differs` field:\n{}", untold.join("\n"));
+    assert!(undocumented.is_empty(), "describe these differences in the command's `differs` field:\n{}", undocumented.join("\n"));
 }
 
 #[test]
-fn every_command_is_in_one_part_and_explained() {
+fn every_command_is_in_one_section_and_documented() {
     for command in families::commands() {
         let name = command.name;
-        assert_eq!(PARTS.iter().filter(|part| (part.has)(command)).count(), 1, "{name}");
+        assert_eq!(SECTIONS.iter().filter(|section| (section.includes)(command)).count(), 1, "{name}");
         assert!(!command.summary.is_empty(), "{name} has no summary");
         assert!(
-            !is_ours(command) || command.differs.is_empty(),
+            !is_extension(command) || command.differs.is_empty(),
             "{name} is not a Redis command: use `details` instead of `differs`"
         );
         let is_plain = matches!(command.handler, Handler::Container) || command.arity.abs() == 1;

@@ -24,7 +24,7 @@ fn files(commit: &str, ending: &str) -> Vec<PathBuf> {
 
 /// Converts a reply to the JSON of the query files. Each byte becomes the character with that code
 /// point. A status starts with `+`, and an error with `-`.
-fn json_of(reply: Value) -> Json {
+fn reply_to_json(reply: Value) -> Json {
     let text = |bytes: &[u8]| bytes.iter().map(|byte| char::from(*byte)).collect::<String>();
     match reply {
         Value::Null => Json::Null,
@@ -32,7 +32,7 @@ fn json_of(reply: Value) -> Json {
         Value::Simple(bytes) => format!("+{}", text(&bytes)).into(),
         Value::Error(bytes) => format!("-{}", text(&bytes)).into(),
         Value::Bulk(bytes) => text(&bytes).into(),
-        Value::Array(values) => values.into_iter().map(json_of).collect(),
+        Value::Array(values) => values.into_iter().map(reply_to_json).collect(),
         other => panic!("not a reply of RESP2: {other:?}"),
     }
 }
@@ -44,29 +44,29 @@ fn argument(word: &Json) -> Vec<u8> {
     }
 }
 
-fn assert_answers(client: &mut Client, questions: &Json, context: &str) {
-    for question in questions.as_array().unwrap() {
-        let (command, expected) = (question[0].as_array().unwrap(), &question[1]);
+fn assert_replies(client: &mut Client, queries: &Json, context: &str) {
+    for query in queries.as_array().unwrap() {
+        let (command, expected) = (query[0].as_array().unwrap(), &query[1]);
         let arguments: Vec<Vec<u8>> = command.iter().map(argument).collect();
-        assert_eq!(&json_of(client.call(&arguments)), expected, "{context}: {command:?}");
+        assert_eq!(&reply_to_json(client.call(&arguments)), expected, "{context}: {command:?}");
     }
 }
 
 /// Restores `image/` and `log/` in `backup`, and returns the new database's directory.
-fn restored(backup: &Path) -> PathBuf {
+fn restore_backup(backup: &Path) -> PathBuf {
     let (image, log, new) = (backup.join("image"), backup.join("log"), backup.with_file_name("restored"));
     let output = corering(&["restore", image.to_str().unwrap(), new.to_str().unwrap(), "--log", log.to_str().unwrap()]);
     assert!(output.status.success(), "{output:?}");
     new
 }
 
-fn opens_whole(commit: &str) {
+fn assert_opens_intact(commit: &str) {
     let archives = files(commit, ".tar.xz");
     assert!(!archives.is_empty());
     for archive in archives {
         let name = archive.file_name().unwrap().to_string_lossy().replace(".tar.xz", "");
-        let answers = std::fs::read(archive.with_file_name(format!("{name}.json"))).unwrap();
-        let questions: Json = serde_json::from_slice(&answers).unwrap();
+        let json = std::fs::read(archive.with_file_name(format!("{name}.json"))).unwrap();
+        let queries: Json = serde_json::from_slice(&json).unwrap();
         // `None` keeps the original shard count.
         for shards in [None, Some("1"), Some("3")] {
             let home = tempfile::tempdir().unwrap();
@@ -74,13 +74,13 @@ fn opens_whole(commit: &str) {
             std::fs::create_dir(&dir).unwrap();
             let unpacked = Command::new("tar").arg("-xJf").arg(&archive).arg("-C").arg(&dir).status().unwrap();
             assert!(unpacked.success(), "tar and xz unpack {}", archive.display());
-            let dir = if name == "backup" { restored(&dir) } else { dir };
+            let dir = if name == "backup" { restore_backup(&dir) } else { dir };
             let flags: Vec<&str> = shards.into_iter().flat_map(|shards| ["--shards", shards]).collect();
             for start in ["first", "second"] {
                 let mut server = Server::start_in(&dir, &flags);
-                assert_answers(
+                assert_replies(
                     &mut server.client(),
-                    &questions,
+                    &queries,
                     &format!("{commit} {name}, {shards:?}, {start} start"),
                 );
                 server.stop();
@@ -90,11 +90,11 @@ fn opens_whole(commit: &str) {
 }
 
 #[test]
-fn databases_of_9634840_open_whole() {
-    opens_whole("9634840");
+fn databases_of_9634840_open_intact() {
+    assert_opens_intact("9634840");
 }
 
 #[test]
-fn databases_and_the_backup_of_2d3b80d_open_whole() {
-    opens_whole("2d3b80d");
+fn databases_and_the_backup_of_2d3b80d_open_intact() {
+    assert_opens_intact("2d3b80d");
 }

@@ -18,12 +18,12 @@ fn error(reply: &Value) -> String {
 }
 
 #[test]
-fn no_update_of_scripts_is_lost_and_each_is_seen_whole() {
+fn concurrent_scripts_are_atomic_and_lose_no_update() {
     for durability in ["sync", "none"] {
         let server = Server::start(&["--shards", "2", "--durability", durability]);
         // Use several pairs of keys, so that some pairs span both shards.
         let keys: Vec<(String, String)> = (0..4).map(|n| (format!("a{n}"), format!("b{n}"))).collect();
-        let over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         let (clients, each) = (6, 100);
         std::thread::scope(|scope| {
             let writers: Vec<_> = (0..clients)
@@ -42,7 +42,7 @@ fn no_update_of_scripts_is_lost_and_each_is_seen_whole() {
                 .collect();
             scope.spawn(|| {
                 let mut reader = server.client();
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     for (a, b) in &keys {
                         let both = reader.call(&["MGET", a, b]);
                         assert_eq!(both.as_array().unwrap()[0], both.as_array().unwrap()[1], "a script is only partly visible");
@@ -51,11 +51,11 @@ fn no_update_of_scripts_is_lost_and_each_is_seen_whole() {
             });
             let mut seen = BTreeSet::new();
             for writer in writers {
-                for answer in writer.join().unwrap() {
-                    assert!(seen.insert(answer), "{answer:?} was returned twice");
+                for result in writer.join().unwrap() {
+                    assert!(seen.insert(result), "{result:?} was returned twice");
                 }
             }
-            over.store(true, Ordering::Relaxed);
+            stop.store(true, Ordering::Relaxed);
             assert_eq!(seen.len(), clients * each);
         });
         let mut client = server.client();
@@ -67,7 +67,7 @@ fn no_update_of_scripts_is_lost_and_each_is_seen_whole() {
 }
 
 #[test]
-fn what_a_script_did_outlives_a_kill_and_its_failure() {
+fn the_writes_of_a_script_survive_its_error_and_a_crash() {
     let mut server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     assert_eq!(client.call(&["EVAL", COUNT_BOTH, "2", "x", "y"]), Value::Integer(1));
@@ -78,15 +78,15 @@ fn what_a_script_did_outlives_a_kill_and_its_failure() {
     let mut client = again.client();
     assert_eq!((client.text("GET x"), client.text("GET y")), ("before".to_owned(), "1".to_owned()));
     // The script cache does not survive a restart, as clients expect.
-    assert!(error(&client.words("EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 0")).starts_with("NOSCRIPT"));
+    assert!(error(&client.cmd("EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 0")).starts_with("NOSCRIPT"));
 }
 
 const ENDLESS: &str = "while true do end";
 
 /// Waits until the client gets a BUSY error, and returns it.
-fn busy(client: &mut Client) -> String {
+fn await_busy(client: &mut Client) -> String {
     for _ in 0..1000 {
-        let reply = client.words("GET k");
+        let reply = client.cmd("GET k");
         if reply.is_error() {
             return error(&reply);
         }
@@ -96,11 +96,11 @@ fn busy(client: &mut Client) -> String {
 }
 
 #[test]
-fn a_long_script_runs_beside_others_until_somebody_kills_it() {
+fn a_long_script_runs_alongside_other_clients_until_it_is_killed() {
     let server = Server::start(&["--shards", "1", "--busy-reply-threshold", "3000"]);
     let (mut long, mut other) = (server.client(), server.client());
     other.ok("SET k v");
-    assert!(error(&other.words("SCRIPT KILL")).starts_with("NOTBUSY"));
+    assert!(error(&other.cmd("SCRIPT KILL")).starts_with("NOTBUSY"));
     for source in [
         ENDLESS,
         "return string.find(('a'):rep(500), ('.-'):rep(12) .. 'b')",
@@ -108,9 +108,9 @@ fn a_long_script_runs_beside_others_until_somebody_kills_it() {
     ] {
         long.send(&["EVAL", source, "0"]).unwrap();
         assert_eq!(other.text("GET k"), "v", "other clients are served at first");
-        assert!(busy(&mut other).starts_with("BUSY Redis is busy running a script"), "{source}");
+        assert!(await_busy(&mut other).starts_with("BUSY Redis is busy running a script"), "{source}");
         other.ok("MULTI");
-        assert!(error(&other.words("EXEC")).starts_with("EXECABORT Transaction discarded because of: BUSY"));
+        assert!(error(&other.cmd("EXEC")).starts_with("EXECABORT Transaction discarded because of: BUSY"));
         other.ok("SCRIPT KILL");
         assert!(error(&long.reply().unwrap()).starts_with("ERR Script killed by user"), "{source}");
         assert_eq!(other.text("GET k"), "v");
@@ -118,8 +118,8 @@ fn a_long_script_runs_beside_others_until_somebody_kills_it() {
     // A script that has written cannot be killed. It ends at shutdown, and its writes are
     // discarded.
     long.send(&["EVAL", "redis.call('SET', 'k', 'half') while true do end", "0"]).unwrap();
-    busy(&mut other);
-    assert!(error(&other.words("SCRIPT KILL")).starts_with("UNKILLABLE"));
+    await_busy(&mut other);
+    assert!(error(&other.cmd("SCRIPT KILL")).starts_with("UNKILLABLE"));
     let mut server = server;
     assert!(server.stop().success());
     let again = Server::start_in(server.dir(), &["--shards", "1"]);
@@ -128,28 +128,28 @@ fn a_long_script_runs_beside_others_until_somebody_kills_it() {
 
 /// Other clients change the key that the script reads faster than the script can run.
 #[test]
-fn a_slow_script_comes_to_its_end_though_its_keys_change_all_the_time() {
+fn a_slow_script_finishes_despite_constant_conflicts() {
     let server = Server::start(&["--shards", "2", "--durability", "none"]);
     server.client().integer("INCR busy");
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
                 let mut client = server.client();
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     client.integer("INCR busy");
                 }
             });
         }
         let source = "local n = redis.call('GET', 'busy') for i = 1, 2e6 do end redis.call('SET', 'seen', n) return 1";
         let reply = server.client().call(&["EVAL", source, "0"]);
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         assert_eq!(reply, Value::Integer(1));
     });
 }
 
 #[test]
-fn memory_and_drafts_are_bounded_and_nothing_is_done_beyond() {
+fn a_script_over_the_memory_or_write_limit_has_no_effect() {
     let server = Server::start(&["--shards", "1", "--script-memory-max", "32mb"]);
     let mut client = server.client();
     let source = "redis.call('SET', 'k', 1) local t = {} while true do t[#t + 1] = #t .. ('x'):rep(100000) end";
@@ -162,7 +162,7 @@ fn memory_and_drafts_are_bounded_and_nothing_is_done_beyond() {
 }
 
 #[test]
-fn commands_over_all_keys_are_about_all_shards() {
+fn whole_keyspace_commands_cover_all_shards() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     let fill = "for i = 1, 20 do redis.call('SET', 'k' .. i, i) end return redis.call('DBSIZE')";
@@ -171,9 +171,9 @@ fn commands_over_all_keys_are_about_all_shards() {
     client.ok("MULTI");
     one(&mut client);
     for line in ["DBSIZE", "KEYS *", "SCAN 0 COUNT 100", "FLUSHALL", "DBSIZE"] {
-        client.words(line);
+        client.cmd(line);
     }
-    let done = client.words("EXEC");
+    let done = client.cmd("EXEC");
     let done = done.as_array().unwrap();
     assert_eq!((&done[1], &done[5]), (&Value::Integer(20), &Value::Integer(0)));
     assert_eq!(done[2].as_array().unwrap().len(), 20);
@@ -202,32 +202,32 @@ fn commands_over_all_keys_are_about_all_shards() {
 }
 
 #[test]
-fn a_message_of_a_script_is_heard_once_and_after_its_writes() {
+fn a_message_from_a_script_is_delivered_once_and_after_its_writes() {
     let server = Server::start(&["--shards", "2"]);
-    let (mut listener, mut client) = (server.client(), server.client());
-    listener.words("SUBSCRIBE c");
+    let (mut subscriber, mut client) = (server.client(), server.client());
+    subscriber.cmd("SUBSCRIBE c");
     let source = "redis.call('SET', 'k', 'v') return redis.call('PUBLISH', 'c', 'm')";
     assert_eq!(client.call(&["EVAL", source, "0"]), Value::Integer(1));
-    let heard = listener.reply().unwrap();
-    assert_eq!(heard.as_array().unwrap()[2], Value::Bulk(b"m".to_vec()));
+    let received = subscriber.reply().unwrap();
+    assert_eq!(received.as_array().unwrap()[2], Value::Bulk(b"m".to_vec()));
     client.call(&["EVAL", "redis.call('PUBLISH', 'c', 'lone')", "0"]);
-    assert_eq!(listener.reply().unwrap().as_array().unwrap()[2], Value::Bulk(b"lone".to_vec()));
+    assert_eq!(subscriber.reply().unwrap().as_array().unwrap()[2], Value::Bulk(b"lone".to_vec()));
 }
 
 #[test]
 fn a_script_writes_under_a_guard_or_not_at_all() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
-    client.words("SESSION.OPEN");
-    let grant = client.words("LOCK.ACQUIRE l");
+    client.cmd("SESSION.OPEN");
+    let grant = client.cmd("LOCK.ACQUIRE l");
     let token = grant.as_array().unwrap()[0].as_integer().unwrap().to_string();
     let source = "redis.call('SET', KEYS[2], 'x') return redis.call('GUARD', 'l', ARGV[1], 'SET', KEYS[1], 'held')";
     assert_eq!(client.call(&["EVAL", source, "2", "k", "other", &token]), Value::Simple(b"OK".to_vec()));
-    client.words("LOCK.RELEASE l");
-    client.words("DEL k other");
+    client.cmd("LOCK.RELEASE l");
+    client.cmd("DEL k other");
     assert!(error(&client.call(&["EVAL", source, "2", "k", "other", &token])).starts_with("FENCED"));
     assert_eq!(client.integer("EXISTS k other"), 0, "a fenced script writes nothing");
-    for (words, why) in [
+    for (words, expected) in [
         ("LOCK.ACQUIRE", "not allowed"),
         ("SUBSCRIBE", "not allowed"),
         ("EVAL", "not allowed"),
@@ -235,17 +235,17 @@ fn a_script_writes_under_a_guard_or_not_at_all() {
         ("WATCH", "not allowed"),
     ] {
         let source = format!("return redis.pcall('{words}', 'a', '1', 'b').err or ''");
-        let said = client.call(&["EVAL", &source, "0"]);
-        let said = String::from_utf8_lossy(said.as_bytes().unwrap()).into_owned();
-        assert!(said.contains(why) || said.contains("Wrong number of args"), "{words}: {said}");
+        let response = client.call(&["EVAL", &source, "0"]);
+        let response = String::from_utf8_lossy(response.as_bytes().unwrap()).into_owned();
+        assert!(response.contains(expected) || response.contains("Wrong number of args"), "{words}: {response}");
     }
     // A guard in an EXEC covers the whole transaction, including its scripts. A standalone guard in
     // a script covers that script.
     client.ok("MULTI");
-    client.words(&format!("GUARD l {token}"));
-    client.words("SET other y");
+    client.cmd(&format!("GUARD l {token}"));
+    client.cmd("SET other y");
     client.call(&["EVAL", "return redis.call('SET', KEYS[1], 'x')", "1", "k"]);
-    assert!(error(&client.words("EXEC")).starts_with("FENCED"));
+    assert!(error(&client.cmd("EXEC")).starts_with("FENCED"));
     let source = "redis.call('GUARD', 'l', ARGV[1]) return redis.call('SET', KEYS[1], 'x')";
     assert!(error(&client.call(&["EVAL", source, "1", "k", &token])).starts_with("FENCED"));
     assert_eq!(client.integer("EXISTS k other"), 0);
@@ -253,7 +253,7 @@ fn a_script_writes_under_a_guard_or_not_at_all() {
 
 /// Concurrent transfers by scripts inside EXEC: nothing is interleaved, and nothing is lost.
 #[test]
-fn scripts_within_an_exec_are_part_of_its_one_step() {
+fn scripts_inside_exec_are_atomic_with_the_transaction() {
     let server = Server::start(&["--shards", "2"]);
     server.client().ok("MSET a 1000 b 1000");
     std::thread::scope(|scope| {
@@ -262,10 +262,10 @@ fn scripts_within_an_exec_are_part_of_its_one_step() {
                 let mut client = server.client();
                 for _ in 0..100 {
                     client.ok("MULTI");
-                    client.words("DECR a");
+                    client.cmd("DECR a");
                     client.call(&["EVAL", "return redis.call('INCR', KEYS[1])", "1", "b"]);
-                    client.words("MGET a b");
-                    let done = client.words("EXEC");
+                    client.cmd("MGET a b");
+                    let done = client.cmd("EXEC");
                     let seen = done.as_array().unwrap()[2].as_array().unwrap();
                     let sum =
                         seen.iter().map(|n| String::from_utf8_lossy(n.as_bytes().unwrap()).parse::<i64>().unwrap());
@@ -278,32 +278,32 @@ fn scripts_within_an_exec_are_part_of_its_one_step() {
 }
 
 #[test]
-fn those_who_listen_are_told_what_a_script_did() {
+fn a_script_publishes_keyspace_events() {
     let server = Server::start(&["--shards", "2", "--notify-keyspace-events", "KEA"]);
-    let (mut listener, mut client) = (server.client(), server.client());
-    listener.words("PSUBSCRIBE __keyevent@0__:*");
+    let (mut subscriber, mut client) = (server.client(), server.client());
+    subscriber.cmd("PSUBSCRIBE __keyevent@0__:*");
     client.call(&["EVAL", "redis.call('SET', 'k', 1) redis.call('DEL', 'k') return redis.call('GET', 'k')", "0"]);
-    let told = |listener: &mut Client| {
-        let message = listener.reply().unwrap();
+    let next_channel = |subscriber: &mut Client| {
+        let message = subscriber.reply().unwrap();
         let parts = message.as_array().unwrap();
         String::from_utf8_lossy(parts[2].as_bytes().unwrap()).into_owned()
     };
-    assert_eq!(told(&mut listener), "__keyevent@0__:set");
-    assert_eq!(told(&mut listener), "__keyevent@0__:del");
+    assert_eq!(next_channel(&mut subscriber), "__keyevent@0__:set");
+    assert_eq!(next_channel(&mut subscriber), "__keyevent@0__:del");
 }
 
 /// Function libraries survive a crash in their latest state.
 #[test]
-fn functions_stay_with_the_database() {
+fn function_libraries_survive_flushall_and_a_crash() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
-    let library = |name: &str, answer: &str| {
-        format!("#!lua name={name}\nredis.register_function('{name}_f', function() return '{answer}' end)")
+    let library = |name: &str, result: &str| {
+        format!("#!lua name={name}\nredis.register_function('{name}_f', function() return '{result}' end)")
     };
     let mut server = Server::start_in(&dir, &[]);
     let mut client = server.client();
-    for (name, answer) in [("one", "1"), ("two", "2"), ("three", "3")] {
-        client.call(&["FUNCTION", "LOAD", &library(name, answer)]);
+    for (name, result) in [("one", "1"), ("two", "2"), ("three", "3")] {
+        client.call(&["FUNCTION", "LOAD", &library(name, result)]);
     }
     client.call(&["FUNCTION", "LOAD", "REPLACE", &library("two", "new")]);
     client.ok("FUNCTION DELETE three");
@@ -318,7 +318,7 @@ fn functions_stay_with_the_database() {
 
 /// FUNCTION STATS shows a long-running function, and only FUNCTION KILL stops it.
 #[test]
-fn a_long_function_is_shown_and_ended() {
+fn a_long_function_is_reported_and_can_be_killed() {
     let server = Server::start(&["--durability", "none"]);
     let (mut running, mut client) = (server.client(), server.client());
     let library = "#!lua name=lib\nredis.register_function('long', function() while true do end end)";
@@ -326,7 +326,7 @@ fn a_long_function_is_shown_and_ended() {
     running.send(&["FCALL", "long", "1", "k"]).unwrap();
     let mut stats = String::new();
     until("it is shown", || {
-        stats = format!("{:?}", client.words("FUNCTION STATS"));
+        stats = format!("{:?}", client.cmd("FUNCTION STATS"));
         stats.contains(&format!("{:?}", b"duration_ms".to_vec()))
     });
     assert!(client.text("SCRIPT KILL").contains("You can only call FUNCTION KILL"));
@@ -336,24 +336,24 @@ fn a_long_function_is_shown_and_ended() {
 }
 
 #[test]
-fn a_script_may_write_a_key_as_often_as_it_wants_but_no_more_than_the_limit() {
+fn only_the_final_writes_of_a_script_count_towards_the_batch_limit() {
     let server = Server::start(&["--shards", "2", "--durability", "none"]);
     let mut client = server.client();
     // Each push rewrites a page of the list.
     let pushes = "for i = 1, 60000 do redis.call('RPUSH', KEYS[1], i) end return redis.call('LLEN', KEYS[1])";
     assert_eq!(client.call(&["EVAL", pushes, "1", "list"]), Value::Integer(60_000));
-    assert_eq!(client.words("LLEN list"), Value::Integer(60_000));
+    assert_eq!(client.cmd("LLEN list"), Value::Integer(60_000));
     assert_eq!((client.text("LINDEX list 0"), client.text("LINDEX list -1")), ("1".to_owned(), "60000".to_owned()));
     let rewrites = "local v = ('x'):rep(2^20) for i = 1, 200 do redis.call('SET', KEYS[1], v .. i) end return 'done'";
     assert_eq!(client.call(&["EVAL", rewrites, "1", "text"]), Value::Bulk(b"done".to_vec()));
-    assert_eq!(client.words("STRLEN text"), Value::Integer((1 << 20) + 3));
+    assert_eq!(client.cmd("STRLEN text"), Value::Integer((1 << 20) + 3));
     let pages = "local v = ('x'):rep(2^20) redis.call('RPUSH', KEYS[1], v) \
         for i = 1, 200 do redis.call('LSET', KEYS[1], 0, v .. i) end return redis.call('LLEN', KEYS[1])";
     assert_eq!(client.call(&["EVAL", pages, "1", "long"]), Value::Integer(1));
     let too_much = "local v = ('x'):rep(2^20) for i = 1, 200 do redis.call('SET', 'key' .. i, v) end return 'done'";
     let refused = error(&client.call(&["EVAL", too_much, "0"]));
     assert!(refused.contains(&(128 << 20).to_string()), "{refused}");
-    assert_eq!(client.words("EXISTS key1 key100 key200"), Value::Integer(0));
+    assert_eq!(client.cmd("EXISTS key1 key100 key200"), Value::Integer(0));
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn check_file(flag: &str, content: &[u8]) -> (bool, String) {
 }
 
 #[test]
-fn a_syntax_error_names_its_place_and_no_password() {
+fn a_syntax_error_names_its_position_and_no_password() {
     for line in [
         "requirepass hunter2",
         "requirepass = hunter2",
@@ -28,14 +28,14 @@ fn a_syntax_error_names_its_place_and_no_password() {
         "join host:1/hunter2",
         "hunter2",
     ] {
-        let (is_right, message) = check_file("--config", format!("port = 1\n{line}\n").as_bytes());
-        assert!(!is_right && message.contains(", column ") && !message.contains("hunter2"), "{line}: {message}");
+        let (is_ok, message) = check_file("--config", format!("port = 1\n{line}\n").as_bytes());
+        assert!(!is_ok && message.contains(", column ") && !message.contains("hunter2"), "{line}: {message}");
     }
-    let (is_right, message) = check(&["--masterauth", "hunter2"]);
-    assert!(!is_right && message.contains("--masterauth") && !message.contains("hunter2"), "{message}");
+    let (is_ok, message) = check(&["--masterauth", "hunter2"]);
+    assert!(!is_ok && message.contains("--masterauth") && !message.contains("hunter2"), "{message}");
     for line in ["user a on hunter2", "user a >my hunter2", "user a (>hunter2)", "user a <hunter2", "user a #hunter2"] {
-        let (is_right, message) = check_file("--aclfile", line.as_bytes());
-        assert!(!is_right && message.contains("operation number") && !message.contains("hunter2"), "{line}: {message}");
+        let (is_ok, message) = check_file("--aclfile", line.as_bytes());
+        assert!(!is_ok && message.contains("operation number") && !message.contains("hunter2"), "{line}: {message}");
     }
 }
 
@@ -50,23 +50,23 @@ fn a_redis_conf_is_recognised() {
         (b"# caf\xe9\nport 6379\n", "line 2, column 6: this looks like a redis.conf"),
         (b"port = 1\n# caf\xe9\n", "line 2 is not UTF-8"),
     ] {
-        let (is_right, message) = check_file("--config", content);
-        assert!(!is_right && message.contains(expected), "{message}");
+        let (is_ok, message) = check_file("--config", content);
+        assert!(!is_ok && message.contains(expected), "{message}");
     }
 }
 
 #[test]
-fn flags_of_redis_get_advice() {
-    let (is_right, message) = check(&["--maxmemory-policy", "allkeys-lru"]);
-    assert!(is_right && message.contains("warning: `maxmemory-policy` has no effect"), "{message}");
+fn redis_flags_get_advice() {
+    let (is_ok, message) = check(&["--maxmemory-policy", "allkeys-lru"]);
+    assert!(is_ok && message.contains("warning: `maxmemory-policy` has no effect"), "{message}");
     for (flags, advice) in [
         (&["--maxmemory", "100mb"][..], "no eviction"),
         (&["--save", "900", "1"], "leave it out"),
         (&["--daemonize"], "leave it out"),
         (&["--min-replicas-to-write", "1"], "quorum"),
     ] {
-        let (is_right, message) = check(flags);
-        assert!(!is_right && message.contains(advice), "{message}");
+        let (is_ok, message) = check(flags);
+        assert!(!is_ok && message.contains(advice), "{message}");
     }
 }
 
@@ -97,8 +97,8 @@ fn acl_files_of_redis_and_valkey_are_read() {
     for (line, expected) in
         [("user a +nosuch", "'+nosuch'"), ("user a db=0,1", "'db=0,1': Permissions for single databases")]
     {
-        let (is_right, message) = check_file("--aclfile", line.as_bytes());
-        assert!(!is_right && message.contains(expected), "{message}");
+        let (is_ok, message) = check_file("--aclfile", line.as_bytes());
+        assert!(!is_ok && message.contains(expected), "{message}");
     }
 }
 
@@ -132,7 +132,7 @@ fn whatever_acl_save_writes_is_read_back() {
 }
 
 #[test]
-fn requirepass_holds_against_a_default_user_without_a_password() {
+fn requirepass_overrides_a_default_user_without_a_password() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
     std::fs::write(path, "user default on nopass ~* &* +@all\n").unwrap();
@@ -141,7 +141,7 @@ fn requirepass_holds_against_a_default_user_without_a_password() {
         let mut client = server.client();
         assert!(client.text("GET a").starts_with("NOAUTH"));
         client.ok("AUTH secret");
-        client.words("ACL LOAD");
+        client.cmd("ACL LOAD");
         assert!(server.client().text("GET a").starts_with("NOAUTH"));
         assert!(!server.log_text().contains("is ignored"));
     }
@@ -162,17 +162,17 @@ fn one_event_is_one_line_of_the_text_log() {
 #[test]
 fn a_number_that_changes_as_text_is_kept_with_a_warning() {
     for line in ["requirepass = 0x2A7F", "requirepass = 10_879", "server-name = 0b1", "user = ['a', 10_879.5]"] {
-        let (is_right, message) = check_file("--config", line.as_bytes());
+        let (is_ok, message) = check_file("--config", line.as_bytes());
         let (_, warning) = message.split_once('`').unwrap_or_else(|| panic!("{line}: {message}"));
-        assert!(is_right && warning.contains("put it in quotes"), "{line}: {message}");
+        assert!(is_ok && warning.contains("put it in quotes"), "{line}: {message}");
         assert!(!warning.contains("2A7F") && !warning.contains("879"), "{message}");
     }
     for line in ["requirepass = 1234", "requirepass = 1.50", "requirepass = '0x1F'", "maxclients = 1_000"] {
         assert_eq!(check_file("--config", line.as_bytes()), (true, "the settings are valid\n".to_owned()), "{line}");
     }
-    let (is_right, message) = check_file("--config", b"requirepass = ['hunter2', 'b']");
+    let (is_ok, message) = check_file("--config", b"requirepass = ['hunter2', 'b']");
     assert!(
-        !is_right && message.ends_with("`requirepass` takes one string, number or boolean, not a list\n"),
+        !is_ok && message.ends_with("`requirepass` takes one string, number or boolean, not a list\n"),
         "{message}"
     );
 
@@ -189,21 +189,21 @@ fn rules_as_separate_entries_of_user_get_a_warning() {
     for (entries, is_valid) in
         [("'u', 'on', '>hunter2'", true), ("'u', '~*'", true), ("'u', '>hunter2', '>hunter2'", false)]
     {
-        let (is_right, message) = check_file("--config", format!("user = [{entries}]").as_bytes());
-        assert!(is_right == is_valid && message.contains("entry 2 of `user` starts with an ACL rule"), "{message}");
+        let (is_ok, message) = check_file("--config", format!("user = [{entries}]").as_bytes());
+        assert!(is_ok == is_valid && message.contains("entry 2 of `user` starts with an ACL rule"), "{message}");
         assert!(!message.contains("hunter2") && !message.contains(&hash), "{message}");
     }
     assert_eq!(check_file("--config", b"user = ['u on >hunter2', 'v']").1, "the settings are valid\n");
 }
 
 #[test]
-fn the_check_refuses_a_join_that_the_start_would_refuse() {
+fn check_refuses_a_join_that_startup_would_refuse() {
     let secret = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&secret, "s".repeat(32)).unwrap();
     let with_secret = ["--cluster-secret-file", secret.path().to_str().unwrap()];
     for (join, more) in [("127.0.0.1:1/hunter2", &[][..]), ("127.0.0.1:1", &[]), ("hunter2", &with_secret)] {
-        let (is_right, message) = check(&[&["--join", join], more].concat());
-        assert!(!is_right && message.contains("invalid invitation") && !message.contains("hunter2"), "{message}");
+        let (is_ok, message) = check(&[&["--join", join], more].concat());
+        assert!(!is_ok && message.contains("invalid invitation") && !message.contains("hunter2"), "{message}");
     }
     assert!(check(&["--join", &format!("127.0.0.1:1/{}", "a".repeat(80))]).0);
     assert!(check(&[&["--join", "127.0.0.1:1"][..], &with_secret].concat()).0);
@@ -222,8 +222,8 @@ fn errors_of_acl_files_name_the_cause_and_no_secret() {
         ("user a on #hunter2", "A comment must be on a line of its own"),
         ("user a on #abc123", "must be exactly 64 characters"),
     ] {
-        let (is_right, message) = check_file("--aclfile", lines.as_bytes());
-        assert!(!is_right && message.contains(cause), "{lines}: {message}");
+        let (is_ok, message) = check_file("--aclfile", lines.as_bytes());
+        assert!(!is_ok && message.contains(cause), "{lines}: {message}");
         assert!(!message.contains("hunter2") && !message.contains('\r'), "{message}");
     }
 }
@@ -233,13 +233,13 @@ fn a_secret_in_place_of_a_path_is_not_shown() {
     let tls = ["--tls", "yes", "--tls-cert-file", "server.crt"];
     for (flag, more) in [("--cluster-secret-file", &[][..]), ("--aclfile", &[]), ("--tls-key-file", &tls)] {
         for secret in ["hunter2".repeat(9), "/hunter2/Zm9v+YmFy=".to_owned(), "hunter2\n".repeat(99)] {
-            let (is_right, message) = check(&[&[flag, &secret], more].concat());
-            assert!(!is_right && message.contains("instead of a path") && !message.contains("hunter2"), "{message}");
+            let (is_ok, message) = check(&[&[flag, &secret], more].concat());
+            assert!(!is_ok && message.contains("instead of a path") && !message.contains("hunter2"), "{message}");
         }
         let home = tempfile::tempdir().unwrap();
         for path in ["missing.key", home.path().join("missing").to_str().unwrap()] {
-            let (is_right, message) = check(&[&[flag, path], more].concat());
-            assert!(!is_right && message.contains(path), "{message}");
+            let (is_ok, message) = check(&[&[flag, path], more].concat());
+            assert!(!is_ok && message.contains(path), "{message}");
         }
     }
 }

@@ -4,7 +4,7 @@
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 use crate::compat::split;
-use crate::newer_commands::{show, waiter};
+use crate::newer_commands::{show, blocked_client};
 
 /// Command templates. [`Random::expand`] replaces the placeholders, such as `K`, `ID` and `TRIM`.
 const COMMANDS: &[&str] = &[
@@ -63,7 +63,7 @@ impl Random {
         words[self.below(words.len() as u64) as usize].to_owned()
     }
 
-    fn name(&mut self) -> String {
+    fn entry_id(&mut self) -> String {
         let odd =
             ["-", "+", "x", "0", "0-0", "(5", "+5", "007-01", "5-", "$", ">", "1-*", "5-6-7", "18446744073709551616"];
         match self.below(4) {
@@ -73,7 +73,7 @@ impl Random {
         }
     }
 
-    fn words(&mut self, word: &str) -> String {
+    fn expand(&mut self, word: &str) -> String {
         match word {
             "K" => self.one_of(&["s", "s", "s", "s", "s", "t", "t", "text", "none"]),
             "G" => self.one_of(&["g", "g", "g", "h", "none"]),
@@ -85,20 +85,20 @@ impl Random {
                 self.clock += self.below(2);
                 format!("{}-*", self.clock)
             }
-            "ID" => self.name(),
+            "ID" => self.entry_id(),
             "FIELDS" => self.one_of(&["f", "f v f", "f v"]),
             "TRIM" => {
-                let name = self.name();
+                let id = self.entry_id();
                 let known =
                     ["MAXLEN 12", "MAXLEN = 20", "MAXLEN ~ 0 LIMIT 1", "MAXLEN ~ 3 LIMIT -1", "MAXLEN 3 LIMIT 2"];
                 let wrong = ["LIMIT 4", "MAXLEN x", "MAXLEN -1", "MINID 0 MINID 0", "MAXLEN", "NOMKSTREAM"];
-                [self.one_of(&known), self.one_of(&wrong), format!("MINID {name}")][self.below(3) as usize].clone()
+                [self.one_of(&known), self.one_of(&wrong), format!("MINID {id}")][self.below(3) as usize].clone()
             }
             "CLAIM" => {
-                let name = self.name();
+                let id = self.entry_id();
                 let known = ["FORCE", "JUSTID", "FORCE JUSTID", "RETRYCOUNT 7", "FORCE RETRYCOUNT 0"];
                 let wrong = ["IDLE x", "TIME x", "RETRYCOUNT x", "IDLE", "ODD", "LASTID x"];
-                [self.one_of(&known), self.one_of(&wrong), format!("LASTID {name}")][self.below(3) as usize].clone()
+                [self.one_of(&known), self.one_of(&wrong), format!("LASTID {id}")][self.below(3) as usize].clone()
             }
             word => word.to_owned(),
         }
@@ -106,15 +106,15 @@ impl Random {
 
     fn command(&mut self, templates: &[&str]) -> String {
         let template = self.one_of(templates);
-        template.split(' ').map(|word| self.words(word)).collect::<Vec<_>>().join(" ")
+        template.split(' ').map(|word| self.expand(word)).collect::<Vec<_>>().join(" ")
     }
 }
 
 /// Returns the events that a subscriber receives before the one for the key `end-of-test`.
-fn events(listener: &mut Client) -> Vec<String> {
+fn events(subscriber: &mut Client) -> Vec<String> {
     let mut all = Vec::new();
     loop {
-        let event = listener.raw_reply().unwrap().escape_ascii().to_string();
+        let event = subscriber.raw_reply().unwrap().escape_ascii().to_string();
         if event.contains("end-of-test") {
             return all;
         }
@@ -123,7 +123,7 @@ fn events(listener: &mut Client) -> Vec<String> {
 }
 
 #[test]
-fn generated_commands_on_streams_are_answered_as_by_redis() {
+fn generated_stream_commands_match_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let ours = Server::start(&["--shards", "2", "--durability", "none"]);
     // Redis 7.2 and 7.4 changed when consumers are created, how a group's lag is counted, and what `+` means to a reader.
@@ -134,12 +134,12 @@ fn generated_commands_on_streams_are_answered_as_by_redis() {
     let templates: Vec<&str> = COMMANDS.iter().copied().filter(is_compared).collect();
     for seed in 0..4 {
         let mut clients = [redis.client(), ours.client()];
-        let mut listeners = [redis.client(), ours.client()];
-        for (client, listener) in clients.iter_mut().zip(&mut listeners) {
+        let mut subscribers = [redis.client(), ours.client()];
+        for (client, subscriber) in clients.iter_mut().zip(&mut subscribers) {
             client.ok("FLUSHALL");
             client.ok("SET text x");
             client.ok("CONFIG SET notify-keyspace-events Etgn");
-            listener.words("PSUBSCRIBE __keyevent@0__:*");
+            subscriber.cmd("PSUBSCRIBE __keyevent@0__:*");
         }
         let mut random = Random { state: seed, clock: 1 };
         for nth in 0..1500 {
@@ -151,8 +151,8 @@ fn generated_commands_on_streams_are_answered_as_by_redis() {
             let has_times = command.starts_with("XPENDING") && words.len() > 3 && expected.get(..2) == got.get(..2);
             assert!(expected == got || has_times, "seed {seed}, {nth}: {command}\n{expected}\n{got}");
         }
-        clients.iter_mut().for_each(|client| drop(client.words("RPUSH end-of-test x")));
-        let [expected, got] = listeners.each_mut().map(events);
+        clients.iter_mut().for_each(|client| drop(client.cmd("RPUSH end-of-test x")));
+        let [expected, got] = subscribers.each_mut().map(events);
         for (nth, (expected, got)) in expected.iter().zip(&got).enumerate() {
             assert_eq!(got, expected, "seed {seed}, event {nth}");
         }
@@ -187,7 +187,7 @@ fn approximate_trimming_keeps_as_many_entries_as_redis() {
 
 /// Runs a command and returns the integer after `name` in its reply.
 fn field(client: &mut Client, command: &str, name: &str) -> i64 {
-    let reply = show(&client.words(command));
+    let reply = show(&client.cmd(command));
     let number = reply.split_once(&format!(" {name} :")).unwrap_or_else(|| panic!("no {name} in {reply}")).1;
     number.split([' ', ']']).next().unwrap().parse().unwrap()
 }
@@ -198,10 +198,10 @@ fn a_consumer_that_polls_is_inactive_but_not_idle() {
     let mut client = server.client();
     let (poll, info) = ("XREADGROUP GROUP g w STREAMS s >", "XINFO CONSUMERS s g");
     client.ok("XGROUP CREATE s g 0 MKSTREAM");
-    client.words(poll);
+    client.cmd(poll);
     assert_eq!(field(&mut client, info, "inactive"), -1);
     client.text("XADD s 1 f v");
-    client.words(poll);
+    client.cmd(poll);
     client.integer("XACK s g 1");
     let full = "XINFO STREAM s FULL";
     let received_ms = field(&mut client, full, "active-time");
@@ -209,7 +209,7 @@ fn a_consumer_that_polls_is_inactive_but_not_idle() {
     for _ in 0..2 {
         let seen_ms = field(&mut client, full, "seen-time");
         until("it is idle", || field(&mut client, info, "idle") >= 100);
-        assert_eq!(show(&client.words(poll)), "nil");
+        assert_eq!(show(&client.cmd(poll)), "nil");
         assert!(field(&mut client, full, "seen-time") >= seen_ms + 100);
         assert_eq!(field(&mut client, full, "active-time"), received_ms);
     }
@@ -222,10 +222,10 @@ fn the_lag_of_a_group_returns_to_zero_after_a_trim_has_passed_it() {
     let mut client = server.client();
     (1..=350).for_each(|id| drop(client.text(&format!("XADD s {id} f v"))));
     client.ok("XGROUP CREATE s g 0");
-    client.words("XREADGROUP GROUP g w COUNT 10 STREAMS s >");
+    client.cmd("XREADGROUP GROUP g w COUNT 10 STREAMS s >");
     client.text("XADD s MAXLEN ~ 100 400 f v");
     assert_eq!(field(&mut client, "XINFO GROUPS s", "lag"), 151);
-    client.words("XREADGROUP GROUP g w STREAMS s >");
+    client.cmd("XREADGROUP GROUP g w STREAMS s >");
     assert_eq!(["entries-read", "lag"].map(|name| field(&mut client, "XINFO GROUPS s", name)), [351, 0]);
 }
 
@@ -264,9 +264,9 @@ fn watch_ignores_the_groups_of_a_stream_and_sees_all_other_changes() {
                 watcher.ok("WATCH s l none");
                 run(change);
                 watcher.ok("MULTI");
-                watcher.words(queued);
+                watcher.cmd(queued);
                 let expected = if ignored.contains(change) { "[:2]" } else { "nil" };
-                assert_eq!(show(&watcher.words("EXEC")), expected, "{change}, {queued}, ours: {}", port == ours.port);
+                assert_eq!(show(&watcher.cmd("EXEC")), expected, "{change}, {queued}, ours: {}", port == ours.port);
             }
         }
     }
@@ -279,7 +279,7 @@ fn waiting_consumers_are_served_in_order() {
     let mut client = server.client();
     client.ok("XGROUP CREATE s g $ MKSTREAM");
     let options = ["", "CLAIM 900000", "NOACK", "CLAIM 800000"].repeat(3);
-    let wait = |options| waiter(&server, &format!("XREADGROUP GROUP g w COUNT 1 BLOCK 0 {options} STREAMS s >"));
+    let wait = |options| blocked_client(&server, &format!("XREADGROUP GROUP g w COUNT 1 BLOCK 0 {options} STREAMS s >"));
     let mut waiters: Vec<Client> = options.into_iter().map(wait).collect();
     client.call(&["EVAL", "for id = 1, 7 do redis.call('xadd', 's', id, 'f', 'v') end", "0"]);
     (8..=12).for_each(|id| drop(client.text(&format!("XADD s {id} f v"))));

@@ -13,23 +13,23 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
 
-use crate::common::client::{PATIENCE, encode};
+use crate::common::client::{REPLY_TIMEOUT, encode};
 use crate::common::{Client, Server};
 
 /// A certificate authority for one test, and the directory of its certificate files.
-struct Authority {
+struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
     home: tempfile::TempDir,
 }
 
-impl Authority {
-    fn new() -> Authority {
+impl TestCa {
+    fn new() -> TestCa {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         let home = tempfile::tempdir().unwrap();
         std::fs::write(home.path().join("ca.crt"), issuer.pem()).unwrap();
-        Authority { issuer, home }
+        TestCa { issuer, home }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -37,7 +37,7 @@ impl Authority {
     }
 
     /// Issues a certificate for `host`. Returns the paths of the certificate and its key.
-    fn certify(&self, name: &str, host: &str) -> [String; 2] {
+    fn issue(&self, name: &str, host: &str) -> [String; 2] {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new(vec![host.to_owned()]).unwrap().signed_by(&key, &self.issuer).unwrap();
         let [cert_file, key_file] = [self.path(&format!("{name}.crt")), self.path(&format!("{name}.key"))];
@@ -46,7 +46,7 @@ impl Authority {
         [cert_file, key_file].map(|path| path.display().to_string())
     }
 
-    fn trusted(&self) -> RootCertStore {
+    fn root_store(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.path("ca.crt")).unwrap()).unwrap();
         roots
@@ -54,23 +54,23 @@ impl Authority {
 
     /// Connects to `server` and verifies it as `host`. `client_cert` has the paths of the client's
     /// certificate and key.
-    fn client(&self, server: &Server, host: &str, own: Option<&[String; 2]>) -> std::io::Result<Secret> {
-        self.client_of(&TLS13, server, host, own)
+    fn client(&self, server: &Server, host: &str, client_cert: Option<&[String; 2]>) -> std::io::Result<TlsClient> {
+        self.client_with_version(&TLS13, server, host, client_cert)
     }
 
-    fn client_of(
+    fn client_with_version(
         &self,
         version: &'static SupportedProtocolVersion,
         server: &Server,
         host: &str,
-        own: Option<&[String; 2]>,
-    ) -> std::io::Result<Secret> {
+        client_cert: Option<&[String; 2]>,
+    ) -> std::io::Result<TlsClient> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[version])
             .unwrap()
-            .with_root_certificates(self.trusted());
-        let config = match own {
+            .with_root_certificates(self.root_store());
+        let config = match client_cert {
             None => builder.with_no_client_auth(),
             Some([cert, key]) => {
                 let key = PrivateKeyDer::from_pem_file(key).unwrap();
@@ -81,21 +81,21 @@ impl Authority {
         };
         let connection = ClientConnection::new(Arc::new(config), host.to_owned().try_into().unwrap()).unwrap();
         let stream = TcpStream::connect(("127.0.0.1", server.port))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        let mut secret = Secret { stream: StreamOwned::new(connection, stream), replies: ReplyReader::new() };
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        let mut tls = TlsClient { stream: StreamOwned::new(connection, stream), replies: ReplyReader::new() };
         // The server verifies the client's certificate only after the client has finished its side
         // of the handshake.
-        secret.words("PING")?;
-        Ok(secret)
+        tls.cmd("PING")?;
+        Ok(tls)
     }
 }
 
-struct Secret {
+struct TlsClient {
     stream: StreamOwned<ClientConnection, TcpStream>,
     replies: ReplyReader,
 }
 
-impl Secret {
+impl TlsClient {
     fn send<A: AsRef<[u8]>>(&mut self, args: &[A]) -> std::io::Result<()> {
         self.stream.write_all(&encode(args))
     }
@@ -113,7 +113,7 @@ impl Secret {
         }
     }
 
-    fn words(&mut self, line: &str) -> std::io::Result<Value> {
+    fn cmd(&mut self, line: &str) -> std::io::Result<Value> {
         self.send(&line.split_ascii_whitespace().collect::<Vec<_>>())?;
         self.reply()
     }
@@ -124,160 +124,160 @@ fn flags<'a>(mode: &'a str, [cert, key]: &'a [String; 2]) -> Vec<&'a str> {
 }
 
 #[test]
-fn encrypted_clients_have_all_that_others_have() {
-    let authority = Authority::new();
-    let files = authority.certify("server", "localhost");
+fn encrypted_clients_have_every_feature_of_plain_ones() {
+    let ca = TestCa::new();
+    let files = ca.issue("server", "localhost");
     let server = Server::start(&flags("optional", &files));
-    let mut secret = authority.client(&server, "localhost", None).unwrap();
+    let mut tls = ca.client(&server, "localhost", None).unwrap();
     let mut plain = server.client();
     // Bulk data in both directions, larger than a TLS record, the buffers and a single write.
     let value = "0123456789abcdef".repeat(100_000);
     for n in 0..20 {
-        secret.send(&["SET", &format!("key:{n}"), &value[n..]]).unwrap();
+        tls.send(&["SET", &format!("key:{n}"), &value[n..]]).unwrap();
     }
     for _ in 0..20 {
-        assert_eq!(secret.reply().unwrap(), Value::Simple(b"OK".to_vec()));
+        assert_eq!(tls.reply().unwrap(), Value::Simple(b"OK".to_vec()));
     }
     for n in 0..20 {
         assert_eq!(plain.call(&["GET", &format!("key:{n}")]).as_bytes(), Some(&value.as_bytes()[n..]));
-        secret.send(&["GET", &format!("key:{n}")]).unwrap();
+        tls.send(&["GET", &format!("key:{n}")]).unwrap();
     }
     for n in 0..20 {
-        assert_eq!(secret.reply().unwrap().as_bytes(), Some(&value.as_bytes()[n..]), "{n}");
+        assert_eq!(tls.reply().unwrap().as_bytes(), Some(&value.as_bytes()[n..]), "{n}");
     }
     // Many small requests in a pipeline, then one request a byte at a time.
     let many: Vec<u8> = (0..5_000).flat_map(|_| encode(&["INCR", "n"])).collect();
-    secret.stream.write_all(&many).unwrap();
+    tls.stream.write_all(&many).unwrap();
     for n in 1..=5_000 {
-        assert_eq!(secret.reply().unwrap().as_integer(), Some(n));
+        assert_eq!(tls.reply().unwrap().as_integer(), Some(n));
     }
     for byte in encode(&["INCR", "n"]) {
-        secret.stream.write_all(&[byte]).unwrap();
+        tls.stream.write_all(&[byte]).unwrap();
     }
-    assert_eq!(secret.reply().unwrap().as_integer(), Some(5_001));
+    assert_eq!(tls.reply().unwrap().as_integer(), Some(5_001));
     // A blocking pop with a request pipelined after it, then a pub/sub message.
-    secret.send(&["BLPOP", "list", "0"]).unwrap();
-    secret.send(&["INCR", "n"]).unwrap();
+    tls.send(&["BLPOP", "list", "0"]).unwrap();
+    tls.send(&["INCR", "n"]).unwrap();
     std::thread::sleep(std::time::Duration::from_millis(50));
-    plain.words("RPUSH list element");
-    assert_eq!(secret.reply().unwrap().as_array().unwrap()[1].as_bytes(), Some(&b"element"[..]));
-    assert_eq!(secret.reply().unwrap().as_integer(), Some(5_002));
-    secret.words("SUBSCRIBE channel").unwrap();
+    plain.cmd("RPUSH list element");
+    assert_eq!(tls.reply().unwrap().as_array().unwrap()[1].as_bytes(), Some(&b"element"[..]));
+    assert_eq!(tls.reply().unwrap().as_integer(), Some(5_002));
+    tls.cmd("SUBSCRIBE channel").unwrap();
     assert_eq!(plain.integer("PUBLISH channel message"), 1);
-    assert_eq!(secret.reply().unwrap().as_array().unwrap()[2].as_bytes(), Some(&b"message"[..]));
+    assert_eq!(tls.reply().unwrap().as_array().unwrap()[2].as_bytes(), Some(&b"message"[..]));
     // The server sends close_notify, as TLS requires.
-    secret.words("UNSUBSCRIBE").unwrap();
-    assert_eq!(secret.words("QUIT").unwrap(), Value::Simple(b"OK".to_vec()));
-    assert_eq!(secret.stream.read(&mut [0; 16]).unwrap(), 0);
+    tls.cmd("UNSUBSCRIBE").unwrap();
+    assert_eq!(tls.cmd("QUIT").unwrap(), Value::Simple(b"OK".to_vec()));
+    assert_eq!(tls.stream.read(&mut [0; 16]).unwrap(), 0);
 }
 
 #[test]
-fn many_encrypted_clients_go_from_thread_to_thread() {
-    let authority = Authority::new();
-    let files = authority.certify("server", "localhost");
+fn many_encrypted_connections_move_between_threads() {
+    let ca = TestCa::new();
+    let files = ca.issue("server", "localhost");
     let server = Server::start(&flags("yes", &files));
     std::thread::scope(|scope| {
         for thread in 0..8 {
-            let (authority, server) = (&authority, &server);
+            let (ca, server) = (&ca, &server);
             scope.spawn(move || {
                 let mut clients: Vec<_> =
-                    (0..4).map(|_| authority.client(server, "localhost", None).unwrap()).collect();
+                    (0..4).map(|_| ca.client(server, "localhost", None).unwrap()).collect();
                 for n in 1..=1_500 {
                     for (at, client) in clients.iter_mut().enumerate() {
-                        let reply = client.words(&format!("INCR n:{thread}:{at}")).unwrap();
+                        let reply = client.cmd(&format!("INCR n:{thread}:{at}")).unwrap();
                         assert_eq!(reply.as_integer(), Some(n));
                     }
                 }
             });
         }
     });
-    let mut client = authority.client(&server, "localhost", None).unwrap();
-    let stats = client.words("INFO stats").unwrap();
+    let mut client = ca.client(&server, "localhost", None).unwrap();
+    let stats = client.cmd("INFO stats").unwrap();
     let stats = String::from_utf8_lossy(stats.as_bytes().unwrap()).into_owned();
     let moved = stats.lines().find_map(|line| line.strip_prefix("moved_connections:")).unwrap();
     assert_ne!(moved, "0", "no connection was moved, so the test proves nothing");
 }
 
 #[test]
-fn who_may_connect() {
-    let authority = Authority::new();
-    let files = authority.certify("server", "localhost");
+fn only_clients_with_a_valid_handshake_can_connect() {
+    let ca = TestCa::new();
+    let files = ca.issue("server", "localhost");
     let server = Server::start(&flags("yes", &files));
-    let refused = server.client().words("PING");
+    let refused = server.client().cmd("PING");
     assert!(matches!(&refused, Value::Error(text) if text.starts_with(b"ERR this server wants TLS")), "{refused:?}");
     // A wrong host name, and an untrusted CA.
-    assert!(authority.client(&server, "example.org", None).is_err());
-    assert!(Authority::new().client(&server, "localhost", None).is_err());
+    assert!(ca.client(&server, "example.org", None).is_err());
+    assert!(TestCa::new().client(&server, "localhost", None).is_err());
     // Garbage that starts like a handshake.
-    for rubbish in [&b"\x16"[..], b"\x16\x03\x01\xff\xff", b"\x16\x03\x01\x00\x05hello", &[22; 40_000]] {
+    for garbage in [&b"\x16"[..], b"\x16\x03\x01\xff\xff", b"\x16\x03\x01\x00\x05hello", &[22; 40_000]] {
         let mut client = server.client();
         // The server may close the connection before everything is sent.
-        let _ = client.send_raw(rubbish);
+        let _ = client.send_raw(garbage);
         let _ = client.stream().shutdown(std::net::Shutdown::Write);
         let _ = client.read_to_end();
     }
-    authority.client(&server, "localhost", None).unwrap();
+    ca.client(&server, "localhost", None).unwrap();
 
     // Mutual TLS.
-    let ca = authority.path("ca.crt").display().to_string();
-    let server = Server::start(&[&flags("yes", &files)[..], &["--tls-ca-cert-file", &ca]].concat());
-    assert!(authority.client(&server, "localhost", None).is_err(), "a client without a certificate");
-    let elsewhere = Authority::new();
-    let stranger = elsewhere.certify("client", "somebody");
-    assert!(authority.client(&server, "localhost", Some(&stranger)).is_err(), "a client with an untrusted certificate");
-    authority.client(&server, "localhost", Some(&authority.certify("client", "somebody"))).unwrap();
+    let ca_file = ca.path("ca.crt").display().to_string();
+    let server = Server::start(&[&flags("yes", &files)[..], &["--tls-ca-cert-file", &ca_file]].concat());
+    assert!(ca.client(&server, "localhost", None).is_err(), "a client without a certificate");
+    let elsewhere = TestCa::new();
+    let stranger = elsewhere.issue("client", "somebody");
+    assert!(ca.client(&server, "localhost", Some(&stranger)).is_err(), "a client with an untrusted certificate");
+    ca.client(&server, "localhost", Some(&ca.issue("client", "somebody"))).unwrap();
 }
 
 /// Returns the paths of a certificate and key in `tests/certificates`. They were made by
 /// `openssl x509 -req` (X.509 version 1) or `openssl req -x509` (self-signed). `stranger` is signed
 /// by another CA with the same name, and `expired` ends before it starts.
-fn made_by_openssl(name: &str) -> [String; 2] {
+fn openssl_cert(name: &str) -> [String; 2] {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/certificates");
     ["crt", "key"].map(|end| dir.join(format!("{name}.{end}")).display().to_string())
 }
 
 #[test]
-fn clients_may_have_certificates_as_openssl_makes_them() {
-    let authority = Authority::new();
-    let files = authority.certify("server", "localhost");
-    let trusted = authority.path("clients.crt");
-    let texts = ["ca", "own"].map(|name| std::fs::read_to_string(&made_by_openssl(name)[0]).unwrap());
+fn client_certificates_made_by_openssl_are_accepted() {
+    let ca = TestCa::new();
+    let files = ca.issue("server", "localhost");
+    let trusted = ca.path("clients.crt");
+    let texts = ["ca", "own"].map(|name| std::fs::read_to_string(&openssl_cert(name)[0]).unwrap());
     std::fs::write(&trusted, texts.concat()).unwrap();
     let trusted = trusted.display().to_string();
     let server = Server::start(&[&flags("yes", &files)[..], &["--tls-ca-cert-file", &trusted]].concat());
-    let [client_cert, _] = made_by_openssl("client");
-    let [_, another_key] = made_by_openssl("stranger");
+    let [cert_file, _] = openssl_cert("client");
+    let [_, another_key] = openssl_cert("stranger");
     for version in [&TLS12, &TLS13] {
-        let connect = |own: &[String; 2]| authority.client_of(version, &server, "localhost", Some(own));
+        let connect = |client_cert: &[String; 2]| ca.client_with_version(version, &server, "localhost", Some(client_cert));
         for name in ["client", "own"] {
-            connect(&made_by_openssl(name)).unwrap_or_else(|error| panic!("{name}, {version:?}: {error}"));
+            connect(&openssl_cert(name)).unwrap_or_else(|error| panic!("{name}, {version:?}: {error}"));
         }
         for name in ["stranger", "expired"] {
-            assert!(connect(&made_by_openssl(name)).is_err(), "{name}, {version:?}");
+            assert!(connect(&openssl_cert(name)).is_err(), "{name}, {version:?}");
         }
-        assert!(connect(&[client_cert.clone(), another_key.clone()]).is_err(), "{version:?}: without its key");
+        assert!(connect(&[cert_file.clone(), another_key.clone()]).is_err(), "{version:?}: without its key");
     }
     let log = server.log_text();
     assert!(log.contains("after a TLS error") && log.contains("Expired"), "{log}");
 }
 
 #[test]
-fn a_certificate_says_who_its_client_is() {
-    let authority = Authority::new();
-    let files = authority.certify("server", "localhost");
-    let trusted = authority.path("clients.crt");
-    let texts = ["ca", "own"].map(|name| std::fs::read_to_string(&made_by_openssl(name)[0]).unwrap());
+fn a_client_certificate_authenticates_its_user() {
+    let ca = TestCa::new();
+    let files = ca.issue("server", "localhost");
+    let trusted = ca.path("clients.crt");
+    let texts = ["ca", "own"].map(|name| std::fs::read_to_string(&openssl_cert(name)[0]).unwrap());
     std::fs::write(&trusted, texts.concat()).unwrap();
     let trusted = trusted.display().to_string();
     let mut flags = flags("yes", &files);
     flags.extend(["--tls-ca-cert-file", &trusted, "--tls-auth-clients-user", "CN", "--requirepass", "word"]);
     flags.extend(["--user", "client on +ping +acl|whoami"]);
     let server = Server::start(&flags);
-    let connect = |name: &str| authority.client(&server, "localhost", Some(&made_by_openssl(name))).unwrap();
+    let connect = |name: &str| ca.client(&server, "localhost", Some(&openssl_cert(name))).unwrap();
     let mut known = connect("client");
-    assert_eq!(known.words("ACL WHOAMI").unwrap().as_bytes(), Some(&b"client"[..]));
-    assert!(known.words("GET k").unwrap().as_bytes().unwrap().starts_with(b"NOPERM"));
-    let unknown = connect("own").words("ACL WHOAMI").unwrap();
+    assert_eq!(known.cmd("ACL WHOAMI").unwrap().as_bytes(), Some(&b"client"[..]));
+    assert!(known.cmd("GET k").unwrap().as_bytes().unwrap().starts_with(b"NOPERM"));
+    let unknown = connect("own").cmd("ACL WHOAMI").unwrap();
     assert!(
         unknown.as_bytes().unwrap().starts_with(b"NOAUTH"),
         "a certificate that names no user still needs the password: {unknown:?}"
@@ -285,14 +285,14 @@ fn a_certificate_says_who_its_client_is() {
 }
 
 #[test]
-fn the_server_may_have_a_certificate_as_openssl_makes_them() {
-    let files = made_by_openssl("server");
+fn a_server_certificate_made_by_openssl_is_accepted() {
+    let files = openssl_cert("server");
     let server = Server::start(&flags("yes", &files));
     // rustls rejects this certificate's version, which proves that the server presented it.
-    let refused = Authority::new().client(&server, "localhost", None).err().unwrap().to_string();
+    let refused = TestCa::new().client(&server, "localhost", None).err().unwrap().to_string();
     assert!(refused.contains("UnsupportedCertVersion"), "{refused}");
     let [cert, _] = files;
-    let [_, key] = made_by_openssl("client");
+    let [_, key] = openssl_cert("client");
     let home = tempfile::tempdir().unwrap();
     let (status, log) =
         Server::try_start_in(&home.path().join("data"), &flags("yes", &[cert, key])).err().expect("no start");
@@ -301,36 +301,36 @@ fn the_server_may_have_a_certificate_as_openssl_makes_them() {
 
 #[test]
 fn a_certificate_is_renewed_without_a_restart() {
-    let authority = Authority::new();
-    let files = authority.certify("server", "old.example");
+    let ca = TestCa::new();
+    let files = ca.issue("server", "old.example");
     let server = Server::start(&flags("yes", &files));
-    let mut early = authority.client(&server, "old.example", None).unwrap();
-    assert!(authority.client(&server, "new.example", None).is_err());
-    assert_eq!(authority.certify("server", "new.example"), files);
+    let mut early = ca.client(&server, "old.example", None).unwrap();
+    assert!(ca.client(&server, "new.example", None).is_err());
+    assert_eq!(ca.issue("server", "new.example"), files);
     let [cert, key] = &files;
     // Replacing the files has no effect by itself.
-    authority.client(&server, "old.example", None).unwrap();
+    ca.client(&server, "old.example", None).unwrap();
     let set = format!("CONFIG SET tls-cert-file {cert} tls-key-file {key}");
-    assert_eq!(early.words(&set).unwrap(), Value::Simple(b"OK".to_vec()));
-    authority.client(&server, "new.example", None).unwrap();
-    assert!(authority.client(&server, "old.example", None).is_err());
+    assert_eq!(early.cmd(&set).unwrap(), Value::Simple(b"OK".to_vec()));
+    ca.client(&server, "new.example", None).unwrap();
+    assert!(ca.client(&server, "old.example", None).is_err());
     // An unreadable file is rejected, and the old certificate stays in use.
-    let refused = early.words("CONFIG SET tls-cert-file /nothing/there.crt").unwrap();
+    let refused = early.cmd("CONFIG SET tls-cert-file /nothing/there.crt").unwrap();
     assert!(
         matches!(&refused, Value::Error(text) if text.ends_with(b"No such file or directory (os error 2)")),
         "{refused:?}"
     );
-    let [_, another] = authority.certify("another", "new.example");
-    let refused = early.words(&format!("CONFIG SET tls-key-file {another}")).unwrap();
+    let [_, another] = ca.issue("another", "new.example");
+    let refused = early.cmd(&format!("CONFIG SET tls-key-file {another}")).unwrap();
     assert!(refused.is_error(), "another certificate's key: {refused:?}");
-    authority.client(&server, "new.example", None).unwrap();
-    early.words("CONFIG SET tls no").unwrap();
-    assert_eq!(Client::connect(server.port).words("PING"), Value::Simple(b"PONG".to_vec()));
-    assert_eq!(early.words("PING").unwrap(), Value::Simple(b"PONG".to_vec()));
+    ca.client(&server, "new.example", None).unwrap();
+    early.cmd("CONFIG SET tls no").unwrap();
+    assert_eq!(Client::connect(server.port).cmd("PING"), Value::Simple(b"PONG".to_vec()));
+    assert_eq!(early.cmd("PING").unwrap(), Value::Simple(b"PONG".to_vec()));
 }
 
 #[test]
-fn a_server_without_its_certificate_says_what_is_missing() {
+fn invalid_tls_settings_are_named_at_startup() {
     let home = tempfile::tempdir().unwrap();
     let key = home.path().join("not.key");
     std::fs::write(&key, "nothing").unwrap();

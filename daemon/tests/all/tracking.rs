@@ -13,10 +13,10 @@ use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 
 #[test]
-fn clients_are_told_as_by_redis() {
+fn invalidations_match_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let server = Server::start(&["--shards", "2"]);
-    let of_reads = "
+    let default_mode = "
         a CLIENT TRACKINGINFO
         a CLIENT GETREDIR
         a CLIENT TRACKING on
@@ -59,8 +59,8 @@ fn clients_are_told_as_by_redis() {
         z FLUSHALL
         a CLIENT TRACKING off
         z SET y 1";
-    compare(&redis, &server, &[2, 3], of_reads);
-    let of_some = "
+    compare(&redis, &server, &[2, 3], default_mode);
+    let opt_in_and_noloop = "
         a CLIENT CACHING yes
         a CLIENT TRACKING on OPTIN BCAST
         a CLIENT TRACKING on OPTIN OPTOUT
@@ -95,8 +95,8 @@ fn clients_are_told_as_by_redis() {
         a CLIENT TRACKING maybe
         a CLIENT TRACKING on maybe
         a CLIENT TRACKING on PREFIX";
-    compare(&redis, &server, &[2, 3], of_some);
-    let of_prefixes = "
+    compare(&redis, &server, &[2, 3], opt_in_and_noloop);
+    let broadcast = "
         a CLIENT TRACKING on PREFIX x
         a CLIENT TRACKING on BCAST PREFIX foo PREFIX foobar
         a CLIENT TRACKING on BCAST PREFIX foo PREFIX bar
@@ -111,8 +111,8 @@ fn clients_are_told_as_by_redis() {
         a CLIENT TRACKING on BCAST NOLOOP
         a SET foo2 1
         z SET foo2 1";
-    compare(&redis, &server, &[2, 3], of_prefixes);
-    let of_others = "
+    compare(&redis, &server, &[2, 3], broadcast);
+    let redirect = "
         a CLIENT TRACKING on REDIRECT 99999999
         a CLIENT TRACKING on REDIRECT abc
         a CLIENT TRACKING on REDIRECT $r REDIRECT $r
@@ -128,11 +128,11 @@ fn clients_are_told_as_by_redis() {
         a GET k
         z SET k 1
         a CLIENT TRACKINGINFO";
-    compare(&redis, &server, &[2, 3], of_others);
+    compare(&redis, &server, &[2, 3], redirect);
 }
 
 /// A client that caches what it reads until it is invalidated.
-struct Caching {
+struct CachingClient {
     client: Client,
     cache: HashMap<String, Vec<u8>>,
 }
@@ -141,19 +141,19 @@ fn bytes(value: &Value) -> Vec<u8> {
     value.as_bytes().unwrap_or_default().to_vec()
 }
 
-impl Caching {
-    fn connect(server: &Server, options: &str) -> Caching {
+impl CachingClient {
+    fn connect(server: &Server, options: &str) -> CachingClient {
         let mut client = server.client();
-        client.words("HELLO 3");
+        client.cmd("HELLO 3");
         client.ok(&format!("CLIENT TRACKING on {options}"));
-        Caching { client, cache: HashMap::new() }
+        CachingClient { client, cache: HashMap::new() }
     }
 
     /// Returns the next reply, after applying the invalidations that precede it.
     fn reply(&mut self) -> Value {
         loop {
             match self.client.reply().unwrap() {
-                Value::Push(told) if bytes(&told[0]) == b"invalidate" => match &told[1] {
+                Value::Push(push) if bytes(&push[0]) == b"invalidate" => match &push[1] {
                     Value::Null => self.cache.clear(),
                     keys => keys.as_array().unwrap().iter().for_each(|key| {
                         self.cache.remove(&String::from_utf8(bytes(key)).unwrap());
@@ -201,21 +201,21 @@ fn race(server: &Server, options: &str) {
                         let (one, other) = (&keys[(step * 5 + writer) % KEYS], &keys[(step + round) % KEYS]);
                         let value = format!("{writer}:{round}:{step}");
                         match (step + writer) % 7 {
-                            0 => client.words(&format!("SET {one} {value}")),
-                            1 => client.words(&format!("MSET {one} {value} {other} {value}")),
-                            2 => client.words(&format!("EVAL redis.call('set',KEYS[1],ARGV[1]) 1 {one} {value}")),
-                            3 => client.words(&format!("DEL {one} {other}")),
-                            4 => client.words(&format!("APPEND {one} {value}")),
+                            0 => client.cmd(&format!("SET {one} {value}")),
+                            1 => client.cmd(&format!("MSET {one} {value} {other} {value}")),
+                            2 => client.cmd(&format!("EVAL redis.call('set',KEYS[1],ARGV[1]) 1 {one} {value}")),
+                            3 => client.cmd(&format!("DEL {one} {other}")),
+                            4 => client.cmd(&format!("APPEND {one} {value}")),
                             5 => {
                                 let id = client.text("TX.BEGIN");
-                                client.words(&format!("TX.SET {id} {one} {value}"));
-                                client.words(&format!("TX.COMMIT {id}"))
+                                client.cmd(&format!("TX.SET {id} {one} {value}"));
+                                client.cmd(&format!("TX.COMMIT {id}"))
                             }
                             _ => {
-                                client.words("MULTI");
-                                client.words(&format!("SET {one} {value}"));
-                                client.words(&format!("SET {other} {value}"));
-                                client.words("EXEC")
+                                client.cmd("MULTI");
+                                client.cmd(&format!("SET {one} {value}"));
+                                client.cmd(&format!("SET {other} {value}"));
+                                client.cmd("EXEC")
                             }
                         };
                     }
@@ -228,13 +228,13 @@ fn race(server: &Server, options: &str) {
             .map(|_| {
                 let (keys, begin, end, stop, writing) = (&keys, &begin, &end, &stop, &writing);
                 scope.spawn(move || {
-                    let mut caching = Caching::connect(server, options);
+                    let mut caching = CachingClient::connect(server, options);
                     let mut plain = server.client();
-                    let mut kept = 0;
+                    let mut cached = 0;
                     loop {
                         begin.wait();
                         if stop.load(Ordering::Relaxed) {
-                            return kept;
+                            return cached;
                         }
                         while writing.load(Ordering::SeqCst) > 0 {
                             caching.read(keys);
@@ -244,8 +244,8 @@ fn race(server: &Server, options: &str) {
                         caching.client.send(&["PING"]).unwrap();
                         caching.reply();
                         for (key, value) in &caching.cache {
-                            assert_eq!(value, &bytes(&plain.words(&format!("GET {key}"))), "{key}, {options}");
-                            kept += 1;
+                            assert_eq!(value, &bytes(&plain.cmd(&format!("GET {key}"))), "{key}, {options}");
+                            cached += 1;
                         }
                     }
                 })
@@ -259,14 +259,14 @@ fn race(server: &Server, options: &str) {
         stop.store(true, Ordering::Relaxed);
         begin.wait();
         for reader in readers {
-            let kept = reader.join().unwrap();
-            assert!(kept > ROUNDS, "the caches were always empty: {kept}");
+            let cached = reader.join().unwrap();
+            assert!(cached > ROUNDS, "the caches were always empty: {cached}");
         }
     });
 }
 
 #[test]
-fn no_cache_keeps_what_has_changed() {
+fn no_client_cache_keeps_a_stale_value() {
     for durability in ["none", "sync"] {
         let server = Server::start(&["--shards", "2", "--durability", durability]);
         race(&server, "");
@@ -275,13 +275,13 @@ fn no_cache_keeps_what_has_changed() {
 }
 
 #[test]
-fn an_answer_that_was_waited_for_is_not_kept() {
+fn the_reply_to_a_blocking_read_is_invalidated() {
     let server = Server::start(&["--shards", "2"]);
-    let (mut caching, mut writer) = (Caching::connect(&server, ""), server.client());
+    let (mut caching, mut writer) = (CachingClient::connect(&server, ""), server.client());
     caching.client.send(&["XREAD", "BLOCK", "0", "STREAMS", "s", "$"]).unwrap();
     until("it waits", || writer.text("CLIENT LIST").contains(" flags=bt "));
-    writer.words("XADD s 1-1 a 1");
-    let told = |caching: &mut Caching| {
+    writer.cmd("XADD s 1-1 a 1");
+    let read_messages = |caching: &mut CachingClient| {
         let mut all = Vec::new();
         caching.client.send(&["PING"]).unwrap();
         loop {
@@ -292,12 +292,12 @@ fn an_answer_that_was_waited_for_is_not_kept() {
             }
         }
     };
-    let all = told(&mut caching);
+    let all = read_messages(&mut caching);
     assert_eq!(all.last(), Some(&"invalidation"), "{all:?}");
 }
 
 #[test]
-fn what_is_remembered_is_bounded_and_counted() {
+fn the_tracking_table_is_bounded_and_counted() {
     let server = Server::start(&["--shards", "2"]);
     let (mut a, mut z) = (server.client(), server.client());
     let stat = |client: &mut Client, name: &str| -> i64 {
@@ -305,21 +305,21 @@ fn what_is_remembered_is_bounded_and_counted() {
         let line = info.lines().find_map(|line| line.strip_prefix(&format!("{name}:")).map(str::to_owned));
         line.unwrap_or_else(|| panic!("no {name}")).trim().parse().unwrap()
     };
-    a.words("HELLO 3");
+    a.cmd("HELLO 3");
     a.ok("CLIENT TRACKING on");
     for n in 0..20 {
-        a.words(&format!("GET {n}"));
+        a.cmd(&format!("GET {n}"));
     }
     assert_eq!((stat(&mut z, "tracking_total_keys"), stat(&mut z, "tracking_total_items")), (20, 20));
     assert_eq!(stat(&mut z, "tracking_clients"), 1);
     z.ok("CONFIG SET tracking-table-max-keys 5");
     until("all but five keys are evicted", || stat(&mut z, "tracking_total_keys") == 5);
     a.send(&["PING"]).unwrap();
-    let mut told = 0;
+    let mut invalidations = 0;
     while let Value::Push(_) = a.reply().unwrap() {
-        told += 1;
+        invalidations += 1;
     }
-    assert_eq!(told, 15, "evicted keys are invalidated");
+    assert_eq!(invalidations, 15, "evicted keys are invalidated");
     drop(a);
     until("no client is tracking", || stat(&mut z, "tracking_clients") == 0 && stat(&mut z, "tracking_total_keys") == 0);
 }
@@ -328,8 +328,8 @@ fn what_is_remembered_is_bounded_and_counted() {
 /// the keys `a`, `b` and `c`.
 fn invalidated(server: &Server, lines: &[&str]) -> Vec<String> {
     let (mut client, mut writer) = (server.client(), server.client());
-    client.words("HELLO 3");
-    lines.iter().for_each(|line| assert!(!client.words(line).is_error(), "{line}"));
+    client.cmd("HELLO 3");
+    lines.iter().for_each(|line| assert!(!client.cmd(line).is_error(), "{line}"));
     ["a", "b", "c"].iter().for_each(|key| writer.ok(&format!("SET {key} 1")));
     client.send(&["PING"]).unwrap();
     let mut keys = Vec::new();
@@ -341,7 +341,7 @@ fn invalidated(server: &Server, lines: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn caching_inside_a_transaction_holds_for_the_rest_of_it() {
+fn client_caching_inside_a_transaction_applies_to_the_rest_of_it() {
     let server = Server::start(&["--shards", "2", "--durability", "none"]);
     let lines = |mode, caching| [mode, "MULTI", "GET a", caching, "GET b", "EXEC", "GET c"];
     assert_eq!(invalidated(&server, &lines("CLIENT TRACKING ON OPTIN", "CLIENT CACHING YES")), ["b"]);

@@ -7,7 +7,7 @@ use corering_resp::Value;
 use serde_json::Value as Json;
 
 use crate::common::client::encode;
-use crate::common::{Server, corering, crowd};
+use crate::common::{Server, corering, run_with_backpressure};
 
 const ACCOUNTS: usize = 12;
 
@@ -31,13 +31,13 @@ fn all_accounts() -> String {
 /// Transfers money by MULTI and EXEC, with and without WATCH, and moves a key by RENAME. Readers
 /// always see the full total and exactly one key.
 #[test]
-fn money_is_neither_made_nor_lost() {
+fn concurrent_transfers_conserve_the_total() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     for i in 0..ACCOUNTS {
         client.ok(&format!("SET account:{i} 100"));
     }
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let retries = std::thread::scope(|scope| {
         let watchers: Vec<_> = (0..4)
             .map(|seed| {
@@ -53,20 +53,20 @@ fn money_is_neither_made_nor_lost() {
                         }
                         if random.bool() {
                             client.ok("MULTI");
-                            client.words(&format!("DECRBY account:{from} 3"));
-                            client.words(&format!("INCRBY account:{to} 3"));
-                            assert!(matches!(client.words("EXEC"), Value::Array(parts) if parts.len() == 2));
+                            client.cmd(&format!("DECRBY account:{from} 3"));
+                            client.cmd(&format!("INCRBY account:{to} 3"));
+                            assert!(matches!(client.cmd("EXEC"), Value::Array(parts) if parts.len() == 2));
                             done += 1;
                             continue;
                         }
                         client.ok(&format!("WATCH account:{from} account:{to}"));
                         let (a, b) = (
-                            number(&client.words(&format!("GET account:{from}"))),
-                            number(&client.words(&format!("GET account:{to}"))),
+                            number(&client.cmd(&format!("GET account:{from}"))),
+                            number(&client.cmd(&format!("GET account:{to}"))),
                         );
                         client.ok("MULTI");
-                        client.words(&format!("MSET account:{from} {} account:{to} {}", a - 7, b + 7));
-                        match client.words("EXEC") {
+                        client.cmd(&format!("MSET account:{from} {} account:{to} {}", a - 7, b + 7));
+                        match client.cmd("EXEC") {
                             Value::Null => retries += 1,
                             Value::Array(parts) => {
                                 assert_eq!(parts, [Value::Simple(b"OK".to_vec())]);
@@ -79,48 +79,48 @@ fn money_is_neither_made_nor_lost() {
                 })
             })
             .collect();
-        let looker = scope.spawn(|| {
+        let reader = scope.spawn(|| {
             let mut client = server.client();
-            let mut looks = 0;
-            while !over.load(Ordering::Relaxed) {
+            let mut reads = 0;
+            while !stop.load(Ordering::Relaxed) {
                 assert_eq!(
-                    balances(client.words(&format!("MGET{}", all_accounts()))).iter().sum::<i64>(),
+                    balances(client.cmd(&format!("MGET{}", all_accounts()))).iter().sum::<i64>(),
                     1200,
                     "MGET"
                 );
                 client.ok("MULTI");
-                client.words(&format!("MGET{}", all_accounts()));
-                let Value::Array(parts) = client.words("EXEC") else { panic!("no array") };
+                client.cmd(&format!("MGET{}", all_accounts()));
+                let Value::Array(parts) = client.cmd("EXEC") else { panic!("no array") };
                 assert_eq!(balances(parts[0].clone()).iter().sum::<i64>(), 1200, "in MULTI");
-                looks += 1;
+                reads += 1;
             }
-            looks
+            reads
         });
         let mover = scope.spawn(|| {
             let mut client = server.client();
             client.ok("SET place:0 here");
             let mut moves = 0;
-            while !over.load(Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 client.ok(&format!("RENAME place:{} place:{}", moves % 7, (moves + 1) % 7));
                 moves += 1;
             }
             moves
         });
-        let seeker = scope.spawn(|| {
+        let checker = scope.spawn(|| {
             let mut client = server.client();
             let places: String = (0..7).map(|i| format!(" place:{i}")).collect();
-            while client.words(&format!("EXISTS{places}")) == Value::Integer(0) {}
-            while !over.load(Ordering::Relaxed) {
-                assert_eq!(client.words(&format!("EXISTS{places}")), Value::Integer(1), "the key exists under exactly one name");
+            while client.cmd(&format!("EXISTS{places}")) == Value::Integer(0) {}
+            while !stop.load(Ordering::Relaxed) {
+                assert_eq!(client.cmd(&format!("EXISTS{places}")), Value::Integer(1), "the key exists under exactly one name");
             }
         });
         let retries: u64 = watchers.into_iter().map(|watcher| watcher.join().unwrap()).sum();
-        over.store(true, Ordering::Relaxed);
-        assert!(looker.join().unwrap() > 0 && mover.join().unwrap() > 0);
-        seeker.join().unwrap();
+        stop.store(true, Ordering::Relaxed);
+        assert!(reader.join().unwrap() > 0 && mover.join().unwrap() > 0);
+        checker.join().unwrap();
         retries
     });
-    assert_eq!(balances(client.words(&format!("MGET{}", all_accounts()))).iter().sum::<i64>(), 1200);
+    assert_eq!(balances(client.cmd(&format!("MGET{}", all_accounts()))).iter().sum::<i64>(), 1200);
     let text = client.text("INFO transactions");
     assert!(text.contains(&format!("exec_refused_watched:{retries}\r\n")), "{retries} {text}");
 }
@@ -131,21 +131,21 @@ const ROUNDS: i64 = 150;
 /// Races cross-shard MSETNX, RENAMENX, DEL and UNLINK against each other, and against a reader that
 /// takes snapshots of all keys.
 #[test]
-fn commands_on_many_keys_are_one_step_over_shards() {
+fn multi_key_commands_are_atomic_across_shards() {
     let server = Server::start(&["--shards", "3"]);
     let keys = |name: &str| (0..8).map(|i| format!(" {name}:{i}")).collect::<String>();
     let pairs = |name: &str, value: i64| (0..8).map(|i| format!(" {name}:{i} {value}")).collect::<String>();
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     // Two writers compete to create all keys. The winner then deletes them, also atomically.
-    let set_and_delete = |who: i64, delete: &str| {
+    let set_and_delete = |owner: i64, delete: &str| {
         let mut client = server.client();
         let (mut made, mut refused) = (0, 0_i64);
         while made < ROUNDS {
-            match client.integer(&format!("MSETNX{}", pairs("many", who))) {
+            match client.integer(&format!("MSETNX{}", pairs("many", owner))) {
                 1 => {
                     made += 1;
                     // No other client deletes the keys while this one owns them.
-                    assert_eq!(balances(client.words(&format!("MGET{}", keys("many")))), [who; 8]);
+                    assert_eq!(balances(client.cmd(&format!("MGET{}", keys("many")))), [owner; 8]);
                     assert_eq!(client.integer(&format!("{delete}{}", keys("many"))), 8, "{delete}");
                 }
                 0 => refused += 1,
@@ -158,7 +158,7 @@ fn commands_on_many_keys_are_one_step_over_shards() {
     let delete_whatever_is_there = |delete: &str| {
         let mut client = server.client();
         let mut deleted = 0;
-        while !over.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             client.integer(&format!("MSETNX{}", pairs("open", 1)));
             match client.integer(&format!("{delete}{}", keys("open"))) {
                 8 => deleted += 1,
@@ -174,9 +174,9 @@ fn commands_on_many_keys_are_one_step_over_shards() {
         let mut client = server.client();
         let mut random = fastrand::Rng::with_seed(seed);
         let (mut moved, mut refused) = (0, 0);
-        while !over.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             let (from, to) = (random.usize(..8), random.usize(..8));
-            match client.words(&format!("RENAMENX token:{from} token:{to}")) {
+            match client.cmd(&format!("RENAMENX token:{from} token:{to}")) {
                 Value::Integer(1) => moved += 1,
                 Value::Integer(0) => refused += 1,
                 other => assert_eq!(other.as_bytes().unwrap(), b"ERR no such key", "token:{from} to token:{to}"),
@@ -184,15 +184,15 @@ fn commands_on_many_keys_are_one_step_over_shards() {
         }
         (moved, refused)
     };
-    let look = || {
+    let read_snapshots = || {
         let mut client = server.client();
-        while !over.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             for name in ["many", "open"] {
-                let seen = client.words(&format!("MGET{}", keys(name)));
+                let seen = client.cmd(&format!("MGET{}", keys(name)));
                 let seen = seen.as_array().unwrap();
                 assert!(seen.iter().all(|value| *value == seen[0]), "{name}: {seen:?}");
             }
-            let tokens = client.words(&format!("MGET{}", keys("token")));
+            let tokens = client.cmd(&format!("MGET{}", keys("token")));
             let mut tokens: Vec<i64> =
                 tokens.as_array().unwrap().iter().filter(|value| **value != Value::Null).map(number).collect();
             tokens.sort_unstable();
@@ -201,18 +201,18 @@ fn commands_on_many_keys_are_one_step_over_shards() {
     };
     server.client().ok("MSET token:0 0 token:1 1 token:2 2");
     std::thread::scope(|scope| {
-        let makers = [(1, "DEL"), (2, "UNLINK")].map(|(who, delete)| scope.spawn(move || set_and_delete(who, delete)));
+        let makers = [(1, "DEL"), (2, "UNLINK")].map(|(owner, delete)| scope.spawn(move || set_and_delete(owner, delete)));
         let deleters = ["DEL", "UNLINK"].map(|delete| scope.spawn(move || delete_whatever_is_there(delete)));
         let movers = [3, 4].map(|seed| scope.spawn(move || rename(seed)));
-        let looker = scope.spawn(look);
+        let reader = scope.spawn(read_snapshots);
         // These threads end by themselves, even if an assertion fails. The others are stopped
         // afterwards.
         let made = makers.map(|maker| maker.join());
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let refused: i64 = made.into_iter().map(|refused| refused.unwrap()).sum();
         let deleted = deleters.map(|deleter| deleter.join().unwrap());
         let moved = movers.map(|mover| mover.join().unwrap());
-        looker.join().unwrap();
+        reader.join().unwrap();
         // Every case occurred.
         assert!(refused > 0 && deleted.iter().all(|deleted| *deleted > 0), "{refused} {deleted:?}");
         assert!(moved.iter().all(|(moved, refused)| *moved > 0 && *refused > 0), "{moved:?}");
@@ -220,7 +220,7 @@ fn commands_on_many_keys_are_one_step_over_shards() {
 }
 
 #[test]
-fn watch_hears_of_other_connections() {
+fn watch_detects_writes_by_other_connections() {
     let server = Server::start(&["--shards", "2"]);
     let (mut own, mut other) = (server.client(), server.client());
     for (change, refused) in [
@@ -238,22 +238,22 @@ fn watch_hears_of_other_connections() {
         own.ok("FLUSHALL");
         own.ok("MSET k 1 l 1");
         own.ok("WATCH k l");
-        other.words(change);
+        other.cmd(change);
         if change.starts_with("PEXPIRE") {
             std::thread::sleep(Duration::from_millis(20));
         }
         own.ok("MULTI");
-        own.words("SET done yes");
-        let answer = own.words("EXEC");
-        assert_eq!(answer == Value::Null, refused, "{change}: {answer:?}");
+        own.cmd("SET done yes");
+        let reply = own.cmd("EXEC");
+        assert_eq!(reply == Value::Null, refused, "{change}: {reply:?}");
         let done = if refused { Value::Null } else { Value::Bulk(b"yes".to_vec()) };
-        assert_eq!(own.words("GET done"), done, "{change}");
+        assert_eq!(own.cmd("GET done"), done, "{change}");
     }
 }
 
 /// A guard on one command applies to the whole transaction.
 #[test]
-fn guards_are_those_of_the_transaction() {
+fn a_guard_on_one_command_fences_the_whole_transaction() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     for (token, passes) in [("1", false), ("held", true)] {
@@ -261,54 +261,54 @@ fn guards_are_those_of_the_transaction() {
         let token = match passes {
             false => token.to_owned(),
             true => {
-                assert!(!client.words("SESSION.OPEN").is_error());
-                let grant = client.words("LOCK.ACQUIRE name");
+                assert!(!client.cmd("SESSION.OPEN").is_error());
+                let grant = client.cmd("LOCK.ACQUIRE name");
                 grant.as_array().unwrap()[0].as_integer().unwrap().to_string()
             }
         };
         client.ok("MULTI");
-        client.words("SET first 1");
-        client.words(&format!("GUARD name {token} SET second 2"));
-        client.words("SET third 3");
-        let answer = client.words("EXEC");
-        assert_eq!(answer.is_error(), !passes, "{answer:?}");
+        client.cmd("SET first 1");
+        client.cmd(&format!("GUARD name {token} SET second 2"));
+        client.cmd("SET third 3");
+        let reply = client.cmd("EXEC");
+        assert_eq!(reply.is_error(), !passes, "{reply:?}");
         let there = if passes { 3 } else { 0 };
-        assert_eq!(client.words("EXISTS first second third"), Value::Integer(there));
+        assert_eq!(client.cmd("EXISTS first second third"), Value::Integer(there));
     }
 }
 
 /// A standalone GUARD applies to everything between MULTI and EXEC, even if the transaction has no
 /// other command.
 #[test]
-fn a_guard_alone_is_for_the_whole_transaction() {
+fn a_standalone_guard_fences_the_whole_transaction() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
-    assert!(!client.words("SESSION.OPEN").is_error());
-    let token = client.words("LOCK.ACQUIRE name").as_array().unwrap()[0].as_integer().unwrap();
+    assert!(!client.cmd("SESSION.OPEN").is_error());
+    let token = client.cmd("LOCK.ACQUIRE name").as_array().unwrap()[0].as_integer().unwrap();
     let queued = Value::Simple(b"QUEUED".to_vec());
     let ok = Value::Simple(b"OK".to_vec());
-    assert!(client.words(&format!("GUARD name {token}")).is_error(), "a standalone GUARD needs MULTI");
+    assert!(client.cmd(&format!("GUARD name {token}")).is_error(), "a standalone GUARD needs MULTI");
     for (token, passes) in [(token, true), (token + 1, false)] {
         client.ok("FLUSHALL");
         client.ok("MULTI");
-        assert_eq!(client.words("SET first 1"), queued);
-        assert_eq!(client.words(&format!("GUARD name {token} GUARD name {token}")), queued);
-        assert_eq!(client.words("SET second 2"), queued);
-        let answer = client.words("EXEC");
+        assert_eq!(client.cmd("SET first 1"), queued);
+        assert_eq!(client.cmd(&format!("GUARD name {token} GUARD name {token}")), queued);
+        assert_eq!(client.cmd("SET second 2"), queued);
+        let reply = client.cmd("EXEC");
         match passes {
-            true => assert_eq!(answer, Value::Array(vec![ok.clone(), ok.clone(), ok.clone()])),
-            false => assert!(answer.as_bytes().unwrap().starts_with(b"FENCED "), "{answer:?}"),
+            true => assert_eq!(reply, Value::Array(vec![ok.clone(), ok.clone(), ok.clone()])),
+            false => assert!(reply.as_bytes().unwrap().starts_with(b"FENCED "), "{reply:?}"),
         }
         assert_eq!(client.integer("EXISTS first second"), if passes { 2 } else { 0 });
         client.ok("MULTI");
-        assert_eq!(client.words(&format!("GUARD name {token}")), queued);
-        assert_eq!(client.words("EXEC").is_error(), !passes);
+        assert_eq!(client.cmd(&format!("GUARD name {token}")), queued);
+        assert_eq!(client.cmd("EXEC").is_error(), !passes);
     }
 }
 
 /// Commands on the whole keyspace run in order within the transaction, like any other command.
 #[test]
-fn commands_on_all_keys_are_part_of_the_step() {
+fn whole_keyspace_commands_are_part_of_the_transaction() {
     let server = Server::start(&["--shards", "2"]);
     let (mut client, mut other) = (server.client(), server.client());
     client.ok("MSET a 1 b 2 c 3");
@@ -333,9 +333,9 @@ fn commands_on_all_keys_are_part_of_the_step() {
         "SELECT 0",
         "KEYS *",
     ] {
-        assert_eq!(client.words(line), Value::Simple(b"QUEUED".to_vec()), "{line}");
+        assert_eq!(client.cmd(line), Value::Simple(b"QUEUED".to_vec()), "{line}");
     }
-    let Value::Array(parts) = client.words("EXEC") else { panic!("no array") };
+    let Value::Array(parts) = client.cmd("EXEC") else { panic!("no array") };
     let names = |names: &[&str]| Value::Array(names.iter().map(|name| Value::Bulk(name.as_bytes().to_vec())).collect());
     assert_eq!(parts[2], names(&["a", "c", "d"]));
     assert_eq!(parts[3], Value::Integer(3));
@@ -351,32 +351,32 @@ fn commands_on_all_keys_are_part_of_the_step() {
     for i in 0..50 {
         client.ok(&format!("SET k{i} x"));
     }
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let mover = scope.spawn(|| {
             let mut mover = server.client();
             for i in 0..100 {
                 mover.ok("MULTI");
                 for n in 0..5 {
-                    mover.words(&format!(
+                    mover.cmd(&format!(
                         "RENAME k{} k{}",
                         (i * 5 + n) % 50 + i / 10 * 50,
                         (i * 5 + n) % 50 + (i / 10 + 1) * 50
                     ));
                 }
-                assert!(!mover.words("EXEC").is_error());
+                assert!(!mover.cmd("EXEC").is_error());
             }
-            over.store(true, Ordering::Relaxed);
+            stop.store(true, Ordering::Relaxed);
         });
-        let mut looks = 0;
-        while !over.load(Ordering::Relaxed) || looks == 0 {
+        let mut reads = 0;
+        while !stop.load(Ordering::Relaxed) || reads == 0 {
             client.ok("MULTI");
-            client.words("DBSIZE");
-            client.words("KEYS k*");
-            let Value::Array(parts) = client.words("EXEC") else { panic!("no array") };
+            client.cmd("DBSIZE");
+            client.cmd("KEYS k*");
+            let Value::Array(parts) = client.cmd("EXEC") else { panic!("no array") };
             assert_eq!(parts[0], Value::Integer(50));
             assert_eq!(parts[1].as_array().unwrap().len(), 50);
-            looks += 1;
+            reads += 1;
         }
         mover.join().unwrap();
     });
@@ -384,7 +384,7 @@ fn commands_on_all_keys_are_part_of_the_step() {
 
 /// CLIENT LIST shows the state of a transaction that is being queued.
 #[test]
-fn client_list_counts_what_is_queued() {
+fn client_list_counts_queued_commands() {
     let server = Server::start(&["--shards", "1"]);
     let (mut own, mut other) = (server.client(), server.client());
     own.ok("CLIENT SETNAME queueing");
@@ -395,38 +395,38 @@ fn client_list_counts_what_is_queued() {
     assert!(line().contains(" multi=-1 ") && line().contains(" multi-mem=0 "));
     own.ok("MULTI");
     assert!(line().contains(" multi=0 ") && line().contains(" flags=x "), "{}", line());
-    own.words("SET k v");
-    own.words("GET k");
+    own.cmd("SET k v");
+    own.cmd("GET k");
     assert!(line().contains(" multi=2 ") && !line().contains(" multi-mem=0 "), "{}", line());
-    own.words("EXEC");
+    own.cmd("EXEC");
     assert!(line().contains(" multi=-1 ") && line().contains(" flags=N "), "{}", line());
 }
 
 /// The server is killed during concurrent EXECs. No transaction is partly applied after the
 /// restart.
 #[test]
-fn a_kill_during_exec_leaves_all_of_it_or_nothing() {
+fn exec_is_atomic_across_a_crash() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     let mut random = fastrand::Rng::with_seed(7);
-    let mut answered = [0_i64; 4];
-    for life in 0..6 {
+    let mut acked = [0_i64; 4];
+    for round in 0..6 {
         let mut server = Server::start_in(&dir, &["--shards", "2"]);
         let mut client = server.client();
-        for (n, answered) in answered.iter_mut().enumerate() {
-            let Value::Array(found) = client.words(&format!("MGET {n}a {n}b {n}c {n}d")) else { panic!("no array") };
+        for (n, acked) in acked.iter_mut().enumerate() {
+            let Value::Array(found) = client.cmd(&format!("MGET {n}a {n}b {n}c {n}d")) else { panic!("no array") };
             let found: Vec<i64> =
                 found.iter().map(|value| if *value == Value::Null { 0 } else { number(value) }).collect();
-            assert!(found.iter().all(|number| *number == found[0]), "round {life}, client {n}: {found:?}");
+            assert!(found.iter().all(|number| *number == found[0]), "round {round}, client {n}: {found:?}");
             assert!(
-                (*answered..=*answered + 1).contains(&found[0]),
-                "round {life}, client {n}: {found:?} after {answered}"
+                (*acked..=*acked + 1).contains(&found[0]),
+                "round {round}, client {n}: {found:?} after {acked}"
             );
-            *answered = found[0];
+            *acked = found[0];
         }
         let time = Duration::from_millis(random.u64(30..200));
         std::thread::scope(|scope| {
-            for (n, answered) in answered.iter_mut().enumerate() {
+            for (n, acked) in acked.iter_mut().enumerate() {
                 let port = server.port;
                 scope.spawn(move || {
                     let mut client = crate::common::Client::connect(port);
@@ -442,7 +442,7 @@ fn a_kill_during_exec_leaves_all_of_it_or_nothing() {
                         }
                         let replies: Vec<_> = (0..6).map_while(|_| client.reply().ok()).collect();
                         match replies.get(5) {
-                            Some(Value::Array(parts)) => *answered = number(&parts[0]),
+                            Some(Value::Array(parts)) => *acked = number(&parts[0]),
                             Some(other) => panic!("EXEC answered {other:?}"),
                             None => return,
                         }
@@ -453,27 +453,27 @@ fn a_kill_during_exec_leaves_all_of_it_or_nothing() {
             server.kill();
         });
     }
-    assert!(answered.iter().sum::<i64>() > 20, "{answered:?}");
+    assert!(acked.iter().sum::<i64>() > 20, "{acked:?}");
 }
 
 #[test]
-fn what_cannot_be_inside_is_refused_when_it_is_queued() {
+fn commands_not_allowed_in_multi_are_refused_when_queued() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     for line in ["LOCK.ACQUIRE name", "SESSION.OPEN", "TX.BEGIN", "SAVE"] {
         client.ok("MULTI");
-        assert!(client.words(line).is_error(), "{line}");
-        assert_eq!(client.words("SET k v"), Value::Simple(b"QUEUED".to_vec()));
-        let answer = client.words("EXEC");
-        assert!(answer.is_error() && answer.as_bytes().unwrap().starts_with(b"EXECABORT "), "{line}: {answer:?}");
-        assert_eq!(client.words("GET k"), Value::Null, "{line}");
+        assert!(client.cmd(line).is_error(), "{line}");
+        assert_eq!(client.cmd("SET k v"), Value::Simple(b"QUEUED".to_vec()));
+        let reply = client.cmd("EXEC");
+        assert!(reply.is_error() && reply.as_bytes().unwrap().starts_with(b"EXECABORT "), "{line}: {reply:?}");
+        assert_eq!(client.cmd("GET k"), Value::Null, "{line}");
     }
 }
 
 /// A pipeline with `transaction=True`, as redis-py and others send it: all at once, before the
 /// first reply is read.
 #[test]
-fn a_transaction_in_one_piece() {
+fn a_pipelined_transaction_replies_in_order() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     let lines = [
@@ -505,8 +505,8 @@ fn a_transaction_in_one_piece() {
 /// Cross-shard and single-shard commands keep their order within a connection, even when the
 /// shards' inboxes are full.
 #[test]
-fn what_follows_a_step_over_shards_sees_it_also_without_room() {
-    crowd(|client, writer| {
+fn commands_see_earlier_cross_shard_writes_under_backpressure() {
+    run_with_backpressure(|client, writer| {
         let keys: Vec<String> = (0..6).map(|i| format!("{writer}:{i}")).collect();
         let mut bytes = Vec::new();
         let rounds = 60;
@@ -541,7 +541,7 @@ fn what_follows_a_step_over_shards_sees_it_also_without_room() {
 /// Concurrent MSETs and SETs of different connections are batched. Each is still atomic and keeps
 /// its order within its connection. Some are too large to be batched.
 #[test]
-fn sets_that_run_together_are_each_whole_and_in_order() {
+fn batched_sets_are_each_atomic_and_in_order() {
     let server = Server::start(&["--shards", "2"]);
     let (rounds, long) = (200, "-".repeat(30 << 10));
     let done = AtomicBool::new(false);
@@ -581,7 +581,7 @@ fn sets_that_run_together_are_each_whole_and_in_order() {
         scope.spawn(|| {
             let mut reader = server.client();
             while !done.load(Ordering::Relaxed) {
-                let Value::Array(both) = reader.words("MGET left right") else { panic!("no array") };
+                let Value::Array(both) = reader.cmd("MGET left right") else { panic!("no array") };
                 assert_eq!(both[0], both[1], "half of an MSET");
             }
         });
@@ -608,7 +608,7 @@ fn sets_in_a_pipeline_share_records() {
         assert_eq!(client.reply().unwrap(), Value::Simple(b"OK".to_vec()));
     }
     server.kill();
-    let report = logged(&server);
+    let report = log_stats(&server);
     assert!(report("log_records") + report("unlogged_records") < 100, "{} records", report("log_records"));
     let again = Server::start_in(server.dir(), &[]);
     let mut client = again.client();
@@ -618,21 +618,21 @@ fn sets_in_a_pipeline_share_records() {
 /// Simulates a machine crash by also deleting the log buffers. Acknowledged writes must be in the
 /// shards' logs or in their shared journal.
 #[test]
-fn what_was_answered_does_not_need_the_memory_of_the_process() {
+fn acknowledged_writes_survive_the_loss_of_the_log_buffers() {
     let home = tempfile::tempdir().unwrap();
     let mut server = Server::start_in(&home.path().join("data"), &["--shards", "2"]);
-    let (mut lives, mut journaled) = (0, 0);
+    let (mut crashes, mut journaled) = (0, 0);
     // How many records are only in the journal at a crash depends on when the shards' logs last
     // caught up.
     while journaled < 200 {
-        assert!(lives < 20, "too few records were only in the journal to prove anything: {journaled} records in {lives} crashes");
+        assert!(crashes < 20, "too few records were only in the journal to prove anything: {journaled} records in {crashes} crashes");
         std::thread::scope(|scope| {
             for writer in 0..8 {
                 let server = &server;
                 scope.spawn(move || {
                     let mut client = server.client();
                     for i in 0..15 {
-                        assert_eq!(client.text(&format!("SET {writer}:{i} {lives}:{i}")), "OK");
+                        assert_eq!(client.text(&format!("SET {writer}:{i} {crashes}:{i}")), "OK");
                         assert_eq!(client.text(&format!("MSET {writer}:left {i} {writer}:right {i}")), "OK");
                     }
                 });
@@ -642,22 +642,22 @@ fn what_was_answered_does_not_need_the_memory_of_the_process() {
         for shard in ["shard-0000", "shard-0001"] {
             std::fs::remove_file(server.dir().join(shard).join("stage")).unwrap();
         }
-        journaled += logged(&server)("unlogged_records");
+        journaled += log_stats(&server)("unlogged_records");
         server = Server::start_in(server.dir(), &[]);
         let mut client = server.client();
         for writer in 0..8 {
-            (0..15).for_each(|i| assert_eq!(client.text(&format!("GET {writer}:{i}")), format!("{lives}:{i}")));
+            (0..15).for_each(|i| assert_eq!(client.text(&format!("GET {writer}:{i}")), format!("{crashes}:{i}")));
             for half in ["left", "right"] {
                 assert_eq!(client.text(&format!("GET {writer}:{half}")), "14");
             }
         }
-        lives += 1;
+        crashes += 1;
     }
 }
 
 /// Runs `corering check` on a server's directory. Returns a function that sums a field over the
 /// shards.
-fn logged(server: &Server) -> impl Fn(&str) -> u64 {
+fn log_stats(server: &Server) -> impl Fn(&str) -> u64 {
     let report = corering(&["check", "--json", &server.dir().display().to_string()]);
     let report: Json = serde_json::from_slice(&report.stdout).unwrap();
     move |what| report["shards"].as_array().unwrap().iter().map(|shard| shard[what].as_u64().unwrap()).sum()
@@ -666,21 +666,21 @@ fn logged(server: &Server) -> impl Fn(&str) -> u64 {
 /// A connection submits the next cross-shard command without waiting for the previous one, so they
 /// become durable together.
 #[test]
-fn steps_over_shards_in_a_pipeline_share_flushes() {
-    let steps = 400;
+fn pipelined_cross_shard_writes_share_log_flushes() {
+    let commands = 400;
     let mut server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     let mut bytes = Vec::new();
-    for i in 0..steps {
+    for i in 0..commands {
         bytes.extend(encode(&["MSET", "a", &i.to_string(), "b", "1", "c", "2", "d", "3"]));
     }
     client.send_raw(&bytes).unwrap();
-    for _ in 0..steps {
+    for _ in 0..commands {
         assert_eq!(client.reply().unwrap(), Value::Simple(b"OK".to_vec()));
     }
     server.kill();
-    let sum = logged(&server);
+    let sum = log_stats(&server);
     // Without group commit, each command would be one batch on each of the two shards.
-    assert!(sum("log_batches") < steps / 2, "{} batches", sum("log_batches"));
-    assert_eq!(sum("log_records") + sum("unlogged_records"), 2 * steps);
+    assert!(sum("log_batches") < commands / 2, "{} batches", sum("log_batches"));
+    assert_eq!(sum("log_records") + sum("unlogged_records"), 2 * commands);
 }

@@ -15,45 +15,45 @@ fn begin(client: &mut Client, options: &str) -> String {
 }
 
 #[track_caller]
-fn refused(client: &mut Client, line: &str, code: &str) {
-    let reply = client.words(line);
+fn assert_error(client: &mut Client, line: &str, code: &str) {
+    let reply = client.cmd(line);
     let text = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default()).into_owned();
     assert!(reply.is_error() && text.starts_with(&format!("{code} ")), "{line}: {reply:?}, not {code}");
 }
 
 /// Returns a counter from INFO transactions.
-fn counted(client: &mut Client, field: &str) -> u64 {
+fn info_counter(client: &mut Client, field: &str) -> u64 {
     let text = client.text("INFO transactions");
     let value = text.lines().find_map(|line| line.strip_prefix(&format!("{field}:")));
     value.unwrap_or_else(|| panic!("{field} is not in {text}")).trim().parse().unwrap()
 }
 
 #[test]
-fn a_transaction_is_seen_whole_once_it_commits() {
+fn a_transaction_becomes_visible_atomically_at_commit() {
     let server = Server::start(&["--shards", "2"]);
     let (mut own, mut other) = (server.client(), server.client());
     own.ok("MSET a 1 b 2 c 3");
     let id = begin(&mut own, "");
-    assert_eq!(own.words(&format!("TX.GET {id} a")), bulk("1"));
+    assert_eq!(own.cmd(&format!("TX.GET {id} a")), bulk("1"));
     own.ok(&format!("TX.SET {id} a 10"));
     own.ok(&format!("TX.SET {id} d 40 PX 100000"));
     assert_eq!(own.integer(&format!("TX.DEL {id} b b none")), 1);
-    assert_eq!(own.words(&format!("TX.GET {id} a")), bulk("10"));
-    assert_eq!(own.words(&format!("TX.GET {id} b")), Value::Null);
+    assert_eq!(own.cmd(&format!("TX.GET {id} a")), bulk("10"));
+    assert_eq!(own.cmd(&format!("TX.GET {id} b")), Value::Null);
     let all = [bulk("a"), bulk("10"), bulk("c"), bulk("3"), bulk("d"), bulk("40")];
-    assert_eq!(own.words(&format!("TX.SCAN {id}")), Value::Array(all.to_vec()));
+    assert_eq!(own.cmd(&format!("TX.SCAN {id}")), Value::Array(all.to_vec()));
     let missing = Value::Null;
-    assert_eq!(other.words("MGET a b c d"), Value::Array(vec![bulk("1"), bulk("2"), bulk("3"), missing.clone()]));
+    assert_eq!(other.cmd("MGET a b c d"), Value::Array(vec![bulk("1"), bulk("2"), bulk("3"), missing.clone()]));
     let commit = own.integer(&format!("TX.COMMIT {id}"));
     assert!(commit > 0);
-    assert_eq!(other.words("MGET a b c d"), Value::Array(vec![bulk("10"), missing, bulk("3"), bulk("40")]));
+    assert_eq!(other.cmd("MGET a b c d"), Value::Array(vec![bulk("10"), missing, bulk("3"), bulk("40")]));
     assert!((90_000..=100_000).contains(&other.integer("PTTL d")));
     assert_eq!(own.integer(&format!("TX.FATE {id}")), commit);
     assert_eq!(other.integer(&format!("TX.FATE {id}")), commit);
 }
 
 #[test]
-fn the_options_of_set_hold_within() {
+fn tx_set_supports_the_options_of_set() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     client.ok("SET k old PX 100000");
@@ -66,18 +66,18 @@ fn the_options_of_set_hold_within() {
         ("none 1 XX GET", Value::Null),
         ("k 3 KEEPTTL", Value::Simple(b"OK".to_vec())),
     ] {
-        assert_eq!(client.words(&format!("TX.SET {id} {options}")), reply, "{options}");
+        assert_eq!(client.cmd(&format!("TX.SET {id} {options}")), reply, "{options}");
     }
-    refused(&mut client, &format!("TX.SET {id} k 1 NX XX"), "ERR");
-    refused(&mut client, &format!("TX.SET {id} k 1 EX 0"), "ERR");
+    assert_error(&mut client, &format!("TX.SET {id} k 1 NX XX"), "ERR");
+    assert_error(&mut client, &format!("TX.SET {id} k 1 EX 0"), "ERR");
     client.integer(&format!("TX.COMMIT {id}"));
     // An earlier SET without KEEPTTL removed the expiry.
-    assert_eq!((client.words("GET k"), client.integer("PTTL k")), (bulk("3"), -1));
-    assert_eq!(client.words("GET none"), Value::Null);
+    assert_eq!((client.cmd("GET k"), client.integer("PTTL k")), (bulk("3"), -1));
+    assert_eq!(client.cmd("GET none"), Value::Null);
 }
 
 #[test]
-fn a_scan_goes_both_ways_and_on_from_where_it_stopped() {
+fn tx_scan_runs_in_both_directions_and_honours_its_bounds() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     let id = begin(&mut client, "");
@@ -90,7 +90,7 @@ fn a_scan_goes_both_ways_and_on_from_where_it_stopped() {
         }
     }
     let mut keys = |args: &str| -> Vec<String> {
-        let reply = client.words(&format!("TX.SCAN {id} {args}"));
+        let reply = client.cmd(&format!("TX.SCAN {id} {args}"));
         let items = reply.as_array().unwrap_or_else(|| panic!("{args}: {reply:?}")).to_vec();
         let text = |value: &Value| String::from_utf8_lossy(value.as_bytes().unwrap()).into_owned();
         items.iter().step_by(2).map(text).collect()
@@ -109,45 +109,45 @@ fn a_scan_goes_both_ways_and_on_from_where_it_stopped() {
     // A bound outside the prefix changes nothing.
     assert_eq!(keys("PREFIX k00 FROM a TO z LIMIT 1000"), all[..100]);
     for wrong in ["LIMIT 0", "LIMIT x", "FROM a AFTER b", "SIDEWAYS", "PREFIX"] {
-        refused(&mut client, &format!("TX.SCAN {id} {wrong}"), "ERR");
+        assert_error(&mut client, &format!("TX.SCAN {id} {wrong}"), "ERR");
     }
 }
 
 #[test]
-fn what_was_read_and_changed_since_aborts_the_commit() {
+fn a_concurrent_write_to_the_read_set_aborts_the_commit() {
     let server = Server::start(&["--shards", "2"]);
     let (mut own, mut other) = (server.client(), server.client());
     own.ok("SET k 1");
-    for (look, change) in
+    for (read, change) in
         [("TX.GET {} k", "SET k 2"), ("TX.SCAN {} PREFIX k", "SET k2 x"), ("TX.GET {} k3", "SET k3 x")]
     {
         let id = begin(&mut own, "");
-        own.words(&look.replace("{}", &id));
+        own.cmd(&read.replace("{}", &id));
         own.ok(&format!("TX.SET {id} mine 1"));
         other.ok(change);
-        refused(&mut own, &format!("TX.COMMIT {id}"), "CONFLICT");
-        assert_eq!(own.words("GET mine"), Value::Null, "{look}");
-        assert_eq!(own.words(&format!("TX.FATE {id}")), Value::Null);
+        assert_error(&mut own, &format!("TX.COMMIT {id}"), "CONFLICT");
+        assert_eq!(own.cmd("GET mine"), Value::Null, "{read}");
+        assert_eq!(own.cmd(&format!("TX.FATE {id}")), Value::Null);
         let again = begin(&mut own, &format!("AGAIN {id}"));
         own.ok(&format!("TX.ROLLBACK {again}"));
     }
-    assert_eq!(counted(&mut own, "transactions_aborted_changed"), 3);
-    assert_eq!(counted(&mut own, "transactions_retried"), 3);
-    assert_eq!(counted(&mut own, "transactions_open"), 0);
+    assert_eq!(info_counter(&mut own, "transactions_aborted_changed"), 3);
+    assert_eq!(info_counter(&mut own, "transactions_retried"), 3);
+    assert_eq!(info_counter(&mut own, "transactions_open"), 0);
 }
 
 #[test]
-fn one_that_lost_is_begun_again_when_it_is_its_turn() {
+fn retries_of_aborted_transactions_run_in_turn() {
     let server = Server::start(&["--shards", "2"]);
     let (mut old, mut young, mut third) = (server.client(), server.client(), server.client());
     old.ok("SET k 1");
     let mut lost = Vec::new();
     for client in [&mut old, &mut young] {
         let id = begin(client, "");
-        client.words(&format!("TX.GET {id} k"));
+        client.cmd(&format!("TX.GET {id} k"));
         client.ok(&format!("TX.SET {id} k lost"));
         third.ok("SET k 2");
-        refused(client, &format!("TX.COMMIT {id}"), "CONFLICT");
+        assert_error(client, &format!("TX.COMMIT {id}"), "CONFLICT");
         lost.push(id);
     }
     let first = begin(&mut old, &format!("AGAIN {}", lost[0]));
@@ -155,16 +155,16 @@ fn one_that_lost_is_begun_again_when_it_is_its_turn() {
     // waits.
     let id = begin(&mut third, "");
     third.ok(&format!("TX.SET {id} k 3"));
-    refused(&mut third, &format!("TX.COMMIT {id}"), "CONFLICT");
+    assert_error(&mut third, &format!("TX.COMMIT {id}"), "CONFLICT");
     young.send(&["TX.BEGIN", "AGAIN", &lost[1]]).unwrap();
     until("the younger waits", || third.text("INFO clients").contains("blocked_clients:1\r\n"));
-    assert_eq!(old.words(&format!("TX.GET {first} k")), bulk("2"));
+    assert_eq!(old.cmd(&format!("TX.GET {first} k")), bulk("2"));
     old.ok(&format!("TX.SET {first} k 4"));
     assert!(old.integer(&format!("TX.COMMIT {first}")) > 0);
     let second = young.reply().unwrap();
     let Value::Bulk(second) = second else { panic!("{second:?}") };
     let second = String::from_utf8(second).unwrap();
-    assert_eq!(young.words(&format!("TX.GET {second} k")), bulk("4"));
+    assert_eq!(young.cmd(&format!("TX.GET {second} k")), bulk("4"));
     // A retry does not wait while its connection has another open transaction, which could then
     // never finish.
     let beside = begin(&mut third, "");
@@ -174,11 +174,11 @@ fn one_that_lost_is_begun_again_when_it_is_its_turn() {
     }
     young.ok(&format!("TX.SET {second} k 5"));
     assert!(young.integer(&format!("TX.COMMIT {second}")) > 0);
-    assert_eq!(counted(&mut third, "transactions_open"), 0);
+    assert_eq!(info_counter(&mut third, "transactions_open"), 0);
 }
 
 #[test]
-fn write_skew_is_for_those_who_ask_for_it() {
+fn write_skew_is_possible_only_under_snapshot_isolation() {
     let server = Server::start(&["--shards", "2"]);
     for (isolation, both) in [("SNAPSHOT", true), ("SERIALIZABLE", false)] {
         let (mut one, mut two) = (server.client(), server.client());
@@ -186,24 +186,24 @@ fn write_skew_is_for_those_who_ask_for_it() {
         let ids =
             [begin(&mut one, &format!("ISOLATION {isolation}")), begin(&mut two, &format!("ISOLATION {isolation}"))];
         for (client, id, key) in [(&mut one, &ids[0], "x"), (&mut two, &ids[1], "y")] {
-            client.words(&format!("TX.GET {id} x"));
-            client.words(&format!("TX.GET {id} y"));
+            client.cmd(&format!("TX.GET {id} x"));
+            client.cmd(&format!("TX.GET {id} y"));
             client.ok(&format!("TX.SET {id} {key} 0"));
         }
         assert!(one.integer(&format!("TX.COMMIT {}", ids[0])) > 0);
-        let second = two.words(&format!("TX.COMMIT {}", ids[1]));
+        let second = two.cmd(&format!("TX.COMMIT {}", ids[1]));
         assert_eq!(!second.is_error(), both, "{isolation}: {second:?}");
     }
 }
 
 /// The younger transaction waits. The server keeps serving other clients, even on the same thread.
 #[test]
-fn a_wait_for_a_key_holds_up_nobody_else() {
+fn waiting_for_a_key_lock_blocks_no_other_client() {
     let server = Server::start(&["--shards", "1"]);
     let (mut old, mut young, mut third) = (server.client(), server.client(), server.client());
     old.ok("SET k 1");
     let (first, second) = (begin(&mut old, ""), begin(&mut young, ""));
-    assert_eq!(old.words(&format!("TX.GETFORUPDATE {first} k")), bulk("1"));
+    assert_eq!(old.cmd(&format!("TX.GETFORUPDATE {first} k")), bulk("1"));
     young.send(&["TX.GETFORUPDATE", &second, "k"]).unwrap();
     until("the younger waits", || third.text("INFO clients").contains("blocked_clients:1\r\n"));
     third.ok("SET other x");
@@ -212,72 +212,72 @@ fn a_wait_for_a_key_holds_up_nobody_else() {
     assert_eq!(young.reply().unwrap(), bulk("2"), "the waiter sees the committed write");
     young.ok(&format!("TX.SET {second} k 3"));
     assert!(young.integer(&format!("TX.COMMIT {second}")) > 0);
-    assert_eq!(third.words("GET k"), bulk("3"));
-    assert_eq!(counted(&mut third, "transactions_waits"), 1);
+    assert_eq!(third.cmd("GET k"), bulk("3"));
+    assert_eq!(info_counter(&mut third, "transactions_waits"), 1);
 }
 
 #[test]
-fn the_older_takes_a_key_from_the_younger() {
+fn an_older_transaction_wounds_a_younger_one() {
     let server = Server::start(&["--shards", "2"]);
     let (mut old, mut young) = (server.client(), server.client());
     let (first, second) = (begin(&mut old, ""), begin(&mut young, ""));
-    assert_eq!(young.words(&format!("TX.GETFORUPDATE {second} k")), Value::Null);
-    assert_eq!(old.words(&format!("TX.GETFORUPDATE {first} k")), Value::Null);
-    refused(&mut young, &format!("TX.SET {second} k 1"), "CONFLICT");
-    refused(&mut young, &format!("TX.COMMIT {second}"), "NOTX");
+    assert_eq!(young.cmd(&format!("TX.GETFORUPDATE {second} k")), Value::Null);
+    assert_eq!(old.cmd(&format!("TX.GETFORUPDATE {first} k")), Value::Null);
+    assert_error(&mut young, &format!("TX.SET {second} k 1"), "CONFLICT");
+    assert_error(&mut young, &format!("TX.COMMIT {second}"), "NOTX");
     old.ok(&format!("TX.SET {first} k 1"));
     assert!(old.integer(&format!("TX.COMMIT {first}")) > 0);
-    assert_eq!(counted(&mut old, "transactions_aborted_wounded"), 1);
+    assert_eq!(info_counter(&mut old, "transactions_aborted_wounded"), 1);
 }
 
 /// Neither a disconnected client nor an idle one leaves a transaction open.
 #[test]
-fn a_transaction_ends_with_its_connection_and_with_its_time() {
+fn a_transaction_aborts_on_disconnect_and_on_timeout() {
     let server = Server::start(&["--shards", "2"]);
     let (mut own, mut other) = (server.client(), server.client());
-    let waits_ended = |other: &mut Client| {
-        until("none is open", || counted(other, "transactions_open") == 0);
+    let await_none_open = |other: &mut Client| {
+        until("none is open", || info_counter(other, "transactions_open") == 0);
     };
     let id = begin(&mut own, "");
-    own.words(&format!("TX.GETFORUPDATE {id} k"));
+    own.cmd(&format!("TX.GETFORUPDATE {id} k"));
     own.ok(&format!("TX.SET {id} k 1"));
     drop(own);
-    waits_ended(&mut other);
-    assert_eq!(other.words("GET k"), Value::Null);
-    assert_eq!(other.words(&format!("TX.FATE {id}")), Value::Null);
+    await_none_open(&mut other);
+    assert_eq!(other.cmd("GET k"), Value::Null);
+    assert_eq!(other.cmd(&format!("TX.FATE {id}")), Value::Null);
 
     let mut silent = server.client();
     let id = begin(&mut silent, "TIMEOUT 50");
     silent.ok(&format!("TX.SET {id} k 1"));
-    waits_ended(&mut other);
-    refused(&mut silent, &format!("TX.COMMIT {id}"), "NOTX");
-    assert_eq!(counted(&mut other, "transactions_aborted_too_old"), 1);
+    await_none_open(&mut other);
+    assert_error(&mut silent, &format!("TX.COMMIT {id}"), "NOTX");
+    assert_eq!(info_counter(&mut other, "transactions_aborted_too_old"), 1);
     // RESET aborts them too.
     let id = begin(&mut silent, "");
     assert_eq!(silent.text("RESET"), "RESET");
-    refused(&mut silent, &format!("TX.COMMIT {id}"), "NOTX");
-    assert_eq!(counted(&mut other, "transactions_open"), 0);
+    assert_error(&mut silent, &format!("TX.COMMIT {id}"), "NOTX");
+    assert_eq!(info_counter(&mut other, "transactions_open"), 0);
 }
 
 #[test]
-fn a_waiting_client_that_goes_leaves_no_wait() {
+fn a_waiter_that_disconnects_leaves_the_wait_queue() {
     let server = Server::start(&["--shards", "1"]);
     let (mut old, mut third) = (server.client(), server.client());
     let first = begin(&mut old, "");
-    old.words(&format!("TX.GETFORUPDATE {first} k"));
+    old.cmd(&format!("TX.GETFORUPDATE {first} k"));
     let mut young = server.client();
     let second = begin(&mut young, "");
     young.send(&["TX.GETFORUPDATE", &second, "k"]).unwrap();
     until("the younger waits", || third.text("INFO clients").contains("blocked_clients:1\r\n"));
     drop(young);
-    until("the wait goes with its client", || counted(&mut third, "transactions_open") == 1);
+    until("the wait goes with its client", || info_counter(&mut third, "transactions_open") == 1);
     old.ok(&format!("TX.ROLLBACK {first}"));
     let last = begin(&mut third, "");
-    assert_eq!(third.words(&format!("TX.GETFORUPDATE {last} k")), Value::Null, "the key is not locked");
+    assert_eq!(third.cmd(&format!("TX.GETFORUPDATE {last} k")), Value::Null, "the key is not locked");
 }
 
 #[test]
-fn several_at_once_and_savepoints() {
+fn a_connection_can_have_several_transactions_with_savepoints() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     let (a, b) = (begin(&mut client, ""), begin(&mut client, ""));
@@ -289,17 +289,17 @@ fn several_at_once_and_savepoints() {
     client.ok(&format!("TX.SET {a} z 2"));
     client.ok(&format!("TX.ROLLBACKTO {a} {second}"));
     client.ok(&format!("TX.ROLLBACKTO {a} {first}"));
-    refused(&mut client, &format!("TX.ROLLBACKTO {a} {second}"), "NOSAVEPOINT");
-    refused(&mut client, &format!("TX.RELEASE {a} 99"), "NOSAVEPOINT");
+    assert_error(&mut client, &format!("TX.ROLLBACKTO {a} {second}"), "NOSAVEPOINT");
+    assert_error(&mut client, &format!("TX.RELEASE {a} 99"), "NOSAVEPOINT");
     client.ok(&format!("TX.RELEASE {a} {first}"));
-    refused(&mut client, &format!("TX.ROLLBACKTO {a} {first}"), "NOSAVEPOINT");
+    assert_error(&mut client, &format!("TX.ROLLBACKTO {a} {first}"), "NOSAVEPOINT");
     client.integer(&format!("TX.COMMIT {b}"));
     client.integer(&format!("TX.COMMIT {a}"));
-    assert_eq!(client.words("MGET x y z"), Value::Array(vec![bulk("1"), bulk("1"), Value::Null]));
+    assert_eq!(client.cmd("MGET x y z"), Value::Array(vec![bulk("1"), bulk("1"), Value::Null]));
 }
 
 #[test]
-fn misuse_is_told_by_its_code() {
+fn each_misuse_gets_its_error_code() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     let id = begin(&mut client, "");
@@ -319,9 +319,9 @@ fn misuse_is_told_by_its_code() {
         assert_eq!(text, "NOTX the transaction has ended: it was committed; begin another", "{line}");
     }
     let unknown = "f123456789abcdef0123456789abcdef";
-    refused(&mut client, &format!("TX.COMMIT {unknown}"), "NOTX");
-    assert_eq!(client.words(&format!("TX.FATE {unknown}")), Value::Null);
-    refused(&mut client, "TX.FATE 00000000000000000000000000000001", "TXTOOOLD");
+    assert_error(&mut client, &format!("TX.COMMIT {unknown}"), "NOTX");
+    assert_eq!(client.cmd(&format!("TX.FATE {unknown}")), Value::Null);
+    assert_error(&mut client, "TX.FATE 00000000000000000000000000000001", "TXTOOOLD");
     for line in [
         "TX.COMMIT",
         "TX.COMMIT 12",
@@ -335,40 +335,40 @@ fn misuse_is_told_by_its_code() {
         "TX.BEGIN REMEMBER 99999999999",
         "TX.SET a b",
     ] {
-        refused(&mut client, line, "ERR");
+        assert_error(&mut client, line, "ERR");
     }
-    refused(&mut client, &format!("TX.BEGIN AGAIN {unknown}"), "NOTX");
+    assert_error(&mut client, &format!("TX.BEGIN AGAIN {unknown}"), "NOTX");
     let open = begin(&mut client, "");
-    refused(&mut client, &format!("TX.BEGIN AGAIN {open}"), "ERR");
-    refused(&mut client, &format!("TX.FATE {open}"), "ERR");
+    assert_error(&mut client, &format!("TX.BEGIN AGAIN {open}"), "ERR");
+    assert_error(&mut client, &format!("TX.FATE {open}"), "ERR");
     let reads = begin(&mut client, "READONLY");
-    refused(&mut client, &format!("TX.SET {reads} k 2"), "READONLYTX");
-    refused(&mut client, &format!("TX.GETFORUPDATE {reads} k"), "READONLYTX");
-    assert_eq!(client.words(&format!("TX.GET {reads} k")), bulk("1"));
+    assert_error(&mut client, &format!("TX.SET {reads} k 2"), "READONLYTX");
+    assert_error(&mut client, &format!("TX.GETFORUPDATE {reads} k"), "READONLYTX");
+    assert_eq!(client.cmd(&format!("TX.GET {reads} k")), bulk("1"));
     assert_eq!(client.integer(&format!("TX.COMMIT {reads}")), 0);
     // The transaction cannot be used from another connection, under GUARD, or inside MULTI.
     let mut other = server.client();
-    refused(&mut other, &format!("TX.SET {open} k 2"), "NOTX");
-    refused(&mut client, &format!("GUARD name 1 TX.SET {open} k 2"), "ERR");
+    assert_error(&mut other, &format!("TX.SET {open} k 2"), "NOTX");
+    assert_error(&mut client, &format!("GUARD name 1 TX.SET {open} k 2"), "ERR");
     client.ok("MULTI");
-    assert!(client.words(&format!("TX.SET {open} k 2")).is_error());
+    assert!(client.cmd(&format!("TX.SET {open} k 2")).is_error());
     assert!(client.text("EXEC").starts_with("EXECABORT "));
     // A connection may have at most 100 open transactions.
     let mut many = server.client();
     let ids: Vec<String> = (0..100).map(|_| begin(&mut many, "")).collect();
-    refused(&mut many, "TX.BEGIN", "TXTOOMANY");
+    assert_error(&mut many, "TX.BEGIN", "TXTOOMANY");
     many.ok(&format!("TX.ROLLBACK {}", ids[7]));
     begin(&mut many, "");
 }
 
 #[test]
-fn limits_are_told_and_how_much_of_them_is_used() {
+fn tx_info_reports_limits_and_usage() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
     let id = begin(&mut client, "ISOLATION SNAPSHOT TIMEOUT 30000");
     client.ok(&format!("TX.SET {id} key value"));
-    client.words(&format!("TX.GET {id} other"));
-    let info = client.words(&format!("TX.INFO {id}"));
+    client.cmd(&format!("TX.GET {id} other"));
+    let info = client.cmd(&format!("TX.INFO {id}"));
     let fields = info.as_array().unwrap();
     let field = |name: &str| {
         let at = fields.iter().position(|field| *field == bulk(name)).unwrap_or_else(|| panic!("{name}: {fields:?}"));
@@ -396,8 +396,8 @@ fn limits_are_told_and_how_much_of_them_is_used() {
 fn a_guard_fences_the_commit() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
-    assert!(!client.words("SESSION.OPEN").is_error());
-    let grant = client.words("LOCK.ACQUIRE name");
+    assert!(!client.cmd("SESSION.OPEN").is_error());
+    let grant = client.cmd("LOCK.ACQUIRE name");
     let token = grant.as_array().unwrap()[0].as_integer().unwrap();
     for passes in [true, false] {
         let id = begin(&mut client, "");
@@ -405,52 +405,52 @@ fn a_guard_fences_the_commit() {
         client.ok(&format!("TX.GUARD {id} name {token}"));
         if !passes {
             client.integer("LOCK.RELEASE name");
-            refused(&mut client, &format!("TX.COMMIT {id}"), "FENCED");
+            assert_error(&mut client, &format!("TX.COMMIT {id}"), "FENCED");
         } else {
             assert!(client.integer(&format!("TX.COMMIT {id}")) > 0);
         }
-        assert_eq!(client.words("GET k"), bulk("true"));
+        assert_eq!(client.cmd("GET k"), bulk("true"));
     }
 }
 
 /// Once TX.FATE has reported "not committed", that stays true even if the owner tries to commit.
 #[test]
-fn the_fate_of_an_open_one_is_settled_by_asking() {
+fn tx_fate_aborts_an_open_transaction() {
     let server = Server::start(&["--shards", "2"]);
     let (mut own, mut other) = (server.client(), server.client());
     let id = begin(&mut own, "");
     own.ok(&format!("TX.SET {id} k 1"));
-    assert_eq!(other.words(&format!("TX.FATE {id}")), Value::Null);
-    refused(&mut own, &format!("TX.COMMIT {id}"), "NOTX");
-    assert_eq!(other.words("GET k"), Value::Null);
-    assert_eq!(other.words(&format!("TX.FATE {id}")), Value::Null);
+    assert_eq!(other.cmd(&format!("TX.FATE {id}")), Value::Null);
+    assert_error(&mut own, &format!("TX.COMMIT {id}"), "NOTX");
+    assert_eq!(other.cmd("GET k"), Value::Null);
+    assert_eq!(other.cmd(&format!("TX.FATE {id}")), Value::Null);
 }
 
 /// Commit outcomes survive a crash, and uncommitted transactions leave no trace.
 #[test]
-fn a_kill_leaves_what_was_committed_and_nothing_else() {
+fn a_crash_keeps_exactly_the_committed_transactions() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
-    let mut known: Vec<(String, i64)> = Vec::new();
-    let mut lost = Vec::new();
-    for life in 0..4 {
+    let mut committed: Vec<(String, i64)> = Vec::new();
+    let mut uncommitted = Vec::new();
+    for round in 0..4 {
         let mut server = Server::start_in(&dir, &["--shards", "2"]);
         let mut client = server.client();
-        for (id, commit) in &known {
-            assert_eq!(client.integer(&format!("TX.FATE {id}")), *commit, "round {life}");
+        for (id, commit) in &committed {
+            assert_eq!(client.integer(&format!("TX.FATE {id}")), *commit, "round {round}");
         }
-        for id in &lost {
-            assert_eq!(client.words(&format!("TX.FATE {id}")), Value::Null, "round {life}");
+        for id in &uncommitted {
+            assert_eq!(client.cmd(&format!("TX.FATE {id}")), Value::Null, "round {round}");
         }
         for i in 0..10 {
             let id = begin(&mut client, "");
-            client.ok(&format!("TX.SET {id} a{i} {life}"));
-            client.ok(&format!("TX.SET {id} b{i} {life}"));
+            client.ok(&format!("TX.SET {id} a{i} {round}"));
+            client.ok(&format!("TX.SET {id} b{i} {round}"));
             if i % 3 == 0 {
-                lost.push(id);
+                uncommitted.push(id);
             } else {
                 let commit = client.integer(&format!("TX.COMMIT {id}"));
-                known.push((id, commit));
+                committed.push((id, commit));
             }
         }
         server.kill();
@@ -459,16 +459,16 @@ fn a_kill_leaves_what_was_committed_and_nothing_else() {
     let mut client = server.client();
     for i in 0..10 {
         let expected = if i % 3 == 0 { Value::Null } else { bulk("3") };
-        assert_eq!(client.words(&format!("MGET a{i} b{i}")), Value::Array(vec![expected.clone(), expected]));
+        assert_eq!(client.cmd(&format!("MGET a{i} b{i}")), Value::Array(vec![expected.clone(), expected]));
     }
 }
 
 #[test]
-fn those_who_listen_hear_of_what_was_committed() {
+fn keyspace_events_are_published_only_for_committed_writes() {
     let server = Server::start(&["--shards", "2", "--notify-keyspace-events", "AE"]);
     let (mut own, mut listener) = (server.client(), server.client());
     own.ok("SET gone 1");
-    listener.words("PSUBSCRIBE __keyevent@0__:*");
+    listener.cmd("PSUBSCRIBE __keyevent@0__:*");
     let id = begin(&mut own, "");
     own.ok(&format!("TX.SET {id} kept 1"));
     let savepoint = own.integer(&format!("TX.SAVEPOINT {id}"));
@@ -490,11 +490,11 @@ fn those_who_listen_hear_of_what_was_committed() {
 }
 
 #[test]
-fn documented_like_the_rest() {
+fn tx_commands_have_docs_and_key_specs() {
     let server = Server::start(&["--shards", "1"]);
     let mut client = server.client();
-    let docs = client.words("COMMAND DOCS tx.begin tx.getforupdate tx.fate");
+    let docs = client.cmd("COMMAND DOCS tx.begin tx.getforupdate tx.fate");
     assert_eq!(docs.as_array().unwrap().len(), 6);
-    let keys = client.words("COMMAND GETKEYS TX.DEL 0123 a b");
+    let keys = client.cmd("COMMAND GETKEYS TX.DEL 0123 a b");
     assert_eq!(keys, Value::Array(vec![bulk("a"), bulk("b")]));
 }

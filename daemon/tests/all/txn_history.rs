@@ -10,44 +10,44 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
-use corering_proof::txn::load::{Course, Doing, Judged, Plan, Step, Way, judge};
+use corering_proof::txn::workload::{WorkloadInstance, TxnRecorder, CheckSummary, TxnPlan, Step, TxnStyle, check_history};
 use corering_proof::txn::{Outcome, Txn};
 use corering_resp::Value;
 
 use crate::common::client::encode;
-use crate::common::door::Door;
+use crate::common::endpoint::Endpoint;
 use crate::common::{Client, Server};
 
 const CLIENTS: u32 = 6;
 /// Transactions per client in one workload.
-const EACH: u32 = 40;
+const TXNS_PER_CLIENT: u32 = 40;
 
 /// Why a transaction did not complete.
-enum Ended {
+enum TxnFailure {
     /// The server refused it, so it certainly had no effect.
     Refused,
     /// The connection failed before the commit was sent.
-    Gone,
+    Disconnected,
     /// The connection failed after the commit was sent.
     Unknown,
 }
 
-impl From<std::io::Error> for Ended {
-    fn from(_: std::io::Error) -> Ended {
-        Ended::Gone
+impl From<std::io::Error> for TxnFailure {
+    fn from(_: std::io::Error) -> TxnFailure {
+        TxnFailure::Disconnected
     }
 }
 
 /// One client. It reconnects whenever the server is back.
-struct Player<'a> {
-    door: Door<'a>,
+struct TxnClient<'a> {
+    endpoint: Endpoint<'a>,
     client: Option<Client>,
     number: u32,
-    course: Course,
+    run: WorkloadInstance,
     values: &'a AtomicI64,
     ticks: &'a AtomicU64,
     random: fastrand::Rng,
-    wrong: Option<String>,
+    violation: Option<String>,
 }
 
 fn bytes(value: &Value) -> Option<&[u8]> {
@@ -58,14 +58,14 @@ fn bytes(value: &Value) -> Option<&[u8]> {
     }
 }
 
-impl Player<'_> {
+impl TxnClient<'_> {
     fn tick(&self) -> u64 {
         self.ticks.fetch_add(1, Ordering::SeqCst)
     }
 
     fn connected(&mut self) -> &mut Client {
         while self.client.is_none() {
-            self.client = self.door.connect();
+            self.client = self.endpoint.connect();
             if self.client.is_none() {
                 std::thread::sleep(Duration::from_millis(2));
             }
@@ -75,21 +75,21 @@ impl Player<'_> {
 
     fn try_call(&mut self, args: &[&[u8]]) -> std::io::Result<Value> {
         let reply = self.connected().try_call(args);
-        self.door.heard(reply)
+        self.endpoint.check_reply(reply)
     }
 
     /// Sends a request. An error reply that means "no effect" becomes `TxnFailure::Refused`, and
     /// any other panics.
-    fn call(&mut self, args: &[&[u8]]) -> Result<Value, Ended> {
-        Player::accept(self.try_call(args)?)
+    fn call(&mut self, args: &[&[u8]]) -> Result<Value, TxnFailure> {
+        TxnClient::accept(self.try_call(args)?)
     }
 
-    fn accept(reply: Value) -> Result<Value, Ended> {
+    fn accept(reply: Value) -> Result<Value, TxnFailure> {
         match &reply {
             Value::Error(text) => {
                 let code = text.split(|byte| *byte == b' ').next().unwrap_or_default();
                 match code {
-                    b"CONFLICT" | b"TRYAGAIN" | b"NOTX" | b"TXTOOOLD" => Err(Ended::Refused),
+                    b"CONFLICT" | b"TRYAGAIN" | b"NOTX" | b"TXTOOOLD" => Err(TxnFailure::Refused),
                     _ => panic!("{}", text.escape_ascii()),
                 }
             }
@@ -97,101 +97,101 @@ impl Player<'_> {
         }
     }
 
-    fn one(&mut self) -> Txn {
+    fn run_txn(&mut self) -> Txn {
         let mut random = self.random.fork();
-        let plan = self.course.plan(|n| random.u64(..n), self.values);
-        self.door.pause();
+        let plan = self.run.plan(|n| random.u64(..n), self.values);
+        self.endpoint.pause();
         self.connected();
-        let asked = self.tick();
-        let mut doing = Doing::new(self.course);
-        let done = match (plan.way, self.course.workload) {
-            (Way::ReadOnly, _) if random.bool() => self.read_all(&mut doing),
-            (Way::Interactive | Way::ReadOnly, _) => self.interactive(&plan, &mut doing),
-            (Way::AtOnce, corering_proof::txn::load::Workload::Bank) => self.watching(&plan, &mut doing),
-            (Way::AtOnce, _) => self.at_once(&plan, &mut doing),
-            (Way::Single, _) => self.single(&plan, &mut doing),
+        let invoked = self.tick();
+        let mut recorder = TxnRecorder::new(self.run);
+        let done = match (plan.style, self.run.workload) {
+            (TxnStyle::ReadOnly, _) if random.bool() => self.read_all(&mut recorder),
+            (TxnStyle::Interactive | TxnStyle::ReadOnly, _) => self.interactive(&plan, &mut recorder),
+            (TxnStyle::OneShot, corering_proof::txn::workload::Workload::Bank) => self.watching(&plan, &mut recorder),
+            (TxnStyle::OneShot, _) => self.pipelined(&plan, &mut recorder),
+            (TxnStyle::Single, _) => self.single(&plan, &mut recorder),
         };
         let outcome = match done {
             Ok(()) => Outcome::Committed { at: self.tick() },
-            Err(Ended::Refused) => Outcome::Aborted,
-            Err(Ended::Gone) => {
+            Err(TxnFailure::Refused) => Outcome::Aborted,
+            Err(TxnFailure::Disconnected) => {
                 self.client = None;
                 Outcome::Aborted
             }
-            Err(Ended::Unknown) => {
+            Err(TxnFailure::Unknown) => {
                 self.client = None;
                 Outcome::Unknown
             }
         };
-        Txn { client: self.number, actions: doing.actions, asked, outcome }
+        Txn { client: self.number, actions: recorder.actions, invoked, outcome }
     }
 
-    fn single(&mut self, plan: &Plan, doing: &mut Doing) -> Result<(), Ended> {
+    fn single(&mut self, plan: &TxnPlan, recorder: &mut TxnRecorder) -> Result<(), TxnFailure> {
         for step in &plan.steps {
-            if let Step::Look { key, .. } = *step {
-                let name = self.course.key(key);
+            if let Step::Read { key, .. } = *step {
+                let name = self.run.key(key);
                 let found = self.call(&[b"GET", &name])?;
-                doing.looked(key, bytes(&found));
+                recorder.record_read(key, bytes(&found));
             }
         }
         Ok(())
     }
 
-    fn read_all(&mut self, doing: &mut Doing) -> Result<(), Ended> {
-        let names: Vec<Vec<u8>> = (0..self.course.keys()).map(|key| self.course.key(key)).collect();
+    fn read_all(&mut self, recorder: &mut TxnRecorder) -> Result<(), TxnFailure> {
+        let names: Vec<Vec<u8>> = (0..self.run.keys()).map(|key| self.run.key(key)).collect();
         let args: Vec<&[u8]> = std::iter::once(&b"MGET"[..]).chain(names.iter().map(|name| &name[..])).collect();
         let reply = self.call(&args)?;
         let values = reply.as_array().expect("MGET answers an array");
         let rows = names.iter().zip(values).filter_map(|(name, value)| Some((&name[..], bytes(value)?)));
-        self.wrong = doing.looked_at_all(rows).err().or(self.wrong.take());
+        self.violation = recorder.record_read_all(rows).err().or(self.violation.take());
         Ok(())
     }
 
-    fn interactive(&mut self, plan: &Plan, doing: &mut Doing) -> Result<(), Ended> {
-        let begin: &[&[u8]] = if plan.way == Way::ReadOnly { &[b"TX.BEGIN", b"READONLY"] } else { &[b"TX.BEGIN"] };
+    fn interactive(&mut self, plan: &TxnPlan, recorder: &mut TxnRecorder) -> Result<(), TxnFailure> {
+        let begin: &[&[u8]] = if plan.style == TxnStyle::ReadOnly { &[b"TX.BEGIN", b"READONLY"] } else { &[b"TX.BEGIN"] };
         let id = bytes(&self.call(begin)?).expect("an id").to_vec();
-        let mut wrong = None;
+        let mut violation = None;
         for step in &plan.steps {
             match *step {
-                Step::Look { key, keep } | Step::Change { key, keep, .. } => {
-                    let name = self.course.key(key);
+                Step::Read { key, for_update: keep } | Step::Update { key, for_update: keep, .. } => {
+                    let name = self.run.key(key);
                     let get: &[u8] = if keep { b"TX.GETFORUPDATE" } else { b"TX.GET" };
                     let found = self.call(&[get, &id, &name])?;
                     match *step {
-                        Step::Change { value, by, .. } => {
-                            if let Some(write) = doing.change(key, bytes(&found), value, by) {
+                        Step::Update { value, by, .. } => {
+                            if let Some(write) = recorder.record_update(key, bytes(&found), value, by) {
                                 self.call(&[b"TX.SET", &id, &name, &write])?;
                             }
                         }
-                        Step::Look { .. } | Step::LookAtAll => doing.looked(key, bytes(&found)),
+                        Step::Read { .. } | Step::ReadAll => recorder.record_read(key, bytes(&found)),
                     }
                 }
-                Step::LookAtAll => {
-                    let reply = self.call(&[b"TX.SCAN", &id, b"PREFIX", &self.course.prefix()])?;
+                Step::ReadAll => {
+                    let reply = self.call(&[b"TX.SCAN", &id, b"PREFIX", &self.run.prefix()])?;
                     let items = reply.as_array().expect("TX.SCAN answers an array");
                     let rows = items.chunks(2).map(|row| (bytes(&row[0]).unwrap(), bytes(&row[1]).unwrap()));
-                    wrong = doing.looked_at_all(rows).err();
+                    violation = recorder.record_read_all(rows).err();
                 }
             }
         }
         let commit = match self.try_call(&[b"TX.COMMIT", &id[..]]) {
-            Ok(reply) => Player::accept(reply)?.as_integer().expect("a commit's number"),
+            Ok(reply) => TxnClient::accept(reply)?.as_integer().expect("a commit's number"),
             Err(_) => {
                 self.client = None;
-                self.fate(&id).ok_or(Ended::Refused)?
+                self.query_outcome(&id).ok_or(TxnFailure::Refused)?
             }
         };
         // Occasionally check that TX.FATE agrees with the commit's reply.
         if commit > 0 && self.random.u32(..16) == 0 {
-            assert_eq!(self.fate(&id), Some(commit), "TX.FATE disagrees with the reply to TX.COMMIT");
+            assert_eq!(self.query_outcome(&id), Some(commit), "TX.FATE disagrees with the reply to TX.COMMIT");
         }
-        self.wrong = wrong.or(self.wrong.take());
+        self.violation = violation.or(self.violation.take());
         Ok(())
     }
 
     /// Queries the commit outcome with TX.FATE, reconnecting as needed. Returns the commit's
     /// number, or `None` if it did not commit.
-    fn fate(&mut self, id: &[u8]) -> Option<i64> {
+    fn query_outcome(&mut self, id: &[u8]) -> Option<i64> {
         loop {
             match self.try_call(&[b"TX.FATE", id]) {
                 Ok(Value::Null) => return None,
@@ -204,26 +204,26 @@ impl Player<'_> {
     }
 
     /// Sends MULTI, the commands and EXEC as one pipeline.
-    fn at_once(&mut self, plan: &Plan, doing: &mut Doing) -> Result<(), Ended> {
-        let lists = self.course.workload == corering_proof::txn::load::Workload::Lists;
-        let set = self.course.workload == corering_proof::txn::load::Workload::Set;
+    fn pipelined(&mut self, plan: &TxnPlan, recorder: &mut TxnRecorder) -> Result<(), TxnFailure> {
+        let lists = self.run.workload == corering_proof::txn::workload::Workload::Lists;
+        let set = self.run.workload == corering_proof::txn::workload::Workload::Set;
         let mut sent = encode(&["MULTI"]);
         for step in &plan.steps {
             match *step {
-                Step::Look { key, .. } => sent.extend(encode(&[&b"GET"[..], &self.course.key(key)])),
-                Step::Change { key, value, .. } => {
-                    let (name, value) = (self.course.key(key), value.to_le_bytes());
+                Step::Read { key, .. } => sent.extend(encode(&[&b"GET"[..], &self.run.key(key)])),
+                Step::Update { key, value, .. } => {
+                    let (name, value) = (self.run.key(key), value.to_le_bytes());
                     sent.extend(match (lists, set) {
                         (true, _) => encode(&[&b"APPEND"[..], &name, &value]),
                         (_, true) => encode(&[&b"SET"[..], &name, &value, b"NX", b"GET"]),
                         _ => encode(&[&b"SET"[..], &name, &value, b"GET"]),
                     });
                 }
-                Step::LookAtAll => unreachable!("only interactive transactions scan"),
+                Step::ReadAll => unreachable!("only interactive transactions scan"),
             }
         }
         sent.extend(encode(&["EXEC"]));
-        doing.actions = Doing::unknown(self.course, plan);
+        recorder.actions = TxnRecorder::intended_writes(self.run, plan);
         let client = self.connected();
         let replied = client.send_raw(&sent).and_then(|()| {
             for _ in 0..=plan.steps.len() {
@@ -231,34 +231,34 @@ impl Player<'_> {
             }
             client.reply()
         });
-        let reply = Player::accept(self.door.heard(replied).map_err(|_| Ended::Unknown)?)?;
-        let mut told = Doing::new(self.course);
+        let reply = TxnClient::accept(self.endpoint.check_reply(replied).map_err(|_| TxnFailure::Unknown)?)?;
+        let mut observed = TxnRecorder::new(self.run);
         let parts = reply.as_array().expect("EXEC answers an array");
         assert_eq!(parts.len(), plan.steps.len());
         for (step, part) in plan.steps.iter().zip(parts) {
             match *step {
-                Step::Change { key, value, by, .. } => {
+                Step::Update { key, value, by, .. } => {
                     let found = if lists { None } else { bytes(part) };
-                    told.change(key, found, value, by);
+                    observed.record_update(key, found, value, by);
                 }
-                Step::Look { key, .. } => told.looked(key, bytes(part)),
-                Step::LookAtAll => {}
+                Step::Read { key, .. } => observed.record_read(key, bytes(part)),
+                Step::ReadAll => {}
             }
         }
-        *doing = told;
+        *recorder = observed;
         Ok(())
     }
 
     /// Sends WATCH and the reads, then an EXEC with the writes that depend on them.
-    fn watching(&mut self, plan: &Plan, doing: &mut Doing) -> Result<(), Ended> {
-        let keys: Vec<Vec<u8>> = plan.steps.iter().filter_map(changed).map(|key| self.course.key(key)).collect();
+    fn watching(&mut self, plan: &TxnPlan, recorder: &mut TxnRecorder) -> Result<(), TxnFailure> {
+        let keys: Vec<Vec<u8>> = plan.steps.iter().filter_map(written_key).map(|key| self.run.key(key)).collect();
         let watch: Vec<&[u8]> = std::iter::once(&b"WATCH"[..]).chain(keys.iter().map(|key| &key[..])).collect();
         self.call(&watch)?;
         let mut sent = encode(&["MULTI"]);
         for (step, name) in plan.steps.iter().zip(&keys) {
-            let Step::Change { key, value, by, .. } = *step else { continue };
+            let Step::Update { key, value, by, .. } = *step else { continue };
             let found = self.call(&[b"GET", name])?;
-            if let Some(write) = doing.change(key, bytes(&found), value, by) {
+            if let Some(write) = recorder.record_update(key, bytes(&found), value, by) {
                 sent.extend(encode(&[&b"SET"[..], name, &write]));
             }
         }
@@ -270,39 +270,39 @@ impl Player<'_> {
             }
             client.reply()
         });
-        match Player::accept(self.door.heard(replied).map_err(|_| Ended::Unknown)?)? {
-            Value::Null => Err(Ended::Refused),
+        match TxnClient::accept(self.endpoint.check_reply(replied).map_err(|_| TxnFailure::Unknown)?)? {
+            Value::Null => Err(TxnFailure::Refused),
             _ => Ok(()),
         }
     }
 }
 
-fn changed(step: &Step) -> Option<u64> {
+fn written_key(step: &Step) -> Option<u64> {
     match *step {
-        Step::Change { key, .. } => Some(key),
-        Step::Look { .. } | Step::LookAtAll => None,
+        Step::Update { key, .. } => Some(key),
+        Step::Read { .. } | Step::ReadAll => None,
     }
 }
 
-pub fn played(door: Door<'_>, course: Course) -> Vec<Txn> {
+pub fn record_history(endpoint: Endpoint<'_>, run: WorkloadInstance) -> Vec<Txn> {
     let (ticks, values) = (AtomicU64::new(0), AtomicI64::new(1));
-    let player = |number: u32| Player {
-        door,
+    let new_client = |number: u32| TxnClient {
+        endpoint,
         client: None,
         number,
-        course,
+        run,
         values: &values,
         ticks: &ticks,
-        random: fastrand::Rng::with_seed(course.number << 8 | u64::from(number)),
-        wrong: None,
+        random: fastrand::Rng::with_seed(run.number << 8 | u64::from(number)),
+        violation: None,
     };
     let mut history = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
             .map(|number| {
-                let mut player = player(number);
+                let mut txn_client = new_client(number);
                 scope.spawn(move || {
-                    let history: Vec<Txn> = (0..EACH).map(|_| player.one()).collect();
-                    assert_eq!(player.wrong, None, "{course:?}");
+                    let history: Vec<Txn> = (0..TXNS_PER_CLIENT).map(|_| txn_client.run_txn()).collect();
+                    assert_eq!(txn_client.violation, None, "{run:?}");
                     history
                 })
             })
@@ -310,90 +310,90 @@ pub fn played(door: Door<'_>, course: Course) -> Vec<Txn> {
         clients.into_iter().flat_map(|client| client.join().expect("a client")).collect::<Vec<Txn>>()
     });
     // The final state is part of the history.
-    let mut last = player(CLIENTS);
+    let mut last = new_client(CLIENTS);
     loop {
         last.connected();
-        let (asked, mut doing) = (last.tick(), Doing::new(course));
-        if last.read_all(&mut doing).is_ok() {
+        let (invoked, mut recorder) = (last.tick(), TxnRecorder::new(run));
+        if last.read_all(&mut recorder).is_ok() {
             let outcome = Outcome::Committed { at: last.tick() };
-            history.push(Txn { client: CLIENTS, actions: doing.actions, asked, outcome });
+            history.push(Txn { client: CLIENTS, actions: recorder.actions, invoked, outcome });
             break;
         }
         last.client = None;
     }
-    assert_eq!(last.wrong, None, "{course:?}");
+    assert_eq!(last.violation, None, "{run:?}");
     history
 }
 
 #[derive(Default)]
-struct Disasters {
+struct FaultCounts {
     kills: u32,
     stops: u32,
     pauses: u32,
 }
 
 /// Crashes, shuts down, pauses and restarts the server until `stop` is set.
-fn disasters(dir: &Path, port: &AtomicU16, over: &AtomicBool, life_ms_max: u64) -> Disasters {
+fn inject_faults(dir: &Path, port: &AtomicU16, stop: &AtomicBool, uptime_ms_max: u64) -> FaultCounts {
     let flags = ["--shards", "2", "--memtable-bytes", "1mb", "--segment-bytes", "1mb"];
     let mut random = fastrand::Rng::with_seed(11);
-    let mut told = Disasters::default();
+    let mut counts = FaultCounts::default();
     let mut server = Server::start_in(dir, &flags);
     port.store(server.port, Ordering::SeqCst);
-    while !over.load(Ordering::SeqCst) {
+    while !stop.load(Ordering::SeqCst) {
         for _ in 0..random.u32(..4) {
             std::thread::sleep(Duration::from_millis(random.u64(20..150)));
             server.signal("STOP");
             std::thread::sleep(Duration::from_millis(random.u64(2..40)));
             server.signal("CONT");
-            told.pauses += 1;
+            counts.pauses += 1;
         }
-        std::thread::sleep(Duration::from_millis(random.u64(20..life_ms_max)));
+        std::thread::sleep(Duration::from_millis(random.u64(20..uptime_ms_max)));
         // Another test's server may take the port next, so stop connecting to it.
         port.store(0, Ordering::SeqCst);
         match random.u32(..6) {
             0 => {
                 assert!(server.stop().success());
-                told.stops += 1;
+                counts.stops += 1;
             }
             1 => {
                 server.signal("STOP");
                 server.kill();
-                told.kills += 1;
+                counts.kills += 1;
             }
             _ => {
                 server.kill();
-                told.kills += 1;
+                counts.kills += 1;
             }
         }
         server = Server::start_in(dir, &flags);
         port.store(server.port, Ordering::SeqCst);
     }
     assert!(server.stop().success());
-    told
+    counts
 }
 
 #[test]
 fn transactions_over_sockets_are_strictly_serializable() {
     let wanted = std::env::var("CORERING_TEST_TXNS").map_or(6_000, |n| n.parse().expect("a number"));
     // A restart takes as long as a few hundred transactions.
-    let life_ms_max = if wanted > 100_000 { 2500 } else { 400 };
+    let uptime_ms_max = if wanted > 100_000 { 2500 } else { 400 };
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
-    let (port, over) = (AtomicU16::new(0), AtomicBool::new(false));
+    let (port, stop) = (AtomicU16::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
-        let chaos = scope.spawn(|| disasters(&dir, &port, &over, life_ms_max));
-        let ran = std::panic::catch_unwind(|| {
-            let mut total = Judged::default();
+        let chaos = scope.spawn(|| inject_faults(&dir, &port, &stop, uptime_ms_max));
+        let result = std::panic::catch_unwind(|| {
+            let mut total = CheckSummary::default();
             while total.transactions < wanted {
-                let course = Course::of(total.courses);
-                let history = played(Door::Alone(&port), course);
-                total.add(&judge(&history).unwrap_or_else(|why| panic!("{course:?}: {why}")));
+                let run = WorkloadInstance::new(total.histories);
+                let history = record_history(Endpoint::Standalone(&port), run);
+                total.add(&check_history(&history).unwrap_or_else(|why| panic!("{run:?}: {why}")));
             }
             total
         });
-        over.store(true, Ordering::SeqCst);
-        let Disasters { kills, stops, pauses } = chaos.join().expect("the server comes back");
-        let total = ran.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        stop.store(true, Ordering::SeqCst);
+        let FaultCounts { kills, stops, pauses } = chaos.join().expect("the server comes back");
+        let total = result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         println!("{total}; {kills} kills, {stops} stops, {pauses} pauses");
         assert!(kills + stops > 1 && pauses > 1, "{kills} kills, {stops} stops, {pauses} pauses");
         assert!(total.committed * 2 > total.transactions, "{total}");

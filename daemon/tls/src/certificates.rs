@@ -20,16 +20,16 @@ use webpki::{Error as Judgement, RawPublicKeyEntity, anchor_from_trusted_cert};
 
 use super::der::Certificate;
 
-const UNREADABLE: Error = Error::InvalidCertificate(CertificateError::BadEncoding);
-const UNKNOWN_AUTHORITY: Error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
-const WRONG_SIGNATURE: Error = Error::InvalidCertificate(CertificateError::BadSignature);
+const BAD_ENCODING: Error = Error::InvalidCertificate(CertificateError::BadEncoding);
+const UNKNOWN_ISSUER: Error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+const BAD_SIGNATURE: Error = Error::InvalidCertificate(CertificateError::BadSignature);
 
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<Certificate<'a>, Error> {
-    Certificate::read(certificate).ok_or(UNREADABLE)
+    Certificate::parse(certificate).ok_or(BAD_ENCODING)
 }
 
 /// Whether the certificate was rejected only for being X.509 v1 or a CA certificate.
-fn is_for_its_form(error: &Error) -> bool {
+fn is_unsupported_form(error: &Error) -> bool {
     let Error::InvalidCertificate(CertificateError::Other(other)) = error else { return false };
     matches!(other.0.downcast_ref(), Some(Judgement::UnsupportedCertVersion | Judgement::CaUsedAsEndEntity))
 }
@@ -43,7 +43,7 @@ pub fn with_key(
     let certified = CertifiedKey::new(chain, provider.key_provider.load_private_key(key)?);
     match certified.keys_match() {
         Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(certified),
-        Err(error) if is_for_its_form(&error) => {
+        Err(error) if is_unsupported_form(&error) => {
             let own = parse(certified.end_entity_cert()?)?.key;
             match certified.key.public_key() {
                 Some(key) if key.as_ref() != own => Err(InconsistentKeys::KeyMismatch.into()),
@@ -56,28 +56,28 @@ pub fn with_key(
 
 /// Verifies client certificates.
 #[derive(Debug)]
-pub struct ClientJudge {
-    usual: Arc<dyn ClientCertVerifier>,
+pub struct ClientVerifier {
+    standard: Arc<dyn ClientCertVerifier>,
     authorities: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ClientJudge {
+impl ClientVerifier {
     pub fn new(
         authorities: Vec<CertificateDer<'static>>,
         provider: Arc<CryptoProvider>,
-    ) -> Result<Arc<ClientJudge>, String> {
+    ) -> Result<Arc<ClientVerifier>, String> {
         let mut roots = RootCertStore::empty();
         for certificate in &authorities {
             roots.add(certificate.clone()).map_err(|error| error.to_string())?;
         }
         let algorithms = provider.signature_verification_algorithms;
-        let usual = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        Ok(Arc::new(ClientJudge { usual: usual.map_err(|error| error.to_string())?, authorities, algorithms }))
+        let standard = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        Ok(Arc::new(ClientVerifier { standard: standard.map_err(|error| error.to_string())?, authorities, algorithms }))
     }
 
-    fn judge(&self, shown: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
-        let certificate = parse(shown)?;
+    fn verify_fallback(&self, presented: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
+        let certificate = parse(presented)?;
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         if now < certificate.not_before {
             return Err(CertificateError::NotValidYet.into());
@@ -85,43 +85,43 @@ impl ClientJudge {
         if now > certificate.not_after {
             return Err(CertificateError::Expired.into());
         }
-        if self.authorities.iter().any(|authority| authority == shown) {
+        if self.authorities.iter().any(|authority| authority == presented) {
             return Ok(());
         }
         // A CA certificate that is not one of the trusted CAs is not accepted on its signature
         // alone.
-        if !certificate.is_of_version_1 {
-            return Err(UNKNOWN_AUTHORITY);
+        if !certificate.is_v1 {
+            return Err(UNKNOWN_ISSUER);
         }
-        let mut refused = UNKNOWN_AUTHORITY;
+        let mut rejection = UNKNOWN_ISSUER;
         for authority in &self.authorities {
             // A CA with name constraints cannot vouch for a certificate that has no such names.
-            let is_limited =
+            let has_name_constraints =
                 anchor_from_trusted_cert(authority).map_or(true, |anchor| anchor.name_constraints.is_some());
             let authority = parse(authority)?;
-            if is_limited || authority.subject != certificate.issuer {
+            if has_name_constraints || authority.subject != certificate.issuer {
                 continue;
             }
             if self.is_signed_by(&certificate, &authority)? {
                 return Ok(());
             }
-            refused = WRONG_SIGNATURE;
+            rejection = BAD_SIGNATURE;
         }
-        Err(refused)
+        Err(rejection)
     }
 
     fn is_signed_by(&self, certificate: &Certificate<'_>, authority: &Certificate<'_>) -> Result<bool, Error> {
         let key = SubjectPublicKeyInfoDer::from(authority.key);
-        let key = RawPublicKeyEntity::try_from(&key).map_err(|_| UNREADABLE)?;
+        let key = RawPublicKeyEntity::try_from(&key).map_err(|_| BAD_ENCODING)?;
         let algorithms = self.algorithms.all.iter();
         let mut named = algorithms.filter(|algorithm| algorithm.signature_alg_id().as_ref() == certificate.algorithm);
         Ok(named.any(|algorithm| key.verify_signature(*algorithm, certificate.signed, certificate.signature).is_ok()))
     }
 }
 
-impl ClientCertVerifier for ClientJudge {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.usual.root_hint_subjects()
+        self.standard.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -130,11 +130,11 @@ impl ClientCertVerifier for ClientJudge {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.usual.verify_client_cert(end_entity, intermediates, now) {
-            Err(error) if is_for_its_form(&error) => {
-                self.judge(end_entity, now).map(|()| ClientCertVerified::assertion())
+        match self.standard.verify_client_cert(end_entity, intermediates, now) {
+            Err(error) if is_unsupported_form(&error) => {
+                self.verify_fallback(end_entity, now).map(|()| ClientCertVerified::assertion())
             }
-            judged => judged,
+            result => result,
         }
     }
 
@@ -144,17 +144,17 @@ impl ClientCertVerifier for ClientJudge {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match self.usual.verify_tls12_signature(message, cert, dss) {
-            Err(error) if is_for_its_form(&error) => {}
-            judged => return judged,
+        match self.standard.verify_tls12_signature(message, cert, dss) {
+            Err(error) if is_unsupported_form(&error) => {}
+            result => return result,
         }
         let key = SubjectPublicKeyInfoDer::from(parse(cert)?.key);
-        let key = RawPublicKeyEntity::try_from(&key).map_err(|_| UNREADABLE)?;
+        let key = RawPublicKeyEntity::try_from(&key).map_err(|_| BAD_ENCODING)?;
         let (_, algorithms) =
-            self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == dss.scheme).ok_or(WRONG_SIGNATURE)?;
+            self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == dss.scheme).ok_or(BAD_SIGNATURE)?;
         let is_valid =
             algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, message, dss.signature()).is_ok());
-        if is_valid { Ok(HandshakeSignatureValid::assertion()) } else { Err(WRONG_SIGNATURE) }
+        if is_valid { Ok(HandshakeSignatureValid::assertion()) } else { Err(BAD_SIGNATURE) }
     }
 
     fn verify_tls13_signature(
@@ -163,16 +163,16 @@ impl ClientCertVerifier for ClientJudge {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match self.usual.verify_tls13_signature(message, cert, dss) {
-            Err(error) if is_for_its_form(&error) => {
+        match self.standard.verify_tls13_signature(message, cert, dss) {
+            Err(error) if is_unsupported_form(&error) => {
                 let key = SubjectPublicKeyInfoDer::from(parse(cert)?.key);
                 verify_tls13_signature_with_raw_key(message, &key, dss, &self.algorithms)
             }
-            judged => judged,
+            result => result,
         }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.standard.supported_verify_schemes()
     }
 }

@@ -12,7 +12,7 @@ const OBJECT_ID: u8 = 0x06;
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 /// UTF8String, PrintableString and IA5String. The last two are subsets of UTF-8.
-const TEXTS: [u8; 3] = [0x0c, 0x13, 0x16];
+const STRING_TAGS: [u8; 3] = [0x0c, 0x13, 0x16];
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
@@ -22,12 +22,12 @@ const VERSION: u8 = 0xa0;
 /// A DER element: its tag, its contents and its complete encoding.
 struct Element<'a> {
     tag: u8,
-    inside: &'a [u8],
-    whole: &'a [u8],
+    contents: &'a [u8],
+    encoded: &'a [u8],
 }
 
 /// Removes the first element from `bytes` and returns it.
-fn next<'a>(bytes: &mut &'a [u8]) -> Option<Element<'a>> {
+fn next_element<'a>(bytes: &mut &'a [u8]) -> Option<Element<'a>> {
     let all = *bytes;
     let (&tag, rest) = all.split_first()?;
     let (&first, mut rest) = rest.split_first()?;
@@ -37,22 +37,22 @@ fn next<'a>(bytes: &mut &'a [u8]) -> Option<Element<'a>> {
         // No certificate needs more than four length bytes. Zero length bytes mean an indefinite
         // length.
         let digits = usize::from(first & 0x7f);
-        let (digits, behind) = rest.split_at_checked(digits).filter(|(digits, _)| (1..=4).contains(&digits.len()))?;
-        rest = behind;
+        let (digits, remainder) = rest.split_at_checked(digits).filter(|(digits, _)| (1..=4).contains(&digits.len()))?;
+        rest = remainder;
         digits.iter().fold(0, |len, digit| len << 8 | usize::from(*digit))
     };
-    let (inside, behind) = rest.split_at_checked(len)?;
-    *bytes = behind;
-    Some(Element { tag, inside, whole: &all[..all.len() - behind.len()] })
+    let (contents, remainder) = rest.split_at_checked(len)?;
+    *bytes = remainder;
+    Some(Element { tag, contents, encoded: &all[..all.len() - remainder.len()] })
 }
 
-fn expect<'a>(bytes: &mut &'a [u8], tag: u8) -> Option<Element<'a>> {
-    next(bytes).filter(|element| element.tag == tag)
+fn expect_element<'a>(bytes: &mut &'a [u8], tag: u8) -> Option<Element<'a>> {
+    next_element(bytes).filter(|element| element.tag == tag)
 }
 
 #[derive(Debug)]
 pub struct Certificate<'a> {
-    pub is_of_version_1: bool,
+    pub is_v1: bool,
     /// The signed bytes (`tbsCertificate`).
     pub signed: &'a [u8],
     /// The signature algorithm, without its `SEQUENCE` header.
@@ -69,30 +69,30 @@ pub struct Certificate<'a> {
 
 impl Certificate<'_> {
     /// Returns `None` if the bytes are not a certificate.
-    pub fn read(mut bytes: &[u8]) -> Option<Certificate<'_>> {
-        let mut certificate = expect(&mut bytes, SEQUENCE)?.inside;
-        let signed = expect(&mut certificate, SEQUENCE)?;
-        let algorithm = expect(&mut certificate, SEQUENCE)?.inside;
+    pub fn parse(mut bytes: &[u8]) -> Option<Certificate<'_>> {
+        let mut certificate = expect_element(&mut bytes, SEQUENCE)?.contents;
+        let signed = expect_element(&mut certificate, SEQUENCE)?;
+        let algorithm = expect_element(&mut certificate, SEQUENCE)?.contents;
         // The first byte is the number of unused bits, which must be zero.
-        let signature = expect(&mut certificate, BIT_STRING)?.inside.strip_prefix(&[0])?;
-        let mut facts = signed.inside;
-        let is_of_version_1 = *facts.first()? != VERSION;
-        if !is_of_version_1 {
-            next(&mut facts)?;
+        let signature = expect_element(&mut certificate, BIT_STRING)?.contents.strip_prefix(&[0])?;
+        let mut tbs = signed.contents;
+        let is_v1 = *tbs.first()? != VERSION;
+        if !is_v1 {
+            next_element(&mut tbs)?;
         }
-        expect(&mut facts, INTEGER)?;
-        let same_algorithm = expect(&mut facts, SEQUENCE)?.inside;
-        let issuer = expect(&mut facts, SEQUENCE)?.inside;
-        let mut dates = expect(&mut facts, SEQUENCE)?.inside;
-        let (not_before, not_after) = (time(&mut dates)?, time(&mut dates)?);
-        let subject = expect(&mut facts, SEQUENCE)?.inside;
-        let key = expect(&mut facts, SEQUENCE)?.whole;
-        let is_whole = bytes.is_empty() && certificate.is_empty() && dates.is_empty() && same_algorithm == algorithm;
+        expect_element(&mut tbs, INTEGER)?;
+        let same_algorithm = expect_element(&mut tbs, SEQUENCE)?.contents;
+        let issuer = expect_element(&mut tbs, SEQUENCE)?.contents;
+        let mut dates = expect_element(&mut tbs, SEQUENCE)?.contents;
+        let (not_before, not_after) = (parse_time(&mut dates)?, parse_time(&mut dates)?);
+        let subject = expect_element(&mut tbs, SEQUENCE)?.contents;
+        let key = expect_element(&mut tbs, SEQUENCE)?.encoded;
+        let is_well_formed = bytes.is_empty() && certificate.is_empty() && dates.is_empty() && same_algorithm == algorithm;
         // Only later versions have fields after the key.
-        let is_whole = is_whole && (facts.is_empty() || !is_of_version_1);
-        let signed = signed.whole;
-        is_whole.then_some(Certificate {
-            is_of_version_1,
+        let is_well_formed = is_well_formed && (tbs.is_empty() || !is_v1);
+        let signed = signed.encoded;
+        is_well_formed.then_some(Certificate {
+            is_v1,
             signed,
             algorithm,
             signature,
@@ -109,12 +109,12 @@ impl Certificate<'_> {
 /// `None` if there are several, because that is ambiguous.
 pub fn common_name(mut subject: &[u8]) -> Option<&[u8]> {
     let mut names = Vec::new();
-    while let Some(set) = expect(&mut subject, SET) {
-        let mut pairs = set.inside;
-        while let Some(pair) = expect(&mut pairs, SEQUENCE) {
-            let mut pair = pair.inside;
-            if expect(&mut pair, OBJECT_ID).is_some_and(|id| id.inside == COMMON_NAME) {
-                names.push(next(&mut pair).filter(|text| TEXTS.contains(&text.tag))?.inside);
+    while let Some(set) = expect_element(&mut subject, SET) {
+        let mut pairs = set.contents;
+        while let Some(pair) = expect_element(&mut pairs, SEQUENCE) {
+            let mut pair = pair.contents;
+            if expect_element(&mut pair, OBJECT_ID).is_some_and(|id| id.contents == COMMON_NAME) {
+                names.push(next_element(&mut pair).filter(|text| STRING_TAGS.contains(&text.tag))?.contents);
             }
         }
     }
@@ -122,9 +122,9 @@ pub fn common_name(mut subject: &[u8]) -> Option<&[u8]> {
 }
 
 /// Parses `YYMMDDHHMMSSZ`, in which years from 50 on are 19YY, or `YYYYMMDDHHMMSSZ`.
-fn time(bytes: &mut &[u8]) -> Option<i64> {
-    let element = next(bytes)?;
-    let digits = element.inside.strip_suffix(b"Z").filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
+fn parse_time(bytes: &mut &[u8]) -> Option<i64> {
+    let element = next_element(bytes)?;
+    let digits = element.contents.strip_suffix(b"Z").filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
     let number = |at: usize, len: usize| {
         let digits = digits.get(at..at + len)?;
         Some(digits.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')))
@@ -151,14 +151,14 @@ mod tests {
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject;
 
-    fn of_file(name: &str) -> CertificateDer<'static> {
+    fn read_pem(name: &str) -> CertificateDer<'static> {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/certificates").join(name);
         CertificateDer::from_pem_file(path).unwrap()
     }
 
     #[test]
-    fn dates() {
-        let read = |tag, text: &str| time(&mut &[&[tag, text.len() as u8], text.as_bytes()].concat()[..]);
+    fn dates_are_parsed_in_both_formats() {
+        let read = |tag, text: &str| parse_time(&mut &[&[tag, text.len() as u8], text.as_bytes()].concat()[..]);
         assert_eq!(read(UTC_TIME, "700101000000Z"), Some(0));
         assert_eq!(read(UTC_TIME, "691231230000Z"), Some(-3600));
         assert_eq!(read(UTC_TIME, "260228235959Z"), Some(1_772_323_199));
@@ -173,27 +173,27 @@ mod tests {
 
     #[test]
     fn certificates_of_all_versions_have_the_same_parts() {
-        let [first, third] = ["client.crt", "ca.crt"].map(of_file);
-        let (client, authority) = (Certificate::read(&first).unwrap(), Certificate::read(&third).unwrap());
-        assert!(client.is_of_version_1 && !authority.is_of_version_1);
+        let [first, third] = ["client.crt", "ca.crt"].map(read_pem);
+        let (client, authority) = (Certificate::parse(&first).unwrap(), Certificate::parse(&third).unwrap());
+        assert!(client.is_v1 && !authority.is_v1);
         assert!(client.issuer == authority.subject && client.subject != authority.subject);
         assert!(client.not_after - client.not_before == 36_500 * 86_400);
         assert!(client.key.len() == authority.key.len() && client.key != authority.key);
     }
 
     #[test]
-    fn bytes_that_are_no_certificate_are_refused() {
-        let whole = of_file("client.crt");
-        for len in 0..whole.len() {
-            assert!(Certificate::read(&whole[..len]).is_none(), "{len}");
+    fn malformed_certificates_are_rejected() {
+        let encoded = read_pem("client.crt");
+        for len in 0..encoded.len() {
+            assert!(Certificate::parse(&encoded[..len]).is_none(), "{len}");
         }
-        assert!(Certificate::read(&[&whole[..], b"x"].concat()).is_none());
+        assert!(Certificate::parse(&[&encoded[..], b"x"].concat()).is_none());
         // Parsing must return normally for any corrupted byte.
-        for at in 0..whole.len() {
+        for at in 0..encoded.len() {
             for change in [1, 0x7f, 0x80, 0xff] {
-                let mut bytes = whole.to_vec();
+                let mut bytes = encoded.to_vec();
                 bytes[at] ^= change;
-                let _ = Certificate::read(&bytes);
+                let _ = Certificate::parse(&bytes);
             }
         }
     }

@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::SingleCertAndKey;
 
-use crate::certificates::ClientJudge;
+use crate::certificates::ClientVerifier;
 pub use crate::certificates::with_key as certified_key;
 use corering_acl::redact::redacted_path;
 use corering_exec::config::{Settings, TlsMode};
@@ -46,8 +46,8 @@ impl Tls {
             None => builder.with_no_client_auth(),
             Some(path) => {
                 let failed = |error: String| format!("tls-ca-cert-file {}: {error}", path.display());
-                let judge = ClientJudge::new(certificates("tls-ca-cert-file", path)?, Arc::clone(&provider));
-                builder.with_client_cert_verifier(judge.map_err(failed)?)
+                let verifier = ClientVerifier::new(certificates("tls-ca-cert-file", path)?, Arc::clone(&provider));
+                builder.with_client_cert_verifier(verifier.map_err(failed)?)
             }
         };
         let chain = certificates("tls-cert-file", &cert_file)?;

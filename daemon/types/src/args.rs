@@ -3,8 +3,8 @@
 use corering_acl::glob;
 use corering_engine::{Keyspace, Kind, ValueRef};
 use corering_exec::config::DATABASES;
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::found::{HASH, SORTED_SET, Type, type_name};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::key_view::{HASH, SORTED_SET, CollectionType, type_name};
 use corering_resp::{Request, parse_i64};
 
 pub fn integer(text: &[u8]) -> Result<i64, CommandError> {
@@ -12,12 +12,12 @@ pub fn integer(text: &[u8]) -> Result<i64, CommandError> {
 }
 
 /// Returns the value if it is a string, and `WRONGTYPE` otherwise.
-pub fn string(value: ValueRef<'_>) -> Result<ValueRef<'_>, CommandError> {
+pub fn require_string(value: ValueRef<'_>) -> Result<ValueRef<'_>, CommandError> {
     if value.kind == Kind::BYTES { Ok(value) } else { Err(CommandError::WRONG_TYPE) }
 }
 
 /// Parses a database index and returns its keyspace.
-pub fn database(text: &[u8]) -> Result<Keyspace, CommandError> {
+pub fn parse_database(text: &[u8]) -> Result<Keyspace, CommandError> {
     let number = integer(text)?;
     if i32::try_from(number).is_err() {
         return Err(CommandError::fixed("ERR value is out of range, value must between -2147483648 and 2147483647"));
@@ -29,18 +29,18 @@ pub fn database(text: &[u8]) -> Result<Keyspace, CommandError> {
 }
 
 /// Rejects a name that would break the line format of CLIENT LIST.
-pub fn valid_name(what: &str, name: &[u8]) -> Outcome {
+pub fn validate_name(subject: &str, name: &[u8]) -> CommandResult {
     if name.iter().all(u8::is_ascii_graphic) {
         return Ok(());
     }
-    Err(CommandError::text(format!("ERR {what} cannot contain spaces, newlines or special characters.")))
+    Err(CommandError::text(format!("ERR {subject} cannot contain spaces, newlines or special characters.")))
 }
 
 /// Parses `LIMIT n`, where 0 means no limit. If the option is repeated, the last one wins.
-pub fn limit(rest: Request<'_>) -> Result<u64, CommandError> {
-    let (mut limit, mut words) = (0, rest.iter());
-    while let Some(word) = words.next() {
-        let text = words.next().filter(|_| word.eq_ignore_ascii_case(b"limit")).ok_or(CommandError::SYNTAX)?;
+pub fn parse_limit(rest: Request<'_>) -> Result<u64, CommandError> {
+    let (mut limit, mut args) = (0, rest.iter());
+    while let Some(arg) = args.next() {
+        let text = args.next().filter(|_| arg.eq_ignore_ascii_case(b"limit")).ok_or(CommandError::SYNTAX)?;
         let given = integer(text).ok().and_then(|limit| u64::try_from(limit).ok());
         limit = given.ok_or(CommandError::fixed("ERR LIMIT can't be negative"))?;
     }
@@ -48,7 +48,7 @@ pub fn limit(rest: Request<'_>) -> Result<u64, CommandError> {
 }
 
 /// Parses `numkeys key...`. Returns the keys and the remaining arguments.
-pub fn counted_keys(request: Request<'_>) -> Result<(Vec<&[u8]>, Request<'_>), CommandError> {
+pub fn parse_counted_keys(request: Request<'_>) -> Result<(Vec<&[u8]>, Request<'_>), CommandError> {
     let count = integer(request.arg(0)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
     let count = count.ok_or(CommandError::fixed("ERR numkeys should be greater than 0"))?;
     if count >= request.len() {
@@ -69,7 +69,7 @@ pub struct ScanOptions {
 }
 
 impl ScanOptions {
-    pub fn wants(&self, key: &[u8], value: ValueRef<'_>) -> bool {
+    pub fn matches(&self, key: &[u8], value: ValueRef<'_>) -> bool {
         let matched = self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, key));
         let name = type_name(value.kind).as_bytes();
         matched && self.type_name.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(name))
@@ -77,12 +77,12 @@ impl ScanOptions {
 
     /// Parses the options for a scan of a collection of the given type, or of the keyspace if
     /// `None`.
-    pub fn parse(words: Request<'_>, of: Option<Type>) -> Result<ScanOptions, CommandError> {
+    pub fn parse(args: Request<'_>, value_type: Option<CollectionType>) -> Result<ScanOptions, CommandError> {
         let mut options = ScanOptions { pattern: None, count: 10, type_name: None, names_only: false };
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or(CommandError::SYNTAX);
-            match (word.to_ascii_lowercase().as_slice(), of) {
+        let mut args = args.iter();
+        while let Some(arg) = args.next() {
+            let mut value = || args.next().ok_or(CommandError::SYNTAX);
+            match (arg.to_ascii_lowercase().as_slice(), value_type) {
                 (b"count", _) => match integer(value()?)? {
                     count @ 1.. => options.count = count.min(COUNT_MAX) as usize,
                     _ => return Err(CommandError::SYNTAX),
@@ -100,7 +100,7 @@ impl ScanOptions {
 }
 
 /// Parses a cursor like C's `strtoul`, as Redis does.
-pub fn cursor(text: &[u8]) -> Option<u64> {
+pub fn parse_cursor(text: &[u8]) -> Option<u64> {
     let (negative, digits) = match text {
         [b'-', rest @ ..] => (true, rest),
         [b'+', rest @ ..] => (false, rest),
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cursors_as_strtoul_reads_them() {
+    fn cursors_are_parsed_like_strtoul() {
         for (text, expected) in [
             ("0", Some(0)),
             ("", Some(0)),
@@ -130,7 +130,7 @@ mod tests {
             (" 1", None),
             ("-", None),
         ] {
-            assert_eq!(cursor(text.as_bytes()), expected, "{text:?}");
+            assert_eq!(parse_cursor(text.as_bytes()), expected, "{text:?}");
         }
     }
 }

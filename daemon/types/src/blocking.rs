@@ -9,18 +9,18 @@
 use std::sync::Arc;
 
 use corering_engine::Tx;
-use corering_exec::asker::Asker;
-use corering_exec::cell::{Answer, Cell};
+use corering_exec::context::CommandContext;
+use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
-use corering_exec::found::{STREAM, Type};
-use corering_exec::wait::{Consumer, Of, Pop, Popped, Until, Wait};
-use corering_exec::work::{Wanted, Work};
-use corering_resp::{Form, Reply, Request, parse_float};
+use corering_exec::key_view::{STREAM, CollectionType};
+use corering_exec::wait::{Consumer, ReadyKey, Pop, PopResult, WaitDeadline, BlockingPop};
+use corering_exec::work::{WorkResult, Work};
+use corering_resp::{ReplyFormat, Reply, Request, parse_float};
 
-use super::args::{counted_keys, integer};
+use super::args::{parse_counted_keys, integer};
 
 /// Parses a timeout in seconds into a deadline. 0 means wait forever.
-pub fn deadline(asker: &Asker, seconds: &[u8]) -> Result<Until, CommandError> {
+pub fn parse_timeout(ctx: &CommandContext, seconds: &[u8]) -> Result<WaitDeadline, CommandError> {
     let not_a_float = || CommandError::fixed("ERR timeout is not a float or out of range");
     let seconds: f64 = parse_float(seconds).ok_or_else(not_a_float)?;
     let ms = (seconds * 1000.0).ceil();
@@ -30,17 +30,17 @@ pub fn deadline(asker: &Asker, seconds: &[u8]) -> Result<Until, CommandError> {
     if ms > i64::MAX as f64 / 2.0 {
         return Err(CommandError::fixed("ERR timeout is out of range"));
     }
-    Ok(if ms > 0.0 { after(asker, ms as u64) } else { Until::Ever })
+    Ok(if ms > 0.0 { deadline_after(ctx, ms as u64) } else { WaitDeadline::Forever })
 }
 
 /// Returns a deadline at least `ms` from now. The clock rounds down, so the current millisecond
 /// does not count.
-fn after(asker: &Asker, ms: u64) -> Until {
-    Until::At((asker.monotonic_ms() + 1).saturating_add(ms))
+fn deadline_after(ctx: &CommandContext, ms: u64) -> WaitDeadline {
+    WaitDeadline::At((ctx.monotonic_ms() + 1).saturating_add(ms))
 }
 
 /// Encodes the null array reply.
-pub fn no_array(form: Form) -> Vec<u8> {
+pub fn null_array_reply(form: ReplyFormat) -> Vec<u8> {
     let mut bytes = Vec::new();
     Reply::new(&mut bytes, form).null_array();
     bytes
@@ -61,93 +61,93 @@ fn count_option(rest: Request<'_>) -> Result<u64, CommandError> {
 }
 
 /// An end of a list or sorted set from which entries are popped.
-pub trait End: Copy + Send + 'static {
-    const OF: Type;
-    type Taken;
+pub trait PopEnd: Copy + Send + 'static {
+    const TYPE: CollectionType;
+    type Popped;
 
-    fn parse(word: &[u8]) -> Result<Self, CommandError>;
+    fn parse(arg: &[u8]) -> Result<Self, CommandError>;
     /// Pops up to `count` entries.
-    fn take(self, cell: &mut Cell<'_, '_>, count: u64) -> Result<Self::Taken, CommandError>;
+    fn pop_entries(self, cell: &mut KeyCell<'_, '_>, count: u64) -> Result<Self::Popped, CommandError>;
     /// Writes the reply of BLPOP and BZPOPMIN.
-    fn reply_one(reply: &mut Reply<'_>, key: &[u8], taken: &Self::Taken);
+    fn reply_one(reply: &mut Reply<'_>, key: &[u8], popped: &Self::Popped);
     /// Writes the reply of LMPOP and ZMPOP.
-    fn reply_many(reply: &mut Reply<'_>, key: &[u8], taken: &Self::Taken);
+    fn reply_many(reply: &mut Reply<'_>, key: &[u8], popped: &Self::Popped);
 }
 
 /// Returns an operation that pops from the first non-empty key.
-fn take_first<E: End>(
-    asker: &Asker,
+fn pop_first_non_empty<E: PopEnd>(
+    ctx: &CommandContext,
     keys: &[&[u8]],
     (end, count): (E, u64),
-    answer: fn(&mut Reply<'_>, &[u8], &E::Taken),
-) -> impl FnMut(&mut Tx<'_>, Of<'_>) -> Result<Popped, CommandError> + Clone + Send + use<E> {
-    let (keyspace, hub, form) = (asker.keyspace(), Arc::clone(asker.hub()), asker.form());
-    let own: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
-    move |tx, of| {
-        for key in own.iter().filter(|key| of.is_none_or(|of| of == *key)) {
-            let mut cell = Cell::new(tx, keyspace, key, hub.tells());
+    write_reply: fn(&mut Reply<'_>, &[u8], &E::Popped),
+) -> impl FnMut(&mut Tx<'_>, ReadyKey<'_>) -> Result<PopResult, CommandError> + Clone + Send + use<E> {
+    let (keyspace, services, form) = (ctx.keyspace(), Arc::clone(ctx.services()), ctx.form());
+    let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
+    move |tx, ready_key| {
+        for key in owned_keys.iter().filter(|key| ready_key.is_none_or(|ready_key| ready_key == *key)) {
+            let mut cell = KeyCell::new(tx, keyspace, key, services.notifies());
             if cell.get()?.is_none() {
                 continue;
             }
-            let taken = end.take(&mut cell, count)?;
+            let popped = end.pop_entries(&mut cell, count)?;
             let mut bytes = Vec::new();
-            answer(&mut Reply::new(&mut bytes, form), key, &taken);
-            return Ok((Some(Answer::Raw(bytes)), cell.into_told().into_iter().collect()));
+            write_reply(&mut Reply::new(&mut bytes, form), key, &popped);
+            return Ok((Some(Response::Raw(bytes)), cell.into_notification().into_iter().collect()));
         }
         Ok((None, Vec::new()))
     }
 }
 
 /// Handles BLPOP, BRPOP, BZPOPMIN and BZPOPMAX, whose arguments are keys and a timeout.
-pub fn take_one<'a, E: End>(asker: &Asker, request: Request<'a>, end: E) -> Wanted<'a> {
-    let until = deadline(asker, request.arg(request.len() - 1))?;
+pub fn blocking_pop<'a, E: PopEnd>(ctx: &CommandContext, request: Request<'a>, end: E) -> WorkResult<'a> {
+    let until = parse_timeout(ctx, request.arg(request.len() - 1))?;
     let keys: Vec<&[u8]> = request.iter().take(request.len() - 1).skip(1).collect();
-    let take = take_first(asker, &keys, (end, 1), E::reply_one);
-    Work::wait(keys, wait(asker, E::OF, until, take))
+    let pop = pop_first_non_empty(ctx, &keys, (end, 1), E::reply_one);
+    Work::wait(keys, new_blocking_pop(ctx, E::TYPE, until, pop))
 }
 
 /// Builds a blocking pop that uses only the keys it waits on and replies with a null array on
 /// timeout.
-fn wait(asker: &Asker, of: Type, until: Until, pop: impl Pop + 'static) -> Wait {
-    let nothing = no_array(asker.form());
-    Wait { of, others: 0, consumer: None, until, nothing, pop: Box::new(pop) }
+fn new_blocking_pop(ctx: &CommandContext, value_type: CollectionType, until: WaitDeadline, pop: impl Pop + 'static) -> BlockingPop {
+    let empty_reply = null_array_reply(ctx.form());
+    BlockingPop { value_type, extra_key_count: 0, consumer: None, until, empty_reply, pop: Box::new(pop) }
 }
 
 /// Parses the keys, end and count of the LMPOP family. The arguments start at `numkeys`.
-fn parse_many<E: End>(request: Request<'_>) -> Result<(Vec<&[u8]>, E, u64), CommandError> {
-    let (keys, rest) = counted_keys(request)?;
+fn parse_multi_pop<E: PopEnd>(request: Request<'_>) -> Result<(Vec<&[u8]>, E, u64), CommandError> {
+    let (keys, rest) = parse_counted_keys(request)?;
     let end = E::parse(rest.arg(0))?;
     Ok((keys, end, count_option(rest.skip(1))?))
 }
 
 /// LMPOP and ZMPOP.
-pub fn take_many<'a, E: End>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let (keys, end, count) = parse_many::<E>(request.skip(1))?;
-    let take = take_first(asker, &keys, (end, count), E::reply_many);
-    let mut step = wait(asker, E::OF, Until::Now, take).into_step();
-    Work::step_adding(keys, move |tx| step(tx))
+pub fn multi_pop<'a, E: PopEnd>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (keys, end, count) = parse_multi_pop::<E>(request.skip(1))?;
+    let pop = pop_first_non_empty(ctx, &keys, (end, count), E::reply_many);
+    let mut op = new_blocking_pop(ctx, E::TYPE, WaitDeadline::Now, pop).into_op();
+    Work::atomic_unblocking(keys, move |tx| op(tx))
 }
 
 /// BLMPOP and BZMPOP.
-pub fn take_many_later<'a, E: End>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let (keys, end, count) = parse_many::<E>(request.skip(2))?;
-    let until = deadline(asker, request.arg(1))?;
-    let take = take_first(asker, &keys, (end, count), E::reply_many);
-    Work::wait(keys, wait(asker, E::OF, until, take))
+pub fn blocking_multi_pop<'a, E: PopEnd>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (keys, end, count) = parse_multi_pop::<E>(request.skip(2))?;
+    let until = parse_timeout(ctx, request.arg(1))?;
+    let pop = pop_first_non_empty(ctx, &keys, (end, count), E::reply_many);
+    Work::wait(keys, new_blocking_pop(ctx, E::TYPE, until, pop))
 }
 
 /// Builds the blocking read of XREAD and XREADGROUP. `block_ms` is their BLOCK option.
-pub fn read<'a>(
-    asker: &Asker,
+pub fn blocking_read<'a>(
+    ctx: &CommandContext,
     keys: Vec<&'a [u8]>,
     consumer: Option<Consumer>,
     block_ms: Option<u64>,
     read: impl Pop + 'static,
-) -> Wanted<'a> {
+) -> WorkResult<'a> {
     let until = match block_ms {
-        None => Until::Now,
-        Some(0) => Until::Ever,
-        Some(ms) => after(asker, ms),
+        None => WaitDeadline::Now,
+        Some(0) => WaitDeadline::Forever,
+        Some(ms) => deadline_after(ctx, ms),
     };
-    Work::wait(keys, Wait { consumer, ..wait(asker, STREAM, until, read) })
+    Work::wait(keys, BlockingPop { consumer, ..new_blocking_pop(ctx, STREAM, until, read) })
 }

@@ -5,35 +5,35 @@ use std::ops::Range;
 
 use corering_acl::glob;
 use corering_engine::{Collection, Direction, Tree};
-use corering_exec::asker::Asker;
-use corering_exec::cursors::{Cursors, Place};
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::found::{HASH, LIST, SET, SORTED_SET, STREAM, Type};
-use corering_exec::work::{Wanted, Work};
-use corering_resp::{Form, Reply, Request, parse_i64};
+use corering_exec::context::CommandContext;
+use corering_exec::cursors::{Cursors, ScanPosition};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::key_view::{HASH, LIST, SET, SORTED_SET, STREAM, CollectionType};
+use corering_exec::work::{WorkResult, Work};
+use corering_resp::{ReplyFormat, Reply, Request, parse_i64};
 
-use super::args::{ScanOptions, cursor, integer};
+use super::args::{ScanOptions, parse_cursor, integer};
 
 /// HSCAN, SSCAN and ZSCAN: returns entries of the first tree, starting at a cursor. A collection
 /// that Redis would store in a compact encoding is returned in one call.
 pub fn scan<'a>(
-    asker: &Asker,
+    ctx: &CommandContext,
     request: Request<'a>,
-    of: Type,
-    entry: fn(&mut Reply<'_>, &[u8], &[u8]) -> usize,
-) -> Wanted<'a> {
-    let cursor = cursor(request.arg(2)).ok_or(CommandError::INVALID_CURSOR)?;
+    value_type: CollectionType,
+    write_entry: fn(&mut Reply<'_>, &[u8], &[u8]) -> usize,
+) -> WorkResult<'a> {
+    let cursor = parse_cursor(request.arg(2)).ok_or(CommandError::INVALID_CURSOR)?;
     // Redis reports invalid options only if the key exists.
-    let options = ScanOptions::parse(request.skip(3), Some(of));
-    let place = asker.cursors().place(cursor);
-    let (hub, random) = (std::sync::Arc::clone(asker.hub()), asker.random());
-    Work::look(request.arg(1), move |found, reply| {
-        let (next, elements, bytes) = found.with(of, |collection| match &options {
+    let options = ScanOptions::parse(request.skip(3), Some(value_type));
+    let position = ctx.cursors().position(cursor);
+    let (services, random) = (std::sync::Arc::clone(ctx.services()), ctx.random());
+    Work::inspect(request.arg(1), move |found, reply| {
+        let (next, elements, bytes) = found.with_collection(value_type, |collection| match &options {
             _ if found.value.is_none() => Ok((0, 0, Vec::new())),
             Err(error) => Err(error.clone()),
             Ok(options) => {
-                let entry = if options.names_only { name_only } else { entry };
-                scan_from((of, collection), &place, options, &hub.cursors, random, reply.form(), entry)
+                let write_entry = if options.names_only { reply_name_only } else { write_entry };
+                scan_from((value_type, collection), &position, options, &services.cursors, random, reply.form(), write_entry)
             }
         })?;
         reply.array(2);
@@ -45,46 +45,46 @@ pub fn scan<'a>(
 }
 
 /// Writes a scanned entry without its value.
-pub fn name_only(reply: &mut Reply<'_>, name: &[u8], _: &[u8]) -> usize {
+pub fn reply_name_only(reply: &mut Reply<'_>, name: &[u8], _: &[u8]) -> usize {
     reply.bulk(name);
     1
 }
 
 fn scan_from(
-    (of, collection): (Type, &Collection<'_>),
-    place: &Place,
+    (value_type, collection): (CollectionType, &Collection<'_>),
+    position: &ScanPosition,
     options: &ScanOptions,
     cursors: &Cursors,
     random: u64,
-    form: Form,
-    entry: fn(&mut Reply<'_>, &[u8], &[u8]) -> usize,
+    form: ReplyFormat,
+    write_entry: fn(&mut Reply<'_>, &[u8], &[u8]) -> usize,
 ) -> Result<(u64, usize, Vec<u8>), CommandError> {
     let tree = collection.tree(0)?;
-    let from = match place {
-        Place::Start => 0,
-        Place::After(key) => {
-            let (before, is_there) = tree.rank(key)?;
-            before + u64::from(is_there)
+    let from = match position {
+        ScanPosition::Start => 0,
+        ScanPosition::After(key) => {
+            let (before, exists) = tree.rank(key)?;
+            before + u64::from(exists)
         }
-        Place::From(key) => tree.rank(key)?.0,
+        ScanPosition::From(key) => tree.rank(key)?.0,
     };
-    let is_whole = tree.is_small() || matches!(place, Place::Start) && compact_encoding(of, collection)?.is_some();
-    let count = if is_whole { u64::MAX } else { options.count as u64 };
+    let returns_all = tree.is_small() || matches!(position, ScanPosition::Start) && compact_encoding(value_type, collection)?.is_some();
+    let count = if returns_all { u64::MAX } else { options.count as u64 };
     let end = tree.len().min(from.saturating_add(count));
     let (mut bytes, mut elements, mut last) = (Vec::new(), 0, Vec::new());
     tree.walk(from..end, Direction::Forward, |key, value| {
         if options.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, key)) {
-            elements += entry(&mut Reply::new(&mut bytes, form), key, value);
+            elements += write_entry(&mut Reply::new(&mut bytes, form), key, value);
         }
         key.clone_into(&mut last);
         true
     })?;
-    let next = if end < tree.len() { cursors.after(&last, next_random(random)) } else { 0 };
+    let next = if end < tree.len() { cursors.after(&last, seeded_random(random)) } else { 0 };
     Ok((next, elements, bytes))
 }
 
 /// Returns a generator of random numbers derived from `seed`.
-fn next_random(seed: u64) -> impl Fn() -> u64 {
+fn seeded_random(seed: u64) -> impl Fn() -> u64 {
     let random = std::cell::RefCell::new(fastrand::Rng::with_seed(seed));
     move || random.borrow_mut().u64(..)
 }
@@ -95,7 +95,7 @@ const REPEATED_MAX: i64 = 1 << 23;
 
 /// Picks random indexes below `len` for HRANDFIELD, SRANDMEMBER and ZRANDMEMBER. A negative `count`
 /// allows repeats; otherwise the indexes are distinct.
-pub fn choose(len: u64, count: i64) -> Vec<u64> {
+pub fn random_indexes(len: u64, count: i64) -> Vec<u64> {
     if len == 0 {
         return Vec::new();
     }
@@ -110,10 +110,10 @@ pub fn choose(len: u64, count: i64) -> Vec<u64> {
     let mut chosen = hashbrown::HashSet::with_capacity(count as usize);
     let mut order = Vec::with_capacity(count as usize);
     for last in len - count..len {
-        let place = fastrand::u64(..=last);
-        let place = if chosen.insert(place) { place } else { last };
-        chosen.insert(place);
-        order.push(place);
+        let index = fastrand::u64(..=last);
+        let index = if chosen.insert(index) { index } else { last };
+        chosen.insert(index);
+        order.push(index);
     }
     fastrand::shuffle(&mut order);
     order
@@ -158,17 +158,17 @@ pub fn listpack_bytes(text: &[u8]) -> u64 {
 
 /// Returns the compact encoding that Redis would use for the collection with default settings, if
 /// any.
-fn compact_encoding(of: Type, collection: &Collection<'_>) -> Result<Option<&'static str>, CommandError> {
+fn compact_encoding(value_type: CollectionType, collection: &Collection<'_>) -> Result<Option<&'static str>, CommandError> {
     let tree = collection.tree(0)?;
-    let all = |max: u64, suits: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
-        let mut suit = tree.len() <= max;
-        if suit {
+    let all_entries_match = |max: u64, predicate: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
+        let mut all_match = tree.len() <= max;
+        if all_match {
             tree.walk(0..tree.len(), Direction::Forward, |key, value| {
-                suit = suits(key, value);
-                suit
+                all_match = predicate(key, value);
+                all_match
             })?;
         }
-        Ok::<_, CommandError>(suit)
+        Ok::<_, CommandError>(all_match)
     };
     let mut is_short = |key: &[u8], value: &[u8]| key.len() <= LISTPACK_VALUE_MAX && value.len() <= LISTPACK_VALUE_MAX;
     let mut bytes = LISTPACK_EMPTY_BYTES;
@@ -176,12 +176,12 @@ fn compact_encoding(of: Type, collection: &Collection<'_>) -> Result<Option<&'st
         bytes += listpack_bytes(element);
         bytes <= LIST_LISTPACK_BYTES_MAX
     };
-    Ok(Some(match of {
-        LIST if all(LIST_LISTPACK_BYTES_MAX, &mut fits)? => "listpack",
-        SET if all(INTSET_ENTRIES_MAX, &mut |member, _| parse_i64(member).is_some())? => "intset",
-        SET | SORTED_SET if all(LISTPACK_ENTRIES_MAX, &mut is_short)? => "listpack",
+    Ok(Some(match value_type {
+        LIST if all_entries_match(LIST_LISTPACK_BYTES_MAX, &mut fits)? => "listpack",
+        SET if all_entries_match(INTSET_ENTRIES_MAX, &mut |member, _| parse_i64(member).is_some())? => "intset",
+        SET | SORTED_SET if all_entries_match(LISTPACK_ENTRIES_MAX, &mut is_short)? => "listpack",
         // A hash has a second tree once any of its fields has had a TTL.
-        HASH if all(HASH_LISTPACK_ENTRIES_MAX, &mut is_short)? => {
+        HASH if all_entries_match(HASH_LISTPACK_ENTRIES_MAX, &mut is_short)? => {
             if collection.trees() > HASH.trees {
                 "listpackex"
             } else {
@@ -193,8 +193,8 @@ fn compact_encoding(of: Type, collection: &Collection<'_>) -> Result<Option<&'st
 }
 
 /// Returns the name of the encoding that Redis would use for the collection with default settings.
-pub fn encoding(of: Type, collection: &Collection<'_>) -> Result<&'static str, CommandError> {
-    Ok(compact_encoding(of, collection)?.unwrap_or(match of {
+pub fn encoding(value_type: CollectionType, collection: &Collection<'_>) -> Result<&'static str, CommandError> {
+    Ok(compact_encoding(value_type, collection)?.unwrap_or(match value_type {
         LIST => "quicklist",
         STREAM => "stream",
         SORTED_SET => "skiplist",
@@ -203,9 +203,9 @@ pub fn encoding(of: Type, collection: &Collection<'_>) -> Result<&'static str, C
 }
 
 /// Estimates the total size of the entries from the first `samples` of them. 0 means all entries.
-pub fn byte_len(of: Type, collection: &Collection<'_>, samples: u64) -> Result<u64, CommandError> {
-    let mut all = 0;
-    for tree in 0..of.trees {
+pub fn estimate_size(value_type: CollectionType, collection: &Collection<'_>, samples: u64) -> Result<u64, CommandError> {
+    let mut total = 0;
+    for tree in 0..value_type.trees {
         let tree = collection.tree(tree)?;
         let (mut seen, mut bytes) = (0, 0);
         let samples = if samples == 0 { tree.len() } else { samples };
@@ -214,19 +214,19 @@ pub fn byte_len(of: Type, collection: &Collection<'_>, samples: u64) -> Result<u
             bytes += (key.len() + value.len()) as u64;
             true
         })?;
-        all += bytes.saturating_mul(tree.len()) / seen.max(1);
+        total += bytes.saturating_mul(tree.len()) / seen.max(1);
     }
-    Ok(all)
+    Ok(total)
 }
 
 /// Parses a non-negative count of entries to pop.
-pub fn positive(text: &[u8]) -> Result<u64, CommandError> {
+pub fn parse_pop_count(text: &[u8]) -> Result<u64, CommandError> {
     let out_of_range = CommandError::fixed("ERR value is out of range, must be positive");
     integer(text).ok().and_then(|count| u64::try_from(count).ok()).ok_or(out_of_range)
 }
 
 /// Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER.
-pub fn random_count(text: &[u8]) -> Result<i64, CommandError> {
+pub fn parse_random_count(text: &[u8]) -> Result<i64, CommandError> {
     let count = integer(text)?;
     if count < -REPEATED_MAX {
         return Err(CommandError::text(format!("ERR value is out of range: the count must be {} or more", -REPEATED_MAX)));
@@ -241,19 +241,19 @@ pub fn reply_random(
     with_values: bool,
     reply: &mut Reply<'_>,
     value: fn(&mut Reply<'_>, &[u8]),
-) -> Outcome {
+) -> CommandResult {
     let Some(count) = count else {
-        match choose(tree.len(), 1).first() {
-            Some(place) => tree.at(*place)?.iter().for_each(|(key, _)| reply.bulk(key)),
+        match random_indexes(tree.len(), 1).first() {
+            Some(index) => tree.at(*index)?.iter().for_each(|(key, _)| reply.bulk(key)),
             None => reply.null(),
         }
         return Ok(());
     };
-    let chosen = choose(tree.len(), count);
+    let chosen = random_indexes(tree.len(), count);
     let in_pairs = with_values && reply.form().is_resp3();
     reply.array(if with_values && !in_pairs { 2 * chosen.len() } else { chosen.len() });
-    for place in chosen {
-        let Some((key, found)) = tree.at(place)? else { continue };
+    for index in chosen {
+        let Some((key, found)) = tree.at(index)? else { continue };
         if in_pairs {
             reply.array(2);
         }
@@ -266,7 +266,7 @@ pub fn reply_random(
 }
 
 /// Converts inclusive `start` and `end` indexes into a range. Negative indexes count from the end.
-pub fn places(start: i64, end: i64, len: u64) -> Range<u64> {
+pub fn index_range(start: i64, end: i64, len: u64) -> Range<u64> {
     let len = i64::try_from(len).unwrap_or(i64::MAX);
     let from_start = |at: i64| if at < 0 { at.saturating_add(len).max(0) } else { at };
     let end = if end < 0 { end.saturating_add(len) } else { end.min(len - 1) };
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_count_from_either_end() {
+    fn negative_indexes_count_from_the_end() {
         for (start, end, range) in [
             (0, -1, 0..5),
             (1, 2, 1..3),
@@ -290,19 +290,19 @@ mod tests {
             (0, i64::MAX, 0..5),
             (i64::MIN, i64::MIN, 0..0),
         ] {
-            assert_eq!(places(start, end, 5), range, "{start} {end}");
+            assert_eq!(index_range(start, end, 5), range, "{start} {end}");
         }
-        assert_eq!(places(0, -1, 0), 0..0);
+        assert_eq!(index_range(0, -1, 0), 0..0);
     }
 
     #[test]
-    fn chosen_are_different_and_as_many_as_there_are() {
+    fn random_indexes_are_distinct_and_capped_at_len() {
         for count in 0..12 {
-            let chosen = choose(9, count);
-            let different: std::collections::BTreeSet<_> = chosen.iter().collect();
-            assert_eq!((chosen.len(), different.len()), (count.min(9) as usize, count.min(9) as usize));
-            assert!(chosen.iter().all(|place| *place < 9));
+            let chosen = random_indexes(9, count);
+            let distinct: std::collections::BTreeSet<_> = chosen.iter().collect();
+            assert_eq!((chosen.len(), distinct.len()), (count.min(9) as usize, count.min(9) as usize));
+            assert!(chosen.iter().all(|index| *index < 9));
         }
-        assert_eq!((choose(3, -50).len(), choose(0, -50).len()), (50, 0));
+        assert_eq!((random_indexes(3, -50).len(), random_indexes(0, -50).len()), (50, 0));
     }
 }

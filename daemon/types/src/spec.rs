@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use corering_engine::runtime::LocalFuture;
-use corering_exec::asker::Asker;
-use corering_exec::errors::Outcome;
-use corering_exec::work::Wanted;
+use corering_exec::context::CommandContext;
+use corering_exec::errors::CommandResult;
+use corering_exec::work::WorkResult;
 use corering_resp::Request;
 
 /// The connection type of commands that only use keys. It has no values, so no handler can take it.
@@ -16,15 +16,15 @@ pub enum NoConnection {}
 /// `C` is the type of the client's connection.
 pub enum Handler<C = NoConnection> {
     /// Operates on keys. Returns the keys and the operation to run on them.
-    Keys(for<'a> fn(&Asker, Request<'a>) -> Wanted<'a>),
+    Keys(for<'a> fn(&CommandContext, Request<'a>) -> WorkResult<'a>),
     /// Like `Keys`, for one key and a write no larger than the request plus one number. It can be
     /// batched with other commands of its pipeline.
-    Short(for<'a> fn(&Asker, Request<'a>) -> Wanted<'a>),
+    Batchable(for<'a> fn(&CommandContext, Request<'a>) -> WorkResult<'a>),
     /// Operates on the connection or the server, and completes immediately.
-    Now(for<'a> fn(&'a mut C, Request<'a>) -> Outcome),
+    Immediate(for<'a> fn(&'a mut C, Request<'a>) -> CommandResult),
     /// Like `Immediate`, but may yield to the executor. All earlier requests of the connection have
     /// been replied to.
-    Later(for<'a> fn(&'a mut C, Request<'a>) -> LocalFuture<'a, Outcome>),
+    Async(for<'a> fn(&'a mut C, Request<'a>) -> LocalFuture<'a, CommandResult>),
     /// The `HELP` subcommand, which lists its siblings.
     Help,
     /// Only its subcommands run.
@@ -40,10 +40,10 @@ impl<C> Clone for Handler<C> {
 impl<C> Copy for Handler<C> {}
 
 impl<C> Handler<C> {
-    pub fn wants(&self) -> Option<for<'a> fn(&Asker, Request<'a>) -> Wanted<'a>> {
+    pub fn key_handler(&self) -> Option<for<'a> fn(&CommandContext, Request<'a>) -> WorkResult<'a>> {
         match self {
-            Handler::Keys(wants) | Handler::Short(wants) => Some(*wants),
-            Handler::Now(_) | Handler::Later(_) | Handler::Help | Handler::Container => None,
+            Handler::Keys(handler) | Handler::Batchable(handler) => Some(*handler),
+            Handler::Immediate(_) | Handler::Async(_) | Handler::Help | Handler::Container => None,
         }
     }
 }
@@ -155,7 +155,7 @@ bits! {
 
 /// A key specification: the positions of a run of keys among a command's arguments.
 #[derive(Clone, Copy, Debug)]
-pub struct Keys {
+pub struct KeySpec {
     pub access: Access,
     pub first: usize,
     /// Offset of the last key from the first. If negative, its offset from the end of the
@@ -167,7 +167,7 @@ pub struct Keys {
     pub counted: bool,
     /// The keys follow this keyword, which appears at `first` or later. There is one key, unless
     /// `last` is negative: then the keys run to the end of the arguments (see `halved`).
-    pub behind: Option<&'static str>,
+    pub keyword: Option<&'static str>,
     /// Only the first half of the arguments after the keyword are keys.
     pub halved: bool,
     /// Clients are to search backwards for the keyword, starting at this offset from the end. 0
@@ -188,18 +188,18 @@ pub type KeyParser = fn(Request<'_>) -> Option<Range<usize>>;
 
 /// Returns what a request needs permission for in addition to its keys: lock names and key
 /// prefixes.
-pub type ExtraKeys = for<'a> fn(Request<'a>) -> Vec<corering_acl::Wanted<'a>>;
+pub type ExtraKeys = for<'a> fn(Request<'a>) -> Vec<corering_acl::KeyRequirement<'a>>;
 
-impl Keys {
-    pub const fn one(first: usize, access: Access) -> Keys {
-        Keys {
+impl KeySpec {
+    pub const fn one(first: usize, access: Access) -> KeySpec {
+        KeySpec {
             access,
             first,
             last: 0,
             step: 1,
             notes: None,
             counted: false,
-            behind: None,
+            keyword: None,
             halved: false,
             from_end: 0,
             unknown: false,
@@ -209,69 +209,69 @@ impl Keys {
     }
 
     /// Every `step`th argument, starting with the first.
-    pub const fn all(step: usize, access: Access) -> Keys {
-        Keys { last: -1, step, ..Keys::one(1, access) }
+    pub const fn all(step: usize, access: Access) -> KeySpec {
+        KeySpec { last: -1, step, ..KeySpec::one(1, access) }
     }
 
     /// The argument at position `count` is the number of keys that follow it.
-    pub const fn counted(count: usize, access: Access) -> Keys {
-        Keys { counted: true, ..Keys::one(count, access) }
+    pub const fn counted(count: usize, access: Access) -> KeySpec {
+        KeySpec { counted: true, ..KeySpec::one(count, access) }
     }
 
     /// The first half of the arguments after a keyword: the streams of XREAD and XREADGROUP.
-    pub const fn behind(word: &'static str, from: usize, access: Access) -> Keys {
-        Keys { behind: Some(word), last: -1, halved: true, ..Keys::one(from, access) }
+    pub const fn first_half_after(keyword: &'static str, from: usize, access: Access) -> KeySpec {
+        KeySpec { keyword: Some(keyword), last: -1, halved: true, ..KeySpec::one(from, access) }
             .parsed_by(super::stream::streams::stream_keys)
     }
 
     /// All arguments after a keyword, as located by the command's parser.
-    pub const fn last_behind(word: &'static str, from_end: usize, access: Access, parser: KeyParser) -> Keys {
-        Keys { behind: Some(word), last: -1, from_end, ..Keys::one(1, access) }.parsed_by(parser)
+    pub const fn all_after(keyword: &'static str, from_end: usize, access: Access, parser: KeyParser) -> KeySpec {
+        KeySpec { keyword: Some(keyword), last: -1, from_end, ..KeySpec::one(1, access) }.parsed_by(parser)
     }
 
     /// The single argument after a keyword that appears at `from` or later.
-    pub const fn one_behind(word: &'static str, from: usize, access: Access) -> Keys {
-        Keys { behind: Some(word), ..Keys::one(from, access) }
+    pub const fn one_after(keyword: &'static str, from: usize, access: Access) -> KeySpec {
+        KeySpec { keyword: Some(keyword), ..KeySpec::one(from, access) }
     }
 
     /// Keys that the command derives itself and that the request does not name.
-    pub const fn unknown(access: Access) -> Keys {
-        Keys { unknown: true, ..Keys::one(0, access) }
+    pub const fn unknown(access: Access) -> KeySpec {
+        KeySpec { unknown: true, ..KeySpec::one(0, access) }
     }
 
-    pub const fn parsed_by(mut self, parser: KeyParser) -> Keys {
+    pub const fn parsed_by(mut self, parser: KeyParser) -> KeySpec {
         self.parser = Some(parser);
         self
     }
 
-    pub const fn found_by(mut self, find: fn(Request<'_>) -> Option<usize>) -> Keys {
+    pub const fn found_by(mut self, find: fn(Request<'_>) -> Option<usize>) -> KeySpec {
         self.find = Some(find);
         self
     }
 
-    pub const fn noted(mut self, notes: &'static str) -> Keys {
+    pub const fn noted(mut self, notes: &'static str) -> KeySpec {
         self.notes = Some(notes);
         self
     }
 
     /// Returns the positions of the keys among a command's arguments.
-    pub fn positions(&self, whole: Request<'_>) -> impl Iterator<Item = usize> + use<> {
-        let argc = whole.len();
-        let (first, end) = if let Some(parsed) = self.parser.and_then(|parser| parser(whole)) {
+    pub fn positions(&self, request: Request<'_>) -> impl Iterator<Item = usize> + use<> {
+        let argc = request.len();
+        let (first, end) = if let Some(parsed) = self.parser.and_then(|parser| parser(request)) {
             (parsed.start, parsed.end)
         } else if let Some(find) = self.find {
-            let is_behind =
-                |at: &usize| self.behind.is_none_or(|word| whole.arg(at - 1).eq_ignore_ascii_case(word.as_bytes()));
-            find(whole).filter(is_behind).map_or((0, 0), |at| (at, at + 1))
-        } else if let Some(word) = self.behind {
-            let is_word = |at: &usize| whole.arg(*at).eq_ignore_ascii_case(word.as_bytes());
-            let first = (self.first..argc).find(is_word).map_or(argc, |at| at + 1);
-            let behind = if self.halved { (argc - first) / 2 } else { argc - first };
-            (first, if self.last < 0 { first + behind } else { argc.min(first + 1) })
+            let follows_keyword =
+                |at: &usize| self.keyword.is_none_or(|keyword| request.arg(at - 1).eq_ignore_ascii_case(keyword.as_bytes()));
+            find(request).filter(follows_keyword).map_or((0, 0), |at| (at, at + 1))
+        } else if let Some(keyword) = self.keyword {
+            let is_keyword = |at: &usize| request.arg(*at).eq_ignore_ascii_case(keyword.as_bytes());
+            let first = (self.first..argc).find(is_keyword).map_or(argc, |at| at + 1);
+            let key_count = if self.halved { (argc - first) / 2 } else { argc - first };
+            (first, if self.last < 0 { first + key_count } else { argc.min(first + 1) })
         } else if self.unknown {
             (0, 0)
         } else if self.counted {
-            (self.first + 1, (self.first + 1).saturating_add(self.counted_args(whole).unwrap_or(0)).min(argc))
+            (self.first + 1, (self.first + 1).saturating_add(self.counted_args(request).unwrap_or(0)).min(argc))
         } else if self.last >= 0 {
             (self.first, self.first + self.last as usize + 1)
         } else {
@@ -281,19 +281,19 @@ impl Keys {
     }
 
     /// Returns the number of arguments occupied by the counted keys and their values.
-    fn counted_args(&self, whole: Request<'_>) -> Option<usize> {
-        let count: usize = std::str::from_utf8(whole.arg(self.first)).ok()?.parse().ok()?;
+    fn counted_args(&self, request: Request<'_>) -> Option<usize> {
+        let count: usize = std::str::from_utf8(request.arg(self.first)).ok()?.parse().ok()?;
         Some(count.saturating_mul(self.step))
     }
 
     /// Returns whether the key count is not a number, or exceeds the keys in the request.
-    pub fn lack_some(&self, whole: Request<'_>) -> bool {
-        self.counted && self.counted_args(whole).is_none_or(|count| count >= whole.len().saturating_sub(self.first))
+    pub fn has_invalid_count(&self, request: Request<'_>) -> bool {
+        self.counted && self.counted_args(request).is_none_or(|count| count >= request.len().saturating_sub(self.first))
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Group {
+pub enum CommandGroup {
     String,
     Generic,
     Connection,
@@ -312,25 +312,25 @@ pub enum Group {
     Geo,
 }
 
-impl Group {
+impl CommandGroup {
     pub fn name(self) -> &'static str {
         match self {
-            Group::String => "string",
-            Group::Generic => "generic",
-            Group::Connection => "connection",
-            Group::Server => "server",
-            Group::Pubsub => "pubsub",
-            Group::Lock => "lock",
-            Group::Transactions => "transactions",
-            Group::Scripting => "scripting",
-            Group::Hash => "hash",
-            Group::List => "list",
-            Group::Set => "set",
-            Group::SortedSet => "sorted-set",
-            Group::Bitmap => "bitmap",
-            Group::HyperLogLog => "hyperloglog",
-            Group::Stream => "stream",
-            Group::Geo => "geo",
+            CommandGroup::String => "string",
+            CommandGroup::Generic => "generic",
+            CommandGroup::Connection => "connection",
+            CommandGroup::Server => "server",
+            CommandGroup::Pubsub => "pubsub",
+            CommandGroup::Lock => "lock",
+            CommandGroup::Transactions => "transactions",
+            CommandGroup::Scripting => "scripting",
+            CommandGroup::Hash => "hash",
+            CommandGroup::List => "list",
+            CommandGroup::Set => "set",
+            CommandGroup::SortedSet => "sorted-set",
+            CommandGroup::Bitmap => "bitmap",
+            CommandGroup::HyperLogLog => "hyperloglog",
+            CommandGroup::Stream => "stream",
+            CommandGroup::Geo => "geo",
         }
     }
 }
@@ -346,10 +346,10 @@ pub struct Command<C: 'static = NoConnection> {
     pub flags: Flags,
     /// Categories in addition to those that the flags imply.
     pub categories: Categories,
-    pub keys: &'static [Keys],
+    pub keys: &'static [KeySpec],
     /// Must use the parser that the handler uses.
     pub extra_keys: Option<ExtraKeys>,
-    pub group: Group,
+    pub group: CommandGroup,
     pub since: &'static str,
     pub summary: &'static str,
     /// Differences from Redis, in Markdown, for docs/commands.md.
@@ -369,11 +369,11 @@ impl Command {
     /// subcommands is leaked, so call it once, when the command table is built.
     pub fn for_connection<C>(&self) -> Command<C> {
         let handler = match self.handler {
-            Handler::Keys(wants) => Handler::Keys(wants),
-            Handler::Short(wants) => Handler::Short(wants),
+            Handler::Keys(handler) => Handler::Keys(handler),
+            Handler::Batchable(handler) => Handler::Batchable(handler),
             Handler::Help => Handler::Help,
             Handler::Container => Handler::Container,
-            Handler::Now(_) | Handler::Later(_) => unreachable!("{} takes a connection that cannot exist", self.name),
+            Handler::Immediate(_) | Handler::Async(_) => unreachable!("{} takes a connection that cannot exist", self.name),
         };
         Command {
             name: self.name,
@@ -400,7 +400,7 @@ impl<C> Command<C> {
     pub const fn new(
         name: &'static str,
         arity: i32,
-        group: Group,
+        group: CommandGroup,
         since: &'static str,
         handler: Handler<C>,
     ) -> Command<C> {
@@ -434,7 +434,7 @@ impl<C> Command<C> {
         self
     }
 
-    pub const fn keys(mut self, keys: &'static [Keys]) -> Command<C> {
+    pub const fn keys(mut self, keys: &'static [KeySpec]) -> Command<C> {
         self.keys = keys;
         self
     }
@@ -479,9 +479,9 @@ impl<C> Command<C> {
         self
     }
 
-    pub fn takes(&self, argc: usize) -> bool {
-        let least = self.arity.unsigned_abs() as usize;
-        if self.arity < 0 { argc >= least } else { argc == least }
+    pub fn accepts_argc(&self, argc: usize) -> bool {
+        let min_argc = self.arity.unsigned_abs() as usize;
+        if self.arity < 0 { argc >= min_argc } else { argc == min_argc }
     }
 
     /// Returns the explicit categories and those that the flags imply.
@@ -490,7 +490,7 @@ impl<C> Command<C> {
         if self.flags.has(Flags::WRITE) {
             all = all.or(Categories::WRITE);
         }
-        if self.flags.has(Flags::READONLY) && self.group != Group::Scripting {
+        if self.flags.has(Flags::READONLY) && self.group != CommandGroup::Scripting {
             all = all.or(Categories::READ);
         }
         if self.flags.has(Flags::ADMIN) {
@@ -501,10 +501,10 @@ impl<C> Command<C> {
 
     /// Returns the legacy (first key, last key, step) triple that older clients read.
     pub fn key_range(&self) -> (i64, i64, i64) {
-        let Some(first) = self.keys.first().filter(|keys| !keys.counted && keys.behind.is_none()) else {
+        let Some(first) = self.keys.first().filter(|keys| !keys.counted && keys.keyword.is_none()) else {
             return (0, 0, 0);
         };
-        let plain = self.keys.iter().filter(|keys| !keys.counted && !keys.unknown && keys.behind.is_none());
+        let plain = self.keys.iter().filter(|keys| !keys.counted && !keys.unknown && keys.keyword.is_none());
         let last = plain.map(|keys| if keys.last < 0 { keys.last } else { keys.first as i64 + keys.last });
         let last = last.reduce(|a, b| if a < 0 || b < 0 { a.min(b) } else { a.max(b) }).unwrap_or(0);
         (first.first as i64, last, first.step as i64)

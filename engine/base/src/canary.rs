@@ -18,7 +18,7 @@ pub enum Canary {
     /// Recovery treats damage below the durable watermark as the end of the log.
     StopAtDamage,
     /// Recovery drops the last record of a log.
-    CutOneRecordEarly,
+    TruncateOneRecordEarly,
     /// Recovery drops the expiry of a value.
     ForgetExpiry,
     /// A read sees writes that are not durable yet.
@@ -26,78 +26,78 @@ pub enum Canary {
     /// A guard checks the lock's holder, but not whether its lease has expired.
     GuardOutlivesLease,
     /// A cross-shard commit is visible and acknowledged once its first part is durable.
-    ShowCommitInPart,
+    PublishPartialCommit,
     /// Recovery keeps one part of a cross-shard commit whose other parts are missing.
-    KeepLonelyPart,
+    KeepOrphanedPart,
     /// A lock is granted regardless of its current holders.
-    GrantBesideHolder,
+    GrantConflictingLock,
     /// Recovery does not restore the holders of locks.
-    ForgetHold,
+    ForgetLockHolder,
     /// The ephemeral keys of an ended session are not deleted.
-    KeepKeysOfSession,
+    KeepEphemeralKeys,
     /// Watches are not notified of deletes.
-    LeaveOutDeletes,
+    OmitDeleteEvents,
     /// A commit does not validate the transaction's reads and scans.
     SkipReadCheck,
     /// Blocks after a truncation point stay readable, and recovery accepts batches of an earlier
     /// epoch as the continuation of the log (`tests/sim/planted.rs`).
-    AcceptEarlierLife,
+    AcceptEarlierEpoch,
     /// Watches receive one shard's changes regardless of commits in flight on other shards
     /// (`tests/sim/planted.rs`).
-    HandOutEarly,
+    DeliverEventsEarly,
     /// Compaction drops pages of live collections (`tests/sim/planted.rs`).
     DropLivePages,
     /// A commit may survive a crash without the earlier commits that it depends on, on a shard to
     /// which it wrote nothing (`tests/sim/planted.rs`).
-    OutliveEarlier,
+    OutliveDependency,
     /// The last waiter in a wait queue is served first (`tests/sim/planted.rs`).
-    ServeOutOfTurn,
+    ServeLastWaiterFirst,
     /// The segment marker is not written when the log starts a segment (`tests/sim/planted.rs`).
-    ForgetSegment,
+    SkipSegmentMarker,
     /// A backup is published before the directory entries of its tables are durable
     /// (`tests/sim/planted.rs`).
-    PublishEarly,
+    PublishBackupEarly,
     /// A backup captures its shards at different times (`tests/sim/planted.rs`).
-    ShardByShard,
+    BackUpShardByShard,
     /// The leader counts itself toward an entry's quorum before its own write has completed
     /// (`tests/sim/planted.rs`).
     CountSelfEarly,
     /// A replica acknowledges entries before they are on disk (`tests/sim/planted.rs`).
-    HaveBeforeDisk,
+    AcceptAppendBeforeDisk,
     /// A replica sends its vote before the vote is on disk (`tests/sim/planted.rs`).
     VoteBeforeDisk,
     /// A replica votes immediately after a restart (`tests/sim/planted.rs`).
-    VoteAtOnce,
+    VoteRightAfterRestart,
     /// A leader's lease starts when heartbeat replies arrive, not when the heartbeat was sent
     /// (`tests/sim/planted.rs`).
-    LeaseFromAnswer,
+    LeaseFromReply,
     /// A new replica resumes from a later log position than its snapshot covers
     /// (`tests/sim/planted.rs`).
-    HoldLate,
+    PinLogLate,
     /// A leader serves reads without checking that it is still the leader (`tests/sim/planted.rs`).
-    AnswerWithoutLease,
+    ServeWithoutLease,
     /// A leader keeps using its lease during a leadership transfer (`tests/sim/planted.rs`).
-    LeaseWhileHandingOver,
+    LeaseDuringTransfer,
     /// A replica keeps entries that conflict with the leader's (`tests/sim/planted.rs`).
     KeepConflict,
     /// The leader acknowledges a write as soon as its entry is proposed (`tests/sim/planted.rs`).
-    AnswerBeforeAgreement,
+    AcknowledgeBeforeQuorum,
     /// A proposal collects commits shard by shard, without a common upper bound
     /// (`tests/sim/planted.rs`).
-    CutAtWork,
+    ProposeWithoutBound,
     /// Recovery logs the deletion of a collection's edits while their pages are only in memory
     /// (`tests/sim/planted.rs`).
     ForgetEdits,
     /// A leader flushes writes to tables before Raft has committed them (`tests/sim/planted.rs`).
-    TablesBeforeAgreement,
+    FlushBeforeQuorum,
     /// A new leader issues commit numbers that the previous leader had reserved
     /// (`tests/sim/planted.rs`).
     ForgetReserved,
     /// A replica whose directory was rolled back stays a member under its id
     /// (`tests/sim/planted.rs`).
-    KeepIdWhenPutBack,
+    KeepIdAfterRollback,
     /// A deposed leader keeps its in-memory state (`tests/sim/planted.rs`).
-    KeepMemoryOfLead,
+    KeepLeaderMemory,
     /// A new leader evaluates expiries by its own clock alone (`tests/sim/planted.rs`).
     ForgetGroupClock,
     /// A leader trusts its own clock even if the other replicas' clocks disagree
@@ -125,16 +125,16 @@ impl Canary {
         Canary::SkipDirectorySync,
         Canary::IgnoreShortWrite,
         Canary::StopAtDamage,
-        Canary::CutOneRecordEarly,
+        Canary::TruncateOneRecordEarly,
         Canary::ForgetExpiry,
         Canary::ServeNotDurable,
         Canary::GuardOutlivesLease,
-        Canary::ShowCommitInPart,
-        Canary::KeepLonelyPart,
-        Canary::GrantBesideHolder,
-        Canary::ForgetHold,
-        Canary::KeepKeysOfSession,
-        Canary::LeaveOutDeletes,
+        Canary::PublishPartialCommit,
+        Canary::KeepOrphanedPart,
+        Canary::GrantConflictingLock,
+        Canary::ForgetLockHolder,
+        Canary::KeepEphemeralKeys,
+        Canary::OmitDeleteEvents,
         Canary::SkipReadCheck,
     ];
 }

@@ -187,8 +187,8 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         match self {
             Error::Busy { .. } | Error::NoSpace { .. } => true,
-            Error::Lock(refusal) => refusal.is_retryable(),
-            Error::Tx(refusal) => refusal.is_retryable(),
+            Error::Lock(error) => error.is_retryable(),
+            Error::Tx(error) => error.is_retryable(),
             _ => false,
         }
     }
@@ -216,7 +216,7 @@ impl Error {
 }
 
 /// Returns advice on the resource limit that caused `error`, or an empty string.
-fn limit_behind(error: &io::Error) -> &'static str {
+fn limit_advice(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::EFBIG) => "; raise the file size limit: `ulimit -f`, LimitFSIZE= in a systemd unit",
         Some(libc::EMFILE) => "; raise the limit on open files: `ulimit -n`, LimitNOFILE= in a systemd unit",
@@ -250,8 +250,8 @@ impl fmt::Display for Error {
                 "shard {} stopped at {}: {}; unacknowledged writes may or may not be durable; reopen the database",
                 p.shard, p.stage, p.cause
             ),
-            Error::Lock(refusal) => write!(f, "{refusal}"),
-            Error::Tx(refusal) => write!(f, "{refusal}"),
+            Error::Lock(error) => write!(f, "{error}"),
+            Error::Tx(error) => write!(f, "{error}"),
             Error::Compacted { oldest } => write!(
                 f,
                 "the requested changes are no longer retained; the earliest watch is from commit {oldest}: read the current state, then watch from there"
@@ -275,10 +275,10 @@ impl fmt::Display for Error {
             Error::Incompatible { path, what } => write!(f, "{} cannot be read: {what}", path.display()),
             Error::Unsupported { what } => f.write_str(what),
             Error::Io { op, path, offset: Some(at), source } => {
-                write!(f, "{op} {} at byte {at}: {source}{}", path.display(), limit_behind(source))
+                write!(f, "{op} {} at byte {at}: {source}{}", path.display(), limit_advice(source))
             }
             Error::Io { op, path, offset: None, source } => {
-                write!(f, "{op} {}: {source}{}", path.display(), limit_behind(source))
+                write!(f, "{op} {}: {source}{}", path.display(), limit_advice(source))
             }
         }
     }
@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_for_a_limit_names_the_limit() {
+    fn an_error_caused_by_a_resource_limit_names_the_limit() {
         for (code, limit) in [(libc::EFBIG, "ulimit -f"), (libc::EMFILE, "ulimit -n")] {
             let text = Error::io("write", "db/shard-0000/wal", io::Error::from_raw_os_error(code)).to_string();
             assert!(text.contains(limit), "{text}");

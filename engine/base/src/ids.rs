@@ -94,13 +94,13 @@ impl fmt::Display for FencingToken {
 /// Counts how often a database was opened for writing. All written data carries the epoch that
 /// wrote it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Life(pub u64);
+pub struct Epoch(pub u64);
 
-impl Life {
+impl Epoch {
     /// Returns the following epoch.
     #[must_use]
-    pub fn next(self) -> Life {
-        Life(self.0 + 1)
+    pub fn next(self) -> Epoch {
+        Epoch(self.0 + 1)
     }
 }
 

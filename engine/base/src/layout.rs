@@ -57,7 +57,7 @@ pub enum TopEntry {
     Creating,
     Journal,
     UnfinishedJournal,
-    Pulse,
+    CopyDetector,
     Restoring,
     Control,
     Member,
@@ -75,7 +75,7 @@ impl TopEntry {
             CREATING_FILE => Some(TopEntry::Creating),
             JOURNAL_FILE => Some(TopEntry::Journal),
             UNFINISHED_JOURNAL_FILE => Some(TopEntry::UnfinishedJournal),
-            PULSE_FILE => Some(TopEntry::Pulse),
+            PULSE_FILE => Some(TopEntry::CopyDetector),
             RESTORING_FILE => Some(TopEntry::Restoring),
             CONTROL_FILE => Some(TopEntry::Control),
             MEMBER_FILE => Some(TopEntry::Member),
@@ -126,10 +126,10 @@ pub struct ShardPaths {
     pub wal: PathBuf,
     pub tables: PathBuf,
     pub manifest: PathBuf,
-    pub stage: PathBuf,
+    pub log_buffer: PathBuf,
     /// The marker that names the log's most recently started segment.
-    pub begun: PathBuf,
-    pub pulse: PathBuf,
+    pub segment_marker: PathBuf,
+    pub copy_detector: PathBuf,
 }
 
 impl ShardPaths {
@@ -137,12 +137,12 @@ impl ShardPaths {
         let dir = shard_dir(shard);
         let wal = dir.join("wal");
         ShardPaths {
-            begun: begun_beside(&wal),
+            segment_marker: segment_marker_path(&wal),
             wal,
             tables: dir.join("tables"),
             manifest: dir.join("manifest"),
-            stage: dir.join("stage"),
-            pulse: dir.join(PULSE_FILE),
+            log_buffer: dir.join("stage"),
+            copy_detector: dir.join(PULSE_FILE),
             dir,
         }
     }
@@ -160,7 +160,7 @@ impl ShardPaths {
 
 /// Returns the path of a log's segment marker. The marker is next to the log's directory, so that a
 /// copy that was interrupted inside that directory still has it.
-pub fn begun_beside(wal: &Path) -> PathBuf {
+pub fn segment_marker_path(wal: &Path) -> PathBuf {
     wal.with_extension("begun")
 }
 
@@ -215,9 +215,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_released_databases_stay() {
+    fn file_names_of_released_databases_are_unchanged() {
         let paths = ShardPaths::of(ShardId(7));
-        let all = [&paths.dir, &paths.wal, &paths.tables, &paths.manifest, &paths.stage, &paths.begun, &paths.pulse];
+        let all = [&paths.dir, &paths.wal, &paths.tables, &paths.manifest, &paths.log_buffer, &paths.segment_marker, &paths.copy_detector];
         let inside = ["", "/wal", "/tables", "/manifest", "/stage", "/wal.begun", "/pulse"];
         assert_eq!(all.map(|path| path.display().to_string()), inside.map(|name| format!("shard-0007{name}")));
         assert_eq!(paths.table(42), Path::new("shard-0007/tables/0000000042.table"));
@@ -230,7 +230,7 @@ mod tests {
             TopEntry::Creating,
             TopEntry::Journal,
             TopEntry::UnfinishedJournal,
-            TopEntry::Pulse,
+            TopEntry::CopyDetector,
             TopEntry::Restoring,
             TopEntry::Control,
             TopEntry::Shard(ShardId(7)),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_that_are_written_are_read() {
+    fn only_canonical_names_are_parsed() {
         assert_eq!(parse_segment_name("0000000000000042.seg"), Some(42));
         assert!(is_unfinished_segment(&unfinished_segment_name(42)));
         assert_eq!(parse_table_name("0000000042.table"), Some(42));

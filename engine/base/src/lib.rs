@@ -6,7 +6,7 @@
 #![deny(unsafe_code)]
 
 pub mod canary;
-pub mod crowd;
+pub mod wait_group;
 pub mod error;
 pub mod event;
 pub mod ids;

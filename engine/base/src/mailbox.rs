@@ -7,26 +7,26 @@ use super::event::Event;
 use super::sync::Mutex;
 
 pub struct Mailbox<T> {
-    letters: Mutex<VecDeque<T>>,
+    messages: Mutex<VecDeque<T>>,
     arrived: Event,
 }
 
 impl<T> Default for Mailbox<T> {
     fn default() -> Mailbox<T> {
-        Mailbox { letters: Mutex::new(VecDeque::new()), arrived: Event::default() }
+        Mailbox { messages: Mutex::new(VecDeque::new()), arrived: Event::default() }
     }
 }
 
 impl<T> Mailbox<T> {
-    pub fn send(&self, letter: T) {
-        self.letters.lock().push_back(letter);
+    pub fn send(&self, message: T) {
+        self.messages.lock().push_back(message);
         self.arrived.set();
     }
 
     pub async fn receive(&self) -> T {
         loop {
-            if let Some(letter) = self.letters.lock().pop_front() {
-                return letter;
+            if let Some(message) = self.messages.lock().pop_front() {
+                return message;
             }
             self.arrived.wait().await;
         }

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_had_expired_before_the_clock_was_set_back_is_gone() {
+    fn an_expired_value_stays_expired_after_the_clock_is_set_back() {
         let now = Now { unix_ms: 100, set_backs: SetBacks::default().with(back(7, 500)) };
         let is_past = |expiry, written| now.is_past(Expiry(expiry), CommitTs(written));
         assert!(is_past(500, 7) && is_past(101, 1) && is_past(100, 8));
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_set_back_matters_if_it_was_from_later() {
+    fn an_older_set_back_is_kept_only_if_it_started_from_a_later_time() {
         let once = SetBacks::default().with(back(1, 900));
         let all = |backs: SetBacks| backs.iter().collect::<Vec<_>>();
         assert_eq!(all(once.with(back(2, 500))), [back(2, 500), back(1, 900)]);
@@ -118,13 +118,13 @@ mod tests {
     }
 
     #[test]
-    fn of_too_many_set_backs_the_oldest_and_the_newest_stay() {
+    fn the_oldest_and_newest_set_backs_survive_overflow() {
         let backs = (1..=20).fold(SetBacks::NONE, |backs, nth| backs.with(back(nth, 1_000 - nth)));
         assert_eq!(backs.iter().map(|back| back.up_to.0).collect::<Vec<_>>(), [20, 7, 6, 5, 4, 3, 2, 1]);
     }
 
     #[test]
-    fn what_the_clock_has_made_up_for_is_left_out() {
+    fn set_backs_that_the_clock_has_caught_up_with_are_dropped() {
         let now = Now { unix_ms: 600, set_backs: [back(9, 500), back(7, 900)].into_iter().collect() };
         assert_eq!(now.as_of(CommitTs(5)), Now { unix_ms: 600, set_backs: [back(5, 900)].into_iter().collect() });
     }

@@ -35,7 +35,7 @@ pub const MEMORY_MIN: u64 = 8 << 20;
 const MEMTABLE_BYTES_FITTED_MIN: u64 = 256 << 10;
 /// A shard's memory budget, in memtables: one active, four waiting to be flushed, two pooled for
 /// reuse, and the equivalent of three for the tables being written, read and compacted.
-const MEMTABLES: u64 = 10;
+const MEMTABLES_PER_SHARD: u64 = 10;
 /// Upper bound on the default shard count of a new embedded database.
 ///
 /// The host program needs processors for its own work and often opens several databases. A busy
@@ -172,12 +172,12 @@ impl Options {
     /// Returns these options with `memory` and `memtable_bytes` resolved for `shards` shards and
     /// `available_bytes` of memory.
     #[doc(hidden)]
-    pub fn fitted(&self, shards: u16, granted: u64) -> Options {
-        let memory = self.memory.unwrap_or(granted / 2);
+    pub fn fitted(&self, shards: u16, available_bytes: u64) -> Options {
+        let memory = self.memory.unwrap_or(available_bytes / 2);
         let mut fitted = Options { memory: Some(memory), ..self.clone() };
         if self.memtable_bytes == 0 {
-            let each = memory / (u64::from(shards.max(1)) * MEMTABLES);
-            fitted.memtable_bytes = each.clamp(MEMTABLE_BYTES_FITTED_MIN, MEMTABLE_BYTES);
+            let share = memory / (u64::from(shards.max(1)) * MEMTABLES_PER_SHARD);
+            fitted.memtable_bytes = share.clamp(MEMTABLE_BYTES_FITTED_MIN, MEMTABLE_BYTES);
         }
         fitted
     }
@@ -185,7 +185,7 @@ impl Options {
     /// Returns the bytes of each log retained beyond what recovery needs, for watches and the log
     /// archive.
     #[doc(hidden)]
-    pub fn log_kept_bytes(&self) -> u64 {
+    pub fn log_retained_bytes(&self) -> u64 {
         self.history_bytes.max(if self.keep_log.is_some() { ARCHIVE_RETENTION_BYTES } else { 0 })
     }
 
@@ -193,16 +193,16 @@ impl Options {
     /// half of the memory that memtables leave, because a compaction may pin as many bytes again of
     /// evicted blocks.
     #[doc(hidden)]
-    pub fn unpacked_bytes(&self, shards: u16) -> u64 {
-        let each = self.memory.unwrap_or(MEMORY_MIN) / u64::from(self.shards.unwrap_or(shards).max(1));
-        (each.saturating_sub(self.memtable_bytes.saturating_mul(MEMTABLES)) / 2).max(each / MEMTABLES)
+    pub fn block_cache_bytes(&self, shards: u16) -> u64 {
+        let share = self.memory.unwrap_or(MEMORY_MIN) / u64::from(self.shards.unwrap_or(shards).max(1));
+        (share.saturating_sub(self.memtable_bytes.saturating_mul(MEMTABLES_PER_SHARD)) / 2).max(share / MEMTABLES_PER_SHARD)
     }
 
     /// Returns the shard count of a new database if the process may use `processors` processors.
     #[doc(hidden)]
-    pub fn shards_of_new(&self, processors: usize) -> u16 {
-        let granted = u16::try_from(processors.max(1)).unwrap_or(SHARDS_MAX);
-        self.shards.or(self.new_shards).unwrap_or(granted.min(EMBEDDED_SHARDS_MAX))
+    pub fn initial_shards(&self, processors: usize) -> u16 {
+        let available = u16::try_from(processors.max(1)).unwrap_or(SHARDS_MAX);
+        self.shards.or(self.new_shards).unwrap_or(available.min(EMBEDDED_SHARDS_MAX))
     }
 
     #[doc(hidden)]
@@ -217,10 +217,10 @@ impl Options {
         {
             return Err(Error::invalid(format!("new_shards = {n}: must be 1 to {SHARDS_MAX}")));
         }
-        if let Some(given) = self.memory
-            && given < MEMORY_MIN
+        if let Some(value) = self.memory
+            && value < MEMORY_MIN
         {
-            return Err(Error::invalid(format!("memory = {given}: must be at least {MEMORY_MIN} bytes")));
+            return Err(Error::invalid(format!("memory = {value}: must be at least {MEMORY_MIN} bytes")));
         }
         if let Durability::Interval(time) = self.durability
             && (time.is_zero() || time > Duration::from_secs(3600))
@@ -228,12 +228,12 @@ impl Options {
             return Err(Error::invalid("the durability interval must be 1 ms to 1 hour"));
         }
         if (1..MEMTABLE_BYTES_MIN).contains(&self.memtable_bytes) {
-            let given = self.memtable_bytes;
-            return Err(Error::invalid(format!("memtable_bytes = {given}: must be 0 (automatic) or at least {MEMTABLE_BYTES_MIN}")));
+            let value = self.memtable_bytes;
+            return Err(Error::invalid(format!("memtable_bytes = {value}: must be 0 (automatic) or at least {MEMTABLE_BYTES_MIN}")));
         }
         if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&self.segment_bytes) {
-            let given = self.segment_bytes;
-            return Err(Error::invalid(format!("segment_bytes = {given}: must be {SEGMENT_BYTES_MIN} to 4 GiB")));
+            let value = self.segment_bytes;
+            return Err(Error::invalid(format!("segment_bytes = {value}: must be {SEGMENT_BYTES_MIN} to 4 GiB")));
         }
         if self.read_only && (self.error_if_exists || self.shards.is_some()) {
             return Err(Error::invalid("read_only cannot be combined with error_if_exists or shards"));
@@ -250,23 +250,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memtables_fit_into_the_memory_that_is_granted() {
-        let bytes = |options: &Options, shards, granted| options.fitted(shards, granted).memtable_bytes;
+    fn memtables_fit_into_the_available_memory() {
+        let bytes = |options: &Options, shards, available| options.fitted(shards, available).memtable_bytes;
         let options = Options::default();
         assert_eq!(bytes(&options, 2, u64::MAX), MEMTABLE_BYTES);
         assert_eq!(bytes(&options, 8, 64 << 30), MEMTABLE_BYTES);
         assert_eq!(bytes(&options, 2, 400 << 20), 10 << 20);
         assert_eq!(bytes(&Options { memory: Some(80 << 20), ..options.clone() }, 4, u64::MAX), 2 << 20);
-        for given in [1 << 30, MEMTABLE_BYTES] {
-            assert_eq!(bytes(&Options { memtable_bytes: given, ..options.clone() }, 4, 64 << 20), given);
+        for value in [1 << 30, MEMTABLE_BYTES] {
+            assert_eq!(bytes(&Options { memtable_bytes: value, ..options.clone() }, 4, 64 << 20), value);
         }
     }
 
     #[test]
     fn an_embedded_database_has_few_shards() {
         let options = Options::default();
-        assert_eq!([0, 1, 2, 4, 64].map(|processors| options.shards_of_new(processors)), [1, 1, 2, 4, 4]);
-        assert_eq!(Options { new_shards: Some(64), ..options.clone() }.shards_of_new(2), 64);
-        assert_eq!(Options { shards: Some(3), new_shards: Some(64), ..options }.shards_of_new(2), 3);
+        assert_eq!([0, 1, 2, 4, 64].map(|processors| options.initial_shards(processors)), [1, 1, 2, 4, 4]);
+        assert_eq!(Options { new_shards: Some(64), ..options.clone() }.initial_shards(2), 64);
+        assert_eq!(Options { shards: Some(3), new_shards: Some(64), ..options }.initial_shards(2), 3);
     }
 }

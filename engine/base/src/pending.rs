@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use super::crowd::{Crowd, Wakes};
+use super::wait_group::{WaitGroup, Wakes};
 use super::sync::{Condvar, Mutex};
 use crate::error::{Error, Result};
 
@@ -31,7 +31,7 @@ pub trait Helper: Send + Sync {
 pub trait Sleeper: Send + Sync {
     /// Adds the thread to a wait group, unless it is already asleep. It cannot be asked to help
     /// afterwards.
-    fn join(&self, crowd: &Arc<Crowd>);
+    fn join(&self, group: &Arc<WaitGroup>);
     /// Wakes the thread to do the work that it waits for. Returns false if it is not asleep or was
     /// already asked.
     fn call(&self) -> bool;
@@ -39,28 +39,28 @@ pub trait Sleeper: Send + Sync {
 
 type OnReady<T> = Box<dyn FnOnce(Result<T>, &mut Wakes) + Send>;
 
-enum State<T> {
+enum SlotState<T> {
     Empty,
     /// A thread that blocks later will sleep in this wait group.
-    Joined(Arc<Crowd>),
+    Joined(Arc<WaitGroup>),
     Polled(Waker),
     /// A thread sleeps on the slot's condition variable.
     Waiting,
     /// A thread sleeps in this wait group.
-    Among(Arc<Crowd>),
+    WaitingInGroup(Arc<WaitGroup>),
     /// The sleeping thread was asked to help before it sleeps again.
-    Called,
+    AskedToHelp,
     Callback(OnReady<T>),
     Ready(Result<T>),
     /// The result arrived after the thread was asked to help.
-    Relieved(Result<T>),
+    ReadyAfterAsked(Result<T>),
     Done,
 }
 
 struct Slot<T> {
     /// The waiter has a [`Helper`].
     can_help: bool,
-    state: Mutex<State<T>>,
+    state: Mutex<SlotState<T>>,
     arrived: Condvar,
 }
 
@@ -78,16 +78,16 @@ pub struct Pending<T> {
     source: Source<T>,
     helper: Option<Arc<dyn Helper>>,
     /// The request found no log space and will be retried.
-    pub comes_again: bool,
+    pub will_retry: bool,
 }
 
 /// Where the result is stored.
 enum Source<T> {
     /// The result was ready immediately and needs no slot. This is the usual case when nothing has
     /// to be durable.
-    Here(Result<T>),
+    Ready(Result<T>),
     Slot(Arc<Slot<T>>),
-    Given,
+    Taken,
 }
 
 /// Nothing points into a `Pending`, so it can be moved freely.
@@ -96,8 +96,8 @@ impl<T> Unpin for Pending<T> {}
 /// Creates both halves of a pending result.
 pub fn pending<T>(helper: Option<Arc<dyn Helper>>) -> (Completer<T>, Pending<T>) {
     let can_help = helper.is_some();
-    let slot = Arc::new(Slot { can_help, state: Mutex::new(State::Empty), arrived: Condvar::new() });
-    (Completer { slot: Some(Arc::clone(&slot)) }, Pending { source: Source::Slot(slot), helper, comes_again: false })
+    let slot = Arc::new(Slot { can_help, state: Mutex::new(SlotState::Empty), arrived: Condvar::new() });
+    (Completer { slot: Some(Arc::clone(&slot)) }, Pending { source: Source::Slot(slot), helper, will_retry: false })
 }
 
 impl<T> Completer<T> {
@@ -108,41 +108,41 @@ impl<T> Completer<T> {
 
     /// Delivers the result. A waiter in a wait group is woken when `wakes` is dropped.
     pub fn complete_with(mut self, result: Result<T>, wakes: &mut Wakes) {
-        self.give(result, wakes);
+        self.deliver(result, wakes);
     }
 
-    fn give(&mut self, result: Result<T>, wakes: &mut Wakes) {
+    fn deliver(&mut self, result: Result<T>, wakes: &mut Wakes) {
         let Some(slot) = self.slot.take() else { return };
         let mut state = slot.state.lock();
-        match std::mem::replace(&mut *state, State::Done) {
-            State::Empty | State::Joined(_) => *state = State::Ready(result),
-            State::Among(crowd) => {
-                *state = State::Ready(result);
+        match std::mem::replace(&mut *state, SlotState::Done) {
+            SlotState::Empty | SlotState::Joined(_) => *state = SlotState::Ready(result),
+            SlotState::WaitingInGroup(group) => {
+                *state = SlotState::Ready(result);
                 drop(state);
-                wakes.add(&crowd);
+                wakes.add(&group);
             }
-            State::Polled(waker) => {
-                *state = State::Ready(result);
+            SlotState::Polled(waker) => {
+                *state = SlotState::Ready(result);
                 drop(state);
                 waker.wake();
             }
-            State::Waiting => {
-                *state = State::Ready(result);
+            SlotState::Waiting => {
+                *state = SlotState::Ready(result);
                 drop(state);
                 slot.arrived.notify_one();
             }
-            State::Called => {
-                *state = State::Relieved(result);
+            SlotState::AskedToHelp => {
+                *state = SlotState::ReadyAfterAsked(result);
                 drop(state);
                 slot.arrived.notify_one();
             }
-            State::Callback(call) => {
+            SlotState::Callback(callback) => {
                 drop(state);
-                call(result, wakes);
+                callback(result, wakes);
             }
-            State::Ready(_) | State::Relieved(_) => unreachable!("a result is delivered only once"),
+            SlotState::Ready(_) | SlotState::ReadyAfterAsked(_) => unreachable!("a result is delivered only once"),
             // The waiter is gone.
-            State::Done => {}
+            SlotState::Done => {}
         }
     }
 }
@@ -157,7 +157,7 @@ impl<T: Send + 'static> Completer<T> {
 
 impl<T> Slot<T> {
     fn is_ready(&self) -> bool {
-        matches!(*self.state.lock(), State::Ready(_) | State::Relieved(_))
+        matches!(*self.state.lock(), SlotState::Ready(_) | SlotState::ReadyAfterAsked(_))
     }
 
     /// Does the outstanding work on the waiting thread.
@@ -169,18 +169,18 @@ impl<T> Slot<T> {
 }
 
 impl<T: Send> Sleeper for Slot<T> {
-    fn join(&self, crowd: &Arc<Crowd>) {
+    fn join(&self, group: &Arc<WaitGroup>) {
         let mut state = self.state.lock();
-        if matches!(*state, State::Empty) {
-            *state = State::Joined(Arc::clone(crowd));
+        if matches!(*state, SlotState::Empty) {
+            *state = SlotState::Joined(Arc::clone(group));
         }
     }
 
     fn call(&self) -> bool {
         let mut state = self.state.lock();
-        let sleeps = matches!(*state, State::Waiting);
+        let sleeps = matches!(*state, SlotState::Waiting);
         if sleeps {
-            *state = State::Called;
+            *state = SlotState::AskedToHelp;
             drop(state);
             self.arrived.notify_one();
         }
@@ -190,20 +190,20 @@ impl<T: Send> Sleeper for Slot<T> {
 
 impl<T> Drop for Completer<T> {
     fn drop(&mut self) {
-        self.give(Err(Error::Closed), &mut Wakes::default());
+        self.deliver(Err(Error::Closed), &mut Wakes::default());
     }
 }
 
 impl<T> Pending<T> {
     /// Creates a `Pending` whose result is already available.
     pub fn ready(result: Result<T>) -> Pending<T> {
-        Pending { source: Source::Here(result), helper: None, comes_again: false }
+        Pending { source: Source::Ready(result), helper: None, will_retry: false }
     }
 
     /// Returns whether the result is available, without blocking.
     pub fn is_ready(&self) -> bool {
         match &self.source {
-            Source::Here(_) | Source::Given => true,
+            Source::Ready(_) | Source::Taken => true,
             Source::Slot(slot) => slot.is_ready(),
         }
     }
@@ -223,10 +223,10 @@ impl<T> Pending<T> {
     /// Takes the result, or the slot in which it will arrive. A caller that does not wait on the
     /// slot must put it back.
     fn take(&mut self) -> std::result::Result<Result<T>, Arc<Slot<T>>> {
-        match std::mem::replace(&mut self.source, Source::Given) {
-            Source::Here(result) => Ok(result),
+        match std::mem::replace(&mut self.source, Source::Taken) {
+            Source::Ready(result) => Ok(result),
             Source::Slot(slot) => Err(slot),
-            Source::Given => panic!("the result was already taken"),
+            Source::Taken => panic!("the result was already taken"),
         }
     }
 
@@ -235,7 +235,7 @@ impl<T> Pending<T> {
     /// It is false for a cross-shard operation that found no log space on one of its shards. Later
     /// requests may overtake that operation until it completes.
     pub fn has_place(&self) -> bool {
-        !self.comes_again
+        !self.will_retry
     }
 
     /// Does outstanding work for this result on the calling thread, such as flushing its batch,
@@ -259,31 +259,31 @@ impl<T> Pending<T> {
         help();
         let mut state = slot.state.lock();
         loop {
-            match std::mem::replace(&mut *state, State::Waiting) {
-                State::Ready(result) => {
-                    *state = State::Done;
+            match std::mem::replace(&mut *state, SlotState::Waiting) {
+                SlotState::Ready(result) => {
+                    *state = SlotState::Done;
                     return result;
                 }
-                State::Relieved(result) => {
-                    *state = State::Done;
+                SlotState::ReadyAfterAsked(result) => {
+                    *state = SlotState::Done;
                     drop(state);
                     helper.iter().for_each(|helper| helper.pass_on());
                     return result;
                 }
-                State::Called => {
+                SlotState::AskedToHelp => {
                     drop(state);
                     help();
                     state = slot.state.lock();
                 }
-                State::Empty | State::Waiting => slot.arrived.wait(&mut state),
-                State::Joined(crowd) | State::Among(crowd) => {
-                    let looked = crowd.look();
-                    *state = State::Among(Arc::clone(&crowd));
+                SlotState::Empty | SlotState::Waiting => slot.arrived.wait(&mut state),
+                SlotState::Joined(group) | SlotState::WaitingInGroup(group) => {
+                    let generation = group.look();
+                    *state = SlotState::WaitingInGroup(Arc::clone(&group));
                     drop(state);
-                    crowd.sleep(looked);
+                    group.sleep(generation);
                     state = slot.state.lock();
                 }
-                State::Polled(_) | State::Callback(_) | State::Done => {
+                SlotState::Polled(_) | SlotState::Callback(_) | SlotState::Done => {
                     unreachable!("a result is awaited in only one way")
                 }
             }
@@ -323,22 +323,22 @@ impl<T> Pending<T> {
             Err(slot) => slot,
         };
         let mut state = slot.state.lock();
-        match std::mem::replace(&mut *state, State::Done) {
-            State::Ready(result) => {
+        match std::mem::replace(&mut *state, SlotState::Done) {
+            SlotState::Ready(result) => {
                 drop(state);
                 call(result, &mut Wakes::default());
                 true
             }
-            State::Empty | State::Joined(_) | State::Polled(_) => {
-                *state = State::Callback(Box::new(call));
+            SlotState::Empty | SlotState::Joined(_) | SlotState::Polled(_) => {
+                *state = SlotState::Callback(Box::new(call));
                 false
             }
-            State::Waiting
-            | State::Among(_)
-            | State::Called
-            | State::Relieved(_)
-            | State::Callback(_)
-            | State::Done => {
+            SlotState::Waiting
+            | SlotState::WaitingInGroup(_)
+            | SlotState::AskedToHelp
+            | SlotState::ReadyAfterAsked(_)
+            | SlotState::Callback(_)
+            | SlotState::Done => {
                 unreachable!("a result is awaited in only one way")
             }
         }
@@ -348,17 +348,17 @@ impl<T> Pending<T> {
 impl<T: Send + 'static> Pending<T> {
     /// Maps a successful result with `f`. Errors pass through.
     pub fn then<U: Send + 'static>(self, f: impl FnOnce(T) -> Result<U> + Send + 'static) -> Pending<U> {
-        let comes_again = self.comes_again;
-        let mut answer = match self.now() {
+        let will_retry = self.will_retry;
+        let mut mapped = match self.now() {
             Ok(result) => Pending::ready(result.and_then(f)),
-            Err(mut to_come) => {
-                let (completer, answer) = pending(to_come.helper.take());
-                to_come.on_ready_among(move |result, wakes| completer.complete_with(result.and_then(f), wakes));
-                answer
+            Err(mut source) => {
+                let (completer, mapped) = pending(source.helper.take());
+                source.on_ready_among(move |result, wakes| completer.complete_with(result.and_then(f), wakes));
+                mapped
             }
         };
-        answer.comes_again = comes_again;
-        answer
+        mapped.will_retry = will_retry;
+        mapped
     }
 
     /// Waits for all results. Yields their values in the order of `all`, or the first error in that
@@ -367,28 +367,28 @@ impl<T: Send + 'static> Pending<T> {
         if all.is_empty() {
             return Pending::ready(Ok(Vec::new()));
         }
-        let (completer, mut answer) = pending(None);
-        answer.comes_again = all.iter().any(|each| each.comes_again);
-        let answers: Vec<Option<Result<T>>> = all.iter().map(|_| None).collect();
-        let left = Arc::new(Mutex::new((all.len(), answers, Some(completer))));
+        let (completer, mut combined) = pending(None);
+        combined.will_retry = all.iter().any(|each| each.will_retry);
+        let results: Vec<Option<Result<T>>> = all.iter().map(|_| None).collect();
+        let progress = Arc::new(Mutex::new((all.len(), results, Some(completer))));
         for (at, each) in all.into_iter().enumerate() {
-            let left = Arc::clone(&left);
+            let progress = Arc::clone(&progress);
             each.on_ready_among(move |result, wakes| {
-                let mut left = left.lock();
-                left.0 -= 1;
-                left.1[at] = Some(result);
-                if left.0 > 0 {
+                let mut progress = progress.lock();
+                progress.0 -= 1;
+                progress.1[at] = Some(result);
+                if progress.0 > 0 {
                     return;
                 }
-                let answers = std::mem::take(&mut left.1);
-                let completer = left.2.take();
-                drop(left);
+                let results = std::mem::take(&mut progress.1);
+                let completer = progress.2.take();
+                drop(progress);
                 if let Some(completer) = completer {
-                    completer.complete_with(answers.into_iter().flatten().collect(), wakes);
+                    completer.complete_with(results.into_iter().flatten().collect(), wakes);
                 }
             });
         }
-        answer
+        combined
     }
 }
 
@@ -401,10 +401,10 @@ impl<T> Future for Pending<T> {
             Err(slot) => slot,
         };
         let mut state = slot.state.lock();
-        match std::mem::replace(&mut *state, State::Done) {
-            State::Ready(result) => Poll::Ready(result),
-            State::Empty | State::Joined(_) | State::Polled(_) => {
-                *state = State::Polled(cx.waker().clone());
+        match std::mem::replace(&mut *state, SlotState::Done) {
+            SlotState::Ready(result) => Poll::Ready(result),
+            SlotState::Empty | SlotState::Joined(_) | SlotState::Polled(_) => {
+                *state = SlotState::Polled(cx.waker().clone());
                 drop(state);
                 self.source = Source::Slot(slot);
                 if let Some(helper) = self.helper.take() {
@@ -412,8 +412,8 @@ impl<T> Future for Pending<T> {
                 }
                 Poll::Pending
             }
-            State::Done => panic!("a Pending was polled after it completed"),
-            State::Waiting | State::Among(_) | State::Called | State::Relieved(_) | State::Callback(_) => {
+            SlotState::Done => panic!("a Pending was polled after it completed"),
+            SlotState::Waiting | SlotState::WaitingInGroup(_) | SlotState::AskedToHelp | SlotState::ReadyAfterAsked(_) | SlotState::Callback(_) => {
                 unreachable!("a result is awaited in only one way")
             }
         }

@@ -8,7 +8,7 @@
 pub const CACHE_LINE: usize = 64;
 /// Prefetch distance for sequential writes, in bytes. A store that misses the cache delays all
 /// later stores, and any load of those.
-const AHEAD: usize = 512;
+const PREFETCH_DISTANCE: usize = 512;
 
 /// Prefetches the cache line at `ptr`, which may be any address.
 #[inline]
@@ -33,9 +33,9 @@ pub fn prefetch_lines(ptr: *const u8, lines: usize) {
 /// Prefetches ahead of a sequential writer that is about to write `len` bytes at `next`.
 #[inline]
 pub fn prefetch_ahead(next: *const u8, len: usize) {
-    let from = next.wrapping_add(AHEAD);
+    let from = next.wrapping_add(PREFETCH_DISTANCE);
     // A long write brings in its own cache lines soon enough.
-    for at in (0..len.min(AHEAD)).step_by(CACHE_LINE) {
+    for at in (0..len.min(PREFETCH_DISTANCE)).step_by(CACHE_LINE) {
         prefetch(from.wrapping_add(at));
     }
 }

@@ -144,12 +144,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_is_read_back(n: i64) {
+        fn printed_integers_parse_back(n: i64) {
             prop_assert_eq!(parse_integer(n.to_string().as_bytes()), Some(n));
         }
 
         #[test]
-        fn what_is_read_prints_the_same(text in "-?[0-9]{1,21}") {
+        fn parsed_integers_print_the_same(text in "-?[0-9]{1,21}") {
             if let Some(n) = parse_integer(text.as_bytes()) {
                 prop_assert_eq!(n.to_string(), text);
             }

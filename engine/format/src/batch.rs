@@ -14,7 +14,7 @@
 
 use std::ops::Range;
 
-use corering_base::ids::{CommitTs, Life, Lsn, ShardId};
+use corering_base::ids::{CommitTs, Epoch, Lsn, ShardId};
 use corering_runtime::BLOCK;
 
 use super::frame;
@@ -26,25 +26,25 @@ const VERSION: Range<usize> = CRC.end..CRC.end + 1;
 const SHARD: Range<usize> = VERSION.end + 1..VERSION.end + 3;
 const PAYLOAD_LEN: Range<usize> = SHARD.end..SHARD.end + 4;
 const DB_ID: Range<usize> = PAYLOAD_LEN.end..PAYLOAD_LEN.end + 8;
-const LIFE: Range<usize> = DB_ID.end..DB_ID.end + 8;
-const LSN: Range<usize> = LIFE.end..LIFE.end + 8;
+const EPOCH: Range<usize> = DB_ID.end..DB_ID.end + 8;
+const LSN: Range<usize> = EPOCH.end..EPOCH.end + 8;
 const DURABLE: Range<usize> = LSN.end..LSN.end + 8;
 const FRAMES: Range<usize> = DURABLE.end..DURABLE.end + 4;
 const SETTLED: Range<usize> = FRAMES.end..FRAMES.end + 8;
-const BEAT: Range<usize> = SETTLED.end..SETTLED.end + 4;
+const DETECTOR_TICK: Range<usize> = SETTLED.end..SETTLED.end + 4;
 pub const BATCH_HEADER_LEN: usize = 64;
-const _: () = assert!(BEAT.end == BATCH_HEADER_LEN);
+const _: () = assert!(DETECTOR_TICK.end == BATCH_HEADER_LEN);
 
 const MAGIC_BYTES: [u8; 4] = *b"CRba";
-const VERSION_NOW: u8 = 2;
-const VERSION_BEFORE: u8 = 1;
+const CURRENT_VERSION: u8 = 2;
+const PREVIOUS_VERSION: u8 = 1;
 
 /// The decoded header of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchHeader {
     pub db_id: u64,
     pub shard: ShardId,
-    pub life: Life,
+    pub epoch: Epoch,
     pub lsn: Lsn,
     /// Everything before this LSN was durable when the batch was written.
     pub durable: Lsn,
@@ -55,7 +55,7 @@ pub struct BatchHeader {
     /// committed.
     pub settled: CommitTs,
     /// The tick that all copy detector files had when the batch was written.
-    pub beat: u32,
+    pub detector_tick: u32,
 }
 
 /// Size in the log of a batch with `payload_len` bytes of frames.
@@ -68,16 +68,16 @@ impl BatchHeader {
         let out = &mut out[..BATCH_HEADER_LEN];
         out.fill(0);
         out[MAGIC].copy_from_slice(&MAGIC_BYTES);
-        out[VERSION].copy_from_slice(&[VERSION_NOW]);
+        out[VERSION].copy_from_slice(&[CURRENT_VERSION]);
         out[SHARD].copy_from_slice(&self.shard.0.to_le_bytes());
         out[PAYLOAD_LEN].copy_from_slice(&self.payload_len.to_le_bytes());
         out[DB_ID].copy_from_slice(&self.db_id.to_le_bytes());
-        out[LIFE].copy_from_slice(&self.life.0.to_le_bytes());
+        out[EPOCH].copy_from_slice(&self.epoch.0.to_le_bytes());
         out[LSN].copy_from_slice(&self.lsn.0.to_le_bytes());
         out[DURABLE].copy_from_slice(&self.durable.0.to_le_bytes());
         out[FRAMES].copy_from_slice(&self.frames.to_le_bytes());
         out[SETTLED].copy_from_slice(&self.settled.0.to_le_bytes());
-        out[BEAT].copy_from_slice(&self.beat.to_le_bytes());
+        out[DETECTOR_TICK].copy_from_slice(&self.detector_tick.to_le_bytes());
         let crc = crc32fast::hash(&out[CRC.end..]);
         out[CRC].copy_from_slice(&crc.to_le_bytes());
     }
@@ -103,7 +103,7 @@ impl BatchHeader {
 
 /// The result of decoding the start of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum HeaderAt {
+pub enum DecodedHeader {
     /// Zeros: never written, or erased by recovery.
     NeverWritten,
     Valid(BatchHeader),
@@ -111,32 +111,32 @@ pub enum HeaderAt {
     Unreadable,
 }
 
-pub fn decode_header(bytes: &[u8]) -> HeaderAt {
-    let Some(bytes) = bytes.get(..BATCH_HEADER_LEN) else { return HeaderAt::Unreadable };
+pub fn decode_header(bytes: &[u8]) -> DecodedHeader {
+    let Some(bytes) = bytes.get(..BATCH_HEADER_LEN) else { return DecodedHeader::Unreadable };
     if is_zero(bytes) {
-        return HeaderAt::NeverWritten;
+        return DecodedHeader::NeverWritten;
     }
-    let beat = fixed_u32(bytes, BEAT);
-    let is_known = bytes[VERSION] == [VERSION_NOW] || bytes[VERSION] == [VERSION_BEFORE] && beat == 0;
+    let detector_tick = fixed_u32(bytes, DETECTOR_TICK);
+    let is_known = bytes[VERSION] == [CURRENT_VERSION] || bytes[VERSION] == [PREVIOUS_VERSION] && detector_tick == 0;
     if bytes[MAGIC] != MAGIC_BYTES
         || !is_known
         || crc32fast::hash(&bytes[CRC.end..]) != fixed_u32(bytes, CRC)
         || !is_zero(&bytes[VERSION.end..SHARD.start])
     {
-        return HeaderAt::Unreadable;
+        return DecodedHeader::Unreadable;
     }
     let header = BatchHeader {
         db_id: fixed_u64(bytes, DB_ID),
         shard: ShardId(fixed_u16(bytes, SHARD)),
-        life: Life(fixed_u64(bytes, LIFE)),
+        epoch: Epoch(fixed_u64(bytes, EPOCH)),
         lsn: Lsn(fixed_u64(bytes, LSN)),
         durable: Lsn(fixed_u64(bytes, DURABLE)),
         payload_len: fixed_u32(bytes, PAYLOAD_LEN),
         frames: fixed_u32(bytes, FRAMES),
         settled: CommitTs(fixed_u64(bytes, SETTLED)),
-        beat,
+        detector_tick,
     };
-    if header.lsn.max(header.durable) > Lsn::LIMIT { HeaderAt::Unreadable } else { HeaderAt::Valid(header) }
+    if header.lsn.max(header.durable) > Lsn::LIMIT { DecodedHeader::Unreadable } else { DecodedHeader::Valid(header) }
 }
 
 /// Iterates over the frames in bytes that start at `lsn`. Stops at the first incomplete or corrupt
@@ -146,24 +146,24 @@ pub struct Frames<'a> {
     at: usize,
     lsn: Lsn,
     /// The epoch that the checksums must match; `None` if all frames were verified before.
-    life: Option<Life>,
+    epoch: Option<Epoch>,
     settled: CommitTs,
 }
 
 impl<'a> Frames<'a> {
-    pub fn new(bytes: &'a [u8], lsn: Lsn, life: Life) -> Frames<'a> {
-        Frames { bytes, at: 0, lsn, life: Some(life), settled: CommitTs::ZERO }
+    pub fn new(bytes: &'a [u8], lsn: Lsn, epoch: Epoch) -> Frames<'a> {
+        Frames { bytes, at: 0, lsn, epoch: Some(epoch), settled: CommitTs::ZERO }
     }
 
     /// The frames of a batch that passed [`verify_body`].
-    pub fn of_right_batch(header: &BatchHeader, batch: &'a [u8]) -> Frames<'a> {
+    pub fn from_verified_batch(header: &BatchHeader, batch: &'a [u8]) -> Frames<'a> {
         let bytes = &batch[BATCH_HEADER_LEN..BATCH_HEADER_LEN + header.payload_len as usize];
-        Frames::of_right_bytes(header.lsn.advance(BATCH_HEADER_LEN as u64), bytes, header.settled)
+        Frames::from_verified_bytes(header.lsn.advance(BATCH_HEADER_LEN as u64), bytes, header.settled)
     }
 
     /// Frames that were verified before, the first at `lsn`, with their batch's `settled` commit.
-    pub fn of_right_bytes(lsn: Lsn, bytes: &'a [u8], settled: CommitTs) -> Frames<'a> {
-        Frames { bytes, at: 0, lsn, life: None, settled }
+    pub fn from_verified_bytes(lsn: Lsn, bytes: &'a [u8], settled: CommitTs) -> Frames<'a> {
+        Frames { bytes, at: 0, lsn, epoch: None, settled }
     }
 
     /// The commit that was settled when their batch was written; zero if unknown.
@@ -172,7 +172,7 @@ impl<'a> Frames<'a> {
     }
 
     /// The LSN of the first frame, and the bytes of all frames.
-    pub fn whole(&self) -> (Lsn, &'a [u8]) {
+    pub fn raw(&self) -> (Lsn, &'a [u8]) {
         (self.lsn, self.bytes)
     }
 
@@ -188,9 +188,9 @@ impl<'a> Iterator for Frames<'a> {
     fn next(&mut self) -> Option<(Lsn, &'a [u8])> {
         let lsn = self.lsn.advance(self.at as u64);
         let bytes = &self.bytes[self.at..];
-        let payload = match self.life {
-            Some(life) => frame::decode(bytes, lsn, life)?,
-            None => frame::decode_again(bytes)?,
+        let payload = match self.epoch {
+            Some(epoch) => frame::decode(bytes, lsn, epoch)?,
+            None => frame::decode_unverified(bytes)?,
         };
         self.at += frame::frame_len(payload.len());
         Some((lsn, payload))
@@ -198,13 +198,13 @@ impl<'a> Iterator for Frames<'a> {
 }
 
 /// Whether `bytes`, a batch with this header, holds exactly the declared frames followed by zeros.
-pub fn body_is_right(header: &BatchHeader, bytes: &[u8]) -> bool {
+pub fn verify_body(header: &BatchHeader, bytes: &[u8]) -> bool {
     let end = BATCH_HEADER_LEN + header.payload_len as usize;
     if bytes.len() != header.len() || end > bytes.len() {
         return false;
     }
     let mut frames =
-        Frames::new(&bytes[BATCH_HEADER_LEN..end], header.lsn.advance(BATCH_HEADER_LEN as u64), header.life);
+        Frames::new(&bytes[BATCH_HEADER_LEN..end], header.lsn.advance(BATCH_HEADER_LEN as u64), header.epoch);
     let count = frames.by_ref().count();
     count == header.frames as usize && frames.consumed() == header.payload_len as usize && is_zero(&bytes[end..])
 }
@@ -217,13 +217,13 @@ mod tests {
         BatchHeader {
             db_id: 0x1122_3344_5566_7788,
             shard: ShardId(5),
-            life: Life(9),
+            epoch: Epoch(9),
             lsn: Lsn(8192),
             durable: Lsn(4096),
             payload_len: 11,
             frames: 1,
             settled: CommitTs(0x0203),
-            beat: 7,
+            detector_tick: 7,
         }
     }
 
@@ -231,7 +231,7 @@ mod tests {
         let mut bytes = vec![0; header().len()];
         header().encode(&mut bytes);
         bytes[BATCH_HEADER_LEN + 8..BATCH_HEADER_LEN + 11].copy_from_slice(b"abc");
-        frame::finish(&mut bytes[BATCH_HEADER_LEN..], 3, Lsn(8192 + 64), Life(9));
+        frame::finish(&mut bytes[BATCH_HEADER_LEN..], 3, Lsn(8192 + 64), Epoch(9));
         bytes
     }
 
@@ -244,22 +244,22 @@ mod tests {
         assert_eq!(out[16..24], [0x88, 0x77, 0x66, 0x55, 0x44, 0x33, 0x22, 0x11]);
         assert_eq!(out[24..48], [9, 0, 0, 0, 0, 0, 0, 0, 0, 0x20, 0, 0, 0, 0, 0, 0, 0, 0x10, 0, 0, 0, 0, 0, 0]);
         assert_eq!(out[48..], [1, 0, 0, 0, 3, 2, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0]);
-        assert_eq!(decode_header(&out), HeaderAt::Valid(header()));
+        assert_eq!(decode_header(&out), DecodedHeader::Valid(header()));
         out[VERSION].copy_from_slice(&[1]);
-        out[BEAT].fill(0);
+        out[DETECTOR_TICK].fill(0);
         let crc = crc32fast::hash(&out[CRC.end..]);
         out[CRC].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(decode_header(&out), HeaderAt::Valid(BatchHeader { beat: 0, ..header() }));
+        assert_eq!(decode_header(&out), DecodedHeader::Valid(BatchHeader { detector_tick: 0, ..header() }));
     }
 
     /// Out-of-range LSNs would overflow later arithmetic.
     #[test]
-    fn what_no_writer_writes_is_unreadable_whatever_its_checksum() {
+    fn invalid_fields_are_unreadable_despite_a_valid_checksum() {
         let mut bytes = [0; BATCH_HEADER_LEN];
         for far in [Lsn(u64::MAX), Lsn(Lsn::LIMIT.0 + 1)] {
             for header in [BatchHeader { lsn: far, ..header() }, BatchHeader { durable: far, ..header() }] {
                 header.encode(&mut bytes);
-                assert_eq!(decode_header(&bytes), HeaderAt::Unreadable);
+                assert_eq!(decode_header(&bytes), DecodedHeader::Unreadable);
             }
         }
         for reserved in VERSION.end..SHARD.start {
@@ -267,23 +267,23 @@ mod tests {
             bytes[reserved] = 1;
             let crc = crc32fast::hash(&bytes[CRC.end..]);
             bytes[CRC].copy_from_slice(&crc.to_le_bytes());
-            assert_eq!(decode_header(&bytes), HeaderAt::Unreadable, "byte {reserved}");
+            assert_eq!(decode_header(&bytes), DecodedHeader::Unreadable, "byte {reserved}");
         }
     }
 
     #[test]
-    fn zeros_are_never_written_and_every_flip_is_noticed() {
-        assert_eq!(decode_header(&[0; 64]), HeaderAt::NeverWritten);
+    fn zeros_decode_as_never_written_and_every_bit_flip_is_detected() {
+        assert_eq!(decode_header(&[0; 64]), DecodedHeader::NeverWritten);
         let good = batch();
-        assert!(body_is_right(&header(), &good));
+        assert!(verify_body(&header(), &good));
         for bit in 0..good.len() * 8 {
             let mut bytes = good.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            let noticed = match decode_header(&bytes) {
-                HeaderAt::Valid(found) => !body_is_right(&found, &bytes),
-                HeaderAt::NeverWritten | HeaderAt::Unreadable => true,
+            let detected = match decode_header(&bytes) {
+                DecodedHeader::Valid(found) => !verify_body(&found, &bytes),
+                DecodedHeader::NeverWritten | DecodedHeader::Unreadable => true,
             };
-            assert!(noticed, "bit {bit}");
+            assert!(detected, "bit {bit}");
         }
     }
 }

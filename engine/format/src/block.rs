@@ -3,7 +3,7 @@
 //! Guards: bytes of another block, table or database are detected, and so is any flipped bit. The
 //! entry decoder checks every length against the block, regardless of the checksum.
 //! Does not: know where blocks are in the file (`table_index.rs`) or pad them to whole pages
-//! (`table/writer.rs`).
+//! (`engine/lsm/src/writer.rs`).
 //!
 //! Block, all numbers little-endian:
 //!
@@ -31,7 +31,7 @@ use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 use corering_base::options::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
 use super::bloom;
-use super::change::{self, HEAD_LEN_MAX, Head};
+use super::change::{self, HEAD_LEN_MAX, ChangeHeader};
 use super::damage::Damage;
 use super::le::{u32_at, u64_at};
 
@@ -99,23 +99,23 @@ pub struct EntryRef<'a> {
 impl EntryRef<'_> {
     /// The entry's size in a block, including its tag and offset.
     pub fn encoded_len(&self) -> usize {
-        TAG_LEN + OFFSET_LEN + self.own_len()
+        TAG_LEN + OFFSET_LEN + self.body_len()
     }
 
-    fn own_len(&self) -> usize {
+    fn body_len(&self) -> usize {
         FIRST_LEN + self.head().encoded_len() + self.key.len() + self.op.value_len()
     }
 
-    fn head(&self) -> Head {
-        Head::of(self.keyspace, self.key, &self.op)
+    fn head(&self) -> ChangeHeader {
+        ChangeHeader::new(self.keyspace, self.key, &self.op)
     }
 
     #[inline]
     fn encode_head(&self, out: &mut Vec<u8>) {
         let head = self.head();
         let mut bytes = [0; FIRST_LEN + HEAD_LEN_MAX];
-        let behind = change::put(change::put(&mut bytes, &[head.flags]), &self.ts.0.to_le_bytes());
-        let free = head.put(behind).len();
+        let rest = change::put(change::put(&mut bytes, &[head.flags]), &self.ts.0.to_le_bytes());
+        let free = head.put(rest).len();
         out.extend_from_slice(&bytes[..FIRST_LEN + HEAD_LEN_MAX - free]);
     }
 }
@@ -148,15 +148,15 @@ fn header(id: BlockId, len: usize, count: usize) -> [u8; HEADER_LEN] {
 #[inline(always)]
 pub(super) fn check_frame(bytes: &[u8], len: u32, id: BlockId) -> Result<(usize, u32, u32), Damage> {
     let short = || Damage::new(0, format!("block {}: {} bytes are too short for a header", id.number, bytes.len()));
-    let own_len = u32_at(bytes, LEN).ok_or_else(short)?;
+    let stored_len = u32_at(bytes, LEN).ok_or_else(short)?;
     let db_id = u64_at(bytes, DB).ok_or_else(short)?;
     let table_id = u64_at(bytes, TABLE).ok_or_else(short)?;
     let number = u32_at(bytes, NUMBER).ok_or_else(short)?;
     let count = u32_at(bytes, COUNT).ok_or_else(short)? as usize;
     let flags = u32_at(bytes, FLAGS).ok_or_else(short)?;
     let zero = u32_at(bytes, ZERO).ok_or_else(short)?;
-    if own_len != len {
-        return Err(Damage::new(LEN.start, format!("block {}: length {own_len}, the index says {len}", id.number)));
+    if stored_len != len {
+        return Err(Damage::new(LEN.start, format!("block {}: length {stored_len}, the index says {len}", id.number)));
     }
     if (db_id, table_id, number) != (id.db_id, id.table_id, id.number) {
         return Err(Damage::new(
@@ -302,7 +302,7 @@ impl<'a> Entries<'a> {
         let (mut low, mut high) = (0, self.offsets.len());
         while low < high {
             let middle = low + (high - low) / 2;
-            let found = self.get(middle).ok_or_else(|| self.broken(middle))?;
+            let found = self.get(middle).ok_or_else(|| self.entry_damage(middle))?;
             match cmp_versions((found.keyspace, found.key, found.ts), (keyspace, key, ts)) {
                 Ordering::Less => low = middle + 1,
                 Ordering::Equal | Ordering::Greater => high = middle,
@@ -311,7 +311,7 @@ impl<'a> Entries<'a> {
         Ok(low)
     }
 
-    pub fn broken(&self, i: usize) -> Damage {
+    pub fn entry_damage(&self, i: usize) -> Damage {
         Damage::new(HEADER_LEN, format!("entry {i} of {} does not fit its block", self.offsets.len()))
     }
 }
@@ -344,7 +344,7 @@ impl<'a> BlockRef<'a> {
     }
 
     /// The block number and length from a header, unchecked. For readers without an index.
-    pub fn claims(bytes: &[u8]) -> Option<(u32, u32)> {
+    pub fn peek_number_and_len(bytes: &[u8]) -> Option<(u32, u32)> {
         Some((u32_at(bytes, NUMBER)?, u32_at(bytes, LEN)?))
     }
 
@@ -362,7 +362,7 @@ impl<'a> BlockRef<'a> {
     }
 
     /// Same as [`BlockRef::reopen`], with the count taken from the header.
-    pub fn reopen_whole(bytes: &'a [u8]) -> Option<BlockRef<'a>> {
+    pub fn reopen_from_header(bytes: &'a [u8]) -> Option<BlockRef<'a>> {
         BlockRef::reopen(bytes, u32_at(bytes, COUNT)? as usize)
     }
 
@@ -403,7 +403,7 @@ impl<'a> BlockRef<'a> {
         at: CommitTs,
     ) -> Result<Option<EntryRef<'a>>, Damage> {
         for i in memchr::memchr_iter(tag_of(hash), self.tags) {
-            let found = self.entry(i).ok_or_else(|| self.entries.broken(i))?;
+            let found = self.entry(i).ok_or_else(|| self.entries.entry_damage(i))?;
             if (found.keyspace, found.key) == (keyspace, key) && found.ts <= at {
                 return Ok(Some(found));
             }
@@ -419,7 +419,7 @@ impl<'a> BlockRef<'a> {
         let mut previous: Option<(Keyspace, &[u8], CommitTs)> = None;
         let mut head = Vec::with_capacity(FIRST_LEN + HEAD_LEN_MAX);
         for (i, offset) in self.entries.offsets.iter().enumerate() {
-            let entry = self.entry(i).ok_or_else(|| self.entries.broken(i))?;
+            let entry = self.entry(i).ok_or_else(|| self.entries.entry_damage(i))?;
             let start = entries_at + usize::from(u16::from_le_bytes(*offset));
             head.clear();
             entry.encode_head(&mut head);
@@ -429,7 +429,7 @@ impl<'a> BlockRef<'a> {
             if start != end {
                 return Err(Damage::new(start, format!("entry {i} starts here, but the previous entry ended at {end}")));
             }
-            end = start + entry.own_len();
+            end = start + entry.body_len();
             let key = (entry.keyspace, entry.key, entry.ts);
             if previous.is_some_and(|previous| cmp_versions(previous, key) != Ordering::Less) {
                 return Err(Damage::new(start, format!("entry {i} is not in order")));

@@ -70,7 +70,7 @@ fn golden_bytes() {
 }
 
 #[test]
-fn what_was_pushed_is_found() {
+fn pushed_entries_are_found() {
     let bytes = sample();
     let block = open(&bytes).unwrap();
     block.verify_entries().unwrap();
@@ -120,7 +120,7 @@ fn a_large_block_has_the_bytes_of_a_built_one() {
 }
 
 #[test]
-fn blocks_of_others_are_refused() {
+fn foreign_blocks_are_rejected() {
     let bytes = sample();
     let len = bytes.len() as u32;
     for other in [BlockId { db_id: 1, ..ID }, BlockId { table_id: 1, ..ID }, BlockId { number: 1, ..ID }] {
@@ -130,7 +130,7 @@ fn blocks_of_others_are_refused() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_cut_is_noticed() {
+fn every_flipped_bit_and_every_truncation_is_detected() {
     let bytes = sample();
     for bit in 0..bytes.len() * 8 {
         let mut broken = bytes.clone();

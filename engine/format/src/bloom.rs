@@ -76,7 +76,7 @@ impl BloomBuilder {
     }
 
     /// Copies another table's filter.
-    pub fn like(filter: BloomRef<'_>, db_id: u64, table_id: u64) -> BloomBuilder {
+    pub fn copy_of(filter: BloomRef<'_>, db_id: u64, table_id: u64) -> BloomBuilder {
         let mut builder = BloomBuilder::empty(filter.groups.len() / GROUP_LEN, db_id, table_id);
         builder.bytes[HEADER_LEN..].copy_from_slice(filter.groups);
         builder
@@ -215,26 +215,26 @@ mod tests {
     }
 
     #[test]
-    fn few_false_answers_and_none_that_hide_a_key() {
-        let of = |i: u32| hash(Keyspace(3), &i.to_be_bytes());
-        let hashes: Vec<u64> = (0..20_000).map(of).collect();
+    fn few_false_positives_and_no_false_negatives() {
+        let hash_of = |i: u32| hash(Keyspace(3), &i.to_be_bytes());
+        let hashes: Vec<u64> = (0..20_000).map(hash_of).collect();
         let bytes = encode(&hashes, 1, 2);
         let filter = BloomRef::open(&bytes, 1, 2).unwrap();
         assert!(hashes.iter().all(|hash| filter.may_hold(*hash)));
-        let wrong = (20_000..120_000).filter(|i| filter.may_hold(of(*i))).count();
-        assert!(wrong < 2_500, "{wrong} of 100000 absent keys pass");
-        assert!(wrong > 0, "a filter of this size cannot be perfect");
+        let false_positives = (20_000..120_000).filter(|i| filter.may_hold(hash_of(*i))).count();
+        assert!(false_positives < 2_500, "{false_positives} of 100000 absent keys pass");
+        assert!(false_positives > 0, "a filter of this size cannot be perfect");
     }
 
     #[test]
-    fn a_copy_for_another_table_says_the_same() {
+    fn a_copy_for_another_table_has_the_same_bits() {
         let bytes = encode(&[5, 1 << 40, u64::MAX], 1, 2);
-        let copy = BloomBuilder::like(BloomRef::reopen(&bytes), 3, 4).finish();
+        let copy = BloomBuilder::copy_of(BloomRef::reopen(&bytes), 3, 4).finish();
         assert!(BloomRef::open(&copy, 3, 4).unwrap() == BloomRef::open(&bytes, 1, 2).unwrap());
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_flipped_bit_and_every_truncation_is_detected() {
         let bytes = encode(&[1, 2, 3], 1, 2);
         assert!(BloomRef::open(&bytes, 1, 2).is_ok());
         assert!(BloomRef::open(&bytes, 1, 3).is_err());

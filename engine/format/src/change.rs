@@ -19,7 +19,7 @@ const HAS_KIND: u8 = 2;
 const HAS_KEYSPACE: u8 = 4;
 const HAS_EXPIRY: u8 = 8;
 const FIELDS: u8 = HAS_KIND | HAS_KEYSPACE | HAS_EXPIRY;
-const KNOWN: u8 = DELETE | FIELDS;
+const KNOWN_FLAGS: u8 = DELETE | FIELDS;
 
 /// A length below this takes one byte.
 const SHORT: u32 = 1 << 7;
@@ -29,7 +29,7 @@ pub const HEAD_LEN_MAX: usize = 1 + 2 + 8 + 2 * VARINT_LEN_MAX;
 
 /// The header that precedes key and value.
 #[derive(Clone, Copy)]
-pub struct Head {
+pub struct ChangeHeader {
     pub flags: u8,
     kind: u8,
     keyspace: u16,
@@ -38,17 +38,17 @@ pub struct Head {
     value_len: u32,
 }
 
-impl Head {
+impl ChangeHeader {
     #[inline]
-    pub fn of(keyspace: Keyspace, key: &[u8], op: &Op<'_>) -> Head {
+    pub fn new(keyspace: Keyspace, key: &[u8], op: &Op<'_>) -> ChangeHeader {
         let (delete, kind, expiry) = match op {
             Op::Put { kind, expiry, .. } => (0, kind.0, expiry.0),
             Op::Delete => (DELETE, 0, 0),
         };
-        let flag = |is_there, flag| if is_there { flag } else { 0 };
+        let flag = |is_present, flag| if is_present { flag } else { 0 };
         let fields = flag(kind != 0, HAS_KIND) | flag(keyspace.0 != 0, HAS_KEYSPACE) | flag(expiry != 0, HAS_EXPIRY);
         let (key_len, value_len) = (key.len() as u32, op.value_len() as u32);
-        Head { flags: delete | fields, kind, keyspace: keyspace.0, expiry, key_len, value_len }
+        ChangeHeader { flags: delete | fields, kind, keyspace: keyspace.0, expiry, key_len, value_len }
     }
 
     fn has(&self, flag: u8) -> bool {
@@ -102,9 +102,9 @@ impl Head {
 /// Writes `bytes` to the front of `out`. Returns the rest of `out`.
 #[inline]
 pub fn put<'o>(out: &'o mut [u8], bytes: &[u8]) -> &'o mut [u8] {
-    let (here, behind) = out.split_at_mut(bytes.len());
-    here.copy_from_slice(bytes);
-    behind
+    let (front, rest) = out.split_at_mut(bytes.len());
+    front.copy_from_slice(bytes);
+    rest
 }
 
 /// A decoded change and the remaining bytes.
@@ -154,10 +154,10 @@ fn split_fields(flags: u8, mut bytes: &[u8]) -> Option<(Kind, Keyspace, Expiry, 
         (expiry, bytes) = (*field, rest);
     }
     let (keyspace, expiry) = (u16::from_le_bytes(keyspace), u64::from_le_bytes(expiry));
-    knows(flags).then_some((Kind(kind[0]), Keyspace(keyspace), Expiry(expiry), bytes))
+    are_flags_known(flags).then_some((Kind(kind[0]), Keyspace(keyspace), Expiry(expiry), bytes))
 }
 
 /// Whether this version knows all of these flags.
-pub fn knows(flags: u8) -> bool {
-    flags & !KNOWN == 0
+pub fn are_flags_known(flags: u8) -> bool {
+    flags & !KNOWN_FLAGS == 0
 }

@@ -31,77 +31,77 @@ const PUT: u8 = 1;
 const REMOVE: u8 = 2;
 const INSERT: u8 = 3;
 const REPLACE: u8 = 4;
-const CUT: u8 = 5;
+const REMOVE_RANGE: u8 = 5;
 const _: () = assert!(TREES_MAX == 2, "one bit identifies the tree");
 
 /// Buffer capacity retained between edits.
-const KEPT_MAX: usize = 64 << 10;
+const RETAINED_BYTES_MAX: usize = 64 << 10;
 
 /// One operation on one tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Act<'a> {
+pub enum EditOp<'a> {
     Put { key: &'a [u8], value: &'a [u8] },
     Remove { key: &'a [u8] },
-    Insert { place: u64, value: &'a [u8] },
-    Replace { place: u64, value: &'a [u8] },
-    Cut { places: Range<u64> },
+    Insert { rank: u64, value: &'a [u8] },
+    Replace { rank: u64, value: &'a [u8] },
+    RemoveRange { ranks: Range<u64> },
 }
 
 /// Encodes operations. Keys share suffixes, because a sorted set names a member three times for one
 /// new score.
 #[derive(Default)]
-pub struct Acts {
+pub struct EditOpWriter {
     bytes: Vec<u8>,
     /// The last key that shared no suffix. All later keys end with it.
-    stem: Vec<u8>,
+    suffix: Vec<u8>,
 }
 
-impl Acts {
+impl EditOpWriter {
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
     /// Resets for the next edit, and frees the memory of a long one.
     pub fn clear(&mut self) {
-        for bytes in [&mut self.bytes, &mut self.stem] {
+        for bytes in [&mut self.bytes, &mut self.suffix] {
             bytes.clear();
-            bytes.shrink_to(KEPT_MAX);
+            bytes.shrink_to(RETAINED_BYTES_MAX);
         }
     }
 
     #[inline]
-    pub fn push(&mut self, tree: usize, act: Act<'_>) {
-        let what = match act {
-            Act::Put { .. } => PUT,
-            Act::Remove { .. } => REMOVE,
-            Act::Insert { .. } => INSERT,
-            Act::Replace { .. } => REPLACE,
-            Act::Cut { .. } => CUT,
+    pub fn push(&mut self, tree: usize, op: EditOp<'_>) {
+        let opcode = match op {
+            EditOp::Put { .. } => PUT,
+            EditOp::Remove { .. } => REMOVE,
+            EditOp::Insert { .. } => INSERT,
+            EditOp::Replace { .. } => REPLACE,
+            EditOp::RemoveRange { .. } => REMOVE_RANGE,
         };
-        self.bytes.push(what << 1 | tree as u8);
-        match act {
-            Act::Put { key, value } => {
+        self.bytes.push(opcode << 1 | tree as u8);
+        match op {
+            EditOp::Put { key, value } => {
                 self.push_key(key);
                 self.push_bytes(value);
             }
-            Act::Remove { key } => self.push_key(key),
-            Act::Insert { place, value } | Act::Replace { place, value } => {
-                self.push_number(place);
+            EditOp::Remove { key } => self.push_key(key),
+            EditOp::Insert { rank, value } | EditOp::Replace { rank, value } => {
+                self.push_number(rank);
                 self.push_bytes(value);
             }
-            Act::Cut { places } => {
-                self.push_number(places.start);
-                self.push_number(places.end - places.start);
+            EditOp::RemoveRange { ranks } => {
+                self.push_number(ranks.start);
+                self.push_number(ranks.end - ranks.start);
             }
         }
     }
 
     fn push_key(&mut self, key: &[u8]) {
-        let shared = if key.ends_with(&self.stem) { self.stem.len() } else { 0 };
+        let shared = if key.ends_with(&self.suffix) { self.suffix.len() } else { 0 };
         self.push_bytes(&key[..key.len() - shared]);
         self.push_number(shared as u64);
         if shared == 0 {
-            key.clone_into(&mut self.stem);
+            key.clone_into(&mut self.suffix);
         }
     }
 
@@ -116,41 +116,41 @@ impl Acts {
 }
 
 /// Decodes the operations of one edit.
-pub struct ActReader<'a> {
+pub struct EditOpReader<'a> {
     rest: &'a [u8],
     len: usize,
     key: Vec<u8>,
 }
 
-impl<'a> ActReader<'a> {
-    pub fn new(bytes: &'a [u8]) -> ActReader<'a> {
-        ActReader { rest: bytes, len: bytes.len(), key: Vec::new() }
+impl<'a> EditOpReader<'a> {
+    pub fn new(bytes: &'a [u8]) -> EditOpReader<'a> {
+        EditOpReader { rest: bytes, len: bytes.len(), key: Vec::new() }
     }
 
     /// The next operation and its tree; `None` after the last.
-    pub fn read(&mut self) -> Result<Option<(usize, Act<'_>)>, Damage> {
+    pub fn read(&mut self) -> Result<Option<(usize, EditOp<'_>)>, Damage> {
         let at = self.len - self.rest.len();
         let Some(first) = self.rest.split_off_first() else { return Ok(None) };
-        let act = self.act(first >> 1).ok_or_else(|| Damage::new(at, "an edit contains an invalid operation"))?;
-        Ok(Some((usize::from(first & 1), act)))
+        let op = self.read_op(first >> 1).ok_or_else(|| Damage::new(at, "an edit contains an invalid operation"))?;
+        Ok(Some((usize::from(first & 1), op)))
     }
 
-    fn act(&mut self, what: u8) -> Option<Act<'_>> {
-        Some(match what {
+    fn read_op(&mut self, opcode: u8) -> Option<EditOp<'_>> {
+        Some(match opcode {
             PUT => {
                 self.read_key()?;
                 let value = self.bytes()?;
-                Act::Put { key: &self.key, value }
+                EditOp::Put { key: &self.key, value }
             }
             REMOVE => {
                 self.read_key()?;
-                Act::Remove { key: &self.key }
+                EditOp::Remove { key: &self.key }
             }
-            INSERT => Act::Insert { place: self.number()?, value: self.bytes()? },
-            REPLACE => Act::Replace { place: self.number()?, value: self.bytes()? },
-            CUT => {
+            INSERT => EditOp::Insert { rank: self.number()?, value: self.bytes()? },
+            REPLACE => EditOp::Replace { rank: self.number()?, value: self.bytes()? },
+            REMOVE_RANGE => {
                 let start = self.number()?;
-                Act::Cut { places: start..start.checked_add(self.number()?)? }
+                EditOp::RemoveRange { ranks: start..start.checked_add(self.number()?)? }
             }
             _ => return None,
         })
@@ -182,23 +182,23 @@ mod tests {
 
     use super::*;
 
-    fn written(all: &[(usize, Act<'_>)]) -> Vec<u8> {
-        let mut acts = Acts::default();
-        all.iter().for_each(|(tree, act)| acts.push(*tree, act.clone()));
-        let mut reader = ActReader::new(acts.bytes());
-        all.iter().for_each(|act| assert_eq!(reader.read().unwrap().as_ref(), Some(act)));
+    fn written(all: &[(usize, EditOp<'_>)]) -> Vec<u8> {
+        let mut ops = EditOpWriter::default();
+        all.iter().for_each(|(tree, op)| ops.push(*tree, op.clone()));
+        let mut reader = EditOpReader::new(ops.bytes());
+        all.iter().for_each(|op| assert_eq!(reader.read().unwrap().as_ref(), Some(op)));
         assert_eq!(reader.read(), Ok(None));
-        acts.bytes
+        ops.bytes
     }
 
     #[test]
     fn golden_bytes() {
         let bytes = written(&[
-            (0, Act::Put { key: b"ada", value: b"7" }),
-            (1, Act::Remove { key: b"5ada" }),
-            (0, Act::Insert { place: 300, value: b"x" }),
-            (1, Act::Replace { place: 0, value: b"" }),
-            (0, Act::Cut { places: 2..5 }),
+            (0, EditOp::Put { key: b"ada", value: b"7" }),
+            (1, EditOp::Remove { key: b"5ada" }),
+            (0, EditOp::Insert { rank: 300, value: b"x" }),
+            (1, EditOp::Replace { rank: 0, value: b"" }),
+            (0, EditOp::RemoveRange { ranks: 2..5 }),
         ]);
         let expected: &[u8] = &[
             2, 3, b'a', b'd', b'a', 0, 1, b'7', // put
@@ -211,36 +211,36 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_short_unknown_or_too_large_is_refused() {
+    fn truncated_unknown_and_oversized_ops_are_rejected() {
         let too_large = [&[10][..], &[0xff; 9], &[2, 0]].concat();
         for bytes in [&[2, 3, b'a'][..], &[12], &[0], &[4, 0, 1], &too_large] {
-            assert!(ActReader::new(bytes).read().is_err(), "{bytes:?}");
+            assert!(EditOpReader::new(bytes).read().is_err(), "{bytes:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn acts_are_read_as_written(
+        fn ops_round_trip(
             all in prop::collection::vec((0..5, 0..TREES_MAX, prop::collection::vec(0u8..2, 0..6), any::<u64>()), 0..12),
         ) {
-            let acts = all.iter().map(|(what, tree, bytes, number)| {
-                (*tree, match what {
-                    0 => Act::Put { key: bytes, value: bytes },
-                    1 => Act::Remove { key: bytes },
-                    2 => Act::Insert { place: *number, value: bytes },
-                    3 => Act::Replace { place: *number, value: bytes },
-                    _ => Act::Cut { places: number / 3..*number },
+            let ops = all.iter().map(|(opcode, tree, bytes, number)| {
+                (*tree, match opcode {
+                    0 => EditOp::Put { key: bytes, value: bytes },
+                    1 => EditOp::Remove { key: bytes },
+                    2 => EditOp::Insert { rank: *number, value: bytes },
+                    3 => EditOp::Replace { rank: *number, value: bytes },
+                    _ => EditOp::RemoveRange { ranks: number / 3..*number },
                 })
             });
-            written(&acts.collect::<Vec<_>>());
+            written(&ops.collect::<Vec<_>>());
         }
 
         #[test]
-        fn any_bytes_end_or_are_refused(bytes in prop::collection::vec(prop_oneof![0u8..12, any::<u8>()], 0..60)) {
-            let (mut reader, mut acts) = (ActReader::new(&bytes), 0);
+        fn random_bytes_terminate_or_are_rejected(bytes in prop::collection::vec(prop_oneof![0u8..12, any::<u8>()], 0..60)) {
+            let (mut reader, mut ops) = (EditOpReader::new(&bytes), 0);
             while let Ok(Some(_)) = reader.read() {
-                acts += 1;
-                prop_assert!(3 * acts <= bytes.len() && reader.key.len() <= bytes.len());
+                ops += 1;
+                prop_assert!(3 * ops <= bytes.len() && reader.key.len() <= bytes.len());
             }
         }
     }

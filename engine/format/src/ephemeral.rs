@@ -23,7 +23,7 @@ pub const EPHEMERALS: Keyspace = Keyspace(0xff02);
 /// The entry's key must fit the key length limit too.
 pub const EPHEMERAL_KEY_LEN_MAX: usize = KEY_LEN_MAX - KEYSPACE_LEN;
 
-const VERSION_NOW: u8 = 1;
+const CURRENT_VERSION: u8 = 1;
 const SESSION: Range<usize> = 8..16;
 const ENTRY_LEN: usize = SESSION.end;
 
@@ -44,13 +44,13 @@ pub fn parse_entry_key(entry: &[u8]) -> Result<(Keyspace, &[u8]), Damage> {
 
 pub fn encode_entry(session: SessionId) -> [u8; ENTRY_LEN] {
     let mut out = [0; ENTRY_LEN];
-    out[0] = VERSION_NOW;
+    out[0] = CURRENT_VERSION;
     out[SESSION].copy_from_slice(&session.0.to_le_bytes());
     out
 }
 
 pub fn decode_entry(bytes: &[u8]) -> Result<SessionId, Damage> {
-    if bytes.len() != ENTRY_LEN || bytes[0] != VERSION_NOW || !is_zero(&bytes[1..SESSION.start]) {
+    if bytes.len() != ENTRY_LEN || bytes[0] != CURRENT_VERSION || !is_zero(&bytes[1..SESSION.start]) {
         return Err(Damage::new(0, format!("invalid owner entry of an ephemeral key ({} bytes)", bytes.len())));
     }
     Ok(SessionId(fixed_u64(bytes, SESSION)))
@@ -62,7 +62,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::placement::placed_by;
+    use crate::placement::routing_key;
 
     #[test]
     fn golden_bytes_of_an_entry() {
@@ -72,7 +72,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn entries_give_back_what_they_are_of_and_lie_beside_it(
+        fn entries_round_trip_and_share_the_shard_of_their_key(
             key in prop::collection::vec(prop::sample::select(b"ab{}\0\x01".to_vec()), 0..12),
             keyspace: u16,
             session: u64,
@@ -80,13 +80,13 @@ mod tests {
             let entry = entry_key(Keyspace(keyspace), &key);
             prop_assert_eq!(parse_entry_key(&entry).unwrap(), (Keyspace(keyspace), key.as_slice()));
             let ring = Ring::new(7, VNODES);
-            prop_assert_eq!(ring.owner_of_key(placed_by(EPHEMERALS, &entry)), ring.owner_of_key(&key));
-            prop_assert_eq!(placed_by(Keyspace(keyspace & 0xff), &entry), entry.as_slice());
+            prop_assert_eq!(ring.owner_of_key(routing_key(EPHEMERALS, &entry)), ring.owner_of_key(&key));
+            prop_assert_eq!(routing_key(Keyspace(keyspace & 0xff), &entry), entry.as_slice());
             prop_assert_eq!(decode_entry(&encode_entry(SessionId(session))).unwrap(), SessionId(session));
         }
 
         #[test]
-        fn other_bytes_are_refused_or_say_the_same(bytes in prop::collection::vec(any::<u8>(), 0..20)) {
+        fn arbitrary_bytes_are_rejected_or_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..20)) {
             if let Ok(session) = decode_entry(&bytes) {
                 prop_assert_eq!(encode_entry(session).to_vec(), bytes);
             }

@@ -131,65 +131,65 @@ impl Footer {
         let Ok(bytes) = <&[u8; FOOTER_LEN]>::try_from(bytes) else {
             return Err(damaged(0, format!("a footer of {} bytes", bytes.len())));
         };
-        let number = |range: Range<usize>| u64_at(bytes, range).expect("inside the footer");
-        let small = |range: Range<usize>| u16_at(bytes, range).expect("inside the footer");
-        let middle = |range: Range<usize>| u32_at(bytes, range).expect("inside the footer");
+        let read_u64 = |range: Range<usize>| u64_at(bytes, range).expect("inside the footer");
+        let read_u16 = |range: Range<usize>| u16_at(bytes, range).expect("inside the footer");
+        let read_u32 = |range: Range<usize>| u32_at(bytes, range).expect("inside the footer");
         if bytes[MAGIC] != MAGIC_BYTES {
             return Err(damaged(0, "the table footer is missing".into()));
         }
         let found = crc32fast::hash(&bytes[..CRC.start]);
-        if found != middle(CRC) {
-            return Err(damaged(CRC.start, format!("footer's checksum {found:08x}, {:08x} is stored", middle(CRC))));
+        if found != read_u32(CRC) {
+            return Err(damaged(CRC.start, format!("footer's checksum {found:08x}, {:08x} is stored", read_u32(CRC))));
         }
-        if middle(VERSION) != TABLE_VERSION {
-            return Err(FooterFault::Version(middle(VERSION)));
+        if read_u32(VERSION) != TABLE_VERSION {
+            return Err(FooterFault::Version(read_u32(VERSION)));
         }
-        if middle(FLAGS) != 0 || small(ZERO) != 0 {
-            return Err(damaged(FLAGS.start, format!("unknown flags {:#x}, {:#x}", middle(FLAGS), small(ZERO))));
+        if read_u32(FLAGS) != 0 || read_u16(ZERO) != 0 {
+            return Err(damaged(FLAGS.start, format!("unknown flags {:#x}, {:#x}", read_u32(FLAGS), read_u16(ZERO))));
         }
-        if number(FILE_LEN) != file_len {
+        if read_u64(FILE_LEN) != file_len {
             return Err(damaged(
                 FILE_LEN.start,
-                format!("the file has {file_len} bytes, {} were written", number(FILE_LEN)),
+                format!("the file has {file_len} bytes, {} were written", read_u64(FILE_LEN)),
             ));
         }
-        let part = |at: Range<usize>, len: Range<usize>, name: &str| {
-            let start = number(at.clone());
-            match start.checked_add(number(len.clone())) {
+        let section = |at: Range<usize>, len: Range<usize>, name: &str| {
+            let start = read_u64(at.clone());
+            match start.checked_add(read_u64(len.clone())) {
                 Some(end) if end <= file_len => Ok(start..end),
-                _ => Err(damaged(at.start, format!("{name}: {} bytes from {start} extend past the end of the file", number(len)))),
+                _ => Err(damaged(at.start, format!("{name}: {} bytes from {start} extend past the end of the file", read_u64(len)))),
             }
         };
-        let index = part(INDEX_AT, INDEX_LEN, "index")?;
-        let bloom = part(BLOOM_AT, BLOOM_LEN, "filter")?;
-        let data_len = number(DATA_LEN);
+        let index = section(INDEX_AT, INDEX_LEN, "index")?;
+        let bloom = section(BLOOM_AT, BLOOM_LEN, "filter")?;
+        let data_len = read_u64(DATA_LEN);
         if data_len > index.start
             || index.end > bloom.start
-            || file_len.checked_sub(FOOTER_LEN as u64).is_none_or(|room| bloom.end > room)
+            || file_len.checked_sub(FOOTER_LEN as u64).is_none_or(|footer_start| bloom.end > footer_start)
         {
             return Err(damaged(DATA_LEN.start, format!("sections overlap: data {data_len}, {index:?}, {bloom:?}")));
         }
         let bound = |len: Range<usize>, keyspace: Range<usize>, at: Range<usize>| {
-            let prefix = bytes[at].get(..usize::from(small(len.clone())));
+            let prefix = bytes[at].get(..usize::from(read_u16(len.clone())));
             let prefix = prefix.ok_or_else(|| damaged(len.start, "a key bound is too long".into()))?;
-            Ok(KeyBound::of(Keyspace(small(keyspace)), prefix))
+            Ok(KeyBound::new(Keyspace(read_u16(keyspace)), prefix))
         };
         let meta = TableMeta {
-            id: number(TABLE),
+            id: read_u64(TABLE),
             bytes: file_len,
-            entries: number(ENTRIES),
-            keys: number(KEYS),
-            deletes: number(DELETES),
-            min_ts: CommitTs(number(MIN_TS)),
-            max_ts: CommitTs(number(MAX_TS)),
-            ring_version: number(RING),
+            entries: read_u64(ENTRIES),
+            keys: read_u64(KEYS),
+            deletes: read_u64(DELETES),
+            min_ts: CommitTs(read_u64(MIN_TS)),
+            max_ts: CommitTs(read_u64(MAX_TS)),
+            ring_version: read_u64(RING),
             lower: bound(LOWER_LEN, LOWER_KS, LOWER)?,
             upper: bound(UPPER_LEN, UPPER_KS, UPPER)?,
         };
         let footer = Footer {
-            db_id: number(DB),
-            shard: ShardId(small(SHARD)),
-            blocks: middle(BLOCKS),
+            db_id: read_u64(DB),
+            shard: ShardId(read_u16(SHARD)),
+            blocks: read_u32(BLOCKS),
             data_len,
             index,
             bloom,
@@ -226,8 +226,8 @@ mod tests {
                 min_ts: CommitTs(3),
                 max_ts: CommitTs(4),
                 ring_version: 6,
-                lower: KeyBound::of(Keyspace(1), b"a"),
-                upper: KeyBound::of(Keyspace(2), b"bc"),
+                lower: KeyBound::new(Keyspace(1), b"a"),
+                upper: KeyBound::new(Keyspace(2), b"bc"),
             },
         }
     }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn another_length_or_version_is_told_apart() {
+    fn a_wrong_length_is_distinguished_from_a_newer_version() {
         let bytes = sample().encode();
         assert!(matches!(Footer::decode(&bytes, 0x5000), Err(FooterFault::Damaged(_))));
         assert!(matches!(Footer::decode(&bytes[1..], 0x4000), Err(FooterFault::Damaged(_))));
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn every_flipped_bit_is_detected() {
         let bytes = sample().encode();
         for bit in 0..bytes.len() * 8 {
             let mut broken = bytes;

@@ -12,7 +12,7 @@
 
 use std::ops::Range;
 
-use corering_base::ids::{Life, Lsn};
+use corering_base::ids::{Epoch, Lsn};
 
 use super::le::fixed_u32;
 
@@ -26,10 +26,10 @@ pub fn frame_len(payload_len: usize) -> usize {
     FRAME_HEADER_LEN + payload_len
 }
 
-fn checksum(lsn: Lsn, life: Life, payload: &[u8]) -> u32 {
+fn checksum(lsn: Lsn, epoch: Epoch, payload: &[u8]) -> u32 {
     let mut salt = [0u8; 20];
     salt[..8].copy_from_slice(&lsn.0.to_le_bytes());
-    salt[8..16].copy_from_slice(&life.0.to_le_bytes());
+    salt[8..16].copy_from_slice(&epoch.0.to_le_bytes());
     salt[16..].copy_from_slice(&(payload.len() as u32).to_le_bytes());
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&salt);
@@ -39,20 +39,20 @@ fn checksum(lsn: Lsn, life: Life, payload: &[u8]) -> u32 {
 
 /// Writes the header of a frame whose `payload_len` bytes of payload are already at
 /// `out[FRAME_HEADER_LEN..]`.
-pub fn finish(out: &mut [u8], payload_len: usize, lsn: Lsn, life: Life) {
-    let crc = checksum(lsn, life, &out[FRAME_HEADER_LEN..FRAME_HEADER_LEN + payload_len]);
+pub fn finish(out: &mut [u8], payload_len: usize, lsn: Lsn, epoch: Epoch) {
+    let crc = checksum(lsn, epoch, &out[FRAME_HEADER_LEN..FRAME_HEADER_LEN + payload_len]);
     out[LEN].copy_from_slice(&(payload_len as u32).to_le_bytes());
     out[CRC].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// The payload of the frame at the start of `bytes`, if it is complete and its checksum matches.
-pub fn decode(bytes: &[u8], lsn: Lsn, life: Life) -> Option<&[u8]> {
-    let payload = decode_again(bytes)?;
-    (checksum(lsn, life, payload) == fixed_u32(bytes, CRC)).then_some(payload)
+pub fn decode(bytes: &[u8], lsn: Lsn, epoch: Epoch) -> Option<&[u8]> {
+    let payload = decode_unverified(bytes)?;
+    (checksum(lsn, epoch, payload) == fixed_u32(bytes, CRC)).then_some(payload)
 }
 
 /// Like [`decode`], but skips the checksum. For frames that were verified before.
-pub fn decode_again(bytes: &[u8]) -> Option<&[u8]> {
+pub fn decode_unverified(bytes: &[u8]) -> Option<&[u8]> {
     let header = bytes.get(..FRAME_HEADER_LEN)?;
     let len = fixed_u32(header, LEN) as usize;
     // Records are never empty. Rejecting length zero stops the scan at zeroed bytes.
@@ -63,10 +63,10 @@ pub fn decode_again(bytes: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    fn framed(payload: &[u8], lsn: u64, life: u64) -> Vec<u8> {
+    fn framed(payload: &[u8], lsn: u64, epoch: u64) -> Vec<u8> {
         let mut out = vec![0; frame_len(payload.len())];
         out[FRAME_HEADER_LEN..].copy_from_slice(payload);
-        finish(&mut out, payload.len(), Lsn(lsn), Life(life));
+        finish(&mut out, payload.len(), Lsn(lsn), Epoch(epoch));
         out
     }
 
@@ -76,23 +76,23 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_checks_only_at_its_own_place_and_life() {
+    fn a_frame_is_valid_only_at_its_own_lsn_and_epoch() {
         let bytes = framed(b"payload", 4160, 7);
-        assert_eq!(decode(&bytes, Lsn(4160), Life(7)), Some(&b"payload"[..]));
-        assert_eq!(decode(&bytes, Lsn(4161), Life(7)), None);
-        assert_eq!(decode(&bytes, Lsn(4160), Life(8)), None);
+        assert_eq!(decode(&bytes, Lsn(4160), Epoch(7)), Some(&b"payload"[..]));
+        assert_eq!(decode(&bytes, Lsn(4161), Epoch(7)), None);
+        assert_eq!(decode(&bytes, Lsn(4160), Epoch(8)), None);
     }
 
     #[test]
-    fn every_bit_flip_and_every_cut_is_noticed() {
+    fn every_bit_flip_and_truncation_is_detected() {
         let bytes = framed(b"some payload of a record", 128, 3);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(decode(&flipped, Lsn(128), Life(3)), None, "bit {bit}");
+            assert_eq!(decode(&flipped, Lsn(128), Epoch(3)), None, "bit {bit}");
         }
         for len in 0..bytes.len() {
-            assert_eq!(decode(&bytes[..len], Lsn(128), Life(3)), None, "truncated to {len}");
+            assert_eq!(decode(&bytes[..len], Lsn(128), Epoch(3)), None, "truncated to {len}");
         }
     }
 }

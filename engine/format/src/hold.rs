@@ -32,7 +32,7 @@ use super::le::{fixed_u32, fixed_u64, is_zero};
 pub const HOLDS: Keyspace = Keyspace(0xff00);
 pub const SESSIONS: Keyspace = Keyspace(0xff01);
 
-const VERSION_NOW: u8 = 1;
+const CURRENT_VERSION: u8 = 1;
 const SESSION_LEN: usize = 8;
 
 const MODE: Range<usize> = 1..2;
@@ -76,13 +76,13 @@ pub struct StoredSession {
 const HASHED_LEN: usize = 18;
 
 /// The key prefix of a lock's holds, which routes to the lock's shard.
-pub fn place_of(name: &[u8]) -> Vec<u8> {
+pub fn hold_prefix(name: &[u8]) -> Vec<u8> {
     let mut key = Vec::new();
-    put_place(name, &mut key);
+    write_prefix(name, &mut key);
     key
 }
 
-fn put_place(name: &[u8], key: &mut Vec<u8>) {
+fn write_prefix(name: &[u8], key: &mut Vec<u8>) {
     key.clear();
     key.reserve(name.len() + HASHED_LEN + 1 + SESSION_LEN);
     let form = if hash_tag(name).len() < name.len() {
@@ -102,14 +102,14 @@ fn put_place(name: &[u8], key: &mut Vec<u8>) {
 }
 
 /// The ring token of [`hold_prefix`], which determines the lock's shard.
-pub fn token_of_place(name: &[u8]) -> Token {
+pub fn lock_ring_token(name: &[u8]) -> Token {
     // The hash tag of a name wrapped in braces is the name itself.
-    if hash_tag(name).len() == name.len() && name.contains(&b'}') { token_of(&place_of(name)) } else { token_of(name) }
+    if hash_tag(name).len() == name.len() && name.contains(&b'}') { token_of(&hold_prefix(name)) } else { token_of(name) }
 }
 
 /// Writes the key of a session's hold into the reusable buffer `key`.
 pub fn hold_key(name: &[u8], session: SessionId, key: &mut Vec<u8>) {
-    put_place(name, key);
+    write_prefix(name, key);
     key.extend_from_slice(&session.0.to_be_bytes());
 }
 
@@ -117,14 +117,14 @@ pub fn hold_key(name: &[u8], session: SessionId, key: &mut Vec<u8>) {
 /// would be visible but never released.
 pub fn parse_hold_key(key: &[u8]) -> Result<(&[u8], SessionId), Damage> {
     let bad = || Damage::new(0, format!("invalid key of a lock hold ({} bytes)", key.len()));
-    let (place, session) = key.split_last_chunk::<SESSION_LEN>().ok_or_else(bad)?;
-    let name = match place.split_last() {
+    let (prefix, session) = key.split_last_chunk::<SESSION_LEN>().ok_or_else(bad)?;
+    let name = match prefix.split_last() {
         Some((0, name)) => name,
         Some((1, [b'{', name @ .., b'}'])) => name,
-        Some((2, place)) if place.len() > HASHED_LEN => &place[HASHED_LEN..],
+        Some((2, prefix)) if prefix.len() > HASHED_LEN => &prefix[HASHED_LEN..],
         Some(_) | None => return Err(bad()),
     };
-    if place_of(name) != place {
+    if hold_prefix(name) != prefix {
         return Err(bad());
     }
     Ok((name, SessionId(u64::from_be_bytes(*session))))
@@ -147,7 +147,7 @@ impl StoredHold {
             Mode::Semaphore { permits, units } => (MODE_SEMAPHORE, permits, units),
         };
         let mut out = [0; HOLD_LEN];
-        out[0] = VERSION_NOW;
+        out[0] = CURRENT_VERSION;
         out[MODE][0] = mode;
         out[COUNT].copy_from_slice(&self.count.to_le_bytes());
         out[TOKEN].copy_from_slice(&self.token.map_or(0, |token| token.0).to_le_bytes());
@@ -159,7 +159,7 @@ impl StoredHold {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<StoredHold, Damage> {
-        if bytes.len() != HOLD_LEN || bytes[0] != VERSION_NOW {
+        if bytes.len() != HOLD_LEN || bytes[0] != CURRENT_VERSION {
             return Err(Damage::new(0, format!("invalid lock hold ({} bytes)", bytes.len())));
         }
         let permits = u32::try_from(fixed_u64(bytes, PERMITS))
@@ -187,7 +187,7 @@ impl StoredHold {
 impl StoredSession {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; LABEL_AT];
-        out[0] = VERSION_NOW;
+        out[0] = CURRENT_VERSION;
         out[SECRET].copy_from_slice(&self.secret.to_le_bytes());
         out[TTL].copy_from_slice(&self.ttl_ms.to_le_bytes());
         out.extend_from_slice(&self.label);
@@ -195,7 +195,7 @@ impl StoredSession {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<StoredSession, Damage> {
-        let Some(header) = bytes.get(..LABEL_AT).filter(|h| h[0] == VERSION_NOW && is_zero(&h[1..SECRET.start])) else {
+        let Some(header) = bytes.get(..LABEL_AT).filter(|h| h[0] == CURRENT_VERSION && is_zero(&h[1..SECRET.start])) else {
             return Err(Damage::new(0, format!("invalid session record ({} bytes)", bytes.len())));
         };
         let secret = header[SECRET].try_into().map(u128::from_le_bytes).expect("sixteen bytes");
@@ -241,7 +241,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_give_back_name_and_session_and_all_sessions_of_a_lock_lie_together(
+        fn hold_keys_round_trip_and_all_holds_of_a_lock_share_a_shard(
             name in prop::collection::vec(prop::sample::select(b"ab{}\0\x01".to_vec()), 1..12),
             sessions in prop::array::uniform2(any::<u64>()),
         ) {
@@ -250,17 +250,17 @@ mod tests {
                 let mut key = Vec::new();
                 hold_key(&name, SessionId(session), &mut key);
                 prop_assert_eq!(parse_hold_key(&key).unwrap(), (name.as_slice(), SessionId(session)));
-                prop_assert_eq!(ring.owner_of_key(&key), ring.owner_of_key(&place_of(&name)));
+                prop_assert_eq!(ring.owner_of_key(&key), ring.owner_of_key(&hold_prefix(&name)));
             }
             // A lock whose name has a tag, or no closing brace, is on the shard of a key with that
             // name.
             if hash_tag(&name).len() < name.len() || !name.contains(&b'}') {
-                prop_assert_eq!(ring.owner_of_key(&place_of(&name)), ring.owner_of_key(&name));
+                prop_assert_eq!(ring.owner_of_key(&hold_prefix(&name)), ring.owner_of_key(&name));
             }
         }
 
         #[test]
-        fn values_come_back(mode in 0u8..3, permits in 1u32.., count in 1u32.., token: u64, lease: u64, since: u64) {
+        fn hold_values_round_trip(mode in 0u8..3, permits in 1u32.., count in 1u32.., token: u64, lease: u64, since: u64) {
             let mode = match mode {
                 0 => Mode::Exclusive,
                 1 => Mode::Shared,
@@ -277,7 +277,7 @@ mod tests {
         }
 
         #[test]
-        fn other_keys_are_refused_or_say_the_same(
+        fn arbitrary_keys_are_rejected_or_round_trip(
             name in prop::collection::vec(prop::sample::select(b"ab{}\0\x01".to_vec()), 0..12),
             form in 0u8..4,
             session: u64,
@@ -291,7 +291,7 @@ mod tests {
         }
 
         #[test]
-        fn other_bytes_are_refused_or_say_the_same(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+        fn arbitrary_bytes_are_rejected_or_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
             if let Ok(hold) = StoredHold::decode(&bytes) {
                 let encoded = hold.encode().to_vec();
                 prop_assert_eq!(&encoded, &bytes);

@@ -11,7 +11,7 @@
 //!
 //! `len` counts all bytes except the zeros that pad the last block, and `crc` covers bytes
 //! 12..`len`. A part holds the frames from LSN `at` on of the batch that starts at `lsn`.
-//! `previous` is that batch's value in the log buffer (`wal/log_buffer.rs`). Frames also have their
+//! `previous` is that batch's value in the log buffer (`engine/wal/src/log_buffer.rs`). Frames also have their
 //! own checksums.
 //!
 //! `salt` comes from the superblock. It is random for each open and never exposed, so a stored
@@ -46,7 +46,7 @@ const _: () = assert!(PART_HEADER_LEN == 32);
 
 /// Consecutive frames of one batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Part<'a> {
+pub struct JournalPart<'a> {
     pub shard: ShardId,
     /// The LSN of the batch.
     pub lsn: Lsn,
@@ -73,7 +73,7 @@ impl<'a> RecordWriter<'a> {
         RecordWriter { out, used: HEADER_LEN }
     }
 
-    pub fn room(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.out.len() - self.used
     }
 
@@ -82,7 +82,7 @@ impl<'a> RecordWriter<'a> {
     }
 
     /// Appends a part. The caller has checked that it fits.
-    pub fn push(&mut self, part: Part<'_>) {
+    pub fn push(&mut self, part: JournalPart<'_>) {
         let (header, frames) =
             self.out[self.used..self.used + part_len(part.frames.len())].split_at_mut(PART_HEADER_LEN);
         header.fill(0);
@@ -106,9 +106,9 @@ impl<'a> RecordWriter<'a> {
         header[NEEDED_FROM].copy_from_slice(&needed_from.to_le_bytes());
         let crc = crc32fast::hash(&out[CRC.end..used]);
         out[CRC].copy_from_slice(&crc.to_le_bytes());
-        let whole = used.next_multiple_of(BLOCK);
-        out[used..whole].fill(0);
-        whole
+        let padded_len = used.next_multiple_of(BLOCK);
+        out[used..padded_len].fill(0);
+        padded_len
     }
 }
 
@@ -129,8 +129,8 @@ pub fn decode(bytes: &[u8], salt: u64) -> Option<JournalRecord<'_>> {
     }
     let record = bytes.get(..len)?;
     let (sequence, needed_from) = (fixed_u64(header, SEQUENCE), fixed_u64(header, NEEDED_FROM));
-    let is_right = crc32fast::hash(&record[CRC.end..]) == fixed_u32(header, CRC) && needed_from <= sequence;
-    is_right.then_some(JournalRecord { sequence, needed_from, parts: &record[HEADER_LEN..] })
+    let is_valid = crc32fast::hash(&record[CRC.end..]) == fixed_u32(header, CRC) && needed_from <= sequence;
+    is_valid.then_some(JournalRecord { sequence, needed_from, parts: &record[HEADER_LEN..] })
 }
 
 impl<'a> JournalRecord<'a> {
@@ -145,22 +145,22 @@ impl<'a> JournalRecord<'a> {
     }
 
     /// Decodes its parts. Error offsets count from the start of the record.
-    pub fn parts(&self) -> Result<Vec<Part<'a>>, Damage> {
+    pub fn parts(&self) -> Result<Vec<JournalPart<'a>>, Damage> {
         let mut parts = Vec::new();
         let mut reader = Reader::new(self.parts);
-        while reader.left() > 0 {
+        while reader.remaining() > 0 {
             let at = HEADER_LEN + reader.at();
             let bad = |damage: Damage| Damage { at: damage.at + HEADER_LEN as u64, ..damage };
             let header = reader.take(PART_HEADER_LEN, "the header of a part").map_err(bad)?;
             let frames = reader.take(fixed_u32(header, PART_LEN) as usize, "the frames of a part").map_err(bad)?;
             let lsns = [PART_LSN, PART_PREVIOUS, PART_AT].map(|field| Lsn(fixed_u64(header, field)));
             let [lsn, previous, first] = lsns;
-            let is_odd = !is_zero(&header[PART_SHARD.end..PART_LSN.start]);
-            if is_odd || lsns.iter().any(|lsn| *lsn > Lsn::LIMIT) || previous > lsn || first <= lsn || frames.is_empty()
+            let has_reserved_bits = !is_zero(&header[PART_SHARD.end..PART_LSN.start]);
+            if has_reserved_bits || lsns.iter().any(|lsn| *lsn > Lsn::LIMIT) || previous > lsn || first <= lsn || frames.is_empty()
             {
                 return Err(Damage::new(at, "invalid part in a journal record"));
             }
-            parts.push(Part { shard: ShardId(fixed_u16(header, PART_SHARD)), lsn, previous, at: first, frames });
+            parts.push(JournalPart { shard: ShardId(fixed_u16(header, PART_SHARD)), lsn, previous, at: first, frames });
         }
         Ok(parts)
     }
@@ -170,10 +170,10 @@ impl<'a> JournalRecord<'a> {
 mod tests {
     use super::*;
 
-    const SALT_HERE: u64 = 0x0102_0304_0506_0708;
+    const TEST_SALT: u64 = 0x0102_0304_0506_0708;
 
-    fn part(shard: u16, lsn: u64, frames: &[u8]) -> Part<'_> {
-        Part { shard: ShardId(shard), lsn: Lsn(lsn), previous: Lsn(lsn - 100), at: Lsn(lsn + 64), frames }
+    fn part(shard: u16, lsn: u64, frames: &[u8]) -> JournalPart<'_> {
+        JournalPart { shard: ShardId(shard), lsn: Lsn(lsn), previous: Lsn(lsn - 100), at: Lsn(lsn + 64), frames }
     }
 
     fn record() -> Vec<u8> {
@@ -182,7 +182,7 @@ mod tests {
         assert!(record.is_empty());
         record.push(part(1, 4096, b"ab"));
         record.push(part(3, 8192, b"cdefg"));
-        let len = record.finish(SALT_HERE, 9, 7);
+        let len = record.finish(TEST_SALT, 9, 7);
         out.truncate(len);
         out
     }
@@ -200,39 +200,39 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_nothing_else() {
+    fn records_round_trip_and_altered_ones_are_rejected() {
         let bytes = record();
-        let found = decode(&bytes, SALT_HERE).unwrap();
+        let found = decode(&bytes, TEST_SALT).unwrap();
         assert_eq!((found.sequence, found.needed_from, found.len()), (9, 7, BLOCK));
         assert_eq!(found.parts().unwrap(), [part(1, 4096, b"ab"), part(3, 8192, b"cdefg")]);
-        assert_eq!(decode(&bytes, SALT_HERE + 1), None);
-        assert_eq!(decode(&bytes[..110], SALT_HERE), None);
+        assert_eq!(decode(&bytes, TEST_SALT + 1), None);
+        assert_eq!(decode(&bytes[..110], TEST_SALT), None);
         for bit in 0..111 * 8 {
             let mut bytes = bytes.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(decode(&bytes, SALT_HERE), None, "bit {bit}");
+            assert_eq!(decode(&bytes, TEST_SALT), None, "bit {bit}");
         }
     }
 
     /// The checksum is valid, but no log could have written these parts.
     #[test]
-    fn parts_that_no_log_has_are_damage() {
-        let right = part(1, 4096, b"ab");
+    fn impossible_parts_are_reported_as_corruption() {
+        let valid = part(1, 4096, b"ab");
         let far = Lsn(Lsn::LIMIT.0 + 1);
         let wrong = [
-            Part { frames: b"", ..right },
-            Part { at: right.lsn, ..right },
-            Part { previous: Lsn(4097), ..right },
-            Part { at: far, ..right },
-            Part { lsn: far, at: Lsn(u64::MAX), ..right },
+            JournalPart { frames: b"", ..valid },
+            JournalPart { at: valid.lsn, ..valid },
+            JournalPart { previous: Lsn(4097), ..valid },
+            JournalPart { at: far, ..valid },
+            JournalPart { lsn: far, at: Lsn(u64::MAX), ..valid },
         ];
         for part in wrong {
             let mut out = vec![0; BLOCK];
             let mut record = RecordWriter::new(&mut out);
-            record.push(right);
+            record.push(valid);
             record.push(part);
-            record.finish(SALT_HERE, 1, 1);
-            let damage = decode(&out, SALT_HERE).unwrap().parts().unwrap_err();
+            record.finish(TEST_SALT, 1, 1);
+            let damage = decode(&out, TEST_SALT).unwrap().parts().unwrap_err();
             assert_eq!(damage.at, 40 + 34, "{part:?}");
         }
     }

@@ -111,14 +111,14 @@ impl<'a> Reader<'a> {
         self.at
     }
 
-    pub fn left(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.bytes.len() - self.at
     }
 
     pub fn take(&mut self, len: usize, what: &str) -> Result<&'a [u8], Damage> {
         let end = self.at.checked_add(len).filter(|end| *end <= self.bytes.len());
         let Some(end) = end else {
-            return Err(Damage::new(self.at, format!("{what}: {len} bytes expected, {} left", self.left())));
+            return Err(Damage::new(self.at, format!("{what}: {len} bytes expected, {} left", self.remaining())));
         };
         let taken = &self.bytes[self.at..end];
         self.at = end;
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn varints_are_read_as_they_are_written_and_no_others() {
+    fn varints_round_trip_and_other_encodings_are_rejected() {
         let numbers = (0..32).flat_map(|bit| [(1u32 << bit) - 1, 1 << bit, (1 << bit) + 1]).chain([u32::MAX]);
         for number in numbers {
             let mut out = [0xff; 6];

@@ -8,30 +8,30 @@
 #![deny(unsafe_code)]
 
 pub mod batch;
-pub mod begun;
+pub mod segment_marker;
 pub mod block;
 pub mod bloom;
 pub mod change;
-pub mod cut;
+pub mod proposal;
 pub mod damage;
 pub mod edits;
 pub mod ephemeral;
-pub mod fate;
+pub mod commit_outcome;
 pub mod footer;
 pub mod frame;
 pub mod hold;
-pub mod image;
+pub mod backup;
 pub mod journal;
-pub mod kept;
+pub mod log_archive;
 pub mod le;
 pub mod lost_keys;
 pub mod manifest;
 pub mod mirror;
 pub mod mirror_file;
-pub mod packed;
+pub mod compressed;
 pub mod page;
 pub mod placement;
-pub mod pulse;
+pub mod copy_marker;
 pub mod record;
 pub mod segment;
 mod set_backs;

@@ -1,4 +1,4 @@
-//! The only block of a gap table (`table/gap.rs`): what is known about the keys that a damaged table has lost.
+//! The only block of a gap table (`engine/lsm/src/gap.rs`): what is known about the keys that a damaged table has lost.
 //!
 //! ```text
 //!  0      64    68  72      80         88

@@ -80,8 +80,8 @@ pub struct KeyBound {
 }
 
 impl KeyBound {
-    pub fn of(keyspace: Keyspace, key: &[u8]) -> KeyBound {
-        KeyBound { keyspace, prefix: cut(key).to_vec() }
+    pub fn new(keyspace: Keyspace, key: &[u8]) -> KeyBound {
+        KeyBound { keyspace, prefix: truncate_key(key).to_vec() }
     }
 
     /// The key, truncated to the bound's maximum length.
@@ -91,11 +91,11 @@ impl KeyBound {
 
     /// Compares the bound with a key truncated in the same way.
     pub fn cmp_key(&self, keyspace: Keyspace, key: &[u8]) -> std::cmp::Ordering {
-        (self.keyspace, &self.prefix[..]).cmp(&(keyspace, cut(key)))
+        (self.keyspace, &self.prefix[..]).cmp(&(keyspace, truncate_key(key)))
     }
 }
 
-fn cut(key: &[u8]) -> &[u8] {
+fn truncate_key(key: &[u8]) -> &[u8] {
     &key[..key.len().min(BOUND_LEN_MAX)]
 }
 
@@ -149,13 +149,13 @@ impl TableMeta {
         let at = reader.at();
         let head = reader.take(T_LEN, "a table")?;
         let number = |range: Range<usize>| u64_at(head, range).expect("the length was checked");
-        let small = |range: Range<usize>| u16_at(head, range).expect("the length was checked");
+        let read_u16 = |range: Range<usize>| u16_at(head, range).expect("the length was checked");
         let mut bound = |len: Range<usize>, keyspace: Range<usize>| {
-            let len = usize::from(small(len));
+            let len = usize::from(read_u16(len));
             if len > BOUND_LEN_MAX {
                 return Err(Damage::new(at, format!("a key bound is too long: {len} bytes")));
             }
-            Ok(KeyBound { keyspace: Keyspace(small(keyspace)), prefix: reader.take(len, "a bound")?.to_vec() })
+            Ok(KeyBound { keyspace: Keyspace(read_u16(keyspace)), prefix: reader.take(len, "a bound")?.to_vec() })
         };
         let lower = bound(T_LOWER_LEN, T_LOWER_KS)?;
         let upper = bound(T_UPPER_LEN, T_UPPER_KS)?;
@@ -179,7 +179,7 @@ impl TableMeta {
 
 /// Another database that wrote some of the tables. This database was restored from a backup of it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Writer {
+pub struct ForeignWriter {
     pub db_id: u64,
     /// Its tables have numbers below this one, and not below that of the previous writer.
     pub below: u64,
@@ -201,18 +201,18 @@ pub struct Manifest {
     /// Newest first; the tables of a run are in key order and do not overlap.
     pub runs: Vec<Vec<TableMeta>>,
     /// Empty unless the database was restored and still has tables from the backup.
-    pub writers: Vec<Writer>,
+    pub writers: Vec<ForeignWriter>,
 }
 
-impl Writer {
+impl ForeignWriter {
     /// Computes the foreign writers of these tables, each given as database ID and file number.
-    pub fn of(own: u64, tables: impl Iterator<Item = (u64, u64)>) -> Vec<Writer> {
+    pub fn from_tables(own_db_id: u64, tables: impl Iterator<Item = (u64, u64)>) -> Vec<ForeignWriter> {
         let mut ends: BTreeMap<u64, u64> = BTreeMap::new();
-        for (db_id, id) in tables.filter(|(db_id, _)| *db_id != own) {
+        for (db_id, id) in tables.filter(|(db_id, _)| *db_id != own_db_id) {
             let below = ends.entry(db_id).or_default();
             *below = (*below).max(id + 1);
         }
-        let mut writers: Vec<Writer> = ends.into_iter().map(|(db_id, below)| Writer { db_id, below }).collect();
+        let mut writers: Vec<ForeignWriter> = ends.into_iter().map(|(db_id, below)| ForeignWriter { db_id, below }).collect();
         writers.sort_by_key(|writer| writer.below);
         writers
     }
@@ -242,7 +242,7 @@ impl Manifest {
         }
         if version == MANIFEST_VERSION {
             out.extend_from_slice(&(self.writers.len() as u32).to_le_bytes());
-            for Writer { db_id, below } in &self.writers {
+            for ForeignWriter { db_id, below } in &self.writers {
                 out.extend_from_slice(&db_id.to_le_bytes());
                 out.extend_from_slice(&below.to_le_bytes());
             }
@@ -298,11 +298,11 @@ impl Manifest {
             for _ in 0..reader.u32("the writers of tables")? {
                 let writer = reader.take(16, "a writer of tables")?;
                 let field = |range| u64_at(writer, range).expect("the length was checked");
-                writers.push(Writer { db_id: field(0..8), below: field(8..16) });
+                writers.push(ForeignWriter { db_id: field(0..8), below: field(8..16) });
             }
         }
-        if reader.left() != 0 {
-            return Err(Damage::new(reader.at(), format!("{} trailing bytes after the last run", reader.left())));
+        if reader.remaining() != 0 {
+            return Err(Damage::new(reader.at(), format!("{} trailing bytes after the last run", reader.remaining())));
         }
         Ok(Manifest {
             db_id: number(DB),

@@ -12,8 +12,8 @@ fn table(id: u64, lower: &[u8], upper: &[u8]) -> TableMeta {
         min_ts: CommitTs(3),
         max_ts: CommitTs(4),
         ring_version: 2,
-        lower: KeyBound::of(Keyspace(1), lower),
-        upper: KeyBound::of(Keyspace(1), upper),
+        lower: KeyBound::new(Keyspace(1), lower),
+        upper: KeyBound::new(Keyspace(1), upper),
     }
 }
 
@@ -62,7 +62,7 @@ fn golden_bytes() {
 }
 
 #[test]
-fn every_cut_is_refused() {
+fn every_truncation_is_rejected() {
     let bytes = sample().encode().unwrap();
     assert_eq!(Manifest::decode(&bytes).unwrap(), sample());
     for len in 0..bytes.len() {
@@ -118,7 +118,7 @@ proptest! {
     }
 
     #[test]
-    fn what_was_encoded_is_decoded(db_id: u64, next_file: u64, lsn in 0..=Lsn::LIMIT.0, keys in prop::collection::btree_set(prop::collection::vec(any::<u8>(), 0..300), 0..12)) {
+    fn encoding_round_trips(db_id: u64, next_file: u64, lsn in 0..=Lsn::LIMIT.0, keys in prop::collection::btree_set(prop::collection::vec(any::<u8>(), 0..300), 0..12)) {
         // Each table covers a single key, so that any set of keys forms a run.
         let tables = keys.iter().enumerate().map(|(i, key)| table(i as u64, key, key)).collect();
         let manifest = Manifest { db_id, next_file, replay_from: Lsn(lsn), runs: vec![tables], ..sample() };
@@ -128,7 +128,7 @@ proptest! {
 
 #[test]
 fn golden_bytes_of_tables_that_other_databases_wrote() {
-    let writers = vec![Writer { db_id: 3, below: 4 }, Writer { db_id: 2, below: 9 }];
+    let writers = vec![ForeignWriter { db_id: 3, below: 4 }, ForeignWriter { db_id: 2, below: 9 }];
     let (before, manifest) = (sample().encode().unwrap(), Manifest { writers, ..sample() });
     let bytes = manifest.encode().unwrap();
     assert_eq!((before[0], bytes[0]), (1, 2), "older programs can read a manifest without writers");
@@ -136,7 +136,7 @@ fn golden_bytes_of_tables_that_other_databases_wrote() {
     let numbers = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
     let at = before.len();
     assert_eq!(bytes[at..at + 4], [2, 0, 0, 0]);
-    assert_eq!([4, 12, 20, 28].map(|behind| numbers(at + behind)), [3, 4, 2, 9]);
+    assert_eq!([4, 12, 20, 28].map(|offset| numbers(at + offset)), [3, 4, 2, 9]);
     assert_eq!(Manifest::decode(&bytes), Ok(manifest.clone()));
     assert_eq!([3, 4, 8, 9].map(|id| manifest.writer_of(id)), [3, 2, 2, manifest.db_id]);
 }

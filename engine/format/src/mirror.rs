@@ -27,7 +27,7 @@ const MAGIC_BYTES: [u8; 8] = *b"CRmirror";
 
 /// The result of decoding one copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum CopyAt {
+pub enum DecodedCopy {
     NeverWritten,
     Valid { sequence: u64, payload: Vec<u8> },
     Unreadable,
@@ -45,19 +45,19 @@ pub fn encode(sequence: u64, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-pub fn decode(bytes: &[u8]) -> CopyAt {
+pub fn decode(bytes: &[u8]) -> DecodedCopy {
     let Some(header) = bytes.get(..MIRROR_HEADER_LEN) else {
-        return if is_zero(bytes) { CopyAt::NeverWritten } else { CopyAt::Unreadable };
+        return if is_zero(bytes) { DecodedCopy::NeverWritten } else { DecodedCopy::Unreadable };
     };
     if is_zero(header) {
-        return CopyAt::NeverWritten;
+        return DecodedCopy::NeverWritten;
     }
     let end = MIRROR_HEADER_LEN + fixed_u32(header, LEN) as usize;
-    let Some(checked) = bytes.get(CRC.end..end) else { return CopyAt::Unreadable };
+    let Some(checked) = bytes.get(CRC.end..end) else { return DecodedCopy::Unreadable };
     if header[MAGIC] != MAGIC_BYTES || crc32fast::hash(checked) != fixed_u32(header, CRC) {
-        return CopyAt::Unreadable;
+        return DecodedCopy::Unreadable;
     }
-    CopyAt::Valid { sequence: fixed_u64(header, SEQUENCE), payload: bytes[MIRROR_HEADER_LEN..end].to_vec() }
+    DecodedCopy::Valid { sequence: fixed_u64(header, SEQUENCE), payload: bytes[MIRROR_HEADER_LEN..end].to_vec() }
 }
 
 /// The combined state of both copies.
@@ -72,8 +72,8 @@ pub enum MirrorState {
 }
 
 /// Combines the two copies. The match covers every pair of states.
-pub fn judge(a: CopyAt, b: CopyAt) -> MirrorState {
-    use CopyAt::{NeverWritten, Unreadable, Valid};
+pub fn reconcile(a: DecodedCopy, b: DecodedCopy) -> MirrorState {
+    use DecodedCopy::{NeverWritten, Unreadable, Valid};
     match (a, b) {
         (NeverWritten, NeverWritten) => MirrorState::NeverWritten,
         (Valid { sequence: sa, payload: pa }, Valid { sequence: sb, payload: pb }) => {
@@ -99,7 +99,7 @@ pub fn judge(a: CopyAt, b: CopyAt) -> MirrorState {
 mod tests {
     use super::*;
 
-    fn valid(sequence: u64) -> CopyAt {
+    fn valid(sequence: u64) -> DecodedCopy {
         decode(&encode(sequence, b"payload"))
     }
 
@@ -108,22 +108,22 @@ mod tests {
         let good = encode(7, b"hi");
         assert_eq!(good[..8], *b"CRmirror");
         assert_eq!(good[12..], [2, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, b'h', b'i']);
-        assert_eq!(decode(&good), CopyAt::Valid { sequence: 7, payload: b"hi".to_vec() });
+        assert_eq!(decode(&good), DecodedCopy::Valid { sequence: 7, payload: b"hi".to_vec() });
         for bit in 0..good.len() * 8 {
             let mut bytes = good.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(decode(&bytes), CopyAt::Unreadable, "bit {bit}");
+            assert_eq!(decode(&bytes), DecodedCopy::Unreadable, "bit {bit}");
         }
     }
 
     #[test]
     fn one_damaged_copy_is_replaced_by_the_other() {
-        for (a, b) in [(valid(4), CopyAt::Unreadable), (CopyAt::Unreadable, valid(4))] {
-            assert!(matches!(judge(a, b), MirrorState::Valid { sequence: 4, repair: true, .. }));
+        for (a, b) in [(valid(4), DecodedCopy::Unreadable), (DecodedCopy::Unreadable, valid(4))] {
+            assert!(matches!(reconcile(a, b), MirrorState::Valid { sequence: 4, repair: true, .. }));
         }
-        assert!(matches!(judge(valid(5), valid(4)), MirrorState::Valid { sequence: 5, repair: true, .. }));
-        assert!(matches!(judge(valid(5), valid(5)), MirrorState::Valid { sequence: 5, repair: false, .. }));
-        assert_eq!(judge(CopyAt::Unreadable, CopyAt::Unreadable), MirrorState::Unreadable);
-        assert_eq!(judge(CopyAt::Unreadable, CopyAt::NeverWritten), MirrorState::NeverWritten);
+        assert!(matches!(reconcile(valid(5), valid(4)), MirrorState::Valid { sequence: 5, repair: true, .. }));
+        assert!(matches!(reconcile(valid(5), valid(5)), MirrorState::Valid { sequence: 5, repair: false, .. }));
+        assert_eq!(reconcile(DecodedCopy::Unreadable, DecodedCopy::Unreadable), MirrorState::Unreadable);
+        assert_eq!(reconcile(DecodedCopy::Unreadable, DecodedCopy::NeverWritten), MirrorState::NeverWritten);
     }
 }

@@ -4,7 +4,7 @@
 //! Guards: [`MirrorFile::save`] returns only when both copies are durable. [`MirrorFile::load`]
 //! repairs a copy that a crash or a bad sector destroyed, and fails if neither is readable.
 //! Crash leaves: copy A newer than copy B, or A torn and B with the previous record.
-//! `format/mirror.rs` has the table.
+//! `engine/format/src/mirror.rs` has the table.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use std::sync::Arc;
 use corering_base::error::{Error, Result};
 use corering_runtime::{File, Fs, OpenMode};
 
-use crate::mirror::{COPY_LEN, CopyAt, MIRROR_PAYLOAD_MAX, MirrorState, decode, encode, judge};
+use crate::mirror::{COPY_LEN, DecodedCopy, MIRROR_PAYLOAD_MAX, MirrorState, decode, encode, reconcile};
 
 /// Bytes initially allocated for each copy, enough for a manifest of about a hundred tables. The
 /// rest stays a hole until a record approaches this size.
-const FIRST_LEN: usize = 32 << 10;
+const INITIAL_LEN: usize = 32 << 10;
 
 pub struct MirrorFile {
     file: Arc<dyn File>,
@@ -29,41 +29,41 @@ pub struct MirrorFile {
 impl MirrorFile {
     /// Creates the file and syncs its directory. The record is `NeverWritten` until the first save.
     pub fn create(fs: &Arc<dyn Fs>, path: &Path) -> Result<MirrorFile> {
-        let shown = fs.root().join(path);
-        let file = fs.open(path, OpenMode::CreateNew).map_err(|e| Error::io("create", &shown, e))?;
+        let full_path = fs.root().join(path);
+        let file = fs.open(path, OpenMode::CreateNew).map_err(|e| Error::io("create", &full_path, e))?;
         for at in [0, COPY_LEN as u64] {
-            file.write_blocking(at, &vec![0; FIRST_LEN]).map_err(|e| Error::io_at("write", &shown, at, e))?;
+            file.write_blocking(at, &vec![0; INITIAL_LEN]).map_err(|e| Error::io_at("write", &full_path, at, e))?;
         }
-        file.sync_data_blocking().map_err(|e| Error::io("sync", &shown, e))?;
+        file.sync_data_blocking().map_err(|e| Error::io("sync", &full_path, e))?;
         let parent = path.parent().unwrap_or(Path::new(""));
-        fs.sync_dir(parent).map_err(|e| Error::io("sync directory of", &shown, e))?;
-        Ok(MirrorFile { file, path: shown, sequence: 0, is_allocated: false })
+        fs.sync_dir(parent).map_err(|e| Error::io("sync directory of", &full_path, e))?;
+        Ok(MirrorFile { file, path: full_path, sequence: 0, is_allocated: false })
     }
 
     /// Reads both copies without changing anything.
-    pub fn copies(fs: &Arc<dyn Fs>, path: &Path) -> Result<[CopyAt; 2]> {
-        let shown = fs.root().join(path);
-        let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", &shown, e))?;
-        Ok([read_copy(&file, &shown, 0)?, read_copy(&file, &shown, COPY_LEN as u64)?])
+    pub fn copies(fs: &Arc<dyn Fs>, path: &Path) -> Result<[DecodedCopy; 2]> {
+        let full_path = fs.root().join(path);
+        let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", &full_path, e))?;
+        Ok([read_copy(&file, &full_path, 0)?, read_copy(&file, &full_path, COPY_LEN as u64)?])
     }
 
     /// Reads the record of an existing file without changing anything.
     pub fn peek(fs: &Arc<dyn Fs>, path: &Path) -> Result<Option<Vec<u8>>> {
-        let shown = fs.root().join(path);
-        let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", &shown, e))?;
-        match read_both(&file, &shown)? {
+        let full_path = fs.root().join(path);
+        let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", &full_path, e))?;
+        match read_both(&file, &full_path)? {
             MirrorState::NeverWritten => Ok(None),
             MirrorState::Valid { payload, .. } => Ok(Some(payload)),
-            MirrorState::Unreadable => Err(unreadable(&shown)),
+            MirrorState::Unreadable => Err(unreadable(&full_path)),
         }
     }
 
     /// Opens an existing file and returns its record. `None` means that no save ever completed.
     pub fn load(fs: &Arc<dyn Fs>, path: &Path) -> Result<(MirrorFile, Option<Vec<u8>>)> {
-        let shown = fs.root().join(path);
-        let file = fs.open(path, OpenMode::ReadWrite).map_err(|e| Error::io("open", &shown, e))?;
-        let state = read_both(&file, &shown)?;
-        let mut mirror = MirrorFile { file, path: shown, sequence: 0, is_allocated: false };
+        let full_path = fs.root().join(path);
+        let file = fs.open(path, OpenMode::ReadWrite).map_err(|e| Error::io("open", &full_path, e))?;
+        let state = read_both(&file, &full_path)?;
+        let mut mirror = MirrorFile { file, path: full_path, sequence: 0, is_allocated: false };
         match state {
             MirrorState::NeverWritten => Ok((mirror, None)),
             MirrorState::Unreadable => Err(unreadable(&mirror.path)),
@@ -83,14 +83,14 @@ impl MirrorFile {
     }
 
     /// Like [`MirrorFile::identity`], for a file that is not open.
-    pub fn peek_place(fs: &Arc<dyn Fs>, path: &Path) -> Result<u64> {
+    pub fn peek_identity(fs: &Arc<dyn Fs>, path: &Path) -> Result<u64> {
         let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", fs.root().join(path), e))?;
-        Ok(file.place())
+        Ok(file.identity())
     }
 
     /// Returns a number that distinguishes this file from any copy of it, or zero if there is none.
-    pub fn place(&self) -> u64 {
-        self.file.place()
+    pub fn identity(&self) -> u64 {
+        self.file.identity()
     }
 
     /// Replaces the record. After an error, a later load finds either the old or the new record.
@@ -105,7 +105,7 @@ impl MirrorFile {
         // Each attempt gets a new sequence number, so that the remains of a failed one are older.
         self.sequence += 1;
         let bytes = encode(self.sequence, payload);
-        self.make_room(bytes.len())?;
+        self.preallocate(bytes.len())?;
         for copy in [0, COPY_LEN as u64] {
             self.write_copy(copy, &bytes)?;
         }
@@ -113,10 +113,10 @@ impl MirrorFile {
     }
 
     /// Allocates disk blocks well before they are needed, so that a full disk cannot tear a copy.
-    fn make_room(&mut self, len: usize) -> Result<()> {
-        if len > FIRST_LEN / 2 && !self.is_allocated {
+    fn preallocate(&mut self, len: usize) -> Result<()> {
+        if len > INITIAL_LEN / 2 && !self.is_allocated {
             match self.file.allocate(2 * COPY_LEN as u64) {
-                Err(e) if len > FIRST_LEN => return Err(Error::io("allocate", &self.path, e)),
+                Err(e) if len > INITIAL_LEN => return Err(Error::io("allocate", &self.path, e)),
                 allocated => self.is_allocated = allocated.is_ok(),
             }
         }
@@ -134,13 +134,13 @@ fn unreadable(path: &Path) -> Error {
 }
 
 fn read_both(file: &Arc<dyn File>, path: &Path) -> Result<MirrorState> {
-    Ok(judge(read_copy(file, path, 0)?, read_copy(file, path, COPY_LEN as u64)?))
+    Ok(reconcile(read_copy(file, path, 0)?, read_copy(file, path, COPY_LEN as u64)?))
 }
 
 /// Reads one copy. It tries a short prefix first, so that opening does not read megabytes.
-fn read_copy(file: &Arc<dyn File>, path: &Path, at: u64) -> Result<CopyAt> {
+fn read_copy(file: &Arc<dyn File>, path: &Path, at: u64) -> Result<DecodedCopy> {
     match decode(&read_up_to(file, path, at, 64 << 10)?) {
-        CopyAt::Unreadable => Ok(decode(&read_up_to(file, path, at, COPY_LEN)?)),
+        DecodedCopy::Unreadable => Ok(decode(&read_up_to(file, path, at, COPY_LEN)?)),
         other => Ok(other),
     }
 }
@@ -148,10 +148,10 @@ fn read_copy(file: &Arc<dyn File>, path: &Path, at: u64) -> Result<CopyAt> {
 /// Reads `len` bytes, or up to the end of the file. A short read is an I/O error, not a damaged
 /// record.
 fn read_up_to(file: &Arc<dyn File>, path: &Path, at: u64, len: usize) -> Result<Vec<u8>> {
-    let problem = |e| Error::io_at("read", path, at, e);
-    let there = file.size().map_err(problem)?.saturating_sub(at);
-    let mut bytes = vec![0; usize::try_from(there).map_or(len, |there| there.min(len))];
-    file.read_all_blocking(at, &mut bytes).map_err(problem)?;
+    let read_error = |e| Error::io_at("read", path, at, e);
+    let available = file.size().map_err(read_error)?.saturating_sub(at);
+    let mut bytes = vec![0; usize::try_from(available).map_or(len, |available| available.min(len))];
+    file.read_all_blocking(at, &mut bytes).map_err(read_error)?;
     Ok(bytes)
 }
 
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_record_that_outgrows_its_blocks_is_saved_or_refused_before_a_copy_is_touched() {
-        let (short, long) = (vec![1; FIRST_LEN * 3 / 4], vec![2; 20 * FIRST_LEN]);
+        let (short, long) = (vec![1; INITIAL_LEN * 3 / 4], vec![2; 20 * INITIAL_LEN]);
         for (capacity, fits) in [(1 << 20, false), (3 << 20, true)] {
             let sim = Sim::with(1, SimConfig { capacity: Some(capacity), ..SimConfig::of_seed(1) }, Disk::new());
             let (fs, path) = (sim.host().fs(), Path::new("record"));

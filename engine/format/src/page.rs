@@ -26,7 +26,7 @@ use super::le::{fixed_u16, fixed_u32, fixed_u64, put_varint, split_varint, u32_a
 
 pub const PAGES: Keyspace = Keyspace(0xff03);
 
-const VERSION_NOW: u8 = 1;
+const VERSION_ROOT: u8 = 1;
 const VERSION_STUB: u8 = 2;
 /// The number of the page that holds the root pages of a collection with a stub.
 pub const TOP: u64 = 0;
@@ -65,7 +65,7 @@ pub struct Root<P> {
 
 /// The generation in a collection's value or stub.
 pub fn generation_of(value: &[u8]) -> Option<Generation> {
-    (value.len() >= ROOTS_AT && matches!(value[0], VERSION_NOW | VERSION_STUB))
+    (value.len() >= ROOTS_AT && matches!(value[0], VERSION_ROOT | VERSION_STUB))
         .then(|| Generation { after: CommitTs(fixed_u64(value, AFTER)), nth: fixed_u32(value, NTH) })
 }
 
@@ -129,8 +129,8 @@ pub fn page_key(keyspace: Keyspace, key: &[u8], generation: Generation, number: 
 
 /// Changes a page key to that of another page of the same collection.
 pub fn set_number(page_key: &mut [u8], number: u64) {
-    if let Some(place) = page_key.last_chunk_mut::<8>() {
-        *place = number.to_be_bytes();
+    if let Some(suffix) = page_key.last_chunk_mut::<8>() {
+        *suffix = number.to_be_bytes();
     }
 }
 
@@ -156,7 +156,7 @@ pub fn encode_root<'p>(
     trees: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
 ) -> Vec<u8> {
     let mut out = Vec::with_capacity(ROOTS_AT + trees.clone().map(|page| 4 + page.len()).sum::<usize>());
-    out.extend_from_slice(&encode_head([VERSION_NOW, trees.len() as u8], next, generation));
+    out.extend_from_slice(&encode_head([VERSION_ROOT, trees.len() as u8], next, generation));
     for page in trees {
         out.extend_from_slice(&(page.len() as u32).to_le_bytes());
         out.extend_from_slice(page);
@@ -167,7 +167,7 @@ pub fn encode_root<'p>(
 impl<'a> Root<PageRef<'a>> {
     pub fn decode(value: &'a [u8]) -> Result<Root<PageRef<'a>>, Damage> {
         let bad = |at| Damage::new(at, format!("{} bytes are not a valid collection", value.len()));
-        let generation = generation_of(value).filter(|_| value[0] == VERSION_NOW).ok_or_else(|| bad(0))?;
+        let generation = generation_of(value).filter(|_| value[0] == VERSION_ROOT).ok_or_else(|| bad(0))?;
         let count = usize::from(value[TREES]);
         if !(1..=TREES_MAX).contains(&count) {
             return Err(bad(TREES));
@@ -252,8 +252,8 @@ impl<'a> PageRef<'a> {
 
     /// Whether this is a valid child of a page at `parent_level`. This check makes every descent
     /// terminate, even through corrupt pages.
-    pub fn is_below(self, above: u8) -> bool {
-        self.0.len() >= PAGE_HEAD && u16::from(self.level()) + 1 == above.into()
+    pub fn is_child_of(self, parent_level: u8) -> bool {
+        self.0.len() >= PAGE_HEAD && u16::from(self.level()) + 1 == parent_level.into()
     }
 
     /// The number of entries in this page.
@@ -277,7 +277,7 @@ impl<'a> PageRef<'a> {
     /// The number of keys before `key`, and the entry that follows them.
     pub fn seek(self, key: &[u8]) -> (usize, Option<PageEntry<'a>>) {
         let mut entries = self.entries();
-        (entries.pass(key, Ordering::is_lt).0, entries.next())
+        (entries.skip_before(key, Ordering::is_lt).0, entries.next())
     }
 
     /// The offset of entry `index`, or the end of the page.
@@ -307,18 +307,18 @@ impl<'a> PageEntries<'a> {
     /// Skips entries while `is_before` accepts their order relative to `key`. Returns their number
     /// and the last one.
     #[inline(always)]
-    pub fn pass(&mut self, key: &[u8], is_before: fn(Ordering) -> bool) -> (usize, Option<PageEntry<'a>>) {
-        let (mut passed, mut last) = (0, None);
+    pub fn skip_before(&mut self, key: &[u8], is_before: fn(Ordering) -> bool) -> (usize, Option<PageEntry<'a>>) {
+        let (mut skipped, mut last) = (0, None);
         for (stride, times) in [(STRIDE, usize::MAX), (1, STRIDE - 1)] {
             for _ in 0..times {
                 let mut ahead = self.clone();
                 let Some(entry) = ahead.nth(stride - 1).filter(|entry| is_before(compare(entry.key, key))) else {
                     break;
                 };
-                (passed, last, self.at) = (passed + stride, Some(entry.start), entry.end);
+                (skipped, last, self.at) = (skipped + stride, Some(entry.start), entry.end);
             }
         }
-        (passed, last.and_then(|at| PageEntries { at, ..*self }.next()))
+        (skipped, last.and_then(|at| PageEntries { at, ..*self }.next()))
     }
 }
 
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_divided_and_put_together() {
+    fn a_page_is_split_and_merged() {
         let mut page = Page::new(3);
         for n in 0..5u8 {
             page.push(&[n], &Child { number: n.into(), entries: 1 }.encode());
@@ -491,7 +491,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_search_finds_what_a_look_at_each_key_does(
+        fn seek_matches_a_linear_search(
             keys in prop::collection::btree_set(prop::collection::vec(prop_oneof![9 => Just(1u8), 1 => 0u8..3], 0..20), 0..14),
             key in prop::collection::vec(prop_oneof![9 => Just(1u8), 1 => 0u8..3], 0..20),
         ) {
@@ -505,7 +505,7 @@ mod tests {
         }
 
         #[test]
-        fn other_bytes_are_refused_or_end_early(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn random_bytes_are_rejected_or_end_early(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             if let Ok(root) = Root::decode(&bytes) {
                 for page in root.trees {
                     prop_assert!(page.entries().all(|entry| entry.end <= page.byte_len()));

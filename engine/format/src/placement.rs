@@ -12,7 +12,7 @@ pub const KEYSPACE_LEN: usize = 2;
 
 /// The part of a stored key that determines its shard.
 #[inline]
-pub fn placed_by(keyspace: Keyspace, key: &[u8]) -> &[u8] {
+pub fn routing_key(keyspace: Keyspace, key: &[u8]) -> &[u8] {
     if keyspace < Keyspace::FIRST_INTERNAL {
         return key;
     }

@@ -23,7 +23,7 @@ use std::ops::Range;
 use corering_base::ids::{CommitTs, Keyspace, ShardId};
 
 use super::block::Op;
-use super::change::{self, Head};
+use super::change::{self, ChangeHeader};
 use super::le::{fixed_u16, fixed_u32, fixed_u64, is_zero};
 
 const TYPE: Range<usize> = 0..1;
@@ -36,7 +36,7 @@ const _: () = assert!(RECORD_HEADER_LEN == 16);
 
 const TYPE_WRITE: u8 = 1;
 const TYPE_PART: u8 = 2;
-const TYPE_VOID: u8 = 3;
+const TYPE_ABORT: u8 = 3;
 const SHARD_LEN: usize = 2;
 
 /// A borrowed change to one key.
@@ -52,8 +52,8 @@ impl OpRef<'_> {
         1 + self.head().encoded_len() + self.byte_len()
     }
 
-    fn head(&self) -> Head {
-        Head::of(self.keyspace, self.key, &self.change)
+    fn head(&self) -> ChangeHeader {
+        ChangeHeader::new(self.keyspace, self.key, &self.change)
     }
 
     /// Encodes the op at the front of `out`. Returns the rest of `out`.
@@ -71,7 +71,7 @@ impl OpRef<'_> {
 }
 
 /// The shard list of a single-shard record.
-pub const ALONE: &[ShardId] = &[];
+pub const SINGLE_SHARD: &[ShardId] = &[];
 
 /// Bytes that [`encode`] writes for these ops.
 pub fn encoded_len<'a>(shards: &[ShardId], ops: impl Iterator<Item = OpRef<'a>>) -> usize {
@@ -90,8 +90,8 @@ fn encode_header(header: &mut [u8], kind: u8, shards: usize, op_count: u32, comm
 /// of the commit in ascending order, or is [`SINGLE_SHARD`].
 pub fn encode<'a>(out: &mut [u8], commit_ts: CommitTs, shards: &[ShardId], ops: impl Iterator<Item = OpRef<'a>>) {
     let (header, rest) = out.split_at_mut(RECORD_HEADER_LEN);
-    let (named, mut rest) = rest.split_at_mut(shards.len() * SHARD_LEN);
-    for (out, shard) in named.chunks_exact_mut(SHARD_LEN).zip(shards) {
+    let (shard_list, mut rest) = rest.split_at_mut(shards.len() * SHARD_LEN);
+    for (out, shard) in shard_list.chunks_exact_mut(SHARD_LEN).zip(shards) {
         out.copy_from_slice(&shard.0.to_le_bytes());
     }
     let mut count = 0u32;
@@ -104,11 +104,11 @@ pub fn encode<'a>(out: &mut [u8], commit_ts: CommitTs, shards: &[ShardId], ops: 
 }
 
 /// Size of an abort record.
-pub const VOID_LEN: usize = RECORD_HEADER_LEN;
+pub const ABORT_LEN: usize = RECORD_HEADER_LEN;
 
 /// Encodes a record that aborts all preceding records from commit `first` on.
-pub fn encode_void(out: &mut [u8], first: CommitTs) {
-    encode_header(&mut out[..VOID_LEN], TYPE_VOID, 0, 0, first);
+pub fn encode_abort(out: &mut [u8], first: CommitTs) {
+    encode_header(&mut out[..ABORT_LEN], TYPE_ABORT, 0, 0, first);
 }
 
 /// The type of a record.
@@ -119,7 +119,7 @@ pub enum RecordKind<'a> {
     /// One part of a cross-shard commit.
     Part(ShardList<'a>),
     /// Aborts the preceding records from its commit on.
-    Void,
+    Abort,
 }
 
 /// The shards of a commit, ascending.
@@ -177,7 +177,7 @@ impl<'a> RecordRef<'a> {
     pub fn decode(payload: &'a [u8]) -> Result<RecordRef<'a>, BadRecord> {
         let header = payload.get(..RECORD_HEADER_LEN).ok_or(BadRecord::TooShort)?;
         let (kind, shards) = (header[TYPE][0], usize::from(fixed_u16(header, SHARDS)));
-        if !matches!(kind, TYPE_WRITE | TYPE_PART | TYPE_VOID) {
+        if !matches!(kind, TYPE_WRITE | TYPE_PART | TYPE_ABORT) {
             return Err(BadRecord::UnknownType(kind));
         }
         if !is_zero(&header[TYPE.end..SHARDS.start]) || (kind != TYPE_PART && shards > 0) {
@@ -185,24 +185,24 @@ impl<'a> RecordRef<'a> {
         }
         let op_count = fixed_u32(header, OP_COUNT);
         let rest = &payload[RECORD_HEADER_LEN..];
-        let (named, ops) = rest.split_at_checked(shards * SHARD_LEN).ok_or(BadRecord::TooShort)?;
-        let named = ShardList { bytes: named };
+        let (shard_list, ops) = rest.split_at_checked(shards * SHARD_LEN).ok_or(BadRecord::TooShort)?;
+        let shard_list = ShardList { bytes: shard_list };
         let kind = match kind {
             TYPE_WRITE => RecordKind::Write,
-            TYPE_PART if shards < 2 || !named.iter().is_sorted_by(|a, b| a < b) => return Err(BadRecord::Shards),
-            TYPE_PART => RecordKind::Part(named),
-            _ if op_count == 0 => RecordKind::Void,
+            TYPE_PART if shards < 2 || !shard_list.iter().is_sorted_by(|a, b| a < b) => return Err(BadRecord::Shards),
+            TYPE_PART => RecordKind::Part(shard_list),
+            _ if op_count == 0 => RecordKind::Abort,
             _ => return Err(BadRecord::Reserved),
         };
         Ok(RecordRef { commit_ts: CommitTs(fixed_u64(header, COMMIT_TS)), kind, op_count, ops })
     }
 
     /// Calls `visit` with each op in order. Stops at the first invalid one.
-    pub fn for_each(&self, mut each: impl FnMut(OpRef<'a>)) -> Result<(), BadRecord> {
+    pub fn for_each(&self, mut visit: impl FnMut(OpRef<'a>)) -> Result<(), BadRecord> {
         let mut bytes = self.ops;
         for _ in 0..self.op_count {
             let (flags, rest) = bytes.split_first().ok_or(BadRecord::TooShort)?;
-            if !change::knows(*flags) {
+            if !change::are_flags_known(*flags) {
                 return Err(BadRecord::UnknownOp(*flags));
             }
             let (keyspace, key, change, rest) = change::split(*flags, rest).ok_or(BadRecord::TooShort)?;
@@ -211,7 +211,7 @@ impl<'a> RecordRef<'a> {
                 return Err(BadRecord::Reserved);
             }
             bytes = rest;
-            each(op);
+            visit(op);
         }
         if bytes.is_empty() { Ok(()) } else { Err(BadRecord::TrailingBytes) }
     }
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_bytes_of_a_part_and_a_void() {
+    fn golden_bytes_of_a_part_and_an_abort() {
         let delete = OpRef { keyspace: Keyspace(0), key: b"d", change: Op::Delete };
         let expected: &[u8] = &[
             2, 0, 2, 0, 1, 0, 0, 0, 78, 0, 0, 0, 0, 0, 0, 0, // record: type, shards, ops, commit
@@ -266,14 +266,14 @@ mod tests {
             1, 1, b'd', // delete
         ];
         assert_eq!(encoded(78, &[ShardId(1), ShardId(260)], &[delete]), expected);
-        let mut void = [0xff; VOID_LEN];
-        encode_void(&mut void, CommitTs(78));
-        assert_eq!(void, [3, 0, 0, 0, 0, 0, 0, 0, 78, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(RecordRef::decode(&void).unwrap().kind, RecordKind::Void);
+        let mut abort = [0xff; ABORT_LEN];
+        encode_abort(&mut abort, CommitTs(78));
+        assert_eq!(abort, [3, 0, 0, 0, 0, 0, 0, 0, 78, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(RecordRef::decode(&abort).unwrap().kind, RecordKind::Abort);
     }
 
     #[test]
-    fn what_is_no_list_of_several_shards_is_refused() {
+    fn invalid_shard_lists_are_rejected() {
         for shards in [&[3][..], &[3, 3], &[4, 3], &[]] {
             let shards: Vec<ShardId> = shards.iter().map(|n| ShardId(*n)).collect();
             let mut bytes = encoded(1, &shards, &[]);
@@ -290,7 +290,7 @@ mod tests {
         fn encode_and_decode_agree(ops in proptest::collection::vec(
             (any::<u16>(), proptest::collection::vec(any::<u8>(), 0..40),
              proptest::option::of((proptest::collection::vec(any::<u8>(), 0..60), any::<u8>(), any::<u64>()))), 0..8),
-            shards in proptest::collection::btree_set(any::<u16>(), 2..6), alone in any::<bool>()) {
+            shards in proptest::collection::btree_set(any::<u16>(), 2..6), is_single_shard in any::<bool>()) {
             let refs: Vec<OpRef<'_>> = ops.iter().map(|(ks, key, put)| OpRef {
                 keyspace: Keyspace(*ks),
                 key,
@@ -299,13 +299,13 @@ mod tests {
                     None => Op::Delete,
                 },
             }).collect();
-            let shards: Vec<ShardId> = if alone { Vec::new() } else { shards.into_iter().map(ShardId).collect() };
+            let shards: Vec<ShardId> = if is_single_shard { Vec::new() } else { shards.into_iter().map(ShardId).collect() };
             let bytes = encoded(5, &shards, &refs);
             let record = RecordRef::decode(&bytes).unwrap();
             match record.kind {
-                RecordKind::Write => prop_assert!(alone),
-                RecordKind::Part(named) => prop_assert!(named.iter().eq(shards.iter().copied())),
-                RecordKind::Void => prop_assert!(false),
+                RecordKind::Write => prop_assert!(is_single_shard),
+                RecordKind::Part(shard_list) => prop_assert!(shard_list.iter().eq(shards.iter().copied())),
+                RecordKind::Abort => prop_assert!(false),
             }
             prop_assert_eq!(record.commit_ts, CommitTs(5));
             let mut seen = Vec::new();
@@ -314,7 +314,7 @@ mod tests {
         }
 
         #[test]
-        fn other_bytes_are_refused_or_say_the_same(at in 0usize..60, byte in any::<u8>(), key in 0usize..3, expiry in 0u64..2) {
+        fn altered_bytes_are_rejected_or_round_trip(at in 0usize..60, byte in any::<u8>(), key in 0usize..3, expiry in 0u64..2) {
             let ops = [
                 OpRef { keyspace: Keyspace(0), key: &[7; 3][..key], change: Op::Delete },
                 OpRef { keyspace: Keyspace(1), key: b"k", change: Op::Put { value: b"vv", kind: Kind(1), expiry: Expiry(expiry) } },
@@ -330,7 +330,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             if let Ok(record) = RecordRef::decode(&bytes) {
                 let _ = record.check();
             }

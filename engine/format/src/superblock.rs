@@ -10,13 +10,13 @@
 //! `set_backs` (`set_backs.rs`) is zero-padded to two pairs; further pairs extend the record.
 //! Version 4 marks a replica (`replication/`) and has the layout of version 3, so that builds
 //! without replication reject it. Version 2 ends before `file_identity`; builds that wrote it made
-//! no segment markers (`format/segment_marker.rs`).
+//! no segment markers (`segment_marker.rs`).
 //!
-//! It is stored as a mirrored record (`format/mirror.rs`), which provides the checksum.
+//! It is stored as a mirrored record (`engine/format/src/mirror.rs`), which provides the checksum.
 
 use std::ops::Range;
 
-use corering_base::ids::{CommitTs, Life};
+use corering_base::ids::{CommitTs, Epoch};
 use corering_base::now::SetBacks;
 
 use super::le::{fixed_u16, fixed_u64, is_zero};
@@ -25,8 +25,8 @@ use super::set_backs::{self, PAIR_LEN};
 const VERSION: Range<usize> = 0..2;
 const VNODES: Range<usize> = VERSION.end..VERSION.end + 2;
 const DB_ID: Range<usize> = VNODES.end + 4..VNODES.end + 12;
-const LIFE: Range<usize> = DB_ID.end..DB_ID.end + 8;
-const RING_VERSION: Range<usize> = LIFE.end..LIFE.end + 8;
+const EPOCH: Range<usize> = DB_ID.end..DB_ID.end + 8;
+const RING_VERSION: Range<usize> = EPOCH.end..EPOCH.end + 8;
 const SHARDS: Range<usize> = RING_VERSION.end..RING_VERSION.end + 2;
 const RESERVED_COMMITS: Range<usize> = SHARDS.end + 6..SHARDS.end + 14;
 const UNSYNCED_LEASE: Range<usize> = RESERVED_COMMITS.end..RESERVED_COMMITS.end + 8;
@@ -35,22 +35,22 @@ const HISTORY_AFTER: Range<usize> = BOOT.end..BOOT.end + 8;
 const SESSIONS_LOST: Range<usize> = HISTORY_AFTER.end..HISTORY_AFTER.end + 8;
 const SESSIONS_LOST_BOOT: Range<usize> = SESSIONS_LOST.end..SESSIONS_LOST.end + 8;
 const JOURNAL_SALT: Range<usize> = SESSIONS_LOST_BOOT.end..SESSIONS_LOST_BOOT.end + 8;
-const PLACE: Range<usize> = JOURNAL_SALT.end..JOURNAL_SALT.end + 8;
-const LATEST_MS: Range<usize> = PLACE.end..PLACE.end + 8;
+const FILE_IDENTITY: Range<usize> = JOURNAL_SALT.end..JOURNAL_SALT.end + 8;
+const LATEST_MS: Range<usize> = FILE_IDENTITY.end..FILE_IDENTITY.end + 8;
 const SET_BACKS: Range<usize> = LATEST_MS.end..LATEST_MS.end + 2 * PAIR_LEN;
 const SUPERBLOCK_LEN: usize = 144;
 const _: () = assert!(SHARDS.end == 34 && HISTORY_AFTER.end == 72 && SET_BACKS.end == SUPERBLOCK_LEN);
 const FORMAT_VERSION: u16 = 3;
 /// The format version of a replica.
-const VERSION_OF_COPY: u16 = 4;
+const REPLICA_VERSION: u16 = 4;
 /// The previous format version, and its length.
-const VERSION_BEFORE: u16 = 2;
-const LEN_BEFORE: usize = JOURNAL_SALT.end;
+const PREVIOUS_VERSION: u16 = 2;
+const PREVIOUS_LEN: usize = JOURNAL_SALT.end;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
     pub db_id: u64,
-    pub life: Life,
+    pub epoch: Epoch,
     pub ring_version: u64,
     pub vnodes: u16,
     pub shards: u16,
@@ -74,15 +74,15 @@ pub struct Superblock {
     pub journal_salt: u64,
     /// Distinguishes the superblock's file from any copy of it. Zero after a clean close, or where
     /// the file has no such identity.
-    pub place: u64,
+    pub file_identity: u64,
     /// The latest wall clock time seen when this was written, in Unix milliseconds.
     pub latest_ms: u64,
     pub set_backs: SetBacks,
     /// Each log has a marker for the last segment that it started.
-    pub is_noted: bool,
+    pub has_segment_markers: bool,
     /// The database is a replica: data not in its tables is in the Raft log, and its own logs are
     /// not written. Implies `has_segment_markers`.
-    pub is_copy_of_group: bool,
+    pub is_replica: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -97,7 +97,7 @@ impl std::fmt::Display for BadSuperblock {
         match self {
             BadSuperblock::Length(len) => write!(f, "a superblock of {len} bytes; {SUPERBLOCK_LEN} expected"),
             BadSuperblock::Version(v) => {
-                write!(f, "format version {v}; this program reads versions {VERSION_BEFORE} to {VERSION_OF_COPY}")
+                write!(f, "format version {v}; this program reads versions {PREVIOUS_VERSION} to {REPLICA_VERSION}")
             }
             BadSuperblock::Fields(what) => f.write_str(what),
         }
@@ -107,21 +107,21 @@ impl std::fmt::Display for BadSuperblock {
 impl Superblock {
     /// Whether the database was copied file by file without having been closed. `file_identity` is
     /// that of the file that was read.
-    pub fn is_copied_to(&self, place: u64) -> bool {
-        self.place != 0 && place != 0 && self.place != place
+    pub fn is_copied_to(&self, file_identity: u64) -> bool {
+        self.file_identity != 0 && file_identity != 0 && self.file_identity != file_identity
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let version = match (self.is_noted, self.is_copy_of_group) {
+        let version = match (self.has_segment_markers, self.is_replica) {
             (true, false) => FORMAT_VERSION,
-            (true, true) => VERSION_OF_COPY,
-            (false, _) => VERSION_BEFORE,
+            (true, true) => REPLICA_VERSION,
+            (false, _) => PREVIOUS_VERSION,
         };
         let mut out = vec![0; SET_BACKS.start];
         out[VERSION].copy_from_slice(&version.to_le_bytes());
         out[VNODES].copy_from_slice(&self.vnodes.to_le_bytes());
         out[DB_ID].copy_from_slice(&self.db_id.to_le_bytes());
-        out[LIFE].copy_from_slice(&self.life.0.to_le_bytes());
+        out[EPOCH].copy_from_slice(&self.epoch.0.to_le_bytes());
         out[RING_VERSION].copy_from_slice(&self.ring_version.to_le_bytes());
         out[SHARDS].copy_from_slice(&self.shards.to_le_bytes());
         out[RESERVED_COMMITS].copy_from_slice(&self.reserved_commits.0.to_le_bytes());
@@ -131,29 +131,29 @@ impl Superblock {
         out[SESSIONS_LOST].copy_from_slice(&self.sessions_lost.0.to_le_bytes());
         out[SESSIONS_LOST_BOOT].copy_from_slice(&self.sessions_lost_boot.to_le_bytes());
         out[JOURNAL_SALT].copy_from_slice(&self.journal_salt.to_le_bytes());
-        out[PLACE].copy_from_slice(&self.place.to_le_bytes());
+        out[FILE_IDENTITY].copy_from_slice(&self.file_identity.to_le_bytes());
         out[LATEST_MS].copy_from_slice(&self.latest_ms.to_le_bytes());
         out.extend(set_backs::encode(&self.set_backs));
-        out.resize(if self.is_noted { out.len().max(SUPERBLOCK_LEN) } else { LEN_BEFORE }, 0);
+        out.resize(if self.has_segment_markers { out.len().max(SUPERBLOCK_LEN) } else { PREVIOUS_LEN }, 0);
         out
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Superblock, BadSuperblock> {
-        if bytes.len() < LEN_BEFORE {
+        if bytes.len() < PREVIOUS_LEN {
             return Err(BadSuperblock::Length(bytes.len()));
         }
         let version = fixed_u16(bytes, VERSION);
         let set_backs = match version {
-            FORMAT_VERSION | VERSION_OF_COPY if bytes.len() < SUPERBLOCK_LEN => None,
-            FORMAT_VERSION | VERSION_OF_COPY => set_backs::decode(&bytes[SET_BACKS.start..]),
-            VERSION_BEFORE => (bytes.len() == LEN_BEFORE).then_some(SetBacks::NONE),
+            FORMAT_VERSION | REPLICA_VERSION if bytes.len() < SUPERBLOCK_LEN => None,
+            FORMAT_VERSION | REPLICA_VERSION => set_backs::decode(&bytes[SET_BACKS.start..]),
+            PREVIOUS_VERSION => (bytes.len() == PREVIOUS_LEN).then_some(SetBacks::NONE),
             _ => return Err(BadSuperblock::Version(version)),
         };
         let set_backs = set_backs.ok_or(BadSuperblock::Length(bytes.len()))?;
-        let is_noted = version != VERSION_BEFORE;
+        let has_segment_markers = version != PREVIOUS_VERSION;
         let found = Superblock {
             db_id: fixed_u64(bytes, DB_ID),
-            life: Life(fixed_u64(bytes, LIFE)),
+            epoch: Epoch(fixed_u64(bytes, EPOCH)),
             ring_version: fixed_u64(bytes, RING_VERSION),
             vnodes: fixed_u16(bytes, VNODES),
             shards: fixed_u16(bytes, SHARDS),
@@ -164,17 +164,17 @@ impl Superblock {
             sessions_lost: CommitTs(fixed_u64(bytes, SESSIONS_LOST)),
             sessions_lost_boot: fixed_u64(bytes, SESSIONS_LOST_BOOT),
             journal_salt: fixed_u64(bytes, JOURNAL_SALT),
-            place: if is_noted { fixed_u64(bytes, PLACE) } else { 0 },
-            latest_ms: if is_noted { fixed_u64(bytes, LATEST_MS) } else { 0 },
+            file_identity: if has_segment_markers { fixed_u64(bytes, FILE_IDENTITY) } else { 0 },
+            latest_ms: if has_segment_markers { fixed_u64(bytes, LATEST_MS) } else { 0 },
             set_backs,
-            is_noted,
-            is_copy_of_group: version == VERSION_OF_COPY,
+            has_segment_markers,
+            is_replica: version == REPLICA_VERSION,
         };
         if found.shards == 0 || found.vnodes == 0 {
             return Err(BadSuperblock::Fields("the ring has no shards or no virtual nodes"));
         }
-        let unknown = [VNODES.end..DB_ID.start, SHARDS.end..RESERVED_COMMITS.start];
-        if unknown.into_iter().any(|range| !is_zero(&bytes[range])) {
+        let reserved = [VNODES.end..DB_ID.start, SHARDS.end..RESERVED_COMMITS.start];
+        if reserved.into_iter().any(|range| !is_zero(&bytes[range])) {
             return Err(BadSuperblock::Fields("reserved bytes are not zero"));
         }
         Ok(found)
@@ -191,7 +191,7 @@ mod tests {
     fn golden_bytes() {
         let superblock = Superblock {
             db_id: 0x0807_0605_0403_0201,
-            life: Life(3),
+            epoch: Epoch(3),
             ring_version: 2,
             vnodes: 512,
             shards: 4,
@@ -202,14 +202,14 @@ mod tests {
             sessions_lost: CommitTs(8),
             sessions_lost_boot: 9,
             journal_salt: 0x0c0b,
-            place: 0x0e0d,
+            file_identity: 0x0e0d,
             latest_ms: 0x0f,
             set_backs: SetBacks::from_iter([
                 SetBack { up_to: CommitTs(0x10), latest_ms: 0x11 },
                 SetBack { up_to: CommitTs(0x12), latest_ms: 0x13 },
             ]),
-            is_noted: true,
-            is_copy_of_group: false,
+            has_segment_markers: true,
+            is_replica: false,
         };
         let mut expected = vec![3, 0, 0, 2, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 3, 0, 0, 0, 0, 0, 0, 0];
         expected.extend([2, 0, 0, 0, 0, 0, 0, 0, 4, 0]);
@@ -221,8 +221,8 @@ mod tests {
         expected.extend([0x0f, 0x10, 0x11, 0x12, 0x13].into_iter().flat_map(u64::to_le_bytes));
         assert_eq!(superblock.encode(), expected);
         assert_eq!(Superblock::decode(&expected), Ok(superblock));
-        for cut in 0..144 {
-            assert_eq!(Superblock::decode(&expected[..cut]), Err(BadSuperblock::Length(cut)));
+        for len in 0..144 {
+            assert_eq!(Superblock::decode(&expected[..len]), Err(BadSuperblock::Length(len)));
         }
         let third = SetBack { up_to: CommitTs(0x14), latest_ms: 0x15 };
         let longer = Superblock { set_backs: superblock.set_backs.iter().chain([third]).collect(), ..superblock };
@@ -232,11 +232,11 @@ mod tests {
         let mut before = expected[..96].to_vec();
         before[0] = 2;
         let superblock =
-            Superblock { place: 0, latest_ms: 0, set_backs: SetBacks::default(), is_noted: false, ..superblock };
+            Superblock { file_identity: 0, latest_ms: 0, set_backs: SetBacks::default(), has_segment_markers: false, ..superblock };
         assert_eq!(Superblock::decode(&before), Ok(superblock));
         assert_eq!(superblock.encode(), before);
         expected[0] = 4;
-        let superblock = Superblock { is_copy_of_group: true, ..Superblock::decode(&expected).unwrap() };
+        let superblock = Superblock { is_replica: true, ..Superblock::decode(&expected).unwrap() };
         assert_eq!((Superblock::decode(&expected), superblock.encode()), (Ok(superblock), expected.clone()));
         expected[0] = 9;
         assert_eq!(Superblock::decode(&expected), Err(BadSuperblock::Version(9)));

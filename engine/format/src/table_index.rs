@@ -48,13 +48,13 @@ const _: () = assert!(E_LEN == 26);
 
 /// The offset and length of a block in its file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct BlockPlace {
+pub struct BlockHandle {
     pub at: u64,
     pub len: u32,
 }
 
 /// A block's handle and its last version.
-pub type IndexEntry<'a> = (BlockPlace, (Keyspace, &'a [u8], CommitTs));
+pub type IndexEntry<'a> = (BlockHandle, (Keyspace, &'a [u8], CommitTs));
 
 /// Builds an index from entries pushed in block order.
 #[derive(Default)]
@@ -77,10 +77,10 @@ impl IndexBuilder {
         self.offsets.is_empty()
     }
 
-    pub fn push(&mut self, place: BlockPlace, last: (Keyspace, &[u8], CommitTs)) {
+    pub fn push(&mut self, handle: BlockHandle, last: (Keyspace, &[u8], CommitTs)) {
         self.offsets.push(u32::try_from(self.entries.len()).expect("an index is smaller than 4 GiB"));
-        self.entries.extend_from_slice(&place.at.to_le_bytes());
-        self.entries.extend_from_slice(&place.len.to_le_bytes());
+        self.entries.extend_from_slice(&handle.at.to_le_bytes());
+        self.entries.extend_from_slice(&handle.len.to_le_bytes());
         self.entries.extend_from_slice(&(last.1.len() as u32).to_le_bytes());
         self.entries.extend_from_slice(&last.2.0.to_le_bytes());
         self.entries.extend_from_slice(&last.0.0.to_le_bytes());
@@ -140,10 +140,10 @@ impl<'a> IndexRef<'a> {
         }
         let mut end = HEADER_LEN;
         for i in 0..index.count {
-            let (_, (_, key, _)) = index.entry(i).ok_or_else(|| index.broken_entry(i))?;
+            let (_, (_, key, _)) = index.entry(i).ok_or_else(|| index.entry_damage(i))?;
             // Entries must be contiguous, so that no bytes can be decoded as two entries.
             if index.entry_at(i) != Some(end) {
-                return Err(index.broken_entry(i));
+                return Err(index.entry_damage(i));
             }
             end += E_LEN + key.len();
         }
@@ -171,8 +171,8 @@ impl<'a> IndexRef<'a> {
         let key_at = start + E_LEN;
         let key_end = key_at.checked_add(u32_at(head, E_KEY_LEN)? as usize)?;
         let key = self.bytes.get(..self.entries_end)?.get(key_at..key_end)?;
-        let place = BlockPlace { at: u64_at(head, E_BLOCK)?, len: u32_at(head, E_BLOCK_LEN)? };
-        Some((place, (Keyspace(u16_at(head, E_KEYSPACE)?), key, CommitTs(u64_at(head, E_TS)?))))
+        let handle = BlockHandle { at: u64_at(head, E_BLOCK)?, len: u32_at(head, E_BLOCK_LEN)? };
+        Some((handle, (Keyspace(u16_at(head, E_KEYSPACE)?), key, CommitTs(u64_at(head, E_TS)?))))
     }
 
     /// The offset of entry `i`.
@@ -188,15 +188,15 @@ impl<'a> IndexRef<'a> {
     /// the end of the range.
     pub fn lower_bound(
         &self,
-        among: Range<usize>,
+        candidates: Range<usize>,
         keyspace: Keyspace,
         key: &[u8],
         ts: CommitTs,
     ) -> Result<usize, Damage> {
-        let Range { start: mut low, end: mut high } = among;
+        let Range { start: mut low, end: mut high } = candidates;
         while low < high {
             let middle = low + (high - low) / 2;
-            let (_, last) = self.entry(middle).ok_or_else(|| self.broken_entry(middle))?;
+            let (_, last) = self.entry(middle).ok_or_else(|| self.entry_damage(middle))?;
             match cmp_versions(last, (keyspace, key, ts)) {
                 Ordering::Less => low = middle + 1,
                 Ordering::Equal | Ordering::Greater => high = middle,
@@ -205,7 +205,7 @@ impl<'a> IndexRef<'a> {
         Ok(low)
     }
 
-    pub fn broken_entry(&self, i: usize) -> Damage {
+    pub fn entry_damage(&self, i: usize) -> Damage {
         Damage::new(self.entries_end + i * OFFSET_LEN, format!("index entry {i} of {} does not fit", self.count))
     }
 }
@@ -218,9 +218,9 @@ mod tests {
 
     fn sample() -> Vec<u8> {
         let mut builder = IndexBuilder::default();
-        builder.push(BlockPlace { at: 0, len: 4000 }, (Keyspace(1), b"b", CommitTs(9)));
-        builder.push(BlockPlace { at: 4096, len: 300 }, (Keyspace(1), b"b", CommitTs(3)));
-        builder.push(BlockPlace { at: 8192, len: 40 }, (Keyspace(2), b"", CommitTs(5)));
+        builder.push(BlockHandle { at: 0, len: 4000 }, (Keyspace(1), b"b", CommitTs(9)));
+        builder.push(BlockHandle { at: 4096, len: 300 }, (Keyspace(1), b"b", CommitTs(3)));
+        builder.push(BlockHandle { at: 8192, len: 40 }, (Keyspace(2), b"", CommitTs(5)));
         assert_eq!(builder.len(), builder.entries.len() + 40 + 12);
         builder.finish(0x11, 0x22)
     }
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let mut builder = IndexBuilder::default();
-        builder.push(BlockPlace { at: 4096, len: 300 }, (Keyspace(0x0201), b"k", CommitTs(5)));
+        builder.push(BlockHandle { at: 4096, len: 300 }, (Keyspace(0x0201), b"k", CommitTs(5)));
         #[rustfmt::skip]
         let golden = [
             0, 0, 0, 0,                       // checksum, below
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_flipped_bit_and_every_truncation_is_detected() {
         let bytes = sample();
         for bit in 0..bytes.len() * 8 {
             let mut broken = bytes.clone();

@@ -30,7 +30,7 @@ const HUGE_PAGE: usize = 2 << 20;
 const PAGE: usize = 4096;
 /// Number of largest-size chunks preallocated while memtables fill. Every other size that is not
 /// small gets one.
-const READY: usize = 2;
+const PREALLOCATED_CHUNKS: usize = 2;
 /// Pointers carry a tag above these bits (`hash_index.rs`).
 pub const ADDRESS_BITS: u32 = 48;
 
@@ -65,7 +65,7 @@ impl Chunk {
     }
 
     /// Faults in every page of a fresh chunk.
-    fn touch(&self) {
+    fn prefault(&self) {
         for at in (0..self.layout.size()).step_by(PAGE) {
             // SAFETY: the address is inside the chunk, which is not shared yet; the byte is already
             // zero.
@@ -76,12 +76,12 @@ impl Chunk {
 
 /// Maps zeroed memory aligned for huge pages. Returns null when out of memory.
 fn map_huge(layout: Layout) -> *mut u8 {
-    let whole = layout.size() + layout.align();
+    let mapped_len = layout.size() + layout.align();
     // SAFETY: a new private mapping, which aliases nothing.
     let base = unsafe {
         libc::mmap(
             std::ptr::null_mut(),
-            whole,
+            mapped_len,
             libc::PROT_READ | libc::PROT_WRITE,
             libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE,
             -1,
@@ -93,7 +93,7 @@ fn map_huge(layout: Layout) -> *mut u8 {
     }
     let front = base.addr().next_multiple_of(layout.align()) - base.addr();
     let ptr = base.wrapping_byte_add(front);
-    let back = whole - front - layout.size();
+    let back = mapped_len - front - layout.size();
     // SAFETY: both ends are inside the mapping made above and outside the returned range; they and
     // `ptr` are page-aligned. `madvise` changes no content. If a call fails, memory is wasted but
     // stays valid.
@@ -124,14 +124,14 @@ impl Drop for Chunk {
 /// A pool of large chunks for reuse, limited to `bytes_max` bytes.
 #[derive(Default)]
 pub struct ChunkPool {
-    kept: Mutex<Kept>,
+    state: Mutex<PoolState>,
     bytes_max: usize,
     /// Set when a chunk should be preallocated.
-    few: Event,
+    refill_needed: Event,
 }
 
 #[derive(Default)]
-struct Kept {
+struct PoolState {
     chunks: Vec<Chunk>,
     /// A large chunk was requested or announced since the last `release_one`. An idle pool keeps no
     /// chunks.
@@ -140,7 +140,7 @@ struct Kept {
     lens: Vec<usize>,
 }
 
-impl Kept {
+impl PoolState {
     fn bytes(&self) -> usize {
         self.chunks.iter().map(|chunk| chunk.layout.size()).sum()
     }
@@ -149,15 +149,15 @@ impl Kept {
 impl ChunkPool {
     pub fn new(bytes_max: u64) -> ChunkPool {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-        ChunkPool { kept: Mutex::default(), bytes_max, few: Event::default() }
+        ChunkPool { state: Mutex::default(), bytes_max, refill_needed: Event::default() }
     }
 
     /// Takes a pooled chunk of this length, if there is one.
     fn take(&self, len: usize) -> Option<Chunk> {
-        let mut kept = lock(&self.kept);
-        let at = kept.chunks.iter().rposition(|chunk| chunk.layout.size() == len);
-        let chunk = at.map(|at| kept.chunks.swap_remove(at));
-        self.note(&mut kept, len);
+        let mut state = lock(&self.state);
+        let at = state.chunks.iter().rposition(|chunk| chunk.layout.size() == len);
+        let chunk = at.map(|at| state.chunks.swap_remove(at));
+        self.record_demand(&mut state, len);
         chunk
     }
 
@@ -172,84 +172,84 @@ impl ChunkPool {
     }
 
     /// Announces that a chunk of this length will be requested soon.
-    pub fn expect(&self, len: usize) {
-        self.note(&mut lock(&self.kept), len);
+    pub fn announce(&self, len: usize) {
+        self.record_demand(&mut lock(&self.state), len);
     }
 
     /// Records demand for chunks of this length. Large values get dedicated chunks of arbitrary
     /// length, which are not preallocated.
-    fn note(&self, kept: &mut Kept, len: usize) {
+    fn record_demand(&self, state: &mut PoolState, len: usize) {
         if len < CHUNK_LEN_SMALL {
             return;
         }
-        kept.busy = true;
-        if len.is_power_of_two() && !kept.lens.contains(&len) {
-            kept.lens.push(len);
+        state.busy = true;
+        if len.is_power_of_two() && !state.lens.contains(&len) {
+            state.lens.push(len);
         }
-        if self.missing(kept).is_some() {
-            self.few.set();
+        if self.missing_len(state).is_some() {
+            self.refill_needed.set();
         }
     }
 
     /// Waits until filling memtables will soon need new memory; see [`ChunkPool::preallocate`].
-    pub async fn is_wanted(&self) {
-        self.few.wait().await;
+    pub async fn wait_for_demand(&self) {
+        self.refill_needed.wait().await;
     }
 
     /// Allocates and prefaults the next chunk, so that no write waits for the kernel or the
     /// hypervisor to supply memory. Takes milliseconds. Returns false if no chunk was needed.
-    pub fn make_ready(&self) -> bool {
-        let missing = self.missing(&lock(&self.kept));
+    pub fn preallocate(&self) -> bool {
+        let missing = self.missing_len(&lock(&self.state));
         let Some(len) = missing else { return false };
         let chunk = Chunk::zeroed(len);
-        chunk.touch();
-        let mut kept = lock(&self.kept);
+        chunk.prefault();
+        let mut state = lock(&self.state);
         // The pool may have become idle in the meantime.
-        if kept.busy {
-            kept.chunks.push(chunk);
+        if state.busy {
+            state.chunks.push(chunk);
         }
         true
     }
 
     /// The length of a chunk that memtables will soon need and the pool lacks. Lengths that would
     /// exceed the pool's limit are skipped.
-    fn missing(&self, kept: &Kept) -> Option<usize> {
-        let room = self.bytes_max.saturating_sub(kept.bytes());
-        kept.lens.iter().copied().find(|&len| {
-            let ready = kept.chunks.iter().filter(|chunk| chunk.layout.size() == len).count();
-            let wanted = if len == CHUNK_LEN_MAX { READY } else { 1 };
-            ready < wanted && len <= room
+    fn missing_len(&self, state: &PoolState) -> Option<usize> {
+        let budget = self.bytes_max.saturating_sub(state.bytes());
+        state.lens.iter().copied().find(|&len| {
+            let ready = state.chunks.iter().filter(|chunk| chunk.layout.size() == len).count();
+            let wanted = if len == CHUNK_LEN_MAX { PREALLOCATED_CHUNKS } else { 1 };
+            ready < wanted && len <= budget
         })
     }
 
     /// Whether the pool may hold or accept chunks.
     pub fn is_busy(&self) -> bool {
-        lock(&self.kept).busy
+        lock(&self.state).busy
     }
 
     /// Makes the pool idle until the next request, and frees one chunk, which is slow. Returns
     /// whether there was a chunk to free.
-    pub fn rest(&self) -> bool {
-        let mut kept = lock(&self.kept);
-        kept.busy = false;
-        kept.lens.clear();
-        let chunk = kept.chunks.pop();
-        drop(kept);
+    pub fn release_one(&self) -> bool {
+        let mut state = lock(&self.state);
+        state.busy = false;
+        state.lens.clear();
+        let chunk = state.chunks.pop();
+        drop(state);
         chunk.is_some()
     }
 
-    fn give(&self, mut chunk: Chunk) {
-        let mut kept = lock(&self.kept);
-        let (len, bytes) = (chunk.layout.size(), kept.bytes());
-        if len >= CHUNK_LEN_SMALL && kept.busy && bytes + len <= self.bytes_max {
+    fn recycle(&self, mut chunk: Chunk) {
+        let mut state = lock(&self.state);
+        let (len, bytes) = (chunk.layout.size(), state.bytes());
+        if len >= CHUNK_LEN_SMALL && state.busy && bytes + len <= self.bytes_max {
             chunk.zeroed = false;
-            kept.chunks.push(chunk);
+            state.chunks.push(chunk);
         }
     }
 }
 
-fn lock<T>(kept: &Mutex<T>) -> MutexGuard<'_, T> {
-    kept.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 /// Owns the chunks. Shared by the writer, which adds to them, and readers, which keep them alive.
@@ -282,7 +282,7 @@ impl Arena {
         (ptr, zeroed)
     }
 
-    fn count(&self, len: usize) {
+    fn add_used(&self, len: usize) {
         // There is one writer, so the update need not be atomic.
         self.used.store(self.used.load(Ordering::Relaxed) + len as u64, Ordering::Relaxed);
     }
@@ -291,7 +291,7 @@ impl Arena {
 impl Drop for Arena {
     fn drop(&mut self) {
         for chunk in self.chunks.get_mut().unwrap_or_else(|poisoned| poisoned.into_inner()).drain(..) {
-            self.pool.give(chunk);
+            self.pool.recycle(chunk);
         }
     }
 }
@@ -322,17 +322,17 @@ impl Bump {
             let chunk_len_max = arena.pool.chunk_len_max();
             let chunk_len = if self.chunk_len < CHUNK_LEN_SMALL { self.chunk_len * 2 } else { chunk_len_max };
             if len > chunk_len / 8 {
-                arena.count(len);
+                arena.add_used(len);
                 return arena.add_chunk(len).0;
             }
             self.chunk_len = chunk_len;
             self.next = arena.add_chunk(chunk_len).0.as_ptr();
             self.left = chunk_len;
             if chunk_len == CHUNK_LEN_SMALL {
-                arena.pool.expect(chunk_len_max);
+                arena.pool.announce(chunk_len_max);
             }
         }
-        arena.count(len);
+        arena.add_used(len);
         let ptr = NonNull::new(self.next).expect("the current chunk has free space");
         // SAFETY: `len <= left`, so the new pointer is inside the chunk or at its end.
         self.next = unsafe { self.next.add(len) };
@@ -344,7 +344,7 @@ impl Bump {
     /// Allocates zeroed bytes in a dedicated chunk, aligned to 64.
     pub fn alloc_zeroed_chunk(&mut self, arena: &Arena, len: usize) -> NonNull<u8> {
         assert!(len > 0);
-        arena.count(len);
+        arena.add_used(len);
         let (ptr, zeroed) = arena.add_chunk(len);
         if !zeroed {
             // SAFETY: the chunk has at least `len` bytes and is not shared yet.
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_aligned_and_do_not_overlap() {
+    fn allocations_are_aligned_and_do_not_overlap() {
         let arena = Arena::default();
         let mut bump = Bump::default();
         let mut pieces: Vec<(usize, usize)> = Vec::new();
@@ -389,7 +389,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(miri, ignore = "large chunks are mapped, which miri does not do")]
-    fn chunks_are_used_again_up_to_the_limit_and_tables_of_slots_come_zeroed() {
+    fn chunks_are_reused_up_to_the_limit_and_slot_tables_are_zeroed() {
         const LEN: usize = CHUNK_LEN_MAX;
         let pool = Arc::new(ChunkPool::new(2 * LEN as u64));
         let fill = || {
@@ -404,47 +404,47 @@ mod tests {
             bytes_at(small, 100).fill(0xaa);
             chunks.into_iter().map(|chunk| chunk.as_ptr().addr()).collect::<Vec<_>>()
         };
-        let kept = |pool: &ChunkPool| {
-            lock(&pool.kept).chunks.iter().map(|chunk| chunk.ptr.as_ptr().addr()).collect::<Vec<_>>()
+        let pooled = |pool: &ChunkPool| {
+            lock(&pool.state).chunks.iter().map(|chunk| chunk.ptr.as_ptr().addr()).collect::<Vec<_>>()
         };
         let first = fill();
-        assert_eq!(kept(&pool), first[..2]);
+        assert_eq!(pooled(&pool), first[..2]);
         let second = fill();
         assert!(first[..2].iter().all(|chunk| second.contains(chunk)));
-        assert_eq!(kept(&pool).len(), 2);
+        assert_eq!(pooled(&pool).len(), 2);
         assert!(pool.take(LEN + PAGE).is_none());
-        assert!(pool.is_busy() && pool.rest());
-        assert_eq!((pool.is_busy(), kept(&pool).len()), (false, 1));
-        assert!(pool.rest() && !pool.rest());
+        assert!(pool.is_busy() && pool.release_one());
+        assert_eq!((pool.is_busy(), pooled(&pool).len()), (false, 1));
+        assert!(pool.release_one() && !pool.release_one());
         // An idle pool neither preallocates nor keeps chunks.
-        assert!(!pool.make_ready());
-        assert_eq!(kept(&pool).len(), 0);
+        assert!(!pool.preallocate());
+        assert_eq!(pooled(&pool).len(), 0);
         let arena = Arena::new(Arc::clone(&pool));
         Bump::default().alloc_zeroed_chunk(&arena, LEN);
         // This chunk would exceed the pool's limit.
-        pool.expect(CHUNK_LEN_SMALL);
+        pool.announce(CHUNK_LEN_SMALL);
         assert!(pool.is_busy());
-        while pool.make_ready() {}
-        assert_eq!(kept(&pool).len(), READY);
+        while pool.preallocate() {}
+        assert_eq!(pooled(&pool).len(), PREALLOCATED_CHUNKS);
         assert!(pool.take(LEN).is_some_and(|chunk| chunk.zeroed));
-        while pool.rest() {}
+        while pool.release_one() {}
         drop(arena);
-        assert_eq!(kept(&pool).len(), 0);
+        assert_eq!(pooled(&pool).len(), 0);
         // A large value's chunk is pooled, but no others of its length are preallocated.
         Bump::default().alloc(&Arena::new(Arc::clone(&pool)), LEN - PAGE);
-        assert_eq!((kept(&pool).len(), pool.make_ready()), (1, false));
+        assert_eq!((pooled(&pool).len(), pool.preallocate()), (1, false));
     }
 
     #[test]
     #[cfg_attr(miri, ignore = "large chunks are mapped, which miri does not do")]
-    fn the_first_of_the_largest_chunks_is_ready_before_it_is_asked_for() {
+    fn the_first_largest_chunk_is_preallocated() {
         let pool = Arc::new(ChunkPool::new(8 * CHUNK_LEN_MAX as u64));
         let (arena, mut bump) = (Arena::new(Arc::clone(&pool)), Bump::default());
         while bump.chunk_len < CHUNK_LEN_SMALL {
-            assert!(!pool.make_ready(), "small memtables stay small");
+            assert!(!pool.preallocate(), "small memtables stay small");
             bump.alloc(&arena, 100);
         }
-        while pool.make_ready() {}
+        while pool.preallocate() {}
         assert!(pool.take(CHUNK_LEN_MAX).is_some_and(|chunk| chunk.zeroed));
     }
 }

@@ -23,11 +23,11 @@ use corering_format::manifest::TableMeta;
 use corering_runtime::{Executor, Fs};
 
 use super::file::{TableIdentity, file_name};
-use super::gap::{Gap, united};
+use super::gap::{Gap, coalesce_gaps};
 use super::memtable::Memtable;
-use super::merge::{Direction, Picker, Placed};
+use super::merge::{Direction, MergePicker, Positioned};
 use super::sorted::SortStep;
-use super::source::{Cursor, Source, heard};
+use super::source::{Cursor, Source, trusted_cursor_count};
 use super::table_set::{Run, TableSet};
 use super::writer::TableWriter;
 
@@ -54,42 +54,42 @@ pub struct RunTarget<'a> {
     pub compression: Compression,
     /// Receives progress reports, if set.
     pub progress: Option<&'a Progress<'a>>,
-    pub extent: Extent,
+    pub extent: WriteExtent,
 }
 
 /// How much of the sources is written.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Extent {
-    Whole,
+pub enum WriteExtent {
+    Full,
     /// One table, starting after the given key or at the first key. Expired values become
     /// tombstones, because they must shadow the versions that remain in the sources.
-    Part(Option<(Keyspace, Vec<u8>)>),
+    OneTable(Option<(Keyspace, Vec<u8>)>),
 }
 
 /// The output of [`write_run`].
 #[derive(Default, Debug)]
-pub struct Written {
+pub struct RunOutput {
     pub tables: Vec<TableMeta>,
     /// Key ranges that could not be read. Their versions from newer sources were written; those
     /// from older sources were not.
     pub gaps: Vec<Gap>,
     /// The last key processed, if the output stopped before the end of the sources.
-    pub up_to: Option<(Keyspace, Vec<u8>)>,
+    pub resume_after: Option<(Keyspace, Vec<u8>)>,
 }
 
 /// The progress of a flush or compaction, weighted by the cost of each phase.
 pub struct Progress<'a> {
-    whole: u64,
+    total: u64,
     done: Cell<u64>,
-    tell: &'a Tell<'a>,
+    callback: &'a ProgressCallback<'a>,
 }
 
 /// Receives the progress between two steps, and returns how long the job should sleep.
-pub type Tell<'a> = dyn Fn(u32) -> Duration + 'a;
+pub type ProgressCallback<'a> = dyn Fn(u32) -> Duration + 'a;
 
 impl<'a> Progress<'a> {
     /// The value that the callback receives at the end, when only the manifest update remains.
-    pub const WHOLE: u32 = 256;
+    pub const COMPLETE: u32 = 256;
     /// Cost per key of each of the two sort passes, and of writing.
     const SORT: u64 = 1;
     const WRITE: u64 = 2;
@@ -97,58 +97,58 @@ impl<'a> Progress<'a> {
     const READ_BACK: u64 = 8;
 
     /// Progress of a flush.
-    pub fn of_memtables(memtables: &[Arc<Memtable>], tell: &'a Tell<'a>) -> Progress<'a> {
+    pub fn for_flush(memtables: &[Arc<Memtable>], callback: &'a ProgressCallback<'a>) -> Progress<'a> {
         let work = |table: &Arc<Memtable>| {
             let to_sort = if table.is_unsorted() { 2 * Self::SORT * table.keys() } else { 0 };
             to_sort + Self::WRITE * table.keys()
         };
-        Progress::of_work(memtables.iter().map(work).sum(), tell)
+        Progress::with_work(memtables.iter().map(work).sum(), callback)
     }
 
     /// Progress of a compaction.
-    pub fn of_runs(runs: &[Run], tell: &'a Tell<'a>) -> Progress<'a> {
+    pub fn for_compaction(runs: &[Run], callback: &'a ProgressCallback<'a>) -> Progress<'a> {
         let keys: u64 = runs.iter().flat_map(Run::tables).map(|table| table.meta().keys).sum();
-        Progress::of_work(Self::WRITE * keys, tell)
+        Progress::with_work(Self::WRITE * keys, callback)
     }
 
     /// `work` excludes reading back.
-    fn of_work(work: u64, tell: &'a Tell<'a>) -> Progress<'a> {
-        let whole = (work + work / (Self::READ_BACK - 1)).max(1);
-        Progress { whole, done: Cell::new(0), tell }
+    fn with_work(work: u64, callback: &'a ProgressCallback<'a>) -> Progress<'a> {
+        let total = (work + work / (Self::READ_BACK - 1)).max(1);
+        Progress { total, done: Cell::new(0), callback }
     }
 
     /// Records that `keys` more keys passed through one sort pass.
-    fn sorted(&self, keys: u64) {
+    fn add_sorted(&self, keys: u64) {
         self.advance(keys * Self::SORT);
     }
 
-    fn wrote(&self, keys: u64) {
+    fn add_written(&self, keys: u64) {
         self.advance(keys * Self::WRITE);
     }
 
     /// Records that `bytes` more of `total_bytes` were read back.
-    pub fn read_back(&self, bytes: u64, of: u64) {
-        self.advance(self.whole / Self::READ_BACK * bytes.min(of) / of.max(1));
+    pub fn add_read_back(&self, bytes: u64, total_bytes: u64) {
+        self.advance(self.total / Self::READ_BACK * bytes.min(total_bytes) / total_bytes.max(1));
     }
 
     fn advance(&self, work: u64) {
-        self.done.set((self.done.get() + work).min(self.whole));
+        self.done.set((self.done.get() + work).min(self.total));
     }
 
-    fn rest(&self) -> Duration {
-        let parts = self.done.get() * u64::from(Self::WHOLE) / self.whole;
-        (self.tell)(u32::try_from(parts).unwrap_or(Self::WHOLE))
+    fn report(&self) -> Duration {
+        let parts = self.done.get() * u64::from(Self::COMPLETE) / self.total;
+        (self.callback)(u32::try_from(parts).unwrap_or(Self::COMPLETE))
     }
 }
 
 /// Yields between two steps, or sleeps for as long as the progress callback requests.
-pub async fn let_others_run(executor: &dyn Executor, progress: Option<&Progress<'_>>) {
-    let rest = progress.map_or(Duration::ZERO, Progress::rest);
-    if rest.is_zero() { executor.yield_now().await } else { executor.sleep(rest).await }
+pub async fn yield_or_sleep(executor: &dyn Executor, progress: Option<&Progress<'_>>) {
+    let delay = progress.map_or(Duration::ZERO, Progress::report);
+    if delay.is_zero() { executor.yield_now().await } else { executor.sleep(delay).await }
 }
 
 /// A compaction filter: returns whether to keep a key.
-pub type Keep<'a> = dyn Fn(Keyspace, &[u8]) -> bool + 'a;
+pub type KeyFilter<'a> = dyn Fn(Keyspace, &[u8]) -> bool + 'a;
 
 /// Rules for which versions to keep.
 pub struct Retention<'a> {
@@ -156,20 +156,20 @@ pub struct Retention<'a> {
     pub snapshots: &'a [CommitTs],
     /// No run older than the sources has any of their keys, so tombstones and expired values can be
     /// dropped.
-    pub bottom: bool,
+    pub bottommost: bool,
     pub now: Now,
     /// Keys for which this returns false are dropped.
-    pub keep: Option<&'a Keep<'a>>,
+    pub filter: Option<&'a KeyFilter<'a>>,
 }
 
 impl Retention<'_> {
     /// Whether every snapshot sees this commit, so that the versions it replaced are invisible.
-    fn all_see(&self, commit: CommitTs) -> bool {
+    fn is_visible_to_all(&self, commit: CommitTs) -> bool {
         self.snapshots.first().is_none_or(|oldest| commit <= *oldest)
     }
 
     /// Whether the entry is a tombstone or an expired value.
-    fn is_nothing(&self, entry: &EntryRef<'_>) -> bool {
+    fn is_dead(&self, entry: &EntryRef<'_>) -> bool {
         match entry.op {
             Op::Delete => true,
             Op::Put { expiry, .. } => self.now.is_past(expiry, entry.ts),
@@ -178,7 +178,7 @@ impl Retention<'_> {
 }
 
 /// Merges the sources (newest first) into a sorted run. The output is empty if no version is kept.
-pub async fn write_run(sources: &[Source], mut target: RunTarget<'_>, retention: &Retention<'_>) -> Result<Written> {
+pub async fn write_run(sources: &[Source], mut target: RunTarget<'_>, retention: &Retention<'_>) -> Result<RunOutput> {
     let mut ids = Vec::new();
     let written = write_tables(sources, &mut target, retention, &mut ids).await;
     if written.is_err() {
@@ -195,71 +195,71 @@ async fn write_tables(
     target: &mut RunTarget<'_>,
     retention: &Retention<'_>,
     ids: &mut Vec<u64>,
-) -> Result<Written> {
+) -> Result<RunOutput> {
     let progress = target.progress;
-    let mut pause = Pause { executor: Rc::clone(&target.executor), progress, keys: 0, versions: 0, bytes: 0 };
+    let mut yielder = Yielder { executor: Rc::clone(&target.executor), progress, keys: 0, versions: 0, bytes: 0 };
     let mut cursors = sources.iter().map(Source::cursor).collect::<Result<Vec<Cursor>>>()?;
     for source in sources {
         if let Source::Memtable(table) = source {
-            sort_in_steps(table, &*pause.executor, progress).await;
+            sort_in_steps(table, &*yielder.executor, progress).await;
         }
     }
-    let (is_part, behind) = match &target.extent {
-        Extent::Whole => (false, None),
-        Extent::Part(behind) => (true, behind.clone()),
+    let (is_partial, start_after) = match &target.extent {
+        WriteExtent::Full => (false, None),
+        WriteExtent::OneTable(start_after) => (true, start_after.clone()),
     };
     for cursor in &mut cursors {
-        cursor.pass_damage();
-        start_behind(cursor, behind.as_ref())?;
+        cursor.skip_damaged_blocks();
+        seek_after(cursor, start_after.as_ref())?;
     }
     let mut has_gaps = cursors.iter().any(|cursor| !cursor.gaps().is_empty());
-    let mut picker = Picker::new(Direction::Forward, &cursors);
-    let mut versions = Versions::default();
-    let mut done = Written::default();
+    let mut picker = MergePicker::new(Direction::Forward, &cursors);
+    let mut versions = KeyVersions::default();
+    let mut output = RunOutput::default();
     let mut writer: Option<TableWriter> = None;
-    while let Some(place) = picker.choose(&cursors) {
-        pause.keys += picker.tied().len() as u64;
-        let is_newest = |i: usize| cursors[i].place().is_none_or(|other| other.ts <= place.ts);
-        let is_wanted = retention.keep.is_none_or(|keep| keep(place.keyspace, place.key()));
+    while let Some(position) = picker.choose(&cursors) {
+        yielder.keys += picker.tied().len() as u64;
+        let is_newest = |i: usize| cursors[i].position().is_none_or(|other| other.ts <= position.ts);
+        let is_wanted = retention.filter.is_none_or(|keep| keep(position.keyspace, position.key()));
         let mut written = 0;
-        if is_wanted && !has_gaps && retention.all_see(place.ts) && picker.tied().all(is_newest) {
+        if is_wanted && !has_gaps && retention.is_visible_to_all(position.ts) && picker.tied().all(is_newest) {
             // No other version is visible.
-            let mut entry = place.entry();
-            let is_nothing = retention.is_nothing(&entry);
-            if !(retention.bottom && is_nothing) {
-                if is_part && is_nothing {
+            let mut entry = position.entry();
+            let is_dead = retention.is_dead(&entry);
+            if !(retention.bottommost && is_dead) {
+                if is_partial && is_dead {
                     entry.op = Op::Delete;
                 }
                 written = entry.encoded_len();
-                opened(&mut writer, target, ids)?.add(&entry, true).await?;
+                current_writer(&mut writer, target, ids)?.add(&entry, true).await?;
             }
         } else if is_wanted {
-            versions.begin(place.keyspace, place.key());
-            let among = if has_gaps { heard(&cursors, place.keyspace, place.key()) } else { None };
-            let tied = || picker.tied().filter(|i| among.is_none_or(|among| *i < among));
-            versions.survey(&mut cursors, tied(), retention, &mut pause).await?;
+            versions.reset(position.keyspace, position.key());
+            let trusted = if has_gaps { trusted_cursor_count(&cursors, position.keyspace, position.key()) } else { None };
+            let tied = || picker.tied().filter(|i| trusted.is_none_or(|trusted| *i < trusted));
+            versions.collect(&mut cursors, tied(), retention, &mut yielder).await?;
             // A reader that finds nothing here would reach the gap.
-            let hides = among.is_some() || versions.is_cut;
-            versions.choose(retention, retention.bottom && !hides);
+            let shadows_gap = trusted.is_some() || versions.lost_older;
+            versions.retain_visible(retention, retention.bottommost && !shadows_gap);
             versions.rewind(&mut cursors, tied())?;
             for (at, version) in versions.found.iter().enumerate() {
-                cursors[version.cursor].settle(version.ts)?;
+                cursors[version.cursor].seek_version(version.ts)?;
                 let mut entry = cursors[version.cursor].entry().expect("the cursor was at this version before");
-                if is_part && version.is_nothing {
+                if is_partial && version.is_dead {
                     entry.op = Op::Delete;
                 }
-                opened(&mut writer, target, ids)?.add(&entry, at == 0).await?;
-                if pause.is_due(entry.encoded_len()) {
-                    pause.take().await;
+                current_writer(&mut writer, target, ids)?.add(&entry, at == 0).await?;
+                if yielder.is_due(entry.encoded_len()) {
+                    yielder.yield_now().await;
                 }
             }
         }
-        if pause.is_due(written) {
-            pause.take().await;
+        if yielder.is_due(written) {
+            yielder.yield_now().await;
         }
         let is_full = writer.as_ref().is_some_and(|writer| writer.has_reached(target.table_bytes, TABLE_BYTES));
-        if is_full && is_part {
-            done.up_to =
+        if is_full && is_partial {
+            output.resume_after =
                 picker.tied().next().and_then(|i| cursors[i].key()).map(|(keyspace, key)| (keyspace, key.to_vec()));
         }
         for i in picker.tied() {
@@ -267,35 +267,35 @@ async fn write_tables(
             has_gaps |= !cursors[i].gaps().is_empty();
         }
         if is_full && let Some(full) = writer.take() {
-            done.tables.push(full.finish().await?);
+            output.tables.push(full.finish().await?);
         }
-        if done.up_to.is_some() {
+        if output.resume_after.is_some() {
             break;
         }
     }
     if let Some(last) = writer {
-        done.tables.push(last.finish().await?);
+        output.tables.push(last.finish().await?);
     }
     if has_gaps {
         let gaps = cursors.iter().flat_map(|cursor| cursor.gaps().iter().cloned());
         let part = |gap: Gap| {
-            let gap = match &behind {
-                Some((keyspace, key)) => gap.behind(*keyspace, key)?,
+            let gap = match &start_after {
+                Some((keyspace, key)) => gap.after(*keyspace, key)?,
                 None => gap,
             };
-            match &done.up_to {
+            match &output.resume_after {
                 Some((keyspace, key)) => gap.up_to(*keyspace, key),
                 None => Some(gap),
             }
         };
-        done.gaps = united(gaps.filter_map(part).collect());
+        output.gaps = coalesce_gaps(gaps.filter_map(part).collect());
     }
-    Ok(done)
+    Ok(output)
 }
 
 /// Seeks to the first key after `after`, or to the first key of all.
-fn start_behind(cursor: &mut Cursor, behind: Option<&(Keyspace, Vec<u8>)>) -> Result<()> {
-    let Some((keyspace, key)) = behind else { return cursor.seek(Keyspace(0), &[]) };
+fn seek_after(cursor: &mut Cursor, after: Option<&(Keyspace, Vec<u8>)>) -> Result<()> {
+    let Some((keyspace, key)) = after else { return cursor.seek(Keyspace(0), &[]) };
     cursor.seek(*keyspace, key)?;
     if cursor.key() == Some((*keyspace, key)) {
         cursor.next_key()?;
@@ -304,18 +304,18 @@ fn start_behind(cursor: &mut Cursor, behind: Option<&(Keyspace, Vec<u8>)>) -> Re
 }
 
 /// Returns the current table writer, creating one if needed.
-fn opened<'w>(
+fn current_writer<'w>(
     writer: &'w mut Option<TableWriter>,
     target: &mut RunTarget<'_>,
     ids: &mut Vec<u64>,
 ) -> Result<&'w mut TableWriter> {
     match writer {
         Some(writer) => Ok(writer),
-        None => Ok(writer.insert(create(target, ids)?)),
+        None => Ok(writer.insert(create_writer(target, ids)?)),
     }
 }
 
-fn create(target: &mut RunTarget<'_>, ids: &mut Vec<u64>) -> Result<TableWriter> {
+fn create_writer(target: &mut RunTarget<'_>, ids: &mut Vec<u64>) -> Result<TableWriter> {
     let id = (target.next_file)();
     let identity = TableIdentity { db_id: target.db_id, shard: target.shard, id };
     let executor = Rc::clone(&target.executor);
@@ -326,21 +326,21 @@ fn create(target: &mut RunTarget<'_>, ids: &mut Vec<u64>) -> Result<TableWriter>
 }
 
 /// Poll interval while a reader finishes sorting a memtable.
-const LOOK: Duration = Duration::from_millis(1);
+const SORT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Sorts a sealed memtable incrementally. The first ordered read would otherwise sort it in one
 /// step.
 async fn sort_in_steps(table: &Memtable, executor: &dyn Executor, progress: Option<&Progress<'_>>) {
-    let sorted = |keys| progress.into_iter().for_each(|progress| progress.sorted(keys));
+    let sorted = |keys| progress.into_iter().for_each(|progress| progress.add_sorted(keys));
     let mut left = if table.is_unsorted() { 2 * table.keys() } else { 0 };
     loop {
         match table.sort_step() {
-            SortStep::Did(keys) => {
+            SortStep::Processed(keys) => {
                 left -= keys as u64;
                 sorted(keys as u64);
-                let_others_run(executor, progress).await;
+                yield_or_sleep(executor, progress).await;
             }
-            SortStep::Taken => executor.sleep(LOOK).await,
+            SortStep::Busy => executor.sleep(SORT_POLL_INTERVAL).await,
             SortStep::Done => break,
         }
     }
@@ -349,7 +349,7 @@ async fn sort_in_steps(table: &Memtable, executor: &dyn Executor, progress: Opti
 }
 
 /// Yields to other tasks after a fixed amount of work.
-struct Pause<'a> {
+struct Yielder<'a> {
     executor: Rc<dyn Executor>,
     progress: Option<&'a Progress<'a>>,
     /// Source keys processed since the last yield.
@@ -358,7 +358,7 @@ struct Pause<'a> {
     bytes: usize,
 }
 
-impl Pause<'_> {
+impl Yielder<'_> {
     /// Counts one processed version and its `written` bytes. Returns whether it is time to yield.
     #[inline]
     fn is_due(&mut self, written: usize) -> bool {
@@ -367,13 +367,13 @@ impl Pause<'_> {
         self.versions >= YIELD_VERSIONS || self.bytes >= YIELD_BYTES
     }
 
-    async fn take(&mut self) {
+    async fn yield_now(&mut self) {
         if let Some(progress) = self.progress {
-            progress.wrote(std::mem::take(&mut self.keys));
+            progress.add_written(std::mem::take(&mut self.keys));
         }
         self.versions = 0;
         self.bytes = 0;
-        let_others_run(&*self.executor, self.progress).await;
+        yield_or_sleep(&*self.executor, self.progress).await;
     }
 }
 
@@ -382,12 +382,12 @@ struct FoundVersion {
     ts: CommitTs,
     cursor: usize,
     /// See [`Retention::is_dead`].
-    is_nothing: bool,
+    is_dead: bool,
 }
 
 /// The versions of one key.
 #[derive(Default)]
-struct Versions {
+struct KeyVersions {
     keyspace: Keyspace,
     key: Vec<u8>,
     /// Newest first.
@@ -395,43 +395,43 @@ struct Versions {
     /// The cursors are no longer at the key's newest versions.
     moved: bool,
     /// Older versions were in a damaged block.
-    is_cut: bool,
+    lost_older: bool,
 }
 
-impl Versions {
-    fn begin(&mut self, keyspace: Keyspace, key: &[u8]) {
+impl KeyVersions {
+    fn reset(&mut self, keyspace: Keyspace, key: &[u8]) {
         self.keyspace = keyspace;
         self.key.clear();
         self.key.extend_from_slice(key);
         self.found.clear();
         self.moved = false;
-        self.is_cut = false;
+        self.lost_older = false;
     }
 
     /// Collects all versions of the key that may be visible. The `tied` cursors are at its newest
     /// versions.
-    async fn survey(
+    async fn collect(
         &mut self,
         cursors: &mut [Cursor],
         tied: impl Iterator<Item = usize>,
         retention: &Retention<'_>,
-        pause: &mut Pause<'_>,
+        yielder: &mut Yielder<'_>,
     ) -> Result<()> {
         for i in tied {
             while let Some(entry) = cursors[i].entry() {
-                self.found.push(FoundVersion { ts: entry.ts, cursor: i, is_nothing: retention.is_nothing(&entry) });
+                self.found.push(FoundVersion { ts: entry.ts, cursor: i, is_dead: retention.is_dead(&entry) });
                 // Stop early: older versions are elsewhere in memory, and returning from them to
                 // the key costs a full seek.
-                if retention.all_see(entry.ts) || !cursors[i].older()? {
+                if retention.is_visible_to_all(entry.ts) || !cursors[i].next_version()? {
                     break;
                 }
                 self.moved = true;
-                if pause.is_due(0) {
-                    pause.take().await;
+                if yielder.is_due(0) {
+                    yielder.yield_now().await;
                 }
             }
-            self.is_cut = cursors[i].gaps().iter().any(|gap| !gap.has_newest && gap.covers(self.keyspace, &self.key));
-            if self.is_cut {
+            self.lost_older = cursors[i].gaps().iter().any(|gap| !gap.has_newest && gap.covers(self.keyspace, &self.key));
+            if self.lost_older {
                 // Versions from older sources must not stand in for the lost ones.
                 break;
             }
@@ -444,7 +444,7 @@ impl Versions {
     }
 
     /// Drops the versions that need not be kept.
-    fn choose(&mut self, retention: &Retention<'_>, bottom: bool) {
+    fn retain_visible(&mut self, retention: &Retention<'_>, bottommost: bool) {
         let mut newer: Option<CommitTs> = None;
         self.found.retain(|version| {
             // A snapshot sees this version if it is at or after it, and before the next newer one.
@@ -454,7 +454,7 @@ impl Versions {
             newer = Some(version.ts);
             keep
         });
-        while bottom && self.found.last().is_some_and(|version| version.is_nothing) {
+        while bottommost && self.found.last().is_some_and(|version| version.is_dead) {
             self.found.pop();
         }
     }
@@ -471,7 +471,7 @@ impl Versions {
 
 /// Compaction triggers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
+pub struct CompactionLimits {
     /// Maximum number of sorted runs. Each run costs every lookup of an absent key one bloom filter
     /// probe.
     pub runs_max: usize,
@@ -479,33 +479,33 @@ pub struct Limits {
     pub ratio_min: u64,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits { runs_max: 6, ratio_min: 0 }
+impl Default for CompactionLimits {
+    fn default() -> CompactionLimits {
+        CompactionLimits { runs_max: 6, ratio_min: 0 }
     }
 }
 
-impl Limits {
+impl CompactionLimits {
     /// For scan workloads: a scan seeks in every run and skips the versions there that newer runs
     /// replaced. Write amplification is 9 instead of 7 over 2000 flushes. Over 50 flushes in a
     /// database of four memtables it is 3 instead of 1.6, with half as many runs.
-    pub const SCANNED: Limits = Limits { runs_max: 6, ratio_min: 2 };
+    pub const SCANNED: CompactionLimits = CompactionLimits { runs_max: 6, ratio_min: 2 };
 
     /// Full compaction: all runs are compacted, and a single run is rewritten.
-    pub const WHOLE: Limits = Limits { runs_max: 0, ratio_min: 0 };
+    pub const FULL: CompactionLimits = CompactionLimits { runs_max: 0, ratio_min: 0 };
 }
 
 /// Adjacent runs to compact into one.
 #[derive(Clone)]
-pub struct Job {
+pub struct CompactionJob {
     /// Newest first; see [`TableSet::with_compacted`].
     pub runs: Vec<Run>,
     /// The job includes the oldest run; see [`Retention::bottommost`].
-    pub bottom: bool,
+    pub bottommost: bool,
     pub bytes: u64,
 }
 
-impl Job {
+impl CompactionJob {
     pub fn sources(&self) -> Vec<Source> {
         self.runs.iter().cloned().map(Source::Run).collect()
     }
@@ -513,31 +513,31 @@ impl Job {
 
 /// Picks the newest runs for compaction if the limits are exceeded (size-tiered). Small, new runs
 /// are compacted often, and large, old ones rarely.
-pub fn pick(tables: &TableSet, limits: Limits) -> Option<Job> {
+pub fn pick_compaction(tables: &TableSet, limits: CompactionLimits) -> Option<CompactionJob> {
     let runs = tables.runs();
-    let places = with_their_gaps(runs);
-    let sizes: Vec<u64> = places.iter().map(|place| runs[place.clone()].iter().map(Run::bytes).sum()).collect();
+    let groups = group_with_gaps(runs);
+    let sizes: Vec<u64> = groups.iter().map(|group| runs[group.clone()].iter().map(Run::bytes).sum()).collect();
     let chosen = pick_sizes(&sizes, limits)?;
-    let place = places[chosen.start].start..places[chosen.end - 1].end;
-    Some(Job { runs: runs[place.clone()].to_vec(), bottom: place.end == runs.len(), bytes: sizes[chosen].iter().sum() })
+    let span = groups[chosen.start].start..groups[chosen.end - 1].end;
+    Some(CompactionJob { runs: runs[span.clone()].to_vec(), bottommost: span.end == runs.len(), bytes: sizes[chosen].iter().sum() })
 }
 
 /// The number of runs that count towards [`CompactionLimits`].
 pub fn count_runs(tables: &TableSet) -> usize {
-    with_their_gaps(tables.runs()).len()
+    group_with_gaps(tables.runs()).len()
 }
 
 /// Groups each run with the gap runs that follow it. A compaction outputs as many gap runs as it
 /// reads, so counting them could trigger compactions endlessly.
-fn with_their_gaps(runs: &[Run]) -> Vec<Range<usize>> {
-    let mut places: Vec<Range<usize>> = Vec::new();
+fn group_with_gaps(runs: &[Run]) -> Vec<Range<usize>> {
+    let mut groups: Vec<Range<usize>> = Vec::new();
     for (at, run) in runs.iter().enumerate() {
-        match places.last_mut() {
-            Some(place) if run.is_gap() || runs[place.clone()].iter().all(Run::is_gap) => place.end = at + 1,
-            _ => places.push(at..at + 1),
+        match groups.last_mut() {
+            Some(group) if run.is_gap() || runs[group.clone()].iter().all(Run::is_gap) => group.end = at + 1,
+            _ => groups.push(at..at + 1),
         }
     }
-    places
+    groups
 }
 
 /// Chosen by experiment: with six runs and ratios of 1, 2 and 4, write amplification over 2000
@@ -545,16 +545,16 @@ fn with_their_gaps(runs: &[Run]) -> Vec<Range<usize>> {
 const OLDER_RATIO: u128 = 2;
 
 /// The rule of `pick_compaction`, applied to run sizes in bytes.
-fn pick_sizes(sizes: &[u64], limits: Limits) -> Option<Range<usize>> {
+fn pick_sizes(sizes: &[u64], limits: CompactionLimits) -> Option<Range<usize>> {
     match limits.runs_max {
         0 => (!sizes.is_empty()).then_some(0..sizes.len()),
-        many if sizes.len() > many => pick_of_many(sizes),
-        _ => pick_alike(sizes, limits.ratio_min),
+        many if sizes.len() > many => pick_by_run_count(sizes),
+        _ => pick_by_size_ratio(sizes, limits.ratio_min),
     }
 }
 
 /// Picks up to the last run that is too small relative to all newer runs.
-fn pick_alike(sizes: &[u64], ratio_min: u64) -> Option<Range<usize>> {
+fn pick_by_size_ratio(sizes: &[u64], ratio_min: u64) -> Option<Range<usize>> {
     let (mut newer, mut end) = (0, 0);
     for (i, run) in sizes.iter().enumerate() {
         if u128::from(*run) < newer * u128::from(ratio_min) {
@@ -566,7 +566,7 @@ fn pick_alike(sizes: &[u64], ratio_min: u64) -> Option<Range<usize>> {
 }
 
 /// Picks the runs before the first that is at least twice as large as all newer runs together.
-fn pick_of_many(sizes: &[u64]) -> Option<Range<usize>> {
+fn pick_by_run_count(sizes: &[u64]) -> Option<Range<usize>> {
     let mut bytes = u128::from(sizes[0]);
     for (i, run) in sizes.iter().enumerate().skip(1) {
         if i >= 2 && u128::from(*run) >= bytes * OLDER_RATIO {

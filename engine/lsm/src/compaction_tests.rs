@@ -6,15 +6,15 @@ use corering_base::now::Now;
 use corering_runtime::UNSYNCED_MAX;
 
 use super::*;
-use crate::memtable::{MemWriter, Order};
+use crate::memtable::{MemWriter, KeyOrder};
 use crate::node::NewVersion;
-use crate::testing::{Bench, keep_all};
+use crate::testing::{TableFixture, keep_all};
 
 /// A key, a commit, and a value with its expiry, or `None` for a tombstone.
 type Write<'a> = (&'a [u8], u64, Option<(&'a [u8], u64)>);
 
 fn memtable(writes: &[Write<'_>]) -> Source {
-    let mut writer = MemWriter::new(Order::Deferred, 1);
+    let mut writer = MemWriter::new(KeyOrder::Deferred, 1);
     for (key, ts, written) in writes {
         let op = match written {
             Some((value, expiry)) => Op::Put { kind: Kind::BYTES, expiry: Expiry(*expiry), value },
@@ -32,7 +32,7 @@ fn versions(run: &Run) -> Vec<(Vec<u8>, u64)> {
     let mut found = Vec::new();
     while let Some(entry) = cursor.entry() {
         found.push((entry.key.to_vec(), entry.ts.0));
-        if !cursor.older().unwrap() {
+        if !cursor.next_version().unwrap() {
             cursor.next_key().unwrap();
         }
     }
@@ -41,45 +41,45 @@ fn versions(run: &Run) -> Vec<(Vec<u8>, u64)> {
 
 fn kept(snapshots: &[u64], bottom: bool, writes: &[Write<'_>]) -> Vec<u64> {
     let snapshots: Vec<CommitTs> = snapshots.iter().copied().map(CommitTs).collect();
-    let retention = Retention { snapshots: &snapshots, bottom, now: Now::at_ms(100), keep: None };
-    let run = Bench::new(TABLE_BYTES).write(&[memtable(writes)], &retention).unwrap();
+    let retention = Retention { snapshots: &snapshots, bottommost: bottom, now: Now::at_ms(100), filter: None };
+    let run = TableFixture::new(TABLE_BYTES).write(&[memtable(writes)], &retention).unwrap();
     versions(&run).into_iter().map(|(_, ts)| ts).collect()
 }
 
 #[test]
-fn a_run_tells_how_far_it_has_come_in_small_steps_to_its_end() {
-    for order in [Order::Deferred, Order::Kept] {
+fn a_flush_reports_progress_in_small_steps_until_complete() {
+    for order in [KeyOrder::Deferred, KeyOrder::Maintained] {
         let mut writer = MemWriter::new(order, 1);
         for key in 0..100_000u64 {
             let op = Op::Put { kind: Kind::BYTES, expiry: Expiry(0), value: b"value" };
             writer.insert(Keyspace(0), &key.reverse_bits().to_be_bytes(), NewVersion { ts: CommitTs(key + 1), op });
         }
         let memtables = [writer.seal()];
-        let told = RefCell::new(vec![0]);
-        let tell = |parts| {
-            told.borrow_mut().push(parts);
+        let reports = RefCell::new(vec![0]);
+        let callback = |parts| {
+            reports.borrow_mut().push(parts);
             Duration::ZERO
         };
-        let progress = Progress::of_memtables(&memtables, &tell);
+        let progress = Progress::for_flush(&memtables, &callback);
         let sources = [Source::Memtable(Arc::clone(&memtables[0]))];
-        let run = Bench::new(TABLE_BYTES).write_telling(&sources, &keep_all(&[]), Some(&progress)).unwrap();
-        let written = *told.borrow().last().unwrap();
-        assert!((Progress::WHOLE * 3 / 4..Progress::WHOLE * 9 / 10).contains(&written), "{order:?}: {written}");
+        let run = TableFixture::new(TABLE_BYTES).write_with_progress(&sources, &keep_all(&[]), Some(&progress)).unwrap();
+        let written = *reports.borrow().last().unwrap();
+        assert!((Progress::COMPLETE * 3 / 4..Progress::COMPLETE * 9 / 10).contains(&written), "{order:?}: {written}");
         for at in (0..run.bytes()).step_by(100_000) {
-            progress.read_back(100_000.min(run.bytes() - at), run.bytes());
-            assert_eq!(progress.rest(), Duration::ZERO);
+            progress.add_read_back(100_000.min(run.bytes() - at), run.bytes());
+            assert_eq!(progress.report(), Duration::ZERO);
         }
-        let told = told.into_inner();
+        let reports = reports.into_inner();
         assert!(
-            told.windows(2).all(|two| two[0] <= two[1] && two[1] - two[0] <= Progress::WHOLE / 16),
-            "{order:?}: {told:?}"
+            reports.windows(2).all(|two| two[0] <= two[1] && two[1] - two[0] <= Progress::COMPLETE / 16),
+            "{order:?}: {reports:?}"
         );
-        assert!(*told.last().unwrap() >= Progress::WHOLE - 2, "{order:?}: {told:?}");
+        assert!(*reports.last().unwrap() >= Progress::COMPLETE - 2, "{order:?}: {reports:?}");
     }
 }
 
 #[test]
-fn versions_that_somebody_can_see_are_kept_and_no_others() {
+fn only_visible_versions_are_kept() {
     let value = Some((&b"v"[..], 0));
     let five = [(&b"k"[..], 10, value), (b"k", 20, value), (b"k", 30, None), (b"k", 40, value), (b"k", 50, value)];
     assert_eq!(kept(&[], false, &five), [50]);
@@ -90,7 +90,7 @@ fn versions_that_somebody_can_see_are_kept_and_no_others() {
 }
 
 #[test]
-fn deletes_and_expired_values_go_only_when_nothing_older_lies_below() {
+fn tombstones_and_expired_values_are_dropped_only_in_the_bottommost_run() {
     let value = Some((&b"v"[..], 0));
     let deleted = [(&b"k"[..], 10, value), (b"k", 20, None)];
     assert_eq!(kept(&[], false, &deleted), [20]);
@@ -107,11 +107,11 @@ fn deletes_and_expired_values_go_only_when_nothing_older_lies_below() {
 }
 
 #[test]
-fn one_commit_in_two_sources_is_kept_once_and_the_newer_source_counts() {
+fn a_commit_in_two_sources_is_kept_once_and_the_newer_source_wins() {
     // This happens after a crash between a flush and the trimming of the log.
     let newer = memtable(&[(b"k", 10, Some((b"newer", 0)))]);
     let older = memtable(&[(b"k", 10, Some((b"older", 0))), (b"l", 10, None)]);
-    let run = Bench::new(TABLE_BYTES).write(&[newer, older], &keep_all(&[])).unwrap();
+    let run = TableFixture::new(TABLE_BYTES).write(&[newer, older], &keep_all(&[])).unwrap();
     assert_eq!(versions(&run), [(b"k".to_vec(), 10), (b"l".to_vec(), 10)]);
     let table = &run.tables()[0];
     let hash = crate::file::Table::hash(Keyspace(0), b"k");
@@ -120,16 +120,16 @@ fn one_commit_in_two_sources_is_kept_once_and_the_newer_source_counts() {
 }
 
 #[test]
-fn keys_of_others_are_left_out() {
+fn filtered_keys_are_dropped() {
     let value = Some((&b"v"[..], 0));
     let source = memtable(&[(b"a", 1, value), (b"b", 2, value), (b"c", 3, value)]);
     let keep = |_: Keyspace, key: &[u8]| key != b"b";
-    let retention = Retention { keep: Some(&keep), ..keep_all(&[]) };
-    let run = Bench::new(TABLE_BYTES).write(&[source], &retention).unwrap();
+    let retention = Retention { filter: Some(&keep), ..keep_all(&[]) };
+    let run = TableFixture::new(TABLE_BYTES).write(&[source], &retention).unwrap();
     assert_eq!(versions(&run), [(b"a".to_vec(), 1), (b"c".to_vec(), 3)]);
     let none = |_: Keyspace, _: &[u8]| false;
-    let mut bench = Bench::new(TABLE_BYTES);
-    let run = bench.write(&[memtable(&[(b"a", 1, value)])], &Retention { keep: Some(&none), ..keep_all(&[]) }).unwrap();
+    let mut bench = TableFixture::new(TABLE_BYTES);
+    let run = bench.write(&[memtable(&[(b"a", 1, value)])], &Retention { filter: Some(&none), ..keep_all(&[]) }).unwrap();
     assert!(run.tables().is_empty() && bench.fs.names().is_empty());
 }
 
@@ -140,8 +140,8 @@ fn many(count: u32) -> Source {
 }
 
 #[test]
-fn a_run_is_split_and_others_get_their_turn() {
-    let mut bench = Bench::new(1 << 20);
+fn a_run_is_split_into_tables_and_the_writer_yields() {
+    let mut bench = TableFixture::new(1 << 20);
     let run = bench.write(&[many(10_000)], &keep_all(&[])).unwrap();
     assert!((8..14).contains(&run.tables().len()), "{} tables", run.tables().len());
     assert!(run.bytes() < 11 << 20);
@@ -161,13 +161,13 @@ fn a_run_is_split_and_others_get_their_turn() {
 
 #[test]
 fn nothing_is_left_behind_by_a_failed_run() {
-    let mut bench = Bench::new(1 << 20);
+    let mut bench = TableFixture::new(1 << 20);
     bench.write(&[many(4_000)], &keep_all(&[])).unwrap();
     let (writes, syncs) = bench.fs.writes_and_syncs();
     assert!(writes > 4 && syncs >= 3);
     for failing in 1..=writes {
         for short in [false, true] {
-            let mut bench = Bench::new(1 << 20);
+            let mut bench = TableFixture::new(1 << 20);
             if short {
                 bench.fs.shorten_write(failing)
             } else {
@@ -179,7 +179,7 @@ fn nothing_is_left_behind_by_a_failed_run() {
         }
     }
     for failing in 1..=syncs {
-        let mut bench = Bench::new(1 << 20);
+        let mut bench = TableFixture::new(1 << 20);
         bench.fs.fail_sync(failing);
         assert!(bench.write(&[many(4_000)], &keep_all(&[])).is_err());
         assert!(bench.fs.names().is_empty());
@@ -188,8 +188,8 @@ fn nothing_is_left_behind_by_a_failed_run() {
 }
 
 #[test]
-fn merges_keep_the_runs_few_at_a_sane_cost() {
-    let cases = [50_u64, 500, 2000].map(|flushes| [(flushes, Limits::default()), (flushes, Limits::SCANNED)]);
+fn compaction_bounds_run_count_and_write_amplification() {
+    let cases = [50_u64, 500, 2000].map(|flushes| [(flushes, CompactionLimits::default()), (flushes, CompactionLimits::SCANNED)]);
     for (flushes, limits) in cases.into_iter().flatten() {
         let mut sizes: Vec<u64> = Vec::new();
         let mut written = 0;
@@ -214,25 +214,25 @@ fn merges_keep_the_runs_few_at_a_sane_cost() {
 }
 
 #[test]
-fn few_runs_are_left_alone_and_a_merge_finds_its_place_again() {
-    let mut bench = Bench::new(TABLE_BYTES);
+fn few_runs_are_not_compacted_and_output_replaces_its_inputs() {
+    let mut bench = TableFixture::new(TABLE_BYTES);
     let value = Some((&b"v"[..], 0));
-    let run = |bench: &mut Bench, ts| bench.write(&[memtable(&[(b"k", ts, value)])], &keep_all(&[])).unwrap();
-    let limits = Limits { runs_max: 2, ..Limits::default() };
+    let run = |bench: &mut TableFixture, ts| bench.write(&[memtable(&[(b"k", ts, value)])], &keep_all(&[])).unwrap();
+    let limits = CompactionLimits { runs_max: 2, ..CompactionLimits::default() };
     let mut set = TableSet::default();
-    assert!(pick(&set, Limits::WHOLE).is_none());
+    assert!(pick_compaction(&set, CompactionLimits::FULL).is_none());
     for ts in 1..=2 {
         set = set.with_newest(run(&mut bench, ts));
-        assert!(pick(&set, limits).is_none());
+        assert!(pick_compaction(&set, limits).is_none());
     }
     set = set.with_newest(run(&mut bench, 3));
-    let all = pick(&set, Limits::WHOLE).unwrap();
-    assert_eq!((all.runs.len(), all.bottom), (3, true));
-    let job = pick(&set, limits).unwrap();
+    let all = pick_compaction(&set, CompactionLimits::FULL).unwrap();
+    assert_eq!((all.runs.len(), all.bottommost), (3, true));
+    let job = pick_compaction(&set, limits).unwrap();
     let merged = bench.write(&job.sources(), &keep_all(&[])).unwrap();
     // A flush finished during the compaction.
     let set = Arc::new(set.with_newest(run(&mut bench, 4)));
-    let after = set.with_merged(&job.runs, [merged]);
+    let after = set.with_compacted(&job.runs, [merged]);
     assert_eq!(after.runs().len(), 4 - job.runs.len() + 1);
     assert_eq!(versions(&after.runs()[0]), [(b"k".to_vec(), 4)]);
     assert_eq!(after.max_ts(), CommitTs(4));

@@ -7,10 +7,10 @@ use std::ops::Range;
 
 use corering_base::ids::Keyspace;
 use corering_base::prefetch::{CACHE_LINE, prefetch};
-use corering_format::table_index::BlockPlace;
+use corering_format::table_index::BlockHandle;
 
 /// Key bytes stored in a fence, after the prefix that all keys of the table share.
-pub(super) const KEPT: usize = 14;
+pub(super) const FENCE_KEY_LEN: usize = 14;
 
 /// Numbers per tree node. They fill four adjacent cache lines, which load together, and their
 /// comparisons are independent.
@@ -18,15 +18,15 @@ const GROUP: usize = 16;
 
 /// A static search tree over ascending numbers, searched without unpredictable branches.
 #[derive(Default)]
-pub(super) struct Ladder {
+pub(super) struct SearchTree {
     numbers: Box<[u128]>,
     /// Inner levels, root first. Each holds the last number of every group of the next level; the
     /// last one indexes `numbers`.
     levels: Box<[Box<[u128]>]>,
 }
 
-impl Ladder {
-    pub fn new(numbers: Vec<u128>) -> Ladder {
+impl SearchTree {
+    pub fn new(numbers: Vec<u128>) -> SearchTree {
         let numbers = numbers.into_boxed_slice();
         let mut levels = Vec::new();
         let mut finer = &numbers;
@@ -35,29 +35,29 @@ impl Ladder {
             finer = &levels[levels.len() - 1];
         }
         levels.reverse();
-        Ladder { numbers, levels: levels.into() }
+        SearchTree { numbers, levels: levels.into() }
     }
 
     /// The range of numbers equal to `number`; if it is empty, the insertion point. Usually it has
     /// at most one element.
     #[inline]
-    pub fn alike(&self, number: u128) -> Range<usize> {
-        self.alike_in(self.group_of(number), number)
+    pub fn equal_range(&self, number: u128) -> Range<usize> {
+        self.equal_range_in(self.group_of(number), number)
     }
 
     /// The leaf group in which a search for `number` ends.
     #[inline]
     fn group_of(&self, number: u128) -> usize {
-        self.levels.iter().fold(0, |group, level| not_lower(level, group, number))
+        self.levels.iter().fold(0, |group, level| lower_bound_in_group(level, group, number))
     }
 
     /// Same as [`SearchTree::equal_range`], given the number's group.
     #[inline]
-    fn alike_in(&self, group: usize, number: u128) -> Range<usize> {
-        let start = not_lower(&self.numbers, group, number);
-        let behind = &self.numbers[start..];
-        match behind.first() {
-            Some(first) if *first == number => start..start + behind.partition_point(|at| *at == number),
+    fn equal_range_in(&self, group: usize, number: u128) -> Range<usize> {
+        let start = lower_bound_in_group(&self.numbers, group, number);
+        let rest = &self.numbers[start..];
+        match rest.first() {
+            Some(first) if *first == number => start..start + rest.partition_point(|at| *at == number),
             _ => start..start,
         }
     }
@@ -65,7 +65,7 @@ impl Ladder {
 
 /// The index of the group's first number that is at least `number`, or the end of the group.
 #[inline]
-fn not_lower(numbers: &[u128], group: usize, number: u128) -> usize {
+fn lower_bound_in_group(numbers: &[u128], group: usize, number: u128) -> usize {
     let begin = (group * GROUP).min(numbers.len());
     let group = &numbers[begin..numbers.len().min(begin + GROUP)];
     begin + group.iter().map(|at| usize::from(*at < number)).sum::<usize>()
@@ -76,23 +76,23 @@ fn not_lower(numbers: &[u128], group: usize, number: u128) -> usize {
 pub struct Fences {
     /// Length of the prefix that all keys of the table share.
     skip: usize,
-    fences: Ladder,
-    places: Box<[BlockPlace]>,
+    fences: SearchTree,
+    handles: Box<[BlockHandle]>,
 }
 
 impl Fences {
     /// Builds the fences from each block's handle and last key. No key of the table is before
     /// `first`.
-    pub fn new(first: (Keyspace, &[u8]), blocks: &[(BlockPlace, (Keyspace, &[u8]))]) -> Fences {
+    pub fn new(first: (Keyspace, &[u8]), blocks: &[(BlockHandle, (Keyspace, &[u8]))]) -> Fences {
         let last = blocks.last().map_or(first, |(_, last)| *last);
         let shared = first.1.iter().zip(last.1).take_while(|(a, b)| a == b).count();
         let skip = if first.0 == last.0 { shared } else { 0 };
         let fences = blocks.iter().map(|(_, (keyspace, key))| fence(*keyspace, key, skip)).collect();
-        Fences { skip, fences: Ladder::new(fences), places: blocks.iter().map(|(place, _)| *place).collect() }
+        Fences { skip, fences: SearchTree::new(fences), handles: blocks.iter().map(|(handle, _)| *handle).collect() }
     }
 
-    pub fn place(&self, block: usize) -> Option<BlockPlace> {
-        self.places.get(block).copied()
+    pub fn block_handle(&self, block: usize) -> Option<BlockHandle> {
+        self.handles.get(block).copied()
     }
 
     /// Returns the candidates for the first block that does not end before the key. The range's end
@@ -101,11 +101,11 @@ impl Fences {
         let fence = fence(keyspace, key, self.skip);
         let group = self.fences.group_of(fence);
         // The handle of one of these blocks is needed next, so load it in parallel with the fences.
-        let places = self.places.iter().skip(group * GROUP).take(GROUP);
-        places
-            .step_by(CACHE_LINE / size_of::<BlockPlace>())
-            .for_each(|place| prefetch(std::ptr::from_ref(place).cast()));
-        self.fences.alike_in(group, fence)
+        let handles = self.handles.iter().skip(group * GROUP).take(GROUP);
+        handles
+            .step_by(CACHE_LINE / size_of::<BlockHandle>())
+            .for_each(|handle| prefetch(std::ptr::from_ref(handle).cast()));
+        self.fences.equal_range_in(group, fence)
     }
 }
 
@@ -115,12 +115,12 @@ impl Fences {
 pub(super) fn fence(keyspace: Keyspace, key: &[u8], skip: usize) -> u128 {
     let rest = key.get(skip..).unwrap_or_default();
     // Most keys are long enough for a single load.
-    let first = rest.first_chunk().copied().unwrap_or_else(|| behind(rest, 0));
-    u128::from(keyspace.0) << (8 * KEPT) | u128::from_be_bytes(first) >> (8 * (size_of::<u128>() - KEPT))
+    let first = rest.first_chunk().copied().unwrap_or_else(|| padded_bytes_from(rest, 0));
+    u128::from(keyspace.0) << (8 * FENCE_KEY_LEN) | u128::from_be_bytes(first) >> (8 * (size_of::<u128>() - FENCE_KEY_LEN))
 }
 
 /// The `LEN` key bytes after the first `skip`, zero-padded.
-pub(super) fn behind<const LEN: usize>(key: &[u8], skip: usize) -> [u8; LEN] {
+pub(super) fn padded_bytes_from<const LEN: usize>(key: &[u8], skip: usize) -> [u8; LEN] {
     let mut bytes = [0; LEN];
     let rest = key.get(skip..).unwrap_or_default();
     let len = rest.len().min(LEN);
@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_block_looked_for_is_never_outside(
+        fn the_narrowed_range_contains_the_target_block(
             mut keys in prop::collection::btree_set((0..2_u16, prop::collection::vec(0..3_u8, 0..20)), 2..600),
             shared in prop::collection::vec(any::<u8>(), 0..20),
             probe in (0..2_u16, prop::collection::vec(0..3_u8, 0..20)),
@@ -146,7 +146,7 @@ mod tests {
             let keys: Vec<(Keyspace, Vec<u8>)> = keys.iter().map(join).collect();
             let probe = join(&probe);
             // Every key but the first ends a block.
-            let place = |(keyspace, key)| (BlockPlace { at: 0, len: 1 }, (keyspace, key));
+            let place = |(keyspace, key)| (BlockHandle { at: 0, len: 1 }, (keyspace, key));
             let blocks: Vec<_> = keys[1..].iter().map(|(keyspace, key)| place((*keyspace, &key[..]))).collect();
             let fences = Fences::new((keys[0].0, &keys[0].1), &blocks);
             let right = keys[1..].partition_point(|key| *key < probe);

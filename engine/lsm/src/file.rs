@@ -18,14 +18,14 @@ use corering_format::bloom::BloomRef;
 use corering_format::damage::Damage;
 use corering_format::footer::{FOOTER_LEN, Footer, FooterFault, TABLE_VERSION};
 use corering_format::manifest::TableMeta;
-use corering_format::packed::{Opened, Packed, Unpacked, is_packed};
-use corering_format::table_index::{BlockPlace, IndexEntry, IndexRef};
+use corering_format::compressed::{VerifiedBlock, CompressedBlock, DecompressedBlock, is_compressed};
+use corering_format::table_index::{BlockHandle, IndexEntry, IndexRef};
 use parking_lot::Mutex;
 
 use super::Lookup;
 use super::fence::Fences;
 use super::merge::Direction;
-use super::shelf::Shelf;
+use super::block_cache::BlockCache;
 pub use corering_base::layout::table_name as file_name;
 use corering_base::prefetch::{CACHE_LINE, prefetch, prefetch_lines};
 use corering_runtime::{BLOCK, File, Mapping};
@@ -33,9 +33,9 @@ use corering_runtime::{BLOCK, File, Mapping};
 /// Cache lines prefetched per entry before a block search: the fixed part and a short key.
 const TOUCHED_LINES: usize = 2;
 /// Sequential reads start readahead once per this many bytes.
-const STEP: u64 = 256 << 10;
+const READAHEAD_STEP: u64 = 256 << 10;
 /// Readahead distance, large enough to keep several requests in flight.
-const AHEAD: u64 = 8 * STEP;
+const READAHEAD_BYTES: u64 = 8 * READAHEAD_STEP;
 /// Maximum cache lines prefetched before an entry is read. The hardware prefetcher covers longer
 /// entries.
 const ENTRY_LINES_MAX: usize = 8;
@@ -43,12 +43,12 @@ const ENTRY_LINES_MAX: usize = 8;
 /// short.
 const BLOCK_LINES: usize = 3;
 /// While memory seems plentiful, one get in this many checks that its block is still resident.
-const LOOKS: u64 = 256;
+const RESIDENCY_CHECK_PERIOD: u64 = 256;
 /// One filter prediction in this many records its outcome, so that threads rarely write a shared
 /// cache line.
-const NOTES: u64 = 16;
+const HIT_SAMPLE_PERIOD: u64 = 16;
 /// After this many consecutive sampled filter hits, the next lookup is predicted to hit.
-const SURE: u8 = 4;
+const HIT_STREAK_MAX: u8 = 4;
 
 /// The identity that a table is expected to have when it is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,7 +61,7 @@ pub struct TableIdentity {
 /// An open SSTable, shared by all readers. Its file may be removed while they read.
 pub struct Table {
     file: Arc<TableFile>,
-    shelf: Shelf,
+    cache: BlockCache,
 }
 
 impl std::ops::Deref for Table {
@@ -84,7 +84,7 @@ pub struct TableFile {
     /// Blocks that were found damaged.
     damaged: Mutex<BTreeSet<usize>>,
     /// Consecutive sampled lookups that passed the bloom filter; at most [`HIT_STREAK_MAX`].
-    found: AtomicU8,
+    hit_streak: AtomicU8,
 }
 
 impl Table {
@@ -105,44 +105,44 @@ impl Table {
             fences: Fences::default(),
             checked,
             damaged: Mutex::default(),
-            found: AtomicU8::new(0),
+            hit_streak: AtomicU8::new(0),
         };
-        let mut table = Table { file: Arc::new(file), shelf: Shelf::new(0) };
+        let mut table = Table { file: Arc::new(file), cache: BlockCache::new(0) };
         let TableIdentity { db_id, id, .. } = expected;
-        let at = &table.footer;
-        let index = IndexRef::open(table.part(&at.index), db_id, id).map_err(|e| table.damaged(at.index.start, e))?;
-        BloomRef::open(table.part(&at.bloom), db_id, id).map_err(|e| table.damaged(at.bloom.start, e))?;
+        let footer_ref = &table.footer;
+        let index = IndexRef::open(table.section(&footer_ref.index), db_id, id).map_err(|e| table.damaged(footer_ref.index.start, e))?;
+        BloomRef::open(table.section(&footer_ref.bloom), db_id, id).map_err(|e| table.damaged(footer_ref.bloom.start, e))?;
         if index.count() != blocks || blocks == 0 {
             let what = format!("the index has {} blocks, the footer {blocks}", index.count());
-            return Err(Error::corrupt(&table.path, at.index.start, what));
+            return Err(Error::corrupt(&table.path, footer_ref.index.start, what));
         }
         let mut fenced = Vec::with_capacity(blocks);
         for i in 0..blocks {
-            let (place, (keyspace, key, _)) = table.index_entry(&index, i)?;
-            fenced.push((place, (keyspace, key)));
-            if place.at.checked_add(u64::from(place.len)).is_none_or(|end| end > at.data_len) {
-                let what = format!("block {i} extends past the data section: {place:?}");
-                return Err(Error::corrupt(&table.path, at.index.start, what));
+            let (handle, (keyspace, key, _)) = table.index_entry(&index, i)?;
+            fenced.push((handle, (keyspace, key)));
+            if handle.at.checked_add(u64::from(handle.len)).is_none_or(|end| end > footer_ref.data_len) {
+                let what = format!("block {i} extends past the data section: {handle:?}");
+                return Err(Error::corrupt(&table.path, footer_ref.index.start, what));
             }
         }
-        let lower = (at.meta.lower.keyspace, at.meta.lower.prefix());
+        let lower = (footer_ref.meta.lower.keyspace, footer_ref.meta.lower.prefix());
         let fences = Fences::new(lower, &fenced);
         Arc::get_mut(&mut table.file).expect("the table is not shared yet").fences = fences;
-        table.shelf = Shelf::new(blocks);
+        table.cache = BlockCache::new(blocks);
         Ok(table)
     }
 
-    pub fn shelf(&self) -> &Shelf {
-        &self.shelf
+    pub fn cache(&self) -> &BlockCache {
+        &self.cache
     }
 
     /// The same table with another block cache.
-    pub fn with_shelf(&self, shelf: Shelf) -> Arc<Table> {
-        Arc::new(Table { file: Arc::clone(&self.file), shelf })
+    pub fn with_cache(&self, cache: BlockCache) -> Arc<Table> {
+        Arc::new(Table { file: Arc::clone(&self.file), cache })
     }
 
     /// Whether both refer to the same file, regardless of their block caches.
-    pub(super) fn is(&self, other: &Table) -> bool {
+    pub(super) fn is_same_file(&self, other: &Table) -> bool {
         Arc::ptr_eq(&self.file, &other.file)
     }
 
@@ -165,8 +165,8 @@ impl Table {
 
     /// A fingerprint that distinguishes this table from all others, including a replacement with
     /// the same identity.
-    pub fn print(&self) -> u64 {
-        print_of(&self.map[self.map.len() - FOOTER_LEN..])
+    pub fn fingerprint(&self) -> u64 {
+        footer_fingerprint(&self.map[self.map.len() - FOOTER_LEN..])
     }
 
     pub fn block_count(&self) -> usize {
@@ -182,7 +182,7 @@ impl Table {
     }
 
     /// A section that the footer locates; empty if the mapping has become shorter.
-    fn part(&self, range: &Range<u64>) -> &[u8] {
+    fn section(&self, range: &Range<u64>) -> &[u8] {
         self.map.get(range.start as usize..range.end as usize).unwrap_or_default()
     }
 
@@ -191,18 +191,18 @@ impl Table {
     }
 
     pub(super) fn index(&self) -> Result<IndexRef<'_>> {
-        let part = self.part(&self.footer.index);
-        IndexRef::reopen(part).ok_or_else(|| self.damaged(self.footer.index.start, Damage::new(0, "the index is missing")))
+        let section = self.section(&self.footer.index);
+        IndexRef::reopen(section).ok_or_else(|| self.damaged(self.footer.index.start, Damage::new(0, "the index is missing")))
     }
 
     pub(super) fn index_entry<'a>(&self, index: &IndexRef<'a>, i: usize) -> Result<IndexEntry<'a>> {
-        index.entry(i).ok_or_else(|| self.damaged(self.footer.index.start, index.broken_entry(i)))
+        index.entry(i).ok_or_else(|| self.damaged(self.footer.index.start, index.entry_damage(i)))
     }
 
     /// The offset and length of block `number`.
-    pub(super) fn place(&self, number: usize) -> Result<BlockPlace> {
+    pub(super) fn block_handle(&self, number: usize) -> Result<BlockHandle> {
         let outside = || Damage::new(0, format!("block {number} of {}", self.footer.blocks));
-        self.fences.place(number).ok_or_else(|| self.damaged(self.footer.index.start, outside()))
+        self.fences.block_handle(number).ok_or_else(|| self.damaged(self.footer.index.start, outside()))
     }
 
     fn block_id(&self, number: usize) -> BlockId {
@@ -211,47 +211,47 @@ impl Table {
 
     /// Returns a verified block for a point lookup. Its bytes stay valid while the table lives.
     #[inline(always)]
-    pub(super) fn block_at(&self, place: BlockPlace, number: usize) -> Result<BlockRef<'_>> {
-        match self.shelf.get(number) {
-            Some(unpacked) => Ok(unpacked.block()),
-            None if self.fetch(place, number) => Ok(self.shelf.put(number, self.unpack(place, number)?).block()),
-            None => self.plain_block(place, number),
+    pub(super) fn block_at(&self, handle: BlockHandle, number: usize) -> Result<BlockRef<'_>> {
+        match self.cache.get(number) {
+            Some(decompressed) => Ok(decompressed.block()),
+            None if self.fetch(handle, number) => Ok(self.cache.put(number, self.decompress(handle, number)?).block()),
+            None => self.uncompressed_block(handle, number),
         }
     }
 
     /// Returns a block for a sequential reader. A decompressed block may bypass the block cache.
     #[inline]
-    pub(super) fn block_in_passing(&self, place: BlockPlace, number: usize, by: Passer) -> Result<Opened<'_>> {
-        let shelved = if by == Passer::Scan { self.shelf.get(number) } else { self.shelf.peek(number) };
-        if let Some(unpacked) = shelved {
-            return Ok(Opened::InPlace(unpacked.block()));
+    pub(super) fn block_for_iteration(&self, handle: BlockHandle, number: usize, purpose: ReadPurpose) -> Result<VerifiedBlock<'_>> {
+        let cached = if purpose == ReadPurpose::Scan { self.cache.get(number) } else { self.cache.peek(number) };
+        if let Some(decompressed) = cached {
+            return Ok(VerifiedBlock::InPlace(decompressed.block()));
         }
-        if !self.fetch(place, number) {
-            return self.plain_block(place, number).map(Opened::InPlace);
+        if !self.fetch(handle, number) {
+            return self.uncompressed_block(handle, number).map(VerifiedBlock::InPlace);
         }
-        let unpacked = self.unpack(place, number)?;
-        if by == Passer::Scan && self.shelf.takes_from_scan(number) {
-            return Ok(Opened::InPlace(self.shelf.put(number, unpacked).block()));
+        let decompressed = self.decompress(handle, number)?;
+        if purpose == ReadPurpose::Scan && self.cache.admits_from_scan(number) {
+            return Ok(VerifiedBlock::InPlace(self.cache.put(number, decompressed).block()));
         }
-        Ok(Opened::Own(unpacked))
+        Ok(VerifiedBlock::Owned(decompressed))
     }
 
     /// Rereads and verifies a block from the file, ignoring earlier results.
-    pub(super) fn block_anew(&self, place: BlockPlace, number: usize) -> Result<Opened<'_>> {
-        self.fetch(place, number);
-        let opened = Opened::of(self.stored(place), place.len, self.block_id(number));
-        opened.map_err(|damage| self.note_damage(number, self.damaged(place.at, damage)))
+    pub(super) fn reread_block(&self, handle: BlockHandle, number: usize) -> Result<VerifiedBlock<'_>> {
+        self.fetch(handle, number);
+        let opened = VerifiedBlock::open(self.stored_bytes(handle), handle.len, self.block_id(number));
+        opened.map_err(|damage| self.record_damage(number, self.damaged(handle.at, damage)))
     }
 
     /// The file's bytes from the start of a block.
     #[inline(always)]
-    pub(super) fn stored(&self, place: BlockPlace) -> &[u8] {
-        self.map.get(place.at as usize..).unwrap_or_default()
+    pub(super) fn stored_bytes(&self, handle: BlockHandle) -> &[u8] {
+        self.map.get(handle.at as usize..).unwrap_or_default()
     }
 
     #[cold]
     #[inline(never)]
-    fn note_damage(&self, number: usize, error: Error) -> Error {
+    fn record_damage(&self, number: usize, error: Error) -> Error {
         if self.is_gap() {
             return self.gap_error();
         }
@@ -269,38 +269,38 @@ impl Table {
 
     /// Loads a block's bytes into memory. Returns whether the block is compressed.
     #[inline(always)]
-    fn fetch(&self, place: BlockPlace, number: usize) -> bool {
+    fn fetch(&self, handle: BlockHandle, number: usize) -> bool {
         if !self.is_checked(number) || self.map.is_short_of_memory() {
-            self.map.fetch(bytes_of(place));
+            self.map.fetch(byte_range(handle));
         }
-        is_packed(self.stored(place))
+        is_compressed(self.stored_bytes(handle))
     }
 
     #[inline(always)]
-    fn plain_block(&self, place: BlockPlace, number: usize) -> Result<BlockRef<'_>> {
+    fn uncompressed_block(&self, handle: BlockHandle, number: usize) -> Result<BlockRef<'_>> {
         if !self.is_checked(number) {
-            self.check_crc(place, number).map_err(|error| self.note_damage(number, error))?;
+            self.check_crc(handle, number).map_err(|error| self.record_damage(number, error))?;
         }
-        let block = BlockRef::open(self.stored(place), place.len, self.block_id(number));
-        block.map_err(|damage| self.note_damage(number, self.damaged(place.at, damage)))
+        let block = BlockRef::open(self.stored_bytes(handle), handle.len, self.block_id(number));
+        block.map_err(|damage| self.record_damage(number, self.damaged(handle.at, damage)))
     }
 
     #[inline(never)]
-    fn unpack(&self, place: BlockPlace, number: usize) -> Result<Unpacked> {
-        let unpacked = Packed::open(self.stored(place), place.len, self.block_id(number)).and_then(|it| it.unpack());
-        let unpacked = unpacked.map_err(|damage| self.note_damage(number, self.damaged(place.at, damage)))?;
+    fn decompress(&self, handle: BlockHandle, number: usize) -> Result<DecompressedBlock> {
+        let decompressed = CompressedBlock::open(self.stored_bytes(handle), handle.len, self.block_id(number)).and_then(|block| block.decompress());
+        let decompressed = decompressed.map_err(|damage| self.record_damage(number, self.damaged(handle.at, damage)))?;
         self.set_checked(number);
-        Ok(unpacked)
+        Ok(decompressed)
     }
 
     #[inline(never)]
-    fn check_crc(&self, place: BlockPlace, number: usize) -> Result<()> {
-        let (bytes, id) = (self.stored(place), self.block_id(number));
-        let checked = match is_packed(bytes) {
-            true => Packed::open(bytes, place.len, id).map(drop),
-            false => BlockRef::open(bytes, place.len, id).and_then(|block| block.verify_crc()),
+    fn check_crc(&self, handle: BlockHandle, number: usize) -> Result<()> {
+        let (bytes, id) = (self.stored_bytes(handle), self.block_id(number));
+        let checked = match is_compressed(bytes) {
+            true => CompressedBlock::open(bytes, handle.len, id).map(drop),
+            false => BlockRef::open(bytes, handle.len, id).and_then(|block| block.verify_crc()),
         };
-        checked.map(|()| self.set_checked(number)).map_err(|damage| self.damaged(place.at, damage))
+        checked.map(|()| self.set_checked(number)).map_err(|damage| self.damaged(handle.at, damage))
     }
 
     fn set_checked(&self, number: usize) {
@@ -314,37 +314,37 @@ impl Table {
     }
 
     /// Starts readahead in the given direction when a sequential reader reaches this block.
-    pub(super) fn fetch_ahead(&self, number: usize, ahead: Direction) {
-        let Some(BlockPlace { at, .. }) = self.fences.place(number) else { return };
+    pub(super) fn read_ahead(&self, number: usize, direction: Direction) {
+        let Some(BlockHandle { at, .. }) = self.fences.block_handle(number) else { return };
         // Include the padding after the block: few blocks end exactly at a page boundary.
-        let end = self.fences.place(number + 1).map_or(self.footer.data_len, |next| next.at);
-        if at / STEP == end / STEP && at > 0 && end < self.footer.data_len {
+        let end = self.fences.block_handle(number + 1).map_or(self.footer.data_len, |next| next.at);
+        if at / READAHEAD_STEP == end / READAHEAD_STEP && at > 0 && end < self.footer.data_len {
             return;
         }
-        let range = match ahead {
-            Direction::Forward => at..(end + AHEAD).min(self.footer.data_len),
-            Direction::Reverse => at.saturating_sub(AHEAD)..end,
+        let range = match direction {
+            Direction::Forward => at..(end + READAHEAD_BYTES).min(self.footer.data_len),
+            Direction::Reverse => at.saturating_sub(READAHEAD_BYTES)..end,
         };
         self.map.fetch_ahead(range.start as usize..range.end as usize);
     }
 
     /// Prefetches the start of a block, if it exists.
     pub(super) fn prefetch_block(&self, number: usize) {
-        let shelved = self.shelf.peek(number).map(Unpacked::bytes);
-        if let Some(bytes) = shelved.or_else(|| Some(self.stored(self.fences.place(number)?))) {
-            prefetch_front(bytes);
+        let cached = self.cache.peek(number).map(DecompressedBlock::bytes);
+        if let Some(bytes) = cached.or_else(|| Some(self.stored_bytes(self.fences.block_handle(number)?))) {
+            prefetch_block_header(bytes);
         }
     }
 
     /// The likely address offset from this block to the next in the given direction. A negative
     /// offset wraps.
-    pub(super) fn distance(&self, number: usize, place: BlockPlace, moving: Direction) -> usize {
-        let len = (place.len as usize).next_multiple_of(BLOCK);
-        let (next, in_file) = match moving {
+    pub(super) fn offset_to_next_block(&self, number: usize, handle: BlockHandle, direction: Direction) -> usize {
+        let len = (handle.len as usize).next_multiple_of(BLOCK);
+        let (next, in_file) = match direction {
             Direction::Forward => (number + 1, len),
             Direction::Reverse => (number.wrapping_sub(1), len.wrapping_neg()),
         };
-        let address = |number| Some(self.shelf.peek(number)?.bytes().as_ptr().addr());
+        let address = |number| Some(self.cache.peek(number)?.bytes().as_ptr().addr());
         address(number).and_then(|here| Some(address(next)?.wrapping_sub(here))).unwrap_or(in_file)
     }
 
@@ -352,7 +352,7 @@ impl Table {
     pub(super) fn prefetch_entries(&self, number: usize) {
         if self.is_checked(number)
             && !self.map.is_short_of_memory()
-            && let Some(block) = self.used_block(number)
+            && let Some(block) = self.verified_block(number)
         {
             prefetch_entries(block.entries());
         }
@@ -368,9 +368,9 @@ impl Table {
     /// bytes must be in memory. Returns the first block that ends later.
     pub fn check_blocks(&self, first: usize, upto: u64) -> Result<usize> {
         let mut number = first;
-        while let Some(place) = self.fences.place(number).filter(|place| place.at + u64::from(place.len) <= upto) {
+        while let Some(handle) = self.fences.block_handle(number).filter(|handle| handle.at + u64::from(handle.len) <= upto) {
             self.prefetch_block(number + 1);
-            self.check_crc(place, number)?;
+            self.check_crc(handle, number)?;
             number += 1;
         }
         Ok(number)
@@ -379,11 +379,11 @@ impl Table {
     /// Returns the block with the first version at or after the given one, or the block count if
     /// there is none. The key must be within the table's bounds.
     fn search(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<usize> {
-        let among = self.fences.narrow(keyspace, key);
-        if among.is_empty() {
-            return Ok(among.start);
+        let candidates = self.fences.narrow(keyspace, key);
+        if candidates.is_empty() {
+            return Ok(candidates.start);
         }
-        let found = self.index()?.lower_bound(among, keyspace, key, ts);
+        let found = self.index()?.lower_bound(candidates, keyspace, key, ts);
         found.map_err(|e| self.damaged(self.footer.index.start, e))
     }
 
@@ -406,7 +406,7 @@ impl Table {
         }
         let number = self.search(keyspace, key, at)?;
         self.prefetch_block(number);
-        self.get_in(number, keyspace, key, hash, at)
+        self.get_in_block(number, keyspace, key, hash, at)
     }
 
     /// The newest version of a key within the table's bounds. Returns `None` if its block may not
@@ -417,7 +417,7 @@ impl Table {
         }
         let number = self.search(keyspace, key, CommitTs::MAX).ok()?;
         let is_in_memory = self.is_checked(number) && !self.map.is_short_of_memory();
-        if is_in_memory { self.get_in(number, keyspace, key, hash, CommitTs::MAX).ok() } else { None }
+        if is_in_memory { self.get_in_block(number, keyspace, key, hash, CommitTs::MAX).ok() } else { None }
     }
 
     /// Same as [`Table::get`], for a key that is probably present: the block and the bloom filter
@@ -429,24 +429,24 @@ impl Table {
         if !self.may_hold(hash) {
             return Ok(Lookup::Missing);
         }
-        self.get_in(number, keyspace, key, hash, at)
+        self.get_in_block(number, keyspace, key, hash, at)
     }
 
     /// Predicts the bloom filter's result from recent lookups.
-    pub(super) fn likely_has(&self, hash: u64) -> bool {
-        let before = self.found.load(Ordering::Relaxed);
-        if hash.is_multiple_of(NOTES) {
-            let found = if self.may_hold(hash) { SURE.min(before + 1) } else { 0 };
+    pub(super) fn predicts_hit(&self, hash: u64) -> bool {
+        let before = self.hit_streak.load(Ordering::Relaxed);
+        if hash.is_multiple_of(HIT_SAMPLE_PERIOD) {
+            let found = if self.may_hold(hash) { HIT_STREAK_MAX.min(before + 1) } else { 0 };
             if found != before {
-                self.found.store(found, Ordering::Relaxed);
+                self.hit_streak.store(found, Ordering::Relaxed);
             }
         }
-        before == SURE
+        before == HIT_STREAK_MAX
     }
 
     /// Same as [`Table::get`], for a key that can only be in this block.
     #[inline(always)]
-    pub(super) fn get_in(
+    pub(super) fn get_in_block(
         &self,
         number: usize,
         keyspace: Keyspace,
@@ -454,13 +454,13 @@ impl Table {
         hash: u64,
         at: CommitTs,
     ) -> Result<Lookup<'_>> {
-        let Some(place) = self.fences.place(number) else { return Ok(Lookup::Missing) };
-        if hash.is_multiple_of(LOOKS) && self.shelf.peek(number).is_none() {
-            self.map.fetch(bytes_of(place));
+        let Some(handle) = self.fences.block_handle(number) else { return Ok(Lookup::Missing) };
+        if hash.is_multiple_of(RESIDENCY_CHECK_PERIOD) && self.cache.peek(number).is_none() {
+            self.map.fetch(byte_range(handle));
         }
-        let block = self.block_at(place, number)?;
-        let found = block.find(keyspace, key, hash, at).map_err(|e| self.damaged(place.at, e))?;
-        Ok(found.map_or(Lookup::Missing, |entry| Lookup::of(entry.ts, entry.op)))
+        let block = self.block_at(handle, number)?;
+        let found = block.find(keyspace, key, hash, at).map_err(|e| self.damaged(handle.at, e))?;
+        Ok(found.map_or(Lookup::Missing, |entry| Lookup::from_op(entry.ts, entry.op)))
     }
 
     /// Prefetches the bloom filter bits that [`Table::may_hold`] will read.
@@ -471,7 +471,7 @@ impl Table {
     }
 
     pub(super) fn filter(&self) -> BloomRef<'_> {
-        BloomRef::reopen(self.part(&self.footer.bloom))
+        BloomRef::reopen(self.section(&self.footer.bloom))
     }
 
     pub(super) fn may_hold(&self, hash: u64) -> bool {
@@ -486,22 +486,22 @@ impl Table {
 
     /// Prepares to read a block. Returns the bytes to pass to [`prefetch_block_header`], or `None`
     /// if a disk read was started instead.
-    pub(super) fn expect_block(&self, number: usize) -> Option<&[u8]> {
-        if let Some(unpacked) = self.shelf.peek(number) {
-            return Some(unpacked.bytes());
+    pub(super) fn prepare_block(&self, number: usize) -> Option<&[u8]> {
+        if let Some(decompressed) = self.cache.peek(number) {
+            return Some(decompressed.bytes());
         }
-        let place = self.fences.place(number)?;
+        let handle = self.fences.block_handle(number)?;
         if self.is_checked(number) && !self.map.is_short_of_memory() {
-            return self.map.get(place.at as usize..);
+            return self.map.get(handle.at as usize..);
         }
-        self.map.begin_fetch(bytes_of(place));
+        self.map.begin_fetch(byte_range(handle));
         None
     }
 
     /// Prefetches the offset of a key's entry, and returns the entry's index for
     /// [`Table::prefetch_entry`].
     pub(super) fn prefetch_offset(&self, number: usize, hash: u64) -> Option<usize> {
-        let (entry, offset) = self.used_block(number)?.offset_of(hash)?;
+        let (entry, offset) = self.verified_block(number)?.offset_of(hash)?;
         prefetch(offset.as_ptr());
         Some(entry)
     }
@@ -509,7 +509,7 @@ impl Table {
     /// Prefetches an entry, assuming the block's average entry length.
     pub(super) fn prefetch_entry(&self, number: usize, entry: usize) {
         let entry = self
-            .used_block(number)
+            .verified_block(number)
             .and_then(|block| Some((block.entries().bytes_from(entry)?, block.bytes().len() / block.count())));
         if let Some((bytes, len)) = entry {
             prefetch_lines(bytes.as_ptr(), (len / CACHE_LINE + 2).min(ENTRY_LINES_MAX));
@@ -517,11 +517,11 @@ impl Table {
     }
 
     /// Returns an already verified block, unless it would have to be decompressed.
-    fn used_block(&self, number: usize) -> Option<BlockRef<'_>> {
-        if let Some(unpacked) = self.shelf.peek(number) {
-            return Some(unpacked.block());
+    fn verified_block(&self, number: usize) -> Option<BlockRef<'_>> {
+        if let Some(decompressed) = self.cache.peek(number) {
+            return Some(decompressed.block());
         }
-        BlockRef::reopen_whole(self.map.get(bytes_of(self.fences.place(number)?)).filter(|bytes| !is_packed(bytes))?)
+        BlockRef::reopen_from_header(self.map.get(byte_range(self.fences.block_handle(number)?)).filter(|bytes| !is_compressed(bytes))?)
     }
 
     /// [`bloom::hash`], for `get`.
@@ -531,17 +531,17 @@ impl Table {
 }
 
 /// The [`Table::fingerprint`] of the table with this footer.
-pub fn print_of(footer: &[u8]) -> u64 {
+pub fn footer_fingerprint(footer: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(footer)
 }
 
-fn bytes_of(place: BlockPlace) -> Range<usize> {
-    place.at as usize..place.at as usize + place.len as usize
+fn byte_range(handle: BlockHandle) -> Range<usize> {
+    handle.at as usize..handle.at as usize + handle.len as usize
 }
 
 /// Prefetches the header of the block that starts at these bytes.
 #[inline]
-pub(super) fn prefetch_front(block: &[u8]) {
+pub(super) fn prefetch_block_header(block: &[u8]) {
     prefetch_lines(block.as_ptr(), BLOCK_LINES);
 }
 
@@ -559,7 +559,7 @@ pub(super) fn prefetch_entries(entries: Entries<'_>) {
 
 /// Why blocks are read sequentially. Decides whether they enter the block cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Passer {
+pub enum ReadPurpose {
     /// A user's scan; similar scans may follow.
     Scan,
     /// Compaction or sampling, which does not indicate what readers need.

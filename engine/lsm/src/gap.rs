@@ -18,7 +18,7 @@ use corering_format::bloom;
 use corering_format::bloom::{BloomBuilder, BloomRef};
 use corering_format::lost_keys::LostKeys;
 use corering_format::manifest::{KeyBound, TableMeta};
-use corering_format::table_index::{BlockPlace, IndexBuilder};
+use corering_format::table_index::{BlockHandle, IndexBuilder};
 use corering_runtime::{Executor, Fs};
 
 use super::file::{Table, TableIdentity};
@@ -32,19 +32,19 @@ const FILTER_KEYS: u64 = 4096;
 /// The table that held the lost keys. Its bloom filter shows which keys it may have had; without a
 /// table, any key may be lost.
 #[derive(Clone, Default)]
-pub struct Held(Option<Arc<Table>>);
+pub struct SourceTable(Option<Arc<Table>>);
 
-impl Held {
+impl SourceTable {
     fn filter(&self) -> Option<BloomRef<'_>> {
         self.0.as_ref().map(|table| table.filter())
     }
 
-    fn is_same_table(&self, other: &Held) -> bool {
-        self.0.as_ref().zip(other.0.as_ref()).is_some_and(|(one, other)| one.is(other))
+    fn is_same_table(&self, other: &SourceTable) -> bool {
+        self.0.as_ref().zip(other.0.as_ref()).is_some_and(|(one, other)| one.is_same_file(other))
     }
 
     /// Encodes this table's lost keys as the block of a gap table.
-    async fn block(&self, executor: &dyn Executor) -> Result<Vec<u8>> {
+    async fn gap_block(&self, executor: &dyn Executor) -> Result<Vec<u8>> {
         let lost = match &self.0 {
             Some(table) => lost_keys_of(executor, table).await?,
             None => None,
@@ -53,8 +53,8 @@ impl Held {
     }
 }
 
-impl PartialEq for Held {
-    fn eq(&self, other: &Held) -> bool {
+impl PartialEq for SourceTable {
+    fn eq(&self, other: &SourceTable) -> bool {
         match (&self.0, &other.0) {
             (Some(one), Some(other)) => Arc::ptr_eq(one, other) || one.filter() == other.filter(),
             (one, other) => one.is_none() && other.is_none(),
@@ -62,9 +62,9 @@ impl PartialEq for Held {
     }
 }
 
-impl Eq for Held {}
+impl Eq for SourceTable {}
 
-impl fmt::Debug for Held {
+impl fmt::Debug for SourceTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("SourceTable").field(&self.0.as_ref().map(|table| table.path())).finish()
     }
@@ -80,40 +80,40 @@ pub struct Gap {
     /// The newest versions of the last key were lost, so its remaining versions in the same source
     /// are stale.
     pub has_newest: bool,
-    pub held: Held,
+    pub source: SourceTable,
 }
 
 impl Gap {
     /// The gap of an unreadable block, taken from the table's index. `None` if the block has only
     /// older versions of a key that starts in an earlier block.
-    pub fn of_block(table: &Arc<Table>, number: usize) -> Result<Option<Gap>> {
+    pub fn from_block(table: &Arc<Table>, number: usize) -> Result<Option<Gap>> {
         let index = table.index()?;
         let last = |number| table.index_entry(&index, number).map(|(_, (keyspace, key, _))| (keyspace, key.to_vec()));
         let meta = table.meta();
         let lower = match number.checked_sub(1) {
-            Some(before) => first_behind(last(before)?),
+            Some(before) => successor(last(before)?),
             None => (meta.lower.keyspace, meta.lower.prefix().to_vec()),
         };
         let upper = last(number)?;
-        let held = Held(Some(Arc::clone(table)));
-        Ok((lower <= upper).then_some(Gap { lower, upper, newest: meta.max_ts, has_newest: true, held }))
+        let source = SourceTable(Some(Arc::clone(table)));
+        Ok((lower <= upper).then_some(Gap { lower, upper, newest: meta.max_ts, has_newest: true, source }))
     }
 
     /// The gap of a key whose older versions are unreadable.
-    pub(super) fn of_older(table: &Arc<Table>, key: (Keyspace, Vec<u8>)) -> Gap {
-        let held = Held(Some(Arc::clone(table)));
-        Gap { lower: key.clone(), upper: key, newest: table.meta().max_ts, has_newest: false, held }
+    pub(super) fn from_older_versions(table: &Arc<Table>, key: (Keyspace, Vec<u8>)) -> Gap {
+        let source = SourceTable(Some(Arc::clone(table)));
+        Gap { lower: key.clone(), upper: key, newest: table.meta().max_ts, has_newest: false, source }
     }
 
     /// Whether the key may be lost, so that older sources must not be used for it.
     pub fn covers(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         (self.lower.0, &self.lower.1[..]) <= (keyspace, key)
             && (keyspace, key) <= (self.upper.0, &self.upper.1[..])
-            && self.held.filter().is_none_or(|filter| filter.may_hold(bloom::hash(keyspace, key)))
+            && self.source.filter().is_none_or(|filter| filter.may_hold(bloom::hash(keyspace, key)))
     }
 
     /// Whether the versions of the key that remain in the gap's own source are stale.
-    pub(super) fn begins(&self, keyspace: Keyspace, key: &[u8]) -> bool {
+    pub(super) fn lost_newest_of(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         self.has_newest && (self.upper.0, &self.upper.1[..]) == (keyspace, key)
     }
 
@@ -129,9 +129,9 @@ impl Gap {
     }
 
     /// The part after the key; `None` if the gap ends at or before it.
-    pub fn behind(mut self, keyspace: Keyspace, key: &[u8]) -> Option<Gap> {
+    pub fn after(mut self, keyspace: Keyspace, key: &[u8]) -> Option<Gap> {
         if (self.lower.0, &self.lower.1[..]) <= (keyspace, key) {
-            self.lower = first_behind((keyspace, key.to_vec()));
+            self.lower = successor((keyspace, key.to_vec()));
         }
         (self.lower <= self.upper).then_some(self)
     }
@@ -143,42 +143,42 @@ impl Gap {
     }
 }
 
-fn first_behind((keyspace, mut key): (Keyspace, Vec<u8>)) -> (Keyspace, Vec<u8>) {
+fn successor((keyspace, mut key): (Keyspace, Vec<u8>)) -> (Keyspace, Vec<u8>) {
     key.push(0);
     (keyspace, key)
 }
 
 /// Coalesces gaps. Gaps of different tables stay separate, because each has its own bloom filter.
-pub fn united(mut gaps: Vec<Gap>) -> Vec<Gap> {
+pub fn coalesce_gaps(mut gaps: Vec<Gap>) -> Vec<Gap> {
     gaps.sort_by(|one, other| one.lower.cmp(&other.lower));
-    let mut united: Vec<Gap> = Vec::new();
+    let mut coalesced: Vec<Gap> = Vec::new();
     for gap in gaps {
-        match united.iter_mut().rev().find(|other| other.touches(&gap) && other.held == gap.held) {
+        match coalesced.iter_mut().rev().find(|other| other.touches(&gap) && other.source == gap.source) {
             Some(other) => {
                 other.newest = other.newest.max(gap.newest);
                 if gap.upper > other.upper {
                     other.upper = gap.upper;
                 }
             }
-            None => united.push(gap),
+            None => coalesced.push(gap),
         }
     }
-    united
+    coalesced
 }
 
 /// Groups gap tables into sorted runs without overlap.
 pub fn gap_runs(mut tables: Vec<Arc<Table>>) -> Vec<Run> {
-    fn begins(table: &Table) -> (Keyspace, &[u8]) {
+    fn lower_bound(table: &Table) -> (Keyspace, &[u8]) {
         (table.meta().lower.keyspace, table.meta().lower.prefix())
     }
-    fn ends(table: &Table) -> (Keyspace, &[u8]) {
+    fn upper_bound(table: &Table) -> (Keyspace, &[u8]) {
         (table.meta().upper.keyspace, table.meta().upper.prefix())
     }
-    tables.sort_by(|one, other| begins(one).cmp(&begins(other)));
+    tables.sort_by(|one, other| lower_bound(one).cmp(&lower_bound(other)));
     let mut runs: Vec<Vec<Arc<Table>>> = Vec::new();
     for table in tables {
         // If adjacent tables share a boundary key, or their bounds allow that, readers check both.
-        match runs.iter_mut().find(|run| run.last().is_some_and(|last| ends(last) <= begins(&table))) {
+        match runs.iter_mut().find(|run| run.last().is_some_and(|last| upper_bound(last) <= lower_bound(&table))) {
             Some(run) => run.push(table),
             None => runs.push(vec![table]),
         }
@@ -195,7 +195,7 @@ pub async fn write_gap(
     ring_version: u64,
     gap: &Gap,
 ) -> Result<TableMeta> {
-    let block = gap.held.block(&*executor).await?;
+    let block = gap.source.gap_block(&*executor).await?;
     write_with_block(executor, fs, dir, identity, ring_version, gap, &block).await
 }
 
@@ -208,17 +208,17 @@ pub async fn write_gaps(
     ring_version: u64,
     gaps: &[Gap],
 ) -> Result<Vec<TableMeta>> {
-    let mut blocks: Vec<(&Held, Vec<u8>)> = Vec::new();
+    let mut blocks: Vec<(&SourceTable, Vec<u8>)> = Vec::new();
     let mut written = Vec::with_capacity(gaps.len());
     for gap in gaps {
-        let at = blocks.iter().position(|(held, _)| held.is_same_table(&gap.held)).unwrap_or(blocks.len());
+        let at = blocks.iter().position(|(source, _)| source.is_same_table(&gap.source)).unwrap_or(blocks.len());
         if at == blocks.len() {
-            blocks.push((&gap.held, gap.held.block(&**executor).await?));
+            blocks.push((&gap.source, gap.source.gap_block(&**executor).await?));
         }
         let (executor, block) = (Rc::clone(executor), &blocks[at].1);
         written.push(write_with_block(executor, fs, dir, next_identity(), ring_version, gap, block).await?);
         // The block of a gap table is cheap to read again.
-        if gap.held.0.as_ref().is_none_or(|table| table.is_gap()) {
+        if gap.source.0.as_ref().is_none_or(|table| table.is_gap()) {
             blocks.pop();
         }
     }
@@ -236,9 +236,9 @@ async fn write_with_block(
 ) -> Result<TableMeta> {
     let TableIdentity { db_id, id, .. } = identity;
     let mut index = IndexBuilder::default();
-    index.push(BlockPlace { at: 0, len: block.len() as u32 }, (gap.upper.0, &gap.upper.1, CommitTs::ZERO));
-    let filter = match gap.held.filter() {
-        Some(filter) => BloomBuilder::like(filter, db_id, id),
+    index.push(BlockHandle { at: 0, len: block.len() as u32 }, (gap.upper.0, &gap.upper.1, CommitTs::ZERO));
+    let filter = match gap.source.filter() {
+        Some(filter) => BloomBuilder::copy_of(filter, db_id, id),
         None => {
             let mut filter = BloomBuilder::new(1, db_id, id);
             let hashes: Vec<u64> = (0..FILTER_KEYS).map(|key| bloom::hash(Keyspace(0), &key.to_le_bytes())).collect();
@@ -255,8 +255,8 @@ async fn write_with_block(
         min_ts: CommitTs::ZERO,
         max_ts: gap.newest,
         ring_version,
-        lower: KeyBound::of(gap.lower.0, &gap.lower.1),
-        upper: KeyBound::of(gap.upper.0, &gap.upper.1),
+        lower: KeyBound::new(gap.lower.0, &gap.lower.1),
+        upper: KeyBound::new(gap.upper.0, &gap.upper.1),
     };
     write_parts(executor, fs, dir, identity, (block, index, filter), meta).await
 }
@@ -270,11 +270,11 @@ impl Table {
     /// Rereads and verifies a block, ignoring earlier results. An error has the block's offset and
     /// the cause.
     pub fn check_block(&self, number: usize) -> std::result::Result<(), (u64, String)> {
-        let place = self.place(number).map_err(|error| (0, error.to_string()))?;
-        match self.block_anew(place, number) {
-            Ok(block) => block.block().verify_entries().map_err(|damage| (place.at, damage.what)),
-            Err(Error::Corrupt { what, .. }) => Err((place.at, what)),
-            Err(error) => Err((place.at, error.to_string())),
+        let handle = self.block_handle(number).map_err(|error| (0, error.to_string()))?;
+        match self.reread_block(handle, number) {
+            Ok(block) => block.block().verify_entries().map_err(|damage| (handle.at, damage.what)),
+            Err(Error::Corrupt { what, .. }) => Err((handle.at, what)),
+            Err(error) => Err((handle.at, error.to_string())),
         }
     }
 
@@ -295,7 +295,7 @@ impl Table {
 
 #[cfg(test)]
 #[path = "gap_tests.rs"]
-mod merges;
+mod compaction_tests;
 
 #[cfg(test)]
 mod tests {
@@ -303,25 +303,25 @@ mod tests {
 
     fn gap(lower: &str, upper: &str, newest: u64) -> Gap {
         let key = |key: &str| (Keyspace(1), key.as_bytes().to_vec());
-        Gap { lower: key(lower), upper: key(upper), newest: CommitTs(newest), has_newest: true, held: Held::default() }
+        Gap { lower: key(lower), upper: key(upper), newest: CommitTs(newest), has_newest: true, source: SourceTable::default() }
     }
 
     #[test]
-    fn gaps_that_touch_become_one() {
+    fn touching_gaps_are_coalesced() {
         let gaps = vec![gap("m", "p", 1), gap("a", "c", 7), gap("b", "d", 9), gap("d", "e", 2)];
-        assert_eq!(united(gaps), [gap("a", "e", 9), gap("m", "p", 1)]);
+        assert_eq!(coalesce_gaps(gaps), [gap("a", "e", 9), gap("m", "p", 1)]);
     }
 
     #[test]
-    fn a_gap_is_cut_where_a_merge_has_come_to() {
+    fn a_gap_is_truncated_where_a_compaction_stopped() {
         assert_eq!(gap("b", "d", 1).up_to(Keyspace(1), b"c"), Some(gap("b", "c", 1)));
         assert_eq!(gap("b", "d", 1).up_to(Keyspace(1), b"x"), Some(gap("b", "d", 1)));
         assert_eq!(gap("b", "d", 1).up_to(Keyspace(1), b"a"), None);
     }
 
     #[test]
-    fn the_key_that_ends_a_gap_is_old_in_what_follows() {
-        assert!(gap("b", "d", 1).begins(Keyspace(1), b"d") && !gap("b", "d", 1).begins(Keyspace(1), b"b"));
+    fn later_versions_of_the_last_key_of_a_gap_are_stale() {
+        assert!(gap("b", "d", 1).lost_newest_of(Keyspace(1), b"d") && !gap("b", "d", 1).lost_newest_of(Keyspace(1), b"b"));
         assert!(gap("b", "d", 1).covers(Keyspace(1), b"b") && !gap("b", "d", 1).covers(Keyspace(2), b"c"));
     }
 }

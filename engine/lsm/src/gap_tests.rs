@@ -9,7 +9,7 @@ use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 use corering_base::now::{Now, SetBacks};
 use corering_format::block::Op;
 
-use crate::compaction::{Limits, Retention, pick};
+use crate::compaction::{CompactionLimits, Retention, pick_compaction};
 use crate::file::file_name;
 use crate::gap::Gap;
 use crate::merge::Direction;
@@ -18,29 +18,29 @@ use crate::range::Range;
 use crate::read_state::ReadState;
 use crate::source::Source;
 use crate::table_set::{Run, TableSet};
-use crate::testing::{Bench, DB, SHARD, keep_all};
-use crate::{Lookup, MemWriter, NewVersion, Order};
+use crate::testing::{TableFixture, DB, SHARD, keep_all};
+use crate::{Lookup, MemWriter, NewVersion, KeyOrder};
 
 const KS: Keyspace = Keyspace(1);
 const KEYS: u64 = 300;
 const AT_FIRST: Now = Now { unix_ms: 0, set_backs: SetBacks::NONE };
-const ALL: Retention<'_> = Retention { snapshots: &[], bottom: true, now: AT_FIRST, keep: None };
+const ALL: Retention<'_> = Retention { snapshots: &[], bottommost: true, now: AT_FIRST, filter: None };
 
 fn name(key: u64) -> Vec<u8> {
     format!("key:{key:04}").into_bytes()
 }
 
 /// A key's entry in run `age` (0 is the oldest): none, a tombstone, or a value.
-fn said(age: u64, key: u64) -> Option<Option<Vec<u8>>> {
-    let says = [true, key.is_multiple_of(2), key.is_multiple_of(5)][age as usize];
+fn entry_in_run(age: u64, key: u64) -> Option<Option<Vec<u8>>> {
+    let has_entry = [true, key.is_multiple_of(2), key.is_multiple_of(5)][age as usize];
     let deletes = age > 0 && key.is_multiple_of(3);
-    says.then(|| (!deletes).then(|| format!("{age}:{key}").into_bytes().repeat(40)))
+    has_entry.then(|| (!deletes).then(|| format!("{age}:{key}").into_bytes().repeat(40)))
 }
 
-fn write(bench: &mut Bench, age: u64, says: impl Fn(u64) -> Option<Option<Vec<u8>>>) -> Run {
-    let mut memory = MemWriter::new(Order::Kept, 7);
+fn write(bench: &mut TableFixture, age: u64, entry_of: impl Fn(u64) -> Option<Option<Vec<u8>>>) -> Run {
+    let mut memory = MemWriter::new(KeyOrder::Maintained, 7);
     for key in 0..KEYS {
-        let Some(value) = says(key) else { continue };
+        let Some(value) = entry_of(key) else { continue };
         let op = match &value {
             Some(value) => Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value },
             None => Op::Delete,
@@ -51,30 +51,30 @@ fn write(bench: &mut Bench, age: u64, says: impl Fn(u64) -> Option<Option<Vec<u8
     bench.write(&[Source::Memtable(memory.seal())], &keep_all(&[])).unwrap()
 }
 
-fn write_run(bench: &mut Bench, age: u64) -> Run {
-    write(bench, age, |key| said(age, key))
+fn write_run(bench: &mut TableFixture, age: u64) -> Run {
+    write(bench, age, |key| entry_in_run(age, key))
 }
 
-fn damaged(bench: &Bench, run: &Run, block: usize) -> (Run, Gap) {
+fn damaged(bench: &TableFixture, run: &Run, block: usize) -> (Run, Gap) {
     let table = &run.tables()[0];
-    let gap = Gap::of_block(table, block).unwrap().unwrap();
+    let gap = Gap::from_block(table, block).unwrap().unwrap();
     let path = file_name(table.meta().id);
     let mut bytes = bench.fs.contents(Path::new(&path));
-    bytes[table.place(block).unwrap().at as usize + 300] ^= 4;
+    bytes[table.block_handle(block).unwrap().at as usize + 300] ^= 4;
     bench.fs.put(Path::new(&path), bytes);
     (reopened(bench, run), gap)
 }
 
-fn reopened(bench: &Bench, run: &Run) -> Run {
+fn reopened(bench: &TableFixture, run: &Run) -> Run {
     Run::open(&bench.fs, Path::new(""), DB, SHARD, &run.metas()).unwrap()
 }
 
 fn state(runs: Vec<Run>) -> ReadState {
-    let active = MemWriter::new(Order::Kept, 7).seal();
+    let active = MemWriter::new(KeyOrder::Maintained, 7).seal();
     ReadState { active, sealed: Vec::new(), tables: Arc::new(TableSet::new(runs)) }
 }
 
-fn merged(bench: &mut Bench, runs: &[Run], retention: &Retention<'_>) -> Vec<Run> {
+fn compact(bench: &mut TableFixture, runs: &[Run], retention: &Retention<'_>) -> Vec<Run> {
     let sources: Vec<Source> = runs.iter().cloned().map(Source::Run).collect();
     let merged = bench.write_with_gaps(&sources, retention).unwrap();
     merged.iter().map(|run| reopened(bench, run)).collect()
@@ -87,8 +87,8 @@ fn expected(key: u64, gaps: &[(u64, Gap)]) -> Option<Option<Vec<u8>>> {
         if gaps.iter().any(|(damaged, gap)| *damaged == age && gap.covers(KS, &name(key))) {
             return None;
         }
-        if let Some(said) = said(age, key) {
-            return Some(said);
+        if let Some(entry) = entry_in_run(age, key) {
+            return Some(entry);
         }
     }
     Some(None)
@@ -103,13 +103,13 @@ fn found(state: &ReadState, key: u64) -> Option<Option<Vec<u8>>> {
     }
 }
 
-fn look(state: &ReadState, gaps: &[(u64, Gap)], when: &str) {
+fn check_reads(state: &ReadState, gaps: &[(u64, Gap)], when: &str) {
     for key in 0..KEYS {
         let found = found(state, key);
         assert!(found == expected(key, gaps), "key {key}, {gaps:?}, {when}: {found:?}");
     }
     for direction in [Direction::Forward, Direction::Reverse] {
-        let mut scan = MergedScan::of(state, Range::all(KS, direction), CommitTs::MAX).unwrap();
+        let mut scan = MergedScan::single(state, Range::all(KS, direction), CommitTs::MAX).unwrap();
         let mut found = Vec::new();
         while let Some((key, value)) = scan.next().unwrap() {
             found.push((key.to_vec(), value.bytes.to_vec()));
@@ -123,42 +123,42 @@ fn look(state: &ReadState, gaps: &[(u64, Gap)], when: &str) {
 }
 
 /// Checks reads before compaction, after partial and full compactions, and after a second full one.
-fn look_through_merges(bench: &mut Bench, runs: &[Run], gaps: &[(u64, Gap)]) {
-    look(&state(runs.to_vec()), gaps, "before");
-    let some = Retention { bottom: false, ..ALL };
-    let newest = merged(bench, &runs[..2], &some);
+fn check_across_compactions(bench: &mut TableFixture, runs: &[Run], gaps: &[(u64, Gap)]) {
+    check_reads(&state(runs.to_vec()), gaps, "before");
+    let some = Retention { bottommost: false, ..ALL };
+    let newest = compact(bench, &runs[..2], &some);
     let upper: Vec<Run> = newest.into_iter().chain([runs[2].clone()]).collect();
-    look(&state(upper.clone()), gaps, "newest runs compacted");
-    look(&state(merged(bench, &upper, &ALL)), gaps, "and then all");
-    let once = merged(bench, runs, &ALL);
-    look(&state(once.clone()), gaps, "fully compacted");
-    let twice = merged(bench, &once, &ALL);
-    look(&state(twice.clone()), gaps, "fully compacted twice");
+    check_reads(&state(upper.clone()), gaps, "newest runs compacted");
+    check_reads(&state(compact(bench, &upper, &ALL)), gaps, "and then all");
+    let once = compact(bench, runs, &ALL);
+    check_reads(&state(once.clone()), gaps, "fully compacted");
+    let twice = compact(bench, &once, &ALL);
+    check_reads(&state(twice.clone()), gaps, "fully compacted twice");
     assert_eq!(twice.len(), once.len());
-    assert!(pick(&TableSet::new(twice), Limits::SCANNED).is_none(), "picked a compaction that would change nothing");
+    assert!(pick_compaction(&TableSet::new(twice), CompactionLimits::SCANNED).is_none(), "picked a compaction that would change nothing");
 }
 
 #[test]
-fn a_damaged_block_costs_its_keys_and_brings_back_nothing_old() {
+fn a_damaged_block_loses_only_its_keys_and_exposes_no_stale_value() {
     for age in 0..3 {
-        let blocks = write_run(&mut Bench::new(1 << 20), age).tables()[0].block_count();
+        let blocks = write_run(&mut TableFixture::new(1 << 20), age).tables()[0].block_count();
         assert!(blocks > 1);
         for block in 0..blocks {
-            let mut bench = Bench::new(1 << 20);
+            let mut bench = TableFixture::new(1 << 20);
             let mut runs: Vec<Run> = (0..3).map(|age| write_run(&mut bench, age)).collect();
             let (run, gap) = damaged(&bench, &runs[age as usize], block);
             runs[age as usize] = run;
             runs.reverse();
-            let is_lost = |key: &u64| gap.covers(KS, &name(*key)) && said(age, *key).is_none();
+            let is_lost = |key: &u64| gap.covers(KS, &name(*key)) && entry_in_run(age, *key).is_none();
             assert!((0..KEYS).filter(is_lost).count() <= 8, "the bloom filter excludes most absent keys");
-            look_through_merges(&mut bench, &runs, &[(age, gap)]);
+            check_across_compactions(&mut bench, &runs, &[(age, gap)]);
         }
     }
 }
 
 #[test]
 fn damaged_blocks_of_different_tables_overlap() {
-    let mut bench = Bench::new(1 << 20);
+    let mut bench = TableFixture::new(1 << 20);
     let mut runs: Vec<Run> = (0..3).map(|age| write_run(&mut bench, age)).collect();
     let mut gaps = Vec::new();
     for age in [0, 1, 2] {
@@ -169,12 +169,12 @@ fn damaged_blocks_of_different_tables_overlap() {
         }
     }
     runs.reverse();
-    look_through_merges(&mut bench, &runs, &gaps);
+    check_across_compactions(&mut bench, &runs, &gaps);
 }
 
 #[test]
-fn a_small_table_that_spans_many_keys_costs_few() {
-    let mut bench = Bench::new(1 << 20);
+fn damage_to_a_small_table_with_a_wide_range_loses_few_keys() {
+    let mut bench = TableFixture::new(1 << 20);
     let old = write_run(&mut bench, 0);
     let ends = [0, KEYS - 1];
     let new = write(&mut bench, 1, |key| ends.contains(&key).then(|| Some(vec![7; 400])));
@@ -183,10 +183,10 @@ fn a_small_table_that_spans_many_keys_costs_few() {
     for _ in 0..3 {
         let state = state(runs.clone());
         for key in 0..KEYS {
-            let expected = if ends.contains(&key) { None } else { said(0, key) };
+            let expected = if ends.contains(&key) { None } else { entry_in_run(0, key) };
             assert!(found(&state, key) == expected, "key {key}");
         }
-        runs = merged(&mut bench, &runs, &ALL);
+        runs = compact(&mut bench, &runs, &ALL);
     }
     // Rewrite one key and delete the other.
     let again = write(&mut bench, 2, |key| ends.contains(&key).then(|| (key == 0).then(|| vec![8; 9])));
@@ -194,6 +194,6 @@ fn a_small_table_that_spans_many_keys_costs_few() {
     for _ in 0..2 {
         let state = state(runs.clone());
         assert_eq!((found(&state, 0), found(&state, KEYS - 1)), (Some(Some(vec![8; 9])), Some(None)));
-        runs = merged(&mut bench, &runs, &ALL);
+        runs = compact(&mut bench, &runs, &ALL);
     }
 }

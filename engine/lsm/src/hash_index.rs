@@ -36,15 +36,15 @@ const MOVE_STEP: usize = 8;
 type Slot = AtomicPtr<u8>;
 
 /// Slots per cache line.
-const LINE: usize = 64 / size_of::<Slot>();
+const SLOTS_PER_LINE: usize = 64 / size_of::<Slot>();
 /// Prefetch distance during migration, in slots.
-const MOVE_AHEAD: usize = 4 * LINE;
+const MOVE_AHEAD: usize = 4 * SLOTS_PER_LINE;
 
 #[repr(C)]
-struct Slots {
+struct SlotTable {
     mask: usize,
     /// The predecessor while migration is in progress, else null.
-    older: AtomicPtr<Slots>,
+    older: AtomicPtr<SlotTable>,
     /// Number of the predecessor's slots migrated. Updated by the writer, and read again once the
     /// writer is gone.
     moved: AtomicUsize,
@@ -55,8 +55,8 @@ struct Slots {
 const TAG_MASK: usize = !((1 << ADDRESS_BITS) - 1);
 const TAG_FROM: u32 = 16;
 /// The bits below the address hold the probe count, saturated at this value.
-const TRY_MAX: usize = ALIGN - 1;
-const _: () = assert!(TRY_MAX < LINE);
+const PROBE_MAX: usize = ALIGN - 1;
+const _: () = assert!(PROBE_MAX < SLOTS_PER_LINE);
 /// Number of low hash bits that can be recovered from a slot's index and tag.
 const KNOWN_BITS: u32 = TAG_FROM + usize::BITS - ADDRESS_BITS;
 
@@ -65,23 +65,23 @@ fn tag_of(hash: usize) -> usize {
 }
 
 fn address_of(slot: *mut u8) -> *mut u8 {
-    slot.map_addr(|addr| addr & !(TAG_MASK | TRY_MAX))
+    slot.map_addr(|addr| addr & !(TAG_MASK | PROBE_MAX))
 }
 
 /// The slot for a given probe of `hash`. Probing wraps within one cache line before it moves to the
 /// next, so most searches load one line.
-fn place_at(hash: usize, at_try: usize) -> usize {
-    let line = (hash & !(LINE - 1)).wrapping_add(at_try & !(LINE - 1));
-    line | hash.wrapping_add(at_try) & (LINE - 1)
+fn probe_slot(hash: usize, probe: usize) -> usize {
+    let line = (hash & !(SLOTS_PER_LINE - 1)).wrapping_add(probe & !(SLOTS_PER_LINE - 1));
+    line | hash.wrapping_add(probe) & (SLOTS_PER_LINE - 1)
 }
 
-impl Slots {
-    fn create<'a>(bump: &mut Bump, arena: &'a Arena, len: usize, older: *mut Slots) -> &'a Slots {
+impl SlotTable {
+    fn create<'a>(bump: &mut Bump, arena: &'a Arena, len: usize, older: *mut SlotTable) -> &'a SlotTable {
         assert!(len.is_power_of_two());
         let first = bump.alloc_zeroed_chunk(arena, len * size_of::<Slot>()).cast::<Slot>();
-        let ptr = bump.alloc(arena, size_of::<Slots>()).cast::<Slots>();
+        let ptr = bump.alloc(arena, size_of::<SlotTable>()).cast::<SlotTable>();
         let slots =
-            Slots { mask: len - 1, older: AtomicPtr::new(older), moved: AtomicUsize::new(0), first: first.as_ptr() };
+            SlotTable { mask: len - 1, older: AtomicPtr::new(older), moved: AtomicUsize::new(0), first: first.as_ptr() };
         // SAFETY: the allocation is fresh, aligned and large enough, and lives as long as the
         // arena. Zeroed slots are null pointers.
         unsafe {
@@ -96,43 +96,43 @@ impl Slots {
     }
 
     fn insert(&self, hash: usize, node: NonNull<u8>) {
-        let mut at_try = 0;
-        while !self.slot(place_at(hash, at_try)).load(Ordering::Relaxed).is_null() {
-            at_try += 1;
+        let mut probe = 0;
+        while !self.slot(probe_slot(hash, probe)).load(Ordering::Relaxed).is_null() {
+            probe += 1;
         }
-        let slot = node.as_ptr().map_addr(|addr| addr | tag_of(hash) | at_try.min(TRY_MAX));
-        self.slot(place_at(hash, at_try)).store(slot, Ordering::Release);
+        let slot = node.as_ptr().map_addr(|addr| addr | tag_of(hash) | probe.min(PROBE_MAX));
+        self.slot(probe_slot(hash, probe)).store(slot, Ordering::Release);
     }
 
     /// Whether the slots alone determine their nodes' positions in a table of `len` slots, except
     /// where the probe count is saturated.
-    fn know_places_in(&self, len: usize) -> bool {
+    fn can_rehash_from_slots(&self, len: usize) -> bool {
         self.mask.count_ones() >= TAG_FROM && len.trailing_zeros() <= KNOWN_BITS
     }
 
     /// Recovers the low [`KNOWN_BITS`] of the hash from the slot value `found` at index `at`.
     fn hash_at(&self, at: usize, found: *mut u8) -> Option<usize> {
-        let at_try = found.addr() & TRY_MAX;
+        let probe = found.addr() & PROBE_MAX;
         let tag = (found.addr() & TAG_MASK) >> (ADDRESS_BITS - TAG_FROM);
-        (at_try < TRY_MAX).then(|| at & !(LINE - 1) | at.wrapping_sub(at_try) & (LINE - 1) | tag)
+        (probe < PROBE_MAX).then(|| at & !(SLOTS_PER_LINE - 1) | at.wrapping_sub(probe) & (SLOTS_PER_LINE - 1) | tag)
     }
 
     #[inline(always)]
-    fn find<'a>(&self, hash: u64, is: impl Fn(Node<'a>) -> bool) -> Option<Node<'a>> {
+    fn find<'a>(&self, hash: u64, matches: impl Fn(Node<'a>) -> bool) -> Option<Node<'a>> {
         let (hash, tag) = (hash as usize, tag_of(hash as usize));
-        let mut at_try = 0;
+        let mut probe = 0;
         loop {
-            let found = self.slot(place_at(hash, at_try)).load(Ordering::Acquire);
+            let found = self.slot(probe_slot(hash, probe)).load(Ordering::Acquire);
             if found.is_null() {
                 return None;
             }
             if found.addr() & TAG_MASK == tag {
                 let node = node_of(found)?;
-                if is(node) {
+                if matches(node) {
                     return Some(node);
                 }
             }
-            at_try += 1;
+            probe += 1;
         }
     }
 }
@@ -146,7 +146,7 @@ fn node_of<'a>(slot: *mut u8) -> Option<Node<'a>> {
 /// The index of a memtable, which keeps the arena beside it.
 #[derive(Default)]
 pub struct HashIndex {
-    current: AtomicPtr<Slots>,
+    current: AtomicPtr<SlotTable>,
 }
 
 /// Index state that only the writer uses.
@@ -161,17 +161,17 @@ pub struct IndexWriter {
 
 impl IndexWriter {
     /// Sizes the first table for `nodes` nodes. If more arrive, the index grows as usual.
-    pub fn expecting(nodes: usize) -> IndexWriter {
+    pub fn with_capacity(nodes: usize) -> IndexWriter {
         IndexWriter { expected: nodes, ..IndexWriter::default() }
     }
 
     /// Hints at the final node count, so that the next resize reaches that size directly.
-    pub fn expect(&mut self, nodes: usize) {
+    pub fn set_capacity_hint(&mut self, nodes: usize) {
         self.expected = nodes;
     }
 
     /// The size of the first table in bytes.
-    pub fn first_bytes(&self) -> usize {
+    pub fn initial_bytes(&self) -> usize {
         self.slots_expected() * size_of::<Slot>()
     }
 
@@ -181,13 +181,13 @@ impl IndexWriter {
 }
 
 impl HashIndex {
-    fn current<'a>(&self, _arena: &'a Arena) -> Option<&'a Slots> {
+    fn current<'a>(&self, _arena: &'a Arena) -> Option<&'a SlotTable> {
         let ptr = self.current.load(Ordering::Acquire);
         // SAFETY: null or a table in the arena, written before it was published.
         unsafe { ptr.as_ref() }
     }
 
-    fn older<'a>(slots: &Slots, _arena: &'a Arena) -> Option<&'a Slots> {
+    fn older<'a>(slots: &SlotTable, _arena: &'a Arena) -> Option<&'a SlotTable> {
         let ptr = slots.older.load(Ordering::Acquire);
         // SAFETY: as for `current`.
         unsafe { ptr.as_ref() }
@@ -195,17 +195,17 @@ impl HashIndex {
 
     /// Finds the node with this hash that satisfies `matches`.
     #[inline(always)]
-    pub fn find<'a>(&self, arena: &'a Arena, hash: u64, is: impl Fn(Node<'a>) -> bool) -> Option<Node<'a>> {
+    pub fn find<'a>(&self, arena: &'a Arena, hash: u64, matches: impl Fn(Node<'a>) -> bool) -> Option<Node<'a>> {
         let current = self.current(arena)?;
         // Load this before the search: if it is null now, all old nodes are already in `current`.
         let older = HashIndex::older(current, arena);
-        current.find(hash, &is).or_else(|| older.and_then(|older| older.find(hash, &is)))
+        current.find(hash, &matches).or_else(|| older.and_then(|older| older.find(hash, &matches)))
     }
 
     /// Prefetches the first slot for `hash`, in the old table too during a resize.
     pub fn prefetch_slot(&self, arena: &Arena, hash: u64) {
         let Some(current) = self.current(arena) else { return };
-        let begin = |slots: &Slots| prefetch(std::ptr::from_ref(slots.slot(hash as usize)).cast());
+        let begin = |slots: &SlotTable| prefetch(std::ptr::from_ref(slots.slot(hash as usize)).cast());
         begin(current);
         if let Some(older) = HashIndex::older(current, arena) {
             begin(older);
@@ -214,13 +214,13 @@ impl HashIndex {
 
     /// Prefetches the first candidate node for `hash`.
     pub fn prefetch_node(&self, arena: &Arena, hash: u64) {
-        if let Some(node) = self.first(arena, hash) {
+        if let Some(node) = self.first_candidate(arena, hash) {
             prefetch(node.as_ptr().as_ptr());
         }
     }
 
     /// The first candidate node for `hash`. It may belong to another key.
-    pub fn first<'a>(&self, arena: &'a Arena, hash: u64) -> Option<Node<'a>> {
+    pub fn first_candidate<'a>(&self, arena: &'a Arena, hash: u64) -> Option<Node<'a>> {
         self.current(arena)?.find(hash, |_| true)
     }
 
@@ -240,7 +240,7 @@ impl HashIndex {
             current => self.grow(writer, bump, arena, current),
         };
         if let Some(older) = HashIndex::older(current, arena) {
-            move_step(current, older, hash_of);
+            migrate_step(current, older, hash_of);
         }
         current.insert(hash as usize, node.as_ptr());
         writer.len += 1;
@@ -253,13 +253,13 @@ impl HashIndex {
         writer: &mut IndexWriter,
         bump: &mut Bump,
         arena: &'a Arena,
-        current: Option<&'a Slots>,
-    ) -> &'a Slots {
-        let room = |slots: usize| slots * FULL_NUM / FULL_DEN;
+        current: Option<&'a SlotTable>,
+    ) -> &'a SlotTable {
+        let capacity = |slots: usize| slots * FULL_NUM / FULL_DEN;
         let (slots, older) = match current {
-            Some(current) if writer.len < room(current.mask + 1) => {
-                arena.pool().expect(2 * (current.mask + 1) * size_of::<Slot>());
-                writer.due = room(current.mask + 1);
+            Some(current) if writer.len < capacity(current.mask + 1) => {
+                arena.pool().announce(2 * (current.mask + 1) * size_of::<Slot>());
+                writer.due = capacity(current.mask + 1);
                 return current;
             }
             Some(current) => {
@@ -268,11 +268,11 @@ impl HashIndex {
             }
             None => (writer.slots_expected(), std::ptr::null_mut()),
         };
-        writer.due = room(slots) - room(slots) / AHEAD_DEN;
-        self.publish(Slots::create(bump, arena, slots, older))
+        writer.due = capacity(slots) - capacity(slots) / AHEAD_DEN;
+        self.publish(SlotTable::create(bump, arena, slots, older))
     }
 
-    fn publish<'a>(&self, slots: &'a Slots) -> &'a Slots {
+    fn publish<'a>(&self, slots: &'a SlotTable) -> &'a SlotTable {
         self.current.store(std::ptr::from_ref(slots).cast_mut(), Ordering::Release);
         slots
     }
@@ -288,7 +288,7 @@ impl HashIndex {
     }
 
     /// The number of slot indices for [`HashIndex::node_at`].
-    pub fn place_count(&self, arena: &Arena) -> usize {
+    pub fn slot_count(&self, arena: &Arena) -> usize {
         let Some(current) = self.current(arena) else { return 0 };
         let older = HashIndex::older(current, arena).map_or(0, |older| older.mask + 1);
         current.mask + 1 + older
@@ -296,15 +296,15 @@ impl HashIndex {
 
     /// The node in a slot; safe while the writer runs. Each node has one slot index, unless it is
     /// being migrated.
-    pub fn node_at<'a>(&self, arena: &'a Arena, place: usize) -> Option<Node<'a>> {
+    pub fn node_at<'a>(&self, arena: &'a Arena, slot_index: usize) -> Option<Node<'a>> {
         let current = self.current(arena)?;
-        let Some(place) = place.checked_sub(current.mask + 1) else {
-            return node_of(current.slot(place).load(Ordering::Acquire));
+        let Some(slot_index) = slot_index.checked_sub(current.mask + 1) else {
+            return node_of(current.slot(slot_index).load(Ordering::Acquire));
         };
         // Migrated nodes are counted in the new table.
         let older = HashIndex::older(current, arena)?;
-        let is_here = (current.moved.load(Ordering::Relaxed)..=older.mask).contains(&place);
-        if is_here { node_of(older.slot(place).load(Ordering::Acquire)) } else { None }
+        let is_here = (current.moved.load(Ordering::Relaxed)..=older.mask).contains(&slot_index);
+        if is_here { node_of(older.slot(slot_index).load(Ordering::Acquire)) } else { None }
     }
 
     /// Iterates over every node once, unordered. The writer must be gone.
@@ -316,14 +316,14 @@ impl HashIndex {
     }
 }
 
-fn move_step<'a>(current: &Slots, older: &Slots, hash_of: impl Fn(Node<'a>) -> u64) {
+fn migrate_step<'a>(current: &SlotTable, older: &SlotTable, hash_of: impl Fn(Node<'a>) -> u64) {
     let start = current.moved.load(Ordering::Relaxed);
     let end = (start + MOVE_STEP).min(older.mask + 1);
     let ahead = start + MOVE_AHEAD;
     for slot in [older.slot(ahead), current.slot(ahead), current.slot(ahead + older.mask + 1)] {
         prefetch(std::ptr::from_ref(slot).cast());
     }
-    let known = older.know_places_in(current.mask + 1);
+    let known = older.can_rehash_from_slots(current.mask + 1);
     if !known {
         for at in end..(end + MOVE_STEP).min(older.mask + 1) {
             prefetch(address_of(older.slot(at).load(Ordering::Relaxed)));
@@ -344,7 +344,7 @@ fn move_step<'a>(current: &Slots, older: &Slots, hash_of: impl Fn(Node<'a>) -> u
 
 /// See [`HashIndex::nodes`].
 pub struct Nodes<'a> {
-    tables: [Option<(&'a Slots, usize)>; 2],
+    tables: [Option<(&'a SlotTable, usize)>; 2],
     arena: PhantomData<&'a Arena>,
 }
 

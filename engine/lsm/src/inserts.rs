@@ -10,13 +10,13 @@ use super::memtable::MemWriter;
 use super::node::NewVersion;
 
 /// Pipeline depth. A cache miss takes about as long as ten inserts that hit.
-const WAITING: usize = 16;
+const PIPELINE_DEPTH: usize = 16;
 /// The index slot is prefetched on entry to the pipeline, and the node that it points to half-way
 /// through.
-const HALF_WAY: usize = WAITING / 2;
+const HALF_WAY: usize = PIPELINE_DEPTH / 2;
 
 #[derive(Clone, Copy)]
-struct Waiting<'a> {
+struct PendingInsert<'a> {
     hash: u64,
     keyspace: Keyspace,
     key: &'a [u8],
@@ -26,14 +26,14 @@ struct Waiting<'a> {
 /// A pipeline of versions to insert into a memtable.
 pub struct Inserts<'w, 'a> {
     writer: &'w mut MemWriter,
-    waiting: [Option<Waiting<'a>>; WAITING],
+    waiting: [Option<PendingInsert<'a>>; PIPELINE_DEPTH],
     /// Versions pushed so far. Modulo the depth, this is the next version's slot.
-    given: usize,
+    pushed: usize,
 }
 
 impl<'w, 'a> Inserts<'w, 'a> {
     pub fn new(writer: &'w mut MemWriter) -> Inserts<'w, 'a> {
-        Inserts { writer, waiting: [None; WAITING], given: 0 }
+        Inserts { writer, waiting: [None; PIPELINE_DEPTH], pushed: 0 }
     }
 
     // Inlined, so that each field is stored directly in its slot. Copying the whole struct would
@@ -41,36 +41,36 @@ impl<'w, 'a> Inserts<'w, 'a> {
     // inserts.
     #[inline(always)]
     pub fn push(&mut self, keyspace: Keyspace, key: &'a [u8], version: NewVersion<'a>) {
-        self.make_room();
+        self.free_next_slot();
         let hash = self.writer.prefetch_slot(keyspace, key);
-        self.waiting[self.given % WAITING] = Some(Waiting { hash, keyspace, key, version });
-        self.given += 1;
+        self.waiting[self.pushed % PIPELINE_DEPTH] = Some(PendingInsert { hash, keyspace, key, version });
+        self.pushed += 1;
     }
 
     /// Inserts the oldest pending version, if its slot is needed next.
-    fn make_room(&mut self) {
-        self.insert(self.given);
-        self.expect_node(self.given + HALF_WAY);
+    fn free_next_slot(&mut self) {
+        self.insert(self.pushed);
+        self.prefetch_node(self.pushed + HALF_WAY);
     }
 
-    fn expect_node(&self, place: usize) {
-        if let Some(waiting) = &self.waiting[place % WAITING] {
+    fn prefetch_node(&self, slot: usize) {
+        if let Some(waiting) = &self.waiting[slot % PIPELINE_DEPTH] {
             self.writer.prefetch_node(waiting.hash);
         }
     }
 
-    fn insert(&mut self, place: usize) {
-        if let Some(Waiting { hash, keyspace, key, version }) = &self.waiting[place % WAITING] {
+    fn insert(&mut self, slot: usize) {
+        if let Some(PendingInsert { hash, keyspace, key, version }) = &self.waiting[slot % PIPELINE_DEPTH] {
             self.writer.insert_hashed(*hash, *keyspace, key, version);
         }
     }
 
     /// Inserts the remaining versions.
     pub fn finish(mut self) {
-        for place in self.given + HALF_WAY..self.given + WAITING {
-            self.expect_node(place);
+        for slot in self.pushed + HALF_WAY..self.pushed + PIPELINE_DEPTH {
+            self.prefetch_node(slot);
         }
-        (self.given..self.given + WAITING).for_each(|place| self.insert(place));
+        (self.pushed..self.pushed + PIPELINE_DEPTH).for_each(|slot| self.insert(slot));
     }
 }
 
@@ -93,12 +93,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::Order;
+    use crate::KeyOrder;
 
     proptest! {
         /// Uses few keys, so that several versions of one key are pending at once.
         #[test]
-        fn many_together_leave_what_one_by_one_leaves(
+        fn batched_inserts_equal_single_inserts(
             keys in prop::collection::vec(0u8..20, 0..100),
             cut in 0usize..100,
         ) {
@@ -115,11 +115,11 @@ mod tests {
                     (keyspace, std::slice::from_ref(key), NewVersion { ts: CommitTs(1 + at as u64 / 3), op })
                 })
                 .collect();
-            let mut together = MemWriter::new(Order::Deferred, 7);
+            let mut together = MemWriter::new(KeyOrder::Deferred, 7);
             let (first, second) = versions.split_at(cut.min(versions.len()));
             insert_all(&mut together, first.iter().copied());
             insert_all(&mut together, second.iter().copied());
-            let mut single = MemWriter::new(Order::Deferred, 7);
+            let mut single = MemWriter::new(KeyOrder::Deferred, 7);
             for (keyspace, key, version) in &versions {
                 single.insert(*keyspace, key, *version);
             }

@@ -5,7 +5,7 @@
 
 #![deny(unsafe_code)]
 
-pub mod ahead;
+pub mod multi_get;
 mod arena;
 pub mod collection;
 pub mod compaction;
@@ -22,38 +22,38 @@ pub mod memtable;
 pub mod merge;
 pub mod merged_scan;
 mod node;
-mod place;
+mod position;
 pub mod range;
 pub mod read_state;
 pub mod sample;
-pub mod shelf;
+pub mod block_cache;
 mod skiplist;
 mod sorted;
 pub mod source;
 mod table_cursor;
 pub mod table_set;
-pub mod tally;
+pub mod key_counter;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
 pub mod verify;
-pub mod voids;
-mod waymarks;
-pub mod worth;
+pub mod deleted_ranges;
+mod skiplist_index;
+pub mod garbage_estimate;
 pub mod writer;
 
 use corering_base::ids::CommitTs;
 use corering_base::value::ValueRef;
 
-pub use ahead::TOGETHER;
+pub use multi_get::TOGETHER;
 pub use arena::ChunkPool;
-pub use compaction::{Progress, Tell};
+pub use compaction::{Progress, ProgressCallback};
 pub use inserts::{Inserts, insert_all};
 pub use mem_cursor::MemCursor;
-pub use memtable::{MemWriter, Memtable, Order};
+pub use memtable::{MemWriter, Memtable, KeyOrder};
 pub use node::NewVersion;
-pub use tally::{KeyCount, Tally};
+pub use key_counter::{KeyCount, KeyCounter};
 
 /// The result of looking up a key at some version. The reader must check the value's expiry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,7 +67,7 @@ pub enum Lookup<'a> {
 }
 
 impl<'a> Lookup<'a> {
-    pub(crate) fn of(ts: CommitTs, op: corering_format::block::Op<'a>) -> Lookup<'a> {
+    pub(crate) fn from_op(ts: CommitTs, op: corering_format::block::Op<'a>) -> Lookup<'a> {
         match op {
             corering_format::block::Op::Delete => Lookup::Deleted { version: ts },
             corering_format::block::Op::Put { kind, expiry, value } => {

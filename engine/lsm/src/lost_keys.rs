@@ -26,12 +26,12 @@ pub(super) async fn lost_keys_of(executor: &dyn Executor, table: &Arc<Table>) ->
     }
     let mut lost = LostKeys { count: table.meta().keys, bits: table.filter().groups().to_vec() };
     let mut cursor = Source::Run(Run::new(vec![Arc::clone(table)])).cursor()?;
-    cursor.pass_damage();
+    cursor.skip_damaged_blocks();
     cursor.seek(Keyspace(0), &[])?;
     let mut read = 0_u64;
     while let Some((keyspace, key)) = cursor.key() {
         // Old versions of the last key of a damaged block may follow in the next block.
-        if !cursor.gaps().last().is_some_and(|gap| gap.begins(keyspace, key)) {
+        if !cursor.gaps().last().is_some_and(|gap| gap.lost_newest_of(keyspace, key)) {
             lost.remove(Table::hash(keyspace, key));
         }
         cursor.next_key()?;
@@ -44,16 +44,16 @@ pub(super) async fn lost_keys_of(executor: &dyn Executor, table: &Arc<Table>) ->
 }
 
 /// The gap tables of a compaction, by whether they are still needed.
-pub struct Gaps {
+pub struct GapRuns {
     pub open: Vec<Run>,
     pub closed: Vec<Run>,
 }
 
 /// Splits the gaps of a bottommost compaction that wrote `run` into open and closed. Versions after
 /// `oldest_snapshot` do not count, because that snapshot would still reach the gap.
-pub async fn close_gaps(executor: &dyn Executor, run: &Run, gaps: Vec<Run>, oldest_snapshot: CommitTs) -> Result<Gaps> {
+pub async fn close_gaps(executor: &dyn Executor, run: &Run, gaps: Vec<Run>, oldest_snapshot: CommitTs) -> Result<GapRuns> {
     if gaps.is_empty() || run.tables().is_empty() {
-        return Ok(Gaps { open: gaps, closed: Vec::new() });
+        return Ok(GapRuns { open: gaps, closed: Vec::new() });
     }
     let mut left: Vec<Arc<Table>> = gaps.iter().flat_map(Run::tables).cloned().collect();
     let (mut open, mut closed) = (Vec::new(), Vec::new());
@@ -63,7 +63,7 @@ pub async fn close_gaps(executor: &dyn Executor, run: &Run, gaps: Vec<Run>, olde
         let is_closed = is_rewritten(executor, run, &group, oldest_snapshot).await?;
         if is_closed { &mut closed } else { &mut open }.extend(group);
     }
-    Ok(Gaps { open: gap_runs(open), closed: gap_runs(closed) })
+    Ok(GapRuns { open: gap_runs(open), closed: gap_runs(closed) })
 }
 
 async fn is_rewritten(executor: &dyn Executor, run: &Run, group: &[Arc<Table>], up_to: CommitTs) -> Result<bool> {
@@ -78,10 +78,10 @@ async fn is_rewritten(executor: &dyn Executor, run: &Run, group: &[Arc<Table>], 
     let mut cursor = Source::Run(run.clone()).cursor()?;
     let mut read = 0_u64;
     for table in group {
-        let Some(gap) = Gap::of_block(table, 0)? else { return Ok(false) };
+        let Some(gap) = Gap::from_block(table, 0)? else { return Ok(false) };
         cursor.seek(gap.lower.0, &gap.lower.1)?;
         // The compaction has dropped older versions of the keys that the gap covers, so these are newer.
-        while let Some(entry) = cursor.entry().filter(|it| (it.keyspace, it.key) <= (gap.upper.0, &gap.upper.1[..])) {
+        while let Some(entry) = cursor.entry().filter(|entry| (entry.keyspace, entry.key) <= (gap.upper.0, &gap.upper.1[..])) {
             if entry.ts <= up_to && gap.covers(entry.keyspace, entry.key) {
                 lost.remove(Table::hash(entry.keyspace, entry.key));
             }

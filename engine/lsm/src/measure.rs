@@ -8,8 +8,8 @@ use std::time::Instant;
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 use corering_format::block::Op;
 
-use super::ahead::{Expected, look_ahead};
-use super::memtable::{MemWriter, Memtable, Order};
+use super::multi_get::{PendingGet, prefetch_keys};
+use super::memtable::{MemWriter, Memtable, KeyOrder};
 use super::merge::Direction;
 use super::merged_scan::MergedScan;
 use super::node::NewVersion;
@@ -17,7 +17,7 @@ use super::range::Range;
 use super::read_state::ReadState;
 use super::source::Source;
 use super::table_set::TableSet;
-use super::testing::{Bench, keep_all};
+use super::testing::{TableFixture, keep_all};
 use super::{Lookup, mem_cursor::MemCursor};
 
 const KEYS: u64 = 1_000_000;
@@ -40,7 +40,7 @@ fn report(what: &str, count: u64, begin: Instant) {
     eprintln!("{what:<44} {ns:>8.1} ns, {:>6.2} M/s", 1000.0 / ns);
 }
 
-fn fill(order: Order, what: &str) -> Arc<Memtable> {
+fn fill(order: KeyOrder, what: &str) -> Arc<Memtable> {
     let value = [7; 100];
     let mut writer = MemWriter::new(order, 1);
     let begin = Instant::now();
@@ -79,7 +79,7 @@ fn gets(table: &Memtable) {
 
 fn scan(state: &ReadState, what: &str, direction: Direction) {
     let begin = Instant::now();
-    let mut scan = MergedScan::of(state, Range::all(KS, direction), CommitTs::MAX).unwrap();
+    let mut scan = MergedScan::single(state, Range::all(KS, direction), CommitTs::MAX).unwrap();
     let mut rows = 0;
     let mut bytes = 0;
     while let Some((key, value)) = scan.next().unwrap() {
@@ -93,15 +93,15 @@ fn scan(state: &ReadState, what: &str, direction: Direction) {
 #[test]
 #[ignore = "a measurement"]
 fn memtable_and_tables() {
-    let kept = fill(Order::Kept, "insert, order kept");
+    let kept = fill(KeyOrder::Maintained, "insert, order kept");
     gets(&kept);
-    let empty = || Arc::clone(MemWriter::new(Order::Deferred, 1).table());
+    let empty = || Arc::clone(MemWriter::new(KeyOrder::Deferred, 1).table());
     let of =
         |sealed: Vec<Arc<Memtable>>, tables: TableSet| ReadState { active: empty(), sealed, tables: Arc::new(tables) };
     scan(&of(vec![Arc::clone(&kept)], TableSet::default()), "scan, order kept", Direction::Forward);
     drop(kept);
 
-    let table = fill(Order::Deferred, "insert, order deferred");
+    let table = fill(KeyOrder::Deferred, "insert, order deferred");
     gets(&table);
     eprintln!("    two threads at once:");
     std::thread::scope(|scope| {
@@ -113,8 +113,8 @@ fn memtable_and_tables() {
     let mut sum = 0_usize;
     for first in (0..KEYS).step_by(16) {
         let keys: [[u8; 16]; 16] = std::array::from_fn(|i| key(shuffled(first + i as u64)));
-        let mut keys: Vec<_> = keys.iter().map(|key| Expected::new(&state, KS, key, CommitTs::MAX)).collect();
-        look_ahead(&mut keys);
+        let mut keys: Vec<_> = keys.iter().map(|key| PendingGet::new(&state, KS, key, CommitTs::MAX)).collect();
+        prefetch_keys(&mut keys);
         for key in &keys {
             match key.get().unwrap() {
                 Lookup::Found(value) => sum += usize::from(value.bytes[0]),
@@ -130,7 +130,7 @@ fn memtable_and_tables() {
     scan(&state, "scan, sorted when sealed", Direction::Forward);
     scan(&state, "scan, sorted when sealed, reverse", Direction::Reverse);
 
-    let mut bench = Bench::new(64 << 20);
+    let mut bench = TableFixture::new(64 << 20);
     let begin = Instant::now();
     let run = bench.write(&[Source::Memtable(table)], &keep_all(&[])).unwrap();
     report("write tables (in memory), open and verify", KEYS, begin);

@@ -14,9 +14,9 @@ use corering_format::block::EntryRef;
 
 use super::memtable::Memtable;
 use super::node::{Node, Version};
-use super::place::Place;
-use super::skiplist::{Sides, prefetch_next};
-use super::sorted::KeptKeys;
+use super::position::Position;
+use super::skiplist::{Neighbours, prefetch_next};
+use super::sorted::RawSortedView;
 
 /// Prefetch distance in the sorted key array.
 const AHEAD: usize = 12;
@@ -25,18 +25,18 @@ const AHEAD: usize = 12;
 pub struct MemCursor {
     table: Arc<Memtable>,
     /// For `KeyOrder::Deferred`: the sorted keys, once needed, and the cursor's index in them.
-    sorted: Option<KeptKeys>,
+    sorted: Option<RawSortedView>,
     index: usize,
-    at: Option<At>,
+    at: Option<CurrentVersion>,
     /// The node at which the next seek starts, if known.
-    expected: Option<NonNull<u8>>,
+    seek_hint: Option<NonNull<u8>>,
 }
 
 /// The current node and version, and the decoded entry.
-struct At {
+struct CurrentVersion {
     node: NonNull<u8>,
     version: NonNull<u8>,
-    place: Place,
+    position: Position,
 }
 
 // SAFETY: the pointers are a node and a version of `table`, which the cursor keeps alive; both are
@@ -51,53 +51,53 @@ impl MemCursor {
         if !table.is_ordered() {
             return Err(Error::invalid("cannot scan an unordered memtable: it must be sealed first"));
         }
-        Ok(MemCursor { table, sorted: None, index: 0, at: None, expected: None })
+        Ok(MemCursor { table, sorted: None, index: 0, at: None, seek_hint: None })
     }
 
     #[inline]
-    pub fn place(&self) -> Option<&Place> {
-        self.at.as_ref().map(|at| &at.place)
+    pub fn position(&self) -> Option<&Position> {
+        self.at.as_ref().map(|at| &at.position)
     }
 
     /// The current version.
     pub fn entry(&self) -> Option<EntryRef<'_>> {
-        self.place().map(Place::entry)
+        self.position().map(Position::entry)
     }
 
     pub fn key(&self) -> Option<(Keyspace, &[u8])> {
-        self.place().map(|place| (place.keyspace, place.key()))
+        self.position().map(|position| (position.keyspace, position.key()))
     }
 
     /// Prepares a seek to this key by prefetching the node at which it will start.
-    pub fn expect(&mut self, keyspace: Keyspace, key: &[u8]) {
-        self.expected = self.table.near(keyspace, key).map(|node| {
+    pub fn prepare_seek(&mut self, keyspace: Keyspace, key: &[u8]) {
+        self.seek_hint = self.table.seek_hint(keyspace, key).map(|node| {
             prefetch(node.as_ptr().as_ptr());
             node.as_ptr()
         });
     }
 
     /// The second prefetch stage: the successors of that node.
-    pub fn expect_next(&self) {
+    pub fn prefetch_successors(&self) {
         // SAFETY: a node of `table`, kept by the cursor.
-        self.expected.map(|node| unsafe { Node::from_ptr(node) }).inspect(|node| prefetch_next(*node));
+        self.seek_hint.map(|node| unsafe { Node::from_ptr(node) }).inspect(|node| prefetch_next(*node));
     }
 
     /// The nodes on both sides of the key, if the memtable has a skip list.
-    fn around(&self, expected: Option<NonNull<u8>>, keyspace: Keyspace, key: &[u8]) -> Option<Sides<'_>> {
+    fn neighbours(&self, seek_hint: Option<NonNull<u8>>, keyspace: Keyspace, key: &[u8]) -> Option<Neighbours<'_>> {
         let list = self.table.skiplist()?;
-        let from = match expected {
+        let from = match seek_hint {
             // SAFETY: a node of `table`, kept by the cursor.
             Some(node) => Some(unsafe { Node::from_ptr(node) }),
-            None => self.table.near(keyspace, key),
+            None => self.table.seek_hint(keyspace, key),
         };
-        Some(list.around(from, keyspace, key))
+        Some(list.neighbours(from, keyspace, key))
     }
 
     /// Seeks to the newest version of the first key at or after `key`.
     pub fn seek(&mut self, keyspace: Keyspace, key: &[u8]) {
-        let expected = self.expected.take();
-        if let Some((_, not_before)) = self.around(expected, keyspace, key) {
-            self.at = not_before.and_then(newest);
+        let seek_hint = self.seek_hint.take();
+        if let Some((_, not_before)) = self.neighbours(seek_hint, keyspace, key) {
+            self.at = not_before.and_then(at_newest);
             return;
         }
         let sorted = self.table.sorted_keys();
@@ -108,16 +108,16 @@ impl MemCursor {
 
     /// Seeks to the newest version of the last key before `key`.
     pub fn seek_before(&mut self, keyspace: Keyspace, key: &[u8]) {
-        let expected = self.expected.take();
-        if let Some((before, _)) = self.around(expected, keyspace, key) {
-            self.at = before.and_then(newest);
+        let seek_hint = self.seek_hint.take();
+        if let Some((before, _)) = self.neighbours(seek_hint, keyspace, key) {
+            self.at = before.and_then(at_newest);
             return;
         }
         let sorted = self.table.sorted_keys();
-        let behind = sorted.seek(keyspace, key);
-        (behind.saturating_sub(AHEAD)..behind).filter_map(|ahead| sorted.get(ahead)).for_each(Node::prefetch);
+        let end = sorted.seek(keyspace, key);
+        (end.saturating_sub(AHEAD)..end).filter_map(|ahead| sorted.get(ahead)).for_each(Node::prefetch);
         // Index 0 wraps to an out-of-range index, which leaves the cursor unpositioned.
-        self.set_index(behind.wrapping_sub(1));
+        self.set_index(end.wrapping_sub(1));
     }
 
     /// Moves to the newest version of the next key.
@@ -131,7 +131,7 @@ impl MemCursor {
                     ahead.prefetch();
                 }
                 self.index += 1;
-                self.at = sorted.get(self.index).and_then(newest);
+                self.at = sorted.get(self.index).and_then(at_newest);
             }
             None => {
                 // SAFETY: a node of `table`, kept by the cursor.
@@ -142,7 +142,7 @@ impl MemCursor {
                     // the level above.
                     (0..next.height().min(2)).filter_map(|level| next.next(level)).for_each(Node::prefetch);
                 }
-                self.at = next.and_then(newest);
+                self.at = next.and_then(at_newest);
             }
         }
     }
@@ -157,48 +157,48 @@ impl MemCursor {
                     ahead.prefetch();
                 }
                 self.index = self.index.wrapping_sub(1);
-                self.at = sorted.get(self.index).and_then(newest);
+                self.at = sorted.get(self.index).and_then(at_newest);
             }
             None => {
                 // SAFETY: a node of `table`, kept by the cursor.
                 let node: Node<'_> = unsafe { Node::from_ptr(at.node) };
-                let sides = self.around(None, node.keyspace(), node.key());
-                self.at = sides.and_then(|(before, _)| before).and_then(newest);
+                let sides = self.neighbours(None, node.keyspace(), node.key());
+                self.at = sides.and_then(|(before, _)| before).and_then(at_newest);
             }
         }
     }
 
     /// Moves to the next older version of the same key. Returns false without moving if there is
     /// none.
-    pub fn older(&mut self) -> bool {
+    pub fn next_version(&mut self) -> bool {
         let Some(at) = &mut self.at else { return false };
         // SAFETY: a node of `table` and a version of it, kept by the cursor.
         let (node, version): (Node<'_>, Version<'_>) =
             unsafe { (Node::from_ptr(at.node), Version::from_ptr(at.version)) };
         let Some(older) = version.older() else { return false };
-        *at = found(node, older);
+        *at = at_version(node, older);
         true
     }
 
     fn set_index(&mut self, index: usize) {
         let sorted = self.table.sorted_keys();
-        self.at = sorted.get(index).and_then(newest);
+        self.at = sorted.get(index).and_then(at_newest);
         self.index = index;
         // SAFETY: the keys of `table`, which the cursor keeps; once sorted they never change.
-        self.sorted = Some(unsafe { KeptKeys::new(sorted) });
+        self.sorted = Some(unsafe { RawSortedView::new(sorted) });
     }
 }
 
 #[inline]
-fn newest(node: Node<'_>) -> Option<At> {
-    Some(found(node, node.newest()?))
+fn at_newest(node: Node<'_>) -> Option<CurrentVersion> {
+    Some(at_version(node, node.newest()?))
 }
 
 #[inline]
-fn found(node: Node<'_>, version: Version<'_>) -> At {
+fn at_version(node: Node<'_>, version: Version<'_>) -> CurrentVersion {
     let entry = EntryRef { keyspace: node.keyspace(), key: node.key(), ts: version.ts(), op: version.op() };
     // SAFETY: key and value are in the arena of the memtable that the cursor keeps alive, and never
     // change.
-    let place = unsafe { Place::new(&entry) };
-    At { node: node.as_ptr(), version: version.as_ptr(), place }
+    let position = unsafe { Position::new(&entry) };
+    CurrentVersion { node: node.as_ptr(), version: version.as_ptr(), position }
 }

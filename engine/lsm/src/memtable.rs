@@ -20,13 +20,13 @@ use super::hash_index::{HashIndex, IndexWriter};
 use super::node::{NewVersion, Node};
 use super::skiplist::{Finger, Skiplist, height_of};
 use super::sorted::SortedKeys;
-use super::waymarks::Waymarks;
+use super::skiplist_index::SkiplistIndex;
 
 /// Whether a memtable can be read in key order while it is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Order {
+pub enum KeyOrder {
     /// Each new key is linked into a skip list.
-    Kept,
+    Maintained,
     /// Inserts are cheaper; the keys are sorted after sealing, at the latest by the first ordered
     /// read.
     Deferred,
@@ -37,11 +37,11 @@ pub struct Memtable {
     arena: Arena,
     index: HashIndex,
     hash_seed: u64,
-    order: Order,
+    order: KeyOrder,
     /// The head of the skip list, for `KeyOrder::Maintained`.
     list: Option<NonNull<u8>>,
     /// A search index over that skip list.
-    marks: Waymarks,
+    list_index: SkiplistIndex,
     pub(super) sorted: SortedKeys,
     keys: AtomicU64,
     versions: AtomicU64,
@@ -73,7 +73,7 @@ impl Memtable {
         self.index.find(&self.arena, hash, |node| {
             // This is probably the right node, so load its value together with its key.
             node.prefetch();
-            node.is(keyspace, key)
+            node.has_key(keyspace, key)
         })
     }
 
@@ -87,7 +87,7 @@ impl Memtable {
     #[inline(always)]
     pub(super) fn get_hashed(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Lookup<'_> {
         match self.find(keyspace, key, hash).and_then(|node| node.version_at(at)) {
-            Some(version) => Lookup::of(version.ts(), version.op()),
+            Some(version) => Lookup::from_op(version.ts(), version.op()),
             None => Lookup::Missing,
         }
     }
@@ -99,11 +99,11 @@ impl Memtable {
 
     /// The first candidate node for a hash, unless a resize has yet to migrate it. It may belong to
     /// another key.
-    pub(super) fn first(&self, hash: u64) -> Option<Node<'_>> {
-        self.index.first(&self.arena, hash)
+    pub(super) fn first_candidate(&self, hash: u64) -> Option<Node<'_>> {
+        self.index.first_candidate(&self.arena, hash)
     }
 
-    pub fn order(&self) -> Order {
+    pub fn order(&self) -> KeyOrder {
         self.order
     }
 
@@ -147,7 +147,7 @@ impl Memtable {
 
     /// Whether the memtable can be read in key order: it has a skip list, or is sealed.
     pub fn is_ordered(&self) -> bool {
-        self.order == Order::Kept || self.is_sealed()
+        self.order == KeyOrder::Maintained || self.is_sealed()
     }
 
     pub(super) fn skiplist(&self) -> Option<Skiplist<'_>> {
@@ -156,9 +156,9 @@ impl Memtable {
     }
 
     /// For a memtable with a skip list: a node shortly before the key, if one is known.
-    pub(super) fn near(&self, keyspace: Keyspace, key: &[u8]) -> Option<Node<'_>> {
+    pub(super) fn seek_hint(&self, keyspace: Keyspace, key: &[u8]) -> Option<Node<'_>> {
         // SAFETY: a memtable has one list.
-        unsafe { self.marks.before(self.skiplist()?, self.keys(), keyspace, key) }
+        unsafe { self.list_index.node_before(self.skiplist()?, self.keys(), keyspace, key) }
     }
 
     /// Iterates over all keys, unordered. The memtable must be sealed.
@@ -168,13 +168,13 @@ impl Memtable {
     }
 
     /// The number of slot indices for [`Memtable::newest_at`]. Each key has one.
-    pub(super) fn place_count(&self) -> usize {
-        self.index.place_count(&self.arena)
+    pub(super) fn slot_count(&self) -> usize {
+        self.index.slot_count(&self.arena)
     }
 
     /// The newest version of the key in a slot; `None` if the slot is empty.
-    pub(super) fn newest_at(&self, place: usize) -> Option<EntryRef<'_>> {
-        let node = self.index.node_at(&self.arena, place)?;
+    pub(super) fn newest_at(&self, slot: usize) -> Option<EntryRef<'_>> {
+        let node = self.index.node_at(&self.arena, slot)?;
         let newest = node.newest()?;
         Some(EntryRef { keyspace: node.keyspace(), key: node.key(), ts: newest.ts(), op: newest.op() })
     }
@@ -200,14 +200,14 @@ pub struct MemWriter {
 
 impl MemWriter {
     /// Creates an empty memtable. The seed prevents clients from choosing colliding keys.
-    pub fn new(order: Order, hash_seed: u64) -> MemWriter {
-        MemWriter::on(Arena::default(), order, hash_seed)
+    pub fn new(order: KeyOrder, hash_seed: u64) -> MemWriter {
+        MemWriter::with_arena(Arena::default(), order, hash_seed)
     }
 
     /// Creates the first memtable of a series. Up to `pool_bytes_max` of their memory is pooled for
     /// their successors.
-    pub fn first(order: Order, hash_seed: u64, kept_bytes_max: u64) -> MemWriter {
-        MemWriter::on(Arena::new(Arc::new(ChunkPool::new(kept_bytes_max))), order, hash_seed)
+    pub fn with_pool(order: KeyOrder, hash_seed: u64, pool_bytes_max: u64) -> MemWriter {
+        MemWriter::with_arena(Arena::new(Arc::new(ChunkPool::new(pool_bytes_max))), order, hash_seed)
     }
 
     /// The pool through which dropped memtables pass their memory to new ones.
@@ -217,17 +217,17 @@ impl MemWriter {
 
     /// Creates the successor of this memtable. It shares the chunk pool and is sized for the same
     /// number of keys.
-    pub fn next(&self, order: Order) -> MemWriter {
-        let mut next = MemWriter::on(Arena::new(Arc::clone(self.pool())), order, self.table.hash_seed);
-        next.index = IndexWriter::expecting(self.table.keys() as usize);
+    pub fn next(&self, order: KeyOrder) -> MemWriter {
+        let mut next = MemWriter::with_arena(Arena::new(Arc::clone(self.pool())), order, self.table.hash_seed);
+        next.index = IndexWriter::with_capacity(self.table.keys() as usize);
         next
     }
 
-    fn on(arena: Arena, order: Order, hash_seed: u64) -> MemWriter {
+    fn with_arena(arena: Arena, order: KeyOrder, hash_seed: u64) -> MemWriter {
         let mut bump = Bump::default();
         let list = match order {
-            Order::Kept => Some(Skiplist::create_head(&mut bump, &arena).as_ptr()),
-            Order::Deferred => None,
+            KeyOrder::Maintained => Some(Skiplist::create_head(&mut bump, &arena).as_ptr()),
+            KeyOrder::Deferred => None,
         };
         let table = Memtable {
             arena,
@@ -235,7 +235,7 @@ impl MemWriter {
             hash_seed,
             order,
             list,
-            marks: Waymarks::default(),
+            list_index: SkiplistIndex::default(),
             sorted: SortedKeys::default(),
             keys: AtomicU64::new(0),
             versions: AtomicU64::new(0),
@@ -244,7 +244,7 @@ impl MemWriter {
             has_expiring: AtomicBool::new(false),
             sealed: AtomicBool::new(false),
         };
-        let finger = list.map(|head| Skiplist::new(outlived(head)).finger());
+        let finger = list.map(|head| Skiplist::new(erase_lifetime(head)).finger());
         MemWriter { table: Arc::new(table), bump, index: IndexWriter::default(), finger }
     }
 
@@ -258,13 +258,13 @@ impl MemWriter {
     }
 
     /// The bytes that the first insert allocates for the hash index.
-    pub fn first_bytes(&self) -> u64 {
-        self.index.first_bytes() as u64
+    pub fn initial_index_bytes(&self) -> u64 {
+        self.index.initial_bytes() as u64
     }
 
     /// Hints at the final number of keys.
-    pub fn expect_keys(&mut self, keys: usize) {
-        self.index.expect(keys);
+    pub fn set_capacity_hint(&mut self, keys: usize) {
+        self.index.set_capacity_hint(keys);
     }
 
     /// Adds a version, which must not be older than the key's newest. Within one commit, the later
@@ -276,14 +276,14 @@ impl MemWriter {
 
     /// Records that the memtable covers all commits up to this one, even those that left no
     /// version.
-    pub fn note(&mut self, commit: CommitTs) {
+    pub fn advance_max_ts(&mut self, commit: CommitTs) {
         if commit > self.table.max_ts() {
             self.table.max_ts.store(commit.0, Ordering::Release);
         }
     }
 
     /// Prefetches the index slot of a key that is about to be inserted.
-    pub fn expect(&self, keyspace: Keyspace, key: &[u8]) {
+    pub fn prefetch_key(&self, keyspace: Keyspace, key: &[u8]) {
         self.prefetch_slot(keyspace, key);
     }
 
@@ -314,8 +314,8 @@ impl MemWriter {
         if matches!(version.op, Op::Put { expiry, .. } if !expiry.is_never()) {
             table.has_expiring.store(true, Ordering::Release);
         }
-        add(&table.versions);
-        let found = table.index.find(&table.arena, hash, |node| node.is(keyspace, key));
+        increment(&table.versions);
+        let found = table.index.find(&table.arena, hash, |node| node.has_key(keyspace, key));
         if let Some(node) = found {
             // The latest commit cannot be older than the key's newest version, so skip the cache
             // miss of checking it.
@@ -329,9 +329,9 @@ impl MemWriter {
         let node = Node::create(&mut self.bump, &table.arena, keyspace, key, height, Some(version));
         let hash_of = |node: Node<'_>| table.hash(node.keyspace(), node.key());
         table.index.insert(&mut self.index, &mut self.bump, &table.arena, hash, node, hash_of);
-        add(&table.keys);
+        increment(&table.keys);
         if let (Some(finger), Some(head)) = (&mut self.finger, table.list) {
-            Skiplist::new(outlived(head)).insert(finger, outlived(node.as_ptr()));
+            Skiplist::new(erase_lifetime(head)).insert(finger, erase_lifetime(node.as_ptr()));
         }
     }
 
@@ -348,12 +348,12 @@ impl Drop for MemWriter {
 }
 
 /// There is one writer, so the update need not be atomic.
-fn add(count: &AtomicU64) {
+fn increment(count: &AtomicU64) {
     count.store(count.load(Ordering::Relaxed) + 1, Ordering::Release);
 }
 
 /// A node with its lifetime erased, for the writer's own finger.
-fn outlived(node: NonNull<u8>) -> Node<'static> {
+fn erase_lifetime(node: NonNull<u8>) -> Node<'static> {
     // SAFETY: only called with nodes of the writer's own memtable; the finger that keeps them is a private field of the
     // writer, beside the `Arc` that keeps the arena, and is used only in its methods.
     unsafe { Node::from_ptr(node) }

@@ -21,8 +21,8 @@ fn delete(ts: u64) -> NewVersion<'static> {
 const KS: Keyspace = Keyspace(1);
 
 #[test]
-fn versions_are_found_by_their_time() {
-    let mut writer = MemWriter::new(Order::Deferred, 7);
+fn versions_are_found_by_timestamp() {
+    let mut writer = MemWriter::new(KeyOrder::Deferred, 7);
     writer.insert(KS, b"k", put(10, b"ten"));
     writer.insert(KS, b"k", delete(20));
     writer.insert(KS, b"k", put(30, b"thirty"));
@@ -40,23 +40,23 @@ fn versions_are_found_by_their_time() {
 
 #[test]
 #[should_panic(expected = "versions of a key ascend")]
-fn an_older_version_is_our_mistake() {
-    let mut writer = MemWriter::new(Order::Kept, 7);
+fn inserting_an_older_version_panics() {
+    let mut writer = MemWriter::new(KeyOrder::Maintained, 7);
     writer.insert(KS, b"k", put(10, b""));
     writer.insert(KS, b"k", put(9, b""));
 }
 
 #[test]
 fn an_unordered_memtable_must_be_sealed_before_ordered_reads() {
-    let writer = MemWriter::new(Order::Deferred, 7);
+    let writer = MemWriter::new(KeyOrder::Deferred, 7);
     assert!(MemCursor::new(Arc::clone(writer.table())).is_err());
     assert!(MemCursor::new(writer.seal()).is_ok());
-    assert!(MemCursor::new(Arc::clone(MemWriter::new(Order::Kept, 7).table())).is_ok());
+    assert!(MemCursor::new(Arc::clone(MemWriter::new(KeyOrder::Maintained, 7).table())).is_ok());
 }
 
 #[test]
-fn large_keys_and_values_come_back() {
-    for order in [Order::Kept, Order::Deferred] {
+fn large_keys_and_values_round_trip() {
+    for order in [KeyOrder::Maintained, KeyOrder::Deferred] {
         let mut writer = MemWriter::new(order, 1);
         let key = vec![5; corering_base::options::KEY_LEN_MAX];
         let value: Vec<u8> = (0..9_000_000_u32).map(|i| i as u8).collect();
@@ -78,18 +78,18 @@ fn growth_loses_no_key_at_any_size() {
 
 /// A capacity hint, whether too low or too high, makes the index grow to that size in one resize.
 #[test]
-fn growth_for_keys_that_are_expected_loses_none() {
+fn growth_with_a_capacity_hint_loses_no_key() {
     check_growth(|count| Some(count * 3 / 5));
     check_growth(|count| Some(count * 3));
 }
 
 fn check_growth(expected: impl Fn(u32) -> Option<u32>) {
-    let mut writer = MemWriter::new(Order::Deferred, 99);
+    let mut writer = MemWriter::new(KeyOrder::Deferred, 99);
     // From 2^16 slots, a resize computes new positions from the slots alone.
     let count = if cfg!(miri) { 2_000 } else { 100_000_u32 };
     for i in 0..count {
         if let Some(expected) = expected(count).filter(|_| i == count / 50) {
-            writer.expect_keys(expected as usize);
+            writer.set_capacity_hint(expected as usize);
         }
         writer.insert(KS, &i.to_le_bytes(), put(u64::from(i) + 1, &i.to_be_bytes()));
         // The newest, the oldest and some between, in every state of the index.
@@ -109,7 +109,7 @@ fn check_growth(expected: impl Fn(u32) -> Option<u32>) {
 #[test]
 fn a_seal_in_the_middle_of_growth_loses_no_key() {
     for len in (0..400).chain([5_000, 5_119, 5_120, 5_121, 5_500, 9_000]) {
-        let mut writer = MemWriter::new(Order::Deferred, 3);
+        let mut writer = MemWriter::new(KeyOrder::Deferred, 3);
         (0..len).for_each(|i: u32| writer.insert(KS, &i.to_be_bytes(), put(1, b"")));
         let mut cursor = MemCursor::new(writer.seal()).unwrap();
         cursor.seek(Keyspace(0), b"");
@@ -123,36 +123,36 @@ fn a_seal_in_the_middle_of_growth_loses_no_key() {
 
 /// Uses more keys than one sample covers, many with the same sampled prefix.
 #[test]
-fn a_search_of_sorted_keys_ends_at_the_first_not_before() {
+fn a_seek_in_sorted_keys_finds_the_lower_bound() {
     for len in [1, 15, 16, 17, 32, 33, 500] {
         let key_of = |i: u32| [&[b'k'; 20][..(i % 3) as usize * 10], &(i / 3 * 2 + 1).to_be_bytes()].concat();
         let mut keys: Vec<Vec<u8>> = (0..len).map(key_of).collect();
-        let mut writer = MemWriter::new(Order::Deferred, 3);
+        let mut writer = MemWriter::new(KeyOrder::Deferred, 3);
         keys.iter().for_each(|key| writer.insert(KS, key, put(1, b"")));
         keys.sort();
         let mut cursor = MemCursor::new(writer.seal()).unwrap();
         let probes = (0..len).map(key_of).chain((0..len).map(|i| [&key_of(i)[..], &[0]].concat()));
         for probe in probes.chain([vec![], vec![b'k'; 9], vec![b'k'; 21], vec![0xff]]) {
-            let place = keys.partition_point(|key| *key < probe);
+            let index = keys.partition_point(|key| *key < probe);
             cursor.seek(KS, &probe);
-            assert_eq!(cursor.key(), keys.get(place).map(|key| (KS, &key[..])));
+            assert_eq!(cursor.key(), keys.get(index).map(|key| (KS, &key[..])));
             cursor.seek_before(KS, &probe);
-            assert_eq!(cursor.key(), place.checked_sub(1).map(|before| (KS, &keys[before][..])));
+            assert_eq!(cursor.key(), index.checked_sub(1).map(|before| (KS, &keys[before][..])));
         }
     }
 }
 
 /// Some steps partition a bucket again, and every step stays within its size limit.
 #[test]
-fn a_sorter_brings_many_keys_into_order() {
+fn the_incremental_sorter_sorts_many_keys() {
     // All cached prefixes are equal. They are followed by zeros that only some keys have.
-    let alike = |i: u32| [&[7; 30][..], &[0; 3][..i as usize % 4], &i.to_be_bytes()].concat();
+    let same_prefix = |i: u32| [&[7; 30][..], &[0; 3][..i as usize % 4], &i.to_be_bytes()].concat();
     let short = |i: u32| i.wrapping_mul(0x9e37_79b1).to_be_bytes()[..1 + i as usize % 4].to_vec();
-    let keys_of: [&dyn Fn(u32) -> Vec<u8>; 3] = [&alike, &short, &|i| i.to_le_bytes().to_vec()];
+    let keys_of: [&dyn Fn(u32) -> Vec<u8>; 3] = [&same_prefix, &short, &|i| i.to_le_bytes().to_vec()];
     for (key_of, count) in
         keys_of.into_iter().flat_map(|key_of| [0, 1, 4096, 4097, 60_000].map(|count| (key_of, count)))
     {
-        let mut writer = MemWriter::new(Order::Deferred, 5);
+        let mut writer = MemWriter::new(KeyOrder::Deferred, 5);
         let mut expected = std::collections::BTreeSet::new();
         for i in 0..if cfg!(miri) { count.min(300) } else { count } {
             let key = key_of(i);
@@ -162,7 +162,7 @@ fn a_sorter_brings_many_keys_into_order() {
         let table = writer.seal();
         assert!(table.is_unsorted(), "the memtable is not sorted yet");
         let mut rounds = 0;
-        while let SortStep::Did(keys) = table.sort_step() {
+        while let SortStep::Processed(keys) = table.sort_step() {
             assert!(keys <= 4096, "{keys} keys in one step");
             rounds += keys;
         }
@@ -181,10 +181,10 @@ fn a_sorter_brings_many_keys_into_order() {
 /// Each thread resumes where the last one stopped, and readers wait at most one step for the
 /// incremental sorter.
 #[test]
-fn readers_finish_what_was_begun_in_steps() {
+fn readers_finish_an_incremental_sort() {
     let count = if cfg!(miri) { 300 } else { 50_000_u32 };
     for steps in [0, 1, 5, 14, 20] {
-        let mut writer = MemWriter::new(Order::Deferred, 5);
+        let mut writer = MemWriter::new(KeyOrder::Deferred, 5);
         (0..count).for_each(|i| writer.insert(KS, &i.swap_bytes().to_be_bytes(), put(1, b"")));
         let table = writer.seal();
         (0..steps).for_each(|_| _ = table.sort_step());
@@ -209,13 +209,13 @@ fn readers_finish_what_was_begun_in_steps() {
 
 /// The first insert sizes the index for the predecessor's key count. Fewer or more keys also work.
 #[test]
-fn a_memtable_expects_what_the_one_before_it_had() {
+fn a_memtable_is_sized_like_its_predecessor() {
     for (before, now) in [(0_u32, 10_u32), (1000, 1000), (1000, 5), (1000, 4000)] {
-        let mut first = MemWriter::new(Order::Deferred, 5);
+        let mut first = MemWriter::new(KeyOrder::Deferred, 5);
         (0..before).for_each(|i| first.insert(KS, &i.to_le_bytes(), put(1, b"")));
-        let mut writer = first.next(Order::Deferred);
+        let mut writer = first.next(KeyOrder::Deferred);
         assert_eq!(writer.bytes(), 0, "an empty memtable uses no memory");
-        let expected = writer.first_bytes();
+        let expected = writer.initial_index_bytes();
         assert!(expected >= u64::from(before) * 8 * 8 / 5);
         for i in 0..now {
             writer.insert(KS, &i.to_le_bytes(), put(2, b"v"));
@@ -245,7 +245,7 @@ fn check_against(table: &Arc<Memtable>, model: &Model, probes: &[(u16, Vec<u8>)]
     for ((keyspace, key), versions) in model {
         assert_eq!(cursor.key(), Some((Keyspace(*keyspace), &key[..])));
         let mut found = vec![cursor.entry().unwrap().ts.0];
-        while cursor.older() {
+        while cursor.next_version() {
             found.push(cursor.entry().unwrap().ts.0);
         }
         assert!(found.iter().eq(versions.iter().rev().map(|(ts, _)| ts)));
@@ -290,14 +290,14 @@ impl<S: Strategy<Value = Vec<u8>> + 'static> Long for S {
 
 proptest! {
     #[test]
-    fn it_answers_as_a_model_does(
+    fn a_memtable_matches_the_model(
         writes in prop::collection::vec((keys(), prop::option::of(prop::collection::vec(any::<u8>(), 0..40)), 0..3_u64), 0..200),
         probes in prop::collection::vec(keys(), 0..20),
         at in 0..200_u64,
         kept: bool,
         seed: u64,
     ) {
-        let mut writer = MemWriter::new(if kept { Order::Kept } else { Order::Deferred }, seed);
+        let mut writer = MemWriter::new(if kept { KeyOrder::Maintained } else { KeyOrder::Deferred }, seed);
         let mut model = Model::new();
         let mut ts = 1;
         for ((keyspace, key), value, step) in &writes {
@@ -326,7 +326,7 @@ fn readers_never_miss_what_was_written_before_they_began() {
         () if cfg!(debug_assertions) => 6,
         () => 30,
     };
-    for order in [Order::Kept, Order::Deferred] {
+    for order in [KeyOrder::Maintained, KeyOrder::Deferred] {
         let mut writer = MemWriter::new(order, 11);
         let table = Arc::clone(writer.table());
         let written = AtomicU64::new(0);
@@ -352,7 +352,7 @@ fn readers_never_miss_what_was_written_before_they_began() {
                         assert_eq!(value.version.0 % KEYS, n % KEYS);
                         let at = table.get(KS, &key_of(n), CommitTs(n));
                         assert!(matches!(at, Lookup::Found(value) if value.version.0 == n));
-                        if order == Order::Kept && n % 512 == 0 {
+                        if order == KeyOrder::Maintained && n % 512 == 0 {
                             let mut cursor = MemCursor::new(Arc::clone(table)).unwrap();
                             cursor.seek(KS, b"");
                             let (mut count, mut last) = (0, None);
@@ -378,7 +378,7 @@ fn readers_never_miss_what_was_written_before_they_began() {
                         assert_eq!(value.version.0 * 7919 % KEYS, n);
                         assert_eq!(value.bytes, value.version.0.to_le_bytes().repeat(3));
                     }
-                    if order == Order::Kept {
+                    if order == KeyOrder::Maintained {
                         let mut cursor = MemCursor::new(Arc::clone(unaware)).unwrap();
                         cursor.seek(KS, &n.to_be_bytes());
                         assert!(cursor.key().is_none_or(|(_, key)| key >= &n.to_be_bytes()[..]));
@@ -411,11 +411,11 @@ fn readers_never_miss_what_was_written_before_they_began() {
 /// Each memtable gets two keys and one more version. The reader polls for each and synchronises
 /// only through the memtable, so Miri and ThreadSanitizer detect a missing release store here.
 #[test]
-fn whoever_finds_a_new_version_finds_all_of_it() {
+fn a_published_version_is_fully_initialised() {
     let rounds = if cfg!(miri) { 40 } else { 500 };
     let steps: [(&[u8], u64, &[u8]); 3] = [(b"a", 1, b"first"), (b"a", 2, b"second"), (b"b", 3, b"third")];
     for round in 0..rounds {
-        let mut writer = MemWriter::new(if round % 2 == 0 { Order::Deferred } else { Order::Kept }, round);
+        let mut writer = MemWriter::new(if round % 2 == 0 { KeyOrder::Deferred } else { KeyOrder::Maintained }, round);
         let table = Arc::clone(writer.table());
         std::thread::scope(|scope| {
             scope.spawn(|| {

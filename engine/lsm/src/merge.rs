@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::hint::select_unpredictable;
 
-use super::place::Place;
+use super::position::Position;
 
 /// The direction of iteration over keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,7 +25,7 @@ impl Direction {
         }
     }
 
-    fn cmp(self, a: &Place, b: &Place) -> Ordering {
+    fn cmp(self, a: &Position, b: &Position) -> Ordering {
         match self {
             Direction::Forward => a.cmp_key(b),
             Direction::Reverse => b.cmp_key(a),
@@ -34,34 +34,34 @@ impl Direction {
 }
 
 /// A cursor with a position in key order, or none once it is exhausted.
-pub trait Placed {
-    fn place(&self) -> Option<&Place>;
+pub trait Positioned {
+    fn position(&self) -> Option<&Position>;
 }
 
 /// A cursor that is not exhausted.
 #[derive(Clone, Copy)]
 struct Head {
     /// The fence of its key, mapped so that it ascends in the merge's direction.
-    rising: u128,
+    sort_key: u128,
     cursor: usize,
 }
 
 impl Head {
     /// Selects `other` if `is_other`, else `self`, without a branch.
     #[inline]
-    fn or_if(self, is_other: bool, other: Head) -> Head {
+    fn select(self, is_other: bool, other: Head) -> Head {
         Head {
-            rising: select_unpredictable(is_other, other.rising, self.rising),
+            sort_key: select_unpredictable(is_other, other.sort_key, self.sort_key),
             cursor: select_unpredictable(is_other, other.cursor, self.cursor),
         }
     }
 }
 
 /// Number of heads compared linearly before reinsertion switches to binary search.
-const NEAR: usize = 8;
+const LINEAR_SEARCH_MAX: usize = 8;
 
 /// Selects the next cursors of a k-way merge. The caller owns and advances the cursors.
-pub struct Picker {
+pub struct MergePicker {
     direction: Direction,
     /// Ordered by key, then by source. The selected cursors, which the caller advances, are at the
     /// front.
@@ -70,17 +70,17 @@ pub struct Picker {
     tied: usize,
 }
 
-impl Picker {
+impl MergePicker {
     /// The cursors must be positioned at their first keys.
-    pub fn new<C: Placed>(direction: Direction, cursors: &[C]) -> Picker {
-        let heads = (0..cursors.len()).map(|cursor| Head { rising: 0, cursor }).collect();
-        let mut picker = Picker { direction, heads, tied: cursors.len() };
-        picker.put_back(cursors);
+    pub fn new<C: Positioned>(direction: Direction, cursors: &[C]) -> MergePicker {
+        let heads = (0..cursors.len()).map(|cursor| Head { sort_key: 0, cursor }).collect();
+        let mut picker = MergePicker { direction, heads, tied: cursors.len() };
+        picker.reinsert_selected(cursors);
         picker
     }
 
     /// Ends the merge: no more cursors are selected.
-    pub fn end(&mut self) {
+    pub fn finish(&mut self) {
         self.heads.clear();
         self.tied = 0;
     }
@@ -93,22 +93,22 @@ impl Picker {
 
     /// The selected cursor, if there is exactly one.
     #[inline]
-    pub fn alone(&self) -> Option<usize> {
+    pub fn single(&self) -> Option<usize> {
         if self.tied == 1 { self.heads.first().map(|head| head.cursor) } else { None }
     }
 
     /// Fast path for forward merges, after the single selected cursor has advanced to `fence`.
     /// Selects the next cursor if no other has the same fence, and otherwise selects none.
     #[inline(always)]
-    pub fn choose_alone<C: Placed>(&mut self, fence: u128, cursors: &[C]) -> Option<usize> {
+    pub fn choose_single<C: Positioned>(&mut self, fence: u128, cursors: &[C]) -> Option<usize> {
         debug_assert_eq!((self.tied, self.direction), (1, Direction::Forward));
-        self.put(0, Head { rising: fence, cursor: self.heads[0].cursor }, cursors);
+        self.sift(0, Head { sort_key: fence, cursor: self.heads[0].cursor }, cursors);
         let first = self.heads[0];
         // An equality test would load 16 bytes that were just stored in two halves, which stalls
         // store forwarding.
-        let is_alone = self.heads.get(1).is_none_or(|second| second.rising > first.rising);
-        self.tied = usize::from(is_alone);
-        is_alone.then_some(first.cursor)
+        let is_single = self.heads.get(1).is_none_or(|second| second.sort_key > first.sort_key);
+        self.tied = usize::from(is_single);
+        is_single.then_some(first.cursor)
     }
 
     /// Deselects the single selected cursor without advancing it, so that it is selected again.
@@ -120,27 +120,27 @@ impl Picker {
     /// Selects the next cursors after the previous selection has been advanced. Returns `None` when
     /// all are exhausted.
     #[inline]
-    pub fn choose<'c, C: Placed>(&mut self, cursors: &'c [C]) -> Option<&'c Place> {
-        self.put_back(cursors);
+    pub fn choose<'c, C: Positioned>(&mut self, cursors: &'c [C]) -> Option<&'c Position> {
+        self.reinsert_selected(cursors);
         let first = self.heads.first()?;
-        let place = cursors[first.cursor].place()?;
+        let position = cursors[first.cursor].position()?;
         self.tied = match self.heads.get(1) {
-            Some(second) if second.rising <= first.rising => self.count_tied(place, cursors),
+            Some(second) if second.sort_key <= first.sort_key => self.count_tied(position, cursors),
             _ => 1,
         };
-        Some(place)
+        Some(position)
     }
 
     /// Reinserts the selected cursors into the order.
     #[inline]
-    pub fn put_back<C: Placed>(&mut self, cursors: &[C]) {
+    pub fn reinsert_selected<C: Positioned>(&mut self, cursors: &[C]) {
         // Start with the last, so that the heads after each one are already sorted.
         while self.tied > 0 {
             self.tied -= 1;
             let cursor = self.heads[self.tied].cursor;
-            match cursors[cursor].place() {
-                Some(place) => {
-                    self.put(self.tied, Head { rising: self.direction.rising(place.fence), cursor }, cursors);
+            match cursors[cursor].position() {
+                Some(position) => {
+                    self.sift(self.tied, Head { sort_key: self.direction.rising(position.fence), cursor }, cursors);
                 }
                 None => drop(self.heads.remove(self.tied)),
             }
@@ -149,35 +149,35 @@ impl Picker {
 
     /// Overwrites the head at index `at`, and moves the new head back to its sorted position.
     #[inline]
-    fn put<C: Placed>(&mut self, at: usize, head: Head, cursors: &[C]) {
+    fn sift<C: Positioned>(&mut self, at: usize, head: Head, cursors: &[C]) {
         let heads = &mut self.heads[at..];
         match heads {
-            [place, next, more @ ..] if next.rising != head.rising => {
+            [slot, next, more @ ..] if next.sort_key != head.sort_key => {
                 // Which of two shards has the next key is unpredictable, so avoid a branch.
-                let is_behind = next.rising < head.rising;
-                (*place, *next) = (head.or_if(is_behind, *next), next.or_if(is_behind, head));
-                if more.first().is_some_and(|third| third.rising <= next.rising) {
-                    self.put_behind(at + 1, self.heads[at + 1], cursors);
+                let is_after = next.sort_key < head.sort_key;
+                (*slot, *next) = (head.select(is_after, *next), next.select(is_after, head));
+                if more.first().is_some_and(|third| third.sort_key <= next.sort_key) {
+                    self.sift_far(at + 1, self.heads[at + 1], cursors);
                 }
             }
-            [place] => *place = head,
-            _ => self.put_behind(at, head, cursors),
+            [slot] => *slot = head,
+            _ => self.sift_far(at, head, cursors),
         }
     }
 
     /// The general case of `sift`, past any number of heads.
-    fn put_behind<C: Placed>(&mut self, at: usize, head: Head, cursors: &[C]) {
+    fn sift_far<C: Positioned>(&mut self, at: usize, head: Head, cursors: &[C]) {
         let direction = self.direction;
         let is_before = |other: &Head| {
-            other.rising < head.rising
-                || (other.rising == head.rising && is_before_alike(direction, other.cursor, head.cursor, cursors))
+            other.sort_key < head.sort_key
+                || (other.sort_key == head.sort_key && is_before_with_equal_fence(direction, other.cursor, head.cursor, cursors))
         };
         let heads = &mut self.heads[at..];
         let mut before = 0;
         while let Some(next) = heads.get(before + 1).filter(|next| is_before(next)) {
             heads[before] = *next;
             before += 1;
-            if before == NEAR {
+            if before == LINEAR_SEARCH_MAX {
                 let more = heads[before + 1..].partition_point(is_before);
                 heads.copy_within(before + 1..=before + more, before);
                 before += more;
@@ -188,16 +188,16 @@ impl Picker {
     }
 
     #[inline(never)]
-    fn count_tied<C: Placed>(&self, first: &Place, cursors: &[C]) -> usize {
-        let is_same = |head: &&Head| cursors[head.cursor].place().is_some_and(|place| place.is_same_key(first));
+    fn count_tied<C: Positioned>(&self, first: &Position, cursors: &[C]) -> usize {
+        let is_same = |head: &&Head| cursors[head.cursor].position().is_some_and(|position| position.is_same_key(first));
         1 + self.heads[1..].iter().take_while(is_same).count()
     }
 }
 
 /// Whether cursor `one` comes before `other`, given equal fences.
 #[inline(never)]
-fn is_before_alike<C: Placed>(direction: Direction, one: usize, other: usize, cursors: &[C]) -> bool {
-    match (cursors[one].place(), cursors[other].place()) {
+fn is_before_with_equal_fence<C: Positioned>(direction: Direction, one: usize, other: usize, cursors: &[C]) -> bool {
+    match (cursors[one].position(), cursors[other].position()) {
         (Some(a), Some(b)) => direction.cmp(a, b).then(one.cmp(&other)).is_lt(),
         (at, _) => at.is_some(),
     }

@@ -10,24 +10,24 @@ use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::now::Now;
 use corering_base::value::ValueRef;
-use corering_format::packed::Unpacked;
+use corering_format::compressed::DecompressedBlock;
 
-use super::merge::{Direction, Picker, Placed};
-use super::place::Place;
+use super::merge::{Direction, MergePicker, Positioned};
+use super::position::Position;
 use super::range::Range;
 use super::read_state::ReadState;
-use super::source::{Cursor, heard};
-use super::voids::Barren;
+use super::source::{Cursor, trusted_cursor_count};
+use super::deleted_ranges::DeletedRangeIndex;
 
 /// Returns whether a shard owns a key.
-pub type Owns<'a> = Arc<dyn Fn(&[u8]) -> bool + Send + Sync + 'a>;
+pub type OwnershipFilter<'a> = Arc<dyn Fn(&[u8]) -> bool + Send + Sync + 'a>;
 
 /// One shard's share of a scan. `owns` is for a shard that may still hold keys which have moved away.
 pub struct ScanPart<'a, S> {
     pub state: S,
     /// The snapshot. It is an earlier one for a shard that has stopped.
     pub at: CommitTs,
-    pub owns: Option<Owns<'a>>,
+    pub owns: Option<OwnershipFilter<'a>>,
 }
 
 /// A cursor over one memtable or sorted run of a shard.
@@ -36,9 +36,9 @@ struct ShardCursor<'a> {
     /// The index of its `ScanPart`.
     part: usize,
     at: CommitTs,
-    owns: Option<Owns<'a>>,
+    owns: Option<OwnershipFilter<'a>>,
     /// Decompressed blocks that returned rows still borrow from.
-    kept: Vec<Unpacked>,
+    pinned: Vec<DecompressedBlock>,
 }
 
 impl AsRef<Cursor> for ShardCursor<'_> {
@@ -53,28 +53,28 @@ impl AsMut<Cursor> for ShardCursor<'_> {
     }
 }
 
-impl Placed for ShardCursor<'_> {
+impl Positioned for ShardCursor<'_> {
     #[inline]
-    fn place(&self) -> Option<&Place> {
-        self.cursor.place()
+    fn position(&self) -> Option<&Position> {
+        self.cursor.position()
     }
 }
 
 impl ShardCursor<'_> {
     /// Whether the shard owns the key at this position.
     #[inline]
-    fn owns(&self, place: &Place) -> bool {
-        self.owns.as_ref().is_none_or(|owns| owns(place.key()))
+    fn owns(&self, position: &Position) -> bool {
+        self.owns.as_ref().is_none_or(|owns| owns(position.key()))
     }
 }
 
 /// The result of resolving a key with several versions.
-enum Settled {
+enum Resolution {
     /// This cursor has the visible version.
     Found(usize),
     Deleted,
     /// The key has expired, belongs to another shard, or was written after the snapshot.
-    Nothing,
+    Invisible,
 }
 
 /// A scan over all shards. It is `Send` and owns its sources.
@@ -82,41 +82,41 @@ pub struct MergedScan<'a> {
     range: Range,
     /// The cursors of all shards, newest source first within each shard.
     cursors: Vec<ShardCursor<'a>>,
-    picker: Picker,
+    picker: MergePicker,
     /// Every key whose direction-mapped fence is below this is before the end of the range.
-    sure: u128,
+    end_fence: u128,
     now: Now,
     /// Some keys are lost to damage and are skipped.
     has_gaps: bool,
     /// Known ranges without live values.
-    barren: Option<Arc<dyn Barren>>,
+    deleted_ranges: Option<Arc<dyn DeletedRangeIndex>>,
 }
 
 /// After this many consecutive tombstones, the scan looks for a known deleted range.
-const FEW: u32 = if cfg!(test) { 1 } else { 4 };
+const TOMBSTONES_TO_SKIP: u32 = if cfg!(test) { 1 } else { 4 };
 /// After this many, it records a deleted range for later scans.
-const MANY: u32 = if cfg!(test) { 3 } else { 32 };
+const TOMBSTONES_TO_RECORD: u32 = if cfg!(test) { 3 } else { 32 };
 /// The threshold is lower right after a deleted range, because every scan that skips the range
 /// reaches these tombstones.
-const BEHIND_VOID: u32 = if cfg!(test) { 2 } else { 12 };
+const TOMBSTONES_TO_EXTEND: u32 = if cfg!(test) { 2 } else { 12 };
 
 /// A key of this many 0xff bytes sorts after nearly every key.
 const LAST_LEN: usize = 64;
 
 /// A streak of consecutive tombstones.
 #[derive(Default)]
-struct Deleted {
+struct TombstoneStreak {
     keys: u32,
     /// The key of tombstone number [`TOMBSTONES_TO_SKIP`]. New deleted ranges start here, so that
     /// they absorb the ranges that the scan skipped.
     from: Option<(Keyspace, Vec<u8>)>,
     /// The deleted ranges being recorded, as part index and range ID.
-    begun: Vec<(usize, u64)>,
+    started: Vec<(usize, u64)>,
 }
 
 impl<'a> MergedScan<'a> {
     /// A scan of a single `ReadState` that includes expired values.
-    pub fn of(state: &ReadState, range: Range, at: CommitTs) -> Result<MergedScan<'a>> {
+    pub fn single(state: &ReadState, range: Range, at: CommitTs) -> Result<MergedScan<'a>> {
         MergedScan::new(vec![ScanPart { state, at, owns: None }], range, Now::default())
     }
 
@@ -130,53 +130,53 @@ impl<'a> MergedScan<'a> {
         let mut cursors = Vec::new();
         for (part, ScanPart { state, at, owns }) in parts.into_iter().enumerate() {
             for mut cursor in state.cursors(at)? {
-                cursor.pass_damage();
-                cursors.push(ShardCursor { cursor, part, at, owns: owns.clone(), kept: Vec::new() });
+                cursor.skip_damaged_blocks();
+                cursors.push(ShardCursor { cursor, part, at, owns: owns.clone(), pinned: Vec::new() });
             }
         }
-        range.start_all(&mut cursors)?;
-        let picker = Picker::new(range.direction, &cursors);
-        let sure = range.direction.rising(range.end_fence());
+        range.seek_all_to_start(&mut cursors)?;
+        let picker = MergePicker::new(range.direction, &cursors);
+        let end_fence = range.direction.rising(range.end_fence());
         let has_gaps = cursors.iter().any(|source| !source.cursor.gaps().is_empty());
-        Ok(MergedScan { range, cursors, picker, sure, now, has_gaps, barren: None })
+        Ok(MergedScan { range, cursors, picker, end_fence, now, has_gaps, deleted_ranges: None })
     }
 
     /// Makes a forward scan skip known deleted ranges.
     #[must_use]
-    pub fn leaping(mut self, barren: Arc<dyn Barren>) -> MergedScan<'a> {
-        self.barren = Some(barren).filter(|_| self.range.direction == Direction::Forward);
+    pub fn with_deleted_ranges(mut self, deleted_ranges: Arc<dyn DeletedRangeIndex>) -> MergedScan<'a> {
+        self.deleted_ranges = Some(deleted_ranges).filter(|_| self.range.direction == Direction::Forward);
         self
     }
 
     /// Counts a tombstone.
     #[inline]
-    fn pass_deleted(&mut self, deleted: &mut Deleted) -> Result<()> {
+    fn count_tombstone(&mut self, deleted: &mut TombstoneStreak) -> Result<()> {
         deleted.keys += 1;
-        if deleted.keys == FEW || deleted.keys == MANY { self.look_further(deleted) } else { Ok(()) }
+        if deleted.keys == TOMBSTONES_TO_SKIP || deleted.keys == TOMBSTONES_TO_RECORD { self.skip_or_record_range(deleted) } else { Ok(()) }
     }
 
     #[cold]
-    fn look_further(&mut self, deleted: &mut Deleted) -> Result<()> {
-        let Some(barren) = self.barren.clone().filter(|_| !self.has_gaps) else { return Ok(()) };
-        if deleted.keys == FEW {
-            deleted.from = self.here();
+    fn skip_or_record_range(&mut self, deleted: &mut TombstoneStreak) -> Result<()> {
+        let Some(deleted_ranges) = self.deleted_ranges.clone().filter(|_| !self.has_gaps) else { return Ok(()) };
+        if deleted.keys == TOMBSTONES_TO_SKIP {
+            deleted.from = self.current_key();
         }
-        if barren.has_voids() && self.leap(&*barren)? {
-            deleted.keys = MANY - BEHIND_VOID;
-        } else if deleted.keys == MANY && deleted.begun.is_empty() {
-            self.begin_voids(&*barren, deleted)?;
+        if deleted_ranges.has_ranges() && self.skip_deleted_ranges(&*deleted_ranges)? {
+            deleted.keys = TOMBSTONES_TO_RECORD - TOMBSTONES_TO_EXTEND;
+        } else if deleted.keys == TOMBSTONES_TO_RECORD && deleted.started.is_empty() {
+            self.start_deleted_ranges(&*deleted_ranges, deleted)?;
         }
         Ok(())
     }
 
     /// Seeks each part to the end of its deleted range at the current key. Returns false if no part
     /// has one.
-    fn leap(&mut self, barren: &dyn Barren) -> Result<bool> {
-        let Some((keyspace, key)) = self.here() else { return Ok(false) };
+    fn skip_deleted_ranges(&mut self, deleted_ranges: &dyn DeletedRangeIndex) -> Result<bool> {
+        let Some((keyspace, key)) = self.current_key() else { return Ok(false) };
         let mut ends: Vec<(usize, Option<Vec<u8>>)> = Vec::new();
         for ShardCursor { part, at, .. } in &self.cursors {
             if ends.last().is_none_or(|(known, _)| known != part) {
-                ends.push((*part, barren.end_of_void(*part, *at, keyspace, &key)));
+                ends.push((*part, deleted_ranges.range_end(*part, *at, keyspace, &key)));
             }
         }
         if ends.iter().all(|(_, end)| end.is_none()) {
@@ -191,23 +191,23 @@ impl<'a> MergedScan<'a> {
 
     /// Makes the writers track puts among the deleted keys, then rescans those keys: they may have
     /// changed before tracking started.
-    fn begin_voids(&mut self, barren: &dyn Barren, deleted: &mut Deleted) -> Result<()> {
+    fn start_deleted_ranges(&mut self, deleted_ranges: &dyn DeletedRangeIndex, deleted: &mut TombstoneStreak) -> Result<()> {
         let Some((keyspace, key)) = deleted.from.take() else { return Ok(()) };
         let mut parts: Vec<(usize, CommitTs)> = self.cursors.iter().map(|source| (source.part, source.at)).collect();
         parts.dedup();
-        let begin = |(part, at)| Some((part, barren.begin_void(part, at, keyspace, &key)?));
-        deleted.begun = parts.into_iter().filter_map(begin).collect();
-        if deleted.begun.is_empty() {
+        let begin = |(part, at)| Some((part, deleted_ranges.start_range(part, at, keyspace, &key)?));
+        deleted.started = parts.into_iter().filter_map(begin).collect();
+        if deleted.started.is_empty() {
             return Ok(());
         }
-        deleted.keys = FEW - 1;
+        deleted.keys = TOMBSTONES_TO_SKIP - 1;
         self.seek_all(keyspace, |_| &key)
     }
 
     /// The selected key.
-    fn here(&self) -> Option<(Keyspace, Vec<u8>)> {
-        let place = self.cursors[self.picker.tied().next()?].place()?;
-        Some((place.keyspace, place.key().to_vec()))
+    fn current_key(&self) -> Option<(Keyspace, Vec<u8>)> {
+        let position = self.cursors[self.picker.tied().next()?].position()?;
+        Some((position.keyspace, position.key().to_vec()))
     }
 
     fn seek_all<'k>(&mut self, keyspace: Keyspace, to: impl Fn(usize) -> &'k [u8]) -> Result<()> {
@@ -215,30 +215,30 @@ impl<'a> MergedScan<'a> {
             source.cursor.seek(keyspace, to(source.part))?;
             self.has_gaps |= !source.cursor.gaps().is_empty();
         }
-        self.picker = Picker::new(self.range.direction, &self.cursors);
+        self.picker = MergePicker::new(self.range.direction, &self.cursors);
         Ok(())
     }
 
     /// Ends the streak of tombstones at the selected key, or at the end of the keyspace.
     #[cold]
-    fn end_voids(&mut self, deleted: &mut Deleted) {
-        let begun = std::mem::take(&mut deleted.begun);
-        let Some(barren) = self.barren.as_ref().filter(|_| !self.has_gaps) else { return };
+    fn finish_deleted_ranges(&mut self, deleted: &mut TombstoneStreak) {
+        let started = std::mem::take(&mut deleted.started);
+        let Some(deleted_ranges) = self.deleted_ranges.as_ref().filter(|_| !self.has_gaps) else { return };
         let last = || vec![0xff; LAST_LEN];
         let end =
-            self.here().filter(|(keyspace, _)| *keyspace == self.range.keyspace).map_or_else(last, |(_, key)| key);
-        begun.into_iter().for_each(|(part, void)| barren.end_void(part, void, &end));
+            self.current_key().filter(|(keyspace, _)| *keyspace == self.range.keyspace).map_or_else(last, |(_, key)| key);
+        started.into_iter().for_each(|(part, range_id)| deleted_ranges.finish_range(part, range_id, &end));
     }
 
     /// Whether the cursor's version must be ignored, because a newer source of its shard has lost
     /// its versions of the key.
     #[cold]
     fn is_lost(&self, i: usize) -> bool {
-        let Some(place) = self.cursors[i].place() else { return false };
+        let Some(position) = self.cursors[i].position() else { return false };
         let part = self.cursors[i].part;
         let first = self.cursors.partition_point(|source| source.part < part);
         let end = self.cursors.partition_point(|source| source.part <= part);
-        heard(&self.cursors[first..end], place.keyspace, place.key()).is_some_and(|heard| i >= first + heard)
+        trusted_cursor_count(&self.cursors[first..end], position.keyspace, position.key()).is_some_and(|trusted| i >= first + trusted)
     }
 
     /// Returns the next key and value, or `None` at the end. After an error the scan is unusable.
@@ -247,7 +247,7 @@ impl<'a> MergedScan<'a> {
     pub fn next(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         // Each path returns separately: the fast path has the position at hand and would have to
         // reload it after a join.
-        if let Some(next) = self.advance_plainly() {
+        if let Some(next) = self.advance_fast() {
             return Ok(self.row_of(next));
         }
         Ok(self.advance()?.and_then(|next| self.row_of(next)))
@@ -255,54 +255,54 @@ impl<'a> MergedScan<'a> {
 
     #[inline(always)]
     fn row_of(&self, cursor: usize) -> Option<(&[u8], ValueRef<'_>)> {
-        self.cursors.get(cursor)?.place().map(Place::row)
+        self.cursors.get(cursor)?.position().map(Position::row)
     }
 
     /// Same as [`MergedScan::next`], but the bytes stay valid until [`MergedScan::release`].
     #[inline(always)]
-    pub fn next_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        let next = match self.advance_plainly() {
+    pub fn next_pinned(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        let next = match self.advance_fast() {
             None => self.advance()?,
             next => next,
         };
         let Some(source) = next.and_then(|next| self.cursors.get_mut(next)) else { return Ok(None) };
         if let Cursor::Run(run) = &source.cursor
-            && let Some(block) = run.own_block()
-            && source.kept.last().is_none_or(|last| !std::ptr::eq(last.bytes(), block.bytes()))
+            && let Some(block) = run.owned_block()
+            && source.pinned.last().is_none_or(|last| !std::ptr::eq(last.bytes(), block.bytes()))
         {
-            source.kept.push(block.clone());
+            source.pinned.push(block.clone());
         }
-        Ok(source.cursor.place().map(Place::row))
+        Ok(source.cursor.position().map(Position::row))
     }
 
     /// Unpins the blocks of all rows returned so far.
     pub fn release(&mut self) {
-        self.cursors.iter_mut().for_each(|source| source.kept.clear());
+        self.cursors.iter_mut().for_each(|source| source.pinned.clear());
     }
 
     /// The fast path of [`MergedScan::advance`], for most rows of a forward scan: already decoded,
     /// and with a unique fence. On `None`, `advance` continues from here.
     #[inline(always)]
-    fn advance_plainly(&mut self) -> Option<usize> {
+    fn advance_fast(&mut self) -> Option<usize> {
         if self.range.direction == Direction::Reverse || self.has_gaps {
             return None;
         }
-        let one = self.picker.alone()?;
+        let one = self.picker.single()?;
         let fence = match &mut self.cursors[one].cursor {
-            Cursor::Run(run) => run.next_plain(self.sure)?,
+            Cursor::Run(run) => run.next_fast(self.end_fence)?,
             Cursor::Mem(memtable) => {
                 memtable.next_key();
-                let Some(place) = memtable.place().filter(|place| place.fence < self.sure) else {
-                    self.picker.put_back(&self.cursors);
+                let Some(position) = memtable.position().filter(|position| position.fence < self.end_fence) else {
+                    self.picker.reinsert_selected(&self.cursors);
                     return None;
                 };
-                place.fence
+                position.fence
             }
         };
-        let next = self.picker.choose_alone(fence, &self.cursors)?;
+        let next = self.picker.choose_single(fence, &self.cursors)?;
         let source = &self.cursors[next];
-        let place = source.place()?;
-        if place.ts <= source.at && place.has_value(&self.now) && source.owns(place) {
+        let position = source.position()?;
+        if position.ts <= source.at && position.has_value(&self.now) && source.owns(position) {
             return Some(next);
         }
         self.picker.choose_again();
@@ -313,21 +313,21 @@ impl<'a> MergedScan<'a> {
     /// the fast path fits into the caller's loop.
     #[inline(never)]
     fn advance(&mut self) -> Result<Option<usize>> {
-        let mut deleted = Deleted::default();
-        let found = self.advance_over(&mut deleted)?;
-        if !deleted.begun.is_empty() {
-            self.end_voids(&mut deleted);
+        let mut deleted = TombstoneStreak::default();
+        let found = self.advance_past_tombstones(&mut deleted)?;
+        if !deleted.started.is_empty() {
+            self.finish_deleted_ranges(&mut deleted);
         }
         if found.is_none() {
-            self.picker.end();
+            self.picker.finish();
         }
         Ok(found)
     }
 
     #[inline]
-    fn advance_over(&mut self, deleted: &mut Deleted) -> Result<Option<usize>> {
+    fn advance_past_tombstones(&mut self, deleted: &mut TombstoneStreak) -> Result<Option<usize>> {
         loop {
-            match self.picker.alone() {
+            match self.picker.single() {
                 Some(one) => {
                     self.cursors[one].cursor.step(self.range.direction)?;
                     self.has_gaps |= !self.cursors[one].cursor.gaps().is_empty();
@@ -339,68 +339,68 @@ impl<'a> MergedScan<'a> {
                     }
                 }
             }
-            let Some(place) = self.picker.choose(&self.cursors) else { return Ok(None) };
-            if self.range.direction.rising(place.fence) >= self.sure
-                && !self.range.is_before_end(place.keyspace, place.key())
+            let Some(position) = self.picker.choose(&self.cursors) else { return Ok(None) };
+            if self.range.direction.rising(position.fence) >= self.end_fence
+                && !self.range.is_before_end(position.keyspace, position.key())
             {
                 return Ok(None);
             }
-            if let Some(one) = self.picker.alone()
+            if let Some(one) = self.picker.single()
                 && let source = &self.cursors[one]
-                && place.ts <= source.at
+                && position.ts <= source.at
             {
-                if place.has_value(&self.now) && source.owns(place) && !(self.has_gaps && self.is_lost(one)) {
+                if position.has_value(&self.now) && source.owns(position) && !(self.has_gaps && self.is_lost(one)) {
                     return Ok(Some(one));
                 }
-                if place.deleted {
-                    self.pass_deleted(deleted)?;
+                if position.deleted {
+                    self.count_tombstone(deleted)?;
                     continue;
                 }
             } else {
                 // If not, a later snapshot sees another version.
                 let is_latest = self.picker.tied().all(|i| {
                     let source = &self.cursors[i];
-                    source.place().is_none_or(|place| place.ts <= source.at)
+                    source.position().is_none_or(|position| position.ts <= source.at)
                 });
-                match self.settle()? {
-                    Settled::Found(found) => return Ok(Some(found)),
-                    Settled::Deleted if is_latest => {
-                        self.pass_deleted(deleted)?;
+                match self.resolve_versions()? {
+                    Resolution::Found(found) => return Ok(Some(found)),
+                    Resolution::Deleted if is_latest => {
+                        self.count_tombstone(deleted)?;
                         continue;
                     }
-                    Settled::Deleted | Settled::Nothing => {}
+                    Resolution::Deleted | Resolution::Invisible => {}
                 }
             }
             deleted.keys = 0;
-            if !deleted.begun.is_empty() {
-                self.end_voids(deleted);
+            if !deleted.started.is_empty() {
+                self.finish_deleted_ranges(deleted);
             }
         }
     }
 
     /// Finds the cursor with the visible version of the current key, if the key has a value at the
     /// snapshot. While a key moves between shards, both may have it.
-    fn settle(&mut self) -> Result<Settled> {
+    fn resolve_versions(&mut self) -> Result<Resolution> {
         let mut newest: Option<(CommitTs, bool, usize)> = None;
         for i in self.picker.tied() {
             let source = &mut self.cursors[i];
-            source.cursor.settle(source.at)?;
+            source.cursor.seek_version(source.at)?;
             self.has_gaps |= !source.cursor.gaps().is_empty();
             if self.has_gaps && self.is_lost(i) {
                 continue;
             }
             let source = &self.cursors[i];
-            let Some(place) = source.place().filter(|place| place.ts <= source.at && source.owns(place)) else {
+            let Some(position) = source.position().filter(|position| position.ts <= source.at && source.owns(position)) else {
                 continue;
             };
-            if newest.is_none_or(|(known, ..)| known < place.ts) {
-                newest = Some((place.ts, place.has_value(&self.now), i));
+            if newest.is_none_or(|(known, ..)| known < position.ts) {
+                newest = Some((position.ts, position.has_value(&self.now), i));
             }
         }
         Ok(match newest {
-            Some((_, true, i)) => Settled::Found(i),
-            Some((_, false, i)) if self.cursors[i].place().is_some_and(|place| place.deleted) => Settled::Deleted,
-            Some(_) | None => Settled::Nothing,
+            Some((_, true, i)) => Resolution::Found(i),
+            Some((_, false, i)) if self.cursors[i].position().is_some_and(|position| position.deleted) => Resolution::Deleted,
+            Some(_) | None => Resolution::Invisible,
         })
     }
 }

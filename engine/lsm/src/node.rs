@@ -105,11 +105,11 @@ impl<'a> Node<'a> {
         height: usize,
         version: Option<&NewVersion<'_>>,
     ) -> Node<'a> {
-        let key_room = key.len().next_multiple_of(ALIGN);
-        let own_len = height * LINK + NODE_HEAD + key_room;
+        let padded_key_len = key.len().next_multiple_of(ALIGN);
+        let own_len = height * LINK + NODE_HEAD + padded_key_len;
         let inline = version.filter(|version| version.value().len() < INLINE_VALUE_MAX);
-        let whole = own_len + inline.map_or(0, |version| VERSION_HEAD + version.value().len());
-        let base = bump.alloc(arena, whole);
+        let total_len = own_len + inline.map_or(0, |version| VERSION_HEAD + version.value().len());
+        let base = bump.alloc(arena, total_len);
         // SAFETY: all offsets are inside the `total_len` bytes just allocated, which are not shared
         // yet. They are aligned because all sizes are multiples of 8. Zeroed links are null
         // pointers.
@@ -163,7 +163,7 @@ impl<'a> Node<'a> {
         unsafe { std::slice::from_raw_parts(self.ptr.as_ptr().add(NODE_HEAD), len) }
     }
 
-    pub fn is(self, keyspace: Keyspace, key: &[u8]) -> bool {
+    pub fn has_key(self, keyspace: Keyspace, key: &[u8]) -> bool {
         self.head().keyspace == keyspace.0 && self.key() == key
     }
 

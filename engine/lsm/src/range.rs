@@ -6,9 +6,9 @@ use std::ops::{Bound, RangeBounds};
 use corering_base::error::Result;
 use corering_base::ids::Keyspace;
 
-use super::fence::{KEPT, fence};
+use super::fence::{FENCE_KEY_LEN, fence};
 use super::merge::Direction;
-use super::source::{Cursor, Expect};
+use super::source::{Cursor, PrefetchStage};
 
 /// A key range within a keyspace, and the direction in which to read it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,7 +37,7 @@ impl Range {
     /// range.
     pub(super) fn end_fence(&self) -> u128 {
         let (end, last) = match self.direction {
-            Direction::Forward => (&self.upper, &[0xff; KEPT][..]),
+            Direction::Forward => (&self.upper, &[0xff; FENCE_KEY_LEN][..]),
             Direction::Reverse => (&self.lower, &[][..]),
         };
         let end = match end {
@@ -48,31 +48,31 @@ impl Range {
     }
 
     /// Seeks a cursor to the range's first key.
-    pub fn start(&self, cursor: &mut Cursor) -> Result<()> {
-        self.start_all(std::slice::from_mut(cursor))
+    pub fn seek_to_start(&self, cursor: &mut Cursor) -> Result<()> {
+        self.seek_all_to_start(std::slice::from_mut(cursor))
     }
 
     /// Seeks several cursors to the range's first key, overlapping their cache misses and disk
     /// reads.
-    pub(super) fn start_all<C: AsMut<Cursor>>(&self, cursors: &mut [C]) -> Result<()> {
-        let (keyspace, key) = self.sought();
-        for step in [Expect::Begin, Expect::Next] {
-            cursors.iter_mut().for_each(|cursor| cursor.as_mut().expect(keyspace, &key, step));
+    pub(super) fn seek_all_to_start<C: AsMut<Cursor>>(&self, cursors: &mut [C]) -> Result<()> {
+        let (keyspace, key) = self.seek_target();
+        for stage in [PrefetchStage::First, PrefetchStage::Second] {
+            cursors.iter_mut().for_each(|cursor| cursor.as_mut().prepare_seek(keyspace, &key, stage));
         }
         // Seek the memtable cursors first, while the other cursors' blocks load.
         for cursor in cursors.iter_mut().map(AsMut::as_mut).filter(|cursor| cursor.is_in_memory()) {
-            self.start_at(cursor, keyspace, &key)?;
+            self.seek_cursor(cursor, keyspace, &key)?;
         }
         for cursor in cursors.iter_mut().map(AsMut::as_mut).filter(|cursor| !cursor.is_in_memory()) {
-            cursor.expect(keyspace, &key, Expect::Last);
+            cursor.prepare_seek(keyspace, &key, PrefetchStage::Third);
         }
         for cursor in cursors.iter_mut().map(AsMut::as_mut).filter(|cursor| !cursor.is_in_memory()) {
-            self.start_at(cursor, keyspace, &key)?;
+            self.seek_cursor(cursor, keyspace, &key)?;
         }
         Ok(())
     }
 
-    fn start_at(&self, cursor: &mut Cursor, keyspace: Keyspace, key: &[u8]) -> Result<()> {
+    fn seek_cursor(&self, cursor: &mut Cursor, keyspace: Keyspace, key: &[u8]) -> Result<()> {
         match self.direction {
             Direction::Forward => cursor.seek(keyspace, key)?,
             Direction::Reverse => return cursor.seek_before(keyspace, key),
@@ -85,7 +85,7 @@ impl Range {
 
     /// The seek target. The first key is at or after it in a forward scan, and before it in a
     /// reverse scan.
-    fn sought(&self) -> (Keyspace, Cow<'_, [u8]>) {
+    fn seek_target(&self) -> (Keyspace, Cow<'_, [u8]>) {
         let key: Cow<'_, [u8]> = match (self.direction, &self.lower, &self.upper) {
             (Direction::Forward, Bound::Unbounded, _) => Cow::default(),
             (Direction::Forward, Bound::Included(lower) | Bound::Excluded(lower), _) => lower.into(),

@@ -9,10 +9,10 @@ use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
 
 use super::Lookup;
-use super::file::Passer;
+use super::file::ReadPurpose;
 use super::mem_cursor::MemCursor;
 use super::memtable::Memtable;
-use super::merge::Placed;
+use super::merge::Positioned;
 use super::range::Range;
 use super::source::{Cursor, Source};
 use super::table_cursor::RunCursor;
@@ -102,12 +102,12 @@ impl ReadState {
     pub fn changed_since(&self, range: &Range, since: CommitTs) -> Result<bool> {
         for source in self.sources().iter().filter(|source| source.max_ts() > since) {
             let mut cursor = source.cursor()?;
-            range.start(&mut cursor)?;
-            while let Some(place) = cursor.place()
-                && range.is_before_end(place.keyspace, place.key())
+            range.seek_to_start(&mut cursor)?;
+            while let Some(position) = cursor.position()
+                && range.is_before_end(position.keyspace, position.key())
             {
                 // A cursor always stops at a key's newest version.
-                if place.ts > since {
+                if position.ts > since {
                     return Ok(true);
                 }
                 cursor.step(range.direction)?;
@@ -130,7 +130,7 @@ impl ReadState {
         for table in self.memtables(at) {
             cursors.push(Cursor::Mem(MemCursor::new(Arc::clone(table))?));
         }
-        cursors.extend(runs.iter().map(|run| Cursor::Run(RunCursor::new(run.clone(), Passer::Scan))));
+        cursors.extend(runs.iter().map(|run| Cursor::Run(RunCursor::new(run.clone(), ReadPurpose::Scan))));
         Ok(cursors)
     }
 

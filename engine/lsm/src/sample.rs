@@ -13,10 +13,10 @@ use super::memtable::Memtable;
 use super::read_state::ReadState;
 
 /// Returns a random number below its argument.
-pub type Draw<'a> = dyn FnMut(u64) -> u64 + 'a;
+pub type RandomBelow<'a> = dyn FnMut(u64) -> u64 + 'a;
 
 /// A memtable or table to sample from.
-enum Origin<'a> {
+enum SampleSource<'a> {
     Memtable(&'a Memtable),
     /// Each block that may contain the keyspace, starting at `first`, counts as `per_block` slots.
     Table {
@@ -27,19 +27,19 @@ enum Origin<'a> {
 }
 
 /// All slots of a keyspace in a set of shards, each with its snapshot.
-pub struct Places<'a> {
+pub struct KeySampler<'a> {
     /// Each source with its shard and the cumulative end of its slots.
-    origins: Vec<(usize, Origin<'a>, u64)>,
+    sources: Vec<(usize, SampleSource<'a>, u64)>,
     shards: &'a [(&'a ReadState, CommitTs)],
     keyspace: Keyspace,
 }
 
-impl<'a> Places<'a> {
-    pub fn of(shards: &'a [(&'a ReadState, CommitTs)], keyspace: Keyspace) -> Places<'a> {
-        let mut places = Places { origins: Vec::new(), shards, keyspace };
+impl<'a> KeySampler<'a> {
+    pub fn new(shards: &'a [(&'a ReadState, CommitTs)], keyspace: Keyspace) -> KeySampler<'a> {
+        let mut sampler = KeySampler { sources: Vec::new(), shards, keyspace };
         for (shard, (state, at)) in shards.iter().enumerate() {
             for memtable in state.memtables(*at) {
-                places.push(shard, Origin::Memtable(memtable), memtable.place_count() as u64);
+                sampler.push(shard, SampleSource::Memtable(memtable), memtable.slot_count() as u64);
             }
             for table in state.tables.runs().iter().flat_map(|run| run.tables()) {
                 let meta = table.meta();
@@ -52,41 +52,41 @@ impl<'a> Places<'a> {
                 let end = block_for(next).map_or(table.block_count(), |last| last + 1);
                 let per_block = 2 * meta.entries / table.block_count() as u64 + 1;
                 let blocks = end.saturating_sub(first) as u64;
-                places.push(shard, Origin::Table { table, first, per_block }, blocks * per_block);
+                sampler.push(shard, SampleSource::Table { table, first, per_block }, blocks * per_block);
             }
         }
-        places
+        sampler
     }
 
-    fn push(&mut self, shard: usize, origin: Origin<'a>, places: u64) {
-        let end = self.len() + places;
-        self.origins.push((shard, origin, end));
+    fn push(&mut self, shard: usize, source: SampleSource<'a>, slots: u64) {
+        let end = self.len() + slots;
+        self.sources.push((shard, source, end));
     }
 
     fn len(&self) -> u64 {
-        self.origins.last().map_or(0, |(_, _, end)| *end)
+        self.sources.last().map_or(0, |(_, _, end)| *end)
     }
 
     /// Draws up to `tries` slots, and returns the first key that `accepts` accepts.
     pub fn draw(
         &self,
         tries: usize,
-        draw: &mut Draw<'_>,
-        counts: impl Fn(usize, &EntryRef<'_>) -> bool,
+        random: &mut RandomBelow<'_>,
+        accepts: impl Fn(usize, &EntryRef<'_>) -> bool,
     ) -> Result<Option<&'a [u8]>> {
         if self.len() == 0 {
             return Ok(None);
         }
         for _ in 0..tries {
-            let place = draw(self.len());
-            let of = self.origins.partition_point(|(_, _, end)| *end <= place);
-            let begin = of.checked_sub(1).map_or(0, |before| self.origins[before].2);
-            let (shard, origin, _) = &self.origins[of];
-            let Some(found) = origin.version_at(place - begin)? else { continue };
+            let slot = random(self.len());
+            let index = self.sources.partition_point(|(_, _, end)| *end <= slot);
+            let begin = index.checked_sub(1).map_or(0, |before| self.sources[before].2);
+            let (shard, source, _) = &self.sources[index];
+            let Some(found) = source.version_at(slot - begin)? else { continue };
             let (state, at) = self.shards[*shard];
             if found.keyspace == self.keyspace
                 && state.get(found.keyspace, found.key, at)?.version() == Some(found.ts)
-                && counts(*shard, &found)
+                && accepts(*shard, &found)
             {
                 return Ok(Some(found.key));
             }
@@ -95,13 +95,13 @@ impl<'a> Places<'a> {
     }
 }
 
-impl<'a> Origin<'a> {
-    fn version_at(&self, place: u64) -> Result<Option<EntryRef<'a>>> {
+impl<'a> SampleSource<'a> {
+    fn version_at(&self, slot: u64) -> Result<Option<EntryRef<'a>>> {
         match *self {
-            Origin::Memtable(memtable) => Ok(memtable.newest_at(place as usize)),
-            Origin::Table { table, first, per_block } => {
-                let (number, entry) = (first + (place / per_block) as usize, (place % per_block) as usize);
-                Ok(table.block_at(table.place(number)?, number)?.entry(entry))
+            SampleSource::Memtable(memtable) => Ok(memtable.newest_at(slot as usize)),
+            SampleSource::Table { table, first, per_block } => {
+                let (number, entry) = (first + (slot / per_block) as usize, (slot % per_block) as usize);
+                Ok(table.block_at(table.block_handle(number)?, number)?.entry(entry))
             }
         }
     }

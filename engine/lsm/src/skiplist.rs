@@ -34,7 +34,7 @@ pub struct Skiplist<'a> {
 }
 
 /// The last node before a key, and the first node at or after it.
-pub type Sides<'a> = (Option<Node<'a>>, Option<Node<'a>>);
+pub type Neighbours<'a> = (Option<Node<'a>>, Option<Node<'a>>);
 
 impl<'a> Skiplist<'a> {
     pub fn create_head(bump: &mut Bump, arena: &'a Arena) -> Node<'a> {
@@ -63,9 +63,9 @@ impl<'a> Skiplist<'a> {
         };
         if levels > 0 {
             let mut at = finger.before[levels - 1];
-            let mut behind = None;
+            let mut successor = None;
             for level in (0..levels).rev() {
-                at = last_on_level(at, level, &mut behind, |next| next.full_key() < key);
+                at = last_on_level(at, level, &mut successor, |next| next.full_key() < key);
                 finger.before[level] = at;
             }
         }
@@ -87,18 +87,18 @@ impl<'a> Skiplist<'a> {
     /// Returns the last node before the key and the first node at or after it, which were adjacent
     /// at some instant. The second is not reloaded from the first, because nodes may have been
     /// inserted between them. The search starts at `from`, a node before the key, if given.
-    pub fn around(self, from: Option<Node<'a>>, keyspace: Keyspace, key: &[u8]) -> Sides<'a> {
+    pub fn neighbours(self, from: Option<Node<'a>>, keyspace: Keyspace, key: &[u8]) -> Neighbours<'a> {
         let is_before = |node: Node<'a>| node.full_key() < (keyspace, key);
         let mut at = from.unwrap_or(self.head);
-        let mut behind = None;
+        let mut successor = None;
         // Follow each node's top level to nodes of equal or greater height, then descend.
-        while let Some(next) = next_before(at, at.height() - 1, &mut behind, is_before) {
+        while let Some(next) = next_before(at, at.height() - 1, &mut successor, is_before) {
             at = next;
         }
         for level in (0..at.height() - 1).rev() {
-            at = last_on_level(at, level, &mut behind, is_before);
+            at = last_on_level(at, level, &mut successor, is_before);
         }
-        ((at != self.head).then_some(at), behind)
+        ((at != self.head).then_some(at), successor)
     }
 }
 
@@ -114,10 +114,10 @@ pub fn prefetch_next(node: Node<'_>) {
 fn last_on_level<'a>(
     mut at: Node<'a>,
     level: usize,
-    behind: &mut Option<Node<'a>>,
+    successor: &mut Option<Node<'a>>,
     is_before: impl Fn(Node<'a>) -> bool,
 ) -> Node<'a> {
-    while let Some(next) = next_before(at, level, behind, &is_before) {
+    while let Some(next) = next_before(at, level, successor, &is_before) {
         at = next;
     }
     at
@@ -129,7 +129,7 @@ fn last_on_level<'a>(
 fn next_before<'a>(
     at: Node<'a>,
     level: usize,
-    behind: &mut Option<Node<'a>>,
+    successor: &mut Option<Node<'a>>,
     is_before: impl Fn(Node<'a>) -> bool,
 ) -> Option<Node<'a>> {
     // Needed if the search descends here, so load it in parallel with the node compared first.
@@ -137,9 +137,9 @@ fn next_before<'a>(
         prefetch(below.as_ptr().as_ptr());
     }
     match at.next(level) {
-        Some(next) if Some(next) != *behind && is_before(next) => Some(next),
+        Some(next) if Some(next) != *successor && is_before(next) => Some(next),
         next => {
-            *behind = next;
+            *successor = next;
             None
         }
     }

@@ -6,12 +6,12 @@ use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_format::block::EntryRef;
 
-use super::file::Passer;
+use super::file::ReadPurpose;
 use super::gap::Gap;
 use super::mem_cursor::MemCursor;
 use super::memtable::Memtable;
-use super::merge::{Direction, Placed};
-use super::place::Place;
+use super::merge::{Direction, Positioned};
+use super::position::Position;
 use super::table_cursor::RunCursor;
 use super::table_set::Run;
 
@@ -34,7 +34,7 @@ impl Source {
     pub fn cursor(&self) -> Result<Cursor> {
         Ok(match self {
             Source::Memtable(table) => Cursor::Mem(MemCursor::new(Arc::clone(table))?),
-            Source::Run(run) => Cursor::Run(RunCursor::new(run.clone(), Passer::Background)),
+            Source::Run(run) => Cursor::Run(RunCursor::new(run.clone(), ReadPurpose::Background)),
         })
     }
 }
@@ -52,12 +52,12 @@ impl AsMut<Cursor> for Cursor {
     }
 }
 
-impl Placed for Cursor {
+impl Positioned for Cursor {
     #[inline]
-    fn place(&self) -> Option<&Place> {
+    fn position(&self) -> Option<&Position> {
         match self {
-            Cursor::Mem(cursor) => cursor.place(),
-            Cursor::Run(cursor) => cursor.place(),
+            Cursor::Mem(cursor) => cursor.position(),
+            Cursor::Run(cursor) => cursor.position(),
         }
     }
 }
@@ -65,25 +65,25 @@ impl Placed for Cursor {
 /// The prefetch stages before a seek. Each depends on the data of the previous one, so a seek with
 /// several cursors runs each stage for all of them to overlap their misses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Expect {
-    Begin,
-    Next,
-    Last,
+pub enum PrefetchStage {
+    First,
+    Second,
+    Third,
 }
 
 impl Cursor {
     pub fn entry(&self) -> Option<EntryRef<'_>> {
-        self.place().map(Place::entry)
+        self.position().map(Position::entry)
     }
 
     pub fn key(&self) -> Option<(Keyspace, &[u8])> {
-        self.place().map(|place| (place.keyspace, place.key()))
+        self.position().map(|position| (position.keyspace, position.key()))
     }
 
     /// See `RunCursor::skip_damaged_blocks`.
-    pub fn pass_damage(&mut self) {
+    pub fn skip_damaged_blocks(&mut self) {
         if let Cursor::Run(cursor) = self {
-            cursor.pass_damage();
+            cursor.skip_damaged_blocks();
         }
     }
 
@@ -101,14 +101,14 @@ impl Cursor {
     }
 
     /// Runs one prefetch stage for a seek to this key.
-    pub fn expect(&mut self, keyspace: Keyspace, key: &[u8], step: Expect) {
-        match (self, step) {
-            (Cursor::Mem(cursor), Expect::Begin) => cursor.expect(keyspace, key),
-            (Cursor::Mem(cursor), Expect::Next) => cursor.expect_next(),
-            (Cursor::Mem(_), Expect::Last) => {}
-            (Cursor::Run(cursor), Expect::Begin) => cursor.expect(keyspace, key),
-            (Cursor::Run(cursor), Expect::Next) => cursor.expect_front(),
-            (Cursor::Run(cursor), Expect::Last) => cursor.expect_entries(),
+    pub fn prepare_seek(&mut self, keyspace: Keyspace, key: &[u8], stage: PrefetchStage) {
+        match (self, stage) {
+            (Cursor::Mem(cursor), PrefetchStage::First) => cursor.prepare_seek(keyspace, key),
+            (Cursor::Mem(cursor), PrefetchStage::Second) => cursor.prefetch_successors(),
+            (Cursor::Mem(_), PrefetchStage::Third) => {}
+            (Cursor::Run(cursor), PrefetchStage::First) => cursor.prepare_seek(keyspace, key),
+            (Cursor::Run(cursor), PrefetchStage::Second) => cursor.prefetch_header(),
+            (Cursor::Run(cursor), PrefetchStage::Third) => cursor.prefetch_block_entries(),
         }
     }
 
@@ -167,17 +167,17 @@ impl Cursor {
 
     /// Moves to the next older version of the same key. Returns false without moving if there is
     /// none.
-    pub fn older(&mut self) -> Result<bool> {
+    pub fn next_version(&mut self) -> Result<bool> {
         match self {
-            Cursor::Mem(cursor) => Ok(cursor.older()),
-            Cursor::Run(cursor) => cursor.older(),
+            Cursor::Mem(cursor) => Ok(cursor.next_version()),
+            Cursor::Run(cursor) => cursor.next_version(),
         }
     }
 
     /// Moves from a key's newest version to the newest at or before `at`, or to the oldest if all
     /// are later.
-    pub fn settle(&mut self, at: CommitTs) -> Result<()> {
-        while self.place().is_some_and(|place| place.ts > at) && self.older()? {}
+    pub fn seek_version(&mut self, at: CommitTs) -> Result<()> {
+        while self.position().is_some_and(|position| position.ts > at) && self.next_version()? {}
         Ok(())
     }
 }
@@ -186,11 +186,11 @@ impl Cursor {
 /// trusted for it. Cursors older than the gap cannot, nor can the gap's own cursor if the key's
 /// newest versions were lost.
 #[cold]
-pub fn heard<C: AsRef<Cursor>>(cursors: &[C], keyspace: Keyspace, key: &[u8]) -> Option<usize> {
+pub fn trusted_cursor_count<C: AsRef<Cursor>>(cursors: &[C], keyspace: Keyspace, key: &[u8]) -> Option<usize> {
     cursors.iter().enumerate().find_map(|(at, cursor)| {
         let covers: Vec<&Gap> = cursor.as_ref().gaps().iter().filter(|gap| gap.covers(keyspace, key)).collect();
-        let begins = covers.iter().any(|gap| gap.begins(keyspace, key));
-        (!covers.is_empty()).then_some(if begins { at } else { at + 1 })
+        let lost_newest = covers.iter().any(|gap| gap.lost_newest_of(keyspace, key));
+        (!covers.is_empty()).then_some(if lost_newest { at } else { at + 1 })
     })
 }
 

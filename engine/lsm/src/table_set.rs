@@ -15,7 +15,7 @@ use corering_runtime::{Fs, OpenMode};
 
 use super::Lookup;
 use super::file::{Table, TableIdentity, file_name};
-use super::shelf::Shelf;
+use super::block_cache::BlockCache;
 
 /// A get prefetches the bloom filters of this many runs before it probes the first, so that their
 /// misses overlap.
@@ -51,12 +51,12 @@ impl Run {
     }
 
     /// Splits the run into the tables that extend past the key, and those that end at or before it.
-    pub fn split_behind(&self, keyspace: Keyspace, key: &[u8]) -> (Run, Run) {
+    pub fn split_after(&self, keyspace: Keyspace, key: &[u8]) -> (Run, Run) {
         // A truncated bound may stand for a later key.
-        let is_whole = key.len() < BOUND_LEN_MAX;
+        let is_untruncated = key.len() < BOUND_LEN_MAX;
         let ends = |table: &Arc<Table>| {
             let order = table.meta().upper.cmp_key(keyspace, key);
-            order.is_lt() || (order.is_eq() && is_whole)
+            order.is_lt() || (order.is_eq() && is_untruncated)
         };
         let ended = self.tables.partition_point(ends);
         (Run::new(self.tables[ended..].to_vec()), Run::new(self.tables[..ended].to_vec()))
@@ -64,7 +64,7 @@ impl Run {
 
     /// This run with more tables appended.
     #[must_use]
-    pub fn with_last(&self, more: &Run) -> Run {
+    pub fn with_appended(&self, more: &Run) -> Run {
         Run::new(self.tables.iter().chain(more.tables()).cloned().collect())
     }
 
@@ -89,7 +89,7 @@ impl Run {
     }
 
     fn is_same(&self, other: &Run) -> bool {
-        self.tables.len() == other.tables.len() && self.tables.iter().zip(other.tables()).all(|(a, b)| a.is(b))
+        self.tables.len() == other.tables.len() && self.tables.iter().zip(other.tables()).all(|(a, b)| a.is_same_file(b))
     }
 
     /// The tables whose bounds include the key. Bounds hold only a prefix of long keys, so there
@@ -197,22 +197,22 @@ impl TableSet {
 
     /// The same tables, with the block cache replaced wherever `new_cache` returns one.
     #[must_use]
-    pub fn reshelved(&self, mut shelf: impl FnMut(&Table) -> Option<Shelf>) -> TableSet {
-        let mut table = |old: &Arc<Table>| shelf(old).map_or_else(|| Arc::clone(old), |shelf| old.with_shelf(shelf));
+    pub fn with_caches(&self, mut new_cache: impl FnMut(&Table) -> Option<BlockCache>) -> TableSet {
+        let mut table = |old: &Arc<Table>| new_cache(old).map_or_else(|| Arc::clone(old), |cache| old.with_cache(cache));
         TableSet { runs: self.runs.iter().map(|run| Run::new(run.tables.iter().map(&mut table).collect())).collect() }
     }
 
     /// The set with adjacent runs replaced by their compaction output, newest first. Runs flushed
     /// in the meantime stay ahead of it.
     #[must_use]
-    pub fn with_merged(&self, old: &[Run], merged: impl IntoIterator<Item = Run>) -> TableSet {
-        let place = self.place_of(old).expect("compaction inputs stay adjacent in the table set");
+    pub fn with_compacted(&self, old: &[Run], output: impl IntoIterator<Item = Run>) -> TableSet {
+        let span = self.span_of(old).expect("compaction inputs stay adjacent in the table set");
         let mut runs = self.runs.clone();
-        runs.splice(place, merged);
+        runs.splice(span, output);
         TableSet::new(runs)
     }
 
-    fn place_of(&self, old: &[Run]) -> Option<Range<usize>> {
+    fn span_of(&self, old: &[Run]) -> Option<Range<usize>> {
         let start = self.runs.iter().position(|run| old.first().is_some_and(|first| run.is_same(first)))?;
         let here = self.runs.get(start..start + old.len())?;
         here.iter().zip(old).all(|(a, b)| a.is_same(b)).then_some(start..start + old.len())
@@ -221,7 +221,7 @@ impl TableSet {
     /// The newest version of the key at or before `at`. Searches the newest run first.
     #[inline]
     pub fn get(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
-        if self.runs.is_empty() { Ok(Lookup::Missing) } else { self.get_of_some(keyspace, key, at) }
+        if self.runs.is_empty() { Ok(Lookup::Missing) } else { self.get_from_runs(keyspace, key, at) }
     }
 
     /// The newest version of the key. Returns `None` if a block may need a disk read or is damaged.
@@ -244,14 +244,14 @@ impl TableSet {
     }
 
     #[inline(never)]
-    fn get_of_some(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
+    fn get_from_runs(&self, keyspace: Keyspace, key: &[u8], at: CommitTs) -> Result<Lookup<'_>> {
         let hash = Table::hash(keyspace, key);
         // A single run predicts its filter result. With several runs, the filters are prefetched
         // together instead.
         if let [run] = &self.runs[..]
             && let [table] = run.tables_of(keyspace, key)
         {
-            let likely = table.likely_has(hash);
+            let likely = table.predicts_hit(hash);
             return if likely { table.get_likely(keyspace, key, hash, at) } else { table.get(keyspace, key, hash, at) };
         }
         for runs in self.runs.chunks(FILTERS_AT_ONCE) {

@@ -15,11 +15,11 @@ use corering_base::ids::{CommitTs, ShardId};
 use corering_base::now::Now;
 use corering_base::options::Compression;
 use corering_runtime::{
-    BLOCK, Blocking, DurableWay, Executor, File, Fs, IoDone, IoOp, LocalFuture, LockError, Mapping, OpenMode,
-    SharedRegion, Space, TaskClass,
+    BLOCK, BlockingJob, DurableWay, Executor, File, Fs, IoDone, IoOp, LocalFuture, LockError, Mapping, OpenMode,
+    SharedRegion, Allocation, TaskClass,
 };
 
-use super::compaction::{Extent, Progress, Retention, RunTarget, Written, write_run};
+use super::compaction::{WriteExtent, Progress, Retention, RunTarget, RunOutput, write_run};
 use super::file::{Table, TableIdentity, file_name};
 use super::gap::{gap_runs, write_gap};
 use super::source::Source;
@@ -108,8 +108,8 @@ impl File for MemFile {
     fn sync_data_blocking(&self) -> io::Result<()> {
         Ok(())
     }
-    fn allocate(&self, len: u64) -> io::Result<Space> {
-        self.set_len(len).map(|()| Space::Reserved)
+    fn allocate(&self, len: u64) -> io::Result<Allocation> {
+        self.set_len(len).map(|()| Allocation::Reserved)
     }
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.bytes.lock().unwrap().resize(len as usize, 0);
@@ -228,7 +228,7 @@ impl Executor for TestExecutor {
             }
         })
     }
-    fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
+    fn off_core(&self, work: BlockingJob) -> LocalFuture<'static, ()> {
         work();
         Box::pin(yield_once())
     }
@@ -246,7 +246,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// A directory of tables, and the state needed to write more.
-pub struct Bench {
+pub struct TableFixture {
     pub fs: MemFs,
     pub executor: Rc<TestExecutor>,
     pub next: u64,
@@ -257,9 +257,9 @@ pub struct Bench {
 pub const DB: u64 = 0xdb;
 pub const SHARD: ShardId = ShardId(3);
 
-impl Bench {
-    pub fn new(table_bytes: u64) -> Bench {
-        Bench { fs: MemFs::default(), executor: Rc::default(), next: 0, table_bytes, compression: Compression::None }
+impl TableFixture {
+    pub fn new(table_bytes: u64) -> TableFixture {
+        TableFixture { fs: MemFs::default(), executor: Rc::default(), next: 0, table_bytes, compression: Compression::None }
     }
 
     pub fn identity(id: u64) -> TableIdentity {
@@ -268,14 +268,14 @@ impl Bench {
 
     pub fn open(&self, id: u64) -> Result<Table> {
         let file = self.fs.open(Path::new(&file_name(id)), OpenMode::Read).unwrap();
-        Table::open(&*file, Bench::identity(id))
+        Table::open(&*file, TableFixture::identity(id))
     }
 
     pub fn write(&mut self, sources: &[Source], retention: &Retention<'_>) -> Result<Run> {
-        self.write_telling(sources, retention, None)
+        self.write_with_progress(sources, retention, None)
     }
 
-    pub fn write_telling(
+    pub fn write_with_progress(
         &mut self,
         sources: &[Source],
         retention: &Retention<'_>,
@@ -294,12 +294,12 @@ impl Bench {
 
     /// Returns the run of readable data, followed by gap runs for the rest.
     pub fn write_with_gaps(&mut self, sources: &[Source], retention: &Retention<'_>) -> Result<Vec<Run>> {
-        let Written { tables, gaps, .. } = self.write_all(sources, retention, None)?;
+        let RunOutput { tables, gaps, .. } = self.write_all(sources, retention, None)?;
         let mut lost = Vec::new();
         for gap in &gaps {
             self.next += 1;
             let executor = Rc::clone(&self.executor) as Rc<dyn Executor>;
-            lost.push(block_on(write_gap(executor, &self.fs, Path::new(""), Bench::identity(self.next), 9, gap))?);
+            lost.push(block_on(write_gap(executor, &self.fs, Path::new(""), TableFixture::identity(self.next), 9, gap))?);
         }
         let gaps = gap_runs(Run::open(&self.fs, Path::new(""), DB, SHARD, &lost)?.tables().to_vec());
         Ok(std::iter::once(Run::open(&self.fs, Path::new(""), DB, SHARD, &tables)?).chain(gaps).collect())
@@ -310,8 +310,8 @@ impl Bench {
         sources: &[Source],
         retention: &Retention<'_>,
         progress: Option<&Progress<'_>>,
-    ) -> Result<Written> {
-        let Bench { fs, executor, next, table_bytes, compression } = self;
+    ) -> Result<RunOutput> {
+        let TableFixture { fs, executor, next, table_bytes, compression } = self;
         let executor: Rc<dyn Executor> = Rc::clone(executor) as Rc<dyn Executor>;
         let mut next_file = || {
             *next += 1;
@@ -328,12 +328,12 @@ impl Bench {
             table_bytes: *table_bytes,
             compression: *compression,
             progress,
-            extent: Extent::Whole,
+            extent: WriteExtent::Full,
         };
         block_on(write_run(sources, target, retention))
     }
 }
 
 pub fn keep_all(snapshots: &[CommitTs]) -> Retention<'_> {
-    Retention { snapshots, bottom: false, now: Now::at_ms(0), keep: None }
+    Retention { snapshots, bottommost: false, now: Now::at_ms(0), filter: None }
 }

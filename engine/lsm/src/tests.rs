@@ -13,10 +13,10 @@ use corering_format::block::Op;
 use corering_format::manifest::Manifest;
 use proptest::prelude::*;
 
-use super::ahead::{Expected, look_ahead};
-use super::compaction::{Limits, Retention, pick};
+use super::multi_get::{PendingGet, prefetch_keys};
+use super::compaction::{CompactionLimits, Retention, pick_compaction};
 use super::file::file_name;
-use super::memtable::{MemWriter, Memtable, Order};
+use super::memtable::{MemWriter, Memtable, KeyOrder};
 use super::merge::Direction;
 use super::merged_scan::{MergedScan, ScanPart};
 use super::node::NewVersion;
@@ -24,7 +24,7 @@ use super::range::Range;
 use super::read_state::ReadState;
 use super::source::Source;
 use super::table_set::TableSet;
-use super::testing::{Bench, DB, SHARD};
+use super::testing::{TableFixture, DB, SHARD};
 use super::*;
 
 const NOW: u64 = 1000;
@@ -37,20 +37,20 @@ type Written = Option<(Vec<u8>, u64)>;
 
 /// A shard's LSM tree and the model that it must match.
 struct Shard {
-    bench: Bench,
+    bench: TableFixture,
     writer: MemWriter,
     sealed: Vec<Arc<Memtable>>,
     tables: Arc<TableSet>,
     model: BTreeMap<Key, BTreeMap<u64, Written>>,
     snapshots: Vec<CommitTs>,
-    order: Order,
+    order: KeyOrder,
     ts: u64,
 }
 
 impl Shard {
-    fn new(order: Order, table_bytes: u64) -> Shard {
+    fn new(order: KeyOrder, table_bytes: u64) -> Shard {
         Shard {
-            bench: Bench::new(table_bytes),
+            bench: TableFixture::new(table_bytes),
             writer: MemWriter::new(order, 5),
             sealed: Vec::new(),
             tables: Arc::default(),
@@ -78,21 +78,21 @@ impl Shard {
     }
 
     /// Flushes the oldest sealed memtables as one run.
-    fn checkpoint(&mut self, count: usize) {
+    fn flush(&mut self, count: usize) {
         let from = self.sealed.len().saturating_sub(count);
         let sources: Vec<Source> = self.sealed.split_off(from).into_iter().map(Source::Memtable).collect();
         let retention =
-            Retention { snapshots: &self.snapshots, bottom: self.tables.is_empty(), now: Now::at_ms(NOW), keep: None };
+            Retention { snapshots: &self.snapshots, bottommost: self.tables.is_empty(), now: Now::at_ms(NOW), filter: None };
         let run = self.bench.write(&sources, &retention).unwrap();
         self.tables = Arc::new(self.tables.with_newest(run));
     }
 
-    fn merge(&mut self, limits: Limits) {
-        while let Some(job) = pick(&self.tables, limits) {
+    fn compact(&mut self, limits: CompactionLimits) {
+        while let Some(job) = pick_compaction(&self.tables, limits) {
             let retention =
-                Retention { snapshots: &self.snapshots, bottom: job.bottom, now: Now::at_ms(NOW), keep: None };
+                Retention { snapshots: &self.snapshots, bottommost: job.bottommost, now: Now::at_ms(NOW), filter: None };
             let run = self.bench.write(&job.sources(), &retention).unwrap();
-            self.tables = Arc::new(self.tables.with_merged(&job.runs, [run]));
+            self.tables = Arc::new(self.tables.with_compacted(&job.runs, [run]));
         }
         assert!(self.tables.runs().len() <= limits.runs_max.max(1));
     }
@@ -115,12 +115,12 @@ impl Shard {
         let state = self.state();
         let keys: Vec<&Key> = self.model.keys().collect();
         for keys in keys.chunks(TOGETHER) {
-            let mut together: Vec<_> =
-                keys.iter().map(|key| Expected::new(&state, Keyspace(key.0), &key.1, at)).collect();
-            look_ahead(&mut together);
-            for (key, together) in keys.iter().zip(together) {
+            let mut batch: Vec<_> =
+                keys.iter().map(|key| PendingGet::new(&state, Keyspace(key.0), &key.1, at)).collect();
+            prefetch_keys(&mut batch);
+            for (key, batched) in keys.iter().zip(batch) {
                 let found = state.get(Keyspace(key.0), &key.1, at).unwrap();
-                assert_eq!(together.get().unwrap(), found, "{key:?} at {at}");
+                assert_eq!(batched.get().unwrap(), found, "{key:?} at {at}");
                 let found = match found {
                     Lookup::Found(value) if !value.expiry.is_past(NOW) => {
                         assert_eq!(value.kind, Kind(value.bytes.len() as u8));
@@ -201,8 +201,8 @@ enum Step {
     Write(Key, Written),
     Snapshot,
     Seal,
-    Checkpoint(usize),
-    Merge(usize),
+    Flush(usize),
+    Compact(usize),
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -216,8 +216,8 @@ fn step() -> impl Strategy<Value = Step> {
         40 => (key(), prop::option::weighted(0.8, (value, expiry))).prop_map(|(key, value)| Step::Write(key, value)),
         3 => Just(Step::Snapshot),
         3 => Just(Step::Seal),
-        3 => (1..4_usize).prop_map(Step::Checkpoint),
-        2 => (1..4_usize).prop_map(Step::Merge),
+        3 => (1..4_usize).prop_map(Step::Flush),
+        2 => (1..4_usize).prop_map(Step::Compact),
     ]
 }
 
@@ -227,21 +227,21 @@ proptest! {
     /// Reads at any snapshot and at the latest commit match the model, across seals, flushes and
     /// compactions.
     #[test]
-    fn all_sources_together_answer_as_a_model_does(
+    fn reads_across_all_sources_match_the_model(
         steps in prop::collection::vec(step(), 1..150),
         ranges in prop::collection::vec(range(), 1..8),
         kept: bool,
         table_bytes in prop_oneof![Just(1_u64), Just(20_000), Just(1 << 30)],
     ) {
-        let mut shard = Shard::new(if kept { Order::Kept } else { Order::Deferred }, table_bytes);
+        let mut shard = Shard::new(if kept { KeyOrder::Maintained } else { KeyOrder::Deferred }, table_bytes);
         for (nth, step) in steps.into_iter().enumerate() {
             shard.bench.compression = COMPRESSIONS[nth % COMPRESSIONS.len()];
             match step {
                 Step::Write(key, written) => shard.write(&key, written),
                 Step::Snapshot => shard.snapshots.push(CommitTs(shard.ts)),
                 Step::Seal => shard.seal(),
-                Step::Checkpoint(count) => shard.checkpoint(count),
-                Step::Merge(runs_max) => shard.merge(Limits { runs_max, ..Limits::default() }),
+                Step::Flush(count) => shard.flush(count),
+                Step::Compact(runs_max) => shard.compact(CompactionLimits { runs_max, ..CompactionLimits::default() }),
             }
         }
         let moments: Vec<CommitTs> = shard.snapshots.iter().copied().chain([CommitTs(shard.ts), CommitTs::MAX]).collect();
@@ -262,13 +262,13 @@ proptest! {
     /// A scan over shards in different states, with one or several sources, matches the model in
     /// both directions, at snapshots and at the latest commit.
     #[test]
-    fn a_scan_over_shards_in_any_state_answers_as_a_model_does(
+    fn a_scan_over_shards_in_any_state_matches_the_model(
         steps in prop::collection::vec((0..SHARDS, step()), 1..150),
         ranges in prop::collection::vec(range(), 1..8),
         kept: bool,
         table_bytes in prop_oneof![Just(1_u64), Just(20_000), Just(1 << 30)],
     ) {
-        let order = if kept { Order::Kept } else { Order::Deferred };
+        let order = if kept { KeyOrder::Maintained } else { KeyOrder::Deferred };
         let mut shards: [Shard; SHARDS] = std::array::from_fn(|_| Shard::new(order, table_bytes));
         shards.iter_mut().zip(COMPRESSIONS).for_each(|(shard, compression)| shard.bench.compression = compression);
         let mut ts = 0;
@@ -282,8 +282,8 @@ proptest! {
                 }
                 Step::Snapshot => shards.iter_mut().for_each(|shard| shard.snapshots.push(CommitTs(ts))),
                 Step::Seal => shards[i].seal(),
-                Step::Checkpoint(count) => shards[i].checkpoint(count),
-                Step::Merge(runs_max) => shards[i].merge(Limits { runs_max, ..Limits::default() }),
+                Step::Flush(count) => shards[i].flush(count),
+                Step::Compact(runs_max) => shards[i].compact(CompactionLimits { runs_max, ..CompactionLimits::default() }),
             }
         }
         if !kept {
@@ -307,8 +307,8 @@ proptest! {
         range in range(),
         filter: bool,
     ) {
-        let mut all = Shard::new(Order::Kept, 1 << 30);
-        let mut parts = [Shard::new(Order::Kept, 1 << 30), Shard::new(Order::Kept, 1 << 30)];
+        let mut all = Shard::new(KeyOrder::Maintained, 1 << 30);
+        let mut parts = [Shard::new(KeyOrder::Maintained, 1 << 30), Shard::new(KeyOrder::Maintained, 1 << 30)];
         let owner = |key: &[u8]| usize::from(key.last().copied().unwrap_or(0) % 2);
         for (key, value) in &writes {
             let written = value.as_ref().map(|value| (value.clone(), 0));
@@ -327,7 +327,7 @@ proptest! {
             owns: filter.then(|| Arc::new(move |key: &[u8]| owner(key) == i) as _),
         });
         let mut scan = MergedScan::new(scan_parts.collect(), range.clone(), Now::at_ms(NOW)).unwrap();
-        let mut single = MergedScan::of(&all.state(), range, CommitTs::MAX).unwrap();
+        let mut single = MergedScan::single(&all.state(), range, CommitTs::MAX).unwrap();
         while let Some(row) = single.next().unwrap() {
             prop_assert_eq!(scan.next().unwrap(), Some(row));
         }
@@ -338,10 +338,10 @@ proptest! {
 #[test]
 fn scans_are_send_and_own_what_they_read() {
     fn check<T: Send + 'static>(_: &T) {}
-    let mut shard = Shard::new(Order::Deferred, 1 << 30);
+    let mut shard = Shard::new(KeyOrder::Deferred, 1 << 30);
     shard.write(&(0, b"in a table".to_vec()), Some((b"1".to_vec(), 0)));
     shard.seal();
-    shard.checkpoint(1);
+    shard.flush(1);
     shard.write(&(0, b"in memory".to_vec()), Some((b"2".to_vec(), 0)));
     shard.seal();
     let range = Range::all(Keyspace(0), Direction::Forward);
@@ -361,21 +361,21 @@ fn scans_are_send_and_own_what_they_read() {
 
 #[test]
 fn an_ordered_read_of_an_active_unordered_memtable_is_refused_unless_all_of_it_is_later() {
-    let mut shard = Shard::new(Order::Deferred, 1 << 30);
+    let mut shard = Shard::new(KeyOrder::Deferred, 1 << 30);
     shard.write(&(0, b"a".to_vec()), Some((b"1".to_vec(), 0)));
     shard.seal();
     let range = Range::all(Keyspace(0), Direction::Forward);
-    assert!(MergedScan::of(&shard.state(), range.clone(), CommitTs::MAX).is_ok());
+    assert!(MergedScan::single(&shard.state(), range.clone(), CommitTs::MAX).is_ok());
     shard.write(&(0, b"b".to_vec()), Some((b"2".to_vec(), 0)));
-    assert!(MergedScan::of(&shard.state(), range.clone(), CommitTs(1)).is_ok());
-    let refused = MergedScan::of(&shard.state(), range, CommitTs(2)).err().unwrap();
+    assert!(MergedScan::single(&shard.state(), range.clone(), CommitTs(1)).is_ok());
+    let refused = MergedScan::single(&shard.state(), range, CommitTs(2)).err().unwrap();
     assert!(matches!(refused, Error::InvalidArgument { .. }));
 }
 
 /// Builds a table with several blocks, several versions, a tombstone, an expiry, and a block with
 /// one large value.
 fn small_table(compression: Compression) -> (Shard, Vec<u8>) {
-    let mut shard = Shard::new(Order::Deferred, 1 << 30);
+    let mut shard = Shard::new(KeyOrder::Deferred, 1 << 30);
     shard.bench.compression = compression;
     for i in 0..60_u8 {
         shard.write(&(1, vec![b'k', i]), Some((vec![i; 300], 0)));
@@ -386,7 +386,7 @@ fn small_table(compression: Compression) -> (Shard, Vec<u8>) {
     shard.write(&(2, b"large".to_vec()), Some((vec![3; 300_000], 0)));
     shard.write(&(2, b"last".to_vec()), Some((b"v".to_vec(), 0)));
     shard.seal();
-    shard.checkpoint(1);
+    shard.flush(1);
     assert_eq!(shard.tables.runs()[0].tables().len(), 1);
     assert!(shard.tables.runs()[0].tables()[0].block_count() >= 4);
     let bytes = shard.bench.fs.contents(Path::new(&file_name(1)));
@@ -402,7 +402,7 @@ fn read_all(shard: &Shard, bytes: Vec<u8>) -> Result<Vec<Row>, Error> {
     let table = Arc::new(shard.bench.open(1)?);
     let tables = TableSet::new(vec![table_set::Run::new(vec![table])]);
     let state =
-        ReadState { active: MemWriter::new(Order::Kept, 1).seal(), sealed: Vec::new(), tables: Arc::new(tables) };
+        ReadState { active: MemWriter::new(KeyOrder::Maintained, 1).seal(), sealed: Vec::new(), tables: Arc::new(tables) };
     let mut found = Vec::new();
     for at in [CommitTs(60), CommitTs::MAX] {
         for key in shard.model.keys() {
@@ -412,7 +412,7 @@ fn read_all(shard: &Shard, bytes: Vec<u8>) -> Result<Vec<Row>, Error> {
         }
         for direction in [Direction::Forward, Direction::Reverse] {
             for keyspace in [1, 2] {
-                let mut scan = MergedScan::of(&state, Range::all(Keyspace(keyspace), direction), at)?;
+                let mut scan = MergedScan::single(&state, Range::all(Keyspace(keyspace), direction), at)?;
                 while let Some((key, value)) = scan.next()? {
                     found.push((key.to_vec(), value.version.0, value.bytes.to_vec()));
                 }
@@ -423,18 +423,18 @@ fn read_all(shard: &Shard, bytes: Vec<u8>) -> Result<Vec<Row>, Error> {
 }
 
 #[test]
-fn every_flipped_bit_gives_the_right_answer_or_a_refusal() {
+fn every_flipped_bit_gives_the_right_result_or_an_error() {
     let (shard, bytes) = small_table(Compression::None);
     let right = read_all(&shard, bytes.clone()).unwrap();
     assert!(right.len() > 200);
     // Flip one bit per byte, but only in every 997th byte inside the large value. Debug builds test
     // every third of these.
     let large = bytes.windows(4096).position(|window| window == [3; 4096]).unwrap();
-    let places = (0..bytes.len()).filter(|at| !(large..large + 295_000).contains(at) || at % 997 == 0);
-    let places = places.step_by(if cfg!(debug_assertions) { 3 } else { 1 });
+    let offsets = (0..bytes.len()).filter(|at| !(large..large + 295_000).contains(at) || at % 997 == 0);
+    let offsets = offsets.step_by(if cfg!(debug_assertions) { 3 } else { 1 });
     let mut refused = 0;
     let mut harmless = 0;
-    for at in places {
+    for at in offsets {
         let bit = at % 8;
         let mut broken = bytes.clone();
         broken[at] ^= 1 << bit;
@@ -458,12 +458,12 @@ fn every_flipped_bit_gives_the_right_answer_or_a_refusal() {
 }
 
 #[test]
-fn a_flipped_bit_in_a_packed_block_is_refused_and_costs_no_other_block() {
+fn a_flipped_bit_in_a_compressed_block_is_detected_and_affects_no_other_block() {
     let (shard, bytes) = small_table(Compression::Lz4);
     let table = shard.bench.open(1).unwrap();
-    let place = table.place(1).unwrap();
-    assert!(place.at + u64::from(place.len) < 2048, "two compressed blocks are stored without padding: {place:?}");
-    for at in place.at as usize..place.at as usize + place.len as usize {
+    let handle = table.block_handle(1).unwrap();
+    assert!(handle.at + u64::from(handle.len) < 2048, "two compressed blocks are stored without padding: {handle:?}");
+    for at in handle.at as usize..handle.at as usize + handle.len as usize {
         let mut broken = bytes.clone();
         broken[at] ^= 1 << (at % 8);
         assert!(matches!(read_all(&shard, broken), Err(Error::Corrupt { .. })), "byte {at}");
@@ -474,7 +474,7 @@ fn a_flipped_bit_in_a_packed_block_is_refused_and_costs_no_other_block() {
 }
 
 #[test]
-fn swapped_pages_cut_files_and_strangers_are_refused() {
+fn swapped_pages_truncated_files_and_foreign_tables_are_rejected() {
     let (shard, bytes) = small_table(Compression::None);
     let right = read_all(&shard, bytes.clone()).unwrap();
     let pages = bytes.len() / 4096;
@@ -502,7 +502,7 @@ fn swapped_pages_cut_files_and_strangers_are_refused() {
 }
 
 #[test]
-fn a_table_of_a_later_version_is_called_incompatible() {
+fn a_table_of_a_later_version_is_reported_as_incompatible() {
     let (shard, mut bytes) = small_table(Compression::None);
     let footer = bytes.len() - 4096;
     bytes[footer + 8] = 2;
@@ -512,7 +512,7 @@ fn a_table_of_a_later_version_is_called_incompatible() {
 }
 
 #[test]
-fn tables_are_opened_by_a_manifest_and_must_be_what_it_says() {
+fn tables_must_match_their_manifest() {
     let (shard, _) = small_table(Compression::None);
     let manifest = Manifest {
         db_id: DB,
@@ -538,7 +538,7 @@ fn tables_are_opened_by_a_manifest_and_must_be_what_it_says() {
 }
 
 #[test]
-fn verify_tells_of_every_byte_it_read() {
+fn verify_reports_progress_for_every_byte() {
     let (shard, bytes) = small_table(Compression::None);
     let mut read = 0;
     shard.bench.open(1).unwrap().verify(&mut |bytes| read += bytes).unwrap();
@@ -546,13 +546,13 @@ fn verify_tells_of_every_byte_it_read() {
 }
 
 #[test]
-fn values_that_pack_well_make_no_crowd_of_tiny_tables() {
+fn compressible_values_do_not_produce_many_tiny_tables() {
     let tables = [Compression::None, Compression::Lz4].map(|compression| {
-        let mut shard = Shard::new(Order::Deferred, 99_000);
+        let mut shard = Shard::new(KeyOrder::Deferred, 99_000);
         shard.bench.compression = compression;
         (0..20).for_each(|i| shard.write(&(1, vec![i]), Some((vec![i; 50_000], 0))));
         shard.seal();
-        shard.checkpoint(1);
+        shard.flush(1);
         shard.tables.table_count()
     });
     assert_eq!(tables, [10, 1]);

@@ -13,14 +13,14 @@ use corering_format::bloom::BloomRef;
 use corering_format::damage::Damage;
 use corering_format::footer::FOOTER_LEN;
 use corering_format::manifest::{KeyBound, TableMeta};
-use corering_format::packed::is_packed;
+use corering_format::compressed::is_compressed;
 use corering_format::table_index::IndexRef;
 
 use super::file::Table;
 use super::merge::Direction;
 
 /// Totals over the entries, for comparison with the footer.
-struct Sum {
+struct EntryTotals {
     entries: u64,
     keys: u64,
     deletes: u64,
@@ -44,7 +44,7 @@ impl Table {
             .map_err(|error| self.damaged(footer.index.start, error))?;
         let bloom = BloomRef::open(part(&footer.bloom), footer.db_id, meta.id)
             .map_err(|error| self.damaged(footer.bloom.start, error))?;
-        let mut sum = Sum {
+        let mut totals = EntryTotals {
             entries: 0,
             keys: 0,
             deletes: 0,
@@ -56,15 +56,15 @@ impl Table {
         let mut end = 0;
         for number in 0..index.count() {
             let begin = end;
-            self.fetch_ahead(number, Direction::Forward);
-            end = self.verify_block(number, begin, &index, &bloom, &mut sum)?;
+            self.read_ahead(number, Direction::Forward);
+            end = self.verify_block(number, begin, &index, &bloom, &mut totals)?;
             progress(end - begin);
         }
         self.verify_zero(end, footer.data_len)?;
         self.verify_zero(footer.data_len, footer.index.start)?;
         self.verify_zero(footer.index.end, footer.bloom.start)?;
         self.verify_zero(footer.bloom.end, meta.bytes - FOOTER_LEN as u64)?;
-        self.verify_sum(sum)?;
+        self.verify_totals(totals)?;
         progress(meta.bytes - end);
         Ok(())
     }
@@ -76,58 +76,58 @@ impl Table {
         begin: u64,
         index: &IndexRef<'_>,
         bloom: &BloomRef<'_>,
-        sum: &mut Sum,
+        totals: &mut EntryTotals,
     ) -> Result<u64> {
-        let (place, last) = self.index_entry(index, number)?;
-        let opened = self.block_anew(place, number)?;
-        let alignment = if is_packed(self.stored(place)) { 1 } else { corering_runtime::BLOCK as u64 };
-        if place.at != begin.next_multiple_of(alignment) {
-            let what = format!("block {number} starts at {}, but the previous block ended at {begin}", place.at);
-            return Err(Error::corrupt(self.path(), place.at, what));
+        let (handle, last) = self.index_entry(index, number)?;
+        let opened = self.reread_block(handle, number)?;
+        let alignment = if is_compressed(self.stored_bytes(handle)) { 1 } else { corering_runtime::BLOCK as u64 };
+        if handle.at != begin.next_multiple_of(alignment) {
+            let what = format!("block {number} starts at {}, but the previous block ended at {begin}", handle.at);
+            return Err(Error::corrupt(self.path(), handle.at, what));
         }
-        self.verify_zero(begin, place.at)?;
+        self.verify_zero(begin, handle.at)?;
         let block = opened.block();
-        let wrong = |what: String| self.damaged(place.at, Damage::new(0, what));
-        block.verify_entries().map_err(|error| self.damaged(place.at, error))?;
+        let wrong = |what: String| self.damaged(handle.at, Damage::new(0, what));
+        block.verify_entries().map_err(|error| self.damaged(handle.at, error))?;
         for i in 0..block.count() {
-            let entry = block.entry(i).ok_or_else(|| self.damaged(place.at, block.entries().broken(i)))?;
-            let before = sum.last.as_ref().map(|(keyspace, key, ts)| (*keyspace, &key[..], *ts));
+            let entry = block.entry(i).ok_or_else(|| self.damaged(handle.at, block.entries().entry_damage(i)))?;
+            let before = totals.last.as_ref().map(|(keyspace, key, ts)| (*keyspace, &key[..], *ts));
             if before.is_some_and(|b| cmp_versions(b, (entry.keyspace, entry.key, entry.ts)) != Ordering::Less) {
                 return Err(wrong(format!("entry {i} of block {number} does not sort after the previous entry")));
             }
             if before.is_none_or(|(keyspace, key, _)| (keyspace, key) != (entry.keyspace, entry.key)) {
-                sum.keys += 1;
+                totals.keys += 1;
                 if !bloom.may_hold(bloom::hash(entry.keyspace, entry.key)) {
                     return Err(wrong(format!("the bloom filter lacks entry {i} of block {number}")));
                 }
             }
-            sum.entries += 1;
-            sum.deletes += u64::from(entry.op == Op::Delete);
-            sum.min_ts = sum.min_ts.min(entry.ts);
-            sum.max_ts = sum.max_ts.max(entry.ts);
-            sum.first.get_or_insert_with(|| KeyBound::of(entry.keyspace, entry.key));
-            let (keyspace, key, ts) = sum.last.get_or_insert_default();
+            totals.entries += 1;
+            totals.deletes += u64::from(entry.op == Op::Delete);
+            totals.min_ts = totals.min_ts.min(entry.ts);
+            totals.max_ts = totals.max_ts.max(entry.ts);
+            totals.first.get_or_insert_with(|| KeyBound::new(entry.keyspace, entry.key));
+            let (keyspace, key, ts) = totals.last.get_or_insert_default();
             (*keyspace, *ts) = (entry.keyspace, entry.ts);
             key.clear();
             key.extend_from_slice(entry.key);
         }
-        match &sum.last {
+        match &totals.last {
             Some((keyspace, key, ts)) if block.count() > 0 && (*keyspace, &key[..], *ts) == last => {}
             _ => return Err(wrong(format!("the last version of block {number} does not match the index"))),
         }
-        Ok(place.at + u64::from(place.len))
+        Ok(handle.at + u64::from(handle.len))
     }
 
-    fn verify_sum(&self, sum: Sum) -> Result<()> {
+    fn verify_totals(&self, totals: EntryTotals) -> Result<()> {
         let meta = self.meta();
         let found = TableMeta {
-            entries: sum.entries,
-            keys: sum.keys,
-            deletes: sum.deletes,
-            min_ts: sum.min_ts,
-            max_ts: sum.max_ts,
-            lower: sum.first.unwrap_or_else(|| meta.lower.clone()),
-            upper: sum.last.map_or_else(|| meta.upper.clone(), |(keyspace, key, _)| KeyBound::of(keyspace, &key)),
+            entries: totals.entries,
+            keys: totals.keys,
+            deletes: totals.deletes,
+            min_ts: totals.min_ts,
+            max_ts: totals.max_ts,
+            lower: totals.first.unwrap_or_else(|| meta.lower.clone()),
+            upper: totals.last.map_or_else(|| meta.upper.clone(), |(keyspace, key, _)| KeyBound::new(keyspace, &key)),
             ..meta.clone()
         };
         if found != *meta {

@@ -17,8 +17,8 @@ use corering_format::bloom;
 use corering_format::bloom::BloomBuilder;
 use corering_format::footer::{FOOTER_LEN, Footer};
 use corering_format::manifest::{KeyBound, TableMeta};
-use corering_format::packed::Packer;
-use corering_format::table_index::{BlockPlace, IndexBuilder};
+use corering_format::compressed::BlockCompressor;
+use corering_format::table_index::{BlockHandle, IndexBuilder};
 use corering_runtime::{
     AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, IoDone, IoOp, LocalFuture, OpenMode, UNSYNCED_MAX,
 };
@@ -35,13 +35,13 @@ const BLOCK_LEN_MAX: usize = 16 << 10;
 const LARGE_VALUE: usize = 256 << 10;
 
 /// Keys added to the bloom filter between two yields.
-const HASHES_A_STEP: usize = 4096;
+const HASHES_PER_YIELD: usize = 4096;
 
 const _: () = assert!(WRITE_LEN.is_multiple_of(BLOCK));
 const _: () = assert!(FOOTER_LEN == BLOCK);
 
 /// A double-buffered sequential file writer: one buffer is filled while the other is written.
-struct Output {
+struct BufferedWriter {
     executor: Rc<dyn Executor>,
     file: Arc<dyn File>,
     buf: AlignedBuf,
@@ -49,16 +49,16 @@ struct Output {
     /// Where `buf` will be written.
     offset: u64,
     /// The write in flight, and its offset.
-    written: Option<(u64, LocalFuture<'static, IoDone>)>,
+    pending_write: Option<(u64, LocalFuture<'static, IoDone>)>,
     /// The sync in flight, which makes everything before `sync_offset` durable.
-    synced: Option<LocalFuture<'static, IoDone>>,
-    to_sync: u64,
+    pending_sync: Option<LocalFuture<'static, IoDone>>,
+    sync_offset: u64,
 }
 
-impl Output {
-    fn new(executor: Rc<dyn Executor>, file: Arc<dyn File>) -> Output {
+impl BufferedWriter {
+    fn new(executor: Rc<dyn Executor>, file: Arc<dyn File>) -> BufferedWriter {
         let buf = AlignedBuf::zeroed(WRITE_LEN);
-        Output { executor, file, buf, filled: 0, offset: 0, written: None, synced: None, to_sync: 0 }
+        BufferedWriter { executor, file, buf, filled: 0, offset: 0, pending_write: None, pending_sync: None, sync_offset: 0 }
     }
 
     fn position(&self) -> u64 {
@@ -97,13 +97,13 @@ impl Output {
             return Ok(());
         }
         assert!(self.filled.is_multiple_of(BLOCK));
-        let next = self.settle().await?.unwrap_or_else(|| AlignedBuf::zeroed(WRITE_LEN));
-        if self.offset - self.to_sync >= UNSYNCED_MAX {
-            self.begin_sync();
+        let next = self.wait_for_io().await?.unwrap_or_else(|| AlignedBuf::zeroed(WRITE_LEN));
+        if self.offset - self.sync_offset >= UNSYNCED_MAX {
+            self.start_sync();
         }
         let buf = std::mem::replace(&mut self.buf, next);
         let op = IoOp::Write { offset: self.offset, buf: IoBuf::heap(buf, self.filled) };
-        self.written = Some((self.offset, self.executor.io(&self.file, op)));
+        self.pending_write = Some((self.offset, self.executor.io(&self.file, op)));
         self.offset += self.filled as u64;
         self.filled = 0;
         Ok(())
@@ -111,12 +111,12 @@ impl Output {
 
     /// Waits for the I/O in flight, and returns the written buffer. If both write and sync fail,
     /// the sync error is returned, because it is fatal.
-    async fn settle(&mut self) -> Result<Option<AlignedBuf>> {
-        let written = match self.written.take() {
+    async fn wait_for_io(&mut self) -> Result<Option<AlignedBuf>> {
+        let written = match self.pending_write.take() {
             Some((at, written)) => Some((at, written.await.written())),
             None => None,
         };
-        if let Some(synced) = self.synced.take() {
+        if let Some(synced) = self.pending_sync.take() {
             synced.await.result.map_err(|error| Error::io("sync", self.file.path(), error))?;
         }
         let Some((at, buf)) = written else { return Ok(None) };
@@ -125,17 +125,17 @@ impl Output {
     }
 
     /// Starts a sync of everything written so far.
-    fn begin_sync(&mut self) {
-        self.synced = Some(self.executor.io(&self.file, IoOp::SyncData));
-        self.to_sync = self.offset;
+    fn start_sync(&mut self) {
+        self.pending_sync = Some(self.executor.io(&self.file, IoOp::SyncData));
+        self.sync_offset = self.offset;
     }
 
     /// Writes the rest, and makes all of it durable.
     async fn finish(&mut self) -> Result<()> {
         self.write().await?;
-        self.settle().await?;
-        self.begin_sync();
-        self.settle().await.map(drop)
+        self.wait_for_io().await?;
+        self.start_sync();
+        self.wait_for_io().await.map(drop)
     }
 }
 
@@ -151,13 +151,13 @@ struct Totals {
 
 /// Builds one SSTable.
 pub struct TableWriter {
-    out: Output,
+    out: BufferedWriter,
     identity: TableIdentity,
     ring_version: u64,
     block: BlockBuilder,
-    packer: Packer,
+    compressor: BlockCompressor,
     /// The size that the finished blocks would have without compression.
-    plain_bytes: u64,
+    uncompressed_bytes: u64,
     index: IndexBuilder,
     /// The last key of the last finished block.
     upper: Option<KeyBound>,
@@ -178,12 +178,12 @@ impl TableWriter {
         let path: PathBuf = dir.join(file_name(identity.id));
         let file = fs.open(&path, OpenMode::CreateNewDirect).map_err(|error| Error::io("create", &path, error))?;
         Ok(TableWriter {
-            out: Output::new(executor, file),
+            out: BufferedWriter::new(executor, file),
             identity,
             ring_version,
             block: BlockBuilder::new(),
-            packer: Packer::new(compression),
-            plain_bytes: 0,
+            compressor: BlockCompressor::new(compression),
+            uncompressed_bytes: 0,
             index: IndexBuilder::default(),
             upper: None,
             hashes: Vec::new(),
@@ -200,25 +200,25 @@ impl TableWriter {
 
     /// Whether data and index have reached `stored` bytes on disk, or `uncompressed` bytes before
     /// compression. The second limit bounds the memory for the bloom filter.
-    pub fn has_reached(&self, stored: u64, plain: u64) -> bool {
+    pub fn has_reached(&self, stored: u64, uncompressed: u64) -> bool {
         let rest = (self.block.len() + self.index.len()) as u64;
-        self.out.position() + rest >= stored || self.plain_bytes + rest >= plain
+        self.out.position() + rest >= stored || self.uncompressed_bytes + rest >= uncompressed
     }
 
     /// Appends a version. `is_first` is set for the first version of a key; otherwise the key is
     /// that of the previous entry.
     pub async fn add(&mut self, entry: &EntryRef<'_>, is_first: bool) -> Result<()> {
         if self.block_is_full(entry) {
-            self.end_block().await?;
+            self.finish_block().await?;
         }
         match entry.op {
             Op::Put { value, .. } if value.len() >= LARGE_VALUE => {
-                self.end_block().await?;
-                self.count(entry, is_first);
+                self.finish_block().await?;
+                self.update_totals(entry, is_first);
                 self.add_large(entry, value).await
             }
             Op::Put { .. } | Op::Delete => {
-                self.count(entry, is_first);
+                self.update_totals(entry, is_first);
                 self.block.push(entry, self.last_hash());
                 Ok(())
             }
@@ -234,13 +234,13 @@ impl TableWriter {
         then > BLOCK_LEN && (then > BLOCK_LEN_MAX || empty <= now / 8)
     }
 
-    fn count(&mut self, entry: &EntryRef<'_>, is_first: bool) {
+    fn update_totals(&mut self, entry: &EntryRef<'_>, is_first: bool) {
         let totals = &mut self.totals;
         totals.entries += 1;
         totals.deletes += u64::from(entry.op == Op::Delete);
         totals.min_ts = totals.min_ts.min(entry.ts);
         totals.max_ts = totals.max_ts.max(entry.ts);
-        totals.lower.get_or_insert_with(|| KeyBound::of(entry.keyspace, entry.key));
+        totals.lower.get_or_insert_with(|| KeyBound::new(entry.keyspace, entry.key));
         if is_first {
             totals.keys += 1;
             self.hashes.push(bloom::hash(entry.keyspace, entry.key));
@@ -258,22 +258,22 @@ impl TableWriter {
 
     /// `last` is the block's last entry.
     fn index_block(index: &mut IndexBuilder, at: u64, len: usize, last: &EntryRef<'_>) -> KeyBound {
-        let place = BlockPlace { at, len: u32::try_from(len).expect("a block is smaller than 4 GiB") };
-        index.push(place, (last.keyspace, last.key, last.ts));
-        KeyBound::of(last.keyspace, last.key)
+        let handle = BlockHandle { at, len: u32::try_from(len).expect("a block is smaller than 4 GiB") };
+        index.push(handle, (last.keyspace, last.key, last.ts));
+        KeyBound::new(last.keyspace, last.key)
     }
 
-    async fn end_block(&mut self) -> Result<()> {
+    async fn finish_block(&mut self) -> Result<()> {
         if self.block.is_empty() {
             return Ok(());
         }
         let id = self.next_block();
-        let plain = self.block.finish(id);
-        self.plain_bytes += plain.len().next_multiple_of(BLOCK) as u64;
-        let bytes = match self.packer.pack(plain) {
-            Some(packed) => packed,
+        let uncompressed = self.block.finish(id);
+        self.uncompressed_bytes += uncompressed.len().next_multiple_of(BLOCK) as u64;
+        let bytes = match self.compressor.compress_block(uncompressed) {
+            Some(compressed) => compressed,
             // An uncompressed block is read in place, so align it to span as few pages as possible.
-            None => self.out.pad().await.map(|()| plain)?,
+            None => self.out.pad().await.map(|()| uncompressed)?,
         };
         let (at, len) = (self.out.position(), bytes.len());
         self.out.append(bytes).await?;
@@ -290,12 +290,12 @@ impl TableWriter {
             crc.update(piece);
             self.out.executor.yield_now().await;
         }
-        let head = large_block_head(self.next_block(), entry, self.last_hash(), |whole| whole.combine(&crc));
+        let head = large_block_head(self.next_block(), entry, self.last_hash(), |block_crc| block_crc.combine(&crc));
         self.out.pad().await?;
         let at = self.out.position();
         self.out.append(&head).await?;
         self.out.append(value).await?;
-        self.plain_bytes += (head.len() + value.len()).next_multiple_of(BLOCK) as u64;
+        self.uncompressed_bytes += (head.len() + value.len()).next_multiple_of(BLOCK) as u64;
         self.upper = Some(Self::index_block(&mut self.index, at, HEADER_LEN + entry.encoded_len(), entry));
         Ok(())
     }
@@ -303,11 +303,11 @@ impl TableWriter {
     /// Writes index, bloom filter and footer, and syncs the file. The table must have at least one
     /// entry.
     pub async fn finish(mut self) -> Result<TableMeta> {
-        self.end_block().await?;
+        self.finish_block().await?;
         let TableIdentity { db_id, id, .. } = self.identity;
         let index = std::mem::take(&mut self.index);
         let mut bloom = BloomBuilder::new(self.hashes.len(), db_id, id);
-        for hashes in self.hashes.chunks(HASHES_A_STEP) {
+        for hashes in self.hashes.chunks(HASHES_PER_YIELD) {
             bloom.add(hashes);
             self.out.executor.yield_now().await;
         }
@@ -330,7 +330,7 @@ impl TableWriter {
 
 /// Writes the sections after the data blocks, and syncs the file. `meta` lacks the file's length.
 async fn finish(
-    mut out: Output,
+    mut out: BufferedWriter,
     identity: TableIdentity,
     index: IndexBuilder,
     bloom: BloomBuilder,
@@ -363,7 +363,7 @@ pub(super) async fn write_parts(
 ) -> Result<TableMeta> {
     let path = dir.join(file_name(identity.id));
     let file = fs.open(&path, OpenMode::CreateNewDirect).map_err(|error| Error::io("create", &path, error))?;
-    let mut out = Output::new(executor, file);
+    let mut out = BufferedWriter::new(executor, file);
     out.append(block).await?;
     finish(out, identity, index, bloom, meta).await
 }

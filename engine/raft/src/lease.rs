@@ -25,10 +25,10 @@ impl Lease {
     }
 
     /// Reads the clock last, so that everything read before this call is older than that reading.
-    pub fn runs(&self, term: Term, now_ns: impl FnOnce() -> u64) -> bool {
+    pub fn is_valid(&self, term: Term, now_ns: impl FnOnce() -> u64) -> bool {
         let until_ns = self.until_ns.load(Ordering::SeqCst);
-        let is_same = self.term.load(Ordering::SeqCst) == term.0 && self.until_ns.load(Ordering::SeqCst) == until_ns;
-        is_same && now_ns() < until_ns
+        let is_unchanged = self.term.load(Ordering::SeqCst) == term.0 && self.until_ns.load(Ordering::SeqCst) == until_ns;
+        is_unchanged && now_ns() < until_ns
     }
 }
 
@@ -37,13 +37,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_is_of_one_term() {
+    fn a_lease_is_valid_only_in_its_term() {
         let lease = Lease::default();
-        assert!(!lease.runs(Term(0), || 0));
+        assert!(!lease.is_valid(Term(0), || 0));
         lease.set(Term(3), 100);
-        assert_eq!([99, 100].map(|now| lease.runs(Term(3), || now)), [true, false]);
-        assert!(!lease.runs(Term(2), || 99));
+        assert_eq!([99, 100].map(|now| lease.is_valid(Term(3), || now)), [true, false]);
+        assert!(!lease.is_valid(Term(2), || 99));
         lease.set(Term(4), 0);
-        assert!(!lease.runs(Term(4), || 0) && !lease.runs(Term(3), || 0));
+        assert!(!lease.is_valid(Term(4), || 0) && !lease.is_valid(Term(3), || 0));
     }
 }

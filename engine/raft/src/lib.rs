@@ -30,13 +30,13 @@ pub mod format;
 mod lease;
 mod node;
 pub mod protocol;
-mod pulse;
+mod disk_health;
 mod replay;
-mod shelf;
-mod spares;
+mod entry_index;
+mod prealloc;
 pub mod store;
-mod teller;
-mod time;
+mod events;
+mod group_time;
 
 use std::fmt;
 use std::rc::Rc;
@@ -47,9 +47,9 @@ use corering_base::error::Error;
 use corering_runtime::peers::NodeId;
 use corering_runtime::{Clock, Executor, LocalFuture};
 
-pub use self::node::{Node, NodeOptions};
-pub use self::store::Founding;
-pub use self::time::OFF_MS_MAX;
+pub use self::node::{RaftNode, RaftOptions};
+pub use self::store::Bootstrap;
+pub use self::group_time::CLOCK_SKEW_MS_MAX;
 
 /// A Raft term: the number of an election. Each term has at most one leader.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -63,19 +63,19 @@ impl fmt::Display for Term {
 
 /// An entry's position in the Raft log. The first entry has index 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Index(pub u64);
+pub struct LogIndex(pub u64);
 
-impl Index {
+impl LogIndex {
     /// The index before the first entry.
-    pub const ZERO: Index = Index(0);
+    pub const ZERO: LogIndex = LogIndex(0);
 
     #[must_use]
-    pub fn next(self) -> Index {
-        Index(self.0 + 1)
+    pub fn next(self) -> LogIndex {
+        LogIndex(self.0 + 1)
     }
 }
 
-impl fmt::Display for Index {
+impl fmt::Display for LogIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)
     }
@@ -84,12 +84,12 @@ impl fmt::Display for Index {
 /// Identifies a log entry: entries of a group with the same id have the same bytes. Ids are ordered
 /// by term, then by index, as in Raft's "up-to-date" comparison of logs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Place {
+pub struct LogId {
     pub term: Term,
-    pub index: Index,
+    pub index: LogIndex,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for LogId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.term, self.index)
     }
@@ -98,9 +98,9 @@ impl fmt::Display for Place {
 /// A replica's id, chosen at random when the replica is created and never reused. A directory that
 /// was emptied, copied or restored from a backup is a different replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct CopyId(pub u64);
+pub struct ReplicaId(pub u64);
 
-impl fmt::Display for CopyId {
+impl fmt::Display for ReplicaId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
@@ -109,13 +109,13 @@ impl fmt::Display for CopyId {
 /// A replica as listed in the group's membership.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Member {
-    pub id: CopyId,
+    pub id: ReplicaId,
     /// The node to which its frames are sent.
     pub node: NodeId,
     /// A voter counts towards quorums and may become leader. Other members are learners.
-    pub votes: bool,
+    pub is_voter: bool,
     /// Opaque data that the cluster stores with the member: addresses, keys.
-    pub about: Arc<[u8]>,
+    pub metadata: Arc<[u8]>,
 }
 
 /// The members of a group, sorted by id.
@@ -126,87 +126,87 @@ pub const ENTRY_LEN_MAX: usize = 15 << 20;
 
 /// A state change of the group. Events are delivered in the order in which they happened.
 #[derive(Clone, Debug)]
-pub enum Event {
+pub enum RaftEvent {
     /// An entry is committed and durable in this replica's log, so it may be flushed to tables.
     /// Entries arrive in log order, on the leader and on followers; the leader gets back the bytes
     /// that it proposed. Indexes may have gaps, because Raft's own entries take indexes too.
-    Entry { place: Place, bytes: Arc<[u8]> },
+    Entry { log_id: LogId, bytes: Arc<[u8]> },
     /// Leader only: the commit index has advanced, so clients may be acknowledged. The entries may
     /// not be durable on the leader's own disk yet; [`RaftEvent::Entry`] reports that.
-    Agreed { through: Index },
+    Committed { through: LogIndex },
     /// This node is now the leader. All entries of earlier terms were delivered before this event,
     /// so the applied state is complete.
-    Leads { term: Term },
+    BecameLeader { term: Term },
     /// This node is no longer the leader. Proposals that were not reported as committed are in
     /// doubt. The caller must discard memory that contains them, and must report neither success
     /// nor failure to their clients until [`RaftEvent::Entry`] or [`RaftEvent::Overwritten`]
     /// arrives.
-    LeadsNoMore { term: Term },
+    LostLeadership { term: Term },
     /// This replica follows a new leader. `None`: it has lost its leader.
-    Follows { term: Term, leader: Option<CopyId> },
+    LeaderChanged { term: Term, leader: Option<ReplicaId> },
     /// The entries that this node proposed in `term`, from this index on, will never be committed.
-    Fell { term: Term, from: Index },
+    Overwritten { term: Term, from: LogIndex },
     /// A new membership is committed.
-    Members { place: Place, members: Members },
+    MembersChanged { log_id: LogId, members: Members },
     /// The replica needs entries that the leader has [compacted](RaftGroup::compact_log), so it
     /// needs a snapshot. Reported at the leader and at that replica. A replica that has or may have
     /// lost acknowledged entries gets this event once it hears from a leader.
-    NeedsFilling { copy: CopyId },
+    NeedsSnapshot { replica: ReplicaId },
     /// This replica's disk failed or its data is corrupt. It no longer takes part in the group.
     Failed { error: Error },
 }
 
 /// Why a call was rejected. The call had no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Refused {
+pub enum RaftError {
     /// This node is not the leader of that term. `leader` is the current leader, if known.
-    NotLeading { leader: Option<CopyId> },
+    NotLeader { leader: Option<ReplicaId> },
     /// Too many entries are uncommitted. [`RaftGroup::ready_to_propose`] waits for capacity.
-    Full,
+    TooManyUncommitted,
     /// A leadership transfer is in progress.
-    HandingOver,
+    TransferInProgress,
     /// The membership is invalid, or does not allow the request now.
-    Members { why: &'static str },
+    InvalidMembership { reason: &'static str },
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for RaftError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refused::NotLeading { leader: Some(leader) } => write!(f, "replica {leader} is the leader"),
-            Refused::NotLeading { leader: None } => f.write_str("this node is not the leader"),
-            Refused::Full => f.write_str("too many log entries are waiting to be committed"),
-            Refused::HandingOver => f.write_str("a leadership transfer is in progress"),
-            Refused::Members { why } => f.write_str(why),
+            RaftError::NotLeader { leader: Some(leader) } => write!(f, "replica {leader} is the leader"),
+            RaftError::NotLeader { leader: None } => f.write_str("this node is not the leader"),
+            RaftError::TooManyUncommitted => f.write_str("too many log entries are waiting to be committed"),
+            RaftError::TransferInProgress => f.write_str("a leadership transfer is in progress"),
+            RaftError::InvalidMembership { reason } => f.write_str(reason),
         }
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for RaftError {}
 
 /// This replica's view of the group, for status pages and metrics. It may be stale at once, so
 /// safety must not depend on it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Status {
-    pub id: CopyId,
+pub struct RaftStatus {
+    pub id: ReplicaId,
     pub term: Term,
-    pub leader: Option<CopyId>,
+    pub leader: Option<ReplicaId>,
     pub members: Members,
     /// The first and the last index of the in-memory log.
-    pub log: (Index, Index),
+    pub log_range: (LogIndex, LogIndex),
     /// This replica's log is durable up to this index.
-    pub durable: Index,
+    pub durable_index: LogIndex,
     /// The commit index, as far as this replica knows.
-    pub agreed: Index,
+    pub commit_index: LogIndex,
     /// Leader only: each replica's match index, up to which its log durably matches the leader's.
-    pub behind: Vec<(CopyId, Index)>,
+    pub match_indexes: Vec<(ReplicaId, LogIndex)>,
     /// Leader only: the time since each replica last responded.
-    pub silent: Vec<(CopyId, Duration)>,
+    pub since_last_contact: Vec<(ReplicaId, Duration)>,
 }
 
-impl Status {
+impl RaftStatus {
     /// The in-memory log starts after this index.
-    pub fn before(&self) -> Index {
-        Index(self.log.0.0.saturating_sub(1))
+    pub fn compacted_index(&self) -> LogIndex {
+        LogIndex(self.log_range.0.0.saturating_sub(1))
     }
 }
 
@@ -214,18 +214,18 @@ impl Status {
 /// lives. If the pinned entries take too much space they are compacted anyway;
 /// [`RaftGroup::retained_after`] shows that.
 #[derive(Clone, Debug)]
-pub struct Hold {
+pub struct LogPin {
     /// This replica's tables contain every entry up to this one.
-    pub place: Place,
+    pub log_id: LogId,
     /// The membership as of that entry.
     pub members: Members,
     /// Entries after this index are pinned while the `Arc` lives.
-    pub from: Arc<Index>,
+    pub pinned_after: Arc<LogIndex>,
 }
 
 /// Consecutive committed entries, and the index of the last. Raft's own entries are omitted but
 /// count towards the index.
-pub type Agreed = (Vec<Arc<[u8]>>, Index);
+pub type CommittedEntries = (Vec<Arc<[u8]>>, LogIndex);
 
 /// This node's interface to its Raft group. Methods may be called from any thread. They hold a lock
 /// for microseconds and never block on the disk or the network.
@@ -233,16 +233,16 @@ pub type Agreed = (Vec<Arc<[u8]>>, Index);
 /// Methods take a term, so that a caller cannot act for a leadership that has ended. The caller
 /// passes the term of [`RaftEvent::BecameLeader`], and is rejected once that term is over, even if
 /// this node has become leader again.
-pub trait Group: Send + Sync {
+pub trait RaftGroup: Send + Sync {
     /// Appends an entry to the leader's log. It is sent to the followers while it is written
     /// locally. Indexes are assigned in call order, so the caller must serialize calls whose order
     /// matters. An entry has between 1 and [`ENTRY_LEN_MAX`] bytes.
-    fn propose(&self, term: Term, entry: Arc<[u8]>) -> Result<Place, Refused>;
+    fn propose(&self, term: Term, entry: Arc<[u8]>) -> Result<LogId, RaftError>;
 
     /// Resolves when it is a good time to propose: this node leads in that term and no entry is
     /// waiting for its disk. The next entry thus batches everything that arrived during the
     /// previous write. Fails once the term is over.
-    fn turn(&self, term: Term) -> LocalFuture<'static, Result<(), Refused>>;
+    fn ready_to_propose(&self, term: Term) -> LocalFuture<'static, Result<(), RaftError>>;
 
     /// Returns the next event for a replica that has applied everything up to `applied`. That is
     /// the index of the last [`RaftEvent::Entry`] or [`RaftEvent::MembersChanged`] that it
@@ -252,30 +252,30 @@ pub trait Group: Send + Sync {
     /// tables and passes their index to get the missing entries again.
     /// [Compacted](RaftGroup::compact_log) entries are not delivered again. All other events are
     /// delivered once. Only one task may call this at a time.
-    fn next(&self, applied: Index) -> LocalFuture<'static, Event>;
+    fn next_event(&self, applied: LogIndex) -> LocalFuture<'static, RaftEvent>;
 
     /// Whether this node holds the leader lease: no other replica can have become leader and
     /// acknowledged anything before this call. If so, this replica's state is up to date for every
     /// request that arrived earlier.
-    fn may_answer(&self, term: Term) -> bool;
+    fn has_lease(&self, term: Term) -> bool;
 
     /// The read index check, which needs no lease: resolves when a quorum has confirmed, after this
     /// call, that this node is still the leader. Use it when [`RaftGroup::has_lease`] is false on
     /// the leader: just after an election, during a leadership transfer, and with leases disabled.
-    fn ask(&self, term: Term) -> LocalFuture<'static, Result<(), Refused>>;
+    fn read_index(&self, term: Term) -> LocalFuture<'static, Result<(), RaftError>>;
 
     /// Allows log compaction up to this index, because the entries are in tables. Their segments
     /// are removed once no replica that can still catch up needs them.
-    fn let_go(&self, through: Index);
+    fn compact_log(&self, through: LogIndex);
 
     /// Entries after this index are still available, in memory or on disk.
-    fn oldest(&self) -> Index {
-        self.status().before()
+    fn retained_after(&self) -> LogIndex {
+        self.status().compacted_index()
     }
 
     /// Reads about a megabyte of committed entries after `after`. `None`: they were compacted, or
     /// there are none.
-    fn read(&self, _executor: &Rc<dyn Executor>, _after: Index) -> LocalFuture<'static, Option<Agreed>> {
+    fn read_committed(&self, _executor: &Rc<dyn Executor>, _after: LogIndex) -> LocalFuture<'static, Option<CommittedEntries>> {
         Box::pin(std::future::ready(None))
     }
 
@@ -286,18 +286,18 @@ pub trait Group: Send + Sync {
     }
 
     /// Pins the current log, from its first entry on.
-    fn hold(&self) -> Hold;
+    fn pin_log(&self) -> LogPin;
 
     /// Transfers leadership to the given replica, or to the most up-to-date one. The lease ends at
     /// once. [`RaftEvent::LostLeadership`] follows on success, and also if the target does not take
     /// over within an election timeout; an ordinary election then follows.
-    fn hand_over(&self, term: Term, to: Option<CopyId>) -> Result<(), Refused>;
+    fn transfer_leadership(&self, term: Term, to: Option<ReplicaId>) -> Result<(), RaftError>;
 
     /// Proposes a new membership as one atomic change. [`RaftEvent::MembersChanged`] reports its
     /// commit. Only one change may be in progress. Rejected unless the term and the members still
     /// equal those in `seen`, so that it cannot undo a concurrent change.
-    fn change(&self, seen: &Status, members: Members) -> Result<Place, Refused>;
+    fn change_members(&self, seen: &RaftStatus, members: Members) -> Result<LogId, RaftError>;
 
     /// See [`RaftStatus`].
-    fn status(&self) -> Status;
+    fn status(&self) -> RaftStatus;
 }

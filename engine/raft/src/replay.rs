@@ -10,52 +10,52 @@ use corering_base::layout::{is_old_segment, is_unfinished_segment, parse_segment
 use corering_runtime::{AlignedBuf, BLOCK, File, OpenMode};
 use corering_wal::segments::SegmentDir;
 
-use super::Index;
-use super::shelf::Shelf;
-use crate::format::entry_log::{Batch, EntrySegment};
+use super::LogIndex;
+use super::entry_index::EntryIndex;
+use crate::format::entry_log::{LogBatch, LogSegmentHeader};
 use crate::format::member::{LogExtent, MemberRecord};
-use crate::protocol::Log;
+use crate::protocol::RaftLog;
 
 const BAD_HEADER: &str = "the header of a segment of the Raft log is damaged";
 
 /// A segment file with its header.
-type Begun = (Arc<dyn File>, EntrySegment);
+type OpenSegment = (Arc<dyn File>, LogSegmentHeader);
 
 /// The files in the log's directory.
 #[derive(Default)]
-pub struct Listing {
+pub struct SegmentListing {
     /// Oldest first.
-    pub segments: Vec<Begun>,
+    pub segments: Vec<OpenSegment>,
     /// Unfinished files, preallocated segments, and segments that were retained for other replicas.
     pub unused: Vec<PathBuf>,
     /// The highest sequence number in a file name.
-    pub last_name: u64,
+    pub last_sequence: u64,
 }
 
-pub fn list(dir: &SegmentDir, record: &MemberRecord) -> Result<Listing> {
+pub fn list_segments(dir: &SegmentDir, record: &MemberRecord) -> Result<SegmentListing> {
     let names = dir.fs.list(&dir.path).map_err(|e| match e.kind() {
-        std::io::ErrorKind::NotFound => Error::corrupt(dir.shown(&dir.path), 0, "the Raft log is missing"),
-        _ => Error::io("list", dir.shown(&dir.path), e),
+        std::io::ErrorKind::NotFound => Error::corrupt(dir.full_path(&dir.path), 0, "the Raft log is missing"),
+        _ => Error::io("list", dir.full_path(&dir.path), e),
     })?;
-    let mut listing = Listing::default();
+    let mut listing = SegmentListing::default();
     for name in names {
         let path = dir.path.join(&name);
         let Some(sequence) = parse_segment_name(&name) else {
             listing.unused.extend((is_unfinished_segment(&name) || is_old_segment(&name)).then_some(path));
             continue;
         };
-        listing.last_name = sequence;
-        let file = dir.fs.open(&path, OpenMode::Direct).map_err(|e| Error::io("open", dir.shown(&path), e))?;
+        listing.last_sequence = sequence;
+        let file = dir.fs.open(&path, OpenMode::Direct).map_err(|e| Error::io("open", dir.full_path(&path), e))?;
         file.await_late_writes();
         let mut block = AlignedBuf::zeroed(BLOCK);
-        file.read_blocking(0, &mut block).map_err(|e| Error::io("read", dir.shown(&path), e))?;
-        match EntrySegment::decode(&block).filter(|header| header.segment == sequence) {
-            Some(header) if header.cluster == record.cluster && header.copy == record.id => {
+        file.read_blocking(0, &mut block).map_err(|e| Error::io("read", dir.full_path(&path), e))?;
+        match LogSegmentHeader::decode(&block).filter(|header| header.segment == sequence) {
+            Some(header) if header.cluster == record.cluster && header.replica == record.id => {
                 listing.segments.push((file, header))
             }
-            Some(_) => return Err(Error::corrupt(dir.shown(&path), 0, "the segment belongs to the Raft log of another replica")),
+            Some(_) => return Err(Error::corrupt(dir.full_path(&path), 0, "the segment belongs to the Raft log of another replica")),
             None if record.extent.is_none() && has_batch(&read_all(&file)?, BLOCK, sequence, 0) => {
-                return Err(Error::corrupt(dir.shown(&path), 0, BAD_HEADER));
+                return Err(Error::corrupt(dir.full_path(&path), 0, BAD_HEADER));
             }
             None => listing.unused.push(path),
         }
@@ -65,10 +65,10 @@ pub fn list(dir: &SegmentDir, record: &MemberRecord) -> Result<Listing> {
 
 /// Fails unless the first and the last segment of the extent exist, and the last one has its full
 /// size.
-pub fn check_segments(dir: &SegmentDir, segments: &[Begun], extent: &LogExtent) -> Result<()> {
+pub fn check_segments(dir: &SegmentDir, segments: &[OpenSegment], extent: &LogExtent) -> Result<()> {
     for (sequence, bytes_min) in [(extent.first_segment, 0), (extent.last_segment, extent.last_segment_bytes)] {
         let path = dir.file_path(sequence);
-        let shown = dir.shown(&path);
+        let shown = dir.full_path(&path);
         let Some((file, _)) = segments.iter().find(|(_, header)| header.segment == sequence) else {
             let exists = dir.fs.exists(&path).map_err(|e| Error::io("look for", &shown, e))?;
             return Err(Error::corrupt(
@@ -94,61 +94,61 @@ fn read_all(file: &Arc<dyn File>) -> Result<AlignedBuf> {
 
 /// Whether a valid batch of this segment with a number above `after` starts at `from` or later.
 fn has_batch(bytes: &[u8], from: usize, segment: u64, after: u64) -> bool {
-    let mut found = (from..bytes.len()).step_by(BLOCK).filter_map(|at| Batch::decode(&bytes[at..], segment)?.ok());
+    let mut found = (from..bytes.len()).step_by(BLOCK).filter_map(|at| LogBatch::decode(&bytes[at..], segment)?.ok());
     found.any(|(batch, _)| batch.number > after)
 }
 
 /// The log as reconstructed from its segments.
 #[derive(Default)]
 pub struct Replay {
-    pub log: Option<Log>,
-    pub agreed: Index,
+    pub log: Option<RaftLog>,
+    pub commit_index: LogIndex,
     pub next_batch: u64,
     /// The offset after the last valid batch of the last segment.
     pub end: u64,
-    pub shelf: Shelf,
+    pub entry_index: EntryIndex,
 }
 
 impl Replay {
     /// Replays a segment: its batches with numbers below `end`, or else all valid ones.
-    pub fn read(&mut self, file: &Arc<dyn File>, header: &EntrySegment, end: Option<u64>) -> Result<()> {
+    pub fn replay_segment(&mut self, file: &Arc<dyn File>, header: &LogSegmentHeader, end: Option<u64>) -> Result<()> {
         let damaged = |at: usize, what: String| Error::corrupt(file.path(), at as u64, what);
         if self.log.is_some() && header.batch != self.next_batch {
             return Err(damaged(0, format!("the segment starts with batch {}, expected {}", header.batch, self.next_batch)));
         }
         self.next_batch = header.batch;
-        self.log.get_or_insert_with(|| Log::behind(header.before));
+        self.log.get_or_insert_with(|| RaftLog::starting_after(header.prev));
         let (bytes, mut at) = (read_all(file)?, BLOCK);
         while end.is_none_or(|end| self.next_batch < end) {
-            let found = bytes.get(at..).and_then(|rest| Batch::decode(rest, header.segment));
+            let found = bytes.get(at..).and_then(|rest| LogBatch::decode(rest, header.segment));
             let Some(found) = found else { break };
             let (batch, len) = found.map_err(|damage| damage.in_file(file.path(), at as u64))?;
             if batch.number != self.next_batch {
                 return Err(damaged(at, format!("found batch {}, expected {}", batch.number, self.next_batch)));
             }
-            self.shelf.note(file, at as u64, len, &batch);
-            self.take(batch).map_err(|what| damaged(at, what.to_owned()))?;
+            self.entry_index.record_batch(file, at as u64, len, &batch);
+            self.apply_batch(batch).map_err(|what| damaged(at, what.to_owned()))?;
             at += len;
         }
         // Only one write was in flight at a time, so no valid batch can follow a torn one.
-        let is_short = match end {
+        let is_incomplete = match end {
             Some(end) => self.next_batch < end,
             None => has_batch(&bytes, at + BLOCK, header.segment, self.next_batch),
         };
         self.end = at as u64;
-        if is_short { Err(damaged(at, format!("batch {} is damaged", self.next_batch))) } else { Ok(()) }
+        if is_incomplete { Err(damaged(at, format!("batch {} is damaged", self.next_batch))) } else { Ok(()) }
     }
 
-    fn take(&mut self, batch: Batch) -> std::result::Result<(), &'static str> {
+    fn apply_batch(&mut self, batch: LogBatch) -> std::result::Result<(), &'static str> {
         let log = self.log.as_mut().expect("the log is created with the first segment");
-        if batch.before.index < log.before().index {
+        if batch.prev.index < log.compacted().index {
             // This batch overwrote entries from before the start of the first segment.
-            *log = Log::behind(batch.before);
+            *log = RaftLog::starting_after(batch.prev);
         }
-        if !log.replace(batch.before, batch.entries) {
+        if !log.replace_after(batch.prev, batch.entries) {
             return Err("the entry that precedes this batch is missing");
         }
-        self.agreed = self.agreed.max(batch.agreed);
+        self.commit_index = self.commit_index.max(batch.commit_index);
         self.next_batch += 1;
         Ok(())
     }

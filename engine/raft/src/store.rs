@@ -8,7 +8,7 @@
 //!
 //! | a crash leaves | the next open |
 //! |---|---|
-//! | `member` torn, or one of its mirrors stale | uses the other mirror (`format/mirror.rs`); the vote was not sent |
+//! | `member` torn, or one of its mirrors stale | uses the other mirror (`engine/format/src/mirror.rs`); the vote was not sent |
 //! | the last batch torn | ignores it: it was not acknowledged |
 //! | the last batch complete but not acknowledged | keeps it: a leader may commit or truncate it |
 //! | a segment without a header for its own number | removes it: it was never started |
@@ -50,93 +50,93 @@ use corering_base::layout::{ENTRIES_DIR, MEMBER_FILE, old_segment_name};
 use corering_format::mirror_file::MirrorFile;
 use corering_runtime::{BLOCK, Executor, File, Fs, IoBuf, IoOp, OpenMode, off_core};
 use corering_wal::segments::{Segment, SegmentDir};
-use corering_wal::stage::LogIdentity;
+use corering_wal::log_buffer::LogIdentity;
 use parking_lot::Mutex;
 
-use super::replay::{Listing, Replay, check_segments, list};
-use super::shelf::Shelf;
-use super::spares::Spares;
-use super::{CopyId, Index, Members, Place};
-use crate::format::entry_log::{Batch, EntrySegment};
+use super::replay::{SegmentListing, Replay, check_segments, list_segments};
+use super::entry_index::EntryIndex;
+use super::prealloc::SegmentPool;
+use super::{ReplicaId, LogIndex, Members, LogId};
+use crate::format::entry_log::{LogBatch, LogSegmentHeader};
 use crate::format::member::{LogExtent, MemberRecord};
-use crate::protocol::{Ballot, Config, Entry, Log, Payload, Work};
+use crate::protocol::{HardState, Membership, Entry, RaftLog, Payload, WriteRequest};
 
 /// The initial Raft state of a replica that is about to join a group for the first time.
 #[derive(Clone, Debug)]
-pub struct Founding {
+pub struct Bootstrap {
     pub cluster: u64,
     /// Chosen at random for this replica.
-    pub id: CopyId,
+    pub id: ReplicaId,
     pub members: Members,
     /// The replica's tables contain all entries up to this one. Zero for a new group.
-    pub filled: Place,
+    pub last_included: LogId,
 }
 
 /// A segment of the live log.
-struct Held {
+struct LiveSegment {
     file: Arc<dyn File>,
     sequence: u64,
     /// See [`LogSegmentHeader::prev`].
-    before: Index,
+    prev: LogIndex,
     capacity: u64,
 }
 
 /// A compacted segment that is retained for other replicas or for watches.
-struct Old {
+struct RetainedSegment {
     sequence: u64,
     /// It contains no entry after this index.
-    last: Index,
+    last: LogIndex,
     bytes: u64,
 }
 
 /// Which segments to retain although their entries are in tables.
 #[derive(Clone, Copy)]
-pub struct Keep {
+pub struct Retention {
     /// Retain segments with entries after this index, while all segments together take at most
     /// `bytes_max`.
-    pub behind: Index,
+    pub needed_after: LogIndex,
     pub bytes_max: u64,
     /// Retain the newest segments, up to this many bytes.
     pub history_bytes: u64,
 }
 
 /// Retained segments are limited to 1/n of the space that would be free without the log.
-const ROOM_PARTS: u64 = 4;
+const RETAINED_SPACE_DIVISOR: u64 = 4;
 /// For longer writes, filling a preallocated segment with zeros costs more than it saves.
 const SHORT_WRITE: u64 = 64 << 10;
 /// Longer batches are encoded off the thread that sends heartbeats.
 const LONG_BATCH: u64 = 1 << 20;
 
-pub struct Store {
+pub struct RaftStore {
     dir: SegmentDir,
     member: Arc<Mutex<MirrorFile>>,
     record: MemberRecord,
     /// Whether `record` has changed since it was saved.
     is_record_stale: bool,
     /// Oldest first. The last one is being written, if `has_active_segment`.
-    held: VecDeque<Held>,
+    live: VecDeque<LiveSegment>,
     /// Oldest first. They precede the live segments.
-    old: VecDeque<Old>,
+    retained: VecDeque<RetainedSegment>,
     /// Their total size, cached: each writer round needs it, and a long history has thousands of
     /// segments.
-    old_bytes: u64,
+    retained_bytes: u64,
     /// The disk space allowed for retained segments, computed when the last one was added.
-    room_for_old: u64,
-    shelf: Arc<Mutex<Shelf>>,
+    retained_bytes_max: u64,
+    entry_index: Arc<Mutex<EntryIndex>>,
     /// Whether a segment was started since the store was opened.
-    is_begun: bool,
+    has_active_segment: bool,
     /// The offset of the next batch in the last segment.
     offset: u64,
-    spares: Spares,
+    pool: SegmentPool,
     next_batch: u64,
 }
 
 /// The state recovered by [`RaftStore::open`].
-pub struct Found {
-    pub store: Store,
-    pub log: Log,
+pub struct RecoveredStore {
+    pub store: RaftStore,
+    pub log: RaftLog,
     /// The commit index recorded in the log.
-    pub agreed: Index,
+    pub commit_index: LogIndex,
 }
 
 fn segment_dir(fs: &Arc<dyn Fs>, cluster: u64, segment_bytes: u64) -> SegmentDir {
@@ -145,7 +145,7 @@ fn segment_dir(fs: &Arc<dyn Fs>, cluster: u64, segment_bytes: u64) -> SegmentDir
     SegmentDir { fs: Arc::clone(fs), path: PathBuf::from(ENTRIES_DIR), id, segment_bytes, history_bytes: 0 }
 }
 
-impl Founding {
+impl Bootstrap {
     /// Creates the files. A crash leaves either all of them or none that count, and a retry
     /// restarts an interrupted attempt.
     pub fn create(&self, fs: &Arc<dyn Fs>) -> Result<()> {
@@ -165,12 +165,12 @@ impl Founding {
             fs.create_dir(entries).map_err(|e| Error::io("create", shown(entries), e))?;
         }
         for name in fs.list(entries).map_err(|e| Error::io("list", shown(entries), e))? {
-            let old = entries.join(name);
-            fs.remove_file(&old).map_err(|e| Error::io("remove", shown(&old), e))?;
+            let leftover = entries.join(name);
+            fs.remove_file(&leftover).map_err(|e| Error::io("remove", shown(&leftover), e))?;
         }
         let first = segment_dir(fs, self.cluster, 0).file_path(1);
         let file = fs.open(&first, OpenMode::CreateNewDirect).map_err(|e| Error::io("create", shown(&first), e))?;
-        let header = EntrySegment { cluster: self.cluster, copy: self.id, segment: 1, batch: 1, before: self.filled };
+        let header = LogSegmentHeader { cluster: self.cluster, replica: self.id, segment: 1, batch: 1, prev: self.last_included };
         file.write_durable_blocking(0, &header.encode()).map_err(|e| Error::io("write", shown(&first), e))?;
         for dir in [entries, Path::new("")] {
             fs.sync_dir(dir).map_err(|e| Error::io("sync directory", shown(dir), e))?;
@@ -178,17 +178,17 @@ impl Founding {
         let record = MemberRecord {
             cluster: self.cluster,
             id: self.id,
-            life: 0,
-            place: member.place(),
-            ballot: Ballot { term: self.filled.term, vote: None },
-            config: (self.filled.index, Config::of(self.members.clone())),
-            silence_ns: 0,
+            epoch: 0,
+            file_id: member.identity(),
+            hard_state: HardState { term: self.last_included.term, vote: None },
+            config: (self.last_included.index, Membership::new(self.members.clone())),
+            no_vote_ns: 0,
             extent: Some(LogExtent {
                 first_segment: 1,
                 last_segment: 1,
                 last_segment_bytes: BLOCK as u64,
                 next_batch: 1,
-                members: Config::of(self.members.clone()),
+                members: Membership::new(self.members.clone()),
             }),
         };
         member.save(&record.encode())
@@ -201,53 +201,53 @@ fn decode_record(fs: &Arc<dyn Fs>, bytes: Option<Vec<u8>>) -> Result<MemberRecor
 }
 
 /// The last membership among these entries.
-fn last_members<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>) -> Option<&'a Config> {
-    entries.rev().find_map(|entry| if let Payload::Members(config) = &entry.payload { Some(config) } else { None })
+fn last_members<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>) -> Option<&'a Membership> {
+    entries.rev().find_map(|entry| if let Payload::Membership(config) = &entry.payload { Some(config) } else { None })
 }
 
-impl Store {
+impl RaftStore {
     /// Reads the record in `member`, whatever the state of the log.
     pub fn peek_record(fs: &Arc<dyn Fs>) -> Result<MemberRecord> {
         decode_record(fs, MirrorFile::peek(fs, Path::new(MEMBER_FILE))?)
     }
 
     /// Also opens a directory that [was copied](RaftStore::was_copied).
-    pub fn open(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<Found> {
+    pub fn open(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<RecoveredStore> {
         let (mut member, bytes) = MirrorFile::load(fs, Path::new(MEMBER_FILE))?;
         let mut record = decode_record(fs, bytes)?;
         let dir = segment_dir(fs, record.cluster, segment_bytes);
         let mut replay = Replay::default();
-        let mut held = VecDeque::new();
-        let Listing { segments, unused, last_name } = list(&dir, &record)?;
+        let mut live = VecDeque::new();
+        let SegmentListing { segments, unused, last_sequence } = list_segments(&dir, &record)?;
         let extent = record.extent.as_ref().filter(|_| !planted(Canary::TrustShortLog));
         extent.map_or(Ok(()), |extent| check_segments(&dir, &segments, extent))?;
         for (at, (file, header)) in segments.iter().enumerate() {
-            replay.read(file, header, segments.get(at + 1).map(|(_, next)| next.batch))?;
+            replay.replay_segment(file, header, segments.get(at + 1).map(|(_, next)| next.batch))?;
             let capacity = file.size().map_err(|e| Error::io("size of", file.path(), e))?;
-            held.push_back(Held {
+            live.push_back(LiveSegment {
                 file: Arc::clone(file),
                 sequence: header.segment,
-                before: header.before.index,
+                prev: header.prev.index,
                 capacity,
             });
         }
-        let (Some(log), Some(first), Some(last)) = (replay.log, held.front(), held.back()) else {
-            return Err(Error::corrupt(dir.shown(&dir.path), 0, "the Raft log has no first segment"));
+        let (Some(log), Some(first), Some(last)) = (replay.log, live.front(), live.back()) else {
+            return Err(Error::corrupt(dir.full_path(&dir.path), 0, "the Raft log has no first segment"));
         };
         if extent.is_some_and(|extent| replay.next_batch < extent.next_batch) {
             let what = format!("batch {} was durable, and is damaged or missing", replay.next_batch);
             return Err(Error::corrupt(last.file.path(), replay.end, what));
         }
-        if log.last().term > record.ballot.term {
-            let what = format!("the saved term is {}, but the log has term {}", record.ballot.term, log.last().term);
+        if log.last().term > record.hard_state.term {
+            let what = format!("the saved term is {}, but the log has term {}", record.hard_state.term, log.last().term);
             return Err(Error::corrupt(fs.root().join(MEMBER_FILE), 0, what));
         }
         for path in unused {
-            fs.remove_file(&path).map_err(|e| Error::io("remove", dir.shown(&path), e))?;
+            fs.remove_file(&path).map_err(|e| Error::io("remove", dir.full_path(&path), e))?;
         }
         // The data that was replayed may only be in a cache.
         last.file.sync_data_blocking().map_err(|e| Error::io("sync", last.file.path(), e))?;
-        let later = (record.config.0.next().0..=log.last_index().0).filter_map(|index| log.entry(Index(index)));
+        let later = (record.config.0.next().0..=log.last_index().0).filter_map(|index| log.entry(LogIndex(index)));
         record.extent = Some(LogExtent {
             first_segment: first.sequence,
             last_segment: last.sequence,
@@ -255,24 +255,24 @@ impl Store {
             next_batch: replay.next_batch,
             members: last_members(later).unwrap_or(&record.config.1).clone(),
         });
-        record.life += 1;
+        record.epoch += 1;
         member.save(&record.encode())?;
-        let store = Store {
-            spares: Spares::new(dir.clone(), last_name + 1),
+        let store = RaftStore {
+            pool: SegmentPool::new(dir.clone(), last_sequence + 1),
             dir,
             member: Arc::new(Mutex::new(member)),
             record,
             is_record_stale: false,
-            held,
-            old: VecDeque::new(),
-            old_bytes: 0,
-            room_for_old: u64::MAX,
-            shelf: Arc::new(Mutex::new(replay.shelf)),
-            is_begun: false,
+            live,
+            retained: VecDeque::new(),
+            retained_bytes: 0,
+            retained_bytes_max: u64::MAX,
+            entry_index: Arc::new(Mutex::new(replay.entry_index)),
+            has_active_segment: false,
             offset: 0,
             next_batch: replay.next_batch,
         };
-        Ok(Found { store, log, agreed: replay.agreed })
+        Ok(RecoveredStore { store, log, commit_index: replay.commit_index })
     }
 
     pub fn record(&self) -> &MemberRecord {
@@ -282,22 +282,22 @@ impl Store {
     /// Whether the directory was copied, moved to another file system or restored from files. It may then be out
     /// of date, or have a twin with the same id.
     pub fn was_copied(&self) -> bool {
-        self.record.place != 0 && self.member.lock().place() != self.record.place
+        self.record.file_id != 0 && self.member.lock().identity() != self.record.file_id
     }
 
     /// Records durably that this replica may promise a leader not to vote for this long. Returns
     /// the longest period that it may have promised.
-    pub fn promise_silence(&mut self, silence_ns: u64) -> Result<u64> {
-        if silence_ns > self.record.silence_ns {
-            self.record.silence_ns = silence_ns;
+    pub fn record_no_vote_period(&mut self, no_vote_ns: u64) -> Result<u64> {
+        if no_vote_ns > self.record.no_vote_ns {
+            self.record.no_vote_ns = no_vote_ns;
             self.member.lock().save(&self.record.encode())?;
         }
-        Ok(self.record.silence_ns)
+        Ok(self.record.no_vote_ns)
     }
 
     /// Lowers the no-vote period once all longer promises have expired. The next save records that.
-    pub fn shorten_silence(&mut self, silence_ns: u64) {
-        self.record.silence_ns = silence_ns;
+    pub fn shorten_no_vote_period(&mut self, no_vote_ns: u64) {
+        self.record.no_vote_ns = no_vote_ns;
     }
 
     /// Whether the log has batches beyond the saved extent.
@@ -310,42 +310,42 @@ impl Store {
         self.record.extent.as_mut().expect("the extent is set by `open`")
     }
 
-    fn has_room_for(&self, len: u64) -> bool {
-        self.is_begun && self.held.back().is_some_and(|last| self.offset + len <= last.capacity)
+    fn has_capacity_for(&self, len: u64) -> bool {
+        self.has_active_segment && self.live.back().is_some_and(|last| self.offset + len <= last.capacity)
     }
 
     /// Whether the request takes exactly one durable write.
-    pub fn is_one_batch(&self, work: &Work) -> bool {
-        let is_data = work.ballot.is_none() && !work.entries.is_empty() && last_members(work.entries.iter()).is_none();
-        is_data && self.has_room_for(Batch::disk_len(&work.entries) as u64)
+    pub fn is_one_batch(&self, request: &WriteRequest) -> bool {
+        let is_data = request.hard_state.is_none() && !request.entries.is_empty() && last_members(request.entries.iter()).is_none();
+        is_data && self.has_capacity_for(LogBatch::disk_len(&request.entries) as u64)
     }
 
     /// The entry index, to which each entry is added once it is durable.
-    pub fn shelf(&self) -> Arc<Mutex<Shelf>> {
-        Arc::clone(&self.shelf)
+    pub fn entry_index(&self) -> Arc<Mutex<EntryIndex>> {
+        Arc::clone(&self.entry_index)
     }
 
     /// Writes the request durably.
-    pub async fn write(&mut self, executor: &Rc<dyn Executor>, work: &Work) -> Result<()> {
-        if let Some(ballot) = work.ballot {
-            self.record.ballot = ballot;
+    pub async fn write(&mut self, executor: &Rc<dyn Executor>, request: &WriteRequest) -> Result<()> {
+        if let Some(hard_state) = request.hard_state {
+            self.record.hard_state = hard_state;
             self.save(executor).await?;
         }
-        if work.entries.is_empty() {
+        if request.entries.is_empty() {
             return Ok(());
         }
-        let len = Batch::disk_len(&work.entries) as u64;
-        let is_new_segment = !self.has_room_for(len);
+        let len = LogBatch::disk_len(&request.entries) as u64;
+        let is_new_segment = !self.has_capacity_for(len);
         if is_new_segment {
-            self.begin_segment(executor, work.before, len).await?;
+            self.start_segment(executor, request.prev, len).await?;
         }
-        let last = self.held.back().expect("a segment was started");
-        let batch = Batch {
+        let last = self.live.back().expect("a segment was started");
+        let batch = LogBatch {
             segment: last.sequence,
             number: self.next_batch,
-            before: work.before,
-            agreed: work.agreed,
-            entries: work.entries.clone(),
+            prev: request.prev,
+            commit_index: request.commit_index,
+            entries: request.entries.clone(),
         };
         let (file, offset, capacity) = (Arc::clone(&last.file), self.offset, last.capacity);
         let bytes = if len > LONG_BATCH {
@@ -355,10 +355,10 @@ impl Store {
             batch.encode()
         };
         write_durable(executor, &file, offset, bytes).await?;
-        self.shelf.lock().note(&file, offset, len as usize, &batch);
+        self.entry_index.lock().record_batch(&file, offset, len as usize, &batch);
         self.next_batch += 1;
         self.offset += len;
-        let (extent, members) = (self.extent(), last_members(work.entries.iter()));
+        let (extent, members) = (self.extent(), last_members(request.entries.iter()));
         (extent.last_segment, extent.last_segment_bytes, extent.next_batch) =
             (batch.segment, capacity, batch.number + 1);
         if let Some(members) = members {
@@ -368,14 +368,14 @@ impl Store {
             self.save(executor).await?;
         }
         if self.offset > capacity / 2 {
-            self.spares.make_ahead(executor, len <= SHORT_WRITE);
+            self.pool.preallocate(executor, len <= SHORT_WRITE);
         }
         Ok(())
     }
 
     /// Waits until no file is being written.
-    pub async fn end(mut self) {
-        self.spares.settle().await;
+    pub async fn close(mut self) {
+        self.pool.finish_preallocation().await;
     }
 
     /// Saves `member`, with the current extent of the log.
@@ -385,34 +385,34 @@ impl Store {
         off_core(&**executor, move || member.lock().save(&bytes)).await
     }
 
-    async fn begin_segment(&mut self, executor: &Rc<dyn Executor>, before: Place, len: u64) -> Result<()> {
-        let spare = self.spares.take(executor, len).await?;
+    async fn start_segment(&mut self, executor: &Rc<dyn Executor>, prev: LogId, len: u64) -> Result<()> {
+        let spare = self.pool.take(executor, len).await?;
         let (cluster, copy, batch) = (self.record.cluster, self.record.id, self.next_batch);
-        let header = EntrySegment { cluster, copy, segment: spare.sequence, batch, before };
+        let header = LogSegmentHeader { cluster, replica: copy, segment: spare.sequence, batch, prev };
         write_durable(executor, &spare.file, 0, header.encode()).await?;
         let capacity = spare.capacity + BLOCK as u64;
-        self.held.push_back(Held { file: spare.file, sequence: spare.sequence, before: before.index, capacity });
-        (self.is_begun, self.offset) = (true, BLOCK as u64);
+        self.live.push_back(LiveSegment { file: spare.file, sequence: spare.sequence, prev: prev.index, capacity });
+        (self.has_active_segment, self.offset) = (true, BLOCK as u64);
         Ok(())
     }
 
     /// Compacts the log so that it starts after `prev`, where the membership is `config`. Retires
     /// the oldest segment that is no longer needed; see [`RaftStore::retire_oldest`].
-    pub async fn let_go(
+    pub async fn compact(
         &mut self,
         executor: &Rc<dyn Executor>,
-        before: Index,
-        config: &(Index, Config),
-        keep: Keep,
+        prev: LogIndex,
+        config: &(LogIndex, Membership),
+        retention: Retention,
     ) -> Result<()> {
-        let needed = self.held.iter().rfind(|held| held.before <= before).map_or(0, |held| held.sequence);
+        let needed = self.live.iter().rfind(|live| live.prev <= prev).map_or(0, |live| live.sequence);
         if needed <= self.first_needed() {
             return Ok(());
         }
         self.record.config = config.clone();
         self.extent().first_segment = needed;
         self.save(executor).await?;
-        self.retire_oldest(executor, keep).await
+        self.retire_oldest(executor, retention).await
     }
 
     fn first_needed(&self) -> u64 {
@@ -420,72 +420,72 @@ impl Store {
     }
 
     /// Whether [`RaftStore::retire_oldest`] has work to do.
-    pub fn has_unneeded(&self) -> bool {
-        self.held.front().is_some_and(|oldest| oldest.sequence < self.first_needed())
+    pub fn has_compacted_segment(&self) -> bool {
+        self.live.front().is_some_and(|oldest| oldest.sequence < self.first_needed())
     }
 
     /// Recycles one compacted segment, or retains it for others. It handles one per call, so that
     /// entries are written in between.
-    pub async fn retire_oldest(&mut self, executor: &Rc<dyn Executor>, keep: Keep) -> Result<()> {
-        let Some(held) = self.has_unneeded().then(|| self.held.pop_front()).flatten() else { return Ok(()) };
-        let last = self.held.front().expect("the last segment is never retired").before;
-        if keep.history_bytes > 0 || (last > keep.behind && keep.bytes_max > 0) {
-            return self.keep_old(executor, Old { sequence: held.sequence, last, bytes: held.capacity }).await;
+    pub async fn retire_oldest(&mut self, executor: &Rc<dyn Executor>, retention: Retention) -> Result<()> {
+        let Some(live) = self.has_compacted_segment().then(|| self.live.pop_front()).flatten() else { return Ok(()) };
+        let last = self.live.front().expect("the last segment is never retired").prev;
+        if retention.history_bytes > 0 || (last > retention.needed_after && retention.bytes_max > 0) {
+            return self.retain_segment(executor, RetainedSegment { sequence: live.sequence, last, bytes: live.capacity }).await;
         }
-        self.shelf.lock().forget(held.sequence);
+        self.entry_index.lock().remove_segments_through(live.sequence);
         let segment = Segment {
-            file: held.file,
-            sequence: held.sequence,
+            file: live.file,
+            sequence: live.sequence,
             base: Lsn::ZERO,
-            capacity: held.capacity.saturating_sub(BLOCK as u64),
+            capacity: live.capacity.saturating_sub(BLOCK as u64),
             written: 0,
         };
-        self.spares.recycle(executor, segment).await
+        self.pool.recycle(executor, segment).await
     }
 
-    async fn keep_old(&mut self, executor: &Rc<dyn Executor>, old: Old) -> Result<()> {
-        let (dir, sequence) = (self.dir.clone(), old.sequence);
+    async fn retain_segment(&mut self, executor: &Rc<dyn Executor>, segment: RetainedSegment) -> Result<()> {
+        let (dir, sequence) = (self.dir.clone(), segment.sequence);
         let renamed = off_core(&**executor, move || {
             let (from, to) = (dir.file_path(sequence), dir.path.join(old_segment_name(sequence)));
-            dir.fs.rename(&from, &to).map_err(|e| Error::io("rename", dir.shown(&from), e))?;
+            dir.fs.rename(&from, &to).map_err(|e| Error::io("rename", dir.full_path(&from), e))?;
             dir.sync()?;
             Ok::<_, Error>(dir.fs.space())
         });
         let space = renamed.await?;
-        self.old_bytes += old.bytes;
-        self.old.push_back(old);
-        self.room_for_old = space.map_or(u64::MAX, |space| (space.free + self.all_bytes()) / ROOM_PARTS);
+        self.retained_bytes += segment.bytes;
+        self.retained.push_back(segment);
+        self.retained_bytes_max = space.map_or(u64::MAX, |space| (space.free + self.total_bytes()) / RETAINED_SPACE_DIVISOR);
         Ok(())
     }
 
-    fn all_bytes(&self) -> u64 {
-        self.old_bytes + self.held.iter().map(|held| held.capacity).sum::<u64>()
+    fn total_bytes(&self) -> u64 {
+        self.retained_bytes + self.live.iter().map(|live| live.capacity).sum::<u64>()
     }
 
-    pub fn has_old(&self) -> bool {
-        !self.old.is_empty()
+    pub fn has_retained(&self) -> bool {
+        !self.retained.is_empty()
     }
 
     /// Whether the oldest retained segment should be removed. The limit for lagging replicas also
     /// counts live segments. Otherwise many segments would become retained at once and as many be
     /// removed at once, just as a replica starts to read them.
-    pub fn has_surplus(&self, keep: Keep) -> bool {
-        self.old.front().is_some_and(|oldest| {
-            let is_for_copies = oldest.last > keep.behind && self.all_bytes() <= keep.bytes_max.min(self.room_for_old);
-            !is_for_copies && self.old_bytes > keep.history_bytes.min(self.room_for_old)
+    pub fn exceeds_retention(&self, retention: Retention) -> bool {
+        self.retained.front().is_some_and(|oldest| {
+            let is_for_replicas = oldest.last > retention.needed_after && self.total_bytes() <= retention.bytes_max.min(self.retained_bytes_max);
+            !is_for_replicas && self.retained_bytes > retention.history_bytes.min(self.retained_bytes_max)
         })
     }
 
     /// Removes the oldest retained segment. It removes one per call, so that entries are written in
     /// between.
-    pub async fn remove_oldest(&mut self, executor: &Rc<dyn Executor>) -> Result<()> {
-        let Some(Old { sequence, bytes, .. }) = self.old.pop_front() else { return Ok(()) };
-        self.old_bytes -= bytes;
-        let (dir, shelf) = (self.dir.clone(), self.shelf());
+    pub async fn remove_oldest_retained(&mut self, executor: &Rc<dyn Executor>) -> Result<()> {
+        let Some(RetainedSegment { sequence, bytes, .. }) = self.retained.pop_front() else { return Ok(()) };
+        self.retained_bytes -= bytes;
+        let (dir, entry_index) = (self.dir.clone(), self.entry_index());
         let remove = move || {
-            shelf.lock().forget(sequence);
+            entry_index.lock().remove_segments_through(sequence);
             let path = dir.path.join(old_segment_name(sequence));
-            dir.fs.remove_file(&path).map_err(|e| Error::io("remove", dir.shown(&path), e))
+            dir.fs.remove_file(&path).map_err(|e| Error::io("remove", dir.full_path(&path), e))
         };
         off_core(&**executor, remove).await
     }

@@ -92,11 +92,11 @@ impl SharedRegion {
         // SAFETY: the buffer is aligned and `len` bytes long. The region owns it exclusively and
         // keeps it alive.
         let region = unsafe { SharedRegion::from_raw(base, len, Box::new(buf)) };
-        Arc::new(region.of_this_process())
+        Arc::new(region.into_process_local())
     }
 
     /// Marks the region as lost when the process exits.
-    pub fn of_this_process(self) -> SharedRegion {
+    pub fn into_process_local(self) -> SharedRegion {
         SharedRegion { outlives_process: false, ..self }
     }
 

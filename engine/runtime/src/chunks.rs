@@ -17,7 +17,7 @@ pub const CHUNK_LEN_MAX: usize = 1 << 20;
 ///
 /// The connection is half-duplex: one side sends some chunks while the other receives, then they
 /// swap. An implementation therefore needs no buffer besides its socket's, and no task of its own.
-pub trait Chunks {
+pub trait ChunkStream {
     /// Sends a chunk of 1 to [`CHUNK_LEN_MAX`] bytes. Resolves when the next one may be sent, which
     /// does not imply delivery. A slow receiver makes the sender wait. Fails once the connection is
     /// closed.

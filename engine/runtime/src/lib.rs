@@ -19,16 +19,16 @@
 
 #![deny(unsafe_code)]
 
-mod at_once;
+mod inline_executor;
 pub mod buffer;
 pub mod chunks;
 pub mod glommio;
-pub mod granted;
+pub mod cgroup;
 pub mod host;
 pub mod links;
 pub mod net;
 pub mod peers;
-mod rings;
+mod io_backend;
 #[cfg(test)]
 mod tests;
 mod threads;
@@ -47,9 +47,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-pub use at_once::AtOnce;
+pub use inline_executor::InlineExecutor;
 pub use buffer::{AlignedBuf, IoBuf, SharedRegion, SlotBuf};
-pub use rings::RingUse;
+pub use io_backend::RingUse;
 pub use uring::DiskFacts;
 
 use corering_base::canary::{Canary, planted};
@@ -123,22 +123,22 @@ impl IoDone {
     pub fn written(self) -> io::Result<IoBuf> {
         let done = self.result?;
         let buf = self.buf.expect("a write returns its buffer");
-        if done == buf.len() || planted(Canary::IgnoreShortWrite) { Ok(buf) } else { Err(wrote_only(done, buf.len())) }
+        if done == buf.len() || planted(Canary::IgnoreShortWrite) { Ok(buf) } else { Err(short_write_error(done, buf.len())) }
     }
 }
 
-fn wrote_only(done: usize, len: usize) -> io::Error {
+fn short_write_error(done: usize, len: usize) -> io::Error {
     io::Error::new(io::ErrorKind::WriteZero, format!("wrote {done} of {len} bytes"))
 }
 
 /// The error for a read that returned fewer bytes than the file has.
-pub fn read_only(done: usize, len: usize) -> io::Error {
+pub fn short_read_error(done: usize, len: usize) -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, format!("read {done} of {len} bytes"))
 }
 
 /// How the unwritten part of a file was allocated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Space {
+pub enum Allocation {
     /// Reserved blocks that read as zeros. The first write to them costs the file system extra
     /// work.
     Reserved,
@@ -156,7 +156,7 @@ pub trait File: Send + Sync {
     /// Fills all of `buf` from `offset`. The caller knows that the file is long enough.
     fn read_all_blocking(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         let done = self.read_blocking(offset, buf)?;
-        if done == buf.len() { Ok(()) } else { Err(read_only(done, buf.len())) }
+        if done == buf.len() { Ok(()) } else { Err(short_read_error(done, buf.len())) }
     }
     /// Writes all of `buf`.
     fn write_blocking(&self, offset: u64, buf: &[u8]) -> io::Result<()>;
@@ -166,13 +166,13 @@ pub trait File: Send + Sync {
     fn sync_data_blocking(&self) -> io::Result<()>;
     /// Allocates `len` bytes of disk space and extends the file to that length. ENOSPC leaves the
     /// length unchanged.
-    fn allocate(&self, len: u64) -> io::Result<Space>;
+    fn allocate(&self, len: u64) -> io::Result<Allocation>;
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Waits for direct writes that an exited process left in flight: the kernel releases the
     /// process's locks before they complete. The file system waits for such writes before it
     /// reserves space. One that cannot reserve ([`Allocation::Written`]) does not wait.
-    fn await_late_writes(&self) -> Space {
-        Space::Reserved
+    fn await_late_writes(&self) -> Allocation {
+        Allocation::Reserved
     }
     /// Returns the end of the range from `offset` that the file system knows to be zeros, or the
     /// end of the file if no data follows.
@@ -189,11 +189,11 @@ pub trait File: Send + Sync {
     }
     /// An identifier that is stable for the file's lifetime, even if its directory moves or the
     /// file system is snapshotted, and that differs in any copy of the file. Zero if unavailable.
-    fn place(&self) -> u64 {
+    fn identity(&self) -> u64 {
         0
     }
     /// The number of hard links. With more than one, other paths share the data.
-    fn names(&self) -> u64 {
+    fn link_count(&self) -> u64 {
         1
     }
     /// Lets an implementation of [`Executor::io`] downcast to its own file type.
@@ -247,7 +247,7 @@ pub enum OpenMode {
 pub struct DiskSpace {
     /// Bytes still available to this process.
     pub free: u64,
-    pub whole: u64,
+    pub total: u64,
 }
 
 /// A directory tree: all paths are relative to the database's directory.
@@ -274,7 +274,7 @@ pub trait Fs: Send + Sync {
     /// Links or clones an immutable, durable file, possibly from another tree, to `path` without
     /// copying its data. Returns false, having created nothing, if the file systems do not support
     /// this.
-    fn adopt(&self, _file: &Arc<dyn File>, _path: &Path) -> io::Result<bool> {
+    fn link_or_clone(&self, _file: &Arc<dyn File>, _path: &Path) -> io::Result<bool> {
         Ok(false)
     }
     fn remove_file(&self, path: &Path) -> io::Result<()>;
@@ -294,7 +294,7 @@ pub trait Fs: Send + Sync {
     fn lock(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError>;
     /// Takes a shared lock that excludes engines, but not other readers, until the guard is
     /// dropped. Modifies nothing.
-    fn lock_to_read(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError> {
+    fn lock_shared(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError> {
         self.lock(path)
     }
 }
@@ -325,10 +325,10 @@ pub trait Executor {
     fn io(&self, file: &Arc<dyn File>, op: IoOp) -> LocalFuture<'static, IoDone>;
     /// Runs `work`, which may block, on a helper thread, in submission order. It runs even if the
     /// future is dropped.
-    fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()>;
+    fn off_core(&self, work: BlockingJob) -> LocalFuture<'static, ()>;
     /// The same for work that usually takes microseconds. It does not queue behind slow
     /// [`Executor::off_core`] jobs.
-    fn briefly_off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
+    fn briefly_off_core(&self, work: BlockingJob) -> LocalFuture<'static, ()> {
         self.off_core(work)
     }
     /// Stops accepting [`Executor::off_core`] jobs: later ones never run and their futures never
@@ -357,23 +357,23 @@ pub struct CoreUsage {
 }
 
 /// Work for [`Executor::off_core`].
-pub type Blocking = Box<dyn FnOnce() + Send>;
+pub type BlockingJob = Box<dyn FnOnce() + Send>;
 
 /// Runs `work`, which may block, off the executor's core and returns its result.
 pub async fn off_core<T: Send + 'static>(executor: &dyn Executor, work: impl FnOnce() -> T + Send + 'static) -> T {
-    outcome_of(work, |work| executor.off_core(work)).await
+    run_blocking_via(work, |work| executor.off_core(work)).await
 }
 
 /// Submits `work` through `submit` and returns its result.
-pub async fn outcome_of<T: Send + 'static>(
+pub async fn run_blocking_via<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-    way: impl FnOnce(Blocking) -> LocalFuture<'static, ()>,
+    submit: impl FnOnce(BlockingJob) -> LocalFuture<'static, ()>,
 ) -> T {
-    let given = Arc::new(Mutex::new(None));
-    let give = Arc::clone(&given);
-    way(Box::new(move || *give.lock() = Some(work()))).await;
-    let given = given.lock().take();
-    given.expect("the off-core job did not panic")
+    let result = Arc::new(Mutex::new(None));
+    let result_slot = Arc::clone(&result);
+    submit(Box::new(move || *result_slot.lock() = Some(work()))).await;
+    let result = result.lock().take();
+    result.expect("the off-core job did not panic")
 }
 
 /// The two ways to make a batch durable. The better one depends on device and load

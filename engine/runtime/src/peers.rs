@@ -25,7 +25,7 @@ impl fmt::Display for NodeId {
 
 /// A received frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Arrived {
+pub struct ReceivedFrame {
     pub from: NodeId,
     pub frame: Arc<[u8]>,
 }
@@ -33,13 +33,13 @@ pub struct Arrived {
 /// The send queue to that node is full, and the frame was not accepted. The caller may retry later,
 /// or send a newer frame instead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Full;
+pub struct SendQueueFull;
 
 /// One node's connections to all its peers.
-pub trait Peers: Send + Sync {
+pub trait PeerTransport: Send + Sync {
     /// Sends a frame of at most [`FRAME_LEN_MAX`] bytes to another node. Never blocks, and may be
     /// called from any thread.
-    fn send(&self, to: NodeId, frame: Arc<[u8]>) -> Result<(), Full>;
+    fn send(&self, to: NodeId, frame: Arc<[u8]>) -> Result<(), SendQueueFull>;
     /// Receives the next frame. Only one task may call this at a time.
-    fn receive(&self) -> LocalFuture<'static, Arrived>;
+    fn receive(&self) -> LocalFuture<'static, ReceivedFrame>;
 }

@@ -34,7 +34,7 @@ impl Latency {
 
 /// How the next task is chosen among the runnable ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Policy {
+pub enum SchedulePolicy {
     /// Uniformly at random.
     Uniform,
     /// The one that has waited longest.
@@ -47,7 +47,7 @@ pub enum Policy {
 
 /// How long a task's step takes on its core.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Pace {
+pub enum StepTiming {
     /// Most steps take no time, so many tasks can run at the same instant.
     Instant,
     /// Up to a microsecond.
@@ -56,19 +56,19 @@ pub enum Pace {
     Stalls,
 }
 
-impl Pace {
+impl StepTiming {
     pub(super) fn draw(self, rng: &mut Rng) -> u64 {
         match self {
-            Pace::Instant => {
+            StepTiming::Instant => {
                 if rng.one_in(4) {
                     rng.between(1, 500)
                 } else {
                     0
                 }
             }
-            Pace::Steady => rng.between(50, 1_000),
-            Pace::Stalls if rng.one_in(200) => rng.between(100_000, 20_000_000),
-            Pace::Stalls => rng.between(50, 1_000),
+            StepTiming::Steady => rng.between(50, 1_000),
+            StepTiming::Stalls if rng.one_in(200) => rng.between(100_000, 20_000_000),
+            StepTiming::Stalls => rng.between(50, 1_000),
         }
     }
 }
@@ -78,8 +78,8 @@ pub struct SimConfig {
     /// Processors that the host reports.
     pub processors: usize,
     pub latency: Latency,
-    pub policy: Policy,
-    pub pace: Pace,
+    pub policy: SchedulePolicy,
+    pub pace: StepTiming,
     /// While a foreground task is runnable, a background task is chosen one time in this many.
     pub background_one_in: u64,
     /// The durable write mode that executors recommend. `None` picks one at random each time.
@@ -112,8 +112,8 @@ impl SimConfig {
                 name_ns: (1_000, 30_000),
                 tail_one_in: *rng.pick(&[20, 200, 5_000]),
             },
-            policy: *rng.pick(&[Policy::Uniform, Policy::Uniform, Policy::Oldest, Policy::Priorities]),
-            pace: *rng.pick(&[Pace::Instant, Pace::Steady, Pace::Stalls]),
+            policy: *rng.pick(&[SchedulePolicy::Uniform, SchedulePolicy::Uniform, SchedulePolicy::Oldest, SchedulePolicy::Priorities]),
+            pace: *rng.pick(&[StepTiming::Instant, StepTiming::Steady, StepTiming::Stalls]),
             background_one_in: *rng.pick(&[2, 8, 64]),
             durable_way: *rng.pick(&[None, Some(DurableWay::Blocking), Some(DurableWay::Ring)]),
             capacity: None,

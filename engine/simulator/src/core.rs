@@ -16,15 +16,15 @@ use std::task::{Context, Poll, Waker};
 use corering_runtime::{Executor, LocalFuture, TaskClass};
 use parking_lot::Mutex;
 
-use super::config::Policy;
+use super::config::SchedulePolicy;
 use super::file;
 use super::host::SimExecutor;
 use super::points::{CrashPoint, OpKind, Phase};
-use super::ready::{Alive, Ready, TaskId, TaskWaker, Woken};
-use super::state::{CrashUnwind, DiskImage, Due, Lane, OpInfo, Shared, State};
-use super::stop::{Stop, Stuck};
+use super::ready::{WakeGuard, ReadyQueue, TaskId, TaskWaker, WokenTask};
+use super::state::{CrashUnwind, DiskImage, SimEvent, Lane, OpInfo, SharedState, SimState};
+use super::stop::{Stop, StopReport};
 
-pub(super) type Hook = Box<dyn FnMut(&CrashPoint, Phase, DiskImage)>;
+pub(super) type CrashPointHook = Box<dyn FnMut(&CrashPoint, Phase, DiskImage)>;
 pub(super) type StepHook = Box<dyn FnMut() -> Result<(), String>>;
 
 thread_local! {
@@ -43,7 +43,7 @@ fn core_of(id: u64) -> Option<Rc<Core>> {
 }
 
 /// Calls the harness's crash point hook.
-pub(super) fn show_point(id: u64, point: &CrashPoint, phase: Phase, image: DiskImage) {
+pub(super) fn call_crash_point_hook(id: u64, point: &CrashPoint, phase: Phase, image: DiskImage) {
     let Some(core) = core_of(id) else { return };
     let hook = core.hook.borrow_mut().take();
     if let Some(mut hook) = hook {
@@ -54,7 +54,7 @@ pub(super) fn show_point(id: u64, point: &CrashPoint, phase: Phase, image: DiskI
 
 /// Runs the simulation until `done`, unless called from one of its tasks.
 pub(super) fn drive(id: u64, done: &mut dyn FnMut() -> bool) {
-    let Some(core) = core_of(id).filter(|core| !core.running.get() && !core.is_of_world.get()) else { return };
+    let Some(core) = core_of(id).filter(|core| !core.running.get() && !core.in_world.get()) else { return };
     match core.run(None, done) {
         Ok(()) | Err(Stop::Crashed { .. }) => {}
         Err(stop) => panic!("while joining a shard: {stop}"),
@@ -67,7 +67,7 @@ struct Task {
     shard: Option<usize>,
     is_main: bool,
     priority: u64,
-    alive: Alive,
+    alive: WakeGuard,
     /// `None` while the task is being polled, and for the driver's own future.
     future: Option<LocalFuture<'static, ()>>,
 }
@@ -85,28 +85,28 @@ impl<'a> Driver<'a> {
 }
 
 pub(super) struct Core {
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     tasks: RefCell<BTreeMap<TaskId, Task>>,
-    ready: Arc<Mutex<Ready>>,
+    ready: Arc<Mutex<ReadyQueue>>,
     /// Scratch list of the woken tasks whose core is free.
-    free: RefCell<Vec<Woken>>,
+    free: RefCell<Vec<WokenTask>>,
     next_task: Cell<TaskId>,
     running: Cell<bool>,
     /// The machine shares its time with others, so only [`World`](super::World) may run it.
-    is_of_world: Cell<bool>,
-    pub hook: RefCell<Option<Hook>>,
+    in_world: Cell<bool>,
+    pub hook: RefCell<Option<CrashPointHook>>,
     pub step_hook: RefCell<Option<StepHook>>,
 }
 
 enum Step {
     Poll(TaskId),
-    Due(Due),
+    Due(SimEvent),
     Advanced,
     Nothing,
 }
 
 impl Core {
-    pub fn new(shared: Arc<Shared>) -> Rc<Core> {
+    pub fn new(shared: Arc<SharedState>) -> Rc<Core> {
         let core = Rc::new(Core {
             shared,
             ready: Arc::default(),
@@ -114,7 +114,7 @@ impl Core {
             free: RefCell::default(),
             next_task: Cell::new(1),
             running: Cell::new(false),
-            is_of_world: Cell::new(false),
+            in_world: Cell::new(false),
             hook: RefCell::new(None),
             step_hook: RefCell::new(None),
         });
@@ -154,7 +154,7 @@ impl Core {
             (lane.unwrap_or_else(|| state.new_lane()), state.rng_tasks.next_u64())
         };
         let waker = TaskWaker::new(&self.ready, id, lane, class);
-        let task = Task { name, lane, shard, is_main, priority, alive: Alive(Arc::clone(&waker)), future };
+        let task = Task { name, lane, shard, is_main, priority, alive: WakeGuard(Arc::clone(&waker)), future };
         self.tasks.borrow_mut().insert(id, task);
         Waker::from(waker).wake();
         id
@@ -162,7 +162,7 @@ impl Core {
 
     /// Runs until `done` returns true or the driver's future is ready.
     pub fn run(self: &Rc<Core>, driver: Option<Driver<'_>>, done: &mut dyn FnMut() -> bool) -> Result<(), Stop> {
-        assert!(!self.is_of_world.get(), "a machine in a world must be run by the world");
+        assert!(!self.in_world.get(), "a machine in a world must be run by the world");
         assert!(!self.running.replace(true), "a simulation must be run from outside its tasks");
         let mut driver = driver;
         if let Some(driver) = &mut driver {
@@ -184,8 +184,8 @@ impl Core {
         let mut steps = 0;
         loop {
             self.start_shards();
-            self.died()?;
-            self.ask_step_hook(steps)?;
+            self.check_crashed()?;
+            self.run_step_hook(steps)?;
             if done() {
                 return Ok(());
             }
@@ -193,7 +193,7 @@ impl Core {
                 return Ok(());
             }
             if steps >= step_budget || self.shared.lock().now > time_limit {
-                return Err(Stop::Livelock(self.stuck(steps)));
+                return Err(Stop::Livelock(self.report(steps)));
             }
         }
     }
@@ -205,16 +205,16 @@ impl Core {
                 *steps += 1;
                 return self.poll(id, driver);
             }
-            Step::Due(Due::Timer(waker)) => waker.wake(),
-            Step::Due(Due::Io(id)) => file::complete(&self.shared, id),
+            Step::Due(SimEvent::Timer(waker)) => waker.wake(),
+            Step::Due(SimEvent::Io(id)) => file::complete(&self.shared, id),
             Step::Advanced => {}
-            Step::Nothing => return Err(Stop::Deadlock(self.stuck(*steps))),
+            Step::Nothing => return Err(Stop::Deadlock(self.report(*steps))),
         }
         Ok(false)
     }
 
     pub fn join_world(&self) {
-        self.is_of_world.set(true);
+        self.in_world.set(true);
     }
 
     /// The time of the next event on this machine's clock. `None` if nothing is runnable or
@@ -224,12 +224,12 @@ impl Core {
         if !state.starts.is_empty() || state.crashed.is_some() {
             return Some(state.now);
         }
-        Some(self.next_moment(&state)?.max(state.now))
+        Some(self.next_event_time(&state)?.max(state.now))
     }
 
     /// The earliest time at which a woken task's core is free or an event is due.
-    fn next_moment(&self, state: &State) -> Option<u64> {
-        let mut next = state.due.first_key_value().map(|(due, _)| due.0);
+    fn next_event_time(&self, state: &SimState) -> Option<u64> {
+        let mut next = state.events.first_key_value().map(|(due, _)| due.0);
         for task in &self.ready.lock().woken {
             let free_at = state.busy_until[task.lane];
             next = Some(next.map_or(free_at, |next| next.min(free_at)));
@@ -245,29 +245,29 @@ impl Core {
             state.now = state.now.max(now);
         }
         self.start_shards();
-        self.died()?;
-        self.ask_step_hook(0)?;
+        self.check_crashed()?;
+        self.run_step_hook(0)?;
         assert!(!self.running.replace(true), "a world must be run from outside its tasks");
         let done = self.take_step(&mut None, &mut 0);
         self.running.set(false);
         done.map(drop)
     }
 
-    fn died(&self) -> Result<(), Stop> {
+    fn check_crashed(&self) -> Result<(), Stop> {
         match &self.shared.lock().crashed {
             Some((point, phase)) => Err(Stop::Crashed { point: point.clone(), phase: *phase }),
             None => Ok(()),
         }
     }
 
-    fn ask_step_hook(&self, steps: u64) -> Result<(), Stop> {
+    fn run_step_hook(&self, steps: u64) -> Result<(), Stop> {
         let Some(mut hook) = self.step_hook.borrow_mut().take() else { return Ok(()) };
-        let well = hook();
+        let result = hook();
         self.step_hook.borrow_mut().get_or_insert(hook);
-        well.map_err(|message| Stop::Broken { message, stuck: self.stuck(steps) })
+        result.map_err(|message| Stop::InvariantViolated { message, report: self.report(steps) })
     }
 
-    pub fn forget_hooks(&self) {
+    pub fn clear_hooks(&self) {
         let hooks = (self.hook.borrow_mut().take(), self.step_hook.borrow_mut().take());
         drop(hooks);
     }
@@ -278,19 +278,19 @@ impl Core {
             return;
         }
         for start in starts {
-            let (name, lane, life) = {
+            let (name, lane, epoch) = {
                 let state = self.shared.lock();
                 let shard = &state.shards[start.index];
-                (Arc::clone(&shard.name), shard.lane, state.life)
+                (Arc::clone(&shard.name), shard.lane, state.epoch)
             };
             let executor = Rc::new(SimExecutor {
                 shared: Arc::clone(&self.shared),
                 core: Rc::downgrade(self),
-                life,
+                epoch,
                 lane: Some(lane),
                 shard: Some(start.index),
                 name: Arc::clone(&name),
-                aside: Rc::default(),
+                blocking_jobs: Rc::default(),
             });
             let main = start.main;
             let future = Box::pin(async move { main(executor as Rc<dyn Executor>).await });
@@ -308,18 +308,18 @@ impl Core {
                 free.push(*task);
             }
         }
-        let next_due = state.due.first_key_value().map(|(due, _)| *due);
+        let next_due = state.events.first_key_value().map(|(due, _)| *due);
         if next_due.is_some_and(|due| due.0 <= now)
             && (free.is_empty() || state.rng_tasks.coin())
-            && let Some((key, due)) = state.due.pop_first()
+            && let Some((key, due)) = state.events.pop_first()
         {
-            let kind = u64::from(matches!(due, Due::Io(_)));
+            let kind = u64::from(matches!(due, SimEvent::Io(_)));
             state.trace.counters.timers_fired += 1 - kind;
             state.trace.mix(&[0xd0e, kind, key.0], || format!("{now:>12} due"));
             return Step::Due(due);
         }
         if free.is_empty() {
-            return match self.next_moment(&state) {
+            return match self.next_event_time(&state) {
                 Some(next) => {
                     state.now = now.max(next);
                     Step::Advanced
@@ -364,17 +364,17 @@ impl Core {
             Ok(Poll::Ready(())) => {
                 let was_driver = future.is_none();
                 drop_quietly(future);
-                self.ended(id);
+                self.on_task_finished(id);
                 Ok(was_driver)
             }
             Err(payload) => {
                 drop_quietly(future);
                 self.tasks.borrow_mut().remove(&id);
-                self.died()?;
+                self.check_crashed()?;
                 if payload.is::<CrashUnwind>() {
                     return Ok(false);
                 }
-                Err(Stop::Panicked { task: name.to_string(), message: message_of(&*payload), stuck: self.stuck(0) })
+                Err(Stop::Panicked { task: name.to_string(), message: panic_message(&*payload), report: self.report(0) })
             }
         }
     }
@@ -391,15 +391,15 @@ impl Core {
             && state.crashed.is_none()
             && let Some(path) = state.observe_regions()
         {
-            let life = state.life;
+            let epoch = state.epoch;
             drop(state);
             // The run loop notices a crash at this point.
-            let _ = self.shared.perform(life, &OpInfo::name(OpKind::RegionStore, &path), |_| Ok(()));
+            let _ = self.shared.perform(epoch, &OpInfo::for_path(OpKind::RegionStore, &path), |_| Ok(()));
         }
     }
 
     /// Removes a finished task. If it is a shard's main task, drops all of the shard's tasks.
-    fn ended(&self, id: TaskId) {
+    fn on_task_finished(&self, id: TaskId) {
         let Some(task) = self.tasks.borrow_mut().remove(&id) else { return };
         let (Some(shard), true) = (task.shard, task.is_main) else { return };
         let siblings: Vec<Task> = {
@@ -436,12 +436,12 @@ impl Core {
         }
     }
 
-    pub fn stuck(&self, steps: u64) -> Box<Stuck> {
+    pub fn report(&self, steps: u64) -> Box<StopReport> {
         let state = self.shared.lock();
         let ready = self.ready.lock();
         let tasks = self.tasks.borrow();
-        let waiting = tasks.iter().filter(|(id, _)| !ready.has(**id));
-        Box::new(Stuck {
+        let waiting = tasks.iter().filter(|(id, _)| !ready.contains(**id));
+        Box::new(StopReport {
             seed: state.seed,
             now_ns: state.now,
             steps,
@@ -455,13 +455,13 @@ impl Core {
 impl Drop for Core {
     fn drop(&mut self) {
         CORES.with(|cores| cores.borrow_mut().remove(&self.shared.id));
-        self.shared.lock().life += 1;
+        self.shared.lock().epoch += 1;
         self.kill_tasks();
     }
 }
 
-fn prefer_foreground(state: &mut State, free: &mut Vec<Woken>) {
-    let is_foreground = |task: &Woken| task.class == TaskClass::Foreground;
+fn prefer_foreground(state: &mut SimState, free: &mut Vec<WokenTask>) {
+    let is_foreground = |task: &WokenTask| task.class == TaskClass::Foreground;
     let foreground = free.iter().filter(|task| is_foreground(task)).count();
     if foreground == 0 || foreground == free.len() {
         return;
@@ -470,13 +470,13 @@ fn prefer_foreground(state: &mut State, free: &mut Vec<Woken>) {
     free.retain(|task| is_foreground(task) != background);
 }
 
-fn pick(state: &mut State, tasks: &mut BTreeMap<TaskId, Task>, free: &[Woken]) -> TaskId {
+fn pick(state: &mut SimState, tasks: &mut BTreeMap<TaskId, Task>, free: &[WokenTask]) -> TaskId {
     let any = free[state.rng_tasks.index(free.len())].id;
     match state.config.policy {
-        Policy::Uniform => any,
-        Policy::Oldest => free.iter().min_by_key(|task| task.order).map_or(any, |task| task.id),
-        Policy::Priorities if state.rng_tasks.one_in(8) => any,
-        Policy::Priorities => {
+        SchedulePolicy::Uniform => any,
+        SchedulePolicy::Oldest => free.iter().min_by_key(|task| task.order).map_or(any, |task| task.id),
+        SchedulePolicy::Priorities if state.rng_tasks.one_in(8) => any,
+        SchedulePolicy::Priorities => {
             let id = free.iter().map(|task| task.id).max_by_key(|id| tasks[id].priority).unwrap_or(any);
             if state.rng_tasks.one_in(16)
                 && let Some(task) = tasks.get_mut(&id)
@@ -493,7 +493,7 @@ fn drop_quietly(future: Option<LocalFuture<'static, ()>>) {
     let _ = catch_unwind(AssertUnwindSafe(|| drop(future)));
 }
 
-pub(super) fn message_of(payload: &(dyn std::any::Any + Send)) -> String {
+pub(super) fn panic_message(payload: &(dyn std::any::Any + Send)) -> String {
     let text = payload.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message").to_string()
 }

@@ -58,11 +58,11 @@ impl Fault {
     ];
 
     /// Whether the faulty operation reports success.
-    pub fn is_a_lie(self) -> bool {
+    pub fn is_silent(self) -> bool {
         matches!(self, Fault::LostWrite | Fault::MisdirectedWrite)
     }
 
-    fn strikes_at(self, op: OpKind) -> bool {
+    fn applies_to(self, op: OpKind) -> bool {
         use OpKind::*;
         match self {
             Fault::ReadError => matches!(op, Read | Map),
@@ -82,9 +82,9 @@ impl Fault {
 
 /// Which of the matching operations trigger a rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum When {
+pub enum Trigger {
     /// Each one with this probability, in parts per million.
-    Chance(u32),
+    Probability(u32),
     /// Only the n-th, counted from 0.
     Nth(u64),
     /// The n-th and all later ones: a permanent disk failure.
@@ -97,11 +97,11 @@ pub struct FaultRule {
     /// `*.seg`, `shard-0/*`, `*`.
     pub files: String,
     pub fault: Fault,
-    pub when: When,
+    pub when: Trigger,
 }
 
 impl FaultRule {
-    pub fn new(files: impl Into<String>, fault: Fault, when: When) -> FaultRule {
+    pub fn new(files: impl Into<String>, fault: Fault, when: Trigger) -> FaultRule {
         FaultRule { files: files.into(), fault, when }
     }
 }
@@ -123,36 +123,36 @@ impl Faults {
 
     /// Returns the fault of the first rule that this operation triggers. Every matching rule counts
     /// the operation, so a one-shot rule is independent of other rules.
-    pub(super) fn strike(&mut self, rng: &mut Rng, op: OpKind, path: &Path) -> Option<Fault> {
-        self.ask(rng, op, path, |fault| fault != Fault::Slow)
+    pub(super) fn inject(&mut self, rng: &mut Rng, op: OpKind, path: &Path) -> Option<Fault> {
+        self.evaluate(rng, op, path, |fault| fault != Fault::Slow)
     }
 
     pub(super) fn slow(&mut self, rng: &mut Rng, op: OpKind, path: &Path) -> bool {
-        self.ask(rng, op, path, |fault| fault == Fault::Slow).is_some()
+        self.evaluate(rng, op, path, |fault| fault == Fault::Slow).is_some()
     }
 
-    fn ask(&mut self, rng: &mut Rng, op: OpKind, path: &Path, of: impl Fn(Fault) -> bool) -> Option<Fault> {
+    fn evaluate(&mut self, rng: &mut Rng, op: OpKind, path: &Path, filter: impl Fn(Fault) -> bool) -> Option<Fault> {
         if self.rules.is_empty() {
             return None;
         }
         let name = path.to_string_lossy();
-        let mut struck = None;
+        let mut injected = None;
         for (rule, seen) in &mut self.rules {
-            if !of(rule.fault) || !rule.fault.strikes_at(op) || !matches(&rule.files, &name) {
+            if !filter(rule.fault) || !rule.fault.applies_to(op) || !matches(&rule.files, &name) {
                 continue;
             }
             let index = *seen;
             *seen += 1;
             let hit = match rule.when {
-                When::Chance(chance) => rng.per_million(chance),
-                When::Nth(n) => index == n,
-                When::From(n) => index >= n,
+                Trigger::Probability(probability_ppm) => rng.per_million(probability_ppm),
+                Trigger::Nth(n) => index == n,
+                Trigger::From(n) => index >= n,
             };
-            if hit && struck.is_none() {
-                struck = Some(rule.fault);
+            if hit && injected.is_none() {
+                injected = Some(rule.fault);
             }
         }
-        struck
+        injected
     }
 }
 
@@ -165,7 +165,7 @@ pub struct FaultRow {
     pub files: &'static str,
     pub fault: Fault,
     /// The probability per operation, in parts per million, when the row is selected.
-    pub chance: u32,
+    pub probability_ppm: u32,
     pub why_we_survive: &'static str,
 }
 
@@ -175,7 +175,7 @@ pub fn draw(rows: &[FaultRow], rng: &mut Rng) -> Faults {
     let mut rules = Vec::new();
     for row in rows {
         if rng.below(3) == 0 {
-            let when = if rng.coin() { When::Chance(row.chance) } else { When::Nth(rng.below(64)) };
+            let when = if rng.coin() { Trigger::Probability(row.probability_ppm) } else { Trigger::Nth(rng.below(64)) };
             rules.push(FaultRule::new(row.files, row.fault, when));
         }
     }
@@ -213,16 +213,16 @@ mod tests {
     }
 
     #[test]
-    fn a_one_shot_strikes_once_and_a_broken_disk_for_good() {
+    fn a_one_shot_rule_fires_once_and_a_broken_disk_stays_broken() {
         let mut rng = Rng::new(0);
         let path = Path::new("log/1.seg");
-        let mut once = Faults::new([FaultRule::new("log/*", Fault::WriteError, When::Nth(1))]);
-        let mut broken = Faults::new([FaultRule::new("log/*", Fault::WriteError, When::From(1))]);
-        let struck = |faults: &mut Faults, rng: &mut Rng| -> Vec<bool> {
-            (0..4).map(|_| faults.strike(rng, OpKind::Write, path).is_some()).collect()
+        let mut once = Faults::new([FaultRule::new("log/*", Fault::WriteError, Trigger::Nth(1))]);
+        let mut broken = Faults::new([FaultRule::new("log/*", Fault::WriteError, Trigger::From(1))]);
+        let injected = |faults: &mut Faults, rng: &mut Rng| -> Vec<bool> {
+            (0..4).map(|_| faults.inject(rng, OpKind::Write, path).is_some()).collect()
         };
-        assert_eq!(struck(&mut once, &mut rng), [false, true, false, false]);
-        assert_eq!(struck(&mut broken, &mut rng), [false, true, true, true]);
-        assert_eq!(once.strike(&mut rng, OpKind::Sync, path), None, "a write fault does not affect a sync");
+        assert_eq!(injected(&mut once, &mut rng), [false, true, false, false]);
+        assert_eq!(injected(&mut broken, &mut rng), [false, true, true, true]);
+        assert_eq!(once.inject(&mut rng, OpKind::Sync, path), None, "a write fault does not affect a sync");
     }
 }

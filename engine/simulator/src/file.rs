@@ -13,28 +13,28 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use corering_runtime::{File, IoDone, IoOp, Mapped, Mapping, Space};
+use corering_runtime::{File, IoDone, IoOp, Mapped, Mapping, Allocation};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::disk::Ino;
 use super::faults::Fault;
 use super::points::OpKind;
-use super::state::{Due, InFlight, IoSlot, OpInfo, Rules, Shared, State, dead};
-use super::transfer::{check_rules, eio, enospc};
+use super::state::{SimEvent, InFlight, IoSlot, OpInfo, OpenFlags, SharedState, SimState, crashed_error};
+use super::transfer::{check_open_flags, eio, enospc};
 
 pub(super) struct SimFile {
-    pub shared: Arc<Shared>,
-    pub life: u64,
+    pub shared: Arc<SharedState>,
+    pub epoch: u64,
     pub ino: Ino,
     pub path: Arc<Path>,
-    pub rules: Rules,
+    pub flags: OpenFlags,
     /// Its reference count shows whether the file is open.
     pub token: Arc<()>,
 }
 
 impl SimFile {
-    fn perform<T>(&self, op: OpInfo<'_>, apply: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
-        self.shared.perform(self.life, &op, |state| {
+    fn perform<T>(&self, op: OpInfo<'_>, apply: impl FnOnce(&mut SimState) -> io::Result<T>) -> io::Result<T> {
+        self.shared.perform(self.epoch, &op, |state| {
             let ns = state.latency(op.kind, op.path, op.len);
             state.occupy(ns);
             apply(state)
@@ -42,7 +42,7 @@ impl SimFile {
     }
 
     fn write(&self, kind: OpKind, offset: u64, buf: &[u8]) -> io::Result<()> {
-        check_rules(self.rules, kind, &self.path, offset, buf);
+        check_open_flags(self.flags, kind, &self.path, offset, buf);
         let op = OpInfo { kind, path: &self.path, offset, len: buf.len(), content: xxh3_64(buf) };
         let durable = kind == OpKind::WriteDurable;
         let done = self.perform(op, |state| state.write(self.ino, &self.path, offset, buf, durable))?;
@@ -52,8 +52,8 @@ impl SimFile {
         Ok(())
     }
 
-    fn writable(&self, what: &str) {
-        assert!(self.rules.writable, "{what} of {}, which was opened for reading", self.path.display());
+    fn assert_writable(&self, what: &str) {
+        assert!(self.flags.writable, "{what} of {}, which was opened for reading", self.path.display());
     }
 }
 
@@ -83,22 +83,22 @@ impl File for SimFile {
 
     fn size(&self) -> io::Result<u64> {
         let state = self.shared.lock();
-        if state.is_dead(self.life) {
-            return Err(dead());
+        if state.is_dead(self.epoch) {
+            return Err(crashed_error());
         }
         Ok(state.disk.inode(self.ino).len())
     }
 
     fn zeros_end(&self, offset: u64) -> io::Result<u64> {
         let state = self.shared.lock();
-        if state.is_dead(self.life) {
-            return Err(dead());
+        if state.is_dead(self.epoch) {
+            return Err(crashed_error());
         }
         Ok(state.disk.inode(self.ino).zeros_end(offset))
     }
 
     fn read_blocking(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        check_rules(self.rules, OpKind::Read, &self.path, offset, buf);
+        check_open_flags(self.flags, OpKind::Read, &self.path, offset, buf);
         let op = OpInfo { kind: OpKind::Read, path: &self.path, offset, len: buf.len(), content: 0 };
         self.perform(op, |state| state.read(self.ino, &self.path, offset, buf))
     }
@@ -112,34 +112,34 @@ impl File for SimFile {
     }
 
     fn sync_data_blocking(&self) -> io::Result<()> {
-        self.perform(OpInfo::name(OpKind::Sync, &self.path), |state| {
-            let upto = state.disk.seq();
-            state.sync(self.ino, &self.path, upto)
+        self.perform(OpInfo::for_path(OpKind::Sync, &self.path), |state| {
+            let up_to_seq = state.disk.seq();
+            state.sync(self.ino, &self.path, up_to_seq)
         })
     }
 
-    fn allocate(&self, len: u64) -> io::Result<Space> {
-        self.writable("allocate");
-        let op = OpInfo { offset: len, ..OpInfo::name(OpKind::Allocate, &self.path) };
+    fn allocate(&self, len: u64) -> io::Result<Allocation> {
+        self.assert_writable("allocate");
+        let op = OpInfo { offset: len, ..OpInfo::for_path(OpKind::Allocate, &self.path) };
         self.perform(op, |state| {
-            let room = state.disk.inode(self.ino).space_for(0, len);
-            if state.strike(OpKind::Allocate, &self.path).is_some() || !state.has_room(room) {
+            let needed = state.disk.inode(self.ino).space_for(0, len);
+            if state.inject_fault(OpKind::Allocate, &self.path).is_some() || !state.has_free_space(needed) {
                 return Err(enospc());
             }
             let seq = state.disk.next_seq();
             let inode = state.disk.inode_mut(self.ino);
             inode.reserve(len);
             inode.set_len(seq, len.max(inode.len()));
-            Ok(Space::Reserved)
+            Ok(Allocation::Reserved)
         })
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.writable("set_len");
-        let op = OpInfo { offset: len, ..OpInfo::name(OpKind::SetLen, &self.path) };
+        self.assert_writable("set_len");
+        let op = OpInfo { offset: len, ..OpInfo::for_path(OpKind::SetLen, &self.path) };
         self.perform(op, |state| {
             let longer = len > state.disk.inode(self.ino).len();
-            if state.strike(OpKind::SetLen, &self.path).is_some() && longer {
+            if state.inject_fault(OpKind::SetLen, &self.path).is_some() && longer {
                 return Err(enospc());
             }
             let seq = state.disk.next_seq();
@@ -149,11 +149,11 @@ impl File for SimFile {
     }
 
     fn map(&self) -> io::Result<Mapping> {
-        self.perform(OpInfo::name(OpKind::Map, &self.path), |state| {
-            match state.strike(OpKind::Map, &self.path) {
+        self.perform(OpInfo::for_path(OpKind::Map, &self.path), |state| {
+            match state.inject_fault(OpKind::Map, &self.path) {
                 Some(Fault::BitRot) => {
                     let len = state.disk.inode(self.ino).len();
-                    state.rot(self.ino, 0, len);
+                    state.flip_random_bit(self.ino, 0, len);
                 }
                 Some(_) => return Err(eio()),
                 None => {}
@@ -165,8 +165,8 @@ impl File for SimFile {
         })
     }
 
-    fn names(&self) -> u64 {
-        self.shared.lock().disk.names.names_of(self.ino)
+    fn link_count(&self) -> u64 {
+        self.shared.lock().disk.names.link_count(self.ino)
     }
 
     fn as_any(&self) -> &dyn Any {
@@ -174,7 +174,7 @@ impl File for SimFile {
     }
 }
 
-fn facts(op: &IoOp) -> (OpKind, u64, &[u8]) {
+fn describe_op(op: &IoOp) -> (OpKind, u64, &[u8]) {
     match op {
         IoOp::Read { offset, buf } => (OpKind::Read, *offset, buf),
         IoOp::Write { offset, buf } => (OpKind::Write, *offset, buf),
@@ -185,8 +185,8 @@ fn facts(op: &IoOp) -> (OpKind, u64, &[u8]) {
 
 /// The future of an asynchronous transfer. Dropping it does not cancel the transfer.
 pub(super) struct Transfer {
-    shared: Arc<Shared>,
-    life: u64,
+    shared: Arc<SharedState>,
+    epoch: u64,
     /// Not yet submitted. A reactor may submit an operation when it is created, or only on its
     /// first poll.
     waiting: Option<(SimFile, IoOp)>,
@@ -194,14 +194,14 @@ pub(super) struct Transfer {
 }
 
 impl Transfer {
-    pub fn new(shared: &Arc<Shared>, life: u64, file: SimFile, op: IoOp) -> Transfer {
-        let (kind, offset, bytes) = facts(&op);
+    pub fn new(shared: &Arc<SharedState>, epoch: u64, file: SimFile, op: IoOp) -> Transfer {
+        let (kind, offset, bytes) = describe_op(&op);
         if kind != OpKind::Sync {
-            check_rules(file.rules, kind, &file.path, offset, bytes);
+            check_open_flags(file.flags, kind, &file.path, offset, bytes);
         }
-        let mut transfer = Transfer { shared: Arc::clone(shared), life, waiting: Some((file, op)), id: None };
-        let at_once = shared.lock().rng_time.coin();
-        if at_once {
+        let mut transfer = Transfer { shared: Arc::clone(shared), epoch, waiting: Some((file, op)), id: None };
+        let immediately = shared.lock().rng_time.coin();
+        if immediately {
             transfer.submit();
         }
         transfer
@@ -210,21 +210,21 @@ impl Transfer {
     fn submit(&mut self) {
         let Some((file, op)) = self.waiting.take() else { return };
         let mut state = self.shared.lock();
-        if state.is_dead(self.life) {
+        if state.is_dead(self.epoch) {
             return;
         }
-        let (kind, offset, bytes) = facts(&op);
+        let (kind, offset, bytes) = describe_op(&op);
         let ns = state.latency(kind, &file.path, bytes.len());
         let id = state.new_id();
         let at = state.now + ns;
         state.trace.mix(&[0x10, kind as u64, offset, bytes.len() as u64, at], || {
             format!("     submit {id} {kind:?} {} {offset}+{}", file.path.display(), bytes.len())
         });
-        let upto = state.disk.seq();
-        let flight = InFlight { ino: file.ino, path: Arc::clone(&file.path), op, upto };
+        let up_to_seq = state.disk.seq();
+        let flight = InFlight { ino: file.ino, path: Arc::clone(&file.path), op, up_to_seq };
         state.in_flight.insert(id, flight);
         state.slots.insert(id, IoSlot::default());
-        state.schedule(at, Due::Io(id));
+        state.schedule(at, SimEvent::Io(id));
         self.id = Some(id);
     }
 }
@@ -263,18 +263,18 @@ impl Drop for Transfer {
 }
 
 /// Completes a transfer that is due: applies it and wakes its task.
-pub(super) fn complete(shared: &Shared, id: u64) {
-    let (life, path, kind, offset, len, content) = {
+pub(super) fn complete(shared: &SharedState, id: u64) {
+    let (epoch, path, kind, offset, len, content) = {
         let state = shared.lock();
         let Some(flight) = state.in_flight.get(&id) else { return };
-        let (kind, offset, bytes) = facts(&flight.op);
+        let (kind, offset, bytes) = describe_op(&flight.op);
         let content = if kind == OpKind::Read { 0 } else { xxh3_64(bytes) };
-        (state.life, Arc::clone(&flight.path), kind, offset, bytes.len(), content)
+        (state.epoch, Arc::clone(&flight.path), kind, offset, bytes.len(), content)
     };
     let op = OpInfo { kind, path: &path, offset, len, content };
-    let waker = shared.perform(life, &op, |state| {
+    let waker = shared.perform(epoch, &op, |state| {
         let Some(flight) = state.in_flight.remove(&id) else { return Ok(None) };
-        let done = take_effect(state, flight);
+        let done = apply_io(state, flight);
         let Some(slot) = state.slots.get_mut(&id) else { return Ok(None) };
         slot.done = Some(done);
         Ok(slot.waker.take())
@@ -284,8 +284,8 @@ pub(super) fn complete(shared: &Shared, id: u64) {
     }
 }
 
-fn take_effect(state: &mut State, flight: InFlight) -> IoDone {
-    let InFlight { ino, path, op, upto } = flight;
+fn apply_io(state: &mut SimState, flight: InFlight) -> IoDone {
+    let InFlight { ino, path, op, up_to_seq } = flight;
     match op {
         IoOp::Read { offset, mut buf } => {
             let result = state.read(ino, &path, offset, &mut buf);
@@ -299,7 +299,7 @@ fn take_effect(state: &mut State, flight: InFlight) -> IoDone {
             let result = state.write(ino, &path, offset, &buf, true);
             IoDone { result, buf: Some(buf) }
         }
-        IoOp::SyncData => IoDone { result: state.sync(ino, &path, upto).map(|()| 0), buf: None },
+        IoOp::SyncData => IoDone { result: state.sync(ino, &path, up_to_seq).map(|()| 0), buf: None },
     }
 }
 
@@ -308,17 +308,17 @@ impl SimFile {
     pub fn share(&self) -> SimFile {
         SimFile {
             shared: Arc::clone(&self.shared),
-            life: self.life,
+            epoch: self.epoch,
             ino: self.ino,
             path: Arc::clone(&self.path),
-            rules: self.rules,
+            flags: self.flags,
             token: Arc::clone(&self.token),
         }
     }
 
-    pub fn open(shared: &Arc<Shared>, life: u64, state: &mut State, ino: Ino, path: PathBuf, rules: Rules) -> SimFile {
+    pub fn open(shared: &Arc<SharedState>, epoch: u64, state: &mut SimState, ino: Ino, path: PathBuf, flags: OpenFlags) -> SimFile {
         let token = Arc::new(());
         state.handles.push((ino, Arc::downgrade(&token)));
-        SimFile { shared: Arc::clone(shared), life, ino, path: path.into(), rules, token }
+        SimFile { shared: Arc::clone(shared), epoch, ino, path: path.into(), flags, token }
     }
 }

@@ -15,27 +15,27 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
 use corering_base::pending::{Completer, pending};
 use corering_runtime::{
-    Blocking, Clock, DurableWay, Executor, File, Fs, Host, IoDone, IoOp, LocalFuture, ShardMain, ShardThread, TaskClass,
+    BlockingJob, Clock, DurableWay, Executor, File, Fs, Host, IoDone, IoOp, LocalFuture, ShardMain, ShardThread, TaskClass,
 };
 
 use super::core::Core;
 use super::file::{SimFile, Transfer};
 use super::fs::SimFs;
-use super::state::{Due, DueKey, Lane, ShardRecord, ShardStart, Shared};
+use super::state::{SimEvent, EventKey, Lane, ShardRecord, ShardStart, SharedState};
 
 pub(super) struct SimHost {
-    pub shared: Arc<Shared>,
-    pub life: u64,
+    pub shared: Arc<SharedState>,
+    pub epoch: u64,
     /// The engine's directory on the simulated disk.
-    pub below: PathBuf,
+    pub root_dir: PathBuf,
 }
 
 struct SimClock {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
 /// Milliseconds since 1970 at the start of a simulation.
-const BIRTH_MS: u64 = 1_700_000_000_000;
+const START_WALL_MS: u64 = 1_700_000_000_000;
 
 impl Clock for SimClock {
     fn monotonic_ns(&self) -> u64 {
@@ -44,12 +44,12 @@ impl Clock for SimClock {
 
     fn boot_ns(&self) -> u64 {
         let state = self.shared.lock();
-        state.now + state.slept_ns
+        state.now + state.suspended_ns
     }
 
     fn wall_ms(&self) -> u64 {
         let state = self.shared.lock();
-        (BIRTH_MS + state.now / 1_000_000).saturating_add_signed(state.wall_offset_ms)
+        (START_WALL_MS + state.now / 1_000_000).saturating_add_signed(state.wall_offset_ms)
     }
 
     fn pause(&self, _: Duration) {
@@ -75,22 +75,22 @@ impl Host for SimHost {
     }
 
     fn fs(&self) -> Arc<dyn Fs> {
-        Arc::new(SimFs { shared: Arc::clone(&self.shared), life: self.life, below: self.below.clone() })
+        Arc::new(SimFs { shared: Arc::clone(&self.shared), epoch: self.epoch, root_dir: self.root_dir.clone() })
     }
 
     fn fs_at(&self, dir: &Path) -> Result<Arc<dyn Fs>> {
-        let disk = SimFs { shared: Arc::clone(&self.shared), life: self.life, below: PathBuf::new() };
-        let problem = |error| Error::io("create", dir, error);
-        if !disk.exists(dir).map_err(problem)? {
-            disk.create_dir(dir).map_err(problem)?;
-            disk.sync_dir(dir.parent().unwrap_or(Path::new(""))).map_err(problem)?;
+        let disk = SimFs { shared: Arc::clone(&self.shared), epoch: self.epoch, root_dir: PathBuf::new() };
+        let create_error = |error| Error::io("create", dir, error);
+        if !disk.exists(dir).map_err(create_error)? {
+            disk.create_dir(dir).map_err(create_error)?;
+            disk.sync_dir(dir.parent().unwrap_or(Path::new(""))).map_err(create_error)?;
         }
-        Ok(Arc::new(SimFs { below: dir.to_path_buf(), ..disk }))
+        Ok(Arc::new(SimFs { root_dir: dir.to_path_buf(), ..disk }))
     }
 
     fn start_shard(&self, shard: ShardId, processor: Option<usize>, main: ShardMain) -> Result<Box<dyn ShardThread>> {
         let mut state = self.shared.lock();
-        if state.is_dead(self.life) {
+        if state.is_dead(self.epoch) {
             return Err(Error::Closed);
         }
         if let Some(processor) = processor
@@ -104,13 +104,13 @@ impl Host for SimHost {
         state.shards.push(ShardRecord { name, lane, ended: false, waiting: Vec::new() });
         state.starts.push(ShardStart { index, main });
         drop(state);
-        Ok(Box::new(SimThread { shared: Arc::clone(&self.shared), life: self.life, index }))
+        Ok(Box::new(SimThread { shared: Arc::clone(&self.shared), epoch: self.epoch, index }))
     }
 }
 
 struct SimThread {
-    shared: Arc<Shared>,
-    life: u64,
+    shared: Arc<SharedState>,
+    epoch: u64,
     index: usize,
 }
 
@@ -118,9 +118,9 @@ impl ShardThread for SimThread {
     /// Outside a task, runs the simulation until the shard has exited. Inside a task it cannot wait
     /// and returns immediately.
     fn join(&self) {
-        let ended = |shared: &Shared| {
+        let ended = |shared: &SharedState| {
             let state = shared.lock();
-            state.is_dead(self.life) || state.shards[self.index].ended
+            state.is_dead(self.epoch) || state.shards[self.index].ended
         };
         if !ended(&self.shared) {
             super::core::drive(self.shared.id, &mut || ended(&self.shared));
@@ -130,8 +130,8 @@ impl ShardThread for SimThread {
 
 /// Resolves when every shard started in this epoch has exited.
 pub(super) struct ShardsEnded {
-    pub shared: Arc<Shared>,
-    pub life: u64,
+    pub shared: Arc<SharedState>,
+    pub epoch: u64,
 }
 
 impl Future for ShardsEnded {
@@ -139,7 +139,7 @@ impl Future for ShardsEnded {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.shared.lock();
-        if state.is_dead(self.life) {
+        if state.is_dead(self.epoch) {
             return Poll::Pending;
         }
         match state.shards.iter_mut().find(|shard| !shard.ended) {
@@ -154,19 +154,19 @@ impl Future for ShardsEnded {
 
 /// The executor for the tasks of one shard or of a harness.
 pub(super) struct SimExecutor {
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     pub core: Weak<Core>,
-    pub life: u64,
+    pub epoch: u64,
     pub lane: Option<Lane>,
     pub shard: Option<usize>,
     pub name: Arc<str>,
-    pub aside: Rc<Aside>,
+    pub blocking_jobs: Rc<BlockingJobQueue>,
 }
 
 impl Executor for SimExecutor {
     fn spawn(&self, class: TaskClass, task: LocalFuture<'static, ()>) {
         let Some(core) = self.core.upgrade() else { return };
-        let dead = self.shared.lock().is_dead(self.life);
+        let dead = self.shared.lock().is_dead(self.epoch);
         if !dead {
             core.add_task(&self.name, self.lane, class, self.shard, task);
         }
@@ -175,7 +175,7 @@ impl Executor for SimExecutor {
     fn sleep(&self, time: Duration) -> LocalFuture<'static, ()> {
         let ns = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let at = self.shared.lock().now.saturating_add(ns);
-        Box::pin(Sleep { shared: Arc::clone(&self.shared), life: self.life, at, key: None })
+        Box::pin(Sleep { shared: Arc::clone(&self.shared), epoch: self.epoch, at, key: None })
     }
 
     fn yield_now(&self) -> LocalFuture<'static, ()> {
@@ -185,22 +185,22 @@ impl Executor for SimExecutor {
     fn io(&self, file: &Arc<dyn File>, op: IoOp) -> LocalFuture<'static, IoDone> {
         let file = file.as_any().downcast_ref::<SimFile>().expect("a file of this simulation");
         assert_eq!(file.shared.id, self.shared.id, "a file of this simulation");
-        let life = if file.life == self.life { self.life } else { 0 };
-        Box::pin(Transfer::new(&self.shared, life, file.share(), op))
+        let epoch = if file.epoch == self.epoch { self.epoch } else { 0 };
+        Box::pin(Transfer::new(&self.shared, epoch, file.share(), op))
     }
 
-    fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
-        let dead = self.shared.lock().is_dead(self.life);
-        match self.core.upgrade().filter(|_| !dead && !self.aside.ended.get()) {
-            Some(core) => self.aside.take(self, &core, work),
+    fn off_core(&self, work: BlockingJob) -> LocalFuture<'static, ()> {
+        let dead = self.shared.lock().is_dead(self.epoch);
+        match self.core.upgrade().filter(|_| !dead && !self.blocking_jobs.ended.get()) {
+            Some(core) => self.blocking_jobs.submit(self, &core, work),
             None => Box::pin(std::future::pending()),
         }
     }
 
     fn finish_off_core(&self) -> LocalFuture<'static, ()> {
         let last =
-            if self.aside.running.get() { self.off_core(Box::new(|| ())) } else { Box::pin(std::future::ready(())) };
-        self.aside.ended.set(true);
+            if self.blocking_jobs.running.get() { self.off_core(Box::new(|| ())) } else { Box::pin(std::future::ready(())) };
+        self.blocking_jobs.ended.set(true);
         last
     }
 
@@ -213,27 +213,27 @@ impl Executor for SimExecutor {
 
 /// A shard's off-core jobs, which run sequentially on their own simulated thread.
 #[derive(Default)]
-pub(super) struct Aside {
-    jobs: RefCell<VecDeque<(Blocking, Completer<()>)>>,
+pub(super) struct BlockingJobQueue {
+    jobs: RefCell<VecDeque<(BlockingJob, Completer<()>)>>,
     running: Cell<bool>,
     ended: Cell<bool>,
 }
 
-impl Aside {
-    fn take(self: &Rc<Aside>, executor: &SimExecutor, core: &Core, work: Blocking) -> LocalFuture<'static, ()> {
+impl BlockingJobQueue {
+    fn submit(self: &Rc<BlockingJobQueue>, executor: &SimExecutor, core: &Core, work: BlockingJob) -> LocalFuture<'static, ()> {
         let (completer, done) = pending(None);
         self.jobs.borrow_mut().push_back((work, completer));
         if !self.running.replace(true) {
-            let aside = Rc::clone(self);
+            let blocking_jobs = Rc::clone(self);
             let run = async move {
                 loop {
-                    let job = aside.jobs.borrow_mut().pop_front();
+                    let job = blocking_jobs.jobs.borrow_mut().pop_front();
                     let Some((work, completer)) = job else { break };
                     work();
                     completer.complete(Ok(()));
                     Yield { yielded: false }.await;
                 }
-                aside.running.set(false);
+                blocking_jobs.running.set(false);
             };
             let name = format!("{} off its core", executor.name);
             core.add_task(&name, None, TaskClass::Foreground, executor.shard, Box::pin(run));
@@ -248,10 +248,10 @@ impl Aside {
 }
 
 struct Sleep {
-    shared: Arc<Shared>,
-    life: u64,
+    shared: Arc<SharedState>,
+    epoch: u64,
     at: u64,
-    key: Option<DueKey>,
+    key: Option<EventKey>,
 }
 
 impl Future for Sleep {
@@ -260,15 +260,15 @@ impl Future for Sleep {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let shared = Arc::clone(&self.shared);
         let mut state = shared.lock();
-        if state.is_dead(self.life) {
+        if state.is_dead(self.epoch) {
             return Poll::Pending;
         }
         if state.now >= self.at {
             return Poll::Ready(());
         }
-        let timer = Due::Timer(cx.waker().clone());
+        let timer = SimEvent::Timer(cx.waker().clone());
         let replaced = match self.key {
-            Some(key) => state.due.insert(key, timer),
+            Some(key) => state.events.insert(key, timer),
             None => {
                 self.key = Some(state.schedule(self.at, timer));
                 None
@@ -284,7 +284,7 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(key) = self.key {
-            let timer = self.shared.lock().due.remove(&key);
+            let timer = self.shared.lock().events.remove(&key);
             drop(timer);
         }
     }
@@ -307,14 +307,14 @@ impl Future for Yield {
 }
 
 /// An executor for tasks outside any shard. Each task runs on its own simulated thread.
-pub(super) fn outside(shared: &Arc<Shared>, core: &Rc<Core>, life: u64, name: &str) -> SimExecutor {
+pub(super) fn external_executor(shared: &Arc<SharedState>, core: &Rc<Core>, epoch: u64, name: &str) -> SimExecutor {
     SimExecutor {
         shared: Arc::clone(shared),
         core: Rc::downgrade(core),
-        life,
+        epoch,
         lane: None,
         shard: None,
         name: Arc::from(name),
-        aside: Rc::default(),
+        blocking_jobs: Rc::default(),
     }
 }

@@ -46,22 +46,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-pub use config::{Latency, Pace, Policy, SimConfig};
+pub use config::{Latency, StepTiming, SchedulePolicy, SimConfig};
 pub use disk::Disk;
 pub use disk::crash::CrashKind;
-pub use faults::{Fault, FaultRow, FaultRule, Faults, When};
+pub use faults::{Fault, FaultRow, FaultRule, Faults, Trigger};
 pub use points::{CrashPoint, OpKind, Phase};
 pub use rng::Rng;
 pub use state::DiskImage;
-pub use stop::{Stop, Stuck};
+pub use stop::{Stop, StopReport};
 pub use trace::Counters;
-pub use world::{Carried, Link, World, WorldStop};
+pub use world::{NetworkStats, Link, World, WorldStop};
 
 use corering_runtime::{Executor, Host, LocalFuture, TaskClass};
 
 use self::core::{Core, Driver};
 use self::host::{ShardsEnded, SimHost};
-use self::state::{Shared, State};
+use self::state::{SharedState, SimState};
 
 /// A simulated machine. Clones are handles to the same machine, for tasks that spawn other tasks.
 #[derive(Clone)]
@@ -78,11 +78,11 @@ impl Sim {
     pub fn with(seed: u64, config: SimConfig, disk: Disk) -> Sim {
         let mut disk = disk;
         disk.capacity = config.capacity;
-        let shared = Arc::new(Shared::new(core::new_sim_id(), State::new(seed, config, disk)));
+        let shared = Arc::new(SharedState::new(core::new_sim_id(), SimState::new(seed, config, disk)));
         Sim { core: Core::new(shared) }
     }
 
-    fn shared(&self) -> &Arc<Shared> {
+    fn shared(&self) -> &Arc<SharedState> {
         &self.core.shared
     }
 
@@ -97,27 +97,27 @@ impl Sim {
 
     /// The same for an engine whose root is the directory `dir` of the disk.
     pub fn host_at(&self, dir: &str) -> Arc<dyn Host> {
-        let life = self.shared().lock().life;
-        Arc::new(SimHost { shared: Arc::clone(self.shared()), life, below: dir.into() })
+        let epoch = self.shared().lock().epoch;
+        Arc::new(SimHost { shared: Arc::clone(self.shared()), epoch, root_dir: dir.into() })
     }
 
     /// An executor for code outside the engine. Each task it spawns runs on its own simulated
     /// thread.
     pub fn executor(&self, name: &str) -> Rc<dyn Executor> {
-        let life = self.shared().lock().life;
-        Rc::new(host::outside(self.shared(), &self.core, life, name))
+        let epoch = self.shared().lock().epoch;
+        Rc::new(host::external_executor(self.shared(), &self.core, epoch, name))
     }
 
     /// Starts a client: a task on its own simulated thread.
     pub fn spawn<T: 'static>(&self, name: &str, task: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-        let joint = Rc::new(RefCell::new(Joint { value: None, waker: None }));
-        let handle = JoinHandle { joint: Rc::clone(&joint) };
+        let join_state = Rc::new(RefCell::new(JoinState { value: None, waker: None }));
+        let handle = JoinHandle { join_state: Rc::clone(&join_state) };
         let task: LocalFuture<'static, ()> = Box::pin(async move {
             let value = task.await;
             let waker = {
-                let mut joint = joint.borrow_mut();
-                joint.value = Some(value);
-                joint.waker.take()
+                let mut join_state = join_state.borrow_mut();
+                join_state.value = Some(value);
+                join_state.waker.take()
             };
             if let Some(waker) = waker {
                 waker.wake();
@@ -154,7 +154,7 @@ impl Sim {
         if let Err(stop) = ran {
             // The future is dropped on return. By then the process must be dead and its shards
             // gone.
-            self.shared().lock().die();
+            self.shared().lock().mark_crashed();
             self.core.kill_tasks();
             return Err(stop);
         }
@@ -163,18 +163,18 @@ impl Sim {
 
     /// Resolves when every shard started so far in this epoch has exited.
     pub fn shards_ended(&self) -> impl Future<Output = ()> + use<> {
-        let life = self.shared().lock().life;
-        ShardsEnded { shared: Arc::clone(self.shared()), life }
+        let epoch = self.shared().lock().epoch;
+        ShardsEnded { shared: Arc::clone(self.shared()), epoch }
     }
 
     /// Arms a crash point of this epoch. The run stops there with [`Stop::Crashed`].
     pub fn crash_at(&self, index: u64, phase: Phase) {
-        self.shared().lock().points.plan(Some((index, phase)));
+        self.shared().lock().points.arm(Some((index, phase)));
     }
 
     /// Disarms the crash point set by [`Sim::crash_at`].
-    pub fn crash_nowhere(&self) {
-        self.shared().lock().points.plan(None);
+    pub fn clear_crash_point(&self) {
+        self.shared().lock().points.arm(None);
     }
 
     /// The number of crash points passed so far in this epoch.
@@ -194,13 +194,13 @@ impl Sim {
     pub fn crash_with(&self, kind: CrashKind, damage_seed: u64) {
         {
             let mut state = self.shared().lock();
-            state.die();
-            let image = state.death.take().expect("the crash image was just taken");
+            state.mark_crashed();
+            let image = state.crash_image.take().expect("the crash image was just taken");
             state.disk = image.after_crash(kind, damage_seed);
             let fingerprint = state.disk.fingerprint();
             state.trace.mix(&[0xc4a5, fingerprint], || format!("crash of the {kind:?}"));
         }
-        self.end_life();
+        self.end_epoch();
         let mut state = self.shared().lock();
         state.crashed = None;
         state.points.restart();
@@ -209,29 +209,29 @@ impl Sim {
     /// Ends this epoch without restarting. Drops all tasks, including those whose handle to this
     /// simulation would keep it in memory.
     pub fn power_off(&self) {
-        self.shared().lock().die();
-        self.end_life();
-        self.core.forget_hooks();
+        self.shared().lock().mark_crashed();
+        self.end_epoch();
+        self.core.clear_hooks();
     }
 
-    fn end_life(&self) {
-        let old = self.shared().lock().end_life();
+    fn end_epoch(&self) {
+        let old = self.shared().lock().end_epoch();
         drop(old);
         self.core.kill_tasks();
     }
 
     /// Returns the disk state that a crash right now would act on.
-    pub fn image(&self) -> DiskImage {
+    pub fn disk_image(&self) -> DiskImage {
         let mut state = self.shared().lock();
-        let death = state.death.clone();
-        death.unwrap_or_else(|| state.image())
+        let crash_image = state.crash_image.clone();
+        crash_image.unwrap_or_else(|| state.disk_image())
     }
 
     /// Inspects or modifies the disk, bypassing the clock, fault injection and crash points.
     pub fn disk<T>(&self, f: impl FnOnce(&mut Disk) -> T) -> T {
         let mut state = self.shared().lock();
-        if let Some(death) = &mut state.death {
-            return f(&mut death.disk);
+        if let Some(crash_image) = &mut state.crash_image {
+            return f(&mut crash_image.disk);
         }
         state.observe_regions();
         f(&mut state.disk)
@@ -239,14 +239,14 @@ impl Sim {
 
     /// Calls `hook` at every crash point, from within the run, with the disk state at that moment.
     /// The hook must not run this simulation, but may run others.
-    pub fn watch_points(&self, hook: impl FnMut(&CrashPoint, Phase, DiskImage) + 'static) {
+    pub fn on_crash_point(&self, hook: impl FnMut(&CrashPoint, Phase, DiskImage) + 'static) {
         *self.core.hook.borrow_mut() = Some(Box::new(hook));
         self.shared().lock().points.watched = true;
     }
 
     /// Checks an invariant before every step. If it fails, the run stops with
     /// [`Stop::InvariantViolated`].
-    pub fn watch_steps(&self, hook: impl FnMut() -> Result<(), String> + 'static) {
+    pub fn check_each_step(&self, hook: impl FnMut() -> Result<(), String> + 'static) {
         *self.core.step_hook.borrow_mut() = Some(Box::new(hook));
     }
 
@@ -261,12 +261,12 @@ impl Sim {
 
     /// Returns the lost and misdirected writes as file and fault, in order of occurrence, starting
     /// at index `from`.
-    pub fn lies(&self, from: usize) -> Vec<(String, Fault)> {
-        self.shared().lock().lies[from..].to_vec()
+    pub fn silent_faults(&self, from: usize) -> Vec<(String, Fault)> {
+        self.shared().lock().silent_faults[from..].to_vec()
     }
 
     /// Disables or enables all fault injection, for phases that need a reliable disk.
-    pub fn faults_enabled(&self, on: bool) {
+    pub fn set_faults_enabled(&self, on: bool) {
         self.shared().lock().faults_on = on;
     }
 
@@ -294,23 +294,23 @@ impl Sim {
     }
 }
 
-struct Joint<T> {
+struct JoinState<T> {
     value: Option<T>,
     waker: Option<Waker>,
 }
 
 /// A spawned client's result. Dropping it detaches the client.
 pub struct JoinHandle<T> {
-    joint: Rc<RefCell<Joint<T>>>,
+    join_state: Rc<RefCell<JoinState<T>>>,
 }
 
 impl<T> JoinHandle<T> {
     pub fn is_finished(&self) -> bool {
-        self.joint.borrow().value.is_some()
+        self.join_state.borrow().value.is_some()
     }
 
     fn take(&self) -> Option<T> {
-        self.joint.borrow_mut().value.take()
+        self.join_state.borrow_mut().value.take()
     }
 }
 
@@ -318,12 +318,12 @@ impl<T> Future for JoinHandle<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let mut joint = self.joint.borrow_mut();
-        match joint.value.take() {
+        let mut join_state = self.join_state.borrow_mut();
+        match join_state.value.take() {
             Some(value) => Poll::Ready(value),
             None => {
-                let replaced = joint.waker.replace(cx.waker().clone());
-                drop(joint);
+                let replaced = join_state.waker.replace(cx.waker().clone());
+                drop(join_state);
                 drop(replaced);
                 Poll::Pending
             }

@@ -33,7 +33,7 @@ pub enum OpKind {
 
 impl OpKind {
     /// Whether the operation changes the disk, which makes it a distinct crash point.
-    pub fn is_point(self) -> bool {
+    pub fn is_crash_point(self) -> bool {
         match self {
             OpKind::Open | OpKind::Read | OpKind::Map => false,
             OpKind::Write
@@ -84,20 +84,20 @@ impl fmt::Display for CrashPoint {
 }
 
 #[derive(Default)]
-pub(super) struct Points {
+pub(super) struct CrashPoints {
     next: u64,
-    plan: Option<(u64, Phase)>,
+    armed: Option<(u64, Phase)>,
     /// A hook is installed for every point.
     pub watched: bool,
 }
 
-impl Points {
+impl CrashPoints {
     pub fn count(&self) -> u64 {
         self.next
     }
 
-    pub fn plan(&mut self, plan: Option<(u64, Phase)>) {
-        self.plan = plan;
+    pub fn arm(&mut self, arm: Option<(u64, Phase)>) {
+        self.armed = arm;
     }
 
     pub fn take_index(&mut self) -> u64 {
@@ -105,13 +105,13 @@ impl Points {
         self.next - 1
     }
 
-    pub fn strikes(&self, index: u64, phase: Phase) -> bool {
-        self.plan == Some((index, phase))
+    pub fn is_armed(&self, index: u64, phase: Phase) -> bool {
+        self.armed == Some((index, phase))
     }
 
     /// Resets the count and disarms the crash point for a new epoch.
     pub fn restart(&mut self) {
         self.next = 0;
-        self.plan = None;
+        self.armed = None;
     }
 }

@@ -13,7 +13,7 @@ use super::state::Lane;
 pub(super) type TaskId = u64;
 
 #[derive(Clone, Copy)]
-pub(super) struct Woken {
+pub(super) struct WokenTask {
     pub id: TaskId,
     pub lane: Lane,
     pub class: TaskClass,
@@ -22,18 +22,18 @@ pub(super) struct Woken {
 }
 
 #[derive(Default)]
-pub(super) struct Ready {
+pub(super) struct ReadyQueue {
     /// Sorted by ID. Contains no finished task.
-    pub woken: Vec<Woken>,
+    pub woken: Vec<WokenTask>,
     next: u64,
 }
 
-impl Ready {
+impl ReadyQueue {
     fn find(&self, id: TaskId) -> Result<usize, usize> {
         self.woken.binary_search_by_key(&id, |task| task.id)
     }
 
-    pub fn has(&self, id: TaskId) -> bool {
+    pub fn contains(&self, id: TaskId) -> bool {
         self.find(id).is_ok()
     }
 
@@ -45,14 +45,14 @@ impl Ready {
 }
 
 pub(super) struct TaskWaker {
-    ready: Arc<Mutex<Ready>>,
-    task: Woken,
+    ready: Arc<Mutex<ReadyQueue>>,
+    task: WokenTask,
     has_ended: AtomicBool,
 }
 
 impl TaskWaker {
-    pub fn new(ready: &Arc<Mutex<Ready>>, id: TaskId, lane: Lane, class: TaskClass) -> Arc<TaskWaker> {
-        let task = Woken { id, lane, class, order: 0 };
+    pub fn new(ready: &Arc<Mutex<ReadyQueue>>, id: TaskId, lane: Lane, class: TaskClass) -> Arc<TaskWaker> {
+        let task = WokenTask { id, lane, class, order: 0 };
         Arc::new(TaskWaker { ready: Arc::clone(ready), task, has_ended: AtomicBool::new(false) })
     }
 }
@@ -67,15 +67,15 @@ impl Wake for TaskWaker {
         if let (Err(at), false) = (ready.find(self.task.id), self.has_ended.load(Ordering::Relaxed)) {
             ready.next += 1;
             let order = ready.next;
-            ready.woken.insert(at, Woken { order, ..self.task });
+            ready.woken.insert(at, WokenTask { order, ..self.task });
         }
     }
 }
 
 /// A task can be woken only while it holds this guard.
-pub(super) struct Alive(pub Arc<TaskWaker>);
+pub(super) struct WakeGuard(pub Arc<TaskWaker>);
 
-impl Drop for Alive {
+impl Drop for WakeGuard {
     fn drop(&mut self) {
         let mut ready = self.0.ready.lock();
         self.0.has_ended.store(true, Ordering::Relaxed);

@@ -31,7 +31,7 @@ fn layout(len: usize) -> Layout {
 
 impl RegionMemory {
     /// Allocates whole blocks, initialised with the file's data from block `first`.
-    fn of(inode: &Inode, first: usize, len: usize) -> RegionMemory {
+    fn load(inode: &Inode, first: usize, len: usize) -> RegionMemory {
         let len = len.max(1).next_multiple_of(BLOCK);
         // SAFETY: the layout has a size above zero.
         let ptr = unsafe { alloc_zeroed(layout(len)) };
@@ -70,7 +70,7 @@ pub(super) struct LiveRegion {
 impl LiveRegion {
     /// Maps the file. Returns the simulator's view and the engine's region.
     pub fn map(ino: Ino, inode: &Inode, first: usize, len: usize) -> (LiveRegion, Arc<SharedRegion>) {
-        let memory = Arc::new(RegionMemory::of(inode, first, len));
+        let memory = Arc::new(RegionMemory::load(inode, first, len));
         let keep = Box::new(Arc::clone(&memory));
         // SAFETY: the memory is aligned to BLOCK and lives as long as `keep`; the simulation only reads it.
         let region = unsafe { SharedRegion::from_raw(memory.ptr, memory.len, keep) };

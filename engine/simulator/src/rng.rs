@@ -77,8 +77,8 @@ impl Rng {
         self.one_in(2)
     }
 
-    pub fn per_million(&mut self, chance: u32) -> bool {
-        self.below(1_000_000) < u64::from(chance)
+    pub fn per_million(&mut self, probability_ppm: u32) -> bool {
+        self.below(1_000_000) < u64::from(probability_ppm)
     }
 
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {

@@ -11,9 +11,9 @@ use corering_runtime::{IoDone, IoOp, ShardMain};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::config::SimConfig;
-use super::disk::{Disk, Ino, Torn};
+use super::disk::{Disk, Ino, InFlightWrite};
 use super::faults::{Fault, Faults};
-use super::points::{CrashPoint, OpKind, Phase, Points};
+use super::points::{CrashPoint, OpKind, Phase, CrashPoints};
 use super::region::LiveRegion;
 use super::rng::Rng;
 use super::trace::Trace;
@@ -22,9 +22,9 @@ use super::trace::Trace;
 pub(super) type Lane = usize;
 
 /// The key of a scheduled event, starting with its time. The middle word is random and breaks ties.
-pub(super) type DueKey = (u64, u64, u64);
+pub(super) type EventKey = (u64, u64, u64);
 
-pub(super) enum Due {
+pub(super) enum SimEvent {
     Timer(Waker),
     Io(u64),
 }
@@ -35,12 +35,12 @@ pub(super) struct InFlight {
     pub path: Arc<Path>,
     pub op: IoOp,
     /// The changes up to this sequence number had completed at submission.
-    pub upto: u64,
+    pub up_to_seq: u64,
 }
 
 /// How a file was opened.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rules {
+pub(super) struct OpenFlags {
     pub writable: bool,
     pub direct: bool,
 }
@@ -64,29 +64,29 @@ pub(super) struct ShardRecord {
     pub waiting: Vec<Waker>,
 }
 
-pub(super) struct State {
+pub(super) struct SimState {
     pub config: SimConfig,
     pub seed: u64,
     pub disk: Disk,
     pub faults: Faults,
     pub faults_on: bool,
     /// Files with a lost or misdirected write.
-    pub lies: Vec<(String, Fault)>,
+    pub silent_faults: Vec<(String, Fault)>,
     pub trace: Trace,
-    pub points: Points,
+    pub points: CrashPoints,
     pub now: u64,
     pub wall_offset_ms: i64,
     /// Total time that the machine was suspended. `now` does not advance meanwhile.
-    pub slept_ns: u64,
+    pub suspended_ns: u64,
     /// Every crash starts a new epoch. Handles from older epochs are invalid.
-    pub life: u64,
+    pub epoch: u64,
     pub crashed: Option<(CrashPoint, Phase)>,
     /// The disk state when this epoch crashed. Later writes by destructors do not affect it.
-    pub death: Option<DiskImage>,
+    pub crash_image: Option<DiskImage>,
     /// The lane on which a task or the driver's future is currently being polled.
     pub polling: Option<Lane>,
     pub busy_until: Vec<u64>,
-    pub due: BTreeMap<DueKey, Due>,
+    pub events: BTreeMap<EventKey, SimEvent>,
     pub in_flight: BTreeMap<u64, InFlight>,
     pub slots: BTreeMap<u64, IoSlot>,
     pub regions: Vec<LiveRegion>,
@@ -102,26 +102,26 @@ pub(super) struct State {
     pub rng_damage: Rng,
 }
 
-impl State {
-    pub fn new(seed: u64, config: SimConfig, disk: Disk) -> State {
-        State {
+impl SimState {
+    pub fn new(seed: u64, config: SimConfig, disk: Disk) -> SimState {
+        SimState {
             trace: Trace::new(seed, config.log),
             config,
             seed,
             disk,
             faults: Faults::default(),
             faults_on: true,
-            lies: Vec::new(),
-            points: Points::default(),
+            silent_faults: Vec::new(),
+            points: CrashPoints::default(),
             now: 0,
             wall_offset_ms: 0,
-            slept_ns: 0,
-            life: 1,
+            suspended_ns: 0,
+            epoch: 1,
             crashed: None,
-            death: None,
+            crash_image: None,
             polling: None,
             busy_until: Vec::new(),
-            due: BTreeMap::new(),
+            events: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             slots: BTreeMap::new(),
             regions: Vec::new(),
@@ -148,13 +148,13 @@ impl State {
         self.busy_until.len() - 1
     }
 
-    pub fn is_dead(&self, life: u64) -> bool {
-        self.life != life || self.death.is_some()
+    pub fn is_dead(&self, epoch: u64) -> bool {
+        self.epoch != epoch || self.crash_image.is_some()
     }
 
-    pub fn schedule(&mut self, at: u64, due: Due) -> DueKey {
+    pub fn schedule(&mut self, at: u64, due: SimEvent) -> EventKey {
         let key = (at, self.rng_time.next_u64(), self.new_id());
-        self.due.insert(key, due);
+        self.events.insert(key, due);
         key
     }
 
@@ -184,21 +184,21 @@ impl State {
     }
 
     /// Whether the disk has space for `bytes` more.
-    pub fn has_room(&self, bytes: u64) -> bool {
+    pub fn has_free_space(&self, bytes: u64) -> bool {
         match self.disk.capacity {
             Some(capacity) if bytes > 0 => self.disk.used(|ino| self.is_open(ino)) + bytes <= capacity,
             _ => true,
         }
     }
 
-    pub fn strike(&mut self, op: OpKind, path: &Path) -> Option<Fault> {
+    pub fn inject_fault(&mut self, op: OpKind, path: &Path) -> Option<Fault> {
         if !self.faults_on {
             return None;
         }
-        let fault = self.faults.strike(&mut self.rng_faults, op, path)?;
+        let fault = self.faults.inject(&mut self.rng_faults, op, path)?;
         *self.trace.counters.faults.entry(fault).or_default() += 1;
-        if fault.is_a_lie() {
-            self.lies.push((path.display().to_string(), fault));
+        if fault.is_silent() {
+            self.silent_faults.push((path.display().to_string(), fault));
         }
         self.trace.mix(&[0xfa, fault as u64], || format!("fault {fault:?} {op:?} {}", path.display()));
         Some(fault)
@@ -239,21 +239,21 @@ impl State {
     }
 
     /// Freezes the disk state: nothing that this epoch does takes effect any more.
-    pub fn die(&mut self) {
-        if self.death.is_none() {
-            self.death = Some(self.image());
+    pub fn mark_crashed(&mut self) {
+        if self.crash_image.is_none() {
+            self.crash_image = Some(self.disk_image());
         }
     }
 
     /// Invalidates every handle of this epoch. Drop the returned value outside the lock.
-    pub fn end_life(&mut self) -> impl Sized + use<> {
-        self.life += 1;
+    pub fn end_epoch(&mut self) -> impl Sized + use<> {
+        self.epoch += 1;
         self.handles.clear();
         self.locks.clear();
         (
             std::mem::take(&mut self.in_flight),
             std::mem::take(&mut self.slots),
-            std::mem::take(&mut self.due),
+            std::mem::take(&mut self.events),
             std::mem::take(&mut self.starts),
             std::mem::take(&mut self.shards),
             std::mem::take(&mut self.regions),
@@ -261,11 +261,11 @@ impl State {
     }
 
     /// The current disk state, including in-flight writes.
-    pub fn image(&mut self) -> DiskImage {
+    pub fn disk_image(&mut self) -> DiskImage {
         self.observe_regions();
         let torn = |flight: &InFlight| match &flight.op {
             IoOp::Write { offset, buf } | IoOp::WriteDurable { offset, buf } => {
-                Some(Torn { ino: flight.ino, offset: *offset, data: Arc::from(&buf[..]) })
+                Some(InFlightWrite { ino: flight.ino, offset: *offset, data: Arc::from(&buf[..]) })
             }
             IoOp::Read { .. } | IoOp::SyncData => None,
         };
@@ -277,7 +277,7 @@ impl State {
 #[derive(Clone)]
 pub struct DiskImage {
     pub(super) disk: Disk,
-    in_flight: Vec<Torn>,
+    in_flight: Vec<InFlightWrite>,
 }
 
 impl DiskImage {
@@ -287,9 +287,9 @@ impl DiskImage {
     }
 }
 
-pub(super) struct Shared {
+pub(super) struct SharedState {
     pub id: u64,
-    state: Mutex<State>,
+    state: Mutex<SimState>,
 }
 
 /// Describes an operation, for its crash point and the trace.
@@ -303,7 +303,7 @@ pub(super) struct OpInfo<'a> {
 }
 
 impl<'a> OpInfo<'a> {
-    pub fn name(kind: OpKind, path: &'a Path) -> OpInfo<'a> {
+    pub fn for_path(kind: OpKind, path: &'a Path) -> OpInfo<'a> {
         OpInfo { kind, path, offset: 0, len: 0, content: 0 }
     }
 }
@@ -311,36 +311,36 @@ impl<'a> OpInfo<'a> {
 /// The panic payload that unwinds the task that reached the armed crash point.
 pub(super) struct CrashUnwind;
 
-pub(super) fn dead() -> io::Error {
+pub(super) fn crashed_error() -> io::Error {
     io::Error::other("the simulated process is dead")
 }
 
-impl Shared {
-    pub fn new(id: u64, state: State) -> Shared {
-        Shared { id, state: Mutex::new(state) }
+impl SharedState {
+    pub fn new(id: u64, state: SimState) -> SharedState {
+        SharedState { id, state: Mutex::new(state) }
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, State> {
+    pub fn lock(&self) -> MutexGuard<'_, SimState> {
         self.state.lock()
     }
 
     /// Runs `apply` as one operation of `epoch`: passes its crash point, traces it and counts it.
     pub fn perform<T>(
         &self,
-        life: u64,
+        epoch: u64,
         op: &OpInfo<'_>,
-        apply: impl FnOnce(&mut State) -> io::Result<T>,
+        apply: impl FnOnce(&mut SimState) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.lock();
-        if state.is_dead(life) {
-            return Err(dead());
+        if state.is_dead(epoch) {
+            return Err(crashed_error());
         }
         state.observe_regions();
         let now = state.now;
         state.trace.mix(&[now, op.kind as u64, op.offset, op.len as u64, op.content], || {
             format!("{now:>12} {:?} {} {}+{}", op.kind, op.path.display(), op.offset, op.len)
         });
-        if !op.kind.is_point() {
+        if !op.kind.is_crash_point() {
             *state.trace.counters.ops.entry(op.kind).or_default() += 1;
             return apply(&mut state);
         }
@@ -351,39 +351,39 @@ impl Shared {
             offset: op.offset,
             len: op.len as u64,
         };
-        state = self.pass(state, &point, Phase::Before)?;
+        state = self.pass_crash_point(state, &point, Phase::Before)?;
         let result = apply(&mut state);
         *state.trace.counters.ops.entry(op.kind).or_default() += 1;
         if op.kind != OpKind::RegionStore {
-            drop(self.pass(state, &point, Phase::After)?);
+            drop(self.pass_crash_point(state, &point, Phase::After)?);
         }
         result
     }
 
     /// Reports a crash point to the hook, if there is one, and crashes if the point is armed.
-    fn pass<'a>(
+    fn pass_crash_point<'a>(
         &'a self,
-        mut state: MutexGuard<'a, State>,
+        mut state: MutexGuard<'a, SimState>,
         point: &CrashPoint,
         phase: Phase,
-    ) -> io::Result<MutexGuard<'a, State>> {
+    ) -> io::Result<MutexGuard<'a, SimState>> {
         if state.points.watched {
-            let image = state.image();
+            let image = state.disk_image();
             drop(state);
-            super::core::show_point(self.id, point, phase, image);
+            super::core::call_crash_point_hook(self.id, point, phase, image);
             state = self.lock();
         }
-        if !state.points.strikes(point.index, phase) {
+        if !state.points.is_armed(point.index, phase) {
             return Ok(state);
         }
         state.trace.mix(&[0xdead], || format!("crashes at {point}, {phase:?}"));
         state.crashed = Some((point.clone(), phase));
-        state.die();
+        state.mark_crashed();
         let unwind = state.polling.is_some() && !std::thread::panicking();
         drop(state);
         if unwind {
             std::panic::resume_unwind(Box::new(CrashUnwind));
         }
-        Err(dead())
+        Err(crashed_error())
     }
 }

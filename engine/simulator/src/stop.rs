@@ -6,7 +6,7 @@ use super::points::{CrashPoint, Phase};
 
 /// What a run was doing when it stopped.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Stuck {
+pub struct StopReport {
     pub seed: u64,
     pub now_ns: u64,
     pub steps: u64,
@@ -17,7 +17,7 @@ pub struct Stuck {
     pub recent: Vec<String>,
 }
 
-impl fmt::Display for Stuck {
+impl fmt::Display for StopReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "seed {}, virtual time {} ns, {} polls", self.seed, self.now_ns, self.steps)?;
         writeln!(f, "  waiting:  {}", self.waiting.join(", "))?;
@@ -32,23 +32,23 @@ pub enum Stop {
     /// state.
     Crashed { point: CrashPoint, phase: Phase },
     /// No task is runnable and no event is scheduled.
-    Deadlock(Box<Stuck>),
+    Deadlock(Box<StopReport>),
     /// The budget of polls or of virtual time was used up.
-    Livelock(Box<Stuck>),
+    Livelock(Box<StopReport>),
     /// A task panicked, or the driver's future did.
-    Panicked { task: String, message: String, stuck: Box<Stuck> },
+    Panicked { task: String, message: String, report: Box<StopReport> },
     /// An invariant that the harness checks at every step failed.
-    Broken { message: String, stuck: Box<Stuck> },
+    InvariantViolated { message: String, report: Box<StopReport> },
 }
 
 impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Stop::Crashed { point, phase } => write!(f, "crashed at {point}, {phase:?}"),
-            Stop::Deadlock(stuck) => write!(f, "deadlock: nothing can run and nothing is due; {stuck}"),
-            Stop::Livelock(stuck) => write!(f, "no progress within the budget; {stuck}"),
-            Stop::Panicked { task, message, stuck } => write!(f, "{task} panicked: {message}; {stuck}"),
-            Stop::Broken { message, stuck } => write!(f, "{message}; {stuck}"),
+            Stop::Deadlock(report) => write!(f, "deadlock: nothing can run and nothing is due; {report}"),
+            Stop::Livelock(report) => write!(f, "no progress within the budget; {report}"),
+            Stop::Panicked { task, message, report } => write!(f, "{task} panicked: {message}; {report}"),
+            Stop::InvariantViolated { message, report } => write!(f, "{message}; {report}"),
         }
     }
 }

@@ -36,7 +36,7 @@ impl Counters {
     }
 
     /// Adds another run's counts to these.
-    pub fn absorb(&mut self, other: &Counters) {
+    pub fn merge(&mut self, other: &Counters) {
         self.polls += other.polls;
         self.timers_fired += other.timers_fired;
         self.bytes_read += other.bytes_read;

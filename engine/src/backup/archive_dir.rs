@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
-use corering_format::kept::{Seal, begin, file_name};
+use corering_format::log_archive::{Seal, encode_begin, file_name};
 use corering_runtime::{File, Fs, OpenMode};
 
-use super::archive_file::{files_of, read_file};
-use super::restore::Lock;
+use super::archive_file::{list_archive_files, scan_archive_file};
+use super::restore::DirLock;
 use super::store::lock;
 use crate::shard::recover::sync_dir;
 
@@ -23,12 +23,12 @@ const FILE_BYTES: u64 = 64 << 20;
 pub struct ArchiveDir {
     fs: Arc<dyn Fs>,
     db_id: u64,
-    lock: Option<Lock>,
-    newest: Option<Newest>,
+    lock: Option<DirLock>,
+    newest: Option<NewestFile>,
 }
 
 /// The last file that this writer created.
-struct Newest {
+struct NewestFile {
     path: PathBuf,
     file: Arc<dyn File>,
     len: u64,
@@ -50,7 +50,7 @@ impl ArchiveDir {
             *self = ArchiveDir::new(fs, self.db_id);
             return Ok(true);
         }
-        let Some(Newest { path, file, len, .. }) = &self.newest else { return Ok(false) };
+        let Some(NewestFile { path, file, len, .. }) = &self.newest else { return Ok(false) };
         let is_intact =
             self.fs.exists(path).map_err(failed)? && !file.is_removed() && file.size().is_ok_and(|size| size >= *len);
         if !is_intact {
@@ -70,8 +70,8 @@ impl ArchiveDir {
     /// Returns the last seal of this database that a restore can reach, from the newest file that
     /// has one.
     pub fn last_seal(&self) -> Result<Option<Seal>> {
-        for (path, after) in files_of(&self.fs, self.db_id)?.into_iter().rev() {
-            if let Some(seal) = read_file(&self.fs, self.db_id, path, after, u64::MAX)?.last {
+        for (path, after) in list_archive_files(&self.fs, self.db_id)?.into_iter().rev() {
+            if let Some(seal) = scan_archive_file(&self.fs, self.db_id, path, after, u64::MAX)?.last {
                 return Ok(Some(seal));
             }
         }
@@ -101,25 +101,25 @@ impl ArchiveDir {
             Some(newest) => newest,
             None => self.create(after)?,
         };
-        let Newest { file, len, .. } = self.newest.insert(newest);
+        let NewestFile { file, len, .. } = self.newest.insert(newest);
         file.write_blocking(*len, frame).map_err(|error| Error::io_at("write", file.path(), *len, error))?;
         *len += frame.len() as u64;
         Ok(())
     }
 
-    fn create(&self, after: CommitTs) -> Result<Newest> {
+    fn create(&self, after: CommitTs) -> Result<NewestFile> {
         let path = PathBuf::from(file_name(self.db_id, after));
-        let shown = self.fs.root().join(&path);
-        if self.fs.exists(&path).map_err(|error| Error::io("look for", &shown, error))? {
+        let full_path = self.fs.root().join(&path);
+        if self.fs.exists(&path).map_err(|error| Error::io("look for", &full_path, error))? {
             // That file starts after the same commit and has no readable later commit.
-            self.fs.remove_file(&path).map_err(|error| Error::io("remove", &shown, error))?;
+            self.fs.remove_file(&path).map_err(|error| Error::io("remove", &full_path, error))?;
         }
-        let file = self.fs.open(&path, OpenMode::CreateNew).map_err(|error| Error::io("create", &shown, error))?;
-        let head = begin(self.db_id, after);
-        file.write_blocking(0, &head).map_err(|error| Error::io("write", &shown, error))?;
-        file.sync_data_blocking().map_err(|error| Error::io("sync", &shown, error))?;
+        let file = self.fs.open(&path, OpenMode::CreateNew).map_err(|error| Error::io("create", &full_path, error))?;
+        let header = encode_begin(self.db_id, after);
+        file.write_blocking(0, &header).map_err(|error| Error::io("write", &full_path, error))?;
+        file.sync_data_blocking().map_err(|error| Error::io("sync", &full_path, error))?;
         sync_dir(&self.fs, "".as_ref())?;
-        Ok(Newest { path, file, len: head.len() as u64, synced_len: head.len() as u64, is_open: true })
+        Ok(NewestFile { path, file, len: header.len() as u64, synced_len: header.len() as u64, is_open: true })
     }
 
     /// Makes the open file durable.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
-use corering_format::kept::{
-    FRAME_LEN, KeptFrame, Seal, decode, has_heartbeats, may_be_seal, parse_file_name, payload_len,
+use corering_format::log_archive::{
+    ARCHIVE_HEADER_LEN, ArchiveFrame, Seal, decode, has_heartbeats, may_be_seal, parse_file_name, payload_len,
 };
 use corering_runtime::{File, Fs, OpenMode};
 
@@ -19,13 +19,13 @@ use super::store::list;
 const SEARCH_STEP: usize = 1 << 20;
 
 /// The result of scanning one archive file.
-pub struct KeptFile {
+pub struct ArchiveFile {
     pub path: PathBuf,
     /// Length of the file up to the last accepted seal.
-    pub sealed: u64,
+    pub sealed_len: u64,
     pub last: Option<Seal>,
     pub later: Option<LaterSeal>,
-    pub damage: Option<Damaged>,
+    pub damage: Option<DamagedFrame>,
 }
 
 /// The seal that follows the last accepted one.
@@ -41,47 +41,47 @@ pub struct LaterSeal {
 
 /// An invalid frame that is followed by valid seals.
 #[derive(Clone, Copy)]
-pub struct Damaged {
+pub struct DamagedFrame {
     pub offset: u64,
     /// The last commit that those seals cover.
     pub upto: CommitTs,
 }
 
 /// Lists the archive files of one database, in commit order.
-pub fn files_of(fs: &Arc<dyn Fs>, db_id: u64) -> Result<Vec<(PathBuf, CommitTs)>> {
+pub fn list_archive_files(fs: &Arc<dyn Fs>, db_id: u64) -> Result<Vec<(PathBuf, CommitTs)>> {
     let names = list(fs, "")?;
-    let of = |name: &String| parse_file_name(name).filter(|(of, _)| *of == db_id);
-    Ok(names.iter().filter_map(|name| of(name).map(|(_, after)| (PathBuf::from(name), after))).collect())
+    let owner = |name: &String| parse_file_name(name).filter(|(owner, _)| *owner == db_id);
+    Ok(names.iter().filter_map(|name| owner(name).map(|(_, after)| (PathBuf::from(name), after))).collect())
 }
 
 /// Scans a file of this database up to its last seal at or before `until_ms`.
-pub fn read_file(fs: &Arc<dyn Fs>, db_id: u64, path: PathBuf, after: CommitTs, until_ms: u64) -> Result<KeptFile> {
-    let shown = fs.root().join(&path);
-    let file = fs.open(&path, OpenMode::Read).map_err(|error| Error::io("open", &shown, error))?;
-    let mut kept = KeptFile { path, sealed: 0, last: None, later: None, damage: None };
+pub fn scan_archive_file(fs: &Arc<dyn Fs>, db_id: u64, path: PathBuf, after: CommitTs, until_ms: u64) -> Result<ArchiveFile> {
+    let full_path = fs.root().join(&path);
+    let file = fs.open(&path, OpenMode::Read).map_err(|error| Error::io("open", &full_path, error))?;
+    let mut scanned = ArchiveFile { path, sealed_len: 0, last: None, later: None, damage: None };
     let (mut at, mut is_continuous, mut has_records) = (0, false, false);
     while let Some(frame) = read_frame(&*file, at)? {
         let end = at + frame.len() as u64;
         match decode(&frame) {
             // The header of a renamed file does not match its name.
-            Ok(begin) if at == 0 && begin != (KeptFrame::Begin { db_id, after }) => break,
-            Ok(KeptFrame::Begin { .. }) => is_continuous = has_heartbeats(&frame),
-            Ok(KeptFrame::Records(_)) => has_records = true,
-            Ok(KeptFrame::Seal(mut seal)) if seal.wall_ms <= until_ms => {
-                if let Some(before) = kept.last.take().filter(|_| seal.next.is_empty()) {
+            Ok(begin) if at == 0 && begin != (ArchiveFrame::Begin { db_id, after }) => break,
+            Ok(ArchiveFrame::Begin { .. }) => is_continuous = has_heartbeats(&frame),
+            Ok(ArchiveFrame::Records(_)) => has_records = true,
+            Ok(ArchiveFrame::Seal(mut seal)) if seal.wall_ms <= until_ms => {
+                if let Some(before) = scanned.last.take().filter(|_| seal.next.is_empty()) {
                     seal.next = before.next;
                 }
-                (kept.sealed, kept.last, kept.later, has_records) = (end, Some(seal), None, false);
+                (scanned.sealed_len, scanned.last, scanned.later, has_records) = (end, Some(seal), None, false);
             }
-            Ok(KeptFrame::Seal(Seal { upto, wall_ms, .. })) => {
-                kept.later.get_or_insert(LaterSeal { upto, wall_ms, covers_interval: is_continuous && has_records });
+            Ok(ArchiveFrame::Seal(Seal { upto, wall_ms, .. })) => {
+                scanned.later.get_or_insert(LaterSeal { upto, wall_ms, covers_interval: is_continuous && has_records });
             }
             Err(_) => break,
         }
         at = end;
     }
-    kept.damage = last_sealed_from(&*file, at)?.map(|upto| Damaged { offset: at, upto });
-    Ok(kept)
+    scanned.damage = last_sealed_from(&*file, at)?.map(|upto| DamagedFrame { offset: at, upto });
+    Ok(scanned)
 }
 
 /// Returns the highest commit of any valid seal at or after byte `from`.
@@ -93,11 +93,11 @@ fn last_sealed_from(file: &dyn File, from: u64) -> Result<Option<CommitTs>> {
     }
     let mut upto = None;
     for at in (from..size).step_by(SEARCH_STEP) {
-        let mut bytes = vec![0; SEARCH_STEP + FRAME_LEN - 1];
+        let mut bytes = vec![0; SEARCH_STEP + ARCHIVE_HEADER_LEN - 1];
         let len = file.read_blocking(at, &mut bytes).map_err(|error| Error::io_at("read", file.path(), at, error))?;
-        for (offset, _) in (at..size).zip(bytes[..len].windows(FRAME_LEN)).filter(|(_, head)| may_be_seal(head)) {
+        for (offset, _) in (at..size).zip(bytes[..len].windows(ARCHIVE_HEADER_LEN)).filter(|(_, header)| may_be_seal(header)) {
             if let Some(frame) = read_frame(file, offset)?
-                && let Ok(KeptFrame::Seal(seal)) = decode(&frame)
+                && let Ok(ArchiveFrame::Seal(seal)) = decode(&frame)
             {
                 upto = upto.max(Some(seal.upto));
             }
@@ -108,16 +108,16 @@ fn last_sealed_from(file: &dyn File, from: u64) -> Result<Option<CommitTs>> {
 
 /// Reads the frame at byte `at`. Returns `None` if there is no complete frame.
 pub fn read_frame(file: &dyn File, at: u64) -> Result<Option<Vec<u8>>> {
-    let problem = |error| Error::io_at("read", file.path(), at, error);
-    let mut frame = vec![0; FRAME_LEN];
-    if file.read_blocking(at, &mut frame).map_err(problem)? < FRAME_LEN {
+    let read_error = |error| Error::io_at("read", file.path(), at, error);
+    let mut frame = vec![0; ARCHIVE_HEADER_LEN];
+    if file.read_blocking(at, &mut frame).map_err(read_error)? < ARCHIVE_HEADER_LEN {
         return Ok(None);
     }
     let Some(len) = payload_len(&frame) else { return Ok(None) };
-    if file.size().map_err(problem)? < at + (FRAME_LEN + len) as u64 {
+    if file.size().map_err(read_error)? < at + (ARCHIVE_HEADER_LEN + len) as u64 {
         return Ok(None);
     }
-    frame.resize(FRAME_LEN + len, 0);
-    file.read_all_blocking(at + FRAME_LEN as u64, &mut frame[FRAME_LEN..]).map_err(problem)?;
+    frame.resize(ARCHIVE_HEADER_LEN + len, 0);
+    file.read_all_blocking(at + ARCHIVE_HEADER_LEN as u64, &mut frame[ARCHIVE_HEADER_LEN..]).map_err(read_error)?;
     Ok(Some(frame))
 }

@@ -7,13 +7,13 @@
 
 mod archive_dir;
 mod archive_file;
-mod carry;
-mod keeping;
-mod kept;
-mod lent;
-mod making;
-mod moment;
-mod received;
+mod copier;
+mod archiver;
+mod archive_replay;
+mod snapshot_source;
+mod create;
+mod capture;
+mod snapshot_target;
 mod restore;
 mod stats;
 mod store;
@@ -22,25 +22,25 @@ mod workers;
 use std::path::Path;
 use std::sync::Arc;
 
-pub(crate) use lent::Lent;
-pub(crate) use received::{Received, Suspended};
+pub(crate) use snapshot_source::SnapshotSource;
+pub(crate) use snapshot_target::{SnapshotTarget, SuspendedTarget};
 pub use restore::{RestoreOptions, RestoreReport, restore, restore_on};
-pub(crate) use restore::{check_opening, end as forget_mark, open_named, restored_superblock};
+pub(crate) use restore::{check_openable, remove_restore_marker as forget_mark, open_backup_table, restored_superblock};
 pub use stats::{ArchiveGap, ArchiveStats, BackupStats};
 pub use store::check_destination;
-pub(crate) use store::{is_image, path_of, read_image};
+pub(crate) use store::{is_backup, backup_table_path, read_backup_root};
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::pending::{Pending, pending};
 use corering_runtime::{Fs, Host, ShardMain};
 
-use self::keeping::Keeping;
-use self::stats::Recorder;
-use self::workers::{Cancelled, Workers};
+use self::archiver::ArchiverHandle;
+use self::stats::StatsRecorder;
+use self::workers::{CancelledWorkers, Workers};
 use crate::client::Client;
 use crate::engine::Engine;
-pub(crate) use carry::Carrier;
+pub(crate) use copier::TableCopier;
 
 /// The summary of a finished backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,35 +92,35 @@ pub struct LostRange {
 /// The backups and the log archive of an open engine.
 pub(crate) struct Backups {
     workers: Workers,
-    recorder: Arc<Recorder>,
+    recorder: Arc<StatsRecorder>,
     /// Taken by the first call that closes the engine.
-    keeping: parking_lot::Mutex<Option<Arc<Keeping>>>,
+    archiver: parking_lot::Mutex<Option<Arc<ArchiverHandle>>>,
 }
 
 impl Backups {
     pub fn new() -> Backups {
-        Backups { workers: Workers::new(), recorder: Arc::default(), keeping: parking_lot::Mutex::default() }
+        Backups { workers: Workers::new(), recorder: Arc::default(), archiver: parking_lot::Mutex::default() }
     }
 
     /// Archives the log in `dir` from now on.
     pub fn start_archive(&self, host: &dyn Host, client: Client, dir: Arc<dyn Fs>) -> Result<()> {
-        let (keeping, recorder) = (Arc::new(Keeping::default()), Arc::clone(&self.recorder));
-        recorder.archived(client.clock().monotonic_ms(), &Ok(()));
-        *self.keeping.lock() = Some(Arc::clone(&keeping));
-        let task: ShardMain = Box::new(|executor| Box::pin(keeping::keep(client, executor, dir, keeping, recorder)));
+        let (archiver, recorder) = (Arc::new(ArchiverHandle::default()), Arc::clone(&self.recorder));
+        recorder.archive_attempt_ended(client.clock().monotonic_ms(), &Ok(()));
+        *self.archiver.lock() = Some(Arc::clone(&archiver));
+        let task: ShardMain = Box::new(|executor| Box::pin(archiver::run_archiver(client, executor, dir, archiver, recorder)));
         self.workers.start(host, "corering-keep", task)
     }
 
     /// Resolves once the log archive, if there is one, has every commit so far.
     pub fn seal_archive(&self) -> Pending<()> {
-        self.keeping.lock().as_ref().map_or_else(|| Pending::ready(Ok(())), |keeping| keeping.seal())
+        self.archiver.lock().as_ref().map_or_else(|| Pending::ready(Ok(())), |archiver| archiver.seal())
     }
 
     /// Archives the last commits, then cancels all work.
-    pub async fn close(&self) -> Cancelled {
+    pub async fn close(&self) -> CancelledWorkers {
         // Do not hold the lock while waiting. If another close cancels the archiver's task,
         // dropping the handle ends the wait.
-        let sealed = self.keeping.lock().take().map(|keeping| keeping.seal());
+        let sealed = self.archiver.lock().take().map(|archiver| archiver.seal());
         if let Some(sealed) = sealed
             && let Err(error) = sealed.await
         {
@@ -129,7 +129,7 @@ impl Backups {
         self.cancel()
     }
 
-    pub fn cancel(&self) -> Cancelled {
+    pub fn cancel(&self) -> CancelledWorkers {
         self.workers.cancel()
     }
 
@@ -164,13 +164,13 @@ impl Engine {
     pub fn backup_with(&self, dest: impl AsRef<Path>, options: BackupOptions) -> Pending<Backup> {
         let (host, client, dest) = (Arc::clone(self.host()), self.client(), dest.as_ref().to_path_buf());
         let Backups { workers, recorder, .. } = self.backups();
-        let (recorder_of_task, (done, backup)) = (Arc::clone(recorder), pending(None));
+        let (task_recorder, (done, backup)) = (Arc::clone(recorder), pending(None));
         let task: ShardMain = Box::new(move |executor| {
             Box::pin(async move {
-                let carrier = Carrier::new(executor, client.clock());
-                let made = async { making::make(&carrier, &client, &host.fs_at(&dest)?, options).await }.await;
-                recorder_of_task.backup_ended(made.as_ref().ok().map(|backup| backup.report));
-                done.complete(made);
+                let copier = TableCopier::new(executor, client.clock());
+                let result = async { create::create_backup(&copier, &client, &host.fs_at(&dest)?, options).await }.await;
+                task_recorder.backup_ended(result.as_ref().ok().map(|backup| backup.report));
+                done.complete(result);
             })
         });
         match workers.start(&**self.host(), "corering-image", task) {

@@ -11,24 +11,24 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Life, Lsn};
+use corering_base::ids::{CommitTs, Epoch, Lsn};
 use corering_base::layout::{LOCK_FILE, MEMBER_FILE, RESTORING_FILE, SUPERBLOCK_FILE, ShardPaths};
 use corering_base::options::Options;
-use corering_format::image::{Image, ImageShard, ImageTable};
-use corering_format::manifest::{Manifest, Writer};
+use corering_format::backup::{BackupRoot, BackupShard, BackupTable};
+use corering_format::manifest::{Manifest, ForeignWriter};
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
 use corering_lsm::file::{Table, TableIdentity};
 use corering_runtime::host::Machine;
-use corering_runtime::{AtOnce, Executor, Fs, Host, OpenMode};
+use corering_runtime::{InlineExecutor, Executor, Fs, Host, OpenMode};
 
-use super::carry::{Brought, Carrier};
-use super::kept::Kept;
-use super::making::lost_ranges;
-use super::store::{IMAGE_FILE, list, lock, path_of, read_image};
-use crate::open::remove_strange_shards;
-use crate::root::behind_all_given_out;
-use crate::shard::recover::{Home, create_shard, sync_dir};
+use super::copier::{TransferMethod, TableCopier};
+use super::archive_replay::ArchiveReplay;
+use super::create::lost_ranges;
+use super::store::{BACKUP_ROOT_FILE, list, lock, backup_table_path, read_backup_root};
+use crate::open::remove_orphan_shards;
+use crate::root::above_all_issued;
+use crate::shard::recover::{ShardEnv, create_shard, sync_dir};
 
 /// Options for [`restore`].
 #[derive(Clone, Debug, Default)]
@@ -69,64 +69,64 @@ pub struct RestoreReport {
 ///   has a gap.
 /// - [`Error::InvalidArgument`]: `dir` is not empty, or the archive belongs to another database or
 ///   is not known to reach `until_ms`.
-pub fn restore(image: &Path, logs: Option<&Path>, dir: &Path, options: &RestoreOptions) -> Result<RestoreReport> {
+pub fn restore(backup: &Path, logs: Option<&Path>, dir: &Path, options: &RestoreOptions) -> Result<RestoreReport> {
     let open = |path| -> Result<Arc<dyn Fs>> { Ok(Machine::new(path, false)?.fs()) };
-    let (image, logs) = (open(image)?, logs.map(open).transpose()?);
+    let (backup, logs) = (open(backup)?, logs.map(open).transpose()?);
     let host: Arc<dyn Host> = Arc::new(Machine::new(dir, true)?);
-    let executor: Rc<dyn Executor> = AtOnce::executor();
-    futures_lite::future::block_on(restore_on(&executor, &image, logs.as_ref(), &host, options))
+    let executor: Rc<dyn Executor> = InlineExecutor::executor();
+    futures_lite::future::block_on(restore_on(&executor, &backup, logs.as_ref(), &host, options))
 }
 
 /// Like [`restore`], for directories of any host. The new database is created in `host`'s
 /// directory.
 pub async fn restore_on(
     executor: &Rc<dyn Executor>,
-    image: &Arc<dyn Fs>,
+    backup: &Arc<dyn Fs>,
     logs: Option<&Arc<dyn Fs>>,
     host: &Arc<dyn Host>,
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
-    let (source, fs) = (image, host.fs());
-    let image = read_image(source)?;
-    let kept = match (logs, options.until_ms) {
-        (Some(logs), until_ms) => Some(Kept::since(logs, &image, until_ms)?),
+    let (source, fs) = (backup, host.fs());
+    let backup = read_backup_root(source)?;
+    let replay = match (logs, options.until_ms) {
+        (Some(logs), until_ms) => Some(ArchiveReplay::plan(logs, &backup, until_ms)?),
         (None, Some(_)) => {
             return Err(Error::invalid("restoring to a point in time needs the log archive: specify its directory"));
         }
         (None, None) => None,
     };
-    let _lock = begin(&fs)?;
-    let (at, wall_ms) = kept.as_ref().map_or((image.at, image.wall_ms), Kept::end);
+    let _lock = begin_restore(&fs)?;
+    let (at, wall_ms) = replay.as_ref().map_or((backup.at, backup.wall_ms), ArchiveReplay::end);
     let clock = host.clock();
-    let superblock = restored_superblock(&image, at, &**host);
-    let home = Home {
+    let superblock = restored_superblock(&backup, at, &**host);
+    let env = ShardEnv {
         fs: Arc::clone(&fs),
         db_id: superblock.db_id,
-        life: superblock.life,
+        epoch: superblock.epoch,
         ring_version: superblock.ring_version,
         shards: superblock.shards,
         vnodes: superblock.vnodes,
         hash_seed: host.random_u64(),
-        is_noted: false,
+        has_segment_marker: false,
         copied: None,
-        room: Arc::default(),
+        disk_space: Arc::default(),
         clock: Arc::clone(&clock),
         options: Options::default(),
     };
-    let mut restoring = Restoring {
-        carrier: Carrier::urgent(Rc::clone(executor), &clock),
+    let mut restorer = Restorer {
+        copier: TableCopier::urgent(Rc::clone(executor), &clock),
         source,
-        home: &home,
+        env: &env,
         report: RestoreReport { at, wall_ms, shards: superblock.shards, ..RestoreReport::default() },
     };
-    for shard in &image.shards {
-        create_shard(&home, shard.manifest.shard)?;
-        restoring.bring_tables(shard).await?;
+    for shard in &backup.shards {
+        create_shard(&env, shard.manifest.shard)?;
+        restorer.copy_tables(shard).await?;
     }
-    let mut manifests: Vec<Manifest> = image.shards.iter().map(|shard| restoring.manifest(shard, at)).collect();
-    if let Some(kept) = kept {
-        restoring.report.commits_from_logs =
-            kept.apply(&restoring.carrier, &home, &mut manifests, clock.wall_ms()).await?;
+    let mut manifests: Vec<Manifest> = backup.shards.iter().map(|shard| restorer.manifest(shard, at)).collect();
+    if let Some(replay) = replay {
+        restorer.report.commits_from_logs =
+            replay.apply(&restorer.copier, &env, &mut manifests, clock.wall_ms()).await?;
     }
     for manifest in &manifests {
         let paths = ShardPaths::of(manifest.shard);
@@ -135,57 +135,57 @@ pub async fn restore_on(
     }
     // The superblock makes the directory a database. The marker is removed afterwards.
     MirrorFile::create(&fs, Path::new(SUPERBLOCK_FILE))?.save(&superblock.encode())?;
-    end(&fs)?;
+    remove_restore_marker(&fs)?;
     let tables = manifests.iter().flat_map(|manifest| manifest.runs.iter().flatten());
     let (tables, bytes) = tables.fold((0, 0), |(count, bytes), table| (count + 1, bytes + table.bytes));
-    Ok(RestoreReport { tables, bytes, lost_ranges: lost_ranges(&image).len() as u64, ..restoring.report })
+    Ok(RestoreReport { tables, bytes, lost_ranges: lost_ranges(&backup).len() as u64, ..restorer.report })
 }
 
 /// Returns the superblock of a new database that has the original's commits up to `at`.
-pub fn restored_superblock(image: &Image, at: CommitTs, host: &dyn Host) -> Superblock {
+pub fn restored_superblock(backup: &BackupRoot, at: CommitTs, host: &dyn Host) -> Superblock {
     let clock = host.clock();
     let superblock = Superblock {
         db_id: host.random_u64(),
-        life: Life(1),
-        reserved_commits: behind_all_given_out(&image.superblock, at, clock.wall_ms()),
+        epoch: Epoch(1),
+        reserved_commits: above_all_issued(&backup.superblock, at, clock.wall_ms()),
         // Locks that the original did not have on disk are lost, as after a crash of its machine.
         boot: !host.boot(),
         journal_salt: 0,
-        place: 0,
-        is_noted: true,
-        ..image.superblock
+        file_identity: 0,
+        has_segment_markers: true,
+        ..backup.superblock
     };
     // A watch of the original must not resume here as if nothing was lost.
     Superblock { history_after: superblock.reserved_commits, ..superblock }
 }
 
 /// Locks and marks a directory that is empty or holds an interrupted restore.
-fn begin(fs: &Arc<dyn Fs>) -> Result<Lock> {
+fn begin_restore(fs: &Arc<dyn Fs>) -> Result<DirLock> {
     let names = list(fs, "")?;
-    let is_begun = names.iter().any(|name| name == RESTORING_FILE);
-    if let Some(name) = names.iter().find(|name| !is_begun && *name != LOCK_FILE) {
+    let was_interrupted = names.iter().any(|name| name == RESTORING_FILE);
+    if let Some(name) = names.iter().find(|name| !was_interrupted && *name != LOCK_FILE) {
         let root = fs.root();
         return Err(Error::invalid(format!("{} is not empty: it contains {name}", root.display())));
     }
-    clear(fs)
+    mark_and_clear(fs)
 }
 
 /// Like [`begin_restore`], for a new replica. An existing replica is discarded.
-pub(super) fn begin_copy(fs: &Arc<dyn Fs>) -> Result<Lock> {
+pub(super) fn begin_replica(fs: &Arc<dyn Fs>) -> Result<DirLock> {
     let path = Path::new(SUPERBLOCK_FILE);
-    let is_there = fs.exists(path).map_err(|error| Error::io("look for", fs.root().join(path), error))?;
-    let record = if is_there { MirrorFile::peek(fs, path)? } else { None };
-    let is_copy = record.is_some_and(|bytes| Superblock::decode(&bytes).is_ok_and(|record| record.is_copy_of_group));
-    if is_copy { clear(fs) } else { begin(fs) }
+    let exists = fs.exists(path).map_err(|error| Error::io("look for", fs.root().join(path), error))?;
+    let record = if exists { MirrorFile::peek(fs, path)? } else { None };
+    let is_replica = record.is_some_and(|bytes| Superblock::decode(&bytes).is_ok_and(|record| record.is_replica));
+    if is_replica { mark_and_clear(fs) } else { begin_restore(fs) }
 }
 
 /// Marks a directory and removes the files that would make it a database.
-fn clear(fs: &Arc<dyn Fs>) -> Result<Lock> {
-    let mark = Path::new(RESTORING_FILE);
+fn mark_and_clear(fs: &Arc<dyn Fs>) -> Result<DirLock> {
+    let marker = Path::new(RESTORING_FILE);
     let lock = lock(fs)?;
     let names = list(fs, "")?;
     if !names.iter().any(|name| name == RESTORING_FILE) {
-        fs.open(mark, OpenMode::CreateNew).map_err(|error| Error::io("create", fs.root().join(mark), error))?;
+        fs.open(marker, OpenMode::CreateNew).map_err(|error| Error::io("create", fs.root().join(marker), error))?;
     }
     // Sync an existing marker too: its directory entry may not be durable yet.
     sync_dir(fs, Path::new(""))?;
@@ -194,32 +194,32 @@ fn clear(fs: &Arc<dyn Fs>) -> Result<Lock> {
         fs.remove_file(Path::new(file)).map_err(|error| Error::io("remove", fs.root().join(file), error))?;
         sync_dir(fs, Path::new(""))?;
     }
-    remove_strange_shards(fs, 0)?;
+    remove_orphan_shards(fs, 0)?;
     Ok(lock)
 }
 
 /// Removes the marker of a complete restore.
-pub fn end(fs: &Arc<dyn Fs>) -> Result<()> {
-    let mark = Path::new(RESTORING_FILE);
-    fs.remove_file(mark).map_err(|error| Error::io("remove", fs.root().join(mark), error))?;
+pub fn remove_restore_marker(fs: &Arc<dyn Fs>) -> Result<()> {
+    let marker = Path::new(RESTORING_FILE);
+    fs.remove_file(marker).map_err(|error| Error::io("remove", fs.root().join(marker), error))?;
     sync_dir(fs, Path::new(""))
 }
 
 /// Refuses to open a backup or an unfinished restore as a database. `has_superblock` says whether a
 /// superblock was written in the directory.
-pub fn check_opening(fs: &Arc<dyn Fs>, has_root: bool) -> Result<()> {
-    let is_there =
+pub fn check_openable(fs: &Arc<dyn Fs>, has_superblock: bool) -> Result<()> {
+    let exists =
         |name: &str| fs.exists(Path::new(name)).map_err(|error| Error::io("look for", fs.root().join(name), error));
-    if !has_root && is_there(IMAGE_FILE)? {
+    if !has_superblock && exists(BACKUP_ROOT_FILE)? {
         let what =
             "this is a backup, not a database; use `corering restore` to create a database from it in another directory";
-        return Err(Error::Incompatible { path: fs.root().join(IMAGE_FILE), what: what.to_owned() });
+        return Err(Error::Incompatible { path: fs.root().join(BACKUP_ROOT_FILE), what: what.to_owned() });
     }
-    if !is_there(RESTORING_FILE)? {
+    if !exists(RESTORING_FILE)? {
         return Ok(());
     }
-    if has_root {
-        return end(fs);
+    if has_superblock {
+        return remove_restore_marker(fs);
     }
     let what =
         "a restore or a snapshot transfer was interrupted here, and the database is incomplete: run it again";
@@ -227,49 +227,49 @@ pub fn check_opening(fs: &Arc<dyn Fs>, has_root: bool) -> Result<()> {
 }
 
 /// A held directory lock.
-pub(super) type Lock = Box<dyn std::any::Any + Send + Sync>;
+pub(super) type DirLock = Box<dyn std::any::Any + Send + Sync>;
 
-struct Restoring<'a> {
-    carrier: Carrier,
+struct Restorer<'a> {
+    copier: TableCopier,
     source: &'a Arc<dyn Fs>,
-    home: &'a Home,
+    env: &'a ShardEnv,
     report: RestoreReport,
 }
 
-impl Restoring<'_> {
-    async fn bring_tables(&mut self, shard: &ImageShard) -> Result<()> {
+impl Restorer<'_> {
+    async fn copy_tables(&mut self, shard: &BackupShard) -> Result<()> {
         for table in shard.tables() {
-            let path = path_of(&table);
-            self.carrier.check_unless_gap(&open_named(self.source, &table, &path)?).await?;
+            let path = backup_table_path(&table);
+            self.copier.check_unless_gap(&open_backup_table(self.source, &table, &path)?).await?;
             let to = ShardPaths::of(table.shard).table(table.meta.id);
-            if self.carrier.bring(self.source, &path, &self.home.fs, &to).await? == Brought::Shared {
+            if self.copier.link_or_copy(self.source, &path, &self.env.fs, &to).await? == TransferMethod::Shared {
                 self.report.bytes_shared += table.meta.bytes;
             }
         }
         Ok(())
     }
 
-    fn manifest(&self, shard: &ImageShard, at: CommitTs) -> Manifest {
-        Manifest { max_ts: at, ..manifest_in(self.home.db_id, shard) }
+    fn manifest(&self, shard: &BackupShard, at: CommitTs) -> Manifest {
+        Manifest { max_ts: at, ..restored_manifest(self.env.db_id, shard) }
     }
 }
 
 /// Opens a table of a backup, and checks that it is the table that the backup lists.
-pub fn open_named(fs: &Arc<dyn Fs>, table: &ImageTable<'_>, path: &Path) -> Result<Arc<Table>> {
-    let shown = fs.root().join(path);
-    let file = fs.open(path, OpenMode::Read).map_err(|error| Error::io("open", &shown, error))?;
+pub fn open_backup_table(fs: &Arc<dyn Fs>, table: &BackupTable<'_>, path: &Path) -> Result<Arc<Table>> {
+    let full_path = fs.root().join(path);
+    let file = fs.open(path, OpenMode::Read).map_err(|error| Error::io("open", &full_path, error))?;
     let identity = TableIdentity { db_id: table.db_id, shard: table.shard, id: table.meta.id };
     let opened = Table::open(&*file, identity)?;
-    if opened.print() != table.print || opened.meta() != table.meta {
-        return Err(Error::corrupt(shown, 0, "the table does not match the one that the backup lists"));
+    if opened.fingerprint() != table.fingerprint || opened.meta() != table.meta {
+        return Err(Error::corrupt(full_path, 0, "the table does not match the one that the backup lists"));
     }
     Ok(Arc::new(opened))
 }
 
 /// Returns the manifest of a backup's shard, adapted to the new database `db_id`.
-pub(super) fn manifest_in(db_id: u64, shard: &ImageShard) -> Manifest {
+pub(super) fn restored_manifest(db_id: u64, shard: &BackupShard) -> Manifest {
     let old = &shard.manifest;
     let mut writers = old.writers.clone();
-    writers.push(Writer { db_id: old.db_id, below: old.next_file });
+    writers.push(ForeignWriter { db_id: old.db_id, below: old.next_file });
     Manifest { db_id, replay_from: Lsn::ZERO, writers, ..old.clone() }
 }

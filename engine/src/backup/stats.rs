@@ -55,7 +55,7 @@ impl fmt::Display for ArchiveGap {
 
 /// Collects the stats from the threads that do the work. Times are monotonic.
 #[derive(Default)]
-pub(super) struct Recorder(Mutex<Recorded>);
+pub(super) struct StatsRecorder(Mutex<Recorded>);
 
 #[derive(Default)]
 struct Recorded {
@@ -63,7 +63,7 @@ struct Recorded {
     archived_at_ms: u64,
 }
 
-impl Recorder {
+impl StatsRecorder {
     pub fn stats(&self, now_ms: u64) -> BackupStats {
         let recorded = self.0.lock();
         let (stats, lag_ms) = (recorded.stats, now_ms.saturating_sub(recorded.archived_at_ms));
@@ -81,7 +81,7 @@ impl Recorder {
     }
 
     /// Records the outcome of an attempt to archive all commits before `began_ms`.
-    pub fn archived(&self, began_ms: u64, outcome: &Result<()>) {
+    pub fn archive_attempt_ended(&self, began_ms: u64, outcome: &Result<()>) {
         let mut recorded = self.0.lock();
         recorded.stats.archive.get_or_insert_default().is_failing = outcome.is_err();
         if outcome.is_ok() {

@@ -14,26 +14,26 @@ use std::sync::Arc;
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::layout::{LOCK_FILE, SUPERBLOCK_FILE, is_file_system_name};
-use corering_format::image::{Image, ImageTable};
+use corering_format::backup::{BackupRoot, BackupTable};
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, LockError, OpenMode};
 
 use crate::shard::recover::sync_dir;
 
 /// The root file of a backup. A directory with this file is not a database.
-pub const IMAGE_FILE: &str = "image";
+pub const BACKUP_ROOT_FILE: &str = "image";
 const TABLES: &str = "tables";
 const UNFINISHED: &str = "unfinished";
 
-pub struct Store {
+pub struct BackupStore {
     pub fs: Arc<dyn Fs>,
     _lock: Box<dyn Any + Send + Sync>,
 }
 
-impl Store {
+impl BackupStore {
     /// Locks a directory for a backup. It must be empty, or hold a complete or unfinished backup.
-    pub fn open(fs: Arc<dyn Fs>) -> Result<Store> {
-        let names = own_names(&fs)?;
+    pub fn open(fs: Arc<dyn Fs>) -> Result<BackupStore> {
+        let names = list_destination(&fs)?;
         let lock = lock(&fs)?;
         for dir in [TABLES, UNFINISHED] {
             if !names.iter().any(|name| name == dir) {
@@ -41,7 +41,7 @@ impl Store {
             }
         }
         sync_dir(&fs, Path::new(""))?;
-        let store = Store { fs, _lock: lock };
+        let store = BackupStore { fs, _lock: lock };
         store.clear_unfinished()?;
         Ok(store)
     }
@@ -66,11 +66,11 @@ impl Store {
     /// Returns the ids of the databases that this backup may belong to. There is none without a
     /// backup, and there may be several if only the table names are readable.
     pub fn databases(&self) -> Result<Vec<u64>> {
-        if !is_image(&self.fs)? {
+        if !is_backup(&self.fs)? {
             return Ok(Vec::new());
         }
-        match read_image(&self.fs) {
-            Ok(image) => Ok(vec![image.superblock.db_id]),
+        match read_backup_root(&self.fs) {
+            Ok(backup) => Ok(vec![backup.superblock.db_id]),
             Err(Error::Corrupt { .. }) => {
                 let writer = |name: &String| u64::from_str_radix(name.split_once('-')?.0, 16).ok();
                 Ok(list(&self.fs, TABLES)?.iter().filter_map(writer).collect())
@@ -81,33 +81,33 @@ impl Store {
 
     /// Moves a complete and durable table to its final name. It replaces a damaged file of that
     /// name.
-    pub fn keep(&self, unfinished: &Path, name: &str) -> Result<()> {
+    pub fn install_table(&self, unfinished: &Path, name: &str) -> Result<()> {
         let path = table_path(name);
         self.fs.rename(unfinished, &path).map_err(|error| Error::io("rename", self.fs.root().join(&path), error))
     }
 
     /// Makes `backup` the current backup. Its tables must be installed.
-    pub fn publish(&self, image: &Image) -> Result<()> {
-        if !planted(Canary::PublishEarly) {
+    pub fn publish(&self, backup: &BackupRoot) -> Result<()> {
+        if !planted(Canary::PublishBackupEarly) {
             for dir in [TABLES, UNFINISHED] {
                 sync_dir(&self.fs, Path::new(dir))?;
             }
         }
-        let path = Store::unfinished(IMAGE_FILE);
-        let shown = self.fs.root().join(&path);
-        let file = self.fs.open(&path, OpenMode::CreateNew).map_err(|error| Error::io("create", &shown, error))?;
-        file.write_blocking(0, &image.encode()?).map_err(|error| Error::io("write", &shown, error))?;
-        file.sync_data_blocking().map_err(|error| Error::io("sync", &shown, error))?;
-        self.fs.rename(&path, Path::new(IMAGE_FILE)).map_err(|error| Error::io("rename", &shown, error))?;
+        let path = BackupStore::unfinished(BACKUP_ROOT_FILE);
+        let full_path = self.fs.root().join(&path);
+        let file = self.fs.open(&path, OpenMode::CreateNew).map_err(|error| Error::io("create", &full_path, error))?;
+        file.write_blocking(0, &backup.encode()?).map_err(|error| Error::io("write", &full_path, error))?;
+        file.sync_data_blocking().map_err(|error| Error::io("sync", &full_path, error))?;
+        self.fs.rename(&path, Path::new(BACKUP_ROOT_FILE)).map_err(|error| Error::io("rename", &full_path, error))?;
         sync_dir(&self.fs, Path::new(UNFINISHED))?;
         sync_dir(&self.fs, Path::new(""))
     }
 
     /// Removes the tables that the current backup does not list.
-    pub fn forget_others(&self, image: &Image) -> Result<()> {
-        let named: HashSet<String> = image.tables().map(|table| table.file_name()).collect();
+    pub fn remove_unlisted_tables(&self, backup: &BackupRoot) -> Result<()> {
+        let listed: HashSet<String> = backup.tables().map(|table| table.file_name()).collect();
         for name in list(&self.fs, TABLES)? {
-            if !named.contains(&name) {
+            if !listed.contains(&name) {
                 self.remove(&table_path(&name))?;
             }
         }
@@ -116,13 +116,13 @@ impl Store {
 }
 
 /// Lists a backup destination. Fails if it holds anything but a backup.
-fn own_names(fs: &Arc<dyn Fs>) -> Result<Vec<String>> {
+fn list_destination(fs: &Arc<dyn Fs>) -> Result<Vec<String>> {
     let names = list(fs, "")?;
-    if let Some(strange) =
-        names.iter().find(|name| ![LOCK_FILE, IMAGE_FILE, TABLES, UNFINISHED].contains(&name.as_str()))
+    if let Some(foreign) =
+        names.iter().find(|name| ![LOCK_FILE, BACKUP_ROOT_FILE, TABLES, UNFINISHED].contains(&name.as_str()))
     {
         let root = fs.root();
-        let what = format!("{} holds {strange}, which is not part of a backup: choose an empty directory", root.display());
+        let what = format!("{} holds {foreign}, which is not part of a backup: choose an empty directory", root.display());
         return Err(Error::invalid(what));
     }
     Ok(names)
@@ -130,17 +130,17 @@ fn own_names(fs: &Arc<dyn Fs>) -> Result<Vec<String>> {
 
 /// Fails if the existing directory `dest` holds files that make a backup refuse it. Changes nothing.
 pub fn check_destination(dest: &Path) -> Result<()> {
-    own_names(&Machine::new(dest, false)?.fs()).map(drop)
+    list_destination(&Machine::new(dest, false)?.fs()).map(drop)
 }
 
 /// Whether the directory holds a backup rather than a database.
-pub fn is_image(fs: &Arc<dyn Fs>) -> Result<bool> {
+pub fn is_backup(fs: &Arc<dyn Fs>) -> Result<bool> {
     let names = list(fs, "")?;
-    Ok(names.iter().any(|name| name == IMAGE_FILE) && !names.iter().any(|name| name == SUPERBLOCK_FILE))
+    Ok(names.iter().any(|name| name == BACKUP_ROOT_FILE) && !names.iter().any(|name| name == SUPERBLOCK_FILE))
 }
 
 /// Returns the path of a table in the backup directory.
-pub fn path_of(table: &ImageTable<'_>) -> PathBuf {
+pub fn backup_table_path(table: &BackupTable<'_>) -> PathBuf {
     table_path(&table.file_name())
 }
 
@@ -149,17 +149,17 @@ fn table_path(name: &str) -> PathBuf {
 }
 
 /// Reads the root file of the backup in a directory.
-pub fn read_image(fs: &Arc<dyn Fs>) -> Result<Image> {
-    let path = Path::new(IMAGE_FILE);
-    let shown = fs.root().join(path);
-    if !fs.exists(path).map_err(|error| Error::io("look for", &shown, error))? {
+pub fn read_backup_root(fs: &Arc<dyn Fs>) -> Result<BackupRoot> {
+    let path = Path::new(BACKUP_ROOT_FILE);
+    let full_path = fs.root().join(path);
+    if !fs.exists(path).map_err(|error| Error::io("look for", &full_path, error))? {
         return Err(Error::invalid(format!("{} holds no complete backup", fs.root().display())));
     }
-    let file = fs.open(path, OpenMode::Read).map_err(|error| Error::io("open", &shown, error))?;
-    let len = file.size().map_err(|error| Error::io("measure", &shown, error))?;
-    let mut bytes = vec![0; usize::try_from(len).map_err(|_| Error::corrupt(&shown, 0, "too large for the root file of a backup"))?];
-    file.read_all_blocking(0, &mut bytes).map_err(|error| Error::io("read", &shown, error))?;
-    Image::decode(&bytes).map_err(|damage| damage.in_file(&shown, 0))
+    let file = fs.open(path, OpenMode::Read).map_err(|error| Error::io("open", &full_path, error))?;
+    let len = file.size().map_err(|error| Error::io("measure", &full_path, error))?;
+    let mut bytes = vec![0; usize::try_from(len).map_err(|_| Error::corrupt(&full_path, 0, "too large for the root file of a backup"))?];
+    file.read_all_blocking(0, &mut bytes).map_err(|error| Error::io("read", &full_path, error))?;
+    BackupRoot::decode(&bytes).map_err(|damage| damage.in_file(&full_path, 0))
 }
 
 /// Locks a directory exclusively.

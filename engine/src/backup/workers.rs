@@ -23,7 +23,7 @@ struct Worker {
 }
 
 /// Worker threads that have been cancelled.
-pub struct Cancelled(Vec<Worker>);
+pub struct CancelledWorkers(Vec<Worker>);
 
 impl Workers {
     pub fn new() -> Workers {
@@ -51,14 +51,14 @@ impl Workers {
     }
 
     /// Cancels all tasks, and refuses new ones.
-    pub fn cancel(&self) -> Cancelled {
+    pub fn cancel(&self) -> CancelledWorkers {
         let workers = self.0.lock().take().unwrap_or_default();
         workers.iter().for_each(|worker| worker.cancel.set());
-        Cancelled(workers)
+        CancelledWorkers(workers)
     }
 }
 
-impl Cancelled {
+impl CancelledWorkers {
     /// Blocks until the threads have ended.
     pub fn join(self) {
         self.0.iter().for_each(|worker| worker.thread.join());

@@ -7,7 +7,7 @@
 //! possible.
 //! Leaves to the operator: what to restore.
 
-mod image;
+mod backup;
 mod log;
 mod reader;
 mod report;
@@ -33,11 +33,11 @@ use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, LockError, OpenMode};
-use corering_txn::fate;
-use corering_wal::journal_file::Journaled;
+use corering_txn::outcome;
+use corering_wal::journal_file::JournalContents;
 
-use crate::backup::is_image;
-use crate::pulse;
+use crate::backup::is_backup;
+use crate::copy_detector;
 
 /// Verifies the closed database or the backup in `dir`. `progress` receives each file and the bytes
 /// read so far. Fails if the directory holds no database or is open ([`Error::Locked`]). Corruption
@@ -51,31 +51,31 @@ pub fn check(dir: &Path, progress: &mut dyn FnMut(CheckProgress)) -> Result<Chec
 pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgress)) -> Result<CheckReport> {
     let fs = host.fs();
     let mut out = Findings { report: CheckReport::default(), bytes_read: 0, progress };
-    if is_image(&fs)? {
+    if is_backup(&fs)? {
         let _lock = lock_to_read(&fs)?;
-        image::check(&fs, &mut out);
+        backup::check(&fs, &mut out);
         return Ok(out.report);
     }
     let _lock = lock(&fs)?;
     let Some(superblock) = root::check(&fs, &mut out) else { return Ok(out.report) };
     check_names(&fs, &superblock, &mut out);
-    if superblock.is_copy_of_group {
+    if superblock.is_replica {
         out.note(fs.root().join(ENTRIES_DIR), "the Raft log is not verified here; the node verifies it when it starts");
     }
-    let Superblock { journal_salt, life, .. } = superblock;
-    let journaled = Journaled::read(&fs, journal_salt, life, OpenMode::Read).unwrap_or_else(|error| {
-        out.damaged(error);
-        Journaled::default()
+    let Superblock { journal_salt, epoch, .. } = superblock;
+    let journal = JournalContents::read(&fs, journal_salt, epoch, OpenMode::Read).unwrap_or_else(|error| {
+        out.report_error(error);
+        JournalContents::default()
     });
-    check_copy(&fs, &superblock, &mut out);
+    check_live_copy(&fs, &superblock, &mut out);
     let ring = Ring::new(superblock.shards, superblock.vnodes);
     for shard in (0..superblock.shards).map(ShardId) {
-        let found = shard::check(&fs, &superblock, &journaled, &ring, shard, &mut out).await;
+        let found = shard::check(&fs, &superblock, &journal, &ring, shard, &mut out).await;
         out.report.shards.push(found);
     }
-    let known: Vec<_> = out.report.shards.iter().map(|shard| (shard.reached, &shard.owed)).collect();
+    let shard_commits: Vec<_> = out.report.shards.iter().map(|shard| (shard.max_commit, &shard.owed)).collect();
     let unsettled: Option<Vec<_>> = out.report.shards.iter().map(|shard| shard.unsettled.clone()).collect();
-    if let Err(contradiction) = fate::agree(&known, unsettled.as_deref()) {
+    if let Err(contradiction) = outcome::check_and_resolve(&shard_commits, unsettled.as_deref()) {
         out.damage(fs.root().join(ShardPaths::of(contradiction.shard()).wal), 0, contradiction.to_string());
     }
     Ok(out.report)
@@ -88,7 +88,7 @@ pub(crate) fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     let names = fs.list(Path::new("")).map_err(|e| io("list", e))?;
     if !names.iter().any(|name| name == SUPERBLOCK_FILE || parse_shard_dir(name).is_some()) {
         // Report a backup or an interrupted restore as such.
-        crate::backup::check_opening(fs, false)?;
+        crate::backup::check_openable(fs, false)?;
         return Err(Error::invalid(format!("{} holds no database", root.display())));
     }
     lock_to_read(fs)
@@ -97,20 +97,20 @@ pub(crate) fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
 /// Locks engines and backups out while a directory is read.
 pub(crate) fn lock_to_read(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     let root = fs.root();
-    fs.lock_to_read(Path::new(LOCK_FILE)).map_err(|e| match e {
+    fs.lock_shared(Path::new(LOCK_FILE)).map_err(|e| match e {
         LockError::Held { pid } => Error::Locked { path: root.clone(), holder_pid: pid },
         LockError::Io(e) => Error::io("lock", root.join(LOCK_FILE), e),
     })
 }
 
 /// Checks whether the files were copied while the database was open.
-fn check_copy(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>) {
-    let judged = MirrorFile::peek_place(fs, Path::new(SUPERBLOCK_FILE)).and_then(|place| {
-        let is_copy = superblock.is_copied_to(place);
-        if is_copy { pulse::judge(fs, superblock.life, superblock.shards).map(drop) } else { Ok(()) }
+fn check_live_copy(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>) {
+    let verdict = MirrorFile::peek_identity(fs, Path::new(SUPERBLOCK_FILE)).and_then(|file_identity| {
+        let is_copy = superblock.is_copied_to(file_identity);
+        if is_copy { copy_detector::check_copy(fs, superblock.epoch, superblock.shards).map(drop) } else { Ok(()) }
     });
-    if let Err(error) = judged {
-        out.damaged(error);
+    if let Err(error) = verdict {
+        out.report_error(error);
     }
 }
 
@@ -124,7 +124,7 @@ fn check_names(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>
                 out.note(path, format!("left by a change of the shard count to {shards}; the next open removes it"));
             }
             Some(TopEntry::Shard(_) | TopEntry::Lock | TopEntry::Superblock | TopEntry::Journal) => {}
-            Some(TopEntry::Pulse | TopEntry::Control | TopEntry::Member | TopEntry::Entries | TopEntry::Node) => {}
+            Some(TopEntry::CopyDetector | TopEntry::Control | TopEntry::Member | TopEntry::Entries | TopEntry::Node) => {}
             Some(TopEntry::Restoring) => {
                 out.note(
                     path,
@@ -149,7 +149,7 @@ fn check_names(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>
 /// Lists a directory. On failure, reports damage and returns no names.
 fn list(fs: &Arc<dyn Fs>, dir: &Path, out: &mut Findings<'_>) -> Vec<String> {
     fs.list(dir).unwrap_or_else(|e| {
-        out.damaged(Error::io("list", fs.root().join(dir), e));
+        out.report_error(Error::io("list", fs.root().join(dir), e));
         Vec::new()
     })
 }
@@ -171,7 +171,7 @@ impl Findings<'_> {
     }
 
     /// Reports an error from one of the engine's readers as damage.
-    fn damaged(&mut self, error: Error) {
+    fn report_error(&mut self, error: Error) {
         match error {
             Error::Corrupt { path, offset, what } => self.damage(path, offset, what),
             Error::Io { op, path, offset, source } => {
@@ -182,7 +182,7 @@ impl Findings<'_> {
         }
     }
 
-    fn read(&mut self, path: &Path, bytes: u64) {
+    fn count_read(&mut self, path: &Path, bytes: u64) {
         self.bytes_read += bytes;
         (self.progress)(CheckProgress { path: path.to_path_buf(), bytes_read: self.bytes_read });
     }

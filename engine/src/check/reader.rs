@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_runtime::{Blocking, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
+use corering_runtime::{BlockingJob, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 
 /// An executor that completes I/O synchronously and refuses all writes.
 pub struct ReadOnly;
@@ -47,7 +47,7 @@ impl Executor for ReadOnly {
         Box::pin(std::future::ready(perform(file, op)))
     }
 
-    fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
+    fn off_core(&self, work: BlockingJob) -> LocalFuture<'static, ()> {
         work();
         Box::pin(std::future::ready(()))
     }

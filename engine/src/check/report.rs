@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 
 use corering_base::ids::{CommitTs, Lsn, ShardId};
-use corering_txn::fate::Unsettled;
-use corering_txn::owed::Owed;
+use corering_txn::outcome::UnsettledShard;
+use corering_txn::expected::ExpectedCommits;
 
 /// The progress of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,10 +48,10 @@ pub struct ShardCheck {
     pub log_end: Lsn,
     /// The shard's last commit, if its log could be read, and what that implies for the other
     /// shards.
-    pub(super) reached: Option<CommitTs>,
-    pub(super) owed: Owed,
+    pub(super) max_commit: Option<CommitTs>,
+    pub(super) owed: ExpectedCommits,
     /// Its in-doubt commits, if the log could be read.
-    pub(super) unsettled: Option<Unsettled>,
+    pub(super) unsettled: Option<UnsettledShard>,
     pub bytes_read: u64,
 }
 

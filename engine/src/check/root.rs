@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use corering_base::layout::{CREATING_FILE, SUPERBLOCK_FILE};
-use corering_format::mirror::{COPY_LEN, CopyAt, MirrorState, judge};
+use corering_format::mirror::{COPY_LEN, DecodedCopy, MirrorState, reconcile};
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
 use corering_runtime::Fs;
@@ -14,25 +14,25 @@ use super::Findings;
 /// Checks the superblock and returns it if it is readable.
 pub fn check(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) -> Option<Superblock> {
     let path = Path::new(SUPERBLOCK_FILE);
-    let shown = fs.root().join(path);
+    let full_path = fs.root().join(path);
     let creating = fs.exists(Path::new(CREATING_FILE)).unwrap_or(false);
     let interrupted = "the creation of the database was interrupted; the next open starts it again";
     if let Ok(false) = fs.exists(path) {
         if creating {
-            out.note(shown, interrupted);
+            out.note(full_path, interrupted);
         } else {
-            out.damage(shown, 0, "the superblock is missing, but shard directories exist");
+            out.damage(full_path, 0, "the superblock is missing, but shard directories exist");
         }
         return None;
     }
-    let Some(bytes) = record(fs, path, out)? else {
-        out.note(shown, interrupted);
+    let Some(bytes) = check_mirrored(fs, path, out)? else {
+        out.note(full_path, interrupted);
         return None;
     };
     match Superblock::decode(&bytes) {
         Ok(superblock) => Some(superblock),
         Err(e) => {
-            out.damage(shown, 0, e.to_string());
+            out.damage(full_path, 0, e.to_string());
             None
         }
     }
@@ -41,39 +41,39 @@ pub fn check(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) -> Option<Superblock> {
 /// Checks a mirrored record. `None` if it is unreadable (reported as damage), `Some(None)` if it
 /// was never written.
 #[allow(clippy::option_option)]
-pub fn record(fs: &Arc<dyn Fs>, path: &Path, out: &mut Findings<'_>) -> Option<Option<Vec<u8>>> {
-    let shown = fs.root().join(path);
+pub fn check_mirrored(fs: &Arc<dyn Fs>, path: &Path, out: &mut Findings<'_>) -> Option<Option<Vec<u8>>> {
+    let full_path = fs.root().join(path);
     let copies = match MirrorFile::copies(fs, path) {
         Ok(copies) => copies,
         Err(error) => {
-            out.damaged(error);
+            out.report_error(error);
             return None;
         }
     };
     for (copy, name, at) in [(&copies[0], "A", 0), (&copies[1], "B", COPY_LEN as u64)] {
         match copy {
-            CopyAt::Valid { payload, .. } => out.read(&shown, payload.len() as u64),
-            CopyAt::NeverWritten => {}
-            CopyAt::Unreadable => {
-                out.damage(&shown, at, format!("copy {name} of the record is torn or damaged"));
+            DecodedCopy::Valid { payload, .. } => out.count_read(&full_path, payload.len() as u64),
+            DecodedCopy::NeverWritten => {}
+            DecodedCopy::Unreadable => {
+                out.damage(&full_path, at, format!("copy {name} of the record is torn or damaged"));
             }
         }
     }
     let sequences = copies.each_ref().map(|copy| match copy {
-        CopyAt::Valid { sequence, payload } => Some((*sequence, payload)),
-        CopyAt::NeverWritten | CopyAt::Unreadable => None,
+        DecodedCopy::Valid { sequence, payload } => Some((*sequence, payload)),
+        DecodedCopy::NeverWritten | DecodedCopy::Unreadable => None,
     });
     match sequences {
-        [Some((a, of_a)), Some((b, of_b))] if a == b && of_a != of_b => {
-            out.damage(&shown, COPY_LEN as u64, format!("copies A and B have the same sequence number {a} but differ"));
+        [Some((a, payload_a)), Some((b, payload_b))] if a == b && payload_a != payload_b => {
+            out.damage(&full_path, COPY_LEN as u64, format!("copies A and B have the same sequence number {a} but differ"));
         }
         [Some((a, _)), Some((b, _))] if a != b => {
-            out.note(&shown, format!("copy A has sequence number {a}, copy B has {b}; the next open repairs the older"));
+            out.note(&full_path, format!("copy A has sequence number {a}, copy B has {b}; the next open repairs the older"));
         }
         _ => {}
     }
     let [a, b] = copies;
-    match judge(a, b) {
+    match reconcile(a, b) {
         MirrorState::NeverWritten => Some(None),
         MirrorState::Valid { payload, .. } => Some(Some(payload)),
         // Both copies, or the only one written, were reported above.

@@ -7,28 +7,28 @@ use corering_base::ids::{Keyspace, ShardId};
 use corering_base::layout::ShardPaths;
 use corering_base::ring::Ring;
 use corering_format::manifest::Manifest;
-use corering_format::placement::placed_by;
+use corering_format::placement::routing_key;
 use corering_format::superblock::Superblock;
 use corering_runtime::Fs;
-use corering_wal::journal_file::Journaled;
+use corering_wal::journal_file::JournalContents;
 
 use super::{Findings, ShardCheck, list, log, root, tables};
 
 /// The context shared by the parts of a shard's check.
-pub struct Place<'a> {
+pub struct ShardContext<'a> {
     pub fs: &'a Arc<dyn Fs>,
     pub superblock: &'a Superblock,
-    pub journaled: &'a Journaled,
+    pub journal: &'a JournalContents,
     pub ring: &'a Ring,
     pub shard: ShardId,
     pub paths: ShardPaths,
     pub manifest: Manifest,
 }
 
-impl Place<'_> {
+impl ShardContext<'_> {
     /// Describes the problem if the key belongs to another shard.
     pub fn misplaced(&self, keyspace: Keyspace, key: &[u8]) -> Option<String> {
-        let owner = self.ring.owner_of_key(placed_by(keyspace, key));
+        let owner = self.ring.owner_of_key(routing_key(keyspace, key));
         (owner != self.shard).then(|| format!("a key of {} bytes that belongs to shard {owner}", key.len()))
     }
 }
@@ -36,7 +36,7 @@ impl Place<'_> {
 pub async fn check(
     fs: &Arc<dyn Fs>,
     superblock: &Superblock,
-    journaled: &Journaled,
+    journal: &JournalContents,
     ring: &Ring,
     shard: ShardId,
     out: &mut Findings<'_>,
@@ -46,16 +46,16 @@ pub async fn check(
     let paths = ShardPaths::of(shard);
     check_names(fs, &paths, out);
     if let Some(manifest) = read_manifest(fs, superblock, shard, &paths, out) {
-        let place = Place { fs, superblock, journaled, ring, shard, paths, manifest };
-        tables::check(&place, &mut found, out);
-        log::check(&place, &mut found, out).await;
+        let ctx = ShardContext { fs, superblock, journal, ring, shard, paths, manifest };
+        tables::check(&ctx, &mut found, out);
+        log::check(&ctx, &mut found, out).await;
     }
     found.bytes_read = out.bytes_read - before;
     found
 }
 
 fn check_names(fs: &Arc<dyn Fs>, paths: &ShardPaths, out: &mut Findings<'_>) {
-    let known = [&paths.wal, &paths.tables, &paths.manifest, &paths.stage, &paths.begun, &paths.pulse];
+    let known = [&paths.wal, &paths.tables, &paths.manifest, &paths.log_buffer, &paths.segment_marker, &paths.copy_detector];
     for name in list(fs, &paths.dir, out) {
         let path = paths.dir.join(name);
         if !known.contains(&&path) {
@@ -71,15 +71,15 @@ fn read_manifest(
     paths: &ShardPaths,
     out: &mut Findings<'_>,
 ) -> Option<Manifest> {
-    let shown = fs.root().join(&paths.manifest);
-    let Some(bytes) = root::record(fs, &paths.manifest, out)? else {
-        out.damage(shown, 0, "the manifest was never written, though the superblock lists the shard");
+    let full_path = fs.root().join(&paths.manifest);
+    let Some(bytes) = root::check_mirrored(fs, &paths.manifest, out)? else {
+        out.damage(full_path, 0, "the manifest was never written, though the superblock lists the shard");
         return None;
     };
     let manifest = match Manifest::decode(&bytes) {
         Ok(manifest) => manifest,
         Err(damage) => {
-            out.damaged(damage.in_file(&shown, 0));
+            out.report_error(damage.in_file(&full_path, 0));
             return None;
         }
     };
@@ -88,26 +88,26 @@ fn read_manifest(
             "the manifest belongs to shard {} of database {:016x}, not to shard {shard} of {:016x}",
             manifest.shard, manifest.db_id, superblock.db_id
         );
-        out.damage(shown, 0, what);
+        out.damage(full_path, 0, what);
         return None;
     }
-    check_numbers(&manifest, &shown, out);
+    check_numbers(&manifest, &full_path, out);
     Some(manifest)
 }
 
 /// Checks that a manifest's file numbers and commit numbers are consistent.
-fn check_numbers(manifest: &Manifest, shown: &Path, out: &mut Findings<'_>) {
+fn check_numbers(manifest: &Manifest, full_path: &Path, out: &mut Findings<'_>) {
     let mut ids: Vec<u64> = manifest.runs.iter().flatten().map(|table| table.id).collect();
     ids.sort_unstable();
     if let Some(pair) = ids.windows(2).find(|pair| pair[0] == pair[1]) {
-        out.damage(shown, 0, format!("table {} is listed twice", pair[0]));
+        out.damage(full_path, 0, format!("table {} is listed twice", pair[0]));
     }
     if let Some(last) = ids.last().filter(|last| **last >= manifest.next_file) {
-        out.damage(shown, 0, format!("table {last} is listed, but the next free file number is {}", manifest.next_file));
+        out.damage(full_path, 0, format!("table {last} is listed, but the next free file number is {}", manifest.next_file));
     }
     let newest = manifest.runs.iter().flatten().map(|table| table.max_ts).max().unwrap_or_default();
     if newest > manifest.max_ts {
         let what = format!("the tables go up to commit {newest}, but the manifest says {}", manifest.max_ts);
-        out.damage(shown, 0, what);
+        out.damage(full_path, 0, what);
     }
 }

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Life, Lsn, ShardId};
+use corering_base::ids::{CommitTs, Epoch, Lsn, ShardId};
 use corering_base::layout::{SUPERBLOCK_FILE, ShardPaths};
 use corering_format::manifest::Manifest;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
 use corering_runtime::host::Machine;
 use corering_runtime::{BLOCK, Executor, Fs, Host};
-use corering_wal::walk::Walker;
-use corering_wal::{Known, LogIdentity, SegmentDir};
+use corering_wal::scan::LogScanner;
+use corering_wal::{ReplayBounds, LogIdentity, SegmentDir};
 
 use super::lock;
 use super::reader::ReadOnly;
@@ -24,7 +24,7 @@ pub struct OfflineStat {
     pub path: PathBuf,
     pub db_id: u64,
     /// The epoch: the number of opens for writing so far.
-    pub life: Life,
+    pub life: Epoch,
     pub ring_version: u64,
     pub vnodes: u16,
     pub shards: Vec<OfflineShard>,
@@ -73,8 +73,8 @@ pub async fn stat_on(host: Arc<dyn Host>) -> Result<OfflineStat> {
     for shard in (0..superblock.shards).map(ShardId) {
         shards.push(stat_shard(&fs, &superblock, shard).await?);
     }
-    let Superblock { db_id, life, ring_version, vnodes, .. } = superblock;
-    Ok(OfflineStat { path: fs.root(), db_id, life, ring_version, vnodes, shards })
+    let Superblock { db_id, epoch, ring_version, vnodes, .. } = superblock;
+    Ok(OfflineStat { path: fs.root(), db_id, life: epoch, ring_version, vnodes, shards })
 }
 
 fn peek(fs: &Arc<dyn Fs>, path: &Path) -> Result<Vec<u8>> {
@@ -83,16 +83,16 @@ fn peek(fs: &Arc<dyn Fs>, path: &Path) -> Result<Vec<u8>> {
 
 async fn stat_shard(fs: &Arc<dyn Fs>, superblock: &Superblock, shard: ShardId) -> Result<OfflineShard> {
     let paths = ShardPaths::of(shard);
-    let shown = fs.root().join(&paths.manifest);
-    let manifest = Manifest::decode(&peek(fs, &paths.manifest)?).map_err(|damage| damage.in_file(&shown, 0))?;
+    let full_path = fs.root().join(&paths.manifest);
+    let manifest = Manifest::decode(&peek(fs, &paths.manifest)?).map_err(|damage| damage.in_file(&full_path, 0))?;
     let executor: std::rc::Rc<dyn Executor> = ReadOnly::executor();
     let id = LogIdentity { db_id: superblock.db_id, shard };
     let dir = SegmentDir { fs: Arc::clone(fs), path: paths.wal, id, segment_bytes: BLOCK as u64, history_bytes: 0 };
     let from = manifest.replay_from;
-    let known = Known { from, durable_floor: from, life: superblock.life };
-    let listed = Walker { executor: &executor, dir: &dir, known, is_opening: false }.list().await?;
+    let bounds = ReplayBounds { from, durable_floor: from, epoch: superblock.epoch };
+    let files = LogScanner { executor: &executor, dir: &dir, bounds, is_opening: false }.list().await?;
     let mut log_file_bytes = 0;
-    for file in listed.live.iter().map(|s| &s.file).chain(listed.spares.iter().map(|s| &s.file)) {
+    for file in files.live.iter().map(|s| &s.file).chain(files.preallocated.iter().map(|s| &s.file)) {
         log_file_bytes += file.size().map_err(|e| Error::io("size of", file.path(), e))?;
     }
     let tables = || manifest.runs.iter().flatten();
@@ -106,9 +106,9 @@ async fn stat_shard(fs: &Arc<dyn Fs>, superblock: &Superblock, shard: ShardId) -
         impure_tables: tables().filter(|table| table.ring_version < superblock.ring_version).count() as u64,
         max_commit: manifest.max_ts,
         replay_from: from,
-        segments: listed.live.len() as u64,
-        first_lsn: listed.live.first().map_or(Lsn::ZERO, |segment| segment.base),
-        last_segment_lsn: listed.live.last().map_or(Lsn::ZERO, |segment| segment.base),
+        segments: files.live.len() as u64,
+        first_lsn: files.live.first().map_or(Lsn::ZERO, |segment| segment.base),
+        last_segment_lsn: files.live.last().map_or(Lsn::ZERO, |segment| segment.base),
         log_file_bytes,
     })
 }

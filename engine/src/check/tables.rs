@@ -11,61 +11,61 @@ use corering_lsm::file::Table;
 use corering_lsm::source::{Cursor, Source};
 use corering_lsm::table_set::{Run, open_table};
 
-use super::shard::Place;
+use super::shard::ShardContext;
 use super::{Findings, ShardCheck, list};
 
-pub fn check(place: &Place<'_>, found: &mut ShardCheck, out: &mut Findings<'_>) {
-    check_names(place, out);
-    for run in &place.manifest.runs {
+pub fn check(ctx: &ShardContext<'_>, found: &mut ShardCheck, out: &mut Findings<'_>) {
+    check_names(ctx, out);
+    for run in &ctx.manifest.runs {
         for meta in run {
-            let path = place.fs.root().join(place.paths.table(meta.id));
-            let in_force = place.superblock.ring_version;
-            if meta.ring_version > in_force {
+            let path = ctx.fs.root().join(ctx.paths.table(meta.id));
+            let current = ctx.superblock.ring_version;
+            if meta.ring_version > current {
                 // Its whole run is dropped with it. The keys are still on their old shard.
                 let at = meta.ring_version;
-                let what = format!("copied for ring version {at}, which never replaced version {in_force}");
+                let what = format!("copied for ring version {at}, which never replaced version {current}");
                 out.note(path, format!("{what}; the next open drops it"));
                 continue;
             }
             found.tables += 1;
-            match check_table(place, meta, out) {
+            match check_table(ctx, meta, out) {
                 Ok(entries) => found.entries += entries,
-                Err(error) => out.damaged(error),
+                Err(error) => out.report_error(error),
             }
         }
     }
 }
 
 /// Notes files that the manifest does not list.
-fn check_names(place: &Place<'_>, out: &mut Findings<'_>) {
-    let named: HashSet<u64> = place.manifest.runs.iter().flatten().map(|table| table.id).collect();
-    for name in list(place.fs, &place.paths.tables, out) {
-        let path = place.fs.root().join(place.paths.tables.join(&name));
+fn check_names(ctx: &ShardContext<'_>, out: &mut Findings<'_>) {
+    let listed: HashSet<u64> = ctx.manifest.runs.iter().flatten().map(|table| table.id).collect();
+    for name in list(ctx.fs, &ctx.paths.tables, out) {
+        let path = ctx.fs.root().join(ctx.paths.tables.join(&name));
         match parse_table_name(&name) {
-            Some(id) if named.contains(&id) => {}
+            Some(id) if listed.contains(&id) => {}
             Some(_) => out.note(path, "no manifest lists this table; the next open removes it"),
             None => out.note(path, "not a table file"),
         }
     }
 }
 
-fn check_table(place: &Place<'_>, meta: &TableMeta, out: &mut Findings<'_>) -> Result<u64> {
-    let table = open_table(&**place.fs, &place.paths.tables, place.manifest.writer_of(meta.id), place.shard, meta)?;
-    table.verify(&mut |bytes| out.read(table.path(), bytes))?;
-    if meta.ring_version == place.superblock.ring_version {
-        check_owner(place, table)?;
+fn check_table(ctx: &ShardContext<'_>, meta: &TableMeta, out: &mut Findings<'_>) -> Result<u64> {
+    let table = open_table(&**ctx.fs, &ctx.paths.tables, ctx.manifest.writer_of(meta.id), ctx.shard, meta)?;
+    table.verify(&mut |bytes| out.count_read(table.path(), bytes))?;
+    if meta.ring_version == ctx.superblock.ring_version {
+        check_owner(ctx, table)?;
     }
     Ok(meta.entries)
 }
 
 /// Checks that every key of a table written for the current ring belongs to its shard.
-fn check_owner(place: &Place<'_>, table: Arc<Table>) -> Result<()> {
+fn check_owner(ctx: &ShardContext<'_>, table: Arc<Table>) -> Result<()> {
     let path = table.path().to_path_buf();
     let run = Run::new(vec![table]);
     let mut cursor: Cursor = Source::Run(run).cursor()?;
     cursor.seek(Keyspace(0), &[])?;
     while let Some((keyspace, key)) = cursor.key() {
-        if let Some(what) = place.misplaced(keyspace, key) {
+        if let Some(what) = ctx.misplaced(keyspace, key) {
             let what = format!("keyspace {}: {what}, though the table should hold only its shard's keys", keyspace.0);
             return Err(Error::corrupt(path, 0, what));
         }

@@ -10,22 +10,22 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Expiry, Kind, ShardId};
 use corering_base::pending::{Completer, Pending};
-use corering_format::fate::{FATES, TAGS, fate_key, tag_of};
+use corering_format::commit_outcome::{COMMIT_OUTCOMES, TAGS, outcome_key, tag_of};
 use corering_lsm::range::Range;
 use corering_txn::lock::Guard;
 use corering_txn::stats::Transactions;
-use corering_txn::{TxError, TxLife, TxNumber};
+use corering_txn::{TxError, TxStatus, TxNumber};
 
 use super::transaction::{Key, TransactionId};
 use super::{Client, Isolation, Keys, Snapshot, Transaction, TransactionOptions, WriteOptions};
-use crate::shard::joint::{Joint, JointProgram, Reads};
+use crate::shard::cross_shard::{CrossShardOp, CrossShardProgram, ReadScope};
 use crate::shard::tx::TxWrite;
 use crate::shard::{Request, Tx};
 
 /// The random backoff of [`Client::transact`] is below a bound that starts here and doubles with
 /// each attempt, up to `BACKOFF_MAX`.
-const PAUSE_FIRST: Duration = Duration::from_micros(50);
-const PAUSE_MAX: Duration = Duration::from_millis(5);
+const BACKOFF_FIRST: Duration = Duration::from_micros(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(5);
 
 /// The outcome of a transaction; see [`Client::fate`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,55 +37,55 @@ pub enum Fate {
 }
 
 /// The conditions that are validated at commit.
-pub(super) struct Check {
+pub(super) struct Validation {
     pub isolation: Isolation,
     pub view: Option<Arc<Snapshot>>,
     pub reads: BTreeMap<Key, Option<CommitTs>>,
     pub scans: Vec<Range>,
     pub expires: Expiry,
-    pub kept: BTreeSet<Key>,
-    pub life: Arc<TxLife>,
+    pub locked: BTreeSet<Key>,
+    pub status: Arc<TxStatus>,
 }
 
 /// A transaction that is ready to commit.
-pub(super) struct Attempted {
-    pub check: Check,
+pub(super) struct PreparedCommit {
+    pub validation: Validation,
     pub writes: BTreeMap<Key, TxWrite>,
     /// The shards on which it holds key locks.
-    pub places: BTreeSet<ShardId>,
+    pub shards: BTreeSet<ShardId>,
 }
 
-impl Check {
+impl Validation {
     fn run(&self, tx: &Tx<'_>, writes: &BTreeMap<Key, TxWrite>) -> Result<()> {
-        let refuse = |refusal| Err(Error::Tx(refusal));
-        if self.life.is_wounded() {
-            return refuse(TxError::Wounded);
+        let fail = |error| Err(Error::Tx(error));
+        if self.status.is_wounded() {
+            return fail(TxError::Wounded);
         }
         if !planted(Canary::SkipReadCheck) {
             self.check_reads(tx)?;
         }
         for key @ (keyspace, name) in writes.keys() {
-            if tx.is_kept_by_other(*keyspace, name, self.life.number)? {
-                return refuse(TxError::Kept { key: name[..].into() });
+            if tx.is_locked_by_other(*keyspace, name, self.status.number)? {
+                return fail(TxError::Kept { key: name[..].into() });
             }
-            if !self.kept.contains(key) && self.was_written_since(tx, key)? {
-                return refuse(TxError::Changed { key: name[..].into() });
+            if !self.locked.contains(key) && self.was_written_since(tx, key)? {
+                return fail(TxError::Changed { key: name[..].into() });
             }
         }
         Ok(())
     }
 
     /// Records the conflicting keys, which the next attempt locks first.
-    fn note_lost(&self, tx: &Tx<'_>, writes: &BTreeMap<Key, TxWrite>) -> Result<()> {
-        let is_kept = |(keyspace, name): &Key| tx.is_kept_by_other(*keyspace, name, self.life.number);
+    fn record_conflicts(&self, tx: &Tx<'_>, writes: &BTreeMap<Key, TxWrite>) -> Result<()> {
+        let is_locked = |(keyspace, name): &Key| tx.is_locked_by_other(*keyspace, name, self.status.number);
         for (key, seen) in self.checked_reads() {
-            if !still_reads(tx, key, seen)? || is_kept(key)? {
-                self.life.lose(key.0, &key.1);
+            if !is_read_current(tx, key, seen)? || is_locked(key)? {
+                self.status.record_conflict(key.0, &key.1);
             }
         }
         for key in writes.keys() {
-            if is_kept(key)? || self.was_written_since(tx, key)? {
-                self.life.lose(key.0, &key.1);
+            if is_locked(key)? || self.was_written_since(tx, key)? {
+                self.status.record_conflict(key.0, &key.1);
             }
         }
         Ok(())
@@ -94,107 +94,107 @@ impl Check {
     /// Returns the reads that must be validated.
     fn checked_reads(&self) -> impl Iterator<Item = (&Key, &Option<CommitTs>)> {
         let all = self.isolation == Isolation::StrictSerializable;
-        self.reads.iter().filter(move |(key, _)| all || self.kept.contains(key))
+        self.reads.iter().filter(move |(key, _)| all || self.locked.contains(key))
     }
 
     /// Returns whether the key was written after the transaction's snapshot. Only snapshot
     /// isolation checks this.
     fn was_written_since(&self, tx: &Tx<'_>, (keyspace, name): &Key) -> Result<bool> {
         match (self.isolation, &self.view) {
-            (Isolation::Snapshot, Some(view)) => Ok(tx.last_change(*keyspace, name)? > view.mark(tx.shard_of(name))),
+            (Isolation::Snapshot, Some(view)) => Ok(tx.last_change(*keyspace, name)? > view.read_ts(tx.shard_of(name))),
             (Isolation::Snapshot, None) | (Isolation::StrictSerializable, _) => Ok(false),
         }
     }
 
     /// Checks that all reads and scans would return the same results now.
     fn check_reads(&self, tx: &Tx<'_>) -> Result<()> {
-        let refuse = |refusal| Err(Error::Tx(refusal));
+        let fail = |error| Err(Error::Tx(error));
         for (key, seen) in self.checked_reads() {
-            if !still_reads(tx, key, seen)? {
-                return refuse(TxError::Changed { key: key.1[..].into() });
+            if !is_read_current(tx, key, seen)? {
+                return fail(TxError::Changed { key: key.1[..].into() });
             }
         }
         if self.isolation == Isolation::StrictSerializable {
-            let since = |shard| self.view.as_ref().map_or(CommitTs::MAX, |view| view.mark(shard));
+            let since = |shard| self.view.as_ref().map_or(CommitTs::MAX, |view| view.read_ts(shard));
             for range in &self.scans {
                 if tx.has_changed(range, since)? {
-                    return refuse(TxError::RangeChanged);
+                    return fail(TxError::RangeChanged);
                 }
             }
             if self.expires.is_past(tx.now_ms()) {
-                return refuse(TxError::RangeChanged);
+                return fail(TxError::RangeChanged);
             }
         }
         Ok(())
     }
 }
 
-fn still_reads(tx: &Tx<'_>, (keyspace, name): &Key, seen: &Option<CommitTs>) -> Result<bool> {
+fn is_read_current(tx: &Tx<'_>, (keyspace, name): &Key, seen: &Option<CommitTs>) -> Result<bool> {
     Ok(tx.stored(*keyspace, name)?.map(|value| value.version) == *seen)
 }
 
-struct Commit {
-    check: Check,
+struct CommitProgram {
+    validation: Validation,
     writes: BTreeMap<Key, TxWrite>,
     transactions: Arc<Transactions>,
     completer: Completer<CommitTs>,
-    mark: u64,
+    writer_tag: u64,
 }
 
-impl JointProgram for Commit {
+impl CrossShardProgram for CommitProgram {
     fn run(&mut self, tx: &mut Tx<'_>) -> Result<()> {
-        tx.set_mark(self.mark);
-        if let Err(refused) = self.check.run(tx, &self.writes) {
-            if let Err(error) = self.check.note_lost(tx, &self.writes) {
+        tx.set_writer_tag(self.writer_tag);
+        if let Err(conflict) = self.validation.run(tx, &self.writes) {
+            if let Err(error) = self.validation.record_conflicts(tx, &self.writes) {
                 tracing::debug!(%error, "cannot determine the conflicting keys of a transaction");
             }
             // Once the conflict is reported, an immediate retry must see the conflicting writes.
-            if self.check.scans.is_empty() {
-                let keys = self.check.reads.keys().chain(self.writes.keys());
-                tx.refused_for(keys.map(|(keyspace, key)| (*keyspace, &key[..])));
+            if self.validation.scans.is_empty() {
+                let keys = self.validation.reads.keys().chain(self.writes.keys());
+                tx.set_conflicting_keys(keys.map(|(keyspace, key)| (*keyspace, &key[..])));
             }
-            return Err(refused);
+            return Err(conflict);
         }
-        self.writes.iter().try_for_each(|((keyspace, key), write)| tx.write_own(*keyspace, key, write))
+        self.writes.iter().try_for_each(|((keyspace, key), write)| tx.apply_buffered(*keyspace, key, write))
     }
 
     fn done(self: Box<Self>, result: Result<CommitTs>) {
         // Release its key locks, in case the commit never reached its shards.
-        self.check.life.end();
-        self.transactions.ended(self.check.life.number, result.as_ref().map(drop));
+        self.validation.status.end();
+        self.transactions.ended(self.validation.status.number, result.as_ref().map(drop));
         self.completer.complete(result);
     }
 }
 
 impl Client {
-    pub(super) fn commit(&self, attempted: Attempted, guards: Vec<Guard>, options: WriteOptions) -> Pending<CommitTs> {
-        let Attempted { check, writes, mut places } = attempted;
-        let read = check.checked_reads().map(|(key, _)| key);
-        places.extend(read.chain(writes.keys()).map(|(_, key)| self.shard_of(key)));
-        if check.isolation == Isolation::StrictSerializable && !check.scans.is_empty() {
-            places.extend(self.places(Keys::All).unwrap_or_default());
+    pub(super) fn commit(&self, prepared: PreparedCommit, guards: Vec<Guard>, options: WriteOptions) -> Pending<CommitTs> {
+        let PreparedCommit { validation, writes, mut shards } = prepared;
+        let read = validation.checked_reads().map(|(key, _)| key);
+        shards.extend(read.chain(writes.keys()).map(|(_, key)| self.shard_of(key)));
+        if validation.isolation == Isolation::StrictSerializable && !validation.scans.is_empty() {
+            shards.extend(self.shards_of_keys(Keys::All).unwrap_or_default());
         }
-        let guards = match self.guards_at(guards) {
+        let guards = match self.route_guards(guards) {
             Ok(guards) => guards,
             Err(error) => return Pending::ready(Err(error)),
         };
-        let places: Vec<ShardId> = places.into_iter().collect();
-        let (completer, answer) = self.joint_pending(&places, &guards);
-        let ends = Some(check.life.number);
+        let shards: Vec<ShardId> = shards.into_iter().collect();
+        let (completer, result) = self.cross_shard_pending(&shards, &guards);
+        let releases_locks_of = Some(validation.status.number);
         let transactions = Arc::clone(&self.shared.transactions);
-        let program = Box::new(Commit { check, writes, transactions, completer, mark: self.mark });
+        let program = Box::new(CommitProgram { validation, writes, transactions, completer, writer_tag: self.writer_tag });
         let level = self.level_of(options.durability);
-        self.attempt(Joint { places, guards, program, level, reads: Reads::Visible, ends });
-        answer
+        self.try_execute(CrossShardOp { key_shards: shards, guards, program, level, reads: ReadScope::Visible, releases_locks_of });
+        result
     }
 
     /// Adds the record of the transaction's commit outcome to its writes.
-    pub(super) fn remember(&self, id: TransactionId, time: Duration, writes: &mut BTreeMap<Key, TxWrite>) {
+    pub(super) fn add_outcome_record(&self, id: TransactionId, time: Duration, writes: &mut BTreeMap<Key, TxWrite>) {
         // Prefer a shard that it already writes to, if one has a tag. Otherwise this adds a shard.
         let tag = writes.keys().find_map(|(_, key)| tag_of(&self.shared.ring, self.shard_of(key))).unwrap_or(0);
         let until = self.shared.clock.wall_ms().saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-        let trace = TxWrite::Put { value: Vec::new(), kind: Kind::BYTES, expiry: Expiry::at_ms(until), owner: None };
-        writes.insert((FATES, fate_key(tag, id.0).to_vec()), trace);
+        let outcome = TxWrite::Put { value: Vec::new(), kind: Kind::BYTES, expiry: Expiry::at_ms(until), owner: None };
+        writes.insert((COMMIT_OUTCOMES, outcome_key(tag, id.0).to_vec()), outcome);
     }
 
     /// Looks up the outcome of a transaction whose commit result was lost, even across a restart.
@@ -207,8 +207,8 @@ impl Client {
         // Wait for all commits in flight.
         self.on_every_shard(|reply| Request::Fence { reply }).then(move |()| {
             for tag in 0..TAGS {
-                if let Some(trace) = client.get(FATES, &fate_key(tag, id.0))? {
-                    return Ok(Fate::Committed(trace.version));
+                if let Some(outcome) = client.get(COMMIT_OUTCOMES, &outcome_key(tag, id.0))? {
+                    return Ok(Fate::Committed(outcome.version));
                 }
             }
             match client.shared.clock.wall_ms().checked_sub(id.until_ms()) {
@@ -236,10 +236,10 @@ impl Client {
             options.again = Some(transaction.number());
             let value = transaction.wait_turn().and_then(|()| f(&mut transaction));
             // If `f` called `commit`, its writes may have taken effect and must not be repeated.
-            let by_itself = transaction.was_committed();
+            let committed_by_f = transaction.was_committed();
             let done = value.and_then(|value| Ok((value, transaction.commit().wait()?)));
             match done {
-                Err(error) if error.is_lost_race() && !by_itself => {
+                Err(error) if error.is_lost_race() && !committed_by_f => {
                     drop(transaction);
                     self.shared.clock.pause(self.pause(options.again, attempt));
                     attempt += 1;
@@ -253,11 +253,11 @@ impl Client {
     /// before. It is zero if that attempt will wait for its conflicting keys instead
     /// ([`Transaction::turn`]).
     pub fn pause(&self, number: Option<TxNumber>, attempt: u32) -> Duration {
-        if number.is_some_and(|number| self.shared.transactions.has_turn(number)) {
+        if number.is_some_and(|number| self.shared.transactions.has_conflict_keys(number)) {
             return Duration::ZERO;
         }
-        let most = PAUSE_FIRST.saturating_mul(1 << attempt.min(16)).min(PAUSE_MAX);
-        let nanos = u64::try_from(most.as_nanos()).unwrap_or(u64::MAX).max(1);
+        let bound = BACKOFF_FIRST.saturating_mul(1 << attempt.min(16)).min(BACKOFF_MAX);
+        let nanos = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX).max(1);
         Duration::from_nanos((self.shared.random)() % nanos)
     }
 }

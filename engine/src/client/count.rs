@@ -12,16 +12,16 @@ use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::{MergedScan, ScanPart};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::sample::Places;
-use corering_lsm::{KeyCount, Tally};
+use corering_lsm::sample::KeySampler;
+use corering_lsm::{KeyCount, KeyCounter};
 use corering_runtime::LocalFuture;
-use corering_txn::snapshots::Registered;
+use corering_txn::snapshots::RegisteredSnapshot;
 
 use super::Client;
 use crate::shard::{Request, ShardHandle};
 
 /// Positions sampled for a random key. If fewer than one in this many has a key, keys are sparse.
-const TRIES: usize = 1000;
+const SAMPLES_MAX: usize = 1000;
 
 /// A count of all keys in progress; see [`Client::count_keys`].
 pub struct Counting {
@@ -31,10 +31,10 @@ pub struct Counting {
     /// The state of each remaining shard when the count began, starting with the current shard.
     states: VecDeque<(ShardId, Arc<ReadState>)>,
     /// The current shard's counts so far. `keyspace` and `scan` are the position in that shard.
-    tally: Tally,
+    counter: KeyCounter,
     keyspace: u16,
     scan: Option<MergedScan<'static>>,
-    view: Registered,
+    view: RegisteredSnapshot,
 }
 
 impl Client {
@@ -43,11 +43,11 @@ impl Client {
     ///
     /// Returns `None` if the counts are unknown; [`Client::count_keys`] establishes them.
     pub fn key_counts(&self) -> LocalFuture<'static, Result<Option<Vec<KeyCount>>>> {
-        let begun = self.look_at_tallies();
+        let started = self.read_key_counts();
         Box::pin(async move {
-            let (counts, unseen) = begun?;
-            for seen in unseen {
-                seen.await?;
+            let (counts, fences) = started?;
+            for fence in fences {
+                fence.await?;
             }
             Ok(counts)
         })
@@ -55,28 +55,28 @@ impl Client {
 
     /// Returns the counts, and the fences to wait for before reporting them.
     #[allow(clippy::type_complexity)]
-    fn look_at_tallies(&self) -> Result<(Option<Vec<KeyCount>>, Vec<Pending<()>>)> {
+    fn read_key_counts(&self) -> Result<(Option<Vec<KeyCount>>, Vec<Pending<()>>)> {
         self.check_open()?;
         let all: Vec<&Arc<ShardHandle>> = self.shared.shards.iter().collect();
         let now = self.shared.clock.now();
-        let looked = ShardHandle::with_cores(&all, |cores| {
+        let result = ShardHandle::with_cores(&all, |cores| {
             let mut sum: Vec<KeyCount> = Vec::new();
             for core in cores.iter_mut() {
                 let Some(counts) = core.key_counts(&now) else { return (None, Vec::new()) };
                 sum.resize(counts.len(), KeyCount::default());
                 sum.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
             }
-            let mut unseen = Vec::new();
+            let mut fences = Vec::new();
             for (core, handle) in cores.iter_mut().zip(&all) {
-                if core.has_unseen() {
-                    let (reply, seen) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
+                if core.has_invisible_commits() {
+                    let (reply, fence) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
                     core.execute(Request::Fence { reply });
-                    unseen.push(seen);
+                    fences.push(fence);
                 }
             }
-            (Some(sum), unseen)
+            (Some(sum), fences)
         });
-        self.check_open().map(|()| looked)
+        self.check_open().map(|()| result)
     }
 
     /// Starts to count the keys of the first `keyspaces` keyspaces. Call [`Counting::pass`] until
@@ -94,22 +94,22 @@ impl Client {
         }
         let all: Vec<&Arc<ShardHandle>> = self.shared.shards.iter().collect();
         let now = self.shared.clock.now();
-        let begun = ShardHandle::with_cores(&all, |cores| {
-            if !cores.iter().all(|core| core.may_begin_tally()) {
+        let started = ShardHandle::with_cores(&all, |cores| {
+            if !cores.iter().all(|core| core.can_start_key_count()) {
                 return None;
             }
             // No shard has an unapplied commit now. The states hold all commits up to this
             // snapshot, and all others come after it.
             let view = self.shared.snapshots.register(&*self.shared.clock);
             let states =
-                cores.iter_mut().map(|core| core.begin_tally(keyspaces, now, view.newest())).collect::<Vec<_>>();
+                cores.iter_mut().map(|core| core.start_key_count(keyspaces, now, view.newest())).collect::<Vec<_>>();
             Some((view, states))
         });
-        let Some((view, states)) = begun else { return Ok(None) };
-        let tally = Tally::new(keyspaces, now, view.newest());
+        let Some((view, states)) = started else { return Ok(None) };
+        let counter = KeyCounter::new(keyspaces, now, view.newest());
         let states = all.iter().map(|handle| handle.view.id).zip(states).collect();
         let client = self.clone();
-        Ok(Some(Counting { client, keyspaces, now, states, tally, keyspace: 0, scan: None, view }))
+        Ok(Some(Counting { client, keyspaces, now, states, counter, keyspace: 0, scan: None, view }))
     }
 
     /// Returns a uniformly random key of a keyspace. `draw(n)` must return a random number below
@@ -121,11 +121,11 @@ impl Client {
         let views: Vec<_> = self.shared.shards.iter().map(|handle| handle.view.latest()).collect();
         let shards: Vec<(&ReadState, CommitTs)> = views.iter().map(|(state, at)| (&***state, *at)).collect();
         let now = self.shared.clock.now();
-        let counts = |shard: usize, entry: &corering_format::block::EntryRef<'_>| {
+        let is_live = |shard: usize, entry: &corering_format::block::EntryRef<'_>| {
             matches!(entry.op, Op::Put { expiry, .. } if !now.is_past(expiry, entry.ts))
                 && self.shard_of(entry.key).index() == shard
         };
-        let found = Places::of(&shards, keyspace).draw(TRIES, &mut draw, counts)?;
+        let found = KeySampler::new(&shards, keyspace).draw(SAMPLES_MAX, &mut draw, is_live)?;
         Ok(found.map(<[u8]>::to_vec))
     }
 }
@@ -142,7 +142,7 @@ impl Counting {
                 continue;
             };
             match scan.next()? {
-                Some((_, value)) => self.tally.add(Keyspace(self.keyspace), value.expiry),
+                Some((_, value)) => self.counter.add(Keyspace(self.keyspace), value.expiry),
                 None => {
                     self.scan = None;
                     self.keyspace += 1;
@@ -155,10 +155,10 @@ impl Counting {
     /// Starts the next keyspace, possibly on the next shard. Returns false if there is none.
     fn begin_next(&mut self) -> Result<bool> {
         if self.keyspace == self.keyspaces {
-            let next = Tally::new(self.keyspaces, self.now, self.view.newest());
-            let counted = std::mem::replace(&mut self.tally, next);
+            let next = KeyCounter::new(self.keyspaces, self.now, self.view.newest());
+            let counted = std::mem::replace(&mut self.counter, next);
             if let Some((shard, _)) = self.states.pop_front() {
-                self.client.shared.shards[shard.index()].with_core(|core| core.complete_tally(counted));
+                self.client.shared.shards[shard.index()].with_core(|core| core.complete_key_count(counted));
             }
             self.keyspace = 0;
         }
@@ -174,7 +174,7 @@ impl Counting {
 impl Drop for Counting {
     fn drop(&mut self) {
         for (shard, _) in &self.states {
-            self.client.shared.shards[shard.index()].with_core(|core| core.give_up_tally());
+            self.client.shared.shards[shard.index()].with_core(|core| core.abandon_key_count());
         }
     }
 }

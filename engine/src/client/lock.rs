@@ -8,21 +8,21 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{Expiry, FencingToken, Kind, SessionId, ShardId};
 use corering_base::options::Durability;
 use corering_base::pending::{Completer, Helper, Pending, pending};
-use corering_format::hold::{SESSIONS, StoredSession, session_key, token_of_place};
-use corering_txn::lock::deadlock::{Blocked, WaitAt};
-use corering_txn::lock::look::{LockInfo, Page};
+use corering_format::hold::{SESSIONS, StoredSession, session_key, lock_ring_token};
+use corering_txn::lock::deadlock::{BlockedWait, ShardWait};
+use corering_txn::lock::inspect::{LockInfo, Page};
 use corering_txn::lock::sessions::{LockLost, SessionInfo};
-use corering_txn::lock::table::Ask;
-use corering_txn::lock::{AskId, Grant, Mode, SessionKey, check_lease, check_mode, check_name, longest_ms};
+use corering_txn::lock::table::LockSpec;
+use corering_txn::lock::{AskId, Grant, Mode, SessionKey, check_lease, check_mode, check_name, max_hold_ms};
 
 use super::write::submit;
 use super::{Client, WriteOptions};
-use crate::shard::{InPlace, LockRequest, NameFilter, Released, Request, ShardCore, ShardHandle, Wait};
+use crate::shard::{FastPath, LockRequest, NameFilter, Released, Request, ShardCore, ShardHandle, Wait};
 
 /// Maximum number of holders, and of waiters, that [`Client::lock_info`] reports.
-const SHOWN_MAX: usize = 1000;
+const LISTED_MAX: usize = 1000;
 /// Maximum number of expired sessions that are ended in one batch.
-const ENDS_MAX: usize = 256;
+const SESSION_END_BATCH_MAX: usize = 256;
 /// Maximum length of a label in bytes. Labels are meant for people.
 const LABEL_MAX: usize = 256;
 
@@ -70,15 +70,15 @@ pub struct LockHandle<'a> {
 pub struct LockCursor(pub u64);
 
 impl LockCursor {
-    fn new(shard: usize, place: u32) -> LockCursor {
-        LockCursor((shard as u64) << 32 | u64::from(place))
+    fn new(shard: usize, position: u32) -> LockCursor {
+        LockCursor((shard as u64) << 32 | u64::from(position))
     }
 
     fn shard(self) -> usize {
         (self.0 >> 32) as usize
     }
 
-    fn place(self) -> u32 {
+    fn position(self) -> u32 {
         self.0 as u32
     }
 }
@@ -103,7 +103,7 @@ impl Client {
     /// Fails with [`Error::InvalidArgument`] if the TTL or the label is out of range, or the
     /// database is read-only.
     pub fn create_session(&self, new: NewSession) -> Pending<SessionKey> {
-        let (key, ttl_ms) = match self.draw_session_key(&new) {
+        let (key, ttl_ms) = match self.new_session_key(&new) {
             Ok(drawn) => drawn,
             Err(error) => return Pending::ready(Err(error)),
         };
@@ -123,11 +123,11 @@ impl Client {
     ///
     /// Fails with [`Error::InvalidArgument`] on a cluster node.
     pub fn create_transient_session(&self, new: NewSession) -> Result<SessionKey> {
-        if self.shared.entries.is_some() {
+        if self.shared.proposer.is_some() {
             // After a failover its locks would be free while the old leader's process still relies on them.
             return Err(Error::invalid("transient sessions are not supported in a cluster"));
         }
-        let (key, ttl_ms) = self.draw_session_key(&new)?;
+        let (key, ttl_ms) = self.new_session_key(&new)?;
         self.shared.sessions.add(key, ttl_ms, new.label, self.now_ms());
         Ok(key)
     }
@@ -140,8 +140,8 @@ impl Client {
         self.run(&key, options, move |tx| {
             // Check on the record's shard: if the session ends, that is either seen here or deletes
             // the record afterwards.
-            let gone = Error::Lock(corering_txn::lock::LockError::NoSession { id: session.id });
-            let SessionInfo { ttl_ms, label, .. } = client.session(session.id).ok_or(gone)?;
+            let no_session = Error::Lock(corering_txn::lock::LockError::NoSession { id: session.id });
+            let SessionInfo { ttl_ms, label, .. } = client.session(session.id).ok_or(no_session)?;
             if tx.stored(SESSIONS, &key)?.is_some() {
                 return Ok(());
             }
@@ -151,9 +151,9 @@ impl Client {
     }
 
     /// Checks the options of a new session. Returns its key and its time to live in milliseconds.
-    fn draw_session_key(&self, new: &NewSession) -> Result<(SessionKey, u64)> {
+    fn new_session_key(&self, new: &NewSession) -> Result<(SessionKey, u64)> {
         self.check_open()?;
-        self.shared.check_writes()?;
+        self.shared.check_writable()?;
         let ttl_ms = check_lease("a session's time to live", new.ttl)?;
         if new.label.len() > LABEL_MAX {
             return Err(Error::invalid(format!("a session's label must have at most {LABEL_MAX} bytes")));
@@ -175,7 +175,7 @@ impl Client {
 
     /// Ends the session, with all its holds and waits. The result is ready once that is durable.
     pub fn end_session(&self, session: SessionKey) -> Pending<()> {
-        match self.check_open().and_then(|()| self.shared.sessions.knows(session).map_err(Error::Lock)) {
+        match self.check_open().and_then(|()| self.shared.sessions.check_secret(session).map_err(Error::Lock)) {
             Ok(()) => self.kill_session(session.id),
             Err(error) => Pending::ready(Err(error)),
         }
@@ -187,7 +187,7 @@ impl Client {
         if let Err(error) = self.check_open() {
             return Pending::ready(Err(error));
         }
-        if !self.shared.sessions.begin_end(id) {
+        if !self.shared.sessions.mark_ended(id) {
             return Pending::ready(Err(Error::Lock(corering_txn::lock::LockError::NoSession { id })));
         }
         self.finish_session(id)
@@ -196,34 +196,34 @@ impl Client {
     /// Cleans up a session that is marked as ended. The session reaper retries whatever fails now.
     pub(crate) fn finish_session(&self, id: SessionId) -> Pending<()> {
         let client = self.clone();
-        let erased = self.delete(SESSIONS, &session_key(id), WriteOptions::default());
-        let (completer, answer) = pending(None);
+        let deleted = self.delete(SESSIONS, &session_key(id), WriteOptions::default());
+        let (completer, result) = pending(None);
         let finish = move |client: &Client, ended: Result<()>| {
             match &ended {
                 Ok(()) => client.shared.sessions.remove(id),
-                Err(_) => client.shared.sessions.end_later(id),
+                Err(_) => client.shared.sessions.retry_end(id),
             }
             completer.complete(ended);
         };
-        erased.on_ready(move |erased| {
-            if let Err(error) = erased {
+        deleted.on_ready(move |deleted| {
+            if let Err(error) = deleted {
                 // A restart would bring the session back with its holds, but its waits are
                 // cancelled now.
-                client.ask_every_shard(|reply| Request::Lock(LockRequest::LeaveLines { session: id, reply }));
+                client.submit_to_every_shard(|reply| Request::Lock(LockRequest::CancelSessionWaits { session: id, reply }));
                 return finish(&client, Err(error));
             }
-            let everywhere =
+            let on_all_shards =
                 client.on_every_shard(|reply| Request::Lock(LockRequest::EndSession { session: id, reply }));
-            everywhere.on_ready(move |ended| finish(&client, ended));
+            on_all_shards.on_ready(move |ended| finish(&client, ended));
         });
-        answer
+        result
     }
 
     /// Returns how many sessions to end in one batch. A batch shares its flushes, and must leave
     /// inbox capacity for other requests.
-    pub(crate) fn sessions_at_once(&self) -> usize {
+    pub(crate) fn session_end_batch_len(&self) -> usize {
         let inbox = self.shared.shards.first().map_or(0, |shard| shard.inbox_capacity());
-        usize::try_from(inbox / 4).unwrap_or(ENDS_MAX).clamp(1, ENDS_MAX)
+        usize::try_from(inbox / 4).unwrap_or(SESSION_END_BATCH_MAX).clamp(1, SESSION_END_BATCH_MAX)
     }
 
     /// Returns the sessions that have expired or whose cleanup is incomplete. They are no longer
@@ -237,8 +237,8 @@ impl Client {
     }
 
     /// Waits until a session is created or a lock wait begins.
-    pub(crate) async fn lock_stir(&self) {
-        self.shared.sessions.stir.wait().await;
+    pub(crate) async fn wait_for_lock_activity(&self) {
+        self.shared.sessions.wake.wait().await;
     }
 
     /// See [`corering_txn::lock::sessions::Sessions::watch_waits`].
@@ -248,13 +248,13 @@ impl Client {
 
     /// Returns the sessions that may be deadlocked: they hold a lock that others wait for, and are
     /// waiting themselves. A shard that cannot reply now is skipped.
-    pub(crate) async fn entangled(&self) -> Result<BTreeSet<SessionId>> {
+    pub(crate) async fn deadlock_candidates(&self) -> Result<BTreeSet<SessionId>> {
         let mut found = BTreeSet::new();
         for handle in &self.shared.shards {
             let mut from = Some(0);
-            while let Some(place) = from {
-                let asked = ask_shard(handle, |reply| LockRequest::Entangled { from: place, reply });
-                let Some(page) = unless_closed(asked.await)? else { break };
+            while let Some(position) = from {
+                let request = submit_lock_request(handle, |reply| LockRequest::DeadlockCandidates { from: position, reply });
+                let Some(page) = unless_closed(request.await)? else { break };
                 found.extend(page.found);
                 from = page.next;
             }
@@ -264,13 +264,13 @@ impl Client {
 
     /// Returns what the candidates wait for, per shard. A shard that cannot reply now is skipped,
     /// so its waits count toward no cycle.
-    pub(crate) async fn blocked(&self, entangled: BTreeSet<SessionId>) -> Result<Vec<(ShardId, Blocked)>> {
-        let entangled = Arc::new(entangled);
+    pub(crate) async fn blocked_waits(&self, candidates: BTreeSet<SessionId>) -> Result<Vec<(ShardId, BlockedWait)>> {
+        let candidates = Arc::new(candidates);
         let mut all = Vec::new();
         for handle in &self.shared.shards {
-            let entangled = Arc::clone(&entangled);
-            let asked = ask_shard(handle, |reply| LockRequest::Blocked { entangled, reply });
-            let blocked = unless_closed(asked.await)?.unwrap_or_default();
+            let candidates = Arc::clone(&candidates);
+            let request = submit_lock_request(handle, |reply| LockRequest::Blocked { candidates, reply });
+            let blocked = unless_closed(request.await)?.unwrap_or_default();
             all.extend(blocked.into_iter().map(|blocked| (handle.view.id, blocked)));
         }
         Ok(all)
@@ -278,10 +278,10 @@ impl Client {
 
     /// Aborts a wait that is part of a deadlock. Returns the lock's name if the wait still existed
     /// and was aborted.
-    pub(crate) async fn give_way(&self, wait: WaitAt, cycle: Vec<SessionId>) -> Result<Option<Vec<u8>>> {
+    pub(crate) async fn abort_victim(&self, wait: ShardWait, cycle: Vec<SessionId>) -> Result<Option<Vec<u8>>> {
         let handle = &self.shared.shards[wait.shard.index()];
-        let asked = ask_shard(handle, |reply| LockRequest::GiveWay { part: wait.part, cycle, reply });
-        Ok(unless_closed(asked.await)?.flatten())
+        let request = submit_lock_request(handle, |reply| LockRequest::AbortVictim { wait_id: wait.wait_id, cycle, reply });
+        Ok(unless_closed(request.await)?.flatten())
     }
 
     /// Calls `listener` for each hold that is lost because its lease or its session has ended. The
@@ -312,9 +312,9 @@ impl Client {
 
     /// Async version of [`Client::on_loss_ready`].
     pub fn loss_ready(&self, session: SessionKey) -> Pending<()> {
-        let (completer, answer) = pending(None);
+        let (completer, result) = pending(None);
         match self.on_loss_ready(session, move || completer.complete(Ok(()))) {
-            Ok(()) => answer,
+            Ok(()) => result,
             Err(error) => Pending::ready(Err(error)),
         }
     }
@@ -342,12 +342,12 @@ impl Client {
     /// Fails with [`Error::Lock`] if the lock is not granted or the session has ended, and with
     /// [`Error::InvalidArgument`] if the name, mode or lease is invalid.
     pub fn acquire(&self, name: &[u8], acquire: Acquire) -> Pending<Grant> {
-        self.ask_for(name, acquire, None)
+        self.request_lock(name, acquire, None)
     }
 
     /// Like [`Client::acquire`], with an id by which [`Client::cancel`] can cancel the wait.
     pub fn acquire_as(&self, id: AskId, name: &[u8], acquire: Acquire) -> Pending<Grant> {
-        self.ask_for(name, acquire, Some(id))
+        self.request_lock(name, acquire, Some(id))
     }
 
     /// Cancels a wait, which then fails with `TimedOut`.
@@ -356,12 +356,12 @@ impl Client {
     /// that case, check its result and release the lock if it was granted.
     pub fn cancel(&self, id: AskId, name: &[u8], session: SessionId) -> Pending<bool> {
         match self.check_open().and_then(|()| check_name(name)) {
-            Ok(()) => self.ask_lock(name, |name, reply| LockRequest::Cancel { name, session, id, reply }),
+            Ok(()) => self.submit_for_lock(name, |name, reply| LockRequest::Cancel { name, session, id, reply }),
             Err(error) => Pending::ready(Err(error)),
         }
     }
 
-    fn ask_for(&self, name: &[u8], acquire: Acquire, id: Option<AskId>) -> Pending<Grant> {
+    fn request_lock(&self, name: &[u8], acquire: Acquire, id: Option<AskId>) -> Pending<Grant> {
         let lease = acquire.lease.map(|lease| check_lease("a lease", lease)).transpose();
         let checked = self.check_lock(name, acquire.session);
         let checked = checked.and_then(|ttl_ms| check_mode(acquire.mode).and(lease).map(|lease_ms| (ttl_ms, lease_ms)));
@@ -369,19 +369,19 @@ impl Client {
             Ok(checked) => checked,
             Err(error) => return Pending::ready(Err(error)),
         };
-        let ask = Ask { session: acquire.session.id, mode: acquire.mode, lease_ms };
+        let spec = LockSpec { session: acquire.session.id, mode: acquire.mode, lease_ms };
         let (wait, level) = (acquire.wait, acquire.durability.unwrap_or(Durability::Sync));
         let handle = self.handle_of_lock(name);
         if level != Durability::Sync {
-            if let Err(error) = self.shared.root.promise_unsynced(longest_ms(ttl_ms, lease_ms)) {
+            if let Err(error) = self.shared.root.record_unsynced_lease(max_hold_ms(ttl_ms, lease_ms)) {
                 return Pending::ready(Err(error));
             }
-            let in_place = self.in_place(handle, |core, later| core.acquire_in_place(name, &ask, level, later));
-            if let Some(answer) = in_place {
-                return answer;
+            let fast_path = self.try_fast_path(handle, |core, make_completer| core.try_acquire_fast(name, &spec, level, make_completer));
+            if let Some(result) = fast_path {
+                return result;
             }
         }
-        self.ask_lock(name, |name, reply| LockRequest::Acquire { name, ask, wait, level, id, reply })
+        self.submit_for_lock(name, |name, reply| LockRequest::Acquire { name, spec, wait, level, id, reply })
     }
 
     /// Releases a lock. With a `durability` of `None` the engine's level applies.
@@ -393,13 +393,13 @@ impl Client {
         if level != Durability::Sync {
             let handle = self.handle_of_lock(lock.name);
             let name = lock.name;
-            let in_place =
-                self.in_place(handle, |core, later| core.release_in_place(name, session, token, level, later));
-            if let Some(answer) = in_place {
-                return answer;
+            let fast_path =
+                self.try_fast_path(handle, |core, make_completer| core.try_release_fast(name, session, token, level, make_completer));
+            if let Some(result) = fast_path {
+                return result;
             }
         }
-        self.ask_lock(lock.name, |name, reply| LockRequest::Release { name, session, token, level, reply })
+        self.submit_for_lock(lock.name, |name, reply| LockRequest::Release { name, session, token, level, reply })
     }
 
     /// Converts an exclusive hold to a shared one without releasing the lock.
@@ -407,7 +407,7 @@ impl Client {
         let (session, token, level) = (lock.session.id, lock.token, self.level_of(durability));
         match self.check_lock(lock.name, lock.session) {
             Ok(_) => {
-                self.ask_lock(lock.name, |name, reply| LockRequest::Downgrade { name, session, token, level, reply })
+                self.submit_for_lock(lock.name, |name, reply| LockRequest::Downgrade { name, session, token, level, reply })
             }
             Err(error) => Pending::ready(Err(error)),
         }
@@ -417,20 +417,20 @@ impl Client {
     pub fn renew(&self, lock: LockHandle<'_>) -> Pending<FencingToken> {
         let (session, token) = (lock.session.id, lock.token);
         match self.check_lock(lock.name, lock.session) {
-            Ok(_) => self.ask_lock(lock.name, |name, reply| LockRequest::Renew { name, session, token, reply }),
+            Ok(_) => self.submit_for_lock(lock.name, |name, reply| LockRequest::Renew { name, session, token, reply }),
             Err(error) => Pending::ready(Err(error)),
         }
     }
 
     /// Returns up to 1000 holders and 1000 waiters of a lock, or `None` if it has neither.
     pub fn lock_info(&self, name: &[u8]) -> Pending<Option<LockInfo>> {
-        self.lock_info_of(name, SHOWN_MAX)
+        self.lock_info_of(name, LISTED_MAX)
     }
 
     /// Like [`Client::lock_info`], with at most `shown_max` holders and `shown_max` waiters.
     pub fn lock_info_of(&self, name: &[u8], shown_max: usize) -> Pending<Option<LockInfo>> {
         match self.check_open().and_then(|()| check_name(name)) {
-            Ok(()) => self.ask_lock(name, |name, reply| LockRequest::Info { name, shown_max, reply }),
+            Ok(()) => self.submit_for_lock(name, |name, reply| LockRequest::Info { name, shown_max, reply }),
             Err(error) => Pending::ready(Err(error)),
         }
     }
@@ -441,23 +441,23 @@ impl Client {
     /// A lock that exists during the whole listing appears exactly once. A page may be empty
     /// without being the last.
     pub fn locks(&self, from: LockCursor, filter: LockFilter) -> Pending<(Vec<LockInfo>, Option<LockCursor>)> {
-        let (shard, place) = (from.shard(), from.place());
+        let (shard, position) = (from.shard(), from.position());
         let handle = match (self.check_open(), self.shared.shards.get(shard)) {
             (Err(error), _) => return Pending::ready(Err(error)),
             (Ok(()), None) => return Pending::ready(Ok((Vec::new(), None))),
             (Ok(()), Some(handle)) => handle,
         };
         let LockFilter { matches, at_most, shown_max } = filter;
-        let list = |reply| LockRequest::List { from: place, at_most, shown_max, matches, reply };
+        let list = |reply| LockRequest::List { from: position, at_most, shown_max, matches, reply };
         let after = (shard + 1 < self.shared.shards.len()).then(|| LockCursor::new(shard + 1, 0));
-        ask_shard(handle, list)
-            .then(move |Page { found, next }| Ok((found, next.map(|place| LockCursor::new(shard, place)).or(after))))
+        submit_lock_request(handle, list)
+            .then(move |Page { found, next }| Ok((found, next.map(|position| LockCursor::new(shard, position)).or(after))))
     }
 
     /// Returns the shard that manages a lock. It is the shard of the key with the same name, except
     /// for names with stray braces.
     pub fn shard_of_lock(&self, name: &[u8]) -> ShardId {
-        self.shared.ring.owner(token_of_place(name))
+        self.shared.ring.owner(lock_ring_token(name))
     }
 
     // -- internals
@@ -474,21 +474,21 @@ impl Client {
     }
 
     /// Tries a lock operation on the calling thread. Returns `None` if nothing was done.
-    fn in_place<T>(
+    fn try_fast_path<T>(
         &self,
         handle: &Arc<ShardHandle>,
-        step: impl FnOnce(&mut ShardCore, &mut dyn FnMut() -> Completer<T>) -> InPlace<T>,
+        op: impl FnOnce(&mut ShardCore, &mut dyn FnMut() -> Completer<T>) -> FastPath<T>,
     ) -> Option<Pending<T>> {
-        let mut answer = None;
-        let mut later = || {
+        let mut result = None;
+        let mut make_completer = || {
             let (completer, pending) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
-            answer = Some(pending);
+            result = Some(pending);
             completer
         };
-        match handle.in_place(|core| step(core, &mut later))? {
-            InPlace::Done(done) => Some(Pending::ready(Ok(done))),
-            InPlace::Later => answer,
-            InPlace::Not => None,
+        match handle.in_place(|core| op(core, &mut make_completer))? {
+            FastPath::Done(done) => Some(Pending::ready(Ok(done))),
+            FastPath::Pending => result,
+            FastPath::Unavailable => None,
         }
     }
 
@@ -500,22 +500,22 @@ impl Client {
         self.shared.clock.monotonic_ms()
     }
 
-    fn ask_lock<T>(&self, name: &[u8], make: impl FnOnce(Box<[u8]>, Completer<T>) -> LockRequest) -> Pending<T> {
-        ask_shard(self.handle_of_lock(name), |reply| make(name.into(), reply))
+    fn submit_for_lock<T>(&self, name: &[u8], make: impl FnOnce(Box<[u8]>, Completer<T>) -> LockRequest) -> Pending<T> {
+        submit_lock_request(self.handle_of_lock(name), |reply| make(name.into(), reply))
     }
 }
 
 /// Maps the error of a busy or stopped shard to `None`. Fails only if the engine is closing.
-fn unless_closed<T>(answer: Result<T>) -> Result<Option<T>> {
-    match answer {
+fn unless_closed<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
         Ok(found) => Ok(Some(found)),
         Err(Error::Closed) => Err(Error::Closed),
         Err(_) => Ok(None),
     }
 }
 
-fn ask_shard<T>(handle: &Arc<ShardHandle>, make: impl FnOnce(Completer<T>) -> LockRequest) -> Pending<T> {
-    let (completer, answer) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
+fn submit_lock_request<T>(handle: &Arc<ShardHandle>, make: impl FnOnce(Completer<T>) -> LockRequest) -> Pending<T> {
+    let (completer, result) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
     submit(handle, Request::Lock(make(completer)));
-    answer
+    result
 }

@@ -3,13 +3,13 @@
 //! Guards: a read never switches threads. A write does so at most once, and not at all while its
 //! shard is idle.
 
-mod barren;
+mod deleted_ranges;
 mod commit;
 mod count;
-mod joint;
-mod lead;
+mod cross_shard;
+mod leader;
 mod lock;
-mod look;
+mod read_view;
 mod read;
 mod scan;
 mod transaction;
@@ -22,9 +22,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use commit::Fate;
 pub use count::Counting;
-pub use joint::Keys;
+pub use cross_shard::Keys;
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
-pub use look::Look;
+pub use read_view::Look;
 pub use scan::{Scan, ScanRange, Snapshot};
 pub use transaction::{Isolation, Savepoint, Transaction, TransactionId, TransactionOptions, Usage};
 pub use write::{Made, PutIf, WriteOptions};
@@ -41,11 +41,11 @@ use corering_txn::stats::Transactions;
 
 use crate::root::Root;
 use crate::shard::ShardHandle;
-use crate::shard::entries::Entries;
-use crate::watch::hub::Hub;
+use crate::shard::proposals::Proposer;
+use crate::watch::hub::WatchHub;
 
 /// The state that all clients of an engine share.
-pub struct Shared {
+pub struct ClientShared {
     pub ring: Arc<Ring>,
     pub ring_version: u64,
     pub shards: Vec<Arc<ShardHandle>>,
@@ -56,23 +56,23 @@ pub struct Shared {
     pub root: Arc<Root>,
     pub sessions: Arc<Sessions>,
     pub transactions: Arc<Transactions>,
-    pub hub: Arc<Hub>,
+    pub hub: Arc<WatchHub>,
     /// A source of unpredictable random numbers.
     pub random: Box<dyn Fn() -> u64 + Send + Sync>,
     /// The seed of the hash with which a batch finds duplicate keys.
     pub batch_seed: u64,
     pub closed: AtomicBool,
     /// Set if this engine is the leader of a Raft group.
-    pub entries: Option<Arc<Entries>>,
+    pub proposer: Option<Arc<Proposer>>,
 }
 
-impl Shared {
+impl ClientShared {
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }
 
     /// Fails if the database was opened read-only.
-    pub fn check_writes(&self) -> Result<()> {
+    pub fn check_writable(&self) -> Result<()> {
         if self.read_only { Err(Error::read_only()) } else { Ok(()) }
     }
 }
@@ -84,9 +84,9 @@ impl Shared {
 /// Reads run on the calling thread; writes return a [`Pending`](crate::Pending).
 #[derive(Clone)]
 pub struct Client {
-    shared: Arc<Shared>,
+    shared: Arc<ClientShared>,
     /// The tag by which a `Follower` recognizes this client's writes, or zero for none.
-    mark: u64,
+    writer_tag: u64,
 }
 
 /// The context of a task that runs on a shard thread.
@@ -101,19 +101,19 @@ pub struct Local {
 }
 
 impl Client {
-    pub(crate) fn new(shared: Arc<Shared>) -> Client {
-        Client { shared, mark: 0 }
+    pub(crate) fn new(shared: Arc<ClientShared>) -> Client {
+        Client { shared, writer_tag: 0 }
     }
 
     /// Returns a client whose writes carry the tag `mark`, by which a [`crate::Follower`]
     /// recognizes them. Zero means no tag.
     pub fn marked(&self, mark: u64) -> Client {
-        Client { mark, ..self.clone() }
+        Client { writer_tag: mark, ..self.clone() }
     }
 
     /// Returns whether this client's writes carry a tag; see [`Client::marked`].
     pub fn is_marked(&self) -> bool {
-        self.mark != 0
+        self.writer_tag != 0
     }
 
     /// Returns the shard that owns `key`.
@@ -142,7 +142,7 @@ impl Client {
     ///
     /// Use it with [`crate::Pending::on_ready_unhurried`]. Must not be called on a shard thread.
     pub fn help(&self, ready: &dyn Fn() -> bool) {
-        joint::help_flush(&self.shared.shards, ready);
+        cross_shard::help_flush(&self.shared.shards, ready);
         // If `ready` became true before all work was started, other threads do the rest.
         self.kick();
     }

@@ -6,31 +6,31 @@ use arc_swap::Guard;
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
 use corering_base::value::{Value, ValueRef};
-use corering_lsm::ahead::{Expected, TOGETHER, look_ahead};
+use corering_lsm::multi_get::{PendingGet, TOGETHER, prefetch_keys};
 use corering_lsm::collection::View;
-use corering_lsm::collection::pieces::joined;
+use corering_lsm::collection::pieces::reassemble;
 use corering_lsm::read_state::ReadState;
 
 use super::{Client, Snapshot};
-use crate::shard::look::{Look, live};
+use crate::shard::read_view::{Look, live};
 
 /// The shard states that one batch of at most [`TOGETHER`] keys reads.
-struct Views {
-    taken: Vec<(ShardId, Guard<Arc<ReadState>>, CommitTs)>,
+struct ShardViews {
+    states: Vec<(ShardId, Guard<Arc<ReadState>>, CommitTs)>,
     /// For each key, the index of its shard in `states`.
-    of: [usize; TOGETHER],
+    state_index: [usize; TOGETHER],
 }
 
-impl Views {
+impl ShardViews {
     /// Prefetches the memory that reading `keys` will touch, and returns their pending reads.
-    fn look_ahead<'a>(&'a self, keyspace: Keyspace, keys: &[&'a [u8]]) -> Vec<Expected<'a>> {
-        let expected = |(key, of): (&&'a [u8], &usize)| {
-            let (_, state, at) = &self.taken[*of];
-            Expected::new(state, keyspace, key, *at)
+    fn prefetch<'a>(&'a self, keyspace: Keyspace, keys: &[&'a [u8]]) -> Vec<PendingGet<'a>> {
+        let start_get = |(key, state_index): (&&'a [u8], &usize)| {
+            let (_, state, at) = &self.states[*state_index];
+            PendingGet::new(state, keyspace, key, *at)
         };
-        let mut expected: Vec<_> = keys.iter().zip(&self.of).map(expected).collect();
-        look_ahead(&mut expected);
-        expected
+        let mut gets: Vec<_> = keys.iter().zip(&self.state_index).map(start_get).collect();
+        prefetch_keys(&mut gets);
+        gets
     }
 }
 
@@ -51,7 +51,7 @@ impl Client {
         self.check_open()?;
         let found = state.get(keyspace, key, at)?;
         match live(found, || self.shared.clock.now()) {
-            Some(stored) if stored.kind == Kind::PIECES => self.lend_joined(&state, keyspace, key, stored, f),
+            Some(stored) if stored.kind == Kind::PIECES => self.with_assembled(&state, keyspace, key, stored, f),
             found => Ok(f(found)),
         }
     }
@@ -64,7 +64,7 @@ impl Client {
 
     #[cold]
     #[inline(never)]
-    fn lend_joined<T>(
+    fn with_assembled<T>(
         &self,
         state: &ReadState,
         keyspace: Keyspace,
@@ -72,12 +72,12 @@ impl Client {
         stored: ValueRef<'_>,
         f: impl FnOnce(Option<ValueRef<'_>>) -> T,
     ) -> Result<T> {
-        Ok(f(Some(self.joined(state, keyspace, key, stored)?.lend())))
+        Ok(f(Some(self.assemble_value(state, keyspace, key, stored)?.lend())))
     }
 
     /// Assembles a value that is stored in pieces. Every change of a piece also rewrites the value,
     /// so the value's version applies to its pieces.
-    pub(super) fn joined(
+    pub(super) fn assemble_value(
         &self,
         state: &ReadState,
         keyspace: Keyspace,
@@ -85,7 +85,7 @@ impl Client {
         stored: ValueRef<'_>,
     ) -> Result<Value> {
         let look = Look { shard: self.shard_of(key), state, at: stored.version, clock: &*self.shared.clock };
-        joined(&look, keyspace, key, stored)
+        reassemble(&look, keyspace, key, stored)
     }
 
     /// Returns the values of several keys, each as [`Client::get`] would. The reads are not atomic;
@@ -107,10 +107,10 @@ impl Client {
         for keys in keys.chunks(TOGETHER) {
             let views = self.views_of(keys);
             self.check_open()?;
-            for key in views.look_ahead(keyspace, keys) {
+            for key in views.prefetch(keyspace, keys) {
                 match live(key.get()?, || self.shared.clock.now()) {
                     Some(stored) if stored.kind == Kind::PIECES => {
-                        self.lend_joined(key.state, keyspace, key.key, stored, &mut f)?
+                        self.with_assembled(key.state, keyspace, key.key, stored, &mut f)?
                     }
                     found => f(found),
                 }
@@ -123,20 +123,20 @@ impl Client {
     /// disk, for several keys at once.
     pub fn expect(&self, keyspace: Keyspace, keys: &[&[u8]]) {
         for keys in keys.chunks(TOGETHER) {
-            self.views_of(keys).look_ahead(keyspace, keys);
+            self.views_of(keys).prefetch(keyspace, keys);
         }
     }
 
     /// Loads the state of each key's shard, once per shard.
-    fn views_of(&self, keys: &[&[u8]]) -> Views {
+    fn views_of(&self, keys: &[&[u8]]) -> ShardViews {
         let mut views =
-            Views { taken: Vec::with_capacity(keys.len().min(usize::from(self.shard_count()))), of: [0; TOGETHER] };
-        for (key, of) in keys.iter().zip(&mut views.of) {
+            ShardViews { states: Vec::with_capacity(keys.len().min(usize::from(self.shard_count()))), state_index: [0; TOGETHER] };
+        for (key, state_index) in keys.iter().zip(&mut views.state_index) {
             let shard = self.shard_of(key);
-            *of = views.taken.iter().position(|(taken, ..)| *taken == shard).unwrap_or(views.taken.len());
-            if *of == views.taken.len() {
+            *state_index = views.states.iter().position(|(taken, ..)| *taken == shard).unwrap_or(views.states.len());
+            if *state_index == views.states.len() {
                 let (state, at) = self.shared.shards[shard.index()].view.latest();
-                views.taken.push((shard, state, at));
+                views.states.push((shard, state, at));
             }
         }
         views
@@ -146,10 +146,10 @@ impl Client {
     pub fn get_at(&self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.check_open()?;
         let shard = &self.handle_of(key).view;
-        let (state, at) = shard.at(snapshot.mark(shard.id));
+        let (state, at) = shard.at(snapshot.read_ts(shard.id));
         let found = state.get(keyspace, key, at)?;
         match live(found, || snapshot.now()) {
-            Some(stored) if stored.kind == Kind::PIECES => self.joined(&state, keyspace, key, stored).map(Some),
+            Some(stored) if stored.kind == Kind::PIECES => self.assemble_value(&state, keyspace, key, stored).map(Some),
             found => Ok(found.map(ValueRef::to_value)),
         }
     }

@@ -9,12 +9,12 @@ use corering_base::now::Now;
 use corering_base::pending::{Helper, Pending, pending};
 use corering_base::value::{Entry, Value, ValueRef};
 use corering_lsm::merge::Direction;
-use corering_lsm::merged_scan::{MergedScan, Owns, ScanPart};
+use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::voids::Barren;
+use corering_lsm::deleted_ranges::DeletedRangeIndex;
 use corering_runtime::LocalFuture;
-use corering_txn::snapshots::Registered;
+use corering_txn::snapshots::RegisteredSnapshot;
 
 use super::Client;
 use crate::shard::{Request, ShardHandle};
@@ -28,11 +28,11 @@ const COLLECTS_MAX: usize = 64;
 /// Expiries are evaluated at the time of its creation. While it lives, old versions are retained,
 /// and so are values that expire meanwhile.
 pub struct Snapshot {
-    registered: Registered,
+    registered: RegisteredSnapshot,
 }
 
 impl Snapshot {
-    pub(super) fn mark(&self, shard: ShardId) -> CommitTs {
+    pub(super) fn read_ts(&self, shard: ShardId) -> CommitTs {
         self.registered.at(shard)
     }
 
@@ -92,34 +92,34 @@ impl From<ScanRange> for Range {
 pub struct Scan {
     merged: MergedScan<'static>,
     /// Retains the versions that the scan may still reach.
-    _view: Registered,
+    _view: RegisteredSnapshot,
     rows: u64,
-    joiner: Joiner,
+    assembler: ValueAssembler,
 }
 
 /// Assembles the values of a scan that are stored in pieces.
-struct Joiner {
+struct ValueAssembler {
     client: Client,
     keyspace: Keyspace,
     /// The assembled values that the caller may still reference.
     values: Vec<Value>,
 }
 
-impl Joiner {
+impl ValueAssembler {
     /// Assembles a row and frees the earlier ones, which are no longer referenced.
     #[cold]
     #[inline(never)]
-    fn join_alone<'a>(&'a mut self, key: &'a [u8], stored: ValueRef<'_>) -> Result<Option<(&'a [u8], ValueRef<'a>)>> {
+    fn assemble_replacing<'a>(&'a mut self, key: &'a [u8], stored: ValueRef<'_>) -> Result<Option<(&'a [u8], ValueRef<'a>)>> {
         self.values.clear();
-        Ok(Some((key, self.join(key, stored)?)))
+        Ok(Some((key, self.assemble(key, stored)?)))
     }
 
     #[cold]
     #[inline(never)]
-    fn join(&mut self, key: &[u8], stored: ValueRef<'_>) -> Result<ValueRef<'_>> {
+    fn assemble(&mut self, key: &[u8], stored: ValueRef<'_>) -> Result<ValueRef<'_>> {
         // The scan's snapshot retains the versions of the pieces, whichever tables hold them.
         let (state, _) = self.client.handle_of(key).view.at(stored.version);
-        self.values.push(self.client.joined(&state, self.keyspace, key, stored)?);
+        self.values.push(self.client.assemble_value(&state, self.keyspace, key, stored)?);
         Ok(self.values[self.values.len() - 1].lend())
     }
 }
@@ -130,7 +130,7 @@ impl Scan {
     pub fn next_ref(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
         match self.merged.next()? {
-            Some((key, stored)) if stored.kind == Kind::PIECES => self.joiner.join_alone(key, stored),
+            Some((key, stored)) if stored.kind == Kind::PIECES => self.assembler.assemble_replacing(key, stored),
             row => Ok(row),
         }
     }
@@ -146,8 +146,8 @@ impl Scan {
     #[inline(always)]
     pub fn next_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
-        match self.merged.next_kept()? {
-            Some((key, stored)) if stored.kind == Kind::PIECES => Ok(Some((key, self.joiner.join(key, stored)?))),
+        match self.merged.next_pinned()? {
+            Some((key, stored)) if stored.kind == Kind::PIECES => Ok(Some((key, self.assembler.assemble(key, stored)?))),
             row => Ok(row),
         }
     }
@@ -155,21 +155,21 @@ impl Scan {
     /// Like [`Scan::next_kept`], but returns the value in its stored form; see [`Kind::PIECES`].
     pub fn next_stored_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
-        self.merged.next_kept()
+        self.merged.next_pinned()
     }
 
     /// Releases all entries returned so far. Pointers to them become invalid.
     pub fn release(&mut self) {
         self.merged.release();
-        self.joiner.values.clear();
+        self.assembler.values.clear();
     }
 }
 
 impl Drop for Scan {
     fn drop(&mut self) {
-        let shards = &self.joiner.client.shared.shards;
+        let shards = &self.assembler.client.shared.shards;
         let rows = self.rows / shards.len() as u64;
-        shards.iter().for_each(|handle| handle.was_scanned(rows));
+        shards.iter().for_each(|handle| handle.record_scan(rows));
     }
 }
 
@@ -204,9 +204,9 @@ impl Client {
 
     /// Async version of [`Client::snapshot`].
     pub fn snapshot_async(&self) -> LocalFuture<'static, Result<Snapshot>> {
-        let begun = self.begin_snapshot();
+        let started = self.begin_snapshot();
         Box::pin(async move {
-            let (snapshot, waits) = begun?;
+            let (snapshot, waits) = started?;
             for wait in waits {
                 wait.await?;
             }
@@ -231,7 +231,7 @@ impl Client {
         let shards = &self.shared.shards;
         let read = || -> Vec<CommitTs> { shards.iter().map(|handle| handle.view.visible()).collect() };
         // Watermarks only increase, so values that are read twice also held between the two reads.
-        let twice = || {
+        let double_collect = || {
             let mut first = read();
             for _ in 0..COLLECTS_MAX {
                 let second = read();
@@ -243,7 +243,7 @@ impl Client {
             None
         };
         let (snapshots, clock) = (&self.shared.snapshots, &*self.shared.clock);
-        let registered = snapshots.register_visible(clock, twice).unwrap_or_else(|| {
+        let registered = snapshots.register_visible(clock, double_collect).unwrap_or_else(|| {
             // The shards are too busy for that. No watermark moves while all shards are held.
             let all: Vec<&Arc<ShardHandle>> = shards.iter().collect();
             let held = ShardHandle::with_cores(&all, |_| snapshots.register_visible(clock, || Some(read().into())));
@@ -268,12 +268,12 @@ impl Client {
     /// which makes puts of new keys more expensive.
     pub fn scan(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
         self.check_open()?;
-        self.keep_order()?;
-        self.scan_of(snapshot, range)
+        self.ensure_sorted()?;
+        self.scan_sorted(snapshot, range)
     }
 
     /// Like [`Client::scan`], when the memtables are known to be sorted.
-    pub(super) fn scan_of(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
+    pub(super) fn scan_sorted(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
         // Register separately, so that the snapshot can be dropped before the scan.
         let view = self.shared.snapshots.register_at(&snapshot.registered);
         self.begin_scan(range, view)
@@ -285,7 +285,7 @@ impl Client {
         let view = self.shared.snapshots.register_at(&snapshot.registered);
         Box::pin(async move {
             client.check_open()?;
-            for wait in client.order_waits() {
+            for wait in client.request_sorting() {
                 wait.await?;
             }
             client.begin_scan(range, view)
@@ -298,39 +298,39 @@ impl Client {
         self.check_open()?;
         for handle in &self.shared.shards {
             if !handle.view.is_ordered_up_to(snapshot.registered.at(handle.view.id)) {
-                ask(handle, |reply| Request::Order { lasts: false, reply }).await?;
+                submit_request(handle, |reply| Request::Order { is_permanent: false, reply }).await?;
             }
         }
-        self.scan_of(snapshot, range)
+        self.scan_sorted(snapshot, range)
     }
 
-    fn begin_scan(&self, range: ScanRange, view: Registered) -> Result<Scan> {
+    fn begin_scan(&self, range: ScanRange, view: RegisteredSnapshot) -> Result<Scan> {
         self.check_open()?;
-        let joiner = Joiner { client: self.clone(), keyspace: range.keyspace, values: Vec::new() };
-        Ok(Scan { merged: self.merged(range, &view)?, _view: view, rows: 0, joiner })
+        let assembler = ValueAssembler { client: self.clone(), keyspace: range.keyspace, values: Vec::new() };
+        Ok(Scan { merged: self.merged_scan(range, &view)?, _view: view, rows: 0, assembler })
     }
 
-    fn merged(&self, range: ScanRange, view: &Registered) -> Result<MergedScan<'static>> {
+    fn merged_scan(&self, range: ScanRange, view: &RegisteredSnapshot) -> Result<MergedScan<'static>> {
         let parts = self.shared.shards.iter().map(|handle| {
             let (state, at) = handle.view.at(view.at(handle.view.id));
             let owns = self.owner_filter(&state, handle.view.id);
             ScanPart { state, at, owns }
         });
         let scan = MergedScan::new(parts.collect(), range.into(), view.now())?;
-        Ok(scan.leaping(Arc::clone(&self.shared) as Arc<dyn Barren>))
+        Ok(scan.with_deleted_ranges(Arc::clone(&self.shared) as Arc<dyn DeletedRangeIndex>))
     }
 
     /// Returns a filter for the keys that `shard` owns, if it needs one. Tables written before the
     /// last resharding may hold keys that have moved away.
-    pub(super) fn owner_filter(&self, state: &ReadState, shard: ShardId) -> Option<Owns<'static>> {
+    pub(super) fn owner_filter(&self, state: &ReadState, shard: ShardId) -> Option<OwnershipFilter<'static>> {
         let version = self.shared.ring_version;
-        let pure = state.tables.runs().iter().flat_map(|run| run.tables()).all(|t| t.meta().ring_version == version);
+        let is_current = state.tables.runs().iter().flat_map(|run| run.tables()).all(|t| t.meta().ring_version == version);
         let ring = Arc::clone(&self.shared.ring);
-        (!pure).then(|| -> Owns<'static> { Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard) })
+        (!is_current).then(|| -> OwnershipFilter<'static> { Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard) })
     }
 
-    pub(super) fn keep_order(&self) -> Result<()> {
-        for wait in self.order_waits() {
+    pub(super) fn ensure_sorted(&self) -> Result<()> {
+        for wait in self.request_sorting() {
             wait.wait()?;
         }
         Ok(())
@@ -339,7 +339,7 @@ impl Client {
     /// Keeps the memtables sorted from now on, as atomic operations that scan require
     /// ([`Tx::scan`](crate::Tx::scan)).
     pub fn in_order(&self) -> LocalFuture<'static, Result<()>> {
-        let waits = self.order_waits();
+        let waits = self.request_sorting();
         Box::pin(async move {
             for wait in waits {
                 wait.await?;
@@ -349,22 +349,22 @@ impl Client {
     }
 
     /// Asks each shard whose memtable is not kept sorted yet to start doing so.
-    pub(super) fn order_waits(&self) -> Vec<Pending<()>> {
+    pub(super) fn request_sorting(&self) -> Vec<Pending<()>> {
         let unordered = self.shared.shards.iter().filter(|handle| !handle.view.is_ordered());
-        unordered.map(|handle| ask(handle, |reply| Request::Order { lasts: true, reply })).collect()
+        unordered.map(|handle| submit_request(handle, |reply| Request::Order { is_permanent: true, reply })).collect()
     }
 }
 
 fn fence(handle: &Arc<ShardHandle>) -> Pending<()> {
-    ask(handle, |reply| Request::Fence { reply })
+    submit_request(handle, |reply| Request::Fence { reply })
 }
 
-fn ask(handle: &Arc<ShardHandle>, make: impl FnOnce(corering_base::pending::Completer<()>) -> Request) -> Pending<()> {
-    let (completer, answer) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
+fn submit_request(handle: &Arc<ShardHandle>, make: impl FnOnce(corering_base::pending::Completer<()>) -> Request) -> Pending<()> {
+    let (completer, result) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
     if let Err(request) = handle.submit(make(completer)) {
         request.refuse(Error::Busy { queue: "inbox of the shard", limit: handle.inbox_capacity() });
     }
-    answer
+    result
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ use crate::root::Root;
 use crate::shard::Request;
 use crate::shard::ShardHandle;
 use crate::shard::tx::check_sizes;
-use crate::watch::hub::Hub;
-use crate::watch::queue::Queue;
+use crate::watch::hub::WatchHub;
+use crate::watch::queue::WatchQueue;
 use crate::watch::{Follower, Watch, WatchKeys, WatchOptions};
 
 impl Client {
@@ -26,10 +26,10 @@ impl Client {
         loop {
             let round = hub.round();
             for handle in &self.shared.shards {
-                handle.with_core(|core| core.begin_feed(hub, round));
+                handle.with_core(|core| core.start_feed(hub, round));
             }
-            let make = |from| Queue::new(keyspace, keys.clone(), options.limit_bytes, from, began_ms);
-            if let Some(entered) = hub.enter(round, options.from, make) {
+            let make = |from| WatchQueue::new(keyspace, keys.clone(), options.limit_bytes, from, began_ms);
+            if let Some(entered) = hub.register(round, options.from, make) {
                 let (id, queue) = entered?;
                 return Ok(Watch::new(queue, Arc::clone(hub), id));
             }
@@ -44,14 +44,14 @@ impl Client {
         self.shared
             .shards
             .iter()
-            .for_each(|handle| handle.with_core(|core| core.follow(Some(follower), &self.shared.hub)));
+            .for_each(|handle| handle.with_core(|core| core.set_listener(Some(follower), &self.shared.hub)));
         // Earlier writes that are not visible yet are not reported, so wait for them.
         self.on_every_shard(|reply| Request::Fence { reply })
     }
 
     /// Removes the change listener.
     pub fn unfollow(&self) {
-        self.shared.shards.iter().for_each(|handle| handle.with_core(|core| core.follow(None, &self.shared.hub)));
+        self.shared.shards.iter().for_each(|handle| handle.with_core(|core| core.set_listener(None, &self.shared.hub)));
     }
 
     /// Returns the last commit number issued. A watch from this commit starts now.
@@ -59,7 +59,7 @@ impl Client {
         self.shared.hub.last()
     }
 
-    pub(crate) fn hub(&self) -> &Arc<Hub> {
+    pub(crate) fn hub(&self) -> &Arc<WatchHub> {
         &self.shared.hub
     }
 

@@ -19,7 +19,7 @@ use crate::shard::{Refused, Request, ShardHandle, Tx};
 use crate::write_batch::WriteBatch;
 
 /// Maximum number of queued requests that a caller's thread executes for others in one call.
-const WAITING_MAX: usize = 256;
+const DRAIN_MAX: usize = 256;
 
 /// Options of a single write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -168,18 +168,18 @@ impl Client {
         guards: Vec<Guard>,
         options: WriteOptions,
     ) -> Pending<CommitTs> {
-        let places = match self.check_batch(&batch) {
+        let shards = match self.check_batch(&batch) {
             Err(error) => return Pending::ready(Err(error)),
-            Ok(places) if places.is_empty() => return Pending::ready(Ok(CommitTs::ZERO)),
-            Ok(places) => places,
+            Ok(shards) if shards.is_empty() => return Pending::ready(Ok(CommitTs::ZERO)),
+            Ok(shards) => shards,
         };
-        if let ([shard], true, None, 0) = (&places[..], guards.is_empty(), options.session, self.mark) {
+        if let ([shard], true, None, 0) = (&shards[..], guards.is_empty(), options.session, self.writer_tag) {
             let mut batch = batch;
             batch.keep_last_of_each_key(self.shared.batch_seed);
             return self.write_on(&self.shared.shards[shard.index()], batch.ops(), options, || batch.clone());
         }
         let all = move |tx: &mut Tx<'_>| tx.write_all(&batch, options.owner());
-        self.run_at(places, guards, options, all, |(), commit| commit)
+        self.run_on_shards(shards, guards, options, all, |(), commit| commit)
     }
 
     /// Like [`Client::write_batch_guarded`]. `sessions` maps positions in the batch to sessions:
@@ -192,10 +192,10 @@ impl Client {
         options: WriteOptions,
     ) -> Pending<CommitTs> {
         let checked = sessions.values().try_for_each(|session| self.check_session_key(*session));
-        let places = match checked.and_then(|()| self.check_batch(&batch)) {
+        let shards = match checked.and_then(|()| self.check_batch(&batch)) {
             Err(error) => return Pending::ready(Err(error)),
-            Ok(places) if places.is_empty() => return Pending::ready(Ok(CommitTs::ZERO)),
-            Ok(places) => places,
+            Ok(shards) if shards.is_empty() => return Pending::ready(Ok(CommitTs::ZERO)),
+            Ok(shards) => shards,
         };
         let all = move |tx: &mut Tx<'_>| {
             batch.ops().enumerate().try_for_each(|(at, OpRef { keyspace, key, change })| match change {
@@ -206,7 +206,7 @@ impl Client {
                 Op::Delete => tx.delete(keyspace, key),
             })
         };
-        self.run_at(places, guards, options, all, |(), commit| commit)
+        self.run_on_shards(shards, guards, options, all, |(), commit| commit)
     }
 
     /// Like [`Client::run`], but only if each guard's fencing token holds its lock, with an
@@ -248,26 +248,26 @@ impl Client {
         if let Err(error) = checked.and_then(|()| self.check_session(options)) {
             return Pending::ready(Err(error));
         }
-        let (handle, level, mark) = (self.handle_of(key), self.level(options), self.mark);
+        let (handle, level, writer_tag) = (self.handle_of(key), self.level(options), self.writer_tag);
         let f = move |tx: &mut Tx<'_>| {
-            tx.set_mark(mark);
+            tx.set_writer_tag(writer_tag);
             f(tx)
         };
-        let new = || pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
+        let new_pending = || pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
         // The pending result is allocated only if the operation has to wait.
         let (mut finish, mut waiting) = (Some(finish), None);
-        let ran = handle.run_now(f, level, |made| {
-            let (completer, answer) = new();
-            waiting = Some(answer);
-            answer_with(completer, made, finish.take().expect("only one reply is built"))
+        let ran = handle.run_now(f, level, |output| {
+            let (completer, result) = new_pending();
+            waiting = Some(result);
+            reply_with(completer, output, finish.take().expect("only one reply is built"))
         });
         match (ran, waiting, finish) {
-            (Ok(None), Some(answer), _) => answer,
-            (Ok(Some(done)), _, Some(finish)) => Pending::ready(done.map(|(made, commit)| finish(made, commit))),
+            (Ok(None), Some(result), _) => result,
+            (Ok(Some(done)), _, Some(finish)) => Pending::ready(done.map(|(output, commit)| finish(output, commit))),
             (Err(f), _, Some(finish)) => {
-                let (completer, answer) = new();
-                submit(handle, Request::Run { program: Box::new(Call { f, finish, completer }), level });
-                answer
+                let (completer, result) = new_pending();
+                submit(handle, Request::Run { program: Box::new(ClosureProgram { f, finish, completer }), level });
+                result
             }
             (Ok(_), ..) | (Err(_), _, None) => unreachable!("the operation either completed or has a pending result"),
         }
@@ -276,7 +276,7 @@ impl Client {
     /// Executes requests from a shard's inbox on the calling thread.
     pub fn run_waiting(&self, shard: ShardId) {
         if let Some(handle) = self.shared.shards.get(shard.index()) {
-            handle.drain_inbox(WAITING_MAX);
+            handle.drain_inbox(DRAIN_MAX);
         }
     }
 
@@ -291,32 +291,32 @@ impl Client {
     }
 
     /// Compacts the existing tables.
-    pub(crate) fn merge(&self) -> Pending<()> {
-        self.on_every_shard(|reply| Request::Merge { reply })
+    pub(crate) fn compact(&self) -> Pending<()> {
+        self.on_every_shard(|reply| Request::Compact { reply })
     }
 
     pub(super) fn on_every_shard(&self, make: impl Fn(Completer<()>) -> Request) -> Pending<()> {
         match self.check_open() {
-            Ok(()) => Pending::all(self.ask_every_shard(make)).then(|_| Ok(())),
+            Ok(()) => Pending::all(self.submit_to_every_shard(make)).then(|_| Ok(())),
             Err(error) => Pending::ready(Err(error)),
         }
     }
 
     /// Submits a request to every shard. Returns the results in shard order.
-    pub(super) fn ask_every_shard<T>(&self, make: impl Fn(Completer<T>) -> Request) -> Vec<Pending<T>> {
-        let ask = |handle: &Arc<ShardHandle>| {
-            let (completer, answer) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
+    pub(super) fn submit_to_every_shard<T>(&self, make: impl Fn(Completer<T>) -> Request) -> Vec<Pending<T>> {
+        let submit_one = |handle: &Arc<ShardHandle>| {
+            let (completer, result) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
             submit(handle, make(completer));
-            answer
+            result
         };
-        self.shared.shards.iter().map(ask).collect()
+        self.shared.shards.iter().map(submit_one).collect()
     }
 
     fn write_one(&self, op: OpRef<'_>, options: WriteOptions) -> Pending<CommitTs> {
         if let Err(error) = self.check_open().and_then(|()| check_sizes(op.key, op.change.value_len())) {
             return Pending::ready(Err(error));
         }
-        if self.mark != 0 {
+        if self.writer_tag != 0 {
             let mut batch = WriteBatch::new();
             batch.push(op);
             return self.run_commit(op.key, options, move |tx| tx.write_all(&batch, None), |(), commit| commit);
@@ -337,7 +337,7 @@ impl Client {
         options: WriteOptions,
         to_batch: impl FnOnce() -> WriteBatch,
     ) -> Pending<CommitTs> {
-        if let Err(error) = self.shared.check_writes() {
+        if let Err(error) = self.shared.check_writable() {
             return Pending::ready(Err(error));
         }
         // Detect a clock set-back before the commit, because the expiry may be based on the new
@@ -346,23 +346,23 @@ impl Client {
             self.shared.clock.now();
         }
         let level = self.level(options);
-        let new = || pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
+        let new_pending = || pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
         // The pending result is allocated only if the write has to wait.
         let mut waiting = None;
         let taken = handle.write_now(ops, level, || {
-            let (completer, answer) = new();
-            waiting = Some(answer);
+            let (completer, result) = new_pending();
+            waiting = Some(result);
             completer.into()
         });
         match (taken, waiting) {
             (Some(Ok(Some(commit))), _) => Pending::ready(Ok(commit)),
-            (Some(Ok(None)), Some(answer)) => answer,
+            (Some(Ok(None)), Some(result)) => result,
             (Some(Err(error)), _) => Pending::ready(Err(error)),
             (Some(Ok(None)), None) => unreachable!("a waiting write has a pending result"),
             (None, _) => {
-                let (reply, answer) = new();
+                let (reply, result) = new_pending();
                 submit(handle, Request::Write { batch: to_batch(), level, reply });
-                answer
+                result
             }
         }
     }
@@ -389,39 +389,39 @@ impl Client {
     /// Validates the batch's sizes, and returns the shards of its keys in ascending order.
     fn check_batch(&self, batch: &WriteBatch) -> Result<Vec<ShardId>> {
         self.check_open()?;
-        let mut places = Vec::new();
+        let mut shards = Vec::new();
         for op in batch.ops() {
             check_sizes(op.key, op.change.value_len())?;
-            let place = self.shard_of(op.key);
-            if let Err(at) = places.binary_search(&place) {
-                places.insert(at, place);
+            let shard = self.shard_of(op.key);
+            if let Err(at) = shards.binary_search(&shard) {
+                shards.insert(at, shard);
             }
         }
         let bytes = batch.byte_len();
         if bytes > BATCH_BYTES_MAX && batch.len() > 1 {
             return Err(Error::BatchTooLarge { bytes: bytes as u64, max: BATCH_BYTES_MAX as u64 });
         }
-        Ok(places)
+        Ok(shards)
     }
 }
 
 /// Builds a reply that completes with `finish(output, commit)` once the commit number is known.
-fn answer_with<T: Send + 'static, U: Send + 'static>(
+fn reply_with<T: Send + 'static, U: Send + 'static>(
     completer: Completer<U>,
-    made: Result<T>,
+    output: Result<T>,
     finish: impl FnOnce(T, CommitTs) -> U + Send + 'static,
 ) -> Reply {
-    Reply::to(completer, move |done| made.and_then(|made| done.map(|commit| finish(made, commit))))
+    Reply::to(completer, move |done| output.and_then(|output| done.map(|commit| finish(output, commit))))
 }
 
 /// Adapts a closure to a single-shard program.
-struct Call<F, G, U> {
+struct ClosureProgram<F, G, U> {
     f: F,
     finish: G,
     completer: Completer<U>,
 }
 
-impl<F, G, T, U> Program for Call<F, G, U>
+impl<F, G, T, U> Program for ClosureProgram<F, G, U>
 where
     F: FnOnce(&mut Tx<'_>) -> Result<T> + Send + 'static,
     G: FnOnce(T, CommitTs) -> U + Send + 'static,
@@ -429,12 +429,12 @@ where
     U: Send + 'static,
 {
     fn run(self: Box<Self>, tx: &mut Tx<'_>) -> Reply {
-        let Call { f, finish, completer } = *self;
+        let ClosureProgram { f, finish, completer } = *self;
         let result = f(tx);
         if result.is_err() {
             tx.discard();
         }
-        answer_with(completer, result, finish)
+        reply_with(completer, result, finish)
     }
 
     fn refuse(self: Box<Self>, error: Error) {

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Life, ShardId};
+use corering_base::ids::{CommitTs, Epoch, ShardId};
 use corering_base::layout::{CREATING_FILE, SUPERBLOCK_FILE, parse_shard_dir};
 use corering_base::now::SetBacks;
 use corering_base::options::Options;
@@ -20,39 +20,39 @@ use corering_format::superblock::Superblock;
 use corering_runtime::{Fs, Host, OpenMode};
 
 use crate::backup;
-use crate::shard::recover::{Home, create_shard, remove_shard, sync_dir};
+use crate::shard::recover::{ShardEnv, create_shard, remove_shard, sync_dir};
 
 /// Loads the superblock, creating the database if there is none.
 pub fn find_or_create(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, Superblock)> {
     let fs = host.fs();
     let path = Path::new(SUPERBLOCK_FILE);
-    let shown = fs.root().join(path);
-    if fs.exists(path).map_err(|e| Error::io("look for", &shown, e))? {
+    let full_path = fs.root().join(path);
+    if fs.exists(path).map_err(|e| Error::io("look for", &full_path, e))? {
         let (mirror, record) = MirrorFile::load(&fs, path)?;
-        backup::check_opening(&fs, record.is_some())?;
+        backup::check_openable(&fs, record.is_some())?;
         if let Some(bytes) = record {
             if options.error_if_exists {
                 return Err(Error::invalid(format!("{} already holds a database", fs.root().display())));
             }
             let superblock = Superblock::decode(&bytes)
-                .map_err(|e| Error::Incompatible { path: shown.clone(), what: e.to_string() })?;
+                .map_err(|e| Error::Incompatible { path: full_path.clone(), what: e.to_string() })?;
             return Ok((mirror, superblock));
         }
         // Creation was interrupted before anything was acknowledged.
         drop(mirror);
-        fs.remove_file(path).map_err(|e| Error::io("remove", &shown, e))?;
+        fs.remove_file(path).map_err(|e| Error::io("remove", &full_path, e))?;
     } else {
-        backup::check_opening(&fs, false)?;
-        if let Some(strange) = first_shard_dir(&fs)?
+        backup::check_openable(&fs, false)?;
+        if let Some(shard_dir) = first_shard_dir(&fs)?
             && !creation_was_interrupted(&fs)?
         {
-            return Err(Error::corrupt(shown, 0, format!("the superblock is missing, but {strange} exists")));
+            return Err(Error::corrupt(full_path, 0, format!("the superblock is missing, but {shard_dir} exists")));
         }
     }
     if !options.create_if_missing {
         return Err(Error::invalid(format!("{} holds no database, and must_exist is set", fs.root().display())));
     }
-    create_root(host, options)
+    create_database(host, options)
 }
 
 fn creation_was_interrupted(fs: &Arc<dyn Fs>) -> Result<bool> {
@@ -67,12 +67,12 @@ fn first_shard_dir(fs: &Arc<dyn Fs>) -> Result<Option<String>> {
 
 /// Creates a database: the marker file, the shards, and last the superblock, which commits the
 /// creation.
-fn create_root(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, Superblock)> {
+fn create_database(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, Superblock)> {
     let fs = host.fs();
-    let shards = options.shards_of_new(host.processor_count());
+    let shards = options.initial_shards(host.processor_count());
     let superblock = Superblock {
         db_id: host.random_u64(),
-        life: Life(1),
+        epoch: Epoch(1),
         ring_version: 1,
         vnodes: VNODES,
         shards,
@@ -83,31 +83,31 @@ fn create_root(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, S
         sessions_lost: CommitTs::ZERO,
         sessions_lost_boot: 0,
         journal_salt: 0,
-        place: 0,
+        file_identity: 0,
         latest_ms: 0,
         set_backs: SetBacks::default(),
-        is_noted: true,
-        is_copy_of_group: false,
+        has_segment_markers: true,
+        is_replica: false,
     };
-    let mark = Path::new(CREATING_FILE);
+    let marker = Path::new(CREATING_FILE);
     let io = |op, path: &Path, e| Error::io(op, fs.root().join(path), e);
     if !creation_was_interrupted(&fs)? {
-        fs.open(mark, OpenMode::CreateNew).map_err(|e| io("create", mark, e))?;
+        fs.open(marker, OpenMode::CreateNew).map_err(|e| io("create", marker, e))?;
     }
     // Also for an existing marker: its creator may have been killed before the directory sync.
     sync_dir(&fs, Path::new(""))?;
-    remove_strange_shards(&fs, 0)?;
-    let home = Home {
+    remove_orphan_shards(&fs, 0)?;
+    let home = ShardEnv {
         fs: Arc::clone(&fs),
         db_id: superblock.db_id,
-        life: superblock.life,
+        epoch: superblock.epoch,
         ring_version: superblock.ring_version,
         shards: superblock.shards,
         vnodes: superblock.vnodes,
         hash_seed: host.random_u64(),
-        is_noted: false,
+        has_segment_marker: false,
         copied: None,
-        room: Arc::default(),
+        disk_space: Arc::default(),
         clock: host.clock(),
         options: options.clone(),
     };
@@ -116,14 +116,14 @@ fn create_root(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, S
     }
     let mut mirror = MirrorFile::create(&fs, Path::new(SUPERBLOCK_FILE))?;
     mirror.save(&superblock.encode())?;
-    fs.remove_file(mark).map_err(|e| io("remove", mark, e))?;
+    fs.remove_file(marker).map_err(|e| io("remove", marker, e))?;
     sync_dir(&fs, Path::new(""))?;
     Ok((mirror, superblock))
 }
 
 /// Removes the directories of shards outside the current ring, left by an interrupted or not fully
 /// cleaned up resharding.
-pub fn remove_strange_shards(fs: &Arc<dyn Fs>, shards: u16) -> Result<()> {
+pub fn remove_orphan_shards(fs: &Arc<dyn Fs>, shards: u16) -> Result<()> {
     let names = fs.list(Path::new("")).map_err(|e| Error::io("list", fs.root(), e))?;
     for shard in names.iter().filter_map(|name| parse_shard_dir(name)).filter(|shard| shard.0 >= shards) {
         remove_shard(fs, shard)?;

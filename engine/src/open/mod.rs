@@ -7,9 +7,9 @@
 //! may be incomplete.
 
 mod create;
-mod fates;
-pub mod following;
-mod moving;
+mod commit_outcomes;
+pub mod follower;
+mod reshard_steps;
 mod redo;
 pub mod reshard;
 mod serve;
@@ -24,41 +24,41 @@ use corering_base::ids::CommitTs;
 use corering_base::layout::LOCK_FILE;
 use corering_base::options::Options;
 use corering_runtime::{Clock, Host, LockError, OpenMode};
-use corering_wal::journal_file::{JournalFile, Journaled};
-pub use create::remove_strange_shards;
-use serve::Beginning;
-pub use serve::{Running, Serving};
-use threads::{Started, leave, start_shards};
+use corering_wal::journal_file::{JournalFile, JournalContents};
+pub use create::remove_orphan_shards;
+use serve::EpochStart;
+pub use serve::{RunningShards, OpenDb};
+use threads::{ShardWorker, stop_shards, start_shards};
 
-use crate::pulse;
-use crate::report::Found;
+use crate::copy_detector;
+use crate::report::RecoveryOutcome;
 use crate::root::Root;
-use crate::shard::recover::Home;
+use crate::shard::recover::ShardEnv;
 
 /// The lock on a database's directory.
-type Lock = Box<dyn Any + Send + Sync>;
+type DirLock = Box<dyn Any + Send + Sync>;
 
 /// A database whose shards are recovered. No new data has been written yet.
-struct ReadBack {
-    lock: Lock,
+struct RecoveredDb {
+    lock: DirLock,
     root: Arc<Root>,
-    home: Home,
-    started: Vec<Started>,
+    home: ShardEnv,
+    workers: Vec<ShardWorker>,
 }
 
 /// Opens the database of a host, real or simulated.
-pub async fn open(host: &Arc<dyn Host>, options: Options) -> Result<Serving> {
-    let ReadBack { lock, root, mut home, mut started } = read_back(host, options, host.clock(), None).await?;
-    match begin(host, &mut home, &root, &mut started).await {
-        Ok(beginning) => serve::serve(host, &home.options, root, beginning, started, lock).await,
+pub async fn open(host: &Arc<dyn Host>, options: Options) -> Result<OpenDb> {
+    let RecoveredDb { lock, root, mut home, mut workers } = recover_database(host, options, host.clock(), None).await?;
+    match start_epoch(host, &mut home, &root, &mut workers).await {
+        Ok(epoch_start) => serve::serve(host, &home.options, root, epoch_start, workers, lock).await,
         Err(error) => {
-            leave(started).await;
+            stop_shards(workers).await;
             Err(error)
         }
     }
 }
 
-fn lock(host: &Arc<dyn Host>) -> Result<Lock> {
+fn lock_directory(host: &Arc<dyn Host>) -> Result<DirLock> {
     let fs = host.fs();
     let path = fs.root();
     fs.lock(Path::new(LOCK_FILE)).map_err(|e| match e {
@@ -69,63 +69,63 @@ fn lock(host: &Arc<dyn Host>) -> Result<Lock> {
 
 /// Locks the database and recovers its shards. Values expire by `time`; at a replica, by
 /// `group_clock` until it becomes leader.
-async fn read_back(
+async fn recover_database(
     host: &Arc<dyn Host>,
     options: Options,
     time: Arc<dyn Clock>,
     group_clock: Option<Arc<dyn Clock>>,
-) -> Result<ReadBack> {
+) -> Result<RecoveredDb> {
     options.check()?;
     let fs = host.fs();
-    let lock = lock(host)?;
+    let lock = lock_directory(host)?;
     let (mirror, superblock) = create::find_or_create(host, &options)?;
-    following::check_kind(&fs, &superblock, group_clock.is_some())?;
+    follower::check_kind(&fs, &superblock, group_clock.is_some())?;
     let root = Arc::new(Root::new(host, time, mirror, superblock));
     let options = options.fitted(options.shards.unwrap_or(0).max(superblock.shards), host.memory());
-    let copied = if root.is_copy() { pulse::judge(&fs, superblock.life, superblock.shards)? } else { None };
+    let copied = if root.is_copy() { copy_detector::check_copy(&fs, superblock.epoch, superblock.shards)? } else { None };
     let is_copy = copied.is_some();
-    if is_copy && superblock.is_copy_of_group {
-        return Err(following::refuse_copied(&fs));
+    if is_copy && superblock.is_replica {
+        return Err(follower::copied_replica_error(&fs));
     }
-    create::remove_strange_shards(&fs, superblock.shards)?;
-    let home = Home {
+    create::remove_orphan_shards(&fs, superblock.shards)?;
+    let home = ShardEnv {
         fs: Arc::clone(&fs),
         db_id: superblock.db_id,
-        life: superblock.life,
+        epoch: superblock.epoch,
         ring_version: superblock.ring_version,
         shards: superblock.shards,
         vnodes: superblock.vnodes,
         hash_seed: host.random_u64(),
-        is_noted: superblock.is_noted,
+        has_segment_marker: superblock.has_segment_markers,
         copied,
-        room: Arc::default(),
+        disk_space: Arc::default(),
         clock: group_clock.unwrap_or_else(|| root.clock()),
         options,
     };
-    let read_journal = || Journaled::read(&fs, superblock.journal_salt, superblock.life, OpenMode::Direct);
-    let started = start_shards(host, &home, 0..superblock.shards, read_journal).await;
-    let started = started.map_err(|error| if is_copy { pulse::explain(error) } else { error })?;
-    Ok(ReadBack { lock, root, home, started })
+    let read_journal = || JournalContents::read(&fs, superblock.journal_salt, superblock.epoch, OpenMode::Direct);
+    let workers = start_shards(host, &home, 0..superblock.shards, read_journal).await;
+    let workers = workers.map_err(|error| if is_copy { copy_detector::add_copy_advice(error) } else { error })?;
+    Ok(RecoveredDb { lock, root, home, workers })
 }
 
 /// Brings the recovered shards to a consistent state and starts a new epoch.
-async fn begin(host: &Arc<dyn Host>, home: &mut Home, root: &Root, started: &mut Vec<Started>) -> Result<Beginning> {
-    let life_before = home.life;
-    let mut found = Found { decided: fates::decide(root, home, started).await?, resharded: None };
+async fn start_epoch(host: &Arc<dyn Host>, home: &mut ShardEnv, root: &Root, workers: &mut Vec<ShardWorker>) -> Result<EpochStart> {
+    let previous_epoch = home.epoch;
+    let mut found = RecoveryOutcome { decided: commit_outcomes::resolve(root, home, workers).await?, resharded: None };
     let shards = root.record().shards;
     let wanted = home.options.shards.unwrap_or(shards);
     if wanted != shards {
-        found.resharded = Some(reshard::run(host, home, root, started, wanted).await?);
+        found.resharded = Some(reshard::run(host, home, root, workers, wanted).await?);
     }
     // From here on, new data is written under an epoch that nothing on disk has yet.
-    let last = started.iter().map(|shard| shard.opened.max_commit).max().unwrap_or(CommitTs::ZERO);
+    let last = workers.iter().map(|shard| shard.opened.max_commit).max().unwrap_or(CommitTs::ZERO);
     let journal = JournalFile::prepare(&home.fs, home.options.segment_bytes).unwrap_or_else(|error| {
         tracing::warn!(%error, "the journal is unavailable; each log will sync its own writes");
         None
     });
     // Differs from the salts of earlier epochs, even if the random source repeats. Zero means no
     // journal.
-    let salt = journal.as_ref().map_or(0, |_| host.random_u64().wrapping_add(life_before.0).max(1));
-    let (_, start) = root.begin_life(last, salt)?;
-    Ok(Beginning { start, journal, found, entries: None })
+    let salt = journal.as_ref().map_or(0, |_| host.random_u64().wrapping_add(previous_epoch.0).max(1));
+    let (_, start) = root.begin_epoch(last, salt)?;
+    Ok(EpochStart { start, journal, found, entries: None })
 }

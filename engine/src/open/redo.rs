@@ -11,36 +11,36 @@ use corering_base::options::Durability;
 use corering_base::pending::pending;
 
 use crate::client::{Client, WriteOptions};
-use crate::shard::edits::Left;
+use crate::shard::edits::PendingEdits;
 use crate::shard::service::SpawnTask;
 
 /// Runs on all shards in parallel, each on its own thread. `edits` holds what each shard found.
-pub async fn redo_all(client: &Client, spawns: &[Arc<Mailbox<SpawnTask>>], left: Vec<Vec<Left>>) {
-    let mut answers = Vec::new();
-    for (spawn, left) in spawns.iter().zip(left).filter(|(_, left)| !left.is_empty()) {
-        let (client, (done, answer)) = (client.clone(), pending(None));
+pub async fn redo_all(client: &Client, spawns: &[Arc<Mailbox<SpawnTask>>], edits: Vec<Vec<PendingEdits>>) {
+    let mut results = Vec::new();
+    for (spawn, edits) in spawns.iter().zip(edits).filter(|(_, edits)| !edits.is_empty()) {
+        let (client, (done, result)) = (client.clone(), pending(None));
         spawn.send(Box::new(move |_| {
             Box::pin(async move {
-                for left in left {
-                    redo(&client, left).await;
+                for edits in edits {
+                    redo(&client, edits).await;
                 }
                 done.complete(Ok(()));
             })
         }));
-        answers.push(answer);
+        results.push(result);
     }
-    for answer in answers {
+    for result in results {
         // A shard that has stopped reports that to its clients.
-        let _ = answer.await;
+        let _ = result.await;
     }
 }
 
-async fn redo(client: &Client, left: Left) {
+async fn redo(client: &Client, edits: PendingEdits) {
     // Another crash would leave the same edits, so none of this needs to be durable.
     let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
-    let (key, mut rest) = (left.key.clone(), Some(left));
-    while let Some(left) = rest {
-        rest = client.run(&key, options, move |tx| tx.redo_left(left)).await.unwrap_or_else(|error| {
+    let (key, mut rest) = (edits.key.clone(), Some(edits));
+    while let Some(edits) = rest {
+        rest = client.run(&key, options, move |tx| tx.redo_pending_edits(edits)).await.unwrap_or_else(|error| {
             tracing::error!(key = %key.escape_ascii(), %error, "cannot redo the last changes of a collection");
             None
         });

@@ -11,15 +11,15 @@
 use std::sync::Arc;
 
 use corering_base::error::Result;
-use corering_base::ids::{Life, ShardId};
+use corering_base::ids::{Epoch, ShardId};
 use corering_base::ring::Ring;
 use corering_format::manifest::TableMeta;
 use corering_runtime::Host;
-use corering_wal::journal_file::Journaled;
+use corering_wal::journal_file::JournalContents;
 
-use super::threads::{Order, Started, ask_all, leave, start_shards};
+use super::threads::{OpenCommand, ShardWorker, broadcast, stop_shards, start_shards};
 use crate::root::Root;
-use crate::shard::recover::{Home, create_shard, remove_shard};
+use crate::shard::recover::{ShardEnv, create_shard, remove_shard};
 
 /// File numbers reserved for one source shard in each destination.
 const FILES_PER_SOURCE: u64 = 1 << 20;
@@ -55,9 +55,9 @@ pub struct Resharded {
 /// Changes the shard count of a database whose shards are recovered and not serving.
 pub(crate) async fn run(
     host: &Arc<dyn Host>,
-    home: &Home,
+    home: &ShardEnv,
     root: &Root,
-    started: &mut Vec<Started>,
+    workers: &mut Vec<ShardWorker>,
     to: u16,
 ) -> Result<Resharded> {
     let superblock = root.record();
@@ -65,19 +65,19 @@ pub(crate) async fn run(
     let ring_version = superblock.ring_version + 1;
     let ring = Arc::new(Ring::new(to, superblock.vnodes));
     tracing::info!(from, to, "changing the number of shards: writing everything as tables");
-    let mut settled = ask_all(started, |_, reply| Order::Settle(reply)).await?;
+    let mut settled = broadcast(workers, |_, reply| OpenCommand::PrepareReshard(reply)).await?;
     for shard in from..to {
         create_shard(home, ShardId(shard))?;
     }
     // The new shards have never been written to, whatever the epoch of the others.
-    let new = Home { life: Life(1), copied: None, ..home.clone() };
-    started.extend(start_shards(host, &new, from..to, || Ok(Journaled::default())).await?);
-    settled.extend(started[usize::from(from)..].iter().map(|s| Settled { next_file: s.opened.next_file, keys: 0 }));
+    let new = ShardEnv { epoch: Epoch(1), copied: None, ..home.clone() };
+    workers.extend(start_shards(host, &new, from..to, || Ok(JournalContents::default())).await?);
+    settled.extend(workers[usize::from(from)..].iter().map(|s| Settled { next_file: s.opened.next_file, keys: 0 }));
     tracing::info!(from, to, "changing the number of shards: copying keys to their new owners");
-    let moved = ask_all(&started[..usize::from(from)], |source, reply| {
+    let moved = broadcast(&workers[..usize::from(from)], |source, reply| {
         let first_file_of = |settled: &Settled| settled.next_file + u64::from(source.shard.0) * FILES_PER_SOURCE;
         let first_file = settled[..usize::from(to)].iter().map(first_file_of).collect();
-        Order::MoveOut(MoveOrder { to: Arc::clone(&ring), ring_version, first_file }, reply)
+        OpenCommand::ExportKeys(MoveOrder { to: Arc::clone(&ring), ring_version, first_file }, reply)
     });
     let moved = moved.await?;
     let mut done =
@@ -92,11 +92,11 @@ pub(crate) async fn run(
     }
     // Removed shards take their commit numbers with them. The remaining shards must neither reuse
     // those numbers nor hide data that carries them.
-    let newest = started.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
+    let newest = workers.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
     let mut incoming = incoming.into_iter();
-    let take_in = |_: &Started, reply| Order::TakeIn(incoming.next().unwrap_or_default(), newest, reply);
-    ask_all(&started[..usize::from(to)], take_in).await?;
-    started.iter_mut().for_each(|shard| shard.opened.max_commit = newest);
+    let take_in = |_: &ShardWorker, reply| OpenCommand::ImportTables(incoming.next().unwrap_or_default(), newest, reply);
+    broadcast(&workers[..usize::from(to)], take_in).await?;
+    workers.iter_mut().for_each(|shard| shard.opened.max_commit = newest);
     // The commit point: the new ring takes effect here.
     root.change(|record| {
         record.shards = to;
@@ -106,7 +106,7 @@ pub(crate) async fn run(
         record.history_after = newest;
     })?;
     if to < from {
-        leave(started.split_off(usize::from(to))).await;
+        stop_shards(workers.split_off(usize::from(to))).await;
         for shard in to..from {
             remove_shard(&home.fs, ShardId(shard))?;
         }

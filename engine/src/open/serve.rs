@@ -23,39 +23,39 @@ use corering_txn::timestamps::Timestamps;
 use corering_wal::journal_file::JournalFile;
 
 use super::redo::redo_all;
-use super::threads::{Order, Started, ask_all, leave};
-use crate::client::{Client, Shared};
-use crate::pulse::Pulse;
-use crate::report::{Found, OpenReport};
+use super::threads::{OpenCommand, ShardWorker, broadcast, stop_shards};
+use crate::client::{Client, ClientShared};
+use crate::copy_detector::CopyDetector;
+use crate::report::{RecoveryOutcome, OpenReport};
 use crate::root::Root;
-use crate::shard::entries::Entries;
+use crate::shard::proposals::Proposer;
 use crate::shard::journal::SharedJournal;
-use crate::shard::service::{ServeOrder, SpawnTask};
+use crate::shard::service::{ServeParams, SpawnTask};
 use crate::shard::{LockRequest, Request, ShardHandle};
-use crate::watch::hub::Hub;
+use crate::watch::hub::WatchHub;
 
 /// The inputs of a new epoch.
-pub struct Beginning {
+pub struct EpochStart {
     /// The epoch's commits follow this one.
     pub start: CommitTs,
     pub journal: Option<JournalFile>,
-    pub found: Found,
+    pub found: RecoveryOutcome,
     /// Set at a leader: receives its commits in place of a journal.
-    pub entries: Option<Arc<Entries>>,
+    pub entries: Option<Arc<Proposer>>,
 }
 
 /// An open database that is serving.
-pub struct Serving {
-    pub shared: Arc<Shared>,
+pub struct OpenDb {
+    pub shared: Arc<ClientShared>,
     /// Tasks for each shard's thread.
     pub spawns: Vec<Arc<Mailbox<SpawnTask>>>,
-    pub pulse: Option<Arc<Pulse>>,
+    pub copy_detector: Option<Arc<CopyDetector>>,
     pub report: OpenReport,
-    pub running: Running,
+    pub running: RunningShards,
 }
 
 /// The running shard threads, which a close shuts down.
-pub struct Running {
+pub struct RunningShards {
     pub ended: Vec<Pending<()>>,
     pub threads: Vec<Box<dyn ShardThread>>,
     root: Arc<Root>,
@@ -68,42 +68,42 @@ pub async fn serve(
     host: &Arc<dyn Host>,
     options: &Options,
     root: Arc<Root>,
-    beginning: Beginning,
-    started: Vec<Started>,
+    epoch_start: EpochStart,
+    workers: Vec<ShardWorker>,
     lock: Box<dyn Any + Send + Sync>,
-) -> Result<Serving> {
-    let Beginning { start, journal, found, entries } = beginning;
+) -> Result<OpenDb> {
+    let EpochStart { start, journal, found, entries } = epoch_start;
     let superblock = root.record();
     let timestamps = Arc::new(Timestamps::starting_after(start));
     root.clock().begin(&timestamps);
     let snapshots = Arc::new(Snapshots::new(Arc::clone(&timestamps)));
     let ring = Arc::new(Ring::new(superblock.shards, superblock.vnodes));
-    let sessions = match read_sessions(host, &started, &ring, superblock.sessions_lost).await {
+    let sessions = match read_sessions(host, &workers, &ring, superblock.sessions_lost).await {
         Ok(sessions) => Arc::new(sessions),
         Err(error) => {
-            leave(started).await;
+            stop_shards(workers).await;
             return Err(error);
         }
     };
     // A replica's own logs are not written, so a copy detector would detect nothing.
-    let place = if entries.is_some() { 0 } else { superblock.place };
-    let pulse = match Pulse::begin(&host.fs(), superblock.life, place, superblock.shards) {
-        Ok(pulse) => pulse.map(Arc::new),
+    let file_identity = if entries.is_some() { 0 } else { superblock.file_identity };
+    let copy_detector = match CopyDetector::start(&host.fs(), superblock.epoch, file_identity, superblock.shards) {
+        Ok(copy_detector) => copy_detector.map(Arc::new),
         Err(error) => {
             tracing::warn!(%error, "file copies made while the database is open may not be detected");
             None
         }
     };
     let journal = match &entries {
-        Some(entries) => SharedJournal::of_entries(Arc::clone(entries), started.len()),
-        None => SharedJournal::new(journal, superblock.journal_salt, started.len()).with_pulse(pulse.clone()),
+        Some(entries) => SharedJournal::replicated(Arc::clone(entries), workers.len()),
+        None => SharedJournal::new(journal, superblock.journal_salt, workers.len()).with_copy_detector(copy_detector.clone()),
     };
     let journal = Arc::new(journal);
-    let report = OpenReport::new(superblock.db_id, started.iter().map(|s| s.opened.report.clone()).collect(), found);
-    let mut answers = Vec::new();
-    for shard in &started {
-        let order = ServeOrder {
-            life: superblock.life,
+    let report = OpenReport::new(superblock.db_id, workers.iter().map(|s| s.opened.report.clone()).collect(), found);
+    let mut results = Vec::new();
+    for shard in &workers {
+        let order = ServeParams {
+            epoch: superblock.epoch,
             ring: Arc::clone(&ring),
             ring_version: superblock.ring_version,
             timestamps: Arc::clone(&timestamps),
@@ -113,14 +113,14 @@ pub async fn serve(
             visible: start,
             journal: Arc::clone(&journal),
         };
-        let (reply, answer) = pending(None);
-        shard.orders.send(Order::Serve(order, reply));
-        answers.push(answer);
+        let (reply, response) = pending(None);
+        shard.commands.send(OpenCommand::Serve(order, reply));
+        results.push(response);
     }
     let mut shards: Vec<Arc<ShardHandle>> = Vec::new();
     let (mut edits_left, mut failure) = (Vec::new(), None);
-    for answer in answers {
-        match answer.await {
+    for response in results {
+        match response.await {
             Ok((handle, left)) => {
                 shards.push(handle);
                 edits_left.push(left);
@@ -131,24 +131,24 @@ pub async fn serve(
         }
     }
     let (mut spawns, mut ended, mut threads) = (Vec::new(), Vec::new(), Vec::new());
-    for shard in started {
+    for shard in workers {
         spawns.push(shard.spawns);
         ended.push(shard.ended);
         threads.push(shard.thread);
     }
-    let hub = Arc::new(Hub::new(Arc::clone(&timestamps), superblock.shards));
+    let hub = Arc::new(WatchHub::new(Arc::clone(&timestamps), superblock.shards));
     if let Some(entries) = &entries {
-        entries.serve(&shards, &timestamps, root.clock());
+        entries.attach(&shards, &timestamps, root.clock());
     }
-    let running = Running { ended, threads, root: Arc::clone(&root), timestamps, _lock: lock };
+    let running = RunningShards { ended, threads, root: Arc::clone(&root), timestamps, _lock: lock };
     if let Some(error) = failure {
         shards.iter().for_each(|handle| handle.close.set());
-        let _ = running.end(false).await;
+        let _ = running.wait_for_shutdown(false).await;
         return Err(error);
     }
-    journal.serve(&shards);
-    end_what_is_left(&shards).await;
-    let shared = Arc::new(Shared {
+    journal.attach(&shards);
+    clean_up_ended_sessions(&shards).await;
+    let shared = Arc::new(ClientShared {
         ring,
         ring_version: superblock.ring_version,
         shards,
@@ -166,26 +166,26 @@ pub async fn serve(
             Box::new(move || host.random_u64())
         },
         closed: AtomicBool::new(false),
-        entries,
+        proposer: entries,
     });
     redo_all(&Client::new(Arc::clone(&shared)), &spawns, edits_left).await;
-    Ok(Serving { shared, spawns, pulse, report, running })
+    Ok(OpenDb { shared, spawns, copy_detector, report, running })
 }
 
 /// Loads all stored sessions, each with its full TTL. Those created up to commit `lost` are no
 /// longer usable.
 async fn read_sessions(
     host: &Arc<dyn Host>,
-    started: &[Started],
+    workers: &[ShardWorker],
     ring: &Arc<Ring>,
     lost: CommitTs,
 ) -> Result<Sessions> {
     let now_ms = host.clock().monotonic_ms();
-    let stored = ask_all(started, |_, reply| Order::Sessions(Arc::clone(ring), reply)).await?;
+    let stored = broadcast(workers, |_, reply| OpenCommand::Sessions(Arc::clone(ring), reply)).await?;
     let sessions = Sessions::default();
-    for (id, made, StoredSession { secret, ttl_ms, label }) in stored.into_iter().flatten() {
+    for (id, created_at, StoredSession { secret, ttl_ms, label }) in stored.into_iter().flatten() {
         let key = SessionKey { id, secret };
-        if made <= lost {
+        if created_at <= lost {
             sessions.add_lost(key, ttl_ms, label, now_ms);
         } else {
             sessions.add(key, ttl_ms, label, now_ms);
@@ -196,39 +196,39 @@ async fn read_sessions(
 
 /// Removes the locks and ephemeral keys of sessions that already ended, before they can be seen. A
 /// shard without space does so once it has some.
-async fn end_what_is_left(shards: &[Arc<ShardHandle>]) {
+async fn clean_up_ended_sessions(shards: &[Arc<ShardHandle>]) {
     for handle in shards {
         for session in handle.with_core(|core| core.locks().ending()) {
-            let (reply, answer) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
+            let (reply, response) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
             if let Err(request) = handle.submit(Request::Lock(LockRequest::EndSession { session, reply })) {
                 request.refuse(Error::Busy { queue: "inbox of the shard", limit: handle.inbox_capacity() });
             }
-            if let Err(error) = answer.await {
+            if let Err(error) = response.await {
                 tracing::warn!(%session, %error, "cleanup of an ended session failed and will be retried later");
             }
         }
     }
 }
 
-impl Running {
+impl RunningShards {
     /// Waits until every shard has stopped. With `join`, also joins the threads, which blocks.
-    pub async fn end(self, join: bool) -> Result<()> {
-        let mut first = Ok(());
+    pub async fn wait_for_shutdown(self, join: bool) -> Result<()> {
+        let mut first_result = Ok(());
         for ended in self.ended {
             let result = ended.await;
-            if first.is_ok() {
-                first = result;
+            if first_result.is_ok() {
+                first_result = result;
             }
         }
         if join {
             self.threads.iter().for_each(|thread| thread.join());
         }
-        if first.is_ok()
-            && let Err(error) = self.root.end_life(self.timestamps.last())
+        if first_result.is_ok()
+            && let Err(error) = self.root.end_epoch(self.timestamps.last())
         {
             // All data is durable. The next open is only more cautious than necessary.
             tracing::warn!(%error, "closed, but the superblock still says that commits may have been lost");
         }
-        first
+        first_result
     }
 }

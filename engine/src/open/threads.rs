@@ -8,90 +8,90 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Life, SessionId, ShardId};
+use corering_base::ids::{CommitTs, Epoch, SessionId, ShardId};
 use corering_base::mailbox::Mailbox;
 use corering_base::pending::{Completer, Pending, pending};
 use corering_base::ring::Ring;
 use corering_format::hold::StoredSession;
 use corering_format::manifest::TableMeta;
 use corering_runtime::{Clock, Executor, Host, ShardMain, ShardThread};
-use corering_txn::fate::{Unsettled, VoidFrom};
-use corering_txn::owed::Owed;
-use corering_wal::journal_file::Journaled;
+use corering_txn::outcome::{UnsettledShard, AbortFrom};
+use corering_txn::expected::ExpectedCommits;
+use corering_wal::journal_file::JournalContents;
 
 use super::reshard::{MoveOrder, Moved, Settled};
 use crate::shard::ShardHandle;
-use crate::shard::edits::Left;
-use crate::shard::recover::{Home, ShardReport, recover_shard};
-use crate::shard::service::{ServeOrder, SpawnTask, serve};
+use crate::shard::edits::PendingEdits;
+use crate::shard::recover::{ShardEnv, ShardReport, recover_shard};
+use crate::shard::service::{ServeParams, SpawnTask, serve};
 
 /// A command to a shard's thread during an open.
-pub enum Order {
+pub enum OpenCommand {
     /// Applies the outcome of the in-doubt commits at the end of the log. Always the first command.
-    Decide { void_from: VoidFrom, life: Life, reply: Completer<()> },
+    Resolve { abort_from: AbortFrom, epoch: Epoch, reply: Completer<()> },
     /// Flushes everything into tables that hold only keys of the current ring.
-    Settle(Completer<Settled>),
+    PrepareReshard(Completer<Settled>),
     /// Copies the keys that the new ring assigns to other shards into files of those shards.
-    MoveOut(MoveOrder, Completer<Moved>),
+    ExportKeys(MoveOrder, Completer<Moved>),
     /// Adds the tables that other shards wrote for this one, and covers every commit up to the
     /// given one.
-    TakeIn(Vec<Vec<TableMeta>>, CommitTs, Completer<()>),
+    ImportTables(Vec<Vec<TableMeta>>, CommitTs, Completer<()>),
     /// Applies committed proposals and flushes the given commit to tables. Replies with the commit
     /// up to which everything is in tables.
-    Take(Arc<[Vec<u8>]>, Option<CommitTs>, Completer<CommitTs>),
+    ApplyProposals(Arc<[Vec<u8>]>, Option<CommitTs>, Completer<CommitTs>),
     /// At a follower: free disk space if asked to, and report a damaged table.
     Maintain { garbage_parts: Option<u64>, reply: Completer<Option<Error>> },
     /// Replies with the sessions that the given ring assigns to this shard.
     Sessions(Arc<Ring>, Completer<Vec<(SessionId, CommitTs, StoredSession)>>),
     /// Starts serving. Also replies with the collection edits that it found.
-    Serve(ServeOrder, Completer<(Arc<ShardHandle>, Vec<Left>)>),
+    Serve(ServeParams, Completer<(Arc<ShardHandle>, Vec<PendingEdits>)>),
     /// Exits without serving.
-    Leave,
+    Exit,
 }
 
 /// What a shard reports after recovery.
-pub struct Opened {
+pub struct RecoveredShard {
     pub report: ShardReport,
     pub max_commit: CommitTs,
-    pub unsettled: Unsettled,
-    pub owed: Owed,
+    pub unsettled: UnsettledShard,
+    pub owed: ExpectedCommits,
     /// The first unused file number.
     pub next_file: u64,
 }
 
 /// The handle of a started shard thread.
-pub struct Started {
+pub struct ShardWorker {
     pub shard: ShardId,
-    pub orders: Arc<Mailbox<Order>>,
+    pub commands: Arc<Mailbox<OpenCommand>>,
     pub spawns: Arc<Mailbox<SpawnTask>>,
     pub thread: Box<dyn ShardThread>,
     pub ended: Pending<()>,
-    pub opened: Opened,
+    pub opened: RecoveredShard,
 }
 
 /// Starts the shards' threads and waits until all have recovered. If one fails, the others exit.
 /// The journal is read in the meantime.
 pub async fn start_shards(
     host: &Arc<dyn Host>,
-    home: &Home,
+    home: &ShardEnv,
     shards: Range<u16>,
-    read_journal: impl FnOnce() -> Result<Journaled>,
-) -> Result<Vec<Started>> {
+    read_journal: impl FnOnce() -> Result<JournalContents>,
+) -> Result<Vec<ShardWorker>> {
     let processors = host.processors();
     let (mut waiting, mut readers) = (Vec::new(), Vec::new());
     let mut failure = None;
     for shard in shards.map(ShardId) {
         let processor = processors.get(shard.index() % processors.len().max(1)).copied().unwrap_or(0);
-        let orders = Arc::new(Mailbox::default());
+        let commands = Arc::new(Mailbox::default());
         let spawns = Arc::new(Mailbox::default());
-        let (opened, opened_answer) = pending(None);
-        let (ended, ended_answer) = pending(None);
-        let (reader, journaled) = pending(None);
-        let ends = Ends { orders: Arc::clone(&orders), spawns: Arc::clone(&spawns) };
-        let body = main(home.clone(), journaled, shard, Arc::clone(&home.clock), ends, opened, ended);
+        let (opened, opened_result) = pending(None);
+        let (ended, ended_result) = pending(None);
+        let (reader, journal) = pending(None);
+        let mailboxes = Mailboxes { commands: Arc::clone(&commands), spawns: Arc::clone(&spawns) };
+        let body = shard_main(home.clone(), journal, shard, Arc::clone(&home.clock), mailboxes, opened, ended);
         match host.start_shard(shard, home.options.pin_threads.then_some(processor), body) {
             Ok(thread) => {
-                waiting.push((shard, orders, spawns, thread, ended_answer, opened_answer));
+                waiting.push((shard, commands, spawns, thread, ended_result, opened_result));
                 readers.push(reader);
             }
             Err(error) => {
@@ -100,16 +100,16 @@ pub async fn start_shards(
             }
         }
     }
-    let journaled = read_journal().map(Arc::new);
-    readers.into_iter().for_each(|reader| reader.complete(journaled.clone()));
-    let mut started = Vec::new();
-    for (shard, orders, spawns, thread, ended, opened) in waiting {
+    let journal = read_journal().map(Arc::new);
+    readers.into_iter().for_each(|reader| reader.complete(journal.clone()));
+    let mut workers = Vec::new();
+    for (shard, commands, spawns, thread, ended, opened) in waiting {
         let opened = match thread.started() {
             Ok(()) => opened.await,
             Err(error) => Err(error),
         };
         match opened {
-            Ok(opened) => started.push(Started { shard, orders, spawns, thread, ended, opened }),
+            Ok(opened) => workers.push(ShardWorker { shard, commands, spawns, thread, ended, opened }),
             Err(error) => {
                 failure.get_or_insert(error);
                 let _ = ended.await;
@@ -117,9 +117,9 @@ pub async fn start_shards(
         }
     }
     match failure {
-        None => Ok(started),
+        None => Ok(workers),
         Some(error) => {
-            leave(started).await;
+            stop_shards(workers).await;
             Err(error)
         }
     }
@@ -127,75 +127,75 @@ pub async fn start_shards(
 
 /// Sends a command to each shard and waits for all replies. An error is returned only after all
 /// have replied.
-pub async fn ask_all<T>(started: &[Started], mut order: impl FnMut(&Started, Completer<T>) -> Order) -> Result<Vec<T>> {
-    let mut answers = Vec::new();
-    for shard in started {
-        let (reply, answer) = pending(None);
-        shard.orders.send(order(shard, reply));
-        answers.push(answer);
+pub async fn broadcast<T>(workers: &[ShardWorker], mut command: impl FnMut(&ShardWorker, Completer<T>) -> OpenCommand) -> Result<Vec<T>> {
+    let mut results = Vec::new();
+    for shard in workers {
+        let (reply, response) = pending(None);
+        shard.commands.send(command(shard, reply));
+        results.push(response);
     }
     let mut values = Vec::new();
-    let mut first = Ok(());
-    for answer in answers {
-        match answer.await {
+    let mut first_error = Ok(());
+    for response in results {
+        match response.await {
             Ok(value) => values.push(value),
-            Err(error) => first = first.and(Err(error)),
+            Err(error) => first_error = first_error.and(Err(error)),
         }
     }
-    first.map(|()| values)
+    first_error.map(|()| values)
 }
 
 /// Stops shards that are not serving.
-pub async fn leave(started: Vec<Started>) {
-    for shard in started {
-        shard.orders.send(Order::Leave);
+pub async fn stop_shards(workers: Vec<ShardWorker>) {
+    for shard in workers {
+        shard.commands.send(OpenCommand::Exit);
         let _ = shard.ended.await;
     }
 }
 
 /// The mailboxes through which other threads reach a shard's thread.
-struct Ends {
-    orders: Arc<Mailbox<Order>>,
+struct Mailboxes {
+    commands: Arc<Mailbox<OpenCommand>>,
     spawns: Arc<Mailbox<SpawnTask>>,
 }
 
 /// The body of a shard's thread. `journal` yields the journal's contents. `opened` completes after
 /// recovery, and `ended` just before the thread exits.
-fn main(
-    home: Home,
-    journaled: Pending<Arc<Journaled>>,
+fn shard_main(
+    home: ShardEnv,
+    journal: Pending<Arc<JournalContents>>,
     shard: ShardId,
     clock: Arc<dyn Clock>,
-    ends: Ends,
-    opened: Completer<Opened>,
+    mailboxes: Mailboxes,
+    opened: Completer<RecoveredShard>,
     ended: Completer<()>,
 ) -> ShardMain {
     Box::new(move |executor| {
         Box::pin(async move {
-            let result = live(home, journaled, shard, clock, ends, opened, executor).await;
+            let result = run_shard(home, journal, shard, clock, mailboxes, opened, executor).await;
             ended.complete(result);
         })
     })
 }
 
-async fn live(
-    home: Home,
-    journaled: Pending<Arc<Journaled>>,
+async fn run_shard(
+    home: ShardEnv,
+    journal: Pending<Arc<JournalContents>>,
     shard: ShardId,
     clock: Arc<dyn Clock>,
-    ends: Ends,
-    opened: Completer<Opened>,
+    mailboxes: Mailboxes,
+    opened: Completer<RecoveredShard>,
     executor: Rc<dyn Executor>,
 ) -> Result<()> {
-    let mut offline = match recover_shard(&home, journaled, shard, Arc::clone(&clock), executor).await {
+    let mut offline = match recover_shard(&home, journal, shard, Arc::clone(&clock), executor).await {
         Ok(mut offline) => {
             let report = offline.report.clone();
-            opened.complete(Ok(Opened {
+            opened.complete(Ok(RecoveredShard {
                 report,
-                max_commit: offline.replay.undecided.max_commit,
-                unsettled: offline.replay.undecided.unsettled(),
-                owed: std::mem::take(&mut offline.replay.undecided.owed),
-                next_file: offline.keeper.next_file(),
+                max_commit: offline.replay.in_doubt.max_commit,
+                unsettled: offline.replay.in_doubt.unsettled(),
+                owed: std::mem::take(&mut offline.replay.in_doubt.expected),
+                next_file: offline.table_manager.next_file(),
             }));
             offline
         }
@@ -205,27 +205,27 @@ async fn live(
         }
     };
     loop {
-        match ends.orders.receive().await {
-            Order::Decide { void_from, life, reply } => reply.complete(offline.decide(void_from, life).await),
-            Order::Settle(reply) => reply.complete(offline.settle().await),
-            Order::MoveOut(order, reply) => reply.complete(offline.move_out(&order).await),
-            Order::TakeIn(tables, newest, reply) => reply.complete(offline.take_in(tables, newest).await),
-            Order::Take(cuts, overdue, reply) => reply.complete(offline.take(&cuts, overdue).await),
-            Order::Maintain { garbage_parts, reply } => reply.complete(offline.maintain(garbage_parts).await),
-            Order::Sessions(ring, reply) => reply.complete(offline.sessions(&ring)),
-            Order::Leave => return Ok(()),
-            Order::Serve(order, reply) => {
-                let left = offline.edits_left(&order.ring);
-                let ((handle, tasks), left) = match left.and_then(|left| Ok((offline.into_tasks(&home, order)?, left)))
+        match mailboxes.commands.receive().await {
+            OpenCommand::Resolve { abort_from, epoch, reply } => reply.complete(offline.resolve_in_doubt(abort_from, epoch).await),
+            OpenCommand::PrepareReshard(reply) => reply.complete(offline.prepare_reshard().await),
+            OpenCommand::ExportKeys(command, reply) => reply.complete(offline.export_keys(&command).await),
+            OpenCommand::ImportTables(tables, newest, reply) => reply.complete(offline.import_tables(tables, newest).await),
+            OpenCommand::ApplyProposals(proposals, overdue, reply) => reply.complete(offline.apply_proposals(&proposals, overdue).await),
+            OpenCommand::Maintain { garbage_parts, reply } => reply.complete(offline.maintain(garbage_parts).await),
+            OpenCommand::Sessions(ring, reply) => reply.complete(offline.sessions(&ring)),
+            OpenCommand::Exit => return Ok(()),
+            OpenCommand::Serve(command, reply) => {
+                let edits = offline.pending_edits(&command.ring);
+                let ((handle, tasks), edits) = match edits.and_then(|edits| Ok((offline.into_tasks(&home, command)?, edits)))
                 {
-                    Ok(made) => made,
+                    Ok(parts) => parts,
                     Err(error) => {
                         reply.complete(Err(error));
                         return Ok(());
                     }
                 };
-                reply.complete(Ok((Arc::clone(&handle), left)));
-                return serve(handle, tasks, ends.spawns).await;
+                reply.complete(Ok((Arc::clone(&handle), edits)));
+                return serve(handle, tasks, mailboxes.spawns).await;
             }
         }
     }

@@ -11,43 +11,43 @@
 //! another, as they would replay a write-ahead log. A failover finishes the recovery, by the same
 //! steps as after a crash.
 
-mod alone;
-mod fill;
-mod follow;
+mod standalone;
+mod snapshot;
+mod follower;
 pub mod format;
 mod last_entry;
-mod lead;
-mod members;
+mod leader;
+mod membership;
 mod monitor;
 mod repair;
 mod space;
-mod supervise;
-mod transfer;
-mod unsaved;
+mod supervisor;
+mod snapshot_progress;
+mod unflushed;
 
 use std::sync::Arc;
 
-pub use alone::alone;
-pub use fill::{Filled, fill, give, has_copy, receive_snapshot, send_snapshot};
-pub use follow::{Copy, Taken};
+pub use standalone::make_standalone;
+pub use snapshot::{ReceivedSnapshot, fetch_snapshot, serve_snapshot, has_replica, receive_snapshot, send_snapshot};
+pub use follower::{Replica, Promotion};
 pub use last_entry::{LastEntry, last_entry};
-pub use lead::Lead;
-pub use members::Voting;
-pub use monitor::Monitor;
+pub use leader::Leadership;
+pub use membership::VoterPolicy;
+pub use monitor::HealthMonitor;
 pub use space::fit_to_disk;
-pub use transfer::{Progress, Transfer};
+pub use snapshot_progress::{TransferProgress, SnapshotTransfer};
 
 use corering_base::error::Result;
 use corering_base::options::Options;
 use corering_runtime::Host;
 
 use crate::engine::Engine;
-use crate::open::following::make_copy;
+use crate::open::follower::mark_as_replica;
 
 /// Converts a host's closed database into the first replica of a group, creating an empty database
 /// if there is none. All replicas of a group start with the same content.
-pub async fn found(host: &Arc<dyn Host>, options: Options) -> Result<()> {
+pub async fn convert_to_replica(host: &Arc<dyn Host>, options: Options) -> Result<()> {
     // Opening and closing flushes everything to tables.
     Engine::open_on(Arc::clone(host), options).await?.close_async().await?;
-    make_copy(host)
+    mark_as_replica(host)
 }

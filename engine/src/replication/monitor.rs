@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use corering_base::error::Error;
 use corering_base::event::Event;
-use corering_raft::{CopyId, Group, Index, NodeOptions, Status};
-use corering_runtime::peers::{Arrived, NodeId, Peers};
+use corering_raft::{ReplicaId, RaftGroup, LogIndex, RaftOptions, RaftStatus};
+use corering_runtime::peers::{ReceivedFrame, NodeId, PeerTransport};
 use corering_runtime::{Clock, Executor, Fs, Host, TaskClass};
 use parking_lot::Mutex;
 
 use super::repair;
-use super::space::Space;
+use super::space::SpaceBudget;
 use crate::replication::format::health::HealthReport;
-use crate::shard::following::is_table_damage;
+use crate::shard::follower::is_table_damage;
 
 /// The interval of reports to the leader.
 pub(super) const TICK: Duration = Duration::from_millis(100);
@@ -29,35 +29,35 @@ pub(super) const SLOW_TICKS: u64 = 10;
 /// The free space of a replica that has been silent for this long no longer limits writes.
 const REPORT_TTL: Duration = Duration::from_secs(5);
 /// How long a replica that cannot run waits for permission to be rebuilt from a snapshot.
-const REFILL_WAIT_TICKS: u64 = 300;
+const REBUILD_WAIT_TICKS: u64 = 300;
 
 /// See the module documentation. Each node has one, for the lifetime of its Raft node.
-pub struct Monitor {
-    group: Arc<dyn Group>,
-    peers: Arc<dyn Peers>,
+pub struct HealthMonitor {
+    group: Arc<dyn RaftGroup>,
+    peers: Arc<dyn PeerTransport>,
     fs: Arc<dyn Fs>,
     clock: Arc<dyn Clock>,
-    log: NodeOptions,
-    own: Mutex<Own>,
+    raft_options: RaftOptions,
+    own: Mutex<OwnHealth>,
     /// The last report from each node, and its arrival time.
-    heard: Mutex<BTreeMap<NodeId, (HealthReport, u64)>>,
+    received: Mutex<BTreeMap<NodeId, (HealthReport, u64)>>,
     /// Set at each [`TICK`], to wake the follower task.
     pub(super) tick: Event,
 }
 
 #[derive(Default)]
-struct Own {
+struct OwnHealth {
     /// The last applied entry, and the bytes of log up to it that are not in tables. `None` until the replica has applied any.
-    applied: Option<(Index, u64)>,
+    applied: Option<(LogIndex, u64)>,
     is_damaged: bool,
-    refill: Option<CopyId>,
+    rebuild: Option<ReplicaId>,
 }
 
-impl Monitor {
+impl HealthMonitor {
     /// `raft_options`: the options with which the Raft node was opened.
-    pub fn new(host: &Arc<dyn Host>, group: Arc<dyn Group>, peers: Arc<dyn Peers>, log: NodeOptions) -> Arc<Monitor> {
-        let (own, heard, tick) = Default::default();
-        Arc::new(Monitor { group, peers, fs: host.fs(), clock: host.clock(), log, own, heard, tick })
+    pub fn new(host: &Arc<dyn Host>, group: Arc<dyn RaftGroup>, peers: Arc<dyn PeerTransport>, raft_options: RaftOptions) -> Arc<HealthMonitor> {
+        let (own, received, tick) = Default::default();
+        Arc::new(HealthMonitor { group, peers, fs: host.fs(), clock: host.clock(), raft_options, own, received, tick })
     }
 
     /// Sends reports from this executor until the monitor is dropped.
@@ -76,17 +76,17 @@ impl Monitor {
     }
 
     /// Consumes a frame if it is a health report. Other frames are for Raft.
-    pub fn arrived(&self, arrived: &Arrived) -> bool {
-        let Some(report) = HealthReport::decode(&arrived.frame) else { return false };
-        self.heard.lock().insert(arrived.from, (report, self.clock.monotonic_ns()));
+    pub fn on_frame(&self, on_frame: &ReceivedFrame) -> bool {
+        let Some(report) = HealthReport::decode(&on_frame.frame) else { return false };
+        self.received.lock().insert(on_frame.from, (report, self.clock.monotonic_ns()));
         true
     }
 
     /// Whether every other replica that reports has a damaged table, so that none can provide a
     /// snapshot.
     pub fn are_others_damaged(&self) -> bool {
-        let heard = self.heard.lock();
-        !heard.is_empty() && heard.values().all(|(report, _)| report.is_damaged)
+        let received = self.received.lock();
+        !received.is_empty() && received.values().all(|(report, _)| report.is_damaged)
     }
 
     /// Whether a damaged table was found in this replica.
@@ -97,32 +97,32 @@ impl Monitor {
     /// For a replica that could not be opened or has stopped with `error`. Returns true once it may
     /// discard its data and [fetch a snapshot](super::fetch_snapshot). Returns false if the error
     /// is not about a table, or if no healthy leader has allowed that within half a minute.
-    pub async fn await_refill(&self, error: &Error, executor: &dyn Executor) -> bool {
+    pub async fn await_rebuild_permission(&self, error: &Error, executor: &dyn Executor) -> bool {
         if !is_table_damage(error) {
             return false;
         }
         self.note_damage(error);
-        let mut handed_in = None;
-        for _ in 0..REFILL_WAIT_TICKS {
+        let mut transferred_in = None;
+        for _ in 0..REBUILD_WAIT_TICKS {
             let status = self.group.status();
-            if self.may_refill() || status.members.len() == 1 {
+            if self.may_rebuild() || status.members.len() == 1 {
                 break;
             }
             // This replica may win an election, but cannot serve.
-            if status.leader == Some(status.id) && handed_in != Some(status.term) {
-                let heir = repair::heir(&status, &self.damaged(&status), status.agreed);
-                handed_in = self.group.hand_over(status.term, heir).is_ok().then_some(status.term);
+            if status.leader == Some(status.id) && transferred_in != Some(status.term) {
+                let target = repair::transfer_target(&status, &self.damaged(&status), status.commit_index);
+                transferred_in = self.group.transfer_leadership(status.term, target).is_ok().then_some(status.term);
             }
             executor.sleep(TICK).await;
         }
-        self.may_refill()
+        self.may_rebuild()
     }
 
     fn send(&self, to_all: bool) {
         let status = self.group.status();
         let report = self.own_report(&status);
         let frame: Arc<[u8]> = report.encode().into();
-        let to_all = to_all || report.is_damaged || report.refill.is_some();
+        let to_all = to_all || report.is_damaged || report.rebuild.is_some();
         for member in status.members.iter().filter(|member| member.id != status.id) {
             if to_all || Some(member.id) == status.leader {
                 // The next tick sends a newer one.
@@ -131,26 +131,26 @@ impl Monitor {
         }
     }
 
-    fn own_report(&self, status: &Status) -> HealthReport {
-        let Own { applied, is_damaged, refill } = *self.own.lock();
-        let (applied, unflushed) = applied.unwrap_or((status.agreed, 0));
+    fn own_report(&self, status: &RaftStatus) -> HealthReport {
+        let OwnHealth { applied, is_damaged, rebuild } = *self.own.lock();
+        let (applied, unflushed) = applied.unwrap_or((status.commit_index, 0));
         let space = self.space(unflushed);
-        let refill = refill.filter(|_| status.leader == Some(status.id));
+        let rebuild = rebuild.filter(|_| status.leader == Some(status.id));
         HealthReport {
             from: status.id,
             applied,
             headroom: space.headroom(),
             resume: space.resume(),
             is_damaged,
-            refill,
+            rebuild,
         }
     }
 
-    pub(super) fn space(&self, unflushed: u64) -> Space {
-        Space::of(self.fs.space(), &self.log, unflushed)
+    pub(super) fn space(&self, unflushed: u64) -> SpaceBudget {
+        SpaceBudget::of(self.fs.space(), &self.raft_options, unflushed)
     }
 
-    pub(super) fn note_applied(&self, applied: Index, unflushed: u64) {
+    pub(super) fn note_applied(&self, applied: LogIndex, unflushed: u64) {
         self.own.lock().applied = Some((applied, unflushed));
     }
 
@@ -160,25 +160,25 @@ impl Monitor {
         }
     }
 
-    pub(super) fn allow_refill(&self, replica: Option<CopyId>) {
-        self.own.lock().refill = replica;
+    pub(super) fn allow_rebuild(&self, replica: Option<ReplicaId>) {
+        self.own.lock().rebuild = replica;
     }
 
     /// Whether the leader allows this replica to discard its data.
-    pub(super) fn may_refill(&self) -> bool {
-        let allows = |status: Status| {
+    pub(super) fn may_rebuild(&self) -> bool {
+        let allows = |status: RaftStatus| {
             let mut reports = self.reports(&status).into_iter();
-            reports.any(|(_, report)| Some(report.from) == status.leader && report.refill == Some(status.id))
+            reports.any(|(_, report)| Some(report.from) == status.leader && report.rebuild == Some(status.id))
         };
         self.is_damaged() && allows(self.group.status())
     }
 
     /// The recent reports of the members, including this replica's.
-    pub(super) fn reports(&self, status: &Status) -> Vec<(NodeId, HealthReport)> {
+    pub(super) fn reports(&self, status: &RaftStatus) -> Vec<(NodeId, HealthReport)> {
         let (own, now) = (self.own_report(status), self.clock.monotonic_ns());
-        let heard = self.heard.lock();
+        let received = self.received.lock();
         let recent = |node| {
-            let (report, at) = heard.get(&node)?;
+            let (report, at) = received.get(&node)?;
             (Duration::from_nanos(now.saturating_sub(*at)) < REPORT_TTL).then_some(*report)
         };
         let reports = status.members.iter().filter_map(|member| {
@@ -190,9 +190,9 @@ impl Monitor {
 
     /// The replicas whose last report showed damage, however old it is: they send none while they
     /// are rebuilt.
-    pub(super) fn damaged(&self, status: &Status) -> Vec<CopyId> {
+    pub(super) fn damaged(&self, status: &RaftStatus) -> Vec<ReplicaId> {
         let own = self.is_damaged().then_some(status.id);
-        let heard = self.heard.lock();
-        heard.values().filter(|(report, _)| report.is_damaged).map(|(report, _)| report.from).chain(own).collect()
+        let received = self.received.lock();
+        received.values().filter(|(report, _)| report.is_damaged).map(|(report, _)| report.from).chain(own).collect()
     }
 }

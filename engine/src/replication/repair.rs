@@ -13,48 +13,48 @@
 
 use std::time::Duration;
 
-use corering_raft::{CopyId, Index, Member, Members, Status};
+use corering_raft::{ReplicaId, LogIndex, Member, Members, RaftStatus};
 
 /// A replica that has been silent for longer is not relied on.
 const SILENT_MAX: Duration = Duration::from_millis(500);
 
 #[derive(PartialEq, Eq, Debug)]
-pub enum Step {
-    HandOver(CopyId),
+pub enum RepairStep {
+    TransferLeadership(ReplicaId),
     /// Change to this membership, in which a damaged replica is a learner.
     Demote(Members),
     /// Allow the rebuild from a snapshot, once the current membership is committed.
-    Refill(CopyId),
+    Rebuild(ReplicaId),
 }
 
 /// Whether a follower responds, and has the log up to `index`.
-fn is_current(status: &Status, id: CopyId, index: Index) -> bool {
-    status.behind.iter().any(|(copy, matched)| *copy == id && *matched >= index)
-        && status.silent.iter().any(|(copy, silent)| *copy == id && *silent < SILENT_MAX)
+fn is_current(status: &RaftStatus, id: ReplicaId, index: LogIndex) -> bool {
+    status.match_indexes.iter().any(|(replica, match_index)| *replica == id && *match_index >= index)
+        && status.since_last_contact.iter().any(|(replica, silent)| *replica == id && *silent < SILENT_MAX)
 }
 
 /// A healthy voter that has the log up to `recent`.
-pub fn heir(status: &Status, damaged: &[CopyId], recent: Index) -> Option<CopyId> {
-    let voters = status.members.iter().filter(|member| member.votes).map(|member| member.id);
+pub fn transfer_target(status: &RaftStatus, damaged: &[ReplicaId], recent: LogIndex) -> Option<ReplicaId> {
+    let voters = status.members.iter().filter(|member| member.is_voter).map(|member| member.id);
     voters.into_iter().find(|id| *id != status.id && !damaged.contains(id) && is_current(status, *id, recent))
 }
 
 /// The next repair step. `recent` is the commit index of a moment ago.
-pub fn next(status: &Status, damaged: &[CopyId], recent: Index) -> Option<Step> {
+pub fn next_step(status: &RaftStatus, damaged: &[ReplicaId], recent: LogIndex) -> Option<RepairStep> {
     if damaged.contains(&status.id) {
-        return heir(status, damaged, recent).map(Step::HandOver);
+        return transfer_target(status, damaged, recent).map(RepairStep::TransferLeadership);
     }
     let is_up = |member: &&Member| member.id == status.id || is_current(status, member.id, recent);
-    let (voters, learners): (Vec<&Member>, Vec<&Member>) = status.members.iter().partition(|member| member.votes);
+    let (voters, learners): (Vec<&Member>, Vec<&Member>) = status.members.iter().partition(|member| member.is_voter);
     if let Some(learner) = learners.into_iter().filter(is_up).find(|learner| damaged.contains(&learner.id)) {
-        return Some(Step::Refill(learner.id));
+        return Some(RepairStep::Rebuild(learner.id));
     }
     let voter = voters.iter().find(|voter| damaged.contains(&voter.id))?.id;
     // The number of voters is even only while another repair is in progress.
     let can_spare_one = !voters.len().is_multiple_of(2) && voters.iter().all(is_up);
     let demoted =
-        status.members.iter().map(|member| Member { votes: member.votes && member.id != voter, ..member.clone() });
-    can_spare_one.then(|| Step::Demote(demoted.collect()))
+        status.members.iter().map(|member| Member { is_voter: member.is_voter && member.id != voter, ..member.clone() });
+    can_spare_one.then(|| RepairStep::Demote(demoted.collect()))
 }
 
 #[cfg(test)]
@@ -66,41 +66,41 @@ mod tests {
 
     fn members(voters: &[u64]) -> Members {
         let member =
-            |id: u64| Member { id: CopyId(id), node: NodeId(id as u16), votes: voters.contains(&id), about: [].into() };
+            |id: u64| Member { id: ReplicaId(id), node: NodeId(id as u16), is_voter: voters.contains(&id), metadata: [].into() };
         (1..=3).map(member).collect()
     }
 
     /// Replica 1 is the leader.
-    fn step(voters: &[u64], up: &[u64], damaged: &[u64]) -> Option<Step> {
-        let (id, last) = (CopyId(1), Index(9));
+    fn step(voters: &[u64], up: &[u64], damaged: &[u64]) -> Option<RepairStep> {
+        let (id, last) = (ReplicaId(1), LogIndex(9));
         let silent = |id| if up.contains(&id) { Duration::ZERO } else { SILENT_MAX };
-        let status = Status {
+        let status = RaftStatus {
             id,
             term: Term(1),
             leader: Some(id),
             members: members(voters),
-            log: (last, last),
-            durable: last,
-            agreed: last,
-            behind: [2, 3].map(|id| (CopyId(id), last)).into(),
-            silent: [2, 3].map(|id| (CopyId(id), silent(id))).into(),
+            log_range: (last, last),
+            durable_index: last,
+            commit_index: last,
+            match_indexes: [2, 3].map(|id| (ReplicaId(id), last)).into(),
+            since_last_contact: [2, 3].map(|id| (ReplicaId(id), silent(id))).into(),
         };
-        next(&status, &damaged.iter().copied().map(CopyId).collect::<Vec<_>>(), last)
+        next_step(&status, &damaged.iter().copied().map(ReplicaId).collect::<Vec<_>>(), last)
     }
 
     #[test]
-    fn a_damaged_leader_hands_over_to_a_sound_voter_or_keeps_serving() {
-        assert_eq!(step(&[1, 2, 3], &[2, 3], &[1, 2]), Some(Step::HandOver(CopyId(3))));
+    fn a_damaged_leader_transfers_leadership_to_a_healthy_voter_or_keeps_serving() {
+        assert_eq!(step(&[1, 2, 3], &[2, 3], &[1, 2]), Some(RepairStep::TransferLeadership(ReplicaId(3))));
         assert_eq!(step(&[1, 2, 3], &[2], &[1, 2]), None);
         assert_eq!(step(&[1, 2, 3], &[2, 3], &[1, 2, 3]), None);
     }
 
     #[test]
-    fn one_voter_at_a_time_loses_its_vote_and_then_its_data() {
+    fn one_voter_at_a_time_is_demoted_and_then_rebuilt() {
         assert_eq!(step(&[1, 2, 3], &[2, 3], &[]), None);
         assert_eq!(step(&[1, 2, 3], &[2], &[2]), None, "the third voter is down");
-        assert_eq!(step(&[1, 2, 3], &[2, 3], &[2, 3]), Some(Step::Demote(members(&[1, 3]))));
-        assert_eq!(step(&[1, 3], &[2, 3], &[2, 3]), Some(Step::Refill(CopyId(2))));
+        assert_eq!(step(&[1, 2, 3], &[2, 3], &[2, 3]), Some(RepairStep::Demote(members(&[1, 3]))));
+        assert_eq!(step(&[1, 3], &[2, 3], &[2, 3]), Some(RepairStep::Rebuild(ReplicaId(2))));
         assert_eq!(step(&[1, 3], &[3], &[2, 3]), None, "replica 2 is being rebuilt");
     }
 }

@@ -8,36 +8,36 @@
 
 use std::collections::VecDeque;
 
-use corering_raft::{Index, NodeOptions};
+use corering_raft::{LogIndex, RaftOptions};
 use corering_runtime::peers::NodeId;
 use corering_runtime::{BLOCK, DiskSpace, Fs};
 
 use crate::replication::format::health::HealthReport;
-use crate::shard::keeper::room::{as_tables, kept};
+use crate::shard::table_manager::disk_budget::{flushed_size_max, compaction_reserve};
 
 /// A log segment takes at most 1/n of the disk.
-const SEGMENTS_OF_DISK: u64 = 128;
+const SEGMENT_DISK_DIVISOR: u64 = 128;
 const SEGMENT_BYTES_MIN: u64 = 256 << 10;
 /// Space amplification: a written byte is in the log, whose segments may stay half empty, and later
 /// also in a table.
-const DISK_BYTES_OF_BYTE: u64 = 3;
+const SPACE_AMPLIFICATION: u64 = 3;
 /// The number of log positions that the leader remembers. At ten a second they cover a minute.
 const MARKS_MAX: usize = 600;
 
 /// Scales the log's segments, and what it retains for lagging replicas, down to a small disk.
-pub fn fit_to_disk(options: NodeOptions, fs: &dyn Fs) -> NodeOptions {
-    let Some(DiskSpace { whole, .. }) = fs.space() else { return options };
-    let segment = (whole / SEGMENTS_OF_DISK).max(SEGMENT_BYTES_MIN).next_multiple_of(BLOCK as u64);
-    NodeOptions {
+pub fn fit_to_disk(options: RaftOptions, fs: &dyn Fs) -> RaftOptions {
+    let Some(DiskSpace { total, .. }) = fs.space() else { return options };
+    let segment = (total / SEGMENT_DISK_DIVISOR).max(SEGMENT_BYTES_MIN).next_multiple_of(BLOCK as u64);
+    RaftOptions {
         segment_bytes: options.segment_bytes.min(segment),
-        kept_bytes: options.kept_bytes.min(2 * segment),
+        retained_memory_bytes: options.retained_memory_bytes.min(2 * segment),
         ..options
     }
 }
 
 /// A replica's disk space at one moment.
 #[derive(Clone, Copy, Debug)]
-pub struct Space {
+pub struct SpaceBudget {
     /// Free bytes that the log and the next flush need.
     needed: u64,
     /// Free bytes beyond those, and beyond the reserve for compactions.
@@ -46,20 +46,20 @@ pub struct Space {
     is_half_full: bool,
 }
 
-impl Space {
+impl SpaceBudget {
     /// `unflushed`: bytes of log that are not in tables yet.
-    pub fn of(disk: Option<DiskSpace>, log: &NodeOptions, unflushed: u64) -> Space {
+    pub fn of(disk: Option<DiskSpace>, log: &RaftOptions, unflushed: u64) -> SpaceBudget {
         // One segment is preallocated, a restart starts another, and a third fills with deletes
         // before they are flushed.
-        let needed = 3 * log.segment_bytes + log.kept_bytes + as_tables(unflushed);
-        let spare = disk.map_or(u64::MAX, |disk| disk.free.saturating_sub(needed + kept(disk.whole)));
-        let is_half_full = disk.is_some_and(|disk| disk.free < disk.whole / 2);
-        Space { needed, spare, segment_bytes: log.segment_bytes, is_half_full }
+        let needed = 3 * log.segment_bytes + log.retained_memory_bytes + flushed_size_max(unflushed);
+        let spare = disk.map_or(u64::MAX, |disk| disk.free.saturating_sub(needed + compaction_reserve(disk.total)));
+        let is_half_full = disk.is_some_and(|disk| disk.free < disk.total / 2);
+        SpaceBudget { needed, spare, segment_bytes: log.segment_bytes, is_half_full }
     }
 
     /// See [`HealthReport::headroom`].
     pub fn headroom(self) -> u64 {
-        self.spare / DISK_BYTES_OF_BYTE
+        self.spare / SPACE_AMPLIFICATION
     }
 
     /// See [`HealthReport::resume`].
@@ -74,7 +74,7 @@ impl Space {
 
     /// A follower compacts all its tables when more than 1/n of their size is garbage. It applies
     /// no entries meanwhile, so this is `None` while the disk has plenty of space.
-    pub fn garbage_parts(self) -> Option<u64> {
+    pub fn garbage_divisor(self) -> Option<u64> {
         if self.is_low() { Some(16) } else { self.is_half_full.then_some(2) }
     }
 
@@ -85,7 +85,7 @@ impl Space {
     }
 
     /// Free bytes that a compaction must not use, so that it does not stop writes while it runs.
-    pub fn closed_to_compaction(self) -> u64 {
+    pub fn reserved_from_compaction(self) -> u64 {
         self.needed + self.spare / 2
     }
 }
@@ -94,29 +94,29 @@ impl Space {
 #[derive(Default)]
 pub struct Admission {
     /// Log indexes, each with the quota that was used up to it, oldest first.
-    marks: VecDeque<(Index, u64)>,
+    marks: VecDeque<(LogIndex, u64)>,
     is_full: bool,
 }
 
 /// The limit of the quota, and the node that determines it. A limit of zero rejects all puts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limit {
+pub struct QuotaLimit {
     pub bytes: u64,
     pub node: NodeId,
 }
 
 impl Admission {
     /// Records that the writes which used `used` bytes of quota are in the log up to `last`.
-    pub fn mark(&mut self, last: Index, drawn: u64) {
+    pub fn mark(&mut self, last: LogIndex, used: u64) {
         if self.marks.len() == MARKS_MAX {
             self.marks.pop_front();
         }
-        self.marks.push_back((last, drawn));
+        self.marks.push_back((last, used));
     }
 
-    fn drawn_at(&self, applied: Index) -> u64 {
+    fn used_at(&self, applied: LogIndex) -> u64 {
         let reached = self.marks.partition_point(|(last, _)| *last <= applied);
-        self.marks.get(reached.saturating_sub(1)).map_or(0, |(_, drawn)| *drawn)
+        self.marks.get(reached.saturating_sub(1)).map_or(0, |(_, used)| *used)
     }
 
     pub fn is_full(&self) -> bool {
@@ -124,12 +124,12 @@ impl Admission {
     }
 
     /// `None` if there are no reports.
-    pub fn limit(&mut self, drawn: u64, reports: &[(NodeId, HealthReport)]) -> Option<Limit> {
-        let limit_of = |report: &HealthReport| self.drawn_at(report.applied).saturating_add(report.headroom);
-        let least = |report: &HealthReport| if self.is_full { report.resume } else { report.resume / 4 };
+    pub fn limit(&mut self, used: u64, reports: &[(NodeId, HealthReport)]) -> Option<QuotaLimit> {
+        let limit_of = |report: &HealthReport| self.used_at(report.applied).saturating_add(report.headroom);
+        let headroom_min = |report: &HealthReport| if self.is_full { report.resume } else { report.resume / 4 };
         let limits = reports.iter().map(|(node, report)| {
-            let has_space = limit_of(report).saturating_sub(drawn) >= least(report).max(1);
-            Limit { bytes: if has_space { limit_of(report) } else { 0 }, node: *node }
+            let has_space = limit_of(report).saturating_sub(used) >= headroom_min(report).max(1);
+            QuotaLimit { bytes: if has_space { limit_of(report) } else { 0 }, node: *node }
         });
         let limit = limits.min_by_key(|limit| limit.bytes)?;
         self.is_full = limit.bytes == 0;
@@ -139,21 +139,21 @@ impl Admission {
 
 #[cfg(test)]
 mod tests {
-    use corering_raft::CopyId;
+    use corering_raft::ReplicaId;
 
     use super::*;
 
     fn report(node: u16, applied: u64, headroom: u64) -> (NodeId, HealthReport) {
-        let (from, applied) = (CopyId(node.into()), Index(applied));
-        (NodeId(node), HealthReport { from, applied, headroom, resume: 100, is_damaged: false, refill: None })
+        let (from, applied) = (ReplicaId(node.into()), LogIndex(applied));
+        (NodeId(node), HealthReport { from, applied, headroom, resume: 100, is_damaged: false, rebuild: None })
     }
 
     #[test]
     fn writes_that_a_replica_has_not_applied_count_against_its_headroom() {
         let mut admission = Admission::default();
-        [(10, 0), (20, 5000), (30, 5600)].into_iter().for_each(|(last, drawn)| admission.mark(Index(last), drawn));
+        [(10, 0), (20, 5000), (30, 5600)].into_iter().for_each(|(last, used)| admission.mark(LogIndex(last), used));
         let limit = admission.limit(5600, &[report(0, 30, 700), report(1, 29, 1000)]);
-        assert_eq!(limit, Some(Limit { bytes: 6000, node: NodeId(1) }));
+        assert_eq!(limit, Some(QuotaLimit { bytes: 6000, node: NodeId(1) }));
     }
 
     #[test]

@@ -8,35 +8,35 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use corering_base::ids::{CommitTs, Keyspace, Life, Lsn, ShardId};
+use corering_base::ids::{CommitTs, Keyspace, Epoch, Lsn, ShardId};
 use corering_base::layout::{ShardPaths, parse_segment_name};
 use corering_format::batch::{
-    BATCH_HEADER_LEN, BatchHeader, Frames, HeaderAt, batch_len, body_is_right, decode_header,
+    BATCH_HEADER_LEN, BatchHeader, Frames, DecodedHeader, batch_len, verify_body, decode_header,
 };
 use corering_format::block::Op;
 use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
 use corering_format::manifest::Manifest;
-use corering_format::record::{ALONE, OpRef, RecordRef, encode, encoded_len};
-use corering_format::segment::{SEGMENT_HEADER_LEN, SegmentAt};
+use corering_format::record::{SINGLE_SHARD, OpRef, RecordRef, encode, encoded_len};
+use corering_format::segment::{SEGMENT_HEADER_LEN, DecodedSegmentHeader};
 use corering_format::{frame, segment};
 use corering_lsm::Memtable;
 use corering_runtime::{BLOCK, Mapping, OpenMode};
 use corering_wal::LogIdentity;
-use corering_wal::journal_file::Journaled;
-use corering_wal::stage::{find_slots, open_stage};
+use corering_wal::journal_file::JournalContents;
+use corering_wal::log_buffer::{find_slots, open_log_buffer};
 
-use super::{Losses, Origin};
+use super::{Losses, SourceDb};
 use crate::shard::replay::Replay;
 
 const MEMTABLE_BYTES: u64 = 64 << 20;
 /// How many epochs to search the log buffer for, starting at the last one seen in the log.
-const LIVES_UNSEEN: u64 = 4;
+const EPOCHS_TO_SEARCH: u64 = 4;
 
-pub struct LogFound {
+pub struct SalvagedLog {
     pub replay: Replay,
 }
 
-impl LogFound {
+impl SalvagedLog {
     /// Newest first.
     pub fn memtables(self) -> Vec<Arc<Memtable>> {
         let Replay { memory, full, .. } = self.replay;
@@ -47,16 +47,16 @@ impl LogFound {
 /// A batch and its location.
 struct Batch {
     header: BatchHeader,
-    file: Arc<File>,
+    file: Arc<SegmentFile>,
     at: usize,
 }
 
-struct File {
-    shown: PathBuf,
+struct SegmentFile {
+    full_path: PathBuf,
     bytes: Mapping,
 }
 
-struct Reader<'a, 'l> {
+struct LogSalvager<'a, 'l> {
     replay: Replay,
     losses: &'a mut Losses<'l>,
     shard: ShardId,
@@ -65,16 +65,16 @@ struct Reader<'a, 'l> {
 }
 
 pub fn read(
-    origin: &Origin,
+    source_db: &SourceDb,
     shard: ShardId,
     manifest: Option<&Manifest>,
-    journaled: &Journaled,
+    journal: &JournalContents,
     losses: &mut Losses<'_>,
-) -> LogFound {
+) -> SalvagedLog {
     let from = manifest.map_or(Lsn::ZERO, |manifest| manifest.replay_from);
     let settled = manifest.map_or(CommitTs::ZERO, |manifest| manifest.max_ts);
-    let (batches, mark) = find_batches(origin, shard, from, losses);
-    let mut reader = Reader { replay: Replay::new(shard, settled, MEMTABLE_BYTES, 0), losses, shard, last: settled };
+    let (batches, durable_mark) = find_batches(source_db, shard, from, losses);
+    let mut reader = LogSalvager { replay: Replay::new(shard, settled, MEMTABLE_BYTES, 0), losses, shard, last: settled };
     let mut expected = if manifest.is_some() { from } else { batches.keys().next().copied().unwrap_or(from) };
     let mut before: Option<&Batch> = None;
     for (lsn, batch) in &batches {
@@ -82,125 +82,125 @@ pub fn read(
             continue;
         }
         if *lsn > expected {
-            if expected >= mark {
+            if expected >= durable_mark {
                 break;
             }
-            reader.hole(before, batch, expected);
+            reader.salvage_gap(before, batch, expected);
         }
         let bytes = &batch.file.bytes[batch.at..batch.at + batch.header.len()];
-        if body_is_right(&batch.header, bytes) {
-            reader.apply(Frames::of_right_batch(&batch.header, bytes));
-        } else if *lsn >= mark {
+        if verify_body(&batch.header, bytes) {
+            reader.apply(Frames::from_verified_batch(&batch.header, bytes));
+        } else if *lsn >= durable_mark {
             break;
         } else {
             let frames = &bytes[BATCH_HEADER_LEN..BATCH_HEADER_LEN + batch.header.payload_len as usize];
-            reader.apply_some(
+            reader.apply_intact(
                 frames,
                 &batch.file,
                 batch.at + BATCH_HEADER_LEN,
                 lsn.advance(BATCH_HEADER_LEN as u64),
-                batch.header.life,
+                batch.header.epoch,
             );
         }
         expected = batch.header.end();
         before = Some(batch);
     }
     // Add the batches that only the log buffer and the journal have.
-    let id = LogIdentity { db_id: origin.db_id, shard };
-    let stage = open_stage(&origin.fs, &ShardPaths::of(shard).stage);
-    let lives = match origin.superblock {
-        Some(superblock) => superblock.life.0..superblock.life.0 + 1,
+    let id = LogIdentity { db_id: source_db.db_id, shard };
+    let buffer = open_log_buffer(&source_db.fs, &ShardPaths::of(shard).log_buffer);
+    let epochs = match source_db.superblock {
+        Some(superblock) => superblock.epoch.0..superblock.epoch.0 + 1,
         // The last epoch may have written nothing to the log.
         None => {
-            let seen = batches.values().map(|batch| batch.header.life.0).max().unwrap_or(1);
-            seen..seen + LIVES_UNSEEN
+            let seen = batches.values().map(|batch| batch.header.epoch.0).max().unwrap_or(1);
+            seen..seen + EPOCHS_TO_SEARCH
         }
     };
-    let slots = stage.map_or_else(
+    let slots = buffer.map_or_else(
         |_| Vec::new(),
-        |stage| lives.flat_map(|life| find_slots(&stage, id, Life(life), expected)).collect(),
+        |buffer| epochs.flat_map(|epoch| find_slots(&buffer, id, Epoch(epoch), expected)).collect(),
     );
-    for staged in journaled.join(shard, expected, slots) {
-        if staged.lsn < expected || (staged.lsn > expected && expected >= mark) {
+    for buffered in journal.merge_with_buffer(shard, expected, slots) {
+        if buffered.lsn < expected || (buffered.lsn > expected && expected >= durable_mark) {
             continue;
         }
-        let at = staged.lsn.advance(BATCH_HEADER_LEN as u64);
-        reader.apply(Frames::of_right_bytes(at, &staged.payload, CommitTs::ZERO));
-        expected = staged.lsn.advance(batch_len(staged.payload.len()) as u64);
+        let at = buffered.lsn.advance(BATCH_HEADER_LEN as u64);
+        reader.apply(Frames::from_verified_bytes(at, &buffered.payload, CommitTs::ZERO));
+        expected = buffered.lsn.advance(batch_len(buffered.payload.len()) as u64);
     }
-    if expected < mark {
-        let shown = origin.fs.root().join(ShardPaths::of(shard).wal);
+    if expected < durable_mark {
+        let full_path = source_db.fs.root().join(ShardPaths::of(shard).wal);
         let what = format!(
-            "the log of shard {shard} ends at position {expected}, but was durable up to {mark}: its last writes are lost"
+            "the log of shard {shard} ends at position {expected}, but was durable up to {durable_mark}: its last writes are lost"
         );
-        reader.losses.add(shown, 0, what);
+        reader.losses.add(full_path, 0, what);
     }
-    LogFound { replay: reader.replay }
+    SalvagedLog { replay: reader.replay }
 }
 
 /// Returns all batches from `from` on that are at their correct offset, and the LSN up to which the
 /// log was durable.
-fn find_batches(origin: &Origin, shard: ShardId, from: Lsn, losses: &mut Losses<'_>) -> (BTreeMap<Lsn, Batch>, Lsn) {
+fn find_batches(source_db: &SourceDb, shard: ShardId, from: Lsn, losses: &mut Losses<'_>) -> (BTreeMap<Lsn, Batch>, Lsn) {
     let dir = ShardPaths::of(shard).wal;
-    let (mut found, mut mark) = (BTreeMap::<Lsn, Batch>::new(), from);
-    let names = origin.fs.list(&dir).unwrap_or_else(|error| {
-        losses.add(origin.fs.root().join(&dir), 0, format!("cannot be listed: {error}"));
+    let (mut found, mut durable_mark) = (BTreeMap::<Lsn, Batch>::new(), from);
+    let names = source_db.fs.list(&dir).unwrap_or_else(|error| {
+        losses.add(source_db.fs.root().join(&dir), 0, format!("cannot be listed: {error}"));
         Vec::new()
     });
     for name in names {
         let Some(sequence) = parse_segment_name(&name) else { continue };
         let path = dir.join(&name);
-        let shown = origin.fs.root().join(&path);
-        (losses.tell)(&shown);
-        let bytes = match origin.fs.open(&path, OpenMode::Read).and_then(|file| file.map()) {
+        let full_path = source_db.fs.root().join(&path);
+        (losses.progress)(&full_path);
+        let bytes = match source_db.fs.open(&path, OpenMode::Read).and_then(|file| file.map()) {
             Ok(bytes) => bytes,
             Err(error) => {
-                losses.add(shown, 0, format!("cannot be read: {error}"));
+                losses.add(full_path, 0, format!("cannot be read: {error}"));
                 continue;
             }
         };
-        let file = Arc::new(File { shown, bytes });
+        let file = Arc::new(SegmentFile { full_path, bytes });
         let mut base = match segment::decode(&file.bytes) {
-            SegmentAt::Valid(header) if header.sequence == sequence && header.db_id == origin.db_id => {
-                mark = mark.max(header.base_lsn);
+            DecodedSegmentHeader::Valid(header) if header.sequence == sequence && header.db_id == source_db.db_id => {
+                durable_mark = durable_mark.max(header.base_lsn);
                 Some(header.base_lsn)
             }
-            SegmentAt::Valid(_) | SegmentAt::NeverWritten | SegmentAt::Unreadable => None,
+            DecodedSegmentHeader::Valid(_) | DecodedSegmentHeader::NeverWritten | DecodedSegmentHeader::Unreadable => None,
         };
         let mut at = SEGMENT_HEADER_LEN;
         while at + BLOCK <= file.bytes.len() {
             let offset = (at - SEGMENT_HEADER_LEN) as u64;
-            let HeaderAt::Valid(header) = decode_header(&file.bytes[at..]) else {
+            let DecodedHeader::Valid(header) = decode_header(&file.bytes[at..]) else {
                 at += BLOCK;
                 continue;
             };
-            let is_ours = header.db_id == origin.db_id && header.shard == shard && header.life <= origin.life;
-            if is_ours && base.is_none() && header.lsn >= from && header.lsn.0 >= offset {
+            let belongs_to_log = header.db_id == source_db.db_id && header.shard == shard && header.epoch <= source_db.epoch;
+            if belongs_to_log && base.is_none() && header.lsn >= from && header.lsn.0 >= offset {
                 // The segment header is corrupt, so derive the base LSN from its first batch.
                 base = Some(Lsn(header.lsn.0 - offset));
             }
-            let is_here = base.is_some_and(|base| base.advance(offset) == header.lsn);
-            if !is_ours || !is_here || at + header.len() > file.bytes.len() {
+            let is_at_own_offset = base.is_some_and(|base| base.advance(offset) == header.lsn);
+            if !belongs_to_log || !is_at_own_offset || at + header.len() > file.bytes.len() {
                 at += BLOCK;
                 continue;
             }
-            mark = mark.max(header.durable);
+            durable_mark = durable_mark.max(header.durable);
             let len = header.len();
-            if header.lsn >= from && found.get(&header.lsn).is_none_or(|other| other.header.life < header.life) {
+            if header.lsn >= from && found.get(&header.lsn).is_none_or(|other| other.header.epoch < header.epoch) {
                 found.insert(header.lsn, Batch { header, file: Arc::clone(&file), at });
             }
             // A corrupt length must not hide the batches that follow.
-            at += if body_is_right(&header, &file.bytes[at..at + len]) { len } else { BLOCK };
+            at += if verify_body(&header, &file.bytes[at..at + len]) { len } else { BLOCK };
         }
     }
-    (found, mark)
+    (found, durable_mark)
 }
 
-impl Reader<'_, '_> {
+impl LogSalvager<'_, '_> {
     fn apply(&mut self, frames: Frames<'_>) {
-        let (lsn, bytes) = frames.whole();
+        let (lsn, bytes) = frames.raw();
         let settled = frames.settled();
-        if let Some((_, payload)) = Frames::of_right_bytes(lsn, bytes, settled).last()
+        if let Some((_, payload)) = Frames::from_verified_bytes(lsn, bytes, settled).last()
             && let Ok(record) = RecordRef::decode(payload)
         {
             self.last = self.last.max(record.commit_ts);
@@ -212,7 +212,7 @@ impl Reader<'_, '_> {
 
     /// Handles a position without a readable batch. If only the header is corrupt, the records are
     /// still there.
-    fn hole(&mut self, before: Option<&Batch>, next: &Batch, expected: Lsn) {
+    fn salvage_gap(&mut self, before: Option<&Batch>, next: &Batch, expected: Lsn) {
         let missing = next.header.lsn.bytes_since(expected) as usize;
         let near = before.filter(|before| before.at + before.header.len() + missing <= before.file.bytes.len());
         let (file, at) = match (near, next.at.checked_sub(missing)) {
@@ -220,46 +220,46 @@ impl Reader<'_, '_> {
             (Some(before), _) => (&before.file, before.at + before.header.len()),
             _ => {
                 let what = format!("log positions {expected} to {} of shard {} are lost", next.header.lsn, self.shard);
-                return self.losses.add(&next.file.shown, next.at as u64, what);
+                return self.losses.add(&next.file.full_path, next.at as u64, what);
             }
         };
         let bytes = &file.bytes[at + BATCH_HEADER_LEN..at + missing];
-        let life = before.map_or(next.header.life, |before| before.header.life);
-        self.apply_some(bytes, file, at + BATCH_HEADER_LEN, expected.advance(BATCH_HEADER_LEN as u64), life);
+        let epoch = before.map_or(next.header.epoch, |before| before.header.epoch);
+        self.apply_intact(bytes, file, at + BATCH_HEADER_LEN, expected.advance(BATCH_HEADER_LEN as u64), epoch);
     }
 
     /// Applies the intact records of a corrupt batch. `bytes` are at offset `at` in the file and
     /// start at `lsn`.
-    fn apply_some(&mut self, bytes: &[u8], file: &Arc<File>, at: usize, lsn: Lsn, life: Life) {
+    fn apply_intact(&mut self, bytes: &[u8], file: &Arc<SegmentFile>, at: usize, lsn: Lsn, epoch: Epoch) {
         let mut done = 0;
         while bytes.len() - done > FRAME_HEADER_LEN && bytes[done..].iter().any(|byte| *byte != 0) {
             let here = lsn.advance(done as u64);
-            let mut frames = Frames::new(&bytes[done..], here, life);
+            let mut frames = Frames::new(&bytes[done..], here, epoch);
             while frames.next().is_some() {}
             let len = frames.consumed();
             if len > 0 {
-                self.apply(Frames::of_right_bytes(here, &bytes[done..done + len], CommitTs::ZERO));
+                self.apply(Frames::from_verified_bytes(here, &bytes[done..done + len], CommitTs::ZERO));
                 done += len;
                 continue;
             }
             let offset = (at + done) as u64;
-            let Some(payload) = frame::decode_again(&bytes[done..]) else {
+            let Some(payload) = frame::decode_unverified(&bytes[done..]) else {
                 let what = format!("the records from log position {here} of shard {} on are lost", self.shard);
-                return self.losses.add(&file.shown, offset, what);
+                return self.losses.add(&file.full_path, offset, what);
             };
-            let names = self.forget(payload);
+            let names = self.delete_named_keys(payload);
             let what = match &names[..] {
                 [] => format!("a record at log position {here} of shard {} is lost, with unknown keys", self.shard),
                 _ => format!("a record at log position {here} of shard {} is lost", self.shard),
             };
             let keys = names.iter().min().cloned().zip(names.iter().max().cloned());
-            self.losses.list.push(super::Loss { path: file.shown.clone(), offset, what, keys });
+            self.losses.list.push(super::Loss { path: file.full_path.clone(), offset, what, keys });
             done += frame_len(payload.len());
         }
     }
 
     /// Deletes the keys that a corrupt record appears to name, and returns them.
-    fn forget(&mut self, payload: &[u8]) -> Vec<(Keyspace, Vec<u8>)> {
+    fn delete_named_keys(&mut self, payload: &[u8]) -> Vec<(Keyspace, Vec<u8>)> {
         let mut names = Vec::new();
         let Ok(record) = RecordRef::decode(payload) else { return names };
         if record.for_each(|op| names.push((op.keyspace, op.key.to_vec()))).is_err() || names.is_empty() {
@@ -269,11 +269,11 @@ impl Reader<'_, '_> {
         // not after any later one.
         let commit = CommitTs(self.last.0 + 1);
         let ops = || names.iter().map(|(keyspace, key)| OpRef { keyspace: *keyspace, key, change: Op::Delete });
-        let len = encoded_len(ALONE, ops());
+        let len = encoded_len(SINGLE_SHARD, ops());
         let mut framed = vec![0; frame_len(len)];
-        encode(&mut framed[FRAME_HEADER_LEN..], commit, ALONE, ops());
-        frame::finish(&mut framed, len, Lsn::ZERO, Life(0));
-        self.apply(Frames::of_right_bytes(Lsn::ZERO, &framed, CommitTs::ZERO));
+        encode(&mut framed[FRAME_HEADER_LEN..], commit, SINGLE_SHARD, ops());
+        frame::finish(&mut framed, len, Lsn::ZERO, Epoch(0));
+        self.apply(Frames::from_verified_bytes(Lsn::ZERO, &framed, CommitTs::ZERO));
         names
     }
 }

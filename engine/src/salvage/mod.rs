@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Keyspace, Kind, Life, ShardId};
+use corering_base::ids::{CommitTs, Keyspace, Kind, Epoch, ShardId};
 use corering_base::layout::{ENTRIES_DIR, JOURNAL_FILE, MEMBER_FILE, SUPERBLOCK_FILE, ShardPaths, parse_shard_dir};
 use corering_base::options::Options;
 use corering_base::ring::VNODES;
@@ -25,12 +25,12 @@ use corering_format::superblock::Superblock;
 use corering_lsm::gap::Gap;
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, OpenMode};
-use corering_txn::fate;
-use corering_wal::journal_file::Journaled;
+use corering_txn::outcome;
+use corering_wal::journal_file::JournalContents;
 
-use self::log::LogFound;
+use self::log::SalvagedLog;
 use self::target::Target;
-use crate::backup::{is_image, read_image, restored_superblock};
+use crate::backup::{is_backup, read_backup_root, restored_superblock};
 use crate::check::{lock, lock_to_read};
 use crate::engine::Engine;
 use crate::{Client, Collection, Durability, PagesOf, ScanRange, View, WriteOptions};
@@ -68,10 +68,10 @@ pub struct SalvageReport {
 }
 
 /// The identity and layout of the source database.
-struct Origin {
+struct SourceDb {
     fs: Arc<dyn Fs>,
     db_id: u64,
-    life: Life,
+    epoch: Epoch,
     shards: u16,
     superblock: Option<Superblock>,
 }
@@ -79,7 +79,7 @@ struct Origin {
 /// Collects losses, and reports progress.
 struct Losses<'a> {
     list: Vec<Loss>,
-    tell: &'a mut dyn FnMut(&Path),
+    progress: &'a mut dyn FnMut(&Path),
 }
 
 impl Losses<'_> {
@@ -87,16 +87,16 @@ impl Losses<'_> {
         self.list.push(Loss { path: path.into(), offset, what: what.into(), keys: None });
     }
 
-    fn error(&mut self, error: Error, of: &Path) {
-        match error {
+    fn add_error(&mut self, add_error: Error, fallback_path: &Path) {
+        match add_error {
             Error::Corrupt { path, offset, what } => self.add(path, offset, what),
-            Error::Io { ref path, offset, .. } => self.add(path.clone(), offset.unwrap_or(0), error.to_string()),
-            other => self.add(of, 0, other.to_string()),
+            Error::Io { ref path, offset, .. } => self.add(path.clone(), offset.unwrap_or(0), add_error.to_string()),
+            other => self.add(fallback_path, 0, other.to_string()),
         }
     }
 
-    fn gap(&mut self, path: impl Into<PathBuf>, offset: u64, what: impl Into<String>, gap: &Gap) {
-        let keys = Some((gap.lower.clone(), gap.upper.clone()));
+    fn add_gap(&mut self, path: impl Into<PathBuf>, offset: u64, what: impl Into<String>, add_gap: &Gap) {
+        let keys = Some((add_gap.lower.clone(), add_gap.upper.clone()));
         self.list.push(Loss { path: path.into(), offset, what: what.into(), keys });
     }
 }
@@ -105,85 +105,85 @@ impl Losses<'_> {
 /// `to`, which must be missing or empty. `progress` receives each file as it is read. Fails if
 /// there is no database, if it is open, or if the new one cannot be written. All corruption is
 /// listed in the report.
-pub fn salvage(from: &Path, to: &Path, tell: &mut dyn FnMut(&Path)) -> Result<SalvageReport> {
+pub fn salvage(from: &Path, to: &Path, progress: &mut dyn FnMut(&Path)) -> Result<SalvageReport> {
     let source: Arc<dyn Host> = Arc::new(Machine::new(from, false)?);
     let fs = source.fs();
-    let mut losses = Losses { list: Vec::new(), tell };
+    let mut losses = Losses { list: Vec::new(), progress };
     let (target, shards) =
-        if is_image(&fs)? { copy_image(&*source, to, &mut losses)? } else { copy_database(fs, to, &mut losses)? };
-    let keys = look_through(to, &target.keyspaces(), &mut losses)?;
+        if is_backup(&fs)? { copy_backup(&*source, to, &mut losses)? } else { copy_database(fs, to, &mut losses)? };
+    let keys = audit_target(to, &target.keyspaces(), &mut losses)?;
     Ok(SalvageReport { shards, keys, losses: losses.list })
 }
 
 /// Returns the new database and its number of shards.
 fn copy_database(fs: Arc<dyn Fs>, to: &Path, losses: &mut Losses<'_>) -> Result<(Target, u16)> {
     let _lock = lock(&fs)?;
-    let origin = find_origin(fs, losses)?;
-    let target = Target::create(to, origin.shards, origin.superblock.as_ref())?;
-    futures_lite::future::block_on(copy(&origin, &target, losses))?;
-    let has_member_file = || origin.fs.exists(Path::new(MEMBER_FILE)).unwrap_or(true);
-    if origin.superblock.map_or_else(has_member_file, |superblock| superblock.is_copy_of_group) {
+    let source_db = identify_source(fs, losses)?;
+    let target = Target::create(to, source_db.shards, source_db.superblock.as_ref())?;
+    futures_lite::future::block_on(copy_shards(&source_db, &target, losses))?;
+    let has_member_file = || source_db.fs.exists(Path::new(MEMBER_FILE)).unwrap_or(true);
+    if source_db.superblock.map_or_else(has_member_file, |superblock| superblock.is_replica) {
         let what = "this is a cluster node, and writes that only its Raft log holds are not copied; to keep them, run \
                     `corering cluster alone` on the directory first";
-        losses.add(origin.fs.root().join(ENTRIES_DIR), 0, what);
+        losses.add(source_db.fs.root().join(ENTRIES_DIR), 0, what);
     }
-    Ok((target, origin.shards))
+    Ok((target, source_db.shards))
 }
 
 /// Like [`copy_database`], for a backup, whose root file must be intact.
-fn copy_image(source: &dyn Host, to: &Path, losses: &mut Losses<'_>) -> Result<(Target, u16)> {
+fn copy_backup(source: &dyn Host, to: &Path, losses: &mut Losses<'_>) -> Result<(Target, u16)> {
     let fs = source.fs();
     let _lock = lock_to_read(&fs)?;
-    let image = read_image(&fs)?;
-    let shards = image.superblock.shards;
-    let target = Target::create(to, shards, Some(&restored_superblock(&image, image.at, source)))?;
+    let root = read_backup_root(&fs)?;
+    let shards = root.superblock.shards;
+    let target = Target::create(to, shards, Some(&restored_superblock(&root, root.at, source)))?;
     futures_lite::future::block_on(async {
-        for shard in &image.shards {
-            let runs = tables::runs_of_image(&fs, &target, shard, losses).await?;
-            target.write_shard(shard.manifest.shard, Vec::new(), runs, image.at).await?;
+        for shard in &root.shards {
+            let runs = tables::salvage_backup_runs(&fs, &target, shard, losses).await?;
+            target.write_shard(shard.manifest.shard, Vec::new(), runs, root.at).await?;
         }
         Ok((target, shards))
     })
 }
 
-async fn copy(origin: &Origin, target: &Target, losses: &mut Losses<'_>) -> Result<()> {
-    let salt = origin.superblock.map_or(0, |superblock| superblock.journal_salt);
-    let journaled = Journaled::read(&origin.fs, salt, origin.life, OpenMode::Read).unwrap_or_else(|error| {
-        losses.error(error, &origin.fs.root());
-        Journaled::default()
+async fn copy_shards(source_db: &SourceDb, target: &Target, losses: &mut Losses<'_>) -> Result<()> {
+    let salt = source_db.superblock.map_or(0, |superblock| superblock.journal_salt);
+    let journal = JournalContents::read(&source_db.fs, salt, source_db.epoch, OpenMode::Read).unwrap_or_else(|error| {
+        losses.add_error(error, &source_db.fs.root());
+        JournalContents::default()
     });
     let before = losses.list.len();
     let mut shards = Vec::new();
-    for shard in (0..origin.shards).map(ShardId) {
-        let manifest = read_manifest(origin, shard, losses);
-        let log = log::read(origin, shard, manifest.as_ref(), &journaled, losses);
+    for shard in (0..source_db.shards).map(ShardId) {
+        let manifest = read_manifest(source_db, shard, losses);
+        let log = log::read(source_db, shard, manifest.as_ref(), &journal, losses);
         shards.push((shard, manifest, log));
     }
     // If a log has lost data, it is unknown which cross-shard commits were complete.
-    let verdicts = if losses.list.len() == before { verdicts(&shards) } else { None };
+    let verdicts = if losses.list.len() == before { resolve_commits(&shards) } else { None };
     for (at, (shard, manifest, mut log)) in shards.into_iter().enumerate() {
-        log.replay.decide(verdicts.as_ref().and_then(|verdicts| verdicts.get(at).copied().flatten()));
-        let runs = tables::runs(origin, target, shard, manifest.as_ref(), losses).await?;
-        let newest = manifest.map_or(CommitTs::ZERO, |manifest| manifest.max_ts).max(log.replay.undecided.max_commit);
+        log.replay.resolve_in_doubt(verdicts.as_ref().and_then(|verdicts| verdicts.get(at).copied().flatten()));
+        let runs = tables::salvage_runs(source_db, target, shard, manifest.as_ref(), losses).await?;
+        let newest = manifest.map_or(CommitTs::ZERO, |manifest| manifest.max_ts).max(log.replay.in_doubt.max_commit);
         target.write_shard(shard, log.memtables(), runs, newest).await?;
     }
     Ok(())
 }
 
-fn verdicts(shards: &[(ShardId, Option<Manifest>, LogFound)]) -> Option<Vec<fate::VoidFrom>> {
-    let known: Vec<_> =
-        shards.iter().map(|(_, _, log)| (Some(log.replay.undecided.max_commit), &log.replay.undecided.owed)).collect();
-    let unsettled: Vec<_> = shards.iter().map(|(_, _, log)| log.replay.undecided.unsettled()).collect();
-    fate::agree(&known, Some(&unsettled)).ok()
+fn resolve_commits(shards: &[(ShardId, Option<Manifest>, SalvagedLog)]) -> Option<Vec<outcome::AbortFrom>> {
+    let shard_commits: Vec<_> =
+        shards.iter().map(|(_, _, log)| (Some(log.replay.in_doubt.max_commit), &log.replay.in_doubt.expected)).collect();
+    let unsettled: Vec<_> = shards.iter().map(|(_, _, log)| log.replay.in_doubt.unsettled()).collect();
+    outcome::check_and_resolve(&shard_commits, Some(&unsettled)).ok()
 }
 
-fn find_origin(fs: Arc<dyn Fs>, losses: &mut Losses<'_>) -> Result<Origin> {
-    let shown = fs.root().join(SUPERBLOCK_FILE);
+fn identify_source(fs: Arc<dyn Fs>, losses: &mut Losses<'_>) -> Result<SourceDb> {
+    let full_path = fs.root().join(SUPERBLOCK_FILE);
     let superblock = match MirrorFile::peek(&fs, Path::new(SUPERBLOCK_FILE)) {
-        Ok(Some(bytes)) => Superblock::decode(&bytes).map_err(|error| losses.add(&shown, 0, error.to_string())).ok(),
+        Ok(Some(bytes)) => Superblock::decode(&bytes).map_err(|error| losses.add(&full_path, 0, error.to_string())).ok(),
         Ok(None) => None,
         Err(error) => {
-            losses.error(error, &shown);
+            losses.add_error(error, &full_path);
             None
         }
     };
@@ -191,10 +191,10 @@ fn find_origin(fs: Arc<dyn Fs>, losses: &mut Losses<'_>) -> Result<Origin> {
         if superblock.vnodes != VNODES {
             let what =
                 format!("its ring has {} virtual nodes per shard, but this version uses {VNODES}", superblock.vnodes);
-            return Err(Error::Incompatible { path: shown, what });
+            return Err(Error::Incompatible { path: full_path, what });
         }
-        let Superblock { db_id, life, shards, .. } = superblock;
-        return Ok(Origin { fs, db_id, life, shards, superblock: Some(superblock) });
+        let Superblock { db_id, epoch, shards, .. } = superblock;
+        return Ok(SourceDb { fs, db_id, epoch, shards, superblock: Some(superblock) });
     }
     let names = fs.list(Path::new("")).map_err(|e| Error::io("list", fs.root(), e))?;
     let shards: Vec<ShardId> = names.iter().filter_map(|name| parse_shard_dir(name)).collect();
@@ -203,7 +203,7 @@ fn find_origin(fs: Arc<dyn Fs>, losses: &mut Losses<'_>) -> Result<Origin> {
     let db_id = manifests.filter_map(|bytes| Manifest::decode(&bytes).ok()).map(|manifest| manifest.db_id).next();
     let db_id = db_id.or_else(|| shards.iter().find_map(|shard| tables::any_db_id(&fs, *shard)));
     let Some(db_id) = db_id else {
-        return Err(Error::corrupt(shown, 0, "neither the superblock nor any manifest or table can be read"));
+        return Err(Error::corrupt(full_path, 0, "neither the superblock nor any manifest or table can be read"));
     };
     let journal = fs.root().join(JOURNAL_FILE);
     losses.add(
@@ -211,26 +211,26 @@ fn find_origin(fs: Arc<dyn Fs>, losses: &mut Losses<'_>) -> Result<Origin> {
         0,
         "without the superblock, the journal's valid records cannot be identified; the most recent writes may be lost",
     );
-    Ok(Origin { fs, db_id, life: Life(u64::MAX), shards: count, superblock: None })
+    Ok(SourceDb { fs, db_id, epoch: Epoch(u64::MAX), shards: count, superblock: None })
 }
 
-fn read_manifest(origin: &Origin, shard: ShardId, losses: &mut Losses<'_>) -> Option<Manifest> {
+fn read_manifest(source_db: &SourceDb, shard: ShardId, losses: &mut Losses<'_>) -> Option<Manifest> {
     let path = ShardPaths::of(shard).manifest;
-    let shown = origin.fs.root().join(&path);
-    (losses.tell)(&shown);
-    let bytes = match MirrorFile::peek(&origin.fs, &path) {
+    let full_path = source_db.fs.root().join(&path);
+    (losses.progress)(&full_path);
+    let bytes = match MirrorFile::peek(&source_db.fs, &path) {
         Ok(bytes) => bytes,
         Err(error) => {
-            losses.error(error, &shown);
+            losses.add_error(error, &full_path);
             None
         }
     };
-    let manifest = Manifest::decode(&bytes?).map_err(|damage| losses.error(damage.in_file(&shown, 0), &shown)).ok()?;
-    (manifest.db_id == origin.db_id && manifest.shard == shard).then_some(manifest)
+    let manifest = Manifest::decode(&bytes?).map_err(|damage| losses.add_error(damage.in_file(&full_path, 0), &full_path)).ok()?;
+    (manifest.db_id == source_db.db_id && manifest.shard == shard).then_some(manifest)
 }
 
 /// Counts the keys of the new database, and reports the collections that lack pages.
-fn look_through(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> Result<u64> {
+fn audit_target(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> Result<u64> {
     let options = Options { durability: Durability::None, create_if_missing: false, ..Options::default() };
     let engine = Engine::open(to, options)?;
     let client = engine.client();
@@ -258,7 +258,7 @@ fn look_through(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> R
 /// that edit.
 fn loss_of_collection(client: &Client, keyspace: Keyspace, key: &[u8]) -> Result<Option<String>> {
     let owned = key.to_vec();
-    let edits = match client.run(key, WriteOptions::default(), move |tx| tx.give_up_edits(keyspace, &owned)).wait() {
+    let edits = match client.run(key, WriteOptions::default(), move |tx| tx.discard_edits(keyspace, &owned)).wait() {
         Err(Error::Corrupt { .. }) => return Ok(Some("its collection is lost; commands on it return an error".into())),
         edits => edits?,
     };
@@ -267,9 +267,9 @@ fn loss_of_collection(client: &Client, keyspace: Keyspace, key: &[u8]) -> Result
         (edits, "last changes of its collection are lost; it was rolled back to before them"),
         (entries, "entries of its collection are lost; commands that reach them return an error"),
     ];
-    let told: Vec<_> =
+    let messages: Vec<_> =
         losses.iter().filter(|(lost, _)| *lost > 0).map(|(lost, what)| format!("{lost} {what}")).collect();
-    Ok((!told.is_empty()).then(|| told.join("; ")))
+    Ok((!messages.is_empty()).then(|| messages.join("; ")))
 }
 
 fn lost_entries(view: &dyn View, keyspace: Keyspace, key: &[u8]) -> Result<u64> {
@@ -280,7 +280,7 @@ fn lost_entries(view: &dyn View, keyspace: Keyspace, key: &[u8]) -> Result<u64> 
     for number in 0..collection.trees() {
         let tree = collection.tree(number)?;
         if tree.walk(0..tree.len(), crate::Direction::Forward, |_, _| true).is_err() {
-            lost += (0..tree.len()).filter(|place| tree.at(*place).is_err()).count() as u64;
+            lost += (0..tree.len()).filter(|index| tree.at(*index).is_err()).count() as u64;
         }
     }
     Ok(lost)

@@ -10,22 +10,22 @@ use corering_base::ids::{CommitTs, Keyspace, ShardId};
 use corering_base::layout::{ShardPaths, parse_table_name, table_name};
 use corering_base::options::Compression;
 use corering_format::block::{BlockId, BlockRef};
-use corering_format::image::ImageShard;
+use corering_format::backup::BackupShard;
 use corering_format::manifest::{Manifest, TableMeta};
-use corering_format::packed::Opened;
+use corering_format::compressed::VerifiedBlock;
 use corering_lsm::file::{Table, TableIdentity};
-use corering_lsm::gap::{Gap, Held, write_gap};
+use corering_lsm::gap::{Gap, SourceTable, write_gap};
 use corering_lsm::table_set::{Run, open_table};
 use corering_lsm::writer::TableWriter;
 use corering_runtime::{Fs, Mapping, OpenMode};
 
 use super::target::Target;
-use super::{Key, Losses, Origin};
-use crate::backup::{open_named, path_of};
+use super::{Key, Losses, SourceDb};
+use crate::backup::{open_backup_table, backup_table_path};
 
 /// The shard's salvaged runs, newest first.
-pub async fn runs(
-    origin: &Origin,
+pub async fn salvage_runs(
+    source_db: &SourceDb,
     target: &Target,
     shard: ShardId,
     manifest: Option<&Manifest>,
@@ -34,40 +34,40 @@ pub async fn runs(
     let mut found = Vec::new();
     match manifest {
         Some(manifest) => {
-            let in_force = origin.superblock.map_or(manifest.ring_version, |superblock| superblock.ring_version);
-            for run in manifest.runs.iter().filter(|run| run.iter().all(|table| table.ring_version <= in_force)) {
+            let current_ring = source_db.superblock.map_or(manifest.ring_version, |superblock| superblock.ring_version);
+            for run in manifest.runs.iter().filter(|run| run.iter().all(|table| table.ring_version <= current_ring)) {
                 let mut tables = Vec::new();
                 let mut gaps = Vec::new();
                 for meta in run {
                     let identity = TableIdentity { db_id: manifest.writer_of(meta.id), shard, id: meta.id };
-                    let (table, lost) = table(origin, target, identity, Some(meta), losses).await?;
+                    let (table, lost) = salvage_table(source_db, target, identity, Some(meta), losses).await?;
                     tables.extend(table);
                     gaps.extend(lost);
                 }
                 found.extend([Run::new(tables), Run::new(gaps)]);
             }
         }
-        None => found = unnamed(origin, target, shard, losses).await?,
+        None => found = runs_without_manifest(source_db, target, shard, losses).await?,
     }
     found.retain(|run| !run.tables().is_empty());
     Ok(found)
 }
 
 /// Like [`salvage_runs`], for a shard of a backup.
-pub async fn runs_of_image(
+pub async fn salvage_backup_runs(
     fs: &Arc<dyn Fs>,
     target: &Target,
-    shard: &ImageShard,
+    shard: &BackupShard,
     losses: &mut Losses<'_>,
 ) -> Result<Vec<Run>> {
     let (mut found, mut all) = (Vec::new(), shard.tables());
     for run in &shard.manifest.runs {
         let (mut tables, mut gaps) = (Vec::new(), Vec::new());
-        for named in all.by_ref().take(run.len()) {
+        for entry in all.by_ref().take(run.len()) {
             let (path, identity) =
-                (path_of(&named), TableIdentity { db_id: named.db_id, shard: named.shard, id: named.meta.id });
-            let file = TableFile { fs, path: &path, identity, meta: Some(named.meta) };
-            let (table, lost) = intact_part(file, open_named(fs, &named, &path), target, losses).await?;
+                (backup_table_path(&entry), TableIdentity { db_id: entry.db_id, shard: entry.shard, id: entry.meta.id });
+            let file = TableFile { fs, path: &path, identity, meta: Some(entry.meta) };
+            let (table, lost) = intact_part(file, open_backup_table(fs, &entry, &path), target, losses).await?;
             tables.extend(table);
             gaps.extend(lost);
         }
@@ -79,18 +79,18 @@ pub async fn runs_of_image(
 
 /// Without a manifest, makes each table file a run of its own. Of two tables with versions of one
 /// key, the one with later commits is newer.
-async fn unnamed(origin: &Origin, target: &Target, shard: ShardId, losses: &mut Losses<'_>) -> Result<Vec<Run>> {
+async fn runs_without_manifest(source_db: &SourceDb, target: &Target, shard: ShardId, losses: &mut Losses<'_>) -> Result<Vec<Run>> {
     let dir = ShardPaths::of(shard).tables;
-    let names = origin.fs.list(&dir).unwrap_or_default();
+    let names = source_db.fs.list(&dir).unwrap_or_default();
     let mut all = Vec::new();
     for id in names.iter().filter_map(|name| parse_table_name(name)) {
-        let (table, gaps) = table(origin, target, unnamed_identity(origin, shard, id), None, losses).await?;
+        let (table, gaps) = salvage_table(source_db, target, infer_identity(source_db, shard, id), None, losses).await?;
         let newest = table.as_ref().map_or(CommitTs::MAX, |table| table.meta().max_ts);
         all.push((newest, id, [Run::new(table.into_iter().collect()), Run::new(gaps)]));
     }
     if !all.is_empty() {
-        let shown = origin.fs.root().join(ShardPaths::of(shard).manifest);
-        losses.add(shown, 0, "without the manifest, deleted keys may reappear if their tombstones were compacted away shortly before the damage");
+        let full_path = source_db.fs.root().join(ShardPaths::of(shard).manifest);
+        losses.add(full_path, 0, "without the manifest, deleted keys may reappear if their tombstones were compacted away shortly before the damage");
     }
     all.sort_by_key(|(newest, id, _)| std::cmp::Reverse((*newest, *id)));
     Ok(all.into_iter().flat_map(|(_, _, runs)| runs).collect())
@@ -98,8 +98,8 @@ async fn unnamed(origin: &Origin, target: &Target, shard: ShardId, losses: &mut 
 
 /// Returns the salvaged table, and gap tables for the lost keys that the table cannot report
 /// itself.
-async fn table(
-    origin: &Origin,
+async fn salvage_table(
+    source_db: &SourceDb,
     target: &Target,
     identity: TableIdentity,
     meta: Option<&TableMeta>,
@@ -109,10 +109,10 @@ async fn table(
     let dir = ShardPaths::of(shard).tables;
     let path = dir.join(table_name(id));
     let opened = match meta {
-        Some(meta) => open_table(&*origin.fs, &dir, db_id, shard, meta),
-        None => open_alone(&origin.fs, &path, identity).map(Arc::new),
+        Some(meta) => open_table(&*source_db.fs, &dir, db_id, shard, meta),
+        None => open_without_manifest(&source_db.fs, &path, identity).map(Arc::new),
     };
-    intact_part(TableFile { fs: &origin.fs, path: &path, identity, meta }, opened, target, losses).await
+    intact_part(TableFile { fs: &source_db.fs, path: &path, identity, meta }, opened, target, losses).await
 }
 
 /// A table's location, and what is known about it.
@@ -130,47 +130,47 @@ async fn intact_part(
     target: &Target,
     losses: &mut Losses<'_>,
 ) -> Result<(Option<Arc<Table>>, Vec<Arc<Table>>)> {
-    let (shown, shard) = (fs.root().join(path), identity.shard);
-    (losses.tell)(&shown);
+    let (full_path, shard) = (fs.root().join(path), identity.shard);
+    (losses.progress)(&full_path);
     let error = match opened {
         Ok(table) => {
             for number in 0..table.block_count() {
                 if let Err((offset, error)) = table.check_block(number)
-                    && let Some(gap) = Gap::of_block(&table, number)?
+                    && let Some(gap) = Gap::from_block(&table, number)?
                 {
-                    losses.gap(&shown, offset, error, &gap);
+                    losses.add_gap(&full_path, offset, error, &gap);
                 }
             }
             return Ok((Some(table), Vec::new()));
         }
         Err(error) => error,
     };
-    losses.error(error, &shown);
+    losses.add_error(error, &full_path);
     let bytes = fs.open(path, OpenMode::Read).and_then(|file| file.map());
-    let whole = bytes.map(|bytes| Whole::find(&bytes, identity, meta)).unwrap_or_else(|_| Whole::nothing(meta));
+    let intact = bytes.map(|bytes| IntactBlocks::find(&bytes, identity, meta)).unwrap_or_else(|_| IntactBlocks::all_lost(meta));
     let mut gaps = Vec::new();
-    for (offset, gap) in &whole.gaps {
-        losses.gap(&shown, *offset, "blocks are damaged or missing", gap);
-        gaps.push(stand_for(target, shard, gap).await?);
+    for (offset, gap) in &intact.gaps {
+        losses.add_gap(&full_path, *offset, "blocks are damaged or missing", gap);
+        gaps.push(write_gap_table(target, shard, gap).await?);
     }
-    Ok((whole.write(target, shard).await?, gaps))
+    Ok((intact.write(target, shard).await?, gaps))
 }
 
 /// In a restored database, a table may have been written by another database.
-fn unnamed_identity(origin: &Origin, shard: ShardId, id: u64) -> TableIdentity {
+fn infer_identity(source_db: &SourceDb, shard: ShardId, id: u64) -> TableIdentity {
     let path = ShardPaths::of(shard).table(id);
-    let own = TableIdentity { db_id: origin.db_id, shard, id };
-    let is_whole = |identity: &TableIdentity| open_alone(&origin.fs, &path, *identity).is_ok();
-    let other = || writer_of(&origin.fs, &path).map(|db_id| TableIdentity { db_id, ..own });
-    if is_whole(&own) { own } else { other().filter(is_whole).unwrap_or(own) }
+    let own = TableIdentity { db_id: source_db.db_id, shard, id };
+    let opens = |identity: &TableIdentity| open_without_manifest(&source_db.fs, &path, *identity).is_ok();
+    let other = || writer_of(&source_db.fs, &path).map(|db_id| TableIdentity { db_id, ..own });
+    if opens(&own) { own } else { other().filter(opens).unwrap_or(own) }
 }
 
-fn open_alone(fs: &Arc<dyn Fs>, path: &Path, identity: TableIdentity) -> Result<Table> {
+fn open_without_manifest(fs: &Arc<dyn Fs>, path: &Path, identity: TableIdentity) -> Result<Table> {
     let file = fs.open(path, OpenMode::Read).map_err(|e| Error::io("open", fs.root().join(path), e))?;
     Table::open(&*file, identity)
 }
 
-async fn stand_for(target: &Target, shard: ShardId, gap: &Gap) -> Result<Arc<Table>> {
+async fn write_gap_table(target: &Target, shard: ShardId, gap: &Gap) -> Result<Arc<Table>> {
     let (identity, dir) = (target.identity(shard), ShardPaths::of(shard).tables);
     let meta = write_gap(Rc::clone(&target.executor), &*target.fs, &dir, identity, 1, gap).await?;
     open_table(&*target.fs, &dir, target.db_id, shard, &meta)
@@ -188,15 +188,15 @@ fn writer_of(fs: &Arc<dyn Fs>, table: &Path) -> Option<u64> {
 }
 
 /// The intact blocks of a table, found without its index.
-struct Whole {
+struct IntactBlocks {
     bytes: Option<Mapping>,
     /// Offset, length and id of each block.
     blocks: Vec<(usize, u32, BlockId)>,
     gaps: Vec<(u64, Gap)>,
 }
 
-impl Whole {
-    fn nothing(meta: Option<&TableMeta>) -> Whole {
+impl IntactBlocks {
+    fn all_lost(meta: Option<&TableMeta>) -> IntactBlocks {
         let gaps = meta.map(|meta| {
             let bound = |bound: &corering_format::manifest::KeyBound| (bound.keyspace, bound.prefix().to_vec());
             (
@@ -206,16 +206,16 @@ impl Whole {
                     upper: bound(&meta.upper),
                     newest: meta.max_ts,
                     has_newest: true,
-                    held: Held::default(),
+                    source: SourceTable::default(),
                 },
             )
         });
-        Whole { bytes: None, blocks: Vec::new(), gaps: gaps.into_iter().collect() }
+        IntactBlocks { bytes: None, blocks: Vec::new(), gaps: gaps.into_iter().collect() }
     }
 
-    fn find(bytes: &Mapping, identity: TableIdentity, meta: Option<&TableMeta>) -> Whole {
+    fn find(bytes: &Mapping, identity: TableIdentity, meta: Option<&TableMeta>) -> IntactBlocks {
         let newest = meta.map_or(CommitTs::MAX, |meta| meta.max_ts);
-        let mut found = Whole { bytes: Some(Arc::clone(bytes)), blocks: Vec::new(), gaps: Vec::new() };
+        let mut found = IntactBlocks { bytes: Some(Arc::clone(bytes)), blocks: Vec::new(), gaps: Vec::new() };
         let (mut at, mut end, mut next) = (0, 0, 0);
         let mut entries = 0;
         let mut last: Option<Key> = None;
@@ -231,9 +231,9 @@ impl Whole {
             let (number, block) = (id.number, opened.block());
             let key = |i| block.entry(i).map(|entry| (entry.keyspace, entry.key.to_vec()));
             if number > next {
-                let lower = last.take().map_or_else(first_key, behind);
+                let lower = last.take().map_or_else(first_key, successor);
                 let upper = key(0).unwrap_or_else(first_key);
-                found.gaps.push((end as u64, Gap { lower, upper, newest, has_newest: true, held: Held::default() }));
+                found.gaps.push((end as u64, Gap { lower, upper, newest, has_newest: true, source: SourceTable::default() }));
             }
             last = key(block.count() - 1);
             entries += block.count() as u64;
@@ -243,9 +243,9 @@ impl Whole {
         }
         if let Some(meta) = meta.filter(|meta| entries < meta.entries) {
             let upper = (meta.upper.keyspace, meta.upper.prefix().to_vec());
-            let lower = last.map_or_else(first_key, behind);
+            let lower = last.map_or_else(first_key, successor);
             if lower <= upper {
-                found.gaps.push((end as u64, Gap { lower, upper, newest, has_newest: true, held: Held::default() }));
+                found.gaps.push((end as u64, Gap { lower, upper, newest, has_newest: true, source: SourceTable::default() }));
             }
         }
         found
@@ -259,7 +259,7 @@ impl Whole {
             TableWriter::create(Rc::clone(&target.executor), &*target.fs, &dir, identity, 1, Compression::default())?;
         let mut last: Option<Key> = None;
         for (at, len, id) in &self.blocks {
-            let Ok(opened) = Opened::of(&bytes[*at..], *len, *id) else { continue };
+            let Ok(opened) = VerifiedBlock::open(&bytes[*at..], *len, *id) else { continue };
             let block = opened.block();
             for entry in (0..block.count()).filter_map(|i| block.entry(i)) {
                 let is_first =
@@ -276,15 +276,15 @@ impl Whole {
 }
 
 /// The block of this table at the start of `bytes`, if it is intact, and its stored length.
-fn block_of(bytes: &[u8], table: TableIdentity) -> Option<(u32, BlockId, Opened<'_>)> {
+fn block_of(bytes: &[u8], table: TableIdentity) -> Option<(u32, BlockId, VerifiedBlock<'_>)> {
     BlockRef::owner(bytes).filter(|owner| *owner == (table.db_id, table.id))?;
-    let (number, len) = BlockRef::claims(bytes)?;
+    let (number, len) = BlockRef::peek_number_and_len(bytes)?;
     let id = BlockId { db_id: table.db_id, table_id: table.id, number };
-    Some((len, id, Opened::of(bytes, len, id).ok().filter(|opened| opened.block().count() > 0)?))
+    Some((len, id, VerifiedBlock::open(bytes, len, id).ok().filter(|opened| opened.block().count() > 0)?))
 }
 
 /// The smallest key greater than the given one.
-fn behind((keyspace, mut key): Key) -> Key {
+fn successor((keyspace, mut key): Key) -> Key {
     key.push(0);
     (keyspace, key)
 }

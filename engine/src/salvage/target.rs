@@ -15,15 +15,15 @@ use corering_base::options::{Compression, Options};
 use corering_base::ring::{Ring, VNODES};
 use corering_format::manifest::Manifest;
 use corering_format::mirror_file::MirrorFile;
-use corering_format::placement::placed_by;
+use corering_format::placement::routing_key;
 use corering_format::superblock::Superblock;
 use corering_lsm::Memtable;
-use corering_lsm::compaction::{Extent, Retention, RunTarget, TABLE_BYTES, write_run};
+use corering_lsm::compaction::{WriteExtent, Retention, RunTarget, TABLE_BYTES, write_run};
 use corering_lsm::file::TableIdentity;
 use corering_lsm::source::Source;
 use corering_lsm::table_set::Run;
 use corering_runtime::host::{Machine, has_entries};
-use corering_runtime::{AtOnce, Executor, Fs, Host};
+use corering_runtime::{InlineExecutor, Executor, Fs, Host};
 
 use crate::engine::Engine;
 use crate::shard::recover::sync_dir;
@@ -68,7 +68,7 @@ impl Target {
         }
         Ok(Target {
             fs,
-            executor: AtOnce::executor(),
+            executor: InlineExecutor::executor(),
             db_id: own.db_id,
             ring: Ring::new(shards, VNODES),
             now: host.clock().now(),
@@ -104,14 +104,14 @@ impl Target {
             memtables.into_iter().map(Source::Memtable).chain(runs.into_iter().map(Source::Run)).collect();
         let is_own = |keyspace: Keyspace, key: &[u8]| {
             self.keyspaces.borrow_mut().insert(keyspace);
-            self.ring.owner_of_key(placed_by(keyspace, key)) == shard
+            self.ring.owner_of_key(routing_key(keyspace, key)) == shard
         };
-        let retention = Retention { snapshots: &[], bottom: true, now: self.now, keep: Some(&is_own) };
+        let retention = Retention { snapshots: &[], bottommost: true, now: self.now, filter: Some(&is_own) };
         let first = self.next_file.get();
         let (mut mirror, record) = MirrorFile::load(&self.fs, &paths.manifest)?;
-        let shown = self.fs.root().join(&paths.manifest);
-        let bytes = record.ok_or_else(|| Error::corrupt(&shown, 0, "the manifest is empty, although it was just written"))?;
-        let manifest = Manifest::decode(&bytes).map_err(|damage| damage.in_file(&shown, 0))?;
+        let full_path = self.fs.root().join(&paths.manifest);
+        let bytes = record.ok_or_else(|| Error::corrupt(&full_path, 0, "the manifest is empty, although it was just written"))?;
+        let manifest = Manifest::decode(&bytes).map_err(|damage| damage.in_file(&full_path, 0))?;
         let target = RunTarget {
             executor: Rc::clone(&self.executor),
             fs: &*self.fs,
@@ -123,7 +123,7 @@ impl Target {
             table_bytes: TABLE_BYTES,
             compression: Compression::default(),
             progress: None,
-            extent: Extent::Whole,
+            extent: WriteExtent::Full,
         };
         let written = write_run(&sources, target, &retention).await?;
         drop(sources);

@@ -18,14 +18,14 @@ use corering_base::pending::{Completer, pending};
 use corering_lsm::Progress;
 use corering_runtime::{Clock, Executor, off_core};
 use corering_txn::timestamps::Timestamps;
-use corering_wal::{Next, Segment, flush};
+use corering_wal::{FlushStep, Segment, flush};
 use futures_lite::future::or;
 
 use super::core::ShardCore;
-use super::gather::Gather;
+use super::group_commit::GroupCommit;
 use super::handle::ShardHandle;
-use super::keeper::Keeper;
-use super::pace::{Pace, URGENT};
+use super::table_manager::TableManager;
+use super::pace::{Throttle, URGENT};
 use crate::root::Root;
 
 /// Requests executed before the pump yields to the core's other tasks.
@@ -38,8 +38,8 @@ pub struct ShardTasks {
     pub handle: Arc<ShardHandle>,
     pub executor: Rc<dyn Executor>,
     pub clock: Arc<dyn Clock>,
-    pub keeper: Keeper,
-    pub reserve: Reserve,
+    pub table_manager: TableManager,
+    pub reservation: TimestampReservation,
     /// Trimmed segments whose files can be recycled.
     pub retired: RefCell<VecDeque<Segment>>,
     /// Callers of [`ShardTasks::shrink_log`].
@@ -48,27 +48,27 @@ pub struct ShardTasks {
 
 /// The reservation of commit timestamps. Memtable flushes keep it ahead of the timestamps that were
 /// allocated.
-pub struct Reserve {
+pub struct TimestampReservation {
     pub root: Arc<Root>,
     pub timestamps: Arc<Timestamps>,
 }
 
 impl ShardTasks {
     /// Flushes all memtables to SSTables and waits for the result.
-    pub async fn write_memory(&self) -> Result<()> {
+    pub async fn flush_all_memtables(&self) -> Result<()> {
         let (completer, written) = pending(None);
         self.handle.with_core(|core| {
             core.seal_memtable();
             let end = core.log().marks().appended();
-            core.when_checkpointed(end, completer.into());
+            core.when_flushed(end, completer.into());
         });
-        self.handle.checkpoint.set();
+        self.handle.memtable_flush.set();
         written.await.map(drop)
     }
 
     /// Removes the files that were kept for reuse. Called at shutdown.
     pub fn remove_retired(&self) {
-        self.keeper.remove_retired();
+        self.table_manager.remove_retired();
         let dir = self.handle.with_core(|core| core.log().dir().clone());
         for old in self.retired.borrow_mut().drain(..) {
             if let Err(error) = dir.recycle(old, None) {
@@ -94,7 +94,7 @@ pub async fn pump(tasks: Rc<ShardTasks>) {
 }
 
 /// Expires leases and lock waits.
-pub async fn lock_keeper(tasks: Rc<ShardTasks>) {
+pub async fn lock_timer(tasks: Rc<ShardTasks>) {
     let handle = &tasks.handle;
     loop {
         let next_ms = handle.with_core(ShardCore::tick_locks);
@@ -110,24 +110,24 @@ pub async fn lock_keeper(tasks: Rc<ShardTasks>) {
     }
 }
 
-pub async fn flusher(tasks: Rc<ShardTasks>) {
+pub async fn log_flusher(tasks: Rc<ShardTasks>) {
     let handle = &tasks.handle;
     loop {
         let (next, waiting) = handle.with_core(|core| (core.begin_flush(), core.waiting()));
         match next {
-            Next::Flush(plan) => {
+            FlushStep::Flush(plan) => {
                 let outcome = flush::perform(&tasks.executor, &*tasks.clock, plan, waiting).await;
                 handle.finish_flush(outcome);
                 // Let acknowledged writers submit again before the next batch is written.
                 tasks.executor.yield_now().await;
             }
-            Next::Idle { until_ns: None } => handle.flush.wait().await,
-            Next::Idle { until_ns: Some(until) } => {
+            FlushStep::Idle { until_ns: None } => handle.flush.wait().await,
+            FlushStep::Idle { until_ns: Some(until) } => {
                 let left = Duration::from_nanos(until.saturating_sub(tasks.clock.monotonic_ns()));
                 or(handle.flush.wait(), tasks.executor.sleep(left)).await;
             }
-            Next::NeedsSpare => {
-                handle.spare.set();
+            FlushStep::NeedsSegment => {
+                handle.preallocate.set();
                 or(handle.flush.wait(), tasks.executor.sleep(RETRY)).await;
             }
         }
@@ -135,24 +135,24 @@ pub async fn flusher(tasks: Rc<ShardTasks>) {
 }
 
 /// Writes the shared journal while it has pending data and no other thread is writing it.
-pub async fn journaler(tasks: Rc<ShardTasks>) {
+pub async fn journal_writer(tasks: Rc<ShardTasks>) {
     let (handle, clock) = (&tasks.handle, &tasks.clock);
-    let mut gather = Gather::default();
+    let mut group_commit = GroupCommit::default();
     loop {
         handle.journal_wanted.wait().await;
         loop {
-            let is_ours = handle.journal.is_written_from(handle.view.id);
-            while is_ours && gather.waits(handle.journal.waiting(), clock.monotonic_ns()) {
+            let is_writer = handle.journal.is_writer_shard(handle.view.id);
+            while is_writer && group_commit.should_wait(handle.journal.waiting(), clock.monotonic_ns()) {
                 tasks.executor.yield_now().await;
             }
             let Some(mut flight) = handle.journal.begin() else { break };
             let (plan, waiting) = (flight.take_plan(), flight.waiting());
             // If all expected writers wait for this record, the thread has no other work.
-            let others = if is_ours && gather.is_complete(waiting) { 1 } else { waiting };
+            let others = if is_writer && group_commit.is_complete(waiting) { 1 } else { waiting };
             let began_ns = clock.monotonic_ns();
             let outcome = flush::perform(&tasks.executor, &**clock, plan, others).await;
-            if is_ours {
-                gather.written(handle.journal.waiting(), clock.monotonic_ns().saturating_sub(began_ns));
+            if is_writer {
+                group_commit.record_write(handle.journal.waiting(), clock.monotonic_ns().saturating_sub(began_ns));
             }
             if flight.finish(outcome) {
                 break;
@@ -167,28 +167,28 @@ pub async fn journaler(tasks: Rc<ShardTasks>) {
 /// retries hide transient failures from writers. A full disk refuses writes at once.
 pub const ATTEMPTS: u32 = 3;
 
-pub async fn checkpointer(tasks: Rc<ShardTasks>) {
+pub async fn memtable_flusher(tasks: Rc<ShardTasks>) {
     let handle = &tasks.handle;
     let mut failures = 0;
     loop {
-        match checkpoint_once(&tasks, failures > 0).await {
+        match flush_memtables_once(&tasks, failures > 0).await {
             Ok(true) => {
                 if failures > 0 {
                     tracing::info!(shard = handle.view.id.0, failures, "memtable flushes succeed again");
                 }
                 failures = 0;
-                handle.merge.set();
+                handle.compaction.set();
             }
-            Ok(false) => rest(&tasks).await,
-            Err(Error::Poisoned(_)) => handle.checkpoint.wait().await,
+            Ok(false) => wait_for_flush_work(&tasks).await,
+            Err(Error::Poisoned(_)) => handle.memtable_flush.wait().await,
             Err(error) => {
                 if failures == 0 {
                     tracing::warn!(shard = handle.view.id.0, %error, "a memtable flush failed; will try again until it succeeds");
                 }
-                handle.with_core(|core| core.checkpoint_failed(&error));
+                handle.with_core(|core| core.on_memtable_flush_failed(&error));
                 failures += 1;
                 if error.is_no_space() || failures >= ATTEMPTS {
-                    handle.with_core(|core| core.cannot_write_tables(error));
+                    handle.with_core(|core| core.set_flush_error(error));
                     handle.pump().set();
                 }
                 tasks.executor.sleep(RETRY).await;
@@ -198,56 +198,56 @@ pub async fn checkpointer(tasks: Rc<ShardTasks>) {
 }
 
 /// How long the memory of dropped memtables stays in the pool for reuse.
-const MEMORY_KEPT: Duration = Duration::from_secs(10);
+const MEMORY_POOL_IDLE: Duration = Duration::from_secs(10);
 
 /// Preallocates memory for memtables, and evicts decompressed blocks from the block cache.
-pub async fn memory_keeper(tasks: Rc<ShardTasks>) {
-    or(prepare_memory(&tasks), thin_shelves(&tasks)).await;
+pub async fn memory_manager(tasks: Rc<ShardTasks>) {
+    or(prepare_memory(&tasks), evict_cached_blocks(&tasks)).await;
 }
 
-async fn thin_shelves(tasks: &ShardTasks) {
+async fn evict_cached_blocks(tasks: &ShardTasks) {
     loop {
-        let excess = tasks.keeper.shelves_excess().await;
-        let publish = |tables| tasks.handle.with_core(|core| core.reshelved(tables));
-        tasks.keeper.thin_shelves(&*tasks.executor, excess, publish).await;
+        let excess = tasks.table_manager.wait_for_cache_excess().await;
+        let publish = |tables| tasks.handle.with_core(|core| core.on_blocks_evicted(tables));
+        tasks.table_manager.evict_cached_blocks(&*tasks.executor, excess, publish).await;
     }
 }
 
 async fn prepare_memory(tasks: &ShardTasks) {
-    let memory = tasks.handle.with_core(|core| core.memory_kept());
+    let memory = tasks.handle.with_core(|core| core.memory_pool());
     loop {
-        memory.is_wanted().await;
+        memory.wait_for_demand().await;
         // One at a time: a log segment may need to be preallocated too.
         let make = || {
             let memory = Arc::clone(&memory);
-            off_core(&*tasks.executor, move || memory.make_ready())
+            off_core(&*tasks.executor, move || memory.preallocate())
         };
         while make().await {}
     }
 }
 
 /// Waits until there may be a memtable to flush. Frees the pooled memory if the wait is long.
-async fn rest(tasks: &ShardTasks) {
+async fn wait_for_flush_work(tasks: &ShardTasks) {
     let handle = &tasks.handle;
-    let memory = handle.with_core(|core| core.memory_kept());
+    let memory = handle.with_core(|core| core.memory_pool());
     if memory.is_busy() {
         let woken = async {
-            handle.checkpoint.wait().await;
+            handle.memtable_flush.wait().await;
             true
         };
-        let rested = async {
-            tasks.executor.sleep(MEMORY_KEPT).await;
+        let timed_out = async {
+            tasks.executor.sleep(MEMORY_POOL_IDLE).await;
             false
         };
-        if or(woken, rested).await {
+        if or(woken, timed_out).await {
             return;
         }
         drop(handle.with_core(ShardCore::take_recent));
-        while memory.rest() {
+        while memory.release_one() {
             tasks.executor.yield_now().await;
         }
     }
-    handle.checkpoint.wait().await;
+    handle.memtable_flush.wait().await;
 }
 
 /// Flushes sealed memtables as one sorted run and trims the log. Returns `false` if there were
@@ -255,7 +255,7 @@ async fn rest(tasks: &ShardTasks) {
 ///
 /// After a failure, or while the disk is full, all memtables are flushed together. Keys that were
 /// deleted in the meantime are then omitted and need no space.
-async fn checkpoint_once(tasks: &ShardTasks, has_failed: bool) -> Result<bool> {
+async fn flush_memtables_once(tasks: &ShardTasks, has_failed: bool) -> Result<bool> {
     let handle = &tasks.handle;
     let sealed = handle.with_core(|core| {
         if has_failed {
@@ -264,40 +264,40 @@ async fn checkpoint_once(tasks: &ShardTasks, has_failed: bool) -> Result<bool> {
         if has_failed || core.log().refuses_puts() {
             return core.sealed.iter().cloned().collect();
         }
-        core.checkpoint_candidates()
+        core.flush_candidates()
     });
     let Some(end) = sealed.last().map(|last| last.end) else { return Ok(false) };
     // SSTables may only contain data that is durable in the log.
-    if !planted(Canary::TablesBeforeAgreement) {
-        handle.logged(end).await?;
+    if !planted(Canary::FlushBeforeQuorum) {
+        handle.wait_logged(end).await?;
     }
-    let (root, last) = (Arc::clone(&tasks.reserve.root), tasks.reserve.timestamps.last());
+    let (root, last) = (Arc::clone(&tasks.reservation.root), tasks.reservation.timestamps.last());
     off_core(&*tasks.executor, move || root.reserve_ahead_of(last)).await?;
     let memtables: Vec<_> = sealed.iter().rev().map(|s| Arc::clone(&s.memtable)).collect();
-    let (pace, told) = (Pace::new(tasks.clock.monotonic_ns()), Cell::new(0));
-    let tell = |parts| {
-        if told.replace(parts) != parts {
-            handle.with_core(|core| core.checkpoint_came_to(parts));
+    let (pace, reported) = (Throttle::new(tasks.clock.monotonic_ns()), Cell::new(0));
+    let report_progress = |parts| {
+        if reported.replace(parts) != parts {
+            handle.with_core(|core| core.set_flush_progress(parts));
         }
-        let urgency = || if handle.with_core(|core| core.checkpoint_is_urgent()) { URGENT } else { 0 };
-        pace.rest(tasks.clock.monotonic_ns(), urgency)
+        let urgency = || if handle.with_core(|core| core.is_flush_urgent()) { URGENT } else { 0 };
+        pace.pause(tasks.clock.monotonic_ns(), urgency)
     };
-    let progress = Progress::of_memtables(&memtables, &tell);
+    let progress = Progress::for_flush(&memtables, &report_progress);
     let replay_from = handle.with_core(|core| core.log().replay_from(end));
-    let written = tasks.keeper.write_checkpoint(&tasks.executor, &memtables, replay_from, &progress).await;
+    let written = tasks.table_manager.flush(&tasks.executor, &memtables, replay_from, &progress).await;
     let tables = written.inspect_err(|error| {
-        stop_if_final(handle, error);
+        poison_if_fatal(handle, error);
     })?;
-    let trimmed = handle.with_core(|core| core.checkpointed(sealed.len(), end, tables));
+    let trimmed = handle.with_core(|core| core.on_memtables_flushed(sealed.len(), end, tables));
     tasks.retired.borrow_mut().extend(trimmed);
-    tasks.tell_need();
-    handle.spare.set();
+    tasks.publish_flush_space();
+    handle.preallocate.set();
     handle.pump().set();
     Ok(true)
 }
 
 /// Poisons the shard if the error leaves the on-disk state of the manifest unknown.
-pub fn stop_if_final(handle: &ShardHandle, error: &Error) {
+pub fn poison_if_fatal(handle: &ShardHandle, error: &Error) {
     if let Error::Io { op: "sync", .. } = error {
         handle.with_core(|core| core.poison(Stage::Checkpoint, error.to_string()));
     }
@@ -305,11 +305,11 @@ pub fn stop_if_final(handle: &ShardHandle, error: &Error) {
 
 /// Removes obsolete SSTables once they have no readers. It runs at its own pace, and no compaction
 /// waits for it.
-pub async fn remover(tasks: Rc<ShardTasks>) {
+pub async fn table_remover(tasks: Rc<ShardTasks>) {
     let handle = &tasks.handle;
     loop {
-        let some_are_read = tasks.keeper.remove_unread(&tasks.executor).await;
-        if some_are_read {
+        let has_readers = tasks.table_manager.remove_unreferenced(&tasks.executor).await;
+        if has_readers {
             or(handle.removal.wait(), tasks.executor.sleep(RETRY)).await;
         } else {
             handle.removal.wait().await;

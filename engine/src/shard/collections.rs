@@ -14,12 +14,12 @@ use corering_format::block::Op;
 use corering_format::damage::Damage;
 use corering_format::page::{PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key};
 use corering_format::record::OpRef;
-use corering_lsm::collection::recent::Opened;
-use corering_lsm::collection::{Collection, Edit, Held, Pages, PagesOf, View, not_reached};
+use corering_lsm::collection::recent::OpenCollection;
+use corering_lsm::collection::{Collection, Edit, WorkingCopy, Pages, PagesOf, View, edit_mismatch_error};
 
-use super::edits::each_page;
+use super::edits::drain_changed_pages;
 use super::tx::{Tx, check_sizes};
-use crate::write_batch::Goes;
+use crate::write_batch::Destination;
 
 /// The state of a collection after a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,33 +67,33 @@ impl Tx<'_> {
     pub(super) fn edit_opened<T, E: From<Error>>(
         &mut self,
         key: &[u8],
-        mut opened: Opened,
+        mut opened: OpenCollection,
         f: impl FnOnce(&mut Edit<'_>) -> std::result::Result<T, E>,
     ) -> std::result::Result<(T, After), E> {
         self.close_collection();
-        let acts_before = opened.held.acts().len();
+        let actions_before = opened.working_copy.ops().len();
         let (done, is_changed) = {
-            let held = opened.held.begin(self.fresh_generation());
-            let pages = PagesOf::of(self, opened.keyspace, key, held.generation());
-            let mut edit = Edit::new(held, &pages);
+            let working = opened.working_copy.begin(self.fresh_generation());
+            let pages = PagesOf::with_generation(self, opened.keyspace, key, working.generation());
+            let mut edit = Edit::new(working, &pages);
             let done = f(&mut edit);
             let is_changed = edit.is_changed();
-            opened.held = edit.finish();
+            opened.working_copy = edit.finish();
             (done, is_changed)
         };
         let outcome = done.and_then(|done| match is_changed {
             false => Ok((done, After::Same)),
-            true if opened.held.notes_acts() && opened.held.has_pages() => {
-                self.note_acts(&mut opened, acts_before)?;
+            true if opened.working_copy.is_recording() && opened.working_copy.has_pages() => {
+                self.record_actions(&mut opened, actions_before)?;
                 Ok((done, After::Changed))
             }
-            true => Ok((done, self.write_held(&mut opened)?)),
+            true => Ok((done, self.write_collection(&mut opened)?)),
         });
-        let is_sound = opened.held.is_written() || !opened.held.acts().is_empty();
+        let is_reusable = opened.working_copy.is_written() || !opened.working_copy.ops().is_empty();
         match &outcome {
-            Err(_) if is_changed => self.take_back(opened, acts_before),
+            Err(_) if is_changed => self.roll_back_change(opened, actions_before),
             Ok((_, After::Gone)) => {}
-            _ => self.opened = Some(opened).filter(|opened| is_sound && opened.version != CommitTs::ZERO),
+            _ => self.opened = Some(opened).filter(|opened| is_reusable && opened.version != CommitTs::ZERO),
         }
         outcome
     }
@@ -105,39 +105,39 @@ impl Tx<'_> {
         key: &[u8],
         kind: Kind,
         trees: usize,
-    ) -> Result<Opened> {
-        if let Some(opened) = self.opened.take_if(|opened| opened.is(keyspace, key)) {
+    ) -> Result<OpenCollection> {
+        if let Some(opened) = self.opened.take_if(|opened| opened.has_key(keyspace, key)) {
             return Ok(opened);
         }
-        let Some(value) = self.stored(keyspace, key)? else { return Ok(Opened::new(keyspace, key, kind, trees)) };
+        let Some(value) = self.stored(keyspace, key)? else { return Ok(OpenCollection::new(keyspace, key, kind, trees)) };
         let ValueRef { bytes, kind, expiry, version } = value;
-        let recent = self.part(key)?.recent.borrow_mut().take(keyspace, key, version);
-        let opened = |held, version| Opened { keyspace, key: key.to_vec(), kind, expiry, version, held };
+        let recent = self.shard_for(key)?.recent.borrow_mut().take(keyspace, key, version);
+        let opened = |working, version| OpenCollection { keyspace, key: key.to_vec(), kind, expiry, version, working_copy: working };
         let mut opened = match (recent, Stub::decode(bytes)) {
-            (Some(recent), _) => Opened { kind, expiry, version, ..recent },
+            (Some(recent), _) => OpenCollection { kind, expiry, version, ..recent },
             (None, None) => {
                 let damaged = |damage: Damage| PagesOf::new(self, keyspace, key, bytes).damaged(damage.what);
-                opened(Held::open(bytes).map_err(damaged)?, version)
+                opened(WorkingCopy::open(bytes).map_err(damaged)?, version)
             }
-            (None, Some(stub)) => match self.held_of(keyspace, key, stub)? {
-                held if held.edits() == Some(stub.edits) => opened(held, version),
-                held => match self.redo((keyspace, key), held, stub, usize::MAX)? {
-                    held if held.edits() == Some(stub.edits) => opened(held, CommitTs::MAX),
-                    held => {
-                        let pages = PagesOf::of(self, keyspace, key, stub.generation);
-                        return Err(not_reached(&pages, stub, held.edits().unwrap_or(0)));
+            (None, Some(stub)) => match self.load_collection(keyspace, key, stub)? {
+                working if working.edits() == Some(stub.edits) => opened(working, version),
+                working => match self.redo((keyspace, key), working, stub, usize::MAX)? {
+                    working if working.edits() == Some(stub.edits) => opened(working, CommitTs::MAX),
+                    working => {
+                        let pages = PagesOf::with_generation(self, keyspace, key, stub.generation);
+                        return Err(edit_mismatch_error(&pages, stub, working.edits().unwrap_or(0)));
                     }
                 },
             },
         };
         let logs_edits = self.logs_edits_of(&opened)?;
-        opened.held.note_acts(logs_edits);
+        opened.working_copy.set_recording(logs_edits);
         Ok(opened)
     }
 
     /// Finishes the changes of the most recently changed collection, and returns it.
     #[inline]
-    pub(super) fn close_collection(&mut self) -> Option<Opened> {
+    pub(super) fn close_collection(&mut self) -> Option<OpenCollection> {
         let mut opened = self.opened.take()?;
         self.write_edit(&mut opened);
         Some(opened)
@@ -146,33 +146,33 @@ impl Tx<'_> {
     /// Returns the kind of a key's value.
     pub fn kind(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Kind>> {
         match &self.opened {
-            Some(opened) if opened.is(keyspace, key) => Ok(Some(opened.kind)),
+            Some(opened) if opened.has_key(keyspace, key) => Ok(Some(opened.kind)),
             _ => Ok(self.stored(keyspace, key)?.map(|value| value.kind)),
         }
     }
 
     /// Writes a changed collection, logging its pages in full. A collection with pages gets a stub
     /// for later edits.
-    fn write_held(&mut self, opened: &mut Opened) -> Result<After> {
-        let Opened { keyspace, ref key, kind, ref mut held, .. } = *opened;
-        let mut value = held.value();
-        if opened.version == CommitTs::ZERO && held.has_pages() {
-            self.raise_limit_for(key, kind, held);
+    fn write_collection(&mut self, opened: &mut OpenCollection) -> Result<After> {
+        let OpenCollection { keyspace, ref key, kind, working_copy: ref mut working, .. } = *opened;
+        let mut value = working.value();
+        if opened.version == CommitTs::ZERO && working.has_pages() {
+            self.raise_limit_for(key, kind, working);
         }
-        self.check_held(keyspace, key, value.as_deref(), held)?;
-        let (at, had_stub) = (self.place(key)?, held.edits().is_some());
-        let has_stub = held.has_pages() && self.world.logs_edits && kind != Kind::PIECES;
-        held.set_edits(has_stub.then_some(0));
-        self.write_pages(at, keyspace, key, held, Goes::Everywhere);
+        self.check_collection_fits(keyspace, key, value.as_deref(), working)?;
+        let (at, had_stub) = (self.shard_index(key)?, working.edits().is_some());
+        let has_stub = working.has_pages() && self.context.logs_edits && kind != Kind::PIECES;
+        working.set_edits(has_stub.then_some(0));
+        self.write_pages(at, keyspace, key, working, Destination::LogAndMemory);
         if has_stub {
-            value = Some(Stub { generation: held.generation(), edits: 0 }.encode().to_vec());
+            value = Some(Stub { generation: working.generation(), edits: 0 }.encode().to_vec());
         } else if had_stub {
-            let top = page_key(keyspace, key, held.generation(), TOP);
-            self.write_to(at, OpRef { keyspace: PAGES, key: &top, change: Op::Delete }, Goes::Everywhere);
+            let top = page_key(keyspace, key, working.generation(), TOP);
+            self.write_to(at, OpRef { keyspace: PAGES, key: &top, change: Op::Delete }, Destination::LogAndMemory);
             // Recovery may find pages that edits had freed. A collection without pages therefore
             // moves to a new generation.
-            *held = std::mem::replace(held, Held::new(0)).begin(self.fresh_generation());
-            value = held.value();
+            *working = std::mem::replace(working, WorkingCopy::new(0)).begin(self.fresh_generation());
+            value = working.value();
         }
         match value {
             Some(value) => self.write_value(opened, &value).map(|()| After::Changed),
@@ -184,28 +184,28 @@ impl Tx<'_> {
     /// large, the operation's size limit is raised to the maximum value size, which is also the
     /// largest log record.
     #[cold]
-    fn raise_limit_for(&mut self, key: &[u8], kind: Kind, held: &Held) {
+    fn raise_limit_for(&mut self, key: &[u8], kind: Kind, working: &WorkingCopy) {
         let page_bytes = |(_, page): (u64, Option<&[u8]>)| key.len() + PAGE_KEY_TAIL + page.map_or(0, <[u8]>::len);
-        if kind != Kind::PIECES && held.changed().map(page_bytes).sum::<usize>() > BATCH_BYTES_MAX / 2 {
+        if kind != Kind::PIECES && working.changed().map(page_bytes).sum::<usize>() > BATCH_BYTES_MAX / 2 {
             self.bytes_max = VALUE_LEN_MAX;
         }
     }
 
     /// Writes the changed pages, and the top page if the collection has a stub.
-    pub(super) fn write_pages(&mut self, at: usize, keyspace: Keyspace, key: &[u8], held: &mut Held, goes: Goes) {
-        each_page(keyspace, key, held, |op| {
+    pub(super) fn write_pages(&mut self, at: usize, keyspace: Keyspace, key: &[u8], working: &mut WorkingCopy, destination: Destination) {
+        drain_changed_pages(keyspace, key, working, |op| {
             self.wrote_pages = true;
-            self.write_to(at, op, goes);
+            self.write_to(at, op, destination);
         });
     }
 
     /// Writes the value of a collection's key. The key keeps its owner.
-    pub(super) fn write_value(&mut self, opened: &mut Opened, value: &[u8]) -> Result<()> {
-        let Opened { keyspace, ref key, kind, expiry, .. } = *opened;
+    pub(super) fn write_value(&mut self, opened: &mut OpenCollection, value: &[u8]) -> Result<()> {
+        let OpenCollection { keyspace, ref key, kind, expiry, .. } = *opened;
         self.check_writable(keyspace)?;
-        let at = self.place(key)?;
-        if self.parts[at].ephemerals.is_empty() && !self.says_owners() && expiry.is_never() {
-            self.write_to(at, OpRef { keyspace, key, change: Op::Put { value, kind, expiry } }, Goes::Everywhere);
+        let at = self.shard_index(key)?;
+        if self.shards[at].ephemerals.is_empty() && !self.sets_owners() && expiry.is_never() {
+            self.write_to(at, OpRef { keyspace, key, change: Op::Put { value, kind, expiry } }, Destination::LogAndMemory);
         } else {
             self.update(keyspace, key, value, kind, expiry)?;
         }
@@ -214,24 +214,24 @@ impl Tx<'_> {
     }
 
     /// Checks that the whole collection can be written, because a partial write is not allowed.
-    pub(super) fn check_held(&self, keyspace: Keyspace, key: &[u8], value: Option<&[u8]>, held: &Held) -> Result<()> {
+    pub(super) fn check_collection_fits(&self, keyspace: Keyspace, key: &[u8], value: Option<&[u8]>, working: &WorkingCopy) -> Result<()> {
         self.check_writable(keyspace)?;
         let value_len = value.map_or(0, <[u8]>::len);
         check_sizes(key, value_len)?;
-        let pages = held.changed().map(|(number, page)| (number, page.map_or(0, <[u8]>::len)));
+        let pages = working.changed().map(|(number, page)| (number, page.map_or(0, <[u8]>::len)));
         let mut bytes = 0;
         for (_, page_len) in pages.clone() {
             check_sizes(key, page_len)?;
             bytes += key.len() + PAGE_KEY_TAIL + page_len;
         }
-        if self.has_room(key.len() + value_len + bytes) {
+        if self.has_capacity(key.len() + value_len + bytes) {
             return Ok(());
         }
         // Some of these writes replace earlier writes of the operation.
-        let place = |number| page_key(keyspace, key, held.generation(), number);
-        let places: Vec<_> = pages.map(|(number, page_len)| (place(number), page_len)).collect();
-        let pages = places.iter().map(|(place, page_len)| (PAGES, &place[..], *page_len));
-        self.check_room(std::iter::once((keyspace, key, value_len)).chain(pages))
+        let key_of_page = |number| page_key(keyspace, key, working.generation(), number);
+        let page_keys: Vec<_> = pages.map(|(number, page_len)| (key_of_page(number), page_len)).collect();
+        let pages = page_keys.iter().map(|(stored_key, page_len)| (PAGES, &stored_key[..], *page_len));
+        self.check_capacity(std::iter::once((keyspace, key, value_len)).chain(pages))
     }
 
     /// Copies the value and expiry of `from` to `to`, including a collection's pages. Returns
@@ -252,16 +252,16 @@ impl Tx<'_> {
         to: (Keyspace, &[u8]),
         value: &Value,
     ) -> Result<()> {
-        let held = {
+        let working = {
             let pages = PagesOf::new(self, from.0, from.1, &value.bytes);
             Edit::of(&Collection::open(&value.bytes, &pages)?).copied(self.fresh_generation())?
         };
-        self.raise_limit_for(to.1, value.kind, &held);
-        self.check_held(to.0, to.1, held.value().as_deref(), &held)?;
+        self.raise_limit_for(to.1, value.kind, &working);
+        self.check_collection_fits(to.0, to.1, working.value().as_deref(), &working)?;
         // Remove the previous value and its owner.
         self.delete(to.0, to.1)?;
         let (kind, expiry, version) = (value.kind, value.expiry, CommitTs::ZERO);
-        let mut copy = Opened { keyspace: to.0, key: to.1.to_vec(), kind, expiry, version, held };
-        self.write_held(&mut copy).map(drop)
+        let mut copy = OpenCollection { keyspace: to.0, key: to.1.to_vec(), kind, expiry, version, working_copy: working };
+        self.write_collection(&mut copy).map(drop)
     }
 }

@@ -1,5 +1,5 @@
 //! Key counting. A shard maintains key counts during writes once a caller has asked for them
-//! (`table/tally.rs`).
+//! (`engine/lsm/src/key_counter.rs`).
 //!
 //! Guards: counting costs nothing until it is requested. The count starts between two commits, and
 //! includes the existing keys as of that moment.
@@ -10,34 +10,34 @@ use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::now::Now;
 use corering_format::record::OpRef;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::{KeyCount, NewVersion, Tally};
+use corering_lsm::{KeyCount, NewVersion, KeyCounter};
 
 use super::core::ShardCore;
 
 impl ShardCore {
     /// Starts counting writes to the first `keyspaces` keyspaces. Returns the shard's state before
     /// that point.
-    pub fn begin_tally(&mut self, keyspaces: u16, now: Now, since: CommitTs) -> Arc<ReadState> {
-        self.put_in_order(false);
-        self.tally = Some(Box::new(Tally::new(keyspaces, now, since)));
+    pub fn start_key_count(&mut self, keyspaces: u16, now: Now, since: CommitTs) -> Arc<ReadState> {
+        self.ensure_ordered(false);
+        self.tally = Some(Box::new(KeyCounter::new(keyspaces, now, since)));
         self.read_state()
     }
 
     /// Whether the shard is serving and no count of its existing keys is in progress.
-    pub fn may_begin_tally(&self) -> bool {
-        self.refusal().is_none() && self.tally.as_ref().is_none_or(|tally| tally.is_whole())
+    pub fn can_start_key_count(&self) -> bool {
+        self.refusal().is_none() && self.tally.as_ref().is_none_or(|tally| tally.is_complete())
     }
 
     /// Adds the count of the existing keys.
-    pub fn complete_tally(&mut self, before: Tally) {
+    pub fn complete_key_count(&mut self, before: KeyCounter) {
         if let Some(tally) = &mut self.tally {
             tally.complete(before);
         }
     }
 
     /// Abandons the count if the existing keys have not been counted yet.
-    pub fn give_up_tally(&mut self) {
-        self.tally.take_if(|tally| !tally.is_whole());
+    pub fn abandon_key_count(&mut self) {
+        self.tally.take_if(|tally| !tally.is_complete());
     }
 
     /// Returns the current number of keys in each counted keyspace, or `None` if it is unknown.

@@ -20,11 +20,11 @@ use corering_format::page::{Generation, PAGE_KEY_TAIL, PAGES, Stub, TOP, page_ke
 use corering_format::record::OpRef;
 use corering_lsm::Lookup;
 use corering_lsm::collection::edit::{PAGE_BYTES, page_bytes};
-use corering_lsm::collection::recent::Opened;
-use corering_lsm::collection::{Edit, Held, PagesOf, not_reached, read_top};
+use corering_lsm::collection::recent::OpenCollection;
+use corering_lsm::collection::{Edit, WorkingCopy, PagesOf, edit_mismatch_error, read_top};
 
 use super::tx::Tx;
-use crate::write_batch::Goes;
+use crate::write_batch::Destination;
 
 /// An operation buffers up to this many bytes of changes to one collection. Larger changes are
 /// checked against the limits and written at once.
@@ -38,63 +38,63 @@ const DELETED_MAX: u64 = 1 << 16;
 
 /// The edits of one collection that recovery found stored as keys.
 #[derive(Clone, Debug)]
-pub struct Left {
+pub struct PendingEdits {
     pub keyspace: Keyspace,
     pub key: Vec<u8>,
     pub generation: Generation,
     pub numbers: RangeInclusive<u64>,
 }
 
-pub(super) fn plain(value: &[u8]) -> Op<'_> {
+pub(super) fn plain_put(value: &[u8]) -> Op<'_> {
     Op::Put { value, kind: Kind::BYTES, expiry: Expiry::NEVER }
 }
 
 /// Calls `write` for each changed page, and for the top page if there is a stub. The pages then
 /// count as written.
-pub(super) fn each_page(keyspace: Keyspace, key: &[u8], held: &mut Held, mut write: impl FnMut(OpRef<'_>)) {
-    let mut place = Vec::new();
-    for (number, page) in held.changed().chain(held.page(TOP).map(|top| (TOP, top))) {
-        if place.is_empty() {
-            place = page_key(keyspace, key, held.generation(), number);
+pub(super) fn drain_changed_pages(keyspace: Keyspace, key: &[u8], working: &mut WorkingCopy, mut write: impl FnMut(OpRef<'_>)) {
+    let mut stored_key = Vec::new();
+    for (number, page) in working.changed().chain(working.page(TOP).map(|top| (TOP, top))) {
+        if stored_key.is_empty() {
+            stored_key = page_key(keyspace, key, working.generation(), number);
         }
-        set_number(&mut place, number);
-        write(OpRef { keyspace: PAGES, key: &place, change: page.map_or(Op::Delete, plain) });
+        set_number(&mut stored_key, number);
+        write(OpRef { keyspace: PAGES, key: &stored_key, change: page.map_or(Op::Delete, plain_put) });
     }
-    held.written();
+    working.written();
 }
 
 impl Tx<'_> {
     /// Whether this operation logs its changes to the collection as edits. The operation that
     /// creates the stub logs pages until it ends.
-    pub(super) fn logs_edits_of(&self, opened: &Opened) -> Result<bool> {
-        if !self.world.logs_edits || opened.held.edits().is_none() {
+    pub(super) fn logs_edits_of(&self, opened: &OpenCollection) -> Result<bool> {
+        if !self.context.logs_edits || opened.working_copy.edits().is_none() {
             return Ok(false);
         }
         if opened.version != CommitTs::MAX {
             return Ok(true);
         }
-        let top = page_key(opened.keyspace, &opened.key, opened.held.generation(), TOP);
-        Ok(self.writes[self.place(&opened.key)?].goes(PAGES, &top) != Some(Goes::Everywhere))
+        let top = page_key(opened.keyspace, &opened.key, opened.working_copy.generation(), TOP);
+        Ok(self.writes[self.shard_index(&opened.key)?].destination(PAGES, &top) != Some(Destination::LogAndMemory))
     }
 
     /// Records that a change appended to the collection's actions, which had `actions_before`
     /// bytes. The first change of an edit writes the stub.
-    pub(super) fn note_acts(&mut self, opened: &mut Opened, acts_before: usize) -> Result<()> {
-        let (held, acts) = (&opened.held, opened.held.acts().len());
-        let unwritten = acts + held.unwritten_bytes(opened.key.len() + PAGE_KEY_TAIL);
-        let is_much = unwritten > UNWRITTEN_MAX || !self.has_room(2 * UNWRITTEN_MAX);
-        if is_much {
-            self.check_held(opened.keyspace, &opened.key, held.value().as_deref(), held)?;
+    pub(super) fn record_actions(&mut self, opened: &mut OpenCollection, actions_before: usize) -> Result<()> {
+        let (working, actions) = (&opened.working_copy, opened.working_copy.ops().len());
+        let unwritten = actions + working.unwritten_bytes(opened.key.len() + PAGE_KEY_TAIL);
+        let is_large = unwritten > UNWRITTEN_MAX || !self.has_capacity(2 * UNWRITTEN_MAX);
+        if is_large {
+            self.check_collection_fits(opened.keyspace, &opened.key, working.value().as_deref(), working)?;
         }
-        if self.edit_bytes + acts > BATCH_BYTES_MAX {
-            return Err(Error::BatchTooLarge { bytes: (self.edit_bytes + acts) as u64, max: BATCH_BYTES_MAX as u64 });
+        if self.edit_bytes + actions > BATCH_BYTES_MAX {
+            return Err(Error::BatchTooLarge { bytes: (self.edit_bytes + actions) as u64, max: BATCH_BYTES_MAX as u64 });
         }
-        if acts_before == 0 {
-            let stub = Stub { generation: held.generation(), edits: held.edits().map_or(1, |edits| edits + 1) };
+        if actions_before == 0 {
+            let stub = Stub { generation: working.generation(), edits: working.edits().map_or(1, |edits| edits + 1) };
             self.write_value(opened, &stub.encode())?;
-            opened.held.set_edits(Some(stub.edits));
+            opened.working_copy.set_edits(Some(stub.edits));
         }
-        if is_much {
+        if is_large {
             self.write_edit(opened);
         }
         Ok(())
@@ -102,42 +102,42 @@ impl Tx<'_> {
 
     /// Finishes the collection's open edit, if any. Its actions go to the log and its pages to the
     /// memtable.
-    pub(super) fn write_edit(&mut self, opened: &mut Opened) {
-        if let Some(at) = self.write_acts(opened, opened.held.acts().len()) {
-            self.write_pages(at, opened.keyspace, &opened.key, &mut opened.held, Goes::ToMemory);
+    pub(super) fn write_edit(&mut self, opened: &mut OpenCollection) {
+        if let Some(at) = self.write_actions(opened, opened.working_copy.ops().len()) {
+            self.write_pages(at, opened.keyspace, &opened.key, &mut opened.working_copy, Destination::MemoryOnly);
         }
     }
 
     /// Like [`Tx::close_collection`], at the end of the operation. If it wrote no other pages,
     /// these are appended without a lookup in the write set.
     #[inline]
-    pub(super) fn close_last_collection(&mut self) -> Option<Opened> {
+    pub(super) fn close_last_collection(&mut self) -> Option<OpenCollection> {
         if self.wrote_pages {
             return self.close_collection();
         }
         let mut opened = self.opened.take()?;
-        if let Some(at) = self.write_acts(&opened, opened.held.acts().len()) {
-            let (writes, held) = (&mut self.writes[at], &mut opened.held);
-            let bytes = held.unwritten_bytes(opened.key.len() + PAGE_KEY_TAIL) + held.acts().len();
-            writes.reserve_last(held.unwritten_pages() + 1, bytes + TOP_BYTES);
-            each_page(opened.keyspace, &opened.key, held, |op| writes.append(op, Goes::ToMemory));
+        if let Some(at) = self.write_actions(&opened, opened.working_copy.ops().len()) {
+            let (writes, working) = (&mut self.writes[at], &mut opened.working_copy);
+            let bytes = working.unwritten_bytes(opened.key.len() + PAGE_KEY_TAIL) + working.ops().len();
+            writes.reserve_last(working.unwritten_pages() + 1, bytes + TOP_BYTES);
+            drain_changed_pages(opened.keyspace, &opened.key, working, |op| writes.append(op, Destination::MemoryOnly));
         }
         Some(opened)
     }
 
     /// Logs the first `len` bytes of the actions as the collection's latest edit. Returns the index
     /// of its shard, or `None` if there are no actions.
-    fn write_acts(&mut self, opened: &Opened, len: usize) -> Option<usize> {
-        let number = opened.held.edits().filter(|_| len > 0)?;
-        let at = self.place(&opened.key).expect("the operation has written the stub");
-        let key = page_key(opened.keyspace, &opened.key, opened.held.generation(), number);
-        self.write_log_only(at, OpRef { keyspace: EDITS, key: &key, change: plain(&opened.held.acts()[..len]) });
+    fn write_actions(&mut self, opened: &OpenCollection, len: usize) -> Option<usize> {
+        let number = opened.working_copy.edits().filter(|_| len > 0)?;
+        let at = self.shard_index(&opened.key).expect("the operation has written the stub");
+        let key = page_key(opened.keyspace, &opened.key, opened.working_copy.generation(), number);
+        self.write_log_only(at, OpRef { keyspace: EDITS, key: &key, change: plain_put(&opened.working_copy.ops()[..len]) });
         Some(at)
     }
 
     /// Undoes a change that was refused halfway. The pages are rebuilt from the earlier actions.
-    pub(super) fn take_back(&mut self, opened: Opened, acts_before: usize) {
-        if self.write_acts(&opened, acts_before).is_some() {
+    pub(super) fn roll_back_change(&mut self, opened: OpenCollection, actions_before: usize) {
+        if self.write_actions(&opened, actions_before).is_some() {
             // If a page cannot be read now, the next reader gets the error.
             self.opened = self.open_collection(opened.keyspace, &opened.key, opened.kind, 0).ok();
         }
@@ -145,17 +145,17 @@ impl Tx<'_> {
 
     /// Returns a page of the collection that the operation is changing. `None` means that the
     /// written page is current.
-    pub(super) fn held_page(&self, page_key: &[u8]) -> Option<Option<&[u8]>> {
+    pub(super) fn modified_page(&self, page_key: &[u8]) -> Option<Option<&[u8]>> {
         let opened = self.opened.as_ref()?;
         let (keyspace, key, generation) = parse_page_key(page_key)?;
         let number = u64::from_be_bytes(*page_key.last_chunk()?);
-        (opened.is(keyspace, key) && opened.held.generation() == generation).then(|| opened.held.page(number))?
+        (opened.has_key(keyspace, key) && opened.working_copy.generation() == generation).then(|| opened.working_copy.page(number))?
     }
 
     /// Loads the collection as of its top page, which may lag behind its stub.
-    pub(super) fn held_of(&self, keyspace: Keyspace, key: &[u8], stub: Stub) -> Result<Held> {
-        let pages = PagesOf::of(self, keyspace, key, stub.generation);
-        read_top(&pages, stub).map(|top| Held::of_top(&top))
+    pub(super) fn load_collection(&self, keyspace: Keyspace, key: &[u8], stub: Stub) -> Result<WorkingCopy> {
+        let pages = PagesOf::with_generation(self, keyspace, key, stub.generation);
+        read_top(&pages, stub).map(|top| WorkingCopy::from_top(&top))
     }
 
     /// Redoes the edits that the pages lack, and writes the pages. Stops at a missing edit, or
@@ -163,37 +163,37 @@ impl Tx<'_> {
     pub(super) fn redo(
         &mut self,
         (keyspace, key): (Keyspace, &[u8]),
-        mut held: Held,
+        mut working: WorkingCopy,
         stub: Stub,
         bytes_max: usize,
-    ) -> Result<Held> {
-        let pages = PagesOf::of(self, keyspace, key, stub.generation);
-        let (before, mut edit_key) = (held.edits(), page_key(keyspace, key, stub.generation, TOP));
+    ) -> Result<WorkingCopy> {
+        let pages = PagesOf::with_generation(self, keyspace, key, stub.generation);
+        let (before, mut edit_key) = (working.edits(), page_key(keyspace, key, stub.generation, TOP));
         for number in before.unwrap_or(0) + 1..=stub.edits {
             set_number(&mut edit_key, number);
-            let Some(acts) = self.stored(EDITS, &edit_key)? else { break };
-            held = Edit::redo(held, &pages, acts.bytes)?;
-            held.set_edits(Some(number));
-            if held.unwritten_bytes(edit_key.len()) >= bytes_max {
+            let Some(actions) = self.stored(EDITS, &edit_key)? else { break };
+            working = Edit::redo(working, &pages, actions.bytes)?;
+            working.set_edits(Some(number));
+            if working.unwritten_bytes(edit_key.len()) >= bytes_max {
                 break;
             }
         }
-        if held.edits() == before {
-            return Err(not_reached(&pages, stub, before.unwrap_or(0)));
+        if working.edits() == before {
+            return Err(edit_mismatch_error(&pages, stub, before.unwrap_or(0)));
         }
-        let (at, goes) = (self.place(key)?, self.redone_goes());
-        self.write_pages(at, keyspace, key, &mut held, goes);
-        Ok(held)
+        let (at, destination) = (self.shard_index(key)?, self.redo_destination());
+        self.write_pages(at, keyspace, key, &mut working, destination);
+        Ok(working)
     }
 
     /// In a Raft group the pages must be logged, because the other replicas need them.
-    fn redone_goes(&self) -> Goes {
-        if self.world.logs_edits { Goes::ToMemory } else { Goes::Everywhere }
+    fn redo_destination(&self) -> Destination {
+        if self.context.logs_edits { Destination::MemoryOnly } else { Destination::LogAndMemory }
     }
 
     /// Returns the stub of a key, even if the key has expired.
     fn stub_of(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Stub>> {
-        Ok(match self.part(key)?.state.get(keyspace, key, CommitTs::MAX)? {
+        Ok(match self.shard_for(key)?.state.get(keyspace, key, CommitTs::MAX)? {
             Lookup::Found(value) if value.kind >= Kind::FIRST_COLLECTION => Stub::decode(value.bytes),
             Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
         })
@@ -201,31 +201,31 @@ impl Tx<'_> {
 
     /// Redoes a first batch of these edits where the pages lack them, and deletes them. Returns the
     /// remaining edits.
-    pub(crate) fn redo_left(&mut self, left: Left) -> Result<Option<Left>> {
-        let Left { keyspace, ref key, generation, ref numbers } = left;
+    pub(crate) fn redo_pending_edits(&mut self, pending: PendingEdits) -> Result<Option<PendingEdits>> {
+        let PendingEdits { keyspace, ref key, generation, ref numbers } = pending;
         let mut last = (*numbers.end()).min(numbers.start().saturating_add(DELETED_MAX));
         if let Some(stub) = self.stub_of(keyspace, key)?.filter(|stub| stub.generation == generation) {
-            let mut held = self.held_of(keyspace, key, stub)?;
-            if held.edits() < Some(stub.edits) {
-                held = self.redo((keyspace, key), held, stub, REDONE_MAX)?;
+            let mut working = self.load_collection(keyspace, key, stub)?;
+            if working.edits() < Some(stub.edits) {
+                working = self.redo((keyspace, key), working, stub, REDONE_MAX)?;
             }
-            last = held.edits().filter(|edits| *edits < stub.edits).map_or(last, |edits| edits.min(last));
+            last = working.edits().filter(|edits| *edits < stub.edits).map_or(last, |edits| edits.min(last));
         }
-        let (at, mut edit_key) = (self.place(key)?, page_key(keyspace, key, generation, TOP));
+        let (at, mut edit_key) = (self.shard_index(key)?, page_key(keyspace, key, generation, TOP));
         for number in *numbers.start()..=last {
             set_number(&mut edit_key, number);
-            let goes = if planted(Canary::ForgetEdits) { Goes::Everywhere } else { self.redone_goes() };
-            self.write_to(at, OpRef { keyspace: EDITS, key: &edit_key, change: Op::Delete }, goes);
+            let destination = if planted(Canary::ForgetEdits) { Destination::LogAndMemory } else { self.redo_destination() };
+            self.write_to(at, OpRef { keyspace: EDITS, key: &edit_key, change: Op::Delete }, destination);
         }
-        Ok((last < *numbers.end()).then(|| Left { numbers: last + 1..=*left.numbers.end(), ..left }))
+        Ok((last < *numbers.end()).then(|| PendingEdits { numbers: last + 1..=*pending.numbers.end(), ..pending }))
     }
 
     /// For salvage: resets the collection to the state of its pages. Returns the number of edits
     /// that are lost.
-    pub(crate) fn give_up_edits(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<u64> {
+    pub(crate) fn discard_edits(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<u64> {
         let Some(value) = self.stored(keyspace, key)? else { return Ok(0) };
         let (kind, expiry, Some(stub)) = (value.kind, value.expiry, Stub::decode(value.bytes)) else { return Ok(0) };
-        let edits = self.held_of(keyspace, key, stub)?.edits().unwrap_or(0);
+        let edits = self.load_collection(keyspace, key, stub)?.edits().unwrap_or(0);
         if edits != stub.edits {
             self.update(keyspace, key, &Stub { edits, ..stub }.encode(), kind, expiry)?;
         }

@@ -19,8 +19,8 @@ use corering_format::ephemeral::{EPHEMERAL_KEY_LEN_MAX, EPHEMERALS, decode_entry
 use corering_format::record::OpRef;
 use corering_txn::lock::LockError;
 
-use super::core::{ShardCore, Unwritten};
-use super::recover::Offline;
+use super::core::{ShardCore, WriteRefusal};
+use super::recover::OfflineShard;
 use super::request::Reply;
 use super::tx::Tx;
 
@@ -88,13 +88,13 @@ impl Ephemerals {
         if self.is_empty() {
             return Vec::new();
         }
-        let said: BTreeSet<&[u8]> = ops.clone().filter(|op| op.keyspace == EPHEMERALS).map(|op| op.key).collect();
+        let assigned: BTreeSet<&[u8]> = ops.clone().filter(|op| op.keyspace == EPHEMERALS).map(|op| op.key).collect();
         let owned = ops.filter(|op| self.owner(op.keyspace, op.key).is_some());
-        owned.map(|op| entry_key(op.keyspace, op.key)).filter(|entry| !said.contains(entry.as_slice())).collect()
+        owned.map(|op| entry_key(op.keyspace, op.key)).filter(|entry| !assigned.contains(entry.as_slice())).collect()
     }
 
     /// Updates the index after a record with these ops was written.
-    pub(super) fn follow<'a>(&mut self, ops: impl Iterator<Item = OpRef<'a>>) {
+    pub(super) fn apply<'a>(&mut self, ops: impl Iterator<Item = OpRef<'a>>) {
         for op in ops.filter(|op| op.keyspace == EPHEMERALS) {
             let (keyspace, key) = parse_entry_key(op.key).expect("the shard writes only owner entries to this keyspace");
             match op.change {
@@ -108,7 +108,7 @@ impl Ephemerals {
 }
 
 /// Whether a record sets or clears the owner of any key.
-pub(super) fn names_owners<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> bool {
+pub(super) fn changes_owners<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> bool {
     ops.any(|op| op.keyspace == EPHEMERALS)
 }
 
@@ -119,7 +119,7 @@ impl ShardCore {
 
     /// Removes the keys of an ended session. Returns `false` if the log has no space for more.
     pub(super) fn remove_keys_of(&mut self, session: SessionId) -> bool {
-        if planted(Canary::KeepKeysOfSession) {
+        if planted(Canary::KeepEphemeralKeys) {
             return true;
         }
         loop {
@@ -136,8 +136,8 @@ impl ShardCore {
             let ops = keys.iter().map(|(keyspace, key)| OpRef { keyspace: *keyspace, key, change: Op::Delete });
             match self.write(ops, Durability::None) {
                 // No client requested this, so there is no reply.
-                Ok((commit, need)) => self.wait(need, Some(commit), Reply::new(drop)),
-                Err(Unwritten::Later(_) | Unwritten::Never(_)) => {
+                Ok((commit, need)) => self.enqueue_waiter(need, Some(commit), Reply::new(drop)),
+                Err(WriteRefusal::Retry(_) | WriteRefusal::Failed(_)) => {
                     self.outbox.kick_flusher = true;
                     self.outbox.kick_background = true;
                     return false;
@@ -147,11 +147,11 @@ impl ShardCore {
     }
 }
 
-impl Offline {
+impl OfflineShard {
     /// Loads the shard's ephemeral keys, including those of ended sessions.
     pub fn ephemerals(&self, ring: &Ring) -> Result<Ephemerals> {
         let mut ephemerals = Ephemerals::default();
-        for (entry, value) in self.entries(EPHEMERALS, ring)? {
+        for (entry, value) in self.internal_entries(EPHEMERALS, ring)? {
             let (keyspace, key) = parse_entry_key(&entry).map_err(|damage| self.damaged(damage))?;
             let session = decode_entry(&value.value).map_err(|damage| self.damaged(damage))?;
             ephemerals.set(keyspace, key, session);
@@ -173,7 +173,7 @@ impl Tx<'_> {
         owner: Option<SessionId>,
     ) -> Result<()> {
         if let Some(id) = owner {
-            if !self.world.sessions.is_live(id, self.world.clock.monotonic_ms()) {
+            if !self.context.sessions.is_live(id, self.context.clock.monotonic_ms()) {
                 return Err(Error::Lock(LockError::NoSession { id }));
             }
             if key.len() > EPHEMERAL_KEY_LEN_MAX {
@@ -182,7 +182,7 @@ impl Tx<'_> {
         }
         self.put(keyspace, key, value, kind, expiry)?;
         if let Some(id) = owner {
-            self.say_owner(keyspace, key, id)?;
+            self.set_owner(keyspace, key, id)?;
         }
         Ok(())
     }
@@ -191,12 +191,12 @@ impl Tx<'_> {
     pub fn update(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], kind: Kind, expiry: Expiry) -> Result<()> {
         // Most shards have no ephemeral keys. This check then saves a second lookup of the key's
         // shard.
-        let may_be_owned = self.says_owners() || self.parts.iter().any(|part| !part.ephemerals.is_empty());
+        let may_be_owned = self.sets_owners() || self.shards.iter().any(|part| !part.ephemerals.is_empty());
         let owner = if may_be_owned { self.owner(keyspace, key)? } else { None };
         self.put(keyspace, key, value, kind, expiry)?;
         if let Some(id) = owner {
             // This also applies if the session has just ended: its keys are removed with it.
-            self.say_owner(keyspace, key, id)?;
+            self.set_owner(keyspace, key, id)?;
         }
         Ok(())
     }
@@ -212,17 +212,17 @@ impl Tx<'_> {
         expiry: Expiry,
         owner: Option<SessionId>,
     ) -> Result<Vec<u8>> {
-        let shard = self.part(prefix)?.shard;
+        let shard = self.shard_for(prefix)?.shard;
         if prefix.len() + SEQUENCE_DIGITS > KEY_LEN_MAX {
             let len = (prefix.len() + SEQUENCE_DIGITS) as u64;
             return Err(Error::KeyTooLarge { len, max: KEY_LEN_MAX as u64 });
         }
         let mut key = prefix.to_vec();
         loop {
-            let number = self.world.timestamps.draw_number();
+            let number = self.context.timestamps.allocate_number();
             key.truncate(prefix.len());
             key.extend_from_slice(format!("{number:0SEQUENCE_DIGITS$}").as_bytes());
-            if self.world.ring.owner_of_key(&key) == shard {
+            if self.context.ring.owner_of_key(&key) == shard {
                 break;
             }
         }
@@ -233,12 +233,12 @@ impl Tx<'_> {
     /// Returns the session that owns an ephemeral key, taking this operation's own writes into
     /// account.
     pub fn owner(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<SessionId>> {
-        let part = self.part(key)?;
-        if part.ephemerals.is_empty() && !self.says_owners() {
+        let part = self.shard_for(key)?;
+        if part.ephemerals.is_empty() && !self.sets_owners() {
             return Ok(None);
         }
-        if let Some(said) = self.said_owner(keyspace, key) {
-            return Ok(said);
+        if let Some(pending) = self.pending_owner(keyspace, key) {
+            return Ok(pending);
         }
         // An expired key has no owner.
         let owner = part.ephemerals.owner(keyspace, key);

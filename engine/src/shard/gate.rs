@@ -12,17 +12,17 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use corering_base::crowd::Wakes;
+use corering_base::wait_group::Wakes;
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
 use parking_lot::Mutex;
 
 use super::handle::ShardHandle;
-use super::mark::{HasThreshold, Threshold};
+use super::watermark::{HasLatch, CommitLatch};
 use super::request::Reply;
 
 pub struct Gate {
-    threshold: Threshold,
+    latch: CommitLatch,
     /// Taken by the thread that notifies them. A stopped shard keeps the gate for its readers,
     /// which must not form a reference cycle.
     shards: Mutex<Vec<Arc<ShardHandle>>>,
@@ -33,7 +33,7 @@ pub struct Gate {
 impl Gate {
     pub fn new(commit: CommitTs, shards: Vec<Arc<ShardHandle>>, reply: Reply) -> Gate {
         Gate {
-            threshold: Threshold::new(commit, shards.len()),
+            latch: CommitLatch::new(commit, shards.len()),
             shards: Mutex::new(shards),
             reply: Mutex::new(Some(reply)),
         }
@@ -41,90 +41,90 @@ impl Gate {
 
     /// A gate for a read-only operation that read data that is not visible yet. It holds back later
     /// commits and makes nothing visible itself.
-    pub fn of_reads(shards: Vec<Arc<ShardHandle>>, reply: Reply) -> Gate {
+    pub fn read_only(shards: Vec<Arc<ShardHandle>>, reply: Reply) -> Gate {
         Gate::new(CommitTs::ZERO, shards, reply)
     }
 
     /// Opens a read-only gate at which a shard will never arrive. The read result is never
     /// returned, so nothing depends on it and later commits may proceed. Returns whether the gate
     /// is read-only.
-    pub fn give_up_reads(&self) -> bool {
-        let gives_up = self.commit() == CommitTs::ZERO;
-        if gives_up {
-            self.threshold.give_up();
+    pub fn abandon_if_read_only(&self) -> bool {
+        let is_read_only = self.commit() == CommitTs::ZERO;
+        if is_read_only {
+            self.latch.force_open();
         }
-        gives_up
+        is_read_only
     }
 
     pub fn commit(&self) -> CommitTs {
-        self.threshold.commit()
+        self.latch.commit()
     }
 
     pub fn is_open(&self) -> bool {
-        self.threshold.is_open()
+        self.latch.is_open()
     }
 
     /// Records a shard's arrival. Returns `true` for the last shard, which opens the gate.
     pub fn arrive(&self) -> bool {
-        self.threshold.arrive()
+        self.latch.arrive()
     }
 
     fn take_shards(&self) -> Vec<Arc<ShardHandle>> {
         std::mem::take(&mut *self.shards.lock())
     }
 
-    fn answer(&self, result: Result<CommitTs>) {
+    fn send_reply(&self, result: Result<CommitTs>) {
         let reply = self.reply.lock().take();
         if let Some(reply) = reply {
-            reply.give(result, &mut Wakes::default());
+            reply.send(result, &mut Wakes::default());
         }
     }
 }
 
-impl HasThreshold for Gate {
-    fn threshold(&self) -> &Threshold {
-        &self.threshold
+impl HasLatch for Gate {
+    fn latch(&self) -> &CommitLatch {
+        &self.latch
     }
 }
 
 /// Gates that opened or failed while a shard was locked. Their other shards are notified after the
 /// lock is released.
 #[derive(Default)]
-pub struct GateNews {
+pub struct GateEvents {
     pub opened: Vec<Arc<Gate>>,
     /// Gates that this shard did not reach before it stopped.
     pub failed: Vec<(Arc<Gate>, Error)>,
 }
 
-impl GateNews {
+impl GateEvents {
     pub fn is_empty(&self) -> bool {
         self.opened.is_empty() && self.failed.is_empty()
     }
 
-    fn append(&mut self, mut more: GateNews) {
+    fn append(&mut self, mut more: GateEvents) {
         self.opened.append(&mut more.opened);
         self.failed.append(&mut more.failed);
     }
 
     /// Replies to the waiters and resumes or stops the other shards. Repeats for the gate events
     /// that this causes.
-    pub fn tell(mut self) {
+    pub fn dispatch(mut self) {
         while !self.is_empty() {
             if let Some(gate) = self.opened.pop() {
                 let shards = gate.take_shards();
-                if !shards.iter().any(|shard| shard.view.is_followed.load(Ordering::Relaxed)) {
-                    gate.answer(Ok(gate.commit()));
+                if !shards.iter().any(|shard| shard.view.has_listener.load(Ordering::Relaxed)) {
+                    gate.send_reply(Ok(gate.commit()));
                 }
                 for shard in shards {
-                    self.append(shard.step(|core| core.pass_gates()));
+                    self.append(shard.run_local(|core| core.pass_gates()));
                 }
                 // By now each shard has notified the change listener.
-                gate.answer(Ok(gate.commit()));
+                gate.send_reply(Ok(gate.commit()));
             }
             if let Some((gate, error)) = self.failed.pop() {
-                gate.answer(Err(error));
+                gate.send_reply(Err(error));
                 for shard in gate.take_shards() {
-                    self.append(shard.step(|core| core.gate_failed(&gate)));
+                    self.append(shard.run_local(|core| core.gate_failed(&gate)));
                 }
             }
         }

@@ -21,22 +21,22 @@ use corering_base::pending::{Helper, Pending, pending};
 use corering_format::record::OpRef;
 use corering_runtime::Clock;
 use corering_wal::flush::{FlushError, perform_blocking};
-use corering_wal::{FlushPlan, Next};
+use corering_wal::{FlushPlan, FlushStep};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::core::{Outbox, ShardCore};
-use super::gate::GateNews;
+use super::gate::GateEvents;
 use super::inbox::Inbox;
 use super::journal::SharedJournal;
-use super::line::Place;
+use super::commit_queue::SyncTarget;
 use super::request::{Reply, Request};
 use super::stages::Stage;
-use super::toll::Toll;
+use super::scan_cost::ScanCost;
 use super::tx::Tx;
 use super::view::ShardView;
 
 /// Maximum number of queued requests that a thread executes before its own.
-const BEFORE_OWN: usize = 32;
+const QUEUED_BEFORE_OWN_MAX: usize = 32;
 
 pub struct ShardHandle {
     pub view: Arc<ShardView>,
@@ -46,13 +46,13 @@ pub struct ShardHandle {
     /// The log may need a flush.
     pub flush: Event,
     /// A memtable flush may be due.
-    pub checkpoint: Event,
+    pub memtable_flush: Event,
     /// A segment may need to be preallocated.
-    pub spare: Event,
+    pub preallocate: Event,
     /// A compaction may be due.
-    pub merge: Event,
+    pub compaction: Event,
     /// The scan overhead that counts towards the next compaction.
-    pub toll: Toll,
+    pub scan_cost: ScanCost,
     /// A compaction left obsolete SSTables to remove.
     pub removal: Event,
     /// The earliest lock deadline has moved forward.
@@ -76,10 +76,10 @@ impl ShardHandle {
             core: Mutex::new(core),
             inbox: Inbox::new(inbox_len as usize),
             flush: Event::default(),
-            checkpoint: Event::default(),
-            spare: Event::default(),
-            merge: Event::default(),
-            toll: Toll::default(),
+            memtable_flush: Event::default(),
+            preallocate: Event::default(),
+            compaction: Event::default(),
+            scan_cost: ScanCost::default(),
             removal: Event::default(),
             locks: Event::default(),
             close: Event::default(),
@@ -91,40 +91,40 @@ impl ShardHandle {
     }
 
     /// Runs `f` on the locked core, and then processes the outbox.
-    pub fn with_core<T>(&self, step: impl FnOnce(&mut ShardCore) -> T) -> T {
+    pub fn with_core<T>(&self, f: impl FnOnce(&mut ShardCore) -> T) -> T {
         let mut core = self.lock();
-        let result = step(&mut core);
-        self.release(core);
+        let result = f(&mut core);
+        self.unlock(core);
         result
     }
 
     /// Locks the core. A panic under the lock poisons the shard, because its state is then unknown.
-    fn lock(&self) -> Held<'_> {
-        Held { core: self.core.lock(), shard: self }
+    fn lock(&self) -> CoreGuard<'_> {
+        CoreGuard { core: self.core.lock(), shard: self }
     }
 
-    fn try_lock(&self) -> Option<Held<'_>> {
-        self.core.try_lock().map(|core| Held { core, shard: self })
+    fn try_lock(&self) -> Option<CoreGuard<'_>> {
+        self.core.try_lock().map(|core| CoreGuard { core, shard: self })
     }
 
-    fn release(&self, mut core: Held<'_>) {
-        self.show_wants(&mut core);
+    fn unlock(&self, mut core: CoreGuard<'_>) {
+        self.publish_pending_io(&mut core);
         if !core.outbox.is_empty() {
             let outbox = core.take_outbox();
             drop(core);
-            self.serve(outbox);
+            self.process_outbox(outbox);
         }
     }
 
     /// Unlocks the core. The caller must process the returned outbox.
-    fn let_go(&self, mut core: Held<'_>) -> Outbox {
-        self.show_wants(&mut core);
+    fn unlock_deferred(&self, mut core: CoreGuard<'_>) -> Outbox {
+        self.publish_pending_io(&mut core);
         core.take_outbox()
     }
 
     /// Publishes the log's pending work to threads that do not hold the lock.
-    fn show_wants(&self, core: &mut ShardCore) {
-        let wants = core.wants();
+    fn publish_pending_io(&self, core: &mut ShardCore) {
+        let wants = core.pending_io();
         self.flush_wanted.store(wants.log, Ordering::Release);
         let waiting = if wants.journal { core.waiting().max(1) } else { 0 };
         let waited = self.waiting_for_journal.swap(waiting, Ordering::AcqRel);
@@ -135,44 +135,44 @@ impl ShardHandle {
 
     /// Runs `f` on the locked core. The caller must pass the outbox to
     /// [`ShardHandle::process_outbox`].
-    pub(super) fn hold<T>(&self, step: impl FnOnce(&mut ShardCore) -> T) -> (T, Outbox) {
+    pub(super) fn with_core_deferred<T>(&self, f: impl FnOnce(&mut ShardCore) -> T) -> (T, Outbox) {
         let mut core = self.lock();
-        let result = step(&mut core);
-        (result, self.let_go(core))
+        let result = f(&mut core);
+        (result, self.unlock_deferred(core))
     }
 
-    pub(super) fn serve(&self, mut outbox: Outbox) {
-        let news = std::mem::take(&mut outbox.gates);
-        self.serve_here(outbox);
-        news.tell();
+    pub(super) fn process_outbox(&self, mut outbox: Outbox) {
+        let gate_events = std::mem::take(&mut outbox.gates);
+        self.process_local_outbox(outbox);
+        gate_events.dispatch();
     }
 
     /// Like [`ShardHandle::with_core`], but returns the events for other shards to the caller.
-    pub(super) fn step(&self, step: impl FnOnce(&mut ShardCore)) -> GateNews {
+    pub(super) fn run_local(&self, run_local: impl FnOnce(&mut ShardCore)) -> GateEvents {
         let mut core = self.lock();
-        step(&mut core);
-        let mut outbox = self.let_go(core);
-        let news = std::mem::take(&mut outbox.gates);
-        self.serve_here(outbox);
-        news
+        run_local(&mut core);
+        let mut outbox = self.unlock_deferred(core);
+        let gate_events = std::mem::take(&mut outbox.gates);
+        self.process_local_outbox(outbox);
+        gate_events
     }
 
-    fn serve_here(&self, outbox: Outbox) {
+    fn process_local_outbox(&self, outbox: Outbox) {
         if outbox.kick_flusher {
             self.flush.set();
         }
         if outbox.kick_journal {
-            self.journal.rouse(self);
+            self.journal.wake_writer(self);
         }
         if outbox.kick_pump {
             self.inbox.pump.set();
         }
         if outbox.kick_background {
-            self.spare.set();
-            self.checkpoint.set();
+            self.preallocate.set();
+            self.memtable_flush.set();
         }
-        if outbox.kick_merger {
-            self.merge.set();
+        if outbox.kick_compactor {
+            self.compaction.set();
         }
         if outbox.kick_locks {
             self.locks.set();
@@ -182,22 +182,22 @@ impl ShardHandle {
 
     /// Runs `f` with several cores locked, after draining their inboxes. `shards` must be in
     /// ascending order, which is the global lock order.
-    pub fn with_cores<T>(shards: &[&Arc<ShardHandle>], step: impl FnOnce(&mut [&mut ShardCore]) -> T) -> T {
+    pub fn with_cores<T>(shards: &[&Arc<ShardHandle>], f: impl FnOnce(&mut [&mut ShardCore]) -> T) -> T {
         assert!(shards.is_sorted_by_key(|shard| shard.view.id), "shards are locked in ascending order");
-        let mut held: Vec<Held<'_>> = shards.iter().map(|shard| shard.lock()).collect();
-        for (shard, core) in shards.iter().zip(&mut held) {
+        let mut guards: Vec<CoreGuard<'_>> = shards.iter().map(|shard| shard.lock()).collect();
+        for (shard, core) in shards.iter().zip(&mut guards) {
             while core.accepts()
                 && let Some((request, _)) = shard.inbox.pop()
             {
                 core.execute(request);
             }
         }
-        let mut cores: Vec<&mut ShardCore> = held.iter_mut().map(|held| &mut **held).collect();
-        let result = step(&mut cores);
+        let mut cores: Vec<&mut ShardCore> = guards.iter_mut().map(|guard| &mut **guard).collect();
+        let result = f(&mut cores);
         // Unlock all shards before any notification, because a callback may lock them again.
-        let outboxes: Vec<Outbox> = shards.iter().zip(held).map(|(shard, core)| shard.let_go(core)).collect();
+        let outboxes: Vec<Outbox> = shards.iter().zip(guards).map(|(shard, core)| shard.unlock_deferred(core)).collect();
         for (shard, outbox) in shards.iter().zip(outboxes) {
-            shard.serve(outbox);
+            shard.process_outbox(outbox);
         }
         result
     }
@@ -213,7 +213,7 @@ impl ShardHandle {
             } else {
                 Err(request)
             };
-            self.release(core);
+            self.unlock(core);
             taken
         };
         self.inbox.submit(request, run, || self.clock.monotonic_ns(), refuse_closed)
@@ -237,9 +237,9 @@ impl ShardHandle {
         level: Durability,
         reply: impl FnOnce() -> Reply,
     ) -> Option<Result<Option<CommitTs>>> {
-        let mut core = self.take_turn()?;
+        let mut core = self.try_lock_drained()?;
         let outcome = core.write_now(ops, level, reply);
-        self.release(core);
+        self.unlock(core);
         match outcome {
             Ok(done) => Some(Ok(done)),
             Err(Some(error)) => Some(Err(error)),
@@ -255,43 +255,43 @@ impl ShardHandle {
         level: Durability,
         reply: impl FnOnce(Result<T>) -> Reply,
     ) -> std::result::Result<Option<Result<(T, CommitTs)>>, F> {
-        let Some(mut core) = self.take_turn() else { return Err(f) };
+        let Some(mut core) = self.try_lock_drained() else { return Err(f) };
         let done = core.run_now(f, level, reply);
-        self.release(core);
+        self.unlock(core);
         Ok(done)
     }
 
     /// Runs `f` on the core in the calling thread, if the shard is free and no earlier request is
     /// waiting.
-    pub fn in_place<T>(&self, step: impl FnOnce(&mut ShardCore) -> T) -> Option<T> {
-        let mut core = self.take_turn()?;
-        let done = step(&mut core);
-        self.release(core);
+    pub fn in_place<T>(&self, f: impl FnOnce(&mut ShardCore) -> T) -> Option<T> {
+        let mut core = self.try_lock_drained()?;
+        let done = f(&mut core);
+        self.unlock(core);
         Some(done)
     }
 
     /// Locks the core if it is free and accepts requests, after executing the queued requests.
     /// Executing a few of them here is faster than waking the shard's thread, which the next caller
     /// would also have to wait for.
-    fn take_turn(&self) -> Option<Held<'_>> {
+    fn try_lock_drained(&self) -> Option<CoreGuard<'_>> {
         let mut core = self.try_lock()?;
         if !self.inbox.is_empty() {
-            self.execute_waiting(&mut core, BEFORE_OWN);
+            self.execute_queued(&mut core, QUEUED_BEFORE_OWN_MAX);
         }
         if core.accepts() && self.inbox.is_empty() {
             return Some(core);
         }
-        self.release(core);
+        self.unlock(core);
         None
     }
 
     /// Executes queued requests while the shard accepts them. Returns their number.
-    fn execute_waiting(&self, core: &mut ShardCore, at_most: usize) -> usize {
+    fn execute_queued(&self, core: &mut ShardCore, at_most: usize) -> usize {
         let mut executed = 0;
         let now_ns = self.clock.monotonic_ns();
         while executed < at_most && core.accepts() {
-            let Some((request, came_ns)) = self.inbox.pop() else { break };
-            core.stages.record(Stage::Hopped, now_ns.saturating_sub(came_ns));
+            let Some((request, enqueued_ns)) = self.inbox.pop() else { break };
+            core.stages.record(Stage::Hopped, now_ns.saturating_sub(enqueued_ns));
             core.execute(request);
             executed += 1;
         }
@@ -301,16 +301,16 @@ impl ShardHandle {
     /// Locks the core and executes queued requests while the shard accepts them.
     pub fn drain_inbox(&self, at_most: usize) -> usize {
         let mut core = self.lock();
-        let executed = self.execute_waiting(&mut core, at_most);
-        core.tick_missed();
-        self.release(core);
+        let executed = self.execute_queued(&mut core, at_most);
+        core.retry_missed_tick();
+        self.unlock(core);
         executed
     }
 
     /// Records a finished scan that read `rows` rows of this shard.
-    pub fn was_scanned(&self, rows: u64) {
-        if self.toll.pay(rows, self.view.runs()) {
-            self.merge.set();
+    pub fn record_scan(&self, rows: u64) {
+        if self.scan_cost.record_scan(rows, self.view.runs()) {
+            self.compaction.set();
         }
     }
 
@@ -331,9 +331,9 @@ impl ShardHandle {
 
     /// Completes once everything before `end` is visible and durable in the shard's own log, not
     /// only in the journal.
-    pub fn logged(&self, end: Lsn) -> Pending<CommitTs> {
+    pub fn wait_logged(&self, end: Lsn) -> Pending<CommitTs> {
         let (completer, logged) = pending(None);
-        self.with_core(|core| core.when_durable(Place::Log, end, completer.into()));
+        self.with_core(|core| core.when_durable(SyncTarget::Log, end, completer.into()));
         logged
     }
 
@@ -343,17 +343,17 @@ impl ShardHandle {
 
     pub fn finish_flush(&self, outcome: std::result::Result<FlushPlan, FlushError>) {
         self.with_core(|core| core.finish_flush(outcome));
-        self.journal.touched();
-        self.look_for_room();
+        self.journal.notify_written();
+        self.wake_pump_if_queued();
     }
 
     /// Like [`ShardHandle::finish_flush`], on a Raft replica.
-    pub(super) fn made_durable(&self, step: impl FnOnce(&mut ShardCore)) {
-        self.with_core(step);
-        self.look_for_room();
+    pub(super) fn advance_durable(&self, f: impl FnOnce(&mut ShardCore)) {
+        self.with_core(f);
+        self.wake_pump_if_queued();
     }
 
-    fn look_for_room(&self) {
+    fn wake_pump_if_queued(&self) {
         // The shard may now have capacity for the queued requests.
         if !self.inbox.is_empty() {
             self.inbox.pump.set();
@@ -363,16 +363,16 @@ impl ShardHandle {
     /// Like [`ShardHandle::finish_flush`], for a caller thread that is about to return. It wakes a
     /// waiter of the next flush to perform that flush, and the wake-up overlaps with the replies.
     /// Returns `false` if no waiter was woken.
-    fn finish_and_hand_over(&self, outcome: std::result::Result<FlushPlan, FlushError>) -> bool {
+    fn finish_flush_and_wake_next(&self, outcome: std::result::Result<FlushPlan, FlushError>) -> bool {
         let mut core = self.lock();
         core.finish_flush(outcome);
-        self.journal.touched();
-        let next = if core.wants().log { core.next_flusher() } else { None };
-        let outbox = self.let_go(core);
-        let is_called = next.is_some_and(|next| next.call());
-        self.serve(outbox);
-        self.look_for_room();
-        is_called
+        self.journal.notify_written();
+        let next = if core.pending_io().log { core.next_flusher() } else { None };
+        let outbox = self.unlock_deferred(core);
+        let is_woken = next.is_some_and(|next| next.call());
+        self.process_outbox(outbox);
+        self.wake_pump_if_queued();
+        is_woken
     }
 
     /// Closes the inbox. All further requests are refused.
@@ -390,25 +390,25 @@ fn refuse_closed(request: Request) {
 }
 
 /// A guard for the locked core.
-struct Held<'a> {
+struct CoreGuard<'a> {
     core: MutexGuard<'a, ShardCore>,
     shard: &'a ShardHandle,
 }
 
-impl Deref for Held<'_> {
+impl Deref for CoreGuard<'_> {
     type Target = ShardCore;
     fn deref(&self) -> &ShardCore {
         &self.core
     }
 }
 
-impl DerefMut for Held<'_> {
+impl DerefMut for CoreGuard<'_> {
     fn deref_mut(&mut self) -> &mut ShardCore {
         &mut self.core
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for CoreGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let cause = "an assertion failed while the shard was executing a request; please report this bug".to_owned();
@@ -422,9 +422,9 @@ impl Drop for Held<'_> {
 }
 
 /// A guard for a log flush that a caller's thread performs.
-struct Lent<'a>(&'a ShardHandle);
+struct CallerFlush<'a>(&'a ShardHandle);
 
-impl Lent<'_> {
+impl CallerFlush<'_> {
     fn perform(self, plan: FlushPlan) -> std::result::Result<FlushPlan, FlushError> {
         let outcome = perform_blocking(plan);
         std::mem::forget(self);
@@ -432,11 +432,11 @@ impl Lent<'_> {
     }
 }
 
-impl Drop for Lent<'_> {
+impl Drop for CallerFlush<'_> {
     /// The flush panicked. Record the failure, because a close would otherwise wait for its outcome
     /// forever.
     fn drop(&mut self) {
-        self.0.with_core(|core| core.log_mut().failed());
+        self.0.with_core(|core| core.log_mut().fail_flush());
     }
 }
 
@@ -444,21 +444,21 @@ impl ShardHandle {
     /// Writes the journal in the calling thread until its reply is ready, unless another thread is
     /// writing it.
     fn help_journal(&self, ready: &dyn Fn() -> bool) {
-        let mut is_seen_to = true;
+        let mut is_handled = true;
         while !ready() && self.wants_journal() {
             let Some(mut flight) = self.journal.begin() else { return };
             let plan = flight.take_plan();
-            is_seen_to = flight.finish(perform_blocking(plan));
+            is_handled = flight.finish(perform_blocking(plan));
         }
-        if !is_seen_to {
-            self.journal.pass_on();
+        if !is_handled {
+            self.journal.wake_next_writer();
         }
     }
 
     /// Flushes the log in the calling thread until its reply is ready, unless another thread is
     /// flushing it.
     fn help_log(&self, ready: &dyn Fn() -> bool) {
-        let mut is_called = false;
+        let mut is_woken = false;
         while !ready() && self.wants_flush() {
             let Some(mut core) = self.try_lock() else {
                 // The lock holder may return without flushing.
@@ -466,23 +466,23 @@ impl ShardHandle {
                 return;
             };
             let next = core.begin_flush();
-            self.release(core);
+            self.unlock(core);
             match next {
-                Next::Flush(plan) => {
-                    let outcome = Lent(self).perform(plan);
-                    is_called = self.finish_and_hand_over(outcome);
+                FlushStep::Flush(plan) => {
+                    let outcome = CallerFlush(self).perform(plan);
+                    is_woken = self.finish_flush_and_wake_next(outcome);
                 }
-                Next::Idle { .. } => return,
-                Next::NeedsSpare => {
+                FlushStep::Idle { .. } => return,
+                FlushStep::NeedsSegment => {
                     self.flush.set();
-                    self.spare.set();
+                    self.preallocate.set();
                     return;
                 }
             }
         }
         // The reply is ready, through this thread's work or another shard's. The other waiters or
         // the shard's thread flush the rest.
-        if !is_called {
+        if !is_woken {
             self.kick();
         }
     }
@@ -504,12 +504,12 @@ impl Helper for ShardHandle {
             self.flush.set();
         }
         if self.wants_journal() {
-            self.journal.rouse(self);
+            self.journal.wake_writer(self);
         }
     }
 
     fn pass_on(&self) {
         self.kick();
-        self.journal.pass_on();
+        self.journal.wake_next_writer();
     }
 }

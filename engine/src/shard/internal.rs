@@ -14,23 +14,23 @@ use corering_format::damage::Damage;
 use corering_format::edits::EDITS;
 use corering_format::hold::{HOLDS, SESSIONS, StoredHold, StoredSession, parse_hold_key, parse_session_key};
 use corering_format::page::{PAGES, parse_page_key};
-use corering_format::placement::placed_by;
+use corering_format::placement::routing_key;
 use corering_format::record::OpRef;
 use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::MergedScan;
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::{MemWriter, Order};
+use corering_lsm::{MemWriter, KeyOrder};
 use corering_txn::lock::sessions::Sessions;
 
-use super::edits::Left;
-use super::locking::Locks;
-use super::recover::Offline;
+use super::edits::PendingEdits;
+use super::locking::LockManager;
+use super::recover::OfflineShard;
 
 /// The last change of each internal key in the log.
 #[derive(Default)]
-pub struct SetAside {
-    last: BTreeMap<(Keyspace, Vec<u8>), Option<Entry>>,
+pub struct InternalKeys {
+    last: BTreeMap<(Keyspace, Vec<u8>), Option<InternalValue>>,
     /// Collection edits are numerous, so only their numbers are kept.
     edits: EditNumbers,
 }
@@ -40,46 +40,46 @@ pub struct SetAside {
 struct EditNumbers(BTreeMap<Vec<u8>, RangeInclusive<u64>>);
 
 impl EditNumbers {
-    fn note(&mut self, key: &[u8]) {
-        let Some((common, number)) = key.split_last_chunk() else { return };
+    fn record(&mut self, key: &[u8]) {
+        let Some((prefix, number)) = key.split_last_chunk() else { return };
         let number = u64::from_be_bytes(*number);
-        match self.0.get_mut(common) {
-            Some(known) => *known = number.min(*known.start())..=number.max(*known.end()),
-            None => drop(self.0.insert(common.to_vec(), number..=number)),
+        match self.0.get_mut(prefix) {
+            Some(range) => *range = number.min(*range.start())..=number.max(*range.end()),
+            None => drop(self.0.insert(prefix.to_vec(), number..=number)),
         }
     }
 }
 
 #[derive(Clone)]
-pub(super) struct Entry {
+pub(super) struct InternalValue {
     version: CommitTs,
     pub value: Vec<u8>,
 }
 
-impl SetAside {
-    pub fn note(&mut self, op: OpRef<'_>, version: CommitTs) {
+impl InternalKeys {
+    pub fn record(&mut self, op: OpRef<'_>, version: CommitTs) {
         if op.keyspace < Keyspace::FIRST_INTERNAL || op.keyspace == PAGES {
             return;
         }
         if op.keyspace == EDITS {
             if let Op::Put { .. } = op.change {
-                self.edits.note(op.key);
+                self.edits.record(op.key);
             }
             return;
         }
         let entry = match op.change {
-            Op::Put { value, .. } => Some(Entry { version, value: value.to_vec() }),
+            Op::Put { value, .. } => Some(InternalValue { version, value: value.to_vec() }),
             Op::Delete => None,
         };
         self.last.insert((op.keyspace, op.key.to_vec()), entry);
     }
 }
 
-impl Offline {
+impl OfflineShard {
     /// Loads the sessions that this shard stores, with the commits that created them.
     pub fn sessions(&self, ring: &Ring) -> Result<Vec<(SessionId, CommitTs, StoredSession)>> {
         let mut sessions = Vec::new();
-        for (key, entry) in self.entries(SESSIONS, ring)? {
+        for (key, entry) in self.internal_entries(SESSIONS, ring)? {
             let id = parse_session_key(&key).map_err(|damage| self.damaged(damage))?;
             let session = StoredSession::decode(&entry.value).map_err(|damage| self.damaged(damage))?;
             sessions.push((id, entry.version, session));
@@ -89,10 +89,10 @@ impl Offline {
 
     /// Loads the shard's lock holds. Until `closed_until_ms`, other holds may exist that were never
     /// persisted.
-    pub fn locks(&self, ring: &Ring, sessions: &Arc<Sessions>, closed_until_ms: u64) -> Result<Locks> {
+    pub fn locks(&self, ring: &Ring, sessions: &Arc<Sessions>, closed_until_ms: u64) -> Result<LockManager> {
         let now_ms = self.clock.monotonic_ms();
-        let mut locks = Locks::new(Arc::clone(sessions), closed_until_ms, self.hash_seed);
-        for (key, entry) in self.entries(HOLDS, ring)? {
+        let mut locks = LockManager::new(Arc::clone(sessions), closed_until_ms, self.hash_seed);
+        for (key, entry) in self.internal_entries(HOLDS, ring)? {
             let (name, session) = parse_hold_key(&key).map_err(|damage| self.damaged(damage))?;
             let hold = StoredHold::decode(&entry.value).map_err(|damage| self.damaged(damage))?;
             locks.restore(name, session, hold, entry.version, now_ms);
@@ -106,35 +106,35 @@ impl Offline {
 
     /// Returns the collection edits that the log or the SSTables store as keys, and that `ring`
     /// assigns to this shard.
-    pub(crate) fn edits_left(&self, ring: &Ring) -> Result<Vec<Left>> {
-        let (mut found, mut scan) = (self.replay.set_aside.edits.clone(), self.scan_tables(EDITS)?);
+    pub(crate) fn pending_edits(&self, ring: &Ring) -> Result<Vec<PendingEdits>> {
+        let (mut found, mut scan) = (self.replay.internal_keys.edits.clone(), self.scan_tables(EDITS)?);
         while let Some((key, _)) = scan.next()? {
-            found.note(key);
+            found.record(key);
         }
-        let left = found.0.into_iter().filter_map(|(common, numbers)| {
-            let first = [&common[..], &numbers.start().to_be_bytes()].concat();
+        let pending = found.0.into_iter().filter_map(|(prefix, numbers)| {
+            let first = [&prefix[..], &numbers.start().to_be_bytes()].concat();
             let (keyspace, key, generation) = parse_page_key(&first)?;
-            (ring.owner_of_key(key) == self.shard).then(|| Left { keyspace, key: key.to_vec(), generation, numbers })
+            (ring.owner_of_key(key) == self.shard).then(|| PendingEdits { keyspace, key: key.to_vec(), generation, numbers })
         });
-        Ok(left.collect())
+        Ok(pending.collect())
     }
 
     fn scan_tables(&self, keyspace: Keyspace) -> Result<MergedScan<'static>> {
         let state = ReadState {
-            active: MemWriter::new(Order::Kept, self.hash_seed).seal(),
+            active: MemWriter::new(KeyOrder::Maintained, self.hash_seed).seal(),
             sealed: Vec::new(),
-            tables: self.keeper.tables(),
+            tables: self.table_manager.tables(),
         };
-        MergedScan::of(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)
+        MergedScan::single(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)
     }
 
     /// Returns all entries of an internal keyspace that `ring` assigns to this shard.
-    pub(super) fn entries(&self, keyspace: Keyspace, ring: &Ring) -> Result<BTreeMap<Vec<u8>, Entry>> {
+    pub(super) fn internal_entries(&self, keyspace: Keyspace, ring: &Ring) -> Result<BTreeMap<Vec<u8>, InternalValue>> {
         let (mut found, mut scan) = (BTreeMap::new(), self.scan_tables(keyspace)?);
         while let Some((key, value)) = scan.next()? {
-            found.insert(key.to_vec(), Entry { version: value.version, value: value.bytes.to_vec() });
+            found.insert(key.to_vec(), InternalValue { version: value.version, value: value.bytes.to_vec() });
         }
-        for ((_, key), entry) in self.replay.set_aside.last.iter().filter(|((own, _), _)| *own == keyspace) {
+        for ((_, key), entry) in self.replay.internal_keys.last.iter().filter(|((own, _), _)| *own == keyspace) {
             match entry {
                 Some(entry) => {
                     let newer = found.get(key).is_none_or(|other| other.version <= entry.version);
@@ -147,7 +147,7 @@ impl Offline {
                 }
             }
         }
-        found.retain(|key, _| ring.owner_of_key(placed_by(keyspace, key)) == self.shard);
+        found.retain(|key, _| ring.owner_of_key(routing_key(keyspace, key)) == self.shard);
         Ok(found)
     }
 }

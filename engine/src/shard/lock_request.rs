@@ -7,9 +7,9 @@ use corering_base::error::Error;
 use corering_base::ids::{FencingToken, SessionId};
 use corering_base::options::Durability;
 use corering_base::pending::Completer;
-use corering_txn::lock::deadlock::{Blocked, PartId};
-use corering_txn::lock::look::{LockInfo, Page};
-use corering_txn::lock::table::Ask;
+use corering_txn::lock::deadlock::{BlockedWait, WaitId};
+use corering_txn::lock::inspect::{LockInfo, Page};
+use corering_txn::lock::table::LockSpec;
 use corering_txn::lock::{AskId, Grant};
 
 /// A predicate on lock names.
@@ -36,7 +36,7 @@ pub struct Released {
 pub enum LockRequest {
     Acquire {
         name: Box<[u8]>,
-        ask: Ask,
+        spec: LockSpec,
         wait: Wait,
         level: Durability,
         id: Option<AskId>,
@@ -75,13 +75,13 @@ pub enum LockRequest {
         reply: Completer<()>,
     },
     /// Ends a session's waits, or at least one batch of them.
-    LeaveLines {
+    CancelSessionWaits {
         session: SessionId,
         reply: Completer<()>,
     },
     /// Aborts a wait to break a deadlock. The reply has the lock's name.
-    GiveWay {
-        part: PartId,
+    AbortVictim {
+        wait_id: WaitId,
         cycle: Vec<SessionId>,
         reply: Completer<Option<Vec<u8>>>,
     },
@@ -99,14 +99,14 @@ pub enum LockRequest {
         reply: Completer<Page<LockInfo>>,
     },
     /// Lists the sessions that may be in a deadlock, starting at slot `from`.
-    Entangled {
+    DeadlockCandidates {
         from: u32,
         reply: Completer<Page<SessionId>>,
     },
     /// Lists the waits of these sessions, for the waits-for graph.
     Blocked {
-        entangled: Arc<BTreeSet<SessionId>>,
-        reply: Completer<Vec<Blocked>>,
+        candidates: Arc<BTreeSet<SessionId>>,
+        reply: Completer<Vec<BlockedWait>>,
     },
 }
 
@@ -117,11 +117,11 @@ impl LockRequest {
             LockRequest::Release { reply, .. } => reply.complete(Err(error)),
             LockRequest::Cancel { reply, .. } => reply.complete(Err(error)),
             LockRequest::Renew { reply, .. } => reply.complete(Err(error)),
-            LockRequest::EndSession { reply, .. } | LockRequest::LeaveLines { reply, .. } => reply.complete(Err(error)),
-            LockRequest::GiveWay { reply, .. } => reply.complete(Err(error)),
+            LockRequest::EndSession { reply, .. } | LockRequest::CancelSessionWaits { reply, .. } => reply.complete(Err(error)),
+            LockRequest::AbortVictim { reply, .. } => reply.complete(Err(error)),
             LockRequest::Info { reply, .. } => reply.complete(Err(error)),
             LockRequest::List { reply, .. } => reply.complete(Err(error)),
-            LockRequest::Entangled { reply, .. } => reply.complete(Err(error)),
+            LockRequest::DeadlockCandidates { reply, .. } => reply.complete(Err(error)),
             LockRequest::Blocked { reply, .. } => reply.complete(Err(error)),
         }
     }

@@ -10,8 +10,8 @@ use corering_base::ids::{Expiry, Keyspace, Kind};
 use corering_base::options::KEY_LEN_MAX;
 use corering_base::value::{Value, ValueRef};
 use corering_format::page::PAGE_KEY_TAIL;
-use corering_lsm::collection::pieces::{PIECE, joined};
-use corering_lsm::collection::recent::Opened;
+use corering_lsm::collection::pieces::{PIECE, reassemble};
+use corering_lsm::collection::recent::OpenCollection;
 use corering_lsm::collection::{Bytes, pieces};
 use corering_lsm::range::Range;
 use elsa::FrozenBTreeMap;
@@ -19,14 +19,14 @@ use elsa::FrozenBTreeMap;
 use super::tx::{Tx, check_sizes};
 
 /// Shorter values are written in full, which costs little more than one piece and its parent pages.
-const LONG: usize = 8 * PIECE;
+const PIECED_LEN_MIN: usize = 8 * PIECE;
 /// Maximum overhead of a piece beyond its data and key, including its share of the parent pages.
-const BESIDE_A_PIECE: usize = 256;
+const PIECE_OVERHEAD_MAX: usize = 256;
 /// Upper bound on the pages from the top page down to a piece, even if each of them splits.
 const PAGES_ABOVE_MAX: usize = 16;
 
 /// Values that an operation has assembled from pieces. The map is allocated on first use.
-pub(super) type Joined = OnceCell<Box<FrozenBTreeMap<(Keyspace, Vec<u8>), Box<Value>>>>;
+pub(super) type AssembledValues = OnceCell<Box<FrozenBTreeMap<(Keyspace, Vec<u8>), Box<Value>>>>;
 
 impl Tx<'_> {
     /// Overwrites a key's plain bytes with each part at its offset, and returns the new length. A
@@ -41,20 +41,20 @@ impl Tx<'_> {
         };
         let len = parts.iter().map(|(at, bytes)| at.saturating_add(bytes.len())).fold(old.len(), usize::max);
         check_sizes(key, len)?;
-        let to_cut = if kind == Kind::PIECES { 0 } else { old.len() };
+        let to_split = if kind == Kind::PIECES { 0 } else { old.len() };
         let touched: usize = parts.iter().map(|(_, bytes)| bytes.len() + 2 * PIECE).sum();
-        if len < LONG || !self.takes_pieces(key, len.min(to_cut + touched)) {
-            let mut whole = old.to_vec()?;
-            parts.iter().for_each(|(at, bytes)| pieces::overwrite(&mut whole, *at, bytes));
-            return self.update(keyspace, key, &whole, Kind::BYTES, expiry).map(|()| len);
+        if len < PIECED_LEN_MIN || !self.can_write_pieces(key, len.min(to_split + touched)) {
+            let mut full_value = old.to_vec()?;
+            parts.iter().for_each(|(at, bytes)| pieces::overwrite(&mut full_value, *at, bytes));
+            return self.update(keyspace, key, &full_value, Kind::BYTES, expiry).map(|()| len);
         }
-        let whole = old.read(0..to_cut)?.into_owned();
+        let full_value = old.read(0..to_split)?.into_owned();
         let opened = match kind {
             Kind::PIECES => self.open_collection(keyspace, key, kind, pieces::TREES)?,
-            _ => Opened { expiry, ..Opened::new(keyspace, key, Kind::PIECES, pieces::TREES) },
+            _ => OpenCollection { expiry, ..OpenCollection::new(keyspace, key, Kind::PIECES, pieces::TREES) },
         };
         self.edit_opened(key, opened, |edit| {
-            pieces::write(edit, 0, &whole)?;
+            pieces::write(edit, 0, &full_value)?;
             parts.iter().try_for_each(|(at, bytes)| pieces::write(edit, *at, bytes))?;
             pieces::set_len(edit, len)
         })?;
@@ -62,30 +62,30 @@ impl Tx<'_> {
     }
 
     /// Whether `bytes` bytes can be written as pieces under this key.
-    fn takes_pieces(&self, key: &[u8], bytes: usize) -> bool {
+    fn can_write_pieces(&self, key: &[u8], bytes: usize) -> bool {
         let pages = bytes / PIECE + PAGES_ABOVE_MAX;
-        !self.world.keeps_history
+        !self.context.keeps_history
             && key.len() + PAGE_KEY_TAIL <= KEY_LEN_MAX
-            && self.has_room(pages * (PIECE + BESIDE_A_PIECE + 2 * key.len()))
+            && self.has_capacity(pages * (PIECE + PIECE_OVERHEAD_MAX + 2 * key.len()))
     }
 
     /// Copies a value that is stored in pieces.
     pub(super) fn copy_pieces(&mut self, from: (Keyspace, &[u8]), to: (Keyspace, &[u8]), stored: &Value) -> Result<()> {
         match self.copy_collection(from, to, stored) {
             Err(Error::BatchTooLarge { .. }) => {
-                let whole = joined(self, from.0, from.1, stored.lend())?;
-                self.put(to.0, to.1, &whole.bytes, whole.kind, whole.expiry)
+                let full_value = reassemble(self, from.0, from.1, stored.lend())?;
+                self.put(to.0, to.1, &full_value.bytes, full_value.kind, full_value.expiry)
             }
             copied => copied,
         }
     }
 
     #[cold]
-    pub(super) fn whole(&self, keyspace: Keyspace, key: &[u8], stored: ValueRef<'_>) -> Result<ValueRef<'_>> {
-        let (all, name) = (self.joined.get_or_init(Box::default), (keyspace, key.to_vec()));
+    pub(super) fn assemble(&self, keyspace: Keyspace, key: &[u8], stored: ValueRef<'_>) -> Result<ValueRef<'_>> {
+        let (all, name) = (self.assembled.get_or_init(Box::default), (keyspace, key.to_vec()));
         Ok(match all.get(&name) {
-            Some(known) => known.lend(),
-            None => all.insert(name, Box::new(joined(self, keyspace, key, stored)?)).lend(),
+            Some(cached) => cached.lend(),
+            None => all.insert(name, Box::new(reassemble(self, keyspace, key, stored)?)).lend(),
         })
     }
 
@@ -95,7 +95,7 @@ impl Tx<'_> {
         let (keyspace, mut outcome) = (range.keyspace, Ok(true));
         self.scan_stored(range, |key, stored| {
             outcome = match stored.kind {
-                Kind::PIECES => joined(self, keyspace, key, stored).map(|whole| f(key, whole.lend())),
+                Kind::PIECES => reassemble(self, keyspace, key, stored).map(|full_value| f(key, full_value.lend())),
                 _ => Ok(f(key, stored)),
             };
             matches!(outcome, Ok(true))

@@ -12,11 +12,11 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, Lsn};
 use corering_lsm::read_state::ReadState;
 use corering_lsm::table_set::TableSet;
-use corering_lsm::{ChunkPool, Memtable, Order, Progress};
+use corering_lsm::{ChunkPool, Memtable, KeyOrder, Progress};
 use corering_runtime::BACKGROUND_WEIGHT;
-use corering_wal::{Room, Segment};
+use corering_wal::{SpaceClass, Segment};
 
-use super::core::{ShardCore, Unwritten};
+use super::core::{ShardCore, WriteRefusal};
 use super::request::Reply;
 
 /// Number of sealed memtables that may wait for a flush before writers stall.
@@ -26,7 +26,7 @@ pub(super) const SEALED_MAX: usize = 4;
 const WEIGHTS: [u32; SEALED_MAX + 1] = [BACKGROUND_WEIGHT, BACKGROUND_WEIGHT, 500, 1500, 4000];
 /// How far the active memtable may fill ahead of the running flush, in parts of
 /// [`Progress::COMPLETE`].
-const ROOM_AHEAD: u32 = Progress::WHOLE / 8;
+const FILL_AHEAD: u32 = Progress::COMPLETE / 8;
 /// The log may always grow to this many segments, however small the memtables are.
 const LOG_SEGMENTS: u64 = 4;
 
@@ -40,7 +40,7 @@ pub struct SealedMemtable {
 
 /// Returns the timestamp up to which all commits are in SSTables, given the memtables that hold the
 /// rest.
-pub(super) fn in_tables<'a>(in_memory: impl Iterator<Item = &'a Arc<Memtable>>) -> CommitTs {
+pub(super) fn flushed_through<'a>(in_memory: impl Iterator<Item = &'a Arc<Memtable>>) -> CommitTs {
     let oldest = in_memory.map(|memtable| memtable.min_ts()).min().unwrap_or(CommitTs::MAX);
     if oldest == CommitTs::MAX { oldest } else { CommitTs(oldest.0 - 1) }
 }
@@ -48,31 +48,31 @@ pub(super) fn in_tables<'a>(in_memory: impl Iterator<Item = &'a Arc<Memtable>>) 
 /// Returns the size limit of the active memtable. `first_bytes` is the memory that its first key
 /// preallocates. When the maximum number of memtables is sealed, the limit grows with the progress
 /// of the running flush. Writers then stall often and briefly, instead of once for the whole flush.
-fn room(memtable_bytes: u64, first_bytes: u64, sealed: usize, checkpoint_parts: u32) -> u64 {
+fn active_limit(memtable_bytes: u64, first_bytes: u64, sealed: usize, flush_progress: u32) -> u64 {
     if sealed < SEALED_MAX {
         return memtable_bytes;
     }
-    let parts = checkpoint_parts.min(Progress::WHOLE) + ROOM_AHEAD;
+    let parts = flush_progress.min(Progress::COMPLETE) + FILL_AHEAD;
     let to_fill = memtable_bytes.saturating_sub(first_bytes);
-    (memtable_bytes - to_fill).saturating_add((to_fill / u64::from(Progress::WHOLE)).saturating_mul(u64::from(parts)))
+    (memtable_bytes - to_fill).saturating_add((to_fill / u64::from(Progress::COMPLETE)).saturating_mul(u64::from(parts)))
 }
 
 impl ShardCore {
     /// Whether large values have pushed the memtables past their total budget. Writes then stall as
     /// long as a flush can free memory.
-    fn holds_too_much(&self) -> bool {
-        let most = self.memtable_bytes.saturating_add(self.memory.first_bytes()).saturating_mul(SEALED_MAX as u64 + 2);
-        !self.sealed.is_empty() && self.memory_bytes() >= most
+    fn exceeds_memory_budget(&self) -> bool {
+        let budget = self.memtable_bytes.saturating_add(self.memory.initial_index_bytes()).saturating_mul(SEALED_MAX as u64 + 2);
+        !self.sealed.is_empty() && self.memory_bytes() >= budget
     }
 
     pub(super) fn memory_is_full(&mut self) -> bool {
-        if self.holds_too_much() {
+        if self.exceeds_memory_budget() {
             self.counters.stalls += 1;
             self.outbox.kick_background = true;
             return true;
         }
-        let room = room(self.memtable_bytes, self.memory.first_bytes(), self.sealed.len(), self.checkpoint_parts);
-        let full = self.memory.bytes() >= room;
+        let limit = active_limit(self.memtable_bytes, self.memory.initial_index_bytes(), self.sealed.len(), self.flush_progress);
+        let full = self.memory.bytes() >= limit;
         if !full && (self.memory.table().is_empty() || self.log_bytes() < self.log_bytes_max()) {
             return false;
         }
@@ -88,15 +88,15 @@ impl ShardCore {
     }
 
     /// Records the progress of the running memtable flush.
-    pub fn checkpoint_came_to(&mut self, parts: u32) {
+    pub fn set_flush_progress(&mut self, parts: u32) {
         // A retried flush does not lower the limit again.
-        self.checkpoint_parts = self.checkpoint_parts.max(parts);
+        self.flush_progress = self.flush_progress.max(parts);
         self.outbox.kick_pump |= self.sealed.len() >= SEALED_MAX;
     }
 
     /// Whether a request waits for the running memtable flush, or soon will.
-    pub fn checkpoint_is_urgent(&self) -> bool {
-        self.sealed.len() > 1 || self.log_bytes() >= self.log_bytes_max() / 4 || !self.checkpoint_waiters.is_empty()
+    pub fn is_flush_urgent(&self) -> bool {
+        self.sealed.len() > 1 || self.log_bytes() >= self.log_bytes_max() / 4 || !self.memtable_flush_waiters.is_empty()
     }
 
     /// Bytes of log that hold the active memtable's records.
@@ -113,25 +113,25 @@ impl ShardCore {
 
     /// Checks whether the memtable can take a write while flushes are failing. Deletes may use
     /// twice the configured size, because they free space.
-    pub(super) fn check_memory(&self, room: Room) -> std::result::Result<(), Unwritten> {
-        let Some(why) = &self.no_tables else { return Ok(()) };
-        let bytes_max = match room {
-            Room::Ordinary => self.memtable_bytes,
-            Room::Reserve => self.memtable_bytes.saturating_mul(2),
+    pub(super) fn check_memory(&self, space: SpaceClass) -> std::result::Result<(), WriteRefusal> {
+        let Some(cause) = &self.flush_error else { return Ok(()) };
+        let bytes_max = match space {
+            SpaceClass::Ordinary => self.memtable_bytes,
+            SpaceClass::Reserve => self.memtable_bytes.saturating_mul(2),
         };
-        let may_seal = self.sealed.len() < SEALED_MAX && !self.holds_too_much();
+        let may_seal = self.sealed.len() < SEALED_MAX && !self.exceeds_memory_budget();
         if may_seal || self.memory.bytes() < bytes_max {
             return Ok(());
         }
-        Err(Unwritten::Never(self.shown_to_writers(why)))
+        Err(WriteRefusal::Failed(self.error_for_writers(cause)))
     }
 
     /// Converts a background failure into the error for a write that had no effect.
-    pub(super) fn shown_to_writers(&self, why: &Error) -> Error {
-        if why.is_no_space() && !matches!(why, Error::NoSpace { .. }) {
-            Error::NoSpace { path: self.log.dir().shown(&self.log.dir().path) }
+    pub(super) fn error_for_writers(&self, cause: &Error) -> Error {
+        if cause.is_no_space() && !matches!(cause, Error::NoSpace { .. }) {
+            Error::NoSpace { path: self.log.dir().full_path(&self.log.dir().path) }
         } else {
-            why.clone()
+            cause.clone()
         }
     }
 
@@ -158,7 +158,7 @@ impl ShardCore {
             self.publish();
             return;
         }
-        let end = self.log.seal_building();
+        let end = self.log.seal_batch();
         self.memory_from = end;
         self.sealed.push_back(SealedMemtable { memtable: full.seal(), end });
         self.publish();
@@ -167,15 +167,15 @@ impl ShardCore {
 
     /// Seals the active memtable if needed, so that its data can be read in key order. With
     /// `is_permanent`, later memtables stay sorted too, which makes new keys more expensive.
-    pub(super) fn put_in_order(&mut self, lasts: bool) {
-        if self.order == Order::Kept {
+    pub(super) fn ensure_ordered(&mut self, is_permanent: bool) {
+        if self.order == KeyOrder::Maintained {
             return;
         }
-        if !lasts {
+        if !is_permanent {
             return self.seal_memtable();
         }
         tracing::debug!(shard = self.view.id.0, "memory is kept in key order from now on, for scans");
-        self.order = Order::Kept;
+        self.order = KeyOrder::Maintained;
         // Scans need not wait for this flush, but are faster after it. The waiter makes it run
         // unthrottled.
         self.checkpoint(Reply::new(|_| {}));
@@ -184,14 +184,14 @@ impl ShardCore {
     pub(super) fn checkpoint(&mut self, reply: Reply) {
         self.seal_memtable();
         match self.sealed.back() {
-            Some(last) => self.checkpoint_waiters.push((last.end, reply)),
+            Some(last) => self.memtable_flush_waiters.push((last.end, reply)),
             None => self.outbox.replies.push((reply, Ok(CommitTs::ZERO))),
         }
     }
 
     /// Returns the next memtables to flush together, oldest first. These are half of the sealed
     /// ones, so that memory is freed before all are flushed.
-    pub fn checkpoint_candidates(&self) -> Vec<SealedMemtable> {
+    pub fn flush_candidates(&self) -> Vec<SealedMemtable> {
         // Memtables that recovery filled share one end position. The log may only be trimmed there
         // once all of them are flushed.
         let half = self.sealed.len().div_ceil(2);
@@ -200,12 +200,12 @@ impl ShardCore {
     }
 
     /// Sends `reply` once all sealed memtables up to `end` are flushed.
-    pub fn when_checkpointed(&mut self, end: Lsn, reply: Reply) {
+    pub fn when_flushed(&mut self, end: Lsn, reply: Reply) {
         match self.view.poisoned() {
             Some(error) => self.outbox.replies.push((reply, Err(error))),
             None if self.sealed.is_empty() => self.outbox.replies.push((reply, Ok(CommitTs::ZERO))),
             None => {
-                self.checkpoint_waiters.push((end, reply));
+                self.memtable_flush_waiters.push((end, reply));
                 self.outbox.kick_background = true;
             }
         }
@@ -213,79 +213,79 @@ impl ShardCore {
 
     /// Completes a flush whose SSTables are in the manifest: drops its memtables and trims the log.
     /// Returns the segments to recycle.
-    pub fn checkpointed(&mut self, count: usize, end: Lsn, tables: Arc<TableSet>) -> Vec<Segment> {
+    pub fn on_memtables_flushed(&mut self, count: usize, end: Lsn, tables: Arc<TableSet>) -> Vec<Segment> {
         self.sealed.drain(..count);
         self.tables = tables;
-        self.no_tables = None;
-        self.checkpoint_parts = 0;
+        self.flush_error = None;
+        self.flush_progress = 0;
         self.publish();
         self.counters.checkpoints += 1;
         let sealed = &self.sealed;
         let done = |at: Lsn| at <= end || sealed.is_empty();
-        for (_, reply) in self.checkpoint_waiters.extract_if(.., |(at, _)| done(*at)) {
+        for (_, reply) in self.memtable_flush_waiters.extract_if(.., |(at, _)| done(*at)) {
             self.outbox.replies.push((reply, Ok(CommitTs::ZERO)));
         }
         self.log.trim(end)
     }
 
     /// Reports a failed memtable flush to its waiters. The flush will be retried.
-    pub fn checkpoint_failed(&mut self, error: &Error) {
-        for (_, reply) in self.checkpoint_waiters.drain(..) {
+    pub fn on_memtable_flush_failed(&mut self, error: &Error) {
+        for (_, reply) in self.memtable_flush_waiters.drain(..) {
             self.outbox.replies.push((reply, Err(error.clone())));
         }
     }
 
     /// Records that flushes keep failing. Until one succeeds, writes that need memory are refused
     /// instead of stalled.
-    pub fn cannot_write_tables(&mut self, why: Error) {
-        self.no_tables = Some(why);
+    pub fn set_flush_error(&mut self, cause: Error) {
+        self.flush_error = Some(cause);
     }
 
     /// Returns the timestamp up to which all commits of this shard are in SSTables.
-    pub fn in_tables(&self) -> CommitTs {
+    pub fn flushed_through(&self) -> CommitTs {
         let in_memory = self.sealed.iter().map(|sealed| &sealed.memtable).chain([self.memory.table()]);
-        in_tables(in_memory)
+        flushed_through(in_memory)
     }
 
     /// Starts recording a deleted range for a reader at `at` that has met many tombstones; see
     /// [`crate::table::deleted_ranges`]. Returns `None` if the shard has commits that the reader
     /// does not see.
-    pub fn begin_void(&self, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<u64> {
+    pub fn start_deleted_range(&self, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<u64> {
         let in_memory = self.sealed.iter().map(|sealed| &sealed.memtable).chain([self.memory.table()]);
         // If the reader sees some commits of a memtable, it also passes over the others.
         let is_seen = |memtable: &Arc<Memtable>| memtable.is_empty() || memtable.min_ts() <= at;
         let all_seen = self.tables.max_ts() <= at && in_memory.into_iter().all(is_seen);
-        all_seen.then(|| self.view.voids.begin(at, keyspace, key))
+        all_seen.then(|| self.view.deleted_ranges.start_range(at, keyspace, key))
     }
 
     /// Number of waiters for a full compaction.
-    pub fn merge_waiters(&self) -> usize {
-        self.merge_waiters.len()
+    pub fn compaction_waiters(&self) -> usize {
+        self.compaction_waiters.len()
     }
 
     /// Completes a compaction, and replies to the first `waiters` waiters. It replaced some tables,
     /// found nothing to compact, or failed.
-    pub fn merge_ended(&mut self, merged: &Result<Option<Arc<TableSet>>>, waiters: usize) {
-        if let Ok(Some(tables)) = merged {
+    pub fn on_compaction_finished(&mut self, compacted: &Result<Option<Arc<TableSet>>>, waiters: usize) {
+        if let Ok(Some(tables)) = compacted {
             self.tables = Arc::clone(tables);
             self.counters.merges += 1;
             self.publish();
         }
-        let answer = || merged.as_ref().map(|_| CommitTs::ZERO).map_err(Error::clone);
+        let result = || compacted.as_ref().map(|_| CommitTs::ZERO).map_err(Error::clone);
         // Waiters that were refused in the meantime are gone, and no new ones can have arrived
         // after that.
-        let waiters = waiters.min(self.merge_waiters.len());
-        self.outbox.replies.extend(self.merge_waiters.drain(..waiters).map(|reply| (reply, answer())));
+        let waiters = waiters.min(self.compaction_waiters.len());
+        self.outbox.replies.extend(self.compaction_waiters.drain(..waiters).map(|reply| (reply, result())));
     }
 
     /// Installs the same SSTables after eviction from the block cache.
-    pub fn reshelved(&mut self, tables: Arc<TableSet>) {
+    pub fn on_blocks_evicted(&mut self, tables: Arc<TableSet>) {
         self.tables = tables;
         self.publish();
     }
 
     /// The pool that reuses the memory of dropped memtables.
-    pub fn memory_kept(&self) -> Arc<ChunkPool> {
+    pub fn memory_pool(&self) -> Arc<ChunkPool> {
         Arc::clone(self.memory.pool())
     }
 
@@ -307,14 +307,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_filled_at_the_pace_of_the_checkpoint_once_the_most_memtables_wait() {
-        let whole = 64 << 20;
-        assert_eq!(room(whole, 0, SEALED_MAX - 1, 0), whole);
-        let rooms: Vec<u64> = (0..=Progress::WHOLE).map(|parts| room(whole, 0, SEALED_MAX, parts)).collect();
-        assert_eq!((rooms[0], *rooms.last().unwrap()), (whole / 8, whole + whole / 8));
+    fn the_active_memtable_fills_at_the_pace_of_the_flush_under_backpressure() {
+        let size = 64 << 20;
+        assert_eq!(active_limit(size, 0, SEALED_MAX - 1, 0), size);
+        let limits: Vec<u64> = (0..=Progress::COMPLETE).map(|parts| active_limit(size, 0, SEALED_MAX, parts)).collect();
+        assert_eq!((limits[0], *limits.last().unwrap()), (size / 8, size + size / 8));
         // The memory that the first key preallocates is available from the start.
-        assert_eq!(room(whole, whole / 2, SEALED_MAX, 0), whole / 2 + whole / 16);
-        let step = whole / u64::from(Progress::WHOLE);
-        assert!(rooms.windows(2).all(|two| two[0] <= two[1] && two[1] - two[0] <= step));
+        assert_eq!(active_limit(size, size / 2, SEALED_MAX, 0), size / 2 + size / 16);
+        let step = size / u64::from(Progress::COMPLETE);
+        assert!(limits.windows(2).all(|two| two[0] <= two[1] && two[1] - two[0] <= step));
     }
 }

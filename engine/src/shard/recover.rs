@@ -8,22 +8,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{Life, ShardId};
+use corering_base::ids::{Epoch, ShardId};
 use corering_base::layout::ShardPaths;
 use corering_base::options::Options;
 use corering_base::pending::Pending;
 use corering_base::ring::Ring;
-use corering_format::record::{VOID_LEN, encode_void};
+use corering_format::record::{ABORT_LEN, encode_abort};
 use corering_runtime::{Clock, Executor, Fs};
-use corering_txn::fate::VoidFrom;
-use corering_wal::journal_file::Journaled;
-use corering_wal::stage::{find_slots, open_stage};
-use corering_wal::{Known, LogIdentity, LogReport, Recovered, SegmentDir, recover};
+use corering_txn::outcome::AbortFrom;
+use corering_wal::journal_file::JournalContents;
+use corering_wal::log_buffer::{find_slots, open_log_buffer};
+use corering_wal::{ReplayBounds, LogIdentity, LogReport, RecoveredLog, SegmentDir, recover};
 
-use super::keeper::Keeper;
-use super::keeper::room::DiskRoom;
+use super::table_manager::TableManager;
+use super::table_manager::disk_budget::DiskBudget;
 use super::replay::Replay;
-use crate::pulse::{self, CopiedAt};
+use crate::copy_detector::{self, CopyPoint};
 
 /// What recovery found and did on one shard.
 #[derive(Clone, Debug, Default)]
@@ -34,7 +34,7 @@ pub struct ShardReport {
 }
 
 /// A shard that was recovered and is not serving yet.
-pub struct Offline {
+pub struct OfflineShard {
     pub shard: ShardId,
     pub paths: ShardPaths,
     pub executor: Rc<dyn Executor>,
@@ -43,9 +43,9 @@ pub struct Offline {
     pub ring_version: u64,
     pub hash_seed: u64,
     pub fs: Arc<dyn Fs>,
-    pub keeper: Keeper,
+    pub table_manager: TableManager,
     pub log_dir: SegmentDir,
-    pub recovered: Recovered,
+    pub recovered: RecoveredLog,
     /// The replayed contents of the log. Its active memtable takes the next writes.
     pub replay: Replay,
     pub report: ShardReport,
@@ -53,63 +53,63 @@ pub struct Offline {
     pub(super) flush_retry_ns: Option<u64>,
 }
 
-impl Offline {
+impl OfflineShard {
     /// Applies the outcome of in-doubt cross-shard commits. The abort record is durable before this
     /// returns. Otherwise later commits would make the other shards appear to have settled a commit
     /// that was aborted here.
-    pub async fn decide(&mut self, void_from: VoidFrom, life: Life) -> Result<()> {
-        let settled = self.replay.undecided.settled_up_to();
-        self.replay.decide(void_from);
-        let Some(first) = void_from else { return Ok(()) };
+    pub async fn resolve_in_doubt(&mut self, abort_from: AbortFrom, epoch: Epoch) -> Result<()> {
+        let settled = self.replay.in_doubt.settled_up_to();
+        self.replay.resolve_in_doubt(abort_from);
+        let Some(first) = abort_from else { return Ok(()) };
         tracing::info!(shard = self.shard.0, %first, "discarding the log tail, which depends on a cross-shard commit that other shards do not have");
-        let mut record = [0; VOID_LEN];
-        encode_void(&mut record, first);
-        self.recovered.append(&self.executor, &self.log_dir, life, settled, &record).await
+        let mut record = [0; ABORT_LEN];
+        encode_abort(&mut record, first);
+        self.recovered.append(&self.executor, &self.log_dir, epoch, settled, &record).await
     }
 }
 
 /// The environment that all shards of a database share during recovery.
 #[derive(Clone)]
-pub struct Home {
+pub struct ShardEnv {
     pub fs: Arc<dyn Fs>,
     pub db_id: u64,
-    pub life: Life,
+    pub epoch: Epoch,
     pub ring_version: u64,
     pub shards: u16,
     pub vnodes: u16,
     /// Chosen at random at each open, so that clients cannot pick keys that collide in hash tables.
     pub hash_seed: u64,
     /// Each log has a marker file that names its most recently started segment.
-    pub is_noted: bool,
+    pub has_segment_marker: bool,
     /// Set if the files are a copy of a database that was not closed.
-    pub copied: Option<CopiedAt>,
+    pub copied: Option<CopyPoint>,
     /// The disk space that all shards need together.
-    pub room: Arc<DiskRoom>,
+    pub disk_space: Arc<DiskBudget>,
     pub clock: Arc<dyn Clock>,
     pub options: Options,
 }
 
-impl Home {
+impl ShardEnv {
     pub fn log_dir(&self, shard: ShardId) -> SegmentDir {
         SegmentDir {
             fs: Arc::clone(&self.fs),
             path: ShardPaths::of(shard).wal,
             id: LogIdentity { db_id: self.db_id, shard },
             segment_bytes: self.options.segment_bytes,
-            history_bytes: self.options.log_kept_bytes(),
+            history_bytes: self.options.log_retained_bytes(),
         }
     }
 }
 
 /// Durably creates the files of an empty shard, after removing any previous ones.
-pub fn create_shard(home: &Home, shard: ShardId) -> Result<()> {
-    let fs = &home.fs;
+pub fn create_shard(env: &ShardEnv, shard: ShardId) -> Result<()> {
+    let fs = &env.fs;
     let paths = ShardPaths::of(shard);
     remove_shard(fs, shard)?;
     for dir in [&paths.dir, &paths.wal, &paths.tables] {
         fs.create_dir(dir).map_err(|e| Error::io("create", fs.root().join(dir), e))?;
     }
-    Keeper::create(home, shard)?;
+    TableManager::create(env, shard)?;
     sync_dir(fs, &paths.dir)?;
     sync_dir(fs, Path::new(""))
 }
@@ -121,105 +121,105 @@ pub fn sync_dir(fs: &Arc<dyn Fs>, dir: &Path) -> Result<()> {
 /// Removes a shard's directory with its contents, if it exists.
 pub fn remove_shard(fs: &Arc<dyn Fs>, shard: ShardId) -> Result<()> {
     let paths = ShardPaths::of(shard);
-    let shown = |path: &Path| fs.root().join(path);
-    let present = |path: &Path| fs.exists(path).map_err(|e| Error::io("look for", shown(path), e));
+    let full_path = |path: &Path| fs.root().join(path);
+    let present = |path: &Path| fs.exists(path).map_err(|e| Error::io("look for", full_path(path), e));
     if !present(&paths.dir)? {
         return Ok(());
     }
     // Remove the manifest first: without it the other files have no meaning.
-    for file in [&paths.manifest, &paths.stage, &paths.begun, &paths.pulse] {
+    for file in [&paths.manifest, &paths.log_buffer, &paths.segment_marker, &paths.copy_detector] {
         if present(file)? {
-            fs.remove_file(file).map_err(|e| Error::io("remove", shown(file), e))?;
+            fs.remove_file(file).map_err(|e| Error::io("remove", full_path(file), e))?;
         }
     }
     for dir in [&paths.wal, &paths.tables] {
         if present(dir)? {
-            for name in fs.list(dir).map_err(|e| Error::io("list", shown(dir), e))? {
+            for name in fs.list(dir).map_err(|e| Error::io("list", full_path(dir), e))? {
                 let path = dir.join(name);
-                fs.remove_file(&path).map_err(|e| Error::io("remove", shown(&path), e))?;
+                fs.remove_file(&path).map_err(|e| Error::io("remove", full_path(&path), e))?;
             }
-            fs.remove_dir(dir).map_err(|e| Error::io("remove", shown(dir), e))?;
+            fs.remove_dir(dir).map_err(|e| Error::io("remove", full_path(dir), e))?;
         }
     }
-    fs.remove_dir(&paths.dir).map_err(|e| Error::io("remove", shown(&paths.dir), e))?;
+    fs.remove_dir(&paths.dir).map_err(|e| Error::io("remove", full_path(&paths.dir), e))?;
     sync_dir(fs, Path::new(""))
 }
 
 /// Checks that the last-segment marker exists if one was written. An interrupted copy may lack both
 /// the marker and the segment.
-fn check_note(home: &Home, paths: &ShardPaths) -> Result<()> {
-    let shown = home.fs.root().join(&paths.begun);
-    let is_expected = home.is_noted && home.life > Life(1);
-    if is_expected && !home.fs.exists(&paths.begun).map_err(|e| Error::io("look for", &shown, e))? {
-        return Err(Error::corrupt(shown, 0, "the file is missing, and log segments may be missing too"));
+fn check_segment_marker(env: &ShardEnv, paths: &ShardPaths) -> Result<()> {
+    let full_path = env.fs.root().join(&paths.segment_marker);
+    let is_expected = env.has_segment_marker && env.epoch > Epoch(1);
+    if is_expected && !env.fs.exists(&paths.segment_marker).map_err(|e| Error::io("look for", &full_path, e))? {
+        return Err(Error::corrupt(full_path, 0, "the file is missing, and log segments may be missing too"));
     }
     Ok(())
 }
 
 /// Refuses a log that was copied at a different time than the other files.
-fn check_copy(home: &Home, copied: &CopiedAt, shard: ShardId, recovered: &Recovered) -> Result<()> {
-    let (life, beat) = recovered.report.beat;
-    let is_later = life == home.life && beat > copied.beat;
+fn check_copy(env: &ShardEnv, copied: &CopyPoint, shard: ShardId, recovered: &RecoveredLog) -> Result<()> {
+    let (epoch, counter) = recovered.report.beat;
+    let is_later = epoch == env.epoch && counter > copied.counter;
     let is_earlier = copied.durable.get(shard.index()).is_some_and(|durable| recovered.end < *durable);
     if is_later || is_earlier {
-        return Err(pulse::refusal(recovered.segments.active.file.path()));
+        return Err(copy_detector::inconsistent_copy_error(recovered.segments.active.file.path()));
     }
     Ok(())
 }
 
 /// Recovers a shard from its files.
 pub async fn recover_shard(
-    home: &Home,
-    journaled: Pending<Arc<Journaled>>,
+    env: &ShardEnv,
+    journaled: Pending<Arc<JournalContents>>,
     shard: ShardId,
     clock: Arc<dyn Clock>,
     executor: Rc<dyn Executor>,
-) -> Result<Offline> {
-    let ring = Arc::new(Ring::new(home.shards, home.vnodes));
+) -> Result<OfflineShard> {
+    let ring = Arc::new(Ring::new(env.shards, env.vnodes));
     let paths = ShardPaths::of(shard);
-    let keeper = Keeper::load(home, shard)?;
-    let log_dir = home.log_dir(shard);
-    check_note(home, &paths)?;
-    let mut known_to_journal = None;
-    let staged = async |end| {
-        let journaled = known_to_journal.insert(journaled.await?);
-        let stage = open_stage(&home.fs, &paths.stage)?;
-        let slots = find_slots(&stage, log_dir.id, home.life, end);
-        let bytes_staged: u64 = slots.iter().map(|slot| slot.payload.len() as u64).sum();
-        let batches = journaled.join(shard, end, slots);
+    let table_manager = TableManager::load(env, shard)?;
+    let log_dir = env.log_dir(shard);
+    check_segment_marker(env, &paths)?;
+    let mut journal_contents = None;
+    let read_buffered = async |end| {
+        let journaled = journal_contents.insert(journaled.await?);
+        let log_buffer = open_log_buffer(&env.fs, &paths.log_buffer)?;
+        let slots = find_slots(&log_buffer, log_dir.id, env.epoch, end);
+        let bytes_buffered: u64 = slots.iter().map(|slot| slot.payload.len() as u64).sum();
+        let batches = journaled.merge_with_buffer(shard, end, slots);
         let bytes: u64 = batches.iter().map(|batch| batch.payload.len() as u64).sum();
         // After a process is killed, its log buffer, if there is one, holds at least everything
         // that its journal does.
-        let is_journal_later = !stage.is_empty() && bytes > bytes_staged;
-        if home.copied.is_some() && is_journal_later {
-            return Err(pulse::refusal(home.fs.root().join(&paths.stage)));
+        let is_journal_later = !log_buffer.is_empty() && bytes > bytes_buffered;
+        if env.copied.is_some() && is_journal_later {
+            return Err(copy_detector::inconsistent_copy_error(env.fs.root().join(&paths.log_buffer)));
         }
         Ok(batches)
     };
-    let mut replay = Replay::new(shard, keeper.max_commit(), home.options.memtable_bytes, home.hash_seed);
-    let from = keeper.replay_from();
-    let known = Known { from, durable_floor: from, life: home.life };
+    let mut replay = Replay::new(shard, table_manager.max_commit(), env.options.memtable_bytes, env.hash_seed);
+    let from = table_manager.replay_from();
+    let bounds = ReplayBounds { from, durable_floor: from, epoch: env.epoch };
     let recovered =
-        recover(&executor, &log_dir, known, staged, &mut |frames, to_come| replay.apply(frames, to_come)).await?;
-    if let Some(what) = known_to_journal.and_then(|journaled| journaled.missing(shard, recovered.end)) {
+        recover(&executor, &log_dir, bounds, read_buffered, &mut |frames, to_come| replay.apply(frames, to_come)).await?;
+    if let Some(what) = journal_contents.and_then(|journaled| journaled.describe_loss(shard, recovered.end)) {
         let active = &recovered.segments.active;
         return Err(Error::corrupt(active.file.path(), active.file_offset(recovered.end), what));
     }
-    if let Some(copied) = &home.copied {
-        check_copy(home, copied, shard, &recovered)?;
+    if let Some(copied) = &env.copied {
+        check_copy(env, copied, shard, &recovered)?;
     }
-    let (tables, table_bytes) = keeper.size();
+    let (tables, table_bytes) = table_manager.size();
     let report = ShardReport { log: recovered.report.clone(), tables, table_bytes };
-    Ok(Offline {
+    Ok(OfflineShard {
         shard,
         paths,
         executor,
         clock,
         ring,
-        ring_version: home.ring_version,
-        hash_seed: home.hash_seed,
-        fs: Arc::clone(&home.fs),
-        keeper,
+        ring_version: env.ring_version,
+        hash_seed: env.hash_seed,
+        fs: Arc::clone(&env.fs),
+        table_manager,
         log_dir,
         recovered,
         replay,

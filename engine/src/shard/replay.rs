@@ -10,14 +10,14 @@ use corering_base::canary::{Canary, planted};
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Lsn, ShardId};
 use corering_format::batch::Frames;
 use corering_format::block::Op;
-use corering_format::cut::CutRef;
+use corering_format::proposal::ProposalRef;
 use corering_format::damage::Damage;
 use corering_format::record::{BadRecord, RecordRef};
-use corering_lsm::{Inserts, MemWriter, Memtable, NewVersion, Order};
-use corering_txn::fate::VoidFrom;
-use corering_txn::undecided::{Next, Undecided, Waiting};
+use corering_lsm::{Inserts, MemWriter, Memtable, NewVersion, KeyOrder};
+use corering_txn::outcome::AbortFrom;
+use corering_txn::in_doubt::{RecordOutcome, InDoubtTail, InDoubtRecord};
 
-use super::internal::SetAside;
+use super::internal::InternalKeys;
 use super::memtables::SEALED_MAX;
 
 /// A long replay logs its progress after this many records.
@@ -25,10 +25,10 @@ const PROGRESS_RECORDS: u64 = 1 << 20;
 
 /// With this many keys, the log gives a usable estimate of the keys to come, for presizing the
 /// index.
-const KEYS_TELLING: u64 = 1 << 12;
+const KEYS_FOR_ESTIMATE: u64 = 1 << 12;
 
 /// The pool keeps the memory of this many memtables for reuse, which is what one flush frees.
-const MEMTABLES_KEPT: u64 = SEALED_MAX as u64 / 2;
+const MEMTABLES_POOLED: u64 = SEALED_MAX as u64 / 2;
 
 /// The state of a log replay. See the module documentation.
 pub struct Replay {
@@ -36,8 +36,8 @@ pub struct Replay {
     /// Memtables that filled up during the replay, oldest first.
     pub full: Vec<Arc<Memtable>>,
     /// Changes of the engine's internal keys.
-    pub set_aside: SetAside,
-    pub undecided: Undecided,
+    pub internal_keys: InternalKeys,
+    pub in_doubt: InDoubtTail,
     memtable_bytes: u64,
     shard: ShardId,
     records: u64,
@@ -47,10 +47,10 @@ impl Replay {
     /// All commits up to `settled` are in SSTables.
     pub fn new(shard: ShardId, settled: CommitTs, memtable_bytes: u64, hash_seed: u64) -> Replay {
         Replay {
-            memory: MemWriter::first(Order::Deferred, hash_seed, memtable_bytes.saturating_mul(MEMTABLES_KEPT)),
+            memory: MemWriter::with_pool(KeyOrder::Deferred, hash_seed, memtable_bytes.saturating_mul(MEMTABLES_POOLED)),
             full: Vec::new(),
-            set_aside: SetAside::default(),
-            undecided: Undecided::new(shard, settled),
+            internal_keys: InternalKeys::default(),
+            in_doubt: InDoubtTail::new(shard, settled),
             memtable_bytes,
             shard,
             records: 0,
@@ -58,53 +58,53 @@ impl Replay {
     }
 
     /// Applies the records of one batch. At most `bytes_remaining` bytes of log follow it.
-    pub fn apply(&mut self, frames: Frames<'_>, to_come: u64) -> Result<(), (Lsn, BadRecord)> {
+    pub fn apply(&mut self, frames: Frames<'_>, bytes_remaining: u64) -> Result<(), (Lsn, BadRecord)> {
         let before = self.records;
-        let ready = self.undecided.settle(frames.settled());
+        let ready = self.in_doubt.settle(frames.settled());
         self.insert_all(&ready);
         let mut inserts = Inserts::new(&mut self.memory);
-        let mut noted = CommitTs::ZERO;
+        let mut last_applied = CommitTs::ZERO;
         for (lsn, payload) in frames {
             let bad = |what| (lsn, what);
             let record = RecordRef::decode(payload).map_err(bad)?;
-            match self.undecided.note(&record, payload) {
-                Next::Nothing => continue,
-                Next::Waits => record.check().map_err(bad)?,
-                Next::Happened => {
-                    insert(&record, &mut inserts, &mut self.set_aside).map_err(bad)?;
-                    noted = record.commit_ts;
+            match self.in_doubt.push_record(&record, payload) {
+                RecordOutcome::AbortMarker => continue,
+                RecordOutcome::InDoubt => record.check().map_err(bad)?,
+                RecordOutcome::Committed => {
+                    insert(&record, &mut inserts, &mut self.internal_keys).map_err(bad)?;
+                    last_applied = record.commit_ts;
                 }
             }
             self.records += 1;
         }
         inserts.finish();
-        self.memory.note(noted);
+        self.memory.advance_max_ts(last_applied);
         if before / PROGRESS_RECORDS < self.records / PROGRESS_RECORDS {
             tracing::info!(shard = self.shard.0, records = self.records, "replaying the log");
         }
         if self.memory.bytes() >= self.memtable_bytes {
             self.seal_full();
         }
-        self.expect_keys(to_come);
+        self.expect_keys(bytes_remaining);
         Ok(())
     }
 
     /// Applies this shard's keys from the commits of a Raft proposal that are newer than `after`.
     /// All of them are committed.
-    pub fn take(
+    pub fn apply_proposal(
         &mut self,
-        cut: &CutRef<'_>,
+        proposal: &ProposalRef<'_>,
         after: CommitTs,
         is_own: impl Fn(Keyspace, &[u8]) -> bool,
     ) -> Result<(), Damage> {
         let mut inserts = Inserts::new(&mut self.memory);
-        cut.for_each(|record| {
+        proposal.for_each(|record| {
             if record.commit_ts <= after {
                 return Ok(());
             }
             let read = record.for_each(|op| {
                 if is_own(op.keyspace, op.key) {
-                    self.set_aside.note(op, record.commit_ts);
+                    self.internal_keys.record(op, record.commit_ts);
                     inserts.push(op.keyspace, op.key, NewVersion { ts: record.commit_ts, op: op.change });
                 }
             });
@@ -126,37 +126,37 @@ impl Replay {
 
     /// Presizes the index. The remaining keys probably need as much memory, and about as much log,
     /// as the keys so far.
-    fn expect_keys(&mut self, to_come: u64) {
+    fn expect_keys(&mut self, bytes_remaining: u64) {
         let keys = self.memory.table().keys();
-        if keys >= KEYS_TELLING {
-            let room = self.memtable_bytes.saturating_sub(self.memory.bytes());
-            let more = to_come.min(room) / (self.memory.bytes() / keys);
-            self.memory.expect_keys((keys + more) as usize);
+        if keys >= KEYS_FOR_ESTIMATE {
+            let free_bytes = self.memtable_bytes.saturating_sub(self.memory.bytes());
+            let more = bytes_remaining.min(free_bytes) / (self.memory.bytes() / keys);
+            self.memory.set_capacity_hint((keys + more) as usize);
         }
     }
 
     /// Inserts records that were decoded earlier, in order.
-    fn insert_all(&mut self, ready: &[Waiting]) {
+    fn insert_all(&mut self, ready: &[InDoubtRecord]) {
         let Some(newest) = ready.last() else { return };
         let mut inserts = Inserts::new(&mut self.memory);
         for next in ready {
             let inserted =
-                RecordRef::decode(&next.payload).and_then(|record| insert(&record, &mut inserts, &mut self.set_aside));
+                RecordRef::decode(&next.payload).and_then(|record| insert(&record, &mut inserts, &mut self.internal_keys));
             inserted.expect("the record was validated earlier");
         }
         inserts.finish();
-        self.memory.note(newest.commit);
+        self.memory.advance_max_ts(newest.commit);
     }
 
     fn seal_full(&mut self) {
-        let next = self.memory.next(Order::Deferred);
+        let next = self.memory.next(KeyOrder::Deferred);
         let full = std::mem::replace(&mut self.memory, next);
         self.full.push(full.seal());
     }
 
     /// Applies the in-doubt records before `abort_from`, and discards the rest.
-    pub fn decide(&mut self, void_from: VoidFrom) {
-        let ready = self.undecided.decide(void_from);
+    pub fn resolve_in_doubt(&mut self, abort_from: AbortFrom) {
+        let ready = self.in_doubt.resolve(abort_from);
         self.insert_all(&ready);
         if !self.full.is_empty() {
             // The replay filled several memtables. Seal the last one too, so that all end where the
@@ -169,11 +169,11 @@ impl Replay {
 fn insert<'a>(
     record: &RecordRef<'a>,
     inserts: &mut Inserts<'_, 'a>,
-    set_aside: &mut SetAside,
+    internal_keys: &mut InternalKeys,
 ) -> Result<(), BadRecord> {
     record.for_each(|op| {
         let change = if planted(Canary::ForgetExpiry) { without_expiry(op.change) } else { op.change };
-        set_aside.note(op, record.commit_ts);
+        internal_keys.record(op, record.commit_ts);
         inserts.push(op.keyspace, op.key, NewVersion { ts: record.commit_ts, op: change });
     })
 }
@@ -188,10 +188,10 @@ fn without_expiry(change: Op<'_>) -> Op<'_> {
 
 #[cfg(test)]
 mod tests {
-    use corering_base::ids::{Keyspace, Life};
+    use corering_base::ids::{Keyspace, Epoch};
     use corering_format::frame;
     use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
-    use corering_format::record::{ALONE, OpRef, encode, encoded_len};
+    use corering_format::record::{SINGLE_SHARD, OpRef, encode, encoded_len};
 
     use super::*;
 
@@ -203,7 +203,7 @@ mod tests {
         let len = encoded_len(shards, ops());
         let mut bytes = vec![0; frame_len(len)];
         encode(&mut bytes[FRAME_HEADER_LEN..FRAME_HEADER_LEN + len], CommitTs(commit), shards, ops());
-        frame::finish(&mut bytes, len, Lsn(64), Life(1));
+        frame::finish(&mut bytes, len, Lsn(64), Epoch(1));
         bytes
     }
 
@@ -213,11 +213,11 @@ mod tests {
     fn an_index_is_made_for_no_more_keys_than_a_memtable_holds() {
         let mut replay = Replay::new(ShardId(0), CommitTs::ZERO, MEMTABLE, 1);
         let long = framed(1, &[ShardId(0), ShardId(1)], 0..10_000);
-        replay.apply(Frames::of_right_bytes(Lsn(64), &long, CommitTs::ZERO), 1 << 40).unwrap();
+        replay.apply(Frames::from_verified_bytes(Lsn(64), &long, CommitTs::ZERO), 1 << 40).unwrap();
         assert_eq!(replay.memory.table().keys(), 0, "the keys are in doubt");
-        let short = framed(2, ALONE, 10_000..10_001);
-        replay.apply(Frames::of_right_bytes(Lsn(1 << 20), &short, CommitTs(1)), 1 << 40).unwrap();
+        let short = framed(2, SINGLE_SHARD, 10_000..10_001);
+        replay.apply(Frames::from_verified_bytes(Lsn(1 << 20), &short, CommitTs(1)), 1 << 40).unwrap();
         assert_eq!(replay.memory.table().keys(), 10_001);
-        assert!(replay.memory.first_bytes() <= MEMTABLE, "{}", replay.memory.first_bytes());
+        assert!(replay.memory.initial_index_bytes() <= MEMTABLE, "{}", replay.memory.initial_index_bytes());
     }
 }

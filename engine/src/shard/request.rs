@@ -2,23 +2,23 @@
 
 use std::sync::Arc;
 
-use corering_base::crowd::Wakes;
+use corering_base::wait_group::Wakes;
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::options::Durability;
 use corering_base::pending::{Completer, Sleeper};
-use corering_txn::TxLife;
+use corering_txn::TxStatus;
 
 use crate::shard::lock_request::LockRequest;
 use crate::shard::tx::Tx;
 use crate::write_batch::WriteBatch;
 
-type Call = Box<dyn FnOnce(Result<CommitTs>, &mut Wakes) + Send>;
+type ReplyFn = Box<dyn FnOnce(Result<CommitTs>, &mut Wakes) + Send>;
 
 /// A callback that is invoked once, when the request's writes are durable at their level. It gets
 /// the commit timestamp, or zero if nothing was written.
 pub struct Reply {
-    call: Call,
+    call: ReplyFn,
     sleeper: Option<Arc<dyn Sleeper>>,
 }
 
@@ -41,7 +41,7 @@ impl Reply {
         self.sleeper.as_ref()
     }
 
-    pub fn give(self, done: Result<CommitTs>, wakes: &mut Wakes) {
+    pub fn send(self, done: Result<CommitTs>, wakes: &mut Wakes) {
         (self.call)(done, wakes);
     }
 }
@@ -71,17 +71,17 @@ pub enum Request {
     Sync { reply: Completer<()> },
     /// Makes the memtables readable in key order, for scans. With `is_permanent`, this also applies
     /// to later writes.
-    Order { lasts: bool, reply: Completer<()> },
+    Order { is_permanent: bool, reply: Completer<()> },
     /// Flushes the memtables to SSTables and trims the log. Completes when that is done.
     Checkpoint { reply: Completer<()> },
     /// Compacts all SSTables, dropping versions that no reader can see. Completes when that is
     /// done.
-    Merge { reply: Completer<()> },
+    Compact { reply: Completer<()> },
     /// A lock request.
     Lock(LockRequest),
     /// Acquires a key lock for a transaction. Completes when it is granted and the earlier writes
     /// are visible.
-    KeepKey { keyspace: Keyspace, key: Box<[u8]>, life: Arc<TxLife>, reply: Completer<()> },
+    LockKey { keyspace: Keyspace, key: Box<[u8]>, txn: Arc<TxStatus>, reply: Completer<()> },
 }
 
 impl Request {
@@ -91,12 +91,12 @@ impl Request {
             Request::Write { reply, .. } => reply.complete(Err(error)),
             Request::Run { program, .. } => program.refuse(error),
             Request::Lock(request) => request.refuse(error),
-            Request::KeepKey { reply, .. } => reply.complete(Err(error)),
+            Request::LockKey { reply, .. } => reply.complete(Err(error)),
             Request::Fence { reply }
             | Request::Sync { reply }
             | Request::Order { reply, .. }
             | Request::Checkpoint { reply }
-            | Request::Merge { reply } => reply.complete(Err(error)),
+            | Request::Compact { reply } => reply.complete(Err(error)),
         }
     }
 }

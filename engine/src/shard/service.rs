@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_base::error::{Error, Result, Stage};
-use corering_base::ids::{CommitTs, Life, ShardId};
+use corering_base::ids::{CommitTs, Epoch, ShardId};
 use corering_base::mailbox::Mailbox;
 use corering_base::pending::pending;
 use corering_base::ring::Ring;
@@ -18,25 +18,25 @@ use corering_txn::lock::sessions::Sessions;
 use corering_txn::snapshots::Snapshots;
 use corering_txn::timestamps::Timestamps;
 use corering_wal::Log;
-use corering_wal::stage::{SLOTS, first_stage_bytes, stage_bytes};
+use corering_wal::log_buffer::{SLOTS, initial_buffer_bytes, buffer_bytes};
 
 use super::background::{
-    Reserve, ShardTasks, checkpointer, flusher, journaler, lock_keeper, memory_keeper, pump, remover,
+    TimestampReservation, ShardTasks, memtable_flusher, log_flusher, journal_writer, lock_timer, memory_manager, pump, table_remover,
 };
 use super::core::{CoreParts, ShardCore};
 use super::handle::ShardHandle;
 use super::journal::SharedJournal;
 use super::memtables::SealedMemtable;
-use super::merging::merger;
-use super::recover::{Home, Offline};
+use super::compactor::compactor;
+use super::recover::{ShardEnv, OfflineShard};
 use super::replay::Replay;
-use super::spares::spare_keeper;
+use super::preallocation::segment_preallocator;
 use super::view::ShardView;
 use crate::root::Root;
 
 /// What a shard needs to start serving.
-pub struct ServeOrder {
-    pub life: Life,
+pub struct ServeParams {
+    pub epoch: Epoch,
     pub ring: Arc<Ring>,
     pub ring_version: u64,
     pub timestamps: Arc<Timestamps>,
@@ -55,16 +55,16 @@ pub async fn serve(handle: Arc<ShardHandle>, tasks: Rc<ShardTasks>, spawns: Arc<
     let executor = Rc::clone(&tasks.executor);
     executor.weigh_background(Arc::clone(&handle.view.background_weight));
     executor.spawn(TaskClass::Foreground, Box::pin(pump(Rc::clone(&tasks))));
-    executor.spawn(TaskClass::Foreground, Box::pin(flusher(Rc::clone(&tasks))));
-    executor.spawn(TaskClass::Foreground, Box::pin(journaler(Rc::clone(&tasks))));
-    executor.spawn(TaskClass::Foreground, Box::pin(lock_keeper(Rc::clone(&tasks))));
-    executor.spawn(TaskClass::Foreground, Box::pin(spare_keeper(Rc::clone(&tasks))));
-    executor.spawn(TaskClass::Foreground, Box::pin(memory_keeper(Rc::clone(&tasks))));
-    executor.spawn(TaskClass::Background, Box::pin(checkpointer(Rc::clone(&tasks))));
+    executor.spawn(TaskClass::Foreground, Box::pin(log_flusher(Rc::clone(&tasks))));
+    executor.spawn(TaskClass::Foreground, Box::pin(journal_writer(Rc::clone(&tasks))));
+    executor.spawn(TaskClass::Foreground, Box::pin(lock_timer(Rc::clone(&tasks))));
+    executor.spawn(TaskClass::Foreground, Box::pin(segment_preallocator(Rc::clone(&tasks))));
+    executor.spawn(TaskClass::Foreground, Box::pin(memory_manager(Rc::clone(&tasks))));
+    executor.spawn(TaskClass::Background, Box::pin(memtable_flusher(Rc::clone(&tasks))));
     if !handle.with_core(|core| core.is_read_only()) {
-        executor.spawn(TaskClass::Background, Box::pin(merger(Rc::clone(&tasks))));
+        executor.spawn(TaskClass::Background, Box::pin(compactor(Rc::clone(&tasks))));
     }
-    executor.spawn(TaskClass::Background, Box::pin(remover(Rc::clone(&tasks))));
+    executor.spawn(TaskClass::Background, Box::pin(table_remover(Rc::clone(&tasks))));
     let spawner = Rc::clone(&executor);
     executor.spawn(
         TaskClass::Foreground,
@@ -76,30 +76,30 @@ pub async fn serve(handle: Arc<ShardHandle>, tasks: Rc<ShardTasks>, spawns: Arc<
         }),
     );
     handle.close.wait().await;
-    let ended = end(&handle).await;
-    if ended.is_ok() && !handle.with_core(|core| core.is_read_only()) {
+    let result = shut_down(&handle).await;
+    if result.is_ok() && !handle.with_core(|core| core.is_read_only()) {
         tasks.shrink_log().await;
     }
-    still(&handle, &executor).await;
+    quiesce(&handle, &executor).await;
     executor.finish_off_core().await;
     tasks.remove_retired();
-    ended
+    result
 }
 
 /// Polling interval while waiting for log I/O to finish.
-const LOOK: Duration = Duration::from_millis(1);
+const QUIESCE_POLL: Duration = Duration::from_millis(1);
 
 /// Waits until no write of this epoch can reach the log, so that the database can be reopened in
 /// this process. Nothing else waits for the write that was in flight when a shard stopped. The
 /// caller waits for off-core work separately.
-async fn still(handle: &Arc<ShardHandle>, executor: &Rc<dyn Executor>) {
-    while !handle.with_core(|core| core.log_mut().end()) || !handle.journal.end() {
-        executor.sleep(LOOK).await;
+async fn quiesce(handle: &Arc<ShardHandle>, executor: &Rc<dyn Executor>) {
+    while !handle.with_core(|core| core.log_mut().stop()) || !handle.journal.try_close() {
+        executor.sleep(QUIESCE_POLL).await;
     }
 }
 
 /// Makes all writes durable and flushes the memtables, so that the next open has little to replay.
-async fn end(handle: &Arc<ShardHandle>) -> Result<()> {
+async fn shut_down(handle: &Arc<ShardHandle>) -> Result<()> {
     let end = handle.with_core(|core| {
         core.begin_closing();
         core.seal_memtable();
@@ -107,10 +107,10 @@ async fn end(handle: &Arc<ShardHandle>) -> Result<()> {
     });
     handle.close_inbox();
     // The journal is valid for this epoch only.
-    handle.logged(end).await?;
+    handle.wait_logged(end).await?;
     let (completer, written) = pending(None);
-    handle.with_core(|core| core.when_checkpointed(end, completer.into()));
-    handle.checkpoint.set();
+    handle.with_core(|core| core.when_flushed(end, completer.into()));
+    handle.memtable_flush.set();
     match written.await {
         Ok(_) => Ok(()),
         Err(error @ Error::Poisoned(_)) => Err(error),
@@ -123,30 +123,30 @@ async fn end(handle: &Arc<ShardHandle>) -> Result<()> {
     }
 }
 
-impl Offline {
+impl OfflineShard {
     /// Converts the recovered shard into the handle and task state of a serving shard.
-    pub fn into_tasks(self, home: &Home, order: ServeOrder) -> Result<(Arc<ShardHandle>, Rc<ShardTasks>)> {
-        let ServeOrder { life, ring, ring_version, timestamps, snapshots, sessions, root, visible, journal } = order;
+    pub fn into_tasks(self, env: &ShardEnv, params: ServeParams) -> Result<(Arc<ShardHandle>, Rc<ShardTasks>)> {
+        let ServeParams { epoch, ring, ring_version, timestamps, snapshots, sessions, root, visible, journal } = params;
         let clock: Arc<dyn Clock> = root.clock();
-        let mut locks = self.locks(&ring, &sessions, root.closed_until_ms())?;
+        let mut locks = self.locks(&ring, &sessions, root.grace_until_ms())?;
         let ephemerals = self.ephemerals(&ring)?;
-        ephemerals.sessions().for_each(|session| locks.end_first(session));
-        let reserve = Reserve { root, timestamps: Arc::clone(&timestamps) };
-        let region = if journal.is_of_entries() {
+        ephemerals.sessions().for_each(|session| locks.clean_up_if_ended(session));
+        let reservation = TimestampReservation { root, timestamps: Arc::clone(&timestamps) };
+        let region = if journal.is_replicated() {
             // The next open must not find this data, because Raft may not have committed it.
-            SharedRegion::in_memory(stage_bytes(home.options.segment_bytes))
+            SharedRegion::in_memory(buffer_bytes(env.options.segment_bytes))
         } else {
-            let shown = home.fs.root().join(&self.paths.stage);
-            self.map_stage(home.options.segment_bytes).map_err(|e| Error::io("map the log buffer", &shown, e))?
+            let full_path = env.fs.root().join(&self.paths.log_buffer);
+            self.map_log_buffer(env.options.segment_bytes).map_err(|e| Error::io("map the log buffer", &full_path, e))?
         };
         let slots = region.take_slots(SLOTS);
-        let applied = self.keeper.replay_from();
+        let applied = self.table_manager.replay_from();
         let end = self.recovered.end;
-        let mut log = Log::new(self.log_dir, life, slots, self.recovered.segments, end, applied);
-        if journal.is_of_entries() {
-            log.leave_in_entries();
+        let mut log = Log::new(self.log_dir, epoch, slots, self.recovered.segments, end, applied);
+        if journal.is_replicated() {
+            log.enable_replication();
         }
-        let tables = self.keeper.tables();
+        let tables = self.table_manager.tables();
         let Replay { memory, full, .. } = self.replay;
         let state = Arc::new(ReadState {
             active: Arc::clone(memory.table()),
@@ -155,29 +155,29 @@ impl Offline {
         });
         let sealed = full.into_iter().map(|memtable| SealedMemtable { memtable, end }).collect();
         let view = Arc::new(ShardView::new(self.shard, state, visible));
-        self.keeper.serve(Some(Arc::clone(&view)), snapshots, Arc::clone(&clock), Arc::clone(&ring), ring_version);
+        self.table_manager.serve(Some(Arc::clone(&view)), snapshots, Arc::clone(&clock), Arc::clone(&ring), ring_version);
         let core = ShardCore::new(CoreParts {
             view: Arc::clone(&view),
             log,
             memory,
             sealed,
             tables,
-            memtable_bytes: home.options.memtable_bytes,
+            memtable_bytes: env.options.memtable_bytes,
             timestamps,
             ring,
             clock: Arc::clone(&clock),
             locks,
             ephemerals,
-            read_only: home.options.read_only,
-            keeps_history: home.options.history_bytes > 0,
+            read_only: env.options.read_only,
+            keeps_history: env.options.history_bytes > 0,
         });
-        let handle = Arc::new(ShardHandle::new(view, core, home.options.inbox_len, journal));
+        let handle = Arc::new(ShardHandle::new(view, core, env.options.inbox_len, journal));
         let tasks = Rc::new(ShardTasks {
             handle: Arc::clone(&handle),
             executor: self.executor,
             clock,
-            keeper: self.keeper,
-            reserve,
+            table_manager: self.table_manager,
+            reservation,
             retired: Default::default(),
             shrink_waiters: Default::default(),
         });
@@ -186,11 +186,11 @@ impl Offline {
 
     /// Maps the log buffer at its current size, so that opening needs no space on a full disk. A
     /// buffer that was sized for other options is replaced. Its contents are already in the log.
-    fn map_stage(&self, segment_bytes: u64) -> std::io::Result<Arc<SharedRegion>> {
-        let path = &self.paths.stage;
-        let first = first_stage_bytes(segment_bytes);
+    fn map_log_buffer(&self, segment_bytes: u64) -> std::io::Result<Arc<SharedRegion>> {
+        let path = &self.paths.log_buffer;
+        let first = initial_buffer_bytes(segment_bytes);
         let has_grown = self.log_dir.has_grown(&self.recovered.segments.active);
-        let wanted = if has_grown { stage_bytes(segment_bytes) } else { first };
+        let wanted = if has_grown { buffer_bytes(segment_bytes) } else { first };
         if self.fs.exists(path)? {
             let size = self.fs.open(path, corering_runtime::OpenMode::Read)?.size()?;
             for (from, len) in [(0, first), (0, wanted), (first as u64, wanted)] {
@@ -210,7 +210,7 @@ impl Offline {
 }
 
 /// The error for a shard whose thread has exited.
-pub fn thread_is_gone(shard: ShardId) -> Error {
+pub fn thread_exited_error(shard: ShardId) -> Error {
     Error::Poisoned(Arc::new(corering_base::error::Poisoned {
         shard,
         stage: Stage::Assertion,

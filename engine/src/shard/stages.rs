@@ -44,7 +44,7 @@ impl Stage {
 /// Latency histograms in nanoseconds, one for each stage.
 #[derive(Clone, Debug)]
 pub struct Stages {
-    each: [Histogram<u64>; 5],
+    histograms: [Histogram<u64>; 5],
     /// Start time of the flush in progress, for the log and for the journal.
     began_ns: [u64; 2],
     /// Start time of the flush that finished last.
@@ -61,7 +61,7 @@ pub enum By {
 impl Default for Stages {
     fn default() -> Stages {
         let new = || Histogram::new_with_bounds(1, MAX_NS, 2).expect("the histogram bounds are valid");
-        Stages { each: std::array::from_fn(|_| new()), began_ns: [0; 2], last_began_ns: 0 }
+        Stages { histograms: std::array::from_fn(|_| new()), began_ns: [0; 2], last_began_ns: 0 }
     }
 }
 
@@ -77,7 +77,7 @@ pub struct StageTimes {
 
 impl Stages {
     pub fn record(&mut self, stage: Stage, ns: u64) {
-        self.each[stage as usize].saturating_record(ns.max(1));
+        self.histograms[stage as usize].saturating_record(ns.max(1));
     }
 
     pub fn flush_begins(&mut self, by: By, now_ns: u64) {
@@ -98,7 +98,7 @@ impl Stages {
     }
 
     pub fn add(&mut self, other: &Stages) {
-        for (each, other) in self.each.iter_mut().zip(&other.each) {
+        for (each, other) in self.histograms.iter_mut().zip(&other.histograms) {
             each.add(other).expect("the histograms have the same bounds");
         }
     }
@@ -106,13 +106,13 @@ impl Stages {
     /// Returns the cumulative count for each of the ascending bounds, the total count, and the sum
     /// in nanoseconds.
     pub fn up_to(&self, stage: Stage, bounds_ns: &[u64]) -> (Vec<u64>, u64, f64) {
-        let each = &self.each[stage as usize];
+        let each = &self.histograms[stage as usize];
         let counts = bounds_ns.iter().map(|bound| each.count_between(0, *bound)).collect();
         (counts, each.len(), each.mean() * each.len() as f64)
     }
 
     pub fn times(&self, stage: Stage) -> StageTimes {
-        let each = &self.each[stage as usize];
+        let each = &self.histograms[stage as usize];
         let at = |quantile| each.value_at_quantile(quantile);
         StageTimes { count: each.len(), p50_ns: at(0.5), p99_ns: at(0.99), p999_ns: at(0.999), max_ns: each.max() }
     }
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flush_and_those_who_waited_for_it() {
+    fn records_a_flush_and_its_waiters() {
         let mut stages = Stages::default();
         stages.flush_begins(By::Journal, 1_000_000);
         stages.flush_begins(By::Log, 1_020_000);

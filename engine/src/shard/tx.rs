@@ -15,35 +15,35 @@ use corering_base::value::{Value, ValueRef};
 use corering_format::block::Op;
 use corering_format::ephemeral::{EPHEMERALS, decode_entry, encode_entry, entry_key};
 use corering_format::page::{Generation, PAGES};
-use corering_format::placement::placed_by;
+use corering_format::placement::routing_key;
 use corering_format::record::OpRef;
-use corering_lsm::collection::recent::{Opened, Recent};
+use corering_lsm::collection::recent::{OpenCollection, CollectionCache};
 use corering_lsm::merge::Direction;
-use corering_lsm::merged_scan::{MergedScan, Owns, ScanPart};
+use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::{KeyCount, Lookup, Tally};
+use corering_lsm::{KeyCount, Lookup, KeyCounter};
 use corering_runtime::Clock;
 use corering_txn::TxNumber;
 use corering_txn::key_locks::KeyLocks;
 use corering_txn::lock::sessions::Sessions;
 use corering_txn::timestamps::Timestamps;
 
-use super::edits::plain;
+use super::edits::plain_put;
 use super::ephemeral::Ephemerals;
-use super::long_values::Joined;
+use super::long_values::AssembledValues;
 use super::write_set::WriteSet;
-use crate::write_batch::{Goes, WriteBatch};
+use crate::write_batch::{Destination, WriteBatch};
 
 /// The context in which a program reads and writes atomically.
 pub struct Tx<'a> {
     /// The locked shards, in ascending order.
-    pub(super) parts: &'a [TxPart<'a>],
-    pub(super) world: TxWorld<'a>,
+    pub(super) shards: &'a [TxShard<'a>],
+    pub(super) context: TxContext<'a>,
     /// The time for expiry checks, read on first use.
     now: OnceCell<Now>,
     /// Some of the writes set the owner of a key.
-    names_owners: bool,
+    changes_owners: bool,
     /// One write set for each shard.
     pub(super) writes: Vec<WriteSet>,
     /// Some of the writes may be collection pages.
@@ -56,36 +56,36 @@ pub struct Tx<'a> {
     /// Total size of its collection edits.
     pub(super) edit_bytes: usize,
     /// The mark of the writing client, for the change listener.
-    mark: u64,
+    writer_tag: u64,
     /// Number of writes, including those that were overwritten.
     written: u32,
     /// The commit that must be visible on each shard before a refusal is reported. `None` waits for
     /// the whole commit queue.
-    pub(super) behind: Option<Behind>,
+    pub(super) wait_for: Option<ShardTimestamps>,
     /// The most recently changed collection. It may have an open edit whose pages are not written
     /// yet.
-    pub(super) opened: Option<Opened>,
+    pub(super) opened: Option<OpenCollection>,
     /// Values that were assembled from pieces since the last write.
-    pub(super) joined: Joined,
+    pub(super) assembled: AssembledValues,
 }
 
 /// A commit timestamp for each of some shards.
-pub(super) type Behind = BTreeMap<ShardId, CommitTs>;
+pub(super) type ShardTimestamps = BTreeMap<ShardId, CommitTs>;
 
 /// One of the shards that an operation has locked.
-pub struct TxPart<'a> {
+pub struct TxShard<'a> {
     pub shard: ShardId,
     pub state: &'a ReadState,
     pub locks: &'a KeyLocks,
     pub ephemerals: &'a Ephemerals,
-    pub recent: &'a RefCell<Recent>,
+    pub recent: &'a RefCell<CollectionCache>,
     /// Its key counts, if they are known.
-    pub tally: Option<&'a Tally>,
+    pub tally: Option<&'a KeyCounter>,
 }
 
 /// Engine-wide state that an operation uses.
 #[derive(Clone, Copy)]
-pub struct TxWorld<'a> {
+pub struct TxContext<'a> {
     pub ring: &'a Ring,
     pub clock: &'a dyn Clock,
     pub sessions: &'a Sessions,
@@ -141,15 +141,15 @@ pub struct Draft {
     bytes_max: usize,
     edit_bytes: usize,
     written: u32,
-    names_owners: bool,
+    changes_owners: bool,
 }
 
 /// The result of trying to remove a key that was believed to have expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Overdue {
+pub enum ExpiryCheck {
     Removed,
     /// The key has not expired or does not exist. `until` is its expiry, if it has one.
-    Not {
+    NotExpired {
         until: Option<Expiry>,
     },
 }
@@ -166,23 +166,23 @@ pub fn check_sizes(key: &[u8], value_len: usize) -> Result<()> {
 }
 
 impl<'a> Tx<'a> {
-    pub(super) fn new(parts: &'a [TxPart<'a>], world: TxWorld<'a>) -> Tx<'a> {
-        let writes = parts.iter().map(|part| WriteSet::new(part.state.active.hash_seed())).collect();
+    pub(super) fn new(shards: &'a [TxShard<'a>], context: TxContext<'a>) -> Tx<'a> {
+        let writes = shards.iter().map(|part| WriteSet::new(part.state.active.hash_seed())).collect();
         Tx {
-            parts,
-            world,
+            shards,
+            context,
             now: OnceCell::new(),
-            names_owners: false,
+            changes_owners: false,
             writes,
             wrote_pages: false,
             bytes: 0,
             bytes_max: BATCH_BYTES_MAX,
             edit_bytes: 0,
             written: 0,
-            mark: 0,
-            behind: None,
+            writer_tag: 0,
+            wait_for: None,
             opened: None,
-            joined: Joined::default(),
+            assembled: AssembledValues::default(),
         }
     }
 
@@ -190,7 +190,7 @@ impl<'a> Tx<'a> {
     /// durable yet, and the operation's reply waits until it is.
     pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
         match self.stored(keyspace, key)? {
-            Some(stored) if stored.kind == Kind::PIECES => self.whole(keyspace, key, stored).map(Some),
+            Some(stored) if stored.kind == Kind::PIECES => self.assemble(keyspace, key, stored).map(Some),
             found => Ok(found),
         }
     }
@@ -198,15 +198,15 @@ impl<'a> Tx<'a> {
     /// Like [`Tx::get`], but returns the value as it is stored: see [`Kind::PIECES`].
     pub fn stored(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
         if keyspace == PAGES
-            && let Some(page) = self.held_page(key)
+            && let Some(page) = self.modified_page(key)
         {
-            return Ok(page.map(plain).and_then(own_value));
+            return Ok(page.map(plain_put).and_then(own_value));
         }
-        let at = self.place(placed_by(keyspace, key))?;
+        let at = self.shard_index(routing_key(keyspace, key))?;
         if let Some(own) = self.writes[at].get(keyspace, key) {
             return Ok(own_value(own).filter(|own| !own.expiry.is_past(self.now().unix_ms)));
         }
-        Ok(match self.parts[at].state.get(keyspace, key, CommitTs::MAX)? {
+        Ok(match self.shards[at].state.get(keyspace, key, CommitTs::MAX)? {
             Lookup::Found(value) if !self.now().is_past(value.expiry, value.version) => Some(value),
             Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
         })
@@ -228,14 +228,14 @@ impl<'a> Tx<'a> {
     /// Values are passed as they are stored: see [`Kind::PIECES`].
     pub fn scan_stored(&self, range: impl Into<Range>, mut f: impl FnMut(&[u8], ValueRef<'_>) -> bool) -> Result<()> {
         let range = range.into();
-        let ring = self.world.ring;
-        let parts = self.parts.iter().map(|part| {
+        let ring = self.context.ring;
+        let parts = self.shards.iter().map(|part| {
             let shard = part.shard;
             // SSTables may still contain keys that moved to another shard.
-            let owns: Owns<'_> = Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard);
+            let owns: OwnershipFilter<'_> = Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard);
             ScanPart { state: part.state, at: CommitTs::MAX, owns: Some(owns) }
         });
-        let mut own = own_in(self.writes.iter().flat_map(WriteSet::ops), &range).into_iter().peekable();
+        let mut own = own_writes_in(self.writes.iter().flat_map(WriteSet::ops), &range).into_iter().peekable();
         let direction = range.direction;
         let comes_first = |a: &[u8], b: &[u8]| match direction {
             Direction::Forward => a <= b,
@@ -246,7 +246,7 @@ impl<'a> Tx<'a> {
             let mut replaced = false;
             while let Some((own_key, own_value)) = own.next_if(|(own_key, _)| comes_first(own_key, key)) {
                 replaced |= own_key == key;
-                if !self.gives(&own_key, own_value.as_ref(), &mut f) {
+                if !self.visit_own_write(&own_key, own_value.as_ref(), &mut f) {
                     return Ok(());
                 }
             }
@@ -255,7 +255,7 @@ impl<'a> Tx<'a> {
             }
         }
         for (key, value) in own {
-            if !self.gives(&key, value.as_ref(), &mut f) {
+            if !self.visit_own_write(&key, value.as_ref(), &mut f) {
                 break;
             }
         }
@@ -265,16 +265,16 @@ impl<'a> Tx<'a> {
     /// Returns the number of keys in a keyspace, including this operation's writes. Returns `None`
     /// if the count is unknown, or if the operation does not hold all shards.
     pub fn key_count(&self, keyspace: Keyspace) -> Result<Option<u64>> {
-        if self.parts.len() != usize::from(self.world.ring.shards()) {
+        if self.shards.len() != usize::from(self.context.ring.shards()) {
             return Ok(None);
         }
         let (mut count, now) = (KeyCount::default(), *self.now());
-        for part in self.parts {
+        for part in self.shards {
             let Some(own) = part.tally.and_then(|tally| tally.count(keyspace, &now)) else { return Ok(None) };
             count += own;
         }
         let mut keys = count.keys;
-        for (part, writes) in self.parts.iter().zip(&self.writes) {
+        for (part, writes) in self.shards.iter().zip(&self.writes) {
             for OpRef { key, change, .. } in writes.ops().filter(|op| op.keyspace == keyspace) {
                 let before = part.state.get(keyspace, key, CommitTs::MAX)?;
                 let was_there = matches!(before, Lookup::Found(value) if !now.is_past(value.expiry, value.version));
@@ -287,7 +287,7 @@ impl<'a> Tx<'a> {
 
     /// Passes one of this operation's writes to `f` if it is a live value. Returns whether the scan
     /// continues.
-    fn gives(&self, key: &[u8], value: Option<&Value>, f: &mut impl FnMut(&[u8], ValueRef<'_>) -> bool) -> bool {
+    fn visit_own_write(&self, key: &[u8], value: Option<&Value>, f: &mut impl FnMut(&[u8], ValueRef<'_>) -> bool) -> bool {
         match value.filter(|value| !self.now().is_past(value.expiry, value.version)) {
             Some(value) => f(key, value.lend()),
             None => true,
@@ -319,19 +319,19 @@ impl<'a> Tx<'a> {
     }
 
     /// Deletes a key if it has expired.
-    pub(crate) fn remove_overdue(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Overdue> {
-        match self.part(key)?.state.get(keyspace, key, CommitTs::MAX)? {
+    pub(crate) fn remove_if_expired(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<ExpiryCheck> {
+        match self.shard_for(key)?.state.get(keyspace, key, CommitTs::MAX)? {
             Lookup::Found(value) if self.now().is_past(value.expiry, value.version) => {
                 self.delete(keyspace, key)?;
-                Ok(Overdue::Removed)
+                Ok(ExpiryCheck::Removed)
             }
-            Lookup::Found(value) => Ok(Overdue::Not { until: (!value.expiry.is_never()).then_some(value.expiry) }),
-            Lookup::Deleted { .. } | Lookup::Missing => Ok(Overdue::Not { until: None }),
+            Lookup::Found(value) => Ok(ExpiryCheck::NotExpired { until: (!value.expiry.is_never()).then_some(value.expiry) }),
+            Lookup::Deleted { .. } | Lookup::Missing => Ok(ExpiryCheck::NotExpired { until: None }),
         }
     }
 
     /// Applies a write that a transaction has buffered until its commit.
-    pub(crate) fn write_own(&mut self, keyspace: Keyspace, key: &[u8], write: &TxWrite) -> Result<()> {
+    pub(crate) fn apply_buffered(&mut self, keyspace: Keyspace, key: &[u8], write: &TxWrite) -> Result<()> {
         match write {
             TxWrite::Put { value, kind, expiry, owner: owner @ Some(_) } => {
                 self.put_as(keyspace, key, value, *kind, *expiry, *owner)
@@ -343,17 +343,17 @@ impl<'a> Tx<'a> {
     }
 
     pub(crate) fn shard_of(&self, key: &[u8]) -> ShardId {
-        self.world.ring.owner_of_key(key)
+        self.context.ring.owner_of_key(key)
     }
 
     /// Returns a generation that differs from all earlier ones of a key's collection, including
     /// those of this operation.
     pub(super) fn fresh_generation(&self) -> Generation {
-        Generation { after: self.world.timestamps.last(), nth: self.written }
+        Generation { after: self.context.timestamps.last(), nth: self.written }
     }
 
     fn now(&self) -> &Now {
-        self.now.get_or_init(|| self.world.clock.now())
+        self.now.get_or_init(|| self.context.clock.now())
     }
 
     /// The time of this operation's expiry checks, in wall-clock milliseconds since 1970.
@@ -378,7 +378,7 @@ impl<'a> Tx<'a> {
 
     fn write(&mut self, op: OpRef<'_>) -> Result<()> {
         self.check_writable(op.keyspace)?;
-        if self.opened.as_ref().is_some_and(|opened| opened.is(op.keyspace, op.key)) {
+        if self.opened.as_ref().is_some_and(|opened| opened.has_key(op.keyspace, op.key)) {
             self.close_collection();
         }
         // If the clock was set back, the commit must be ordered after that event, because the
@@ -386,23 +386,23 @@ impl<'a> Tx<'a> {
         if op.change.expires() {
             self.now();
         }
-        let at = self.place(placed_by(op.keyspace, op.key))?;
-        self.check_room([(op.keyspace, op.key, op.change.value_len())])?;
-        if self.names_owners {
+        let at = self.shard_index(routing_key(op.keyspace, op.key))?;
+        self.check_capacity([(op.keyspace, op.key, op.change.value_len())])?;
+        if self.changes_owners {
             let entry = entry_key(op.keyspace, op.key);
             if self.writes[at].get(EPHEMERALS, &entry).is_some() {
                 // The owner that was set earlier no longer applies.
                 self.writes[at].write(OpRef { keyspace: EPHEMERALS, key: &entry, change: Op::Delete });
             }
         }
-        self.write_to(at, op, Goes::Everywhere);
+        self.write_to(at, op, Destination::LogAndMemory);
         Ok(())
     }
 
     /// Adds a write to one shard's write set. The caller has checked the size limit.
-    pub(super) fn write_to(&mut self, at: usize, op: OpRef<'_>, goes: Goes) {
-        self.joined.take();
-        let replaced = self.writes[at].write_to(op, goes);
+    pub(super) fn write_to(&mut self, at: usize, op: OpRef<'_>, destination: Destination) {
+        self.assembled.take();
+        let replaced = self.writes[at].write_to(op, destination);
         self.bytes = self.bytes + op.byte_len() - replaced;
         self.written = self.written.wrapping_add(1);
     }
@@ -410,32 +410,32 @@ impl<'a> Tx<'a> {
     /// Writes a collection edit. Its size is counted separately, because its pages contain the same
     /// bytes.
     pub(super) fn write_log_only(&mut self, at: usize, op: OpRef<'_>) {
-        self.writes[at].write_to(op, Goes::ToLog);
+        self.writes[at].write_to(op, Destination::LogOnly);
         self.edit_bytes += op.byte_len();
     }
 
     /// Checks that keys of this keyspace may be changed.
     pub(super) fn check_writable(&self, keyspace: Keyspace) -> Result<()> {
-        if self.world.read_only && keyspace < Keyspace::FIRST_INTERNAL { Err(Error::read_only()) } else { Ok(()) }
+        if self.context.read_only && keyspace < Keyspace::FIRST_INTERNAL { Err(Error::read_only()) } else { Ok(()) }
     }
 
     /// Whether the operation can write `bytes` more bytes, even if they overwrite nothing.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
+    pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         self.bytes + bytes <= self.bytes_max
     }
 
     /// Checks that the operation can write values of these lengths to these keys, in any order.
-    pub(super) fn check_room<'k>(
+    pub(super) fn check_capacity<'k>(
         &self,
         writes: impl IntoIterator<Item = (Keyspace, &'k [u8], usize), IntoIter: Clone>,
     ) -> Result<()> {
         let writes = writes.into_iter();
-        if self.has_room(writes.clone().map(|(_, key, value_len)| key.len() + value_len).sum()) {
+        if self.has_capacity(writes.clone().map(|(_, key, value_len)| key.len() + value_len).sum()) {
             return Ok(());
         }
         let (mut bytes, mut keys) = (self.bytes, self.writes.iter().map(WriteSet::len).sum::<usize>());
         for (keyspace, key, value_len) in writes {
-            let replaced = self.writes[self.place(placed_by(keyspace, key))?].get(keyspace, key);
+            let replaced = self.writes[self.shard_index(routing_key(keyspace, key))?].get(keyspace, key);
             // A write that frees capacity may come after one that needs it, so ignore shrinking
             // values.
             bytes += match replaced {
@@ -453,41 +453,41 @@ impl<'a> Tx<'a> {
     }
 
     /// Returns the index of a key's shard among the locked shards.
-    pub(super) fn place(&self, key: &[u8]) -> Result<usize> {
-        let owner = self.world.ring.owner_of_key(key);
-        self.parts
+    pub(super) fn shard_index(&self, key: &[u8]) -> Result<usize> {
+        let owner = self.context.ring.owner_of_key(key);
+        self.shards
             .iter()
             .position(|part| part.shard == owner)
-            .ok_or_else(|| Error::CrossShard { first: self.parts[0].shard, other: owner })
+            .ok_or_else(|| Error::CrossShard { first: self.shards[0].shard, other: owner })
     }
 
-    pub(super) fn part(&self, key: &[u8]) -> Result<&'a TxPart<'a>> {
-        Ok(&self.parts[self.place(key)?])
+    pub(super) fn shard_for(&self, key: &[u8]) -> Result<&'a TxShard<'a>> {
+        Ok(&self.shards[self.shard_index(key)?])
     }
 
     /// Returns the timestamp of a key's last change, which may be a delete. This operation's writes
     /// do not count.
     pub fn last_change(&self, keyspace: Keyspace, key: &[u8]) -> Result<CommitTs> {
-        let last = self.part(key)?.state.get(keyspace, key, CommitTs::MAX)?;
+        let last = self.shard_for(key)?.state.get(keyspace, key, CommitTs::MAX)?;
         Ok(last.version().unwrap_or(CommitTs::ZERO))
     }
 
     /// Marks the operation as refused. Its reply waits only until the last changes of these keys
     /// are visible.
-    pub(crate) fn refused_for<'k>(&mut self, keys: impl Iterator<Item = (Keyspace, &'k [u8])>) {
-        let mut behind = Behind::new();
+    pub(crate) fn set_conflicting_keys<'k>(&mut self, keys: impl Iterator<Item = (Keyspace, &'k [u8])>) {
+        let mut wait_for = ShardTimestamps::new();
         for (keyspace, key) in keys {
             // A key on a shard that the operation does not hold did not cause the conflict.
-            let Ok(part) = self.part(key) else { continue };
-            let upto = behind.entry(part.shard).or_default();
+            let Ok(part) = self.shard_for(key) else { continue };
+            let upto = wait_for.entry(part.shard).or_default();
             *upto = (*upto).max(part.state.changed_in_memory(keyspace, key));
         }
-        self.behind = Some(behind);
+        self.wait_for = Some(wait_for);
     }
 
     /// Whether a key of `range` changed after the timestamp that `since` returns for its shard.
     pub(crate) fn has_changed(&self, range: &Range, since: impl Fn(ShardId) -> CommitTs) -> Result<bool> {
-        for part in self.parts {
+        for part in self.shards {
             if part.state.changed_since(range, since(part.shard))? {
                 return Ok(true);
             }
@@ -498,7 +498,7 @@ impl<'a> Tx<'a> {
     /// Returns the database's last commit timestamp. All later commits on the locked shards have a
     /// larger one.
     pub fn last_commit(&self) -> CommitTs {
-        self.world.timestamps.last()
+        self.context.timestamps.last()
     }
 
     /// Whether a key of `range` changed after commit `since`, on the locked shards. The memtables
@@ -508,29 +508,29 @@ impl<'a> Tx<'a> {
     }
 
     /// Whether another transaction holds a key lock on this key.
-    pub(crate) fn is_kept_by_other(&self, keyspace: Keyspace, key: &[u8], number: TxNumber) -> Result<bool> {
-        Ok(self.part(key)?.locks.is_held_by_other(keyspace, key, number))
+    pub(crate) fn is_locked_by_other(&self, keyspace: Keyspace, key: &[u8], number: TxNumber) -> Result<bool> {
+        Ok(self.shard_for(key)?.locks.is_held_by_other(keyspace, key, number))
     }
 
     /// Makes `session` the owner of a key that this operation writes.
-    pub(super) fn say_owner(&mut self, keyspace: Keyspace, key: &[u8], session: SessionId) -> Result<()> {
-        let at = self.place(key)?;
+    pub(super) fn set_owner(&mut self, keyspace: Keyspace, key: &[u8], session: SessionId) -> Result<()> {
+        let at = self.shard_index(key)?;
         let change = Op::Put { value: &encode_entry(session), kind: Kind::BYTES, expiry: Expiry::NEVER };
         self.writes[at].write(OpRef { keyspace: EPHEMERALS, key: &entry_key(keyspace, key), change });
-        self.names_owners = true;
+        self.changes_owners = true;
         Ok(())
     }
 
     /// Whether this operation sets the owner of any key.
-    pub(super) fn says_owners(&self) -> bool {
-        self.names_owners
+    pub(super) fn sets_owners(&self) -> bool {
+        self.changes_owners
     }
 
     /// Returns the owner that this operation gives a key, or `None` if it does not write the key.
-    pub(super) fn said_owner(&self, keyspace: Keyspace, key: &[u8]) -> Option<Option<SessionId>> {
-        let writes = &self.writes[self.place(key).ok()?];
+    pub(super) fn pending_owner(&self, keyspace: Keyspace, key: &[u8]) -> Option<Option<SessionId>> {
+        let writes = &self.writes[self.shard_index(key).ok()?];
         writes.get(keyspace, key)?;
-        let entry = self.names_owners.then(|| writes.get(EPHEMERALS, &entry_key(keyspace, key))).flatten();
+        let entry = self.changes_owners.then(|| writes.get(EPHEMERALS, &entry_key(keyspace, key))).flatten();
         Some(match entry {
             Some(Op::Put { value, .. }) => decode_entry(value).ok(),
             Some(Op::Delete) | None => None,
@@ -541,31 +541,31 @@ impl<'a> Tx<'a> {
     pub fn take_draft(&mut self) -> Draft {
         self.close_collection();
         let edit_bytes = std::mem::take(&mut self.edit_bytes);
-        let (bytes, names_owners) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.names_owners));
+        let (bytes, changes_owners) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.changes_owners));
         let (written, bytes_max) = (self.written, self.bytes_max);
-        let writes = self.parts.iter().zip(self.take_writes()).map(|(part, writes)| (part.shard, writes));
-        Draft { writes: writes.collect(), bytes, bytes_max, edit_bytes, written, names_owners }
+        let writes = self.shards.iter().zip(self.take_writes()).map(|(part, writes)| (part.shard, writes));
+        Draft { writes: writes.collect(), bytes, bytes_max, edit_bytes, written, changes_owners }
     }
 
     /// Resumes another operation's writes. Call this before any write. This operation must hold the
     /// shards of the draft's keys.
     pub fn resume(&mut self, draft: Draft) {
-        let Draft { writes, bytes, bytes_max, edit_bytes, written, names_owners } = draft;
+        let Draft { writes, bytes, bytes_max, edit_bytes, written, changes_owners } = draft;
         self.bytes_max = self.bytes_max.max(bytes_max);
         for (shard, writes) in writes.into_iter().filter(|(_, writes)| !writes.is_empty()) {
-            let at = self.parts.iter().position(|part| part.shard == shard);
+            let at = self.shards.iter().position(|part| part.shard == shard);
             self.writes[at.expect("the shards of a draft's keys are locked")] = writes;
         }
         self.opened = None;
-        self.joined.take();
+        self.assembled.take();
         (self.bytes, self.edit_bytes) = (bytes, edit_bytes);
         (self.written, self.wrote_pages) = (written, true);
-        self.names_owners = names_owners;
+        self.changes_owners = changes_owners;
     }
 
     /// Sets the mark of the writing client, for the change listener.
-    pub(crate) fn set_mark(&mut self, mark: u64) {
-        self.mark = mark;
+    pub(crate) fn set_writer_tag(&mut self, writer_tag: u64) {
+        self.writer_tag = writer_tag;
     }
 
     /// Discards the writes so far.
@@ -578,19 +578,19 @@ impl<'a> Tx<'a> {
     /// Takes the write set of each shard.
     pub(super) fn take_writes(&mut self) -> Vec<WriteSet> {
         let opened = self.close_last_collection();
-        self.joined.take();
-        let mut taken: Vec<WriteSet> = self.writes.iter_mut().map(|writes| writes.take(self.mark)).collect();
-        if let Some(opened) = opened.filter(|opened| opened.held.is_worth_keeping())
-            && let Ok(at) = self.place(&opened.key)
+        self.assembled.take();
+        let mut taken: Vec<WriteSet> = self.writes.iter_mut().map(|writes| writes.take(self.writer_tag)).collect();
+        if let Some(opened) = opened.filter(|opened| opened.working_copy.is_worth_keeping())
+            && let Ok(at) = self.shard_index(&opened.key)
         {
-            taken[at].leave(self.parts[at].recent.borrow_mut().leave(opened));
+            taken[at].set_recent(self.shards[at].recent.borrow_mut().insert(opened));
         }
         taken
     }
 }
 
 /// Returns the operation's own writes within a range, sorted in the range's direction.
-fn own_in<'w>(writes: impl Iterator<Item = OpRef<'w>>, range: &Range) -> Vec<(Vec<u8>, Option<Value>)> {
+fn own_writes_in<'w>(writes: impl Iterator<Item = OpRef<'w>>, range: &Range) -> Vec<(Vec<u8>, Option<Value>)> {
     let bounds = (range.lower.as_ref().map(Vec::as_slice), range.upper.as_ref().map(Vec::as_slice));
     let mut own: Vec<(Vec<u8>, Option<Value>)> = writes
         .filter(|op| op.keyspace == range.keyspace && bounds.contains(op.key))

@@ -11,25 +11,25 @@ use arc_swap::{ArcSwap, Guard};
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Poisoned};
 use corering_base::ids::{CommitTs, ShardId};
-use corering_lsm::Order;
+use corering_lsm::KeyOrder;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::voids::Voids;
+use corering_lsm::deleted_ranges::DeletedRanges;
 use corering_runtime::BACKGROUND_WEIGHT;
 use corering_txn::timestamps::InFlight;
 
 use super::gate::Gate;
-use super::mark::Mark;
+use super::watermark::Watermark;
 
 pub struct ShardView {
     pub id: ShardId,
     state: ArcSwap<ReadState>,
-    visible: Mark<Gate>,
+    visible: Watermark<Gate>,
     pub in_flight: InFlight,
     /// A change listener is notified of changes before their writers are acknowledged.
-    pub is_followed: AtomicBool,
+    pub has_listener: AtomicBool,
     poisoned: OnceLock<Arc<Poisoned>>,
     /// Deleted ranges that scans can skip.
-    pub voids: Voids,
+    pub deleted_ranges: DeletedRanges,
     /// The scheduling weight of the shard's background tasks; see
     /// [`Executor::weigh_background`](crate::runtime::Executor::weigh_background).
     pub background_weight: Arc<AtomicU32>,
@@ -40,11 +40,11 @@ impl ShardView {
         ShardView {
             id,
             state: ArcSwap::new(state),
-            visible: Mark::new(visible),
+            visible: Watermark::new(visible),
             in_flight: InFlight::default(),
-            is_followed: AtomicBool::new(false),
+            has_listener: AtomicBool::new(false),
             poisoned: OnceLock::new(),
-            voids: Voids::default(),
+            deleted_ranges: DeletedRanges::default(),
             background_weight: Arc::new(AtomicU32::new(BACKGROUND_WEIGHT)),
         }
     }
@@ -69,13 +69,13 @@ impl ShardView {
 
     /// Whether the memtables can be read in key order.
     pub fn is_ordered(&self) -> bool {
-        self.state.load().active.order() == Order::Kept
+        self.state.load().active.order() == KeyOrder::Maintained
     }
 
     /// Whether the commits up to `at` can be read in key order.
     pub fn is_ordered_up_to(&self, at: CommitTs) -> bool {
         let active = &self.state.load().active;
-        active.order() == Order::Kept || active.min_ts() > at
+        active.order() == KeyOrder::Maintained || active.min_ts() > at
     }
 
     /// The number of sorted runs of SSTables.
@@ -89,8 +89,8 @@ impl ShardView {
     }
 
     /// Makes the shard's next commit visible as soon as `gate` opens. Only the shard calls this.
-    pub fn stand_at(&self, gate: &Arc<Gate>) {
-        self.visible.stand_at(gate);
+    pub fn attach_gate(&self, gate: &Arc<Gate>) {
+        self.visible.attach_gate(gate);
     }
 
     /// Whether a snapshot at `at` can be read now.

@@ -1,14 +1,14 @@
 //! A histogram of finished lock waits, whether granted, timed out or refused.
 
 /// Number of buckets: up to 1, 2, 4 … ms. The last one is unbounded.
-const CLASSES: usize = 32;
+const BUCKETS: usize = 32;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Waits {
     pub count: u64,
     pub sum_ms: u64,
     pub max_ms: u64,
-    classes: [u64; CLASSES],
+    buckets: [u64; BUCKETS],
 }
 
 impl Waits {
@@ -16,8 +16,8 @@ impl Waits {
         self.count += 1;
         self.sum_ms = self.sum_ms.saturating_add(waited_ms);
         self.max_ms = self.max_ms.max(waited_ms);
-        let class = (u64::BITS - waited_ms.saturating_sub(1).leading_zeros()) as usize;
-        self.classes[class.min(CLASSES - 1)] += 1;
+        let bucket = (u64::BITS - waited_ms.saturating_sub(1).leading_zeros()) as usize;
+        self.buckets[bucket.min(BUCKETS - 1)] += 1;
     }
 
     /// Adds the waits of another shard.
@@ -25,7 +25,7 @@ impl Waits {
         self.count += other.count;
         self.sum_ms = self.sum_ms.saturating_add(other.sum_ms);
         self.max_ms = self.max_ms.max(other.max_ms);
-        self.classes.iter_mut().zip(other.classes).for_each(|(own, other)| *own += other);
+        self.buckets.iter_mut().zip(other.buckets).for_each(|(own, other)| *own += other);
     }
 
     /// Returns the quantile `part` of the wait times. This is the upper bound of its bucket, so it
@@ -33,10 +33,10 @@ impl Waits {
     pub fn within_ms(&self, part: f64) -> u64 {
         let wanted = (self.count as f64 * part).ceil() as u64;
         let mut seen = 0;
-        for (class, count) in self.classes.iter().enumerate() {
+        for (bucket, count) in self.buckets.iter().enumerate() {
             seen += count;
             if seen >= wanted && seen > 0 {
-                return (1u64 << class).min(self.max_ms);
+                return (1u64 << bucket).min(self.max_ms);
             }
         }
         self.max_ms
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_of_the_waits_end_within_the_half_time() {
+    fn quantiles_are_bucket_upper_bounds() {
         let mut waits = Waits::default();
         assert_eq!((waits.within_ms(0.5), waits.within_ms(1.0)), (0, 0));
         (1..=100).for_each(|ms| waits.note(ms));

@@ -7,16 +7,16 @@
 use corering_base::ids::Keyspace;
 use corering_format::block::Op;
 use corering_format::record::OpRef;
-use corering_lsm::collection::recent::Ticket;
+use corering_lsm::collection::recent::CacheTicket;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
-use crate::write_batch::{Bound, Goes, WriteBatch};
+use crate::write_batch::{RoutedOps, Destination, WriteBatch};
 
 /// Up to this many writes, a key is found by linear search.
-const LOOKED_THROUGH: usize = 12;
+const LINEAR_SEARCH_MAX: usize = 12;
 /// Initial capacity of the index. Each time it grows, all keys are rehashed.
-const INDEXED_FIRST: usize = 4 * LOOKED_THROUGH;
+const INDEX_CAPACITY_MIN: usize = 4 * LINEAR_SEARCH_MAX;
 
 #[derive(Clone, Debug)]
 pub(super) struct WriteSet {
@@ -53,7 +53,7 @@ impl WriteSet {
     pub fn reserve(&mut self, writes: usize, bytes: usize) {
         let WriteSet { batch, index, seed } = self;
         batch.reserve(writes, bytes);
-        if batch.len() + writes > LOOKED_THROUGH {
+        if batch.len() + writes > LINEAR_SEARCH_MAX {
             index.reserve(batch.len() + writes - index.len(), |at| hash_at(batch, *at, *seed));
         }
     }
@@ -61,20 +61,20 @@ impl WriteSet {
     /// Puts or deletes a key, replacing any earlier write to it. Returns the size of the replaced
     /// write.
     pub fn write(&mut self, op: OpRef<'_>) -> usize {
-        self.write_to(op, Goes::Everywhere)
+        self.write_to(op, Destination::LogAndMemory)
     }
 
-    pub fn write_to(&mut self, op: OpRef<'_>, goes: Goes) -> usize {
+    pub fn write_to(&mut self, op: OpRef<'_>, destination: Destination) -> usize {
         let (at, replaced) = self.store(op);
-        self.batch.send(at, goes);
+        self.batch.set_destination(at, destination);
         replaced
     }
 
     /// Appends one of the final writes, without indexing it. Its key must have no other write, and
     /// is never looked up.
-    pub fn append(&mut self, op: OpRef<'_>, goes: Goes) {
+    pub fn append(&mut self, op: OpRef<'_>, destination: Destination) {
         self.batch.push(op);
-        self.batch.send(self.batch.len() - 1, goes);
+        self.batch.set_destination(self.batch.len() - 1, destination);
     }
 
     /// Reserves capacity for `writes` final writes whose keys and values total `bytes` bytes.
@@ -83,8 +83,8 @@ impl WriteSet {
     }
 
     /// Returns the destination of a key's last write.
-    pub fn goes(&self, keyspace: Keyspace, key: &[u8]) -> Option<Goes> {
-        self.find(keyspace, key).map(|at| self.batch.goes(at))
+    pub fn destination(&self, keyspace: Keyspace, key: &[u8]) -> Option<Destination> {
+        self.find(keyspace, key).map(|at| self.batch.destination(at))
     }
 
     /// Stores a write. Returns its position and the size of the write that it replaced.
@@ -97,8 +97,8 @@ impl WriteSet {
                 return (at, batch.replace(at, op));
             }
             batch.push(op);
-            if batch.len() > LOOKED_THROUGH {
-                index.reserve(INDEXED_FIRST, |at| hash_at(batch, *at, *seed));
+            if batch.len() > LINEAR_SEARCH_MAX {
+                index.reserve(INDEX_CAPACITY_MIN, |at| hash_at(batch, *at, *seed));
                 for at in 0..batch.len() {
                     index.insert_unique(hash_at(batch, at, *seed), at, |at| hash_at(batch, *at, *seed));
                 }
@@ -106,7 +106,7 @@ impl WriteSet {
             return (batch.len() - 1, 0);
         }
         match index.entry(keyspace.hash(key, *seed), |at| is(*at), |at| hash_at(batch, *at, *seed)) {
-            Entry::Occupied(known) => (*known.get(), batch.replace(*known.get(), op)),
+            Entry::Occupied(occupied) => (*occupied.get(), batch.replace(*occupied.get(), op)),
             Entry::Vacant(free) => {
                 free.insert(batch.len());
                 batch.push(op);
@@ -127,8 +127,8 @@ impl WriteSet {
         self.batch.ops()
     }
 
-    pub fn bound(&self) -> impl Bound<'_> {
-        self.batch.bound()
+    pub fn bound(&self) -> impl RoutedOps<'_> {
+        self.batch.routed_ops()
     }
 
     pub fn into_batch(self) -> WriteBatch {
@@ -136,23 +136,23 @@ impl WriteSet {
     }
 
     /// Takes the writes, and tags them with the mark of their client.
-    pub fn take(&mut self, mark: u64) -> WriteSet {
+    pub fn take(&mut self, writer_tag: u64) -> WriteSet {
         let mut taken = std::mem::replace(self, WriteSet::new(self.seed));
-        taken.batch.mark = mark;
+        taken.batch.writer_tag = writer_tag;
         taken
     }
 
-    pub fn mark(&self) -> u64 {
-        self.batch.mark
+    pub fn writer_tag(&self) -> u64 {
+        self.batch.writer_tag
     }
 
     /// Attaches the ticket of a collection that is cached for later operations.
-    pub fn leave(&mut self, recent: Ticket) {
-        self.batch.recent = recent;
+    pub fn set_recent(&mut self, recent: CacheTicket) {
+        self.batch.cache_ticket = recent;
     }
 
-    pub fn recent(&self) -> Ticket {
-        self.batch.recent
+    pub fn recent(&self) -> CacheTicket {
+        self.batch.cache_ticket
     }
 }
 
@@ -176,14 +176,14 @@ mod tests {
         #[test]
         fn each_key_has_its_last_write(
             writes in prop::collection::vec((0u8..40, 0u16..2, any::<bool>()), 0..80),
-            (room, room_at) in (0usize..40, 0usize..80),
+            (capacity, reserve_at) in (0usize..40, 0usize..80),
         ) {
             let values: Vec<[u8; 1]> = (0..writes.len() as u8).map(|at| [at]).collect();
             let mut set = WriteSet::new(7);
             let mut last = BTreeMap::new();
             for (at, (key, keyspace, delete)) in writes.iter().enumerate() {
-                if at == room_at {
-                    set.reserve(room, room);
+                if at == reserve_at {
+                    set.reserve(capacity, capacity);
                 }
                 let (key, keyspace) = (std::slice::from_ref(key), Keyspace(*keyspace));
                 let change = match delete {

@@ -15,31 +15,31 @@ use corering_base::ids::{CommitTs, Lsn};
 use corering_format::record::{RecordKind, RecordRef};
 use corering_runtime::Executor;
 use corering_wal::LogIdentity;
-use corering_wal::reread::{Reread, Rereader, Stretch};
+use corering_wal::reader::{ReadOutcome, LogReader, LogRange};
 
-use super::feed::change;
-use super::hub::{Backlog, Hub};
-use super::queue::Queue;
-use super::{WatchEvent, cuts};
+use super::feed::change_from_op;
+use super::hub::{Backlog, WatchHub};
+use super::queue::WatchQueue;
+use super::{WatchEvent, raft_backlog};
 use crate::client::Client;
 
 /// Delay before a retry after a shard was busy.
 const RETRY: Duration = Duration::from_millis(20);
 
-pub async fn catch_up(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>, backlog: Backlog) {
+pub async fn catch_up(client: Client, executor: Rc<dyn Executor>, hub: Arc<WatchHub>, backlog: Backlog) {
     let Backlog { id, queue, from } = backlog;
     let mut at = from;
     loop {
-        match read_on(&client, &executor, &queue, at).await {
+        match read_from_logs(&client, &executor, &queue, at).await {
             Ok(Some(reached)) => at = reached,
-            Ok(None) => return hub.leave(id),
+            Ok(None) => return hub.unregister(id),
             Err(error) if error.is_retryable() => {
                 executor.sleep(RETRY).await;
                 continue;
             }
-            Err(error) => return hub.give_up(id, &queue, error),
+            Err(error) => return hub.fail_catch_up(id, &queue, error),
         }
-        if hub.join(id, &queue, at) {
+        if hub.try_go_live(id, &queue, at) {
             return queue.signal();
         }
     }
@@ -47,28 +47,28 @@ pub async fn catch_up(client: Client, executor: Rc<dyn Executor>, hub: Arc<Hub>,
 
 /// Queues the logged changes after `from`, and returns the commit reached. Returns `None` if the
 /// watcher is gone.
-async fn read_on(
+async fn read_from_logs(
     client: &Client,
     executor: &Rc<dyn Executor>,
-    queue: &Queue,
+    queue: &WatchQueue,
     from: CommitTs,
 ) -> Result<Option<CommitTs>> {
     // After the sync, all commits up to this timestamp are in the logs.
     let upto = client.hub().last();
     client.sync().await?;
-    if let Some(entries) = client.entries() {
-        let is_taken = cuts::read_on(&*entries.group, executor, queue, from, upto).await?;
-        return Ok(is_taken.then(|| queue.reach_reading(upto)).map(|()| upto));
+    if let Some(proposer) = client.proposer() {
+        let is_open = raft_backlog::read_from_raft_log(&*proposer.group, executor, queue, from, upto).await?;
+        return Ok(is_open.then(|| queue.advance_catch_up(upto)).map(|()| upto));
     }
     for handle in client.shards() {
         let end = handle.with_core(|core| core.log().marks().appended());
-        handle.logged(end).await?;
+        handle.wait_logged(end).await?;
     }
     let mut oldest = client.history_after();
     let mut logs = Vec::new();
     for handle in client.shards() {
-        let (id, stretches) = handle.with_core(|core| (core.log().identity(), core.log().stretches()));
-        let (log, begins_after) = ShardLog::open(executor, id, stretches, queue, from, upto).await?;
+        let (id, ranges) = handle.with_core(|core| (core.log().identity(), core.log().durable_ranges()));
+        let (log, begins_after) = ShardLog::open(executor, id, ranges, queue, from, upto).await?;
         oldest = oldest.max(begins_after);
         logs.push(log);
     }
@@ -84,20 +84,20 @@ async fn read_on(
         }
         let Some(at) = next.filter(|at| *at <= upto) else { break };
         let changes = logs.iter_mut().filter_map(|log| log.take(at)).flatten().collect();
-        if !queue.wait_for_room().await || !queue.push(WatchEvent { at, changes }) {
+        if !queue.wait_for_capacity().await || !queue.push(WatchEvent { at, changes }) {
             return Ok(None);
         }
-        queue.reach_reading(at);
+        queue.advance_catch_up(at);
         queue.signal();
     }
-    queue.reach_reading(upto);
+    queue.advance_catch_up(upto);
     Ok(Some(upto))
 }
 
 /// Reads a watch's changes from one shard's log, commit by commit.
 struct ShardLog<'a> {
-    log: Rereader,
-    queue: &'a Queue,
+    log: LogReader,
+    queue: &'a WatchQueue,
     from: CommitTs,
     upto: CommitTs,
     events: VecDeque<WatchEvent>,
@@ -113,18 +113,18 @@ impl<'a> ShardLog<'a> {
     async fn open(
         executor: &Rc<dyn Executor>,
         id: LogIdentity,
-        stretches: Vec<Stretch>,
-        queue: &'a Queue,
+        ranges: Vec<LogRange>,
+        queue: &'a WatchQueue,
         from: CommitTs,
         upto: CommitTs,
     ) -> Result<(ShardLog<'a>, CommitTs)> {
         let mut needed = VecDeque::new();
         let mut first = None;
         let mut base = Lsn::ZERO;
-        for stretch in stretches.into_iter().rev() {
-            base = stretch.segment.base;
-            let found = first_commit(executor, id, &stretch).await?;
-            needed.push_front(stretch);
+        for range in ranges.into_iter().rev() {
+            base = range.segment.base;
+            let found = first_commit(executor, id, &range).await?;
+            needed.push_front(range);
             first = found.or(first);
             if first.is_some_and(|first| first <= from) {
                 break;
@@ -137,7 +137,7 @@ impl<'a> ShardLog<'a> {
             Some(first) => CommitTs(first.0 - 1),
             None => upto,
         };
-        let log = Rereader::new(Rc::clone(executor), id, needed);
+        let log = LogReader::new(Rc::clone(executor), id, needed);
         Ok((
             ShardLog { log, queue, from, upto, events: VecDeque::new(), unsettled: VecDeque::new(), ended: false },
             begins_after,
@@ -148,10 +148,10 @@ impl<'a> ShardLog<'a> {
     async fn peek(&mut self) -> Result<Option<CommitTs>> {
         while !self.is_ready() && !self.ended {
             match self.log.next().await? {
-                Reread::End => self.ended = true,
+                ReadOutcome::End => self.ended = true,
                 // The data was trimmed. All trimmed commits lie before `upto`.
-                Reread::Gone => return Err(Error::Compacted { oldest: self.upto }),
-                Reread::Batch(frames) => {
+                ReadOutcome::Gone => return Err(Error::Compacted { oldest: self.upto }),
+                ReadOutcome::Batch(frames) => {
                     while self.unsettled.front().is_some_and(|first| *first <= frames.settled()) {
                         self.unsettled.pop_front();
                     }
@@ -159,7 +159,7 @@ impl<'a> ShardLog<'a> {
                         let bad = |bad| Error::invalid(format!("cannot reread the log record at {lsn}: {bad}"));
                         let record = RecordRef::decode(payload).map_err(bad)?;
                         let at = record.commit_ts;
-                        if record.kind == RecordKind::Void {
+                        if record.kind == RecordKind::Abort {
                             // Recovery aborted this commit and the later ones read so far.
                             self.events.retain(|event| event.at < at);
                             self.unsettled.retain(|part| *part < at);
@@ -179,8 +179,8 @@ impl<'a> ShardLog<'a> {
                         let mut changes = Vec::new();
                         record
                             .for_each(|op| {
-                                if op.keyspace == keyspace && keys.holds(op.key) {
-                                    changes.push(Arc::new(change(op)));
+                                if op.keyspace == keyspace && keys.matches(op.key) {
+                                    changes.push(Arc::new(change_from_op(op)));
                                 }
                             })
                             .map_err(bad)?;
@@ -214,13 +214,13 @@ impl<'a> ShardLog<'a> {
 }
 
 /// Returns the first commit of a log range, or `None` if it is empty or already trimmed.
-async fn first_commit(executor: &Rc<dyn Executor>, id: LogIdentity, stretch: &Stretch) -> Result<Option<CommitTs>> {
-    let mut log = Rereader::new(Rc::clone(executor), id, VecDeque::from([stretch.clone()]));
+async fn first_commit(executor: &Rc<dyn Executor>, id: LogIdentity, range: &LogRange) -> Result<Option<CommitTs>> {
+    let mut log = LogReader::new(Rc::clone(executor), id, VecDeque::from([range.clone()]));
     match log.next().await? {
-        Reread::Batch(mut frames) => {
+        ReadOutcome::Batch(mut frames) => {
             let first = frames.next().and_then(|(_, payload)| RecordRef::decode(payload).ok());
             Ok(first.map(|record| record.commit_ts))
         }
-        Reread::End | Reread::Gone => Ok(None),
+        ReadOutcome::End | ReadOutcome::Gone => Ok(None),
     }
 }

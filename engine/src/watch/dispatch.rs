@@ -10,7 +10,7 @@ use corering_runtime::TaskClass;
 use futures_lite::future::or;
 
 use super::backlog::catch_up;
-use super::expiry::{end_due, look_through};
+use super::expiry::{delete_expired, scan_expiries};
 use crate::client::Local;
 
 /// How long the feeds keep running without watches, so that a returning watcher can resume from
@@ -18,7 +18,7 @@ use crate::client::Local;
 const LINGER: Duration = Duration::from_secs(10);
 
 /// The longest sleep while a watched key has an expiry, because the wall clock may jump.
-const CLOCK_LOOK: Duration = Duration::from_secs(1);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn dispatch(local: Local) {
     let Local { client, executor, .. } = local;
@@ -26,50 +26,50 @@ pub async fn dispatch(local: Local) {
     let linger_ms = LINGER.as_millis() as u64;
     let mut idle_since_ms = None;
     // Expired keys are deleted a few hundred at a time.
-    let ending = Rc::new(Cell::new(false));
+    let is_deleting = Rc::new(Cell::new(false));
     loop {
         let touched = hub.dispatch(client.shards().iter().map(|handle| &*handle.view));
         touched.iter().for_each(|queue| queue.signal());
-        for backlog in hub.take_begun() {
+        for backlog in hub.take_new_backlogs() {
             let task = catch_up(client.clone(), Rc::clone(&executor), Arc::clone(&hub), backlog);
             executor.spawn(TaskClass::Background, Box::pin(task));
         }
-        for survey in hub.take_surveys() {
-            let task = look_through(client.clone(), Rc::clone(&executor), Arc::clone(&hub), survey);
+        for scan in hub.take_expiry_scans() {
+            let task = scan_expiries(client.clone(), Rc::clone(&executor), Arc::clone(&hub), scan);
             executor.spawn(TaskClass::Background, Box::pin(task));
         }
-        if !ending.get() {
+        if !is_deleting.get() {
             let due = hub.take_due(client.clock().wall_ms());
             if !due.is_empty() {
-                ending.set(true);
-                let (hub, ending) = (Arc::clone(&hub), Rc::clone(&ending));
-                let end = end_due(client.clone(), Rc::clone(&executor), Arc::clone(&hub), due);
+                is_deleting.set(true);
+                let (hub, is_deleting) = (Arc::clone(&hub), Rc::clone(&is_deleting));
+                let delete = delete_expired(client.clone(), Rc::clone(&executor), Arc::clone(&hub), due);
                 let task = async move {
-                    end.await;
-                    ending.set(false);
-                    hub.stir.set();
+                    delete.await;
+                    is_deleting.set(false);
+                    hub.wake.set();
                 };
                 executor.spawn(TaskClass::Background, Box::pin(task));
             }
         }
         if !hub.is_idle() {
             idle_since_ms = None;
-            match hub.next_expiry_ms().filter(|_| !ending.get()) {
+            match hub.next_expiry_ms().filter(|_| !is_deleting.get()) {
                 Some(at_ms) => {
                     let left_ms = at_ms.saturating_sub(client.clock().wall_ms());
-                    let nap = Duration::from_millis(left_ms).min(CLOCK_LOOK);
-                    or(hub.stir.wait(), executor.sleep(nap)).await;
+                    let delay = Duration::from_millis(left_ms).min(CLOCK_CHECK_INTERVAL);
+                    or(hub.wake.wait(), executor.sleep(delay)).await;
                 }
-                None => hub.stir.wait().await,
+                None => hub.wake.wait().await,
             }
             continue;
         }
         let now_ms = client.now_ms();
         let until_ms = *idle_since_ms.get_or_insert(now_ms) + linger_ms;
         if now_ms < until_ms {
-            or(hub.stir.wait(), executor.sleep(Duration::from_millis(until_ms - now_ms))).await;
-        } else if let Some(round) = hub.turn_off() {
-            client.shards().iter().for_each(|handle| handle.with_core(|core| core.end_feed(round)));
+            or(hub.wake.wait(), executor.sleep(Duration::from_millis(until_ms - now_ms))).await;
+        } else if let Some(round) = hub.stop_if_idle() {
+            client.shards().iter().for_each(|handle| handle.with_core(|core| core.stop_feed(round)));
         }
     }
 }

@@ -15,37 +15,37 @@ use corering_base::ids::{CommitTs, Expiry, ShardId};
 use corering_base::sync::Mutex;
 use corering_txn::timestamps::Timestamps;
 
-use super::expiry::{Expiries, Place, Survey};
-use super::feed::{Part, Shown};
-use super::index::Index;
-use super::queue::Queue;
+use super::expiry::{Expiries, WatchedKey, ExpiryScan};
+use super::feed::{FeedPart, PublishedChanges};
+use super::index::WatchIndex;
+use super::queue::WatchQueue;
 use super::{Change, WatchEvent};
 use crate::shard::ShardView;
 
 /// Maximum bytes of the in-memory history.
 const HISTORY_MAX: u64 = 16 << 20;
 
-pub struct Hub {
+pub struct WatchHub {
     timestamps: Arc<Timestamps>,
-    shown: Vec<Shown>,
+    published: Vec<PublishedChanges>,
     /// Wakes the dispatcher.
-    pub stir: Event,
+    pub wake: Event,
     /// All commits up to here were delivered to the matching watches.
     frontier: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<HubState>,
 }
 
 #[derive(Default)]
-struct State {
+struct HubState {
     /// Incremented each time the feeds are stopped.
     round: u64,
-    on: bool,
-    live: BTreeMap<u64, Arc<Queue>>,
-    index: Index,
+    is_running: bool,
+    live: BTreeMap<u64, Arc<WatchQueue>>,
+    index: WatchIndex,
     next_id: u64,
     /// Watches that are catching up from the log, and those of them whose catch-up has not started.
-    catching_up: BTreeMap<u64, Arc<Queue>>,
-    begun: Vec<Backlog>,
+    catching_up: BTreeMap<u64, Arc<WatchQueue>>,
+    new_backlogs: Vec<Backlog>,
     history: VecDeque<WatchEvent>,
     history_bytes: u64,
     /// The history is complete after this commit.
@@ -53,30 +53,30 @@ struct State {
     /// The expiry times of watched keys, and the newly live watches whose keys have not been
     /// scanned yet.
     expiries: Expiries,
-    surveys: Vec<Survey>,
+    expiry_scans: Vec<ExpiryScan>,
     ended: Option<Error>,
 }
 
 /// A watch that starts before the in-memory history.
 pub struct Backlog {
     pub id: u64,
-    pub queue: Arc<Queue>,
+    pub queue: Arc<WatchQueue>,
     pub from: CommitTs,
 }
 
-impl Hub {
-    pub fn new(timestamps: Arc<Timestamps>, shards: u16) -> Hub {
-        Hub {
+impl WatchHub {
+    pub fn new(timestamps: Arc<Timestamps>, shards: u16) -> WatchHub {
+        WatchHub {
             timestamps,
-            shown: (0..shards).map(|_| Shown::default()).collect(),
-            stir: Event::default(),
+            published: (0..shards).map(|_| PublishedChanges::default()).collect(),
+            wake: Event::default(),
             frontier: AtomicU64::new(0),
             state: Mutex::default(),
         }
     }
 
-    pub fn shown(&self, shard: ShardId) -> &Shown {
-        &self.shown[shard.index()]
+    pub fn published(&self, shard: ShardId) -> &PublishedChanges {
+        &self.published[shard.index()]
     }
 
     pub fn frontier(&self) -> CommitTs {
@@ -96,15 +96,15 @@ impl Hub {
     /// Registers a watch, once every shard has a feed of `round`. It is live if the history covers
     /// `from`, and otherwise catches up from the log. Returns `None` if the feeds were stopped in
     /// the meantime.
-    pub fn enter(&self, round: u64, from: Option<CommitTs>, make: impl FnOnce(CommitTs) -> Queue) -> Option<Entered> {
+    pub fn register(&self, round: u64, from: Option<CommitTs>, make: impl FnOnce(CommitTs) -> WatchQueue) -> Option<Registration> {
         let mut state = self.state.lock();
         if state.round != round {
             return None;
         }
         let last = self.timestamps.last();
-        if !state.on {
+        if !state.is_running {
             // Each shard's feed records every commit allocated from here on.
-            state.on = true;
+            state.is_running = true;
             state.since = last;
             self.frontier.store(last.0, Ordering::Release);
         }
@@ -120,107 +120,107 @@ impl Hub {
         let queue = Arc::new(make(from));
         let id = state.next_id;
         state.next_id += 1;
-        if !state.join(id, &queue, from) {
+        if !state.try_go_live(id, &queue, from) {
             state.catching_up.insert(id, Arc::clone(&queue));
-            state.begun.push(Backlog { id, queue: Arc::clone(&queue), from });
+            state.new_backlogs.push(Backlog { id, queue: Arc::clone(&queue), from });
         }
         drop(state);
-        self.stir.set();
+        self.wake.set();
         Some(Ok((id, queue)))
     }
 
     /// Makes a watch live that has caught up to `at`. Returns `false` if that is before the
     /// in-memory history.
-    pub fn join(&self, id: u64, queue: &Arc<Queue>, at: CommitTs) -> bool {
+    pub fn try_go_live(&self, id: u64, queue: &Arc<WatchQueue>, at: CommitTs) -> bool {
         let mut state = self.state.lock();
-        let joined = state.join(id, queue, at);
+        let joined = state.try_go_live(id, queue, at);
         if joined {
             state.catching_up.remove(&id);
             drop(state);
-            self.stir.set();
+            self.wake.set();
         }
         joined
     }
 
     /// Ends a watch that failed to catch up.
-    pub fn give_up(&self, id: u64, queue: &Queue, error: Error) {
+    pub fn fail_catch_up(&self, id: u64, queue: &WatchQueue, error: Error) {
         self.state.lock().catching_up.remove(&id);
         queue.end(error);
         queue.signal();
     }
 
-    pub fn take_begun(&self) -> Vec<Backlog> {
-        std::mem::take(&mut self.state.lock().begun)
+    pub fn take_new_backlogs(&self) -> Vec<Backlog> {
+        std::mem::take(&mut self.state.lock().new_backlogs)
     }
 
     /// Unregisters a watch whose watcher is gone.
-    pub fn leave(&self, id: u64) {
+    pub fn unregister(&self, id: u64) {
         let mut state = self.state.lock();
         state.catching_up.remove(&id);
-        state.begun.retain(|backlog| backlog.id != id);
-        state.surveys.retain(|survey| survey.id != id);
-        state.forget(id);
+        state.new_backlogs.retain(|backlog| backlog.id != id);
+        state.expiry_scans.retain(|scan| scan.id != id);
+        state.remove_live(id);
         drop(state);
-        self.stir.set();
+        self.wake.set();
     }
 
     /// Whether the feeds are running without any watch.
     pub fn is_idle(&self) -> bool {
         let state = self.state.lock();
-        state.on && state.live.is_empty() && state.catching_up.is_empty()
+        state.is_running && state.live.is_empty() && state.catching_up.is_empty()
     }
 
     /// Clears the hub if there are no watches. Returns the round whose feeds must be stopped.
-    pub fn turn_off(&self) -> Option<u64> {
+    pub fn stop_if_idle(&self) -> Option<u64> {
         let mut state = self.state.lock();
-        if !state.on || !state.live.is_empty() || !state.catching_up.is_empty() {
+        if !state.is_running || !state.live.is_empty() || !state.catching_up.is_empty() {
             return None;
         }
         let round = state.round;
-        state.on = false;
+        state.is_running = false;
         state.round += 1;
         state.history = VecDeque::new();
         state.history_bytes = 0;
         state.expiries = Expiries::default();
-        state.surveys = Vec::new();
+        state.expiry_scans = Vec::new();
         Some(round)
     }
 
     /// Takes the pending expiry scans.
-    pub fn take_surveys(&self) -> Vec<Survey> {
-        std::mem::take(&mut self.state.lock().surveys)
+    pub fn take_expiry_scans(&self) -> Vec<ExpiryScan> {
+        std::mem::take(&mut self.state.lock().expiry_scans)
     }
 
     /// Records the expiring keys that a scan found. Returns `false` if its watch is gone.
-    pub fn learn(&self, survey: &Survey, found: Vec<(Vec<u8>, Expiry)>) -> bool {
+    pub fn record_expiries(&self, scan: &ExpiryScan, found: Vec<(Vec<u8>, Expiry)>) -> bool {
         let mut state = self.state.lock();
-        if !state.live.contains_key(&survey.id) {
+        if !state.live.contains_key(&scan.id) {
             return false;
         }
         let any = !found.is_empty();
         for (key, expiry) in found {
-            state.expiries.learn(survey.keyspace, &key, expiry);
+            state.expiries.insert_if_absent(scan.keyspace, &key, expiry);
         }
         drop(state);
         if any {
-            self.stir.set();
+            self.wake.set();
         }
         true
     }
 
     /// Reschedules a key that turned out to expire at another time.
-    pub fn look_again(&self, place: &Place, expiry: Expiry) {
-        self.state.lock().expiries.learn(place.0, &place.1, expiry);
-        self.stir.set();
+    pub fn reschedule_expiry(&self, watched_key: &WatchedKey, expiry: Expiry) {
+        self.state.lock().expiries.insert_if_absent(watched_key.0, &watched_key.1, expiry);
+        self.wake.set();
     }
 
     /// Takes a batch of the watched keys that are due.
-    pub fn take_due(&self, now_ms: u64) -> Vec<Arc<Place>> {
+    pub fn take_due(&self, now_ms: u64) -> Vec<Arc<WatchedKey>> {
         let mut state = self.state.lock();
         let mut due = state.expiries.take_due(now_ms);
-        due.retain(|place| {
+        due.retain(|watched_key| {
             let mut watched = false;
-            state.index.each(place.0, &place.1, |_| watched = true);
+            state.index.visit(watched_key.0, &watched_key.1, |_| watched = true);
             watched
         });
         due
@@ -231,57 +231,57 @@ impl Hub {
     }
 
     /// Delivers the commits that all shards have published. Returns the queues to signal.
-    pub fn dispatch<'a>(&self, views: impl Iterator<Item = &'a ShardView>) -> Vec<Arc<Queue>> {
+    pub fn dispatch<'a>(&self, views: impl Iterator<Item = &'a ShardView>) -> Vec<Arc<WatchQueue>> {
         let mut state = self.state.lock();
-        if !state.on {
-            self.shown.iter().for_each(|shown| shown.take_up_to(CommitTs::MAX, &mut Vec::new()));
+        if !state.is_running {
+            self.published.iter().for_each(|published| published.take_up_to(CommitTs::MAX, &mut Vec::new()));
             return Vec::new();
         }
-        let mut touched = BTreeMap::new();
-        let lost = self.shown.iter().fold(false, |lost, shown| shown.take_lost() | lost);
+        let mut to_signal = BTreeMap::new();
+        let lost = self.published.iter().fold(false, |lost, published| published.take_lost() | lost);
         // Read this first: a shard that announces later allocates a larger timestamp.
         let mut upto = self.timestamps.last();
         if lost {
-            self.start_anew(&mut state, upto, &mut touched);
-            return touched.into_values().collect();
+            self.reset_after_overflow(&mut state, upto, &mut to_signal);
+            return to_signal.into_values().collect();
         }
         let mut failure = None;
         for view in views {
-            if !planted(Canary::HandOutEarly) {
+            if !planted(Canary::DeliverEventsEarly) {
                 upto = upto.min(CommitTs(view.in_flight.oldest().0 - 1));
             }
             failure = failure.or(view.poisoned());
         }
-        let mut parts: Vec<Part> = Vec::new();
-        self.shown.iter().for_each(|shown| shown.take_up_to(upto, &mut parts));
+        let mut parts: Vec<FeedPart> = Vec::new();
+        self.published.iter().for_each(|published| published.take_up_to(upto, &mut parts));
         // Drop parts from before all feeds were running, or from before a loss.
         let before = self.frontier();
         parts.retain(|part| part.at > before);
         parts.sort_by_key(|part| part.at);
         let mut parts = parts.into_iter().peekable();
-        while let Some(Part { at, mut changes }) = parts.next() {
+        while let Some(FeedPart { at, mut changes }) = parts.next() {
             while let Some(more) = parts.next_if(|part| part.at == at) {
                 changes.extend(more.changes);
             }
-            state.hand_out(WatchEvent { at, changes }, &mut touched);
+            state.deliver(WatchEvent { at, changes }, &mut to_signal);
         }
         if upto > before {
             self.frontier.store(upto.0, Ordering::Release);
         }
         if let Some(error) = failure {
-            state.end_all(&error, &mut touched);
+            state.end_all(&error, &mut to_signal);
         }
-        touched.into_values().collect()
+        to_signal.into_values().collect()
     }
 
     /// Handles a feed overflow: all live watches end as lagged.
-    fn start_anew(&self, state: &mut State, at: CommitTs, touched: &mut BTreeMap<u64, Arc<Queue>>) {
+    fn reset_after_overflow(&self, state: &mut HubState, at: CommitTs, to_signal: &mut BTreeMap<u64, Arc<WatchQueue>>) {
         let before = self.frontier();
         for (id, queue) in std::mem::take(&mut state.live) {
-            queue.cut_off(before);
-            touched.insert(id, queue);
+            queue.end_as_lagged(before);
+            to_signal.insert(id, queue);
         }
-        state.index = Index::default();
+        state.index = WatchIndex::default();
         state.history.clear();
         state.history_bytes = 0;
         state.since = at;
@@ -290,22 +290,22 @@ impl Hub {
 
     /// Ends all watches permanently.
     pub fn end(&self, error: &Error) {
-        let mut touched = BTreeMap::new();
-        self.state.lock().end_all(error, &mut touched);
-        touched.values().for_each(|queue| queue.signal());
+        let mut to_signal = BTreeMap::new();
+        self.state.lock().end_all(error, &mut to_signal);
+        to_signal.values().for_each(|queue| queue.signal());
     }
 }
 
-type Entered = Result<(u64, Arc<Queue>), Error>;
+type Registration = Result<(u64, Arc<WatchQueue>), Error>;
 
-impl State {
-    fn join(&mut self, id: u64, queue: &Arc<Queue>, at: CommitTs) -> bool {
+impl HubState {
+    fn try_go_live(&mut self, id: u64, queue: &Arc<WatchQueue>, at: CommitTs) -> bool {
         if at < self.since {
             return false;
         }
         let from = self.history.partition_point(|event| event.at <= at);
         for event in self.history.range(from..) {
-            let of_watch = |change: &&Arc<Change>| change.keyspace == queue.keyspace && queue.keys.holds(&change.key);
+            let of_watch = |change: &&Arc<Change>| change.keyspace == queue.keyspace && queue.keys.matches(&change.key);
             let changes: Vec<Arc<Change>> = event.changes.iter().filter(of_watch).cloned().collect();
             if !changes.is_empty() {
                 queue.push(WatchEvent { at: event.at, changes });
@@ -315,35 +315,35 @@ impl State {
             self.index.add(queue.keyspace, &queue.keys, id);
             self.live.insert(id, Arc::clone(queue));
             let (keyspace, keys, after_ms) = (queue.keyspace, queue.keys.clone(), queue.began_ms);
-            self.surveys.push(Survey { id, keyspace, keys, after_ms });
+            self.expiry_scans.push(ExpiryScan { id, keyspace, keys, after_ms });
         }
         true
     }
 
-    fn forget(&mut self, id: u64) {
+    fn remove_live(&mut self, id: u64) {
         if let Some(queue) = self.live.remove(&id) {
             self.index.remove(queue.keyspace, &queue.keys, id);
         }
     }
 
-    fn hand_out(&mut self, event: WatchEvent, touched: &mut BTreeMap<u64, Arc<Queue>>) {
+    fn deliver(&mut self, event: WatchEvent, to_signal: &mut BTreeMap<u64, Arc<WatchQueue>>) {
         let mut of_watch: BTreeMap<u64, Vec<Arc<Change>>> = BTreeMap::new();
         for change in &event.changes {
             let mut watched = false;
-            self.index.each(change.keyspace, &change.key, |id| {
+            self.index.visit(change.keyspace, &change.key, |id| {
                 watched = true;
                 of_watch.entry(id).or_default().push(Arc::clone(change));
             });
             if watched {
-                self.expiries.see(change);
+                self.expiries.record_change(change);
             }
         }
         for (id, changes) in of_watch {
             let queue = &self.live[&id];
-            let goes_on = queue.push(WatchEvent { at: event.at, changes });
-            touched.entry(id).or_insert_with(|| Arc::clone(queue));
-            if !goes_on {
-                self.forget(id);
+            let is_open = queue.push(WatchEvent { at: event.at, changes });
+            to_signal.entry(id).or_insert_with(|| Arc::clone(queue));
+            if !is_open {
+                self.remove_live(id);
             }
         }
         self.history_bytes += event.bytes();
@@ -356,16 +356,16 @@ impl State {
         }
     }
 
-    fn end_all(&mut self, error: &Error, touched: &mut BTreeMap<u64, Arc<Queue>>) {
+    fn end_all(&mut self, error: &Error, to_signal: &mut BTreeMap<u64, Arc<WatchQueue>>) {
         self.ended.get_or_insert_with(|| error.clone());
-        self.index = Index::default();
-        self.begun.clear();
-        self.surveys.clear();
+        self.index = WatchIndex::default();
+        self.new_backlogs.clear();
+        self.expiry_scans.clear();
         self.expiries = Expiries::default();
         let all = std::mem::take(&mut self.live).into_iter().chain(std::mem::take(&mut self.catching_up));
         for (id, queue) in all {
             queue.end(error.clone());
-            touched.insert(id, queue);
+            to_signal.insert(id, queue);
         }
     }
 }

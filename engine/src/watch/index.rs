@@ -7,60 +7,60 @@ use corering_base::ids::Keyspace;
 
 use super::WatchKeys;
 
-type Ids = Vec<u64>;
+type WatchIds = Vec<u64>;
 
 #[derive(Default)]
-struct Keys {
-    one: HashMap<Box<[u8]>, Ids>,
-    prefixes: BTreeMap<usize, HashMap<Box<[u8]>, Ids>>,
+struct KeyspaceWatches {
+    exact: HashMap<Box<[u8]>, WatchIds>,
+    prefixes: BTreeMap<usize, HashMap<Box<[u8]>, WatchIds>>,
 }
 
 #[derive(Default)]
-pub struct Index {
-    keyspaces: BTreeMap<Keyspace, Keys>,
+pub struct WatchIndex {
+    keyspaces: BTreeMap<Keyspace, KeyspaceWatches>,
 }
 
-impl Index {
+impl WatchIndex {
     pub fn add(&mut self, keyspace: Keyspace, keys: &WatchKeys, id: u64) {
-        let of = self.keyspaces.entry(keyspace).or_default();
+        let watches = self.keyspaces.entry(keyspace).or_default();
         let ids = match keys {
-            WatchKeys::One(key) => of.one.entry(key.as_slice().into()).or_default(),
+            WatchKeys::One(key) => watches.exact.entry(key.as_slice().into()).or_default(),
             WatchKeys::Prefix(prefix) => {
-                of.prefixes.entry(prefix.len()).or_default().entry(prefix.as_slice().into()).or_default()
+                watches.prefixes.entry(prefix.len()).or_default().entry(prefix.as_slice().into()).or_default()
             }
         };
         ids.push(id);
     }
 
     pub fn remove(&mut self, keyspace: Keyspace, keys: &WatchKeys, id: u64) {
-        let Some(of) = self.keyspaces.get_mut(&keyspace) else { return };
+        let Some(watches) = self.keyspaces.get_mut(&keyspace) else { return };
         match keys {
-            WatchKeys::One(key) => forget(&mut of.one, key, id),
+            WatchKeys::One(key) => remove_id(&mut watches.exact, key, id),
             WatchKeys::Prefix(prefix) => {
-                if let Some(same_length) = of.prefixes.get_mut(&prefix.len()) {
-                    forget(same_length, prefix, id);
+                if let Some(same_length) = watches.prefixes.get_mut(&prefix.len()) {
+                    remove_id(same_length, prefix, id);
                     if same_length.is_empty() {
-                        of.prefixes.remove(&prefix.len());
+                        watches.prefixes.remove(&prefix.len());
                     }
                 }
             }
         }
-        if of.one.is_empty() && of.prefixes.is_empty() {
+        if watches.exact.is_empty() && watches.prefixes.is_empty() {
             self.keyspaces.remove(&keyspace);
         }
     }
 
     /// Calls the closure with the ID of every watch that matches this key.
-    pub fn each(&self, keyspace: Keyspace, key: &[u8], mut each: impl FnMut(u64)) {
-        let Some(of) = self.keyspaces.get(&keyspace) else { return };
-        of.one.get(key).into_iter().flatten().for_each(|id| each(*id));
-        for (len, prefixes) in of.prefixes.range(..=key.len()) {
-            prefixes.get(&key[..*len]).into_iter().flatten().for_each(|id| each(*id));
+    pub fn visit(&self, keyspace: Keyspace, key: &[u8], mut visit: impl FnMut(u64)) {
+        let Some(watches) = self.keyspaces.get(&keyspace) else { return };
+        watches.exact.get(key).into_iter().flatten().for_each(|id| visit(*id));
+        for (len, prefixes) in watches.prefixes.range(..=key.len()) {
+            prefixes.get(&key[..*len]).into_iter().flatten().for_each(|id| visit(*id));
         }
     }
 }
 
-fn forget(ids: &mut HashMap<Box<[u8]>, Ids>, key: &[u8], id: u64) {
+fn remove_id(ids: &mut HashMap<Box<[u8]>, WatchIds>, key: &[u8], id: u64) {
     if let Some(of_key) = ids.get_mut(key) {
         of_key.retain(|other| *other != id);
         if of_key.is_empty() {
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_watch_of_a_key_is_found_once_until_it_leaves() {
+    fn each_matching_watch_is_found_once_until_it_is_removed() {
         let watches: [(u16, WatchKeys); 7] = [
             (0, WatchKeys::One(b"ab".to_vec())),
             (0, WatchKeys::One(b"".to_vec())),
@@ -84,10 +84,10 @@ mod tests {
             (0, WatchKeys::Prefix(b"ab".to_vec())),
             (1, WatchKeys::Prefix(b"".to_vec())),
         ];
-        let mut index = Index::default();
-        let found = |index: &Index, keyspace: u16, key: &[u8]| {
+        let mut index = WatchIndex::default();
+        let found = |index: &WatchIndex, keyspace: u16, key: &[u8]| {
             let mut ids = Vec::new();
-            index.each(Keyspace(keyspace), key, |id| ids.push(id));
+            index.visit(Keyspace(keyspace), key, |id| ids.push(id));
             ids.sort_unstable();
             ids
         };

@@ -12,18 +12,18 @@
 //! this. `listener.rs` reports changes immediately, without a global order.
 
 mod backlog;
-mod cuts;
+mod raft_backlog;
 pub(crate) mod dispatch;
 mod expiry;
 pub(crate) mod feed;
-pub(crate) mod follow;
+pub(crate) mod listener;
 pub(crate) mod hub;
 mod index;
 pub(crate) mod queue;
 
 use std::sync::Arc;
 
-pub use follow::{Follower, Touched};
+pub use listener::{Follower, Touched};
 pub use queue::Watch;
 
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
@@ -95,7 +95,7 @@ impl WatchKeys {
         }
     }
 
-    fn holds(&self, key: &[u8]) -> bool {
+    fn matches(&self, key: &[u8]) -> bool {
         match self {
             WatchKeys::One(one) => key == one,
             WatchKeys::Prefix(prefix) => key.starts_with(prefix),

@@ -14,26 +14,26 @@ use corering_base::event::Event;
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::sync::{Condvar, Mutex};
 
-use super::hub::Hub;
+use super::hub::WatchHub;
 use super::{WatchEvent, WatchKeys};
 
 type Notify = Arc<dyn Fn() + Send + Sync>;
 
-pub struct Queue {
+pub struct WatchQueue {
     pub keyspace: Keyspace,
     pub keys: WatchKeys,
     /// The start time of a watch that starts now: earlier expirations are not reported. Zero for a
     /// watch that starts in the past.
     pub began_ms: u64,
     limit_bytes: u64,
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     arrived: Condvar,
     /// Set when events were taken, or the watcher is gone.
-    room: Event,
+    drained: Event,
 }
 
-struct State {
-    waiting: VecDeque<WatchEvent>,
+struct QueueState {
+    events: VecDeque<WatchEvent>,
     bytes: u64,
     /// All matching commits up to here were queued. Once the watch is live, the hub's frontier is
     /// more recent.
@@ -45,23 +45,23 @@ struct State {
     notify: Option<Notify>,
 }
 
-impl State {
+impl QueueState {
     fn take(&mut self) -> Option<WatchEvent> {
-        let event = self.waiting.pop_front()?;
+        let event = self.events.pop_front()?;
         self.bytes -= event.bytes();
         self.reached = self.reached.max(event.at);
         Some(event)
     }
 
-    fn is_over(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.dropped || self.end.is_some()
     }
 }
 
-impl Queue {
-    pub fn new(keyspace: Keyspace, keys: WatchKeys, limit_bytes: u64, from: CommitTs, began_ms: u64) -> Queue {
-        let state = State {
-            waiting: VecDeque::new(),
+impl WatchQueue {
+    pub fn new(keyspace: Keyspace, keys: WatchKeys, limit_bytes: u64, from: CommitTs, began_ms: u64) -> WatchQueue {
+        let state = QueueState {
+            events: VecDeque::new(),
             bytes: 0,
             reached: from,
             live: false,
@@ -70,14 +70,14 @@ impl Queue {
             waker: None,
             notify: None,
         };
-        Queue {
+        WatchQueue {
             keyspace,
             keys,
             began_ms,
             limit_bytes,
             state: Mutex::new(state),
             arrived: Condvar::new(),
-            room: Event::default(),
+            drained: Event::default(),
         }
     }
 
@@ -85,7 +85,7 @@ impl Queue {
     /// watch takes no more events.
     pub fn push(&self, event: WatchEvent) -> bool {
         let mut state = self.state.lock();
-        if state.is_over() {
+        if state.is_closed() {
             return false;
         }
         // The timestamp was allocated before the watch started or became live. The event was read
@@ -94,15 +94,15 @@ impl Queue {
             return true;
         }
         let bytes = event.bytes();
-        match state.waiting.front() {
+        match state.events.front() {
             Some(front) if state.live && state.bytes + bytes > self.limit_bytes => {
                 let resume = CommitTs(front.at.0 - 1);
-                cut(&mut state, resume);
+                mark_lagged(&mut state, resume);
                 false
             }
             Some(_) | None => {
                 state.bytes += bytes;
-                state.waiting.push_back(event);
+                state.events.push_back(event);
                 true
             }
         }
@@ -114,11 +114,11 @@ impl Queue {
         let mut state = self.state.lock();
         state.live = true;
         state.reached = state.reached.max(at);
-        !state.is_over()
+        !state.is_closed()
     }
 
     /// Records that catch-up has queued everything up to `at`.
-    pub fn reach_reading(&self, at: CommitTs) {
+    pub fn advance_catch_up(&self, at: CommitTs) {
         let mut state = self.state.lock();
         state.reached = state.reached.max(at);
     }
@@ -126,18 +126,18 @@ impl Queue {
     /// Ends the watch with `error`.
     pub fn end(&self, error: Error) {
         let mut state = self.state.lock();
-        if !state.is_over() {
+        if !state.is_closed() {
             state.end = Some(error);
         }
     }
 
     /// Ends the watch as lagged because changes after `at` were lost. Everything up to `at` was
     /// delivered.
-    pub fn cut_off(&self, at: CommitTs) {
+    pub fn end_as_lagged(&self, at: CommitTs) {
         let mut state = self.state.lock();
-        if !state.is_over() {
-            let resume = state.waiting.front().map_or(at.max(state.reached), |front| CommitTs(front.at.0 - 1));
-            cut(&mut state, resume);
+        if !state.is_closed() {
+            let resume = state.events.front().map_or(at.max(state.reached), |front| CommitTs(front.at.0 - 1));
+            mark_lagged(&mut state, resume);
         }
     }
 
@@ -157,26 +157,26 @@ impl Queue {
 
     /// Backpressure: waits until the queue is at most half full. Returns `false` if the watch has
     /// ended.
-    pub async fn wait_for_room(&self) -> bool {
+    pub async fn wait_for_capacity(&self) -> bool {
         loop {
             {
                 let state = self.state.lock();
-                if state.is_over() {
+                if state.is_closed() {
                     return false;
                 }
                 if state.bytes <= self.limit_bytes / 2 {
                     return true;
                 }
             }
-            self.room.wait().await;
+            self.drained.wait().await;
         }
     }
 
-    fn next(&self, state: &mut State) -> Option<Result<WatchEvent>> {
+    fn next(&self, state: &mut QueueState) -> Option<Result<WatchEvent>> {
         match state.take() {
             Some(event) => {
                 if !state.live {
-                    self.room.set();
+                    self.drained.set();
                 }
                 Some(Ok(event))
             }
@@ -185,8 +185,8 @@ impl Queue {
     }
 }
 
-fn cut(state: &mut State, resume: CommitTs) {
-    state.waiting.clear();
+fn mark_lagged(state: &mut QueueState, resume: CommitTs) {
+    state.events.clear();
     state.bytes = 0;
     state.reached = resume;
     state.end = Some(Error::Lagged { resume });
@@ -194,13 +194,13 @@ fn cut(state: &mut State, resume: CommitTs) {
 
 /// A watch. Dropping it ends it. Threads that share a watch each receive a subset of its events.
 pub struct Watch {
-    queue: Arc<Queue>,
-    hub: Arc<Hub>,
+    queue: Arc<WatchQueue>,
+    hub: Arc<WatchHub>,
     id: u64,
 }
 
 impl Watch {
-    pub(crate) fn new(queue: Arc<Queue>, hub: Arc<Hub>, id: u64) -> Watch {
+    pub(crate) fn new(queue: Arc<WatchQueue>, hub: Arc<WatchHub>, id: u64) -> Watch {
         Watch { queue, hub, id }
     }
 
@@ -228,10 +228,10 @@ impl Watch {
     /// shard's thread.
     pub fn wait(&self, at_most: Option<Duration>) -> Result<Option<WatchEvent>> {
         let mut state = self.queue.state.lock();
-        let nothing = |state: &mut State| state.waiting.is_empty() && state.end.is_none();
+        let is_empty = |state: &mut QueueState| state.events.is_empty() && state.end.is_none();
         match at_most {
-            Some(time) => drop(self.queue.arrived.wait_while_for(&mut state, nothing, time)),
-            None => self.queue.arrived.wait_while(&mut state, nothing),
+            Some(time) => drop(self.queue.arrived.wait_while_for(&mut state, is_empty, time)),
+            None => self.queue.arrived.wait_while(&mut state, is_empty),
         }
         self.queue.next(&mut state).transpose()
     }
@@ -241,7 +241,7 @@ impl Watch {
         // Read the frontier first: everything up to it has already been queued.
         let frontier = self.hub.frontier();
         let state = self.queue.state.lock();
-        match state.waiting.front() {
+        match state.events.front() {
             Some(front) => CommitTs(front.at.0 - 1).max(state.reached),
             None if state.live && state.end.is_none() => frontier.max(state.reached),
             None => state.reached,
@@ -254,7 +254,7 @@ impl Watch {
         let notify: Notify = Arc::new(notify);
         let mut state = self.queue.state.lock();
         let before = state.notify.replace(Arc::clone(&notify));
-        let ready = !state.waiting.is_empty() || state.end.is_some();
+        let ready = !state.events.is_empty() || state.end.is_some();
         drop(state);
         drop(before);
         if ready {
@@ -264,9 +264,9 @@ impl Watch {
 
     /// Ends the watch. Waiters get [`Error::Closed`] after the queued events.
     pub fn stop(&self) {
-        self.hub.leave(self.id);
+        self.hub.unregister(self.id);
         self.queue.end(Error::Closed);
-        self.queue.room.set();
+        self.queue.drained.set();
         self.queue.signal();
     }
 
@@ -283,12 +283,12 @@ impl Drop for Watch {
     fn drop(&mut self) {
         let mut state = self.queue.state.lock();
         state.dropped = true;
-        state.waiting.clear();
+        state.events.clear();
         let notify = state.notify.take();
         drop(state);
         drop(notify);
-        self.queue.room.set();
-        self.hub.leave(self.id);
+        self.queue.drained.set();
+        self.hub.unregister(self.id);
     }
 }
 
@@ -308,14 +308,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_out_before_a_watch_joined_is_not_told_again() {
-        let queue = Queue::new(Keyspace(0), WatchKeys::Prefix(Vec::new()), 1000, CommitTs(3), 0);
+    fn commits_from_before_a_watch_went_live_are_not_delivered_again() {
+        let queue = WatchQueue::new(Keyspace(0), WatchKeys::Prefix(Vec::new()), 1000, CommitTs(3), 0);
         assert!(queue.push(event(4)), "read from the log");
         assert!(queue.go_live(CommitTs(6)));
         // Commit 5 was in flight when the watch had read up to 6.
         assert!(queue.push(event(5)) && queue.push(event(7)));
         let mut state = queue.state.lock();
-        let told = std::iter::from_fn(|| state.take()).map(|event| event.at.0);
-        assert_eq!(told.collect::<Vec<_>>(), [4, 7]);
+        let delivered = std::iter::from_fn(|| state.take()).map(|event| event.at.0);
+        assert_eq!(delivered.collect::<Vec<_>>(), [4, 7]);
     }
 }

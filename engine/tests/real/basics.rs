@@ -28,12 +28,12 @@ fn put(client: &Client, key: &[u8], value: &[u8]) -> CommitTs {
     client.put(KS, key, value, WriteOptions::default()).wait().unwrap()
 }
 
-fn bytes(client: &Client, key: &[u8]) -> Option<Vec<u8>> {
+fn get_bytes(client: &Client, key: &[u8]) -> Option<Vec<u8>> {
     client.get(KS, key).unwrap().map(|value| value.bytes)
 }
 
 #[test]
-fn what_was_put_is_read_deleted_and_found_again_after_a_reopening() {
+fn puts_and_deletes_are_visible_and_survive_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
     {
         let engine = open(&dir);
@@ -41,18 +41,18 @@ fn what_was_put_is_read_deleted_and_found_again_after_a_reopening() {
         for i in 0..500u32 {
             put(&client, format!("key{i}").as_bytes(), format!("value{i}").as_bytes());
         }
-        assert_eq!(bytes(&client, b"key7"), Some(b"value7".to_vec()));
+        assert_eq!(get_bytes(&client, b"key7"), Some(b"value7".to_vec()));
         assert!(client.delete(KS, b"key7", WriteOptions::default()).wait().unwrap());
         assert!(!client.delete(KS, b"key7", WriteOptions::default()).wait().unwrap());
-        assert_eq!(bytes(&client, b"key7"), None);
+        assert_eq!(get_bytes(&client, b"key7"), None);
         engine.close().unwrap();
         assert!(matches!(client.get(KS, b"key1"), Err(Error::Closed)));
     }
     let engine = open(&dir);
     let client = engine.client();
-    assert_eq!(bytes(&client, b"key7"), None);
+    assert_eq!(get_bytes(&client, b"key7"), None);
     for i in (0..500u32).filter(|i| *i != 7) {
-        assert_eq!(bytes(&client, format!("key{i}").as_bytes()), Some(format!("value{i}").into_bytes()), "key{i}");
+        assert_eq!(get_bytes(&client, format!("key{i}").as_bytes()), Some(format!("value{i}").into_bytes()), "key{i}");
     }
 }
 
@@ -70,11 +70,11 @@ fn conditional_writes_see_the_latest_value() {
     let PutIf::Done(second) = put_if(b"2", Condition::Equal(b"1".to_vec())) else { panic!("equal") };
     assert_eq!(put_if(b"3", Condition::Version(first)), PutIf::Refused { current: Some(second) });
     assert!(matches!(put_if(b"3", Condition::Version(second)), PutIf::Done(_)));
-    assert_eq!(bytes(&client, b"k"), Some(b"3".to_vec()));
+    assert_eq!(get_bytes(&client, b"k"), Some(b"3".to_vec()));
 }
 
 #[test]
-fn incr_counts_exactly_under_contention_and_names_its_errors() {
+fn incr_is_exact_under_contention_and_reports_its_errors() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let threads: Vec<_> = (0..4)
@@ -89,7 +89,7 @@ fn incr_counts_exactly_under_contention_and_names_its_errors() {
         .collect();
     threads.into_iter().for_each(|t| t.join().unwrap());
     let client = engine.client();
-    assert_eq!(bytes(&client, b"n"), Some(b"2000".to_vec()));
+    assert_eq!(get_bytes(&client, b"n"), Some(b"2000".to_vec()));
     put(&client, b"text", b"12a");
     assert!(matches!(client.incr(KS, b"text", 1, WriteOptions::default()).wait(), Err(Error::NotAnInteger)));
     put(&client, b"max", i64::MAX.to_string().as_bytes());
@@ -97,17 +97,17 @@ fn incr_counts_exactly_under_contention_and_names_its_errors() {
 }
 
 #[test]
-fn a_batch_is_atomic_on_one_shard_and_over_two() {
+fn a_batch_is_atomic_on_one_shard_and_across_two() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
     let mut batch = WriteBatch::new();
     batch.put(KS, b"{t}a", b"1").put(KS, b"{t}b", b"2").delete(KS, b"{t}a").put(KS, b"{t}b", b"3");
     client.write_batch(batch, WriteOptions::default()).wait().unwrap();
-    assert_eq!(bytes(&client, b"{t}a"), None);
-    assert_eq!(bytes(&client, b"{t}b"), Some(b"3".to_vec()));
-    let elsewhere = |k: &String| client.shard_of(k.as_bytes()) != client.shard_of(b"t");
-    let other = (0..).map(|i: u32| format!("k{i}")).find(elsewhere).unwrap();
+    assert_eq!(get_bytes(&client, b"{t}a"), None);
+    assert_eq!(get_bytes(&client, b"{t}b"), Some(b"3".to_vec()));
+    let is_on_other_shard = |k: &String| client.shard_of(k.as_bytes()) != client.shard_of(b"t");
+    let other = (0..).map(|i: u32| format!("k{i}")).find(is_on_other_shard).unwrap();
     let mut batch = WriteBatch::new();
     batch.put(KS, b"t", b"1").put(KS, other.as_bytes(), b"2");
     let commit = client.write_batch(batch, WriteOptions::default()).wait().unwrap();
@@ -118,7 +118,7 @@ fn a_batch_is_atomic_on_one_shard_and_over_two() {
 }
 
 #[test]
-fn scans_give_one_consistent_view_in_key_order_over_all_shards() {
+fn scans_return_a_consistent_view_in_key_order_across_shards() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -151,19 +151,19 @@ fn scans_give_one_consistent_view_in_key_order_over_all_shards() {
 }
 
 #[test]
-fn values_expire_and_large_ones_come_back() {
+fn values_expire_and_large_values_round_trip() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
     let soon = Expiry::at_ms(client.clock().wall_ms() + 50);
     client.put(KS, b"brief", b"x", WriteOptions { expiry: soon, ..Default::default() }).wait().unwrap();
-    assert!(bytes(&client, b"brief").is_some());
+    assert!(get_bytes(&client, b"brief").is_some());
     std::thread::sleep(Duration::from_millis(80));
-    assert_eq!(bytes(&client, b"brief"), None);
+    assert_eq!(get_bytes(&client, b"brief"), None);
     for level in [Durability::Sync, Durability::None, Durability::Interval(Duration::from_millis(5))] {
         let large: Vec<u8> = (0..5_000_000u32).map(|i| (i * 7) as u8).collect();
         client.put(KS, b"large", &large, at_level(level)).wait().unwrap();
-        assert_eq!(bytes(&client, b"large"), Some(large));
+        assert_eq!(get_bytes(&client, b"large"), Some(large));
     }
     let too_large = vec![0; VALUE_LEN_MAX + 1];
     let refused = client.put(KS, b"k", &too_large, WriteOptions::default()).wait();
@@ -173,7 +173,7 @@ fn values_expire_and_large_ones_come_back() {
 }
 
 #[test]
-fn a_directory_is_open_once_and_two_engines_live_side_by_side() {
+fn a_directory_is_locked_while_open_and_two_engines_coexist() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let engine = open(&dir);
     let second = open(&other);
@@ -184,14 +184,14 @@ fn a_directory_is_open_once_and_two_engines_live_side_by_side() {
     }
     put(&engine.client(), b"k", b"1");
     put(&second.client(), b"k", b"2");
-    assert_eq!(bytes(&engine.client(), b"k"), Some(b"1".to_vec()));
+    assert_eq!(get_bytes(&engine.client(), b"k"), Some(b"1".to_vec()));
     engine.close().unwrap();
     engine.close().unwrap();
-    assert_eq!(bytes(&open(&dir).client(), b"k"), Some(b"1".to_vec()));
+    assert_eq!(get_bytes(&open(&dir).client(), b"k"), Some(b"1".to_vec()));
 }
 
 #[test]
-fn another_shard_count_moves_only_what_it_must_and_loses_nothing() {
+fn resharding_moves_the_minimum_of_keys_and_loses_none() {
     let dir = tempfile::tempdir().unwrap();
     let count = 3000u32;
     let key = |i: u32| format!("key:{i:08}").into_bytes();
@@ -212,7 +212,7 @@ fn another_shard_count_moves_only_what_it_must_and_loses_nothing() {
         assert!((share - expected).abs() < 0.1, "{from} -> {to}: moved {share}, expected {expected}");
         let client = engine.client();
         for i in 0..count {
-            assert_eq!(bytes(&client, &key(i)), Some(i.to_le_bytes().to_vec()), "{from} -> {to}: key {i}");
+            assert_eq!(get_bytes(&client, &key(i)), Some(i.to_le_bytes().to_vec()), "{from} -> {to}: key {i}");
         }
         let snapshot = client.snapshot().unwrap();
         assert_eq!(client.scan(&snapshot, ScanRange::all(KS)).unwrap().count(), count as usize, "{from} -> {to}");
@@ -222,7 +222,7 @@ fn another_shard_count_moves_only_what_it_must_and_loses_nothing() {
 }
 
 #[test]
-fn the_log_is_hardly_longer_than_what_memory_may_hold() {
+fn the_log_size_is_bounded_by_the_memtable_budget() {
     const SEGMENT: u64 = 256 << 10;
     let dir = tempfile::tempdir().unwrap();
     let options =
@@ -243,12 +243,12 @@ fn the_log_is_hardly_longer_than_what_memory_may_hold() {
     assert!(shard.counters.checkpoints >= 3, "{:?}", shard.counters);
     engine.close().unwrap();
     let engine = Engine::open(dir.path(), options()).unwrap();
-    assert!((0..1500).all(|i| bytes(&engine.client(), &key(i)).as_deref() == Some(&[7; 4000])));
+    assert!((0..1500).all(|i| get_bytes(&engine.client(), &key(i)).as_deref() == Some(&[7; 4000])));
 }
 
 /// A large memtable budget is used: nothing is flushed, although the log has many segments.
 #[test]
-fn memory_is_filled_as_far_as_it_may_be() {
+fn nothing_is_flushed_below_the_memtable_budget() {
     const SEGMENT: u64 = 256 << 10;
     let dir = tempfile::tempdir().unwrap();
     let options =
@@ -265,23 +265,23 @@ fn memory_is_filled_as_far_as_it_may_be() {
 }
 
 #[test]
-fn one_thread_asks_for_many_answers_and_brings_them() {
+fn one_thread_submits_many_writes_and_drives_them_to_completion() {
     const PUTS: u64 = 100;
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    for by_itself in [true, false] {
-        let came = Arc::new(AtomicU64::new(0));
+    for on_this_thread in [true, false] {
+        let completed = Arc::new(AtomicU64::new(0));
         for i in 0..PUTS {
             let put = client.put(KS, format!("key{i}").as_bytes(), b"value", at_level(Durability::Sync));
-            let came = Arc::clone(&came);
+            let completed = Arc::clone(&completed);
             put.on_ready_unhurried(move |outcome, _| {
                 outcome.unwrap();
-                came.fetch_add(1, Ordering::SeqCst);
+                completed.fetch_add(1, Ordering::SeqCst);
             });
         }
-        let is_ready = || came.load(Ordering::SeqCst) == PUTS;
-        if by_itself {
+        let is_ready = || completed.load(Ordering::SeqCst) == PUTS;
+        if on_this_thread {
             client.help(&is_ready);
         } else {
             client.kick();

@@ -24,7 +24,7 @@ async fn put(engine: &Engine, numbers: std::ops::Range<u32>) {
     }
 }
 
-fn machine(disk: Disk) -> Sim {
+fn sim_with(disk: Disk) -> Sim {
     Sim::with(5, SimConfig::of_seed(5), disk)
 }
 
@@ -33,8 +33,8 @@ fn disk_of(sim: &Sim) -> Disk {
 }
 
 /// A cleanly closed database: tables and an empty log.
-fn closed() -> Disk {
-    let sim = machine(Disk::new());
+fn closed_disk() -> Disk {
+    let sim = sim_with(Disk::new());
     let host = sim.host();
     sim.block_on(async move {
         let engine = Engine::open_on(host, options()).await.unwrap();
@@ -48,8 +48,8 @@ fn closed() -> Disk {
 }
 
 /// A killed database: tables, and a log that needs replay.
-fn killed() -> Disk {
-    let sim = machine(closed());
+fn killed_disk() -> Disk {
+    let sim = sim_with(closed_disk());
     let host = sim.host();
     sim.block_on(async move {
         let engine = Engine::open_on(host, options()).await.unwrap();
@@ -65,9 +65,9 @@ fn killed() -> Disk {
 }
 
 /// Runs the check and asserts that it left the disk unchanged.
-fn report(disk: Disk) -> CheckReport {
+fn run_check(disk: Disk) -> CheckReport {
     let before = disk.fingerprint();
-    let sim = machine(disk);
+    let sim = sim_with(disk);
     let host = sim.host();
     let mut bytes = 0;
     let report = sim.block_on(check_on(host, &mut |progress| bytes = progress.bytes_read)).unwrap().unwrap();
@@ -77,63 +77,63 @@ fn report(disk: Disk) -> CheckReport {
     report
 }
 
-fn flipped(disk: &Disk, path: &str, byte: u64) -> CheckReport {
+fn check_with_flipped_bit(disk: &Disk, path: &str, byte: u64) -> CheckReport {
     let mut disk = disk.clone();
     disk.flip_bit(path, byte, 3).unwrap();
-    report(disk)
+    run_check(disk)
 }
 
 /// Asserts that exactly one corruption is reported: in `path`, in the block that starts at
 /// `offset`.
-fn assert_names(report: &CheckReport, path: &str, offset: u64) {
-    let named = |d: &&corering_engine::check::Damage| d.path.ends_with(path) && d.offset == offset;
-    assert!(report.damages.iter().any(|d| named(&d)), "{path} at {offset}: {report}");
+fn assert_reports(report: &CheckReport, path: &str, offset: u64) {
+    let is_expected = |d: &&corering_engine::check::Damage| d.path.ends_with(path) && d.offset == offset;
+    assert!(report.damages.iter().any(|d| is_expected(&d)), "{path} at {offset}: {report}");
     assert_eq!(report.damages.len(), 1, "one flipped bit must give one finding: {report}");
     assert_eq!(report.shards.len(), 2, "the check must continue after corruption: {report}");
 }
 
-fn files(disk: &Disk, end: &str) -> Vec<(String, u64)> {
-    disk.files().into_iter().filter(|(path, _)| path.ends_with(end)).collect()
+fn files(disk: &Disk, suffix: &str) -> Vec<(String, u64)> {
+    disk.files().into_iter().filter(|(path, _)| path.ends_with(suffix)).collect()
 }
 
 #[test]
-fn a_clean_database_is_clean_closed_or_killed() {
-    let clean = report(closed());
+fn an_intact_database_is_clean_whether_closed_or_killed() {
+    let clean = run_check(closed_disk());
     assert!(clean.is_clean() && clean.notes.is_empty(), "{clean}");
     assert_eq!(clean.shards.iter().map(|s| s.entries).sum::<u64>(), 60, "{clean}");
     assert!(clean.to_string().ends_with("no damage found"));
-    let killed = report(killed());
+    let killed = run_check(killed_disk());
     assert!(killed.is_clean(), "{killed}");
     let logged: u64 = killed.shards.iter().map(|s| s.log_records + s.unlogged_records).sum();
     assert_eq!(logged, 30, "{killed}");
 }
 
 #[test]
-fn a_flipped_bit_in_a_root_record_is_named_and_the_rest_is_checked() {
-    let disk = closed();
+fn a_flipped_bit_in_a_superblock_or_manifest_is_reported_and_the_check_continues() {
+    let disk = closed_disk();
     for path in ["superblock", "shard-0000/manifest", "shard-0001/manifest"] {
         for copy in [0, COPY_LEN] {
             for byte in [0, 9, 13, 17, 40] {
-                assert_names(&flipped(&disk, path, copy + byte), path, copy);
+                assert_reports(&check_with_flipped_bit(&disk, path, copy + byte), path, copy);
             }
         }
     }
     let mut both = disk;
     both.flip_bit("shard-0001/manifest", 30, 0).unwrap();
     both.flip_bit("shard-0001/manifest", COPY_LEN + 30, 0).unwrap();
-    let report = report(both);
+    let report = run_check(both);
     assert_eq!(report.damages.len(), 2, "{report}");
     assert!(report.shards[0].entries > 0, "{report}");
 }
 
 #[test]
-fn a_flipped_bit_anywhere_in_a_table_is_named() {
-    let disk = closed();
+fn a_flipped_bit_anywhere_in_a_table_is_reported() {
+    let disk = closed_disk();
     let tables = files(&disk, ".table");
     assert_eq!(tables.len(), 2);
     for (path, len) in tables {
         for byte in (0..len).step_by(97) {
-            let report = flipped(&disk, &path, byte);
+            let report = check_with_flipped_bit(&disk, &path, byte);
             let [damage] = &report.damages[..] else { panic!("byte {byte} of {path}: {report}") };
             assert!(damage.path.ends_with(&path), "{report}");
             // Each block, the index, the filter and the footer have one checksum each.
@@ -144,9 +144,9 @@ fn a_flipped_bit_anywhere_in_a_table_is_named() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_log_below_the_durable_mark_is_named() {
-    let disk = killed();
-    let mut named = 0;
+fn a_flipped_bit_in_the_log_below_the_durable_watermark_is_reported() {
+    let disk = killed_disk();
+    let mut reported = 0;
     for (path, len) in files(&disk, ".seg") {
         let bytes = disk.read(&path).unwrap();
         let blocks = (1..len / BLOCK).filter(|block| bytes[(block * BLOCK) as usize..].starts_with(b"CRba"));
@@ -156,68 +156,68 @@ fn a_flipped_bit_in_the_log_below_the_durable_mark_is_named() {
         // read.
         for block in &blocks {
             for byte in [3, 20, 34, 50, 70] {
-                let report = flipped(&disk, &path, block * BLOCK + byte);
+                let report = check_with_flipped_bit(&disk, &path, block * BLOCK + byte);
                 if report.is_clean() {
                     continue;
                 }
-                assert_names(&report, &path, block * BLOCK);
-                named += 1;
+                assert_reports(&report, &path, block * BLOCK);
+                reported += 1;
             }
         }
     }
-    assert!(named > 40, "{named}");
+    assert!(reported > 40, "{reported}");
 }
 
 #[test]
-fn a_flipped_bit_in_a_needed_record_of_the_journal_is_named() {
-    let disk = killed();
+fn a_flipped_bit_in_a_needed_journal_record_is_reported() {
+    let disk = killed_disk();
     let bytes = disk.read("journal").unwrap();
-    let mut named = 0;
+    let mut reported = 0;
     for block in (0..bytes.len() as u64 / BLOCK).filter(|at| bytes[(at * BLOCK) as usize..].starts_with(b"CRjourn1")) {
         for byte in [3, 10, 13, 18, 26, 36, 60, 80] {
-            let report = flipped(&disk, "journal", block * BLOCK + byte);
+            let report = check_with_flipped_bit(&disk, "journal", block * BLOCK + byte);
             // No later record depends on the last one, and records that the logs already contain
             // are no longer needed.
             if !report.is_clean() {
-                assert_names(&report, "journal", block * BLOCK);
-                named += 1;
+                assert_reports(&report, "journal", block * BLOCK);
+                reported += 1;
             }
         }
     }
-    assert!(named > 20, "{named}");
+    assert!(reported > 20, "{reported}");
 }
 
 #[test]
-fn a_flipped_bit_in_a_segment_header_is_named() {
-    for disk in [closed(), killed()] {
-        let mut named = 0;
+fn a_flipped_bit_in_a_segment_header_is_reported() {
+    for disk in [closed_disk(), killed_disk()] {
+        let mut reported = 0;
         for (path, _) in files(&disk, ".seg") {
             if !disk.read(&path).unwrap().starts_with(b"CRsegmnt") {
                 continue;
             }
             for byte in [0, 8, 20, 32, 40, 4000] {
-                assert_names(&flipped(&disk, &path, byte), &path, 0);
-                named += 1;
+                assert_reports(&check_with_flipped_bit(&disk, &path, byte), &path, 0);
+                reported += 1;
             }
         }
-        assert!(named >= 12, "{named}");
+        assert!(reported >= 12, "{reported}");
     }
 }
 
 #[test]
-fn strange_files_are_noted_and_missing_ones_are_damage() {
-    let mut disk = closed();
+fn unknown_files_are_noted_and_missing_files_are_corruption() {
+    let mut disk = closed_disk();
     for path in ["old", "shard-0000/notes", "shard-0001/wal/x", "shard-0001/tables/0000009999.table"] {
         disk.write(path, b"?").unwrap();
     }
-    let found = report(disk.clone());
+    let found = run_check(disk.clone());
     assert!(found.is_clean(), "{found}");
     assert_eq!(found.notes.len(), 4, "{found}");
-    let sim = machine(disk);
+    let sim = sim_with(disk);
     let fs = sim.host().fs();
     let (table, _) = files(&disk_of(&sim), "1.table").swap_remove(0);
     fs.remove_file(Path::new(&table)).unwrap();
-    let found = report(disk_of(&sim));
+    let found = run_check(disk_of(&sim));
     assert_eq!(found.damages.len(), 1, "{found}");
     assert!(found.damages[0].path.ends_with(&table), "{found}");
 }
@@ -234,17 +234,17 @@ fn copy_out(disk: &Disk) -> tempfile::TempDir {
 }
 
 #[test]
-fn a_directory_of_this_machine_is_checked_and_told_of() {
-    let disk = closed();
+fn check_and_stat_work_on_a_real_directory() {
+    let disk = closed_disk();
     let dir = copy_out(&disk);
     let report = check(dir.path(), &mut |_| ()).unwrap();
     assert!(report.is_clean(), "{report}");
-    let told = stat(dir.path()).unwrap();
-    let sim = machine(disk);
+    let stats = stat(dir.path()).unwrap();
+    let sim = sim_with(disk);
     let mut simulated = sim.block_on(stat_on(sim.host())).unwrap().unwrap();
-    simulated.path.clone_from(&told.path);
-    assert_eq!(told, simulated);
-    assert_eq!(told.shards.iter().map(|s| s.keys).sum::<u64>(), 60, "{told}");
+    simulated.path.clone_from(&stats.path);
+    assert_eq!(stats, simulated);
+    assert_eq!(stats.shards.iter().map(|s| s.keys).sum::<u64>(), 60, "{stats}");
     let (path, len) = files(&disk_of(&sim), ".table").swap_remove(0);
     let mut bytes = std::fs::read(dir.path().join(&path)).unwrap();
     bytes[100] ^= 1;
@@ -259,7 +259,7 @@ fn an_open_database_and_an_empty_directory_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(check(dir.path(), &mut |_| ()), Err(Error::InvalidArgument { .. })));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "a directory without a database must stay unchanged");
-    let sim = machine(closed());
+    let sim = sim_with(closed_disk());
     let host: Arc<dyn Host> = sim.host();
     let lock = host.fs().lock(Path::new("LOCK")).unwrap();
     let refused = sim.block_on(check_on(Arc::clone(&host), &mut |_| ())).unwrap();

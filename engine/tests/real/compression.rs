@@ -29,7 +29,7 @@ fn read(engine: &Engine, keys: impl Iterator<Item = u32>) {
 }
 
 #[test]
-fn tables_of_each_kind_are_read_and_a_merge_writes_the_chosen_one() {
+fn tables_of_every_codec_are_readable_and_compaction_writes_the_configured_one() {
     let dir = TempDir::new().unwrap();
     fill(&open(&dir, Compression::Lz4), 2000);
     let [none, zstd, lz4] = [Compression::None, Compression::Zstd, Compression::Lz4].map(|compression| {
@@ -42,27 +42,27 @@ fn tables_of_each_kind_are_read_and_a_merge_writes_the_chosen_one() {
 }
 
 #[test]
-fn unpacked_blocks_stay_within_the_memory_and_rows_outlive_them() {
+fn the_block_cache_stays_within_its_budget_and_open_scans_survive_eviction() {
     const KEYS: u32 = 16_000;
     let dir = TempDir::new().unwrap();
     let engine = open(&dir, Compression::Lz4);
     fill(&engine, KEYS);
-    let (client, unpacked) = (engine.client(), || engine.stats().sum(|shard| shard.unpacked_bytes));
+    let (client, cached_bytes) = (engine.client(), || engine.stats().sum(|shard| shard.unpacked_bytes));
     let scan = || client.scan(&client.view().unwrap(), ScanRange::all(KS)).unwrap();
     assert_eq!(scan().count(), KEYS as usize);
-    assert!(unpacked() < 256 << 10, "a single scan must not fill the block cache: {}", unpacked());
+    assert!(cached_bytes() < 256 << 10, "a single scan must not fill the block cache: {}", cached_bytes());
 
     read(&engine, 0..100);
-    let before = scan();
+    let earlier_scan = scan();
     std::thread::scope(|scope| {
         scope.spawn(|| read(&engine, (0..KEYS).rev()));
         scope.spawn(|| engine.compact().unwrap());
     });
     read(&engine, 0..KEYS);
-    let began = Instant::now();
-    while unpacked() > MEMORY / 8 {
-        assert!(began.elapsed() < Duration::from_secs(30), "{} bytes remain in the block cache", unpacked());
+    let start = Instant::now();
+    while cached_bytes() > MEMORY / 8 {
+        assert!(start.elapsed() < Duration::from_secs(30), "{} bytes remain in the block cache", cached_bytes());
         std::thread::sleep(Duration::from_millis(5));
     }
-    assert!(before.map(|entry| entry.unwrap().value.bytes).eq((0..KEYS).map(value)));
+    assert!(earlier_scan.map(|entry| entry.unwrap().value.bytes).eq((0..KEYS).map(value)));
 }

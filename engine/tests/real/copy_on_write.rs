@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use corering_engine::{Durability, Engine, Error, Keyspace, Options, WriteOptions};
-use corering_proof::disk::say_skipped;
+use corering_proof::disk::report_skipped;
 
 struct Mounted {
-    at: PathBuf,
+    mount_point: PathBuf,
     _home: tempfile::TempDir,
 }
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        let _ = run("umount", &["-l", &self.at.to_string_lossy()]);
+        let _ = run("umount", &["-l", &self.mount_point.to_string_lossy()]);
     }
 }
 
@@ -26,12 +26,12 @@ fn run(program: &str, args: &[&str]) -> Result<(), String> {
 
 fn mount(kind: &str) -> Result<Mounted, String> {
     let home = tempfile::tempdir().map_err(|e| e.to_string())?;
-    let (image, at) = (home.path().join("image"), home.path().join("disk"));
-    std::fs::create_dir(&at).map_err(|e| e.to_string())?;
+    let (image, mount_point) = (home.path().join("image"), home.path().join("disk"));
+    std::fs::create_dir(&mount_point).map_err(|e| e.to_string())?;
     std::fs::File::create(&image).and_then(|file| file.set_len(512 << 20)).map_err(|e| e.to_string())?;
     run(&format!("mkfs.{kind}"), &["-q", &image.to_string_lossy()])?;
-    run("mount", &["-o", "loop", &image.to_string_lossy(), &at.to_string_lossy()])?;
-    Ok(Mounted { at, _home: home })
+    run("mount", &["-o", "loop", &image.to_string_lossy(), &mount_point.to_string_lossy()])?;
+    Ok(Mounted { mount_point, _home: home })
 }
 
 fn open(dir: &Path) -> Engine {
@@ -57,30 +57,30 @@ fn fill(disk: &Path) {
 }
 
 #[test]
-fn stores_end_no_process_where_blocks_are_written_elsewhere() {
+fn writes_on_a_copy_on_write_file_system_never_kill_the_process() {
     for kind in ["xfs", "btrfs"] {
         let disk = match mount(kind) {
             Ok(disk) => disk,
-            Err(why) => {
-                say_skipped("writes_on_a_copy_on_write_file_system_never_kill_the_process", &format!("{kind}: {why}"));
+            Err(reason) => {
+                report_skipped("writes_on_a_copy_on_write_file_system_never_kill_the_process", &format!("{kind}: {reason}"));
                 continue;
             }
         };
-        let dir = disk.at.join("data");
+        let dir = disk.mount_point.join("data");
         let engine = open(&dir);
         (0..50).for_each(|key| put(&engine, key, Durability::None).unwrap());
         engine.close().unwrap();
         // The copy now shares its blocks with the database.
-        run("cp", &["-a", &dir.to_string_lossy(), &disk.at.join("copy").to_string_lossy()]).unwrap();
+        run("cp", &["-a", &dir.to_string_lossy(), &disk.mount_point.join("copy").to_string_lossy()]).unwrap();
         let engine = open(&dir);
-        fill(&disk.at);
+        fill(&disk.mount_point);
         let refused = (50..2_000).find_map(|key| put(&engine, key, Durability::None).err());
         let refused = refused.unwrap_or_else(|| panic!("{kind}: the disk was never full"));
         assert!(refused.is_no_space() || refused.may_have_committed(), "{kind}: {refused}");
         for key in 0_u32..50 {
             assert!(engine.client().get(Keyspace::DEFAULT, &key.to_le_bytes()).unwrap().is_some(), "{kind}: key {key}");
         }
-        if kind == "xfs" && run("xfs_io", &["-x", "-c", "shutdown", &disk.at.to_string_lossy()]).is_ok() {
+        if kind == "xfs" && run("xfs_io", &["-x", "-c", "shutdown", &disk.mount_point.to_string_lossy()]).is_ok() {
             let stopped = (0..3).map(|key| put(&engine, key, Durability::Sync)).next_back();
             assert!(stopped.unwrap().is_err());
         }

@@ -13,14 +13,14 @@ use corering_simulator::{CrashKind, Sim};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 
-fn small() -> Options {
+fn small_options() -> Options {
     Options { shards: Some(2), segment_bytes: 1 << 20, memtable_bytes: 1 << 20, ..Options::default() }
 }
 
 /// Runs `test` against a database on a simulated machine, whose clock the test controls.
 fn simulated<T: 'static>(sim: &Rc<Sim>, test: impl AsyncFnOnce(&Sim, Engine) -> T + 'static) -> T {
     let inner = Rc::clone(sim);
-    let ran = sim.block_on(async move { test(&inner, Engine::open_on(inner.host(), small()).await.unwrap()).await });
+    let ran = sim.block_on(async move { test(&inner, Engine::open_on(inner.host(), small_options()).await.unwrap()).await });
     ran.unwrap_or_else(|stop| panic!("{stop}"))
 }
 
@@ -28,16 +28,16 @@ fn new_session() -> NewSession {
     NewSession { ttl: Duration::from_secs(3600), label: Vec::new() }
 }
 
-async fn put_expiring(client: &Client, keys: [&str; 2], left_ms: u64) {
+async fn put_expiring(client: &Client, keys: [&str; 2], ttl_ms: u64) {
     let mut batch = WriteBatch::new();
     for key in keys {
-        batch.put_full(KS, key.as_bytes(), b"1", Kind::BYTES, Expiry::at_ms(client.clock().wall_ms() + left_ms));
+        batch.put_full(KS, key.as_bytes(), b"1", Kind::BYTES, Expiry::at_ms(client.clock().wall_ms() + ttl_ms));
     }
     client.write_batch(batch, WriteOptions::default()).await.unwrap();
 }
 
 #[test]
-fn a_view_keeps_what_expires_while_it_is_open_also_through_compactions() {
+fn a_snapshot_keeps_values_that_expire_while_it_is_open_across_compactions() {
     // Whether the values are in tables before the view is taken, and whether the clock is set back meanwhile.
     for (flushed, set_back) in [(false, false), (true, false), (false, true), (true, true)] {
         let sim = Rc::new(Sim::new(0));
@@ -76,7 +76,7 @@ fn a_view_keeps_what_expires_while_it_is_open_also_through_compactions() {
 }
 
 #[test]
-fn a_transaction_that_read_a_value_which_has_expired_does_not_commit() {
+fn a_transaction_that_read_a_since_expired_value_aborts() {
     let sim = Rc::new(Sim::new(0));
     simulated(&sim, async |sim, engine| {
         let client = engine.client();
@@ -98,7 +98,7 @@ async fn try_lock(client: &Client, session: SessionKey, name: &str) -> Result<u6
 }
 
 #[test]
-fn a_transient_session_ends_at_the_next_opening_unless_it_was_persisted() {
+fn a_transient_session_ends_on_reopen_unless_it_was_persisted() {
     for crash in [None, Some(CrashKind::Process), Some(CrashKind::Machine)] {
         let sim = Rc::new(Sim::new(0));
         let closes = crash.is_none();
@@ -142,7 +142,7 @@ fn a_transient_session_ends_at_the_next_opening_unless_it_was_persisted() {
 #[test]
 fn batches_and_transactions_put_ephemeral_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = Engine::open(dir.path(), small()).unwrap();
+    let engine = Engine::open(dir.path(), small_options()).unwrap();
     let client = engine.client();
     let session = client.create_session(new_session()).wait().unwrap();
     let keys = || -> Vec<Vec<u8>> {
@@ -175,10 +175,10 @@ fn batches_and_transactions_put_ephemeral_keys() {
 }
 
 #[test]
-fn pages_of_a_transaction_end_by_bytes_and_have_own_writes_in_every_range() {
+fn transaction_scan_pages_respect_the_byte_limit_and_include_own_writes() {
     use std::ops::RangeBounds;
     let dir = tempfile::tempdir().unwrap();
-    let engine = Engine::open(dir.path(), small()).unwrap();
+    let engine = Engine::open(dir.path(), small_options()).unwrap();
     let client = engine.client();
     for key in [1, 3, 4] {
         client.put(Keyspace(1), &[key], &[0; 99], WriteOptions::default()).wait().unwrap();
@@ -193,37 +193,37 @@ fn pages_of_a_transaction_end_by_bytes_and_have_own_writes_in_every_range() {
     for (lower, upper) in bounds.clone().flat_map(|lower| bounds.clone().map(move |upper| (lower.clone(), upper))) {
         for reverse in [false, true] {
             let within = (lower.clone(), upper.clone());
-            let mut wanted: Vec<_> =
+            let mut expected: Vec<_> =
                 [0, 1, 2, 3, 5].map(|key| vec![key]).into_iter().filter(|key| within.contains(key)).collect();
             if reverse {
-                wanted.reverse();
+                expected.reverse();
             }
             let range = ScanRange { keyspace: Keyspace(1), lower: lower.clone(), upper: upper.clone(), reverse };
             let (page, is_full) = tx.scan_page(range.clone(), 100, 300).unwrap();
-            assert_eq!(is_full, wanted.len() >= 3, "{range:?}");
-            wanted.truncate(3);
-            assert_eq!(page.into_iter().map(|entry| entry.key).collect::<Vec<_>>(), wanted, "{range:?}");
+            assert_eq!(is_full, expected.len() >= 3, "{range:?}");
+            expected.truncate(3);
+            assert_eq!(page.into_iter().map(|entry| entry.key).collect::<Vec<_>>(), expected, "{range:?}");
         }
     }
 }
 
 #[test]
-fn a_refused_opening_names_its_cause() {
+fn a_failed_open_reports_its_cause() {
     let dir = tempfile::tempdir().unwrap();
     let (path, backup) = (dir.path().join("db"), dir.path().join("backup"));
-    let to_read = || Options { read_only: true, ..Options::default() };
-    let refusal =
+    let read_only = || Options { read_only: true, ..Options::default() };
+    let open_error =
         |path: &std::path::Path, options| Engine::open(path, options).err().expect("the open fails").to_string();
-    let text = refusal(dir.path(), Options { create_if_missing: false, ..small() });
+    let text = open_error(dir.path(), Options { create_if_missing: false, ..small_options() });
     assert!(text.contains("must_exist"), "{text}");
 
-    let engine = Engine::open(&path, small()).unwrap();
+    let engine = Engine::open(&path, small_options()).unwrap();
     engine.backup(&backup).unwrap();
     engine.close().unwrap();
-    assert_eq!(refusal(&backup, to_read()), refusal(&backup, small()));
+    assert_eq!(open_error(&backup, read_only()), open_error(&backup, small_options()));
 
-    let reader = Engine::open(&path, to_read()).unwrap();
-    let text = refusal(&path, small());
+    let reader = Engine::open(&path, read_only()).unwrap();
+    let text = open_error(&path, small_options());
     assert!(text.contains("in this process"), "{text}");
     assert!(reader.client().put(KS, b"k", b"v", WriteOptions::default()).wait().unwrap_err().is_read_only());
     assert!(!Error::invalid("anything else").is_read_only());

@@ -35,7 +35,7 @@ fn the_program_that_forks() {
 }
 
 #[test]
-fn a_lock_ends_with_its_process_whatever_that_has_forked() {
+fn the_directory_lock_ends_with_its_process_despite_a_forked_child() {
     let dir = tempfile::tempdir().unwrap();
     let mut program = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "forked::the_program_that_forks", "--nocapture"])
@@ -44,8 +44,8 @@ fn a_lock_ends_with_its_process_whatever_that_has_forked() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let said = BufReader::new(program.stdout.take().unwrap()).lines();
-    let child = said.map_while(Result::ok).find_map(|line| line.strip_prefix("child ").map(str::to_owned));
+    let output = BufReader::new(program.stdout.take().unwrap()).lines();
+    let child = output.map_while(Result::ok).find_map(|line| line.strip_prefix("child ").map(str::to_owned));
     let child: i32 = child.expect("the program prints its child's pid").parse().unwrap();
     match Engine::open(dir.path(), options()) {
         Err(Error::Locked { holder_pid, .. }) => assert_eq!(holder_pid, Some(program.id())),
@@ -56,8 +56,8 @@ fn a_lock_ends_with_its_process_whatever_that_has_forked() {
     program.wait().unwrap();
     let opened = Engine::open(dir.path(), options());
     // SAFETY: the pid is that of the child forked for this test, which is still alive.
-    let lived = unsafe { libc::kill(child, libc::SIGKILL) } == 0;
-    assert!(lived, "the child had already exited");
+    let was_alive = unsafe { libc::kill(child, libc::SIGKILL) } == 0;
+    assert!(was_alive, "the child had already exited");
     let engine = opened.unwrap();
     assert!(engine.client().get(Keyspace::DEFAULT, b"key").unwrap().is_some());
     match Engine::open(dir.path(), options()) {

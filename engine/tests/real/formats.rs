@@ -1,7 +1,7 @@
 //! Round-trip property tests of every on-disk format: decoding returns what was encoded. The fuzz
 //! targets (`fuzz/`) check the converse: whatever decodes would be encoded to the same bytes.
 
-use corering_engine::format::batch::{BATCH_HEADER_LEN, BatchHeader, Frames, HeaderAt, body_is_right, decode_header};
+use corering_engine::format::batch::{BATCH_HEADER_LEN, BatchHeader, Frames, DecodedHeader, verify_body, decode_header};
 use corering_engine::format::block::{BlockBuilder, BlockId, BlockRef, EntryRef, Op, cmp_versions};
 use corering_engine::format::bloom::{self, BloomBuilder, BloomRef};
 use corering_engine::format::ephemeral::{decode_entry, encode_entry, entry_key, parse_entry_key};
@@ -9,19 +9,19 @@ use corering_engine::format::footer::Footer;
 use corering_engine::format::hold::{
     StoredHold, StoredSession, hold_key, parse_hold_key, parse_session_key, session_key,
 };
-use corering_engine::format::journal::{self, Part, RecordWriter};
-use corering_engine::format::manifest::{KeyBound, Manifest, TableMeta, Writer};
-use corering_engine::format::mirror::{self, CopyAt};
+use corering_engine::format::journal::{self, JournalPart, RecordWriter};
+use corering_engine::format::manifest::{KeyBound, Manifest, TableMeta, ForeignWriter};
+use corering_engine::format::mirror::{self, DecodedCopy};
 use corering_engine::format::record::{OpRef, RecordRef, encode, encoded_len};
-use corering_engine::format::segment::{self, SEGMENT_HEADER_LEN, SegmentAt, SegmentHeader};
+use corering_engine::format::segment::{self, SEGMENT_HEADER_LEN, DecodedSegmentHeader, SegmentHeader};
 use corering_engine::format::superblock::Superblock;
-use corering_engine::format::table_index::{BlockPlace, IndexBuilder, IndexRef};
+use corering_engine::format::table_index::{BlockHandle, IndexBuilder, IndexRef};
 use corering_engine::format::{footer, frame};
 use corering_engine::now::{SetBack, SetBacks};
 use corering_engine::runtime::BLOCK;
 use corering_engine::wal::LogIdentity;
-use corering_engine::wal::stage::{SLOT_BATCH_AT, begin_slot, find_slots};
-use corering_engine::{CommitTs, Expiry, FencingToken, Keyspace, Kind, Life, Lsn, Mode, SessionId, ShardId};
+use corering_engine::wal::log_buffer::{SLOT_BATCH_AT, start_slot, find_slots};
+use corering_engine::{CommitTs, Expiry, FencingToken, Keyspace, Kind, Epoch, Lsn, Mode, SessionId, ShardId};
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 
@@ -40,9 +40,9 @@ fn mode() -> impl Strategy<Value = Mode> {
 }
 
 /// Keyspace, key, and the version's value, kind and expiry (`None` for a delete).
-type Written = (u16, Vec<u8>, Option<(Vec<u8>, u8, u64)>);
+type KeyWrite = (u16, Vec<u8>, Option<(Vec<u8>, u8, u64)>);
 
-fn written() -> impl Strategy<Value = Written> {
+fn key_write() -> impl Strategy<Value = KeyWrite> {
     (any::<u16>(), bytes(40), proptest::option::of((bytes(60), any::<u8>(), any::<u64>())))
 }
 
@@ -54,12 +54,12 @@ fn op(put: &Option<(Vec<u8>, u8, u64)>) -> Op<'_> {
 }
 
 /// Consecutive frames starting at `lsn`.
-fn frames(payloads: &[Vec<u8>], mut lsn: Lsn, life: Life) -> Vec<u8> {
+fn frames(payloads: &[Vec<u8>], mut lsn: Lsn, epoch: Epoch) -> Vec<u8> {
     let mut out = Vec::new();
     for payload in payloads {
         let mut bytes = vec![0; frame::frame_len(payload.len())];
         bytes[frame::FRAME_HEADER_LEN..].copy_from_slice(payload);
-        frame::finish(&mut bytes, payload.len(), lsn, life);
+        frame::finish(&mut bytes, payload.len(), lsn, epoch);
         lsn = lsn.advance(bytes.len() as u64);
         out.extend_from_slice(&bytes);
     }
@@ -78,34 +78,34 @@ fn table((key, other): (Vec<u8>, Vec<u8>), numbers: [u64; 8]) -> TableMeta {
         min_ts: CommitTs(min_ts),
         max_ts: CommitTs(max_ts),
         ring_version,
-        lower: KeyBound::of(Keyspace(1), &lower),
-        upper: KeyBound::of(Keyspace(1), &upper),
+        lower: KeyBound::new(Keyspace(1), &lower),
+        upper: KeyBound::new(Keyspace(1), &upper),
     }
 }
 
 proptest! {
     #[test]
-    fn frame_and_batch(payloads in vec(vec(any::<u8>(), 1..300), 0..8), lsn in lsn(), durable in lsn(), life: u64, db_id: u64, shard: u16, settled: u64) {
-        let life = Life(life);
-        let body = frames(&payloads, lsn.advance(BATCH_HEADER_LEN as u64), life);
+    fn frame_and_batch(payloads in vec(vec(any::<u8>(), 1..300), 0..8), lsn in lsn(), durable in lsn(), epoch: u64, db_id: u64, shard: u16, settled: u64) {
+        let epoch = Epoch(epoch);
+        let body = frames(&payloads, lsn.advance(BATCH_HEADER_LEN as u64), epoch);
         let header = BatchHeader {
-            db_id, shard: ShardId(shard), life, lsn, durable, payload_len: body.len() as u32, frames: payloads.len() as u32,
-            settled: CommitTs(settled), beat: settled as u32,
+            db_id, shard: ShardId(shard), epoch, lsn, durable, payload_len: body.len() as u32, frames: payloads.len() as u32,
+            settled: CommitTs(settled), detector_tick: settled as u32,
         };
         let mut bytes = vec![0; header.len()];
         header.encode(&mut bytes);
         bytes[BATCH_HEADER_LEN..BATCH_HEADER_LEN + body.len()].copy_from_slice(&body);
-        prop_assert_eq!(decode_header(&bytes), HeaderAt::Valid(header));
-        prop_assert!(body_is_right(&header, &bytes));
-        let found = Frames::new(&bytes[BATCH_HEADER_LEN..], lsn.advance(BATCH_HEADER_LEN as u64), life);
+        prop_assert_eq!(decode_header(&bytes), DecodedHeader::Valid(header));
+        prop_assert!(verify_body(&header, &bytes));
+        let found = Frames::new(&bytes[BATCH_HEADER_LEN..], lsn.advance(BATCH_HEADER_LEN as u64), epoch);
         prop_assert!(found.map(|(_, payload)| payload).eq(payloads.iter().map(Vec::as_slice)));
     }
 
     #[test]
-    fn record(ops in vec(written(), 0..8), ts: u64, shards in proptest::collection::btree_set(any::<u16>(), 2..5), alone: bool) {
+    fn record(ops in vec(key_write(), 0..8), ts: u64, shards in proptest::collection::btree_set(any::<u16>(), 2..5), single_shard: bool) {
         let refs: Vec<OpRef<'_>> =
             ops.iter().map(|(keyspace, key, put)| OpRef { keyspace: Keyspace(*keyspace), key, change: op(put) }).collect();
-        let shards: Vec<ShardId> = if alone { Vec::new() } else { shards.into_iter().map(ShardId).collect() };
+        let shards: Vec<ShardId> = if single_shard { Vec::new() } else { shards.into_iter().map(ShardId).collect() };
         let mut bytes = vec![0xff; encoded_len(&shards, refs.iter().copied())];
         encode(&mut bytes, CommitTs(ts), &shards, refs.iter().copied());
         let record = RecordRef::decode(&bytes).unwrap();
@@ -115,11 +115,11 @@ proptest! {
     }
 
     #[test]
-    fn segment_header(db_id: u64, shard: u16, sequence: u64, base_lsn in lsn(), life: u64) {
-        let header = SegmentHeader { db_id, shard: ShardId(shard), sequence, base_lsn, life: Life(life) };
+    fn segment_header(db_id: u64, shard: u16, sequence: u64, base_lsn in lsn(), epoch: u64) {
+        let header = SegmentHeader { db_id, shard: ShardId(shard), sequence, base_lsn, epoch: Epoch(epoch) };
         let mut bytes = vec![0xff; SEGMENT_HEADER_LEN];
         header.encode(&mut bytes);
-        prop_assert_eq!(segment::decode(&bytes), SegmentAt::Valid(header));
+        prop_assert_eq!(segment::decode(&bytes), DecodedSegmentHeader::Valid(header));
         // A file name has sixteen digits.
         let sequence = sequence % 10_000_000_000_000_000;
         prop_assert_eq!(segment::parse_name(&segment::file_name(sequence)), Some(sequence));
@@ -132,12 +132,12 @@ proptest! {
         vnodes in 1..=u16::MAX,
         shards in 1..=u16::MAX,
     ) {
-        let [life, ring_version, reserved, unsynced_lease_ms, boot, history, sessions, lost_boot, journal_salt] =
+        let [epoch, ring_version, reserved, unsynced_lease_ms, boot, history, sessions, lost_boot, journal_salt] =
             numbers;
-        let (life, reserved_commits, history_after) = (Life(life), CommitTs(reserved), CommitTs(history));
+        let (epoch, reserved_commits, history_after) = (Epoch(epoch), CommitTs(reserved), CommitTs(history));
         let superblock = Superblock {
             db_id,
-            life,
+            epoch,
             ring_version,
             vnodes,
             shards,
@@ -148,11 +148,11 @@ proptest! {
             sessions_lost: CommitTs(sessions),
             sessions_lost_boot: lost_boot,
             journal_salt,
-            place: boot,
+            file_identity: boot,
             latest_ms: reserved,
             set_backs: SetBacks::from_iter([SetBack { up_to: CommitTs(history), latest_ms: sessions }]),
-            is_noted: true,
-            is_copy_of_group: false,
+            has_segment_markers: true,
+            is_replica: false,
         };
         prop_assert_eq!(Superblock::decode(&superblock.encode()), Ok(superblock));
     }
@@ -165,10 +165,10 @@ proptest! {
         more in 0..1000_u64,
     ) {
         let sequence = needed_from.saturating_add(more);
-        let parts: Vec<Part<'_>> = parts
+        let parts: Vec<JournalPart<'_>> = parts
             .iter()
             .filter(|(_, lsn, _)| *lsn < Lsn::LIMIT)
-            .map(|(shard, lsn, frames)| Part { shard: ShardId(*shard), lsn: *lsn, previous: *lsn, at: lsn.advance(1), frames })
+            .map(|(shard, lsn, frames)| JournalPart { shard: ShardId(*shard), lsn: *lsn, previous: *lsn, at: lsn.advance(1), frames })
             .collect();
         prop_assume!(!parts.is_empty());
         let mut out = vec![0xff; 4 * BLOCK];
@@ -181,10 +181,10 @@ proptest! {
     }
 
     #[test]
-    fn mirrored_copy(sequence: u64, payload in bytes(2000), behind in bytes(20)) {
+    fn mirrored_copy(sequence: u64, payload in bytes(2000), trailing in bytes(20)) {
         let mut bytes = mirror::encode(sequence, &payload);
-        bytes.extend_from_slice(&behind);
-        prop_assert_eq!(mirror::decode(&bytes), CopyAt::Valid { sequence, payload });
+        bytes.extend_from_slice(&trailing);
+        prop_assert_eq!(mirror::decode(&bytes), DecodedCopy::Valid { sequence, payload });
     }
 
     #[test]
@@ -194,7 +194,7 @@ proptest! {
         let [ring_version, next_file, max_ts, ..] = numbers;
         let manifest = Manifest {
             db_id, shard: ShardId(shard), ring_version, next_file, replay_from: lsn, max_ts: CommitTs(max_ts), runs: vec![run, vec![]],
-            writers: vec![Writer { db_id: ring_version, below: next_file }; usize::from(shard % 3)],
+            writers: vec![ForeignWriter { db_id: ring_version, below: next_file }; usize::from(shard % 3)],
         };
         prop_assert_eq!(Manifest::decode(&manifest.encode().unwrap()), Ok(manifest));
     }
@@ -213,7 +213,7 @@ proptest! {
     }
 
     #[test]
-    fn data_block(entries in vec((written(), any::<u64>()), 0..20), db_id: u64, table_id: u64, number: u32) {
+    fn data_block(entries in vec((key_write(), any::<u64>()), 0..20), db_id: u64, table_id: u64, number: u32) {
         let id = BlockId { db_id, table_id, number };
         let mut refs: Vec<EntryRef<'_>> = entries.iter()
             .map(|((keyspace, key, put), ts)| EntryRef { keyspace: Keyspace(*keyspace), key, ts: CommitTs(*ts), op: op(put) })
@@ -233,7 +233,7 @@ proptest! {
     fn table_index(entries in vec((any::<u64>(), any::<u32>(), any::<u16>(), bytes(40), any::<u64>()), 0..20), db_id: u64, table_id: u64) {
         let mut builder = IndexBuilder::default();
         let entry = |(at, len, keyspace, key, ts): &(u64, u32, u16, Vec<u8>, u64)| {
-            (BlockPlace { at: *at, len: *len }, (Keyspace(*keyspace), key.clone(), CommitTs(*ts)))
+            (BlockHandle { at: *at, len: *len }, (Keyspace(*keyspace), key.clone(), CommitTs(*ts)))
         };
         for (place, (keyspace, key, ts)) in entries.iter().map(entry) {
             builder.push(place, (keyspace, &key, ts));
@@ -245,9 +245,9 @@ proptest! {
     }
 
     #[test]
-    fn table_filter(keys in vec((any::<u16>(), bytes(20)), 0..200), room in 0..200_usize, db_id: u64, table_id: u64) {
+    fn table_filter(keys in vec((any::<u16>(), bytes(20)), 0..200), capacity in 0..200_usize, db_id: u64, table_id: u64) {
         let hashes: Vec<u64> = keys.iter().map(|(keyspace, key)| bloom::hash(Keyspace(*keyspace), key)).collect();
-        let mut builder = BloomBuilder::new(room, db_id, table_id);
+        let mut builder = BloomBuilder::new(capacity, db_id, table_id);
         builder.add(&hashes);
         let bytes = builder.finish();
         let filter = BloomRef::open(&bytes, db_id, table_id).unwrap();
@@ -255,21 +255,21 @@ proptest! {
     }
 
     #[test]
-    fn stage_slot(payloads in vec(vec(any::<u8>(), 1..300), 1..8), lsn in lsn(), previous in lsn(), life: u64, db_id: u64, shard: u16) {
-        let (id, life) = (LogIdentity { db_id, shard: ShardId(shard) }, Life(life));
-        let body = frames(&payloads, lsn.advance(BATCH_HEADER_LEN as u64), life);
-        let mut stage = vec![0; SLOT_BATCH_AT + BATCH_HEADER_LEN];
-        begin_slot(&mut stage, id, life, lsn, previous);
-        stage.extend_from_slice(&body);
-        stage.extend_from_slice(&[0; 64]);
-        let found = find_slots(&stage, id, life, lsn);
+    fn log_buffer_slot(payloads in vec(vec(any::<u8>(), 1..300), 1..8), lsn in lsn(), previous in lsn(), epoch: u64, db_id: u64, shard: u16) {
+        let (id, epoch) = (LogIdentity { db_id, shard: ShardId(shard) }, Epoch(epoch));
+        let body = frames(&payloads, lsn.advance(BATCH_HEADER_LEN as u64), epoch);
+        let mut buffer = vec![0; SLOT_BATCH_AT + BATCH_HEADER_LEN];
+        start_slot(&mut buffer, id, epoch, lsn, previous);
+        buffer.extend_from_slice(&body);
+        buffer.extend_from_slice(&[0; 64]);
+        let found = find_slots(&buffer, id, epoch, lsn);
         prop_assert_eq!(found.len(), 1);
         prop_assert_eq!((found[0].lsn, found[0].previous, found[0].frames), (lsn, previous, payloads.len() as u32));
         prop_assert_eq!(&found[0].payload, &body);
     }
 
     #[test]
-    fn hold_of_a_lock(name in bytes(60), session: u64, mode in mode(), count in 1..=u32::MAX, numbers: [u64; 3]) {
+    fn lock_hold(name in bytes(60), session: u64, mode in mode(), count in 1..=u32::MAX, numbers: [u64; 3]) {
         let [token, lease, since_unix_ms] = numbers;
         // Zero encodes `None`.
         let (token, lease_ms) = (Some(token).filter(|n| n % 2 > 0).map(FencingToken), Some(lease).filter(|n| n % 2 > 0));
@@ -288,7 +288,7 @@ proptest! {
     }
 
     #[test]
-    fn entry_of_an_ephemeral_key(key in bytes(60), keyspace: u16, session: u64) {
+    fn ephemeral_key_entry(key in bytes(60), keyspace: u16, session: u64) {
         prop_assert_eq!(decode_entry(&encode_entry(SessionId(session))), Ok(SessionId(session)));
         let entry = entry_key(Keyspace(keyspace), &key);
         prop_assert_eq!(parse_entry_key(&entry), Ok((Keyspace(keyspace), key.as_slice())));

@@ -21,14 +21,14 @@ impl Table {
             Options { shards: Some(2), segment_bytes: 1 << 20, memtable_bytes: 1 << 20, ..Options::default() };
         let engine = Engine::open(dir.path(), options).unwrap();
         let client = engine.client();
-        let on = |shard: u16| {
+        let key_on = |shard: u16| {
             (0..).map(|i: u32| format!("row{i}").into_bytes()).find(|key| client.shard_of(key).0 == shard).unwrap()
         };
-        let table = Table { rows: [on(0), on(1)], _dir: dir, engine };
+        let table = Table { rows: [key_on(0), key_on(1)], _dir: dir, engine };
         for (row, value) in [(0, 10), (1, 20)] {
             let mut tx = table.begin();
             table.set(&mut tx, row, value);
-            table.commits(tx);
+            table.assert_commits(tx);
         }
         table
     }
@@ -55,17 +55,17 @@ impl Table {
         rows.iter().map(|row| u64::from_le_bytes(row.value.bytes[..].try_into().unwrap())).collect()
     }
 
-    fn now(&self, row: usize) -> u64 {
+    fn latest(&self, row: usize) -> u64 {
         self.get(&mut self.begin(), row)
     }
 
     #[track_caller]
-    fn commits(&self, mut tx: Transaction) -> CommitTs {
+    fn assert_commits(&self, mut tx: Transaction) -> CommitTs {
         tx.commit().wait().unwrap()
     }
 
     #[track_caller]
-    fn aborts(&self, mut tx: Transaction) {
+    fn assert_aborts(&self, mut tx: Transaction) {
         match tx.commit().wait() {
             Err(error @ Error::Tx(_)) => assert!(error.is_retryable(), "{error}"),
             other => panic!("{other:?}"),
@@ -81,10 +81,10 @@ fn g0_write_cycles() {
         t.set(&mut one, row, a);
         t.set(&mut two, row, b);
     }
-    t.commits(one);
-    assert_eq!((t.now(0), t.now(1)), (11, 21));
-    t.commits(two);
-    assert_eq!((t.now(0), t.now(1)), (12, 22));
+    t.assert_commits(one);
+    assert_eq!((t.latest(0), t.latest(1)), (11, 21));
+    t.assert_commits(two);
+    assert_eq!((t.latest(0), t.latest(1)), (12, 22));
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn g1a_aborted_reads() {
     assert_eq!(t.get(&mut two, 0), 10);
     one.rollback().unwrap();
     assert_eq!(t.get(&mut two, 0), 10);
-    t.commits(two);
+    t.assert_commits(two);
 }
 
 #[test]
@@ -106,10 +106,10 @@ fn g1b_intermediate_reads() {
     t.set(&mut one, 0, 101);
     assert_eq!(t.get(&mut two, 0), 10);
     t.set(&mut one, 0, 11);
-    t.commits(one);
+    t.assert_commits(one);
     assert_eq!(t.get(&mut two, 0), 10);
-    t.commits(two);
-    assert_eq!(t.now(0), 11);
+    t.assert_commits(two);
+    assert_eq!(t.latest(0), 11);
 }
 
 #[test]
@@ -119,8 +119,8 @@ fn g1c_circular_information_flow() {
     t.set(&mut one, 0, 11);
     t.set(&mut two, 1, 22);
     assert_eq!((t.get(&mut one, 1), t.get(&mut two, 0)), (20, 10));
-    t.commits(one);
-    t.aborts(two);
+    t.assert_commits(one);
+    t.assert_aborts(two);
 }
 
 #[test]
@@ -130,13 +130,13 @@ fn otv_observed_transaction_vanishes() {
     t.set(&mut one, 0, 11);
     t.set(&mut one, 1, 19);
     t.set(&mut two, 0, 12);
-    t.commits(one);
+    t.assert_commits(one);
     assert_eq!(t.get(&mut three, 0), 11);
     t.set(&mut two, 1, 18);
-    t.commits(two);
+    t.assert_commits(two);
     // It saw the first commit, so it must see all of that one and nothing of the second.
     assert_eq!((t.get(&mut three, 1), t.get(&mut three, 0)), (19, 11));
-    t.commits(three);
+    t.assert_commits(three);
 }
 
 #[test]
@@ -145,10 +145,10 @@ fn pmp_predicate_many_preceders() {
     let (mut one, mut two) = (t.begin(), t.begin());
     assert!(!t.all(&mut one).contains(&30));
     two.put(KS, b"row-new", &30u64.to_le_bytes()).unwrap();
-    t.commits(two);
+    t.assert_commits(two);
     assert!(!t.all(&mut one).contains(&30));
     one.put(KS, b"counted", b"0").unwrap();
-    t.aborts(one);
+    t.assert_aborts(one);
 }
 
 #[test]
@@ -163,9 +163,9 @@ fn pmp_for_writes() {
     let doomed: Vec<usize> = (0..2).filter(|row| t.get(&mut two, *row) == 20).collect();
     assert_eq!(doomed, [1]);
     two.delete(KS, &t.rows[1]).unwrap();
-    t.commits(one);
-    t.aborts(two);
-    assert_eq!((t.now(0), t.now(1)), (20, 30));
+    t.assert_commits(one);
+    t.assert_aborts(two);
+    assert_eq!((t.latest(0), t.latest(1)), (20, 30));
 }
 
 #[test]
@@ -175,9 +175,9 @@ fn p4_lost_update() {
     let (a, b) = (t.get(&mut one, 0), t.get(&mut two, 0));
     t.set(&mut one, 0, a + 1);
     t.set(&mut two, 0, b + 1);
-    t.commits(one);
-    t.aborts(two);
-    assert_eq!(t.now(0), 11);
+    t.assert_commits(one);
+    t.assert_aborts(two);
+    assert_eq!(t.latest(0), 11);
 }
 
 #[test]
@@ -188,9 +188,9 @@ fn g_single_read_skew() {
     assert_eq!((t.get(&mut two, 0), t.get(&mut two, 1)), (10, 20));
     t.set(&mut two, 0, 12);
     t.set(&mut two, 1, 18);
-    t.commits(two);
+    t.assert_commits(two);
     assert_eq!(t.get(&mut one, 1), 20);
-    t.commits(one);
+    t.assert_commits(one);
 }
 
 #[test]
@@ -200,10 +200,10 @@ fn g_single_read_skew_with_a_write() {
     assert_eq!(t.get(&mut one, 0), 10);
     t.set(&mut two, 0, 12);
     t.set(&mut two, 1, 18);
-    t.commits(two);
+    t.assert_commits(two);
     one.delete(KS, &t.rows[1]).unwrap();
-    t.aborts(one);
-    assert_eq!(t.now(1), 18);
+    t.assert_aborts(one);
+    assert_eq!(t.latest(1), 18);
 }
 
 /// A predicate read does not see rows that match only after a concurrent commit. A transaction that
@@ -216,15 +216,15 @@ fn g_single_using_predicate_dependencies() {
         assert_eq!(t.all(&mut one).iter().filter(|value| **value % 5 == 0).count(), 2);
         assert_eq!(t.get(&mut two, 0), 10);
         t.set(&mut two, 0, 12);
-        t.commits(two);
+        t.assert_commits(two);
         assert!(t.all(&mut one).iter().all(|value| value % 3 != 0), "12 was written by the other transaction");
         if writes {
             one.put(KS, b"counted", b"0").unwrap();
-            t.aborts(one);
+            t.assert_aborts(one);
         } else {
-            t.commits(one);
+            t.assert_commits(one);
         }
-        assert_eq!((t.now(0), t.now(1)), (12, 20));
+        assert_eq!((t.latest(0), t.latest(1)), (12, 20));
     }
 }
 
@@ -237,8 +237,8 @@ fn g2_item_write_skew() {
     }
     t.set(&mut one, 0, 11);
     t.set(&mut two, 1, 21);
-    t.commits(one);
-    t.aborts(two);
+    t.assert_commits(one);
+    t.assert_aborts(two);
 }
 
 #[test]
@@ -250,8 +250,8 @@ fn g2_anti_dependency_cycles() {
     }
     one.put(KS, b"row-a", &30u64.to_le_bytes()).unwrap();
     two.put(KS, b"row-b", &42u64.to_le_bytes()).unwrap();
-    t.commits(one);
-    t.aborts(two);
+    t.assert_commits(one);
+    t.assert_aborts(two);
 }
 
 /// The example of Fekete et al.: a read-only transaction creates a cycle between two that would
@@ -264,18 +264,18 @@ fn g2_two_anti_dependencies_with_a_reader() {
     let mut two = t.begin();
     let value = t.get(&mut two, 1);
     t.set(&mut two, 1, value + 5);
-    t.commits(two);
+    t.assert_commits(two);
     let mut three = t.begin();
     assert_eq!((t.get(&mut three, 0), t.get(&mut three, 1)), (10, 25));
-    t.commits(three);
+    t.assert_commits(three);
     t.set(&mut one, 0, 0);
-    t.aborts(one);
+    t.assert_aborts(one);
 }
 
 /// Snapshot isolation allows write skew. This control shows that the other tests can detect an
 /// anomaly.
 #[test]
-fn write_skew_is_there_where_it_was_asked_for() {
+fn snapshot_isolation_allows_write_skew() {
     let t = Table::new();
     let options = TransactionOptions { isolation: Isolation::Snapshot, ..TransactionOptions::default() };
     let begin = || t.client().begin(options.clone()).unwrap();
@@ -285,6 +285,6 @@ fn write_skew_is_there_where_it_was_asked_for() {
     }
     t.set(&mut one, 0, 11);
     t.set(&mut two, 1, 21);
-    t.commits(one);
-    t.commits(two);
+    t.assert_commits(one);
+    t.assert_commits(two);
 }

@@ -14,7 +14,7 @@ use corering_engine::{
     LockHandle, Mode, NewSession, Options, Pending, SessionKey, Wait, WriteOptions,
 };
 use corering_proof::register::Condition;
-use corering_proof::{Client as Recorder, End, History, Monotonic, Op, Ret, Told, linear};
+use corering_proof::{Client as Recorder, Completion, History, Monotonic, Op, Ret, CallResult, linearizability};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const DAY: Duration = Duration::from_secs(86_400);
@@ -22,7 +22,7 @@ const THREADS: u64 = 3;
 /// Number of locks whose leases expire together.
 const NAMES: u64 = 500;
 
-fn asked(variable: &str, default: u64) -> u64 {
+fn env_or(variable: &str, default: u64) -> u64 {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
@@ -43,7 +43,7 @@ struct Race {
 }
 
 /// A linear congruential generator, to vary the timing of writes.
-fn draw(state: &mut u64) -> u64 {
+fn next_random(state: &mut u64) -> u64 {
     *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
     *state >> 33
 }
@@ -59,20 +59,20 @@ struct Counts {
 /// fenced.
 fn write(client: &Client, race: &Race, token: u64) -> Pending<u64> {
     let guards = vec![Guard { name: race.name.clone(), token: FencingToken(token) }];
-    let own = race.key.clone();
+    let key = race.key.clone();
     let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
     client.run_guarded(&race.key, guards, options, move |tx| {
-        let before = tx.get(KS, &own)?.map_or(0, |value| value.bytes.try_into().map_or(u64::MAX, u64::from_le_bytes));
-        tx.put(KS, &own, &token.to_le_bytes(), Kind::BYTES, Expiry::NEVER)?;
+        let before = tx.get(KS, &key)?.map_or(0, |value| value.bytes.try_into().map_or(u64::MAX, u64::from_le_bytes));
+        tx.put(KS, &key, &token.to_le_bytes(), Kind::BYTES, Expiry::NEVER)?;
         Ok(before)
     })
 }
 
-fn judge(counts: &Counts, token: u64, written: Result<u64, Error>, may_be_in: bool) {
+fn check_write(counts: &Counts, token: u64, written: Result<u64, Error>, may_succeed: bool) {
     match written {
         Ok(before) => {
             assert!(before <= token, "a write with token {token} committed after one with {before}");
-            assert!(may_be_in, "a write with token {token} committed after the next grant");
+            assert!(may_succeed, "a write with token {token} committed after the next grant");
             counts.in_time.fetch_add(1, Ordering::Relaxed);
         }
         Err(Error::Lock(LockError::Fenced { .. })) => {
@@ -89,43 +89,43 @@ fn rounds(client: &Client, thread: u64, rounds: u64, counts: &Counts) {
     let mut random = thread + 1;
     for round in 0..rounds {
         let level = if round.is_multiple_of(8) { Durability::Sync } else { Durability::None };
-        let ask =
+        let request =
             |session, lease, wait| Acquire { session, mode: Mode::Exclusive, wait, lease, durability: Some(level) };
-        let lease = Duration::from_millis(1 + draw(&mut random) % 4);
+        let lease = Duration::from_millis(1 + next_random(&mut random) % 4);
         let names: Vec<Vec<u8>> = (0..NAMES).map(|n| format!("lock {thread} {n}").into_bytes()).collect();
         let grants: Vec<_> =
-            names.iter().map(|name| client.acquire(name, ask(holder, Some(lease), Wait::No))).collect();
+            names.iter().map(|name| client.acquire(name, request(holder, Some(lease), Wait::No))).collect();
         let mut races: Vec<Race> = names
             .into_iter()
             .zip(grants)
             .map(|(name, grant)| {
                 let token = grant.wait().unwrap().token.0;
-                let rival = Some(client.acquire(&name, ask(rival, None, Wait::AsLongAsTheSession)));
+                let rival = Some(client.acquire(&name, request(rival, None, Wait::AsLongAsTheSession)));
                 Race { key: [b"data of ", name.as_slice()].concat(), name, token, rival }
             })
             .collect();
         counts.races.fetch_add(NAMES, Ordering::Relaxed);
         // Write around the lease expiries, then around the next grants, until all grants have
         // arrived.
-        let began = Instant::now();
+        let start = Instant::now();
         while races.iter().any(|race| race.rival.is_some()) {
-            let near = began.elapsed() < Duration::from_millis(8) || began.elapsed() > Duration::from_millis(48);
+            let near = start.elapsed() < Duration::from_millis(8) || start.elapsed() > Duration::from_millis(48);
             if !near {
-                std::thread::sleep(Duration::from_micros(draw(&mut random) % 1000));
+                std::thread::sleep(Duration::from_micros(next_random(&mut random) % 1000));
             }
             for race in &mut races {
-                if draw(&mut random).is_multiple_of(2) {
+                if next_random(&mut random).is_multiple_of(2) {
                     // Whether the next grant was observed before this write was submitted.
-                    let heard = race.rival.as_ref().is_none_or(Pending::is_ready);
-                    judge(counts, race.token, write(client, race, race.token).wait(), !heard);
+                    let next_granted = race.rival.as_ref().is_none_or(Pending::is_ready);
+                    check_write(counts, race.token, write(client, race, race.token).wait(), !next_granted);
                 }
                 if race.rival.as_ref().is_some_and(Pending::is_ready) {
                     let next = race.rival.take().unwrap().wait().unwrap().token.0;
                     assert!(next > race.token, "token {next} came after {}", race.token);
                     let stale = write(client, race, race.token);
-                    judge(counts, next, write(client, race, next).wait(), true);
-                    judge(counts, race.token, stale.wait(), false);
-                    judge(counts, race.token, write(client, race, race.token).wait(), false);
+                    check_write(counts, next, write(client, race, next).wait(), true);
+                    check_write(counts, race.token, stale.wait(), false);
+                    check_write(counts, race.token, write(client, race, race.token).wait(), false);
                     let lock = LockHandle { name: &race.name, session: rival, token: Some(FencingToken(next)) };
                     client.release(lock, Some(level)).wait().unwrap();
                 }
@@ -135,11 +135,11 @@ fn rounds(client: &Client, thread: u64, rounds: u64, counts: &Counts) {
 }
 
 #[test]
-fn no_write_of_a_stale_holder_gets_in() {
+fn every_write_of_a_stale_holder_is_fenced() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let counts = Counts::default();
-    let races = asked("CORERING_TEST_FENCE_RACES", 4_000);
+    let races = env_or("CORERING_TEST_FENCE_RACES", 4_000);
     let each = races.div_ceil(THREADS * NAMES);
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
@@ -158,96 +158,96 @@ const FREE: i64 = -1;
 
 /// Records acquires and releases of a few locks as conditional puts: from `FREE` to the client's
 /// number, and back.
-fn takes(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> History<Op, Ret> {
+fn run_client(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> History<Op, Ret> {
     let client = engine.client();
     let mut recorder = Recorder::new(clock, number);
     let mut random = u64::from(number) * 7 + 1;
-    let mut own = session(&client, DAY);
-    let mine = i64::from(number);
+    let mut own_session = session(&client, DAY);
+    let client_value = i64::from(number);
     let mut held: Vec<Option<FencingToken>> = vec![None; 3];
     for _ in 0..calls {
-        let key = draw(&mut random) as usize % held.len();
+        let key = next_random(&mut random) as usize % held.len();
         let name = format!("register {key}").into_bytes();
-        let level = if draw(&mut random).is_multiple_of(3) { Durability::Sync } else { Durability::None };
-        let lock = |token| LockHandle { name: &name, session: own, token: Some(token) };
+        let level = if next_random(&mut random).is_multiple_of(3) { Durability::Sync } else { Durability::None };
+        let lock = |token| LockHandle { name: &name, session: own_session, token: Some(token) };
         match held[key] {
             None => {
                 // Neither a timed-out wait nor a failed try has acquired the lock.
-                let wait = if draw(&mut random).is_multiple_of(2) { Wait::No } else { Wait::Ms(1) };
-                let ask = Acquire { session: own, mode: Mode::Exclusive, wait, lease: None, durability: Some(level) };
-                recorder.ask(key as u64, Op::PutIf(Condition::Equal(FREE), mine));
-                match client.acquire(&name, ask).wait() {
+                let wait = if next_random(&mut random).is_multiple_of(2) { Wait::No } else { Wait::Ms(1) };
+                let request = Acquire { session: own_session, mode: Mode::Exclusive, wait, lease: None, durability: Some(level) };
+                recorder.invoke(key as u64, Op::PutIf(Condition::Equal(FREE), client_value));
+                match client.acquire(&name, request).wait() {
                     Ok(grant) => {
                         held[key] = Some(grant.token);
-                        recorder.told(Told::Answer(Ret::Taken(true)));
+                        recorder.complete(CallResult::Ok(Ret::Applied(true)));
                     }
                     // The lock may have been free for a moment while a waiter was queued, so this
                     // refusal says nothing about the register.
                     Err(Error::Lock(LockError::Held | LockError::TimedOut | LockError::Deadlock { .. })) => {
-                        recorder.told(Told::Refused)
+                        recorder.complete(CallResult::Failed)
                     }
                     Err(error) => panic!("{error}"),
                 }
             }
             Some(token) => {
                 held[key] = None;
-                recorder.ask(key as u64, Op::PutIf(Condition::Equal(mine), FREE));
-                if draw(&mut random).is_multiple_of(16) && held.iter().all(Option::is_none) {
+                recorder.invoke(key as u64, Op::PutIf(Condition::Equal(client_value), FREE));
+                if next_random(&mut random).is_multiple_of(16) && held.iter().all(Option::is_none) {
                     // Ending the session releases the hold.
-                    client.kill_session(own.id).wait().unwrap();
-                    own = session(&client, DAY);
+                    client.kill_session(own_session.id).wait().unwrap();
+                    own_session = session(&client, DAY);
                 } else {
                     client.release(lock(token), Some(level)).wait().unwrap();
                 }
-                recorder.told(Told::Answer(Ret::Taken(true)));
+                recorder.complete(CallResult::Ok(Ret::Applied(true)));
             }
         }
     }
     // Release the remaining holds, so that the next epoch starts with free locks.
     for (key, token) in held.iter().enumerate().filter_map(|(key, token)| token.map(|token| (key, token))) {
-        recorder.ask(key as u64, Op::PutIf(Condition::Equal(mine), FREE));
+        recorder.invoke(key as u64, Op::PutIf(Condition::Equal(client_value), FREE));
         let name = format!("register {key}").into_bytes();
-        client.release(LockHandle { name: &name, session: own, token: Some(token) }, None).wait().unwrap();
-        recorder.told(Told::Answer(Ret::Taken(true)));
+        client.release(LockHandle { name: &name, session: own_session, token: Some(token) }, None).wait().unwrap();
+        recorder.complete(CallResult::Ok(Ret::Applied(true)));
     }
     recorder.into_calls()
 }
 
 #[test]
-fn takes_and_releases_are_linearizable() {
+fn acquires_and_releases_are_linearizable() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Monotonic::start();
-    let calls = asked("CORERING_TEST_HISTORY_CALLS", 600) as u32;
+    let calls = env_or("CORERING_TEST_HISTORY_CALLS", 600) as u32;
     let mut history = Vec::new();
     let mut first = Recorder::new(clock, 99);
     for key in 0..3 {
-        first.ask(key, Op::Put(FREE));
-        first.told(Told::Answer(Ret::Done));
+        first.invoke(key, Op::Put(FREE));
+        first.complete(CallResult::Ok(Ret::Done));
     }
     history.extend(first.into_calls());
-    for life in 0..3u32 {
+    for epoch in 0..3u32 {
         let engine = open(&dir);
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..5)
                 .map(|n| {
                     let engine = &engine;
-                    scope.spawn(move || takes(engine, clock, life * 5 + n, calls))
+                    scope.spawn(move || run_client(engine, clock, epoch * 5 + n, calls))
                 })
                 .collect();
             clients.into_iter().for_each(|client| history.extend(client.join().unwrap()));
         });
         engine.close().unwrap();
     }
-    let taken = history.iter().filter(|call| matches!(call.end, End::Answered { ret: Ret::Taken(true), .. })).count();
-    let accepted = linear::check(history).unwrap_or_else(|refusal| panic!("{refusal}"));
+    let taken = history.iter().filter(|call| matches!(call.completion, Completion::Returned { ret: Ret::Applied(true), .. })).count();
+    let accepted = linearizability::check(history).unwrap_or_else(|violation| panic!("{violation}"));
     println!("{accepted:?}, {taken} acquires and releases");
     assert!(taken > calls as usize, "{taken}");
 }
 
 /// A queued request, and whether it was cancelled.
-struct Place {
+struct Waiter {
     session: SessionKey,
-    answer: Pending<Grant>,
+    pending: Pending<Grant>,
     cancelled: bool,
 }
 
@@ -255,42 +255,42 @@ struct Place {
 /// sessions of others. The remaining waiters are granted in request order, the removed ones never,
 /// and no state is left behind.
 #[test]
-fn grants_come_in_the_order_of_asking_and_the_dead_get_none() {
-    const LINE: usize = 60;
+fn grants_are_fifo_and_skip_cancelled_and_killed_waiters() {
+    const QUEUE_LEN: usize = 60;
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let (mut random, mut granted, mut dead) = (11, 0, 0);
+    let (mut random, mut granted, mut killed_waiting) = (11, 0, 0);
     let first = session(&client, DAY);
-    let mut sessions: Vec<SessionKey> = (0..LINE).map(|_| session(&client, DAY)).collect();
-    for round in 0..asked("CORERING_TEST_LINES", 40) {
+    let mut sessions: Vec<SessionKey> = (0..QUEUE_LEN).map(|_| session(&client, DAY)).collect();
+    for round in 0..env_or("CORERING_TEST_LINES", 40) {
         let name = format!("line {round}").into_bytes();
-        let ask =
+        let request =
             |session, mode, wait| Acquire { session, mode, wait, lease: None, durability: Some(Durability::None) };
-        let mut last = client.acquire(&name, ask(first, Mode::Exclusive, Wait::No)).wait().unwrap().token;
+        let mut last = client.acquire(&name, request(first, Mode::Exclusive, Wait::No)).wait().unwrap().token;
         // The timeout exposes a waiter that was skipped.
-        let mut line: Vec<Place> = (0..LINE)
+        let mut queue: Vec<Waiter> = (0..QUEUE_LEN)
             .map(|at| {
-                let mode = if draw(&mut random).is_multiple_of(3) { Mode::Exclusive } else { Mode::Shared };
+                let mode = if next_random(&mut random).is_multiple_of(3) { Mode::Exclusive } else { Mode::Shared };
                 let id = AskId(at as u64);
-                let answer = client.acquire_as(id, &name, ask(sessions[at], mode, Wait::Ms(60_000)));
-                Place { session: sessions[at], answer, cancelled: false }
+                let pending = client.acquire_as(id, &name, request(sessions[at], mode, Wait::Ms(60_000)));
+                Waiter { session: sessions[at], pending, cancelled: false }
             })
             .collect();
-        for (at, place) in line.iter_mut().enumerate().filter(|(at, _)| at % 7 == 3) {
+        for (at, waiter) in queue.iter_mut().enumerate().filter(|(at, _)| at % 7 == 3) {
             let id = AskId(at as u64);
-            place.cancelled = client.cancel(id, &name, place.session.id).wait().unwrap();
-            assert!(place.cancelled, "the request was queued");
+            waiter.cancelled = client.cancel(id, &name, waiter.session.id).wait().unwrap();
+            assert!(waiter.cancelled, "the request was queued");
         }
-        let killed: Vec<usize> = (0..LINE).filter(|at| at % 7 != 3 && draw(&mut random).is_multiple_of(5)).collect();
+        let killed: Vec<usize> = (0..QUEUE_LEN).filter(|at| at % 7 != 3 && next_random(&mut random).is_multiple_of(5)).collect();
         let doomed: Vec<_> = killed.iter().map(|at| sessions[*at].id).collect();
         let killer = {
             let client = client.clone();
             std::thread::spawn(move || doomed.into_iter().for_each(|id| client.kill_session(id).wait().unwrap()))
         };
         client.release(LockHandle { name: &name, session: first, token: None }, None).wait().unwrap();
-        for (at, Place { session, answer, cancelled }) in line.into_iter().enumerate() {
-            match answer.wait() {
+        for (at, Waiter { session, pending, cancelled }) in queue.into_iter().enumerate() {
+            match pending.wait() {
                 Ok(grant) => {
                     assert!(!cancelled && grant.token > last, "waiter {at}: {grant:?} after {last:?}");
                     last = grant.token;
@@ -304,7 +304,7 @@ fn grants_come_in_the_order_of_asking_and_the_dead_get_none() {
                 Err(Error::Lock(LockError::TimedOut)) => assert!(cancelled, "waiter {at} was skipped"),
                 Err(Error::Lock(LockError::NoSession { .. })) => {
                     assert!(killed.contains(&at), "the session of waiter {at} is alive");
-                    dead += 1;
+                    killed_waiting += 1;
                 }
                 Err(error) => panic!("waiter {at}: {error}"),
             }
@@ -313,40 +313,40 @@ fn grants_come_in_the_order_of_asking_and_the_dead_get_none() {
         assert!(client.lock_info(&name).wait().unwrap().is_none(), "no holder or waiter remains");
         killed.iter().for_each(|at| sessions[*at] = session(&client, DAY));
     }
-    println!("{granted} granted in order, {dead} killed while waiting");
-    assert!(granted > 0 && dead > 0);
+    println!("{granted} granted in order, {killed_waiting} killed while waiting");
+    assert!(granted > 0 && killed_waiting > 0);
     engine.close().unwrap();
 }
 
 /// A very long wait queue. The head is granted in turn, a waiter in the middle can cancel, other
 /// locks are served meanwhile, and nothing remains once the sessions end.
 #[test]
-fn a_line_of_many_waiters_moves_and_leaves_nothing() {
+fn a_long_wait_queue_advances_and_leaves_no_state() {
     const SESSIONS: usize = 100;
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let waiters = asked("CORERING_TEST_WAITERS", 100_000) as usize;
+    let waiters = env_or("CORERING_TEST_WAITERS", 100_000) as usize;
     let sessions: Vec<SessionKey> = (0..SESSIONS).map(|_| session(&client, DAY)).collect();
     let first = session(&client, DAY);
-    let ask = |session, wait| Acquire {
+    let request = |session, wait| Acquire {
         session,
         mode: Mode::Exclusive,
         wait,
         lease: None,
         durability: Some(Durability::None),
     };
-    let mut last = client.acquire(b"line", ask(first, Wait::No)).wait().unwrap().token;
-    let mut line: std::collections::VecDeque<_> = (0..waiters)
+    let mut last = client.acquire(b"line", request(first, Wait::No)).wait().unwrap().token;
+    let mut queue: std::collections::VecDeque<_> = (0..waiters)
         .map(|at| {
             let session = sessions[at % SESSIONS];
             // The requests exceed what the shard accepts at once, so retry on `Busy`.
             loop {
-                let answer = client.acquire_as(AskId(at as u64), b"line", ask(session, Wait::AsLongAsTheSession));
-                if !answer.is_ready() {
-                    break (session, answer);
+                let pending = client.acquire_as(AskId(at as u64), b"line", request(session, Wait::AsLongAsTheSession));
+                if !pending.is_ready() {
+                    break (session, pending);
                 }
-                let refused = answer.wait();
+                let refused = pending.wait();
                 assert!(matches!(refused, Err(Error::Busy { .. })), "{refused:?}");
                 std::thread::sleep(Duration::from_millis(1));
             }
@@ -355,25 +355,25 @@ fn a_line_of_many_waiters_moves_and_leaves_nothing() {
     let info = client.lock_info(b"line").wait().unwrap().unwrap();
     assert_eq!((info.holders, info.waiters), (1, waiters));
     let middle = waiters / 2;
-    assert!(client.cancel(AskId(middle as u64), b"line", line[middle].0.id).wait().unwrap());
-    let cancelled = line.remove(middle).unwrap().1.wait();
+    assert!(client.cancel(AskId(middle as u64), b"line", queue[middle].0.id).wait().unwrap());
+    let cancelled = queue.remove(middle).unwrap().1.wait();
     assert!(matches!(cancelled, Err(Error::Lock(LockError::TimedOut))), "{cancelled:?}");
     let mut holder = first;
     for turn in 0..1000 {
         let release = LockHandle { name: b"line", session: holder, token: Some(last) };
         client.release(release, Some(Durability::None)).wait().unwrap();
-        let (session, answer) = line.pop_front().unwrap();
-        let token = answer.wait().unwrap().token;
+        let (session, pending) = queue.pop_front().unwrap();
+        let token = pending.wait().unwrap().token;
         assert!(token > last, "turn {turn}");
         (holder, last) = (session, token);
-        let other = client.acquire(b"other", ask(first, Wait::No)).wait().unwrap().token;
+        let other = client.acquire(b"other", request(first, Wait::No)).wait().unwrap().token;
         let other = LockHandle { name: b"other", session: first, token: Some(other) };
         client.release(other, Some(Durability::None)).wait().unwrap();
     }
     let ends: Vec<_> = sessions.iter().map(|session| client.end_session(*session)).collect();
     ends.into_iter().for_each(|end| end.wait().unwrap());
-    for (_, answer) in line {
-        let ended = answer.wait();
+    for (_, pending) in queue {
+        let ended = pending.wait();
         assert!(matches!(ended, Err(Error::Lock(LockError::NoSession { .. }))), "{ended:?}");
     }
     assert!(client.lock_info(b"line").wait().unwrap().is_none(), "no holder or waiter remains");

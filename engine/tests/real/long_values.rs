@@ -28,38 +28,38 @@ fn stored_kind(client: &Client, key: &[u8]) -> Kind {
 }
 
 #[track_caller]
-fn all_readers_get(client: &Client, bytes: &[u8]) {
+fn assert_all_readers_get(client: &Client, bytes: &[u8]) {
     let view = client.view().unwrap();
     let scanned = client.scan(&view, ScanRange::all(KS)).unwrap().next().map(|entry| entry.unwrap().value);
-    let in_step = client.run(KEY, WriteOptions::default(), |tx| {
+    let in_op = client.run(KEY, WriteOptions::default(), |tx| {
         let mut both = [tx.get(KS, KEY)?.map(|value| value.to_value()), None];
         tx.scan(ScanRange::all(KS), |_, value| both[1].replace(value.to_value()).is_none())?;
         Ok(both)
     });
     let got = [client.get(KS, KEY).unwrap(), client.get_at(&view, KS, KEY).unwrap(), scanned];
-    let all = got.into_iter().chain(client.multi_get(KS, &[KEY]).unwrap()).chain(in_step.wait().unwrap());
+    let all = got.into_iter().chain(client.multi_get(KS, &[KEY]).unwrap()).chain(in_op.wait().unwrap());
     for (nth, value) in all.enumerate() {
         assert!(value.is_some_and(|value| value.kind == Kind::BYTES && value.bytes == bytes), "reader {nth}");
     }
 }
 
 #[test]
-fn every_reader_gets_the_bytes_over_merges_snapshots_and_other_shard_counts() {
+fn every_reader_gets_the_value_across_compactions_snapshots_and_resharding() {
     let (dir, mut rng, mut model) = (TempDir::new().unwrap(), Rng::new(1), Vec::new());
     for shards in [1, 3, 2] {
         let engine = open(&dir, shards, 0);
         let client = engine.client();
-        let (snapshot, then) = (client.view().unwrap(), model.clone());
-        for step in 0..100 {
-            let (at, most) = (rng.index(model.len() + 9000), [3, 100, 9000][step % 3]);
-            let part = vec![rng.index(4) as u8; rng.index(most)];
+        let (snapshot, old_model) = (client.view().unwrap(), model.clone());
+        for round in 0..100 {
+            let (at, len_max) = (rng.index(model.len() + 9000), [3, 100, 9000][round % 3]);
+            let part = vec![rng.index(4) as u8; rng.index(len_max)];
             model.resize(model.len().max(at + part.len()), 0);
             model[at..at + part.len()].copy_from_slice(&part);
             assert_eq!(patch(&client, KEY, at, &part).unwrap(), model.len());
-            if step % 40 == 39 {
+            if round % 40 == 39 {
                 engine.compact().unwrap();
             }
-            all_readers_get(&client, &model);
+            assert_all_readers_get(&client, &model);
             let (from, len) = (rng.index(model.len()), rng.index(6000));
             let read = client.look(KEY, |look| {
                 let bytes = Bytes::of(look, KS, KEY, look.value(KS, KEY).unwrap().unwrap()).unwrap();
@@ -68,7 +68,7 @@ fn every_reader_gets_the_bytes_over_merges_snapshots_and_other_shard_counts() {
             assert!(read.unwrap() == model[from..model.len().min(from + len)], "{len} bytes from {from}");
         }
         assert_eq!(stored_kind(&client, KEY), Kind::PIECES);
-        assert!(client.get_at(&snapshot, KS, KEY).unwrap().map_or(Vec::new(), |value| value.bytes) == then);
+        assert!(client.get_at(&snapshot, KS, KEY).unwrap().map_or(Vec::new(), |value| value.bytes) == old_model);
     }
     let engine = open(&dir, 2, 0);
     engine.client().delete(KS, KEY, WriteOptions::default()).wait().unwrap();
@@ -77,7 +77,7 @@ fn every_reader_gets_the_bytes_over_merges_snapshots_and_other_shard_counts() {
 }
 
 #[test]
-fn a_change_writes_its_piece_and_keeps_the_expiry() {
+fn a_patch_writes_only_its_piece_and_keeps_the_expiry() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir, 1, 0);
     let (client, written) = (engine.client(), || engine.stats().sum(|shard| shard.counters.write_bytes));
@@ -97,8 +97,8 @@ fn a_change_writes_its_piece_and_keeps_the_expiry() {
 }
 
 #[test]
-fn watchers_get_whole_values_or_are_told_that_the_log_lacks_them() {
-    let whole = What::Put { value: [&[0; 50_000][..], b"x"].concat(), kind: Kind::BYTES, expiry: Expiry::NEVER };
+fn watchers_get_complete_values_or_a_compacted_error() {
+    let expected = What::Put { value: [&[0; 50_000][..], b"x"].concat(), kind: Kind::BYTES, expiry: Expiry::NEVER };
     for history_bytes in [0, 1 << 20] {
         let dir = TempDir::new().unwrap();
         let engine = open(&dir, 1, history_bytes);
@@ -109,10 +109,10 @@ fn watchers_get_whole_values_or_are_told_that_the_log_lacks_them() {
         let (past, live) = (watch(Some(CommitTs::ZERO)).unwrap(), watch(None).unwrap());
         patch(&client, KEY, 50_000, b"x").unwrap();
         let [past, live] = [past, live].map(|watch| watch.wait(Some(Duration::from_secs(20))));
-        assert!(live.unwrap().unwrap().changes[0].what == whole);
+        assert!(live.unwrap().unwrap().changes[0].what == expected);
         match history_bytes {
             0 => assert!(matches!(past, Err(Error::Compacted { .. }))),
-            _ => assert!(past.unwrap().unwrap().changes[0].what == whole),
+            _ => assert!(past.unwrap().unwrap().changes[0].what == expected),
         }
     }
 }

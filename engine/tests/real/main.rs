@@ -7,9 +7,9 @@ mod check;
 mod compression;
 mod copy_on_write;
 mod counts;
-#[path = "../support/course.rs"]
-mod course;
-mod deleted;
+#[path = "../support/workload.rs"]
+mod workload;
+mod tombstones;
 mod disk;
 mod disk_commits;
 mod embedding;
@@ -22,9 +22,9 @@ mod lock_races;
 mod locks;
 mod long_values;
 mod map;
-mod merged;
+mod compaction;
 mod pending;
-mod pulse;
+mod copy_detector;
 mod read_only;
 #[path = "../support/register.rs"]
 mod register;

@@ -9,29 +9,29 @@ use corering_engine::{Engine, Error, Keyspace, NewSession, Options, ScanRange, W
 
 const KS: Keyspace = Keyspace::DEFAULT;
 
-fn to_read() -> Options {
+fn read_only() -> Options {
     Options { read_only: true, ..Options::default() }
 }
 
-fn files(dir: &Path, found: &mut BTreeMap<PathBuf, Vec<u8>>) {
+fn read_files(dir: &Path, found: &mut BTreeMap<PathBuf, Vec<u8>>) {
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         if entry.file_type().unwrap().is_dir() {
-            files(&entry.path(), found);
+            read_files(&entry.path(), found);
         } else {
             found.insert(entry.path(), fs::read(entry.path()).unwrap());
         }
     }
 }
 
-fn is_refused<T>(answer: Result<T, Error>) -> bool {
-    matches!(answer, Err(Error::InvalidArgument { what }) if what.contains("read only"))
+fn is_refused<T>(result: Result<T, Error>) -> bool {
+    matches!(result, Err(Error::InvalidArgument { what }) if what.contains("read only"))
 }
 
 /// Reads everything through two engines that are open at once, and tries to write.
-fn look(dir: &Path, keys: u32) {
+fn verify_read_only(dir: &Path, keys: u32) {
     let mut before = BTreeMap::new();
-    files(dir, &mut before);
-    let engines = [(); 2].map(|()| Engine::open(dir, to_read()).unwrap());
+    read_files(dir, &mut before);
+    let engines = [(); 2].map(|()| Engine::open(dir, read_only()).unwrap());
     for engine in &engines {
         let client = engine.client();
         let view = client.view().unwrap();
@@ -49,12 +49,12 @@ fn look(dir: &Path, keys: u32) {
         engine.close().unwrap();
     }
     let mut after = BTreeMap::new();
-    files(dir, &mut after);
+    read_files(dir, &mut after);
     assert!(before == after, "something in the directory changed");
 }
 
 #[test]
-fn a_database_that_is_only_read_does_not_change() {
+fn a_read_only_open_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (live, killed) = (dir.path().join("live"), dir.path().join("killed"));
     let engine = Engine::open(&live, Options { shards: Some(2), ..Options::default() }).unwrap();
@@ -66,19 +66,19 @@ fn a_database_that_is_only_read_does_not_change() {
     put(0..300);
     engine.checkpoint().unwrap();
     put(300..400);
-    assert!(matches!(Engine::open(&live, to_read()), Err(Error::Locked { .. })), "a writer has the database open");
+    assert!(matches!(Engine::open(&live, read_only()), Err(Error::Locked { .. })), "a writer has the database open");
     // The state that a kill leaves when no write is in flight. Some keys are only in the log.
     corering_proof::files::copy_as_killed(&live, &killed);
     engine.close().unwrap();
-    look(&live, 400);
-    look(&killed, 400);
+    verify_read_only(&live, 400);
+    verify_read_only(&killed, 400);
     Engine::open(&live, Options::default()).unwrap().close().unwrap();
 }
 
 #[test]
-fn what_is_only_read_must_be_there() {
+fn a_read_only_open_requires_an_existing_database() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(Engine::open(dir.path(), to_read()).is_err());
-    assert!(Engine::open(dir.path().join("none"), to_read()).is_err());
+    assert!(Engine::open(dir.path(), read_only()).is_err());
+    assert!(Engine::open(dir.path().join("none"), read_only()).is_err());
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }

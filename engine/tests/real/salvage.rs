@@ -45,7 +45,7 @@ fn write(engine: &Engine, rows: &mut Rows, key: u32, round: u8) {
 }
 
 /// Creates tables of several ages followed by a log, as a kill leaves them.
-fn made(dir: &Path) -> Rows {
+fn create_database(dir: &Path) -> Rows {
     let mut rows = Rows::new();
     let engine = Engine::open(dir.join("live"), options()).unwrap();
     for round in 0..3 {
@@ -61,7 +61,7 @@ fn made(dir: &Path) -> Rows {
 
 /// Salvages the database in `dir/damaged`. Returns the number of reported losses and the recovered
 /// rows.
-fn salvaged(dir: &Path) -> (usize, Rows) {
+fn run_salvage(dir: &Path) -> (usize, Rows) {
     let new = dir.join("new");
     let _ = fs::remove_dir_all(&new);
     let report = salvage(&dir.join("damaged"), &new, &mut |_| {}).unwrap();
@@ -75,7 +75,7 @@ fn salvaged(dir: &Path) -> (usize, Rows) {
     (report.losses.len(), rows)
 }
 
-fn damaged(dir: &Path) -> PathBuf {
+fn copy_to_damage(dir: &Path) -> PathBuf {
     let damaged = dir.join("damaged");
     let _ = fs::remove_dir_all(&damaged);
     files::copy(&dir.join("whole"), &damaged);
@@ -83,51 +83,51 @@ fn damaged(dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn one_flipped_byte_costs_what_lies_beside_it() {
+fn one_flipped_byte_loses_only_nearby_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let rows = made(dir.path());
-    let whole = damaged(dir.path());
-    assert_eq!(salvaged(dir.path()), (0, rows.clone()), "an undamaged database");
-    let names: Vec<PathBuf> = files::names(&whole);
+    let rows = create_database(dir.path());
+    let intact = copy_to_damage(dir.path());
+    assert_eq!(run_salvage(dir.path()), (0, rows.clone()), "an undamaged database");
+    let names: Vec<PathBuf> = files::names(&intact);
     let mut lossy = 0;
     for (nth, name) in names.iter().enumerate().filter(|(_, name)| !name.ends_with("LOCK")) {
-        let damaged = damaged(dir.path()).join(name);
+        let damaged = copy_to_damage(dir.path()).join(name);
         let mut bytes = fs::read(&damaged).unwrap();
         // Pick a written byte, at a position that varies by file.
         let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
         let Some(at) = used.get(used.len() * (1 + nth % 5) / 6) else { continue };
         bytes[*at] ^= 0x10;
         fs::write(&damaged, bytes).unwrap();
-        let (losses, found) = salvaged(dir.path());
-        let place = format!("{} byte {at}", name.display());
-        let other: Vec<_> = found.iter().filter(|(key, value)| rows.get(*key) != Some(value)).collect();
-        let lost = other.len() + rows.keys().filter(|key| !found.contains_key(*key)).count();
+        let (losses, found) = run_salvage(dir.path());
+        let context = format!("{} byte {at}", name.display());
+        let stale: Vec<_> = found.iter().filter(|(key, value)| rows.get(*key) != Some(value)).collect();
+        let lost = stale.len() + rows.keys().filter(|key| !found.contains_key(*key)).count();
         let is_log = name.extension().is_some_and(|extension| extension == "seg");
         // The last write of a log can hold everything since the last flush. When corrupt, it looks
         // like a write torn by a crash.
         let max = if is_log { KEYS as usize / 4 } else { LOST_MAX };
-        assert!(lost <= max && (lost == 0 || losses > 0 || is_log), "{place}: {lost} keys lost, {losses} losses reported");
+        assert!(lost <= max && (lost == 0 || losses > 0 || is_log), "{context}: {lost} keys lost, {losses} losses reported");
         // The keys of lost log records are unknown, so they keep their earlier values.
-        assert!(other.is_empty() || is_log, "{place}: {} keys have stale values", other.len());
-        assert!(other.iter().all(|(key, value)| was_written(key, value)), "{place}: a value that was never written");
+        assert!(stale.is_empty() || is_log, "{context}: {} keys have stale values", stale.len());
+        assert!(stale.iter().all(|(key, value)| was_written(key, value)), "{context}: a value that was never written");
         lossy += usize::from(losses > 0);
     }
     assert!(lossy > 0, "nothing was damaged");
 }
 
 #[test]
-fn without_a_root_record_the_data_is_found_all_the_same() {
+fn data_is_salvaged_without_a_superblock_or_manifest() {
     let dir = tempfile::tempdir().unwrap();
-    let rows = made(dir.path());
+    let rows = create_database(dir.path());
     for name in ["superblock", "shard-0000/manifest", "shard-0001/manifest"] {
-        fs::remove_file(damaged(dir.path()).join(name)).unwrap();
-        let (losses, found) = salvaged(dir.path());
+        fs::remove_file(copy_to_damage(dir.path()).join(name)).unwrap();
+        let (losses, found) = run_salvage(dir.path());
         assert!(losses > 0 && found == rows, "without {name}: {} of {} keys", found.len(), rows.len());
     }
 }
 
 #[test]
-fn expiries_stay_and_commits_go_on_above_the_old_ones() {
+fn salvage_keeps_expiries_and_commit_numbers_keep_increasing() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(dir.path().join("damaged"), options()).unwrap();
     let expiry = Expiry(u64::MAX / 2);
@@ -144,7 +144,7 @@ fn expiries_stay_and_commits_go_on_above_the_old_ones() {
 }
 
 #[test]
-fn a_collection_that_lacks_an_edit_is_as_it_was_before_that() {
+fn a_collection_with_a_lost_edit_reverts_to_the_state_before_it() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(dir.path().join("live"), Options { shards: Some(1), ..Options::default() }).unwrap();
     let element = |n: u64| format!("{:-<100}", format!("element {n} ")).into_bytes();
@@ -161,13 +161,13 @@ fn a_collection_that_lacks_an_edit_is_as_it_was_before_that() {
     engine.close().unwrap();
     for name in files::names(&damaged) {
         let mut bytes = fs::read(damaged.join(&name)).unwrap();
-        let places: Vec<usize> = memchr::memmem::find_iter(&bytes, &element(40)).collect();
-        places.iter().for_each(|at| bytes[*at] ^= 1);
+        let offsets: Vec<usize> = memchr::memmem::find_iter(&bytes, &element(40)).collect();
+        offsets.iter().for_each(|at| bytes[*at] ^= 1);
         fs::write(damaged.join(&name), bytes).unwrap();
     }
     let report = salvage(&damaged, &dir.path().join("new"), &mut |_| {}).unwrap();
-    let told = |loss: &Loss| loss.what.starts_with("20 last changes of its collection are lost");
-    assert!(report.losses.iter().any(told), "{:?}", report.losses);
+    let is_expected = |loss: &Loss| loss.what.starts_with("20 last changes of its collection are lost");
+    assert!(report.losses.iter().any(is_expected), "{:?}", report.losses);
     let engine = Engine::open(dir.path().join("new"), Options { shards: None, ..Options::default() }).unwrap();
     let read = engine.client().look(b"list", |look| {
         let value = look.value(KS, b"list").unwrap().unwrap();

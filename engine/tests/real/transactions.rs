@@ -22,7 +22,7 @@ fn begin(client: &Client) -> Transaction {
     client.begin(TransactionOptions::default()).unwrap()
 }
 
-fn with(client: &Client, change: impl FnOnce(&mut TransactionOptions)) -> Transaction {
+fn begin_with(client: &Client, change: impl FnOnce(&mut TransactionOptions)) -> Transaction {
     let mut options = TransactionOptions::default();
     change(&mut options);
     client.begin(options).unwrap()
@@ -32,7 +32,7 @@ fn put(client: &Client, key: &[u8], value: &[u8]) -> CommitTs {
     client.put(KS, key, value, WriteOptions::default()).wait().unwrap()
 }
 
-fn bytes(client: &Client, key: &[u8]) -> Option<Vec<u8>> {
+fn get_bytes(client: &Client, key: &[u8]) -> Option<Vec<u8>> {
     client.get(KS, key).unwrap().map(|value| value.bytes)
 }
 
@@ -40,16 +40,16 @@ fn read(tx: &mut Transaction, key: &[u8]) -> Option<Vec<u8>> {
     tx.get(KS, key).unwrap().map(|value| value.bytes)
 }
 
-fn number(value: &[u8]) -> i64 {
+fn parse_number(value: &[u8]) -> i64 {
     std::str::from_utf8(value).unwrap().parse().unwrap()
 }
 
-fn scanned(tx: &mut Transaction, range: ScanRange, limit: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn scan_rows(tx: &mut Transaction, range: ScanRange, limit: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
     tx.scan(range, limit).unwrap().into_iter().map(|entry| (entry.key, entry.value.bytes)).collect()
 }
 
 /// One key on each shard.
-fn spread(client: &Client) -> Vec<Vec<u8>> {
+fn key_per_shard(client: &Client) -> Vec<Vec<u8>> {
     (0..client.shard_count())
         .map(|shard| {
             let mut names = (0..).map(|i: u32| format!("k{i}").into_bytes());
@@ -59,35 +59,35 @@ fn spread(client: &Client) -> Vec<Vec<u8>> {
 }
 
 #[track_caller]
-fn refused<T>(result: Result<T, Error>, is: impl FnOnce(&TxError) -> bool) {
+fn assert_tx_error<T>(result: Result<T, Error>, is_expected: impl FnOnce(&TxError) -> bool) {
     match result.err() {
-        Some(Error::Tx(refusal)) if is(&refusal) => {}
+        Some(Error::Tx(error)) if is_expected(&error) => {}
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_commit_over_all_shards_is_there_as_a_whole_and_after_a_reopening() {
+fn a_cross_shard_commit_is_atomic_and_survives_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let (keys, id, commit) = {
         let engine = open(&dir);
         let client = engine.client();
-        let keys = spread(&client);
+        let keys = key_per_shard(&client);
         let mut tx = begin(&client);
         for key in &keys {
             assert_eq!(read(&mut tx, key), None);
             tx.put(KS, key, b"new").unwrap();
             assert_eq!(read(&mut tx, key), Some(b"new".to_vec()));
-            assert_eq!(bytes(&client, key), None, "uncommitted writes are invisible to others");
+            assert_eq!(get_bytes(&client, key), None, "uncommitted writes are invisible to others");
         }
         let commit = tx.commit().wait().unwrap();
         for key in &keys {
             let found = client.get(KS, key).unwrap().unwrap();
             assert_eq!((&found.bytes[..], found.version), (&b"new"[..], commit));
         }
-        refused(tx.commit().wait(), |r| matches!(r, TxError::Ended { how: "it was committed" }));
-        refused(tx.put(KS, b"k", b"v"), |r| matches!(r, TxError::Ended { .. }));
-        refused(tx.rollback(), |r| matches!(r, TxError::Ended { .. }));
+        assert_tx_error(tx.commit().wait(), |r| matches!(r, TxError::Ended { how: "it was committed" }));
+        assert_tx_error(tx.put(KS, b"k", b"v"), |r| matches!(r, TxError::Ended { .. }));
+        assert_tx_error(tx.rollback(), |r| matches!(r, TxError::Ended { .. }));
         assert_eq!(client.fate(tx.id()).wait().unwrap(), Fate::Committed(commit));
         let id = tx.id();
         engine.close().unwrap();
@@ -96,7 +96,7 @@ fn a_commit_over_all_shards_is_there_as_a_whole_and_after_a_reopening() {
     let engine = open(&dir);
     let client = engine.client();
     for key in &keys {
-        assert_eq!(bytes(&client, key), Some(b"new".to_vec()));
+        assert_eq!(get_bytes(&client, key), Some(b"new".to_vec()));
     }
     assert_eq!(client.fate(id).wait().unwrap(), Fate::Committed(commit));
     let mut other = begin(&client);
@@ -105,11 +105,11 @@ fn a_commit_over_all_shards_is_there_as_a_whole_and_after_a_reopening() {
 }
 
 #[test]
-fn what_was_read_must_still_hold_at_the_commit() {
+fn reads_are_validated_at_commit() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let keys = spread(&client);
+    let keys = key_per_shard(&client);
     put(&client, &keys[0], b"1");
     let mut tx = begin(&client);
     assert_eq!(read(&mut tx, &keys[0]), Some(b"1".to_vec()));
@@ -117,7 +117,7 @@ fn what_was_read_must_still_hold_at_the_commit() {
     put(&client, &keys[0], b"2");
     let error = tx.commit().wait().unwrap_err();
     assert!(error.is_retryable() && !error.may_have_committed(), "{error}");
-    assert_eq!(bytes(&client, &keys[1]), None);
+    assert_eq!(get_bytes(&client, &keys[1]), None);
     // A transaction that only reads keeps its snapshot and never aborts.
     let mut reader = begin(&client);
     assert_eq!(read(&mut reader, &keys[0]), Some(b"2".to_vec()));
@@ -127,7 +127,7 @@ fn what_was_read_must_still_hold_at_the_commit() {
 }
 
 #[test]
-fn a_scan_that_would_answer_otherwise_aborts_the_commit() {
+fn a_change_in_a_scanned_range_aborts_the_commit() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -137,39 +137,39 @@ fn a_scan_that_would_answer_otherwise_aborts_the_commit() {
     let range = || ScanRange::prefix(KS, b"row");
     // A write next to the range does not conflict.
     let mut tx = begin(&client);
-    assert_eq!(scanned(&mut tx, range(), 100).len(), 20);
+    assert_eq!(scan_rows(&mut tx, range(), 100).len(), 20);
     tx.put(KS, b"sum", b"20").unwrap();
     put(&client, b"rox", b"beside");
     tx.commit().wait().unwrap();
     for change in [0, 1, 2] {
         let mut tx = begin(&client);
-        assert!(scanned(&mut tx, range(), 100).len() >= 20);
+        assert!(scan_rows(&mut tx, range(), 100).len() >= 20);
         tx.put(KS, b"sum", b"?").unwrap();
         match change {
             0 => drop(put(&client, b"row55", b"a phantom")),
             1 => drop(put(&client, b"row05", b"changed")),
             _ => assert!(client.delete(KS, b"row06", WriteOptions::default()).wait().unwrap()),
         }
-        refused(tx.commit().wait(), |r| *r == TxError::RangeChanged);
+        assert_tx_error(tx.commit().wait(), |r| *r == TxError::RangeChanged);
     }
     // Only the part of the range that was read is validated.
     let mut tx = begin(&client);
-    assert_eq!(scanned(&mut tx, range(), 3).last().unwrap().0, b"row02");
+    assert_eq!(scan_rows(&mut tx, range(), 3).last().unwrap().0, b"row02");
     tx.put(KS, b"sum", b"3").unwrap();
     put(&client, b"row03", b"behind");
     tx.commit().wait().unwrap();
-    assert_eq!(bytes(&client, b"sum"), Some(b"3".to_vec()));
+    assert_eq!(get_bytes(&client, b"sum"), Some(b"3".to_vec()));
     // The conflict is found even if a flush has moved the change into a table.
     let mut tx = begin(&client);
-    scanned(&mut tx, range(), 100);
+    scan_rows(&mut tx, range(), 100);
     tx.put(KS, b"sum", b"?").unwrap();
     put(&client, b"row04", b"changed");
     engine.checkpoint().unwrap();
-    refused(tx.commit().wait(), |r| *r == TxError::RangeChanged);
+    assert_tx_error(tx.commit().wait(), |r| *r == TxError::RangeChanged);
 }
 
 #[test]
-fn a_scan_has_own_writes_in_their_places_in_both_directions() {
+fn a_scan_includes_own_writes_in_order_in_both_directions() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -182,23 +182,23 @@ fn a_scan_has_own_writes_in_their_places_in_both_directions() {
     }
     tx.delete(KS, b"f").unwrap();
     tx.delete(KS, b"nothing").unwrap();
-    let own = |key: &str, value: &str| (key.as_bytes().to_vec(), value.as_bytes().to_vec());
-    let mut expected = vec![own("a", "own"), own("b", "stored"), own("d", "own"), own("e", "own"), own("g", "own")];
-    assert_eq!(scanned(&mut tx, ScanRange::all(KS), 100), expected);
-    assert_eq!(scanned(&mut tx, ScanRange::all(KS), 3), expected[..3]);
+    let row = |key: &str, value: &str| (key.as_bytes().to_vec(), value.as_bytes().to_vec());
+    let mut expected = vec![row("a", "own"), row("b", "stored"), row("d", "own"), row("e", "own"), row("g", "own")];
+    assert_eq!(scan_rows(&mut tx, ScanRange::all(KS), 100), expected);
+    assert_eq!(scan_rows(&mut tx, ScanRange::all(KS), 3), expected[..3]);
     expected.reverse();
-    assert_eq!(scanned(&mut tx, ScanRange { reverse: true, ..ScanRange::all(KS) }, 100), expected);
+    assert_eq!(scan_rows(&mut tx, ScanRange { reverse: true, ..ScanRange::all(KS) }, 100), expected);
     let middle = ScanRange {
         lower: std::ops::Bound::Excluded(b"a".to_vec()),
         upper: std::ops::Bound::Excluded(b"e".to_vec()),
         ..ScanRange::all(KS)
     };
-    assert_eq!(scanned(&mut tx, middle, 100), [own("b", "stored"), own("d", "own")]);
+    assert_eq!(scan_rows(&mut tx, middle, 100), [row("b", "stored"), row("d", "own")]);
     tx.commit().wait().unwrap();
 }
 
 #[test]
-fn savepoints_take_writes_back() {
+fn rollback_to_a_savepoint_undoes_writes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -215,19 +215,19 @@ fn savepoints_take_writes_back() {
     // and the key "b", which was absent.
     assert_eq!(tx.usage().write_bytes, 2 + 2 + 3 + 1);
     tx.rollback_to(first).unwrap();
-    refused(tx.rollback_to(second), |r| *r == TxError::NoSavepoint { number: second.0 });
+    assert_tx_error(tx.rollback_to(second), |r| *r == TxError::NoSavepoint { number: second.0 });
     assert_eq!((read(&mut tx, b"a"), read(&mut tx, b"b")), (Some(b"1".to_vec()), None));
     assert_eq!(tx.usage().write_bytes, 2);
     tx.put(KS, b"c", b"3").unwrap();
     tx.release(first).unwrap();
-    refused(tx.rollback_to(first), |r| matches!(r, TxError::NoSavepoint { .. }));
+    assert_tx_error(tx.rollback_to(first), |r| matches!(r, TxError::NoSavepoint { .. }));
     tx.commit().wait().unwrap();
-    assert_eq!((bytes(&client, b"a"), bytes(&client, b"b")), (Some(b"1".to_vec()), None));
-    assert_eq!(bytes(&client, b"c"), Some(b"3".to_vec()));
+    assert_eq!((get_bytes(&client, b"a"), get_bytes(&client, b"b")), (Some(b"1".to_vec()), None));
+    assert_eq!(get_bytes(&client, b"c"), Some(b"3".to_vec()));
 }
 
 #[test]
-fn a_condition_is_part_of_what_must_hold() {
+fn a_put_condition_is_validated_at_commit() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -236,18 +236,18 @@ fn a_condition_is_part_of_what_must_hold() {
     assert!(!tx.put_if(KS, b"k", b"2", &Condition::Absent).unwrap());
     assert!(tx.put_if(KS, b"k", b"2", &Condition::Equal(b"1".to_vec())).unwrap());
     put(&client, b"k", b"another's");
-    refused(tx.commit().wait(), |r| matches!(r, TxError::Changed { .. }));
+    assert_tx_error(tx.commit().wait(), |r| matches!(r, TxError::Changed { .. }));
 }
 
 #[test]
-fn write_skew_is_refused_but_under_snapshot_isolation() {
+fn write_skew_aborts_except_under_snapshot_isolation() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let keys = spread(&client);
+    let keys = key_per_shard(&client);
     for (isolation, both) in [(Isolation::StrictSerializable, false), (Isolation::Snapshot, true)] {
-        let mut one = with(&client, |options| options.isolation = isolation);
-        let mut other = with(&client, |options| options.isolation = isolation);
+        let mut one = begin_with(&client, |options| options.isolation = isolation);
+        let mut other = begin_with(&client, |options| options.isolation = isolation);
         for tx in [&mut one, &mut other] {
             read(tx, &keys[0]);
             read(tx, &keys[1]);
@@ -258,18 +258,18 @@ fn write_skew_is_refused_but_under_snapshot_isolation() {
         assert_eq!(other.commit().wait().is_ok(), both, "{isolation:?}");
     }
     // Under snapshot isolation, too, the first committer of a key wins.
-    let mut one = with(&client, |options| options.isolation = Isolation::Snapshot);
-    let mut other = with(&client, |options| options.isolation = Isolation::Snapshot);
+    let mut one = begin_with(&client, |options| options.isolation = Isolation::Snapshot);
+    let mut other = begin_with(&client, |options| options.isolation = Isolation::Snapshot);
     for tx in [&mut one, &mut other] {
         read(tx, &keys[0]);
         tx.put(KS, &keys[0], b"x").unwrap();
     }
     one.commit().wait().unwrap();
-    refused(other.commit().wait(), |r| matches!(r, TxError::Changed { .. }));
+    assert_tx_error(other.commit().wait(), |r| matches!(r, TxError::Changed { .. }));
 }
 
 #[test]
-fn a_kept_key_is_changed_by_no_other_transaction_and_the_younger_waits() {
+fn a_locked_key_excludes_other_transactions_and_the_younger_waits() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -278,14 +278,14 @@ fn a_kept_key_is_changed_by_no_other_transaction_and_the_younger_waits() {
     assert_eq!(old.get_for_update(KS, b"k").unwrap().unwrap().bytes, b"0");
     let mut blind = begin(&client);
     blind.put(KS, b"k", b"blind").unwrap();
-    refused(blind.commit().wait(), |r| matches!(r, TxError::Kept { .. }));
-    let (client2, began) = (client.clone(), Instant::now());
+    assert_tx_error(blind.commit().wait(), |r| matches!(r, TxError::Kept { .. }));
+    let (client2, start) = (client.clone(), Instant::now());
     let young = std::thread::spawn(move || {
         let mut young = begin(&client2);
         let seen = young.get_for_update(KS, b"k").unwrap().unwrap().bytes;
         young.put(KS, b"k", b"young").unwrap();
         young.commit().wait().unwrap();
-        (seen, began.elapsed())
+        (seen, start.elapsed())
     });
     std::thread::sleep(Duration::from_millis(100));
     old.put(KS, b"k", b"old").unwrap();
@@ -293,12 +293,12 @@ fn a_kept_key_is_changed_by_no_other_transaction_and_the_younger_waits() {
     let (seen, waited) = young.join().unwrap();
     assert_eq!(seen, b"old");
     assert!(waited >= Duration::from_millis(90), "{waited:?}");
-    assert_eq!(bytes(&client, b"k"), Some(b"young".to_vec()));
+    assert_eq!(get_bytes(&client, b"k"), Some(b"young".to_vec()));
     assert_eq!(engine.stats().transactions.waits, 1);
 }
 
 #[test]
-fn a_key_that_was_read_before_it_is_kept_must_be_the_same_still() {
+fn locking_a_key_that_changed_since_it_was_read_aborts() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -306,47 +306,47 @@ fn a_key_that_was_read_before_it_is_kept_must_be_the_same_still() {
     let mut tx = begin(&client);
     assert_eq!(read(&mut tx, b"k"), Some(b"1".to_vec()));
     put(&client, b"k", b"2");
-    refused(tx.get_for_update(KS, b"k"), |r| matches!(r, TxError::Changed { .. }));
-    refused(tx.commit().wait(), |r| matches!(r, TxError::Ended { .. }));
+    assert_tx_error(tx.get_for_update(KS, b"k"), |r| matches!(r, TxError::Changed { .. }));
+    assert_tx_error(tx.commit().wait(), |r| matches!(r, TxError::Ended { .. }));
 }
 
 #[test]
-fn of_two_that_want_each_others_keys_the_younger_is_told() {
+fn an_older_transaction_wounds_the_younger_holder_of_a_key() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let keys = spread(&client);
+    let keys = key_per_shard(&client);
     let mut old = begin(&client);
     let mut young = begin(&client);
     old.get_for_update(KS, &keys[0]).unwrap();
     young.get_for_update(KS, &keys[1]).unwrap();
     // The older transaction takes the key without waiting for the younger one's client.
     old.get_for_update(KS, &keys[1]).unwrap();
-    refused(young.get(KS, b"anything"), |r| *r == TxError::Wounded);
-    refused(young.commit().wait(), |r| matches!(r, TxError::Ended { .. }));
+    assert_tx_error(young.get(KS, b"anything"), |r| *r == TxError::Wounded);
+    assert_tx_error(young.commit().wait(), |r| matches!(r, TxError::Ended { .. }));
     old.put(KS, &keys[1], b"old").unwrap();
     old.commit().wait().unwrap();
     assert_eq!(engine.stats().transactions.aborted_wounded, 1);
 }
 
 #[test]
-fn a_transaction_left_open_is_ended_by_its_time() {
+fn an_abandoned_transaction_times_out() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let mut left = with(&client, |options| options.timeout = Duration::from_millis(200));
-    left.get_for_update(KS, b"k").unwrap();
-    left.put(KS, b"k", b"left").unwrap();
+    let mut abandoned = begin_with(&client, |options| options.timeout = Duration::from_millis(200));
+    abandoned.get_for_update(KS, b"k").unwrap();
+    abandoned.put(KS, b"k", b"left").unwrap();
     let mut next = begin(&client);
     next.get_for_update(KS, b"k").unwrap();
     next.put(KS, b"k", b"next").unwrap();
     next.commit().wait().unwrap();
-    refused(left.commit().wait(), |r| matches!(r, TxError::Wounded | TxError::TooOld { .. }));
-    assert_eq!(bytes(&client, b"k"), Some(b"next".to_vec()));
+    assert_tx_error(abandoned.commit().wait(), |r| matches!(r, TxError::Wounded | TxError::TooOld { .. }));
+    assert_eq!(get_bytes(&client, b"k"), Some(b"next".to_vec()));
 }
 
 #[test]
-fn a_commit_that_is_refused_lets_go_of_its_keys() {
+fn a_rejected_commit_releases_its_key_locks() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -356,28 +356,28 @@ fn a_commit_that_is_refused_lets_go_of_its_keys() {
     fenced.guard(Guard { name: b"nobody holds it".to_vec(), token: FencingToken(7) }).unwrap();
     assert!(matches!(fenced.commit().wait(), Err(Error::Lock(_))));
     // The fenced transaction's handle still exists, and it is the older one.
-    let began = Instant::now();
+    let start = Instant::now();
     let mut next = begin(&client);
     next.get_for_update(KS, b"k").unwrap();
     next.put(KS, b"k", b"next").unwrap();
     next.commit().wait().unwrap();
-    assert!(began.elapsed() < Duration::from_secs(20), "it waited for the previous transaction's timeout");
+    assert!(start.elapsed() < Duration::from_secs(20), "it waited for the previous transaction's timeout");
 }
 
 #[test]
-fn limits_and_wrong_calls_have_clear_errors() {
+fn limits_and_invalid_calls_have_clear_errors() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let mut reader = with(&client, |options| options.read_only = true);
-    refused(reader.put(KS, b"k", b"v"), |r| *r == TxError::ReadOnly);
-    refused(reader.get_for_update(KS, b"k"), |r| *r == TxError::ReadOnly);
+    let mut reader = begin_with(&client, |options| options.read_only = true);
+    assert_tx_error(reader.put(KS, b"k", b"v"), |r| *r == TxError::ReadOnly);
+    assert_tx_error(reader.get_for_update(KS, b"k"), |r| *r == TxError::ReadOnly);
     assert_eq!(reader.commit().wait().unwrap(), CommitTs::ZERO);
     let mut large = begin(&client);
     let value = vec![0; 60 << 20];
     large.put(KS, b"a", &value).unwrap();
     large.put(KS, b"b", &value).unwrap();
-    refused(large.put(KS, b"c", &value), |r| matches!(r, TxError::TooLarge { .. }));
+    assert_tx_error(large.put(KS, b"c", &value), |r| matches!(r, TxError::TooLarge { .. }));
     assert!(large.is_open());
     // A key that is written again counts once.
     large.put(KS, b"b", &value).unwrap();
@@ -404,15 +404,15 @@ fn reads_have_a_limit() {
     }
     let full =
         |r: &TxError| matches!(r, TxError::TooLarge { what: "reads", used, max: of } if *used == max + 1 && *of == max);
-    refused(many.get(KS, &key(max)), full);
-    refused(many.scan(ScanRange::prefix(KS, b"none"), 1), full);
+    assert_tx_error(many.get(KS, &key(max)), full);
+    assert_tx_error(many.scan(ScanRange::prefix(KS, b"none"), 1), full);
     assert!(many.get(KS, &key(0)).unwrap().is_none(), "a repeated read does not count");
     assert!(many.is_open());
     assert_eq!(many.usage().reads, max);
     many.put(KS, b"k", b"v").unwrap();
     many.commit().wait().unwrap();
-    assert_eq!(bytes(&client, b"k"), Some(b"v".to_vec()));
-    let mut reader = with(&client, |options| options.read_only = true);
+    assert_eq!(get_bytes(&client, b"k"), Some(b"v".to_vec()));
+    let mut reader = begin_with(&client, |options| options.read_only = true);
     for n in 0..=max {
         assert!(reader.get(KS, &key(n)).unwrap().is_none());
     }
@@ -420,7 +420,7 @@ fn reads_have_a_limit() {
 }
 
 #[test]
-fn money_is_neither_made_nor_lost_among_many_threads() {
+fn concurrent_transfers_preserve_the_total_balance() {
     const ACCOUNTS: u64 = 8;
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
@@ -429,7 +429,7 @@ fn money_is_neither_made_nor_lost_among_many_threads() {
     for i in 0..ACCOUNTS {
         put(&client, &account(i), b"100");
     }
-    let over = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let seen = Arc::new(AtomicU64::new(0));
     let workers: Vec<_> = (0..4u64)
         .map(|n| {
@@ -443,7 +443,7 @@ fn money_is_neither_made_nor_lost_among_many_threads() {
                     let move_one = |tx: &mut Transaction| {
                         let balance = |tx: &mut Transaction, key: &[u8]| {
                             let found = if n == 0 { tx.get_for_update(KS, key)? } else { tx.get(KS, key)? };
-                            Ok::<i64, Error>(number(&found.unwrap().bytes))
+                            Ok::<i64, Error>(parse_number(&found.unwrap().bytes))
                         };
                         let (a, b) = (balance(tx, &from)?, balance(tx, &to)?);
                         tx.put(KS, &from, (a - 1).to_string().as_bytes())?;
@@ -456,14 +456,14 @@ fn money_is_neither_made_nor_lost_among_many_threads() {
         .collect();
     let readers: Vec<_> = (0..2)
         .map(|n| {
-            let (client, over, seen) = (client.clone(), Arc::clone(&over), Arc::clone(&seen));
+            let (client, stop, seen) = (client.clone(), Arc::clone(&stop), Arc::clone(&seen));
             std::thread::spawn(move || {
-                while !over.load(Ordering::Relaxed) {
-                    let mut tx = with(&client, |options| options.read_only = true);
+                while !stop.load(Ordering::Relaxed) {
+                    let mut tx = begin_with(&client, |options| options.read_only = true);
                     let sum: i64 = if n == 0 {
-                        (0..ACCOUNTS).map(|i| number(&read(&mut tx, &account(i)).unwrap())).sum()
+                        (0..ACCOUNTS).map(|i| parse_number(&read(&mut tx, &account(i)).unwrap())).sum()
                     } else {
-                        scanned(&mut tx, ScanRange::prefix(KS, b"account"), 100).iter().map(|row| number(&row.1)).sum()
+                        scan_rows(&mut tx, ScanRange::prefix(KS, b"account"), 100).iter().map(|row| parse_number(&row.1)).sum()
                     };
                     assert_eq!(sum, 100 * ACCOUNTS as i64);
                     tx.commit().wait().unwrap();
@@ -473,7 +473,7 @@ fn money_is_neither_made_nor_lost_among_many_threads() {
         })
         .collect();
     workers.into_iter().for_each(|worker| worker.join().unwrap());
-    over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     readers.into_iter().for_each(|reader| reader.join().unwrap());
     let stats = engine.stats().transactions;
     assert!(stats.committed >= 500 && seen.load(Ordering::Relaxed) > 0, "{stats:?}");
@@ -481,18 +481,18 @@ fn money_is_neither_made_nor_lost_among_many_threads() {
 }
 
 #[test]
-fn who_saw_a_commit_on_one_shard_sees_it_on_every_other() {
+fn a_commit_seen_on_one_shard_is_visible_on_all() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let keys = spread(&client);
-    let over = Arc::new(AtomicBool::new(false));
+    let keys = key_per_shard(&client);
+    let stop = Arc::new(AtomicBool::new(false));
     let watcher = {
-        let (client, keys, over) = (client.clone(), keys.clone(), Arc::clone(&over));
+        let (client, keys, stop) = (client.clone(), keys.clone(), Arc::clone(&stop));
         std::thread::spawn(move || {
-            let number = |key: &[u8]| bytes(&client, key).map_or(0, |v| u64::from_le_bytes(v.try_into().unwrap()));
+            let number = |key: &[u8]| get_bytes(&client, key).map_or(0, |v| u64::from_le_bytes(v.try_into().unwrap()));
             let (mut last, mut reads) = (0, 0u64);
-            while !over.load(Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 for key in keys.iter().chain(keys.iter().rev()) {
                     let now = number(key);
                     assert!(now >= last, "{now} on {key:?} after {last}");
@@ -505,16 +505,16 @@ fn who_saw_a_commit_on_one_shard_sees_it_on_every_other() {
     };
     for number in 1..=400u64 {
         let names: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-        let own = keys.clone();
+        let owned_keys = keys.clone();
         let written = client.run_over(Keys::Of(&names), Vec::new(), WriteOptions::default(), move |tx| {
-            for key in &own {
+            for key in &owned_keys {
                 tx.put(KS, key, &number.to_le_bytes(), corering_engine::Kind::BYTES, corering_engine::Expiry::NEVER)?;
             }
             Ok(())
         });
         written.wait().unwrap();
     }
-    over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     assert!(watcher.join().unwrap() > 400);
 }
 
@@ -525,21 +525,21 @@ fn a_batch_over_idle_shards_is_durable_at_every_level_and_with_one_flush() {
     let client = engine.client();
     let flushes = || engine.stats().shards.iter().map(|shard| shard.counters.flushes).collect::<Vec<_>>();
     let sum = |flushes: &[u64]| flushes.iter().sum::<u64>();
-    let mut one_by_one = 0;
+    let mut single_flush = 0;
     for n in 0..50u64 {
         let before = flushes();
         let mut batch = corering_engine::WriteBatch::new();
-        for key in &spread(&client) {
+        for key in &key_per_shard(&client) {
             batch.put(KS, key, &n.to_le_bytes());
         }
         let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
         client.write_batch(batch, options).wait().unwrap();
-        let made = sum(&flushes()) - sum(&before);
-        assert!(made >= 1, "the batch was acknowledged before anything was durable");
-        one_by_one += u64::from(made == 1);
+        let new_flushes = sum(&flushes()) - sum(&before);
+        assert!(new_flushes >= 1, "the batch was acknowledged before anything was durable");
+        single_flush += u64::from(new_flushes == 1);
     }
     // Occasionally a log writes out what the journal holds, which adds flushes.
-    assert!(one_by_one >= 3, "{one_by_one} of 50 were durable with one flush");
+    assert!(single_flush >= 3, "{single_flush} of 50 were durable with one flush");
 }
 
 #[test]
@@ -558,7 +558,7 @@ fn a_wait_for_a_key_ends_with_its_transaction_and_with_the_engine() {
 }
 
 #[test]
-fn an_age_is_taken_over_only_from_a_transaction_that_has_ended() {
+fn a_retry_inherits_its_age_only_from_a_finished_transaction() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -574,41 +574,41 @@ fn an_age_is_taken_over_only_from_a_transaction_that_has_ended() {
 }
 
 #[test]
-fn one_that_lost_has_its_turn_when_it_is_run_again() {
+fn a_retried_transaction_gets_its_turn_on_the_conflicting_key() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
     let again =
         |number| client.begin(TransactionOptions { again: Some(number), ..TransactionOptions::default() }).unwrap();
     put(&client, b"k", b"0");
-    let loses = || {
+    let lose_conflict = || {
         let mut tx = begin(&client);
         read(&mut tx, b"k");
         tx.put(KS, b"k", b"lost").unwrap();
         put(&client, b"k", b"between");
-        refused(tx.commit().wait(), |why| matches!(why, TxError::Changed { .. }));
+        assert_tx_error(tx.commit().wait(), |error| matches!(error, TxError::Changed { .. }));
         tx.number()
     };
-    let (older, younger) = (loses(), loses());
+    let (older, younger) = (lose_conflict(), lose_conflict());
     assert_eq!(client.pause(Some(older), 40), Duration::ZERO);
     let mut second = again(younger);
     second.wait_turn().unwrap();
     // The older transaction goes first, regardless of request order.
     let mut first = again(older);
     first.wait_turn().unwrap();
-    refused(second.commit().wait(), |why| *why == TxError::Wounded);
+    assert_tx_error(second.commit().wait(), |error| *error == TxError::Wounded);
     drop(second);
     let mut second = again(younger);
     let turn = second.turn().unwrap();
-    assert!(turn.iter().any(|kept| !kept.is_ready()));
+    assert!(turn.iter().any(|key_lock| !key_lock.is_ready()));
     // No other transaction can commit in between now.
     let mut third = begin(&client);
     third.put(KS, b"k", b"third").unwrap();
-    refused(third.commit().wait(), |why| matches!(why, TxError::Kept { .. }));
+    assert_tx_error(third.commit().wait(), |error| matches!(error, TxError::Kept { .. }));
     assert_eq!(read(&mut first, b"k").unwrap(), b"between");
     first.put(KS, b"k", b"first").unwrap();
     first.commit().wait().unwrap();
-    turn.into_iter().for_each(|kept| kept.wait().unwrap());
+    turn.into_iter().for_each(|key_lock| key_lock.wait().unwrap());
     assert_eq!(read(&mut second, b"k").unwrap(), b"first");
     second.put(KS, b"k", b"second").unwrap();
     second.commit().wait().unwrap();
@@ -616,36 +616,36 @@ fn one_that_lost_has_its_turn_when_it_is_run_again() {
     assert!(again(older).turn().unwrap().is_empty());
     let reads = TransactionOptions { again: Some(third.number()), read_only: true, ..TransactionOptions::default() };
     assert!(client.begin(reads).unwrap().turn().unwrap().is_empty());
-    assert_eq!(bytes(&client, b"k").unwrap(), b"second");
+    assert_eq!(get_bytes(&client, b"k").unwrap(), b"second");
     engine.close().unwrap();
 }
 
 #[test]
-fn the_weaker_isolation_refuses_whose_key_was_changed_whatever_it_read_elsewhere() {
+fn snapshot_isolation_detects_write_conflicts_on_a_shard_that_was_not_read() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let keys = spread(&client);
-    let snapshot = || with(&client, |options| options.isolation = Isolation::Snapshot);
+    let keys = key_per_shard(&client);
+    let snapshot = || begin_with(&client, |options| options.isolation = Isolation::Snapshot);
     // The read is on a shard that the commit does not involve.
     let mut tx = snapshot();
     read(&mut tx, &keys[0]);
     tx.put(KS, &keys[1], b"lost").unwrap();
     put(&client, &keys[1], b"between");
-    refused(tx.commit().wait(), |why| matches!(why, TxError::Changed { .. }));
+    assert_tx_error(tx.commit().wait(), |error| matches!(error, TxError::Changed { .. }));
     // The key is written, changed by another client, and only then locked.
     let mut tx = snapshot();
     read(&mut tx, &keys[0]);
     tx.put(KS, &keys[1], b"lost").unwrap();
     put(&client, &keys[1], b"between again");
     assert_eq!(tx.get_for_update(KS, &keys[1]).unwrap().unwrap().bytes, b"lost");
-    refused(tx.commit().wait(), |why| matches!(why, TxError::Changed { .. }));
-    assert_eq!(bytes(&client, &keys[1]).unwrap(), b"between again");
+    assert_tx_error(tx.commit().wait(), |error| matches!(error, TxError::Changed { .. }));
+    assert_eq!(get_bytes(&client, &keys[1]).unwrap(), b"between again");
     engine.close().unwrap();
 }
 
 #[test]
-fn those_who_lose_do_not_lose_again_and_again() {
+fn retries_under_contention_are_bounded() {
     const EACH: u64 = 40;
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
@@ -657,7 +657,7 @@ fn those_who_lose_do_not_lose_again_and_again() {
             std::thread::spawn(move || {
                 for _ in 0..EACH {
                     let add = |tx: &mut Transaction| {
-                        let sum = number(&tx.get(KS, b"k")?.unwrap().bytes);
+                        let sum = parse_number(&tx.get(KS, b"k")?.unwrap().bytes);
                         tx.put(KS, b"k", (sum + 1).to_string().as_bytes())
                     };
                     client.transact(TransactionOptions::default(), add).unwrap();
@@ -666,7 +666,7 @@ fn those_who_lose_do_not_lose_again_and_again() {
         })
         .collect();
     adders.into_iter().for_each(|adder| adder.join().unwrap());
-    assert_eq!(number(&bytes(&client, b"k").unwrap()), 12 * EACH as i64);
+    assert_eq!(parse_number(&get_bytes(&client, b"k").unwrap()), 12 * EACH as i64);
     let stats = engine.stats().transactions;
     println!("{stats:?}");
     assert!(stats.retried <= 2 * 12 * EACH, "{stats:?}");
@@ -677,7 +677,7 @@ type Writes = BTreeMap<u64, Option<Vec<u8>>>;
 
 /// Compares with a model that copies all writes at each savepoint.
 #[test]
-fn savepoints_of_any_order_are_those_of_a_copy_and_leave_nothing() {
+fn random_savepoint_operations_match_a_model_and_leak_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -727,7 +727,7 @@ fn savepoints_of_any_order_are_those_of_a_copy_and_leave_nothing() {
 }
 
 #[test]
-fn what_savepoints_remember_counts_and_is_kept_once() {
+fn savepoint_undo_data_counts_toward_the_limit_and_is_stored_once() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -739,12 +739,12 @@ fn what_savepoints_remember_counts_and_is_kept_once() {
     let used = tx.usage().write_bytes;
     assert!((2 << 20..3 << 20).contains(&used), "{used}");
     // Each savepoint retains one more copy of the value.
-    let refusal = (0..1000).find_map(|_| {
+    let error = (0..1000).find_map(|_| {
         tx.savepoint().unwrap();
         tx.put(KS, b"k", &value).err()
     });
-    let refusal = refusal.expect("the undo data is bounded");
-    assert!(matches!(refusal, Error::Tx(TxError::TooLarge { what: "bytes of writes", .. })), "{refusal}");
+    let error = error.expect("the undo data is bounded");
+    assert!(matches!(error, Error::Tx(TxError::TooLarge { what: "bytes of writes", .. })), "{error}");
     assert!(tx.is_open());
     let more = (0..20_000).find_map(|_| tx.savepoint().err()).expect("the number of savepoints is bounded");
     assert!(matches!(more, Error::Tx(TxError::TooLarge { what: "savepoints", .. })), "{more}");
@@ -756,47 +756,47 @@ fn a_transaction_filled_to_its_limit_commits() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let mut tx = with(&client, |options| options.timeout = Duration::from_secs(600));
+    let mut tx = begin_with(&client, |options| options.timeout = Duration::from_secs(600));
     let value = vec![7; 8 << 20];
     let mut last = 0u64;
     while tx.put(KS, &last.to_be_bytes(), &value).is_ok() {
         last += 1;
     }
     let usage = tx.usage();
-    let left = (usage.write_bytes_max - usage.write_bytes) as usize;
-    tx.put(KS, &last.to_be_bytes(), &value[..left - 8]).unwrap();
+    let remaining = (usage.write_bytes_max - usage.write_bytes) as usize;
+    tx.put(KS, &last.to_be_bytes(), &value[..remaining - 8]).unwrap();
     let usage = tx.usage();
     assert_eq!(usage.write_bytes, usage.write_bytes_max);
-    refused(tx.put(KS, b"one more", b""), |refusal| matches!(refusal, TxError::TooLarge { .. }));
+    assert_tx_error(tx.put(KS, b"one more", b""), |error| matches!(error, TxError::TooLarge { .. }));
     let commit = tx.commit().wait().unwrap();
     assert_eq!(client.fate(tx.id()).wait().unwrap(), Fate::Committed(commit));
-    assert_eq!(bytes(&client, &last.to_be_bytes()).unwrap().len(), left - 8);
+    assert_eq!(get_bytes(&client, &last.to_be_bytes()).unwrap().len(), remaining - 8);
 }
 
 #[test]
-fn a_fate_that_is_forgotten_is_not_told_as_that_of_one_that_never_happened() {
+fn a_forgotten_commit_outcome_is_not_reported_as_not_committed() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
-    let mut short = with(&client, |options| options.remember = Duration::from_millis(30));
-    let mut never = with(&client, |options| options.remember = Duration::ZERO);
-    let mut open = with(&client, |_| ());
+    let mut short = begin_with(&client, |options| options.remember = Duration::from_millis(30));
+    let mut never = begin_with(&client, |options| options.remember = Duration::ZERO);
+    let mut open = begin_with(&client, |_| ());
     for tx in [&mut short, &mut never, &mut open] {
         tx.put(KS, b"k", b"v").unwrap();
     }
     let commit = short.commit().wait().unwrap();
     assert_eq!(client.fate(short.id()).wait().unwrap(), Fate::Committed(commit));
     std::thread::sleep(Duration::from_millis(60));
-    let forgotten = |refusal: &TxError| matches!(refusal, TxError::Forgotten { .. });
-    refused(client.fate(short.id()).wait(), forgotten);
+    let forgotten = |error: &TxError| matches!(error, TxError::Forgotten { .. });
+    assert_tx_error(client.fate(short.id()).wait(), forgotten);
     open.rollback().unwrap();
     assert_eq!(client.fate(open.id()).wait().unwrap(), Fate::NotCommitted);
     never.commit().wait().unwrap();
-    refused(client.fate(never.id()).wait(), forgotten);
+    assert_tx_error(client.fate(never.id()).wait(), forgotten);
 }
 
 #[test]
-fn what_committed_by_itself_is_not_run_again() {
+fn transact_does_not_retry_a_closure_that_committed_itself() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir);
     let client = engine.client();
@@ -808,5 +808,5 @@ fn what_committed_by_itself_is_not_run_again() {
         Err::<(), _>(Error::Tx(TxError::RangeChanged))
     });
     assert!(matches!(done, Err(Error::Tx(TxError::RangeChanged))), "{done:?}");
-    assert_eq!((runs, bytes(&client, b"k")), (1, Some(vec![1])));
+    assert_eq!((runs, get_bytes(&client, b"k")), (1, Some(vec![1])));
 }

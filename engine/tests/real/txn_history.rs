@@ -11,20 +11,20 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
-use crate::course::{Player, Record};
+use crate::workload::{WorkloadClient, ClientRecord};
 use corering_engine::{Client, Engine, Options, WriteOptions};
-use corering_proof::txn::load::{Course, Judged, judge};
-use corering_proof::txn::second_opinion::{Opinion, strictly_serializable};
+use corering_proof::txn::workload::{WorkloadInstance, CheckSummary, check_history};
+use corering_proof::txn::cross_check::{Verdict, strictly_serializable};
 use corering_proof::txn::{Action, Outcome, Txn, check};
 
 const CLIENTS: u32 = 6;
 /// Transactions per client and workload.
-const EACH: u64 = 40;
+const TXNS_PER_CLIENT: u64 = 40;
 
 /// A xorshift generator, which needs no crate. Only the seeds matter.
-struct Draw(u64);
+struct XorShift(u64);
 
-impl Draw {
+impl XorShift {
     fn below(&mut self, n: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -33,56 +33,56 @@ impl Draw {
     }
 }
 
-fn played(client: &Client, course: Course) -> Vec<Txn> {
+fn run_workload(client: &Client, workload: WorkloadInstance) -> Vec<Txn> {
     let (ticks, values) = (AtomicU64::new(0), AtomicI64::new(1));
     std::thread::scope(|scope| {
-        let play = |number: u32| {
+        let spawn_client = |number: u32| {
             let (ticks, values, client) = (&ticks, &values, client.clone());
             scope.spawn(move || {
-                let mut draw =
-                    Draw((course.number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (u64::from(number + 1) << 32));
+                let mut rng =
+                    XorShift((workload.number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (u64::from(number + 1) << 32));
                 let tick = || ticks.fetch_add(1, Ordering::SeqCst);
                 let write = WriteOptions::default();
-                let player = Player { client, number, course, values, tick: &tick, blocks: true, write };
-                let record = RefCell::new(Record::default());
-                for _ in 0..EACH {
-                    let goes_on = futures_lite::future::block_on(player.one(&mut |n| draw.below(n), &record));
-                    assert!(goes_on, "workload {}: the engine failed", course.number);
+                let workload_client = WorkloadClient { client, number, workload, values, tick: &tick, is_blocking: true, write_options: write };
+                let record = RefCell::new(ClientRecord::default());
+                for _ in 0..TXNS_PER_CLIENT {
+                    let can_continue = futures_lite::future::block_on(workload_client.run_transaction(&mut |n| rng.below(n), &record));
+                    assert!(can_continue, "workload {}: the engine failed", workload.number);
                 }
-                let Record { done, wrong, .. } = record.into_inner();
-                assert_eq!(wrong, None, "workload {}", course.number);
+                let ClientRecord { done, violation, .. } = record.into_inner();
+                assert_eq!(violation, None, "workload {}", workload.number);
                 done
             })
         };
-        let clients: Vec<_> = (0..CLIENTS).map(play).collect();
+        let clients: Vec<_> = (0..CLIENTS).map(spawn_client).collect();
         clients.into_iter().flat_map(|client| client.join().expect("a client")).collect()
     })
 }
 
 #[test]
 fn transactions_of_many_threads_are_strictly_serializable() {
-    let wanted = std::env::var("CORERING_TEST_TXNS").map_or(6_000, |n| n.parse().expect("a number"));
+    let target = std::env::var("CORERING_TEST_TXNS").map_or(6_000, |n| n.parse().expect("a number"));
     let dir = tempfile::tempdir().unwrap();
     let options = Options { shards: Some(3), segment_bytes: 1 << 20, memtable_bytes: 256 << 10, ..Options::default() };
     let engine = Engine::open(dir.path(), options).unwrap();
     let client = engine.client();
-    let over = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let checkpoints = {
-        let (engine, over) = (engine.clone(), Arc::clone(&over));
+        let (engine, stop) = (engine.clone(), Arc::clone(&stop));
         std::thread::spawn(move || {
-            while !over.load(Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 engine.checkpoint().unwrap();
                 std::thread::sleep(std::time::Duration::from_millis(50));
             }
         })
     };
-    let mut total = Judged::default();
-    while total.transactions < wanted {
-        let course = Course::of(total.courses);
-        let judged = judge(&played(&client, course)).unwrap_or_else(|why| panic!("{course:?}: {why}"));
-        total.add(&judged);
+    let mut total = CheckSummary::default();
+    while total.transactions < target {
+        let workload = WorkloadInstance::new(total.histories);
+        let stats = check_history(&run_workload(&client, workload)).unwrap_or_else(|reason| panic!("{workload:?}: {reason}"));
+        total.add(&stats);
     }
-    over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     checkpoints.join().unwrap();
     println!("{total}");
     assert!(total.committed * 2 > total.transactions, "{total}");
@@ -90,11 +90,11 @@ fn transactions_of_many_threads_are_strictly_serializable() {
 
 /// Canary: one read is made stale, and both checkers must report it.
 #[test]
-fn a_stale_read_among_them_is_found() {
+fn a_planted_stale_read_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { shards: Some(3), segment_bytes: 1 << 20, memtable_bytes: 256 << 10, ..Options::default() };
     let engine = Engine::open(dir.path(), options).unwrap();
-    let mut history = played(&engine.client(), Course::of(0));
+    let mut history = run_workload(&engine.client(), WorkloadInstance::new(0));
     let longest = history
         .iter_mut()
         .filter(|txn| matches!(txn.outcome, Outcome::Committed { .. }))
@@ -107,5 +107,5 @@ fn a_stale_read_among_them_is_found() {
     assert!(list.len() > 3, "{list:?}");
     list.truncate(1);
     assert!(!check(&history).is_empty());
-    assert!(matches!(strictly_serializable(&history), Opinion::Bad(_)));
+    assert!(matches!(strictly_serializable(&history), Verdict::Invalid(_)));
 }

@@ -39,7 +39,7 @@ impl Db {
     }
 
     fn put(&self, key: &[u8], value: &[u8]) -> CommitTs {
-        self.client().put(KS, key, value, fast()).wait().unwrap()
+        self.client().put(KS, key, value, no_sync()).wait().unwrap()
     }
 
     fn watch(&self, keys: WatchKeys, from: Option<CommitTs>) -> Watch {
@@ -51,7 +51,7 @@ fn shards(n: u16) -> Options {
     Options { shards: Some(n), ..Options::default() }
 }
 
-fn fast() -> WriteOptions {
+fn no_sync() -> WriteOptions {
     WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() }
 }
 
@@ -64,7 +64,7 @@ fn next(watch: &Watch) -> WatchEvent {
 }
 
 /// The key and value of each change; `None` for a delete.
-fn shown(event: &WatchEvent) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
+fn changes_of(event: &WatchEvent) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
     let value = |what: &What| match what {
         What::Put { value, .. } => Some(value.clone()),
         What::Deleted => None,
@@ -77,7 +77,7 @@ fn put(key: &[u8], value: &[u8]) -> (Vec<u8>, Option<Vec<u8>>) {
 }
 
 #[test]
-fn changes_come_once_in_order_and_only_those_that_were_asked_for() {
+fn matching_changes_arrive_once_and_in_order() {
     let db = Db::new(shards(3));
     let client = db.client();
     db.put(b"a", b"before");
@@ -93,37 +93,37 @@ fn changes_come_once_in_order_and_only_those_that_were_asked_for() {
     }
     let mut batch = WriteBatch::new();
     batch.put(KS, b"{a", b"1").delete(KS, b"{a").put(KS, b"{a", b"2");
-    let at = client.write_batch(batch, fast()).wait().unwrap();
+    let at = client.write_batch(batch, no_sync()).wait().unwrap();
     expected.push((at, put(b"{a", b"2")));
-    assert!(client.delete(KS, b"a", fast()).wait().unwrap());
-    client.put(Keyspace(1), b"a", b"elsewhere", fast()).wait().unwrap();
+    assert!(client.delete(KS, b"a", no_sync()).wait().unwrap());
+    client.put(Keyspace(1), b"a", b"elsewhere", no_sync()).wait().unwrap();
     for (at, change) in &expected {
         let event = next(&everything);
-        assert_eq!((event.at, shown(&event)), (*at, vec![change.clone()]));
+        assert_eq!((event.at, changes_of(&event)), (*at, vec![change.clone()]));
     }
-    assert_eq!(shown(&next(&everything)), [(b"a".to_vec(), None)]);
+    assert_eq!(changes_of(&next(&everything)), [(b"a".to_vec(), None)]);
     for (watch, matches) in [(&one, b"a".as_slice()), (&prefix, b"a")] {
         let exact = std::ptr::eq(watch, &one);
-        let of_watch = |key: &Vec<u8>| if exact { key == matches } else { key.starts_with(matches) };
-        for (at, change) in expected.iter().filter(|(_, (key, _))| of_watch(key)) {
+        let is_watched = |key: &Vec<u8>| if exact { key == matches } else { key.starts_with(matches) };
+        for (at, change) in expected.iter().filter(|(_, (key, _))| is_watched(key)) {
             let event = next(watch);
-            assert_eq!((event.at, shown(&event)), (*at, vec![change.clone()]));
+            assert_eq!((event.at, changes_of(&event)), (*at, vec![change.clone()]));
         }
-        assert_eq!(shown(&next(watch)), [(b"a".to_vec(), None)]);
+        assert_eq!(changes_of(&next(watch)), [(b"a".to_vec(), None)]);
         assert!(watch.wait(BRIEF).unwrap().is_none(), "no further event is expected");
     }
 }
 
 #[test]
-fn changes_of_one_batch_come_together() {
+fn changes_of_one_batch_form_one_event() {
     let db = Db::new(shards(2));
     let watch = db.watch(WatchKeys::Prefix(b"{t}".to_vec()), None);
     let mut batch = WriteBatch::new();
     batch.put(KS, b"{t}1", b"x").put(KS, b"other{t}", b"x").delete(KS, b"{t}2").put(KS, b"{t}3", b"y");
-    let at = db.client().write_batch(batch, fast()).wait().unwrap();
+    let at = db.client().write_batch(batch, no_sync()).wait().unwrap();
     let event = next(&watch);
     assert_eq!(event.at, at);
-    assert_eq!(shown(&event), [put(b"{t}1", b"x"), (b"{t}2".to_vec(), None), put(b"{t}3", b"y")]);
+    assert_eq!(changes_of(&event), [put(b"{t}1", b"x"), (b"{t}2".to_vec(), None), put(b"{t}3", b"y")]);
 }
 
 #[test]
@@ -132,19 +132,19 @@ fn the_end_of_a_session_is_one_event() {
     let client = db.client();
     let session =
         client.create_session(NewSession { ttl: Duration::from_secs(600), label: Vec::new() }).wait().unwrap();
-    let of = WriteOptions { session: Some(session), ..fast() };
+    let ephemeral = WriteOptions { session: Some(session), ..no_sync() };
     for key in [b"m-1", b"m-2"] {
-        client.put(KS, key, b"", of).wait().unwrap();
+        client.put(KS, key, b"", ephemeral).wait().unwrap();
     }
     let watch = db.watch(WatchKeys::Prefix(b"m-".to_vec()), None);
     client.end_session(session).wait().unwrap();
-    assert_eq!(shown(&next(&watch)), [(b"m-1".to_vec(), None), (b"m-2".to_vec(), None)]);
+    assert_eq!(changes_of(&next(&watch)), [(b"m-1".to_vec(), None), (b"m-2".to_vec(), None)]);
 }
 
 /// Several writers on several shards, at both durability levels, while new watches resume from
 /// positions reached so far.
 #[test]
-fn every_watch_sees_the_same_history_from_its_place_on() {
+fn every_watch_sees_the_same_history_from_its_position() {
     let db = Db::new(shards(4));
     let start = db.client().last_commit();
     let first = db.watch(all(), Some(start));
@@ -184,7 +184,7 @@ fn every_watch_sees_the_same_history_from_its_place_on() {
     assert!(from.wait(BRIEF).unwrap().is_none());
     // The last change of each key matches its stored value.
     let mut last = BTreeMap::new();
-    events.iter().flat_map(shown).for_each(|(key, value)| drop(last.insert(key, value)));
+    events.iter().flat_map(changes_of).for_each(|(key, value)| drop(last.insert(key, value)));
     let view = db.client().snapshot().unwrap();
     let stored: BTreeMap<_, _> = db
         .client()
@@ -196,7 +196,7 @@ fn every_watch_sees_the_same_history_from_its_place_on() {
 }
 
 #[test]
-fn a_watch_goes_on_after_restarts_and_from_before_anybody_watched() {
+fn a_watch_resumes_after_restarts_and_from_before_the_first_watch() {
     let mut db = Db::new(shards(2));
     let mut expected: Vec<(CommitTs, Vec<u8>)> = Vec::new();
     let start = db.client().last_commit();
@@ -214,7 +214,7 @@ fn a_watch_goes_on_after_restarts_and_from_before_anybody_watched() {
             let watch = db.watch(all(), Some(at));
             for (at, value) in &expected[from..] {
                 let event = next(&watch);
-                assert_eq!((event.at, shown(&event)[0].1.as_ref()), (*at, Some(value)));
+                assert_eq!((event.at, changes_of(&event)[0].1.as_ref()), (*at, Some(value)));
             }
             assert!(watch.wait(Some(Duration::from_millis(5))).unwrap().is_none());
             assert!(watch.progress() >= expected.last().unwrap().0);
@@ -229,7 +229,7 @@ fn a_watch_goes_on_after_restarts_and_from_before_anybody_watched() {
 }
 
 #[test]
-fn what_is_no_longer_kept_is_said_and_the_oldest_place_works() {
+fn compacted_history_is_reported_and_the_oldest_position_works() {
     let mut db = Db::new(Options { segment_bytes: 64 << 10, memtable_bytes: 64 << 10, ..shards(2) });
     let value = vec![7; 3000];
     let mut last = CommitTs::ZERO;
@@ -264,7 +264,7 @@ fn what_is_no_longer_kept_is_said_and_the_oldest_place_works() {
 }
 
 #[test]
-fn whoever_does_not_take_is_cut_off_and_loses_nothing() {
+fn a_lagging_watcher_is_cut_off_and_resumes_without_loss() {
     let db = Db::new(shards(2));
     let options = WatchOptions { limit_bytes: 20_000, ..WatchOptions::default() };
     let slow = db.client().watch(KS, all(), options).unwrap();
@@ -284,7 +284,7 @@ fn whoever_does_not_take_is_cut_off_and_loses_nothing() {
 }
 
 #[test]
-fn progress_goes_on_without_changes_and_never_ahead_of_them() {
+fn progress_advances_without_changes_but_never_past_an_unread_one() {
     let db = Db::new(shards(2));
     let watch = db.watch(WatchKeys::One(b"rare".to_vec()), None);
     let mut last = CommitTs::ZERO;
@@ -305,11 +305,11 @@ fn progress_goes_on_without_changes_and_never_ahead_of_them() {
 }
 
 #[test]
-fn the_end_comes_behind_what_waits_and_wakes_whoever_waits() {
+fn close_is_delivered_after_queued_events_and_wakes_waiters() {
     let mut db = Db::new(shards(2));
     let (waits, reads) = (db.watch(all(), None), db.watch(all(), None));
-    let told = Arc::new(AtomicU64::new(0));
-    let count = Arc::clone(&told);
+    let notified = Arc::new(AtomicU64::new(0));
+    let count = Arc::clone(&notified);
     reads.on_ready(move || {
         count.fetch_add(1, Ordering::Relaxed);
     });
@@ -318,7 +318,7 @@ fn the_end_comes_behind_what_waits_and_wakes_whoever_waits() {
         assert_eq!(next(&waits).at, at);
         waits.wait(None)
     });
-    while told.load(Ordering::Relaxed) == 0 {
+    while notified.load(Ordering::Relaxed) == 0 {
         std::thread::sleep(Duration::from_millis(1));
     }
     db.reopen(shards(2));

@@ -35,8 +35,8 @@ impl Db {
         self.engine.as_ref().unwrap().client()
     }
 
-    fn put(&self, key: &[u8], lives: Option<Duration>) -> CommitTs {
-        let expiry = lives.map_or(Expiry::NEVER, |lives| Expiry::at_ms(now_ms() + lives.as_millis() as u64));
+    fn put(&self, key: &[u8], ttl: Option<Duration>) -> CommitTs {
+        let expiry = ttl.map_or(Expiry::NEVER, |ttl| Expiry::at_ms(now_ms() + ttl.as_millis() as u64));
         self.client().put(KS, key, b"v", WriteOptions { expiry, ..WriteOptions::default() }).wait().unwrap()
     }
 
@@ -53,11 +53,11 @@ fn ms(ms: u64) -> Option<Duration> {
     Some(Duration::from_millis(ms))
 }
 
-fn one(key: &[u8]) -> WatchKeys {
+fn exact(key: &[u8]) -> WatchKeys {
     WatchKeys::One(key.to_vec())
 }
 
-fn below(prefix: &[u8]) -> WatchKeys {
+fn with_prefix(prefix: &[u8]) -> WatchKeys {
     WatchKeys::Prefix(prefix.to_vec())
 }
 
@@ -66,34 +66,34 @@ fn next(watch: &Watch) -> WatchEvent {
 }
 
 /// Asserts that the event deletes exactly this key.
-fn assert_ends(event: &WatchEvent, key: &[u8]) {
+fn assert_deletes(event: &WatchEvent, key: &[u8]) {
     assert_eq!(event.changes.len(), 1, "{event:?}");
     assert_eq!((event.changes[0].key.as_slice(), &event.changes[0].what), (key, &What::Deleted));
 }
 
 #[test]
-fn the_end_of_a_key_is_told_in_its_place_and_once() {
+fn an_expiry_is_reported_once_and_in_order() {
     let db = Db::new();
-    let (of_key, of_all) = (db.watch(one(b"k"), None), db.watch(below(b""), None));
-    let until = now_ms() + 150;
+    let (key_watch, prefix_watch) = (db.watch(exact(b"k"), None), db.watch(with_prefix(b""), None));
+    let deadline = now_ms() + 150;
     let put = db.put(b"k", ms(150));
-    for watch in [&of_key, &of_all] {
+    for watch in [&key_watch, &prefix_watch] {
         assert_eq!(next(watch).at, put);
         let end = next(watch);
-        assert!(now_ms() >= until, "reported before the expiry time");
-        assert_ends(&end, b"k");
+        assert!(now_ms() >= deadline, "reported before the expiry time");
+        assert_deletes(&end, b"k");
         assert!(end.at > put);
         assert!(watch.wait(BRIEF).unwrap().is_none(), "the expiry is reported once");
     }
     assert!(db.client().get(KS, b"k").unwrap().is_none());
     // A watch that resumes before the expiry receives it; one that resumes after it does not.
-    let (before, behind) = (db.watch(one(b"k"), Some(put)), db.watch(one(b"k"), Some(of_key.progress())));
-    assert_ends(&next(&before), b"k");
-    assert!(before.wait(BRIEF).unwrap().is_none() && behind.wait(BRIEF).unwrap().is_none());
+    let (before, after) = (db.watch(exact(b"k"), Some(put)), db.watch(exact(b"k"), Some(key_watch.progress())));
+    assert_deletes(&next(&before), b"k");
+    assert!(before.wait(BRIEF).unwrap().is_none() && after.wait(BRIEF).unwrap().is_none());
 }
 
 #[test]
-fn a_key_that_stood_there_when_the_watch_began_is_told_wherever_it_lies() {
+fn expiry_of_a_preexisting_key_is_reported_from_memtable_or_table() {
     let db = Db::new();
     db.put(b"a-table", ms(700));
     db.put(b"a-for-ever", None);
@@ -101,32 +101,32 @@ fn a_key_that_stood_there_when_the_watch_began_is_told_wherever_it_lies() {
     db.engine.as_ref().unwrap().checkpoint().unwrap();
     db.put(b"a-memory", ms(700));
     db.put(b"b-elsewhere", ms(1));
-    let (prefix, key) = (db.watch(below(b"a-"), None), db.watch(one(b"a-table"), None));
+    let (prefix, key) = (db.watch(with_prefix(b"a-"), None), db.watch(exact(b"a-table"), None));
     let mut ended = [next(&prefix), next(&prefix)];
     ended.sort_by_key(|event| event.changes[0].key.clone());
-    assert_ends(&ended[0], b"a-memory");
-    assert_ends(&ended[1], b"a-table");
-    assert_ends(&next(&key), b"a-table");
+    assert_deletes(&ended[0], b"a-memory");
+    assert_deletes(&ended[1], b"a-table");
+    assert_deletes(&next(&key), b"a-table");
     assert!(prefix.wait(BRIEF).unwrap().is_none() && key.wait(BRIEF).unwrap().is_none());
 }
 
 #[test]
-fn a_key_that_was_written_again_ends_by_its_last_time() {
+fn an_overwritten_key_expires_by_its_latest_ttl() {
     let db = Db::new();
-    let watch = db.watch(below(b""), None);
+    let watch = db.watch(with_prefix(b""), None);
     db.put(b"stays", ms(50));
     db.put(b"stays", None);
     db.put(b"later", ms(50));
-    let until = now_ms() + 400;
+    let deadline = now_ms() + 400;
     db.put(b"later", ms(400));
     db.put(b"sooner", ms(100_000));
     db.put(b"sooner", ms(100));
     db.put(b"gone", ms(50));
     db.client().delete(KS, b"gone", WriteOptions::default()).wait().unwrap();
     (0..8).for_each(|_| drop(next(&watch)));
-    assert_ends(&next(&watch), b"sooner");
-    assert_ends(&next(&watch), b"later");
-    assert!(now_ms() >= until);
+    assert_deletes(&next(&watch), b"sooner");
+    assert_deletes(&next(&watch), b"later");
+    assert!(now_ms() >= deadline);
     assert!(watch.wait(BRIEF).unwrap().is_none());
     assert!(db.client().get(KS, b"stays").unwrap().is_some());
 }
@@ -134,37 +134,37 @@ fn a_key_that_was_written_again_ends_by_its_last_time() {
 /// The keys expire after a reopen, with no watch open. A watch that resumes from before that
 /// receives the expiries.
 #[test]
-fn what_ended_while_nobody_watched_is_told_to_whoever_goes_on_and_to_nobody_else() {
+fn an_unwatched_expiry_is_reported_only_to_resuming_watches() {
     // The keys must reach tables before they expire, however slow the machine is.
-    let written = [50, 500, 5_000, 50_000].into_iter().find_map(|life| {
-        let (mut db, until) = (Db::new(), now_ms() + life);
-        db.put(b"k1", ms(life));
+    let written = [50, 500, 5_000, 50_000].into_iter().find_map(|ttl_ms| {
+        let (mut db, deadline) = (Db::new(), now_ms() + ttl_ms);
+        db.put(b"k1", ms(ttl_ms));
         db.engine.as_ref().unwrap().checkpoint().unwrap();
-        let last = db.put(b"k2", ms(life));
+        let last = db.put(b"k2", ms(ttl_ms));
         db.reopen();
-        (now_ms() < until).then_some((db, last, life))
+        (now_ms() < deadline).then_some((db, last, ttl_ms))
     });
-    let (mut db, last, life) = written.expect("the setup finishes within the longest TTL");
-    std::thread::sleep(Duration::from_millis(life + 1));
-    let fresh = db.watch(below(b"k"), None);
+    let (mut db, last, ttl_ms) = written.expect("the setup finishes within the longest TTL");
+    std::thread::sleep(Duration::from_millis(ttl_ms + 1));
+    let fresh = db.watch(with_prefix(b"k"), None);
     assert!(fresh.wait(BRIEF).unwrap().is_none(), "the keys expired before this watch started");
-    let resumed = db.watch(below(b"k"), Some(last));
+    let resumed = db.watch(with_prefix(b"k"), Some(last));
     let mut ended = [next(&resumed), next(&resumed)];
     ended.sort_by_key(|event| event.changes[0].key.clone());
-    assert_ends(&ended[0], b"k1");
-    assert_ends(&ended[1], b"k2");
+    assert_deletes(&ended[0], b"k1");
+    assert_deletes(&ended[1], b"k2");
     assert!(resumed.wait(BRIEF).unwrap().is_none());
     // The deletes are ordinary commits, so a watch that resumes from before them reads them back.
     db.reopen();
-    let again = db.watch(below(b"k"), Some(last));
+    let again = db.watch(with_prefix(b"k"), Some(last));
     assert_eq!([next(&again).at, next(&again).at].iter().max(), ended.iter().map(|event| &event.at).max());
     assert!(again.wait(BRIEF).unwrap().is_none());
 }
 
 #[test]
-fn thousands_of_keys_that_end_at_once_are_all_told() {
+fn thousands_of_simultaneous_expiries_are_all_reported() {
     let db = Db::new();
-    let watch = db.watch(below(b"n"), None);
+    let watch = db.watch(with_prefix(b"n"), None);
     let fast = WriteOptions {
         durability: Some(corering_engine::Durability::None),
         expiry: Expiry::at_ms(now_ms() + 1000),
@@ -175,8 +175,8 @@ fn thousands_of_keys_that_end_at_once_are_all_told() {
         db.client().put(KS, &key, b"v", fast).wait().unwrap();
     }
     let mut alive = std::collections::BTreeSet::new();
-    let (mut told, mut last) = (0, CommitTs::ZERO);
-    while told < 3000 {
+    let (mut expired, mut last) = (0, CommitTs::ZERO);
+    while expired < 3000 {
         let event = next(&watch);
         assert!(event.at > last);
         last = event.at;
@@ -184,7 +184,7 @@ fn thousands_of_keys_that_end_at_once_are_all_told() {
             match change.what {
                 What::Put { .. } => assert!(alive.insert(change.key.clone())),
                 What::Deleted => {
-                    told += 1;
+                    expired += 1;
                     assert!(alive.remove(&change.key), "{:?} expired twice, or before it was put", change.key);
                 }
             }

@@ -13,7 +13,7 @@ use corering_engine::{
     VALUE_LEN_MAX, View, WriteOptions,
 };
 use corering_simulator::SimConfig;
-use corering_simulator::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate};
+use corering_simulator::harness::{RunContext, CrashPlan, SEEDS_VARIABLE, Summary, enumerate};
 
 use crate::support::recovers_for_each_seed;
 
@@ -32,10 +32,10 @@ struct Model {
     /// The result that the unacknowledged operation would give one list.
     pending: Option<(u64, Rc<List>)>,
     steps: u64,
-    openings: u64,
+    opens: u64,
 }
 
-fn text(e: impl std::fmt::Display) -> String {
+fn error_text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
@@ -47,7 +47,7 @@ fn name(n: u64) -> Vec<u8> {
 async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
     let options =
         Options { shards: Some(shards), segment_bytes: 64 << 10, memtable_bytes: 64 << 10, ..Options::default() };
-    Engine::open_on(Arc::clone(host), options).await.map_err(text)
+    Engine::open_on(Arc::clone(host), options).await.map_err(error_text)
 }
 
 fn read(view: &dyn View, n: u64) -> Result<List, Error> {
@@ -64,12 +64,12 @@ fn read(view: &dyn View, n: u64) -> Result<List, Error> {
 
 fn verify(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), String> {
     let client = engine.client();
-    let get = |n| client.look(&name(n), |look| read(look, n)).and_then(|list| list).map_err(text);
+    let get = |n| client.look(&name(n), |look| read(look, n)).and_then(|list| list).map_err(error_text);
     let pending = model.borrow_mut().pending.take();
-    if let Some((n, tried)) = pending {
+    if let Some((n, attempted)) = pending {
         let found = get(n)?;
-        if found == *tried {
-            model.borrow_mut().lists.insert(n, tried);
+        if found == *attempted {
+            model.borrow_mut().lists.insert(n, attempted);
         }
     }
     for n in 0..NAMES {
@@ -92,7 +92,7 @@ async fn change(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), Strin
     };
     let element = |i: u64| vec![(step + i) as u8; 60 + (step as usize * 37 + i as usize) % 90];
     let len = list.len() as u64;
-    let (insert_at, gone) = match step / NAMES % 8 {
+    let (insert_at, removed) = match step / NAMES % 8 {
         0 | 1 | 4 => (Some(len), 0..0),
         2 | 5 => (Some(0), 0..0),
         3 => (Some(len / 2), 0..0),
@@ -100,7 +100,7 @@ async fn change(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), Strin
         _ => (None, 0..len),
     };
     let new: List = insert_at.map_or_else(List::new, |_| (0..40).map(element).collect());
-    list.drain(gone.start as usize..gone.end as usize);
+    list.drain(removed.start as usize..removed.end as usize);
     let at = insert_at.unwrap_or(0);
     list.splice(at as usize..at as usize, new.iter().cloned());
     let list = Rc::new(list);
@@ -111,7 +111,7 @@ async fn change(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), Strin
         let edit = |tx: &mut Tx<'_>, f: &dyn Fn(&mut Edit<'_>) -> Result<(), Error>| {
             tx.edit::<_, Error>(KS, &name(n), LIST, 1, |edit| f(edit)).map(drop)
         };
-        edit(tx, &|edit| edit.remove_range(0, gone.clone()))?;
+        edit(tx, &|edit| edit.remove_range(0, removed.clone()))?;
         for (nth, elements) in new.chunks(16).rev().enumerate() {
             edit(tx, &|edit| elements.iter().rev().try_for_each(|element| edit.insert_at(0, at, element)))?;
             let refused = edit(tx, &|edit| {
@@ -122,76 +122,76 @@ async fn change(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), Strin
         }
         Ok(())
     });
-    changed.await.map_err(text)?;
+    changed.await.map_err(error_text)?;
     let mut model = model.borrow_mut();
     model.pending = None;
     model.lists.insert(n, list);
     Ok(())
 }
 
-async fn visit(life: &Life<Model>, shards: u16, steps: u64) -> Result<(), String> {
-    let engine = open(&life.host, shards).await?;
+async fn open_and_write(ctx: &RunContext<Model>, shards: u16, steps: u64) -> Result<(), String> {
+    let engine = open(&ctx.host, shards).await?;
     let outcome = async {
-        verify(&engine, &life.model).map_err(|e| format!("after opening: {e}"))?;
-        let mut kept: Option<(Snapshot, Lists)> = None;
+        verify(&engine, &ctx.model).map_err(|e| format!("after opening: {e}"))?;
+        let mut pinned: Option<(Snapshot, Lists)> = None;
         for step in 0..steps {
-            change(&engine, &life.model).await?;
+            change(&engine, &ctx.model).await?;
             if step % 6 == 2 {
-                let snapshot = engine.client().snapshot_async().await.map_err(text)?;
-                kept = Some((snapshot, life.model.borrow().lists.clone()));
+                let snapshot = engine.client().snapshot_async().await.map_err(error_text)?;
+                pinned = Some((snapshot, ctx.model.borrow().lists.clone()));
             }
             if step % 6 == 5 {
-                engine.compact_async().await.map_err(text)?;
-                let Some((snapshot, lists)) = &kept else { continue };
+                engine.compact_async().await.map_err(error_text)?;
+                let Some((snapshot, lists)) = &pinned else { continue };
                 for n in 0..NAMES {
                     let found = engine.client().look_at(snapshot, &name(n), |look| read(look, n));
-                    if found.and_then(|found| found).map_err(text)? != *lists.get(&n).cloned().unwrap_or_default() {
+                    if found.and_then(|found| found).map_err(error_text)? != *lists.get(&n).cloned().unwrap_or_default() {
                         return Err(format!("a snapshot lost its list {n}"));
                     }
                 }
             }
         }
-        verify(&engine, &life.model).map_err(|e| format!("after writing: {e}"))
+        verify(&engine, &ctx.model).map_err(|e| format!("after writing: {e}"))
     };
     let outcome = outcome.await;
-    let closed = engine.close_async().await.map_err(text);
+    let closed = engine.close_async().await.map_err(error_text);
     outcome.and(closed)?;
-    crate::support::check_closed(&life.host).await
+    crate::support::check_closed(&ctx.host).await
 }
 
-async fn scenario(life: Life<Model>) -> Result<(), String> {
-    visit(&life, 1, 40).await?;
-    visit(&life, 3, 24).await?;
-    visit(&life, 2, 12).await
+async fn scenario(ctx: RunContext<Model>) -> Result<(), String> {
+    open_and_write(&ctx, 1, 40).await?;
+    open_and_write(&ctx, 3, 24).await?;
+    open_and_write(&ctx, 2, 12).await
 }
 
-async fn check(life: Life<Model>) -> Result<(), String> {
-    let opening = {
-        let mut model = life.model.borrow_mut();
-        model.openings += 1;
-        model.openings
+async fn check(ctx: RunContext<Model>) -> Result<(), String> {
+    let open_count = {
+        let mut model = ctx.model.borrow_mut();
+        model.opens += 1;
+        model.opens
     };
-    crate::support::check_what_a_crash_left(&life.host).await?;
-    visit(&life, 1 + (opening % 3) as u16, 8).await
+    crate::support::check_crash_state(&ctx.host).await?;
+    open_and_write(&ctx, 1 + (open_count % 3) as u16, 8).await
 }
 
 pub fn run(seed: u64) -> Result<Summary, String> {
-    let mut plan = Plan::new("collections_are_intact_after_every_crash", seed);
+    let mut plan = CrashPlan::new("collections_are_intact_after_every_crash", seed);
     plan.config = SimConfig { step_budget: 600_000, ..plan.config };
     plan.points_max = std::env::var(SEEDS_VARIABLE).is_err().then_some(16);
-    plan.recovery_deaths = 1;
-    let scenario = |life: Life<Model>| -> LocalFuture<'static, _> { Box::pin(scenario(life)) };
-    let check = |life: Life<Model>| -> LocalFuture<'static, _> { Box::pin(check(life)) };
+    plan.recovery_crashes = 1;
+    let scenario = |ctx: RunContext<Model>| -> LocalFuture<'static, _> { Box::pin(scenario(ctx)) };
+    let check = |ctx: RunContext<Model>| -> LocalFuture<'static, _> { Box::pin(check(ctx)) };
     enumerate(&plan, Model::default(), scenario, check).map_err(|failure| failure.to_string())
 }
 
 #[test]
-fn collections_are_whole_after_every_death() {
+fn collections_are_intact_after_every_crash() {
     recovers_for_each_seed(0..4, run);
 }
 
 #[test]
-fn what_is_gone_leaves_nothing_behind() {
+fn a_deleted_collection_leaves_no_pages() {
     let sim = corering_simulator::Sim::new(1);
     let host = sim.host();
     let outcome = sim.block_on(async move {
@@ -215,7 +215,7 @@ fn what_is_gone_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_change_that_cannot_be_written_as_a_whole_leaves_nothing() {
+fn an_edit_that_fails_halfway_has_no_effect() {
     let sim = corering_simulator::Sim::new(1);
     let host = sim.host();
     let outcome = sim.block_on(async move {

@@ -12,187 +12,187 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::raft::{
-    CopyId, Event, Founding, Group, Index, Member, Members, Node, NodeOptions, Place, Refused, Term,
+    ReplicaId, RaftEvent, Bootstrap, RaftGroup, LogIndex, Member, Members, RaftNode, RaftOptions, LogId, RaftError, Term,
 };
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, Host};
 use corering_simulator::{
-    CrashKind, Disk, Fault, FaultRule, Latency, Link, Phase, Rng, Sim, SimConfig, Stop, When, World, WorldStop,
+    CrashKind, Disk, Fault, FaultRule, Latency, Link, Phase, Rng, Sim, SimConfig, Stop, Trigger, World, WorldStop,
 };
 
-use crate::consensus_faults::Setup;
+use crate::consensus_faults::NodeSetup;
 use crate::support::for_each_seed;
 
 pub const MS: Duration = Duration::from_millis(1);
-pub const COPIES: usize = 3;
+pub const REPLICAS: usize = 3;
 pub const CLUSTER: u64 = 0xc1;
 
-pub fn id(at: usize) -> CopyId {
-    CopyId(at as u64 + 1)
+pub fn id(at: usize) -> ReplicaId {
+    ReplicaId(at as u64 + 1)
 }
 
 pub fn members() -> Members {
-    let member = |at| Member { id: id(at), node: NodeId(at as u16), votes: true, about: [].into() };
-    (0..COPIES).map(member).collect()
+    let member = |at| Member { id: id(at), node: NodeId(at as u16), is_voter: true, metadata: [].into() };
+    (0..REPLICAS).map(member).collect()
 }
 
 /// The oracle: what happened in the group, independent of any replica's view.
 #[derive(Default)]
-pub struct Truth {
+pub struct Oracle {
     /// The winner of each term's election, and the replica that served in each term.
-    pub led: BTreeMap<Term, usize>,
+    pub elected: BTreeMap<Term, usize>,
     leaders: BTreeMap<Term, usize>,
-    proposed: BTreeMap<Place, u64>,
+    proposed: BTreeMap<LogId, u64>,
     /// By index, as first reported by any replica.
-    agreed: BTreeMap<Index, Place>,
+    committed: BTreeMap<LogIndex, LogId>,
     /// The entries that were acknowledged to clients.
-    pub answered: BTreeMap<Index, Place>,
-    fell: Vec<(Term, Index)>,
+    pub acknowledged: BTreeMap<LogIndex, LogId>,
+    overwritten: Vec<(Term, LogIndex)>,
     next: u64,
     reads: u64,
     /// When an entry was last acknowledged.
-    answered_at: u64,
+    acknowledged_at: u64,
 }
 
 /// A replica's state machine: its memory, and tables that survive a crash.
 #[derive(Default)]
-struct Copy {
-    applied: Vec<Place>,
+struct ReplicaModel {
+    applied: Vec<LogId>,
     tables: usize,
     /// The commit index that it knows as leader.
-    view: Index,
-    leads: Option<Term>,
+    commit_index: LogIndex,
+    leader_term: Option<Term>,
 }
 
-impl Copy {
-    fn last(&self) -> Index {
-        self.applied.last().map_or(Index::ZERO, |place| place.index)
+impl ReplicaModel {
+    fn last(&self) -> LogIndex {
+        self.applied.last().map_or(LogIndex::ZERO, |log_id| log_id.index)
     }
 }
 
-pub struct Group3 {
+pub struct TestCluster {
     pub world: World,
-    pub truth: RefCell<Truth>,
-    pub setups: [Rc<Setup>; COPIES],
-    copies: [RefCell<Copy>; COPIES],
+    pub oracle: RefCell<Oracle>,
+    pub setups: [Rc<NodeSetup>; REPLICAS],
+    replicas: [RefCell<ReplicaModel>; REPLICAS],
     rng: RefCell<Rng>,
-    wrong: RefCell<Option<String>>,
+    violation: RefCell<Option<String>>,
     /// An error that a replica reported. It is expected, and ignored, after its node has crashed.
-    complaints: [RefCell<Option<String>>; COPIES],
+    errors: [RefCell<Option<String>>; REPLICAS],
     /// Whether leaders occasionally transfer leadership.
-    pub hands_over: Cell<bool>,
+    pub transfers_leadership: Cell<bool>,
     /// No entries are proposed.
-    pub is_quiet: Cell<bool>,
+    pub is_idle: Cell<bool>,
     /// Whether the next node that crashes stays down, and which one did.
     dead: Cell<Option<Option<usize>>>,
 }
 
-impl Group3 {
-    fn wrong(&self, what: String) {
-        self.wrong.borrow_mut().get_or_insert(what);
+impl TestCluster {
+    fn fail(&self, what: String) {
+        self.violation.borrow_mut().get_or_insert(what);
     }
 
     fn check(&self, holds: bool, what: impl FnOnce() -> String) {
         if !holds {
-            self.wrong(what());
+            self.fail(what());
         }
     }
 
     pub fn others(&self, node: NodeId) -> [NodeId; 2] {
-        [1, 2].map(|by| NodeId((node.0 + by) % COPIES as u16))
+        [1, 2].map(|by| NodeId((node.0 + by) % REPLICAS as u16))
     }
 
     /// Drops all frames to that node.
-    fn silence(&self, node: NodeId) {
-        self.others(node).into_iter().for_each(|other| self.world.cut(other, node));
+    fn drop_frames_to(&self, node: NodeId) {
+        self.others(node).into_iter().for_each(|other| self.world.partition(other, node));
     }
 
     /// The newest leader. An older one may not know yet that it was deposed.
     pub fn leader(&self) -> Option<NodeId> {
-        let newest = (0..COPIES).max_by_key(|at| self.copies[*at].borrow().leads)?;
-        self.copies[newest].borrow().leads.map(|_| NodeId(newest as u16))
+        let newest = (0..REPLICAS).max_by_key(|at| self.replicas[*at].borrow().leader_term)?;
+        self.replicas[newest].borrow().leader_term.map(|_| NodeId(newest as u16))
     }
 
     fn revive(self: &Rc<Self>) {
-        (0..COPIES as u16).for_each(|at| self.world.machine(NodeId(at)).crash_nowhere());
+        (0..REPLICAS as u16).for_each(|at| self.world.machine(NodeId(at)).clear_crash_point());
         if let Some(Some(at)) = self.dead.take() {
-            begin(self, at);
+            start_replica(self, at);
         }
     }
 
-    fn draw(&self, low: u64, high: u64) -> u64 {
+    fn random_between(&self, low: u64, high: u64) -> u64 {
         self.rng.borrow_mut().between(low, high)
     }
 
     /// Checks an entry that a replica reports as committed against all earlier reports.
-    fn note_agreed(&self, at: usize, place: Place) {
-        let mut truth = self.truth.borrow_mut();
-        let first = *truth.agreed.entry(place.index).or_insert(place);
-        let has_fallen = truth.fell.iter().any(|(term, from)| *term == place.term && *from <= place.index);
-        drop(truth);
-        self.check(first == place, || format!("replica {at} has {place} where {first} was committed"));
-        self.check(!has_fallen, || format!("replica {at}: {place} was reported as overwritten"));
+    fn check_committed(&self, at: usize, log_id: LogId) {
+        let mut oracle = self.oracle.borrow_mut();
+        let first = *oracle.committed.entry(log_id.index).or_insert(log_id);
+        let is_overwritten = oracle.overwritten.iter().any(|(term, from)| *term == log_id.term && *from <= log_id.index);
+        drop(oracle);
+        self.check(first == log_id, || format!("replica {at} has {log_id} where {first} was committed"));
+        self.check(!is_overwritten, || format!("replica {at}: {log_id} was reported as overwritten"));
     }
 
-    fn on_entry(&self, at: usize, place: Place, bytes: &[u8]) {
-        self.note_agreed(at, place);
+    fn on_entry(&self, at: usize, log_id: LogId, bytes: &[u8]) {
+        self.check_committed(at, log_id);
         let number = u64::from_le_bytes(bytes[..8].try_into().expect("eight bytes"));
-        let proposed = self.truth.borrow().proposed.get(&place).copied();
-        self.check(proposed == Some(number), || format!("replica {at}: {place} holds {number}, not {proposed:?}"));
-        let mut copy = self.copies[at].borrow_mut();
-        let last = copy.last();
-        self.check(place.index > last, || format!("replica {at} received {place} after {last}"));
-        copy.applied.push(place);
+        let proposed = self.oracle.borrow().proposed.get(&log_id).copied();
+        self.check(proposed == Some(number), || format!("replica {at}: {log_id} holds {number}, not {proposed:?}"));
+        let mut replica = self.replicas[at].borrow_mut();
+        let last = replica.last();
+        self.check(log_id.index > last, || format!("replica {at} received {log_id} after {last}"));
+        replica.applied.push(log_id);
     }
 
-    fn on_leads(&self, at: usize, term: Term) {
-        let mut truth = self.truth.borrow_mut();
-        let leader = *truth.leaders.entry(term).or_insert(at);
-        let mut copy = self.copies[at].borrow_mut();
-        let has = |place: &Place| copy.applied.binary_search_by_key(&place.index, |place| place.index).is_ok();
-        let missing = truth.answered.values().find(|place| place.term < term && !has(place)).copied();
-        drop(truth);
+    fn on_became_leader(&self, at: usize, term: Term) {
+        let mut oracle = self.oracle.borrow_mut();
+        let leader = *oracle.leaders.entry(term).or_insert(at);
+        let mut replica = self.replicas[at].borrow_mut();
+        let has = |log_id: &LogId| replica.applied.binary_search_by_key(&log_id.index, |log_id| log_id.index).is_ok();
+        let missing = oracle.acknowledged.values().find(|log_id| log_id.term < term && !has(log_id)).copied();
+        drop(oracle);
         self.check(leader == at, || format!("replicas {leader} and {at} are both leader in term {term}"));
         self.check(missing.is_none(), || {
             format!("replica {at} is leader in term {term} without {missing:?}, which was acknowledged")
         });
-        copy.view = copy.last();
-        copy.leads = Some(term);
+        replica.commit_index = replica.last();
+        replica.leader_term = Some(term);
     }
 
     /// A leader acknowledges its clients.
-    fn on_agreed(&self, at: usize, through: Index) {
-        let mut copy = self.copies[at].borrow_mut();
-        let (term, from) = (copy.leads.expect("it is the leader"), copy.view);
-        copy.view = through;
-        let mut truth = self.truth.borrow_mut();
-        let range = Place { term, index: from.next() }..=Place { term, index: through };
-        let places: Vec<Place> = truth.proposed.range(range).map(|(place, _)| *place).collect();
-        truth.answered.extend(places.iter().map(|place| (place.index, *place)));
-        if !places.is_empty() {
-            truth.answered_at = self.world.now_ns();
+    fn on_committed(&self, at: usize, through: LogIndex) {
+        let mut replica = self.replicas[at].borrow_mut();
+        let (term, from) = (replica.leader_term.expect("it is the leader"), replica.commit_index);
+        replica.commit_index = through;
+        let mut oracle = self.oracle.borrow_mut();
+        let range = LogId { term, index: from.next() }..=LogId { term, index: through };
+        let log_ids: Vec<LogId> = oracle.proposed.range(range).map(|(log_id, _)| *log_id).collect();
+        oracle.acknowledged.extend(log_ids.iter().map(|log_id| (log_id.index, *log_id)));
+        if !log_ids.is_empty() {
+            oracle.acknowledged_at = self.world.now_ns();
         }
-        drop(truth);
-        places.into_iter().for_each(|place| self.note_agreed(at, place));
+        drop(oracle);
+        log_ids.into_iter().for_each(|log_id| self.check_committed(at, log_id));
     }
 }
 
-pub fn options() -> NodeOptions {
-    NodeOptions { segment_bytes: 64 << 10, ..NodeOptions::default() }
+pub fn options() -> RaftOptions {
+    RaftOptions { segment_bytes: 64 << 10, ..RaftOptions::default() }
 }
 
 /// Runs a replica from one start to its crash.
-async fn live(group: Rc<Group3>, at: usize, sim: Sim, host: Arc<dyn Host>) {
+async fn run_replica(group: Rc<TestCluster>, at: usize, sim: Sim, host: Arc<dyn Host>) {
     let peers = group.world.peers(NodeId(at as u16));
     let setup = Rc::clone(&group.setups[at]);
-    let executor = setup.slowed(sim.executor("consensus"));
-    let founding = Founding { cluster: CLUSTER, id: id(at), members: members(), filled: Place::default() };
+    let executor = setup.with_slow_disk(sim.executor("consensus"));
+    let bootstrap = Bootstrap { cluster: CLUSTER, id: id(at), members: members(), last_included: LogId::default() };
     // After a restart this is rejected, as it must be.
-    let _ = founding.create(&host.fs());
-    let node = match Node::open(&host, Arc::clone(&peers), &executor, setup.options()) {
+    let _ = bootstrap.create(&host.fs());
+    let node = match RaftNode::open(&host, Arc::clone(&peers), &executor, setup.options()) {
         Ok(node) => Rc::new(node),
         Err(error) => {
-            *group.complaints[at].borrow_mut() = Some(format!("replica {at} cannot be opened: {error}"));
+            *group.errors[at].borrow_mut() = Some(format!("replica {at} cannot be opened: {error}"));
             return;
         }
     };
@@ -202,55 +202,55 @@ async fn live(group: Rc<Group3>, at: usize, sim: Sim, host: Arc<dyn Host>) {
         loop {
             let arrived = peers.receive().await;
             let arrived = all.setups[usize::from(arrived.from.0)].as_sent(arrived);
-            receiver.arrived(&arrived).expect("the frame is addressed to this replica");
+            receiver.on_frame(&arrived).expect("the frame is addressed to this replica");
         }
     }));
-    drop(sim.spawn("watcher", watch(Rc::clone(&group), at, Rc::clone(&node), sim.executor("watcher"))));
+    drop(sim.spawn("watcher", watch_elections(Rc::clone(&group), at, Rc::clone(&node), sim.executor("watcher"))));
     loop {
-        let applied = group.copies[at].borrow().last();
-        match node.next(applied).await {
-            Event::Entry { place, bytes } => {
-                group.on_entry(at, place, &bytes);
+        let applied = group.replicas[at].borrow().last();
+        match node.next_event(applied).await {
+            RaftEvent::Entry { log_id, bytes } => {
+                group.on_entry(at, log_id, &bytes);
                 if group.rng.borrow_mut().one_in(20) {
-                    let mut copy = group.copies[at].borrow_mut();
-                    copy.tables = copy.applied.len();
-                    node.let_go(place.index);
+                    let mut replica = group.replicas[at].borrow_mut();
+                    replica.tables = replica.applied.len();
+                    node.compact_log(log_id.index);
                 }
             }
-            Event::Agreed { through } => group.on_agreed(at, through),
-            Event::Leads { term } => {
-                group.on_leads(at, term);
-                drop(sim.spawn("writer", write(Rc::clone(&group), Rc::clone(&node), sim.executor("writer"), term)));
+            RaftEvent::Committed { through } => group.on_committed(at, through),
+            RaftEvent::BecameLeader { term } => {
+                group.on_became_leader(at, term);
+                drop(sim.spawn("writer", run_writer(Rc::clone(&group), Rc::clone(&node), sim.executor("writer"), term)));
                 // One reader uses read index checks, and blocks while no quorum replies. The other
                 // relies on the lease.
-                for asks in [true, false] {
-                    let reader = read(Rc::clone(&group), at, Rc::clone(&node), sim.executor("reader"), term, asks);
+                for uses_read_index in [true, false] {
+                    let reader = run_reader(Rc::clone(&group), at, Rc::clone(&node), sim.executor("reader"), term, uses_read_index);
                     drop(sim.spawn("reader", reader));
                 }
             }
-            Event::LeadsNoMore { term } => {
-                let mut copy = group.copies[at].borrow_mut();
-                group.check(copy.leads == Some(term), || format!("replica {at} was not leader in term {term}"));
+            RaftEvent::LostLeadership { term } => {
+                let mut replica = group.replicas[at].borrow_mut();
+                group.check(replica.leader_term == Some(term), || format!("replica {at} was not leader in term {term}"));
                 // State that was only in memory may not be committed.
-                copy.leads = None;
-                let tables = copy.tables;
-                copy.applied.truncate(tables);
+                replica.leader_term = None;
+                let tables = replica.tables;
+                replica.applied.truncate(tables);
             }
-            Event::Fell { term, from } => {
-                let mut truth = group.truth.borrow_mut();
-                let answered =
-                    truth.answered.range(from..).find(|(_, place)| place.term == term).map(|(_, place)| *place);
-                truth.fell.push((term, from));
-                drop(truth);
-                group.check(answered.is_none(), || format!("replica {at}: {answered:?} was acknowledged and then overwritten"));
+            RaftEvent::Overwritten { term, from } => {
+                let mut oracle = group.oracle.borrow_mut();
+                let acknowledged =
+                    oracle.acknowledged.range(from..).find(|(_, log_id)| log_id.term == term).map(|(_, log_id)| *log_id);
+                oracle.overwritten.push((term, from));
+                drop(oracle);
+                group.check(acknowledged.is_none(), || format!("replica {at}: {acknowledged:?} was acknowledged and then overwritten"));
             }
-            Event::Follows { .. } | Event::Members { .. } => {}
-            Event::NeedsFilling { copy } if copy == id(at) && setup.is_damaged.get() => {
+            RaftEvent::LeaderChanged { .. } | RaftEvent::MembersChanged { .. } => {}
+            RaftEvent::NeedsSnapshot { replica } if replica == id(at) && setup.is_damaged.get() => {
                 setup.asks_for_snapshot.set(true)
             }
-            Event::NeedsFilling { copy } => group.wrong(format!("replica {at} reports that replica {copy} needs a snapshot")),
-            Event::Failed { error } => {
-                *group.complaints[at].borrow_mut() = Some(format!("replica {at} failed: {error}"));
+            RaftEvent::NeedsSnapshot { replica } => group.fail(format!("replica {at} reports that replica {replica} needs a snapshot")),
+            RaftEvent::Failed { error } => {
+                *group.errors[at].borrow_mut() = Some(format!("replica {at} failed: {error}"));
                 return;
             }
         }
@@ -258,11 +258,11 @@ async fn live(group: Rc<Group3>, at: usize, sim: Sim, host: Arc<dyn Host>) {
 }
 
 /// Records who wins elections, whether or not they go on to serve.
-async fn watch(group: Rc<Group3>, at: usize, node: Rc<Node>, executor: Rc<dyn Executor>) {
+async fn watch_elections(group: Rc<TestCluster>, at: usize, node: Rc<RaftNode>, executor: Rc<dyn Executor>) {
     loop {
         let status = node.status();
         if status.leader == Some(status.id) {
-            let first = *group.truth.borrow_mut().led.entry(status.term).or_insert(at);
+            let first = *group.oracle.borrow_mut().elected.entry(status.term).or_insert(at);
             group.check(first == at, || format!("replicas {first} and {at} were both elected in term {}", status.term));
         }
         executor.sleep(2 * MS).await;
@@ -270,93 +270,93 @@ async fn watch(group: Rc<Group3>, at: usize, node: Rc<Node>, executor: Rc<dyn Ex
 }
 
 /// Proposes numbered entries while this replica is the leader.
-async fn write(group: Rc<Group3>, node: Rc<Node>, executor: Rc<dyn Executor>, term: Term) {
-    while node.turn(term).await.is_ok() {
-        if group.is_quiet.get() {
+async fn run_writer(group: Rc<TestCluster>, node: Rc<RaftNode>, executor: Rc<dyn Executor>, term: Term) {
+    while node.ready_to_propose(term).await.is_ok() {
+        if group.is_idle.get() {
             executor.sleep(MS).await;
             continue;
         }
-        let (number, len) = (group.truth.borrow().next, group.draw(8, 600));
+        let (number, len) = (group.oracle.borrow().next, group.random_between(8, 600));
         let mut bytes = number.to_le_bytes().to_vec();
         bytes.resize(len as usize, 7);
         match node.propose(term, bytes.into()) {
-            Ok(place) => {
-                let mut truth = group.truth.borrow_mut();
-                truth.next += 1;
-                let other = truth.proposed.insert(place, number);
-                drop(truth);
-                group.check(other.is_none(), || format!("{place} was assigned twice"));
+            Ok(log_id) => {
+                let mut oracle = group.oracle.borrow_mut();
+                oracle.next += 1;
+                let other = oracle.proposed.insert(log_id, number);
+                drop(oracle);
+                group.check(other.is_none(), || format!("{log_id} was assigned twice"));
             }
-            Err(Refused::NotLeading { .. }) => return,
-            Err(Refused::Full | Refused::HandingOver | Refused::Members { .. }) => {}
+            Err(RaftError::NotLeader { .. }) => return,
+            Err(RaftError::TooManyUncommitted | RaftError::TransferInProgress | RaftError::InvalidMembership { .. }) => {}
         }
-        if group.hands_over.get() && group.rng.borrow_mut().one_in(100) {
-            hand_over(&group, &node, &executor, term).await;
+        if group.transfers_leadership.get() && group.rng.borrow_mut().one_in(100) {
+            transfer_leadership(&group, &node, &executor, term).await;
         }
-        let pause = group.draw(0, 4_000);
+        let pause = group.random_between(0, 4_000);
         executor.sleep(Duration::from_micros(pause)).await;
     }
 }
 
 /// Transfers leadership, and usually then drops all frames to the old leader.
-async fn hand_over(group: &Group3, node: &Node, executor: &Rc<dyn Executor>, term: Term) {
+async fn transfer_leadership(group: &TestCluster, node: &RaftNode, executor: &Rc<dyn Executor>, term: Term) {
     let here = node.status().id.0 as u16 - 1;
     for _ in 0..20 {
         let status = node.status();
-        if status.behind.iter().any(|(_, matched)| *matched == status.log.1) {
+        if status.match_indexes.iter().any(|(_, matched)| *matched == status.log_range.1) {
             break;
         }
         executor.sleep(MS).await;
     }
-    if node.hand_over(term, None).is_ok() && !group.rng.borrow_mut().one_in(3) {
-        group.silence(NodeId(here));
+    if node.transfer_leadership(term, None).is_ok() && !group.rng.borrow_mut().one_in(3) {
+        group.drop_frames_to(NodeId(here));
     }
 }
 
 /// Reads at a leader, which may have been deposed without knowing it.
-async fn read(group: Rc<Group3>, at: usize, node: Rc<Node>, executor: Rc<dyn Executor>, term: Term, asks: bool) {
-    while group.copies[at].borrow().leads == Some(term) {
-        let pause = group.draw(100, 3_000);
+async fn run_reader(group: Rc<TestCluster>, at: usize, node: Rc<RaftNode>, executor: Rc<dyn Executor>, term: Term, uses_read_index: bool) {
+    while group.replicas[at].borrow().leader_term == Some(term) {
+        let pause = group.random_between(100, 3_000);
         executor.sleep(Duration::from_micros(pause)).await;
-        let answered = group.truth.borrow().answered.keys().next_back().copied().unwrap_or_default();
-        if asks && node.ask(term).await.is_err() {
+        let acknowledged = group.oracle.borrow().acknowledged.keys().next_back().copied().unwrap_or_default();
+        if uses_read_index && node.read_index(term).await.is_err() {
             return;
         }
-        let seen = group.copies[at].borrow().view;
-        if asks || node.may_answer(term) {
-            group.truth.borrow_mut().reads += 1;
-            let how = if asks { "it used a read index" } else { "it had a lease" };
-            group.check(seen >= answered, || {
-                format!("replica {at} reads up to {seen} in term {term}, as {how}: {answered} was acknowledged")
+        let seen = group.replicas[at].borrow().commit_index;
+        if uses_read_index || node.has_lease(term) {
+            group.oracle.borrow_mut().reads += 1;
+            let how = if uses_read_index { "it used a read index" } else { "it had a lease" };
+            group.check(seen >= acknowledged, || {
+                format!("replica {at} reads up to {seen} in term {term}, as {how}: {acknowledged} was acknowledged")
             });
         }
     }
 }
 
-pub fn begin(group: &Rc<Group3>, at: usize) {
+pub fn start_replica(group: &Rc<TestCluster>, at: usize) {
     let sim = group.world.machine(NodeId(at as u16));
-    let mut copy = group.copies[at].borrow_mut();
-    let tables = copy.tables;
-    copy.applied.truncate(tables);
-    (copy.leads, copy.view) = (None, Index::ZERO);
-    *group.complaints[at].borrow_mut() = None;
-    drop(sim.spawn("copy", live(Rc::clone(group), at, sim.clone(), sim.host())));
+    let mut replica = group.replicas[at].borrow_mut();
+    let tables = replica.tables;
+    replica.applied.truncate(tables);
+    (replica.leader_term, replica.commit_index) = (None, LogIndex::ZERO);
+    *group.errors[at].borrow_mut() = None;
+    drop(sim.spawn("copy", run_replica(Rc::clone(group), at, sim.clone(), sim.host())));
 }
 
-pub fn crash(group: &Rc<Group3>, at: usize, kind: CrashKind) {
+pub fn crash(group: &Rc<TestCluster>, at: usize, kind: CrashKind) {
     group.world.crash(NodeId(at as u16), kind);
-    begin(group, at);
+    start_replica(group, at);
 }
 
 /// Runs the simulation. A node that reaches its crash point is restarted.
-pub fn run_for(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
+pub fn run_for(group: &Rc<TestCluster>, time: Duration) -> Result<(), String> {
     let until = group.world.now_ns() + time.as_nanos() as u64;
     while group.world.now_ns() < until {
         let left = Duration::from_nanos(until - group.world.now_ns());
         match group.world.run_for(left) {
             Ok(()) => {
-                if let Some(complaint) = group.complaints.iter().find_map(|complaint| complaint.borrow_mut().take()) {
-                    return Err(complaint);
+                if let Some(error) = group.errors.iter().find_map(|error| error.borrow_mut().take()) {
+                    return Err(error);
                 }
             }
             Err(WorldStop { machine: Some(machine), stop: Stop::Crashed { .. } }) => {
@@ -366,7 +366,7 @@ pub fn run_for(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
                 );
                 if group.dead.get() == Some(None) {
                     group.world.crash(machine, CrashKind::Machine);
-                    group.copies[at].borrow_mut().leads = None;
+                    group.replicas[at].borrow_mut().leader_term = None;
                     group.dead.set(Some(Some(at)));
                 } else {
                     crash(group, at, kind);
@@ -374,8 +374,8 @@ pub fn run_for(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
             }
             Err(stop) => return Err(stop.to_string()),
         }
-        if let Some(wrong) = group.wrong.borrow_mut().take() {
-            return Err(wrong);
+        if let Some(violation) = group.violation.borrow_mut().take() {
+            return Err(violation);
         }
     }
     Ok(())
@@ -383,22 +383,22 @@ pub fn run_for(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
 
 /// Injects a fault, mostly at the leader, or heals the network. Returns the time until which a node
 /// is paused.
-fn disturb(group: &Rc<Group3>, rng: &mut Rng) -> u64 {
+fn inject_fault(group: &Rc<TestCluster>, rng: &mut Rng) -> u64 {
     let leader = group.leader().filter(|_| rng.coin());
-    let at = leader.map_or_else(|| rng.index(COPIES), |leader| usize::from(leader.0));
-    let other = (at + 1 + rng.index(COPIES - 1)) % COPIES;
+    let at = leader.map_or_else(|| rng.index(REPLICAS), |leader| usize::from(leader.0));
+    let other = (at + 1 + rng.index(REPLICAS - 1)) % REPLICAS;
     let (node, peer, time) = (NodeId(at as u16), NodeId(other as u16), MS * rng.between(1, 600) as u32);
     let world = &group.world;
     match rng.below(12) {
-        0 => world.cut(node, peer),
-        1 => world.cut(peer, node),
+        0 => world.partition(node, peer),
+        1 => world.partition(peer, node),
         2 => group.world.isolate(node),
         3 => {
             world.pause(node, time);
             return world.now_ns() + time.as_nanos() as u64;
         }
         4 => {
-            world.sleep(node, time);
+            world.suspend(node, time);
             return world.now_ns() + time.as_nanos() as u64;
         }
         5 => world.drift(node, *rng.pick(&[50_000, -50_000, 0])),
@@ -416,28 +416,28 @@ fn disturb(group: &Rc<Group3>, rng: &mut Rng) -> u64 {
 }
 
 /// Runs a scenario of combined faults. Each scenario targets one safety rule.
-fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
+fn run_scenario(group: &Rc<TestCluster>, rng: &mut Rng) -> Result<(), String> {
     run_for(group, 500 * MS)?;
     let Some(leader) = group.leader() else { return Ok(()) };
     let [one, other] = group.others(leader);
     let world = &group.world;
     // A leader that has started a transfer has no lease for the rest of its term.
-    let hands_over = group.hands_over.replace(false);
+    let transfers_leadership = group.transfers_leadership.replace(false);
     match rng.below(4) {
         // The leader is isolated. A voter crashes while it votes, and the replica that it elected
         // is then isolated.
         0 => {
             group.world.isolate(leader);
             run_for(group, 5 * MS)?;
-            let before = group.truth.borrow().led.len();
-            dies_soon(group, one, rng.below(4));
+            let before = group.oracle.borrow().elected.len();
+            crash_soon(group, one, rng.below(4));
             for _ in 0..800 {
                 run_for(group, MS)?;
-                if group.truth.borrow().led.len() > before {
+                if group.oracle.borrow().elected.len() > before {
                     break;
                 }
             }
-            let elected = group.truth.borrow().led.values().next_back().map(|at| NodeId(*at as u16));
+            let elected = group.oracle.borrow().elected.values().next_back().map(|at| NodeId(*at as u16));
             world.heal();
             group.world.isolate(elected.expect("a leader was elected"));
             group.revive();
@@ -446,14 +446,14 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
         // The leader loses one follower for a long time. The other, which has just replied,
         // restarts.
         1 => {
-            group.is_quiet.set(true);
+            group.is_idle.set(true);
             run_for(group, 50 * MS)?;
-            world.cut(leader, other);
-            world.cut(other, leader);
+            world.partition(leader, other);
+            world.partition(other, leader);
             run_for(group, MS * rng.between(350, 900) as u32)?;
             group.world.isolate(leader);
             crash(group, usize::from(one.0), CrashKind::Process);
-            group.is_quiet.set(false);
+            group.is_idle.set(false);
             run_for(group, 400 * MS)?;
         }
         // Replies are slow, and then the leader's frames are dropped.
@@ -466,7 +466,7 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
                 (node, before)
             });
             run_for(group, 500 * MS)?;
-            group.others(leader).into_iter().for_each(|node| world.cut(leader, node));
+            group.others(leader).into_iter().for_each(|node| world.partition(leader, node));
             run_for(group, 700 * MS)?;
             for (node, before) in delays {
                 world.set_link(node, leader, |link| link.delay_ns = before);
@@ -475,8 +475,8 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
         // The leader crashes during a write whose entries one follower has. That follower is
         // isolated when the leader returns.
         _ => {
-            world.cut(leader, other);
-            dies_soon(group, leader, rng.below(20));
+            world.partition(leader, other);
+            crash_soon(group, leader, rng.below(20));
             run_for(group, 50 * MS)?;
             world.heal();
             group.world.isolate(one);
@@ -485,92 +485,92 @@ fn scheme(group: &Rc<Group3>, rng: &mut Rng) -> Result<(), String> {
         }
     }
     world.heal();
-    group.hands_over.set(hands_over);
+    group.transfers_leadership.set(transfers_leadership);
     Ok(())
 }
 
 /// The node crashes at one of its next writes, and stays down until it is
 /// [revived](TestCluster::revive).
-fn dies_soon(group: &Rc<Group3>, node: NodeId, writes: u64) {
+fn crash_soon(group: &Rc<TestCluster>, node: NodeId, writes: u64) {
     let machine = group.world.machine(node);
     machine.crash_at(machine.crash_points() + writes, Phase::Before);
     group.dead.set(Some(None));
 }
 
 /// A disk that is occasionally slow, as shared disks are.
-fn machine(seed: u64) -> SimConfig {
+fn node_config(seed: u64) -> SimConfig {
     let config = SimConfig::of_seed(seed);
     SimConfig { latency: Latency { tail_one_in: config.latency.tail_one_in.max(200), ..config.latency }, ..config }
 }
 
-pub fn begin_group(seed: u64, link: Link) -> Rc<Group3> {
+pub fn start_cluster(seed: u64, link: Link) -> Rc<TestCluster> {
     let world = World::with(seed, link);
-    for at in 0..COPIES as u64 {
-        world.add_machine_with(machine(seed ^ at << 32), Disk::new());
+    for at in 0..REPLICAS as u64 {
+        world.add_machine_with(node_config(seed ^ at << 32), Disk::new());
     }
-    let group = Rc::new(Group3 {
+    let group = Rc::new(TestCluster {
         world,
-        truth: RefCell::default(),
+        oracle: RefCell::default(),
         setups: Default::default(),
-        copies: Default::default(),
+        replicas: Default::default(),
         rng: RefCell::new(Rng::stream(seed, "clients")),
-        wrong: RefCell::default(),
-        complaints: Default::default(),
-        hands_over: Cell::new(true),
-        is_quiet: Cell::new(false),
+        violation: RefCell::default(),
+        errors: Default::default(),
+        transfers_leadership: Cell::new(true),
+        is_idle: Cell::new(false),
         dead: Cell::new(None),
     });
-    (0..COPIES).for_each(|at| begin(&group, at));
+    (0..REPLICAS).for_each(|at| start_replica(&group, at));
     group
 }
 
 /// The statistics of one seed.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Shown {
-    pub answered: usize,
+pub struct RunStats {
+    pub acknowledged: usize,
     pub leaders: usize,
-    pub fell: usize,
+    pub overwritten: usize,
     pub reads: u64,
     /// Nanoseconds from the end of all faults to the next committed entry.
     pub healed_ns: u64,
 }
 
-pub fn run(seed: u64) -> Result<Shown, String> {
+pub fn run(seed: u64) -> Result<RunStats, String> {
     let mut rng = Rng::stream(seed, "disturbances");
     // Half of the seeds inject faults of every kind. The others run only scenarios, which an
     // unreliable network would spoil.
-    let schemes_one_in = if seed.is_multiple_of(2) { 8 } else { 1 };
-    let group = begin_group(seed, if schemes_one_in == 1 { Link::CALM } else { Link::of_seed(seed) });
-    let ran = disturbed(&group, &mut rng, schemes_one_in);
+    let scenarios_one_in = if seed.is_multiple_of(2) { 8 } else { 1 };
+    let group = start_cluster(seed, if scenarios_one_in == 1 { Link::RELIABLE } else { Link::of_seed(seed) });
+    let ran = run_with_faults(&group, &mut rng, scenarios_one_in);
     group.world.power_off();
     ran
 }
 
-fn disturbed(group: &Rc<Group3>, rng: &mut Rng, schemes_one_in: u64) -> Result<Shown, String> {
-    let mut still_until = 0;
-    group.hands_over.set(schemes_one_in > 1);
+fn run_with_faults(group: &Rc<TestCluster>, rng: &mut Rng, scenarios_one_in: u64) -> Result<RunStats, String> {
+    let mut paused_until = 0;
+    group.transfers_leadership.set(scenarios_one_in > 1);
     run_for(group, 900 * MS)?;
-    for _ in 0..if schemes_one_in == 1 { 10 } else { 40 } {
+    for _ in 0..if scenarios_one_in == 1 { 10 } else { 40 } {
         run_for(group, MS * rng.between(1, 300) as u32)?;
-        if rng.one_in(schemes_one_in) {
-            scheme(group, rng)?;
+        if rng.one_in(scenarios_one_in) {
+            run_scenario(group, rng)?;
         } else {
-            still_until = still_until.max(disturb(group, rng));
+            paused_until = paused_until.max(inject_fault(group, rng));
         }
     }
-    for node in (0..COPIES as u16).map(NodeId) {
-        group.world.machine(node).crash_nowhere();
+    for node in (0..REPLICAS as u16).map(NodeId) {
+        group.world.machine(node).clear_crash_point();
     }
-    group.hands_over.set(false);
-    run_for(group, Duration::from_nanos(still_until.saturating_sub(group.world.now_ns())))?;
+    group.transfers_leadership.set(false);
+    run_for(group, Duration::from_nanos(paused_until.saturating_sub(group.world.now_ns())))?;
     group.world.heal();
     let healed = group.world.now_ns();
-    let proposed = group.truth.borrow().next;
-    let is_new = |truth: &Truth| {
-        let last = truth.answered.values().next_back().and_then(|place| truth.proposed.get(place));
+    let proposed = group.oracle.borrow().next;
+    let is_new = |oracle: &Oracle| {
+        let last = oracle.acknowledged.values().next_back().and_then(|log_id| oracle.proposed.get(log_id));
         last.is_some_and(|number| *number >= proposed)
     };
-    while !is_new(&group.truth.borrow()) {
+    while !is_new(&group.oracle.borrow()) {
         if group.world.now_ns() - healed > 2_000_000_000 {
             return Err("nothing new is committed within 2 s after healing".to_owned());
         }
@@ -578,77 +578,77 @@ fn disturbed(group: &Rc<Group3>, rng: &mut Rng, schemes_one_in: u64) -> Result<S
     }
     let healed_ns = group.world.now_ns() - healed;
     // Eventually every replica has every acknowledged entry.
-    let answered = group.truth.borrow().answered.clone();
-    let last = *answered.keys().next_back().expect("a new entry was acknowledged");
+    let acknowledged = group.oracle.borrow().acknowledged.clone();
+    let last = *acknowledged.keys().next_back().expect("a new entry was acknowledged");
     for _ in 0..1_000 {
-        if group.copies.iter().all(|copy| copy.borrow().last() >= last) {
+        if group.replicas.iter().all(|replica| replica.borrow().last() >= last) {
             break;
         }
         run_for(group, 5 * MS)?;
     }
-    for (at, copy) in group.copies.iter().enumerate() {
-        let copy = copy.borrow();
-        let has = |place: &&Place| copy.applied.contains(place);
-        if let Some(missing) = answered.values().find(|place| !has(place)) {
+    for (at, replica) in group.replicas.iter().enumerate() {
+        let replica = replica.borrow();
+        let has = |log_id: &&LogId| replica.applied.contains(log_id);
+        if let Some(missing) = acknowledged.values().find(|log_id| !has(log_id)) {
             return Err(format!("at the end, replica {at} lacks {missing}, which was acknowledged"));
         }
     }
-    let truth = group.truth.borrow();
-    Ok(Shown {
-        answered: truth.answered.len(),
-        leaders: truth.leaders.len(),
-        fell: truth.fell.len(),
-        reads: truth.reads,
+    let oracle = group.oracle.borrow();
+    Ok(RunStats {
+        acknowledged: oracle.acknowledged.len(),
+        leaders: oracle.leaders.len(),
+        overwritten: oracle.overwritten.len(),
+        reads: oracle.reads,
         healed_ns,
     })
 }
 
 #[test]
-fn what_three_copies_agreed_on_stays() {
-    let shown = for_each_seed(0..24, run);
-    let sum = |of: fn(&Shown) -> u64| shown.values().map(of).sum::<u64>();
-    let (answered, leaders, fell) = (sum(|s| s.answered as u64), sum(|s| s.leaders as u64), sum(|s| s.fell as u64));
+fn committed_entries_survive_all_faults() {
+    let stats = for_each_seed(0..24, run);
+    let sum = |of: fn(&RunStats) -> u64| stats.values().map(of).sum::<u64>();
+    let (acknowledged, leaders, overwritten) = (sum(|s| s.acknowledged as u64), sum(|s| s.leaders as u64), sum(|s| s.overwritten as u64));
     println!(
-        "{} seeds: {answered} entries acknowledged, {leaders} leaders, {fell} terms with overwritten entries, {} reads, healed after {} ms at most",
-        shown.len(),
+        "{} seeds: {acknowledged} entries acknowledged, {leaders} leaders, {overwritten} terms with overwritten entries, {} reads, healed after {} ms at most",
+        stats.len(),
         sum(|s| s.reads),
-        shown.values().map(|s| s.healed_ns / 1_000_000).max().unwrap_or(0),
+        stats.values().map(|s| s.healed_ns / 1_000_000).max().unwrap_or(0),
     );
-    assert!(answered > 0 && leaders > shown.len() as u64 && fell > 0);
+    assert!(acknowledged > 0 && leaders > stats.len() as u64 && overwritten > 0);
 }
 
 /// How the leader's node fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Loss {
-    Death,
+enum Failure {
+    Crash,
     FailedDisk,
 }
 
 /// Returns the time until the next leader commits an entry.
-fn take_over(seed: u64, loss: Loss) -> Result<u64, String> {
+fn measure_failover(seed: u64, failure: Failure) -> Result<u64, String> {
     let group =
-        begin_group(seed, Link { late_one_in: 0, lost: 0, twice: 0, delay_ns: (50_000, 200_000), ..Link::CALM });
-    group.hands_over.set(false);
+        start_cluster(seed, Link { late_one_in: 0, lost: 0, duplicated: 0, delay_ns: (50_000, 200_000), ..Link::RELIABLE });
+    group.transfers_leadership.set(false);
     let ran = (|| {
-        run_for(&group, 1_500 * MS + MS * group.draw(0, 60) as u32)?;
-        let leader = (0..COPIES).find(|at| group.copies[*at].borrow().leads.is_some()).ok_or("there is no leader")?;
-        let (died, term) = (group.world.now_ns(), group.copies[leader].borrow().leads);
+        run_for(&group, 1_500 * MS + MS * group.random_between(0, 60) as u32)?;
+        let leader = (0..REPLICAS).find(|at| group.replicas[*at].borrow().leader_term.is_some()).ok_or("there is no leader")?;
+        let (died, term) = (group.world.now_ns(), group.replicas[leader].borrow().leader_term);
         let node = NodeId(leader as u16);
-        match loss {
-            Loss::Death => group.world.crash(node, CrashKind::Machine),
-            Loss::FailedDisk => {
-                group.world.machine(node).add_fault(FaultRule::new("*", Fault::SyncError, When::From(0)))
+        match failure {
+            Failure::Crash => group.world.crash(node, CrashKind::Machine),
+            Failure::FailedDisk => {
+                group.world.machine(node).add_fault(FaultRule::new("*", Fault::SyncError, Trigger::From(0)))
             }
         }
-        let is_expected = |wrong: &str| loss == Loss::FailedDisk && wrong.starts_with(&format!("replica {leader} failed"));
-        while group.truth.borrow().answered.values().next_back().map(|place| place.term) <= term {
+        let is_expected = |error: &str| failure == Failure::FailedDisk && error.starts_with(&format!("replica {leader} failed"));
+        while group.oracle.borrow().acknowledged.values().next_back().map(|log_id| log_id.term) <= term {
             if group.world.now_ns() - died > 5_000_000_000 {
                 return Err("no failover within 5 s".to_owned());
             }
-            run_for(&group, MS).or_else(|wrong| if is_expected(&wrong) { Ok(()) } else { Err(wrong) })?;
+            run_for(&group, MS).or_else(|error| if is_expected(&error) { Ok(()) } else { Err(error) })?;
         }
-        let answered_at = group.truth.borrow().answered_at;
-        Ok(answered_at - died)
+        let acknowledged_at = group.oracle.borrow().acknowledged_at;
+        Ok(acknowledged_at - died)
     })();
     group.world.power_off();
     ran
@@ -656,17 +656,17 @@ fn take_over(seed: u64, loss: Loss) -> Result<u64, String> {
 
 #[test]
 fn a_dead_leader_is_replaced_within_a_second() {
-    let dies = |seed| take_over(seed, Loss::Death);
+    let dies = |seed| measure_failover(seed, Failure::Crash);
     let mut times: Vec<u64> = for_each_seed(0..50, dies).into_values().map(|ns| ns / 1_000_000).collect();
     times.sort_unstable();
-    let (half, most) = (times[times.len() / 2], times[times.len() * 99 / 100]);
-    println!("{} failovers: {half} ms (p50), {most} ms (p99)", times.len());
-    assert!(half <= 600 && most <= 1_000, "{times:?}");
+    let (p50, p99) = (times[times.len() / 2], times[times.len() * 99 / 100]);
+    println!("{} failovers: {p50} ms (p50), {p99} ms (p99)", times.len());
+    assert!(p50 <= 600 && p99 <= 1_000, "{times:?}");
 }
 
 #[test]
-fn a_leader_whose_disk_fails_hands_over_before_any_silence_could_end() {
-    let times = for_each_seed(0..8, |seed| take_over(seed, Loss::FailedDisk));
+fn a_leader_whose_disk_fails_transfers_leadership_before_any_election_timeout() {
+    let times = for_each_seed(0..8, |seed| measure_failover(seed, Failure::FailedDisk));
     let soon = times.values().filter(|ns| **ns < options().failover.as_nanos() as u64 / 4).count();
     // The other nodes' disks are occasionally slow.
     assert!(soon >= times.len() * 3 / 4, "{times:?}");

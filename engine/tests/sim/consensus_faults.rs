@@ -13,55 +13,55 @@ use std::time::Duration;
 
 use corering_engine::raft::format::peer::Frame;
 use corering_engine::raft::protocol::Message;
-use corering_engine::raft::{Node, NodeOptions, Term};
-use corering_engine::runtime::peers::{Arrived, NodeId};
-use corering_engine::runtime::{Blocking, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
+use corering_engine::raft::{RaftNode, RaftOptions, Term};
+use corering_engine::runtime::peers::{ReceivedFrame, NodeId};
+use corering_engine::runtime::{BlockingJob, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 use corering_simulator::{Link, Rng};
 
-use crate::consensus::{Group3, MS, begin_group, options, run_for};
+use crate::consensus::{TestCluster, MS, start_cluster, options, run_for};
 
 /// How one node differs from the default.
 #[derive(Default)]
-pub struct Setup {
+pub struct NodeSetup {
     /// Applies from the next start on.
     failover: Cell<Option<Duration>>,
     /// Added to each write and sync.
     disk_delay: Cell<Duration>,
     /// The node sends the heartbeat replies of release 2d3b80d.
-    is_released: Cell<bool>,
+    is_old_release: Cell<bool>,
     pub is_damaged: Cell<bool>,
     pub asks_for_snapshot: Cell<bool>,
-    pub node: RefCell<Weak<Node>>,
+    pub node: RefCell<Weak<RaftNode>>,
 }
 
-impl Setup {
-    pub fn options(&self) -> NodeOptions {
-        NodeOptions { failover: self.failover.get().unwrap_or(options().failover), ..options() }
+impl NodeSetup {
+    pub fn options(&self) -> RaftOptions {
+        RaftOptions { failover: self.failover.get().unwrap_or(options().failover), ..options() }
     }
 
-    pub fn slowed(self: &Rc<Self>, executor: Rc<dyn Executor>) -> Rc<dyn Executor> {
-        Rc::new(Slowed { executor, setup: Rc::clone(self) })
+    pub fn with_slow_disk(self: &Rc<Self>, executor: Rc<dyn Executor>) -> Rc<dyn Executor> {
+        Rc::new(SlowDiskExecutor { executor, setup: Rc::clone(self) })
     }
 
     /// Rewrites a frame from this node as its release would have sent it.
-    pub fn as_sent(&self, arrived: Arrived) -> Arrived {
-        if !self.is_released.get() {
+    pub fn as_sent(&self, arrived: ReceivedFrame) -> ReceivedFrame {
+        if !self.is_old_release.get() {
             return arrived;
         }
         let mut frame = Frame::decode(&arrived.frame).expect("a valid frame");
-        if let Message::Follow { silence, .. } = &mut frame.message {
-            (*silence, frame.write_ns) = (0, 0);
+        if let Message::HeartbeatReply { no_vote, .. } = &mut frame.message {
+            (*no_vote, frame.write_ns) = (0, 0);
         }
-        Arrived { frame: frame.encode().into(), ..arrived }
+        ReceivedFrame { frame: frame.encode().into(), ..arrived }
     }
 }
 
-struct Slowed {
+struct SlowDiskExecutor {
     executor: Rc<dyn Executor>,
-    setup: Rc<Setup>,
+    setup: Rc<NodeSetup>,
 }
 
-impl Slowed {
+impl SlowDiskExecutor {
     fn delayed<T: 'static>(
         &self,
         operations: u32,
@@ -78,13 +78,13 @@ impl Slowed {
     }
 }
 
-impl Executor for Slowed {
+impl Executor for SlowDiskExecutor {
     fn io(&self, file: &Arc<dyn File>, op: IoOp) -> LocalFuture<'static, IoDone> {
         let file = Arc::clone(file);
         self.delayed(1, move |executor| executor.io(&file, op))
     }
 
-    fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
+    fn off_core(&self, work: BlockingJob) -> LocalFuture<'static, ()> {
         // A vote takes two writes and two syncs.
         self.delayed(4, move |executor| executor.off_core(work))
     }
@@ -111,27 +111,27 @@ impl Executor for Slowed {
 }
 
 /// Runs a scenario on a reliable network, once a leader commits entries.
-fn with_group(seed: u64, scenario: impl FnOnce(&Rc<Group3>, &mut Rng) -> Result<(), String>) -> Result<(), String> {
-    let group = begin_group(seed, Link::CALM);
-    group.hands_over.set(false);
+fn with_group(seed: u64, scenario: impl FnOnce(&Rc<TestCluster>, &mut Rng) -> Result<(), String>) -> Result<(), String> {
+    let group = start_cluster(seed, Link::RELIABLE);
+    group.transfers_leadership.set(false);
     let ran = await_commit_after(&group, Term(0), 10_000 * MS)
         .and_then(|_| scenario(&group, &mut Rng::stream(seed, "faults")));
     group.world.power_off();
     ran
 }
 
-fn setup(group: &Group3, node: NodeId) -> &Setup {
+fn setup(group: &TestCluster, node: NodeId) -> &NodeSetup {
     &group.setups[usize::from(node.0)]
 }
 
 /// The term of the last entry that was acknowledged to a client.
-fn committed_term(group: &Group3) -> Term {
-    group.truth.borrow().answered.values().next_back().map_or(Term(0), |place| place.term)
+fn committed_term(group: &TestCluster) -> Term {
+    group.oracle.borrow().acknowledged.values().next_back().map_or(Term(0), |log_id| log_id.term)
 }
 
-fn run_until(group: &Rc<Group3>, limit: Duration, what: &str, holds: impl Fn() -> bool) -> Result<(), String> {
+fn run_until(group: &Rc<TestCluster>, limit: Duration, what: &str, condition: impl Fn() -> bool) -> Result<(), String> {
     let until = group.world.now_ns() + limit.as_nanos() as u64;
-    while !holds() {
+    while !condition() {
         if group.world.now_ns() > until {
             return Err(format!("{what} within {limit:?}"));
         }
@@ -141,14 +141,14 @@ fn run_until(group: &Rc<Group3>, limit: Duration, what: &str, holds: impl Fn() -
 }
 
 /// Waits for a leader of a later term that commits an entry.
-fn await_commit_after(group: &Rc<Group3>, term: Term, limit: Duration) -> Result<NodeId, String> {
+fn await_commit_after(group: &Rc<TestCluster>, term: Term, limit: Duration) -> Result<NodeId, String> {
     run_until(group, limit, "no new leader commits", || committed_term(group) > term && group.leader().is_some())?;
     Ok(group.leader().expect("a leader was just observed"))
 }
 
 /// Runs the simulation, and fails if there is an election.
-fn run_without_election(group: &Rc<Group3>, time: Duration) -> Result<(), String> {
-    let leadership = || (group.leader(), group.truth.borrow().led.len());
+fn run_without_election(group: &Rc<TestCluster>, time: Duration) -> Result<(), String> {
+    let leadership = || (group.leader(), group.oracle.borrow().elected.len());
     let before = leadership();
     run_for(group, time)?;
     if leadership() == before { Ok(()) } else { Err(format!("the leader changed: {before:?}, {:?}", leadership())) }

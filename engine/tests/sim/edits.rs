@@ -18,13 +18,13 @@ use crate::support::for_each_seed;
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const NAMES: [&[u8]; 3] = [b"one", b"two{", b"three"];
-const LIVES: u64 = 9;
+const EPOCHS: u64 = 9;
 
 /// One tree ordered by key, and one by position.
 type Trees = (BTreeMap<Vec<u8>, Vec<u8>>, Vec<Vec<u8>>);
 type Model = [Trees; NAMES.len()];
 
-fn text(e: impl std::fmt::Display) -> String {
+fn error_text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
@@ -47,7 +47,7 @@ fn read(view: &dyn View, name: &[u8]) -> Result<Trees, Error> {
 
 fn verify(client: &Client, model: &Model) -> Result<(), String> {
     for (name, expected) in NAMES.iter().zip(model) {
-        if client.look(name, |look| read(look, name)).flatten().map_err(text)? != *expected {
+        if client.look(name, |look| read(look, name)).flatten().map_err(error_text)? != *expected {
             return Err(format!("{} differs from its acknowledged state", name.escape_ascii()));
         }
     }
@@ -55,33 +55,33 @@ fn verify(client: &Client, model: &Model) -> Result<(), String> {
 }
 
 /// Applies random edits of every kind to the collection and to its model.
-fn act(edit: &mut Edit<'_>, (keyed, placed): &mut Trees, rng: &mut Rng) -> Result<(), Error> {
+fn random_edits(edit: &mut Edit<'_>, (keyed, positional): &mut Trees, rng: &mut Rng) -> Result<(), Error> {
     for _ in 0..1 + rng.below(12) {
         let key = format!("{}-member", rng.below(300)).into_bytes();
         let value = vec![rng.below(256) as u8; rng.below(120) as usize];
-        let (len, what) = (placed.len() as u64, rng.below(400));
+        let (len, choice) = (positional.len() as u64, rng.below(400));
         let at = rng.below(len + 1);
-        if what >= 200 {
+        if choice >= 200 {
             edit.grow_to(2);
         }
-        match what {
+        match choice {
             0..150 => assert_eq!(edit.put(0, &key, &value)?, keyed.insert(key, value)),
             150..200 => assert_eq!(edit.remove(0, &key)?, keyed.remove(&key)),
-            200..330 => edit.insert_at(1, at, &value).map(|()| placed.insert(at as usize, value))?,
+            200..330 => edit.insert_at(1, at, &value).map(|()| positional.insert(at as usize, value))?,
             330..360 => {
                 let before = edit.replace_at(1, at, &value)?;
-                assert_eq!(before, placed.get_mut(at as usize).map(|old| std::mem::replace(old, value)));
+                assert_eq!(before, positional.get_mut(at as usize).map(|old| std::mem::replace(old, value)));
             }
-            360..390 => assert_eq!(edit.remove_at(1, at)?, (at < len).then(|| placed.remove(at as usize))),
+            360..390 => assert_eq!(edit.remove_at(1, at)?, (at < len).then(|| positional.remove(at as usize))),
             390..399 => edit
                 .remove_range(1, at..at + 20)
-                .map(|()| drop(placed.drain(at as usize..len.min(at + 20) as usize)))?,
+                .map(|()| drop(positional.drain(at as usize..len.min(at + 20) as usize)))?,
             // The collection becomes small, and may grow again in the same operation.
             _ => {
                 edit.remove_range(0, 1..u64::MAX)?;
                 edit.remove_range(1, 0..u64::MAX)?;
                 *keyed = keyed.pop_first().into_iter().collect();
-                placed.clear();
+                positional.clear();
             }
         }
     }
@@ -89,15 +89,15 @@ fn act(edit: &mut Edit<'_>, (keyed, placed): &mut Trees, rng: &mut Rng) -> Resul
 }
 
 /// One atomic operation, like the commands of a pipeline or script.
-fn step(tx: &mut Tx<'_>, model: &mut Model, rng: &mut Rng) -> Result<(), Error> {
+fn random_op(tx: &mut Tx<'_>, model: &mut Model, rng: &mut Rng) -> Result<(), Error> {
     let mut n = rng.below(3) as usize;
     for _ in 0..1 + rng.below(8) {
         let name = NAMES[n];
         match rng.below(60) {
-            0..35 => drop(tx.edit(KS, name, Kind::FIRST_COLLECTION, 1, |edit| act(edit, &mut model[n], rng))?),
+            0..35 => drop(tx.edit(KS, name, Kind::FIRST_COLLECTION, 1, |edit| random_edits(edit, &mut model[n], rng))?),
             35..41 => {
                 let half_done =
-                    |edit: &mut Edit<'_>| act(edit, &mut model[n].clone(), rng).and(Err::<(), _>(Error::Closed));
+                    |edit: &mut Edit<'_>| random_edits(edit, &mut model[n].clone(), rng).and(Err::<(), _>(Error::Closed));
                 assert!(matches!(tx.edit(KS, name, Kind::FIRST_COLLECTION, 1, half_done), Err(Error::Closed)));
             }
             41..46 => assert_eq!(read(tx, name)?, model[n], "an operation reads its own changes"),
@@ -129,12 +129,12 @@ async fn change(client: &Client, model: &mut Model, seed: u64) -> Result<(), Str
     let is_undone = seed.is_multiple_of(8);
     let program = move |tx: &mut Tx<'_>| {
         let mut model = before.clone();
-        step(tx, &mut model, &mut Rng::new(seed))?;
+        random_op(tx, &mut model, &mut Rng::new(seed))?;
         if is_undone { Err(Error::Closed) } else { Ok(model) }
     };
     match client.run_over(Keys::Of(&NAMES), Vec::new(), options, program).await {
         Err(Error::Closed) if is_undone => {}
-        changed => *model = changed.map_err(text)?,
+        changed => *model = changed.map_err(error_text)?,
     }
     Ok(())
 }
@@ -145,62 +145,62 @@ pub fn run(seed: u64) -> Result<(), String> {
     let (memtable_bytes, mut shards) = (if seed.is_multiple_of(2) { 4 << 20 } else { 64 << 10 }, 2);
     // Resharding after a crash leaves a gap in the log archive.
     let is_restored = seed % 4 < 2;
-    for life in 0..LIVES {
+    for epoch in 0..EPOCHS {
         if !is_restored && rng.below(3) == 0 {
             shards = 1 + rng.below(3) as u16;
         }
         let keep_log = Some("kept".into());
         let options =
             Options { shards: Some(shards), segment_bytes: 256 << 10, memtable_bytes, keep_log, ..Options::default() };
-        let lived = sim.block_on(async {
-            let engine = Engine::open_on(sim.host(), options).await.map_err(text)?;
+        let result = sim.block_on(async {
+            let engine = Engine::open_on(sim.host(), options).await.map_err(error_text)?;
             let outcome = async {
                 verify(&engine.client(), &model)?;
-                for _ in 0..if life == 0 { 40 } else { rng.below(25) } {
+                for _ in 0..if epoch == 0 { 40 } else { rng.below(25) } {
                     change(&engine.client(), &mut model, rng.below(u64::MAX)).await?;
                 }
-                if life == 0 {
+                if epoch == 0 {
                     // The log archive starts at its first seal.
                     sim.executor("user").sleep(Duration::from_secs(2)).await;
-                    engine.backup_async("image").await.map_err(text)?;
+                    engine.backup_async("image").await.map_err(error_text)?;
                 }
                 verify(&engine.client(), &model)
             };
             let outcome = outcome.await;
-            if life + 1 == LIVES || outcome.is_err() {
-                return outcome.and(engine.close_async().await.map_err(text));
+            if epoch + 1 == EPOCHS || outcome.is_err() {
+                return outcome.and(engine.close_async().await.map_err(error_text));
             }
             // The last handle must not be dropped while its shards run.
             std::mem::forget(engine);
             Ok(())
         });
-        lived.map_err(text).flatten().map_err(|error| format!("epoch {life}: {error}"))?;
+        result.map_err(error_text).flatten().map_err(|error| format!("epoch {epoch}: {error}"))?;
         sim.crash(if rng.below(2) == 0 { CrashKind::Process } else { CrashKind::Machine });
     }
     let restored = sim.block_on(async {
         if !is_restored {
             return crate::support::check_closed(&sim.host()).await;
         }
-        let [image, kept, _] = ["image", "kept", "restored"].map(|dir| sim.host().fs_at(Path::new(dir)).unwrap());
+        let [backup, archive, _] = ["image", "kept", "restored"].map(|dir| sim.host().fs_at(Path::new(dir)).unwrap());
         let host = sim.host_at("restored");
-        restore_on(&sim.executor("restore"), &image, Some(&kept), &host, &RestoreOptions::default())
+        restore_on(&sim.executor("restore"), &backup, Some(&archive), &host, &RestoreOptions::default())
             .await
-            .map_err(text)?;
-        let engine = Engine::open_on(Arc::clone(&host), Options::default()).await.map_err(text)?;
-        verify(&engine.client(), &model).and(engine.close_async().await.map_err(text))?;
+            .map_err(error_text)?;
+        let engine = Engine::open_on(Arc::clone(&host), Options::default()).await.map_err(error_text)?;
+        verify(&engine.client(), &model).and(engine.close_async().await.map_err(error_text))?;
         crate::support::check_closed(&host).await
     });
     sim.power_off();
-    restored.map_err(text).flatten().map_err(|error| format!("restored: {error}"))
+    restored.map_err(error_text).flatten().map_err(|error| format!("restored: {error}"))
 }
 
 #[test]
-fn edits_are_done_again_after_each_crash_and_in_a_restore() {
+fn edits_are_replayed_after_each_crash_and_in_a_restore() {
     for_each_seed(0..12, run);
 }
 
 #[test]
-fn the_log_takes_about_what_was_changed() {
+fn logged_bytes_are_proportional_to_the_change() {
     let sim = Sim::new(1);
     let outcome = sim.block_on(async {
         let engine = Engine::open_on(sim.host(), Options { shards: Some(1), ..Options::default() }).await.unwrap();

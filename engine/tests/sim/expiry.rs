@@ -25,14 +25,14 @@ impl World {
     }
 
     /// Puts a key that expires `ttl_ms` from now.
-    async fn put(&self, key: &str, left_ms: i64) {
+    async fn put(&self, key: &str, ttl_ms: i64) {
         let now_ms = self.sim.host().clock().wall_ms();
         let options =
-            WriteOptions { expiry: Expiry::at_ms(now_ms.saturating_add_signed(left_ms)), ..WriteOptions::default() };
+            WriteOptions { expiry: Expiry::at_ms(now_ms.saturating_add_signed(ttl_ms)), ..WriteOptions::default() };
         self.engine.client().put(KS, key.as_bytes(), b"value", options).await.unwrap();
     }
 
-    async fn pass(&self, ms: u64) {
+    async fn sleep_ms(&self, ms: u64) {
         self.timer.sleep(Duration::from_millis(ms)).await;
     }
 
@@ -43,17 +43,17 @@ impl World {
         let scan = client.scan(&view, ScanRange::all(KS)).unwrap();
         let found: Vec<Vec<u8>> = scan.map(|entry| entry.unwrap().key).collect();
         for key in ["short", "long", "later", "last"] {
-            let is_there = found.iter().any(|found| found == key.as_bytes());
-            assert_eq!(client.get(KS, key.as_bytes()).unwrap().is_some(), is_there, "{key} by get");
-            let in_step = client.run(key.as_bytes(), WriteOptions::default(), move |tx| tx.has(KS, key.as_bytes()));
-            assert_eq!(in_step.await.unwrap(), is_there, "{key} in an atomic operation");
+            let exists = found.iter().any(|found| found == key.as_bytes());
+            assert_eq!(client.get(KS, key.as_bytes()).unwrap().is_some(), exists, "{key} by get");
+            let in_op = client.run(key.as_bytes(), WriteOptions::default(), move |tx| tx.has(KS, key.as_bytes()));
+            assert_eq!(in_op.await.unwrap(), exists, "{key} in an atomic operation");
         }
         found.into_iter().map(|key| String::from_utf8(key).unwrap()).collect()
     }
 }
 
 #[test]
-fn what_had_expired_stays_gone_when_the_clock_is_set_back() {
+fn expired_keys_stay_expired_when_the_clock_is_set_back() {
     for seed in 0..8 {
         let sim = Rc::new(Sim::new(seed));
         let inner = Rc::clone(&sim);
@@ -61,13 +61,13 @@ fn what_had_expired_stays_gone_when_the_clock_is_set_back() {
             let world = World::open(&inner).await;
             world.put("short", 1_000).await;
             world.put("long", 10_000).await;
-            world.pass(1_500).await;
+            world.sleep_ms(1_500).await;
             assert_eq!(world.keys().await, ["long"]);
             inner.jump_wall_ms(-HOUR_MS);
             // The engine has not read the clock since the jump.
             world.put("later", 1_000).await;
             assert_eq!(world.keys().await, ["later", "long"]);
-            world.pass(1_500).await;
+            world.sleep_ms(1_500).await;
             assert_eq!(world.keys().await, ["long"], "time keeps advancing");
             // Persisting the clock jump takes a moment.
             if seed % 2 == 0 {
@@ -91,14 +91,14 @@ fn what_had_expired_stays_gone_when_the_clock_is_set_back() {
 }
 
 #[test]
-fn what_had_expired_stays_gone_when_the_clock_is_set_back_while_the_database_is_closed() {
+fn expired_keys_stay_expired_when_the_clock_is_set_back_while_closed() {
     let sim = Rc::new(Sim::new(1));
     let inner = Rc::clone(&sim);
-    let ran = sim.block_on(async move {
+    let result = sim.block_on(async move {
         let world = World::open(&inner).await;
         world.put("short", 1_000).await;
         world.put("long", 10_000).await;
-        world.pass(1_500).await;
+        world.sleep_ms(1_500).await;
         world.engine.close_async().await.unwrap();
         drop(world);
         for _ in 0..2 {
@@ -107,20 +107,20 @@ fn what_had_expired_stays_gone_when_the_clock_is_set_back_while_the_database_is_
             assert_eq!(world.keys().await, ["long"]);
             world.put("later", 1_000).await;
             assert_eq!(world.keys().await, ["later", "long"]);
-            world.pass(1_500).await;
+            world.sleep_ms(1_500).await;
             assert_eq!(world.keys().await, ["long"]);
             world.engine.close_async().await.unwrap();
         }
     });
-    ran.unwrap();
+    result.unwrap();
     sim.power_off();
 }
 
 #[test]
-fn a_clock_that_was_ahead_for_a_while_ends_no_key_that_comes_after_it() {
+fn a_temporary_forward_clock_jump_expires_no_key_written_later() {
     let sim = Rc::new(Sim::new(2));
     let inner = Rc::clone(&sim);
-    let ran = sim.block_on(async move {
+    let result = sim.block_on(async move {
         let world = World::open(&inner).await;
         world.put("short", HOUR_MS).await;
         inner.jump_wall_ms(9_000 * 24 * HOUR_MS);
@@ -129,10 +129,10 @@ fn a_clock_that_was_ahead_for_a_while_ends_no_key_that_comes_after_it() {
         world.put("long", HOUR_MS).await;
         world.put("later", 1_000).await;
         assert_eq!(world.keys().await, ["later", "long"]);
-        world.pass(1_500).await;
+        world.sleep_ms(1_500).await;
         assert_eq!(world.keys().await, ["long"]);
         world.engine.close_async().await.unwrap();
     });
-    ran.unwrap();
+    result.unwrap();
     sim.power_off();
 }

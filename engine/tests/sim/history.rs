@@ -12,19 +12,19 @@ use std::time::Duration;
 
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Durability, Engine, Keyspace, Options, WriteOptions};
-use corering_proof::load::Load;
-use corering_proof::{Client, History, Op, Ret, Ticks, Told, linear};
-use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, When};
+use corering_proof::workload::OpGenerator;
+use corering_proof::{Client, History, Op, Ret, Ticks, CallResult, linearizability};
+use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, Trigger};
 
 use crate::support::for_each_seed;
 
 const CLIENTS: u32 = 5;
 const KEYS: u64 = 4;
-const LIVES: u64 = 4;
+const EPOCHS: u64 = 4;
 
 type Recorder = Rc<RefCell<Client<Rc<Ticks>, Op, Ret>>>;
 
-fn text(e: impl std::fmt::Display) -> String {
+fn error_text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
@@ -36,7 +36,7 @@ struct World {
 }
 
 impl World {
-    fn of(seed: u64) -> World {
+    fn from_seed(seed: u64) -> World {
         World { seed, kind: if seed.is_multiple_of(2) { CrashKind::Process } else { CrashKind::Machine } }
     }
 
@@ -58,25 +58,25 @@ async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
         inbox_len: 3,
         ..Options::default()
     };
-    Engine::open_on(Arc::clone(host), options).await.map_err(text)
+    Engine::open_on(Arc::clone(host), options).await.map_err(error_text)
 }
 
 /// Runs one client until its epoch ends.
 async fn run_client(engine: Engine, pause: Rc<dyn Executor>, recorder: Recorder, world: World, number: u32) {
     let mut rng = Rng::stream(world.seed, &format!("levels of client {number}"));
-    let mut load = Load::new(world.seed, number, KEYS);
+    let mut load = OpGenerator::new(world.seed, number, KEYS);
     let client = engine.client();
     loop {
-        let (key, op) = load.draw();
+        let (key, op) = load.next_op();
         let options = WriteOptions { durability: Some(world.level(&mut rng)), ..WriteOptions::default() };
-        recorder.borrow_mut().ask(key, op);
-        let told = crate::register::submit(&client, key, op, options).finish().await;
-        if let Told::Answer(Ret::Value(value)) = told {
-            load.saw(value);
+        recorder.borrow_mut().invoke(key, op);
+        let outcome = crate::register::submit(&client, key, op, options).finish().await;
+        if let CallResult::Ok(Ret::Value(value)) = outcome {
+            load.record_read(value);
         }
-        let over = told == Told::Nothing;
-        recorder.borrow_mut().told(told);
-        if over {
+        let is_closed = outcome == CallResult::Indeterminate;
+        recorder.borrow_mut().complete(outcome);
+        if is_closed {
             // The engine was closed.
             return;
         }
@@ -107,36 +107,36 @@ async fn run_ballast(engine: Engine, pause: Rc<dyn Executor>, seed: u64) {
 
 /// Runs one epoch. The caller keeps the recorders, because the tasks are stopped mid-call. It also
 /// keeps the engine, so that dropping the last handle does not close it before the crash.
-async fn live(sim: Sim, world: World, life: u64, recorders: Vec<Recorder>) -> Result<Engine, String> {
-    let mut rng = Rng::stream(world.seed, &format!("life {life}"));
+async fn run_epoch(sim: Sim, world: World, epoch: u64, recorders: Vec<Recorder>) -> Result<Engine, String> {
+    let mut rng = Rng::stream(world.seed, &format!("life {epoch}"));
     let engine = open(&sim.host(), *rng.pick(&[1, 2, 3])).await?;
     for (n, recorder) in recorders.into_iter().enumerate() {
-        let number = life as u32 * CLIENTS + n as u32;
+        let number = epoch as u32 * CLIENTS + n as u32;
         let name = format!("client {number}");
         drop(sim.spawn(&name, run_client(engine.clone(), sim.executor(&name), recorder, world, number)));
     }
-    drop(sim.spawn("ballast", run_ballast(engine.clone(), sim.executor("ballast"), world.seed + life)));
+    drop(sim.spawn("ballast", run_ballast(engine.clone(), sim.executor("ballast"), world.seed + epoch)));
     let executor = sim.executor("life");
     executor.sleep(Duration::from_micros(rng.between(200, 40_000))).await;
     // The engine is either killed, or closed with calls in flight.
-    if life + 1 == LIVES || rng.one_in(3) {
-        engine.close_async().await.map_err(text)?;
+    if epoch + 1 == EPOCHS || rng.one_in(3) {
+        engine.close_async().await.map_err(error_text)?;
     }
     Ok(engine)
 }
 
 fn record(seed: u64) -> Result<History<Op, Ret>, String> {
-    let world = World::of(seed);
+    let world = World::from_seed(seed);
     let sim = Sim::with(seed, SimConfig { step_budget: 5_000_000, ..SimConfig::of_seed(seed) }, Disk::new());
     if seed.is_multiple_of(3) {
-        sim.set_faults(Faults::new([FaultRule::new("*", Fault::Slow, When::Chance(20_000))]));
+        sim.set_faults(Faults::new([FaultRule::new("*", Fault::Slow, Trigger::Probability(20_000))]));
     }
     let ticks = Rc::new(Ticks::default());
     let mut history = Vec::new();
-    for life in 0..LIVES {
+    for epoch in 0..EPOCHS {
         let recorders: Vec<Recorder> =
             (0..CLIENTS).map(|n| Rc::new(RefCell::new(Client::new(Rc::clone(&ticks), n)))).collect();
-        let engine = sim.block_on(live(sim.clone(), world, life, recorders.clone())).map_err(text)??;
+        let engine = sim.block_on(run_epoch(sim.clone(), world, epoch, recorders.clone())).map_err(error_text)??;
         sim.crash(world.kind);
         drop(engine);
         for recorder in recorders {
@@ -147,38 +147,38 @@ fn record(seed: u64) -> Result<History<Op, Ret>, String> {
     Ok(history)
 }
 
-fn run(seed: u64) -> Result<linear::Accepted, String> {
-    linear::check(record(seed)?).map_err(|refusal| refusal.to_string())
+fn run(seed: u64) -> Result<linearizability::Accepted, String> {
+    linearizability::check(record(seed)?).map_err(|violation| violation.to_string())
 }
 
 #[test]
-fn what_clients_see_in_the_simulation_is_linearizable() {
+fn simulated_histories_are_linearizable() {
     let accepted = for_each_seed(0..48, run);
-    let (calls, unanswered, sets) =
-        accepted.values().fold((0, 0, 0), |sum, one| (sum.0 + one.calls, sum.1 + one.unanswered, sum.2 + one.sets));
-    println!("{} seeds: {calls} calls, {unanswered} without a reply, {sets} sets examined", accepted.len());
-    assert!(unanswered > 0, "no epoch ended with a call in flight");
+    let (calls, in_doubt, sets) =
+        accepted.values().fold((0, 0, 0), |sum, one| (sum.0 + one.calls, sum.1 + one.indeterminate, sum.2 + one.sets));
+    println!("{} seeds: {calls} calls, {in_doubt} without a reply, {sets} sets examined", accepted.len());
+    assert!(in_doubt > 0, "no epoch ended with a call in flight");
 }
 
 /// Canary: the checker must reject a recorded history in which one read is made stale.
 #[test]
-fn a_recorded_history_with_one_stale_read_is_refused() {
+fn a_recorded_history_with_one_stale_read_is_rejected() {
     let mut history = record(1).unwrap();
-    history.sort_by_key(|call| call.asked);
+    history.sort_by_key(|call| call.invoked);
     // Replace the value of the last read with that of the first.
     let reads: Vec<usize> = (0..history.len())
-        .filter(|n| matches!(&history[*n].end, corering_proof::End::Answered { ret: Ret::Value(Some(_)), .. }))
+        .filter(|n| matches!(&history[*n].completion, corering_proof::Completion::Returned { ret: Ret::Value(Some(_)), .. }))
         .filter(|n| history[*n].key == 0)
         .collect();
     let (first, last) = (reads[0], *reads.last().unwrap());
-    let old = history[first].end.clone();
-    let (corering_proof::End::Answered { ret: stale, .. }, corering_proof::End::Answered { ret, .. }) =
-        (old, &mut history[last].end)
+    let old = history[first].completion.clone();
+    let (corering_proof::Completion::Returned { ret: stale, .. }, corering_proof::Completion::Returned { ret, .. }) =
+        (old, &mut history[last].completion)
     else {
         unreachable!("both calls have a reply")
     };
     assert_ne!(*ret, stale, "the key never changed");
     *ret = stale;
-    let refusal = linear::check(history).unwrap_err();
-    assert!(!refusal.undecided, "{refusal}");
+    let violation = linearizability::check(history).unwrap_err();
+    assert!(!violation.undecided, "{violation}");
 }

@@ -18,17 +18,17 @@ use corering_engine::{
     Options, SessionId, SessionKey, Wait,
 };
 use corering_proof::register::Condition;
-use corering_proof::{Client as Recording, History, Op, Ret, Ticks, Told, linear};
-use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, When};
+use corering_proof::{Client as Recording, History, Op, Ret, Ticks, CallResult, linearizability};
+use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, Trigger};
 use futures_lite::FutureExt;
 
 use crate::support::for_each_seed;
 
 const CLIENTS: u32 = 4;
 const NAMES: [&[u8]; 3] = [b"one", b"two", b"three"];
-const LIVES: u64 = 4;
+const EPOCHS: u64 = 4;
 /// Maximum number of acquires and releases per client and epoch.
-const EACH: u32 = 25;
+const CALLS_PER_CLIENT: u32 = 25;
 /// The register value of a free lock. A held lock has its session's number.
 const FREE: i64 = -1;
 /// Long enough that no session expires.
@@ -39,7 +39,7 @@ type Recorder = Rc<RefCell<Recording<Rc<Ticks>, Op, Ret>>>;
 /// A grant as its holder sees it: the request time and the token.
 type Granted = (u64, FencingToken);
 
-fn text(e: impl std::fmt::Display) -> String {
+fn error_text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
@@ -54,17 +54,17 @@ struct World {
     /// The session that is about to be killed, its number, and the lock that it requested.
     doomed: Cell<Option<(SessionKey, i64, usize)>>,
     /// The holder of each lock at the start of this epoch.
-    whose: RefCell<BTreeMap<usize, Hold>>,
+    initial_holds: RefCell<BTreeMap<usize, Hold>>,
     /// The grants of this epoch, by lock.
     granted: RefCell<BTreeMap<usize, Vec<Granted>>>,
     recorders: RefCell<Vec<Recorder>>,
     /// Number of waits that ended because their session was killed.
-    dead: Cell<u64>,
-    over: Cell<bool>,
+    killed_waiting: Cell<u64>,
+    stop: Cell<bool>,
 }
 
 impl World {
-    fn of(seed: u64) -> World {
+    fn from_seed(seed: u64) -> World {
         let kind = if seed.is_multiple_of(2) { CrashKind::Process } else { CrashKind::Machine };
         World {
             seed,
@@ -73,11 +73,11 @@ impl World {
             sessions: RefCell::default(),
             numbers: RefCell::default(),
             doomed: Cell::default(),
-            whose: RefCell::default(),
+            initial_holds: RefCell::default(),
             granted: RefCell::default(),
             recorders: RefCell::default(),
-            dead: Cell::default(),
-            over: Cell::default(),
+            killed_waiting: Cell::default(),
+            stop: Cell::default(),
         }
     }
 
@@ -104,8 +104,8 @@ impl World {
         Some((session, number))
     }
 
-    fn note(&self, name: usize, asked: u64, grant: &Grant) {
-        self.granted.borrow_mut().entry(name).or_default().push((asked, grant.token));
+    fn record_grant(&self, name: usize, requested_at: u64, grant: &Grant) {
+        self.granted.borrow_mut().entry(name).or_default().push((requested_at, grant.token));
     }
 }
 
@@ -117,20 +117,20 @@ async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
         inbox_len: 3,
         ..Options::default()
     };
-    Engine::open_on(Arc::clone(host), options).await.map_err(text)
+    Engine::open_on(Arc::clone(host), options).await.map_err(error_text)
 }
 
-fn ask_take(world: &World, recorder: &Recorder, name: usize, mine: i64) -> u64 {
-    recorder.borrow_mut().ask(name as u64, Op::PutIf(Condition::Equal(FREE), mine));
+fn invoke_acquire(world: &World, recorder: &Recorder, name: usize, session_number: i64) -> u64 {
+    recorder.borrow_mut().invoke(name as u64, Op::PutIf(Condition::Equal(FREE), session_number));
     corering_proof::Clock::now(&world.ticks)
 }
 
-fn ask_release(recorder: &Recorder, name: usize, mine: i64) {
-    recorder.borrow_mut().ask(name as u64, Op::PutIf(Condition::Equal(mine), FREE));
+fn invoke_release(recorder: &Recorder, name: usize, session_number: i64) {
+    recorder.borrow_mut().invoke(name as u64, Op::PutIf(Condition::Equal(session_number), FREE));
 }
 
 /// Whether the error means that the lock was not acquired and the client can continue.
-fn goes_on(error: &Error) -> bool {
+fn is_refusal(error: &Error) -> bool {
     matches!(
         error,
         Error::Lock(LockError::Held | LockError::TimedOut | LockError::Deadlock { .. }) | Error::Busy { .. }
@@ -139,29 +139,29 @@ fn goes_on(error: &Error) -> bool {
 
 /// Reads the holder of each lock at the start of an epoch. Later this would not be a register read,
 /// because it shows grants that are not yet durable.
-async fn look(client: &Client, world: &World) -> Result<(), String> {
+async fn read_holders(client: &Client, world: &World) -> Result<(), String> {
     let recorder = world.recorder();
-    world.whose.borrow_mut().clear();
+    world.initial_holds.borrow_mut().clear();
     for (name, bytes) in NAMES.iter().enumerate() {
-        recorder.borrow_mut().ask(name as u64, Op::Get);
-        let hold = client.lock_info(bytes).await.map_err(text)?.and_then(|info| info.holds.first().copied());
+        recorder.borrow_mut().invoke(name as u64, Op::Get);
+        let hold = client.lock_info(bytes).await.map_err(error_text)?.and_then(|info| info.holds.first().copied());
         let number = hold.map_or(Ok(FREE), |hold| {
             let numbers = world.numbers.borrow();
             numbers.get(&hold.session).copied().ok_or_else(|| format!("unknown session {}", hold.session))
         })?;
-        recorder.borrow_mut().told(Told::Answer(Ret::Value(Some(number))));
-        hold.and_then(|hold| world.whose.borrow_mut().insert(name, hold));
+        recorder.borrow_mut().complete(CallResult::Ok(Ret::Value(Some(number))));
+        hold.and_then(|hold| world.initial_holds.borrow_mut().insert(name, hold));
     }
     Ok(())
 }
 
 /// Runs one client until its epoch ends, reusing its earlier session.
-async fn run_client(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, number: u32, life: u64) {
-    let mut rng = Rng::stream(world.seed, &format!("client {number} of life {life}"));
+async fn run_client(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, number: u32, epoch: u64) {
+    let mut rng = Rng::stream(world.seed, &format!("client {number} of life {epoch}"));
     let client = engine.client();
     let recorder = world.recorder();
     let earlier = world.sessions.borrow().get(&number).copied();
-    let (session, mine) = match earlier {
+    let (session, session_number) = match earlier {
         Some(session) => (session, world.numbers.borrow()[&session.id]),
         None => {
             let Some(new) = world.new_session(&client).await else { return };
@@ -170,38 +170,38 @@ async fn run_client(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, n
         }
     };
     let mut held: [Option<FencingToken>; NAMES.len()] = [None; NAMES.len()];
-    let whose = world.whose.borrow().clone();
-    for (name, hold) in whose {
+    let initial_holds = world.initial_holds.borrow().clone();
+    for (name, hold) in initial_holds {
         held[name] = (hold.session == session.id).then_some(hold.token);
     }
-    for _ in 0..EACH {
+    for _ in 0..CALLS_PER_CLIENT {
         let name = rng.below(NAMES.len() as u64) as usize;
         let level = Some(world.level(&mut rng));
         match held[name].take() {
             None => {
                 let wait = *rng.pick(&[Wait::No, Wait::Ms(1), Wait::Ms(20), Wait::AsLongAsTheSession]);
-                let ask = Acquire { session, mode: Mode::Exclusive, wait, lease: None, durability: level };
-                let asked = ask_take(&world, &recorder, name, mine);
-                match client.acquire(NAMES[name], ask).await {
+                let request = Acquire { session, mode: Mode::Exclusive, wait, lease: None, durability: level };
+                let requested_at = invoke_acquire(&world, &recorder, name, session_number);
+                match client.acquire(NAMES[name], request).await {
                     Ok(grant) => {
                         held[name] = Some(grant.token);
-                        world.note(name, asked, &grant);
-                        recorder.borrow_mut().told(Told::Answer(Ret::Taken(true)));
+                        world.record_grant(name, requested_at, &grant);
+                        recorder.borrow_mut().complete(CallResult::Ok(Ret::Applied(true)));
                     }
-                    Err(error) if goes_on(&error) => recorder.borrow_mut().told(Told::Refused),
-                    Err(_) => return recorder.borrow_mut().told(Told::Nothing),
+                    Err(error) if is_refusal(&error) => recorder.borrow_mut().complete(CallResult::Failed),
+                    Err(_) => return recorder.borrow_mut().complete(CallResult::Indeterminate),
                 }
             }
             Some(token) => {
-                ask_release(&recorder, name, mine);
+                invoke_release(&recorder, name, session_number);
                 let lock = LockHandle { name: NAMES[name], session, token: Some(token) };
                 match client.release(lock, level).await {
-                    Ok(_) => recorder.borrow_mut().told(Told::Answer(Ret::Taken(true))),
+                    Ok(_) => recorder.borrow_mut().complete(CallResult::Ok(Ret::Applied(true))),
                     Err(Error::Busy { .. }) => {
-                        recorder.borrow_mut().told(Told::Refused);
+                        recorder.borrow_mut().complete(CallResult::Failed);
                         held[name] = Some(token);
                     }
-                    Err(_) => return recorder.borrow_mut().told(Told::Nothing),
+                    Err(_) => return recorder.borrow_mut().complete(CallResult::Indeterminate),
                 }
             }
         }
@@ -210,14 +210,14 @@ async fn run_client(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, n
     for (name, token) in held.iter().enumerate().filter_map(|(name, token)| token.map(|token| (name, token))) {
         let lock = LockHandle { name: NAMES[name], session, token: Some(token) };
         loop {
-            ask_release(&recorder, name, mine);
-            let told = match client.release(lock, None).await {
-                Ok(_) => Told::Answer(Ret::Taken(true)),
-                Err(Error::Busy { .. }) => Told::Refused,
-                Err(_) => Told::Nothing,
+            invoke_release(&recorder, name, session_number);
+            let outcome = match client.release(lock, None).await {
+                Ok(_) => CallResult::Ok(Ret::Applied(true)),
+                Err(Error::Busy { .. }) => CallResult::Failed,
+                Err(_) => CallResult::Indeterminate,
             };
-            let again = told == Told::Refused;
-            recorder.borrow_mut().told(told);
+            let again = outcome == CallResult::Failed;
+            recorder.borrow_mut().complete(outcome);
             if !again {
                 break;
             }
@@ -237,66 +237,66 @@ async fn kill(client: &Client, pause: &Rc<dyn Executor>, session: SessionId) -> 
 }
 
 /// Runs sessions that are killed while they wait, or as soon as they hold the lock.
-async fn run_doomed(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, life: u64) {
-    let mut rng = Rng::stream(world.seed, &format!("the doomed of life {life}"));
+async fn run_doomed(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, epoch: u64) {
+    let mut rng = Rng::stream(world.seed, &format!("the doomed of life {epoch}"));
     let client = engine.client();
     // A session from an earlier epoch may still hold the lock.
-    if let Some((session, mine, name)) = world.doomed.get() {
-        let ending = world.recorder();
-        ask_release(&ending, name, mine);
+    if let Some((session, session_number, name)) = world.doomed.get() {
+        let release_recorder = world.recorder();
+        invoke_release(&release_recorder, name, session_number);
         if kill(&client, &pause, session.id).await.is_err_and(|error| !matches!(error, Error::Lock(_))) {
             return;
         }
     }
-    while !world.over.get() {
-        let (taking, ending) = (world.recorder(), world.recorder());
-        let Some((session, mine)) = world.new_session(&client).await else { return };
+    while !world.stop.get() {
+        let (acquire_recorder, release_recorder) = (world.recorder(), world.recorder());
+        let Some((session, session_number)) = world.new_session(&client).await else { return };
         let name = rng.below(NAMES.len() as u64) as usize;
-        world.doomed.set(Some((session, mine, name)));
+        world.doomed.set(Some((session, session_number, name)));
         let wait = Wait::AsLongAsTheSession;
         let level = Some(world.level(&mut rng));
-        let asked = ask_take(&world, &taking, name, mine);
-        let mut answer = client
+        let requested_at = invoke_acquire(&world, &acquire_recorder, name, session_number);
+        let mut reply = client
             .acquire(NAMES[name], Acquire { session, mode: Mode::Exclusive, wait, lease: None, durability: level });
         let time = Duration::from_nanos(rng.between(1_000, 2_000_000));
-        let early = async { Some((&mut answer).await) };
+        let early = async { Some((&mut reply).await) };
         let early = early.or(async {
             pause.sleep(time).await;
             None
         });
         let early = early.await;
         if let Some(Ok(grant)) = &early {
-            world.note(name, asked, grant);
-            taking.borrow_mut().told(Told::Answer(Ret::Taken(true)));
+            world.record_grant(name, requested_at, grant);
+            acquire_recorder.borrow_mut().complete(CallResult::Ok(Ret::Applied(true)));
         }
-        ask_release(&ending, name, mine);
+        invoke_release(&release_recorder, name, session_number);
         let killed = kill(&client, &pause, session.id).await;
-        let (answer, taken_before) = match early {
-            Some(answer) => (answer, true),
-            None => (answer.await, false),
+        let (reply, taken_before) = match early {
+            Some(reply) => (reply, true),
+            None => (reply.await, false),
         };
-        match answer {
+        match reply {
             Ok(grant) if !taken_before => {
-                world.note(name, asked, &grant);
-                taking.borrow_mut().told(Told::Answer(Ret::Taken(true)));
+                world.record_grant(name, requested_at, &grant);
+                acquire_recorder.borrow_mut().complete(CallResult::Ok(Ret::Applied(true)));
             }
             Ok(_) => {}
             Err(Error::Lock(LockError::NoSession { .. })) => {
-                taking.borrow_mut().told(Told::Refused);
-                ending.borrow_mut().told(Told::Refused);
-                world.dead.set(world.dead.get() + 1);
+                acquire_recorder.borrow_mut().complete(CallResult::Failed);
+                release_recorder.borrow_mut().complete(CallResult::Failed);
+                world.killed_waiting.set(world.killed_waiting.get() + 1);
                 continue;
             }
             Err(error) => {
-                taking.borrow_mut().told(if goes_on(&error) { Told::Refused } else { Told::Nothing });
-                ending.borrow_mut().told(if goes_on(&error) { Told::Refused } else { Told::Nothing });
-                if goes_on(&error) {
+                acquire_recorder.borrow_mut().complete(if is_refusal(&error) { CallResult::Failed } else { CallResult::Indeterminate });
+                release_recorder.borrow_mut().complete(if is_refusal(&error) { CallResult::Failed } else { CallResult::Indeterminate });
+                if is_refusal(&error) {
                     continue;
                 }
                 return;
             }
         }
-        ending.borrow_mut().told(if killed.is_ok() { Told::Answer(Ret::Taken(true)) } else { Told::Nothing });
+        release_recorder.borrow_mut().complete(if killed.is_ok() { CallResult::Ok(Ret::Applied(true)) } else { CallResult::Indeterminate });
         if killed.is_err() {
             return;
         }
@@ -305,42 +305,42 @@ async fn run_doomed(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, l
 
 /// Runs one epoch. The caller keeps the engine, so that dropping the last handle does not close it
 /// before the crash.
-async fn live(sim: Sim, world: Rc<World>, life: u64) -> Result<Engine, String> {
-    let mut rng = Rng::stream(world.seed, &format!("life {life}"));
+async fn run_epoch(sim: Sim, world: Rc<World>, epoch: u64) -> Result<Engine, String> {
+    let mut rng = Rng::stream(world.seed, &format!("life {epoch}"));
     let engine = open(&sim.host(), *rng.pick(&[1, 2, 3])).await?;
     world.granted.borrow_mut().clear();
-    look(&engine.client(), &world).await?;
+    read_holders(&engine.client(), &world).await?;
     let clients: Vec<_> = (0..CLIENTS)
         .map(|n| {
             let name = format!("client {n}");
-            sim.spawn(&name, run_client(engine.clone(), sim.executor(&name), Rc::clone(&world), n, life))
+            sim.spawn(&name, run_client(engine.clone(), sim.executor(&name), Rc::clone(&world), n, epoch))
         })
         .collect();
-    let doomed = sim.spawn("doomed", run_doomed(engine.clone(), sim.executor("doomed"), Rc::clone(&world), life));
+    let doomed = sim.spawn("doomed", run_doomed(engine.clone(), sim.executor("doomed"), Rc::clone(&world), epoch));
     let executor = sim.executor("life");
-    if life + 1 < LIVES {
+    if epoch + 1 < EPOCHS {
         executor.sleep(Duration::from_micros(rng.between(200, 40_000))).await;
         // The engine is either killed, or closed with calls in flight.
         if rng.one_in(3) {
-            engine.close_async().await.map_err(text)?;
+            engine.close_async().await.map_err(error_text)?;
         }
         return Ok(engine);
     }
     for client in clients {
         client.await;
     }
-    world.over.set(true);
+    world.stop.set(true);
     doomed.await;
     let numbers = world.numbers.borrow().clone();
     for session in numbers.keys() {
         let _ = engine.client().kill_session(*session).await;
     }
     for name in NAMES {
-        if let Some(info) = engine.client().lock_info(name).await.map_err(text)? {
+        if let Some(info) = engine.client().lock_info(name).await.map_err(error_text)? {
             return Err(format!("all sessions have ended, but lock {} still has {info:?}", name.escape_ascii()));
         }
     }
-    engine.close_async().await.map_err(text)?;
+    engine.close_async().await.map_err(error_text)?;
     Ok(engine)
 }
 
@@ -363,66 +363,66 @@ fn check_order(world: &World) -> Result<u64, String> {
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Counts {
     grants: u64,
-    dead: u64,
+    killed_waiting: u64,
     calls: usize,
-    unanswered: usize,
+    in_doubt: usize,
 }
 
 fn record(seed: u64) -> Result<(History<Op, Ret>, Counts), String> {
-    let world = Rc::new(World::of(seed));
+    let world = Rc::new(World::from_seed(seed));
     let sim = Sim::with(seed, SimConfig { step_budget: 5_000_000, ..SimConfig::of_seed(seed) }, Disk::new());
     if seed.is_multiple_of(3) {
-        sim.set_faults(Faults::new([FaultRule::new("*", Fault::Slow, When::Chance(20_000))]));
+        sim.set_faults(Faults::new([FaultRule::new("*", Fault::Slow, Trigger::Probability(20_000))]));
     }
     let first = world.recorder();
     for name in 0..NAMES.len() {
-        first.borrow_mut().ask(name as u64, Op::Put(FREE));
-        first.borrow_mut().told(Told::Answer(Ret::Done));
+        first.borrow_mut().invoke(name as u64, Op::Put(FREE));
+        first.borrow_mut().complete(CallResult::Ok(Ret::Done));
     }
     let mut counts = Counts::default();
-    for life in 0..LIVES {
-        let engine = sim.block_on(live(sim.clone(), Rc::clone(&world), life)).map_err(text)??;
+    for epoch in 0..EPOCHS {
+        let engine = sim.block_on(run_epoch(sim.clone(), Rc::clone(&world), epoch)).map_err(error_text)??;
         sim.crash(world.kind);
         drop(engine);
         counts.grants += check_order(&world)?;
     }
     sim.power_off();
-    counts.dead = world.dead.get();
+    counts.killed_waiting = world.killed_waiting.get();
     let history = world.recorders.borrow().iter().flat_map(|recorder| recorder.borrow().calls().to_vec()).collect();
     Ok((history, counts))
 }
 
 pub fn run(seed: u64) -> Result<Counts, String> {
     let (history, mut counts) = record(seed)?;
-    let accepted = linear::check(history).map_err(text)?;
-    (counts.calls, counts.unanswered) = (accepted.calls, accepted.unanswered);
+    let accepted = linearizability::check(history).map_err(error_text)?;
+    (counts.calls, counts.in_doubt) = (accepted.calls, accepted.indeterminate);
     Ok(counts)
 }
 
 #[test]
-fn takes_and_releases_are_linearizable_and_in_the_order_of_asking() {
+fn acquires_and_releases_are_linearizable_and_fifo() {
     let counted = for_each_seed(0..48, run);
     let sum = |of: fn(&Counts) -> u64| counted.values().map(of).sum::<u64>();
-    let (grants, dead) = (sum(|one| one.grants), sum(|one| one.dead));
-    let (calls, unanswered) = (sum(|one| one.calls as u64), sum(|one| one.unanswered as u64));
+    let (grants, killed_waiting) = (sum(|one| one.grants), sum(|one| one.killed_waiting));
+    let (calls, in_doubt) = (sum(|one| one.calls as u64), sum(|one| one.in_doubt as u64));
     println!(
-        "{} seeds: {grants} grants, {dead} killed while waiting; {calls} calls, {unanswered} without a reply",
+        "{} seeds: {grants} grants, {killed_waiting} killed while waiting; {calls} calls, {in_doubt} without a reply",
         counted.len()
     );
-    assert!(grants > 0 && dead > 0 && unanswered > 0);
+    assert!(grants > 0 && killed_waiting > 0 && in_doubt > 0);
 }
 
 /// Canary: the checker must reject a recorded history in which one acquire is duplicated for
 /// another client.
 #[test]
-fn a_recorded_history_with_a_lock_given_twice_is_refused() {
+fn a_recorded_history_with_a_lock_granted_twice_is_rejected() {
     let (mut history, _) = record(1).unwrap();
-    let taken = |op: &Op| matches!(op, Op::PutIf(Condition::Equal(FREE), _));
-    let mut takes: Vec<usize> = (0..history.len()).filter(|n| taken(&history[*n].op) && history[*n].key == 0).collect();
-    takes.sort_unstable_by_key(|n| history[*n].asked);
-    let mut twice = history[takes[takes.len() / 2]].clone();
+    let is_acquire = |op: &Op| matches!(op, Op::PutIf(Condition::Equal(FREE), _));
+    let mut acquires: Vec<usize> = (0..history.len()).filter(|n| is_acquire(&history[*n].op) && history[*n].key == 0).collect();
+    acquires.sort_unstable_by_key(|n| history[*n].invoked);
+    let mut twice = history[acquires[acquires.len() / 2]].clone();
     twice.client += 1000;
     twice.op = Op::PutIf(Condition::Equal(FREE), i64::MAX - 1);
     history.push(twice);
-    assert!(linear::check(history).is_err());
+    assert!(linearizability::check(history).is_err());
 }

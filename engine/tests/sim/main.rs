@@ -5,9 +5,9 @@ mod backup;
 mod collections;
 mod consensus;
 mod consensus_faults;
-mod copies;
-#[path = "../support/course.rs"]
-mod course;
+mod replication;
+#[path = "../support/workload.rs"]
+mod workload;
 mod edits;
 mod engine;
 mod expiry;
@@ -15,8 +15,8 @@ mod faults;
 mod growth;
 mod history;
 mod joining;
-mod kept_log;
-mod lies;
+mod log_archive;
+mod silent_faults;
 mod lock_history;
 mod locks;
 mod lost_segment;
@@ -26,7 +26,7 @@ mod planted;
 mod register;
 mod replica_faults;
 mod reshard;
-mod rest;
+mod idle;
 mod scans;
 mod sole_leader;
 mod space;
@@ -36,7 +36,7 @@ mod support;
 mod txn;
 mod txn_history;
 mod wal;
-mod warden;
+mod session_reaper;
 mod watch;
 
 /// The simulation clones disks and models at each crash point, which takes a third of the run time

@@ -7,12 +7,12 @@ use std::path::Path;
 
 use corering_engine::format::mirror_file::MirrorFile;
 use corering_engine::format::superblock::Superblock;
-use corering_engine::raft::Group as _;
-use corering_engine::root::{SUPERBLOCK_FILE, behind_all_given_out};
+use corering_engine::raft::RaftGroup as _;
+use corering_engine::root::{SUPERBLOCK_FILE, above_all_issued};
 use corering_engine::{Client, CommitTs, Error, Keyspace, WriteOptions};
 use corering_simulator::{CrashKind, Rng};
 
-use crate::joining::{Group3, MS, NODES, Shared, come_together, node, run_with, text};
+use crate::joining::{TestCluster, MS, NODES, ClusterState, converge, node, run_with, text};
 use crate::support::for_each_seed;
 
 const KS: Keyspace = Keyspace::DEFAULT;
@@ -30,17 +30,17 @@ fn value(n: u64) -> Vec<u8> {
 }
 
 /// Starts these nodes without the usual clients.
-fn start_quiet(group: &Group3, machines: Range<usize>) {
-    group.shared.known.over.set(true);
-    machines.for_each(|at| group.begin(at));
+fn start_quiet(group: &TestCluster, machines: Range<usize>) {
+    group.shared.oracle.stop.set(true);
+    machines.for_each(|at| group.start_node(at));
 }
 
-fn serves(shared: &Shared) -> bool {
+fn serves(shared: &ClusterState) -> bool {
     shared.leader().is_some() && shared.client.borrow().as_ref().is_some_and(Client::lets_in)
 }
 
 /// Runs a task with the leader's client.
-fn at_leader<T: 'static>(group: &Group3, task: impl AsyncFnOnce(Client) -> T + 'static) -> Result<T, String> {
+fn at_leader<T: 'static>(group: &TestCluster, task: impl AsyncFnOnce(Client) -> T + 'static) -> Result<T, String> {
     group.wait_until("no leader serves", serves)?;
     let (shared, (leader, _)) = (&group.shared, group.shared.leader().expect("a leader was just observed"));
     let client = shared.client.borrow().clone().expect("a leader was just observed");
@@ -48,7 +48,7 @@ fn at_leader<T: 'static>(group: &Group3, task: impl AsyncFnOnce(Client) -> T + '
 }
 
 /// Returns the first key that was rejected for lack of space, with the error.
-fn put(group: &Group3, keys: Range<u64>) -> Result<Option<(u64, String)>, String> {
+fn put(group: &TestCluster, keys: Range<u64>) -> Result<Option<(u64, String)>, String> {
     at_leader(group, async |client| {
         for n in keys {
             match client.put(KS, &key(n), &value(n), WriteOptions::default()).await {
@@ -62,7 +62,7 @@ fn put(group: &Group3, keys: Range<u64>) -> Result<Option<(u64, String)>, String
 }
 
 /// Returns how many of the keys fail with a corruption error. All others must have their values.
-fn read(group: &Group3, keys: Range<u64>) -> Result<usize, String> {
+fn read(group: &TestCluster, keys: Range<u64>) -> Result<usize, String> {
     at_leader(group, async |client| {
         let is_damaged = |n| match client.get(KS, &key(n)) {
             Ok(Some(found)) if *found.bytes == *value(n) => Ok(0),
@@ -73,28 +73,28 @@ fn read(group: &Group3, keys: Range<u64>) -> Result<usize, String> {
     })?
 }
 
-fn restart(group: &Group3, at: usize) {
+fn restart(group: &TestCluster, at: usize) {
     group.crash(at, CrashKind::Machine);
-    group.begin(at);
+    group.start_node(at);
 }
 
 /// Transfers leadership, and waits until the next leader serves.
-fn hand_over(group: &Group3, to: usize) -> Result<(), String> {
+fn transfer_leadership(group: &TestCluster, to: usize) -> Result<(), String> {
     let (leader, status) = group.shared.leader().ok_or("there is no leader")?;
-    let [Some(from), Some(heir)] = [leader, to].map(|at| group.shared.nodes.borrow()[at].clone()) else {
+    let [Some(from), Some(target)] = [leader, to].map(|at| group.shared.nodes.borrow()[at].clone()) else {
         return Ok(());
     };
-    let before = group.shared.totals.get().take_overs;
-    if leader == to || from.hand_over(status.term, Some(heir.status().id)).is_err() {
+    let before = group.shared.totals.get().failovers;
+    if leader == to || from.transfer_leadership(status.term, Some(target.status().id)).is_err() {
         return Ok(());
     }
-    drop((from, heir));
-    group.wait_until("no new leader serves", |shared| shared.totals.get().take_overs > before && serves(shared))
+    drop((from, target));
+    group.wait_until("no new leader serves", |shared| shared.totals.get().failovers > before && serves(shared))
 }
 
 /// Writes until puts have been rejected for four seconds. Returns the number of stored values, and
 /// the error.
-fn put_until_full(group: &Group3, most: u64) -> Result<(u64, String), String> {
+fn put_until_full(group: &TestCluster, most: u64) -> Result<(u64, String), String> {
     let (mut stored, mut refused_s) = (0, 0);
     loop {
         let (refused, refusal) = put(group, stored..most)?.ok_or("no put was refused")?;
@@ -108,10 +108,10 @@ fn put_until_full(group: &Group3, most: u64) -> Result<(u64, String), String> {
 }
 
 /// Writes until puts stay rejected, restarts every node, deletes everything, and writes again.
-fn fill_and_empty(group: &Group3, small: &[usize]) -> Result<(), String> {
+fn fill_and_empty(group: &TestCluster, small: &[usize]) -> Result<(), String> {
     small.iter().for_each(|at| group.shared.world.machine(node(*at)).set_capacity(Some(DISK_BYTES)));
     start_quiet(group, 0..NODES);
-    group.wait_until("not all nodes are voters", Shared::is_whole)?;
+    group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
     let most = DISK_BYTES / VALUE_BYTES as u64;
     let (stored, refusal) = put_until_full(group, most)?;
     if stored < most / 3 || !small.iter().any(|at| refusal.contains(&format!("node {at}"))) {
@@ -120,7 +120,7 @@ fn fill_and_empty(group: &Group3, small: &[usize]) -> Result<(), String> {
     for _ in 0..3 {
         (0..NODES).for_each(|at| restart(group, at));
         group.shared.client.take();
-        group.wait_until("full replicas do not come back", |shared| shared.is_whole() && serves(shared))?;
+        group.wait_until("full replicas do not come back", |shared| shared.has_converged() && serves(shared))?;
     }
     if read(group, 0..stored)? > 0 {
         return Err("values are damaged".to_owned());
@@ -136,25 +136,25 @@ fn fill_and_empty(group: &Group3, small: &[usize]) -> Result<(), String> {
     if again < stored * 3 / 4 {
         return Err(format!("{stored} values were deleted, and only {again} fit again: {refusal}"));
     }
-    come_together(group)
+    converge(group)
 }
 
 #[test]
-fn when_all_disks_fill_puts_are_refused_and_deletes_make_room() {
+fn when_all_disks_fill_puts_are_rejected_and_deletes_free_space() {
     for_each_seed(0..3, |seed| run_with(seed, |group, _| fill_and_empty(group, &[0, 1, 2])));
 }
 
 #[test]
-fn the_leader_heeds_the_full_disk_of_a_follower() {
+fn the_leader_rejects_puts_when_a_followers_disk_is_full() {
     for_each_seed(0..3, |seed| run_with(seed, |group, rng| fill_and_empty(group, &[1 + rng.index(2)])));
 }
 
 #[test]
-fn replicas_outlast_disks_that_something_else_fills() {
-    let scenario = |group: &Group3, _: &mut Rng| {
+fn replicas_survive_disks_that_another_program_fills() {
+    let scenario = |group: &TestCluster, _: &mut Rng| {
         let machines = || (0..NODES).map(|at| group.shared.world.machine(node(at)));
         start_quiet(group, 0..NODES);
-        group.wait_until("not all nodes are voters", Shared::is_whole)?;
+        group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
         put(group, 0..20)?;
         let last = async |client: Client| client.put(KS, b"unflushed", b"", WriteOptions::default()).await.map(drop);
         at_leader(group, last)?.map_err(text)?;
@@ -167,83 +167,83 @@ fn replicas_outlast_disks_that_something_else_fills() {
         if put(group, 20..30)?.is_some() || read(group, 0..30)? > 0 {
             return Err("the group has not recovered".to_owned());
         }
-        come_together(group)
+        converge(group)
     };
     for_each_seed(0..3, |seed| run_with(seed, scenario));
 }
 
 #[derive(Clone, Copy)]
-enum Part {
+enum TablePart {
     Block,
     Footer,
 }
 
 /// Restarts a node with a flipped bit in its largest table.
-fn damage(group: &Group3, at: usize, part: Part) {
+fn damage(group: &TestCluster, at: usize, part: TablePart) {
     group.crash(at, CrashKind::Machine);
     group.shared.world.machine(node(at)).disk(|disk| {
         let tables = disk.files().into_iter().filter(|(path, _)| path.ends_with(".table"));
         let (path, len) = tables.max_by_key(|(_, len)| *len).expect("values were flushed");
         let byte = match part {
-            Part::Block => VALUE_BYTES as u64 / 2,
-            Part::Footer => len - 5,
+            TablePart::Block => VALUE_BYTES as u64 / 2,
+            TablePart::Footer => len - 5,
         };
         disk.flip_bit(path, byte, 2).unwrap();
     });
-    group.begin(at);
+    group.start_node(at);
 }
 
-fn repairs(group: &Group3, damaged: &[usize], part: Part) -> Result<(), String> {
+fn repairs(group: &TestCluster, damaged: &[usize], part: TablePart) -> Result<(), String> {
     const KEYS: Range<u64> = 0..40;
     start_quiet(group, 0..NODES);
-    group.wait_until("not all nodes are voters", Shared::is_whole)?;
+    group.wait_until("not all nodes are voters", ClusterState::has_converged)?;
     put(group, KEYS)?;
     group.run_for(1500 * MS)?;
-    let before = group.shared.totals.get().left_behind;
+    let before = group.shared.totals.get().rebuilds;
     damaged.iter().for_each(|at| damage(group, *at, part));
-    if let Part::Block = part {
+    if let TablePart::Block = part {
         // Only a read finds it.
         for at in damaged {
-            group.wait_until("the group does not settle", |shared| shared.is_whole() && serves(shared))?;
-            hand_over(group, *at)?;
+            group.wait_until("the group does not settle", |shared| shared.has_converged() && serves(shared))?;
+            transfer_leadership(group, *at)?;
             if read(group, KEYS)? == 0 {
                 return Err(format!("node {at} detects no damage"));
             }
         }
     }
     let is_repaired =
-        |shared: &Shared| shared.totals.get().left_behind == before + damaged.len() as u64 && shared.is_whole();
+        |shared: &ClusterState| shared.totals.get().rebuilds == before + damaged.len() as u64 && shared.has_converged();
     group.wait_until("the damage is not repaired", is_repaired)?;
     for at in damaged {
-        hand_over(group, *at)?;
+        transfer_leadership(group, *at)?;
         if read(group, KEYS)? > 0 {
             return Err(format!("node {at} is still damaged"));
         }
     }
-    come_together(group)
+    converge(group)
 }
 
 #[test]
-fn a_leader_that_reads_a_damaged_block_hands_over_and_is_refilled() {
-    for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1], Part::Block)));
+fn a_leader_that_reads_a_damaged_block_transfers_leadership_and_is_rebuilt() {
+    for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1], TablePart::Block)));
 }
 
 #[test]
-fn two_damaged_replicas_are_refilled_one_after_the_other() {
-    for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1, 2], Part::Block)));
-    for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1, 2], Part::Footer)));
+fn two_damaged_replicas_are_rebuilt_one_after_the_other() {
+    for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1, 2], TablePart::Block)));
+    for_each_seed(0..3, |seed| run_with(seed, |group, _| repairs(group, &[1, 2], TablePart::Footer)));
 }
 
 #[test]
 fn a_failed_snapshot_transfer_names_the_leader_that_has_the_damage() {
-    let scenario = |group: &Group3, _: &mut Rng| {
+    let scenario = |group: &TestCluster, _: &mut Rng| {
         start_quiet(group, 0..1);
         put(group, 0..20)?;
         group.run_for(500 * MS)?;
-        damage(group, 0, Part::Block);
-        group.begin(1);
+        damage(group, 0, TablePart::Block);
+        group.start_node(1);
         group.wait_until("the damage is not named", |shared| {
-            let [receiver, leader] = shared.broke_off.each_ref().map(|why| why.borrow().clone());
+            let [receiver, leader] = shared.transfer_errors.each_ref().map(|why| why.borrow().clone());
             receiver.contains(".table on node 0 (the leader) is damaged") && leader.contains(".table is damaged")
         })
     };
@@ -252,7 +252,7 @@ fn a_failed_snapshot_transfer_names_the_leader_that_has_the_damage() {
 
 #[test]
 fn a_snapshot_transfer_keeps_its_complete_tables_over_a_broken_connection() {
-    let scenario = |group: &Group3, _: &mut Rng| {
+    let scenario = |group: &TestCluster, _: &mut Rng| {
         let (shared, step) = (&group.shared, MS / 20);
         let progress = || shared.transfer.borrow().progress();
         start_quiet(group, 0..1);
@@ -261,36 +261,36 @@ fn a_snapshot_transfer_keeps_its_complete_tables_over_a_broken_connection() {
         let files = shared.world.machine(node(0)).disk(|disk| disk.files());
         let tables = files.iter().filter(|(path, _)| path.ends_with(".table")).map(|(_, len)| *len);
         let (largest, total) = (tables.clone().max().expect("values were flushed"), tables.sum::<u64>());
-        group.begin(1);
+        group.start_node(1);
         while progress().bytes_done <= largest {
             group.run_for(step)?;
         }
-        shared.world.cut(node(0), node(1));
+        shared.world.partition(node(0), node(1));
         group.run_for(20 * MS)?;
-        if shared.totals.get().filled > 0 || progress().bytes_total != total {
+        if shared.totals.get().snapshots > 0 || progress().bytes_total != total {
             return Err(format!("{:?} of {total} bytes when the connection broke", progress()));
         }
         let complete = progress().bytes_done - largest;
         shared.world.heal();
-        while shared.totals.get().filled == 0 {
+        while shared.totals.get().snapshots == 0 {
             group.run_for(step)?;
             if progress().bytes_done < complete {
                 return Err(format!("{:?}, after {complete} bytes were complete", progress()));
             }
         }
         assert_eq!(progress().bytes_done, total);
-        group.begin(2);
-        come_together(group)
+        group.start_node(2);
+        converge(group)
     };
     // With three shards there are three tables at least.
     run_with(2, scenario).unwrap();
 }
 
 #[test]
-fn machines_are_replaced_after_failovers_while_clients_write() {
-    let scenario = |group: &Group3, rng: &mut Rng| {
-        (0..NODES).for_each(|at| group.begin(at));
-        group.wait_until("not all nodes are voters", Shared::do_all_vote)?;
+fn nodes_are_replaced_after_failovers_while_clients_write() {
+    let scenario = |group: &TestCluster, rng: &mut Rng| {
+        (0..NODES).for_each(|at| group.start_node(at));
+        group.wait_until("not all nodes are voters", ClusterState::are_all_voters)?;
         // Until the change from one voter to three is committed, the first is needed for a quorum.
         group.run_for(50 * MS)?;
         for _ in 0..3 {
@@ -299,37 +299,37 @@ fn machines_are_replaced_after_failovers_while_clients_write() {
             group.wait_until("no failover", |shared| shared.leader().is_some_and(|(_, now)| now.term > before.term))?;
             group.run_for(MS * rng.between(0, 50) as u32)?;
             group.shared.is_wiped[old].set(true);
-            group.begin(old);
+            group.start_node(old);
             let gone = before.id;
             group.wait_until("the new node does not become a voter", |shared| {
                 let Some((_, now)) = shared.leader() else { return false };
-                shared.do_all_vote() && now.members.iter().all(|member| member.id != gone)
+                shared.are_all_voters() && now.members.iter().all(|member| member.id != gone)
             })?;
             group.run_for(50 * MS)?;
-            group.wait_until("there is no leader", Shared::do_all_vote)?;
+            group.wait_until("there is no leader", ClusterState::are_all_voters)?;
         }
-        come_together(group)
+        converge(group)
     };
     let totals = for_each_seed(0..3, |seed| run_with(seed, scenario));
-    assert!(totals.values().all(|totals| totals.filled >= 5 && totals.take_overs >= 4), "{totals:?}");
+    assert!(totals.values().all(|totals| totals.snapshots >= 5 && totals.failovers >= 4), "{totals:?}");
 }
 
 #[test]
 fn a_restore_starts_above_all_versions_after_hundreds_of_failovers() {
-    let scenario = |group: &Group3, _: &mut Rng| {
+    let scenario = |group: &TestCluster, _: &mut Rng| {
         start_quiet(group, 0..NODES);
-        group.wait_until("not all nodes are voters", |shared| shared.is_whole() && serves(shared))?;
+        group.wait_until("not all nodes are voters", |shared| shared.has_converged() && serves(shared))?;
         let host = group.shared.world.machine(node(0)).host();
         let root = MirrorFile::peek(&host.fs(), Path::new(SUPERBLOCK_FILE)).map_err(text)?.expect("the superblock exists");
         let backed_up = Superblock::decode(&root).map_err(text)?;
-        while group.shared.totals.get().take_overs < 300 {
+        while group.shared.totals.get().failovers < 300 {
             group.wait_until("no leader serves", serves)?;
-            hand_over(group, (group.shared.leader().expect("a leader was just observed").0 + 1) % NODES)?;
+            transfer_leadership(group, (group.shared.leader().expect("a leader was just observed").0 + 1) % NODES)?;
             group.run_for(MS)?;
         }
         let version = at_leader(group, async |client| client.put(KS, b"k", b"", WriteOptions::default()).await)?;
         let (version, restored) =
-            (version.map_err(text)?, behind_all_given_out(&backed_up, CommitTs::ZERO, host.clock().wall_ms()));
+            (version.map_err(text)?, above_all_issued(&backed_up, CommitTs::ZERO, host.clock().wall_ms()));
         // These failovers use up less than a hundredth of the margin.
         let used = version.0.saturating_sub(backed_up.reserved_commits.0);
         if used < restored.0.saturating_sub(version.0) / 100 {

@@ -15,7 +15,7 @@ use corering_engine::ring::{Ring, VNODES};
 use corering_engine::runtime::{Host, LocalFuture};
 use corering_engine::{Durability, Engine, Keyspace, Options, ScanRange, WriteOptions};
 use corering_simulator::SimConfig;
-use corering_simulator::harness::{Life, Plan, SEEDS_VARIABLE, Summary, enumerate};
+use corering_simulator::harness::{RunContext, CrashPlan, SEEDS_VARIABLE, Summary, enumerate};
 
 use crate::support::recovers_for_each_seed;
 
@@ -29,30 +29,30 @@ struct Model {
     /// A write that was attempted but not acknowledged.
     pending: Option<(u64, Option<u64>)>,
     next: u64,
-    openings: u64,
+    opens: u64,
 }
 
 /// The shard counts of a seed: the initial one, the new one, and which of them the first open after
 /// a crash uses.
 #[derive(Clone, Copy)]
-struct Counts {
+struct ShardCounts {
     from: u16,
     to: u16,
     turn: u64,
 }
 
-impl Counts {
-    fn of(seed: u64) -> Counts {
+impl ShardCounts {
+    fn from_seed(seed: u64) -> ShardCounts {
         let (from, to) = [(2, 3), (3, 2), (1, 4)][(seed % 3) as usize];
-        Counts { from, to, turn: seed / 3 }
+        ShardCounts { from, to, turn: seed / 3 }
     }
 
-    fn of_opening(self, opening: u64) -> u16 {
-        if (self.turn + opening).is_multiple_of(2) { self.to } else { self.from }
+    fn for_open(self, open_count: u64) -> u16 {
+        if (self.turn + open_count).is_multiple_of(2) { self.to } else { self.from }
     }
 }
 
-fn text(e: impl std::fmt::Display) -> String {
+fn error_text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
@@ -63,7 +63,7 @@ fn name(key: u64) -> Vec<u8> {
 async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
     let options =
         Options { shards: Some(shards), segment_bytes: 64 << 10, memtable_bytes: 64 << 10, ..Options::default() };
-    let engine = Engine::open_on(Arc::clone(host), options).await.map_err(text)?;
+    let engine = Engine::open_on(Arc::clone(host), options).await.map_err(error_text)?;
     if engine.shard_count() == shards { Ok(engine) } else { Err(format!("{} shards", engine.shard_count())) }
 }
 
@@ -81,9 +81,9 @@ async fn write(engine: &Engine, model: &Rc<RefCell<Model>>, key: u64, put: bool)
         Some(number) => {
             let mut value = vec![number as u8; 120];
             value[..8].copy_from_slice(&number.to_le_bytes());
-            engine.client().put(KS, &name(key), &value, options).await.map(drop).map_err(text)?;
+            engine.client().put(KS, &name(key), &value, options).await.map(drop).map_err(error_text)?;
         }
-        None => engine.client().delete(KS, &name(key), options).await.map(drop).map_err(text)?,
+        None => engine.client().delete(KS, &name(key), options).await.map(drop).map_err(error_text)?,
     }
     settle(model, key, number);
     Ok(())
@@ -101,7 +101,7 @@ fn settle(model: &Rc<RefCell<Model>>, key: u64, number: Option<u64>) {
 
 fn number_of(value: &[u8]) -> Result<u64, String> {
     let head = value.get(..8).ok_or("a short value")?;
-    let number = u64::from_le_bytes(head.try_into().map_err(text)?);
+    let number = u64::from_le_bytes(head.try_into().map_err(error_text)?);
     if value[8..].iter().all(|b| *b == number as u8) { Ok(number) } else { Err("a mixed value".into()) }
 }
 
@@ -110,15 +110,15 @@ fn number_of(value: &[u8]) -> Result<u64, String> {
 async fn verify(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), String> {
     let client = engine.client();
     let get = |key: u64| -> Result<Option<u64>, String> {
-        let value = client.get(KS, &name(key)).map_err(text)?;
+        let value = client.get(KS, &name(key)).map_err(error_text)?;
         value.map(|value| number_of(&value.bytes)).transpose()
     };
     let pending = model.borrow().pending;
-    if let Some((key, tried)) = pending {
+    if let Some((key, attempted)) = pending {
         let found = get(key)?;
         let before = model.borrow().keys.get(&key).copied();
-        if found != tried && found != before {
-            return Err(format!("key {key} has {found:?}, neither {before:?} nor {tried:?}"));
+        if found != attempted && found != before {
+            return Err(format!("key {key} has {found:?}, neither {before:?} nor {attempted:?}"));
         }
         settle(model, key, found);
     }
@@ -130,26 +130,26 @@ async fn verify(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), Strin
         }
     }
     for reverse in [false, true] {
-        let snapshot = client.snapshot_async().await.map_err(text)?;
+        let snapshot = client.snapshot_async().await.map_err(error_text)?;
         let range = ScanRange { reverse, ..ScanRange::all(KS) };
         let mut found = Vec::new();
-        for entry in client.scan_async(&snapshot, range).await.map_err(text)? {
-            let entry = entry.map_err(text)?;
+        for entry in client.scan_async(&snapshot, range).await.map_err(error_text)? {
+            let entry = entry.map_err(error_text)?;
             found.push((entry.key, number_of(&entry.value.bytes)?));
         }
-        let mut right: Vec<_> = expected.iter().map(|(key, number)| (name(*key), *number)).collect();
+        let mut expected_rows: Vec<_> = expected.iter().map(|(key, number)| (name(*key), *number)).collect();
         if reverse {
-            right.reverse();
+            expected_rows.reverse();
         }
-        if found != right {
-            return Err(format!("a scan (reverse: {reverse}) found {found:?}, expected {right:?}"));
+        if found != expected_rows {
+            return Err(format!("a scan (reverse: {reverse}) found {found:?}, expected {expected_rows:?}"));
         }
     }
     Ok(())
 }
 
 /// Checks that resharding copied only the keys whose owner changed.
-fn moved_only_what_it_must(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), String> {
+fn check_minimal_move(engine: &Engine, model: &Rc<RefCell<Model>>) -> Result<(), String> {
     let Some(moved) = engine.report().resharded else { return Ok(()) };
     let (before, after) = (Ring::new(moved.from, VNODES), Ring::new(moved.to, VNODES));
     let model = model.borrow();
@@ -159,30 +159,30 @@ fn moved_only_what_it_must(engine: &Engine, model: &Rc<RefCell<Model>>) -> Resul
 }
 
 /// Opens with a shard count, verifies all keys, runs `writes`, and closes.
-async fn visit<F>(life: &Life<Model>, shards: u16, writes: impl FnOnce(Engine) -> F) -> Result<(), String>
+async fn open_and_write<F>(ctx: &RunContext<Model>, shards: u16, writes: impl FnOnce(Engine) -> F) -> Result<(), String>
 where
     F: Future<Output = Result<(), String>>,
 {
-    let engine = open(&life.host, shards).await?;
+    let engine = open(&ctx.host, shards).await?;
     let outcome = async {
-        verify(&engine, &life.model).await.map_err(|e| format!("after opening: {e}"))?;
-        moved_only_what_it_must(&engine, &life.model)?;
+        verify(&engine, &ctx.model).await.map_err(|e| format!("after opening: {e}"))?;
+        check_minimal_move(&engine, &ctx.model)?;
         writes(engine.clone()).await?;
-        verify(&engine, &life.model).await.map_err(|e| format!("after writing: {e}"))
+        verify(&engine, &ctx.model).await.map_err(|e| format!("after writing: {e}"))
     };
     let outcome = outcome.await.map_err(|e| format!("{e}; {}", engine.report()));
     // Close after a failure too: the last handle must not be dropped inside a task while the shards
     // run.
-    let closed = engine.close_async().await.map_err(text);
+    let closed = engine.close_async().await.map_err(error_text);
     outcome.and(closed)?;
-    crate::support::check_closed(&life.host).await
+    crate::support::check_closed(&ctx.host).await
 }
 
 async fn fill(engine: Engine, model: Rc<RefCell<Model>>) -> Result<(), String> {
     for key in 0..KEYS {
         write(&engine, &model, key, true).await?;
     }
-    engine.checkpoint_async().await.map_err(text)?;
+    engine.checkpoint_async().await.map_err(error_text)?;
     for key in (0..KEYS).step_by(3) {
         write(&engine, &model, key, key % 2 == 0).await?;
     }
@@ -196,39 +196,39 @@ async fn change(engine: Engine, model: Rc<RefCell<Model>>, from: u64) -> Result<
     Ok(())
 }
 
-async fn scenario(life: Life<Model>, counts: Counts) -> Result<(), String> {
-    let model = || Rc::clone(&life.model);
-    visit(&life, counts.from, |engine| fill(engine, model())).await?;
-    visit(&life, counts.to, |engine| change(engine, model(), 0)).await?;
-    visit(&life, counts.from, |engine| change(engine, model(), 1)).await?;
-    visit(&life, counts.to, |engine| change(engine, model(), 2)).await
+async fn scenario(ctx: RunContext<Model>, counts: ShardCounts) -> Result<(), String> {
+    let model = || Rc::clone(&ctx.model);
+    open_and_write(&ctx, counts.from, |engine| fill(engine, model())).await?;
+    open_and_write(&ctx, counts.to, |engine| change(engine, model(), 0)).await?;
+    open_and_write(&ctx, counts.from, |engine| change(engine, model(), 1)).await?;
+    open_and_write(&ctx, counts.to, |engine| change(engine, model(), 2)).await
 }
 
-async fn check(life: Life<Model>, counts: Counts) -> Result<(), String> {
-    let opening = {
-        let mut model = life.model.borrow_mut();
-        model.openings += 1;
-        model.openings
+async fn check(ctx: RunContext<Model>, counts: ShardCounts) -> Result<(), String> {
+    let open_count = {
+        let mut model = ctx.model.borrow_mut();
+        model.opens += 1;
+        model.opens
     };
-    crate::support::check_what_a_crash_left(&life.host).await?;
-    let model = Rc::clone(&life.model);
-    visit(&life, counts.of_opening(opening), |engine| change(engine, model, opening % 7)).await
+    crate::support::check_crash_state(&ctx.host).await?;
+    let model = Rc::clone(&ctx.model);
+    open_and_write(&ctx, counts.for_open(open_count), |engine| change(engine, model, open_count % 7)).await
 }
 
 fn run(seed: u64, points_max: Option<usize>) -> Result<Summary, String> {
-    let counts = Counts::of(seed);
-    let mut plan = Plan::new("every_key_exists_once_after_every_crash", seed);
+    let counts = ShardCounts::from_seed(seed);
+    let mut plan = CrashPlan::new("every_key_exists_once_after_every_crash", seed);
     plan.config = SimConfig { step_budget: 300_000, ..plan.config };
     plan.points_max = points_max;
     plan.damages = 1;
-    plan.recovery_deaths = 1;
-    let scenario = move |life: Life<Model>| -> LocalFuture<'static, _> { Box::pin(scenario(life, counts)) };
-    let check = move |life: Life<Model>| -> LocalFuture<'static, _> { Box::pin(check(life, counts)) };
+    plan.recovery_crashes = 1;
+    let scenario = move |ctx: RunContext<Model>| -> LocalFuture<'static, _> { Box::pin(scenario(ctx, counts)) };
+    let check = move |ctx: RunContext<Model>| -> LocalFuture<'static, _> { Box::pin(check(ctx, counts)) };
     enumerate(&plan, Model::default(), scenario, check).map_err(|failure| failure.to_string())
 }
 
 #[test]
-fn every_key_is_there_once_after_every_death() {
+fn every_key_exists_once_after_every_crash() {
     // Use all crash points when seeds are set explicitly.
     let points_max = std::env::var(SEEDS_VARIABLE).is_err().then_some(10);
     let run = |seed| run(seed, points_max);

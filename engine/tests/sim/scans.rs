@@ -34,7 +34,7 @@ fn sources(engine: &Engine) -> (u64, u64) {
 }
 
 #[test]
-fn scans_pay_for_a_merge_of_the_tables() {
+fn repeated_scans_trigger_a_compaction() {
     let sim = Sim::new(1);
     let (host, executor) = (sim.host(), sim.executor("test"));
     let outcome = sim.block_on(async move {
@@ -62,7 +62,7 @@ fn scans_pay_for_a_merge_of_the_tables() {
 }
 
 #[test]
-fn a_scan_that_is_made_once_sees_its_moment_and_leaves_later_puts_unsorted() {
+fn scan_once_sees_its_snapshot_and_leaves_later_puts_unsorted() {
     let sim = Sim::new(1);
     let host = sim.host();
     let outcome = sim.block_on(async move {
@@ -76,10 +76,10 @@ fn a_scan_that_is_made_once_sees_its_moment_and_leaves_later_puts_unsorted() {
                 check_rows(client.scan_once(&snapshot, ScanRange::all(KS)).await.unwrap(), fill);
             }
         }
-        let in_a_step = || client.run(b"", WriteOptions::default(), |tx| tx.scan(ScanRange::all(KS), |_, _| true));
-        assert!(in_a_step().await.unwrap_err().to_string().contains("cannot scan an unordered memtable"));
+        let scan_in_op = || client.run(b"", WriteOptions::default(), |tx| tx.scan(ScanRange::all(KS), |_, _| true));
+        assert!(scan_in_op().await.unwrap_err().to_string().contains("cannot scan an unordered memtable"));
         check(&client, 3).await;
-        in_a_step().await.unwrap();
+        scan_in_op().await.unwrap();
         engine.close_async().await.unwrap();
     });
     outcome.unwrap_or_else(|stop| panic!("{stop}"));

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Compression, Durability, Engine, Error, Keyspace, Options, WriteOptions};
-use corering_simulator::harness::{run_seeds, seeds_asked};
+use corering_simulator::harness::{run_seeds, seeds_from_env};
 use corering_simulator::{CrashKind, Disk, Rng, Sim, SimConfig};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const CAPACITY: u64 = 24 << 20;
 const VALUE: usize = 30_000;
 /// Writes must succeed again within this many simulated seconds.
-const PATIENCE_S: u64 = 60;
+const RECOVERY_TIMEOUT_S: u64 = 60;
 /// The disk counts as full once writes have failed for this many seconds.
 const FULL_S: u64 = 10;
 
@@ -31,7 +31,7 @@ fn options() -> Options {
     }
 }
 
-fn text(e: impl std::fmt::Display) -> String {
+fn error_text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
@@ -44,7 +44,7 @@ async fn put(engine: &Engine, key: u64, round: u8) -> Result<(), Error> {
 async fn fill(
     engine: &Engine,
     executor: &Rc<dyn Executor>,
-    known: &mut BTreeMap<u64, u8>,
+    model: &mut BTreeMap<u64, u8>,
     round: u8,
 ) -> Result<u64, String> {
     let mut waited = 0;
@@ -53,7 +53,7 @@ async fn fill(
         let key = u64::from(round) << 32 | n;
         match put(engine, key, round).await {
             Ok(()) => {
-                known.insert(key, round);
+                model.insert(key, round);
                 (n, waited) = (n + 1, 0);
             }
             Err(Error::NoSpace { .. }) if waited == FULL_S => return Ok(n),
@@ -67,12 +67,12 @@ async fn fill(
     Err("the disk never became full".into())
 }
 
-fn verify(engine: &Engine, known: &BTreeMap<u64, u8>, rounds: u8) -> Result<(), String> {
+fn verify(engine: &Engine, model: &BTreeMap<u64, u8>, rounds: u8) -> Result<(), String> {
     for round in 0..rounds {
         for n in 0..CAPACITY / VALUE as u64 {
             let key = u64::from(round) << 32 | n;
-            let found = engine.client().get(KS, &key.to_be_bytes()).map_err(text)?.map(|value| value.bytes[0]);
-            if found != known.get(&key).copied() {
+            let found = engine.client().get(KS, &key.to_be_bytes()).map_err(error_text)?.map(|value| value.bytes[0]);
+            if found != model.get(&key).copied() {
                 return Err(format!("key {key:x} is {found:?}"));
             }
         }
@@ -81,66 +81,66 @@ fn verify(engine: &Engine, known: &BTreeMap<u64, u8>, rounds: u8) -> Result<(), 
 }
 
 /// Runs three rounds of filling the disk and deleting most or all keys, then crashes.
-fn emptied(seed: u64) -> Result<u64, String> {
+fn fill_and_delete(seed: u64) -> Result<u64, String> {
     let config = SimConfig { step_budget: 20_000_000, capacity: Some(CAPACITY), ..SimConfig::of_seed(seed) };
     let sim = Sim::with(seed, config, Disk::new());
     let host = sim.host();
     let executor = sim.executor("timer");
     let kept_one_in = [0, 10, 3][seed as usize % 3];
-    let ran = sim.block_on(async move {
-        let engine = Engine::open_on(host, options()).await.map_err(text)?;
-        let (mut known, mut rng) = (BTreeMap::new(), Rng::stream(seed, "keys"));
+    let result = sim.block_on(async move {
+        let engine = Engine::open_on(host, options()).await.map_err(error_text)?;
+        let (mut model, mut rng) = (BTreeMap::new(), Rng::stream(seed, "keys"));
         let mut first = 0;
         for round in 0..3 {
-            let fitted = fill(&engine, &executor, &mut known, round).await?;
+            let fitted = fill(&engine, &executor, &mut model, round).await?;
             if round == 0 {
                 first = fitted;
             }
             if fitted < first / 3 {
                 return Err(format!("round {round}: {fitted} values fit, but {first} in the first round"));
             }
-            verify(&engine, &known, round + 1)?;
-            let gone: Vec<u64> =
-                known.keys().copied().filter(|_| kept_one_in == 0 || !rng.one_in(kept_one_in)).collect();
-            for key in gone {
+            verify(&engine, &model, round + 1)?;
+            let to_delete: Vec<u64> =
+                model.keys().copied().filter(|_| kept_one_in == 0 || !rng.one_in(kept_one_in)).collect();
+            for key in to_delete {
                 let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
                 engine.client().delete(KS, &key.to_be_bytes(), options).await.map_err(|e| format!("deleting: {e}"))?;
-                known.remove(&key);
+                model.remove(&key);
             }
             let mut waited = 0;
             while let Err(error) = put(&engine, u64::MAX, round).await {
-                if waited == PATIENCE_S {
-                    return Err(format!("round {round}: {PATIENCE_S} s after the deletes: {error}"));
+                if waited == RECOVERY_TIMEOUT_S {
+                    return Err(format!("round {round}: {RECOVERY_TIMEOUT_S} s after the deletes: {error}"));
                 }
                 waited += 1;
                 executor.sleep(Duration::from_secs(1)).await;
             }
-            verify(&engine, &known, round + 1)?;
+            verify(&engine, &model, round + 1)?;
         }
         // The last handle must not be dropped while its shards run.
         std::mem::forget(engine);
-        Ok((known, first))
+        Ok((model, first))
     });
-    let taken =
+    let file_listing =
         || sim.disk(|disk| disk.files().iter().map(|(name, len)| format!("\n  {len:>9} {name}")).collect::<String>());
-    let (known, first) = ran.map_err(text).flatten().map_err(|error| error + &taken())?;
+    let (model, first) = result.map_err(error_text).flatten().map_err(|error| error + &file_listing())?;
     sim.crash(if seed.is_multiple_of(2) { CrashKind::Machine } else { CrashKind::Process });
     let host: Arc<dyn Host> = sim.host();
     let reopened = sim.block_on(async move {
         let engine = Engine::open_on(host, options()).await.map_err(|e| format!("reopening: {e}"))?;
-        let verified = verify(&engine, &known, 3);
-        engine.close_async().await.map_err(text)?;
+        let verified = verify(&engine, &model, 3);
+        engine.close_async().await.map_err(error_text)?;
         verified
     });
-    reopened.map_err(text)??;
+    reopened.map_err(error_text)??;
     sim.power_off();
     Ok(first)
 }
 
 #[test]
-fn a_full_disk_that_is_emptied_by_deletes_takes_writes_again() {
+fn a_full_disk_accepts_writes_again_after_deletes() {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let (_, failures) = run_seeds(seeds_asked(0..3), threads, 1, emptied, |_, _| ());
+    let (_, failures) = run_seeds(seeds_from_env(0..3), threads, 1, fill_and_delete, |_, _| ());
     if let Some(failure) = failures.first() {
         panic!("seed {}: {}; run it again with SIM_SEEDS={}", failure.seed, failure.message, failure.seed);
     }

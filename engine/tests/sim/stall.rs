@@ -10,7 +10,7 @@ use futures_lite::future;
 
 const KS: Keyspace = Keyspace::DEFAULT;
 
-fn tight() -> Options {
+fn tiny_options() -> Options {
     Options { shards: Some(1), segment_bytes: 64 << 10, memtable_bytes: 64 << 10, inbox_len: 2, ..Options::default() }
 }
 
@@ -18,7 +18,7 @@ fn write_alone(seed: u64, level: Durability) {
     let sim = Sim::new(seed);
     let host = sim.host();
     let outcome = sim.block_on(async move {
-        let engine = Engine::open_on(Arc::clone(&host), tight()).await.map_err(|e| e.to_string())?;
+        let engine = Engine::open_on(Arc::clone(&host), tiny_options()).await.map_err(|e| e.to_string())?;
         let client = engine.client();
         let options = WriteOptions { durability: Some(level), ..WriteOptions::default() };
         for i in 0..300u32 {
@@ -40,7 +40,7 @@ fn write_alone(seed: u64, level: Durability) {
 }
 
 #[test]
-fn a_lone_writer_is_never_left_waiting_for_room() {
+fn a_single_writer_never_stalls_indefinitely() {
     for seed in 0..24 {
         write_alone(seed, Durability::None);
         write_alone(seed, Durability::Interval(Duration::from_millis(3)));
@@ -49,21 +49,21 @@ fn a_lone_writer_is_never_left_waiting_for_room() {
 }
 
 #[test]
-fn a_write_that_waits_for_room_is_answered_when_the_engine_closes() {
+fn a_stalled_write_completes_when_the_engine_closes() {
     for seed in 0..16 {
         let sim = Sim::new(seed);
         let host = sim.host();
         let outcome = sim.block_on(async move {
-            let engine = Engine::open_on(host, tight()).await.unwrap();
+            let engine = Engine::open_on(host, tiny_options()).await.unwrap();
             let client = engine.client();
             let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
             // The writes are not awaited, so the log has no time to drain.
             let put = |i: u32| client.put(KS, &i.to_be_bytes(), &[7; 3_000], options);
-            let answers: Vec<_> = (0..60).map(put).collect();
+            let results: Vec<_> = (0..60).map(put).collect();
             let stalls = engine.stats().sum(|shard| shard.counters.stalls);
             engine.close_async().await.unwrap();
-            for answer in answers {
-                match answer.await {
+            for result in results {
+                match result.await {
                     Ok(_) | Err(Error::Closed | Error::Busy { .. }) => {}
                     Err(error) => panic!("seed {seed}: {error}"),
                 }
@@ -80,7 +80,7 @@ fn a_write_that_waits_for_room_is_answered_when_the_engine_closes() {
 /// Unsynced writes overtake operations that only wait for the disk: a sync, and a memtable flush,
 /// which first makes the log durable.
 #[test]
-fn a_write_that_need_not_be_durable_waits_for_nobody_who_waits_for_the_disk() {
+fn an_unsynced_write_does_not_wait_behind_a_sync_or_flush() {
     for seed in 0..8 {
         let sim = Sim::new(seed);
         let host = sim.host();
@@ -111,12 +111,12 @@ fn a_write_that_need_not_be_durable_waits_for_nobody_who_waits_for_the_disk() {
 }
 
 #[test]
-fn a_record_larger_than_a_segment_gets_one_that_holds_it() {
+fn a_record_larger_than_a_segment_gets_a_larger_segment() {
     for seed in 0..8 {
         let sim = Sim::new(seed);
         let host = sim.host();
         let outcome = sim.block_on(async move {
-            let engine = Engine::open_on(host, tight()).await.unwrap();
+            let engine = Engine::open_on(host, tiny_options()).await.unwrap();
             let client = engine.client();
             let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
             // The new segment must also hold the partly built batch.

@@ -14,19 +14,19 @@ use std::time::Duration;
 
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Durability, Engine, Keyspace, Options, ScanRange, TransactionOptions, WriteOptions};
-use corering_proof::txn::load::{Course, Doing, Judged, judge};
+use corering_proof::txn::workload::{WorkloadInstance, TxnRecorder, CheckSummary, check_history};
 use corering_proof::txn::{Outcome, Txn};
-use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, When};
+use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, Trigger};
 
-use crate::course::{Player, Record};
+use crate::workload::{WorkloadClient, ClientRecord};
 use crate::support::for_each_seed;
 
 const CLIENTS: u32 = 6;
 /// Maximum number of transactions per client and epoch.
-const EACH: u32 = 9;
-const LIVES: u64 = 4;
+const TXNS_PER_CLIENT: u32 = 9;
+const EPOCHS: u64 = 4;
 
-fn text(e: impl std::fmt::Display) -> String {
+fn error_text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
@@ -35,17 +35,17 @@ fn text(e: impl std::fmt::Display) -> String {
 struct World {
     seed: u64,
     kind: CrashKind,
-    course: Course,
+    workload: WorkloadInstance,
     values: Rc<AtomicI64>,
     ticks: Rc<AtomicU64>,
 }
 
 impl World {
-    fn of(seed: u64) -> World {
+    fn from_seed(seed: u64) -> World {
         // Every workload meets each kind of crash and each fault.
         let kind = if (seed / 4).is_multiple_of(2) { CrashKind::Process } else { CrashKind::Machine };
         let (values, ticks) = (Rc::new(AtomicI64::new(1)), Rc::default());
-        World { seed, kind, course: Course::of(seed), values, ticks }
+        World { seed, kind, workload: WorkloadInstance::new(seed), values, ticks }
     }
 
     fn tick(&self) -> u64 {
@@ -53,7 +53,7 @@ impl World {
     }
 
     /// A process crash loses nothing at any durability level.
-    fn write(&self, rng: &mut Rng) -> WriteOptions {
+    fn write_options(&self, rng: &mut Rng) -> WriteOptions {
         let durability = match self.kind {
             CrashKind::Machine => Durability::Sync,
             CrashKind::Process => *rng.pick(&[Durability::Sync, Durability::None]),
@@ -62,17 +62,17 @@ impl World {
     }
 
     /// The disk faults of one epoch.
-    fn faults(&self, life: u64) -> Faults {
-        let mut rng = Rng::stream(self.seed, &format!("faults of life {life}"));
+    fn faults(&self, epoch: u64) -> Faults {
+        let mut rng = Rng::stream(self.seed, &format!("faults of life {epoch}"));
         let one_log = format!("*shard-000{}/*.seg", rng.below(3));
         let rule = match rng.below(6) {
-            0 => FaultRule::new("*", Fault::Slow, When::Chance(20_000)),
+            0 => FaultRule::new("*", Fault::Slow, Trigger::Probability(20_000)),
             // One shard's log fails, and the others continue until they learn of it. Unsynced
             // writes may be lost in that case.
             1 | 2 if self.kind == CrashKind::Process => return Faults::default(),
-            1 => FaultRule::new(one_log, Fault::SyncError, When::Nth(rng.between(2, 40))),
-            2 => FaultRule::new(one_log, Fault::WriteError, When::Nth(rng.between(2, 40))),
-            3 => FaultRule::new("*", Fault::NoSpace, When::From(rng.between(4, 60))),
+            1 => FaultRule::new(one_log, Fault::SyncError, Trigger::Nth(rng.between(2, 40))),
+            2 => FaultRule::new(one_log, Fault::WriteError, Trigger::Nth(rng.between(2, 40))),
+            3 => FaultRule::new("*", Fault::NoSpace, Trigger::From(rng.between(4, 60))),
             _ => return Faults::default(),
         };
         Faults::new([rule])
@@ -87,24 +87,24 @@ async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
         inbox_len: 16,
         ..Options::default()
     };
-    Engine::open_on(Arc::clone(host), options).await.map_err(text)
+    Engine::open_on(Arc::clone(host), options).await.map_err(error_text)
 }
 
-async fn run_client(engine: Engine, pause: Rc<dyn Executor>, record: Rc<RefCell<Record>>, world: World, number: u32) {
+async fn run_client(engine: Engine, pause: Rc<dyn Executor>, record: Rc<RefCell<ClientRecord>>, world: World, number: u32) {
     let mut rng = Rng::stream(world.seed, &format!("client {number}"));
-    for _ in 0..EACH {
+    for _ in 0..TXNS_PER_CLIENT {
         let tick = || world.tick();
-        let write = world.write(&mut rng);
-        let player = Player {
+        let write = world.write_options(&mut rng);
+        let workload_client = WorkloadClient {
             client: engine.client(),
             number,
-            course: world.course,
+            workload: world.workload,
             values: &world.values,
             tick: &tick,
-            blocks: false,
-            write,
+            is_blocking: false,
+            write_options: write,
         };
-        if !player.one(&mut |n| rng.below(n), &record).await {
+        if !workload_client.run_transaction(&mut |n| rng.below(n), &record).await {
             return;
         }
         pause.sleep(Duration::from_nanos(rng.between(1_000, 200_000))).await;
@@ -132,46 +132,46 @@ async fn run_ballast(engine: Engine, pause: Rc<dyn Executor>, seed: u64) {
 
 /// Runs one epoch. The caller keeps the records, because the tasks are stopped mid-transaction. It
 /// also keeps the engine, so that dropping the last handle does not close it before the crash.
-async fn live(
+async fn run_epoch(
     sim: Sim,
     world: World,
-    life: u64,
-    before: Vec<Rc<RefCell<Record>>>,
-    records: Vec<Rc<RefCell<Record>>>,
+    epoch: u64,
+    previous: Vec<Rc<RefCell<ClientRecord>>>,
+    records: Vec<Rc<RefCell<ClientRecord>>>,
 ) -> Result<Engine, String> {
-    let mut rng = Rng::stream(world.seed, &format!("life {life}"));
+    let mut rng = Rng::stream(world.seed, &format!("life {epoch}"));
     let engine = open(&sim.host(), *rng.pick(&[2, 3, 3, 3])).await?;
     let client = engine.client();
-    for record in before {
-        Record::settle(&record, &client, &|| world.tick()).await.map_err(text)?;
+    for record in previous {
+        ClientRecord::resolve_in_flight(&record, &client, &|| world.tick()).await.map_err(error_text)?;
     }
-    sim.set_faults(if life + 1 == LIVES { Faults::default() } else { world.faults(life) });
+    sim.set_faults(if epoch + 1 == EPOCHS { Faults::default() } else { world.faults(epoch) });
     for (n, record) in records.iter().enumerate() {
-        let number = life as u32 * CLIENTS + n as u32;
+        let number = epoch as u32 * CLIENTS + n as u32;
         let name = format!("client {number}");
-        let playing = run_client(engine.clone(), sim.executor(&name), Rc::clone(record), world.clone(), number);
-        drop(sim.spawn(&name, playing));
+        let task = run_client(engine.clone(), sim.executor(&name), Rc::clone(record), world.clone(), number);
+        drop(sim.spawn(&name, task));
     }
-    drop(sim.spawn("ballast", run_ballast(engine.clone(), sim.executor("ballast"), world.seed + life)));
+    drop(sim.spawn("ballast", run_ballast(engine.clone(), sim.executor("ballast"), world.seed + epoch)));
     let executor = sim.executor("life");
     executor.sleep(Duration::from_micros(rng.between(300, 6_000))).await;
-    if life + 1 == LIVES {
+    if epoch + 1 == EPOCHS {
         executor.sleep(Duration::from_millis(20)).await;
         let options = TransactionOptions { read_only: true, ..TransactionOptions::default() };
-        let asked = world.tick();
-        let mut tx = client.begin(options).map_err(text)?;
+        let invoked_at = world.tick();
+        let mut tx = client.begin(options).map_err(error_text)?;
         let rows =
-            tx.scan_async(ScanRange::prefix(Keyspace::DEFAULT, &world.course.prefix()), 1000).await.map_err(text)?;
-        let mut doing = Doing::new(world.course);
-        doing.looked_at_all(rows.iter().map(|row| (&row.key[..], &row.value.bytes[..])))?;
+            tx.scan_async(ScanRange::prefix(Keyspace::DEFAULT, &world.workload.prefix()), 1000).await.map_err(error_text)?;
+        let mut execution = TxnRecorder::new(world.workload);
+        execution.record_read_all(rows.iter().map(|row| (&row.key[..], &row.value.bytes[..])))?;
         let outcome = Outcome::Committed { at: world.tick() };
-        let txn = Txn { client: u32::MAX, actions: doing.actions, asked, outcome };
+        let txn = Txn { client: u32::MAX, actions: execution.actions, invoked: invoked_at, outcome };
         records[0].borrow_mut().done.push(txn);
     }
     // The engine is either killed, or closed with transactions in flight.
-    if life + 1 == LIVES || rng.one_in(4) {
-        let closed = engine.close_async().await.map_err(text);
-        if life + 1 == LIVES {
+    if epoch + 1 == EPOCHS || rng.one_in(4) {
+        let closed = engine.close_async().await.map_err(error_text);
+        if epoch + 1 == EPOCHS {
             closed?;
         }
     }
@@ -179,15 +179,15 @@ async fn live(
 }
 
 fn record(seed: u64) -> Result<Vec<Txn>, String> {
-    let world = World::of(seed);
+    let world = World::from_seed(seed);
     let sim = Sim::with(seed, SimConfig { step_budget: 8_000_000, ..SimConfig::of_seed(seed) }, Disk::new());
     let mut history = Vec::new();
-    let mut before: Vec<Rc<RefCell<Record>>> = Vec::new();
-    for life in 0..LIVES {
-        let records: Vec<Rc<RefCell<Record>>> = (0..CLIENTS).map(|_| Rc::default()).collect();
+    let mut previous: Vec<Rc<RefCell<ClientRecord>>> = Vec::new();
+    for epoch in 0..EPOCHS {
+        let records: Vec<Rc<RefCell<ClientRecord>>> = (0..CLIENTS).map(|_| Rc::default()).collect();
         let engine =
-            sim.block_on(live(sim.clone(), world.clone(), life, before.clone(), records.clone())).map_err(text)??;
-        for record in before {
+            sim.block_on(run_epoch(sim.clone(), world.clone(), epoch, previous.clone(), records.clone())).map_err(error_text)??;
+        for record in previous {
             history.append(&mut record.borrow_mut().done);
         }
         sim.set_faults(Faults::default());
@@ -195,50 +195,50 @@ fn record(seed: u64) -> Result<Vec<Txn>, String> {
         drop(engine);
         sim.block_on({
             let host = sim.host();
-            async move { crate::support::check_what_a_crash_left(&host).await }
+            async move { crate::support::check_crash_state(&host).await }
         })
-        .map_err(text)??;
-        if let Some(wrong) = records.iter().find_map(|record| record.borrow_mut().wrong.take()) {
-            return Err(wrong);
+        .map_err(error_text)??;
+        if let Some(violation) = records.iter().find_map(|record| record.borrow_mut().violation.take()) {
+            return Err(violation);
         }
-        before = records;
+        previous = records;
     }
-    for record in before {
+    for record in previous {
         let mut record = record.borrow_mut();
         history.append(&mut record.done);
-        history.extend(record.under_way.take().map(|under_way| under_way.txn));
+        history.extend(record.in_flight.take().map(|in_flight| in_flight.txn));
     }
     sim.power_off();
     Ok(history)
 }
 
-fn run(seed: u64) -> Result<Judged, String> {
-    judge(&record(seed)?)
+fn run(seed: u64) -> Result<CheckSummary, String> {
+    check_history(&record(seed)?)
 }
 
 #[test]
 fn transactions_in_the_simulation_are_strictly_serializable() {
-    let judged = for_each_seed(0..40, run);
-    let mut total = Judged::default();
-    judged.values().for_each(|one| total.add(one));
-    println!("{} seeds: {total}", judged.len());
+    let stats = for_each_seed(0..40, run);
+    let mut total = CheckSummary::default();
+    stats.values().for_each(|one| total.add(one));
+    println!("{} seeds: {total}", stats.len());
     assert!(total.committed * 2 > total.transactions, "{total}");
-    assert!(total.unknown > 0 || judged.len() < 20, "no epoch ended with an atomic operation in flight: {total}");
+    assert!(total.unknown > 0 || stats.len() < 20, "no epoch ended with an atomic operation in flight: {total}");
 }
 
 /// A commit that recovery aborted during a resharding open must not reappear on one of its shards
 /// at the next open. The risk is that resharding records a commit number above it.
 #[test]
-fn what_fell_stays_so_when_the_shard_count_changes() {
+fn a_commit_aborted_by_recovery_stays_aborted_after_resharding() {
     for seed in [126, 254, 382] {
-        run(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        run(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
     }
 }
 
 /// Canary: one read is made stale, and both checkers must report it.
 #[test]
-fn a_recorded_history_with_one_stale_read_is_refused() {
-    use corering_proof::txn::{Action, check, second_opinion};
+fn a_recorded_history_with_one_stale_read_is_rejected() {
+    use corering_proof::txn::{Action, check, cross_check};
     let mut history = record(0).unwrap();
     let lists = history
         .iter_mut()
@@ -252,5 +252,5 @@ fn a_recorded_history_with_one_stale_read_is_refused() {
     assert!(list.len() > 3, "{list:?}");
     list.truncate(1);
     assert!(!check(&history).is_empty());
-    assert!(matches!(second_opinion::strictly_serializable(&history), second_opinion::Opinion::Bad(_)));
+    assert!(matches!(cross_check::strictly_serializable(&history), cross_check::Verdict::Invalid(_)));
 }

@@ -15,43 +15,43 @@ use parking_lot::Mutex;
 const RUN_MS: u64 = 15_000;
 
 #[derive(Default)]
-pub struct Clocks {
+pub struct ClockChecker {
     /// The first and last commit number seen at the leader of each term, whether Raft committed it
     /// or not.
     numbers: Arc<Mutex<BTreeMap<Term, (u64, u64)>>>,
     /// Keys whose TTL outlasts the run, and whether their write was acknowledged.
-    lasting: RefCell<BTreeMap<String, bool>>,
+    long_lived: RefCell<BTreeMap<String, bool>>,
 }
 
-impl Clocks {
+impl ClockChecker {
     /// Runs while a replica is leader. Returns only with a violation.
     pub async fn watch(&self, client: Client, term: Term, executor: &dyn Executor) -> String {
-        let lasts = async {
-            match self.outlast(&client, term).await {
-                Some(wrong) => wrong,
+        let expiry_check = async {
+            match self.check_long_lived_keys(&client, term).await {
+                Some(violation) => violation,
                 None => std::future::pending().await,
             }
         };
-        futures_lite::future::or(lasts, self.note_numbers(&client, term, executor)).await
+        futures_lite::future::or(expiry_check, self.sample_commit_numbers(&client, term, executor)).await
     }
 
     /// Checks the keys of earlier terms, and writes another.
-    async fn outlast(&self, client: &Client, term: Term) -> Option<String> {
-        let answered = |(key, is_answered): (&String, &bool)| is_answered.then(|| key.clone());
-        let keys: Vec<String> = self.lasting.borrow().iter().filter_map(answered).collect();
+    async fn check_long_lived_keys(&self, client: &Client, term: Term) -> Option<String> {
+        let acknowledged = |(key, is_acknowledged): (&String, &bool)| is_acknowledged.then(|| key.clone());
+        let keys: Vec<String> = self.long_lived.borrow().iter().filter_map(acknowledged).collect();
         client.let_in().await.ok()?;
         if let Some(key) = keys.iter().find(|key| matches!(client.get(Keyspace::DEFAULT, key.as_bytes()), Ok(None))) {
             return Some(format!("{key} expired early, in term {term}"));
         }
-        let (key, until_ms) = (format!("lasting:{term}"), client.clock().wall_ms() + 2 * RUN_MS);
-        self.lasting.borrow_mut().insert(key.clone(), false);
-        let options = WriteOptions { expiry: Expiry::at_ms(until_ms), ..WriteOptions::default() };
+        let (key, expiry_ms) = (format!("lasting:{term}"), client.clock().wall_ms() + 2 * RUN_MS);
+        self.long_lived.borrow_mut().insert(key.clone(), false);
+        let options = WriteOptions { expiry: Expiry::at_ms(expiry_ms), ..WriteOptions::default() };
         client.put(Keyspace::DEFAULT, key.as_bytes(), b"", options).await.ok()?;
-        self.lasting.borrow_mut().insert(key, true);
+        self.long_lived.borrow_mut().insert(key, true);
         None
     }
 
-    async fn note_numbers(&self, client: &Client, term: Term, executor: &dyn Executor) -> String {
+    async fn sample_commit_numbers(&self, client: &Client, term: Term, executor: &dyn Executor) -> String {
         loop {
             let numbers = Arc::clone(&self.numbers);
             // The operation runs immediately, but its result may never arrive.

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use corering_engine::canary::{Canary, planted};
 use corering_engine::pending::{Completer, Pending, pending};
-use corering_engine::raft::{CopyId, Event, Group, Hold, Index, Members, Place, Refused, Status, Term};
-use corering_engine::runtime::peers::{Arrived, NodeId, Peers};
+use corering_engine::raft::{ReplicaId, RaftEvent, RaftGroup, LogPin, LogIndex, Members, LogId, RaftError, RaftStatus, Term};
+use corering_engine::runtime::peers::{ReceivedFrame, NodeId, PeerTransport};
 use corering_engine::runtime::{
     AlignedBuf, BLOCK, Executor, File, Fs, Host, IoBuf, IoOp, LocalFuture, OpenMode, TaskClass,
 };
@@ -20,30 +20,30 @@ use futures_lite::future::or;
 use parking_lot::Mutex;
 
 pub const NODES: usize = 3;
-const MAJORITY: usize = NODES / 2 + 1;
+const QUORUM: usize = NODES / 2 + 1;
 /// Limits on the entries sent ahead of a follower's match index, and on uncommitted entries.
-const AHEAD: u64 = 8;
-const WAITING_MAX: u64 = 32;
-const AGAIN: Duration = Duration::from_millis(2);
+const INFLIGHT_MAX: u64 = 8;
+const UNCOMMITTED_MAX: u64 = 32;
+const RESEND_INTERVAL: Duration = Duration::from_millis(2);
 const FILE: &str = "entries";
 const FILE_BYTES: u64 = 64 << 20;
 const HEADER_LEN: usize = 24;
 
 /// State shared between the test and its nodes: the appointed leader, and each node's log position.
 #[derive(Default)]
-pub struct Board {
+pub struct Coordinator {
     pub term: u64,
     pub leader: Option<usize>,
     /// The term and index of the last durable entry of each live node.
     pub last: [Option<(u64, u64)>; NODES],
     /// The index through which each replica has compacted its log.
-    gone: [u64; NODES],
+    compacted: [u64; NODES],
 }
 
-impl Board {
+impl Coordinator {
     /// Marks a node as crashed. A restarted leader can lead only in a new term, because its disk
     /// may lack entries that it sent.
-    pub fn dies(&mut self, at: usize) {
+    pub fn on_crash(&mut self, at: usize) {
         self.last[at] = None;
         self.leader.take_if(|leader| *leader == at);
     }
@@ -52,14 +52,14 @@ impl Board {
     /// unless `deposed` is set.
     pub fn elect(&mut self, deposed: bool) -> bool {
         let old = self.leader.filter(|at| self.last[*at].is_some());
-        let living = (0..NODES).filter_map(|at| Some((self.last[at]?, at)));
-        if (old.is_some() && !deposed) || living.clone().count() < MAJORITY {
+        let live = (0..NODES).filter_map(|at| Some((self.last[at]?, at)));
+        if (old.is_some() && !deposed) || live.clone().count() < QUORUM {
             return false;
         }
-        let furthest = living.clone().map(|(last, _)| last).max();
-        let able = living.filter(|(last, _)| Some(*last) == furthest).map(|(_, at)| at);
+        let furthest = live.clone().map(|(last, _)| last).max();
+        let candidates = live.filter(|(last, _)| Some(*last) == furthest).map(|(_, at)| at);
         // Prefer a node other than the previous leader.
-        self.leader = able.max_by_key(|at| (Some(*at) != old, *at));
+        self.leader = candidates.max_by_key(|at| (Some(*at) != old, *at));
         self.term += 1;
         true
     }
@@ -73,31 +73,31 @@ struct Entry {
 }
 
 #[derive(Default)]
-struct State {
+struct NodeState {
     term: u64,
-    leads: bool,
+    is_leader: bool,
     /// The entry with index 1 comes first.
     log: Vec<Entry>,
     /// Number of entries on disk.
     written: u64,
     /// Number of times that the log's tail was truncated.
-    cuts: u64,
+    truncations: u64,
     /// Number of entries known to match the log of this term's leader.
     matched: u64,
-    agreed: u64,
+    commit_index: u64,
     /// The commit index last reported to the leader's replica.
-    told: u64,
+    reported: u64,
     /// The first entry of the leader's own term. The replica does not lead until that entry is
     /// committed.
-    first: Option<u64>,
-    lost: Option<u64>,
+    term_start: Option<u64>,
+    lost_term: Option<u64>,
     /// Each follower's match index, and the next index to send to it.
-    have: [u64; NODES],
-    next: [u64; NODES],
-    waiting: Vec<Completer<()>>,
+    match_index: [u64; NODES],
+    next_index: [u64; NODES],
+    waiters: Vec<Completer<()>>,
 }
 
-impl State {
+impl NodeState {
     fn last(&self) -> u64 {
         self.log.len() as u64
     }
@@ -116,22 +116,22 @@ impl State {
     }
 
     fn wake(&mut self) {
-        self.waiting.drain(..).for_each(|waiting| waiting.complete(Ok(())));
+        self.waiters.drain(..).for_each(|waiters| waiters.complete(Ok(())));
     }
 
     fn wait(&mut self) -> Pending<()> {
-        let (waiting, woken) = pending(None);
-        self.waiting.push(waiting);
+        let (completer, woken) = pending(None);
+        self.waiters.push(completer);
         woken
     }
 
     /// Advances the commit index to what a quorum has, if that entry is of the current term.
-    fn count(&mut self) {
-        let mut have = self.have;
-        have.sort_unstable();
-        let agreed = have[NODES - MAJORITY];
-        if self.leads && agreed > self.agreed && self.term_of(agreed) == self.term {
-            self.agreed = agreed;
+    fn advance_commit_index(&mut self) {
+        let mut match_index = self.match_index;
+        match_index.sort_unstable();
+        let quorum_index = match_index[NODES - QUORUM];
+        if self.is_leader && quorum_index > self.commit_index && self.term_of(quorum_index) == self.term {
+            self.commit_index = quorum_index;
         }
     }
 }
@@ -141,77 +141,77 @@ fn record_len(len: usize) -> usize {
 }
 
 /// One node of the group.
-pub struct SetGroup {
-    this: Weak<SetGroup>,
+pub struct AppointedGroup {
+    this: Weak<AppointedGroup>,
     me: usize,
-    board: Arc<Mutex<Board>>,
-    peers: Arc<dyn Peers>,
+    coordinator: Arc<Mutex<Coordinator>>,
+    peers: Arc<dyn PeerTransport>,
     file: Arc<dyn File>,
-    state: Mutex<State>,
+    state: Mutex<NodeState>,
 }
 
-impl SetGroup {
+impl AppointedGroup {
     /// Recovers the log and joins the group.
     pub fn open(
         host: &Arc<dyn Host>,
         me: usize,
-        peers: Arc<dyn Peers>,
-        board: Arc<Mutex<Board>>,
+        peers: Arc<dyn PeerTransport>,
+        coordinator: Arc<Mutex<Coordinator>>,
         executor: Rc<dyn Executor>,
-    ) -> Arc<SetGroup> {
+    ) -> Arc<AppointedGroup> {
         let fs = host.fs_at(Path::new("group")).unwrap();
-        let mut state = State::default();
+        let mut state = NodeState::default();
         let file = open_file(&fs, &mut state);
         state.written = state.last();
         let state = Mutex::new(state);
-        let group = Arc::new_cyclic(|this| SetGroup { this: Weak::clone(this), me, board, peers, file, state });
-        group.show();
-        for task in [SetGroup::write, SetGroup::send, SetGroup::receive, SetGroup::remind] {
+        let group = Arc::new_cyclic(|this| AppointedGroup { this: Weak::clone(this), me, coordinator, peers, file, state });
+        group.publish_last_entry();
+        for task in [AppointedGroup::write_loop, AppointedGroup::send_loop, AppointedGroup::receive_loop, AppointedGroup::resend_loop] {
             executor.spawn(TaskClass::Foreground, task(Arc::clone(&group), Rc::clone(&executor)));
         }
         group
     }
 
     /// Publishes the last durable entry, by which a vote would be decided.
-    fn show(&self) {
+    fn publish_last_entry(&self) {
         let state = self.state.lock();
         let written = state.written;
-        self.board.lock().last[self.me] = Some((state.term_of(written), written));
+        self.coordinator.lock().last[self.me] = Some((state.term_of(written), written));
     }
 
     /// Applies the test's latest appointment and returns the locked state.
-    fn settle(&self) -> parking_lot::MutexGuard<'_, State> {
+    fn sync_term(&self) -> parking_lot::MutexGuard<'_, NodeState> {
         let (term, leader) = {
-            let board = self.board.lock();
-            (board.term, board.leader)
+            let coordinator = self.coordinator.lock();
+            (coordinator.term, coordinator.leader)
         };
         let mut state = self.state.lock();
         if term > state.term {
-            if state.leads {
-                state.lost = Some(state.term);
+            if state.is_leader {
+                state.lost_term = Some(state.term);
             }
-            (state.term, state.matched, state.leads) = (term, 0, leader == Some(self.me));
-            (state.have, state.next, state.first) = ([0; NODES], [state.last() + 1; NODES], None);
-            state.have[self.me] = state.written;
-            if state.leads {
+            (state.term, state.matched, state.is_leader) = (term, 0, leader == Some(self.me));
+            (state.match_index, state.next_index, state.term_start) = ([0; NODES], [state.last() + 1; NODES], None);
+            state.match_index[self.me] = state.written;
+            if state.is_leader {
                 state.push(term, Arc::new([]));
-                state.first = Some(state.last());
+                state.term_start = Some(state.last());
             }
             state.wake();
         }
         state
     }
 
-    fn write(self: Arc<Self>, executor: Rc<dyn Executor>) -> LocalFuture<'static, ()> {
+    fn write_loop(self: Arc<Self>, executor: Rc<dyn Executor>) -> LocalFuture<'static, ()> {
         Box::pin(async move {
             loop {
-                let order = {
-                    let mut state = self.settle();
+                let next_write = {
+                    let mut state = self.sync_term();
                     let (from, to) = (state.written, state.last());
-                    if from == to { Err(state.wait()) } else { Ok((from, to, state.cuts, records(&state, from))) }
+                    if from == to { Err(state.wait()) } else { Ok((from, to, state.truncations, encode_records(&state, from))) }
                 };
-                let (from, to, cuts, buf) = match order {
-                    Ok(order) => order,
+                let (from, to, truncations, buf) = match next_write {
+                    Ok(next_write) => next_write,
                     Err(woken) => {
                         woken.await.unwrap();
                         continue;
@@ -223,54 +223,54 @@ impl SetGroup {
                 executor.io(&self.file, op).await.written().unwrap();
                 {
                     let mut state = self.state.lock();
-                    if state.cuts == cuts {
+                    if state.truncations == truncations {
                         state.written = to;
                     }
                     let written = state.written;
-                    state.have[self.me] = written;
-                    state.count();
+                    state.match_index[self.me] = written;
+                    state.advance_commit_index();
                     state.wake();
                 }
-                self.show();
-                self.say_have();
+                self.publish_last_entry();
+                self.send_ack();
             }
         })
     }
 
     /// Reports this follower's match index to the leader.
-    fn say_have(&self) {
-        let state = self.settle();
-        let leader = self.board.lock().leader.filter(|leader| *leader != self.me);
+    fn send_ack(&self) {
+        let state = self.sync_term();
+        let leader = self.coordinator.lock().leader.filter(|leader| *leader != self.me);
         if let Some(leader) = leader {
-            let have = if planted(Canary::HaveBeforeDisk) { state.matched } else { state.matched.min(state.written) };
-            self.frame(leader, &[HAVE, state.term, have], &[]);
+            let match_index = if planted(Canary::AcceptAppendBeforeDisk) { state.matched } else { state.matched.min(state.written) };
+            self.send_frame(leader, &[ACCEPTED, state.term, match_index], &[]);
         }
     }
 
-    fn frame(&self, to: usize, head: &[u64], bytes: &[u8]) {
+    fn send_frame(&self, to: usize, head: &[u64], bytes: &[u8]) {
         let frame: Vec<u8> = head.iter().flat_map(|word| word.to_le_bytes()).chain(bytes.iter().copied()).collect();
         // A frame that cannot be sent now is resent later.
         let _ = self.peers.send(NodeId(to as u16), frame.into());
     }
 
-    fn send(self: Arc<Self>, executor: Rc<dyn Executor>) -> LocalFuture<'static, ()> {
+    fn send_loop(self: Arc<Self>, executor: Rc<dyn Executor>) -> LocalFuture<'static, ()> {
         Box::pin(async move {
             loop {
                 let woken = {
-                    let mut state = self.settle();
-                    let leads = state.leads;
-                    for to in (0..NODES).filter(|to| leads && *to != self.me) {
-                        while state.next[to] <= state.last().min(state.have[to] + AHEAD) {
-                            let index = state.next[to];
+                    let mut state = self.sync_term();
+                    let is_leader = state.is_leader;
+                    for to in (0..NODES).filter(|to| is_leader && *to != self.me) {
+                        while state.next_index[to] <= state.last().min(state.match_index[to] + INFLIGHT_MAX) {
+                            let index = state.next_index[to];
                             let entry = &state.log[index as usize - 1];
                             let head =
-                                [MORE, state.term, state.agreed, index - 1, state.term_of(index - 1), entry.term];
-                            self.frame(to, &head, &entry.bytes);
-                            state.next[to] += 1;
+                                [APPEND, state.term, state.commit_index, index - 1, state.term_of(index - 1), entry.term];
+                            self.send_frame(to, &head, &entry.bytes);
+                            state.next_index[to] += 1;
                         }
                         // If any of these entries is lost, the reply to this heartbeat reveals it.
-                        let last = state.next[to] - 1;
-                        self.frame(to, &[TOLD, state.term, state.agreed, last, state.term_of(last)], &[]);
+                        let last = state.next_index[to] - 1;
+                        self.send_frame(to, &[HEARTBEAT, state.term, state.commit_index, last, state.term_of(last)], &[]);
                     }
                     state.wait()
                 };
@@ -280,108 +280,108 @@ impl SetGroup {
         })
     }
 
-    fn remind(self: Arc<Self>, executor: Rc<dyn Executor>) -> LocalFuture<'static, ()> {
+    fn resend_loop(self: Arc<Self>, executor: Rc<dyn Executor>) -> LocalFuture<'static, ()> {
         Box::pin(async move {
             loop {
-                executor.sleep(AGAIN).await;
-                self.settle().wake();
+                executor.sleep(RESEND_INTERVAL).await;
+                self.sync_term().wake();
             }
         })
     }
 
-    fn receive(self: Arc<Self>, _: Rc<dyn Executor>) -> LocalFuture<'static, ()> {
+    fn receive_loop(self: Arc<Self>, _: Rc<dyn Executor>) -> LocalFuture<'static, ()> {
         Box::pin(async move {
             loop {
-                let Arrived { from, frame } = self.peers.receive().await;
+                let ReceivedFrame { from, frame } = self.peers.receive().await;
                 let word = |at: usize| u64::from_le_bytes(frame[8 * at..8 * at + 8].try_into().unwrap());
                 let (kind, term) = (word(0), word(1));
-                if self.settle().term != term {
+                if self.sync_term().term != term {
                     continue;
                 }
                 match kind {
-                    HAVE | LACKS => self.heard(usize::from(from.0), kind, word(2)),
-                    TOLD => self.told(usize::from(from.0), word(2), word(3), word(4), None),
-                    _ => self.told(usize::from(from.0), word(2), word(3), word(4), Some((word(5), &frame[48..]))),
+                    ACCEPTED | REJECTED => self.on_reply(usize::from(from.0), kind, word(2)),
+                    HEARTBEAT => self.on_append(usize::from(from.0), word(2), word(3), word(4), None),
+                    _ => self.on_append(usize::from(from.0), word(2), word(3), word(4), Some((word(5), &frame[48..]))),
                 }
             }
         })
     }
 
     /// Handles a follower's reply.
-    fn heard(&self, from: usize, kind: u64, index: u64) {
+    fn on_reply(&self, from: usize, kind: u64, index: u64) {
         let mut state = self.state.lock();
-        if kind == HAVE {
-            state.have[from] = state.have[from].max(index);
-            state.next[from] = state.next[from].max(state.have[from] + 1);
-            state.count();
+        if kind == ACCEPTED {
+            state.match_index[from] = state.match_index[from].max(index);
+            state.next_index[from] = state.next_index[from].max(state.match_index[from] + 1);
+            state.advance_commit_index();
         } else {
-            state.next[from] = state.next[from].min(index + 1).max(state.have[from] + 1);
+            state.next_index[from] = state.next_index[from].min(index + 1).max(state.match_index[from] + 1);
         }
         state.wake();
     }
 
     /// Handles an append or a heartbeat. In the leader's log, `entry` follows
     /// `(prev_index, prev_term)`.
-    fn told(&self, from: usize, agreed: u64, before: u64, before_term: u64, entry: Option<(u64, &[u8])>) {
+    fn on_append(&self, from: usize, leader_commit: u64, prev_index: u64, prev_term: u64, entry: Option<(u64, &[u8])>) {
         let mut state = self.state.lock();
-        if before > state.last() || state.term_of(before) != before_term {
-            let (term, back) = (state.term, state.last().min(before.saturating_sub(1)));
+        if prev_index > state.last() || state.term_of(prev_index) != prev_term {
+            let (term, back) = (state.term, state.last().min(prev_index.saturating_sub(1)));
             drop(state);
-            return self.frame(from, &[LACKS, term, back], &[]);
+            return self.send_frame(from, &[REJECTED, term, back], &[]);
         }
-        state.matched = state.matched.max(before);
+        state.matched = state.matched.max(prev_index);
         if let Some((term, bytes)) = entry {
-            let index = before + 1;
+            let index = prev_index + 1;
             if state.term_of(index) != term {
                 if index <= state.last() {
-                    assert!(before >= state.agreed, "committed entry {index} is overwritten");
-                    state.log.truncate(before as usize);
-                    (state.written, state.cuts) = (state.written.min(before), state.cuts + 1);
+                    assert!(prev_index >= state.commit_index, "committed entry {index} is overwritten");
+                    state.log.truncate(prev_index as usize);
+                    (state.written, state.truncations) = (state.written.min(prev_index), state.truncations + 1);
                 }
                 state.push(term, bytes.into());
             }
             state.matched = state.matched.max(index);
         }
-        state.agreed = state.agreed.max(agreed.min(state.matched));
+        state.commit_index = state.commit_index.max(leader_commit.min(state.matched));
         state.wake();
         drop(state);
         // A truncation may have shortened the durable log.
-        self.show();
-        self.say_have();
+        self.publish_last_entry();
+        self.send_ack();
     }
 
     /// The next event for the replica, if there is one.
-    fn event(&self, state: &mut State, applied: u64) -> Option<Event> {
-        if let Some(term) = state.lost.take() {
-            return Some(Event::LeadsNoMore { term: Term(term) });
+    fn event(&self, state: &mut NodeState, applied: u64) -> Option<RaftEvent> {
+        if let Some(term) = state.lost_term.take() {
+            return Some(RaftEvent::LostLeadership { term: Term(term) });
         }
-        if state.leads && state.first.is_none() && state.agreed > state.told {
-            state.told = state.agreed;
-            return Some(Event::Agreed { through: Index(state.agreed) });
+        if state.is_leader && state.term_start.is_none() && state.commit_index > state.reported {
+            state.reported = state.commit_index;
+            return Some(RaftEvent::Committed { through: LogIndex(state.commit_index) });
         }
-        let from = applied.max(self.board.lock().gone[self.me]);
-        for index in from + 1..=state.agreed.min(state.written) {
+        let from = applied.max(self.coordinator.lock().compacted[self.me]);
+        for index in from + 1..=state.commit_index.min(state.written) {
             let entry = &state.log[index as usize - 1];
-            let place = Place { term: Term(entry.term), index: Index(index) };
+            let log_id = LogId { term: Term(entry.term), index: LogIndex(index) };
             if !entry.bytes.is_empty() {
-                return Some(Event::Entry { place, bytes: Arc::clone(&entry.bytes) });
+                return Some(RaftEvent::Entry { log_id, bytes: Arc::clone(&entry.bytes) });
             }
-            if state.leads && state.first == Some(index) {
-                state.first = None;
-                return Some(Event::Leads { term: Term(state.term) });
+            if state.is_leader && state.term_start == Some(index) {
+                state.term_start = None;
+                return Some(RaftEvent::BecameLeader { term: Term(state.term) });
             }
         }
         None
     }
 }
 
-const MORE: u64 = 0;
-const TOLD: u64 = 1;
-const HAVE: u64 = 2;
-const LACKS: u64 = 3;
+const APPEND: u64 = 0;
+const HEARTBEAT: u64 = 1;
+const ACCEPTED: u64 = 2;
+const REJECTED: u64 = 3;
 
 /// Encodes all entries after `from` in the file format.
-fn records(state: &State, from: u64) -> AlignedBuf {
+fn encode_records(state: &NodeState, from: u64) -> AlignedBuf {
     let begin = state.end_of(from);
     let mut buf = AlignedBuf::zeroed((state.end_of(state.last()) - begin) as usize);
     for index in from + 1..=state.last() {
@@ -398,14 +398,14 @@ fn records(state: &State, from: u64) -> AlignedBuf {
 }
 
 /// Opens or creates the log file, and loads its entries into `state`.
-fn open_file(fs: &Arc<dyn Fs>, state: &mut State) -> Arc<dyn File> {
+fn open_file(fs: &Arc<dyn Fs>, state: &mut NodeState) -> Arc<dyn File> {
     let path = Path::new(FILE);
     if fs.exists(path).unwrap() {
         let file = fs.open(path, OpenMode::ReadWrite).unwrap();
         // Writes that a killed process had in flight must not land on top of this process's writes.
         file.await_late_writes();
         if file.size().unwrap() == FILE_BYTES {
-            while let Some((term, bytes)) = read(&file, state) {
+            while let Some((term, bytes)) = read_record(&file, state) {
                 state.push(term, bytes.into());
             }
             // The tail may have been only in the page cache when the process was killed.
@@ -423,7 +423,7 @@ fn open_file(fs: &Arc<dyn Fs>, state: &mut State) -> Arc<dyn File> {
 }
 
 /// Reads the record that follows those already loaded.
-fn read(file: &Arc<dyn File>, state: &State) -> Option<(u64, Vec<u8>)> {
+fn read_record(file: &Arc<dyn File>, state: &NodeState) -> Option<(u64, Vec<u8>)> {
     let (last, offset) = (state.last(), state.end_of(state.last()));
     let mut record = vec![0; HEADER_LEN];
     file.read_all_blocking(offset, &mut record).ok()?;
@@ -443,30 +443,30 @@ fn read(file: &Arc<dyn File>, state: &State) -> Option<(u64, Vec<u8>)> {
     is_next.then(|| (term, record.split_off(HEADER_LEN)))
 }
 
-impl Group for SetGroup {
-    fn propose(&self, term: Term, entry: Arc<[u8]>) -> Result<Place, Refused> {
-        let mut state = self.settle();
-        if !state.leads || state.term != term.0 {
-            return Err(Refused::NotLeading { leader: None });
+impl RaftGroup for AppointedGroup {
+    fn propose(&self, term: Term, entry: Arc<[u8]>) -> Result<LogId, RaftError> {
+        let mut state = self.sync_term();
+        if !state.is_leader || state.term != term.0 {
+            return Err(RaftError::NotLeader { leader: None });
         }
-        if state.last() - state.agreed >= WAITING_MAX {
-            return Err(Refused::Full);
+        if state.last() - state.commit_index >= UNCOMMITTED_MAX {
+            return Err(RaftError::TooManyUncommitted);
         }
         state.push(term.0, entry);
         state.wake();
-        Ok(Place { term, index: Index(state.last()) })
+        Ok(LogId { term, index: LogIndex(state.last()) })
     }
 
-    fn turn(&self, term: Term) -> LocalFuture<'static, Result<(), Refused>> {
+    fn ready_to_propose(&self, term: Term) -> LocalFuture<'static, Result<(), RaftError>> {
         let this = self.this.upgrade().expect("the group is alive");
         Box::pin(async move {
             loop {
                 let woken = {
-                    let mut state = this.settle();
-                    if !state.leads || state.term != term.0 {
-                        return Err(Refused::NotLeading { leader: None });
+                    let mut state = this.sync_term();
+                    if !state.is_leader || state.term != term.0 {
+                        return Err(RaftError::NotLeader { leader: None });
                     }
-                    if state.written == state.last() && state.last() - state.agreed < WAITING_MAX {
+                    if state.written == state.last() && state.last() - state.commit_index < UNCOMMITTED_MAX {
                         return Ok(());
                     }
                     state.wait()
@@ -476,12 +476,12 @@ impl Group for SetGroup {
         })
     }
 
-    fn next(&self, applied: Index) -> LocalFuture<'static, Event> {
+    fn next_event(&self, applied: LogIndex) -> LocalFuture<'static, RaftEvent> {
         let this = self.this.upgrade().expect("the group is alive");
         Box::pin(async move {
             loop {
                 let woken = {
-                    let mut state = this.settle();
+                    let mut state = this.sync_term();
                     if let Some(event) = this.event(&mut state, applied.0) {
                         return event;
                     }
@@ -492,160 +492,160 @@ impl Group for SetGroup {
         })
     }
 
-    fn may_answer(&self, term: Term) -> bool {
-        let state = self.settle();
-        state.leads && state.term == term.0
+    fn has_lease(&self, term: Term) -> bool {
+        let state = self.sync_term();
+        state.is_leader && state.term == term.0
     }
 
-    fn ask(&self, term: Term) -> LocalFuture<'static, Result<(), Refused>> {
-        let leads = self.may_answer(term);
-        Box::pin(async move { if leads { Ok(()) } else { Err(Refused::NotLeading { leader: None }) } })
+    fn read_index(&self, term: Term) -> LocalFuture<'static, Result<(), RaftError>> {
+        let is_leader = self.has_lease(term);
+        Box::pin(async move { if is_leader { Ok(()) } else { Err(RaftError::NotLeader { leader: None }) } })
     }
 
-    fn let_go(&self, through: Index) {
-        let gone = &mut self.board.lock().gone[self.me];
-        *gone = through.0.max(*gone);
+    fn compact_log(&self, through: LogIndex) {
+        let compacted = &mut self.coordinator.lock().compacted[self.me];
+        *compacted = through.0.max(*compacted);
     }
 
-    fn hold(&self) -> Hold {
+    fn pin_log(&self) -> LogPin {
         // This log never drops entries.
-        Hold { place: Place::default(), members: Vec::new(), from: Arc::new(Index::ZERO) }
+        LogPin { log_id: LogId::default(), members: Vec::new(), pinned_after: Arc::new(LogIndex::ZERO) }
     }
 
-    fn hand_over(&self, _: Term, _: Option<CopyId>) -> Result<(), Refused> {
-        Err(Refused::Members { why: "the test sets the leader" })
+    fn transfer_leadership(&self, _: Term, _: Option<ReplicaId>) -> Result<(), RaftError> {
+        Err(RaftError::InvalidMembership { reason: "the test sets the leader" })
     }
 
-    fn change(&self, _: &Status, _: Members) -> Result<Place, Refused> {
-        Err(Refused::Members { why: "the test sets the members" })
+    fn change_members(&self, _: &RaftStatus, _: Members) -> Result<LogId, RaftError> {
+        Err(RaftError::InvalidMembership { reason: "the test sets the members" })
     }
 
-    fn status(&self) -> Status {
-        let state = self.settle();
-        Status {
-            id: CopyId(self.me as u64),
+    fn status(&self) -> RaftStatus {
+        let state = self.sync_term();
+        RaftStatus {
+            id: ReplicaId(self.me as u64),
             term: Term(state.term),
             leader: None,
             members: Vec::new(),
-            log: (Index(1), Index(state.last())),
-            durable: Index(state.written),
-            agreed: Index(state.agreed),
-            behind: Vec::new(),
-            silent: Vec::new(),
+            log_range: (LogIndex(1), LogIndex(state.last())),
+            durable_index: LogIndex(state.written),
+            commit_index: LogIndex(state.commit_index),
+            match_indexes: Vec::new(),
+            since_last_contact: Vec::new(),
         }
     }
 }
 
 /// Isolates a replica so that it can be inspected. It applies what its group has committed, and is
 /// then made leader.
-pub struct Alone {
-    this: Weak<Alone>,
-    of: Arc<dyn Group>,
-    state: Mutex<Own>,
+pub struct IsolatedGroup {
+    this: Weak<IsolatedGroup>,
+    inner: Arc<dyn RaftGroup>,
+    state: Mutex<IsolatedState>,
 }
 
 #[derive(Default)]
-struct Own {
-    is_to_lead: bool,
+struct IsolatedState {
+    should_lead: bool,
     /// The last entry that it applied from the group; set once it is detached from the others.
     last: Option<u64>,
-    was_told: bool,
+    leadership_reported: bool,
     proposed: Vec<Arc<[u8]>>,
-    waiting: Vec<Completer<()>>,
+    waiters: Vec<Completer<()>>,
 }
 
-impl Alone {
-    pub fn new(of: Arc<dyn Group>) -> Arc<Alone> {
-        Arc::new_cyclic(|this| Alone { this: Weak::clone(this), of, state: Mutex::default() })
+impl IsolatedGroup {
+    pub fn new(inner: Arc<dyn RaftGroup>) -> Arc<IsolatedGroup> {
+        Arc::new_cyclic(|this| IsolatedGroup { this: Weak::clone(this), inner, state: Mutex::default() })
     }
 
     /// Makes it leader as soon as it has applied everything that its node knows to be committed.
     pub fn lead(&self) {
         let mut state = self.state.lock();
-        state.is_to_lead = true;
-        state.waiting.drain(..).for_each(|waiting| waiting.complete(Ok(())));
+        state.should_lead = true;
+        state.waiters.drain(..).for_each(|waiters| waiters.complete(Ok(())));
     }
 }
 
-impl Own {
-    fn event(&mut self, applied: u64) -> Option<Event> {
+impl IsolatedState {
+    fn event(&mut self, applied: u64) -> Option<RaftEvent> {
         let last = self.last?;
-        if !std::mem::replace(&mut self.was_told, true) {
-            return Some(Event::Leads { term: Term(u64::MAX) });
+        if !std::mem::replace(&mut self.leadership_reported, true) {
+            return Some(RaftEvent::BecameLeader { term: Term(u64::MAX) });
         }
         let next = applied + 1;
         let bytes = self.proposed.get((applied - last) as usize)?;
-        let place = Place { term: Term(u64::MAX), index: Index(next) };
-        Some(Event::Entry { place, bytes: Arc::clone(bytes) })
+        let log_id = LogId { term: Term(u64::MAX), index: LogIndex(next) };
+        Some(RaftEvent::Entry { log_id, bytes: Arc::clone(bytes) })
     }
 }
 
-impl Group for Alone {
-    fn propose(&self, term: Term, entry: Arc<[u8]>) -> Result<Place, Refused> {
+impl RaftGroup for IsolatedGroup {
+    fn propose(&self, term: Term, entry: Arc<[u8]>) -> Result<LogId, RaftError> {
         let mut state = self.state.lock();
         state.proposed.push(entry);
-        state.waiting.drain(..).for_each(|waiting| waiting.complete(Ok(())));
-        Ok(Place { term, index: Index(state.last.expect("the replica is leader") + state.proposed.len() as u64) })
+        state.waiters.drain(..).for_each(|waiters| waiters.complete(Ok(())));
+        Ok(LogId { term, index: LogIndex(state.last.expect("the replica is leader") + state.proposed.len() as u64) })
     }
 
-    fn turn(&self, _: Term) -> LocalFuture<'static, Result<(), Refused>> {
+    fn ready_to_propose(&self, _: Term) -> LocalFuture<'static, Result<(), RaftError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn next(&self, applied: Index) -> LocalFuture<'static, Event> {
+    fn next_event(&self, applied: LogIndex) -> LocalFuture<'static, RaftEvent> {
         let this = self.this.upgrade().expect("the group is alive");
         Box::pin(async move {
             loop {
-                let (woken, is_to_lead, leads) = {
+                let (woken, should_lead, is_leader) = {
                     let mut state = this.state.lock();
                     if let Some(event) = state.event(applied.0) {
                         return event;
                     }
-                    let (waiting, woken) = pending(None);
-                    state.waiting.push(waiting);
-                    (woken, state.is_to_lead, state.last.is_some())
+                    let (completer, woken) = pending(None);
+                    state.waiters.push(completer);
+                    (woken, state.should_lead, state.last.is_some())
                 };
                 let woken = async {
                     woken.await.unwrap();
                     None
                 };
-                let event = match (is_to_lead, leads) {
+                let event = match (should_lead, is_leader) {
                     (_, true) => woken.await,
-                    (false, _) => or(woken, async { Some(this.of.next(applied).await) }).await,
-                    (true, _) => futures_lite::future::poll_once(this.of.next(applied)).await,
+                    (false, _) => or(woken, async { Some(this.inner.next_event(applied).await) }).await,
+                    (true, _) => futures_lite::future::poll_once(this.inner.next_event(applied)).await,
                 };
                 match event {
-                    Some(event @ (Event::Entry { .. } | Event::Members { .. })) => return event,
-                    None if is_to_lead && !leads => this.state.lock().last = Some(applied.0),
+                    Some(event @ (RaftEvent::Entry { .. } | RaftEvent::MembersChanged { .. })) => return event,
+                    None if should_lead && !is_leader => this.state.lock().last = Some(applied.0),
                     _ => {}
                 }
             }
         })
     }
 
-    fn may_answer(&self, _: Term) -> bool {
+    fn has_lease(&self, _: Term) -> bool {
         true
     }
 
-    fn ask(&self, term: Term) -> LocalFuture<'static, Result<(), Refused>> {
-        self.turn(term)
+    fn read_index(&self, term: Term) -> LocalFuture<'static, Result<(), RaftError>> {
+        self.ready_to_propose(term)
     }
 
-    fn let_go(&self, _: Index) {}
+    fn compact_log(&self, _: LogIndex) {}
 
-    fn hold(&self) -> Hold {
-        self.of.hold()
+    fn pin_log(&self) -> LogPin {
+        self.inner.pin_log()
     }
 
-    fn hand_over(&self, term: Term, to: Option<CopyId>) -> Result<(), Refused> {
-        self.of.hand_over(term, to)
+    fn transfer_leadership(&self, term: Term, to: Option<ReplicaId>) -> Result<(), RaftError> {
+        self.inner.transfer_leadership(term, to)
     }
 
-    fn change(&self, seen: &Status, members: Members) -> Result<Place, Refused> {
-        self.of.change(seen, members)
+    fn change_members(&self, seen: &RaftStatus, members: Members) -> Result<LogId, RaftError> {
+        self.inner.change_members(seen, members)
     }
 
-    fn status(&self) -> Status {
-        self.of.status()
+    fn status(&self) -> RaftStatus {
+        self.inner.status()
     }
 }

@@ -6,7 +6,7 @@
 
 pub mod clocks;
 pub mod group;
-pub mod line;
+pub mod connection;
 pub mod users;
 
 use std::collections::BTreeMap;
@@ -17,12 +17,12 @@ use std::sync::Arc;
 use corering_engine::Error;
 use corering_engine::check::check_on;
 use corering_engine::runtime::Host;
-use corering_simulator::harness::{SEEDS_VARIABLE, Summary, run_seeds, seeds_asked};
+use corering_simulator::harness::{SEEDS_VARIABLE, Summary, run_seeds, seeds_from_env};
 
 /// Checks that the integrity check, like recovery, does not treat a crash state as corruption. The
 /// exception is a torn copy of a superblock or manifest, which cannot be distinguished from a
 /// corrupt one.
-pub async fn check_what_a_crash_left(host: &Arc<dyn Host>) -> Result<(), String> {
+pub async fn check_crash_state(host: &Arc<dyn Host>) -> Result<(), String> {
     let report = match check_on(Arc::clone(host), &mut |_| ()).await {
         Ok(report) => report,
         // Nothing was created yet.
@@ -45,22 +45,22 @@ pub async fn check_closed(host: &Arc<dyn Host>) -> Result<(), String> {
 /// Runs the default seeds, or those set in the environment, and returns their results. Panics at
 /// the first failure, with instructions to reproduce it.
 pub fn for_each_seed<T: Send>(
-    usual: Range<u64>,
+    default_seeds: Range<u64>,
     run: impl Fn(u64) -> Result<T, String> + Sync + RefUnwindSafe,
 ) -> BTreeMap<u64, T> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let (made, failures) = run_seeds(seeds_asked(usual), threads, 1, run, |_, _| ());
+    let (results, failures) = run_seeds(seeds_from_env(default_seeds), threads, 1, run, |_, _| ());
     if let Some(failure) = failures.first() {
         panic!("seed {0}: {1}; run it again with {SEEDS_VARIABLE}={0}", failure.seed, failure.message);
     }
-    made
+    results
 }
 
 /// Like [`for_each_seed`], for a test that crashes at every point of a scenario and recovers.
-pub fn recovers_for_each_seed(usual: Range<u64>, run: impl Fn(u64) -> Result<Summary, String> + Sync + RefUnwindSafe) {
-    let summaries = for_each_seed(usual, run);
+pub fn recovers_for_each_seed(default_seeds: Range<u64>, run: impl Fn(u64) -> Result<Summary, String> + Sync + RefUnwindSafe) {
+    let summaries = for_each_seed(default_seeds, run);
     let mut total = Summary::default();
-    summaries.values().for_each(|summary| total.absorb(summary));
+    summaries.values().for_each(|summary| total.merge(summary));
     println!("{} seeds: {total}", summaries.len());
     assert!(total.recoveries[0] > 0, "{total}");
 }

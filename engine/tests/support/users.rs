@@ -19,40 +19,40 @@ const LISTS: u64 = 2;
 const PAIR: [&[u8]; 4] = [b"pair:a", b"pair:b", b"pair:c", b"pair:d"];
 const COUNTER: &[u8] = b"counter";
 const ACCOUNTS: u64 = 5;
-const MONEY: u64 = 1000;
+const INITIAL_BALANCE: u64 = 1000;
 const MS: Duration = Duration::from_millis(1);
 
 /// An increasing number: the last value acknowledged, and the last attempted.
-type Grown = (u64, u64);
+type Bounds = (u64, u64);
 
 /// What clients know, independent of crashes and failovers.
 #[derive(Default)]
-pub struct Known {
+pub struct Oracle {
     /// Set to stop the users.
-    pub over: Cell<bool>,
+    pub stop: Cell<bool>,
     /// Each user that may write holds a clone.
     writers: Rc<()>,
-    pub answered: Cell<u64>,
-    grown: RefCell<BTreeMap<String, Grown>>,
+    pub acknowledged: Cell<u64>,
+    bounds: RefCell<BTreeMap<String, Bounds>>,
     /// The newest version and the newest fencing token returned to any client.
     version: Cell<u64>,
     token: Cell<u64>,
     /// The lock that is never released: its name, session and token.
-    kept: RefCell<Option<(String, SessionKey, u64)>>,
+    held_lock: RefCell<Option<(String, SessionKey, u64)>>,
     /// Keys that a read found expired.
     expired: RefCell<BTreeSet<String>>,
-    accounts: Cell<bool>,
+    accounts_created: Cell<bool>,
     /// Each list with the lengths that its pushes returned.
     pushed: RefCell<BTreeSet<(u64, u64)>>,
     /// Number of writes below `sync` that the leader acknowledged without a quorum.
-    pub answered_alone: Cell<u64>,
+    pub acknowledged_locally: Cell<u64>,
     /// The last version and count that the watcher received.
     watched: Cell<Option<(CommitTs, u64)>>,
     /// Number of changes that it received from a later leader than the one that committed them.
     pub caught_up: Cell<u64>,
 }
 
-fn text(e: impl std::fmt::Display) -> String {
+fn error_text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
@@ -60,50 +60,50 @@ fn number(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(bytes.try_into().expect("eight bytes"))
 }
 
-impl Known {
+impl Oracle {
     /// Whether the users were stopped and all writers have finished.
-    pub fn is_still(&self) -> bool {
-        self.over.get() && Rc::strong_count(&self.writers) == 1
+    pub fn is_quiescent(&self) -> bool {
+        self.stop.get() && Rc::strong_count(&self.writers) == 1
     }
 
     /// Returns the next number for `name` and records it as attempted.
-    fn try_next(&self, name: &str) -> u64 {
-        let mut grown = self.grown.borrow_mut();
-        let (_, tried) = grown.entry(name.to_owned()).or_default();
-        *tried += 1;
-        *tried
+    fn next_attempt(&self, name: &str) -> u64 {
+        let mut bounds = self.bounds.borrow_mut();
+        let (_, attempted) = bounds.entry(name.to_owned()).or_default();
+        *attempted += 1;
+        *attempted
     }
 
-    fn answer(&self, name: &str, done: u64) {
-        self.answered.set(self.answered.get() + 1);
-        let mut grown = self.grown.borrow_mut();
-        let (answered, _) = grown.entry(name.to_owned()).or_default();
-        *answered = done.max(*answered);
+    fn acknowledge(&self, name: &str, done: u64) {
+        self.acknowledged.set(self.acknowledged.get() + 1);
+        let mut bounds = self.bounds.borrow_mut();
+        let (acknowledged, _) = bounds.entry(name.to_owned()).or_default();
+        *acknowledged = done.max(*acknowledged);
     }
 
     /// Checks that a version or token, requested when `before` was known, is newer than it.
-    fn newer(told: &Cell<u64>, before: u64, new: u64) -> Result<(), String> {
+    fn check_newer(newest: &Cell<u64>, before: u64, new: u64) -> Result<(), String> {
         if new <= before {
             return Err(format!("{new} was assigned after {before}"));
         }
-        told.set(new.max(told.get()));
+        newest.set(new.max(newest.get()));
         Ok(())
     }
 
-    fn check_grown(&self, name: &str, there: u64) -> Result<(), String> {
-        let mut grown = self.grown.borrow_mut();
-        let (answered, tried) = grown.entry(name.to_owned()).or_default();
-        if !(*answered..=*tried).contains(&there) {
-            return Err(format!("{name} is {there}; {answered} was acknowledged, {tried} was attempted"));
+    fn check_bounds(&self, name: &str, found: u64) -> Result<(), String> {
+        let mut bounds = self.bounds.borrow_mut();
+        let (acknowledged, attempted) = bounds.entry(name.to_owned()).or_default();
+        if !(*acknowledged..=*attempted).contains(&found) {
+            return Err(format!("{name} is {found}; {acknowledged} was acknowledged, {attempted} was attempted"));
         }
         // A value that was read once must never be lost.
-        *answered = there;
+        *acknowledged = found;
         Ok(())
     }
 }
 
 fn get(client: &Client, key: &[u8]) -> Result<u64, String> {
-    Ok(client.get(KS, key).map_err(text)?.map_or(0, |value| number(&value.bytes)))
+    Ok(client.get(KS, key).map_err(error_text)?.map_or(0, |value| number(&value.bytes)))
 }
 
 fn list_name(n: u64) -> Vec<u8> {
@@ -123,13 +123,13 @@ fn read_list(view: &dyn View, n: u64) -> Result<Vec<u64>, Error> {
 
 pub fn read_lists(client: &Client) -> Result<Vec<Vec<u64>>, String> {
     let look = |n| client.look(&list_name(n), |view| read_list(view, n));
-    (0..LISTS).map(|n| look(n).and_then(|list| list).map_err(text)).collect()
+    (0..LISTS).map(|n| look(n).and_then(|list| list).map_err(error_text)).collect()
 }
 
 /// Checks that every acknowledged write is present. The reads count only if this replica is still
 /// leader afterwards.
-pub fn check(client: &Client, known: &Known, leads: impl Fn() -> bool) -> Result<(), String> {
-    let names: Vec<String> = known.grown.borrow().keys().cloned().collect();
+pub fn check(client: &Client, oracle: &Oracle, is_leader: impl Fn() -> bool) -> Result<(), String> {
+    let names: Vec<String> = oracle.bounds.borrow().keys().cloned().collect();
     let single: Vec<(String, u64)> = names
         .iter()
         .filter(|name| name.starts_with("one:"))
@@ -138,26 +138,26 @@ pub fn check(client: &Client, known: &Known, leads: impl Fn() -> bool) -> Result
     let pair: Vec<u64> = PAIR.iter().map(|key| get(client, key)).collect::<Result<_, _>>()?;
     let lists = read_lists(client)?;
     let accounts = (0..ACCOUNTS).map(|n| get(client, account(n).as_bytes())).sum::<Result<u64, _>>()?;
-    let expired: Vec<String> = known.expired.borrow().iter().cloned().collect();
-    let again = expired.iter().find(|key| matches!(client.get(KS, key.as_bytes()), Ok(Some(_))));
-    if !leads() {
+    let expired: Vec<String> = oracle.expired.borrow().iter().cloned().collect();
+    let resurrected = expired.iter().find(|key| matches!(client.get(KS, key.as_bytes()), Ok(Some(_))));
+    if !is_leader() {
         return Ok(());
     }
-    single.iter().try_for_each(|(name, there)| known.check_grown(name, *there))?;
+    single.iter().try_for_each(|(name, found)| oracle.check_bounds(name, *found))?;
     if pair.iter().any(|n| *n != pair[0]) {
         return Err(format!("a batch is partially applied: {pair:?}"));
     }
-    known.check_grown("pair", pair[0])?;
+    oracle.check_bounds("pair", pair[0])?;
     for (n, list) in lists.iter().enumerate() {
         if !list.iter().copied().eq(1..=list.len() as u64) {
             return Err(format!("list {n} has {list:?}"));
         }
-        known.check_grown(&format!("list:{n}"), list.len() as u64)?;
+        oracle.check_bounds(&format!("list:{n}"), list.len() as u64)?;
     }
-    if accounts != ACCOUNTS * MONEY && (accounts != 0 || known.accounts.get()) {
+    if accounts != ACCOUNTS * INITIAL_BALANCE && (accounts != 0 || oracle.accounts_created.get()) {
         return Err(format!("the accounts have {accounts}"));
     }
-    match again {
+    match resurrected {
         Some(key) => Err(format!("{key} reappeared after it expired")),
         None => Ok(()),
     }
@@ -168,41 +168,41 @@ fn account(n: u64) -> String {
 }
 
 /// Starts the users against a database whose leader runs on `sim`.
-pub fn serve(sim: &Sim, engine: &Engine, known: &Rc<Known>) {
+pub fn serve(sim: &Sim, engine: &Engine, oracle: &Rc<Oracle>) {
     let user = |name: &str| User {
         engine: engine.clone(),
-        known: Rc::clone(known),
-        _writes: (name != "watcher").then(|| Rc::clone(&known.writers)),
+        oracle: Rc::clone(oracle),
+        _writes: (name != "watcher").then(|| Rc::clone(&oracle.writers)),
         executor: sim.executor(name),
-        rng: RefCell::new(Rng::stream(sim.seed() ^ known.answered.get(), name)),
+        rng: RefCell::new(Rng::stream(sim.seed() ^ oracle.acknowledged.get(), name)),
     };
     for n in 0..3 {
         let user = user("single");
-        drop(sim.spawn("single", async move { user.go_on(async |user| user.put(n).await).await }));
+        drop(sim.spawn("single", async move { user.repeat(async |user| user.put(n).await).await }));
     }
-    let several = user("several");
-    drop(sim.spawn("several", async move { several.go_on(async |user| user.batch().await).await }));
+    let batcher = user("several");
+    drop(sim.spawn("several", async move { batcher.repeat(async |user| user.batch().await).await }));
     let lists = user("lists");
-    drop(sim.spawn("lists", async move { lists.go_on(async |user| user.push().await).await }));
+    drop(sim.spawn("lists", async move { lists.repeat(async |user| user.push().await).await }));
     let bank = user("bank");
-    drop(sim.spawn("bank", async move { bank.go_on(async |user| user.transfer().await).await }));
+    drop(sim.spawn("bank", async move { bank.repeat(async |user| user.transfer().await).await }));
     let locker = user("locker");
-    drop(sim.spawn("locker", async move { locker.go_on(async |user| user.lock().await).await }));
+    drop(sim.spawn("locker", async move { locker.repeat(async |user| user.lock().await).await }));
     let reader = user("reader");
-    drop(sim.spawn("reader", async move { reader.go_on(async |user| user.read().await).await }));
-    let passing = user("passing");
-    drop(sim.spawn("passing", async move { passing.go_on(async |user| user.expire().await).await }));
+    drop(sim.spawn("reader", async move { reader.repeat(async |user| user.read().await).await }));
+    let expirer = user("passing");
+    drop(sim.spawn("passing", async move { expirer.repeat(async |user| user.expire().await).await }));
     let weak = user("weak");
-    drop(sim.spawn("weak", async move { weak.go_on(async |user| user.put_weakly().await).await }));
+    drop(sim.spawn("weak", async move { weak.repeat(async |user| user.put_unsynced().await).await }));
     let counter = user("counter");
-    drop(sim.spawn("counter", async move { counter.go_on(async |user| user.count().await).await }));
-    let (watcher, began) = (user("watcher"), engine.client().last_commit());
-    drop(sim.spawn("watcher", async move { watcher.go_on(async |user| user.watch(began).await).await }));
+    drop(sim.spawn("counter", async move { counter.repeat(async |user| user.count().await).await }));
+    let (watcher, term_start) = (user("watcher"), engine.client().last_commit());
+    drop(sim.spawn("watcher", async move { watcher.repeat(async |user| user.watch(term_start).await).await }));
 }
 
 struct User {
     engine: Engine,
-    known: Rc<Known>,
+    oracle: Rc<Oracle>,
     _writes: Option<Rc<()>>,
     executor: Rc<dyn Executor>,
     rng: RefCell<Rng>,
@@ -210,8 +210,8 @@ struct User {
 
 impl User {
     /// Repeats `step` until the replica loses leadership.
-    async fn go_on(&self, step: impl AsyncFn(&User) -> Result<(), Error>) {
-        while !self.known.over.get() {
+    async fn repeat(&self, step: impl AsyncFn(&User) -> Result<(), Error>) {
+        while !self.oracle.stop.get() {
             match step(self).await {
                 Ok(()) => {}
                 Err(error) if error.is_retryable() => {}
@@ -233,37 +233,37 @@ impl User {
         client.let_in().await.map(|()| client)
     }
 
-    fn told(&self, before: u64, version: CommitTs) {
-        Known::newer(&self.known.version, before, version.0).unwrap();
+    fn check_version(&self, before: u64, version: CommitTs) {
+        Oracle::check_newer(&self.oracle.version, before, version.0).unwrap();
     }
 
     async fn put(&self, n: u64) -> Result<(), Error> {
         let name = format!("one:{n}");
-        let (next, before) = (self.known.try_next(&name), self.known.version.get());
-        self.told(
+        let (next, before) = (self.oracle.next_attempt(&name), self.oracle.version.get());
+        self.check_version(
             before,
             self.client().await?.put(KS, name.as_bytes(), &next.to_le_bytes(), WriteOptions::default()).await?,
         );
-        self.known.answer(&name, next);
+        self.oracle.acknowledge(&name, next);
         Ok(())
     }
 
     /// A write below `sync` may be lost with its leader, unless a later `sync` write was
     /// acknowledged.
-    async fn put_weakly(&self) -> Result<(), Error> {
+    async fn put_unsynced(&self) -> Result<(), Error> {
         self.executor.sleep(4 * MS).await;
-        let (next, before) = (self.known.try_next("one:weak"), self.known.version.get());
+        let (next, before) = (self.oracle.next_attempt("one:weak"), self.oracle.version.get());
         let client = self.client().await?;
         let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
         let mut put = client.put(KS, b"one:weak", &next.to_le_bytes(), options);
         let version = match futures_lite::future::poll_once(&mut put).await {
-            Some(version) => version.inspect(|_| self.known.answered_alone.update(|count| count + 1)),
+            Some(version) => version.inspect(|_| self.oracle.acknowledged_locally.update(|count| count + 1)),
             None => put.await,
         };
-        self.told(before, version?);
+        self.check_version(before, version?);
         if self.rng.borrow_mut().one_in(4) {
             client.put(KS, b"later", b"", WriteOptions::default()).await?;
-            self.known.answer("one:weak", next);
+            self.oracle.acknowledge("one:weak", next);
         }
         Ok(())
     }
@@ -279,15 +279,15 @@ impl User {
 
     /// Expects each count once and in order, whichever leader committed it, unless the history was
     /// compacted. This leadership started after `term_start`.
-    async fn watch(&self, began: CommitTs) -> Result<(), Error> {
-        let mut at = self.known.watched.get();
+    async fn watch(&self, term_start: CommitTs) -> Result<(), Error> {
+        let mut at = self.oracle.watched.get();
         let client = self.client().await?;
         let options = WatchOptions { from: at.map(|(version, _)| version), ..WatchOptions::default() };
         let watch = client.watch(KS, WatchKeys::One(COUNTER.to_vec()), options)?;
         loop {
             let event = match watch.next().await {
                 Err(Error::Compacted { .. }) => {
-                    self.known.watched.set(None);
+                    self.oracle.watched.set(None);
                     return Ok(());
                 }
                 event => event?,
@@ -298,8 +298,8 @@ impl User {
                 "{at:?}, then {event:?}"
             );
             at = Some((event.at, number(value)));
-            self.known.watched.set(at);
-            self.known.caught_up.update(|count| count + u64::from(event.at <= began));
+            self.oracle.watched.set(at);
+            self.oracle.caught_up.update(|count| count + u64::from(event.at <= term_start));
             // Lag behind, so that a failover happens with events outstanding.
             let pause = self.rng.borrow_mut().below(12);
             self.executor.sleep(MS * pause as u32).await;
@@ -311,27 +311,27 @@ impl User {
     /// without knowing it.
     async fn read(&self) -> Result<(), Error> {
         let name = format!("one:{}", self.rng.borrow_mut().below(3));
-        let answered = self.known.grown.borrow().get(&name).map_or(0, |(answered, _)| *answered);
-        let there = self.client().await?.get(KS, name.as_bytes())?.map_or(0, |value| number(&value.bytes));
-        assert!(there >= answered, "stale read: {name} is {there}, but {answered} was already acknowledged");
+        let acknowledged = self.oracle.bounds.borrow().get(&name).map_or(0, |(acknowledged, _)| *acknowledged);
+        let found = self.client().await?.get(KS, name.as_bytes())?.map_or(0, |value| number(&value.bytes));
+        assert!(found >= acknowledged, "stale read: {name} is {found}, but {acknowledged} was already acknowledged");
         Ok(())
     }
 
     async fn batch(&self) -> Result<(), Error> {
-        let (next, before) = (self.known.try_next("pair"), self.known.version.get());
+        let (next, before) = (self.oracle.next_attempt("pair"), self.oracle.version.get());
         let mut batch = WriteBatch::new();
         for key in PAIR {
             batch.put(KS, key, &next.to_le_bytes());
         }
-        self.told(before, self.client().await?.write_batch(batch, WriteOptions::default()).await?);
-        self.known.answer("pair", next);
+        self.check_version(before, self.client().await?.write_batch(batch, WriteOptions::default()).await?);
+        self.oracle.acknowledge("pair", next);
         Ok(())
     }
 
     async fn push(&self) -> Result<(), Error> {
         let n = self.rng.borrow_mut().below(LISTS);
         let name = format!("list:{n}");
-        self.known.try_next(&name);
+        self.oracle.next_attempt(&name);
         let pushed = self.client().await?.run(&list_name(n), WriteOptions::default(), move |tx| {
             tx.edit::<_, Error>(KS, &list_name(n), Kind::FIRST_COLLECTION, 1, |edit| {
                 let len = edit.tree(0).len();
@@ -341,20 +341,20 @@ impl User {
             })
         });
         let (len, _) = pushed.await?;
-        assert!(self.known.pushed.borrow_mut().insert((n, len)), "two pushes both reported that {name} has {len} elements");
-        self.known.answer(&name, len);
+        assert!(self.oracle.pushed.borrow_mut().insert((n, len)), "two pushes both reported that {name} has {len} elements");
+        self.oracle.acknowledge(&name, len);
         Ok(())
     }
 
     async fn transfer(&self) -> Result<(), Error> {
         let client = self.client().await?;
-        if !self.known.accounts.get() {
+        if !self.oracle.accounts_created.get() {
             let mut batch = WriteBatch::new();
             for n in 0..ACCOUNTS {
-                batch.put(KS, account(n).as_bytes(), &MONEY.to_le_bytes());
+                batch.put(KS, account(n).as_bytes(), &INITIAL_BALANCE.to_le_bytes());
             }
             client.write_batch(batch, WriteOptions::default()).await?;
-            self.known.accounts.set(true);
+            self.oracle.accounts_created.set(true);
         }
         let (from, to) = {
             let mut rng = self.rng.borrow_mut();
@@ -363,19 +363,19 @@ impl User {
         let mut tx = client.begin(TransactionOptions::default())?;
         for (n, change) in [(from, -1), (to, 1)] {
             let key = account(n);
-            let there = tx.get(KS, key.as_bytes())?.map_or(0, |value| number(&value.bytes));
-            tx.put(KS, key.as_bytes(), &there.wrapping_add_signed(change).to_le_bytes())?;
+            let found = tx.get(KS, key.as_bytes())?.map_or(0, |value| number(&value.bytes));
+            tx.put(KS, key.as_bytes(), &found.wrapping_add_signed(change).to_le_bytes())?;
         }
-        let before = self.known.version.get();
+        let before = self.oracle.version.get();
         let version = tx.commit().await?;
-        self.told(before, version);
+        self.check_version(before, version);
         Ok(())
     }
 
     async fn lock(&self) -> Result<(), Error> {
-        let (before, kept) = (self.known.token.get(), self.known.kept.borrow().clone());
+        let (before, held_lock) = (self.oracle.token.get(), self.oracle.held_lock.borrow().clone());
         let client = self.client().await?;
-        if let Some((name, session, token)) = &kept {
+        if let Some((name, session, token)) = &held_lock {
             client.keep_alive(*session)?;
             let info = client.lock_info(name.as_bytes()).await?;
             let holds = info.is_some_and(|info| info.holds.iter().any(|hold| hold.token.0 == *token));
@@ -384,15 +384,15 @@ impl User {
         let session = client.create_session(NewSession { ttl: 3_600_000 * MS, label: Vec::new() }).await?;
         // A lock grant waits for a quorum at every durability level.
         let level = if self.rng.borrow_mut().coin() { Durability::None } else { Durability::Sync };
-        let ask = Acquire { session, mode: Mode::Exclusive, wait: Wait::No, lease: None, durability: Some(level) };
+        let request = Acquire { session, mode: Mode::Exclusive, wait: Wait::No, lease: None, durability: Some(level) };
         // One lock is never released. Each attempt uses a new name, because a reply may be lost
         // while the lock is held.
         let name =
-            if kept.is_none() { format!("kept:{}", self.known.try_next("kept")) } else { "passed on".to_owned() };
-        let grant = client.acquire(name.as_bytes(), ask).await?;
-        Known::newer(&self.known.token, before, grant.token.0).unwrap();
-        if kept.is_none() {
-            *self.known.kept.borrow_mut() = Some((name, session, grant.token.0));
+            if held_lock.is_none() { format!("kept:{}", self.oracle.next_attempt("kept")) } else { "passed on".to_owned() };
+        let grant = client.acquire(name.as_bytes(), request).await?;
+        Oracle::check_newer(&self.oracle.token, before, grant.token.0).unwrap();
+        if held_lock.is_none() {
+            *self.oracle.held_lock.borrow_mut() = Some((name, session, grant.token.0));
             return Ok(());
         }
         let guards = vec![Guard { name: name.clone().into_bytes(), token: grant.token }];
@@ -405,14 +405,14 @@ impl User {
 
     async fn expire(&self) -> Result<(), Error> {
         let client = self.client().await?;
-        let key = format!("passing:{}", self.known.try_next("passing"));
+        let key = format!("passing:{}", self.oracle.next_attempt("passing"));
         let until = Expiry::at_ms(client.clock().wall_ms() + 10);
         client.put(KS, key.as_bytes(), b"value", WriteOptions { expiry: until, ..WriteOptions::default() }).await?;
         self.executor.sleep(30 * MS).await;
         if client.get(KS, key.as_bytes())?.is_none() {
             // The group knows that this time has passed once it has committed a later write.
             client.put(KS, b"later", b"", WriteOptions::default()).await?;
-            self.known.expired.borrow_mut().insert(key);
+            self.oracle.expired.borrow_mut().insert(key);
         }
         Ok(())
     }

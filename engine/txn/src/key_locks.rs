@@ -23,7 +23,7 @@ pub struct TxNumber(pub u64);
 
 /// The state that a transaction shares with those that conflict with it.
 #[derive(Debug)]
-pub struct TxLife {
+pub struct TxStatus {
     pub number: TxNumber,
     /// When it is aborted, whatever its client does.
     pub deadline_ms: u64,
@@ -32,50 +32,50 @@ pub struct TxLife {
     wounded: AtomicBool,
     /// It has ended and needs no more key locks.
     ended: AtomicBool,
-    lost: Mutex<Lost>,
+    conflicts: Mutex<ConflictKeys>,
 }
 
 /// The keys on which a transaction, or an earlier attempt with the same number, lost a conflict.
 #[derive(Clone, Debug, Default)]
-pub struct Lost {
+pub struct ConflictKeys {
     pub keys: BTreeSet<Key>,
     /// The latest attempt lost a conflict, so the retry has key locks to wait for.
-    pub just_now: bool,
+    pub in_last_attempt: bool,
 }
 
 /// Limits on the number and total size of the keys that a retry waits for.
-const LOST_MAX: usize = 64;
-const LOST_BYTES_MAX: usize = 16 << 10;
+const CONFLICT_KEYS_MAX: usize = 64;
+const CONFLICT_BYTES_MAX: usize = 16 << 10;
 
-impl TxLife {
+impl TxStatus {
     /// `before` has the conflict keys of the previous attempt with the same number.
-    pub fn new(number: TxNumber, deadline_ms: u64, before: BTreeSet<Key>) -> Arc<TxLife> {
+    pub fn new(number: TxNumber, deadline_ms: u64, before: BTreeSet<Key>) -> Arc<TxStatus> {
         let (wounded, ended) = (AtomicBool::new(false), AtomicBool::new(false));
-        let lost = Mutex::new(Lost { keys: before, just_now: false });
-        Arc::new(TxLife { number, deadline_ms, wounded, ended, lost })
+        let conflicts = Mutex::new(ConflictKeys { keys: before, in_last_attempt: false });
+        Arc::new(TxStatus { number, deadline_ms, wounded, ended, conflicts })
     }
 
     /// Records a lost conflict on a key.
-    pub fn lose(&self, keyspace: Keyspace, key: &[u8]) {
-        if key.len() > LOST_BYTES_MAX {
+    pub fn record_conflict(&self, keyspace: Keyspace, key: &[u8]) {
+        if key.len() > CONFLICT_BYTES_MAX {
             return;
         }
-        let mut lost = self.lost.lock();
-        lost.just_now = true;
-        lost.keys.insert((keyspace, key.into()));
+        let mut conflicts = self.conflicts.lock();
+        conflicts.in_last_attempt = true;
+        conflicts.keys.insert((keyspace, key.into()));
         let too_many = |keys: &BTreeSet<Key>| {
-            keys.len() > LOST_MAX || keys.iter().map(|(_, key)| key.len()).sum::<usize>() > LOST_BYTES_MAX
+            keys.len() > CONFLICT_KEYS_MAX || keys.iter().map(|(_, key)| key.len()).sum::<usize>() > CONFLICT_BYTES_MAX
         };
-        while too_many(&lost.keys) {
+        while too_many(&conflicts.keys) {
             // Keep the newest key, and evict any other.
-            let other = lost.keys.iter().find(|(of, name)| (*of, &name[..]) != (keyspace, key)).cloned();
+            let other = conflicts.keys.iter().find(|(of, name)| (*of, &name[..]) != (keyspace, key)).cloned();
             let Some(other) = other else { return };
-            lost.keys.remove(&other);
+            conflicts.keys.remove(&other);
         }
     }
 
-    pub fn lost(&self) -> Lost {
-        self.lost.lock().clone()
+    pub fn conflicts(&self) -> ConflictKeys {
+        self.conflicts.lock().clone()
     }
 
     pub fn is_wounded(&self) -> bool {
@@ -84,7 +84,7 @@ impl TxLife {
 
     /// Marks the transaction as wounded: an older one takes this key, or its deadline has passed.
     fn wound(&self, (keyspace, key): &Key) {
-        self.lose(*keyspace, key);
+        self.record_conflict(*keyspace, key);
         self.wounded.store(true, Ordering::SeqCst);
     }
 
@@ -99,91 +99,91 @@ impl TxLife {
     }
 
     /// Whether its key locks are still valid.
-    fn holds(&self) -> bool {
+    fn holds_locks(&self) -> bool {
         !self.is_wounded() && !self.has_ended()
     }
 }
 
 pub type Key = (Keyspace, Box<[u8]>);
 
-struct Held {
-    by: Arc<TxLife>,
+struct KeyLock {
+    holder: Arc<TxStatus>,
     /// The wait queue, oldest first.
-    waiting: BTreeMap<TxNumber, (Arc<TxLife>, Completer<()>)>,
+    waiting: BTreeMap<TxNumber, (Arc<TxStatus>, Completer<()>)>,
 }
 
 /// A shard's key locks. See the module documentation.
 #[derive(Default)]
 pub struct KeyLocks {
-    held: HashMap<Key, Held>,
-    of: HashMap<TxNumber, Vec<Key>>,
+    held: HashMap<Key, KeyLock>,
+    by_transaction: HashMap<TxNumber, Vec<Key>>,
 }
 
 /// A granted key lock whose reply must be sent.
-pub struct Grant {
+pub struct KeyGrant {
     pub key: Key,
     pub reply: Completer<()>,
 }
 
 impl KeyLocks {
     /// Acquires a key lock or waits for it. Returns the grants to reply to.
-    pub fn acquire(&mut self, keyspace: Keyspace, key: &[u8], life: &Arc<TxLife>, reply: Completer<()>) -> Vec<Grant> {
+    pub fn acquire(&mut self, keyspace: Keyspace, key: &[u8], txn: &Arc<TxStatus>, reply: Completer<()>) -> Vec<KeyGrant> {
         let full: Key = (keyspace, key.into());
         let Some(held) = self.held.get_mut(&full) else {
-            self.enter(full.clone(), life);
-            return vec![Grant { key: full, reply }];
+            self.insert(full.clone(), txn);
+            return vec![KeyGrant { key: full, reply }];
         };
-        if held.by.number == life.number {
+        if held.holder.number == txn.number {
             // The holder may be an earlier attempt.
-            held.by = Arc::clone(life);
-            return vec![Grant { key: full, reply }];
+            held.holder = Arc::clone(txn);
+            return vec![KeyGrant { key: full, reply }];
         }
-        self.of.entry(life.number).or_default().push(full.clone());
-        held.waiting.insert(life.number, (Arc::clone(life), reply));
-        if held.by.number < life.number && !held.by.has_ended() {
+        self.by_transaction.entry(txn.number).or_default().push(full.clone());
+        held.waiting.insert(txn.number, (Arc::clone(txn), reply));
+        if held.holder.number < txn.number && !held.holder.has_ended() {
             return Vec::new();
         }
         // Preempt a younger or ended holder. Its other locks are released when it notices, or when
         // they are requested.
-        self.take_away(&full)
+        self.preempt(&full)
     }
 
-    fn take_away(&mut self, key: &Key) -> Vec<Grant> {
+    fn preempt(&mut self, key: &Key) -> Vec<KeyGrant> {
         let Some(held) = self.held.get(key) else { return Vec::new() };
-        held.by.wound(key);
-        let loser = held.by.number;
-        if let Some(keys) = self.of.get_mut(&loser) {
+        held.holder.wound(key);
+        let loser = held.holder.number;
+        if let Some(keys) = self.by_transaction.get_mut(&loser) {
             keys.retain(|own| own != key);
         }
-        self.pass_on(key)
+        self.grant_next(key)
     }
 
     /// The earliest deadline of a holder that has waiters.
     pub fn next_due_ms(&self) -> Option<u64> {
         let awaited = self.held.values().filter(|held| !held.waiting.is_empty());
-        awaited.map(|held| held.by.deadline_ms).min()
+        awaited.map(|held| held.holder.deadline_ms).min()
     }
 
     /// Passes the locks of holders past their deadline to their waiters.
-    pub fn expire(&mut self, now_ms: u64) -> Vec<Grant> {
-        let is_over = |held: &Held| held.by.deadline_ms <= now_ms || held.by.has_ended();
-        let is_due = |held: &Held| is_over(held) && !held.waiting.is_empty();
+    pub fn expire(&mut self, now_ms: u64) -> Vec<KeyGrant> {
+        let is_over = |held: &KeyLock| held.holder.deadline_ms <= now_ms || held.holder.has_ended();
+        let is_due = |held: &KeyLock| is_over(held) && !held.waiting.is_empty();
         let due: Vec<Key> = self.held.iter().filter(|(_, held)| is_due(held)).map(|(key, _)| key.clone()).collect();
-        due.iter().flat_map(|key| self.take_away(key)).collect()
+        due.iter().flat_map(|key| self.preempt(key)).collect()
     }
 
-    fn enter(&mut self, key: Key, life: &Arc<TxLife>) {
-        self.of.entry(life.number).or_default().push(key.clone());
-        self.held.insert(key, Held { by: Arc::clone(life), waiting: BTreeMap::new() });
+    fn insert(&mut self, key: Key, txn: &Arc<TxStatus>) {
+        self.by_transaction.entry(txn.number).or_default().push(key.clone());
+        self.held.insert(key, KeyLock { holder: Arc::clone(txn), waiting: BTreeMap::new() });
     }
 
     /// Grants a released lock to its oldest waiter.
-    fn pass_on(&mut self, key: &Key) -> Vec<Grant> {
+    fn grant_next(&mut self, key: &Key) -> Vec<KeyGrant> {
         let Some(held) = self.held.get_mut(key) else { return Vec::new() };
         match held.waiting.pop_first() {
-            Some((_, (life, reply))) => {
-                held.by = life;
-                vec![Grant { key: key.clone(), reply }]
+            Some((_, (txn, reply))) => {
+                held.holder = txn;
+                vec![KeyGrant { key: key.clone(), reply }]
             }
             None => {
                 self.held.remove(key);
@@ -193,12 +193,12 @@ impl KeyLocks {
     }
 
     /// Releases the locks of an ended transaction and cancels its waits.
-    pub fn end(&mut self, number: TxNumber) -> Vec<Grant> {
+    pub fn release_all(&mut self, number: TxNumber) -> Vec<KeyGrant> {
         let mut granted = Vec::new();
-        for key in self.of.remove(&number).unwrap_or_default() {
+        for key in self.by_transaction.remove(&number).unwrap_or_default() {
             let Some(held) = self.held.get_mut(&key) else { continue };
-            if held.by.number == number {
-                granted.append(&mut self.pass_on(&key));
+            if held.holder.number == number {
+                granted.append(&mut self.grant_next(&key));
             } else {
                 held.waiting.remove(&number);
             }
@@ -217,7 +217,7 @@ impl KeyLocks {
         if self.held.is_empty() {
             return false;
         }
-        self.held.get(&(keyspace, Box::from(key))).is_some_and(|held| held.by.number != number && held.by.holds())
+        self.held.get(&(keyspace, Box::from(key))).is_some_and(|held| held.holder.number != number && held.holder.holds_locks())
     }
 
     pub fn len(&self) -> usize {
@@ -237,29 +237,29 @@ mod tests {
 
     const KS: Keyspace = Keyspace(0);
 
-    fn ask(locks: &mut KeyLocks, key: &[u8], life: &Arc<TxLife>) -> Pending<()> {
-        let (reply, answer) = pending(None);
-        for granted in locks.acquire(KS, key, life, reply) {
+    fn acquire(locks: &mut KeyLocks, key: &[u8], txn: &Arc<TxStatus>) -> Pending<()> {
+        let (reply, result) = pending(None);
+        for granted in locks.acquire(KS, key, txn, reply) {
             granted.reply.complete(Ok(()));
         }
-        answer
+        result
     }
 
-    fn end(locks: &mut KeyLocks, life: &Arc<TxLife>) {
-        for granted in locks.end(life.number) {
+    fn end(locks: &mut KeyLocks, txn: &Arc<TxStatus>) {
+        for granted in locks.release_all(txn.number) {
             granted.reply.complete(Ok(()));
         }
     }
 
-    fn lives() -> [Arc<TxLife>; 3] {
-        [1, 2, 3].map(|n| TxLife::new(TxNumber(n), 1000 * n, BTreeSet::new()))
+    fn transactions() -> [Arc<TxStatus>; 3] {
+        [1, 2, 3].map(|n| TxStatus::new(TxNumber(n), 1000 * n, BTreeSet::new()))
     }
 
     #[test]
-    fn the_younger_waits_and_the_oldest_of_those_is_served_first() {
-        let (mut locks, [old, middle, young]) = (KeyLocks::default(), lives());
-        assert!(ask(&mut locks, b"k", &old).is_ready());
-        let waits = [ask(&mut locks, b"k", &young), ask(&mut locks, b"k", &middle)];
+    fn younger_transactions_wait_and_the_oldest_waiter_is_served_first() {
+        let (mut locks, [old, middle, young]) = (KeyLocks::default(), transactions());
+        assert!(acquire(&mut locks, b"k", &old).is_ready());
+        let waits = [acquire(&mut locks, b"k", &young), acquire(&mut locks, b"k", &middle)];
         assert!(!waits[0].is_ready() && !waits[1].is_ready());
         end(&mut locks, &old);
         assert!(!waits[0].is_ready() && waits[1].is_ready());
@@ -271,9 +271,9 @@ mod tests {
 
     #[test]
     fn the_older_takes_the_key_from_the_younger_at_once() {
-        let (mut locks, [old, _, young]) = (KeyLocks::default(), lives());
-        assert!(ask(&mut locks, b"k", &young).is_ready());
-        assert!(ask(&mut locks, b"k", &old).is_ready());
+        let (mut locks, [old, _, young]) = (KeyLocks::default(), transactions());
+        assert!(acquire(&mut locks, b"k", &young).is_ready());
+        assert!(acquire(&mut locks, b"k", &old).is_ready());
         assert!(young.is_wounded() && !old.is_wounded());
         // Ending the wounded transaction does not release the winner's lock.
         end(&mut locks, &young);
@@ -284,12 +284,12 @@ mod tests {
 
     #[test]
     fn two_that_want_each_others_keys_do_not_wait_for_each_other() {
-        let (mut locks, [old, young, _]) = (KeyLocks::default(), lives());
-        assert!(ask(&mut locks, b"a", &old).is_ready());
-        assert!(ask(&mut locks, b"b", &young).is_ready());
-        let young_waits = ask(&mut locks, b"a", &young);
+        let (mut locks, [old, young, _]) = (KeyLocks::default(), transactions());
+        assert!(acquire(&mut locks, b"a", &old).is_ready());
+        assert!(acquire(&mut locks, b"b", &young).is_ready());
+        let young_waits = acquire(&mut locks, b"a", &young);
         assert!(!young_waits.is_ready());
-        assert!(ask(&mut locks, b"b", &old).is_ready());
+        assert!(acquire(&mut locks, b"b", &old).is_ready());
         assert!(young.is_wounded());
         end(&mut locks, &young);
         // Its wait was cancelled when it ended.
@@ -299,11 +299,11 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_that_never_ends_holds_nobody_up_beyond_its_time() {
-        let (mut locks, [old, young, _]) = (KeyLocks::default(), lives());
-        assert!(ask(&mut locks, b"k", &old).is_ready());
+    fn a_holder_blocks_waiters_only_until_its_deadline() {
+        let (mut locks, [old, young, _]) = (KeyLocks::default(), transactions());
+        assert!(acquire(&mut locks, b"k", &old).is_ready());
         assert_eq!(locks.next_due_ms(), None);
-        let waits = ask(&mut locks, b"k", &young);
+        let waits = acquire(&mut locks, b"k", &young);
         assert_eq!(locks.next_due_ms(), Some(1000));
         assert!(locks.expire(999).is_empty());
         locks.expire(1000).into_iter().for_each(|granted| granted.reply.complete(Ok(())));
@@ -311,45 +311,45 @@ mod tests {
     }
 
     #[test]
-    fn one_that_ended_without_a_word_keeps_nothing_from_who_asks_then() {
-        let (mut locks, [old, middle, young]) = (KeyLocks::default(), lives());
-        assert!(ask(&mut locks, b"k", &old).is_ready());
-        let waits = ask(&mut locks, b"k", &young);
+    fn a_holder_that_ended_without_releasing_blocks_no_request() {
+        let (mut locks, [old, middle, young]) = (KeyLocks::default(), transactions());
+        assert!(acquire(&mut locks, b"k", &old).is_ready());
+        let waits = acquire(&mut locks, b"k", &young);
         old.end();
         assert!(!locks.is_held_by_other(KS, b"k", young.number));
         // Earlier waiters come first only if they are older.
-        assert!(ask(&mut locks, b"k", &middle).is_ready() && !waits.is_ready());
+        assert!(acquire(&mut locks, b"k", &middle).is_ready() && !waits.is_ready());
         end(&mut locks, &middle);
         assert!(waits.is_ready());
         // A retry can be wounded like any other transaction.
-        let again = TxLife::new(young.number, 3000, BTreeSet::new());
-        assert!(ask(&mut locks, b"k", &again).is_ready());
-        assert!(ask(&mut locks, b"k", &TxLife::new(TxNumber(0), 3000, BTreeSet::new())).is_ready());
+        let again = TxStatus::new(young.number, 3000, BTreeSet::new());
+        assert!(acquire(&mut locks, b"k", &again).is_ready());
+        assert!(acquire(&mut locks, b"k", &TxStatus::new(TxNumber(0), 3000, BTreeSet::new())).is_ready());
         assert!(again.is_wounded() && !young.is_wounded());
     }
 
     #[test]
-    fn what_was_lost_last_is_never_forgotten_for_what_was_lost_before() {
-        let life = TxLife::new(TxNumber(1), 1000, BTreeSet::new());
-        assert!(!life.lost().just_now);
+    fn the_newest_conflict_key_is_never_evicted() {
+        let txn = TxStatus::new(TxNumber(1), 1000, BTreeSet::new());
+        assert!(!txn.conflicts().in_last_attempt);
         for i in 0..200_u32 {
-            life.lose(KS, &i.to_be_bytes());
-            let lost = life.lost();
-            assert!(lost.just_now && lost.keys.len() <= LOST_MAX && lost.keys.contains(&(KS, i.to_be_bytes().into())));
+            txn.record_conflict(KS, &i.to_be_bytes());
+            let lost = txn.conflicts();
+            assert!(lost.in_last_attempt && lost.keys.len() <= CONFLICT_KEYS_MAX && lost.keys.contains(&(KS, i.to_be_bytes().into())));
         }
-        life.lose(KS, &vec![7; LOST_BYTES_MAX]);
-        assert_eq!(life.lost().keys.len(), 1);
-        life.lose(KS, &vec![7; LOST_BYTES_MAX + 1]);
-        assert_eq!(life.lost().keys.len(), 1);
-        let again = TxLife::new(TxNumber(1), 1000, life.lost().keys);
-        assert!(!again.lost().just_now && again.lost().keys.len() == 1);
+        txn.record_conflict(KS, &vec![7; CONFLICT_BYTES_MAX]);
+        assert_eq!(txn.conflicts().keys.len(), 1);
+        txn.record_conflict(KS, &vec![7; CONFLICT_BYTES_MAX + 1]);
+        assert_eq!(txn.conflicts().keys.len(), 1);
+        let again = TxStatus::new(TxNumber(1), 1000, txn.conflicts().keys);
+        assert!(!again.conflicts().in_last_attempt && again.conflicts().keys.len() == 1);
     }
 
     #[test]
     fn a_key_may_be_taken_again_by_its_holder() {
-        let (mut locks, [old, ..]) = (KeyLocks::default(), lives());
-        assert!(ask(&mut locks, b"k", &old).is_ready());
-        assert!(ask(&mut locks, b"k", &old).is_ready());
+        let (mut locks, [old, ..]) = (KeyLocks::default(), transactions());
+        assert!(acquire(&mut locks, b"k", &old).is_ready());
+        assert!(acquire(&mut locks, b"k", &old).is_ready());
         assert!(!locks.is_held_by_other(KS, b"k", old.number));
         end(&mut locks, &old);
         assert!(locks.is_empty());

@@ -3,14 +3,14 @@
 
 #![deny(unsafe_code)]
 
-pub mod fate;
+pub mod outcome;
 pub mod key_locks;
 pub mod lock;
-pub mod owed;
+pub mod expected;
 pub mod snapshots;
 pub mod stats;
 pub mod timestamps;
-pub mod undecided;
+pub mod in_doubt;
 
 pub use corering_base::tx_error::TxError;
-pub use key_locks::{TxLife, TxNumber};
+pub use key_locks::{TxStatus, TxNumber};

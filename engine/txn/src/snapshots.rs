@@ -16,24 +16,24 @@ use super::timestamps::Timestamps;
 
 /// The commit up to which a snapshot sees each shard.
 #[derive(Clone, Debug)]
-enum Marks {
+enum ReadTimestamps {
     /// The same timestamp on all shards.
-    One(CommitTs),
+    Global(CommitTs),
     /// The watermark of each shard at one instant.
-    Each(Arc<[CommitTs]>),
+    PerShard(Arc<[CommitTs]>),
 }
 
 #[derive(Default)]
-struct InUse {
+struct OpenSnapshots {
     /// Snapshots with one timestamp for all shards.
-    one: BTreeMap<CommitTs, SameCommit>,
+    global: BTreeMap<CommitTs, SameCommit>,
     /// Snapshots with per-shard timestamps, each with its time in milliseconds since 1970.
-    each: HashMap<u64, (Arc<[CommitTs]>, u64)>,
+    per_shard: HashMap<u64, (Arc<[CommitTs]>, u64)>,
     next: u64,
 }
 
 struct SameCommit {
-    views: u64,
+    snapshots: u64,
     /// No later than the time of any of these snapshots.
     earliest_ms: u64,
 }
@@ -41,14 +41,14 @@ struct SameCommit {
 /// All snapshots of one engine.
 pub struct Snapshots {
     timestamps: Arc<Timestamps>,
-    in_use: Mutex<InUse>,
+    open: Mutex<OpenSnapshots>,
 }
 
 /// A registered snapshot. Dropping it allows old versions to be discarded.
-pub struct Registered {
-    marks: Marks,
+pub struct RegisteredSnapshot {
+    read_ts: ReadTimestamps,
     /// Its key among the snapshots with per-shard timestamps.
-    place: u64,
+    id: u64,
     /// The time at which the snapshot evaluates expiry.
     now: Now,
     registry: Arc<Snapshots>,
@@ -56,16 +56,16 @@ pub struct Registered {
 
 impl Snapshots {
     pub fn new(timestamps: Arc<Timestamps>) -> Snapshots {
-        Snapshots { timestamps, in_use: Mutex::new(InUse::default()) }
+        Snapshots { timestamps, open: Mutex::new(OpenSnapshots::default()) }
     }
 
     /// Registers a snapshot of all commits so far.
-    pub fn register(self: &Arc<Self>, clock: &dyn Clock) -> Registered {
-        let mut in_use = self.in_use.lock();
+    pub fn register(self: &Arc<Self>, clock: &dyn Clock) -> RegisteredSnapshot {
+        let mut open = self.open.lock();
         // Read under the lock: a later listing includes this snapshot, and an earlier one preserved
         // everything up to this timestamp and time.
         let at = self.timestamps.last();
-        self.insert(&mut in_use, Marks::One(at), clock.now())
+        self.insert(&mut open, ReadTimestamps::Global(at), clock.now())
     }
 
     /// Registers a snapshot of the currently visible data. `read_ts` returns the watermarks of all
@@ -73,41 +73,41 @@ impl Snapshots {
     pub fn register_visible(
         self: &Arc<Self>,
         clock: &dyn Clock,
-        marks: impl FnOnce() -> Option<Arc<[CommitTs]>>,
-    ) -> Option<Registered> {
-        let mut in_use = self.in_use.lock();
+        read_ts: impl FnOnce() -> Option<Arc<[CommitTs]>>,
+    ) -> Option<RegisteredSnapshot> {
+        let mut open = self.open.lock();
         // Read under the lock, for the same reason.
-        let marks = marks()?;
-        Some(self.insert(&mut in_use, Marks::Each(marks), clock.now()))
+        let read_ts = read_ts()?;
+        Some(self.insert(&mut open, ReadTimestamps::PerShard(read_ts), clock.now()))
     }
 
     /// Registers another snapshot at the same timestamps as `existing`.
-    pub fn register_at(self: &Arc<Self>, held: &Registered) -> Registered {
-        self.insert(&mut self.in_use.lock(), held.marks.clone(), held.now)
+    pub fn register_at(self: &Arc<Self>, existing: &RegisteredSnapshot) -> RegisteredSnapshot {
+        self.insert(&mut self.open.lock(), existing.read_ts.clone(), existing.now)
     }
 
-    fn insert(self: &Arc<Self>, in_use: &mut InUse, marks: Marks, now: Now) -> Registered {
-        let place = in_use.next;
-        match &marks {
-            Marks::One(at) => {
-                let same = in_use.one.entry(*at).or_insert(SameCommit { views: 0, earliest_ms: now.unix_ms });
-                same.views += 1;
+    fn insert(self: &Arc<Self>, open: &mut OpenSnapshots, read_ts: ReadTimestamps, now: Now) -> RegisteredSnapshot {
+        let id = open.next;
+        match &read_ts {
+            ReadTimestamps::Global(at) => {
+                let same = open.global.entry(*at).or_insert(SameCommit { snapshots: 0, earliest_ms: now.unix_ms });
+                same.snapshots += 1;
                 same.earliest_ms = same.earliest_ms.min(now.unix_ms);
             }
-            Marks::Each(each) => {
-                in_use.next += 1;
-                in_use.each.insert(place, (Arc::clone(each), now.unix_ms));
+            ReadTimestamps::PerShard(each) => {
+                open.next += 1;
+                open.per_shard.insert(id, (Arc::clone(each), now.unix_ms));
             }
         }
-        Registered { marks, place, now, registry: Arc::clone(self) }
+        RegisteredSnapshot { read_ts, id, now, registry: Arc::clone(self) }
     }
 
     /// Returns the timestamps of the open snapshots on a shard, in ascending order. A snapshot
     /// registered after this call is at or above every commit that is visible there now.
     pub fn list(&self, shard: ShardId) -> Vec<CommitTs> {
-        let in_use = self.in_use.lock();
-        let mut all: Vec<CommitTs> = in_use.one.keys().copied().collect();
-        all.extend(in_use.each.values().map(|(marks, _)| marks[shard.index()]));
+        let open = self.open.lock();
+        let mut all: Vec<CommitTs> = open.global.keys().copied().collect();
+        all.extend(open.per_shard.values().map(|(read_ts, _)| read_ts[shard.index()]));
         all.sort_unstable();
         all.dedup();
         all
@@ -117,19 +117,19 @@ impl Snapshots {
     /// for every snapshot. `now` was read before this call, so it is no later than the time of a
     /// snapshot that is registered afterwards.
     pub fn expiry_horizon(&self, now: Now) -> Now {
-        let in_use = self.in_use.lock();
-        let times = in_use.one.values().map(|same| same.earliest_ms).chain(in_use.each.values().map(|(_, ms)| *ms));
+        let open = self.open.lock();
+        let times = open.global.values().map(|same| same.earliest_ms).chain(open.per_shard.values().map(|(_, ms)| *ms));
         // Ignore backward clock jumps: a snapshot that is older than a jump does not know of it.
         times.min().map_or(now, |earliest_ms| Now::at_ms(earliest_ms.min(now.unix_ms)))
     }
 
     pub fn count(&self) -> u64 {
-        let in_use = self.in_use.lock();
-        in_use.one.values().map(|same| same.views).sum::<u64>() + in_use.each.len() as u64
+        let open = self.open.lock();
+        open.global.values().map(|same| same.snapshots).sum::<u64>() + open.per_shard.len() as u64
     }
 }
 
-impl Registered {
+impl RegisteredSnapshot {
     /// The time at which the snapshot evaluates expiry.
     pub fn now(&self) -> Now {
         self.now
@@ -137,35 +137,35 @@ impl Registered {
 
     /// The commit up to which the snapshot sees `shard`.
     pub fn at(&self, shard: ShardId) -> CommitTs {
-        match &self.marks {
-            Marks::One(at) => *at,
-            Marks::Each(marks) => marks[shard.index()],
+        match &self.read_ts {
+            ReadTimestamps::Global(at) => *at,
+            ReadTimestamps::PerShard(read_ts) => read_ts[shard.index()],
         }
     }
 
     /// The newest commit that it may see.
     pub fn newest(&self) -> CommitTs {
-        match &self.marks {
-            Marks::One(at) => *at,
-            Marks::Each(marks) => marks.iter().copied().max().unwrap_or_default(),
+        match &self.read_ts {
+            ReadTimestamps::Global(at) => *at,
+            ReadTimestamps::PerShard(read_ts) => read_ts.iter().copied().max().unwrap_or_default(),
         }
     }
 }
 
-impl Drop for Registered {
+impl Drop for RegisteredSnapshot {
     fn drop(&mut self) {
-        let mut in_use = self.registry.in_use.lock();
-        match &self.marks {
-            Marks::One(at) => {
-                if let Some(same) = in_use.one.get_mut(at) {
-                    same.views -= 1;
-                    if same.views == 0 {
-                        in_use.one.remove(at);
+        let mut open = self.registry.open.lock();
+        match &self.read_ts {
+            ReadTimestamps::Global(at) => {
+                if let Some(same) = open.global.get_mut(at) {
+                    same.snapshots -= 1;
+                    if same.snapshots == 0 {
+                        open.global.remove(at);
                     }
                 }
             }
-            Marks::Each(_) => {
-                in_use.each.remove(&self.place);
+            ReadTimestamps::PerShard(_) => {
+                open.per_shard.remove(&self.id);
             }
         }
     }

@@ -8,21 +8,21 @@ use corering_base::error::Error;
 use corering_runtime::Clock;
 use parking_lot::Mutex;
 
-use super::fate::Decided;
-use super::key_locks::{Lost, TxLife, TxNumber};
+use super::outcome::Decided;
+use super::key_locks::{ConflictKeys, TxStatus, TxNumber};
 use crate::TxError;
 
 /// All transactions of one engine.
 pub struct Transactions {
     clock: Arc<dyn Clock>,
-    numbers: Mutex<Numbers>,
+    registry: Mutex<TxRegistry>,
     next: AtomicU64,
     begun: AtomicU64,
-    again: AtomicU64,
+    retried: AtomicU64,
     committed: AtomicU64,
     rolled_back: AtomicU64,
     changed: AtomicU64,
-    kept: AtomicU64,
+    key_locked: AtomicU64,
     wounded: AtomicU64,
     too_old: AtomicU64,
     failed: AtomicU64,
@@ -36,29 +36,29 @@ pub struct Transactions {
 
 /// Open and recently aborted transactions, by number.
 #[derive(Default)]
-struct Numbers {
+struct TxRegistry {
     /// Open transactions with their start times.
-    open: BTreeMap<TxNumber, (Arc<TxLife>, u64)>,
+    open: BTreeMap<TxNumber, (Arc<TxStatus>, u64)>,
     /// The conflict keys of aborted transactions, for their retries. Each has a sequence number for
     /// eviction.
-    lost: BTreeMap<TxNumber, (u64, Lost)>,
-    losers: u64,
+    conflicts: BTreeMap<TxNumber, (u64, ConflictKeys)>,
+    sequence: u64,
 }
 
 /// Number of recent aborted transactions whose conflict keys are kept. Retries come soon.
-const LOSERS_MAX: usize = 1024;
+const REMEMBERED_CONFLICTS_MAX: usize = 1024;
 
-impl Numbers {
-    fn remember(&mut self, number: TxNumber, lost: Lost) {
-        if lost.keys.is_empty() {
+impl TxRegistry {
+    fn remember(&mut self, number: TxNumber, conflicts: ConflictKeys) {
+        if conflicts.keys.is_empty() {
             return;
         }
-        self.losers += 1;
-        self.lost.insert(number, (self.losers, lost));
-        if self.lost.len() > LOSERS_MAX
-            && let Some(first) = self.lost.iter().min_by_key(|(_, (at, _))| *at).map(|(number, _)| *number)
+        self.sequence += 1;
+        self.conflicts.insert(number, (self.sequence, conflicts));
+        if self.conflicts.len() > REMEMBERED_CONFLICTS_MAX
+            && let Some(first) = self.conflicts.iter().min_by_key(|(_, (at, _))| *at).map(|(number, _)| *number)
         {
-            self.lost.remove(&first);
+            self.conflicts.remove(&first);
         }
     }
 }
@@ -97,14 +97,14 @@ impl Transactions {
     pub fn new(clock: Arc<dyn Clock>, decided: Decided) -> Transactions {
         Transactions {
             clock,
-            numbers: Mutex::default(),
+            registry: Mutex::default(),
             next: AtomicU64::default(),
             begun: AtomicU64::default(),
-            again: AtomicU64::default(),
+            retried: AtomicU64::default(),
             committed: AtomicU64::default(),
             rolled_back: AtomicU64::default(),
             changed: AtomicU64::default(),
-            kept: AtomicU64::default(),
+            key_locked: AtomicU64::default(),
             wounded: AtomicU64::default(),
             too_old: AtomicU64::default(),
             failed: AtomicU64::default(),
@@ -116,12 +116,12 @@ impl Transactions {
     }
 
     /// Begins a transaction. For a retry, `retry_of` is the number of the previous attempt.
-    pub fn begin(&self, again: Option<TxNumber>, now_ms: u64, deadline_ms: u64) -> Result<Arc<TxLife>, Error> {
-        let mut numbers = self.numbers.lock();
-        let number = match again {
+    pub fn begin(&self, retry_of: Option<TxNumber>, now_ms: u64, deadline_ms: u64) -> Result<Arc<TxStatus>, Error> {
+        let mut registry = self.registry.lock();
+        let number = match retry_of {
             None => TxNumber(self.next.fetch_add(1, Ordering::Relaxed)),
             // Two transactions with the same number would share their key locks.
-            Some(number) if numbers.open.contains_key(&number) => {
+            Some(number) if registry.open.contains_key(&number) => {
                 return Err(Error::invalid(format!("the transaction with age {} is still open", number.0)));
             }
             Some(number) if number.0 >= self.next.load(Ordering::Relaxed) => {
@@ -129,12 +129,12 @@ impl Transactions {
             }
             Some(number) => number,
         };
-        let before = again.and_then(|number| numbers.lost.remove(&number));
-        let life = TxLife::new(number, deadline_ms, before.map(|(_, lost)| lost.keys).unwrap_or_default());
+        let before = retry_of.and_then(|number| registry.conflicts.remove(&number));
+        let txn = TxStatus::new(number, deadline_ms, before.map(|(_, conflicts)| conflicts.keys).unwrap_or_default());
         self.begun.fetch_add(1, Ordering::Relaxed);
-        self.again.fetch_add(u64::from(again.is_some()), Ordering::Relaxed);
-        numbers.open.insert(number, (Arc::clone(&life), now_ms));
-        Ok(life)
+        self.retried.fetch_add(u64::from(retry_of.is_some()), Ordering::Relaxed);
+        registry.open.insert(number, (Arc::clone(&txn), now_ms));
+        Ok(txn)
     }
 
     /// Records a transaction that ended without a commit request.
@@ -148,7 +148,7 @@ impl Transactions {
         let count = match outcome {
             Ok(()) => &self.committed,
             Err(Error::Tx(TxError::Changed { .. } | TxError::RangeChanged)) => &self.changed,
-            Err(Error::Tx(TxError::Kept { .. })) => &self.kept,
+            Err(Error::Tx(TxError::Kept { .. })) => &self.key_locked,
             Err(Error::Tx(TxError::Wounded)) => &self.wounded,
             Err(Error::Tx(TxError::TooOld { .. })) => &self.too_old,
             Err(_) => &self.failed,
@@ -157,13 +157,13 @@ impl Transactions {
     }
 
     fn close(&self, number: TxNumber, may_run_again: bool) {
-        let mut numbers = self.numbers.lock();
-        let open = numbers.open.remove(&number);
-        if let Some((life, begun_ms)) = open {
+        let mut registry = self.registry.lock();
+        let open = registry.open.remove(&number);
+        if let Some((txn, begun_ms)) = open {
             if may_run_again {
-                numbers.remember(number, life.lost());
+                registry.remember(number, txn.conflicts());
             }
-            drop(numbers);
+            drop(registry);
             let age_ms = self.clock.monotonic_ms().saturating_sub(begun_ms);
             self.ages_ms.fetch_add(age_ms, Ordering::Relaxed);
             self.age_ms_max.fetch_max(age_ms, Ordering::Relaxed);
@@ -171,28 +171,28 @@ impl Transactions {
     }
 
     /// Whether an ended transaction lost a conflict, so that its retry has key locks to wait for.
-    pub fn has_turn(&self, number: TxNumber) -> bool {
-        self.numbers.lock().lost.get(&number).is_some_and(|(_, lost)| lost.just_now)
+    pub fn has_conflict_keys(&self, number: TxNumber) -> bool {
+        self.registry.lock().conflicts.get(&number).is_some_and(|(_, conflicts)| conflicts.in_last_attempt)
     }
 
-    pub fn waits(&self) {
+    pub fn record_wait(&self) {
         self.waits.fetch_add(1, Ordering::Relaxed);
     }
 
     pub fn stats(&self, now_ms: u64) -> TxStats {
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let (open, oldest_ms) = {
-            let open = &self.numbers.lock().open;
+            let open = &self.registry.lock().open;
             let oldest = open.values().map(|(_, begun_ms)| now_ms.saturating_sub(*begun_ms)).max();
             (open.len() as u64, oldest.unwrap_or(0))
         };
         TxStats {
             begun: load(&self.begun),
-            retried: load(&self.again),
+            retried: load(&self.retried),
             committed: load(&self.committed),
             rolled_back: load(&self.rolled_back),
             aborted_changed: load(&self.changed),
-            aborted_kept: load(&self.kept),
+            aborted_kept: load(&self.key_locked),
             aborted_wounded: load(&self.wounded),
             aborted_too_old: load(&self.too_old),
             failed: load(&self.failed),

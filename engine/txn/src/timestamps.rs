@@ -40,19 +40,19 @@ impl Timestamps {
 
     /// Allocates the next number for a use other than a commit. No reader waits for it to become
     /// visible.
-    pub fn draw_number(&self) -> u64 {
+    pub fn allocate_number(&self) -> u64 {
         self.last.fetch_add(1, Ordering::SeqCst) + 1
     }
 
     /// Allocates the next commit timestamp, after announcing it in `in_flight`.
-    pub fn draw(&self, in_flight: &InFlight) -> CommitTs {
+    pub fn allocate(&self, in_flight: &InFlight) -> CommitTs {
         in_flight.announce(CommitTs(self.last.load(Ordering::SeqCst) + 1));
         CommitTs(self.last.fetch_add(1, Ordering::SeqCst) + 1)
     }
 }
 
 /// Allocates the timestamp of a cross-shard commit, after announcing it on all its shards.
-pub fn draw_over(timestamps: &Timestamps, shards: &[&InFlight]) -> CommitTs {
+pub fn allocate_cross_shard(timestamps: &Timestamps, shards: &[&InFlight]) -> CommitTs {
     let at_least = CommitTs(timestamps.last.load(Ordering::SeqCst) + 1);
     shards.iter().for_each(|shard| shard.announce(at_least));
     CommitTs(timestamps.last.fetch_add(1, Ordering::SeqCst) + 1)
@@ -98,12 +98,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_waits_exactly_while_a_commit_up_to_its_view_is_under_way() {
+    fn a_reader_waits_exactly_while_a_commit_up_to_its_snapshot_is_in_flight() {
         let timestamps = Timestamps::starting_after(CommitTs(10));
         let shard = InFlight::default();
         assert!(shard.is_settled(timestamps.last()));
-        let first = timestamps.draw(&shard);
-        let second = timestamps.draw(&shard);
+        let first = timestamps.allocate(&shard);
+        let second = timestamps.allocate(&shard);
         assert_eq!((first, second), (CommitTs(11), CommitTs(12)));
         assert!(shard.is_settled(CommitTs(10)));
         assert!(!shard.is_settled(CommitTs(11)));

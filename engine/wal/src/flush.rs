@@ -12,7 +12,7 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::Stage;
 use corering_runtime::{AlignedBuf, Clock, DurableWay, Executor, File, IoBuf, IoOp};
 
-use super::begun::Note;
+use super::segment_marker::MarkerWrite;
 use super::log::FlushPlan;
 
 /// The I/O error that ended a log flush.
@@ -30,36 +30,36 @@ impl std::fmt::Display for FlushError {
     }
 }
 
-fn failed(stage: Stage, file: &Arc<dyn File>, offset: u64) -> impl FnOnce(io::Error) -> FlushError {
+fn flush_error(stage: Stage, file: &Arc<dyn File>, offset: u64) -> impl FnOnce(io::Error) -> FlushError {
     move |source| FlushError { stage, file: file.path().display().to_string(), offset, source }
 }
 
 /// The result of an fsync is final: a failed fsync is never retried.
-fn synced(answer: io::Result<()>, file: &Arc<dyn File>) -> io::Result<()> {
-    match answer {
+fn final_sync_result(result: io::Result<()>, file: &Arc<dyn File>) -> io::Result<()> {
+    match result {
         Err(_) if planted(Canary::RetryFailedSync) => file.sync_data_blocking(),
-        answer => answer,
+        result => result,
     }
 }
 
 /// Fails if the file was unlinked, as when the database directory is removed. Data written to such
 /// a file is lost when the process exits.
-fn still_named(file: &Arc<dyn File>) -> Result<(), FlushError> {
+fn check_not_removed(file: &Arc<dyn File>) -> Result<(), FlushError> {
     let gone = || io::Error::new(io::ErrorKind::NotFound, "the file was removed while the database was open");
-    if file.is_removed() { Err(failed(Stage::Write, file, 0)(gone())) } else { Ok(()) }
+    if file.is_removed() { Err(flush_error(Stage::Write, file, 0)(gone())) } else { Ok(()) }
 }
 
 async fn sync(executor: &Rc<dyn Executor>, file: &Arc<dyn File>) -> Result<(), FlushError> {
-    let answer = executor.io(file, IoOp::SyncData).await.result.map(drop);
-    synced(answer, file).map_err(failed(Stage::Sync, file, 0))
+    let result = executor.io(file, IoOp::SyncData).await.result.map(drop);
+    final_sync_result(result, file).map_err(flush_error(Stage::Sync, file, 0))
 }
 
 fn sync_blocking(file: &Arc<dyn File>) -> Result<(), FlushError> {
-    synced(file.sync_data_blocking(), file).map_err(failed(Stage::Sync, file, 0))
+    final_sync_result(file.sync_data_blocking(), file).map_err(flush_error(Stage::Sync, file, 0))
 }
 
 fn write_durable_blocking(file: &Arc<dyn File>, offset: u64, bytes: &[u8]) -> Result<(), FlushError> {
-    synced(file.write_durable_blocking(offset, bytes), file).map_err(failed(Stage::Sync, file, offset))
+    final_sync_result(file.write_durable_blocking(offset, bytes), file).map_err(flush_error(Stage::Sync, file, offset))
 }
 
 /// Runs the plan without blocking the core for long. `waiters` is the number of writers waiting for
@@ -68,7 +68,7 @@ pub async fn perform(
     executor: &Rc<dyn Executor>,
     clock: &dyn Clock,
     mut plan: FlushPlan,
-    waiting: usize,
+    waiters: usize,
 ) -> Result<FlushPlan, FlushError> {
     if let Some(roll) = &mut plan.roll {
         if let Some(old) = &roll.sync_old {
@@ -77,16 +77,16 @@ pub async fn perform(
         let file = &roll.next.file;
         let buf = std::mem::replace(&mut roll.header, IoBuf::heap(AlignedBuf::zeroed(0), 0));
         let done = executor.io(file, IoOp::WriteDurable { offset: 0, buf }).await;
-        roll.header = done.written().map_err(failed(Stage::Write, file, 0))?;
-        let Note { file, offset, buf } = &mut roll.note;
+        roll.header = done.written().map_err(flush_error(Stage::Write, file, 0))?;
+        let MarkerWrite { file, offset, buf } = &mut roll.marker;
         let buf = std::mem::replace(buf, IoBuf::heap(AlignedBuf::zeroed(0), 0));
         let done = executor.io(file, IoOp::WriteDurable { offset: *offset, buf }).await;
-        done.written().map_err(failed(Stage::Write, file, *offset))?;
+        done.written().map_err(flush_error(Stage::Write, file, *offset))?;
     }
     if let Some(write) = plan.write.take() {
         let (file, offset) = (Arc::clone(&write.file), write.offset);
         let len = write.buf.len();
-        let way = write.durable.then(|| (executor.durable_way(len, waiting), clock.monotonic_ns()));
+        let way = write.durable.then(|| (executor.durable_way(len, waiters), clock.monotonic_ns()));
         if let Some((DurableWay::Blocking, _)) = way {
             write_durable_blocking(&file, offset, &write.buf)?;
             plan.write = Some(write);
@@ -99,15 +99,15 @@ pub async fn perform(
             let mut done = executor.io(&file, op).await;
             if write.durable {
                 let len = done.buf.as_ref().map_or(0, |buf| buf.len());
-                done.result = done.result.or_else(|e| synced(Err(e), &file).map(|()| len));
+                done.result = done.result.or_else(|e| final_sync_result(Err(e), &file).map(|()| len));
             }
-            let buf = done.written().map_err(failed(stage, &file, offset))?;
+            let buf = done.written().map_err(flush_error(stage, &file, offset))?;
             plan.write = Some(super::log::BatchWrite { buf, ..write });
         }
-        if let Some((way, began_ns)) = way {
-            executor.durable_took(way, len, clock.monotonic_ns().saturating_sub(began_ns));
+        if let Some((way, started_ns)) = way {
+            executor.durable_took(way, len, clock.monotonic_ns().saturating_sub(started_ns));
         }
-        still_named(&file)?;
+        check_not_removed(&file)?;
     }
     if let Some(file) = &plan.sync {
         sync(executor, file).await?;
@@ -122,18 +122,18 @@ pub fn perform_blocking(plan: FlushPlan) -> Result<FlushPlan, FlushError> {
             sync_blocking(old)?;
         }
         let file = &roll.next.file;
-        file.write_durable_blocking(0, &roll.header).map_err(failed(Stage::Write, file, 0))?;
-        let Note { file, offset, buf } = &roll.note;
-        file.write_durable_blocking(*offset, buf).map_err(failed(Stage::Write, file, *offset))?;
+        file.write_durable_blocking(0, &roll.header).map_err(flush_error(Stage::Write, file, 0))?;
+        let MarkerWrite { file, offset, buf } = &roll.marker;
+        file.write_durable_blocking(*offset, buf).map_err(flush_error(Stage::Write, file, *offset))?;
     }
     if let Some(write) = &plan.write {
         let file = &write.file;
         if write.durable {
             write_durable_blocking(file, write.offset, &write.buf)?;
         } else {
-            file.write_blocking(write.offset, &write.buf).map_err(failed(Stage::Write, file, write.offset))?;
+            file.write_blocking(write.offset, &write.buf).map_err(flush_error(Stage::Write, file, write.offset))?;
         }
-        still_named(file)?;
+        check_not_removed(file)?;
     }
     if let Some(file) = &plan.sync {
         sync_blocking(file)?;

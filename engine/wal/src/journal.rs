@@ -20,14 +20,14 @@ pub const RECORD_MAX: usize = 256 << 10;
 
 /// The position of a record in the file.
 #[derive(Clone, Copy, Debug)]
-struct Placed {
+struct RecordPosition {
     sequence: u64,
     offset: u64,
 }
 
 /// The space available for the next record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Room {
+pub enum FreeSpace {
     /// Enough for a record of any size.
     Ample,
     /// One block, reserved for this case: the logs have the contents of all other records, and a
@@ -38,7 +38,7 @@ pub enum Room {
 
 /// A record holds data of a shard's log, up to `end`.
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct ShardExtent {
     sequence: u64,
     shard: ShardId,
     end: Lsn,
@@ -51,19 +51,19 @@ pub struct Journal {
     /// Sequence number of the next record.
     sequence: u64,
     /// File offset at which the next record would start.
-    next: u64,
+    next_offset: u64,
     /// The first sequence number that the last record marks as needed.
     needed_from: u64,
     /// The last durable record and those that it marks as needed, oldest first.
-    records: VecDeque<Placed>,
+    records: VecDeque<RecordPosition>,
     /// Data in those records that is not yet known to be durable in its log.
-    held: VecDeque<Held>,
+    unlogged: VecDeque<ShardExtent>,
     /// The LSN up to which each log is known to be durable in its own files.
     logged: Vec<Lsn>,
     /// Buffer for the next record; `None` while a write is in flight.
     buf: Option<AlignedBuf>,
     /// Bytes written since the logs were last asked to flush.
-    since_asked: u64,
+    bytes_since_flush_request: u64,
 }
 
 /// Maximum record size in a file of `bytes` bytes.
@@ -78,13 +78,13 @@ impl Journal {
             bytes,
             salt,
             sequence: 1,
-            next: 0,
+            next_offset: 0,
             needed_from: 1,
             records: VecDeque::new(),
-            held: VecDeque::new(),
+            unlogged: VecDeque::new(),
             logged: vec![Lsn::ZERO; shards],
             buf: Some(AlignedBuf::zeroed(record_max(bytes))),
-            since_asked: 0,
+            bytes_since_flush_request: 0,
         }
     }
 
@@ -107,63 +107,63 @@ impl Journal {
     }
 
     /// Returns the buffer when nothing was written.
-    pub fn give_back(&mut self, buf: AlignedBuf) {
+    pub fn return_buf(&mut self, buf: AlignedBuf) {
         self.buf = Some(buf);
     }
 
     /// Notes that a shard's log is durable in its own files up to `end`.
-    pub fn logged(&mut self, shard: ShardId, end: Lsn) {
+    pub fn mark_logged(&mut self, shard: ShardId, end: Lsn) {
         let logged = &mut self.logged[shard.index()];
         *logged = end.max(*logged);
-        while self.held.front().is_some_and(|held| held.end <= self.logged[held.shard.index()]) {
-            self.held.pop_front();
+        while self.unlogged.front().is_some_and(|extent| extent.end <= self.logged[extent.shard.index()]) {
+            self.unlogged.pop_front();
         }
     }
 
     /// Whether to ask the logs to flush what the journal holds. True once per quarter of the file
     /// written.
-    pub fn asks(&mut self) -> bool {
-        let asks = self.since_asked >= self.bytes / 4;
-        if asks {
-            self.since_asked = 0;
+    pub fn take_flush_request(&mut self) -> bool {
+        let is_due = self.bytes_since_flush_request >= self.bytes / 4;
+        if is_due {
+            self.bytes_since_flush_request = 0;
         }
-        asks
+        is_due
     }
 
-    pub fn room(&self) -> Room {
-        if self.place((record_max(self.bytes) + BLOCK) as u64).is_some() {
-            Room::Ample
-        } else if self.held.is_empty() {
-            Room::LastBlock
+    pub fn free_space(&self) -> FreeSpace {
+        if self.find_offset((record_max(self.bytes) + BLOCK) as u64).is_some() {
+            FreeSpace::Ample
+        } else if self.unlogged.is_empty() {
+            FreeSpace::LastBlock
         } else {
-            Room::None
+            FreeSpace::None
         }
     }
 
     /// The offset at which `len` bytes may be written now.
-    fn place(&self, len: u64) -> Option<u64> {
+    fn find_offset(&self, len: u64) -> Option<u64> {
         let Some(oldest) = self.records.front().map(|oldest| oldest.offset) else { return Some(0) };
         let fits = |from: u64, to: u64| (from + len <= to).then_some(from);
-        if self.next > oldest {
-            fits(self.next, self.bytes).or_else(|| fits(0, oldest))
+        if self.next_offset > oldest {
+            fits(self.next_offset, self.bytes).or_else(|| fits(0, oldest))
         } else {
-            fits(self.next, oldest)
+            fits(self.next_offset, oldest)
         }
     }
 
     /// Completes a record that fits in [`Journal::free_space`], and returns its offset and length.
     /// `extents` gives the LSN up to which it covers each shard's log.
-    pub fn plan(&mut self, record: RecordWriter<'_>, holds: impl Iterator<Item = (ShardId, Lsn)>) -> (u64, usize) {
+    pub fn plan(&mut self, record: RecordWriter<'_>, extents: impl Iterator<Item = (ShardId, Lsn)>) -> (u64, usize) {
         let sequence = self.sequence;
-        self.needed_from = self.held.front().map_or(sequence, |held| held.sequence);
+        self.needed_from = self.unlogged.front().map_or(sequence, |extent| extent.sequence);
         let len = record.finish(self.salt, sequence, self.needed_from);
         // Leave one block free after the record, unless this is the record that frees space.
-        let offset = self.place((len + BLOCK) as u64).or_else(|| self.place(len as u64)).expect("free space was checked");
+        let offset = self.find_offset((len + BLOCK) as u64).or_else(|| self.find_offset(len as u64)).expect("free space was checked");
         self.sequence += 1;
-        self.next = offset + len as u64;
-        self.since_asked += len as u64;
-        self.held.extend(holds.map(|(shard, end)| Held { sequence, shard, end }));
-        self.records.push_back(Placed { sequence, offset });
+        self.next_offset = offset + len as u64;
+        self.bytes_since_flush_request += len as u64;
+        self.unlogged.extend(extents.map(|(shard, end)| ShardExtent { sequence, shard, end }));
+        self.records.push_back(RecordPosition { sequence, offset });
         (offset, len)
     }
 
@@ -178,7 +178,7 @@ impl Journal {
 
 #[cfg(test)]
 mod tests {
-    use corering_format::journal::Part;
+    use corering_format::journal::JournalPart;
     use corering_simulator::Rng;
 
     use super::*;
@@ -188,7 +188,7 @@ mod tests {
     /// Two shards write records, and their logs catch up now and then. No record that the last
     /// durable one needs is overwritten, and space always becomes free again.
     #[test]
-    fn records_go_round_and_spare_what_is_needed() {
+    fn journal_wraps_around_without_overwriting_needed_records() {
         for seed in 0..200 {
             let mut rng = Rng::new(seed);
             let mut journal = Journal::new(BYTES, 1, 2);
@@ -196,24 +196,24 @@ mod tests {
             let mut ends = [Lsn(64), Lsn(64)];
             let (mut full, mut last_blocks, mut needed) = (0, 0, 1);
             while written.len() < 300 {
-                let room = journal.room();
-                let most = match room {
-                    Room::Ample => record_max(BYTES),
-                    Room::LastBlock => BLOCK,
-                    Room::None => {
+                let space = journal.free_space();
+                let max_len = match space {
+                    FreeSpace::Ample => record_max(BYTES),
+                    FreeSpace::LastBlock => BLOCK,
+                    FreeSpace::None => {
                         full += 1;
-                        journal.logged(ShardId(0), ends[0]);
-                        journal.logged(ShardId(1), ends[1]);
+                        journal.mark_logged(ShardId(0), ends[0]);
+                        journal.mark_logged(ShardId(1), ends[1]);
                         continue;
                     }
                 };
-                last_blocks += u32::from(room == Room::LastBlock);
+                last_blocks += u32::from(space == FreeSpace::LastBlock);
                 let mut buf = journal.take_buf().unwrap();
-                let mut record = RecordWriter::new(&mut buf[..most]);
+                let mut record = RecordWriter::new(&mut buf[..max_len]);
                 let shard = rng.index(2);
-                let frames = vec![7; rng.between(1, most as u64 - 100) as usize];
+                let frames = vec![7; rng.between(1, max_len as u64 - 100) as usize];
                 let lsn = Lsn(ends[shard].0 - 64);
-                record.push(Part {
+                record.push(JournalPart {
                     shard: ShardId(shard as u16),
                     lsn,
                     previous: lsn,
@@ -222,18 +222,18 @@ mod tests {
                 });
                 ends[shard] = ends[shard].advance(frames.len() as u64);
                 let (offset, len) = journal.plan(record, std::iter::once((ShardId(shard as u16), ends[shard])));
-                let place = offset..offset + len as u64;
-                assert!(place.end <= BYTES);
-                let spared = written.iter().filter(|(sequence, _)| *sequence >= needed);
-                for (sequence, other) in spared {
-                    assert!(other.end <= place.start || place.end <= other.start, "{sequence} at {other:?}, {place:?}");
+                let range = offset..offset + len as u64;
+                assert!(range.end <= BYTES);
+                let still_needed = written.iter().filter(|(sequence, _)| *sequence >= needed);
+                for (sequence, other) in still_needed {
+                    assert!(other.end <= range.start || range.end <= other.start, "{sequence} at {other:?}, {range:?}");
                 }
-                written.push((written.len() as u64 + 1, place));
+                written.push((written.len() as u64 + 1, range));
                 journal.finish(buf);
                 needed = journal.needed_from;
                 if rng.one_in(6) {
                     let shard = rng.index(2);
-                    journal.logged(ShardId(shard as u16), ends[shard]);
+                    journal.mark_logged(ShardId(shard as u16), ends[shard]);
                 }
             }
             assert!(full > 0 && last_blocks > 0, "seed {seed}: full {full} times, {last_blocks} last blocks");

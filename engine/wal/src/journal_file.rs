@@ -10,26 +10,26 @@ use std::path::Path;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{Life, Lsn, ShardId};
+use corering_base::ids::{Epoch, Lsn, ShardId};
 use corering_base::layout::{JOURNAL_FILE, UNFINISHED_JOURNAL_FILE};
 use corering_format::batch::{BATCH_HEADER_LEN, Frames};
 use corering_format::damage::Damage;
-use corering_format::journal::{Part, decode};
-use corering_runtime::{AlignedBuf, BLOCK, File, Fs, OpenMode, Space};
+use corering_format::journal::{JournalPart, decode};
+use corering_runtime::{AlignedBuf, BLOCK, File, Fs, OpenMode, Allocation};
 
 use super::journal::RECORD_MAX;
-use super::stage::StagedBatch;
+use super::log_buffer::BufferedBatch;
 
 /// Bytes per read.
-const PART: usize = 512 << 10;
-const _: () = assert!(PART >= RECORD_MAX && RECORD_MAX.is_multiple_of(BLOCK));
+const READ_CHUNK: usize = 512 << 10;
+const _: () = assert!(READ_CHUNK >= RECORD_MAX && RECORD_MAX.is_multiple_of(BLOCK));
 
 /// A smaller journal makes the logs flush more often: at 1 MiB, 64 threads lost a tenth of their
 /// writes.
 const BYTES_MIN: u64 = 64 << 10;
 const BYTES_MAX: u64 = 4 << 20;
 /// Maximum size of a new journal. It grows with the log segments.
-const BYTES_FIRST: u64 = 128 << 10;
+const BYTES_INITIAL: u64 = 128 << 10;
 
 /// Full size of the journal for logs with segments of `segment_bytes`.
 pub fn bytes_for(segment_bytes: u64) -> u64 {
@@ -49,26 +49,26 @@ impl JournalFile {
     /// overwrite later ones.
     pub fn prepare(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<Option<JournalFile>> {
         let path = Path::new(JOURNAL_FILE);
-        let shown = fs.root().join(path);
+        let full_path = fs.root().join(path);
         let io = |op| {
-            let shown = shown.clone();
-            move |e| Error::io(op, shown, e)
+            let full_path = full_path.clone();
+            move |e| Error::io(op, full_path, e)
         };
-        let most = bytes_for(segment_bytes);
-        let first = most.min(BYTES_FIRST);
+        let max_bytes = bytes_for(segment_bytes);
+        let initial_bytes = max_bytes.min(BYTES_INITIAL);
         if fs.exists(path).map_err(io("look for"))? {
             let file = fs.open(path, OpenMode::Direct).map_err(io("open"))?;
             let bytes = file.size().map_err(io("size of"))?;
-            if (first..=most).contains(&bytes) && bytes.is_multiple_of(BLOCK as u64) {
-                if bytes > first {
+            if (initial_bytes..=max_bytes).contains(&bytes) && bytes.is_multiple_of(BLOCK as u64) {
+                if bytes > initial_bytes {
                     // The process that grew it may have been killed before the new length was
                     // durable.
                     file.sync_data_blocking().map_err(io("sync"))?;
                 }
                 // Its creator may have been killed before the directory sync.
                 fs.sync_dir(Path::new("")).map_err(io("sync directory of"))?;
-                let waits = file.await_late_writes() == Space::Reserved;
-                return Ok(waits.then_some(JournalFile { file, bytes }));
+                let can_wait = file.await_late_writes() == Allocation::Reserved;
+                return Ok(can_wait.then_some(JournalFile { file, bytes }));
             }
         }
         // Until a new salt is saved, recovery expects a file under this name, the old one or this
@@ -78,18 +78,18 @@ impl JournalFile {
             fs.remove_file(unfinished).map_err(io("remove"))?;
         }
         let file = fs.open(unfinished, OpenMode::CreateNewDirect).map_err(io("create"))?;
-        let space = extend(&*file, 0, first)?;
+        let space = extend(&*file, 0, initial_bytes)?;
         file.sync_data_blocking().map_err(io("sync"))?;
         drop(file);
         fs.rename(unfinished, path).map_err(io("rename"))?;
         fs.sync_dir(Path::new("")).map_err(io("sync directory of"))?;
         let file = fs.open(path, OpenMode::Direct).map_err(io("open"))?;
-        Ok((space == Space::Reserved).then_some(JournalFile { file, bytes: first }))
+        Ok((space == Allocation::Reserved).then_some(JournalFile { file, bytes: initial_bytes }))
     }
 }
 
 /// Extends a file from `from` to `to` bytes with zeros. Does not sync.
-pub fn extend(file: &dyn File, from: u64, to: u64) -> Result<Space> {
+pub fn extend(file: &dyn File, from: u64, to: u64) -> Result<Allocation> {
     let space = file.allocate(to).map_err(|e| Error::io("allocate", file.path(), e))?;
     let zeros = AlignedBuf::zeroed(usize::try_from(BYTES_MIN).unwrap_or(BLOCK));
     for at in (from..to).step_by(zeros.len()) {
@@ -101,52 +101,52 @@ pub fn extend(file: &dyn File, from: u64, to: u64) -> Result<Space> {
 
 /// The batches found in the journal, by shard.
 #[derive(Clone, Default, Debug)]
-pub struct Journaled {
-    batches: BTreeMap<ShardId, Vec<StagedBatch>>,
+pub struct JournalContents {
+    batches: BTreeMap<ShardId, Vec<BufferedBatch>>,
     /// The LSN that each log must reach once it has these batches.
-    reach: BTreeMap<ShardId, Lsn>,
+    required_end: BTreeMap<ShardId, Lsn>,
 }
 
-impl Journaled {
+impl JournalContents {
     /// Reads the records with this salt, written in `epoch`. A salt of zero means that there are
     /// none. Recovery passes a writable `mode`, so that a killed process's in-flight writes can be
     /// waited for.
-    pub fn read(fs: &Arc<dyn Fs>, salt: u64, life: Life, mode: OpenMode) -> Result<Journaled> {
+    pub fn read(fs: &Arc<dyn Fs>, salt: u64, epoch: Epoch, mode: OpenMode) -> Result<JournalContents> {
         if salt == 0 {
-            return Ok(Journaled::default());
+            return Ok(JournalContents::default());
         }
         let path = Path::new(JOURNAL_FILE);
-        let shown = fs.root().join(path);
-        if !fs.exists(path).map_err(|e| Error::io("look for", &shown, e))? {
-            return Err(Error::corrupt(shown, 0, "the journal is missing, and it may hold writes that the logs lack"));
+        let full_path = fs.root().join(path);
+        if !fs.exists(path).map_err(|e| Error::io("look for", &full_path, e))? {
+            return Err(Error::corrupt(full_path, 0, "the journal is missing, and it may hold writes that the logs lack"));
         }
-        let file = fs.open(path, mode).map_err(|e| Error::io("open", &shown, e))?;
+        let file = fs.open(path, mode).map_err(|e| Error::io("open", &full_path, e))?;
         if mode != OpenMode::Read {
             file.await_late_writes();
         }
-        let len = file.size().map_err(|e| Error::io("size of", &shown, e))?;
+        let len = file.size().map_err(|e| Error::io("size of", &full_path, e))?;
         let len = usize::try_from(len.min(BYTES_MAX)).expect("a few MiB").next_multiple_of(BLOCK);
-        let mut records = Records::default();
+        let mut records = RecordScan::default();
         // Read in chunks: fresh memory costs more than the disk reads that fill it. Each chunk is
         // preceded by the bytes in which a record that ends in it may start.
-        let mut window = AlignedBuf::zeroed(RECORD_MAX + PART);
-        for at in (0..len).step_by(PART) {
-            let end = RECORD_MAX + PART.min(len - at);
-            let part = &mut window[RECORD_MAX..end];
-            file.read_all_blocking(at as u64, part).map_err(|e| Error::io_at("read", &shown, at as u64, e))?;
+        let mut window = AlignedBuf::zeroed(RECORD_MAX + READ_CHUNK);
+        for at in (0..len).step_by(READ_CHUNK) {
+            let end = RECORD_MAX + READ_CHUNK.min(len - at);
+            let chunk = &mut window[RECORD_MAX..end];
+            file.read_all_blocking(at as u64, chunk).map_err(|e| Error::io_at("read", &full_path, at as u64, e))?;
             let before = at.min(RECORD_MAX);
-            records.look(&window[RECORD_MAX - before..end], at - before, salt);
-            window.copy_within(PART.., 0);
+            records.scan_chunk(&window[RECORD_MAX - before..end], at - before, salt);
+            window.copy_within(READ_CHUNK.., 0);
         }
-        records.collect(salt, life).map_err(|damage| damage.in_file(&shown, 0))
+        records.collect(salt, epoch).map_err(|damage| damage.in_file(&full_path, 0))
     }
 
     /// The batches that recovery may append to the log of `shard`, which ends at `end`. Merges the
     /// log buffer's with the journal's, keeping the longer version of each batch.
-    pub fn join(&self, shard: ShardId, end: Lsn, stage: Vec<StagedBatch>) -> Vec<StagedBatch> {
-        let mut all: BTreeMap<Lsn, StagedBatch> = BTreeMap::new();
+    pub fn merge_with_buffer(&self, shard: ShardId, end: Lsn, buffered: Vec<BufferedBatch>) -> Vec<BufferedBatch> {
+        let mut all: BTreeMap<Lsn, BufferedBatch> = BTreeMap::new();
         let journaled = self.batches.get(&shard).into_iter().flatten().filter(|batch| batch.lsn >= end);
-        for batch in stage.into_iter().chain(journaled.cloned()) {
+        for batch in buffered.into_iter().chain(journaled.cloned()) {
             match all.entry(batch.lsn) {
                 Entry::Occupied(mut other) if other.get().payload.len() < batch.payload.len() => {
                     other.insert(batch);
@@ -162,84 +162,84 @@ impl Journaled {
 
     /// Describes the loss if the journal shows that the log of `shard` was durable beyond `end`,
     /// its end after all batches were appended.
-    pub fn missing(&self, shard: ShardId, end: Lsn) -> Option<String> {
-        let reach = self.reach.get(&shard).filter(|reach| **reach > end)?;
-        Some(format!("the log ends here, at position {end}, but the journal shows that it was durable up to {reach}"))
+    pub fn describe_loss(&self, shard: ShardId, end: Lsn) -> Option<String> {
+        let required_end = self.required_end.get(&shard).filter(|required_end| **required_end > end)?;
+        Some(format!("the log ends here, at position {end}, but the journal shows that it was durable up to {required_end}"))
     }
 }
 
 /// The relevant records found so far.
 #[derive(Default)]
-struct Records {
+struct RecordScan {
     /// The first sequence number that the newest record marks as needed.
     needed_from: u64,
     /// The needed records and the one before them: file offset and bytes, by sequence number.
     found: BTreeMap<u64, (usize, Vec<u8>)>,
 }
 
-impl Records {
+impl RecordScan {
     /// Scans a chunk of the file that starts at offset `from`.
-    fn look(&mut self, part: &[u8], from: usize, salt: u64) {
-        for at in (0..part.len()).step_by(BLOCK) {
-            let Some(record) = decode(&part[at..], salt) else { continue };
+    fn scan_chunk(&mut self, chunk: &[u8], from: usize, salt: u64) {
+        for at in (0..chunk.len()).step_by(BLOCK) {
+            let Some(record) = decode(&chunk[at..], salt) else { continue };
             if self.found.last_key_value().is_none_or(|(last, _)| *last < record.sequence) {
                 self.needed_from = record.needed_from;
                 self.found = self.found.split_off(&record.needed_from.saturating_sub(1));
             }
             if record.sequence >= self.needed_from.saturating_sub(1) {
-                self.found.insert(record.sequence, (from + at, part[at..at + record.len()].to_vec()));
+                self.found.insert(record.sequence, (from + at, chunk[at..at + record.len()].to_vec()));
             }
         }
     }
 
     /// Collects the batches of the needed records.
-    fn collect(&self, salt: u64, life: Life) -> std::result::Result<Journaled, Damage> {
-        let mut found = Journaled::default();
+    fn collect(&self, salt: u64, epoch: Epoch) -> std::result::Result<JournalContents, Damage> {
+        let mut found = JournalContents::default();
         let Some((last, _)) = self.found.last_key_value() else { return Ok(found) };
         for sequence in self.needed_from..=*last {
             let Some((at, record)) = self.found.get(&sequence) else {
                 // The record followed its predecessor, unless the file wrapped around there.
                 let before = self.found.range(..sequence).next_back();
-                let place = before.map_or(0, |(_, (at, record))| at + record.len());
-                return Err(Damage::new(place, format!("record {sequence} of the journal is damaged or missing")));
+                let offset = before.map_or(0, |(_, (at, record))| at + record.len());
+                return Err(Damage::new(offset, format!("record {sequence} of the journal is damaged or missing")));
             };
             let record = decode(record, salt).expect("the record was decoded before");
             let parts = record.parts().map_err(|damage| Damage { at: damage.at + *at as u64, ..damage })?;
             for part in parts {
-                found.add(&part, life).map_err(|what| Damage::new(*at, what))?;
+                found.add(&part, epoch).map_err(|what| Damage::new(*at, what))?;
             }
         }
         Ok(found)
     }
 }
 
-impl Journaled {
-    fn add(&mut self, part: &Part<'_>, life: Life) -> std::result::Result<(), String> {
-        let mut frames = Frames::new(part.frames, part.at, life);
+impl JournalContents {
+    fn add(&mut self, part: &JournalPart<'_>, epoch: Epoch) -> std::result::Result<(), String> {
+        let mut frames = Frames::new(part.frames, part.at, epoch);
         let count = frames.by_ref().count() as u32;
         if frames.consumed() != part.frames.len() {
             return Err(format!("a frame for position {} of shard {} is damaged", part.at, part.shard));
         }
         let end = part.at.advance(part.frames.len() as u64);
-        let reach = self.reach.entry(part.shard).or_default();
-        *reach = end.max(*reach);
+        let required_end = self.required_end.entry(part.shard).or_default();
+        *required_end = end.max(*required_end);
         let batches = self.batches.entry(part.shard).or_default();
-        let begins = part.at == part.lsn.advance(BATCH_HEADER_LEN as u64);
+        let starts_batch = part.at == part.lsn.advance(BATCH_HEADER_LEN as u64);
         match batches.last_mut().filter(|batch| batch.lsn == part.lsn) {
             Some(batch) if batch.exact_end() == part.at => {
                 batch.payload.extend_from_slice(part.frames);
                 batch.frames += count;
             }
-            None if begins => {
-                let Part { lsn, previous, frames, .. } = *part;
-                batches.push(StagedBatch { life, lsn, previous, frames: count, payload: frames.to_vec() });
+            None if starts_batch => {
+                let JournalPart { lsn, previous, frames, .. } = *part;
+                batches.push(BufferedBatch { epoch, lsn, previous, frames: count, payload: frames.to_vec() });
             }
             // The log has this batch. Otherwise the records with its first frames would be needed
             // too.
             None => {}
             Some(batch) => {
-                let ends = batch.exact_end();
-                return Err(format!("shard {}: frames for position {} do not continue the batch, which ends at {ends}", part.shard, part.at));
+                let batch_end = batch.exact_end();
+                return Err(format!("shard {}: frames for position {} do not continue the batch, which ends at {batch_end}", part.shard, part.at));
             }
         }
         Ok(())

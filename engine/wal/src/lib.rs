@@ -3,22 +3,22 @@
 
 #![deny(unsafe_code)]
 
-pub mod begun;
+pub mod segment_marker;
 pub mod flush;
 pub mod journal;
 pub mod journal_file;
 pub mod log;
-pub mod marks;
+pub mod watermarks;
 pub mod quota;
 pub mod recovery;
-pub mod reread;
+pub mod reader;
 pub mod segments;
-pub mod stage;
-pub mod walk;
+pub mod log_buffer;
+pub mod scan;
 
-pub use log::{Appended, FlushPlan, Log, Next, Refused, Room, Wants};
-pub use marks::Watermarks;
-pub use recovery::{Recovered, recover};
-pub use segments::{Segment, SegmentDir, SegmentSet, Spare};
-pub use stage::LogIdentity;
-pub use walk::{Known, LogReport};
+pub use log::{Appended, FlushPlan, Log, FlushStep, AppendError, SpaceClass, PendingWork};
+pub use watermarks::Watermarks;
+pub use recovery::{RecoveredLog, recover};
+pub use segments::{Segment, SegmentDir, SegmentSet, PreallocatedSegment};
+pub use log_buffer::LogIdentity;
+pub use scan::{ReplayBounds, LogReport};

@@ -12,20 +12,20 @@ use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Life, Lsn};
+use corering_base::ids::{CommitTs, Epoch, Lsn};
 use corering_format::batch::{BATCH_HEADER_LEN, BatchHeader, Frames};
 use corering_format::frame;
 use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
 use corering_format::segment::SEGMENT_HEADER_LEN;
 use corering_runtime::{AlignedBuf, BLOCK, Executor, File, IoBuf, IoOp};
 
-use super::begun::{BegunFile, Note};
-use super::segments::{Segment, SegmentDir, SegmentSet, Spare};
-use super::stage::StagedBatch;
-use super::walk::{Apply, Known, LogReport, Piece, Walked, Walker, replay};
+use super::segment_marker::{MarkerFile, MarkerWrite};
+use super::segments::{Segment, SegmentDir, SegmentSet, PreallocatedSegment};
+use super::log_buffer::BufferedBatch;
+use super::scan::{Apply, ReplayBounds, LogReport, FileExtent, LogScan, LogScanner, replay};
 
 /// A log that can be appended to.
-pub struct Recovered {
+pub struct RecoveredLog {
     pub segments: SegmentSet,
     pub end: Lsn,
     pub report: LogReport,
@@ -37,77 +37,77 @@ pub struct Recovered {
 pub async fn recover(
     executor: &Rc<dyn Executor>,
     dir: &SegmentDir,
-    known: Known,
-    staged: impl AsyncFnOnce(Lsn) -> Result<Vec<StagedBatch>>,
+    bounds: ReplayBounds,
+    buffered: impl AsyncFnOnce(Lsn) -> Result<Vec<BufferedBatch>>,
     apply: &mut Apply<'_>,
-) -> Result<Recovered> {
+) -> Result<RecoveredLog> {
     let mut held_back: Option<(Lsn, Vec<u8>, CommitTs)> = None;
-    let apply: &mut Apply<'_> = &mut |frames: Frames<'_>, to_come| {
-        if !planted(Canary::CutOneRecordEarly) {
-            return apply(frames, to_come);
+    let apply: &mut Apply<'_> = &mut |frames: Frames<'_>, bytes_remaining| {
+        if !planted(Canary::TruncateOneRecordEarly) {
+            return apply(frames, bytes_remaining);
         }
-        let (lsn, bytes) = frames.whole();
+        let (lsn, bytes) = frames.raw();
         let before = held_back.replace((lsn, bytes.to_vec(), frames.settled()));
-        before.map_or(Ok(()), |(lsn, bytes, settled)| apply(Frames::of_right_bytes(lsn, &bytes, settled), to_come))
+        before.map_or(Ok(()), |(lsn, bytes, settled)| apply(Frames::from_verified_bytes(lsn, &bytes, settled), bytes_remaining))
     };
-    let mut repair = Repair { executor, dir, known, report: LogReport::default() };
-    let walker = Walker { executor, dir, known, is_opening: true };
-    let walked = walker.walk(apply).await?;
-    let Walked { trimmed, sealed, active, spares, stumps, end, exact_end, unsure, to_clear, report } = walked;
+    let mut repair = Repair { executor, dir, bounds, report: LogReport::default() };
+    let scanner = LogScanner { executor, dir, bounds, is_opening: true };
+    let scan = scanner.scan(apply).await?;
+    let LogScan { trimmed, sealed, active, preallocated: candidates, incomplete, end, exact_end, unconfirmed, to_clear, report } = scan;
     repair.report = report;
     // This may fail, so it runs before anything is changed.
-    let staged = staged(end).await?;
+    let buffered = buffered(end).await?;
     // A killed process's directory entries and writes may not be durable yet. From here on both are
     // treated as durable, so sync them.
-    dir.fs.sync_dir(&dir.path).map_err(|e| Error::io("sync directory", dir.shown(&dir.path), e))?;
-    repair.write_again(&walker, active.as_ref(), &unsure).await?;
+    dir.fs.sync_dir(&dir.path).map_err(|e| Error::io("sync directory", dir.full_path(&dir.path), e))?;
+    repair.rewrite_unconfirmed(&scanner, active.as_ref(), &unconfirmed).await?;
     for segment in sealed.iter().chain(&active) {
         let done = executor.io(&segment.file, IoOp::SyncData).await;
         done.result.map_err(|e| Error::io("sync", segment.file.path(), e))?;
     }
-    if !planted(Canary::AcceptEarlierLife) {
-        repair.clear(&to_clear).await?;
+    if !planted(Canary::AcceptEarlierEpoch) {
+        repair.zero_blocks(&to_clear).await?;
     }
-    for path in stumps {
-        dir.fs.remove_file(&path).map_err(|e| Error::io("remove", dir.shown(&path), e))?;
+    for path in incomplete {
+        dir.fs.remove_file(&path).map_err(|e| Error::io("remove", dir.full_path(&path), e))?;
     }
-    let mut spare = repair.choose_spare(spares, active.as_ref().map(|segment| segment.sequence))?;
-    let begun = match BegunFile::open(dir) {
-        Err(error) if error.is_no_space() && active.is_some() && spare.is_some() => {
+    let mut preallocated = repair.choose_preallocated(candidates, active.as_ref().map(|segment| segment.sequence))?;
+    let marker_file = match MarkerFile::open(dir) {
+        Err(error) if error.is_no_space() && active.is_some() && preallocated.is_some() => {
             // A database from a build without segment markers must open on a full disk too.
-            spare.take().map_or(Ok(()), |spare| dir.discard(spare))?;
-            BegunFile::open(dir)?
+            preallocated.take().map_or(Ok(()), |preallocated| dir.discard(preallocated))?;
+            MarkerFile::open(dir)?
         }
         opened => opened?,
     };
-    let (active, spare) = match (active, spare) {
-        (Some(active), spare) => {
+    let (active, preallocated) = match (active, preallocated) {
+        (Some(active), preallocated) => {
             // A crash may have preceded the marker, and older builds wrote none.
-            repair.note(&begun, &active).await?;
-            (active, spare)
+            repair.write_marker(&marker_file, &active).await?;
+            (active, preallocated)
         }
-        (None, Some(spare)) => (repair.begin(&begun, spare, Lsn::ZERO).await?, None),
+        (None, Some(preallocated)) => (repair.start_segment(&marker_file, preallocated, Lsn::ZERO).await?, None),
         (None, None) => {
-            let spare = dir.make_spare(executor, 1, 0).await?;
-            (repair.begin(&begun, spare, Lsn::ZERO).await?, None)
+            let preallocated = dir.preallocate(executor, 1, 0).await?;
+            (repair.start_segment(&marker_file, preallocated, Lsn::ZERO).await?, None)
         }
     };
-    let mut segments = SegmentSet { sealed, active, spare, begun };
+    let mut segments = SegmentSet { sealed, active, preallocated, marker_file };
     for old in segments.keep_history(trimmed, dir.history_bytes) {
         dir.recycle(old, None)?;
     }
-    let end = repair.extend(&mut segments, end, exact_end, staged, apply).await?;
-    Ok(Recovered { segments, end, report: repair.report })
+    let end = repair.append_buffered(&mut segments, end, exact_end, buffered, apply).await?;
+    Ok(RecoveredLog { segments, end, report: repair.report })
 }
 
-impl Recovered {
+impl RecoveredLog {
     /// Durably appends one record to a recovered log that is not serving yet. `epoch` is later than
     /// every epoch in the log.
     pub async fn append(
         &mut self,
         executor: &Rc<dyn Executor>,
         dir: &SegmentDir,
-        life: Life,
+        epoch: Epoch,
         settled: CommitTs,
         record: &[u8],
     ) -> Result<()> {
@@ -115,22 +115,22 @@ impl Recovered {
         let header = BatchHeader {
             db_id: dir.id.db_id,
             shard: dir.id.shard,
-            life,
+            epoch,
             lsn: self.end,
             durable: self.end,
             payload_len: len as u32,
             frames: 1,
             settled,
-            beat: 0,
+            detector_tick: 0,
         };
         let mut bytes = AlignedBuf::zeroed(header.len());
         header.encode(&mut bytes);
         let frame = &mut bytes[BATCH_HEADER_LEN..BATCH_HEADER_LEN + len];
         frame[FRAME_HEADER_LEN..FRAME_HEADER_LEN + record.len()].copy_from_slice(record);
-        frame::finish(frame, record.len(), self.end.advance(BATCH_HEADER_LEN as u64), life);
-        let known = Known { from: self.end, durable_floor: self.end, life };
-        let repair = Repair { executor, dir, known, report: LogReport::default() };
-        repair.make_room(&mut self.segments, &header).await?;
+        frame::finish(frame, record.len(), self.end.advance(BATCH_HEADER_LEN as u64), epoch);
+        let bounds = ReplayBounds { from: self.end, durable_floor: self.end, epoch };
+        let repair = Repair { executor, dir, bounds, report: LogReport::default() };
+        repair.ensure_space(&mut self.segments, &header).await?;
         repair.write_batch(&self.segments, &header, bytes).await?;
         self.end = header.end();
         Ok(())
@@ -140,44 +140,44 @@ impl Recovered {
 struct Repair<'a> {
     executor: &'a Rc<dyn Executor>,
     dir: &'a SegmentDir,
-    known: Known,
+    bounds: ReplayBounds,
     report: LogReport,
 }
 
 impl Repair<'_> {
     /// Makes a preallocated segment the active one.
-    async fn begin(&self, begun: &BegunFile, spare: Spare, base: Lsn) -> Result<Segment> {
-        let header = self.dir.header(spare.sequence, base, self.known.life);
-        let path = spare.file.path().to_path_buf();
-        let done = self.executor.io(&spare.file, IoOp::WriteDurable { offset: 0, buf: header }).await;
+    async fn start_segment(&self, marker_file: &MarkerFile, preallocated: PreallocatedSegment, base: Lsn) -> Result<Segment> {
+        let header = self.dir.header(preallocated.sequence, base, self.bounds.epoch);
+        let path = preallocated.file.path().to_path_buf();
+        let done = self.executor.io(&preallocated.file, IoOp::WriteDurable { offset: 0, buf: header }).await;
         done.written().map_err(|e| Error::io_at("write", path, 0, e))?;
-        let segment = spare.begin_at(base);
-        self.note(begun, &segment).await?;
+        let segment = preallocated.start_at(base);
+        self.write_marker(marker_file, &segment).await?;
         Ok(segment)
     }
 
-    async fn note(&self, begun: &BegunFile, segment: &Segment) -> Result<()> {
-        let Note { file, offset, buf } = begun.note(self.dir, segment);
+    async fn write_marker(&self, marker_file: &MarkerFile, segment: &Segment) -> Result<()> {
+        let MarkerWrite { file, offset, buf } = marker_file.prepare_write(self.dir, segment);
         let done = self.executor.io(&file, IoOp::WriteDurable { offset, buf }).await;
         done.written().map(drop).map_err(|e| Error::io_at("write", file.path(), offset, e))
     }
 
     /// Keeps the highest-numbered preallocated segment if it is large enough, and removes the
     /// others.
-    fn choose_spare(&self, mut spares: Vec<Spare>, active: Option<u64>) -> Result<Option<Spare>> {
-        spares.sort_by_key(|s| s.sequence);
-        let keep = spares
+    fn choose_preallocated(&self, mut candidates: Vec<PreallocatedSegment>, active: Option<u64>) -> Result<Option<PreallocatedSegment>> {
+        candidates.sort_by_key(|s| s.sequence);
+        let keep = candidates
             .last()
             .filter(|s| active.is_none_or(|active| s.sequence > active))
             .filter(|s| s.capacity + SEGMENT_HEADER_LEN as u64 >= self.dir.bytes_of(s.sequence))
             .map(|s| s.sequence);
         let mut kept = None;
-        for spare in spares {
-            if Some(spare.sequence) == keep {
-                kept = Some(spare);
+        for preallocated in candidates {
+            if Some(preallocated.sequence) == keep {
+                kept = Some(preallocated);
             } else {
-                let path = self.dir.file_path(spare.sequence);
-                self.dir.fs.remove_file(&path).map_err(|e| Error::io("remove", self.dir.shown(&path), e))?;
+                let path = self.dir.file_path(preallocated.sequence);
+                self.dir.fs.remove_file(&path).map_err(|e| Error::io("remove", self.dir.full_path(&path), e))?;
             }
         }
         Ok(kept)
@@ -185,49 +185,49 @@ impl Repair<'_> {
 
     /// Rewrites data whose earlier fsync may have failed. A new fsync alone would not cover it, yet
     /// everything replayed is treated as durable from here on. The caller syncs.
-    async fn write_again(&self, walker: &Walker<'_>, active: Option<&Segment>, unsure: &VecDeque<Piece>) -> Result<()> {
+    async fn rewrite_unconfirmed(&self, scanner: &LogScanner<'_>, active: Option<&Segment>, unconfirmed: &VecDeque<FileExtent>) -> Result<()> {
         let header = active.map(|segment| (&segment.file, 0, SEGMENT_HEADER_LEN as u64));
-        let pieces = unsure.iter().map(|piece| (&piece.file, piece.offset, piece.len));
-        for (file, offset, len) in header.into_iter().chain(pieces) {
-            let bytes = walker.read(file, offset, usize::try_from(len).expect("a batch fits into memory")).await?;
+        let extents = unconfirmed.iter().map(|extent| (&extent.file, extent.offset, extent.len));
+        for (file, offset, len) in header.into_iter().chain(extents) {
+            let bytes = scanner.read(file, offset, usize::try_from(len).expect("a batch fits into memory")).await?;
             let mut buf = AlignedBuf::zeroed(bytes.len());
             buf.copy_from_slice(&bytes);
-            let whole = buf.len();
-            let done = self.executor.io(file, IoOp::Write { offset, buf: IoBuf::heap(buf, whole) }).await;
+            let total_len = buf.len();
+            let done = self.executor.io(file, IoOp::Write { offset, buf: IoBuf::heap(buf, total_len) }).await;
             done.written().map_err(|e| Error::io_at("rewrite", file.path(), offset, e))?;
         }
         Ok(())
     }
 
     /// Durably overwrites blocks with zeros.
-    async fn clear(&self, places: &[(Arc<dyn File>, u64)]) -> Result<()> {
-        for (file, offset) in places {
+    async fn zero_blocks(&self, blocks: &[(Arc<dyn File>, u64)]) -> Result<()> {
+        for (file, offset) in blocks {
             let buf = IoBuf::heap(AlignedBuf::zeroed(BLOCK), BLOCK);
             let done = self.executor.io(file, IoOp::Write { offset: *offset, buf }).await;
             done.written().map_err(|e| Error::io_at("clear", file.path(), *offset, e))?;
         }
-        if let Some((file, _)) = places.first() {
+        if let Some((file, _)) = blocks.first() {
             self.executor.io(file, IoOp::SyncData).await.result.map_err(|e| Error::io("sync", file.path(), e))?;
         }
         Ok(())
     }
 
     /// Appends the buffered batches that the log lacks, as they would have been written.
-    async fn extend(
+    async fn append_buffered(
         &mut self,
         segments: &mut SegmentSet,
         mut end: Lsn,
         mut exact_end: Option<Lsn>,
-        all_staged: Vec<StagedBatch>,
+        batches: Vec<BufferedBatch>,
         apply: &mut Apply<'_>,
     ) -> Result<Lsn> {
-        for staged in all_staged {
-            if !staged.follows(end, exact_end) {
+        for buffered in batches {
+            if !buffered.follows(end, exact_end) {
                 continue;
             }
-            exact_end = Some(staged.exact_end());
-            let (header, bytes) = self.rebuild(&staged, end);
-            self.make_room(segments, &header).await?;
+            exact_end = Some(buffered.exact_end());
+            let (header, bytes) = self.rebuild_batch(&buffered, end);
+            self.ensure_space(segments, &header).await?;
             replay(self.dir, &segments.active, &header, &bytes, header.end(), &mut self.report, apply)?;
             self.write_batch(segments, &header, bytes).await?;
             self.report.records_added += u64::from(header.frames);
@@ -237,17 +237,17 @@ impl Repair<'_> {
     }
 
     /// Rolls over to a new segment if the batch does not fit into the active one.
-    async fn make_room(&self, segments: &mut SegmentSet, header: &BatchHeader) -> Result<()> {
+    async fn ensure_space(&self, segments: &mut SegmentSet, header: &BatchHeader) -> Result<()> {
         let (end, len) = (header.lsn, header.len() as u64);
         if header.end() <= segments.active.end() {
             return Ok(());
         }
-        let next = match segments.spare.take() {
-            Some(spare) if spare.capacity >= len => spare,
-            Some(small) => self.dir.make_spare(self.executor, small.sequence + 1, len).await?,
-            None => self.dir.make_spare(self.executor, segments.active.sequence + 1, len).await?,
+        let next = match segments.preallocated.take() {
+            Some(preallocated) if preallocated.capacity >= len => preallocated,
+            Some(small) => self.dir.preallocate(self.executor, small.sequence + 1, len).await?,
+            None => self.dir.preallocate(self.executor, segments.active.sequence + 1, len).await?,
         };
-        let next = self.begin(&segments.begun, next, end).await?;
+        let next = self.start_segment(&segments.marker_file, next, end).await?;
         let mut old = std::mem::replace(&mut segments.active, next);
         old.capacity = end.bytes_since(old.base);
         segments.sealed.push_back(old);
@@ -261,21 +261,21 @@ impl Repair<'_> {
         done.written().map(drop).map_err(|e| Error::io_at("write", file.path(), offset, e))
     }
 
-    fn rebuild(&self, staged: &StagedBatch, durable: Lsn) -> (BatchHeader, AlignedBuf) {
+    fn rebuild_batch(&self, buffered: &BufferedBatch, durable: Lsn) -> (BatchHeader, AlignedBuf) {
         let header = BatchHeader {
             db_id: self.dir.id.db_id,
             shard: self.dir.id.shard,
-            life: staged.life,
-            lsn: staged.lsn,
+            epoch: buffered.epoch,
+            lsn: buffered.lsn,
             durable,
-            payload_len: staged.payload.len() as u32,
-            frames: staged.frames,
+            payload_len: buffered.payload.len() as u32,
+            frames: buffered.frames,
             settled: CommitTs::ZERO,
-            beat: 0,
+            detector_tick: 0,
         };
         let mut bytes = AlignedBuf::zeroed(header.len());
         header.encode(&mut bytes);
-        bytes[BATCH_HEADER_LEN..BATCH_HEADER_LEN + staged.payload.len()].copy_from_slice(&staged.payload);
+        bytes[BATCH_HEADER_LEN..BATCH_HEADER_LEN + buffered.payload.len()].copy_from_slice(&buffered.payload);
         (header, bytes)
     }
 }

@@ -20,13 +20,13 @@ use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
-use corering_base::ids::{Life, Lsn};
+use corering_base::ids::{Epoch, Lsn};
 use corering_base::layout::{segment_name, unfinished_segment_name};
 use corering_format::segment::{SEGMENT_HEADER_LEN, SegmentHeader};
-use corering_runtime::{AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, OpenMode, Space, off_core};
+use corering_runtime::{AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, OpenMode, Allocation, off_core};
 
-use super::begun::BegunFile;
-use super::stage::LogIdentity;
+use super::segment_marker::MarkerFile;
+use super::log_buffer::LogIdentity;
 
 /// A shard's first segment is small, to keep small databases small. Each later one doubles in size.
 const FIRST_SEGMENT_BYTES: u64 = 128 << 10;
@@ -61,7 +61,7 @@ impl Segment {
 
 /// A preallocated file that is ready to become the active segment.
 #[derive(Clone)]
-pub struct Spare {
+pub struct PreallocatedSegment {
     pub file: Arc<dyn File>,
     pub sequence: u64,
     pub capacity: u64,
@@ -69,18 +69,18 @@ pub struct Spare {
     pub written: u64,
 }
 
-impl Spare {
-    pub fn begin_at(self, base: Lsn) -> Segment {
-        let Spare { file, sequence, capacity, written } = self;
+impl PreallocatedSegment {
+    pub fn start_at(self, base: Lsn) -> Segment {
+        let PreallocatedSegment { file, sequence, capacity, written } = self;
         Segment { file, sequence, base, capacity, written }
     }
 }
 
 /// [`Segment::written`] for a file of which only the kind of its space is known.
-pub fn written_of(space: Space, capacity: u64) -> u64 {
+pub fn initially_written(space: Allocation, capacity: u64) -> u64 {
     match space {
-        Space::Reserved => 0,
-        Space::Written => capacity,
+        Allocation::Reserved => 0,
+        Allocation::Written => capacity,
     }
 }
 
@@ -88,9 +88,9 @@ pub fn written_of(space: Space, capacity: u64) -> u64 {
 pub struct SegmentSet {
     pub sealed: VecDeque<Segment>,
     pub active: Segment,
-    pub spare: Option<Spare>,
+    pub preallocated: Option<PreallocatedSegment>,
     /// Names the active segment.
-    pub begun: BegunFile,
+    pub marker_file: MarkerFile,
 }
 
 impl SegmentSet {
@@ -145,14 +145,14 @@ impl Segment {
 
 /// A segment file under construction. It is removed on drop, after an error or when a close cancels
 /// its creation.
-struct Unfinished {
+struct UnfinishedFile {
     fs: Arc<dyn Fs>,
     /// Its current path.
     path: PathBuf,
     is_finished: bool,
 }
 
-impl Drop for Unfinished {
+impl Drop for UnfinishedFile {
     fn drop(&mut self) {
         if !self.is_finished {
             // If this fails, the next open adopts or removes the file.
@@ -179,10 +179,10 @@ impl SegmentDir {
 
     /// Syncs the directory, making its entries durable.
     pub fn sync(&self) -> Result<()> {
-        self.fs.sync_dir(&self.path).map_err(|e| Error::io("sync directory", self.shown(&self.path), e))
+        self.fs.sync_dir(&self.path).map_err(|e| Error::io("sync directory", self.full_path(&self.path), e))
     }
 
-    pub fn shown(&self, path: &Path) -> PathBuf {
+    pub fn full_path(&self, path: &Path) -> PathBuf {
         self.fs.root().join(path)
     }
 
@@ -194,11 +194,11 @@ impl SegmentDir {
     }
 
     /// [`SegmentDir::bytes_of`], capped at `max_bytes` but large enough for `batch_bytes`.
-    pub fn bytes_wanted(&self, sequence: u64, batch_bytes: u64, most: u64) -> u64 {
+    pub fn bytes_wanted(&self, sequence: u64, batch_bytes: u64, max_bytes: u64) -> u64 {
         // `batch_bytes` may end inside an open batch, but files hold whole blocks.
         let batch_bytes = batch_bytes.next_multiple_of(BLOCK as u64);
-        let most = most / BLOCK as u64 * BLOCK as u64;
-        self.bytes_of(sequence).min(most).max(batch_bytes + SEGMENT_HEADER_LEN as u64)
+        let max_bytes = max_bytes / BLOCK as u64 * BLOCK as u64;
+        self.bytes_of(sequence).min(max_bytes).max(batch_bytes + SEGMENT_HEADER_LEN as u64)
     }
 
     /// Minimum segment size of a log that has grown, unless a batch needs more.
@@ -211,9 +211,9 @@ impl SegmentDir {
         self.bytes_of(active.sequence).max(active.capacity + SEGMENT_HEADER_LEN as u64) >= self.bytes_min()
     }
 
-    pub fn header(&self, sequence: u64, base: Lsn, life: Life) -> IoBuf {
+    pub fn header(&self, sequence: u64, base: Lsn, epoch: Epoch) -> IoBuf {
         let mut block = AlignedBuf::zeroed(SEGMENT_HEADER_LEN);
-        SegmentHeader { db_id: self.id.db_id, shard: self.id.shard, sequence, base_lsn: base, life }.encode(&mut block);
+        SegmentHeader { db_id: self.id.db_id, shard: self.id.shard, sequence, base_lsn: base, epoch }.encode(&mut block);
         IoBuf::heap(block, SEGMENT_HEADER_LEN)
     }
 
@@ -222,40 +222,40 @@ impl SegmentDir {
     ///
     /// The file gets its final name once it is complete. The next open removes an incomplete file
     /// left by a kill.
-    pub async fn make_spare(&self, executor: &Rc<dyn Executor>, sequence: u64, batch_bytes: u64) -> Result<Spare> {
-        self.make_spare_of(executor, sequence, self.bytes_wanted(sequence, batch_bytes, u64::MAX)).await
+    pub async fn preallocate(&self, executor: &Rc<dyn Executor>, sequence: u64, batch_bytes: u64) -> Result<PreallocatedSegment> {
+        self.preallocate_exact(executor, sequence, self.bytes_wanted(sequence, batch_bytes, u64::MAX)).await
     }
 
     /// Like [`SegmentDir::preallocate`], for a file of exactly `bytes` bytes.
-    pub async fn make_spare_of(&self, executor: &Rc<dyn Executor>, sequence: u64, bytes: u64) -> Result<Spare> {
+    pub async fn preallocate_exact(&self, executor: &Rc<dyn Executor>, sequence: u64, bytes: u64) -> Result<PreallocatedSegment> {
         let dir = self.clone();
-        off_core(&**executor, move || dir.make_spare_blocking(sequence, bytes)).await
+        off_core(&**executor, move || dir.preallocate_blocking(sequence, bytes)).await
     }
 
-    fn make_spare_blocking(&self, sequence: u64, bytes: u64) -> Result<Spare> {
+    fn preallocate_blocking(&self, sequence: u64, bytes: u64) -> Result<PreallocatedSegment> {
         let (sequence, unfinished, file) = self.create_file(sequence)?;
-        let shown = self.shown(&unfinished.path);
-        let space = file.allocate(bytes).map_err(|e| Error::io("allocate", &shown, e))?;
-        file.sync_data_blocking().map_err(|e| Error::io("sync", &shown, e))?;
-        let file = self.name_spare(unfinished, sequence)?;
+        let full_path = self.full_path(&unfinished.path);
+        let space = file.allocate(bytes).map_err(|e| Error::io("allocate", &full_path, e))?;
+        file.sync_data_blocking().map_err(|e| Error::io("sync", &full_path, e))?;
+        let file = self.rename_finished(unfinished, sequence)?;
         let capacity = bytes - SEGMENT_HEADER_LEN as u64;
-        Ok(Spare { file, sequence, capacity, written: written_of(space, capacity) })
+        Ok(PreallocatedSegment { file, sequence, capacity, written: initially_written(space, capacity) })
     }
 
     /// Creates a new file under the first free number from `sequence` on. Only a file created here
     /// may be removed again.
-    fn create_file(&self, mut sequence: u64) -> Result<(u64, Unfinished, Arc<dyn File>)> {
+    fn create_file(&self, mut sequence: u64) -> Result<(u64, UnfinishedFile, Arc<dyn File>)> {
         loop {
-            let (named, path) = (self.file_path(sequence), self.path.join(unfinished_segment_name(sequence)));
-            let taken = self.fs.exists(&named).map_err(|e| Error::io("look for", self.shown(&named), e))?;
+            let (final_path, path) = (self.file_path(sequence), self.path.join(unfinished_segment_name(sequence)));
+            let taken = self.fs.exists(&final_path).map_err(|e| Error::io("look for", self.full_path(&final_path), e))?;
             if !taken {
                 match self.fs.open(&path, OpenMode::CreateNewDirect) {
                     Ok(file) => {
-                        let unfinished = Unfinished { fs: Arc::clone(&self.fs), path, is_finished: false };
+                        let unfinished = UnfinishedFile { fs: Arc::clone(&self.fs), path, is_finished: false };
                         return Ok((sequence, unfinished, file));
                     }
                     Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-                    Err(e) => return Err(Error::io("create", self.shown(&path), e)),
+                    Err(e) => return Err(Error::io("create", self.full_path(&path), e)),
                 }
             }
             // Left by a failed attempt whose cleanup failed too. The next open removes it.
@@ -264,24 +264,24 @@ impl SegmentDir {
     }
 
     /// Renames a complete file to its final name and reopens it.
-    fn name_spare(&self, mut unfinished: Unfinished, sequence: u64) -> Result<Arc<dyn File>> {
+    fn rename_finished(&self, mut unfinished: UnfinishedFile, sequence: u64) -> Result<Arc<dyn File>> {
         let to = self.file_path(sequence);
-        let shown = self.shown(&to);
-        self.fs.rename(&unfinished.path, &to).map_err(|e| Error::io("rename", self.shown(&unfinished.path), e))?;
+        let full_path = self.full_path(&to);
+        self.fs.rename(&unfinished.path, &to).map_err(|e| Error::io("rename", self.full_path(&unfinished.path), e))?;
         unfinished.path.clone_from(&to);
         if !planted(Canary::SkipDirectorySync) {
             self.sync()?;
         }
         // The old handle would show the temporary name in messages.
-        let file = self.fs.open(&to, OpenMode::Direct).map_err(|e| Error::io("open", &shown, e))?;
+        let file = self.fs.open(&to, OpenMode::Direct).map_err(|e| Error::io("open", &full_path, e))?;
         unfinished.is_finished = true;
         Ok(file)
     }
 
     /// Removes a preallocated segment that will not be used.
-    pub fn discard(&self, spare: Spare) -> Result<()> {
-        let path = self.file_path(spare.sequence);
-        self.fs.remove_file(&path).map_err(|e| Error::io("remove", self.shown(&path), e))
+    pub fn discard(&self, segment: PreallocatedSegment) -> Result<()> {
+        let path = self.file_path(segment.sequence);
+        self.fs.remove_file(&path).map_err(|e| Error::io("remove", self.full_path(&path), e))
     }
 
     /// Recycles a trimmed segment's file as `next`, given as sequence number and file size. The
@@ -290,35 +290,35 @@ impl SegmentDir {
     /// A smaller file is grown: removing it would stall other disk I/O
     /// (benches/results/CHOICES.md), and its written blocks are cheap to overwrite. If it cannot
     /// grow it is removed, which frees space for the next attempt.
-    pub fn recycle(&self, segment: Segment, next: Option<(u64, u64)>) -> Result<Option<Spare>> {
+    pub fn recycle(&self, segment: Segment, next: Option<(u64, u64)>) -> Result<Option<PreallocatedSegment>> {
         let from = self.file_path(segment.sequence);
-        let shown = self.shown(&from);
+        let full_path = self.full_path(&from);
         let grown = next.and_then(|(sequence, bytes)| Some((sequence, bytes, grow(&*segment.file, bytes).ok()??)));
         let Some((sequence, bytes, space)) = grown else {
-            self.fs.remove_file(&from).map_err(|e| Error::io("remove", &shown, e))?;
+            self.fs.remove_file(&from).map_err(|e| Error::io("remove", &full_path, e))?;
             return Ok(None);
         };
         let to = self.file_path(sequence);
-        self.fs.rename(&from, &to).map_err(|e| Error::io("rename", &shown, e))?;
+        self.fs.rename(&from, &to).map_err(|e| Error::io("rename", &full_path, e))?;
         self.sync()?;
         // The old handle would show the old name in messages, so reopen the file.
-        let file = self.fs.open(&to, OpenMode::Direct).map_err(|e| Error::io("open", self.shown(&to), e))?;
+        let file = self.fs.open(&to, OpenMode::Direct).map_err(|e| Error::io("open", self.full_path(&to), e))?;
         let capacity = bytes - SEGMENT_HEADER_LEN as u64;
         // A sealed segment's `capacity` is its used size.
-        let written = segment.written.max(segment.capacity).max(written_of(space, capacity));
-        Ok(Some(Spare { file, sequence, capacity, written }))
+        let written = segment.written.max(segment.capacity).max(initially_written(space, capacity));
+        Ok(Some(PreallocatedSegment { file, sequence, capacity, written }))
     }
 }
 
 /// Durably grows a file to `bytes`. `None` if it is already larger.
-fn grow(file: &dyn File, bytes: u64) -> io::Result<Option<Space>> {
+fn grow(file: &dyn File, bytes: u64) -> io::Result<Option<Allocation>> {
     match file.size()?.cmp(&bytes) {
         Ordering::Less => {
             let space = file.allocate(bytes)?;
             file.sync_data_blocking()?;
             Ok(Some(space))
         }
-        Ordering::Equal => Ok(Some(Space::Reserved)),
+        Ordering::Equal => Ok(Some(Allocation::Reserved)),
         Ordering::Greater => Ok(None),
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{compile, expect_success, workplace};
+use crate::support::{compile, expect_success, test_dir};
 
 /// The number of kills and restarts on one directory, per level. `CORERING_TEST_CRASH_ROUNDS`
 /// overrides it.
@@ -67,7 +67,7 @@ fn check(program: &Path, dir: &Path, acknowledged: &[u8], what: &str) {
 }
 
 fn kill_in_a_loop(source: &str, level: &str) {
-    let dir = workplace("crash");
+    let dir = test_dir("crash");
     let program = compile(source, &[], dir.path());
     let data = dir.path().join("data");
     let mut acknowledged = Vec::new();

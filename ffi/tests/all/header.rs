@@ -108,7 +108,7 @@ fn the_headers_are_c11_and_cpp17_without_a_warning() {
 
 /// One line states the problem, instead of a page of errors from inside the header.
 #[test]
-fn cpp14_is_told_what_is_needed() {
+fn cpp14_gets_one_clear_error() {
     let dir = tempfile::tempdir().expect("a place for a file");
     let cpp = dir.path().join("old.cpp");
     std::fs::write(&cpp, "#include <corering.hpp>\nint main() {}\n").unwrap();
@@ -118,6 +118,6 @@ fn cpp14_is_told_what_is_needed() {
         .arg(&cpp)
         .output()
         .expect("a compiler is installed");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains("needs C++17") && said.matches("error:").count() == 1, "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("needs C++17") && stderr.matches("error:").count() == 1, "{stderr}");
 }

@@ -8,10 +8,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::support::{compile, workplace};
-use corering_proof::{linear, text};
+use crate::support::{compile, test_dir};
+use corering_proof::{linearizability, text};
 
-const BEGINS_WITHIN: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn rounds() -> u64 {
     std::env::var("CORERING_TEST_HISTORY_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(4)
@@ -23,22 +23,22 @@ fn signal(child: &Child, name: &str) {
 }
 
 /// Runs the program once, and returns the history that it printed.
-fn live(program: &Path, dir: &Path, level: &str, round: u64) -> String {
+fn run_and_kill(program: &Path, dir: &Path, level: &str, round: u64) -> String {
     let mut child = Command::new(program)
         .args([dir.as_os_str(), level.as_ref(), round.to_string().as_ref()])
         .stdout(Stdio::piped())
         .spawn()
         .expect("the program can be started");
     let mut out = child.stdout.take().expect("it is piped");
-    let (begins, began) = std::sync::mpsc::channel();
+    let (started_tx, started_rx) = std::sync::mpsc::channel();
     let reader = std::thread::spawn(move || {
-        let mut told = vec![0];
-        out.read_exact(&mut told)?;
-        let _ = begins.send(());
-        out.read_to_end(&mut told).map(|_| String::from_utf8(told).expect("the program writes text"))
+        let mut printed = vec![0];
+        out.read_exact(&mut printed)?;
+        let _ = started_tx.send(());
+        out.read_to_end(&mut printed).map(|_| String::from_utf8(printed).expect("the program writes text"))
     });
     // On a busy machine, opening the database may take a while.
-    began.recv_timeout(BEGINS_WITHIN).expect("the program reports its first call");
+    started_rx.recv_timeout(STARTUP_TIMEOUT).expect("the program reports its first call");
     std::thread::sleep(Duration::from_millis(150 + round * 97 % 250));
     signal(&child, "STOP");
     std::thread::sleep(Duration::from_millis(30));
@@ -51,17 +51,17 @@ fn live(program: &Path, dir: &Path, level: &str, round: u64) -> String {
 }
 
 fn record_and_check(level: &str) {
-    let dir = workplace("history");
+    let dir = test_dir("history");
     let program = compile("c/tests/history.c", &[], dir.path());
     let data = dir.path().join("data");
     let mut history = Vec::new();
     for round in 0..rounds() {
-        let told = live(&program, &data, level, round);
-        let calls = text::parse(&told, 0).unwrap_or_else(|error| panic!("round {round}: {error}"));
+        let printed = run_and_kill(&program, &data, level, round);
+        let calls = text::parse(&printed, 0).unwrap_or_else(|error| panic!("round {round}: {error}"));
         assert!(calls.len() > 10, "round {round}: only {} calls", calls.len());
         history.extend(calls);
     }
-    let accepted = linear::check(history).unwrap_or_else(|refusal| panic!("{level}: {refusal}"));
+    let accepted = linearizability::check(history).unwrap_or_else(|refusal| panic!("{level}: {refusal}"));
     println!("{level}: {accepted:?}");
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::support::{address_sanitizer, compile, expect_success, root, valgrind, workplace};
+use crate::support::{address_sanitizer, compile, expect_success, root, valgrind, test_dir};
 
 const SOURCE: &str = "c/tests/matrix.c";
 const HANDLES: [&str; 7] = ["db", "batch", "snapshot", "iterator", "queue", "watch", "tx"];
@@ -91,21 +91,21 @@ fn run(dir: &Path) -> Command {
 }
 
 #[test]
-fn every_function_answers_every_misuse() {
-    let dir = workplace("matrix");
+fn every_function_handles_every_misuse() {
+    let dir = test_dir("matrix");
     expect_every_row("the matrix", &run(dir.path()).output().expect("the program can be started"));
 }
 
 #[test]
-fn every_function_answers_every_misuse_under_address_sanitizer() {
-    let dir = workplace("matrix-asan");
+fn every_function_handles_every_misuse_under_address_sanitizer() {
+    let dir = test_dir("matrix-asan");
     let output = address_sanitizer(SOURCE, dir.path()).output().expect("the program can be started");
     expect_every_row("the matrix under AddressSanitizer", &output);
 }
 
 #[test]
-fn every_function_answers_every_misuse_under_valgrind() {
-    let dir = workplace("matrix-valgrind");
+fn every_function_handles_every_misuse_under_valgrind() {
+    let dir = test_dir("matrix-valgrind");
     let program = compile(SOURCE, &[], dir.path());
     let output = valgrind(&program, dir.path()).output().expect("valgrind is installed");
     expect_every_row("the matrix under valgrind", &output);
@@ -114,7 +114,7 @@ fn every_function_answers_every_misuse_under_valgrind() {
 /// Without threads, valgrind can also check for leaks, including in the library's own code.
 #[test]
 fn what_needs_no_database_leaks_nothing_under_valgrind() {
-    let dir = workplace("matrix-leaks");
+    let dir = test_dir("matrix-leaks");
     let program = compile(SOURCE, &[], dir.path());
     let output = Command::new("valgrind")
         .args(["-q", "--error-exitcode=9", "--leak-check=full", "--errors-for-leak-kinds=definite"])

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{address_sanitizer, compile, expect_success, valgrind, workplace};
+use crate::support::{address_sanitizer, compile, expect_success, valgrind, test_dir};
 
 fn run(program: &Path, dir: &Path) {
     let output = Command::new(program).arg(dir).current_dir(dir).output().expect("the program can be started");
@@ -13,22 +13,22 @@ fn run(program: &Path, dir: &Path) {
 
 #[test]
 fn every_function_works_from_c() {
-    let dir = workplace("basic-c");
+    let dir = test_dir("basic-c");
     run(&compile("c/tests/basic.c", &[], dir.path()), dir.path());
 }
 
 #[test]
 fn options_take_effect_or_are_refused() {
-    let dir = workplace("options-c");
+    let dir = test_dir("options-c");
     run(&compile("c/tests/options.c", &[], dir.path()), dir.path());
 }
 
 /// Programs cannot create collections, so the test writes them through the engine first.
 #[test]
-fn collections_are_told_from_strings() {
+fn collections_are_distinguished_from_strings() {
     use corering_engine::{Engine, Error, Keyspace, Kind, Options, WriteOptions};
 
-    let dir = workplace("types-cpp");
+    let dir = test_dir("types-cpp");
     let engine = Engine::open(dir.path().join("types"), Options { shards: Some(2), ..Options::default() }).unwrap();
     let (client, keyspace) = (engine.client(), Keyspace::DEFAULT);
     for (nth, key) in ["hash", "list", "set", "zset", "stream", "other"].into_iter().enumerate() {
@@ -47,20 +47,20 @@ fn collections_are_told_from_strings() {
 
 #[test]
 fn every_function_works_from_cpp() {
-    let dir = workplace("basic-cpp");
+    let dir = test_dir("basic-cpp");
     run(&compile("cpp/tests/basic.cpp", &[], dir.path()), dir.path());
 }
 
 #[test]
 fn accidents_in_cpp_are_harmless_refused_or_do_not_compile() {
-    let dir = workplace("accidents-cpp");
+    let dir = test_dir("accidents-cpp");
     run(&compile("cpp/tests/accidents.cpp", &[], dir.path()), dir.path());
 }
 
 /// The non-throwing API is available with exceptions disabled.
 #[test]
 fn cpp_without_exceptions_compiles() {
-    let dir = workplace("noexcept-cpp");
+    let dir = test_dir("noexcept-cpp");
     let source = dir.path().join("quiet.cpp");
     let text = r#"#include <corering.hpp>
 int main() {
@@ -79,7 +79,7 @@ int main() {
 
 #[test]
 fn every_misuse_gets_a_status() {
-    let dir = workplace("misuse");
+    let dir = test_dir("misuse");
     run(&compile("c/tests/misuse.c", &[], dir.path()), dir.path());
 }
 
@@ -87,7 +87,7 @@ fn every_misuse_gets_a_status() {
 /// its allocations are.
 #[test]
 fn every_misuse_gets_a_status_under_address_sanitizer() {
-    let dir = workplace("misuse-asan");
+    let dir = test_dir("misuse-asan");
     let output = address_sanitizer("c/tests/misuse.c", dir.path()).output().expect("the program can be started");
     expect_success("misuse under AddressSanitizer", &output);
 }
@@ -95,7 +95,7 @@ fn every_misuse_gets_a_status_under_address_sanitizer() {
 /// Also checks the library's code, which AddressSanitizer does not instrument.
 #[test]
 fn every_misuse_gets_a_status_under_valgrind() {
-    let dir = workplace("misuse-valgrind");
+    let dir = test_dir("misuse-valgrind");
     let program = compile("c/tests/misuse.c", &[], dir.path());
     let output = valgrind(&program, dir.path()).output().expect("valgrind is installed");
     expect_success("misuse under valgrind", &output);
@@ -111,7 +111,7 @@ fn the_examples_work() {
         "cpp/examples/locks.cpp",
         "cpp/examples/recipes.cpp",
     ] {
-        let dir = workplace("examples");
+        let dir = test_dir("examples");
         run(&compile(source, &[], dir.path()), dir.path());
     }
 }

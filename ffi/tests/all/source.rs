@@ -17,12 +17,12 @@ fn sources() -> Vec<(PathBuf, String)> {
 
 /// The modules that may use `unsafe`: for C pointers, handle slots, the wipe-on-fork page, and the
 /// one block in the guard macro.
-const ROOMS: [&str; 4] = ["raw.rs", "registry.rs", "process.rs", "guard.rs"];
+const UNSAFE_MODULES: [&str; 4] = ["raw.rs", "registry.rs", "process.rs", "guard.rs"];
 
 #[test]
-fn unsafe_blocks_are_in_the_rooms_made_for_them() {
+fn unsafe_blocks_are_only_in_the_allowed_modules() {
     for (path, text) in sources() {
-        if ROOMS.iter().any(|room| path.ends_with(room)) {
+        if UNSAFE_MODULES.iter().any(|module| path.ends_with(module)) {
             continue;
         }
         for (number, line) in text.lines().enumerate() {
@@ -31,7 +31,7 @@ fn unsafe_blocks_are_in_the_rooms_made_for_them() {
                 code.trim_start().starts_with("#[unsafe(no_mangle)]") || code.contains("pub unsafe extern \"C\" fn");
             assert!(
                 !code.contains("unsafe") || export || code.contains("unsafe_code"),
-                "{}:{}: `unsafe` outside of {ROOMS:?}: {line}",
+                "{}:{}: `unsafe` outside of {UNSAFE_MODULES:?}: {line}",
                 path.display(),
                 number + 1
             );
@@ -49,15 +49,15 @@ fn every_exported_function_has_the_five_headings_in_order() {
                 continue;
             }
             functions += 1;
-            let place = format!("{}:{}", path.display(), number + 1);
+            let location = format!("{}:{}", path.display(), number + 1);
             let comment: Vec<&str> =
                 lines[..number].iter().rev().take_while(|line| line.starts_with("///")).copied().collect();
             let comment: String = comment.into_iter().rev().map(|line| line.trim_start_matches("///")).collect();
-            let places: Vec<Option<usize>> =
+            let positions: Vec<Option<usize>> =
                 ["Owns: ", "Writes: ", "Threads: ", "Status: ", "Safety: "].map(|heading| comment.find(heading)).into();
-            assert!(places.iter().all(Option::is_some), "{place}: a heading is missing");
-            assert!(places.is_sorted(), "{place}: the headings are out of order");
-            assert!(lines[number + 1].contains("extern \"C\" fn corering_"), "{place}: the name lacks the corering_ prefix");
+            assert!(positions.iter().all(Option::is_some), "{location}: a heading is missing");
+            assert!(positions.is_sorted(), "{location}: the headings are out of order");
+            assert!(lines[number + 1].contains("extern \"C\" fn corering_"), "{location}: the name lacks the corering_ prefix");
         }
     }
     assert!(functions > 30, "only {functions} exported functions were found: is the search pattern out of date?");

@@ -5,7 +5,7 @@ use std::mem::{offset_of, size_of};
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{expect_success, library, root, workplace};
+use crate::support::{expect_success, library, root, test_dir};
 use corering::*;
 
 fn run(program: &str, args: &[&str]) -> String {
@@ -154,7 +154,7 @@ fn exactly_these_names_are_exported() {
 /// libraries and parts of the C library, also in a fully static link.
 #[test]
 fn the_static_library_shows_these_names_alone_and_links() {
-    let dir = workplace("static");
+    let dir = test_dir("static");
     let archive = dir.path().join("libcorering.a");
     let made = Command::new("sh")
         .arg(root().join("scripts/static-lib.sh"))
@@ -162,15 +162,15 @@ fn the_static_library_shows_these_names_alone_and_links() {
         .output()
         .expect("there is a shell");
     expect_success("static-lib.sh", &made);
-    let shown =
+    let symbols =
         Command::new("nm").args(["-g", "--defined-only"]).arg(&archive).output().expect("binutils are installed");
-    expect_success("nm", &shown);
-    let shown = String::from_utf8(shown.stdout).expect("text");
+    expect_success("nm", &symbols);
+    let symbols = String::from_utf8(symbols.stdout).expect("text");
     let found: BTreeSet<&str> =
-        shown.lines().filter(|line| line.contains(" T ")).filter_map(|line| line.split_whitespace().last()).collect();
+        symbols.lines().filter(|line| line.contains(" T ")).filter_map(|line| line.split_whitespace().last()).collect();
     assert_eq!(found, all_exported());
     // Besides these lines, nm prints an empty line and the name of the single object file.
-    assert_eq!(shown.lines().count(), found.len() + 2, "{shown}");
+    assert_eq!(symbols.lines().count(), found.len() + 2, "{symbols}");
 
     for how in ["-no-pie", "-static"] {
         let program = dir.path().join("hello");
@@ -183,8 +183,8 @@ fn the_static_library_shows_these_names_alone_and_links() {
             .output()
             .expect("a compiler is installed");
         expect_success(how, &linked);
-        let said = Command::new(&program).current_dir(dir.path()).output().expect("the program can be started");
-        assert_eq!(String::from_utf8_lossy(&said.stdout), "hello from C\n", "{how}");
+        let output = Command::new(&program).current_dir(dir.path()).output().expect("the program can be started");
+        assert_eq!(String::from_utf8_lossy(&output.stdout), "hello from C\n", "{how}");
     }
 }
 
@@ -196,7 +196,7 @@ fn the_soname_carries_the_abis_major_version() {
 }
 
 #[test]
-fn the_numbers_of_the_statuses_are_for_ever() {
+fn status_numbers_are_stable() {
     let pinned = [
         (0, "ok"),
         (1, "not_found"),
@@ -256,7 +256,7 @@ fn the_numbers_of_the_statuses_are_for_ever() {
 }
 
 #[test]
-fn the_other_numbers_are_for_ever() {
+fn enum_and_constant_values_are_stable() {
     use corering_change_flags::*;
     use corering_condition_kind::*;
     use corering_durability::*;
@@ -310,7 +310,7 @@ fn the_other_numbers_are_for_ever() {
 /// Sizes and offsets as a C compiler sees them on a 64-bit machine. Option structs may grow at the
 /// end; the others may not.
 #[test]
-fn structs_are_laid_out_for_ever() {
+fn struct_layouts_are_stable() {
     assert_eq!(size_of::<corering_value>(), 40);
     assert_eq!(offset_of!(corering_value, owner), 32);
     assert_eq!(size_of::<corering_entry>(), 48);

@@ -1,4 +1,4 @@
-//! Fuzzes SSTable data blocks (`format/block.rs`): arbitrary entries behind a valid checksum, and
+//! Fuzzes SSTable data blocks (`engine/format/src/block.rs`): arbitrary entries behind a valid checksum, and
 //! searches against a linear scan.
 
 use corering_engine::format::block::{BlockBuilder, BlockId, BlockRef, EntryRef, Op, cmp_versions};
@@ -16,13 +16,13 @@ const ENTRIES_MAX: usize = 24;
 type Find = for<'a> fn(&BlockRef<'a>, Keyspace, &[u8], u64, CommitTs) -> Result<Option<EntryRef<'a>>, Damage>;
 
 pub fn check(input: &[u8]) {
-    built(input, |block, keyspace, key, hash, at| block.find(keyspace, key, hash, at));
-    as_it_came(input, |block, keyspace, key, hash, at| block.find(keyspace, key, hash, at));
+    check_built(input, |block, keyspace, key, hash, at| block.find(keyspace, key, hash, at));
+    check_raw(input, |block, keyspace, key, hash, at| block.find(keyspace, key, hash, at));
 }
 
 /// Planted bug: finds the newest version of a key, ignoring the requested timestamp.
 pub fn planted(input: &[u8]) {
-    built(input, |block, keyspace, key, hash, _| block.find(keyspace, key, hash, CommitTs::MAX));
+    check_built(input, |block, keyspace, key, hash, _| block.find(keyspace, key, hash, CommitTs::MAX));
 }
 
 fn open(bytes: &[u8]) -> Result<BlockRef<'_>, Damage> {
@@ -44,17 +44,17 @@ fn version<'a>(entry: &EntryRef<'a>) -> (Keyspace, &'a [u8], CommitTs) {
 }
 
 /// Sorts the input's entries, builds a block from them and reads them back.
-fn built(input: &[u8], find: Find) {
+fn check_built(input: &[u8], find: Find) {
     let mut input = Input::new(input);
     let mut entries: Vec<EntryRef<'_>> = Vec::new();
     while !input.is_empty() && entries.len() < ENTRIES_MAX {
-        let sort = input.u8();
-        let (keyspace, ts) = (Keyspace(u16::from(sort >> 6)), CommitTs(input.u8().into()));
+        let selector = input.u8();
+        let (keyspace, ts) = (Keyspace(u16::from(selector >> 6)), CommitTs(input.u8().into()));
         // Few distinct keys, so that each has several versions.
-        let key = &b"keys"[..usize::from(sort & 3)];
-        let op = match sort & 0b1_1100 {
+        let key = &b"keys"[..usize::from(selector & 3)];
+        let op = match selector & 0b1_1100 {
             0 => Op::Delete,
-            _ => Op::Put { kind: Kind(input.u8()), expiry: Expiry(input.u8().into()), value: input.short() },
+            _ => Op::Put { kind: Kind(input.u8()), expiry: Expiry(input.u8().into()), value: input.short_slice() },
         };
         entries.push(EntryRef { keyspace, key, ts, op });
     }
@@ -65,17 +65,17 @@ fn built(input: &[u8], find: Find) {
     block.verify_entries().expect("entries in order");
     let found: Vec<EntryRef<'_>> = (0..block.count()).map_while(|i| block.entry(i)).collect();
     assert_eq!(found, entries);
-    searches_agree(&block, &entries, find);
+    check_searches(&block, &entries, find);
 }
 
 /// Compares search with a linear scan, at each version's timestamp and the ones just before and
 /// after it.
-fn searches_agree(block: &BlockRef<'_>, entries: &[EntryRef<'_>], find: Find) {
+fn check_searches(block: &BlockRef<'_>, entries: &[EntryRef<'_>], find: Find) {
     for entry in entries {
         let hash = bloom::hash(entry.keyspace, entry.key);
         for ts in [entry.ts.0.saturating_sub(1), entry.ts.0, entry.ts.0.saturating_add(1)].map(CommitTs) {
-            let looked_for = (entry.keyspace, entry.key, ts);
-            let first = entries.partition_point(|entry| cmp_versions(version(entry), looked_for).is_lt());
+            let target = (entry.keyspace, entry.key, ts);
+            let first = entries.partition_point(|entry| cmp_versions(version(entry), target).is_lt());
             assert_eq!(block.entries().lower_bound(entry.keyspace, entry.key, ts), Ok(first));
             let newest = entries.get(first).filter(|found| (found.keyspace, found.key) == (entry.keyspace, entry.key));
             assert_eq!(find(block, entry.keyspace, entry.key, hash, ts), Ok(newest.copied()));
@@ -84,7 +84,7 @@ fn searches_agree(block: &BlockRef<'_>, entries: &[EntryRef<'_>], find: Find) {
 }
 
 /// Decodes the raw input behind a valid header.
-fn as_it_came(input: &[u8], find: Find) {
+fn check_raw(input: &[u8], find: Find) {
     let mut bytes = vec![0; HEADER_LEN];
     let mut input = Input::new(input);
     let count = u32::from(input.u8());
@@ -96,8 +96,8 @@ fn as_it_came(input: &[u8], find: Find) {
     seal::put(&mut bytes, 24, &ID.number.to_le_bytes());
     seal::put(&mut bytes, 28, &count.to_le_bytes());
     seal::crc(&mut bytes, 0, 4..len as usize);
-    let Ok(block) = memory::at_most(memory::TEXT, "a block", || open(&bytes)) else { return };
-    memory::at_most(memory::TEXT, "reads of a block", || {
+    let Ok(block) = memory::at_most(memory::ERROR_TEXT, "a block", || open(&bytes)) else { return };
+    memory::at_most(memory::ERROR_TEXT, "reads of a block", || {
         for i in 0..=block.count() {
             if let Some(entry) = block.entry(i) {
                 let hash = bloom::hash(entry.keyspace, entry.key);
@@ -106,9 +106,9 @@ fn as_it_came(input: &[u8], find: Find) {
             }
         }
     });
-    if memory::at_most(bytes.len() + memory::TEXT, "a check of a block", || block.verify_entries()).is_ok() {
+    if memory::at_most(bytes.len() + memory::ERROR_TEXT, "a check of a block", || block.verify_entries()).is_ok() {
         let entries: Vec<EntryRef<'_>> = (0..block.count()).map_while(|i| block.entry(i)).collect();
         assert_eq!(rebuild(&entries), bytes, "a verified block equals its re-encoding");
-        searches_agree(&block, &entries, find);
+        check_searches(&block, &entries, find);
     }
 }

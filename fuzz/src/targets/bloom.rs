@@ -1,4 +1,4 @@
-//! Fuzzes Bloom filters (`format/bloom.rs`): there are no false negatives, and a flipped bit is
+//! Fuzzes Bloom filters (`engine/format/src/bloom.rs`): there are no false negatives, and a flipped bit is
 //! detected.
 
 use corering_engine::Keyspace;
@@ -13,13 +13,13 @@ const HEADER_LEN: usize = 32;
 const GROUP_LEN: usize = 32;
 
 pub fn check(input: &[u8]) {
-    built(input, |bytes| bytes);
-    as_it_came(input);
+    check_built(input, |bytes| bytes);
+    check_raw(input);
 }
 
 /// Planted bug: drops the last group, as if the filter were truncated and its length adjusted.
 pub fn planted(input: &[u8]) {
-    built(input, |mut bytes| {
+    check_built(input, |mut bytes| {
         if bytes.len() > HEADER_LEN + GROUP_LEN {
             bytes.truncate(bytes.len() - GROUP_LEN);
             seal_filter(&mut bytes);
@@ -37,15 +37,15 @@ fn seal_filter(bytes: &mut [u8]) {
 }
 
 /// Builds a filter for a declared number of keys and adds the input's keys.
-fn built(input: &[u8], stored: fn(Vec<u8>) -> Vec<u8>) {
+fn check_built(input: &[u8], stored: fn(Vec<u8>) -> Vec<u8>) {
     let mut input = Input::new(input);
-    let (room, flip) = (usize::from(input.u8()), usize::from(input.u16()));
+    let (capacity, flip) = (usize::from(input.u8()), usize::from(input.u16()));
     let mut hashes = Vec::new();
     while !input.is_empty() {
         let key = input.slice(4);
         hashes.push(hash(Keyspace(1), key));
     }
-    let mut builder = BloomBuilder::new(room, DB_ID, TABLE_ID);
+    let mut builder = BloomBuilder::new(capacity, DB_ID, TABLE_ID);
     builder.add(&hashes);
     let mut bytes = stored(builder.finish());
     {
@@ -59,12 +59,12 @@ fn built(input: &[u8], stored: fn(Vec<u8>) -> Vec<u8>) {
 }
 
 /// Decodes the raw input, alone and behind a valid header.
-fn as_it_came(input: &[u8]) {
-    let _ = memory::at_most(memory::TEXT, "a filter", || BloomRef::open(input, DB_ID, TABLE_ID).is_ok());
+fn check_raw(input: &[u8]) {
+    let _ = memory::at_most(memory::ERROR_TEXT, "a filter", || BloomRef::open(input, DB_ID, TABLE_ID).is_ok());
     let mut bytes = vec![0; HEADER_LEN];
     bytes.extend_from_slice(input);
     seal_filter(&mut bytes);
-    let opened = memory::at_most(memory::TEXT, "a filter", || BloomRef::open(&bytes, DB_ID, TABLE_ID));
+    let opened = memory::at_most(memory::ERROR_TEXT, "a filter", || BloomRef::open(&bytes, DB_ID, TABLE_ID));
     assert_eq!(
         opened.is_ok(),
         !input.is_empty() && input.len().is_multiple_of(GROUP_LEN),

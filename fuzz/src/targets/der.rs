@@ -5,20 +5,20 @@ use corering_tls::der::{Certificate, common_name};
 use crate::memory;
 
 pub fn check(input: &[u8]) {
-    agree(input, read_whole);
+    check_with(input, read_whole);
 }
 
 /// Planted bug: ignores a byte after the certificate.
 pub fn planted(input: &[u8]) {
-    agree(input, |bytes| Certificate::read(bytes).or_else(|| Certificate::read(bytes.split_last()?.1)));
+    check_with(input, |bytes| Certificate::parse(bytes).or_else(|| Certificate::parse(bytes.split_last()?.1)));
 }
 
 fn read_whole(bytes: &[u8]) -> Option<Certificate<'_>> {
-    Certificate::read(bytes)
+    Certificate::parse(bytes)
 }
 
-fn agree(input: &[u8], read: fn(&[u8]) -> Option<Certificate<'_>>) {
-    memory::at_most(8 * input.len() + memory::TEXT, "a name", || common_name(input));
+fn check_with(input: &[u8], read: fn(&[u8]) -> Option<Certificate<'_>>) {
+    memory::at_most(8 * input.len() + memory::ERROR_TEXT, "a name", || common_name(input));
     let Some(certificate) = memory::at_most(0, "a certificate", || read(input)) else { return };
     // Every trusted field lies within the signed bytes.
     let signed = certificate.signed.as_ptr_range();

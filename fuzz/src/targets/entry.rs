@@ -1,4 +1,4 @@
-//! Fuzzes `format/entry.rs`: Raft log entries and membership lists.
+//! Fuzzes `engine/raft/src/format/entry.rs`: Raft log entries and membership lists.
 
 use corering_engine::format::le::Reader;
 use corering_engine::raft::Term;
@@ -7,15 +7,15 @@ use corering_engine::raft::format::entry::{entry_len, put_config, put_entry, rea
 use crate::round_trip;
 
 pub fn check(input: &[u8]) {
-    agree(input, |value| value);
+    check_with(input, |value| value);
 }
 
 /// Planted bug: flips a bit of the term.
 pub fn planted(input: &[u8]) {
-    agree(input, |term| Term(term.0 ^ 1));
+    check_with(input, |term| Term(term.0 ^ 1));
 }
 
-fn agree(input: &[u8], alter: fn(Term) -> Term) {
+fn check_with(input: &[u8], alter: fn(Term) -> Term) {
     let decode = |bytes: &[u8]| {
         let mut entry = read_entry(&mut Reader::new(bytes)).ok()?;
         entry.term = alter(entry.term);

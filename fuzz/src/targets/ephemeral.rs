@@ -1,10 +1,10 @@
-//! Fuzzes `format/ephemeral.rs`: the owner entry of an ephemeral key, and the key that it is stored
+//! Fuzzes `engine/format/src/ephemeral.rs`: the owner entry of an ephemeral key, and the key that it is stored
 //! under.
 
 use corering_engine::SessionId;
 use corering_engine::format::damage::Damage;
 use corering_engine::format::ephemeral::{EPHEMERALS, decode_entry, encode_entry, entry_key, parse_entry_key};
-use corering_engine::format::placement::placed_by;
+use corering_engine::format::placement::routing_key;
 
 use crate::{memory, seal};
 
@@ -14,19 +14,19 @@ const SESSION_AT: usize = 8;
 type Decode = fn(&[u8]) -> Result<SessionId, Damage>;
 
 pub fn check(input: &[u8]) {
-    agree(input, decode_entry);
+    check_with(input, decode_entry);
 }
 
 /// Planted bug: ignores reserved bytes, which a newer version may use.
 pub fn planted(input: &[u8]) {
-    agree(input, |bytes| {
+    check_with(input, |bytes| {
         let mut bytes = bytes.to_vec();
         bytes.iter_mut().take(SESSION_AT).skip(1).for_each(|byte| *byte = 0);
         decode_entry(&bytes)
     });
 }
 
-fn agree(input: &[u8], decode: Decode) {
+fn check_with(input: &[u8], decode: Decode) {
     key(input);
     value(input, decode);
     let mut bytes = input.to_vec();
@@ -39,19 +39,19 @@ fn agree(input: &[u8], decode: Decode) {
 }
 
 fn value(bytes: &[u8], decode: Decode) {
-    match memory::at_most(bytes.len() + memory::TEXT, "an entry", || decode(bytes)) {
+    match memory::at_most(bytes.len() + memory::ERROR_TEXT, "an entry", || decode(bytes)) {
         Ok(session) => assert_eq!(encode_entry(session).as_slice(), bytes, "accepted input equals its re-encoding"),
         Err(damage) => assert!(damage.at <= bytes.len() as u64),
     }
 }
 
 fn key(bytes: &[u8]) {
-    match memory::at_most(memory::TEXT, "an entry's key", || parse_entry_key(bytes)) {
+    match memory::at_most(memory::ERROR_TEXT, "an entry's key", || parse_entry_key(bytes)) {
         Ok((keyspace, key)) => {
             assert_eq!(entry_key(keyspace, key), bytes);
-            assert_eq!(placed_by(EPHEMERALS, bytes), key, "an entry is placed on the shard of its key");
+            assert_eq!(routing_key(EPHEMERALS, bytes), key, "an entry is placed on the shard of its key");
         }
         Err(_) => assert!(bytes.len() < 2, "every keyspace has entries"),
     }
-    assert_eq!(placed_by(corering_engine::Keyspace(0), bytes), bytes);
+    assert_eq!(routing_key(corering_engine::Keyspace(0), bytes), bytes);
 }

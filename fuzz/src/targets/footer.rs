@@ -1,4 +1,4 @@
-//! Fuzzes SSTable footers (`format/footer.rs`): an accepted footer equals its re-encoding, and its
+//! Fuzzes SSTable footers (`engine/format/src/footer.rs`): an accepted footer equals its re-encoding, and its
 //! sections lie within the file.
 
 use corering_engine::format::footer::{FOOTER_LEN, Footer, FooterFault, MAGIC_BYTES, TABLE_VERSION};
@@ -12,18 +12,18 @@ const FILE_LEN_AT: usize = 48;
 type Decode = fn(&[u8], u64) -> Result<Footer, FooterFault>;
 
 pub fn check(input: &[u8]) {
-    agree(input, Footer::decode);
+    check_with(input, Footer::decode);
 }
 
 /// Planted bug: trusts the file length in the footer.
 pub fn planted(input: &[u8]) {
-    agree(input, |bytes, _| {
+    check_with(input, |bytes, _| {
         let own = bytes[FILE_LEN_AT..FILE_LEN_AT + 8].try_into().map(u64::from_le_bytes);
         Footer::decode(bytes, own.expect("eight bytes"))
     });
 }
 
-fn agree(input: &[u8], decode: Decode) {
+fn check_with(input: &[u8], decode: Decode) {
     let mut input = Input::new(input);
     let file_len = u64::from(input.u16()) * 64;
     let fields = input.slice(FIELDS_LEN);
@@ -39,7 +39,7 @@ fn agree(input: &[u8], decode: Decode) {
 }
 
 fn read(bytes: &[u8], file_len: u64, decode: Decode) {
-    match memory::at_most(2 * FOOTER_LEN + memory::TEXT, "a footer", || decode(bytes, file_len)) {
+    match memory::at_most(2 * FOOTER_LEN + memory::ERROR_TEXT, "a footer", || decode(bytes, file_len)) {
         Ok(footer) => {
             assert_eq!(footer.encode(), bytes, "accepted input equals its re-encoding");
             assert_eq!(footer.meta.bytes, file_len);

@@ -11,22 +11,22 @@ const LEN_MAX: usize = 200;
 type Matches = fn(&[u8], &[u8]) -> bool;
 
 pub fn check(input: &[u8]) {
-    agree(input, matches);
+    check_with(input, matches);
 }
 
 /// Planted bug: ignores a trailing backslash.
 pub fn planted(input: &[u8]) {
-    agree(input, |pattern, text| matches(pattern.strip_suffix(b"\\").unwrap_or(pattern), text));
+    check_with(input, |pattern, text| matches(pattern.strip_suffix(b"\\").unwrap_or(pattern), text));
 }
 
-fn agree(input: &[u8], matches: Matches) {
+fn check_with(input: &[u8], matches: Matches) {
     let mut input = Input::new(input);
-    let pattern = input.short();
+    let pattern = input.short_slice();
     let pattern = &pattern[..pattern.len().min(LEN_MAX)];
     let text = input.slice(LEN_MAX);
     let elements = parse(pattern);
     let matched = memory::at_most(0, "a match", || matches(pattern, text));
-    assert_eq!(matched, table(&elements, text), "{} on {}", pattern.escape_ascii(), text.escape_ascii());
+    assert_eq!(matched, reference_match(&elements, text), "{} on {}", pattern.escape_ascii(), text.escape_ascii());
     if matched {
         assert!(text.starts_with(&literal_prefix(pattern)));
     }
@@ -99,7 +99,7 @@ fn class(pattern: &[u8], mut i: usize) -> (Element, usize) {
 
 /// Whether the elements match the text. `fits[j]` says whether the elements processed so far match
 /// the text from `j` on.
-fn table(elements: &[Element], text: &[u8]) -> bool {
+fn reference_match(elements: &[Element], text: &[u8]) -> bool {
     let mut fits = vec![false; text.len() + 1];
     fits[text.len()] = true;
     for element in elements.iter().rev() {

@@ -1,6 +1,6 @@
-//! Fuzzes `format/journal.rs`: journal records and their parts.
+//! Fuzzes `engine/format/src/journal.rs`: journal records and their parts.
 
-use corering_engine::format::journal::{Part, RecordWriter, decode};
+use corering_engine::format::journal::{JournalPart, RecordWriter, decode};
 use corering_engine::runtime::BLOCK;
 
 use crate::{memory, seal};
@@ -10,16 +10,16 @@ const SALT_AT: usize = 16;
 const HEADER_LEN: usize = 40;
 
 pub fn check(input: &[u8]) {
-    agree(input, |parts| parts.to_vec());
+    check_with(input, |parts| parts.to_vec());
 }
 
 /// Planted bug: drops the first of several parts.
 pub fn planted(input: &[u8]) {
-    agree(input, |parts| if parts.len() > 1 { parts[1..].to_vec() } else { parts.to_vec() });
+    check_with(input, |parts| if parts.len() > 1 { parts[1..].to_vec() } else { parts.to_vec() });
 }
 
 /// The input supplies everything that a writer chooses: the two sequence numbers and the parts.
-fn agree(input: &[u8], keep: for<'a> fn(&[Part<'a>]) -> Vec<Part<'a>>) {
+fn check_with(input: &[u8], keep: for<'a> fn(&[JournalPart<'a>]) -> Vec<JournalPart<'a>>) {
     let mut bytes = vec![0; (HEADER_LEN + input.len()).next_multiple_of(BLOCK)];
     seal::put(&mut bytes, SALT_AT + 8, input);
     let used = HEADER_LEN.max(SALT_AT + 8 + input.len());
@@ -31,8 +31,8 @@ fn agree(input: &[u8], keep: for<'a> fn(&[Part<'a>]) -> Vec<Part<'a>>) {
     assert_eq!(decode(&bytes, SALT + 1), None, "a record with the salt of another epoch");
     let Some(record) = decode(&bytes, SALT) else { return };
     assert!(record.needed_from <= record.sequence);
-    let room = 4 * bytes.len() + memory::TEXT;
-    match memory::at_most(room, "the parts of a record", || record.parts()) {
+    let budget = 4 * bytes.len() + memory::ERROR_TEXT;
+    match memory::at_most(budget, "the parts of a record", || record.parts()) {
         Ok(parts) => {
             let mut again = vec![0xff; bytes.len()];
             let mut writer = RecordWriter::new(&mut again);

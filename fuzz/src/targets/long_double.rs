@@ -7,25 +7,25 @@ use crate::input::Input;
 use crate::memory;
 
 /// The precision of printed numbers: 17 digits after the decimal point.
-const PRINTED: f64 = 1e-17;
+const PRINT_PRECISION: f64 = 1e-17;
 
 type Print = fn(LongDouble) -> Option<String>;
 
 pub fn check(input: &[u8]) {
-    agree(input, LongDouble::print);
+    check_with(input, LongDouble::print);
 }
 
 /// Planted bug: drops the sign of a number with a fraction.
 pub fn planted(input: &[u8]) {
-    agree(input, |number| {
+    check_with(input, |number| {
         let text = number.print()?;
         Some(if text.contains('.') { text.trim_start_matches('-').to_owned() } else { text })
     });
 }
 
-fn agree(input: &[u8], print: Print) {
+fn check_with(input: &[u8], print: Print) {
     let mut input = Input::new(input);
-    let (a, b) = (input.short(), input.slice(64));
+    let (a, b) = (input.short_slice(), input.slice(64));
     // Powers of ten up to 10^20,000 have 67,000 bits, and a few such numbers are allocated at once.
     let parse = |text| memory::at_most(512 << 10, "a number", || LongDouble::parse(text));
     let Some(number) = parse(a) else {
@@ -37,7 +37,7 @@ fn agree(input: &[u8], print: Print) {
     let Some(text) = print(number) else { return assert!(!number.is_finite()) };
     let again = LongDouble::parse(text.as_bytes()).expect("printed text parses");
     assert_eq!(print(again).as_deref(), Some(&*text), "printing is stable across a round trip");
-    near(a, &text);
+    assert_close(a, &text);
     assert_eq!(print(number.plus(LongDouble::ZERO)), Some(text), "adding zero changes nothing");
     if let Some(other) = parse(b) {
         let sum = number.plus(other);
@@ -47,7 +47,7 @@ fn agree(input: &[u8], print: Print) {
         }
         if let (Some(sum), Ok(a), Ok(b)) = (print(sum), as_f64(a), as_f64(b)) {
             let (sum, bound) = (sum.parse::<f64>().expect("a number"), (a.abs() + b.abs()) * 4.0 * f64::EPSILON);
-            assert!((sum - (a + b)).abs() <= bound + PRINTED || !(a + b).is_finite(), "{a} + {b} = {sum}");
+            assert!((sum - (a + b)).abs() <= bound + PRINT_PRECISION || !(a + b).is_finite(), "{a} + {b} = {sum}");
         }
     }
 }
@@ -57,9 +57,9 @@ fn as_f64(text: &[u8]) -> Result<f64, ()> {
 }
 
 /// Checks that the printed value equals the parsed one, to the precision of `f64` and 17 digits.
-fn near(read: &[u8], printed: &str) {
+fn assert_close(read: &[u8], printed: &str) {
     let Ok(expected) = as_f64(read) else { return };
     let found: f64 = printed.parse().expect("a number");
-    let bound = expected.abs() * 2.0 * f64::EPSILON + PRINTED;
+    let bound = expected.abs() * 2.0 * f64::EPSILON + PRINT_PRECISION;
     assert!(found == expected || (found - expected).abs() <= bound, "{expected} was read, {found} printed");
 }

@@ -1,4 +1,4 @@
-//! Fuzzes `format/manifest.rs`: an accepted manifest equals its re-encoding, and its counts cause
+//! Fuzzes `engine/format/src/manifest.rs`: an accepted manifest equals its re-encoding, and its counts cause
 //! no allocation by themselves.
 
 use corering_engine::format::damage::Damage;
@@ -14,12 +14,12 @@ const FACTOR: usize = 32;
 const RUNS_AT: usize = 48;
 
 pub fn check(input: &[u8]) {
-    agree(input, Manifest::decode);
+    check_with(input, Manifest::decode);
 }
 
 /// Planted bug: allocates for the number of runs that the header claims.
 pub fn planted(input: &[u8]) {
-    agree(input, |bytes| {
+    check_with(input, |bytes| {
         let count = bytes.get(RUNS_AT).copied().unwrap_or_default();
         let runs: Vec<Vec<TableMeta>> = Vec::with_capacity(usize::from(count) << 8);
         std::hint::black_box(&runs);
@@ -27,7 +27,7 @@ pub fn planted(input: &[u8]) {
     });
 }
 
-fn agree(input: &[u8], decode: Decode) {
+fn check_with(input: &[u8], decode: Decode) {
     read(input, decode);
     let mut bytes = input.to_vec();
     seal::put(&mut bytes, 0, &[1, 0, 0, 0, 0, 0]);
@@ -35,7 +35,7 @@ fn agree(input: &[u8], decode: Decode) {
 }
 
 fn read(bytes: &[u8], decode: Decode) {
-    let decoded = memory::at_most(FACTOR * bytes.len() + memory::TEXT, "a manifest", || decode(bytes));
+    let decoded = memory::at_most(FACTOR * bytes.len() + memory::ERROR_TEXT, "a manifest", || decode(bytes));
     match decoded {
         Ok(manifest) => assert_eq!(manifest.encode().expect("a decoded manifest is within the size limit"), bytes),
         Err(damage) => assert!(damage.at <= bytes.len() as u64, "{damage:?} is outside the input"),

@@ -1,41 +1,41 @@
 //! The fuzz targets, one file per decoder.
 
 mod batch;
-mod begun;
+mod segment_marker;
 mod block;
 mod bloom;
-mod cut;
+mod proposal;
 mod der;
 mod edits;
 mod entry;
 mod entry_log;
 mod ephemeral;
-mod fill;
+mod snapshot_wire;
 mod footer;
 mod frame;
 mod glob;
 mod health;
 mod hold;
-mod image;
-mod index;
+mod backup;
+mod table_index;
 mod journal;
-mod kept;
+mod log_archive;
 mod long_double;
 mod lost_keys;
 mod manifest;
 mod member;
 mod mirror;
 mod number;
-mod packed;
+mod compressed;
 mod page;
 mod peer;
-mod pulse;
+mod copy_marker;
 mod rdb;
 mod record;
 mod reply;
 mod request;
 mod segment;
-mod stage;
+mod log_buffer;
 mod superblock;
 
 use crate::Target;
@@ -47,41 +47,41 @@ macro_rules! targets {
 }
 
 pub const TARGETS: &[Target] = targets![
+    backup,
     batch,
-    begun,
     block,
     bloom,
-    cut,
+    compressed,
+    copy_marker,
     der,
     edits,
     entry,
     entry_log,
     ephemeral,
-    fill,
     footer,
     frame,
     glob,
     health,
     hold,
-    image,
-    index,
     journal,
-    kept,
+    log_archive,
+    log_buffer,
     long_double,
     lost_keys,
     manifest,
     member,
     mirror,
     number,
-    packed,
     page,
     peer,
-    pulse,
+    proposal,
     rdb,
     record,
     reply,
     request,
     segment,
-    stage,
+    segment_marker,
+    snapshot_wire,
     superblock,
+    table_index,
 ];

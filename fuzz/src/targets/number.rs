@@ -7,15 +7,15 @@ use crate::memory;
 type Parse = fn(&[u8]) -> Option<i64>;
 
 pub fn check(input: &[u8]) {
-    agree(input, parse_i64);
+    check_with(input, parse_i64);
 }
 
 /// Planted bug: accepts `-0`.
 pub fn planted(input: &[u8]) {
-    agree(input, |text| if text == b"-0" { Some(0) } else { parse_i64(text) });
+    check_with(input, |text| if text == b"-0" { Some(0) } else { parse_i64(text) });
 }
 
-fn agree(input: &[u8], parse: Parse) {
+fn check_with(input: &[u8], parse: Parse) {
     let found = memory::at_most(0, "a number", || parse(input));
     let text = std::str::from_utf8(input).ok();
     let expected = text.and_then(|text| Some((text, text.parse::<i64>().ok()?)));

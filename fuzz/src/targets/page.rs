@@ -1,4 +1,4 @@
-//! Fuzzes collection pages (`format/page.rs`): an accepted value equals its re-encoding, and all
+//! Fuzzes collection pages (`engine/format/src/page.rs`): an accepted value equals its re-encoding, and all
 //! its offsets are in bounds.
 
 use corering_engine::format::damage::Damage;
@@ -11,12 +11,12 @@ type Decode = fn(&[u8]) -> Result<Root<PageRef<'_>>, Damage>;
 const ROOTS_AT: usize = 22;
 
 pub fn check(input: &[u8]) {
-    agree(input, |bytes| Root::decode(bytes));
+    check_with(input, |bytes| Root::decode(bytes));
 }
 
 /// Planted bug: trusts the length of the first page.
 pub fn planted(input: &[u8]) {
-    agree(input, |bytes| {
+    check_with(input, |bytes| {
         if let Some(len) = bytes.get(ROOTS_AT..ROOTS_AT + 4) {
             let len = u32::from_le_bytes([len[0], len[1], len[2], len[3]]) as usize;
             std::hint::black_box(&bytes[ROOTS_AT + 4..ROOTS_AT + 4 + len]);
@@ -25,7 +25,7 @@ pub fn planted(input: &[u8]) {
     });
 }
 
-fn agree(input: &[u8], decode: Decode) {
+fn check_with(input: &[u8], decode: Decode) {
     read(input, decode);
     let mut bytes = input.to_vec();
     seal::put(&mut bytes, 0, &[1, 1]);

@@ -10,12 +10,12 @@ const BYTES_MAX: usize = 1 << 16;
 const EXPANSION_MAX: usize = 256;
 
 pub fn check(input: &[u8]) {
-    agree(input, |_| ());
+    check_with(input, |_| ());
 }
 
 /// Planted bug: reverses lists.
 pub fn planted(input: &[u8]) {
-    agree(input, |value| {
+    check_with(input, |value| {
         if let Value::List(items) = value {
             items.reverse();
         }
@@ -23,7 +23,7 @@ pub fn planted(input: &[u8]) {
 }
 
 /// The input is a payload without its checksum.
-fn agree(input: &[u8], alter: fn(&mut Value)) {
+fn check_with(input: &[u8], alter: fn(&mut Value)) {
     let payload = [input, &rdb::checksum(input).to_le_bytes()].concat();
     let bound = EXPANSION_MAX * (payload.len() + BYTES_MAX);
     if let Ok(libraries) = memory::at_most(bound, "libraries", || rdb::restore_functions(&payload, BYTES_MAX)) {

@@ -1,9 +1,9 @@
-//! Fuzzes WAL records (`format/record.rs`): an accepted record equals its re-encoding, byte for
+//! Fuzzes WAL records (`engine/format/src/record.rs`): an accepted record equals its re-encoding, byte for
 //! byte.
 
 use corering_engine::CommitTs;
 use corering_engine::format::record::{
-    BadRecord, OpRef, RecordKind, RecordRef, VOID_LEN, encode, encode_void, encoded_len,
+    BadRecord, OpRef, RecordKind, RecordRef, ABORT_LEN, encode, encode_abort, encoded_len,
 };
 
 use crate::{memory, seal};
@@ -11,18 +11,18 @@ use crate::{memory, seal};
 type Walk = for<'a> fn(&RecordRef<'a>, &mut dyn FnMut(OpRef<'a>)) -> Result<(), BadRecord>;
 
 pub fn check(input: &[u8]) {
-    agree(input, |record, each| record.for_each(each));
+    check_with(input, |record, each| record.for_each(each));
 }
 
 /// Planted bug: ignores bytes after the last operation.
 pub fn planted(input: &[u8]) {
-    agree(input, |record, each| match record.for_each(each) {
+    check_with(input, |record, each| match record.for_each(each) {
         Err(BadRecord::TrailingBytes) => Ok(()),
         other => other,
     });
 }
 
-fn agree(input: &[u8], walk: Walk) {
+fn check_with(input: &[u8], walk: Walk) {
     let mut bytes = input.to_vec();
     read(&bytes, walk);
     for start in [[1, 0, 0, 0], [2, 0, 2, 0], [3, 0, 0, 0]] {
@@ -32,7 +32,7 @@ fn agree(input: &[u8], walk: Walk) {
 }
 
 fn read(bytes: &[u8], walk: Walk) {
-    let decoded = memory::at_most(memory::TEXT, "a record", || {
+    let decoded = memory::at_most(memory::ERROR_TEXT, "a record", || {
         let record = RecordRef::decode(bytes).ok()?;
         walk(&record, &mut |_| ()).ok()?;
         Some(record)
@@ -44,9 +44,9 @@ fn read(bytes: &[u8], walk: Walk) {
     let shards = match record.kind {
         RecordKind::Write => Vec::new(),
         RecordKind::Part(shards) => shards.iter().collect(),
-        RecordKind::Void => {
-            let mut again = vec![0xff; VOID_LEN];
-            encode_void(&mut again, commit);
+        RecordKind::Abort => {
+            let mut again = vec![0xff; ABORT_LEN];
+            encode_abort(&mut again, commit);
             return assert_eq!(again, bytes);
         }
     };

@@ -9,29 +9,29 @@ use crate::memory;
 
 /// The memory allowed per byte fed: the buffer doubles and is copied once.
 const FACTOR: usize = 4;
-const ROOM: usize = 4 << 10;
+const BASE_ALLOWANCE: usize = 4 << 10;
 const STREAM_LEN_MAX: usize = 4 << 10;
 
 type Feed = fn(&mut ReplyReader, &[u8]);
 type Read = (Vec<Vec<u8>>, Option<BadReply>);
 
 pub fn check(input: &[u8]) {
-    agree(input, ReplyReader::feed);
+    check_with(input, ReplyReader::feed);
 }
 
 /// Planted bug: loses a CRLF that is split between two pieces.
 pub fn planted(input: &[u8]) {
-    agree(input, |reader, piece| reader.feed(piece.strip_suffix(b"\r").unwrap_or(piece)));
+    check_with(input, |reader, piece| reader.feed(piece.strip_suffix(b"\r").unwrap_or(piece)));
 }
 
-fn agree(input: &[u8], feed: Feed) {
+fn check_with(input: &[u8], feed: Feed) {
     let mut input = Input::new(input);
-    let pieces = input.short();
+    let pieces = input.short_slice();
     let stream = input.slice(STREAM_LEN_MAX);
-    let whole = read(stream, &[], ReplyReader::feed);
-    assert_eq!(read(stream, pieces, feed), whole, "in pieces of {pieces:?}");
-    assert!(stream.starts_with(&whole.0.concat()), "the replies are a prefix of the input");
-    for raw in &whole.0 {
+    let unsplit = read(stream, &[], ReplyReader::feed);
+    assert_eq!(read(stream, pieces, feed), unsplit, "in pieces of {pieces:?}");
+    assert!(stream.starts_with(&unsplit.0.concat()), "the replies are a prefix of the input");
+    for raw in &unsplit.0 {
         let mut reader = ReplyReader::new();
         reader.feed(raw);
         let mut errors = ReplyReader::new();
@@ -43,7 +43,7 @@ fn agree(input: &[u8], feed: Feed) {
             assert_eq!(reader.next_raw(), Ok(None), "nothing is left");
         }
     }
-    written(stream);
+    check_written(stream);
 }
 
 fn read(stream: &[u8], pieces: &[u8], feed: Feed) -> Read {
@@ -51,7 +51,7 @@ fn read(stream: &[u8], pieces: &[u8], feed: Feed) -> Read {
     let mut got = Vec::new();
     let (mut rest, mut pieces, mut fed) = (stream, pieces.iter(), 0);
     loop {
-        match memory::at_most(FACTOR * fed + ROOM, "a reply", || reader.next_raw()) {
+        match memory::at_most(FACTOR * fed + BASE_ALLOWANCE, "a reply", || reader.next_raw()) {
             Ok(Some(raw)) => got.push(raw),
             Err(bad) => return (got, Some(bad)),
             Ok(None) if rest.is_empty() => return (got, None),
@@ -59,7 +59,7 @@ fn read(stream: &[u8], pieces: &[u8], feed: Feed) -> Read {
                 let len = pieces.next().map_or(rest.len(), |len| usize::from(*len).max(1)).min(rest.len());
                 let (piece, tail) = rest.split_at(len);
                 fed += len;
-                memory::at_most(FACTOR * fed + ROOM, "a piece", || feed(&mut reader, piece));
+                memory::at_most(FACTOR * fed + BASE_ALLOWANCE, "a piece", || feed(&mut reader, piece));
                 rest = tail;
             }
         }
@@ -67,11 +67,11 @@ fn read(stream: &[u8], pieces: &[u8], feed: Feed) -> Read {
 }
 
 /// Writes the input as strings and numbers in a reply, and reads it back.
-fn written(input: &[u8]) {
+fn check_written(input: &[u8]) {
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let mut out = Vec::new();
         let mut input = Input::new(input);
-        let (number, text) = (input.u64() as i64, input.short());
+        let (number, text) = (input.u64() as i64, input.short_slice());
         let mut reply = Reply::new(&mut out, protocol);
         reply.array(4);
         reply.bulk(text);

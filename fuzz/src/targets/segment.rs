@@ -1,6 +1,6 @@
-//! Fuzzes `format/segment.rs`: the header block of a WAL segment, and segment file names.
+//! Fuzzes `engine/format/src/segment.rs`: the header block of a WAL segment, and segment file names.
 
-use corering_engine::format::segment::{SEGMENT_HEADER_LEN, SegmentAt, decode, file_name, parse_name};
+use corering_engine::format::segment::{SEGMENT_HEADER_LEN, DecodedSegmentHeader, decode, file_name, parse_name};
 
 use crate::{memory, seal};
 
@@ -8,12 +8,12 @@ const FIELDS_LEN: usize = 48;
 const VERSION_AT: usize = 12;
 
 pub fn check(input: &[u8]) {
-    agree(input, decode);
+    check_with(input, decode);
 }
 
 /// Planted bug: accepts any format version.
 pub fn planted(input: &[u8]) {
-    agree(input, |bytes| {
+    check_with(input, |bytes| {
         let mut bytes = bytes.to_vec();
         seal::put(&mut bytes, VERSION_AT, &1u16.to_le_bytes());
         seal::crc(&mut bytes, 8, 12..SEGMENT_HEADER_LEN);
@@ -21,7 +21,7 @@ pub fn planted(input: &[u8]) {
     });
 }
 
-fn agree(input: &[u8], decode: fn(&[u8]) -> SegmentAt) {
+fn check_with(input: &[u8], decode: fn(&[u8]) -> DecodedSegmentHeader) {
     if let Some((name, sequence)) = std::str::from_utf8(input).ok().and_then(|name| Some((name, parse_name(name)?))) {
         assert_eq!(file_name(sequence), name);
     }
@@ -34,14 +34,14 @@ fn agree(input: &[u8], decode: fn(&[u8]) -> SegmentAt) {
     read(&bytes[..bytes.len() - 1], decode);
 }
 
-fn read(bytes: &[u8], decode: fn(&[u8]) -> SegmentAt) {
+fn read(bytes: &[u8], decode: fn(&[u8]) -> DecodedSegmentHeader) {
     match memory::at_most(bytes.len(), "a segment's header", || decode(bytes)) {
-        SegmentAt::NeverWritten => assert!(bytes.iter().all(|byte| *byte == 0)),
-        SegmentAt::Valid(header) => {
+        DecodedSegmentHeader::NeverWritten => assert!(bytes.iter().all(|byte| *byte == 0)),
+        DecodedSegmentHeader::Valid(header) => {
             let mut again = vec![0xff; SEGMENT_HEADER_LEN];
             header.encode(&mut again);
             assert_eq!(again, bytes, "accepted input equals its re-encoding");
         }
-        SegmentAt::Unreadable => {}
+        DecodedSegmentHeader::Unreadable => {}
     }
 }

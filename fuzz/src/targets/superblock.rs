@@ -1,4 +1,4 @@
-//! Fuzzes `format/superblock.rs`: the database's root record.
+//! Fuzzes `engine/format/src/superblock.rs`: the database's root record.
 
 use corering_engine::format::superblock::{BadSuperblock, Superblock};
 
@@ -10,19 +10,19 @@ const RESERVED_AT: usize = 64;
 type Decode = fn(&[u8]) -> Result<Superblock, BadSuperblock>;
 
 pub fn check(input: &[u8]) {
-    agree(input, Superblock::decode);
+    check_with(input, Superblock::decode);
 }
 
 /// Planted bug: ignores reserved bytes, which a newer version may use.
 pub fn planted(input: &[u8]) {
-    agree(input, |bytes| {
+    check_with(input, |bytes| {
         let mut bytes = bytes.to_vec();
         bytes.iter_mut().skip(RESERVED_AT).for_each(|byte| *byte = 0);
         Superblock::decode(&bytes)
     });
 }
 
-fn agree(input: &[u8], decode: Decode) {
+fn check_with(input: &[u8], decode: Decode) {
     read(input, decode);
     let mut bytes = input.to_vec();
     bytes.resize(LEN, 0);
@@ -32,7 +32,7 @@ fn agree(input: &[u8], decode: Decode) {
 }
 
 fn read(bytes: &[u8], decode: Decode) {
-    if let Ok(superblock) = memory::at_most(memory::TEXT, "a superblock", || decode(bytes)) {
+    if let Ok(superblock) = memory::at_most(memory::ERROR_TEXT, "a superblock", || decode(bytes)) {
         assert_eq!(superblock.encode(), bytes);
         assert!(superblock.shards > 0 && superblock.vnodes > 0, "a ring has nodes");
     }

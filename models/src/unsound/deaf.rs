@@ -1,7 +1,7 @@
 //! Planted bug: the condition variable and the futex never wake their waiters.
 
-#[path = "../../../engine/base/src/crowd.rs"]
-pub mod crowd;
+#[path = "../../../engine/base/src/wait_group.rs"]
+pub mod wait_group;
 #[path = "../../../engine/base/src/pending.rs"]
 pub mod pending;
 

@@ -1,7 +1,7 @@
 //! Planted bug: the countdown treats the first arrival as the last.
 
-#[path = "../../../engine/src/shard/mark.rs"]
-pub mod mark;
+#[path = "../../../engine/src/shard/watermark.rs"]
+pub mod watermark;
 
 mod sync {
     use std::sync::atomic::Ordering;

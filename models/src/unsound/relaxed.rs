@@ -3,12 +3,12 @@
 
 #[path = "../../../engine/base/src/event.rs"]
 pub mod event;
-#[path = "../../../engine/src/shard/mark.rs"]
-pub mod mark;
+#[path = "../../../engine/src/shard/watermark.rs"]
+pub mod watermark;
 #[path = "../../../engine/runtime/src/glommio/sleep.rs"]
 pub mod sleep;
-#[path = "../../../engine/src/shard/turn.rs"]
-pub mod turn;
+#[path = "../../../engine/src/shard/combiner.rs"]
+pub mod combiner;
 
 mod sync {
     use std::sync::atomic::Ordering;

@@ -9,21 +9,21 @@
 use std::collections::BTreeSet;
 
 use corering_base::ids::{CommitTs, ShardId};
-use corering_txn::fate::{Part, Unsettled, decide};
+use corering_txn::outcome::{CommitPart, UnsettledShard, resolve};
 use stateright::{Checker, Model, Property};
 
-const SOUND: &str = "commits are atomic, each shard keeps a prefix, and visible commits survive";
+const INVARIANT: &str = "commits are atomic, each shard keeps a prefix, and visible commits survive";
 
 /// A bug planted in the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Mistake {
+enum Bug {
     None,
     /// A batch marks a commit as settled once it is durable on its own shard only.
     SettledIsDurable,
     /// A shard makes a commit visible as soon as its own part is durable.
     NoGate,
     /// The abort record is not written.
-    NoVoid,
+    NoAbortRecord,
     /// A shard serves as soon as its own abort record is durable.
     ServeEarly,
     /// Records after an aborted part are kept.
@@ -37,7 +37,7 @@ enum Record {
         number: u8,
         shards: u8,
     },
-    Void {
+    Abort {
         from: u8,
     },
 }
@@ -52,23 +52,23 @@ struct Shard {
     /// The highest commit number that a durable batch or the manifest marks as settled.
     settled: u8,
     /// The abort record that must be written before serving starts.
-    to_void: Option<u8>,
+    pending_abort: Option<u8>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct State {
+struct CommitState {
     shards: Vec<Shard>,
     next: u8,
     commits: u8,
     crashes: u8,
     recovering: bool,
     /// The commits in each log before the crash.
-    was: Option<Vec<Vec<u8>>>,
+    before_crash: Option<Vec<Vec<u8>>>,
     /// Commits that have been visible, with their shards.
     seen: BTreeSet<(u8, u8)>,
     /// The invariant is violated: a commit is on only some of its shards, was lost after being
     /// visible, or survived without its predecessors.
-    broken: bool,
+    violated: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -77,7 +77,7 @@ enum Action {
     Flush(usize),
     Trim(usize),
     Crash(Vec<usize>),
-    WriteVoid(usize),
+    WriteAbort(usize),
     Serve,
 }
 
@@ -85,7 +85,7 @@ struct Protocol {
     shards: usize,
     commits: u8,
     crashes: u8,
-    mistake: Mistake,
+    bug: Bug,
 }
 
 fn has(bits: u8, shard: usize) -> bool {
@@ -93,24 +93,24 @@ fn has(bits: u8, shard: usize) -> bool {
 }
 
 /// The commits of a log, without the aborted ones.
-fn standing(log: &[Record]) -> Vec<(u8, u8)> {
+fn surviving_commits(log: &[Record]) -> Vec<(u8, u8)> {
     let mut commits: Vec<(u8, u8)> = Vec::new();
     for record in log {
         match record {
             Record::Commit { number, shards } => commits.push((*number, *shards)),
-            Record::Void { from } => commits.retain(|(number, _)| number < from),
+            Record::Abort { from } => commits.retain(|(number, _)| number < from),
         }
     }
     commits
 }
 
 fn numbers(log: &[Record]) -> Vec<u8> {
-    standing(log).into_iter().map(|(number, _)| number).collect()
+    surviving_commits(log).into_iter().map(|(number, _)| number).collect()
 }
 
 impl Protocol {
     /// Advances each shard's visible watermark as far as possible.
-    fn advance(&self, state: &mut State) {
+    fn advance(&self, state: &mut CommitState) {
         loop {
             let mut moved = false;
             for at in 0..self.shards {
@@ -124,16 +124,16 @@ impl Protocol {
                     moved = true;
                     continue;
                 };
-                let came = |other: usize| {
+                let has_arrived = |other: usize| {
                     let shard = &state.shards[other];
                     !has(shards, other)
                         || (shard.visible < shard.durable
                             && shard.log[shard.visible] == (Record::Commit { number, shards }))
                 };
-                let open = self.mistake == Mistake::NoGate || (0..self.shards).all(came);
+                let open = self.bug == Bug::NoGate || (0..self.shards).all(has_arrived);
                 if open {
                     for other in 0..self.shards {
-                        let opens = has(shards, other) && (self.mistake != Mistake::NoGate || other == at);
+                        let opens = has(shards, other) && (self.bug != Bug::NoGate || other == at);
                         if opens {
                             state.shards[other].visible += 1;
                         }
@@ -149,28 +149,28 @@ impl Protocol {
     }
 
     fn settled_of(&self, shard: &Shard) -> u8 {
-        let upto = if self.mistake == Mistake::SettledIsDurable { shard.durable } else { shard.visible };
+        let upto = if self.bug == Bug::SettledIsDurable { shard.durable } else { shard.visible };
         let known = shard.log[..upto].iter().map(|record| match record {
             Record::Commit { number, .. } => *number,
-            Record::Void { .. } => 0,
+            Record::Abort { .. } => 0,
         });
         known.max().unwrap_or(0).max(shard.settled)
     }
 
     /// Runs the recovery decision on the logs that the crash left.
-    fn recover(&self, state: &mut State) {
-        let unsettled: Vec<Unsettled> = state
+    fn recover(&self, state: &mut CommitState) {
+        let unsettled: Vec<UnsettledShard> = state
             .shards
             .iter()
             .enumerate()
             .map(|(at, shard)| {
-                let waiting = standing(&shard.log).into_iter().filter(|(number, _)| *number > shard.settled);
-                let parts = waiting.filter(|(_, shards)| shards.count_ones() > 1).map(|(number, shards)| Part {
+                let waiting = surviving_commits(&shard.log).into_iter().filter(|(number, _)| *number > shard.settled);
+                let parts = waiting.filter(|(_, shards)| shards.count_ones() > 1).map(|(number, shards)| CommitPart {
                     commit: CommitTs(number.into()),
                     shards: (0..self.shards).filter(|i| has(shards, *i)).map(|i| ShardId(i as u16)).collect(),
                 });
-                let last = standing(&shard.log).last().map_or(0, |(number, _)| *number).max(shard.settled);
-                Unsettled {
+                let last = surviving_commits(&shard.log).last().map_or(0, |(number, _)| *number).max(shard.settled);
+                UnsettledShard {
                     shard: ShardId(at as u16),
                     settled: CommitTs(shard.settled.into()),
                     last: CommitTs(last.into()),
@@ -178,17 +178,17 @@ impl Protocol {
                 }
             })
             .collect();
-        let void = decide(&unsettled).expect("the logs are consistent");
-        for (shard, from) in state.shards.iter_mut().zip(void) {
-            shard.to_void = from.map(|commit| commit.0 as u8);
+        let aborts = resolve(&unsettled).expect("the logs are consistent");
+        for (shard, from) in state.shards.iter_mut().zip(aborts) {
+            shard.pending_abort = from.map(|commit| commit.0 as u8);
         }
         state.recovering = true;
         for shard in &mut state.shards {
-            match self.mistake {
+            match self.bug {
                 // Only in memory: the log keeps the commit.
-                Mistake::NoVoid => shard.to_void = None,
-                Mistake::NoCascade => {
-                    let Some(from) = shard.to_void.take() else { continue };
+                Bug::NoAbortRecord => shard.pending_abort = None,
+                Bug::NoCascade => {
+                    let Some(from) = shard.pending_abort.take() else { continue };
                     shard.log.retain(|record| !matches!(record, Record::Commit { number, .. } if *number == from));
                     shard.durable = shard.log.len();
                 }
@@ -198,20 +198,20 @@ impl Protocol {
     }
 
     /// Finishes recovery: every surviving commit becomes visible.
-    fn serve(&self, state: &mut State) {
+    fn serve(&self, state: &mut CommitState) {
         state.recovering = false;
         for shard in &mut state.shards {
             shard.durable = shard.log.len();
             shard.visible = shard.log.len();
-            shard.to_void = None;
+            shard.pending_abort = None;
         }
         let on: Vec<Vec<u8>> = state.shards.iter().map(|shard| numbers(&shard.log)).collect();
         let is_on = |number: u8, at: usize| on[at].contains(&number) || number <= state.shards[at].settled;
-        let was = state.was.take().unwrap_or_default();
-        state.broken |= was.iter().zip(&on).any(|(was, kept)| !was.starts_with(kept));
-        let all: BTreeSet<(u8, u8)> = state.shards.iter().flat_map(|shard| standing(&shard.log)).collect();
-        let whole = |(number, shards): (u8, u8)| (0..self.shards).all(|at| !has(shards, at) || is_on(number, at));
-        state.broken |= !all.iter().chain(&state.seen).all(|commit| whole(*commit));
+        let before_crash = state.before_crash.take().unwrap_or_default();
+        state.violated |= before_crash.iter().zip(&on).any(|(before_crash, kept)| !before_crash.starts_with(kept));
+        let all: BTreeSet<(u8, u8)> = state.shards.iter().flat_map(|shard| surviving_commits(&shard.log)).collect();
+        let is_atomic = |(number, shards): (u8, u8)| (0..self.shards).all(|at| !has(shards, at) || is_on(number, at));
+        state.violated |= !all.iter().chain(&state.seen).all(|commit| is_atomic(*commit));
         state.seen.extend(all);
         // New commits get higher numbers than any recovered one.
         state.next += 1;
@@ -219,30 +219,30 @@ impl Protocol {
 }
 
 impl Model for Protocol {
-    type State = State;
+    type State = CommitState;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<State> {
-        vec![State {
+    fn init_states(&self) -> Vec<CommitState> {
+        vec![CommitState {
             shards: vec![Shard::default(); self.shards],
             next: 1,
             commits: 0,
             crashes: 0,
             recovering: false,
-            was: None,
+            before_crash: None,
             seen: BTreeSet::new(),
-            broken: false,
+            violated: false,
         }]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        if state.broken {
+    fn actions(&self, state: &CommitState, actions: &mut Vec<Action>) {
+        if state.violated {
             return;
         }
         if state.recovering {
-            let left: Vec<usize> = (0..self.shards).filter(|at| state.shards[*at].to_void.is_some()).collect();
-            actions.extend(left.iter().map(|at| Action::WriteVoid(*at)));
-            if left.is_empty() || self.mistake == Mistake::ServeEarly {
+            let left: Vec<usize> = (0..self.shards).filter(|at| state.shards[*at].pending_abort.is_some()).collect();
+            actions.extend(left.iter().map(|at| Action::WriteAbort(*at)));
+            if left.is_empty() || self.bug == Bug::ServeEarly {
                 actions.push(Action::Serve);
             }
             if state.crashes < self.crashes {
@@ -279,7 +279,7 @@ impl Model for Protocol {
         }
     }
 
-    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+    fn next_state(&self, last: &CommitState, action: Action) -> Option<CommitState> {
         let mut state = last.clone();
         match action {
             Action::Commit(shards) => {
@@ -293,7 +293,7 @@ impl Model for Protocol {
                 let mut flushed = state.shards[at].clone();
                 flushed.settled = self.settled_of(&flushed);
                 flushed.durable = flushed.log.len();
-                if self.mistake == Mistake::SettledIsDurable {
+                if self.bug == Bug::SettledIsDurable {
                     flushed.settled = self.settled_of(&flushed);
                 }
                 state.shards[at] = flushed;
@@ -306,27 +306,27 @@ impl Model for Protocol {
             }
             Action::Crash(kept) => {
                 state.crashes += 1;
-                let was = || state.shards.iter().map(|shard| numbers(&shard.log)).collect();
-                state.was = Some(state.was.clone().unwrap_or_else(was));
+                let before_crash = || state.shards.iter().map(|shard| numbers(&shard.log)).collect();
+                state.before_crash = Some(state.before_crash.clone().unwrap_or_else(before_crash));
                 for (shard, kept) in state.shards.iter_mut().zip(kept) {
                     shard.log.truncate(kept);
-                    (shard.durable, shard.visible, shard.to_void) = (kept, 0, None);
+                    (shard.durable, shard.visible, shard.pending_abort) = (kept, 0, None);
                 }
                 self.recover(&mut state);
                 return Some(state);
             }
-            Action::WriteVoid(at) => {
+            Action::WriteAbort(at) => {
                 let shard = &mut state.shards[at];
-                let from = shard.to_void.take()?;
-                shard.log.push(Record::Void { from });
+                let from = shard.pending_abort.take()?;
+                shard.log.push(Record::Abort { from });
                 shard.durable = shard.log.len();
                 return Some(state);
             }
             Action::Serve => {
-                if self.mistake == Mistake::ServeEarly {
+                if self.bug == Bug::ServeEarly {
                     // Shards that have not written their abort record drop it in memory.
                     for shard in &mut state.shards {
-                        shard.to_void = None;
+                        shard.pending_abort = None;
                     }
                 }
                 self.serve(&mut state);
@@ -339,13 +339,13 @@ impl Model for Protocol {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(SOUND, |_, state: &State| !state.broken),
-            Property::sometimes("a commit is aborted", |_, state: &State| {
-                state.shards.iter().any(|shard| shard.log.iter().any(|record| matches!(record, Record::Void { .. })))
+            Property::always(INVARIANT, |_, state: &CommitState| !state.violated),
+            Property::sometimes("a commit is aborted", |_, state: &CommitState| {
+                state.shards.iter().any(|shard| shard.log.iter().any(|record| matches!(record, Record::Abort { .. })))
             }),
             Property::sometimes(
                 "a commit over all shards is seen after a crash",
-                |protocol: &Protocol, state: &State| {
+                |protocol: &Protocol, state: &CommitState| {
                     let all = (1u8 << protocol.shards) - 1;
                     state.crashes > 0 && !state.recovering && state.seen.iter().any(|(_, shards)| *shards == all)
                 },
@@ -354,33 +354,33 @@ impl Model for Protocol {
     }
 }
 
-fn explore(shards: usize, commits: u8, crashes: u8, mistake: Mistake) -> (usize, bool) {
-    let checker = Protocol { shards, commits, crashes, mistake }.checker().threads(2).spawn_bfs().join();
-    let found = checker.discovery(SOUND).is_some();
-    if mistake == Mistake::None {
+fn explore(shards: usize, commits: u8, crashes: u8, bug: Bug) -> (usize, bool) {
+    let checker = Protocol { shards, commits, crashes, bug }.checker().threads(2).spawn_bfs().join();
+    let found = checker.discovery(INVARIANT).is_some();
+    if bug == Bug::None {
         checker.assert_properties();
     }
     (checker.unique_state_count(), found)
 }
 
 #[test]
-fn every_order_of_steps_and_crashes_leaves_commits_whole_or_absent() {
+fn commits_are_atomic_in_every_order_of_steps_and_crashes() {
     // The largest instances take minutes.
     let all = std::env::var_os("CORERING_TEST_MODELS").is_some_and(|size| size == "full");
     let large: &[_] = if all { &[(3, 4, 2)] } else { &[] };
     for (shards, commits, crashes) in [(2, 4, 2), (3, 3, 2)].iter().chain(large).copied() {
-        let (states, found) = explore(shards, commits, crashes, Mistake::None);
+        let (states, found) = explore(shards, commits, crashes, Bug::None);
         println!("{shards} shards, {commits} commits, {crashes} crashes: {states} states");
         assert!(!found && states > 1_000, "{states}");
     }
 }
 
 #[test]
-fn planted_mistakes_are_found() {
-    for mistake in
-        [Mistake::SettledIsDurable, Mistake::NoGate, Mistake::NoVoid, Mistake::ServeEarly, Mistake::NoCascade]
+fn planted_bugs_are_found() {
+    for bug in
+        [Bug::SettledIsDurable, Bug::NoGate, Bug::NoAbortRecord, Bug::ServeEarly, Bug::NoCascade]
     {
-        let (states, found) = explore(2, 4, 2, mistake);
-        assert!(found, "{mistake:?} in {states} states");
+        let (states, found) = explore(2, 4, 2, bug);
+        assert!(found, "{bug:?} in {states} states");
     }
 }

@@ -9,21 +9,21 @@
 
 use stateright::{Checker, Model, Property};
 
-const COPIES: u8 = 3;
-const SOUND: &str = "an admitted request sees every write that was acknowledged before it arrived";
+const REPLICAS: u8 = 3;
+const INVARIANT: &str = "an admitted request sees every write that was acknowledged before it arrived";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Mistake {
+enum Bug {
     None,
     VotesAtOnceAfterRestart,
-    VotesWhileSilent,
-    StandsWhileSilent,
-    NewTermEndsSilence,
-    LeaseFromAnswer,
-    ClockStopsInSleep,
-    LeaseWhileHandingOver,
-    LetInBeforeItCame,
-    EarlierQuestionCounts,
+    VotesDuringLease,
+    CampaignsDuringLease,
+    NewTermEndsVoteDelay,
+    LeaseFromAck,
+    ClockStopsInSuspend,
+    LeaseDuringTransfer,
+    AdmitBeforeArrival,
+    EarlierHeartbeatCounts,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -31,30 +31,30 @@ enum Role {
     #[default]
     Follower,
     Candidate {
-        is_ordered: bool,
+        is_transfer: bool,
     },
-    Leader(Lead),
+    Leader(LeaderState),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-struct Lead {
+struct LeaderState {
     /// Remaining ticks of the lease, and of the lease that the latest heartbeat would give.
     lease: u8,
-    asked: u8,
+    pending_lease: u8,
     /// The replicas that have acknowledged that heartbeat, as a bit mask.
     followers: u8,
-    has_handed: bool,
+    has_transferred: bool,
     /// Set only by [`Bug::AdmitBeforeArrival`].
-    is_let_in: bool,
+    is_admitted: bool,
     request: Option<Request>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Request {
     /// A later leader had acknowledged a write when the request arrived.
-    is_too_late: bool,
+    is_stale: bool,
     /// The latest heartbeat was sent after the request arrived.
-    is_asked_for: bool,
+    has_heartbeat: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -63,137 +63,137 @@ struct Member {
     term: u8,
     has_voted: bool,
     /// Ticks until the replica may vote.
-    silent: u8,
+    vote_delay: u8,
     /// A leadership transfer to this replica is in flight, from the leader of this term.
-    order: Option<u8>,
+    transfer_term: Option<u8>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct State {
-    copies: [Member; COPIES as usize],
+struct ClusterState {
+    replicas: [Member; REPLICAS as usize],
     /// The latest term in which a write was acknowledged.
     written: u8,
-    is_wrong: bool,
+    violated: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Action {
     Tick,
     /// A tick during which the replica's machine is suspended.
-    Sleep,
+    Suspend,
     Restart,
-    Stand,
-    TakeOrder,
-    Ask,
+    Campaign,
+    AcceptTransfer,
+    Heartbeat,
     Renew,
-    Come,
-    LetIn,
+    RequestArrives,
+    Admit,
     Write,
     // These involve a second replica.
     Follow(u8),
     LearnTerm(u8),
     Elect(u8),
-    HandOver(u8),
+    TransferLeadership(u8),
 }
 
 struct Leases {
     terms: u8,
     ticks: u8,
-    mistake: Mistake,
+    bug: Bug,
 }
 
 impl Member {
-    fn learn(&mut self, term: u8) {
+    fn become_follower(&mut self, term: u8) {
         *self = Member { role: Role::Follower, term, has_voted: self.has_voted && term == self.term, ..*self };
     }
 
-    fn lead(&mut self) -> Option<&mut Lead> {
-        if let Role::Leader(lead) = &mut self.role { Some(lead) } else { None }
+    fn leader(&mut self) -> Option<&mut LeaderState> {
+        if let Role::Leader(leader) = &mut self.role { Some(leader) } else { None }
     }
 
     fn tick(&mut self) {
-        self.silent = self.silent.saturating_sub(1);
-        if let Some(lead) = self.lead() {
-            (lead.lease, lead.asked) = (lead.lease.saturating_sub(1), lead.asked.saturating_sub(1));
+        self.vote_delay = self.vote_delay.saturating_sub(1);
+        if let Some(leader) = self.leader() {
+            (leader.lease, leader.pending_lease) = (leader.lease.saturating_sub(1), leader.pending_lease.saturating_sub(1));
         }
     }
 }
 
 impl Leases {
-    fn makes(&self, mistake: Mistake) -> bool {
-        self.mistake == mistake
+    fn has_bug(&self, bug: Bug) -> bool {
+        self.bug == bug
     }
 
-    fn stand(&self, copy: &mut Member, is_ordered: bool) -> Option<()> {
-        (copy.term < self.terms && copy.lead().is_none()).then(|| {
-            *copy = Member { role: Role::Candidate { is_ordered }, term: copy.term + 1, has_voted: true, ..*copy };
+    fn campaign(&self, replica: &mut Member, is_transfer: bool) -> Option<()> {
+        (replica.term < self.terms && replica.leader().is_none()).then(|| {
+            *replica = Member { role: Role::Candidate { is_transfer }, term: replica.term + 1, has_voted: true, ..*replica };
         })
     }
 
     /// Applies an action of a single replica. Returns `None` if it is not enabled.
-    fn act(&self, state: &mut State, at: usize, action: Action) -> Option<()> {
-        let has_majority = state.copies.iter().filter(|other| other.term <= state.copies[at].term).count() >= 2;
-        let copy = &mut state.copies[at];
-        let term = copy.term;
+    fn apply_local(&self, state: &mut ClusterState, at: usize, action: Action) -> Option<()> {
+        let has_quorum = state.replicas.iter().filter(|other| other.term <= state.replicas[at].term).count() >= 2;
+        let replica = &mut state.replicas[at];
+        let term = replica.term;
         match action {
             Action::Restart => {
-                copy.learn(term);
-                copy.silent = if self.makes(Mistake::VotesAtOnceAfterRestart) { 0 } else { self.ticks };
+                replica.become_follower(term);
+                replica.vote_delay = if self.has_bug(Bug::VotesAtOnceAfterRestart) { 0 } else { self.ticks };
             }
-            Action::Stand if copy.silent == 0 || self.makes(Mistake::StandsWhileSilent) => self.stand(copy, false)?,
-            Action::TakeOrder if copy.order == Some(term) => self.stand(copy, true)?,
-            Action::Ask => {
-                let lead = copy.lead()?;
-                (lead.asked, lead.followers) = (self.ticks, 0);
-                lead.request.iter_mut().for_each(|request| request.is_asked_for = true);
+            Action::Campaign if replica.vote_delay == 0 || self.has_bug(Bug::CampaignsDuringLease) => self.campaign(replica, false)?,
+            Action::AcceptTransfer if replica.transfer_term == Some(term) => self.campaign(replica, true)?,
+            Action::Heartbeat => {
+                let leader = replica.leader()?;
+                (leader.pending_lease, leader.followers) = (self.ticks, 0);
+                leader.request.iter_mut().for_each(|request| request.has_heartbeat = true);
             }
             Action::Renew => {
-                let lead = copy.lead().filter(|lead| lead.followers != 0 && !lead.has_handed)?;
-                lead.lease = if self.makes(Mistake::LeaseFromAnswer) { self.ticks } else { lead.asked };
+                let leader = replica.leader().filter(|leader| leader.followers != 0 && !leader.has_transferred)?;
+                leader.lease = if self.has_bug(Bug::LeaseFromAck) { self.ticks } else { leader.pending_lease };
             }
-            Action::Come => {
-                let lead = copy.lead().filter(|lead| lead.request.is_none())?;
-                lead.request = Some(Request { is_too_late: state.written > term, is_asked_for: false });
+            Action::RequestArrives => {
+                let leader = replica.leader().filter(|leader| leader.request.is_none())?;
+                leader.request = Some(Request { is_stale: state.written > term, has_heartbeat: false });
             }
-            Action::LetIn => {
-                let lead = copy.lead()?;
-                let Some(request) = lead.request.take() else {
-                    return self.makes(Mistake::LetInBeforeItCame).then(|| lead.is_let_in = lead.lease > 0);
+            Action::Admit => {
+                let leader = replica.leader()?;
+                let Some(request) = leader.request.take() else {
+                    return self.has_bug(Bug::AdmitBeforeArrival).then(|| leader.is_admitted = leader.lease > 0);
                 };
-                let is_asked_for = request.is_asked_for || self.makes(Mistake::EarlierQuestionCounts);
-                let is_let_in = lead.lease > 0 || lead.is_let_in || (is_asked_for && lead.followers != 0);
-                state.is_wrong = is_let_in.then_some(request.is_too_late)?;
+                let has_heartbeat = request.has_heartbeat || self.has_bug(Bug::EarlierHeartbeatCounts);
+                let is_admitted = leader.lease > 0 || leader.is_admitted || (has_heartbeat && leader.followers != 0);
+                state.violated = is_admitted.then_some(request.is_stale)?;
             }
-            Action::Write if has_majority && copy.lead().is_some() => state.written = state.written.max(term),
+            Action::Write if has_quorum && replica.leader().is_some() => state.written = state.written.max(term),
             _ => return None,
         }
         Some(())
     }
 
     /// Applies an action between two replicas.
-    fn meet(&self, [copy, other]: [&mut Member; 2], at: usize, action: Action) -> Option<()> {
+    fn apply_pair(&self, [replica, other]: [&mut Member; 2], at: usize, action: Action) -> Option<()> {
         match action {
-            Action::Follow(_) if copy.term <= other.term => {
-                other.lead()?.followers |= 1 << at;
-                copy.learn(other.term);
-                copy.silent = self.ticks;
+            Action::Follow(_) if replica.term <= other.term => {
+                other.leader()?.followers |= 1 << at;
+                replica.become_follower(other.term);
+                replica.vote_delay = self.ticks;
             }
-            Action::LearnTerm(_) if copy.term < other.term => {
-                copy.learn(other.term);
-                copy.silent *= u8::from(!self.makes(Mistake::NewTermEndsSilence));
+            Action::LearnTerm(_) if replica.term < other.term => {
+                replica.become_follower(other.term);
+                replica.vote_delay *= u8::from(!self.has_bug(Bug::NewTermEndsVoteDelay));
             }
             // Together with the candidate's own vote, one vote is a quorum.
-            Action::Elect(_) if copy.term < other.term || (copy.term == other.term && !copy.has_voted) => {
-                let Role::Candidate { is_ordered } = other.role else { return None };
-                let is_silent = (copy.silent > 0 || copy.lead().is_some()) && !self.makes(Mistake::VotesWhileSilent);
-                (is_ordered || !is_silent).then(|| copy.learn(other.term))?;
-                (copy.has_voted, other.role) = (true, Role::Leader(Lead::default()));
+            Action::Elect(_) if replica.term < other.term || (replica.term == other.term && !replica.has_voted) => {
+                let Role::Candidate { is_transfer } = other.role else { return None };
+                let withholds_vote = (replica.vote_delay > 0 || replica.leader().is_some()) && !self.has_bug(Bug::VotesDuringLease);
+                (is_transfer || !withholds_vote).then(|| replica.become_follower(other.term))?;
+                (replica.has_voted, other.role) = (true, Role::Leader(LeaderState::default()));
             }
-            Action::HandOver(_) if copy.term < self.terms => {
-                other.order = Some(copy.term);
-                let lead = copy.lead()?;
-                if !self.makes(Mistake::LeaseWhileHandingOver) {
-                    (lead.has_handed, lead.lease) = (true, 0);
+            Action::TransferLeadership(_) if replica.term < self.terms => {
+                other.transfer_term = Some(replica.term);
+                let leader = replica.leader()?;
+                if !self.has_bug(Bug::LeaseDuringTransfer) {
+                    (leader.has_transferred, leader.lease) = (true, 0);
                 }
             }
             _ => return None,
@@ -203,68 +203,68 @@ impl Leases {
 }
 
 impl Model for Leases {
-    type State = State;
+    type State = ClusterState;
     type Action = (u8, Action);
 
-    fn init_states(&self) -> Vec<State> {
-        let mut copies = [Member { has_voted: true, ..Member::default() }; COPIES as usize];
-        copies[0].role = Role::Leader(Lead::default());
-        vec![State { copies, written: 0, is_wrong: false }]
+    fn init_states(&self) -> Vec<ClusterState> {
+        let mut replicas = [Member { has_voted: true, ..Member::default() }; REPLICAS as usize];
+        replicas[0].role = Role::Leader(LeaderState::default());
+        vec![ClusterState { replicas, written: 0, violated: false }]
     }
 
-    fn actions(&self, _: &State, actions: &mut Vec<(u8, Action)>) {
+    fn actions(&self, _: &ClusterState, actions: &mut Vec<(u8, Action)>) {
         use Action::*;
         actions.push((0, Tick));
-        for at in 0..COPIES {
-            actions.extend([Sleep, Restart, Stand, TakeOrder, Ask, Renew, Come, LetIn, Write].map(|own| (at, own)));
-            for other in (0..COPIES).filter(|other| *other != at) {
-                actions.extend([Follow, LearnTerm, Elect, HandOver].map(|with| (at, with(other))));
+        for at in 0..REPLICAS {
+            actions.extend([Suspend, Restart, Campaign, AcceptTransfer, Heartbeat, Renew, RequestArrives, Admit, Write].map(|own| (at, own)));
+            for other in (0..REPLICAS).filter(|other| *other != at) {
+                actions.extend([Follow, LearnTerm, Elect, TransferLeadership].map(|with| (at, with(other))));
             }
         }
     }
 
-    fn next_state(&self, before: &State, (at, action): (u8, Action)) -> Option<State> {
+    fn next_state(&self, before: &ClusterState, (at, action): (u8, Action)) -> Option<ClusterState> {
         let (mut state, at) = (before.clone(), usize::from(at));
         match action {
-            Action::Tick => state.copies.iter_mut().for_each(Member::tick),
-            Action::Sleep if self.makes(Mistake::ClockStopsInSleep) => {
-                state.copies.iter_mut().for_each(Member::tick);
-                state.copies[at] = before.copies[at];
+            Action::Tick => state.replicas.iter_mut().for_each(Member::tick),
+            Action::Suspend if self.has_bug(Bug::ClockStopsInSuspend) => {
+                state.replicas.iter_mut().for_each(Member::tick);
+                state.replicas[at] = before.replicas[at];
             }
-            Action::Follow(other) | Action::LearnTerm(other) | Action::Elect(other) | Action::HandOver(other) => {
-                self.meet(state.copies.get_disjoint_mut([at, other.into()]).ok()?, at, action)?;
+            Action::Follow(other) | Action::LearnTerm(other) | Action::Elect(other) | Action::TransferLeadership(other) => {
+                self.apply_pair(state.replicas.get_disjoint_mut([at, other.into()]).ok()?, at, action)?;
             }
-            _ => self.act(&mut state, at, action)?,
+            _ => self.apply_local(&mut state, at, action)?,
         }
         (state != *before).then_some(state)
     }
 
     fn properties(&self) -> Vec<Property<Leases>> {
-        vec![Property::always(SOUND, |_, state: &State| !state.is_wrong)]
+        vec![Property::always(INVARIANT, |_, state: &ClusterState| !state.violated)]
     }
 }
 
 /// Whether some order of steps violates the invariant.
-fn goes_wrong(terms: u8, ticks: u8, mistake: Mistake) -> bool {
-    let checker = Leases { terms, ticks, mistake }.checker().threads(2).spawn_bfs().join();
-    println!("{terms} more terms, {ticks} ticks, {mistake:?}: {} states", checker.unique_state_count());
-    checker.discovery(SOUND).is_some()
+fn finds_violation(terms: u8, ticks: u8, bug: Bug) -> bool {
+    let checker = Leases { terms, ticks, bug }.checker().threads(2).spawn_bfs().join();
+    println!("{terms} more terms, {ticks} ticks, {bug:?}: {} states", checker.unique_state_count());
+    checker.discovery(INVARIANT).is_some()
 }
 
 #[test]
-fn no_order_of_steps_lets_a_request_in_at_a_leader_that_was_replaced() {
+fn a_deposed_leader_never_admits_a_request() {
     let all = std::env::var_os("CORERING_TEST_MODELS").is_some_and(|size| size == "full");
-    assert!(!goes_wrong(1, 2, Mistake::None));
-    assert!(!(all && goes_wrong(2, 2, Mistake::None)));
+    assert!(!finds_violation(1, 2, Bug::None));
+    assert!(!(all && finds_violation(2, 2, Bug::None)));
 }
 
 #[test]
-fn each_broken_rule_of_leases_is_found() {
-    use Mistake::*;
-    let of_votes = [VotesAtOnceAfterRestart, VotesWhileSilent, StandsWhileSilent, NewTermEndsSilence];
-    let of_leases =
-        [LeaseFromAnswer, ClockStopsInSleep, LeaseWhileHandingOver, LetInBeforeItCame, EarlierQuestionCounts];
-    for mistake in of_votes.into_iter().chain(of_leases) {
-        assert!(goes_wrong(1, 1, mistake), "{mistake:?}");
+fn each_planted_lease_bug_is_found() {
+    use Bug::*;
+    let vote_bugs = [VotesAtOnceAfterRestart, VotesDuringLease, CampaignsDuringLease, NewTermEndsVoteDelay];
+    let lease_bugs =
+        [LeaseFromAck, ClockStopsInSuspend, LeaseDuringTransfer, AdmitBeforeArrival, EarlierHeartbeatCounts];
+    for bug in vote_bugs.into_iter().chain(lease_bugs) {
+        assert!(finds_violation(1, 1, bug), "{bug:?}");
     }
 }

@@ -1,6 +1,6 @@
 //! Model checking of the engine's code and protocols with loom and stateright.
 
 mod commit;
-mod hand_over;
+mod handoff;
 mod lease;
 mod shard;

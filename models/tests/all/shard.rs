@@ -16,7 +16,7 @@ use loom::sync::{Arc, Mutex};
 use loom::thread;
 
 /// Whether some interleaving fails. Its panic appears in the test's output.
-fn is_found(program: impl Fn() + Send + Sync + 'static) -> bool {
+fn finds_bug(program: impl Fn() + Send + Sync + 'static) -> bool {
     catch_unwind(AssertUnwindSafe(|| model(program))).is_err()
 }
 
@@ -33,41 +33,41 @@ macro_rules! a_commit_of_two_shards {
     ($files:path) => {{
         use $files as files;
 
-        struct Gate(files::mark::Threshold);
+        struct Gate(files::watermark::CommitLatch);
 
-        impl files::mark::HasThreshold for Gate {
-            fn threshold(&self) -> &files::mark::Threshold {
+        impl files::watermark::HasLatch for Gate {
+            fn latch(&self) -> &files::watermark::CommitLatch {
                 &self.0
             }
         }
 
         struct Shard {
-            mark: files::mark::Mark<Gate>,
+            mark: files::watermark::Watermark<Gate>,
             /// The shard's lock. The flag says whether the commit is at the front of the shard's
             /// queue.
-            stands: Mutex<bool>,
+            is_attached: Mutex<bool>,
         }
 
         fn pass(shard: &Shard, gate: &Gate) {
-            let mut stands = shard.stands.lock().expect("a panic ends the model");
-            if *stands && gate.0.is_open() {
-                *stands = false;
+            let mut is_attached = shard.is_attached.lock().expect("a panic ends the model");
+            if *is_attached && gate.0.is_open() {
+                *is_attached = false;
                 shard.mark.set(gate.0.commit());
             }
         }
 
         || {
-            let shard = || Shard { mark: files::mark::Mark::new(CommitTs(1)), stands: Mutex::new(false) };
+            let shard = || Shard { mark: files::watermark::Watermark::new(CommitTs(1)), is_attached: Mutex::new(false) };
             let shards = Arc::new([shard(), shard()]);
-            let gate = std::sync::Arc::new(Gate(files::mark::Threshold::new(CommitTs(2), 2)));
+            let gate = std::sync::Arc::new(Gate(files::watermark::CommitLatch::new(CommitTs(2), 2)));
             let flushers = [0, 1].map(|at| {
                 let (shards, gate) = (Arc::clone(&shards), std::sync::Arc::clone(&gate));
                 thread::spawn(move || {
                     let own: &Shard = &shards[at];
                     let opened = {
-                        let mut stands = own.stands.lock().expect("a panic ends the model");
-                        *stands = true;
-                        own.mark.stand_at(&gate);
+                        let mut is_attached = own.is_attached.lock().expect("a panic ends the model");
+                        *is_attached = true;
+                        own.mark.attach_gate(&gate);
                         gate.0.arrive()
                     };
                     if opened {
@@ -91,19 +91,19 @@ fn a_commit_appears_on_both_of_its_shards_at_once() {
 }
 
 #[test]
-fn a_mark_on_relaxed_atomics_is_found() {
-    assert!(is_found(a_commit_of_two_shards!(unsound::relaxed)));
+fn a_watermark_on_relaxed_atomics_is_found() {
+    assert!(finds_bug(a_commit_of_two_shards!(unsound::relaxed)));
 }
 
 #[test]
-fn a_threshold_that_opens_too_early_is_found() {
-    assert!(is_found(a_commit_of_two_shards!(unsound::hasty)));
+fn a_latch_that_opens_too_early_is_found() {
+    assert!(finds_bug(a_commit_of_two_shards!(unsound::hasty)));
 }
 
-struct Gate(sound::mark::Threshold);
+struct Gate(sound::watermark::CommitLatch);
 
-impl sound::mark::HasThreshold for Gate {
-    fn threshold(&self) -> &sound::mark::Threshold {
+impl sound::watermark::HasLatch for Gate {
+    fn latch(&self) -> &sound::watermark::CommitLatch {
         &self.0
     }
 }
@@ -111,14 +111,14 @@ impl sound::mark::HasThreshold for Gate {
 /// Consecutive commits each wait at their own latch. Readers never confuse the two, and the
 /// watermark never goes back.
 #[test]
-fn a_mark_never_goes_back_from_gate_to_gate() {
+fn a_watermark_never_goes_back_from_gate_to_gate() {
     model(|| {
-        let gates = [2, 3].map(|commit| std::sync::Arc::new(Gate(sound::mark::Threshold::new(CommitTs(commit), 2))));
-        let mark = Arc::new(sound::mark::Mark::new(CommitTs(1)));
+        let gates = [2, 3].map(|commit| std::sync::Arc::new(Gate(sound::watermark::CommitLatch::new(CommitTs(commit), 2))));
+        let mark = Arc::new(sound::watermark::Watermark::new(CommitTs(1)));
         let (own, own_gates) = (Arc::clone(&mark), gates.clone());
         let shard = thread::spawn(move || {
             for gate in own_gates {
-                own.stand_at(&gate);
+                own.attach_gate(&gate);
                 gate.0.arrive();
                 if gate.0.is_open() {
                     own.set(gate.0.commit());
@@ -146,27 +146,27 @@ macro_rules! work_for_a_sleeper {
     ($files:path) => {{
         use $files as files;
         || {
-            let shared = Arc::new((files::sleep::Sleep::default(), AtomicUsize::new(0)));
+            let shared = Arc::new((files::sleep::SleepFlag::default(), AtomicUsize::new(0)));
             let worker = Arc::clone(&shared);
-            let rings = thread::spawn(move || {
+            let notifier = thread::spawn(move || {
                 worker.1.store(1, Ordering::Release);
-                worker.0.must_ring()
+                worker.0.must_notify()
             });
-            let slept = shared.0.fall_asleep(|| shared.1.load(Ordering::Acquire) > 0);
-            let rung = rings.join().expect("the worker");
-            assert!(!slept || rung, "the thread sleeps and is not notified");
+            let slept = shared.0.prepare_to_sleep(|| shared.1.load(Ordering::Acquire) > 0);
+            let notified = notifier.join().expect("the worker");
+            assert!(!slept || notified, "the thread sleeps and is not notified");
         }
     }};
 }
 
 #[test]
-fn nobody_sleeps_over_work() {
+fn a_thread_never_sleeps_with_work_pending() {
     loom::model(work_for_a_sleeper!(sound));
 }
 
 #[test]
 fn a_sleep_without_its_fences_is_found() {
-    assert!(is_found(work_for_a_sleeper!(unsound::relaxed)));
+    assert!(finds_bug(work_for_a_sleeper!(unsound::relaxed)));
 }
 
 /// One thread submits two requests while another runs the shard. The pump must be notified of any
@@ -207,8 +207,8 @@ macro_rules! two_requests {
             runner.join().expect("the runner");
             let (inbox, core) = &*shard;
             if !inbox.is_empty() {
-                let rung = pin!(inbox.pump.wait()).poll(&mut Context::from_waker(Waker::noop()));
-                assert!(rung.is_ready(), "requests are waiting, but the pump was not notified");
+                let notified = pin!(inbox.pump.wait()).poll(&mut Context::from_waker(Waker::noop()));
+                assert!(notified.is_ready(), "requests are waiting, but the pump was not notified");
                 drain(inbox, core);
             }
             let executed = core.lock().expect("a panic ends the model").clone();
@@ -223,8 +223,8 @@ fn requests_are_executed_in_their_order_and_none_is_forgotten() {
 }
 
 #[test]
-fn a_pump_that_hears_nothing_is_found() {
-    assert!(is_found(two_requests!(unsound::unheard)));
+fn a_lost_pump_notification_is_found() {
+    assert!(finds_bug(two_requests!(unsound::unheard)));
 }
 
 /// A request is submitted while its shard closes. It is never run, and is rejected exactly once.
@@ -246,11 +246,11 @@ macro_rules! a_request_at_the_close {
 }
 
 #[test]
-fn a_request_that_comes_at_the_close_is_answered_once() {
+fn a_request_during_the_close_is_rejected_once() {
     loom::model(a_request_at_the_close!(sound));
 }
 
 #[test]
-fn a_close_that_nobody_hears_of_is_found() {
-    assert!(is_found(a_request_at_the_close!(unsound::unheard)));
+fn an_unnoticed_close_is_found() {
+    assert!(finds_bug(a_request_at_the_close!(unsound::unheard)));
 }

@@ -14,7 +14,7 @@ use std::fmt;
 use super::graph::{Edge, Edges, Graph};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Kind {
+pub enum AnomalyKind {
     /// A transaction's reads contradict its own earlier reads or writes.
     Internal,
     /// A read of a value that was never written.
@@ -39,23 +39,23 @@ pub enum Kind {
 /// One anomaly, with the transactions involved (as indices into the history).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Anomaly {
-    pub kind: Kind,
+    pub kind: AnomalyKind,
     /// It is an anomaly only because of the real-time order of the calls.
     pub real_time: bool,
     pub txns: Vec<usize>,
-    pub why: String,
+    pub explanation: String,
 }
 
 impl Anomaly {
-    pub(super) fn direct(kind: Kind, txns: Vec<usize>, why: String) -> Anomaly {
-        Anomaly { kind, real_time: false, txns, why }
+    pub(super) fn direct(kind: AnomalyKind, txns: Vec<usize>, explanation: String) -> Anomaly {
+        Anomaly { kind, real_time: false, txns, explanation }
     }
 }
 
 impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let time = if self.real_time { " in real time" } else { "" };
-        write!(f, "{:?}{time}: {}", self.kind, self.why)
+        write!(f, "{:?}{time}: {}", self.kind, self.explanation)
     }
 }
 
@@ -72,33 +72,33 @@ pub fn cycles(graph: &Graph, real_time: bool) -> Vec<Anomaly> {
     let mut found = Vec::new();
     let mut add = |kind, cycle: Option<Vec<usize>>| {
         let seen = cycle.is_some();
-        found.extend(cycle.map(|txns| Anomaly { kind, real_time, why: shown(graph, &txns), txns }));
+        found.extend(cycle.map(|txns| Anomaly { kind, real_time, explanation: format_cycle(graph, &txns), txns }));
         seen
     };
-    for knot in graph.knots(with_time(WW)) {
-        add(Kind::G0, shortest(graph, &knot, Edge::Ww, with_time(WW)));
+    for component in graph.components(with_time(WW)) {
+        add(AnomalyKind::G0, shortest_cycle(graph, &component, Edge::Ww, with_time(WW)));
     }
-    for knot in graph.knots(with_time(READS)) {
-        add(Kind::G1c, shortest(graph, &knot, Edge::Wr, with_time(READS)));
+    for component in graph.components(with_time(READS)) {
+        add(AnomalyKind::G1c, shortest_cycle(graph, &component, Edge::Wr, with_time(READS)));
     }
-    for knot in graph.knots(with_time(ALL)) {
-        if !add(Kind::GSingle, shortest(graph, &knot, Edge::Rw, with_time(READS))) {
-            add(Kind::G2, shortest(graph, &knot, Edge::Rw, with_time(ALL)));
+    for component in graph.components(with_time(ALL)) {
+        if !add(AnomalyKind::GSingle, shortest_cycle(graph, &component, Edge::Rw, with_time(READS))) {
+            add(AnomalyKind::G2, shortest_cycle(graph, &component, Edge::Rw, with_time(ALL)));
         }
     }
     found
 }
 
 /// The shortest cycle made of one `closing` edge and a path of `kinds` edges.
-fn shortest(graph: &Graph, knot: &[usize], closing: Edge, kinds: Edges) -> Option<Vec<usize>> {
-    let edges = graph.edges_of(closing, knot);
+fn shortest_cycle(graph: &Graph, component: &[usize], closing: Edge, kinds: Edges) -> Option<Vec<usize>> {
+    let edges = graph.edges_of(closing, component);
     // The remaining edges are tried only if the first ones close no cycle.
     let (first, rest) = edges.split_at(edges.len().min(TRIES));
-    let closed = |(from, to): &(usize, usize)| graph.path(*to, *from, kinds, knot);
+    let closed = |(from, to): &(usize, usize)| graph.path(*to, *from, kinds, component);
     first.iter().filter_map(closed).min_by_key(Vec::len).or_else(|| rest.iter().find_map(closed))
 }
 
-fn shown(graph: &Graph, cycle: &[usize]) -> String {
+fn format_cycle(graph: &Graph, cycle: &[usize]) -> String {
     let mut text = String::new();
     for (at, from) in cycle.iter().enumerate() {
         let edges = graph.edges(*from, cycle[(at + 1) % cycle.len()]);

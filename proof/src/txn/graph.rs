@@ -31,7 +31,7 @@ impl Edges {
         self.0 & 1 << edge as u8 != 0
     }
 
-    fn meets(self, other: Edges) -> bool {
+    fn intersects(self, other: Edges) -> bool {
         self.0 & other.0 != 0
     }
 }
@@ -58,9 +58,9 @@ impl Graph {
     }
 
     /// The successors of `from` over edges of these kinds, in ascending order.
-    fn next(&self, from: usize, kinds: Edges) -> Vec<usize> {
+    fn successors(&self, from: usize, kinds: Edges) -> Vec<usize> {
         let mut next: Vec<usize> =
-            self.from[from].iter().filter(|(_, edges)| edges.meets(kinds)).map(|(to, _)| *to).collect();
+            self.from[from].iter().filter(|(_, edges)| edges.intersects(kinds)).map(|(to, _)| *to).collect();
         next.sort_unstable();
         next
     }
@@ -69,25 +69,25 @@ impl Graph {
     pub fn edges_of(&self, edge: Edge, within: &[usize]) -> Vec<(usize, usize)> {
         let kind = Edges::NONE.and(edge);
         let inside = |to: &usize| within.binary_search(to).is_ok();
-        within.iter().flat_map(|from| self.next(*from, kind).into_iter().filter(inside).map(|to| (*from, to))).collect()
+        within.iter().flat_map(|from| self.successors(*from, kind).into_iter().filter(inside).map(|to| (*from, to))).collect()
     }
 
     /// The shortest path over edges of these kinds through `within`, including both endpoints.
     pub fn path(&self, from: usize, to: usize, kinds: Edges, within: &[usize]) -> Option<Vec<usize>> {
-        let mut came: HashMap<usize, usize> = HashMap::from([(from, from)]);
+        let mut parents: HashMap<usize, usize> = HashMap::from([(from, from)]);
         let mut queue = VecDeque::from([from]);
         while let Some(node) = queue.pop_front() {
             if node == to {
                 let mut path = vec![to];
                 while *path.last().expect("the path is not empty") != from {
-                    path.push(came[path.last().expect("the path is not empty")]);
+                    path.push(parents[path.last().expect("the path is not empty")]);
                 }
                 path.reverse();
                 return Some(path);
             }
-            for next in self.next(node, kinds) {
-                if within.binary_search(&next).is_ok() && !came.contains_key(&next) {
-                    came.insert(next, node);
+            for next in self.successors(node, kinds) {
+                if within.binary_search(&next).is_ok() && !parents.contains_key(&next) {
+                    parents.insert(next, node);
                     queue.push_back(next);
                 }
             }
@@ -97,11 +97,11 @@ impl Graph {
 
     /// The strongly connected components with more than one node, over edges of these kinds
     /// (iterative Tarjan). Each is sorted.
-    pub fn knots(&self, kinds: Edges) -> Vec<Vec<usize>> {
+    pub fn components(&self, kinds: Edges) -> Vec<Vec<usize>> {
         const UNSEEN: usize = usize::MAX;
         let n = self.from.len();
         let (mut index, mut low, mut on_stack) = (vec![UNSEEN; n], vec![0; n], vec![false; n]);
-        let (mut stack, mut knots, mut counter) = (Vec::new(), Vec::new(), 0);
+        let (mut stack, mut components, mut counter) = (Vec::new(), Vec::new(), 0);
         for root in 0..n {
             if index[root] != UNSEEN {
                 continue;
@@ -113,7 +113,7 @@ impl Graph {
                     (index[node], low[node], on_stack[node]) = (counter, counter, true);
                     counter += 1;
                     stack.push(node);
-                    work.push((node, self.next(node, kinds)));
+                    work.push((node, self.successors(node, kinds)));
                 }
                 let Some((node, left)) = work.last_mut() else { break };
                 let node = *node;
@@ -128,18 +128,18 @@ impl Graph {
                         }
                         if low[node] == index[node] {
                             let at = stack.iter().rposition(|other| *other == node).expect("the node is on the stack");
-                            let mut knot = stack.split_off(at);
-                            knot.iter().for_each(|other| on_stack[*other] = false);
-                            knot.sort_unstable();
-                            if knot.len() > 1 {
-                                knots.push(knot);
+                            let mut component = stack.split_off(at);
+                            component.iter().for_each(|other| on_stack[*other] = false);
+                            component.sort_unstable();
+                            if component.len() > 1 {
+                                components.push(component);
                             }
                         }
                     }
                 }
             }
         }
-        knots
+        components
     }
 }
 
@@ -148,17 +148,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn knots_and_paths() {
+    fn components_and_paths() {
         let mut graph = Graph::new(7);
         for (from, to) in [(0, 1), (1, 2), (2, 0), (2, 3), (3, 4), (4, 3), (5, 5), (6, 0)] {
             graph.add(from, to, Edge::Ww);
         }
         graph.add(4, 0, Edge::Rw);
         let ww = Edges::NONE.and(Edge::Ww);
-        let mut knots = graph.knots(ww);
-        knots.sort();
-        assert_eq!(knots, [vec![0, 1, 2], vec![3, 4]]);
-        assert_eq!(graph.knots(ww.and(Edge::Rw)), [vec![0, 1, 2, 3, 4]]);
+        let mut components = graph.components(ww);
+        components.sort();
+        assert_eq!(components, [vec![0, 1, 2], vec![3, 4]]);
+        assert_eq!(graph.components(ww.and(Edge::Rw)), [vec![0, 1, 2, 3, 4]]);
         assert_eq!(graph.path(6, 3, ww, &[0, 1, 2, 3, 6]), Some(vec![6, 0, 1, 2, 3]));
         assert_eq!(graph.path(4, 0, ww, &[0, 1, 2, 3, 4]), None);
         assert_eq!(graph.edges_of(Edge::Rw, &[0, 4]), [(4, 0)]);

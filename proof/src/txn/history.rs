@@ -51,6 +51,6 @@ pub enum Outcome {
 pub struct Txn {
     pub client: u32,
     pub actions: Vec<Action>,
-    pub asked: u64,
+    pub invoked: u64,
     pub outcome: Outcome,
 }

@@ -11,7 +11,7 @@ mod time;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::cycles::{Anomaly, Kind};
+use super::cycles::{Anomaly, AnomalyKind};
 use super::graph::Graph;
 use super::history::{Action, Outcome, Txn};
 
@@ -29,7 +29,7 @@ pub struct Inferred {
 }
 
 /// The state that each inference pass adds to.
-struct Work<'a> {
+struct Inference<'a> {
     history: &'a [Txn],
     /// Whether each transaction committed, by acknowledgement or by observation.
     committed: Vec<bool>,
@@ -43,13 +43,13 @@ pub fn infer(history: &[Txn], order: Order) -> Inferred {
     let writers = writers(history);
     let committed = committed(history, &writers);
     let graph = Graph::new(history.len());
-    let mut work = Work { history, committed, writers, graph, anomalies: Vec::new() };
-    lists::infer(&mut work);
-    registers::infer(&mut work, order);
+    let mut inference = Inference { history, committed, writers, graph, anomalies: Vec::new() };
+    lists::infer(&mut inference);
+    registers::infer(&mut inference, order);
     if order == Order::Strict {
-        time::infer(&mut work);
+        time::infer(&mut inference);
     }
-    Inferred { graph: work.graph, anomalies: work.anomalies }
+    Inferred { graph: inference.graph, anomalies: inference.anomalies }
 }
 
 fn writers(history: &[Txn]) -> HashMap<(u64, i64), usize> {
@@ -68,9 +68,9 @@ fn writers(history: &[Txn]) -> HashMap<(u64, i64), usize> {
 /// Marks the transactions acknowledged as committed, and the indeterminate ones whose writes were
 /// read.
 fn committed(history: &[Txn], writers: &HashMap<(u64, i64), usize>) -> Vec<bool> {
-    let answered = |txn: &Txn| matches!(txn.outcome, Outcome::Committed { .. });
-    let mut committed: Vec<bool> = history.iter().map(answered).collect();
-    for txn in history.iter().filter(|txn| answered(txn)) {
+    let acked = |txn: &Txn| matches!(txn.outcome, Outcome::Committed { .. });
+    let mut committed: Vec<bool> = history.iter().map(acked).collect();
+    for txn in history.iter().filter(|txn| acked(txn)) {
         for action in &txn.actions {
             let read: &[i64] = match action {
                 Action::ReadList { values, .. } => values,
@@ -89,26 +89,26 @@ fn committed(history: &[Txn], writers: &HashMap<(u64, i64), usize>) -> Vec<bool>
     committed
 }
 
-impl Work<'_> {
-    fn report(&mut self, kind: Kind, txns: Vec<usize>, why: String) {
-        self.anomalies.push(Anomaly::direct(kind, txns, why));
+impl Inference<'_> {
+    fn report(&mut self, kind: AnomalyKind, txns: Vec<usize>, explanation: String) {
+        self.anomalies.push(Anomaly::direct(kind, txns, explanation));
     }
 
     /// Returns the writer of a value that `reader` read, and reports illegal reads. With
     /// `must_be_last`, the value must be its writer's final write to the key.
-    fn writer_read(&mut self, reader: usize, key: u64, value: i64, must_be_last: bool) -> Option<usize> {
+    fn resolve_writer(&mut self, reader: usize, key: u64, value: i64, must_be_last: bool) -> Option<usize> {
         let Some(writer) = self.writers.get(&(key, value)).copied() else {
-            self.report(Kind::ThinAir, vec![reader], format!("T{reader} read {value} from key {key}, which was never written"));
+            self.report(AnomalyKind::ThinAir, vec![reader], format!("T{reader} read {value} from key {key}, which was never written"));
             return None;
         };
         if self.history[writer].outcome == Outcome::Aborted {
-            let why = format!("T{reader} read {value} from key {key}, written by the aborted T{writer}");
-            self.report(Kind::G1a, vec![reader, writer], why);
+            let explanation = format!("T{reader} read {value} from key {key}, written by the aborted T{writer}");
+            self.report(AnomalyKind::G1a, vec![reader, writer], explanation);
             return None;
         }
         if must_be_last && writer != reader && last_write(&self.history[writer], key) != Some(value) {
-            let why = format!("T{reader} read {value} from key {key}, an intermediate write of T{writer}");
-            self.report(Kind::G1b, vec![reader, writer], why);
+            let explanation = format!("T{reader} read {value} from key {key}, an intermediate write of T{writer}");
+            self.report(AnomalyKind::G1b, vec![reader, writer], explanation);
         }
         Some(writer)
     }
@@ -119,16 +119,16 @@ impl Work<'_> {
             let wrote = |n: &usize| last_write(&self.history[*n], key).is_some();
             let updates: Vec<usize> = same.iter().copied().filter(wrote).collect();
             if updates.len() > 1 {
-                let why = format!("{updates:?} read the same version of key {key} and each wrote the next");
-                self.report(Kind::LostUpdate, updates, why);
+                let explanation = format!("{updates:?} read the same version of key {key} and each wrote the next");
+                self.report(AnomalyKind::LostUpdate, updates, explanation);
             }
         }
     }
 
     /// The transactions acknowledged as committed, with their indices.
-    fn answered(&self) -> Vec<(usize, &Txn)> {
-        let is_answered = |txn: &&Txn| matches!(txn.outcome, Outcome::Committed { .. });
-        self.history.iter().enumerate().filter(|(_, txn)| is_answered(txn)).collect()
+    fn acked(&self) -> Vec<(usize, &Txn)> {
+        let is_acked = |txn: &&Txn| matches!(txn.outcome, Outcome::Committed { .. });
+        self.history.iter().enumerate().filter(|(_, txn)| is_acked(txn)).collect()
     }
 }
 

@@ -13,10 +13,10 @@ pub mod cycles;
 mod graph;
 pub mod history;
 pub mod infer;
-pub mod load;
-pub mod second_opinion;
+pub mod workload;
+pub mod cross_check;
 
-pub use cycles::{Anomaly, Kind};
+pub use cycles::{Anomaly, AnomalyKind};
 pub use history::{Action, Outcome, Txn};
 
 use infer::{Inferred, Order, infer};

@@ -1,4 +1,4 @@
 //! Tests the history checkers against histories with known verdicts.
 
-mod linear;
+mod linearizability;
 mod txn;

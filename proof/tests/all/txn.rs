@@ -2,16 +2,16 @@
 //! and valid histories show none. A second checker (the `adya` crate) agrees on these and on random
 //! histories.
 
-use corering_proof::txn::second_opinion::{Opinion, strictly_serializable};
-use corering_proof::txn::{Action, Kind, Outcome, Txn, check, check_serializable};
+use corering_proof::txn::cross_check::{Verdict, strictly_serializable};
+use corering_proof::txn::{Action, AnomalyKind, Outcome, Txn, check, check_serializable};
 use proptest::prelude::*;
 
-fn txn(asked: u64, at: u64, actions: Vec<Action>) -> Txn {
-    Txn { client: 0, actions, asked, outcome: Outcome::Committed { at } }
+fn txn(invoked: u64, at: u64, actions: Vec<Action>) -> Txn {
+    Txn { client: 0, actions, invoked, outcome: Outcome::Committed { at } }
 }
 
 /// A transaction that is concurrent with all others.
-fn at_once(actions: Vec<Action>) -> Txn {
+fn concurrent(actions: Vec<Action>) -> Txn {
     txn(1, 100, actions)
 }
 
@@ -35,197 +35,197 @@ fn empty(key: u64) -> Action {
     Action::Read { key, value: None }
 }
 
-struct Bad {
+struct AnomalyCase {
     name: &'static str,
-    kind: Kind,
+    kind: AnomalyKind,
     /// It is an anomaly only in real time.
     real_time: bool,
     history: Vec<Txn>,
 }
 
-fn bad(name: &'static str, kind: Kind, history: Vec<Txn>) -> Bad {
-    Bad { name, kind, real_time: false, history }
+fn bad(name: &'static str, kind: AnomalyKind, history: Vec<Txn>) -> AnomalyCase {
+    AnomalyCase { name, kind, real_time: false, history }
 }
 
-fn late(name: &'static str, kind: Kind, history: Vec<Txn>) -> Bad {
-    Bad { name, kind, real_time: true, history }
+fn real_time_case(name: &'static str, kind: AnomalyKind, history: Vec<Txn>) -> AnomalyCase {
+    AnomalyCase { name, kind, real_time: true, history }
 }
 
 fn aborted(actions: Vec<Action>) -> Txn {
-    Txn { client: 0, actions, asked: 1, outcome: Outcome::Aborted }
+    Txn { client: 0, actions, invoked: 1, outcome: Outcome::Aborted }
 }
 
-fn unknown(asked: u64, actions: Vec<Action>) -> Txn {
-    Txn { client: 0, actions, asked, outcome: Outcome::Unknown }
+fn unknown(invoked: u64, actions: Vec<Action>) -> Txn {
+    Txn { client: 0, actions, invoked, outcome: Outcome::Unknown }
 }
 
-fn of_lists() -> Vec<Bad> {
+fn list_cases() -> Vec<AnomalyCase> {
     vec![
         bad(
             "dirty write",
-            Kind::G0,
+            AnomalyKind::G0,
             vec![
-                at_once(vec![append(1, 1), append(2, 1)]),
-                at_once(vec![append(1, 2), append(2, 2)]),
-                at_once(vec![list(1, &[1, 2]), list(2, &[2, 1])]),
+                concurrent(vec![append(1, 1), append(2, 1)]),
+                concurrent(vec![append(1, 2), append(2, 2)]),
+                concurrent(vec![list(1, &[1, 2]), list(2, &[2, 1])]),
             ],
         ),
-        bad("read of aborted", Kind::G1a, vec![aborted(vec![append(1, 1)]), at_once(vec![list(1, &[1])])]),
+        bad("read of aborted", AnomalyKind::G1a, vec![aborted(vec![append(1, 1)]), concurrent(vec![list(1, &[1])])]),
         bad(
             "dirty read",
-            Kind::G1b,
+            AnomalyKind::G1b,
             vec![
-                at_once(vec![append(1, 1), append(1, 2)]),
-                at_once(vec![list(1, &[1])]),
-                at_once(vec![list(1, &[1, 2])]),
+                concurrent(vec![append(1, 1), append(1, 2)]),
+                concurrent(vec![list(1, &[1])]),
+                concurrent(vec![list(1, &[1, 2])]),
             ],
         ),
         bad(
             "cyclic information flow",
-            Kind::G1c,
-            vec![at_once(vec![append(1, 1), list(2, &[2])]), at_once(vec![append(2, 2), list(1, &[1])])],
+            AnomalyKind::G1c,
+            vec![concurrent(vec![append(1, 1), list(2, &[2])]), concurrent(vec![append(2, 2), list(1, &[1])])],
         ),
         bad(
             "read skew",
-            Kind::GSingle,
+            AnomalyKind::GSingle,
             vec![
-                at_once(vec![append(1, 1), append(2, 1)]),
-                at_once(vec![list(1, &[]), list(2, &[1])]),
-                at_once(vec![list(1, &[1])]),
+                concurrent(vec![append(1, 1), append(2, 1)]),
+                concurrent(vec![list(1, &[]), list(2, &[1])]),
+                concurrent(vec![list(1, &[1])]),
             ],
         ),
         bad(
             "lost update",
-            Kind::LostUpdate,
+            AnomalyKind::LostUpdate,
             vec![
-                at_once(vec![list(1, &[]), append(1, 1)]),
-                at_once(vec![list(1, &[]), append(1, 2)]),
-                at_once(vec![list(1, &[1, 2])]),
+                concurrent(vec![list(1, &[]), append(1, 1)]),
+                concurrent(vec![list(1, &[]), append(1, 2)]),
+                concurrent(vec![list(1, &[1, 2])]),
             ],
         ),
         bad(
             "write skew",
-            Kind::G2,
+            AnomalyKind::G2,
             vec![
-                at_once(vec![list(1, &[]), list(2, &[]), append(1, 1)]),
-                at_once(vec![list(1, &[]), list(2, &[]), append(2, 1)]),
-                at_once(vec![list(1, &[1]), list(2, &[1])]),
+                concurrent(vec![list(1, &[]), list(2, &[]), append(1, 1)]),
+                concurrent(vec![list(1, &[]), list(2, &[]), append(2, 1)]),
+                concurrent(vec![list(1, &[1]), list(2, &[1])]),
             ],
         ),
         bad(
             "write skew that no read observes",
-            Kind::G2,
+            AnomalyKind::G2,
             vec![
-                at_once(vec![list(1, &[]), list(2, &[]), append(1, 1)]),
-                at_once(vec![list(1, &[]), list(2, &[]), append(2, 1)]),
+                concurrent(vec![list(1, &[]), list(2, &[]), append(1, 1)]),
+                concurrent(vec![list(1, &[]), list(2, &[]), append(2, 1)]),
             ],
         ),
         bad(
             "long fork",
-            Kind::G2,
+            AnomalyKind::G2,
             vec![
-                at_once(vec![append(1, 1)]),
-                at_once(vec![append(2, 1)]),
-                at_once(vec![list(1, &[1]), list(2, &[])]),
-                at_once(vec![list(1, &[]), list(2, &[1])]),
+                concurrent(vec![append(1, 1)]),
+                concurrent(vec![append(2, 1)]),
+                concurrent(vec![list(1, &[1]), list(2, &[])]),
+                concurrent(vec![list(1, &[]), list(2, &[1])]),
             ],
         ),
         bad(
             "non-repeatable read",
-            Kind::Internal,
-            vec![at_once(vec![append(1, 1)]), at_once(vec![list(1, &[]), list(1, &[1])])],
+            AnomalyKind::Internal,
+            vec![concurrent(vec![append(1, 1)]), concurrent(vec![list(1, &[]), list(1, &[1])])],
         ),
-        bad("own write not read", Kind::Internal, vec![at_once(vec![append(1, 1), list(1, &[])])]),
-        bad("applied twice", Kind::Duplicate, vec![at_once(vec![append(1, 1)]), at_once(vec![list(1, &[1, 1])])]),
-        bad("out of thin air", Kind::ThinAir, vec![at_once(vec![append(1, 1)]), at_once(vec![list(1, &[9])])]),
+        bad("own write not read", AnomalyKind::Internal, vec![concurrent(vec![append(1, 1), list(1, &[])])]),
+        bad("applied twice", AnomalyKind::Duplicate, vec![concurrent(vec![append(1, 1)]), concurrent(vec![list(1, &[1, 1])])]),
+        bad("out of thin air", AnomalyKind::ThinAir, vec![concurrent(vec![append(1, 1)]), concurrent(vec![list(1, &[9])])]),
         bad(
             "two orders of one list",
-            Kind::Incompatible,
+            AnomalyKind::Incompatible,
             vec![
-                at_once(vec![append(1, 1)]),
-                at_once(vec![append(1, 2)]),
-                at_once(vec![list(1, &[1, 2])]),
-                at_once(vec![list(1, &[2])]),
+                concurrent(vec![append(1, 1)]),
+                concurrent(vec![append(1, 2)]),
+                concurrent(vec![list(1, &[1, 2])]),
+                concurrent(vec![list(1, &[2])]),
             ],
         ),
         bad(
             "half of a transaction whose outcome is unknown",
-            Kind::GSingle,
-            vec![unknown(1, vec![append(1, 1), append(2, 1)]), at_once(vec![list(1, &[1]), list(2, &[])])],
+            AnomalyKind::GSingle,
+            vec![unknown(1, vec![append(1, 1), append(2, 1)]), concurrent(vec![list(1, &[1]), list(2, &[])])],
         ),
-        late(
+        real_time_case(
             "stale read",
-            Kind::GSingle,
+            AnomalyKind::GSingle,
             vec![txn(1, 2, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])]), txn(5, 6, vec![list(1, &[1])])],
         ),
-        late("lost write", Kind::GSingle, vec![txn(1, 2, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])])]),
-        late(
+        real_time_case("lost write", AnomalyKind::GSingle, vec![txn(1, 2, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])])]),
+        real_time_case(
             "a write of unknown outcome that was observed and then lost",
-            Kind::GSingle,
+            AnomalyKind::GSingle,
             vec![unknown(1, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[1])]), txn(5, 6, vec![list(1, &[])])],
         ),
-        late(
+        real_time_case(
             "writes ordered against real time",
-            Kind::G0,
+            AnomalyKind::G0,
             vec![txn(1, 2, vec![append(1, 1)]), txn(3, 4, vec![append(1, 2)]), txn(5, 6, vec![list(1, &[2, 1])])],
         ),
-        late(
+        real_time_case(
             "a read of a future write",
-            Kind::G1c,
+            AnomalyKind::G1c,
             vec![txn(1, 2, vec![list(1, &[1])]), txn(3, 4, vec![append(1, 1)])],
         ),
     ]
 }
 
-fn of_registers() -> Vec<Bad> {
+fn register_cases() -> Vec<AnomalyCase> {
     vec![
-        bad("read of aborted", Kind::G1a, vec![aborted(vec![write(1, 1)]), at_once(vec![read(1, 1)])]),
-        bad("dirty read", Kind::G1b, vec![at_once(vec![write(1, 1), write(1, 2)]), at_once(vec![read(1, 1)])]),
+        bad("read of aborted", AnomalyKind::G1a, vec![aborted(vec![write(1, 1)]), concurrent(vec![read(1, 1)])]),
+        bad("dirty read", AnomalyKind::G1b, vec![concurrent(vec![write(1, 1), write(1, 2)]), concurrent(vec![read(1, 1)])]),
         bad(
             "cyclic information flow",
-            Kind::G1c,
-            vec![at_once(vec![write(1, 1), read(2, 2)]), at_once(vec![write(2, 2), read(1, 1)])],
+            AnomalyKind::G1c,
+            vec![concurrent(vec![write(1, 1), read(2, 2)]), concurrent(vec![write(2, 2), read(1, 1)])],
         ),
         bad(
             "lost update",
-            Kind::LostUpdate,
-            vec![at_once(vec![empty(1), write(1, 1)]), at_once(vec![empty(1), write(1, 2)])],
+            AnomalyKind::LostUpdate,
+            vec![concurrent(vec![empty(1), write(1, 1)]), concurrent(vec![empty(1), write(1, 2)])],
         ),
         bad(
             "read skew",
-            Kind::GSingle,
-            vec![at_once(vec![write(1, 1), write(2, 1)]), at_once(vec![empty(1), read(2, 1)])],
+            AnomalyKind::GSingle,
+            vec![concurrent(vec![write(1, 1), write(2, 1)]), concurrent(vec![empty(1), read(2, 1)])],
         ),
         bad(
             "write skew",
-            Kind::G2,
-            vec![at_once(vec![empty(1), empty(2), write(1, 1)]), at_once(vec![empty(1), empty(2), write(2, 1)])],
+            AnomalyKind::G2,
+            vec![concurrent(vec![empty(1), empty(2), write(1, 1)]), concurrent(vec![empty(1), empty(2), write(2, 1)])],
         ),
         bad(
             "long fork",
-            Kind::G2,
+            AnomalyKind::G2,
             vec![
-                at_once(vec![write(1, 1)]),
-                at_once(vec![write(2, 1)]),
-                at_once(vec![read(1, 1), empty(2)]),
-                at_once(vec![empty(1), read(2, 1)]),
+                concurrent(vec![write(1, 1)]),
+                concurrent(vec![write(2, 1)]),
+                concurrent(vec![read(1, 1), empty(2)]),
+                concurrent(vec![empty(1), read(2, 1)]),
             ],
         ),
         bad(
             "non-repeatable read",
-            Kind::Internal,
-            vec![at_once(vec![write(1, 1)]), at_once(vec![empty(1), read(1, 1)])],
+            AnomalyKind::Internal,
+            vec![concurrent(vec![write(1, 1)]), concurrent(vec![empty(1), read(1, 1)])],
         ),
-        bad("out of thin air", Kind::ThinAir, vec![at_once(vec![read(1, 9)])]),
-        late(
+        bad("out of thin air", AnomalyKind::ThinAir, vec![concurrent(vec![read(1, 9)])]),
+        real_time_case(
             "stale read",
-            Kind::GSingle,
+            AnomalyKind::GSingle,
             vec![txn(1, 2, vec![write(1, 1)]), txn(3, 4, vec![write(1, 2)]), txn(5, 6, vec![read(1, 1)])],
         ),
-        late("lost write", Kind::GSingle, vec![txn(1, 2, vec![write(1, 1)]), txn(3, 4, vec![empty(1)])]),
-        late(
+        real_time_case("lost write", AnomalyKind::GSingle, vec![txn(1, 2, vec![write(1, 1)]), txn(3, 4, vec![empty(1)])]),
+        real_time_case(
             "a read that goes back",
-            Kind::GSingle,
+            AnomalyKind::GSingle,
             vec![
                 txn(1, 20, vec![write(1, 1)]),
                 txn(1, 20, vec![write(1, 2)]),
@@ -234,9 +234,9 @@ fn of_registers() -> Vec<Bad> {
                 txn(6, 7, vec![read(1, 1)]),
             ],
         ),
-        late(
+        real_time_case(
             "a write of unknown outcome that was observed and then lost",
-            Kind::GSingle,
+            AnomalyKind::GSingle,
             vec![unknown(1, vec![write(1, 1)]), txn(3, 4, vec![read(1, 1)]), txn(5, 6, vec![empty(1)])],
         ),
     ]
@@ -244,7 +244,7 @@ fn of_registers() -> Vec<Bad> {
 
 #[test]
 fn every_anomaly_is_found_under_its_name() {
-    for Bad { name, kind, real_time, history } in of_lists().into_iter().chain(of_registers()) {
+    for AnomalyCase { name, kind, real_time, history } in list_cases().into_iter().chain(register_cases()) {
         let found = check(&history);
         let named = |a: &&corering_proof::txn::Anomaly| a.kind == kind && a.real_time == real_time;
         assert!(found.iter().any(|a| named(&a)), "{name}: {found:?}");
@@ -255,21 +255,21 @@ fn every_anomaly_is_found_under_its_name() {
 
 /// The cases that the second checker misses: it assumes that an unknown value was written before
 /// the history started.
-const BEYOND_THE_OTHER: [&str; 2] = ["out of thin air", "out of thin air"];
+const MISSED_BY_SECOND_CHECKER: [&str; 2] = ["out of thin air", "out of thin air"];
 
 #[test]
-fn another_checker_refuses_them_too() {
-    let all = of_lists().into_iter().chain(of_registers());
+fn the_second_checker_rejects_them_too() {
+    let all = list_cases().into_iter().chain(register_cases());
     let passed: Vec<_> =
-        all.filter(|bad| !matches!(strictly_serializable(&bad.history), Opinion::Bad(_))).map(|bad| bad.name).collect();
-    assert_eq!(passed, BEYOND_THE_OTHER);
+        all.filter(|bad| !matches!(strictly_serializable(&bad.history), Verdict::Invalid(_))).map(|bad| bad.name).collect();
+    assert_eq!(passed, MISSED_BY_SECOND_CHECKER);
 }
 
 #[test]
-fn good_histories_show_none() {
+fn valid_histories_have_no_anomalies() {
     let good = [
         vec![],
-        vec![at_once(vec![append(1, 1), list(1, &[1])]), at_once(vec![list(1, &[1]), append(1, 2), list(1, &[1, 2])])],
+        vec![concurrent(vec![append(1, 1), list(1, &[1])]), concurrent(vec![list(1, &[1]), append(1, 2), list(1, &[1, 2])])],
         // An indeterminate transaction that did not commit, and one that did.
         vec![unknown(1, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])])],
         vec![unknown(1, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])]), txn(5, 6, vec![list(1, &[1])])],
@@ -288,36 +288,36 @@ fn good_histories_show_none() {
 
 /// One transaction of a random history: `(writes instead of reads, key)` for each action.
 #[derive(Clone, Debug)]
-struct Made {
+struct GeneratedTxn {
     actions: Vec<(bool, u64)>,
     before: u64,
     after: u64,
     /// 0: aborted; 1: unknown and applied; 2: unknown and not applied; otherwise committed.
-    fate: u8,
+    outcome_code: u8,
 }
 
-fn made() -> impl Strategy<Value = Vec<Made>> {
+fn generated_txns() -> impl Strategy<Value = Vec<GeneratedTxn>> {
     let actions = prop::collection::vec((any::<bool>(), 0..3u64), 1..4);
-    let one = (actions, 0..80u64, 0..80u64, 0..20u8).prop_map(|(actions, before, after, fate)| Made {
+    let one = (actions, 0..80u64, 0..80u64, 0..20u8).prop_map(|(actions, before, after, outcome_code)| GeneratedTxn {
         actions,
         before,
         after,
-        fate,
+        outcome_code,
     });
     prop::collection::vec(one, 1..40)
 }
 
 /// Runs the transactions serially, ten time units apart, so the history is strictly serializable.
-fn play(made: &[Made], lists: bool) -> Vec<Txn> {
+fn to_history(generated: &[GeneratedTxn], lists: bool) -> Vec<Txn> {
     let mut state: std::collections::BTreeMap<u64, Vec<i64>> = Default::default();
     let mut value = 0;
-    made.iter()
+    generated.iter()
         .enumerate()
-        .map(|(n, made)| {
+        .map(|(n, generated)| {
             let at = 1_000 + 10 * n as u64;
             let mut after = state.clone();
             let mut actions = Vec::new();
-            for (writes, key) in &made.actions {
+            for (writes, key) in &generated.actions {
                 let values = after.entry(*key).or_default();
                 value += i64::from(*writes);
                 actions.push(match (writes, lists) {
@@ -330,21 +330,21 @@ fn play(made: &[Made], lists: bool) -> Vec<Txn> {
                     values.push(value);
                 }
             }
-            let outcome = match made.fate {
+            let outcome = match generated.outcome_code {
                 0 => Outcome::Aborted,
                 1 | 2 => Outcome::Unknown,
-                _ => Outcome::Committed { at: at + made.after },
+                _ => Outcome::Committed { at: at + generated.after },
             };
-            if made.fate != 0 && made.fate != 2 {
+            if generated.outcome_code != 0 && generated.outcome_code != 2 {
                 state = after;
             }
-            Txn { client: n as u32, actions, asked: at - made.before, outcome }
+            Txn { client: n as u32, actions, invoked: at - generated.before, outcome }
         })
         .collect()
 }
 
 /// Makes one list read stale by dropping its last element.
-fn set_back(history: &mut [Txn], at: prop::sample::Index) -> bool {
+fn make_read_stale(history: &mut [Txn], at: prop::sample::Index) -> bool {
     let mut reads: Vec<&mut Action> = history
         .iter_mut()
         .filter(|txn| matches!(txn.outcome, Outcome::Committed { .. }))
@@ -365,34 +365,34 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_serial_history_shows_none(made in made(), lists in any::<bool>()) {
-        let history = play(&made, lists);
+    fn a_serial_history_has_no_anomalies(made in generated_txns(), lists in any::<bool>()) {
+        let history = to_history(&made, lists);
         let found = check(&history);
         prop_assert!(found.is_empty(), "{:?}", found);
-        prop_assert!(!matches!(strictly_serializable(&history), Opinion::Bad(_)));
+        prop_assert!(!matches!(strictly_serializable(&history), Verdict::Invalid(_)));
     }
 
     /// A stale read may still be valid if transactions were concurrent. Both checkers must agree.
     #[test]
-    fn both_checkers_say_the_same_of_a_read_that_was_set_back(made in made(), at in any::<prop::sample::Index>()) {
-        let mut history = play(&made, true);
-        if set_back(&mut history, at) {
+    fn both_checkers_agree_on_a_stale_read(made in generated_txns(), at in any::<prop::sample::Index>()) {
+        let mut history = to_history(&made, true);
+        if make_read_stale(&mut history, at) {
             let ours = !check(&history).is_empty();
             let other = strictly_serializable(&history);
-            prop_assert_eq!(ours, matches!(other, Opinion::Bad(_)), "ours {:?}, the other {:?}", check(&history), other);
+            prop_assert_eq!(ours, matches!(other, Verdict::Invalid(_)), "ours {:?}, the other {:?}", check(&history), other);
         }
     }
 
     /// Without concurrency, a stale read is always an anomaly.
     #[test]
-    fn a_read_that_was_set_back_is_found_where_time_leaves_no_choice(
-        made in made(),
+    fn a_stale_read_is_found_without_concurrency(
+        made in generated_txns(),
         at in any::<prop::sample::Index>(),
     ) {
-        let made: Vec<Made> =
-            made.into_iter().map(|made| Made { before: 1, after: 1, fate: 3, ..made }).collect();
-        let mut history = play(&made, true);
-        if set_back(&mut history, at) {
+        let made: Vec<GeneratedTxn> =
+            made.into_iter().map(|made| GeneratedTxn { before: 1, after: 1, outcome_code: 3, ..made }).collect();
+        let mut history = to_history(&made, true);
+        if make_read_stale(&mut history, at) {
             prop_assert!(!check(&history).is_empty());
         }
     }

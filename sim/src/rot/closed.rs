@@ -20,15 +20,15 @@ const EXPIRING: &[u8] = b"expiring";
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// A closed database and its expected contents.
-pub struct Closed {
+pub struct ClosedDb {
     pub disk: Disk,
-    pub right: Seen,
+    pub expected: Contents,
     transaction: TransactionId,
 }
 
 /// Everything that can be read from the database.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Seen {
+pub struct Contents {
     values: BTreeMap<Vec<u8>, (Vec<u8>, Expiry)>,
     sessions: Vec<(SessionId, Vec<u8>)>,
     /// The lock's holders, with their modes and tokens.
@@ -47,25 +47,25 @@ fn name(key: u64) -> Vec<u8> {
 }
 
 /// A value that is long enough to be found unambiguously in any log.
-fn part(of: &[u8]) -> Vec<u8> {
-    [b"a part of a commit over two shards, of ".as_slice(), of].concat()
+fn commit_value(key: &[u8]) -> Vec<u8> {
+    [b"a part of a commit over two shards, of ".as_slice(), key].concat()
 }
 
 /// Two keys on different shards.
-fn apart(client: &Client) -> [Vec<u8>; 2] {
+fn keys_on_two_shards(client: &Client) -> [Vec<u8>; 2] {
     let other = |n: &u64| client.shard_of(&name(*n)) != client.shard_of(&name(KEYS));
     [KEYS, (KEYS + 1..).find(other).expect("the ring has two shards")].map(name)
 }
 
 /// Builds two shards with several sorted runs, tombstones, values of all sizes and a trimmed log.
 /// Then adds everything that is not a plain value, and a cross-shard commit.
-pub fn closed() -> Result<Closed, String> {
+pub fn build_closed_db() -> Result<ClosedDb, String> {
     let sim = Sim::with(3, SimConfig::of_seed(3), Disk::new());
     let host = sim.host();
     let filled = sim.block_on(async move {
         let engine = Engine::open_on(host, options()).await?;
         let client = engine.client();
-        fill(&engine, &client).await?;
+        populate(&engine, &client).await?;
         let filled = add_all_kinds(&client).await?;
         engine.close_async().await?;
         Ok::<_, Error>(filled)
@@ -76,18 +76,18 @@ pub fn closed() -> Result<Closed, String> {
     if !parts.iter().all(|value| is_logged(&disk, value)) {
         return Err("a part of the cross-shard commit is not in any log".to_owned());
     }
-    let again = Sim::with(3, SimConfig::of_seed(3), disk.clone());
-    let right = again.block_on(look(again.clone(), transaction)).map_err(text)?.map_err(text)?;
-    again.power_off();
-    let is_whole = right.sessions.len() == 1 && right.holds.len() == 1 && right.owner.is_some() && right.fate.is_some();
-    let has = |key: &[u8]| right.values.contains_key(key);
-    if !is_whole || ![EPHEMERAL, EXPIRING].into_iter().all(has) || right.values.len() < KEYS as usize {
-        return Err(format!("the fixture is incomplete: {right:?}"));
+    let reopened = Sim::with(3, SimConfig::of_seed(3), disk.clone());
+    let expected = reopened.block_on(read_contents(reopened.clone(), transaction)).map_err(text)?.map_err(text)?;
+    reopened.power_off();
+    let is_complete = expected.sessions.len() == 1 && expected.holds.len() == 1 && expected.owner.is_some() && expected.fate.is_some();
+    let has = |key: &[u8]| expected.values.contains_key(key);
+    if !is_complete || ![EPHEMERAL, EXPIRING].into_iter().all(has) || expected.values.len() < KEYS as usize {
+        return Err(format!("the fixture is incomplete: {expected:?}"));
     }
-    Ok(Closed { disk, right, transaction })
+    Ok(ClosedDb { disk, expected, transaction })
 }
 
-async fn fill(engine: &Engine, client: &Client) -> Result<(), Error> {
+async fn populate(engine: &Engine, client: &Client) -> Result<(), Error> {
     for round in 0..3u64 {
         for key in (round..KEYS).step_by(1 + round as usize) {
             let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
@@ -118,13 +118,13 @@ async fn add_all_kinds(client: &Client) -> Result<(TransactionId, [Vec<u8>; 2]),
     let expiry = Expiry::at_ms(client.clock().wall_ms() + HOUR.as_millis() as u64);
     client.put(KS, EXPIRING, b"is over in an hour", WriteOptions { expiry, ..sync() }).await?;
     let mut tx = client.begin(TransactionOptions { remember: HOUR, ..TransactionOptions::default() })?;
-    let keys = apart(client);
+    let keys = keys_on_two_shards(client);
     for key in &keys {
-        tx.put(KS, key, &part(key))?;
+        tx.put(KS, key, &commit_value(key))?;
     }
     let id = tx.id();
     tx.commit().await?;
-    Ok((id, keys.map(|key| part(&key))))
+    Ok((id, keys.map(|key| commit_value(&key))))
 }
 
 fn sync() -> WriteOptions {
@@ -139,24 +139,24 @@ fn is_logged(disk: &Disk, bytes: &[u8]) -> bool {
     })
 }
 
-impl Closed {
+impl ClosedDb {
     /// Opens the possibly corrupted database on `sim` and reads everything.
-    pub async fn look(&self, sim: Sim) -> Result<Seen, Error> {
-        look(sim, self.transaction).await
+    pub async fn read_contents(&self, sim: Sim) -> Result<Contents, Error> {
+        read_contents(sim, self.transaction).await
     }
 }
 
-async fn look(sim: Sim, transaction: TransactionId) -> Result<Seen, Error> {
+async fn read_contents(sim: Sim, transaction: TransactionId) -> Result<Contents, Error> {
     let engine = Engine::open_on(sim.host(), options()).await?;
-    let seen = look_at_all(&engine.client(), transaction).await;
+    let contents = read_all(&engine.client(), transaction).await;
     let closed = engine.close_async().await;
-    seen.and_then(|seen| closed.map(|()| seen))
+    contents.and_then(|contents| closed.map(|()| contents))
 }
 
 /// Reads by key and by scans in both directions, which must agree.
-async fn look_at_all(client: &Client, transaction: TransactionId) -> Result<Seen, Error> {
+async fn read_all(client: &Client, transaction: TransactionId) -> Result<Contents, Error> {
     let mut values = BTreeMap::new();
-    let keys = (0..KEYS).map(name).chain(apart(client)).chain([EPHEMERAL.to_vec(), EXPIRING.to_vec()]);
+    let keys = (0..KEYS).map(name).chain(keys_on_two_shards(client)).chain([EPHEMERAL.to_vec(), EXPIRING.to_vec()]);
     for key in keys {
         if let Some(value) = client.get(KS, &key)? {
             values.insert(key, (value.bytes, value.expiry));
@@ -182,5 +182,5 @@ async fn look_at_all(client: &Client, transaction: TransactionId) -> Result<Seen
         Fate::Committed(commit) => Some(commit),
         Fate::NotCommitted => None,
     };
-    Ok(Seen { values, sessions, holds, owner, fate })
+    Ok(Contents { values, sessions, holds, owner, fate })
 }

@@ -9,8 +9,8 @@
 //! `watching.rs` watches.
 
 mod locking;
-mod over;
-mod owning;
+mod cross_shard;
+mod ephemeral;
 mod read;
 mod watching;
 mod write;
@@ -26,107 +26,107 @@ use corering_engine::{
 };
 use corering_simulator::Rng;
 
-use super::mix::Act;
-use super::model::{Content, State, View, WriteId};
+use super::config::Op;
+use super::model::{Content, KeyState, View, WriteId};
 use super::world::{Outcome, World};
 
 /// The state of one simulated client.
-pub struct Hands {
+pub struct SimClient {
     pub world: Rc<World>,
     pub engine: Engine,
     pub client: Client,
     pub executor: Rc<dyn Executor>,
     pub rng: Rng,
     /// The keys that only this client writes.
-    pub own: Vec<usize>,
+    pub own_keys: Vec<usize>,
     number: usize,
     views: Vec<(Snapshot, View)>,
     sessions: Vec<SessionKey>,
     /// Ephemeral keys whose value is indeterminate.
-    shut: BTreeSet<Vec<u8>>,
+    indeterminate_keys: BTreeSet<Vec<u8>>,
     watch: Option<Watch>,
     /// The number (age) of the transaction that last lost a conflict.
-    lost: Option<TxNumber>,
+    lost_txn: Option<TxNumber>,
 }
 
 type Found = Option<Value>;
 
-impl Hands {
-    pub fn new(world: &Rc<World>, engine: &Engine, number: usize, rng: Rng) -> Hands {
-        let each = world.mix.keys_per_client;
-        Hands {
+impl SimClient {
+    pub fn new(world: &Rc<World>, engine: &Engine, number: usize, rng: Rng) -> SimClient {
+        let each = world.config.keys_per_client;
+        SimClient {
             world: Rc::clone(world),
             engine: engine.clone(),
             client: engine.client(),
             executor: world.sim.executor("client's timer"),
             rng,
-            own: (number * each..(number + 1) * each).collect(),
+            own_keys: (number * each..(number + 1) * each).collect(),
             number,
             views: Vec::new(),
             sessions: Vec::new(),
-            shut: BTreeSet::new(),
+            indeterminate_keys: BTreeSet::new(),
             watch: None,
-            lost: None,
+            lost_txn: None,
         }
     }
 
-    pub async fn work(mut self) -> Result<(), String> {
-        let total: u64 = self.world.mix.acts.iter().map(|(_, weight)| weight).sum();
-        for _ in 0..self.world.mix.acts_per_client {
+    pub async fn run_workload(mut self) -> Result<(), String> {
+        let total: u64 = self.world.config.ops.iter().map(|(_, weight)| weight).sum();
+        for _ in 0..self.world.config.ops_per_client {
             if self.world.closing.get() && self.rng.one_in(3) {
                 break;
             }
             let mut at = self.rng.below(total);
-            let acts = self.world.mix.acts.clone();
-            let chosen = acts.iter().find(|(_, weight)| {
+            let ops = self.world.config.ops.clone();
+            let chosen = ops.iter().find(|(_, weight)| {
                 let hit = at < *weight;
                 at = at.saturating_sub(*weight);
                 hit
             });
-            let (act, _) = *chosen.expect("the weights add up to the total");
-            self.act(act).await?;
+            let (op, _) = *chosen.expect("the weights add up to the total");
+            self.run_op(op).await?;
         }
         self.end_watch().await
     }
 
-    async fn act(&mut self, act: Act) -> Result<(), String> {
-        if self.own.is_empty() && act.writes() {
+    async fn run_op(&mut self, run_op: Op) -> Result<(), String> {
+        if self.own_keys.is_empty() && run_op.writes_own_key() {
             return Ok(());
         }
-        let name = match act {
-            Act::Put => self.put(Expiry::NEVER).await.map(|()| "put"),
-            Act::PutExpiring => {
-                let expiry = self.soon();
+        let name = match run_op {
+            Op::Put => self.put(Expiry::NEVER).await.map(|()| "put"),
+            Op::PutExpiring => {
+                let expiry = self.near_expiry();
                 self.put(expiry).await.map(|()| "put with expiry")
             }
-            Act::PutIf => self.put_if().await.map(|()| "put_if"),
-            Act::Delete => self.delete().await.map(|()| "delete"),
-            Act::Batch => self.batch().await.map(|()| "batch"),
-            Act::Run => self.run().await.map(|()| "run"),
-            Act::BatchOver => self.batch_over().await.map(|()| "cross-shard batch"),
-            Act::RunOver => self.run_over().await.map(|()| "cross-shard program"),
-            Act::Transact => self.transact().await.map(|()| "transaction"),
-            Act::ReadOver => self.read_over().await.map(|()| "read-only transaction"),
-            Act::Burst => self.burst().await.map(|()| "burst"),
-            Act::Count => self.count().await.map(|()| "incr"),
-            Act::Get => self.get().map(|()| "get"),
-            Act::GetMany => self.get_many().map(|()| "multi_get"),
-            Act::TakeView => self.take_view().await.map(|()| "snapshot"),
-            Act::ReadView => self.read_view().map(|()| "get_at"),
-            Act::Scan => self.scan_now().await.map(|()| "scan"),
-            Act::ScanView => self.scan_view().await.map(|()| "scan of a held snapshot"),
-            Act::Sync => self.sync().await.map(|()| "sync"),
-            Act::Checkpoint => self.checkpoint().await.map(|()| "checkpoint"),
-            Act::Compact => self.compact().await.map(|()| "compaction"),
-            Act::Pause => self.pause().await.map(|()| "pause"),
-            Act::Session => self.session_act().await.map(|()| "session"),
-            Act::Lock => self.lock_act().await.map(|()| "lock"),
-            Act::Guarded => self.guarded().await.map(|()| "guarded write"),
-            Act::Own => self.own_act().await.map(|()| "ephemeral key"),
-            Act::Number => self.number_act().await.map(|()| "sequential key"),
-            Act::Watch => self.watch_act().await.map(|()| "watch"),
+            Op::PutIf => self.put_if().await.map(|()| "put_if"),
+            Op::Delete => self.delete().await.map(|()| "delete"),
+            Op::Batch => self.batch().await.map(|()| "batch"),
+            Op::Program => self.run_program().await.map(|()| "run"),
+            Op::CrossShardBatch => self.cross_shard_batch().await.map(|()| "cross-shard batch"),
+            Op::CrossShardProgram => self.cross_shard_program().await.map(|()| "cross-shard program"),
+            Op::Transaction => self.transact().await.map(|()| "transaction"),
+            Op::ReadOnlyTransaction => self.read_only_transaction().await.map(|()| "read-only transaction"),
+            Op::Burst => self.burst().await.map(|()| "burst"),
+            Op::Incr => self.increment().await.map(|()| "incr"),
+            Op::Get => self.get().map(|()| "get"),
+            Op::MultiGet => self.multi_get().map(|()| "multi_get"),
+            Op::TakeSnapshot => self.take_snapshot().await.map(|()| "snapshot"),
+            Op::ReadSnapshot => self.read_snapshot().map(|()| "get_at"),
+            Op::Scan => self.scan_now().await.map(|()| "scan"),
+            Op::ScanSnapshot => self.scan_snapshot().await.map(|()| "scan of a held snapshot"),
+            Op::Sync => self.sync().await.map(|()| "sync"),
+            Op::Checkpoint => self.checkpoint().await.map(|()| "checkpoint"),
+            Op::Compact => self.compact().await.map(|()| "compaction"),
+            Op::Pause => self.pause().await.map(|()| "pause"),
+            Op::Session => self.session_op().await.map(|()| "session"),
+            Op::Lock => self.lock_op().await.map(|()| "lock"),
+            Op::GuardedWrite => self.guarded_write().await.map(|()| "guarded write"),
+            Op::EphemeralKey => self.ephemeral_op().await.map(|()| "ephemeral key"),
+            Op::SequentialKey => self.sequential_op().await.map(|()| "sequential key"),
+            Op::Watch => self.watch_op().await.map(|()| "watch"),
         }?;
-        self.world.account.borrow_mut().act(name);
+        self.world.stats.borrow_mut().record_op(name);
         Ok(())
     }
 
@@ -134,24 +134,24 @@ impl Hands {
         self.client.clock().wall_ms()
     }
 
-    fn soon(&mut self) -> Expiry {
+    fn near_expiry(&mut self) -> Expiry {
         let in_ms = *self.rng.pick(&[0, 1, 5, 50, 1_000, 60_000]);
         Expiry::at_ms(self.now_ms() + in_ms)
     }
 
     fn level(&mut self) -> Durability {
-        *self.rng.pick(&self.world.mix.levels)
+        *self.rng.pick(&self.world.config.levels)
     }
 
     fn options(&self, level: Durability, expiry: Expiry) -> WriteOptions {
         WriteOptions { durability: Some(level), expiry, session: None }
     }
 
-    fn own_key(&mut self) -> usize {
-        *self.rng.pick(&self.own)
+    fn random_own_key(&mut self) -> usize {
+        *self.rng.pick(&self.own_keys)
     }
 
-    fn any_key(&mut self) -> usize {
+    fn random_key(&mut self) -> usize {
         self.rng.index(self.world.model.borrow().names().len())
     }
 
@@ -164,95 +164,95 @@ impl Hands {
     }
 
     fn new_content(&mut self, expiry: Expiry) -> Content {
-        let len = *self.rng.pick(&self.world.mix.value_lens);
+        let len = *self.rng.pick(&self.world.config.value_lens);
         self.world.content(len, expiry)
     }
 
-    fn begin(&mut self, level: Durability, changes: Vec<(usize, State)>) -> WriteId {
+    fn invoke_write(&mut self, level: Durability, changes: Vec<(usize, KeyState)>) -> WriteId {
         let shards: BTreeSet<u16> = changes.iter().map(|(key, _)| self.shard_of(*key)).collect();
         // A cross-shard write is always durable before it is acknowledged or visible.
-        let at_sync = level == Durability::Sync || shards.len() > 1;
+        let durable_on_ack = level == Durability::Sync || shards.len() > 1;
         for (key, state) in &changes {
             if let Some(content) = state {
                 let (keyspace, name) = self.name(*key);
-                self.world.changes.borrow_mut().tried(content.number(), keyspace, name);
+                self.world.watches.borrow_mut().on_invoke(content.number(), keyspace, name);
             }
         }
-        self.world.model.borrow_mut().begin(shards.into_iter().collect(), at_sync, changes)
+        self.world.model.borrow_mut().on_invoke(shards.into_iter().collect(), durable_on_ack, changes)
     }
 
     /// Waits for a result. Sometimes helps to flush first, as a blocking caller would.
-    async fn answer<T>(&mut self, mut pending: Pending<T>) -> Result<T, Error> {
-        if self.rng.one_in(self.world.mix.help_one_in) {
+    async fn wait_for<T>(&mut self, mut pending: Pending<T>) -> Result<T, Error> {
+        if self.rng.one_in(self.world.config.help_one_in) {
             pending.help();
         }
         pending.await
     }
 
-    fn settle(&mut self, id: WriteId, what: &str, result: Result<Option<CommitTs>, Error>) -> Result<(), String> {
-        match self.world.judge(what, result)? {
-            Outcome::Done(commit) => self.answered(id, commit).map_err(|e| format!("{what}: {e}")),
-            Outcome::Refused => self.refused(id).map_err(|e| format!("{what}: {e}")),
+    fn complete_write(&mut self, id: WriteId, what: &str, result: Result<Option<CommitTs>, Error>) -> Result<(), String> {
+        match self.world.classify(what, result)? {
+            Outcome::Done(commit) => self.ack_write(id, commit).map_err(|e| format!("{what}: {e}")),
+            Outcome::Rejected => self.reject_write(id).map_err(|e| format!("{what}: {e}")),
             Outcome::Unknown => {
                 // The values of these keys are now indeterminate, so later writes to them could not
                 // be checked.
-                let keys = self.world.model.borrow_mut().unsure(id);
-                self.own.retain(|key| !keys.contains(key));
+                let keys = self.world.model.borrow_mut().on_indeterminate(id);
+                self.own_keys.retain(|key| !keys.contains(key));
                 Ok(())
             }
         }
     }
 
-    fn answered(&self, id: WriteId, commit: Option<CommitTs>) -> Result<(), String> {
-        let (at_sync, changes) = self.world.model.borrow().changes_of(id);
-        self.world.model.borrow_mut().answered(id, commit)?;
+    fn ack_write(&self, id: WriteId, commit: Option<CommitTs>) -> Result<(), String> {
+        let (durable_on_ack, changes) = self.world.model.borrow().changes_of(id);
+        self.world.model.borrow_mut().on_ack(id, commit)?;
         let Some(commit) = commit else { return Ok(()) };
         changes.into_iter().try_for_each(|(key, state)| {
             let (keyspace, name) = self.name(key);
             let number = state.map(|content| content.number());
-            self.world.changes.borrow_mut().answered(commit, keyspace, name, number, at_sync)
+            self.world.watches.borrow_mut().on_ack(commit, keyspace, name, number, durable_on_ack)
         })
     }
 
     /// Records that the write was rejected and had no effect.
-    fn refused(&self, id: WriteId) -> Result<(), String> {
+    fn reject_write(&self, id: WriteId) -> Result<(), String> {
         let (_, changes) = self.world.model.borrow().changes_of(id);
-        self.world.model.borrow_mut().refused(id)?;
+        self.world.model.borrow_mut().on_reject(id)?;
         let numbers = changes.into_iter().filter_map(|(_, state)| state.map(|content| content.number()));
-        numbers.into_iter().try_for_each(|number| self.world.changes.borrow_mut().refused(number))
+        numbers.into_iter().try_for_each(|number| self.world.watches.borrow_mut().on_reject(number))
     }
 
     async fn sync(&mut self) -> Result<(), String> {
-        let promise = self.world.promises();
-        let answer = self.client.sync();
-        let result = self.answer(answer).await;
-        if matches!(self.world.judge("sync", result)?, Outcome::Done(())) {
-            self.world.promised(promise);
+        let sync_point = self.world.begin_sync();
+        let pending = self.client.sync();
+        let result = self.wait_for(pending).await;
+        if matches!(self.world.classify("sync", result)?, Outcome::Done(())) {
+            self.world.finish_sync(sync_point);
         }
         Ok(())
     }
 
     async fn checkpoint(&mut self) -> Result<(), String> {
-        let promise = self.world.promises();
-        let answer = self.engine.checkpoint_async();
-        let result = self.answer(answer).await;
-        if self.world.excuse("checkpoint", result)? {
-            self.world.promised(promise);
+        let sync_point = self.world.begin_sync();
+        let pending = self.engine.checkpoint_async();
+        let result = self.wait_for(pending).await;
+        if self.world.classify_maintenance("checkpoint", result)? {
+            self.world.finish_sync(sync_point);
         }
         Ok(())
     }
 
     async fn compact(&mut self) -> Result<(), String> {
-        let promise = self.world.promises();
+        let sync_point = self.world.begin_sync();
         let result = self.engine.compact_async().await;
-        if self.world.excuse("compaction", result)? {
-            self.world.promised(promise);
+        if self.world.classify_maintenance("compaction", result)? {
+            self.world.finish_sync(sync_point);
         }
         Ok(())
     }
 
     async fn pause(&mut self) -> Result<(), String> {
-        if self.rng.one_in(self.world.mix.jump_one_in) {
+        if self.rng.one_in(self.world.config.jump_one_in) {
             let by = *self.rng.pick(&[1, 100, 10_000]);
             self.world.sim.jump_wall_ms(by as i64);
             self.world.jumped_ms.set(self.world.jumped_ms.get() + by);

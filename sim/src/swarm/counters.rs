@@ -11,42 +11,42 @@ use corering_simulator::CrashKind;
 
 /// Lower bounds for a value that only increases.
 #[derive(Clone, Copy, Default, Debug)]
-struct Reached<T> {
+struct LowerBounds<T> {
     floor: T,
     durable: T,
     /// The durable value at the time when the disk lost a log write in this epoch.
-    owed: Option<T>,
+    guaranteed: Option<T>,
 }
 
-impl<T: Ord + Copy + Default> Reached<T> {
-    fn of(found: T) -> Reached<T> {
-        Reached { floor: found, durable: found, owed: None }
+impl<T: Ord + Copy + Default> LowerBounds<T> {
+    fn new(found: T) -> LowerBounds<T> {
+        LowerBounds { floor: found, durable: found, guaranteed: None }
     }
 
-    fn answered(&mut self, value: T, at_sync: bool) {
+    fn on_ack(&mut self, value: T, durable_on_ack: bool) {
         self.floor = self.floor.max(value);
-        if at_sync {
-            self.synced(value);
+        if durable_on_ack {
+            self.finish_sync(value);
         }
     }
 
-    fn synced(&mut self, floor: T) {
+    fn finish_sync(&mut self, floor: T) {
         self.durable = self.durable.max(floor);
     }
 
     /// Records a lost log write: nothing that becomes durable from now on is guaranteed to survive.
-    fn lied(&mut self, astray: bool) {
-        let owed = self.owed.get_or_insert(self.durable);
-        *owed = if astray { T::default() } else { *owed };
+    fn on_lost_write(&mut self, misdirected: bool) {
+        let guaranteed = self.guaranteed.get_or_insert(self.durable);
+        *guaranteed = if misdirected { T::default() } else { *guaranteed };
     }
 
     /// Records the end of an epoch, by a crash or a close.
-    fn ended(&mut self, death: Option<CrashKind>) {
-        if death == Some(CrashKind::Machine) {
+    fn on_epoch_end(&mut self, crash: Option<CrashKind>) {
+        if crash == Some(CrashKind::Machine) {
             self.floor = self.durable;
         }
-        if let Some(owed) = self.owed.take() {
-            (self.floor, self.durable) = (self.floor.min(owed), self.durable.min(owed));
+        if let Some(guaranteed) = self.guaranteed.take() {
+            (self.floor, self.durable) = (self.floor.min(guaranteed), self.durable.min(guaranteed));
         }
     }
 }
@@ -56,62 +56,62 @@ pub struct Counter {
     /// The value found by the last open, or less if a crash may have lost part of it.
     base: i64,
     /// Increments attempted since then and not rejected.
-    tried: i64,
-    reached: Reached<i64>,
-    answers: BTreeSet<i64>,
+    attempted: i64,
+    bounds: LowerBounds<i64>,
+    results: BTreeSet<i64>,
 }
 
 impl Counter {
     /// Records that an increment by one is about to be submitted. Its result must exceed the
     /// returned value.
-    pub fn begin(&mut self) -> i64 {
-        self.tried += 1;
-        self.reached.floor
+    pub fn on_invoke(&mut self) -> i64 {
+        self.attempted += 1;
+        self.bounds.floor
     }
 
-    pub fn refused(&mut self) {
-        self.tried -= 1;
+    pub fn on_reject(&mut self) {
+        self.attempted -= 1;
     }
 
-    pub fn answered(&mut self, count: i64, above: i64, at_sync: bool) -> Result<(), String> {
-        if !self.answers.insert(count) || count <= above || count > self.base + self.tried {
+    pub fn on_ack(&mut self, count: i64, above: i64, durable_on_ack: bool) -> Result<(), String> {
+        if !self.results.insert(count) || count <= above || count > self.base + self.attempted {
             return Err(format!("an increment returned {count}, expected a new count above {above}; {self:?}"));
         }
-        self.reached.answered(count, at_sync);
+        self.bounds.on_ack(count, durable_on_ack);
         Ok(())
     }
 
-    pub fn read(&mut self, found: Option<&Value>) -> Result<(), String> {
+    pub fn check_read(&mut self, found: Option<&Value>) -> Result<(), String> {
         let count = count_of(found)?;
-        if !(self.reached.floor..=self.base + self.tried).contains(&count) {
+        if !(self.bounds.floor..=self.base + self.attempted).contains(&count) {
             return Err(format!("unexpected counter value {count}; {self:?}"));
         }
-        self.reached.floor = count;
+        self.bounds.floor = count;
         Ok(())
     }
 
-    pub fn sync_begins(&self) -> i64 {
-        self.reached.floor
+    pub fn begin_sync(&self) -> i64 {
+        self.bounds.floor
     }
 
-    pub fn synced(&mut self, floor: i64) {
-        self.reached.synced(floor);
+    pub fn finish_sync(&mut self, floor: i64) {
+        self.bounds.finish_sync(floor);
     }
 
     /// Records a lost log write: nothing that becomes durable from now on is guaranteed to survive.
-    pub fn lied(&mut self, astray: bool) {
-        self.reached.lied(astray);
+    pub fn on_lost_write(&mut self, misdirected: bool) {
+        self.bounds.on_lost_write(misdirected);
     }
 
     /// Records the end of an epoch, by a crash or a close.
-    pub fn ended(&mut self, death: Option<CrashKind>) {
-        self.reached.ended(death);
+    pub fn on_epoch_end(&mut self, crash: Option<CrashKind>) {
+        self.bounds.on_epoch_end(crash);
     }
 
     /// Checks the value found after recovery and makes it the new base.
-    pub fn recovered(&mut self, found: Option<&Value>) -> Result<(), String> {
-        self.read(found)?;
-        *self = Counter { base: self.reached.floor, reached: Reached::of(self.reached.floor), ..Counter::default() };
+    pub fn check_recovered(&mut self, found: Option<&Value>) -> Result<(), String> {
+        self.check_read(found)?;
+        *self = Counter { base: self.bounds.floor, bounds: LowerBounds::new(self.bounds.floor), ..Counter::default() };
         Ok(())
     }
 }
@@ -119,47 +119,47 @@ impl Counter {
 /// The highest fencing tokens with which a register was written.
 #[derive(Clone, Default, Debug)]
 pub struct Register {
-    tried: u64,
-    reached: Reached<u64>,
+    attempted: u64,
+    bounds: LowerBounds<u64>,
 }
 
 impl Register {
     /// Records that a write with this token is about to be submitted.
-    pub fn begin(&mut self, token: u64) {
-        self.tried = self.tried.max(token);
+    pub fn on_invoke(&mut self, token: u64) {
+        self.attempted = self.attempted.max(token);
     }
 
     /// Records an acknowledged write that overwrote the token `before`.
-    pub fn answered(&mut self, token: u64, before: u64, at_sync: bool) -> Result<(), String> {
+    pub fn on_ack(&mut self, token: u64, before: u64, durable_on_ack: bool) -> Result<(), String> {
         if before > token {
             return Err(format!("a write with token {token} succeeded after one with token {before}; {self:?}"));
         }
-        self.reached.answered(token, at_sync);
+        self.bounds.on_ack(token, durable_on_ack);
         Ok(())
     }
 
-    pub fn sync_begins(&self) -> u64 {
-        self.reached.floor
+    pub fn begin_sync(&self) -> u64 {
+        self.bounds.floor
     }
 
-    pub fn synced(&mut self, floor: u64) {
-        self.reached.synced(floor);
+    pub fn finish_sync(&mut self, floor: u64) {
+        self.bounds.finish_sync(floor);
     }
 
-    pub fn lied(&mut self, astray: bool) {
-        self.reached.lied(astray);
+    pub fn on_lost_write(&mut self, misdirected: bool) {
+        self.bounds.on_lost_write(misdirected);
     }
 
-    pub fn ended(&mut self, death: Option<CrashKind>) {
-        self.reached.ended(death);
+    pub fn on_epoch_end(&mut self, crash: Option<CrashKind>) {
+        self.bounds.on_epoch_end(crash);
     }
 
     /// Checks the token found after recovery.
-    pub fn recovered(&mut self, found: u64) -> Result<(), String> {
-        if !(self.reached.floor..=self.tried).contains(&found) {
+    pub fn check_recovered(&mut self, found: u64) -> Result<(), String> {
+        if !(self.bounds.floor..=self.attempted).contains(&found) {
             return Err(format!("unexpected register value {found}; {self:?}"));
         }
-        self.reached = Reached { owed: self.reached.owed, ..Reached::of(found) };
+        self.bounds = LowerBounds { guaranteed: self.bounds.guaranteed, ..LowerBounds::new(found) };
         Ok(())
     }
 }

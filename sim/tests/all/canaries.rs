@@ -10,7 +10,7 @@ use corering_simulator::harness::run_seeds;
 /// script takes as long as hundreds of swarm seeds. The bit rot scenarios target other bugs.
 const SEEDS: std::ops::Range<u64> = 0..400;
 const SCENARIOS: [&str; 3] = ["fence", "swarm", "crashes"];
-const NEED_A_RACE: [Canary; 2] = [Canary::GuardOutlivesLease, Canary::GrantBesideHolder];
+const NEED_A_RACE: [Canary; 2] = [Canary::GuardOutlivesLease, Canary::GrantConflictingLock];
 
 /// Returns the first seed that fails with the bug planted, and its message.
 fn find(canary: Canary) -> Option<(u64, String)> {
@@ -45,7 +45,7 @@ macro_rules! found {
         })*
 
         #[test]
-        fn every_mistake_has_its_test() {
+        fn every_canary_has_its_test() {
             assert_eq!(vec![$(Canary::$canary),*], Canary::ALL);
         }
     };
@@ -56,15 +56,15 @@ found! {
     a_directory_sync_that_is_left_out_is_found: SkipDirectorySync,
     a_short_write_that_is_ignored_is_found: IgnoreShortWrite,
     an_end_at_damage_in_the_middle_of_the_log_is_found: StopAtDamage,
-    a_log_cut_one_record_early_is_found: CutOneRecordEarly,
+    a_log_cut_one_record_early_is_found: TruncateOneRecordEarly,
     a_forgotten_expiry_is_found: ForgetExpiry,
     a_read_of_what_is_not_durable_is_found: ServeNotDurable,
     a_guard_that_outlives_its_lease_is_found: GuardOutlivesLease,
-    a_commit_over_shards_that_is_shown_in_part_is_found: ShowCommitInPart,
-    a_part_of_a_commit_that_is_kept_without_the_others_is_found: KeepLonelyPart,
-    a_lock_that_is_granted_beside_its_holder_is_found: GrantBesideHolder,
-    a_hold_that_an_opening_forgot_is_found: ForgetHold,
-    ephemeral_keys_that_outlive_their_session_are_found: KeepKeysOfSession,
-    a_delete_that_watches_are_not_told_of_is_found: LeaveOutDeletes,
+    a_commit_over_shards_that_is_shown_in_part_is_found: PublishPartialCommit,
+    a_part_of_a_commit_that_is_kept_without_the_others_is_found: KeepOrphanedPart,
+    a_lock_that_is_granted_beside_its_holder_is_found: GrantConflictingLock,
+    a_hold_that_an_opening_forgot_is_found: ForgetLockHolder,
+    ephemeral_keys_that_outlive_their_session_are_found: KeepEphemeralKeys,
+    a_delete_that_watches_are_not_told_of_is_found: OmitDeleteEvents,
     a_commit_that_does_not_look_at_what_it_read_is_found: SkipReadCheck,
 }

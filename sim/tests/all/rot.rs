@@ -1,17 +1,17 @@
 //! A random sample of bit flips and block swaps in a closed database. `make sim` covers all of
 //! them.
 
-use corering_sim::rot::{exchanges_between_tables, sample};
+use corering_sim::rot::{swap_blocks_between_tables, sample};
 
 #[test]
-fn rot_is_harmless_or_refused_by_its_place() {
+fn bit_rot_is_harmless_or_reported_with_its_location() {
     let [flips, swaps] = sample(0..600).unwrap();
     println!("{flips:?} {swaps:?}");
-    assert!(flips.refused > 100 && swaps.refused > 50, "{flips:?} {swaps:?}");
+    assert!(flips.detected > 100 && swaps.detected > 50, "{flips:?} {swaps:?}");
 }
 
 #[test]
-fn a_block_of_another_shards_table_is_never_believed() {
-    let swaps = exchanges_between_tables().unwrap();
-    assert!(swaps.refused >= 3, "data, index and footer: {swaps:?}");
+fn a_block_of_another_shards_table_is_never_accepted() {
+    let swaps = swap_blocks_between_tables().unwrap();
+    assert!(swaps.detected >= 3, "data, index and footer: {swaps:?}");
 }

@@ -159,7 +159,7 @@ impl Drop for CoreringC {
 
 impl Store for CoreringC {
     fn session(&self) -> Outcome<Box<dyn Session + '_>> {
-        Ok(Box::new(Own { db: self.db, calls: self.calls, _store: self }))
+        Ok(Box::new(CoreringCSession { db: self.db, calls: self.calls, _store: self }))
     }
 
     fn settings(&self) -> String {
@@ -195,14 +195,14 @@ impl CoreringC {
         let mut reaped = vec![0_u64; began.len()];
         let mut more = true;
         while more || free.len() < began.len() {
-            while more && let Some(place) = free.pop() {
+            while more && let Some(slot) = free.pop() {
                 let Some(key) = run.next() else {
-                    free.push(place);
+                    free.push(slot);
                     more = false;
                     break;
                 };
                 let value = values.take(1);
-                began[place as usize] = Instant::now();
+                began[slot as usize] = Instant::now();
                 // SAFETY: the bytes outlive the call, which copies them.
                 status(unsafe {
                     (self.calls.queue_put)(
@@ -211,7 +211,7 @@ impl CoreringC {
                         key.len(),
                         value.as_ptr().cast(),
                         value.len(),
-                        place,
+                        slot,
                     )
                 })?;
             }
@@ -220,16 +220,16 @@ impl CoreringC {
             }
             // SAFETY: there is room for as many as said.
             let count = status(unsafe { (self.calls.queue_reap)(queue, reaped.as_mut_ptr(), reaped.len()) })?;
-            for place in reaped.iter().take(usize::try_from(count).unwrap_or(0)) {
-                run.done(began[*place as usize]);
-                free.push(*place);
+            for slot in reaped.iter().take(usize::try_from(count).unwrap_or(0)) {
+                run.done(began[*slot as usize]);
+                free.push(*slot);
             }
         }
         Ok(())
     }
 }
 
-struct Own<'a> {
+struct CoreringCSession<'a> {
     db: *mut c_void,
     calls: Calls,
     _store: &'a CoreringC,
@@ -239,7 +239,7 @@ fn status(status: i64) -> Outcome<i64> {
     if status < 0 { Err(format!("status {status}")) } else { Ok(status) }
 }
 
-impl Session for Own<'_> {
+impl Session for CoreringCSession<'_> {
     fn put(&mut self, key: &[u8], value: &[u8], level: Level) -> Outcome<()> {
         let durable = c_int::from(level == Level::Durable);
         // SAFETY: the bytes outlive the call.

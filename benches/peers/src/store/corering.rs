@@ -29,7 +29,7 @@ impl Corering {
     }
 }
 
-fn at(level: Level) -> WriteOptions {
+fn write_options(level: Level) -> WriteOptions {
     let durability = match level {
         Level::Durable => Durability::Sync,
         Level::NoWait => Durability::None,
@@ -39,7 +39,7 @@ fn at(level: Level) -> WriteOptions {
 
 impl Store for Corering {
     fn session(&self) -> Outcome<Box<dyn Session + '_>> {
-        Ok(Box::new(Own { client: self.engine.client() }))
+        Ok(Box::new(CoreringSession { client: self.engine.client() }))
     }
 
     fn settings(&self) -> String {
@@ -52,15 +52,15 @@ impl Store for Corering {
 
     fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
         let client = self.engine.client();
-        let mut under_way = VecDeque::new();
+        let mut in_flight = VecDeque::new();
         for key in keys {
-            under_way.push_back(client.put(KS, key, values.take(1), at(Level::NoWait)));
-            if under_way.len() == 64 {
-                finish(under_way.pop_front())?;
+            in_flight.push_back(client.put(KS, key, values.take(1), write_options(Level::NoWait)));
+            if in_flight.len() == 64 {
+                finish(in_flight.pop_front())?;
             }
         }
-        while !under_way.is_empty() {
-            finish(under_way.pop_front())?;
+        while !in_flight.is_empty() {
+            finish(in_flight.pop_front())?;
         }
         client.sync().wait().map_err(|error| error.to_string())?;
         match self.tuning {
@@ -80,39 +80,39 @@ fn finish<T>(pending: Option<Pending<T>>) -> Outcome<()> {
 }
 
 fn put_async(client: &Client, run: &mut dyn AsyncRun, values: &mut Values) -> Outcome<()> {
-    let mut under_way: VecDeque<(Pending<_>, Instant)> = VecDeque::new();
+    let mut in_flight: VecDeque<(Pending<_>, Instant)> = VecDeque::new();
     while let Some(key) = run.next() {
-        under_way.push_back((client.put(KS, &key, values.take(1), at(Level::Durable)), Instant::now()));
+        in_flight.push_back((client.put(KS, &key, values.take(1), write_options(Level::Durable)), Instant::now()));
         // Whatever is there is taken, before somebody is waited for.
-        while under_way.len() >= run.depth() || under_way.front().is_some_and(|(oldest, _)| oldest.is_ready()) {
-            let Some((oldest, began)) = under_way.pop_front() else { break };
+        while in_flight.len() >= run.depth() || in_flight.front().is_some_and(|(oldest, _)| oldest.is_ready()) {
+            let Some((oldest, began)) = in_flight.pop_front() else { break };
             finish(Some(oldest))?;
             run.done(began);
         }
     }
-    for (oldest, began) in under_way {
+    for (oldest, began) in in_flight {
         finish(Some(oldest))?;
         run.done(began);
     }
     Ok(())
 }
 
-struct Own {
+struct CoreringSession {
     client: Client,
 }
 
-impl Session for Own {
+impl Session for CoreringSession {
     fn take_first(&mut self) -> Option<Outcome<()>> {
         let take = || {
             let mut scan = self.client.scan(&self.client.view()?, ScanRange::all(KS))?;
             let (key, _) = scan.next_ref()?.expect("the queue is not empty");
-            self.client.delete(KS, key, at(Level::NoWait)).wait().map(drop)
+            self.client.delete(KS, key, write_options(Level::NoWait)).wait().map(drop)
         };
         Some(take().map_err(|error| error.to_string()))
     }
 
     fn put(&mut self, key: &[u8], value: &[u8], level: Level) -> Outcome<()> {
-        finish(Some(self.client.put(KS, key, value, at(level))))
+        finish(Some(self.client.put(KS, key, value, write_options(level))))
     }
 
     fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
@@ -123,12 +123,12 @@ impl Session for Own {
             batches.resize_with(batches.len().max(shard + 1), WriteBatch::new);
             batches[shard].put(KS, key, value);
         }
-        let under_way: Vec<_> = batches
+        let in_flight: Vec<_> = batches
             .into_iter()
             .filter(|batch| !batch.is_empty())
-            .map(|batch| self.client.write_batch(batch, at(level)))
+            .map(|batch| self.client.write_batch(batch, write_options(level)))
             .collect();
-        under_way.into_iter().try_for_each(|pending| finish(Some(pending)))
+        in_flight.into_iter().try_for_each(|pending| finish(Some(pending)))
     }
 
     fn get(&mut self, key: &[u8]) -> Outcome<Option<u64>> {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 
-use super::{Level, Opening, Outcome, Session, Store, Tuning, pairs, touch};
+use super::{Level, StoreOptions, Outcome, Session, Store, Tuning, pairs, touch};
 use crate::data::{Key, Values};
 
 pub struct Fjall {
@@ -18,7 +18,7 @@ fn fault(error: fjall::Error) -> String {
 }
 
 impl Fjall {
-    pub fn open(dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
+    pub fn open(dir: &Path, opening: StoreOptions) -> Outcome<Box<dyn Store>> {
         let (mut builder, mut options) = (Database::builder(dir.join("fjall")), KeyspaceCreateOptions::default());
         if let Tuning::Memtables(bytes) = opening.tuning {
             builder = builder.max_journaling_size(2 * bytes);
@@ -32,7 +32,7 @@ impl Fjall {
 
 impl Store for Fjall {
     fn session(&self) -> Outcome<Box<dyn Session + '_>> {
-        Ok(Box::new(Own { store: self }))
+        Ok(Box::new(FjallSession { store: self }))
     }
 
     fn settings(&self) -> String {
@@ -53,12 +53,12 @@ impl Store for Fjall {
     }
 }
 
-struct Own<'a> {
+struct FjallSession<'a> {
     store: &'a Fjall,
 }
 
-impl Own<'_> {
-    fn settle(&self, level: Level) -> Outcome<()> {
+impl FjallSession<'_> {
+    fn persist(&self, level: Level) -> Outcome<()> {
         match level {
             Level::Durable => self.store.db.persist(PersistMode::SyncData).map_err(fault),
             Level::NoWait => Ok(()),
@@ -66,10 +66,10 @@ impl Own<'_> {
     }
 }
 
-impl Session for Own<'_> {
+impl Session for FjallSession<'_> {
     fn put(&mut self, key: &[u8], value: &[u8], level: Level) -> Outcome<()> {
         self.store.keys.insert(key, value).map_err(fault)?;
-        self.settle(level)
+        self.persist(level)
     }
 
     fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
@@ -78,7 +78,7 @@ impl Session for Own<'_> {
             batch.insert(&self.store.keys, key, value);
         }
         batch.commit().map_err(fault)?;
-        self.settle(level)
+        self.persist(level)
     }
 
     fn get(&mut self, key: &[u8]) -> Outcome<Option<u64>> {

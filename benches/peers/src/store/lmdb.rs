@@ -8,7 +8,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_uint, c_void};
 use std::path::Path;
 use std::ptr;
 
-use super::{Level, Opening, Outcome, Session, Store, pairs, touch};
+use super::{Level, StoreOptions, Outcome, Session, Store, pairs, touch};
 use crate::data::Key;
 
 type Object = *mut c_void;
@@ -86,7 +86,7 @@ unsafe impl Send for Lmdb {}
 unsafe impl Sync for Lmdb {}
 
 impl Lmdb {
-    pub fn open(dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
+    pub fn open(dir: &Path, opening: StoreOptions) -> Outcome<Box<dyn Store>> {
         let dir = dir.join("lmdb");
         std::fs::create_dir_all(&dir).map_err(|error| error.to_string())?;
         let path = CString::new(dir.into_os_string().into_encoded_bytes()).map_err(|e| e.to_string())?;
@@ -124,7 +124,7 @@ impl Drop for Lmdb {
 
 impl Store for Lmdb {
     fn session(&self) -> Outcome<Box<dyn Session + '_>> {
-        Ok(Box::new(Own { store: self, reader: ptr::null_mut() }))
+        Ok(Box::new(LmdbSession { store: self, reader: ptr::null_mut() }))
     }
 
     fn settings(&self) -> String {
@@ -138,13 +138,13 @@ impl Store for Lmdb {
     }
 }
 
-struct Own<'a> {
+struct LmdbSession<'a> {
     store: &'a Lmdb,
     /// A read transaction that was reset, or null.
     reader: Object,
 }
 
-impl Own<'_> {
+impl LmdbSession<'_> {
     fn write<'k>(&mut self, rows: impl Iterator<Item = (&'k [u8], &'k [u8])>) -> Outcome<()> {
         let mut txn = ptr::null_mut();
         // SAFETY: the transaction is begun and ended here; the bytes outlive the calls.
@@ -187,7 +187,7 @@ fn get(txn: Object, dbi: c_uint, key: &[u8]) -> Outcome<Option<u64>> {
     }
 }
 
-impl Drop for Own<'_> {
+impl Drop for LmdbSession<'_> {
     fn drop(&mut self) {
         if !self.reader.is_null() {
             // SAFETY: this session's own, and not used after this.
@@ -196,7 +196,7 @@ impl Drop for Own<'_> {
     }
 }
 
-impl Session for Own<'_> {
+impl Session for LmdbSession<'_> {
     fn take_first(&mut self) -> Option<Outcome<()>> {
         let (mut txn, mut cursor, mut key, mut data) = (ptr::null_mut(), ptr::null_mut(), Val::NONE, Val::NONE);
         // SAFETY: the transaction is begun and ended here, and its cursor ends with it.

@@ -29,7 +29,7 @@ pub enum Level {
 
 /// How a database is to be opened.
 #[derive(Clone, Copy, Debug)]
-pub struct Opening {
+pub struct StoreOptions {
     /// Of the writes to come; some systems need to know it at the opening.
     pub level: Level,
     pub tuning: Tuning,
@@ -165,7 +165,7 @@ impl System {
         self != System::CoreringTuned
     }
 
-    pub fn open(self, dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
+    pub fn open(self, dir: &Path, opening: StoreOptions) -> Outcome<Box<dyn Store>> {
         std::fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         match self {
             System::Corering => corering::Corering::open(dir, opening.tuning),

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use redb::{Database, Durability, ReadableDatabase, TableDefinition};
 
-use super::{Level, Opening, Outcome, Session, Store, Tuning, pairs, touch};
+use super::{Level, StoreOptions, Outcome, Session, Store, Tuning, pairs, touch};
 use crate::data::Key;
 
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("keys");
@@ -22,23 +22,23 @@ fn fault(error: impl std::fmt::Display) -> String {
 }
 
 impl Redb {
-    pub fn open(dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
+    pub fn open(dir: &Path, opening: StoreOptions) -> Outcome<Box<dyn Store>> {
         let mut builder = Database::builder();
         let is_limited = opening.tuning == Tuning::MemoryLimit;
         if is_limited {
             builder.set_cache_size(LIMITED_CACHE_BYTES);
         }
         let db = builder.create(dir.join("redb")).map_err(fault)?;
-        let begun = db.begin_write().map_err(fault)?;
-        begun.open_table(TABLE).map_err(fault)?;
-        begun.commit().map_err(fault)?;
+        let txn = db.begin_write().map_err(fault)?;
+        txn.open_table(TABLE).map_err(fault)?;
+        txn.commit().map_err(fault)?;
         Ok(Box::new(Redb { db, is_limited }))
     }
 }
 
 impl Store for Redb {
     fn session(&self) -> Outcome<Box<dyn Session + '_>> {
-        Ok(Box::new(Own { db: &self.db }))
+        Ok(Box::new(RedbSession { db: &self.db }))
     }
 
     fn settings(&self) -> String {
@@ -50,29 +50,29 @@ impl Store for Redb {
     }
 }
 
-struct Own<'a> {
+struct RedbSession<'a> {
     db: &'a Database,
 }
 
-impl Own<'_> {
+impl RedbSession<'_> {
     fn write<'k>(&mut self, rows: impl Iterator<Item = (&'k [u8], &'k [u8])>, level: Level) -> Outcome<()> {
-        let mut begun = self.db.begin_write().map_err(fault)?;
+        let mut txn = self.db.begin_write().map_err(fault)?;
         let durability = match level {
             Level::Durable => Durability::Immediate,
             Level::NoWait => Durability::None,
         };
-        begun.set_durability(durability).map_err(fault)?;
+        txn.set_durability(durability).map_err(fault)?;
         {
-            let mut table = begun.open_table(TABLE).map_err(fault)?;
+            let mut table = txn.open_table(TABLE).map_err(fault)?;
             for (key, value) in rows {
                 table.insert(key, value).map_err(fault)?;
             }
         }
-        begun.commit().map_err(fault)
+        txn.commit().map_err(fault)
     }
 }
 
-impl Session for Own<'_> {
+impl Session for RedbSession<'_> {
     fn put(&mut self, key: &[u8], value: &[u8], level: Level) -> Outcome<()> {
         self.write(std::iter::once((key, value)), level)
     }
@@ -82,15 +82,15 @@ impl Session for Own<'_> {
     }
 
     fn get(&mut self, key: &[u8]) -> Outcome<Option<u64>> {
-        let begun = self.db.begin_read().map_err(fault)?;
-        let table = begun.open_table(TABLE).map_err(fault)?;
+        let txn = self.db.begin_read().map_err(fault)?;
+        let table = txn.open_table(TABLE).map_err(fault)?;
         let found = table.get(key).map_err(fault)?;
         Ok(found.map(|value| touch(value.value())))
     }
 
     fn multi_get(&mut self, keys: &[Key]) -> Outcome<usize> {
-        let begun = self.db.begin_read().map_err(fault)?;
-        let table = begun.open_table(TABLE).map_err(fault)?;
+        let txn = self.db.begin_read().map_err(fault)?;
+        let table = txn.open_table(TABLE).map_err(fault)?;
         let mut found = 0;
         for key in keys {
             let value = table.get(key.as_slice()).map_err(fault)?;
@@ -100,8 +100,8 @@ impl Session for Own<'_> {
     }
 
     fn scan(&mut self, from: &[u8], rows: u64) -> Outcome<u64> {
-        let begun = self.db.begin_read().map_err(fault)?;
-        let table = begun.open_table(TABLE).map_err(fault)?;
+        let txn = self.db.begin_read().map_err(fault)?;
+        let table = txn.open_table(TABLE).map_err(fault)?;
         let mut seen = 0;
         for row in table.range(from..).map_err(fault)? {
             if seen == rows {

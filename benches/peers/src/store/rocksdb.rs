@@ -8,7 +8,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_uchar, c_void};
 use std::path::Path;
 use std::ptr;
 
-use super::{Level, Opening, Outcome, Session, Store, Tuning, pairs, touch};
+use super::{Level, StoreOptions, Outcome, Session, Store, Tuning, pairs, touch};
 use crate::data::{Key, Values};
 
 /// Every object of the library.
@@ -114,11 +114,11 @@ unsafe impl Sync for RocksDb {}
 pub fn checked<T>(call: impl FnOnce(*mut *mut c_char) -> T) -> Outcome<T> {
     let mut error: *mut c_char = ptr::null_mut();
     let result = call(&raw mut error);
-    taken(error).map_or(Ok(result), Err)
+    take_error(error).map_or(Ok(result), Err)
 }
 
 /// The text of an error, which is freed.
-fn taken(error: *mut c_char) -> Option<String> {
+fn take_error(error: *mut c_char) -> Option<String> {
     if error.is_null() {
         return None;
     }
@@ -144,7 +144,7 @@ pub fn options() -> Object {
 }
 
 impl RocksDb {
-    pub fn open(dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
+    pub fn open(dir: &Path, opening: StoreOptions) -> Outcome<Box<dyn Store>> {
         let path =
             CString::new(dir.join("rocksdb").into_os_string().into_encoded_bytes()).map_err(|e| e.to_string())?;
         // SAFETY: each object is made here, used as its kind, and destroyed once.
@@ -204,7 +204,7 @@ impl Drop for RocksDb {
 
 impl Store for RocksDb {
     fn session(&self) -> Outcome<Box<dyn Session + '_>> {
-        Ok(Box::new(Own { store: self }))
+        Ok(Box::new(RocksDbSession { store: self }))
     }
 
     fn settings(&self) -> String {
@@ -225,7 +225,7 @@ impl Store for RocksDb {
     }
 }
 
-struct Own<'a> {
+struct RocksDbSession<'a> {
     store: &'a RocksDb,
 }
 
@@ -244,7 +244,7 @@ fn touched(slice: Object) -> Option<u64> {
     }
 }
 
-impl Session for Own<'_> {
+impl Session for RocksDbSession<'_> {
     fn put(&mut self, key: &[u8], value: &[u8], level: Level) -> Outcome<()> {
         let (db, options) = (self.store.db, self.store.write_options(level));
         // SAFETY: the bytes outlive the call.
@@ -292,7 +292,7 @@ impl Session for Own<'_> {
             );
         }
         let found = values.into_iter().filter_map(touched).count();
-        errors.into_iter().filter_map(taken).next().map_or(Ok(found), Err)
+        errors.into_iter().filter_map(take_error).next().map_or(Ok(found), Err)
     }
 
     fn scan(&mut self, from: &[u8], rows: u64) -> Outcome<u64> {

@@ -6,61 +6,61 @@ use corering_engine::{
     Client, Durability, Engine, Error, Keyspace, Options, Transaction, TransactionOptions, TxNumber,
 };
 
-use super::{Access, Session, Step, Stopped, Store, Tx};
+use super::{Access, Session, TxResult, TxError, Store, Tx};
 use crate::store::Outcome;
 
 const KS: Keyspace = Keyspace::DEFAULT;
 
 /// What becomes of keys that will be written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Manner {
+pub enum Concurrency {
     /// They are compared at the commit.
     Optimistic,
     /// They are kept from the read on.
-    Kept,
+    Pessimistic,
 }
 
 pub struct Corering {
     engine: Engine,
-    manner: Manner,
+    concurrency: Concurrency,
 }
 
 impl Corering {
-    pub fn open(dir: &Path, manner: Manner) -> Outcome<Box<dyn Store>> {
+    pub fn open(dir: &Path, concurrency: Concurrency) -> Outcome<Box<dyn Store>> {
         let engine = Engine::open(dir, Options::default()).map_err(|error| error.to_string())?;
-        Ok(Box::new(Corering { engine, manner }))
+        Ok(Box::new(Corering { engine, concurrency }))
     }
 }
 
 impl Store for Corering {
     fn session(&self) -> Outcome<Box<dyn Session + '_>> {
-        Ok(Box::new(Own { client: self.engine.client(), manner: self.manner, again: None }))
+        Ok(Box::new(CoreringSession { client: self.engine.client(), concurrency: self.concurrency, again: None }))
     }
 
     fn settings(&self) -> String {
         let shards = self.engine.shard_count();
-        let manner = match self.manner {
-            Manner::Optimistic => "get",
-            Manner::Kept => "get_for_update of what will be written",
+        let concurrency = match self.concurrency {
+            Concurrency::Optimistic => "get",
+            Concurrency::Pessimistic => "get_for_update of what will be written",
         };
-        format!("Durability::Sync; {shards} shards; strictly serializable; {manner}; fates are not remembered")
+        format!("Durability::Sync; {shards} shards; strictly serializable; {concurrency}; fates are not remembered")
     }
 }
 
-struct Own {
+struct CoreringSession {
     client: Client,
-    manner: Manner,
+    concurrency: Concurrency,
     /// The age of what is run again.
     again: Option<TxNumber>,
 }
 
-fn stopped(error: Error) -> Stopped {
+fn to_tx_error(error: Error) -> TxError {
     // A full disk is retryable, too, but not by trying at once.
-    if error.is_retryable() && !error.is_no_space() { Stopped::Again } else { Stopped::Failed(error.to_string()) }
+    if error.is_retryable() && !error.is_no_space() { TxError::Conflict } else { TxError::Failed(error.to_string()) }
 }
 
-impl Session for Own {
-    fn attempt(&mut self, access: Access, f: &mut dyn FnMut(&mut dyn Tx) -> Step<()>) -> Step<()> {
+impl Session for CoreringSession {
+    fn attempt(&mut self, access: Access, f: &mut dyn FnMut(&mut dyn Tx) -> TxResult<()>) -> TxResult<()> {
         let options = TransactionOptions {
             durability: Some(Durability::Sync),
             read_only: access == Access::Reads,
@@ -69,12 +69,12 @@ impl Session for Own {
             again: self.again.take(),
             ..TransactionOptions::default()
         };
-        let transaction = self.client.begin(options).map_err(stopped)?;
-        let mut running = Running { transaction, manner: self.manner };
+        let transaction = self.client.begin(options).map_err(to_tx_error)?;
+        let mut running = ActiveTx { transaction, concurrency: self.concurrency };
         // What `Client::transact` does.
-        let done = running.transaction.wait_turn().map_err(stopped).and_then(|()| f(&mut running));
-        let done = done.and_then(|()| running.transaction.commit().wait().map(drop).map_err(stopped));
-        if matches!(done, Err(Stopped::Again)) {
+        let done = running.transaction.wait_turn().map_err(to_tx_error).and_then(|()| f(&mut running));
+        let done = done.and_then(|()| running.transaction.commit().wait().map(drop).map_err(to_tx_error));
+        if matches!(done, Err(TxError::Conflict)) {
             self.again = Some(running.transaction.number());
         }
         done
@@ -85,27 +85,27 @@ impl Session for Own {
     }
 }
 
-struct Running {
+struct ActiveTx {
     transaction: Transaction,
-    manner: Manner,
+    concurrency: Concurrency,
 }
 
-impl Tx for Running {
-    fn get(&mut self, key: &[u8]) -> Step<Option<Vec<u8>>> {
-        self.transaction.get(KS, key).map(|found| found.map(|value| value.bytes)).map_err(stopped)
+impl Tx for ActiveTx {
+    fn get(&mut self, key: &[u8]) -> TxResult<Option<Vec<u8>>> {
+        self.transaction.get(KS, key).map(|found| found.map(|value| value.bytes)).map_err(to_tx_error)
     }
 
-    fn get_for_update(&mut self, key: &[u8]) -> Step<Option<Vec<u8>>> {
-        match self.manner {
-            Manner::Optimistic => self.get(key),
-            Manner::Kept => {
+    fn get_for_update(&mut self, key: &[u8]) -> TxResult<Option<Vec<u8>>> {
+        match self.concurrency {
+            Concurrency::Optimistic => self.get(key),
+            Concurrency::Pessimistic => {
                 let found = self.transaction.get_for_update(KS, key);
-                found.map(|found| found.map(|value| value.bytes)).map_err(stopped)
+                found.map(|found| found.map(|value| value.bytes)).map_err(to_tx_error)
             }
         }
     }
 
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Step<()> {
-        self.transaction.put(KS, key, value).map_err(stopped)
+    fn put(&mut self, key: &[u8], value: &[u8]) -> TxResult<()> {
+        self.transaction.put(KS, key, value).map_err(to_tx_error)
     }
 }

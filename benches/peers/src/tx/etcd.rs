@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::{Access, Session, Step, Stopped, Store, Tx};
+use super::{Access, Session, TxResult, TxError, Store, Tx};
 use crate::server::free_port;
 use crate::store::Outcome;
 
 /// A server that does not answer so long after its start has failed.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Etcd {
     child: Child,
@@ -38,8 +38,8 @@ impl Etcd {
             .spawn()
             .map_err(|error| format!("etcd: {error}"))?;
         let mut etcd = Etcd { child, port };
-        let until = Instant::now() + PATIENCE;
-        while Own::connect(port).and_then(|mut own| own.call("/v3/kv/range", &json!({ "key": base64(b"x") }))).is_err()
+        let until = Instant::now() + TIMEOUT;
+        while Connection::connect(port).and_then(|mut connection| connection.call("/v3/kv/range", &json!({ "key": base64(b"x") }))).is_err()
         {
             if Instant::now() > until || etcd.child.try_wait().is_ok_and(|status| status.is_some()) {
                 return Err("etcd does not answer".to_owned());
@@ -59,30 +59,30 @@ impl Drop for Etcd {
 
 impl Store for Etcd {
     fn session(&self) -> Outcome<Box<dyn Session + '_>> {
-        Ok(Box::new(Own::connect(self.port)?))
+        Ok(Box::new(Connection::connect(self.port)?))
     }
 
     fn settings(&self) -> String {
         "one member, over a socket by its JSON gateway; each commit compares the revisions of what was read".to_owned()
     }
 
-    fn is_here(&self) -> bool {
+    fn is_in_process(&self) -> bool {
         false
     }
 }
 
 /// A connection that is kept.
-struct Own {
+struct Connection {
     port: u16,
     stream: BufReader<TcpStream>,
 }
 
-impl Own {
-    fn connect(port: u16) -> Outcome<Own> {
+impl Connection {
+    fn connect(port: u16) -> Outcome<Connection> {
         let stream = TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string())?;
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
-        stream.set_read_timeout(Some(PATIENCE)).map_err(|error| error.to_string())?;
-        Ok(Own { port, stream: BufReader::new(stream) })
+        stream.set_read_timeout(Some(TIMEOUT)).map_err(|error| error.to_string())?;
+        Ok(Connection { port, stream: BufReader::new(stream) })
     }
 
     fn call(&mut self, path: &str, body: &Value) -> Outcome<Value> {
@@ -93,13 +93,13 @@ impl Own {
             body.len()
         );
         self.stream.get_mut().write_all(request.as_bytes()).map_err(|error| error.to_string())?;
-        let (status, body) = self.answer().map_err(|error| error.to_string())?;
+        let (status, body) = self.read_response().map_err(|error| error.to_string())?;
         let value = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         if status == 200 { Ok(value) } else { Err(format!("etcd: {status} {value}")) }
     }
 
     /// Status and body.
-    fn answer(&mut self) -> std::io::Result<(u16, Vec<u8>)> {
+    fn read_response(&mut self) -> std::io::Result<(u16, Vec<u8>)> {
         let status = self.line()?;
         let status = status.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
         let (mut len, mut chunked) = (0, false);
@@ -140,11 +140,11 @@ impl Own {
     }
 }
 
-impl Session for Own {
-    fn attempt(&mut self, access: Access, f: &mut dyn FnMut(&mut dyn Tx) -> Step<()>) -> Step<()> {
-        let mut running = Running { own: self, revision: None, read: BTreeMap::new(), writes: BTreeMap::new() };
+impl Session for Connection {
+    fn attempt(&mut self, access: Access, f: &mut dyn FnMut(&mut dyn Tx) -> TxResult<()>) -> TxResult<()> {
+        let mut running = ActiveTx { connection: self, revision: None, read: BTreeMap::new(), writes: BTreeMap::new() };
         f(&mut running)?;
-        let Running { own, read, writes, .. } = running;
+        let ActiveTx { connection, read, writes, .. } = running;
         if access == Access::Reads && writes.is_empty() {
             // All of it was read at one revision.
             return Ok(());
@@ -159,14 +159,14 @@ impl Session for Own {
             .iter()
             .map(|(key, value)| json!({ "requestPut": { "key": base64(key), "value": base64(value) } }))
             .collect();
-        let answer =
-            own.call("/v3/kv/txn", &json!({ "compare": compare, "success": puts })).map_err(Stopped::Failed)?;
-        if answer["succeeded"] == json!(true) { Ok(()) } else { Err(Stopped::Again) }
+        let response =
+            connection.call("/v3/kv/txn", &json!({ "compare": compare, "success": puts })).map_err(TxError::Failed)?;
+        if response["succeeded"] == json!(true) { Ok(()) } else { Err(TxError::Conflict) }
     }
 }
 
-struct Running<'a> {
-    own: &'a mut Own,
+struct ActiveTx<'a> {
+    connection: &'a mut Connection,
     /// Of the first read; the others are of it too.
     revision: Option<String>,
     /// The revision at which each key was written last.
@@ -174,33 +174,33 @@ struct Running<'a> {
     writes: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-impl Tx for Running<'_> {
-    fn get(&mut self, key: &[u8]) -> Step<Option<Vec<u8>>> {
+impl Tx for ActiveTx<'_> {
+    fn get(&mut self, key: &[u8]) -> TxResult<Option<Vec<u8>>> {
         if let Some(value) = self.writes.get(key) {
             return Ok(Some(value.clone()));
         }
-        let mut asked = json!({ "key": base64(key) });
+        let mut request = json!({ "key": base64(key) });
         if let Some(revision) = &self.revision {
-            asked["revision"] = json!(revision);
+            request["revision"] = json!(revision);
         }
-        let answer = self.own.call("/v3/kv/range", &asked).map_err(Stopped::Failed)?;
+        let response = self.connection.call("/v3/kv/range", &request).map_err(TxError::Failed)?;
         if self.revision.is_none() {
-            self.revision = answer["header"]["revision"].as_str().map(str::to_owned);
+            self.revision = response["header"]["revision"].as_str().map(str::to_owned);
         }
-        let found = &answer["kvs"][0];
+        let found = &response["kvs"][0];
         let revision = found["mod_revision"].as_str().unwrap_or("0");
         self.read.insert(key.to_vec(), revision.to_owned());
         match found["value"].as_str() {
-            Some(text) => unbase64(text).map(Some).ok_or_else(|| Stopped::Failed("no base64".to_owned())),
+            Some(text) => unbase64(text).map(Some).ok_or_else(|| TxError::Failed("no base64".to_owned())),
             None => Ok(None),
         }
     }
 
-    fn get_for_update(&mut self, key: &[u8]) -> Step<Option<Vec<u8>>> {
+    fn get_for_update(&mut self, key: &[u8]) -> TxResult<Option<Vec<u8>>> {
         self.get(key)
     }
 
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Step<()> {
+    fn put(&mut self, key: &[u8], value: &[u8]) -> TxResult<()> {
         self.writes.insert(key.to_vec(), value.to_vec());
         Ok(())
     }
@@ -226,7 +226,7 @@ fn unbase64(text: &str) -> Option<Vec<u8>> {
         let digits: Vec<u8> = chunk.iter().copied().take_while(|digit| *digit != b'=').collect();
         let mut bits = 0;
         for digit in &digits {
-            bits = bits << 6 | DIGITS.iter().position(|own| own == digit)? as u32;
+            bits = bits << 6 | DIGITS.iter().position(|candidate| candidate == digit)? as u32;
         }
         bits <<= 6 * (4 - digits.len());
         bytes.extend_from_slice(bits.to_be_bytes().get(1..digits.len())?);
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn base64_there_and_back() {
+    fn base64_round_trips() {
         for (bytes, text) in
             [(&b""[..], ""), (b"f", "Zg=="), (b"fo", "Zm8="), (b"foo", "Zm9v"), (b"\xff\xfe\x00\x01", "//4AAQ==")]
         {

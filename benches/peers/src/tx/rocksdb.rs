@@ -8,7 +8,7 @@ use std::ffi::{CString, c_char, c_uchar};
 use std::path::Path;
 use std::ptr;
 
-use super::{Access, Session, Step, Stopped, Store, Tx};
+use super::{Access, Session, TxResult, TxError, Store, Tx};
 use crate::store::Outcome;
 use crate::store::rocksdb::{Object, chars, checked, options as database_options};
 
@@ -69,7 +69,7 @@ unsafe extern "C" {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Manner {
+pub enum Concurrency {
     /// TransactionDB: reads lock.
     Pessimistic,
     /// OptimisticTransactionDB: reads are compared at the commit.
@@ -78,7 +78,7 @@ pub enum Manner {
 
 pub struct RocksDb {
     db: Object,
-    manner: Manner,
+    concurrency: Concurrency,
     write: Object,
     read: Object,
     /// For transactions that write.
@@ -93,14 +93,14 @@ unsafe impl Send for RocksDb {}
 unsafe impl Sync for RocksDb {}
 
 impl RocksDb {
-    pub fn open(dir: &Path, manner: Manner) -> Outcome<Box<dyn Store>> {
+    pub fn open(dir: &Path, concurrency: Concurrency) -> Outcome<Box<dyn Store>> {
         let path =
             CString::new(dir.join("rocksdb").into_os_string().into_encoded_bytes()).map_err(|e| e.to_string())?;
         // SAFETY: each object is made here, used as its kind, and destroyed once.
         unsafe {
             let options = database_options();
-            let (db, [tx, tx_reads]) = match manner {
-                Manner::Pessimistic => {
+            let (db, [tx, tx_reads]) = match concurrency {
+                Concurrency::Pessimistic => {
                     let all = rocksdb_transactiondb_options_create();
                     let db = checked(|error| rocksdb_transactiondb_open(options, all, path.as_ptr(), error));
                     rocksdb_transactiondb_options_destroy(all);
@@ -109,7 +109,7 @@ impl RocksDb {
                     rocksdb_transaction_options_set_set_snapshot(tx[1], 1);
                     (db, tx)
                 }
-                Manner::Optimistic => {
+                Concurrency::Optimistic => {
                     let db = checked(|error| rocksdb_optimistictransactiondb_open(options, path.as_ptr(), error));
                     let tx = [
                         rocksdb_optimistictransaction_options_create(),
@@ -122,7 +122,7 @@ impl RocksDb {
             rocksdb_options_destroy(options);
             let write = rocksdb_writeoptions_create();
             rocksdb_writeoptions_set_sync(write, 1);
-            Ok(Box::new(RocksDb { db: db?, manner, write, read: rocksdb_readoptions_create(), tx, tx_reads }))
+            Ok(Box::new(RocksDb { db: db?, concurrency, write, read: rocksdb_readoptions_create(), tx, tx_reads }))
         }
     }
 }
@@ -131,13 +131,13 @@ impl Drop for RocksDb {
     fn drop(&mut self) {
         // SAFETY: made in `open`, and not used after this.
         unsafe {
-            match self.manner {
-                Manner::Pessimistic => {
+            match self.concurrency {
+                Concurrency::Pessimistic => {
                     rocksdb_transaction_options_destroy(self.tx);
                     rocksdb_transaction_options_destroy(self.tx_reads);
                     rocksdb_transactiondb_close(self.db);
                 }
-                Manner::Optimistic => {
+                Concurrency::Optimistic => {
                     rocksdb_optimistictransaction_options_destroy(self.tx);
                     rocksdb_optimistictransaction_options_destroy(self.tx_reads);
                     rocksdb_optimistictransactiondb_close(self.db);
@@ -151,27 +151,27 @@ impl Drop for RocksDb {
 
 impl Store for RocksDb {
     fn session(&self) -> Outcome<Box<dyn Session + '_>> {
-        Ok(Box::new(Own { store: self, old: ptr::null_mut() }))
+        Ok(Box::new(RocksDbSession { store: self, old: ptr::null_mut() }))
     }
 
     fn settings(&self) -> String {
-        let manner = match self.manner {
-            Manner::Pessimistic => "TransactionDB, deadlock_detect",
-            Manner::Optimistic => "OptimisticTransactionDB",
+        let concurrency = match self.concurrency {
+            Concurrency::Pessimistic => "TransactionDB, deadlock_detect",
+            Concurrency::Optimistic => "OptimisticTransactionDB",
         };
         format!(
-            "{manner}; sync=true; what a writing transaction reads, by GetForUpdate, what a read-only one reads, at a snapshot; otherwise defaults"
+            "{concurrency}; sync=true; what a writing transaction reads, by GetForUpdate, what a read-only one reads, at a snapshot; otherwise defaults"
         )
     }
 }
 
-struct Own<'a> {
+struct RocksDbSession<'a> {
     store: &'a RocksDb,
     /// The last transaction, whose memory the next one uses.
     old: Object,
 }
 
-impl Drop for Own<'_> {
+impl Drop for RocksDbSession<'_> {
     fn drop(&mut self) {
         if !self.old.is_null() {
             // SAFETY: made by `begin`, and not used after this.
@@ -181,20 +181,20 @@ impl Drop for Own<'_> {
 }
 
 /// The library tells by words alone.
-fn stopped(why: String) -> Stopped {
+fn to_tx_error(why: String) -> TxError {
     let again = ["Resource busy", "Operation timed out", "Operation failed. Try again", "Deadlock", "TryAgain"];
-    if again.iter().any(|words| why.contains(words)) { Stopped::Again } else { Stopped::Failed(why) }
+    if again.iter().any(|words| why.contains(words)) { TxError::Conflict } else { TxError::Failed(why) }
 }
 
-impl Session for Own<'_> {
-    fn attempt(&mut self, access: Access, f: &mut dyn FnMut(&mut dyn Tx) -> Step<()>) -> Step<()> {
+impl Session for RocksDbSession<'_> {
+    fn attempt(&mut self, access: Access, f: &mut dyn FnMut(&mut dyn Tx) -> TxResult<()>) -> TxResult<()> {
         let store = self.store;
         // SAFETY: the objects live as long as the store; the transaction is used by this thread alone, and ended before it is used again.
         unsafe {
             let options = if access == Access::Reads { store.tx_reads } else { store.tx };
-            let tx = match store.manner {
-                Manner::Pessimistic => rocksdb_transaction_begin(store.db, store.write, options, self.old),
-                Manner::Optimistic => rocksdb_optimistictransaction_begin(store.db, store.write, options, self.old),
+            let tx = match store.concurrency {
+                Concurrency::Pessimistic => rocksdb_transaction_begin(store.db, store.write, options, self.old),
+                Concurrency::Optimistic => rocksdb_optimistictransaction_begin(store.db, store.write, options, self.old),
             };
             self.old = tx;
             let (mut read, mut snapshot) = (store.read, ptr::null_mut());
@@ -203,28 +203,28 @@ impl Session for Own<'_> {
                 read = rocksdb_readoptions_create();
                 rocksdb_readoptions_set_snapshot(read, snapshot);
             }
-            let done = f(&mut Running { tx, read, access });
+            let done = f(&mut ActiveTx { tx, read, access });
             if access == Access::Reads {
                 rocksdb_readoptions_destroy(read);
                 rocksdb_free(snapshot);
             }
-            let done = done.and_then(|()| checked(|error| rocksdb_transaction_commit(tx, error)).map_err(stopped));
+            let done = done.and_then(|()| checked(|error| rocksdb_transaction_commit(tx, error)).map_err(to_tx_error));
             if done.is_err() {
-                checked(|error| rocksdb_transaction_rollback(tx, error)).map_err(Stopped::Failed)?;
+                checked(|error| rocksdb_transaction_rollback(tx, error)).map_err(TxError::Failed)?;
             }
             done
         }
     }
 }
 
-struct Running {
+struct ActiveTx {
     tx: Object,
     read: Object,
     access: Access,
 }
 
-impl Tx for Running {
-    fn get(&mut self, key: &[u8]) -> Step<Option<Vec<u8>>> {
+impl Tx for ActiveTx {
+    fn get(&mut self, key: &[u8]) -> TxResult<Option<Vec<u8>>> {
         if self.access == Access::Writes {
             return self.locked(key, 0);
         }
@@ -233,24 +233,24 @@ impl Tx for Running {
         let found = checked(|error| unsafe {
             rocksdb_transaction_get(self.tx, self.read, chars(key), key.len(), &raw mut len, error)
         });
-        Ok(taken(found.map_err(stopped)?, len))
+        Ok(take_value(found.map_err(to_tx_error)?, len))
     }
 
-    fn get_for_update(&mut self, key: &[u8]) -> Step<Option<Vec<u8>>> {
+    fn get_for_update(&mut self, key: &[u8]) -> TxResult<Option<Vec<u8>>> {
         self.locked(key, 1)
     }
 
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Step<()> {
+    fn put(&mut self, key: &[u8], value: &[u8]) -> TxResult<()> {
         // SAFETY: the bytes outlive the call.
         checked(|error| unsafe {
             rocksdb_transaction_put(self.tx, chars(key), key.len(), chars(value), value.len(), error);
         })
-        .map_err(stopped)
+        .map_err(to_tx_error)
     }
 }
 
-impl Running {
-    fn locked(&mut self, key: &[u8], exclusive: c_uchar) -> Step<Option<Vec<u8>>> {
+impl ActiveTx {
+    fn locked(&mut self, key: &[u8], exclusive: c_uchar) -> TxResult<Option<Vec<u8>>> {
         let mut len = 0;
         // SAFETY: the key outlives the call.
         let found = checked(|error| unsafe {
@@ -264,12 +264,12 @@ impl Running {
                 error,
             )
         });
-        Ok(taken(found.map_err(stopped)?, len))
+        Ok(take_value(found.map_err(to_tx_error)?, len))
     }
 }
 
 /// A value that the library made for us, which is freed.
-fn taken(bytes: *mut c_char, len: usize) -> Option<Vec<u8>> {
+fn take_value(bytes: *mut c_char, len: usize) -> Option<Vec<u8>> {
     if bytes.is_null() {
         return None;
     }

@@ -12,10 +12,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::recovery::LOGS;
-use super::together::Together;
+use super::group_commit::GroupCommit;
 use super::{Group, Size};
 use crate::child::Reporter;
-use crate::data::{Choice, Numbers};
+use crate::data::{KeyDistribution, IndexGenerator};
 use crate::measure::{run, timed};
 use crate::store::Outcome;
 
@@ -35,12 +35,12 @@ pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Ou
             for (name, threads) in [("put_durable_8", 8), ("put_durable_64", 64)] {
                 reporter.measure(name, || {
                     let at = AtomicU64::new(0);
-                    let together = Together::new(|bytes| {
+                    let committer = GroupCommit::new(|bytes| {
                         let buffer = Aligned::filled(bytes.next_multiple_of(BLOCK));
                         let len = buffer.len as u64;
                         write_dsync(&file, at.fetch_add(len, Ordering::Relaxed) % (FILE_BYTES / 2), buffer.bytes())
                     });
-                    run(threads, size.times(), |_| Ok(|| together.put(FRAME).map(|()| 1))).map(Some)
+                    run(threads, size.times(), |_| Ok(|| committer.put(FRAME).map(|()| 1))).map(Some)
                 });
             }
             // As many bytes as the frames of so many puts have, and as many puts in one write.
@@ -69,7 +69,7 @@ pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Ou
                 reporter.measure(name, || {
                     run(threads, size.times(), |thread| {
                         let mut buffer = Aligned::filled(BLOCK);
-                        let mut numbers = Numbers::new(Choice::Uniform, bytes / BLOCK as u64, thread);
+                        let mut numbers = IndexGenerator::new(KeyDistribution::Uniform, bytes / BLOCK as u64, thread);
                         let file = &file;
                         Ok(move || read(file, numbers.draw() * BLOCK as u64, buffer.bytes_mut()).map(|()| 1))
                     })
@@ -125,7 +125,7 @@ pub fn memory(group: Group, size: Size, reporter: &mut Reporter) -> Outcome<()> 
     }
     reporter.measure(&format!("multi_get16_{label}"), || {
         run(1, size.times(), |thread| {
-            let mut numbers = Numbers::new(Choice::Uniform, chain.len, thread);
+            let mut numbers = IndexGenerator::new(KeyDistribution::Uniform, chain.len, thread);
             let chain = &chain;
             Ok(move || {
                 // Independent of each other: the processor overlaps them.
@@ -141,7 +141,7 @@ pub fn memory(group: Group, size: Size, reporter: &mut Reporter) -> Outcome<()> 
 
 /// A cycle through all places (Sattolo's algorithm), one in each 256 bytes.
 struct Chain {
-    places: Aligned,
+    slots: Aligned,
     len: u64,
 }
 
@@ -149,21 +149,21 @@ const STRIDE: usize = 256;
 
 impl Chain {
     fn new(len: u64) -> Outcome<Chain> {
-        let mut places = Aligned::filled(len as usize * STRIDE);
-        places.want_huge_pages();
+        let mut slots = Aligned::filled(len as usize * STRIDE);
+        slots.want_huge_pages();
         let mut order: Vec<u32> = (0..u32::try_from(len).map_err(fault)?).collect();
-        let mut numbers = Numbers::new(Choice::Uniform, len, 1);
+        let mut numbers = IndexGenerator::new(KeyDistribution::Uniform, len, 1);
         for i in (1..order.len()).rev() {
             order.swap(i, numbers.below(i as u64) as usize);
         }
         for (i, next) in order.into_iter().enumerate() {
-            places.bytes_mut()[i * STRIDE..][..8].copy_from_slice(&u64::from(next).to_ne_bytes());
+            slots.bytes_mut()[i * STRIDE..][..8].copy_from_slice(&u64::from(next).to_ne_bytes());
         }
-        Ok(Chain { places, len })
+        Ok(Chain { slots, len })
     }
 
     fn next(&self, at: u64) -> u64 {
-        let bytes = &self.places.bytes()[at as usize * STRIDE..][..8];
+        let bytes = &self.slots.bytes()[at as usize * STRIDE..][..8];
         u64::from_ne_bytes(bytes.try_into().expect("eight bytes"))
     }
 }
@@ -201,16 +201,16 @@ fn write(file: &File, at: u64, bytes: &[u8], flags: libc::c_int) -> Outcome<()> 
     let part = libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
     // SAFETY: `part` describes `bytes`, which outlives the call and is only read.
     let done = unsafe { libc::pwritev2(file.as_raw_fd(), &raw const part, 1, at as libc::off_t, flags) };
-    whole(done, bytes.len())
+    check_full_transfer(done, bytes.len())
 }
 
 fn read(file: &File, at: u64, bytes: &mut [u8]) -> Outcome<()> {
     // SAFETY: the buffer is as long as said and outlives the call.
     let done = unsafe { libc::pread(file.as_raw_fd(), bytes.as_mut_ptr().cast(), bytes.len(), at as libc::off_t) };
-    whole(done, bytes.len())
+    check_full_transfer(done, bytes.len())
 }
 
-fn whole(done: isize, len: usize) -> Outcome<()> {
+fn check_full_transfer(done: isize, len: usize) -> Outcome<()> {
     match usize::try_from(done) {
         Ok(n) if n == len => Ok(()),
         Ok(n) => Err(format!("{n} of {len} bytes")),

@@ -6,12 +6,12 @@ pub mod limits;
 pub mod recovery;
 pub mod scans;
 pub mod store;
-mod together;
+mod group_commit;
 pub mod transactions;
 
 use std::time::Duration;
 
-use crate::measure::Times;
+use crate::measure::PhaseDurations;
 
 /// Workloads measured by one process, one after the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -255,9 +255,9 @@ impl Size {
         }
     }
 
-    pub fn times(self) -> Times {
+    pub fn times(self) -> PhaseDurations {
         let (warm, count) = self.pick((20, 60), (150, 500), (500, 2500));
-        Times { warm: Duration::from_millis(warm), count: Duration::from_millis(count) }
+        PhaseDurations { warm: Duration::from_millis(warm), count: Duration::from_millis(count) }
     }
 
     /// How often each system has its turn in a group.
@@ -316,7 +316,7 @@ impl Size {
     }
 
     /// A process that takes longer for one group, both conditions, is stopped.
-    pub fn patience(self, group: Group) -> Duration {
+    pub fn timeout(self, group: Group) -> Duration {
         let workloads = WORKLOADS.iter().filter(|workload| workload.group == group).count() as u64;
         let times = self.times();
         let measuring = (times.warm + times.count) * workloads as u32 * 2;

@@ -10,12 +10,12 @@ use std::time::Instant;
 use super::{Group, Size};
 use crate::child::Reporter;
 use crate::data::{Content, Key, VALUE_LEN, Values, key};
-use crate::measure::{Measured, histogram};
-use crate::store::{Level, Opening, Outcome, System, Tuning};
+use crate::measure::{Measurement, histogram};
+use crate::store::{Level, StoreOptions, Outcome, System, Tuning};
 
 /// Tuned, because at default settings a flush would trim the log long before it is this long.
-fn opening() -> Opening {
-    Opening { level: Level::NoWait, tuning: Tuning::Memtables(8 << 30) }
+fn opening() -> StoreOptions {
+    StoreOptions { level: Level::NoWait, tuning: Tuning::Memtables(8 << 30) }
 }
 
 /// Workloads and the length of their values.
@@ -30,7 +30,7 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
     for (workload, value_len) in LOGS {
         reporter.measure(workload, || {
             let _ = std::fs::remove_dir_all(dir);
-            leave_a_log(system, size, value_len, dir)?;
+            write_log_and_crash(system, size, value_len, dir)?;
             let cpu = crate::measure::cpu_time();
             let began = Instant::now();
             let store = system.open(dir, opening())?;
@@ -49,7 +49,7 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
             let mut latencies = histogram();
             latencies.saturating_record(took.as_nanos() as u64);
             let cpu_us = Some(cpu.as_secs_f64() * 1e6 / bytes as f64);
-            Ok(Some(Measured { per_second: bytes as f64 / took.as_secs_f64(), operations: bytes, latencies, cpu_us }))
+            Ok(Some(Measurement { per_second: bytes as f64 / took.as_secs_f64(), operations: bytes, latencies, cpu_us }))
         });
     }
     reporter.settings(settings);
@@ -57,7 +57,7 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
 }
 
 /// A database whose process was killed.
-fn leave_a_log(system: System, size: Size, value_len: usize, dir: &Path) -> Outcome<()> {
+fn write_log_and_crash(system: System, size: Size, value_len: usize, dir: &Path) -> Outcome<()> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let writer = Command::new(&program)
         .args(["write-and-die", system.name(), size.name(), &value_len.to_string()])

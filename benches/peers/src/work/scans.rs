@@ -2,20 +2,20 @@
 
 use std::path::Path;
 
-use super::store::forget;
+use super::store::drop_page_cache;
 use super::{Group, Size};
 use crate::child::Reporter;
-use crate::cramped::Cramped;
+use crate::memory_limit::MemoryLimit;
 use crate::data::{Content, Key, VALUE_LEN, Values, key, sorted_keys};
-use crate::measure::{Measured, timed};
-use crate::store::{Level, Opening, Outcome, Session, Store, System, Tuning, load_by_batches};
+use crate::measure::{Measurement, timed};
+use crate::store::{Level, StoreOptions, Outcome, Session, Store, System, Tuning, load_by_batches};
 
 const ROW: usize = 400;
 const QUEUED: u64 = 1000;
 const TURNS: u64 = 3000;
 
 pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
-    let opening = Opening { level: Level::NoWait, tuning: Tuning::Defaults };
+    let opening = StoreOptions { level: Level::NoWait, tuning: Tuning::Defaults };
     let empty = || {
         let _ = std::fs::remove_dir_all(dir);
         system.open(dir, opening)
@@ -33,9 +33,9 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
         if !std::mem::replace(&mut is_loaded, true) {
             empty()?.load(&sorted_keys(rows), &mut Values::new(Content::Json, ROW - size_of::<Key>()))?;
         }
-        forget(dir)?;
+        drop_page_cache(dir)?;
         let (bytes, memory) = (rows * ROW as u64, 64 << 20);
-        let _cramped = Cramped::to(memory + bytes * 45 / 100)?;
+        let _memory_limit = MemoryLimit::apply(memory + bytes * 45 / 100)?;
         let store = system.open(dir, opening)?;
         let mut session = store.session()?;
         timed(1, bytes, || scan_all(&mut *session, rows)).map(Some)
@@ -43,7 +43,7 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
     Ok(())
 }
 
-fn first_scan(store: &dyn Store, rows: u64) -> Outcome<Measured> {
+fn first_scan(store: &dyn Store, rows: u64) -> Outcome<Measurement> {
     let (mut session, unsorted) = (store.session()?, (0..rows).map(key).collect::<Vec<Key>>());
     load_by_batches(&mut *session, &unsorted, &mut Values::new(Content::Json, VALUE_LEN))?;
     timed(1, rows, || scan_all(&mut *session, rows))
@@ -54,7 +54,7 @@ fn scan_all(session: &mut dyn Session, rows: u64) -> Outcome<()> {
     if seen == rows { Ok(()) } else { Err(format!("{seen} rows of {rows}")) }
 }
 
-fn queue(session: &mut dyn Session, turns_before: u64) -> Outcome<Option<Measured>> {
+fn queue(session: &mut dyn Session, turns_before: u64) -> Outcome<Option<Measurement>> {
     let (mut values, mut last) = (Values::new(Content::Json, VALUE_LEN), QUEUED);
     (0..=last).try_for_each(|number| session.put(&number.to_be_bytes(), values.take(1), Level::NoWait))?;
     if session.take_first().transpose()?.is_none() {

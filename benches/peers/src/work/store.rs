@@ -7,26 +7,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Group, Size};
 use crate::child::Reporter;
-use crate::cramped::Cramped;
-use crate::data::{Choice, Content, Key, Numbers, VALUE_LEN, Values, key, sorted_keys, tagged_key};
-use crate::measure::{Measured, Times, run, run_async};
-use crate::store::{Level, Opening, Outcome, Session, Store, System, Tuning};
+use crate::memory_limit::MemoryLimit;
+use crate::data::{KeyDistribution, Content, Key, IndexGenerator, VALUE_LEN, Values, key, sorted_keys, tagged_key};
+use crate::measure::{Measurement, PhaseDurations, run, run_async};
+use crate::store::{Level, StoreOptions, Outcome, Session, Store, System, Tuning};
 
 /// Keys that are put again and again.
 const PUT_KEYS: u64 = 1_000_000;
 const BATCH: u64 = 100;
 /// Different tags of batches: both shards of ours get some.
 const TAGS: u64 = 1000;
-const MANY: usize = 16;
+const MULTI_GET_KEYS: usize = 16;
 const YCSB_VALUE_LEN: usize = 1000;
 const YCSB_THREADS: u64 = 4;
-const NO_WAIT: Opening = Opening { level: Level::NoWait, tuning: Tuning::Defaults };
+const NO_WAIT: StoreOptions = StoreOptions { level: Level::NoWait, tuning: Tuning::Defaults };
 
 /// Measure a group of a system, its database below `dir`.
 pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
     match group {
         Group::Durable => {
-            let store = system.open(dir, Opening { level: Level::Durable, ..NO_WAIT })?;
+            let store = system.open(dir, StoreOptions { level: Level::Durable, ..NO_WAIT })?;
             reporter.settings(store.settings());
             puts(&*store, Level::Durable, size, reporter)
         }
@@ -81,7 +81,7 @@ fn puts(store: &dyn Store, level: Level, size: Size, reporter: &mut Reporter) ->
         reporter.measure(name, || {
             run(*threads, size.times(), |thread| {
                 let mut session = store.session()?;
-                let mut numbers = Numbers::new(Choice::Uniform, PUT_KEYS, thread);
+                let mut numbers = IndexGenerator::new(KeyDistribution::Uniform, PUT_KEYS, thread);
                 let mut values = values.for_thread(thread);
                 Ok(move || session.put(&key(numbers.draw()), values.take(1), level).map(|()| 1))
             })
@@ -90,7 +90,7 @@ fn puts(store: &dyn Store, level: Level, size: Size, reporter: &mut Reporter) ->
     }
     if level == Level::Durable {
         reporter.measure("put_durable_async64", || {
-            let mut numbers = Numbers::new(Choice::Uniform, PUT_KEYS, 0);
+            let mut numbers = IndexGenerator::new(KeyDistribution::Uniform, PUT_KEYS, 0);
             run_async(store, 64, size.times(), &mut values.for_thread(0), || key(numbers.draw())).transpose()
         });
     }
@@ -101,7 +101,7 @@ fn puts(store: &dyn Store, level: Level, size: Size, reporter: &mut Reporter) ->
     reporter.measure(name, || {
         run(1, size.times(), |thread| {
             let mut session = store.session()?;
-            let mut numbers = Numbers::new(Choice::Uniform, PUT_KEYS, thread);
+            let mut numbers = IndexGenerator::new(KeyDistribution::Uniform, PUT_KEYS, thread);
             let mut keys: Vec<Key> = Vec::new();
             let mut values = values.for_thread(thread);
             Ok(move || {
@@ -126,11 +126,11 @@ fn gets(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Rep
     let store = &*loaded(system, group, size, dir)?;
     reporter.settings(store.settings());
     touch_every_block(store, keys, dir)?;
-    for (choice, choice_name) in [(Choice::Uniform, "uniform"), (Choice::Zipf, "zipf")] {
+    for (distribution, distribution_name) in [(KeyDistribution::Uniform, "uniform"), (KeyDistribution::Zipf, "zipf")] {
         for threads in [1, 4] {
-            reporter.measure(&format!("get_{label}_{choice_name}_{threads}"), || {
-                read_through(dir);
-                get_from(store, threads, keys, choice, size.times()).map(Some)
+            reporter.measure(&format!("get_{label}_{distribution_name}_{threads}"), || {
+                warm_page_cache(dir);
+                get_from(store, threads, keys, distribution, size.times()).map(Some)
             });
             // Both are extra rows for single-threaded uniform gets only.
             if system == System::CoreringTuned || group == Group::Random {
@@ -139,22 +139,22 @@ fn gets(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Rep
         }
     }
     reporter.measure(&format!("multi_get16_{label}"), || {
-        read_through(dir);
+        warm_page_cache(dir);
         run(1, size.times(), |thread| {
             let mut session = store.session()?;
-            let mut numbers = Numbers::new(Choice::Uniform, keys, thread);
+            let mut numbers = IndexGenerator::new(KeyDistribution::Uniform, keys, thread);
             Ok(move || {
-                let wanted: [Key; MANY] = std::array::from_fn(|_| key(numbers.draw()));
+                let wanted: [Key; MULTI_GET_KEYS] = std::array::from_fn(|_| key(numbers.draw()));
                 match session.multi_get(&wanted)? {
-                    MANY => Ok(MANY as u64),
-                    found => Err(format!("{found} of {MANY} keys found")),
+                    MULTI_GET_KEYS => Ok(MULTI_GET_KEYS as u64),
+                    found => Err(format!("{found} of {MULTI_GET_KEYS} keys found")),
                 }
             })
         })
         .map(Some)
     });
     reporter.measure(&format!("scan_{label}"), || {
-        read_through(dir);
+        warm_page_cache(dir);
         run(1, size.times(), |_| {
             let mut session = store.session()?;
             Ok(move || match session.scan(&[], u64::MAX)? {
@@ -170,28 +170,28 @@ fn gets(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Rep
 /// Fills block caches and page tables, which a timed warm-up is too short for: reads every 16th key
 /// in key order. A block of 4 KiB holds about 30.
 fn touch_every_block(store: &dyn Store, keys: u64, dir: &Path) -> Outcome<()> {
-    read_through(dir);
+    warm_page_cache(dir);
     let mut session = store.session()?;
     sorted_keys(keys).iter().step_by(16).try_for_each(|key| session.get(key).map(drop))
 }
 
 /// Has the kernel keep all files below `dir` in memory, where hot gets find them. A machine that shares its memory with others may have lost them at any time.
-fn read_through(dir: &Path) {
+fn warm_page_cache(dir: &Path) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.is_dir() {
-            read_through(&path);
-        } else if let (Ok(about), Ok(file)) = (entry.metadata(), std::fs::File::open(&path)) {
+            warm_page_cache(&path);
+        } else if let (Ok(metadata), Ok(file)) = (entry.metadata(), std::fs::File::open(&path)) {
             // A file may end in a hole. What was removed meanwhile is not read by anybody else.
-            let _ = std::io::copy(&mut file.take(about.blocks() * 512), &mut std::io::sink());
+            let _ = std::io::copy(&mut file.take(metadata.blocks() * 512), &mut std::io::sink());
         }
     }
 }
 
-fn get_from(store: &dyn Store, threads: u64, keys: u64, choice: Choice, times: Times) -> Outcome<Measured> {
+fn get_from(store: &dyn Store, threads: u64, keys: u64, distribution: KeyDistribution, times: PhaseDurations) -> Outcome<Measurement> {
     run(threads, times, |thread| {
         let mut session = store.session()?;
-        let mut numbers = Numbers::new(choice, keys, thread);
+        let mut numbers = IndexGenerator::new(distribution, keys, thread);
         Ok(move || match session.get(&key(numbers.draw()))? {
             Some(_) => Ok(1),
             None => Err("a key that was loaded is not there".to_owned()),
@@ -200,30 +200,30 @@ fn get_from(store: &dyn Store, threads: u64, keys: u64, choice: Choice, times: T
 }
 
 /// The memory limit of a process, page cache included, is its keys and values divided by this.
-const SCARCE: u64 = 4;
+const MEMORY_LIMIT_DIVISOR: u64 = 4;
 /// What the systems need to run at all. Only the tiny size is below it.
-const SCARCE_BYTES_MIN: u64 = 128 << 20;
+const MEMORY_LIMIT_BYTES_MIN: u64 = 128 << 20;
 /// So many times as long as others a workload with little memory is warmed up.
-const SCARCE_WARM: u32 = 10;
+const MEMORY_LIMIT_WARM_FACTOR: u32 = 10;
 
 fn cold(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
     drop(loaded(system, Group::Cold, size, dir)?);
-    let opening = Opening { tuning: Tuning::MemoryLimit, ..NO_WAIT };
+    let opening = StoreOptions { tuning: Tuning::MemoryLimit, ..NO_WAIT };
     let keys = size.keys(Group::Cold);
-    let scarce = Some((keys * (size_of::<Key>() + VALUE_LEN) as u64 / SCARCE).max(SCARCE_BYTES_MIN));
+    let scarce = Some((keys * (size_of::<Key>() + VALUE_LEN) as u64 / MEMORY_LIMIT_DIVISOR).max(MEMORY_LIMIT_BYTES_MIN));
     for (name, threads, memory) in
         [("get_cold_1", 1, None), ("get_cold_4", 4, None), ("get_scarce_1", 1, scarce), ("get_scarce_4", 4, scarce)]
     {
         reporter.measure(name, || {
-            forget(dir)?;
-            let cramped = memory.map(Cramped::to).transpose()?;
+            drop_page_cache(dir)?;
+            let limit = memory.map(MemoryLimit::apply).transpose()?;
             let store = system.open(dir, opening)?;
             let mut times = size.times();
-            if cramped.is_some() {
+            if limit.is_some() {
                 // Until memory is full, and whoever merges is done.
-                times.warm *= SCARCE_WARM;
+                times.warm *= MEMORY_LIMIT_WARM_FACTOR;
             }
-            get_from(&*store, threads, keys, Choice::Uniform, times).map(Some)
+            get_from(&*store, threads, keys, KeyDistribution::Uniform, times).map(Some)
         });
     }
     reporter.settings(system.open(dir, opening)?.settings());
@@ -231,11 +231,11 @@ fn cold(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outc
 }
 
 /// Have the kernel drop what it holds of the files below `dir`.
-pub fn forget(dir: &Path) -> Outcome<()> {
+pub fn drop_page_cache(dir: &Path) -> Outcome<()> {
     for entry in std::fs::read_dir(dir).map_err(|error| error.to_string())? {
         let path = entry.map_err(|error| error.to_string())?.path();
         if path.is_dir() {
-            forget(&path)?;
+            drop_page_cache(&path)?;
         } else {
             super::limits::drop_pages(&path)?;
         }
@@ -264,7 +264,7 @@ fn run_mixes(store: &dyn Store, mixes: &[Mix], size: Size, reporter: &mut Report
             run(YCSB_THREADS, size.times(), |thread| {
                 Ok(Client {
                     session: store.session()?,
-                    numbers: Numbers::new(Choice::Zipf, rows, thread),
+                    numbers: IndexGenerator::new(KeyDistribution::Zipf, rows, thread),
                     values: values.for_thread(thread),
                     mix,
                     next: &next,
@@ -302,7 +302,7 @@ impl Mix {
 
 struct Client<'a> {
     session: Box<dyn Session + 'a>,
-    numbers: Numbers,
+    numbers: IndexGenerator,
     values: Values,
     mix: Mix,
     /// The number of the next row to be inserted.

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Size;
 use crate::child::Reporter;
-use crate::data::{Choice, Numbers, letters};
+use crate::data::{KeyDistribution, IndexGenerator, letters};
 use crate::measure::run;
 use crate::store::Outcome;
-use crate::tx::{self, Access, Session, Step, Stopped, Store, Tx};
+use crate::tx::{self, Access, Session, TxResult, TxError, Store, Tx};
 
 const THREADS: u64 = 8;
 const LOAD_BATCH: usize = 64;
@@ -47,13 +47,13 @@ fn row(first: i64, len: usize) -> Vec<u8> {
     row
 }
 
-fn there(found: Option<Vec<u8>>) -> Step<Vec<u8>> {
-    found.ok_or_else(|| Stopped::Failed("a row is not there".to_owned()))
+fn require_row(found: Option<Vec<u8>>) -> TxResult<Vec<u8>> {
+    found.ok_or_else(|| TxError::Failed("a row is not there".to_owned()))
 }
 
 /// Add to the number at a row's begin.
-fn add(tx: &mut dyn Tx, key: &[u8], by: i64) -> Step<i64> {
-    let mut row = there(tx.get_for_update(key)?)?;
+fn add(tx: &mut dyn Tx, key: &[u8], by: i64) -> TxResult<i64> {
+    let mut row = require_row(tx.get_for_update(key)?)?;
     let sum = number(&row) + by;
     row[..8].copy_from_slice(&sum.to_le_bytes());
     tx.put(key, &row)?;
@@ -77,7 +77,7 @@ fn sum(store: &dyn Store, keys: &[Vec<u8>]) -> Outcome<i64> {
         tx::run(&mut *session, Access::Reads, &mut |tx| {
             part = 0;
             keys.iter().try_for_each(|key| {
-                part += number(&there(tx.get(key)?)?);
+                part += number(&require_row(tx.get(key)?)?);
                 Ok(())
             })
         })?;
@@ -99,7 +99,7 @@ fn measured<'s, W: FnMut(&mut dyn Session) -> Outcome<()>>(
             let (mut session, mut step): (Box<dyn Session + 's>, W) = (store.session()?, start(thread));
             Ok(move || step(&mut *session).map(|()| 1))
         })?;
-        if !store.is_here() {
+        if !store.is_in_process() {
             measured.cpu_us = None;
         }
         Ok(Some(measured))
@@ -117,7 +117,7 @@ fn economy(store: &dyn Store, size: Size, reporter: &mut Reporter) -> Outcome<()
     load(store, (0..count).map(|i| (account(i), row(BALANCE, 100))).collect())?;
     for (name, threads) in [("ycsbt", THREADS), ("ycsbt_1", 1)] {
         measured(store, name, threads, size, reporter, |thread| {
-            let mut numbers = Numbers::new(Choice::Zipf, count, thread);
+            let mut numbers = IndexGenerator::new(KeyDistribution::Zipf, count, thread);
             move |session: &mut dyn Session| transfer_or_read(session, &mut numbers, count)
         });
     }
@@ -126,7 +126,7 @@ fn economy(store: &dyn Store, size: Size, reporter: &mut Reporter) -> Outcome<()
     if found == made { Ok(()) } else { Err(format!("the accounts hold {found}, not {made}")) }
 }
 
-fn transfer_or_read(session: &mut dyn Session, numbers: &mut Numbers, count: u64) -> Outcome<()> {
+fn transfer_or_read(session: &mut dyn Session, numbers: &mut IndexGenerator, count: u64) -> Outcome<()> {
     let (a, mut b) = (numbers.draw(), numbers.draw());
     if a == b {
         b = (a + 1) % count;
@@ -134,7 +134,7 @@ fn transfer_or_read(session: &mut dyn Session, numbers: &mut Numbers, count: u64
     let (a, b) = (account(a), account(b));
     if numbers.below(2) == 0 {
         tx::run(session, Access::Reads, &mut |tx| {
-            let both = number(&there(tx.get(&a)?)?) + number(&there(tx.get(&b)?)?);
+            let both = number(&require_row(tx.get(&a)?)?) + number(&require_row(tx.get(&b)?)?);
             std::hint::black_box(both);
             Ok(())
         })?;
@@ -193,7 +193,7 @@ fn orders(store: &dyn Store, size: Size, reporter: &mut Reporter) -> Outcome<()>
     let (ordered, payments) = (AtomicU64::new(0), AtomicU64::new(0));
     for (name, threads) in [("tpcc", THREADS), ("tpcc_1", 1)] {
         measured(store, name, threads, size, reporter, |thread| {
-            let mut numbers = Numbers::new(Choice::Uniform, size.items(), thread);
+            let mut numbers = IndexGenerator::new(KeyDistribution::Uniform, size.items(), thread);
             let (ordered, payments) = (&ordered, &payments);
             move |session: &mut dyn Session| {
                 if numbers.below(2) == 0 {
@@ -212,14 +212,14 @@ fn orders(store: &dyn Store, size: Size, reporter: &mut Reporter) -> Outcome<()>
     };
     let taken = [sum(store, &warehouses)?, sum(store, &of_all(district))?];
     let next = sum(store, &of_all(next_order))? - (size.warehouses() * DISTRICTS) as i64;
-    let told = (payments.into_inner() as i64, ordered.into_inner() as i64);
-    if (taken[0], next) != told || taken[0] != taken[1] {
-        return Err(format!("warehouses and districts took {taken:?} and have {next} orders; told were {told:?}"));
+    let acknowledged = (payments.into_inner() as i64, ordered.into_inner() as i64);
+    if (taken[0], next) != acknowledged || taken[0] != taken[1] {
+        return Err(format!("warehouses and districts took {taken:?} and have {next} orders; told were {acknowledged:?}"));
     }
     Ok(())
 }
 
-fn new_order(session: &mut dyn Session, numbers: &mut Numbers, size: Size) -> Outcome<()> {
+fn new_order(session: &mut dyn Session, numbers: &mut IndexGenerator, size: Size) -> Outcome<()> {
     let (w, d, c) = (numbers.below(size.warehouses()), numbers.below(DISTRICTS), numbers.below(CUSTOMERS));
     let mut lines: Vec<(u64, i64)> =
         (0..5 + numbers.below(11)).map(|_| (numbers.draw(), 1 + numbers.below(10) as i64)).collect();
@@ -227,14 +227,14 @@ fn new_order(session: &mut dyn Session, numbers: &mut Numbers, size: Size) -> Ou
     lines.sort_unstable();
     lines.dedup_by_key(|line| line.0);
     tx::run(session, Access::Writes, &mut |tx| {
-        there(tx.get(&warehouse(w))?)?;
-        there(tx.get(&customer(w, d, c))?)?;
+        require_row(tx.get(&warehouse(w))?)?;
+        require_row(tx.get(&customer(w, d, c))?)?;
         let order = add(tx, &next_order(w, d), 1)? - 1;
         let name = format!("{w:04}:{d:02}:{order:08}");
         let mut total = 0;
         for (line, (i, quantity)) in lines.iter().enumerate() {
-            let price = number(&there(tx.get(&item(*i))?)?);
-            let mut in_stock = there(tx.get_for_update(&stock(w, *i))?)?;
+            let price = number(&require_row(tx.get(&item(*i))?)?);
+            let mut in_stock = require_row(tx.get_for_update(&stock(w, *i))?)?;
             let left = number(&in_stock);
             let left = if left >= quantity + 10 { left - quantity } else { left - quantity + 91 };
             in_stock[..8].copy_from_slice(&left.to_le_bytes());
@@ -249,7 +249,7 @@ fn new_order(session: &mut dyn Session, numbers: &mut Numbers, size: Size) -> Ou
 }
 
 /// What was paid.
-fn payment(session: &mut dyn Session, numbers: &mut Numbers, size: Size) -> Outcome<u64> {
+fn payment(session: &mut dyn Session, numbers: &mut IndexGenerator, size: Size) -> Outcome<u64> {
     let (w, d, c) = (numbers.below(size.warehouses()), numbers.below(DISTRICTS), numbers.below(CUSTOMERS));
     let (amount, unique) = (1 + numbers.below(5000), crate::data::random());
     tx::run(session, Access::Writes, &mut |tx| {

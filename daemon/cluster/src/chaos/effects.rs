@@ -8,32 +8,32 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::peers::{Arrived, Full, NodeId, Peers};
-use corering_engine::runtime::{Blocking, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
+use corering_engine::runtime::peers::{ReceivedFrame, SendQueueFull, NodeId, PeerTransport};
+use corering_engine::runtime::{BlockingJob, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 
-use super::{Chaos, Kind};
+use super::{Chaos, FaultKind};
 
 /// Slightly longer than the threshold at which Raft counts a write as slow (`disk_health.rs`).
 const DELAY: Duration = Duration::from_millis(300);
 
 /// A transport that drops all frames during a `cut`.
-pub struct Cuttable {
-    pub peers: Arc<dyn Peers>,
+pub struct ChaosTransport {
+    pub peers: Arc<dyn PeerTransport>,
     pub chaos: Arc<Chaos>,
 }
 
-impl Peers for Cuttable {
-    fn send(&self, to: NodeId, frame: Arc<[u8]>) -> Result<(), Full> {
-        if self.chaos.suffers(Kind::Cut) { Ok(()) } else { self.peers.send(to, frame) }
+impl PeerTransport for ChaosTransport {
+    fn send(&self, to: NodeId, frame: Arc<[u8]>) -> Result<(), SendQueueFull> {
+        if self.chaos.is_injecting(FaultKind::Partition) { Ok(()) } else { self.peers.send(to, frame) }
     }
 
-    fn receive(&self) -> LocalFuture<'static, Arrived> {
+    fn receive(&self) -> LocalFuture<'static, ReceivedFrame> {
         let (peers, chaos) = (Arc::clone(&self.peers), Arc::clone(&self.chaos));
         Box::pin(async move {
             loop {
-                let arrived = peers.receive().await;
-                if !chaos.suffers(Kind::Cut) {
-                    return arrived;
+                let frame = peers.receive().await;
+                if !chaos.is_injecting(FaultKind::Partition) {
+                    return frame;
                 }
             }
         })
@@ -41,14 +41,14 @@ impl Peers for Cuttable {
 }
 
 /// An executor that delays I/O during a `slow-disk`.
-pub struct Slowable {
+pub struct ChaosExecutor {
     pub executor: Rc<dyn Executor>,
     pub chaos: Arc<Chaos>,
 }
 
-impl Executor for Slowable {
+impl Executor for ChaosExecutor {
     fn io(&self, file: &Arc<dyn File>, op: IoOp) -> LocalFuture<'static, IoDone> {
-        if !self.chaos.suffers(Kind::SlowDisk) {
+        if !self.chaos.is_injecting(FaultKind::SlowDisk) {
             return self.executor.io(file, op);
         }
         let (executor, file) = (Rc::clone(&self.executor), Arc::clone(file));
@@ -70,7 +70,7 @@ impl Executor for Slowable {
         self.executor.yield_now()
     }
 
-    fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
+    fn off_core(&self, work: BlockingJob) -> LocalFuture<'static, ()> {
         self.executor.off_core(work)
     }
 

@@ -36,15 +36,15 @@ pub fn restore_name() {
     }
 }
 
-fn helper(name: &str, time: Duration) -> Command {
+fn helper_command(name: &str, duration: Duration) -> Command {
     let mut command = this_program();
-    command.args(["chaos", name, &time.as_millis().to_string()]);
+    command.args(["chaos", name, &duration.as_millis().to_string()]);
     command
 }
 
 /// Suspends this process for `duration`.
-pub(super) fn stand_still(time: Duration) -> io::Result<()> {
-    let mut child = helper(STOP_PARENT, time);
+pub(super) fn suspend(duration: Duration) -> io::Result<()> {
+    let mut child = helper_command(STOP_PARENT, duration);
     // The child gets its own process group, so that a Ctrl-C for the node does not end it before it
     // sends SIGCONT.
     let status = child.arg(std::process::id().to_string()).process_group(0).stdin(Stdio::null()).status()?;
@@ -52,23 +52,23 @@ pub(super) fn stand_still(time: Duration) -> io::Result<()> {
 }
 
 /// Runs in the child process of [`suspend`].
-pub fn stop_parent(time: Duration, pid: i32) -> io::Result<()> {
+pub fn stop_parent(duration: Duration, pid: i32) -> io::Result<()> {
     // If the parent has died, the child has been reparented.
     let parent = || getppid().filter(|parent| parent.as_raw_nonzero().get() == pid);
     let not_parent = || io::Error::other(format!("process {pid} is not the parent of this one"));
     kill_process(parent().ok_or_else(not_parent)?, Signal::STOP)?;
-    std::thread::sleep(time);
+    std::thread::sleep(duration);
     Ok(parent().map_or(Ok(()), |parent| kill_process(parent, Signal::CONT))?)
 }
 
 /// Terminates all threads abruptly and restarts the node after `duration`. Returns only on failure.
-pub(super) fn crash(time: Duration) -> io::Error {
-    helper(RESTART, time).arg("--").args(std::env::args_os().skip(1)).exec()
+pub(super) fn crash(duration: Duration) -> io::Error {
+    helper_command(RESTART, duration).arg("--").args(std::env::args_os().skip(1)).exec()
 }
 
 /// Runs in the process after [`crash`]. Returns only if it cannot start the node.
-pub fn restart<'a>(time: Duration, arguments: impl Iterator<Item = &'a OsString>) -> io::Error {
+pub fn restart<'a>(duration: Duration, arguments: impl Iterator<Item = &'a OsString>) -> io::Error {
     restore_name();
-    std::thread::sleep(time);
+    std::thread::sleep(duration);
     this_program().args(arguments).exec()
 }

@@ -8,7 +8,7 @@ pub struct EventClasses(u16);
 const LETTERS: &str = "g$lshzxetdKEmn";
 
 /// The bits of `K` (keyspace channel) and `E` (keyevent channel).
-const TOLD: u16 = 0b11 << 10;
+const CHANNEL_BITS: u16 = 0b11 << 10;
 
 /// The classes that `A` stands for.
 const ALL: &str = "g$lshzxetd";
@@ -30,20 +30,20 @@ impl EventClasses {
     }
 
     /// Whether notifications are enabled at all. Checked on every write.
-    pub fn tells(self) -> bool {
-        self.0 & TOLD != 0
+    pub fn notifies(self) -> bool {
+        self.0 & CHANNEL_BITS != 0
     }
 
-    pub fn tells_expired(self) -> bool {
-        self.tells() && self.has('x')
+    pub fn notifies_expired(self) -> bool {
+        self.notifies() && self.has('x')
     }
 
-    pub fn tells_new(self) -> bool {
-        self.tells() && self.has('n')
+    pub fn notifies_new(self) -> bool {
+        self.notifies() && self.has('n')
     }
 
-    pub fn tells_missed(self) -> bool {
-        self.tells() && self.has('m')
+    pub fn notifies_missed(self) -> bool {
+        self.notifies() && self.has('m')
     }
 }
 
@@ -65,12 +65,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn classes_as_redis_prints_them() {
+    fn classes_print_as_in_redis() {
         for (text, shown) in [("", ""), ("KEA", "AKE"), ("A", "A"), ("gE", "gE"), ("$x", "$x"), ("Kg$lshzxetd", "AK")] {
             assert_eq!(EventClasses::parse(text).unwrap().to_string(), shown);
         }
         assert_eq!(EventClasses::parse("KQ"), None);
-        assert!(!EventClasses::parse("Amn").unwrap().tells());
-        assert!(EventClasses::parse("K").unwrap().tells() && EventClasses::parse("E").unwrap().tells());
+        assert!(!EventClasses::parse("Amn").unwrap().notifies());
+        assert!(EventClasses::parse("K").unwrap().notifies() && EventClasses::parse("E").unwrap().notifies());
     }
 }

@@ -9,7 +9,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::settings::Settings;
-use super::table::{self, Change, SETTINGS, Setting, find};
+use super::table::{self, Mutability, SETTINGS, Setting, find};
 use super::{file_errors, redis};
 
 /// Prefix of the environment variables that hold settings.
@@ -31,25 +31,25 @@ pub enum Source {
 pub enum ConfigError {
     CannotRead {
         path: PathBuf,
-        why: String,
+        reason: String,
     },
     NotToml {
         path: PathBuf,
-        why: String,
+        reason: String,
     },
     Unknown {
         name: String,
         source: Source,
-        meant: Option<&'static str>,
+        suggestion: Option<&'static str>,
     },
     /// A Redis setting that does not exist here, with advice on what to use instead.
-    OfRedis {
+    RedisOnly {
         name: String,
         source: Source,
         hint: &'static str,
     },
     /// One setting given under two spellings of its name.
-    Twice {
+    Duplicate {
         first: String,
         second: String,
         source: Source,
@@ -61,42 +61,42 @@ pub enum ConfigError {
         found: &'static str,
         takes_list: bool,
     },
-    Bad {
+    InvalidValue {
         name: String,
         source: Source,
         value: String,
-        why: String,
+        reason: String,
     },
 }
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named = |name: &str, source: &Source| match source {
+        let describe = |name: &str, source: &Source| match source {
             Source::File(path) => format!("{}: `{name}`", path.display()),
             Source::Environment => format!("the environment variable {name}"),
             Source::Flag => format!("--{name}"),
         };
         match self {
-            ConfigError::CannotRead { path, why } => write!(f, "cannot read {}: {why}", path.display()),
-            ConfigError::NotToml { path, why } => write!(f, "{}: {why}", path.display()),
-            ConfigError::Unknown { name, source, meant } => {
-                write!(f, "{} is not a setting", named(name, source))?;
-                match meant {
-                    Some(meant) => write!(f, "; did you mean `{meant}`?"),
+            ConfigError::CannotRead { path, reason } => write!(f, "cannot read {}: {reason}", path.display()),
+            ConfigError::NotToml { path, reason } => write!(f, "{}: {reason}", path.display()),
+            ConfigError::Unknown { name, source, suggestion } => {
+                write!(f, "{} is not a setting", describe(name, source))?;
+                match suggestion {
+                    Some(suggestion) => write!(f, "; did you mean `{suggestion}`?"),
                     None => Ok(()),
                 }
             }
-            ConfigError::OfRedis { name, source, hint } => write!(f, "{} is not a setting: {hint}", named(name, source)),
-            ConfigError::Twice { first, second, source } => {
-                write!(f, "{} is the same setting as `{first}`: specify only one", named(second, source))
+            ConfigError::RedisOnly { name, source, hint } => write!(f, "{} is not a setting: {hint}", describe(name, source)),
+            ConfigError::Duplicate { first, second, source } => {
+                write!(f, "{} is the same setting as `{first}`: specify only one", describe(second, source))
             }
             ConfigError::WrongType { name, source, found, takes_list } => {
-                let wanted =
+                let expected =
                     if *takes_list { "a string or a list of strings" } else { "one string, number or boolean" };
-                write!(f, "{} takes {wanted}, not {found}", named(name, source))
+                write!(f, "{} takes {expected}, not {found}", describe(name, source))
             }
-            ConfigError::Bad { name, source, value, why } => {
-                write!(f, "{} = {value:?}: {why}", named(name, source))
+            ConfigError::InvalidValue { name, source, value, reason } => {
+                write!(f, "{} = {value:?}: {reason}", describe(name, source))
             }
         }
     }
@@ -109,7 +109,7 @@ type Layer = Vec<(&'static Setting, String, Vec<String>)>;
 
 /// The loaded settings, and warnings for the operator.
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadedSettings {
     pub settings: Settings,
     pub warnings: Vec<String>,
 }
@@ -120,7 +120,7 @@ pub fn load(
     file: Option<&Path>,
     environment: impl IntoIterator<Item = (String, String)>,
     flags: Vec<(&'static Setting, Vec<String>)>,
-) -> Result<Loaded, ConfigError> {
+) -> Result<LoadedSettings, ConfigError> {
     let mut variables: BTreeMap<String, String> =
         environment.into_iter().filter(|(name, _)| name.starts_with(PREFIX)).collect();
     let file = file.map(Path::to_path_buf).or_else(|| variables.get(CONFIG_VARIABLE).map(PathBuf::from));
@@ -133,20 +133,20 @@ pub fn load(
     // A variable that a flag overrides need not be valid, because other software also fills the
     // environment.
     layer.retain(|(setting, ..)| flags.iter().all(|(flag, _)| flag.name != setting.name));
-    no_setting_twice(&layer, &Source::Environment)?;
+    reject_duplicates(&layer, &Source::Environment)?;
     apply(&mut settings, layer, &Source::Environment)?;
     let flags = flags.into_iter().map(|(setting, values)| (setting, setting.name.to_owned(), values)).collect();
     apply(&mut settings, flags, &Source::Flag)?;
     if settings.maxmemory_policy != "noeviction" {
         warnings.push(format!("`maxmemory-policy` has no effect: {}", super::NO_EVICTION));
     }
-    warnings.extend(rule_as_user_name(&settings.users));
-    Ok(Loaded { settings, warnings })
+    warnings.extend(warn_rule_as_user_name(&settings.users));
+    Ok(LoadedSettings { settings, warnings })
 }
 
 /// Warns about `user = ["name", "on", ">password"]`, which defines three users. Such names are
 /// valid, so it is not an error.
-fn rule_as_user_name(users: &[String]) -> Option<String> {
+fn warn_rule_as_user_name(users: &[String]) -> Option<String> {
     let is_rule = |line: &String| {
         line.starts_with(['#', '!', '~', '%', '&', '+', '-', '(']) || matches!(line.as_str(), "on" | "off" | "nopass")
     };
@@ -157,10 +157,10 @@ fn rule_as_user_name(users: &[String]) -> Option<String> {
     ))
 }
 
-fn no_setting_twice(layer: &Layer, source: &Source) -> Result<(), ConfigError> {
-    for (at, (setting, name, _)) in layer.iter().enumerate() {
-        if let Some((_, first, _)) = layer[..at].iter().find(|(other, ..)| other.name == setting.name) {
-            return Err(ConfigError::Twice { first: first.clone(), second: name.clone(), source: source.clone() });
+fn reject_duplicates(layer: &Layer, source: &Source) -> Result<(), ConfigError> {
+    for (index, (setting, name, _)) in layer.iter().enumerate() {
+        if let Some((_, first, _)) = layer[..index].iter().find(|(other, ..)| other.name == setting.name) {
+            return Err(ConfigError::Duplicate { first: first.clone(), second: name.clone(), source: source.clone() });
         }
     }
     Ok(())
@@ -170,12 +170,12 @@ fn apply(settings: &mut Settings, layer: Layer, source: &Source) -> Result<(), C
     for (setting, name, values) in layer {
         table::clear(setting, settings);
         for value in values {
-            (setting.set)(settings, &value).map_err(|why| ConfigError::Bad {
+            (setting.set)(settings, &value).map_err(|reason| ConfigError::InvalidValue {
                 name: name.clone(),
                 source: source.clone(),
                 // Keep passwords out of the message.
                 value: if file_errors::is_secret(setting.name) { "…".to_owned() } else { value },
-                why: why.0,
+                reason: reason.0,
             })?;
         }
     }
@@ -184,26 +184,26 @@ fn apply(settings: &mut Settings, layer: Layer, source: &Source) -> Result<(), C
 
 fn file_layer(path: &Path, warnings: &mut Vec<String>) -> Result<Layer, ConfigError> {
     let bytes = std::fs::read(path)
-        .map_err(|why| ConfigError::CannotRead { path: path.to_path_buf(), why: why.to_string() })?;
+        .map_err(|reason| ConfigError::CannotRead { path: path.to_path_buf(), reason: reason.to_string() })?;
     let source = Source::File(path.to_path_buf());
-    let not_toml = |why| ConfigError::NotToml { path: path.to_path_buf(), why };
+    let not_toml = |reason| ConfigError::NotToml { path: path.to_path_buf(), reason };
     // Check the syntax first: for a redis.conf, that error is more useful than an encoding error.
     let text = String::from_utf8_lossy(&bytes);
-    let table = DeTable::parse(&text).map_err(|why| {
-        not_toml(file_errors::syntax_error(&text, why.span().map_or(0, |span| span.start), why.message()))
+    let table = DeTable::parse(&text).map_err(|reason| {
+        not_toml(file_errors::syntax_error(&text, reason.span().map_or(0, |span| span.start), reason.message()))
     })?;
-    if let Err(why) = std::str::from_utf8(&bytes) {
-        return Err(not_toml(file_errors::encoding_error(&bytes[..why.valid_up_to()])));
+    if let Err(reason) = std::str::from_utf8(&bytes) {
+        return Err(not_toml(file_errors::encoding_error(&bytes[..reason.valid_up_to()])));
     }
     let mut layer = Vec::new();
     for (name, value) in table.get_ref() {
         let name = name.get_ref().to_string();
-        let setting = settable(&name, &source)?;
-        let values = texts(value.get_ref(), setting).ok_or_else(|| ConfigError::WrongType {
+        let setting = find_settable(&name, &source)?;
+        let values = to_flag_values(value.get_ref(), setting).ok_or_else(|| ConfigError::WrongType {
             name: name.clone(),
             source: source.clone(),
-            found: kind(value.get_ref(), setting),
-            takes_list: setting.list,
+            found: describe_type(value.get_ref(), setting),
+            takes_list: setting.is_list,
         })?;
         if setting.is_text() && is_respelled(value, setting, &text) {
             warnings.push(format!(
@@ -214,7 +214,7 @@ fn file_layer(path: &Path, warnings: &mut Vec<String>) -> Result<Layer, ConfigEr
         }
         layer.push((setting, name, values));
     }
-    no_setting_twice(&layer, &source)?;
+    reject_duplicates(&layer, &source)?;
     Ok(layer)
 }
 
@@ -223,15 +223,15 @@ fn is_respelled(value: &Spanned<DeValue<'_>>, setting: &Setting, file: &str) -> 
     match value.get_ref() {
         DeValue::Array(items) => items.iter().any(|item| is_respelled(item, setting, file)),
         number @ (DeValue::Integer(_) | DeValue::Float(_)) => {
-            texts(number, setting).is_some_and(|used| used != [&file[value.span()]])
+            to_flag_values(number, setting).is_some_and(|used| used != [&file[value.span()]])
         }
         _ => false,
     }
 }
 
-fn kind(value: &DeValue<'_>, setting: &Setting) -> &'static str {
+fn describe_type(value: &DeValue<'_>, setting: &Setting) -> &'static str {
     match value {
-        DeValue::Array(_) if setting.list => "a list with other items",
+        DeValue::Array(_) if setting.is_list => "a list with other items",
         DeValue::Array(_) => "a list",
         DeValue::Table(_) => "a table",
         DeValue::Datetime(_) => "a date",
@@ -240,7 +240,7 @@ fn kind(value: &DeValue<'_>, setting: &Setting) -> &'static str {
 }
 
 /// Converts a TOML value to the strings that the equivalent flags would carry.
-fn texts(value: &DeValue<'_>, setting: &Setting) -> Option<Vec<String>> {
+fn to_flag_values(value: &DeValue<'_>, setting: &Setting) -> Option<Vec<String>> {
     match value {
         DeValue::String(text) => Some(vec![text.to_string()]),
         // Permissions are octal, as in a shell: 0o700 and 700 are the same.
@@ -250,10 +250,10 @@ fn texts(value: &DeValue<'_>, setting: &Setting) -> Option<Vec<String>> {
         DeValue::Integer(n) => Some(vec![i128::from_str_radix(n.as_str(), n.radix()).ok()?.to_string()]),
         DeValue::Float(number) => Some(vec![number.as_str().to_owned()]),
         DeValue::Boolean(b) => Some(vec![b.to_string()]),
-        DeValue::Array(items) if setting.list => {
+        DeValue::Array(items) if setting.is_list => {
             let is_list = |item: &DeValue<'_>| matches!(item, DeValue::Array(_));
             let texts: Option<Vec<Vec<String>>> =
-                items.iter().map(|item| texts(item.get_ref(), setting).filter(|_| !is_list(item.get_ref()))).collect();
+                items.iter().map(|item| to_flag_values(item.get_ref(), setting).filter(|_| !is_list(item.get_ref()))).collect();
             Some(texts?.concat())
         }
         _ => None,
@@ -264,16 +264,16 @@ fn texts(value: &DeValue<'_>, setting: &Setting) -> Option<Vec<String>> {
 fn environment_layer(variables: BTreeMap<String, String>) -> (Layer, Vec<String>) {
     let (mut layer, mut warnings) = (Vec::new(), Vec::new());
     for (variable, value) in variables {
-        if variable.starts_with(TEST_PREFIX) || tells_of_a_service(&variable, &value) {
+        if variable.starts_with(TEST_PREFIX) || is_service_discovery_variable(&variable, &value) {
             continue;
         }
-        match settable(variable.strip_prefix(PREFIX).unwrap_or_default(), &Source::Environment) {
+        match find_settable(variable.strip_prefix(PREFIX).unwrap_or_default(), &Source::Environment) {
             Ok(setting) => layer.push((setting, variable, vec![value])),
-            Err(ConfigError::Unknown { source, meant, .. }) => {
-                warnings.push(ConfigError::Unknown { name: variable, source, meant }.to_string());
+            Err(ConfigError::Unknown { source, suggestion, .. }) => {
+                warnings.push(ConfigError::Unknown { name: variable, source, suggestion }.to_string());
             }
-            Err(ConfigError::OfRedis { source, hint, .. }) => {
-                warnings.push(ConfigError::OfRedis { name: variable, source, hint }.to_string());
+            Err(ConfigError::RedisOnly { source, hint, .. }) => {
+                warnings.push(ConfigError::RedisOnly { name: variable, source, hint }.to_string());
             }
             Err(other) => warnings.push(other.to_string()),
         }
@@ -285,9 +285,9 @@ fn environment_layer(variables: BTreeMap<String, String>) -> (Layer, Vec<String>
 /// variables for each neighbouring service, and one may be called `corering`:
 /// `CORERING_SERVICE_HOST=10.0.0.11`, `CORERING_PORT=tcp://10.0.0.11:6380`,
 /// `CORERING_PORT_6380_TCP_ADDR=10.0.0.11`, `CORERING_NAME=/web/corering`.
-fn tells_of_a_service(variable: &str, value: &str) -> bool {
+fn is_service_discovery_variable(variable: &str, value: &str) -> bool {
     let is_address = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
-    let of_a_port = || {
+    let describes_port = || {
         let (_, port) = variable.split_once("_PORT_")?;
         let (number, protocol) = port.split_once('_')?;
         let protocol = protocol.split('_').next()?;
@@ -298,27 +298,27 @@ fn tells_of_a_service(variable: &str, value: &str) -> bool {
         || variable.contains("_SERVICE_PORT")
         || variable.ends_with("_NAME") && value.starts_with('/')
         || variable.contains("_ENV_")
-        || of_a_port().unwrap_or(false)
+        || describes_port().unwrap_or(false)
 }
 
-fn settable(name: &str, source: &Source) -> Result<&'static Setting, ConfigError> {
+fn find_settable(name: &str, source: &Source) -> Result<&'static Setting, ConfigError> {
     match find(name) {
-        Some(setting) if matches!(setting.change, Change::AtStart | Change::AtRuntime) => Ok(setting),
+        Some(setting) if matches!(setting.mutability, Mutability::AtStart | Mutability::AtRuntime) => Ok(setting),
         _ => Err(match redis::hint(name) {
-            Some(hint) => ConfigError::OfRedis { name: name.to_owned(), source: source.clone(), hint },
-            None => ConfigError::Unknown { name: name.to_owned(), source: source.clone(), meant: closest(name) },
+            Some(hint) => ConfigError::RedisOnly { name: name.to_owned(), source: source.clone(), hint },
+            None => ConfigError::Unknown { name: name.to_owned(), source: source.clone(), suggestion: closest_setting_name(name) },
         }),
     }
 }
 
 /// The setting whose name is most similar to `name`, if any is similar enough.
-fn closest(name: &str) -> Option<&'static str> {
+fn closest_setting_name(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_lowercase().replace('_', "-");
     SETTINGS
         .iter()
-        .filter(|setting| matches!(setting.change, Change::AtStart | Change::AtRuntime))
+        .filter(|setting| matches!(setting.mutability, Mutability::AtStart | Mutability::AtRuntime))
         .map(|setting| (strsim::jaro_winkler(&name, setting.name), setting.name))
-        .filter(|(likeness, _)| *likeness > 0.8)
+        .filter(|(similarity, _)| *similarity > 0.8)
         .max_by(|a, b| a.0.total_cmp(&b.0))
         .map(|(_, name)| name)
 }
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_environment_over_file_over_defaults() {
+    fn precedence_is_flags_environment_file_defaults() {
         let file = file("port = 1\nmaxclients = 1\ntimeout = 1\nbind = ['::1', '10.0.0.1']\n");
         let settings = load(
             Some(file.path()),
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_names_are_errors_that_say_the_name() {
+    fn unknown_settings_are_reported_by_name() {
         let path = file("prot = 1");
         let text = load(Some(path.path()), vec![], vec![]).unwrap_err().to_string();
         assert!(text.contains("`prot`") && text.contains("did you mean `port`?"), "{text}");
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_values_say_where_and_why() {
+    fn invalid_values_report_source_and_reason() {
         let path = file("port = 'abc'");
         let text = load(Some(path.path()), vec![], vec![]).unwrap_err().to_string();
         assert!(text.contains("`port` = \"abc\": argument couldn't be parsed into an integer"), "{text}");
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_of_our_name_is_no_setting() {
+    fn service_discovery_variables_are_ignored() {
         let service = environment(&[
             ("CORERING_SERVICE_HOST", "10.0.0.11"),
             ("CORERING_SERVICE_PORT", "6380"),
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn values_may_be_written_as_people_do() {
+    fn values_accept_units_and_toml_number_formats() {
         let path = file("timeout = '30s'\nunixsocketperm = 0o750\nmemtable-bytes = 0x100000\nmaxclients = 1_000\n");
         let settings = load(Some(path.path()), vec![], vec![]).unwrap();
         assert_eq!((settings.timeout, settings.unixsocketperm), (30, 0o750));
@@ -443,14 +443,14 @@ mod tests {
     }
 
     #[test]
-    fn one_setting_has_one_value() {
+    fn duplicate_settings_are_rejected() {
         let path = file("tcp-keepalive = 5\ntcp_keepalive = 6\n");
         let text = load(Some(path.path()), vec![], vec![]).unwrap_err().to_string();
         assert!(text.contains("`tcp-keepalive`") && text.contains("`tcp_keepalive`"), "{text}");
     }
 
     #[test]
-    fn who_comes_from_redis_is_told_what_to_write() {
+    fn redis_only_settings_get_a_hint() {
         for (line, hint) in [
             ("appendfsync = 'everysec'", "interval:1000"),
             ("save = ''", "leave it out"),
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_the_service_is_understood() {
+    fn the_packaged_systemd_config_loads() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/systemd/corering.toml");
         let settings = load(Some(&path), vec![], vec![]).unwrap();
         assert_eq!(settings.dir, Path::new("/var/lib/corering"));
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_taken_as_it_is() {
+    fn a_numeric_password_is_used_verbatim() {
         let settings = load(None, environment(&[("CORERING_REQUIREPASS", "0123")]), vec![]).unwrap();
         assert_eq!(settings.requirepass, format!("#{}", corering_acl::PasswordHash::of(b"0123")));
     }

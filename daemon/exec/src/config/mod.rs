@@ -12,13 +12,13 @@ mod settings;
 mod table;
 mod values;
 
-pub use self::layers::{ConfigError, Loaded, Source, load};
+pub use self::layers::{ConfigError, LoadedSettings, Source, load};
 pub use self::redis_flags::redis_flags;
 pub use self::settings::{DebugCommand, LogFormat, LogLevel, OutputLimit, Settings, TlsMode};
-pub use self::table::{Change, SETTINGS, Setting, find};
+pub use self::table::{Mutability, SETTINGS, Setting, find};
 pub use self::values::BadValue;
 
-use self::redis::{OTHER_NAMES, REDIS_SETTINGS, RedisSetting};
+use self::redis::{REDIS_ALIASES, REDIS_SETTINGS, RedisSetting};
 
 /// Number of databases that SELECT accepts. Each is a keyspace of the engine.
 pub const DATABASES: u16 = 16;
@@ -36,23 +36,23 @@ const NO_REPLICAS: &str = "Redis-style replication is not supported, so only 0 i
 
 /// A parameter of CONFIG: a native setting, or one accepted for Redis compatibility.
 #[derive(Clone, Copy)]
-pub enum Known {
-    Ours(&'static Setting),
+pub enum ConfigParameter {
+    Native(&'static Setting),
     Redis(&'static RedisSetting),
 }
 
-impl Known {
+impl ConfigParameter {
     pub fn name(self) -> &'static str {
         match self {
-            Known::Ours(setting) => setting.name,
-            Known::Redis(setting) => setting.name,
+            ConfigParameter::Native(setting) => setting.name,
+            ConfigParameter::Redis(setting) => setting.name,
         }
     }
 
     pub fn get(self, settings: &Settings) -> String {
         match self {
-            Known::Ours(setting) => (setting.get)(settings),
-            Known::Redis(setting) => setting.get(settings),
+            ConfigParameter::Native(setting) => (setting.get)(settings),
+            ConfigParameter::Redis(setting) => setting.get(settings),
         }
     }
 
@@ -63,31 +63,31 @@ impl Known {
             return Ok(());
         }
         let setting = match self {
-            Known::Redis(setting) => return setting.set(settings, value),
-            Known::Ours(setting) => setting,
+            ConfigParameter::Redis(setting) => return setting.set(settings, value),
+            ConfigParameter::Native(setting) => setting,
         };
-        if matches!(setting.change, Change::AtRuntime | Change::Alias) {
+        if matches!(setting.mutability, Mutability::AtRuntime | Mutability::Alias) {
             return (setting.set)(settings, value);
         }
         // The same value may have several spellings.
-        let mut other = settings.clone();
-        table::clear(setting, &mut other);
-        let is_same = (setting.set)(&mut other, value).is_ok() && (setting.get)(&other) == before;
+        let mut candidate = settings.clone();
+        table::clear(setting, &mut candidate);
+        let is_same = (setting.set)(&mut candidate, value).is_ok() && (setting.get)(&candidate) == before;
         if is_same { Ok(()) } else { Err(BadValue(IMMUTABLE.to_owned())) }
     }
 }
 
 /// Looks up a CONFIG parameter by name or alias.
-pub fn known(name: &str) -> Option<Known> {
+pub fn find_parameter(name: &str) -> Option<ConfigParameter> {
     let redis =
-        |name: &str| REDIS_SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(name)).map(Known::Redis);
-    let known = |name: &str| find(name).map(Known::Ours).or_else(|| redis(name));
-    known(name).or_else(|| known(OTHER_NAMES.iter().find(|(other, _)| other.eq_ignore_ascii_case(name))?.1))
+        |name: &str| REDIS_SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(name)).map(ConfigParameter::Redis);
+    let lookup = |name: &str| find(name).map(ConfigParameter::Native).or_else(|| redis(name));
+    lookup(name).or_else(|| lookup(REDIS_ALIASES.iter().find(|(other, _)| other.eq_ignore_ascii_case(name))?.1))
 }
 
 /// All parameter names of CONFIG, without duplicates.
-pub fn known_names() -> impl Iterator<Item = &'static str> {
-    let redis = REDIS_SETTINGS.iter().map(|setting| setting.name).chain(OTHER_NAMES.iter().map(|(name, _)| *name));
+pub fn parameter_names() -> impl Iterator<Item = &'static str> {
+    let redis = REDIS_SETTINGS.iter().map(|setting| setting.name).chain(REDIS_ALIASES.iter().map(|(name, _)| *name));
     SETTINGS.iter().map(|setting| setting.name).chain(redis.filter(|name| find(name).is_none()))
 }
 
@@ -96,21 +96,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_setting_takes_what_it_has() {
-        for name in known_names() {
+    fn every_setting_accepts_its_current_value() {
+        for name in parameter_names() {
             let mut settings = Settings::default();
-            let known = known(name).unwrap_or_else(|| panic!("{name}"));
-            let value = known.get(&settings);
-            known.change(&mut settings, &value).unwrap_or_else(|error| panic!("{name}: {error}"));
+            let parameter = find_parameter(name).unwrap_or_else(|| panic!("{name}"));
+            let value = parameter.get(&settings);
+            parameter.change(&mut settings, &value).unwrap_or_else(|error| panic!("{name}: {error}"));
             assert!(settings == Settings::default(), "{name}");
         }
     }
 
     #[test]
-    fn what_cannot_change_takes_the_same_in_other_words() {
+    fn immutable_settings_accept_another_spelling_of_their_value() {
         let mut settings = Settings::default();
         let mut change =
-            |name: &str, value: &str| known(name).unwrap().change(&mut settings, value).map_err(|why| why.0);
+            |name: &str, value: &str| find_parameter(name).unwrap().change(&mut settings, value).map_err(|error| error.0);
         assert_eq!(change("memtable-bytes", "64MB"), Ok(()));
         assert_eq!(change("memtable-bytes", "32mb"), Err(IMMUTABLE.to_owned()));
         assert_eq!(change("maxmemory", "0mb"), Ok(()));
@@ -118,6 +118,6 @@ mod tests {
         assert_eq!(change("appendonly", "YES"), Ok(()));
         assert!(change("appendonly", "no").unwrap_err().contains("durability"));
         assert_eq!(change("slave-read-only", "no"), Ok(()));
-        assert_eq!(known("replica-read-only").unwrap().get(&settings), "no");
+        assert_eq!(find_parameter("replica-read-only").unwrap().get(&settings), "no");
     }
 }

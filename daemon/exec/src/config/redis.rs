@@ -10,7 +10,7 @@ use super::values::BadValue;
 
 /// The values that Redis accepts for a setting.
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum ValueKind {
     YesNo,
     Number(i64, i64),
     Bytes,
@@ -27,19 +27,19 @@ enum Kind {
 pub struct RedisSetting {
     pub name: &'static str,
     default: &'static str,
-    kind: Kind,
+    kind: ValueKind,
 }
 
-const fn row(name: &'static str, default: &'static str, kind: Kind) -> RedisSetting {
+const fn row(name: &'static str, default: &'static str, kind: ValueKind) -> RedisSetting {
     RedisSetting { name, default, kind }
 }
 
-use Kind::{Bytes, Fixed, Number, OneOf, Parsed, SavePoints, Text, YesNo};
+use ValueKind::{Bytes, Fixed, Number, OneOf, Parsed, SavePoints, Text, YesNo};
 
-const INT: Kind = Number(0, i32::MAX as i64);
-const ANY_INT: Kind = Number(i32::MIN as i64, i32::MAX as i64);
-const LONG: Kind = Number(0, i64::MAX);
-const PORT: Kind = Number(0, 65_535);
+const INT: ValueKind = Number(0, i32::MAX as i64);
+const ANY_INT: ValueKind = Number(i32::MIN as i64, i32::MAX as i64);
+const LONG: ValueKind = Number(0, i64::MAX);
+const PORT: ValueKind = Number(0, 65_535);
 
 /// The settings of Redis 7.4, except those in `table.rs`.
 #[rustfmt::skip]
@@ -192,7 +192,7 @@ pub static REDIS_SETTINGS: &[RedisSetting] = &[
 
 /// Redis's aliases, as pairs of alias and canonical name.
 #[rustfmt::skip]
-pub static OTHER_NAMES: &[(&str, &str)] = &[
+pub static REDIS_ALIASES: &[(&str, &str)] = &[
     ("aof-rewrite-cpulist", "aof_rewrite_cpulist"),
     ("bgsave-cpulist", "bgsave_cpulist"),
     ("bio-cpulist", "bio_cpulist"),
@@ -224,13 +224,13 @@ impl RedisSetting {
     }
 
     pub fn set(&self, settings: &mut Settings, value: &str) -> Result<(), BadValue> {
-        let value = self.read(value)?;
+        let value = self.normalize(value)?;
         settings.redis.insert(self.name, value);
         Ok(())
     }
 
     /// Validates a value and returns it in the form that Redis reports.
-    fn read(&self, value: &str) -> Result<String, BadValue> {
+    fn normalize(&self, value: &str) -> Result<String, BadValue> {
         match self.kind {
             YesNo => match value.to_ascii_lowercase().as_str() {
                 value @ ("yes" | "no") => Ok(value.to_owned()),
@@ -255,37 +255,37 @@ impl RedisSetting {
     }
 }
 
-fn refused(why: &str) -> Result<String, BadValue> {
-    Err(BadValue(why.to_owned()))
+fn invalid(reason: &str) -> Result<String, BadValue> {
+    Err(BadValue(reason.to_owned()))
 }
 
 fn percentiles(value: &str) -> Result<String, BadValue> {
-    let mut shown = Vec::new();
+    let mut normalized = Vec::new();
     for word in value.split(' ').filter(|_| !value.is_empty()) {
         match word.parse::<f64>() {
-            Ok(percentile) if (0.0..=100.0).contains(&percentile) => shown.push(percentile.to_string()),
-            Ok(_) => return refused("latency-tracking-info-percentiles parameters should sit between [0.0,100.0]"),
-            Err(_) => return refused("Invalid latency-tracking-info-percentiles parameters"),
+            Ok(percentile) if (0.0..=100.0).contains(&percentile) => normalized.push(percentile.to_string()),
+            Ok(_) => return invalid("latency-tracking-info-percentiles parameters should sit between [0.0,100.0]"),
+            Err(_) => return invalid("Invalid latency-tracking-info-percentiles parameters"),
         }
     }
-    Ok(shown.join(" "))
+    Ok(normalized.join(" "))
 }
 
 fn bytes_or_percent(value: &str) -> Result<String, BadValue> {
     match (value.strip_suffix('%').map(str::parse::<u64>), values::bytes(value, 0, u64::MAX)) {
         (Some(Ok(percent @ ..=100)), _) => Ok(format!("{percent}%")),
-        (Some(Ok(_)), _) => refused("percentage argument must be less or equal to 100"),
+        (Some(Ok(_)), _) => invalid("percentage argument must be less or equal to 100"),
         (_, Ok(bytes)) => Ok(bytes.to_string()),
-        (_, Err(_)) => refused("argument must be a memory or percent value"),
+        (_, Err(_)) => invalid("argument must be a memory or percent value"),
     }
 }
 
 fn oom_scores(value: &str) -> Result<String, BadValue> {
     if value.split(' ').count() != 3 {
-        return refused("wrong number of arguments");
+        return invalid("wrong number of arguments");
     }
     if value.split(' ').any(|word| values::signed(word, -2000, 2000).is_err()) {
-        return refused("Invalid oom-score-adj-values, elements must be between -2000 and 2000.");
+        return invalid("Invalid oom-score-adj-values, elements must be between -2000 and 2000.");
     }
     Ok(value.to_owned())
 }
@@ -294,10 +294,10 @@ fn shutdown_flags(value: &str) -> Result<String, BadValue> {
     const FLAGS: [&str; 5] = ["default", "save", "nosave", "now", "force"];
     let given = value.split(' ').map(|word| values::one_of(word, &FLAGS)).collect::<Result<Vec<_>, _>>()?;
     if given.contains(&"save") && given.contains(&"nosave") {
-        return refused("shutdown options SAVE and NOSAVE can't be used simultaneously");
+        return invalid("shutdown options SAVE and NOSAVE can't be used simultaneously");
     }
-    let shown: Vec<&str> = FLAGS.into_iter().skip(1).filter(|flag| given.contains(flag)).collect();
-    Ok(if shown.is_empty() { "default".to_owned() } else { shown.join(" ") })
+    let normalized: Vec<&str> = FLAGS.into_iter().skip(1).filter(|flag| given.contains(flag)).collect();
+    Ok(if normalized.is_empty() { "default".to_owned() } else { normalized.join(" ") })
 }
 
 /// Advice on what to write instead of a `redis.conf` directive. `None` if Redis has no such setting
@@ -321,9 +321,9 @@ pub fn hint(name: &str) -> Option<&'static str> {
         "include" | "loadmodule" | "rename-command" => "leave it out: it is not supported",
         name => {
             let is_same = |other: &str| other.replace('_', "-") == name;
-            let known = REDIS_SETTINGS.iter().any(|setting| is_same(setting.name))
-                || OTHER_NAMES.iter().any(|(other, _)| is_same(other));
-            return known.then_some("leave it out: this Redis setting has no effect here");
+            let is_redis_setting = REDIS_SETTINGS.iter().any(|setting| is_same(setting.name))
+                || REDIS_ALIASES.iter().any(|(other, _)| is_same(other));
+            return is_redis_setting.then_some("leave it out: this Redis setting has no effect here");
         }
     })
 }
@@ -333,20 +333,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_takes_the_value_that_it_has() {
+    fn every_redis_setting_accepts_its_default() {
         for setting in REDIS_SETTINGS.iter().filter(|setting| !matches!(setting.kind, Fixed)) {
             let mut settings = Settings::default();
             let value = setting.get(&settings);
             setting.set(&mut settings, &value).unwrap_or_else(|error| panic!("{}: {error}", setting.name));
             assert_eq!(setting.get(&settings), value, "{}", setting.name);
         }
-        for (_, name) in OTHER_NAMES {
-            assert!(super::super::known(name).is_some(), "{name}");
+        for (_, name) in REDIS_ALIASES {
+            assert!(super::super::find_parameter(name).is_some(), "{name}");
         }
     }
 
     #[test]
-    fn values_are_given_back_as_redis_does() {
+    fn values_are_normalized_as_in_redis() {
         let set = |name: &str, value: &str| {
             let mut settings = Settings::default();
             let setting = REDIS_SETTINGS.iter().find(|setting| setting.name == name).unwrap();

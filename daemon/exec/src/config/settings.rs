@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use corering_acl::{DefaultChannels, PasswordHash};
 use corering_engine::options::SHARDS_MAX;
-use corering_engine::runtime::granted;
+use corering_engine::runtime::cgroup;
 use corering_engine::{Compression, Durability, Options, VALUE_LEN_MAX};
 
 use super::events::EventClasses;
@@ -109,7 +109,7 @@ pub struct Settings {
     pub client_query_buffer_limit: Option<u64>,
     pub client_output_buffer_limit: OutputLimit,
     /// The output buffer limits of pub/sub subscribers.
-    pub listener_output_limit: OutputLimit,
+    pub pubsub_output_limit: OutputLimit,
     pub notify_keyspace_events: EventClasses,
     /// Milliseconds that a script may run before other clients get BUSY; zero for never.
     pub busy_reply_threshold_ms: u64,
@@ -154,9 +154,9 @@ pub struct Settings {
     /// acknowledged it.
     pub leases: bool,
     /// Target number of voters.
-    pub copies: u8,
+    pub replicas: u8,
     /// This node is a learner: it does not vote.
-    pub is_reader: bool,
+    pub is_learner: bool,
     /// Nodes that share the secret in this file join without an invitation.
     pub cluster_secret_file: Option<PathBuf>,
     /// This node lets `corering chaos` inject faults.
@@ -200,7 +200,7 @@ impl Default for Settings {
             proto_max_bulk_len: 512 << 20,
             client_query_buffer_limit: None,
             client_output_buffer_limit: OutputLimit { hard_bytes: 256 << 20, soft_bytes: 64 << 20, soft_seconds: 60 },
-            listener_output_limit: OutputLimit { hard_bytes: 32 << 20, soft_bytes: 8 << 20, soft_seconds: 60 },
+            pubsub_output_limit: OutputLimit { hard_bytes: 32 << 20, soft_bytes: 8 << 20, soft_seconds: 60 },
             notify_keyspace_events: EventClasses::default(),
             busy_reply_threshold_ms: 5000,
             script_memory_max: 512 << 20,
@@ -226,8 +226,8 @@ impl Default for Settings {
             announce: None,
             failover: Duration::from_millis(700),
             leases: true,
-            copies: 3,
-            is_reader: false,
+            replicas: 3,
+            is_learner: false,
             cluster_secret_file: None,
             chaos: false,
         }
@@ -241,7 +241,7 @@ impl Settings {
             shards: self.shards,
             durability: self.durability,
             // One shard per processor, because this process does nothing but serve.
-            new_shards: u16::try_from(granted::processors()).ok().map(|n| n.clamp(1, SHARDS_MAX)),
+            new_shards: u16::try_from(cgroup::processors()).ok().map(|n| n.clamp(1, SHARDS_MAX)),
             memory: self.memory,
             memtable_bytes: self.memtable_bytes.unwrap_or(0),
             segment_bytes: self.segment_bytes,
@@ -263,19 +263,19 @@ impl Settings {
     /// size in memory.
     pub fn request_bytes_max(&self) -> u64 {
         // Cached: every connection calls this, and the memory limit is read from files.
-        static GRANTED: std::sync::LazyLock<u64> = std::sync::LazyLock::new(granted::memory);
-        let by_memory = || self.memory.map_or_else(|| *GRANTED / 6, |memory| memory / 4).clamp(64 << 20, 1 << 30);
+        static MEMORY_LIMIT: std::sync::LazyLock<u64> = std::sync::LazyLock::new(cgroup::memory);
+        let by_memory = || self.memory.map_or_else(|| *MEMORY_LIMIT / 6, |memory| memory / 4).clamp(64 << 20, 1 << 30);
         self.client_query_buffer_limit.unwrap_or_else(by_memory)
     }
 
     /// The limits of the request parser.
     pub fn request_limits(&self, authenticated: bool) -> corering_resp::Limits {
-        let kept = usize::try_from(self.request_bytes_max()).unwrap_or(usize::MAX).min(u32::MAX as usize / 2);
+        let request_len_max = usize::try_from(self.request_bytes_max()).unwrap_or(usize::MAX).min(u32::MAX as usize / 2);
         corering_resp::Limits {
             authenticated,
             bulk_len: i64::try_from(self.proto_max_bulk_len).unwrap_or(i64::MAX),
-            kept_bulk_len: VALUE_LEN_MAX.min(kept),
-            kept_request_len: kept,
+            stored_bulk_len: VALUE_LEN_MAX.min(request_len_max),
+            stored_request_len: request_len_max,
         }
     }
 

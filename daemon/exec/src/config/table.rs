@@ -11,7 +11,7 @@ use super::values::BadValue;
 
 /// When a setting can be changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Change {
+pub enum Mutability {
     /// Only at startup.
     AtStart,
     /// Also by CONFIG SET, with immediate effect.
@@ -27,9 +27,9 @@ pub struct Setting {
     /// The placeholder for the value in `--help`.
     pub value_name: &'static str,
     pub help: &'static str,
-    pub change: Change,
+    pub mutability: Mutability,
     /// The setting accepts several values.
-    pub list: bool,
+    pub is_list: bool,
     pub set: fn(&mut Settings, &str) -> Result<(), BadValue>,
     pub get: fn(&Settings) -> String,
 }
@@ -37,7 +37,7 @@ pub struct Setting {
 impl Setting {
     /// Whether the value is free text, in which every character counts.
     pub(super) fn is_text(&self) -> bool {
-        self.list || matches!(self.value_name, "PASSWORD" | "DIR" | "FILE" | "PATH" | "NAME" | "VERSION" | "HOST")
+        self.is_list || matches!(self.value_name, "PASSWORD" | "DIR" | "FILE" | "PATH" | "NAME" | "VERSION" | "HOST")
     }
 }
 
@@ -70,20 +70,20 @@ const fn row(
     name: &'static str,
     value_name: &'static str,
     help: &'static str,
-    change: Change,
+    mutability: Mutability,
     set: fn(&mut Settings, &str) -> Result<(), BadValue>,
     get: fn(&Settings) -> String,
 ) -> Setting {
-    Setting { name, value_name, help, change, list: false, set, get }
+    Setting { name, value_name, help, mutability, is_list: false, set, get }
 }
 
-use Change::{Alias, AtRuntime, AtStart, Fixed};
+use Mutability::{Alias, AtRuntime, AtStart, Fixed};
 
 #[rustfmt::skip]
 pub static SETTINGS: &[Setting] = &[
     row("dir", "DIR", "Data directory [default: ./corering-data]", AtStart,
         |s, v| { s.dir = values::path(v)?; Ok(()) }, |s| s.dir.display().to_string()),
-    Setting { list: true, ..row("bind", "ADDR", "Address to listen on; may be repeated. A leading dash, as in -::1, skips the address if it is unavailable [default: 127.0.0.1]", AtStart,
+    Setting { is_list: true, ..row("bind", "ADDR", "Address to listen on; may be repeated. A leading dash, as in -::1, skips the address if it is unavailable [default: 127.0.0.1]", AtStart,
         |s, v| { s.bind.extend(v.split([' ', ',']).filter(|v| !v.is_empty()).map(str::to_owned)); Ok(()) },
         |s| s.bind.join(" ")) },
     row("port", "N", "TCP port; 0 picks a free port and logs it [default: 6380]", AtStart,
@@ -151,11 +151,11 @@ pub static SETTINGS: &[Setting] = &[
         |s| s.request_bytes_max().to_string()),
     row("client-output-buffer-limit", "LIMITS", "Limits on a client's pending replies: normal|pubsub HARD SOFT SECONDS ... [default: normal 256mb 64mb 60 pubsub 32mb 8mb 60]", AtRuntime,
         |s, v| {
-            let limits = values::output_limits(v, [s.client_output_buffer_limit, s.listener_output_limit])?;
-            [s.client_output_buffer_limit, s.listener_output_limit] = limits;
+            let limits = values::output_limits(v, [s.client_output_buffer_limit, s.pubsub_output_limit])?;
+            [s.client_output_buffer_limit, s.pubsub_output_limit] = limits;
             Ok(())
         },
-        |s| values::print_output_limits([s.client_output_buffer_limit, s.listener_output_limit])),
+        |s| values::print_output_limits([s.client_output_buffer_limit, s.pubsub_output_limit])),
     row("notify-keyspace-events", "CLASSES", "Keyspace notifications to publish, as in Redis: K, E, g, $, x, A [default: none]", AtRuntime,
         |s, v| { s.notify_keyspace_events = values::event_classes(v)?; Ok(()) }, |s| s.notify_keyspace_events.to_string()),
     row("busy-reply-threshold", "MS", "Reply BUSY to other clients once a script has run this long; 0 disables it [default: 5000]", AtRuntime,
@@ -164,7 +164,7 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.script_memory_max = values::bytes(v, 8 * MIB, 1 << 40)?; Ok(()) }, |s| s.script_memory_max.to_string()),
     row("requirepass", "PASSWORD", "Password that clients must send, or # followed by its SHA-256; prefer the file or the environment to a flag", AtRuntime,
         |s, v| { s.requirepass = values::password(v); Ok(()) }, |s| s.requirepass.clone()),
-    Setting { list: true, ..row("user", "NAME RULE ...", "Define a user and its permissions, with the rules of ACL SETUSER; may be repeated", AtStart,
+    Setting { is_list: true, ..row("user", "NAME RULE ...", "Define a user and its permissions, with the rules of ACL SETUSER; may be repeated", AtStart,
         |s, v| { s.users.extend(v.lines().map(values::user)); Ok(()) }, |s| s.users.join("\n")) },
     row("aclfile", "FILE", "Load users from this file; ACL SAVE writes to it", AtStart,
         |s, v| { s.aclfile = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.aclfile)),
@@ -208,9 +208,9 @@ pub static SETTINGS: &[Setting] = &[
     row("failover-reads", "lease|check", "With `check`, the leader confirms its leadership with a quorum before it runs requests, instead of relying on a clock-based lease [default: lease]", AtStart,
         |s, v| { s.leases = values::leases(v)?; Ok(()) }, |s| if s.leases { "lease" } else { "check" }.to_owned()),
     row("copies", "3|5|7", "Number of voting replicas, once enough nodes have joined; must be the same on all nodes [default: 3]", AtStart,
-        |s, v| { s.copies = values::copies(v)?; Ok(()) }, |s| s.copies.to_string()),
+        |s, v| { s.replicas = values::replica_count(v)?; Ok(()) }, |s| s.replicas.to_string()),
     row("role", "copy|reader", "A `reader` (learner) replicates all data, but does not vote and cannot become leader [default: copy]", AtStart,
-        |s, v| { s.is_reader = values::is_reader(v)?; Ok(()) }, |s| if s.is_reader { "reader" } else { "copy" }.to_owned()),
+        |s, v| { s.is_learner = values::is_learner(v)?; Ok(()) }, |s| if s.is_learner { "reader" } else { "copy" }.to_owned()),
     row("cluster-secret-file", "FILE", "File with a shared secret of at least 32 bytes; nodes that have it join without an invitation [default: none]", AtStart,
         |s, v| { s.cluster_secret_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.cluster_secret_file)),
     row("chaos", "YES|NO", "Allow `corering chaos` to inject faults into the cluster; must be enabled on every node [default: no]", AtStart,
@@ -247,8 +247,8 @@ mod tests {
     }
 
     #[test]
-    fn what_each_setting_prints_it_also_reads() {
-        for setting in SETTINGS.iter().filter(|setting| setting.change != Change::Fixed) {
+    fn every_setting_parses_its_printed_value() {
+        for setting in SETTINGS.iter().filter(|setting| setting.mutability != Mutability::Fixed) {
             let mut settings = Settings::default();
             let printed = (setting.get)(&settings);
             if printed.is_empty() {
@@ -261,10 +261,10 @@ mod tests {
     }
 
     #[test]
-    fn names_are_different_and_each_flag_says_what_it_does() {
+    fn names_are_unique_and_every_flag_has_help() {
         for (i, setting) in SETTINGS.iter().enumerate() {
             assert!(SETTINGS[..i].iter().all(|other| other.name != setting.name), "{} twice", setting.name);
-            let is_flag = matches!(setting.change, AtStart | AtRuntime);
+            let is_flag = matches!(setting.mutability, AtStart | AtRuntime);
             assert_eq!(is_flag, !setting.help.is_empty(), "{}", setting.name);
         }
     }

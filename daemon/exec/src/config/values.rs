@@ -22,23 +22,23 @@ impl fmt::Display for BadValue {
     }
 }
 
-fn bad<T>(text: impl Into<String>) -> Result<T, BadValue> {
+fn invalid<T>(text: impl Into<String>) -> Result<T, BadValue> {
     Err(BadValue(text.into()))
 }
 
 pub(super) fn integer(text: &str, min: u64, max: u64) -> Result<u64, BadValue> {
-    let Ok(n) = text.parse::<i128>() else { return bad("argument couldn't be parsed into an integer") };
+    let Ok(n) = text.parse::<i128>() else { return invalid("argument couldn't be parsed into an integer") };
     match u64::try_from(n) {
         Ok(n) if (min..=max).contains(&n) => Ok(n),
-        _ => bad(format!("argument must be between {min} and {max} inclusive")),
+        _ => invalid(format!("argument must be between {min} and {max} inclusive")),
     }
 }
 
 pub(super) fn signed(text: &str, min: i64, max: i64) -> Result<i64, BadValue> {
     match text.parse::<i64>() {
-        Err(_) => bad("argument couldn't be parsed into an integer"),
+        Err(_) => invalid("argument couldn't be parsed into an integer"),
         Ok(n) if (min..=max).contains(&n) => Ok(n),
-        Ok(_) => bad(format!("argument must be between {min} and {max} inclusive")),
+        Ok(_) => invalid(format!("argument must be between {min} and {max} inclusive")),
     }
 }
 
@@ -46,28 +46,28 @@ pub(super) fn signed(text: &str, min: i64, max: i64) -> Result<i64, BadValue> {
 pub(super) fn seconds(text: &str, max: u64) -> Result<u64, BadValue> {
     let digits = text.len() - text.bytes().rev().take_while(|byte| !byte.is_ascii_digit()).count();
     let (number, unit) = text.split_at(digits);
-    let length = match unit.trim().to_ascii_lowercase().as_str() {
+    let unit_seconds = match unit.trim().to_ascii_lowercase().as_str() {
         "" => return integer(text, 0, max),
         "s" | "sec" | "seconds" => 1,
         "m" | "min" | "minutes" => 60,
         "h" | "hours" => 3600,
         "d" | "days" => 86_400,
-        "ms" => return bad("argument must be in whole seconds, such as 30 or 30s"),
-        _ if number.is_empty() => return bad("argument couldn't be parsed into an integer"),
+        "ms" => return invalid("argument must be in whole seconds, such as 30 or 30s"),
+        _ if number.is_empty() => return invalid("argument couldn't be parsed into an integer"),
         _ => {
-            return bad(
+            return invalid(
                 "argument couldn't be parsed into an integer; a duration is a number of seconds, or 30s, 5m, 2h, 1d",
             );
         }
     };
-    integer(number, 0, max / length).map(|n| n * length)
+    integer(number, 0, max / unit_seconds).map(|n| n * unit_seconds)
 }
 
 pub(super) fn bytes(text: &str, min: u64, max: u64) -> Result<u64, BadValue> {
     match parse_bytes(text) {
-        None => bad("argument must be a memory value"),
+        None => invalid("argument must be a memory value"),
         Some(n) if (min..=max).contains(&n) => Ok(n),
-        Some(_) => bad(format!("argument must be between {min} and {max} inclusive")),
+        Some(_) => invalid(format!("argument must be between {min} and {max} inclusive")),
     }
 }
 
@@ -79,12 +79,12 @@ pub(super) fn password(text: &str) -> String {
 
 /// Replaces the passwords in a user's rule line with their hashes.
 pub(super) fn user(line: &str) -> String {
-    let hidden = |word: &str| match word.split_at_checked(1) {
+    let hash_password = |word: &str| match word.split_at_checked(1) {
         Some((">", password)) => format!("#{}", PasswordHash::of(password.as_bytes())),
         Some(("<", password)) => format!("!{}", PasswordHash::of(password.as_bytes())),
         _ => word.to_owned(),
     };
-    line.trim().split([' ', '\t']).map(hidden).collect::<Vec<_>>().join(" ")
+    line.trim().split([' ', '\t']).map(hash_password).collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn one_of(text: &str, names: &[&'static str]) -> Result<&'static str, BadValue> {
@@ -109,7 +109,7 @@ pub(super) fn users_by_certificate(text: &str) -> Result<bool, BadValue> {
     match text.to_ascii_lowercase().as_str() {
         "cn" => Ok(true),
         "off" | "no" => Ok(false),
-        _ => bad("argument must be 'CN' or 'off'"),
+        _ => invalid("argument must be 'CN' or 'off'"),
     }
 }
 
@@ -117,7 +117,7 @@ pub(super) fn yes_no(text: &str) -> Result<bool, BadValue> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "true" | "on" | "1" => Ok(true),
         "no" | "false" | "off" | "0" => Ok(false),
-        _ => bad("argument must be 'yes' or 'no'"),
+        _ => invalid("argument must be 'yes' or 'no'"),
     }
 }
 
@@ -130,12 +130,12 @@ pub(super) fn debug_command(text: &str) -> Result<DebugCommand, BadValue> {
         "no" => Ok(DebugCommand::No),
         "local" => Ok(DebugCommand::Local),
         "yes" => Ok(DebugCommand::Yes),
-        _ => bad("argument(s) must be one of the following: no, yes, local"),
+        _ => invalid("argument(s) must be one of the following: no, yes, local"),
     }
 }
 
-pub(super) fn print_debug_command(who: DebugCommand) -> String {
-    match who {
+pub(super) fn print_debug_command(mode: DebugCommand) -> String {
+    match mode {
         DebugCommand::No => "no",
         DebugCommand::Local => "local",
         DebugCommand::Yes => "yes",
@@ -149,7 +149,7 @@ pub(super) fn tls_mode(text: &str) -> Result<TlsMode, BadValue> {
         other => match yes_no(other) {
             Ok(true) => Ok(TlsMode::Yes),
             Ok(false) => Ok(TlsMode::No),
-            Err(_) => bad("argument must be 'no', 'optional' or 'yes'"),
+            Err(_) => invalid("argument must be 'no', 'optional' or 'yes'"),
         },
     }
 }
@@ -168,8 +168,8 @@ pub fn optional_address(text: &str) -> Result<Option<SocketAddr>, BadValue> {
     if text.is_empty() {
         return Ok(None);
     }
-    let wrong = |_| BadValue(format!("expected an address and a port, such as 127.0.0.1:9121, not {text:?}"));
-    text.parse().map(Some).map_err(wrong)
+    let to_error = |_| BadValue(format!("expected an address and a port, such as 127.0.0.1:9121, not {text:?}"));
+    text.parse().map(Some).map_err(to_error)
 }
 
 /// A path. A leading `~/` expands to the home directory, as in a shell, unless the literal path
@@ -180,16 +180,16 @@ pub(super) fn path(text: &str) -> Result<PathBuf, BadValue> {
         Some(_) if Path::new(text).exists() => Ok(PathBuf::from(text)),
         Some(rest) if rest.is_empty() || rest.starts_with('/') => match std::env::home_dir() {
             Some(home) if !home.as_os_str().is_empty() => Ok(home.join(rest.trim_start_matches('/'))),
-            _ => bad("the home directory (HOME) is unknown; use the full path"),
+            _ => invalid("the home directory (HOME) is unknown; use the full path"),
         },
-        Some(_) => bad("only ~/ is expanded, to the home directory of the server's user; use the full path"),
+        Some(_) => invalid("only ~/ is expanded, to the home directory of the server's user; use the full path"),
     }
 }
 
-pub(super) fn copies(text: &str) -> Result<u8, BadValue> {
+pub(super) fn replica_count(text: &str) -> Result<u8, BadValue> {
     match text.parse() {
-        Ok(copies @ (3 | 5 | 7)) => Ok(copies),
-        _ => bad("argument must be 3, 5 or 7: an even number of voters tolerates no more failures than one fewer"),
+        Ok(count @ (3 | 5 | 7)) => Ok(count),
+        _ => invalid("argument must be 3, 5 or 7: an even number of voters tolerates no more failures than one fewer"),
     }
 }
 
@@ -197,15 +197,15 @@ pub(super) fn leases(text: &str) -> Result<bool, BadValue> {
     match text.to_ascii_lowercase().as_str() {
         "lease" => Ok(true),
         "check" => Ok(false),
-        _ => bad("argument must be 'lease' or 'check'"),
+        _ => invalid("argument must be 'lease' or 'check'"),
     }
 }
 
-pub(super) fn is_reader(text: &str) -> Result<bool, BadValue> {
+pub(super) fn is_learner(text: &str) -> Result<bool, BadValue> {
     match text.to_ascii_lowercase().as_str() {
         "copy" => Ok(false),
         "reader" => Ok(true),
-        _ => bad("argument must be 'copy' or 'reader'"),
+        _ => invalid("argument must be 'copy' or 'reader'"),
     }
 }
 
@@ -220,7 +220,7 @@ pub(super) fn print_optional_path(path: &Option<PathBuf>) -> String {
 pub(super) fn permission(text: &str) -> Result<u32, BadValue> {
     match u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), 8) {
         Ok(bits) if bits <= 0o777 => Ok(bits),
-        _ => bad("argument must be an octal value between 0 and 777"),
+        _ => invalid("argument must be an octal value between 0 and 777"),
     }
 }
 
@@ -244,7 +244,7 @@ pub(super) fn durability(text: &str) -> Result<Durability, BadValue> {
         "interval" => Ok(Durability::Interval(Duration::from_secs(1))),
         _ => match lower.strip_prefix("interval:").and_then(milliseconds) {
             Some(ms @ 1..=3_600_000) => Ok(Durability::Interval(Duration::from_millis(ms))),
-            _ => bad(HELP),
+            _ => invalid(HELP),
         },
     }
 }
@@ -263,7 +263,7 @@ pub(super) fn appendfsync(text: &str) -> Result<Durability, BadValue> {
         "always" => Ok(Durability::Sync),
         "everysec" => Ok(Durability::Interval(Duration::from_secs(1))),
         "no" => Ok(Durability::None),
-        _ => bad("argument(s) must be one of the following: everysec, always, no"),
+        _ => invalid("argument(s) must be one of the following: everysec, always, no"),
     }
 }
 
@@ -283,7 +283,7 @@ pub(super) fn log_level(text: &str) -> Result<LogLevel, BadValue> {
         "info" => Ok(LogLevel::Info),
         "debug" => Ok(LogLevel::Debug),
         "trace" => Ok(LogLevel::Trace),
-        _ => bad("argument(s) must be one of the following: error, warn, info, debug, trace"),
+        _ => invalid("argument(s) must be one of the following: error, warn, info, debug, trace"),
     }
 }
 
@@ -307,7 +307,7 @@ pub(super) fn loglevel(text: &str) -> Result<LogLevel, BadValue> {
         "warning" => Ok(LogLevel::Warn),
         // Errors are always logged.
         "nothing" => Ok(LogLevel::Error),
-        _ => bad("argument(s) must be one of the following: debug, verbose, notice, warning, nothing"),
+        _ => invalid("argument(s) must be one of the following: debug, verbose, notice, warning, nothing"),
     }
 }
 
@@ -326,7 +326,7 @@ pub(super) fn compression(text: &str) -> Result<Compression, BadValue> {
         "lz4" => Ok(Compression::Lz4),
         "zstd" => Ok(Compression::Zstd),
         "none" | "no" => Ok(Compression::None),
-        _ => bad("argument(s) must be one of the following: lz4, zstd, none"),
+        _ => invalid("argument(s) must be one of the following: lz4, zstd, none"),
     }
 }
 
@@ -335,7 +335,7 @@ pub(super) fn log_format(text: &str) -> Result<LogFormat, BadValue> {
         "auto" => Ok(LogFormat::Auto),
         "text" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
-        _ => bad("argument(s) must be one of the following: auto, text, json"),
+        _ => invalid("argument(s) must be one of the following: auto, text, json"),
     }
 }
 
@@ -350,22 +350,22 @@ pub(super) fn print_log_format(value: LogFormat) -> String {
 
 /// Parses `normal <hard> <soft> <seconds>` and `pubsub …`. The replica classes are validated and
 /// ignored, because there are no such clients.
-pub(super) fn output_limits(text: &str, before: [OutputLimit; 2]) -> Result<[OutputLimit; 2], BadValue> {
+pub(super) fn output_limits(text: &str, current: [OutputLimit; 2]) -> Result<[OutputLimit; 2], BadValue> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     if words.is_empty() || !words.len().is_multiple_of(4) {
-        return bad("Wrong number of arguments in buffer limit configuration.");
+        return invalid("Wrong number of arguments in buffer limit configuration.");
     }
-    let [mut normal, mut pubsub] = before;
+    let [mut normal, mut pubsub] = current;
     for group in words.chunks_exact(4) {
         let [class, hard, soft, seconds] = group else { continue };
         let class = class.to_ascii_lowercase();
         if !matches!(class.as_str(), "normal" | "slave" | "replica" | "pubsub") {
-            return bad("Invalid client class specified in buffer limit configuration.");
+            return invalid("Invalid client class specified in buffer limit configuration.");
         }
         let (Some(hard_bytes), Some(soft_bytes), Ok(soft_seconds)) =
             (parse_bytes(hard), parse_bytes(soft), seconds.parse())
         else {
-            return bad("Error in hard, soft or soft_seconds setting in buffer limit configuration.");
+            return invalid("Error in hard, soft or soft_seconds setting in buffer limit configuration.");
         };
         let limit = OutputLimit { hard_bytes, soft_bytes, soft_seconds };
         match class.as_str() {
@@ -384,13 +384,13 @@ pub(super) fn print_output_limits([normal, pubsub]: [OutputLimit; 2]) -> String 
 
 pub(super) fn event_classes(text: &str) -> Result<EventClasses, BadValue> {
     let classes = EventClasses::parse(text);
-    classes.map_or_else(|| bad("Invalid event class character. Use 'Ag$lshzxeKEtmdn'."), Ok)
+    classes.map_or_else(|| invalid("Invalid event class character. Use 'Ag$lshzxeKEtmdn'."), Ok)
 }
 
 /// A single word, which INFO can show on one line.
 pub(super) fn word(text: &str) -> Result<String, BadValue> {
     if text.is_empty() || text.chars().any(|c| c.is_control() || c.is_whitespace()) {
-        return bad("argument must be one word");
+        return invalid("argument must be one word");
     }
     Ok(text.to_owned())
 }
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_numbers() {
+    fn numbers_are_range_checked() {
         assert_eq!(integer("5", 1, 9), Ok(5));
         assert_eq!(integer("0", 1, 9).unwrap_err().0, "argument must be between 1 and 9 inclusive");
         assert_eq!(integer("-4", 1, 9).unwrap_err().0, "argument must be between 1 and 9 inclusive");
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn times_have_units_if_one_likes() {
+    fn durations_accept_optional_units() {
         for (text, expected) in [("30", 30), ("30s", 30), ("5m", 300), ("2 h", 7200), ("1d", 86_400), ("0", 0)] {
             assert_eq!(seconds(text, INT_MAX), Ok(expected), "{text}");
         }
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn the_home_directory_is_written_as_in_a_shell() {
+    fn tilde_expands_to_the_home_directory() {
         let home = std::env::home_dir().unwrap();
         assert_eq!(path("~/data").unwrap(), home.join("data"));
         assert_eq!(path("~").unwrap(), home);
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_output_by_class() {
+    fn output_limits_are_parsed_per_class() {
         let none = OutputLimit { hard_bytes: 0, soft_bytes: 0, soft_seconds: 0 };
         let set = output_limits("normal 1mb 1kb 5 pubsub 1 2 3", [none; 2]).unwrap();
         let normal = OutputLimit { hard_bytes: 1 << 20, soft_bytes: 1 << 10, soft_seconds: 5 };

@@ -82,12 +82,12 @@ pub fn command() -> Command {
 }
 
 /// Duration of each disk measurement, unless `--duration` is given.
-const DISK_FIGURE: Duration = Duration::from_secs(1);
+const DISK_MEASUREMENT_TIME: Duration = Duration::from_secs(1);
 
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     match matches.get_one::<PathBuf>("disk") {
         Some(dir) => {
-            let time = if matches.contains_id("duration") { duration(matches)? } else { DISK_FIGURE };
+            let time = if matches.contains_id("duration") { duration(matches)? } else { DISK_MEASUREMENT_TIME };
             super::disk::run(dir, time, matches.get_flag("json"))
         }
         None => super::run(&plan(matches)?),
@@ -134,7 +134,7 @@ fn workloads(matches: &ArgMatches) -> Vec<Workload> {
 fn durability(matches: &ArgMatches) -> Result<Durability, Failure> {
     let mut settings = Settings::default();
     if let (Some(text), Some(setting)) = (matches.get_one::<String>("durability"), config::find("durability")) {
-        (setting.set)(&mut settings, text).map_err(|why| Failure::usage(format!("--durability {text}: {why}")))?;
+        (setting.set)(&mut settings, text).map_err(|error| Failure::usage(format!("--durability {text}: {error}")))?;
     }
     Ok(settings.durability)
 }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_flags_are_rejected() {
         for args in [
             &["fly"][..],
             &["--threads", "0"],

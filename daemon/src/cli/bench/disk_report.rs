@@ -6,17 +6,17 @@ use corering_engine::runtime::DiskFacts;
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-use super::report::time;
+use super::report::format_ns;
 
-pub struct Findings {
+pub struct DiskResults {
     pub facts: DiskFacts,
     /// The file system supports direct I/O.
     pub direct: bool,
-    pub figures: Vec<Figure>,
+    pub figures: Vec<DiskMeasurement>,
 }
 
 /// The measurement of one kind of I/O.
-pub struct Figure {
+pub struct DiskMeasurement {
     pub name: String,
     pub bytes: u64,
     /// Queue depth: the number of operations in flight.
@@ -25,19 +25,19 @@ pub struct Figure {
     pub per_second: f64,
 }
 
-impl Figure {
-    fn at(&self, quantile: f64) -> u64 {
+impl DiskMeasurement {
+    fn latency_at(&self, quantile: f64) -> u64 {
         self.latencies.value_at_quantile(quantile)
     }
 }
 
-impl Findings {
-    pub fn find(&self, name: &str, bytes: u64, depth: u32) -> Option<&Figure> {
+impl DiskResults {
+    pub fn find(&self, name: &str, bytes: u64, depth: u32) -> Option<&DiskMeasurement> {
         self.figures.iter().find(|figure| figure.name == name && figure.bytes == bytes && figure.depth == depth)
     }
 
     fn median(&self, name: &str, bytes: u64, depth: u32) -> f64 {
-        self.find(name, bytes, depth).map_or(0.0, |figure| figure.at(0.5) as f64)
+        self.find(name, bytes, depth).map_or(0.0, |figure| figure.latency_at(0.5) as f64)
     }
 
     /// Observations and recommended settings, each with its reason.
@@ -46,7 +46,7 @@ impl Findings {
         let mut advice = vec![format!(
             "single-threaded durable puts: at most {:.0} per second, {} each; higher throughput needs several writes in flight",
             1e9 / durable,
-            time(durable as u64)
+            format_ns(durable as u64)
         )];
         if !self.direct {
             advice.push("the file system does not support direct I/O: the log goes through the page cache, and each sync costs more; use ext4 or xfs".to_owned());
@@ -58,17 +58,17 @@ impl Findings {
             );
         }
         self.advise_device(&mut advice);
-        self.advise_ways(&mut advice);
+        self.advise_write_mode(&mut advice);
         self.advise_shards(&mut advice, durable);
         let reserved = self.median("durable_reserved", 4096, 1);
-        let times = reserved / durable;
-        if times > 1.2 {
-            advice.push(format!("a write to preallocated space costs {times:.1} times as much as an overwrite: the engine zero-fills its log segments once and recycles them, so leave free space for one extra segment per shard (--segment-bytes)"));
+        let ratio = reserved / durable;
+        if ratio > 1.2 {
+            advice.push(format!("a write to preallocated space costs {ratio:.1} times as much as an overwrite: the engine zero-fills its log segments once and recycles them, so leave free space for one extra segment per shard (--segment-bytes)"));
         }
         if durable > 1_000_000.0 {
             advice.push(format!(
                 "a flush takes {}: if losing the most recent writes is acceptable, --durability interval:{} acknowledges them immediately",
-                time(durable as u64),
+                format_ns(durable as u64),
                 (durable / 1e6 * 10.0).round()
             ));
         }
@@ -94,14 +94,14 @@ impl Findings {
 
     /// Reports whether blocking or io_uring durable writes are faster here. The engine measures
     /// both at runtime and chooses by its own results.
-    fn advise_ways(&self, advice: &mut Vec<String>) {
+    fn advise_write_mode(&self, advice: &mut Vec<String>) {
         let mut faster = Vec::new();
         for bytes in [4096, 16_384, 65_536, 262_144] {
             let (blocking, ring) = (self.median("durable_blocking", bytes, 1), self.median("durable_ring", bytes, 1));
             if blocking > 0.0 && ring > 0.0 {
-                let way = if blocking <= ring { "a blocking call" } else { "io_uring" };
+                let mode = if blocking <= ring { "a blocking call" } else { "io_uring" };
                 let (less, more) = (blocking.min(ring) as u64, blocking.max(ring) as u64);
-                faster.push(format!("{} KiB by {way} ({} vs. {})", bytes >> 10, time(less), time(more)));
+                faster.push(format!("{} KiB by {mode} ({} vs. {})", bytes >> 10, format_ns(less), format_ns(more)));
             }
         }
         if !faster.is_empty() {
@@ -118,21 +118,21 @@ impl Findings {
         advice.push(if gain > 1.3 {
             format!("two concurrent logs achieve {gain:.1} times the durable writes of one: one shard per processor (the default) also helps durable writes")
         } else {
-            format!("two concurrent logs achieve only {gain:.1} times the durable writes of one, at {} each: more shards help reads and writes that do not wait for the disk, but not durable writes; --shards 1 gives a single durable writer the best latency", time(two.at(0.5)))
+            format!("two concurrent logs achieve only {gain:.1} times the durable writes of one, at {} each: more shards help reads and writes that do not wait for the disk, but not durable writes; --shards 1 gives a single durable writer the best latency", format_ns(two.latency_at(0.5)))
         });
     }
 }
 
-pub fn as_text(findings: &Findings) -> String {
-    let facts = &findings.facts;
-    let or = |value: Option<String>| value.unwrap_or_else(|| "unknown".to_owned());
+pub fn as_text(results: &DiskResults) -> String {
+    let facts = &results.facts;
+    let or_unknown = |value: Option<String>| value.unwrap_or_else(|| "unknown".to_owned());
     let mut text = format!(
         "device: cache {}, FUA {}, scheduler {}, {} requests; direct I/O: {}\n\n{:>18} {:>9} {:>6} {:>12} {:>10} {:>10} {:>10} {:>10} {:>10}\n",
-        or(facts.write_cache.clone()),
-        or(facts.fua.map(|fua| if fua { "yes" } else { "no" }.to_owned())),
-        or(facts.scheduler.clone()),
-        or(facts.nr_requests.map(|n| n.to_string())),
-        if findings.direct { "yes" } else { "no" },
+        or_unknown(facts.write_cache.clone()),
+        or_unknown(facts.fua.map(|fua| if fua { "yes" } else { "no" }.to_owned())),
+        or_unknown(facts.scheduler.clone()),
+        or_unknown(facts.nr_requests.map(|n| n.to_string())),
+        if results.direct { "yes" } else { "no" },
         "",
         "bytes",
         "depth",
@@ -143,7 +143,7 @@ pub fn as_text(findings: &Findings) -> String {
         "p99.9",
         "max"
     );
-    for figure in &findings.figures {
+    for figure in &results.figures {
         // Writing to a string does not fail.
         let _ = writeln!(
             text,
@@ -153,30 +153,30 @@ pub fn as_text(findings: &Findings) -> String {
             figure.depth,
             figure.per_second,
             figure.per_second * figure.bytes as f64 / 1e6,
-            time(figure.at(0.5)),
-            time(figure.at(0.99)),
-            time(figure.at(0.999)),
-            time(figure.latencies.max())
+            format_ns(figure.latency_at(0.5)),
+            format_ns(figure.latency_at(0.99)),
+            format_ns(figure.latency_at(0.999)),
+            format_ns(figure.latencies.max())
         );
     }
     text.push('\n');
-    for advice in findings.advice() {
+    for advice in results.advice() {
         let _ = writeln!(text, "- {advice}");
     }
     text
 }
 
-pub fn as_json(findings: &Findings) -> Value {
-    let facts = &findings.facts;
-    let figures = findings.figures.iter().map(|figure| {
+pub fn as_json(results: &DiskResults) -> Value {
+    let facts = &results.facts;
+    let figures = results.figures.iter().map(|figure| {
         json!({
             "name": figure.name,
             "bytes": figure.bytes,
             "depth": figure.depth,
             "per_second": figure.per_second,
-            "p50_ns": figure.at(0.5),
-            "p99_ns": figure.at(0.99),
-            "p99_9_ns": figure.at(0.999),
+            "p50_ns": figure.latency_at(0.5),
+            "p99_ns": figure.latency_at(0.99),
+            "p99_9_ns": figure.latency_at(0.999),
             "max_ns": figure.latencies.max(),
         })
     });
@@ -186,9 +186,9 @@ pub fn as_json(findings: &Findings) -> Value {
         "scheduler": facts.scheduler,
         "nr_requests": facts.nr_requests,
         "rotational": facts.rotational,
-        "direct": findings.direct,
+        "direct": results.direct,
         "figures": figures.collect::<Vec<_>>(),
-        "advice": findings.advice(),
+        "advice": results.advice(),
     })
 }
 
@@ -197,20 +197,20 @@ mod tests {
     use super::*;
     use crate::cli::bench::measure::histogram;
 
-    fn findings(facts: DiskFacts, figures: &[(&str, u64, u32, u64)]) -> Findings {
+    fn make_results(facts: DiskFacts, figures: &[(&str, u64, u32, u64)]) -> DiskResults {
         let figures = figures.iter().map(|&(name, bytes, depth, ns)| {
             let mut latencies = histogram();
             latencies.saturating_record(ns);
-            Figure { name: name.to_owned(), bytes, depth, latencies, per_second: f64::from(depth) * 1e9 / ns as f64 }
+            DiskMeasurement { name: name.to_owned(), bytes, depth, latencies, per_second: f64::from(depth) * 1e9 / ns as f64 }
         });
-        Findings { facts, direct: true, figures: figures.collect() }
+        DiskResults { facts, direct: true, figures: figures.collect() }
     }
 
     #[test]
-    fn a_slow_flush_and_shared_logs_are_told() {
+    fn a_slow_flush_and_poor_log_scaling_are_reported() {
         let facts = DiskFacts { write_cache: Some("write back".to_owned()), fua: Some(false), ..DiskFacts::default() };
         let found =
-            findings(facts, &[("durable_blocking", 4096, 1, 8_000_000), ("durable_two_files", 4096, 2, 16_000_000)]);
+            make_results(facts, &[("durable_blocking", 4096, 1, 8_000_000), ("durable_two_files", 4096, 2, 16_000_000)]);
         let text = found.advice().join("\n");
         for part in ["125 per second", "without FUA", "interval:80", "only 1.0 times"] {
             assert!(text.contains(part), "{part} is missing in {text}");
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_not_taken_for_a_disk_and_the_faster_way_is_told() {
+    fn a_ram_disk_and_the_faster_write_mode_are_reported() {
         let facts = DiskFacts { fua: Some(true), ..DiskFacts::default() };
         let figures = [
             ("durable_blocking", 4096, 1, 900),
@@ -226,7 +226,7 @@ mod tests {
             ("durable_reserved", 4096, 1, 2000),
             ("durable_two_files", 4096, 2, 900),
         ];
-        let text = findings(facts, &figures).advice().join("\n");
+        let text = make_results(facts, &figures).advice().join("\n");
         for part in [
             "this is memory",
             "has FUA",

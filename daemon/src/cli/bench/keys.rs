@@ -7,22 +7,22 @@ use rand_distr::{Distribution as _, Zipf};
 use super::plan::{Distribution, Plan};
 
 /// Chooses keys for one thread.
-pub struct Keys {
+pub struct KeyGenerator {
     rng: SmallRng,
     count: u64,
     zipf: Option<Zipf<f64>>,
     name: Vec<u8>,
 }
 
-impl Keys {
-    pub fn new(plan: &Plan, thread: u32) -> Keys {
+impl KeyGenerator {
+    pub fn new(plan: &Plan, thread: u32) -> KeyGenerator {
         let zipf = match plan.distribution {
             Distribution::Uniform => None,
             // The command line accepts only valid exponents.
             Distribution::Zipf { exponent } => Zipf::new(plan.keys as f64, exponent).ok(),
         };
         let rng = SmallRng::seed_from_u64(plan.seed.wrapping_mul(0x9e37_79b9).wrapping_add(u64::from(thread)));
-        Keys { rng, count: plan.keys, zipf, name: Vec::new() }
+        KeyGenerator { rng, count: plan.keys, zipf, name: Vec::new() }
     }
 
     pub fn next(&mut self) -> &[u8] {
@@ -49,16 +49,16 @@ pub fn name(number: u64, name: &mut Vec<u8>) {
 }
 
 /// Generates incompressible values. The first bytes differ on each call.
-pub struct Values {
+pub struct ValueGenerator {
     bytes: Vec<u8>,
     counter: u64,
 }
 
-impl Values {
-    pub fn new(len: usize, seed: u64) -> Values {
+impl ValueGenerator {
+    pub fn new(len: usize, seed: u64) -> ValueGenerator {
         let mut bytes = vec![0; len];
         SmallRng::seed_from_u64(seed).fill(&mut bytes[..]);
-        Values { bytes, counter: 0 }
+        ValueGenerator { bytes, counter: 0 }
     }
 
     pub fn next(&mut self) -> &[u8] {
@@ -96,7 +96,7 @@ mod tests {
     }
 
     fn counts(distribution: Distribution) -> Vec<u32> {
-        let mut keys = Keys::new(&plan(distribution), 0);
+        let mut keys = KeyGenerator::new(&plan(distribution), 0);
         let mut counts: HashMap<Vec<u8>, u32> = HashMap::new();
         for _ in 0..100_000 {
             let key = keys.next();
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn uniform_keys_come_about_equally_often() {
+    fn uniform_keys_are_about_equally_frequent() {
         let counts = counts(Distribution::Uniform);
         assert_eq!(counts.len(), 1000);
         assert!(counts[0] < 160 && counts[999] > 50, "{} {}", counts[0], counts[999]);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_in_the_order_of_their_numbers() {
+    fn keys_sort_in_numeric_order() {
         let named = |number| {
             let mut key = b"what was there".to_vec();
             name(number, &mut key);
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn the_same_seed_gives_the_same_keys() {
         let draw = |thread| {
-            let mut keys = Keys::new(&plan(Distribution::Uniform), thread);
+            let mut keys = KeyGenerator::new(&plan(Distribution::Uniform), thread);
             (0..20).map(|_| keys.next().to_vec()).collect::<Vec<_>>()
         };
         assert_eq!(draw(0), draw(0));

@@ -12,8 +12,8 @@ use corering_engine::{Error, Pending};
 use hdrhistogram::Histogram;
 use parking_lot::{Condvar, Mutex};
 
-use super::measure::{Paced, Worked, histogram, record};
-use super::pauses::LongOnes;
+use super::measure::{OpenLoopStats, ThreadResult, histogram, record};
+use super::pauses::SlowOps;
 use super::plan::Plan;
 
 /// When each operation of one thread is due.
@@ -30,19 +30,19 @@ impl Schedule {
 }
 
 /// Paces one thread through its schedule.
-pub struct Pace {
+pub struct Pacer {
     schedule: Schedule,
     next: u64,
-    late: Histogram<u64>,
+    start_delays: Histogram<u64>,
 }
 
-impl Pace {
+impl Pacer {
     /// The pacer for a thread's share of the plan's rate; `None` if the plan has no rate.
-    pub fn of(plan: &Plan, thread: u32) -> Option<Pace> {
+    pub fn for_thread(plan: &Plan, thread: u32) -> Option<Pacer> {
         let interval_ns = 1e9 * f64::from(plan.threads) / plan.rate?;
         // Stagger the threads, so that they do not all start at the same time.
-        let turn = Duration::from_nanos((interval_ns * f64::from(thread) / f64::from(plan.threads)) as u64);
-        Some(Pace { schedule: Schedule { start: Instant::now() + turn, interval_ns }, next: 0, late: histogram() })
+        let stagger = Duration::from_nanos((interval_ns * f64::from(thread) / f64::from(plan.threads)) as u64);
+        Some(Pacer { schedule: Schedule { start: Instant::now() + stagger, interval_ns }, next: 0, start_delays: histogram() })
     }
 
     pub fn schedule(&self) -> Schedule {
@@ -57,72 +57,72 @@ impl Pace {
     pub fn wait_for_next(&mut self) -> Instant {
         let due = self.schedule.due(self.next);
         self.next += 1;
-        let left = due.saturating_duration_since(Instant::now());
-        if !left.is_zero() {
+        let remaining = due.saturating_duration_since(Instant::now());
+        if !remaining.is_zero() {
             // The kernel wakes the thread about 50 us late, but sleeping leaves the processor to
             // the system under test.
-            std::thread::sleep(left);
+            std::thread::sleep(remaining);
         }
-        record(&mut self.late, due);
+        record(&mut self.start_delays, due);
         due
     }
 }
 
 /// Collects results that complete on other threads.
 #[derive(Clone, Default)]
-pub struct Outcomes {
-    shared: Arc<Shared>,
+pub struct Completions {
+    shared: Arc<CompletionsInner>,
 }
 
 #[derive(Default)]
-struct Shared {
-    under_way: AtomicU64,
+struct CompletionsInner {
+    in_flight: AtomicU64,
     refused: AtomicU64,
     failed: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<CompletionState>,
     all_done: Condvar,
 }
 
 #[derive(Default)]
-struct State {
-    answered: Answered,
+struct CompletionState {
+    completed: CompletedOps,
     error: Option<Error>,
 }
 
 /// Completed operations, with latencies measured from their scheduled start.
-pub struct Answered {
+pub struct CompletedOps {
     latencies: Histogram<u64>,
-    long: LongOnes,
+    slow: SlowOps,
 }
 
-impl Default for Answered {
-    fn default() -> Answered {
-        Answered { latencies: histogram(), long: LongOnes::default() }
+impl Default for CompletedOps {
+    fn default() -> CompletedOps {
+        CompletedOps { latencies: histogram(), slow: SlowOps::default() }
     }
 }
 
-impl Answered {
-    pub fn note(&mut self, due: Instant) {
+impl CompletedOps {
+    pub fn record(&mut self, due: Instant) {
         record(&mut self.latencies, due);
-        self.long.note(due);
+        self.slow.record(due);
     }
 
     /// Builds the result of the thread that `pace` paced.
-    pub fn finish(self, refused: u64, pace: Pace) -> Worked {
-        Worked { latencies: self.latencies, paced: Some(Paced::new(refused, pace.late, self.long)) }
+    pub fn finish(self, refused: u64, pace: Pacer) -> ThreadResult {
+        ThreadResult { latencies: self.latencies, paced: Some(OpenLoopStats::new(refused, pace.start_delays, self.slow)) }
     }
 }
 
-impl Outcomes {
+impl Completions {
     /// Tracks an operation in flight. Its latency is measured from `due`.
-    pub fn expect<T: Send + 'static>(&self, pending: Pending<T>, due: Instant) {
-        self.shared.under_way.fetch_add(1, Ordering::Relaxed);
+    pub fn track<T: Send + 'static>(&self, pending: Pending<T>, due: Instant) {
+        self.shared.in_flight.fetch_add(1, Ordering::Relaxed);
         let shared = Arc::clone(&self.shared);
-        pending.on_ready(move |result| shared.take(result.map(drop), due));
+        pending.on_ready(move |result| shared.complete(result.map(drop), due));
     }
 
-    pub fn done(&self, due: Instant) {
-        self.shared.state.lock().answered.note(due);
+    pub fn record_done(&self, due: Instant) {
+        self.shared.state.lock().completed.record(due);
     }
 
     pub fn has_failed(&self) -> bool {
@@ -130,24 +130,24 @@ impl Outcomes {
     }
 
     /// Waits for the operations still in flight.
-    pub fn finish(self, pace: Pace) -> Result<Worked, Error> {
+    pub fn finish(self, pace: Pacer) -> Result<ThreadResult, Error> {
         let mut state = self.shared.state.lock();
-        while self.shared.under_way.load(Ordering::Acquire) > 0 {
+        while self.shared.in_flight.load(Ordering::Acquire) > 0 {
             self.shared.all_done.wait(&mut state);
         }
         if let Some(error) = state.error.take() {
             return Err(error);
         }
         let refused = self.shared.refused.load(Ordering::Relaxed);
-        Ok(std::mem::take(&mut state.answered).finish(refused, pace))
+        Ok(std::mem::take(&mut state.completed).finish(refused, pace))
     }
 }
 
-impl Shared {
-    fn take(&self, result: Result<(), Error>, due: Instant) {
+impl CompletionsInner {
+    fn complete(&self, result: Result<(), Error>, due: Instant) {
         let mut state = self.state.lock();
         match result {
-            Ok(()) => state.answered.note(due),
+            Ok(()) => state.completed.record(due),
             Err(Error::Busy { .. }) => {
                 self.refused.fetch_add(1, Ordering::Relaxed);
             }
@@ -156,7 +156,7 @@ impl Shared {
                 self.failed.store(true, Ordering::Relaxed);
             }
         }
-        if self.under_way.fetch_sub(1, Ordering::AcqRel) == 1 {
+        if self.in_flight.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.all_done.notify_all();
         }
     }
@@ -167,37 +167,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_of_the_generator_is_seen_by_all_that_were_due_meanwhile() {
+    fn a_generator_pause_adds_latency_to_all_operations_due_during_it() {
         let schedule = Schedule { start: Instant::now(), interval_ns: 1e6 };
-        let mut pace = Pace { schedule, next: 0, late: histogram() };
-        let outcomes = Outcomes::default();
+        let mut pace = Pacer { schedule, next: 0, start_delays: histogram() };
+        let completions = Completions::default();
         for operation in 0..30 {
             let due = pace.wait_for_next();
             if operation == 5 {
                 std::thread::sleep(Duration::from_millis(20));
             }
-            outcomes.done(due);
+            completions.record_done(due);
         }
-        let worked = outcomes.finish(pace).expect("nothing failed");
+        let result = completions.finish(pace).expect("nothing failed");
         // The paused operation took 20 ms, the next 19 ms, and so on. About ten exceed 10 ms, or
         // more if the machine paused too.
-        let long = worked.latencies.count_between(10_000_000, u64::MAX);
-        assert!(long >= 8, "{long}");
-        assert!(worked.paced.is_some_and(|paced| paced.late.max() >= 15_000_000));
+        let slow = result.latencies.count_between(10_000_000, u64::MAX);
+        assert!(slow >= 8, "{slow}");
+        assert!(result.paced.is_some_and(|paced| paced.start_delays.max() >= 15_000_000));
     }
 
     #[test]
-    fn what_is_refused_is_counted_and_what_fails_ends_it() {
+    fn rejections_are_counted_and_errors_end_the_run() {
         let schedule = Schedule { start: Instant::now(), interval_ns: 1.0 };
-        let pace = || Pace { schedule, next: 0, late: histogram() };
-        let outcomes = Outcomes::default();
-        outcomes.expect(Pending::<()>::ready(Err(Error::Busy { queue: "a queue", limit: 1 })), Instant::now());
-        outcomes.expect(Pending::ready(Ok(())), Instant::now());
-        assert!(!outcomes.has_failed());
-        let worked = outcomes.finish(pace()).expect("a full queue is not a failure");
-        assert_eq!((worked.latencies.len(), worked.paced.map(|paced| paced.refused)), (1, Some(1)));
-        let outcomes = Outcomes::default();
-        outcomes.expect(Pending::<()>::ready(Err(Error::Closed)), Instant::now());
-        assert!(outcomes.has_failed() && outcomes.finish(pace()).is_err());
+        let pace = || Pacer { schedule, next: 0, start_delays: histogram() };
+        let completions = Completions::default();
+        completions.track(Pending::<()>::ready(Err(Error::Busy { queue: "a queue", limit: 1 })), Instant::now());
+        completions.track(Pending::ready(Ok(())), Instant::now());
+        assert!(!completions.has_failed());
+        let result = completions.finish(pace()).expect("a full queue is not a failure");
+        assert_eq!((result.latencies.len(), result.paced.map(|paced| paced.refused)), (1, Some(1)));
+        let completions = Completions::default();
+        completions.track(Pending::<()>::ready(Err(Error::Closed)), Instant::now());
+        assert!(completions.has_failed() && completions.finish(pace()).is_err());
     }
 }

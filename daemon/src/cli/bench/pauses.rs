@@ -10,30 +10,30 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use corering_engine::runtime::host::{allowed_processors, keep_this_thread_on, run_this_thread_first};
+use corering_engine::runtime::host::{allowed_processors, set_thread_affinity, set_realtime_priority};
 
 /// Sleep interval of a monitor thread.
 const SLEEP: Duration = Duration::from_micros(500);
 /// A timer that is this late indicates a pause. Kernel timers are normally about 50 us late.
-const LATE: Duration = Duration::from_micros(500);
+const PAUSE_THRESHOLD: Duration = Duration::from_micros(500);
 /// Slower operations are recorded individually.
-const LONG: Duration = Duration::from_millis(1);
+const SLOW_THRESHOLD: Duration = Duration::from_millis(1);
 
 /// A time interval: start and end.
-type Stretch = (Instant, Instant);
+type Interval = (Instant, Instant);
 
 /// Intervals in which a processor ran nothing although a timer was due. Sorted and disjoint.
 #[derive(Default)]
 pub struct Pauses {
-    stretches: Vec<Stretch>,
+    intervals: Vec<Interval>,
 }
 
 /// The calling thread's total wait in the run queue, as counted by the kernel.
-struct QueueTime(File);
+struct RunQueueTime(File);
 
-impl QueueTime {
-    fn of_this_thread() -> Option<QueueTime> {
-        File::open("/proc/thread-self/schedstat").ok().map(QueueTime)
+impl RunQueueTime {
+    fn of_this_thread() -> Option<RunQueueTime> {
+        File::open("/proc/thread-self/schedstat").ok().map(RunQueueTime)
     }
 
     /// `None` if this kernel does not count it.
@@ -41,96 +41,96 @@ impl QueueTime {
         let mut text = [0; 64];
         let len = self.0.read_at(&mut text, 0).ok()?;
         let mut numbers = std::str::from_utf8(&text[..len]).ok()?.split_ascii_whitespace().map(str::parse::<u64>);
-        let (_ran, waited, turns) = (numbers.next()?, numbers.next()?.ok()?, numbers.next()?.ok()?);
-        (turns > 0).then_some(Duration::from_nanos(waited))
+        let (_ran, waited, timeslices) = (numbers.next()?, numbers.next()?.ok()?, numbers.next()?.ok()?);
+        (timeslices > 0).then_some(Duration::from_nanos(waited))
     }
 }
 
 impl Pauses {
     /// Monitors every processor that this thread may run on, until `stop` is set. Finds no pauses
     /// if the kernel lacks the statistics.
-    pub fn watch(over: &AtomicBool) -> Pauses {
+    pub fn monitor(stop: &AtomicBool) -> Pauses {
         let Ok(processors) = allowed_processors() else { return Pauses::default() };
         let found = std::thread::scope(|scope| {
-            let watch = |processor| scope.spawn(move || Pauses::watch_one(processor, over));
-            let watching: Vec<_> = processors.into_iter().map(watch).collect();
-            watching.into_iter().filter_map(|thread| thread.join().ok()?).flatten().collect()
+            let watch = |processor| scope.spawn(move || Pauses::monitor_processor(processor, stop));
+            let monitors: Vec<_> = processors.into_iter().map(watch).collect();
+            monitors.into_iter().filter_map(|thread| thread.join().ok()?).flatten().collect()
         });
-        Pauses::joined(found)
+        Pauses::from_overlapping(found)
     }
 
     /// Monitors one processor from the calling thread, which stays pinned to it.
-    fn watch_one(processor: usize, over: &AtomicBool) -> Option<Vec<Stretch>> {
-        keep_this_thread_on(&[processor]).ok()?;
+    fn monitor_processor(processor: usize, stop: &AtomicBool) -> Option<Vec<Interval>> {
+        set_thread_affinity(&[processor]).ok()?;
         // Raise the priority if permitted. Otherwise a pause during a wait in the run queue is
         // missed.
-        let _ = run_this_thread_first();
-        let queued = QueueTime::of_this_thread()?;
+        let _ = set_realtime_priority();
+        let queued = RunQueueTime::of_this_thread()?;
         let mut before = queued.read()?;
-        let mut stretches = Vec::new();
-        while !over.load(Ordering::Relaxed) {
+        let mut intervals = Vec::new();
+        while !stop.load(Ordering::Relaxed) {
             let due = Instant::now() + SLEEP;
             std::thread::sleep(SLEEP);
             let woke = Instant::now();
             let now = queued.read()?;
             let timer = woke - now.saturating_sub(before);
             before = now;
-            if timer.saturating_duration_since(due) >= LATE {
-                stretches.push((due, timer));
+            if timer.saturating_duration_since(due) >= PAUSE_THRESHOLD {
+                intervals.push((due, timer));
             }
         }
-        Some(stretches)
+        Some(intervals)
     }
 
-    fn joined(mut found: Vec<Stretch>) -> Pauses {
+    fn from_overlapping(mut found: Vec<Interval>) -> Pauses {
         found.sort_unstable();
-        let mut stretches: Vec<Stretch> = Vec::new();
+        let mut intervals: Vec<Interval> = Vec::new();
         for (from, to) in found {
-            match stretches.last_mut() {
+            match intervals.last_mut() {
                 Some(last) if from <= last.1 => last.1 = last.1.max(to),
-                _ => stretches.push((from, to)),
+                _ => intervals.push((from, to)),
             }
         }
-        Pauses { stretches }
+        Pauses { intervals }
     }
 
     pub fn count(&self) -> usize {
-        self.stretches.len()
+        self.intervals.len()
     }
 
     pub fn longest(&self) -> Duration {
-        self.stretches.iter().map(|(from, to)| *to - *from).max().unwrap_or_default()
+        self.intervals.iter().map(|(from, to)| *to - *from).max().unwrap_or_default()
     }
 
     /// The paused time within an interval.
-    fn within(&self, (from, to): Stretch) -> Duration {
-        let first = self.stretches.partition_point(|(_, end)| *end <= from);
-        let met = self.stretches[first..].iter().take_while(|(begin, _)| *begin < to);
-        met.map(|(begin, end)| (*end).min(to) - (*begin).max(from)).sum()
+    fn time_within(&self, (from, to): Interval) -> Duration {
+        let first = self.intervals.partition_point(|(_, end)| *end <= from);
+        let overlapping = self.intervals[first..].iter().take_while(|(begin, _)| *begin < to);
+        overlapping.map(|(begin, end)| (*end).min(to) - (*begin).max(from)).sum()
     }
 }
 
 /// Slow operations, each as the interval from its scheduled start to its completion.
 #[derive(Default)]
-pub struct LongOnes {
-    stretches: Vec<Stretch>,
+pub struct SlowOps {
+    intervals: Vec<Interval>,
 }
 
-impl LongOnes {
-    pub fn note(&mut self, due: Instant) {
+impl SlowOps {
+    pub fn record(&mut self, due: Instant) {
         let now = Instant::now();
-        if now.saturating_duration_since(due) > LONG {
-            self.stretches.push((due, now));
+        if now.saturating_duration_since(due) > SLOW_THRESHOLD {
+            self.intervals.push((due, now));
         }
     }
 
-    pub fn add(&mut self, mut others: LongOnes) {
-        self.stretches.append(&mut others.stretches);
+    pub fn add(&mut self, mut others: SlowOps) {
+        self.intervals.append(&mut others.intervals);
     }
 
     /// The highest latency after subtracting the machine's pauses. `None` if no operation was slow.
-    pub fn longest_but_for(&self, pauses: &Pauses) -> Option<Duration> {
-        self.stretches.iter().map(|&(due, end)| (end - due) - pauses.within((due, end))).max()
+    pub fn longest_excluding(&self, pauses: &Pauses) -> Option<Duration> {
+        self.intervals.iter().map(|&(due, end)| (end - due) - pauses.time_within((due, end))).max()
     }
 }
 
@@ -139,58 +139,58 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_is_taken_off_those_that_met_it() {
+    fn pauses_are_subtracted_from_overlapping_operations() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let pauses = Pauses::joined(vec![(at(30), at(35)), (at(10), at(18)), (at(12), at(20)), (at(13), at(14))]);
+        let pauses = Pauses::from_overlapping(vec![(at(30), at(35)), (at(10), at(18)), (at(12), at(20)), (at(13), at(14))]);
         assert_eq!((pauses.count(), pauses.longest()), (2, Duration::from_millis(10)));
-        let but_for = |from, to| {
-            let one = LongOnes { stretches: vec![(at(from), at(to))] };
-            one.longest_but_for(&pauses).map(|took| took.as_millis())
+        let excluding_pauses = |from, to| {
+            let one = SlowOps { intervals: vec![(at(from), at(to))] };
+            one.longest_excluding(&pauses).map(|latency| latency.as_millis())
         };
-        assert_eq!(but_for(0, 10), Some(10));
-        assert_eq!(but_for(12, 18), Some(0));
-        assert_eq!(but_for(15, 32), Some(10));
-        assert_eq!(but_for(0, 50), Some(35));
-        assert_eq!(but_for(40, 43), Some(3));
-        assert_eq!(LongOnes::default().longest_but_for(&pauses), None);
+        assert_eq!(excluding_pauses(0, 10), Some(10));
+        assert_eq!(excluding_pauses(12, 18), Some(0));
+        assert_eq!(excluding_pauses(15, 32), Some(10));
+        assert_eq!(excluding_pauses(0, 50), Some(35));
+        assert_eq!(excluding_pauses(40, 43), Some(3));
+        assert_eq!(SlowOps::default().longest_excluding(&pauses), None);
     }
 
     #[test]
-    fn only_long_ones_are_remembered() {
-        let mut long = LongOnes::default();
-        long.note(Instant::now());
-        assert!(long.longest_but_for(&Pauses::default()).is_none_or(|took| took > LONG));
+    fn only_slow_operations_are_recorded() {
+        let mut slow = SlowOps::default();
+        slow.record(Instant::now());
+        assert!(slow.longest_excluding(&Pauses::default()).is_none_or(|latency| latency > SLOW_THRESHOLD));
         let due = Instant::now();
-        std::thread::sleep(2 * LONG);
-        long.note(due);
-        assert!(long.longest_but_for(&Pauses::default()).is_some_and(|took| took >= 2 * LONG));
+        std::thread::sleep(2 * SLOW_THRESHOLD);
+        slow.record(due);
+        assert!(slow.longest_excluding(&Pauses::default()).is_some_and(|latency| latency >= 2 * SLOW_THRESHOLD));
     }
 
     #[test]
-    fn the_watch_ends() {
-        let over = AtomicBool::new(false);
+    fn the_monitor_stops() {
+        let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let watch = scope.spawn(|| Pauses::watch(&over));
+            let watch = scope.spawn(|| Pauses::monitor(&stop));
             std::thread::sleep(2 * SLEEP);
-            over.store(true, Ordering::Relaxed);
+            stop.store(true, Ordering::Relaxed);
             assert!(watch.join().is_ok());
         });
     }
 
     /// Processor time taken by other threads is not a pause of the machine.
     #[test]
-    fn the_wait_for_others_is_counted() {
+    fn run_queue_time_is_counted() {
         const ENOUGH: Duration = Duration::from_millis(5);
-        let over = AtomicBool::new(false);
-        let began = Instant::now();
+        let stop = AtomicBool::new(false);
+        let started = Instant::now();
         let spin = || {
-            keep_this_thread_on(&allowed_processors().unwrap()[..1]).unwrap();
-            let queued = QueueTime::of_this_thread()?;
+            set_thread_affinity(&allowed_processors().unwrap()[..1]).unwrap();
+            let queued = RunQueueTime::of_this_thread()?;
             let before = queued.read()?;
-            while !over.load(Ordering::Relaxed) && began.elapsed() < Duration::from_secs(30) {
+            while !stop.load(Ordering::Relaxed) && started.elapsed() < Duration::from_secs(30) {
                 if queued.read()? - before >= ENOUGH {
-                    over.store(true, Ordering::Relaxed);
+                    stop.store(true, Ordering::Relaxed);
                 }
             }
             Some(queued.read()? - before)

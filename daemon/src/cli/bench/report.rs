@@ -7,10 +7,10 @@ use corering_exec::exit;
 use corering_exec::exit::Failure;
 use serde_json::json;
 
-use super::measure::Measured;
+use super::measure::WorkloadResult;
 use super::plan::{Plan, Target};
 
-pub fn print(plan: &Plan, results: &[Measured]) -> Result<(), Failure> {
+pub fn print(plan: &Plan, results: &[WorkloadResult]) -> Result<(), Failure> {
     if plan.json {
         exit::print(format_args!("{}\n", as_json(plan, results)))
     } else {
@@ -18,45 +18,45 @@ pub fn print(plan: &Plan, results: &[Measured]) -> Result<(), Failure> {
     }
 }
 
-fn as_text(plan: &Plan, results: &[Measured]) -> String {
+fn as_text(plan: &Plan, results: &[WorkloadResult]) -> String {
     let mut text = describe(plan) + "\n";
     let _ = writeln!(
         text,
         "{:>6} {:>12} {:>14} {:>10} {:>10} {:>10} {:>10}",
         "", "operations", "per second", "p50", "p99", "p99.9", "max"
     );
-    for measured in results {
-        let at = |quantile| time(measured.latencies.value_at_quantile(quantile));
+    for result in results {
+        let at = |quantile| format_ns(result.latencies.value_at_quantile(quantile));
         let _ = writeln!(
             text,
             "{:>6} {:>12} {:>14.0} {:>10} {:>10} {:>10} {:>10}",
-            measured.workload.name(),
-            measured.operations,
-            per_second(measured),
+            result.workload.name(),
+            result.operations,
+            per_second(result),
             at(0.5),
             at(0.99),
             at(0.999),
-            time(measured.latencies.max()),
+            format_ns(result.latencies.max()),
         );
-        if let Some(paced) = &measured.paced {
-            let late = |quantile| time(paced.late.value_at_quantile(quantile));
+        if let Some(paced) = &result.paced {
+            let late = |quantile| format_ns(paced.start_delays.value_at_quantile(quantile));
             let _ = writeln!(
                 text,
                 "       start delay {} (p50), {} (p99), {} (max); {} rejected because a queue was full",
                 late(0.5),
                 late(0.99),
-                time(paced.late.max()),
+                format_ns(paced.start_delays.max()),
                 paced.refused
             );
-            if let Some(longest) = paced.long.longest_but_for(&paced.pauses)
+            if let Some(longest) = paced.slow.longest_excluding(&paced.pauses)
                 && paced.pauses.count() > 0
             {
                 let _ = writeln!(
                     text,
                     "       the machine paused {} times (late timers), for at most {}; max latency without these pauses: {}",
                     paced.pauses.count(),
-                    time(ns(paced.pauses.longest())),
-                    time(ns(longest))
+                    format_ns(ns(paced.pauses.longest())),
+                    format_ns(ns(longest))
                 );
             }
         }
@@ -64,8 +64,8 @@ fn as_text(plan: &Plan, results: &[Measured]) -> String {
     text
 }
 
-fn per_second(measured: &Measured) -> f64 {
-    measured.operations as f64 / measured.took.as_secs_f64().max(1e-9)
+fn per_second(result: &WorkloadResult) -> f64 {
+    result.operations as f64 / result.elapsed.as_secs_f64().max(1e-9)
 }
 
 fn describe(plan: &Plan) -> String {
@@ -88,7 +88,7 @@ fn ns(time: Duration) -> u64 {
 }
 
 /// Formats nanoseconds in a readable unit.
-pub fn time(ns: u64) -> String {
+pub fn format_ns(ns: u64) -> String {
     match ns {
         0..10_000 => format!("{ns} ns"),
         10_000..10_000_000 => format!("{:.1} us", ns as f64 / 1e3),
@@ -96,30 +96,30 @@ pub fn time(ns: u64) -> String {
     }
 }
 
-fn as_json(plan: &Plan, results: &[Measured]) -> serde_json::Value {
+fn as_json(plan: &Plan, results: &[WorkloadResult]) -> serde_json::Value {
     let rows: Vec<_> = results
         .iter()
-        .map(|measured| {
-            let at = |quantile| measured.latencies.value_at_quantile(quantile);
+        .map(|result| {
+            let at = |quantile| result.latencies.value_at_quantile(quantile);
             json!({
-                "workload": measured.workload.name(),
-                "operations": measured.operations,
-                "seconds": measured.took.as_secs_f64(),
-                "per_second": per_second(measured),
+                "workload": result.workload.name(),
+                "operations": result.operations,
+                "seconds": result.elapsed.as_secs_f64(),
+                "per_second": per_second(result),
                 "latency_ns": {
-                    "p50": at(0.5), "p99": at(0.99), "p99_9": at(0.999), "max": measured.latencies.max(),
-                    "mean": measured.latencies.mean(),
+                    "p50": at(0.5), "p99": at(0.99), "p99_9": at(0.999), "max": result.latencies.max(),
+                    "mean": result.latencies.mean(),
                 },
-                "refused": measured.paced.as_ref().map(|paced| paced.refused),
-                "late_ns": measured.paced.as_ref().map(|paced| json!({
-                    "p50": paced.late.value_at_quantile(0.5),
-                    "p99": paced.late.value_at_quantile(0.99),
-                    "max": paced.late.max(),
+                "refused": result.paced.as_ref().map(|paced| paced.refused),
+                "late_ns": result.paced.as_ref().map(|paced| json!({
+                    "p50": paced.start_delays.value_at_quantile(0.5),
+                    "p99": paced.start_delays.value_at_quantile(0.99),
+                    "max": paced.start_delays.max(),
                 })),
-                "machine_pauses": measured.paced.as_ref().map(|paced| json!({
+                "machine_pauses": result.paced.as_ref().map(|paced| json!({
                     "count": paced.pauses.count(),
                     "longest_ns": ns(paced.pauses.longest()),
-                    "latency_max_but_for_them_ns": paced.long.longest_but_for(&paced.pauses).map(ns),
+                    "latency_max_but_for_them_ns": paced.slow.longest_excluding(&paced.pauses).map(ns),
                 })),
             })
         })
@@ -147,9 +147,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_for_people() {
-        assert_eq!(time(950), "950 ns");
-        assert_eq!(time(45_200), "45.2 us");
-        assert_eq!(time(12_345_678), "12.3 ms");
+    fn durations_use_readable_units() {
+        assert_eq!(format_ns(950), "950 ns");
+        assert_eq!(format_ns(45_200), "45.2 us");
+        assert_eq!(format_ns(12_345_678), "12.3 ms");
     }
 }

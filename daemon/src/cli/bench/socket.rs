@@ -10,39 +10,39 @@ use corering_resp::Value;
 use hdrhistogram::Histogram;
 
 use super::keys;
-use super::keys::{Keys, Values};
-use super::measure::{Measured, Run, Worked, histogram, record, run_threads};
-use super::open_loop::{Answered, Pace, Schedule};
+use super::keys::{KeyGenerator, ValueGenerator};
+use super::measure::{WorkloadResult, RunControl, ThreadResult, histogram, record, run_threads};
+use super::open_loop::{CompletedOps, Pacer, Schedule};
 use super::plan::{Plan, Workload};
 use crate::cli::connect::connection_failed;
 
 /// A server that sends no reply for this long has failed.
-const PATIENCE: Duration = Duration::from_secs(60);
-const FILL_LEN: u64 = 256;
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const PRELOAD_BATCH_LEN: u64 = 256;
 
-pub fn run(plan: &Plan, address: &str) -> Result<Vec<Measured>, Failure> {
+pub fn run(plan: &Plan, address: &str) -> Result<Vec<WorkloadResult>, Failure> {
     let mut results = Vec::new();
     for &workload in &plan.workloads {
         if workload.needs_keys() {
-            fill(plan, address)?;
+            preload(plan, address)?;
         }
-        let made = |thread| Worker::new(plan, address, thread);
-        results.push(run_threads(plan, workload, made, |worker, thread, run| match Pace::of(plan, thread) {
+        let make_worker = |thread| Worker::new(plan, address, thread);
+        results.push(run_threads(plan, workload, make_worker, |worker, thread, run| match Pacer::for_thread(plan, thread) {
             // Each SCAN needs the cursor from the previous reply.
             Some(_) if workload == Workload::Scan => Err(Failure::usage("the scan workload cannot run at a fixed rate over a socket")),
-            Some(pace) => worker.work_paced(workload, run, pace),
-            None => worker.work(workload, run).map(Worked::from),
+            Some(pace) => worker.run_open_loop(workload, run, pace),
+            None => worker.run_closed_loop(workload, run).map(ThreadResult::from),
         })?);
     }
     Ok(results)
 }
 
-fn fill(plan: &Plan, address: &str) -> Result<(), Failure> {
+fn preload(plan: &Plan, address: &str) -> Result<(), Failure> {
     let mut connection = connect(address)?;
-    let mut values = Values::new(plan.value_len, plan.seed);
+    let mut values = ValueGenerator::new(plan.value_len, plan.seed);
     let mut name = Vec::new();
-    for first in (0..plan.keys).step_by(FILL_LEN as usize) {
-        let numbers = first..(first + FILL_LEN).min(plan.keys);
+    for first in (0..plan.keys).step_by(PRELOAD_BATCH_LEN as usize) {
+        let numbers = first..(first + PRELOAD_BATCH_LEN).min(plan.keys);
         connection.begin(1 + 2 * (numbers.end - numbers.start) as usize);
         connection.argument(b"MSET");
         for number in numbers {
@@ -57,7 +57,7 @@ fn fill(plan: &Plan, address: &str) -> Result<(), Failure> {
 }
 
 fn connect(address: &str) -> Result<Connection, Failure> {
-    let socket = Socket::connect(address, None, PATIENCE);
+    let socket = Socket::connect(address, None, READ_TIMEOUT);
     socket.map(Connection::new).map_err(|error| Failure::usage(format!("cannot connect to {address}: {error}")))
 }
 
@@ -70,32 +70,32 @@ fn expect_success(connection: &mut Connection) -> Result<(), Failure> {
 }
 
 /// Reads the replies in request order and records each latency from the time its request was due.
-fn take_replies(
+fn read_replies(
     mut connection: Connection,
     schedule: Schedule,
     sent: &AtomicU64,
-    all: &AtomicU64,
-) -> Result<Answered, Failure> {
-    let mut answered = Answered::default();
-    let mut taken = 0;
-    while taken < all.load(Ordering::Acquire) {
-        if taken == sent.load(Ordering::Acquire) {
+    total: &AtomicU64,
+) -> Result<CompletedOps, Failure> {
+    let mut completed = CompletedOps::default();
+    let mut received = 0;
+    while received < total.load(Ordering::Acquire) {
+        if received == sent.load(Ordering::Acquire) {
             // No reply can arrive until the next request is sent.
             std::thread::sleep(Duration::from_micros(50));
             continue;
         }
         expect_success(&mut connection)?;
-        answered.note(schedule.due(taken));
-        taken += 1;
+        completed.record(schedule.due(received));
+        received += 1;
     }
-    Ok(answered)
+    Ok(completed)
 }
 
 struct Worker<'a> {
     plan: &'a Plan,
     connection: Connection,
-    keys: Keys,
-    values: Values,
+    keys: KeyGenerator,
+    values: ValueGenerator,
     cursor: Vec<u8>,
     latencies: Histogram<u64>,
 }
@@ -105,14 +105,14 @@ impl<'a> Worker<'a> {
         Ok(Worker {
             plan,
             connection: connect(address)?,
-            keys: Keys::new(plan, thread),
-            values: Values::new(plan.value_len, plan.seed ^ u64::from(thread)),
+            keys: KeyGenerator::new(plan, thread),
+            values: ValueGenerator::new(plan.value_len, plan.seed ^ u64::from(thread)),
             cursor: b"0".to_vec(),
             latencies: histogram(),
         })
     }
 
-    fn work(mut self, workload: Workload, run: &Run) -> Result<Histogram<u64>, Failure> {
+    fn run_closed_loop(mut self, workload: Workload, run: &RunControl) -> Result<Histogram<u64>, Failure> {
         // Each SCAN needs the cursor from the previous reply.
         let pipeline = if workload == Workload::Scan { 1 } else { u64::from(self.plan.pipeline.max(1)) };
         loop {
@@ -121,66 +121,66 @@ impl<'a> Worker<'a> {
                 return Ok(self.latencies);
             }
             while claimed > 0 {
-                let together = claimed.min(pipeline);
-                self.some(workload, together)?;
-                run.count(together);
-                claimed -= together;
+                let batch_len = claimed.min(pipeline);
+                self.run_pipeline(workload, batch_len)?;
+                run.count(batch_len);
+                claimed -= batch_len;
             }
         }
     }
 
     /// Sends each request when it is due, batching those that are due together. Another thread
     /// reads the replies.
-    fn work_paced(mut self, workload: Workload, run: &Run, mut pace: Pace) -> Result<Worked, Failure> {
+    fn run_open_loop(mut self, workload: Workload, run: &RunControl, mut pace: Pacer) -> Result<ThreadResult, Failure> {
         let replies = self.connection.try_clone().map_err(connection_failed)?;
         let (sent, schedule) = (AtomicU64::new(0), pace.schedule());
         // The total number of requests, unknown until sending ends.
-        let all = AtomicU64::new(u64::MAX);
+        let total = AtomicU64::new(u64::MAX);
         std::thread::scope(|scope| {
-            let receiving = scope.spawn(|| take_replies(replies, schedule, &sent, &all));
+            let receiver = scope.spawn(|| read_replies(replies, schedule, &sent, &total));
             let mut send = || {
-                while run.claim_at_most(1) == 1 && !receiving.is_finished() {
+                while run.claim_at_most(1) == 1 && !receiver.is_finished() {
                     pace.wait_for_next();
-                    let mut together = 1;
-                    self.request(workload);
-                    while pace.next_is_due() && together < 1024 && run.claim_at_most(1) == 1 {
+                    let mut batch_len = 1;
+                    self.buffer_request(workload);
+                    while pace.next_is_due() && batch_len < 1024 && run.claim_at_most(1) == 1 {
                         pace.wait_for_next();
-                        self.request(workload);
-                        together += 1;
+                        self.buffer_request(workload);
+                        batch_len += 1;
                     }
-                    sent.fetch_add(together, Ordering::Release);
+                    sent.fetch_add(batch_len, Ordering::Release);
                     self.connection.flush().map_err(connection_failed)?;
-                    run.count(together);
+                    run.count(batch_len);
                 }
                 Ok(())
             };
             let outcome: Result<(), Failure> = send();
-            all.store(sent.load(Ordering::Acquire), Ordering::Release);
-            let answered =
-                receiving.join().unwrap_or_else(|_| Err(Failure::new(exit::DISK, "the receiver panicked")))?;
+            total.store(sent.load(Ordering::Acquire), Ordering::Release);
+            let completed =
+                receiver.join().unwrap_or_else(|_| Err(Failure::new(exit::DISK, "the receiver panicked")))?;
             outcome?;
-            Ok(answered.finish(0, pace))
+            Ok(completed.finish(0, pace))
         })
     }
 
-    fn some(&mut self, workload: Workload, together: u64) -> Result<(), Failure> {
-        for _ in 0..together {
-            self.request(workload);
+    fn run_pipeline(&mut self, workload: Workload, batch_len: u64) -> Result<(), Failure> {
+        for _ in 0..batch_len {
+            self.buffer_request(workload);
         }
-        let began = Instant::now();
+        let started = Instant::now();
         self.connection.flush().map_err(connection_failed)?;
-        for _ in 0..together {
+        for _ in 0..batch_len {
             if workload == Workload::Scan {
-                self.take_cursor()?;
+                self.read_cursor()?;
             } else {
                 expect_success(&mut self.connection)?;
             }
-            record(&mut self.latencies, began);
+            record(&mut self.latencies, started);
         }
         Ok(())
     }
 
-    fn request(&mut self, workload: Workload) {
+    fn buffer_request(&mut self, workload: Workload) {
         let connection = &mut self.connection;
         match workload {
             Workload::Put => {
@@ -217,7 +217,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    fn take_cursor(&mut self) -> Result<(), Failure> {
+    fn read_cursor(&mut self) -> Result<(), Failure> {
         let reply = self.connection.read_reply().map_err(connection_failed)?;
         if let Value::Error(text) = &reply {
             return Err(Failure::new(exit::DISK, format!("the server replied: {}", String::from_utf8_lossy(text))));

@@ -9,25 +9,25 @@ use std::sync::Arc;
 use corering_acl as acl;
 use corering_acl::Selector;
 use corering_engine::runtime::LocalFuture;
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
 use corering_types::args::integer;
 
-use crate::command::spec::{ALL_NODES, Command, Flags, Group, Handler};
-use crate::command::{rights, table};
+use crate::command::spec::{ALL_NODES, Command, Flags, CommandGroup, Handler};
+use crate::command::{permissions, table};
 use crate::connection::session::Session;
 
 /// Default number of entries that ACL LOG returns.
-const SHOWN_DEFAULT: usize = 10;
+const LOG_COUNT_DEFAULT: usize = 10;
 
-const OWN: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE);
-const ADMIN: Flags = Flags::ADMIN.or(OWN);
+const BASE: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE);
+const ADMIN: Flags = Flags::ADMIN.or(BASE);
 
 const fn sub(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, Group::Server, since, handler).flags(flags)
+    Command::new(name, arity, CommandGroup::Server, since, handler).flags(flags)
 }
 
-pub const COMMANDS: &[Command] = &[Command::new("acl", -2, Group::Server, "6.0.0", Handler::Container)
+pub const COMMANDS: &[Command] = &[Command::new("acl", -2, CommandGroup::Server, "6.0.0", Handler::Container)
     .complexity("Depends on subcommand.")
     .summary("Groups the subcommands for users and their permissions.")
     .subcommands(SUBCOMMANDS)];
@@ -35,65 +35,65 @@ pub const COMMANDS: &[Command] = &[Command::new("acl", -2, Group::Server, "6.0.0
 const PER_USER: &str = "O(N) where N is the number of users";
 
 const SUBCOMMANDS: &[Command] = &[
-    sub("cat", -2, "6.0.0", OWN, Handler::Now(cat))
+    sub("cat", -2, "6.0.0", BASE, Handler::Immediate(cat))
         .usage("[<category>]")
         .complexity("O(1), because the set of categories and commands is fixed")
         .summary("Returns the command categories, or the commands in one category.").differs("Commands that Redis does not have are in additional categories."),
-    sub("deluser", -3, "6.0.0", ADMIN, Handler::Now(deluser))
+    sub("deluser", -3, "6.0.0", ADMIN, Handler::Immediate(deluser))
         .tips(ALL_NODES)
         .usage("<username> [<username> ...]")
         .complexity("O(1) amortized, for a typical user")
         .summary("Deletes users and closes their connections."),
-    sub("dryrun", -4, "7.0.0", ADMIN, Handler::Now(dryrun))
+    sub("dryrun", -4, "7.0.0", ADMIN, Handler::Immediate(dryrun))
         .usage("<username> <command> [<arg> ...]")
         .complexity("O(1)")
         .summary("Checks whether a user may run a command, without running it."),
-    sub("genpass", -2, "6.0.0", OWN, Handler::Now(genpass))
+    sub("genpass", -2, "6.0.0", BASE, Handler::Immediate(genpass))
         .usage("[<bits>]")
         .summary("Returns a random password, of 256 bits by default."),
-    sub("getuser", 3, "6.0.0", ADMIN, Handler::Now(getuser))
+    sub("getuser", 3, "6.0.0", ADMIN, Handler::Immediate(getuser))
         .usage("<username>")
         .complexity("O(N) where N is the number of the user's rules")
         .summary("Returns the permissions of a user."),
     sub("help", 2, "6.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
-    sub("list", 2, "6.0.0", ADMIN, Handler::Now(list))
+    sub("list", 2, "6.0.0", ADMIN, Handler::Immediate(list))
         .complexity(PER_USER)
         .summary("Returns all users in the format of an ACL file."),
-    sub("load", 2, "6.0.0", ADMIN, Handler::Later(load)).complexity(PER_USER).summary("Reloads the ACL file.")
+    sub("load", 2, "6.0.0", ADMIN, Handler::Async(load)).complexity(PER_USER).summary("Reloads the ACL file.")
         .differs("If the file sets no password for the user `default`, `requirepass` still applies; Redis then accepts clients without a password."),
-    sub("log", -2, "6.0.0", ADMIN, Handler::Now(log))
+    sub("log", -2, "6.0.0", ADMIN, Handler::Immediate(log))
         .usage("[<count> | RESET]")
         .complexity("O(N) where N is the number of entries returned")
         .summary("Returns the log of recent access denials, or clears it."),
-    sub("save", 2, "6.0.0", ADMIN, Handler::Later(save)).tips(ALL_NODES).complexity(PER_USER).summary("Writes all users to the ACL file."),
-    sub("setuser", -3, "6.0.0", ADMIN, Handler::Now(setuser))
+    sub("save", 2, "6.0.0", ADMIN, Handler::Async(save)).tips(ALL_NODES).complexity(PER_USER).summary("Writes all users to the ACL file."),
+    sub("setuser", -3, "6.0.0", ADMIN, Handler::Immediate(setuser))
         .tips(ALL_NODES)
         .usage("<username> [<rule> ...]")
         .complexity("O(N) where N is the number of rules given")
         .summary("Creates a user, or changes its permissions."),
-    sub("users", 2, "6.0.0", ADMIN, Handler::Now(users)).complexity(PER_USER).summary("Returns the names of all users."),
-    sub("whoami", 2, "6.0.0", OWN, Handler::Now(whoami)).summary("Returns the user of this connection."),
+    sub("users", 2, "6.0.0", ADMIN, Handler::Immediate(users)).complexity(PER_USER).summary("Returns the names of all users."),
+    sub("whoami", 2, "6.0.0", BASE, Handler::Immediate(whoami)).summary("Returns the user of this connection."),
 ];
 
-fn error(parts: &[&[u8]]) -> CommandError {
+fn error_from_parts(parts: &[&[u8]]) -> CommandError {
     CommandError::bytes(parts.concat())
 }
 
 /// Checks the arity of a subcommand that takes one optional argument.
-fn at_most_one(request: Request<'_>) -> Outcome {
+fn check_at_most_one_arg(request: Request<'_>) -> CommandResult {
     if request.len() <= 3 {
         return Ok(());
     }
     Err(CommandError::subcommand(request))
 }
 
-fn whoami(session: &mut Session, _: Request<'_>) -> Outcome {
+fn whoami(session: &mut Session, _: Request<'_>) -> CommandResult {
     let user = session.login().user().clone();
     session.reply().bulk(user.name());
     Ok(())
 }
 
-fn users(session: &mut Session, _: Request<'_>) -> Outcome {
+fn users(session: &mut Session, _: Request<'_>) -> CommandResult {
     let users = session.accounts().users();
     let mut reply = session.reply();
     reply.array(users.iter().len());
@@ -101,7 +101,7 @@ fn users(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn list(session: &mut Session, _: Request<'_>) -> Outcome {
+fn list(session: &mut Session, _: Request<'_>) -> CommandResult {
     let users = session.accounts().users();
     let mut reply = session.reply();
     reply.array(users.iter().len());
@@ -109,7 +109,7 @@ fn list(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn getuser(session: &mut Session, request: Request<'_>) -> Outcome {
+fn getuser(session: &mut Session, request: Request<'_>) -> CommandResult {
     let Some(user) = session.accounts().users().get(request.arg(2)).cloned() else {
         session.reply().null();
         return Ok(());
@@ -125,42 +125,42 @@ fn getuser(session: &mut Session, request: Request<'_>) -> Outcome {
     reply.array(hashes.len());
     hashes.for_each(|hash| reply.bulk(hash.as_bytes()));
     let mut selectors = user.selectors();
-    selectors.next().into_iter().for_each(|root| tell_selector(&mut reply, root));
+    selectors.next().into_iter().for_each(|root| write_selector(&mut reply, root));
     let others: Vec<&Selector> = selectors.collect();
     reply.bulk(b"selectors");
     reply.array(others.len());
     for selector in others {
         reply.map(3);
-        tell_selector(&mut reply, selector);
+        write_selector(&mut reply, selector);
     }
     Ok(())
 }
 
-fn tell_selector(reply: &mut Reply<'_>, selector: &Selector) {
+fn write_selector(reply: &mut Reply<'_>, selector: &Selector) {
     for (name, rules) in selector.parts() {
         reply.bulk(name.as_bytes());
         reply.bulk(&rules);
     }
 }
 
-fn setuser(session: &mut Session, request: Request<'_>) -> Outcome {
+fn setuser(session: &mut Session, request: Request<'_>) -> CommandResult {
     let name = request.arg(2);
-    if !acl::is_name(name) {
+    if !acl::is_valid_user_name(name) {
         return Err(CommandError::fixed("ERR Usernames can't contain spaces or null characters"));
     }
     let rules = acl::merge_selectors(request.skip(3).iter())
-        .map_err(|open| error(&[b"ERR Unmatched parenthesis in acl selector starting at '", open, b"'."]))?;
+        .map_err(|open| error_from_parts(&[b"ERR Unmatched parenthesis in acl selector starting at '", open, b"'."]))?;
     session.change_users(|users| {
         users.set(name, &rules).map_err(|bad| {
-            let why = bad.why.to_string();
-            error(&[b"ERR Error in ACL SETUSER modifier '", &bad.rule, b"': ", why.as_bytes()])
+            let reason = bad.error.to_string();
+            error_from_parts(&[b"ERR Error in ACL SETUSER modifier '", &bad.rule, b"': ", reason.as_bytes()])
         })
     })?;
     session.reply().ok();
     Ok(())
 }
 
-fn deluser(session: &mut Session, request: Request<'_>) -> Outcome {
+fn deluser(session: &mut Session, request: Request<'_>) -> CommandResult {
     let names = request.skip(2);
     if names.iter().any(|name| name == acl::DEFAULT_USER) {
         return Err(CommandError::fixed("ERR The 'default' user cannot be removed"));
@@ -170,15 +170,15 @@ fn deluser(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn cat(session: &mut Session, request: Request<'_>) -> Outcome {
-    at_most_one(request)?;
+fn cat(session: &mut Session, request: Request<'_>) -> CommandResult {
+    check_at_most_one_arg(request)?;
     let catalog = session.accounts().users().catalog().clone();
     let names: Vec<&str> = match request.get(2) {
         None => catalog.category_names().collect(),
         Some(name) => {
             let category = std::str::from_utf8(name).ok().and_then(|name| catalog.category(name));
             let name = name.get(..name.len().min(128)).unwrap_or_default();
-            let category = category.ok_or_else(|| error(&[b"ERR Unknown category '", name, b"'"]))?;
+            let category = category.ok_or_else(|| error_from_parts(&[b"ERR Unknown category '", name, b"'"]))?;
             catalog.members(category).collect()
         }
     };
@@ -188,37 +188,37 @@ fn cat(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn genpass(session: &mut Session, request: Request<'_>) -> Outcome {
-    const WRONG: CommandError = CommandError::fixed(
+fn genpass(session: &mut Session, request: Request<'_>) -> CommandResult {
+    const INVALID_BITS: CommandError = CommandError::fixed(
         "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
     );
-    const NO_CHANCE: CommandError = CommandError::fixed("ERR cannot read random bytes from the operating system");
-    at_most_one(request)?;
+    const NO_RANDOMNESS: CommandError = CommandError::fixed("ERR cannot read random bytes from the operating system");
+    check_at_most_one_arg(request)?;
     let bits = request.get(2).map(integer).transpose()?.unwrap_or(acl::PASSWORD_BITS_DEFAULT as i64);
-    let bits = usize::try_from(bits).ok().filter(|bits| (1..=acl::PASSWORD_BITS_MAX).contains(bits)).ok_or(WRONG)?;
-    let password = acl::generate(bits).ok_or(NO_CHANCE)?;
+    let bits = usize::try_from(bits).ok().filter(|bits| (1..=acl::PASSWORD_BITS_MAX).contains(bits)).ok_or(INVALID_BITS)?;
+    let password = acl::generate(bits).ok_or(NO_RANDOMNESS)?;
     session.reply().bulk(password.as_bytes());
     Ok(())
 }
 
-fn dryrun(session: &mut Session, request: Request<'_>) -> Outcome {
+fn dryrun(session: &mut Session, request: Request<'_>) -> CommandResult {
     let users = session.accounts().users();
     let name = request.arg(2);
-    let user = users.get(name).ok_or_else(|| error(&[b"ERR User '", name, b"' not found"]))?;
-    let whole = request.skip(3);
-    let entry = table::find_whole(whole).ok_or_else(|| error(&[b"ERR Command '", whole.arg(0), b"' not found"]))?;
-    if !entry.command.takes(whole.len()) {
+    let user = users.get(name).ok_or_else(|| error_from_parts(&[b"ERR User '", name, b"' not found"]))?;
+    let inner = request.skip(3);
+    let entry = table::find_for_request(inner).ok_or_else(|| error_from_parts(&[b"ERR Command '", inner.arg(0), b"' not found"]))?;
+    if !entry.command.accepts_argc(inner.len()) {
         return Err(CommandError::arity(&entry.full_name));
     }
-    match rights::judge(user, users.catalog(), entry, whole) {
+    match permissions::authorize(user, users.catalog(), entry, inner) {
         Ok(()) => session.reply().ok(),
         Err(denied) => session.reply().bulk(&denied.explain(name)),
     }
     Ok(())
 }
 
-fn log(session: &mut Session, request: Request<'_>) -> Outcome {
-    at_most_one(request)?;
+fn log(session: &mut Session, request: Request<'_>) -> CommandResult {
+    check_at_most_one_arg(request)?;
     let count = match request.get(2) {
         Some(word) if word.eq_ignore_ascii_case(b"reset") => {
             session.accounts().log().clear();
@@ -226,7 +226,7 @@ fn log(session: &mut Session, request: Request<'_>) -> Outcome {
             return Ok(());
         }
         Some(count) => usize::try_from(integer(count)?).unwrap_or(0),
-        None => SHOWN_DEFAULT,
+        None => LOG_COUNT_DEFAULT,
     };
     let now_ms = session.wall_ms();
     let records: Vec<_> = session.accounts().log().records().take(count).cloned().collect();
@@ -237,10 +237,10 @@ fn log(session: &mut Session, request: Request<'_>) -> Outcome {
         reply.bulk(b"count");
         reply.integer(record.count as i64);
         for (name, value) in [
-            ("reason", record.refusal.reason.name().as_bytes()),
-            ("context", record.refusal.context.name().as_bytes()),
-            ("object", &record.refusal.object),
-            ("username", &record.refusal.user),
+            ("reason", record.denial.reason.name().as_bytes()),
+            ("context", record.denial.context.name().as_bytes()),
+            ("object", &record.denial.object),
+            ("username", &record.denial.user),
         ] {
             reply.bulk(name.as_bytes());
             reply.bulk(value);
@@ -262,7 +262,7 @@ fn log(session: &mut Session, request: Request<'_>) -> Outcome {
 }
 
 /// Returns the path of the ACL file, or an error if none is configured.
-fn file(session: &Session) -> Result<PathBuf, CommandError> {
+fn acl_file(session: &Session) -> Result<PathBuf, CommandError> {
     const NO_FILE: CommandError = CommandError::fixed(
         "ERR This Redis instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER \
          command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in order to store \
@@ -271,13 +271,13 @@ fn file(session: &Session) -> Result<PathBuf, CommandError> {
     session.settings().aclfile.clone().ok_or(NO_FILE)
 }
 
-fn load<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn load<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let (path, known) = (file(session)?, Arc::clone(&session.accounts().users()));
-        let read = session.off_core(move || known.read_file(&path)).await;
-        let read = read.map_err(|why| error(&[b"ERR ", why.trim_end().as_bytes()]))?;
+        let (path, current) = (acl_file(session)?, Arc::clone(&session.accounts().users()));
+        let loaded = session.off_core(move || current.read_file(&path)).await;
+        let loaded = loaded.map_err(|reason| error_from_parts(&[b"ERR ", reason.trim_end().as_bytes()]))?;
         session.change_users(|users| {
-            users.replace(read);
+            users.replace(loaded);
             Ok(())
         })?;
         session.reply().ok();
@@ -285,15 +285,15 @@ fn load<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome
     })
 }
 
-fn save<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn save<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
     const FAILED: CommandError = CommandError::fixed(
         "ERR There was an error trying to save the ACLs. Please check the server logs for more information",
     );
     Box::pin(async move {
-        let (path, users) = (file(session)?, Arc::clone(&session.accounts().users()));
-        let shown = path.display().to_string();
-        if let Err(why) = session.off_core(move || users.write_file(&path)).await {
-            tracing::warn!(error.message = %why, "cannot write the ACL file {shown}");
+        let (path, users) = (acl_file(session)?, Arc::clone(&session.accounts().users()));
+        let path_text = path.display().to_string();
+        if let Err(error) = session.off_core(move || users.write_file(&path)).await {
+            tracing::warn!(error.message = %error, "cannot write the ACL file {path_text}");
             return Err(FAILED);
         }
         session.reply().ok();

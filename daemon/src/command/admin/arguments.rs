@@ -66,7 +66,7 @@ pub fn usage(command: &Command, full_name: &str) -> &'static str {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Kind {
+enum ArgumentKind {
     /// A literal keyword.
     Token,
     /// A value, optionally preceded by a keyword.
@@ -80,28 +80,28 @@ enum Kind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Argument {
     name: String,
-    kind: Kind,
+    kind: ArgumentKind,
     optional: bool,
     multiple: bool,
 }
 
 impl Argument {
-    fn new(name: &str, kind: Kind) -> Argument {
+    fn new(name: &str, kind: ArgumentKind) -> Argument {
         Argument { name: name.to_ascii_lowercase(), kind, optional: false, multiple: false }
     }
 
     /// Combines a sequence of arguments into one.
-    fn of(mut row: Vec<Argument>) -> Option<Argument> {
-        match row.len() {
-            0 | 1 => row.pop(),
-            _ => Some(Argument::new(&row[0].name.clone(), Kind::Block(row))),
+    fn from_sequence(mut sequence: Vec<Argument>) -> Option<Argument> {
+        match sequence.len() {
+            0 | 1 => sequence.pop(),
+            _ => Some(Argument::new(&sequence[0].name.clone(), ArgumentKind::Block(sequence))),
         }
     }
 }
 
 /// Splits a usage string into words and punctuation.
-fn signs(usage: &str) -> Vec<&str> {
-    let mut signs = Vec::new();
+fn tokenize(usage: &str) -> Vec<&str> {
+    let mut tokens = Vec::new();
     let mut rest = usage.trim_start();
     while let Some(first) = rest.chars().next() {
         let len = match first {
@@ -109,89 +109,89 @@ fn signs(usage: &str) -> Vec<&str> {
             '<' => rest.find('>').map_or(rest.len(), |end| end + 1),
             _ => rest.find(|letter: char| letter.is_whitespace() || "[]()|<".contains(letter)).unwrap_or(rest.len()),
         };
-        let (sign, left) = rest.split_at(len);
-        signs.push(sign);
-        rest = left.trim_start();
+        let (token, remainder) = rest.split_at(len);
+        tokens.push(token);
+        rest = remainder.trim_start();
     }
-    signs
+    tokens
 }
 
-struct Parser<'a> {
-    signs: std::iter::Peekable<std::vec::IntoIter<&'a str>>,
+struct UsageParser<'a> {
+    tokens: std::iter::Peekable<std::vec::IntoIter<&'a str>>,
 }
 
-impl Parser<'_> {
+impl UsageParser<'_> {
     /// Parses up to a closing bracket or the end. The flag is `true` if the sequence repeats.
-    fn row(&mut self, in_brackets: bool) -> (Vec<Argument>, bool) {
-        let (mut rows, mut repeats, mut joins) = (vec![Vec::new()], false, false);
-        while let Some(sign) = self.signs.next() {
-            let argument = match sign {
+    fn parse_sequence(&mut self, in_brackets: bool) -> (Vec<Argument>, bool) {
+        let (mut branches, mut repeats, mut after_bar) = (vec![Vec::new()], false, false);
+        while let Some(token) = self.tokens.next() {
+            let argument = match token {
                 "]" | ")" => break,
                 "..." => {
                     repeats = true;
                     continue;
                 }
                 "|" if in_brackets => {
-                    rows.push(Vec::new());
+                    branches.push(Vec::new());
                     continue;
                 }
                 "|" => {
-                    joins = true;
+                    after_bar = true;
                     continue;
                 }
                 "[" => {
-                    let (inner, more) = self.row(true);
-                    let row: &mut Vec<Argument> = rows.last_mut().expect("there is always at least one branch");
+                    let (inner, inner_repeats) = self.parse_sequence(true);
+                    let sequence: &mut Vec<Argument> = branches.last_mut().expect("there is always at least one branch");
                     // `<key> [<key> ...]` is a single argument that occurs one or more times.
-                    if more && !inner.is_empty() && row.ends_with(&inner) {
-                        let before = row.split_off(row.len() - inner.len());
-                        row.extend(Argument::of(before).map(|argument| Argument { multiple: true, ..argument }));
+                    if inner_repeats && !inner.is_empty() && sequence.ends_with(&inner) {
+                        let before = sequence.split_off(sequence.len() - inner.len());
+                        sequence.extend(Argument::from_sequence(before).map(|argument| Argument { multiple: true, ..argument }));
                         continue;
                     }
-                    let Some(inner) = Argument::of(inner) else { continue };
-                    Argument { optional: true, multiple: more || inner.multiple, ..inner }
+                    let Some(inner) = Argument::from_sequence(inner) else { continue };
+                    Argument { optional: true, multiple: inner_repeats || inner.multiple, ..inner }
                 }
-                "(" => match Argument::of(self.row(true).0) {
+                "(" => match Argument::from_sequence(self.parse_sequence(true).0) {
                     Some(inner) => inner,
                     None => continue,
                 },
                 // In `LEFT | RIGHT <timeout>`, the value belongs to neither keyword.
-                word if joins && value(word).is_none() => Argument::new(word, Kind::Token),
-                word => self.word(word),
+                word if after_bar && placeholder_name(word).is_none() => Argument::new(word, ArgumentKind::Token),
+                word => self.parse_word(word),
             };
-            let row = rows.last_mut().expect("there is always at least one branch");
-            match row.last_mut() {
-                Some(last) if std::mem::take(&mut joins) => match &mut last.kind {
-                    Kind::OneOf(others) => others.push(argument),
-                    _ => *last = Argument::new(&last.name.clone(), Kind::OneOf(vec![last.clone(), argument])),
+            let sequence = branches.last_mut().expect("there is always at least one branch");
+            match sequence.last_mut() {
+                Some(last) if std::mem::take(&mut after_bar) => match &mut last.kind {
+                    ArgumentKind::OneOf(alternatives) => alternatives.push(argument),
+                    _ => *last = Argument::new(&last.name.clone(), ArgumentKind::OneOf(vec![last.clone(), argument])),
                 },
-                _ => row.push(argument),
+                _ => sequence.push(argument),
             }
         }
-        if rows.len() == 1 {
-            return (rows.pop().unwrap_or_default(), repeats);
+        if branches.len() == 1 {
+            return (branches.pop().unwrap_or_default(), repeats);
         }
-        let others: Vec<Argument> = rows.into_iter().filter_map(Argument::of).collect();
-        let name = others.first().map_or_else(String::new, |first| first.name.clone());
-        (vec![Argument::new(&name, Kind::OneOf(others))], repeats)
+        let alternatives: Vec<Argument> = branches.into_iter().filter_map(Argument::from_sequence).collect();
+        let name = alternatives.first().map_or_else(String::new, |first| first.name.clone());
+        (vec![Argument::new(&name, ArgumentKind::OneOf(alternatives))], repeats)
     }
 
-    fn word(&mut self, word: &str) -> Argument {
-        if let Some(name) = value(word) {
-            return Argument::new(name, Kind::Value { token: None });
+    fn parse_word(&mut self, parse_word: &str) -> Argument {
+        if let Some(name) = placeholder_name(parse_word) {
+            return Argument::new(name, ArgumentKind::Value { token: None });
         }
-        match self.signs.peek().copied().and_then(value) {
+        match self.tokens.peek().copied().and_then(placeholder_name) {
             Some(name) => {
-                self.signs.next();
-                Argument::new(name, Kind::Value { token: Some(word.to_owned()) })
+                self.tokens.next();
+                Argument::new(name, ArgumentKind::Value { token: Some(parse_word.to_owned()) })
             }
-            None => Argument::new(word, Kind::Token),
+            None => Argument::new(parse_word, ArgumentKind::Token),
         }
     }
 }
 
 /// Returns the name of the placeholder, if `word` is one.
-fn value(word: &str) -> Option<&str> {
+fn placeholder_name(word: &str) -> Option<&str> {
     if let Some(name) = word.strip_prefix('<') {
         return Some(name.trim_end_matches('>'));
     }
@@ -199,7 +199,7 @@ fn value(word: &str) -> Option<&str> {
 }
 
 pub fn parse(usage: &str) -> Vec<Argument> {
-    Parser { signs: signs(usage).into_iter().peekable() }.row(false).0
+    UsageParser { tokens: tokenize(usage).into_iter().peekable() }.parse_sequence(false).0
 }
 
 /// Returns the Redis argument type for a placeholder name.
@@ -216,14 +216,14 @@ fn type_of(name: &str) -> &'static str {
     }
 }
 
-pub fn tell(arguments: &[Argument], reply: &mut Reply<'_>) {
+pub fn write_arguments(arguments: &[Argument], reply: &mut Reply<'_>) {
     reply.array(arguments.len());
     for argument in arguments {
         let (kind, token, inner): (&str, Option<&str>, &[Argument]) = match &argument.kind {
-            Kind::Token => ("pure-token", Some(argument.name.as_str()), &[]),
-            Kind::Value { token } => (type_of(&argument.name), token.as_deref(), &[]),
-            Kind::OneOf(inner) => ("oneof", None, inner),
-            Kind::Block(inner) => ("block", None, inner),
+            ArgumentKind::Token => ("pure-token", Some(argument.name.as_str()), &[]),
+            ArgumentKind::Value { token } => (type_of(&argument.name), token.as_deref(), &[]),
+            ArgumentKind::OneOf(inner) => ("oneof", None, inner),
+            ArgumentKind::Block(inner) => ("block", None, inner),
         };
         let flags: Vec<&str> = [(argument.optional, "optional"), (argument.multiple, "multiple")]
             .into_iter()
@@ -245,7 +245,7 @@ pub fn tell(arguments: &[Argument], reply: &mut Reply<'_>) {
         }
         if !inner.is_empty() {
             reply.bulk(b"arguments");
-            tell(inner, reply);
+            write_arguments(inner, reply);
         }
     }
 }
@@ -255,23 +255,23 @@ mod tests {
     use super::*;
 
     /// Formats arguments as `redis-cli` shows them.
-    fn shown(arguments: &[Argument], between: &str) -> String {
-        let one = |argument: &Argument| {
+    fn render(arguments: &[Argument], separator: &str) -> String {
+        let render_one = |argument: &Argument| {
             let text = match &argument.kind {
-                Kind::Token => argument.name.to_ascii_uppercase(),
-                Kind::Value { token: None } => argument.name.clone(),
-                Kind::Value { token: Some(token) } => format!("{token} {}", argument.name),
-                Kind::OneOf(inner) => shown(inner, "|"),
-                Kind::Block(inner) => shown(inner, " "),
+                ArgumentKind::Token => argument.name.to_ascii_uppercase(),
+                ArgumentKind::Value { token: None } => argument.name.clone(),
+                ArgumentKind::Value { token: Some(token) } => format!("{token} {}", argument.name),
+                ArgumentKind::OneOf(inner) => render(inner, "|"),
+                ArgumentKind::Block(inner) => render(inner, " "),
             };
             let text = if argument.multiple { format!("{text} [{text} ...]") } else { text };
             if argument.optional { format!("[{text}]") } else { text }
         };
-        arguments.iter().map(one).collect::<Vec<_>>().join(between)
+        arguments.iter().map(render_one).collect::<Vec<_>>().join(separator)
     }
 
     #[test]
-    fn usages_are_trees() {
+    fn usage_strings_parse_into_trees() {
         for (usage, expected) in [
             ("<key>", "key"),
             (
@@ -285,22 +285,22 @@ mod tests {
             ("[FILTERBY (MODULE <name>|PATTERN <pattern>)]", "[FILTERBY MODULE name|PATTERN pattern]"),
             ("", ""),
         ] {
-            assert_eq!(shown(&parse(usage), " "), expected, "{usage}");
+            assert_eq!(render(&parse(usage), " "), expected, "{usage}");
         }
     }
 
     #[test]
-    fn values_behind_a_choice_are_for_themselves() {
-        let [key, place, pivot] = parse("<key> BEFORE | AFTER <pivot>").try_into().unwrap();
-        assert_eq!((key.kind, pivot.kind), (Kind::Value { token: None }, Kind::Value { token: None }));
-        assert!(matches!(place.kind, Kind::OneOf(words) if words.iter().all(|word| word.kind == Kind::Token)));
+    fn a_value_after_a_choice_is_a_separate_argument() {
+        let [key, position, pivot] = parse("<key> BEFORE | AFTER <pivot>").try_into().unwrap();
+        assert_eq!((key.kind, pivot.kind), (ArgumentKind::Value { token: None }, ArgumentKind::Value { token: None }));
+        assert!(matches!(position.kind, ArgumentKind::OneOf(words) if words.iter().all(|word| word.kind == ArgumentKind::Token)));
     }
 
     #[test]
-    fn every_command_with_arguments_says_which() {
+    fn every_command_with_arguments_has_a_usage_string() {
         for command in crate::command::families::commands().filter(|command| command.subcommands.is_empty()) {
-            let without = command.arity == 1 || matches!(command.name, "quit" | "replconf");
-            assert!(without || !parse(usage(command, command.name)).is_empty(), "{}", command.name);
+            let is_exempt = command.arity == 1 || matches!(command.name, "quit" | "replconf");
+            assert!(is_exempt || !parse(usage(command, command.name)).is_empty(), "{}", command.name);
         }
         for (name, _) in USAGES {
             assert!(crate::command::table::find(name.as_bytes()).is_some(), "{name}");

@@ -4,9 +4,9 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use corering_cluster::status::{Cluster, ClusterReport, Does};
+use corering_cluster::status::{Cluster, ClusterReport, NodeRole};
 use corering_engine::runtime::LocalFuture;
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
 
 use crate::connection::session::Session;
@@ -18,44 +18,44 @@ fn cluster(session: &Session) -> Result<&Arc<dyn Cluster>, CommandError> {
     session.cluster().ok_or(CommandError::fixed("ERR This instance has cluster support disabled"))
 }
 
-fn refused(why: String) -> CommandError {
-    CommandError::text(format!("ERR {why}"))
+fn command_error(reason: String) -> CommandError {
+    CommandError::text(format!("ERR {reason}"))
 }
 
-pub fn start<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome> {
+pub fn start<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         if session.cluster().is_some() {
             return Err(CommandError::fixed("ERR this server is already a cluster node"));
         }
-        let answer = session.found_cluster().await.unwrap_or_else(|_| Err("the server is shutting down".to_owned()));
-        session.reply().bulk(answer.map_err(refused)?.as_bytes());
+        let invitation = session.create_cluster().await.unwrap_or_else(|_| Err("the server is shutting down".to_owned()));
+        session.reply().bulk(invitation.map_err(command_error)?.as_bytes());
         Ok(())
     })
 }
 
-pub fn invite(session: &mut Session, _: Request<'_>) -> Outcome {
+pub fn invite(session: &mut Session, _: Request<'_>) -> CommandResult {
     let text = cluster(session)?.invite();
     session.reply().bulk(text.as_bytes());
     Ok(())
 }
 
 /// Runs an operation that needs a quorum, off the shard's thread.
-async fn agree(session: &mut Session, node: &[u8], order: fn(&dyn Cluster, &str) -> Result<(), String>) -> Outcome {
+async fn run_with_quorum(session: &mut Session, node: &[u8], operation: fn(&dyn Cluster, &str) -> Result<(), String>) -> CommandResult {
     let (cluster, node) = (Arc::clone(cluster(session)?), String::from_utf8_lossy(node).into_owned());
-    session.off_core(move || order(&*cluster, &node)).await.map_err(refused)?;
+    session.off_core(move || operation(&*cluster, &node)).await.map_err(command_error)?;
     session.reply().ok();
     Ok(())
 }
 
-pub fn lead<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
-    Box::pin(agree(session, request.arg(2), |cluster, node| cluster.lead(node)))
+pub fn lead<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(run_with_quorum(session, request.arg(2), |cluster, node| cluster.transfer_leadership(node)))
 }
 
-pub fn remove<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
-    Box::pin(agree(session, request.arg(2), |cluster, node| cluster.remove(node)))
+pub fn remove<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(run_with_quorum(session, request.arg(2), |cluster, node| cluster.remove(node)))
 }
 
-pub fn status(session: &mut Session, _: Request<'_>) -> Outcome {
+pub fn status(session: &mut Session, _: Request<'_>) -> CommandResult {
     let report = cluster(session)?.report();
     write_status(&mut session.reply(), &report);
     Ok(())
@@ -78,9 +78,9 @@ pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
         reply.bulk(b"version");
         reply.bulk(node.version.as_bytes());
         reply.bulk(b"does");
-        reply.bulk(node.does.as_str().as_bytes());
+        reply.bulk(node.role.as_str().as_bytes());
         reply.bulk(b"behind");
-        match node.behind {
+        match node.lag_entries {
             Some(entries) => reply.integer(integer(entries)),
             None => reply.null(),
         }
@@ -113,7 +113,7 @@ pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
     }
 }
 
-pub fn info(session: &mut Session, _: Request<'_>) -> Outcome {
+pub fn info(session: &mut Session, _: Request<'_>) -> CommandResult {
     let report = cluster(session)?.report();
     let text = format!(
         "cluster_state:ok\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{SLOTS}\r\ncluster_slots_pfail:0\r\n\
@@ -126,28 +126,28 @@ pub fn info(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-pub fn my_id(session: &mut Session, _: Request<'_>) -> Outcome {
+pub fn my_id(session: &mut Session, _: Request<'_>) -> CommandResult {
     let id = cluster(session)?.report().own_id;
     session.reply().bulk(id.as_bytes());
     Ok(())
 }
 
-pub fn nodes(session: &mut Session, _: Request<'_>) -> Outcome {
+pub fn nodes(session: &mut Session, _: Request<'_>) -> CommandResult {
     let report = cluster(session)?.report();
-    session.reply().verbatim("txt", lines(&report).as_bytes());
+    session.reply().verbatim("txt", format_nodes(&report).as_bytes());
     Ok(())
 }
 
 /// Formats one line per node, as in Redis's `nodes.conf`.
-fn lines(report: &ClusterReport) -> String {
-    let leader = report.nodes.iter().find(|node| node.does == Does::Leads).map_or("-", |node| &node.id);
+fn format_nodes(report: &ClusterReport) -> String {
+    let leader = report.nodes.iter().find(|node| node.role == NodeRole::Leader).map_or("-", |node| &node.id);
     let mut text = String::new();
     for node in &report.nodes {
-        let cluster_port = node.nodes_address.rsplit_once(':').map_or("0", |(_, port)| port);
+        let cluster_port = node.cluster_address.rsplit_once(':').map_or("0", |(_, port)| port);
         let own = if node.id == report.own_id { "myself," } else { "" };
-        let (role, of, slots) = match node.does {
-            Does::Leads => ("master", "-", format!(" 0-{}", SLOTS - 1)),
-            Does::Votes | Does::Follows => ("slave", leader, String::new()),
+        let (role, of, slots) = match node.role {
+            NodeRole::Leader => ("master", "-", format!(" 0-{}", SLOTS - 1)),
+            NodeRole::Voter | NodeRole::Learner => ("slave", leader, String::new()),
         };
         let (id, address, term) = (&node.id, &node.address, report.term);
         let _ = writeln!(text, "{id} {address}@{cluster_port} {own}{role} {of} 0 0 {term} connected{slots}");
@@ -162,20 +162,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_as_redis_lists_them() {
+    fn nodes_are_listed_in_the_redis_format() {
         let node = |id: &str, does| NodeReport {
             id: id.to_owned(),
             number: 0,
             address: format!("10.0.0.{id}:6380"),
-            nodes_address: format!("10.0.0.{id}:16380"),
+            cluster_address: format!("10.0.0.{id}:16380"),
             version: String::new(),
-            does,
-            behind: Some(0),
+            role: does,
+            lag_entries: Some(0),
         };
-        let nodes = vec![node("1", Does::Leads), node("2", Does::Votes)];
+        let nodes = vec![node("1", NodeRole::Leader), node("2", NodeRole::Voter)];
         let report = ClusterReport { own_id: "1".to_owned(), term: 3, nodes, ..ClusterReport::default() };
         assert_eq!(
-            lines(&report),
+            format_nodes(&report),
             "1 10.0.0.1:6380@16380 myself,master - 0 0 3 connected 0-16383\n\
              2 10.0.0.2:6380@16380 slave 1 0 0 3 connected\n"
         );

@@ -3,38 +3,38 @@
 
 use corering_acl::glob;
 use corering_exec::config;
-use corering_exec::config::Known;
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::config::ConfigParameter;
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 use corering_tls::Tls;
 
-use crate::command::spec::{ALL_NODES, Categories, Command, Flags, Group, Handler};
+use crate::command::spec::{ALL_NODES, Categories, Command, Flags, CommandGroup, Handler};
 use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::LOADING).or(Flags::STALE);
 
 const fn sub(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, Group::Server, since, handler).flags(flags).categories(Categories::NONE)
+    Command::new(name, arity, CommandGroup::Server, since, handler).flags(flags).categories(Categories::NONE)
 }
 
-pub const COMMANDS: &[Command] = &[Command::new("config", -2, Group::Server, "2.0.0", Handler::Container)
+pub const COMMANDS: &[Command] = &[Command::new("config", -2, CommandGroup::Server, "2.0.0", Handler::Container)
     .complexity("Depends on subcommand.")
     .summary("Groups the subcommands for server settings.")
     .subcommands(SUBCOMMANDS)];
 
 const SUBCOMMANDS: &[Command] = &[
-    sub("get", -3, "2.0.0", ADMIN, Handler::Now(get))
+    sub("get", -3, "2.0.0", ADMIN, Handler::Immediate(get))
         .usage("<pattern> [<pattern> ...]")
         .complexity("O(N) where N is the number of patterns")
         .summary("Returns the settings that match a pattern.")
         .differs("`requirepass` is returned as the SHA-256 hash of the password. `CONFIG SET` also accepts that form."),
     sub("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
-    sub("resetstat", 2, "2.0.0", ADMIN, Handler::Now(resetstat)).tips(ALL_NODES).summary("Resets the counters of INFO to zero."),
-    sub("rewrite", 2, "2.8.0", ADMIN, Handler::Now(rewrite))
+    sub("resetstat", 2, "2.0.0", ADMIN, Handler::Immediate(resetstat)).tips(ALL_NODES).summary("Resets the counters of INFO to zero."),
+    sub("rewrite", 2, "2.8.0", ADMIN, Handler::Immediate(rewrite))
         .tips(ALL_NODES)
         .summary("Returns an error: the server does not modify its configuration file.")
         .differs("Not supported; edit the configuration file directly."),
-    sub("set", -4, "2.0.0", ADMIN, Handler::Now(set))
+    sub("set", -4, "2.0.0", ADMIN, Handler::Immediate(set))
         .usage("<setting> <value> [<setting> <value> ...]")
         .tips(ALL_NODES)
         .complexity("O(N) where N is the number of settings")
@@ -43,14 +43,14 @@ const SUBCOMMANDS: &[Command] = &[
             `tls-…-file` reloads all three files. Some settings can only be set [at startup](settings.md)."),
 ];
 
-fn get(session: &mut Session, request: Request<'_>) -> Outcome {
+fn get(session: &mut Session, request: Request<'_>) -> CommandResult {
     let settings = session.settings();
     let mut found: Vec<(&[u8], String)> = Vec::new();
-    for name in config::known_names() {
+    for name in config::parameter_names() {
         let matching = |pattern: &&[u8]| glob::matches_ignoring_case(pattern, name.as_bytes());
         // A name without wildcards is returned as the client spelled it.
         if let Some(pattern) = request.skip(2).iter().find(matching)
-            && let Some(setting) = config::known(name)
+            && let Some(setting) = config::find_parameter(name)
         {
             found.push((if glob::is_literal(pattern) { pattern } else { name.as_bytes() }, setting.get(settings)));
         }
@@ -64,38 +64,38 @@ fn get(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn set(session: &mut Session, request: Request<'_>) -> Outcome {
+fn set(session: &mut Session, request: Request<'_>) -> CommandResult {
     let pairs = request.skip(2);
     if !pairs.len().is_multiple_of(2) {
         return Err(CommandError::SYNTAX);
     }
-    let mut changes: Vec<(Known, &str)> = Vec::new();
+    let mut changes: Vec<(ConfigParameter, &str)> = Vec::new();
     for (i, name) in pairs.iter().enumerate().step_by(2) {
-        let Some(setting) = std::str::from_utf8(name).ok().and_then(config::known) else {
+        let Some(setting) = std::str::from_utf8(name).ok().and_then(config::find_parameter) else {
             let text = b"ERR Unknown option or number of arguments for CONFIG SET - '";
             return Err(CommandError::bytes([&text[..], name, b"'"].concat()));
         };
         if changes.iter().any(|(other, _)| other.name() == setting.name()) {
-            return failed(name, "duplicate parameter");
+            return set_failed(name, "duplicate parameter");
         }
         let Ok(value) = std::str::from_utf8(pairs.arg(i + 1)) else {
-            return failed(name, "argument must be text in UTF-8");
+            return set_failed(name, "argument must be text in UTF-8");
         };
         changes.push((setting, value));
     }
     let mut settings = session.settings().clone();
     for (setting, value) in &changes {
-        if let Err(why) = setting.change(&mut settings, value) {
-            return failed(setting.name().as_bytes(), &why.0);
+        if let Err(reason) = setting.change(&mut settings, value) {
+            return set_failed(setting.name().as_bytes(), &reason.0);
         }
     }
     // Reload even if the path is unchanged, because the file may hold a new certificate.
-    let is_of_tls = |setting: &Known| matches!(setting, Known::Ours(setting) if setting.name.starts_with("tls"));
-    let tls = match changes.iter().find(|(setting, _)| is_of_tls(setting)) {
+    let is_tls_setting = |setting: &ConfigParameter| matches!(setting, ConfigParameter::Native(setting) if setting.name.starts_with("tls"));
+    let tls = match changes.iter().find(|(setting, _)| is_tls_setting(setting)) {
         None => None,
         Some((setting, _)) => match Tls::load(&settings) {
             Ok(tls) => Some(tls),
-            Err(why) => return failed(setting.name().as_bytes(), &why),
+            Err(reason) => return set_failed(setting.name().as_bytes(), &reason),
         },
     };
     if changes.iter().any(|(setting, _)| setting.name() == "requirepass") {
@@ -118,17 +118,17 @@ fn set(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn failed(name: &[u8], why: &str) -> Outcome {
+fn set_failed(name: &[u8], reason: &str) -> CommandResult {
     let head = b"ERR CONFIG SET failed (possibly related to argument '";
-    Err(CommandError::bytes([&head[..], name, b"') - ", why.as_bytes()].concat()))
+    Err(CommandError::bytes([&head[..], name, b"') - ", reason.as_bytes()].concat()))
 }
 
-fn resetstat(session: &mut Session, _: Request<'_>) -> Outcome {
+fn resetstat(session: &mut Session, _: Request<'_>) -> CommandResult {
     session.stats().reset(session.engine_stats().lock_counts());
     session.reply().ok();
     Ok(())
 }
 
-fn rewrite(_: &mut Session, _: Request<'_>) -> Outcome {
+fn rewrite(_: &mut Session, _: Request<'_>) -> CommandResult {
     Err(CommandError::fixed("ERR CONFIG REWRITE is not supported: edit the configuration file directly"))
 }

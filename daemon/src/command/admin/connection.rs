@@ -1,41 +1,41 @@
 //! Connection commands: protocol version, database selection and authentication.
 
-use corering_acl::{DEFAULT_USER, Reason};
-use corering_exec::errors::{CommandError, Outcome};
+use corering_acl::{DEFAULT_USER, DenialReason};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Protocol, Request, parse_i64};
-use corering_types::args::{database, valid_name};
+use corering_types::args::{parse_database, validate_name};
 
 use super::pubsub;
-use crate::command::rights;
-use crate::command::spec::{Categories, Command, Flags, Group, Handler};
+use crate::command::permissions;
+use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
 use crate::connection::session::Session;
 
-const EARLY: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE).or(Flags::FAST);
+const BASE: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE).or(Flags::FAST);
 /// Flags of the commands that are allowed before authentication.
-const ALWAYS: Flags = EARLY.or(Flags::NO_AUTH).or(Flags::ALLOW_BUSY);
+const BEFORE_AUTH: Flags = BASE.or(Flags::NO_AUTH).or(Flags::ALLOW_BUSY);
 const PLAIN: Flags = Flags::LOADING.or(Flags::STALE).or(Flags::FAST);
 
 const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, Group::Connection, since, handler).flags(flags).categories(Categories::CONNECTION)
+    Command::new(name, arity, CommandGroup::Connection, since, handler).flags(flags).categories(Categories::CONNECTION)
 }
 
 pub const COMMANDS: &[Command] = &[
-    row("auth", -2, "1.0.0", ALWAYS, Handler::Now(auth)).summary("Authenticates the connection."),
-    row("hello", -1, "6.0.0", ALWAYS, Handler::Now(hello))
+    row("auth", -2, "1.0.0", BEFORE_AUTH, Handler::Immediate(auth)).summary("Authenticates the connection."),
+    row("hello", -1, "6.0.0", BEFORE_AUTH, Handler::Immediate(hello))
         .differs("The version reported is the setting `redis-version`.")
         .summary("Selects the protocol version, and optionally authenticates and names the connection."),
-    row("ping", -1, "1.0.0", Flags::FAST, Handler::Now(ping))
+    row("ping", -1, "1.0.0", Flags::FAST, Handler::Immediate(ping))
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .summary("Returns PONG, or the given message."),
-    row("echo", 2, "1.0.0", PLAIN, Handler::Now(echo)).summary("Returns the given message."),
-    row("quit", -1, "1.0.0", ALWAYS, Handler::Now(quit)).summary("Closes the connection."),
-    row("reset", 1, "6.2.0", ALWAYS, Handler::Now(reset)).summary("Resets the connection to its initial state."),
-    row("select", 2, "1.0.0", PLAIN, Handler::Now(select)).summary("Selects the database for this connection."),
+    row("echo", 2, "1.0.0", PLAIN, Handler::Immediate(echo)).summary("Returns the given message."),
+    row("quit", -1, "1.0.0", BEFORE_AUTH, Handler::Immediate(quit)).summary("Closes the connection."),
+    row("reset", 1, "6.2.0", BEFORE_AUTH, Handler::Immediate(reset)).summary("Resets the connection to its initial state."),
+    row("select", 2, "1.0.0", PLAIN, Handler::Immediate(select)).summary("Selects the database for this connection."),
 ];
 
-fn ping(session: &mut Session, request: Request<'_>) -> Outcome {
+fn ping(session: &mut Session, request: Request<'_>) -> CommandResult {
     match request.len() {
-        1 | 2 if pubsub::pong(session, request) => {}
+        1 | 2 if pubsub::try_subscriber_pong(session, request) => {}
         1 => session.reply().simple("PONG"),
         2 => session.reply().bulk(request.arg(1)),
         _ => return Err(CommandError::arity("ping")),
@@ -43,30 +43,30 @@ fn ping(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn echo(session: &mut Session, request: Request<'_>) -> Outcome {
+fn echo(session: &mut Session, request: Request<'_>) -> CommandResult {
     session.reply().bulk(request.arg(1));
     Ok(())
 }
 
-fn quit(session: &mut Session, _: Request<'_>) -> Outcome {
+fn quit(session: &mut Session, _: Request<'_>) -> CommandResult {
     session.reply().ok();
     session.close_after_reply();
     Ok(())
 }
 
-fn reset(session: &mut Session, _: Request<'_>) -> Outcome {
+fn reset(session: &mut Session, _: Request<'_>) -> CommandResult {
     session.reset();
     session.reply().simple("RESET");
     Ok(())
 }
 
-fn select(session: &mut Session, request: Request<'_>) -> Outcome {
-    session.select(database(request.arg(1))?);
+fn select(session: &mut Session, request: Request<'_>) -> CommandResult {
+    session.select(parse_database(request.arg(1))?);
     session.reply().ok();
     Ok(())
 }
 
-fn auth(session: &mut Session, request: Request<'_>) -> Outcome {
+fn auth(session: &mut Session, request: Request<'_>) -> CommandResult {
     let (user, password) = match request.len() {
         2 if session.accounts().users().default_user().needs_no_password() => {
             return Err(CommandError::fixed(
@@ -84,16 +84,16 @@ fn auth(session: &mut Session, request: Request<'_>) -> Outcome {
 }
 
 /// Authenticates the connection as `user`. A failure is logged and recorded in ACL LOG.
-fn log_in(session: &mut Session, user: &[u8], password: &[u8], command: &[u8]) -> Outcome {
+fn log_in(session: &mut Session, user: &[u8], password: &[u8], command: &[u8]) -> CommandResult {
     if session.authenticate(user, password) {
         return Ok(());
     }
     tracing::warn!(client.address = %session.info().addr, "a client gave a wrong password");
-    rights::note(session, Reason::Auth, rights::context(session), command, user);
+    permissions::log_denial(session, DenialReason::Auth, permissions::log_context(session), command, user);
     Err(CommandError::WRONG_PASS)
 }
 
-fn hello(session: &mut Session, request: Request<'_>) -> Outcome {
+fn hello(session: &mut Session, request: Request<'_>) -> CommandResult {
     let mut protocol = session.protocol();
     if let Some(version) = request.get(1) {
         protocol = match parse_i64(version) {
@@ -108,17 +108,17 @@ fn hello(session: &mut Session, request: Request<'_>) -> Outcome {
     let (mut credentials, mut name) = (None, None);
     let mut words = request.skip(2);
     while let Some(word) = words.get(0) {
-        let taken = if word.eq_ignore_ascii_case(b"auth") && words.len() > 2 {
+        let consumed = if word.eq_ignore_ascii_case(b"auth") && words.len() > 2 {
             credentials = Some((words.arg(1), words.arg(2)));
             3
         } else if word.eq_ignore_ascii_case(b"setname") && words.len() > 1 {
-            valid_name("Client names", words.arg(1))?;
+            validate_name("Client names", words.arg(1))?;
             name = Some(words.arg(1));
             2
         } else {
             return Err(CommandError::bytes([b"ERR Syntax error in HELLO option '", word, b"'"].concat()));
         };
-        words = words.skip(taken);
+        words = words.skip(consumed);
     }
     if let Some((user, password)) = credentials {
         log_in(session, user, password, request.arg(0))?;
@@ -158,11 +158,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_no_blanks() {
-        assert!(valid_name("Client names", b"web-1").is_ok());
-        assert!(valid_name("Client names", b"").is_ok());
+    fn names_must_be_printable_ascii_without_spaces() {
+        assert!(validate_name("Client names", b"web-1").is_ok());
+        assert!(validate_name("Client names", b"").is_ok());
         for name in [&b"a b"[..], b"a\n", b"\xff", b"\0"] {
-            assert!(valid_name("Client names", name).is_err());
+            assert!(validate_name("Client names", name).is_err());
         }
     }
 }

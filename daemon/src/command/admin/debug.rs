@@ -9,18 +9,18 @@ use corering_acl::glob;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{Expiry, ScanRange, WriteBatch, WriteOptions};
 use corering_exec::config::DebugCommand;
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::found::{Found, type_name};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::key_view::{KeyView, type_name};
 use corering_lua::Sha;
 use corering_resp::{Protocol, Request};
 use corering_types::args::integer;
-use corering_types::key::portable;
+use corering_types::key::rdb_value;
 
-use crate::command::spec::{Categories, Command, Flags, Group, Handler};
-use crate::connection::saves::{Save, SaveStart};
+use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::connection::saves::{SaveKind, SaveStart};
 use crate::connection::session::Session;
 
-pub const COMMANDS: &[Command] = &[Command::new("debug", -2, Group::Server, "1.0.0", Handler::Later(debug))
+pub const COMMANDS: &[Command] = &[Command::new("debug", -2, CommandGroup::Server, "1.0.0", Handler::Async(debug))
     .flags(Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::LOADING).or(Flags::STALE))
     .categories(Categories::NONE)
     .usage("<subcommand> [<arg> ...]")
@@ -77,7 +77,7 @@ fn is_allowed(session: &Session) -> bool {
     }
 }
 
-fn debug<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn debug<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         if !is_allowed(session) {
             return Err(NOT_ALLOWED);
@@ -102,7 +102,7 @@ fn debug<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
                 session.reply().ok();
             }
             (b"reload" | b"loadaof", _) => {
-                if let SaveStart::Started(done) = session.start_save(Save::Checkpoint) {
+                if let SaveStart::Started(done) = session.start_save(SaveKind::Checkpoint) {
                     done.await.map_err(CommandError::text)?;
                 }
                 session.reply().ok();
@@ -175,9 +175,9 @@ fn sleep(seconds: &[u8]) {
     std::thread::sleep(Duration::try_from_secs_f64(seconds).unwrap_or_default());
 }
 
-fn object(session: &mut Session, key: &[u8]) -> Outcome {
-    session.desk.look_here(key, |found, reply| {
-        let value = portable::read(found)?.ok_or(CommandError::fixed("ERR no such key"))?;
+fn object(session: &mut Session, key: &[u8]) -> CommandResult {
+    session.executor.inspect_in_place(key, |found, reply| {
+        let value = rdb_value::read(found)?.ok_or(CommandError::fixed("ERR no such key"))?;
         let kind = found.value.map_or("none", |value| type_name(value.kind));
         reply.simple(&format!(
             "Value at:0x0 refcount:1 encoding:{} serializedlength:{} lru:0 lru_seconds_idle:0 type:{kind}",
@@ -188,7 +188,7 @@ fn object(session: &mut Session, key: &[u8]) -> Outcome {
     })
 }
 
-fn protocol(session: &mut Session, kind: &[u8]) -> Outcome {
+fn protocol(session: &mut Session, kind: &[u8]) -> CommandResult {
     let is_resp3 = session.protocol() == Protocol::Resp3;
     let mut reply = session.reply();
     match kind.to_ascii_lowercase().as_slice() {
@@ -242,11 +242,11 @@ fn protocol(session: &mut Session, kind: &[u8]) -> Outcome {
 /// Number of keys that POPULATE writes in one batch.
 const KEYS_PER_BATCH: i64 = 512;
 
-async fn populate(session: &mut Session, request: Request<'_>) -> Outcome {
+async fn populate(session: &mut Session, request: Request<'_>) -> CommandResult {
     let count = integer(request.arg(2))?;
     let prefix = request.get(3).unwrap_or(b"key").to_vec();
     let size = request.get(4).map(integer).transpose()?.map(|size| usize::try_from(size).unwrap_or(0));
-    let (keyspace, options): (_, WriteOptions) = (session.keyspace(), session.asker().write_options(Expiry::NEVER));
+    let (keyspace, options): (_, WriteOptions) = (session.keyspace(), session.ctx().write_options(Expiry::NEVER));
     let mut next = 0;
     while next < count {
         let mut batch = WriteBatch::new();
@@ -277,16 +277,16 @@ fn hex(digest: &Digest) -> String {
 /// Returns the digest of a key's value, or zeros if the key does not exist.
 fn digest_of(session: &Session, key: &[u8]) -> Result<Digest, CommandError> {
     let keyspace = session.keyspace();
-    let dumped = session.client().look(key, |look| {
-        let found = Found::of(look, keyspace, key)?;
-        Ok::<_, CommandError>(portable::read(&found)?.map(|value| value.dump()))
+    let dumped = session.client().look(key, |view| {
+        let found = KeyView::new(view, keyspace, key)?;
+        Ok::<_, CommandError>(rdb_value::read(&found)?.map(|value| value.dump()))
     })??;
     Ok(dumped.map_or([0; 20], |bytes| Sha::of(&bytes).bytes()))
 }
 
 /// Replies with a digest of all databases that does not depend on the order of keys.
-async fn digest(session: &mut Session) -> Outcome {
-    let (before, mut all) = (session.keyspace(), [0; 20]);
+async fn digest(session: &mut Session) -> CommandResult {
+    let (selected, mut combined) = (session.keyspace(), [0; 20]);
     for database in 0..corering_exec::config::DATABASES {
         let keyspace = corering_engine::Keyspace(database);
         let client = session.client().clone();
@@ -302,17 +302,17 @@ async fn digest(session: &mut Session) -> Outcome {
             let value = match value {
                 Ok(value) => value,
                 Err(error) => {
-                    session.select(before);
+                    session.select(selected);
                     return Err(error);
                 }
             };
-            let ends = expiry.unix_ms().unwrap_or(0).to_be_bytes();
-            let one = Sha::of(&[&database.to_be_bytes()[..], &key, &value, &ends].concat()).bytes();
-            all.iter_mut().zip(one).for_each(|(byte, more)| *byte ^= more);
+            let expiry_bytes = expiry.unix_ms().unwrap_or(0).to_be_bytes();
+            let key_digest = Sha::of(&[&database.to_be_bytes()[..], &key, &value, &expiry_bytes].concat()).bytes();
+            combined.iter_mut().zip(key_digest).for_each(|(byte, other)| *byte ^= other);
         }
         session.yield_now().await;
     }
-    session.select(before);
-    session.reply().simple(&hex(&all));
+    session.select(selected);
+    session.reply().simple(&hex(&combined));
     Ok(())
 }

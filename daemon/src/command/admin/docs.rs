@@ -1,13 +1,13 @@
 //! COMMAND and its subcommands, which describe the command table to clients.
 
 use corering_acl::glob;
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
 
 use super::arguments;
-use crate::command::rights::access;
-use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
-use crate::command::table::Entry;
+use crate::command::permissions::key_access;
+use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::command::table::CommandEntry;
 use crate::command::{families, table};
 use crate::connection::session::Session;
 
@@ -17,49 +17,49 @@ const PER_NAME: &str = "O(N) where N is the number of commands requested";
 const PER_ARGUMENT: &str = "O(N) where N is the number of arguments";
 
 const fn sub(name: &'static str, arity: i32, since: &'static str, handler: Handler) -> Command {
-    Command::new(name, arity, Group::Server, since, handler).flags(FLAGS).categories(Categories::CONNECTION)
+    Command::new(name, arity, CommandGroup::Server, since, handler).flags(FLAGS).categories(Categories::CONNECTION)
 }
 
-pub const COMMANDS: &[Command] = &[sub("command", -1, "2.8.13", Handler::Now(all))
+pub const COMMANDS: &[Command] = &[sub("command", -1, "2.8.13", Handler::Immediate(describe_all))
     .tips(UNORDERED)
     .complexity("O(N) where N is the number of commands")
     .summary("Returns information about all commands.")
     .subcommands(SUBCOMMANDS)];
 
 const SUBCOMMANDS: &[Command] = &[
-    sub("count", 2, "2.8.13", Handler::Now(count)).summary("Returns the number of commands."),
-    sub("docs", -2, "7.0.0", Handler::Now(docs))
+    sub("count", 2, "2.8.13", Handler::Immediate(count)).summary("Returns the number of commands."),
+    sub("docs", -2, "7.0.0", Handler::Immediate(docs))
         .usage("[<command-name> ...]")
         .tips(UNORDERED)
         .complexity(PER_NAME)
         .summary("Returns the documentation of the named commands, or of all commands."),
-    sub("getkeys", -3, "2.8.13", Handler::Now(getkeys))
+    sub("getkeys", -3, "2.8.13", Handler::Immediate(getkeys))
         .usage("<full-command>")
         .complexity(PER_ARGUMENT)
         .summary("Returns the keys in a full command line."),
-    sub("getkeysandflags", -3, "7.0.0", Handler::Now(getkeysandflags))
+    sub("getkeysandflags", -3, "7.0.0", Handler::Immediate(getkeysandflags))
         .usage("<full-command>")
         .complexity(PER_ARGUMENT)
         .summary("Returns the keys in a full command line, with the access flags of each."),
     sub("help", 2, "5.0.0", Handler::Help).summary("Prints this help."),
-    sub("info", -2, "2.8.13", Handler::Now(info))
+    sub("info", -2, "2.8.13", Handler::Immediate(info))
         .usage("[<command-name> ...]")
         .tips(UNORDERED)
         .complexity(PER_NAME)
         .summary("Returns the arity, flags and key positions of the named commands, or of all commands."),
-    sub("list", -2, "7.0.0", Handler::Now(list))
+    sub("list", -2, "7.0.0", Handler::Immediate(list))
         .usage("[FILTERBY (MODULE <name>|ACLCAT <category>|PATTERN <pattern>)]")
         .tips(UNORDERED)
         .complexity("O(N) where N is the number of commands")
         .summary("Returns the names of the commands."),
 ];
 
-fn count(session: &mut Session, _: Request<'_>) -> Outcome {
+fn count(session: &mut Session, _: Request<'_>) -> CommandResult {
     session.reply().integer(table::count() as i64);
     Ok(())
 }
 
-fn all(session: &mut Session, _: Request<'_>) -> Outcome {
+fn describe_all(session: &mut Session, _: Request<'_>) -> CommandResult {
     let mut reply = session.reply();
     reply.array(table::count());
     for command in families::commands() {
@@ -68,14 +68,14 @@ fn all(session: &mut Session, _: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn info(session: &mut Session, request: Request<'_>) -> Outcome {
+fn info(session: &mut Session, request: Request<'_>) -> CommandResult {
     if request.len() == 2 {
-        return all(session, request);
+        return describe_all(session, request);
     }
     let mut reply = session.reply();
     reply.array(request.len() - 2);
     for name in request.skip(2).iter() {
-        match table::find_full(name) {
+        match table::find_by_full_name(name) {
             Some(entry) => describe(&mut reply, entry.command, &entry.full_name),
             None => reply.null(),
         }
@@ -90,7 +90,7 @@ fn words(reply: &mut Reply<'_>, words: &[&str]) {
     }
 }
 
-fn bulks(reply: &mut Reply<'_>, words: &[&str]) {
+fn write_bulk_set(reply: &mut Reply<'_>, words: &[&str]) {
     reply.set(words.len());
     for word in words {
         reply.bulk(word.as_bytes());
@@ -107,7 +107,7 @@ fn describe(reply: &mut Reply<'_>, command: &Command, full_name: &str) {
     reply.integer(last);
     reply.integer(step);
     words(reply, &command.all_categories().names());
-    bulks(reply, command.tips);
+    write_bulk_set(reply, command.tips);
     reply.set(command.keys.len());
     for keys in command.keys {
         describe_keys(reply, keys);
@@ -122,7 +122,7 @@ fn describe(reply: &mut Reply<'_>, command: &Command, full_name: &str) {
     }
 }
 
-fn describe_keys(reply: &mut Reply<'_>, keys: &Keys) {
+fn describe_keys(reply: &mut Reply<'_>, keys: &KeySpec) {
     reply.map(3 + usize::from(keys.notes.is_some()));
     if let Some(notes) = keys.notes {
         reply.bulk(b"notes");
@@ -144,9 +144,9 @@ fn describe_keys(reply: &mut Reply<'_>, keys: &Keys) {
     reply.bulk(b"begin_search");
     reply.map(2);
     reply.bulk(b"type");
-    reply.bulk(if keys.behind.is_some() { b"keyword" } else { b"index" });
+    reply.bulk(if keys.keyword.is_some() { b"keyword" } else { b"index" });
     reply.bulk(b"spec");
-    match keys.behind {
+    match keys.keyword {
         Some(word) => {
             reply.map(2);
             reply.bulk(b"keyword");
@@ -176,11 +176,11 @@ fn describe_keys(reply: &mut Reply<'_>, keys: &Keys) {
     }
 }
 
-fn docs(session: &mut Session, request: Request<'_>) -> Outcome {
+fn docs(session: &mut Session, request: Request<'_>) -> CommandResult {
     let named: Vec<(&Command, &str)> = if request.len() == 2 {
         families::commands().map(|command| (command, command.name)).collect()
     } else {
-        let entries = request.skip(2).iter().filter_map(table::find_full);
+        let entries = request.skip(2).iter().filter_map(table::find_by_full_name);
         entries.map(|entry| (entry.command, entry.full_name.as_str())).collect()
     };
     let mut reply = session.reply();
@@ -202,15 +202,15 @@ fn document(reply: &mut Reply<'_>, command: &Command, full_name: &str) {
         syntax.as_deref().map(|syntax| ("syntax", syntax)),
     ];
     reply.bulk(full_name.as_bytes());
-    let trees = usize::from(!arguments.is_empty()) + usize::from(!command.subcommands.is_empty());
-    reply.map(fields.iter().flatten().count() + trees);
+    let nested_count = usize::from(!arguments.is_empty()) + usize::from(!command.subcommands.is_empty());
+    reply.map(fields.iter().flatten().count() + nested_count);
     for (field, text) in fields.into_iter().flatten() {
         reply.bulk(field.as_bytes());
         reply.bulk(text.as_bytes());
     }
     if !arguments.is_empty() {
         reply.bulk(b"arguments");
-        arguments::tell(&arguments, reply);
+        arguments::write_arguments(&arguments, reply);
     }
     if command.subcommands.is_empty() {
         return;
@@ -233,10 +233,10 @@ pub fn syntax(command: &Command, full_name: &str) -> Option<String> {
     (command.arity == words).then_some(name)
 }
 
-fn list(session: &mut Session, request: Request<'_>) -> Outcome {
+fn list(session: &mut Session, request: Request<'_>) -> CommandResult {
     let filter: Filter = match request.len() {
         2 => Box::new(|_, _| true),
-        5 if request.arg(2).eq_ignore_ascii_case(b"filterby") => filter(request.arg(3), request.arg(4).to_vec())?,
+        5 if request.arg(2).eq_ignore_ascii_case(b"filterby") => parse_filter(request.arg(3), request.arg(4).to_vec())?,
         _ => return Err(CommandError::SYNTAX),
     };
     let mut names = Vec::new();
@@ -261,47 +261,47 @@ fn list(session: &mut Session, request: Request<'_>) -> Outcome {
 
 type Filter = Box<dyn Fn(&Command, &str) -> bool>;
 
-fn filter(by: &[u8], what: Vec<u8>) -> Result<Filter, CommandError> {
-    Ok(match by.to_ascii_lowercase().as_slice() {
+fn parse_filter(kind: &[u8], value: Vec<u8>) -> Result<Filter, CommandError> {
+    Ok(match kind.to_ascii_lowercase().as_slice() {
         // There are no modules, so no command matches.
         b"module" => Box::new(|_, _| false),
         b"aclcat" => {
-            let wanted = format!("@{}", String::from_utf8_lossy(&what).to_ascii_lowercase());
+            let wanted = format!("@{}", String::from_utf8_lossy(&value).to_ascii_lowercase());
             Box::new(move |command, _| command.all_categories().names().contains(&wanted.as_str()))
         }
-        b"pattern" => Box::new(move |_, name| glob::matches_ignoring_case(&what, name.as_bytes())),
+        b"pattern" => Box::new(move |_, name| glob::matches_ignoring_case(&value, name.as_bytes())),
         _ => return Err(CommandError::SYNTAX),
     })
 }
 
 /// Resolves the command line that starts at the third argument. Returns its table entry and its
 /// arguments.
-fn whole_command<'a>(request: Request<'a>) -> Result<(&'static Entry, Request<'a>), CommandError> {
+fn resolve_inner_command<'a>(request: Request<'a>) -> Result<(&'static CommandEntry, Request<'a>), CommandError> {
     const UNKNOWN: CommandError = CommandError::fixed("ERR Invalid command specified");
-    let whole = request.skip(2);
-    let mut entry = table::find(whole.arg(0)).ok_or(UNKNOWN)?;
-    if !entry.subcommands.is_empty() && whole.len() > 1 {
-        entry = table::find_sub(entry, whole.arg(1)).ok_or(UNKNOWN)?;
+    let inner = request.skip(2);
+    let mut entry = table::find(inner.arg(0)).ok_or(UNKNOWN)?;
+    if !entry.subcommands.is_empty() && inner.len() > 1 {
+        entry = table::find_sub(entry, inner.arg(1)).ok_or(UNKNOWN)?;
     }
     if entry.command.keys.iter().all(|keys| keys.access.has(Access::NOT_KEY)) {
         return Err(CommandError::fixed("ERR The command has no key arguments"));
     }
-    if !entry.command.takes(whole.len()) {
+    if !entry.command.accepts_argc(inner.len()) {
         return Err(CommandError::fixed("ERR Invalid number of arguments specified for command"));
     }
-    Ok((entry, whole))
+    Ok((entry, inner))
 }
 
 /// Returns the keys of the command line that starts at the third argument, with the access flags of
 /// each.
 fn keys_of(request: Request<'_>) -> Result<Vec<(&[u8], Access)>, CommandError> {
-    let (entry, whole) = whole_command(request)?;
+    let (entry, inner) = resolve_inner_command(request)?;
     let mut found = Vec::new();
-    if !entry.command.keys.iter().any(|keys| keys.lack_some(whole)) {
+    if !entry.command.keys.iter().any(|keys| keys.has_invalid_count(inner)) {
         for keys in entry.command.keys {
             // INCOMPLETE describes the key spec, not the key.
-            let access = Access(access(entry, keys, whole).0 & !Access::INCOMPLETE.0);
-            found.extend(keys.positions(whole).map(|place| (whole.arg(place), access)));
+            let access = Access(key_access(entry, keys, inner).0 & !Access::INCOMPLETE.0);
+            found.extend(keys.positions(inner).map(|position| (inner.arg(position), access)));
         }
     }
     if found.is_empty() && !entry.command.flags.has(Flags::NO_MANDATORY_KEYS) {
@@ -310,7 +310,7 @@ fn keys_of(request: Request<'_>) -> Result<Vec<(&[u8], Access)>, CommandError> {
     Ok(found)
 }
 
-fn getkeys(session: &mut Session, request: Request<'_>) -> Outcome {
+fn getkeys(session: &mut Session, request: Request<'_>) -> CommandResult {
     let found = keys_of(request)?;
     let mut reply = session.reply();
     reply.array(found.len());
@@ -318,7 +318,7 @@ fn getkeys(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn getkeysandflags(session: &mut Session, request: Request<'_>) -> Outcome {
+fn getkeysandflags(session: &mut Session, request: Request<'_>) -> CommandResult {
     let found = keys_of(request)?;
     let mut reply = session.reply();
     reply.array(found.len());

@@ -5,18 +5,18 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use corering_acl::Reason;
+use corering_acl::DenialReason;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::shard::stages::Stage;
 use corering_engine::{Durability, Keyspace};
 use corering_exec::config;
 use corering_exec::config::DATABASES;
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_counts::KeyCount;
 use corering_resp::Request;
-use corering_types::key::scan::Counting;
+use corering_types::key::scan::CountScan;
 
-use crate::connection::saves::Save;
+use crate::connection::saves::SaveKind;
 use crate::connection::session::Session;
 use crate::process::Process;
 
@@ -40,11 +40,11 @@ const SECTIONS: &[&str] = &[
     "keyspace",
 ];
 
-pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let wanted = wanted(request);
+        let requested = requested_sections(request);
         let mut text = String::new();
-        for section in SECTIONS.iter().filter(|section| wanted.contains(section)) {
+        for section in SECTIONS.iter().filter(|section| requested.contains(section)) {
             if !text.is_empty() {
                 text.push_str("\r\n");
             }
@@ -79,14 +79,14 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
 }
 
 /// Sections with one line per command. They are not part of the default output.
-const LONG: [&str; 2] = ["commandstats", "latencystats"];
+const PER_COMMAND_SECTIONS: [&str; 2] = ["commandstats", "latencystats"];
 
-fn wanted(request: Request<'_>) -> Vec<&'static str> {
+fn requested_sections(request: Request<'_>) -> Vec<&'static str> {
     let named: Vec<Vec<u8>> = request.skip(1).iter().map(<[u8]>::to_ascii_lowercase).collect();
     let all = named.iter().any(|name| matches!(name.as_slice(), b"all" | b"everything"));
     let default = named.is_empty() || named.iter().any(|name| name == b"default");
     let is_wanted = |section: &str| {
-        all || default && !LONG.contains(&section) || named.iter().any(|name| name == section.as_bytes())
+        all || default && !PER_COMMAND_SECTIONS.contains(&section) || named.iter().any(|name| name == section.as_bytes())
     };
     SECTIONS.iter().copied().filter(|section| is_wanted(section)).collect()
 }
@@ -135,8 +135,8 @@ fn server(session: &Session) -> String {
 
 fn clients(session: &Session) -> String {
     let clients = session.registry().all();
-    let largest = |of: fn(&crate::connection::registry::ClientInfo) -> u64| {
-        clients.iter().map(|client| of(client)).max().unwrap_or(0)
+    let largest = |measure: fn(&crate::connection::registry::ClientInfo) -> u64| {
+        clients.iter().map(|client| measure(client)).max().unwrap_or(0)
     };
     fields! {
         "connected_clients": clients.len(),
@@ -150,7 +150,7 @@ fn clients(session: &Session) -> String {
 }
 
 /// Formats a byte count like `1.50M`.
-fn human(bytes: u64) -> String {
+fn human_bytes(bytes: u64) -> String {
     let units = ["B", "K", "M", "G", "T"];
     let mut value = bytes as f64;
     let mut unit = 0;
@@ -167,32 +167,32 @@ fn human(bytes: u64) -> String {
 fn memory(session: &Session) -> String {
     let memory = Process::memory();
     let engine = session.engine_stats();
-    let dataset = engine.sum(|shard| shard.memory_bytes).min(memory.own);
+    let dataset = engine.sum(|shard| shard.memory_bytes).min(memory.anonymous);
     let clients: u64 = session.registry().all().iter().map(|client| client.memory_bytes()).sum();
-    let libraries = session.scripts().functions.all();
-    let peak = memory.peak_rss.max(memory.own);
-    let percent = |part: u64, of: u64| format!("{:.2}%", part as f64 * 100.0 / of.max(1) as f64);
+    let libraries = session.scripts().functions.libraries();
+    let peak = memory.peak_rss.max(memory.anonymous);
+    let percent = |part: u64, total: u64| format!("{:.2}%", part as f64 * 100.0 / total.max(1) as f64);
     fields! {
-        "used_memory": memory.own,
-        "used_memory_human": human(memory.own),
-        "used_memory_rss": memory.own,
-        "used_memory_rss_human": human(memory.own),
+        "used_memory": memory.anonymous,
+        "used_memory_human": human_bytes(memory.anonymous),
+        "used_memory_rss": memory.anonymous,
+        "used_memory_rss_human": human_bytes(memory.anonymous),
         "used_memory_peak": peak,
-        "used_memory_peak_human": human(peak),
-        "used_memory_peak_perc": percent(memory.own, peak),
-        "used_memory_overhead": memory.own - dataset,
+        "used_memory_peak_human": human_bytes(peak),
+        "used_memory_peak_perc": percent(memory.anonymous, peak),
+        "used_memory_overhead": memory.anonymous - dataset,
         "used_memory_dataset": dataset,
-        "used_memory_dataset_perc": percent(dataset, memory.own),
+        "used_memory_dataset_perc": percent(dataset, memory.anonymous),
         "resident_memory": memory.rss,
-        "resident_memory_of_files": memory.rss.saturating_sub(memory.own),
+        "resident_memory_of_files": memory.rss.saturating_sub(memory.anonymous),
         "total_system_memory": memory.system,
-        "total_system_memory_human": human(memory.system),
+        "total_system_memory_human": human_bytes(memory.system),
         "number_of_cached_scripts": session.scripts().count(),
         "number_of_functions": libraries.values().map(|library| library.functions.len()).sum::<usize>(),
         "number_of_libraries": libraries.len(),
         "maxmemory": 0,
         "maxmemory_human": "0B",
-        "maxmemory_policy": config::known("maxmemory-policy").map_or_else(String::new, |policy| policy.get(session.settings())),
+        "maxmemory_policy": config::find_parameter("maxmemory-policy").map_or_else(String::new, |policy| policy.get(session.settings())),
         "mem_fragmentation_ratio": "1.00",
         "mem_fragmentation_bytes": 0,
         "mem_clients_slaves": 0,
@@ -216,7 +216,7 @@ fn persistence(session: &Session) -> String {
         "loading": 0,
         "async_loading": 0,
         "rdb_changes_since_last_save": engine.sum(|shard| shard.counters.writes).saturating_sub(saves.writes),
-        "rdb_bgsave_in_progress": u8::from(saves.running == Some(Save::Checkpoint)),
+        "rdb_bgsave_in_progress": u8::from(saves.running == Some(SaveKind::Checkpoint)),
         "rdb_last_save_time": saves.last_unix_s,
         "rdb_last_bgsave_status": ok_or_err(saves.checkpoint_failed),
         "rdb_last_bgsave_time_sec": -1,
@@ -226,7 +226,7 @@ fn persistence(session: &Session) -> String {
         "aof_rewrite_scheduled": 0,
         "aof_last_rewrite_time_sec": -1,
         "aof_current_rewrite_time_sec": -1,
-        "aof_rewrite_in_progress": u8::from(saves.running == Some(Save::Compaction)),
+        "aof_rewrite_in_progress": u8::from(saves.running == Some(SaveKind::Compaction)),
         "aof_last_bgrewrite_status": ok_or_err(saves.compaction_failed),
         "aof_last_write_status": ok_or_err(session.stats().refuses_writes()),
         "aof_current_size": engine.sum(|shard| shard.log_file_bytes),
@@ -285,10 +285,10 @@ async fn stats(session: &Session) -> String {
         "total_error_replies": sum.errors,
         "total_reads_processed": sum.receives,
         "total_writes_processed": sum.sends,
-        "acl_access_denied_auth": denied(Reason::Auth),
-        "acl_access_denied_cmd": denied(Reason::Command),
-        "acl_access_denied_key": denied(Reason::Key),
-        "acl_access_denied_channel": denied(Reason::Channel),
+        "acl_access_denied_auth": denied(DenialReason::Auth),
+        "acl_access_denied_cmd": denied(DenialReason::Command),
+        "acl_access_denied_key": denied(DenialReason::Key),
+        "acl_access_denied_channel": denied(DenialReason::Channel),
     }
 }
 
@@ -393,11 +393,11 @@ fn commandstats(session: &Session) -> String {
     let mut lines = String::new();
     for (name, sum) in session.stats().commands() {
         let usec = sum.ns / 1000;
-        let each = usec as f64 / sum.calls.max(1) as f64;
+        let per_call = usec as f64 / sum.calls.max(1) as f64;
         let (calls, rejected, failed) = (sum.calls, sum.rejected, sum.failed);
         let _ = write!(
             lines,
-            "cmdstat_{name}:calls={calls},usec={usec},usec_per_call={each:.2},rejected_calls={rejected},failed_calls={failed}\r\n"
+            "cmdstat_{name}:calls={calls},usec={usec},usec_per_call={per_call:.2},rejected_calls={rejected},failed_calls={failed}\r\n"
         );
     }
     lines
@@ -424,26 +424,26 @@ fn errorstats(session: &Session) -> String {
 /// Returns the key counts of each database. If exact counts are not available, a recently cached
 /// result may be returned.
 pub async fn key_counts(session: &Session) -> Result<Arc<Vec<KeyCount>>, CommandError> {
-    if let Some(counts) = session.known_counts().await? {
+    if let Some(counts) = session.exact_key_counts().await? {
         return Ok(Arc::new(counts));
     }
     if let Some(counts) = session.key_counts().recent() {
         return Ok(counts);
     }
-    let began = std::time::Instant::now();
-    let counts = match session.count_all().await? {
+    let started = std::time::Instant::now();
+    let counts = match session.count_all_keys().await? {
         Some(counts) => counts,
         None => {
             let mut counts = Vec::new();
             for database in 0..DATABASES {
-                let mut counting = Counting::new(Keyspace(database), session.wall_ms());
-                session.look_through(&mut counting).await?;
+                let mut counting = CountScan::new(Keyspace(database), session.wall_ms());
+                session.scan_keys(&mut counting).await?;
                 counts.push(counting.count);
             }
             counts
         }
     };
-    Ok(session.key_counts().remember(counts, began.elapsed()))
+    Ok(session.key_counts().store(counts, started.elapsed()))
 }
 
 async fn keyspace(session: &Session) -> Result<String, CommandError> {
@@ -463,10 +463,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_for_people() {
-        assert_eq!(human(0), "0B");
-        assert_eq!(human(1023), "1023B");
-        assert_eq!(human(1536), "1.50K");
-        assert_eq!(human(25_276_514_304), "23.54G");
+    fn byte_counts_are_human_readable() {
+        assert_eq!(human_bytes(0), "0B");
+        assert_eq!(human_bytes(1023), "1023B");
+        assert_eq!(human_bytes(1536), "1.50K");
+        assert_eq!(human_bytes(25_276_514_304), "23.54G");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 
 use crate::connection::session::Session;
@@ -15,30 +15,30 @@ const FILL: [char; 3] = ['_', 'o', '#'];
 
 /// Draws one column per sample, with the sample's age written below it.
 fn draw(samples: &[(u64, String)]) -> String {
-    let least = samples.iter().map(|(ms, _)| *ms).min().unwrap_or(0);
-    let span = samples.iter().map(|(ms, _)| ms - least).max().unwrap_or(0).max(1);
-    let steps = ROWS * FILL.len();
-    let height = |ms: u64| ((ms - least) as usize * steps / span as usize).min(steps - 1);
+    let min_ms = samples.iter().map(|(ms, _)| *ms).min().unwrap_or(0);
+    let span = samples.iter().map(|(ms, _)| ms - min_ms).max().unwrap_or(0).max(1);
+    let levels = ROWS * FILL.len();
+    let height = |ms: u64| ((ms - min_ms) as usize * levels / span as usize).min(levels - 1);
     let mut text = String::new();
     for row in 0..ROWS {
         let below = (ROWS - row - 1) * FILL.len();
         let mark = |(ms, _): &(u64, String)| match height(*ms).checked_sub(below) {
             None => ' ',
-            Some(step) => FILL.get(step).copied().unwrap_or('|'),
+            Some(level) => FILL.get(level).copied().unwrap_or('|'),
         };
         let line: String = samples.iter().map(mark).collect();
         let _ = writeln!(text, "{}", line.trim_end());
     }
     let longest = samples.iter().map(|(_, label)| label.len()).max().unwrap_or(0);
     text.push('\n');
-    for at in 0..longest {
-        let line: String = samples.iter().map(|(_, label)| label.chars().nth(at).unwrap_or(' ')).collect();
+    for index in 0..longest {
+        let line: String = samples.iter().map(|(_, label)| label.chars().nth(index).unwrap_or(' ')).collect();
         let _ = writeln!(text, "{}", line.trim_end());
     }
     text
 }
 
-fn ago(seconds: u64) -> String {
+fn format_age(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds}s"),
         60..3600 => format!("{}m", seconds / 60),
@@ -47,7 +47,7 @@ fn ago(seconds: u64) -> String {
     }
 }
 
-pub fn graph(session: &mut Session, request: Request<'_>) -> Outcome {
+pub fn graph(session: &mut Session, request: Request<'_>) -> CommandResult {
     let name = request.arg(2);
     let found = session.stats().latency.all().into_iter().find(|(event, _)| event.as_bytes() == name);
     let Some((event, history)) = found.filter(|(_, history)| !history.samples.is_empty()) else {
@@ -59,7 +59,7 @@ pub fn graph(session: &mut Session, request: Request<'_>) -> Outcome {
         .samples
         .iter()
         .skip(skipped)
-        .map(|sample| (sample.ms, ago(now_s.saturating_sub(sample.unix_s))))
+        .map(|sample| (sample.ms, format_age(now_s.saturating_sub(sample.unix_s))))
         .collect();
     let high = samples.iter().map(|(ms, _)| *ms).max().unwrap_or(0);
     let low = samples.iter().map(|(ms, _)| *ms).min().unwrap_or(0);
@@ -69,7 +69,7 @@ pub fn graph(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-pub fn doctor(session: &mut Session, _: Request<'_>) -> Outcome {
+pub fn doctor(session: &mut Session, _: Request<'_>) -> CommandResult {
     let events = session.stats().latency.all();
     let threshold_ms = session.settings().latency_monitor_threshold_ms;
     let mut text = String::new();
@@ -78,13 +78,13 @@ pub fn doctor(session: &mut Session, _: Request<'_>) -> Outcome {
             "Latency monitoring is off. Use \"CONFIG SET latency-monitor-threshold <milliseconds>\" to turn it on.\n",
         );
     }
-    for (at, (event, history)) in events.iter().enumerate() {
+    for (index, (event, history)) in events.iter().enumerate() {
         let count = history.samples.len().max(1) as u64;
         let average = history.samples.iter().map(|sample| sample.ms).sum::<u64>() / count;
         let _ = writeln!(
             text,
             "{}. {event}: {count} latency spikes (average {average}ms). Worst all time event {}ms.",
-            at + 1,
+            index + 1,
             history.max_ms
         );
     }

@@ -18,6 +18,6 @@ pub mod pauses;
 pub mod pubsub;
 pub mod scripts;
 pub mod server;
-pub mod several;
+pub mod multi_node;
 pub mod slow_log;
 pub mod tracking;

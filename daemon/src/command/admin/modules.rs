@@ -1,18 +1,18 @@
 //! MODULE, which reports that there are no modules, and LOLWUT, which draws a ring and prints the
 //! version.
 
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 use corering_types::args::integer;
 
-use crate::command::spec::{Categories, Command, Flags, Group, Handler};
+use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
 use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT);
 const LOADS: Flags = ADMIN.or(Flags::NO_ASYNC_LOADING);
 
 const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, Group::Server, since, handler).flags(flags).categories(Categories::NONE)
+    Command::new(name, arity, CommandGroup::Server, since, handler).flags(flags).categories(Categories::NONE)
 }
 
 pub const COMMANDS: &[Command] = &[
@@ -21,45 +21,45 @@ pub const COMMANDS: &[Command] = &[
         .differs("Modules are not supported: the list is empty, and none can be loaded.")
         .summary("Groups the subcommands for modules.")
         .subcommands(MODULE),
-    row("lolwut", -1, "5.0.0", Flags::READONLY.or(Flags::FAST), Handler::Now(lolwut))
+    row("lolwut", -1, "5.0.0", Flags::READONLY.or(Flags::FAST), Handler::Immediate(lolwut))
         .usage("[VERSION <version>]")
         .summary("Draws a ring and prints the version."),
 ];
 
 const MODULE: &[Command] = &[
     row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
-    row("list", 2, "4.0.0", ADMIN, Handler::Now(list))
+    row("list", 2, "4.0.0", ADMIN, Handler::Immediate(list))
         .tips(&["nondeterministic_output_order"])
         .complexity("O(N) where N is the number of modules")
         .summary("Returns the list of modules, which is always empty."),
-    row("load", -3, "4.0.0", LOADS, Handler::Now(refuse))
+    row("load", -3, "4.0.0", LOADS, Handler::Immediate(reject_load))
         .usage("<path> [<arg> ...]")
         .summary("Returns an error: modules depend on the internals of Redis."),
-    row("loadex", -3, "7.0.0", LOADS, Handler::Now(refuse))
+    row("loadex", -3, "7.0.0", LOADS, Handler::Immediate(reject_load))
         .usage("<path> [CONFIG <name> <value> ...] [ARGS <arg> ...]")
         .summary("Returns an error: modules depend on the internals of Redis."),
-    row("unload", 3, "4.0.0", LOADS, Handler::Now(unload)).usage("<name>").summary("Returns an error: no module is loaded."),
+    row("unload", 3, "4.0.0", LOADS, Handler::Immediate(unload)).usage("<name>").summary("Returns an error: no module is loaded."),
 ];
 
-fn list(session: &mut Session, _: Request<'_>) -> Outcome {
+fn list(session: &mut Session, _: Request<'_>) -> CommandResult {
     session.reply().array(0);
     Ok(())
 }
 
-fn refuse(_: &mut Session, _: Request<'_>) -> Outcome {
+fn reject_load(_: &mut Session, _: Request<'_>) -> CommandResult {
     Err(CommandError::fixed(
         "ERR Error loading the extension: this server does not support Redis modules; use Lua functions (FUNCTION LOAD) instead",
     ))
 }
 
-fn unload(_: &mut Session, _: Request<'_>) -> Outcome {
+fn unload(_: &mut Session, _: Request<'_>) -> CommandResult {
     Err(CommandError::fixed("ERR Error unloading module: no such module with that name"))
 }
 
 /// Radius of the drawing, in rows.
 const RADIUS: i32 = 9;
 
-fn lolwut(session: &mut Session, request: Request<'_>) -> Outcome {
+fn lolwut(session: &mut Session, request: Request<'_>) -> CommandResult {
     let names_version = request.len() > 2 && request.arg(1).eq_ignore_ascii_case(b"version");
     if names_version {
         integer(request.arg(2))?;

@@ -2,69 +2,69 @@
 
 use std::time::Duration;
 
-use corering_exec::errors::{CommandError, Outcome};
-use corering_resp::{KeptRequest, Request};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_resp::{OwnedRequest, Request};
 use corering_types::args::integer;
 use futures_lite::future;
 
 use crate::command::script;
-use crate::command::spec::{Flags, Group};
-use crate::command::table::{self, Entry};
-use crate::connection::pauses::Held;
+use crate::command::spec::{Flags, CommandGroup};
+use crate::command::table::{self, CommandEntry};
+use crate::connection::pauses::PauseMode;
 use crate::connection::session::Session;
 
-pub fn pause(session: &mut Session, request: Request<'_>) -> Outcome {
-    let held = match request.get(3).map(<[u8]>::to_ascii_lowercase).as_deref() {
-        None | Some(b"all") => Held::All,
-        Some(b"write") => Held::Writes,
+pub fn pause(session: &mut Session, request: Request<'_>) -> CommandResult {
+    let mode = match request.get(3).map(<[u8]>::to_ascii_lowercase).as_deref() {
+        None | Some(b"all") => PauseMode::All,
+        Some(b"write") => PauseMode::Writes,
         Some(_) => return Err(CommandError::fixed("ERR CLIENT PAUSE mode must be WRITE or ALL")),
     };
     let out_of_range = CommandError::fixed("ERR timeout is not an integer or out of range");
     let ms = integer(request.arg(2)).map_err(|_| out_of_range.clone())?;
     let ms = u64::try_from(ms).map_err(|_| CommandError::fixed("ERR timeout is negative"))?;
     let until_ms = session.monotonic_ms().checked_add(ms).filter(|until_ms| i64::try_from(*until_ms).is_ok());
-    session.shared().pauses.begin(held, until_ms.ok_or(out_of_range)?);
+    session.shared().pauses.start(mode, until_ms.ok_or(out_of_range)?);
     session.reply().ok();
     Ok(())
 }
 
-pub fn unpause(session: &mut Session, _: Request<'_>) -> Outcome {
+pub fn unpause(session: &mut Session, _: Request<'_>) -> CommandResult {
     session.shared().pauses.end();
     session.reply().ok();
     Ok(())
 }
 
 /// Returns whether a command may change keys or publish a message.
-fn writes(session: &Session, entry: &Entry, request: Request<'_>) -> bool {
+fn may_write_or_publish(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
     if matches!(entry.command.name, "publish" | "spublish" | "pfcount") {
         return true;
     }
     if entry.command.name == "exec" {
         let may_write =
-            |index, kept: &KeptRequest| table::at(index).is_some_and(|entry| writes(session, entry, kept.request()));
-        return session.queued().iter().any(|(index, kept)| may_write(*index, kept));
+            |index, queued: &OwnedRequest| table::entry_at(index).is_some_and(|entry| may_write_or_publish(session, entry, queued.request()));
+        return session.queued().iter().any(|(index, queued)| may_write(*index, queued));
     }
     if script::runs_script(entry) {
-        return !only_reads(entry) && !script::says_it_only_reads(session, entry, request);
+        return !is_read_only(entry) && !script::declares_read_only(session, entry, request);
     }
-    let commits = entry.command.group == Group::Transactions && entry.command.name == "tx.commit";
+    let commits = entry.command.group == CommandGroup::Transactions && entry.command.name == "tx.commit";
     entry.command.flags.has(Flags::WRITE) || commits
 }
 
-fn only_reads(entry: &Entry) -> bool {
+fn is_read_only(entry: &CommandEntry) -> bool {
     entry.command.flags.has(Flags::READONLY)
 }
 
 /// Waits until no pause applies to this command. Returns false if the client disconnected.
-pub async fn pass(session: &mut Session, entry: &Entry, request: Request<'_>) -> bool {
-    let writes = writes(session, entry, request);
+pub async fn wait_until_unpaused(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> bool {
+    let writes = may_write_or_publish(session, entry, request);
     session.settle().await;
     while let Some((ended, left_ms)) = session.shared().pauses.wait(writes, session.monotonic_ms()) {
-        let over = session.sleeper(Some(Duration::from_millis(left_ms)));
+        let timeout = session.timer(Some(Duration::from_millis(left_ms)));
         let ended = async {
             let _ = ended.await;
         };
-        if session.wait_watching(&mut Box::pin(future::or(ended, over))).await.is_none() {
+        if session.wait_blocked(&mut Box::pin(future::or(ended, timeout))).await.is_none() {
             return false;
         }
     }

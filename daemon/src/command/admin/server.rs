@@ -3,71 +3,71 @@
 use std::time::Duration;
 
 use corering_engine::runtime::LocalFuture;
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 use corering_types::args::integer;
 use futures_lite::future;
 
 use super::info;
-use crate::command::spec::{Categories, Command, Flags, Group, Handler};
-use crate::connection::saves::{Save, SaveStart};
+use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::connection::saves::{SaveKind, SaveStart};
 use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT);
 
 pub const COMMANDS: &[Command] = &[
-    Command::new("info", -1, Group::Server, "1.0.0", Handler::Later(info::info))
+    Command::new("info", -1, CommandGroup::Server, "1.0.0", Handler::Async(info::info))
         .flags(Flags::LOADING.or(Flags::STALE))
         .categories(Categories::DANGEROUS)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .summary("Returns server status and statistics, in sections.")
         .differs("Redis fields that do not apply to this server are omitted."),
-    Command::new("time", 1, Group::Server, "2.6.0", Handler::Now(time))
+    Command::new("time", 1, CommandGroup::Server, "2.6.0", Handler::Immediate(time))
         .flags(Flags::LOADING.or(Flags::STALE).or(Flags::FAST))
         .tips(&["nondeterministic_output"])
         .summary("Returns the current time as Unix seconds and microseconds."),
-    Command::new("save", 1, Group::Server, "1.0.0", Handler::Later(save))
+    Command::new("save", 1, CommandGroup::Server, "1.0.0", Handler::Async(save))
         .flags(ADMIN.or(Flags::NO_ASYNC_LOADING).or(Flags::NO_MULTI))
         .complexity("O(N) where N is the amount of data written since the last checkpoint")
         .summary("Writes a checkpoint and waits for it.")
         .differs("Flushes the memtables to SSTables and writes no RDB file. With the setting `save-to`, it writes [a backup](operations.md#backup) \
             there."),
-    Command::new("bgsave", -1, Group::Server, "1.0.0", Handler::Now(bgsave))
+    Command::new("bgsave", -1, CommandGroup::Server, "1.0.0", Handler::Immediate(bgsave))
         .flags(ADMIN.or(Flags::NO_ASYNC_LOADING))
         .summary("Starts a checkpoint in the background.")
         .differs("See `SAVE`."),
-    Command::new("bgrewriteaof", 1, Group::Server, "1.0.0", Handler::Now(rewrite))
+    Command::new("bgrewriteaof", 1, CommandGroup::Server, "1.0.0", Handler::Immediate(rewrite))
         .flags(ADMIN.or(Flags::NO_ASYNC_LOADING))
         .complexity("O(N) where N is the size of the database")
         .summary("Starts a full compaction, which drops overwritten, deleted and expired data."),
-    Command::new("lastsave", 1, Group::Server, "1.0.0", Handler::Now(lastsave))
+    Command::new("lastsave", 1, CommandGroup::Server, "1.0.0", Handler::Immediate(lastsave))
         .flags(Flags::LOADING.or(Flags::STALE).or(Flags::FAST))
         .categories(Categories::ADMIN.or(Categories::DANGEROUS))
         .tips(&["nondeterministic_output"])
         .summary("Returns the time of the last requested checkpoint."),
-    Command::new("shutdown", -1, Group::Server, "1.0.0", Handler::Later(shutdown))
+    Command::new("shutdown", -1, CommandGroup::Server, "1.0.0", Handler::Async(shutdown))
         .flags(ADMIN.or(Flags::LOADING).or(Flags::STALE).or(Flags::NO_MULTI).or(Flags::ALLOW_BUSY))
         .complexity("O(N) where N is the amount of data written since the last checkpoint")
         .summary("Stops the server, with a checkpoint unless NOSAVE is given.")
         .differs("`NOW` and `FORCE` have no effect. A shutdown cannot be aborted."),
-    Command::new("wait", 3, Group::Generic, "3.0.0", Handler::Later(wait))
+    Command::new("wait", 3, CommandGroup::Generic, "3.0.0", Handler::Async(wait))
         .flags(Flags::BLOCKING)
         .categories(Categories::CONNECTION.or(Categories::BLOCKING))
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
         .summary("Returns the number of Redis replicas that have all writes, which is always 0."),
-    Command::new("waitaof", 4, Group::Generic, "7.2.0", Handler::Later(wait_aof))
+    Command::new("waitaof", 4, CommandGroup::Generic, "7.2.0", Handler::Async(wait_aof))
         .flags(Flags::BLOCKING)
         .categories(Categories::CONNECTION.or(Categories::BLOCKING))
         .usage("<numlocal> <numreplicas> <timeout>")
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
         .summary("Waits until all writes are durable on this server. The replica count in the reply is always 0."),
-    Command::new("role", 1, Group::Server, "2.8.12", Handler::Now(role))
+    Command::new("role", 1, CommandGroup::Server, "2.8.12", Handler::Immediate(role))
         .flags(Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE).or(Flags::FAST))
         .categories(Categories::ADMIN.or(Categories::DANGEROUS))
         .summary("Returns the role in Redis replication, which is always a master without replicas."),
 ];
 
-fn time(session: &mut Session, _: Request<'_>) -> Outcome {
+fn time(session: &mut Session, _: Request<'_>) -> CommandResult {
     let now_us = session.wall_us();
     let mut reply = session.reply();
     reply.array(2);
@@ -78,9 +78,9 @@ fn time(session: &mut Session, _: Request<'_>) -> Outcome {
 
 const SAVING: CommandError = CommandError::fixed("ERR Background save already in progress");
 
-fn save<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn save<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        match session.start_save(Save::Checkpoint) {
+        match session.start_save(SaveKind::Checkpoint) {
             SaveStart::Running => return Err(SAVING),
             SaveStart::Started(done) => done.await.map_err(CommandError::text)?,
         }
@@ -89,42 +89,42 @@ fn save<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome
     })
 }
 
-fn bgsave(session: &mut Session, request: Request<'_>) -> Outcome {
+fn bgsave(session: &mut Session, request: Request<'_>) -> CommandResult {
     match request.len() {
         1 => {}
         2 if request.arg(1).eq_ignore_ascii_case(b"schedule") => {}
         _ => return Err(CommandError::SYNTAX),
     }
-    start(session, Save::Checkpoint, "Background saving started")
+    start_in_background(session, SaveKind::Checkpoint, "Background saving started")
 }
 
-fn rewrite(session: &mut Session, _: Request<'_>) -> Outcome {
-    start(session, Save::Compaction, "Background append only file rewriting started")
+fn rewrite(session: &mut Session, _: Request<'_>) -> CommandResult {
+    start_in_background(session, SaveKind::Compaction, "Background append only file rewriting started")
 }
 
-fn start(session: &mut Session, what: Save, answer: &str) -> Outcome {
-    match session.start_save(what) {
+fn start_in_background(session: &mut Session, kind: SaveKind, status: &str) -> CommandResult {
+    match session.start_save(kind) {
         SaveStart::Running => Err(SAVING),
         SaveStart::Started(_) => {
-            session.reply().simple(answer);
+            session.reply().simple(status);
             Ok(())
         }
     }
 }
 
-fn lastsave(session: &mut Session, _: Request<'_>) -> Outcome {
+fn lastsave(session: &mut Session, _: Request<'_>) -> CommandResult {
     let seconds = session.last_save_unix_s();
     session.reply().integer(seconds as i64);
     Ok(())
 }
 
-fn shutdown<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn shutdown<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let save = shutdown_saves(request)?;
+        let save = parse_shutdown_save(request)?;
         let is_relayed = match (session.cluster().cloned(), session.info().addr.parse()) {
             (Some(cluster), Ok(client)) => {
                 let stopped = session.off_core(move || cluster.stop_relaying_node(client, save)).await;
-                stopped.map_err(|why| CommandError::text(format!("ERR {why}")))?
+                stopped.map_err(|reason| CommandError::text(format!("ERR {reason}")))?
             }
             _ => false,
         };
@@ -137,7 +137,7 @@ fn shutdown<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
 }
 
 /// Parses the arguments of `SHUTDOWN`. Returns whether a checkpoint is wanted.
-pub fn shutdown_saves(request: Request<'_>) -> Result<bool, CommandError> {
+pub fn parse_shutdown_save(request: Request<'_>) -> Result<bool, CommandError> {
     let mut save = None;
     let mut abort = false;
     for word in request.skip(1).iter() {
@@ -162,7 +162,7 @@ pub fn shutdown_saves(request: Request<'_>) -> Result<bool, CommandError> {
 
 /// There are no Redis replicas, so waiting cannot change the result. Replies at once, whatever the
 /// timeout.
-fn wait<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn wait<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         integer(request.arg(1))?;
         match corering_resp::parse_i64(request.arg(2)) {
@@ -174,7 +174,7 @@ fn wait<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, O
     })
 }
 
-fn wait_aof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn wait_aof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         if !(0..=1).contains(&integer(request.arg(1))?) {
             return Err(CommandError::fixed("ERR value is out of range, value must between 0 and 1"));
@@ -182,7 +182,7 @@ fn wait_aof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
         if integer(request.arg(2))? < 0 {
             return Err(CommandError::fixed("ERR value is out of range, must be positive"));
         }
-        let time = match corering_resp::parse_i64(request.arg(3)) {
+        let timeout = match corering_resp::parse_i64(request.arg(3)) {
             None => return Err(CommandError::fixed("ERR timeout is not an integer or out of range")),
             Some(..0) => return Err(CommandError::fixed("ERR timeout is negative")),
             Some(0) => None,
@@ -191,8 +191,8 @@ fn wait_aof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
         let synced = session.client().sync();
         // A script does not wait, and its own writes are not durable until it finishes.
         let in_time =
-            future::or(async { if session.desk.asker.is_script { None } else { Some(synced.await) } }, async {
-                session.sleeper(time).await;
+            future::or(async { if session.executor.ctx.is_script { None } else { Some(synced.await) } }, async {
+                session.timer(timeout).await;
                 None
             });
         let is_local = match in_time.await {
@@ -207,7 +207,7 @@ fn wait_aof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
     })
 }
 
-fn role(session: &mut Session, _: Request<'_>) -> Outcome {
+fn role(session: &mut Session, _: Request<'_>) -> CommandResult {
     let mut reply = session.reply();
     reply.array(3);
     reply.bulk(b"master");

@@ -1,48 +1,48 @@
 //! CLIENT TRACKING and related subcommands: invalidation messages for client-side caching.
 
 use corering_engine::runtime::LocalFuture;
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 use corering_types::args::integer;
 
-use crate::command::admit::Way;
-use crate::command::spec::{Flags, Group};
-use crate::command::table::Entry;
+use crate::command::admit::Origin;
+use crate::command::spec::{Flags, CommandGroup};
+use crate::command::table::CommandEntry;
 use crate::connection::session::Session;
-use crate::connection::tracking::Mode;
+use crate::connection::tracking::TrackingOptions;
 
 /// Records the keys that a tracking client's command is about to read.
 #[cold]
-pub fn note_reads(client: &Session, entry: &Entry, request: Request<'_>, way: Way) {
-    let Some(caching) = client.caching() else { return };
-    let is_queued = way == Way::Request && client.is_queueing();
-    if way == Way::Request && !entry.full_name.starts_with("client|") {
-        caching.go_on(is_queued);
+pub fn track_reads(session: &Session, entry: &CommandEntry, request: Request<'_>, origin: Origin) {
+    let Some(caching) = session.caching() else { return };
+    let is_queued = origin == Origin::Request && session.is_queueing();
+    if origin == Origin::Request && !entry.full_name.starts_with("client|") {
+        caching.advance(is_queued);
     }
     // Interactive transactions read a snapshot from another point in time. A script's reads are
     // tracked command by command.
     let reads = entry.command.flags.has(Flags::READONLY)
-        && !matches!(entry.command.group, Group::Transactions | Group::Scripting);
-    if is_queued || !reads || !caching.notes() {
+        && !matches!(entry.command.group, CommandGroup::Transactions | CommandGroup::Scripting);
+    if is_queued || !reads || !caching.tracks_reads() {
         return;
     }
-    let tracking = &client.shared().tracking;
+    let tracking = &session.shared().tracking;
     for keys in entry.command.keys {
-        for place in keys.positions(request) {
-            tracking.remember(client.info().id, client.client(), client.keyspace(), request.arg(place));
+        for position in keys.positions(request) {
+            tracking.record_read(session.info().id, session.client(), session.keyspace(), request.arg(position));
         }
     }
 }
 
-pub fn tracking<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+pub fn tracking<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let mode = mode(session, request)?;
+        let mode = parse_tracking_options(session, request)?;
         match request.arg(2).to_ascii_lowercase().as_slice() {
             b"on" => {
-                let mode = agreed(session, mode)?;
-                session.begin_tracking(mode).await?;
+                let mode = validate_options(session, mode)?;
+                session.start_tracking(mode).await?;
             }
-            b"off" => session.end_tracking(),
+            b"off" => session.stop_tracking(),
             _ => return Err(CommandError::SYNTAX),
         }
         session.reply().ok();
@@ -50,8 +50,8 @@ pub fn tracking<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFutu
     })
 }
 
-fn mode(session: &Session, request: Request<'_>) -> Result<Mode, CommandError> {
-    let mut mode = Mode::default();
+fn parse_tracking_options(session: &Session, request: Request<'_>) -> Result<TrackingOptions, CommandError> {
+    let mut mode = TrackingOptions::default();
     let mut words = request.skip(3).iter();
     while let Some(word) = words.next() {
         match word.to_ascii_lowercase().as_slice() {
@@ -78,13 +78,13 @@ fn mode(session: &Session, request: Request<'_>) -> Result<Mode, CommandError> {
 
 /// Checks that the options are consistent with each other and with the current ones, and merges the
 /// prefixes.
-fn agreed(session: &Session, mut mode: Mode) -> Result<Mode, CommandError> {
+fn validate_options(session: &Session, mut mode: TrackingOptions) -> Result<TrackingOptions, CommandError> {
     let refuse = |text| Err(CommandError::fixed(text));
-    let before = session.caching().map(|caching| &caching.tracker.mode);
+    let current = session.caching().map(|caching| &caching.tracker.mode);
     if !mode.broadcasts && !mode.prefixes.is_empty() {
         return refuse("ERR PREFIX option requires BCAST mode to be enabled");
     }
-    if before.is_some_and(|before| before.broadcasts != mode.broadcasts) {
+    if current.is_some_and(|before| before.broadcasts != mode.broadcasts) {
         return refuse(
             "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with \
              a different mode.",
@@ -96,19 +96,19 @@ fn agreed(session: &Session, mut mode: Mode) -> Result<Mode, CommandError> {
     if mode.opt_in && mode.opt_out {
         return refuse("ERR You can't specify both OPTIN mode and OPTOUT mode");
     }
-    if before.is_some_and(|before| before.opt_in && mode.opt_out || before.opt_out && mode.opt_in) {
+    if current.is_some_and(|before| before.opt_in && mode.opt_out || before.opt_out && mode.opt_in) {
         return refuse(
             "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and then re-enabling it with \
              a different mode.",
         );
     }
     if mode.broadcasts {
-        let earlier = before.map(|before| before.prefixes.clone()).unwrap_or_default();
-        apart(&mode.prefixes, &earlier)?;
+        let existing = current.map(|before| before.prefixes.clone()).unwrap_or_default();
+        check_no_overlap(&mode.prefixes, &existing)?;
         if mode.prefixes.is_empty() {
             mode.prefixes.push(Vec::new());
         }
-        mode.prefixes.extend(earlier);
+        mode.prefixes.extend(existing);
         mode.prefixes.sort_unstable();
         mode.prefixes.dedup();
     }
@@ -116,12 +116,12 @@ fn agreed(session: &Session, mut mode: Mode) -> Result<Mode, CommandError> {
 }
 
 /// Checks that no prefix starts with another one, because their keys would be reported twice.
-fn apart(new: &[Vec<u8>], earlier: &[Vec<u8>]) -> Outcome {
+fn check_no_overlap(new: &[Vec<u8>], existing: &[Vec<u8>]) -> CommandResult {
     let overlaps = |a: &[u8], b: &[u8]| a.starts_with(b) || b.starts_with(a);
-    for (at, prefix) in new.iter().enumerate() {
-        let of_before = earlier.iter().find(|other| overlaps(prefix, other)).map(|other| (other, "an existing"));
-        let given = new[at + 1..].iter().find(|other| overlaps(prefix, other)).map(|other| (other, "another provided"));
-        if let Some((other, which)) = of_before.or(given) {
+    for (index, prefix) in new.iter().enumerate() {
+        let with_existing = existing.iter().find(|other| overlaps(prefix, other)).map(|other| (other, "an existing"));
+        let with_new = new[index + 1..].iter().find(|other| overlaps(prefix, other)).map(|other| (other, "another provided"));
+        if let Some((other, which)) = with_existing.or(with_new) {
             let (prefix, other) = (String::from_utf8_lossy(prefix), String::from_utf8_lossy(other));
             return Err(CommandError::text(format!(
                 "ERR Prefix '{prefix}' overlaps with {which} prefix '{other}'. Prefixes for a single client must not overlap."
@@ -131,16 +131,16 @@ fn apart(new: &[Vec<u8>], earlier: &[Vec<u8>]) -> Outcome {
     Ok(())
 }
 
-pub fn caching(session: &mut Session, request: Request<'_>) -> Outcome {
+pub fn caching(session: &mut Session, request: Request<'_>) -> CommandResult {
     let Some(caching) = session.caching() else {
         return Err(CommandError::fixed(
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
         ));
     };
-    let (mode, is_in_exec) = (&caching.tracker.mode, session.info().runs("exec"));
+    let (mode, is_in_exec) = (&caching.tracker.mode, session.info().is_running("exec"));
     match request.arg(2).to_ascii_lowercase().as_slice() {
-        b"yes" if mode.opt_in => caching.say(is_in_exec),
-        b"no" if mode.opt_out => caching.say(is_in_exec),
+        b"yes" if mode.opt_in => caching.set_override(is_in_exec),
+        b"no" if mode.opt_out => caching.set_override(is_in_exec),
         b"yes" => {
             return Err(CommandError::fixed(
                 "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.",
@@ -157,30 +157,30 @@ pub fn caching(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn redirect(session: &Session) -> i64 {
+fn redirect_id(session: &Session) -> i64 {
     session.caching().map_or(-1, |caching| caching.tracker.mode.redirect as i64)
 }
 
-pub fn getredir(session: &mut Session, _: Request<'_>) -> Outcome {
-    let redirect = redirect(session);
+pub fn getredir(session: &mut Session, _: Request<'_>) -> CommandResult {
+    let redirect = redirect_id(session);
     session.reply().integer(redirect);
     Ok(())
 }
 
-pub fn trackinginfo(session: &mut Session, _: Request<'_>) -> Outcome {
-    let redirect = redirect(session);
+pub fn trackinginfo(session: &mut Session, _: Request<'_>) -> CommandResult {
+    let redirect = redirect_id(session);
     let mut flags = vec!["off"];
     let mut prefixes = Vec::new();
     if let Some(caching) = session.caching() {
-        let Mode { broadcasts, opt_in, opt_out, no_loop, .. } = caching.tracker.mode;
-        let said = caching.will_hold(session.is_queueing());
+        let TrackingOptions { broadcasts, opt_in, opt_out, no_loop, .. } = caching.tracker.mode;
+        let has_override = caching.override_applies_next(session.is_queueing());
         let all = [
             (true, "on"),
             (broadcasts, "bcast"),
             (opt_in, "optin"),
-            (opt_in && said, "caching-yes"),
+            (opt_in && has_override, "caching-yes"),
             (opt_out, "optout"),
-            (opt_out && said, "caching-no"),
+            (opt_out && has_override, "caching-no"),
             (no_loop, "noloop"),
             (caching.tracker.is_broken(), "broken_redirect"),
         ];

@@ -4,18 +4,18 @@
 //! Between MULTI and EXEC, guards apply to the whole transaction.
 
 use corering_acl as acl;
-use corering_acl::Need;
+use corering_acl::KeyPermission;
 use corering_engine::Guard;
-use corering_exec::asker::Asker;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
-use corering_exec::work::{Kind, Wanted, Work};
+use corering_exec::work::{WorkKind, WorkResult, Work};
 use corering_resp::Request;
 
 use super::locks::parse_token;
 use super::sessions::row;
 use crate::command::spec::{Command, Flags, Handler};
 use crate::command::table;
-use crate::command::table::Entry;
+use crate::command::table::CommandEntry;
 
 /// Maximum number of guards on one command.
 const GUARDS_MAX: usize = 16;
@@ -29,36 +29,36 @@ pub const COMMANDS: &[Command] = &[row("guard", -3, Flags::WRITE.or(Flags::DENYO
             16 guards. Inside `MULTI`, with or without a command, it guards the whole transaction. In a script, without a command, \
             it guards the whole script.")];
 
-fn guard<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let (guards, rest) = parse(request)?;
+fn guard<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (guards, rest) = parse_guards(request)?;
     if rest.is_empty() {
         return Work::guards(guards);
     }
-    let entry = guarded(rest)?;
-    let work = entry.command.handler.wants().ok_or(NOT_A_WRITE)?(asker, rest)?;
-    if matches!(work.kind, Kind::Wait(_)) {
+    let entry = resolve_guarded(rest)?;
+    let work = entry.command.handler.key_handler().ok_or(NOT_A_WRITE)?(ctx, rest)?;
+    if matches!(work.kind, WorkKind::Block(_)) {
         return Err(NOT_A_WRITE);
     }
     Ok(Work { guards, ..work })
 }
 
-fn lock_names(request: Request<'_>) -> Vec<acl::Wanted<'_>> {
-    let count = parse(request).map_or(0, |(guards, _)| guards.len());
-    (1..3 * count).step_by(3).map(|place| acl::Wanted::key(place, request.arg(place), Need::READ)).collect()
+fn lock_names(request: Request<'_>) -> Vec<acl::KeyRequirement<'_>> {
+    let count = parse_guards(request).map_or(0, |(guards, _)| guards.len());
+    (1..3 * count).step_by(3).map(|position| acl::KeyRequirement::key(position, request.arg(position), KeyPermission::READ)).collect()
 }
 
 /// Returns the command that a GUARD request wraps, or `None` if the request is not a GUARD or wraps
 /// no valid command.
-pub fn guarded_by<'a>(entry: &Entry, request: Request<'a>) -> Option<(&'static Entry, Request<'a>)> {
+pub fn inner_command<'a>(entry: &CommandEntry, request: Request<'a>) -> Option<(&'static CommandEntry, Request<'a>)> {
     if entry.command.name != "guard" {
         return None;
     }
-    let (_, rest) = parse(request).ok()?;
-    Some((guarded(rest).ok()?, rest))
+    let (_, rest) = parse_guards(request).ok()?;
+    Some((resolve_guarded(rest).ok()?, rest))
 }
 
 /// Splits a request into its guards and the arguments that follow them.
-fn parse(request: Request<'_>) -> Result<(Vec<Guard>, Request<'_>), CommandError> {
+fn parse_guards(request: Request<'_>) -> Result<(Vec<Guard>, Request<'_>), CommandError> {
     let (mut rest, mut guards) = (request, Vec::new());
     while rest.arg(0).eq_ignore_ascii_case(b"guard") {
         if guards.len() >= GUARDS_MAX {
@@ -74,12 +74,12 @@ fn parse(request: Request<'_>) -> Result<(Vec<Guard>, Request<'_>), CommandError
 }
 
 /// Resolves the command that follows the guards. It must write keys.
-fn guarded(rest: Request<'_>) -> Result<&'static Entry, CommandError> {
+fn resolve_guarded(rest: Request<'_>) -> Result<&'static CommandEntry, CommandError> {
     let mut entry = table::find(rest.arg(0)).ok_or(NOT_A_WRITE)?;
     if !entry.subcommands.is_empty() {
         entry = table::find_sub(entry, rest.arg(1)).ok_or(NOT_A_WRITE)?;
     }
-    if !entry.command.takes(rest.len()) {
+    if !entry.command.accepts_argc(rest.len()) {
         return Err(CommandError::arity(&entry.full_name));
     }
     let writes_keys = entry.command.flags.has(Flags::WRITE) && !entry.command.keys.is_empty();

@@ -8,22 +8,22 @@
 use std::ops::Bound;
 use std::time::Duration;
 
-use corering_acl::{Need, Wanted};
+use corering_acl::{KeyPermission, KeyRequirement};
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{
     Error, Expiry, Fate, Guard, Isolation, Keyspace, Kind, Pending, Savepoint, ScanRange, TransactionId,
     TransactionOptions, Value,
 };
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
-use corering_types::args::{integer, string};
+use corering_types::args::{integer, require_string};
 use corering_types::string::options::StringOptions;
 
 use crate::command::lock::locks::parse_token;
-use crate::command::lock::sessions::{hex, milliseconds};
-use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::command::lock::sessions::{parse_hex, parse_millis};
+use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
 use crate::connection::session::Session;
-use crate::connection::transactions::{Interactive, Standing};
+use crate::connection::transactions::{InteractiveTx, TxStatus};
 
 /// Limited because an open transaction prevents old versions from being garbage-collected.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
@@ -31,19 +31,19 @@ const REMEMBER_MAX: Duration = Duration::from_secs(86_400);
 const SCAN_DEFAULT: usize = 100;
 const SCAN_MAX: i64 = 100_000;
 /// Number of entries read between yields.
-const SCAN_PIECE: usize = 128;
+const SCAN_ENTRIES_PER_YIELD: usize = 128;
 
-const ANY: Flags = Flags::NOSCRIPT.or(Flags::NO_MULTI);
-const FAST: Flags = ANY.or(Flags::FAST);
+const BASE: Flags = Flags::NOSCRIPT.or(Flags::NO_MULTI);
+const FAST: Flags = BASE.or(Flags::FAST);
 const READS: Flags = FAST.or(Flags::READONLY);
 const WRITES: Flags = FAST.or(Flags::WRITE).or(Flags::DENYOOM);
 
 const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, Group::Transactions, "0.1.0", handler).flags(flags).categories(Categories::TRANSACTION)
+    Command::new(name, arity, CommandGroup::Transactions, "0.1.0", handler).flags(flags).categories(Categories::TRANSACTION)
 }
 
 pub const COMMANDS: &[Command] = &[
-    row("tx.begin", -1, ANY, Handler::Later(begin))
+    row("tx.begin", -1, BASE, Handler::Async(begin))
         .usage("[ISOLATION SERIALIZABLE | SNAPSHOT] [READONLY] [TIMEOUT ms] [REMEMBER ms] [AGAIN id]")
         .summary("Starts a transaction and returns its ID. The transaction ends at the latest when this connection closes. A retry waits for the keys on which it conflicted.")
         .details("The ID has 32 hexadecimal digits and is the first argument of all other `TX.*` commands. `SNAPSHOT`: two transactions that \
@@ -51,86 +51,86 @@ pub const COMMANDS: &[Command] = &[
             one hour). `REMEMBER`: how long `TX.FATE` can report its outcome (default 10 minutes, at most one day). `AGAIN`: retries \
             a transaction of this connection that failed with `CONFLICT`; the new one inherits its age, and the reply comes when it \
             can proceed. A connection can have at most 100 open transactions."),
-    row("tx.get", 3, READS, Handler::Later(get))
-        .keys(&[Keys::one(2, Access::RO.or(Access::ACCESS))])
+    row("tx.get", 3, READS, Handler::Async(get))
+        .keys(&[KeySpec::one(2, Access::RO.or(Access::ACCESS))])
         .usage("<id> <key>")
         .summary("Returns the string value of a key as the transaction sees it.")
         .details("All reads see one snapshot, taken at the first read, plus the transaction's own writes."),
-    row("tx.getforupdate", 3, WRITES, Handler::Later(get_for_update))
-        .keys(&[Keys::one(2, Access::RW.or(Access::ACCESS))])
+    row("tx.getforupdate", 3, WRITES, Handler::Async(get_for_update))
+        .keys(&[KeySpec::one(2, Access::RW.or(Access::ACCESS))])
         .usage("<id> <key>")
         .summary("Returns the string value of a key and locks the key until the transaction ends. Waits if an older transaction has locked it.")
         .details("It returns the latest value, not the snapshot's. No other transaction can change or lock the key until this one ends. A \
             non-transactional write can change it, and this transaction then cannot commit."),
-    row("tx.scan", -2, ANY.or(Flags::READONLY), Handler::Later(scan))
+    row("tx.scan", -2, BASE.or(Flags::READONLY), Handler::Async(scan))
         .extra_keys(scanned_prefix)
         .usage("<id> [PREFIX p] [FROM key | AFTER key] [TO key | BEFORE key] [REVERSE] [LIMIT n]")
         .complexity("O(N) where N is the number of keys returned")
         .summary("Returns keys and their string values in key order, as the transaction sees them.")
         .details("Keys and values alternate in the reply. `LIMIT` defaults to 100 keys. To continue, pass the last key to `AFTER`, or to \
             `BEFORE` in a reverse scan."),
-    row("tx.set", -4, WRITES, Handler::Later(set))
-        .keys(&[Keys::one(2, Access::RW.or(Access::ACCESS).or(Access::UPDATE).or(Access::VARIABLE))])
+    row("tx.set", -4, WRITES, Handler::Async(set))
+        .keys(&[KeySpec::one(2, Access::RW.or(Access::ACCESS).or(Access::UPDATE).or(Access::VARIABLE))])
         .usage("<id> <key> <value> [the options of SET]")
         .summary("Sets the string value of a key when the transaction commits.")
         .details("`NX`, `XX`, `IFEQ`, `IFNE`, `GET`, `EX`, `PX`, `EXAT`, `PXAT` and `KEEPTTL` work as in `SET`."),
-    row("tx.del", -3, FAST.or(Flags::WRITE), Handler::Later(del))
-        .keys(&[Keys { first: 2, ..Keys::all(1, Access::RM.or(Access::DELETE)) }])
+    row("tx.del", -3, FAST.or(Flags::WRITE), Handler::Async(del))
+        .keys(&[KeySpec { first: 2, ..KeySpec::all(1, Access::RM.or(Access::DELETE)) }])
         .usage("<id> <key> [<key> ...]")
         .complexity("O(N) where N is the number of keys given")
         .summary("Deletes keys when the transaction commits. Returns how many of them exist in the transaction's view."),
-    row("tx.guard", 4, FAST, Handler::Now(guard))
-        .extra_keys(|request| vec![Wanted::key(2, request.arg(2), Need::READ)])
+    row("tx.guard", 4, FAST, Handler::Immediate(guard))
+        .extra_keys(|request| vec![KeyRequirement::key(2, request.arg(2), KeyPermission::READ)])
         .usage("<id> <name> <token>")
         .summary("Makes the commit conditional on the fencing token still holding its lock at commit time.")
         .details("Otherwise `TX.COMMIT` replies `FENCED`, and nothing is written."),
-    row("tx.savepoint", 2, FAST, Handler::Now(savepoint))
+    row("tx.savepoint", 2, FAST, Handler::Immediate(savepoint))
         .usage("<id>")
         .summary("Creates a savepoint and returns its number."),
-    row("tx.rollbackto", 3, FAST, Handler::Now(rollback_to))
+    row("tx.rollbackto", 3, FAST, Handler::Immediate(rollback_to))
         .usage("<id> <savepoint>")
         .complexity("O(N) where N is the number of writes since the savepoint")
         .summary("Discards the transaction's writes since the savepoint."),
-    row("tx.release", 3, FAST, Handler::Now(release))
+    row("tx.release", 3, FAST, Handler::Immediate(release))
         .usage("<id> <savepoint>")
         .summary("Releases a savepoint and all later ones. The writes are kept."),
-    row("tx.commit", 2, ANY.or(Flags::WRITE), Handler::Later(commit))
+    row("tx.commit", 2, BASE.or(Flags::WRITE), Handler::Async(commit))
         .usage("<id>")
         .complexity("O(N) where N is the number of keys read and written")
         .summary("Commits all writes of the transaction atomically. Returns the commit number, or 0 if it wrote nothing.")
         .details("`CONFLICT`: other clients changed what it read, or an older transaction took over one of its key locks. Nothing was written, \
             and it can be retried. `TXUNKNOWN`: the outcome will be known after the next server start; query it with `TX.FATE`."),
-    row("tx.rollback", 2, FAST, Handler::Now(rollback))
+    row("tx.rollback", 2, FAST, Handler::Immediate(rollback))
         .usage("<id>")
         .summary("Ends the transaction and discards its writes."),
-    row("tx.info", 2, FAST, Handler::Now(info))
+    row("tx.info", 2, FAST, Handler::Immediate(info))
         .usage("<id>")
         .summary("Returns the resource usage and limits of a transaction.")
         .details("The reply has the isolation level, the bytes written and the reads so far with their limits, and the transaction's age."),
-    row("tx.fate", 2, ANY, Handler::Later(fate))
+    row("tx.fate", 2, BASE, Handler::Async(fate))
         .usage("<id>")
         .summary("Returns the outcome of a transaction: its commit number, or null if it did not commit. A transaction that is open on another connection is rolled back.")
         .details("It works on any connection, even after a restart. `TXTOOOLD`: the transaction started longer ago than `REMEMBER`, so its outcome is no longer known."),
 ];
 
-fn id(text: &[u8]) -> Result<TransactionId, CommandError> {
-    const NO_ID: CommandError = CommandError::fixed("ERR a transaction ID must have 32 hexadecimal digits");
-    hex(text, 32).map(TransactionId).ok_or(NO_ID)
+fn parse_transaction_id(text: &[u8]) -> Result<TransactionId, CommandError> {
+    const INVALID_ID: CommandError = CommandError::fixed("ERR a transaction ID must have 32 hexadecimal digits");
+    parse_hex(text, 32).map(TransactionId).ok_or(INVALID_ID)
 }
 
-fn bounded(what: &str, text: &[u8], max: Duration) -> Result<Duration, CommandError> {
-    let time = milliseconds(what, text)?;
-    if time <= max {
-        return Ok(time);
+fn parse_bounded_millis(subject: &str, text: &[u8], max: Duration) -> Result<Duration, CommandError> {
+    let duration = parse_millis(subject, text)?;
+    if duration <= max {
+        return Ok(duration);
     }
-    Err(CommandError::text(format!("ERR {what} must be at most {} ms", max.as_millis())))
+    Err(CommandError::text(format!("ERR {subject} must be at most {} ms", max.as_millis())))
 }
 
-fn begin<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn begin<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let (options, isolation) = begin_options(session, request)?;
+        let (options, isolation) = parse_begin_options(session, request)?;
         let id = session.begin_transaction(options, isolation)?;
-        if let Err(error) = wait_turn(session, id).await {
+        if let Err(error) = wait_for_retry_locks(session, id).await {
             // The client has not received the ID.
             session.transactions().forget(id);
             return Err(error);
@@ -143,34 +143,34 @@ fn begin<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
 /// A retried transaction first locks the keys on which it conflicted, each once it is the oldest
 /// waiter. It does not wait if its connection has other open transactions: it might wait for one of
 /// them, which could then not make progress.
-async fn wait_turn(session: &mut Session, id: TransactionId) -> Outcome {
-    if session.transactions().open() > 1 {
+async fn wait_for_retry_locks(session: &mut Session, id: TransactionId) -> CommandResult {
+    if session.transactions().open_count() > 1 {
         return Ok(());
     }
-    let turn = session.transactions().with(id, |own| Ok(own.open()?.turn()?))?;
-    for mut kept in turn {
+    let key_locks = session.transactions().with(id, |tx| Ok(tx.check_open()?.turn()?))?;
+    for mut key_lock in key_locks {
         // If the client has disconnected, the transaction ends with its connection.
-        let Some(answered) = answer_of(session, &mut kept).await else { return Ok(()) };
-        session.transactions().with(id, |own| {
+        let Some(result) = wait_for_key_lock(session, &mut key_lock).await else { return Ok(()) };
+        session.transactions().with(id, |tx| {
             // If the transaction ended in the meantime, report why.
-            own.open()?;
-            Ok(answered?)
+            tx.check_open()?;
+            Ok(result?)
         })?;
     }
     Ok(())
 }
 
 /// Waits for a key lock. Returns `None` if the client disconnected.
-async fn answer_of(session: &mut Session, kept: &mut Pending<()>) -> Option<Result<(), Error>> {
-    match kept.is_ready() {
-        true => Some(kept.await),
-        false => session.wait_watching(kept).await,
+async fn wait_for_key_lock(session: &mut Session, key_lock: &mut Pending<()>) -> Option<Result<(), Error>> {
+    match key_lock.is_ready() {
+        true => Some(key_lock.await),
+        false => session.wait_blocked(key_lock).await,
     }
 }
 
-fn begin_options(session: &Session, request: Request<'_>) -> Result<(TransactionOptions, &'static str), CommandError> {
+fn parse_begin_options(session: &Session, request: Request<'_>) -> Result<(TransactionOptions, &'static str), CommandError> {
     let mut options = TransactionOptions {
-        durability: session.asker().write_options(Expiry::NEVER).durability,
+        durability: session.ctx().write_options(Expiry::NEVER).durability,
         ..Default::default()
     };
     let mut isolation = "serializable";
@@ -184,43 +184,43 @@ fn begin_options(session: &Session, request: Request<'_>) -> Result<(Transaction
                 _ => return Err(CommandError::SYNTAX),
             },
             b"readonly" => options.read_only = true,
-            b"timeout" => options.timeout = bounded("the transaction timeout", value()?, TIMEOUT_MAX)?,
-            b"remember" => options.remember = bounded("the REMEMBER time", value()?, REMEMBER_MAX)?,
-            b"again" => options.again = Some(session.transactions().age_of(id(value()?)?)?),
+            b"timeout" => options.timeout = parse_bounded_millis("the transaction timeout", value()?, TIMEOUT_MAX)?,
+            b"remember" => options.remember = parse_bounded_millis("the REMEMBER time", value()?, REMEMBER_MAX)?,
+            b"again" => options.again = Some(session.transactions().age_of(parse_transaction_id(value()?)?)?),
             _ => return Err(CommandError::SYNTAX),
         }
     }
     Ok((options, isolation))
 }
 
-fn reply_value(reply: &mut Reply<'_>, found: Option<&Value>) -> Outcome {
+fn reply_value(reply: &mut Reply<'_>, found: Option<&Value>) -> CommandResult {
     match found {
-        Some(value) => reply.bulk(string(value.lend())?.bytes),
+        Some(value) => reply.bulk(require_string(value.lend())?.bytes),
         None => reply.null(),
     }
     Ok(())
 }
 
-fn get<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn get<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let (keyspace, key) = (session.keyspace(), request.arg(2));
-        let found = session.transactions().with(id(request.arg(1))?, |own| Ok(own.open()?.get(keyspace, key)?))?;
+        let found = session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| Ok(tx.check_open()?.get(keyspace, key)?))?;
         session.count_lookup(key, found.is_some());
         reply_value(&mut session.reply(), found.as_ref())
     })
 }
 
-fn get_for_update<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn get_for_update<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let (keyspace, key, id) = (session.keyspace(), request.arg(2), id(request.arg(1))?);
-        let mut kept = session.transactions().with(id, |own| Ok(own.open()?.keep(keyspace, key)?))?;
+        let (keyspace, key, id) = (session.keyspace(), request.arg(2), parse_transaction_id(request.arg(1))?);
+        let mut key_lock = session.transactions().with(id, |tx| Ok(tx.check_open()?.keep(keyspace, key)?))?;
         // If the client has disconnected, the transaction ends with its connection.
-        let Some(answered) = answer_of(session, &mut kept).await else { return Ok(()) };
-        let found = session.transactions().with(id, |own| {
+        let Some(result) = wait_for_key_lock(session, &mut key_lock).await else { return Ok(()) };
+        let found = session.transactions().with(id, |tx| {
             // If the transaction ended in the meantime, report why, rather than that the wait was
             // cancelled.
-            let transaction = own.open()?;
-            answered?;
+            let transaction = tx.check_open()?;
+            result?;
             Ok(transaction.get_kept(keyspace, key)?)
         })?;
         session.count_lookup(key, found.is_some());
@@ -236,21 +236,21 @@ struct ScanOptions {
 }
 
 /// Without a prefix a scan may read any key, whatever its bounds are.
-fn scanned_prefix(request: Request<'_>) -> Vec<Wanted<'_>> {
-    match scan_options(Keyspace::DEFAULT, request).map(|options| options.prefix) {
-        Ok(Some(place)) => vec![Wanted::prefix(place, request.arg(place), Need::READ)],
-        Ok(None) => vec![Wanted::prefix(0, b"", Need::READ)],
+fn scanned_prefix(request: Request<'_>) -> Vec<KeyRequirement<'_>> {
+    match parse_scan_options(Keyspace::DEFAULT, request).map(|options| options.prefix) {
+        Ok(Some(position)) => vec![KeyRequirement::prefix(position, request.arg(position), KeyPermission::READ)],
+        Ok(None) => vec![KeyRequirement::prefix(0, b"", KeyPermission::READ)],
         Err(_) => Vec::new(),
     }
 }
 
-fn scan_options(keyspace: Keyspace, request: Request<'_>) -> Result<ScanOptions, CommandError> {
+fn parse_scan_options(keyspace: Keyspace, request: Request<'_>) -> Result<ScanOptions, CommandError> {
     let mut prefix = None;
     let (mut lower, mut upper, mut reverse, mut limit) = (None, None, false, SCAN_DEFAULT);
     let mut words = request.skip(2).iter();
     while let Some(word) = words.next() {
         let mut value = || words.next().ok_or(CommandError::SYNTAX);
-        let twice = match word.to_ascii_lowercase().as_slice() {
+        let is_duplicate = match word.to_ascii_lowercase().as_slice() {
             b"prefix" => {
                 value()?;
                 prefix.replace(request.len() - words.len() - 1).is_some()
@@ -269,59 +269,59 @@ fn scan_options(keyspace: Keyspace, request: Request<'_>) -> Result<ScanOptions,
             }
             _ => return Err(CommandError::SYNTAX),
         };
-        if twice {
+        if is_duplicate {
             return Err(CommandError::SYNTAX);
         }
     }
-    let mut range = prefix.map_or(ScanRange::all(keyspace), |place| ScanRange::prefix(keyspace, request.arg(place)));
+    let mut range = prefix.map_or(ScanRange::all(keyspace), |position| ScanRange::prefix(keyspace, request.arg(position)));
     range.reverse = reverse;
-    if let Some(lower) = lower.filter(|lower| place(lower) >= place(&range.lower)) {
+    if let Some(lower) = lower.filter(|lower| bound_key(lower) >= bound_key(&range.lower)) {
         range.lower = lower;
     }
     if let Some(upper) = upper.filter(|upper| {
-        let ends = place(&range.upper);
-        ends.is_none() || place(upper) < ends
+        let range_end = bound_key(&range.upper);
+        range_end.is_none() || bound_key(upper) < range_end
     }) {
         range.upper = upper;
     }
     Ok(ScanOptions { range, limit, prefix })
 }
 
-fn place(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
+fn bound_key(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
     match bound {
         Bound::Included(key) | Bound::Excluded(key) => Some(key),
         Bound::Unbounded => None,
     }
 }
 
-fn scan<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn scan<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let ScanOptions { range, limit, .. } = scan_options(session.keyspace(), request)?;
-        let mut own = session.transactions().take(id(request.arg(1))?)?;
-        let scanned = scan_in(session, &mut own, range, limit).await;
-        session.transactions().put_back(own);
+        let ScanOptions { range, limit, .. } = parse_scan_options(session.keyspace(), request)?;
+        let mut tx = session.transactions().take(parse_transaction_id(request.arg(1))?)?;
+        let scanned = scan_and_encode(session, &mut tx, range, limit).await;
+        session.transactions().put_back(tx);
         let (found, count) = scanned?;
         session.reply().array(2 * count);
         for chunk in found.chunks(1 << 20) {
             session.reply().raw(chunk);
-            session.relieve_if_full().await?;
+            session.send_if_full().await?;
         }
         Ok(())
     })
 }
 
 /// Returns the keys and values encoded for the reply, and the number of pairs.
-async fn scan_in(
+async fn scan_and_encode(
     session: &Session,
-    own: &mut Interactive,
+    tx: &mut InteractiveTx,
     mut range: ScanRange,
     limit: usize,
 ) -> Result<(Vec<u8>, usize), CommandError> {
     let (mut found, mut count) = (Vec::new(), 0);
     let max = session.reply_bytes_max();
     while count < limit {
-        let wanted = SCAN_PIECE.min(limit - count);
-        let entries = own.open()?.scan_async(range.clone(), wanted).await?;
+        let batch_len = SCAN_ENTRIES_PER_YIELD.min(limit - count);
+        let entries = tx.check_open()?.scan_async(range.clone(), batch_len).await?;
         let mut reply = Reply::new(&mut found, session.protocol());
         for entry in &entries {
             reply.bulk(&entry.key);
@@ -337,7 +337,7 @@ async fn scan_in(
             )));
         }
         match entries.into_iter().next_back() {
-            Some(last) if count.is_multiple_of(SCAN_PIECE) => {
+            Some(last) if count.is_multiple_of(SCAN_ENTRIES_PER_YIELD) => {
                 let from = Bound::Excluded(last.key);
                 if range.reverse { range.upper = from } else { range.lower = from }
             }
@@ -348,30 +348,30 @@ async fn scan_in(
     Ok((found, count))
 }
 
-fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let (keyspace, tells, rest) = (session.keyspace(), session.asker().tells(), request.skip(1));
+        let (keyspace, notifies, rest) = (session.keyspace(), session.ctx().notifies(), request.skip(1));
         let options = StringOptions::parse_set(rest)?;
         let expiry = options.expiry(session.wall_ms(), "tx.set")?;
         let (key, value) = (rest.arg(1), rest.arg(2));
-        let (written, before) = session.transactions().with(id(request.arg(1))?, |own| {
+        let (written, previous) = session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| {
             if options.is_plain() {
-                own.put(keyspace, key, value, expiry.unwrap_or(Expiry::NEVER), tells)?;
+                tx.put(keyspace, key, value, expiry.unwrap_or(Expiry::NEVER), notifies)?;
                 return Ok((true, None));
             }
-            let found = own.open()?.get(keyspace, key)?;
-            if options.get || options.when.compares() {
-                found.as_ref().map(Value::lend).map(string).transpose()?;
+            let found = tx.check_open()?.get(keyspace, key)?;
+            if options.get || options.condition.compares() {
+                found.as_ref().map(Value::lend).map(require_string).transpose()?;
             }
-            let allowed = options.when.allows(found.as_ref().map(|value| &value.bytes[..]))?;
+            let allowed = options.condition.allows(found.as_ref().map(|value| &value.bytes[..]))?;
             if allowed {
-                let kept = found.as_ref().filter(|_| options.keep_ttl).map_or(Expiry::NEVER, |value| value.expiry);
-                own.put(keyspace, key, value, expiry.unwrap_or(kept), tells)?;
+                let kept_expiry = found.as_ref().filter(|_| options.keep_ttl).map_or(Expiry::NEVER, |value| value.expiry);
+                tx.put(keyspace, key, value, expiry.unwrap_or(kept_expiry), notifies)?;
             }
             Ok((allowed, found))
         })?;
         match (options.get, written) {
-            (true, _) => return reply_value(&mut session.reply(), before.as_ref()),
+            (true, _) => return reply_value(&mut session.reply(), previous.as_ref()),
             (false, true) => session.reply().ok(),
             (false, false) => session.reply().null(),
         }
@@ -379,13 +379,13 @@ fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Ou
     })
 }
 
-fn del<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn del<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let (keyspace, tells) = (session.keyspace(), session.asker().tells());
-        let deleted = session.transactions().with(id(request.arg(1))?, |own| {
+        let (keyspace, notifies) = (session.keyspace(), session.ctx().notifies());
+        let deleted = session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| {
             let mut deleted = 0;
             for key in request.skip(2).iter() {
-                deleted += i64::from(own.delete(keyspace, key, tells)?);
+                deleted += i64::from(tx.delete(keyspace, key, notifies)?);
             }
             Ok(deleted)
         })?;
@@ -394,66 +394,66 @@ fn del<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Ou
     })
 }
 
-fn guard(session: &mut Session, request: Request<'_>) -> Outcome {
+fn guard(session: &mut Session, request: Request<'_>) -> CommandResult {
     let guard = Guard { name: request.arg(2).to_vec(), token: parse_token(request.arg(3))? };
-    session.transactions().with(id(request.arg(1))?, |own| Ok(own.open()?.guard(guard)?))?;
+    session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| Ok(tx.check_open()?.guard(guard)?))?;
     session.reply().ok();
     Ok(())
 }
 
-fn savepoint(session: &mut Session, request: Request<'_>) -> Outcome {
-    let Savepoint(number) = session.transactions().with(id(request.arg(1))?, Interactive::savepoint)?;
+fn savepoint(session: &mut Session, request: Request<'_>) -> CommandResult {
+    let Savepoint(number) = session.transactions().with(parse_transaction_id(request.arg(1))?, InteractiveTx::savepoint)?;
     session.reply().integer(i64::try_from(number).unwrap_or(i64::MAX));
     Ok(())
 }
 
-fn which(text: &[u8]) -> Result<Savepoint, CommandError> {
+fn parse_savepoint(text: &[u8]) -> Result<Savepoint, CommandError> {
     let number = u64::try_from(integer(text)?);
     number.map(Savepoint).map_err(|_| CommandError::NOT_AN_INTEGER)
 }
 
-fn rollback_to(session: &mut Session, request: Request<'_>) -> Outcome {
-    let savepoint = which(request.arg(2))?;
-    session.transactions().with(id(request.arg(1))?, |own| own.rollback_to(savepoint))?;
+fn rollback_to(session: &mut Session, request: Request<'_>) -> CommandResult {
+    let savepoint = parse_savepoint(request.arg(2))?;
+    session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| tx.rollback_to(savepoint))?;
     session.reply().ok();
     Ok(())
 }
 
-fn release(session: &mut Session, request: Request<'_>) -> Outcome {
-    let savepoint = which(request.arg(2))?;
-    session.transactions().with(id(request.arg(1))?, |own| Ok(own.open()?.release(savepoint)?))?;
+fn release(session: &mut Session, request: Request<'_>) -> CommandResult {
+    let savepoint = parse_savepoint(request.arg(2))?;
+    session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| Ok(tx.check_open()?.release(savepoint)?))?;
     session.reply().ok();
     Ok(())
 }
 
-fn rollback(session: &mut Session, request: Request<'_>) -> Outcome {
-    session.transactions().with(id(request.arg(1))?, Interactive::rollback)?;
+fn rollback(session: &mut Session, request: Request<'_>) -> CommandResult {
+    session.transactions().with(parse_transaction_id(request.arg(1))?, InteractiveTx::rollback)?;
     session.reply().ok();
     Ok(())
 }
 
-fn commit<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn commit<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let id = id(request.arg(1))?;
-        let mut own = session.transactions().take(id)?;
-        let ended = match own.commit() {
-            Ok(answer) => answer.await.map_err(|error| match error.may_have_committed() {
+        let id = parse_transaction_id(request.arg(1))?;
+        let mut tx = session.transactions().take(id)?;
+        let result = match tx.commit() {
+            Ok(pending) => pending.await.map_err(|error| match error.may_have_committed() {
                 true => CommandError::unknown_outcome(error, id),
                 false => error.into(),
             }),
-            Err(refused) => Err(refused),
+            Err(error) => Err(error),
         };
-        session.transactions().put_back(own);
-        let commit = ended?;
+        session.transactions().put_back(tx);
+        let commit = result?;
         session.reply().integer(i64::try_from(commit.0).unwrap_or(i64::MAX));
         Ok(())
     })
 }
 
-fn info(session: &mut Session, request: Request<'_>) -> Outcome {
-    let (isolation, read_only, usage) = session.transactions().with(id(request.arg(1))?, |own| {
-        own.open()?;
-        Ok((own.isolation, own.read_only, own.usage()))
+fn info(session: &mut Session, request: Request<'_>) -> CommandResult {
+    let (isolation, read_only, usage) = session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| {
+        tx.check_open()?;
+        Ok((tx.isolation, tx.read_only, tx.usage()))
     })?;
     let mut reply = session.reply();
     reply.map(8);
@@ -475,18 +475,18 @@ fn info(session: &mut Session, request: Request<'_>) -> Outcome {
     Ok(())
 }
 
-fn fate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn fate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     const OPEN: CommandError =
         CommandError::fixed("ERR the transaction is open on this connection; end it with TX.COMMIT or TX.ROLLBACK");
-    const ENDING: CommandError = CommandError::fixed("TRYAGAIN the transaction is being committed; try again");
+    const COMMITTING: CommandError = CommandError::fixed("TRYAGAIN the transaction is being committed; try again");
     Box::pin(async move {
-        let id = id(request.arg(1))?;
+        let id = parse_transaction_id(request.arg(1))?;
         if session.transactions().has_open(id) {
             return Err(OPEN);
         }
-        match session.open_transactions().settle(id) {
-            Standing::Ending => return Err(ENDING),
-            Standing::Over => {}
+        match session.open_transactions().finalize_outcome(id) {
+            TxStatus::Committing => return Err(COMMITTING),
+            TxStatus::Ended => {}
         }
         match session.client().fate(id).await? {
             Fate::Committed(commit) => session.reply().integer(i64::try_from(commit.0).unwrap_or(i64::MAX)),

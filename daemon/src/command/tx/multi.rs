@@ -6,72 +6,72 @@
 
 use corering_engine::Keyspace;
 use corering_engine::runtime::LocalFuture;
-use corering_exec::attempt::{Attempt, Tried};
-use corering_exec::batch::{Batch, Part};
-use corering_exec::cell::Answer;
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::watched::Watched;
+use corering_exec::attempt::{ScriptAttempt, AttemptResult};
+use corering_exec::exec_batch::{ExecBatch, ExecResult};
+use corering_exec::cell::Response;
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::watched::WatchedKey;
 use corering_resp::Request;
 
-use crate::command::admit::{Way, admit};
-use crate::command::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
-use crate::command::table::{self, Entry};
-use crate::command::{run, script, turns};
-use crate::connection::queue::Queue;
+use crate::command::admit::{Origin, admit};
+use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::command::table::{self, CommandEntry};
+use crate::command::{run, script, script_scheduler};
+use crate::connection::multi::MultiQueue;
 use crate::connection::session::Session;
 
-const EARLY: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE);
-const FAST: Flags = EARLY.or(Flags::FAST).or(Flags::ALLOW_BUSY);
+const BASE: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE);
+const FAST: Flags = BASE.or(Flags::FAST).or(Flags::ALLOW_BUSY);
 
 const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, Group::Transactions, since, handler).flags(flags).categories(Categories::TRANSACTION)
+    Command::new(name, arity, CommandGroup::Transactions, since, handler).flags(flags).categories(Categories::TRANSACTION)
 }
 
 pub const COMMANDS: &[Command] = &[
-    row("multi", 1, "1.2.0", FAST, Handler::Now(multi)).summary("Starts a transaction. The following commands are queued until EXEC."),
-    row("exec", 1, "1.2.0", EARLY.or(Flags::SKIP_SLOWLOG), Handler::Later(exec))
+    row("multi", 1, "1.2.0", FAST, Handler::Immediate(multi)).summary("Starts a transaction. The following commands are queued until EXEC."),
+    row("exec", 1, "1.2.0", BASE.or(Flags::SKIP_SLOWLOG), Handler::Async(exec))
         .complexity("Depends on the queued commands.")
         .summary("Runs the queued commands atomically."),
-    row("discard", 1, "2.0.0", FAST, Handler::Now(discard))
+    row("discard", 1, "2.0.0", FAST, Handler::Immediate(discard))
         .complexity("O(N) where N is the number of queued commands")
         .summary("Discards the queued commands and ends the transaction."),
-    row("watch", -2, "2.2.0", FAST, Handler::Later(watch))
-        .keys(&[Keys::all(1, Access::RO)])
+    row("watch", -2, "2.2.0", FAST, Handler::Async(watch))
+        .keys(&[KeySpec::all(1, Access::RO)])
         .complexity("O(1) per key")
         .summary("Makes the next EXEC abort if one of the keys changes before it."),
-    row("unwatch", 1, "2.2.0", FAST, Handler::Now(unwatch)).summary("Stops watching all keys."),
+    row("unwatch", 1, "2.2.0", FAST, Handler::Immediate(unwatch)).summary("Stops watching all keys."),
 ];
 
 const EXEC_ABORT: CommandError = CommandError::fixed("EXECABORT Transaction discarded because of previous errors.");
-const NOT_INSIDE: CommandError = CommandError::fixed("ERR Command not allowed inside a transaction");
+const NOT_ALLOWED_IN_MULTI: CommandError = CommandError::fixed("ERR Command not allowed inside a transaction");
 
-fn multi(session: &mut Session, _: Request<'_>) -> Outcome {
+fn multi(session: &mut Session, _: Request<'_>) -> CommandResult {
     if session.is_queueing() {
         return Err(CommandError::fixed("ERR MULTI calls can not be nested"));
     }
-    session.begin_queue();
+    session.begin_multi();
     session.reply().ok();
     Ok(())
 }
 
-fn discard(session: &mut Session, _: Request<'_>) -> Outcome {
-    session.end_queue().ok_or(CommandError::fixed("ERR DISCARD without MULTI"))?;
+fn discard(session: &mut Session, _: Request<'_>) -> CommandResult {
+    session.end_multi().ok_or(CommandError::fixed("ERR DISCARD without MULTI"))?;
     session.reply().ok();
     Ok(())
 }
 
-fn unwatch(session: &mut Session, _: Request<'_>) -> Outcome {
+fn unwatch(session: &mut Session, _: Request<'_>) -> CommandResult {
     session.unwatch();
     session.reply().ok();
     Ok(())
 }
 
-fn watch<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn watch<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         if session.is_queueing() {
             return Err(CommandError::fixed("ERR WATCH inside MULTI is not allowed"));
         }
-        session.watch(request, corering_types::stream::identity::summary).await?;
+        session.watch(request, corering_types::stream::identity::fingerprint).await?;
         session.reply().ok();
         Ok(())
     })
@@ -79,20 +79,20 @@ fn watch<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
 
 /// Returns whether a command is queued for EXEC instead of running now.
 #[inline]
-pub fn waits_for_exec(session: &Session, entry: &Entry) -> bool {
-    let at_once = ["exec", "discard", "multi", "watch", "quit", "reset"];
-    session.is_queueing() && !at_once.contains(&entry.full_name.as_str())
+pub fn should_queue(session: &Session, entry: &CommandEntry) -> bool {
+    let never_queued = ["exec", "discard", "multi", "watch", "quit", "reset"];
+    session.is_queueing() && !never_queued.contains(&entry.full_name.as_str())
 }
 
 /// Queues a command for EXEC.
-pub fn queue(session: &mut Session, entry: &'static Entry, request: Request<'_>) -> Outcome {
+pub fn enqueue(session: &mut Session, entry: &'static CommandEntry, request: Request<'_>) -> CommandResult {
     let command = entry.command;
-    let is_lock = command.group == Group::Lock && command.name != "guard";
+    let is_lock = command.group == CommandGroup::Lock && command.name != "guard";
     let is_watch = entry.full_name.starts_with("key.") && entry.full_name != "key.put";
     if command.flags.has(Flags::NO_MULTI) || is_lock || is_watch {
-        return Err(NOT_INSIDE);
+        return Err(NOT_ALLOWED_IN_MULTI);
     }
-    if !is_part_of_step(entry) && (command.flags.has(Flags::WRITE) || command.flags.has(Flags::READONLY)) {
+    if !is_in_atomic_op(entry) && (command.flags.has(Flags::WRITE) || command.flags.has(Flags::READONLY)) {
         return Err(CommandError::text(format!("ERR '{}' is not allowed inside a transaction", entry.full_name)));
     }
     session.enqueue(entry.index, request)?;
@@ -104,18 +104,18 @@ pub fn queue(session: &mut Session, entry: &'static Entry, request: Request<'_>)
 pub fn reject(session: &mut Session, request: Request<'_>, error: CommandError) {
     let mut error = error;
     if request.arg(0).eq_ignore_ascii_case(b"exec") {
-        session.end_queue();
+        session.end_multi();
         session.unwatch();
-        let why = error.as_bytes().strip_prefix(b"ERR ").unwrap_or(error.as_bytes());
-        error = CommandError::bytes([b"EXECABORT Transaction discarded because of: ", why].concat());
+        let reason = error.as_bytes().strip_prefix(b"ERR ").unwrap_or(error.as_bytes());
+        error = CommandError::bytes([b"EXECABORT Transaction discarded because of: ", reason].concat());
     }
-    spoil(session);
+    mark_failed(session);
     run::count_rejected(session, request);
     session.fail(&error);
 }
 
 /// Marks the open transaction, if there is one, so that EXEC fails.
-pub fn spoil(session: &mut Session) {
+pub fn mark_failed(session: &mut Session) {
     if let Some(queue) = session.queue() {
         queue.refused = true;
     }
@@ -123,38 +123,38 @@ pub fn spoil(session: &mut Session) {
 
 /// Returns whether a command belongs to the atomic operation: it operates on keys, or sets state
 /// such as the database for those that do.
-fn is_part_of_step(entry: &Entry) -> bool {
-    entry.command.handler.wants().is_some()
+fn is_in_atomic_op(entry: &CommandEntry) -> bool {
+    entry.command.handler.key_handler().is_some()
         || script::runs_script(entry)
         || matches!(entry.full_name.as_str(), "select" | "unwatch" | "client|caching")
 }
 
 /// Returns the queued commands.
-fn commands(queue: &Queue) -> impl Iterator<Item = (&'static Entry, Request<'_>)> {
-    queue.requests.iter().filter_map(|(index, request)| Some((table::at(*index)?, request.request())))
+fn queued_commands(queue: &MultiQueue) -> impl Iterator<Item = (&'static CommandEntry, Request<'_>)> {
+    queue.requests.iter().filter_map(|(index, request)| Some((table::entry_at(*index)?, request.request())))
 }
 
-fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome> {
+fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let (queue, watched) = session.end_queue().ok_or(CommandError::fixed("ERR EXEC without MULTI"))?;
+        let (queue, watched) = session.end_multi().ok_or(CommandError::fixed("ERR EXEC without MULTI"))?;
         if queue.refused {
             return Err(EXEC_ABORT);
         }
-        if commands(&queue).any(|(entry, _)| script::runs_script(entry)) {
+        if queued_commands(&queue).any(|(entry, _)| script::runs_script(entry)) {
             return exec_with_scripts(session, &queue, &watched).await;
         }
-        let before = session.keyspace();
-        let mut batch = Batch::default();
-        for (entry, request) in commands(&queue).filter(|(entry, _)| is_part_of_step(entry)) {
-            batch.add(match admit(session, entry, request, Way::Queued) {
-                Ok(()) => run::program_of(session, entry, request).await,
+        let selected = session.keyspace();
+        let mut batch = ExecBatch::default();
+        for (entry, request) in queued_commands(&queue).filter(|(entry, _)| is_in_atomic_op(entry)) {
+            batch.add(match admit(session, entry, request, Origin::Queued) {
+                Ok(()) => run::prepare_command(session, entry, request).await,
                 Err(error) => Err(error),
             });
         }
-        match session.asker().run_batch(batch, watched).await {
-            Ok(parts) => reply_parts(session, &queue, before, parts).await,
+        match session.ctx().run_exec_batch(batch, watched).await {
+            Ok(results) => reply_exec(session, &queue, selected, results).await,
             Err(error) => {
-                session.select(before);
+                session.select(selected);
                 Err(error)
             }
         }
@@ -162,88 +162,88 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Outcome
 }
 
 /// Replies to EXEC with the results of its commands. `None` means that a watched key changed.
-async fn reply_parts(session: &mut Session, queue: &Queue, before: Keyspace, parts: Option<Vec<Part>>) -> Outcome {
+async fn reply_exec(session: &mut Session, queue: &MultiQueue, selected: Keyspace, results: Option<Vec<ExecResult>>) -> CommandResult {
     if let Some(stats) = session.shard_stats() {
-        if parts.is_some() { stats.exec_committed.add(1) } else { stats.exec_watched.add(1) }
+        if results.is_some() { stats.exec_committed.add(1) } else { stats.exec_watched.add(1) }
     }
-    let Some(parts) = parts else {
-        session.select(before);
+    let Some(results) = results else {
+        session.select(selected);
         session.reply().null_array();
         return Ok(());
     };
     session.reply().array(queue.requests.len());
-    let mut parts = parts.into_iter();
-    for (entry, request) in commands(queue) {
-        let outcome = match is_part_of_step(entry).then(|| parts.next()).flatten() {
-            None => match admit(session, entry, request, Way::Queued) {
-                Ok(()) => run::run_here(session, entry, request).await,
+    let mut results = results.into_iter();
+    for (entry, request) in queued_commands(queue) {
+        let outcome = match is_in_atomic_op(entry).then(|| results.next()).flatten() {
+            None => match admit(session, entry, request, Origin::Queued) {
+                Ok(()) => run::run_on_connection(session, entry, request).await,
                 Err(error) => Err(error),
             },
-            Some(Part::Said(Answer::Failed(error)) | Part::Failed(error)) => Err(error),
-            Some(Part::Said(answer)) => answer.write(&mut session.reply()),
+            Some(ExecResult::Replied(Response::Failed(error)) | ExecResult::Failed(error)) => Err(error),
+            Some(ExecResult::Replied(response)) => response.write(&mut session.reply()),
         };
         if let Err(error) = outcome {
             session.fail(&error);
         }
-        session.relieve_if_full().await?;
+        session.send_if_full().await?;
     }
     Ok(())
 }
 
 /// Runs an EXEC that contains scripts. Its commands run one by one in a single attempt, like those
 /// of a script, and commit together.
-async fn exec_with_scripts(session: &mut Session, queue: &Queue, watched: &[Watched]) -> Outcome {
-    let before = session.keyspace();
-    let mut turns = turns::Turns::begin(session);
+async fn exec_with_scripts(session: &mut Session, queue: &MultiQueue, watched: &[WatchedKey]) -> CommandResult {
+    let selected = session.keyspace();
+    let mut scheduler = script_scheduler::ScriptScheduler::start(session);
     for _ in 0..script::ATTEMPTS_MAX {
-        session.select(before);
-        let mut attempt = session.asker().attempt_if(watched);
-        let mut parts = Vec::new();
-        let mut not_now = None;
-        for (entry, request) in commands(queue).filter(|(entry, _)| is_part_of_step(entry)) {
-            match try_part(session, entry, request, &mut attempt, &mut turns).await {
-                Tried::Answered(part) => parts.push(part),
-                Tried::NotNow(pending) => {
-                    not_now = Some(pending);
+        session.select(selected);
+        let mut attempt = session.ctx().attempt_if(watched);
+        let mut results = Vec::new();
+        let mut retry_after = None;
+        for (entry, request) in queued_commands(queue).filter(|(entry, _)| is_in_atomic_op(entry)) {
+            match try_queued_command(session, entry, request, &mut attempt, &mut scheduler).await {
+                AttemptResult::Done(result) => results.push(result),
+                AttemptResult::Retry(pending) => {
+                    retry_after = Some(pending);
                     break;
                 }
-                Tried::Failed(error) => {
-                    session.select(before);
+                AttemptResult::Failed(error) => {
+                    session.select(selected);
                     return Err(error);
                 }
             }
         }
-        if let Some(pending) = not_now {
+        if let Some(pending) = retry_after {
             pending.await?;
-        } else if session.asker().commit_script(attempt).await? {
-            return reply_parts(session, queue, before, Some(parts)).await;
-        } else if session.asker().have_changed(watched).await? {
-            return reply_parts(session, queue, before, None).await;
+        } else if session.ctx().commit_script(attempt).await? {
+            return reply_exec(session, queue, selected, Some(results)).await;
+        } else if session.ctx().any_changed(watched).await? {
+            return reply_exec(session, queue, selected, None).await;
         } else {
-            turns.undone(session).await;
+            scheduler.record_conflict(session).await;
         }
     }
-    session.select(before);
-    Err(script::ALWAYS_CHANGED)
+    session.select(selected);
+    Err(script::TOO_MANY_CONFLICTS)
 }
 
 /// Runs one queued command within the attempt.
-async fn try_part(
+async fn try_queued_command(
     session: &mut Session,
-    entry: &Entry,
+    entry: &CommandEntry,
     request: Request<'_>,
-    attempt: &mut Attempt,
-    turns: &mut turns::Turns,
-) -> Tried<Part> {
-    if let Err(error) = admit(session, entry, request, Way::Queued) {
-        return Tried::Answered(Part::Failed(error));
+    attempt: &mut ScriptAttempt,
+    scheduler: &mut script_scheduler::ScriptScheduler,
+) -> AttemptResult<ExecResult> {
+    if let Err(error) = admit(session, entry, request, Origin::Queued) {
+        return AttemptResult::Done(ExecResult::Failed(error));
     }
     if script::runs_script(entry) {
-        let reply = script::try_within(session, entry, request, attempt, turns).await;
-        return reply.map(|bytes| Part::Said(Answer::Raw(bytes)));
+        let reply = script::run_in_exec(session, entry, request, attempt, scheduler).await;
+        return reply.map(|bytes| ExecResult::Replied(Response::Raw(bytes)));
     }
-    match run::program_of(session, entry, request).await {
-        Err(error) => Tried::Answered(Part::Failed(error)),
-        Ok(program) => session.asker().try_answer(attempt, program).await.map(Part::Said),
+    match run::prepare_command(session, entry, request).await {
+        Err(error) => AttemptResult::Done(ExecResult::Failed(error)),
+        Ok(prepared) => session.ctx().try_command_response(attempt, prepared).await.map(ExecResult::Replied),
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use parking_lot::Mutex;
 
 /// Maximum number of samples per event. A sample covers one second.
-const KEPT: usize = 160;
+const SAMPLES_MAX: usize = 160;
 
 /// The longest duration of an event within one second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,9 +23,9 @@ pub struct History {
 
 /// The history of each event, by name.
 #[derive(Default)]
-pub struct Latency(Mutex<BTreeMap<&'static str, History>>);
+pub struct LatencyMonitor(Mutex<BTreeMap<&'static str, History>>);
 
-impl Latency {
+impl LatencyMonitor {
     pub fn add(&self, event: &'static str, unix_s: u64, ms: u64) {
         let mut events = self.0.lock();
         let history = events.entry(event).or_default();
@@ -34,7 +34,7 @@ impl Latency {
             Some(last) if last.unix_s == unix_s => last.ms = last.ms.max(ms),
             _ => history.samples.push_back(Sample { unix_s, ms }),
         }
-        if history.samples.len() > KEPT {
+        if history.samples.len() > SAMPLES_MAX {
             history.samples.pop_front();
         }
     }
@@ -44,10 +44,10 @@ impl Latency {
     }
 
     /// Removes the events that `matches` selects and returns their number.
-    pub fn forget(&self, wanted: impl Fn(&str) -> bool) -> usize {
+    pub fn remove(&self, matches: impl Fn(&str) -> bool) -> usize {
         let mut events = self.0.lock();
         let before = events.len();
-        events.retain(|event, _| !wanted(event));
+        events.retain(|event, _| !matches(event));
         before - events.len()
     }
 }
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn a_second_keeps_its_longest_time() {
-        let latency = Latency::default();
+        let latency = LatencyMonitor::default();
         for (unix_s, ms) in [(5, 10), (5, 30), (5, 20), (6, 7)] {
             latency.add("command", unix_s, ms);
         }
@@ -66,7 +66,7 @@ mod tests {
         assert_eq!(history.samples, [Sample { unix_s: 5, ms: 30 }, Sample { unix_s: 6, ms: 7 }]);
         assert_eq!(history.max_ms, 30);
         (0..1000).for_each(|unix_s| latency.add("command", unix_s, 1));
-        assert_eq!(latency.all()["command"].samples.len(), KEPT);
-        assert_eq!((latency.forget(|event| event == "other"), latency.forget(|_| true)), (0, 1));
+        assert_eq!(latency.all()["command"].samples.len(), SAMPLES_MAX);
+        assert_eq!((latency.remove(|event| event == "other"), latency.remove(|_| true)), (0, 1));
     }
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::names::CommandNames;
 use crate::connection::stats::command_times::{CommandSum, CommandTimes, SlowLog};
-use crate::connection::stats::latency::Latency;
+use crate::connection::stats::latency::LatencyMonitor;
 
 /// Maximum number of distinct error codes counted, so that a client cannot invent unlimited ones.
 const CODES_MAX: usize = 128;
@@ -89,13 +89,13 @@ pub struct Stats {
     no_space: AtomicU64,
     pub refused_writes: RefusedWrites,
     pub slow_log: SlowLog,
-    pub latency: Latency,
+    pub latency: LatencyMonitor,
     /// Number of commands reported to the slow log.
     pub slow_commands: AtomicU64,
     /// Number of commands that stalled their thread.
-    pub held_up: AtomicU64,
+    pub stalls: AtomicU64,
     /// Connections that the server closed or refused, by reason.
-    ended: Mutex<BTreeMap<&'static str, u64>>,
+    disconnects: Mutex<BTreeMap<&'static str, u64>>,
     sample: Mutex<Sample>,
 }
 
@@ -112,10 +112,10 @@ impl Stats {
             no_space: AtomicU64::new(0),
             refused_writes: RefusedWrites::default(),
             slow_log: SlowLog::default(),
-            latency: Latency::default(),
+            latency: LatencyMonitor::default(),
             slow_commands: AtomicU64::new(0),
-            held_up: AtomicU64::new(0),
-            ended: Mutex::default(),
+            stalls: AtomicU64::new(0),
+            disconnects: Mutex::default(),
             sample: Mutex::new(Sample { at: Instant::now(), sum: Sum::default(), rates: Rates::default() }),
         }
     }
@@ -159,27 +159,27 @@ impl Stats {
 
     /// Command statistics since the start, by name.
     pub fn total_commands(&self) -> Vec<(&'static str, CommandSum)> {
-        self.all_commands().into_iter().map(|(index, sum)| ((self.names.at)(index), sum)).collect()
+        self.all_commands().into_iter().map(|(index, sum)| ((self.names.name_at)(index), sum)).collect()
     }
 
     /// Command statistics since the last reset, by name.
     pub fn commands(&self) -> Vec<(&'static str, CommandSum)> {
         let base = self.base_commands.lock();
         let since = |(index, sum): (u32, CommandSum)| match base.get(&index) {
-            Some(base) => ((self.names.at)(index), sum.since(base)),
-            None => ((self.names.at)(index), sum),
+            Some(base) => ((self.names.name_at)(index), sum.since(base)),
+            None => ((self.names.name_at)(index), sum),
         };
-        let were_asked_for = |(_, sum): &(_, CommandSum)| sum.calls + sum.rejected > 0;
-        self.all_commands().into_iter().map(since).filter(were_asked_for).collect()
+        let was_called = |(_, sum): &(_, CommandSum)| sum.calls + sum.rejected > 0;
+        self.all_commands().into_iter().map(since).filter(was_called).collect()
     }
 
     /// Counts a connection that the server closed or refused.
-    pub fn count_ended(&self, reason: &'static str) {
-        *self.ended.lock().entry(reason).or_default() += 1;
+    pub fn count_disconnect(&self, reason: &'static str) {
+        *self.disconnects.lock().entry(reason).or_default() += 1;
     }
 
-    pub fn ended(&self) -> BTreeMap<&'static str, u64> {
-        self.ended.lock().clone()
+    pub fn disconnects(&self) -> BTreeMap<&'static str, u64> {
+        self.disconnects.lock().clone()
     }
 
     /// Number of writes refused because the disk was full, since the start.
@@ -189,7 +189,7 @@ impl Stats {
 
     /// Whether writes are being refused, as far as is known.
     pub fn refuses_writes(&self) -> bool {
-        self.refused_writes.go_on(self.no_space())
+        self.refused_writes.is_ongoing(self.no_space())
     }
 
     /// Counts an error reply by its code, the first word of its text.
@@ -242,22 +242,22 @@ impl Stats {
 
 /// Detects when writes start to be refused for lack of disk space, and when they succeed again.
 #[derive(Default)]
-pub struct RefusedWrites(Mutex<Refused>);
+pub struct RefusedWrites(Mutex<RefusalState>);
 
 #[derive(Default)]
-struct Refused {
+struct RefusalState {
     /// The numbers of refused and completed writes at the last check.
     refused: u64,
     done: u64,
     /// The current episode: its start, the number of refusals before it, and the time of its latest
     /// refusal.
-    under_way: Option<(Instant, u64, Instant)>,
+    episode: Option<(Instant, u64, Instant)>,
 }
 
 /// A change of state that should be logged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RefusedNews {
-    Began,
+pub enum RefusalChange {
+    Started,
     Ended { after: Duration, refused: u64 },
 }
 
@@ -267,33 +267,33 @@ const REFUSED_GRACE: Duration = Duration::from_secs(5);
 
 impl RefusedWrites {
     /// Called about once a second with the total numbers of refused and completed writes.
-    pub fn look(&self, refused: u64, done: u64, now: Instant) -> Option<RefusedNews> {
+    pub fn check(&self, refused: u64, done: u64, now: Instant) -> Option<RefusalChange> {
         let mut last = self.0.lock();
         let (more_refused, more_done) = (refused > last.refused, done > last.done);
         let before = std::mem::replace(&mut last.refused, refused);
         last.done = done;
-        match &mut last.under_way {
+        match &mut last.episode {
             None if more_refused => {
-                last.under_way = Some((now, before, now));
-                Some(RefusedNews::Began)
+                last.episode = Some((now, before, now));
+                Some(RefusalChange::Started)
             }
             None => None,
             Some((.., seen)) if more_refused => {
                 *seen = now;
                 None
             }
-            Some((began, before, seen)) if more_done && now.saturating_duration_since(*seen) >= REFUSED_GRACE => {
-                let news = RefusedNews::Ended { after: seen.duration_since(*began), refused: refused - *before };
-                last.under_way = None;
-                Some(news)
+            Some((started, before, seen)) if more_done && now.saturating_duration_since(*seen) >= REFUSED_GRACE => {
+                let change = RefusalChange::Ended { after: seen.duration_since(*started), refused: refused - *before };
+                last.episode = None;
+                Some(change)
             }
             Some(_) => None,
         }
     }
 
-    fn go_on(&self, refused: u64) -> bool {
+    fn is_ongoing(&self, refused: u64) -> bool {
         let last = self.0.lock();
-        last.under_way.is_some() || refused > last.refused
+        last.episode.is_some() || refused > last.refused
     }
 }
 
@@ -301,10 +301,10 @@ impl RefusedWrites {
 mod tests {
     use super::*;
 
-    const NAMES: CommandNames = CommandNames { count: 3, at: |_| "get" };
+    const NAMES: CommandNames = CommandNames { count: 3, name_at: |_| "get" };
 
     #[test]
-    fn shards_are_summed_and_reset_takes_them_for_zero() {
+    fn shards_are_summed_and_reset_zeroes_the_counts() {
         let stats = Stats::new(2, NAMES);
         stats.shard(ShardId(0)).unwrap().commands.add(3);
         stats.shard(ShardId(1)).unwrap().commands.add(4);
@@ -319,23 +319,23 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_told_once_when_it_begins_and_once_when_it_ends() {
+    fn a_full_disk_is_reported_once_at_its_start_and_once_at_its_end() {
         let stats = Stats::new(1, NAMES);
         let start = Instant::now();
-        let look =
-            |done, second| stats.refused_writes.look(stats.no_space(), done, start + Duration::from_secs(second));
-        assert_eq!(look(5, 0), None);
+        let check =
+            |done, second| stats.refused_writes.check(stats.no_space(), done, start + Duration::from_secs(second));
+        assert_eq!(check(5, 0), None);
         stats.count_error(b"MISCONF");
         assert!(stats.refuses_writes(), "before the first check");
-        assert_eq!(look(5, 1), Some(RefusedNews::Began));
+        assert_eq!(check(5, 1), Some(RefusalChange::Started));
         stats.count_error(b"MISCONF");
-        assert_eq!(look(6, 2), None);
-        assert_eq!(look(7, 4), None, "the completed write may have been a delete");
-        assert_eq!(look(7, 60), None, "no write has completed since");
+        assert_eq!(check(6, 2), None);
+        assert_eq!(check(7, 4), None, "the completed write may have been a delete");
+        assert_eq!(check(7, 60), None, "no write has completed since");
         assert!(stats.refuses_writes());
-        assert_eq!(look(8, 61), Some(RefusedNews::Ended { after: Duration::from_secs(1), refused: 2 }));
+        assert_eq!(check(8, 61), Some(RefusalChange::Ended { after: Duration::from_secs(1), refused: 2 }));
         assert!(!stats.refuses_writes());
-        assert_eq!(look(9, 62), None);
+        assert_eq!(check(9, 62), None);
     }
 
     #[test]

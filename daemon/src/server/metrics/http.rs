@@ -18,18 +18,18 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 
 /// Time limit for the whole request head.
-const REQUEST_TIME: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for each write of the response.
-const WRITE_TIME: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Requests from browsers and scrapers are far smaller.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// `metrics` returns the page, or `None` while there is nothing to report.
 pub fn serve_request(stream: TcpStream, metrics: impl Fn() -> Option<String>) -> io::Result<()> {
-    stream.set_write_timeout(Some(WRITE_TIME))?;
+    stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
     let has_head = Cell::new(false);
-    let deadline = Instant::now() + REQUEST_TIME;
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     let socket = Socket { stream, deadline, has_head: &has_head, has_read: false, has_written: false };
     let service = service_fn(|request| {
         has_head.set(true);
@@ -82,11 +82,11 @@ impl hyper::rt::Read for Socket<'_> {
         if self.has_head.get() {
             return Poll::Ready(Ok(()));
         }
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Poll::Ready(Err(ErrorKind::TimedOut.into()));
         }
-        self.stream.set_read_timeout(Some(left))?;
+        self.stream.set_read_timeout(Some(remaining))?;
         let mut bytes = vec![0; into.remaining().min(4096)];
         let count = self.stream.read(&mut bytes)?;
         bytes.truncate(count);

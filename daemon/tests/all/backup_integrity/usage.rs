@@ -1,27 +1,27 @@
 //! Wrong directories on the command line: the tools exit with status 1, name the cause, and change
 //! nothing.
 
-use super::Home;
-use crate::backup::{done, refused, text};
+use super::TestDir;
+use crate::backup::{expect_success, expect_failure, text};
 use crate::common::corering;
 
 /// Creates a directory with the closed database "data" and its backup "image".
-fn home_with_backup() -> Home {
-    let home = Home::new();
+fn home_with_backup() -> TestDir {
+    let home = TestDir::new();
     let mut server = home.serve("data", &[]);
     server.client().ok("SET a 1");
     assert!(server.stop().success());
-    done(&home.run("backup", &["data", "image"], &[]));
+    expect_success(&home.run("backup", &["data", "image"], &[]));
     home
 }
 
 #[test]
 fn a_wrong_directory_is_a_usage_error() {
     let home = home_with_backup();
-    std::fs::create_dir(home.at("empty")).unwrap();
-    std::fs::write(home.at("file"), "").unwrap();
+    std::fs::create_dir(home.path("empty")).unwrap();
+    std::fs::write(home.path("file"), "").unwrap();
     for (output, cause) in [
-        (home.run("restore", &["image", "new"], &["--log", text(&home.at("missing"))]), "the --log directory"),
+        (home.run("restore", &["image", "new"], &["--log", text(&home.path("missing"))]), "the --log directory"),
         (home.run("restore", &["missing", "new"], &[]), "missing does not exist"),
         (home.run("restore", &["file", "new"], &[]), "file is not a directory"),
         (home.run("backup", &["image", "data"], &[]), "specify the database first"),
@@ -33,39 +33,39 @@ fn a_wrong_directory_is_a_usage_error() {
         (home.run("check", &["missing"], &[]), "missing does not exist"),
         (home.run("stat", &["missing"], &[]), "missing does not exist"),
         (home.run("stat", &["image"], &[]), "is a backup, not a database"),
-        (corering(&["serve", "--check", "--dir", text(&home.at("image"))]), "is a backup, not a database"),
+        (corering(&["serve", "--check", "--dir", text(&home.path("image"))]), "is a backup, not a database"),
     ] {
-        let (status, said) = refused(&output);
-        assert!(status == 1 && said.contains(cause), "{cause}: {status}: {said}");
+        let (status, stderr) = expect_failure(&output);
+        assert!(status == 1 && stderr.contains(cause), "{cause}: {status}: {stderr}");
     }
-    assert!(!home.at("new").exists());
+    assert!(!home.path("new").exists());
     // Corruption has its own exit status.
-    std::fs::remove_file(home.at("data/superblock")).unwrap();
-    assert_eq!(refused(&home.run("backup", &["data", "new"], &[])).0, 2);
+    std::fs::remove_file(home.path("data/superblock")).unwrap();
+    assert_eq!(expect_failure(&home.run("backup", &["data", "new"], &[])).0, 2);
 }
 
 #[test]
 fn nothing_is_created_inside_a_backup() {
     let home = home_with_backup();
-    std::os::unix::fs::symlink(home.at("image"), home.at("link")).unwrap();
+    std::os::unix::fs::symlink(home.path("image"), home.path("link")).unwrap();
     for (tool, from) in [("restore", "image"), ("salvage", "image"), ("backup", "data")] {
         for new in ["image/x", "image/tables/x/y", "link/x"] {
-            let (status, said) = refused(&home.run(tool, &[from, new], &[]));
-            assert!(status == 1 && said.contains("is inside the backup"), "{tool} {new}: {said}");
+            let (status, stderr) = expect_failure(&home.run(tool, &[from, new], &[]));
+            assert!(status == 1 && stderr.contains("is inside the backup"), "{tool} {new}: {stderr}");
         }
     }
-    done(&home.run("backup", &["data", "image"], &[]));
-    done(&home.run("restore", &["image", "image/../beside"], &[]));
+    expect_success(&home.run("backup", &["data", "image"], &[]));
+    expect_success(&home.run("restore", &["image", "image/../beside"], &[]));
 }
 
 #[test]
 fn a_backup_inside_its_database_harms_neither() {
     let home = home_with_backup();
     for _ in 0..2 {
-        done(&home.run("backup", &["data", "data/sub"], &[]));
+        expect_success(&home.run("backup", &["data", "data/sub"], &[]));
         assert!(home.serve("data", &[]).stop().success());
     }
-    done(&home.run("check", &["data"], &[]));
-    done(&home.run("restore", &["data/sub", "new"], &[]));
+    expect_success(&home.run("check", &["data"], &[]));
+    expect_success(&home.run("restore", &["data/sub", "new"], &[]));
     assert_eq!(home.serve("new", &[]).client().text("GET a"), "1");
 }

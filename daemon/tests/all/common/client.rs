@@ -7,7 +7,7 @@ use std::time::Duration;
 use corering_resp::{ReplyReader, Value};
 
 /// A reply that takes longer is considered lost.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct Client {
     stream: TcpStream,
@@ -37,8 +37,8 @@ impl Client {
     pub fn try_connect_to(address: std::net::SocketAddr) -> std::io::Result<Client> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
         Ok(Client { stream, replies: ReplyReader::new() })
     }
 
@@ -75,7 +75,7 @@ impl Client {
 
     fn fill(&mut self) -> std::io::Result<()> {
         let mut buffer = [0; 64 << 10];
-        let n = self.stream.read(&mut buffer).or_else(|error| self.read_late(&mut buffer, error))?;
+        let n = self.stream.read(&mut buffer).or_else(|error| self.retry_after_timeout(&mut buffer, error))?;
         if n == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
@@ -85,14 +85,14 @@ impl Client {
 
     /// Retries a read that timed out, for two more seconds: the whole machine may have stalled,
     /// including the server.
-    fn read_late(&self, buffer: &mut [u8], error: std::io::Error) -> std::io::Result<usize> {
+    fn retry_after_timeout(&self, buffer: &mut [u8], error: std::io::Error) -> std::io::Result<usize> {
         if error.kind() != std::io::ErrorKind::WouldBlock {
             return Err(error);
         }
-        let patience = self.stream.read_timeout()?;
+        let timeout = self.stream.read_timeout()?;
         self.stream.set_read_timeout(Some(Duration::from_secs(2)))?;
         let read = (&self.stream).read(buffer);
-        self.stream.set_read_timeout(patience)?;
+        self.stream.set_read_timeout(timeout)?;
         read
     }
 
@@ -114,22 +114,22 @@ impl Client {
     }
 
     /// Splits `line` at whitespace, sends it as a command, and returns the reply.
-    pub fn words(&mut self, line: &str) -> Value {
+    pub fn cmd(&mut self, line: &str) -> Value {
         self.call(&line.split_ascii_whitespace().collect::<Vec<_>>())
     }
 
     pub fn ok(&mut self, line: &str) {
-        assert_eq!(self.words(line), Value::Simple(b"OK".to_vec()), "{line}");
+        assert_eq!(self.cmd(line), Value::Simple(b"OK".to_vec()), "{line}");
     }
 
     pub fn integer(&mut self, line: &str) -> i64 {
-        let reply = self.words(line);
+        let reply = self.cmd(line);
         reply.as_integer().unwrap_or_else(|| panic!("{line}: {reply:?}"))
     }
 
     /// Runs a command and returns the text of its string or error reply.
     pub fn text(&mut self, line: &str) -> String {
-        let reply = self.words(line);
+        let reply = self.cmd(line);
         let bytes = reply.as_bytes().unwrap_or_else(|| panic!("{line}: {reply:?}"));
         String::from_utf8_lossy(bytes).into_owned()
     }
@@ -145,7 +145,7 @@ impl Client {
         }
     }
 
-    pub fn finish(&self) {
+    pub fn shutdown_write(&self) {
         let _ = self.stream.shutdown(Shutdown::Write);
     }
 }

@@ -43,19 +43,19 @@ fn reserve_ports() -> (TcpListener, Vec<(u16, u16)>) {
 impl Cluster {
     /// Starts a cluster in which every node gets these flags.
     pub fn new(flags: &'static [&'static str]) -> Cluster {
-        Cluster::founded_after(flags, |_| ())
+        Cluster::bootstrap_after(flags, |_| ())
     }
 
     /// Starts a cluster. `before` runs first, while node 0 is still a standalone server.
-    pub fn founded_after(flags: &'static [&'static str], before: impl FnOnce(&mut Cluster)) -> Cluster {
+    pub fn bootstrap_after(flags: &'static [&'static str], before: impl FnOnce(&mut Cluster)) -> Cluster {
         let mut cluster = Cluster::unstarted(flags);
         cluster.start(0, &[]);
         before(&mut cluster);
         let invitation = cluster.invitation("start");
-        for at in 1..NODES {
-            cluster.start(at, &["--join", &invitation]);
+        for index in 1..NODES {
+            cluster.start(index, &["--join", &invitation]);
         }
-        cluster.await_votes(NODES);
+        cluster.await_voters(NODES);
         cluster
     }
 
@@ -66,8 +66,8 @@ impl Cluster {
         Cluster { home: tempfile::tempdir().unwrap(), ports, flags, nodes, _reserved }
     }
 
-    pub fn invitation(&self, how: &str) -> String {
-        let text = self.run(&["cluster", how]).unwrap();
+    pub fn invitation(&self, subcommand: &str) -> String {
+        let text = self.run(&["cluster", subcommand]).unwrap();
         text.split_whitespace().skip_while(|word| *word != "--join").nth(1).expect("an invitation").to_owned()
     }
 
@@ -78,87 +78,87 @@ impl Cluster {
         self.start(NODES, &["--join", &invitation]);
     }
 
-    pub fn dir(&self, at: usize) -> PathBuf {
-        self.home.path().join(format!("node-{at}"))
+    pub fn dir(&self, index: usize) -> PathBuf {
+        self.home.path().join(format!("node-{index}"))
     }
 
-    pub fn start(&mut self, at: usize, flags: &[&str]) {
-        self.try_start(at, flags).unwrap_or_else(|(status, log)| panic!("node {at} ended with {status}:\n{log}"));
+    pub fn start(&mut self, index: usize, flags: &[&str]) {
+        self.try_start(index, flags).unwrap_or_else(|(status, log)| panic!("node {index} ended with {status}:\n{log}"));
     }
 
     /// Starts a node. On failure, returns its exit status and log.
-    pub fn try_start(&mut self, at: usize, flags: &[&str]) -> Result<(), (ExitStatus, String)> {
-        let (port, cluster_port) = self.ports[at];
+    pub fn try_start(&mut self, index: usize, flags: &[&str]) -> Result<(), (ExitStatus, String)> {
+        let (port, cluster_port) = self.ports[index];
         let cluster_port = cluster_port.to_string();
         let flags = [FLAGS, self.flags, &["--cluster-port", &cluster_port], flags].concat();
-        self.nodes[at] = Some(Server::start_at(port, &self.dir(at), self.home.path(), &flags)?);
+        self.nodes[index] = Some(Server::start_at(port, &self.dir(index), self.home.path(), &flags)?);
         Ok(())
     }
 
     /// Returns the tail of each node's log.
     pub fn logs(&self) -> String {
-        let end = |at: usize| {
-            let log = self.dir(at).with_extension("log");
+        let end = |index: usize| {
+            let log = self.dir(index).with_extension("log");
             let text = std::fs::read_to_string(log).unwrap_or_default();
             let lines: Vec<&str> = text.lines().rev().take(20).collect();
-            format!("node {at}:\n{}\n", lines.into_iter().rev().collect::<Vec<_>>().join("\n"))
+            format!("node {index}:\n{}\n", lines.into_iter().rev().collect::<Vec<_>>().join("\n"))
         };
         (0..NODES).map(end).collect()
     }
 
-    pub fn port(&self, at: usize) -> u16 {
-        self.ports[at].0
+    pub fn port(&self, index: usize) -> u16 {
+        self.ports[index].0
     }
 
     /// Returns the leader's CLUSTER STATUS, requested through the first running node.
     pub fn status(&self) -> Option<Value> {
-        let at = self.nodes.iter().position(Option::is_some)?;
-        let mut client = Client::try_connect(self.port(at)).ok()?;
+        let index = self.nodes.iter().position(Option::is_some)?;
+        let mut client = Client::try_connect(self.port(index)).ok()?;
         client.try_call(&["HELLO", "3"]).ok()?;
         client.try_call(&["CLUSTER", "STATUS"]).ok().filter(|status| matches!(status, Value::Map(_)))
     }
 
     /// Returns each node's role (`leads`, `votes` or `follows`), in the order of node numbers.
-    pub fn does(&self) -> Vec<String> {
+    pub fn roles(&self) -> Vec<String> {
         let Some(status) = self.status() else { return Vec::new() };
         let text = |node: &Value| String::from_utf8_lossy(field(node, "does").as_bytes().unwrap()).into_owned();
         field(&status, "nodes").as_array().unwrap().iter().map(text).collect()
     }
 
-    pub fn await_votes(&self, count: usize) {
-        until("the nodes vote", || self.does().iter().filter(|does| *does != "follows").count() == count);
+    pub fn await_voters(&self, count: usize) {
+        until("the nodes vote", || self.roles().iter().filter(|role| *role != "follows").count() == count);
     }
 
     /// Returns the node's replication lag in entries, or `None` if the leader cannot reach it.
-    pub fn behind(&self, at: usize) -> Option<i64> {
-        field(&field(&self.status()?, "nodes").as_array()?[at], "behind").as_integer()
+    pub fn lag(&self, index: usize) -> Option<i64> {
+        field(&field(&self.status()?, "nodes").as_array()?[index], "behind").as_integer()
     }
 
     /// Runs `corering cluster SUBCOMMAND NODE`, and panics if it fails.
-    pub fn order(&self, what: &str, node: usize) {
-        if let Err(why) = self.run(&["cluster", what, &node.to_string()]) {
-            panic!("{what} {node}: {why}\n{}", self.logs());
+    pub fn admin(&self, subcommand: &str, node: usize) {
+        if let Err(error) = self.run(&["cluster", subcommand, &node.to_string()]) {
+            panic!("{subcommand} {node}: {error}\n{}", self.logs());
         }
     }
 
     /// Runs the CLI against the first running node. Returns its stdout, or its stderr on failure.
-    pub fn run(&self, words: &[&str]) -> Result<String, String> {
+    pub fn run(&self, args: &[&str]) -> Result<String, String> {
         let port = self.port(self.nodes.iter().position(Option::is_some).unwrap()).to_string();
-        let ran = corering(&[words, &["--port", &port]].concat());
+        let output = corering(&[args, &["--port", &port]].concat());
         let text = |bytes| String::from_utf8(bytes).unwrap();
-        if ran.status.success() { Ok(text(ran.stdout)) } else { Err(text(ran.stderr)) }
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
     }
 
-    pub fn stop(&mut self, at: usize) {
-        let mut node = self.nodes[at].take().unwrap();
+    pub fn stop(&mut self, index: usize) {
+        let mut node = self.nodes[index].take().unwrap();
         let status = node.stop();
-        assert!(status.success(), "node {at} ended with {status}:\n{}", node.log_text());
+        assert!(status.success(), "node {index} ended with {status}:\n{}", node.log_text());
     }
 
     pub fn leader(&self) -> usize {
         let mut leader = None;
         until("a node leads", || {
-            leader = self.does().iter().position(|does| does == "leads");
+            leader = self.roles().iter().position(|role| role == "leads");
             leader.is_some()
         });
         // Nodes are numbered in joining order, and these tests never join two at once.

@@ -20,7 +20,7 @@ struct Clients {
     port: u16,
     protocol: u8,
     all: BTreeMap<String, (Client, i64)>,
-    held: BTreeSet<String>,
+    unread: BTreeSet<String>,
     /// Clients between MULTI and EXEC. Only the replies to their own commands can be read.
     queueing: BTreeSet<String>,
     marks: u32,
@@ -31,14 +31,14 @@ impl Clients {
         let (port, protocol) = (self.port, self.protocol);
         self.all.entry(name.to_owned()).or_insert_with(|| {
             let mut client = Client::connect(port);
-            client.words(&format!("HELLO {protocol}"));
+            client.cmd(&format!("HELLO {protocol}"));
             let id = client.integer("CLIENT ID");
             (client, id)
         })
     }
 
     /// Reads all of a client's pending messages, using a PING as the end marker.
-    fn heard(&mut self, name: &str) -> Vec<String> {
+    fn drain(&mut self, name: &str) -> Vec<String> {
         self.marks += 1;
         let mark = format!("mark {}", self.marks);
         let mut all = Vec::new();
@@ -51,7 +51,7 @@ impl Clients {
                 Ok(reply) if reply.windows(mark.len()).any(|part| part == mark.as_bytes()) => return all,
                 Ok(reply) => all.push(format!("{name}: {}", reply.escape_ascii())),
                 Err(_) => {
-                    self.held.insert(name.to_owned());
+                    self.unread.insert(name.to_owned());
                     all.push(format!("{name}: gone"));
                     return all;
                 }
@@ -59,10 +59,10 @@ impl Clients {
         }
     }
 
-    fn say(&mut self, line: &str) -> Vec<String> {
+    fn run_line(&mut self, line: &str) -> Vec<String> {
         if let Some(ms) = line.strip_prefix("pause ") {
             std::thread::sleep(Duration::from_millis(ms.parse().unwrap()));
-            return self.all_heard(None);
+            return self.drain_all(None);
         }
         let (name, rest) = line.split_once(' ').unwrap();
         let mut words: Vec<String> = Vec::new();
@@ -76,36 +76,36 @@ impl Clients {
         }
         match words[0].as_str() {
             "<" => {
-                self.held.remove(name);
+                self.unread.remove(name);
                 self.queueing.remove(name);
                 let reply =
                     self.get(name).0.raw_reply().map_or("gone".to_owned(), |reply| reply.escape_ascii().to_string());
                 let mut all = vec![format!("{name}: {reply}")];
-                all.extend(self.all_heard(Some(name)));
+                all.extend(self.drain_all(Some(name)));
                 all
             }
             ">" => {
-                self.held.insert(name.to_owned());
+                self.unread.insert(name.to_owned());
                 self.get(name).0.send(&words[1..]).unwrap();
                 // Let the command reach the server before the next line does.
                 std::thread::sleep(Duration::from_millis(50));
-                self.all_heard(None)
+                self.drain_all(None)
             }
             "EXEC" | "DISCARD" | "RESET" => {
                 self.queueing.remove(name);
                 let _ = self.get(name).0.send(&words);
-                self.all_heard(Some(name))
+                self.drain_all(Some(name))
             }
             word if word == "MULTI" || self.queueing.contains(name) => {
                 self.queueing.insert(name.to_owned());
                 let reply = self.get(name).0.call_raw(&words);
                 let mut all = vec![format!("{name}: {}", reply.escape_ascii())];
-                all.extend(self.all_heard(None));
+                all.extend(self.drain_all(None));
                 all
             }
             word if word.ends_with("SUBSCRIBE") || word == "QUIT" => {
                 let _ = self.get(name).0.send(&words);
-                self.all_heard(Some(name))
+                self.drain_all(Some(name))
             }
             _ => {
                 let client = &mut self.get(name).0;
@@ -116,27 +116,27 @@ impl Clients {
                     all.push(client.raw_reply().unwrap());
                 }
                 let all = all.into_iter().map(|reply| format!("{name}: {}", reply.escape_ascii()));
-                all.chain(self.all_heard(Some(name))).collect()
+                all.chain(self.drain_all(Some(name))).collect()
             }
         }
     }
 
-    fn all_heard(&mut self, first: Option<&str>) -> Vec<String> {
+    fn drain_all(&mut self, first: Option<&str>) -> Vec<String> {
         let names: Vec<String> = self
             .all
             .keys()
-            .filter(|name| !self.held.contains(*name) && !self.queueing.contains(*name))
+            .filter(|name| !self.unread.contains(*name) && !self.queueing.contains(*name))
             .cloned()
             .collect();
         let (own, others): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| Some(name.as_str()) == first);
-        let mut all: Vec<String> = own.iter().chain(&others).flat_map(|name| self.heard(name)).collect();
+        let mut all: Vec<String> = own.iter().chain(&others).flat_map(|name| self.drain(name)).collect();
         all.sort_by_key(|line| line.split(':').next().map(str::to_owned));
         all
     }
 }
 
 /// Opens connections until both servers assign the same ID to their next client.
-fn align(ours: u16, theirs: u16) {
+fn align_client_ids(ours: u16, theirs: u16) {
     loop {
         let id = |port| Client::connect(port).integer("CLIENT ID");
         let (our_id, their_id) = (id(ours), id(theirs));
@@ -151,12 +151,12 @@ fn align(ours: u16, theirs: u16) {
 #[track_caller]
 pub fn compare(redis: &Redis, server: &Server, protocols: &[u8], lines: &str) {
     for &protocol in protocols {
-        align(server.port, redis.port);
+        align_client_ids(server.port, redis.port);
         let clients = |port| Clients {
             port,
             protocol,
             all: BTreeMap::new(),
-            held: BTreeSet::new(),
+            unread: BTreeSet::new(),
             queueing: BTreeSet::new(),
             marks: 0,
         };
@@ -170,7 +170,7 @@ pub fn compare(redis: &Redis, server: &Server, protocols: &[u8], lines: &str) {
                 }
                 break;
             }
-            let (ours, theirs) = (ours.say(line), theirs.say(line));
+            let (ours, theirs) = (ours.run_line(line), theirs.run_line(line));
             if is_compared && ours != theirs {
                 differences.push(format!("{line}\n  ours:    {ours:?}\n  Redis's: {theirs:?}"));
             }

@@ -5,22 +5,22 @@
 pub mod client;
 pub mod cluster;
 pub mod dialogue;
-pub mod door;
+pub mod endpoint;
 pub mod redis;
 pub mod server;
 
 pub use client::Client;
 #[allow(unused_imports)]
-pub use server::{Guarded, Server};
+pub use server::{KillOnDrop, Server};
 
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Sets a flag on drop, even if the test panics, so that threads that poll it stop.
-pub struct SetAtEnd<'a>(pub &'a AtomicBool);
+pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for SetAtEnd<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -33,13 +33,13 @@ pub fn corering(args: &[&str]) -> Output {
 
 /// Runs `work` in 24 concurrent clients on servers with small shard inboxes: once at durability
 /// `sync`, once at `none`.
-pub fn crowd(work: impl Fn(&mut Client, usize) + Sync) -> [Server; 2] {
+pub fn run_with_backpressure(work: impl Fn(&mut Client, usize) + Sync) -> [Server; 2] {
     ["sync", "none"].map(|durability| {
         let server = Server::start(&["--shards", "2", "--inbox-len", "16", "--durability", durability]);
         std::thread::scope(|scope| {
-            for who in 0..24 {
+            for client_id in 0..24 {
                 let (server, work) = (&server, &work);
-                scope.spawn(move || work(&mut server.client(), who));
+                scope.spawn(move || work(&mut server.client(), client_id));
             }
         });
         server
@@ -49,10 +49,10 @@ pub fn crowd(work: impl Fn(&mut Client, usize) + Sync) -> [Server; 2] {
 /// Polls until `condition` is true, for up to 30 s. Use it for effects in another process, which
 /// are not immediate.
 #[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < Duration::from_secs(30), "timed out after 30 s waiting until: {what}");
+pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < Duration::from_secs(30), "timed out after 30 s waiting until: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -53,7 +53,7 @@ impl Redis {
         let program = std::env::var(variable).ok().filter(|program| !program.is_empty());
         if program.is_none() {
             let name = if variable == "CORERING_TEST_VALKEY" { "valkey-9.1" } else { "redis-8.8" };
-            corering_proof::disk::say_skipped(name, &format!("{variable} is not set"));
+            corering_proof::disk::report_skipped(name, &format!("{variable} is not set"));
         }
         program.map(|program| Redis::start_program(&program, flags))
     }
@@ -98,11 +98,11 @@ impl Redis {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         let mut redis = Redis { child, port, dir, version };
-        while began.elapsed() < Duration::from_secs(20) {
-            let said = std::fs::read_to_string(redis.dir.path().join("log")).unwrap_or_default();
-            if said.contains("Ready to accept connections") {
+        while started.elapsed() < Duration::from_secs(20) {
+            let output = std::fs::read_to_string(redis.dir.path().join("log")).unwrap_or_default();
+            if output.contains("Ready to accept connections") {
                 return Some(redis);
             }
             if redis.child.try_wait().unwrap().is_some() {

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use super::Client;
 
 /// A startup or shutdown that takes longer has failed.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A child process that is killed on drop, so that it does not outlive its test.
-pub struct Guarded(pub Child);
+pub struct KillOnDrop(pub Child);
 
-impl Drop for Guarded {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -50,13 +50,13 @@ impl Server {
     }
 
     /// Starts a server with its log and port file in `log_dir`.
-    pub fn start_logging(dir: &Path, beside: &Path, flags: &[&str]) -> Result<Server, (ExitStatus, String)> {
-        Server::start_at(0, dir, beside, flags)
+    pub fn start_logging(dir: &Path, log_dir: &Path, flags: &[&str]) -> Result<Server, (ExitStatus, String)> {
+        Server::start_at(0, dir, log_dir, flags)
     }
 
     /// Starts a server on this port, or on a free one if `port` is 0.
-    pub fn start_at(port: u16, dir: &Path, beside: &Path, flags: &[&str]) -> Result<Server, (ExitStatus, String)> {
-        let name = beside.join(dir.file_name().expect("a directory for data has a name"));
+    pub fn start_at(port: u16, dir: &Path, log_dir: &Path, flags: &[&str]) -> Result<Server, (ExitStatus, String)> {
+        let name = log_dir.join(dir.file_name().expect("a directory for data has a name"));
         let port_file = name.with_extension("port");
         let _ = std::fs::remove_file(&port_file);
         let log = name.with_extension("log");
@@ -72,7 +72,7 @@ impl Server {
             .stderr(log_file)
             .spawn()
             .unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             if let Ok(text) = std::fs::read_to_string(&port_file)
                 && let Ok(port) = text.trim().parse()
@@ -82,7 +82,7 @@ impl Server {
             if let Some(status) = child.try_wait().unwrap() {
                 return Err((status, std::fs::read_to_string(&log).unwrap_or_default()));
             }
-            if began.elapsed() > PATIENCE {
+            if started.elapsed() > PROCESS_TIMEOUT {
                 let _ = child.kill();
                 panic!("the server is not ready:\n{}", std::fs::read_to_string(&log).unwrap_or_default());
             }
@@ -111,7 +111,7 @@ impl Server {
     }
 
     /// Returns the exit status, if any, and the log, for failure messages.
-    pub fn story(&mut self) -> String {
+    pub fn diagnostics(&mut self) -> String {
         let ended = self.child.as_mut().and_then(|child| child.try_wait().unwrap());
         let state = ended.map_or_else(|| "the server is running".to_string(), |status| format!("the server exited with {status}"));
         format!("{state}:\n{}", self.log_text())
@@ -126,22 +126,22 @@ impl Server {
         let status = Command::new("kill").args([&format!("-{name}"), &self.pid().to_string()]).status().unwrap();
         assert!(status.success());
         // SIGSTOP stops one thread at a time, which takes a while on a busy machine.
-        let began = Instant::now();
+        let started = Instant::now();
         while name == "STOP" && !is_stopped(self.pid()) {
-            assert!(began.elapsed() < PATIENCE, "the server does not stop");
+            assert!(started.elapsed() < PROCESS_TIMEOUT, "the server does not stop");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
     pub fn wait(&mut self) -> ExitStatus {
         let child = self.child.as_mut().expect("not waited for before");
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             if let Some(status) = child.try_wait().unwrap() {
                 self.child = None;
                 return status;
             }
-            assert!(began.elapsed() < PATIENCE, "the server does not end:\n{}", self.log_text());
+            assert!(started.elapsed() < PROCESS_TIMEOUT, "the server does not end:\n{}", self.log_text());
             std::thread::sleep(Duration::from_millis(5));
         }
     }

@@ -33,7 +33,7 @@ fn fill(client: &mut Client, prefix: &str, content: &str) {
         "XGROUP CREATE P:stream g 0",
     ] {
         let line = line.replace("P:", &format!("{prefix}:")).replace('$', content);
-        assert!(!client.words(&line).is_error(), "{line}");
+        assert!(!client.cmd(&line).is_error(), "{line}");
     }
 }
 
@@ -156,7 +156,7 @@ fn no_command_reaches_a_forbidden_key() {
     let mut user = log_in(&server, &format!("+@all {}", patterns.join(" ")));
     let mut names: Vec<String> = ["read", "write"]
         .iter()
-        .flat_map(|category| admin.words(&format!("ACL CAT {category}")).as_array().unwrap().to_vec())
+        .flat_map(|category| admin.cmd(&format!("ACL CAT {category}")).as_array().unwrap().to_vec())
         .map(|name| text(&name))
         .collect();
     // MIGRATE would connect to whatever is generated, and has a test of its own. Locks and sessions have no keys.
@@ -189,7 +189,7 @@ fn no_command_reaches_a_forbidden_key() {
                 succeeded += usize::from(!reply.contains("-ERR") && !reply.starts_with('-'));
             }
             if let Some(transaction) = transaction {
-                user.words(&format!("TX.COMMIT {transaction}"));
+                user.cmd(&format!("TX.COMMIT {transaction}"));
             }
             assert_eq!(forbidden_state(&mut admin), before, "one of {requests:?}");
         }

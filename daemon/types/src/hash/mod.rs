@@ -1,5 +1,5 @@
 //! Commands on hashes.
 
-pub mod fields;
+pub mod field_expiry;
 pub mod hashes;
 mod options;

@@ -1,53 +1,53 @@
 //! DUMP and RESTORE: serializing values for transfer between servers.
 
 use corering_engine::Expiry;
-use corering_exec::asker::Asker;
-use corering_exec::cell::Answer;
+use corering_exec::context::CommandContext;
+use corering_exec::cell::Response;
 use corering_exec::errors::CommandError;
 use corering_exec::events::{Event as KeyEvent, KeyEvents};
-use corering_exec::steps::{Told, whole};
-use corering_exec::work::{Wanted, Work};
+use corering_exec::operation::{Notification, lift_engine_error};
+use corering_exec::work::{WorkResult, Work};
 use corering_rdb::{DECODED_MAX, RestoreError, Value};
-use corering_resp::{KeptRequest, Request};
+use corering_resp::{OwnedRequest, Request};
 
-use super::expiry::date;
-use super::portable;
+use super::expiry::from_unix_ms;
+use super::rdb_value;
 use crate::args::integer;
-use crate::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
 
 const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, Group::Generic, since, handler).flags(flags).categories(Categories::KEYSPACE)
+    Command::new(name, arity, CommandGroup::Generic, since, handler).flags(flags).categories(Categories::KEYSPACE)
 }
 
-const PER_PART: &str = "O(N) where N is the size of the value";
-const PUT: &[Keys] = &[Keys::one(1, Access::OW.or(Access::UPDATE))];
+const PER_BYTE: &str = "O(N) where N is the size of the value";
+const PUT: &[KeySpec] = &[KeySpec::one(1, Access::OW.or(Access::UPDATE))];
 
 pub const COMMANDS: &[Command] = &[
     row("dump", 2, "2.6.0", Flags::READONLY, Handler::Keys(dump))
-        .keys(&[Keys::one(1, Access::RO.or(Access::ACCESS))])
+        .keys(&[KeySpec::one(1, Access::RO.or(Access::ACCESS))])
         .tips(&["nondeterministic_output"])
         .usage("<key>")
-        .complexity(PER_PART)
+        .complexity(PER_BYTE)
         .differs("Valkey accepts a hash with expiring fields only through `MIGRATE`. Servers other than Redis 8.8 or later accept a stream that contains a string of exactly 16,378, 2,097,146 or 268,435,450 bytes only through `MIGRATE`.")
         .summary("Serializes a key's value for RESTORE, on this server or on Redis."),
     row("restore", -4, "2.6.0", Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(restore))
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .keys(PUT)
         .usage("<key> <ttl> <serialized-value> [REPLACE] [ABSTTL] [IDLETIME <seconds>] [FREQ <frequency>]")
-        .complexity(PER_PART)
+        .complexity(PER_BYTE)
         .differs("Accepts payloads from Redis and Valkey, up to 512 MiB as stored. Arrays and module values are rejected. A stream's idempotent producers are not kept; entries released by `XNACK` are assigned to a consumer with an empty name.")
         .summary("Creates a key from a payload that DUMP produced, on this server or on Redis."),
     row("restore-asking", -4, "3.0.0", Flags::WRITE.or(Flags::DENYOOM).or(Flags::ASKING), Handler::Keys(restore))
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .keys(PUT)
         .usage("<key> <ttl> <serialized-value> [REPLACE] [ABSTTL] [IDLETIME <seconds>] [FREQ <frequency>]")
-        .complexity(PER_PART)
+        .complexity(PER_BYTE)
         .summary("Same as RESTORE; used between the nodes of a cluster."),
 ];
 
-fn dump<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::look(request.arg(1), |found, reply| {
-        match portable::read(found)? {
+fn dump<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::inspect(request.arg(1), |found, reply| {
+        match rdb_value::read(found)? {
             Some(value) => reply.bulk(&value.dump()),
             None => reply.null(),
         }
@@ -56,31 +56,31 @@ fn dump<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Options {
+struct RestoreOptions {
     replace: bool,
     absolute: bool,
 }
 
-impl Options {
+impl RestoreOptions {
     /// IDLETIME and FREQ are validated and then ignored.
-    fn parse(words: Request<'_>) -> Result<Options, CommandError> {
-        let (mut options, mut idle, mut used) = (Options::default(), false, false);
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
-            match word.to_ascii_lowercase().as_slice() {
+    fn parse(args: Request<'_>) -> Result<RestoreOptions, CommandError> {
+        let (mut options, mut has_idletime, mut has_freq) = (RestoreOptions::default(), false, false);
+        let mut args = args.iter();
+        while let Some(arg) = args.next() {
+            match arg.to_ascii_lowercase().as_slice() {
                 b"replace" => options.replace = true,
                 b"absttl" => options.absolute = true,
-                b"idletime" if words.len() > 0 && !used => {
-                    if integer(words.next().unwrap_or_default())? < 0 {
+                b"idletime" if args.len() > 0 && !has_freq => {
+                    if integer(args.next().unwrap_or_default())? < 0 {
                         return Err(CommandError::fixed("ERR Invalid IDLETIME value, must be >= 0"));
                     }
-                    idle = true;
+                    has_idletime = true;
                 }
-                b"freq" if words.len() > 0 && !idle => {
-                    if !(0..=255).contains(&integer(words.next().unwrap_or_default())?) {
+                b"freq" if args.len() > 0 && !has_idletime => {
+                    if !(0..=255).contains(&integer(args.next().unwrap_or_default())?) {
                         return Err(CommandError::fixed("ERR Invalid FREQ value, must be >= 0 and <= 255"));
                     }
-                    used = true;
+                    has_freq = true;
                 }
                 _ => return Err(CommandError::SYNTAX),
             }
@@ -89,7 +89,7 @@ impl Options {
     }
 }
 
-fn refused(error: RestoreError) -> CommandError {
+fn restore_error(error: RestoreError) -> CommandError {
     match error {
         RestoreError::Checksum => CommandError::fixed("ERR DUMP payload version or checksum are wrong"),
         RestoreError::Damaged => CommandError::fixed("ERR Bad data format"),
@@ -102,47 +102,47 @@ fn refused(error: RestoreError) -> CommandError {
     }
 }
 
-fn restore<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let options = Options::parse(request.skip(4))?;
-    let (now_ms, max) = (asker.wall_ms(), asker.settings().value_len_max() as usize);
-    let read = || -> Result<_, CommandError> {
+fn restore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let options = RestoreOptions::parse(request.skip(4))?;
+    let (now_ms, max) = (ctx.wall_ms(), ctx.settings().value_len_max() as usize);
+    let decode = || -> Result<_, CommandError> {
         let ttl = integer(request.arg(2))?;
         let ttl = u64::try_from(ttl).map_err(|_| CommandError::fixed("ERR Invalid TTL value, must be >= 0"))?;
-        let value = Value::restore(request.arg(3), max).map_err(refused)?;
+        let value = Value::restore(request.arg(3), max).map_err(restore_error)?;
         let expiry = match ttl {
             0 => Expiry::NEVER,
-            ttl if options.absolute => date(ttl as i64),
-            ttl => date(ttl.saturating_add(now_ms).min(i64::MAX as u64) as i64),
+            ttl if options.absolute => from_unix_ms(ttl as i64),
+            ttl => from_unix_ms(ttl.saturating_add(now_ms).min(i64::MAX as u64) as i64),
         };
         Ok((value, expiry))
     };
     // BUSYKEY takes precedence over an invalid payload.
-    let read = read();
-    let (keyspace, tells, kept) = (asker.keyspace(), asker.tells(), KeptRequest::of(&[request.arg(1).to_vec()]));
-    Work::step_adding(vec![request.arg(1)], move |tx| {
-        let key = kept.request().arg(0);
+    let decoded = decode();
+    let (keyspace, notifies, owned_request) = (ctx.keyspace(), ctx.notifies(), OwnedRequest::from_args(&[request.arg(1).to_vec()]));
+    Work::atomic_unblocking(vec![request.arg(1)], move |tx| {
+        let key = owned_request.request().arg(0);
         let mut run = || {
-            let is_there = tx.has(keyspace, key)?;
-            if is_there && !options.replace {
+            let exists = tx.has(keyspace, key)?;
+            if exists && !options.replace {
                 return Err(CommandError::fixed("BUSYKEY Target key name already exists."));
             }
-            let (value, expiry) = read.as_ref().map_err(Clone::clone)?;
-            let mut told = Vec::new();
+            let (value, expiry) = decoded.as_ref().map_err(Clone::clone)?;
+            let mut notifications = Vec::new();
             if expiry.is_past(tx.now_ms()) {
-                if is_there {
+                if exists {
                     tx.delete(keyspace, key)?;
-                    told.push(Told::one(keyspace, key, KeyEvent::Del));
+                    notifications.push(Notification::single_event(keyspace, key, KeyEvent::Del));
                 }
-                return Ok((Answer::Ok, told));
+                return Ok((Response::Ok, notifications));
             }
-            portable::write(tx, keyspace, key, value, *expiry)?;
-            if tells {
+            rdb_value::write(tx, keyspace, key, value, *expiry)?;
+            if notifies {
                 let events = vec![KeyEvent::New, KeyEvent::Collection { name: "restore", class: 'g' }];
-                told.push(Told::Changed(keyspace, key.into(), KeyEvents { events, expiry: *expiry }));
+                notifications.push(Notification::Changed(keyspace, key.into(), KeyEvents { events, expiry: *expiry }));
             }
-            told.push(Told::grown(keyspace, key));
-            Ok((Answer::Ok, told))
+            notifications.push(Notification::key_ready(keyspace, key));
+            Ok((Response::Ok, notifications))
         };
-        whole(run())
+        lift_engine_error(run())
     })
 }

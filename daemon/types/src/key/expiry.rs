@@ -13,16 +13,16 @@ pub enum Unit {
 }
 
 /// Parses a relative TTL, which must be positive (SET, SETEX, GETEX).
-pub fn from_now(text: &[u8], unit: Unit, now_ms: u64, command: &str) -> Result<Expiry, CommandError> {
-    positive(text, unit, now_ms, command)
+pub fn parse_relative(text: &[u8], unit: Unit, now_ms: u64, command: &str) -> Result<Expiry, CommandError> {
+    parse_positive(text, unit, now_ms, command)
 }
 
 /// Parses an absolute Unix time, which may be in the past (SET EXAT).
-pub fn at(text: &[u8], unit: Unit, command: &str) -> Result<Expiry, CommandError> {
-    positive(text, unit, 0, command)
+pub fn parse_absolute(text: &[u8], unit: Unit, command: &str) -> Result<Expiry, CommandError> {
+    parse_positive(text, unit, 0, command)
 }
 
-fn positive(text: &[u8], unit: Unit, base_ms: u64, command: &str) -> Result<Expiry, CommandError> {
+fn parse_positive(text: &[u8], unit: Unit, base_ms: u64, command: &str) -> Result<Expiry, CommandError> {
     let number = integer(text)?;
     let ms = match unit {
         Unit::Seconds => number.checked_mul(1000),
@@ -35,7 +35,7 @@ fn positive(text: &[u8], unit: Unit, base_ms: u64, command: &str) -> Result<Expi
 }
 
 /// Parses the time of the EXPIRE family. Zero and negative numbers give a time in the past.
-pub fn any(text: &[u8], unit: Unit, base_ms: u64, command: &str) -> Result<i64, CommandError> {
+pub fn parse_signed(text: &[u8], unit: Unit, base_ms: u64, command: &str) -> Result<i64, CommandError> {
     let number = integer(text)?;
     let ms = match unit {
         Unit::Seconds => number.checked_mul(1000),
@@ -45,12 +45,12 @@ pub fn any(text: &[u8], unit: Unit, base_ms: u64, command: &str) -> Result<i64, 
 }
 
 /// Converts a Unix time to the engine's representation.
-pub fn date(unix_ms: i64) -> Expiry {
+pub fn from_unix_ms(unix_ms: i64) -> Expiry {
     Expiry::at_ms(u64::try_from(unix_ms).unwrap_or(0))
 }
 
 /// Converts milliseconds to the nearest second.
-pub fn seconds(ms: u64) -> i64 {
+pub fn round_to_seconds(ms: u64) -> i64 {
     i64::try_from(ms.saturating_add(500) / 1000).unwrap_or(i64::MAX)
 }
 
@@ -73,11 +73,11 @@ mod tests {
             (&*over, Unit::Seconds, 0, false),
             ("1.5", Unit::Seconds, 0, false),
         ] {
-            assert_eq!(positive(text.as_bytes(), unit, base, "set").is_ok(), ok, "{text} {unit:?} {base}");
+            assert_eq!(parse_positive(text.as_bytes(), unit, base, "set").is_ok(), ok, "{text} {unit:?} {base}");
         }
-        assert_eq!(any(b"-5", Unit::Seconds, 1000, "expire"), Ok(-4000));
-        assert!(any(i64::MIN.to_string().as_bytes(), Unit::Seconds, 0, "expire").is_err());
-        assert_eq!(date(-4000), Expiry(1));
-        assert_eq!((seconds(1499), seconds(1500), seconds(u64::MAX)), (1, 2, (u64::MAX / 1000) as i64));
+        assert_eq!(parse_signed(b"-5", Unit::Seconds, 1000, "expire"), Ok(-4000));
+        assert!(parse_signed(i64::MIN.to_string().as_bytes(), Unit::Seconds, 0, "expire").is_err());
+        assert_eq!(from_unix_ms(-4000), Expiry(1));
+        assert_eq!((round_to_seconds(1499), round_to_seconds(1500), round_to_seconds(u64::MAX)), (1, 2, (u64::MAX / 1000) as i64));
     }
 }

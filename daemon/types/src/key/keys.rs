@@ -1,16 +1,16 @@
 //! Generic commands on keys of any type: deletion, TTL, type and renaming.
 
 use corering_engine::Expiry;
-use corering_exec::asker::Asker;
-use corering_exec::cell::Answer;
+use corering_exec::context::CommandContext;
+use corering_exec::cell::Response;
 use corering_exec::errors::CommandError;
-use corering_exec::found::type_name;
-use corering_exec::work::{Wanted, Work};
+use corering_exec::key_view::type_name;
+use corering_exec::work::{WorkResult, Work};
 use corering_resp::Request;
 
 use super::expiry::Unit;
 use super::{expiry, random_key, scan};
-use crate::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
 use crate::string::multi_key;
 
 const READ: Flags = Flags::READONLY;
@@ -19,14 +19,14 @@ const WRITE: Flags = Flags::WRITE;
 const WRITE_FAST: Flags = WRITE.or(Flags::FAST);
 
 const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, Group::Generic, since, handler).flags(flags).categories(Categories::KEYSPACE)
+    Command::new(name, arity, CommandGroup::Generic, since, handler).flags(flags).categories(Categories::KEYSPACE)
 }
 
-const LOOK: &[Keys] = &[Keys::one(1, Access::RO)];
-const ACCESS: &[Keys] = &[Keys::one(1, Access::RO.or(Access::ACCESS))];
-const CHANGE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::UPDATE))];
-const LOOK_ALL: &[Keys] = &[Keys::all(1, Access::RO)];
-const REMOVE_ALL: &[Keys] = &[Keys::all(1, Access::RM.or(Access::DELETE))];
+const INSPECT: &[KeySpec] = &[KeySpec::one(1, Access::RO)];
+const ACCESS: &[KeySpec] = &[KeySpec::one(1, Access::RO.or(Access::ACCESS))];
+const MODIFY: &[KeySpec] = &[KeySpec::one(1, Access::RW.or(Access::UPDATE))];
+const INSPECT_ALL: &[KeySpec] = &[KeySpec::all(1, Access::RO)];
+const REMOVE_ALL: &[KeySpec] = &[KeySpec::all(1, Access::RM.or(Access::DELETE))];
 const MOVED: Access = Access::RW.or(Access::ACCESS).or(Access::DELETE);
 
 const SUMMED: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];
@@ -35,68 +35,68 @@ const PER_KEY: &str = "O(N) where N is the number of keys given";
 const ALL_KEYS: &str = "O(N) where N is the number of keys in the database";
 
 pub const COMMANDS: &[Command] = &[
-    row("del", -2, "1.0.0", WRITE, Handler::Short(multi_key::del))
+    row("del", -2, "1.0.0", WRITE, Handler::Batchable(multi_key::del))
         .keys(REMOVE_ALL)
         .tips(SUMMED)
         .complexity(PER_KEY)
         .summary("Deletes keys."),
-    row("unlink", -2, "4.0.0", WRITE_FAST, Handler::Short(multi_key::del))
+    row("unlink", -2, "4.0.0", WRITE_FAST, Handler::Batchable(multi_key::del))
         .keys(REMOVE_ALL)
         .tips(SUMMED)
         .complexity(PER_KEY)
         .summary("Same as DEL."),
     row("exists", -2, "1.0.0", READ_FAST, Handler::Keys(multi_key::exists))
-        .keys(LOOK_ALL)
+        .keys(INSPECT_ALL)
         .tips(SUMMED)
         .complexity(PER_KEY)
         .summary("Counts how many of the given keys exist."),
     row("touch", -2, "3.2.1", READ_FAST, Handler::Keys(multi_key::exists))
-        .keys(LOOK_ALL)
+        .keys(INSPECT_ALL)
         .tips(SUMMED)
         .complexity(PER_KEY)
         .summary("Counts how many of the given keys exist. Access times are not tracked."),
-    row("type", 2, "1.0.0", READ_FAST, Handler::Short(type_of))
-        .keys(LOOK)
+    row("type", 2, "1.0.0", READ_FAST, Handler::Batchable(type_of))
+        .keys(INSPECT)
         .summary("Returns the data type of a key."),
     row("expire", -3, "1.0.0", WRITE_FAST, Handler::Keys(expire))
-        .keys(CHANGE)
+        .keys(MODIFY)
         .summary("Sets a key's TTL, in seconds."),
     row("pexpire", -3, "2.6.0", WRITE_FAST, Handler::Keys(pexpire))
-        .keys(CHANGE)
+        .keys(MODIFY)
         .summary("Sets a key's TTL, in milliseconds."),
     row("expireat", -3, "1.2.0", WRITE_FAST, Handler::Keys(expireat))
-        .keys(CHANGE)
+        .keys(MODIFY)
         .summary("Makes a key expire at a Unix time given in seconds."),
     row("pexpireat", -3, "2.6.0", WRITE_FAST, Handler::Keys(pexpireat))
-        .keys(CHANGE)
+        .keys(MODIFY)
         .summary("Makes a key expire at a Unix time given in milliseconds."),
-    row("ttl", 2, "1.0.0", READ_FAST, Handler::Short(ttl))
+    row("ttl", 2, "1.0.0", READ_FAST, Handler::Batchable(ttl))
         .keys(ACCESS)
         .tips(&["nondeterministic_output"])
         .summary("Returns a key's remaining TTL, in seconds."),
-    row("pttl", 2, "2.6.0", READ_FAST, Handler::Short(pttl))
+    row("pttl", 2, "2.6.0", READ_FAST, Handler::Batchable(pttl))
         .keys(ACCESS)
         .tips(&["nondeterministic_output"])
         .summary("Returns a key's remaining TTL, in milliseconds."),
-    row("persist", 2, "2.2.0", WRITE_FAST, Handler::Keys(persist)).keys(CHANGE).summary("Removes a key's TTL."),
-    row("expiretime", 2, "7.0.0", READ_FAST, Handler::Short(expiretime))
+    row("persist", 2, "2.2.0", WRITE_FAST, Handler::Keys(persist)).keys(MODIFY).summary("Removes a key's TTL."),
+    row("expiretime", 2, "7.0.0", READ_FAST, Handler::Batchable(expiretime))
         .keys(ACCESS)
         .summary("Returns the Unix time, in seconds, at which a key expires."),
-    row("pexpiretime", 2, "7.0.0", READ_FAST, Handler::Short(pexpiretime))
+    row("pexpiretime", 2, "7.0.0", READ_FAST, Handler::Batchable(pexpiretime))
         .keys(ACCESS)
         .summary("Returns the Unix time, in milliseconds, at which a key expires."),
     row("rename", 3, "1.0.0", WRITE, Handler::Keys(multi_key::rename))
-        .keys(&[Keys::one(1, MOVED), Keys::one(2, Access::OW.or(Access::UPDATE))])
+        .keys(&[KeySpec::one(1, MOVED), KeySpec::one(2, Access::OW.or(Access::UPDATE))])
         .summary("Renames a key, replacing any key that has the new name.")
         .differs(
             "Copies the value, so the time grows with its size. A string or collection above 128 MiB is rejected.",
         ),
     row("renamenx", 3, "1.0.0", WRITE_FAST, Handler::Keys(multi_key::renamenx))
-        .keys(&[Keys::one(1, MOVED), Keys::one(2, Access::OW.or(Access::INSERT))])
+        .keys(&[KeySpec::one(1, MOVED), KeySpec::one(2, Access::OW.or(Access::INSERT))])
         .summary("Renames a key, unless the new name is in use.")
         .differs("Same as for `RENAME`."),
     row("copy", -3, "6.2.0", WRITE.or(Flags::DENYOOM), Handler::Keys(multi_key::copy))
-        .keys(&[Keys::one(1, Access::RO.or(Access::ACCESS)), Keys::one(2, Access::OW.or(Access::UPDATE))])
+        .keys(&[KeySpec::one(1, Access::RO.or(Access::ACCESS)), KeySpec::one(2, Access::OW.or(Access::UPDATE))])
         .complexity("O(N) where N is the length of the string")
         .summary("Copies a key's value to another key. An existing key is overwritten only with REPLACE.")
         .differs("A collection above 128 MiB is rejected."),
@@ -114,20 +114,20 @@ pub const COMMANDS: &[Command] = &[
         .tips(&["request_policy:all_shards", "response_policy:special", "nondeterministic_output"])
         .complexity("O(log(N)) where N is the number of keys in the database")
         .summary("Returns a randomly chosen key."),
-    Command::new("dbsize", 1, Group::Server, "1.0.0", Handler::Keys(scan::dbsize))
+    Command::new("dbsize", 1, CommandGroup::Server, "1.0.0", Handler::Keys(scan::dbsize))
         .flags(READ_FAST)
         .categories(Categories::KEYSPACE)
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
         .complexity("O(1)")
         .summary("Counts the keys in the current database.")
         .differs("Counts the keys one by one on the first call after a start, or when memory is short."),
-    Command::new("flushdb", -1, Group::Server, "1.0.0", Handler::Keys(scan::flushdb))
+    Command::new("flushdb", -1, CommandGroup::Server, "1.0.0", Handler::Keys(scan::flushdb))
         .flags(WRITE)
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .tips(EVERY_SHARD)
         .complexity(ALL_KEYS)
         .summary("Deletes all keys in the current database."),
-    Command::new("flushall", -1, Group::Server, "1.0.0", Handler::Keys(scan::flushall))
+    Command::new("flushall", -1, CommandGroup::Server, "1.0.0", Handler::Keys(scan::flushall))
         .flags(WRITE)
         .categories(Categories::KEYSPACE.or(Categories::DANGEROUS))
         .tips(EVERY_SHARD)
@@ -135,53 +135,53 @@ pub const COMMANDS: &[Command] = &[
         .summary("Deletes all keys in all databases."),
 ];
 
-fn type_of<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::look(request.arg(1), |found, reply| {
+fn type_of<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::inspect(request.arg(1), |found, reply| {
         reply.simple(found.value.map_or("none", |value| type_name(value.kind)));
         Ok(())
     })
 }
 
-fn expire<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let now = asker.wall_ms();
-    expire_at(asker, request, Unit::Seconds, now, "expire")
+fn expire<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let now = ctx.wall_ms();
+    expire_at(ctx, request, Unit::Seconds, now, "expire")
 }
 
-fn pexpire<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let now = asker.wall_ms();
-    expire_at(asker, request, Unit::Milliseconds, now, "pexpire")
+fn pexpire<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let now = ctx.wall_ms();
+    expire_at(ctx, request, Unit::Milliseconds, now, "pexpire")
 }
 
-fn expireat<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    expire_at(asker, request, Unit::Seconds, 0, "expireat")
+fn expireat<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    expire_at(ctx, request, Unit::Seconds, 0, "expireat")
 }
 
-fn pexpireat<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    expire_at(asker, request, Unit::Milliseconds, 0, "pexpireat")
+fn pexpireat<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    expire_at(ctx, request, Unit::Milliseconds, 0, "pexpireat")
 }
 
 /// The condition on the current expiry under which a new one is set.
 #[derive(Clone, Copy, Default)]
-struct ExpireIf {
+struct ExpireCondition {
     absent: bool,
     present: bool,
     greater: bool,
     less: bool,
 }
 
-impl ExpireIf {
-    fn parse(request: Request<'_>) -> Result<ExpireIf, CommandError> {
-        let mut condition = ExpireIf::default();
-        for word in request.skip(3).iter() {
-            match word.to_ascii_lowercase().as_slice() {
+impl ExpireCondition {
+    fn parse(request: Request<'_>) -> Result<ExpireCondition, CommandError> {
+        let mut condition = ExpireCondition::default();
+        for arg in request.skip(3).iter() {
+            match arg.to_ascii_lowercase().as_slice() {
                 b"nx" => condition.absent = true,
                 b"xx" => condition.present = true,
                 b"gt" => condition.greater = true,
                 b"lt" => condition.less = true,
-                _ => return Err(CommandError::bytes([b"ERR Unsupported option ", word].concat())),
+                _ => return Err(CommandError::bytes([b"ERR Unsupported option ", arg].concat())),
             }
         }
-        let ExpireIf { absent, present, greater, less } = condition;
+        let ExpireCondition { absent, present, greater, less } = condition;
         if absent && (present || greater || less) {
             return Err(CommandError::fixed("ERR NX and XX, GT or LT options at the same time are not compatible"));
         }
@@ -192,76 +192,76 @@ impl ExpireIf {
     }
 
     /// A key without a TTL counts as expiring last.
-    fn allows(self, current: Expiry, wanted: Expiry) -> bool {
+    fn allows(self, current: Expiry, requested: Expiry) -> bool {
         match current.unix_ms() {
             None => !self.present && !self.greater,
             Some(current) => {
-                let wanted = wanted.unix_ms().unwrap_or(0);
-                !(self.absent || self.greater && wanted <= current || self.less && wanted >= current)
+                let requested = requested.unix_ms().unwrap_or(0);
+                !(self.absent || self.greater && requested <= current || self.less && requested >= current)
             }
         }
     }
 }
 
-fn expire_at<'a>(_: &Asker, request: Request<'a>, unit: Unit, base_ms: u64, name: &str) -> Wanted<'a> {
-    let condition = ExpireIf::parse(request)?;
-    let wanted = expiry::date(expiry::any(request.arg(2), unit, base_ms, name)?);
+fn expire_at<'a>(_: &CommandContext, request: Request<'a>, unit: Unit, base_ms: u64, name: &str) -> WorkResult<'a> {
+    let condition = ExpireCondition::parse(request)?;
+    let requested = expiry::from_unix_ms(expiry::parse_signed(request.arg(2), unit, base_ms, name)?);
     Work::update(request.arg(1), move |cell| {
-        let Some(found) = cell.get()? else { return Ok(Answer::Integer(0)) };
-        if !condition.allows(found.expiry, wanted) {
-            return Ok(Answer::Integer(0));
+        let Some(found) = cell.get()? else { return Ok(Response::Integer(0)) };
+        if !condition.allows(found.expiry, requested) {
+            return Ok(Response::Integer(0));
         }
-        if wanted.is_past(cell.now_ms()) {
+        if requested.is_past(cell.now_ms()) {
             cell.delete()?;
         } else {
-            cell.set_expiry(wanted)?;
+            cell.set_expiry(requested)?;
         }
-        Ok(Answer::Integer(1))
+        Ok(Response::Integer(1))
     })
 }
 
-fn persist<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+fn persist<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     Work::update(request.arg(1), |cell| match cell.get()? {
         Some(found) if !found.expiry.is_never() => {
             cell.set_expiry(Expiry::NEVER)?;
-            Ok(Answer::Integer(1))
+            Ok(Response::Integer(1))
         }
-        _ => Ok(Answer::Integer(0)),
+        _ => Ok(Response::Integer(0)),
     })
 }
 
 /// Replies with a key's converted expiry: -2 if the key is missing, -1 if it has no TTL.
-fn about_expiry<'a>(
-    _: &Asker,
+fn reply_expiry<'a>(
+    _: &CommandContext,
     request: Request<'a>,
-    answer: impl Fn(u64) -> i64 + Copy + Send + 'static,
-) -> Wanted<'a> {
-    Work::look(request.arg(1), move |found, reply| {
+    convert: impl Fn(u64) -> i64 + Copy + Send + 'static,
+) -> WorkResult<'a> {
+    Work::inspect(request.arg(1), move |found, reply| {
         reply.integer(match found.value.map(|value| value.expiry.unix_ms()) {
             None => -2,
             Some(None) => -1,
-            Some(Some(ms)) => answer(ms),
+            Some(Some(ms)) => convert(ms),
         });
         Ok(())
     })
 }
 
-fn ttl<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let now = asker.wall_ms();
-    about_expiry(asker, request, move |ms| expiry::seconds(ms.saturating_sub(now)))
+fn ttl<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let now = ctx.wall_ms();
+    reply_expiry(ctx, request, move |ms| expiry::round_to_seconds(ms.saturating_sub(now)))
 }
 
-fn pttl<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let now = asker.wall_ms();
-    about_expiry(asker, request, move |ms| ms.saturating_sub(now) as i64)
+fn pttl<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let now = ctx.wall_ms();
+    reply_expiry(ctx, request, move |ms| ms.saturating_sub(now) as i64)
 }
 
-fn expiretime<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    about_expiry(asker, request, expiry::seconds)
+fn expiretime<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    reply_expiry(ctx, request, expiry::round_to_seconds)
 }
 
-fn pexpiretime<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    about_expiry(asker, request, |ms| ms as i64)
+fn pexpiretime<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    reply_expiry(ctx, request, |ms| ms as i64)
 }
 
 #[cfg(test)]
@@ -269,15 +269,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_on_the_present_expiry() {
+    fn conditions_check_the_current_expiry() {
         let never = Expiry::NEVER;
         let at = Expiry::at_ms;
-        let none = ExpireIf::default();
-        let nx = ExpireIf { absent: true, ..none };
-        let xx = ExpireIf { present: true, ..none };
-        let gt = ExpireIf { greater: true, ..none };
-        let lt = ExpireIf { less: true, ..none };
-        for (condition, current, wanted, allowed) in [
+        let none = ExpireCondition::default();
+        let nx = ExpireCondition { absent: true, ..none };
+        let xx = ExpireCondition { present: true, ..none };
+        let gt = ExpireCondition { greater: true, ..none };
+        let lt = ExpireCondition { less: true, ..none };
+        for (condition, current, requested, allowed) in [
             (none, never, at(5), true),
             (none, at(9), at(5), true),
             (nx, never, at(5), true),
@@ -291,7 +291,7 @@ mod tests {
             (lt, at(6), at(5), true),
             (lt, at(5), at(5), false),
         ] {
-            assert_eq!(condition.allows(current, wanted), allowed);
+            assert_eq!(condition.allows(current, requested), allowed);
         }
     }
 }

@@ -10,29 +10,29 @@
 use std::sync::Arc;
 
 use corering_engine::{Keyspace, ScanRange, ValueRef};
-use corering_exec::asker::Asker;
-use corering_exec::cell::Answer;
-use corering_exec::hub::Hub;
+use corering_exec::context::CommandContext;
+use corering_exec::cell::Response;
+use corering_exec::services::KeyspaceServices;
 use corering_exec::landmarks::Landmarks;
-use corering_exec::walk::{Known, Walk};
-use corering_exec::work::{Wanted, Work};
+use corering_exec::scan::{KeyQuery, KeyScan};
+use corering_exec::work::{WorkResult, Work};
 use corering_resp::Request;
 
 /// Landmarks stay valid for this multiple of the time it took to build them, so rebuilding uses at
 /// most 1% of a CPU.
-const REST: u64 = 100;
+const VALIDITY_FACTOR: u64 = 100;
 /// Maximum number of ranges to try, because deletes may have emptied some.
-const TRIES: usize = 16;
+const RANGE_TRIES_MAX: usize = 16;
 
 /// Reservoir sampling of one key: every key seen is equally likely.
 #[derive(Default)]
-struct Choice {
+struct Reservoir {
     chosen: Option<Vec<u8>>,
     seen: u64,
 }
 
-impl Choice {
-    fn pass(&mut self, key: &[u8], random: impl FnOnce(u64) -> u64) {
+impl Reservoir {
+    fn offer(&mut self, key: &[u8], random: impl FnOnce(u64) -> u64) {
         self.seen += 1;
         if random(self.seen) == 0 {
             self.chosen = Some(key.to_vec());
@@ -41,53 +41,53 @@ impl Choice {
 }
 
 /// The purpose of the current scan.
-enum Look {
+enum ScanMode {
     /// Pick a key between two landmarks.
-    Stretch(Arc<Landmarks>, usize),
+    Range(Arc<Landmarks>, usize),
     /// Pick one of all keys, and record landmarks for later calls.
-    All(Landmarks, usize),
+    Full(Landmarks, usize),
 }
 
-struct Random {
-    hub: Arc<Hub>,
+struct RandomKeyScan {
+    services: Arc<KeyspaceServices>,
     keyspace: Keyspace,
-    choice: Choice,
-    look: Look,
-    began_ms: u64,
+    reservoir: Reservoir,
+    mode: ScanMode,
+    started_ms: u64,
 }
 
-impl Random {
+impl RandomKeyScan {
     /// Starts a scan of all keys.
-    fn note(&mut self) -> ScanRange {
-        self.began_ms = self.hub.monotonic_ms();
-        self.look = Look::All(Landmarks::default(), 0);
+    fn start_full_scan(&mut self) -> ScanRange {
+        self.started_ms = self.services.monotonic_ms();
+        self.mode = ScanMode::Full(Landmarks::default(), 0);
         ScanRange::all(self.keyspace)
     }
 
-    fn stretch(&self, landmarks: &Landmarks) -> ScanRange {
-        landmarks.stretch(self.keyspace, fastrand::usize(..landmarks.keys.len().max(1)))
+    fn random_range(&self, landmarks: &Landmarks) -> ScanRange {
+        landmarks.range(self.keyspace, fastrand::usize(..landmarks.keys.len().max(1)))
     }
 }
 
-impl Walk for Random {
+impl KeyScan for RandomKeyScan {
     fn begin(&mut self) -> ScanRange {
-        self.choice = Choice::default();
-        let known = self.hub.landmarks.of(self.keyspace);
-        let Some(landmarks) = known.filter(|landmarks| self.hub.monotonic_ms() < landmarks.until_ms) else {
-            return self.note();
+        self.reservoir = Reservoir::default();
+        let cached = self.services.landmarks.get(self.keyspace);
+        let Some(landmarks) = cached.filter(|landmarks| self.services.monotonic_ms() < landmarks.until_ms) else {
+            return self.start_full_scan();
         };
-        let stretch = self.stretch(&landmarks);
-        self.look = Look::Stretch(landmarks, 1);
-        stretch
+        let range = self.random_range(&landmarks);
+        self.mode = ScanMode::Range(landmarks, 1);
+        range
     }
 
-    fn pass(&mut self, key: &[u8], _: ValueRef<'_>) -> bool {
-        self.choice.pass(key, |seen| fastrand::u64(..seen));
-        match &mut self.look {
+    fn visit(&mut self, key: &[u8], _: ValueRef<'_>) -> bool {
+        self.reservoir.offer(key, |seen| fastrand::u64(..seen));
+        match &mut self.mode {
             // Stop early in a range that has grown much larger.
-            Look::Stretch(landmarks, _) => self.choice.seen < 4 * landmarks.apart as u64,
-            Look::All(landmarks, at) => {
-                landmarks.pass(*at, key);
+            ScanMode::Range(landmarks, _) => self.reservoir.seen < 4 * landmarks.spacing as u64,
+            ScanMode::Full(landmarks, at) => {
+                landmarks.observe(*at, key);
                 *at += 1;
                 true
             }
@@ -95,42 +95,42 @@ impl Walk for Random {
     }
 
     fn next(&mut self) -> Option<ScanRange> {
-        if self.choice.chosen.is_some() {
+        if self.reservoir.chosen.is_some() {
             return None;
         }
-        match &mut self.look {
-            Look::Stretch(landmarks, tries) if *tries < TRIES => {
+        match &mut self.mode {
+            ScanMode::Range(landmarks, tries) if *tries < RANGE_TRIES_MAX => {
                 *tries += 1;
                 let landmarks = Arc::clone(landmarks);
-                Some(self.stretch(&landmarks))
+                Some(self.random_range(&landmarks))
             }
             // Most keys have been deleted since the landmarks were built.
-            Look::Stretch(..) => Some(self.note()),
-            Look::All(..) => None,
+            ScanMode::Range(..) => Some(self.start_full_scan()),
+            ScanMode::Full(..) => None,
         }
     }
 
-    fn asks(&self) -> Option<Known> {
-        Some(Known::Some(self.keyspace))
+    fn shortcut(&self) -> Option<KeyQuery> {
+        Some(KeyQuery::RandomKey(self.keyspace))
     }
 
-    fn answer(&mut self) -> Answer {
-        if let Look::All(landmarks, _) = &mut self.look {
-            let now_ms = self.hub.monotonic_ms();
+    fn response(&mut self) -> Response {
+        if let ScanMode::Full(landmarks, _) = &mut self.mode {
+            let now_ms = self.services.monotonic_ms();
             let mut landmarks = std::mem::take(landmarks);
-            landmarks.until_ms = now_ms + REST * (now_ms - self.began_ms);
-            self.hub.landmarks.keep(self.keyspace, landmarks);
+            landmarks.until_ms = now_ms + VALIDITY_FACTOR * (now_ms - self.started_ms);
+            self.services.landmarks.set(self.keyspace, landmarks);
         }
-        self.choice.chosen.take().map_or(Answer::Null, Answer::Bulk)
+        self.reservoir.chosen.take().map_or(Response::Null, Response::Bulk)
     }
 }
 
-pub fn randomkey<'a>(asker: &Asker, _: Request<'a>) -> Wanted<'a> {
-    Work::walk(Random {
-        hub: Arc::clone(asker.hub()),
-        keyspace: asker.keyspace(),
-        choice: Choice::default(),
-        look: Look::All(Landmarks::default(), 0),
-        began_ms: 0,
+pub fn randomkey<'a>(ctx: &CommandContext, _: Request<'a>) -> WorkResult<'a> {
+    Work::scan(RandomKeyScan {
+        services: Arc::clone(ctx.services()),
+        keyspace: ctx.keyspace(),
+        reservoir: Reservoir::default(),
+        mode: ScanMode::Full(Landmarks::default(), 0),
+        started_ms: 0,
     })
 }

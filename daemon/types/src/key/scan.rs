@@ -5,54 +5,54 @@ use std::sync::Arc;
 
 use corering_acl::glob;
 use corering_engine::{Keyspace, ScanRange, ValueRef};
-use corering_exec::asker::Asker;
-use corering_exec::cell::Answer;
-use corering_exec::cursors::Place;
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::hub::Hub;
+use corering_exec::context::CommandContext;
+use corering_exec::cell::Response;
+use corering_exec::cursors::ScanPosition;
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::services::KeyspaceServices;
 use corering_exec::key_counts::KeyCount;
-use corering_exec::walk::{Known, Walk};
-use corering_exec::work::{Wanted, Work};
-use corering_resp::{Form, Reply, Request};
+use corering_exec::scan::{KeyQuery, KeyScan};
+use corering_exec::work::{WorkResult, Work};
+use corering_resp::{ReplyFormat, Reply, Request};
 
-use crate::args::{ScanOptions, cursor};
+use crate::args::{ScanOptions, parse_cursor};
 
 /// Returns the range of keys that start with `prefix`, resuming at `position`.
-fn range(keyspace: Keyspace, prefix: &[u8], place: Place) -> ScanRange {
+fn scan_range(keyspace: Keyspace, prefix: &[u8], position: ScanPosition) -> ScanRange {
     let mut range = ScanRange::prefix(keyspace, prefix);
-    match place {
-        Place::Start => {}
-        Place::After(key) if key.as_slice() >= prefix => range.lower = Bound::Excluded(key),
-        Place::From(key) if key.as_slice() >= prefix => range.lower = Bound::Included(key),
-        Place::After(_) | Place::From(_) => {}
+    match position {
+        ScanPosition::Start => {}
+        ScanPosition::After(key) if key.as_slice() >= prefix => range.lower = Bound::Excluded(key),
+        ScanPosition::From(key) if key.as_slice() >= prefix => range.lower = Bound::Included(key),
+        ScanPosition::After(_) | ScanPosition::From(_) => {}
     }
     range
 }
 
 /// Collects the encoded keys that match a pattern. They are buffered because the reply starts with
 /// their count.
-struct Matching {
+struct KeysScan {
     range: ScanRange,
     pattern: Vec<u8>,
-    form: Form,
-    max: u64,
+    form: ReplyFormat,
+    reply_bytes_max: u64,
     bytes: Vec<u8>,
     count: usize,
 }
 
-impl Matching {
+impl KeysScan {
     fn is_too_long(&self) -> bool {
-        self.bytes.len() as u64 > self.max
+        self.bytes.len() as u64 > self.reply_bytes_max
     }
 }
 
-impl Walk for Matching {
+impl KeyScan for KeysScan {
     fn begin(&mut self) -> ScanRange {
         (self.bytes, self.count) = (Vec::new(), 0);
         self.range.clone()
     }
 
-    fn pass(&mut self, key: &[u8], _: ValueRef<'_>) -> bool {
+    fn visit(&mut self, key: &[u8], _: ValueRef<'_>) -> bool {
         if glob::matches(&self.pattern, key) {
             Reply::new(&mut self.bytes, self.form).bulk(key);
             self.count += 1;
@@ -60,110 +60,110 @@ impl Walk for Matching {
         !self.is_too_long()
     }
 
-    fn answer(&mut self) -> Answer {
+    fn response(&mut self) -> Response {
         if self.is_too_long() {
-            return Answer::Failed(CommandError::text(format!(
+            return Response::Failed(CommandError::text(format!(
                 "ERR the reply would be longer than {} bytes (client-output-buffer-limit); use SCAN",
-                self.max
+                self.reply_bytes_max
             )));
         }
         let mut reply = Vec::new();
         Reply::new(&mut reply, self.form).array(self.count);
         reply.append(&mut self.bytes);
-        Answer::Raw(reply)
+        Response::Raw(reply)
     }
 }
 
-pub fn keys<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+pub fn keys<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let pattern = request.arg(1);
-    Work::walk(Matching {
-        range: range(asker.keyspace(), &glob::literal_prefix(pattern), Place::Start),
+    Work::scan(KeysScan {
+        range: scan_range(ctx.keyspace(), &glob::literal_prefix(pattern), ScanPosition::Start),
         pattern: pattern.to_vec(),
-        form: asker.form(),
-        max: asker.reply_bytes_max(),
+        form: ctx.form(),
+        reply_bytes_max: ctx.reply_bytes_max(),
         bytes: Vec::new(),
         count: 0,
     })
 }
 
 /// One call of SCAN.
-struct Next {
+struct CursorScan {
     range: ScanRange,
     options: ScanOptions,
-    hub: Arc<Hub>,
-    form: Form,
-    looked_at: usize,
+    services: Arc<KeyspaceServices>,
+    form: ReplyFormat,
+    examined: usize,
     /// The cursor for the next call.
-    next: u64,
+    next_cursor: u64,
     found: Vec<u8>,
     count: usize,
 }
 
-impl Walk for Next {
+impl KeyScan for CursorScan {
     fn begin(&mut self) -> ScanRange {
-        (self.looked_at, self.next, self.found, self.count) = (0, 0, Vec::new(), 0);
+        (self.examined, self.next_cursor, self.found, self.count) = (0, 0, Vec::new(), 0);
         self.range.clone()
     }
 
-    fn pass(&mut self, key: &[u8], value: ValueRef<'_>) -> bool {
-        self.looked_at += 1;
-        if self.looked_at == self.options.count {
-            self.next = self.hub.cursors.after(key, || fastrand::u64(..));
+    fn visit(&mut self, key: &[u8], value: ValueRef<'_>) -> bool {
+        self.examined += 1;
+        if self.examined == self.options.count {
+            self.next_cursor = self.services.cursors.after(key, || fastrand::u64(..));
         }
-        if self.options.wants(key, value) {
+        if self.options.matches(key, value) {
             Reply::new(&mut self.found, self.form).bulk(key);
             self.count += 1;
         }
-        self.looked_at < self.options.count
+        self.examined < self.options.count
     }
 
-    fn answer(&mut self) -> Answer {
+    fn response(&mut self) -> Response {
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, self.form);
         reply.array(2);
-        reply.bulk(itoa::Buffer::new().format(self.next).as_bytes());
+        reply.bulk(itoa::Buffer::new().format(self.next_cursor).as_bytes());
         reply.array(self.count);
         bytes.append(&mut self.found);
-        Answer::Raw(bytes)
+        Response::Raw(bytes)
     }
 }
 
-pub fn scan<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let cursor = cursor(request.arg(1)).ok_or(CommandError::INVALID_CURSOR)?;
+pub fn scan<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let cursor = parse_cursor(request.arg(1)).ok_or(CommandError::INVALID_CURSOR)?;
     let options = ScanOptions::parse(request.skip(2), None)?;
     let prefix = options.pattern.as_deref().map(glob::literal_prefix).unwrap_or_default();
-    Work::walk(Next {
-        range: range(asker.keyspace(), &prefix, asker.cursors().place(cursor)),
+    Work::scan(CursorScan {
+        range: scan_range(ctx.keyspace(), &prefix, ctx.cursors().position(cursor)),
         options,
-        hub: Arc::clone(asker.hub()),
-        form: asker.form(),
-        looked_at: 0,
-        next: 0,
+        services: Arc::clone(ctx.services()),
+        form: ctx.form(),
+        examined: 0,
+        next_cursor: 0,
         found: Vec::new(),
         count: 0,
     })
 }
 
 /// Counts the keys of one database.
-pub struct Counting {
+pub struct CountScan {
     keyspace: Keyspace,
     now_ms: u64,
     pub count: KeyCount,
 }
 
-impl Counting {
-    pub fn new(keyspace: Keyspace, now_ms: u64) -> Counting {
-        Counting { keyspace, now_ms, count: KeyCount::default() }
+impl CountScan {
+    pub fn new(keyspace: Keyspace, now_ms: u64) -> CountScan {
+        CountScan { keyspace, now_ms, count: KeyCount::default() }
     }
 }
 
-impl Walk for Counting {
+impl KeyScan for CountScan {
     fn begin(&mut self) -> ScanRange {
         self.count = KeyCount::default();
         ScanRange::all(self.keyspace)
     }
 
-    fn pass(&mut self, _: &[u8], value: ValueRef<'_>) -> bool {
+    fn visit(&mut self, _: &[u8], value: ValueRef<'_>) -> bool {
         self.count.keys += 1;
         if let Some(ms) = value.expiry.unix_ms() {
             self.count.expiring += 1;
@@ -172,36 +172,36 @@ impl Walk for Counting {
         true
     }
 
-    fn asks(&self) -> Option<Known> {
-        Some(Known::Count(self.keyspace))
+    fn shortcut(&self) -> Option<KeyQuery> {
+        Some(KeyQuery::Count(self.keyspace))
     }
 
-    fn answer(&mut self) -> Answer {
-        Answer::Integer(self.count.keys as i64)
+    fn response(&mut self) -> Response {
+        Response::Integer(self.count.keys as i64)
     }
 }
 
-pub fn dbsize<'a>(asker: &Asker, _: Request<'a>) -> Wanted<'a> {
-    Work::walk(Counting::new(asker.keyspace(), asker.wall_ms()))
+pub fn dbsize<'a>(ctx: &CommandContext, _: Request<'a>) -> WorkResult<'a> {
+    Work::scan(CountScan::new(ctx.keyspace(), ctx.wall_ms()))
 }
 
 /// ASYNC and SYNC are equivalent here: the keys are gone when the reply is sent, and no client is
 /// blocked by their removal.
-fn check_mode(request: Request<'_>) -> Outcome {
-    let known = |word: &[u8]| word.eq_ignore_ascii_case(b"async") || word.eq_ignore_ascii_case(b"sync");
+fn check_mode(request: Request<'_>) -> CommandResult {
+    let is_mode = |arg: &[u8]| arg.eq_ignore_ascii_case(b"async") || arg.eq_ignore_ascii_case(b"sync");
     match request.len() {
         1 => Ok(()),
-        2 if known(request.arg(1)) => Ok(()),
+        2 if is_mode(request.arg(1)) => Ok(()),
         _ => Err(CommandError::SYNTAX),
     }
 }
 
-pub fn flushdb<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+pub fn flushdb<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     check_mode(request)?;
-    Work::flush(Some(asker.keyspace()))
+    Work::flush(Some(ctx.keyspace()))
 }
 
-pub fn flushall<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+pub fn flushall<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     check_mode(request)?;
     Work::flush(None)
 }

@@ -3,166 +3,166 @@
 use std::collections::BTreeSet;
 
 use corering_engine::{Direction, Keyspace, Tx};
-use corering_exec::asker::Asker;
-use corering_exec::cell::{Answer, Cell};
+use corering_exec::context::CommandContext;
+use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
-use corering_exec::found::{Found, SET};
-use corering_exec::steps::whole;
-use corering_exec::stretch::{Find, Shape, Stretch};
-use corering_exec::work::{Wanted, Work};
+use corering_exec::key_view::{KeyView, SET};
+use corering_exec::operation::lift_engine_error;
+use corering_exec::entry_range::{FindRangeFn, ReplyShape, EntryRange};
+use corering_exec::work::{WorkResult, Work};
 use corering_resp::{Reply, Request};
 
-use crate::args::{counted_keys, limit};
+use crate::args::{parse_counted_keys, parse_limit};
 use crate::collection;
-use crate::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
 
 const READ: Flags = Flags::READONLY;
 const READ_FAST: Flags = READ.or(Flags::FAST);
 const WRITE: Flags = Flags::WRITE;
-const WRITE_MORE: Flags = WRITE.or(Flags::DENYOOM);
+const WRITE_DENYOOM: Flags = WRITE.or(Flags::DENYOOM);
 
 const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, Group::Set, since, handler).flags(flags).categories(Categories::SET)
+    Command::new(name, arity, CommandGroup::Set, since, handler).flags(flags).categories(Categories::SET)
 }
 
-const GET: &[Keys] = &[Keys::one(1, Access::RO.or(Access::ACCESS))];
-const GET_ALL: &[Keys] = &[Keys::all(1, Access::RO.or(Access::ACCESS))];
-const LOOK: &[Keys] = &[Keys::one(1, Access::RO)];
-const ADD: &[Keys] = &[Keys::one(1, Access::RW.or(Access::INSERT))];
-const REMOVE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::DELETE))];
-const TAKE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::DELETE))];
-const SOURCES: Keys = Keys { first: 2, ..Keys::all(1, Access::RO.or(Access::ACCESS)) };
-const STORE: &[Keys] = &[Keys::one(1, Access::OW.or(Access::UPDATE)), SOURCES];
+const GET: &[KeySpec] = &[KeySpec::one(1, Access::RO.or(Access::ACCESS))];
+const GET_ALL: &[KeySpec] = &[KeySpec::all(1, Access::RO.or(Access::ACCESS))];
+const INSPECT: &[KeySpec] = &[KeySpec::one(1, Access::RO)];
+const ADD: &[KeySpec] = &[KeySpec::one(1, Access::RW.or(Access::INSERT))];
+const REMOVE: &[KeySpec] = &[KeySpec::one(1, Access::RW.or(Access::DELETE))];
+const POP: &[KeySpec] = &[KeySpec::one(1, Access::RW.or(Access::ACCESS).or(Access::DELETE))];
+const SOURCES: KeySpec = KeySpec { first: 2, ..KeySpec::all(1, Access::RO.or(Access::ACCESS)) };
+const STORE: &[KeySpec] = &[KeySpec::one(1, Access::OW.or(Access::UPDATE)), SOURCES];
 
-const ONE: &str = "O(log(N)) where N is the number of members";
+const LOGARITHMIC: &str = "O(log(N)) where N is the number of members";
 const PER_MEMBER: &str = "O(N log(M)) where N is the number of members given and M is the size of the set";
-const ALL: &str = "O(N) where N is the total size of all sets";
-const ANY_ORDER: &[&str] = &["nondeterministic_output_order"];
-const ANY: &[&str] = &["nondeterministic_output"];
+const LINEAR: &str = "O(N) where N is the total size of all sets";
+const UNORDERED: &[&str] = &["nondeterministic_output_order"];
+const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 
 pub const COMMANDS: &[Command] = &[
-    row("sadd", -3, "1.0.0", WRITE_MORE.or(Flags::FAST), Handler::Short(sadd))
+    row("sadd", -3, "1.0.0", WRITE_DENYOOM.or(Flags::FAST), Handler::Batchable(sadd))
         .keys(ADD)
         .complexity(PER_MEMBER)
         .summary("Adds members to a set."),
-    row("srem", -3, "1.0.0", WRITE.or(Flags::FAST), Handler::Short(srem))
+    row("srem", -3, "1.0.0", WRITE.or(Flags::FAST), Handler::Batchable(srem))
         .keys(REMOVE)
         .complexity(PER_MEMBER)
         .summary("Removes members. A set that becomes empty is deleted."),
-    row("sismember", 3, "1.0.0", READ_FAST, Handler::Short(sismember))
-        .keys(LOOK)
-        .complexity(ONE)
+    row("sismember", 3, "1.0.0", READ_FAST, Handler::Batchable(sismember))
+        .keys(INSPECT)
+        .complexity(LOGARITHMIC)
         .summary("Tests whether a value is a member of a set."),
-    row("smismember", -3, "6.2.0", READ_FAST, Handler::Short(smismember))
+    row("smismember", -3, "6.2.0", READ_FAST, Handler::Batchable(smismember))
         .keys(GET)
         .complexity(PER_MEMBER)
         .summary("Tests several values for membership in a set."),
-    row("scard", 2, "1.0.0", READ_FAST, Handler::Short(scard))
-        .keys(LOOK)
+    row("scard", 2, "1.0.0", READ_FAST, Handler::Batchable(scard))
+        .keys(INSPECT)
         .summary("Returns the number of members."),
     row("smembers", 2, "1.0.0", READ, Handler::Keys(smembers))
         .keys(GET)
-        .tips(ANY_ORDER)
+        .tips(UNORDERED)
         .complexity("O(N) where N is the number of members")
         .summary("Returns all members.")
         .differs("Members are returned in byte order; Redis guarantees no order."),
     row("spop", -2, "1.0.0", WRITE.or(Flags::FAST), Handler::Keys(spop))
-        .keys(TAKE)
-        .tips(ANY)
+        .keys(POP)
+        .tips(NONDETERMINISTIC)
         .usage("<key> [<count>]")
         .complexity("O(N log(M)) where N is the number of members popped and M is the size of the set")
         .summary("Pops randomly chosen members."),
     row("srandmember", -2, "1.0.0", READ, Handler::Keys(srandmember))
         .keys(GET)
-        .tips(ANY)
+        .tips(NONDETERMINISTIC)
         .usage("<key> [<count>]")
         .complexity("O(N log(M)) where N is the number of members returned and M is the size of the set")
         .summary("Returns randomly chosen members."),
     row("smove", 4, "1.0.0", WRITE.or(Flags::FAST), Handler::Keys(smove))
         .keys(&[
-            Keys::one(1, Access::RW.or(Access::ACCESS).or(Access::DELETE)),
-            Keys::one(2, Access::RW.or(Access::INSERT)),
+            KeySpec::one(1, Access::RW.or(Access::ACCESS).or(Access::DELETE)),
+            KeySpec::one(2, Access::RW.or(Access::INSERT)),
         ])
-        .complexity(ONE)
+        .complexity(LOGARITHMIC)
         .summary("Removes a member from one set and adds it to another."),
     row("sinter", -2, "1.0.0", READ, Handler::Keys(sinter))
         .keys(GET_ALL)
-        .tips(ANY_ORDER)
+        .tips(UNORDERED)
         .complexity("O(N M log(L)) where N is the size of the smallest set, M is the number of sets and L is the size of the largest")
         .summary("Returns the intersection of the given sets."),
     row("sunion", -2, "1.0.0", READ, Handler::Keys(sunion))
         .keys(GET_ALL)
-        .tips(ANY_ORDER)
-        .complexity(ALL)
+        .tips(UNORDERED)
+        .complexity(LINEAR)
         .summary("Returns the union of the given sets."),
     row("sdiff", -2, "1.0.0", READ, Handler::Keys(sdiff))
         .keys(GET_ALL)
-        .tips(ANY_ORDER)
-        .complexity(ALL)
+        .tips(UNORDERED)
+        .complexity(LINEAR)
         .summary("Returns the members of the first set that are in none of the others."),
     row("sintercard", -3, "7.0.0", READ.or(Flags::MOVABLEKEYS), Handler::Keys(sintercard))
-        .keys(&[Keys::counted(1, Access::RO.or(Access::ACCESS))])
+        .keys(&[KeySpec::counted(1, Access::RO.or(Access::ACCESS))])
         .usage("<numkeys> <key> [<key> ...] [LIMIT <limit>]")
         .complexity("Same as SINTER")
         .summary("Returns the size of the intersection of the given sets."),
-    row("sinterstore", -3, "1.0.0", WRITE_MORE, Handler::Keys(sinterstore))
+    row("sinterstore", -3, "1.0.0", WRITE_DENYOOM, Handler::Keys(sinterstore))
         .keys(STORE)
         .complexity("Same as SINTER")
         .summary("Stores the result of SINTER in a key."),
-    row("sunionstore", -3, "1.0.0", WRITE_MORE, Handler::Keys(sunionstore))
+    row("sunionstore", -3, "1.0.0", WRITE_DENYOOM, Handler::Keys(sunionstore))
         .keys(STORE)
-        .complexity(ALL)
+        .complexity(LINEAR)
         .summary("Stores the result of SUNION in a key."),
-    row("sdiffstore", -3, "1.0.0", WRITE_MORE, Handler::Keys(sdiffstore))
+    row("sdiffstore", -3, "1.0.0", WRITE_DENYOOM, Handler::Keys(sdiffstore))
         .keys(STORE)
-        .complexity(ALL)
+        .complexity(LINEAR)
         .summary("Stores the result of SDIFF in a key."),
     row("sscan", -3, "2.8.0", READ, Handler::Keys(sscan))
         .keys(GET)
-        .tips(ANY)
+        .tips(NONDETERMINISTIC)
         .complexity("O(1) per call, O(N) for a full iteration")
         .summary("Iterates over the members with a cursor."),
 ];
 
-fn sadd<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::change(request, |cell, request| {
+fn sadd<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::update_with_args(request, |cell, request| {
         cell.edit(SET, "sadd", |set| {
-            let mut new = 0;
+            let mut added = 0;
             for member in request.skip(2).iter() {
-                set.put_if(0, member, &[], |there| {
-                    new += i64::from(there.is_none());
-                    there.is_none()
+                set.put_if(0, member, &[], |existing| {
+                    added += i64::from(existing.is_none());
+                    existing.is_none()
                 })?;
             }
-            Ok(Answer::Integer(new))
+            Ok(Response::Integer(added))
         })
     })
 }
 
-fn srem<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::change(request, |cell, request| {
+fn srem<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::update_with_args(request, |cell, request| {
         cell.edit(SET, "srem", |set| {
-            let mut gone = 0;
+            let mut removed = 0;
             for member in request.skip(2).iter() {
-                gone += i64::from(set.remove(0, member)?.is_some());
+                removed += i64::from(set.remove(0, member)?.is_some());
             }
-            Ok(Answer::Integer(gone))
+            Ok(Response::Integer(removed))
         })
     })
 }
 
-fn sismember<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::look_for(request, |found, request, reply| {
-        found.with(SET, |set| {
+fn sismember<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::inspect_with_args(request, |found, request, reply| {
+        found.with_collection(SET, |set| {
             reply.integer(i64::from(set.tree(0)?.get(request.arg(2))?.is_some()));
             Ok(())
         })
     })
 }
 
-fn smismember<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::look_for(request, |found, request, reply| {
-        found.with(SET, |set| {
+fn smismember<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::inspect_with_args(request, |found, request, reply| {
+        found.with_collection(SET, |set| {
             let (set, members) = (set.tree(0)?, request.skip(2));
             reply.array(members.len());
             for member in members.iter() {
@@ -173,46 +173,46 @@ fn smismember<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-fn scard<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::look_for(request, |found, _, reply| {
-        found.with(SET, |set| {
+fn scard<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::inspect_with_args(request, |found, _, reply| {
+        found.with_collection(SET, |set| {
             reply.integer(set.tree(0)?.len() as i64);
             Ok(())
         })
     })
 }
 
-fn smembers<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let all: Find = |set, _| Ok(Stretch::forward(0, 0..set.tree(0)?.len()));
-    Work::stretch(request, SET, all, Shape::MEMBERS)
+fn smembers<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let all: FindRangeFn = |set, _| Ok(EntryRange::forward(0, 0..set.tree(0)?.len()));
+    Work::range(request, SET, all, ReplyShape::MEMBERS)
 }
 
-fn spop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+fn spop<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let count = match request.len() {
         2 => None,
-        3 => Some(collection::positive(request.arg(2))?),
+        3 => Some(collection::parse_pop_count(request.arg(2))?),
         _ => return Err(CommandError::SYNTAX),
     };
-    let form = asker.form();
+    let form = ctx.form();
     Work::update_collection(request.arg(1), move |cell| {
-        let taken = cell.edit(SET, "spop", |set| {
+        let popped = cell.edit(SET, "spop", |set| {
             let count = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX);
-            let mut places = collection::choose(set.tree(0).len(), count);
+            let mut indexes = collection::random_indexes(set.tree(0).len(), count);
             // Remove from the back, so that the remaining indexes stay valid.
-            places.sort_unstable_by_key(|place| std::cmp::Reverse(*place));
-            let mut taken = Vec::with_capacity(places.len());
-            for place in places {
-                taken.extend(set.tree(0).at(place)?.map(|(member, _)| member.to_vec()));
-                set.remove_at(0, place)?;
+            indexes.sort_unstable_by_key(|index| std::cmp::Reverse(*index));
+            let mut popped = Vec::with_capacity(indexes.len());
+            for index in indexes {
+                popped.extend(set.tree(0).at(index)?.map(|(member, _)| member.to_vec()));
+                set.remove_at(0, index)?;
             }
-            Ok(taken)
+            Ok(popped)
         })?;
         if count.is_none() {
-            return Ok(taken.into_iter().next().map_or(Answer::Null, Answer::Bulk));
+            return Ok(popped.into_iter().next().map_or(Response::Null, Response::Bulk));
         }
         let mut bytes = Vec::new();
-        reply_members(taken.iter(), &mut Reply::new(&mut bytes, form));
-        Ok(Answer::Raw(bytes))
+        reply_members(popped.iter(), &mut Reply::new(&mut bytes, form));
+        Ok(Response::Raw(bytes))
     })
 }
 
@@ -221,67 +221,67 @@ fn reply_members<'a>(members: impl ExactSizeIterator<Item = &'a Vec<u8>>, reply:
     members.for_each(|member| reply.bulk(member));
 }
 
-fn srandmember<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+fn srandmember<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let count = match request.len() {
         2 => None,
-        3 => Some(collection::random_count(request.arg(2))?),
+        3 => Some(collection::parse_random_count(request.arg(2))?),
         _ => return Err(CommandError::SYNTAX),
     };
-    Work::look(request.arg(1), move |found, reply| {
-        found.with(SET, |set| collection::reply_random(&set.tree(0)?, count, false, reply, |_, _| ()))
+    Work::inspect(request.arg(1), move |found, reply| {
+        found.with_collection(SET, |set| collection::reply_random(&set.tree(0)?, count, false, reply, |_, _| ()))
     })
 }
 
-fn sscan<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    collection::scan(asker, request, SET, collection::name_only)
+fn sscan<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    collection::scan(ctx, request, SET, collection::reply_name_only)
 }
 
-fn smove<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let (keyspace, tells) = (asker.keyspace(), asker.tells());
+fn smove<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (keyspace, notifies) = (ctx.keyspace(), ctx.notifies());
     let [source, target, member] = [1, 2, 3].map(|at| request.arg(at).to_vec());
-    Work::step(vec![request.arg(1), request.arg(2)], request.arg(3).len(), move |tx| {
+    Work::atomic(vec![request.arg(1), request.arg(2)], request.arg(3).len(), move |tx| {
         let mut run = || {
-            let from = Found::of(tx, keyspace, &source)?;
+            let from = KeyView::new(tx, keyspace, &source)?;
             if from.value.is_none() {
-                return Ok((Answer::Integer(0), Vec::new()));
+                return Ok((Response::Integer(0), Vec::new()));
             }
-            if from.is_another(SET) || Found::of(tx, keyspace, &target)?.is_another(SET) {
+            if from.has_other_type(SET) || KeyView::new(tx, keyspace, &target)?.has_other_type(SET) {
                 return Err(CommandError::WRONG_TYPE);
             }
-            let is_there = from.with(SET, |set| Ok(set.tree(0)?.get(&member)?.is_some()))?;
-            if !is_there || source == target {
-                return Ok((Answer::Integer(i64::from(is_there)), Vec::new()));
+            let exists = from.with_collection(SET, |set| Ok(set.tree(0)?.get(&member)?.is_some()))?;
+            if !exists || source == target {
+                return Ok((Response::Integer(i64::from(exists)), Vec::new()));
             }
-            let mut cell = Cell::new(tx, keyspace, &source, tells);
+            let mut cell = KeyCell::new(tx, keyspace, &source, notifies);
             cell.edit(SET, "srem", |set| Ok(set.remove(0, &member)?))?;
-            let taken = cell.into_told();
-            let mut cell = Cell::new(tx, keyspace, &target, tells);
+            let source_notification = cell.into_notification();
+            let mut cell = KeyCell::new(tx, keyspace, &target, notifies);
             cell.edit(SET, "sadd", |set| {
                 if set.tree(0).get(&member)?.is_none() {
                     set.put(0, &member, &[])?;
                 }
                 Ok(())
             })?;
-            Ok((Answer::Integer(1), taken.into_iter().chain(cell.into_told()).collect()))
+            Ok((Response::Integer(1), source_notification.into_iter().chain(cell.into_notification()).collect()))
         };
-        whole(run())
+        lift_engine_error(run())
     })
 }
 
 /// An operation that combines several sets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Of {
+enum SetOp {
     Inter,
     Union,
     Diff,
 }
 
-impl Of {
-    fn stored(self) -> &'static str {
+impl SetOp {
+    fn store_event(self) -> &'static str {
         match self {
-            Of::Inter => "sinterstore",
-            Of::Union => "sunionstore",
-            Of::Diff => "sdiffstore",
+            SetOp::Inter => "sinterstore",
+            SetOp::Union => "sunionstore",
+            SetOp::Diff => "sdiffstore",
         }
     }
 
@@ -291,16 +291,16 @@ impl Of {
         tx: &Tx<'_>,
         keyspace: Keyspace,
         keys: &[Vec<u8>],
-        most: u64,
+        max_count: u64,
     ) -> Result<BTreeSet<Vec<u8>>, CommandError> {
-        let mut sets = keys.iter().map(|key| Found::of(tx, keyspace, key)).collect::<Result<Vec<_>, _>>()?;
-        if sets.iter().any(|set| set.is_another(SET)) {
+        let mut sets = keys.iter().map(|key| KeyView::new(tx, keyspace, key)).collect::<Result<Vec<_>, _>>()?;
+        if sets.iter().any(|set| set.has_other_type(SET)) {
             return Err(CommandError::WRONG_TYPE);
         }
         let mut members = BTreeSet::new();
-        if self == Of::Union {
+        if self == SetOp::Union {
             for set in sets {
-                set.with(SET, |set| {
+                set.with_collection(SET, |set| {
                     let set = set.tree(0)?;
                     Ok(set.walk(0..set.len(), Direction::Forward, |member, _| {
                         members.insert(member.to_vec());
@@ -310,25 +310,25 @@ impl Of {
             }
             return Ok(members);
         }
-        if self == Of::Inter {
+        if self == SetOp::Inter {
             // Iterate over the smallest set, to minimize lookups in the others.
             let mut lens = Vec::with_capacity(sets.len());
             for set in &sets {
-                lens.push(set.with(SET, |set| Ok(set.tree(0)?.len()))?);
+                lens.push(set.with_collection(SET, |set| Ok(set.tree(0)?.len()))?);
             }
             let smallest = (0..lens.len()).min_by_key(|at| lens[*at]).unwrap_or(0);
             sets.swap(0, smallest);
         }
         let Some((first, others)) = sets.split_first() else { return Ok(members) };
-        let wanted = self == Of::Inter;
+        let must_contain = self == SetOp::Inter;
         let mut failed = None;
-        first.with(SET, |set| {
+        first.with_collection(SET, |set| {
             let set = set.tree(0)?;
             set.walk(0..set.len(), Direction::Forward, |member, _| {
-                let is_in = |other: &Found<'_>| other.with(SET, |set| Ok(set.tree(0)?.get(member)?.is_some()));
+                let is_in = |other: &KeyView<'_>| other.with_collection(SET, |set| Ok(set.tree(0)?.get(member)?.is_some()));
                 for other in others {
                     match is_in(other) {
-                        Ok(is_in) if is_in == wanted => {}
+                        Ok(is_in) if is_in == must_contain => {}
                         Ok(_) => return true,
                         Err(error) => {
                             failed = Some(error);
@@ -337,78 +337,78 @@ impl Of {
                     }
                 }
                 members.insert(member.to_vec());
-                (members.len() as u64) < most
+                (members.len() as u64) < max_count
             })?;
             Ok(())
         })?;
         failed.map_or(Ok(members), Err)
     }
 
-    fn reply<'a>(self, asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    fn reply<'a>(self, ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         let keys: Vec<&[u8]> = request.iter().skip(1).collect();
-        let own: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
-        let (keyspace, form, max) = (asker.keyspace(), asker.form(), asker.reply_bytes_max());
-        Work::step(keys, 0, move |tx| {
-            whole(self.members(tx, keyspace, &own, u64::MAX).map(|members| {
+        let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
+        let (keyspace, form, max) = (ctx.keyspace(), ctx.form(), ctx.reply_bytes_max());
+        Work::atomic(keys, 0, move |tx| {
+            lift_engine_error(self.members(tx, keyspace, &owned_keys, u64::MAX).map(|members| {
                 let mut bytes = Vec::new();
                 reply_members(members.iter(), &mut Reply::new(&mut bytes, form));
-                (Answer::reply(bytes, max), Vec::new())
+                (Response::encoded(bytes, max), Vec::new())
             }))
         })
     }
 
-    fn store<'a>(self, asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+    fn store<'a>(self, ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         let keys: Vec<&[u8]> = request.iter().skip(1).collect();
-        let own: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
-        let (keyspace, tells) = (asker.keyspace(), asker.tells());
-        Work::step(keys, 0, move |tx| {
+        let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
+        let (keyspace, notifies) = (ctx.keyspace(), ctx.notifies());
+        Work::atomic(keys, 0, move |tx| {
             let mut run = || {
-                let members = self.members(tx, keyspace, &own[1..], u64::MAX)?;
-                let mut cell = Cell::new(tx, keyspace, &own[0], tells);
-                cell.replace(SET, self.stored(), |set| {
+                let members = self.members(tx, keyspace, &owned_keys[1..], u64::MAX)?;
+                let mut cell = KeyCell::new(tx, keyspace, &owned_keys[0], notifies);
+                cell.replace(SET, self.store_event(), |set| {
                     members.iter().try_for_each(|member| set.put(0, member, &[]).map(drop))
                 })?;
-                Ok((Answer::Integer(members.len() as i64), cell.into_told().into_iter().collect()))
+                Ok((Response::Integer(members.len() as i64), cell.into_notification().into_iter().collect()))
             };
-            whole(run())
+            lift_engine_error(run())
         })
     }
 }
 
-fn sinter<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Of::Inter.reply(asker, request)
+fn sinter<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    SetOp::Inter.reply(ctx, request)
 }
 
-fn sunion<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Of::Union.reply(asker, request)
+fn sunion<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    SetOp::Union.reply(ctx, request)
 }
 
-fn sdiff<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Of::Diff.reply(asker, request)
+fn sdiff<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    SetOp::Diff.reply(ctx, request)
 }
 
-fn sinterstore<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Of::Inter.store(asker, request)
+fn sinterstore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    SetOp::Inter.store(ctx, request)
 }
 
-fn sunionstore<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Of::Union.store(asker, request)
+fn sunionstore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    SetOp::Union.store(ctx, request)
 }
 
-fn sdiffstore<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Of::Diff.store(asker, request)
+fn sdiffstore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    SetOp::Diff.store(ctx, request)
 }
 
-fn sintercard<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let (keys, rest) = counted_keys(request.skip(1)).map_err(|error| {
+fn sintercard<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (keys, rest) = parse_counted_keys(request.skip(1)).map_err(|error| {
         let too_many = CommandError::fixed("ERR Number of keys can't be greater than number of args");
         if error == CommandError::SYNTAX { too_many } else { error }
     })?;
-    let most = limit(rest)?;
-    let own: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
-    let keyspace = asker.keyspace();
-    Work::step(keys, 0, move |tx| {
-        let members = Of::Inter.members(tx, keyspace, &own, most);
-        whole(members.map(|members| (Answer::Integer(members.len() as i64), Vec::new())))
+    let max_count = parse_limit(rest)?;
+    let owned_keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
+    let keyspace = ctx.keyspace();
+    Work::atomic(keys, 0, move |tx| {
+        let members = SetOp::Inter.members(tx, keyspace, &owned_keys, max_count);
+        lift_engine_error(members.map(|members| (Response::Integer(members.len() as i64), Vec::new())))
     })
 }

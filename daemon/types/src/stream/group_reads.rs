@@ -4,81 +4,81 @@
 use std::sync::Arc;
 
 use corering_engine::{Collection, Direction, Edit, Error, Keyspace, Tree, Tx};
-use corering_exec::asker::Asker;
-use corering_exec::cell::{Answer, Cell};
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::found::{Found, STREAM};
-use corering_exec::wait::{Consumer, Of};
-use corering_exec::work::{Wanted, Work};
-use corering_resp::{Form, KeptRequest, Reply, Request};
+use corering_exec::context::CommandContext;
+use corering_exec::cell::{Response, KeyCell};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::key_view::{KeyView, STREAM};
+use corering_exec::wait::{Consumer, ReadyKey};
+use corering_exec::work::{WorkResult, Work};
+use corering_resp::{ReplyFormat, OwnedRequest, Reply, Request};
 
-use super::counts::{Counts, Progress};
+use super::counts::{EntryCounts, GroupProgress};
 use super::groups::{
-    NEW_CONSUMER, Open, PENDING, all_open, each_open, open, progress, record_attempt, remove_open, set_progress,
+    NEW_CONSUMER, PendingEntry, PER_PENDING, all_pending, for_each_pending, get_pending, progress, record_attempt, remove_pending, set_progress,
 };
 use super::id::StreamId;
-use super::streams::{ENTRIES, FACTS, ReadOptions, reply_entry, reply_id_and_fields, reply_streams, row};
+use super::streams::{ENTRIES, METADATA, ReadOptions, reply_entry, reply_id_and_fields, reply_streams, row};
 use super::{delivery_order, nack, references};
 use crate::args::integer;
 use crate::blocking;
-use crate::spec::{Access, Categories, Command, Flags, Handler, Keys};
+use crate::spec::{Access, Categories, Command, Flags, Handler, KeySpec};
 
 const FAST: Flags = Flags::WRITE.or(Flags::FAST);
-const CHANGE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::UPDATE))];
-const TAKE: &[Keys] = &[Keys::one(1, Access::RW.or(Access::DELETE))];
-const GET: &[Keys] = &[Keys::one(1, Access::RO.or(Access::ACCESS))];
-const ANY: &[&str] = &["nondeterministic_output"];
-const PER_NAME: &str = "O(M log(N)) where M is the number of IDs given and N is the number of pending entries";
+const MODIFY: &[KeySpec] = &[KeySpec::one(1, Access::RW.or(Access::UPDATE))];
+const REMOVE: &[KeySpec] = &[KeySpec::one(1, Access::RW.or(Access::DELETE))];
+const GET: &[KeySpec] = &[KeySpec::one(1, Access::RO.or(Access::ACCESS))];
+const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
+const PER_ID: &str = "O(M log(N)) where M is the number of IDs given and N is the number of pending entries";
 
 pub const COMMANDS: &[Command] = &[
     row("xreadgroup", -7, "5.0.0", Flags::WRITE.or(Flags::BLOCKING).or(Flags::MOVABLEKEYS), Handler::Keys(xreadgroup))
-        .keys(&[Keys::behind("STREAMS", 4, Access::RO.or(Access::ACCESS))])
+        .keys(&[KeySpec::first_half_after("STREAMS", 4, Access::RO.or(Access::ACCESS))])
         .categories(Categories::STREAM.or(Categories::BLOCKING))
         .usage("GROUP <group> <consumer> [COUNT <count>] [BLOCK <milliseconds>] [CLAIM <min-idle-ms>] [NOACK] STREAMS <key> [<key> ...] <id> [<id> ...]")
         .complexity("O(M log(N)) where M is the number of entries returned and N is the length of the stream")
         .summary("Delivers new entries to a consumer of a group, or redelivers its pending entries. Can block for new entries."),
-    row("xack", -4, "5.0.0", FAST, Handler::Short(xack))
-        .keys(CHANGE)
-        .complexity(PER_NAME)
+    row("xack", -4, "5.0.0", FAST, Handler::Batchable(xack))
+        .keys(MODIFY)
+        .complexity(PER_ID)
         .summary("Acknowledges entries and returns how many of them were pending."),
     row("xackdel", -6, "8.2.0", FAST, Handler::Keys(references::xackdel))
-        .keys(&[Keys::one(1, Access::RW.or(Access::UPDATE).or(Access::DELETE))])
+        .keys(&[KeySpec::one(1, Access::RW.or(Access::UPDATE).or(Access::DELETE))])
         .usage("<key> <group> [KEEPREF | DELREF | ACKED] IDS <numids> <id> [<id> ...]")
         .complexity("O(M G log(N)) where M is the number of IDs, G is the number of groups and N is the length of the stream")
         .summary("Acknowledges pending entries and deletes them as XDELEX does."),
     row("xnack", -7, "8.8.0", FAST, Handler::Keys(nack::xnack))
-        .keys(CHANGE)
+        .keys(MODIFY)
         .usage("<key> <group> SILENT | FAIL | FATAL IDS <numids> <id> [<id> ...] [RETRYCOUNT <count>] [FORCE]")
-        .complexity(PER_NAME)
+        .complexity(PER_ID)
         .summary("Releases pending entries from their consumers, so that others can claim them immediately."),
     row("xpending", -3, "5.0.0", Flags::READONLY, Handler::Keys(xpending))
         .keys(GET)
-        .tips(ANY)
+        .tips(NONDETERMINISTIC)
         .usage("<key> <group> [[IDLE <ms>] <start> <end> <count> [<consumer>]]")
-        .complexity(PENDING)
+        .complexity(PER_PENDING)
         .summary("Summarizes or lists the pending entries of a consumer group."),
     row("xclaim", -6, "5.0.0", FAST, Handler::Keys(xclaim))
-        .keys(CHANGE)
-        .tips(ANY)
+        .keys(MODIFY)
+        .tips(NONDETERMINISTIC)
         .usage("<key> <group> <consumer> <min-idle-ms> <id> [<id> ...] [IDLE <ms>] [TIME <unix-ms>] [RETRYCOUNT <count>] [FORCE] [JUSTID] [LASTID <id>]")
-        .complexity(PER_NAME)
+        .complexity(PER_ID)
         .summary("Transfers pending entries to another consumer."),
     row("xautoclaim", -6, "6.2.0", FAST, Handler::Keys(xautoclaim))
-        .keys(TAKE)
-        .tips(ANY)
+        .keys(REMOVE)
+        .tips(NONDETERMINISTIC)
         .usage("<key> <group> <consumer> <min-idle-ms> <start> [COUNT <count>] [JUSTID]")
         .complexity("O(1) per call, O(N) for a full iteration")
         .summary("Scans the pending entries list with a cursor and transfers entries with a minimum idle time to a consumer."),
 ];
 
-fn xreadgroup<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+fn xreadgroup<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let options = ReadOptions::parse(request, true)?;
     let (group, consumer) = options.group.ok_or(CommandError::fixed("ERR Missing GROUP option for XREADGROUP"))?;
-    let mut wanted = Vec::with_capacity(options.keys.len());
+    let mut targets = Vec::with_capacity(options.keys.len());
     for (key, id) in options.keys.iter().zip(&options.ids) {
         // `None` requests undelivered entries. An invalid ID is reported only when its stream is
         // checked.
-        let behind = match *id {
+        let after_id = match *id {
             b">" => Ok(None),
             [sign @ (b'$' | b'+')] => Err(CommandError::text(format!(
                 "ERR The {0} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The {0} ID would just return an empty result set.",
@@ -86,10 +86,10 @@ fn xreadgroup<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
             ))),
             id => StreamId::parse(id, 0).map(Some),
         };
-        wanted.push((key.to_vec(), behind));
+        targets.push((key.to_vec(), after_id));
     }
-    let (keyspace, form, hub) = (asker.keyspace(), asker.form(), Arc::clone(asker.hub()));
-    let given = Given {
+    let (keyspace, form, services) = (ctx.keyspace(), ctx.form(), Arc::clone(ctx.services()));
+    let reader = GroupReader {
         group: group.to_vec(),
         consumer: consumer.to_vec(),
         count: options.count,
@@ -97,43 +97,43 @@ fn xreadgroup<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
         claim_ms: options.claim_ms,
         form,
     };
-    let read = move |tx: &mut Tx<'_>, of: Of<'_>| {
-        let wanted = wanted.iter().filter(|(key, _)| of.is_none_or(|of| of == key));
-        for (key, behind) in wanted.clone() {
-            given.check(tx, keyspace, key)?;
-            behind.clone()?;
+    let read = move |tx: &mut Tx<'_>, ready_key: ReadyKey<'_>| {
+        let targets = targets.iter().filter(|(key, _)| ready_key.is_none_or(|ready_key| ready_key == key));
+        for (key, after_id) in targets.clone() {
+            reader.check(tx, keyspace, key)?;
+            after_id.clone()?;
         }
-        let (mut streams, mut told) = (Vec::new(), Vec::new());
-        for (key, behind) in wanted {
-            let mut cell = Cell::new(tx, keyspace, key, hub.tells());
-            let entries = match behind.clone()? {
-                None => given.new_entries(&mut cell, of.is_some())?,
-                Some(behind) => Some(given.own_entries(&mut cell, behind)?),
+        let (mut streams, mut notifications) = (Vec::new(), Vec::new());
+        for (key, after_id) in targets {
+            let mut cell = KeyCell::new(tx, keyspace, key, services.notifies());
+            let entries = match after_id.clone()? {
+                None => reader.new_entries(&mut cell, ready_key.is_some())?,
+                Some(after_id) => Some(reader.redeliver_pending(&mut cell, after_id)?),
             };
             streams.extend(entries.map(|entries| (key.clone(), entries)));
-            told.extend(cell.into_told());
+            notifications.extend(cell.into_notification());
         }
-        Ok(((!streams.is_empty()).then(|| reply_streams(&streams, form)), told))
+        Ok(((!streams.is_empty()).then(|| reply_streams(&streams, form)), notifications))
     };
     let consumer = Consumer { group: group.into(), claim_ms: options.claim_ms, claimable_ms };
-    blocking::read(asker, options.keys, Some(consumer), options.block_ms, read)
+    blocking::blocking_read(ctx, options.keys, Some(consumer), options.block_ms, read)
 }
 
 /// The consumer and the options of one XREADGROUP call.
 #[derive(Clone)]
-struct Given {
+struct GroupReader {
     group: Vec<u8>,
     consumer: Vec<u8>,
     count: u64,
     no_ack: bool,
     claim_ms: Option<u64>,
-    form: Form,
+    form: ReplyFormat,
 }
 
-impl Given {
-    fn check(&self, tx: &Tx<'_>, keyspace: Keyspace, key: &[u8]) -> Outcome {
+impl GroupReader {
+    fn check(&self, tx: &Tx<'_>, keyspace: Keyspace, key: &[u8]) -> CommandResult {
         let last =
-            Found::of(tx, keyspace, key)?.with(STREAM, |stream| Ok(progress(&stream.tree(FACTS)?, &self.group)?))?;
+            KeyView::new(tx, keyspace, key)?.with_collection(STREAM, |stream| Ok(progress(&stream.tree(METADATA)?, &self.group)?))?;
         let missing = || {
             let text = [
                 b"NOGROUP No such key '",
@@ -148,16 +148,16 @@ impl Given {
     }
 
     /// Delivers pending entries that are due to be claimed, and then new ones. `None` if there are neither.
-    fn new_entries(&self, cell: &mut Cell<'_, '_>, is_waiting: bool) -> Result<Option<Vec<u8>>, CommandError> {
+    fn new_entries(&self, cell: &mut KeyCell<'_, '_>, is_blocked: bool) -> Result<Option<Vec<u8>>, CommandError> {
         let now_ms = cell.now_ms();
         let mut entries = Vec::new();
-        let ((claimed, new), _) = cell.edit_quietly(STREAM, |stream| {
+        let ((claimed, new), _) = cell.edit_without_event(STREAM, |stream| {
             let mut reply = Reply::new(&mut entries, self.form);
             let claimed = self.claim_idle(stream, now_ms, &mut reply)?;
             Ok((claimed, self.deliver_new(stream, self.count - claimed, now_ms, &mut reply)?))
         })?;
-        if claimed + new > 0 || !is_waiting {
-            record(cell, &self.group, &self.consumer, claimed > 0 || new > 0 && !self.no_ack)?;
+        if claimed + new > 0 || !is_blocked {
+            record_consumer_attempt(cell, &self.group, &self.consumer, claimed > 0 || new > 0 && !self.no_ack)?;
         }
         Ok((claimed + new > 0).then(|| {
             let mut bytes = Vec::new();
@@ -170,13 +170,13 @@ impl Given {
     /// Returns the number of entries claimed.
     fn claim_idle(&self, stream: &mut Edit<'_>, now_ms: u64, reply: &mut Reply<'_>) -> Result<u64, Error> {
         let Some(latest_ms) = self.claim_ms.and_then(|idle_ms| now_ms.checked_sub(idle_ms)) else { return Ok(0) };
-        let idle = delivery_order::oldest(stream, &self.group, latest_ms.max(Open::RELEASED_END - 1), self.count)?;
+        let idle = delivery_order::oldest(stream, &self.group, latest_ms.max(PendingEntry::RELEASED_END - 1), self.count)?;
         for before in &idle {
             let id = before.id.to_bytes();
             let fields = stream.tree(ENTRIES).get(&id)?.unwrap_or_default();
-            self.reply_delivery(reply, &id, fields, now_ms.saturating_sub(before.delivered_ms()), before.count);
+            self.reply_delivery(reply, &id, fields, now_ms.saturating_sub(before.delivered_ms()), before.delivery_count);
             let after =
-                Open { since_ms: now_ms, count: before.count_after(1), consumer: self.consumer.clone(), ..*before };
+                PendingEntry { since_ms: now_ms, delivery_count: before.count_after(1), consumer: self.consumer.clone(), ..*before };
             after.save(stream, &self.group)?;
         }
         Ok(idle.len() as u64)
@@ -184,9 +184,9 @@ impl Given {
 
     /// Delivers up to `count` entries that are new to the group, and returns their number.
     fn deliver_new(&self, stream: &mut Edit<'_>, count: u64, now_ms: u64, reply: &mut Reply<'_>) -> Result<u64, Error> {
-        let (entries, facts) = (stream.tree(ENTRIES), stream.tree(FACTS));
-        let group = progress(&facts, &self.group)?.unwrap_or_default();
-        let Some(from) = group.last.after() else { return Ok(0) };
+        let (entries, metadata) = (stream.tree(ENTRIES), stream.tree(METADATA));
+        let group = progress(&metadata, &self.group)?.unwrap_or_default();
+        let Some(from) = group.last_delivered.successor() else { return Ok(0) };
         let (start, mut ids) = (entries.rank(&from.to_bytes())?.0, Vec::new());
         entries.walk(start..start.saturating_add(count), Direction::Forward, |id, fields| {
             self.reply_delivery(reply, id, fields, 0, 0);
@@ -196,11 +196,11 @@ impl Given {
         if ids.is_empty() {
             return Ok(0);
         }
-        let counts = Counts::of(&entries, &facts)?;
-        let group = ids.iter().fold(counts.settle(&entries, group)?, |group, id| counts.advance(group, *id));
+        let counts = EntryCounts::load(&entries, &metadata)?;
+        let group = ids.iter().fold(counts.ensure_counted(&entries, group)?, |group, id| counts.advance(group, *id));
         set_progress(stream, &self.group, group)?;
         for id in ids.iter().filter(|_| !self.no_ack) {
-            Open { id: *id, since_ms: now_ms, count: 1, consumer: self.consumer.clone() }.save(stream, &self.group)?;
+            PendingEntry { id: *id, since_ms: now_ms, delivery_count: 1, consumer: self.consumer.clone() }.save(stream, &self.group)?;
         }
         Ok(ids.len() as u64)
     }
@@ -217,39 +217,39 @@ impl Given {
     }
 
     /// Redelivers the consumer's pending entries. For a deleted entry, only the ID is returned.
-    fn own_entries(&self, cell: &mut Cell<'_, '_>, behind: StreamId) -> Result<Vec<u8>, CommandError> {
+    fn redeliver_pending(&self, cell: &mut KeyCell<'_, '_>, after_id: StreamId) -> Result<Vec<u8>, CommandError> {
         let now_ms = cell.now_ms();
-        let mut own = Vec::new();
-        cell.found()?.with(STREAM, |stream| {
-            let Some(from) = behind.after() else { return Ok(()) };
-            Ok(each_open(&stream.tree(FACTS)?, &self.group, from, |open| {
-                if open.belongs_to(&self.consumer) {
-                    own.push(open);
+        let mut own_pending = Vec::new();
+        cell.found()?.with_collection(STREAM, |stream| {
+            let Some(from) = after_id.successor() else { return Ok(()) };
+            Ok(for_each_pending(&stream.tree(METADATA)?, &self.group, from, |pending| {
+                if pending.belongs_to(&self.consumer) {
+                    own_pending.push(pending);
                 }
-                (own.len() as u64) < self.count
+                (own_pending.len() as u64) < self.count
             })?)
         })?;
-        record(cell, &self.group, &self.consumer, false)?;
-        cell.edit_quietly(STREAM, |stream| {
-            for open in &own {
-                if stream.tree(ENTRIES).get(&open.id.to_bytes())?.is_some() {
-                    let again = Open { since_ms: now_ms, count: open.count_after(1), ..open.clone() };
-                    again.save(stream, &self.group)?;
+        record_consumer_attempt(cell, &self.group, &self.consumer, false)?;
+        cell.edit_without_event(STREAM, |stream| {
+            for pending in &own_pending {
+                if stream.tree(ENTRIES).get(&pending.id.to_bytes())?.is_some() {
+                    let redelivered = PendingEntry { since_ms: now_ms, delivery_count: pending.count_after(1), ..pending.clone() };
+                    redelivered.save(stream, &self.group)?;
                 }
             }
             Ok(())
         })?;
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, self.form);
-        reply.array(own.len());
-        cell.found()?.with(STREAM, |stream| {
-            own.iter().try_for_each(|open| reply_open(&stream.tree(ENTRIES)?, open.id, &mut reply))
+        reply.array(own_pending.len());
+        cell.found()?.with_collection(STREAM, |stream| {
+            own_pending.iter().try_for_each(|pending| reply_pending_entry(&stream.tree(ENTRIES)?, pending.id, &mut reply))
         })?;
         Ok(bytes)
     }
 }
 
-fn reply_open(entries: &Tree<'_>, id: StreamId, reply: &mut Reply<'_>) -> Outcome {
+fn reply_pending_entry(entries: &Tree<'_>, id: StreamId, reply: &mut Reply<'_>) -> CommandResult {
     match entries.get(&id.to_bytes())? {
         Some(value) => reply_entry(reply, &id.to_bytes(), value),
         None => {
@@ -262,46 +262,46 @@ fn reply_open(entries: &Tree<'_>, id: StreamId, reply: &mut Reply<'_>) -> Outcom
 }
 
 /// Records a consumer's attempt to read or claim, and publishes the event if that creates the consumer.
-fn record(cell: &mut Cell<'_, '_>, group: &[u8], consumer: &[u8], has_received: bool) -> Outcome {
+fn record_consumer_attempt(cell: &mut KeyCell<'_, '_>, group: &[u8], consumer: &[u8], has_received: bool) -> CommandResult {
     let now_ms = cell.now_ms();
     let (is_new, _) =
-        cell.edit_quietly(STREAM, |stream| Ok(record_attempt(stream, group, consumer, now_ms, has_received)?))?;
+        cell.edit_without_event(STREAM, |stream| Ok(record_attempt(stream, group, consumer, now_ms, has_received)?))?;
     if is_new {
-        cell.tell_of(STREAM, NEW_CONSUMER);
+        cell.notify_collection(STREAM, NEW_CONSUMER);
     }
     Ok(())
 }
 
 /// Returns the time at which a blocked consumer can claim the group's oldest pending entry.
-fn claimable_ms(stream: &Found<'_>, consumer: &Consumer) -> Option<u64> {
+fn claimable_ms(stream: &KeyView<'_>, consumer: &Consumer) -> Option<u64> {
     let idle_ms = consumer.claim_ms?;
-    let oldest_ms = stream.with(STREAM, |stream| {
-        Ok(delivery_order::oldest_ms(&stream.tree(ENTRIES)?, &stream.tree(FACTS)?, &consumer.group)?)
+    let oldest_ms = stream.with_collection(STREAM, |stream| {
+        Ok(delivery_order::oldest_ms(&stream.tree(ENTRIES)?, &stream.tree(METADATA)?, &consumer.group)?)
     });
     // If the stream is unreadable, the consumer's read has already failed.
     oldest_ms.ok()??.checked_add(idle_ms)
 }
 
-fn xack<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::change(request, |cell, request| {
-        let has_group = |stream: &Collection<'_>| Ok(progress(&stream.tree(FACTS)?, request.arg(2))?.is_some());
-        if !cell.found()?.with(STREAM, has_group)? {
-            return Ok(Answer::Integer(0));
+fn xack<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::update_with_args(request, |cell, request| {
+        let has_group = |stream: &Collection<'_>| Ok(progress(&stream.tree(METADATA)?, request.arg(2))?.is_some());
+        if !cell.found()?.with_collection(STREAM, has_group)? {
+            return Ok(Response::Integer(0));
         }
-        let (done, _) = cell.edit_quietly(STREAM, |stream| {
-            let mut done = 0;
+        let (acked, _) = cell.edit_without_event(STREAM, |stream| {
+            let mut acked = 0;
             for id in StreamId::parse_all(request.skip(3).iter())? {
-                done += i64::from(remove_open(stream, request.arg(2), id)?);
+                acked += i64::from(remove_pending(stream, request.arg(2), id)?);
             }
-            Ok(done)
+            Ok(acked)
         })?;
-        Ok(Answer::Integer(done))
+        Ok(Response::Integer(acked))
     })
 }
 
 /// The filter of the extended form of XPENDING.
 #[derive(Clone)]
-struct OneByOne {
+struct PendingFilter {
     idle_ms: u64,
     from: StreamId,
     to: StreamId,
@@ -309,64 +309,64 @@ struct OneByOne {
     consumer: Option<Vec<u8>>,
 }
 
-impl OneByOne {
-    fn parse(mut words: Request<'_>) -> Result<Option<OneByOne>, CommandError> {
-        if words.is_empty() {
+impl PendingFilter {
+    fn parse(mut args: Request<'_>) -> Result<Option<PendingFilter>, CommandError> {
+        if args.is_empty() {
             return Ok(None);
         }
         // Extra arguments are ignored, as in Redis.
-        if !(3..=6).contains(&words.len()) {
+        if !(3..=6).contains(&args.len()) {
             return Err(CommandError::SYNTAX);
         }
         let mut idle_ms = 0;
-        if words.arg(0).eq_ignore_ascii_case(b"idle") {
-            idle_ms = integer(words.arg(1))?.max(0) as u64;
-            words = words.skip(2);
-            if words.len() < 3 {
+        if args.arg(0).eq_ignore_ascii_case(b"idle") {
+            idle_ms = integer(args.arg(1))?.max(0) as u64;
+            args = args.skip(2);
+            if args.len() < 3 {
                 return Err(CommandError::SYNTAX);
             }
         }
-        let count = integer(words.arg(2))?.max(0) as u64;
-        let (from, to) = (StreamId::parse_end(words.arg(0), false)?, StreamId::parse_end(words.arg(1), true)?);
-        Ok(Some(OneByOne { idle_ms, from, to, count, consumer: words.get(3).map(<[u8]>::to_vec) }))
+        let count = integer(args.arg(2))?.max(0) as u64;
+        let (from, to) = (StreamId::parse_bound(args.arg(0), false)?, StreamId::parse_bound(args.arg(1), true)?);
+        Ok(Some(PendingFilter { idle_ms, from, to, count, consumer: args.get(3).map(<[u8]>::to_vec) }))
     }
 }
 
-fn xpending<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let (range, now_ms) = (OneByOne::parse(request.skip(3))?, asker.wall_ms());
+fn xpending<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (range, now_ms) = (PendingFilter::parse(request.skip(3))?, ctx.wall_ms());
     let (key, group) = (request.arg(1).to_vec(), request.arg(2).to_vec());
-    Work::look(request.arg(1), move |found, reply| {
-        found.with(STREAM, |stream| {
-            let facts = stream.tree(FACTS)?;
-            if progress(&facts, &group)?.is_none() {
+    Work::inspect(request.arg(1), move |found, reply| {
+        found.with_collection(STREAM, |stream| {
+            let metadata = stream.tree(METADATA)?;
+            if progress(&metadata, &group)?.is_none() {
                 let text = [b"NOGROUP No such key '", &key[..], b"' or consumer group '", &group, b"'"];
                 return Err(CommandError::bytes(text.concat()));
             }
             match &range {
-                None => summary(&all_open(&facts, &group)?, reply),
+                None => reply_summary(&all_pending(&metadata, &group)?, reply),
                 Some(range) => {
-                    let mut open = Vec::new();
-                    each_open(&facts, &group, range.from, |one| {
-                        if one.id > range.to || open.len() as u64 >= range.count {
+                    let mut pending = Vec::new();
+                    for_each_pending(&metadata, &group, range.from, |entry| {
+                        if entry.id > range.to || pending.len() as u64 >= range.count {
                             return false;
                         }
-                        let is_own = range.consumer.as_ref().is_none_or(|consumer| one.belongs_to(consumer));
-                        if is_own && one.is_idle_for(range.idle_ms, now_ms) {
-                            open.push(one);
+                        let is_own = range.consumer.as_ref().is_none_or(|consumer| entry.belongs_to(consumer));
+                        if is_own && entry.is_idle_for(range.idle_ms, now_ms) {
+                            pending.push(entry);
                         }
                         true
                     })?;
-                    reply.array(open.len());
-                    for open in open {
+                    reply.array(pending.len());
+                    for pending in pending {
                         reply.array(4);
-                        reply.bulk(open.id.to_string().as_bytes());
-                        reply.bulk(&open.consumer);
-                        reply.integer(if open.is_released() {
+                        reply.bulk(pending.id.to_string().as_bytes());
+                        reply.bulk(&pending.consumer);
+                        reply.integer(if pending.is_released() {
                             -1
                         } else {
-                            now_ms.saturating_sub(open.since_ms) as i64
+                            now_ms.saturating_sub(pending.since_ms) as i64
                         });
-                        reply.integer(open.count as i64);
+                        reply.integer(pending.delivery_count as i64);
                     }
                 }
             }
@@ -375,10 +375,10 @@ fn xpending<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
     })
 }
 
-fn summary(open: &[Open], reply: &mut Reply<'_>) {
+fn reply_summary(pending: &[PendingEntry], reply: &mut Reply<'_>) {
     reply.array(4);
-    reply.integer(open.len() as i64);
-    let (Some(first), Some(last)) = (open.first(), open.last()) else {
+    reply.integer(pending.len() as i64);
+    let (Some(first), Some(last)) = (pending.first(), pending.last()) else {
         reply.null();
         reply.null();
         return reply.null_array();
@@ -386,7 +386,7 @@ fn summary(open: &[Open], reply: &mut Reply<'_>) {
     reply.bulk(first.id.to_string().as_bytes());
     reply.bulk(last.id.to_string().as_bytes());
     let mut counts = std::collections::BTreeMap::<&[u8], u64>::new();
-    open.iter().filter(|open| !open.is_released()).for_each(|open| *counts.entry(&open.consumer).or_default() += 1);
+    pending.iter().filter(|pending| !pending.is_released()).for_each(|pending| *counts.entry(&pending.consumer).or_default() += 1);
     reply.array(counts.len());
     for (consumer, count) in counts {
         reply.array(2);
@@ -399,74 +399,74 @@ fn summary(open: &[Open], reply: &mut Reply<'_>) {
 
 /// The options of XCLAIM.
 #[derive(Clone, Copy, Default)]
-struct Claim {
+struct ClaimOptions {
     /// Number of IDs before the options.
-    ids: usize,
+    id_count: usize,
     since_ms: Option<u64>,
     count: Option<u64>,
     force: bool,
     just_id: bool,
     /// LASTID: the group's last delivered ID is raised to at least this.
-    last: StreamId,
+    last_id: StreamId,
 }
 
 fn unrecognized(option: &[u8]) -> CommandError {
     CommandError::bytes([b"ERR Unrecognized XCLAIM option '", option, b"'"].concat())
 }
 
-impl Claim {
-    fn parse(words: Request<'_>, now_ms: u64) -> Result<Claim, CommandError> {
-        let ids = words.iter().take_while(|word| StreamId::parse(word, 0).is_ok()).count();
-        let mut claim = Claim { ids, ..Claim::default() };
-        let mut options = words.skip(ids).iter();
-        while let Some(word) = options.next() {
-            let option = word.to_ascii_lowercase();
+impl ClaimOptions {
+    fn parse(args: Request<'_>, now_ms: u64) -> Result<ClaimOptions, CommandError> {
+        let id_count = args.iter().take_while(|arg| StreamId::parse(arg, 0).is_ok()).count();
+        let mut claim = ClaimOptions { id_count, ..ClaimOptions::default() };
+        let mut options = args.skip(id_count).iter();
+        while let Some(arg) = options.next() {
+            let option = arg.to_ascii_lowercase();
             match option.as_slice() {
                 b"force" => claim.force = true,
                 b"justid" => claim.just_id = true,
                 b"idle" | b"time" | b"retrycount" | b"lastid" => {
-                    let Some(value) = options.next() else { return Err(unrecognized(word)) };
+                    let Some(value) = options.next() else { return Err(unrecognized(arg)) };
                     let number = || {
                         let name = String::from_utf8_lossy(&option).to_ascii_uppercase();
                         let text = format!("ERR Invalid {name} option argument for XCLAIM");
                         integer(value).map_err(|_| CommandError::text(text))
                     };
                     // Clients use their own clocks, so a negative or future time is treated as now.
-                    let past =
+                    let clamp_to_past =
                         |at_ms: i64| u64::try_from(at_ms).ok().filter(|at_ms| *at_ms <= now_ms).unwrap_or(now_ms);
                     match option.as_slice() {
-                        b"idle" => claim.since_ms = Some(past((now_ms as i64).saturating_sub(number()?))),
-                        b"time" => claim.since_ms = Some(past(number()?)),
+                        b"idle" => claim.since_ms = Some(clamp_to_past((now_ms as i64).saturating_sub(number()?))),
+                        b"time" => claim.since_ms = Some(clamp_to_past(number()?)),
                         b"retrycount" => claim.count = u64::try_from(number()?).ok(),
-                        _ => claim.last = StreamId::parse(value, 0)?,
+                        _ => claim.last_id = StreamId::parse(value, 0)?,
                     }
                 }
-                _ => return Err(unrecognized(word)),
+                _ => return Err(unrecognized(arg)),
             }
         }
         Ok(claim)
     }
 }
 
-fn xclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let (kept, form) = (KeptRequest::new(request), asker.form());
+fn xclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (owned_request, form) = (OwnedRequest::new(request), ctx.form());
     Work::update_collection(request.arg(1), move |cell| {
-        let request = kept.request();
+        let request = owned_request.request();
         let (key, group, consumer) = (request.arg(1), request.arg(2), request.arg(3));
-        let (now_ms, own) = (cell.now_ms(), check_group(cell, key, group)?);
-        let min_idle = min_idle(request, "XCLAIM")?;
-        let claim = Claim::parse(request.skip(5), now_ms)?;
-        let ids = StreamId::parse_all(request.skip(5).iter().take(claim.ids))?;
-        let (claimed, _) = cell.edit_quietly(STREAM, |stream| {
-            if own.last < claim.last {
-                set_progress(stream, group, Progress { last: claim.last, ..own })?;
+        let (now_ms, group_progress) = (cell.now_ms(), check_group(cell, key, group)?);
+        let min_idle = parse_min_idle(request, "XCLAIM")?;
+        let claim = ClaimOptions::parse(request.skip(5), now_ms)?;
+        let ids = StreamId::parse_all(request.skip(5).iter().take(claim.id_count))?;
+        let (claimed, _) = cell.edit_without_event(STREAM, |stream| {
+            if group_progress.last_delivered < claim.last_id {
+                set_progress(stream, group, GroupProgress { last_delivered: claim.last_id, ..group_progress })?;
             }
             let mut claimed = Vec::new();
             for id in ids {
-                let before = open(&stream.tree(FACTS), group, id)?;
+                let before = get_pending(&stream.tree(METADATA), group, id)?;
                 if stream.tree(ENTRIES).get(&id.to_bytes())?.is_none() {
                     // The entry was deleted, so no consumer can process it.
-                    remove_open(stream, group, id)?;
+                    remove_pending(stream, group, id)?;
                     continue;
                 }
                 let count = match before {
@@ -478,57 +478,57 @@ fn xclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
                 };
                 let count = claim.count.unwrap_or(count);
                 let since_ms = claim.since_ms.unwrap_or(now_ms);
-                Open { id, since_ms, count, consumer: consumer.to_vec() }.save(stream, group)?;
+                PendingEntry { id, since_ms, delivery_count: count, consumer: consumer.to_vec() }.save(stream, group)?;
                 claimed.push(id);
             }
             Ok(claimed)
         })?;
-        record(cell, group, consumer, !claimed.is_empty())?;
+        record_consumer_attempt(cell, group, consumer, !claimed.is_empty())?;
         let mut bytes = Vec::new();
         reply_claimed(cell, &claimed, claim.just_id, &mut Reply::new(&mut bytes, form))?;
-        Ok(Answer::Raw(bytes))
+        Ok(Response::Raw(bytes))
     })
 }
 
 /// Parses the min-idle-time argument.
-fn min_idle(request: Request<'_>, name: &str) -> Result<u64, CommandError> {
+fn parse_min_idle(request: Request<'_>, name: &str) -> Result<u64, CommandError> {
     let invalid = |_| CommandError::text(format!("ERR Invalid min-idle-time argument for {name}"));
     integer(request.arg(4)).map_err(invalid).map(|ms| ms.max(0) as u64)
 }
 
-pub fn check_group(cell: &Cell<'_, '_>, key: &[u8], group: &[u8]) -> Result<Progress, CommandError> {
-    let found = cell.found()?.with(STREAM, |stream| Ok(progress(&stream.tree(FACTS)?, group)?))?;
+pub fn check_group(cell: &KeyCell<'_, '_>, key: &[u8], group: &[u8]) -> Result<GroupProgress, CommandError> {
+    let found = cell.found()?.with_collection(STREAM, |stream| Ok(progress(&stream.tree(METADATA)?, group)?))?;
     let text = [b"NOGROUP No such key '", key, b"' or consumer group '", group, b"'"];
     found.ok_or_else(|| CommandError::bytes(text.concat()))
 }
 
-fn reply_claimed(cell: &Cell<'_, '_>, claimed: &[StreamId], just_id: bool, reply: &mut Reply<'_>) -> Outcome {
+fn reply_claimed(cell: &KeyCell<'_, '_>, claimed: &[StreamId], just_id: bool, reply: &mut Reply<'_>) -> CommandResult {
     reply.array(claimed.len());
     if just_id {
         claimed.iter().for_each(|id| reply.bulk(id.to_string().as_bytes()));
         return Ok(());
     }
-    cell.found()?.with(STREAM, |stream| {
+    cell.found()?.with_collection(STREAM, |stream| {
         let entries = stream.tree(ENTRIES)?;
-        claimed.iter().try_for_each(|id| reply_open(&entries, *id, reply))
+        claimed.iter().try_for_each(|id| reply_pending_entry(&entries, *id, reply))
     })
 }
 
 /// Number of pending entries that XAUTOCLAIM examines for each entry it may claim.
-const LOOKED_AT: u64 = 10;
+const SCAN_FACTOR: u64 = 10;
 /// Redis rejects a larger COUNT, because it preallocates that many IDs.
 const CLAIMED_MAX: u64 = i64::MAX as u64 / 16;
 
-fn xautoclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let (min_idle, from) = (min_idle(request, "XAUTOCLAIM")?, StreamId::parse_end(request.arg(5), false)?);
+fn xautoclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (min_idle, from) = (parse_min_idle(request, "XAUTOCLAIM")?, StreamId::parse_bound(request.arg(5), false)?);
     let (mut count, mut just_id) = (100, false);
-    let mut words = request.skip(6).iter();
-    while let Some(word) = words.next() {
-        match word.to_ascii_lowercase().as_slice() {
+    let mut args = request.skip(6).iter();
+    while let Some(arg) = args.next() {
+        match arg.to_ascii_lowercase().as_slice() {
             b"count" => {
-                let wanted = words.next().ok_or(CommandError::SYNTAX)?;
-                let wanted = integer(wanted).ok().and_then(|count| u64::try_from(count).ok());
-                count = wanted
+                let requested = args.next().ok_or(CommandError::SYNTAX)?;
+                let requested = integer(requested).ok().and_then(|count| u64::try_from(count).ok());
+                count = requested
                     .filter(|count| (1..=CLAIMED_MAX).contains(count))
                     .ok_or(CommandError::fixed("ERR COUNT must be > 0"))?;
             }
@@ -536,25 +536,25 @@ fn xautoclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
             _ => return Err(CommandError::SYNTAX),
         }
     }
-    let (kept, form) = (KeptRequest::new(request), asker.form());
+    let (owned_request, form) = (OwnedRequest::new(request), ctx.form());
     Work::update_collection(request.arg(1), move |cell| {
-        let request = kept.request();
+        let request = owned_request.request();
         let (key, group, consumer) = (request.arg(1), request.arg(2), request.arg(3));
         let now_ms = cell.now_ms();
         check_group(cell, key, group)?;
-        let ((claimed, gone, next), _) = cell.edit_quietly(STREAM, |stream| {
-            let (mut looked, mut chosen, mut next) = (0, Vec::new(), StreamId::MIN);
+        let ((claimed, deleted, next), _) = cell.edit_without_event(STREAM, |stream| {
+            let (mut examined, mut chosen, mut next) = (0, Vec::new(), StreamId::MIN);
             let entries = stream.tree(ENTRIES);
             let mut failed = None;
-            each_open(&stream.tree(FACTS), group, from, |open| {
-                if looked >= count.saturating_mul(LOOKED_AT) || chosen.len() as u64 >= count {
-                    next = open.id;
+            for_each_pending(&stream.tree(METADATA), group, from, |pending| {
+                if examined >= count.saturating_mul(SCAN_FACTOR) || chosen.len() as u64 >= count {
+                    next = pending.id;
                     return false;
                 }
-                looked += 1;
-                match entries.get(&open.id.to_bytes()) {
-                    Ok(entry) if entry.is_none() || open.is_idle_for(min_idle, now_ms) => {
-                        chosen.push((open, entry.is_some()));
+                examined += 1;
+                match entries.get(&pending.id.to_bytes()) {
+                    Ok(entry) if entry.is_none() || pending.is_idle_for(min_idle, now_ms) => {
+                        chosen.push((pending, entry.is_some()));
                     }
                     Ok(_) => {}
                     Err(error) => failed = Some(error),
@@ -564,28 +564,28 @@ fn xautoclaim<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
             if let Some(error) = failed {
                 return Err(error.into());
             }
-            let (mut claimed, mut gone) = (Vec::new(), Vec::new());
-            for (before, is_there) in chosen {
+            let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
+            for (before, exists) in chosen {
                 let id = before.id;
-                if is_there {
+                if exists {
                     let count = before.count_after(u64::from(!just_id));
-                    Open { id, since_ms: now_ms, count, consumer: consumer.to_vec() }.save(stream, group)?;
+                    PendingEntry { id, since_ms: now_ms, delivery_count: count, consumer: consumer.to_vec() }.save(stream, group)?;
                     claimed.push(id);
                 } else {
-                    remove_open(stream, group, id)?;
-                    gone.push(id);
+                    remove_pending(stream, group, id)?;
+                    deleted.push(id);
                 }
             }
-            Ok((claimed, gone, next))
+            Ok((claimed, deleted, next))
         })?;
-        record(cell, group, consumer, !claimed.is_empty())?;
+        record_consumer_attempt(cell, group, consumer, !claimed.is_empty())?;
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, form);
         reply.array(3);
         reply.bulk(next.to_string().as_bytes());
         reply_claimed(cell, &claimed, just_id, &mut reply)?;
-        reply.array(gone.len());
-        gone.iter().for_each(|id| reply.bulk(id.to_string().as_bytes()));
-        Ok(Answer::Raw(bytes))
+        reply.array(deleted.len());
+        deleted.iter().for_each(|id| reply.bulk(id.to_string().as_bytes()));
+        Ok(Response::Raw(bytes))
     })
 }

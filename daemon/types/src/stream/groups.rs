@@ -4,30 +4,30 @@
 //! Groups are stored in the stream's metadata tree (`layout.rs`).
 
 use corering_engine::{Direction, Edit, Error, Tree};
-use corering_exec::asker::Asker;
-use corering_exec::cell::{Answer, Cell};
+use corering_exec::context::CommandContext;
+use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
-use corering_exec::found::STREAM;
-use corering_exec::work::{Wanted, Work};
-use corering_resp::{KeptRequest, Request};
+use corering_exec::key_view::STREAM;
+use corering_exec::work::{WorkResult, Work};
+use corering_resp::{OwnedRequest, Request};
 
-use super::counts::Progress;
+use super::counts::GroupProgress;
 use super::id::StreamId;
 use super::layout::{
-    ACTIVE_TIMES, CONSUMERS, DELIVERY_ORDER, GROUPS, OPEN, beginning_with, numbers, prefix, put_numbers, remove_all,
+    ACTIVE_TIMES, CONSUMERS, DELIVERY_ORDER, GROUPS, PENDING_ENTRIES, prefix_ranks, decode_numbers, prefix, put_numbers, remove_prefix,
 };
-use super::streams::{FACTS, State, row};
+use super::streams::{METADATA, StreamState, row};
 use super::{delivery_order, identity};
 use crate::args::integer;
-use crate::spec::{Access, Command, Flags, Group, Handler, Keys};
+use crate::spec::{Access, Command, Flags, CommandGroup, Handler, KeySpec};
 
 const WRITE: Flags = Flags::WRITE;
-const GROUP: &[Keys] = &[Keys::one(2, Access::RW.or(Access::UPDATE))];
-const ADD: &[Keys] = &[Keys::one(2, Access::RW.or(Access::INSERT))];
-const REMOVE: &[Keys] = &[Keys::one(2, Access::RW.or(Access::DELETE))];
-pub const PENDING: &str = "O(N) where N is the number of pending entries in the group";
+const GROUP: &[KeySpec] = &[KeySpec::one(2, Access::RW.or(Access::UPDATE))];
+const ADD: &[KeySpec] = &[KeySpec::one(2, Access::RW.or(Access::INSERT))];
+const REMOVE: &[KeySpec] = &[KeySpec::one(2, Access::RW.or(Access::DELETE))];
+pub const PER_PENDING: &str = "O(N) where N is the number of pending entries in the group";
 
-pub const COMMANDS: &[Command] = &[Command::new("xgroup", -2, Group::Stream, "5.0.0", Handler::Container)
+pub const COMMANDS: &[Command] = &[Command::new("xgroup", -2, CommandGroup::Stream, "5.0.0", Handler::Container)
     .complexity("Depends on subcommand.")
     .summary("Commands that manage consumer groups.")
     .subcommands(XGROUP)];
@@ -44,12 +44,12 @@ const XGROUP: &[Command] = &[
     row("delconsumer", 5, "5.0.0", WRITE, Handler::Keys(delete_consumer))
         .keys(REMOVE)
         .usage("<key> <group> <consumer>")
-        .complexity(PENDING)
+        .complexity(PER_PENDING)
         .summary("Remove a consumer and its pending entries, and return the number of those entries."),
     row("destroy", 4, "5.0.0", WRITE, Handler::Keys(destroy))
         .keys(REMOVE)
         .usage("<key> <group>")
-        .complexity(PENDING)
+        .complexity(PER_PENDING)
         .summary("Delete a consumer group."),
     row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Print this help."),
     row("setid", -5, "5.0.0", WRITE, Handler::Keys(set_id))
@@ -66,23 +66,23 @@ fn group_key(group: &[u8]) -> Vec<u8> {
 
 /// An entry in a group's pending entries list: delivered, but not yet acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Open {
+pub struct PendingEntry {
     pub id: StreamId,
     /// The time of the last delivery. For a released entry, its rank among the released entries.
     pub since_ms: u64,
     /// Number of times the entry was delivered.
-    pub count: u64,
+    pub delivery_count: u64,
     pub consumer: Vec<u8>,
 }
 
-impl Open {
+impl PendingEntry {
     /// Ranks of released entries are below this value. As a time, it is in February 1970.
     pub const RELEASED_END: u64 = 1 << 32;
     pub const COUNT_MAX: u64 = i64::MAX as u64;
 
     /// Returns whether `XNACK` has released the entry from its consumer.
     pub fn is_released(&self) -> bool {
-        self.consumer.is_empty() && self.since_ms < Open::RELEASED_END
+        self.consumer.is_empty() && self.since_ms < PendingEntry::RELEASED_END
     }
 
     pub fn belongs_to(&self, consumer: &[u8]) -> bool {
@@ -101,62 +101,62 @@ impl Open {
 
     /// Returns the delivery count after `deliveries` further deliveries.
     pub fn count_after(&self, deliveries: u64) -> u64 {
-        self.count.saturating_add(deliveries).min(Open::COUNT_MAX)
+        self.delivery_count.saturating_add(deliveries).min(PendingEntry::COUNT_MAX)
     }
 
-    fn decode(id: StreamId, value: &[u8]) -> Open {
+    fn decode(id: StreamId, value: &[u8]) -> PendingEntry {
         let (numbers, consumer) = value.split_at(16.min(value.len()));
         let (since, count) = numbers.split_at(8.min(numbers.len()));
         let number = |bytes: &[u8]| bytes.try_into().map_or(0, u64::from_le_bytes);
-        Open { id, since_ms: number(since), count: number(count), consumer: consumer.to_vec() }
+        PendingEntry { id, since_ms: number(since), delivery_count: number(count), consumer: consumer.to_vec() }
     }
 
     pub fn save(&self, stream: &mut Edit<'_>, group: &[u8]) -> Result<(), Error> {
-        let value = [&self.since_ms.to_le_bytes()[..], &self.count.to_le_bytes(), &self.consumer].concat();
-        let before_ms = stream.put(FACTS, &open_key(group, self.id), &value)?.map(|before| numbers::<1>(&before)[0]);
+        let value = [&self.since_ms.to_le_bytes()[..], &self.delivery_count.to_le_bytes(), &self.consumer].concat();
+        let before_ms = stream.put(METADATA, &pending_key(group, self.id), &value)?.map(|before| decode_numbers::<1>(&before)[0]);
         delivery_order::update(stream, group, self.id, before_ms, Some(self.since_ms))
     }
 }
 
 /// Returns whether the entry was pending.
-pub fn remove_open(stream: &mut Edit<'_>, group: &[u8], id: StreamId) -> Result<bool, Error> {
-    let before_ms = stream.remove(FACTS, &open_key(group, id))?.map(|before| numbers::<1>(&before)[0]);
+pub fn remove_pending(stream: &mut Edit<'_>, group: &[u8], id: StreamId) -> Result<bool, Error> {
+    let before_ms = stream.remove(METADATA, &pending_key(group, id))?.map(|before| decode_numbers::<1>(&before)[0]);
     delivery_order::update(stream, group, id, before_ms, None)?;
     Ok(before_ms.is_some())
 }
 
-fn open_key(group: &[u8], id: StreamId) -> Vec<u8> {
-    [&prefix(OPEN, group)[..], &id.to_bytes()].concat()
+fn pending_key(group: &[u8], id: StreamId) -> Vec<u8> {
+    [&prefix(PENDING_ENTRIES, group)[..], &id.to_bytes()].concat()
 }
 
-pub fn open(facts: &Tree<'_>, group: &[u8], id: StreamId) -> Result<Option<Open>, Error> {
-    Ok(facts.get(&open_key(group, id))?.map(|value| Open::decode(id, value)))
+pub fn get_pending(metadata: &Tree<'_>, group: &[u8], id: StreamId) -> Result<Option<PendingEntry>, Error> {
+    Ok(metadata.get(&pending_key(group, id))?.map(|value| PendingEntry::decode(id, value)))
 }
 
 /// Calls `f` for a group's pending entries, starting at ID `from`, until it returns false.
-pub fn each_open(facts: &Tree<'_>, group: &[u8], from: StreamId, mut f: impl FnMut(Open) -> bool) -> Result<(), Error> {
-    let prefix = prefix(OPEN, group);
-    let all = beginning_with(facts, &prefix)?;
-    let start = facts.rank(&open_key(group, from))?.0;
-    facts.walk(start..all.end, Direction::Forward, |key, value| {
-        f(Open::decode(StreamId::from_bytes(&key[prefix.len()..]), value))
+pub fn for_each_pending(metadata: &Tree<'_>, group: &[u8], from: StreamId, mut f: impl FnMut(PendingEntry) -> bool) -> Result<(), Error> {
+    let prefix = prefix(PENDING_ENTRIES, group);
+    let all = prefix_ranks(metadata, &prefix)?;
+    let start = metadata.rank(&pending_key(group, from))?.0;
+    metadata.walk(start..all.end, Direction::Forward, |key, value| {
+        f(PendingEntry::decode(StreamId::from_bytes(&key[prefix.len()..]), value))
     })
 }
 
-pub fn all_open(facts: &Tree<'_>, group: &[u8]) -> Result<Vec<Open>, Error> {
+pub fn all_pending(metadata: &Tree<'_>, group: &[u8]) -> Result<Vec<PendingEntry>, Error> {
     let mut all = Vec::new();
-    each_open(facts, group, StreamId::MIN, |open| {
-        all.push(open);
+    for_each_pending(metadata, group, StreamId::MIN, |pending| {
+        all.push(pending);
         true
     })?;
     Ok(all)
 }
 
 /// Returns the names of a group's consumers, each with its last seen time.
-pub fn consumers(facts: &Tree<'_>, group: &[u8]) -> Result<Vec<(Vec<u8>, u64)>, Error> {
+pub fn consumers(metadata: &Tree<'_>, group: &[u8]) -> Result<Vec<(Vec<u8>, u64)>, Error> {
     let prefix = prefix(CONSUMERS, group);
     let mut all = Vec::new();
-    facts.walk(beginning_with(facts, &prefix)?, Direction::Forward, |key, seen| {
+    metadata.walk(prefix_ranks(metadata, &prefix)?, Direction::Forward, |key, seen| {
         all.push((key[prefix.len()..].to_vec(), seen.try_into().map_or(0, u64::from_le_bytes)));
         true
     })?;
@@ -168,8 +168,8 @@ fn consumer_key(group: &[u8], consumer: &[u8]) -> Vec<u8> {
 }
 
 /// Sets a consumer's last seen time. Returns whether the consumer is new.
-pub fn saw(stream: &mut Edit<'_>, group: &[u8], consumer: &[u8], now_ms: u64) -> Result<bool, Error> {
-    Ok(stream.put(FACTS, &consumer_key(group, consumer), &now_ms.to_le_bytes())?.is_none())
+pub fn mark_seen(stream: &mut Edit<'_>, group: &[u8], consumer: &[u8], now_ms: u64) -> Result<bool, Error> {
+    Ok(stream.put(METADATA, &consumer_key(group, consumer), &now_ms.to_le_bytes())?.is_none())
 }
 
 fn active_key(group: &[u8], consumer: &[u8]) -> Vec<u8> {
@@ -182,8 +182,8 @@ const NEVER: u64 = u64::MAX;
 const SEEN_RESOLUTION_MS: u64 = 25;
 
 /// Returns when a consumer was last delivered a pending entry. `seen_ms` is its last seen time.
-pub fn active_ms(facts: &Tree<'_>, group: &[u8], consumer: &[u8], seen_ms: u64) -> Result<Option<u64>, Error> {
-    let [active_ms] = facts.get(&active_key(group, consumer))?.map_or([seen_ms], numbers);
+pub fn active_ms(metadata: &Tree<'_>, group: &[u8], consumer: &[u8], seen_ms: u64) -> Result<Option<u64>, Error> {
+    let [active_ms] = metadata.get(&active_key(group, consumer))?.map_or([seen_ms], decode_numbers);
     Ok(Some(active_ms).filter(|active_ms| *active_ms != NEVER))
 }
 
@@ -197,42 +197,42 @@ pub fn record_attempt(
 ) -> Result<bool, Error> {
     let active_key = active_key(group, consumer);
     if has_received {
-        stream.remove(FACTS, &active_key)?;
-        return saw(stream, group, consumer, now_ms);
+        stream.remove(METADATA, &active_key)?;
+        return mark_seen(stream, group, consumer, now_ms);
     }
-    match stream.tree(FACTS).get(&consumer_key(group, consumer))?.map(numbers) {
+    match stream.tree(METADATA).get(&consumer_key(group, consumer))?.map(decode_numbers) {
         Some([seen_ms]) if seen_ms.abs_diff(now_ms) < SEEN_RESOLUTION_MS => return Ok(false),
-        Some(seen_ms) if stream.tree(FACTS).get(&active_key)?.is_none() => put_numbers(stream, &active_key, seen_ms)?,
+        Some(seen_ms) if stream.tree(METADATA).get(&active_key)?.is_none() => put_numbers(stream, &active_key, seen_ms)?,
         Some(_) => {}
         None => put_numbers(stream, &active_key, [NEVER])?,
     }
-    saw(stream, group, consumer, now_ms)
+    mark_seen(stream, group, consumer, now_ms)
 }
 
 /// The keyspace event for a new consumer, regardless of the command that created it.
 pub const NEW_CONSUMER: &str = "xgroup-createconsumer";
 
 /// Returns a stream's groups, each with its progress.
-pub fn groups(facts: &Tree<'_>) -> Result<Vec<(Vec<u8>, Progress)>, Error> {
+pub fn groups(metadata: &Tree<'_>) -> Result<Vec<(Vec<u8>, GroupProgress)>, Error> {
     let mut all = Vec::new();
-    facts.walk(beginning_with(facts, &[GROUPS])?, Direction::Forward, |key, last| {
-        all.push((key[1..].to_vec(), Progress::from_bytes(last)));
+    metadata.walk(prefix_ranks(metadata, &[GROUPS])?, Direction::Forward, |key, last| {
+        all.push((key[1..].to_vec(), GroupProgress::from_bytes(last)));
         true
     })?;
     Ok(all)
 }
 
 /// Returns a group's progress, or `None` if the group does not exist.
-pub fn progress(facts: &Tree<'_>, group: &[u8]) -> Result<Option<Progress>, Error> {
-    Ok(facts.get(&group_key(group))?.map(Progress::from_bytes))
+pub fn progress(metadata: &Tree<'_>, group: &[u8]) -> Result<Option<GroupProgress>, Error> {
+    Ok(metadata.get(&group_key(group))?.map(GroupProgress::from_bytes))
 }
 
-pub fn set_progress(stream: &mut Edit<'_>, group: &[u8], progress: Progress) -> Result<(), Error> {
+pub fn set_progress(stream: &mut Edit<'_>, group: &[u8], progress: GroupProgress) -> Result<(), Error> {
     identity::ensure(stream)?;
-    stream.put(FACTS, &group_key(group), &progress.to_bytes()).map(drop)
+    stream.put(METADATA, &group_key(group), &progress.to_bytes()).map(drop)
 }
 
-pub fn no_group(group: &[u8], key: &[u8]) -> CommandError {
+pub fn no_group_error(group: &[u8], key: &[u8]) -> CommandError {
     CommandError::bytes([b"NOGROUP No such consumer group '", group, b"' for key name '", key, b"'"].concat())
 }
 
@@ -240,23 +240,23 @@ pub fn no_group(group: &[u8], key: &[u8]) -> CommandError {
 
 /// The options that follow the ID in XGROUP CREATE and SETID.
 #[derive(Clone, Copy, Default)]
-struct Options {
-    makes_stream: bool,
-    read: Option<u64>,
+struct GroupOptions {
+    mkstream: bool,
+    entries_read: Option<u64>,
 }
 
-impl Options {
-    fn parse(request: Request<'_>, is_create: bool) -> Result<Options, CommandError> {
-        let (mut options, mut words) = (Options::default(), request.skip(5).iter());
-        while let Some(word) = words.next() {
-            match word.to_ascii_lowercase().as_slice() {
-                b"mkstream" if is_create => options.makes_stream = true,
+impl GroupOptions {
+    fn parse(request: Request<'_>, is_create: bool) -> Result<GroupOptions, CommandError> {
+        let (mut options, mut args) = (GroupOptions::default(), request.skip(5).iter());
+        while let Some(arg) = args.next() {
+            match arg.to_ascii_lowercase().as_slice() {
+                b"mkstream" if is_create => options.mkstream = true,
                 b"entriesread" => {
-                    let read = integer(words.next().ok_or_else(|| CommandError::subcommand(request))?)?;
+                    let read = integer(args.next().ok_or_else(|| CommandError::subcommand(request))?)?;
                     if read < -1 {
                         return Err(CommandError::fixed("ERR value for ENTRIESREAD must be positive or -1"));
                     }
-                    options.read = u64::try_from(read).ok();
+                    options.entries_read = u64::try_from(read).ok();
                 }
                 _ => return Err(CommandError::subcommand(request)),
             }
@@ -271,107 +271,107 @@ const NO_STREAM: CommandError = CommandError::fixed(
 
 /// Runs `f` to modify a group, which must exist. The arguments start with the subcommand.
 fn change_group<'a>(
-    _: &Asker,
+    _: &CommandContext,
     request: Request<'a>,
-    f: impl Fn(&mut Cell<'_, '_>, Request<'_>, Progress) -> Result<Answer, CommandError> + Send + 'static,
-) -> Wanted<'a> {
-    let kept = KeptRequest::new(request);
+    f: impl Fn(&mut KeyCell<'_, '_>, Request<'_>, GroupProgress) -> Result<Response, CommandError> + Send + 'static,
+) -> WorkResult<'a> {
+    let owned_request = OwnedRequest::new(request);
     Work::update_collection(request.arg(2), move |cell| {
-        let request = kept.request();
+        let request = owned_request.request();
         if cell.get()?.is_none() {
             return Err(NO_STREAM);
         }
-        let group = cell.found()?.with(STREAM, |stream| Ok(progress(&stream.tree(FACTS)?, request.arg(3))?))?;
-        f(cell, request, group.ok_or_else(|| no_group(request.arg(3), request.arg(2)))?)
+        let group = cell.found()?.with_collection(STREAM, |stream| Ok(progress(&stream.tree(METADATA)?, request.arg(3))?))?;
+        f(cell, request, group.ok_or_else(|| no_group_error(request.arg(3), request.arg(2)))?)
     })
 }
 
-fn create<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let options = Options::parse(request, true)?;
-    let kept = KeptRequest::new(request);
+fn create<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let options = GroupOptions::parse(request, true)?;
+    let owned_request = OwnedRequest::new(request);
     Work::update_collection(request.arg(2), move |cell| {
-        let (request, group) = (kept.request(), kept.request().arg(3));
-        if cell.get()?.is_none() && !options.makes_stream {
+        let (request, group) = (owned_request.request(), owned_request.request().arg(3));
+        if cell.get()?.is_none() && !options.mkstream {
             return Err(NO_STREAM);
         }
         cell.edit(STREAM, "xgroup-create", |stream| {
             let last = match request.arg(4) {
-                b"$" => State::of(&stream.tree(FACTS))?.last,
+                b"$" => StreamState::load(&stream.tree(METADATA))?.last_id,
                 id => StreamId::parse(id, 0)?,
             };
             if u16::try_from(group.len()).is_err() {
                 return Err(CommandError::fixed("ERR consumer group name is longer than 65535 bytes"));
             }
-            if progress(&stream.tree(FACTS), group)?.is_some() {
+            if progress(&stream.tree(METADATA), group)?.is_some() {
                 return Err(CommandError::fixed("BUSYGROUP Consumer Group name already exists"));
             }
-            State::of(&stream.tree(FACTS))?.save(stream)?;
-            set_progress(stream, group, Progress { last, read: options.read, is_uncounted: false })?;
-            Ok(Answer::Ok)
+            StreamState::load(&stream.tree(METADATA))?.save(stream)?;
+            set_progress(stream, group, GroupProgress { last_delivered: last, entries_read: options.entries_read, is_uncounted: false })?;
+            Ok(Response::Ok)
         })
     })
 }
 
-fn set_id<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let options = Options::parse(request, false)?;
-    change_group(asker, request, move |cell, request, _| {
-        cell.edit_quietly(STREAM, |stream| {
+fn set_id<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let options = GroupOptions::parse(request, false)?;
+    change_group(ctx, request, move |cell, request, _| {
+        cell.edit_without_event(STREAM, |stream| {
             let last = match request.arg(4) {
-                b"$" => State::of(&stream.tree(FACTS))?.last,
+                b"$" => StreamState::load(&stream.tree(METADATA))?.last_id,
                 id => StreamId::parse_any(id, 0)?,
             };
-            Ok(set_progress(stream, request.arg(3), Progress { last, read: options.read, is_uncounted: false })?)
+            Ok(set_progress(stream, request.arg(3), GroupProgress { last_delivered: last, entries_read: options.entries_read, is_uncounted: false })?)
         })?;
-        cell.tell_of(STREAM, "xgroup-setid");
-        Ok(Answer::Ok)
+        cell.notify_collection(STREAM, "xgroup-setid");
+        Ok(Response::Ok)
     })
 }
 
-fn destroy<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let kept = KeptRequest::new(request);
+fn destroy<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let owned_request = OwnedRequest::new(request);
     Work::update_collection(request.arg(2), move |cell| {
         if cell.get()?.is_none() {
             return Err(NO_STREAM);
         }
         cell.edit(STREAM, "xgroup-destroy", |stream| {
-            let group = kept.request().arg(3);
-            if stream.remove(FACTS, &group_key(group))?.is_none() {
-                return Ok(Answer::Integer(0));
+            let group = owned_request.request().arg(3);
+            if stream.remove(METADATA, &group_key(group))?.is_none() {
+                return Ok(Response::Integer(0));
             }
-            for what in [OPEN, CONSUMERS, ACTIVE_TIMES, DELIVERY_ORDER] {
-                remove_all(stream, &prefix(what, group))?;
+            for kind in [PENDING_ENTRIES, CONSUMERS, ACTIVE_TIMES, DELIVERY_ORDER] {
+                remove_prefix(stream, &prefix(kind, group))?;
             }
-            Ok(Answer::Integer(1))
+            Ok(Response::Integer(1))
         })
     })
 }
 
-fn create_consumer<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    change_group(asker, request, |cell, request, _| {
+fn create_consumer<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    change_group(ctx, request, |cell, request, _| {
         let now_ms = cell.now_ms();
         cell.edit(STREAM, NEW_CONSUMER, |stream| {
             let key = consumer_key(request.arg(3), request.arg(4));
-            let is_new = stream.tree(FACTS).get(&key)?.is_none();
+            let is_new = stream.tree(METADATA).get(&key)?.is_none();
             if is_new {
                 record_attempt(stream, request.arg(3), request.arg(4), now_ms, false)?;
             }
-            Ok(Answer::Integer(i64::from(is_new)))
+            Ok(Response::Integer(i64::from(is_new)))
         })
     })
 }
 
-fn delete_consumer<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    change_group(asker, request, |cell, request, _| {
+fn delete_consumer<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    change_group(ctx, request, |cell, request, _| {
         cell.edit(STREAM, "xgroup-delconsumer", |stream| {
             let (group, consumer) = (request.arg(3), request.arg(4));
-            let open = all_open(&stream.tree(FACTS), group)?;
-            let own: Vec<_> = open.into_iter().filter(|open| open.belongs_to(consumer)).collect();
-            for open in &own {
-                remove_open(stream, group, open.id)?;
+            let pending = all_pending(&stream.tree(METADATA), group)?;
+            let own_pending: Vec<_> = pending.into_iter().filter(|pending| pending.belongs_to(consumer)).collect();
+            for pending in &own_pending {
+                remove_pending(stream, group, pending.id)?;
             }
-            stream.remove(FACTS, &consumer_key(group, consumer))?;
-            stream.remove(FACTS, &active_key(group, consumer))?;
-            Ok(Answer::Integer(own.len() as i64))
+            stream.remove(METADATA, &consumer_key(group, consumer))?;
+            stream.remove(METADATA, &active_key(group, consumer))?;
+            Ok(Response::Integer(own_pending.len() as i64))
         })
     })
 }

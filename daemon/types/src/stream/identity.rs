@@ -7,14 +7,14 @@
 //! number has no fingerprint, so every write to it counts as a change.
 
 use corering_engine::{Edit, Error, Keyspace, Tx};
-use corering_exec::found::{Found, STREAM};
+use corering_exec::key_view::{KeyView, STREAM};
 
 use super::layout::{IDENTITY, STATE, put_numbers};
-use super::streams::{ENTRIES, FACTS};
+use super::streams::{ENTRIES, METADATA};
 
 /// Assigns the stream its random number, unless it has one.
 pub fn ensure(stream: &mut Edit<'_>) -> Result<(), Error> {
-    if stream.tree(FACTS).get(IDENTITY)?.is_some() {
+    if stream.tree(METADATA).get(IDENTITY)?.is_some() {
         return Ok(());
     }
     put_numbers(stream, IDENTITY, [fastrand::u64(..)])
@@ -23,19 +23,19 @@ pub fn ensure(stream: &mut Edit<'_>) -> Result<(), Error> {
 /// Must be called for every key, of any type, that was written as a copy of another.
 pub fn detach_copy(tx: &mut Tx<'_>, keyspace: Keyspace, key: &[u8]) -> Result<(), Error> {
     if tx.kind(keyspace, key)? == Some(STREAM.kind) {
-        tx.edit(keyspace, key, STREAM.kind, STREAM.trees, |stream| stream.remove(FACTS, IDENTITY))?;
+        tx.edit(keyspace, key, STREAM.kind, STREAM.trees, |stream| stream.remove(METADATA, IDENTITY))?;
     }
     Ok(())
 }
 
 /// Returns bytes that stay the same while only the groups of a stream change. `None` for other
 /// types and for unreadable values.
-pub fn summary(found: &Found<'_>) -> Option<Vec<u8>> {
+pub fn fingerprint(found: &KeyView<'_>) -> Option<Vec<u8>> {
     let expiry = found.value.filter(|value| value.kind == STREAM.kind)?.expiry;
-    let summary = found.with(STREAM, |stream| {
-        let (len, facts) = (stream.tree(ENTRIES)?.len(), stream.tree(FACTS)?);
-        let parts = facts.get(IDENTITY)?.zip(facts.get(STATE)?);
+    let fingerprint = found.with_collection(STREAM, |stream| {
+        let (len, metadata) = (stream.tree(ENTRIES)?.len(), stream.tree(METADATA)?);
+        let parts = metadata.get(IDENTITY)?.zip(metadata.get(STATE)?);
         Ok(parts.map(|(identity, state)| [identity, state, &len.to_le_bytes(), &expiry.0.to_le_bytes()].concat()))
     });
-    summary.ok().flatten()
+    fingerprint.ok().flatten()
 }

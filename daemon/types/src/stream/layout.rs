@@ -27,14 +27,14 @@ use std::ops::Range;
 
 use corering_engine::{Edit, Error, Tree};
 
-use super::streams::FACTS;
+use super::streams::METADATA;
 
 pub const STATE: &[u8] = &[0];
 pub const IDENTITY: &[u8] = &[0, 1];
 pub const FIRST_NODE: &[u8] = &[0, 2];
 pub const IDEMPOTENCY: &[u8] = &[0, 3];
 pub const GROUPS: u8 = 1;
-pub const OPEN: u8 = 2;
+pub const PENDING_ENTRIES: u8 = 2;
 pub const CONSUMERS: u8 = 3;
 pub const ACTIVE_TIMES: u8 = 4;
 pub const DELIVERY_ORDER: u8 = 5;
@@ -43,34 +43,34 @@ pub const MESSAGES_BY_AGE: u8 = 7;
 pub const MESSAGES_BY_PRODUCER: u8 = 8;
 
 /// Returns the common prefix of a group's keys of one kind.
-pub fn prefix(what: u8, group: &[u8]) -> Vec<u8> {
-    [&[what][..], &(group.len() as u16).to_be_bytes(), group].concat()
+pub fn prefix(kind: u8, group: &[u8]) -> Vec<u8> {
+    [&[kind][..], &(group.len() as u16).to_be_bytes(), group].concat()
 }
 
 /// Returns the ranks of the keys that start with `prefix`.
-pub fn beginning_with(facts: &Tree<'_>, prefix: &[u8]) -> Result<Range<u64>, Error> {
+pub fn prefix_ranks(metadata: &Tree<'_>, prefix: &[u8]) -> Result<Range<u64>, Error> {
     let end = match prefix.iter().rposition(|byte| *byte != u8::MAX) {
         Some(last) => {
             let mut end = prefix[..=last].to_vec();
             end[last] += 1;
-            facts.rank(&end)?.0
+            metadata.rank(&end)?.0
         }
-        None => facts.len(),
+        None => metadata.len(),
     };
-    Ok(facts.rank(prefix)?.0..end)
+    Ok(metadata.rank(prefix)?.0..end)
 }
 
 /// Removes the keys that start with `prefix`.
-pub fn remove_all(stream: &mut Edit<'_>, prefix: &[u8]) -> Result<(), Error> {
-    let places = beginning_with(&stream.tree(FACTS), prefix)?;
-    stream.remove_range(FACTS, places)
+pub fn remove_prefix(stream: &mut Edit<'_>, prefix: &[u8]) -> Result<(), Error> {
+    let ranks = prefix_ranks(&stream.tree(METADATA), prefix)?;
+    stream.remove_range(METADATA, ranks)
 }
 
 /// Decodes a value as `N` integers. Missing ones are 0.
-pub fn numbers<const N: usize>(value: &[u8]) -> [u64; N] {
+pub fn decode_numbers<const N: usize>(value: &[u8]) -> [u64; N] {
     std::array::from_fn(|nth| value.as_chunks().0.get(nth).map_or(0, |bytes| u64::from_le_bytes(*bytes)))
 }
 
 pub fn put_numbers<const N: usize>(stream: &mut Edit<'_>, key: &[u8], numbers: [u64; N]) -> Result<(), Error> {
-    stream.put(FACTS, key, numbers.map(u64::to_le_bytes).as_flattened()).map(drop)
+    stream.put(METADATA, key, numbers.map(u64::to_le_bytes).as_flattened()).map(drop)
 }

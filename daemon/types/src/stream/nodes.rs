@@ -8,8 +8,8 @@ use corering_engine::{Direction, Edit, Error, Tree};
 use corering_exec::config::Settings;
 
 use super::id::StreamId;
-use super::layout::{FIRST_NODE, numbers, put_numbers};
-use super::streams::{ENTRIES, FACTS, State, fields};
+use super::layout::{FIRST_NODE, decode_numbers, put_numbers};
+use super::streams::{ENTRIES, METADATA, StreamState, decode_fields};
 use crate::collection::{LISTPACK_EMPTY_BYTES, listpack_bytes, listpack_integer_bytes};
 
 /// The settings `stream-node-max-entries` and `stream-node-max-bytes`.
@@ -20,7 +20,7 @@ pub struct NodeLimits {
 }
 
 impl NodeLimits {
-    pub fn of(settings: &Settings) -> NodeLimits {
+    pub fn from_settings(settings: &Settings) -> NodeLimits {
         let setting = |name, default| match settings.redis.get(name).and_then(|text| text.parse().ok()) {
             None => default,
             Some(0) => u64::MAX,
@@ -46,7 +46,7 @@ struct Node {
 
 impl Node {
     fn new(base: StreamId, entry: &[u8]) -> Node {
-        let names: Vec<Vec<u8>> = fields(entry).step_by(2).map(<[u8]>::to_vec).collect();
+        let names: Vec<Vec<u8>> = decode_fields(entry).step_by(2).map(<[u8]>::to_vec).collect();
         // Counts of live entries, deleted entries and names, the names, and a terminator.
         let header = 3 * listpack_integer_bytes(0) + listpack_integer_bytes(names.len() as i64);
         let bytes = LISTPACK_EMPTY_BYTES + header + names.iter().map(|name| listpack_bytes(name)).sum::<u64>();
@@ -55,21 +55,21 @@ impl Node {
         node
     }
 
-    fn has_room(&self, entry: &[u8], limits: NodeLimits) -> bool {
-        let len: u64 = fields(entry).map(|field| field.len() as u64).sum();
+    fn has_space_for(&self, entry: &[u8], limits: NodeLimits) -> bool {
+        let len: u64 = decode_fields(entry).map(|field| field.len() as u64).sum();
         self.entries < limits.entries && self.bytes + len < limits.bytes
     }
 
     fn entry_bytes(&self, id: StreamId, entry: &[u8]) -> u64 {
-        let pairs = fields(entry).count() as i64 / 2;
-        let distances = [id.ms.wrapping_sub(self.base.ms), id.number.wrapping_sub(self.base.number)];
+        let pairs = decode_fields(entry).count() as i64 / 2;
+        let deltas = [id.ms.wrapping_sub(self.base.ms), id.seq.wrapping_sub(self.base.seq)];
         let head =
-            listpack_integer_bytes(0) + distances.map(|by| listpack_integer_bytes(by as i64)).iter().sum::<u64>();
-        head + if fields(entry).step_by(2).eq(self.names.iter().map(Vec::as_slice)) {
-            fields(entry).skip(1).step_by(2).map(listpack_bytes).sum::<u64>() + listpack_integer_bytes(pairs + 3)
+            listpack_integer_bytes(0) + deltas.map(|by| listpack_integer_bytes(by as i64)).iter().sum::<u64>();
+        head + if decode_fields(entry).step_by(2).eq(self.names.iter().map(Vec::as_slice)) {
+            decode_fields(entry).skip(1).step_by(2).map(listpack_bytes).sum::<u64>() + listpack_integer_bytes(pairs + 3)
         } else {
             let counts = listpack_integer_bytes(pairs) + listpack_integer_bytes(2 * pairs + 4);
-            fields(entry).map(listpack_bytes).sum::<u64>() + counts
+            decode_fields(entry).map(listpack_bytes).sum::<u64>() + counts
         }
     }
 
@@ -80,50 +80,50 @@ impl Node {
 
     /// Accounts for the `removed` entries since a known boundary, assuming that they were like the node's first one.
     fn add_removed(&mut self, removed: u64, first: &[u8], limits: NodeLimits) {
-        let (each, len) = (self.entry_bytes(self.base, first), fields(first).map(<[u8]>::len).sum::<usize>() as u64);
-        let capacity = 1 + limits.bytes.saturating_sub(self.bytes + len).div_ceil(each);
+        let (entry_size, len) = (self.entry_bytes(self.base, first), decode_fields(first).map(<[u8]>::len).sum::<usize>() as u64);
+        let capacity = 1 + limits.bytes.saturating_sub(self.bytes + len).div_ceil(entry_size);
         let removed = removed % capacity.min(limits.entries);
         self.entries += removed;
-        self.bytes += removed * each;
+        self.bytes += removed * entry_size;
     }
 }
 
 /// Returns the number of entries in complete nodes among the first `max_count`, and the length of
 /// the next node if it is full, else 0.
-fn measure(entries: &Tree<'_>, most: u64, unaligned: u64, limits: NodeLimits) -> Result<(u64, u64), Error> {
-    let (mut node, mut place, mut whole, mut next_len) = (None::<Node>, 0, 0, 0);
+fn measure(entries: &Tree<'_>, max_count: u64, unaligned: u64, limits: NodeLimits) -> Result<(u64, u64), Error> {
+    let (mut node, mut index, mut removable, mut next_len) = (None::<Node>, 0, 0, 0);
     entries.walk(0..entries.len(), Direction::Forward, |id, entry| {
         let id = StreamId::from_bytes(id);
         match &mut node {
             None => node.insert(Node::new(id, entry)).add_removed(unaligned, entry, limits),
-            Some(node) if node.has_room(entry, limits) => node.add(id, entry),
-            Some(_) if place > most => next_len = place - whole,
-            Some(node) => (*node, whole) = (Node::new(id, entry), place),
+            Some(node) if node.has_space_for(entry, limits) => node.add(id, entry),
+            Some(_) if index > max_count => next_len = index - removable,
+            Some(node) => (*node, removable) = (Node::new(id, entry), index),
         }
-        place += 1;
+        index += 1;
         next_len == 0
     })?;
-    Ok(if most >= entries.len() { (entries.len(), 0) } else { (whole, next_len) })
+    Ok(if max_count >= entries.len() { (entries.len(), 0) } else { (removable, next_len) })
 }
 
 /// Removes the complete nodes among the first `max_count` entries. Returns the number of entries
 /// removed.
-pub fn trim(stream: &mut Edit<'_>, most: u64, limits: NodeLimits) -> Result<u64, Error> {
-    let (entries, facts) = (stream.tree(ENTRIES), stream.tree(FACTS));
-    let removed = State::of(&facts)?.added.saturating_sub(entries.len());
+pub fn trim(stream: &mut Edit<'_>, max_count: u64, limits: NodeLimits) -> Result<u64, Error> {
+    let (entries, metadata) = (stream.tree(ENTRIES), stream.tree(METADATA));
+    let removed = StreamState::load(&metadata)?.entries_added.saturating_sub(entries.len());
     // The last boundary and the length of the node after it are cached, so most calls read no
     // entries.
-    let [boundary, first_len] = numbers(facts.get(FIRST_NODE)?.unwrap_or_default());
+    let [boundary, first_len] = decode_numbers(metadata.get(FIRST_NODE)?.unwrap_or_default());
     let unaligned = removed.saturating_sub(boundary);
-    if most < first_len.saturating_sub(unaligned).min(entries.len()) {
+    if max_count < first_len.saturating_sub(unaligned).min(entries.len()) {
         return Ok(0);
     }
-    let (whole, next_len) = measure(&entries, most, unaligned, limits)?;
-    if whole > 0 {
-        stream.remove_range(ENTRIES, 0..whole)?;
-        put_numbers(stream, FIRST_NODE, [removed + whole, next_len])?;
+    let (removable, next_len) = measure(&entries, max_count, unaligned, limits)?;
+    if removable > 0 {
+        stream.remove_range(ENTRIES, 0..removable)?;
+        put_numbers(stream, FIRST_NODE, [removed + removable, next_len])?;
     } else if next_len > 0 {
         put_numbers(stream, FIRST_NODE, [boundary, unaligned + next_len])?;
     }
-    Ok(whole)
+    Ok(removable)
 }

@@ -4,16 +4,16 @@
 //! TTL, and creates no key.
 
 use corering_engine::Expiry;
-use corering_exec::asker::Asker;
-use corering_exec::cell::{Answer, Cell};
+use corering_exec::context::CommandContext;
+use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
 use corering_exec::events::Event as KeyEvent;
-use corering_exec::work::{Wanted, Work};
+use corering_exec::work::{WorkResult, Work};
 use corering_resp::long_double::LongDouble;
-use corering_resp::{Form, Reply, Request, parse_i64};
+use corering_resp::{ReplyFormat, Reply, Request, parse_i64};
 
-use super::options::{Time, time};
-use crate::args::string;
+use super::options::{ExpiryOption, parse_expiry_option};
+use crate::args::require_string;
 
 /// The arithmetic of `BYINT` or of `BYFLOAT`.
 trait Number: Copy + Send + 'static {
@@ -99,7 +99,7 @@ impl Number for LongDouble {
     }
 
     fn is_below(self, other: LongDouble) -> bool {
-        LongDouble::is_below(self, other)
+        LongDouble::is_less_than(self, other)
     }
 
     fn is_within_limits(self) -> bool {
@@ -117,25 +117,25 @@ impl Number for LongDouble {
 
 /// The unparsed option values. No option may be repeated.
 #[derive(Default)]
-struct Options<'a> {
+struct IncrexOptions<'a> {
     by: Option<&'a [u8]>,
     is_float: bool,
     lower: Option<&'a [u8]>,
     upper: Option<&'a [u8]>,
     saturates: bool,
-    time: Option<(Time, &'a [u8])>,
+    time: Option<(ExpiryOption, &'a [u8])>,
     persists: bool,
     /// ENX: a key that has an expiry keeps it.
     keeps_expiry: bool,
 }
 
-impl<'a> Options<'a> {
-    fn parse(words: Request<'a>) -> Result<Options<'a>, CommandError> {
-        let (mut options, mut words) = (Options::default(), words.iter());
-        while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or(CommandError::SYNTAX);
+impl<'a> IncrexOptions<'a> {
+    fn parse(args: Request<'a>) -> Result<IncrexOptions<'a>, CommandError> {
+        let (mut options, mut args) = (IncrexOptions::default(), args.iter());
+        while let Some(arg) = args.next() {
+            let mut value = || args.next().ok_or(CommandError::SYNTAX);
             let has_expiry = options.time.is_some() || options.persists;
-            match word.to_ascii_lowercase().as_slice() {
+            match arg.to_ascii_lowercase().as_slice() {
                 by @ (b"byint" | b"byfloat") if options.by.is_none() => {
                     (options.by, options.is_float) = (Some(value()?), by == b"byfloat");
                 }
@@ -144,7 +144,7 @@ impl<'a> Options<'a> {
                 b"saturate" if !options.saturates => options.saturates = true,
                 b"enx" if !options.keeps_expiry && !options.persists => options.keeps_expiry = true,
                 b"persist" if !has_expiry && !options.keeps_expiry => options.persists = true,
-                _ => options.time = Some((time(word).filter(|_| !has_expiry).ok_or(CommandError::SYNTAX)?, value()?)),
+                _ => options.time = Some((parse_expiry_option(arg).filter(|_| !has_expiry).ok_or(CommandError::SYNTAX)?, value()?)),
             }
         }
         Ok(options)
@@ -160,16 +160,16 @@ struct Increment<N> {
     keeps_expiry: bool,
 }
 
-fn number<N: Number>(what: &str, text: &[u8]) -> Result<N, CommandError> {
-    N::parse(text).ok_or_else(|| CommandError::text(format!("ERR {what} {}", N::INVALID)))
+fn parse_number<N: Number>(subject: &str, text: &[u8]) -> Result<N, CommandError> {
+    N::parse(text).ok_or_else(|| CommandError::text(format!("ERR {subject} {}", N::INVALID)))
 }
 
 impl<N: Number> Increment<N> {
-    fn new(options: &Options<'_>, now_ms: u64) -> Result<Increment<N>, CommandError> {
+    fn new(options: &IncrexOptions<'_>, now_ms: u64) -> Result<Increment<N>, CommandError> {
         let (min, max) = N::limits();
-        let lower = options.lower.map_or(Ok(min), |text| number("LBOUND", text))?;
-        let upper = options.upper.map_or(Ok(max), |text| number("UBOUND", text))?;
-        let by: N = number("Increment", options.by.unwrap_or(b"1"))?;
+        let lower = options.lower.map_or(Ok(min), |text| parse_number("LBOUND", text))?;
+        let upper = options.upper.map_or(Ok(max), |text| parse_number("UBOUND", text))?;
+        let by: N = parse_number("Increment", options.by.unwrap_or(b"1"))?;
         if !by.is_within_limits() {
             return Err(CommandError::fixed("ERR BYFLOAT increment cannot be Infinity"));
         }
@@ -185,10 +185,10 @@ impl<N: Number> Increment<N> {
     }
 
     /// Returns the key's new value and the increment that was applied.
-    fn apply(&self, cell: &mut Cell<'_, '_>) -> Result<[N; 2], CommandError> {
-        let found = cell.whole()?.map(string).transpose()?;
+    fn apply(&self, cell: &mut KeyCell<'_, '_>) -> Result<[N; 2], CommandError> {
+        let found = cell.get_full()?.map(require_string).transpose()?;
         let (exists, current) = (found.is_some(), found.map_or(Expiry::NEVER, |value| value.expiry));
-        let before = found.map_or(Ok(N::ZERO), |value| number("value", value.bytes))?;
+        let before = found.map_or(Ok(N::ZERO), |value| parse_number("value", value.bytes))?;
         if !before.is_within_limits() {
             return Err(CommandError::fixed("ERR value cannot be Infinity"));
         }
@@ -210,11 +210,11 @@ impl<N: Number> Increment<N> {
                 }
             }
             Some(expiry) if !expiry.is_never() => {
-                cell.put_as(N::EVENT, text.as_bytes(), expiry)?;
-                cell.tell_expire(expiry);
+                cell.put_with_event(N::EVENT, text.as_bytes(), expiry)?;
+                cell.notify_expire(expiry);
             }
             expiry => {
-                cell.put_as(N::EVENT, text.as_bytes(), current)?;
+                cell.put_with_event(N::EVENT, text.as_bytes(), current)?;
                 if expiry.is_some() && !current.is_never() {
                     cell.set_expiry(Expiry::NEVER)?;
                 }
@@ -223,22 +223,22 @@ impl<N: Number> Increment<N> {
         Ok([after, applied])
     }
 
-    fn into_work(self, key: &[u8], form: Form) -> Wanted<'_> {
+    fn into_work(self, key: &[u8], form: ReplyFormat) -> WorkResult<'_> {
         Work::update(key, move |cell| {
             let (numbers, mut bytes) = (self.apply(cell)?, Vec::new());
             let mut reply = Reply::new(&mut bytes, form);
             reply.array(numbers.len());
             numbers.into_iter().for_each(|number| number.reply(&mut reply));
-            Ok(Answer::Raw(bytes))
+            Ok(Response::Raw(bytes))
         })
     }
 }
 
-pub fn increx<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let (options, key) = (Options::parse(request.skip(2))?, request.arg(1));
+pub fn increx<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (options, key) = (IncrexOptions::parse(request.skip(2))?, request.arg(1));
     if options.is_float {
-        Increment::<LongDouble>::new(&options, asker.wall_ms())?.into_work(key, asker.form())
+        Increment::<LongDouble>::new(&options, ctx.wall_ms())?.into_work(key, ctx.form())
     } else {
-        Increment::<i128>::new(&options, asker.wall_ms())?.into_work(key, asker.form())
+        Increment::<i128>::new(&options, ctx.wall_ms())?.into_work(key, ctx.form())
     }
 }

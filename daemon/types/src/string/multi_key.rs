@@ -5,25 +5,25 @@
 //! consistent state.
 
 use corering_engine::{Expiry, KEY_LEN_MAX, Kind, ValueRef};
-use corering_exec::asker::Asker;
-use corering_exec::cell::{Answer, Cell};
-use corering_exec::errors::{CommandError, Outcome};
+use corering_exec::context::CommandContext;
+use corering_exec::cell::{Response, KeyCell};
+use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::events::{Event as KeyEvent, KeyEvents};
-use corering_exec::found::Found;
-use corering_exec::steps::{Told, whole};
-use corering_exec::walk::Visit;
-use corering_exec::work::{Wanted, Work, pairs, set_all};
-use corering_resp::{KeptRequest, Reply, Request};
+use corering_exec::key_view::KeyView;
+use corering_exec::operation::{Notification, lift_engine_error};
+use corering_exec::scan::KeyVisitor;
+use corering_exec::work::{WorkResult, Work, pairs, set_all};
+use corering_resp::{OwnedRequest, Reply, Request};
 
 use super::options::StringOptions;
-use crate::args::{database, integer};
-use crate::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::args::{parse_database, integer};
+use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
 use crate::stream::identity;
 
 const PER_KEY: &str = "O(N) where N is the number of keys given";
 
 const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, Group::String, since, handler)
+    Command::new(name, arity, CommandGroup::String, since, handler)
         .flags(flags)
         .categories(Categories::STRING)
         .complexity(PER_KEY)
@@ -31,18 +31,18 @@ const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, 
 
 pub const COMMANDS: &[Command] = &[
     row("mget", -2, "1.0.0", Flags::READONLY.or(Flags::FAST), Handler::Keys(mget))
-        .keys(&[Keys::all(1, Access::RO.or(Access::ACCESS))])
+        .keys(&[KeySpec::all(1, Access::RO.or(Access::ACCESS))])
         .tips(&["request_policy:multi_shard"])
         .summary("Returns the string values of several keys."),
     row("mset", -3, "1.0.1", Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(mset))
-        .keys(&[Keys::all(2, Access::OW.or(Access::UPDATE))])
+        .keys(&[KeySpec::all(2, Access::OW.or(Access::UPDATE))])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .summary("Sets several keys to string values."),
     row("msetnx", -3, "1.0.1", Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(msetnx))
-        .keys(&[Keys::all(2, Access::OW.or(Access::INSERT))])
+        .keys(&[KeySpec::all(2, Access::OW.or(Access::INSERT))])
         .summary("Sets several keys to string values, only if none of them exists."),
     row("msetex", -4, "8.4.0", Flags::WRITE.or(Flags::DENYOOM).or(Flags::MOVABLEKEYS), Handler::Keys(msetex))
-        .keys(&[Keys { step: 2, ..Keys::counted(1, Access::OW.or(Access::UPDATE)) }])
+        .keys(&[KeySpec { step: 2, ..KeySpec::counted(1, Access::OW.or(Access::UPDATE)) }])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .usage("<numkeys> <key> <value> [<key> <value> ...] [NX | XX] [EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | KEEPTTL]")
         .summary("Sets several keys to string values with a shared TTL: always, if none exists (NX), or if all exist (XX).")
@@ -64,39 +64,39 @@ fn reply_string(found: Option<ValueRef<'_>>, reply: &mut Reply<'_>) {
     }
 }
 
-struct Strings;
+struct MgetVisitor;
 
-impl Visit for Strings {
+impl KeyVisitor for MgetVisitor {
     fn begin(&mut self, keys: usize, reply: &mut Reply<'_>) {
         reply.array(keys);
     }
 
-    fn visit(&mut self, found: &Found<'_>, reply: &mut Reply<'_>) {
-        if let Err(error) = found.with_whole(|value| reply_string(value, reply)) {
+    fn visit(&mut self, found: &KeyView<'_>, reply: &mut Reply<'_>) {
+        if let Err(error) = found.with_full_value(|value| reply_string(value, reply)) {
             reply.error(error.as_bytes());
         }
     }
 
     /// The array length has already been written, so the error replaces this element.
-    fn fail(&mut self, error: CommandError, reply: &mut Reply<'_>) -> Outcome {
+    fn fail(&mut self, error: CommandError, reply: &mut Reply<'_>) -> CommandResult {
         reply.error(error.as_bytes());
         Ok(())
     }
 }
 
-fn mget<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::visit(keys(request, 1), Strings)
+fn mget<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::visit(keys(request, 1), MgetVisitor)
 }
 
 /// Counts existing keys. A key given twice counts twice.
-struct Count(i64);
+struct ExistsVisitor(i64);
 
-impl Visit for Count {
+impl KeyVisitor for ExistsVisitor {
     fn begin(&mut self, _: usize, _: &mut Reply<'_>) {
         self.0 = 0;
     }
 
-    fn visit(&mut self, found: &Found<'_>, _: &mut Reply<'_>) {
+    fn visit(&mut self, found: &KeyView<'_>, _: &mut Reply<'_>) {
         self.0 += i64::from(found.value.is_some());
     }
 
@@ -104,152 +104,152 @@ impl Visit for Count {
         reply.integer(self.0);
     }
 
-    fn fail(&mut self, error: CommandError, _: &mut Reply<'_>) -> Outcome {
+    fn fail(&mut self, error: CommandError, _: &mut Reply<'_>) -> CommandResult {
         Err(error)
     }
 }
 
 /// EXISTS and TOUCH.
-pub fn exists<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-    Work::visit(keys(request, 1), Count(0))
+pub fn exists<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::visit(keys(request, 1), ExistsVisitor(0))
 }
 
 /// DEL and UNLINK.
-pub fn del<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+pub fn del<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     // A key that exceeds the maximum length cannot exist.
-    let may_be = |key: &&[u8]| key.len() <= KEY_LEN_MAX;
-    if request.len() == 2 && may_be(&request.arg(1)) {
+    let has_valid_len = |key: &&[u8]| key.len() <= KEY_LEN_MAX;
+    if request.len() == 2 && has_valid_len(&request.arg(1)) {
         return Work::delete(request.arg(1));
     }
-    let keys: Vec<&[u8]> = keys(request, 1).into_iter().filter(may_be).collect();
+    let keys: Vec<&[u8]> = keys(request, 1).into_iter().filter(has_valid_len).collect();
     if keys.is_empty() {
-        return Work::said(Answer::Integer(0));
+        return Work::respond(Response::Integer(0));
     }
-    let keyspace = asker.keyspace();
-    let own = owned(&keys);
-    Work::step(keys, 0, move |tx| {
-        let mut told = Vec::new();
-        for key in &own {
+    let keyspace = ctx.keyspace();
+    let owned_keys = owned(&keys);
+    Work::atomic(keys, 0, move |tx| {
+        let mut notifications = Vec::new();
+        for key in &owned_keys {
             if tx.has(keyspace, key)? {
                 tx.delete(keyspace, key)?;
-                told.push(Told::one(keyspace, key, KeyEvent::Del));
+                notifications.push(Notification::single_event(keyspace, key, KeyEvent::Del));
             }
         }
-        Ok((Answer::Integer(told.len() as i64), told))
+        Ok((Response::Integer(notifications.len() as i64), notifications))
     })
 }
 
-fn mset<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
+fn mset<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     if request.len().is_multiple_of(2) {
         return Err(CommandError::arity("mset"));
     }
     Work::put_all(request)
 }
 
-fn msetnx<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+fn msetnx<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     if request.len().is_multiple_of(2) {
         return Err(CommandError::arity("msetnx"));
     }
-    let (keyspace, tells) = (asker.keyspace(), asker.tells());
-    let (kept, bytes) = (KeptRequest::new(request), pairs(request).map(|(_, value)| value.len()).sum());
-    Work::step(keys(request, 2), bytes, move |tx| {
-        let pairs = pairs(kept.request());
+    let (keyspace, notifies) = (ctx.keyspace(), ctx.notifies());
+    let (owned_request, bytes) = (OwnedRequest::new(request), pairs(request).map(|(_, value)| value.len()).sum());
+    Work::atomic(keys(request, 2), bytes, move |tx| {
+        let pairs = pairs(owned_request.request());
         for (key, _) in pairs.clone() {
             if tx.stored(keyspace, key)?.is_some() {
-                return Ok((Answer::Integer(0), Vec::new()));
+                return Ok((Response::Integer(0), Vec::new()));
             }
         }
-        Ok((Answer::Integer(1), set_all(tx, keyspace, pairs, tells)?))
+        Ok((Response::Integer(1), set_all(tx, keyspace, pairs, notifies)?))
     })
 }
 
-fn msetex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
+fn msetex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let count = integer(request.arg(1)).ok().filter(|count| (1..=i64::from(i32::MAX)).contains(count));
     let count = count.ok_or(CommandError::fixed("ERR invalid numkeys value"))? as usize;
     if count > (request.len() - 2) / 2 {
         return Err(CommandError::fixed("ERR wrong number of key-value pairs"));
     }
     let options = StringOptions::parse_msetex(request.skip(2 + 2 * count))?;
-    let (expiry, options) = (options.expiry(asker.wall_ms(), "msetex")?, options.detached());
-    let (keyspace, tells, kept) = (asker.keyspace(), asker.tells(), KeptRequest::new(request));
+    let (expiry, options) = (options.expiry(ctx.wall_ms(), "msetex")?, options.detached());
+    let (keyspace, notifies, owned_request) = (ctx.keyspace(), ctx.notifies(), OwnedRequest::new(request));
     let (keys, values): (Vec<&[u8]>, Vec<&[u8]>) = request.skip(2).pairs().take(count).unzip();
-    Work::step(keys, values.iter().map(|value| value.len()).sum(), move |tx| {
-        let pairs = kept.request().skip(2).pairs().take(count);
+    Work::atomic(keys, values.iter().map(|value| value.len()).sum(), move |tx| {
+        let pairs = owned_request.request().skip(2).pairs().take(count);
         let mut set_all = || {
             for (key, _) in pairs.clone() {
-                if !options.when.allows(tx.stored(keyspace, key)?.map(|value| value.bytes))? {
-                    return Ok((Answer::Integer(0), Vec::new()));
+                if !options.condition.allows(tx.stored(keyspace, key)?.map(|value| value.bytes))? {
+                    return Ok((Response::Integer(0), Vec::new()));
                 }
             }
-            let mut told = Vec::new();
+            let mut notifications = Vec::new();
             for (key, value) in pairs.clone() {
-                let mut cell = Cell::new(tx, keyspace, key, tells);
-                let kept = if options.keep_ttl { cell.get()?.map(|value| value.expiry) } else { None };
-                cell.put(value, expiry.or(kept).unwrap_or(Expiry::NEVER))?;
-                cell.tell_expire(expiry.unwrap_or(Expiry::NEVER));
-                told.extend(cell.into_told());
+                let mut cell = KeyCell::new(tx, keyspace, key, notifies);
+                let current_expiry = if options.keep_ttl { cell.get()?.map(|value| value.expiry) } else { None };
+                cell.put(value, expiry.or(current_expiry).unwrap_or(Expiry::NEVER))?;
+                cell.notify_expire(expiry.unwrap_or(Expiry::NEVER));
+                notifications.extend(cell.into_notification());
             }
-            Ok((Answer::Integer(1), told))
+            Ok((Response::Integer(1), notifications))
         };
-        whole(set_all())
+        lift_engine_error(set_all())
     })
 }
 
-pub fn rename<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    move_key(asker, request, false)
+pub fn rename<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    rename_key(ctx, request, false)
 }
 
-pub fn renamenx<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    move_key(asker, request, true)
+pub fn renamenx<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    rename_key(ctx, request, true)
 }
 
-fn move_key<'a>(asker: &Asker, request: Request<'a>, only_if_absent: bool) -> Wanted<'a> {
-    let (keys, keyspace) = (keys(request, 1), asker.keyspace());
+fn rename_key<'a>(ctx: &CommandContext, request: Request<'a>, only_if_absent: bool) -> WorkResult<'a> {
+    let (keys, keyspace) = (keys(request, 1), ctx.keyspace());
     let (from, to): (Box<[u8]>, Box<[u8]>) = (request.arg(1).into(), request.arg(2).into());
-    Work::step_adding(keys, move |tx| {
+    Work::atomic_unblocking(keys, move |tx| {
         let Some(expiry) = tx.stored(keyspace, &from)?.map(|value| value.expiry) else {
-            return Ok((Answer::Failed(CommandError::NO_SUCH_KEY), Vec::new()));
+            return Ok((Response::Failed(CommandError::NO_SUCH_KEY), Vec::new()));
         };
         if only_if_absent && tx.stored(keyspace, &to)?.is_some() {
-            return Ok((Answer::Integer(0), Vec::new()));
+            return Ok((Response::Integer(0), Vec::new()));
         }
-        let done = if only_if_absent { Answer::Integer(1) } else { Answer::Ok };
+        let response = if only_if_absent { Response::Integer(1) } else { Response::Ok };
         if from == to {
-            return Ok((done, Vec::new()));
+            return Ok((response, Vec::new()));
         }
         tx.copy((keyspace, &from), (keyspace, &to))?;
         tx.delete(keyspace, &from)?;
-        let told = Told::Renamed { keyspace, from: from.clone(), to: to.clone(), expiry };
-        Ok((done, vec![told, Told::grown(keyspace, &to)]))
+        let notifications = Notification::Renamed { keyspace, from: from.clone(), to: to.clone(), expiry };
+        Ok((response, vec![notifications, Notification::key_ready(keyspace, &to)]))
     })
 }
 
-pub fn copy<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    let (mut into, mut replace) = (asker.keyspace(), false);
-    let mut words = request.skip(3).iter();
-    while let Some(word) = words.next() {
-        match word.to_ascii_lowercase().as_slice() {
+pub fn copy<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (mut destination, mut replace) = (ctx.keyspace(), false);
+    let mut args = request.skip(3).iter();
+    while let Some(arg) = args.next() {
+        match arg.to_ascii_lowercase().as_slice() {
             b"replace" => replace = true,
-            b"db" => into = database(words.next().ok_or(CommandError::SYNTAX)?)?,
+            b"db" => destination = parse_database(args.next().ok_or(CommandError::SYNTAX)?)?,
             _ => return Err(CommandError::SYNTAX),
         }
     }
-    let (keyspace, tells) = (asker.keyspace(), asker.tells());
+    let (keyspace, notifies) = (ctx.keyspace(), ctx.notifies());
     let (from, to): (Box<[u8]>, Box<[u8]>) = (request.arg(1).into(), request.arg(2).into());
-    if keyspace == into && from == to {
+    if keyspace == destination && from == to {
         return Err(CommandError::fixed("ERR source and destination objects are the same"));
     }
-    Work::step_adding(vec![request.arg(1), request.arg(2)], move |tx| {
+    Work::atomic_unblocking(vec![request.arg(1), request.arg(2)], move |tx| {
         let Some(expiry) = tx.stored(keyspace, &from)?.map(|value| value.expiry) else {
-            return Ok((Answer::Integer(0), Vec::new()));
+            return Ok((Response::Integer(0), Vec::new()));
         };
-        if !replace && tx.stored(into, &to)?.is_some() {
-            return Ok((Answer::Integer(0), Vec::new()));
+        if !replace && tx.stored(destination, &to)?.is_some() {
+            return Ok((Response::Integer(0), Vec::new()));
         }
-        tx.copy((keyspace, &from), (into, &to))?;
-        identity::detach_copy(tx, into, &to)?;
+        tx.copy((keyspace, &from), (destination, &to))?;
+        identity::detach_copy(tx, destination, &to)?;
         let events = KeyEvents { events: vec![KeyEvent::New, KeyEvent::CopyTo], expiry };
-        let told = tells.then(|| Told::Changed(into, to.clone(), events));
-        Ok((Answer::Integer(1), told.into_iter().chain([Told::grown(into, &to)]).collect()))
+        let notifications = notifies.then(|| Notification::Changed(destination, to.clone(), events));
+        Ok((Response::Integer(1), notifications.into_iter().chain([Notification::key_ready(destination, &to)]).collect()))
     })
 }

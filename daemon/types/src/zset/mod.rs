@@ -1,6 +1,6 @@
 //! Commands on sorted sets.
 
-pub mod combined;
+pub mod set_ops;
 pub mod geo;
 mod operand;
 pub mod sorted_pops;

@@ -6,16 +6,16 @@
 
 use corering_engine::{Direction, Error, Tree};
 use corering_exec::errors::CommandError;
-use corering_exec::found::{Found, SET, SORTED_SET, Type};
+use corering_exec::key_view::{KeyView, SET, SORTED_SET, CollectionType};
 
-use super::sorted_sets::Scored;
+use super::sorted_sets::ScoredMembers;
 
 /// One point lookup costs about as much as scanning this many members.
-const WALKED: u64 = 32;
+const LOOKUP_COST: u64 = 32;
 
 pub struct Operand<'a> {
-    found: Found<'a>,
-    of: Type,
+    found: KeyView<'a>,
+    value_type: CollectionType,
     pub len: u64,
 }
 
@@ -24,20 +24,20 @@ fn score_of(value: &[u8]) -> f64 {
 }
 
 impl<'a> Operand<'a> {
-    pub fn of(found: Found<'a>) -> Result<Operand<'a>, CommandError> {
-        let of = if found.is_another(SORTED_SET) { SET } else { SORTED_SET };
-        let len = found.with(of, |collection| Ok(collection.tree(0)?.len()))?;
-        Ok(Operand { found, of, len })
+    pub fn new(found: KeyView<'a>) -> Result<Operand<'a>, CommandError> {
+        let value_type = if found.has_other_type(SORTED_SET) { SET } else { SORTED_SET };
+        let len = found.with_collection(value_type, |collection| Ok(collection.tree(0)?.len()))?;
+        Ok(Operand { found, value_type, len })
     }
 
-    fn with<T>(&self, f: impl FnOnce(Tree<'_>) -> Result<T, Error>) -> Result<T, CommandError> {
-        self.found.with(self.of, |collection| Ok(f(collection.tree(0)?)?))
+    fn with_tree<T>(&self, f: impl FnOnce(Tree<'_>) -> Result<T, Error>) -> Result<T, CommandError> {
+        self.found.with_collection(self.value_type, |collection| Ok(f(collection.tree(0)?)?))
     }
 
     /// Returns all members with their scores, ordered by member.
-    pub fn members(&self) -> Result<Scored, CommandError> {
-        let mut all = Scored::new();
-        self.with(|tree| {
+    pub fn members(&self) -> Result<ScoredMembers, CommandError> {
+        let mut all = ScoredMembers::new();
+        self.with_tree(|tree| {
             tree.walk(0..self.len, Direction::Forward, |member, score| {
                 all.push((member.to_vec(), score_of(score)));
                 true
@@ -50,24 +50,24 @@ impl<'a> Operand<'a> {
     /// this input. `members` must be ordered by member.
     pub fn retain(
         &self,
-        members: &mut Scored,
+        members: &mut ScoredMembers,
         mut keeps: impl FnMut(&mut f64, Option<f64>) -> bool,
     ) -> Result<(), CommandError> {
-        let mut scores = self.with(|tree| scores_in(tree, members))?.into_iter();
+        let mut scores = self.with_tree(|tree| scores_in(tree, members))?.into_iter();
         members.retain_mut(|(_, score)| keeps(score, scores.next().flatten()));
         Ok(())
     }
 }
 
 /// Returns the score of each member in `tree`. Trailing members that have no score may be omitted.
-fn scores_in(tree: Tree<'_>, members: &Scored) -> Result<Vec<Option<f64>>, Error> {
-    if members.len() as u64 * WALKED < tree.len() {
+fn scores_in(tree: Tree<'_>, members: &ScoredMembers) -> Result<Vec<Option<f64>>, Error> {
+    if members.len() as u64 * LOOKUP_COST < tree.len() {
         return members.iter().map(|(member, _)| Ok(tree.get(member)?.map(score_of))).collect();
     }
     let mut scores = Vec::with_capacity(members.len());
-    tree.walk(0..tree.len(), Direction::Forward, |here, score| {
-        while let Some((member, _)) = members.get(scores.len()).filter(|(member, _)| member[..] <= *here) {
-            scores.push((member == here).then(|| score_of(score)));
+    tree.walk(0..tree.len(), Direction::Forward, |current, score| {
+        while let Some((member, _)) = members.get(scores.len()).filter(|(member, _)| member[..] <= *current) {
+            scores.push((member == current).then(|| score_of(score)));
         }
         scores.len() < members.len()
     })?;

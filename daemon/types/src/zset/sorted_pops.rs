@@ -1,63 +1,63 @@
 //! Commands that pop members from sorted sets, including the blocking variants.
 
-use corering_exec::asker::Asker;
-use corering_exec::cell::{Answer, Cell};
+use corering_exec::context::CommandContext;
+use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
-use corering_exec::found::{SORTED_SET, Type};
-use corering_exec::work::{Wanted, Work};
+use corering_exec::key_view::{SORTED_SET, CollectionType};
+use corering_exec::work::{WorkResult, Work};
 use corering_resp::{Reply, Request};
 
 use super::sorted_ranges::{reply_all_scored, reply_flat};
-use super::sorted_sets::{IN_ORDER, Scored, in_order, remove};
-use crate::blocking::End as _;
+use super::sorted_sets::{BY_SCORE, ScoredMembers, decode_order_key, remove};
+use crate::blocking::PopEnd as _;
 use crate::{blocking, collection};
 
 /// The lowest-scored or highest-scored end of a sorted set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum End {
+enum ScoreEnd {
     Min,
     Max,
 }
 
-impl blocking::End for End {
-    const OF: Type = SORTED_SET;
-    type Taken = Scored;
+impl blocking::PopEnd for ScoreEnd {
+    const TYPE: CollectionType = SORTED_SET;
+    type Popped = ScoredMembers;
 
-    fn parse(word: &[u8]) -> Result<End, CommandError> {
-        match word.to_ascii_lowercase().as_slice() {
-            b"min" => Ok(End::Min),
-            b"max" => Ok(End::Max),
+    fn parse(arg: &[u8]) -> Result<ScoreEnd, CommandError> {
+        match arg.to_ascii_lowercase().as_slice() {
+            b"min" => Ok(ScoreEnd::Min),
+            b"max" => Ok(ScoreEnd::Max),
             _ => Err(CommandError::SYNTAX),
         }
     }
 
-    fn take(self, cell: &mut Cell<'_, '_>, count: u64) -> Result<Scored, CommandError> {
-        let event = if self == End::Min { "zpopmin" } else { "zpopmax" };
-        cell.edit(SORTED_SET, event, |sorted| {
-            let mut taken = Scored::new();
-            while (taken.len() as u64) < count {
-                let members = sorted.tree(IN_ORDER);
-                let place = if self == End::Min { 0 } else { members.len().saturating_sub(1) };
-                let Some((score, member)) = members.at(place)?.map(|(key, _)| in_order(key)) else { break };
+    fn pop_entries(self, cell: &mut KeyCell<'_, '_>, count: u64) -> Result<ScoredMembers, CommandError> {
+        let event = if self == ScoreEnd::Min { "zpopmin" } else { "zpopmax" };
+        cell.edit(SORTED_SET, event, |zset| {
+            let mut popped = ScoredMembers::new();
+            while (popped.len() as u64) < count {
+                let members = zset.tree(BY_SCORE);
+                let rank = if self == ScoreEnd::Min { 0 } else { members.len().saturating_sub(1) };
+                let Some((score, member)) = members.at(rank)?.map(|(key, _)| decode_order_key(key)) else { break };
                 let member = member.to_vec();
-                remove(sorted, &member)?;
-                taken.push((member, score));
+                remove(zset, &member)?;
+                popped.push((member, score));
             }
-            Ok(taken)
+            Ok(popped)
         })
     }
 
-    fn reply_one(reply: &mut Reply<'_>, key: &[u8], taken: &Scored) {
-        reply.array(1 + 2 * taken.len());
+    fn reply_one(reply: &mut Reply<'_>, key: &[u8], popped: &ScoredMembers) {
+        reply.array(1 + 2 * popped.len());
         reply.bulk(key);
-        reply_flat(taken, reply);
+        reply_flat(popped, reply);
     }
 
-    fn reply_many(reply: &mut Reply<'_>, key: &[u8], taken: &Scored) {
+    fn reply_many(reply: &mut Reply<'_>, key: &[u8], popped: &ScoredMembers) {
         reply.array(2);
         reply.bulk(key);
-        reply.array(taken.len());
-        for (member, score) in taken {
+        reply.array(popped.len());
+        for (member, score) in popped {
             reply.array(2);
             reply.bulk(member);
             reply.double(*score);
@@ -65,47 +65,47 @@ impl blocking::End for End {
     }
 }
 
-fn pop<'a>(asker: &Asker, request: Request<'a>, end: End) -> Wanted<'a> {
+fn pop<'a>(ctx: &CommandContext, request: Request<'a>, end: ScoreEnd) -> WorkResult<'a> {
     let count = match request.len() {
         2 => None,
-        3 => Some(collection::positive(request.arg(2))?),
+        3 => Some(collection::parse_pop_count(request.arg(2))?),
         _ => return Err(CommandError::SYNTAX),
     };
-    let form = asker.form();
+    let form = ctx.form();
     Work::update_collection(request.arg(1), move |cell| {
-        let taken = end.take(cell, count.unwrap_or(1))?;
+        let popped = end.pop_entries(cell, count.unwrap_or(1))?;
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, form);
         if count.is_some() {
-            reply_all_scored(&taken, true, &mut reply);
+            reply_all_scored(&popped, true, &mut reply);
         } else {
-            reply.array(2 * taken.len());
-            reply_flat(&taken, &mut reply);
+            reply.array(2 * popped.len());
+            reply_flat(&popped, &mut reply);
         }
-        Ok(Answer::Raw(bytes))
+        Ok(Response::Raw(bytes))
     })
 }
 
-pub fn zpopmin<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    pop(asker, request, End::Min)
+pub fn zpopmin<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    pop(ctx, request, ScoreEnd::Min)
 }
 
-pub fn zpopmax<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    pop(asker, request, End::Max)
+pub fn zpopmax<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    pop(ctx, request, ScoreEnd::Max)
 }
 
-pub fn bzpopmin<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    blocking::take_one(asker, request, End::Min)
+pub fn bzpopmin<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    blocking::blocking_pop(ctx, request, ScoreEnd::Min)
 }
 
-pub fn bzpopmax<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    blocking::take_one(asker, request, End::Max)
+pub fn bzpopmax<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    blocking::blocking_pop(ctx, request, ScoreEnd::Max)
 }
 
-pub fn zmpop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    blocking::take_many::<End>(asker, request)
+pub fn zmpop<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    blocking::multi_pop::<ScoreEnd>(ctx, request)
 }
 
-pub fn bzmpop<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    blocking::take_many_later::<End>(asker, request)
+pub fn bzmpop<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    blocking::blocking_multi_pop::<ScoreEnd>(ctx, request)
 }

@@ -3,30 +3,30 @@
 use std::ops::Range;
 
 use corering_engine::{Collection, Direction, Error, Keyspace, Tree, Tx};
-use corering_exec::asker::Asker;
-use corering_exec::cell::{Answer, Cell};
-use corering_exec::errors::{CommandError, Outcome};
-use corering_exec::found::{Found, SORTED_SET};
-use corering_exec::steps::{Told, whole};
-use corering_exec::stretch::{Shape, Stretch};
-use corering_exec::work::{Wanted, Work};
-use corering_resp::{KeptRequest, Reply, Request, parse_bound};
+use corering_exec::context::CommandContext;
+use corering_exec::cell::{Response, KeyCell};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::key_view::{KeyView, SORTED_SET};
+use corering_exec::operation::{Notification, lift_engine_error};
+use corering_exec::entry_range::{ReplyShape, EntryRange};
+use corering_exec::work::{WorkResult, Work};
+use corering_resp::{OwnedRequest, Reply, Request, parse_bound};
 
-use super::sorted_sets::{IN_ORDER, Scored, fill, in_order, place_of, rank_of_score, remove};
+use super::sorted_sets::{BY_SCORE, ScoredMembers, fill, decode_order_key, encode_order_key, score_to_sort_key, remove};
 use crate::args::integer;
-use crate::collection::places;
+use crate::collection::index_range;
 
 /// The kind of a range's bounds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum By {
-    Place,
+enum RangeBy {
+    Rank,
     Score,
-    Name,
+    Lex,
 }
 
 /// Parses a score bound. Returns the score and whether it is inclusive; a leading `(` makes it
 /// exclusive.
-fn score_bound(text: &[u8]) -> Result<(f64, bool), CommandError> {
+fn parse_score_bound(text: &[u8]) -> Result<(f64, bool), CommandError> {
     let not_a_float = CommandError::fixed("ERR min or max is not a float");
     match text {
         [b'(', score @ ..] => Ok((parse_bound(score).ok_or(not_a_float)?, false)),
@@ -35,35 +35,35 @@ fn score_bound(text: &[u8]) -> Result<(f64, bool), CommandError> {
 }
 
 /// Returns the rank at which a lower or upper score bound falls.
-fn before_score(sorted: &Tree<'_>, (score, included): (f64, bool), upper: bool) -> Result<u64, Error> {
-    let rank = rank_of_score(score) + u64::from(included == upper);
-    Ok(sorted.rank(&rank.to_be_bytes())?.0)
+fn score_bound_rank(zset: &Tree<'_>, (score, included): (f64, bool), upper: bool) -> Result<u64, Error> {
+    let sort_key = score_to_sort_key(score) + u64::from(included == upper);
+    Ok(zset.rank(&sort_key.to_be_bytes())?.0)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum NameBound<'a> {
+enum LexBound<'a> {
     First,
     Last,
     At(&'a [u8], bool),
 }
 
-fn name_bound(text: &[u8]) -> Result<NameBound<'_>, CommandError> {
+fn parse_lex_bound(text: &[u8]) -> Result<LexBound<'_>, CommandError> {
     match text {
-        b"-" => Ok(NameBound::First),
-        b"+" => Ok(NameBound::Last),
-        [b'[', name @ ..] => Ok(NameBound::At(name, true)),
-        [b'(', name @ ..] => Ok(NameBound::At(name, false)),
+        b"-" => Ok(LexBound::First),
+        b"+" => Ok(LexBound::Last),
+        [b'[', name @ ..] => Ok(LexBound::At(name, true)),
+        [b'(', name @ ..] => Ok(LexBound::At(name, false)),
         _ => Err(CommandError::fixed("ERR min or max not valid string range item")),
     }
 }
 
-impl NameBound<'_> {
+impl LexBound<'_> {
     /// Returns whether `name` sorts before this bound, taken as a lower or an upper bound.
     fn comes_after(self, name: &[u8], upper: bool) -> bool {
         match self {
-            NameBound::First => false,
-            NameBound::Last => true,
-            NameBound::At(end, included) => name < end || name == end && included == upper,
+            LexBound::First => false,
+            LexBound::Last => true,
+            LexBound::At(end, included) => name < end || name == end && included == upper,
         }
     }
 }
@@ -74,14 +74,14 @@ const LINEAR_SEARCH_MAX: u64 = 128;
 
 /// Returns the ranks of a lexicographic range. Redis leaves the result unspecified unless the
 /// members ascend in score order, as they do when all scores are equal.
-fn between_names(
-    sorted: &Tree<'_>,
-    min: NameBound<'_>,
-    max: NameBound<'_>,
+fn lex_range_ranks(
+    zset: &Tree<'_>,
+    min: LexBound<'_>,
+    max: LexBound<'_>,
     reverse: bool,
 ) -> Result<Range<u64>, Error> {
-    let len = sorted.len();
-    let at = |place| sorted.at(place).map(|entry| in_order(entry.map_or(&[], |(key, _)| key)));
+    let len = zset.len();
+    let at = |rank| zset.at(rank).map(|entry| decode_order_key(entry.map_or(&[], |(key, _)| key)));
     let ((first_score, first), (last_score, last)) = (at(0)?, at(len.saturating_sub(1))?);
     if min.comes_after(last, false) || !max.comes_after(first, true) {
         return Ok(0..0);
@@ -89,8 +89,8 @@ fn between_names(
     if first_score != last_score && len <= LINEAR_SEARCH_MAX {
         // Members are skipped until one is past the near end, and then taken until one is past the far end.
         let (direction, mut skipped, mut taken) = (if reverse { Direction::Reverse } else { Direction::Forward }, 0, 0);
-        sorted.walk(0..len, direction, |key, _| {
-            let name = in_order(key).1;
+        zset.walk(0..len, direction, |key, _| {
+            let name = decode_order_key(key).1;
             let (is_below, is_above) = (min.comes_after(name, false), !max.comes_after(name, true));
             let (is_early, is_late) = if reverse { (is_above, is_below) } else { (is_below, is_above) };
             if taken == 0 && is_early {
@@ -102,12 +102,12 @@ fn between_names(
         })?;
         return Ok(if reverse { len - skipped - taken..len - skipped } else { skipped..skipped + taken });
     }
-    let before = |bound: NameBound<'_>, upper: bool| match bound {
-        NameBound::At(name, included) if first_score == last_score => {
-            let (before, is_there) = sorted.rank(&place_of(first_score, name))?;
-            Ok(before + u64::from(is_there && included == upper))
+    let before = |bound: LexBound<'_>, upper: bool| match bound {
+        LexBound::At(name, included) if first_score == last_score => {
+            let (before, exists) = zset.rank(&encode_order_key(first_score, name))?;
+            Ok(before + u64::from(exists && included == upper))
         }
-        NameBound::At(..) => {
+        LexBound::At(..) => {
             let (mut low, mut high) = (0, len);
             while low < high {
                 let middle = low.midpoint(high);
@@ -115,62 +115,62 @@ fn between_names(
             }
             Ok(low)
         }
-        NameBound::First => Ok::<u64, Error>(0),
-        NameBound::Last => Ok(len),
+        LexBound::First => Ok::<u64, Error>(0),
+        LexBound::Last => Ok(len),
     };
     Ok(before(min, false)?..before(max, true)?)
 }
 
 /// The range of members that a command selects.
 #[derive(Clone, Copy)]
-struct Span<'a> {
-    by: By,
+struct RangeSpec<'a> {
+    by: RangeBy,
     reverse: bool,
     /// The bounds, in argument order.
-    ends: [&'a [u8]; 2],
+    bounds: [&'a [u8]; 2],
     /// LIMIT offset and count. A negative count means all.
     limit: Option<(i64, i64)>,
 }
 
-impl<'a> Span<'a> {
-    fn new(by: By, min: &'a [u8], max: &'a [u8]) -> Span<'a> {
-        Span { by, reverse: false, ends: [min, max], limit: None }
+impl<'a> RangeSpec<'a> {
+    fn new(by: RangeBy, min: &'a [u8], max: &'a [u8]) -> RangeSpec<'a> {
+        RangeSpec { by, reverse: false, bounds: [min, max], limit: None }
     }
 
     /// Validates the syntax of the bounds.
-    fn check(&self) -> Outcome {
-        for end in self.ends {
+    fn check(&self) -> CommandResult {
+        for end in self.bounds {
             match self.by {
-                By::Place => drop(integer(end)?),
-                By::Score => drop(score_bound(end)?),
-                By::Name => drop(name_bound(end)?),
+                RangeBy::Rank => drop(integer(end)?),
+                RangeBy::Score => drop(parse_score_bound(end)?),
+                RangeBy::Lex => drop(parse_lex_bound(end)?),
             }
         }
         Ok(())
     }
 
-    fn find(&self, sorted: &Collection<'_>) -> Result<Stretch, CommandError> {
-        let [mut min, mut max] = self.ends;
-        if self.reverse && self.by != By::Place {
+    fn find(&self, zset: &Collection<'_>) -> Result<EntryRange, CommandError> {
+        let [mut min, mut max] = self.bounds;
+        if self.reverse && self.by != RangeBy::Rank {
             (min, max) = (max, min);
         }
-        let entries = sorted.tree(IN_ORDER)?;
+        let entries = zset.tree(BY_SCORE)?;
         let len = entries.len();
         let range = match self.by {
-            By::Place => {
-                let places = places(integer(min)?, integer(max)?, len);
-                if self.reverse && !places.is_empty() { len - places.end..len - places.start } else { places }
+            RangeBy::Rank => {
+                let ranks = index_range(integer(min)?, integer(max)?, len);
+                if self.reverse && !ranks.is_empty() { len - ranks.end..len - ranks.start } else { ranks }
             }
-            By::Score => {
-                before_score(&entries, score_bound(min)?, false)?..before_score(&entries, score_bound(max)?, true)?
+            RangeBy::Score => {
+                score_bound_rank(&entries, parse_score_bound(min)?, false)?..score_bound_rank(&entries, parse_score_bound(max)?, true)?
             }
-            By::Name => between_names(&entries, name_bound(min)?, name_bound(max)?, self.reverse)?,
+            RangeBy::Lex => lex_range_ranks(&entries, parse_lex_bound(min)?, parse_lex_bound(max)?, self.reverse)?,
         };
         let direction = if self.reverse { Direction::Reverse } else { Direction::Forward };
-        Ok(Stretch { tree: IN_ORDER, places: self.limited(range), direction })
+        Ok(EntryRange { tree: BY_SCORE, ranks: self.apply_limit(range), direction })
     }
 
-    fn limited(&self, Range { start, end }: Range<u64>) -> Range<u64> {
+    fn apply_limit(&self, Range { start, end }: Range<u64>) -> Range<u64> {
         let end = end.max(start);
         let Some((offset, count)) = self.limit else { return start..end };
         let Ok(offset) = u64::try_from(offset) else { return start..start };
@@ -182,8 +182,8 @@ impl<'a> Span<'a> {
 
 /// The options that the name of a range command implies.
 #[derive(Clone, Copy)]
-struct Fixed {
-    by: Option<By>,
+struct ImpliedOptions {
+    by: Option<RangeBy>,
     reverse: Option<bool>,
     /// WITHSCORES is allowed.
     replies: bool,
@@ -191,13 +191,13 @@ struct Fixed {
 
 /// Parses two bounds and the options that follow. Returns the range and whether WITHSCORES was
 /// given.
-fn parse_range(words: Request<'_>, fixed: Fixed) -> Result<(Span<'_>, bool), CommandError> {
+fn parse_range(args: Request<'_>, implied: ImpliedOptions) -> Result<(RangeSpec<'_>, bool), CommandError> {
     // An option that the command name or an earlier option has set must not be given again.
-    let (mut by, mut reverse, mut with_scores, mut limit) = (fixed.by, fixed.reverse, false, None);
-    let mut options = words.skip(2).iter();
-    while let Some(word) = options.next() {
-        match word.to_ascii_lowercase().as_slice() {
-            b"withscores" if fixed.replies => with_scores = true,
+    let (mut by, mut reverse, mut with_scores, mut limit) = (implied.by, implied.reverse, false, None);
+    let mut options = args.skip(2).iter();
+    while let Some(arg) = options.next() {
+        match arg.to_ascii_lowercase().as_slice() {
+            b"withscores" if implied.replies => with_scores = true,
             b"limit" => {
                 let [Some(offset), Some(count)] = [options.next(), options.next()] else {
                     return Err(CommandError::SYNTAX);
@@ -205,34 +205,34 @@ fn parse_range(words: Request<'_>, fixed: Fixed) -> Result<(Span<'_>, bool), Com
                 limit = Some((integer(offset)?, integer(count)?));
             }
             b"rev" if reverse.is_none() => reverse = Some(true),
-            b"byscore" if by.is_none() => by = Some(By::Score),
-            b"bylex" if by.is_none() => by = Some(By::Name),
+            b"byscore" if by.is_none() => by = Some(RangeBy::Score),
+            b"bylex" if by.is_none() => by = Some(RangeBy::Lex),
             _ => return Err(CommandError::SYNTAX),
         }
     }
-    let by = by.unwrap_or(By::Place);
-    if by == By::Place && limit.is_some_and(|(_, count)| count != -1) {
+    let by = by.unwrap_or(RangeBy::Rank);
+    if by == RangeBy::Rank && limit.is_some_and(|(_, count)| count != -1) {
         return Err(CommandError::fixed(
             "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
         ));
     }
-    if by == By::Name && with_scores {
+    if by == RangeBy::Lex && with_scores {
         return Err(CommandError::fixed("ERR syntax error, WITHSCORES not supported in combination with BYLEX"));
     }
-    let limit = limit.filter(|_| by != By::Place);
-    let span = Span { by, reverse: reverse.unwrap_or(false), ends: [words.arg(0), words.arg(1)], limit };
-    span.check()?;
-    Ok((span, with_scores))
+    let limit = limit.filter(|_| by != RangeBy::Rank);
+    let range_spec = RangeSpec { by, reverse: reverse.unwrap_or(false), bounds: [args.arg(0), args.arg(1)], limit };
+    range_spec.check()?;
+    Ok((range_spec, with_scores))
 }
 
-const MEMBERS: Shape =
-    Shape { head: |reply, len| reply.array(len), entry: |reply, key, _| reply.bulk(in_order(key).1) };
+const MEMBERS: ReplyShape =
+    ReplyShape { header: |reply, len| reply.array(len), entry: |reply, key, _| reply.bulk(decode_order_key(key).1) };
 
 /// Each member with its score.
-const WITH_SCORES: Shape = Shape {
-    head: |reply, len| reply.array(if !reply.form().is_resp3() { 2 * len } else { len }),
+const WITH_SCORES: ReplyShape = ReplyShape {
+    header: |reply, len| reply.array(if !reply.form().is_resp3() { 2 * len } else { len }),
     entry: |reply, key, _| {
-        let (score, member) = in_order(key);
+        let (score, member) = decode_order_key(key);
         reply_scored(member, score, reply);
     },
 };
@@ -247,84 +247,84 @@ fn reply_scored(member: &[u8], score: f64, reply: &mut Reply<'_>) {
 }
 
 /// Writes members and scores as a flat sequence, in both RESP versions.
-pub fn reply_flat(members: &Scored, reply: &mut Reply<'_>) {
+pub fn reply_flat(members: &ScoredMembers, reply: &mut Reply<'_>) {
     for (member, score) in members {
         reply.bulk(member);
         reply.double(*score);
     }
 }
 
-pub fn reply_all_scored(members: &Scored, with_scores: bool, reply: &mut Reply<'_>) {
+pub fn reply_all_scored(members: &ScoredMembers, with_scores: bool, reply: &mut Reply<'_>) {
     if !with_scores {
         reply.array(members.len());
         return members.iter().for_each(|(member, _)| reply.bulk(member));
     }
-    (WITH_SCORES.head)(reply, members.len());
+    (WITH_SCORES.header)(reply, members.len());
     members.iter().for_each(|(member, score)| reply_scored(member, *score, reply));
 }
 
 macro_rules! range_commands {
     ($($name:ident: $by:expr, $reverse:expr;)*) => {
-        $(pub fn $name<'a>(_: &Asker, request: Request<'a>) -> Wanted<'a> {
-            const FIXED: Fixed = Fixed { by: $by, reverse: $reverse, replies: true };
-            let (_, with_scores) = parse_range(request.skip(2), FIXED)?;
+        $(pub fn $name<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+            const IMPLIED: ImpliedOptions = ImpliedOptions { by: $by, reverse: $reverse, replies: true };
+            let (_, with_scores) = parse_range(request.skip(2), IMPLIED)?;
             let shape = if with_scores { WITH_SCORES } else { MEMBERS };
-            Work::stretch(request, SORTED_SET, |sorted, request| parse_range(request.skip(2), FIXED)?.0.find(sorted), shape)
+            Work::range(request, SORTED_SET, |sorted, request| parse_range(request.skip(2), IMPLIED)?.0.find(sorted), shape)
         })*
     };
 }
 
 range_commands! {
     zrange: None, None;
-    zrevrange: Some(By::Place), Some(true);
-    zrangebyscore: Some(By::Score), Some(false);
-    zrevrangebyscore: Some(By::Score), Some(true);
-    zrangebylex: Some(By::Name), Some(false);
-    zrevrangebylex: Some(By::Name), Some(true);
+    zrevrange: Some(RangeBy::Rank), Some(true);
+    zrangebyscore: Some(RangeBy::Score), Some(false);
+    zrevrangebyscore: Some(RangeBy::Score), Some(true);
+    zrangebylex: Some(RangeBy::Lex), Some(false);
+    zrevrangebylex: Some(RangeBy::Lex), Some(true);
 }
 
-fn count<'a>(_: &Asker, request: Request<'a>, by: By) -> Wanted<'a> {
-    Span::new(by, request.arg(2), request.arg(3)).check()?;
-    let find = |found: &Found<'_>, by, request: Request<'_>, reply: &mut Reply<'_>| {
-        found.with(SORTED_SET, |sorted| {
-            reply.integer(Span::new(by, request.arg(2), request.arg(3)).find(sorted)?.len() as i64);
+fn count<'a>(_: &CommandContext, request: Request<'a>, by: RangeBy) -> WorkResult<'a> {
+    RangeSpec::new(by, request.arg(2), request.arg(3)).check()?;
+    let find = |found: &KeyView<'_>, by, request: Request<'_>, reply: &mut Reply<'_>| {
+        found.with_collection(SORTED_SET, |zset| {
+            reply.integer(RangeSpec::new(by, request.arg(2), request.arg(3)).find(zset)?.len() as i64);
             Ok(())
         })
     };
-    let kept = KeptRequest::new(request);
-    Work::look(request.arg(1), move |found, reply| find(found, by, kept.request(), reply))
+    let owned_request = OwnedRequest::new(request);
+    Work::inspect(request.arg(1), move |found, reply| find(found, by, owned_request.request(), reply))
 }
 
-pub fn zcount<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    count(asker, request, By::Score)
+pub fn zcount<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    count(ctx, request, RangeBy::Score)
 }
 
-pub fn zlexcount<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    count(asker, request, By::Name)
+pub fn zlexcount<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    count(ctx, request, RangeBy::Lex)
 }
 
 /// Returns the members in a range, with their scores.
-fn members_of(sorted: &Collection<'_>, stretch: &Stretch) -> Result<Scored, Error> {
-    let mut members = Scored::new();
-    sorted.tree(stretch.tree)?.walk(stretch.places.clone(), stretch.direction, |key, _| {
-        let (score, member) = in_order(key);
+fn members_of(zset: &Collection<'_>, entry_range: &EntryRange) -> Result<ScoredMembers, Error> {
+    let mut members = ScoredMembers::new();
+    zset.tree(entry_range.tree)?.walk(entry_range.ranks.clone(), entry_range.direction, |key, _| {
+        let (score, member) = decode_order_key(key);
         members.push((member.to_vec(), score));
         true
     })?;
     Ok(members)
 }
 
-pub fn zrangestore<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    const FIXED: Fixed = Fixed { by: None, reverse: None, replies: false };
-    parse_range(request.skip(3), FIXED)?;
-    let (keyspace, tells, kept) = (asker.keyspace(), asker.tells(), KeptRequest::new(request));
-    Work::step_adding(vec![request.arg(1), request.arg(2)], move |tx| {
-        let request = kept.request();
-        let members = Found::of(tx, keyspace, request.arg(2))?.with(SORTED_SET, |sorted| {
-            let stretch = parse_range(request.skip(3), FIXED)?.0.find(sorted)?;
-            Ok(members_of(sorted, &stretch)?)
+pub fn zrangestore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    const IMPLIED: ImpliedOptions = ImpliedOptions { by: None, reverse: None, replies: false };
+    parse_range(request.skip(3), IMPLIED)?;
+    let (keyspace, notifies, owned_request) = (ctx.keyspace(), ctx.notifies(), OwnedRequest::new(request));
+    Work::atomic_unblocking(vec![request.arg(1), request.arg(2)], move |tx| {
+        let request = owned_request.request();
+        let members = KeyView::new(tx, keyspace, request.arg(2))?.with_collection(SORTED_SET, |zset| {
+            let entry_range = parse_range(request.skip(3), IMPLIED)?.0.find(zset)?;
+            Ok(members_of(zset, &entry_range)?)
         });
-        whole(members.and_then(|members| store(tx, keyspace, request.arg(1), "zrangestore", &members, tells)))
+        lift_engine_error(members.and_then(|members| store(tx, keyspace, request.arg(1), "zrangestore", &members, notifies)))
     })
 }
 
@@ -334,41 +334,41 @@ pub fn store(
     keyspace: Keyspace,
     key: &[u8],
     event: &'static str,
-    members: &Scored,
-    tells: bool,
-) -> Result<(Answer, Vec<Told>), CommandError> {
-    let mut cell = Cell::new(tx, keyspace, key, tells);
-    cell.replace(SORTED_SET, event, |sorted| fill(sorted, members))?;
-    let told = cell.into_told().into_iter().chain([Told::grown(keyspace, key)]);
-    Ok((Answer::Integer(members.len() as i64), told.collect()))
+    members: &ScoredMembers,
+    notifies: bool,
+) -> Result<(Response, Vec<Notification>), CommandError> {
+    let mut cell = KeyCell::new(tx, keyspace, key, notifies);
+    cell.replace(SORTED_SET, event, |zset| fill(zset, members))?;
+    let notifications = cell.into_notification().into_iter().chain([Notification::key_ready(keyspace, key)]);
+    Ok((Response::Integer(members.len() as i64), notifications.collect()))
 }
 
-fn remove_range<'a>(_: &Asker, request: Request<'a>, by: By, event: &'static str) -> Wanted<'a> {
-    Span::new(by, request.arg(2), request.arg(3)).check()?;
-    let kept = KeptRequest::new(request);
+fn remove_range<'a>(_: &CommandContext, request: Request<'a>, by: RangeBy, event: &'static str) -> WorkResult<'a> {
+    RangeSpec::new(by, request.arg(2), request.arg(3)).check()?;
+    let owned_request = OwnedRequest::new(request);
     Work::update_collection(request.arg(1), move |cell| {
-        let request = kept.request();
-        let members = cell.found()?.with(SORTED_SET, |sorted| {
-            let stretch = Span::new(by, request.arg(2), request.arg(3)).find(sorted)?;
-            Ok(members_of(sorted, &stretch)?)
+        let request = owned_request.request();
+        let members = cell.found()?.with_collection(SORTED_SET, |zset| {
+            let entry_range = RangeSpec::new(by, request.arg(2), request.arg(3)).find(zset)?;
+            Ok(members_of(zset, &entry_range)?)
         })?;
-        cell.edit(SORTED_SET, event, |sorted| {
-            members.iter().try_for_each(|(member, _)| remove(sorted, member).map(drop))?;
-            Ok(Answer::Integer(members.len() as i64))
+        cell.edit(SORTED_SET, event, |zset| {
+            members.iter().try_for_each(|(member, _)| remove(zset, member).map(drop))?;
+            Ok(Response::Integer(members.len() as i64))
         })
     })
 }
 
-pub fn zremrangebyrank<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    remove_range(asker, request, By::Place, "zremrangebyrank")
+pub fn zremrangebyrank<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    remove_range(ctx, request, RangeBy::Rank, "zremrangebyrank")
 }
 
-pub fn zremrangebyscore<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    remove_range(asker, request, By::Score, "zremrangebyscore")
+pub fn zremrangebyscore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    remove_range(ctx, request, RangeBy::Score, "zremrangebyscore")
 }
 
-pub fn zremrangebylex<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    remove_range(asker, request, By::Name, "zremrangebylex")
+pub fn zremrangebylex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    remove_range(ctx, request, RangeBy::Lex, "zremrangebylex")
 }
 
 #[cfg(test)]
@@ -376,13 +376,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_count_on_the_way() {
-        let limited = |reverse, limit, range| Span { limit, reverse, ..Span::new(By::Score, b"", b"") }.limited(range);
-        assert_eq!(limited(false, None, 3..9), 3..9);
-        assert_eq!(limited(false, Some((1, 2)), 3..9), 4..6);
-        assert_eq!(limited(true, Some((1, 2)), 3..9), 6..8);
-        assert_eq!(limited(false, Some((2, -1)), 3..9), 5..9);
-        assert_eq!(limited(true, Some((50, 2)), 3..9).count(), 0);
-        assert_eq!(limited(false, Some((-1, 2)), 3..9).count(), 0);
+    fn limit_applies_in_iteration_order() {
+        let apply_limit = |reverse, limit, range| RangeSpec { limit, reverse, ..RangeSpec::new(RangeBy::Score, b"", b"") }.apply_limit(range);
+        assert_eq!(apply_limit(false, None, 3..9), 3..9);
+        assert_eq!(apply_limit(false, Some((1, 2)), 3..9), 4..6);
+        assert_eq!(apply_limit(true, Some((1, 2)), 3..9), 6..8);
+        assert_eq!(apply_limit(false, Some((2, -1)), 3..9), 5..9);
+        assert_eq!(apply_limit(true, Some((50, 2)), 3..9).count(), 0);
+        assert_eq!(apply_limit(false, Some((-1, 2)), 3..9).count(), 0);
     }
 }

@@ -40,11 +40,11 @@ fn may_have_open_brace(key: &[u8]) -> bool {
     const BRACES: u64 = u64::from_ne_bytes([b'{'; 8]);
     let (chunks, rest) = key.as_chunks();
     // Subtracting 1 from a zero byte sets its highest bit.
-    let is_in = |chunk: &[u8; 8]| {
+    let has_brace = |chunk: &[u8; 8]| {
         let zero_where_open = u64::from_ne_bytes(*chunk) ^ BRACES;
         zero_where_open.wrapping_sub(ONES) & !zero_where_open & (ONES << 7) != 0
     };
-    chunks.iter().any(is_in) || !rest.is_empty() && key.last_chunk().map_or_else(|| rest.contains(&b'{'), is_in)
+    chunks.iter().any(has_brace) || !rest.is_empty() && key.last_chunk().map_or_else(|| rest.contains(&b'{'), has_brace)
 }
 
 pub fn token_of(key: &[u8]) -> Token {
@@ -81,7 +81,7 @@ pub struct Ring {
 }
 
 /// Buckets per node. Most buckets then hold no node, which makes the lookup's branch predictable.
-const STRETCHES: usize = 4;
+const BUCKETS_PER_NODE: usize = 4;
 
 impl Ring {
     pub fn new(shards: u16, vnodes: u16) -> Ring {
@@ -90,7 +90,7 @@ impl Ring {
         let first = nodes[0].1;
         let runs = nodes.chunk_by(|one, next| one.1 == next.1);
         let nodes: Vec<_> = runs.filter_map(|run| run.last().copied()).collect();
-        let bits = (nodes.len() * STRETCHES).next_power_of_two().trailing_zeros();
+        let bits = (nodes.len() * BUCKETS_PER_NODE).next_power_of_two().trailing_zeros();
         let shift = 64 - bits;
         let starts = (0..1u64 << bits)
             .map(|upper| nodes.partition_point(|(token, _)| token.0 < upper << shift) as u32)
@@ -170,7 +170,7 @@ mod tests {
     const FROZEN_OWNERS: [u16; 24] = [0, 4, 1, 0, 1, 4, 0, 3, 4, 1, 0, 4, 1, 1, 0, 2, 1, 0, 2, 1, 3, 0, 2, 0];
 
     #[test]
-    fn another_shard_count_moves_only_what_it_must() {
+    fn resharding_moves_only_the_keys_of_added_or_removed_shards() {
         let keys: Vec<Vec<u8>> = (0..100_000u32).map(|i| format!("key:{i:012}").into_bytes()).collect();
         for (from, to) in [(1u16, 2u16), (2, 3), (4, 5), (5, 4), (8, 16), (16, 15)] {
             let (before, after) = (Ring::new(from, VNODES), Ring::new(to, VNODES));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_get_about_equal_parts() {
+    fn shards_get_about_equal_shares() {
         for shards in [2u16, 3, 8, 16] {
             let ring = Ring::new(shards, VNODES);
             let mut counts = vec![0u32; usize::from(shards)];
@@ -210,7 +210,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_table_of_starts_agrees_with_a_plain_search(token: u64, shards in 1u16..20, vnodes in 1u16..40) {
+        fn the_bucket_lookup_agrees_with_a_linear_search(token: u64, shards in 1u16..20, vnodes in 1u16..40) {
             let ring = Ring::new(shards, vnodes);
             let nodes = all_nodes(shards, vnodes);
             let plain = nodes.iter().find(|(node, _)| node.0 >= token).unwrap_or(&nodes[0]).1;

@@ -9,8 +9,8 @@ use corering_base::error::{Error, Result};
 use corering_format::page::{Child, PAGE_HEAD, Page, PageEntry, PageRef};
 
 use super::edit::page_bytes;
-use super::held::HeldPages;
-use super::tree::{Pages, child_of, entries_below, load, missing, towards};
+use super::working_copy::PageCache;
+use super::tree::{Pages, child_of, entries_below, load, missing_page_error, child_for_key};
 
 /// Minimum entries in each half of a split inner page, however large they are. With fewer, the tree
 /// would grow without bound.
@@ -18,10 +18,10 @@ const CHILDREN_MIN: usize = 2;
 
 /// Identifies an existing entry, or where to insert one.
 #[derive(Clone, Copy)]
-pub(super) enum Place<'k> {
+pub(super) enum Locator<'k> {
     Key(&'k [u8]),
     /// The number of entries before it.
-    After(u64),
+    Rank(u64),
 }
 
 pub(super) enum Change<'v> {
@@ -35,25 +35,25 @@ pub(super) enum Change<'v> {
 }
 
 /// The result of changing one entry.
-pub(super) struct Done {
+pub(super) struct ChangeOutcome {
     /// The replaced or removed value, if requested.
     pub before: Option<Vec<u8>>,
     /// An entry's value was replaced.
     replaced: bool,
-    grew: i64,
+    count_delta: i64,
     /// Whether the change was at an end of its page, where the next changes are likely to follow.
     edge: Edge,
 }
 
-impl Done {
-    const NOTHING: Done = Done { before: None, replaced: false, grew: 0, edge: Edge::Inside };
+impl ChangeOutcome {
+    const NOTHING: ChangeOutcome = ChangeOutcome { before: None, replaced: false, count_delta: 0, edge: Edge::Inside };
 
-    fn grown(edge: Edge) -> Done {
-        Done { grew: 1, edge, ..Done::NOTHING }
+    fn inserted(edge: Edge) -> ChangeOutcome {
+        ChangeOutcome { count_delta: 1, edge, ..ChangeOutcome::NOTHING }
     }
 
-    pub fn did_something(&self) -> bool {
-        self.replaced || self.grew != 0
+    pub fn is_change(&self) -> bool {
+        self.replaced || self.count_delta != 0
     }
 }
 
@@ -65,14 +65,14 @@ enum Edge {
 }
 
 /// The stored pages, overlaid with the modified ones.
-pub(super) struct Changed<'a> {
+pub(super) struct TreeEditor<'a> {
     pub pages: &'a dyn Pages,
-    pub held: HeldPages,
+    pub cache: PageCache,
 }
 
-impl Pages for Changed<'_> {
+impl Pages for TreeEditor<'_> {
     fn page(&self, number: u64) -> Result<Option<&[u8]>> {
-        match self.held.get(number) {
+        match self.cache.get(number) {
             Some(page) => Ok(page.map(|page| page.view().bytes())),
             None => self.pages.page(number),
         }
@@ -85,7 +85,7 @@ impl Pages for Changed<'_> {
 
 /// An entry's index in its page, and its byte range.
 #[derive(Clone, Copy)]
-struct Spot {
+struct EntrySpan {
     index: usize,
     start: usize,
     end: usize,
@@ -93,58 +93,58 @@ struct Spot {
 
 /// The entry that the descent follows in one inner page.
 #[derive(Clone, Copy)]
-pub(super) struct Turn {
-    spot: Spot,
+pub(super) struct PathStep {
+    span: EntrySpan,
     child: Child,
 }
 
-impl Changed<'_> {
+impl TreeEditor<'_> {
     /// Changes one entry of the tree with this root page.
-    pub fn edit_tree(&mut self, root: &mut Page, place: Place<'_>, change: Change<'_>) -> Result<Done> {
-        let mut way = std::mem::take(&mut self.held.way);
-        way.clear();
-        let (mut page, mut place) = (&mut *root, place);
+    pub fn edit_tree(&mut self, root: &mut Page, locator: Locator<'_>, change: Change<'_>) -> Result<ChangeOutcome> {
+        let mut path = std::mem::take(&mut self.cache.path);
+        path.clear();
+        let (mut page, mut locator) = (&mut *root, locator);
         while page.view().level() > 0 {
-            let (above, turn) = (page.view().level(), turn_for(self.pages, page.view(), &mut place)?);
-            way.push(turn);
-            page = self.held.bring(turn.child.number, above, self.pages)?;
+            let (parent_level, step) = (page.view().level(), find_child(self.pages, page.view(), &mut locator)?);
+            path.push(step);
+            page = self.cache.load_page(step.child.number, parent_level, self.pages)?;
         }
-        let done = edit_leaf(page, place, change);
-        if done.did_something() {
-            let is_fit = fits(page.view(), done.grew);
-            let edge = self.go_up(root, &way, &done, is_fit)?;
-            self.settle(root, edge)?;
+        let outcome = edit_leaf(page, locator, change);
+        if outcome.is_change() {
+            let is_balanced = is_within_bounds(page.view(), outcome.count_delta);
+            let edge = self.update_ancestors(root, &path, &outcome, is_balanced)?;
+            self.rebalance_root(root, edge)?;
         }
-        self.held.way = way;
-        self.held.let_large_go();
-        Ok(done)
+        self.cache.path = path;
+        self.cache.evict_large_pages();
+        Ok(outcome)
     }
 
     /// Propagates an in-place change of the page at the end of `path` to its ancestors, as far as
     /// their bytes change.
-    fn go_up(&mut self, root: &mut Page, mut way: &[Turn], done: &Done, mut is_fit: bool) -> Result<Edge> {
-        let (grew, mut edge, mut level) = (done.grew, done.edge, 0);
+    fn update_ancestors(&mut self, root: &mut Page, mut path: &[PathStep], outcome: &ChangeOutcome, mut is_balanced: bool) -> Result<Edge> {
+        let (count_delta, mut edge, mut level) = (outcome.count_delta, outcome.edge, 0);
         // First the pages that must be split, merged or removed.
-        while !is_fit && let Some((&Turn { spot, child }, above)) = way.split_last() {
-            (way, level) = (above, level + 1);
+        while !is_balanced && let Some((&PathStep { span, child }, ancestors)) = path.split_last() {
+            (path, level) = (ancestors, level + 1);
             let lower = self.take(child.number, level)?;
-            let number = way.last().map(|turn| turn.child.number);
+            let number = path.last().map(|step| step.child.number);
             let mut page = match number {
                 Some(number) => self.take(number, level + 1)?,
                 None => std::mem::take(root),
             };
-            let (count, became_small) = (page.view().count(), grew < 0 && is_small(lower.view()));
+            let (count, became_small) = (page.view().count(), count_delta < 0 && is_small(lower.view()));
             let mut rewrote =
-                self.put_back(&mut page, spot, child, child.entries.saturating_add_signed(grew), lower, edge);
-            let joined = if became_small { self.join_small(&mut page, spot.index) } else { Ok(false) };
+                self.store_child(&mut page, span, child, child.entries.saturating_add_signed(count_delta), lower, edge);
+            let joined = if became_small { self.merge_if_small(&mut page, span.index) } else { Ok(false) };
             edge = match edge {
-                Edge::Start if spot.index == 0 => Edge::Start,
-                Edge::End if spot.index + 1 == count => Edge::End,
+                Edge::Start if span.index == 0 => Edge::Start,
+                Edge::End if span.index + 1 == count => Edge::End,
                 _ => Edge::Inside,
             };
-            is_fit = fits(page.view(), grew);
+            is_balanced = is_within_bounds(page.view(), count_delta);
             match number {
-                Some(number) => self.held.keep(number, page),
+                Some(number) => self.cache.put_back(number, page),
                 None => *root = page,
             }
             rewrote |= joined?;
@@ -153,85 +153,85 @@ impl Changed<'_> {
             }
         }
         // The remaining ancestors keep their size; only their entry counts change.
-        if let Some(last) = way.last() {
-            self.held.touch(last.child.number);
+        if let Some(last) = path.last() {
+            self.cache.mark_dirty(last.child.number);
         }
-        while grew != 0
-            && let Some((&Turn { spot, child }, above)) = way.split_last()
+        while count_delta != 0
+            && let Some((&PathStep { span, child }, ancestors)) = path.split_last()
         {
-            way = above;
-            let page = way.last().map_or(&mut *root, |turn| self.held.touch(turn.child.number));
-            page.overwrite(spot.end, &Child { entries: child.entries.saturating_add_signed(grew), ..child }.encode());
+            path = ancestors;
+            let page = path.last().map_or(&mut *root, |step| self.cache.mark_dirty(step.child.number));
+            page.overwrite(span.end, &Child { entries: child.entries.saturating_add_signed(count_delta), ..child }.encode());
         }
         Ok(edge)
     }
 
     /// Removes the entries with these ranks from the tree with this root page.
-    pub fn cut_tree(&mut self, root: &mut Page, places: Range<u64>) -> Result<()> {
-        self.cut(root, places)?;
-        self.settle(root, Edge::Inside)
+    pub fn remove_range(&mut self, root: &mut Page, ranks: Range<u64>) -> Result<()> {
+        self.remove_from_subtree(root, ranks)?;
+        self.rebalance_root(root, Edge::Inside)
     }
 
-    fn load(&self, number: u64, above: u8) -> Result<Page> {
-        load(self, number, above).map(PageRef::to_page)
+    fn load(&self, number: u64, parent_level: u8) -> Result<Page> {
+        load(self, number, parent_level).map(PageRef::to_page)
     }
 
     /// Takes a page out for modification. The caller must put it back.
-    fn take(&mut self, number: u64, above: u8) -> Result<Page> {
-        match self.held.take(number, above) {
-            Some(page) => page.ok_or_else(|| missing(self, number)),
-            None => self.load(number, above),
+    fn take(&mut self, number: u64, parent_level: u8) -> Result<Page> {
+        match self.cache.take(number, parent_level) {
+            Some(page) => page.ok_or_else(|| missing_page_error(self, number)),
+            None => self.load(number, parent_level),
         }
     }
 
     /// Stores a modified child of `page` that now has `entries` entries. An oversized child is
     /// split, and an empty one is removed. Returns whether `page` changed.
-    fn put_back(&mut self, page: &mut Page, spot: Spot, child: Child, entries: u64, lower: Page, edge: Edge) -> bool {
+    fn store_child(&mut self, page: &mut Page, span: EntrySpan, child: Child, entries: u64, lower: Page, edge: Edge) -> bool {
         if lower.view().count() == 0 {
-            self.held.free(child.number);
-            page.remove(spot.start..spot.end, 1);
+            self.cache.free(child.number);
+            page.remove(span.start..span.end, 1);
             return true;
         }
         if !is_large(lower.view()) {
-            self.held.write(child.number, lower);
+            self.cache.write(child.number, lower);
             if entries != child.entries {
-                page.overwrite(spot.end, &Child { entries, ..child }.encode());
+                page.overwrite(span.end, &Child { entries, ..child }.encode());
             }
             return entries != child.entries;
         }
         let mut parts = Vec::new();
-        divide(lower, edge, &mut parts);
+        split_page(lower, edge, &mut parts);
         let mut parts = parts.into_iter();
         let Some(first) = parts.next() else { return false };
-        page.overwrite(spot.end, &Child { entries: entries_below(first.view()), ..child }.encode());
-        let (mut at, mut behind) = (spot.end, first);
+        page.overwrite(span.end, &Child { entries: entries_below(first.view()), ..child }.encode());
+        let (mut at, mut previous) = (span.end, first);
         let mut number = child.number;
         for part in parts {
-            let separator = separator(behind.view(), part.view());
+            let separator = separator(previous.view(), part.view());
             let entries = entries_below(part.view());
-            self.held.write(number, std::mem::replace(&mut behind, part));
-            self.held.next += 1;
-            number = self.held.next;
+            self.cache.write(number, std::mem::replace(&mut previous, part));
+            self.cache.next += 1;
+            number = self.cache.next;
             let len = page.view().byte_len();
             page.insert(at, &separator, &Child { number, entries }.encode());
             at += page.view().byte_len() - len;
         }
-        self.held.write(number, behind);
+        self.cache.write(number, previous);
         true
     }
 
     /// Merges the child at `index` with a sibling if it has become small. Returns whether it did.
-    fn join_small(&mut self, page: &mut Page, index: usize) -> Result<bool> {
+    fn merge_if_small(&mut self, page: &mut Page, index: usize) -> Result<bool> {
         let count = page.view().count();
         let right = if index + 1 < count { index + 1 } else { count.saturating_sub(1) };
         let Some(left) = right.checked_sub(1) else { return Ok(false) };
         let entries: Vec<_> = page.view().entries().skip(left).take(2).collect();
         let [one, other] = entries[..] else { return Ok(false) };
         let (into, from) = (child_of(self, one)?, child_of(self, other)?);
-        let above = page.view().level();
-        let (left_page, right_page) = (load(self, into.number, above)?, load(self, from.number, above)?);
-        let together = left_page.byte_len() + right_page.byte_len();
-        if !(is_small(left_page) || is_small(right_page)) || together > joined_bytes(left_page.level()) {
+        let parent_level = page.view().level();
+        let (left_page, right_page) = (load(self, into.number, parent_level)?, load(self, from.number, parent_level)?);
+        let merged_len = left_page.byte_len() + right_page.byte_len();
+        if !(is_small(left_page) || is_small(right_page)) || merged_len > merged_bytes_max(left_page.level()) {
             return Ok(false);
         }
         let mut joined = left_page.to_page();
@@ -251,15 +251,15 @@ impl Changed<'_> {
         let (end, gone) = (one.end, other.start..other.end);
         page.remove(gone, 1);
         page.overwrite(end, &child.encode());
-        self.held.free(from.number);
-        self.held.write(into.number, joined);
+        self.cache.free(from.number);
+        self.cache.write(into.number, joined);
         Ok(true)
     }
 
     /// Removes the entries with these ranks from the subtree of `page`.
-    fn cut(&mut self, page: &mut Page, places: Range<u64>) -> Result<()> {
+    fn remove_from_subtree(&mut self, page: &mut Page, ranks: Range<u64>) -> Result<()> {
         if page.view().level() == 0 {
-            let (from, count) = (places.start as usize, (places.end - places.start) as usize);
+            let (from, count) = (ranks.start as usize, (ranks.end - ranks.start) as usize);
             let mut gone = page.view().entries().skip(from).take(count);
             if let Some(first) = gone.next() {
                 let end = gone.last().map_or(first.end, |last| last.end);
@@ -270,56 +270,56 @@ impl Changed<'_> {
         let (mut touched, mut start) = (Vec::new(), 0);
         for (index, entry) in page.view().entries().enumerate() {
             let child = child_of(self, entry)?;
-            let (from, to) = (places.start.max(start), places.end.min(start + child.entries));
+            let (from, to) = (ranks.start.max(start), ranks.end.min(start + child.entries));
             if from < to {
-                touched.push((Spot { index, start: entry.start, end: entry.end }, child, from - start..to - start));
+                touched.push((EntrySpan { index, start: entry.start, end: entry.end }, child, from - start..to - start));
             }
             start += child.entries;
         }
-        let first = touched.first().map_or(0, |(spot, ..)| spot.index);
-        let above = page.view().level();
+        let first = touched.first().map_or(0, |(span, ..)| span.index);
+        let parent_level = page.view().level();
         // Go backwards, so that the offsets of the earlier entries stay valid.
-        for (spot, child, places) in touched.into_iter().rev() {
-            let gone = places.end - places.start;
+        for (span, child, ranks) in touched.into_iter().rev() {
+            let gone = ranks.end - ranks.start;
             if gone == child.entries {
-                self.free_all(child.number, above)?;
-                page.remove(spot.start..spot.end, 1);
+                self.free_subtree(child.number, parent_level)?;
+                page.remove(span.start..span.end, 1);
             } else {
-                let mut lower = self.take(child.number, above)?;
-                self.cut(&mut lower, places)?;
-                self.put_back(page, spot, child, child.entries - gone, lower, Edge::Inside);
+                let mut lower = self.take(child.number, parent_level)?;
+                self.remove_from_subtree(&mut lower, ranks)?;
+                self.store_child(page, span, child, child.entries - gone, lower, Edge::Inside);
             }
         }
-        self.join_small(page, first)?;
-        self.join_small(page, first.saturating_sub(1)).map(drop)
+        self.merge_if_small(page, first)?;
+        self.merge_if_small(page, first.saturating_sub(1)).map(drop)
     }
 
     /// Marks all descendants of this page as dirty.
-    pub fn take_all_below(&mut self, page: PageRef<'_>) -> Result<()> {
-        let above = page.level();
-        for entry in page.entries().filter(|_| above > 0) {
+    pub fn mark_subtree_dirty(&mut self, page: PageRef<'_>) -> Result<()> {
+        let parent_level = page.level();
+        for entry in page.entries().filter(|_| parent_level > 0) {
             let number = child_of(self, entry)?.number;
-            let lower = self.load(number, above)?;
-            self.take_all_below(lower.view())?;
-            self.held.write(number, lower);
+            let lower = self.load(number, parent_level)?;
+            self.mark_subtree_dirty(lower.view())?;
+            self.cache.write(number, lower);
         }
         Ok(())
     }
 
-    fn free_all(&mut self, number: u64, above: u8) -> Result<()> {
-        if above > 1 {
-            let page = self.load(number, above)?;
+    fn free_subtree(&mut self, number: u64, parent_level: u8) -> Result<()> {
+        if parent_level > 1 {
+            let page = self.load(number, parent_level)?;
             for entry in page.view().entries() {
-                self.free_all(child_of(self, entry)?.number, above - 1)?;
+                self.free_subtree(child_of(self, entry)?.number, parent_level - 1)?;
             }
         }
-        self.held.free(number);
+        self.cache.free(number);
         Ok(())
     }
 
     /// Restores the root's invariants: an empty root becomes a leaf, a single child that is small
     /// enough replaces it, and an oversized root is split.
-    fn settle(&mut self, root: &mut Page, edge: Edge) -> Result<()> {
+    fn rebalance_root(&mut self, root: &mut Page, edge: Edge) -> Result<()> {
         while root.view().level() > 0 {
             let Some(only) = root.view().entries().next() else {
                 *root = Page::new(0);
@@ -330,10 +330,10 @@ impl Changed<'_> {
             }
             let number = child_of(self, only)?.number;
             let lower = self.load(number, root.view().level())?;
-            if lower.view().byte_len() > joined_bytes(lower.view().level()) {
+            if lower.view().byte_len() > merged_bytes_max(lower.view().level()) {
                 break;
             }
-            self.held.free(number);
+            self.cache.free(number);
             *root = lower;
         }
         if !is_large(root.view()) {
@@ -341,15 +341,15 @@ impl Changed<'_> {
         }
         let mut parts = Vec::new();
         let level = root.view().level() + 1;
-        divide(std::mem::replace(root, Page::new(level)), edge, &mut parts);
+        split_page(std::mem::replace(root, Page::new(level)), edge, &mut parts);
         // The first child covers all keys before the other separators.
         let mut separators = vec![Vec::new()];
         separators.extend(parts.iter().zip(&parts[1..]).map(|(one, next)| separator(one.view(), next.view())));
         for (part, separator) in parts.into_iter().zip(separators) {
             let entries = entries_below(part.view());
-            self.held.next += 1;
-            self.held.write(self.held.next, part);
-            root.push(&separator, &Child { number: self.held.next, entries }.encode());
+            self.cache.next += 1;
+            self.cache.write(self.cache.next, part);
+            root.push(&separator, &Child { number: self.cache.next, entries }.encode());
         }
         Ok(())
     }
@@ -358,22 +358,22 @@ impl Changed<'_> {
 /// Finds the child of an inner page that contains `locator`, and makes a rank relative to that
 /// child.
 #[inline(always)]
-fn turn_for(pages: &dyn Pages, page: PageRef<'_>, place: &mut Place<'_>) -> Result<Turn> {
-    let turn = |index, entry: PageEntry<'_>| {
-        child_of(pages, entry).map(|child| Turn { spot: Spot { index, start: entry.start, end: entry.end }, child })
+fn find_child(pages: &dyn Pages, page: PageRef<'_>, locator: &mut Locator<'_>) -> Result<PathStep> {
+    let step = |index, entry: PageEntry<'_>| {
+        child_of(pages, entry).map(|child| PathStep { span: EntrySpan { index, start: entry.start, end: entry.end }, child })
     };
-    match place {
-        Place::Key(key) => {
-            if let Some((index, entry)) = towards(page, key) {
-                return turn(index, entry);
+    match locator {
+        Locator::Key(key) => {
+            if let Some((index, entry)) = child_for_key(page, key) {
+                return step(index, entry);
             }
         }
-        Place::After(left) => {
+        Locator::Rank(left) => {
             let last = page.count().saturating_sub(1);
             for (index, entry) in page.entries().enumerate() {
                 match entry.child() {
                     Some(child) if *left >= child.entries && index != last => *left -= child.entries,
-                    _ => return turn(index, entry),
+                    _ => return step(index, entry),
                 }
             }
         }
@@ -383,8 +383,8 @@ fn turn_for(pages: &dyn Pages, page: PageRef<'_>, place: &mut Place<'_>) -> Resu
 
 /// Whether a page needs no split, merge or removal after its subtree's entry count changed by
 /// `count_delta`.
-fn fits(page: PageRef<'_>, grew: i64) -> bool {
-    page.count() > 0 && !is_large(page) && (grew >= 0 || !is_small(page))
+fn is_within_bounds(page: PageRef<'_>, count_delta: i64) -> bool {
+    page.count() > 0 && !is_large(page) && (count_delta >= 0 || !is_small(page))
 }
 
 /// The separator key between a page and its left sibling. For leaves, it is the shortest sufficient
@@ -397,29 +397,29 @@ fn separator(before: PageRef<'_>, page: PageRef<'_>) -> Vec<u8> {
     first[..len].to_vec()
 }
 
-fn edit_leaf(page: &mut Page, place: Place<'_>, mut change: Change<'_>) -> Done {
+fn edit_leaf(page: &mut Page, locator: Locator<'_>, mut change: Change<'_>) -> ChangeOutcome {
     let count = page.view().count();
-    let (index, next) = match place {
-        Place::Key(key) => page.view().seek(key),
-        Place::After(left) => (left as usize, page.view().entries().nth(left as usize)),
+    let (index, next) = match locator {
+        Locator::Key(key) => page.view().seek(key),
+        Locator::Rank(left) => (left as usize, page.view().entries().nth(left as usize)),
     };
     let at = next.map_or_else(|| page.view().byte_len(), |entry| entry.start);
-    let found = next.filter(|entry| !matches!(place, Place::Key(key) if entry.key != key));
+    let found = next.filter(|entry| !matches!(locator, Locator::Key(key) if entry.key != key));
     let edge = |count: usize| match index {
         _ if index + 1 >= count => Edge::End,
         0 => Edge::Start,
         _ => Edge::Inside,
     };
-    let tells = !matches!(change, Change::PutIf(..));
-    if let Change::PutIf(value, wants) = change {
-        if !wants(found.map(|entry| entry.value)) {
-            return Done::NOTHING;
+    let returns_old_value = !matches!(change, Change::PutIf(..));
+    if let Change::PutIf(value, predicate) = change {
+        if !predicate(found.map(|entry| entry.value)) {
+            return ChangeOutcome::NOTHING;
         }
         change = Change::Put(value);
     }
     match (change, found) {
         (Change::Put(value) | Change::PutIf(value, _), Some(entry)) => {
-            let (end, before) = (entry.end, tells.then(|| entry.value.to_vec()));
+            let (end, before) = (entry.end, returns_old_value.then(|| entry.value.to_vec()));
             if entry.value.len() == value.len() {
                 page.overwrite(end, value);
             } else {
@@ -427,22 +427,22 @@ fn edit_leaf(page: &mut Page, place: Place<'_>, mut change: Change<'_>) -> Done 
                 page.remove(at..end, 1);
                 page.insert(at, &key, value);
             }
-            Done { before, replaced: true, ..Done::NOTHING }
+            ChangeOutcome { before, replaced: true, ..ChangeOutcome::NOTHING }
         }
         (Change::Remove, Some(entry)) => {
             let (end, before) = (entry.end, entry.value.to_vec());
             page.remove(at..end, 1);
-            Done { before: Some(before), grew: -1, ..Done::NOTHING }
+            ChangeOutcome { before: Some(before), count_delta: -1, ..ChangeOutcome::NOTHING }
         }
-        (Change::Remove, None) => Done::NOTHING,
+        (Change::Remove, None) => ChangeOutcome::NOTHING,
         (Change::Insert(value), _) => {
             page.insert(at, &[], value);
-            Done::grown(edge(count + 1))
+            ChangeOutcome::inserted(edge(count + 1))
         }
         (Change::Put(value) | Change::PutIf(value, _), None) => {
-            let key = if let Place::Key(key) = place { key } else { &[] };
+            let key = if let Locator::Key(key) = locator { key } else { &[] };
             page.insert(at, key, value);
-            Done::grown(edge(count + 1))
+            ChangeOutcome::inserted(edge(count + 1))
         }
     }
 }
@@ -452,7 +452,7 @@ fn is_small(page: PageRef<'_>) -> bool {
     page.byte_len() < page_bytes(page.level()) / 4
 }
 
-fn joined_bytes(level: u8) -> usize {
+fn merged_bytes_max(level: u8) -> usize {
     page_bytes(level) * 3 / 4
 }
 
@@ -463,7 +463,7 @@ fn is_large(page: PageRef<'_>) -> bool {
 
 /// Splits an oversized page in the middle, or at the end where it grows, so that sequential inserts
 /// produce full pages.
-fn divide(mut page: Page, edge: Edge, parts: &mut Vec<Page>) {
+fn split_page(mut page: Page, edge: Edge, parts: &mut Vec<Page>) {
     if !is_large(page.view()) {
         return parts.push(page);
     }
@@ -477,6 +477,6 @@ fn divide(mut page: Page, edge: Edge, parts: &mut Vec<Page>) {
     let index = index.clamp(min, view.count() - min);
     let at = view.start_of(index);
     let rest = page.split_off(at, index);
-    divide(page, Edge::Inside, parts);
-    divide(rest, Edge::Inside, parts);
+    split_page(page, Edge::Inside, parts);
+    split_page(rest, Edge::Inside, parts);
 }

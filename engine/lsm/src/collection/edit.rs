@@ -7,12 +7,12 @@
 use std::ops::Range;
 
 use corering_base::error::Result;
-use corering_format::edits::{Act, ActReader};
+use corering_format::edits::{EditOp, EditOpReader};
 use corering_format::page::{Generation, Page, Root, TREES_MAX};
 
 use super::Collection;
-use super::change::{Change, Changed, Place};
-use super::held::{Edits, Held};
+use super::change::{Change, TreeEditor, Locator};
+use super::working_copy::{EditState, WorkingCopy};
 use super::tree::{Pages, Tree};
 
 /// The size of a leaf page. The memtable gets a new version of each page that an operation changes,
@@ -29,33 +29,33 @@ pub const fn page_bytes(level: u8) -> usize {
 pub struct Edit<'a> {
     generation: Generation,
     trees: Vec<Page>,
-    changed: Changed<'a>,
-    edits: Option<Box<Edits>>,
+    editor: TreeEditor<'a>,
+    edits: Option<Box<EditState>>,
     is_changed: bool,
 }
 
 impl<'a> Edit<'a> {
     /// `pages` are the stored pages.
-    pub fn new(held: Held, pages: &'a dyn Pages) -> Edit<'a> {
-        let Held { generation, trees, pages: held, edits } = held;
-        Edit { generation, trees, changed: Changed { pages, held }, edits, is_changed: false }
+    pub fn new(working_copy: WorkingCopy, pages: &'a dyn Pages) -> Edit<'a> {
+        let WorkingCopy { generation, trees, pages: cache, edits } = working_copy;
+        Edit { generation, trees, editor: TreeEditor { pages, cache }, edits, is_changed: false }
     }
 
     /// Replays the operations of a logged edit.
-    pub fn redo(held: Held, pages: &'a dyn Pages, acts: &[u8]) -> Result<Held> {
-        let (mut edit, mut acts) = (Edit::new(held, pages), ActReader::new(acts));
-        while let Some((tree, act)) = acts.read().map_err(|damage| pages.damaged(damage.what))? {
+    pub fn redo(working_copy: WorkingCopy, pages: &'a dyn Pages, ops: &[u8]) -> Result<WorkingCopy> {
+        let (mut edit, mut ops) = (Edit::new(working_copy, pages), EditOpReader::new(ops));
+        while let Some((tree, op)) = ops.read().map_err(|damage| pages.damaged(damage.what))? {
             edit.grow_to(tree + 1);
-            let fits = match act {
-                Act::Put { key, value } => edit.put_if(tree, key, value, |_| true).map(|()| true)?,
-                Act::Remove { key } => edit.remove(tree, key)?.is_some(),
-                Act::Insert { place, .. } if place > edit.tree(tree).len() => false,
-                Act::Insert { place, value } => edit.insert_at(tree, place, value).map(|()| true)?,
-                Act::Replace { place, value } => edit.replace_at(tree, place, value)?.is_some(),
-                Act::Cut { places } if places.end > edit.tree(tree).len() => false,
-                Act::Cut { places } => edit.remove_range(tree, places).map(|()| true)?,
+            let is_valid = match op {
+                EditOp::Put { key, value } => edit.put_if(tree, key, value, |_| true).map(|()| true)?,
+                EditOp::Remove { key } => edit.remove(tree, key)?.is_some(),
+                EditOp::Insert { rank, .. } if rank > edit.tree(tree).len() => false,
+                EditOp::Insert { rank, value } => edit.insert_at(tree, rank, value).map(|()| true)?,
+                EditOp::Replace { rank, value } => edit.replace_at(tree, rank, value)?.is_some(),
+                EditOp::RemoveRange { ranks } if ranks.end > edit.tree(tree).len() => false,
+                EditOp::RemoveRange { ranks } => edit.remove_range(tree, ranks).map(|()| true)?,
             };
-            if !fits {
+            if !is_valid {
                 return Err(pages.damaged("an edit refers to an entry that does not exist".into()));
             }
         }
@@ -66,14 +66,14 @@ impl<'a> Edit<'a> {
 
     /// Creates a private edit of a collection. Its changes are visible only through [`Edit::look`].
     pub fn of(collection: &Collection<'a>) -> Edit<'a> {
-        Edit::new(Held::of(&collection.root), collection.pages)
+        Edit::new(WorkingCopy::from_root(&collection.root), collection.pages)
     }
 
     /// Calls `f` with the current state of the collection.
     pub fn look<T>(&self, f: impl FnOnce(&Collection<'_>) -> T) -> T {
         let trees = self.trees.iter().map(Page::view).collect();
-        let root = Root { generation: self.generation, next: self.changed.held.next, trees };
-        f(&Collection { root, pages: &self.changed })
+        let root = Root { generation: self.generation, next: self.editor.cache.next, trees };
+        f(&Collection { root, pages: &self.editor })
     }
 
     /// The number of trees.
@@ -95,12 +95,12 @@ impl<'a> Edit<'a> {
 
     /// The current state of a tree.
     pub fn tree(&self, tree: usize) -> Tree<'_> {
-        Tree::new(self.trees[tree].view(), &self.changed)
+        Tree::new(self.trees[tree].view(), &self.editor)
     }
 
     /// Sets the value of a key, and returns its previous value.
     pub fn put(&mut self, tree: usize, key: &[u8], value: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.change(tree, Place::Key(key), Change::Put(value), Act::Put { key, value })
+        self.change(tree, Locator::Key(key), Change::Put(value), EditOp::Put { key, value })
     }
 
     /// Same as [`Edit::put`], if `predicate` accepts the key's current value.
@@ -109,76 +109,76 @@ impl<'a> Edit<'a> {
         tree: usize,
         key: &[u8],
         value: &[u8],
-        mut wants: impl FnMut(Option<&[u8]>) -> bool,
+        mut predicate: impl FnMut(Option<&[u8]>) -> bool,
     ) -> Result<()> {
-        self.change(tree, Place::Key(key), Change::PutIf(value, &mut wants), Act::Put { key, value }).map(drop)
+        self.change(tree, Locator::Key(key), Change::PutIf(value, &mut predicate), EditOp::Put { key, value }).map(drop)
     }
 
     pub fn remove(&mut self, tree: usize, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.change(tree, Place::Key(key), Change::Remove, Act::Remove { key })
+        self.change(tree, Locator::Key(key), Change::Remove, EditOp::Remove { key })
     }
 
     /// Inserts an entry at this rank.
-    pub fn insert_at(&mut self, tree: usize, place: u64, value: &[u8]) -> Result<()> {
-        debug_assert!(place <= self.tree(tree).len());
-        self.change(tree, Place::After(place), Change::Insert(value), Act::Insert { place, value }).map(drop)
+    pub fn insert_at(&mut self, tree: usize, rank: u64, value: &[u8]) -> Result<()> {
+        debug_assert!(rank <= self.tree(tree).len());
+        self.change(tree, Locator::Rank(rank), Change::Insert(value), EditOp::Insert { rank, value }).map(drop)
     }
 
     /// Replaces the value of the entry at this rank, and returns the old value.
-    pub fn replace_at(&mut self, tree: usize, place: u64, value: &[u8]) -> Result<Option<Vec<u8>>> {
-        if place >= self.tree(tree).len() {
+    pub fn replace_at(&mut self, tree: usize, rank: u64, value: &[u8]) -> Result<Option<Vec<u8>>> {
+        if rank >= self.tree(tree).len() {
             return Ok(None);
         }
-        self.change(tree, Place::After(place), Change::Put(value), Act::Replace { place, value })
+        self.change(tree, Locator::Rank(rank), Change::Put(value), EditOp::Replace { rank, value })
     }
 
-    pub fn remove_at(&mut self, tree: usize, place: u64) -> Result<Option<Vec<u8>>> {
-        self.change(tree, Place::After(place), Change::Remove, Act::Cut { places: place..place.saturating_add(1) })
+    pub fn remove_at(&mut self, tree: usize, rank: u64) -> Result<Option<Vec<u8>>> {
+        self.change(tree, Locator::Rank(rank), Change::Remove, EditOp::RemoveRange { ranks: rank..rank.saturating_add(1) })
     }
 
     /// Removes all entries with these ranks.
-    pub fn remove_range(&mut self, tree: usize, places: Range<u64>) -> Result<()> {
-        let places = places.start..places.end.min(self.tree(tree).len());
-        if places.is_empty() {
+    pub fn remove_range(&mut self, tree: usize, ranks: Range<u64>) -> Result<()> {
+        let ranks = ranks.start..ranks.end.min(self.tree(tree).len());
+        if ranks.is_empty() {
             return Ok(());
         }
-        self.did(tree, Act::Cut { places: places.clone() });
-        self.changed.cut_tree(&mut self.trees[tree], places)
+        self.record_op(tree, EditOp::RemoveRange { ranks: ranks.clone() });
+        self.editor.remove_range(&mut self.trees[tree], ranks)
     }
 
-    fn change(&mut self, tree: usize, place: Place<'_>, change: Change<'_>, act: Act<'_>) -> Result<Option<Vec<u8>>> {
-        let done = self.changed.edit_tree(&mut self.trees[tree], place, change);
-        let done = done.inspect_err(|_| self.is_changed = true)?;
-        if done.did_something() {
-            self.did(tree, act);
+    fn change(&mut self, tree: usize, locator: Locator<'_>, change: Change<'_>, op: EditOp<'_>) -> Result<Option<Vec<u8>>> {
+        let outcome = self.editor.edit_tree(&mut self.trees[tree], locator, change);
+        let outcome = outcome.inspect_err(|_| self.is_changed = true)?;
+        if outcome.is_change() {
+            self.record_op(tree, op);
         }
-        Ok(done.before)
+        Ok(outcome.before)
     }
 
-    fn did(&mut self, tree: usize, act: Act<'_>) {
+    fn record_op(&mut self, tree: usize, op: EditOp<'_>) {
         self.is_changed = true;
         if let Some(edits) = &mut self.edits {
             edits.top.take();
-            edits.acts.iter_mut().for_each(|acts| acts.push(tree, act.clone()));
+            edits.ops.iter_mut().for_each(|ops| ops.push(tree, op.clone()));
         }
     }
 
     /// Copies the whole collection, to be written under another key.
-    pub fn copied(mut self, generation: Generation) -> Result<Held> {
+    pub fn copied(mut self, generation: Generation) -> Result<WorkingCopy> {
         for tree in &self.trees {
-            self.changed.take_all_below(tree.view())?;
+            self.editor.mark_subtree_dirty(tree.view())?;
         }
         self.generation = generation;
         Ok(self.finish())
     }
 
     /// Returns the resulting collection, with the pages that must be written.
-    pub fn finish(self) -> Held {
-        let Edit { generation, trees, changed: Changed { held: mut pages, .. }, edits, is_changed } = self;
+    pub fn finish(self) -> WorkingCopy {
+        let Edit { generation, trees, editor: TreeEditor { cache: mut pages, .. }, edits, is_changed } = self;
         if is_changed && trees.iter().all(|page| page.view().level() == 0) {
             // Any pages that it gets later belong to a new generation.
             pages.next = 0;
         }
-        Held { generation, trees, pages, edits }
+        WorkingCopy { generation, trees, pages, edits }
     }
 }

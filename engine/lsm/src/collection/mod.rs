@@ -6,7 +6,7 @@
 
 mod change;
 pub mod edit;
-pub mod held;
+pub mod working_copy;
 pub mod pieces;
 pub mod recent;
 pub mod tree;
@@ -16,7 +16,7 @@ mod view;
 mod tests;
 
 pub use edit::Edit;
-pub use held::Held;
+pub use working_copy::WorkingCopy;
 pub use pieces::Bytes;
 pub use tree::{Pages, Tree};
 pub use view::{PagesOf, View};
@@ -37,7 +37,7 @@ impl<'a> Collection<'a> {
             None => Root::decode(value).map_err(|damage| pages.damaged(damage.what))?,
             Some(stub) => match read_top(pages, stub)? {
                 top if top.edits == stub.edits => top.root,
-                top => return Err(not_reached(pages, stub, top.edits)),
+                top => return Err(edit_mismatch_error(pages, stub, top.edits)),
             },
         };
         Ok(Collection { root, pages })
@@ -55,11 +55,11 @@ impl<'a> Collection<'a> {
     }
 
     pub fn tree(&self, number: usize) -> Result<Tree<'a>> {
-        let root = self.root.trees.get(number).ok_or_else(|| self.missing(number))?;
+        let root = self.root.trees.get(number).ok_or_else(|| self.missing_tree_error(number))?;
         Ok(Tree::new(*root, self.pages))
     }
 
-    fn missing(&self, number: usize) -> Error {
+    fn missing_tree_error(&self, number: usize) -> Error {
         self.pages.damaged(format!("it has no tree {number}"))
     }
 }
@@ -75,6 +75,6 @@ pub fn read_top(pages: &dyn Pages, stub: Stub) -> Result<Top<'_>> {
 }
 
 /// The error for pages whose edit count differs from their stub's.
-pub fn not_reached(pages: &dyn Pages, stub: Stub, reached: u64) -> Error {
-    pages.damaged(format!("its pages have {reached} edits of {}, and recovery could not redo the others", stub.edits))
+pub fn edit_mismatch_error(pages: &dyn Pages, stub: Stub, applied: u64) -> Error {
+    pages.damaged(format!("its pages have {applied} edits of {}, and recovery could not redo the others", stub.edits))
 }

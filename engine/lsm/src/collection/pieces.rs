@@ -27,7 +27,7 @@ pub const TREES: usize = 2;
 const PIECES: usize = 0;
 const LENGTH: usize = 1;
 
-fn name(number: usize) -> [u8; 4] {
+fn piece_key(number: usize) -> [u8; 4] {
     (number as u32).to_be_bytes()
 }
 
@@ -66,7 +66,7 @@ impl<'a> Bytes<'a> {
         let range = range.start.min(end)..end;
         match &self.pieces {
             None => Ok(Cow::Borrowed(&self.stored[range])),
-            Some(pages) => gather(&Collection::open(self.stored, pages)?.tree(PIECES)?, range).map(Cow::Owned),
+            Some(pages) => read_range(&Collection::open(self.stored, pages)?.tree(PIECES)?, range).map(Cow::Owned),
         }
     }
 
@@ -75,11 +75,11 @@ impl<'a> Bytes<'a> {
     }
 }
 
-fn gather(pieces: &Tree<'_>, range: Range<usize>) -> Result<Vec<u8>> {
+fn read_range(pieces: &Tree<'_>, range: Range<usize>) -> Result<Vec<u8>> {
     let mut out = vec![0; range.len()];
-    let (first, _) = pieces.rank(&name(range.start / PIECE))?;
-    let most = range.end.div_ceil(PIECE) - range.start / PIECE;
-    pieces.walk(first..first + most as u64, Direction::Forward, |name, piece| {
+    let (first, _) = pieces.rank(&piece_key(range.start / PIECE))?;
+    let piece_count = range.end.div_ceil(PIECE) - range.start / PIECE;
+    pieces.walk(first..first + piece_count as u64, Direction::Forward, |name, piece| {
         let start = name.try_into().map_or(range.end, |name| u32::from_be_bytes(name) as usize * PIECE);
         let (from, to) = (start.max(range.start), (start + piece.len()).min(range.end));
         if from < to {
@@ -92,7 +92,7 @@ fn gather(pieces: &Tree<'_>, range: Range<usize>) -> Result<Vec<u8>> {
 
 /// Reassembles a value that is stored in pieces.
 #[cold]
-pub fn joined(view: &dyn View, keyspace: Keyspace, key: &[u8], stored: ValueRef<'_>) -> Result<Value> {
+pub fn reassemble(view: &dyn View, keyspace: Keyspace, key: &[u8], stored: ValueRef<'_>) -> Result<Value> {
     let bytes = Bytes::of(view, keyspace, key, stored)?.to_vec()?;
     Ok(Value { bytes, kind: Kind::BYTES, expiry: stored.expiry, version: stored.version })
 }
@@ -101,7 +101,7 @@ pub fn joined(view: &dyn View, keyspace: Keyspace, key: &[u8], stored: ValueRef<
 pub fn write(edit: &mut Edit<'_>, mut at: usize, mut bytes: &[u8]) -> Result<()> {
     let mut piece = Vec::with_capacity(PIECE);
     while !bytes.is_empty() {
-        let (name, within) = (name(at / PIECE), at % PIECE);
+        let (name, within) = (piece_key(at / PIECE), at % PIECE);
         let (now, later) = bytes.split_at(bytes.len().min(PIECE - within));
         piece.clear();
         if now.len() < PIECE {

@@ -7,7 +7,7 @@ use corering_format::page::{Generation, PageRef, Root};
 use proptest::prelude::*;
 
 use super::edit::page_bytes;
-use super::{Collection, Edit, Held, Pages, Tree};
+use super::{Collection, Edit, WorkingCopy, Pages, Tree};
 use crate::merge::Direction;
 
 /// The stored value and pages of one key.
@@ -16,13 +16,13 @@ struct Stored {
     value: Option<Vec<u8>>,
     generation: Generation,
     pages: HashMap<(Generation, u64), Vec<u8>>,
-    asked: RefCell<u64>,
-    held: Option<Held>,
+    page_reads: RefCell<u64>,
+    working_copy: Option<WorkingCopy>,
 }
 
 impl Pages for Stored {
     fn page(&self, number: u64) -> Result<Option<&[u8]>> {
-        *self.asked.borrow_mut() += 1;
+        *self.page_reads.borrow_mut() += 1;
         Ok(self.pages.get(&(self.generation, number)).map(Vec::as_slice))
     }
 
@@ -34,24 +34,24 @@ impl Pages for Stored {
 impl Stored {
     fn edit<T>(&mut self, trees: usize, nth: u32, f: impl FnOnce(&mut Edit<'_>) -> T) -> T {
         let fresh = Generation { after: CommitTs(1), nth };
-        let held = match (self.held.take(), &self.value) {
+        let working_copy = match (self.working_copy.take(), &self.value) {
             // Every second edit reuses the previous working copy, as the engine's operations do.
-            (Some(held), Some(_)) if nth.is_multiple_of(2) => held,
-            (_, Some(value)) => Held::open(value).unwrap(),
-            (_, None) => Held::new(trees),
+            (Some(working_copy), Some(_)) if nth.is_multiple_of(2) => working_copy,
+            (_, Some(value)) => WorkingCopy::open(value).unwrap(),
+            (_, None) => WorkingCopy::new(trees),
         };
-        let mut edit = Edit::new(held.begin(fresh), self);
+        let mut edit = Edit::new(working_copy.begin(fresh), self);
         let done = f(&mut edit);
-        let mut held = edit.finish();
-        (self.generation, self.value) = (held.generation(), held.value());
-        for (number, page) in held.changed() {
+        let mut working_copy = edit.finish();
+        (self.generation, self.value) = (working_copy.generation(), working_copy.value());
+        for (number, page) in working_copy.changed() {
             match page {
                 Some(page) => drop(self.pages.insert((self.generation, number), page.to_vec())),
                 None => assert!(self.pages.remove(&(self.generation, number)).is_some(), "{number} was there"),
             }
         }
-        held.written();
-        self.held = Some(held);
+        working_copy.written();
+        self.working_copy = Some(working_copy);
         self.check();
         done
     }
@@ -102,7 +102,7 @@ impl Stored {
 enum KeyedOp {
     Put(u16, u16),
     Remove(u16),
-    Cut(u16, u16),
+    RemoveRange(u16, u16),
 }
 
 /// Long enough that a few hundred keys split pages on every level.
@@ -114,28 +114,28 @@ fn keyed_op() -> impl Strategy<Value = KeyedOp> {
     prop_oneof![
         6 => (any::<u16>(), prop_oneof![0u16..300, 2000u16..2100]).prop_map(|(k, len)| KeyedOp::Put(k, len)),
         4 => any::<u16>().prop_map(KeyedOp::Remove),
-        1 => (any::<u16>(), 0u16..80).prop_map(|(from, len)| KeyedOp::Cut(from, len)),
+        1 => (any::<u16>(), 0u16..80).prop_map(|(from, len)| KeyedOp::RemoveRange(from, len)),
     ]
 }
 
 #[derive(Clone, Debug)]
-enum PlacedOp {
+enum RankedOp {
     Insert(u16, u16),
     Append(u16),
     Prepend(u16),
     Replace(u16, u16),
     Remove(u16),
-    Cut(u16, u16),
+    RemoveRange(u16, u16),
 }
 
-fn placed_op() -> impl Strategy<Value = PlacedOp> {
+fn ranked_op() -> impl Strategy<Value = RankedOp> {
     prop_oneof![
-        3 => (any::<u16>(), 0u16..400).prop_map(|(at, len)| PlacedOp::Insert(at, len)),
-        4 => (0u16..400).prop_map(PlacedOp::Append),
-        4 => (0u16..400).prop_map(PlacedOp::Prepend),
-        2 => (any::<u16>(), 0u16..3000).prop_map(|(at, len)| PlacedOp::Replace(at, len)),
-        3 => any::<u16>().prop_map(PlacedOp::Remove),
-        1 => (any::<u16>(), 0u16..60).prop_map(|(from, len)| PlacedOp::Cut(from, len)),
+        3 => (any::<u16>(), 0u16..400).prop_map(|(at, len)| RankedOp::Insert(at, len)),
+        4 => (0u16..400).prop_map(RankedOp::Append),
+        4 => (0u16..400).prop_map(RankedOp::Prepend),
+        2 => (any::<u16>(), 0u16..3000).prop_map(|(at, len)| RankedOp::Replace(at, len)),
+        3 => any::<u16>().prop_map(RankedOp::Remove),
+        1 => (any::<u16>(), 0u16..60).prop_map(|(from, len)| RankedOp::RemoveRange(from, len)),
     ]
 }
 
@@ -168,7 +168,7 @@ proptest! {
                             assert_eq!(edit.put(0, &key(n), &value).unwrap(), model.insert(key(n), value));
                         }
                         KeyedOp::Remove(n) => assert_eq!(edit.remove(0, &key(n)).unwrap(), model.remove(&key(n))),
-                        KeyedOp::Cut(from, len) => {
+                        KeyedOp::RemoveRange(from, len) => {
                             let from = usize::from(from) % (model.len() + 1);
                             let gone: Vec<_> = model.keys().skip(from).take(len.into()).cloned().collect();
                             edit.remove_range(0, from as u64..from as u64 + u64::from(len)).unwrap();
@@ -190,38 +190,38 @@ proptest! {
     }
 
     #[test]
-    fn by_place_it_is_a_list(steps in prop::collection::vec(prop::collection::vec(placed_op(), 1..40), 1..40)) {
+    fn by_rank_it_is_a_list(steps in prop::collection::vec(prop::collection::vec(ranked_op(), 1..40), 1..40)) {
         let (mut stored, mut model) = (Stored::default(), Vec::<Vec<u8>>::new());
         for (step, ops) in steps.into_iter().enumerate() {
             stored.edit(2, step as u32 + 1, |edit| {
                 for (nth, op) in ops.into_iter().enumerate() {
                     let place = |at: u16, len: usize| usize::from(at) % len.max(1);
                     match op {
-                        PlacedOp::Insert(at, len) => {
+                        RankedOp::Insert(at, len) => {
                             let (at, value) = (place(at, model.len() + 1), filled(len, nth));
                             edit.insert_at(1, at as u64, &value).unwrap();
                             model.insert(at, value);
                         }
-                        PlacedOp::Append(len) => {
+                        RankedOp::Append(len) => {
                             edit.insert_at(1, model.len() as u64, &filled(len, nth)).unwrap();
                             model.push(filled(len, nth));
                         }
-                        PlacedOp::Prepend(len) => {
+                        RankedOp::Prepend(len) => {
                             edit.insert_at(1, 0, &filled(len, nth)).unwrap();
                             model.insert(0, filled(len, nth));
                         }
-                        PlacedOp::Replace(at, len) => {
+                        RankedOp::Replace(at, len) => {
                             let at = place(at, model.len());
                             let before = edit.replace_at(1, at as u64, &filled(len, nth)).unwrap();
                             let old = model.get_mut(at).map(|old| std::mem::replace(old, filled(len, nth)));
                             assert_eq!(before, old);
                         }
-                        PlacedOp::Remove(at) => {
+                        RankedOp::Remove(at) => {
                             let at = place(at, model.len() + 1);
                             let old = (at < model.len()).then(|| model.remove(at));
                             assert_eq!(edit.remove_at(1, at as u64).unwrap(), old);
                         }
-                        PlacedOp::Cut(from, len) => {
+                        RankedOp::RemoveRange(from, len) => {
                             let from = place(from, model.len() + 1);
                             let to = (from + usize::from(len)).min(model.len());
                             edit.remove_range(1, from as u64..from as u64 + u64::from(len)).unwrap();
@@ -243,47 +243,47 @@ proptest! {
 }
 
 #[test]
-fn what_is_filled_in_order_has_full_pages_and_is_found_by_few() {
+fn sequential_inserts_fill_pages_and_lookups_read_few() {
     for direction in [Direction::Forward, Direction::Reverse] {
         let mut stored = Stored::default();
         for n in 0..100u32 {
             stored.edit(1, 1, |edit| {
                 for m in 0..1000 {
-                    let place = if direction == Direction::Forward { u64::from(n * 1000 + m) } else { 0 };
-                    edit.insert_at(0, place, &[7; 20]).unwrap();
+                    let rank = if direction == Direction::Forward { u64::from(n * 1000 + m) } else { 0 };
+                    edit.insert_at(0, rank, &[7; 20]).unwrap();
                 }
             });
         }
         let bytes: usize = stored.pages.values().map(Vec::len).sum();
-        let room: usize = stored.pages.values().map(|page| page_bytes(page[0])).sum();
-        assert!(bytes < room && bytes > room * 9 / 10);
-        *stored.asked.borrow_mut() = 0;
+        let capacity: usize = stored.pages.values().map(|page| page_bytes(page[0])).sum();
+        assert!(bytes < capacity && bytes > capacity * 9 / 10);
+        *stored.page_reads.borrow_mut() = 0;
         assert_eq!(stored.with(0, |tree| tree.at(54_321).unwrap().map(|(_, value)| value.len())).flatten(), Some(20));
-        assert!(*stored.asked.borrow() <= 3);
+        assert!(*stored.page_reads.borrow() <= 3);
     }
 }
 
 #[test]
-fn damage_is_told_and_no_walk_is_endless() {
+fn corruption_is_reported_and_every_walk_terminates() {
     let mut stored = Stored::default();
     stored.edit(1, 1, |edit| {
         for n in 0..200u16 {
             edit.put(0, &key(n), b"value").unwrap();
         }
     });
-    let (place, first) = stored.pages.iter().map(|(place, page)| (*place, page.clone())).min().unwrap();
+    let (page_id, first) = stored.pages.iter().map(|(page_id, page)| (*page_id, page.clone())).min().unwrap();
     // A page that refers to itself.
     let mut root = Root::decode(stored.value.as_ref().unwrap()).unwrap().trees[0].to_page();
     let end = root.view().entries().next().unwrap().end;
-    root.overwrite(end, &corering_format::page::Child { number: place.1, entries: 1 << 40 }.encode());
+    root.overwrite(end, &corering_format::page::Child { number: page_id.1, entries: 1 << 40 }.encode());
     for page in [None, Some(Vec::new()), Some(root.into_bytes())] {
         match page {
-            None => drop(stored.pages.remove(&place)),
-            Some(page) => drop(stored.pages.insert(place, page)),
+            None => drop(stored.pages.remove(&page_id)),
+            Some(page) => drop(stored.pages.insert(page_id, page)),
         }
         let outcome = stored.with(0, |tree| tree.walk(0..u64::MAX, Direction::Forward, |_, _| true));
         assert!(matches!(outcome, Some(Err(Error::Corrupt { .. }))), "{outcome:?}");
     }
-    stored.pages.insert(place, first);
+    stored.pages.insert(page_id, first);
     stored.check();
 }

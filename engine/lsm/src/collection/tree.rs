@@ -17,13 +17,13 @@ pub trait Pages {
 }
 
 /// Loads a child of a page at `parent_level`.
-pub(super) fn load<'a>(pages: &'a dyn Pages, number: u64, above: u8) -> Result<PageRef<'a>> {
-    let page = pages.page(number)?.and_then(PageRef::open).filter(|page| page.is_below(above));
-    page.ok_or_else(|| missing(pages, number))
+pub(super) fn load<'a>(pages: &'a dyn Pages, number: u64, parent_level: u8) -> Result<PageRef<'a>> {
+    let page = pages.page(number)?.and_then(PageRef::open).filter(|page| page.is_child_of(parent_level));
+    page.ok_or_else(|| missing_page_error(pages, number))
 }
 
 #[cold]
-pub(super) fn missing(pages: &dyn Pages, number: u64) -> Error {
+pub(super) fn missing_page_error(pages: &dyn Pages, number: u64) -> Error {
     pages.damaged(format!("its page {number} is missing"))
 }
 
@@ -42,10 +42,10 @@ pub(super) fn entries_below(page: PageRef<'_>) -> u64 {
 
 /// The entry of an inner page whose subtree may contain the key: the last one that does not start
 /// after it. The first entry covers everything before the others, whatever its key.
-pub(super) fn towards<'a>(page: PageRef<'a>, key: &[u8]) -> Option<(usize, PageEntry<'a>)> {
+pub(super) fn child_for_key<'a>(page: PageRef<'a>, key: &[u8]) -> Option<(usize, PageEntry<'a>)> {
     let mut entries = page.entries();
     let first = entries.next()?;
-    let (index, last) = entries.pass(key, Ordering::is_le);
+    let (index, last) = entries.skip_before(key, Ordering::is_le);
     Some((index, last.unwrap_or(first)))
 }
 
@@ -82,7 +82,7 @@ impl<'a> Tree<'a> {
     pub fn get(&self, key: &[u8]) -> Result<Option<&'a [u8]>> {
         let mut page = self.root;
         while page.level() > 0 {
-            let Some((_, entry)) = towards(page, key) else { return Ok(None) };
+            let Some((_, entry)) = child_for_key(page, key) else { return Ok(None) };
             page = load(self.pages, child_of(self.pages, entry)?.number, page.level())?;
         }
         Ok(page.seek(key).1.filter(|entry| entry.key == key).map(|entry| entry.value))
@@ -92,7 +92,7 @@ impl<'a> Tree<'a> {
     pub fn rank(&self, key: &[u8]) -> Result<(u64, bool)> {
         let (mut page, mut before) = (self.root, 0);
         while page.level() > 0 {
-            let Some((index, entry)) = towards(page, key) else { return Ok((before, false)) };
+            let Some((index, entry)) = child_for_key(page, key) else { return Ok((before, false)) };
             for entry in page.entries().take(index) {
                 before += child_of(self.pages, entry)?.entries;
             }
@@ -103,8 +103,8 @@ impl<'a> Tree<'a> {
     }
 
     /// The entry with this rank (the number of entries before it).
-    pub fn at(&self, place: u64) -> Result<Option<(&'a [u8], &'a [u8])>> {
-        let (mut page, mut left) = (self.root, place);
+    pub fn at(&self, rank: u64) -> Result<Option<(&'a [u8], &'a [u8])>> {
+        let (mut page, mut left) = (self.root, rank);
         'levels: while page.level() > 0 {
             for entry in page.entries() {
                 let child = child_of(self.pages, entry)?;
@@ -122,20 +122,20 @@ impl<'a> Tree<'a> {
     /// Calls `f` for the entries with these ranks until it returns false.
     pub fn walk(
         &self,
-        places: Range<u64>,
+        ranks: Range<u64>,
         direction: Direction,
         mut f: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<()> {
-        let places = places.start..places.end.min(self.len());
-        if !places.is_empty() {
-            self.walk_page(self.root, places, direction, &mut f)?;
+        let ranks = ranks.start..ranks.end.min(self.len());
+        if !ranks.is_empty() {
+            self.walk_page(self.root, ranks, direction, &mut f)?;
         }
         Ok(())
     }
 
-    fn walk_page(&self, page: PageRef<'a>, places: Range<u64>, direction: Direction, f: Visit<'_>) -> Result<bool> {
+    fn walk_page(&self, page: PageRef<'a>, ranks: Range<u64>, direction: Direction, f: Visit<'_>) -> Result<bool> {
         if page.level() == 0 {
-            let entries = page.entries().skip(places.start as usize).take((places.end - places.start) as usize);
+            let entries = page.entries().skip(ranks.start as usize).take((ranks.end - ranks.start) as usize);
             return Ok(match direction {
                 Direction::Forward => entries.into_iter().all(|entry| f(entry.key, entry.value)),
                 Direction::Reverse => {
@@ -147,7 +147,7 @@ impl<'a> Tree<'a> {
         let (mut children, mut start) = (Vec::with_capacity(page.count()), 0);
         for entry in page.entries() {
             let child = child_of(self.pages, entry)?;
-            let (from, to) = (places.start.max(start), places.end.min(start + child.entries));
+            let (from, to) = (ranks.start.max(start), ranks.end.min(start + child.entries));
             if from < to {
                 children.push((child.number, from - start..to - start));
             }
@@ -156,8 +156,8 @@ impl<'a> Tree<'a> {
         if direction == Direction::Reverse {
             children.reverse();
         }
-        for (number, places) in children {
-            if !self.walk_page(load(self.pages, number, page.level())?, places, direction, f)? {
+        for (number, ranks) in children {
+            if !self.walk_page(load(self.pages, number, page.level())?, ranks, direction, f)? {
                 return Ok(false);
             }
         }

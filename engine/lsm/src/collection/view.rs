@@ -25,23 +25,23 @@ pub struct PagesOf<'a> {
     key: &'a [u8],
     generation: Generation,
     /// The key of the last page read; empty before the first read.
-    asked: RefCell<Vec<u8>>,
+    key_buffer: RefCell<Vec<u8>>,
 }
 
 impl<'a> PagesOf<'a> {
     /// `value` is the key's value.
     pub fn new(view: &'a dyn View, keyspace: Keyspace, key: &'a [u8], value: &[u8]) -> PagesOf<'a> {
-        PagesOf::of(view, keyspace, key, generation_of(value).unwrap_or_default())
+        PagesOf::with_generation(view, keyspace, key, generation_of(value).unwrap_or_default())
     }
 
-    pub fn of(view: &'a dyn View, keyspace: Keyspace, key: &'a [u8], generation: Generation) -> PagesOf<'a> {
-        PagesOf { view, keyspace, key, generation, asked: RefCell::default() }
+    pub fn with_generation(view: &'a dyn View, keyspace: Keyspace, key: &'a [u8], generation: Generation) -> PagesOf<'a> {
+        PagesOf { view, keyspace, key, generation, key_buffer: RefCell::default() }
     }
 }
 
 impl Pages for PagesOf<'_> {
     fn page(&self, number: u64) -> Result<Option<&[u8]>> {
-        let mut key = self.asked.borrow_mut();
+        let mut key = self.key_buffer.borrow_mut();
         if key.is_empty() {
             *key = page_key(self.keyspace, self.key, self.generation, number);
         } else {
@@ -51,7 +51,7 @@ impl Pages for PagesOf<'_> {
     }
 
     fn damaged(&self, what: String) -> Error {
-        let place = corering_base::layout::ShardPaths::of(self.view.shard_of(self.key)).dir;
-        Error::corrupt(place, 0, format!("the collection under {}: {what}", self.key.escape_ascii()))
+        let dir = corering_base::layout::ShardPaths::of(self.view.shard_of(self.key)).dir;
+        Error::corrupt(dir, 0, format!("the collection under {}: {what}", self.key.escape_ascii()))
     }
 }

@@ -21,27 +21,27 @@ use corering_format::damage::Damage;
 use corering_format::le::Reader;
 use corering_runtime::peers::NodeId;
 
-use crate::protocol::{Config, Entry, Payload};
-use crate::{CopyId, Member, Members, Term};
+use crate::protocol::{Membership, Entry, Payload};
+use crate::{ReplicaId, Member, Members, Term};
 
 const ENTRY_HEADER_LEN: usize = 16;
-const KIND_BEGIN: u8 = 0;
+const KIND_NOOP: u8 = 0;
 const KIND_DATA: u8 = 1;
-const KIND_MEMBERS: u8 = 2;
-const NO_CHANGE: u16 = u16::MAX;
+const KIND_MEMBERSHIP: u8 = 2;
+const NOT_JOINT: u16 = u16::MAX;
 
 /// The encoded length of the entry.
 pub fn entry_len(entry: &Entry) -> usize {
     ENTRY_HEADER_LEN
         + match &entry.payload {
-            Payload::Begin => 0,
+            Payload::Noop => 0,
             Payload::Data(bytes) => bytes.len(),
-            Payload::Members(config) => {
+            Payload::Membership(config) => {
                 4 + config
                     .members
                     .iter()
-                    .chain(config.before.iter().flatten())
-                    .map(|m| 16 + m.about.len())
+                    .chain(config.outgoing.iter().flatten())
+                    .map(|m| 16 + m.metadata.len())
                     .sum::<usize>()
             }
         }
@@ -49,17 +49,17 @@ pub fn entry_len(entry: &Entry) -> usize {
 
 pub fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
     let kind = match &entry.payload {
-        Payload::Begin => KIND_BEGIN,
+        Payload::Noop => KIND_NOOP,
         Payload::Data(_) => KIND_DATA,
-        Payload::Members(_) => KIND_MEMBERS,
+        Payload::Membership(_) => KIND_MEMBERSHIP,
     };
     out.extend_from_slice(&entry.term.0.to_le_bytes());
     out.extend_from_slice(&[kind, 0, 0, 0]);
     out.extend_from_slice(&((entry_len(entry) - ENTRY_HEADER_LEN) as u32).to_le_bytes());
     match &entry.payload {
-        Payload::Begin => {}
+        Payload::Noop => {}
         Payload::Data(bytes) => out.extend_from_slice(bytes),
-        Payload::Members(config) => put_config(out, config),
+        Payload::Membership(config) => put_config(out, config),
     }
 }
 
@@ -70,41 +70,41 @@ pub fn read_entry(reader: &mut Reader<'_>) -> Result<Entry, Damage> {
     let len = reader.u32("the length of an entry")? as usize;
     let bytes = reader.take(len, "an entry")?;
     let payload = match kind {
-        KIND_BEGIN if len == 0 => Payload::Begin,
+        KIND_NOOP if len == 0 => Payload::Noop,
         KIND_DATA => Payload::Data(bytes.into()),
-        KIND_MEMBERS => Payload::Members(read_config(&mut Reader::new(bytes))?),
+        KIND_MEMBERSHIP => Payload::Membership(read_config(&mut Reader::new(bytes))?),
         _ => return Err(Damage::new(at, format!("an entry of kind {kind} with {len} bytes"))),
     };
     Ok(Entry { term, payload })
 }
 
-pub fn put_config(out: &mut Vec<u8>, config: &Config) {
+pub fn put_config(out: &mut Vec<u8>, config: &Membership) {
     let count = |members: &Members| u16::try_from(members.len()).expect("a group has only a few members");
     out.extend_from_slice(&count(&config.members).to_le_bytes());
-    out.extend_from_slice(&config.before.as_ref().map_or(NO_CHANGE, count).to_le_bytes());
-    for member in config.members.iter().chain(config.before.iter().flatten()) {
+    out.extend_from_slice(&config.outgoing.as_ref().map_or(NOT_JOINT, count).to_le_bytes());
+    for member in config.members.iter().chain(config.outgoing.iter().flatten()) {
         out.extend_from_slice(&member.id.0.to_le_bytes());
         out.extend_from_slice(&member.node.0.to_le_bytes());
-        out.extend_from_slice(&[u8::from(member.votes), 0]);
-        out.extend_from_slice(&(member.about.len() as u32).to_le_bytes());
-        out.extend_from_slice(&member.about);
+        out.extend_from_slice(&[u8::from(member.is_voter), 0]);
+        out.extend_from_slice(&(member.metadata.len() as u32).to_le_bytes());
+        out.extend_from_slice(&member.metadata);
     }
 }
 
-pub fn read_config(reader: &mut Reader<'_>) -> Result<Config, Damage> {
-    let (count, before) = (reader.u16("the member count")?, reader.u16("the outgoing member count")?);
+pub fn read_config(reader: &mut Reader<'_>) -> Result<Membership, Damage> {
+    let (count, outgoing) = (reader.u16("the member count")?, reader.u16("the outgoing member count")?);
     let members = read_members(reader, count)?;
-    let before = if before == NO_CHANGE { None } else { Some(read_members(reader, before)?) };
-    Ok(Config { members, before })
+    let outgoing = if outgoing == NOT_JOINT { None } else { Some(read_members(reader, outgoing)?) };
+    Ok(Membership { members, outgoing })
 }
 
 fn read_members(reader: &mut Reader<'_>, count: u16) -> Result<Members, Damage> {
     let mut members = Members::new();
     for _ in 0..count {
-        let (id, node) = (CopyId(reader.u64("a member's id")?), NodeId(reader.u16("a member's node")?));
-        let votes = reader.take(2, "a member's voter flag")?[0] != 0;
+        let (id, node) = (ReplicaId(reader.u64("a member's id")?), NodeId(reader.u16("a member's node")?));
+        let is_voter = reader.take(2, "a member's voter flag")?[0] != 0;
         let len = reader.u32("the length of a member's metadata")? as usize;
-        members.push(Member { id, node, votes, about: reader.take(len, "a member's metadata")?.into() });
+        members.push(Member { id, node, is_voter, metadata: reader.take(len, "a member's metadata")?.into() });
     }
     Ok(members)
 }
@@ -113,17 +113,17 @@ fn read_members(reader: &mut Reader<'_>, count: u16) -> Result<Members, Damage> 
 pub(super) mod tests {
     use super::*;
 
-    pub fn some_config() -> Config {
-        let member = |id, votes| Member { id: CopyId(id), node: NodeId(3), votes, about: b"b:1".as_slice().into() };
-        Config { members: vec![member(7, true)], before: Some(vec![member(9, false)]) }
+    pub fn some_config() -> Membership {
+        let member = |id, is_voter| Member { id: ReplicaId(id), node: NodeId(3), is_voter, metadata: b"b:1".as_slice().into() };
+        Membership { members: vec![member(7, true)], outgoing: Some(vec![member(9, false)]) }
     }
 
     #[test]
     fn golden_bytes_of_entries() {
         let entries = [
-            Entry { term: Term(5), payload: Payload::Begin },
+            Entry { term: Term(5), payload: Payload::Noop },
             Entry { term: Term(6), payload: Payload::Data(b"hi".as_slice().into()) },
-            Entry { term: Term(6), payload: Payload::Members(some_config()) },
+            Entry { term: Term(6), payload: Payload::Membership(some_config()) },
         ];
         let golden: [&[u8]; 3] = [
             &[5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],

@@ -11,28 +11,28 @@
 //!
 //! `epoch` counts the opens. `vote` is the id of the replica that this one voted for in `term`, or
 //! zero. `file_id` distinguishes this file from any copy of it. `members_at` is the index of the
-//! membership's log entry. `format/mirror.rs` stores and checksums the record. Release 2d3b80d
+//! membership's log entry. `engine/format/src/mirror.rs` stores and checksums the record. Release 2d3b80d
 //! neither writes nor reads the part after the members.
 
 use corering_format::damage::Damage;
 use corering_format::le::Reader;
 
 use super::entry::{put_config, read_config};
-use crate::protocol::{Ballot, Config};
-use crate::{CopyId, Index, Term};
+use crate::protocol::{HardState, Membership};
+use crate::{ReplicaId, LogIndex, Term};
 
 const VERSION: u16 = 1;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberRecord {
     pub cluster: u64,
-    pub id: CopyId,
-    pub life: u64,
-    pub place: u64,
-    pub ballot: Ballot,
-    pub config: (Index, Config),
+    pub id: ReplicaId,
+    pub epoch: u64,
+    pub file_id: u64,
+    pub hard_state: HardState,
+    pub config: (LogIndex, Membership),
     /// The longest no-vote period that this replica may have promised a leader. Zero: unknown.
-    pub silence_ns: u64,
+    pub no_vote_ns: u64,
     /// `None` in a record of release 2d3b80d.
     pub extent: Option<LogExtent>,
 }
@@ -46,7 +46,7 @@ pub struct LogExtent {
     /// All batches with a lower number were durable.
     pub next_batch: u64,
     /// The latest membership written to the log: whom to ask for a snapshot if the log is lost.
-    pub members: Config,
+    pub members: Membership,
 }
 
 impl LogExtent {
@@ -73,12 +73,12 @@ impl MemberRecord {
         let mut out = Vec::new();
         out.extend_from_slice(&VERSION.to_le_bytes());
         out.extend_from_slice(&[0; 6]);
-        let vote = self.ballot.vote.map_or(0, |vote| vote.0);
-        for number in [self.cluster, self.id.0, self.life, self.place, self.ballot.term.0, vote, self.config.0.0] {
+        let vote = self.hard_state.vote.map_or(0, |vote| vote.0);
+        for number in [self.cluster, self.id.0, self.epoch, self.file_id, self.hard_state.term.0, vote, self.config.0.0] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         put_config(&mut out, &self.config.1);
-        out.extend_from_slice(&self.silence_ns.to_le_bytes());
+        out.extend_from_slice(&self.no_vote_ns.to_le_bytes());
         if let Some(extent) = &self.extent {
             extent.put(&mut out);
         }
@@ -93,16 +93,16 @@ impl MemberRecord {
         }
         reader.take(6, "zeros")?;
         let cluster = reader.u64("the cluster")?;
-        let id = CopyId(reader.u64("the replica id")?);
-        let life = reader.u64("the epoch")?;
-        let place = reader.u64("the file id")?;
+        let id = ReplicaId(reader.u64("the replica id")?);
+        let epoch = reader.u64("the epoch")?;
+        let file_id = reader.u64("the file id")?;
         let term = Term(reader.u64("the term")?);
-        let vote = Some(reader.u64("the vote")?).filter(|vote| *vote != 0).map(CopyId);
-        let at = Index(reader.u64("the index of the membership")?);
+        let vote = Some(reader.u64("the vote")?).filter(|vote| *vote != 0).map(ReplicaId);
+        let at = LogIndex(reader.u64("the index of the membership")?);
         let config = (at, read_config(&mut reader)?);
-        let silence_ns = if reader.left() > 0 { reader.u64("the no-vote period")? } else { 0 };
-        let extent = (reader.left() > 0).then(|| LogExtent::read(&mut reader)).transpose()?;
-        Ok(MemberRecord { cluster, id, life, place, ballot: Ballot { term, vote }, config, silence_ns, extent })
+        let no_vote_ns = if reader.remaining() > 0 { reader.u64("the no-vote period")? } else { 0 };
+        let extent = (reader.remaining() > 0).then(|| LogExtent::read(&mut reader)).transpose()?;
+        Ok(MemberRecord { cluster, id, epoch, file_id, hard_state: HardState { term, vote }, config, no_vote_ns, extent })
     }
 }
 
@@ -115,18 +115,18 @@ mod tests {
     fn golden_bytes_of_a_member() {
         let record = MemberRecord {
             cluster: 0x0102,
-            id: CopyId(7),
-            life: 3,
-            place: 8,
-            ballot: Ballot { term: Term(5), vote: Some(CopyId(9)) },
-            config: (Index(4), some_config()),
-            silence_ns: 10,
+            id: ReplicaId(7),
+            epoch: 3,
+            file_id: 8,
+            hard_state: HardState { term: Term(5), vote: Some(ReplicaId(9)) },
+            config: (LogIndex(4), some_config()),
+            no_vote_ns: 10,
             extent: Some(LogExtent {
                 first_segment: 11,
                 last_segment: 12,
                 last_segment_bytes: 13,
                 next_batch: 14,
-                members: Config::default(),
+                members: Membership::default(),
             }),
         };
         let bytes = record.encode();
@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(added[..24], [10, 0, 0, 0, 0, 0, 0, 0, 11, 0, 0, 0, 0, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(added[24..], [13, 0, 0, 0, 0, 0, 0, 0, 14, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255]);
         assert_eq!(MemberRecord::decode(&bytes).as_ref(), Ok(&record));
-        let released = MemberRecord { silence_ns: 0, extent: None, ..record };
+        let released = MemberRecord { no_vote_ns: 0, extent: None, ..record };
         assert_eq!(MemberRecord::decode(&bytes[..released_len]), Ok(released));
         for len in (0..bytes.len()).filter(|len| ![released_len, released_len + 8].contains(len)) {
             assert!(MemberRecord::decode(&bytes[..len]).is_err(), "truncated to {len}");

@@ -16,7 +16,7 @@ use corering_format::le::{Reader, u32_at};
 
 use super::entry::{entry_len, put_entry, read_entry};
 use crate::protocol::{Entry, Message};
-use crate::{CopyId, Index, Place, Term};
+use crate::{ReplicaId, LogIndex, LogId, Term};
 
 const CRC: Range<usize> = 0..4;
 const VERSION: u8 = 1;
@@ -33,7 +33,7 @@ pub fn may_overtake(frame: &[u8]) -> bool {
 /// The sender's wall-clock readings, in heartbeats and their replies. Unix milliseconds; zero: not
 /// reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Clocks {
+pub struct ClockReadings {
     /// The sender's own clock.
     pub own_ms: u64,
     /// The group time, as the sender knows it.
@@ -43,10 +43,10 @@ pub struct Clocks {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frame {
     pub cluster: u64,
-    pub from: CopyId,
-    pub to: CopyId,
+    pub from: ReplicaId,
+    pub to: ReplicaId,
     pub message: Message,
-    pub clocks: Clocks,
+    pub clocks: ClockReadings,
     /// Only in a heartbeat reply: how long a write to the sender's log takes. Zero: not reported.
     pub write_ns: u64,
 }
@@ -54,20 +54,20 @@ pub struct Frame {
 impl Frame {
     pub fn encode(&self) -> Vec<u8> {
         let (kind, term, a, b, c, entries): (u8, Term, u64, u64, u64, &[Entry]) = match &self.message {
-            Message::Canvass { term, last } => (1, *term, last.term.0, last.index.0, 0, &[]),
-            Message::Stand { term, last, ordered } => (2, *term, last.term.0, last.index.0, u64::from(*ordered), &[]),
-            Message::Would { term } => (3, *term, 0, 0, 0, &[]),
-            Message::Vote { term } => (4, *term, 0, 0, 0, &[]),
-            Message::Behind { term } => (5, *term, 0, 0, 0, &[]),
-            Message::Beat { term, asked, agreed, needed } => (6, *term, *asked, agreed.0, needed.0, &[]),
-            Message::Follow { term, asked, silence } => (7, *term, *asked, *silence, self.write_ns, &[]),
-            Message::Append { term, before, agreed, entries } => {
-                (8, *term, before.term.0, before.index.0, agreed.0, entries)
+            Message::PreVote { term, last } => (1, *term, last.term.0, last.index.0, 0, &[]),
+            Message::RequestVote { term, last, is_transfer } => (2, *term, last.term.0, last.index.0, u64::from(*is_transfer), &[]),
+            Message::PreVoteGranted { term } => (3, *term, 0, 0, 0, &[]),
+            Message::VoteGranted { term } => (4, *term, 0, 0, 0, &[]),
+            Message::StaleTerm { term } => (5, *term, 0, 0, 0, &[]),
+            Message::Heartbeat { term, sent_at, commit_index, needed_after } => (6, *term, *sent_at, commit_index.0, needed_after.0, &[]),
+            Message::HeartbeatReply { term, sent_at, no_vote } => (7, *term, *sent_at, *no_vote, self.write_ns, &[]),
+            Message::AppendEntries { term, prev, commit_index, entries } => {
+                (8, *term, prev.term.0, prev.index.0, commit_index.0, entries)
             }
-            Message::Have { term, through } => (9, *term, through.0, 0, 0, &[]),
-            Message::Lack { term, refused, hint } => (10, *term, hint.term.0, hint.index.0, refused.0, &[]),
-            Message::TakeOver { term } => (11, *term, 0, 0, 0, &[]),
-            Message::Gone { term, before } => (12, *term, before.term.0, before.index.0, 0, &[]),
+            Message::AppendAccepted { term, through } => (9, *term, through.0, 0, 0, &[]),
+            Message::AppendRejected { term, rejected, hint } => (10, *term, hint.term.0, hint.index.0, rejected.0, &[]),
+            Message::TimeoutNow { term } => (11, *term, 0, 0, 0, &[]),
+            Message::LogCompacted { term, compacted } => (12, *term, compacted.term.0, compacted.index.0, 0, &[]),
         };
         let mut out = Vec::with_capacity(HEADER_LEN + entries.iter().map(entry_len).sum::<usize>());
         out.extend_from_slice(&[0, 0, 0, 0, VERSION, kind, 0, 0]);
@@ -93,32 +93,32 @@ impl Frame {
             return Err(Damage::new(4, format!("unknown frame version {version}")));
         }
         let cluster = reader.u64("the cluster")?;
-        let (from, to) = (CopyId(reader.u64("a sender")?), CopyId(reader.u64("a receiver")?));
+        let (from, to) = (ReplicaId(reader.u64("a sender")?), ReplicaId(reader.u64("a receiver")?));
         let term = Term(reader.u64("a term")?);
         let (a, b, c) = (reader.u64("a number")?, reader.u64("a number")?, reader.u64("a number")?);
-        let clocks = Clocks { own_ms: reader.u64("a time")?, group_ms: reader.u64("a time")? };
-        let place = Place { term: Term(a), index: Index(b) };
+        let clocks = ClockReadings { own_ms: reader.u64("a time")?, group_ms: reader.u64("a time")? };
+        let log_id = LogId { term: Term(a), index: LogIndex(b) };
         let count = reader.u32("the entry count")?;
         let mut entries = Vec::new();
         for _ in 0..count {
             entries.push(read_entry(&mut reader)?);
         }
         let message = match kind {
-            1 => Message::Canvass { term, last: place },
-            2 => Message::Stand { term, last: place, ordered: c != 0 },
-            3 => Message::Would { term },
-            4 => Message::Vote { term },
-            5 => Message::Behind { term },
-            6 => Message::Beat { term, asked: a, agreed: Index(b), needed: Index(c) },
-            7 => Message::Follow { term, asked: a, silence: b },
-            8 => Message::Append { term, before: place, agreed: Index(c), entries },
-            9 => Message::Have { term, through: Index(a) },
-            10 => Message::Lack { term, refused: Index(c), hint: place },
-            11 => Message::TakeOver { term },
-            12 => Message::Gone { term, before: place },
+            1 => Message::PreVote { term, last: log_id },
+            2 => Message::RequestVote { term, last: log_id, is_transfer: c != 0 },
+            3 => Message::PreVoteGranted { term },
+            4 => Message::VoteGranted { term },
+            5 => Message::StaleTerm { term },
+            6 => Message::Heartbeat { term, sent_at: a, commit_index: LogIndex(b), needed_after: LogIndex(c) },
+            7 => Message::HeartbeatReply { term, sent_at: a, no_vote: b },
+            8 => Message::AppendEntries { term, prev: log_id, commit_index: LogIndex(c), entries },
+            9 => Message::AppendAccepted { term, through: LogIndex(a) },
+            10 => Message::AppendRejected { term, rejected: LogIndex(c), hint: log_id },
+            11 => Message::TimeoutNow { term },
+            12 => Message::LogCompacted { term, compacted: log_id },
             _ => return Err(Damage::new(5, format!("unknown frame kind {kind}"))),
         };
-        let write_ns = if matches!(message, Message::Follow { .. }) { c } else { 0 };
+        let write_ns = if matches!(message, Message::HeartbeatReply { .. }) { c } else { 0 };
         Ok(Frame { cluster, from, to, message, clocks, write_ns })
     }
 }
@@ -131,14 +131,14 @@ mod tests {
     #[test]
     fn golden_bytes_of_a_frame_and_every_bit_flip() {
         let entries = vec![Entry { term: Term(7), payload: Payload::Data(b"hi".as_slice().into()) }];
-        let before = Place { term: Term(5), index: Index(6) };
-        let message = Message::Append { term: Term(7), before, agreed: Index(4), entries };
+        let prev = LogId { term: Term(5), index: LogIndex(6) };
+        let message = Message::AppendEntries { term: Term(7), prev, commit_index: LogIndex(4), entries };
         let frame = Frame {
             cluster: 1,
-            from: CopyId(2),
-            to: CopyId(3),
+            from: ReplicaId(2),
+            to: ReplicaId(3),
             message,
-            clocks: Clocks { own_ms: 8, group_ms: 9 },
+            clocks: ClockReadings { own_ms: 8, group_ms: 9 },
             write_ns: 0,
         };
         let bytes = frame.encode();
@@ -156,41 +156,41 @@ mod tests {
     }
 
     #[test]
-    fn every_message_is_read_as_it_was_written() {
-        let (term, place) = (Term(1), Place { term: Term(2), index: Index(3) });
+    fn every_message_round_trips() {
+        let (term, log_id) = (Term(1), LogId { term: Term(2), index: LogIndex(3) });
         let messages = [
-            Message::Canvass { term, last: place },
-            Message::Stand { term, last: place, ordered: true },
-            Message::Stand { term, last: place, ordered: false },
-            Message::Would { term },
-            Message::Vote { term },
-            Message::Behind { term },
-            Message::Beat { term, asked: 4, agreed: Index(5), needed: Index(6) },
-            Message::Follow { term, asked: 4, silence: 5 },
-            Message::Append { term, before: place, agreed: Index(5), entries: Vec::new() },
-            Message::Have { term, through: Index(5) },
-            Message::Lack { term, refused: Index(5), hint: place },
-            Message::TakeOver { term },
-            Message::Gone { term, before: place },
+            Message::PreVote { term, last: log_id },
+            Message::RequestVote { term, last: log_id, is_transfer: true },
+            Message::RequestVote { term, last: log_id, is_transfer: false },
+            Message::PreVoteGranted { term },
+            Message::VoteGranted { term },
+            Message::StaleTerm { term },
+            Message::Heartbeat { term, sent_at: 4, commit_index: LogIndex(5), needed_after: LogIndex(6) },
+            Message::HeartbeatReply { term, sent_at: 4, no_vote: 5 },
+            Message::AppendEntries { term, prev: log_id, commit_index: LogIndex(5), entries: Vec::new() },
+            Message::AppendAccepted { term, through: LogIndex(5) },
+            Message::AppendRejected { term, rejected: LogIndex(5), hint: log_id },
+            Message::TimeoutNow { term },
+            Message::LogCompacted { term, compacted: log_id },
         ];
         for message in messages {
             let frame = Frame {
                 cluster: 1,
-                from: CopyId(2),
-                to: CopyId(3),
-                write_ns: if matches!(message, Message::Follow { .. }) { 10 } else { 0 },
+                from: ReplicaId(2),
+                to: ReplicaId(3),
+                write_ns: if matches!(message, Message::HeartbeatReply { .. }) { 10 } else { 0 },
                 message,
-                clocks: Clocks { own_ms: 8, group_ms: 9 },
+                clocks: ClockReadings { own_ms: 8, group_ms: 9 },
             };
-            let of_log = matches!(
+            let is_replication = matches!(
                 frame.message,
-                Message::Append { .. }
-                    | Message::Have { .. }
-                    | Message::Lack { .. }
-                    | Message::TakeOver { .. }
-                    | Message::Gone { .. }
+                Message::AppendEntries { .. }
+                    | Message::AppendAccepted { .. }
+                    | Message::AppendRejected { .. }
+                    | Message::TimeoutNow { .. }
+                    | Message::LogCompacted { .. }
             );
-            assert_eq!(may_overtake(&frame.encode()), !of_log);
+            assert_eq!(may_overtake(&frame.encode()), !is_replication);
             assert_eq!(Frame::decode(&frame.encode()), Ok(frame));
         }
     }

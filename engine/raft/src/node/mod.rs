@@ -6,8 +6,8 @@
 //! Leaves to the caller: delivering incoming frames ([`RaftNode::on_frame`]), because the
 //! connections also carry other traffic.
 
-mod files;
-mod opening;
+mod disk_tasks;
+mod startup;
 mod peers;
 
 use std::collections::BTreeMap;
@@ -20,26 +20,26 @@ use std::time::Duration;
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::event::Event as Flag;
-use corering_runtime::peers::{Arrived, NodeId, Peers};
+use corering_runtime::peers::{ReceivedFrame, NodeId, PeerTransport};
 use corering_runtime::{Clock, Executor, Host, LocalFuture, TaskClass};
 use parking_lot::Mutex;
 
-use self::opening::Opened;
+use self::startup::OpenedStore;
 use self::peers::Peer;
 use super::lease::Lease;
-use super::pulse::DiskPulse;
-use super::shelf::Shelf;
-use super::store::{Found, Store};
-use super::teller::Teller;
-use super::time::{GroupTime, Opinions, UNHEARD_NS, Verdict};
-use super::{Agreed, CopyId, ENTRY_LEN_MAX, Event, Group, Hold, Index, Members, Place, Refused, Status, Term};
+use super::disk_health::DiskHealth;
+use super::entry_index::EntryIndex;
+use super::store::{RecoveredStore, RaftStore};
+use super::events::EventCursor;
+use super::group_time::{GroupTime, ClockSamples, SAMPLE_WAIT_NS, ClockAgreement};
+use super::{CommittedEntries, ReplicaId, ENTRY_LEN_MAX, RaftEvent, RaftGroup, LogPin, LogIndex, Members, LogId, RaftError, RaftStatus, Term};
 use crate::format::member::MemberRecord;
-use crate::format::peer::{Clocks, Frame};
-use crate::protocol::{Entry, Lead, Log, Message, Payload, Raft, Start, Times};
+use crate::format::peer::{ClockReadings, Frame};
+use crate::protocol::{Entry, LeaderState, RaftLog, Message, Payload, Raft, InitialState, Timeouts};
 
 /// The settings of a Raft node.
 #[derive(Clone, Copy, Debug)]
-pub struct NodeOptions {
+pub struct RaftOptions {
     /// A dead leader is replaced within about this time.
     pub failover: Duration,
     /// Whether the leader uses a lease to serve reads without a round trip. If not,
@@ -50,166 +50,166 @@ pub struct NodeOptions {
     pub segment_bytes: u64,
     /// How much of the log stays in memory, beyond the unflushed entries, for replicas that lag or
     /// are receiving a snapshot.
-    pub kept_bytes: u64,
+    pub retained_memory_bytes: u64,
     /// The total size of the log's segments up to which they are retained for such replicas. At
     /// most a quarter of the available disk space is used.
-    pub filed_bytes: u64,
+    pub retained_disk_bytes: u64,
     /// How much of the log stays on disk for [`RaftGroup::read_committed`], even if no replica
     /// lags.
     pub history_bytes: u64,
 }
 
-impl Default for NodeOptions {
-    fn default() -> NodeOptions {
-        NodeOptions {
+impl Default for RaftOptions {
+    fn default() -> RaftOptions {
+        RaftOptions {
             failover: Duration::from_millis(700),
             leases: true,
             segment_bytes: 32 << 20,
-            kept_bytes: 64 << 20,
-            filed_bytes: 4 << 30,
+            retained_memory_bytes: 64 << 20,
+            retained_disk_bytes: 4 << 30,
             history_bytes: 0,
         }
     }
 }
 
 /// A replica's Raft node. See the module documentation and [`RaftGroup`].
-pub struct Node {
-    shared: Arc<Shared>,
+pub struct RaftNode {
+    shared: Arc<NodeShared>,
 }
 
-struct Shared {
+struct NodeShared {
     cluster: u64,
-    id: CopyId,
-    options: NodeOptions,
+    id: ReplicaId,
+    options: RaftOptions,
     /// By the boot clock.
     opened_at: u64,
     quarantine: Option<Error>,
     lease: Lease,
     clock: Arc<GroupTime>,
-    shelf: Arc<Mutex<Shelf>>,
-    peers: Arc<dyn Peers>,
-    state: Mutex<State>,
+    entry_index: Arc<Mutex<EntryIndex>>,
+    peers: Arc<dyn PeerTransport>,
+    state: Mutex<NodeState>,
     /// These wake the writer, the reader, the event consumer and the ticker (for an earlier
     /// deadline).
-    to_write: Flag,
-    to_read: Flag,
-    to_tell: Flag,
-    to_tick: Flag,
+    wake_writer: Flag,
+    wake_reader: Flag,
+    wake_events: Flag,
+    wake_ticker: Flag,
 }
 
-struct State {
+struct NodeState {
     raft: Raft,
-    teller: Teller,
+    events: EventCursor,
     /// May include members that are not in this log's membership yet.
-    peers: BTreeMap<CopyId, Peer>,
+    peers: BTreeMap<ReplicaId, Peer>,
     outbox: Vec<(NodeId, Frame)>,
     is_sending: bool,
     /// Entries up to this index are in tables, and may be compacted.
-    let_go: Index,
+    compactable_index: LogIndex,
     /// See [`LogPin::pinned_after`].
-    holds: Vec<Weak<Index>>,
+    pins: Vec<Weak<LogIndex>>,
     /// Whether any segments are retained; they may no longer be needed.
-    has_old_files: bool,
+    has_retained_segments: bool,
     /// When to save the extent of the log, unless another write comes first.
     save_extent_at: Option<u64>,
-    opinions: Opinions,
+    clock_samples: ClockSamples,
     /// The last term in which this replica was leader and established the group time.
-    timed: Option<Term>,
-    disk: DiskPulse,
+    group_time_term: Option<Term>,
+    disk: DiskHealth,
     failed: Option<Error>,
-    is_told_of_failure: bool,
+    is_failure_reported: bool,
     is_closed: bool,
     /// The writer task has finished.
-    has_ended: bool,
+    is_writer_done: bool,
     /// Tasks that wait for a state change, as in `ready_to_propose` and `read_index`.
-    waiting: Vec<Waker>,
+    waiters: Vec<Waker>,
 }
 
-impl State {
-    fn is_over(&self) -> bool {
+impl NodeState {
+    fn is_stopped(&self) -> bool {
         self.failed.is_some() || self.is_closed
     }
 
     /// Entries after this index are pinned.
-    fn held(&mut self) -> Index {
-        self.holds.retain(|hold| hold.strong_count() > 0);
-        self.holds.iter().filter_map(Weak::upgrade).map(|from| *from).min().unwrap_or(Index(u64::MAX))
+    fn pinned_after(&mut self) -> LogIndex {
+        self.pins.retain(|pin| pin.strong_count() > 0);
+        self.pins.iter().filter_map(Weak::upgrade).map(|from| *from).min().unwrap_or(LogIndex(u64::MAX))
     }
 
-    fn knows_time(&self) -> bool {
-        self.timed.is_some() && self.timed == self.raft.leads()
+    fn has_group_time(&self) -> bool {
+        self.group_time_term.is_some() && self.group_time_term == self.raft.leader_term()
     }
 
     /// The parts of the state whose change wakes waiters.
-    fn look(&self) -> (Term, Option<CopyId>, [Index; 2], [bool; 3], Option<u64>) {
+    fn observable(&self) -> (Term, Option<ReplicaId>, [LogIndex; 2], [bool; 3], Option<u64>) {
         let raft = &self.raft;
-        let followed = raft.lead().map(Lead::followed);
-        let states = [raft.has_room(), raft.is_left_behind(), self.knows_time()];
-        (raft.term(), raft.leader(), [raft.agreed(), raft.durable()], states, followed)
+        let quorum_acked = raft.leader_state().map(LeaderState::quorum_acked_round);
+        let states = [raft.is_ready_to_propose(), raft.needs_snapshot(), self.has_group_time()];
+        (raft.term(), raft.leader(), [raft.commit_index(), raft.durable_index()], states, quorum_acked)
     }
 }
 
-impl Node {
+impl RaftNode {
     /// Starts the node in a directory that [`super::store::Bootstrap`] has initialized. Its tasks
     /// run on `executor`, whose thread should have no other long-running work.
     pub fn open(
         host: &Arc<dyn Host>,
-        peers: Arc<dyn Peers>,
+        peers: Arc<dyn PeerTransport>,
         executor: &Rc<dyn Executor>,
-        options: NodeOptions,
-    ) -> Result<Node> {
-        let (times, clock) = (Times::of_failover(options.failover), host.clock());
-        let (mut store, record, log, agreed, quarantine) = match opening::open(&host.fs(), options.segment_bytes)? {
-            Opened::Sound(found) => {
-                let Found { store, log, agreed } = *found;
+        options: RaftOptions,
+    ) -> Result<RaftNode> {
+        let (timeouts, clock) = (Timeouts::from_failover(options.failover), host.clock());
+        let (mut store, record, log, commit_index, quarantine) = match startup::open(&host.fs(), options.segment_bytes)? {
+            OpenedStore::Intact(recovered) => {
+                let RecoveredStore { store, log, commit_index } = *recovered;
                 let record = store.record().clone();
-                (Some(store), record, log, agreed, None)
+                (Some(store), record, log, commit_index, None)
             }
-            Opened::Quarantined { record, members, cause } => {
-                let record = MemberRecord { config: (Index::ZERO, members), ..*record };
-                (None, record, Log::behind(Place::default()), Index::ZERO, Some(cause))
+            OpenedStore::Quarantined { record, members, cause } => {
+                let record = MemberRecord { config: (LogIndex::ZERO, members), ..*record };
+                (None, record, RaftLog::starting_after(LogId::default()), LogIndex::ZERO, Some(cause))
             }
         };
-        let promised = store.as_mut().map_or(Ok(0), |store| store.promise_silence(times.silence))?;
-        let start = Start {
+        let promised = store.as_mut().map_or(Ok(0), |store| store.record_no_vote_period(timeouts.election_min))?;
+        let start = InitialState {
             id: record.id,
-            ballot: record.ballot,
+            hard_state: record.hard_state,
             config: record.config,
             log,
-            agreed,
-            times,
-            chance: host.random_u64(),
-            kept_weight: options.kept_bytes,
+            commit_index,
+            timeouts,
+            seed: host.random_u64(),
+            retained_bytes_max: options.retained_memory_bytes,
         };
         let opened_at = clock.boot_ns();
-        let (mut raft, shelf) = (Raft::new(start, opened_at), store.as_ref().map(Store::shelf).unwrap_or_default());
+        let (mut raft, entry_index) = (Raft::new(start, opened_at), store.as_ref().map(RaftStore::entry_index).unwrap_or_default());
         if !planted(Canary::ForgetLongerTimeout) {
-            raft.keep_silence(opened_at, promised);
+            raft.withhold_votes(opened_at, promised);
         }
         if quarantine.is_some() {
             raft.quarantine();
         }
-        raft.set_filed(shelf.lock().begins());
-        let state = State {
+        raft.set_on_disk_after(entry_index.lock().starts_after());
+        let state = NodeState {
             raft,
-            teller: Teller::default(),
+            events: EventCursor::default(),
             peers: BTreeMap::new(),
             outbox: Vec::new(),
             is_sending: false,
-            let_go: Index::ZERO,
-            holds: Vec::new(),
-            has_old_files: false,
+            compactable_index: LogIndex::ZERO,
+            pins: Vec::new(),
+            has_retained_segments: false,
             save_extent_at: None,
-            opinions: Opinions::default(),
-            timed: None,
-            disk: DiskPulse::default(),
+            clock_samples: ClockSamples::default(),
+            group_time_term: None,
+            disk: DiskHealth::default(),
             failed: None,
-            is_told_of_failure: false,
+            is_failure_reported: false,
             is_closed: false,
-            has_ended: false,
-            waiting: Vec::new(),
+            is_writer_done: false,
+            waiters: Vec::new(),
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(NodeShared {
             cluster: record.cluster,
             id: record.id,
             options,
@@ -217,41 +217,41 @@ impl Node {
             quarantine,
             lease: Lease::default(),
             clock: Arc::new(GroupTime::new(clock)),
-            shelf,
+            entry_index,
             peers,
             state: Mutex::new(state),
-            to_write: Flag::default(),
-            to_read: Flag::default(),
-            to_tell: Flag::default(),
-            to_tick: Flag::default(),
+            wake_writer: Flag::default(),
+            wake_reader: Flag::default(),
+            wake_events: Flag::default(),
+            wake_ticker: Flag::default(),
         });
-        let (writing, on) = (Arc::clone(&shared), Rc::clone(executor));
+        let (writer_shared, writer_executor) = (Arc::clone(&shared), Rc::clone(executor));
         let write = async move {
             if let Some(mut store) = store {
-                files::write(&writing, on, &mut store).await;
-                store.end().await;
+                disk_tasks::run_writer(&writer_shared, writer_executor, &mut store).await;
+                store.close().await;
             }
-            writing.state.lock().has_ended = true;
-            writing.wake_all();
+            writer_shared.state.lock().is_writer_done = true;
+            writer_shared.wake_all();
         };
         executor.spawn(TaskClass::Foreground, Box::pin(write));
-        executor.spawn(TaskClass::Foreground, Box::pin(files::send(Arc::clone(&shared), Rc::clone(executor))));
+        executor.spawn(TaskClass::Foreground, Box::pin(disk_tasks::run_reader(Arc::clone(&shared), Rc::clone(executor))));
         executor.spawn(TaskClass::Foreground, Box::pin(tick(Arc::clone(&shared), Rc::clone(executor))));
-        Ok(Node { shared })
+        Ok(RaftNode { shared })
     }
 
     /// Handles an incoming Raft frame. Any other frame is rejected without effect.
-    pub fn arrived(&self, arrived: &Arrived) -> std::result::Result<(), String> {
-        let frame = Frame::decode(&arrived.frame).map_err(|damage| format!("byte {}: {}", damage.at, damage.what))?;
+    pub fn on_frame(&self, on_frame: &ReceivedFrame) -> std::result::Result<(), String> {
+        let frame = Frame::decode(&on_frame.frame).map_err(|damage| format!("byte {}: {}", damage.at, damage.what))?;
         if (frame.cluster, frame.to) != (self.shared.cluster, self.shared.id) {
             return Err(format!("the frame is addressed to replica {} of cluster {:016x}", frame.to, frame.cluster));
         }
-        self.shared.act(|state, now| {
-            self.shared.note_frame(state, now, arrived.from, &frame);
+        self.shared.update(|state, now| {
+            self.shared.record_frame(state, now, on_frame.from, &frame);
             match frame.message {
-                Message::Beat { term, .. } if term >= state.raft.term() => self.shared.clock.hear(frame.clocks, now),
-                Message::Follow { term, asked, .. } if state.raft.leads() == Some(term) => {
-                    state.opinions.hear(&self.shared.clock, frame.from, frame.clocks, asked, now);
+                Message::Heartbeat { term, .. } if term >= state.raft.term() => self.shared.clock.adopt(frame.clocks, now),
+                Message::HeartbeatReply { term, sent_at, .. } if state.raft.leader_term() == Some(term) => {
+                    state.clock_samples.record(&self.shared.clock, frame.from, frame.clocks, sent_at, now);
                 }
                 _ => {}
             }
@@ -267,13 +267,13 @@ impl Node {
     }
 
     /// Resolves when this replica has heard from a leader and needs a snapshot from it.
-    pub fn await_refill(&self) -> LocalFuture<'static, ()> {
-        self.shared.when(|state| state.raft.is_left_behind().then_some(()))
+    pub fn await_needs_snapshot(&self) -> LocalFuture<'static, ()> {
+        self.shared.wait_for(|state| state.raft.needs_snapshot().then_some(()))
     }
 
     /// For each other member, the time since its last frame, or else since startup. Followers
     /// exchange frames only while there is no leader.
-    pub fn last_heard(&self) -> Vec<(CopyId, Duration)> {
+    pub fn last_heard(&self) -> Vec<(ReplicaId, Duration)> {
         let (state, now) = (self.shared.state.lock(), self.shared.clock.boot_ns());
         let heard_at = |id| state.peers.get(&id).map_or(self.shared.opened_at, |peer| peer.heard_at);
         let others = state.raft.config().members.iter().filter(|member| member.id != self.shared.id);
@@ -281,93 +281,93 @@ impl Node {
     }
 
     /// How far this node's clock is ahead of the group time.
-    pub fn clock_off_ms(&self) -> i64 {
-        self.shared.clock.off_ms()
+    pub fn clock_skew_ms(&self) -> i64 {
+        self.shared.clock.skew_ms()
     }
 
     /// Stops taking part in the group. Uncommitted entries stay in the log.
     pub fn close(&self) {
-        self.shared.act(|state, _| state.is_closed = true);
+        self.shared.update(|state, _| state.is_closed = true);
         self.shared.wake_all();
     }
 
     /// Like [`RaftNode::close`], and resolves once the files are released, so that they can be
     /// opened again.
-    pub fn end(&self) -> LocalFuture<'static, ()> {
+    pub fn shutdown(&self) -> LocalFuture<'static, ()> {
         self.close();
-        self.shared.when(|state| state.has_ended.then_some(()))
+        self.shared.wait_for(|state| state.is_writer_done.then_some(()))
     }
 }
 
-impl Drop for Node {
+impl Drop for RaftNode {
     fn drop(&mut self) {
         self.close();
     }
 }
 
-impl Shared {
+impl NodeShared {
     /// Runs `f` on the state, then sends the resulting messages and wakes the affected tasks.
-    fn act<T>(&self, f: impl FnOnce(&mut State, u64) -> T) -> T {
+    fn update<T>(&self, f: impl FnOnce(&mut NodeState, u64) -> T) -> T {
         let mut state = self.state.lock();
-        let (before, due) = (state.look(), state.raft.due());
+        let (before, deadline) = (state.observable(), state.raft.next_tick_at());
         let now = self.clock.boot_ns();
         let value = f(&mut state, now);
-        if !state.knows_time() {
-            self.settle_time(&mut state, now);
+        if !state.has_group_time() {
+            self.update_group_time(&mut state, now);
         }
-        self.collect(&mut state);
-        let may_lead = self.options.leases && !state.is_over();
-        self.lease.set(state.raft.term(), if may_lead { state.raft.lease_until(now) } else { 0 });
-        let has_changed = state.look() != before;
-        let (has_work, has_reads, is_sooner) = (state.raft.has_work(), state.raft.has_reads(), state.raft.due() < due);
-        let waiting = if has_changed { std::mem::take(&mut state.waiting) } else { Vec::new() };
+        self.queue_messages(&mut state);
+        let may_hold_lease = self.options.leases && !state.is_stopped();
+        self.lease.set(state.raft.term(), if may_hold_lease { state.raft.lease_until(now) } else { 0 });
+        let has_changed = state.observable() != before;
+        let (has_write, has_reads, is_sooner) = (state.raft.has_pending_write(), state.raft.has_disk_reads(), state.raft.next_tick_at() < deadline);
+        let waiters = if has_changed { std::mem::take(&mut state.waiters) } else { Vec::new() };
         drop(state);
-        self.send();
-        if has_work {
-            self.to_write.set();
+        self.flush_outbox();
+        if has_write {
+            self.wake_writer.set();
         }
         if has_reads {
-            self.to_read.set();
+            self.wake_reader.set();
         }
         if has_changed {
-            self.to_tell.set();
+            self.wake_events.set();
         }
         if is_sooner {
-            self.to_tick.set();
+            self.wake_ticker.set();
         }
-        waiting.into_iter().for_each(Waker::wake);
+        waiters.into_iter().for_each(Waker::wake);
         value
     }
 
     /// Updates the group time on the leader. A new leader waits for a quorum of clocks that agree.
     /// If they disagree, it waits for one lease duration.
-    fn settle_time(&self, state: &mut State, now: u64) {
-        let Some(lead) = state.raft.lead() else {
-            state.opinions = Opinions::default();
+    fn update_group_time(&self, state: &mut NodeState, now: u64) {
+        let Some(leader_state) = state.raft.leader_state() else {
+            state.clock_samples = ClockSamples::default();
             return;
         };
-        let patience = match state.opinions.settle(&self.clock, self.id, state.raft.config()) {
-            Verdict::Agreed => 0,
-            Verdict::Divided => Times::of_failover(self.options.failover).lease,
-            Verdict::Unheard => UNHEARD_NS,
+        let wait_ns = match state.clock_samples.update_group_time(&self.clock, self.id, state.raft.config()) {
+            ClockAgreement::Agree => 0,
+            ClockAgreement::Disagree => Timeouts::from_failover(self.options.failover).lease,
+            ClockAgreement::NoQuorum => SAMPLE_WAIT_NS,
         };
-        if now.saturating_sub(lead.since()) >= patience {
-            state.timed = state.raft.leads();
+        if now.saturating_sub(leader_state.elected_at()) >= wait_ns {
+            state.group_time_term = state.raft.leader_term();
         }
     }
 
-    fn collect(&self, state: &mut State) {
-        if let Some(why) = state.raft.broken().filter(|_| state.failed.is_none()) {
-            state.failed = Some(Error::invalid(format!("this replica cannot continue because a Raft invariant was violated: {why}")));
+    fn queue_messages(&self, state: &mut NodeState) {
+        if let Some(reason) = state.raft.violation().filter(|_| state.failed.is_none()) {
+            state.failed = Some(Error::invalid(format!("this replica cannot continue because a Raft invariant was violated: {reason}")));
         }
-        for (to, message) in state.raft.take_sends() {
+        for (to, message) in state.raft.take_messages() {
             let known = state.raft.config().member(to).map(|member| member.node);
             if let Some(node) =
-                known.or_else(|| state.peers.get(&to).map(|peer| peer.node)).filter(|_| !state.is_over())
+                known.or_else(|| state.peers.get(&to).map(|peer| peer.node)).filter(|_| !state.is_stopped())
             {
-                let tells_time = matches!(message, Message::Beat { .. } | Message::Follow { .. });
-                let clocks = if tells_time { self.clock.to_tell() } else { Clocks::default() };
-                let is_reply = matches!(message, Message::Follow { .. });
+                let carries_clocks = matches!(message, Message::Heartbeat { .. } | Message::HeartbeatReply { .. });
+                let clocks = if carries_clocks { self.clock.readings() } else { ClockReadings::default() };
+                let is_reply = matches!(message, Message::HeartbeatReply { .. });
                 let write_ns = if is_reply { state.disk.write_ns(self.clock.monotonic_ns()) } else { 0 };
                 state
                     .outbox
@@ -377,7 +377,7 @@ impl Shared {
     }
 
     /// Sends the outbox, unless another thread is sending. That thread then sends these frames too.
-    fn send(&self) {
+    fn flush_outbox(&self) {
         loop {
             let mut state = self.state.lock();
             if state.is_sending || state.outbox.is_empty() {
@@ -395,21 +395,21 @@ impl Shared {
     }
 
     fn wake_all(&self) {
-        let waiting = std::mem::take(&mut self.state.lock().waiting);
-        waiting.into_iter().for_each(Waker::wake);
-        [&self.to_write, &self.to_read, &self.to_tell, &self.to_tick].into_iter().for_each(Flag::set);
+        let waiters = std::mem::take(&mut self.state.lock().waiters);
+        waiters.into_iter().for_each(Waker::wake);
+        [&self.wake_writer, &self.wake_reader, &self.wake_events, &self.wake_ticker].into_iter().for_each(Flag::set);
     }
 
     fn fail(&self, error: Error) {
         tracing::error!(%error, copy = %self.id, "this replica has failed and no longer takes part in the cluster");
-        self.act(|state, _| state.failed = Some(error));
+        self.update(|state, _| state.failed = Some(error));
         self.wake_all();
     }
 
     /// Resolves when `f` returns a value. `f` is called again after each state change.
-    fn when<T: 'static>(
+    fn wait_for<T: 'static>(
         self: &Arc<Self>,
-        mut f: impl FnMut(&mut State) -> Option<T> + 'static,
+        mut f: impl FnMut(&mut NodeState) -> Option<T> + 'static,
     ) -> LocalFuture<'static, T> {
         let shared = Arc::clone(self);
         Box::pin(poll_fn(move |cx| {
@@ -417,102 +417,102 @@ impl Shared {
             if let Some(value) = f(&mut state) {
                 return Poll::Ready(value);
             }
-            state.waiting.push(cx.waker().clone());
+            state.waiters.push(cx.waker().clone());
             Poll::Pending
         }))
     }
 }
 
 /// Drives the timers of the state machine.
-async fn tick(shared: Arc<Shared>, executor: Rc<dyn Executor>) {
+async fn tick(shared: Arc<NodeShared>, executor: Rc<dyn Executor>) {
     loop {
-        let due = shared.act(|state, now| {
-            if now >= state.raft.due() {
+        let deadline = shared.update(|state, now| {
+            if now >= state.raft.next_tick_at() {
                 shared.check_disk(state, now);
-                shared.settle_time(state, now);
+                shared.update_group_time(state, now);
                 state.raft.tick(now);
-                if state.has_old_files || state.save_extent_at.is_some_and(|at| now >= at) {
-                    shared.to_write.set();
+                if state.has_retained_segments || state.save_extent_at.is_some_and(|at| now >= at) {
+                    shared.wake_writer.set();
                 }
             }
-            (!state.is_over()).then(|| state.raft.due().saturating_sub(now))
+            (!state.is_stopped()).then(|| state.raft.next_tick_at().saturating_sub(now))
         });
-        let Some(due) = due else { return };
-        let sleep = executor.sleep(Duration::from_nanos(due));
-        futures_lite::future::or(sleep, shared.to_tick.wait()).await;
+        let Some(deadline) = deadline else { return };
+        let sleep = executor.sleep(Duration::from_nanos(deadline));
+        futures_lite::future::or(sleep, shared.wake_ticker.wait()).await;
     }
 }
 
-impl Group for Node {
-    fn propose(&self, term: Term, entry: Arc<[u8]>) -> std::result::Result<Place, Refused> {
+impl RaftGroup for RaftNode {
+    fn propose(&self, term: Term, entry: Arc<[u8]>) -> std::result::Result<LogId, RaftError> {
         assert!((1..=ENTRY_LEN_MAX).contains(&entry.len()), "an entry of {} bytes", entry.len());
-        self.shared.act(|state, now| {
-            if state.is_over() {
-                return Err(Refused::NotLeading { leader: None });
+        self.shared.update(|state, now| {
+            if state.is_stopped() {
+                return Err(RaftError::NotLeader { leader: None });
             }
-            let place = state.raft.propose(now, term, Payload::Data(entry))?;
-            state.teller.proposed(place);
-            Ok(place)
+            let log_id = state.raft.propose(now, term, Payload::Data(entry))?;
+            state.events.record_proposal(log_id);
+            Ok(log_id)
         })
     }
 
-    fn turn(&self, term: Term) -> LocalFuture<'static, std::result::Result<(), Refused>> {
-        self.shared.when(move |state| match state.raft.leads() {
-            Some(now) if now == term && !state.is_over() => state.raft.has_room().then_some(Ok(())),
-            _ => Some(Err(Refused::NotLeading { leader: state.raft.leader() })),
+    fn ready_to_propose(&self, term: Term) -> LocalFuture<'static, std::result::Result<(), RaftError>> {
+        self.shared.wait_for(move |state| match state.raft.leader_term() {
+            Some(current) if current == term && !state.is_stopped() => state.raft.is_ready_to_propose().then_some(Ok(())),
+            _ => Some(Err(RaftError::NotLeader { leader: state.raft.leader() })),
         })
     }
 
-    fn next(&self, applied: Index) -> LocalFuture<'static, Event> {
+    fn next_event(&self, applied: LogIndex) -> LocalFuture<'static, RaftEvent> {
         let shared = Arc::clone(&self.shared);
         Box::pin(async move {
             loop {
                 {
                     let mut state = shared.state.lock();
-                    if let Some(error) = state.failed.clone().filter(|_| !state.is_told_of_failure) {
-                        state.is_told_of_failure = true;
-                        return Event::Failed { error };
+                    if let Some(error) = state.failed.clone().filter(|_| !state.is_failure_reported) {
+                        state.is_failure_reported = true;
+                        return RaftEvent::Failed { error };
                     }
-                    let knows_time = state.knows_time();
-                    let State { raft, teller, .. } = &mut *state;
-                    if let Some(event) = teller.next(raft, applied, knows_time) {
+                    let has_group_time = state.has_group_time();
+                    let NodeState { raft, events, .. } = &mut *state;
+                    if let Some(event) = events.next_event(raft, applied, has_group_time) {
                         return event;
                     }
                 }
-                shared.to_tell.wait().await;
+                shared.wake_events.wait().await;
             }
         })
     }
 
-    fn may_answer(&self, term: Term) -> bool {
-        self.shared.lease.runs(term, || self.shared.clock.boot_ns())
+    fn has_lease(&self, term: Term) -> bool {
+        self.shared.lease.is_valid(term, || self.shared.clock.boot_ns())
     }
 
-    fn ask(&self, term: Term) -> LocalFuture<'static, std::result::Result<(), Refused>> {
-        let asked = self.shared.act(|state, now| state.raft.ask(now, term));
-        self.shared.when(move |state| {
-            if state.is_over() {
-                return Some(Err(Refused::NotLeading { leader: None }));
+    fn read_index(&self, term: Term) -> LocalFuture<'static, std::result::Result<(), RaftError>> {
+        let round = self.shared.update(|state, now| state.raft.start_read_index(now, term));
+        self.shared.wait_for(move |state| {
+            if state.is_stopped() {
+                return Some(Err(RaftError::NotLeader { leader: None }));
             }
-            let answered = asked.clone().and_then(|asked| state.raft.is_answered(term, asked));
-            answered.map(|answered| answered.then_some(())).transpose()
+            let confirmed = round.clone().and_then(|round| state.raft.is_read_index_confirmed(term, round));
+            confirmed.map(|confirmed| confirmed.then_some(())).transpose()
         })
     }
 
-    fn let_go(&self, through: Index) {
-        self.shared.act(|state, _| state.let_go = state.let_go.max(through));
-        self.shared.to_write.set();
+    fn compact_log(&self, through: LogIndex) {
+        self.shared.update(|state, _| state.compactable_index = state.compactable_index.max(through));
+        self.shared.wake_writer.set();
     }
 
-    fn oldest(&self) -> Index {
-        self.shared.state.lock().raft.oldest()
+    fn retained_after(&self) -> LogIndex {
+        self.shared.state.lock().raft.retained_after()
     }
 
-    fn read(&self, executor: &Rc<dyn Executor>, after: Index) -> LocalFuture<'static, Option<Agreed>> {
+    fn read_committed(&self, executor: &Rc<dyn Executor>, after: LogIndex) -> LocalFuture<'static, Option<CommittedEntries>> {
         let (shared, executor) = (Arc::clone(&self.shared), Rc::clone(executor));
         Box::pin(async move {
-            let (_, entries) = files::read(&shared, &*executor, after).await?;
-            let last = Index(after.0 + entries.len() as u64);
+            let (_, entries) = disk_tasks::read_committed(&shared, &*executor, after).await?;
+            let last = LogIndex(after.0 + entries.len() as u64);
             let bytes = |entry: Entry| if let Payload::Data(bytes) = entry.payload { Some(bytes) } else { None };
             Some((entries.into_iter().filter_map(bytes).collect(), last))
         })
@@ -522,42 +522,42 @@ impl Group for Node {
         Some(Arc::clone(&self.shared.clock) as Arc<dyn Clock>)
     }
 
-    fn hold(&self) -> Hold {
+    fn pin_log(&self) -> LogPin {
         let mut state = self.shared.state.lock();
-        let place = state.raft.log().before();
-        let members = state.raft.config_at(place.index).1.members.clone();
-        let from = Arc::new(place.index);
-        state.holds.push(Arc::downgrade(&from));
-        Hold { place, members, from }
+        let log_id = state.raft.log().compacted();
+        let members = state.raft.config_at(log_id.index).1.members.clone();
+        let pinned_after = Arc::new(log_id.index);
+        state.pins.push(Arc::downgrade(&pinned_after));
+        LogPin { log_id, members, pinned_after }
     }
 
-    fn hand_over(&self, term: Term, to: Option<CopyId>) -> std::result::Result<(), Refused> {
-        self.shared.act(|state, now| state.raft.hand_over(now, term, to))
+    fn transfer_leadership(&self, term: Term, to: Option<ReplicaId>) -> std::result::Result<(), RaftError> {
+        self.shared.update(|state, now| state.raft.transfer_leadership(now, term, to))
     }
 
-    fn change(&self, seen: &Status, members: Members) -> std::result::Result<Place, Refused> {
-        self.shared.act(|state, now| {
+    fn change_members(&self, seen: &RaftStatus, members: Members) -> std::result::Result<LogId, RaftError> {
+        self.shared.update(|state, now| {
             if state.raft.config().members != seen.members {
-                return Err(Refused::Members { why: "the membership was changed concurrently" });
+                return Err(RaftError::InvalidMembership { reason: "the membership was changed concurrently" });
             }
-            state.raft.change(now, seen.term, members)
+            state.raft.change_members(now, seen.term, members)
         })
     }
 
-    fn status(&self) -> Status {
+    fn status(&self) -> RaftStatus {
         let state = self.shared.state.lock();
         let raft = &state.raft;
         let now = self.shared.clock.boot_ns();
-        Status {
+        RaftStatus {
             id: raft.id(),
             term: raft.term(),
             leader: raft.leader(),
             members: raft.config().members.clone(),
-            log: (raft.log().before().index.next(), raft.log().last_index()),
-            durable: raft.durable(),
-            agreed: raft.agreed(),
-            behind: raft.lead().map(|lead| lead.matched().collect()).unwrap_or_default(),
-            silent: raft.lead().map(|lead| lead.silent(now).collect()).unwrap_or_default(),
+            log_range: (raft.log().compacted().index.next(), raft.log().last_index()),
+            durable_index: raft.durable_index(),
+            commit_index: raft.commit_index(),
+            match_indexes: raft.leader_state().map(|leader_state| leader_state.match_indexes().collect()).unwrap_or_default(),
+            since_last_contact: raft.leader_state().map(|leader_state| leader_state.since_last_contact(now).collect()).unwrap_or_default(),
         }
     }
 }

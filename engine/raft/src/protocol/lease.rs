@@ -6,102 +6,102 @@
 
 use corering_base::canary::{Canary, planted};
 
-use super::send::Progress;
+use super::progress::Progress;
 use super::{Message, Raft, Role};
-use crate::{CopyId, Refused, Term};
+use crate::{ReplicaId, RaftError, Term};
 
 impl Raft {
     /// Sends a heartbeat to all replicas. Returns its round.
-    pub(super) fn question(&mut self, now: u64) -> u64 {
-        let (term, agreed, beat) = (self.ballot.term, self.agreed, self.times.beat);
+    pub(super) fn broadcast_heartbeat(&mut self, now: u64) -> u64 {
+        let (term, commit_index, heartbeat_interval) = (self.hard_state.term, self.commit_index, self.timeouts.heartbeat_interval);
         // Entries can be committed without the leader's own disk, so it may lack them after a
         // crash.
-        let durable = self.durable;
-        let Role::Leader(lead) = &mut self.role else { return 0 };
-        lead.asked = now.max(lead.asked + 1);
-        lead.beat_at = now + lead.copies.values().map(|copy| copy.beat).fold(beat, u64::min);
-        let (asked, needed) = (lead.asked, lead.needed_from().min(durable));
-        let beats = lead
-            .copies
+        let durable_index = self.durable_index;
+        let Role::Leader(leader_state) = &mut self.role else { return 0 };
+        leader_state.heartbeat_round = now.max(leader_state.heartbeat_round + 1);
+        leader_state.next_heartbeat_at = now + leader_state.progress.values().map(|peer| peer.heartbeat_interval).fold(heartbeat_interval, u64::min);
+        let (sent_at, needed_after) = (leader_state.heartbeat_round, leader_state.needed_after().min(durable_index));
+        let heartbeats = leader_state
+            .progress
             .iter()
-            .map(|(id, copy)| (*id, Message::Beat { term, asked, agreed: agreed.min(copy.matched), needed }));
-        self.sends.extend(beats);
-        asked
+            .map(|(id, peer)| (*id, Message::Heartbeat { term, sent_at, commit_index: commit_index.min(peer.match_index), needed_after }));
+        self.outbox.extend(heartbeats);
+        sent_at
     }
 
-    pub(super) fn count_followers(&mut self) {
-        let Role::Leader(lead) = &self.role else { return };
+    pub(super) fn update_quorum_acks(&mut self) {
+        let Role::Leader(leader_state) = &self.role else { return };
         // The leader always acknowledges itself.
-        let reached = |of: fn(&Progress) -> u64| {
-            self.config().reached(|id| if id == self.id { u64::MAX } else { lead.copies.get(&id).map_or(0, of) })
+        let quorum_value = |value_of: fn(&Progress) -> u64| {
+            self.config().quorum_value(|id| if id == self.id { u64::MAX } else { leader_state.progress.get(&id).map_or(0, value_of) })
         };
-        let reached = (reached(|copy| copy.answered), reached(|copy| copy.lease_until));
-        if let Role::Leader(lead) = &mut self.role {
-            (lead.followed, lead.lease_until) = reached;
+        let quorum_value = (quorum_value(|peer| peer.acked_round), quorum_value(|peer| peer.lease_until));
+        if let Role::Leader(leader_state) = &mut self.role {
+            (leader_state.quorum_acked_round, leader_state.lease_until) = quorum_value;
         }
     }
 
-    pub(super) fn on_follow(&mut self, now: u64, from: CopyId, term: Term, asked: u64, silence: u64) {
-        let times = self.times.for_follower(silence);
-        if let Some(copy) = self.copy_in(from, term) {
-            let since = if planted(Canary::LeaseFromAnswer) { now } else { asked.min(now) };
-            (copy.lease_until, copy.beat) = (copy.lease_until.max(since + times.lease), times.beat);
-            copy.answered = copy.answered.max(asked);
-            let unheard = now.saturating_sub(std::mem::replace(&mut copy.heard_at, now));
-            self.count_followers();
-            if let Role::Leader(lead) = &mut self.role {
-                lead.beat_at = lead.beat_at.min(lead.asked + times.beat);
+    pub(super) fn on_heartbeat_reply(&mut self, now: u64, from: ReplicaId, term: Term, sent_at: u64, no_vote: u64) {
+        let timeouts = self.timeouts.for_follower(no_vote);
+        if let Some(peer) = self.progress_in_term(from, term) {
+            let since = if planted(Canary::LeaseFromReply) { now } else { sent_at.min(now) };
+            (peer.lease_until, peer.heartbeat_interval) = (peer.lease_until.max(since + timeouts.lease), timeouts.heartbeat_interval);
+            peer.acked_round = peer.acked_round.max(sent_at);
+            let since_last_contact = now.saturating_sub(std::mem::replace(&mut peer.heard_at, now));
+            self.update_quorum_acks();
+            if let Role::Leader(leader_state) = &mut self.role {
+                leader_state.next_heartbeat_at = leader_state.next_heartbeat_at.min(leader_state.heartbeat_round + timeouts.heartbeat_interval);
             }
-            if unheard > self.times.resend {
-                self.welcome_back(now, from);
+            if since_last_contact > self.timeouts.resend {
+                self.reset_backoff(now, from);
             }
         }
     }
 
     /// The time until which no other replica can become leader. Zero: no lease.
     pub fn lease_until(&self, _now: u64) -> u64 {
-        let Role::Leader(lead) = &self.role else { return 0 };
-        let is_given_up = lead.has_handed && !planted(Canary::LeaseWhileHandingOver);
-        if lead.begun > self.agreed || is_given_up { 0 } else { lead.lease_until }
+        let Role::Leader(leader_state) = &self.role else { return 0 };
+        let is_given_up = leader_state.has_started_transfer && !planted(Canary::LeaseDuringTransfer);
+        if leader_state.first_index > self.commit_index || is_given_up { 0 } else { leader_state.lease_until }
     }
 
     /// Starts a read index check with a heartbeat round. [`Raft::is_read_index_confirmed`] reports
     /// the result.
-    pub fn ask(&mut self, now: u64, term: Term) -> Result<u64, Refused> {
-        self.leads_in(term)?;
-        Ok(self.question(now))
+    pub fn start_read_index(&mut self, now: u64, term: Term) -> Result<u64, RaftError> {
+        self.require_leader(term)?;
+        Ok(self.broadcast_heartbeat(now))
     }
 
     /// Whether a quorum has acknowledged that heartbeat round.
-    pub fn is_answered(&self, term: Term, asked: u64) -> Result<bool, Refused> {
-        let lead = self.leads_in(term)?;
-        Ok(lead.begun <= self.agreed && lead.followed >= asked)
+    pub fn is_read_index_confirmed(&self, term: Term, round: u64) -> Result<bool, RaftError> {
+        let leader_state = self.require_leader(term)?;
+        Ok(leader_state.first_index <= self.commit_index && leader_state.quorum_acked_round >= round)
     }
 
-    pub fn hand_over(&mut self, now: u64, term: Term, to: Option<CopyId>) -> Result<(), Refused> {
+    pub fn transfer_leadership(&mut self, now: u64, term: Term, to: Option<ReplicaId>) -> Result<(), RaftError> {
         let (config, id) = (self.config(), self.id);
-        let lead = self.leads_in(term)?;
-        let can = |(other, copy): &(&CopyId, &Progress)| {
-            to.is_none_or(|to| to == **other) && config.votes(**other) && copy.heard_at + self.times.silence > now
+        let leader_state = self.require_leader(term)?;
+        let is_eligible = |(other, peer): &(&ReplicaId, &Progress)| {
+            to.is_none_or(|to| to == **other) && config.is_voter(**other) && peer.heard_at + self.timeouts.election_min > now
         };
-        let heir = lead.copies.iter().filter(can).max_by_key(|(_, copy)| copy.matched).map(|(heir, _)| *heir);
-        let Some(heir) = heir.filter(|heir| *heir != id) else {
-            return Err(Refused::Members { why: "no reachable voter can take over leadership" });
+        let target = leader_state.progress.iter().filter(is_eligible).max_by_key(|(_, peer)| peer.match_index).map(|(target, _)| *target);
+        let Some(target) = target.filter(|target| *target != id) else {
+            return Err(RaftError::InvalidMembership { reason: "no reachable voter can take over leadership" });
         };
-        let Role::Leader(lead) = &mut self.role else { return Ok(()) };
-        lead.handing = Some((heir, now));
-        lead.has_handed = true;
-        self.order_to_stand();
+        let Role::Leader(leader_state) = &mut self.role else { return Ok(()) };
+        leader_state.transfer = Some((target, now));
+        leader_state.has_started_transfer = true;
+        self.maybe_send_timeout_now();
         Ok(())
     }
 
     /// Sends `TimeoutNow` to the transfer target once its log is up to date.
-    pub(super) fn order_to_stand(&mut self) {
-        let Role::Leader(lead) = &self.role else { return };
-        if let Some((heir, _)) = lead.handing
-            && lead.copies.get(&heir).is_some_and(|copy| copy.matched == self.log.last_index())
+    pub(super) fn maybe_send_timeout_now(&mut self) {
+        let Role::Leader(leader_state) = &self.role else { return };
+        if let Some((target, _)) = leader_state.transfer
+            && leader_state.progress.get(&target).is_some_and(|peer| peer.match_index == self.log.last_index())
         {
-            self.sends.push((heir, Message::TakeOver { term: self.ballot.term }));
+            self.outbox.push((target, Message::TimeoutNow { term: self.hard_state.term }));
         }
     }
 }

@@ -1,37 +1,37 @@
 //! The Raft messages that replicas exchange.
 
 use super::Entry;
-use crate::{Index, Place, Term};
+use crate::{LogIndex, LogId, Term};
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Message {
     /// Asks whether the receiver would vote for the sender in this term. Neither request nor reply
     /// is binding.
-    Canvass { term: Term, last: Place },
+    PreVote { term: Term, last: LogId },
     /// Asks for a vote. `is_transfer`: the leader requested this election with `TimeoutNow`.
-    Stand { term: Term, last: Place, ordered: bool },
+    RequestVote { term: Term, last: LogId, is_transfer: bool },
     /// Grants a pre-vote for this term.
-    Would { term: Term },
+    PreVoteGranted { term: Term },
     /// Grants the vote in this term.
-    Vote { term: Term },
+    VoteGranted { term: Term },
     /// Rejects a message from an old term. `term` is the sender's current term.
-    Behind { term: Term },
+    StaleTerm { term: Term },
     /// The leader's heartbeat. `sent_at` identifies the round, by the leader's clock. Some replica
     /// may lack the entries after `needed_after`.
-    Beat { term: Term, asked: u64, agreed: Index, needed: Index },
+    Heartbeat { term: Term, sent_at: u64, commit_index: LogIndex, needed_after: LogIndex },
     /// Acknowledges that heartbeat. The sender grants no vote for `no_vote` nanoseconds. Zero: not
     /// reported.
-    Follow { term: Term, asked: u64, silence: u64 },
+    HeartbeatReply { term: Term, sent_at: u64, no_vote: u64 },
     /// The entries that follow `prev`. Without entries, it probes whether the receiver has `prev`.
-    Append { term: Term, before: Place, agreed: Index, entries: Vec<Entry> },
+    AppendEntries { term: Term, prev: LogId, commit_index: LogIndex, entries: Vec<Entry> },
     /// The sender's log durably matches the leader's up to `through`.
-    Have { term: Term, through: Index },
+    AppendAccepted { term: Term, through: LogIndex },
     /// The sender lacks the `prev` entry, whose index is `rejected`. `hint` is the last entry that
     /// the two logs may share.
-    Lack { term: Term, refused: Index, hint: Place },
+    AppendRejected { term: Term, rejected: LogIndex, hint: LogId },
     /// The entries that the receiver needs were compacted: the leader's log starts after
     /// `compacted`.
-    Gone { term: Term, before: Place },
+    LogCompacted { term: Term, compacted: LogId },
     /// Leadership transfer: the receiver should start an election at once.
-    TakeOver { term: Term },
+    TimeoutNow { term: Term },
 }

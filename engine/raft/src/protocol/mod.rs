@@ -14,238 +14,238 @@
 //! - Asynchronous log writes: new entries are accepted while a write is in flight.
 
 mod config;
-mod follow;
-mod lead;
+mod follower;
+mod leader;
 mod lease;
 mod log;
 mod message;
-mod send;
+mod progress;
 #[cfg(test)]
 mod timing;
-mod vote;
+mod election;
 #[cfg(test)]
-mod walk;
+mod random_walk;
 
 use std::collections::BTreeSet;
 
-pub use config::Config;
-pub use lead::Lead;
-pub use log::{Entry, Log, Payload};
+pub use config::Membership;
+pub use leader::LeaderState;
+pub use log::{Entry, RaftLog, Payload};
 pub use message::Message;
 
 use corering_base::canary::{Canary, planted};
 
-use super::{CopyId, Index, Place, Term};
+use super::{ReplicaId, LogIndex, LogId, Term};
 
 const MS: u64 = 1_000_000;
 
 /// Raft's timeouts, in nanoseconds. All derive from the failover time, within which a dead leader
 /// is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Times {
+pub struct Timeouts {
     /// The interval between the leader's heartbeats.
-    pub beat: u64,
+    pub heartbeat_interval: u64,
     /// No other replica can become leader for this long after a heartbeat that a quorum
     /// acknowledged was sent.
     pub lease: u64,
     /// Also the no-vote period: a replica grants no vote for this long after contact with a leader,
     /// and after startup. A leader steps down after this long without a quorum (CheckQuorum).
-    pub silence: u64,
+    pub election_min: u64,
     /// The election timeout is chosen at random between `election_min` and this.
-    pub patience_max: u64,
+    pub election_max: u64,
     /// Unacknowledged entries are sent again after this time.
     pub resend: u64,
 }
 
-impl Times {
+impl Timeouts {
     /// The timeouts for a failover within about `failover`.
-    pub fn of_failover(failover: std::time::Duration) -> Times {
-        let whole = u64::try_from(failover.as_nanos()).unwrap_or(u64::MAX).clamp(70 * MS, 3_600_000 * MS);
-        Times { beat: whole / 14, lease: whole * 5 / 14, silence: whole / 2, patience_max: whole, resend: whole / 7 }
+    pub fn from_failover(failover: std::time::Duration) -> Timeouts {
+        let failover_ns = u64::try_from(failover.as_nanos()).unwrap_or(u64::MAX).clamp(70 * MS, 3_600_000 * MS);
+        Timeouts { heartbeat_interval: failover_ns / 14, lease: failover_ns * 5 / 14, election_min: failover_ns / 2, election_max: failover_ns, resend: failover_ns / 7 }
     }
 
     /// These timeouts, shortened as needed for a follower that reports this no-vote period.
-    fn for_follower(self, silence: u64) -> Times {
-        let of_ns = |failover| Times::of_failover(std::time::Duration::from_nanos(failover));
-        let theirs = match silence {
+    fn for_follower(self, no_vote: u64) -> Timeouts {
+        let from_ns = |failover| Timeouts::from_failover(std::time::Duration::from_nanos(failover));
+        let follower = match no_vote {
             // Release 2d3b80d reports none. Safety assumes the shortest timeout, liveness the default.
-            0 => Times { lease: of_ns(0).lease, ..of_ns(700 * MS) },
-            _ => of_ns(silence.saturating_mul(2)),
+            0 => Timeouts { lease: from_ns(0).lease, ..from_ns(700 * MS) },
+            _ => from_ns(no_vote.saturating_mul(2)),
         };
-        let lease = if planted(Canary::LeaseByOwnTimeout) { self.lease } else { self.lease.min(theirs.lease) };
-        Times { beat: self.beat.min(theirs.beat), lease, ..self }
+        let lease = if planted(Canary::LeaseByOwnTimeout) { self.lease } else { self.lease.min(follower.lease) };
+        Timeouts { heartbeat_interval: self.heartbeat_interval.min(follower.heartbeat_interval), lease, ..self }
     }
 }
 
 /// The current term and vote. They must be durable before a vote is sent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-pub struct Ballot {
+pub struct HardState {
     pub term: Term,
-    pub vote: Option<CopyId>,
+    pub vote: Option<ReplicaId>,
 }
 
 /// The state with which a replica starts, as read from its disk.
-pub struct Start {
-    pub id: CopyId,
-    pub ballot: Ballot,
+pub struct InitialState {
+    pub id: ReplicaId,
+    pub hard_state: HardState,
     /// The membership, and the index of its entry. Later memberships are in the log.
-    pub config: (Index, Config),
-    pub log: Log,
+    pub config: (LogIndex, Membership),
+    pub log: RaftLog,
     /// The commit index recorded on disk.
-    pub agreed: Index,
-    pub times: Times,
+    pub commit_index: LogIndex,
+    pub timeouts: Timeouts,
     /// Seeds the election timeouts. It must differ between replicas.
-    pub chance: u64,
+    pub seed: u64,
     /// How many bytes of entries are retained in memory for lagging replicas.
-    pub kept_weight: u64,
+    pub retained_bytes_max: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Role {
     Follower {
-        leader: Option<CopyId>,
+        leader: Option<ReplicaId>,
     },
     /// Collects pre-votes for the next term.
-    Canvasser {
-        with: BTreeSet<CopyId>,
+    PreCandidate {
+        granted: BTreeSet<ReplicaId>,
         /// The votes of its candidacy in the current term, if that timed out. A late vote may still win it.
-        votes: Option<BTreeSet<CopyId>>,
+        votes: Option<BTreeSet<ReplicaId>>,
     },
     Candidate {
-        with: BTreeSet<CopyId>,
+        granted: BTreeSet<ReplicaId>,
     },
-    Leader(Lead),
+    Leader(LeaderState),
 }
 
 /// A write in flight.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct Writing {
-    ballot: Ballot,
+struct InFlightWrite {
+    hard_state: HardState,
     /// Up to this index, the log still equals what the write contains.
-    through: Index,
+    through: LogIndex,
     /// Messages to send once the write is durable.
-    then: Vec<(CopyId, Message)>,
+    on_durable: Vec<(ReplicaId, Message)>,
 }
 
 /// The next state to persist. All of it must be durable before [`Raft::on_write_durable`] is
 /// called.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Work {
+pub struct WriteRequest {
     /// Written first, if it changed.
-    pub ballot: Option<Ballot>,
+    pub hard_state: Option<HardState>,
     /// The entries follow `prev`, and replace everything that the log has after it.
-    pub before: Place,
+    pub prev: LogId,
     pub entries: Vec<Entry>,
-    pub agreed: Index,
+    pub commit_index: LogIndex,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Raft {
-    id: CopyId,
-    times: Times,
+    id: ReplicaId,
+    timeouts: Timeouts,
     /// The disk is too slow for a leader.
-    is_slow: bool,
-    ballot: Ballot,
+    is_disk_slow: bool,
+    hard_state: HardState,
     role: Role,
-    log: Log,
-    agreed: Index,
+    log: RaftLog,
+    commit_index: LogIndex,
     /// The local log is durable up to this index.
-    durable: Index,
+    durable_index: LogIndex,
     /// Entries up to this index were submitted for writing. Truncation lowers it.
-    given: Index,
-    ballot_given: Ballot,
-    writing: Option<Writing>,
+    submitted_index: LogIndex,
+    submitted_hard_state: HardState,
+    in_flight: Option<InFlightWrite>,
     /// As reported by the leader: some replica may lack the entries after this index. They are
     /// retained in case this replica becomes leader.
-    needed: Index,
+    needed_after: LogIndex,
     /// Entries after this index can be read from disk, even if they are no longer in memory.
-    filed: Index,
+    on_disk_after: LogIndex,
     /// Replicas that need such entries, each with the last index that it has.
-    reads: Vec<(CopyId, Index)>,
+    disk_reads: Vec<(ReplicaId, LogIndex)>,
     /// Memberships by the index of their entry, from the oldest that a truncation could restore.
-    configs: Vec<(Index, Config)>,
+    configs: Vec<(LogIndex, Membership)>,
     /// This replica neither votes nor campaigns before this time.
-    silent_until: u64,
+    no_vote_until: u64,
     /// When this replica cast a vote that is not durable yet.
     voted_at: Option<u64>,
     /// Added to the election timeout, so that an election outlasts the writes of its votes.
     vote_grace: u64,
     /// The time spent waiting for a leader. A process pause adds only a bounded step.
-    waited: u64,
-    patience: u64,
+    election_elapsed: u64,
+    election_timeout: u64,
     ticked_at: u64,
-    chance: u64,
-    kept_weight: u64,
-    sends: Vec<(CopyId, Message)>,
+    rng_state: u64,
+    retained_bytes_max: u64,
+    outbox: Vec<(ReplicaId, Message)>,
     /// Messages to send once all state that is pending now is durable.
-    after: Vec<(CopyId, Message)>,
+    after_write: Vec<(ReplicaId, Message)>,
     /// The leader has compacted the next entries that this replica needs, or will not send them
     /// again.
-    is_left_behind: bool,
+    needs_snapshot: bool,
     /// See [`Raft::quarantine`].
     is_quarantined: bool,
-    broken: Option<&'static str>,
+    violation: Option<&'static str>,
 }
 
 impl Raft {
-    pub fn new(start: Start, now: u64) -> Raft {
-        let Start { id, mut ballot, config, log, agreed, times, chance, kept_weight } = start;
+    pub fn new(initial: InitialState, now: u64) -> Raft {
+        let InitialState { id, mut hard_state, config, log, commit_index, timeouts, seed: rng_state, retained_bytes_max } = initial;
         // Entries in the log came from a leader of their term, so the term is at least that.
-        if log.last().term > ballot.term {
-            ballot = Ballot { term: log.last().term, vote: None };
+        if log.last().term > hard_state.term {
+            hard_state = HardState { term: log.last().term, vote: None };
         }
         let mut configs = vec![config];
-        let first = log.before().index.next();
-        for index in (first.max(configs[0].0.next()).0..=log.last_index().0).map(Index) {
-            if let Some(Entry { payload: Payload::Members(config), .. }) = log.entry(index) {
+        let first = log.compacted().index.next();
+        for index in (first.max(configs[0].0.next()).0..=log.last_index().0).map(LogIndex) {
+            if let Some(Entry { payload: Payload::Membership(config), .. }) = log.entry(index) {
                 configs.push((index, config.clone()));
             }
         }
-        let is_alone = configs.last().is_some_and(|(_, config)| config.is_alone(id));
+        let is_sole_voter = configs.last().is_some_and(|(_, config)| config.is_sole_voter(id));
         let last = log.last_index();
         let mut raft = Raft {
             id,
-            times,
-            is_slow: false,
-            ballot,
+            timeouts,
+            is_disk_slow: false,
+            hard_state,
             role: Role::Follower { leader: None },
-            agreed: agreed.clamp(log.before().index, last),
-            durable: last,
-            given: last,
-            ballot_given: ballot,
+            commit_index: commit_index.clamp(log.compacted().index, last),
+            durable_index: last,
+            submitted_index: last,
+            submitted_hard_state: hard_state,
             log,
-            writing: None,
-            needed: Index::ZERO,
-            filed: Index(u64::MAX),
-            reads: Vec::new(),
+            in_flight: None,
+            needed_after: LogIndex::ZERO,
+            on_disk_after: LogIndex(u64::MAX),
+            disk_reads: Vec::new(),
             configs,
-            silent_until: now,
+            no_vote_until: now,
             voted_at: None,
             vote_grace: 0,
-            waited: 0,
-            patience: 0,
+            election_elapsed: 0,
+            election_timeout: 0,
             ticked_at: now,
-            chance,
-            kept_weight,
-            sends: Vec::new(),
-            after: Vec::new(),
-            is_left_behind: false,
+            rng_state,
+            retained_bytes_max,
+            outbox: Vec::new(),
+            after_write: Vec::new(),
+            needs_snapshot: false,
             is_quarantined: false,
-            broken: None,
+            violation: None,
         };
-        raft.keep_silence(now, times.silence);
-        raft.lose_patience_anew();
-        if is_alone {
-            raft.patience = 0;
+        raft.withhold_votes(now, timeouts.election_min);
+        raft.reset_election_timer();
+        if is_sole_voter {
+            raft.election_timeout = 0;
         }
         raft
     }
 
     /// After startup, withholds votes for this long: the lease of a leader that this replica
     /// followed may still be valid.
-    pub fn keep_silence(&mut self, now: u64, silence: u64) {
-        if !self.config().is_alone(self.id) && !planted(Canary::VoteAtOnce) {
-            self.silent_until = self.silent_until.max(now.saturating_add(silence));
+    pub fn withhold_votes(&mut self, now: u64, period: u64) {
+        if !self.config().is_sole_voter(self.id) && !planted(Canary::VoteRightAfterRestart) {
+            self.no_vote_until = self.no_vote_until.max(now.saturating_add(period));
         }
     }
 
@@ -259,231 +259,231 @@ impl Raft {
     pub fn tick(&mut self, now: u64) {
         // A suspended or paused replica received nothing, but the leader may still have been
         // sending.
-        self.waited += now.saturating_sub(self.ticked_at).min(2 * self.times.beat);
+        self.election_elapsed += now.saturating_sub(self.ticked_at).min(2 * self.timeouts.heartbeat_interval);
         self.ticked_at = now;
         match &self.role {
             Role::Leader(_) => self.tick_leader(now),
-            Role::Follower { .. } | Role::Canvasser { .. } | Role::Candidate { .. } => {
-                let is_due = self.waited >= self.patience + self.vote_grace && now >= self.silent_until;
+            Role::Follower { .. } | Role::PreCandidate { .. } | Role::Candidate { .. } => {
+                let is_due = self.election_elapsed >= self.election_timeout + self.vote_grace && now >= self.no_vote_until;
                 if is_due && self.voted_at.is_none() && !self.is_quarantined {
-                    self.canvass(now);
+                    self.start_pre_vote(now);
                 }
             }
         }
     }
 
     /// When [`Raft::tick`] must be called next.
-    pub fn due(&self) -> u64 {
-        let usual = self.ticked_at + self.times.beat;
+    pub fn next_tick_at(&self) -> u64 {
+        let next_heartbeat = self.ticked_at + self.timeouts.heartbeat_interval;
         match &self.role {
-            Role::Leader(lead) => lead.due().min(usual),
-            _ if self.is_quarantined => usual,
-            _ => (self.ticked_at + (self.patience + self.vote_grace).saturating_sub(self.waited).max(MS)).min(usual),
+            Role::Leader(leader_state) => leader_state.next_tick_at().min(next_heartbeat),
+            _ if self.is_quarantined => next_heartbeat,
+            _ => (self.ticked_at + (self.election_timeout + self.vote_grace).saturating_sub(self.election_elapsed).max(MS)).min(next_heartbeat),
         }
     }
 
-    pub fn step(&mut self, now: u64, from: CopyId, message: Message) {
+    pub fn step(&mut self, now: u64, from: ReplicaId, message: Message) {
         if self.is_quarantined {
-            self.is_left_behind |= matches!(message, Message::Beat { term, .. } if term >= self.ballot.term);
+            self.needs_snapshot |= matches!(message, Message::Heartbeat { term, .. } if term >= self.hard_state.term);
             return;
         }
         match message {
-            Message::Canvass { term, last } => self.on_canvass(now, from, term, last),
-            Message::Stand { term, last, ordered } => self.on_stand(now, from, term, last, ordered),
-            Message::Would { term } => self.on_would(now, from, term),
-            Message::Vote { term } => self.on_vote(now, from, term),
-            Message::Behind { term } => self.learn_term(term),
-            Message::TakeOver { term } => self.on_take_over(now, from, term),
-            Message::Beat { term, asked, agreed, needed } => {
-                if self.heed_leader(now, from, term) {
-                    self.on_beat(from, asked, agreed, needed);
+            Message::PreVote { term, last } => self.on_pre_vote(now, from, term, last),
+            Message::RequestVote { term, last, is_transfer } => self.on_request_vote(now, from, term, last, is_transfer),
+            Message::PreVoteGranted { term } => self.on_pre_vote_granted(now, from, term),
+            Message::VoteGranted { term } => self.on_vote_granted(now, from, term),
+            Message::StaleTerm { term } => self.observe_term(term),
+            Message::TimeoutNow { term } => self.on_timeout_now(now, from, term),
+            Message::Heartbeat { term, sent_at, commit_index, needed_after } => {
+                if self.accept_leader(now, from, term) {
+                    self.on_heartbeat(from, sent_at, commit_index, needed_after);
                 }
             }
-            Message::Append { term, before, agreed, entries } => {
-                if self.heed_leader(now, from, term) {
-                    self.on_append(from, before, agreed, entries);
+            Message::AppendEntries { term, prev, commit_index, entries } => {
+                if self.accept_leader(now, from, term) {
+                    self.on_append_entries(from, prev, commit_index, entries);
                 }
             }
-            Message::Gone { term, before } => {
-                if self.heed_leader(now, from, term) {
-                    self.is_left_behind = before.index > self.agreed && !self.log.has(before);
+            Message::LogCompacted { term, compacted } => {
+                if self.accept_leader(now, from, term) {
+                    self.needs_snapshot = compacted.index > self.commit_index && !self.log.contains(compacted);
                 }
             }
-            Message::Follow { term, asked, silence } => self.on_follow(now, from, term, asked, silence),
-            Message::Have { term, through } => self.on_have(now, from, term, through),
-            Message::Lack { term, refused, hint } => self.on_lack(now, from, term, refused, hint),
+            Message::HeartbeatReply { term, sent_at, no_vote } => self.on_heartbeat_reply(now, from, term, sent_at, no_vote),
+            Message::AppendAccepted { term, through } => self.on_append_accepted(now, from, term, through),
+            Message::AppendRejected { term, rejected, hint } => self.on_append_rejected(now, from, term, rejected, hint),
         }
     }
 
     /// Whether [`Raft::take_write`] would return a request.
-    pub fn has_work(&self) -> bool {
-        let is_new = self.ballot != self.ballot_given || self.given < self.log.last_index() || !self.after.is_empty();
-        is_new && self.writing.is_none()
+    pub fn has_pending_write(&self) -> bool {
+        let is_new = self.hard_state != self.submitted_hard_state || self.submitted_index < self.log.last_index() || !self.after_write.is_empty();
+        is_new && self.in_flight.is_none()
     }
 
     /// Returns the next state to persist, unless a write is in flight or nothing is pending.
-    pub fn take_work(&mut self) -> Option<Work> {
-        if !self.has_work() {
+    pub fn take_write(&mut self) -> Option<WriteRequest> {
+        if !self.has_pending_write() {
             return None;
         }
-        let ballot = (self.ballot != self.ballot_given).then_some(self.ballot);
-        let entries = self.log.behind_index(self.given, WRITE_WEIGHT_MAX);
-        let before = Place { term: self.log.term_at(self.given).unwrap_or_default(), index: self.given };
-        self.given = Index(self.given.0 + entries.len() as u64);
-        self.ballot_given = self.ballot;
+        let hard_state = (self.hard_state != self.submitted_hard_state).then_some(self.hard_state);
+        let entries = self.log.entries_after(self.submitted_index, WRITE_BYTES_MAX);
+        let prev = LogId { term: self.log.term_at(self.submitted_index).unwrap_or_default(), index: self.submitted_index };
+        self.submitted_index = LogIndex(self.submitted_index.0 + entries.len() as u64);
+        self.submitted_hard_state = self.hard_state;
         // Acknowledgements of later entries wait for the write of those entries.
-        let after = std::mem::take(&mut self.after);
-        let (then, after) = after.into_iter().partition(|(_, message)| self.is_true_of(message));
-        self.after = after;
-        self.writing = Some(Writing { ballot: self.ballot, through: self.given, then });
-        Some(Work { ballot, before, entries, agreed: self.agreed })
+        let after_write = std::mem::take(&mut self.after_write);
+        let (on_durable, after_write) = after_write.into_iter().partition(|(_, message)| self.is_covered_by_write(message));
+        self.after_write = after_write;
+        self.in_flight = Some(InFlightWrite { hard_state: self.hard_state, through: self.submitted_index, on_durable });
+        Some(WriteRequest { hard_state, prev, entries, commit_index: self.commit_index })
     }
 
     /// Whether a message acknowledges only entries that were submitted for writing.
-    fn is_true_of(&self, message: &Message) -> bool {
-        !matches!(message, Message::Have { through, .. } if *through > self.given)
+    fn is_covered_by_write(&self, message: &Message) -> bool {
+        !matches!(message, Message::AppendAccepted { through, .. } if *through > self.submitted_index)
     }
 
     /// Reports that the request from [`Raft::take_write`] is durable.
-    pub fn written(&mut self, now: u64) {
-        let Some(writing) = self.writing.take() else { return };
-        self.durable = self.durable.max(writing.through);
-        self.sends.extend(writing.then);
-        if writing.ballot == self.ballot {
-            self.on_ballot_durable(now);
+    pub fn on_write_durable(&mut self, now: u64) {
+        let Some(in_flight) = self.in_flight.take() else { return };
+        self.durable_index = self.durable_index.max(in_flight.through);
+        self.outbox.extend(in_flight.on_durable);
+        if in_flight.hard_state == self.hard_state {
+            self.on_hard_state_durable(now);
         }
-        self.agree(now);
+        self.maybe_commit(now);
     }
 
     /// Takes the messages to send now, in order.
-    pub fn take_sends(&mut self) -> Vec<(CopyId, Message)> {
-        std::mem::take(&mut self.sends)
+    pub fn take_messages(&mut self) -> Vec<(ReplicaId, Message)> {
+        std::mem::take(&mut self.outbox)
     }
 
     /// Compacts the in-memory log up to `through`, limited to committed and durable entries.
     /// Entries that a lagging replica needs are retained unless they are too large. So are entries
     /// after `pinned_after`, for a snapshot transfer.
-    pub fn let_go(&mut self, through: Index, held: Index) {
-        let through = through.min(self.agreed).min(self.durable);
-        let kept = |from: Index| {
-            let is_kept = self.log.weight_between(from, through) <= self.kept_weight;
-            if is_kept { through.min(from) } else { through }
+    pub fn compact_log(&mut self, through: LogIndex, pinned_after: LogIndex) {
+        let through = through.min(self.commit_index).min(self.durable_index);
+        let limit = |from: LogIndex| {
+            let fits = self.log.size_between(from, through) <= self.retained_bytes_max;
+            if fits { through.min(from) } else { through }
         };
-        let through = kept(self.needed()).min(kept(held));
-        self.log.let_go(through);
-        let before = self.log.before().index;
-        let in_force = self.configs.partition_point(|(index, _)| *index <= before);
-        self.configs.drain(..in_force.saturating_sub(1));
+        let through = limit(self.needed_after()).min(limit(pinned_after));
+        self.log.compact(through);
+        let compacted = self.log.compacted().index;
+        let effective = self.configs.partition_point(|(index, _)| *index <= compacted);
+        self.configs.drain(..effective.saturating_sub(1));
     }
 
     /// Some replica may lack the entries after this index.
-    pub fn needed(&self) -> Index {
-        self.lead().map_or(self.needed, Lead::needed_from)
+    pub fn needed_after(&self) -> LogIndex {
+        self.leader_state().map_or(self.needed_after, LeaderState::needed_after)
     }
 
     /// Sets the index after which entries can be read from disk. `None`: none can.
-    pub fn set_filed(&mut self, filed: Option<Index>) {
-        self.filed = filed.unwrap_or(Index(u64::MAX));
+    pub fn set_on_disk_after(&mut self, on_disk_after: Option<LogIndex>) {
+        self.on_disk_after = on_disk_after.unwrap_or(LogIndex(u64::MAX));
     }
 
     /// Entries after this index can be sent, from memory or from disk.
-    pub fn oldest(&self) -> Index {
-        self.filed.min(self.log.before().index)
+    pub fn retained_after(&self) -> LogIndex {
+        self.on_disk_after.min(self.log.compacted().index)
     }
 
     /// Sets whether this replica's disk is too slow for a leader. If so, it campaigns later than
     /// the others.
-    pub fn set_slow(&mut self, _now: u64, is_slow: bool) {
-        self.is_slow = is_slow;
+    pub fn set_disk_slow(&mut self, _now: u64, is_disk_slow: bool) {
+        self.is_disk_slow = is_disk_slow;
     }
 
-    pub fn id(&self) -> CopyId {
+    pub fn id(&self) -> ReplicaId {
         self.id
     }
 
     pub fn term(&self) -> Term {
-        self.ballot.term
+        self.hard_state.term
     }
 
-    pub fn log(&self) -> &Log {
+    pub fn log(&self) -> &RaftLog {
         &self.log
     }
 
-    pub fn agreed(&self) -> Index {
-        self.agreed
+    pub fn commit_index(&self) -> LogIndex {
+        self.commit_index
     }
 
-    pub fn durable(&self) -> Index {
-        self.durable
+    pub fn durable_index(&self) -> LogIndex {
+        self.durable_index
     }
 
     /// The latest membership in the log, committed or not.
-    pub fn config(&self) -> &Config {
+    pub fn config(&self) -> &Membership {
         &self.configs.last().expect("there is always a membership").1
     }
 
     /// The membership as of this index, and the index of its entry.
-    pub fn config_at(&self, index: Index) -> &(Index, Config) {
+    pub fn config_at(&self, index: LogIndex) -> &(LogIndex, Membership) {
         let later = self.configs.partition_point(|(at, _)| *at <= index);
         &self.configs[later.saturating_sub(1)]
     }
 
-    pub fn leader(&self) -> Option<CopyId> {
+    pub fn leader(&self) -> Option<ReplicaId> {
         match &self.role {
             Role::Follower { leader } => *leader,
             Role::Leader(_) => Some(self.id),
-            Role::Canvasser { .. } | Role::Candidate { .. } => None,
+            Role::PreCandidate { .. } | Role::Candidate { .. } => None,
         }
     }
 
     /// The term in which this replica is leader, even if it may not serve yet.
-    pub fn leads(&self) -> Option<Term> {
-        matches!(self.role, Role::Leader(_)).then_some(self.ballot.term)
+    pub fn leader_term(&self) -> Option<Term> {
+        matches!(self.role, Role::Leader(_)).then_some(self.hard_state.term)
     }
 
-    pub fn lead(&self) -> Option<&Lead> {
-        if let Role::Leader(lead) = &self.role { Some(lead) } else { None }
+    pub fn leader_state(&self) -> Option<&LeaderState> {
+        if let Role::Leader(leader_state) = &self.role { Some(leader_state) } else { None }
     }
 
     /// Whether this replica lacks entries that its leader has compacted, or has lost entries that
     /// it once had.
-    pub fn is_left_behind(&self) -> bool {
-        self.is_left_behind
+    pub fn needs_snapshot(&self) -> bool {
+        self.needs_snapshot
     }
 
     /// The Raft invariant that was violated, if any, as by messages of another group. The replica
     /// must then stop.
-    pub fn broken(&self) -> Option<&'static str> {
-        self.broken
+    pub fn violation(&self) -> Option<&'static str> {
+        self.violation
     }
 
-    fn lose_patience_anew(&mut self) {
+    fn reset_election_timer(&mut self) {
         // SplitMix64.
-        self.chance = self.chance.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut drawn = (self.chance ^ (self.chance >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        drawn = (drawn ^ (drawn >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        self.patience = self.times.silence + (drawn ^ (drawn >> 31)) % (self.times.patience_max - self.times.silence);
-        if self.is_slow {
-            self.patience += self.times.patience_max;
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut random = (self.rng_state ^ (self.rng_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        random = (random ^ (random >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        self.election_timeout = self.timeouts.election_min + (random ^ (random >> 31)) % (self.timeouts.election_max - self.timeouts.election_min);
+        if self.is_disk_slow {
+            self.election_timeout += self.timeouts.election_max;
         }
-        (self.waited, self.vote_grace) = (0, 0);
+        (self.election_elapsed, self.vote_grace) = (0, 0);
     }
 
     /// Becomes a follower if `term` is newer. The leader of that term will announce itself.
-    fn learn_term(&mut self, term: Term) {
-        if term > self.ballot.term {
-            self.ballot = Ballot { term, vote: None };
-            self.follow(None);
+    fn observe_term(&mut self, term: Term) {
+        if term > self.hard_state.term {
+            self.hard_state = HardState { term, vote: None };
+            self.become_follower(None);
         }
     }
 
-    fn follow(&mut self, leader: Option<CopyId>) {
+    fn become_follower(&mut self, leader: Option<ReplicaId>) {
         if matches!(self.role, Role::Leader(_)) {
-            self.lose_patience_anew();
+            self.reset_election_timer();
         }
         self.role = Role::Follower { leader };
     }
 }
 
 /// The maximum size of the entries in one write.
-const WRITE_WEIGHT_MAX: u64 = 16 << 20;
+const WRITE_BYTES_MAX: u64 = 16 << 20;

@@ -6,92 +6,92 @@ use corering_runtime::peers::NodeId;
 use super::*;
 use crate::Member;
 
-struct Three {
-    copies: Vec<Raft>,
+struct ThreeReplicas {
+    replicas: Vec<Raft>,
     now: u64,
-    times: Times,
+    timeouts: Timeouts,
     /// This replica is down: it neither ticks nor receives.
-    away: Option<usize>,
+    down: Option<usize>,
 }
 
-impl Three {
+impl ThreeReplicas {
     /// All replicas draw the same election timeouts. The last one is down.
-    fn new() -> Three {
-        let times = Times::of_failover(std::time::Duration::from_millis(700));
-        let member = |id: u16| Member { id: CopyId(id.into()), node: NodeId(id), votes: true, about: [].into() };
-        let start = |id| Start {
-            id: CopyId(id),
-            ballot: Ballot::default(),
-            config: (Index::ZERO, Config::of((0..3).map(member).collect())),
-            log: Log::behind(Place::default()),
-            agreed: Index::ZERO,
-            times,
-            chance: 7,
-            kept_weight: 0,
+    fn new() -> ThreeReplicas {
+        let timeouts = Timeouts::from_failover(std::time::Duration::from_millis(700));
+        let member = |id: u16| Member { id: ReplicaId(id.into()), node: NodeId(id), is_voter: true, metadata: [].into() };
+        let start = |id| InitialState {
+            id: ReplicaId(id),
+            hard_state: HardState::default(),
+            config: (LogIndex::ZERO, Membership::new((0..3).map(member).collect())),
+            log: RaftLog::starting_after(LogId::default()),
+            commit_index: LogIndex::ZERO,
+            timeouts,
+            seed: 7,
+            retained_bytes_max: 0,
         };
-        Three { copies: (0..3).map(|id| Raft::new(start(id), 0)).collect(), now: 0, times, away: Some(2) }
+        ThreeReplicas { replicas: (0..3).map(|id| Raft::new(start(id), 0)).collect(), now: 0, timeouts, down: Some(2) }
     }
 
     /// Runs until the condition holds, and returns the elapsed time.
-    fn until(&mut self, holds: impl Fn(&Three) -> bool) -> u64 {
-        let began = self.now;
-        while !holds(self) {
-            assert!(self.now - began < 10_000 * MS, "the condition does not hold within 10 s");
+    fn run_until(&mut self, condition: impl Fn(&ThreeReplicas) -> bool) -> u64 {
+        let started_at = self.now;
+        while !condition(self) {
+            assert!(self.now - started_at < 10_000 * MS, "the condition does not hold within 10 s");
             self.now += MS;
-            let here: Vec<usize> = (0..3).filter(|at| Some(*at) != self.away).collect();
-            here.iter().for_each(|at| self.copies[*at].tick(self.now));
-            while self.exchange(&here) {}
+            let up: Vec<usize> = (0..3).filter(|at| Some(*at) != self.down).collect();
+            up.iter().for_each(|at| self.replicas[*at].tick(self.now));
+            while self.exchange(&up) {}
         }
-        self.now - began
+        self.now - started_at
     }
 
     /// All replicas write, then all messages are delivered. Returns false if there were none.
-    fn exchange(&mut self, here: &[usize]) -> bool {
-        let mut wire = Vec::new();
-        for at in here {
-            let copy = &mut self.copies[*at];
-            if copy.take_work().is_some() {
-                copy.written(self.now);
+    fn exchange(&mut self, up: &[usize]) -> bool {
+        let mut messages = Vec::new();
+        for at in up {
+            let replica = &mut self.replicas[*at];
+            if replica.take_write().is_some() {
+                replica.on_write_durable(self.now);
             }
-            wire.extend(
-                copy.take_sends().into_iter().map(|(to, message)| (CopyId(*at as u64), to.0 as usize, message)),
+            messages.extend(
+                replica.take_messages().into_iter().map(|(to, message)| (ReplicaId(*at as u64), to.0 as usize, message)),
             );
         }
-        let is_said = !wire.is_empty();
-        for (from, to, message) in wire.into_iter().filter(|(_, to, _)| here.contains(to)) {
-            self.copies[to].step(self.now, from, message);
+        let has_messages = !messages.is_empty();
+        for (from, to, message) in messages.into_iter().filter(|(_, to, _)| up.contains(to)) {
+            self.replicas[to].step(self.now, from, message);
         }
-        is_said
+        has_messages
     }
 
-    fn is_led(&self) -> bool {
-        self.copies.iter().any(|copy| copy.leads().is_some())
+    fn has_leader(&self) -> bool {
+        self.replicas.iter().any(|replica| replica.leader_term().is_some())
     }
 }
 
 #[test]
-fn a_split_vote_costs_one_beat() {
-    let mut three = Three::new();
-    three.until(|three| three.copies[..2].iter().all(|copy| copy.term() == Term(1)));
-    assert!(!three.is_led(), "both campaigned at the same time");
-    assert!(three.until(Three::is_led) <= three.times.beat);
+fn a_split_vote_costs_one_heartbeat_interval() {
+    let mut cluster = ThreeReplicas::new();
+    cluster.run_until(|cluster| cluster.replicas[..2].iter().all(|replica| replica.term() == Term(1)));
+    assert!(!cluster.has_leader(), "both campaigned at the same time");
+    assert!(cluster.run_until(ThreeReplicas::has_leader) <= cluster.timeouts.heartbeat_interval);
 }
 
 #[test]
-fn a_canvass_that_cannot_win_wakes_the_copy_that_can() {
-    let mut three = Three::new();
-    three.copies[1].push(Entry { term: Term(0), payload: Payload::Begin });
-    (three.copies[0].patience, three.copies[1].patience) = (three.times.silence, three.times.patience_max);
-    assert!(three.until(|three| three.copies[1].leads().is_some()) <= three.times.silence + MS);
+fn a_hopeless_pre_vote_prompts_the_up_to_date_replica_to_campaign() {
+    let mut cluster = ThreeReplicas::new();
+    cluster.replicas[1].push_entry(Entry { term: Term(0), payload: Payload::Noop });
+    (cluster.replicas[0].election_timeout, cluster.replicas[1].election_timeout) = (cluster.timeouts.election_min, cluster.timeouts.election_max);
+    assert!(cluster.run_until(|cluster| cluster.replicas[1].leader_term().is_some()) <= cluster.timeouts.election_min + MS);
 }
 
 #[test]
-fn a_copy_that_comes_back_gets_its_entries_with_the_next_beat() {
-    for away_ms in [4_000, 4_500] {
-        let mut three = Three::new();
-        three.until(|three| three.now >= away_ms * MS);
-        assert!(three.is_led());
-        three.away = None;
-        assert!(three.until(|three| three.copies[2].durable() > Index::ZERO) <= three.times.beat, "{away_ms} ms");
+fn a_returning_replica_catches_up_within_one_heartbeat_interval() {
+    for down_ms in [4_000, 4_500] {
+        let mut cluster = ThreeReplicas::new();
+        cluster.run_until(|cluster| cluster.now >= down_ms * MS);
+        assert!(cluster.has_leader());
+        cluster.down = None;
+        assert!(cluster.run_until(|cluster| cluster.replicas[2].durable_index() > LogIndex::ZERO) <= cluster.timeouts.heartbeat_interval, "{down_ms} ms");
     }
 }

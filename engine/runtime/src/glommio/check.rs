@@ -12,23 +12,23 @@ use crate::host::sys;
 /// glommio refuses to start below this `RLIMIT_MEMLOCK`, for any user.
 const LOCKED_BYTES_MIN: u64 = 512 << 10;
 
-pub fn is_enough_locked_memory() -> bool {
+pub fn has_enough_locked_memory() -> bool {
     !matches!(sys::locked_memory_limit(), Ok(Some(limit)) if limit < LOCKED_BYTES_MIN)
 }
 
 /// glommio spawns its own thread and panics if that fails, for example under a task limit. This
 /// probes with two threads at once, because something else may spawn one before glommio does.
-pub fn has_room_for_threads() -> bool {
-    let (let_go, wait) = channel::<()>();
+pub fn can_spawn_threads() -> bool {
+    let (release, wait) = channel::<()>();
     let first = thread::Builder::new().spawn(move || wait.recv().is_ok());
     let second = thread::Builder::new().spawn(|| ());
-    drop(let_go);
+    drop(release);
     let both = [first.map(|thread| thread.join().is_ok()), second.map(|thread| thread.join().is_ok())];
     both.iter().all(|started| matches!(started, Ok(true)))
 }
 
 /// The error for a shard thread that cannot be spawned.
-pub fn no_thread(shard: ShardId, error: &io::Error) -> Error {
+pub fn thread_spawn_error(shard: ShardId, error: &io::Error) -> Error {
     let what = if error.raw_os_error() == Some(libc::EAGAIN) {
         format!(
             "no more threads may be started, but shard {shard} needs one ({error}): raise the task limit (`pids.max` of the \
@@ -41,7 +41,7 @@ pub fn no_thread(shard: ShardId, error: &io::Error) -> Error {
 }
 
 /// The error for a failure to create a descriptor that the shard thread sleeps on.
-pub fn no_descriptor(error: &io::Error) -> Error {
+pub fn descriptor_error(error: &io::Error) -> Error {
     let what = match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => {
             format!(
@@ -54,7 +54,7 @@ pub fn no_descriptor(error: &io::Error) -> Error {
 }
 
 /// Explains why io_uring is unavailable and names the remedy.
-pub fn why_no_ring(error: &io::Error) -> String {
+pub fn explain_uring_failure(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(libc::ENOSYS | libc::EPERM | libc::EACCES) => format!(
             "io_uring is blocked ({error}), as it is by the default seccomp profile of most container runtimes; to enable it, allow \
@@ -79,12 +79,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_the_limit_and_what_to_do() {
-        let of = io::Error::from_raw_os_error;
-        let blocked = why_no_ring(&of(libc::EPERM));
+    fn a_startup_error_names_the_limit_and_the_remedy() {
+        let os_error = io::Error::from_raw_os_error;
+        let blocked = explain_uring_failure(&os_error(libc::EPERM));
         assert!(blocked.contains("io_uring is blocked") && blocked.contains("seccomp"), "{blocked}");
-        assert!(why_no_ring(&of(libc::ENOMEM)).contains("ulimit -l"));
-        assert!(no_descriptor(&of(libc::EMFILE)).to_string().contains("ulimit -n"));
-        assert!(no_thread(ShardId(3), &of(libc::EAGAIN)).to_string().contains("pids.max"));
+        assert!(explain_uring_failure(&os_error(libc::ENOMEM)).contains("ulimit -l"));
+        assert!(descriptor_error(&os_error(libc::EMFILE)).to_string().contains("ulimit -n"));
+        assert!(thread_spawn_error(ShardId(3), &os_error(libc::EAGAIN)).to_string().contains("pids.max"));
     }
 }

@@ -16,11 +16,11 @@ use std::task::{Poll, Waker};
 
 use corering_base::ids::ShardId;
 
-use super::inbox::Inbox;
-use super::runner::{Runner, TURN_TASKS};
+use super::run_queue::RunQueue;
+use super::runner::{Runner, TASKS_PER_TURN};
 use crate::TaskClass;
 use crate::host::sys;
-use crate::uring::{Ring, SpareTime, Wait};
+use crate::uring::{Reactor, IdleTime, Wait};
 
 /// The foreground's time slice when the background also has work. After it, glommio schedules by
 /// shares.
@@ -59,36 +59,36 @@ impl Signal {
         .await;
     }
 
-    fn is_waited_for(&self) -> bool {
+    fn has_waiter(&self) -> bool {
         self.waker.borrow().is_some()
     }
 }
 
 impl Drivers {
-    pub fn new(shard: ShardId, inbox: Arc<Inbox>, ring: Ring) -> Rc<Drivers> {
+    pub fn new(shard: ShardId, run_queue: Arc<RunQueue>, reactor: Reactor) -> Rc<Drivers> {
         Rc::new(Drivers {
-            runner: Runner::new(shard, inbox, ring),
+            runner: Runner::new(shard, run_queue, reactor),
             foreground: Signal::default(),
             background: Signal::default(),
         })
     }
 
-    pub fn spare(&self) -> Rc<SpareTime> {
-        self.runner.spare()
+    pub fn idle_time(&self) -> Rc<IdleTime> {
+        self.runner.idle_time()
     }
 
     /// Stops both drivers after the main task has finished.
-    pub fn end(&self) {
-        self.runner.end();
+    pub fn stop(&self) {
+        self.runner.stop();
         self.background.set();
     }
 
     /// Runs foreground tasks and the reactor until the main task has finished.
     pub async fn run_foreground(&self) {
         let mut slice_start = sys::monotonic_ns();
-        while !self.runner.is_over() {
-            let ran = self.runner.run_some(TaskClass::Foreground, TURN_TASKS);
-            if self.runner.is_over() {
+        while !self.runner.is_stopped() {
+            let ran = self.runner.run_tasks(TaskClass::Foreground, TASKS_PER_TURN);
+            if self.runner.is_stopped() {
                 break;
             }
             let idle = ran == 0 && !self.runner.has_tasks(TaskClass::Foreground);
@@ -113,7 +113,7 @@ impl Drivers {
 
     /// Makes the background driver runnable, if it is not already.
     async fn start_background(&self) {
-        if !self.background.is_waited_for() {
+        if !self.background.has_waiter() {
             return;
         }
         // glommio has not yet accounted the time since the foreground last yielded, which may be
@@ -125,16 +125,16 @@ impl Drivers {
 
     /// Runs background tasks, one at a time, when glommio schedules this driver.
     pub async fn run_background(&self) {
-        while !self.runner.is_over() {
+        while !self.runner.is_stopped() {
             if !self.runner.has_tasks(TaskClass::Background) {
                 self.foreground.set();
                 self.background.wait().await;
                 continue;
             }
             if self.runner.foreground_has_work() {
-                self.runner.run_some(TaskClass::Background, 1);
+                self.runner.run_tasks(TaskClass::Background, 1);
             } else {
-                self.runner.in_spare_time(|| self.runner.run_some(TaskClass::Background, 1));
+                self.runner.count_as_idle(|| self.runner.run_tasks(TaskClass::Background, 1));
             }
             if self.runner.foreground_has_work() {
                 // The foreground may have used up its share, but its I/O must progress: a sync is

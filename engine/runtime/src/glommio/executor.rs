@@ -5,25 +5,25 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use super::aside::{Aside, Lane};
+use super::blocking_threads::{BlockingThreads, Lane};
 use super::tasks::Tasks;
-use super::weight::Weight;
+use super::weight::BackgroundWeight;
 use crate::host::sys;
 use crate::net::Net;
-use crate::uring::{Disk, FileOp, Op, Ring, TimerOp, Ways};
-use crate::{Blocking, CoreUsage, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
+use crate::uring::{DiskProfile, FileOp, Op, Reactor, TimerOp, WriteModeChooser};
+use crate::{BlockingJob, CoreUsage, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 
 pub struct ShardExecutor {
     pub tasks: Tasks,
-    pub ring: Ring,
-    pub disk: Disk,
-    pub ways: Ways,
-    pub background: Rc<Weight>,
-    pub aside: Rc<Aside>,
+    pub reactor: Reactor,
+    pub disk: DiskProfile,
+    pub write_mode: WriteModeChooser,
+    pub background: Rc<BackgroundWeight>,
+    pub blocking_threads: Rc<BlockingThreads>,
 }
 
 impl ShardExecutor {
-    pub fn shared(self) -> Rc<dyn Executor> {
+    pub fn into_shared(self) -> Rc<dyn Executor> {
         Rc::new(self)
     }
 }
@@ -35,9 +35,9 @@ impl Executor for ShardExecutor {
 
     fn sleep(&self, time: Duration) -> LocalFuture<'static, ()> {
         // glommio's timers are unsuitable: it checks them only when it has nothing to run.
-        let ticket = self.ring.start(Op::Timer(TimerOp::new(time)));
+        let handle = self.reactor.start(Op::Timer(TimerOp::new(time)));
         Box::pin(async move {
-            ticket.await;
+            handle.await;
         })
     }
 
@@ -46,15 +46,15 @@ impl Executor for ShardExecutor {
     }
 
     fn weigh_background(&self, weight: Arc<AtomicU32>) {
-        self.background.follow(weight);
+        self.background.set_source(weight);
     }
 
     fn io(&self, file: &Arc<dyn File>, op: IoOp) -> LocalFuture<'static, IoDone> {
         match FileOp::new(file, op, self.disk.ring_sync()) {
             Ok(op) => {
-                let ticket = self.ring.start(Op::File(op));
+                let handle = self.reactor.start(Op::File(op));
                 Box::pin(async move {
-                    match ticket.await {
+                    match handle.await {
                         Op::File(op) => op.into_done(),
                         _ => unreachable!("an operation keeps its kind"),
                     }
@@ -64,16 +64,16 @@ impl Executor for ShardExecutor {
         }
     }
 
-    fn off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
-        self.aside.perform(Lane::Usual, work)
+    fn off_core(&self, work: BlockingJob) -> LocalFuture<'static, ()> {
+        self.blocking_threads.submit(Lane::Normal, work)
     }
 
-    fn briefly_off_core(&self, work: Blocking) -> LocalFuture<'static, ()> {
-        self.aside.perform(Lane::Brief, work)
+    fn briefly_off_core(&self, work: BlockingJob) -> LocalFuture<'static, ()> {
+        self.blocking_threads.submit(Lane::Brief, work)
     }
 
     fn finish_off_core(&self) -> LocalFuture<'static, ()> {
-        self.aside.finish()
+        self.blocking_threads.finish()
     }
 
     fn usage(&self) -> CoreUsage {
@@ -81,14 +81,14 @@ impl Executor for ShardExecutor {
     }
 
     fn net(&self) -> Option<Net> {
-        Some(Net::new(self.ring.clone()))
+        Some(Net::new(self.reactor.clone()))
     }
 
     fn durable_way(&self, len: usize, waiting: usize) -> DurableWay {
-        self.ways.choose(len, waiting)
+        self.write_mode.choose(len, waiting)
     }
 
     fn durable_took(&self, way: DurableWay, len: usize, ns: u64) {
-        self.ways.took(way, len, ns);
+        self.write_mode.record_latency(way, len, ns);
     }
 }

@@ -24,9 +24,9 @@ use crate::host::sys;
 
 /// The number of wakes between counter samples. Random, because another shard may be exiting at the
 /// same time.
-fn numbers_of_wakes() -> Option<[u64; 2]> {
-    let chance = sys::random_u64().ok()?;
-    Some([3 + chance % 50, 3 + (chance >> 32) % 50])
+fn random_wake_counts() -> Option<[u64; 2]> {
+    let random = sys::random_u64().ok()?;
+    Some([3 + random % 50, 3 + (random >> 32) % 50])
 }
 
 /// Returns a waker of the running executor. Each use from another thread increments the executor's
@@ -40,22 +40,22 @@ pub async fn notifying_waker() -> Option<Waker> {
 
 /// Finds the eventfd behind `waker`, to be closed once the executor is dropped. Call it on the
 /// executor's thread after the last run, when glommio treats that thread as foreign.
-pub fn leaked_event(waker: &Waker) -> Option<OwnedFd> {
+pub fn find_leaked_eventfd(waker: &Waker) -> Option<OwnedFd> {
     // A read that the executor left pending in the kernel consumes the first increments.
     wake(waker, 2);
-    let wakes = numbers_of_wakes()?;
-    let mut looks = vec![counters()?];
+    let wakes = random_wake_counts()?;
+    let mut samples = vec![counters()?];
     for count in wakes {
         wake(waker, count);
-        looks.push(counters()?);
+        samples.push(counters()?);
     }
     let grew = |fd: &RawFd| {
-        looks.windows(2).zip(wakes).all(|(look, count)| match (look[0].get(fd), look[1].get(fd)) {
+        samples.windows(2).zip(wakes).all(|(pair, count)| match (pair[0].get(fd), pair[1].get(fd)) {
             (Some(before), Some(after)) => after.checked_sub(*before) == Some(count),
             _ => false,
         })
     };
-    let mut found = looks[0].keys().copied().filter(grew);
+    let mut found = samples[0].keys().copied().filter(grew);
     let (Some(fd), None) = (found.next(), found.next()) else { return None };
     // SAFETY: the descriptor is open and its owner is leaked (see the module header), so this is
     // its only live owner.

@@ -17,11 +17,11 @@
 //! - It frees tasks without dropping their headers, which leaks one eventfd per executor
 //!   (`leak.rs`).
 
-mod aside;
+mod blocking_threads;
 mod check;
 mod drivers;
 mod executor;
-mod inbox;
+mod run_queue;
 mod leak;
 mod runner;
 mod sleep;
@@ -29,12 +29,12 @@ mod tasks;
 mod thread;
 mod weight;
 
-pub(crate) use check::why_no_ring;
-pub(crate) use inbox::Inbox;
-pub(crate) use runner::{Runner, TURN_TASKS};
-pub(crate) use sleep::Sleep;
-pub(crate) use thread::{ThreadPlan, start_thread};
-pub(crate) use weight::Weight;
+pub(crate) use check::explain_uring_failure;
+pub(crate) use run_queue::RunQueue;
+pub(crate) use runner::{Runner, TASKS_PER_TURN};
+pub(crate) use sleep::SleepFlag;
+pub(crate) use thread::{ThreadConfig, start_thread};
+pub(crate) use weight::BackgroundWeight;
 
 // For `sleep.rs`, which `corering-models` compiles against loom's primitives.
 use corering_base::sync;

@@ -11,89 +11,89 @@ use std::time::Duration;
 
 use corering_base::ids::ShardId;
 
-use super::inbox::Inbox;
-use super::tasks::contain;
+use super::run_queue::RunQueue;
+use super::tasks::catch_panic;
 use crate::TaskClass;
 use crate::host::sys::monotonic_ns;
-use crate::uring::{Ring, SpareTime, Wait};
+use crate::uring::{Reactor, IdleTime, Wait};
 
 /// Tasks run between two reactor turns: few enough to submit I/O promptly, and enough to amortise a
 /// system call.
-pub const TURN_TASKS: usize = 32;
+pub const TASKS_PER_TURN: usize = 32;
 
 /// Keeps a persistently failing kernel call from flooding the log.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
 
 pub struct Runner {
     shard: ShardId,
-    inbox: Arc<Inbox>,
-    ring: Ring,
-    is_over: Cell<bool>,
+    run_queue: Arc<RunQueue>,
+    reactor: Reactor,
+    is_stopped: Cell<bool>,
     /// Time during which the foreground was idle.
-    spare: Rc<SpareTime>,
+    idle_time: Rc<IdleTime>,
 }
 
 impl Runner {
-    pub fn new(shard: ShardId, inbox: Arc<Inbox>, ring: Ring) -> Runner {
-        Runner { shard, inbox, ring, is_over: Cell::new(false), spare: Rc::default() }
+    pub fn new(shard: ShardId, run_queue: Arc<RunQueue>, reactor: Reactor) -> Runner {
+        Runner { shard, run_queue, reactor, is_stopped: Cell::new(false), idle_time: Rc::default() }
     }
 
-    pub fn spare(&self) -> Rc<SpareTime> {
-        Rc::clone(&self.spare)
+    pub fn idle_time(&self) -> Rc<IdleTime> {
+        Rc::clone(&self.idle_time)
     }
 
     /// Records that the main task has finished.
-    pub fn end(&self) {
-        self.is_over.set(true);
+    pub fn stop(&self) {
+        self.is_stopped.set(true);
     }
 
-    pub fn is_over(&self) -> bool {
-        self.is_over.get()
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped.get()
     }
 
     pub fn has_tasks(&self, class: TaskClass) -> bool {
-        !self.inbox.is_empty(class)
+        !self.run_queue.is_empty(class)
     }
 
     /// Whether there are runnable foreground tasks, operations to submit or completions to reap.
     pub fn foreground_has_work(&self) -> bool {
-        self.ring.has_work() || self.has_tasks(TaskClass::Foreground)
+        self.reactor.has_work() || self.has_tasks(TaskClass::Foreground)
     }
 
     /// Runs at most `max` tasks and returns how many ran.
-    pub fn run_some(&self, class: TaskClass, most: usize) -> usize {
+    pub fn run_tasks(&self, class: TaskClass, max: usize) -> usize {
         let mut ran = 0;
-        while ran < most
-            && let Some(runnable) = self.inbox.pop(class)
+        while ran < max
+            && let Some(runnable) = self.run_queue.pop(class)
         {
             // Tasks catch their own panics. This catches a panic while a task is dropped.
-            contain(self.shard, "during cleanup", || runnable.run());
+            catch_panic(self.shard, "during cleanup", || runnable.run());
             ran += 1;
         }
         ran
     }
 
-    pub fn in_spare_time<T>(&self, what: impl FnOnce() -> T) -> T {
-        let began = monotonic_ns();
-        let done = what();
-        self.spare.add(monotonic_ns() - began);
-        done
+    pub fn count_as_idle<T>(&self, f: impl FnOnce() -> T) -> T {
+        let start_ns = monotonic_ns();
+        let result = f();
+        self.idle_time.add(monotonic_ns() - start_ns);
+        result
     }
 
     /// Submits operations and reaps completions. With [`Wait::Sleep`], sleeps until an event
     /// arrives.
     pub fn turn(&self, wait: Wait) {
         let wait = match wait {
-            Wait::Sleep if !self.inbox.fall_asleep() => Wait::No,
+            Wait::Sleep if !self.run_queue.prepare_to_sleep() => Wait::No,
             other => other,
         };
         // Mark the thread awake before its tasks are woken, or they would signal its eventfd.
-        let awake = || self.inbox.wake_up();
-        let done = match wait {
-            Wait::Sleep => self.in_spare_time(|| self.ring.turn(wait, awake)),
-            Wait::No => self.ring.turn(wait, awake),
+        let awake = || self.run_queue.mark_awake();
+        let result = match wait {
+            Wait::Sleep => self.count_as_idle(|| self.reactor.turn(wait, awake)),
+            Wait::No => self.reactor.turn(wait, awake),
         };
-        if let Err(error) = done {
+        if let Err(error) = result {
             // Nothing is lost: queued operations stay queued and are retried on the next turn.
             tracing::error!(shard = %self.shard, %error, "cannot submit or wait for I/O on a shard thread");
             std::thread::sleep(PAUSE_AFTER_ERROR);

@@ -15,31 +15,31 @@ use std::task::{Context, Poll, Waker};
 use corering_base::ids::ShardId;
 use slab::Slab;
 
-use super::inbox::Inbox;
+use super::run_queue::RunQueue;
 use crate::{LocalFuture, TaskClass};
 
 /// The unfinished tasks.
-type Alive = Rc<RefCell<Slab<Waker>>>;
+type LiveTasks = Rc<RefCell<Slab<Waker>>>;
 
 #[derive(Clone)]
 pub struct Tasks {
     shard: ShardId,
-    inbox: Arc<Inbox>,
-    alive: Alive,
+    run_queue: Arc<RunQueue>,
+    alive: LiveTasks,
 }
 
 impl Tasks {
-    pub fn new(shard: ShardId, inbox: Arc<Inbox>) -> Tasks {
-        Tasks { shard, inbox, alive: Rc::default() }
+    pub fn new(shard: ShardId, run_queue: Arc<RunQueue>) -> Tasks {
+        Tasks { shard, run_queue, alive: Rc::default() }
     }
 
     pub fn spawn(&self, class: TaskClass, future: LocalFuture<'static, ()>) {
         let mut alive = self.alive.borrow_mut();
         let entry = alive.vacant_entry();
         let registration = Registration { alive: Rc::clone(&self.alive), key: entry.key() };
-        let contained = Contained { future: Some(future), shard: self.shard, _registration: registration };
-        let inbox = Arc::clone(&self.inbox);
-        let (runnable, task) = async_task::spawn_local(contained, move |runnable| inbox.push(class, runnable));
+        let guarded = PanicSafeTask { future: Some(future), shard: self.shard, _registration: registration };
+        let run_queue = Arc::clone(&self.run_queue);
+        let (runnable, task) = async_task::spawn_local(guarded, move |runnable| run_queue.push(class, runnable));
         entry.insert(runnable.waker());
         drop(alive);
         task.detach();
@@ -47,7 +47,7 @@ impl Tasks {
     }
 
     /// Drops the futures of all tasks, including any spawned meanwhile, without running them.
-    pub fn end_all(&self) {
+    pub fn cancel_all(&self) {
         while !self.alive.borrow().is_empty() {
             let wakers: Vec<Waker> = self.alive.borrow().iter().map(|(_, waker)| waker.clone()).collect();
             for waker in wakers {
@@ -55,9 +55,9 @@ impl Tasks {
             }
             // A task that another thread is about to push arrives in a later iteration.
             for class in [TaskClass::Foreground, TaskClass::Background] {
-                while let Some(runnable) = self.inbox.pop(class) {
+                while let Some(runnable) = self.run_queue.pop(class) {
                     // Dropping it drops the task's future.
-                    contain(self.shard, "while it was cancelled", || drop(runnable));
+                    catch_panic(self.shard, "while it was cancelled", || drop(runnable));
                 }
             }
         }
@@ -65,17 +65,17 @@ impl Tasks {
 }
 
 /// Runs `f`. If it panics, logs the panic and returns `None`.
-pub fn contain<T>(shard: ShardId, when: &str, f: impl FnOnce() -> T) -> Option<T> {
+pub fn catch_panic<T>(shard: ShardId, when: &str, f: impl FnOnce() -> T) -> Option<T> {
     match catch_unwind(AssertUnwindSafe(f)) {
         Ok(value) => Some(value),
         Err(payload) => {
-            tracing::error!(%shard, "a task panicked {when}: {}", text_of(&*payload));
+            tracing::error!(%shard, "a task panicked {when}: {}", panic_message(&*payload));
             None
         }
     }
 }
 
-fn text_of(payload: &(dyn Any + Send)) -> &str {
+fn panic_message(payload: &(dyn Any + Send)) -> &str {
     payload
         .downcast_ref::<&str>()
         .copied()
@@ -85,7 +85,7 @@ fn text_of(payload: &(dyn Any + Send)) -> &str {
 
 /// A task's entry in the set of live tasks, removed after its future is dropped.
 struct Registration {
-    alive: Alive,
+    alive: LiveTasks,
     key: usize,
 }
 
@@ -96,7 +96,7 @@ impl Drop for Registration {
     }
 }
 
-struct Contained {
+struct PanicSafeTask {
     /// `None` once the task has finished.
     future: Option<LocalFuture<'static, ()>>,
     shard: ShardId,
@@ -104,31 +104,31 @@ struct Contained {
     _registration: Registration,
 }
 
-impl Future for Contained {
+impl Future for PanicSafeTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let shard = self.shard;
         let Some(future) = self.future.as_mut() else { return Poll::Ready(()) };
-        let polled = contain(shard, "", || future.as_mut().poll(context));
+        let polled = catch_panic(shard, "", || future.as_mut().poll(context));
         if let Some(Poll::Pending) = polled {
             return Poll::Pending;
         }
-        self.end();
+        self.drop_future();
         Poll::Ready(())
     }
 }
 
-impl Contained {
-    fn end(&mut self) {
+impl PanicSafeTask {
+    fn drop_future(&mut self) {
         let future = self.future.take();
-        contain(self.shard, "while its future was dropped", || drop(future));
+        catch_panic(self.shard, "while its future was dropped", || drop(future));
     }
 }
 
-impl Drop for Contained {
+impl Drop for PanicSafeTask {
     /// `async-task` aborts the process when dropping a future panics.
     fn drop(&mut self) {
-        self.end();
+        self.drop_future();
     }
 }

@@ -15,18 +15,18 @@ use corering_base::ids::ShardId;
 use glommio::{Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares, SharesManager};
 use parking_lot::Mutex;
 
-use super::aside::Aside;
+use super::blocking_threads::BlockingThreads;
 use super::check;
 use super::drivers::Drivers;
 use super::executor::ShardExecutor;
-use super::inbox::Inbox;
+use super::run_queue::RunQueue;
 use super::leak;
-use super::tasks::{Tasks, contain};
-use super::weight::Weight;
+use super::tasks::{Tasks, catch_panic};
+use super::weight::BackgroundWeight;
 use crate::host::sys;
-use crate::rings::{Rings, Wish};
-use crate::threads::{CallQueue, Turns};
-use crate::uring::{BellOp, Disk, Op, Ring, SpareTime, Ways};
+use crate::io_backend::{BackendTracker, BackendChoice};
+use crate::threads::{SyscallQueue, FallbackScheduler};
+use crate::uring::{WakeupOp, DiskProfile, Op, Reactor, IdleTime, WriteModeChooser};
 use crate::{ShardMain, ShardThread, TaskClass};
 
 /// Effectively disables preemption, since the drivers do their own time slicing. glommio 0.9 loses
@@ -40,14 +40,14 @@ const GLOMMIO_RING_DEPTH: usize = 32;
 /// shortest time slice made durable writes from 50 clients 8 to 30 % faster.
 const SLICE_NS: u64 = 100_000;
 
-pub struct ThreadPlan {
+pub struct ThreadConfig {
     pub shard: ShardId,
     pub name: String,
     pub processor: Option<usize>,
     /// The processors that threads of this process may run on.
     pub processors: Vec<usize>,
-    pub disk: Disk,
-    pub rings: Arc<Rings>,
+    pub disk: DiskProfile,
+    pub backends: Arc<BackendTracker>,
 }
 
 struct Thread {
@@ -76,28 +76,28 @@ impl ShardThread for Thread {
 }
 
 /// Starts a thread that creates its executor and runs `main` on it.
-pub fn start_thread(plan: ThreadPlan, main: ShardMain) -> Result<Box<dyn ShardThread>> {
-    let shard = plan.shard;
+pub fn start_thread(config: ThreadConfig, main: ShardMain) -> Result<Box<dyn ShardThread>> {
+    let shard = config.shard;
     let (start, started) = sync_channel(1);
     let handle = thread::Builder::new()
-        .name(plan.name.clone())
+        .name(config.name.clone())
         .spawn(move || {
-            contain(shard, "and terminated its thread", || run(plan, main, &start));
+            catch_panic(shard, "and terminated its thread", || run(config, main, &start));
         })
-        .map_err(|e| check::no_thread(shard, &e))?;
+        .map_err(|e| check::thread_spawn_error(shard, &e))?;
     Ok(Box::new(Thread { shard, handle: Mutex::new(Some(handle)), started: Mutex::new(started) }))
 }
 
-fn run(mut plan: ThreadPlan, main: ShardMain, started: &SyncSender<Result<()>>) {
-    if let Err(error) = sys::wish_for_slices_of(SLICE_NS) {
+fn run(mut config: ThreadConfig, main: ShardMain, started: &SyncSender<Result<()>>) {
+    if let Err(error) = sys::request_time_slice(SLICE_NS) {
         tracing::debug!(%error, "cannot request short time slices from the scheduler");
     }
     // Threads spawned from this one inherit the signal mask.
-    if let Err(error) = sys::take_errors_for_long_files() {
+    if let Err(error) = sys::block_sigxfsz() {
         tracing::debug!(%error, "cannot block SIGXFSZ; exceeding the file size limit will kill the process");
     }
-    let parts = match pin(&plan).and_then(|()| make_parts(&mut plan)) {
-        Ok(parts) => parts,
+    let resources = match pin(&config).and_then(|()| create_resources(&mut config)) {
+        Ok(resources) => resources,
         Err(error) => {
             let _ = started.send(Err(error));
             return;
@@ -106,62 +106,62 @@ fn run(mut plan: ThreadPlan, main: ShardMain, started: &SyncSender<Result<()>>) 
     if started.send(Ok(())).is_err() {
         return;
     }
-    let Parts { inbox, ring, executor } = parts;
+    let ThreadResources { run_queue, reactor, executor } = resources;
     match executor {
-        None => take_turns(&plan, inbox, ring, main),
+        None => run_without_glommio(&config, run_queue, reactor, main),
         Some(executor) => {
             let waker = executor.run(async {
-                live(&plan, inbox, ring, main).await;
+                run_on_glommio(&config, run_queue, reactor, main).await;
                 leak::notifying_waker().await
             });
-            let leaked = waker.as_ref().and_then(leak::leaked_event);
+            let leaked = waker.as_ref().and_then(leak::find_leaked_eventfd);
             drop(executor);
             drop(leaked);
         }
     }
 }
 
-fn pin(plan: &ThreadPlan) -> Result<()> {
+fn pin(config: &ThreadConfig) -> Result<()> {
     // Pin before allocating anything, so that the memory is NUMA-local.
-    let Some(processor) = plan.processor else { return Ok(()) };
-    sys::keep_this_thread_on(&[processor]).map_err(|e| Error::Unsupported {
-        what: format!("cannot run shard {} on processor {processor}: {e}", plan.shard),
+    let Some(processor) = config.processor else { return Ok(()) };
+    sys::set_thread_affinity(&[processor]).map_err(|e| Error::Unsupported {
+        what: format!("cannot run shard {} on processor {processor}: {e}", config.shard),
     })
 }
 
-struct Parts {
-    inbox: Arc<Inbox>,
-    ring: Ring,
+struct ThreadResources {
+    run_queue: Arc<RunQueue>,
+    reactor: Reactor,
     /// `None` if glommio cannot start.
     executor: Option<LocalExecutor>,
 }
 
-fn make_parts(plan: &mut ThreadPlan) -> Result<Parts> {
-    let inbox = Arc::new(Inbox::new().map_err(|e| check::no_descriptor(&e))?);
-    let ring = match plan.rings.wish() {
-        Wish::Calls => Err(io::Error::other("disabled by CORERING_TEST_IO")),
-        Wish::Best | Wish::OwnTurns => Ring::new(),
+fn create_resources(config: &mut ThreadConfig) -> Result<ThreadResources> {
+    let run_queue = Arc::new(RunQueue::new().map_err(|e| check::descriptor_error(&e))?);
+    let reactor = match config.backends.choice() {
+        BackendChoice::Syscalls => Err(io::Error::other("disabled by CORERING_TEST_IO")),
+        BackendChoice::Best | BackendChoice::UringWithoutGlommio => Reactor::new(),
     };
-    match ring {
-        Ok(ring) => {
-            let executor = if plan.rings.wish() == Wish::Best { make_executor(plan.shard, &ring) } else { None };
-            plan.rings.got_one();
-            Ok(Parts { inbox, ring, executor })
+    match reactor {
+        Ok(reactor) => {
+            let executor = if config.backends.choice() == BackendChoice::Best { make_executor(config.shard, &reactor) } else { None };
+            config.backends.record_uring();
+            Ok(ThreadResources { run_queue, reactor, executor })
         }
-        Err(refused) => {
-            let name = format!("corering-{}-io", plan.shard);
-            let queue = CallQueue::new(name, plan.processors.clone()).map_err(|e| check::no_descriptor(&e))?;
-            plan.rings.got_none(&refused);
-            plan.disk.is_written_by_calls();
-            Ok(Parts { inbox, ring: Ring::of_calls(queue), executor: None })
+        Err(setup_error) => {
+            let name = format!("corering-{}-io", config.shard);
+            let queue = SyscallQueue::new(name, config.processors.clone()).map_err(|e| check::descriptor_error(&e))?;
+            config.backends.record_fallback(&setup_error);
+            config.disk.use_syscall_backend();
+            Ok(ThreadResources { run_queue, reactor: Reactor::with_syscalls(queue), executor: None })
         }
     }
 }
 
 /// glommio needs three more rings, and aborts or panics if a prerequisite is missing. So the
 /// prerequisites are checked first.
-fn make_executor(shard: ShardId, ring: &Ring) -> Option<LocalExecutor> {
-    if !check::is_enough_locked_memory() || !ring.knows_usual_operations() || !check::has_room_for_threads() {
+fn make_executor(shard: ShardId, reactor: &Reactor) -> Option<LocalExecutor> {
+    if !check::has_enough_locked_memory() || !reactor.supports_common_opcodes() || !check::can_spawn_threads() {
         return None;
     }
     // Avoid glommio's own pinning: it reads the CPU topology, which containers may hide.
@@ -172,7 +172,7 @@ fn make_executor(shard: ShardId, ring: &Ring) -> Option<LocalExecutor> {
             .preempt_timer(PREEMPT)
             .make()
     };
-    match contain(shard, "while creating its executor", make)? {
+    match catch_panic(shard, "while creating its executor", make)? {
         Ok(executor) => Some(executor),
         Err(error) => {
             tracing::debug!(%shard, %error, "cannot create a glommio executor");
@@ -182,39 +182,39 @@ fn make_executor(shard: ShardId, ring: &Ring) -> Option<LocalExecutor> {
 }
 
 /// Creates the shard's executor and spawns its main task, which drops `on_exit` when it finishes.
-fn begin<T: 'static>(
-    plan: &ThreadPlan,
-    inbox: Arc<Inbox>,
-    ring: Ring,
-    (spare, background): (Rc<SpareTime>, Rc<Weight>),
+fn spawn_main_task<T: 'static>(
+    config: &ThreadConfig,
+    run_queue: Arc<RunQueue>,
+    reactor: Reactor,
+    (idle_time, background): (Rc<IdleTime>, Rc<BackgroundWeight>),
     main: ShardMain,
-    end: OnDrop<T>,
-) -> (Tasks, Rc<Aside>) {
-    let tasks = Tasks::new(plan.shard, inbox);
-    let aside = Rc::new(Aside::new(plan.shard, plan.processors.clone()));
+    on_exit: OnDrop<T>,
+) -> (Tasks, Rc<BlockingThreads>) {
+    let tasks = Tasks::new(config.shard, run_queue);
+    let blocking_threads = Rc::new(BlockingThreads::new(config.shard, config.processors.clone()));
     let executor = ShardExecutor {
         tasks: tasks.clone(),
-        ring,
-        disk: plan.disk.clone(),
-        ways: Ways::new(spare),
+        reactor,
+        disk: config.disk.clone(),
+        write_mode: WriteModeChooser::new(idle_time),
         background,
-        aside: Rc::clone(&aside),
+        blocking_threads: Rc::clone(&blocking_threads),
     }
-    .shared();
+    .into_shared();
     let main = async move {
         // Dropped even if the main task panics.
-        let _end = end;
+        let _on_exit = on_exit;
         main(executor).await;
     };
     tasks.spawn(TaskClass::Foreground, Box::pin(main));
-    (tasks, aside)
+    (tasks, blocking_threads)
 }
 
 /// Runs the shard on glommio's executor, from the first task to the last.
-async fn live(plan: &ThreadPlan, inbox: Arc<Inbox>, ring: Ring, main: ShardMain) {
-    let bell = ring.start(Op::Bell(BellOp::new(inbox.bell())));
-    let drivers = Drivers::new(plan.shard, Arc::clone(&inbox), ring.clone());
-    let weight = Rc::new(Weight::default());
+async fn run_on_glommio(config: &ThreadConfig, run_queue: Arc<RunQueue>, reactor: Reactor, main: ShardMain) {
+    let wakeup_read = reactor.start(Op::Wakeup(WakeupOp::new(run_queue.eventfd())));
+    let drivers = Drivers::new(config.shard, Arc::clone(&run_queue), reactor.clone());
+    let weight = Rc::new(BackgroundWeight::default());
     let shares = Shares::Dynamic(Rc::clone(&weight) as Rc<dyn SharesManager>);
     let queue = glommio::executor().create_task_queue(shares, Latency::NotImportant, "background");
     let driver = Rc::clone(&drivers);
@@ -223,28 +223,28 @@ async fn live(plan: &ThreadPlan, inbox: Arc<Inbox>, ring: Ring, main: ShardMain)
     // Yield so that the background driver starts waiting, and its time accounting starts too.
     glommio::executor().yield_task_queue_now().await;
 
-    let end = OnDrop(Rc::clone(&drivers), Drivers::end);
-    let (tasks, aside) = begin(plan, inbox, ring, (drivers.spare(), weight), main, end);
+    let on_exit = OnDrop(Rc::clone(&drivers), Drivers::stop);
+    let (tasks, blocking_threads) = spawn_main_task(config, run_queue, reactor, (drivers.idle_time(), weight), main, on_exit);
     drivers.run_foreground().await;
 
-    tasks.end_all();
-    aside.end();
+    tasks.cancel_all();
+    blocking_threads.shut_down();
     background.await;
-    drop(bell);
+    drop(wakeup_read);
 }
 
 /// Runs the shard without glommio.
-fn take_turns(plan: &ThreadPlan, inbox: Arc<Inbox>, ring: Ring, main: ShardMain) {
-    let bell = ring.start(Op::Bell(BellOp::new(inbox.bell())));
-    let weight = Rc::new(Weight::default());
-    let turns = Turns::new(plan.shard, Arc::clone(&inbox), ring.clone(), Rc::clone(&weight));
-    let end = OnDrop(Rc::clone(&turns), Turns::end);
-    let (tasks, aside) = begin(plan, inbox, ring, (turns.spare(), weight), main, end);
-    turns.run();
+fn run_without_glommio(config: &ThreadConfig, run_queue: Arc<RunQueue>, reactor: Reactor, main: ShardMain) {
+    let wakeup_read = reactor.start(Op::Wakeup(WakeupOp::new(run_queue.eventfd())));
+    let weight = Rc::new(BackgroundWeight::default());
+    let scheduler = FallbackScheduler::new(config.shard, Arc::clone(&run_queue), reactor.clone(), Rc::clone(&weight));
+    let on_exit = OnDrop(Rc::clone(&scheduler), FallbackScheduler::stop);
+    let (tasks, blocking_threads) = spawn_main_task(config, run_queue, reactor, (scheduler.idle_time(), weight), main, on_exit);
+    scheduler.run();
 
-    tasks.end_all();
-    aside.end();
-    drop(bell);
+    tasks.cancel_all();
+    blocking_threads.shut_down();
+    drop(wakeup_read);
 }
 
 struct OnDrop<T>(Rc<T>, fn(&T));

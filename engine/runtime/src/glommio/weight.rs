@@ -15,26 +15,26 @@ const PERIOD: Duration = Duration::from_millis(1);
 
 /// The shares of the background task queue. glommio's default queue, which runs the foreground, has 1000.
 #[derive(Default)]
-pub struct Weight {
-    followed: RefCell<Option<Arc<AtomicU32>>>,
+pub struct BackgroundWeight {
+    source: RefCell<Option<Arc<AtomicU32>>>,
 }
 
-impl Weight {
-    pub fn follow(&self, weight: Arc<AtomicU32>) {
-        *self.followed.borrow_mut() = Some(weight);
+impl BackgroundWeight {
+    pub fn set_source(&self, weight: Arc<AtomicU32>) {
+        *self.source.borrow_mut() = Some(weight);
     }
 
-    pub fn now(&self) -> u64 {
-        let followed = self.followed.borrow();
-        let weight = followed.as_ref().map_or(BACKGROUND_WEIGHT, |weight| weight.load(Ordering::Relaxed));
+    pub fn get(&self) -> u64 {
+        let source = self.source.borrow();
+        let weight = source.as_ref().map_or(BACKGROUND_WEIGHT, |weight| weight.load(Ordering::Relaxed));
         // A weight of zero would starve the background.
         u64::from(weight.max(1))
     }
 }
 
-impl SharesManager for Weight {
+impl SharesManager for BackgroundWeight {
     fn shares(&self) -> usize {
-        self.now() as usize
+        self.get() as usize
     }
 
     fn adjustment_period(&self) -> Duration {

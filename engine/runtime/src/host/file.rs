@@ -14,24 +14,24 @@ use std::sync::Arc;
 
 use rustix::fs::StatxFlags;
 
-use super::map::{self, Shortage};
+use super::map::{self, MemoryPressure};
 use super::sys;
-use crate::{BLOCK, File, Mapping, Space};
+use crate::{BLOCK, File, Mapping, Allocation};
 
 /// The maximum size of one transfer. The kernel's own limit is just below 2 GiB.
-pub const PIECE_MAX: usize = 1 << 30;
+pub const TRANSFER_BYTES_MAX: usize = 1 << 30;
 
 pub struct HostFile {
     file: StdFile,
     path: PathBuf,
     /// Whether direct I/O was requested and granted.
     direct: bool,
-    shortage: Arc<Shortage>,
+    memory_pressure: Arc<MemoryPressure>,
 }
 
 impl HostFile {
-    pub fn new(file: StdFile, path: PathBuf, direct: bool, shortage: &Arc<Shortage>) -> HostFile {
-        HostFile { file, path, direct, shortage: Arc::clone(shortage) }
+    pub fn new(file: StdFile, path: PathBuf, direct: bool, memory_pressure: &Arc<MemoryPressure>) -> HostFile {
+        HostFile { file, path, direct, memory_pressure: Arc::clone(memory_pressure) }
     }
 
     pub fn fd(&self) -> RawFd {
@@ -45,8 +45,8 @@ impl HostFile {
     /// Returns the length and link count without querying timestamps. After a timestamp query such
     /// as `fstat`, Linux 6.13 and later give the next write a fine-grained timestamp. That dirties
     /// the inode and can double the cost of a durable write.
-    fn size_and_names(&self) -> io::Result<(u64, u64)> {
-        match sys::facts_of(&self.file, StatxFlags::SIZE | StatxFlags::NLINK) {
+    fn size_and_link_count(&self) -> io::Result<(u64, u64)> {
+        match sys::statx_fields(&self.file, StatxFlags::SIZE | StatxFlags::NLINK) {
             Some(found) => Ok((found.stx_size, found.stx_nlink.into())),
             // Some sandboxes forbid `statx`.
             None => self.file.metadata().map(|found| (found.len(), found.nlink())),
@@ -62,24 +62,24 @@ impl AsFd for HostFile {
 
 /// With direct I/O, a read of a partial block has reached end of file. A further read would be
 /// rejected as unaligned.
-pub fn read_met_end(direct: bool, got: usize) -> bool {
+pub fn read_hit_eof(direct: bool, got: usize) -> bool {
     got == 0 || (direct && !got.is_multiple_of(BLOCK))
 }
 
-pub fn wrote_nothing() -> io::Error {
+pub fn zero_write_error() -> io::Error {
     io::Error::new(io::ErrorKind::WriteZero, "the write transferred no bytes and reported no error")
 }
 
 /// Like [`File::allocate`]. On failure the file keeps its old length.
-pub fn allocate_or_undo(file: &StdFile, len: u64) -> io::Result<Space> {
+pub fn allocate_or_undo(file: &StdFile, len: u64) -> io::Result<Allocation> {
     let before = file.metadata()?.len();
     if len == 0 {
-        return Ok(Space::Reserved);
+        return Ok(Allocation::Reserved);
     }
     let done = match sys::allocate(file, 0, len) {
-        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => fill(file, before, len).map(|()| Space::Written),
-        Ok(()) if is_zfs(file) => fill(file, before, len).map(|()| Space::Written),
-        other => other.map(|()| Space::Reserved),
+        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => write_zeros(file, before, len).map(|()| Allocation::Written),
+        Ok(()) if is_zfs(file) => write_zeros(file, before, len).map(|()| Allocation::Written),
+        other => other.map(|()| Allocation::Reserved),
     };
     if done.is_err() && file.metadata()?.len() != before {
         file.set_len(before)?;
@@ -94,17 +94,17 @@ fn is_zfs(file: &StdFile) -> bool {
 
 /// Writes zeros past the old end, for file systems without `fallocate`. Uses buffered I/O through a
 /// second open file description, because the first may be open for direct I/O.
-fn fill(file: &StdFile, from: u64, to: u64) -> io::Result<()> {
-    let again = std::fs::OpenOptions::new().write(true).open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+fn write_zeros(file: &StdFile, from: u64, to: u64) -> io::Result<()> {
+    let buffered = std::fs::OpenOptions::new().write(true).open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
     let zeros = vec![0_u8; 256 << 10];
     let mut at = from;
     while at < to {
         let part = zeros.len().min(usize::try_from(to - at).unwrap_or(usize::MAX));
-        again.write_all_at(&zeros[..part], at)?;
+        buffered.write_all_at(&zeros[..part], at)?;
         at += part as u64;
     }
     // Sync now, or delayed allocation could still hit a full disk later.
-    again.sync_all()
+    buffered.sync_all()
 }
 
 impl File for HostFile {
@@ -113,7 +113,7 @@ impl File for HostFile {
     }
 
     fn size(&self) -> io::Result<u64> {
-        self.size_and_names().map(|(size, _)| size)
+        self.size_and_link_count().map(|(size, _)| size)
     }
 
     fn read_blocking(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
@@ -122,7 +122,7 @@ impl File for HostFile {
             match self.file.read_at(&mut buf[got..], offset + got as u64) {
                 Ok(n) => {
                     got += n;
-                    if read_met_end(self.direct, n) {
+                    if read_hit_eof(self.direct, n) {
                         break;
                     }
                 }
@@ -140,9 +140,9 @@ impl File for HostFile {
     fn write_durable_blocking(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
         let mut done = 0;
         while done < buf.len() {
-            let end = buf.len().min(done + PIECE_MAX);
+            let end = buf.len().min(done + TRANSFER_BYTES_MAX);
             match sys::write_dsync(&self.file, offset + done as u64, &buf[done..end]) {
-                Ok(0) => return Err(wrote_nothing()),
+                Ok(0) => return Err(zero_write_error()),
                 Ok(n) => done += n,
                 // Interrupted before anything was written.
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
@@ -160,7 +160,7 @@ impl File for HostFile {
         sys::sync_data_once(&self.file)
     }
 
-    fn allocate(&self, len: u64) -> io::Result<Space> {
+    fn allocate(&self, len: u64) -> io::Result<Allocation> {
         allocate_or_undo(&self.file, len)
     }
 
@@ -168,13 +168,13 @@ impl File for HostFile {
         self.file.set_len(len)
     }
 
-    fn await_late_writes(&self) -> Space {
+    fn await_late_writes(&self) -> Allocation {
         // Reallocating the whole file changes nothing, but waits for all direct writes to it.
         let reserve = |len| match sys::unshare(&self.file, len) {
-            Ok(()) => Ok(Space::Reserved),
+            Ok(()) => Ok(Allocation::Reserved),
             Err(_) => self.allocate(len),
         };
-        self.size().and_then(reserve).unwrap_or(Space::Written)
+        self.size().and_then(reserve).unwrap_or(Allocation::Written)
     }
 
     fn zeros_end(&self, offset: u64) -> io::Result<u64> {
@@ -185,20 +185,20 @@ impl File for HostFile {
     }
 
     fn map(&self) -> io::Result<Mapping> {
-        Ok(Arc::new(map::whole(&self.file, &self.shortage)?))
+        Ok(Arc::new(map::map_file(&self.file, &self.memory_pressure)?))
     }
 
-    fn place(&self) -> u64 {
-        sys::birth_of(&self.file).map_or(0, |birth| xxhash_rust::xxh3::xxh3_64(&birth).max(1))
+    fn identity(&self) -> u64 {
+        sys::birth_time(&self.file).map_or(0, |birth| xxhash_rust::xxh3::xxh3_64(&birth).max(1))
     }
 
-    fn names(&self) -> u64 {
+    fn link_count(&self) -> u64 {
         // If the count is unknown, report the file as shared so that it is never truncated.
-        self.size_and_names().map_or(u64::MAX, |(_, names)| names)
+        self.size_and_link_count().map_or(u64::MAX, |(_, links)| links)
     }
 
     fn is_removed(&self) -> bool {
-        self.names() == 0
+        self.link_count() == 0
     }
 
     fn as_any(&self) -> &dyn Any {

@@ -19,10 +19,10 @@ use rustix::fs::{
     unlinkat,
 };
 
-use super::apart::Apart;
+use super::scratch::ScratchDir;
 use super::file::HostFile;
-use super::lock::{Claim, DirLock};
-use super::map::Shortage;
+use super::lock::{DirLockMode, DirLock};
+use super::map::MemoryPressure;
 use super::owner::Owner;
 use super::{region, sys};
 use crate::{BLOCK, DiskSpace, File, Fs, LockError, OpenMode, SharedRegion};
@@ -32,7 +32,7 @@ const MODE: u32 = 0o600;
 
 pub struct HostFs {
     /// The path as the user gave it, for messages.
-    shown: PathBuf,
+    display_path: PathBuf,
     /// The same path, independent of the working directory.
     absolute: PathBuf,
     dir: OwnedFd,
@@ -41,15 +41,15 @@ pub struct HostFs {
     /// Permissions for new files. They follow the lock file, so a database that others may read
     /// stays readable.
     mode: AtomicU32,
-    direct_refused: AtomicBool,
+    direct_unsupported: AtomicBool,
     /// Btrfs is copy-on-write: an overwrite needs new blocks and fails on a full disk, unless the
     /// file is marked NOCOW.
     is_btrfs: bool,
     /// Page cache pressure observed on this tree's files.
-    shortage: Arc<Shortage>,
+    memory_pressure: Arc<MemoryPressure>,
     /// Set if this is a scratch copy of a database that must not change. Some of its files are
     /// symlinks to the original.
-    apart: Option<(Apart, Box<dyn Any + Send + Sync>)>,
+    scratch: Option<(ScratchDir, Box<dyn Any + Send + Sync>)>,
 }
 
 impl HostFs {
@@ -57,34 +57,34 @@ impl HostFs {
         let dir = rustix::fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         let is_btrfs = rustix::fs::fstatfs(&dir).is_ok_and(|fs| fs.f_type as u32 == 0x9123_683e);
         Ok(HostFs {
-            shown: root.to_path_buf(),
+            display_path: root.to_path_buf(),
             absolute: std::path::absolute(root)?,
-            owner: Owner::of(&dir),
+            owner: Owner::for_dir(&dir),
             dir,
             is_btrfs,
             mode: AtomicU32::new(MODE),
-            direct_refused: AtomicBool::new(false),
-            shortage: Arc::default(),
-            apart: None,
+            direct_unsupported: AtomicBool::new(false),
+            memory_pressure: Arc::default(),
+            scratch: None,
         })
     }
 
     /// Opens a scratch directory created for reading the database at `display_path`.
-    pub fn apart(shown: &Path, apart: Apart, kept: Box<dyn Any + Send + Sync>) -> io::Result<HostFs> {
-        let fs = HostFs::new(apart.path())?;
-        Ok(HostFs { shown: shown.to_path_buf(), apart: Some((apart, kept)), ..fs })
+    pub fn scratch(display_path: &Path, scratch: ScratchDir, guard: Box<dyn Any + Send + Sync>) -> io::Result<HostFs> {
+        let fs = HostFs::new(scratch.path())?;
+        Ok(HostFs { display_path: display_path.to_path_buf(), scratch: Some((scratch, guard)), ..fs })
     }
 
     /// Behaves as on a file system without direct I/O.
     #[cfg(test)]
     pub fn without_direct(root: &Path) -> io::Result<HostFs> {
         let fs = HostFs::new(root)?;
-        fs.direct_refused.store(true, Ordering::Relaxed);
+        fs.direct_unsupported.store(true, Ordering::Relaxed);
         Ok(fs)
     }
 
     /// Returns the directory descriptor and a path relative to it.
-    fn at<'a>(&'a self, path: &'a Path) -> io::Result<(BorrowedFd<'a>, &'a Path)> {
+    fn resolve<'a>(&'a self, path: &'a Path) -> io::Result<(BorrowedFd<'a>, &'a Path)> {
         let inside = path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
         if !inside {
             let what = format!("{} is outside the database directory", path.display());
@@ -94,13 +94,13 @@ impl HostFs {
     }
 
     fn open_at(&self, path: &Path, flags: OFlags) -> io::Result<fs::File> {
-        let (dir, path) = self.at(path)?;
+        let (dir, path) = self.resolve(path)?;
         let mode = Mode::from_raw_mode(self.mode.load(Ordering::Relaxed));
         let open = |flags| openat(dir, path, flags | OFlags::CLOEXEC, mode).map(fs::File::from);
         let Some(owner) = self.owner.filter(|_| flags.contains(OFlags::CREATE)) else { return Ok(open(flags)?) };
         match open(flags | OFlags::EXCL) {
             Err(rustix::io::Errno::EXIST) if !flags.contains(OFlags::EXCL) => Ok(open(flags - OFlags::CREATE)?),
-            created => Ok(created.inspect(|file| owner.receive(file))?),
+            created => Ok(created.inspect(|file| owner.chown(file))?),
         }
     }
 
@@ -110,13 +110,13 @@ impl HostFs {
 
     /// Tries to enable direct I/O on `file` and returns whether it succeeded.
     fn make_direct(&self, file: &fs::File, path: &Path) -> io::Result<bool> {
-        if self.direct_refused.load(Ordering::Relaxed) {
+        if self.direct_unsupported.load(Ordering::Relaxed) {
             return Ok(false);
         }
         let reason = match sys::set_direct(file, true) {
             Ok(()) => match sys::direct_alignment(file) {
                 None => return Ok(true),
-                Some((memory, offset)) if fits(memory) && fits(offset) => return Ok(true),
+                Some((memory, offset)) if is_supported_alignment(memory) && is_supported_alignment(offset) => return Ok(true),
                 Some((memory, offset)) => {
                     sys::set_direct(file, false)?;
                     format!("it requires memory aligned to {memory} and offsets to {offset} bytes")
@@ -125,22 +125,22 @@ impl HostFs {
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => "the file system does not support it".to_string(),
             Err(e) => return Err(e),
         };
-        if !self.direct_refused.swap(true, Ordering::Relaxed) {
+        if !self.direct_unsupported.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                path = %self.shown.join(path).display(),
+                path = %self.display_path.join(path).display(),
                 "no direct I/O ({reason}); using buffered I/O, which is slower and keeps the log in memory twice"
             );
         }
         Ok(false)
     }
 
-    fn claim(&self, path: &Path, claim: Claim) -> Result<Box<dyn Any + Send + Sync>, LockError> {
-        if claim == Claim::Alone && self.owner.is_some() {
+    fn claim(&self, path: &Path, claim: DirLockMode) -> Result<Box<dyn Any + Send + Sync>, LockError> {
+        if claim == DirLockMode::Exclusive && self.owner.is_some() {
             // Usually it exists. Any other failure is reported when the lock is taken.
             let _ = self.open_at(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL);
         }
-        let (dir, path) = self.at(path).map_err(LockError::Io)?;
-        let lock = DirLock::take(dir, path, claim)?;
+        let (dir, path) = self.resolve(path).map_err(LockError::Io)?;
+        let lock = DirLock::acquire(dir, path, claim)?;
         if let Some(mode) = lock.mode() {
             self.mode.store(MODE | mode & 0o066, Ordering::Relaxed);
         }
@@ -166,7 +166,7 @@ pub fn create_durably(dir: &Path) -> io::Result<()> {
 }
 
 /// An alignment of zero means that the file does not support direct I/O.
-fn fits(alignment: u32) -> bool {
+fn is_supported_alignment(alignment: u32) -> bool {
     alignment != 0 && BLOCK.is_multiple_of(alignment as usize)
 }
 
@@ -174,11 +174,11 @@ impl Fs for HostFs {
     fn space(&self) -> Option<DiskSpace> {
         let found = rustix::fs::fstatvfs(&self.dir).ok()?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        Some(DiskSpace { free: bytes(found.f_bavail), whole: bytes(found.f_blocks) })
+        Some(DiskSpace { free: bytes(found.f_bavail), total: bytes(found.f_blocks) })
     }
 
     fn root(&self) -> PathBuf {
-        self.shown.clone()
+        self.display_path.clone()
     }
 
     fn replacement(&self) -> io::Result<Option<Arc<dyn Fs>>> {
@@ -187,16 +187,16 @@ impl Fs for HostFs {
         if rustix::fs::fstat(&self.dir).is_ok_and(|own| (own.st_dev, own.st_ino) == (named.st_dev, named.st_ino)) {
             return Ok(None);
         }
-        Ok(Some(Arc::new(HostFs { shown: self.shown.clone(), ..HostFs::new(&self.absolute)? })))
+        Ok(Some(Arc::new(HostFs { display_path: self.display_path.clone(), ..HostFs::new(&self.absolute)? })))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let (dir, path) = self.at(path)?;
+        let (dir, path) = self.resolve(path)?;
         let files = self.mode.load(Ordering::Relaxed);
         // Grant directory search permission to everyone who may read the files.
         mkdirat(dir, path, Mode::from_raw_mode(0o700 | files | (files & 0o044) >> 2))?;
         if let Some(owner) = self.owner {
-            owner.receive(&self.open_at(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW)?);
+            owner.chown(&self.open_at(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW)?);
         }
         Ok(())
     }
@@ -216,7 +216,7 @@ impl Fs for HostFs {
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        let (dir, path) = self.at(path)?;
+        let (dir, path) = self.resolve(path)?;
         match statat(dir, path, AtFlags::empty()) {
             Ok(_) => Ok(true),
             Err(rustix::io::Errno::NOENT) => Ok(false),
@@ -233,7 +233,7 @@ impl Fs for HostFs {
             OpenMode::CreateNewDirect => (OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, true),
         };
         // Never write through a symlink to the original database.
-        let links = if self.apart.is_some() && access != OFlags::RDONLY { OFlags::NOFOLLOW } else { OFlags::empty() };
+        let links = if self.scratch.is_some() && access != OFlags::RDONLY { OFlags::NOFOLLOW } else { OFlags::empty() };
         let file = self.open_at(path, access | links)?;
         if access.contains(OFlags::CREATE) && self.is_btrfs {
             // Only an empty file accepts this flag. If it is rejected, overwrites fail on a full
@@ -242,15 +242,15 @@ impl Fs for HostFs {
         }
         // Do not pass O_DIRECT to `open`: if it is rejected, the new file has already been created.
         let direct = want_direct && self.make_direct(&file, path)?;
-        Ok(Arc::new(HostFile::new(file, self.shown.join(path), direct, &self.shortage)))
+        Ok(Arc::new(HostFile::new(file, self.display_path.join(path), direct, &self.memory_pressure)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let ((old_dir, from), (new_dir, to)) = (self.at(from)?, self.at(to)?);
+        let ((old_dir, from), (new_dir, to)) = (self.resolve(from)?, self.resolve(to)?);
         Ok(renameat(old_dir, from, new_dir, to)?)
     }
 
-    fn adopt(&self, file: &Arc<dyn File>, path: &Path) -> io::Result<bool> {
+    fn link_or_clone(&self, file: &Arc<dyn File>, path: &Path) -> io::Result<bool> {
         let Some(file) = file.as_any().downcast_ref::<HostFile>() else { return Ok(false) };
         // Prefer a reflink clone, so that damage to one file does not affect the other.
         let clone = self.open_at(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?;
@@ -264,18 +264,18 @@ impl Fs for HostFs {
         if self.owner.is_some_and(|owner| !owner.owns(file)) {
             return Ok(false);
         }
-        let (dir, path) = self.at(path)?;
+        let (dir, path) = self.resolve(path)?;
         let source = format!("/proc/self/fd/{}", file.fd());
         Ok(linkat(CWD, source, dir, path, AtFlags::SYMLINK_FOLLOW).is_ok())
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let (dir, path) = self.at(path)?;
+        let (dir, path) = self.resolve(path)?;
         Ok(unlinkat(dir, path, AtFlags::empty())?)
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        let (dir, path) = self.at(path)?;
+        let (dir, path) = self.resolve(path)?;
         Ok(unlinkat(dir, path, AtFlags::REMOVEDIR)?)
     }
 
@@ -296,10 +296,10 @@ impl Fs for HostFs {
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError> {
-        self.claim(path, Claim::Alone)
+        self.claim(path, DirLockMode::Exclusive)
     }
 
-    fn lock_to_read(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError> {
-        self.claim(path, Claim::ToRead)
+    fn lock_shared(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, LockError> {
+        self.claim(path, DirLockMode::Shared)
     }
 }

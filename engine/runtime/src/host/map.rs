@@ -19,25 +19,25 @@ use crate::{BLOCK, Mapped};
 
 /// The read-around window: one block per bit of a word. Twice and half this size were both slower
 /// where fresh memory is expensive.
-const AROUND: usize = u32::BITS as usize * BLOCK;
+const WINDOW_BYTES: usize = u32::BITS as usize * BLOCK;
 /// The number of fetches for which memory pressure is assumed after an eviction is observed.
-const SHORT_FOR: u32 = 1 << 16;
+const PRESSURE_FETCHES: u32 = 1 << 16;
 
 /// An estimate of page cache pressure: the number of further fetches that assume memory is short.
 #[derive(Default)]
-pub struct Shortage(AtomicU32);
+pub struct MemoryPressure(AtomicU32);
 
-impl Shortage {
-    fn begins(&self) {
-        self.0.store(SHORT_FOR, Ordering::Relaxed);
+impl MemoryPressure {
+    fn record_eviction(&self) {
+        self.0.store(PRESSURE_FETCHES, Ordering::Relaxed);
     }
 
-    fn lasts(&self) -> bool {
+    fn is_active(&self) -> bool {
         self.0.load(Ordering::Relaxed) > 0
     }
 
     /// Concurrent updates may be lost.
-    fn count(&self) {
+    fn record_fetch(&self) {
         let left = self.0.load(Ordering::Relaxed);
         if left > 0 {
             self.0.store(left - 1, Ordering::Relaxed);
@@ -54,7 +54,7 @@ pub struct MappedFile {
     /// Start and end of the last readahead. Only a hint: pages wrongly assumed resident are faulted
     /// in one at a time.
     ahead: [AtomicUsize; 2],
-    shortage: Arc<Shortage>,
+    memory_pressure: Arc<MemoryPressure>,
 }
 
 impl Deref for MappedFile {
@@ -67,19 +67,19 @@ impl Deref for MappedFile {
 impl MappedFile {
     /// Starts reading the range unless it is resident. Returns the mask of blocks in its first
     /// window that will be loaded.
-    fn begin(&self, map: &Mmap, range: &Range<usize>) -> u32 {
-        let (window, bit) = place_of(range);
+    fn start_read(&self, map: &Mmap, range: &Range<usize>) -> u32 {
+        let (window, bit) = window_and_bit(range);
         if sys::is_resident(&map[range.clone()]) {
             return bit;
         }
         if self.fetched[window].load(Ordering::Relaxed) & bit != 0 {
-            self.shortage.begins();
+            self.memory_pressure.record_eviction();
         }
-        if self.shortage.lasts() {
-            read(map, range.clone());
+        if self.memory_pressure.is_active() {
+            advise_will_need(map, range.clone());
             return bit;
         }
-        read(map, window * AROUND..range.end.max((window + 1) * AROUND).min(map.len()));
+        advise_will_need(map, window * WINDOW_BYTES..range.end.max((window + 1) * WINDOW_BYTES).min(map.len()));
         u32::MAX
     }
 
@@ -89,58 +89,58 @@ impl MappedFile {
         self.ahead[0].load(Ordering::Relaxed) <= range.start && range.end <= self.ahead[1].load(Ordering::Relaxed)
     }
 
-    fn part(&self, range: &Range<usize>) -> Option<&Mmap> {
+    fn map_containing(&self, range: &Range<usize>) -> Option<&Mmap> {
         self.map.as_ref().filter(|map| !range.is_empty() && range.end <= map.len())
     }
 }
 
 /// Returns the window in which the range starts, and the bit of its first block.
-fn place_of(range: &Range<usize>) -> (usize, u32) {
-    (range.start / AROUND, 1 << (range.start % AROUND / BLOCK))
+fn window_and_bit(range: &Range<usize>) -> (usize, u32) {
+    (range.start / WINDOW_BYTES, 1 << (range.start % WINDOW_BYTES / BLOCK))
 }
 
 impl Mapped for MappedFile {
     fn fetch(&self, range: Range<usize>) {
-        let Some(map) = self.part(&range) else { return };
-        self.shortage.count();
+        let Some(map) = self.map_containing(&range) else { return };
+        self.memory_pressure.record_fetch();
         let is_one_page = range.start / BLOCK == (range.end - 1) / BLOCK;
-        let blocks = if is_one_page && self.shortage.lasts() || self.is_ahead(&range) {
+        let blocks = if is_one_page && self.memory_pressure.is_active() || self.is_ahead(&range) {
             // A page fault loads exactly this block.
-            place_of(&range).1
+            window_and_bit(&range).1
         } else {
-            self.begin(map, &range)
+            self.start_read(map, &range)
         };
         // Mark the blocks only after the data has arrived, so that a concurrent reader does not
         // mistake them for evicted.
         std::hint::black_box(map[range.start]);
-        let fetched = &self.fetched[place_of(&range).0];
+        let fetched = &self.fetched[window_and_bit(&range).0];
         if fetched.load(Ordering::Relaxed) & blocks != blocks {
             fetched.fetch_or(blocks, Ordering::Relaxed);
         }
     }
 
     fn begin_fetch(&self, range: Range<usize>) {
-        if let Some(map) = self.part(&range) {
-            self.begin(map, &range);
+        if let Some(map) = self.map_containing(&range) {
+            self.start_read(map, &range);
         }
     }
 
     fn fetch_ahead(&self, range: Range<usize>) {
-        let Some(map) = self.part(&range) else { return };
+        let Some(map) = self.map_containing(&range) else { return };
         self.ahead[0].store(range.start, Ordering::Relaxed);
         self.ahead[1].store(range.end, Ordering::Relaxed);
         // Sequential reads, in either direction, request ranges in order, so checking both ends
         // suffices.
         let ends = [range.start..range.start + 1, range.end - 1..range.end];
         if !ends.into_iter().all(|end| sys::is_resident(&map[end])) {
-            read(map, range);
+            advise_will_need(map, range);
         }
     }
 
     fn load_blocking(&self, range: Range<usize>) -> io::Result<()> {
-        let Some(map) = self.part(&range) else { return Ok(()) };
+        let Some(map) = self.map_containing(&range) else { return Ok(()) };
         // Issue large requests first. The kernel then waits for each page and maps it.
-        read(map, range.clone());
+        advise_will_need(map, range.clone());
         match map.advise_range(Advice::PopulateRead, range.start, range.len()) {
             // Linux before 5.14 lacks `MADV_POPULATE_READ`. Touching each page also waits for it.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
@@ -152,21 +152,21 @@ impl Mapped for MappedFile {
     }
 
     fn is_short_of_memory(&self) -> bool {
-        self.shortage.lasts()
+        self.memory_pressure.is_active()
     }
 }
 
 /// Starts an asynchronous read. An access waits for the data, even if the kernel rejects this hint.
-fn read(map: &Mmap, range: Range<usize>) {
+fn advise_will_need(map: &Mmap, range: Range<usize>) {
     let _ = map.advise_range(Advice::WillNeed, range.start, range.len());
 }
 
-pub fn whole(file: &File, shortage: &Arc<Shortage>) -> io::Result<MappedFile> {
+pub fn map_file(file: &File, memory_pressure: &Arc<MemoryPressure>) -> io::Result<MappedFile> {
     let len = usize::try_from(file.metadata()?.len()).map_err(|_| io::Error::from_raw_os_error(libc::EFBIG))?;
-    let fetched = (0..len.div_ceil(AROUND)).map(|_| AtomicU32::new(0)).collect();
-    let shortage = Arc::clone(shortage);
+    let fetched = (0..len.div_ceil(WINDOW_BYTES)).map(|_| AtomicU32::new(0)).collect();
+    let memory_pressure = Arc::clone(memory_pressure);
     if len == 0 {
-        return Ok(MappedFile { map: None, fetched, ahead: Default::default(), shortage });
+        return Ok(MappedFile { map: None, fetched, ahead: Default::default(), memory_pressure });
     }
     // SAFETY: mapped files are written once and never modified while the directory is locked. The
     // table manager truncates one only after its mapping has no readers left. Anyone else who can
@@ -174,8 +174,8 @@ pub fn whole(file: &File, shortage: &Arc<Shortage>) -> io::Result<MappedFile> {
     let map = unsafe { memmap2::MmapOptions::new().len(len).map(file) }?;
     // These are only performance hints.
     let _ = map.advise(Advice::Random);
-    let _ = sys::read_no_further(file);
-    Ok(MappedFile { map: Some(map), fetched, ahead: Default::default(), shortage })
+    let _ = sys::disable_readahead(file);
+    Ok(MappedFile { map: Some(map), fetched, ahead: Default::default(), memory_pressure })
 }
 
 #[cfg(test)]
@@ -186,7 +186,7 @@ mod tests {
 
     /// Evicts the file from the page cache. Returns false if that has no effect, as on an in-memory
     /// file system.
-    fn forget(mapped: &MappedFile, file: &File) -> bool {
+    fn evict(mapped: &MappedFile, file: &File) -> bool {
         let map = mapped.map.as_ref().unwrap();
         // SAFETY: the bytes are reloaded from the file on access.
         unsafe { map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) }.unwrap();
@@ -201,14 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn a_fetch_brings_what_is_around_until_something_had_to_go() {
+    fn a_fetch_reads_around_until_an_eviction_is_observed() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let path = dir.path().join("f");
-        std::fs::write(&path, vec![7; 8 * AROUND]).unwrap();
+        std::fs::write(&path, vec![7; 8 * WINDOW_BYTES]).unwrap();
         let file = File::options().read(true).write(true).open(&path).unwrap();
         file.sync_all().unwrap();
-        let mapped = whole(&file, &Arc::default()).unwrap();
-        if !forget(&mapped, &file) {
+        let mapped = map_file(&file, &Arc::default()).unwrap();
+        if !evict(&mapped, &file) {
             eprintln!("cannot evict pages on this file system: {}", path.display());
             return;
         }
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(blocks(map), std::iter::once(70).chain(128..160).collect::<Vec<_>>());
         assert!(!mapped.is_short_of_memory());
 
-        assert!(forget(&mapped, &file));
+        assert!(evict(&mapped, &file));
         mapped.fetch(at(140, 2));
         assert!(mapped.is_short_of_memory(), "block 140 was loaded with 130 and then evicted");
         mapped.fetch(at(10, 3));
@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(map[at(255, 1)][0], 7);
         assert_eq!(blocks(map)[5..], (200..256).collect::<Vec<_>>());
 
-        assert!(forget(&mapped, &file));
+        assert!(evict(&mapped, &file));
         mapped.load_blocking(at(60, 100)).unwrap();
         assert_eq!(blocks(map), (60..160).collect::<Vec<_>>());
         mapped.load_blocking(at(0, 1000)).unwrap();

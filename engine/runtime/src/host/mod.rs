@@ -3,7 +3,7 @@
 //! Guards: higher layers reach the operating system only through this module.
 //! Leaves to `glommio/` and `uring/`: everything that runs inside a shard thread.
 
-mod apart;
+mod scratch;
 mod clock;
 mod file;
 mod fs;
@@ -20,21 +20,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 pub use clock::SystemClock;
-pub use sys::{allowed_processors, keep_this_thread_on, run_this_thread_first};
+pub use sys::{allowed_processors, set_thread_affinity, set_realtime_priority};
 
-pub(crate) use file::{HostFile, PIECE_MAX, read_met_end, wrote_nothing};
+pub(crate) use file::{HostFile, TRANSFER_BYTES_MAX, read_hit_eof, zero_write_error};
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
 use corering_base::layout::is_file_system_name;
 
-use crate::glommio::{ThreadPlan, start_thread};
-use crate::rings::Rings;
-use crate::uring::{Disk, DiskFacts};
-use crate::{Clock, Executor, Fs, Host, LocalFuture, RingUse, ShardMain, ShardThread, granted};
+use crate::glommio::{ThreadConfig, start_thread};
+use crate::io_backend::BackendTracker;
+use crate::uring::{DiskProfile, DiskFacts};
+use crate::{Clock, Executor, Fs, Host, LocalFuture, RingUse, ShardMain, ShardThread, cgroup};
 
 /// The shard ID that messages use for a thread that belongs to no shard.
-const APART: ShardId = ShardId(u16::MAX);
+const NO_SHARD: ShardId = ShardId(u16::MAX);
 
 /// Whether a directory, which need not exist, has entries other than those that the file system
 /// creates.
@@ -47,8 +47,8 @@ pub fn has_entries(dir: &Path) -> bool {
 pub struct Machine {
     clock: Arc<clock::SystemClock>,
     fs: Arc<fs::HostFs>,
-    disk: Disk,
-    rings: Arc<Rings>,
+    disk: DiskProfile,
+    backends: Arc<BackendTracker>,
 }
 
 impl Machine {
@@ -56,21 +56,21 @@ impl Machine {
     /// parents.
     pub fn new(root: &Path, create_if_missing: bool) -> Result<Machine> {
         let fs = open_dir(root, create_if_missing)?;
-        Ok(Machine { clock: Arc::new(clock::SystemClock), disk: Disk::probe(root), fs, rings: Arc::default() })
+        Ok(Machine { clock: Arc::new(clock::SystemClock), disk: DiskProfile::probe(root), fs, backends: Arc::default() })
     }
 
     /// Creates a host for an engine that must not modify `root`. Writes go to a temporary
     /// directory, which is removed with the host. Files that match `is_read_only` are not copied
     /// there and cannot be written. `guard` is held for as long.
-    pub fn apart_from(
+    pub fn with_scratch_copy(
         root: &Path,
-        is_only_read: &dyn Fn(&Path) -> bool,
-        kept: Box<dyn Any + Send + Sync>,
+        is_read_only: &dyn Fn(&Path) -> bool,
+        guard: Box<dyn Any + Send + Sync>,
     ) -> Result<Machine> {
-        let apart = apart::Apart::of(root, is_only_read)?;
-        let disk = Disk::probe(apart.path());
-        let fs = fs::HostFs::apart(root, apart, kept).map_err(|e| Error::io("open", root, e))?;
-        Ok(Machine { clock: Arc::new(clock::SystemClock), disk, fs: Arc::new(fs), rings: Arc::default() })
+        let scratch = scratch::ScratchDir::copy_from(root, is_read_only)?;
+        let disk = DiskProfile::probe(scratch.path());
+        let fs = fs::HostFs::scratch(root, scratch, guard).map_err(|e| Error::io("open", root, e))?;
+        Ok(Machine { clock: Arc::new(clock::SystemClock), disk, fs: Arc::new(fs), backends: Arc::default() })
     }
 
     /// Starts a non-shard thread with the same kind of executor as a shard.
@@ -79,9 +79,9 @@ impl Machine {
         name: &str,
         main: impl FnOnce(Rc<dyn Executor>) -> LocalFuture<'static, ()> + Send + 'static,
     ) -> Result<Box<dyn ShardThread>> {
-        let (disk, rings, name) = (self.disk.clone(), Arc::clone(&self.rings), name.to_owned());
-        let plan = ThreadPlan { shard: APART, name, processor: None, processors: self.processors(), disk, rings };
-        start_thread(plan, Box::new(main))
+        let (disk, backends, name) = (self.disk.clone(), Arc::clone(&self.backends), name.to_owned());
+        let config = ThreadConfig { shard: NO_SHARD, name, processor: None, processors: self.processors(), disk, backends };
+        start_thread(config, Box::new(main))
     }
 
     /// The properties that the kernel reports for the directory's block device.
@@ -95,9 +95,9 @@ impl Machine {
         let fs = fs::HostFs::without_direct(root).expect("a path");
         Machine {
             clock: Arc::new(clock::SystemClock),
-            disk: Disk::probe(root),
+            disk: DiskProfile::probe(root),
             fs: Arc::new(fs),
-            rings: Arc::default(),
+            backends: Arc::default(),
         }
     }
 }
@@ -129,7 +129,7 @@ impl Host for Machine {
     }
 
     fn ring_use(&self) -> RingUse {
-        self.rings.found()
+        self.backends.usage()
     }
 
     fn processors(&self) -> Vec<usize> {
@@ -140,11 +140,11 @@ impl Host for Machine {
     }
 
     fn processor_count(&self) -> usize {
-        granted::processors()
+        cgroup::processors()
     }
 
     fn memory(&self) -> u64 {
-        granted::memory()
+        cgroup::memory()
     }
 
     fn fs(&self) -> Arc<dyn Fs> {
@@ -156,9 +156,9 @@ impl Host for Machine {
     }
 
     fn start_shard(&self, shard: ShardId, processor: Option<usize>, main: ShardMain) -> Result<Box<dyn ShardThread>> {
-        let (disk, rings) = (self.disk.clone(), Arc::clone(&self.rings));
+        let (disk, backends) = (self.disk.clone(), Arc::clone(&self.backends));
         let name = format!("corering-{shard}");
-        start_thread(ThreadPlan { shard, name, processor, processors: self.processors(), disk, rings }, main)
+        start_thread(ThreadConfig { shard, name, processor, processors: self.processors(), disk, backends }, main)
     }
 
     fn start_worker(&self, name: &str, main: ShardMain) -> Result<Box<dyn ShardThread>> {

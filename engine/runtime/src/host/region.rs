@@ -41,10 +41,10 @@ fn check_len(len: usize) -> io::Result<()> {
 /// A region of ordinary memory.
 pub fn in_memory(len: usize) -> io::Result<Arc<SharedRegion>> {
     check_len(len)?;
-    Ok(Arc::new(of_map(MmapOptions::new().len(len).map_anon()?)?.of_this_process()))
+    Ok(Arc::new(region_from_map(MmapOptions::new().len(len).map_anon()?)?.into_process_local()))
 }
 
-fn of_map(mut map: MmapMut) -> io::Result<SharedRegion> {
+fn region_from_map(mut map: MmapMut) -> io::Result<SharedRegion> {
     let base = NonNull::new(map.as_mut_ptr()).ok_or_else(|| io::Error::other("a mapping at address zero"))?;
     let len = map.len();
     // SAFETY: a mapping is page-aligned and lives as long as `map`, which the region keeps. Only
@@ -62,7 +62,7 @@ pub fn open(from: u64, len: usize, open_file: impl FnOnce() -> io::Result<File>)
     // SAFETY: the file belongs exclusively to this database (its directory is locked) and is never
     // truncated.
     let map: MmapMut = unsafe { MmapOptions::new().offset(from).len(len).map_mut(&file) }?;
-    Ok(Arc::new(of_map(map)?))
+    Ok(Arc::new(region_from_map(map)?))
 }
 
 /// Reserved blocks still need a metadata update at their first writeback. Writing zeros once leaves

@@ -43,7 +43,7 @@ fn check_file_limit(len: u64) -> io::Result<()> {
 
 /// Blocks SIGXFSZ on the calling thread, so that a write beyond the file size limit returns an
 /// error instead.
-pub fn take_errors_for_long_files() -> io::Result<()> {
+pub fn block_sigxfsz() -> io::Result<()> {
     // SAFETY: `sigset_t` is plain data for which all zeros is valid. It outlives the calls.
     let blocked = unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
@@ -97,18 +97,18 @@ pub fn is_resident(bytes: &[u8]) -> bool {
     let page = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(BLOCK);
     let start = bytes.as_ptr().addr() & !(page - 1);
     let end = bytes.as_ptr().addr() + bytes.len();
-    let mut there = [0_u8; 64];
-    (start..end).step_by(page * there.len()).all(|at| {
-        let len = (end - at).min(page * there.len());
+    let mut residency = [0_u8; 64];
+    (start..end).step_by(page * residency.len()).all(|at| {
+        let len = (end - at).min(page * residency.len());
         // SAFETY: the pages containing `bytes` are mapped. The kernel writes one byte per page, and
         // `residency` has a byte for each.
-        let told = unsafe { libc::mincore(bytes.as_ptr().with_addr(at).cast_mut().cast(), len, there.as_mut_ptr()) };
-        told != 0 || there[..len.div_ceil(page)].iter().all(|page| page & 1 == 1)
+        let status = unsafe { libc::mincore(bytes.as_ptr().with_addr(at).cast_mut().cast(), len, residency.as_mut_ptr()) };
+        status != 0 || residency[..len.div_ceil(page)].iter().all(|page| page & 1 == 1)
     })
 }
 
 /// Disables kernel readahead for the file.
-pub fn read_no_further(file: &File) -> io::Result<()> {
+pub fn disable_readahead(file: &File) -> io::Result<()> {
     // SAFETY: takes no pointers.
     match unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_RANDOM) } {
         0 => Ok(()),
@@ -129,19 +129,19 @@ pub fn set_direct(file: &File, on: bool) -> io::Result<()> {
 /// Returns the direct I/O alignment for memory and for offsets, or `None` if the kernel does not
 /// report it. Zeros mean that direct I/O is unsupported.
 pub fn direct_alignment(file: &File) -> Option<(u32, u32)> {
-    facts_of(file, StatxFlags::DIOALIGN).map(|found| (found.stx_dio_mem_align, found.stx_dio_offset_align))
+    statx_fields(file, StatxFlags::DIOALIGN).map(|found| (found.stx_dio_mem_align, found.stx_dio_offset_align))
 }
 
 /// Calls `statx`. Returns `None` unless all `wanted` fields are reported.
-pub fn facts_of(file: &File, wanted: StatxFlags) -> Option<Statx> {
+pub fn statx_fields(file: &File, wanted: StatxFlags) -> Option<Statx> {
     let found = rustix::fs::statx(file, c"", AtFlags::EMPTY_PATH, wanted).ok()?;
     StatxFlags::from_bits_retain(found.stx_mask).contains(wanted).then_some(found)
 }
 
 /// Returns the file's birth time, which `cp`, `tar` and `rsync` cannot preserve. `None` if the file
 /// system does not record it.
-pub fn birth_of(file: &File) -> Option<[u8; 12]> {
-    let stat = facts_of(file, StatxFlags::BTIME)?;
+pub fn birth_time(file: &File) -> Option<[u8; 12]> {
+    let stat = statx_fields(file, StatxFlags::BTIME)?;
     let mut birth = [0; 12];
     birth[..8].copy_from_slice(&stat.stx_btime.tv_sec.to_le_bytes());
     birth[8..].copy_from_slice(&stat.stx_btime.tv_nsec.to_le_bytes());
@@ -151,7 +151,7 @@ pub fn birth_of(file: &File) -> Option<[u8; 12]> {
 /// Gives the calling thread a private descriptor table, in which only `dir` is open, until it
 /// exits. Other threads keep their table, and processes that they fork inherit that one. `dir` must
 /// be open.
-pub fn leave_all_files_but(dir: RawFd) -> io::Result<BorrowedFd<'static>> {
+pub fn unshare_fds_except(dir: RawFd) -> io::Result<BorrowedFd<'static>> {
     let kept = libc::c_uint::try_from(dir).map_err(|_| io::Error::from_raw_os_error(libc::EBADF))?;
     let below = kept.checked_sub(1).map(|last| (0, last));
     // Descriptors above `dir` are not even copied.
@@ -234,7 +234,7 @@ pub fn allowed_processors() -> io::Result<Vec<usize>> {
 }
 
 /// Sets the CPU affinity of the calling thread.
-pub fn keep_this_thread_on(processors: &[usize]) -> io::Result<()> {
+pub fn set_thread_affinity(processors: &[usize]) -> io::Result<()> {
     let mut mask: Mask = [0; MASK_WORDS];
     for processor in processors {
         let word = mask.get_mut(processor / 64).ok_or_else(|| io::Error::from_raw_os_error(libc::EINVAL))?;
@@ -247,7 +247,7 @@ pub fn keep_this_thread_on(processors: &[usize]) -> io::Result<()> {
 
 /// Gives the calling thread real-time priority over all normal threads. Meant for a thread that is
 /// almost always asleep.
-pub fn run_this_thread_first() -> io::Result<()> {
+pub fn set_realtime_priority() -> io::Result<()> {
     let lowest = libc::sched_param { sched_priority: 1 };
     // SAFETY: `lowest` outlives the call, which only reads it.
     let done = unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &raw const lowest) };
@@ -256,7 +256,7 @@ pub fn run_this_thread_first() -> io::Result<()> {
 
 /// Requests a time slice of `ns` for the calling thread. A thread with a shorter slice is scheduled
 /// sooner when it wakes. Kernels before 6.12 accept the request and ignore it.
-pub fn wish_for_slices_of(ns: u64) -> io::Result<()> {
+pub fn request_time_slice(ns: u64) -> io::Result<()> {
     // SAFETY: `sched_attr` is plain data for which all zeros is valid.
     let mut attr: libc::sched_attr = unsafe { std::mem::zeroed() };
     let size = size_of::<libc::sched_attr>() as u32;
@@ -284,7 +284,7 @@ pub fn locked_memory_limit() -> io::Result<Option<u64>> {
 
 /// Creates an eventfd. Writes add to its counter. A read resets it, and blocks (or can be polled)
 /// while it is zero.
-pub fn event_counter() -> io::Result<OwnedFd> {
+pub fn create_eventfd() -> io::Result<OwnedFd> {
     // SAFETY: takes no pointers.
     let fd = check(i64::from(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }))?;
     // SAFETY: the descriptor was just created and has no other owner.
@@ -320,7 +320,7 @@ pub fn sync_once(file: &File) -> io::Result<()> {
 }
 
 /// Adds one to an eventfd.
-pub fn add_event(event: BorrowedFd<'_>) -> io::Result<()> {
+pub fn signal_eventfd(event: BorrowedFd<'_>) -> io::Result<()> {
     let one = 1_u64.to_ne_bytes();
     // SAFETY: `one` is 8 bytes that outlive the call and are only read.
     check(unsafe { libc::write(event.as_raw_fd(), one.as_ptr().cast(), one.len()) } as i64).map(drop)

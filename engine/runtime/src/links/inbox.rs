@@ -13,73 +13,73 @@ use std::sync::Arc;
 use corering_base::event::Event;
 use parking_lot::Mutex;
 
-use super::pieces::{PIECE, Unpacker};
-use crate::peers::{Arrived, NodeId};
+use super::fragments::{FRAGMENT_LEN, FrameDecoder};
+use crate::peers::{ReceivedFrame, NodeId};
 use crate::{Executor, TaskClass};
 
 /// Decrypts an incoming stream.
-pub trait Inlet: Send {
+pub trait Decryptor: Send {
     /// Appends to `plain` the plaintext of these received bytes, and any that was buffered earlier.
-    fn open(&mut self, received: &[u8], plain: &mut Vec<u8>) -> io::Result<()>;
+    fn decrypt(&mut self, received: &[u8], plain: &mut Vec<u8>) -> io::Result<()>;
 }
 
-pub struct Accepted {
+pub struct AcceptedStream {
     pub from: NodeId,
     pub socket: TcpStream,
-    pub inlet: Box<dyn Inlet>,
+    pub decryptor: Box<dyn Decryptor>,
 }
 
 #[derive(Default)]
 pub struct Inbox {
-    streams: Waiting<Accepted>,
-    frames: Waiting<Arrived>,
+    streams: AsyncQueue<AcceptedStream>,
+    frames: AsyncQueue<ReceivedFrame>,
 }
 
 /// A queue with a single consumer task.
-struct Waiting<T> {
-    all: Mutex<VecDeque<T>>,
-    came: Event,
+struct AsyncQueue<T> {
+    items: Mutex<VecDeque<T>>,
+    pushed: Event,
 }
 
-impl<T> Default for Waiting<T> {
-    fn default() -> Waiting<T> {
-        Waiting { all: Mutex::default(), came: Event::default() }
+impl<T> Default for AsyncQueue<T> {
+    fn default() -> AsyncQueue<T> {
+        AsyncQueue { items: Mutex::default(), pushed: Event::default() }
     }
 }
 
-impl<T> Waiting<T> {
-    fn push(&self, one: T) {
-        self.all.lock().push_back(one);
-        self.came.set();
+impl<T> AsyncQueue<T> {
+    fn push(&self, item: T) {
+        self.items.lock().push_back(item);
+        self.pushed.set();
     }
 
     async fn next(&self) -> T {
         loop {
-            let first = self.all.lock().pop_front();
+            let first = self.items.lock().pop_front();
             match first {
-                Some(one) => return one,
-                None => self.came.wait().await,
+                Some(item) => return item,
+                None => self.pushed.wait().await,
             }
         }
     }
 }
 
 impl Inbox {
-    pub fn accept(&self, stream: Accepted) {
+    pub fn accept(&self, stream: AcceptedStream) {
         self.streams.push(stream);
     }
 
-    pub async fn next(self: Arc<Self>) -> Arrived {
+    pub async fn next(self: Arc<Self>) -> ReceivedFrame {
         self.frames.next().await
     }
 
     /// Spawns a reader for each accepted stream. Never returns.
     pub async fn read_all(self: Arc<Self>, executor: Rc<dyn Executor>) {
         loop {
-            let (stream, inbox, on) = (self.streams.next().await, Arc::clone(&self), Rc::clone(&executor));
+            let (stream, inbox, task_executor) = (self.streams.next().await, Arc::clone(&self), Rc::clone(&executor));
             let read = async move {
                 let node = stream.from;
-                if let Err(error) = inbox.read(stream, &*on).await {
+                if let Err(error) = inbox.read(stream, &*task_executor).await {
                     tracing::debug!(%node, %error, "the stream from a peer failed");
                 }
             };
@@ -87,15 +87,15 @@ impl Inbox {
         }
     }
 
-    async fn read(&self, Accepted { from, socket, mut inlet }: Accepted, executor: &dyn Executor) -> io::Result<()> {
+    async fn read(&self, AcceptedStream { from, socket, mut decryptor }: AcceptedStream, executor: &dyn Executor) -> io::Result<()> {
         let stream = executor.net().ok_or(io::ErrorKind::Unsupported)?.adopt(socket)?;
-        let (mut unpacker, mut received) = (Unpacker::default(), Vec::new());
+        let (mut decoder, mut received) = (FrameDecoder::default(), Vec::new());
         loop {
-            inlet.open(&received, &mut unpacker.unread)?;
-            unpacker.unpack(|frame| self.frames.push(Arrived { from, frame }))?;
+            decryptor.decrypt(&received, &mut decoder.unread)?;
+            decoder.decode(|frame| self.frames.push(ReceivedFrame { from, frame }))?;
             executor.yield_now().await;
             received.clear();
-            received.reserve(PIECE);
+            received.reserve(FRAGMENT_LEN);
             let count;
             (count, received) = stream.recv(received).await;
             if count? == 0 {

@@ -16,7 +16,7 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use super::{Address, TcpOptions};
 
 /// A listening socket. It is `Send`, so it can be handed to the thread that will serve it.
-pub struct Bound {
+pub struct BoundSocket {
     pub(super) socket: Socket,
     pub(super) address: Address,
     pub(super) tcp: Option<TcpOptions>,
@@ -24,12 +24,12 @@ pub struct Bound {
     pub(super) file: Option<Arc<SocketFile>>,
 }
 
-impl Bound {
+impl BoundSocket {
     /// Binds `count` sockets to one address; the kernel spreads connections among them. With port 0
     /// the kernel chooses one port for all. Fails if anything else listens there.
-    pub fn tcp(address: SocketAddr, count: usize, options: TcpOptions) -> io::Result<Vec<Bound>> {
+    pub fn tcp(address: SocketAddr, count: usize, options: TcpOptions) -> io::Result<Vec<BoundSocket>> {
         // With SO_REUSEPORT, a second server of the same user would silently share the port.
-        Bound::tcp_beside(Bound::check_tcp(address)?, count, options)
+        BoundSocket::tcp_additional(BoundSocket::check_tcp(address)?, count, options)
     }
 
     /// Fails if anything listens at `address`. Returns it with the port that the kernel chose for 0.
@@ -42,48 +42,48 @@ impl Bound {
 
     /// Fails if anything listens at `path`. Removes a socket file that a dead process left there.
     pub fn check_unix(path: &Path) -> io::Result<()> {
-        remove_dead(path)
+        remove_stale_socket(path)
     }
 
     /// Like [`BoundSocket::tcp`], but this process may already listen there. The existing sockets
     /// also get connections until they are closed.
-    pub fn tcp_beside(address: SocketAddr, count: usize, options: TcpOptions) -> io::Result<Vec<Bound>> {
-        (0..count).map(|_| Bound::tcp_shared(address, options)).collect()
+    pub fn tcp_additional(address: SocketAddr, count: usize, options: TcpOptions) -> io::Result<Vec<BoundSocket>> {
+        (0..count).map(|_| BoundSocket::tcp_shared(address, options)).collect()
     }
 
-    fn tcp_shared(address: SocketAddr, options: TcpOptions) -> io::Result<Bound> {
+    fn tcp_shared(address: SocketAddr, options: TcpOptions) -> io::Result<BoundSocket> {
         let socket = tcp_socket(address)?;
         socket.set_reuse_port(true)?;
         socket.bind(&address.into())?;
         socket.listen(backlog(options.backlog))?;
-        Ok(Bound { socket, address: Address::Tcp(address), tcp: Some(options), file: None })
+        Ok(BoundSocket { socket, address: Address::Tcp(address), tcp: Some(options), file: None })
     }
 
     /// Binds a Unix socket at `path`. `mode` controls who may connect.
-    pub fn unix(path: &Path, mode: u32, waiting: u32) -> io::Result<Bound> {
-        remove_dead(path)?;
+    pub fn unix(path: &Path, mode: u32, backlog_len: u32) -> io::Result<BoundSocket> {
+        remove_stale_socket(path)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.bind(&SockAddr::unix(path)?)?;
         let file = Arc::new(SocketFile { path: std::path::absolute(path)?, inode: fs::symlink_metadata(path)?.ino() });
         // Set the mode before `listen`, so that no client connects under the umask's permissions.
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
-        socket.listen(backlog(waiting))?;
-        Ok(Bound { socket, address: Address::Unix(Some(path.to_path_buf())), tcp: None, file: Some(file) })
+        socket.listen(backlog(backlog_len))?;
+        Ok(BoundSocket { socket, address: Address::Unix(Some(path.to_path_buf())), tcp: None, file: Some(file) })
     }
 
     /// Like [`BoundSocket::unix`], but this process may already listen there. New connections go to
     /// the new socket.
-    pub fn unix_replacing(path: &Path, mode: u32, waiting: u32) -> io::Result<Bound> {
+    pub fn unix_replacing(path: &Path, mode: u32, backlog_len: u32) -> io::Result<BoundSocket> {
         if fs::symlink_metadata(path).is_ok_and(|meta| meta.file_type().is_socket()) {
             fs::remove_file(path)?;
         }
-        Bound::unix(path, mode, waiting)
+        BoundSocket::unix(path, mode, backlog_len)
     }
 
     /// Clones the socket for another thread. A connection goes to whichever thread accepts first.
-    pub fn try_clone(&self) -> io::Result<Bound> {
+    pub fn try_clone(&self) -> io::Result<BoundSocket> {
         let socket = self.socket.try_clone()?;
-        Ok(Bound { socket, address: self.address.clone(), tcp: self.tcp, file: self.file.clone() })
+        Ok(BoundSocket { socket, address: self.address.clone(), tcp: self.tcp, file: self.file.clone() })
     }
 
     pub fn local_address(&self) -> &Address {
@@ -109,12 +109,12 @@ fn tcp_socket(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-fn backlog(waiting: u32) -> i32 {
-    i32::try_from(waiting).unwrap_or(i32::MAX)
+fn backlog(len: u32) -> i32 {
+    i32::try_from(len).unwrap_or(i32::MAX)
 }
 
 /// Removes a stale socket file, on which no process listens.
-fn remove_dead(path: &Path) -> io::Result<()> {
+fn remove_stale_socket(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(e),
@@ -124,10 +124,10 @@ fn remove_dead(path: &Path) -> io::Result<()> {
         }
         Ok(_) => {}
     }
-    let caller = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    let probe = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     // Do not wait for a server whose backlog is full: that server is alive.
-    caller.set_nonblocking(true)?;
-    match caller.connect(&SockAddr::unix(path)?) {
+    probe.set_nonblocking(true)?;
+    match probe.connect(&SockAddr::unix(path)?) {
         Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path),
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Err(e),
         _ => {

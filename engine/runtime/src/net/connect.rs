@@ -15,19 +15,19 @@ use super::{Net, Stream};
 use crate::{Executor, off_core};
 
 /// The connection fails if sent data stays unacknowledged for this long.
-const GONE: Duration = Duration::from_secs(5);
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit on unsent bytes in the kernel, in addition to those in flight.
 const UNSENT_MAX: u32 = 128 << 10;
 /// How often a pending connect checks for cancellation.
-const LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
+const CANCEL_POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
 /// Sets the socket options for a connection between nodes, at either end.
 pub fn tune(stream: &TcpStream) -> io::Result<()> {
     let socket = socket2::SockRef::from(stream);
     socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_user_timeout(Some(GONE))?;
+    socket.set_tcp_user_timeout(Some(PEER_TIMEOUT))?;
     socket.set_tcp_notsent_lowat(UNSENT_MAX)?;
-    let keepalive = TcpKeepalive::new().with_time(GONE).with_interval(Duration::from_secs(1)).with_retries(3);
+    let keepalive = TcpKeepalive::new().with_time(PEER_TIMEOUT).with_interval(Duration::from_secs(1)).with_retries(3);
     socket.set_tcp_keepalive(&keepalive)
 }
 
@@ -38,19 +38,19 @@ pub fn allow_stalls(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Connects to `address`, a host and a port. `timeout` applies to each address of the host.
-pub fn connect(address: &str, patience: Duration) -> io::Result<TcpStream> {
-    connect_while(address, patience, &|| true)
+pub fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+    connect_while(address, timeout, &|| true)
 }
 
-fn connect_to(address: SocketAddr, patience: Duration, is_wanted: &dyn Fn() -> bool) -> io::Result<TcpStream> {
-    let (socket, until) = (Socket::new(Domain::for_address(address), Type::STREAM, None)?, Instant::now() + patience);
+fn connect_to(address: SocketAddr, timeout: Duration, is_wanted: &dyn Fn() -> bool) -> io::Result<TcpStream> {
+    let (socket, deadline) = (Socket::new(Domain::for_address(address), Type::STREAM, None)?, Instant::now() + timeout);
     socket.set_nonblocking(true)?;
     match socket.connect(&address.into()) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error),
         _ => {}
     }
-    while retry_on_intr(|| poll(&mut [PollFd::new(&socket, PollFlags::OUT)], Some(&LOOK)))? == 0 {
-        if Instant::now() >= until || !is_wanted() {
+    while retry_on_intr(|| poll(&mut [PollFd::new(&socket, PollFlags::OUT)], Some(&CANCEL_POLL_INTERVAL)))? == 0 {
+        if Instant::now() >= deadline || !is_wanted() {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out"));
         }
     }
@@ -58,18 +58,18 @@ fn connect_to(address: SocketAddr, patience: Duration, is_wanted: &dyn Fn() -> b
     Ok(socket.into())
 }
 
-fn connect_while(address: &str, patience: Duration, is_wanted: &dyn Fn() -> bool) -> io::Result<TcpStream> {
-    let mut failed = io::Error::new(io::ErrorKind::NotFound, format!("{address} has no address"));
+fn connect_while(address: &str, timeout: Duration, is_wanted: &dyn Fn() -> bool) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, format!("{address} has no address"));
     for address in address.to_socket_addrs()? {
-        let connected = connect_to(address, patience, is_wanted);
+        let connected = connect_to(address, timeout, is_wanted);
         match connected.and_then(|stream| tune(&stream).and_then(|()| Ok((stream.local_addr()?, stream)))) {
             // If no local process listens on the port, TCP may connect a socket to itself.
-            Ok((local, _)) if local == address => failed = io::ErrorKind::ConnectionRefused.into(),
+            Ok((local, _)) if local == address => last_error = io::ErrorKind::ConnectionRefused.into(),
             Ok((_, stream)) => return Ok(stream),
-            Err(error) => failed = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(failed)
+    Err(last_error)
 }
 
 impl Net {
@@ -79,16 +79,16 @@ impl Net {
         &self,
         executor: &dyn Executor,
         address: String,
-        patience: Duration,
+        timeout: Duration,
         is_wanted: impl Fn() -> bool + Send + 'static,
     ) -> io::Result<Stream> {
-        let stream = off_core(executor, move || connect_while(&address, patience, &is_wanted)).await?;
+        let stream = off_core(executor, move || connect_while(&address, timeout, &is_wanted)).await?;
         self.adopt(stream)
     }
 
     /// Attaches a connection that was established with blocking calls.
     pub fn adopt(&self, stream: TcpStream) -> io::Result<Stream> {
-        Stream::new(self.ring.clone(), Socket::from(stream))
+        Stream::new(self.reactor.clone(), Socket::from(stream))
     }
 }
 
@@ -97,11 +97,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_is_silent_is_given_up_when_nobody_wants_it() {
+    fn connecting_to_an_unresponsive_host_can_be_cancelled() {
         let listener = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         listener.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
         let address = listener.local_addr().unwrap().as_socket().unwrap().to_string();
-        let (long, began) = (Duration::from_secs(100), Instant::now());
+        let (long, start) = (Duration::from_secs(100), Instant::now());
         assert_eq!(connect(&address, long).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
         // After the first connection the backlog is full, so further attempts get no response.
         listener.listen(0).unwrap();
@@ -113,7 +113,7 @@ mod tests {
                 Err(error) => break error,
             }
         };
-        assert!(error.kind() == io::ErrorKind::TimedOut && began.elapsed() < long, "{error}");
+        assert!(error.kind() == io::ErrorKind::TimedOut && start.elapsed() < long, "{error}");
         assert_eq!(connect(&address, Duration::from_millis(30)).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

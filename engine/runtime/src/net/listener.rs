@@ -11,33 +11,33 @@ use std::sync::Arc;
 
 use socket2::Socket;
 
-use super::bound::{Bound, SocketFile};
+use super::bound::{BoundSocket, SocketFile};
 use super::stream::Stream;
-use super::turns::Turns;
+use super::local_mutex::LocalMutex;
 use super::{Address, TcpOptions};
-use crate::uring::{NetOp, Op, Ring, Ticket};
+use crate::uring::{NetOp, Op, Reactor, OpHandle};
 
 pub struct Listener {
-    ring: Ring,
+    reactor: Reactor,
     socket: Rc<Socket>,
     address: Address,
     tcp: Option<TcpOptions>,
-    accepting: Turns,
+    accept_lock: LocalMutex,
     /// The accept in flight, which an earlier call may have started.
-    under_way: RefCell<Option<Ticket>>,
+    in_flight: RefCell<Option<OpHandle>>,
     _file: Option<Arc<SocketFile>>,
 }
 
 impl Listener {
-    pub(super) fn new(ring: Ring, bound: Bound) -> Listener {
-        ring.begin_socket(&bound.socket, true);
+    pub(super) fn new(reactor: Reactor, bound: BoundSocket) -> Listener {
+        reactor.register_socket(&bound.socket, true);
         Listener {
-            ring,
+            reactor,
             socket: Rc::new(bound.socket),
             address: bound.address,
             tcp: bound.tcp,
-            accepting: Turns::default(),
-            under_way: RefCell::new(None),
+            accept_lock: LocalMutex::default(),
+            in_flight: RefCell::new(None),
             _file: bound.file,
         }
     }
@@ -60,20 +60,20 @@ impl Listener {
     }
 
     async fn accept_any(&self) -> io::Result<Stream> {
-        let _turn = self.accepting.take().await;
+        let _guard = self.accept_lock.lock().await;
         let op = poll_fn(|context| {
-            let mut under_way = self.under_way.borrow_mut();
-            let ticket = under_way.get_or_insert_with(|| self.ring.start(Op::Net(NetOp::accept(&self.socket))));
-            Pin::new(ticket).poll(context)
+            let mut in_flight = self.in_flight.borrow_mut();
+            let handle = in_flight.get_or_insert_with(|| self.reactor.start(Op::Net(NetOp::accept(&self.socket))));
+            Pin::new(handle).poll(context)
         })
         .await;
-        self.under_way.take();
+        self.in_flight.take();
         let Op::Net(op) = op else { unreachable!("an operation keeps its kind") };
         let socket = Socket::from(op.into_accepted()?);
         if let Some(options) = &self.tcp {
             options.apply(&socket)?;
         }
-        Stream::new(self.ring.clone(), socket)
+        Stream::new(self.reactor.clone(), socket)
     }
 
     /// Stops accepting. Pending calls fail with an error.

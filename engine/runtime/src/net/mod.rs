@@ -12,7 +12,7 @@ mod bound;
 mod connect;
 mod listener;
 mod stream;
-mod turns;
+mod local_mutex;
 
 use std::fmt;
 use std::io;
@@ -22,32 +22,32 @@ use std::time::Duration;
 
 use socket2::{SockAddr, Socket, TcpKeepalive};
 
-pub use bound::{Bound, listener};
+pub use bound::{BoundSocket, listener};
 pub use connect::{allow_stalls, connect, tune};
 pub use listener::Listener;
-pub use stream::{Parted, Stream};
+pub use stream::{DetachedStream, Stream};
 
-use super::uring::Ring;
+use super::uring::Reactor;
 
 /// The sockets of one shard's thread.
 #[derive(Clone)]
 pub struct Net {
-    ring: Ring,
+    reactor: Reactor,
 }
 
 impl Net {
-    pub(crate) fn new(ring: Ring) -> Net {
-        Net { ring }
+    pub(crate) fn new(reactor: Reactor) -> Net {
+        Net { reactor }
     }
 
     /// Accepts connections on this thread.
-    pub fn listener(&self, bound: Bound) -> Listener {
-        Listener::new(self.ring.clone(), bound)
+    pub fn listener(&self, bound: BoundSocket) -> Listener {
+        Listener::new(self.reactor.clone(), bound)
     }
 
     /// Attaches a connection that another thread has detached.
-    pub fn stream(&self, parted: Parted) -> Stream {
-        Stream::on(self.ring.clone(), parted)
+    pub fn stream(&self, detached: DetachedStream) -> Stream {
+        Stream::attach(self.reactor.clone(), detached)
     }
 }
 
@@ -90,7 +90,7 @@ pub enum Address {
 }
 
 impl Address {
-    fn of(address: &SockAddr) -> Address {
+    fn from_sock_addr(address: &SockAddr) -> Address {
         match address.as_socket() {
             Some(address) => Address::Tcp(address),
             None => Address::Unix(address.as_pathname().map(Path::to_path_buf)),

@@ -16,37 +16,37 @@ use std::task::{Poll, ready};
 use socket2::Socket;
 
 use super::Address;
-use super::turns::Turns;
-use crate::uring::{NetOp, Op, PIECE, Ring, Ticket};
+use super::local_mutex::LocalMutex;
+use crate::uring::{NetOp, Op, RECV_BUFFER_BYTES, Reactor, OpHandle};
 
 /// The capacity reserved when a receive is given a full buffer.
-const ROOM: usize = 16 << 10;
+const RECV_RESERVE_BYTES: usize = 16 << 10;
 
 /// After this many consecutive short receives, the stream switches to a multishot receive into the
 /// thread's shared buffers. Bulk senders keep receiving directly into the caller's buffer, which
 /// saves a copy.
-const SHORT_BEFORE: u32 = 4;
+const MULTISHOT_THRESHOLD: u32 = 4;
 
 pub struct Stream {
-    ring: Ring,
+    reactor: Reactor,
     socket: Rc<Socket>,
     local: Address,
     peer: Address,
-    receiving: Turns,
-    sending: Turns,
+    receive_lock: LocalMutex,
+    send_lock: LocalMutex,
     /// The operations in flight, which earlier calls may have started.
-    receive: RefCell<Option<Ticket>>,
-    send: RefCell<Option<Ticket>>,
+    receive: RefCell<Option<OpHandle>>,
+    send: RefCell<Option<OpHandle>>,
     /// The receive in flight is multishot.
-    goes_on: Cell<bool>,
+    is_multishot: Cell<bool>,
     /// The number of consecutive short receives.
-    short: Cell<u32>,
+    short_receives: Cell<u32>,
     /// Bytes received for a dropped future that did not fit into the next call's buffer.
     left_over: RefCell<Vec<u8>>,
 }
 
 /// A connection that is moving between threads.
-pub struct Parted {
+pub struct DetachedStream {
     socket: Socket,
     local: Address,
     peer: Address,
@@ -54,44 +54,44 @@ pub struct Parted {
 
 /// Waits for the operation in flight and applies `take` to it. Returns `None` if there is none.
 #[inline(always)]
-fn outcome<T>(place: &RefCell<Option<Ticket>>, take: impl Fn(&mut NetOp) -> T) -> impl Future<Output = Option<T>> {
+fn await_in_flight<T>(slot: &RefCell<Option<OpHandle>>, take: impl Fn(&mut NetOp) -> T) -> impl Future<Output = Option<T>> {
     poll_fn(move |context| {
-        let mut place = place.borrow_mut();
-        let Some(ticket) = &mut *place else { return Poll::Ready(None) };
-        let taken = ready!(ticket.poll_outcome(context, |op| match op {
+        let mut slot = slot.borrow_mut();
+        let Some(handle) = &mut *slot else { return Poll::Ready(None) };
+        let taken = ready!(handle.poll_result(context, |op| match op {
             Op::Net(op) => take(op),
             _ => unreachable!("an operation keeps its kind"),
         }));
-        *place = None;
+        *slot = None;
         Poll::Ready(Some(taken))
     })
 }
 
 impl Stream {
-    pub(super) fn new(ring: Ring, socket: Socket) -> io::Result<Stream> {
-        let (local, peer) = (Address::of(&socket.local_addr()?), Address::of(&socket.peer_addr()?));
-        Ok(Stream::on(ring, Parted { socket, local, peer }))
+    pub(super) fn new(reactor: Reactor, socket: Socket) -> io::Result<Stream> {
+        let (local, peer) = (Address::from_sock_addr(&socket.local_addr()?), Address::from_sock_addr(&socket.peer_addr()?));
+        Ok(Stream::attach(reactor, DetachedStream { socket, local, peer }))
     }
 
-    pub(super) fn on(ring: Ring, parted: Parted) -> Stream {
-        ring.begin_socket(&parted.socket, false);
+    pub(super) fn attach(reactor: Reactor, detached: DetachedStream) -> Stream {
+        reactor.register_socket(&detached.socket, false);
         Stream {
-            ring,
-            socket: Rc::new(parted.socket),
-            local: parted.local,
-            peer: parted.peer,
-            receiving: Turns::default(),
-            sending: Turns::default(),
+            reactor,
+            socket: Rc::new(detached.socket),
+            local: detached.local,
+            peer: detached.peer,
+            receive_lock: LocalMutex::default(),
+            send_lock: LocalMutex::default(),
             receive: RefCell::new(None),
             send: RefCell::new(None),
-            goes_on: Cell::new(false),
-            short: Cell::new(0),
+            is_multishot: Cell::new(false),
+            short_receives: Cell::new(0),
             left_over: RefCell::new(Vec::new()),
         }
     }
 
     /// Whether no operation is in flight and no received bytes are unread.
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         // An operation holds a reference to the socket until it completes.
         Rc::strong_count(&self.socket) == 1
             && self.receive.borrow().is_none()
@@ -101,14 +101,14 @@ impl Stream {
 
     /// Detaches the connection from this thread, for another thread's
     /// [`Net::stream`](super::Net::stream). If it is not idle, closes it and returns `None`.
-    pub fn part(self) -> Option<Parted> {
-        if !self.is_at_rest() {
+    pub fn detach(self) -> Option<DetachedStream> {
+        if !self.is_idle() {
             return None;
         }
-        let Stream { ring, socket, local, peer, .. } = self;
+        let Stream { reactor, socket, local, peer, .. } = self;
         let socket = Rc::into_inner(socket)?;
-        ring.part_with_socket(&socket);
-        Some(Parted { socket, local, peer })
+        reactor.deregister_socket(&socket);
+        Some(DetachedStream { socket, local, peer })
     }
 
     pub fn local(&self) -> &Address {
@@ -123,32 +123,32 @@ impl Stream {
     /// first). An empty buffer may be swapped for another. Zero bytes means that the peer closed
     /// its side or `shutdown` was called.
     pub async fn recv(&self, mut buf: Vec<u8>) -> (io::Result<usize>, Vec<u8>) {
-        let _turn = self.receiving.take().await;
+        let _guard = self.receive_lock.lock().await;
         if buf.len() == buf.capacity() {
-            buf.reserve(ROOM);
+            buf.reserve(RECV_RESERVE_BYTES);
         }
         let count = self.take_left_over(&mut buf);
         if count > 0 {
             return (Ok(count), buf);
         }
-        if self.receive.borrow().is_none() && self.short.get() >= SHORT_BEFORE && self.ring.can_go_on() {
-            self.start_receive(NetOp::receives(&self.socket));
-            self.goes_on.set(true);
+        if self.receive.borrow().is_none() && self.short_receives.get() >= MULTISHOT_THRESHOLD && self.reactor.supports_multishot_recv() {
+            self.start_receive(NetOp::receive_multishot(&self.socket));
+            self.is_multishot.set(true);
         }
-        if self.goes_on.get()
-            && let Some(received) = self.next(&mut buf).await
+        if self.is_multishot.get()
+            && let Some(received) = self.next_multishot(&mut buf).await
         {
             return (received, buf);
         }
         if self.receive.borrow().is_none() {
             self.start_receive(NetOp::receive(&self.socket, buf));
-            let (received, buf) = outcome(&self.receive, NetOp::take_moved).await.unwrap_or((Ok(0), Vec::new()));
-            let is_short = received.as_ref().is_ok_and(|count| *count <= PIECE);
-            self.short.set(if is_short { self.short.get().saturating_add(1) } else { 0 });
+            let (received, buf) = await_in_flight(&self.receive, NetOp::take_transferred).await.unwrap_or((Ok(0), Vec::new()));
+            let is_short = received.as_ref().is_ok_and(|count| *count <= RECV_BUFFER_BYTES);
+            self.short_receives.set(if is_short { self.short_receives.get().saturating_add(1) } else { 0 });
             return (received, buf);
         }
         // An earlier, dropped call started this receive with its own buffer.
-        let Some((result, received)) = outcome(&self.receive, NetOp::take_moved).await else { return (Ok(0), buf) };
+        let Some((result, received)) = await_in_flight(&self.receive, NetOp::take_transferred).await else { return (Ok(0), buf) };
         match result {
             Ok(count) => {
                 let start = received.len() - count;
@@ -167,35 +167,35 @@ impl Stream {
     }
 
     fn start_receive(&self, op: NetOp) {
-        *self.receive.borrow_mut() = Some(self.ring.start(Op::Net(op)));
+        *self.receive.borrow_mut() = Some(self.reactor.start(Op::Net(op)));
     }
 
     /// Asks the multishot receive in flight to stop.
-    fn end_receive(&self) {
-        if let Some(ticket) = &*self.receive.borrow() {
-            ticket.end();
+    fn stop_multishot(&self) {
+        if let Some(handle) = &*self.receive.borrow() {
+            handle.stop();
         }
     }
 
     /// Reads the next bytes of a multishot receive. Returns `None` if it was stopped, because of
     /// bulk data or a pause.
-    async fn next(&self, buf: &mut Vec<u8>) -> Option<io::Result<usize>> {
-        let news = poll_fn(|context| match &*self.receive.borrow() {
+    async fn next_multishot(&self, buf: &mut Vec<u8>) -> Option<io::Result<usize>> {
+        let data = poll_fn(|context| match &*self.receive.borrow() {
             None => Poll::Ready(None),
-            Some(ticket) => ticket.poll_news(context, |op| match op {
+            Some(handle) => handle.poll_multishot(context, |op| match op {
                 Op::Net(op) => op.take_received(buf),
                 _ => None,
             }),
         });
-        if let Some(count) = news.await {
-            if count > PIECE {
-                self.end_receive();
+        if let Some(count) = data.await {
+            if count > RECV_BUFFER_BYTES {
+                self.stop_multishot();
             }
             return Some(Ok(count));
         }
-        self.goes_on.set(false);
-        self.short.set(0);
-        match outcome(&self.receive, NetOp::take_end).await? {
+        self.is_multishot.set(false);
+        self.short_receives.set(0);
+        match await_in_flight(&self.receive, NetOp::take_eof).await? {
             Ok(false) => None,
             Ok(true) => Some(Ok(0)),
             Err(error) => Some(Err(error)),
@@ -204,15 +204,15 @@ impl Stream {
 
     /// Stops receiving until the next `recv`. Data already received is kept for that call.
     pub async fn pause(&self) {
-        let _turn = self.receiving.take().await;
-        if !self.goes_on.get() {
+        let _guard = self.receive_lock.lock().await;
+        if !self.is_multishot.get() {
             return;
         }
-        self.end_receive();
-        let mut received = Vec::with_capacity(ROOM);
-        while let Some(Ok(1..)) = self.next(&mut received).await {
+        self.stop_multishot();
+        let mut received = Vec::with_capacity(RECV_RESERVE_BYTES);
+        while let Some(Ok(1..)) = self.next_multishot(&mut received).await {
             self.left_over.borrow_mut().append(&mut received);
-            received.reserve(ROOM);
+            received.reserve(RECV_RESERVE_BYTES);
         }
     }
 
@@ -229,11 +229,11 @@ impl Stream {
     /// Starts sending all of `buf` once the previous send has finished. Returns the previous send's
     /// buffer for reuse, or its error. Concurrent calls are serialised.
     pub async fn send(&self, buf: Vec<u8>) -> io::Result<Vec<u8>> {
-        let _turn = self.sending.take().await;
-        let (sent, earlier) = outcome(&self.send, NetOp::take_moved).await.unwrap_or((Ok(0), Vec::new()));
+        let _guard = self.send_lock.lock().await;
+        let (sent, earlier) = await_in_flight(&self.send, NetOp::take_transferred).await.unwrap_or((Ok(0), Vec::new()));
         sent?;
         if !buf.is_empty() {
-            *self.send.borrow_mut() = Some(self.ring.start(Op::Net(NetOp::send(&self.socket, buf))));
+            *self.send.borrow_mut() = Some(self.reactor.start(Op::Net(NetOp::send(&self.socket, buf))));
         }
         Ok(earlier)
     }

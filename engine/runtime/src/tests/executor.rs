@@ -18,7 +18,7 @@ use crate::{AlignedBuf, BLOCK, Executor, Host, IoBuf, IoOp, LocalFuture, OpenMod
 
 const CLASSES: [TaskClass; 2] = [TaskClass::Foreground, TaskClass::Background];
 
-fn here() -> (tempfile::TempDir, Machine) {
+fn temp_host() -> (tempfile::TempDir, Machine) {
     let dir = tempfile::tempdir().unwrap();
     let host = machine(dir.path());
     (dir, host)
@@ -26,7 +26,7 @@ fn here() -> (tempfile::TempDir, Machine) {
 
 #[test]
 fn tasks_of_both_classes_run_sleep_and_yield() {
-    let (_dir, host) = here();
+    let (_dir, host) = temp_host();
     let ran = on_shard(&host, |executor| {
         Box::pin(async move {
             let ran = Rc::new(Cell::new(0));
@@ -52,7 +52,7 @@ fn tasks_of_both_classes_run_sleep_and_yield() {
 
 #[test]
 fn a_sleep_is_not_short_and_not_much_too_long() {
-    let (_dir, host) = here();
+    let (_dir, host) = temp_host();
     on_shard(&host, |executor| {
         Box::pin(async move {
             let mut over_us = Vec::new();
@@ -78,12 +78,12 @@ fn a_sleep_is_not_short_and_not_much_too_long() {
 
 /// A cell that one thread fills and a task on another waits for.
 #[derive(Default)]
-struct Letter {
+struct WakeCell {
     sent_ns: AtomicU64,
     waker: Mutex<Option<Waker>>,
 }
 
-impl Letter {
+impl WakeCell {
     fn send(&self, clock: &Instant) {
         self.sent_ns.store(clock.elapsed().as_nanos() as u64, Ordering::SeqCst);
         let waker = self.waker.lock().unwrap().take();
@@ -109,23 +109,23 @@ impl Letter {
 /// occupies the shard's core.
 fn foreign_wakes(host: &Machine, class: TaskClass, busy: bool, rounds: usize, pause: Duration) -> Vec<u64> {
     let clock = Instant::now();
-    let letter = Arc::new(Letter::default());
+    let cell = Arc::new(WakeCell::default());
     let (ready, next) = mpsc::channel::<()>();
-    let receiver = Arc::clone(&letter);
+    let receiver = Arc::clone(&cell);
     let sender = thread::spawn(move || {
         while next.recv().is_ok() {
             // Wait until the shard thread is asleep or busy again.
             thread::sleep(pause);
-            letter.send(&clock);
+            cell.send(&clock);
         }
     });
     let mut took = on_shard(host, move |executor| {
         Box::pin(async move {
-            let over = Rc::new(Cell::new(false));
+            let stop = Rc::new(Cell::new(false));
             if busy {
-                let (over, executor2) = (Rc::clone(&over), Rc::clone(&executor));
+                let (stop, executor2) = (Rc::clone(&stop), Rc::clone(&executor));
                 let task = async move {
-                    while !over.get() {
+                    while !stop.get() {
                         let start = Instant::now();
                         while start.elapsed() < Duration::from_micros(20) {}
                         executor2.yield_now().await;
@@ -139,7 +139,7 @@ fn foreign_wakes(host: &Machine, class: TaskClass, busy: bool, rounds: usize, pa
                 let sent = receiver.receive().await;
                 took.push(clock.elapsed().as_nanos() as u64 - sent);
             }
-            over.set(true);
+            stop.set(true);
             took
         })
     });
@@ -150,7 +150,7 @@ fn foreign_wakes(host: &Machine, class: TaskClass, busy: bool, rounds: usize, pa
 
 #[test]
 fn a_wake_from_a_foreign_thread_is_seen_soon() {
-    let (_dir, host) = here();
+    let (_dir, host) = temp_host();
     let cases = [
         ("parked", TaskClass::Foreground, false),
         ("busy in the foreground", TaskClass::Foreground, true),
@@ -168,7 +168,7 @@ fn a_wake_from_a_foreign_thread_is_seen_soon() {
 
 #[test]
 fn wakes_from_many_threads_are_never_lost() {
-    let (_dir, host) = here();
+    let (_dir, host) = temp_host();
     // All threads push messages for one task, which sleeps when there are none.
     let inbox = Arc::new((crossbeam_queue::SegQueue::new(), atomic_waker::AtomicWaker::new()));
     const EACH: u64 = 20_000;
@@ -208,8 +208,8 @@ fn wakes_from_many_threads_are_never_lost() {
 
 #[test]
 fn a_panic_ends_its_task_alone() {
-    let (_dir, host) = here();
-    let answer = on_shard(&host, |executor| {
+    let (_dir, host) = temp_host();
+    let result = on_shard(&host, |executor| {
         Box::pin(async move {
             struct PanicsWhenDropped;
             impl Drop for PanicsWhenDropped {
@@ -250,26 +250,26 @@ fn a_panic_ends_its_task_alone() {
             42
         })
     });
-    assert_eq!(answer, 42);
+    assert_eq!(result, 42);
 }
 
 #[test]
-fn a_panic_of_the_main_task_ends_the_thread_and_frees_who_joins() {
-    let (_dir, host) = here();
+fn a_panic_in_the_main_task_ends_the_thread_and_unblocks_joiners() {
+    let (_dir, host) = temp_host();
     let dropped = Arc::new(AtomicBool::new(false));
-    struct Tell(Arc<AtomicBool>);
-    impl Drop for Tell {
+    struct DropFlag(Arc<AtomicBool>);
+    impl Drop for DropFlag {
         fn drop(&mut self) {
             self.0.store(true, Ordering::SeqCst);
         }
     }
-    let tell = Tell(Arc::clone(&dropped));
+    let drop_flag = DropFlag(Arc::clone(&dropped));
     let main = Box::new(move |executor: Rc<dyn Executor>| -> LocalFuture<'static, ()> {
         Box::pin(async move {
             executor.spawn(
                 TaskClass::Background,
                 Box::pin(async move {
-                    let _tell = tell;
+                    let _drop_flag = drop_flag;
                     pending::<()>().await;
                 }),
             );
@@ -293,7 +293,7 @@ fn a_panic_of_the_main_task_ends_the_thread_and_frees_who_joins() {
 
 #[test]
 fn a_waker_may_outlive_its_task_and_its_thread() {
-    let (_dir, host) = here();
+    let (_dir, host) = temp_host();
     let before = descriptors();
     for _ in 0..20 {
         let kept: Arc<Mutex<Vec<Waker>>> = Arc::default();
@@ -358,7 +358,7 @@ fn assert_no_leak(before: usize) {
 
 #[test]
 fn many_starts_and_stops_leak_no_descriptors() {
-    let (_dir, host) = here();
+    let (_dir, host) = temp_host();
     let file = host.fs().open(std::path::Path::new("f"), OpenMode::CreateNewDirect).unwrap();
     let before = descriptors();
     for round in 0..60 {
@@ -392,7 +392,7 @@ fn many_starts_and_stops_leak_no_descriptors() {
 
 #[test]
 fn a_processor_that_is_not_there_is_an_error() {
-    let (_dir, host) = here();
+    let (_dir, host) = temp_host();
     let main = Box::new(|_: Rc<dyn Executor>| -> LocalFuture<'static, ()> { Box::pin(async {}) });
     let error = host.start_shard(ShardId(0), Some(65_000), main).unwrap().started().unwrap_err().to_string();
     assert!(error.contains("processor 65000"), "{error}");
@@ -401,11 +401,11 @@ fn a_processor_that_is_not_there_is_an_error() {
 
 #[test]
 fn a_pinned_shard_runs_on_its_processor() {
-    let (_dir, host) = here();
+    let (_dir, host) = temp_host();
     for processor in host.processors() {
-        let (answer, result) = mpsc::channel();
+        let (sender, result) = mpsc::channel();
         let main = Box::new(move |_: Rc<dyn Executor>| -> LocalFuture<'static, ()> {
-            answer
+            sender
                 .send((crate::host::sys::allowed_processors().unwrap(), thread::current().name().map(String::from)))
                 .unwrap();
             Box::pin(async {})
@@ -418,16 +418,16 @@ fn a_pinned_shard_runs_on_its_processor() {
 /// Counts the 20 us steps that each class makes in `time` while both compete for the core, after a
 /// foreground task has slept for `before`.
 fn shares(before: Duration, time: Duration) -> (u64, u64) {
-    let (_dir, host) = here();
+    let (_dir, host) = temp_host();
     on_shard(&host, move |executor| {
         Box::pin(async move {
             executor.sleep(before).await;
             let steps = Rc::new(RefCell::new([0_u64; 2]));
-            let over = Rc::new(Cell::new(false));
+            let stop = Rc::new(Cell::new(false));
             for (i, class) in CLASSES.into_iter().enumerate() {
-                let (executor2, steps, over) = (Rc::clone(&executor), Rc::clone(&steps), Rc::clone(&over));
+                let (executor2, steps, stop) = (Rc::clone(&executor), Rc::clone(&steps), Rc::clone(&stop));
                 let task = async move {
-                    while !over.get() {
+                    while !stop.get() {
                         let start = Instant::now();
                         while start.elapsed() < Duration::from_micros(20) {}
                         steps.borrow_mut()[i] += 1;
@@ -437,7 +437,7 @@ fn shares(before: Duration, time: Duration) -> (u64, u64) {
                 executor.spawn(class, Box::pin(task));
             }
             executor.sleep(time).await;
-            over.set(true);
+            stop.set(true);
             let steps = *steps.borrow();
             (steps[0], steps[1])
         })
@@ -447,16 +447,16 @@ fn shares(before: Duration, time: Duration) -> (u64, u64) {
 /// Requires one fair sample out of several. Other programs can distort a short sample by taking the
 /// core for milliseconds, but a scheduling bug shows in every sample.
 fn assert_shares(before: Duration, time: Duration, fair: impl Fn(u64, u64) -> bool) {
-    let mut looks = Vec::new();
+    let mut samples = Vec::new();
     for _ in 0..10 {
         let (fore, back) = shares(before, time);
-        looks.push((fore, back));
+        samples.push((fore, back));
         if fair(fore, back) {
-            println!("steps of (foreground, background) after {before:?}: {looks:?}");
+            println!("steps of (foreground, background) after {before:?}: {samples:?}");
             return;
         }
     }
-    panic!("steps of (foreground, background) after {before:?}: {looks:?}");
+    panic!("steps of (foreground, background) after {before:?}: {samples:?}");
 }
 
 #[test]
@@ -473,13 +473,13 @@ fn the_background_has_no_claim_to_the_time_that_the_foreground_slept() {
 
 #[test]
 fn the_foreground_soon_interrupts_a_busy_background() {
-    let (_dir, host) = here();
+    let (_dir, host) = temp_host();
     let mut late_us = on_shard(&host, |executor| {
         Box::pin(async move {
-            let over = Rc::new(Cell::new(false));
-            let (executor2, over2) = (Rc::clone(&executor), Rc::clone(&over));
+            let stop = Rc::new(Cell::new(false));
+            let (executor2, stop2) = (Rc::clone(&executor), Rc::clone(&stop));
             let task = async move {
-                while !over2.get() {
+                while !stop2.get() {
                     let start = Instant::now();
                     while start.elapsed() < Duration::from_micros(20) {}
                     executor2.yield_now().await;
@@ -492,7 +492,7 @@ fn the_foreground_soon_interrupts_a_busy_background() {
                 executor.sleep(Duration::from_millis(2)).await;
                 late_us.push((start.elapsed() - Duration::from_millis(2)).as_micros());
             }
-            over.set(true);
+            stop.set(true);
             late_us
         })
     });
@@ -502,8 +502,8 @@ fn the_foreground_soon_interrupts_a_busy_background() {
 }
 
 #[test]
-fn a_wake_of_oneself_while_running_is_not_lost() {
-    let (_dir, host) = here();
+fn a_self_wake_during_a_poll_is_not_lost() {
+    let (_dir, host) = temp_host();
     let polls = on_shard(&host, |_executor| {
         struct Again(u32);
         impl Future for Again {
@@ -523,15 +523,15 @@ fn a_wake_of_oneself_while_running_is_not_lost() {
 }
 
 #[test]
-fn what_blocks_off_the_core_holds_up_nobody_on_it() {
-    let (_dir, host) = here();
-    let (core, aside, turns) = on_shard(&host, |executor| {
+fn a_blocking_off_core_job_does_not_stall_the_core() {
+    let (_dir, host) = temp_host();
+    let (core, helper, turns) = on_shard(&host, |executor| {
         Box::pin(async move {
             let turns = Rc::new(Cell::new(0));
-            let (count, beside) = (Rc::clone(&turns), Rc::clone(&executor));
+            let (count, executor2) = (Rc::clone(&turns), Rc::clone(&executor));
             let task = async move {
                 loop {
-                    beside.sleep(Duration::from_millis(1)).await;
+                    executor2.sleep(Duration::from_millis(1)).await;
                     count.set(count.get() + 1);
                 }
             };
@@ -540,17 +540,17 @@ fn what_blocks_off_the_core_holds_up_nobody_on_it() {
                 thread::sleep(Duration::from_millis(300));
                 thread::current().name().map(str::to_owned)
             };
-            let aside = off_core(&*executor, work).await;
-            (thread::current().name().map(str::to_owned), aside, turns.get())
+            let helper = off_core(&*executor, work).await;
+            (thread::current().name().map(str::to_owned), helper, turns.get())
         })
     });
-    assert_eq!((core.as_deref(), aside.as_deref()), (Some("corering-0"), Some("corering-0-fs")));
+    assert_eq!((core.as_deref(), helper.as_deref()), (Some("corering-0"), Some("corering-0-fs")));
     assert!(turns >= 10, "{turns} turns in 300 ms");
 }
 
 #[test]
-fn work_off_the_core_is_done_though_nobody_waits_and_a_panic_ends_it_alone() {
-    let (_dir, host) = here();
+fn off_core_jobs_run_without_a_waiter_and_survive_a_panic() {
+    let (_dir, host) = temp_host();
     let done = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&done);
     on_shard(&host, move |executor| {

@@ -9,16 +9,16 @@ use std::time::SystemTime;
 
 use super::{machine, on_shard};
 use crate::host::Machine;
-use crate::{AlignedBuf, BLOCK, Executor, File, Host, IoBuf, IoOp, LocalFuture, OpenMode, Space};
+use crate::{AlignedBuf, BLOCK, Executor, File, Host, IoBuf, IoOp, LocalFuture, OpenMode, Allocation};
 
 /// Runs the same check on each kind of file system.
-fn everywhere(claim: impl Fn(&Machine)) {
+fn on_each_file_system(check: impl Fn(&Machine)) {
     let disk = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-    claim(&machine(disk.path()));
+    check(&machine(disk.path()));
     let buffered = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-    claim(&Machine::without_direct(buffered.path()));
+    check(&Machine::without_direct(buffered.path()));
     match tempfile::tempdir_in("/dev/shm") {
-        Ok(memory) => claim(&machine(memory.path())),
+        Ok(memory) => check(&machine(memory.path())),
         Err(e) => println!("not tried on /dev/shm: {e}"),
     }
 }
@@ -45,7 +45,7 @@ async fn write(executor: &Rc<dyn Executor>, file: &Arc<dyn File>, op: IoOp) -> u
 
 #[test]
 fn what_was_written_is_read_back() {
-    everywhere(|host| {
+    on_each_file_system(|host| {
         let file = new_file(host, "f");
         let len = 4 * BLOCK;
         on_shard(host, move |executor| {
@@ -55,8 +55,8 @@ fn what_was_written_is_read_back() {
                     IoOp::WriteDurable { offset: len as u64, buf: filled(len, 2) },
                     IoOp::SyncData,
                 ];
-                for (op, moved) in ops.into_iter().zip([len, len, 0]) {
-                    assert_eq!(write(&executor, &file, op).await, moved);
+                for (op, transferred) in ops.into_iter().zip([len, len, 0]) {
+                    assert_eq!(write(&executor, &file, op).await, transferred);
                 }
                 file.write_durable_blocking(2 * len as u64, &filled(len, 3)).unwrap();
                 file.write_blocking(3 * len as u64, &filled(len, 4)).unwrap();
@@ -76,21 +76,21 @@ fn what_was_written_is_read_back() {
 
 #[test]
 fn a_read_is_short_only_at_the_end_of_the_file() {
-    everywhere(|host| {
+    on_each_file_system(|host| {
         let file = new_file(host, "f");
         file.write_blocking(0, &filled(3 * BLOCK, 9)).unwrap();
         // End the file inside a block, as a copy tool may.
         file.set_len(2 * BLOCK as u64 + 100).unwrap();
         let expect = [(0, 8, 2 * BLOCK + 100), (2, 1, 100), (2, 4, 100), (3, 1, 0), (900, 1, 0)];
-        for (block, blocks, moved) in expect {
+        for (block, blocks, transferred) in expect {
             let mut buf = AlignedBuf::zeroed(blocks * BLOCK);
-            assert_eq!(file.read_blocking((block * BLOCK) as u64, &mut buf).unwrap(), moved, "block {block}");
+            assert_eq!(file.read_blocking((block * BLOCK) as u64, &mut buf).unwrap(), transferred, "block {block}");
         }
         on_shard(host, move |executor| {
             Box::pin(async move {
-                for (block, blocks, moved) in expect {
+                for (block, blocks, transferred) in expect {
                     let op = IoOp::Read { offset: (block * BLOCK) as u64, buf: empty(blocks * BLOCK) };
-                    assert_eq!(executor.io(&file, op).await.result.unwrap(), moved, "block {block}");
+                    assert_eq!(executor.io(&file, op).await.result.unwrap(), transferred, "block {block}");
                 }
             })
         });
@@ -119,8 +119,8 @@ fn a_buffer_comes_back_with_an_error_too() {
 }
 
 #[test]
-fn more_operations_than_the_ring_has_places_all_complete() {
-    everywhere(|host| {
+fn more_operations_than_ring_entries_all_complete() {
+    on_each_file_system(|host| {
         let file = new_file(host, "f");
         on_shard(host, move |executor| {
             Box::pin(async move {
@@ -152,8 +152,8 @@ fn more_operations_than_the_ring_has_places_all_complete() {
 }
 
 #[test]
-fn a_dropped_future_leaves_its_operation_whole() {
-    everywhere(|host| {
+fn a_dropped_future_does_not_abort_its_operation() {
+    on_each_file_system(|host| {
         let file = new_file(host, "f");
         let again = Arc::clone(&file);
         let len = 64 * BLOCK;
@@ -182,8 +182,8 @@ fn a_dropped_future_leaves_its_operation_whole() {
 
 #[test]
 fn a_file_of_another_host_is_refused() {
-    struct Alien(PathBuf);
-    impl File for Alien {
+    struct ForeignFile(PathBuf);
+    impl File for ForeignFile {
         fn path(&self) -> &Path {
             &self.0
         }
@@ -202,8 +202,8 @@ fn a_file_of_another_host_is_refused() {
         fn sync_data_blocking(&self) -> std::io::Result<()> {
             Ok(())
         }
-        fn allocate(&self, _: u64) -> std::io::Result<Space> {
-            Ok(Space::Reserved)
+        fn allocate(&self, _: u64) -> std::io::Result<Allocation> {
+            Ok(Allocation::Reserved)
         }
         fn set_len(&self, _: u64) -> std::io::Result<()> {
             Ok(())
@@ -217,7 +217,7 @@ fn a_file_of_another_host_is_refused() {
     }
     let dir = tempfile::tempdir().unwrap();
     let done = on_shard(&machine(dir.path()), |executor| -> LocalFuture<'static, _> {
-        let file: Arc<dyn File> = Arc::new(Alien(PathBuf::from("elsewhere")));
+        let file: Arc<dyn File> = Arc::new(ForeignFile(PathBuf::from("elsewhere")));
         executor.io(&file, IoOp::Write { offset: 0, buf: empty(BLOCK) })
     });
     assert_eq!(done.result.unwrap_err().kind(), std::io::ErrorKind::InvalidInput);
@@ -237,7 +237,7 @@ impl TinyDisk {
         match done {
             Ok(output) if output.status.success() => Some(TinyDisk { dir }),
             other => {
-                // Same as `corering_proof::disk::say_skipped`. Linking that crate would make
+                // Same as `corering_proof::disk::report_skipped`. Linking that crate would make
                 // comparisons in other unit tests ambiguous.
                 let line = format!("SKIPPED tiny-disk: cannot mount a tmpfs ({other:?})\n");
                 let list = std::env::var_os("CORERING_TEST_SKIPS").unwrap_or("/dev/stderr".into());
@@ -287,7 +287,7 @@ fn a_full_disk_is_an_error_that_leaves_lengths_alone() {
 
 #[test]
 fn names_lengths_and_mappings() {
-    everywhere(|host| {
+    on_each_file_system(|host| {
         let fs = host.fs();
         let (dir, a, b) = (Path::new("d"), Path::new("d/a"), Path::new("d/b"));
         fs.create_dir(dir).unwrap();
@@ -316,12 +316,12 @@ fn names_lengths_and_mappings() {
 /// A write within one kernel clock tick leaves the file's timestamp unchanged, unless the timestamp
 /// was queried.
 #[test]
-fn a_look_at_a_file_does_not_make_its_next_write_change_the_inode() {
-    everywhere(|host| {
+fn querying_a_file_does_not_make_its_next_write_dirty_the_inode() {
+    on_each_file_system(|host| {
         let (file, block) = (host.fs().open(Path::new("f"), OpenMode::CreateNew).unwrap(), filled(BLOCK, 1));
         let keeps_its_time = || {
             file.write_blocking(0, &block).unwrap();
-            assert_eq!((file.is_removed(), file.names(), file.size().unwrap()), (false, 1, BLOCK as u64));
+            assert_eq!((file.is_removed(), file.link_count(), file.size().unwrap()), (false, 1, BLOCK as u64));
             let between = SystemTime::now();
             file.write_blocking(0, &block).unwrap();
             std::fs::metadata(file.path()).unwrap().modified().unwrap() < between
@@ -334,7 +334,7 @@ fn a_look_at_a_file_does_not_make_its_next_write_change_the_inode() {
 
 #[test]
 fn allocated_blocks_keep_what_was_written_before() {
-    everywhere(|host| {
+    on_each_file_system(|host| {
         let file = new_file(host, "f");
         file.write_blocking(0, &filled(BLOCK, 5)).unwrap();
         file.allocate(16 * BLOCK as u64).unwrap();
@@ -348,14 +348,14 @@ fn allocated_blocks_keep_what_was_written_before() {
 
 #[test]
 fn the_end_of_zeros_is_where_something_was_written() {
-    let claim = |file: Arc<dyn File>| {
+    let check = |file: Arc<dyn File>| {
         let at = |block: usize| (block * BLOCK) as u64;
         file.allocate(at(16)).unwrap();
         file.write_blocking(at(12), &filled(BLOCK, 5)).unwrap();
         [0, 3, 12, 13].map(|block| file.zeros_end(at(block)).unwrap() / at(1))
     };
-    everywhere(|host| {
-        let ends = claim(new_file(host, "f"));
+    on_each_file_system(|host| {
+        let ends = check(new_file(host, "f"));
         // Some file systems do not track unwritten ranges.
         assert!([[12, 12, 12, 16], [0, 3, 12, 13]].contains(&ends), "{ends:?}");
     });

@@ -28,7 +28,7 @@ fn zeroed_file(host: &dyn Host) -> Arc<dyn File> {
 async fn durable_writes(
     executor: &Rc<dyn Executor>,
     file: &Arc<dyn File>,
-    way: DurableWay,
+    mode: DurableWay,
     len: usize,
     time: Duration,
 ) -> Vec<f64> {
@@ -38,7 +38,7 @@ async fn durable_writes(
     let mut offset = 0;
     while start.elapsed() < time {
         let begin = Instant::now();
-        match way {
+        match mode {
             DurableWay::Blocking => file.write_durable_blocking(offset as u64, &buf).unwrap(),
             DurableWay::Ring => {
                 let op = IoOp::WriteDurable { offset: offset as u64, buf: IoBuf::heap(buf, len) };
@@ -62,19 +62,19 @@ fn compare_durable_writes(host: &Machine, file: &Arc<dyn File>, processor: Optio
         Box::pin(async move {
             let mut took = [Vec::new(), Vec::new()];
             for _ in 0..8 {
-                for (way, took) in [DurableWay::Blocking, DurableWay::Ring].into_iter().zip(&mut took) {
-                    took.extend(durable_writes(&executor, &file, way, len, Duration::from_millis(60)).await);
+                for (mode, took) in [DurableWay::Blocking, DurableWay::Ring].into_iter().zip(&mut took) {
+                    took.extend(durable_writes(&executor, &file, mode, len, Duration::from_millis(60)).await);
                 }
             }
             took
         })
     };
-    for (way, mut took) in ["blocking", "ring"].into_iter().zip(on_processor(host, processor, main)) {
+    for (mode, mut took) in ["blocking", "ring"].into_iter().zip(on_processor(host, processor, main)) {
         took.sort_unstable_by(f64::total_cmp);
         let at = |q: f64| took[((took.len() - 1) as f64 * q) as usize];
         let (kib, count, sum) = (len >> 10, took.len(), took.iter().sum::<f64>());
         println!(
-            "durable {kib:>4} KiB, {label}, {way:>8}: p50 {:.0} us, p90 {:.0}, p99 {:.0}, mean {:.0} ({count} writes)",
+            "durable {kib:>4} KiB, {label}, {mode:>8}: p50 {:.0} us, p90 {:.0}, p99 {:.0}, mean {:.0} ({count} writes)",
             at(0.5),
             at(0.9),
             at(0.99),
@@ -129,20 +129,20 @@ fn measure_task_and_file_costs() {
             executor.yield_now().await;
             println!("spawn and run: {:.0} ns", start.elapsed().as_nanos() as f64 / f64::from(ROUNDS));
             for depth in [1_u64, 16, 64] {
-                let mut under_way = std::collections::VecDeque::new();
+                let mut in_flight = std::collections::VecDeque::new();
                 let start = Instant::now();
                 let mut count = 0_u64;
                 while start.elapsed() < Duration::from_millis(500) {
-                    while under_way.len() < depth as usize {
+                    while in_flight.len() < depth as usize {
                         let offset = count * 7919 % (FILE_LEN as u64 / 4096) * 4096;
                         let buf = IoBuf::heap(AlignedBuf::zeroed(4096), 4096);
-                        under_way.push_back(executor.io(&file, IoOp::Read { offset, buf }));
+                        in_flight.push_back(executor.io(&file, IoOp::Read { offset, buf }));
                         count += 1;
                     }
-                    under_way.pop_front().unwrap().await.result.unwrap();
+                    in_flight.pop_front().unwrap().await.result.unwrap();
                 }
                 println!("reads of 4 KiB at depth {depth}: {:.0}/s", count as f64 / start.elapsed().as_secs_f64());
-                for io in under_way {
+                for io in in_flight {
                     io.await;
                 }
             }

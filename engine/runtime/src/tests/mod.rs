@@ -30,10 +30,10 @@ fn on_processor<T: Send + 'static>(
     processor: Option<usize>,
     main: impl FnOnce(Rc<dyn Executor>) -> LocalFuture<'static, T> + Send + 'static,
 ) -> T {
-    let (answer, result) = mpsc::channel();
+    let (sender, result) = mpsc::channel();
     let body = Box::new(move |executor| {
         Box::pin(async move {
-            let _ = answer.send(main(executor).await);
+            let _ = sender.send(main(executor).await);
         }) as LocalFuture<'static, ()>
     });
     let thread = host.start_shard(ShardId(0), processor, body).expect("the shard starts");

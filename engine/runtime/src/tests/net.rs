@@ -14,13 +14,13 @@ use std::thread;
 use std::time::Duration;
 
 use super::{machine, on_shard};
-use crate::net::{Address, Bound, Listener, Stream, TcpOptions};
+use crate::net::{Address, BoundSocket, Listener, Stream, TcpOptions};
 use crate::{Executor, TaskClass};
 
 const ANY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
-pub fn bound() -> (Bound, SocketAddr) {
-    let bound = Bound::tcp(ANY, 1, TcpOptions::default()).unwrap().remove(0);
+pub fn bound() -> (BoundSocket, SocketAddr) {
+    let bound = BoundSocket::tcp(ANY, 1, TcpOptions::default()).unwrap().remove(0);
     let Address::Tcp(address) = bound.local_address().clone() else { panic!("bound to a port") };
     (bound, address)
 }
@@ -131,7 +131,7 @@ fn a_large_message_survives_full_socket_buffers() {
 
 /// Runs one request and reply at a time. After a few rounds the server switches to multishot
 /// receives.
-fn talk(stream: &mut TcpStream, rounds: std::ops::Range<usize>) {
+fn ping_pong(stream: &mut TcpStream, rounds: std::ops::Range<usize>) {
     for round in rounds {
         let sent = pattern(round % 90 + 1);
         stream.write_all(&sent).unwrap();
@@ -181,21 +181,21 @@ fn more_connections_than_shared_buffers_are_served() {
 
 /// Several connections together send more than the provided buffers hold.
 #[test]
-fn a_flood_that_nobody_takes_is_held_back() {
+fn an_unread_flood_gets_backpressure() {
     const FLOOD: usize = 6 << 20;
     const CONNECTIONS: usize = 8;
     let dir = tempfile::tempdir().unwrap();
     let (bound, address) = bound();
-    let all_talked = std::sync::Arc::new(std::sync::Barrier::new(CONNECTIONS));
+    let warmed_up = std::sync::Arc::new(std::sync::Barrier::new(CONNECTIONS));
     let clients: Vec<_> = (0..CONNECTIONS)
         .map(|_| {
-            let all_talked = std::sync::Arc::clone(&all_talked);
+            let warmed_up = std::sync::Arc::clone(&warmed_up);
             thread::spawn(move || {
                 let mut stream = TcpStream::connect(address).unwrap();
-                talk(&mut stream, 0..20);
-                all_talked.wait();
+                ping_pong(&mut stream, 0..20);
+                warmed_up.wait();
                 stream.write_all(&pattern(FLOOD)).unwrap();
-                talk(&mut stream, 20..40);
+                ping_pong(&mut stream, 20..40);
             })
         })
         .collect();
@@ -220,9 +220,9 @@ fn a_flood_that_nobody_takes_is_held_back() {
                         flood = bytes;
                     }
                     // The data after the flood may already have arrived.
-                    let behind = flood.split_off(FLOOD);
+                    let trailing = flood.split_off(FLOOD);
                     assert!(flood == pattern(FLOOD));
-                    stream.send_all(behind).await.unwrap();
+                    stream.send_all(trailing).await.unwrap();
                     echo(stream).await;
                 }
             };
@@ -233,7 +233,7 @@ fn a_flood_that_nobody_takes_is_held_back() {
 }
 
 #[test]
-fn a_peer_that_ended_its_side_still_gets_the_answer() {
+fn a_half_closed_peer_still_gets_the_reply() {
     with_echo(1, |address| {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.write_all(b"last words").unwrap();
@@ -378,7 +378,7 @@ fn dropping_a_stream_with_operations_in_flight_closes_it() {
 fn closing_a_listener_wakes_its_accept() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("s");
-    for bound in [bound().0, Bound::unix(&socket, 0o600, 16).unwrap()] {
+    for bound in [bound().0, BoundSocket::unix(&socket, 0o600, 16).unwrap()] {
         let error = on_shard(&machine(dir.path()), move |executor| {
             Box::pin(async move {
                 let listener = Rc::new(executor.net().unwrap().listener(bound));
@@ -404,9 +404,9 @@ fn a_unix_socket_has_its_mode_and_replaces_only_a_dead_one() {
     let path = dir.path().join("corering.sock");
     // Left behind by a process that died.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-    let bound = Bound::unix(&path, 0o640, 16).unwrap();
+    let bound = BoundSocket::unix(&path, 0o640, 16).unwrap();
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
-    assert_eq!(Bound::unix(&path, 0o640, 16).err().unwrap().kind(), std::io::ErrorKind::AddrInUse);
+    assert_eq!(BoundSocket::unix(&path, 0o640, 16).err().unwrap().kind(), std::io::ErrorKind::AddrInUse);
     let other = bound.try_clone().unwrap();
 
     let client = thread::spawn({
@@ -432,21 +432,21 @@ fn a_unix_socket_has_its_mode_and_replaces_only_a_dead_one() {
     assert!(!path.exists());
 
     std::fs::write(&path, "not a socket").unwrap();
-    assert_eq!(Bound::unix(&path, 0o640, 16).err().unwrap().kind(), std::io::ErrorKind::AlreadyExists);
+    assert_eq!(BoundSocket::unix(&path, 0o640, 16).err().unwrap().kind(), std::io::ErrorKind::AlreadyExists);
 }
 
 #[test]
-fn a_port_is_shared_among_our_cores_and_with_nobody_else() {
-    let bound = Bound::tcp(ANY, 3, TcpOptions::default()).unwrap();
+fn a_port_is_shared_only_among_our_own_cores() {
+    let bound = BoundSocket::tcp(ANY, 3, TcpOptions::default()).unwrap();
     assert_eq!(bound.len(), 3);
     let Address::Tcp(address) = bound[0].local_address().clone() else { panic!("bound to a port") };
     assert!(bound.iter().all(|b| b.local_address() == &Address::Tcp(address)));
-    let error = Bound::tcp(address, 1, TcpOptions::default()).err().expect("the port is in use");
+    let error = BoundSocket::tcp(address, 1, TcpOptions::default()).err().expect("the port is in use");
     assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse);
 }
 
 #[test]
-fn a_turn_that_was_waited_for_in_vain_is_passed_on() {
+fn a_cancelled_waiter_does_not_block_later_receives() {
     let dir = tempfile::tempdir().unwrap();
     let (bound, address) = bound();
     let client = thread::spawn(move || {
@@ -477,7 +477,7 @@ fn a_turn_that_was_waited_for_in_vain_is_passed_on() {
 }
 
 #[test]
-fn another_thread_goes_on_with_a_connection_at_rest() {
+fn an_idle_connection_can_move_to_another_thread() {
     let dir = tempfile::tempdir().unwrap();
     let (bound, address) = bound();
     let client = thread::spawn(move || {
@@ -489,7 +489,7 @@ fn another_thread_goes_on_with_a_connection_at_rest() {
             assert_eq!(&got, sent);
         }
     });
-    let (give, take) = mpsc::channel();
+    let (tx, rx) = mpsc::channel();
     on_shard(&machine(dir.path()), move |executor| {
         Box::pin(async move {
             let stream = executor.net().unwrap().listener(bound).accept().await.unwrap();
@@ -497,16 +497,16 @@ fn another_thread_goes_on_with_a_connection_at_rest() {
             assert_eq!(count.unwrap(), 3);
             stream.send_all(received).await.unwrap();
             let early = poll_once(stream.recv(Vec::with_capacity(9)));
-            assert!(early.is_some() || !stream.is_at_rest(), "a receive is in flight");
+            assert!(early.is_some() || !stream.is_idle(), "a receive is in flight");
             let (count, received) =
                 if let Some(early) = early { early } else { stream.recv(Vec::with_capacity(9)).await };
             assert_eq!((count.unwrap(), &received[..]), (3, &b"two"[..]));
-            give.send(stream.part().unwrap()).unwrap();
+            tx.send(stream.detach().unwrap()).unwrap();
         })
     });
     on_shard(&machine(dir.path()), move |executor| {
         Box::pin(async move {
-            let stream = executor.net().unwrap().stream(take.recv().unwrap());
+            let stream = executor.net().unwrap().stream(rx.recv().unwrap());
             stream.send_all(b"two".to_vec()).await.unwrap();
             assert_eq!(stream.recv(Vec::new()).await.0.unwrap(), 0, "the client has closed the connection");
         })
@@ -515,26 +515,26 @@ fn another_thread_goes_on_with_a_connection_at_rest() {
 }
 
 #[test]
-fn a_connection_moves_while_its_peer_talks() {
+fn a_connection_moves_between_threads_under_traffic() {
     let dir = tempfile::tempdir().unwrap();
     let (bound, address) = bound();
-    let client = thread::spawn(move || talk(&mut TcpStream::connect(address).unwrap(), 0..5000));
-    let mut parted = None;
+    let client = thread::spawn(move || ping_pong(&mut TcpStream::connect(address).unwrap(), 0..5000));
+    let mut detached = None;
     for moves in 0..20 {
-        let (give, take) = mpsc::channel();
+        let (tx, rx) = mpsc::channel();
         let bound = (moves == 0).then(|| bound.try_clone().unwrap());
         on_shard(&machine(dir.path()), move |executor| {
             Box::pin(async move {
                 let net = executor.net().unwrap();
-                let stream = match parted.take() {
-                    Some(parted) => net.stream(parted),
+                let stream = match detached.take() {
+                    Some(detached) => net.stream(detached),
                     None => net.listener(bound.unwrap()).accept().await.unwrap(),
                 };
                 let mut rounds = 0;
                 loop {
                     if rounds >= 100 && moves < 19 {
                         stream.pause().await;
-                        if stream.is_at_rest() {
+                        if stream.is_idle() {
                             break;
                         }
                     }
@@ -545,10 +545,10 @@ fn a_connection_moves_while_its_peer_talks() {
                     stream.send_all(bytes).await.unwrap();
                     rounds += 1;
                 }
-                give.send(stream.part().unwrap()).unwrap();
+                tx.send(stream.detach().unwrap()).unwrap();
             })
         });
-        parted = take.recv().ok();
+        detached = rx.recv().ok();
     }
     client.join().unwrap();
 }

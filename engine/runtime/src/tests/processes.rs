@@ -8,17 +8,17 @@ use std::process::{Child, Command, Stdio};
 use super::{machine, on_shard, seccomp};
 use crate::{AlignedBuf, BLOCK, Fs, Host, IoBuf, IoOp, LockError, OpenMode};
 
-const PART: &str = "CORERING_TEST_PLAYS";
-const DIR: &str = "CORERING_TEST_DIR";
-const WAY: &str = "CORERING_TEST_IO";
+const ROLE_VAR: &str = "CORERING_TEST_PLAYS";
+const DIR_VAR: &str = "CORERING_TEST_DIR";
+const BACKEND_VAR: &str = "CORERING_TEST_IO";
 
 /// The entry point of the child process. Does nothing in a normal test run.
 #[test]
 fn the_other_process() {
-    let (Ok(part), Ok(dir)) = (std::env::var(PART), std::env::var(DIR)) else { return };
+    let (Ok(role), Ok(dir)) = (std::env::var(ROLE_VAR), std::env::var(DIR_VAR)) else { return };
     let host = machine(Path::new(&dir));
     let fs = host.fs();
-    let guard: Box<dyn std::any::Any> = match part.as_str() {
+    let guard: Box<dyn std::any::Any> = match role.as_str() {
         "holder" => fs.lock(Path::new("LOCK")).unwrap(),
         "storer" => {
             let region = fs.shared_region(Path::new("region"), 8 * BLOCK).unwrap();
@@ -29,12 +29,12 @@ fn the_other_process() {
             Box::new(slots)
         }
         "blocked" => {
-            seccomp::forbid_rings();
-            println!("{}", way_taken(&host));
+            seccomp::block_io_uring();
+            println!("{}", describe_io_backend(&host));
             return;
         }
         "short of locked memory" => {
-            println!("{}", way_taken(&host));
+            println!("{}", describe_io_backend(&host));
             return;
         }
         other => panic!("unknown role: {other}"),
@@ -46,7 +46,7 @@ fn the_other_process() {
 }
 
 /// Performs a write, and describes the I/O backend that it used and the reason.
-fn way_taken(host: &dyn Host) -> String {
+fn describe_io_backend(host: &dyn Host) -> String {
     let file = host.fs().open(Path::new("written"), OpenMode::CreateNewDirect).unwrap();
     let written = on_shard(host, move |executor| {
         Box::pin(async move {
@@ -59,55 +59,55 @@ fn way_taken(host: &dyn Host) -> String {
 }
 
 #[test]
-fn a_shard_starts_without_a_ring_and_says_why() {
+fn a_shard_starts_without_io_uring_and_reports_why() {
     let me = std::env::current_exe().unwrap();
     let cases = [
         ("blocked", "exec \"$0\" \"$@\"", "seccomp"),
         ("short of locked memory", "ulimit -l 64; exec \"$0\" \"$@\"", ""),
     ];
-    for (part, script, text) in cases {
+    for (role, script, text) in cases {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", script]).arg(&me);
-        let output = play(command, part, dir.path()).stdin(Stdio::null()).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert!(said.contains("wrote 4096 bytes by ") && said.contains(text), "{part}: {said}");
-        assert!(output.stderr.is_empty(), "{part}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = child_command(command, role, dir.path()).stdin(Stdio::null()).output().unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.contains("wrote 4096 bytes by ") && stdout.contains(text), "{role}: {stdout}");
+        assert!(output.stderr.is_empty(), "{role}: {}", String::from_utf8_lossy(&output.stderr));
     }
 }
 
 /// Reruns the runtime tests on the backends that this machine does not select by default.
 #[test]
 fn the_runtime_keeps_its_promises_without_glommio_and_without_io_uring() {
-    if std::env::var_os(WAY).is_some() {
+    if std::env::var_os(BACKEND_VAR).is_some() {
         return;
     }
-    for way in ["calls", "turns"] {
+    for backend in ["calls", "turns"] {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["runtime::tests::", "--skip", "runtime::tests::processes"]).env(WAY, way).stdin(Stdio::null());
+        command.args(["runtime::tests::", "--skip", "runtime::tests::processes"]).env(BACKEND_VAR, backend).stdin(Stdio::null());
         // These tests check timings, which concurrent tests would distort.
         command.args(["--skip", "is_seen_soon", "--skip", "soon_interrupts"]);
         let output = command.output().unwrap();
-        assert!(output.status.success(), "{way}: {}", String::from_utf8_lossy(&output.stdout));
+        assert!(output.status.success(), "{backend}: {}", String::from_utf8_lossy(&output.stdout));
     }
 }
 
-fn play(mut command: Command, part: &str, dir: &Path) -> Command {
+fn child_command(mut command: Command, role: &str, dir: &Path) -> Command {
     command
         .args(["--exact", "runtime::tests::processes::the_other_process", "--nocapture"])
-        .env(PART, part)
-        .env(DIR, dir);
+        .env(ROLE_VAR, role)
+        .env(DIR_VAR, dir);
     command
 }
 
-fn start(part: &str, dir: &Path) -> Child {
-    let mut child = play(Command::new(std::env::current_exe().unwrap()), part, dir)
+fn start(role: &str, dir: &Path) -> Child {
+    let mut child = child_command(Command::new(std::env::current_exe().unwrap()), role, dir)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let said = BufReader::new(child.stdout.take().unwrap()).lines();
-    let ready = said.map_while(Result::ok).any(|line| line.contains("ready"));
+    let stdout = BufReader::new(child.stdout.take().unwrap()).lines();
+    let ready = stdout.map_while(Result::ok).any(|line| line.contains("ready"));
     assert!(ready, "the child process is ready");
     child
 }
@@ -146,11 +146,11 @@ fn a_directory_is_locked_by_one_handle_of_a_process() {
 }
 
 #[test]
-fn what_was_stored_in_a_shared_region_outlives_a_kill() {
-    for place in [None, Some("/dev/shm")] {
-        let dir = match place {
+fn a_shared_region_survives_a_process_kill() {
+    for base_dir in [None, Some("/dev/shm")] {
+        let dir = match base_dir {
             None => tempfile::tempdir().unwrap(),
-            Some(place) => tempfile::tempdir_in(place).unwrap(),
+            Some(base_dir) => tempfile::tempdir_in(base_dir).unwrap(),
         };
         let mut storer = start("storer", dir.path());
         storer.kill().unwrap();

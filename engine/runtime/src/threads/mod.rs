@@ -9,9 +9,9 @@
 
 mod queue;
 mod sys;
-mod turns;
+mod scheduler;
 mod workers;
 
-pub(crate) use queue::CallQueue;
-pub(crate) use sys::make;
-pub(crate) use turns::Turns;
+pub(crate) use queue::SyscallQueue;
+pub(crate) use sys::execute_request;
+pub(crate) use scheduler::FallbackScheduler;

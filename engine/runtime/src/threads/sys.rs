@@ -9,51 +9,51 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
-use crate::uring::Call;
+use crate::uring::Request;
 
 /// The maximum number of events per poll.
-const EVENTS: usize = 64;
+const EVENTS_MAX: usize = 64;
 
 /// Converts a system call result to a count or a negative errno.
-fn answer(result: isize) -> i32 {
+fn to_completion_result(result: isize) -> i32 {
     let error = || -io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO);
     if result < 0 { error() } else { i32::try_from(result).unwrap_or(i32::MAX) }
 }
 
 /// Executes one request, which may block. Timers, polls and multishot receives are not supported
 /// here.
-pub fn make(call: Call) -> i32 {
-    match call {
-        Call::Read { fd, memory, len, at } => {
+pub fn execute_request(request: Request) -> i32 {
+    match request {
+        Request::Read { fd, memory, len, at } => {
             // SAFETY: the operation keeps the `len` bytes of memory and the descriptor valid until
             // completion.
-            answer(unsafe { libc::pread(fd, memory.cast(), len as usize, at as i64) })
+            to_completion_result(unsafe { libc::pread(fd, memory.cast(), len as usize, at as i64) })
         }
-        Call::Write { fd, memory, len, at, is_durable } => {
+        Request::Write { fd, memory, len, at, is_durable } => {
             let part = libc::iovec { iov_base: memory.cast(), iov_len: len as usize };
             let flags = if is_durable { libc::RWF_DSYNC } else { 0 };
             // SAFETY: as above; `part` outlives the call.
-            answer(unsafe { libc::pwritev2(fd, &raw const part, 1, at as i64, flags) })
+            to_completion_result(unsafe { libc::pwritev2(fd, &raw const part, 1, at as i64, flags) })
         }
         // SAFETY: takes no pointers.
-        Call::Sync { fd } => answer(unsafe { libc::fdatasync(fd) } as isize),
-        Call::Accept { fd } => {
+        Request::Sync { fd } => to_completion_result(unsafe { libc::fdatasync(fd) } as isize),
+        Request::Accept { fd } => {
             let no_address = std::ptr::null_mut();
             // SAFETY: no peer address is requested.
-            answer(unsafe { libc::accept4(fd, no_address, std::ptr::null_mut(), libc::SOCK_CLOEXEC) } as isize)
+            to_completion_result(unsafe { libc::accept4(fd, no_address, std::ptr::null_mut(), libc::SOCK_CLOEXEC) } as isize)
         }
-        Call::Receive { fd, memory, len } => {
+        Request::Receive { fd, memory, len } => {
             // SAFETY: as for a read.
-            answer(unsafe { libc::recv(fd, memory.cast(), len as usize, libc::MSG_DONTWAIT) })
+            to_completion_result(unsafe { libc::recv(fd, memory.cast(), len as usize, libc::MSG_DONTWAIT) })
         }
-        Call::Send { fd, memory, len } => {
+        Request::Send { fd, memory, len } => {
             let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
             // SAFETY: as for a read; the memory is only read.
-            answer(unsafe { libc::send(fd, memory.cast(), len as usize, flags) })
+            to_completion_result(unsafe { libc::send(fd, memory.cast(), len as usize, flags) })
         }
         // SAFETY: an eventfd read writes eight bytes, which is the size of the operation's buffer.
-        Call::Bell { fd, memory } => answer(unsafe { libc::read(fd, memory.cast(), 8) }),
-        Call::AwaitReadable { .. } | Call::Receives { .. } | Call::Timer { .. } => -libc::EOPNOTSUPP,
+        Request::ReadEventfd { fd, memory } => to_completion_result(unsafe { libc::read(fd, memory.cast(), 8) }),
+        Request::AwaitReadable { .. } | Request::ReceiveMultishot { .. } | Request::Timer { .. } => -libc::EOPNOTSUPP,
     }
 }
 
@@ -66,9 +66,9 @@ pub fn thread_time_ns() -> u64 {
 }
 
 /// An epoll instance with the descriptors that a thread waits for.
-pub struct Poll {
+pub struct Epoll {
     epoll: OwnedFd,
-    events: [libc::epoll_event; EVENTS],
+    events: [libc::epoll_event; EVENTS_MAX],
 }
 
 /// A readiness event.
@@ -79,11 +79,11 @@ pub struct Event {
     pub is_writable: bool,
     /// The peer has closed its side or the connection has failed, so every read now returns
     /// immediately.
-    pub is_ending: bool,
+    pub is_closing: bool,
 }
 
-impl Poll {
-    pub fn new() -> io::Result<Poll> {
+impl Epoll {
+    pub fn new() -> io::Result<Epoll> {
         // SAFETY: takes no pointers.
         let fd = unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) };
         if fd < 0 {
@@ -91,7 +91,7 @@ impl Poll {
         }
         // SAFETY: the descriptor was just created and has no other owner.
         let epoll = unsafe { OwnedFd::from_raw_fd(fd) };
-        Ok(Poll { epoll, events: [libc::epoll_event { events: 0, u64: 0 }; EVENTS] })
+        Ok(Epoll { epoll, events: [libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX] })
     }
 
     /// Registers the descriptor as edge-triggered. It is reported immediately if it is already
@@ -119,14 +119,14 @@ impl Poll {
             Some(time) if time.is_zero() => 0,
             // `epoll_wait` has only millisecond resolution.
             Some(time) if time < Duration::from_millis(1) => {
-                self.nap(time);
+                self.wait_submillisecond(time);
                 0
             }
             Some(time) => i32::try_from(time.as_millis()).unwrap_or(i32::MAX),
         };
-        let room = EVENTS as i32;
+        let capacity = EVENTS_MAX as i32;
         // SAFETY: the kernel writes at most `capacity` events, the length of the array.
-        let count = unsafe { libc::epoll_wait(self.epoll.as_raw_fd(), self.events.as_mut_ptr(), room, ms) };
+        let count = unsafe { libc::epoll_wait(self.epoll.as_raw_fd(), self.events.as_mut_ptr(), capacity, ms) };
         let count = match usize::try_from(count) {
             Ok(count) => count,
             Err(_) if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => 0,
@@ -136,18 +136,18 @@ impl Poll {
         let has = |events: u32, any: i32| events & any as u32 != 0;
         Ok(events.into_iter().take(count).map(move |event| {
             let (fd, events) = (event.u64 as RawFd, event.events);
-            let is_ending = has(events, libc::EPOLLRDHUP | libc::EPOLLHUP | libc::EPOLLERR);
+            let is_closing = has(events, libc::EPOLLRDHUP | libc::EPOLLHUP | libc::EPOLLERR);
             Event {
                 fd,
-                is_readable: is_ending || has(events, libc::EPOLLIN),
+                is_readable: is_closing || has(events, libc::EPOLLIN),
                 is_writable: has(events, libc::EPOLLOUT | libc::EPOLLHUP | libc::EPOLLERR),
-                is_ending,
+                is_closing,
             }
         }))
     }
 
     /// Waits until a descriptor is ready or the timeout expires.
-    fn nap(&self, time: Duration) {
+    fn wait_submillisecond(&self, time: Duration) {
         let mut wanted = libc::pollfd { fd: self.epoll.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         let time = libc::timespec { tv_sec: 0, tv_nsec: i64::from(time.subsec_nanos()) };
         // SAFETY: the entry and the timeout outlive the call. A failure only shortens the wait.

@@ -16,27 +16,27 @@ use std::{io, mem};
 use crossbeam_queue::SegQueue;
 use parking_lot::{Condvar, Mutex};
 
-use super::sys::make;
-use crate::glommio::Sleep;
+use super::sys::execute_request;
+use crate::glommio::SleepFlag;
 use crate::host;
-use crate::uring::{Call, Calls, Part};
+use crate::uring::{Request, LinkedRequests, RequestPart};
 
 /// Enough for a log write and its sync, a memtable flush, a compaction, and their reads. The
 /// threads wait for the disk, not for CPU.
 const THREADS_MAX: usize = 6;
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The requests of one operation.
 struct Job {
     key: usize,
-    calls: Calls,
+    requests: LinkedRequests,
 }
 
 // SAFETY: its requests point into memory that the operation does not touch until completion.
 unsafe impl Send for Job {}
 
 /// An operation key, the request part, and its result.
-pub type Done = (usize, Part, i32);
+pub type JobResult = (usize, RequestPart, i32);
 
 #[derive(Default)]
 struct Jobs {
@@ -46,44 +46,44 @@ struct Jobs {
     alive: usize,
     /// Threads that wait for a job.
     idle: usize,
-    is_over: bool,
+    is_stopped: bool,
 }
 
-struct Shared {
+struct PoolState {
     jobs: Mutex<Jobs>,
-    given: Condvar,
-    done: SegQueue<Done>,
+    job_available: Condvar,
+    done: SegQueue<JobResult>,
     /// The sleep flag of the shard thread.
-    sleep: Sleep,
-    bell: OwnedFd,
+    sleep: SleepFlag,
+    eventfd: OwnedFd,
 }
 
 pub struct Workers {
-    shared: Arc<Shared>,
+    shared: Arc<PoolState>,
     name: String,
     /// The CPU affinity of the workers. The shard thread that starts them may be pinned.
     processors: Vec<usize>,
 }
 
 /// Whether the request succeeded without a short write.
-fn is_whole(call: Call, result: i32) -> bool {
-    match call {
-        Call::Write { len, .. } => u32::try_from(result) == Ok(len),
+fn fully_succeeded(request: Request, result: i32) -> bool {
+    match request {
+        Request::Write { len, .. } => u32::try_from(result) == Ok(len),
         _ => result >= 0,
     }
 }
 
-impl Shared {
-    fn perform(&self, Job { key, calls: (first, second) }: Job) {
-        let result = make(first);
-        let then = second.map(|call| if is_whole(first, result) { make(call) } else { -libc::ECANCELED });
+impl PoolState {
+    fn perform(&self, Job { key, requests: (first, second) }: Job) {
+        let result = execute_request(first);
+        let second_result = second.map(|request| if fully_succeeded(first, result) { execute_request(request) } else { -libc::ECANCELED });
         // Push both results before notifying, so that the shard thread is woken once.
-        if let Some(result) = then {
-            self.done.push((key, Part::Sync, result));
+        if let Some(result) = second_result {
+            self.done.push((key, RequestPart::Sync, result));
         }
-        self.done.push((key, Part::Transfer, result));
-        if self.sleep.must_ring()
-            && let Err(error) = host::sys::add_event(self.bell.as_fd())
+        self.done.push((key, RequestPart::Transfer, result));
+        if self.sleep.must_notify()
+            && let Err(error) = host::sys::signal_eventfd(self.eventfd.as_fd())
         {
             tracing::error!(%error, "cannot wake a shard's thread");
         }
@@ -99,11 +99,11 @@ impl Shared {
                 jobs = self.jobs.lock();
                 continue;
             }
-            if jobs.is_over {
+            if jobs.is_stopped {
                 return;
             }
             jobs.idle += 1;
-            let waited = self.given.wait_for(&mut jobs, IDLE);
+            let waited = self.job_available.wait_for(&mut jobs, IDLE_TIMEOUT);
             jobs.idle -= 1;
             if waited.timed_out() && jobs.waiting.is_empty() {
                 jobs.alive -= 1;
@@ -115,24 +115,24 @@ impl Shared {
 
 impl Workers {
     pub fn new(name: String, processors: Vec<usize>) -> io::Result<Workers> {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(PoolState {
             jobs: Mutex::default(),
-            given: Condvar::new(),
+            job_available: Condvar::new(),
             done: SegQueue::new(),
-            sleep: Sleep::default(),
-            bell: host::sys::event_counter()?,
+            sleep: SleepFlag::default(),
+            eventfd: host::sys::create_eventfd()?,
         });
         Ok(Workers { shared, name, processors })
     }
 
     /// Becomes readable when a job completes while the shard thread is asleep.
-    pub fn bell(&self) -> RawFd {
-        self.shared.bell.as_raw_fd()
+    pub fn eventfd(&self) -> RawFd {
+        self.shared.eventfd.as_raw_fd()
     }
 
-    pub fn give(&self, key: usize, calls: Calls) {
+    pub fn submit(&self, key: usize, requests: LinkedRequests) {
         let mut jobs = self.shared.jobs.lock();
-        jobs.waiting.push_back(Job { key, calls });
+        jobs.waiting.push_back(Job { key, requests });
         if jobs.waiting.len() > jobs.idle && jobs.alive < THREADS_MAX {
             match self.start() {
                 Ok(thread) => {
@@ -142,9 +142,9 @@ impl Workers {
                 }
                 Err(error) if jobs.alive == 0 => {
                     tracing::warn!(%error, "cannot start a file I/O thread; file I/O will block the shard thread");
-                    let alone = jobs.waiting.pop_back();
+                    let own_job = jobs.waiting.pop_back();
                     drop(jobs);
-                    alone.into_iter().for_each(|job| self.shared.perform(job));
+                    own_job.into_iter().for_each(|job| self.shared.perform(job));
                     return;
                 }
                 // An existing worker will run the job.
@@ -152,35 +152,35 @@ impl Workers {
             }
         }
         drop(jobs);
-        self.shared.given.notify_one();
+        self.shared.job_available.notify_one();
     }
 
     fn start(&self) -> io::Result<JoinHandle<()>> {
         let (shared, processors) = (Arc::clone(&self.shared), self.processors.clone());
         thread::Builder::new().name(self.name.clone()).spawn(move || {
-            if let Err(error) = host::keep_this_thread_on(&processors) {
+            if let Err(error) = host::set_thread_affinity(&processors) {
                 tracing::debug!(%error, "cannot set the CPU affinity of a file I/O thread; it stays on its shard's processor");
             }
             shared.work();
         })
     }
 
-    pub fn has_done(&self) -> bool {
+    pub fn has_completions(&self) -> bool {
         !self.shared.done.is_empty()
     }
 
-    pub fn take_done(&self) -> Option<Done> {
+    pub fn pop_completion(&self) -> Option<JobResult> {
         self.shared.done.pop()
     }
 
     /// From now on completions signal the eventfd. Returns false if one is already pending: the
     /// shard thread must not sleep.
-    pub fn fall_asleep(&self) -> bool {
-        self.shared.sleep.fall_asleep(|| self.has_done())
+    pub fn prepare_to_sleep(&self) -> bool {
+        self.shared.sleep.prepare_to_sleep(|| self.has_completions())
     }
 
-    pub fn wake_up(&self) {
-        self.shared.sleep.wake_up();
+    pub fn mark_awake(&self) {
+        self.shared.sleep.mark_awake();
     }
 }
 
@@ -188,10 +188,10 @@ impl Drop for Workers {
     fn drop(&mut self) {
         let threads = {
             let mut jobs = self.shared.jobs.lock();
-            jobs.is_over = true;
+            jobs.is_stopped = true;
             mem::take(&mut jobs.threads)
         };
-        self.shared.given.notify_all();
+        self.shared.job_available.notify_all();
         for thread in threads {
             // It only makes system calls, which do not panic.
             let _ = thread.join();

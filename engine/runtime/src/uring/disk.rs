@@ -20,7 +20,7 @@ pub enum RingSync {
 }
 
 #[derive(Clone, Debug)]
-pub struct Disk {
+pub struct DiskProfile {
     ring_sync: RingSync,
     facts: DiskFacts,
 }
@@ -38,26 +38,26 @@ pub struct DiskFacts {
     pub rotational: Option<bool>,
 }
 
-impl Disk {
+impl DiskProfile {
     /// Probes the device of `dir`. An unknown device is assumed to have a volatile cache and no
     /// FUA.
-    pub fn probe(dir: &Path) -> Disk {
+    pub fn probe(dir: &Path) -> DiskProfile {
         let queue = queue_of(dir);
-        let fact = |name: &str| {
+        let attribute = |name: &str| {
             let path = queue.as_ref()?.join(name);
             fs::read_to_string(path).ok().map(|text| text.trim().to_string())
         };
-        let yes = |name: &str| fact(name).map(|text| text == "1");
+        let flag = |name: &str| attribute(name).map(|text| text == "1");
         let facts = DiskFacts {
-            write_cache: fact("write_cache"),
-            fua: yes("fua"),
-            scheduler: fact("scheduler"),
-            nr_requests: fact("nr_requests").and_then(|text| text.parse().ok()),
-            rotational: yes("rotational"),
+            write_cache: attribute("write_cache"),
+            fua: flag("fua"),
+            scheduler: attribute("scheduler"),
+            nr_requests: attribute("nr_requests").and_then(|text| text.parse().ok()),
+            rotational: flag("rotational"),
         };
-        let ring_sync = judge(facts.write_cache.as_deref(), facts.fua);
+        let ring_sync = choose_ring_sync(facts.write_cache.as_deref(), facts.fua);
         tracing::debug!(dir = %dir.display(), ?facts, ?ring_sync, "probed the block device");
-        Disk { ring_sync, facts }
+        DiskProfile { ring_sync, facts }
     }
 
     pub fn facts(&self) -> &DiskFacts {
@@ -66,7 +66,7 @@ impl Disk {
 
     /// Configures the fallback backend: a thread that blocks on its write makes it durable in one
     /// call, on every device.
-    pub fn is_written_by_calls(&mut self) {
+    pub fn use_syscall_backend(&mut self) {
         self.ring_sync = RingSync::WriteThrough;
     }
 
@@ -75,7 +75,7 @@ impl Disk {
     }
 }
 
-fn judge(write_cache: Option<&str>, fua: Option<bool>) -> RingSync {
+fn choose_ring_sync(write_cache: Option<&str>, fua: Option<bool>) -> RingSync {
     match (write_cache, fua) {
         (Some("write through"), _) | (_, Some(true)) => RingSync::WriteThrough,
         _ => RingSync::LinkedSync,
@@ -97,9 +97,9 @@ mod tests {
 
     #[test]
     fn a_volatile_cache_without_fua_needs_a_linked_sync() {
-        assert_eq!(judge(Some("write back"), Some(false)), RingSync::LinkedSync);
-        assert_eq!(judge(Some("write back"), Some(true)), RingSync::WriteThrough);
-        assert_eq!(judge(Some("write through"), Some(false)), RingSync::WriteThrough);
-        assert_eq!(judge(None, None), RingSync::LinkedSync);
+        assert_eq!(choose_ring_sync(Some("write back"), Some(false)), RingSync::LinkedSync);
+        assert_eq!(choose_ring_sync(Some("write back"), Some(true)), RingSync::WriteThrough);
+        assert_eq!(choose_ring_sync(Some("write through"), Some(false)), RingSync::WriteThrough);
+        assert_eq!(choose_ring_sync(None, None), RingSync::LinkedSync);
     }
 }

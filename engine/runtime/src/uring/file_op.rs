@@ -7,17 +7,17 @@ use std::io;
 use std::os::fd::RawFd;
 use std::sync::Arc;
 
-use super::call::{Call, Calls, Part};
+use super::request::{Request, LinkedRequests, RequestPart};
 use super::disk::RingSync;
-use crate::host::{HostFile, PIECE_MAX, read_met_end, wrote_nothing};
-use crate::threads::make;
+use crate::host::{HostFile, TRANSFER_BYTES_MAX, read_hit_eof, zero_write_error};
+use crate::threads::execute_request;
 use crate::{File, IoBuf, IoDone, IoOp};
 
 /// The maximum number of retries after a transient error.
 const TRIES_MAX: u32 = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+enum FileOpKind {
     Read,
     Write,
     WriteDurable(RingSync),
@@ -26,20 +26,20 @@ enum Kind {
 
 /// The results of the requests in one submission.
 #[derive(Clone, Copy, Default)]
-struct Answers {
+struct SubmissionResults {
     transfer: Option<i32>,
     sync: Option<i32>,
 }
 
 pub struct FileOp {
-    kind: Kind,
+    kind: FileOpKind,
     fd: RawFd,
     direct: bool,
     offset: u64,
     buf: Option<IoBuf>,
     done: usize,
     tries: u32,
-    answers: Answers,
+    results: SubmissionResults,
     result: Option<io::Result<usize>>,
     /// Keeps `fd` open.
     _file: Arc<dyn File>,
@@ -49,24 +49,24 @@ impl FileOp {
     /// Fails with a completion that returns the buffer if the file is not a host file.
     pub fn new(file: &Arc<dyn File>, op: IoOp, ring_sync: RingSync) -> Result<FileOp, IoDone> {
         let (kind, offset, buf) = match op {
-            IoOp::Read { offset, buf } => (Kind::Read, offset, Some(buf)),
-            IoOp::Write { offset, buf } => (Kind::Write, offset, Some(buf)),
-            IoOp::WriteDurable { offset, buf } => (Kind::WriteDurable(ring_sync), offset, Some(buf)),
-            IoOp::SyncData => (Kind::Sync, 0, None),
+            IoOp::Read { offset, buf } => (FileOpKind::Read, offset, Some(buf)),
+            IoOp::Write { offset, buf } => (FileOpKind::Write, offset, Some(buf)),
+            IoOp::WriteDurable { offset, buf } => (FileOpKind::WriteDurable(ring_sync), offset, Some(buf)),
+            IoOp::SyncData => (FileOpKind::Sync, 0, None),
         };
-        let Some(own) = file.as_any().downcast_ref::<HostFile>() else {
+        let Some(host_file) = file.as_any().downcast_ref::<HostFile>() else {
             let what = format!("{} was not opened on this machine", file.path().display());
             return Err(IoDone { result: Err(io::Error::new(io::ErrorKind::InvalidInput, what)), buf });
         };
         Ok(FileOp {
             kind,
-            fd: own.fd(),
-            direct: own.is_direct(),
+            fd: host_file.fd(),
+            direct: host_file.is_direct(),
             offset,
             buf,
             done: 0,
             tries: 0,
-            answers: Answers::default(),
+            results: SubmissionResults::default(),
             result: None,
             _file: Arc::clone(file),
         })
@@ -77,97 +77,97 @@ impl FileOp {
     }
 
     /// Bytes that the next submission transfers, at most.
-    fn piece(&self) -> usize {
-        (self.len() - self.done).min(PIECE_MAX)
+    fn chunk_len(&self) -> usize {
+        (self.len() - self.done).min(TRANSFER_BYTES_MAX)
     }
 
     /// Returns the next requests. They point into `self.buf`, which must stay untouched until all
     /// of them complete.
-    pub fn calls(&mut self) -> Calls {
-        self.answers = Answers::default();
-        let (fd, len) = (self.fd, self.piece() as u32);
+    pub fn requests(&mut self) -> LinkedRequests {
+        self.results = SubmissionResults::default();
+        let (fd, len) = (self.fd, self.chunk_len() as u32);
         let at = self.offset + self.done as u64;
-        let Some(buf) = self.buf.as_mut() else { return (Call::Sync { fd }, None) };
+        let Some(buf) = self.buf.as_mut() else { return (Request::Sync { fd }, None) };
         let is_last = self.done + len as usize == buf.len();
         let memory = buf[self.done..].as_mut_ptr();
-        let write = |is_durable| Call::Write { fd, memory, len, at, is_durable };
+        let write = |is_durable| Request::Write { fd, memory, len, at, is_durable };
         match self.kind {
-            Kind::Read => (Call::Read { fd, memory, len, at }, None),
-            Kind::Write | Kind::Sync => (write(false), None),
-            Kind::WriteDurable(RingSync::WriteThrough) => (write(true), None),
-            Kind::WriteDurable(RingSync::LinkedSync) => (write(false), is_last.then_some(Call::Sync { fd })),
+            FileOpKind::Read => (Request::Read { fd, memory, len, at }, None),
+            FileOpKind::Write | FileOpKind::Sync => (write(false), None),
+            FileOpKind::WriteDurable(RingSync::WriteThrough) => (write(true), None),
+            FileOpKind::WriteDurable(RingSync::LinkedSync) => (write(false), is_last.then_some(Request::Sync { fd })),
         }
     }
 
-    pub fn completed(&mut self, part: Part, answer: i32) {
+    pub fn on_completion(&mut self, part: RequestPart, result: i32) {
         match part {
-            Part::Transfer => self.answers.transfer = Some(answer),
-            Part::Sync => self.answers.sync = Some(answer),
+            RequestPart::Transfer => self.results.transfer = Some(result),
+            RequestPart::Sync => self.results.sync = Some(result),
         }
     }
 
     /// Called when all requests of a submission have completed. Returns whether there are more to
     /// submit.
-    pub fn wants_more(&mut self) -> bool {
-        self.result = self.judge();
+    pub fn needs_resubmit(&mut self) -> bool {
+        self.result = self.evaluate_results();
         self.result.is_none()
     }
 
     /// The kernel cancels a request if it cannot start a worker thread, for example under a task
     /// limit (`pids.max`). The request never started, so this thread executes it and blocks.
     /// Nothing else cancels file I/O.
-    fn make_up_for_cancelled(&mut self) {
+    fn run_cancelled_inline(&mut self) {
         const CANCELLED: Option<i32> = Some(-libc::ECANCELED);
-        let mut answers = self.answers;
-        let is_cancelled = answers.transfer == CANCELLED;
-        if !is_cancelled && answers.sync != CANCELLED {
+        let mut results = self.results;
+        let is_cancelled = results.transfer == CANCELLED;
+        if !is_cancelled && results.sync != CANCELLED {
             return;
         }
-        let (transfer, sync) = self.calls();
+        let (transfer, sync) = self.requests();
         if is_cancelled {
-            answers.transfer = Some(make(transfer));
+            results.transfer = Some(execute_request(transfer));
         }
-        let is_whole = answers.transfer.and_then(|moved| usize::try_from(moved).ok()) == Some(self.piece());
-        if let Some(sync) = sync.filter(|_| is_whole) {
-            answers.sync = Some(make(sync));
+        let is_complete = results.transfer.and_then(|transferred| usize::try_from(transferred).ok()) == Some(self.chunk_len());
+        if let Some(sync) = sync.filter(|_| is_complete) {
+            results.sync = Some(execute_request(sync));
         }
-        self.answers = answers;
+        self.results = results;
     }
 
-    fn judge(&mut self) -> Option<io::Result<usize>> {
-        self.make_up_for_cancelled();
-        let answer = self.answers.transfer.unwrap_or(0);
-        if self.kind == Kind::Sync {
-            return Some(if answer < 0 { Err(io::Error::from_raw_os_error(-answer)) } else { Ok(0) });
+    fn evaluate_results(&mut self) -> Option<io::Result<usize>> {
+        self.run_cancelled_inline();
+        let result = self.results.transfer.unwrap_or(0);
+        if self.kind == FileOpKind::Sync {
+            return Some(if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(0) });
         }
-        let Ok(moved) = usize::try_from(answer) else { return self.judge_refusal(-answer) };
-        let piece = self.piece();
-        self.done += moved;
-        if self.kind == Kind::Read {
-            let over = self.done == self.len() || read_met_end(self.direct, moved);
-            return over.then_some(Ok(self.done));
+        let Ok(transferred) = usize::try_from(result) else { return self.handle_transfer_error(-result) };
+        let chunk_len = self.chunk_len();
+        self.done += transferred;
+        if self.kind == FileOpKind::Read {
+            let finished = self.done == self.len() || read_hit_eof(self.direct, transferred);
+            return finished.then_some(Ok(self.done));
         }
-        if moved == 0 && piece > 0 {
-            return Some(Err(wrote_nothing()));
+        if transferred == 0 && chunk_len > 0 {
+            return Some(Err(zero_write_error()));
         }
         if self.done < self.len() {
             return None;
         }
-        match self.answers.sync {
+        match self.results.sync {
             Some(error) if error < 0 => Some(Err(io::Error::from_raw_os_error(-error))),
             _ => Some(Ok(self.done)),
         }
     }
 
     /// Handles a failure of the transfer itself. A linked sync did not run.
-    fn judge_refusal(&mut self, code: i32) -> Option<io::Result<usize>> {
+    fn handle_transfer_error(&mut self, code: i32) -> Option<io::Result<usize>> {
         match code {
             libc::EINTR | libc::EAGAIN if self.tries < TRIES_MAX => {
                 self.tries += 1;
                 None
             }
-            libc::EOPNOTSUPP if self.kind == Kind::WriteDurable(RingSync::WriteThrough) => {
-                self.kind = Kind::WriteDurable(RingSync::LinkedSync);
+            libc::EOPNOTSUPP if self.kind == FileOpKind::WriteDurable(RingSync::WriteThrough) => {
+                self.kind = FileOpKind::WriteDurable(RingSync::LinkedSync);
                 None
             }
             _ => Some(Err(io::Error::from_raw_os_error(code))),

@@ -12,14 +12,14 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use io_uring::{IoUring, Probe, cqueue, opcode, squeue, types};
 
-use super::call::{Answer, Call, Calls, Part, Wait};
-use super::pool::{GROUP, Pool};
+use super::request::{Completion, Request, LinkedRequests, RequestPart, Wait};
+use super::buffer_ring::{BUFFER_GROUP, BufferRing};
 use crate::host::sys;
 
 /// Submission queue size: the most entries per `io_uring_enter`. Further entries wait in the
 /// backlog.
-const SUBMISSIONS: u32 = 256;
-const COMPLETIONS: u32 = 4096;
+const SQ_ENTRIES: u32 = 256;
+const CQ_ENTRIES: u32 = 4096;
 
 /// The longest sleep in a `poll`.
 const POLL_MS_MAX: u16 = 10;
@@ -36,7 +36,7 @@ const CANCEL: u64 = u64::MAX;
 
 /// The system call in which a thread waits for completions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Bed {
+enum WaitMethod {
     /// The `io_uring_enter` that submits the queued entries.
     Enter,
     /// A `poll` on the ring, which costs one more call. valgrind (3.19) runs one thread at a time
@@ -47,20 +47,20 @@ enum Bed {
 /// A single entry or a linked pair.
 type Entries = (squeue::Entry, Option<squeue::Entry>);
 
-pub struct KernelQueue {
+pub struct UringQueue {
     io: IoUring,
-    bed: Bed,
+    wait_method: WaitMethod,
     /// Provided buffers for multishot receives, created on first use.
-    pool: OnceCell<Option<Pool>>,
+    pool: OnceCell<Option<BufferRing>>,
     /// Entries that did not fit into the submission queue yet.
     backlog: VecDeque<Entries>,
     /// The number of entries not yet submitted to the kernel.
     unsubmitted: usize,
 }
 
-fn build(bed: Bed) -> io::Result<IoUring> {
-    let plain = || IoUring::builder().setup_cqsize(COMPLETIONS).build(SUBMISSIONS);
-    if bed == Bed::Poll {
+fn build(wait_method: WaitMethod) -> io::Result<IoUring> {
+    let plain = || IoUring::builder().setup_cqsize(CQ_ENTRIES).build(SQ_ENTRIES);
+    if wait_method == WaitMethod::Poll {
         // A ring with deferred task work does not wake a `poll` on it.
         return plain();
     }
@@ -71,8 +71,8 @@ fn build(bed: Bed) -> io::Result<IoUring> {
         .setup_coop_taskrun()
         .setup_taskrun_flag()
         .setup_defer_taskrun()
-        .setup_cqsize(COMPLETIONS)
-        .build(SUBMISSIONS);
+        .setup_cqsize(CQ_ENTRIES)
+        .build(SQ_ENTRIES);
     match best {
         // Kernels before 6.1 do not support these flags.
         Err(e) if e.raw_os_error() == Some(libc::EINVAL) => plain(),
@@ -81,62 +81,62 @@ fn build(bed: Bed) -> io::Result<IoUring> {
 }
 
 /// Tests the ring with a no-op: a sandbox may allow creating a ring but not using it.
-fn try_out(io: &mut IoUring) -> io::Result<()> {
+fn submit_nop(io: &mut IoUring) -> io::Result<()> {
     // SAFETY: a no-op entry has no pointers.
     unsafe { io.submission().push(&opcode::Nop::new().build()) }.expect("an empty submission queue has a free entry");
     io.submit_and_wait(1)?;
-    let done = io.completion().next().map_or(0, |done| done.result());
-    if done < 0 { Err(io::Error::from_raw_os_error(-done)) } else { Ok(()) }
+    let result = io.completion().next().map_or(0, |result| result.result());
+    if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(()) }
 }
 
-fn entry(call: Call) -> squeue::Entry {
-    match call {
-        Call::Read { fd, memory, len, at } => opcode::Read::new(types::Fd(fd), memory, len).offset(at).build(),
-        Call::Write { fd, memory, len, at, is_durable } => {
+fn entry(request: Request) -> squeue::Entry {
+    match request {
+        Request::Read { fd, memory, len, at } => opcode::Read::new(types::Fd(fd), memory, len).offset(at).build(),
+        Request::Write { fd, memory, len, at, is_durable } => {
             let flags = if is_durable { libc::RWF_DSYNC } else { 0 };
             opcode::Write::new(types::Fd(fd), memory, len).offset(at).rw_flags(flags).build()
         }
-        Call::Sync { fd } => opcode::Fsync::new(types::Fd(fd)).flags(types::FsyncFlags::DATASYNC).build(),
-        Call::Accept { fd } => opcode::Accept::new(types::Fd(fd), std::ptr::null_mut(), std::ptr::null_mut())
+        Request::Sync { fd } => opcode::Fsync::new(types::Fd(fd)).flags(types::FsyncFlags::DATASYNC).build(),
+        Request::Accept { fd } => opcode::Accept::new(types::Fd(fd), std::ptr::null_mut(), std::ptr::null_mut())
             .flags(libc::SOCK_CLOEXEC)
             .build(),
-        Call::AwaitReadable { fd } => opcode::PollAdd::new(types::Fd(fd), libc::POLLIN as u32).build(),
-        Call::Receive { fd, memory, len } => opcode::Recv::new(types::Fd(fd), memory, len).build(),
-        Call::Receives { fd } => opcode::RecvMulti::new(types::Fd(fd), GROUP).build(),
-        Call::Send { fd, memory, len } => {
+        Request::AwaitReadable { fd } => opcode::PollAdd::new(types::Fd(fd), libc::POLLIN as u32).build(),
+        Request::Receive { fd, memory, len } => opcode::Recv::new(types::Fd(fd), memory, len).build(),
+        Request::ReceiveMultishot { fd } => opcode::RecvMulti::new(types::Fd(fd), BUFFER_GROUP).build(),
+        Request::Send { fd, memory, len } => {
             // With MSG_WAITALL the kernel itself continues a short send.
             opcode::Send::new(types::Fd(fd), memory, len).flags(libc::MSG_NOSIGNAL | libc::MSG_WAITALL).build()
         }
-        Call::Timer { kernel_time, .. } => opcode::Timeout::new(kernel_time).build(),
-        Call::Bell { fd, memory } => opcode::Read::new(types::Fd(fd), memory, 8).build(),
+        Request::Timer { kernel_time, .. } => opcode::Timeout::new(kernel_time).build(),
+        Request::ReadEventfd { fd, memory } => opcode::Read::new(types::Fd(fd), memory, 8).build(),
     }
 }
 
-impl KernelQueue {
+impl UringQueue {
     /// Creates a ring for the calling thread.
-    pub fn new() -> io::Result<KernelQueue> {
-        let bed = if sys::under_valgrind() { Bed::Poll } else { Bed::Enter };
-        let mut io = build(bed)?;
-        try_out(&mut io)?;
-        Ok(KernelQueue { io, bed, pool: OnceCell::new(), backlog: VecDeque::new(), unsubmitted: 0 })
+    pub fn new() -> io::Result<UringQueue> {
+        let wait_method = if sys::under_valgrind() { WaitMethod::Poll } else { WaitMethod::Enter };
+        let mut io = build(wait_method)?;
+        submit_nop(&mut io)?;
+        Ok(UringQueue { io, wait_method, pool: OnceCell::new(), backlog: VecDeque::new(), unsubmitted: 0 })
     }
 
-    pub fn knows_usual_operations(&self) -> bool {
+    pub fn supports_common_opcodes(&self) -> bool {
         let mut probe = Probe::new();
-        let told = self.io.submitter().register_probe(&mut probe);
-        told.is_ok() && (0..=opcode::Recv::CODE).all(|code| probe.is_supported(code))
+        let probed = self.io.submitter().register_probe(&mut probe);
+        probed.is_ok() && (0..=opcode::Recv::CODE).all(|code| probe.is_supported(code))
     }
 
     /// Whether the kernel supports multishot receives into provided buffers.
-    pub fn can_go_on(&self) -> bool {
+    pub fn supports_multishot_recv(&self) -> bool {
         // valgrind does not see kernel writes to provided buffers.
-        let make = || if self.bed == Bed::Poll { None } else { Pool::new(&self.io).ok() };
+        let make = || if self.wait_method == WaitMethod::Poll { None } else { BufferRing::new(&self.io).ok() };
         self.pool.get_or_init(make).is_some()
     }
 
     /// Whether `enter` would find something to do.
     pub fn has_work(&mut self) -> bool {
-        self.unsubmitted > 0 || self.has_answers()
+        self.unsubmitted > 0 || self.has_completions()
     }
 
     fn kernel_has_work(&mut self) -> bool {
@@ -144,20 +144,20 @@ impl KernelQueue {
         queue.taskrun() || queue.cq_overflow()
     }
 
-    fn has_answers(&mut self) -> bool {
+    fn has_completions(&mut self) -> bool {
         !self.io.completion().is_empty() || self.kernel_has_work()
     }
 
     /// Queues the requests of operation `key`.
-    pub fn push(&mut self, key: usize, calls: Calls) {
-        let (first, second) = calls;
-        let first = entry(first).user_data(user_data(key, Part::Transfer));
+    pub fn push(&mut self, key: usize, requests: LinkedRequests) {
+        let (first, second) = requests;
+        let first = entry(first).user_data(user_data(key, RequestPart::Transfer));
         // SAFETY: as in `fill_queue`.
         if second.is_none() && self.backlog.is_empty() && unsafe { self.io.submission().push(&first) }.is_ok() {
             self.unsubmitted += 1;
             return;
         }
-        let second = second.map(|call| entry(call).user_data(user_data(key, Part::Sync)));
+        let second = second.map(|request| entry(request).user_data(user_data(key, RequestPart::Sync)));
         let first = if second.is_some() { first.flags(squeue::Flags::IO_LINK) } else { first };
         self.unsubmitted += 1 + usize::from(second.is_some());
         self.backlog.push_back((first, second));
@@ -166,7 +166,7 @@ impl KernelQueue {
 
     /// Requests cancellation of the operation's first request.
     pub fn cancel(&mut self, key: usize) {
-        let target = user_data(key, Part::Transfer);
+        let target = user_data(key, RequestPart::Transfer);
         self.backlog.push_back((opcode::AsyncCancel::new(target).build().user_data(CANCEL), None));
         self.unsubmitted += 1;
         self.fill_queue();
@@ -176,8 +176,8 @@ impl KernelQueue {
     fn fill_queue(&mut self) {
         let mut queue = self.io.submission();
         while let Some((first, second)) = self.backlog.front() {
-            let room = queue.capacity() - queue.len();
-            if room < 1 + usize::from(second.is_some()) {
+            let free = queue.capacity() - queue.len();
+            if free < 1 + usize::from(second.is_some()) {
                 break;
             }
             for entry in [Some(first), second.as_ref()].into_iter().flatten() {
@@ -192,12 +192,12 @@ impl KernelQueue {
     /// Submits the queued entries and optionally waits for a completion. Makes one system call, or
     /// none if there is nothing to submit, reap or wait for.
     pub fn enter(&mut self, wait: Wait) -> io::Result<()> {
-        let wait_for = match (wait, self.bed) {
+        let wait_for = match (wait, self.wait_method) {
             // Pending completions must be reaped before the thread sleeps.
-            (Wait::Sleep, Bed::Enter) if self.io.completion().is_empty() => 1,
-            (Wait::Sleep, Bed::Poll) => {
+            (Wait::Sleep, WaitMethod::Enter) if self.io.completion().is_empty() => 1,
+            (Wait::Sleep, WaitMethod::Poll) => {
                 self.submit(0)?;
-                if !self.has_answers() {
+                if !self.has_completions() {
                     sys::wait_readable(self.as_fd(), POLL_MS_MAX)?;
                 }
                 0
@@ -241,20 +241,20 @@ impl KernelQueue {
     }
 
     /// Passes every available completion to `on_completion`.
-    pub fn answers(&mut self, mut take: impl FnMut(Answer<'_>)) {
+    pub fn drain_completions(&mut self, mut on_completion: impl FnMut(Completion<'_>)) {
         let mut pool = self.pool.get_mut().and_then(Option::as_mut);
-        for done in self.io.completion() {
-            if done.user_data() == CANCEL {
+        for cqe in self.io.completion() {
+            if cqe.user_data() == CANCEL {
                 continue;
             }
-            let (key, part) = split(done.user_data());
-            let (result, has_more) = (done.result(), cqueue::more(done.flags()));
-            match (cqueue::buffer_select(done.flags()), &mut pool) {
+            let (key, part) = split(cqe.user_data());
+            let (result, has_more) = (cqe.result(), cqueue::more(cqe.flags()));
+            match (cqueue::buffer_select(cqe.flags()), &mut pool) {
                 (Some(id), Some(pool)) => {
                     let len = usize::try_from(result).unwrap_or(0);
-                    pool.look(id, len, |bytes| take(Answer { key, part, result, bytes: Some(bytes), has_more }));
+                    pool.with_buffer(id, len, |bytes| on_completion(Completion { key, part, result, bytes: Some(bytes), has_more }));
                 }
-                _ => take(Answer { key, part, result, bytes: None, has_more }),
+                _ => on_completion(Completion { key, part, result, bytes: None, has_more }),
             }
         }
     }
@@ -265,20 +265,20 @@ impl KernelQueue {
     }
 }
 
-impl Drop for KernelQueue {
+impl Drop for UringQueue {
     fn drop(&mut self) {
         if let Some(Some(_)) = self.pool.get() {
             // If this fails, closing the ring, which happens next, releases them.
-            let _ = self.io.submitter().unregister_buf_ring(GROUP);
+            let _ = self.io.submitter().unregister_buf_ring(BUFFER_GROUP);
         }
     }
 }
 
-fn user_data(key: usize, part: Part) -> u64 {
+fn user_data(key: usize, part: RequestPart) -> u64 {
     key as u64 | (part as u64) << PART_SHIFT
 }
 
-fn split(user_data: u64) -> (usize, Part) {
-    let part = if user_data >> PART_SHIFT == Part::Sync as u64 { Part::Sync } else { Part::Transfer };
+fn split(user_data: u64) -> (usize, RequestPart) {
+    let part = if user_data >> PART_SHIFT == RequestPart::Sync as u64 { RequestPart::Sync } else { RequestPart::Transfer };
     ((user_data & ((1 << PART_SHIFT) - 1)) as usize, part)
 }

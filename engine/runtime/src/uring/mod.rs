@@ -6,26 +6,26 @@
 //! drained before its memory is freed.
 //! Leaves to `glommio/`: when the thread runs, submits and sleeps.
 
-mod bell_op;
-mod call;
+mod wakeup_op;
+mod request;
 mod disk;
 mod file_op;
 mod kernel;
 mod net_op;
 mod op;
-mod pool;
-mod ring;
+mod buffer_ring;
+mod reactor;
 mod timer_op;
-mod way;
+mod write_mode;
 
-pub(crate) use bell_op::BellOp;
-pub(crate) use call::{Answer, Call, Calls, Part, Wait};
-pub(crate) use disk::Disk;
+pub(crate) use wakeup_op::WakeupOp;
+pub(crate) use request::{Completion, Request, LinkedRequests, RequestPart, Wait};
+pub(crate) use disk::DiskProfile;
 pub use disk::DiskFacts;
 pub(crate) use file_op::FileOp;
 pub(crate) use net_op::NetOp;
 pub(crate) use op::Op;
-pub(crate) use pool::PIECE;
-pub(crate) use ring::{Ring, Ticket};
+pub(crate) use buffer_ring::RECV_BUFFER_BYTES;
+pub(crate) use reactor::{Reactor, OpHandle};
 pub(crate) use timer_op::TimerOp;
-pub(crate) use way::{SpareTime, Ways};
+pub(crate) use write_mode::{IdleTime, WriteModeChooser};

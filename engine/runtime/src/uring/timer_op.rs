@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use io_uring::types;
 
-use super::call::Call;
+use super::request::Request;
 
 pub struct TimerOp {
     after: Duration,
@@ -17,7 +17,7 @@ impl TimerOp {
         TimerOp { after, time: Box::new(types::Timespec::from(after)) }
     }
 
-    pub fn call(&self) -> Call {
-        Call::Timer { after: self.after, kernel_time: &raw const *self.time }
+    pub fn request(&self) -> Request {
+        Request::Timer { after: self.after, kernel_time: &raw const *self.time }
     }
 }

@@ -26,13 +26,13 @@ struct Version {
     seq: u64,
     page: Page,
     /// The zeroes come from a truncation. Whether they apply depends on which length survives.
-    cut: bool,
+    is_truncation: bool,
 }
 
 #[derive(Clone, Default)]
 struct Chain {
     base: Page,
-    since: Vec<Version>,
+    unsynced: Vec<Version>,
     cur: Page,
     /// Whether the block occupies disk space.
     reserved: bool,
@@ -46,7 +46,7 @@ pub struct Inode {
     len: u64,
     /// The sequence number of the change that set the durable length, and that length.
     base_len: (u64, u64),
-    lens_since: Vec<(u64, u64)>,
+    unsynced_lens: Vec<(u64, u64)>,
 }
 
 fn to_usize(n: u64) -> usize {
@@ -96,16 +96,16 @@ fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (usize, usize, std::o
 
 impl Chain {
     fn tip(&self) -> &Page {
-        self.since.last().map_or(&self.base, |v| &v.page)
+        self.unsynced.last().map_or(&self.base, |v| &v.page)
     }
 
     fn push(&mut self, version: Version) {
-        self.since.push(version);
-        if self.since.len() > VERSIONS_MAX {
-            let tip = self.since.len() - 1;
-            let writes: Vec<usize> = (0..tip).filter(|i| !self.since[*i].cut).collect();
+        self.unsynced.push(version);
+        if self.unsynced.len() > VERSIONS_MAX {
+            let tip = self.unsynced.len() - 1;
+            let writes: Vec<usize> = (0..tip).filter(|i| !self.unsynced[*i].is_truncation).collect();
             if let Some(middle) = writes.get(writes.len() / 2) {
-                self.since.remove(*middle);
+                self.unsynced.remove(*middle);
             }
         }
     }
@@ -114,27 +114,27 @@ impl Chain {
         let new = patched(&self.cur, at, data);
         let candidate = if same(&self.cur, self.tip()) { new.clone() } else { patched(self.tip(), at, data) };
         self.cur = new;
-        self.push(Version { seq, page: candidate, cut: false });
+        self.push(Version { seq, page: candidate, is_truncation: false });
     }
 
     fn write_durable(&mut self, at: usize, data: &[u8]) {
-        let clean = self.since.is_empty() && same(&self.base, &self.cur);
+        let clean = self.unsynced.is_empty() && same(&self.base, &self.cur);
         let new = patched(&self.cur, at, data);
         self.base = if clean { new.clone() } else { patched(&self.base, at, data) };
         if data.len() == BLOCK {
-            self.since.clear();
+            self.unsynced.clear();
             self.base = new.clone();
         }
-        for version in &mut self.since {
+        for version in &mut self.unsynced {
             version.page = patched(&version.page, at, data);
         }
         self.cur = new;
     }
 
     /// Makes the versions up to `up_to_seq` durable.
-    fn sync(&mut self, upto: u64) {
-        let n = self.since.partition_point(|v| v.seq <= upto);
-        if let Some(last) = self.since.drain(..n).next_back() {
+    fn sync(&mut self, up_to_seq: u64) {
+        let n = self.unsynced.partition_point(|v| v.seq <= up_to_seq);
+        if let Some(last) = self.unsynced.drain(..n).next_back() {
             self.base = last.page;
         }
     }
@@ -166,7 +166,7 @@ impl Inode {
     }
 
     pub fn is_clean(&self) -> bool {
-        self.dirty.is_empty() && self.lens_since.is_empty()
+        self.dirty.is_empty() && self.unsynced_lens.is_empty()
     }
 
     fn grow(&mut self, blocks: usize) {
@@ -199,12 +199,12 @@ impl Inode {
     pub fn write_durable(&mut self, seq: u64, offset: u64, data: &[u8]) {
         self.before_write(seq, offset, data.len());
         let end = offset + data.len() as u64;
-        if self.lens_since.iter().map(|l| l.1).chain([self.base_len.1]).any(|len| len < end) {
+        if self.unsynced_lens.iter().map(|l| l.1).chain([self.base_len.1]).any(|len| len < end) {
             self.sync_lens(seq);
         }
         for (block, within, range) in pieces(offset, data.len()) {
             self.chains[block].write_durable(within, &data[range]);
-            if self.chains[block].since.is_empty() {
+            if self.chains[block].unsynced.is_empty() {
                 self.dirty.remove(&block);
             }
         }
@@ -215,7 +215,7 @@ impl Inode {
         self.reserve_blocks(to_usize(offset / BLOCK as u64)..blocks_of(end));
         if end > self.len {
             self.len = end;
-            self.lens_since.push((seq, end));
+            self.unsynced_lens.push((seq, end));
         }
     }
 
@@ -223,61 +223,61 @@ impl Inode {
         if len == self.len {
             return;
         }
-        self.lens_since.push((seq, len));
+        self.unsynced_lens.push((seq, len));
         if len < self.len {
-            self.cut(seq, len);
+            self.truncate(seq, len);
         }
         self.len = len;
     }
 
     /// Zeroes everything from `len` on.
-    fn cut(&mut self, seq: u64, len: u64) {
-        let whole = blocks_of(len);
+    fn truncate(&mut self, seq: u64, len: u64) {
+        let kept_blocks = blocks_of(len);
         let within = to_usize(len % BLOCK as u64);
         for block in to_usize(len / BLOCK as u64)..self.chains.len() {
             let chain = &mut self.chains[block];
-            let zeroed = |page: &Page| match block < whole {
+            let zeroed = |page: &Page| match block < kept_blocks {
                 true => patched(page, within, &[0; BLOCK][within..]),
                 false => None,
             };
             let candidate = zeroed(chain.tip());
             chain.cur = if same(&chain.cur, chain.tip()) { candidate.clone() } else { zeroed(&chain.cur) };
-            chain.push(Version { seq, page: candidate, cut: true });
-            chain.reserved &= block < whole;
+            chain.push(Version { seq, page: candidate, is_truncation: true });
+            chain.reserved &= block < kept_blocks;
             self.dirty.insert(block);
         }
     }
 
     /// Makes all changes up to `up_to_seq` durable.
-    pub fn sync(&mut self, upto: u64) {
+    pub fn sync(&mut self, up_to_seq: u64) {
         let chains = &mut self.chains;
         self.dirty.retain(|block| {
-            chains[*block].sync(upto);
-            !chains[*block].since.is_empty()
+            chains[*block].sync(up_to_seq);
+            !chains[*block].unsynced.is_empty()
         });
-        self.sync_lens(upto);
+        self.sync_lens(up_to_seq);
     }
 
-    fn sync_lens(&mut self, upto: u64) {
-        let n = self.lens_since.partition_point(|l| l.0 <= upto);
-        if let Some(last) = self.lens_since.drain(..n).next_back() {
+    fn sync_lens(&mut self, up_to_seq: u64) {
+        let n = self.unsynced_lens.partition_point(|l| l.0 <= up_to_seq);
+        if let Some(last) = self.unsynced_lens.drain(..n).next_back() {
             self.base_len = last;
         }
     }
 
     /// A failed sync: each covered block either became durable or is lost to every later sync.
-    pub fn sync_failed(&mut self, upto: u64, rng: &mut Rng) {
+    pub fn sync_failed(&mut self, up_to_seq: u64, rng: &mut Rng) {
         let chains = &mut self.chains;
         self.dirty.retain(|block| {
             let chain = &mut chains[*block];
             match rng.coin() {
-                true => chain.sync(upto),
-                false => chain.since.retain(|v| v.seq > upto),
+                true => chain.sync(up_to_seq),
+                false => chain.unsynced.retain(|v| v.seq > up_to_seq),
             }
-            !chain.since.is_empty()
+            !chain.unsynced.is_empty()
         });
         if rng.coin() {
-            self.sync_lens(upto);
+            self.sync_lens(up_to_seq);
         }
     }
 
@@ -285,24 +285,24 @@ impl Inode {
     pub fn crash(&mut self, damage: &mut Damage) {
         let style = damage.style_of_file();
         let rng = &mut damage.rng;
-        let kept_lens = style.prefix(rng, self.lens_since.iter().map(|l| l.0));
-        let last = self.lens_since[..kept_lens].last().copied();
+        let kept_lens = style.prefix(rng, self.unsynced_lens.iter().map(|l| l.0));
+        let last = self.unsynced_lens[..kept_lens].last().copied();
         let (len_seq, len) = last.unwrap_or(self.base_len);
         for block in 0..self.chains.len() {
             let chain = &mut self.chains[block];
-            if !chain.since.is_empty() {
-                chain.base = survivor(chain, len_seq, &style, rng);
-                chain.since.clear();
+            if !chain.unsynced.is_empty() {
+                chain.base = surviving_version(chain, len_seq, &style, rng);
+                chain.unsynced.clear();
             }
             chain.cur = chain.base.clone();
         }
         self.dirty.clear();
-        self.lens_since.clear();
+        self.unsynced_lens.clear();
         (self.len, self.base_len) = (len, (len_seq, len));
-        self.forget_beyond(len);
+        self.discard_beyond(len);
     }
 
-    fn forget_beyond(&mut self, len: u64) {
+    fn discard_beyond(&mut self, len: u64) {
         self.chains.truncate(blocks_of(len));
         let within = to_usize(len % BLOCK as u64);
         if let (Some(chain), true) = (self.chains.get_mut(to_usize(len / BLOCK as u64)), within > 0) {
@@ -319,7 +319,7 @@ impl Inode {
         let shared = same(&chain.base, &chain.cur);
         let changed = |page: &Page| patched(page, within, &[change(bytes(page)[within])]);
         chain.base = changed(&chain.base);
-        for version in &mut chain.since {
+        for version in &mut chain.unsynced {
             version.page = changed(&version.page);
         }
         chain.cur = if shared { chain.base.clone() } else { changed(&chain.cur) };
@@ -358,12 +358,12 @@ impl Inode {
 }
 
 /// Picks one version of a block that a crash may leave.
-fn survivor(chain: &Chain, len_seq: u64, style: &super::crash::Style, rng: &mut Rng) -> Page {
-    let cut_after = chain.since.iter().position(|v| v.cut && v.seq > len_seq).unwrap_or(chain.since.len());
-    let possible = &chain.since[..cut_after];
-    let from = possible.iter().rposition(|v| v.cut);
+fn surviving_version(chain: &Chain, len_seq: u64, style: &super::crash::DamageStyle, rng: &mut Rng) -> Page {
+    let first_lost_truncation = chain.unsynced.iter().position(|v| v.is_truncation && v.seq > len_seq).unwrap_or(chain.unsynced.len());
+    let possible = &chain.unsynced[..first_lost_truncation];
+    let from = possible.iter().rposition(|v| v.is_truncation);
     let version = |kept: usize| -> &Page {
-        match from.map_or(kept, |cut| kept.max(cut + 1)) {
+        match from.map_or(kept, |truncation| kept.max(truncation + 1)) {
             0 => &chain.base,
             n => &possible[n - 1].page,
         }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use self::crash::{CrashKind, Damage};
 use self::inode::Inode;
-use self::names::Names;
+use self::names::Namespace;
 pub use self::names::{Ino, Node};
 use corering_runtime::BLOCK;
 
@@ -25,7 +25,7 @@ use super::rng::splitmix;
 /// injection and crash points.
 #[derive(Clone, Default)]
 pub struct Disk {
-    pub(super) names: Names,
+    pub(super) names: Namespace,
     inodes: BTreeMap<Ino, Arc<Inode>>,
     next_id: u64,
     seq: u64,
@@ -36,7 +36,7 @@ pub struct Disk {
 
 /// A write that was in flight when a run crashed.
 #[derive(Clone)]
-pub(super) struct Torn {
+pub(super) struct InFlightWrite {
     pub ino: Ino,
     pub offset: u64,
     pub data: Arc<[u8]>,
@@ -107,7 +107,7 @@ impl Disk {
     }
 
     /// The disk that a crash of this kind leaves, with damage chosen by `seed`.
-    pub(super) fn after_crash(&self, kind: CrashKind, seed: u64, in_flight: &[Torn]) -> Disk {
+    pub(super) fn after_crash(&self, kind: CrashKind, seed: u64, in_flight: &[InFlightWrite]) -> Disk {
         let mut disk = self.clone();
         let mut damage = Damage::new(seed, disk.seq);
         for write in in_flight {
@@ -155,14 +155,14 @@ impl Disk {
     }
 
     /// Makes everything durable, as a clean machine shutdown does.
-    pub fn settle(&mut self) {
+    pub fn sync_all(&mut self) {
         let seq = self.seq;
         for inode in self.inodes.values_mut() {
             if !inode.is_clean() {
                 Arc::make_mut(inode).sync(seq);
             }
         }
-        self.names.settle();
+        self.names.sync_all();
         self.forget_unreachable(|_| false);
     }
 
@@ -197,14 +197,14 @@ impl Disk {
 
     /// A hash of the names, lengths and contents that the next open would see.
     pub fn fingerprint(&self) -> u64 {
-        let dirs = self.names.dirs().into_iter().fold(0, |h, (_, name)| splitmix(h ^ text(&name)));
+        let dirs = self.names.dirs().into_iter().fold(0, |h, (_, name)| splitmix(h ^ hash_name(&name)));
         self.names
             .walk()
             .iter()
-            .fold(dirs, |h, (path, ino)| splitmix(h ^ text(path) ^ splitmix(self.inode(*ino).fingerprint())))
+            .fold(dirs, |h, (path, ino)| splitmix(h ^ hash_name(path) ^ splitmix(self.inode(*ino).fingerprint())))
     }
 }
 
-fn text(name: &str) -> u64 {
+fn hash_name(name: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(name.as_bytes())
 }

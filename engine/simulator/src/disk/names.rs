@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Component, Path};
 
-use super::crash::{Damage, Style};
+use super::crash::{Damage, DamageStyle};
 
 pub type Ino = u64;
 pub type DirId = u64;
@@ -31,14 +31,14 @@ struct NameOp {
     /// Directories it touched that were not synced since.
     unsynced: BTreeSet<DirId>,
     /// A failed sync covered it, so no later sync will make it durable.
-    forsaken: bool,
+    sync_failed: bool,
 }
 
 #[derive(Clone, Default)]
-pub struct Names {
+pub struct Namespace {
     cur: BTreeMap<Key, Node>,
     base: BTreeMap<Key, Node>,
-    since: Vec<NameOp>,
+    unsynced_ops: Vec<NameOp>,
 }
 
 fn error(kind: io::ErrorKind, path: &Path) -> io::Error {
@@ -57,7 +57,7 @@ fn parts(path: &Path) -> io::Result<Vec<String>> {
     Ok(parts)
 }
 
-impl Names {
+impl Namespace {
     pub fn lookup(&self, path: &Path) -> io::Result<Node> {
         let mut node = Node::Dir(ROOT);
         for part in parts(path)? {
@@ -91,7 +91,7 @@ impl Names {
     fn apply(&mut self, seq: u64, sets: Vec<(Key, Option<Node>)>) {
         set(&mut self.cur, &sets);
         let unsynced = sets.iter().map(|(key, _)| key.0).collect();
-        self.since.push(NameOp { seq, sets, unsynced, forsaken: false });
+        self.unsynced_ops.push(NameOp { seq, sets, unsynced, sync_failed: false });
     }
 
     pub fn create(&mut self, seq: u64, path: &Path, node: Node) -> io::Result<()> {
@@ -130,8 +130,8 @@ impl Names {
             (_, None) | (Node::File(_), Some(Node::File(_))) => {}
             (Node::File(_), Some(Node::Dir(_))) => return Err(error(io::ErrorKind::IsADirectory, to)),
             (Node::Dir(_), Some(Node::File(_))) => return Err(error(io::ErrorKind::NotADirectory, to)),
-            (Node::Dir(_), Some(Node::Dir(there))) => {
-                if self.children(*there).next().is_some() {
+            (Node::Dir(_), Some(Node::Dir(target))) => {
+                if self.children(*target).next().is_some() {
                     return Err(error(io::ErrorKind::DirectoryNotEmpty, to));
                 }
             }
@@ -150,12 +150,12 @@ impl Names {
 
     /// Makes every entry in `dir` durable, along with the operations it depends on.
     pub fn sync(&mut self, dir: DirId) {
-        for op in self.since.iter_mut().filter(|op| !op.forsaken) {
+        for op in self.unsynced_ops.iter_mut().filter(|op| !op.sync_failed) {
             op.unsynced.remove(&dir);
         }
         let mut needed: BTreeSet<&Key> = BTreeSet::new();
-        let mut durable = vec![false; self.since.len()];
-        for (i, op) in self.since.iter().enumerate().rev() {
+        let mut durable = vec![false; self.unsynced_ops.len()];
+        for (i, op) in self.unsynced_ops.iter().enumerate().rev() {
             if op.unsynced.is_empty() || op.sets.iter().any(|(key, _)| needed.contains(key)) {
                 durable[i] = true;
                 needed.extend(op.sets.iter().map(|(key, _)| key));
@@ -163,7 +163,7 @@ impl Names {
         }
         let mut i = 0;
         let base = &mut self.base;
-        self.since.retain(|op| {
+        self.unsynced_ops.retain(|op| {
             i += 1;
             if durable[i - 1] {
                 set(base, &op.sets);
@@ -173,14 +173,14 @@ impl Names {
     }
 
     /// Makes every entry durable.
-    pub fn settle(&mut self) {
-        self.since.clear();
+    pub fn sync_all(&mut self) {
+        self.unsynced_ops.clear();
         self.base = self.cur.clone();
     }
 
     pub fn sync_failed(&mut self, dir: DirId) {
-        for op in self.since.iter_mut().filter(|op| op.unsynced.contains(&dir)) {
-            op.forsaken = true;
+        for op in self.unsynced_ops.iter_mut().filter(|op| op.unsynced.contains(&dir)) {
+            op.sync_failed = true;
         }
     }
 
@@ -188,11 +188,11 @@ impl Names {
     pub fn crash(&mut self, damage: &mut Damage) {
         let style = damage.style_of_file();
         let rng = &mut damage.rng;
-        let since = std::mem::take(&mut self.since);
-        let any_subset = matches!(style, Style::Sectors);
-        let mut prefix = style.prefix(rng, since.iter().map(|op| op.seq));
+        let unsynced_ops = std::mem::take(&mut self.unsynced_ops);
+        let any_subset = matches!(style, DamageStyle::Sectors);
+        let mut prefix = style.prefix(rng, unsynced_ops.iter().map(|op| op.seq));
         let mut lost: BTreeSet<Key> = BTreeSet::new();
-        for op in since {
+        for op in unsynced_ops {
             let keeps = match any_subset {
                 true => rng.coin(),
                 false => prefix > 0,
@@ -224,7 +224,7 @@ impl Names {
     }
 
     /// The number of hard links to a file.
-    pub fn names_of(&self, ino: Ino) -> u64 {
+    pub fn link_count(&self, ino: Ino) -> u64 {
         files(self.cur.values()).filter(|other| *other == ino).count() as u64
     }
 
@@ -235,7 +235,7 @@ impl Names {
 
     /// The files that are linked now or may be after a crash.
     pub fn reachable(&self) -> BTreeSet<Ino> {
-        let set_to = self.since.iter().flat_map(|op| op.sets.iter().filter_map(|s| s.1.as_ref()));
+        let set_to = self.unsynced_ops.iter().flat_map(|op| op.sets.iter().filter_map(|s| s.1.as_ref()));
         files(self.cur.values().chain(self.base.values()).chain(set_to)).collect()
     }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::core::message_of;
+use crate::core::panic_message;
 
 /// The environment variable that selects a test's seeds: a range such as `100..2000`, or a single
 /// seed.
@@ -16,13 +16,13 @@ pub const SEEDS_VARIABLE: &str = "SIM_SEEDS";
 
 /// The seeds from [`SEEDS_VARIABLE`], or `default` if it is unset. During a replay, only the
 /// replayed seed.
-pub fn seeds_asked(usual: Range<u64>) -> Range<u64> {
+pub fn seeds_from_env(default: Range<u64>) -> Range<u64> {
     if let Ok(replay) = std::env::var(super::REPLAY_VARIABLE)
-        && let Some((seed, _)) = super::deaths::parse(&replay)
+        && let Some((seed, _)) = super::crash_chain::parse(&replay)
     {
         return seed..seed + 1;
     }
-    let Ok(text) = std::env::var(SEEDS_VARIABLE) else { return usual };
+    let Ok(text) = std::env::var(SEEDS_VARIABLE) else { return default };
     parse_seeds(&text).unwrap_or_else(|| panic!("{SEEDS_VARIABLE}={text} is neither a seed nor a range like 0..100"))
 }
 
@@ -59,7 +59,7 @@ pub fn run_seeds<T: Send>(
             if seed >= seeds.end || done.lock().1.len() >= failures_max {
                 return;
             }
-            let result = catch_unwind(|| run(seed)).unwrap_or_else(|panic| Err(message_of(&*panic)));
+            let result = catch_unwind(|| run(seed)).unwrap_or_else(|panic| Err(panic_message(&*panic)));
             let mut done = done.lock();
             match result {
                 Ok(value) => drop(done.0.insert(seed, value)),

@@ -10,20 +10,20 @@ const SEEDS: std::ops::Range<u64> = 0..60;
 fn outcomes<T: Ord>(
     kind: CrashKind,
     prepare: impl Fn(&Sim),
-    look: impl Fn(&mut Disk) -> T,
+    inspect: impl Fn(&mut Disk) -> T,
 ) -> std::collections::BTreeSet<T> {
     SEEDS
         .map(|seed| {
             let sim = Sim::new(seed);
             prepare(&sim);
             sim.crash_with(kind, seed);
-            sim.disk(&look)
+            sim.disk(&inspect)
         })
         .collect()
 }
 
 /// The first byte of each block of the file, or `None` if the file is gone.
-fn firsts(disk: &mut Disk, path: &str) -> Option<Vec<u8>> {
+fn first_bytes(disk: &mut Disk, path: &str) -> Option<Vec<u8>> {
     disk.read(path).ok().map(|bytes| bytes.iter().step_by(BLOCK).copied().collect())
 }
 
@@ -45,15 +45,15 @@ fn unsynced_bytes_may_vanish_each_block_on_its_own_and_synced_bytes_never() {
         file.sync_data_blocking().unwrap();
         file.write_blocking(0, &buf(2, 2)).unwrap();
     };
-    let seen = outcomes(CrashKind::Machine, prepare, |disk| firsts(disk, "a").unwrap());
+    let seen = outcomes(CrashKind::Machine, prepare, |disk| first_bytes(disk, "a").unwrap());
     let all: Vec<Vec<u8>> = vec![vec![1, 1], vec![1, 2], vec![2, 1], vec![2, 2]];
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), all);
-    let seen = outcomes(CrashKind::Process, prepare, |disk| firsts(disk, "a").unwrap());
+    let seen = outcomes(CrashKind::Process, prepare, |disk| first_bytes(disk, "a").unwrap());
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), [[2, 2]], "a killed process loses nothing it wrote");
 }
 
 #[test]
-fn what_is_left_after_a_crash_is_durable() {
+fn data_that_survives_a_crash_is_durable() {
     for seed in SEEDS {
         let sim = Sim::new(seed);
         create(&sim.host().fs(), "a").write_blocking(0, &buf(2, 3)).unwrap();
@@ -69,9 +69,9 @@ fn after_a_killed_process_the_unsynced_is_still_unsynced() {
     let prepare = |sim: &Sim| {
         create(&sim.host().fs(), "a").write_blocking(0, &buf(1, 1)).unwrap();
         sim.crash(CrashKind::Process);
-        assert_eq!(sim.disk(|disk| firsts(disk, "a")), Some(vec![1]));
+        assert_eq!(sim.disk(|disk| first_bytes(disk, "a")), Some(vec![1]));
     };
-    let seen = outcomes(CrashKind::Machine, prepare, |disk| firsts(disk, "a"));
+    let seen = outcomes(CrashKind::Machine, prepare, |disk| first_bytes(disk, "a"));
     assert!(seen.contains(&Some(vec![])) && seen.contains(&Some(vec![1])), "{seen:?}");
 }
 
@@ -95,7 +95,7 @@ fn a_sync_covers_only_writes_that_had_returned_when_it_began() {
         })
         .unwrap();
         sim.crash_with(CrashKind::Machine, seed);
-        sim.disk(|disk| firsts(disk, "a").unwrap()[0])
+        sim.disk(|disk| first_bytes(disk, "a").unwrap()[0])
     };
     assert!(SEEDS.map(|seed| run(seed, true)).all(|byte| byte == 2));
     assert!(SEEDS.map(|seed| run(seed, false)).any(|byte| byte == 1), "a sync that began too early was trusted");
@@ -109,7 +109,7 @@ fn a_durable_write_says_nothing_of_earlier_writes() {
         file.write_blocking(0, &buf(2, 1)).unwrap();
         file.write_durable_blocking(BLOCK as u64, &buf(3, 1)).unwrap();
     };
-    let seen = outcomes(CrashKind::Machine, prepare, |disk| firsts(disk, "a").unwrap());
+    let seen = outcomes(CrashKind::Machine, prepare, |disk| first_bytes(disk, "a").unwrap());
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), [[1, 3, 1], [2, 3, 1]]);
 }
 
@@ -177,7 +177,7 @@ fn a_directory_that_was_not_synced_takes_its_synced_files_with_it() {
 }
 
 #[test]
-fn a_rename_is_whole_or_not_at_all_and_may_outrun_the_content() {
+fn a_rename_is_atomic_and_may_be_durable_before_the_content() {
     let prepare = |sim: &Sim| {
         let fs = sim.host().fs();
         let old = fs.open(Path::new("a"), OpenMode::CreateNew).unwrap();
@@ -224,7 +224,7 @@ fn a_removed_file_may_come_back_with_its_content() {
         create(&fs, "a").write_durable_blocking(0, &buf(7, 1)).unwrap();
         fs.remove_file(Path::new("a")).unwrap();
     };
-    let seen = outcomes(CrashKind::Machine, prepare, |disk| firsts(disk, "a"));
+    let seen = outcomes(CrashKind::Machine, prepare, |disk| first_bytes(disk, "a"));
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), [None, Some(vec![7])]);
 }
 
@@ -236,14 +236,14 @@ fn lengths_are_kept_apart_from_content() {
         file.allocate(3 * BLOCK as u64).unwrap();
         file.write_blocking(BLOCK as u64, &buf(2, 2)).unwrap();
     };
-    let seen = outcomes(CrashKind::Machine, prepare, |disk| firsts(disk, "a").unwrap());
+    let seen = outcomes(CrashKind::Machine, prepare, |disk| first_bytes(disk, "a").unwrap());
     assert!(seen.contains(&vec![1]), "{seen:?}");
     assert!(seen.contains(&vec![1, 0, 0]), "{seen:?}");
     assert!(seen.contains(&vec![1, 2, 2]), "{seen:?}");
 }
 
 #[test]
-fn a_cut_and_what_was_there_before_it_do_not_mix() {
+fn truncated_data_does_not_mix_with_later_writes() {
     let prepare = |sim: &Sim| {
         let file = create(&sim.host().fs(), "a");
         file.write_durable_blocking(0, &buf(1, 2)).unwrap();
@@ -255,18 +255,18 @@ fn a_cut_and_what_was_there_before_it_do_not_mix() {
         let old = second.iter().filter(|b| **b == 1).count();
         assert!(old == 0 || old == BLOCK, "{old} bytes from before the truncation among new ones");
     }
-    let seen = outcomes(CrashKind::Machine, prepare, |disk| firsts(disk, "a").unwrap());
+    let seen = outcomes(CrashKind::Machine, prepare, |disk| first_bytes(disk, "a").unwrap());
     assert!(seen.contains(&vec![1]) && seen.contains(&vec![1, 1]) && seen.contains(&vec![1, 2]), "{seen:?}");
     let settled = |sim: &Sim| {
         prepare(sim);
         sim.host().fs().open(Path::new("a"), OpenMode::Direct).unwrap().sync_data_blocking().unwrap();
     };
-    let seen = outcomes(CrashKind::Machine, settled, |disk| firsts(disk, "a").unwrap());
+    let seen = outcomes(CrashKind::Machine, settled, |disk| first_bytes(disk, "a").unwrap());
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), [[1, 2]]);
 }
 
 #[test]
-fn region_pages_may_be_old_after_the_machine_and_never_after_the_process() {
+fn region_pages_may_be_stale_after_a_machine_crash_but_not_a_process_crash() {
     let prepare = |sim: &Sim| {
         let fs = sim.host().fs();
         let region = fs.shared_region(Path::new("r"), 2 * BLOCK).unwrap();
@@ -280,16 +280,16 @@ fn region_pages_may_be_old_after_the_machine_and_never_after_the_process() {
             sim.block_on(sim.executor("x").yield_now()).unwrap();
         }
     };
-    let seen = outcomes(CrashKind::Process, prepare, |disk| firsts(disk, "r").unwrap());
+    let seen = outcomes(CrashKind::Process, prepare, |disk| first_bytes(disk, "r").unwrap());
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), [[2, 2]]);
-    let seen = outcomes(CrashKind::Machine, prepare, |disk| firsts(disk, "r").unwrap());
+    let seen = outcomes(CrashKind::Machine, prepare, |disk| first_bytes(disk, "r").unwrap());
     for expected in [[0, 0], [2, 2], [1, 2], [2, 0]] {
         assert!(seen.contains(expected.as_slice()), "{expected:?} missing in {seen:?}");
     }
 }
 
 #[test]
-fn a_region_is_found_again_by_the_next_life() {
+fn a_region_survives_into_the_next_epoch() {
     let sim = Sim::new(1);
     let region = sim.host().fs().shared_region(Path::new("r"), BLOCK).unwrap();
     let mut slots = region.take_slots(1);
@@ -301,7 +301,7 @@ fn a_region_is_found_again_by_the_next_life() {
 }
 
 #[test]
-fn the_handles_of_a_dead_life_do_nothing() {
+fn handles_from_a_crashed_epoch_have_no_effect() {
     let sim = Sim::new(2);
     let (host, fs) = (sim.host(), sim.host().fs());
     let file = create(&fs, "a");
@@ -330,7 +330,7 @@ fn the_handles_of_a_dead_life_do_nothing() {
 }
 
 #[test]
-fn a_run_dies_at_once_at_its_point_and_later_code_of_the_step_does_not_run() {
+fn a_crash_point_stops_the_current_step_immediately() {
     let sim = Sim::new(3);
     let fs = sim.host().fs();
     let file = create(&fs, "a");
@@ -348,17 +348,17 @@ fn a_run_dies_at_once_at_its_point_and_later_code_of_the_step_does_not_run() {
     assert_eq!((point.kind, *phase), (OpKind::WriteDurable, Phase::After));
     assert_eq!(acknowledged.get(), 1, "the second write took effect and was not acknowledged");
     sim.crash(CrashKind::Machine);
-    assert_eq!(sim.disk(|disk| firsts(disk, "a")), Some(vec![1]));
+    assert_eq!(sim.disk(|disk| first_bytes(disk, "a")), Some(vec![1]));
 }
 
 #[test]
-fn every_change_of_the_disk_is_a_point_to_die_at() {
+fn every_disk_change_is_a_crash_point() {
     let sim = Sim::new(4);
     let kinds = Rc::new(RefCell::new(Vec::new()));
-    let noted = Rc::clone(&kinds);
-    sim.watch_points(move |point, phase, _| {
+    let recorded = Rc::clone(&kinds);
+    sim.on_crash_point(move |point, phase, _| {
         if phase == Phase::Before {
-            noted.borrow_mut().push(point.kind);
+            recorded.borrow_mut().push(point.kind);
         }
     });
     let fs = sim.host().fs();
@@ -399,7 +399,7 @@ impl Drop for Handle {
 }
 
 #[test]
-fn destructors_of_a_dead_life_neither_hang_nor_change_anything() {
+fn destructors_after_a_crash_neither_hang_nor_change_anything() {
     let dropped = Rc::new(std::cell::Cell::new(0));
     for (stopped, by) in ["crash", "deadlock", "panic", "none"].into_iter().enumerate() {
         let sim = Sim::new(stopped as u64);
@@ -409,7 +409,7 @@ fn destructors_of_a_dead_life_neither_hang_nor_change_anything() {
         let thread = host.start_shard(corering_base::ids::ShardId(0), None, main).unwrap();
         let handle = Handle { fs: host.fs(), thread, slots: region.take_slots(1), dropped: Rc::clone(&dropped) };
         let executor = sim.executor("x");
-        let life = async move {
+        let scenario = async move {
             let mut handle = handle;
             handle.slots[0].fill(1);
             executor.yield_now().await;
@@ -423,7 +423,7 @@ fn destructors_of_a_dead_life_neither_hang_nor_change_anything() {
         if by == "crash" {
             sim.crash_at(2, Phase::Before);
         }
-        let ended = sim.block_on(life);
+        let ended = sim.block_on(scenario);
         assert_eq!(ended.is_ok(), by == "none", "{by}");
         assert_eq!(dropped.get(), 1 + stopped as u32, "{by}");
         sim.crash(CrashKind::Process);

@@ -5,7 +5,7 @@ use corering_runtime::IoOp;
 
 use super::*;
 
-fn with_fault(seed: u64, fault: Fault, when: When) -> (Sim, Arc<dyn File>) {
+fn with_fault(seed: u64, fault: Fault, when: Trigger) -> (Sim, Arc<dyn File>) {
     let sim = Sim::new(seed);
     let file = create(&sim.host().fs(), "a");
     file.write_durable_blocking(0, &buf(1, 4)).unwrap();
@@ -23,33 +23,33 @@ fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> Option<i32> {
 
 #[test]
 fn a_failed_read_or_write_is_eio_and_the_next_one_works() {
-    let (sim, file) = with_fault(1, Fault::ReadError, When::Nth(0));
+    let (sim, file) = with_fault(1, Fault::ReadError, Trigger::Nth(0));
     let mut block = buf(0, 1);
     assert_eq!(errno(file.read_blocking(0, &mut block)), Some(libc::EIO));
     assert_eq!(file.read_blocking(0, &mut block).unwrap(), BLOCK);
     assert_eq!(sim.counters().fault(Fault::ReadError), 1);
-    let (sim, file) = with_fault(1, Fault::WriteError, When::Nth(0));
+    let (sim, file) = with_fault(1, Fault::WriteError, Trigger::Nth(0));
     assert_eq!(errno(file.write_blocking(0, &buf(2, 4))), Some(libc::EIO));
     let after = bytes(&sim);
     assert!(after.contains(&1) && after.contains(&2), "a failed write was partly applied");
 }
 
 #[test]
-fn other_files_are_not_struck() {
-    let (sim, _) = with_fault(1, Fault::WriteError, When::From(0));
+fn other_files_are_not_affected() {
+    let (sim, _) = with_fault(1, Fault::WriteError, Trigger::From(0));
     create(&sim.host().fs(), "b").write_blocking(0, &buf(2, 1)).unwrap();
 }
 
 #[test]
 fn a_lost_write_reports_success() {
-    let (sim, file) = with_fault(2, Fault::LostWrite, When::Nth(0));
+    let (sim, file) = with_fault(2, Fault::LostWrite, Trigger::Nth(0));
     file.write_durable_blocking(0, &buf(2, 1)).unwrap();
     assert_eq!(bytes(&sim), vec![1; 4 * BLOCK]);
 }
 
 #[test]
 fn a_misdirected_write_is_at_another_block() {
-    let (sim, file) = with_fault(3, Fault::MisdirectedWrite, When::Nth(0));
+    let (sim, file) = with_fault(3, Fault::MisdirectedWrite, Trigger::Nth(0));
     file.write_blocking(0, &buf(2, 1)).unwrap();
     let blocks: Vec<u8> = bytes(&sim).iter().step_by(BLOCK).copied().collect();
     assert_eq!(blocks[0], 1);
@@ -57,8 +57,8 @@ fn a_misdirected_write_is_at_another_block() {
 }
 
 #[test]
-fn rot_flips_one_bit_for_good_and_maps_show_it() {
-    let (sim, file) = with_fault(4, Fault::BitRot, When::Nth(0));
+fn bit_rot_flips_one_bit_permanently_and_mappings_show_it() {
+    let (sim, file) = with_fault(4, Fault::BitRot, Trigger::Nth(0));
     let mut all = buf(0, 4);
     file.read_blocking(0, &mut all).unwrap();
     let flipped: u32 = all.iter().map(|b| (b ^ 1).count_ones()).sum();
@@ -69,10 +69,10 @@ fn rot_flips_one_bit_for_good_and_maps_show_it() {
 }
 
 #[test]
-fn a_failed_sync_cannot_be_made_good_by_another() {
+fn retrying_a_failed_sync_does_not_make_data_durable() {
     let mut lost = 0;
     for seed in 0..40 {
-        let (sim, file) = with_fault(seed, Fault::SyncError, When::Nth(0));
+        let (sim, file) = with_fault(seed, Fault::SyncError, Trigger::Nth(0));
         file.write_blocking(0, &buf(2, 1)).unwrap();
         assert_eq!(errno(file.sync_data_blocking()), Some(libc::EIO));
         file.sync_data_blocking().expect("the kernel reports an error once");
@@ -84,11 +84,11 @@ fn a_failed_sync_cannot_be_made_good_by_another() {
 }
 
 #[test]
-fn a_failed_sync_of_a_directory_cannot_be_made_good_either() {
+fn retrying_a_failed_directory_sync_does_not_make_names_durable() {
     let mut lost = 0;
     for seed in 0..40 {
         let sim = Sim::new(seed);
-        sim.set_faults(Faults::new([FaultRule::new("", Fault::SyncDirError, When::Nth(0))]));
+        sim.set_faults(Faults::new([FaultRule::new("", Fault::SyncDirError, Trigger::Nth(0))]));
         let fs = sim.host().fs();
         fs.open(Path::new("a"), OpenMode::CreateNew).unwrap();
         assert_eq!(errno(fs.sync_dir(Path::new(""))), Some(libc::EIO));
@@ -100,15 +100,15 @@ fn a_failed_sync_of_a_directory_cannot_be_made_good_either() {
 }
 
 #[test]
-fn short_transfers_say_how_short() {
-    let (sim, file) = with_fault(5, Fault::ShortWrite, When::From(0));
+fn short_transfers_report_their_length() {
+    let (sim, file) = with_fault(5, Fault::ShortWrite, Trigger::From(0));
     let executor = sim.executor("x");
     let done = sim.block_on(executor.io(&file, IoOp::Write { offset: 0, buf: buf(2, 2) })).unwrap();
     let n = done.result.unwrap();
     assert!(n < 2 * BLOCK && n.is_multiple_of(512));
     assert_eq!(bytes(&sim).iter().filter(|b| **b == 2).count(), n);
     assert_eq!(file.write_blocking(0, &buf(2, 2)).unwrap_err().kind(), std::io::ErrorKind::WriteZero);
-    let (sim, file) = with_fault(5, Fault::ShortRead, When::From(0));
+    let (sim, file) = with_fault(5, Fault::ShortRead, Trigger::From(0));
     let executor = sim.executor("x");
     let done = sim.block_on(executor.io(&file, IoOp::Read { offset: 0, buf: buf(0, 2) })).unwrap();
     assert!(done.result.unwrap() < 2 * BLOCK);
@@ -117,18 +117,18 @@ fn short_transfers_say_how_short() {
 #[test]
 fn a_slow_disk_takes_longer() {
     let time = |rules: Vec<FaultRule>| {
-        let (sim, file) = with_fault(6, Fault::Slow, When::Nth(u64::MAX));
+        let (sim, file) = with_fault(6, Fault::Slow, Trigger::Nth(u64::MAX));
         sim.set_faults(Faults::new(rules));
         let executor = sim.executor("x");
         sim.block_on(executor.io(&file, IoOp::SyncData)).unwrap();
         sim.now_ns()
     };
-    let slow = vec![FaultRule::new("a", Fault::Slow, When::From(0))];
+    let slow = vec![FaultRule::new("a", Fault::Slow, Trigger::From(0))];
     assert!(time(slow) > 5 * time(Vec::new()));
 }
 
 #[test]
-fn a_full_disk_says_so_and_room_can_be_made() {
+fn a_full_disk_returns_enospc_until_space_is_freed() {
     let sim = Sim::new(7);
     sim.set_capacity(Some(8 * BLOCK as u64));
     let fs = sim.host().fs();
@@ -147,8 +147,8 @@ fn a_full_disk_says_so_and_room_can_be_made() {
 }
 
 #[test]
-fn swapped_blocks_and_flipped_bits_are_at_the_harness_hands() {
-    let (sim, _) = with_fault(8, Fault::Slow, When::Nth(0));
+fn a_harness_can_swap_blocks_and_flip_bits() {
+    let (sim, _) = with_fault(8, Fault::Slow, Trigger::Nth(0));
     create(&sim.host().fs(), "b").write_durable_blocking(0, &buf(9, 1)).unwrap();
     sim.disk(|disk| {
         disk.swap_blocks((Path::new("a"), 1), (Path::new("b"), 0)).unwrap();
@@ -161,7 +161,7 @@ fn swapped_blocks_and_flipped_bits_are_at_the_harness_hands() {
 
 #[test]
 #[should_panic(expected = "not a multiple of 4096")]
-fn a_misaligned_direct_transfer_is_our_mistake() {
+fn a_misaligned_direct_transfer_panics() {
     let sim = Sim::new(9);
     let file = create(&sim.host().fs(), "a");
     let _ = file.write_blocking(512, &buf(1, 1));
@@ -169,7 +169,7 @@ fn a_misaligned_direct_transfer_is_our_mistake() {
 
 #[test]
 #[should_panic(expected = "opened for reading")]
-fn a_write_to_a_file_opened_for_reading_is_our_mistake() {
+fn a_write_to_a_read_only_file_panics() {
     let sim = Sim::new(9);
     let fs = sim.host().fs();
     create(&fs, "a");
@@ -178,36 +178,36 @@ fn a_write_to_a_file_opened_for_reading_is_our_mistake() {
 
 #[test]
 fn each_seed_draws_its_own_mix_from_a_table() {
-    let row = |kind, files, fault| FaultRow { kind, files, fault, chance: 500_000, why_we_survive: "" };
+    let row = |kind, files, fault| FaultRow { kind, files, fault, probability_ppm: 500_000, why_we_survive: "" };
     let rows = [row("log", "a", Fault::WriteError), row("log", "a", Fault::Slow), row("other", "b", Fault::LostWrite)];
     let mut mixes = std::collections::BTreeSet::new();
-    let mut struck = Counters::default();
+    let mut totals = Counters::default();
     for seed in 0..60 {
         let faults = faults::draw(&rows, &mut Rng::new(seed));
         mixes.insert(format!("{faults:?}"));
-        let (sim, file) = with_fault(seed, Fault::Slow, When::Nth(u64::MAX));
+        let (sim, file) = with_fault(seed, Fault::Slow, Trigger::Nth(u64::MAX));
         sim.set_faults(faults);
         for _ in 0..8 {
             let _ = file.write_blocking(0, &buf(2, 1));
         }
-        struck.absorb(&sim.counters());
+        totals.merge(&sim.counters());
         assert_eq!(sim.counters().fault(Fault::LostWrite), 0, "the row names another file");
     }
     assert!(mixes.len() > 20, "{} mixes", mixes.len());
-    assert!(struck.fault(Fault::WriteError) > 10 && struck.fault(Fault::Slow) > 10, "{struck}");
+    assert!(totals.fault(Fault::WriteError) > 10 && totals.fault(Fault::Slow) > 10, "{totals}");
 }
 
 #[test]
 fn faults_can_be_switched_off_for_a_while() {
-    let (sim, file) = with_fault(10, Fault::WriteError, When::From(0));
-    sim.faults_enabled(false);
+    let (sim, file) = with_fault(10, Fault::WriteError, Trigger::From(0));
+    sim.set_faults_enabled(false);
     file.write_blocking(0, &buf(2, 1)).unwrap();
-    sim.faults_enabled(true);
+    sim.set_faults_enabled(true);
     file.write_blocking(0, &buf(2, 1)).unwrap_err();
 }
 
 #[test]
-fn the_wall_clock_jumps_and_the_other_does_not() {
+fn the_wall_clock_jumps_and_the_monotonic_clock_does_not() {
     let sim = Sim::new(11);
     let clock = sim.host().clock();
     let (wall, monotonic) = (clock.wall_ms(), clock.monotonic_ns());

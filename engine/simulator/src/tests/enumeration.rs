@@ -6,7 +6,7 @@
 
 use corering_runtime::{IoOp, LocalFuture};
 
-use super::harness::{Failure, Life, Plan, Summary, enumerate, replay};
+use super::harness::{Failure, RunContext, CrashPlan, Summary, enumerate, replay};
 use super::*;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,7 +15,7 @@ enum Bug {
     JournalNotSynced,
     ClearedBeforeSync,
     NamesNotSynced,
-    AnsweredTooEarly,
+    AcknowledgedTooEarly,
     /// Only a crash during recovery reveals these two.
     RecoveryClearsFirst,
     RecoveryDoesNotSync,
@@ -26,8 +26,8 @@ enum Bug {
 #[derive(Clone, Default, Debug)]
 struct Model {
     ready: bool,
-    tried: u64,
-    answered: u64,
+    attempted: u64,
+    acknowledged: u64,
 }
 
 const RECORD: usize = 1024;
@@ -78,8 +78,8 @@ impl Files {
 }
 
 /// Stops at the first disk error, after which nothing more is acknowledged.
-async fn steps(life: Life<Model>, bug: Bug) -> std::io::Result<()> {
-    let fs = life.host.fs();
+async fn steps(ctx: RunContext<Model>, bug: Bug) -> std::io::Result<()> {
+    let fs = ctx.host.fs();
     let files = Files::open(&fs, OpenMode::CreateNew)?;
     for file in [&files.journal, &files.accounts[0], &files.accounts[1]] {
         file.write_durable_blocking(0, &record(0))?;
@@ -87,27 +87,27 @@ async fn steps(life: Life<Model>, bug: Bug) -> std::io::Result<()> {
     if bug != Bug::NamesNotSynced {
         fs.sync_dir(Path::new(""))?;
     }
-    life.model.borrow_mut().ready = true;
+    ctx.model.borrow_mut().ready = true;
     for n in 1..=3 {
-        life.model.borrow_mut().tried = n;
-        if bug == Bug::AnsweredTooEarly {
-            life.model.borrow_mut().answered = n;
+        ctx.model.borrow_mut().attempted = n;
+        if bug == Bug::AcknowledgedTooEarly {
+            ctx.model.borrow_mut().acknowledged = n;
         }
         match bug {
             Bug::JournalNotSynced => files.journal.write_blocking(0, &record(n))?,
             _ => files.journal.write_durable_blocking(0, &record(n))?,
         }
         let sync = bug != Bug::ClearedBeforeSync;
-        files.apply(&life.executor, n, sync, bug == Bug::SyncIsRetried).await?;
+        files.apply(&ctx.executor, n, sync, bug == Bug::SyncIsRetried).await?;
         files.journal.write_durable_blocking(0, &record(0))?;
-        life.model.borrow_mut().answered = n;
+        ctx.model.borrow_mut().acknowledged = n;
     }
     Ok(())
 }
 
-async fn recover(life: Life<Model>, bug: Bug) -> Result<(), String> {
-    let Model { ready, tried, answered } = *life.model.borrow();
-    let files = match Files::open(&life.host.fs(), OpenMode::ReadWrite) {
+async fn recover(ctx: RunContext<Model>, bug: Bug) -> Result<(), String> {
+    let Model { ready, attempted, acknowledged } = *ctx.model.borrow();
+    let files = match Files::open(&ctx.host.fs(), OpenMode::ReadWrite) {
         Ok(files) => files,
         Err(_) if !ready => return Ok(()),
         Err(e) => return Err(format!("a file is gone: {e}")),
@@ -117,7 +117,7 @@ async fn recover(life: Life<Model>, bug: Bug) -> Result<(), String> {
         if bug == Bug::RecoveryClearsFirst {
             files.journal.write_durable_blocking(0, &record(0)).map_err(text)?;
         }
-        files.apply(&life.executor, n, bug != Bug::RecoveryDoesNotSync, false).await.map_err(text)?;
+        files.apply(&ctx.executor, n, bug != Bug::RecoveryDoesNotSync, false).await.map_err(text)?;
         files.journal.write_durable_blocking(0, &record(0)).map_err(text)?;
     }
     let values = [load(&files.accounts[0])?, load(&files.accounts[1])?];
@@ -125,11 +125,11 @@ async fn recover(life: Life<Model>, bug: Bug) -> Result<(), String> {
         return Ok(());
     }
     match values {
-        [Some(a), Some(b)] if a == b && (answered..=tried).contains(&a) => {
-            life.model.borrow_mut().answered = a;
+        [Some(a), Some(b)] if a == b && (acknowledged..=attempted).contains(&a) => {
+            ctx.model.borrow_mut().acknowledged = a;
             Ok(())
         }
-        other => Err(format!("found {other:?}; acknowledged {answered}, attempted {tried}")),
+        other => Err(format!("found {other:?}; acknowledged {acknowledged}, attempted {attempted}")),
     }
 }
 
@@ -137,34 +137,34 @@ fn run(seed: u64, bug: Bug) -> Result<Summary, Box<Failure>> {
     run_with(seed, bug, bug == Bug::SyncIsRetried, None)
 }
 
-fn run_with(seed: u64, bug: Bug, sync_fails: bool, deaths: Option<&str>) -> Result<Summary, Box<Failure>> {
-    let mut plan = Plan::new("a_planted_bug_is_found", seed);
+fn run_with(seed: u64, bug: Bug, sync_fails: bool, crashes: Option<&str>) -> Result<Summary, Box<Failure>> {
+    let mut plan = CrashPlan::new("a_planted_bug_is_found", seed);
     if sync_fails {
         // Skip the durable write of the setup.
-        plan.faults = Faults::new([FaultRule::new("a", Fault::SyncError, When::Nth(1 + seed % 3))]);
+        plan.faults = Faults::new([FaultRule::new("a", Fault::SyncError, Trigger::Nth(1 + seed % 3))]);
     }
-    let scenario = move |life: Life<Model>| -> LocalFuture<'static, Result<(), String>> {
+    let scenario = move |ctx: RunContext<Model>| -> LocalFuture<'static, Result<(), String>> {
         Box::pin(async move {
-            match steps(life, bug).await {
+            match steps(ctx, bug).await {
                 Err(e) if !sync_fails => Err(e.to_string()),
                 Ok(()) | Err(_) => Ok(()),
             }
         })
     };
-    let check = move |life: Life<Model>| -> LocalFuture<'static, Result<(), String>> { Box::pin(recover(life, bug)) };
-    match deaths {
+    let check = move |ctx: RunContext<Model>| -> LocalFuture<'static, Result<(), String>> { Box::pin(recover(ctx, bug)) };
+    match crashes {
         None => enumerate(&plan, Model::default(), scenario, check),
-        Some(deaths) => replay(&plan, deaths, Model::default(), scenario, check),
+        Some(crashes) => replay(&plan, crashes, Model::default(), scenario, check),
     }
 }
 
 #[test]
-fn the_right_protocol_survives_every_death() {
+fn the_correct_protocol_survives_every_crash() {
     let mut total = Summary::default();
     for seed in 0..10 {
         let summary = run(seed, Bug::None).unwrap_or_else(|failure| panic!("{failure}"));
         assert_eq!(summary, run(seed, Bug::None).unwrap(), "seed {seed}");
-        total.absorb(&summary);
+        total.merge(&summary);
     }
     assert!(total.recoveries[2] > 500, "{total}");
     for seed in 0..10 {
@@ -179,7 +179,7 @@ fn a_planted_bug_is_found() {
         Bug::JournalNotSynced,
         Bug::ClearedBeforeSync,
         Bug::NamesNotSynced,
-        Bug::AnsweredTooEarly,
+        Bug::AcknowledgedTooEarly,
         Bug::RecoveryClearsFirst,
         Bug::RecoveryDoesNotSync,
         Bug::SyncIsRetried,
@@ -193,15 +193,15 @@ fn a_planted_bug_is_found() {
         assert_eq!(replayed, failure, "{bug:?}: replaying its crashes leads to the same failure");
         assert!(failure.to_string().contains("SIM_REPLAY="), "{failure}");
         if matches!(bug, Bug::RecoveryClearsFirst | Bug::RecoveryDoesNotSync) {
-            assert!(failure.deaths.len() > 1, "{bug:?} needs a crash during recovery: {failure}");
+            assert!(failure.crashes.len() > 1, "{bug:?} needs a crash during recovery: {failure}");
         }
     }
 }
 
 #[test]
-fn a_scenario_that_fails_alive_is_reported_without_a_death() {
-    let plan = Plan::new("x", 3);
-    let stuck = |_: Life<()>| -> LocalFuture<'static, Result<(), String>> { Box::pin(std::future::pending()) };
+fn a_scenario_that_fails_by_itself_is_reported_without_a_crash() {
+    let plan = CrashPlan::new("x", 3);
+    let stuck = |_: RunContext<()>| -> LocalFuture<'static, Result<(), String>> { Box::pin(std::future::pending()) };
     let failure = enumerate(&plan, (), stuck, stuck).unwrap_err();
     assert_eq!(failure.replay(), "3");
     assert!(failure.message.contains("deadlock"), "{failure}");
@@ -219,14 +219,14 @@ fn seeds_are_run_on_threads_and_their_results_do_not_depend_on_them() {
         }
     };
     let one = harness::run_seeds(0..40, 1, usize::MAX, run, |_, _| ());
-    let told = parking_lot::Mutex::new(Vec::new());
-    let three = harness::run_seeds(0..40, 3, usize::MAX, run, |done, _| told.lock().push(done));
+    let reported = parking_lot::Mutex::new(Vec::new());
+    let three = harness::run_seeds(0..40, 3, usize::MAX, run, |done, _| reported.lock().push(done));
     assert_eq!(one, three);
     let failed: Vec<_> = one.1.iter().map(|f| (f.seed, f.message.as_str())).collect();
     assert_eq!(failed, [(13, "bad luck"), (17, "worse luck")]);
-    let mut told = told.into_inner();
-    told.sort_unstable();
-    assert_eq!(told, (1..=40).collect::<Vec<u64>>());
+    let mut reported = reported.into_inner();
+    reported.sort_unstable();
+    assert_eq!(reported, (1..=40).collect::<Vec<u64>>());
     let (_, first) = harness::run_seeds(0..40, 1, 1, run, |_, _| ());
     assert_eq!(first.len(), 1);
 }

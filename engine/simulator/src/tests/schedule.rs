@@ -47,7 +47,7 @@ fn busy_run(seed: u64) -> (u64, Counters, Vec<String>) {
 }
 
 #[test]
-fn the_same_seed_does_the_same_and_others_do_something_else() {
+fn runs_are_deterministic_per_seed_and_differ_between_seeds() {
     let mut hashes = std::collections::BTreeSet::new();
     let mut orders = std::collections::BTreeSet::new();
     for seed in 0..20 {
@@ -109,7 +109,7 @@ fn a_dropped_timer_does_not_keep_the_run_alive() {
 }
 
 #[test]
-fn a_deadlock_names_who_waits() {
+fn a_deadlock_report_names_the_waiting_tasks() {
     let sim = Sim::new(3);
     sim.spawn("the stuck one", std::future::pending::<()>());
     let stop = sim.block_on(std::future::pending::<()>()).unwrap_err();
@@ -207,7 +207,7 @@ fn a_woken_task_may_be_woken_by_another_thread() {
 
 #[test]
 fn blocking_calls_keep_only_their_own_core_busy() {
-    let config = SimConfig { pace: Pace::Instant, ..SimConfig::of_seed(8) };
+    let config = SimConfig { pace: StepTiming::Instant, ..SimConfig::of_seed(8) };
     let sim = Sim::with(8, config, Disk::new());
     let host = sim.host();
     let fs = host.fs();
@@ -227,11 +227,11 @@ fn blocking_calls_keep_only_their_own_core_busy() {
 }
 
 #[test]
-fn what_is_watched_at_every_step_stops_the_run_when_it_breaks() {
+fn a_violated_step_invariant_stops_the_run() {
     let sim = Sim::new(9);
     let steps = Rc::new(RefCell::new(0));
     let watched = Rc::clone(&steps);
-    sim.watch_steps(move || match *watched.borrow() {
+    sim.check_each_step(move || match *watched.borrow() {
         3 => Err("three is too many".to_string()),
         _ => Ok(()),
     });
@@ -243,7 +243,7 @@ fn what_is_watched_at_every_step_stops_the_run_when_it_breaks() {
         }
     };
     let stop = sim.block_on(counting).unwrap_err();
-    assert!(matches!(&stop, Stop::Broken { message, .. } if message == "three is too many"), "{stop}");
+    assert!(matches!(&stop, Stop::InvariantViolated { message, .. } if message == "three is too many"), "{stop}");
     assert_eq!(*steps.borrow(), 3);
 }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_runtime::peers::{Full, NodeId, Peers};
+use corering_runtime::peers::{SendQueueFull, NodeId, PeerTransport};
 
 use super::*;
 
@@ -21,16 +21,16 @@ fn frame(number: u64) -> Arc<[u8]> {
 struct Pair {
     world: World,
     nodes: [NodeId; 2],
-    here: Arc<dyn Peers>,
-    heard: Rc<RefCell<Vec<(u64, u64)>>>,
+    sender: Arc<dyn PeerTransport>,
+    received: Rc<RefCell<Vec<(u64, u64)>>>,
 }
 
 impl Pair {
     fn new(seed: u64, link: Link) -> Pair {
         let world = World::with(seed, link);
         let nodes = [world.add_machine(), world.add_machine()];
-        let here = world.peers(nodes[0]);
-        let pair = Pair { world, nodes, here, heard: Rc::default() };
+        let sender = world.peers(nodes[0]);
+        let pair = Pair { world, nodes, sender, received: Rc::default() };
         pair.listen();
         pair
     }
@@ -38,23 +38,23 @@ impl Pair {
     /// Starts a process on the second node that records what it receives.
     fn listen(&self) {
         let machine = self.world.machine(self.nodes[1]);
-        let (there, clock, heard) = (self.world.peers(self.nodes[1]), machine.host().clock(), Rc::clone(&self.heard));
+        let (peer, clock, received) = (self.world.peers(self.nodes[1]), machine.host().clock(), Rc::clone(&self.received));
         machine.spawn("listener", async move {
             loop {
-                let number = u64::from_le_bytes(there.receive().await.frame[..].try_into().unwrap());
-                heard.borrow_mut().push((number, clock.monotonic_ns()));
+                let number = u64::from_le_bytes(peer.receive().await.frame[..].try_into().unwrap());
+                received.borrow_mut().push((number, clock.monotonic_ns()));
             }
         });
     }
 
     fn send(&self, numbers: std::ops::Range<u64>) {
-        numbers.for_each(|number| self.here.send(self.nodes[1], frame(number)).unwrap());
+        numbers.for_each(|number| self.sender.send(self.nodes[1], frame(number)).unwrap());
     }
 
     /// Runs for `time` and returns the numbers received since the last call.
-    fn hear(&self, time: Duration) -> Vec<u64> {
+    fn receive_for(&self, time: Duration) -> Vec<u64> {
         self.world.run_for(time).unwrap();
-        self.heard.borrow_mut().drain(..).map(|(number, _)| number).collect()
+        self.received.borrow_mut().drain(..).map(|(number, _)| number).collect()
     }
 }
 
@@ -65,12 +65,12 @@ impl Drop for Pair {
 }
 
 #[test]
-fn one_seed_is_one_course_of_all_machines() {
+fn one_seed_determines_the_run_of_all_nodes() {
     let run = |seed| {
-        let pair = Pair::new(seed, Link { lost: 100_000, twice: 100_000, ..Link::of_seed(seed) });
+        let pair = Pair::new(seed, Link { lost: 100_000, duplicated: 100_000, ..Link::of_seed(seed) });
         pair.send(0..200);
-        let heard = pair.hear(1_000 * MS);
-        (heard, pair.world.carried(), pair.world.trace_hash())
+        let received = pair.receive_for(1_000 * MS);
+        (received, pair.world.network_stats(), pair.world.trace_hash())
     };
     for seed in 0..8 {
         assert_eq!(run(seed), run(seed), "seed {seed}");
@@ -79,70 +79,70 @@ fn one_seed_is_one_course_of_all_machines() {
 }
 
 #[test]
-fn a_calm_network_carries_each_frame_once_in_order() {
-    let pair = Pair::new(1, Link::CALM);
+fn a_fault_free_network_delivers_each_frame_once_in_order() {
+    let pair = Pair::new(1, Link::RELIABLE);
     pair.send(0..100);
-    assert_eq!(pair.hear(MS), (0..100).collect::<Vec<_>>());
+    assert_eq!(pair.receive_for(MS), (0..100).collect::<Vec<_>>());
 }
 
 #[test]
-fn frames_are_lost_doubled_late_and_overtaken_as_the_link_says() {
+fn frames_are_lost_duplicated_delayed_and_reordered_as_configured() {
     let all = |link: Link| {
         let pair = Pair::new(3, link);
         pair.send(0..1_000);
-        (pair.hear(10_000 * MS), pair.world.carried())
+        (pair.receive_for(10_000 * MS), pair.world.network_stats())
     };
-    let (heard, carried) = all(Link { lost: 100_000, ..Link::CALM });
-    assert!(heard.is_sorted() && heard.len() as u64 == 1_000 - carried.lost && (50..200).contains(&carried.lost));
-    let (heard, carried) = all(Link { twice: 100_000, ..Link::CALM });
-    assert!(heard.len() as u64 == 1_000 + carried.twice && (50..200).contains(&carried.twice), "{carried:?}");
-    let (heard, carried) = all(Link { delay_ns: (1_000, 100_000), ..Link::CALM });
-    assert!(heard.len() == 1_000 && !heard.is_sorted() && carried.overtaken > 100, "{carried:?}");
-    let (heard, carried) = all(Link { late_one_in: 100, ..Link::CALM });
-    assert!(heard.len() == 1_000 && (1..1_000).contains(&carried.overtaken), "{carried:?}");
+    let (received, carried) = all(Link { lost: 100_000, ..Link::RELIABLE });
+    assert!(received.is_sorted() && received.len() as u64 == 1_000 - carried.lost && (50..200).contains(&carried.lost));
+    let (received, carried) = all(Link { duplicated: 100_000, ..Link::RELIABLE });
+    assert!(received.len() as u64 == 1_000 + carried.duplicated && (50..200).contains(&carried.duplicated), "{carried:?}");
+    let (received, carried) = all(Link { delay_ns: (1_000, 100_000), ..Link::RELIABLE });
+    assert!(received.len() == 1_000 && !received.is_sorted() && carried.overtaken > 100, "{carried:?}");
+    let (received, carried) = all(Link { late_one_in: 100, ..Link::RELIABLE });
+    assert!(received.len() == 1_000 && (1..1_000).contains(&carried.overtaken), "{carried:?}");
 }
 
 #[test]
-fn a_cut_stops_one_direction_and_what_is_under_way_there() {
-    let pair = Pair::new(1, Link::CALM);
+fn a_partition_blocks_one_direction_and_drops_its_in_flight_frames() {
+    let pair = Pair::new(1, Link::RELIABLE);
     let [a, b] = pair.nodes;
     pair.send(0..1);
-    pair.world.cut(a, b);
+    pair.world.partition(a, b);
     pair.send(1..2);
     let back = pair.world.peers(a);
     // This is a new process on the first node. The second node can still send to it.
-    let there = pair.world.peers(b);
-    there.send(a, frame(7)).unwrap();
-    let heard = pair.world.block_on(async move { back.receive().await }).unwrap();
-    assert_eq!((heard.from, heard.frame), (b, frame(7)));
+    let peer = pair.world.peers(b);
+    peer.send(a, frame(7)).unwrap();
+    let received = pair.world.block_on(async move { back.receive().await }).unwrap();
+    assert_eq!((received.from, received.frame), (b, frame(7)));
     pair.listen();
-    assert_eq!(pair.hear(MS), []);
+    assert_eq!(pair.receive_for(MS), []);
     pair.world.heal();
     pair.world.peers(a).send(b, frame(2)).unwrap();
-    assert_eq!(pair.hear(MS), [2]);
+    assert_eq!(pair.receive_for(MS), [2]);
 }
 
 #[test]
-fn a_paused_machine_does_nothing_while_its_clock_goes_on() {
-    let pair = Pair::new(1, Link::CALM);
+fn a_paused_node_does_nothing_while_its_clock_advances() {
+    let pair = Pair::new(1, Link::RELIABLE);
     pair.world.pause(pair.nodes[1], 500 * MS);
     pair.send(0..3);
-    assert_eq!(pair.hear(499 * MS), []);
+    assert_eq!(pair.receive_for(499 * MS), []);
     pair.world.run_for(2 * MS).unwrap();
-    let heard = pair.heard.borrow().clone();
-    assert_eq!(heard.iter().map(|(number, _)| *number).collect::<Vec<_>>(), [0, 1, 2]);
-    assert!(heard.iter().all(|(_, at)| *at >= 500_000_000), "{heard:?}");
+    let received = pair.received.borrow().clone();
+    assert_eq!(received.iter().map(|(number, _)| *number).collect::<Vec<_>>(), [0, 1, 2]);
+    assert!(received.iter().all(|(_, at)| *at >= 500_000_000), "{received:?}");
 }
 
 #[test]
 fn the_monotonic_clock_of_a_sleeping_machine_stands_still_and_its_wall_clock_does_not() {
-    let pair = Pair::new(1, Link::CALM);
+    let pair = Pair::new(1, Link::RELIABLE);
     pair.world.run_for(10 * MS).unwrap();
     let wall_before = pair.world.machine(pair.nodes[1]).host().clock().wall_ms();
-    pair.world.sleep(pair.nodes[1], 60_000 * MS);
+    pair.world.suspend(pair.nodes[1], 60_000 * MS);
     pair.send(0..1);
     pair.world.run_for(60_001 * MS).unwrap();
-    let (_, at) = pair.heard.borrow()[0];
+    let (_, at) = pair.received.borrow()[0];
     assert!((10_000_000..20_000_000).contains(&at), "{at}");
     let passed = pair.world.machine(pair.nodes[1]).host().clock().wall_ms() - wall_before;
     assert!((60_000..60_020).contains(&passed), "{passed}");
@@ -150,7 +150,7 @@ fn the_monotonic_clock_of_a_sleeping_machine_stands_still_and_its_wall_clock_doe
 
 #[test]
 fn clocks_drift_apart_and_timers_with_them() {
-    let world = World::with(1, Link::CALM);
+    let world = World::with(1, Link::RELIABLE);
     let nodes = [world.add_machine(), world.add_machine()];
     world.drift(nodes[0], 50_000);
     world.drift(nodes[1], -50_000);
@@ -171,8 +171,8 @@ fn clocks_drift_apart_and_timers_with_them() {
 }
 
 #[test]
-fn the_death_of_one_machine_ends_nothing_elsewhere() {
-    let pair = Pair::new(1, Link::CALM);
+fn a_crash_of_one_node_does_not_affect_the_others() {
+    let pair = Pair::new(1, Link::RELIABLE);
     let [a, b] = pair.nodes;
     let kept = pair.world.machine(b).host().fs();
     let file = kept.open(Path::new("kept"), OpenMode::CreateNew).unwrap();
@@ -187,20 +187,20 @@ fn the_death_of_one_machine_ends_nothing_elsewhere() {
         }
     });
     pair.send(0..1);
-    assert_eq!(pair.hear(MS), [0]);
+    assert_eq!(pair.receive_for(MS), [0]);
     pair.world.crash(b, CrashKind::Machine);
     pair.send(1..2);
-    assert_eq!(pair.hear(50 * MS), []);
+    assert_eq!(pair.receive_for(50 * MS), []);
     assert!(ticks.get() >= 40, "{}", ticks.get());
     assert_eq!(pair.world.machine(b).disk(|disk| disk.read("kept").unwrap()), b"kept");
     pair.listen();
     pair.send(2..3);
-    assert_eq!(pair.hear(MS), [2], "frames that arrived while no process listened are lost");
+    assert_eq!(pair.receive_for(MS), [2], "frames that arrived while no process listened are lost");
 }
 
 #[test]
-fn a_machine_dies_where_it_was_told_to_and_the_others_go_on() {
-    let pair = Pair::new(1, Link::CALM);
+fn a_node_crashes_at_its_armed_point_and_the_others_continue() {
+    let pair = Pair::new(1, Link::RELIABLE);
     let machine = pair.world.machine(pair.nodes[1]);
     machine.crash_at(0, Phase::Before);
     let fs = machine.host().fs();
@@ -209,18 +209,18 @@ fn a_machine_dies_where_it_was_told_to_and_the_others_go_on() {
     assert_eq!(stop.machine, Some(pair.nodes[1]));
     assert!(matches!(stop.stop, Stop::Crashed { .. }), "{stop}");
     pair.world.crash(pair.nodes[1], CrashKind::Process);
-    machine.crash_nowhere();
+    machine.clear_crash_point();
     pair.listen();
     pair.send(0..1);
-    assert_eq!(pair.hear(MS), [0]);
+    assert_eq!(pair.receive_for(MS), [0]);
 }
 
 #[test]
-fn a_link_that_is_full_gives_frames_back() {
-    let pair = Pair::new(1, Link { window: 20, ..Link::CALM });
+fn a_full_link_rejects_frames() {
+    let pair = Pair::new(1, Link { window: 20, ..Link::RELIABLE });
     pair.send(0..2);
-    assert_eq!(pair.here.send(pair.nodes[1], frame(2)), Err(Full));
-    assert_eq!(pair.hear(MS), [0, 1]);
+    assert_eq!(pair.sender.send(pair.nodes[1], frame(2)), Err(SendQueueFull));
+    assert_eq!(pair.receive_for(MS), [0, 1]);
     pair.send(3..4);
-    assert_eq!(pair.hear(MS), [3]);
+    assert_eq!(pair.receive_for(MS), [3]);
 }

@@ -27,22 +27,22 @@ impl LocalTime {
     }
 
     /// The first world time at which the machine's clock shows at least `local_ns`.
-    pub fn when(&self, local_ns: u64) -> u64 {
+    pub fn world_time_of(&self, local_ns: u64) -> u64 {
         let missing = u128::from(local_ns.saturating_sub(self.local_ns));
         self.world_ns + u64::try_from((missing * MILLION).div_ceil(u128::from(self.rate))).unwrap_or(u64::MAX / 2)
     }
 
     /// From now on the clock runs fast by `ppm` parts per million, or slow if it is negative.
-    pub fn drift(&mut self, world_ns: u64, fast: i32) {
-        assert!(fast.abs() <= DRIFT_MAX, "a clock drift of {fast} ppm is out of range");
+    pub fn drift(&mut self, world_ns: u64, ppm: i32) {
+        assert!(ppm.abs() <= DRIFT_MAX, "a clock drift of {ppm} ppm is out of range");
         self.local_ns = self.at(world_ns);
         self.world_ns = self.world_ns.max(world_ns);
-        self.rate = 1_000_000_u32.saturating_add_signed(fast);
+        self.rate = 1_000_000_u32.saturating_add_signed(ppm);
     }
 
     /// Stops the clock from now until `until_ns`. Returns by how much that extends any earlier
     /// stop.
-    pub fn stand_still(&mut self, world_ns: u64, until_ns: u64) -> u64 {
+    pub fn stop_until(&mut self, world_ns: u64, until_ns: u64) -> u64 {
         self.local_ns = self.at(world_ns);
         let until_now = self.world_ns.max(world_ns);
         self.world_ns = until_now.max(until_ns);
@@ -60,26 +60,26 @@ mod tests {
         /// Otherwise a timer would fire early, or a machine would be polled repeatedly for
         /// something that is not due yet.
         #[test]
-        fn a_moment_is_the_first_at_which_the_clock_shows_it(
+        fn world_time_of_is_the_first_time_at_which_the_clock_shows_a_value(
             begins in 0u64..1 << 50,
             later in 0u64..1 << 50,
-            fast in -DRIFT_MAX..=DRIFT_MAX,
+            ppm in -DRIFT_MAX..=DRIFT_MAX,
             local in 0u64..1 << 52,
         ) {
             let mut time = LocalTime::starting_at(begins);
-            time.drift(begins + later, fast);
-            let when = time.when(local);
+            time.drift(begins + later, ppm);
+            let when = time.world_time_of(local);
             prop_assert!(time.at(when) >= local);
             prop_assert!(when == begins + later || time.at(when - 1) < local);
         }
     }
 
     #[test]
-    fn a_clock_stands_still_and_goes_on() {
+    fn a_clock_stops_and_resumes() {
         let mut time = LocalTime::starting_at(100);
-        assert_eq!(time.stand_still(150, 1_000), 850);
-        assert_eq!(time.stand_still(200, 900), 0, "the clock is already stopped until then");
+        assert_eq!(time.stop_until(150, 1_000), 850);
+        assert_eq!(time.stop_until(200, 900), 0, "the clock is already stopped until then");
         assert_eq!([100, 150, 999, 1_000, 1_010].map(|at| time.at(at)), [50, 50, 50, 50, 60]);
-        assert_eq!(time.when(51), 1_001);
+        assert_eq!(time.world_time_of(51), 1_001);
     }
 }

@@ -18,9 +18,9 @@ use corering_base::options::{BATCH_BYTES_MAX, Durability};
 use corering_base::pending::Pending;
 use corering_lsm::range::Range;
 use corering_txn::lock::Guard;
-use corering_txn::{TxError, TxLife, TxNumber};
+use corering_txn::{TxError, TxStatus, TxNumber};
 
-use super::commit::{Attempted, Check};
+use super::commit::{PreparedCommit, Validation};
 use super::{Client, Snapshot, WriteOptions};
 use crate::shard::tx::TxWrite;
 
@@ -140,7 +140,7 @@ pub(super) type Key = (Keyspace, Vec<u8>);
 pub struct Transaction {
     client: Client,
     id: TransactionId,
-    life: Arc<TxLife>,
+    status: Arc<TxStatus>,
     options: TransactionOptions,
     begun_ms: u64,
     /// The snapshot, taken at the first read.
@@ -161,8 +161,8 @@ pub struct Transaction {
     next_savepoint: u64,
     guards: Vec<Guard>,
     /// The keys that are locked until the transaction ends, and their shards.
-    kept: BTreeSet<Key>,
-    kept_at: BTreeSet<ShardId>,
+    locked: BTreeSet<Key>,
+    lock_shards: BTreeSet<ShardId>,
     ended: Option<&'static str>,
 }
 
@@ -179,11 +179,11 @@ impl Client {
         let id = TransactionId::new(self.shared.clock.wall_ms().saturating_add(remember_ms), &self.shared.random);
         let begun_ms = self.now_ms();
         let deadline_ms = begun_ms.saturating_add(options.timeout.as_millis().try_into().unwrap_or(u64::MAX));
-        let life = self.shared.transactions.begin(options.again, begun_ms, deadline_ms)?;
+        let status = self.shared.transactions.begin(options.again, begun_ms, deadline_ms)?;
         Ok(Transaction {
             client: self.clone(),
             id,
-            life,
+            status,
             options,
             begun_ms,
             view: None,
@@ -197,8 +197,8 @@ impl Client {
             undo_bytes: 0,
             next_savepoint: 1,
             guards: Vec::new(),
-            kept: BTreeSet::new(),
-            kept_at: BTreeSet::new(),
+            locked: BTreeSet::new(),
+            lock_shards: BTreeSet::new(),
             ended: None,
         })
     }
@@ -212,7 +212,7 @@ impl Transaction {
 
     /// Returns the number to pass as [`TransactionOptions::again`] when retrying.
     pub fn number(&self) -> TxNumber {
-        self.life.number
+        self.status.number
     }
 
     /// Adds a guard: the commit takes effect only if the guard's fencing token holds its lock at
@@ -220,7 +220,7 @@ impl Transaction {
     pub fn guard(&mut self, guard: Guard) -> Result<()> {
         self.check()?;
         corering_txn::lock::check_name(&guard.name)?;
-        at_most("guards", self.guards.len() + 1, GUARDS_MAX)?;
+        check_limit("guards", self.guards.len() + 1, GUARDS_MAX)?;
         self.guards.push(guard);
         Ok(())
     }
@@ -249,32 +249,32 @@ impl Transaction {
             return Pending::ready(Err(error));
         }
         self.ended = Some(COMMITTED);
-        if self.writes.is_empty() && self.kept.is_empty() && self.guards.is_empty() {
+        if self.writes.is_empty() && self.locked.is_empty() && self.guards.is_empty() {
             // It read one consistent snapshot, so there is nothing to validate.
-            self.client.shared.transactions.ended(self.life.number, Ok(()));
-            self.let_go();
+            self.client.shared.transactions.ended(self.status.number, Ok(()));
+            self.release_key_locks();
             return Pending::ready(Ok(CommitTs::ZERO));
         }
         let guards = std::mem::take(&mut self.guards);
         let mut writes = std::mem::take(&mut self.writes);
         if !writes.is_empty() && !self.options.remember.is_zero() {
-            self.client.remember(self.id, self.options.remember, &mut writes);
+            self.client.add_outcome_record(self.id, self.options.remember, &mut writes);
         }
-        let attempted = Attempted {
-            check: Check {
+        let prepared = PreparedCommit {
+            validation: Validation {
                 isolation: self.options.isolation,
                 view: self.view.take(),
                 reads: std::mem::take(&mut self.reads),
                 scans: std::mem::take(&mut self.scans),
                 expires: self.expires,
-                kept: std::mem::take(&mut self.kept),
-                life: Arc::clone(&self.life),
+                locked: std::mem::take(&mut self.locked),
+                status: Arc::clone(&self.status),
             },
             writes,
-            places: std::mem::take(&mut self.kept_at),
+            shards: std::mem::take(&mut self.lock_shards),
         };
         self.client.commit(
-            attempted,
+            prepared,
             guards,
             WriteOptions { durability: self.options.durability, ..Default::default() },
         )
@@ -287,7 +287,7 @@ impl Transaction {
             return Err(Error::Tx(TxError::Ended { how }));
         }
         self.end("it was rolled back");
-        self.client.shared.transactions.rolled_back(self.life.number);
+        self.client.shared.transactions.rolled_back(self.status.number);
         Ok(())
     }
 
@@ -315,16 +315,16 @@ impl Transaction {
         self.reads.clear();
         self.writes.clear();
         self.savepoints.clear();
-        self.let_go();
+        self.release_key_locks();
     }
 
     /// Releases all key locks.
-    fn let_go(&mut self) {
+    fn release_key_locks(&mut self) {
         // Lock requests that are still in an inbox now lock nothing. The release therefore need not
         // queue behind them, which matters because a full inbox may be waiting for this thread.
-        self.life.end();
-        for shard in std::mem::take(&mut self.kept_at) {
-            self.client.shared.shards[shard.index()].with_core(|core| core.end_key_locks(self.life.number));
+        self.status.end();
+        for shard in std::mem::take(&mut self.lock_shards) {
+            self.client.shared.shards[shard.index()].with_core(|core| core.release_key_locks(self.status.number));
         }
     }
 
@@ -338,22 +338,22 @@ impl Transaction {
             return Err(Error::Tx(TxError::Ended { how }));
         }
         let (age_ms, max_ms) = (self.age_ms(), self.options.timeout.as_millis() as u64);
-        let refusal = if self.life.is_wounded() {
+        let tx_error = if self.status.is_wounded() {
             TxError::Wounded
         } else if age_ms > max_ms {
             TxError::TooOld { age_ms, max_ms }
         } else {
             return Ok(());
         };
-        let how = if refusal == TxError::Wounded { "an older transaction needed its keys" } else { "it exceeded its timeout" };
-        Err(self.abort(refusal, how))
+        let how = if tx_error == TxError::Wounded { "an older transaction needed its keys" } else { "it exceeded its timeout" };
+        Err(self.abort(tx_error, how))
     }
 
     /// Ends the transaction with an error.
-    fn abort(&mut self, refusal: TxError, how: &'static str) -> Error {
+    fn abort(&mut self, tx_error: TxError, how: &'static str) -> Error {
         self.end(how);
-        let error = Error::Tx(refusal);
-        self.client.shared.transactions.ended(self.life.number, Err(&error));
+        let error = Error::Tx(tx_error);
+        self.client.shared.transactions.ended(self.status.number, Err(&error));
         error
     }
 }
@@ -365,7 +365,7 @@ const COMMITTED: &str = "it was committed";
 /// none.
 type Undo = BTreeMap<Key, Option<TxWrite>>;
 
-fn at_most(what: &'static str, used: usize, max: usize) -> Result<()> {
+fn check_limit(what: &'static str, used: usize, max: usize) -> Result<()> {
     if used <= max {
         return Ok(());
     }

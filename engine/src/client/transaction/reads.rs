@@ -13,7 +13,7 @@ use corering_lsm::merge::Direction;
 use corering_lsm::range::Range;
 use corering_txn::TxError;
 
-use super::{Key, READ_BYTES_MAX, READS_MAX, Transaction, at_most};
+use super::{Key, READ_BYTES_MAX, READS_MAX, Transaction, check_limit};
 use crate::client::write::submit;
 use crate::client::{ScanRange, Snapshot};
 use crate::shard::Request;
@@ -23,7 +23,7 @@ impl Transaction {
     /// Returns the value of `key`, including the transaction's own writes.
     pub fn get(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.check()?;
-        if let Some(own) = self.own(keyspace, key) {
+        if let Some(own) = self.own_write(keyspace, key) {
             return Ok(own);
         }
         if self.is_keeping(keyspace, key) {
@@ -31,7 +31,7 @@ impl Transaction {
         }
         let view = self.view();
         let found = self.client.get_at(&view, keyspace, key)?;
-        self.note_read(keyspace, key, &found)?;
+        self.record_read(keyspace, key, &found)?;
         Ok(found)
     }
 
@@ -56,8 +56,8 @@ impl Transaction {
     /// afterwards.
     pub fn turn(&mut self) -> Result<Vec<Pending<()>>> {
         self.check()?;
-        let lost = if self.options.read_only { BTreeSet::new() } else { self.life.lost().keys };
-        lost.into_iter().map(|(keyspace, key)| self.keep(keyspace, &key)).collect()
+        let conflicts = if self.options.read_only { BTreeSet::new() } else { self.status.conflicts().keys };
+        conflicts.into_iter().map(|(keyspace, key)| self.keep(keyspace, &key)).collect()
     }
 
     /// Blocks until the locks of [`Transaction::turn`] are granted.
@@ -70,34 +70,34 @@ impl Transaction {
         self.check_writable()?;
         check_sizes(key, 0)?;
         let handle = self.client.handle_of(key);
-        self.kept_at.insert(handle.view.id);
-        let (reply, answer) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
-        submit(handle, Request::KeepKey { keyspace, key: key.into(), life: Arc::clone(&self.life), reply });
-        if !answer.is_ready() {
-            self.client.shared.transactions.waits();
+        self.lock_shards.insert(handle.view.id);
+        let (reply, granted) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
+        submit(handle, Request::LockKey { keyspace, key: key.into(), txn: Arc::clone(&self.status), reply });
+        if !granted.is_ready() {
+            self.client.shared.transactions.record_wait();
         }
-        Ok(answer)
+        Ok(granted)
     }
 
     /// Returns whether the transaction has already locked and read `key`.
     pub fn is_keeping(&self, keyspace: Keyspace, key: &[u8]) -> bool {
-        self.kept.contains(&(keyspace, key.to_vec()))
+        self.locked.contains(&(keyspace, key.to_vec()))
     }
 
     /// Returns the value of a key that was locked with [`Transaction::keep`].
     pub fn get_kept(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.check()?;
-        if let Some(own) = self.own(keyspace, key) {
+        if let Some(own) = self.own_write(keyspace, key) {
             // The commit must still check that the key did not change before it was locked.
             return Ok(own);
         }
-        self.kept.insert((keyspace, key.to_vec()));
+        self.locked.insert((keyspace, key.to_vec()));
         self.get_latest(keyspace, key)
     }
 
     fn get_latest(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         let found = self.client.get(keyspace, key)?;
-        self.note_read(keyspace, key, &found)?;
+        self.record_read(keyspace, key, &found)?;
         Ok(found)
     }
 
@@ -114,14 +114,14 @@ impl Transaction {
     /// have more entries.
     pub fn scan_page(&mut self, range: ScanRange, limit: usize, bytes_max: usize) -> Result<(Vec<Entry>, bool)> {
         self.check()?;
-        self.client.keep_order()?;
+        self.client.ensure_sorted()?;
         self.scan_in_order(range, limit, bytes_max)
     }
 
     /// Async version of [`Transaction::scan`].
     pub async fn scan_async(&mut self, range: ScanRange, limit: usize) -> Result<Vec<Entry>> {
         self.check()?;
-        for wait in self.client.order_waits() {
+        for wait in self.client.request_sorting() {
             wait.await?;
         }
         Ok(self.scan_in_order(range, limit, usize::MAX)?.0)
@@ -129,7 +129,7 @@ impl Transaction {
 
     fn scan_in_order(&mut self, range: ScanRange, limit: usize, bytes_max: usize) -> Result<(Vec<Entry>, bool)> {
         let view = self.view();
-        let mut stored = self.client.scan_of(&view, range.clone())?;
+        let mut stored = self.client.scan_sorted(&view, range.clone())?;
         let mut next = stored.next().transpose()?;
         let mut entries: Vec<Entry> = Vec::new();
         let mut consumed: Range = range.into();
@@ -173,7 +173,7 @@ impl Transaction {
             if forward { consumed.upper = end } else { consumed.lower = end }
         }
         if !self.options.read_only {
-            self.check_reads()?;
+            self.check_read_limit()?;
             self.scans.push(consumed);
         }
         Ok((entries, is_full))
@@ -183,14 +183,14 @@ impl Transaction {
         Arc::clone(self.view.get_or_insert_with(|| Arc::new(self.client.visible_view())))
     }
 
-    fn note_read(&mut self, keyspace: Keyspace, key: &[u8], found: &Option<Value>) -> Result<()> {
+    fn record_read(&mut self, keyspace: Keyspace, key: &[u8], found: &Option<Value>) -> Result<()> {
         if self.options.read_only {
             return Ok(());
         }
         let name = (keyspace, key.to_vec());
         if !self.reads.contains_key(&name) {
-            self.check_reads()?;
-            at_most("bytes of keys read", self.read_bytes + key.len(), READ_BYTES_MAX)?;
+            self.check_read_limit()?;
+            check_limit("bytes of keys read", self.read_bytes + key.len(), READ_BYTES_MAX)?;
             self.read_bytes += key.len();
         }
         let version = found.as_ref().map(|value| value.version);
@@ -203,12 +203,12 @@ impl Transaction {
         Ok(())
     }
 
-    fn check_reads(&self) -> Result<()> {
-        at_most("reads", self.reads.len() + self.scans.len() + 1, READS_MAX)
+    fn check_read_limit(&self) -> Result<()> {
+        check_limit("reads", self.reads.len() + self.scans.len() + 1, READS_MAX)
     }
 
     /// Returns the transaction's own write to a key, if there is one.
-    fn own(&self, keyspace: Keyspace, key: &[u8]) -> Option<Option<Value>> {
+    fn own_write(&self, keyspace: Keyspace, key: &[u8]) -> Option<Option<Value>> {
         if self.writes.is_empty() {
             return None;
         }

@@ -3,7 +3,7 @@
 use corering_base::error::{Error, Result};
 use corering_txn::TxError;
 
-use super::{Key, SAVEPOINTS_MAX, Savepoint, Transaction, Undo, at_most};
+use super::{Key, SAVEPOINTS_MAX, Savepoint, Transaction, Undo, check_limit};
 use crate::shard::tx::TxWrite;
 
 pub(super) fn undo_bytes(key: &Key, before: Option<&TxWrite>) -> usize {
@@ -14,7 +14,7 @@ impl Transaction {
     /// Creates a savepoint. A transaction can have up to 10,000.
     pub fn savepoint(&mut self) -> Result<Savepoint> {
         self.check()?;
-        at_most("savepoints", self.savepoints.len() + 1, SAVEPOINTS_MAX)?;
+        check_limit("savepoints", self.savepoints.len() + 1, SAVEPOINTS_MAX)?;
         let savepoint = Savepoint(self.next_savepoint);
         self.next_savepoint += 1;
         self.savepoints.push((savepoint, Undo::new()));

@@ -7,7 +7,7 @@ use corering_txn::TxError;
 use corering_txn::lock::SessionKey;
 
 use super::savepoints::undo_bytes;
-use super::{Transaction, WRITE_BYTES_MAX, at_most};
+use super::{Transaction, WRITE_BYTES_MAX, check_limit};
 use crate::shard::tx::{TxWrite, check_sizes};
 
 impl Transaction {
@@ -86,22 +86,22 @@ impl Transaction {
     }
 
     fn write(&mut self, keyspace: Keyspace, key: &[u8], write: TxWrite) -> Result<()> {
-        let full = (keyspace, key.to_vec());
-        let before = self.writes.get(&full);
+        let full_key = (keyspace, key.to_vec());
+        let before = self.writes.get(&full_key);
         let used = self.write_bytes - before.map_or(0, |before| before.bytes(key)) + write.bytes(key);
         // The replaced write is saved once per savepoint.
         let replaced = match self.savepoints.last() {
-            Some((_, undo)) if !undo.contains_key(&full) => undo_bytes(&full, before),
+            Some((_, undo)) if !undo.contains_key(&full_key) => undo_bytes(&full_key, before),
             Some(_) | None => 0,
         };
-        at_most("bytes of writes", used + self.undo_bytes + replaced, WRITE_BYTES_MAX)?;
+        check_limit("bytes of writes", used + self.undo_bytes + replaced, WRITE_BYTES_MAX)?;
         (self.write_bytes, self.undo_bytes) = (used, self.undo_bytes + replaced);
         match self.savepoints.last_mut() {
             Some((_, undo)) => {
-                let before = self.writes.insert(full.clone(), write);
-                undo.entry(full).or_insert(before);
+                let before = self.writes.insert(full_key.clone(), write);
+                undo.entry(full_key).or_insert(before);
             }
-            None => drop(self.writes.insert(full, write)),
+            None => drop(self.writes.insert(full_key, write)),
         }
         Ok(())
     }

@@ -13,7 +13,7 @@
 use std::ops::Range;
 
 use corering_format::le::{fixed_u32, fixed_u64};
-use corering_raft::{CopyId, Index};
+use corering_raft::{ReplicaId, LogIndex};
 
 const CRC: Range<usize> = 0..4;
 const TAG: Range<usize> = CRC.end..CRC.end + 2;
@@ -22,8 +22,8 @@ const FROM: Range<usize> = FLAGS + 2..FLAGS + 10;
 const APPLIED: Range<usize> = FROM.end..FROM.end + 8;
 const HEADROOM: Range<usize> = APPLIED.end..APPLIED.end + 8;
 const RESUME: Range<usize> = HEADROOM.end..HEADROOM.end + 8;
-const REFILL: Range<usize> = RESUME.end..RESUME.end + 8;
-const LEN: usize = REFILL.end;
+const REBUILD: Range<usize> = RESUME.end..RESUME.end + 8;
+const LEN: usize = REBUILD.end;
 const _: () = assert!(LEN == 48);
 
 const TAG_BYTES: [u8; 2] = [0x80, 1];
@@ -31,8 +31,8 @@ const DAMAGED: u8 = 1;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HealthReport {
-    pub from: CopyId,
-    pub applied: Index,
+    pub from: ReplicaId,
+    pub applied: LogIndex,
     /// Bytes of writes after `applied` that the replica has space for.
     pub headroom: u64,
     /// Once writes are rejected, they resume at this headroom.
@@ -40,7 +40,7 @@ pub struct HealthReport {
     pub is_damaged: bool,
     /// From the leader: this damaged replica is now a learner, and may discard its data to be
     /// rebuilt from a snapshot.
-    pub refill: Option<CopyId>,
+    pub rebuild: Option<ReplicaId>,
 }
 
 impl HealthReport {
@@ -48,8 +48,8 @@ impl HealthReport {
         let mut out = [0; LEN];
         out[TAG].copy_from_slice(&TAG_BYTES);
         out[FLAGS] = if self.is_damaged { DAMAGED } else { 0 };
-        let numbers = [self.from.0, self.applied.0, self.headroom, self.resume, self.refill.map_or(0, |id| id.0)];
-        for (range, number) in [FROM, APPLIED, HEADROOM, RESUME, REFILL].into_iter().zip(numbers) {
+        let numbers = [self.from.0, self.applied.0, self.headroom, self.resume, self.rebuild.map_or(0, |id| id.0)];
+        for (range, number) in [FROM, APPLIED, HEADROOM, RESUME, REBUILD].into_iter().zip(numbers) {
             out[range].copy_from_slice(&number.to_le_bytes());
         }
         let crc = crc32fast::hash(&out[CRC.end..]);
@@ -63,12 +63,12 @@ impl HealthReport {
             && frame[TAG] == TAG_BYTES
             && fixed_u32(frame, CRC) == crc32fast::hash(&frame[CRC.end..]);
         is_report.then(|| HealthReport {
-            from: CopyId(fixed_u64(frame, FROM)),
-            applied: Index(fixed_u64(frame, APPLIED)),
+            from: ReplicaId(fixed_u64(frame, FROM)),
+            applied: LogIndex(fixed_u64(frame, APPLIED)),
             headroom: fixed_u64(frame, HEADROOM),
             resume: fixed_u64(frame, RESUME),
             is_damaged: frame[FLAGS] & DAMAGED != 0,
-            refill: Some(CopyId(fixed_u64(frame, REFILL))).filter(|id| id.0 != 0),
+            rebuild: Some(ReplicaId(fixed_u64(frame, REBUILD))).filter(|id| id.0 != 0),
         })
     }
 }
@@ -81,8 +81,8 @@ mod tests {
 
     #[test]
     fn golden_bytes_and_every_bit_flip() {
-        let (from, refill) = (CopyId(2), Some(CopyId(6)));
-        let report = HealthReport { from, applied: Index(3), headroom: 4, resume: 5, is_damaged: true, refill };
+        let (from, rebuild) = (ReplicaId(2), Some(ReplicaId(6)));
+        let report = HealthReport { from, applied: LogIndex(3), headroom: 4, resume: 5, is_damaged: true, rebuild };
         let bytes = report.encode();
         assert_eq!(bytes[4..24], [0x80, 1, 1, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(bytes[24..], [4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0]);

@@ -16,65 +16,65 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use corering_base::crowd::Wakes;
+use corering_base::wait_group::Wakes;
 use corering_base::error::{Error, Poisoned, Result, Stage};
 use corering_base::ids::{CommitTs, Lsn, ShardId};
 use corering_base::options::Durability;
 use corering_base::ring::Ring;
 use corering_format::block::Op;
-use corering_format::fate::FATES;
+use corering_format::commit_outcome::COMMIT_OUTCOMES;
 use corering_format::record::OpRef;
-use corering_lsm::collection::recent::{Recent, Ticket};
+use corering_lsm::collection::recent::{CollectionCache, CacheTicket};
 use corering_lsm::read_state::ReadState;
 use corering_lsm::table_set::TableSet;
-use corering_lsm::{MemWriter, Order, Tally};
+use corering_lsm::{MemWriter, KeyOrder, KeyCounter};
 use corering_runtime::Clock;
 use corering_txn::TxError;
-use corering_txn::key_locks::{Grant, KeyLocks, TxNumber};
+use corering_txn::key_locks::{KeyGrant, KeyLocks, TxNumber};
 use corering_txn::timestamps::Timestamps;
-use corering_wal::{Log, Room, Wants};
+use corering_wal::{Log, SpaceClass, PendingWork};
 
 use super::ephemeral::Ephemerals;
-use super::gate::GateNews;
-use super::line::{Bystander, Need, Place, Sleepers, Waiter};
+use super::gate::GateEvents;
+use super::commit_queue::{SyncWaiter, LogWait, SyncTarget, Sleepers, Waiter};
 use super::lock_request::LockRequest;
-use super::locking::Locks;
+use super::locking::LockManager;
 use super::memtables::SealedMemtable;
 use super::request::{Program, Reply, Request};
 use super::stages::Stages;
-use super::tx::{Tx, TxPart, TxWorld};
+use super::tx::{Tx, TxShard, TxContext};
 use super::view::ShardView;
 use super::write_set::WriteSet;
 use crate::watch::feed::Feed;
-use crate::watch::follow::{Follower, Report};
-use crate::watch::hub::Hub;
+use crate::watch::listener::{Follower, ListenerNotification};
+use crate::watch::hub::WatchHub;
 use crate::write_batch::WriteBatch;
 
 /// A record written without durability is passed to the kernel after at most this time.
 const IDLE_WRITE_NS: u64 = 1_000_000_000;
 
 /// A write set that is ready to commit. Each key occurs once.
-pub(super) struct Step {
+pub(super) struct PendingCommit {
     writes: WriteBatch,
     level: Durability,
     reply: Reply,
 }
 
 /// Why a write was not performed.
-pub(super) enum Unwritten {
+pub(super) enum WriteRefusal {
     /// It must wait for a log flush, a new segment or a memtable flush on this shard.
-    Later(ShardId),
-    Never(Error),
+    Retry(ShardId),
+    Failed(Error),
 }
 
 /// A request that waits for log space. No other request is executed before it.
 pub(super) enum Stalled {
-    Commit(Step),
+    Commit(PendingCommit),
     Lock(LockRequest),
     /// Space for a cross-shard operation, which retries by itself.
-    Room {
+    Space {
         len: usize,
-        room: Room,
+        space: SpaceClass,
     },
 }
 
@@ -91,12 +91,12 @@ pub struct Outbox {
     /// There is background work: a memtable to flush or a segment to preallocate.
     pub kick_background: bool,
     /// A request waits for a compaction.
-    pub kick_merger: bool,
+    pub kick_compactor: bool,
     /// The earliest lock deadline has moved forward.
     pub kick_locks: bool,
-    pub gates: GateNews,
+    pub gates: GateEvents,
     /// The change listener's notification, which is delivered before any reply.
-    pub report: Option<Box<Report>>,
+    pub notification: Option<Box<ListenerNotification>>,
 }
 
 impl Outbox {
@@ -106,19 +106,19 @@ impl Outbox {
             | self.kick_journal
             | self.kick_pump
             | self.kick_background
-            | self.kick_merger
+            | self.kick_compactor
             | self.kick_locks;
-        !kicks && self.replies.is_empty() && self.gates.is_empty() && self.report.is_none()
+        !kicks && self.replies.is_empty() && self.gates.is_empty() && self.notification.is_none()
     }
 
     /// Notifies the change listener and sends the replies.
     pub fn deliver(self) {
-        if let Some(report) = self.report {
-            report.tell();
+        if let Some(notification) = self.notification {
+            notification.deliver();
         }
         let mut wakes = Wakes::default();
         for (reply, result) in self.replies {
-            reply.give(result, &mut wakes);
+            reply.send(result, &mut wakes);
         }
     }
 }
@@ -134,27 +134,27 @@ pub struct ShardCore {
     pub(super) waiters: VecDeque<Waiter>,
     /// Threads that wait for the next flush.
     pub(super) sleepers: Sleepers,
-    pub(super) bystanders: Vec<Bystander>,
+    pub(super) sync_waiters: Vec<SyncWaiter>,
     /// Progress of the running memtable flush; see [`Progress`].
-    pub(super) checkpoint_parts: u32,
+    pub(super) flush_progress: u32,
     pub(super) stalled: Option<Stalled>,
-    pub(super) checkpoint_waiters: Vec<(Lsn, Reply)>,
+    pub(super) memtable_flush_waiters: Vec<(Lsn, Reply)>,
     /// Waiters for a full compaction.
-    pub(super) merge_waiters: Vec<Reply>,
+    pub(super) compaction_waiters: Vec<Reply>,
     /// Why memtable flushes are failing. Cleared when one succeeds.
-    pub(super) no_tables: Option<Error>,
+    pub(super) flush_error: Option<Error>,
     pub(super) outbox: Outbox,
-    pub(super) locks: Locks,
+    pub(super) locks: LockManager,
     key_locks: KeyLocks,
     pub(super) ephemerals: Ephemerals,
-    recent: RefCell<Recent>,
+    recent: RefCell<CollectionCache>,
     /// The key counts, once they have been requested.
-    pub(super) tally: Option<Box<Tally>>,
+    pub(super) tally: Option<Box<KeyCounter>>,
     /// Number of expired keys that key counting has observed.
     pub(crate) expired_keys: u64,
     /// The change feed, while there is a watch or a change listener.
     pub(super) feed: Option<Box<Feed>>,
-    pub(super) order: Order,
+    pub(super) order: KeyOrder,
     closing: bool,
     read_only: bool,
     keeps_history: bool,
@@ -190,7 +190,7 @@ pub struct CoreParts {
     pub timestamps: Arc<Timestamps>,
     pub ring: Arc<Ring>,
     pub clock: Arc<dyn Clock>,
-    pub locks: Locks,
+    pub locks: LockManager,
     pub ephemerals: Ephemerals,
     pub read_only: bool,
     pub keeps_history: bool,
@@ -200,7 +200,7 @@ impl ShardCore {
     pub fn new(parts: CoreParts) -> ShardCore {
         let CoreParts { view, log, memory, sealed, tables, memtable_bytes, .. } = parts;
         let CoreParts { timestamps, ring, clock, locks, ephemerals, read_only, keeps_history, .. } = parts;
-        let logs_edits = !log.leaves_in_entries();
+        let logs_edits = !log.is_replicated();
         let memory_from = sealed.back().map_or(log.marks().applied(), |last| last.end);
         let mut core = ShardCore {
             view,
@@ -211,21 +211,21 @@ impl ShardCore {
             tables,
             waiters: VecDeque::new(),
             sleepers: Sleepers::None,
-            bystanders: Vec::new(),
-            checkpoint_parts: 0,
+            sync_waiters: Vec::new(),
+            flush_progress: 0,
             stalled: None,
-            checkpoint_waiters: Vec::new(),
-            merge_waiters: Vec::new(),
-            no_tables: None,
+            memtable_flush_waiters: Vec::new(),
+            compaction_waiters: Vec::new(),
+            flush_error: None,
             outbox: Outbox::default(),
             locks,
             key_locks: KeyLocks::default(),
             ephemerals,
-            recent: RefCell::new(Recent::new(memtable_bytes / 2)),
+            recent: RefCell::new(CollectionCache::new(memtable_bytes / 2)),
             tally: None,
             expired_keys: 0,
             feed: None,
-            order: Order::Deferred,
+            order: KeyOrder::Deferred,
             closing: false,
             read_only,
             keeps_history,
@@ -248,14 +248,14 @@ impl ShardCore {
     }
 
     /// This shard as an operation sees it.
-    pub(super) fn tx_part<'a>(&'a self, state: &'a ReadState) -> TxPart<'a> {
+    pub(super) fn tx_shard<'a>(&'a self, state: &'a ReadState) -> TxShard<'a> {
         let ShardCore { key_locks: locks, ephemerals, recent, tally, .. } = self;
-        TxPart { shard: self.view.id, state, locks, ephemerals, recent, tally: tally.as_deref() }
+        TxShard { shard: self.view.id, state, locks, ephemerals, recent, tally: tally.as_deref() }
     }
 
     /// The engine-wide state for an operation.
-    pub(super) fn tx_world(&self) -> TxWorld<'_> {
-        TxWorld {
+    pub(super) fn tx_context(&self) -> TxContext<'_> {
+        TxContext {
             ring: &self.ring,
             clock: &*self.clock,
             sessions: self.locks.sessions(),
@@ -267,8 +267,8 @@ impl ShardCore {
     }
 
     /// Releases the key locks of an ended transaction and grants them to waiters.
-    pub(crate) fn end_key_locks(&mut self, number: TxNumber) {
-        let granted = self.key_locks.end(number);
+    pub(crate) fn release_key_locks(&mut self, number: TxNumber) {
+        let granted = self.key_locks.release_all(number);
         self.grant_keys(granted);
     }
 
@@ -286,11 +286,11 @@ impl ShardCore {
         }
     }
 
-    fn grant_keys(&mut self, granted: Vec<Grant>) {
-        for Grant { key: (keyspace, key), reply } in granted {
+    fn grant_keys(&mut self, granted: Vec<KeyGrant>) {
+        for KeyGrant { key: (keyspace, key), reply } in granted {
             // The new holder must see the key's last change, so wait until it is visible.
             let changed = self.view.latest().0.changed_in_memory(keyspace, &key);
-            self.wait_behind(changed, plain_reply(reply));
+            self.reply_when_visible(changed, plain_reply(reply));
         }
     }
 
@@ -315,7 +315,7 @@ impl ShardCore {
         }
         // While memtable flushes fail, or once the shard has stopped, a wait would never end. Each
         // request is then executed, and refused if it needs space.
-        self.stalled.is_none() && (!self.memory_is_full() || self.no_tables.is_some() || self.has_ended())
+        self.stalled.is_none() && (!self.memory_is_full() || self.flush_error.is_some() || self.has_ended())
     }
 
     /// Executes one request. This is the only place that dispatches on the request type.
@@ -328,29 +328,29 @@ impl ShardCore {
         }
         match request {
             Request::Write { batch, level, reply } => {
-                self.commit(Step { writes: batch, level, reply: reply.into() });
+                self.commit(PendingCommit { writes: batch, level, reply: reply.into() });
             }
             Request::Run { program, level } => self.run(program, level),
-            Request::Fence { reply } => self.wait(Need::Nothing, None, plain_reply(reply)),
+            Request::Fence { reply } => self.enqueue_waiter(LogWait::Nothing, None, plain_reply(reply)),
             Request::Sync { reply } => {
-                self.when_durable(Place::LogOrJournal, self.log.marks().appended(), plain_reply(reply));
+                self.when_durable(SyncTarget::LogOrJournal, self.log.marks().appended(), plain_reply(reply));
             }
-            Request::Order { lasts, reply } => {
-                self.put_in_order(lasts);
+            Request::Order { is_permanent, reply } => {
+                self.ensure_ordered(is_permanent);
                 reply.complete(Ok(()));
             }
             Request::Checkpoint { reply } => self.checkpoint(plain_reply(reply)),
-            Request::Merge { reply } => {
-                self.merge_waiters.push(plain_reply(reply));
-                self.outbox.kick_merger = true;
+            Request::Compact { reply } => {
+                self.compaction_waiters.push(plain_reply(reply));
+                self.outbox.kick_compactor = true;
             }
-            Request::Lock(request) => self.lock(request),
-            Request::KeepKey { life, reply, .. } if life.has_ended() => {
+            Request::Lock(request) => self.execute_lock_request(request),
+            Request::LockKey { txn, reply, .. } if txn.has_ended() => {
                 let ended = Error::Tx(TxError::Ended { how: "it ended while waiting for a key lock" });
                 self.outbox.replies.push((plain_reply(reply), Err(ended)));
             }
-            Request::KeepKey { keyspace, key, life, reply } => {
-                let granted = self.key_locks.acquire(keyspace, &key, &life, reply);
+            Request::LockKey { keyspace, key, txn, reply } => {
+                let granted = self.key_locks.acquire(keyspace, &key, &txn, reply);
                 // The lock timer must serve the waiter when the holder's deadline passes.
                 self.outbox.kick_locks |= granted.is_empty();
                 self.grant_keys(granted);
@@ -372,22 +372,22 @@ impl ShardCore {
     }
 
     fn run(&mut self, program: Box<dyn Program>, level: Durability) {
-        let (reply, writes) = self.look(|tx| program.run(tx));
+        let (reply, writes) = self.evaluate(|tx| program.run(tx));
         if writes.is_empty() {
             // It may have read writes that are not durable yet, so its reply follows theirs.
-            self.wait(Need::Nothing, None, reply);
+            self.enqueue_waiter(LogWait::Nothing, None, reply);
         } else {
-            self.commit(Step { writes, level, reply });
+            self.commit(PendingCommit { writes, level, reply });
         }
     }
 
     /// Runs an operation against the latest state. Returns its result and its uncommitted writes.
-    fn look<T>(&self, f: impl FnOnce(&mut Tx<'_>) -> T) -> (T, WriteBatch) {
+    fn evaluate<T>(&self, f: impl FnOnce(&mut Tx<'_>) -> T) -> (T, WriteBatch) {
         let (state, _) = self.view.latest();
-        let parts = [self.tx_part(&state)];
-        let mut tx = Tx::new(&parts, self.tx_world());
-        let made = f(&mut tx);
-        (made, tx.take_writes().into_iter().map(WriteSet::into_batch).next().unwrap_or_default())
+        let parts = [self.tx_shard(&state)];
+        let mut tx = Tx::new(&parts, self.tx_context());
+        let result = f(&mut tx);
+        (result, tx.take_writes().into_iter().map(WriteSet::into_batch).next().unwrap_or_default())
     }
 
     /// Runs an operation at once. The caller holds the shard and has checked
@@ -402,22 +402,22 @@ impl ShardCore {
         if let Some(error) = self.refusal() {
             return Some(Err(error));
         }
-        let (made, writes) = self.look(f);
-        if made.is_err() || writes.is_empty() {
+        let (result, writes) = self.evaluate(f);
+        if result.is_err() || writes.is_empty() {
             if self.waiters.is_empty() {
-                return Some(made.map(|made| (made, CommitTs::ZERO)));
+                return Some(result.map(|result| (result, CommitTs::ZERO)));
             }
-            self.wait(Need::Nothing, None, reply(made));
+            self.enqueue_waiter(LogWait::Nothing, None, reply(result));
             return None;
         }
-        match self.write_marked(&writes, level) {
-            Ok((commit, Need::Nothing)) if self.waiters.is_empty() => {
-                self.show_now(commit);
-                return Some(made.map(|made| (made, commit)));
+        match self.write_tagged(&writes, level) {
+            Ok((commit, LogWait::Nothing)) if self.waiters.is_empty() => {
+                self.make_visible_now(commit);
+                return Some(result.map(|result| (result, commit)));
             }
-            Ok((commit, need)) => self.wait(need, Some(commit), reply(made)),
-            Err(Unwritten::Later(_)) => self.stall(Stalled::Commit(Step { writes, level, reply: reply(made) })),
-            Err(Unwritten::Never(error)) => {
+            Ok((commit, need)) => self.enqueue_waiter(need, Some(commit), reply(result)),
+            Err(WriteRefusal::Retry(_)) => self.stall(Stalled::Commit(PendingCommit { writes, level, reply: reply(result) })),
+            Err(WriteRefusal::Failed(error)) => {
                 self.outbox.kick_background = true;
                 return Some(Err(error));
             }
@@ -427,21 +427,21 @@ impl ShardCore {
 
     /// Appends and applies the writes and enqueues the reply. Stalls the commit if the log has no
     /// space now.
-    fn commit(&mut self, step: Step) {
-        match self.write_marked(&step.writes, step.level) {
-            Ok((commit, need)) => self.wait(need, Some(commit), step.reply),
-            Err(Unwritten::Later(_)) => self.stall(Stalled::Commit(step)),
-            Err(Unwritten::Never(error)) => {
-                self.outbox.replies.push((step.reply, Err(error)));
+    fn commit(&mut self, pending: PendingCommit) {
+        match self.write_tagged(&pending.writes, pending.level) {
+            Ok((commit, need)) => self.enqueue_waiter(need, Some(commit), pending.reply),
+            Err(WriteRefusal::Retry(_)) => self.stall(Stalled::Commit(pending)),
+            Err(WriteRefusal::Failed(error)) => {
+                self.outbox.replies.push((pending.reply, Err(error)));
                 self.outbox.kick_background = true;
             }
         }
     }
 
     /// Stalls a request until the log has space.
-    pub(super) fn stall(&mut self, what: Stalled) {
+    pub(super) fn stall(&mut self, stalled: Stalled) {
         self.counters.stalls += 1;
-        self.stalled = Some(what);
+        self.stalled = Some(stalled);
         self.outbox.kick_background = true;
         self.outbox.kick_flusher = true;
     }
@@ -449,11 +449,11 @@ impl ShardCore {
     fn retry_stalled(&mut self) {
         match (self.stalled.take(), self.view.poisoned()) {
             (Some(stalled), Some(error)) => self.refuse_stalled(stalled, error),
-            (Some(Stalled::Commit(step)), None) => self.commit(step),
-            (Some(Stalled::Lock(request)), None) => self.lock(request),
-            (Some(Stalled::Room { len, room }), None) => {
-                if let Err(Unwritten::Later(_)) = self.check_room(len, room) {
-                    self.stall(Stalled::Room { len, room });
+            (Some(Stalled::Commit(pending)), None) => self.commit(pending),
+            (Some(Stalled::Lock(request)), None) => self.execute_lock_request(request),
+            (Some(Stalled::Space { len, space }), None) => {
+                if let Err(WriteRefusal::Retry(_)) = self.check_capacity(len, space) {
+                    self.stall(Stalled::Space { len, space });
                 }
             }
             (None, _) => {}
@@ -462,8 +462,8 @@ impl ShardCore {
 
     pub(super) fn refuse_stalled(&mut self, stalled: Stalled, error: Error) {
         let reply = match stalled {
-            Stalled::Room { .. } => return,
-            Stalled::Commit(step) => step.reply,
+            Stalled::Space { .. } => return,
+            Stalled::Commit(pending) => pending.reply,
             Stalled::Lock(request) => Reply::new(move |done| {
                 request.refuse(done.err().unwrap_or(Error::Closed));
             }),
@@ -474,59 +474,59 @@ impl ShardCore {
     /// [Stops](Self::stop) the shard after a failure.
     pub fn poison(&mut self, stage: Stage, cause: String) {
         tracing::error!(shard = self.view.id.0, %stage, cause, "the shard stops");
-        self.stop_for_good(stage, cause);
+        self.stop(stage, cause);
     }
 
     /// Stops the shard permanently. No waiter is acknowledged, and nothing more is written.
-    pub fn stop_for_good(&mut self, stage: Stage, cause: String) {
+    pub fn stop(&mut self, stage: Stage, cause: String) {
         self.view.poison(Arc::new(Poisoned { shard: self.view.id, stage, cause }));
         self.outbox.kick_pump = true;
         self.refuse_waiters();
     }
 
     /// Starts publishing commits to the watch hub.
-    pub fn begin_feed(&mut self, hub: &Arc<Hub>, round: u64) {
+    pub fn start_feed(&mut self, hub: &Arc<WatchHub>, round: u64) {
         match &mut self.feed {
-            Some(feed) => feed.begin_watch(round),
+            Some(feed) => feed.start_watching(round),
             None => self.feed = Some(Box::new(Feed::new(Arc::clone(hub), self.view.id, round))),
         }
     }
 
     /// Stops publishing to the hub, because no watch of this round or an earlier one remains.
-    pub fn end_feed(&mut self, round: u64) {
-        self.feed.take_if(|feed| feed.round <= round && feed.end_watch());
+    pub fn stop_feed(&mut self, round: u64) {
+        self.feed.take_if(|feed| feed.round <= round && feed.stop_watching());
     }
 
     /// Sets the change listener that is notified of commits. `None` removes it.
-    pub fn follow(&mut self, follower: Option<&Arc<dyn Follower>>, hub: &Arc<Hub>) {
-        self.view.is_followed.store(follower.is_some(), Ordering::Relaxed);
-        if let Some(follower) = follower {
+    pub fn set_listener(&mut self, listener: Option<&Arc<dyn Follower>>, hub: &Arc<WatchHub>) {
+        self.view.has_listener.store(listener.is_some(), Ordering::Relaxed);
+        if let Some(listener) = listener {
             let new = || Box::new(Feed::unwatched(Arc::clone(hub), self.view.id));
-            self.feed.get_or_insert_with(new).follow(Some(Arc::clone(follower)));
+            self.feed.get_or_insert_with(new).set_listener(Some(Arc::clone(listener)));
         } else {
-            self.feed.iter_mut().for_each(|feed| feed.follow(None));
+            self.feed.iter_mut().for_each(|feed| feed.set_listener(None));
             self.feed.take_if(|feed| feed.is_idle());
         }
     }
 
     /// Sets the client mark of the next write, for the change listener.
-    pub(super) fn mark(&mut self, mark: u64) {
-        if let Some(following) = self.feed.as_mut().and_then(|feed| feed.following.as_mut()) {
-            following.mark = mark;
+    pub(super) fn tag(&mut self, tag: u64) {
+        if let Some(listener_state) = self.feed.as_mut().and_then(|feed| feed.listener.as_mut()) {
+            listener_state.writer_tag = tag;
         }
     }
 
-    fn write_marked(
+    fn write_tagged(
         &mut self,
         writes: &WriteBatch,
         level: Durability,
-    ) -> std::result::Result<(CommitTs, Need), Unwritten> {
-        self.mark(writes.mark);
-        let written = self.write_bound(writes.bound(), level);
+    ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
+        self.tag(writes.writer_tag);
+        let written = self.write_routed(writes.routed_ops(), level);
         // The write may have been refused before it consumed the mark.
-        self.mark(0);
+        self.tag(0);
         if let Ok((commit, _)) = written {
-            self.keep_recent(writes.recent, commit);
+            self.commit_recent(writes.cache_ticket, commit);
         }
         written
     }
@@ -538,9 +538,9 @@ impl ShardCore {
     }
 
     /// Records the commit of a collection that an operation has cached.
-    pub(super) fn keep_recent(&mut self, recent: Ticket, commit: CommitTs) {
-        if recent != Ticket::default() {
-            self.recent.get_mut().committed(recent, commit);
+    pub(super) fn commit_recent(&mut self, recent: CacheTicket, commit: CommitTs) {
+        if recent != CacheTicket::default() {
+            self.recent.get_mut().set_committed(recent, commit);
         }
     }
 
@@ -548,9 +548,9 @@ impl ShardCore {
     /// request, which would never be retried.
     pub fn begin_closing(&mut self) {
         self.closing = true;
-        self.refuse_line(&Error::Closed);
+        self.refuse_lock_waiters(&Error::Closed);
         self.refuse_key_waits(&Error::Closed);
-        self.outbox.replies.extend(self.merge_waiters.drain(..).map(|reply| (reply, Err(Error::Closed))));
+        self.outbox.replies.extend(self.compaction_waiters.drain(..).map(|reply| (reply, Err(Error::Closed))));
         if let Some(stalled) = self.stalled.take() {
             self.refuse_stalled(stalled, Error::Closed);
         }
@@ -558,8 +558,8 @@ impl ShardCore {
 
     /// The I/O that a waiting thread could perform.
     #[inline]
-    pub fn wants(&self) -> Wants {
-        let mut wants = self.log.wants();
+    pub fn pending_io(&self) -> PendingWork {
+        let mut wants = self.log.pending_work();
         if (wants.log || wants.journal) && self.view.poisoned().is_some() {
             (wants.log, wants.journal) = (false, false);
         }
@@ -569,9 +569,9 @@ impl ShardCore {
 
 /// Returns the class of log space that a write may use. Deletes, with their transaction's outcome
 /// record, free space and are accepted when nothing else is.
-pub(super) fn room_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> Room {
-    let frees = ops.all(|op| matches!(op.change, Op::Delete) || op.keyspace == FATES);
-    if frees { Room::Reserve } else { Room::Ordinary }
+pub(super) fn space_class_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> SpaceClass {
+    let frees = ops.all(|op| matches!(op.change, Op::Delete) || op.keyspace == COMMIT_OUTCOMES);
+    if frees { SpaceClass::Reserve } else { SpaceClass::Ordinary }
 }
 
 fn plain_reply(reply: corering_base::pending::Completer<()>) -> Reply {

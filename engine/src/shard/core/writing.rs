@@ -7,20 +7,20 @@ use corering_base::options::Durability;
 use corering_format::block::Op;
 use corering_format::ephemeral::EPHEMERALS;
 use corering_format::record;
-use corering_format::record::{ALONE, OpRef};
+use corering_format::record::{SINGLE_SHARD, OpRef};
 use corering_lsm::{NewVersion, insert_all};
-use corering_wal::{Appended, Refused, Room};
+use corering_wal::{Appended, AppendError, SpaceClass};
 
-use super::{IDLE_WRITE_NS, ShardCore, Unwritten, room_of};
-use crate::shard::ephemeral::names_owners;
-use crate::shard::line::Need;
-use crate::shard::look::Look;
+use super::{IDLE_WRITE_NS, ShardCore, WriteRefusal, space_class_of};
+use crate::shard::ephemeral::changes_owners;
+use crate::shard::commit_queue::LogWait;
+use crate::shard::read_view::Look;
 use crate::shard::request::Reply;
 use crate::shard::stages::{self, SAMPLED};
-use crate::write_batch::{Bound, Goes};
+use crate::write_batch::{RoutedOps, Destination};
 
 /// A record that was appended to the log.
-struct Logged {
+struct LoggedRecord {
     commit: CommitTs,
     len: usize,
     appended: Appended,
@@ -41,20 +41,20 @@ impl ShardCore {
         }
         match self.write(ops, level) {
             // The commit queue is empty, and the write needs no I/O.
-            Ok((commit, Need::Nothing)) if self.waiters.is_empty() => {
-                self.show_now(commit);
+            Ok((commit, LogWait::Nothing)) if self.waiters.is_empty() => {
+                self.make_visible_now(commit);
                 Ok(Some(commit))
             }
             Ok((commit, need)) => {
-                self.wait(need, Some(commit), reply());
+                self.enqueue_waiter(need, Some(commit), reply());
                 Ok(None)
             }
-            Err(Unwritten::Later(_)) => {
+            Err(WriteRefusal::Retry(_)) => {
                 self.outbox.kick_background = true;
                 self.outbox.kick_flusher = true;
                 Err(None)
             }
-            Err(Unwritten::Never(error)) => {
+            Err(WriteRefusal::Failed(error)) => {
                 self.outbox.kick_background = true;
                 Err(Some(error))
             }
@@ -67,35 +67,35 @@ impl ShardCore {
         &mut self,
         ops: impl Iterator<Item = OpRef<'a>> + Clone,
         level: Durability,
-    ) -> std::result::Result<(CommitTs, Need), Unwritten> {
-        self.write_bound(ops.map(|op| (op, Goes::Everywhere)), level)
+    ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
+        self.write_routed(ops.map(|op| (op, Destination::LogAndMemory)), level)
     }
 
     /// Like [`ShardCore::write`], for writes of which some go only to the log or only to the
     /// memtable.
     #[inline(always)]
-    pub(super) fn write_bound<'a>(
+    pub(super) fn write_routed<'a>(
         &mut self,
-        ops: impl Bound<'a>,
+        ops: impl RoutedOps<'a>,
         level: Durability,
-    ) -> std::result::Result<(CommitTs, Need), Unwritten> {
+    ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
         if self.ephemerals.is_empty() {
             return self.write_record(ops, level);
         }
         let released = self.ephemerals.released_by(ops.clone().logged());
         let entries = released.iter().map(|entry| OpRef { keyspace: EPHEMERALS, key: entry, change: Op::Delete });
-        self.write_record(ops.map(lent).chain(entries.map(|op| (op, Goes::Everywhere))), level)
+        self.write_record(ops.map(shorten_lifetime).chain(entries.map(|op| (op, Destination::LogAndMemory))), level)
     }
 
     fn write_record<'a>(
         &mut self,
-        ops: impl Bound<'a>,
+        ops: impl RoutedOps<'a>,
         level: Durability,
-    ) -> std::result::Result<(CommitTs, Need), Unwritten> {
+    ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
         let began_ns = self.counters.writes.is_multiple_of(SAMPLED).then(|| self.clock.monotonic_ns());
-        let Logged { commit, len, appended } = self.append(ops.clone().logged())?;
-        self.apply(commit, len, ops.kept());
-        let need = self.need(appended, level);
+        let LoggedRecord { commit, len, appended } = self.append(ops.clone().logged())?;
+        self.apply(commit, len, ops.in_memory());
+        let need = self.log_wait_for(appended, level);
         if let Some(began_ns) = began_ns {
             self.stages.record(stages::Stage::Appended, self.clock.monotonic_ns().saturating_sub(began_ns));
         }
@@ -107,51 +107,51 @@ impl ShardCore {
         &mut self,
         commit: CommitTs,
         shards: &[ShardId],
-        ops: impl Bound<'a>,
+        ops: impl RoutedOps<'a>,
         level: Durability,
-        room: Room,
+        space: SpaceClass,
         len: usize,
-    ) -> Need {
-        let appended = self.log.append(len, room, |out| record::encode(out, commit, shards, ops.clone().logged()));
+    ) -> LogWait {
+        let appended = self.log.append(len, space, |out| record::encode(out, commit, shards, ops.clone().logged()));
         let appended = appended.expect("capacity was checked under the same lock");
         // The part may insert no version, but the memtable's flush still trims the log past it.
-        self.memory.note(commit);
-        self.apply(commit, len, ops.kept());
-        self.need(appended, level)
+        self.memory.advance_max_ts(commit);
+        self.apply(commit, len, ops.in_memory());
+        self.log_wait_for(appended, level)
     }
 
     /// Appends a record with the next commit timestamp. It is invisible until it is applied, which
     /// happens before any other write.
     #[inline(always)]
-    fn append<'a>(&mut self, ops: impl Iterator<Item = OpRef<'a>> + Clone) -> std::result::Result<Logged, Unwritten> {
-        let room = room_of(ops.clone());
-        self.check_memory(room)?;
+    fn append<'a>(&mut self, ops: impl Iterator<Item = OpRef<'a>> + Clone) -> std::result::Result<LoggedRecord, WriteRefusal> {
+        let space = space_class_of(ops.clone());
+        self.check_memory(space)?;
         // Prefetch the memory for the insert while the record is appended.
         if let Some(first) = ops.clone().next() {
-            self.memory.expect(first.keyspace, first.key);
+            self.memory.prefetch_key(first.keyspace, first.key);
         }
-        let len = record::encoded_len(ALONE, ops.clone());
+        let len = record::encoded_len(SINGLE_SHARD, ops.clone());
         let (timestamps, in_flight) = (&self.timestamps, &self.view.in_flight);
         let mut commit = CommitTs::ZERO;
-        let appended = self.log.append(len, room, |out| {
-            commit = timestamps.draw(in_flight);
-            record::encode(out, commit, ALONE, ops.clone());
+        let appended = self.log.append(len, space, |out| {
+            commit = timestamps.allocate(in_flight);
+            record::encode(out, commit, SINGLE_SHARD, ops.clone());
         });
-        let appended = appended.map_err(|refused| self.unwritten(refused))?;
-        Ok(Logged { commit, len, appended })
+        let appended = appended.map_err(|refused| self.to_write_refusal(refused))?;
+        Ok(LoggedRecord { commit, len, appended })
     }
 
     /// Applies a log record of `len` bytes to the memtable and the change feed. Records are applied
     /// in log order.
     fn apply<'a>(&mut self, commit: CommitTs, len: usize, ops: impl Iterator<Item = OpRef<'a>> + Clone) {
         if let Some(feed) = &mut self.feed {
-            feed.note(commit, ops.clone());
+            feed.record_commit(commit, ops.clone());
         }
-        if names_owners(ops.clone()) {
-            self.ephemerals.follow(ops.clone());
+        if changes_owners(ops.clone()) {
+            self.ephemerals.apply(ops.clone());
         }
-        if self.view.voids.is_used() {
-            self.view.voids.note(ops.clone());
+        if self.view.deleted_ranges.is_used() {
+            self.view.deleted_ranges.record_writes(ops.clone());
         }
         if self.tally.is_none() {
             insert_all(&mut self.memory, ops.map(|op| (op.keyspace, op.key, NewVersion { ts: commit, op: op.change })));
@@ -160,22 +160,22 @@ impl ShardCore {
         }
         if let Some(feed) = self.feed.as_mut().filter(|feed| feed.has_pieces(commit)) {
             let (state, _) = self.view.latest();
-            feed.join_pieces(&Look { shard: self.view.id, state: &state, at: commit, clock: &*self.clock });
+            feed.assemble_pieces(&Look { shard: self.view.id, state: &state, at: commit, clock: &*self.clock });
         }
         self.counters.writes += 1;
         self.counters.write_bytes += len as u64;
     }
 
-    fn need(&mut self, appended: Appended, level: Durability) -> Need {
+    fn log_wait_for(&mut self, appended: Appended, level: Durability) -> LogWait {
         let need = match level {
             Durability::Sync => {
                 self.log.want_durable(appended.end);
-                return Need::Durable(appended.end);
+                return LogWait::Durable(appended.end);
             }
             Durability::Interval(time) => {
                 let due = self.clock.monotonic_ns() + u64::try_from(time.as_nanos()).unwrap_or(u64::MAX / 2);
                 self.outbox.kick_flusher |= self.log.sync_by(due);
-                Need::Nothing
+                LogWait::Nothing
             }
             Durability::None => {
                 // The clock is read only when no write is due yet.
@@ -183,37 +183,37 @@ impl ShardCore {
                     self.log.write_by(self.clock.monotonic_ns() + IDLE_WRITE_NS);
                     self.outbox.kick_flusher = true;
                 }
-                Need::Nothing
+                LogWait::Nothing
             }
         };
         // Flush a full batch at once, even without waiters. Otherwise the log buffer would fill
         // after a few batches.
         self.outbox.kick_flusher |= self.log.has_full_batch();
-        if appended.staged {
+        if appended.survives_kill {
             return need;
         }
         // Outside the log buffer, only a completed write survives the process. A leader
         // acknowledges at once and replicates in the background.
         self.log.write_by(0);
         self.outbox.kick_flusher = true;
-        if self.log.leaves_in_entries() { need } else { Need::Written(appended.end) }
+        if self.log.is_replicated() { need } else { LogWait::Written(appended.end) }
     }
 
-    fn unwritten(&self, refused: Refused) -> Unwritten {
-        match (refused, self.log.no_spare()) {
-            (Refused::NoSegment, Some(why)) => Unwritten::Never(self.shown_to_writers(why)),
-            (Refused::NoSegment, None) | (Refused::Full, _) => Unwritten::Later(self.view.id),
+    fn to_write_refusal(&self, refused: AppendError) -> WriteRefusal {
+        match (refused, self.log.space_error()) {
+            (AppendError::NoSegment, Some(cause)) => WriteRefusal::Failed(self.error_for_writers(cause)),
+            (AppendError::NoSegment, None) | (AppendError::Full, _) => WriteRefusal::Retry(self.view.id),
         }
     }
 
     /// Checks that a record of `len` bytes could be written now.
-    pub(in crate::shard) fn check_room(&mut self, len: usize, room: Room) -> std::result::Result<(), Unwritten> {
-        self.check_memory(room)?;
-        self.log.can_append(len, room).map_err(|refused| self.unwritten(refused))
+    pub(in crate::shard) fn check_capacity(&mut self, len: usize, space: SpaceClass) -> std::result::Result<(), WriteRefusal> {
+        self.check_memory(space)?;
+        self.log.can_append(len, space).map_err(|refused| self.to_write_refusal(refused))
     }
 }
 
 /// Shortens an op's lifetime, so that it can be chained with shorter-lived ops.
-fn lent<'b, 'a: 'b>(op: (OpRef<'a>, Goes)) -> (OpRef<'b>, Goes) {
+fn shorten_lifetime<'b, 'a: 'b>(op: (OpRef<'a>, Destination)) -> (OpRef<'b>, Destination) {
     op
 }

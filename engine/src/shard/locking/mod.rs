@@ -4,7 +4,7 @@
 //! Guards: no grant is reported before it is durable at its level. The next waiter is served as
 //! soon as the log has space. No lock is granted to a session that has ended.
 
-mod turns;
+mod scheduling;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use corering_base::pending::Completer;
 use corering_format::block::Op;
 use corering_format::hold::{HOLDS, StoredHold, hold_key};
 use corering_format::record::OpRef;
-use corering_txn::lock::line::WaiterId;
-use corering_txn::lock::look::Page;
+use corering_txn::lock::wait_queue::WaiterId;
+use corering_txn::lock::inspect::Page;
 use corering_txn::lock::sessions::Sessions;
-use corering_txn::lock::table::{Ask, Decision, LockId, LockTable, NewHold, Release, Wanted};
+use corering_txn::lock::table::{LockSpec, Decision, LockId, LockTable, NewHold, Release, WaitRequest};
 use corering_txn::lock::{AskId, Grant, Guard, LOCK_NAME_MAX, LockError, WAITERS_MAX};
-use corering_wal::Room;
+use corering_wal::SpaceClass;
 
-use super::core::{ShardCore, Stalled, Unwritten};
-use super::line::{Need, Place};
+use super::core::{ShardCore, Stalled, WriteRefusal};
+use super::commit_queue::{LogWait, SyncTarget};
 use super::lock_counts::LockCounts;
 use super::lock_request::{LockRequest, Released, Wait};
 use super::request::Reply;
@@ -35,24 +35,24 @@ use super::waits::Waits;
 const RECORD_MAX: usize = 256 + LOCK_NAME_MAX;
 /// Maximum number of expired or orphaned holds and waits that one pass removes, and of waiters that
 /// it serves. Other requests run between passes.
-const STEP_MAX: usize = 1024;
+const BATCH_MAX: usize = 1024;
 
-const NO_ROOM: Error = Error::Busy { queue: "shard log", limit: 1 };
+const LOG_FULL: Error = Error::Busy { queue: "shard log", limit: 1 };
 
 /// The reply and durability level of a waiting lock request.
-pub struct Parked {
+pub struct PendingGrant {
     reply: Completer<Grant>,
     level: Durability,
 }
 
 /// A shard's lock table and its deferred work.
-pub struct Locks {
-    table: LockTable<Parked>,
+pub struct LockManager {
+    table: LockTable<PendingGrant>,
     sessions: Arc<Sessions>,
     /// Locks to revisit once the log has space.
-    unserved: BTreeSet<Box<[u8]>>,
+    deferred: BTreeSet<Box<[u8]>>,
     /// Locks to revisit once the grace period ends.
-    unopened: BTreeSet<Box<[u8]>>,
+    awaiting_grace: BTreeSet<Box<[u8]>>,
     /// Sessions whose cleanup is incomplete. It waits for log space or for the next pass.
     ending: VecDeque<SessionId>,
     /// End of the grace period after a crash. Until then holds may exist that were never persisted,
@@ -61,23 +61,23 @@ pub struct Locks {
     waits: Waits,
     pub(super) counts: LockCounts,
     /// A timer tick was skipped while the shard waited for space.
-    missed: bool,
+    missed_tick: bool,
     /// A reusable buffer for the key of the hold that is being logged.
     key: Vec<u8>,
 }
 
-impl Locks {
-    pub fn new(sessions: Arc<Sessions>, closed_until_ms: u64, hash_seed: u64) -> Locks {
-        Locks {
+impl LockManager {
+    pub fn new(sessions: Arc<Sessions>, closed_until_ms: u64, hash_seed: u64) -> LockManager {
+        LockManager {
             table: LockTable::new(hash_seed),
             sessions,
-            unserved: BTreeSet::new(),
-            unopened: BTreeSet::new(),
+            deferred: BTreeSet::new(),
+            awaiting_grace: BTreeSet::new(),
             ending: VecDeque::new(),
             closed_until_ms,
             waits: Waits::default(),
             counts: LockCounts::default(),
-            missed: false,
+            missed_tick: false,
             key: Vec::new(),
         }
     }
@@ -85,7 +85,7 @@ impl Locks {
     /// Restores a recovered hold and restarts its lease. If its session no longer exists, the hold
     /// is queued for cleanup.
     pub fn restore(&mut self, name: &[u8], session: SessionId, hold: StoredHold, version: CommitTs, now_ms: u64) {
-        if planted(Canary::ForgetHold) {
+        if planted(Canary::ForgetLockHolder) {
             return;
         }
         let token = hold.token.unwrap_or(FencingToken(version.0));
@@ -98,31 +98,31 @@ impl Locks {
             since_unix_ms: hold.since_unix_ms,
         };
         let id = self.table.find_or_add(name);
-        self.table.enter(id, new, token, now_ms);
-        self.end_first(session);
+        self.table.insert_hold(id, new, token, now_ms);
+        self.clean_up_if_ended(session);
     }
 
     pub fn next_due_ms(&self) -> Option<u64> {
         let ending = (!self.ending.is_empty()).then_some(0);
-        let opening = (!self.unopened.is_empty()).then_some(self.closed_until_ms);
+        let opening = (!self.awaiting_grace.is_empty()).then_some(self.closed_until_ms);
         [ending, opening, self.table.next_due_ms()].into_iter().flatten().min()
     }
 
-    pub(super) fn table(&self) -> &LockTable<Parked> {
+    pub(super) fn table(&self) -> &LockTable<PendingGrant> {
         &self.table
     }
 
-    pub(super) fn table_mut(&mut self) -> &mut LockTable<Parked> {
+    pub(super) fn table_mut(&mut self) -> &mut LockTable<PendingGrant> {
         &mut self.table
     }
 
     /// Whether the grace period allows this hold to be granted.
-    pub(super) fn is_open(&self, now_ms: u64, hold: &NewHold) -> bool {
+    pub(super) fn may_grant(&self, now_ms: u64, hold: &NewHold) -> bool {
         hold.token.is_some() || now_ms >= self.closed_until_ms
     }
 
     /// Queues the cleanup of a session that ended before the database was opened.
-    pub fn end_first(&mut self, session: SessionId) {
+    pub fn clean_up_if_ended(&mut self, session: SessionId) {
         if !self.sessions.contains(session) && !self.ending.contains(&session) {
             self.ending.push_back(session);
         }
@@ -161,7 +161,7 @@ impl Locks {
 }
 
 impl ShardCore {
-    pub fn locks(&self) -> &Locks {
+    pub fn locks(&self) -> &LockManager {
         &self.locks
     }
 
@@ -170,63 +170,63 @@ impl ShardCore {
     }
 
     /// Executes a lock request, or stalls it if the log has no space for its record.
-    pub(super) fn lock(&mut self, request: LockRequest) {
-        let room = match &request {
+    pub(super) fn execute_lock_request(&mut self, request: LockRequest) {
+        let capacity = match &request {
             LockRequest::Info { .. } | LockRequest::List { .. } => Ok(()),
-            LockRequest::Entangled { .. } | LockRequest::Blocked { .. } => Ok(()),
-            LockRequest::Renew { .. } | LockRequest::GiveWay { .. } | LockRequest::Cancel { .. } => Ok(()),
-            LockRequest::LeaveLines { .. } => Ok(()),
-            LockRequest::Release { .. } | LockRequest::EndSession { .. } => self.check_room(RECORD_MAX, Room::Reserve),
-            LockRequest::Acquire { .. } | LockRequest::Downgrade { .. } => self.check_room(RECORD_MAX, Room::Ordinary),
+            LockRequest::DeadlockCandidates { .. } | LockRequest::Blocked { .. } => Ok(()),
+            LockRequest::Renew { .. } | LockRequest::AbortVictim { .. } | LockRequest::Cancel { .. } => Ok(()),
+            LockRequest::CancelSessionWaits { .. } => Ok(()),
+            LockRequest::Release { .. } | LockRequest::EndSession { .. } => self.check_capacity(RECORD_MAX, SpaceClass::Reserve),
+            LockRequest::Acquire { .. } | LockRequest::Downgrade { .. } => self.check_capacity(RECORD_MAX, SpaceClass::Ordinary),
         };
-        match room {
-            Ok(()) => self.lock_now(request),
-            Err(Unwritten::Later(_)) => self.stall(Stalled::Lock(request)),
-            Err(Unwritten::Never(error)) => {
+        match capacity {
+            Ok(()) => self.dispatch_lock_request(request),
+            Err(WriteRefusal::Retry(_)) => self.stall(Stalled::Lock(request)),
+            Err(WriteRefusal::Failed(error)) => {
                 self.outbox.kick_background = true;
-                self.answer(move || request.refuse(error));
+                self.defer_reply(move || request.refuse(error));
             }
         }
     }
 
-    fn lock_now(&mut self, request: LockRequest) {
+    fn dispatch_lock_request(&mut self, request: LockRequest) {
         let before = self.locks.next_due_ms();
         match request {
-            LockRequest::Acquire { name, ask, wait, level, id, reply } => {
-                self.acquire(&name, ask, wait, id, Parked { reply, level })
+            LockRequest::Acquire { name, spec, wait, level, id, reply } => {
+                self.acquire(&name, spec, wait, id, PendingGrant { reply, level })
             }
             LockRequest::Cancel { name, session, id, reply } => {
-                let place = self.locks.table.find(&name);
-                let place = place.and_then(|place| self.locks.table.asked(place, session, id).map(|at| (place, at)));
-                if let Some((place, at)) = place {
+                let lock_id = self.locks.table.find(&name);
+                let lock_id = lock_id.and_then(|lock_id| self.locks.table.find_request(lock_id, session, id).map(|waiter_id| (lock_id, waiter_id)));
+                if let Some((lock_id, waiter_id)) = lock_id {
                     // The requester cut the wait short, so it is reported as a timeout.
                     self.locks.counts.cancelled += 1;
-                    let parked = self.leave_line(at);
-                    self.refuse_waiter(parked, LockError::TimedOut);
-                    self.look_at(place);
+                    let pending = self.dequeue_lock_waiter(waiter_id);
+                    self.refuse_lock_request(pending, LockError::TimedOut);
+                    self.process_lock(lock_id);
                 }
-                self.answer(move || reply.complete(Ok(place.is_some())));
+                self.defer_reply(move || reply.complete(Ok(lock_id.is_some())));
             }
             LockRequest::Release { name, session, token, level, reply } => {
                 self.release_hold(&name, session, token, level, reply);
             }
             LockRequest::Downgrade { name, session, token, level, reply } => {
-                self.downgrade(&name, session, token, Parked { reply, level });
+                self.downgrade(&name, session, token, PendingGrant { reply, level });
             }
             LockRequest::Renew { name, session, token, reply } => {
                 let now_ms = self.now_ms();
                 let renewed = match (self.locks.sessions.is_live(session, now_ms), self.locks.table.find(&name)) {
-                    (true, Some(place)) => self.locks.table.renew(place, session, token, now_ms),
+                    (true, Some(lock_id)) => self.locks.table.renew(lock_id, session, token, now_ms),
                     (true, None) => Err(LockError::NotHeld),
                     (false, _) => Err(LockError::NoSession { id: session }),
                 };
-                self.answer(move || reply.complete(renewed.map_err(Error::Lock)));
+                self.defer_reply(move || reply.complete(renewed.map_err(Error::Lock)));
             }
             LockRequest::EndSession { session, reply } => {
                 if !self.locks.ending.contains(&session) {
                     self.locks.ending.push_back(session);
                 }
-                self.end_sessions();
+                self.clean_up_sessions();
                 if self.locks.ending.contains(&session) {
                     // The cleanup needs more log space than is available now.
                     return self.stall(Stalled::Lock(LockRequest::EndSession { session, reply }));
@@ -234,138 +234,138 @@ impl ShardCore {
                 // Reply once the cleanup records are durable, because the caller relies on the
                 // session's end.
                 let end = self.log.marks().appended();
-                self.when_durable(Place::LogOrJournal, end, Reply::to(reply, move |done| done.map(drop)));
+                self.when_durable(SyncTarget::LogOrJournal, end, Reply::to(reply, move |done| done.map(drop)));
             }
-            LockRequest::LeaveLines { session, reply } => {
-                self.leave_lines(session, &mut { STEP_MAX });
-                self.answer(move || reply.complete(Ok(())));
+            LockRequest::CancelSessionWaits { session, reply } => {
+                self.cancel_session_waits(session, &mut { BATCH_MAX });
+                self.defer_reply(move || reply.complete(Ok(())));
             }
-            LockRequest::GiveWay { part, cycle, reply } => {
+            LockRequest::AbortVictim { wait_id, cycle, reply } => {
                 let mut name = None;
                 // Abort all of the session's requests for this lock: each of them keeps the cycle
                 // closed.
-                while let Some(at) = self.locks.table.waiter_of(&part) {
-                    let parked = self.leave_line(at);
-                    self.refuse_waiter(parked, LockError::Deadlock { cycle: cycle.clone() });
-                    name.get_or_insert_with(|| self.locks.table.name(part.lock).to_vec());
+                while let Some(waiter_id) = self.locks.table.waiter_of(&wait_id) {
+                    let pending = self.dequeue_lock_waiter(waiter_id);
+                    self.refuse_lock_request(pending, LockError::Deadlock { cycle: cycle.clone() });
+                    name.get_or_insert_with(|| self.locks.table.name(wait_id.lock).to_vec());
                 }
                 if name.is_some() {
                     self.locks.counts.deadlocks += 1;
-                    self.look_at(part.lock);
+                    self.process_lock(wait_id.lock);
                 }
-                self.answer(move || reply.complete(Ok(name)));
+                self.defer_reply(move || reply.complete(Ok(name)));
             }
             LockRequest::Info { name, shown_max, reply } => {
                 let (now_ms, table) = (self.now_ms(), &self.locks.table);
-                let info = table.find(&name).map(|place| table.info(place, now_ms, shown_max));
-                self.answer(move || reply.complete(Ok(info)));
+                let info = table.find(&name).map(|lock_id| table.info(lock_id, now_ms, shown_max));
+                self.defer_reply(move || reply.complete(Ok(info)));
             }
             LockRequest::List { from, at_most, shown_max, matches, reply } => {
                 let (now_ms, table) = (self.now_ms(), &self.locks.table);
                 let Page { found, next } = table.matching(from, at_most, &*matches);
-                let found = found.into_iter().map(|place| table.info(place, now_ms, shown_max)).collect();
-                self.answer(move || reply.complete(Ok(Page { found, next })));
+                let found = found.into_iter().map(|lock_id| table.info(lock_id, now_ms, shown_max)).collect();
+                self.defer_reply(move || reply.complete(Ok(Page { found, next })));
             }
-            LockRequest::Entangled { from, reply } => {
+            LockRequest::DeadlockCandidates { from, reply } => {
                 let waiting = self.locks.sessions.waiting();
-                let page = self.locks.table.entangled(from, |session| waiting.contains(session));
+                let page = self.locks.table.deadlock_candidates(from, |session| waiting.contains(session));
                 drop(waiting);
-                self.answer(move || reply.complete(Ok(page)));
+                self.defer_reply(move || reply.complete(Ok(page)));
             }
-            LockRequest::Blocked { entangled, reply } => {
-                let blocked = self.locks.table.blocked(&entangled);
-                self.answer(move || reply.complete(Ok(blocked)));
+            LockRequest::Blocked { candidates, reply } => {
+                let blocked = self.locks.table.blocked(&candidates);
+                self.defer_reply(move || reply.complete(Ok(blocked)));
             }
         }
         let after = self.locks.next_due_ms();
         self.outbox.kick_locks |= after.is_some_and(|after| before.is_none_or(|before| after < before));
     }
 
-    fn acquire(&mut self, name: &[u8], ask: Ask, wait: Wait, id: Option<AskId>, parked: Parked) {
+    fn acquire(&mut self, name: &[u8], spec: LockSpec, wait: Wait, id: Option<AskId>, pending: PendingGrant) {
         let now_ms = self.now_ms();
-        if !self.locks.sessions.is_live(ask.session, now_ms) {
-            return self.refuse_waiter(parked, LockError::NoSession { id: ask.session });
+        if !self.locks.sessions.is_live(spec.session, now_ms) {
+            return self.refuse_lock_request(pending, LockError::NoSession { id: spec.session });
         }
-        let place = self.locks.table.find_or_add(name);
-        self.serve_line(place);
-        match self.locks.table.decide(place, &ask, now_ms, self.clock.wall_ms()) {
+        let lock_id = self.locks.table.find_or_add(name);
+        self.serve_wait_queue(lock_id);
+        match self.locks.table.decide(lock_id, &spec, now_ms, self.clock.wall_ms()) {
             // Serving earlier waiters may have used up the log space.
             Ok(Decision::Grant(hold))
-                if self.locks.is_open(now_ms, &hold) && self.check_room(RECORD_MAX, Room::Ordinary).is_ok() =>
+                if self.locks.may_grant(now_ms, &hold) && self.check_capacity(RECORD_MAX, SpaceClass::Ordinary).is_ok() =>
             {
-                self.grant(place, hold, parked);
+                self.grant(lock_id, hold, pending);
             }
             Ok(decision @ (Decision::Grant(_) | Decision::Wait)) if wait == Wait::No => {
                 self.locks.counts.refused += 1;
                 let left_ms = self.locks.closed_until_ms.saturating_sub(now_ms);
                 match decision {
-                    Decision::Wait => self.refuse_waiter(parked, LockError::Held),
-                    Decision::Grant(hold) if self.locks.is_open(now_ms, &hold) => {
-                        self.answer(move || parked.reply.complete(Err(NO_ROOM)));
+                    Decision::Wait => self.refuse_lock_request(pending, LockError::Held),
+                    Decision::Grant(hold) if self.locks.may_grant(now_ms, &hold) => {
+                        self.defer_reply(move || pending.reply.complete(Err(LOG_FULL)));
                     }
-                    Decision::Grant(_) => self.refuse_waiter(parked, LockError::NotYet { left_ms }),
+                    Decision::Grant(_) => self.refuse_lock_request(pending, LockError::NotYet { left_ms }),
                 }
             }
             Ok(_) if self.locks.table.waiting() >= WAITERS_MAX => {
                 let full = Error::Busy { queue: "lock wait queue", limit: WAITERS_MAX as u64 };
-                self.answer(move || parked.reply.complete(Err(full)));
+                self.defer_reply(move || pending.reply.complete(Err(full)));
             }
             Ok(_) => {
                 let until_ms = match wait {
                     Wait::Ms(ms) => now_ms.saturating_add(ms),
                     Wait::AsLongAsTheSession | Wait::No => u64::MAX,
                 };
-                self.locks.table.stand_in_line(place, Wanted { ask, until_ms, id, reply: parked }, now_ms);
-                self.locks.sessions.begin_wait(ask.session);
+                self.locks.table.enqueue(lock_id, WaitRequest { spec, until_ms, id, reply: pending }, now_ms);
+                self.locks.sessions.begin_wait(spec.session);
             }
             Err(refusal) => {
                 self.locks.counts.deadlocks += u64::from(matches!(refusal, LockError::Deadlock { .. }));
-                self.refuse_waiter(parked, refusal);
+                self.refuse_lock_request(pending, refusal);
             }
         }
-        self.look_at(place);
+        self.process_lock(lock_id);
     }
 
     /// Logs a hold and inserts it into the table. Log space has been checked.
-    fn grant(&mut self, place: LockId, hold: NewHold, parked: Parked) {
-        let Parked { reply, level } = parked;
-        match self.log_hold(place, hold, level) {
+    fn grant(&mut self, lock_id: LockId, hold: NewHold, pending: PendingGrant) {
+        let PendingGrant { reply, level } = pending;
+        match self.log_hold(lock_id, hold, level) {
             Ok((commit, need)) => {
                 let token = hold.token.unwrap_or(FencingToken(commit.0));
                 let now_ms = self.now_ms();
-                self.locks.table.enter(place, hold, token, now_ms);
+                self.locks.table.insert_hold(lock_id, hold, token, now_ms);
                 self.locks.counts.grants += 1;
                 let grant = Grant { token, count: hold.count };
-                self.wait(need, Some(commit), Reply::to(reply, move |done| done.map(|_| grant)));
+                self.enqueue_waiter(need, Some(commit), Reply::to(reply, move |done| done.map(|_| grant)));
             }
-            Err(why) => self.refuse_for(why, move |error| reply.complete(Err(error))),
+            Err(cause) => self.refuse_unlogged(cause, move |error| reply.complete(Err(error))),
         }
     }
 
     /// Removes a waiter from its wait queue.
-    fn leave_line(&mut self, at: WaiterId) -> Parked {
-        let waiter = self.locks.table.leave_line(at);
-        self.left(waiter.ask.session, waiter.since_ms);
+    fn dequeue_lock_waiter(&mut self, waiter_id: WaiterId) -> PendingGrant {
+        let waiter = self.locks.table.dequeue(waiter_id);
+        self.record_wait_end(waiter.spec.session, waiter.since_ms);
         waiter.reply
     }
 
-    fn left(&mut self, session: SessionId, since_ms: u64) {
+    fn record_wait_end(&mut self, session: SessionId, since_ms: u64) {
         self.locks.sessions.end_wait(session);
         let waited_ms = self.now_ms().saturating_sub(since_ms);
         self.locks.waits.note(waited_ms);
     }
 
     /// Whether a lock operation could be logged now.
-    pub(super) fn has_room_for_lock(&mut self) -> bool {
-        self.check_room(RECORD_MAX, Room::Ordinary).is_ok()
+    pub(super) fn can_log_lock(&mut self) -> bool {
+        self.check_capacity(RECORD_MAX, SpaceClass::Ordinary).is_ok()
     }
 
     pub(super) fn log_hold(
         &mut self,
-        place: LockId,
+        lock_id: LockId,
         hold: NewHold,
         level: Durability,
-    ) -> std::result::Result<(CommitTs, Need), Unwritten> {
+    ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
         let value = StoredHold {
             mode: hold.mode,
             count: hold.count,
@@ -375,29 +375,29 @@ impl ShardCore {
         }
         .encode();
         let change = Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value: &value };
-        self.log_change(place, hold.session, change, level)
+        self.log_change(lock_id, hold.session, change, level)
     }
 
     pub(super) fn log_removal(
         &mut self,
-        place: LockId,
+        lock_id: LockId,
         session: SessionId,
         level: Durability,
-    ) -> std::result::Result<(CommitTs, Need), Unwritten> {
-        self.log_change(place, session, Op::Delete, level)
+    ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
+        self.log_change(lock_id, session, Op::Delete, level)
     }
 
     fn log_change(
         &mut self,
-        place: LockId,
+        lock_id: LockId,
         session: SessionId,
         change: Op<'_>,
         level: Durability,
-    ) -> std::result::Result<(CommitTs, Need), Unwritten> {
+    ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
         // A new leader could not wait out a lock that was never replicated to it.
-        let level = if self.log.leaves_in_entries() { Durability::Sync } else { level };
+        let level = if self.log.is_replicated() { Durability::Sync } else { level };
         let mut key = std::mem::take(&mut self.locks.key);
-        hold_key(self.locks.table.name(place), session, &mut key);
+        hold_key(self.locks.table.name(lock_id), session, &mut key);
         let logged = self.write(std::iter::once(OpRef { keyspace: HOLDS, key: &key, change }), level);
         self.locks.key = key;
         logged
@@ -412,28 +412,28 @@ impl ShardCore {
         reply: Completer<Released>,
     ) {
         let now_ms = self.now_ms();
-        let place = self.locks.table.find(name).ok_or(LockError::NotHeld);
+        let lock_id = self.locks.table.find(name).ok_or(LockError::NotHeld);
         let decided =
-            place.and_then(|place| Ok((place, self.locks.table.decide_release(place, session, token, now_ms)?)));
-        let (place, logged, released) = match decided {
-            Ok((place, Release::Counted(hold))) => {
-                let logged = self.log_hold(place, hold, level);
+            lock_id.and_then(|lock_id| Ok((lock_id, self.locks.table.decide_release(lock_id, session, token, now_ms)?)));
+        let (lock_id, logged, released) = match decided {
+            Ok((lock_id, Release::Decremented(hold))) => {
+                let logged = self.log_hold(lock_id, hold, level);
                 if logged.is_ok() {
-                    self.locks.table.enter_mode(place, session, hold.mode, hold.count);
+                    self.locks.table.update_hold(lock_id, session, hold.mode, hold.count);
                 }
-                (place, logged, Released { count: hold.count, expired: false })
+                (lock_id, logged, Released { count: hold.count, expired: false })
             }
-            Ok((place, gone @ (Release::Gone | Release::Expired))) => {
-                let logged = self.log_removal(place, session, level);
+            Ok((lock_id, gone @ (Release::Removed | Release::Expired))) => {
+                let logged = self.log_removal(lock_id, session, level);
                 if logged.is_ok() {
-                    self.locks.table.remove(place, session);
+                    self.locks.table.remove(lock_id, session);
                     self.locks.counts.expired += u64::from(gone == Release::Expired);
                 }
-                (place, logged, Released { count: 0, expired: gone == Release::Expired })
+                (lock_id, logged, Released { count: 0, expired: gone == Release::Expired })
             }
             Err(refusal) => {
-                return self.wait(
-                    Need::Nothing,
+                return self.enqueue_waiter(
+                    LogWait::Nothing,
                     None,
                     Reply::to(reply, move |done| done.and(Err(Error::Lock(refusal)))),
                 );
@@ -441,53 +441,53 @@ impl ShardCore {
         };
         match logged {
             Ok((commit, need)) => {
-                self.wait(need, Some(commit), Reply::to(reply, move |done| done.map(|_| released)));
-                self.look_at(place);
+                self.enqueue_waiter(need, Some(commit), Reply::to(reply, move |done| done.map(|_| released)));
+                self.process_lock(lock_id);
             }
-            Err(why) => self.refuse_for(why, move |error| reply.complete(Err(error))),
+            Err(cause) => self.refuse_unlogged(cause, move |error| reply.complete(Err(error))),
         }
     }
 
-    fn downgrade(&mut self, name: &[u8], session: SessionId, token: Option<FencingToken>, parked: Parked) {
+    fn downgrade(&mut self, name: &[u8], session: SessionId, token: Option<FencingToken>, pending: PendingGrant) {
         let now_ms = self.now_ms();
-        let place = self.locks.table.find(name).ok_or(LockError::NotHeld);
+        let lock_id = self.locks.table.find(name).ok_or(LockError::NotHeld);
         let decided =
-            place.and_then(|place| Ok((place, self.locks.table.decide_downgrade(place, session, token, now_ms)?)));
-        let (place, hold) = match decided {
+            lock_id.and_then(|lock_id| Ok((lock_id, self.locks.table.decide_downgrade(lock_id, session, token, now_ms)?)));
+        let (lock_id, hold) = match decided {
             Ok(decided) => decided,
-            Err(refusal) => return self.refuse_waiter(parked, refusal),
+            Err(refusal) => return self.refuse_lock_request(pending, refusal),
         };
-        let Parked { reply, level } = parked;
-        match self.log_hold(place, hold, level) {
+        let PendingGrant { reply, level } = pending;
+        match self.log_hold(lock_id, hold, level) {
             Ok((commit, need)) => {
-                self.locks.table.enter_mode(place, session, hold.mode, hold.count);
+                self.locks.table.update_hold(lock_id, session, hold.mode, hold.count);
                 let token = hold.token.expect("an existing hold has a token");
                 let grant = Grant { token, count: hold.count };
-                self.wait(need, Some(commit), Reply::to(reply, move |done| done.map(|_| grant)));
-                self.look_at(place);
+                self.enqueue_waiter(need, Some(commit), Reply::to(reply, move |done| done.map(|_| grant)));
+                self.process_lock(lock_id);
             }
-            Err(why) => self.refuse_for(why, move |error| reply.complete(Err(error))),
+            Err(cause) => self.refuse_unlogged(cause, move |error| reply.complete(Err(error))),
         }
     }
 
-    fn refuse_waiter(&mut self, parked: Parked, refusal: LockError) {
+    fn refuse_lock_request(&mut self, pending: PendingGrant, refusal: LockError) {
         // Reply through the commit queue, because the state that caused the refusal may not be
         // durable yet.
-        self.wait(Need::Nothing, None, Reply::to(parked.reply, move |done| done.and(Err(Error::Lock(refusal)))));
+        self.enqueue_waiter(LogWait::Nothing, None, Reply::to(pending.reply, move |done| done.and(Err(Error::Lock(refusal)))));
     }
 
-    fn refuse_for(&mut self, why: Unwritten, tell: impl FnOnce(Error) + Send + 'static) {
+    fn refuse_unlogged(&mut self, cause: WriteRefusal, notify: impl FnOnce(Error) + Send + 'static) {
         self.outbox.kick_background = true;
-        let error = match why {
-            Unwritten::Never(error) => error,
-            Unwritten::Later(_) => NO_ROOM,
+        let error = match cause {
+            WriteRefusal::Failed(error) => error,
+            WriteRefusal::Retry(_) => LOG_FULL,
         };
-        self.answer(move || tell(error));
+        self.defer_reply(move || notify(error));
     }
 
     /// Runs `notify` after the shard's lock is released.
-    fn answer(&mut self, tell: impl FnOnce() + Send + 'static) {
-        self.outbox.replies.push((Reply::new(move |_| tell()), Ok(CommitTs::ZERO)));
+    fn defer_reply(&mut self, notify: impl FnOnce() + Send + 'static) {
+        self.outbox.replies.push((Reply::new(move |_| notify()), Ok(CommitTs::ZERO)));
     }
 
     /// Checks the fencing token of a guarded write, which is refused if this fails.
@@ -500,11 +500,11 @@ impl ShardCore {
     }
 
     /// Fails all lock waiters.
-    pub(super) fn refuse_line(&mut self, error: &Error) {
-        while let Some((place, at)) = self.locks.table.any_waiter() {
-            let (parked, error) = (self.leave_line(at), error.clone());
-            self.answer(move || parked.reply.complete(Err(error)));
-            self.locks.table.settle(place);
+    pub(super) fn refuse_lock_waiters(&mut self, error: &Error) {
+        while let Some((lock_id, waiter_id)) = self.locks.table.any_waiter() {
+            let (pending, error) = (self.dequeue_lock_waiter(waiter_id), error.clone());
+            self.defer_reply(move || pending.reply.complete(Err(error)));
+            self.locks.table.remove_if_idle(lock_id);
         }
     }
 }

@@ -7,15 +7,15 @@ use std::rc::Rc;
 use corering_engine::Error;
 use corering_engine::format::mirror_file::MirrorFile;
 use corering_engine::layout::{ENTRIES_DIR, MEMBER_FILE, parse_segment_name};
-use corering_engine::raft::format::entry_log::{Batch, EntrySegment};
+use corering_engine::raft::format::entry_log::{LogBatch, LogSegmentHeader};
 use corering_engine::raft::format::member::MemberRecord;
-use corering_engine::raft::store::Store;
-use corering_engine::raft::{Founding, Group, Node, Place};
+use corering_engine::raft::store::RaftStore;
+use corering_engine::raft::{Bootstrap, RaftGroup, RaftNode, LogId};
 use corering_engine::runtime::BLOCK;
 use corering_simulator::{CrashKind, Link, Rng, Sim, World};
 
 use super::{await_commit_after, committed_term, run_until, setup, with_group};
-use crate::consensus::{CLUSTER, Group3, MS, begin, id, members, options, run_for};
+use crate::consensus::{CLUSTER, TestCluster, MS, start_replica, id, members, options, run_for};
 use crate::support::for_each_seed;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,7 +31,7 @@ enum Damage {
     AllMissing,
     EarlierBatch,
     LastBatch,
-    BallotLost,
+    HardStateLost,
 }
 
 const ALL: [Damage; 11] = {
@@ -47,7 +47,7 @@ const ALL: [Damage; 11] = {
         AllMissing,
         EarlierBatch,
         LastBatch,
-        BallotLost,
+        HardStateLost,
     ]
 };
 pub const SEEDS: u64 = 2 * ALL.len() as u64;
@@ -57,9 +57,9 @@ fn segments(sim: &Sim) -> Vec<(PathBuf, Vec<u64>)> {
     let segment = |name: String| {
         let path = Path::new(ENTRIES_DIR).join(&name);
         let bytes = sim.disk(|disk| disk.read(&path)).unwrap();
-        let header = EntrySegment::decode(bytes.get(..BLOCK)?)?;
+        let header = LogSegmentHeader::decode(bytes.get(..BLOCK)?)?;
         let batches =
-            (BLOCK..bytes.len()).step_by(BLOCK).filter(|at| Batch::decode(&bytes[*at..], header.segment).is_some());
+            (BLOCK..bytes.len()).step_by(BLOCK).filter(|at| LogBatch::decode(&bytes[*at..], header.segment).is_some());
         (Some(header.segment) == parse_segment_name(&name)).then(|| (path, batches.map(|at| at as u64).collect()))
     };
     sim.host().fs().list(Path::new(ENTRIES_DIR)).unwrap().into_iter().filter_map(segment).collect()
@@ -67,7 +67,7 @@ fn segments(sim: &Sim) -> Vec<(PathBuf, Vec<u64>)> {
 
 fn change_record(sim: &Sim, change: impl FnOnce(&mut MemberRecord)) {
     let fs = sim.host().fs();
-    let mut record = Store::peek_record(&fs).unwrap();
+    let mut record = RaftStore::peek_record(&fs).unwrap();
     change(&mut record);
     MirrorFile::load(&fs, Path::new(MEMBER_FILE)).unwrap().0.save(&record.encode()).unwrap();
 }
@@ -95,29 +95,29 @@ fn inflict(sim: &Sim, damage: Damage, rng: &mut Rng) {
         Damage::AllMissing => all.iter().for_each(|(path, _)| remove(path)),
         Damage::EarlierBatch => flip(newest, *rng.pick(&batches[..batches.len() - 1])),
         Damage::LastBatch => flip(newest, batches[batches.len() - 1]),
-        Damage::BallotLost => change_record(sim, |record| record.ballot = Default::default()),
+        Damage::HardStateLost => change_record(sim, |record| record.hard_state = Default::default()),
     }
 }
 
-fn lose_part_of_a_log(group: &Rc<Group3>, rng: &mut Rng, damage: Damage) -> Result<(), String> {
+fn lose_part_of_a_log(group: &Rc<TestCluster>, rng: &mut Rng, damage: Damage) -> Result<(), String> {
     run_for(group, MS * rng.between(50, 300) as u32)?;
     let leader = group.leader().ok_or("there is no leader")?;
-    let [victim, behind] = group.others(leader);
+    let [victim, lagging] = group.others(leader);
     let (world, sim) = (&group.world, group.world.machine(victim));
-    world.isolate(behind);
+    world.isolate(lagging);
     run_for(group, MS * rng.between(50, 200) as u32)?;
     // Avoid a segment switch, during which the damage could hit a file that is not needed.
     let is_settled = || {
-        let (all, extent) = (segments(&sim), Store::peek_record(&sim.host().fs()).unwrap().extent.unwrap());
+        let (all, extent) = (segments(&sim), RaftStore::peek_record(&sim.host().fs()).unwrap().extent.unwrap());
         let first = all[0].0.file_name().and_then(|name| parse_segment_name(name.to_str()?));
         first == Some(extent.first_segment) && (3..10).contains(&all[all.len() - 1].1.len())
     };
     run_until(group, 10_000 * MS, "the log does not settle", is_settled)?;
     if damage == Damage::LastBatch {
         // Otherwise the damage looks like a torn write.
-        group.is_quiet.set(true);
+        group.is_idle.set(true);
         run_for(group, 1_000 * MS)?;
-        group.is_quiet.set(false);
+        group.is_idle.set(false);
     }
     let term = committed_term(group);
     [leader, victim].into_iter().for_each(|node| world.crash(node, CrashKind::Machine));
@@ -125,7 +125,7 @@ fn lose_part_of_a_log(group: &Rc<Group3>, rng: &mut Rng, damage: Damage) -> Resu
     setup(group, victim).is_damaged.set(true);
     world.heal();
     world.isolate(leader);
-    [leader, victim].into_iter().for_each(|node| begin(group, usize::from(node.0)));
+    [leader, victim].into_iter().for_each(|node| start_replica(group, usize::from(node.0)));
     run_for(group, 3_000 * MS)?;
     if group.leader().is_some() || setup(group, victim).asks_for_snapshot.get() {
         return Err("the damaged replica took part in an election, or requested a snapshot without a leader".to_owned());
@@ -148,13 +148,13 @@ fn a_replica_with_a_damaged_log_does_not_vote_and_asks_the_next_leader_for_a_sna
 #[test]
 fn the_only_voter_refuses_a_damaged_log_and_removes_nothing() {
     for damage in ALL {
-        let world = World::with(0, Link::CALM);
+        let world = World::with(0, Link::RELIABLE);
         let at = world.add_machine();
         let sim = world.machine(at);
-        let founding =
-            Founding { cluster: CLUSTER, id: id(0), members: members()[..1].to_vec(), filled: Place::default() };
-        founding.create(&sim.host().fs()).unwrap();
-        let open = || Node::open(&sim.host(), world.peers(at), &sim.executor("consensus"), options());
+        let bootstrap =
+            Bootstrap { cluster: CLUSTER, id: id(0), members: members()[..1].to_vec(), last_included: LogId::default() };
+        bootstrap.create(&sim.host().fs()).unwrap();
+        let open = || RaftNode::open(&sim.host(), world.peers(at), &sim.executor("consensus"), options());
         let node = open().unwrap();
         world.run_for(2_000 * MS).unwrap();
         for _ in 0..20 {
@@ -162,7 +162,7 @@ fn the_only_voter_refuses_a_damaged_log_and_removes_nothing() {
             world.run_for(50 * MS).unwrap();
         }
         // The log is not idle yet, so the shutdown must record its extent.
-        world.block_on(node.end()).unwrap();
+        world.block_on(node.shutdown()).unwrap();
         drop(node);
         world.crash(at, CrashKind::Machine);
         inflict(&sim, damage, &mut Rng::new(0));

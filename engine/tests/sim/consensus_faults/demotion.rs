@@ -3,8 +3,8 @@
 //!
 //! This runs on the state machine alone, since the window is a single message.
 
-use corering_engine::raft::protocol::{Ballot, Config, Entry, Log, Message, Payload, Raft, Start, Times};
-use corering_engine::raft::{CopyId, Index, Member, Members, Place};
+use corering_engine::raft::protocol::{HardState, Membership, Entry, RaftLog, Message, Payload, Raft, InitialState, Timeouts};
+use corering_engine::raft::{ReplicaId, LogIndex, Member, Members, LogId};
 use corering_engine::runtime::peers::NodeId;
 
 use crate::consensus::options;
@@ -18,44 +18,44 @@ const PROMOTED: u64 = 3;
 
 fn members(learner: u64) -> Members {
     (0..4)
-        .map(|id| Member { id: CopyId(id), node: NodeId(id as u16), votes: id != learner, about: [].into() })
+        .map(|id| Member { id: ReplicaId(id), node: NodeId(id as u16), is_voter: id != learner, metadata: [].into() })
         .collect()
 }
 
 /// Completes writes and delivers messages until nothing is left.
-fn exchange(replicas: &mut [Raft], now: u64, arrives: impl Fn(CopyId, CopyId, &Message) -> bool) {
+fn exchange(replicas: &mut [Raft], now: u64, arrives: impl Fn(ReplicaId, ReplicaId, &Message) -> bool) {
     loop {
-        let mut wire = Vec::new();
+        let mut messages = Vec::new();
         for replica in replicas.iter_mut() {
-            while replica.take_work().is_some() {
-                replica.written(now);
+            while replica.take_write().is_some() {
+                replica.on_write_durable(now);
             }
-            wire.extend(replica.take_sends().into_iter().map(|(to, message)| (replica.id(), to, message)));
+            messages.extend(replica.take_messages().into_iter().map(|(to, message)| (replica.id(), to, message)));
         }
-        if wire.is_empty() {
+        if messages.is_empty() {
             return;
         }
-        for (from, to, message) in wire.into_iter().filter(|(from, to, message)| arrives(*from, *to, message)) {
+        for (from, to, message) in messages.into_iter().filter(|(from, to, message)| arrives(*from, *to, message)) {
             replicas[to.0 as usize].step(now, from, message);
         }
     }
 }
 
-fn ends_the_change(message: &Message) -> bool {
-    let is_last = |entry: &Entry| matches!(&entry.payload, Payload::Members(config) if config.before.is_none());
-    matches!(message, Message::Append { entries, .. } if entries.iter().any(is_last))
+fn leaves_joint_consensus(message: &Message) -> bool {
+    let is_last = |entry: &Entry| matches!(&entry.payload, Payload::Membership(config) if config.outgoing.is_none());
+    matches!(message, Message::AppendEntries { entries, .. } if entries.iter().any(is_last))
 }
 
 pub fn run(seed: u64) -> Result<(), String> {
-    let start = |id| Start {
-        id: CopyId(id),
-        ballot: Ballot::default(),
-        config: (Index::ZERO, Config::of(members(PROMOTED))),
-        log: Log::behind(Place::default()),
-        agreed: Index::ZERO,
-        times: Times::of_failover(options().failover),
-        chance: seed << 8 | id,
-        kept_weight: 0,
+    let start = |id| InitialState {
+        id: ReplicaId(id),
+        hard_state: HardState::default(),
+        config: (LogIndex::ZERO, Membership::new(members(PROMOTED))),
+        log: RaftLog::starting_after(LogId::default()),
+        commit_index: LogIndex::ZERO,
+        timeouts: Timeouts::from_failover(options().failover),
+        seed: seed << 8 | id,
+        retained_bytes_max: 0,
     };
     let mut replicas: Vec<Raft> = (0..4).map(|id| Raft::new(start(id), 0)).collect();
     let mut times = (1..).map(|step| step * STEP_NS);
@@ -64,16 +64,16 @@ pub fn run(seed: u64) -> Result<(), String> {
         exchange(&mut replicas, now, |_, _, _| true);
     }
     let (now, leader) = (times.next().expect("the iterator is endless"), &mut replicas[LEADER as usize]);
-    let joint = leader.change(now, leader.term(), members(DEMOTED)).map_err(|refused| refused.to_string())?;
-    exchange(&mut replicas, now, |_, to, message| to.0 == DEMOTED || !ends_the_change(message));
+    let joint = leader.change_members(now, leader.term(), members(DEMOTED)).map_err(|refused| refused.to_string())?;
+    exchange(&mut replicas, now, |_, to, message| to.0 == DEMOTED || !leaves_joint_consensus(message));
     let lengths: Vec<u64> = replicas.iter().map(|replica| replica.log().last_index().0 - joint.index.0).collect();
     assert_eq!(lengths, [1, 0, 1, 0]);
     for now in times.take(1_000) {
         replicas[1..].iter_mut().for_each(|replica| replica.tick(now));
         exchange(&mut replicas, now, |from, to, _| from.0 != LEADER && to.0 != LEADER);
-        if let Some(leader) = replicas[1..].iter().find(|replica| replica.leads().is_some()) {
-            assert!(leader.id().0 != DEMOTED && leader.agreed() > joint.index.next());
-            assert_eq!(*leader.config(), Config::of(members(DEMOTED)));
+        if let Some(leader) = replicas[1..].iter().find(|replica| replica.leader_term().is_some()) {
+            assert!(leader.id().0 != DEMOTED && leader.commit_index() > joint.index.next());
+            assert_eq!(*leader.config(), Membership::new(members(DEMOTED)));
             return Ok(());
         }
     }

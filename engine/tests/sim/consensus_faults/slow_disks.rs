@@ -15,11 +15,11 @@ pub fn run(seed: u64) -> Result<(), String> {
     with_group(seed, |group, rng| {
         let delay = MS * rng.between(200, 600) as u32;
         group.setups.iter().for_each(|setup| setup.disk_delay.set(delay * rng.between(90, 110) as u32 / 100));
-        let answered = || group.truth.borrow().answered.len();
-        let before = answered();
+        let acknowledged = || group.oracle.borrow().acknowledged.len();
+        let before = acknowledged();
         run_without_election(group, 40 * delay)?;
-        if answered() < before + 10 {
-            return Err(format!("{} entries are committed in the time of 40 writes", answered() - before));
+        if acknowledged() < before + 10 {
+            return Err(format!("{} entries are committed in the time of 40 writes", acknowledged() - before));
         }
         let (leader, term) = (group.leader().ok_or("there is no leader")?, committed_term(group));
         match seed % 3 {

@@ -3,8 +3,8 @@
 use super::*;
 
 /// A log failure poisons its shard permanently.
-pub fn a_broken_log(seed: u64) -> Result<u64, String> {
-    let sim = machine(seed, Disk::new());
+pub fn run_log_failure(seed: u64) -> Result<u64, String> {
+    let sim = sim_with(seed, Disk::new());
     let (host, model) = (sim.host(), Model::default());
     let (fault, kind) = [
         (Fault::SyncError, CrashKind::Machine),
@@ -12,14 +12,14 @@ pub fn a_broken_log(seed: u64) -> Result<u64, String> {
         (Fault::WriteError, CrashKind::Machine),
         (Fault::ShortWrite, CrashKind::Process),
     ][(seed % 4) as usize];
-    let ran = sim.block_on({
+    let result = sim.block_on({
         let (sim, host, model) = (sim.clone(), Arc::clone(&host), Rc::clone(&model));
         async move {
-            let engine = open(&host).await.map_err(text)?;
+            let engine = open(&host).await.map_err(error_text)?;
             let outcome = async {
                 fill(&engine, &model).await?;
                 // Only one failure: the disk works again afterwards, but must not be trusted.
-                sim.set_faults(Faults::new([FaultRule::new("*.seg", fault, When::Nth(seed % 3))]));
+                sim.set_faults(Faults::new([FaultRule::new("*.seg", fault, Trigger::Nth(seed % 3))]));
                 let mut stopped = BTreeMap::new();
                 for n in 0..40 {
                     let key = n % KEYS;
@@ -52,34 +52,34 @@ pub fn a_broken_log(seed: u64) -> Result<u64, String> {
             }
         }
     });
-    let stopped = ran.map_err(text)??;
+    let stopped = result.map_err(error_text)??;
     if stopped == 0 && sim.counters().fault(Fault::SyncError) > 0 {
         return Err("a sync of the log failed, and no shard stopped".into());
     }
     sim.set_faults(Faults::default());
     sim.crash(kind);
-    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(error_text)??;
     sim.power_off();
     Ok(stopped)
 }
 
 #[test]
-fn a_failed_write_or_sync_of_the_log_stops_its_shard_and_loses_nothing_answered() {
-    let stopped = for_seeds(0..16, a_broken_log);
+fn a_failed_log_write_or_sync_poisons_its_shard_and_loses_no_acknowledged_write() {
+    let stopped = for_seeds(0..16, run_log_failure);
     assert!(stopped > 0, "no fault was injected into the log");
 }
 
 /// A short write through io_uring is signalled only by its byte count.
-fn a_short_write(seed: u64) -> Result<u64, String> {
+fn run_short_write(seed: u64) -> Result<u64, String> {
     let config = SimConfig { durable_way: Some(DurableWay::Ring), ..SimConfig::of_seed(seed) };
     let sim = Sim::with(seed, config, Disk::new());
     let model = Model::default();
-    let ran = sim.block_on({
+    let result = sim.block_on({
         let (sim, host, model) = (sim.clone(), sim.host(), Rc::clone(&model));
         async move {
-            let engine = open(&host).await.map_err(text)?;
+            let engine = open(&host).await.map_err(error_text)?;
             fill(&engine, &model).await?;
-            sim.set_faults(Faults::new([FaultRule::new("*.seg", Fault::ShortWrite, When::From(0))]));
+            sim.set_faults(Faults::new([FaultRule::new("*.seg", Fault::ShortWrite, Trigger::From(0))]));
             // Too long for the journal.
             let outcome = write(&engine, &model, 0, Some(7), 40_000).await;
             std::mem::forget(engine);
@@ -89,82 +89,82 @@ fn a_short_write(seed: u64) -> Result<u64, String> {
             }
         }
     });
-    let noticed = ran.map_err(text)??;
+    let noticed = result.map_err(error_text)??;
     sim.crash(CrashKind::Machine);
     sim.set_faults(Faults::default());
-    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(error_text)??;
     sim.power_off();
     Ok(noticed)
 }
 
 #[test]
-fn a_short_write_through_the_ring_stops_the_shard() {
-    for_seeds(0..8, a_short_write);
+fn a_short_io_uring_write_poisons_the_shard() {
+    for_seeds(0..8, run_short_write);
 }
 
 /// A failed journal is no longer used, and clients do not notice: the logs still have its records
 /// in memory.
-fn a_broken_journal(seed: u64) -> Result<u64, String> {
-    let sim = machine(seed, Disk::new());
+fn run_journal_failure(seed: u64) -> Result<u64, String> {
+    let sim = sim_with(seed, Disk::new());
     let model = Model::default();
     let fault = [Fault::SyncError, Fault::WriteError, Fault::ShortWrite][(seed % 3) as usize];
-    let ran = sim.block_on({
+    let result = sim.block_on({
         let (sim, host, model) = (sim.clone(), sim.host(), Rc::clone(&model));
         async move {
-            let engine = open(&host).await.map_err(text)?;
-            sim.set_faults(Faults::new([FaultRule::new("journal", fault, When::Nth(seed / 3))]));
+            let engine = open(&host).await.map_err(error_text)?;
+            sim.set_faults(Faults::new([FaultRule::new("journal", fault, Trigger::Nth(seed / 3))]));
             for n in 0..4 * KEYS {
-                write(&engine, &model, n % KEYS, Some(n), 100).await.map_err(text)?;
+                write(&engine, &model, n % KEYS, Some(n), 100).await.map_err(error_text)?;
                 verify_strictly(&engine, &model)?;
             }
             if seed.is_multiple_of(2) {
-                engine.close_async().await.map_err(text)?;
+                engine.close_async().await.map_err(error_text)?;
             }
             std::mem::forget(engine);
             Ok::<u64, String>(sim.counters().fault(fault))
         }
     });
-    let struck = ran.map_err(text)??;
+    let injected = result.map_err(error_text)??;
     sim.set_faults(Faults::default());
     sim.crash([CrashKind::Machine, CrashKind::Process][(seed % 2) as usize]);
-    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(error_text)??;
     sim.power_off();
-    Ok(struck)
+    Ok(injected)
 }
 
 #[test]
-fn a_failed_write_of_the_journal_harms_nobody() {
-    let struck = for_seeds(0..24, a_broken_journal);
-    assert!(struck > 20, "{struck} faults were injected into the journal");
+fn a_failed_journal_write_is_invisible_to_clients() {
+    let injected = for_seeds(0..24, run_journal_failure);
+    assert!(injected > 20, "{injected} faults were injected into the journal");
 }
 
 /// An open that fails on a sync leaves data that is readable but may never become durable. The next
 /// open must not trust it.
-fn an_opening_tried_again(seed: u64) -> Result<u64, String> {
-    let sim = machine(seed, Disk::new());
+fn run_retried_open(seed: u64) -> Result<u64, String> {
+    let sim = sim_with(seed, Disk::new());
     let model = Model::default();
     let files = ["*.seg", "superblock", "*/manifest", "*"][(seed % 4) as usize];
     // Half of the seeds fail while the database is created, the others after a process crash.
     if seed.is_multiple_of(2) {
         let (host, model) = (sim.host(), Rc::clone(&model));
         let filled = sim.block_on(async move {
-            let engine = open(&host).await.map_err(text)?;
+            let engine = open(&host).await.map_err(error_text)?;
             let filled = fill(&engine, &model).await;
             std::mem::forget(engine);
             filled
         });
-        filled.map_err(text)??;
+        filled.map_err(error_text)??;
         sim.crash(CrashKind::Process);
     }
-    sim.set_faults(Faults::new([FaultRule::new(files, Fault::SyncError, When::Nth(seed / 8 % 7))]));
-    let ran = sim.block_on({
+    sim.set_faults(Faults::new([FaultRule::new(files, Fault::SyncError, Trigger::Nth(seed / 8 % 7))]));
+    let result = sim.block_on({
         let (sim, host, model) = (sim.clone(), sim.host(), Rc::clone(&model));
         async move {
             let first = open(&host).await;
             sim.set_faults(Faults::default());
             let (engine, refused) = match first {
                 Ok(engine) => (engine, 0),
-                Err(Error::Io { op: "sync" | "write" | "clear", .. }) => (open(&host).await.map_err(text)?, 1),
+                Err(Error::Io { op: "sync" | "write" | "clear", .. }) => (open(&host).await.map_err(error_text)?, 1),
                 Err(error) => return Err(format!("the open failed with {error}")),
             };
             let mut written = Ok(());
@@ -178,27 +178,27 @@ fn an_opening_tried_again(seed: u64) -> Result<u64, String> {
             written.map(|()| refused)
         }
     });
-    let refused = ran.map_err(text)??;
+    let refused = result.map_err(error_text)??;
     sim.crash(CrashKind::Machine);
-    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(error_text)??;
     sim.power_off();
     Ok(refused)
 }
 
 #[test]
-fn an_opening_does_not_believe_what_a_failed_sync_left() {
-    assert!(for_seeds(0..112, an_opening_tried_again) > 10, "too few opens failed");
+fn a_retried_open_does_not_trust_what_a_failed_sync_left() {
+    assert!(for_seeds(0..112, run_retried_open) > 10, "too few opens failed");
 }
 
 /// A shard that is poisoned while its memory is full immediately fails the stalled writes and all
 /// later ones.
-fn stopped_when_full(seed: u64) -> Result<u64, String> {
-    let sim = machine(seed, Disk::new());
-    sim.set_faults(Faults::new([FaultRule::new("*/manifest", Fault::SyncError, When::Nth(5))]));
+fn run_poisoned_while_full(seed: u64) -> Result<u64, String> {
+    let sim = sim_with(seed, Disk::new());
+    sim.set_faults(Faults::new([FaultRule::new("*/manifest", Fault::SyncError, Trigger::Nth(5))]));
     let host = sim.host();
-    let ran = sim.block_on(async move {
+    let result = sim.block_on(async move {
         let options = Options { shards: Some(1), memtable_bytes: 64 << 10, inbox_len: 4, ..options() };
-        let engine = Engine::open_on(host, options).await.map_err(text)?;
+        let engine = Engine::open_on(host, options).await.map_err(error_text)?;
         let client = engine.client();
         let options = WriteOptions { durability: Some(Durability::None), ..WriteOptions::default() };
         let mut refused = 0;
@@ -212,12 +212,12 @@ fn stopped_when_full(seed: u64) -> Result<u64, String> {
         std::mem::forget(engine);
         Ok(refused)
     });
-    let refused = ran.map_err(text)??;
+    let refused = result.map_err(error_text)??;
     sim.power_off();
     Ok(refused)
 }
 
 #[test]
-fn a_shard_that_stopped_keeps_nobody_waiting_for_room() {
-    assert!(for_seeds(0..16, stopped_when_full) > 100, "no shard stopped");
+fn a_poisoned_shard_fails_its_stalled_writes() {
+    assert!(for_seeds(0..16, run_poisoned_while_full) > 100, "no shard stopped");
 }

@@ -7,17 +7,17 @@ fn bytes_used(sim: &Sim) -> u64 {
 }
 
 /// A full disk rejects only puts. Once space is freed, writes resume.
-fn a_full_disk(seed: u64) -> Result<u64, String> {
-    let sim = machine(seed, Disk::new());
+fn run_full_disk(seed: u64) -> Result<u64, String> {
+    let sim = sim_with(seed, Disk::new());
     let (host, model) = (sim.host(), Model::default());
     let executor = sim.executor("timer");
     let stay_full = seed.is_multiple_of(2);
-    let ran = sim.block_on({
+    let result = sim.block_on({
         let (sim, model) = (sim.clone(), Rc::clone(&model));
         async move {
             // Half of the smallest segment holds seven individually synced deletes.
-            let (options, deletes) = if seed.is_multiple_of(3) { (options(), KEYS / 2) } else { (roomy(), KEYS) };
-            let engine = Engine::open_on(host, options).await.map_err(text)?;
+            let (options, deletes) = if seed.is_multiple_of(3) { (options(), KEYS / 2) } else { (large_options(), KEYS) };
+            let engine = Engine::open_on(host, options).await.map_err(error_text)?;
             let outcome = async {
                 fill(&engine, &model).await?;
                 sim.set_capacity(Some(bytes_used(&sim)));
@@ -45,7 +45,7 @@ fn a_full_disk(seed: u64) -> Result<u64, String> {
                             .await
                             .map_err(|e| format!("after freeing space: {e}"))?;
                     }
-                    engine.checkpoint_async().await.map_err(text)?;
+                    engine.checkpoint_async().await.map_err(error_text)?;
                 }
                 verify_strictly(&engine, &model)?;
                 Ok(refused)
@@ -55,36 +55,36 @@ fn a_full_disk(seed: u64) -> Result<u64, String> {
             outcome.and_then(|refused| closed.map(|()| refused))
         }
     });
-    let refused = ran.map_err(text)??;
+    let refused = result.map_err(error_text)??;
     sim.set_capacity(None);
     sim.crash(CrashKind::Machine);
-    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(error_text)??;
     sim.power_off();
     Ok(refused)
 }
 
 #[test]
-fn a_full_disk_refuses_puts_lets_deletes_pass_and_goes_on_when_there_is_room() {
-    assert!(for_seeds(0..12, a_full_disk) > 0);
+fn a_full_disk_rejects_puts_accepts_deletes_and_recovers_when_space_is_freed() {
+    assert!(for_seeds(0..12, run_full_disk) > 0);
 }
 
 /// Locks that are held when the disk fills up can be released, individually or by ending their
 /// session, and stay released.
-fn unlocks_on_a_full_disk(seed: u64) -> Result<u64, String> {
+fn run_release_on_full_disk(seed: u64) -> Result<u64, String> {
     const LOCKS: usize = 8;
-    let sim = machine(seed, Disk::new());
+    let sim = sim_with(seed, Disk::new());
     let (host, model) = (sim.host(), Model::default());
     let names: Vec<Vec<u8>> = (0..LOCKS).map(|n| format!("lock:{n}").into_bytes()).collect();
-    let ran = sim.block_on({
+    let result = sim.block_on({
         let (sim, model, names) = (sim.clone(), Rc::clone(&model), names.clone());
         async move {
-            let engine = Engine::open_on(host, roomy()).await.map_err(text)?;
+            let engine = Engine::open_on(host, large_options()).await.map_err(error_text)?;
             let client = engine.client();
             fill(&engine, &model).await?;
             let new = || NewSession { ttl: Duration::from_secs(3600), label: Vec::new() };
             let [one, other] = [client.create_session(new()).await, client.create_session(new()).await];
-            let (one, other) = (one.map_err(text)?, other.map_err(text)?);
-            let ask = |session| Acquire {
+            let (one, other) = (one.map_err(error_text)?, other.map_err(error_text)?);
+            let request = |session| Acquire {
                 session,
                 mode: Mode::Exclusive,
                 wait: Wait::No,
@@ -92,7 +92,7 @@ fn unlocks_on_a_full_disk(seed: u64) -> Result<u64, String> {
                 durability: Some(Durability::Sync),
             };
             for (n, name) in names.iter().enumerate() {
-                client.acquire(name, ask(if n % 2 == 0 { one } else { other })).await.map_err(text)?;
+                client.acquire(name, request(if n % 2 == 0 { one } else { other })).await.map_err(error_text)?;
             }
             sim.set_capacity(Some(bytes_used(&sim)));
             let mut refused = 0;
@@ -105,53 +105,53 @@ fn unlocks_on_a_full_disk(seed: u64) -> Result<u64, String> {
             }
             for name in names.iter().step_by(2) {
                 let lock = LockHandle { name, session: one, token: None };
-                let let_go = client.release(lock, Some(Durability::Sync)).await;
-                let_go.map_err(|e| format!("a release on a full disk: {e}"))?;
+                let released = client.release(lock, Some(Durability::Sync)).await;
+                released.map_err(|e| format!("a release on a full disk: {e}"))?;
             }
             client.end_session(other).await.map_err(|e| format!("ending a session on a full disk: {e}"))?;
             for name in &names {
-                if client.lock_info(name).await.map_err(text)?.is_some_and(|info| !info.holds.is_empty()) {
+                if client.lock_info(name).await.map_err(error_text)?.is_some_and(|info| !info.holds.is_empty()) {
                     return Err("a lock is still held".into());
                 }
             }
-            if let Ok(grant) = client.acquire(&names[0], ask(one)).await {
+            if let Ok(grant) = client.acquire(&names[0], request(one)).await {
                 return Err(format!("a lock was granted on a full disk: {grant:?}"));
             }
             std::mem::forget(engine);
             Ok(refused)
         }
     });
-    let refused = ran.map_err(text)??;
+    let refused = result.map_err(error_text)??;
     sim.crash(CrashKind::Machine);
     let checked = sim.block_on({
         let (sim, host) = (sim.clone(), sim.host());
         async move {
             // The disk is still full.
-            let engine = Engine::open_on(Arc::clone(&host), roomy()).await.map_err(|e| format!("opening: {e}"))?;
+            let engine = Engine::open_on(Arc::clone(&host), large_options()).await.map_err(|e| format!("opening: {e}"))?;
             for name in &names {
-                if engine.client().lock_info(name).await.map_err(text)?.is_some_and(|info| !info.holds.is_empty()) {
+                if engine.client().lock_info(name).await.map_err(error_text)?.is_some_and(|info| !info.holds.is_empty()) {
                     return Err("a released lock is held again after a crash".to_owned());
                 }
             }
             sim.set_capacity(None);
-            engine.close_async().await.map_err(text)
+            engine.close_async().await.map_err(error_text)
         }
     });
-    checked.map_err(text)??;
-    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    checked.map_err(error_text)??;
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(error_text)??;
     sim.power_off();
     Ok(refused)
 }
 
 #[test]
-fn a_full_disk_lets_locks_go() {
-    assert!(for_seeds(0..8, unlocks_on_a_full_disk) > 0);
+fn locks_can_be_released_on_a_full_disk() {
+    assert!(for_seeds(0..8, run_release_on_full_disk) > 0);
 }
 
 /// Background work cannot create tables or segments. Puts fail with the cause, and nothing else
 /// blocks.
-fn a_blocked_background(seed: u64) -> Result<u64, String> {
-    let sim = machine(seed, Disk::new());
+fn run_blocked_background(seed: u64) -> Result<u64, String> {
+    let sim = sim_with(seed, Disk::new());
     let (host, model) = (sim.host(), Model::default());
     let executor = sim.executor("timer");
     let (files, fault) = [
@@ -160,14 +160,14 @@ fn a_blocked_background(seed: u64) -> Result<u64, String> {
         ("*.table", Fault::NameError),
         ("*.seg", Fault::NameError),
     ][(seed % 4) as usize];
-    let ran = sim.block_on({
+    let result = sim.block_on({
         let (sim, model) = (sim.clone(), Rc::clone(&model));
         async move {
             let small = Options { memtable_bytes: 64 << 10, segment_bytes: 256 << 10, ..options() };
-            let engine = Engine::open_on(host, small).await.map_err(text)?;
+            let engine = Engine::open_on(host, small).await.map_err(error_text)?;
             let outcome = async {
                 fill(&engine, &model).await?;
-                sim.set_faults(Faults::new([FaultRule::new(files, fault, When::From(0))]));
+                sim.set_faults(Faults::new([FaultRule::new(files, fault, Trigger::From(0))]));
                 let mut refused = 0;
                 for n in 0..400 {
                     match write(&engine, &model, n % KEYS, Some(1_000 + n), 5_000).await {
@@ -195,7 +195,7 @@ fn a_blocked_background(seed: u64) -> Result<u64, String> {
                     let put = write(&engine, &model, key, Some(5_000 + key), 3_000).await;
                     put.map_err(|e| format!("after the fault was cleared: {e}"))?;
                 }
-                engine.checkpoint_async().await.map_err(text)?;
+                engine.checkpoint_async().await.map_err(error_text)?;
                 verify_strictly(&engine, &model)?;
                 Ok(refused)
             };
@@ -204,23 +204,23 @@ fn a_blocked_background(seed: u64) -> Result<u64, String> {
             outcome.and_then(|refused| closed.map(|()| refused))
         }
     });
-    let refused = ran.map_err(|stop| format!("{files} {fault:?}: {stop}"))??;
+    let refused = result.map_err(|stop| format!("{files} {fault:?}: {stop}"))??;
     sim.crash(CrashKind::Machine);
-    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(error_text)??;
     sim.power_off();
     Ok(refused)
 }
 
 #[test]
-fn where_tables_or_segments_cannot_be_made_puts_are_refused_and_deletes_and_reads_pass() {
-    assert!(for_seeds(0..16, a_blocked_background) > 0);
+fn without_new_tables_or_segments_puts_fail_but_deletes_and_reads_work() {
+    assert!(for_seeds(0..16, run_blocked_background) > 0);
 }
 
 /// On a full disk, a value larger than the preallocated segment is rejected and blocks no other
 /// write.
 #[test]
-fn a_value_that_no_segment_can_hold_is_refused_on_a_full_disk() {
-    let sim = machine(5, Disk::new());
+fn a_value_larger_than_any_segment_is_rejected_on_a_full_disk() {
+    let sim = sim_with(5, Disk::new());
     let (host, model) = (sim.host(), Model::default());
     sim.block_on({
         let (sim, model) = (sim.clone(), Rc::clone(&model));

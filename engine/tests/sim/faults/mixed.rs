@@ -3,7 +3,7 @@
 use super::*;
 
 const fn row(kind: &'static str, files: &'static str, fault: Fault, why_we_survive: &'static str) -> FaultRow {
-    FaultRow { kind, files, fault, chance: 30_000, why_we_survive }
+    FaultRow { kind, files, fault, probability_ppm: 30_000, why_we_survive }
 }
 
 const ROWS: [FaultRow; 12] = [
@@ -27,14 +27,14 @@ const ROWS: [FaultRow; 12] = [
 ];
 
 /// Writes under a mix of faults that the seed chooses, then crashes and reopens without faults.
-fn a_mix(seed: u64) -> Result<u64, String> {
-    let sim = machine(seed, Disk::new());
+fn run_mixed_faults(seed: u64) -> Result<u64, String> {
+    let sim = sim_with(seed, Disk::new());
     let model = Model::default();
-    let ran = sim.block_on({
+    let result = sim.block_on({
         let (sim, host, model) = (sim.clone(), sim.host(), Rc::clone(&model));
         async move {
             let mut rng = Rng::stream(seed, "mix");
-            let engine = open(&host).await.map_err(text)?;
+            let engine = open(&host).await.map_err(error_text)?;
             let outcome = async {
                 fill(&engine, &model).await?;
                 sim.set_faults(faults::draw(&ROWS, &mut rng));
@@ -67,15 +67,15 @@ fn a_mix(seed: u64) -> Result<u64, String> {
             outcome
         }
     });
-    let failed = ran.map_err(text)??;
+    let failed = result.map_err(error_text)??;
     sim.set_faults(Faults::default());
     sim.crash(if seed.is_multiple_of(2) { CrashKind::Machine } else { CrashKind::Process });
-    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(text)??;
+    sim.block_on(verify_reopened(&sim.host(), &model)).map_err(error_text)??;
     sim.power_off();
     Ok(failed)
 }
 
 #[test]
-fn whatever_fails_nothing_answered_is_lost() {
-    assert!(for_seeds(0..40, a_mix) > 0, "no fault was injected");
+fn no_acknowledged_write_is_lost_under_mixed_faults() {
+    assert!(for_seeds(0..40, run_mixed_faults) > 0, "no fault was injected");
 }

@@ -73,7 +73,7 @@ pub struct NewHold {
 
 /// A hold's entry in the lock table.
 #[derive(Clone, Copy)]
-pub struct Held {
+pub struct HoldEntry {
     pub hold: Hold,
     /// The ID of its lease timer, or zero if it has none.
     pub timer: u64,
@@ -83,8 +83,8 @@ pub struct Held {
 }
 
 #[derive(Default)]
-pub struct Many {
-    by_session: BTreeMap<SessionId, Held>,
+pub struct HoldMap {
+    by_session: BTreeMap<SessionId, HoldEntry>,
     by_token: BTreeMap<FencingToken, SessionId>,
     shared: usize,
     units: u64,
@@ -95,8 +95,8 @@ pub struct Many {
 pub enum Holds {
     #[default]
     None,
-    One(Held),
-    Many(Box<Many>),
+    One(HoldEntry),
+    Many(Box<HoldMap>),
 }
 
 impl Holds {
@@ -116,7 +116,7 @@ impl Holds {
     pub fn shared(&self) -> usize {
         match self {
             Holds::None => 0,
-            Holds::One(held) => usize::from(held.hold.is_shared()),
+            Holds::One(entry) => usize::from(entry.hold.is_shared()),
             Holds::Many(many) => many.shared,
         }
     }
@@ -125,23 +125,23 @@ impl Holds {
     pub fn units(&self) -> u64 {
         match self {
             Holds::None => 0,
-            Holds::One(held) => held.hold.units(),
+            Holds::One(entry) => entry.hold.units(),
             Holds::Many(many) => many.units,
         }
     }
 
-    pub fn of(&self, session: SessionId) -> Option<&Held> {
+    pub fn get(&self, session: SessionId) -> Option<&HoldEntry> {
         match self {
-            Holds::One(held) if held.hold.session == session => Some(held),
+            Holds::One(entry) if entry.hold.session == session => Some(entry),
             Holds::None | Holds::One(_) => None,
             Holds::Many(many) => many.by_session.get(&session),
         }
     }
 
     /// The caller must not change the session, mode or token.
-    pub fn of_mut(&mut self, session: SessionId) -> Option<&mut Held> {
+    pub fn get_mut(&mut self, session: SessionId) -> Option<&mut HoldEntry> {
         match self {
-            Holds::One(held) if held.hold.session == session => Some(held),
+            Holds::One(entry) if entry.hold.session == session => Some(entry),
             Holds::None | Holds::One(_) => None,
             Holds::Many(many) => many.by_session.get_mut(&session),
         }
@@ -150,8 +150,8 @@ impl Holds {
     pub fn first(&self) -> Option<&Hold> {
         match self {
             Holds::None => None,
-            Holds::One(held) => Some(&held.hold),
-            Holds::Many(many) => many.by_session.values().next().map(|held| &held.hold),
+            Holds::One(entry) => Some(&entry.hold),
+            Holds::Many(many) => many.by_session.values().next().map(|entry| &entry.hold),
         }
     }
 
@@ -159,18 +159,18 @@ impl Holds {
     pub fn iter(&self) -> impl Iterator<Item = &Hold> + Clone {
         let (one, many) = match self {
             Holds::None => (None, None),
-            Holds::One(held) => (Some(held), None),
+            Holds::One(entry) => (Some(entry), None),
             Holds::Many(many) => (None, Some(many.by_session.values())),
         };
-        one.into_iter().chain(many.into_iter().flatten()).map(|held| &held.hold)
+        one.into_iter().chain(many.into_iter().flatten()).map(|entry| &entry.hold)
     }
 
     /// The hold with this token.
     pub fn with_token(&self, token: FencingToken) -> Option<&Hold> {
         match self {
-            Holds::One(held) if held.hold.token == token => Some(&held.hold),
+            Holds::One(entry) if entry.hold.token == token => Some(&entry.hold),
             Holds::None | Holds::One(_) => None,
-            Holds::Many(many) => many.by_token.get(&token).and_then(|session| self.of(*session)).map(|held| &held.hold),
+            Holds::Many(many) => many.by_token.get(&token).and_then(|session| self.get(*session)).map(|entry| &entry.hold),
         }
     }
 
@@ -178,33 +178,33 @@ impl Holds {
     pub fn newest_first(&self) -> impl Iterator<Item = &Hold> {
         let (one, many) = match self {
             Holds::None => (None, None),
-            Holds::One(held) => (Some(held), None),
+            Holds::One(entry) => (Some(entry), None),
             Holds::Many(many) => (None, Some(many.by_token.values().rev().map(|session| &many.by_session[session]))),
         };
-        one.into_iter().chain(many.into_iter().flatten()).map(|held| &held.hold)
+        one.into_iter().chain(many.into_iter().flatten()).map(|entry| &entry.hold)
     }
 
     /// Inserts or replaces the hold of the entry's session.
-    pub fn put(&mut self, held: Held) {
+    pub fn put(&mut self, entry: HoldEntry) {
         match self {
-            Holds::None => *self = Holds::One(held),
-            Holds::One(own) if own.hold.session == held.hold.session => *own = held,
+            Holds::None => *self = Holds::One(entry),
+            Holds::One(own) if own.hold.session == entry.hold.session => *own = entry,
             Holds::One(other) => {
-                let mut many = Many::default();
+                let mut many = HoldMap::default();
                 many.put(*other);
-                many.put(held);
+                many.put(entry);
                 *self = Holds::Many(Box::new(many));
             }
-            Holds::Many(many) => many.put(held),
+            Holds::Many(many) => many.put(entry),
         }
     }
 
-    pub fn take(&mut self, session: SessionId) -> Option<Held> {
+    pub fn take(&mut self, session: SessionId) -> Option<HoldEntry> {
         match self {
-            Holds::One(held) if held.hold.session == session => {
-                let held = *held;
+            Holds::One(entry) if entry.hold.session == session => {
+                let entry = *entry;
                 *self = Holds::None;
-                Some(held)
+                Some(entry)
             }
             Holds::None | Holds::One(_) => None,
             Holds::Many(many) => {
@@ -212,7 +212,7 @@ impl Holds {
                 match many.by_session.len() {
                     0 => *self = Holds::None,
                     1 => {
-                        let last = many.by_session.pop_first().map(|(_, held)| held);
+                        let last = many.by_session.pop_first().map(|(_, entry)| entry);
                         *self = last.map_or(Holds::None, Holds::One);
                     }
                     _ => {}
@@ -223,20 +223,20 @@ impl Holds {
     }
 }
 
-impl Many {
-    fn put(&mut self, held: Held) {
-        self.take(held.hold.session);
-        self.shared += usize::from(held.hold.is_shared());
-        self.units += held.hold.units();
-        self.by_token.insert(held.hold.token, held.hold.session);
-        self.by_session.insert(held.hold.session, held);
+impl HoldMap {
+    fn put(&mut self, entry: HoldEntry) {
+        self.take(entry.hold.session);
+        self.shared += usize::from(entry.hold.is_shared());
+        self.units += entry.hold.units();
+        self.by_token.insert(entry.hold.token, entry.hold.session);
+        self.by_session.insert(entry.hold.session, entry);
     }
 
-    fn take(&mut self, session: SessionId) -> Option<Held> {
-        let held = self.by_session.remove(&session)?;
-        self.shared -= usize::from(held.hold.is_shared());
-        self.units -= held.hold.units();
-        self.by_token.remove(&held.hold.token);
-        Some(held)
+    fn take(&mut self, session: SessionId) -> Option<HoldEntry> {
+        let entry = self.by_session.remove(&session)?;
+        self.shared -= usize::from(entry.hold.is_shared());
+        self.units -= entry.hold.units();
+        self.by_token.remove(&entry.hold.token);
+        Some(entry)
     }
 }

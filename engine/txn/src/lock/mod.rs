@@ -7,8 +7,8 @@
 
 pub mod deadlock;
 mod hold;
-pub mod line;
-pub mod look;
+pub mod wait_queue;
+pub mod inspect;
 pub mod losses;
 mod names;
 pub mod sessions;
@@ -88,7 +88,7 @@ pub fn check_lease(what: &str, time: Duration) -> Result<u64> {
 }
 
 /// Returns how long a hold can last after all contact with its session is lost.
-pub fn longest_ms(ttl_ms: u64, lease_ms: Option<u64>) -> u64 {
+pub fn max_hold_ms(ttl_ms: u64, lease_ms: Option<u64>) -> u64 {
     let longest = lease_ms.map_or(ttl_ms, |lease| lease.min(ttl_ms));
     longest + margin_ms(longest)
 }

@@ -17,9 +17,9 @@ impl LockId {
 }
 
 /// Maximum capacity of the name buffer that an empty slot retains.
-const KEPT_MAX: usize = 64;
+const RETAINED_NAME_BYTES_MAX: usize = 64;
 /// Number of empty slots that are retained even if no lock is left.
-const EMPTY_KEPT: usize = 1024;
+const RETAINED_SLOTS_MAX: usize = 1024;
 
 struct Slot<L> {
     hash: u64,
@@ -27,16 +27,16 @@ struct Slot<L> {
     lock: L,
 }
 
-pub struct Names<L> {
+pub struct LockNames<L> {
     slots: Vec<Slot<L>>,
     empty: Vec<LockId>,
     index: HashTable<LockId>,
     seed: u64,
 }
 
-impl<L: Default> Names<L> {
-    pub fn new(seed: u64) -> Names<L> {
-        Names { slots: Vec::new(), empty: Vec::new(), index: HashTable::new(), seed }
+impl<L: Default> LockNames<L> {
+    pub fn new(seed: u64) -> LockNames<L> {
+        LockNames { slots: Vec::new(), empty: Vec::new(), index: HashTable::new(), seed }
     }
 
     pub fn len(&self) -> usize {
@@ -82,14 +82,14 @@ impl<L: Default> Names<L> {
             entry.remove();
         }
         slot.lock = L::default();
-        if slot.name.capacity() > KEPT_MAX {
+        if slot.name.capacity() > RETAINED_NAME_BYTES_MAX {
             slot.name = Vec::new();
         } else {
             slot.name.clear();
         }
         self.empty.push(id);
-        if self.index.is_empty() && self.slots.len() > EMPTY_KEPT {
-            *self = Names::new(self.seed);
+        if self.index.is_empty() && self.slots.len() > RETAINED_SLOTS_MAX {
+            *self = LockNames::new(self.seed);
         }
     }
 

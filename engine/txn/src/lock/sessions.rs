@@ -13,7 +13,7 @@ use corering_base::event::Event;
 use corering_base::ids::{FencingToken, SessionId};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
-use super::losses::Losses;
+use super::losses::LostLockQueue;
 use super::table::BySession;
 use super::timers::Timers;
 use super::{LockError, SessionKey, margin_ms};
@@ -30,7 +30,7 @@ struct Session {
     deadline_ms: AtomicU64,
     /// Number of its waiting lock requests, on all shards.
     waits: AtomicU32,
-    losses: Losses,
+    losses: LostLockQueue,
 }
 
 /// A description of a session.
@@ -66,7 +66,7 @@ pub struct Sessions {
     /// Sessions that have ended but are not yet cleaned up on all shards.
     unfinished: Mutex<Vec<SessionId>>,
     /// Wakes the session reaper.
-    pub stir: Event,
+    pub wake: Event,
     /// Callbacks for lost holds.
     listeners: RwLock<Vec<Listener>>,
 }
@@ -90,7 +90,7 @@ impl Sessions {
             label,
             deadline_ms: AtomicU64::new(deadline_ms),
             waits: 0.into(),
-            losses: Losses::default(),
+            losses: LostLockQueue::default(),
         };
         let sessions = {
             let mut all = self.all.write();
@@ -101,46 +101,46 @@ impl Sessions {
         timers.add(now_ms.saturating_add(ttl_ms) + margin_ms(ttl_ms), key.id);
         timers.sweep(sessions, |id| self.contains(*id));
         drop(timers);
-        self.stir.set();
+        self.wake.set();
     }
 
     pub fn is_live(&self, id: SessionId, now_ms: u64) -> bool {
-        self.all.read().get(&id).is_some_and(|session| session.lives(now_ms))
+        self.all.read().get(&id).is_some_and(|session| session.is_live(now_ms))
     }
 
     pub fn contains(&self, id: SessionId) -> bool {
         self.all.read().contains_key(&id)
     }
 
-    fn with<T>(&self, key: SessionKey, look: impl FnOnce(&Session) -> T) -> Result<T, LockError> {
+    fn with<T>(&self, key: SessionKey, f: impl FnOnce(&Session) -> T) -> Result<T, LockError> {
         let all = self.all.read();
         let session = all.get(&key.id).ok_or(LockError::NoSession { id: key.id })?;
-        if session.secret == key.secret { Ok(look(session)) } else { Err(LockError::WrongSecret { id: key.id }) }
+        if session.secret == key.secret { Ok(f(session)) } else { Err(LockError::WrongSecret { id: key.id }) }
     }
 
     /// Checks that the session is live and the secret matches. Returns its TTL.
     pub fn check(&self, key: SessionKey, now_ms: u64) -> Result<u64, LockError> {
-        let looked = |session: &Session| session.lives(now_ms).then_some(session.ttl_ms);
-        self.with(key, looked)?.ok_or(LockError::NoSession { id: key.id })
+        let live_ttl = |session: &Session| session.is_live(now_ms).then_some(session.ttl_ms);
+        self.with(key, live_ttl)?.ok_or(LockError::NoSession { id: key.id })
     }
 
     /// Restarts the session's TTL. An expired session stays expired.
     pub fn keep_alive(&self, key: SessionKey, now_ms: u64) -> Result<(), LockError> {
         let moved = self.with(key, |session| {
             let longer =
-                |deadline: u64| runs(deadline, now_ms).then(|| deadline.max(now_ms.saturating_add(session.ttl_ms)));
+                |deadline: u64| is_live_at(deadline, now_ms).then(|| deadline.max(now_ms.saturating_add(session.ttl_ms)));
             session.deadline_ms.fetch_update(Ordering::AcqRel, Ordering::Acquire, longer)
         })?;
         moved.map(drop).map_err(|_| LockError::NoSession { id: key.id })
     }
 
     /// Checks the session's secret. The session may have expired.
-    pub fn knows(&self, key: SessionKey) -> Result<(), LockError> {
+    pub fn check_secret(&self, key: SessionKey) -> Result<(), LockError> {
         self.with(key, |_| ())
     }
 
     /// Marks the session as ended. Returns `false` if it does not exist or was already marked.
-    pub fn begin_end(&self, id: SessionId) -> bool {
+    pub fn mark_ended(&self, id: SessionId) -> bool {
         let all = self.all.read();
         all.get(&id).is_some_and(|session| session.deadline_ms.swap(ENDED, Ordering::AcqRel) != ENDED)
     }
@@ -154,9 +154,9 @@ impl Sessions {
     }
 
     /// Queues a session whose cleanup failed for another attempt.
-    pub fn end_later(&self, id: SessionId) {
+    pub fn retry_end(&self, id: SessionId) {
         self.unfinished.lock().push(id);
-        self.stir.set();
+        self.wake.set();
     }
 
     /// Returns the sessions past their TTL and margin, which end now, and those whose cleanup
@@ -169,7 +169,7 @@ impl Sessions {
             match session.deadline_ms.load(Ordering::Acquire) {
                 ENDED => {}
                 deadline if deadline + margin_ms(session.ttl_ms) <= now_ms => {
-                    if self.begin_end(id) {
+                    if self.mark_ended(id) {
                         due.push(id);
                     }
                 }
@@ -191,7 +191,7 @@ impl Sessions {
         }
         self.waits.fetch_add(1, Ordering::SeqCst);
         if !self.watched.load(Ordering::SeqCst) {
-            self.stir.set();
+            self.wake.set();
         }
     }
 
@@ -211,8 +211,8 @@ impl Sessions {
     }
 
     /// Returns the set of sessions that wait on any shard.
-    pub fn waiting(&self) -> Waiting<'_> {
-        Waiting { all: self.all.read() }
+    pub fn waiting(&self) -> WaitingSessions<'_> {
+        WaitingSessions { all: self.all.read() }
     }
 
     pub fn next_due_ms(&self) -> Option<u64> {
@@ -223,7 +223,7 @@ impl Sessions {
         self.listeners.write().push(listener);
     }
 
-    pub fn tell_lost(&self, lost: &LockLost) {
+    pub fn notify_lost(&self, lost: &LockLost) {
         self.listeners.read().iter().for_each(|listener| listener(lost));
         if let Some(session) = self.get(lost.session) {
             session.losses.add(lost);
@@ -232,11 +232,11 @@ impl Sessions {
 
     /// Runs `f` on a session's lost-lock queue, which exists until the session's cleanup is
     /// complete.
-    pub fn with_losses<T>(&self, key: SessionKey, look: impl FnOnce(&Losses) -> T) -> Result<T, LockError> {
-        self.knows(key)?;
+    pub fn with_losses<T>(&self, key: SessionKey, f: impl FnOnce(&LostLockQueue) -> T) -> Result<T, LockError> {
+        self.check_secret(key)?;
         let session = self.get(key.id).ok_or(LockError::NoSession { id: key.id })?;
         // Hold no lock of this table: `f` may block, and runs user code.
-        Ok(look(&session.losses))
+        Ok(f(&session.losses))
     }
 
     /// Closes all lost-lock queues, because the engine is closing.
@@ -263,29 +263,29 @@ impl Sessions {
 }
 
 /// The set of waiting sessions. No session is added or removed while this exists.
-pub struct Waiting<'a> {
+pub struct WaitingSessions<'a> {
     all: RwLockReadGuard<'a, BySession<Arc<Session>>>,
 }
 
-impl Waiting<'_> {
+impl WaitingSessions<'_> {
     pub fn contains(&self, id: SessionId) -> bool {
         self.all.get(&id).is_some_and(|session| session.waits.load(Ordering::Relaxed) > 0)
     }
 }
 
 /// Whether a session with this deadline is live.
-fn runs(deadline_ms: u64, now_ms: u64) -> bool {
+fn is_live_at(deadline_ms: u64, now_ms: u64) -> bool {
     deadline_ms > LOST && now_ms < deadline_ms
 }
 
 impl Session {
-    fn lives(&self, now_ms: u64) -> bool {
-        runs(self.deadline_ms.load(Ordering::Acquire), now_ms)
+    fn is_live(&self, now_ms: u64) -> bool {
+        is_live_at(self.deadline_ms.load(Ordering::Acquire), now_ms)
     }
 
     fn info(&self, id: SessionId, now_ms: u64) -> Option<SessionInfo> {
         let left_ms = self.deadline_ms.load(Ordering::Acquire).saturating_sub(now_ms);
-        self.lives(now_ms).then(|| SessionInfo { id, label: self.label.clone(), ttl_ms: self.ttl_ms, left_ms })
+        self.is_live(now_ms).then(|| SessionInfo { id, label: self.label.clone(), ttl_ms: self.ttl_ms, left_ms })
     }
 }
 
@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_run_out_or_ended_lives_no_more() {
+    fn an_expired_or_ended_session_is_never_live_again() {
         let sessions = Sessions::default();
         let key = SessionKey { id: SessionId(1), secret: 7 };
         sessions.add(key, 1000, b"me".to_vec(), 100);
@@ -309,8 +309,8 @@ mod tests {
         assert_eq!(sessions.check(key, 2099), Err(LockError::NoSession { id: key.id }));
         assert!(sessions.take_due(2148).is_empty(), "the margin");
         assert_eq!(sessions.take_due(2149), [key.id]);
-        assert!(!sessions.begin_end(key.id), "it was ended");
-        sessions.end_later(key.id);
+        assert!(!sessions.mark_ended(key.id), "it was ended");
+        sessions.retry_end(key.id);
         assert_eq!(sessions.take_due(0), [key.id]);
         assert_eq!(sessions.keep_alive(key, 0), gone);
         sessions.remove(key.id);
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_session_stands_until_its_time_is_over_and_nobody_uses_it() {
+    fn a_lost_session_is_unusable_and_remains_until_its_ttl_passes() {
         let sessions = Sessions::default();
         let key = SessionKey { id: SessionId(1), secret: 7 };
         sessions.add_lost(key, 1000, Vec::new(), 100);

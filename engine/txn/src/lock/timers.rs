@@ -20,15 +20,15 @@ impl<T: Ord> Default for Timers<T> {
 }
 
 impl<T: Ord> Timers<T> {
-    pub fn add(&mut self, at_ms: u64, what: T) {
-        self.heap.push(Reverse((at_ms, what)));
+    pub fn add(&mut self, at_ms: u64, item: T) {
+        self.heap.push(Reverse((at_ms, item)));
     }
 
     /// Drops stale timers if the heap has far more than `live` timers, which is an upper bound on
     /// the live ones.
-    pub fn sweep(&mut self, live: usize, is_there: impl Fn(&T) -> bool) {
+    pub fn sweep(&mut self, live: usize, is_live: impl Fn(&T) -> bool) {
         if self.heap.len() > 2 * live + SWEEP_MIN {
-            self.heap.retain(|Reverse((_, what))| is_there(what));
+            self.heap.retain(|Reverse((_, item))| is_live(item));
             self.heap.shrink_to(2 * live + SWEEP_MIN);
         }
     }
@@ -42,7 +42,7 @@ impl<T: Ord> Timers<T> {
         if self.next_ms()? > now_ms {
             return None;
         }
-        self.heap.pop().map(|Reverse((_, what))| what)
+        self.heap.pop().map(|Reverse((_, item))| item)
     }
 
     #[cfg(test)]

@@ -10,20 +10,20 @@ use corering_base::ids::Lsn;
 use corering_runtime::buffer::Backing;
 use corering_runtime::{AlignedBuf, File, IoBuf, UNSYNCED_MAX};
 
-use super::{Log, Sealed};
-use crate::begun::Note;
+use super::{Log, SealedBatch};
+use crate::segment_marker::MarkerWrite;
 use crate::segments::Segment;
 
 /// A short batch that is the first to reach unwritten space is padded with zeros to this size, so
 /// that the next batches overwrite written space. A larger size makes each such write slower
 /// without saving time overall.
-const AHEAD_BYTES: usize = 128 << 10;
+const ZERO_FILL_BYTES: usize = 128 << 10;
 /// Maximum size of a short batch. For larger batches the zeros cost more than they save.
 const SHORT_BATCH: usize = 16 << 10;
 
 /// See [`Log::pending_work`].
 #[derive(Clone, Copy, Debug)]
-pub struct Wants {
+pub struct PendingWork {
     /// A writer waits for data that the journal can make durable.
     pub journal: bool,
     /// A log flush is needed and none is in flight.
@@ -31,7 +31,7 @@ pub struct Wants {
     /// The LSN that must become durable in the log itself.
     must_log: Lsn,
     /// The oldest sealed batch may be written.
-    leaves: bool,
+    may_write: bool,
 }
 
 /// The log's next step.
@@ -39,19 +39,19 @@ pub struct Wants {
     clippy::large_enum_variant,
     reason = "it only passes from one call to the next; a box would cost an allocation per flush"
 )]
-pub enum Next {
+pub enum FlushStep {
     Flush(FlushPlan),
     /// Nothing to do until this time (monotonic ns) or until the log changes.
     Idle {
         until_ns: Option<u64>,
     },
     /// A batch waits for a segment that does not exist yet.
-    NeedsSpare,
+    NeedsSegment,
 }
 
 /// One flush. Run the steps in field order, then pass the plan to [`Log::finish_flush`].
 pub struct FlushPlan {
-    pub roll: Option<Roll>,
+    pub roll: Option<Rollover>,
     pub write: Option<BatchWrite>,
     /// After the write, sync this file.
     pub sync: Option<Arc<dyn File>>,
@@ -59,11 +59,11 @@ pub struct FlushPlan {
 
 /// A rollover to the next segment: sync the old one, durably write the new header, then the segment
 /// marker.
-pub struct Roll {
+pub struct Rollover {
     pub sync_old: Option<Arc<dyn File>>,
     pub next: Segment,
     pub header: IoBuf,
-    pub note: Note,
+    pub marker: MarkerWrite,
 }
 
 pub struct BatchWrite {
@@ -95,23 +95,23 @@ impl Log {
 
     /// Requests that the log become durable up to `end` in its own files.
     pub fn want_logged(&mut self, end: Lsn) {
-        if self.entries.is_some() {
-            return self.want_kept(end);
+        if self.replication.is_some() {
+            return self.want_persisted(end);
         }
         self.want_logged = self.want_logged.max(end);
     }
 
     /// The journal and log writes that are due.
     #[inline]
-    pub fn wants(&self) -> Wants {
+    pub fn pending_work(&self) -> PendingWork {
         let (durable, secured) = (self.marks.durable(), self.secured());
-        let waits = self.want_durable > secured;
-        let journal = waits && self.fits_journal(secured);
-        let must_log = if waits && !journal { self.want_logged.max(self.want_durable) } else { self.want_logged };
+        let has_waiter = self.want_durable > secured;
+        let journal = has_waiter && self.fits_journal(secured);
+        let must_log = if has_waiter && !journal { self.want_logged.max(self.want_durable) } else { self.want_logged };
         // A batch whose end the journal is about to take must wait, because it cannot be copied
         // once it is handed to the kernel.
-        let leaves = self.sealed.front().is_some_and(|front| !journal || front.header.end() <= secured);
-        Wants { journal, log: (leaves || must_log > durable) && !self.in_flight && !self.ended, must_log, leaves }
+        let may_write = self.sealed.front().is_some_and(|front| !journal || front.header.end() <= secured);
+        PendingWork { journal, log: (may_write || must_log > durable) && !self.in_flight && !self.stopped, must_log, may_write }
     }
 
     /// Sets a deadline for syncing the appended data. Returns whether it is earlier than the
@@ -139,22 +139,22 @@ impl Log {
 
     /// Whether a sealed batch waits and no flush is in flight.
     pub fn has_full_batch(&self) -> bool {
-        !self.sealed.is_empty() && !self.in_flight && !self.ended
+        !self.sealed.is_empty() && !self.in_flight && !self.stopped
     }
 
     /// Prevents further flushes. Returns whether none is in flight.
-    pub fn end(&mut self) -> bool {
-        self.ended = true;
-        !self.in_flight || self.entries.is_some()
+    pub fn stop(&mut self) -> bool {
+        self.stopped = true;
+        !self.in_flight || self.replication.is_some()
     }
 
     /// Plans the next step. Idle while a flush is in flight.
-    pub fn begin(&mut self, now_ns: u64) -> Next {
-        if self.in_flight || self.ended {
-            if self.entries.is_some() {
-                self.want_all_agreed();
+    pub fn start_flush(&mut self, now_ns: u64) -> FlushStep {
+        if self.in_flight || self.stopped {
+            if self.replication.is_some() {
+                self.want_all_committed();
             }
-            return Next::Idle { until_ns: None };
+            return FlushStep::Idle { until_ns: None };
         }
         if self.sync_due_ns.is_some_and(|due| due <= now_ns) {
             self.sync_due_ns = None;
@@ -164,85 +164,85 @@ impl Log {
         if write_due {
             self.write_due_ns = None;
         }
-        let Wants { must_log, mut leaves, .. } = self.wants();
+        let PendingWork { must_log, mut may_write, .. } = self.pending_work();
         let wanted = must_log > self.marks.durable();
         if self.sealed.is_empty() && (write_due || (wanted && must_log > self.marks.written())) {
-            self.seal_building();
-            leaves = self.wants().leaves;
+            self.seal_batch();
+            may_write = self.pending_work().may_write;
         }
-        if !wanted && !leaves || self.sealed.is_empty() {
+        if !wanted && !may_write || self.sealed.is_empty() {
             if wanted && self.marks.written() > self.marks.durable() {
                 self.in_flight = true;
                 let file = Arc::clone(&self.segments.active.file);
-                return Next::Flush(FlushPlan { roll: None, write: None, sync: Some(file) });
+                return FlushStep::Flush(FlushPlan { roll: None, write: None, sync: Some(file) });
             }
             let until_ns = [self.sync_due_ns, self.write_due_ns].into_iter().flatten().min();
-            return Next::Idle { until_ns };
+            return FlushStep::Idle { until_ns };
         }
         self.plan_write()
     }
 
-    fn plan_write(&mut self) -> Next {
+    fn plan_write(&mut self) -> FlushStep {
         let front = self.sealed.front().expect("the caller checked for a sealed batch");
         let len = front.header.len() as u64;
         let fits = front.header.end() <= self.segments.active.end();
         let roll = if fits {
             None
         } else {
-            match self.segments.spare.take() {
-                Some(spare) if spare.capacity >= len => {
-                    let next = spare.begin_at(front.header.lsn);
-                    let header = self.dir.header(next.sequence, next.base, self.life);
+            match self.segments.preallocated.take() {
+                Some(preallocated) if preallocated.capacity >= len => {
+                    let next = preallocated.start_at(front.header.lsn);
+                    let header = self.dir.header(next.sequence, next.base, self.epoch);
                     let unsynced = self.marks.written() > self.marks.durable();
                     let sync_old = unsynced.then(|| Arc::clone(&self.segments.active.file));
                     self.rolling = Some(next.clone());
-                    let note = self.segments.begun.note(&self.dir, &next);
-                    Some(Roll { sync_old, next, header, note })
+                    let marker = self.segments.marker_file.prepare_write(&self.dir, &next);
+                    Some(Rollover { sync_old, next, header, marker })
                 }
                 other => {
-                    self.segments.spare = other;
-                    self.spare_bytes_wanted = self.spare_bytes_wanted.max(len);
-                    return Next::NeedsSpare;
+                    self.segments.preallocated = other;
+                    self.min_preallocated_bytes = self.min_preallocated_bytes.max(len);
+                    return FlushStep::NeedsSegment;
                 }
             }
         };
-        let Sealed { mut buf, mut header, .. } = self.sealed.pop_front().expect("the caller checked for a sealed batch");
+        let SealedBatch { mut buf, mut header, .. } = self.sealed.pop_front().expect("the caller checked for a sealed batch");
         header.durable = self.marks.durable();
         header.settled = self.settled;
-        header.beat = self.beat.load(Ordering::Acquire);
+        header.detector_tick = self.detector_tick.load(Ordering::Acquire);
         header.encode(&mut buf);
         let segment = roll.as_ref().map_or(&self.segments.active, |roll| &roll.next);
         let (file, offset) = (Arc::clone(&segment.file), segment.file_offset(header.lsn));
-        let room = segment.end().bytes_since(header.lsn);
-        let is_first = header.end().bytes_since(segment.base) > segment.written;
+        let space_left = segment.end().bytes_since(header.lsn);
+        let reaches_unwritten = header.end().bytes_since(segment.base) > segment.written;
         let all_before_durable = roll.is_some() || self.marks.written() == self.marks.durable();
         let unsynced = header.end().bytes_since(self.marks.durable());
-        let must_log = self.wants().must_log;
+        let must_log = self.pending_work().must_log;
         let wanted = must_log > self.marks.durable() && must_log <= header.end()
             || unsynced >= UNSYNCED_MAX.min(self.dir.segment_bytes / 2);
         let sync = (wanted && !all_before_durable).then(|| Arc::clone(&file));
         let batch_len = buf.len();
-        if wanted && is_first && batch_len <= SHORT_BATCH {
-            let with_zeros = self.with_zeros(&buf, room);
+        if wanted && reaches_unwritten && batch_len <= SHORT_BATCH {
+            let with_zeros = self.with_zeros(&buf, space_left);
             self.copied = Some(std::mem::replace(&mut buf, with_zeros));
         }
         let write =
             BatchWrite { file, offset, buf, batch_len, end: header.end(), durable: wanted && all_before_durable };
         self.in_flight = true;
-        Next::Flush(FlushPlan { roll, write: Some(write), sync })
+        FlushStep::Flush(FlushPlan { roll, write: Some(write), sync })
     }
 
     /// Copies a short batch and pads it with zeros, within `space_left`.
-    fn with_zeros(&mut self, batch: &[u8], room: u64) -> IoBuf {
-        let mut ahead = self.ahead.take().unwrap_or_else(|| AlignedBuf::zeroed(AHEAD_BYTES));
-        let (copy, rest) = ahead[..SHORT_BATCH].split_at_mut(batch.len());
+    fn with_zeros(&mut self, batch: &[u8], space_left: u64) -> IoBuf {
+        let mut buf = self.zero_fill_buf.take().unwrap_or_else(|| AlignedBuf::zeroed(ZERO_FILL_BYTES));
+        let (copy, rest) = buf[..SHORT_BATCH].split_at_mut(batch.len());
         copy.copy_from_slice(batch);
         rest.fill(0);
-        IoBuf::heap(ahead, usize::try_from(room).map_or(AHEAD_BYTES, |room| room.min(AHEAD_BYTES)))
+        IoBuf::heap(buf, usize::try_from(space_left).map_or(ZERO_FILL_BYTES, |space_left| space_left.min(ZERO_FILL_BYTES)))
     }
 
     /// Notes that all steps of `plan` succeeded.
-    pub fn finish(&mut self, plan: FlushPlan) {
+    pub fn finish_flush(&mut self, plan: FlushPlan) {
         assert!(self.in_flight, "a flush finishes exactly once");
         self.in_flight = false;
         self.rolling = None;
@@ -264,14 +264,14 @@ impl Log {
             active.written = active.written.max(write.end.bytes_since(active.base) + zeros);
             let batch = match self.copied.take() {
                 Some(batch) => {
-                    self.ahead = Some(write.buf.into_heap());
+                    self.zero_fill_buf = Some(write.buf.into_heap());
                     batch
                 }
                 None => write.buf,
             };
             match batch.into_backing() {
                 Backing::Slot(slot) if slot.len() < self.slot_len => {}
-                Backing::Slot(slot) => self.free.push(slot),
+                Backing::Slot(slot) => self.free_slots.push(slot),
                 Backing::Heap(_) => self.heap_batches -= 1,
             }
         }
@@ -281,7 +281,7 @@ impl Log {
     }
 
     /// Notes that the flush in flight failed. Nothing is written after that.
-    pub fn failed(&mut self) {
-        (self.in_flight, self.ended) = (false, true);
+    pub fn fail_flush(&mut self) {
+        (self.in_flight, self.stopped) = (false, true);
     }
 }

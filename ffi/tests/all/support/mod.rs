@@ -20,7 +20,7 @@ pub fn library() -> PathBuf {
 }
 
 /// A directory for this test's files.
-pub fn workplace(name: &str) -> tempfile::TempDir {
+pub fn test_dir(name: &str) -> tempfile::TempDir {
     tempfile::Builder::new().prefix(name).tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a place for files")
 }
 
@@ -28,7 +28,7 @@ pub fn workplace(name: &str) -> tempfile::TempDir {
 fn link_dir() -> &'static Path {
     static DIR: OnceLock<tempfile::TempDir> = OnceLock::new();
     DIR.get_or_init(|| {
-        let dir = workplace("lib");
+        let dir = test_dir("lib");
         for name in ["libcorering.so", "libcorering.so.0"] {
             std::os::unix::fs::symlink(library(), dir.path().join(name)).expect("a link can be made");
         }

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Order, Work, last_write};
-use crate::txn::cycles::Kind;
+use super::{Order, Inference, last_write};
+use crate::txn::cycles::AnomalyKind;
 use crate::txn::graph::Edge;
 use crate::txn::history::{Action, Outcome};
 
@@ -12,48 +12,48 @@ use crate::txn::history::{Action, Outcome};
 type Version = Option<i64>;
 
 #[derive(Default)]
-struct Key {
+struct RegisterVersions {
     /// For each version, the transactions that read it without having written it.
     readers: BTreeMap<Version, BTreeSet<usize>>,
     /// The final writes of committed transactions.
     written: BTreeMap<i64, usize>,
     /// Versions that existed by the given time, because a transaction that read or wrote them
     /// completed then.
-    answered: Vec<(u64, Version)>,
+    completed: Vec<(u64, Version)>,
     /// Versions that were current at some point after the given time, because a transaction invoked
     /// then read or wrote them.
-    asked: Vec<(u64, Version)>,
+    invoked: Vec<(u64, Version)>,
 }
 
-pub fn infer(work: &mut Work<'_>, order: Order) {
-    let mut keys: BTreeMap<u64, Key> = BTreeMap::new();
-    for n in 0..work.history.len() {
-        if work.committed[n] {
-            gather(work, n, &mut keys);
+pub fn infer(inference: &mut Inference<'_>, order: Order) {
+    let mut keys: BTreeMap<u64, RegisterVersions> = BTreeMap::new();
+    for n in 0..inference.history.len() {
+        if inference.committed[n] {
+            gather(inference, n, &mut keys);
         }
     }
     for (key, found) in &keys {
         let mut follows: BTreeSet<(Version, i64)> = found.written.keys().map(|value| (None, *value)).collect();
         for (version, readers) in &found.readers {
-            let next = readers.iter().filter_map(|reader| last_write(&work.history[*reader], *key));
+            let next = readers.iter().filter_map(|reader| last_write(&inference.history[*reader], *key));
             follows.extend(next.map(|next| (*version, next)));
         }
         if order == Order::Strict {
-            by_time(found, &mut follows);
+            add_real_time_order(found, &mut follows);
         }
-        draw(work, found, &follows);
-        work.report_lost_updates(*key, &found.readers);
+        add_edges(inference, found, &follows);
+        inference.report_lost_updates(*key, &found.readers);
     }
 }
 
-fn gather(work: &mut Work<'_>, n: usize, keys: &mut BTreeMap<u64, Key>) {
-    let txn = &work.history[n];
+fn gather(inference: &mut Inference<'_>, n: usize, keys: &mut BTreeMap<u64, RegisterVersions>) {
+    let txn = &inference.history[n];
     let end = match txn.outcome {
         Outcome::Committed { at } => Some(at),
         Outcome::Aborted | Outcome::Unknown => None,
     };
     let mut known: BTreeMap<u64, Version> = BTreeMap::new();
-    let mut met: Vec<(u64, Version)> = Vec::new();
+    let mut observed: Vec<(u64, Version)> = Vec::new();
     for action in &txn.actions {
         match *action {
             Action::Write { key, value } => {
@@ -61,15 +61,15 @@ fn gather(work: &mut Work<'_>, n: usize, keys: &mut BTreeMap<u64, Key>) {
             }
             Action::Read { key, value } if end.is_some() => match known.insert(key, value) {
                 Some(before) if before != value => {
-                    let why = format!("T{n} read {value:?} from key {key}, after it had read or written {before:?}");
-                    work.report(Kind::Internal, vec![n], why);
+                    let explanation = format!("T{n} read {value:?} from key {key}, after it had read or written {before:?}");
+                    inference.report(AnomalyKind::Internal, vec![n], explanation);
                 }
                 Some(_) => {}
                 None => {
                     keys.entry(key).or_default().readers.entry(value).or_default().insert(n);
-                    met.push((key, value));
+                    observed.push((key, value));
                     if let Some(value) = value {
-                        work.writer_read(n, key, value, true);
+                        inference.resolve_writer(n, key, value, true);
                     }
                 }
             },
@@ -79,39 +79,39 @@ fn gather(work: &mut Work<'_>, n: usize, keys: &mut BTreeMap<u64, Key>) {
     for key in known.keys() {
         if let Some(value) = last_write(txn, *key) {
             keys.entry(*key).or_default().written.insert(value, n);
-            met.push((*key, Some(value)));
+            observed.push((*key, Some(value)));
         }
     }
-    for (key, version) in met {
+    for (key, version) in observed {
         let found = keys.entry(key).or_default();
-        found.asked.push((txn.asked, version));
-        found.answered.extend(end.map(|at| (at, version)));
+        found.invoked.push((txn.invoked, version));
+        found.completed.extend(end.map(|at| (at, version)));
     }
 }
 
 /// Adds real-time version order: a version seen by a transaction that completed before another was
 /// invoked is no newer than the version that the other saw.
-fn by_time(found: &Key, follows: &mut BTreeSet<(Version, i64)>) {
-    for (asked, later) in &found.asked {
+fn add_real_time_order(found: &RegisterVersions, follows: &mut BTreeSet<(Version, i64)>) {
+    for (invoked, later) in &found.invoked {
         let Some(later) = *later else { continue };
-        let earlier = found.answered.iter().filter(|(at, version)| at < asked && *version != Some(later));
+        let earlier = found.completed.iter().filter(|(at, version)| at < invoked && *version != Some(later));
         follows.extend(earlier.map(|(_, version)| (*version, later)));
     }
 }
 
-fn draw(work: &mut Work<'_>, found: &Key, follows: &BTreeSet<(Version, i64)>) {
+fn add_edges(inference: &mut Inference<'_>, found: &RegisterVersions, follows: &BTreeSet<(Version, i64)>) {
     for (before, after) in follows {
         let Some(after) = found.written.get(after) else { continue };
         if let Some(before) = before.and_then(|value| found.written.get(&value)) {
-            work.graph.add(*before, *after, Edge::Ww);
+            inference.graph.add(*before, *after, Edge::Ww);
         }
         for reader in found.readers.get(before).into_iter().flatten() {
-            work.graph.add(*reader, *after, Edge::Rw);
+            inference.graph.add(*reader, *after, Edge::Rw);
         }
     }
     for (version, readers) in &found.readers {
         if let Some(writer) = version.and_then(|value| found.written.get(&value)) {
-            readers.iter().for_each(|reader| work.graph.add(*writer, *reader, Edge::Wr));
+            readers.iter().for_each(|reader| inference.graph.add(*writer, *reader, Edge::Wr));
         }
     }
 }

@@ -3,35 +3,35 @@
 //! Only the transitive reduction is added. A new transaction gets edges from the frontier: the
 //! completed transactions that no other completed transaction follows.
 
-use super::Work;
+use super::Inference;
 use crate::txn::graph::Edge;
 use crate::txn::history::Outcome;
 
-pub fn infer(work: &mut Work<'_>) {
+pub fn infer(inference: &mut Inference<'_>) {
     // At equal times, invocations sort before completions, so the two transactions count as
     // concurrent.
     let mut events: Vec<(u64, bool, usize)> = Vec::new();
-    for (n, txn) in work.history.iter().enumerate() {
-        if !work.committed[n] {
+    for (n, txn) in inference.history.iter().enumerate() {
+        if !inference.committed[n] {
             continue;
         }
-        events.push((txn.asked, false, n));
+        events.push((txn.invoked, false, n));
         if let Outcome::Committed { at } = txn.outcome {
             events.push((at, true, n));
         }
     }
     events.sort_unstable();
-    let mut front: Vec<usize> = Vec::new();
-    let mut behind: Vec<Vec<usize>> = vec![Vec::new(); work.history.len()];
-    for (_, answered, n) in events {
-        if answered {
-            let implied = std::mem::take(&mut behind[n]);
-            front.retain(|other| implied.binary_search(other).is_err());
-            front.push(n);
+    let mut frontier: Vec<usize> = Vec::new();
+    let mut predecessors: Vec<Vec<usize>> = vec![Vec::new(); inference.history.len()];
+    for (_, is_completion, n) in events {
+        if is_completion {
+            let implied = std::mem::take(&mut predecessors[n]);
+            frontier.retain(|other| implied.binary_search(other).is_err());
+            frontier.push(n);
         } else {
-            front.iter().for_each(|before| work.graph.add(*before, n, Edge::Time));
-            behind[n] = front.clone();
-            behind[n].sort_unstable();
+            frontier.iter().for_each(|before| inference.graph.add(*before, n, Edge::Time));
+            predecessors[n] = frontier.clone();
+            predecessors[n].sort_unstable();
         }
     }
 }

@@ -5,16 +5,16 @@ use std::ops::Bound;
 
 use corering_engine::{Keyspace, ScanRange, Snapshot, Value};
 
-use super::{Found, Hands};
+use super::{Found, SimClient};
 use crate::swarm::model::View;
 use crate::swarm::world::{COUNTER_NAMES, COUNTERS, Outcome};
 
-impl Hands {
+impl SimClient {
     fn read(&self, key: usize) -> Result<(), String> {
         let (keyspace, name) = self.name(key);
-        match self.world.judge("get", self.client.get(keyspace, &name))? {
-            Outcome::Done(found) => self.world.model.borrow_mut().read(key, found.as_ref(), self.now_ms()),
-            Outcome::Refused | Outcome::Unknown => Ok(()),
+        match self.world.classify("get", self.client.get(keyspace, &name))? {
+            Outcome::Done(found) => self.world.model.borrow_mut().check_read(key, found.as_ref(), self.now_ms()),
+            Outcome::Rejected | Outcome::Unknown => Ok(()),
         }
     }
 
@@ -22,46 +22,46 @@ impl Hands {
         if self.rng.one_in(5) {
             let at = self.rng.index(COUNTER_NAMES.len());
             let result = self.client.get(COUNTERS, COUNTER_NAMES[at]);
-            return match self.world.judge("get", result)? {
-                Outcome::Done(found) => self.world.counters.borrow_mut()[at].read(found.as_ref()),
-                Outcome::Refused | Outcome::Unknown => Ok(()),
+            return match self.world.classify("get", result)? {
+                Outcome::Done(found) => self.world.counters.borrow_mut()[at].check_read(found.as_ref()),
+                Outcome::Rejected | Outcome::Unknown => Ok(()),
             };
         }
-        let key = self.any_key();
+        let key = self.random_key();
         self.read(key)
     }
 
-    pub(super) fn get_many(&mut self) -> Result<(), String> {
+    pub(super) fn multi_get(&mut self) -> Result<(), String> {
         let keyspace = Keyspace(self.rng.below(2) as u16);
-        let keys: Vec<usize> = (0..self.rng.between(1, 5)).map(|_| self.any_key()).collect();
+        let keys: Vec<usize> = (0..self.rng.between(1, 5)).map(|_| self.random_key()).collect();
         let keys: Vec<usize> = keys.into_iter().filter(|key| self.name(*key).0 == keyspace).collect();
         let names: Vec<Vec<u8>> = keys.iter().map(|key| self.name(*key).1).collect();
         let names: Vec<&[u8]> = names.iter().map(Vec::as_slice).collect();
-        let Outcome::Done(found) = self.world.judge("multi_get", self.client.multi_get(keyspace, &names))? else {
+        let Outcome::Done(found) = self.world.classify("multi_get", self.client.multi_get(keyspace, &names))? else {
             return Ok(());
         };
         for (key, found) in keys.iter().zip(&found) {
-            self.world.model.borrow_mut().read(*key, found.as_ref(), self.now_ms())?;
+            self.world.model.borrow_mut().check_read(*key, found.as_ref(), self.now_ms())?;
         }
         Ok(())
     }
 
     async fn new_view(&mut self) -> Result<Option<(Snapshot, View)>, String> {
-        let floors = self.world.model.borrow().view_begins();
+        let floors = self.world.model.borrow().floors();
         let now_ms = self.now_ms();
         let snapshot = self.client.snapshot_async().await;
-        Ok(match self.world.judge("snapshot", snapshot)? {
+        Ok(match self.world.classify("snapshot", snapshot)? {
             Outcome::Done(snapshot) => {
                 let mut view = self.world.model.borrow().view(floors, Some(snapshot.version()));
                 view.take_at(now_ms);
                 Some((snapshot, view))
             }
-            Outcome::Refused | Outcome::Unknown => None,
+            Outcome::Rejected | Outcome::Unknown => None,
         })
     }
 
     /// Takes a snapshot for later reads. Drops a random one first if three are held.
-    pub(super) async fn take_view(&mut self) -> Result<(), String> {
+    pub(super) async fn take_snapshot(&mut self) -> Result<(), String> {
         if self.views.len() >= 3 {
             let old = self.rng.index(self.views.len());
             self.views.swap_remove(old);
@@ -71,18 +71,18 @@ impl Hands {
         Ok(())
     }
 
-    pub(super) fn read_view(&mut self) -> Result<(), String> {
+    pub(super) fn read_snapshot(&mut self) -> Result<(), String> {
         if self.views.is_empty() {
             return Ok(());
         }
-        let (key, at) = (self.any_key(), self.rng.index(self.views.len()));
+        let (key, at) = (self.random_key(), self.rng.index(self.views.len()));
         let (keyspace, name) = self.name(key);
         let now_ms = self.now_ms();
         let (snapshot, view) = &mut self.views[at];
         let result = self.client.get_at(snapshot, keyspace, &name);
-        match self.world.judge("get_at", result)? {
-            Outcome::Done(found) => self.world.model.borrow_mut().read_view(view, key, found.as_ref(), now_ms),
-            Outcome::Refused | Outcome::Unknown => Ok(()),
+        match self.world.classify("get_at", result)? {
+            Outcome::Done(found) => self.world.model.borrow_mut().check_view_read(view, key, found.as_ref(), now_ms),
+            Outcome::Rejected | Outcome::Unknown => Ok(()),
         }
     }
 
@@ -91,7 +91,7 @@ impl Hands {
         self.scan(&snapshot, &mut view).await
     }
 
-    pub(super) async fn scan_view(&mut self) -> Result<(), String> {
+    pub(super) async fn scan_snapshot(&mut self) -> Result<(), String> {
         if self.views.is_empty() {
             return Ok(());
         }
@@ -108,14 +108,14 @@ impl Hands {
         self.scan_range(&snapshot, &mut view, range, usize::MAX).await
     }
 
-    fn range(&mut self) -> ScanRange {
+    fn random_range(&mut self) -> ScanRange {
         let keyspace = Keyspace(self.rng.below(2) as u16);
         let reverse = self.rng.coin();
         let range = match self.rng.below(3) {
             0 => ScanRange::all(keyspace),
             1 => {
                 let name = {
-                    let key = self.any_key();
+                    let key = self.random_key();
                     self.name(key).1
                 };
                 let len = self.rng.index(name.len() + 1);
@@ -123,7 +123,7 @@ impl Hands {
             }
             _ => {
                 let mut bound = || {
-                    let key = self.any_key();
+                    let key = self.random_key();
                     let name = self.name(key).1;
                     [Bound::Unbounded, Bound::Included(name.clone()), Bound::Excluded(name)][self.rng.index(3)].clone()
                 };
@@ -136,7 +136,7 @@ impl Hands {
     /// Scans all or part of a random range, yielding now and then, and checks every key in the
     /// scanned part.
     pub(super) async fn scan(&mut self, snapshot: &Snapshot, view: &mut View) -> Result<(), String> {
-        let range = self.range();
+        let range = self.random_range();
         let limit = if self.rng.coin() { usize::MAX } else { self.rng.index(6) };
         self.scan_range(snapshot, view, range, limit).await
     }
@@ -150,7 +150,7 @@ impl Hands {
     ) -> Result<(), String> {
         let scanning = self.client.scan_async(snapshot, range.clone()).await;
         let now_ms = self.now_ms();
-        let Outcome::Done(mut scan) = self.world.judge("scan", scanning)? else { return Ok(()) };
+        let Outcome::Done(mut scan) = self.world.classify("scan", scanning)? else { return Ok(()) };
         let mut found: Vec<(Vec<u8>, Value)> = Vec::new();
         let mut ended = false;
         while found.len() < limit {
@@ -189,12 +189,12 @@ impl Hands {
         for (key, (keyspace, name)) in model.names().to_vec().iter().enumerate() {
             if *keyspace == range.keyspace && is_in(range, name) && passed(name) {
                 let value: Found = found.remove(name);
-                model.read_view(view, key, value.as_ref(), now_ms)?;
+                model.check_view_read(view, key, value.as_ref(), now_ms)?;
             }
         }
         match found.keys().next() {
             None => Ok(()),
-            Some(strange) => Err(format!("found {strange:?}, which is not in the range or was never written")),
+            Some(unexpected) => Err(format!("found {unexpected:?}, which is not in the range or was never written")),
         }
     }
 }

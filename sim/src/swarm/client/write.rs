@@ -2,39 +2,39 @@
 
 use corering_engine::{CommitTs, Condition, Durability, Error, Expiry, Keyspace, Kind, Pending, PutIf, WriteBatch};
 
-use super::Hands;
+use super::SimClient;
 use crate::swarm::model::WriteId;
 use crate::swarm::world::{COUNTER_NAMES, COUNTERS, Outcome};
 
 /// A write in flight.
-struct UnderWay {
+struct InFlightWrite {
     id: WriteId,
     what: &'static str,
-    answer: Pending<CommitTs>,
+    pending: Pending<CommitTs>,
 }
 
-impl Hands {
-    fn submit_put(&mut self, key: usize, expiry: Expiry) -> UnderWay {
+impl SimClient {
+    fn submit_put(&mut self, key: usize, expiry: Expiry) -> InFlightWrite {
         let (level, content) = (self.level(), self.new_content(expiry));
-        let id = self.begin(level, vec![(key, Some(content.clone()))]);
+        let id = self.invoke_write(level, vec![(key, Some(content.clone()))]);
         let (keyspace, name) = self.name(key);
-        let answer = self.client.put(keyspace, &name, &content.bytes, self.options(level, expiry));
-        UnderWay { id, what: "put", answer }
+        let pending = self.client.put(keyspace, &name, &content.bytes, self.options(level, expiry));
+        InFlightWrite { id, what: "put", pending }
     }
 
     pub(super) async fn put(&mut self, expiry: Expiry) -> Result<(), String> {
-        let key = self.own_key();
-        let UnderWay { id, what, answer } = self.submit_put(key, expiry);
-        let result = self.answer(answer).await;
-        self.settle(id, what, result.map(Some))
+        let key = self.random_own_key();
+        let InFlightWrite { id, what, pending } = self.submit_put(key, expiry);
+        let result = self.wait_for(pending).await;
+        self.complete_write(id, what, result.map(Some))
     }
 
     /// Submits writes to different keys together and awaits them in random order.
     pub(super) async fn burst(&mut self) -> Result<(), String> {
-        let mut under_way = Vec::new();
-        for key in self.own.clone() {
+        let mut in_flight = Vec::new();
+        for key in self.own_keys.clone() {
             if self.rng.coin() {
-                under_way.push(self.submit_put(key, Expiry::NEVER));
+                in_flight.push(self.submit_put(key, Expiry::NEVER));
             }
             if self.rng.one_in(4) {
                 self.executor.yield_now().await;
@@ -44,11 +44,11 @@ impl Hands {
                 self.get()?;
             }
         }
-        while !under_way.is_empty() {
-            let next = self.rng.index(under_way.len());
-            let UnderWay { id, what, answer } = under_way.swap_remove(next);
-            let result = self.answer(answer).await;
-            self.settle(id, what, result.map(Some))?;
+        while !in_flight.is_empty() {
+            let next = self.rng.index(in_flight.len());
+            let InFlightWrite { id, what, pending } = in_flight.swap_remove(next);
+            let result = self.wait_for(pending).await;
+            self.complete_write(id, what, result.map(Some))?;
         }
         Ok(())
     }
@@ -56,13 +56,13 @@ impl Hands {
     /// `key`, followed by a random subset of this client's other keys on the same shard.
     fn neighbours(&mut self, key: usize) -> Vec<usize> {
         let shard = self.shard_of(key);
-        let others = self.own.clone().into_iter().filter(|other| *other != key && self.shard_of(*other) == shard);
+        let others = self.own_keys.clone().into_iter().filter(|other| *other != key && self.shard_of(*other) == shard);
         let others: Vec<usize> = others.collect();
         std::iter::once(key).chain(others.into_iter().filter(|_| self.rng.coin())).collect()
     }
 
     pub(super) async fn batch(&mut self) -> Result<(), String> {
-        let key = self.own_key();
+        let key = self.random_own_key();
         let keys = self.neighbours(key);
         self.batch_of(keys).await
     }
@@ -81,50 +81,50 @@ impl Hands {
                 batch.delete(keyspace, &name);
                 changes.push((key, None));
             } else {
-                let expiry = if self.rng.one_in(4) { self.soon() } else { Expiry::NEVER };
+                let expiry = if self.rng.one_in(4) { self.near_expiry() } else { Expiry::NEVER };
                 let content = self.new_content(expiry);
                 batch.put_full(keyspace, &name, &content.bytes, Kind::BYTES, expiry);
                 changes.push((key, Some(content)));
             }
         }
-        let id = self.begin(level, changes);
-        let answer = self.client.write_batch(batch, self.options(level, Expiry::NEVER));
-        let result = self.answer(answer).await;
-        self.settle(id, "batch", result.map(Some))
+        let id = self.invoke_write(level, changes);
+        let pending = self.client.write_batch(batch, self.options(level, Expiry::NEVER));
+        let result = self.wait_for(pending).await;
+        self.complete_write(id, "batch", result.map(Some))
     }
 
     /// Whether the key exists and is unexpired at each of the two times.
-    fn was_there(&self, key: usize, moments: [u64; 2]) -> [bool; 2] {
+    fn existed_at(&self, key: usize, times: [u64; 2]) -> [bool; 2] {
         let model = self.world.model.borrow();
-        moments.map(|now| model.current(key).as_ref().is_some_and(|content| !content.expiry.is_past(now)))
+        times.map(|now| model.current(key).as_ref().is_some_and(|content| !content.expiry.is_past(now)))
     }
 
     pub(super) async fn delete(&mut self) -> Result<(), String> {
-        let (key, level) = (self.own_key(), self.level());
+        let (key, level) = (self.random_own_key(), self.level());
         let (keyspace, name) = self.name(key);
-        let then = self.now_ms();
-        let [before, _] = self.was_there(key, [then; 2]);
-        let id = self.begin(level, vec![(key, None)]);
-        let answer = self.client.delete(keyspace, &name, self.options(level, Expiry::NEVER));
-        let result = self.answer(answer).await;
+        let start_ms = self.now_ms();
+        let [before, _] = self.existed_at(key, [start_ms; 2]);
+        let id = self.invoke_write(level, vec![(key, None)]);
+        let pending = self.client.delete(keyspace, &name, self.options(level, Expiry::NEVER));
+        let result = self.wait_for(pending).await;
         if let Ok(existed) = &result {
             // The key can only have expired in the meantime, not appeared.
             if *existed && !before {
                 return Err(format!("delete wrongly reports that key {key} existed"));
             }
             if !existed {
-                self.refused(id)?;
-                return match self.was_there(key, [then, self.now_ms()]) {
+                self.reject_write(id)?;
+                return match self.existed_at(key, [start_ms, self.now_ms()]) {
                     [true, true] => Err(format!("delete wrongly reports that key {key} did not exist")),
                     _ => Ok(()),
                 };
             }
         }
-        self.settle(id, "delete", result.map(|_| None))
+        self.complete_write(id, "delete", result.map(|_| None))
     }
 
     pub(super) async fn put_if(&mut self) -> Result<(), String> {
-        let (key, level) = (self.own_key(), self.level());
+        let (key, level) = (self.random_own_key(), self.level());
         let (keyspace, name) = self.name(key);
         let (current, commit) = {
             let model = self.world.model.borrow();
@@ -138,42 +138,42 @@ impl Hands {
             (4, _, _) => Condition::Equal(b"never written".to_vec()),
             _ => Condition::Always,
         };
-        let then = self.now_ms();
+        let start_ms = self.now_ms();
         let content = self.new_content(Expiry::NEVER);
-        let before = self.was_there(key, [then; 2])[0];
-        let id = self.begin(level, vec![(key, Some(content.clone()))]);
+        let before = self.existed_at(key, [start_ms; 2])[0];
+        let id = self.invoke_write(level, vec![(key, Some(content.clone()))]);
         let options = self.options(level, Expiry::NEVER);
-        let answer = self.client.put_if(keyspace, &name, &content.bytes, condition.clone(), options);
-        let result = self.answer(answer).await;
+        let pending = self.client.put_if(keyspace, &name, &content.bytes, condition.clone(), options);
+        let result = self.wait_for(pending).await;
         let after = before && current.as_ref().is_some_and(|content| !content.expiry.is_past(self.now_ms()));
-        let holds = |there: bool| match &condition {
+        let holds = |exists: bool| match &condition {
             Condition::Always => true,
-            Condition::Absent => !there,
-            Condition::Present | Condition::Version(_) => there,
-            Condition::Equal(bytes) => there && current.as_ref().is_some_and(|content| *content.bytes == bytes[..]),
+            Condition::Absent => !exists,
+            Condition::Present | Condition::Version(_) => exists,
+            Condition::Equal(bytes) => exists && current.as_ref().is_some_and(|content| *content.bytes == bytes[..]),
         };
-        let may = [holds(before), holds(after)];
+        let allowed = [holds(before), holds(after)];
         match result {
-            Ok(PutIf::Done(_)) if !may.contains(&true) => {
+            Ok(PutIf::Done(_)) if !allowed.contains(&true) => {
                 Err(format!("put_if with {condition:?} succeeded on {current:?}"))
             }
-            Ok(PutIf::Refused { .. }) if !may.contains(&false) => {
+            Ok(PutIf::Refused { .. }) if !allowed.contains(&false) => {
                 Err(format!("put_if with {condition:?} was rejected on {current:?}"))
             }
             Ok(PutIf::Refused { current: found }) => {
                 if found.is_some() && commit.is_some() && found != commit {
                     return Err(format!("put_if found version {found:?}, not {commit:?}"));
                 }
-                self.refused(id)
+                self.reject_write(id)
             }
-            Ok(PutIf::Done(commit)) => self.settle(id, "put_if", Ok(Some(commit))),
-            Err(error) => self.settle(id, "put_if", Err(error)),
+            Ok(PutIf::Done(commit)) => self.complete_write(id, "put_if", Ok(Some(commit))),
+            Err(error) => self.complete_write(id, "put_if", Err(error)),
         }
     }
 
     /// Runs a program that atomically reads two keys and changes both.
-    pub(super) async fn run(&mut self) -> Result<(), String> {
-        let (key, level) = (self.own_key(), self.level());
+    pub(super) async fn run_program(&mut self) -> Result<(), String> {
+        let (key, level) = (self.random_own_key(), self.level());
         let keys = self.neighbours(key);
         let other = *keys.last().expect("at least the key itself");
         let content = self.new_content(Expiry::NEVER);
@@ -181,12 +181,12 @@ impl Hands {
         if other != key {
             changes.push((other, None));
         }
-        let id = self.begin(level, changes.clone());
+        let id = self.invoke_write(level, changes.clone());
         let names: Vec<_> = changes.iter().map(|(key, _)| self.name(*key)).collect();
         let bytes = content.bytes.to_vec();
         let first = names[0].1.clone();
-        let then = self.now_ms();
-        let answer = self.client.run_commit(
+        let start_ms = self.now_ms();
+        let pending = self.client.run_commit(
             &first,
             self.options(level, Expiry::NEVER),
             move |tx| {
@@ -200,13 +200,13 @@ impl Hands {
             },
             |found, commit| (found, commit),
         );
-        let result = self.answer(answer).await;
+        let result = self.wait_for(pending).await;
         if let Ok((found, _)) = &result {
             for ((key, _), found) in changes.iter().zip(found) {
-                self.check_read_before(*key, id, found.as_deref(), [then, self.now_ms()])?;
+                self.check_read_before(*key, id, found.as_deref(), [start_ms, self.now_ms()])?;
             }
         }
-        self.settle(id, "run", result.map(|(_, commit)| Some(commit)))
+        self.complete_write(id, "run", result.map(|(_, commit)| Some(commit)))
     }
 
     /// Checks what a program of the key's writer read before it wrote.
@@ -215,25 +215,25 @@ impl Hands {
         key: usize,
         id: WriteId,
         found: Option<&[u8]>,
-        moments: [u64; 2],
+        times: [u64; 2],
     ) -> Result<(), String> {
         let model = self.world.model.borrow();
         let state = model.before(key, id);
-        let may = moments.map(|now| state.as_ref().filter(|c| !c.expiry.is_past(now)).map(|c| &*c.bytes));
-        if may.contains(&found) { Ok(()) } else { Err(format!("a program read {found:?} from key {key}, expected one of {may:?}")) }
+        let allowed = times.map(|now| state.as_ref().filter(|c| !c.expiry.is_past(now)).map(|c| &*c.bytes));
+        if allowed.contains(&found) { Ok(()) } else { Err(format!("a program read {found:?} from key {key}, expected one of {allowed:?}")) }
     }
 
-    pub(super) async fn count(&mut self) -> Result<(), String> {
+    pub(super) async fn increment(&mut self) -> Result<(), String> {
         let (at, level) = (self.rng.index(COUNTER_NAMES.len()), self.level());
-        let above = self.world.counters.borrow_mut()[at].begin();
-        let answer = self.client.incr(COUNTERS, COUNTER_NAMES[at], 1, self.options(level, Expiry::NEVER));
-        let result = self.answer(answer).await;
-        let outcome = self.world.judge("incr", result)?;
+        let above = self.world.counters.borrow_mut()[at].on_invoke();
+        let pending = self.client.incr(COUNTERS, COUNTER_NAMES[at], 1, self.options(level, Expiry::NEVER));
+        let result = self.wait_for(pending).await;
+        let outcome = self.world.classify("incr", result)?;
         let counter = &mut self.world.counters.borrow_mut()[at];
         match outcome {
-            Outcome::Done(count) => counter.answered(count, above, level == Durability::Sync),
-            Outcome::Refused => {
-                counter.refused();
+            Outcome::Done(count) => counter.on_ack(count, above, level == Durability::Sync),
+            Outcome::Rejected => {
+                counter.on_reject();
                 Ok(())
             }
             Outcome::Unknown => Ok(()),

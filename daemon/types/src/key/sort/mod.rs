@@ -9,24 +9,24 @@ mod order;
 use std::ops::Range;
 
 use corering_acl as acl;
-use corering_acl::Need;
+use corering_acl::KeyPermission;
 use corering_engine::{Direction, Keyspace, Tx};
-use corering_exec::asker::Asker;
-use corering_exec::cell::{Answer, Cell};
+use corering_exec::context::CommandContext;
+use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
-use corering_exec::found::{Found, HASH, LIST, SET, SORTED_SET};
-use corering_exec::steps::{Told, whole};
-use corering_exec::work::{Wanted, Work};
-use corering_resp::{KeptRequest, Reply, Request, parse_bound};
+use corering_exec::key_view::{KeyView, HASH, LIST, SET, SORTED_SET};
+use corering_exec::operation::{Notification, lift_engine_error};
+use corering_exec::work::{WorkResult, Work};
+use corering_resp::{OwnedRequest, Reply, Request, parse_bound};
 
-use self::order::{Pattern, Weighed, Weight, limited, sort as in_order};
+use self::order::{Pattern, WeightedElement, Weight, limit_range, sort as in_order};
 use crate::args::integer;
-use crate::spec::{Access, Categories, Command, Flags, Group, Handler, Keys};
+use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
 use crate::zset::sorted_sets;
-use crate::zset::sorted_sets::IN_ORDER;
+use crate::zset::sorted_sets::BY_SCORE;
 
 const fn row(name: &'static str, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, -2, Group::Generic, since, handler)
+    Command::new(name, -2, CommandGroup::Generic, since, handler)
         .flags(flags.or(Flags::MOVABLEKEYS))
         .categories(Categories::SET.or(Categories::SORTED_SET).or(Categories::LIST).or(Categories::DANGEROUS))
         .complexity("O(N+M log(M)) where N is the number of elements and M is the number returned")
@@ -34,37 +34,37 @@ const fn row(name: &'static str, since: &'static str, flags: Flags, handler: Han
 }
 
 /// A pattern of BY or GET may name any key.
-fn pattern_keys(request: Request<'_>) -> Vec<acl::Wanted<'_>> {
-    if !Options::parse(request, true).is_ok_and(|options| options.looks_elsewhere()) {
+fn pattern_keys(request: Request<'_>) -> Vec<acl::KeyRequirement<'_>> {
+    if !SortOptions::parse(request, true).is_ok_and(|options| options.reads_other_keys()) {
         return Vec::new();
     }
-    let place = (2..request.len()).find(|at| request.arg(*at).contains(&b'*'));
-    vec![acl::Wanted::prefix(place.unwrap_or(0), b"", Need::READ)]
+    let index = (2..request.len()).find(|at| request.arg(*at).contains(&b'*'));
+    vec![acl::KeyRequirement::prefix(index.unwrap_or(0), b"", KeyPermission::READ)]
 }
 
 const GET: Access = Access::RO.or(Access::ACCESS);
-const NAMED: Keys = Keys::unknown(GET).noted(
+const PATTERN_KEYS: KeySpec = KeySpec::unknown(GET).noted(
     "For the optional BY/GET keyword. It is marked 'unknown' because the key names derive from the content of the key we sort",
 );
-const STORED: Keys = Keys { unknown: true, ..Keys::one_behind("STORE", 2, Access::OW.or(Access::UPDATE)) }
+const STORE_KEY: KeySpec = KeySpec { unknown: true, ..KeySpec::one_after("STORE", 2, Access::OW.or(Access::UPDATE)) }
     .noted(
         "For the optional STORE keyword. It is marked 'unknown' because the keyword can appear anywhere in the argument array",
     )
-    .found_by(|request| Options::parse(request, true).ok()?.store);
+    .found_by(|request| SortOptions::parse(request, true).ok()?.store);
 
 pub const COMMANDS: &[Command] = &[
     row("sort", "1.0.0", Flags::WRITE.or(Flags::DENYOOM), Handler::Keys(sort))
-        .keys(&[Keys::one(1, GET), NAMED, STORED])
+        .keys(&[KeySpec::one(1, GET), PATTERN_KEYS, STORE_KEY])
         .usage("<key> [BY <pattern>] [LIMIT <offset> <count>] [GET <pattern> [GET <pattern> ...]] [ASC | DESC] [ALPHA] [STORE <destination>]")
         .summary("Sorts the elements of a list, set or sorted set, and returns or stores them."),
     row("sort_ro", "7.0.0", Flags::READONLY, Handler::Keys(sort_ro))
-        .keys(&[Keys::one(1, GET), NAMED])
+        .keys(&[KeySpec::one(1, GET), PATTERN_KEYS])
         .usage("<key> [BY <pattern>] [LIMIT <offset> <count>] [GET <pattern> [GET <pattern> ...]] [ASC | DESC] [ALPHA]")
         .summary("Sorts the elements of a list, set or sorted set, and returns them."),
 ];
 
 #[derive(Clone, Debug)]
-struct Options {
+struct SortOptions {
     descending: bool,
     alpha: bool,
     limit: (i64, i64),
@@ -74,32 +74,32 @@ struct Options {
     store: Option<usize>,
 }
 
-impl Options {
-    fn parse(request: Request<'_>, may_store: bool) -> Result<Options, CommandError> {
+impl SortOptions {
+    fn parse(request: Request<'_>, may_store: bool) -> Result<SortOptions, CommandError> {
         let mut options =
-            Options { descending: false, alpha: false, limit: (0, -1), by: None, get: Vec::new(), store: None };
+            SortOptions { descending: false, alpha: false, limit: (0, -1), by: None, get: Vec::new(), store: None };
         let mut at = 2;
         while at < request.len() {
-            let more = request.len() - at - 1;
+            let remaining = request.len() - at - 1;
             match request.arg(at).to_ascii_lowercase().as_slice() {
                 b"asc" => options.descending = false,
                 b"desc" => options.descending = true,
                 b"alpha" => options.alpha = true,
-                b"limit" if more > 1 => {
+                b"limit" if remaining > 1 => {
                     options.limit = (integer(request.arg(at + 1))?, integer(request.arg(at + 2))?);
                     at += 2;
                 }
-                b"store" if may_store && more > 0 => {
+                b"store" if may_store && remaining > 0 => {
                     options.store = Some(at + 1);
                     at += 1;
                 }
-                b"by" if more > 0 => {
+                b"by" if remaining > 0 => {
                     // `#` names no key either, so `BY #` disables sorting.
                     let by = Pattern::parse(request.arg(at + 1));
                     options.by = Some(if by == Pattern::Element { Pattern::Nothing } else { by });
                     at += 1;
                 }
-                b"get" if more > 0 => {
+                b"get" if remaining > 0 => {
                     options.get.push(Pattern::parse(request.arg(at + 1)));
                     at += 1;
                 }
@@ -111,42 +111,42 @@ impl Options {
     }
 
     /// Returns whether the command reads keys that the request does not name.
-    fn looks_elsewhere(&self) -> bool {
+    fn reads_other_keys(&self) -> bool {
         self.by.iter().chain(&self.get).any(|pattern| matches!(pattern, Pattern::Key { .. }))
     }
 
     /// Returns the values to reply with or store. `lookup` resolves patterns.
-    fn run(&self, found: &Found<'_>, look: &Look<'_>) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
-        let elements = self.elements(found, look)?;
+    fn run(&self, found: &KeyView<'_>, lookup: &Lookup<'_>) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
+        let elements = self.elements(found, lookup)?;
         if self.get.is_empty() {
             return Ok(elements.into_iter().map(Some).collect());
         }
-        let mut all = Vec::with_capacity(elements.len() * self.get.len());
+        let mut values = Vec::with_capacity(elements.len() * self.get.len());
         for element in &elements {
             for pattern in &self.get {
-                all.push(look(pattern, element)?);
+                values.push(lookup(pattern, element)?);
             }
         }
-        Ok(all)
+        Ok(values)
     }
 
-    fn elements(&self, found: &Found<'_>, look: &Look<'_>) -> Result<Vec<Vec<u8>>, CommandError> {
-        let of = match found.collection_type() {
+    fn elements(&self, found: &KeyView<'_>, lookup: &Lookup<'_>) -> Result<Vec<Vec<u8>>, CommandError> {
+        let value_type = match found.collection_type() {
             None if found.value.is_none() => return Ok(Vec::new()),
-            Some(of) if [LIST, SET, SORTED_SET].contains(&of) => of,
+            Some(value_type) if [LIST, SET, SORTED_SET].contains(&value_type) => value_type,
             _ => return Err(CommandError::WRONG_TYPE),
         };
         let sorts = self.by != Some(Pattern::Nothing);
         let mut elements = Vec::new();
-        let mut places = 0..0;
-        found.with(of, |collection| {
-            let tree = collection.tree(if of == SORTED_SET { IN_ORDER } else { 0 })?;
-            places = limited(self.limit.0, self.limit.1, tree.len() as usize);
+        let mut window = 0..0;
+        found.with_collection(value_type, |collection| {
+            let tree = collection.tree(if value_type == SORTED_SET { BY_SCORE } else { 0 })?;
+            window = limit_range(self.limit.0, self.limit.1, tree.len() as usize);
             let (range, direction) = if sorts {
                 (0..tree.len(), Direction::Forward)
             } else {
                 // Keep the stored order, and read only the requested elements.
-                let Range { start, end } = places.start as u64..places.end as u64;
+                let Range { start, end } = window.start as u64..window.end as u64;
                 if self.descending {
                     (tree.len() - end..tree.len() - start, Direction::Reverse)
                 } else {
@@ -154,9 +154,9 @@ impl Options {
                 }
             };
             Ok(tree.walk(range, direction, |key, value| {
-                elements.push(match of {
+                elements.push(match value_type {
                     LIST => value.to_vec(),
-                    SORTED_SET => sorted_sets::in_order(key).1.to_vec(),
+                    SORTED_SET => sorted_sets::decode_order_key(key).1.to_vec(),
                     _ => key.to_vec(),
                 });
                 true
@@ -165,17 +165,17 @@ impl Options {
         if !sorts {
             return Ok(elements);
         }
-        let weighed = elements.into_iter().map(|element| Ok(Weighed { weight: self.weigh(&element, look)?, element }));
-        Ok(in_order(weighed.collect::<Result<_, CommandError>>()?, self.descending, places))
+        let weighted = elements.into_iter().map(|element| Ok(WeightedElement { weight: self.weight_of(&element, lookup)?, element }));
+        Ok(in_order(weighted.collect::<Result<_, CommandError>>()?, self.descending, window))
     }
 
-    fn weigh(&self, element: &[u8], look: &Look<'_>) -> Result<Weight, CommandError> {
-        let named = self.by.as_ref().map(|by| look(by, element)).transpose()?;
+    fn weight_of(&self, element: &[u8], lookup: &Lookup<'_>) -> Result<Weight, CommandError> {
+        let by_value = self.by.as_ref().map(|by| lookup(by, element)).transpose()?;
         if self.alpha {
-            return Ok(named.map_or(Weight::Own, Weight::Text));
+            return Ok(by_value.map_or(Weight::Element, Weight::Text));
         }
         // A missing key counts as 0.
-        let number = match &named {
+        let number = match &by_value {
             Some(None) => Some(0.0),
             Some(Some(text)) => parse_bound(text),
             None => parse_bound(element),
@@ -185,36 +185,36 @@ impl Options {
 }
 
 /// Resolves a pattern for an element. Returns `None` if the target does not exist.
-type Look<'a> = dyn Fn(&Pattern, &[u8]) -> Result<Option<Vec<u8>>, CommandError> + 'a;
+type Lookup<'a> = dyn Fn(&Pattern, &[u8]) -> Result<Option<Vec<u8>>, CommandError> + 'a;
 
 /// The lookup to use when no pattern names another key.
-fn here(pattern: &Pattern, element: &[u8]) -> Result<Option<Vec<u8>>, CommandError> {
+fn lookup_element(pattern: &Pattern, element: &[u8]) -> Result<Option<Vec<u8>>, CommandError> {
     Ok((*pattern == Pattern::Element).then(|| element.to_vec()))
 }
 
-fn elsewhere(
+fn lookup_key(
     tx: &Tx<'_>,
     keyspace: Keyspace,
     pattern: &Pattern,
     element: &[u8],
 ) -> Result<Option<Vec<u8>>, CommandError> {
-    let Pattern::Key { before, after, field } = pattern else { return here(pattern, element) };
+    let Pattern::Key { before, after, field } = pattern else { return lookup_element(pattern, element) };
     let key = [before, element, after].concat();
-    let found = Found::of(tx, keyspace, &key)?;
+    let found = KeyView::new(tx, keyspace, &key)?;
     match field {
-        Some(_) if found.is_another(HASH) => Ok(None),
+        Some(_) if found.has_other_type(HASH) => Ok(None),
         Some(field) => found.with_fields([&field[..]], |hash| Ok(hash.tree(0)?.get(field)?.map(<[u8]>::to_vec))),
         None if found.collection_type().is_some() => Ok(None),
-        None => found.with_whole(|value| value.map(|value| value.bytes.to_vec())),
+        None => found.with_full_value(|value| value.map(|value| value.bytes.to_vec())),
     }
 }
 
-fn sort<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    run(asker, request, Options::parse(request, true)?)
+fn sort<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    run(ctx, request, SortOptions::parse(request, true)?)
 }
 
-fn sort_ro<'a>(asker: &Asker, request: Request<'a>) -> Wanted<'a> {
-    run(asker, request, Options::parse(request, false)?)
+fn sort_ro<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    run(ctx, request, SortOptions::parse(request, false)?)
 }
 
 fn reply(elements: &[Option<Vec<u8>>], reply: &mut Reply<'_>) {
@@ -225,37 +225,37 @@ fn reply(elements: &[Option<Vec<u8>>], reply: &mut Reply<'_>) {
     });
 }
 
-fn run<'a>(asker: &Asker, request: Request<'a>, options: Options) -> Wanted<'a> {
-    let looks_elsewhere = options.looks_elsewhere();
-    if !looks_elsewhere && options.store.is_none() {
-        return Work::look(request.arg(1), move |found, out| {
-            reply(&options.run(found, &here)?, out);
+fn run<'a>(ctx: &CommandContext, request: Request<'a>, options: SortOptions) -> WorkResult<'a> {
+    let reads_other_keys = options.reads_other_keys();
+    if !reads_other_keys && options.store.is_none() {
+        return Work::inspect(request.arg(1), move |found, out| {
+            reply(&options.run(found, &lookup_element)?, out);
             Ok(())
         });
     }
-    let (keyspace, tells, protocol) = (asker.keyspace(), asker.tells(), asker.form());
-    let (kept, max) = (KeptRequest::new(request), asker.reply_bytes_max());
+    let (keyspace, notifies, protocol) = (ctx.keyspace(), ctx.notifies(), ctx.form());
+    let (owned_request, max) = (OwnedRequest::new(request), ctx.reply_bytes_max());
     let keys: Vec<&[u8]> = [1].into_iter().chain(options.store).map(|at| request.arg(at)).collect();
-    let program = move |tx: &mut Tx<'_>| {
-        let request = kept.request();
+    let op = move |tx: &mut Tx<'_>| {
+        let request = owned_request.request();
         let mut sort = || {
-            let found = Found::of(tx, keyspace, request.arg(1))?;
-            let sorted = options.run(&found, &|pattern, element| elsewhere(tx, keyspace, pattern, element))?;
-            let Some(into) = options.store.map(|at| request.arg(at)) else {
+            let found = KeyView::new(tx, keyspace, request.arg(1))?;
+            let sorted = options.run(&found, &|pattern, element| lookup_key(tx, keyspace, pattern, element))?;
+            let Some(destination) = options.store.map(|at| request.arg(at)) else {
                 let mut bytes = Vec::new();
                 reply(&sorted, &mut Reply::new(&mut bytes, protocol));
-                return Ok((Answer::reply(bytes, max), Vec::new()));
+                return Ok((Response::encoded(bytes, max), Vec::new()));
             };
-            let mut cell = Cell::new(tx, keyspace, into, tells);
+            let mut cell = KeyCell::new(tx, keyspace, destination, notifies);
             cell.replace(LIST, "sortstore", |list| {
-                sorted.iter().enumerate().try_for_each(|(place, element)| {
-                    list.insert_at(0, place as u64, element.as_deref().unwrap_or_default())
+                sorted.iter().enumerate().try_for_each(|(index, element)| {
+                    list.insert_at(0, index as u64, element.as_deref().unwrap_or_default())
                 })
             })?;
-            let told = cell.into_told().into_iter().chain([Told::grown(keyspace, into)]);
-            Ok((Answer::Integer(sorted.len() as i64), told.collect()))
+            let notifications = cell.into_notification().into_iter().chain([Notification::key_ready(keyspace, destination)]);
+            Ok((Response::Integer(sorted.len() as i64), notifications.collect()))
         };
-        whole(sort())
+        lift_engine_error(sort())
     };
-    if looks_elsewhere { Work::over_all(program) } else { Work::step_adding(keys, program) }
+    if reads_other_keys { Work::over_all_keys(op) } else { Work::atomic_unblocking(keys, op) }
 }

@@ -37,7 +37,7 @@ pub enum Weight {
     /// `None` if the key that the pattern names does not exist.
     Text(Option<Vec<u8>>),
     /// The element itself, as text.
-    Own,
+    Element,
 }
 
 impl Weight {
@@ -53,33 +53,33 @@ impl Weight {
 
 /// An element with its sort key.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Weighed {
+pub struct WeightedElement {
     pub element: Vec<u8>,
     pub weight: Weight,
 }
 
 /// Returns the elements at positions `window` of the sorted order. Elements with equal text weights
 /// keep their input order.
-pub fn sort(elements: Vec<Weighed>, descending: bool, places: Range<usize>) -> Vec<Vec<u8>> {
-    let mut numbered: Vec<(usize, Weighed)> = elements.into_iter().enumerate().collect();
-    let order = |a: &(usize, Weighed), b: &(usize, Weighed)| {
+pub fn sort(elements: Vec<WeightedElement>, descending: bool, window: Range<usize>) -> Vec<Vec<u8>> {
+    let mut numbered: Vec<(usize, WeightedElement)> = elements.into_iter().enumerate().collect();
+    let order = |a: &(usize, WeightedElement), b: &(usize, WeightedElement)| {
         let by_weight = a.1.weight.cmp(&b.1.weight).then_with(|| match a.1.weight {
             Weight::Text(_) => Ordering::Equal,
-            Weight::Number(_) | Weight::Own => a.1.element.cmp(&b.1.element),
+            Weight::Number(_) | Weight::Element => a.1.element.cmp(&b.1.element),
         });
         (if descending { by_weight.reverse() } else { by_weight }).then(a.0.cmp(&b.0))
     };
-    if places.end < numbered.len() && !places.is_empty() {
-        numbered.select_nth_unstable_by(places.end, order);
-        numbered.truncate(places.end);
+    if window.end < numbered.len() && !window.is_empty() {
+        numbered.select_nth_unstable_by(window.end, order);
+        numbered.truncate(window.end);
     }
     numbered.sort_unstable_by(order);
-    numbered.into_iter().map(|(_, weighed)| weighed.element).take(places.end).skip(places.start).collect()
+    numbered.into_iter().map(|(_, weighted)| weighted.element).take(window.end).skip(window.start).collect()
 }
 
 /// Converts `LIMIT offset count` into a range within `len`. A negative offset means 0; a negative
 /// count means all.
-pub fn limited(offset: i64, count: i64, len: usize) -> Range<usize> {
+pub fn limit_range(offset: i64, count: i64, len: usize) -> Range<usize> {
     let start = usize::try_from(offset.max(0)).unwrap_or(usize::MAX).min(len);
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     start..start.saturating_add(count).min(len)
@@ -110,27 +110,27 @@ mod tests {
     }
 
     #[test]
-    fn limits_stay_within() {
-        assert_eq!(limited(0, -1, 5), 0..5);
-        assert_eq!(limited(-3, 2, 5), 0..2);
-        assert_eq!(limited(4, 9, 5), 4..5);
-        assert!(limited(9, 9, 5).is_empty());
-        assert!(limited(0, 0, 5).is_empty());
+    fn limits_are_clamped() {
+        assert_eq!(limit_range(0, -1, 5), 0..5);
+        assert_eq!(limit_range(-3, 2, 5), 0..2);
+        assert_eq!(limit_range(4, 9, 5), 4..5);
+        assert!(limit_range(9, 9, 5).is_empty());
+        assert!(limit_range(0, 0, 5).is_empty());
     }
 
     proptest! {
         /// The first elements are selected without sorting the rest.
         #[test]
-        fn a_part_is_that_of_the_whole(
+        fn partial_sort_matches_full_sort(
             weights in prop::collection::vec((0_u8..4, 0_u8..6), 0..40), descending: bool, start in 0_usize..45, len in 0_usize..45,
         ) {
-            let elements: Vec<Weighed> = weights
+            let elements: Vec<WeightedElement> = weights
                 .iter()
-                .map(|(element, weight)| Weighed { element: vec![*element], weight: Weight::Text(Some(vec![*weight])) })
+                .map(|(element, weight)| WeightedElement { element: vec![*element], weight: Weight::Text(Some(vec![*weight])) })
                 .collect();
-            let whole = sort(elements.clone(), descending, 0..elements.len());
-            let places = start.min(whole.len())..(start + len).min(whole.len());
-            prop_assert_eq!(sort(elements, descending, places.clone()), &whole[places]);
+            let sorted = sort(elements.clone(), descending, 0..elements.len());
+            let window = start.min(sorted.len())..(start + len).min(sorted.len());
+            prop_assert_eq!(sort(elements, descending, window.clone()), &sorted[window]);
         }
     }
 }

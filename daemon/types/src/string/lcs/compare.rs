@@ -35,19 +35,19 @@ impl<'a> Comparison<'a> {
     pub fn run(&mut self) {
         for row in 0..self.a.len() {
             // The previous row's value in the previous column.
-            let mut corner = 0;
+            let mut diagonal = 0;
             for (column, byte) in self.b.iter().enumerate() {
-                let (above, before) = (self.lens[column + 1], self.lens[column]);
+                let (above, left) = (self.lens[column + 1], self.lens[column]);
                 self.lens[column + 1] = if self.a[row] == *byte {
-                    corner + 1
+                    diagonal + 1
                 } else {
-                    if let Some(bits) = self.along_a.as_mut().filter(|_| above > before) {
-                        let place = row * self.b.len() + column;
-                        bits[place / BITS] |= 1 << (place % BITS);
+                    if let Some(bits) = self.along_a.as_mut().filter(|_| above > left) {
+                        let cell = row * self.b.len() + column;
+                        bits[cell / BITS] |= 1 << (cell % BITS);
                     }
-                    above.max(before)
+                    above.max(left)
                 };
-                corner = above;
+                diagonal = above;
             }
         }
     }
@@ -70,8 +70,8 @@ impl<'a> Comparison<'a> {
                 }
                 continue;
             }
-            let place = (a - 1) * self.b.len() + b - 1;
-            if bits[place / BITS] >> (place % BITS) & 1 == 1 { a -= 1 } else { b -= 1 }
+            let cell = (a - 1) * self.b.len() + b - 1;
+            if bits[cell / BITS] >> (cell % BITS) & 1 == 1 { a -= 1 } else { b -= 1 }
         }
         matches
     }
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_the_manual() {
+    fn documented_example() {
         let comparison = compared(b"ohmytext", b"mynewtext");
         assert_eq!(comparison.len(), 6);
         assert_eq!(comparison.matches(), [Match { a: 4..8, b: 5..9 }, Match { a: 2..4, b: 0..2 }]);
@@ -107,12 +107,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn matches_are_common_and_none_are_longer(a in prop::collection::vec(0_u8..3, 0..9), b in prop::collection::vec(0_u8..3, 0..9)) {
+        fn matches_form_a_longest_common_subsequence(a in prop::collection::vec(0_u8..3, 0..9), b in prop::collection::vec(0_u8..3, 0..9)) {
             let comparison = compared(&a, &b);
             prop_assert_eq!(comparison.len(), longest(&a, &b));
             let matches = comparison.matches();
-            prop_assert_eq!(matches.iter().map(|one| one.a.len()).sum::<usize>(), comparison.len());
-            prop_assert!(matches.iter().all(|one| a[one.a.clone()] == b[one.b.clone()]));
+            prop_assert_eq!(matches.iter().map(|matched| matched.a.len()).sum::<usize>(), comparison.len());
+            prop_assert!(matches.iter().all(|matched| a[matched.a.clone()] == b[matched.b.clone()]));
             prop_assert!(matches.windows(2).all(|pair| pair[1].a.end <= pair[0].a.start && pair[1].b.end <= pair[0].b.start));
         }
     }

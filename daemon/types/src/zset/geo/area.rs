@@ -1,10 +1,10 @@
 //! Search areas: the geohash cells that cover a circle or a box, and the test of whether a point is
 //! inside.
 
-use super::hash::{Bounds, Point, STEPS_MAX, Square};
+use super::hash::{Bounds, Point, STEPS_MAX, GeoCell};
 
 /// Half the length of the equator in the Mercator projection.
-const HALF_WAY_ROUND_M: f64 = 20_037_726.37;
+const MERCATOR_MAX_M: f64 = 20_037_726.37;
 
 /// In metres.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -15,67 +15,67 @@ pub enum Shape {
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Area {
-    pub middle: Point,
+    pub centre: Point,
     pub shape: Shape,
 }
 
 impl Area {
     /// Returns a point's distance from the centre, or `None` if the point is outside the area.
-    pub fn distance(&self, place: Point) -> Option<f64> {
+    pub fn distance(&self, point: Point) -> Option<f64> {
         let is_within = match self.shape {
-            Shape::Circle { radius } => self.middle.distance(place) <= radius,
+            Shape::Circle { radius } => self.centre.distance(point) <= radius,
             Shape::Box { width, height } => {
-                let beside = Point { longitude: self.middle.longitude, ..place };
-                let above = Point { latitude: self.middle.latitude, ..place };
-                place.distance(beside) <= width / 2.0 && place.distance(above) <= height / 2.0
+                let beside = Point { longitude: self.centre.longitude, ..point };
+                let above = Point { latitude: self.centre.latitude, ..point };
+                point.distance(beside) <= width / 2.0 && point.distance(above) <= height / 2.0
             }
         };
-        is_within.then(|| self.middle.distance(place))
+        is_within.then(|| self.centre.distance(point))
     }
 
     /// Returns cells that together cover the area, in the order in which Redis searches them.
-    pub fn squares(&self) -> Vec<Square> {
-        let (aside, up, reach) = match self.shape {
+    pub fn cells(&self) -> Vec<GeoCell> {
+        let (half_width, half_height, reach) = match self.shape {
             Shape::Circle { radius } => (radius, radius, radius),
             Shape::Box { width, height } => (width / 2.0, height / 2.0, (width / 2.0).hypot(height / 2.0)),
         };
-        let Bounds { longitude: (west, east), latitude: (south, north) } = Bounds::around(self.middle, aside, up);
-        let mut steps = steps_for(reach, self.middle.latitude);
-        let mut square = Square::of(self.middle, steps);
+        let Bounds { longitude: (west, east), latitude: (south, north) } = Bounds::around(self.centre, half_width, half_height);
+        let mut steps = steps_for(reach, self.centre.latitude);
+        let mut cell = GeoCell::containing(self.centre, steps);
         // If the centre is near an edge of its cell, the area may extend beyond the neighbouring
         // cell.
-        let is_covered = square.neighbour(0, 1).bounds().latitude.1 >= north
-            && square.neighbour(0, -1).bounds().latitude.0 <= south
-            && square.neighbour(1, 0).bounds().longitude.1 >= east
-            && square.neighbour(-1, 0).bounds().longitude.0 <= west;
+        let is_covered = cell.neighbour(0, 1).bounds().latitude.1 >= north
+            && cell.neighbour(0, -1).bounds().latitude.0 <= south
+            && cell.neighbour(1, 0).bounds().longitude.1 >= east
+            && cell.neighbour(-1, 0).bounds().longitude.0 <= west;
         if steps > 1 && !is_covered {
             steps -= 1;
-            square = Square::of(self.middle, steps);
+            cell = GeoCell::containing(self.centre, steps);
         }
-        let own = square.bounds();
+        let cell_bounds = cell.bounds();
         let is_needed = |to_east: i64, to_north: i64| {
             let beside = match to_east {
-                1 => own.longitude.1 <= east,
-                -1 => own.longitude.0 >= west,
+                1 => cell_bounds.longitude.1 <= east,
+                -1 => cell_bounds.longitude.0 >= west,
                 _ => true,
             };
             let above = match to_north {
-                1 => own.latitude.1 <= north,
-                -1 => own.latitude.0 >= south,
+                1 => cell_bounds.latitude.1 <= north,
+                -1 => cell_bounds.latitude.0 >= south,
                 _ => true,
             };
             steps < 2 || beside && above
         };
-        let around = [(0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
-        let mut squares = vec![square];
-        for (to_east, to_north) in around.into_iter().filter(|(east, north)| is_needed(*east, *north)) {
-            let next = square.neighbour(to_east, to_north);
+        let neighbours = [(0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
+        let mut cells = vec![cell];
+        for (to_east, to_north) in neighbours.into_iter().filter(|(east, north)| is_needed(*east, *north)) {
+            let next = cell.neighbour(to_east, to_north);
             // With only four cells, each has the same neighbour on both sides.
-            if squares.len() == 1 || squares.last() != Some(&next) {
-                squares.push(next);
+            if cells.len() == 1 || cells.last() != Some(&next) {
+                cells.push(next);
             }
         }
-        squares
+        cells
     }
 }
 
@@ -86,7 +86,7 @@ fn steps_for(reach: f64, latitude: f64) -> u32 {
         return STEPS_MAX;
     }
     let (mut steps, mut reach) = (-1, reach);
-    while reach < HALF_WAY_ROUND_M {
+    while reach < MERCATOR_MAX_M {
         reach *= 2.0;
         steps += 1;
     }
@@ -101,18 +101,18 @@ mod tests {
     use proptest::prelude::*;
 
     fn area(longitude: f64, latitude: f64, shape: Shape) -> Area {
-        Area { middle: Point { longitude, latitude }, shape }
+        Area { centre: Point { longitude, latitude }, shape }
     }
 
     #[test]
-    fn a_small_circle_needs_few_squares_and_the_world_all_four() {
-        assert_eq!(area(13.0, 38.0, Shape::Circle { radius: 0.0 }).squares().len(), 1);
-        let all = area(1.0, 1.0, Shape::Circle { radius: 2e7 }).squares();
-        assert_eq!(all.iter().map(|square| square.bits).collect::<Vec<_>>(), [3, 2, 1, 0]);
+    fn a_point_needs_one_cell_and_the_world_all_four() {
+        assert_eq!(area(13.0, 38.0, Shape::Circle { radius: 0.0 }).cells().len(), 1);
+        let all = area(1.0, 1.0, Shape::Circle { radius: 2e7 }).cells();
+        assert_eq!(all.iter().map(|cell| cell.bits).collect::<Vec<_>>(), [3, 2, 1, 0]);
     }
 
     #[test]
-    fn a_box_is_as_wide_as_it_says_at_each_latitude() {
+    fn a_box_has_its_width_at_every_latitude() {
         let area = area(0.0, 0.0, Shape::Box { width: 400_000.0, height: 200_000.0 });
         let at = |longitude, latitude| area.distance(Point { longitude, latitude }).is_some();
         assert!(at(1.79, 0.0) && at(-1.79, 0.89) && !at(1.8, 0.0) && !at(0.0, 0.9));
@@ -121,23 +121,23 @@ mod tests {
     proptest! {
         /// Beyond 80 degrees of latitude Redis misses some points, and so does this code.
         #[test]
-        fn squares_have_all_places_within_and_none_twice(
+        fn cells_cover_each_point_in_the_area_exactly_once(
             longitude in -150.0..150.0, latitude in -60.0..60.0, radius in 1.0..1_000_000.0,
             east in -1.0..1.0, north in -1.0..1.0,
         ) {
             let area = area(longitude, latitude, Shape::Circle { radius });
             let degree = 111_000.0;
-            let place = Point {
+            let point = Point {
                 longitude: longitude + east * radius / degree / latitude.to_radians().cos(),
                 latitude: latitude + north * radius / degree,
             };
-            let squares = area.squares();
-            let holds = squares.iter().filter(|square| {
-                let (first, end) = square.scores();
-                (first..end).contains(&place.score())
+            let cells = area.cells();
+            let holds = cells.iter().filter(|cell| {
+                let (first, end) = cell.score_range();
+                (first..end).contains(&point.score())
             });
-            let expected = usize::from(area.distance(place).is_some());
-            prop_assert!((expected..=1).contains(&holds.count()), "{:?} {:?}", area, place);
+            let expected = usize::from(area.distance(point).is_some());
+            prop_assert!((expected..=1).contains(&holds.count()), "{:?} {:?}", area, point);
         }
     }
 }

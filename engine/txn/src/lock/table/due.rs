@@ -3,8 +3,8 @@
 use corering_base::ids::SessionId;
 
 use super::{Lock, LockId, LockTable, Ticket};
-use crate::lock::line::{Waiter, WaiterId};
-use crate::lock::names::Names;
+use crate::lock::wait_queue::{Waiter, WaiterId};
+use crate::lock::names::LockNames;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
@@ -15,7 +15,7 @@ pub(super) enum Timer {
 /// The event of a timer that is not stale.
 pub enum Due<R> {
     /// Holds on this lock are past their margin; see [`LockTable::expired_holders`].
-    Name(LockId),
+    LeaseExpired(LockId),
     /// A waiter timed out and was dequeued. Later waiters may now be served, and the caller must
     /// call [`LockTable::remove_if_idle`].
     TimedOut(LockId, Waiter<R>),
@@ -25,12 +25,12 @@ impl<R> LockTable<R> {
     pub(super) fn add_timer(&mut self, at_ms: u64, timer: Timer) {
         self.timers.add(at_ms, timer);
         let (names, waiters) = (&self.names, &self.waiters);
-        self.timers.sweep(self.timed, |timer| match timer {
+        self.timers.sweep(self.live_timers, |timer| match timer {
             // The hold that is being inserted is not in the table yet. It has the largest timer ID.
             Timer::Lease { lock, session, timer } => {
                 *timer + 1 == self.next_timer || timer_of(names, *lock, *session) == Some(*timer)
             }
-            Timer::Wait { waiter, ticket } => waiters.stands(*waiter, *ticket),
+            Timer::Wait { waiter, ticket } => waiters.is_waiting(*waiter, *ticket),
         });
     }
 
@@ -40,33 +40,33 @@ impl<R> LockTable<R> {
     }
 
     /// Returns one event that is due.
-    pub fn due(&mut self, now_ms: u64) -> Option<Due<R>> {
+    pub fn pop_due(&mut self, now_ms: u64) -> Option<Due<R>> {
         while let Some(timer) = self.timers.pop_due(now_ms) {
             match timer {
                 Timer::Lease { lock, session, timer } => {
                     if timer_of(&self.names, lock, session) != Some(timer) {
                         continue;
                     }
-                    let held = self.names.lock_mut(lock).holds.of_mut(session).expect("the hold has a timer");
+                    let held = self.names.lock_mut(lock).holds.get_mut(session).expect("the hold has a timer");
                     match held.hold.gone_ms() {
                         at if at <= now_ms => {
                             // If the hold cannot be removed now, its lock is revisited by name.
                             held.timer = 0;
-                            self.timed -= 1;
-                            return Some(Due::Name(lock));
+                            self.live_timers -= 1;
+                            return Some(Due::LeaseExpired(lock));
                         }
                         u64::MAX => {
                             held.timer = 0;
-                            self.timed -= 1;
+                            self.live_timers -= 1;
                         }
                         // The lease was renewed in the meantime.
                         at => self.timers.add(at, Timer::Lease { lock, session, timer }),
                     }
                 }
                 Timer::Wait { waiter, ticket } => {
-                    if self.waiters.stands(waiter, ticket) {
+                    if self.waiters.is_waiting(waiter, ticket) {
                         let lock = self.waiters.lock_of(waiter);
-                        return Some(Due::TimedOut(lock, self.leave_line(waiter)));
+                        return Some(Due::TimedOut(lock, self.dequeue(waiter)));
                     }
                 }
             }
@@ -75,6 +75,6 @@ impl<R> LockTable<R> {
     }
 }
 
-fn timer_of(names: &Names<Lock>, id: LockId, session: SessionId) -> Option<u64> {
-    names.get(id)?.holds.of(session).map(|held| held.timer)
+fn timer_of(names: &LockNames<Lock>, id: LockId, session: SessionId) -> Option<u64> {
+    names.get(id)?.holds.get(session).map(|held| held.timer)
 }

@@ -16,29 +16,29 @@ use std::hash::{BuildHasherDefault, Hasher};
 pub use due::Due;
 use due::Timer;
 
-use super::hold::{Held, Holds};
+use super::hold::{HoldEntry, Holds};
 pub use super::hold::{Hold, NewHold};
-pub use super::line::Ticket;
-use super::line::{Ends, WaiterId, Waiters};
+pub use super::wait_queue::Ticket;
+use super::wait_queue::{ListEnds, WaiterId, Waiters};
 pub use super::names::LockId;
 use corering_base::canary::{Canary, planted};
 use corering_base::ids::{FencingToken, SessionId};
 
-use super::names::Names;
+use super::names::LockNames;
 use super::timers::Timers;
 use super::{AskId, Guard, LockError, Mode};
 
 /// What a session requests of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Ask {
+pub struct LockSpec {
     pub session: SessionId,
     pub mode: Mode,
     pub lease_ms: Option<u64>,
 }
 
 /// A request to be put in a wait queue.
-pub struct Wanted<R> {
-    pub ask: Ask,
+pub struct WaitRequest<R> {
+    pub spec: LockSpec,
     /// The deadline. `u64::MAX` waits as long as the session lives.
     pub until_ms: u64,
     /// The ID by which the request can be cancelled.
@@ -56,8 +56,8 @@ pub enum Decision {
 /// What must be logged for a release.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Release {
-    Counted(NewHold),
-    Gone,
+    Decremented(NewHold),
+    Removed,
     /// The hold is removed, but it had already expired.
     Expired,
 }
@@ -66,10 +66,10 @@ pub enum Release {
 pub(super) struct Lock {
     pub(super) holds: Holds,
     /// No hold passes its lease and margin before this time.
-    gone_ms: Option<u64>,
+    earliest_expiry_ms: Option<u64>,
     /// The one shared holder that waits to upgrade to exclusive.
     pub(super) upgrade: Option<WaiterId>,
-    pub(super) line: Ends,
+    pub(super) queue: ListEnds,
     pub(super) waiting: usize,
 }
 
@@ -79,13 +79,13 @@ impl Lock {
     }
 
     /// Whether the requested mode is compatible with the other sessions' holds.
-    fn admits(&self, ask: &Ask) -> bool {
-        if planted(Canary::GrantBesideHolder) {
+    fn admits(&self, spec: &LockSpec) -> bool {
+        if planted(Canary::GrantConflictingLock) {
             return true;
         }
-        let own = self.holds.of(ask.session).map(|held| held.hold.mode);
+        let own = self.holds.get(spec.session).map(|held| held.hold.mode);
         let others = self.holds.len() - usize::from(own.is_some());
-        match ask.mode {
+        match spec.mode {
             Mode::Exclusive => others == 0,
             Mode::Shared => others == self.holds.shared() - usize::from(own == Some(Mode::Shared)),
             Mode::Semaphore { permits, units } => {
@@ -96,7 +96,7 @@ impl Lock {
     }
 
     fn front(&self) -> Option<WaiterId> {
-        let next = if planted(Canary::ServeOutOfTurn) { self.line.last } else { self.line.first };
+        let next = if planted(Canary::ServeLastWaiterFirst) { self.queue.last } else { self.queue.first };
         self.upgrade.or(next)
     }
 }
@@ -107,13 +107,13 @@ fn covers(held: Mode, requested: Mode) -> bool {
 }
 
 /// Returns the hold for a session that does not hold the lock yet.
-fn first_taken(ask: &Ask, unix_ms: u64) -> NewHold {
+fn first_hold(spec: &LockSpec, unix_ms: u64) -> NewHold {
     NewHold {
-        session: ask.session,
-        mode: ask.mode,
+        session: spec.session,
+        mode: spec.mode,
         count: 1,
         token: None,
-        lease_ms: ask.lease_ms,
+        lease_ms: spec.lease_ms,
         since_unix_ms: unix_ms,
     }
 }
@@ -122,14 +122,14 @@ fn first_taken(ask: &Ask, unix_ms: u64) -> NewHold {
 /// mode does not cover the request, the hold gets the requested mode and a new token. A granted
 /// lease is never shortened, even across a restart, which restarts the logged lease. A hold without
 /// a lease stays without one.
-fn taken_again(own: &Hold, ask: &Ask, since_unix_ms: u64) -> NewHold {
-    let covers = covers(own.mode, ask.mode);
+fn reacquired_hold(own: &Hold, spec: &LockSpec, since_unix_ms: u64) -> NewHold {
+    let covers = covers(own.mode, spec.mode);
     NewHold {
-        session: ask.session,
-        mode: if covers { own.mode } else { ask.mode },
+        session: spec.session,
+        mode: if covers { own.mode } else { spec.mode },
         count: own.count.saturating_add(1),
         token: covers.then_some(own.token),
-        lease_ms: own.lease_ms.zip(ask.lease_ms).map(|(own, asked)| own.max(asked)),
+        lease_ms: own.lease_ms.zip(spec.lease_ms).map(|(own, requested)| own.max(requested)),
         since_unix_ms,
     }
 }
@@ -137,16 +137,16 @@ fn taken_again(own: &Hold, ask: &Ask, since_unix_ms: u64) -> NewHold {
 /// One session's holds and waits on this shard. The entry stays until the session ends, so that
 /// later requests reuse it.
 #[derive(Default)]
-struct Member {
+struct SessionLocks {
     holds: Option<LockId>,
-    waits: Ends,
+    waits: ListEnds,
 }
 
 /// A session's wait for one lock, which may consist of several requests.
 #[derive(Clone, Copy)]
-pub(super) struct Part {
+pub(super) struct SessionWait {
     /// The ticket of its first request.
-    pub(super) began: Ticket,
+    pub(super) first_ticket: Ticket,
     pub(super) since_ms: u64,
     waits: u32,
 }
@@ -172,31 +172,31 @@ impl Hasher for SpreadHasher {
 pub type BySession<T> = HashMap<SessionId, T, BuildHasherDefault<SpreadHasher>>;
 
 pub struct LockTable<R> {
-    pub(super) names: Names<Lock>,
-    members: BySession<Member>,
+    pub(super) names: LockNames<Lock>,
+    sessions: BySession<SessionLocks>,
     pub(super) waiters: Waiters<R>,
     /// The waits, by session and lock.
-    pub(super) parts: BTreeMap<(SessionId, LockId), Part>,
+    pub(super) session_waits: BTreeMap<(SessionId, LockId), SessionWait>,
     /// Locks that have waiters.
     pub(super) contended: BTreeSet<LockId>,
     timers: Timers<Timer>,
     next_timer: u64,
     /// Upper bound on the number of live timers.
-    timed: usize,
+    live_timers: usize,
     held: usize,
 }
 
 impl<R> LockTable<R> {
     pub fn new(hash_seed: u64) -> LockTable<R> {
         LockTable {
-            names: Names::new(hash_seed),
-            members: BySession::default(),
+            names: LockNames::new(hash_seed),
+            sessions: BySession::default(),
             waiters: Waiters::default(),
-            parts: BTreeMap::new(),
+            session_waits: BTreeMap::new(),
             contended: BTreeSet::new(),
             timers: Timers::default(),
             next_timer: 1,
-            timed: 0,
+            live_timers: 0,
             held: 0,
         }
     }
@@ -214,7 +214,7 @@ impl<R> LockTable<R> {
     }
 
     /// Removes a lock that has no holders or waiters. Returns `true` if it was removed.
-    pub fn settle(&mut self, id: LockId) -> bool {
+    pub fn remove_if_idle(&mut self, id: LockId) -> bool {
         let idle = self.names.lock(id).is_idle();
         if idle {
             self.names.remove(id);
@@ -227,7 +227,7 @@ impl<R> LockTable<R> {
     }
 
     /// Whether the lock has waiters.
-    pub fn is_wanted(&self, id: LockId) -> bool {
+    pub fn has_waiters(&self, id: LockId) -> bool {
         self.names.lock(id).waiting > 0
     }
 
@@ -243,46 +243,46 @@ impl<R> LockTable<R> {
     // -- decisions, which change nothing
 
     /// Decides an acquire request.
-    pub fn decide(&self, id: LockId, ask: &Ask, now_ms: u64, unix_ms: u64) -> Result<Decision, LockError> {
+    pub fn decide(&self, id: LockId, spec: &LockSpec, now_ms: u64, unix_ms: u64) -> Result<Decision, LockError> {
         let lock = self.names.lock(id);
         if lock.is_idle() {
-            return Ok(Decision::Grant(first_taken(ask, unix_ms)));
+            return Ok(Decision::Grant(first_hold(spec, unix_ms)));
         }
-        if let Some(own) = lock.holds.of(ask.session).map(|held| held.hold) {
+        if let Some(own) = lock.holds.get(spec.session).map(|held| held.hold) {
             if !own.is_running(now_ms) {
                 return Err(LockError::Expired);
             }
-            if covers(own.mode, ask.mode) {
-                return Ok(Decision::Grant(taken_again(&own, ask, own.since_unix_ms)));
+            if covers(own.mode, spec.mode) {
+                return Ok(Decision::Grant(reacquired_hold(&own, spec, own.since_unix_ms)));
             }
-            if own.mode != Mode::Shared || ask.mode != Mode::Exclusive {
+            if own.mode != Mode::Shared || spec.mode != Mode::Exclusive {
                 return Err(match own.mode {
                     Mode::Semaphore { permits, .. } => LockError::OtherPermits { permits },
                     Mode::Exclusive | Mode::Shared => LockError::Held,
                 });
             }
-            if lock.admits(ask) {
-                return Ok(Decision::Grant(taken_again(&own, ask, unix_ms)));
+            if lock.admits(spec) {
+                return Ok(Decision::Grant(reacquired_hold(&own, spec, unix_ms)));
             }
-            return match lock.upgrade.map(|other| self.waiters.get(other).ask.session) {
+            return match lock.upgrade.map(|other| self.waiters.get(other).spec.session) {
                 // Both would keep their shared hold until they get the exclusive one.
-                Some(other) => Err(LockError::Deadlock { cycle: vec![ask.session, other] }),
+                Some(other) => Err(LockError::Deadlock { cycle: vec![spec.session, other] }),
                 None => Ok(Decision::Wait),
             };
         }
-        if let Some(permits) = self.other_permits(lock, ask.mode) {
+        if let Some(permits) = self.other_permits(lock, spec.mode) {
             return Err(LockError::OtherPermits { permits });
         }
-        let now = lock.waiting == 0 && lock.admits(ask);
-        Ok(if now { Decision::Grant(first_taken(ask, unix_ms)) } else { Decision::Wait })
+        let now = lock.waiting == 0 && lock.admits(spec);
+        Ok(if now { Decision::Grant(first_hold(spec, unix_ms)) } else { Decision::Wait })
     }
 
     fn other_permits(&self, lock: &Lock, mode: Mode) -> Option<u32> {
-        let Mode::Semaphore { permits: asked, .. } = mode else { return None };
+        let Mode::Semaphore { permits: requested, .. } = mode else { return None };
         // The holders and the last waiter already agree with all others.
-        let last = self.waiters.last_of(&lock.line).map(|waiter| waiter.ask.mode);
+        let last = self.waiters.last_of(&lock.queue).map(|waiter| waiter.spec.mode);
         lock.holds.first().map(|hold| hold.mode).into_iter().chain(last).find_map(|mode| match mode {
-            Mode::Semaphore { permits, .. } if permits != asked => Some(permits),
+            Mode::Semaphore { permits, .. } if permits != requested => Some(permits),
             _ => None,
         })
     }
@@ -295,13 +295,13 @@ impl<R> LockTable<R> {
         token: Option<FencingToken>,
         now_ms: u64,
     ) -> Result<Release, LockError> {
-        let own = self.own(id, session, token)?;
+        let own = self.own_hold(id, session, token)?;
         if !own.is_running(now_ms) {
             return Ok(Release::Expired);
         }
         Ok(match own.count {
-            0 | 1 => Release::Gone,
-            count => Release::Counted(NewHold { count: count - 1, ..own.kept() }),
+            0 | 1 => Release::Removed,
+            count => Release::Decremented(NewHold { count: count - 1, ..own.kept() }),
         })
     }
 
@@ -313,7 +313,7 @@ impl<R> LockTable<R> {
         token: Option<FencingToken>,
         now_ms: u64,
     ) -> Result<NewHold, LockError> {
-        let own = self.own(id, session, token)?;
+        let own = self.own_hold(id, session, token)?;
         match own.mode {
             _ if !own.is_running(now_ms) => Err(LockError::Expired),
             Mode::Exclusive | Mode::Shared => Ok(NewHold { mode: Mode::Shared, ..own.kept() }),
@@ -321,8 +321,8 @@ impl<R> LockTable<R> {
         }
     }
 
-    fn own(&self, id: LockId, session: SessionId, token: Option<FencingToken>) -> Result<&Hold, LockError> {
-        let own = &self.names.lock(id).holds.of(session).ok_or(LockError::NotHeld)?.hold;
+    fn own_hold(&self, id: LockId, session: SessionId, token: Option<FencingToken>) -> Result<&Hold, LockError> {
+        let own = &self.names.lock(id).holds.get(session).ok_or(LockError::NotHeld)?.hold;
         match token {
             Some(token) if token != own.token => Err(LockError::WrongToken { current: own.token }),
             Some(_) | None => Ok(own),
@@ -347,21 +347,21 @@ impl<R> LockTable<R> {
     }
 
     /// Returns the sessions whose holds are past their lease and margin.
-    pub fn gone(&mut self, id: LockId, now_ms: u64) -> Vec<SessionId> {
+    pub fn expired_holders(&mut self, id: LockId, now_ms: u64) -> Vec<SessionId> {
         let lock = self.names.lock_mut(id);
-        if lock.gone_ms.is_none_or(|at| at > now_ms) {
+        if lock.earliest_expiry_ms.is_none_or(|at| at > now_ms) {
             return Vec::new();
         }
-        let gone = lock.holds.iter().filter(|hold| hold.gone_ms() <= now_ms).map(|hold| hold.session).collect();
+        let expired = lock.holds.iter().filter(|hold| hold.gone_ms() <= now_ms).map(|hold| hold.session).collect();
         // Holds that cannot be removed now are checked again later.
-        lock.gone_ms = lock.holds.iter().map(Hold::gone_ms).min().filter(|at| *at != u64::MAX);
-        gone
+        lock.earliest_expiry_ms = lock.holds.iter().map(Hold::gone_ms).min().filter(|at| *at != u64::MAX);
+        expired
     }
 
     // -- applying decisions that were logged
 
     /// Inserts a hold that was logged with `token`. Its lease starts now.
-    pub fn enter(&mut self, id: LockId, new: NewHold, token: FencingToken, now_ms: u64) {
+    pub fn insert_hold(&mut self, id: LockId, new: NewHold, token: FencingToken, now_ms: u64) {
         let hold = Hold {
             session: new.session,
             mode: new.mode,
@@ -371,45 +371,45 @@ impl<R> LockTable<R> {
             until_ms: new.lease_ms.map_or(u64::MAX, |lease| now_ms.saturating_add(lease)),
             since_unix_ms: new.since_unix_ms,
         };
-        let own = self.names.lock(id).holds.of(new.session).copied();
-        let mut held = match own {
+        let own = self.names.lock(id).holds.get(new.session).copied();
+        let mut entry = match own {
             // A granted lease is never shortened.
-            Some(own) => Held { hold: Hold { until_ms: hold.until_ms.max(own.hold.until_ms), ..hold }, ..own },
+            Some(own) => HoldEntry { hold: Hold { until_ms: hold.until_ms.max(own.hold.until_ms), ..hold }, ..own },
             None => {
                 self.held += 1;
-                Held { hold, timer: 0, prev: None, next: self.link(id, new.session) }
+                HoldEntry { hold, timer: 0, prev: None, next: self.link(id, new.session) }
             }
         };
         // A hold without a lease needs no timer.
-        if held.hold.gone_ms() != u64::MAX && held.timer == 0 {
-            held.timer = self.next_timer;
+        if entry.hold.gone_ms() != u64::MAX && entry.timer == 0 {
+            entry.timer = self.next_timer;
             self.next_timer += 1;
-            self.timed += 1;
-            let timer = Timer::Lease { lock: id, session: new.session, timer: held.timer };
-            self.add_timer(held.hold.gone_ms(), timer);
+            self.live_timers += 1;
+            let timer = Timer::Lease { lock: id, session: new.session, timer: entry.timer };
+            self.add_timer(entry.hold.gone_ms(), timer);
         }
         let lock = self.names.lock_mut(id);
-        if held.timer != 0 {
-            let gone_ms = held.hold.gone_ms();
-            lock.gone_ms = Some(lock.gone_ms.map_or(gone_ms, |at| at.min(gone_ms)));
+        if entry.timer != 0 {
+            let gone_ms = entry.hold.gone_ms();
+            lock.earliest_expiry_ms = Some(lock.earliest_expiry_ms.map_or(gone_ms, |at| at.min(gone_ms)));
         }
-        lock.holds.put(held);
+        lock.holds.put(entry);
     }
 
     /// Pushes a lock onto the front of a session's list of holds. Returns the previous front.
     fn link(&mut self, id: LockId, session: SessionId) -> Option<LockId> {
-        let next = self.members.entry(session).or_default().holds.replace(id);
-        if let Some(held) = next.and_then(|next| self.names.lock_mut(next).holds.of_mut(session)) {
+        let next = self.sessions.entry(session).or_default().holds.replace(id);
+        if let Some(held) = next.and_then(|next| self.names.lock_mut(next).holds.get_mut(session)) {
             held.prev = Some(id);
         }
         next
     }
 
     /// Updates the mode and count of a hold that was logged again.
-    pub fn enter_mode(&mut self, id: LockId, session: SessionId, mode: Mode, count: u32) {
+    pub fn update_hold(&mut self, id: LockId, session: SessionId, mode: Mode, count: u32) {
         let lock = self.names.lock_mut(id);
-        if let Some(own) = lock.holds.of(session).copied() {
-            lock.holds.put(Held { hold: Hold { mode, count, ..own.hold }, ..own });
+        if let Some(own) = lock.holds.get(session).copied() {
+            lock.holds.put(HoldEntry { hold: Hold { mode, count, ..own.hold }, ..own });
         }
     }
 
@@ -420,20 +420,20 @@ impl<R> LockTable<R> {
         let Some(held) = lock.holds.take(session) else { return };
         self.held -= 1;
         if lock.holds.is_empty() {
-            lock.gone_ms = None;
+            lock.earliest_expiry_ms = None;
         }
-        self.timed -= usize::from(held.timer != 0);
-        let Held { prev, next, .. } = held;
-        match prev.and_then(|prev| self.names.lock_mut(prev).holds.of_mut(session)) {
+        self.live_timers -= usize::from(held.timer != 0);
+        let HoldEntry { prev, next, .. } = held;
+        match prev.and_then(|prev| self.names.lock_mut(prev).holds.get_mut(session)) {
             Some(before) => before.next = next,
             None => {
-                if let Some(member) = self.members.get_mut(&session) {
+                if let Some(member) = self.sessions.get_mut(&session) {
                     member.holds = next;
                 }
             }
         }
-        if let Some(behind) = next.and_then(|next| self.names.lock_mut(next).holds.of_mut(session)) {
-            behind.prev = prev;
+        if let Some(after) = next.and_then(|next| self.names.lock_mut(next).holds.get_mut(session)) {
+            after.prev = prev;
         }
     }
 
@@ -445,8 +445,8 @@ impl<R> LockTable<R> {
         token: Option<FencingToken>,
         now_ms: u64,
     ) -> Result<FencingToken, LockError> {
-        self.own(id, session, token)?;
-        let own = &mut self.names.lock_mut(id).holds.of_mut(session).expect("found above").hold;
+        self.own_hold(id, session, token)?;
+        let own = &mut self.names.lock_mut(id).holds.get_mut(session).expect("found above").hold;
         if !own.is_running(now_ms) {
             return Err(LockError::Expired);
         }
@@ -458,24 +458,24 @@ impl<R> LockTable<R> {
 
     /// Returns one of the locks that a session holds.
     pub fn held_by(&self, session: SessionId) -> Option<LockId> {
-        self.members.get(&session)?.holds
+        self.sessions.get(&session)?.holds
     }
 
     /// Returns one of the locks that a session waits for, with its waiter.
     pub fn waited_by(&self, session: SessionId) -> Option<(LockId, WaiterId)> {
-        let first = self.members.get(&session)?.waits.first?;
+        let first = self.sessions.get(&session)?.waits.first?;
         Some((self.waiters.lock_of(first), first))
     }
 
     /// Removes the entry of an ended session, which must have no holds or waits left.
     pub fn forget_session(&mut self, session: SessionId) {
-        if let Some(member) = self.members.remove(&session) {
+        if let Some(member) = self.sessions.remove(&session) {
             assert!(member.holds.is_none() && member.waits.first.is_none(), "an ended session has no holds or waits");
         }
     }
 
     pub fn token_of(&self, id: LockId, session: SessionId) -> Option<FencingToken> {
-        self.names.lock(id).holds.of(session).map(|held| held.hold.token)
+        self.names.lock(id).holds.get(session).map(|held| held.hold.token)
     }
 }
 

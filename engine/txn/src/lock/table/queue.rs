@@ -3,8 +3,8 @@
 use corering_base::ids::SessionId;
 
 use super::due::Timer;
-use super::{LockId, LockTable, NewHold, Part, Wanted, covers, first_taken, taken_again};
-use crate::lock::line::{Waiter, WaiterId};
+use super::{LockId, LockTable, NewHold, SessionWait, WaitRequest, covers, first_hold, reacquired_hold};
+use crate::lock::wait_queue::{Waiter, WaiterId};
 use crate::lock::{AskId, LockError, Mode};
 
 impl<R> LockTable<R> {
@@ -13,16 +13,16 @@ impl<R> LockTable<R> {
     }
 
     /// Enqueues a request after [`super::Decision::Wait`].
-    pub fn stand_in_line(&mut self, id: LockId, wanted: Wanted<R>, now_ms: u64) {
-        let Wanted { ask, until_ms, id: asked, reply } = wanted;
-        let waiter = Waiter { ask, since_ms: now_ms, until_ms, id: asked, reply };
+    pub fn enqueue(&mut self, id: LockId, request: WaitRequest<R>, now_ms: u64) {
+        let WaitRequest { spec, until_ms, id: request_id, reply } = request;
+        let waiter = Waiter { spec, since_ms: now_ms, until_ms, id: request_id, reply };
         let lock = self.names.lock_mut(id);
         // If a session's first upgrade waits for log space, its second one is queued like any other
         // request.
-        let upgrade = ask.mode == Mode::Exclusive && lock.holds.of(ask.session).is_some() && lock.upgrade.is_none();
-        let member = self.members.entry(ask.session).or_default();
-        let line = (!upgrade).then_some(&mut lock.line);
-        let (at, ticket) = self.waiters.add(id, waiter, line, &mut member.waits);
+        let upgrade = spec.mode == Mode::Exclusive && lock.holds.get(spec.session).is_some() && lock.upgrade.is_none();
+        let session_locks = self.sessions.entry(spec.session).or_default();
+        let queue = (!upgrade).then_some(&mut lock.queue);
+        let (at, ticket) = self.waiters.add(id, waiter, queue, &mut session_locks.waits);
         if upgrade {
             lock.upgrade = Some(at);
         }
@@ -30,44 +30,44 @@ impl<R> LockTable<R> {
         if lock.waiting == 1 {
             self.contended.insert(id);
         }
-        let part = self.parts.entry((ask.session, id));
-        part.or_insert(Part { began: ticket, since_ms: now_ms, waits: 0 }).waits += 1;
+        let wait = self.session_waits.entry((spec.session, id));
+        wait.or_insert(SessionWait { first_ticket: ticket, since_ms: now_ms, waits: 0 }).waits += 1;
         if until_ms != u64::MAX {
-            self.timed += 1;
+            self.live_timers += 1;
             self.add_timer(until_ms, Timer::Wait { waiter: at, ticket });
         }
     }
 
     /// Removes a waiter from any position in the queue. The caller must then call
     /// [`LockTable::remove_if_idle`].
-    pub fn leave_line(&mut self, at: WaiterId) -> Waiter<R> {
+    pub fn dequeue(&mut self, at: WaiterId) -> Waiter<R> {
         let id = self.waiters.lock_of(at);
-        let session = self.waiters.get(at).ask.session;
+        let session = self.waiters.get(at).spec.session;
         let lock = self.names.lock_mut(id);
-        let line = if lock.upgrade == Some(at) {
+        let queue = if lock.upgrade == Some(at) {
             lock.upgrade = None;
             None
         } else {
-            Some(&mut lock.line)
+            Some(&mut lock.queue)
         };
         lock.waiting -= 1;
         if lock.waiting == 0 {
             self.contended.remove(&id);
         }
-        let member = self.members.get_mut(&session).expect("a waiter's session has an entry");
-        let waiter = self.waiters.remove(at, line, &mut member.waits);
-        self.timed -= usize::from(waiter.until_ms != u64::MAX);
-        let part = self.parts.get_mut(&(session, id)).expect("a waiter's session has a wait for the lock");
-        part.waits -= 1;
-        if part.waits == 0 {
-            self.parts.remove(&(session, id));
+        let session_locks = self.sessions.get_mut(&session).expect("a waiter's session has an entry");
+        let waiter = self.waiters.remove(at, queue, &mut session_locks.waits);
+        self.live_timers -= usize::from(waiter.until_ms != u64::MAX);
+        let wait = self.session_waits.get_mut(&(session, id)).expect("a waiter's session has a wait for the lock");
+        wait.waits -= 1;
+        if wait.waits == 0 {
+            self.session_waits.remove(&(session, id));
         }
         waiter
     }
 
     /// Finds a waiter for this lock by its request ID.
-    pub fn asked(&self, id: LockId, session: SessionId, ask: AskId) -> Option<WaiterId> {
-        self.waiters.asked(session, ask).filter(|at| self.waiters.lock_of(*at) == id)
+    pub fn find_request(&self, id: LockId, session: SessionId, request_id: AskId) -> Option<WaiterId> {
+        self.waiters.find_request(session, request_id).filter(|at| self.waiters.lock_of(*at) == id)
     }
 
     /// Returns any one waiter.
@@ -85,14 +85,14 @@ impl<R> LockTable<R> {
     ) -> Option<(WaiterId, Result<NewHold, LockError>)> {
         let lock = self.names.lock(id);
         let front = lock.front()?;
-        let ask = self.waiters.get(front).ask;
+        let spec = self.waiters.get(front).spec;
         // If the waiter's session holds the lock by now, the hold count is incremented.
-        let own = lock.holds.of(ask.session).map(|held| held.hold);
+        let own = lock.holds.get(spec.session).map(|held| held.hold);
         if own.is_some_and(|own| !own.is_running(now_ms)) {
             return Some((front, Err(LockError::Expired)));
         }
-        let admitted = own.is_some_and(|own| covers(own.mode, ask.mode)) || lock.admits(&ask);
-        let hold = own.map_or_else(|| first_taken(&ask, unix_ms), |own| taken_again(&own, &ask, unix_ms));
+        let admitted = own.is_some_and(|own| covers(own.mode, spec.mode)) || lock.admits(&spec);
+        let hold = own.map_or_else(|| first_hold(&spec, unix_ms), |own| reacquired_hold(&own, &spec, unix_ms));
         admitted.then_some((front, Ok(hold)))
     }
 }

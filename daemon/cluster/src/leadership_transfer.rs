@@ -1,0 +1,86 @@
+//! Leadership transfer without errors for clients.
+//!
+//! Guards: clients get their replies and are disconnected before the transfer starts. During a
+//! transfer the leader has no lease and accepts no proposals, so it would reject their reads and
+//! leave the outcome of their writes unknown.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_engine::raft::{ReplicaId, RaftGroup as _, Member, RaftStatus};
+
+use super::node_info::is_drained;
+use super::members;
+use super::node::Node;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Replies to the requests that this node has accepted and disconnects the clients. The node serves
+/// no more clients in this term.
+pub type ReleaseClients = Box<dyn FnOnce() + Send>;
+
+/// The other voters that responded within half of `failover`. Raft transfers leadership to no other
+/// node.
+fn candidates(status: &RaftStatus, failover: Duration) -> impl Iterator<Item = &Member> {
+    let is_responsive = move |id| members::since_last_contact(status, id).is_some_and(|time| time < failover / 2);
+    status.members.iter().filter(move |member| member.is_voter && member.id != status.id && is_responsive(member.id))
+}
+
+/// The best candidate for leadership. A drained node is chosen only if there is no other.
+pub fn best_successor(status: &RaftStatus, failover: Duration) -> Option<&Member> {
+    candidates(status, failover).max_by_key(|member| {
+        (!is_drained(member), members::match_index(status, member.id), Reverse(members::since_last_contact(status, member.id)))
+    })
+}
+
+/// Starts a leadership transfer to the named node.
+pub fn start_by_name(node: &Arc<Node>, name: &str) -> Result<(), String> {
+    let status = node.group.status();
+    let successor = members::find(&status, name)?;
+    if successor.id == status.id {
+        return Err("that node is already the leader".to_owned());
+    }
+    if is_drained(successor) {
+        return Err(format!("node {} is drained: run `corering cluster resume` first", successor.node));
+    }
+    if candidates(&status, node.failover).all(|other| other.id != successor.id) {
+        return Err(format!("node {} cannot become the leader: it is not a voter or does not respond", successor.node));
+    }
+    start(node, successor.id)
+}
+
+/// Starts the transfer on a new thread, because the caller may be one of the clients that it waits
+/// for.
+pub fn start(node: &Arc<Node>, successor: ReplicaId) -> Result<(), String> {
+    let node = Arc::clone(node);
+    let transfer = move || {
+        let _guard = node.operator_lock.lock();
+        run(&node, successor);
+    };
+    let started = std::thread::Builder::new().name("corering-heir".to_owned()).spawn(transfer);
+    started.map(drop).map_err(|error| format!("cannot start the leadership transfer thread: {error}"))
+}
+
+/// Releases the clients, then transfers leadership to `successor`, or to another voter if that one
+/// is lost meanwhile.
+///
+/// The caller holds [`Node::operator_lock`], so the other voters remain. Either one of them
+/// responds, or the leader steps down for lack of a quorum.
+pub fn run(node: &Node, successor: ReplicaId) {
+    let status = node.group.status();
+    let is_voter = |member: &Member| member.id == successor && member.is_voter;
+    if status.leader != Some(status.id) || !status.members.iter().any(is_voter) {
+        return;
+    }
+    node.release_clients(status.term);
+    let mut successor = Some(successor);
+    while node.group.transfer_leadership(status.term, successor).is_err() {
+        std::thread::sleep(RETRY_INTERVAL);
+        let current = node.group.status();
+        if current.term != status.term || current.leader != Some(current.id) {
+            return;
+        }
+        successor = best_successor(&current, node.failover).map(|member| member.id);
+    }
+}

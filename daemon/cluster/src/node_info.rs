@@ -1,0 +1,84 @@
+//! Node metadata in the member list: addresses, key fingerprint, voting eligibility and program
+//! version.
+
+use corering_engine::raft::Member;
+use serde_json::{Value, json};
+
+use super::identity::{hex, unhex};
+use super::tls::Fingerprint;
+
+/// The version of this program.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct NodeInfo {
+    /// Host and port for clients.
+    pub client_address: String,
+    /// Host and port for other nodes.
+    pub cluster_address: String,
+    pub key: Fingerprint,
+    /// The node is about to be stopped (`drain.rs`).
+    pub is_drained: bool,
+    /// The node has `role = reader`: it is a learner that is never promoted.
+    pub is_reader: bool,
+    /// The program version that the node reported at its last start.
+    pub version: String,
+}
+
+impl NodeInfo {
+    pub fn to_json(&self) -> Value {
+        let NodeInfo { client_address, cluster_address, key, is_drained, is_reader, version } = self;
+        json!({
+            "clients": client_address, "nodes": cluster_address, "key": hex(key), "is_drained": is_drained, "is_reader": is_reader, "version": version,
+        })
+    }
+
+    pub fn from_json(value: &Value) -> Option<NodeInfo> {
+        let text = |name: &str| value.get(name)?.as_str().map(str::to_owned);
+        let key = unhex(&text("key")?)?.try_into().ok()?;
+        let (is_drained, is_reader) = (value["is_drained"] == true, value["is_reader"] == true);
+        let version = text("version").unwrap_or_default();
+        Some(NodeInfo { client_address: text("clients")?, cluster_address: text("nodes")?, key, is_drained, is_reader, version })
+    }
+
+    pub fn from_member(member: &Member) -> Option<NodeInfo> {
+        NodeInfo::from_json(&serde_json::from_slice(&member.metadata).ok()?)
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.to_json().to_string().into_bytes()
+    }
+}
+
+pub fn is_drained(member: &Member) -> bool {
+    NodeInfo::from_member(member).is_some_and(|info| info.is_drained)
+}
+
+pub fn may_vote(member: &Member) -> bool {
+    NodeInfo::from_member(member).is_none_or(|info| !info.is_reader)
+}
+
+/// Formats `host:port`, with brackets around an IPv6 host.
+pub fn format_address(host: &str, port: u16) -> String {
+    if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_info_round_trips_through_json() {
+        let info = NodeInfo {
+            client_address: format_address("10.0.0.1", 6380),
+            cluster_address: format_address("::1", 16380),
+            key: [7; 32],
+            is_drained: true,
+            is_reader: true,
+            version: VERSION.to_owned(),
+        };
+        assert_eq!(info.cluster_address, "[::1]:16380");
+        assert_eq!(NodeInfo::from_json(&info.to_json()), Some(info));
+        assert_eq!(NodeInfo::from_json(&json!({ "clients": "a:1", "nodes": "a:2", "key": "07" })), None);
+    }
+}

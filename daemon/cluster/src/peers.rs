@@ -1,0 +1,267 @@
+//! The peer directory: the addresses of the other nodes, which of them may send Raft messages, and
+//! what they last reported.
+//!
+//! The member list alone is not enough, because it changes only through a leader. A node that
+//! missed a change must accept a leader that it does not know, and nodes that moved must find each
+//! other to elect one. So every connection starts with a greeting: the caller's address, its
+//! protection, and proofs of membership (`removals.rs`). Nodes of older releases send no greeting
+//! and ignore ours.
+
+use std::collections::HashMap;
+use std::io::{self, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use corering_engine::raft::{RaftGroup as _, Member, RaftNode as GroupNode, Term};
+use corering_engine::runtime::links::{Dial, OutboundStream};
+use corering_engine::runtime::net::connect;
+use corering_engine::runtime::peers::NodeId;
+use corering_exec::exit::Failure;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::node_info::NodeInfo;
+use super::access::{LiveAccess, Protection};
+use super::listener::set_timeouts;
+use super::identity::{NodeIdentity, Secret};
+use super::removals::{Removals, has_valid_proof};
+use super::tls::{Fingerprint, OutgoingStream, NodeTls};
+use super::protocol;
+
+/// Timeout for each step of opening a Raft frame stream.
+const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for each step of opening any other connection.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the reply to a request, which may wait for a membership change.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// What this node knows about a peer besides its entry in the member list.
+#[derive(Clone, Default)]
+pub struct PeerState {
+    /// The peer's own description, and its address in the member list at that time. A later entry
+    /// in the list wins.
+    reported: Option<(NodeInfo, Option<String>)>,
+    /// An address at which a third node has seen the peer.
+    pub address_hint: Option<String>,
+    /// The peer runs a release without greetings and health checks.
+    pub is_legacy: bool,
+    pub protection: Option<Protection>,
+    /// For a legacy node: the term in which its client port showed `protection`.
+    pub probed_term: Option<Term>,
+    /// Its users, passwords or TLS mode differ from this node's.
+    pub has_other_users: bool,
+    pub refuses_writes: bool,
+    /// Why the last health check failed.
+    pub unreachable: Option<String>,
+}
+
+pub struct PeerDirectory {
+    pub tls: NodeTls,
+    pub access: Arc<LiveAccess>,
+    pub(super) group: OnceLock<Arc<GroupNode>>,
+    /// The secret with which the cluster was created.
+    pub first_secret: Secret,
+    dir: PathBuf,
+    identity: Mutex<NodeIdentity>,
+    save_lock: Mutex<()>,
+    /// This node's description, if it differs from the member list's.
+    own_info: Mutex<Option<NodeInfo>>,
+    peers: Mutex<HashMap<Fingerprint, PeerState>>,
+    /// Frame senders that the member list lacked. They get node ids from `u16::MAX` downward.
+    aliases: Mutex<Vec<Fingerprint>>,
+}
+
+impl PeerDirectory {
+    pub fn new(dir: &Path, identity: NodeIdentity, access: Arc<LiveAccess>) -> Result<PeerDirectory, Failure> {
+        Ok(PeerDirectory {
+            tls: identity.tls()?,
+            access,
+            group: OnceLock::new(),
+            first_secret: identity.secret,
+            dir: dir.to_owned(),
+            identity: Mutex::new(identity),
+            save_lock: Mutex::default(),
+            own_info: Mutex::default(),
+            peers: Mutex::default(),
+            aliases: Mutex::default(),
+        })
+    }
+
+    fn members(&self) -> Vec<Member> {
+        self.group.get().map(|group| group.status().members).unwrap_or_default()
+    }
+
+    fn find_listed(&self, key: &Fingerprint) -> Option<(NodeId, NodeInfo)> {
+        let described = |member: &Member| Some((member.node, NodeInfo::from_member(member)?));
+        self.members().iter().filter_map(described).find(|(_, info)| info.key == *key)
+    }
+
+    /// The id of the member with this key.
+    pub fn node_id_by_key(&self, key: &Fingerprint) -> Option<NodeId> {
+        self.find_listed(key).map(|(node, _)| node)
+    }
+
+    /// The other nodes, each once, with their current addresses. Until a new node finds itself in
+    /// the member list, they include the members at the time of its join, without a node id.
+    pub fn others(&self) -> Vec<(Option<NodeId>, NodeInfo)> {
+        let own_key = self.tls.fingerprint;
+        let mut all: Vec<_> = self.members().iter().filter_map(|member| Some((Some(member.node), NodeInfo::from_member(member)?))).collect();
+        let identity = self.identity.lock().clone();
+        if all.iter().all(|(_, info)| info.key != own_key) {
+            all.extend(identity.peers.into_iter().map(|info| (None, info)));
+        }
+        let mut others: Vec<(Option<NodeId>, NodeInfo)> = Vec::new();
+        for (node, info) in all {
+            let is_new = others.iter().all(|(_, other)| other.key != info.key);
+            if is_new && info.key != own_key && !identity.removals.contains(&info.key) {
+                others.push((node, self.with_current_address(info)));
+            }
+        }
+        others
+    }
+
+    /// Updates a listed node with the addresses that it has reported since.
+    pub fn with_current_address(&self, listed: NodeInfo) -> NodeInfo {
+        match self.peer(&listed.key).reported {
+            Some((NodeInfo { client_address, cluster_address, .. }, listed_address)) if listed_address.as_ref().is_none_or(|listed_address| *listed_address == listed.cluster_address) => {
+                NodeInfo { client_address, cluster_address, ..listed }
+            }
+            _ => listed,
+        }
+    }
+
+    pub fn peer(&self, key: &Fingerprint) -> PeerState {
+        self.peers.lock().get(key).cloned().unwrap_or_default()
+    }
+
+    pub fn update_peer(&self, key: &Fingerprint, update: impl FnOnce(&mut PeerState)) {
+        update(self.peers.lock().entry(*key).or_default());
+    }
+
+    pub fn set_own_info(&self, info: NodeInfo) {
+        *self.own_info.lock() = Some(info);
+    }
+
+    /// Records the addresses that a node reported for itself.
+    pub fn record_address(&self, info: NodeInfo) {
+        let (key, listed) = (info.key, self.find_listed(&info.key).map(|(_, listed)| listed.cluster_address));
+        self.update_peer(&key, |peer| peer.reported = Some((info, listed)));
+    }
+
+    /// This node's greeting for the node with this key, for a request or a reply.
+    pub fn greeting(&self, to: &Fingerprint) -> Value {
+        let (access, key) = (self.access.get(), &self.tls.fingerprint);
+        let own_info = self.own_info.lock().clone();
+        json!({
+            "about": own_info.or_else(|| Some(self.find_listed(key)?.1)).map(|info| info.to_json()),
+            "protection": access.protection().to_json(),
+            "users": access.digest(&self.first_secret),
+            "proofs": self.removals().proofs(&self.first_secret, [key, to]),
+        })
+    }
+
+    /// Records the [greeting](PeerDirectory::greeting) of a [trusted](PeerDirectory::trusts) node.
+    pub fn record_greeting(&self, key: &Fingerprint, greeting: &Value) {
+        if let Some(info) = NodeInfo::from_json(&greeting["about"]).filter(|info| info.key == *key) {
+            self.record_address(info);
+        }
+        let protection = Protection::from_json(&greeting["protection"]);
+        let digest = self.access.get().digest(&self.first_secret);
+        self.update_peer(key, |peer| {
+            (peer.is_legacy, peer.protection, peer.probed_term) = (protection.is_none(), protection, None);
+            peer.has_other_users = greeting["users"].as_str().is_some_and(|users| users != digest);
+        });
+    }
+
+    /// Whether a caller belongs to the cluster, as far as this node knows.
+    pub fn trusts(&self, key: &Fingerprint, greeting: &Value) -> bool {
+        let (removals, endpoints) = (self.removals(), [key, &self.tls.fingerprint]);
+        !removals.contains(key)
+            && (self.others().iter().any(|(_, info)| info.key == *key)
+                || has_valid_proof(&greeting["proofs"], removals.latest_secret(&self.first_secret), endpoints))
+    }
+
+    /// Returns a node id under which replies reach a trusted node that the member list lacks.
+    pub fn alias(&self, key: &Fingerprint) -> NodeId {
+        let mut aliases = self.aliases.lock();
+        let index = aliases.iter().position(|known| known == key).unwrap_or_else(|| {
+            aliases.push(*key);
+            aliases.len() - 1
+        });
+        NodeId(u16::MAX - index as u16)
+    }
+
+    fn find(&self, node: NodeId) -> Option<NodeInfo> {
+        if let Some(listed) = self.members().iter().find(|member| member.node == node).and_then(NodeInfo::from_member) {
+            return Some(self.with_current_address(listed));
+        }
+        let key = *self.aliases.lock().get(usize::from(u16::MAX - node.0))?;
+        let known = self.others().into_iter().map(|(_, info)| info).find(|info| info.key == key);
+        known.or_else(|| Some(self.peer(&key).reported?.0))
+    }
+
+    pub fn removals(&self) -> Removals {
+        self.identity.lock().removals.clone()
+    }
+
+    /// Updates the identity, and rewrites the file `node` if it changed.
+    pub fn update_identity(&self, update: impl FnOnce(&mut NodeIdentity)) -> Result<(), Failure> {
+        // Dialling reads the identity, and must not wait for the disk.
+        let _one_writer = self.save_lock.lock();
+        let mut next = self.identity.lock().clone();
+        update(&mut next);
+        if next != *self.identity.lock() {
+            next.save(&self.dir)?;
+            *self.identity.lock() = next;
+        }
+        Ok(())
+    }
+
+    /// Connects to the cluster port of the node with this key.
+    pub(super) fn connect(&self, address: &str, key: &Fingerprint, timeout: Duration) -> io::Result<OutgoingStream> {
+        let stream = connect(address, timeout)?;
+        set_timeouts(&stream, Some(timeout))?;
+        self.tls.connect(stream, key)
+    }
+
+    /// Sends a request to another node on a new connection and returns the reply.
+    pub fn call(&self, other: &NodeInfo, request: &Value) -> io::Result<Value> {
+        let mut stream = self.connect(&other.cluster_address, &other.key, CONNECT_TIMEOUT)?;
+        set_timeouts(stream.get_ref(), Some(REPLY_TIMEOUT))?;
+        protocol::call(&mut stream, request)
+    }
+}
+
+impl Dial for PeerDirectory {
+    fn dial(&self, to: NodeId) -> io::Result<Box<dyn OutboundStream>> {
+        let info =
+            self.find(to).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no member has this node id"))?;
+        let mut stream = self.connect(&info.cluster_address, &info.key, DIAL_TIMEOUT)?;
+        let mut request = self.greeting(&info.key);
+        request["want"] = "frames".into();
+        protocol::call(&mut stream, &request)?;
+        set_timeouts(stream.get_ref(), None)?;
+        Ok(Box::new(FrameStream(stream)))
+    }
+}
+
+/// The Raft frame stream to one node.
+struct FrameStream(OutgoingStream);
+
+impl Write for FrameStream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+impl OutboundStream for FrameStream {
+    fn socket(&self) -> &TcpStream {
+        self.0.get_ref()
+    }
+}

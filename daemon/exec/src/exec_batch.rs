@@ -1,0 +1,101 @@
+//! Runs the commands of a MULTI/EXEC transaction as one atomic operation.
+
+use std::sync::Arc;
+
+use corering_engine::{Expiry, Guard, Keys, Tx};
+
+use super::context::CommandContext;
+use super::cell::Response;
+use super::errors::CommandError;
+use super::operation::{Operation, rollback_error};
+use super::watched::WatchedKey;
+use super::work::PreparedCommand;
+
+/// The result of one command of an EXEC.
+pub enum ExecResult {
+    Replied(Response),
+    Failed(CommandError),
+}
+
+/// Collects the key commands of an EXEC into one atomic operation.
+#[derive(Default)]
+pub struct ExecBatch {
+    keys: Vec<Vec<u8>>,
+    all_keys: bool,
+    guards: Vec<Guard>,
+    ops: Vec<Operation>,
+    results: Vec<Option<ExecResult>>,
+}
+
+impl ExecBatch {
+    pub fn add(&mut self, program: Result<PreparedCommand, CommandError>) {
+        self.results.push(match program {
+            Err(error) => Some(ExecResult::Failed(error)),
+            Ok(PreparedCommand { mut keys, all_keys, mut guards, op, response }) => {
+                self.guards.append(&mut guards);
+                match op {
+                    None => Some(ExecResult::Replied(response)),
+                    Some(op) => {
+                        self.keys.append(&mut keys);
+                        self.all_keys |= all_keys;
+                        self.ops.push(op);
+                        None
+                    }
+                }
+            }
+        });
+    }
+}
+
+impl CommandContext {
+    /// Runs the whole batch atomically. Returns `None`, without any effect, if a watched key has
+    /// changed.
+    pub async fn run_exec_batch(&self, batch: ExecBatch, watched: Vec<WatchedKey>) -> Result<Option<Vec<ExecResult>>, CommandError> {
+        let ExecBatch { mut keys, all_keys, guards, mut ops, results } = batch;
+        keys.extend(watched.iter().map(|watched| watched.key().to_vec()));
+        let mut responses = Vec::new();
+        if keys.is_empty() && !all_keys {
+            // With only guards, run on the shard of the first guard's lock, plus the shards of the
+            // other guards.
+            keys.extend(guards.first().map(|guard| guard.name.clone()));
+        }
+        if !keys.is_empty() || all_keys {
+            let (services, notifies) = (Arc::clone(&self.services), self.notifies());
+            let mut keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+            let extra_keys = services.blocked_clients.extra_keys(self.keyspace(), &keys);
+            keys.extend(extra_keys.iter().map(|key| &**key));
+            let keys = if all_keys { Keys::All } else { Keys::Of(&keys) };
+            if all_keys {
+                self.client().in_order().await?;
+            }
+            let program = move |tx: &mut Tx<'_>| {
+                for watched in &watched {
+                    if watched.has_changed(tx)? {
+                        return Ok(None);
+                    }
+                }
+                let (mut op_responses, mut notifications) = (Vec::with_capacity(ops.len()), Vec::new());
+                for op in &mut ops {
+                    let (response, more) = op(tx)?;
+                    if let Some(error) = rollback_error(&response) {
+                        return Err(error);
+                    }
+                    op_responses.push(response);
+                    notifications.extend(more);
+                }
+                // Blocked clients see only the state after all commands.
+                Ok(Some((op_responses, services.serve(tx, &mut Vec::new(), notifications, notifies))))
+            };
+            let options = self.write_options(Expiry::NEVER);
+            let Some((op_responses, outbox)) = self.client().run_over(keys, guards, options, program).await? else {
+                return Ok(None);
+            };
+            outbox.publish();
+            responses = op_responses;
+        }
+        let mut responses = responses.into_iter();
+        let results =
+            results.into_iter().map(|result| result.unwrap_or_else(|| ExecResult::Replied(responses.next().unwrap_or(Response::Null))));
+        Ok(Some(results.collect()))
+    }
+}

@@ -1,0 +1,81 @@
+//! Reads of many keys from one snapshot: the keys that a command names, or a scan of all keys.
+//!
+//! Guards: the caller decides how often to yield. The reply does not depend on that.
+
+use corering_engine::{Keyspace, ScanRange, ValueRef};
+use corering_resp::Reply;
+
+use super::context::CommandContext;
+use super::cell::Response;
+use super::errors::{CommandError, CommandResult};
+use super::key_view::KeyView;
+use super::operation::Operation;
+
+/// Number of entries to scan between yields.
+pub const ENTRIES_PER_YIELD: usize = 256;
+
+/// A visitor of the keys that a command names, in order.
+pub trait KeyVisitor: Send {
+    fn begin(&mut self, keys: usize, reply: &mut Reply<'_>);
+    fn visit(&mut self, found: &KeyView<'_>, reply: &mut Reply<'_>);
+    fn end(&mut self, _: &mut Reply<'_>) {}
+    /// Handles a key that cannot be read.
+    fn fail(&mut self, error: CommandError, reply: &mut Reply<'_>) -> CommandResult;
+}
+
+/// A query that the engine may be able to answer without a scan.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KeyQuery {
+    /// The number of keys in a database.
+    Count(Keyspace),
+    /// A uniformly random key of a database.
+    RandomKey(Keyspace),
+}
+
+/// A scan over one or more key ranges.
+pub trait KeyScan: Send {
+    /// Resets the scan's state and returns its first range.
+    fn begin(&mut self) -> ScanRange;
+    /// Visits the next key. Returns false to end the current range.
+    fn visit(&mut self, key: &[u8], value: ValueRef<'_>) -> bool;
+    /// The next range, if any.
+    fn next(&mut self) -> Option<ScanRange> {
+        None
+    }
+    /// A query whose result can replace the scan.
+    fn shortcut(&self) -> Option<KeyQuery> {
+        None
+    }
+    fn response(&mut self) -> Response;
+}
+
+pub fn visitor_op<K: AsRef<[u8]>>(mut visitor: Box<dyn KeyVisitor>, keys: &[K], ctx: &CommandContext) -> Operation {
+    let (keyspace, form, max): (Keyspace, _, _) = (ctx.keyspace(), ctx.form(), ctx.reply_bytes_max());
+    let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.as_ref().to_vec()).collect();
+    Box::new(move |tx| {
+        let mut bytes = Vec::new();
+        let mut reply = Reply::new(&mut bytes, form);
+        visitor.begin(keys.len(), &mut reply);
+        for key in &keys {
+            visitor.visit(&KeyView::new(tx, keyspace, key)?, &mut reply);
+        }
+        visitor.end(&mut reply);
+        Ok((Response::encoded(bytes, max), Vec::new()))
+    })
+}
+
+pub fn scan_op(mut scan: Box<dyn KeyScan>) -> Operation {
+    Box::new(move |tx| {
+        if let Some(KeyQuery::Count(keyspace)) = scan.shortcut()
+            && let Some(keys) = tx.key_count(keyspace)?
+        {
+            return Ok((Response::Integer(keys as i64), Vec::new()));
+        }
+        let mut range = Some(scan.begin());
+        while let Some(next) = range {
+            tx.scan_stored(next, |key, value| scan.visit(key, value))?;
+            range = scan.next();
+        }
+        Ok((scan.response(), Vec::new()))
+    })
+}

@@ -1,0 +1,134 @@
+//! Redis replication and Redis Cluster commands. A few are supported. The rest return an error that
+//! gives the reason or an alternative.
+
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_resp::Request;
+
+use super::cluster;
+use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::connection::session::Session;
+
+const STALE: Flags = Flags::STALE;
+const ADMIN_STALE: Flags = Flags::ADMIN.or(Flags::STALE);
+const NODE: Flags = ADMIN_STALE.or(Flags::NO_ASYNC_LOADING);
+const RESET: Flags = ADMIN_STALE.or(Flags::NOSCRIPT);
+/// Flags of the commands that administer the cluster.
+const CLUSTER_ADMIN: Flags = NODE.or(Flags::NOSCRIPT).or(Flags::NO_MULTI);
+const REPLICATION: Flags = Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::NO_ASYNC_LOADING);
+
+const fn server_row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
+    Command::new(name, arity, CommandGroup::Server, since, handler).flags(flags).categories(Categories::NONE)
+}
+
+const fn connection_row(name: &'static str, flags: Flags) -> Command {
+    Command::new(name, 1, CommandGroup::Connection, "3.0.0", Handler::Immediate(no_cluster))
+        .flags(flags.or(Flags::FAST))
+        .categories(Categories::CONNECTION)
+}
+
+/// A disabled Redis Cluster subcommand. Clients use its error to distinguish a standalone server
+/// from a cluster node.
+const fn disabled_row(name: &'static str, arity: i32, since: &'static str, flags: Flags) -> Command {
+    server_row(name, arity, since, flags, Handler::Immediate(no_cluster))
+}
+
+const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
+const NO_REPLICATION: &str = "This server does not support Redis replication.";
+
+pub const COMMANDS: &[Command] = &[
+    server_row("replicaof", 3, "5.0.0", REPLICATION.or(Flags::STALE), Handler::Immediate(replicaof))
+        .usage("<host> <port> | NO ONE")
+        .differs(NO_REPLICATION)
+        .summary("Accepts `NO ONE`, and returns an error for any other target."),
+    server_row("slaveof", 3, "1.0.0", REPLICATION.or(Flags::STALE), Handler::Immediate(replicaof))
+        .usage("<host> <port> | NO ONE")
+        .differs(NO_REPLICATION)
+        .summary("Accepts `NO ONE`, and returns an error for any other target."),
+    server_row("failover", -1, "6.2.0", Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::STALE), Handler::Immediate(failover))
+        .usage("[TO <host> <port> [FORCE]] [ABORT] [TIMEOUT <milliseconds>]")
+        .differs(NO_REPLICATION)
+        .summary("Returns an error: there are no Redis replicas."),
+    server_row("sync", 1, "1.0.0", REPLICATION.or(Flags::NO_MULTI), Handler::Immediate(no_replicas))
+        .differs(NO_REPLICATION)
+        .summary("Returns an error: a redis-server cannot be a replica of this server."),
+    server_row("psync", -3, "2.8.0", REPLICATION.or(Flags::NO_MULTI), Handler::Immediate(no_replicas))
+        .usage("<replicationid> <offset>")
+        .differs(NO_REPLICATION)
+        .summary("Returns an error: a redis-server cannot be a replica of this server."),
+    server_row("replconf", -1, "3.0.0", RESET.or(Flags::LOADING).or(Flags::ALLOW_BUSY), Handler::Immediate(no_replicas))
+        .differs(NO_REPLICATION)
+        .summary("Returns an error: a redis-server cannot be a replica of this server."),
+    connection_row("asking", Flags::NONE).summary("Returns an error: Redis Cluster is not supported."),
+    connection_row("readonly", Flags::LOADING.or(Flags::STALE)).summary("Returns an error: Redis Cluster is not supported."),
+    connection_row("readwrite", Flags::LOADING.or(Flags::STALE)).summary("Returns an error: Redis Cluster is not supported."),
+    server_row("cluster", -2, "3.0.0", Flags::NONE, Handler::Container)
+        .complexity("Depends on subcommand.")
+        .differs("Redis Cluster is not supported, so most subcommands fail as on a redis-server without `cluster-enabled`. For Corering's Raft cluster, see [cluster](cluster.md).")
+        .summary("Groups the subcommands for clusters.")
+        .subcommands(CLUSTER),
+];
+
+#[rustfmt::skip]
+const CLUSTER: &[Command] = &[
+    server_row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help.").differs("It also works without a cluster, and shows how to create one."),
+    disabled_row("addslots", -3, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("addslotsrange", -4, "7.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("bumpepoch", 2, "3.0.0", NODE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("count-failure-reports", 3, "3.0.0", ADMIN_STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("countkeysinslot", 3, "3.0.0", STALE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("delslots", -3, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("delslotsrange", -4, "7.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("failover", -2, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported. See CLUSTER LEAD."),
+    disabled_row("flushslots", 2, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("forget", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported. See CLUSTER REMOVE."),
+    disabled_row("getkeysinslot", 4, "3.0.0", STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    server_row("info", 2, "3.0.0", STALE, Handler::Immediate(cluster::info)).tips(NONDETERMINISTIC).summary("Returns the state of the cluster, if this server is a cluster node."),
+    disabled_row("keyslot", 3, "3.0.0", STALE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("links", 2, "7.0.0", STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("meet", -4, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported. See CLUSTER INVITE."),
+    server_row("myid", 2, "3.0.0", STALE, Handler::Immediate(cluster::my_id)).summary("Returns the ID of the cluster's leader, if this server is a cluster node."),
+    disabled_row("myshardid", 2, "7.2.0", STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    server_row("nodes", 2, "3.0.0", STALE, Handler::Immediate(cluster::nodes)).tips(NONDETERMINISTIC).summary("Returns the nodes of the cluster, if this server is one of them."),
+    disabled_row("replicas", 3, "5.0.0", ADMIN_STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("replicate", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("reset", -2, "3.0.0", RESET).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("saveconfig", 2, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("set-config-epoch", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("setslot", -4, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("shards", 2, "7.0.0", STALE.or(Flags::LOADING)).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("slaves", 3, "3.0.0", ADMIN_STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("slots", 2, "3.0.0", STALE.or(Flags::LOADING)).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    server_row("start", 2, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::start)).summary("Creates a cluster with this database as its first replica. Returns an invitation for other nodes."),
+    server_row("invite", 2, "0.1.0", CLUSTER_ADMIN, Handler::Immediate(cluster::invite)).summary("Returns an invitation for another node to join, valid for one hour."),
+    server_row("status", 2, "0.1.0", STALE, Handler::Immediate(cluster::status)).tips(NONDETERMINISTIC).summary("Returns the nodes, with the role of each and its replication lag in log entries."),
+    server_row("lead", 3, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::lead)).usage("<node>").summary("Transfers leadership to a node, given by its number or address."),
+    server_row("remove", 3, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::remove)).usage("<node>").summary("Removes a node from the cluster."),
+];
+
+fn no_cluster(_: &mut Session, _: Request<'_>) -> CommandResult {
+    Err(CommandError::fixed("ERR This instance has cluster support disabled"))
+}
+
+fn replicaof(session: &mut Session, request: Request<'_>) -> CommandResult {
+    if request.arg(1).eq_ignore_ascii_case(b"no") && request.arg(2).eq_ignore_ascii_case(b"one") {
+        session.reply().ok();
+        return Ok(());
+    }
+    Err(CommandError::fixed(
+        "ERR this server does not support Redis replication; run MIGRATE on the other server, or copy its keys with DUMP \
+         and RESTORE",
+    ))
+}
+
+fn failover(_: &mut Session, request: Request<'_>) -> CommandResult {
+    if request.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"abort")) {
+        return Err(CommandError::fixed("ERR No failover in progress."));
+    }
+    Err(CommandError::fixed("ERR FAILOVER requires connected replicas."))
+}
+
+fn no_replicas(_: &mut Session, _: Request<'_>) -> CommandResult {
+    Err(CommandError::fixed(
+        "ERR this server does not support Redis replication; copy its keys with MIGRATE or DUMP, and follow changes with KEY.WATCH",
+    ))
+}

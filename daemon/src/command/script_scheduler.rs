@@ -1,0 +1,108 @@
+//! Time slicing for scripts: a script yields to the other clients of its thread, and clients that
+//! it delays for too long get BUSY.
+
+use std::sync::Arc;
+
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_lua::{FunctionCall, RunGuard};
+use corering_resp::OwnedRequest;
+
+use super::table::CommandEntry;
+use crate::command::spec::{Flags, CommandGroup};
+use crate::connection::session::Session;
+
+/// Time that a script may run before it yields its thread, in milliseconds.
+const TIME_SLICE_MS: u64 = 1;
+/// After conflicts for this long, or this many conflicts, a script runs its next attempt
+/// exclusively.
+const CONFLICT_MS_MAX: u64 = 100;
+const CONFLICTS_MAX: u32 = 32;
+
+/// The scheduling state of one script, across all its attempts.
+pub struct ScriptScheduler {
+    started_ms: u64,
+    last_yield_ms: u64,
+    conflicts: u32,
+    pub wrote: bool,
+    /// The name of the running function, and the request that called it.
+    pub function: Option<(Vec<u8>, OwnedRequest)>,
+    /// Set once the script has outlasted one time slice or runs exclusively.
+    run: Option<RunGuard>,
+}
+
+impl ScriptScheduler {
+    pub fn start(session: &Session) -> ScriptScheduler {
+        let now = session.monotonic_ms();
+        ScriptScheduler { started_ms: now, last_yield_ms: now, conflicts: 0, wrote: false, function: None, run: None }
+    }
+
+    /// Yields if the time slice is used up. An error means that the script must be aborted.
+    pub async fn maybe_yield(&mut self, session: &mut Session) -> Result<(), &'static str> {
+        let now = session.monotonic_ms();
+        if now < self.last_yield_ms + TIME_SLICE_MS {
+            return Ok(());
+        }
+        let run = self.run.get_or_insert_with(|| register_run(session, self.function.as_ref(), self.started_ms));
+        if self.wrote {
+            run.record_write();
+        }
+        let threshold = session.settings().busy_reply_threshold_ms;
+        if threshold > 0 && now >= self.started_ms + threshold {
+            run.mark_over_threshold();
+        }
+        session.yield_now().await;
+        self.last_yield_ms = session.monotonic_ms();
+        if session.shared().services.is_stopping() {
+            return Err("ERR the server is shutting down; none of the script's writes were applied.");
+        }
+        match self.function {
+            _ if !run.is_killed() => Ok(()),
+            None => Err("ERR Script killed by user with SCRIPT KILL..."),
+            Some(_) => Err("ERR Script killed by user with FUNCTION KILL..."),
+        }
+    }
+
+    /// Records that other clients changed keys that the attempt read, and prepares the retry.
+    pub async fn record_conflict(&mut self, session: &mut Session) {
+        self.conflicts += 1;
+        let elapsed_ms = session.monotonic_ms() - self.started_ms;
+        if self.conflicts > CONFLICTS_MAX || elapsed_ms > CONFLICT_MS_MAX {
+            self.run.get_or_insert_with(|| register_run(session, self.function.as_ref(), self.started_ms)).make_exclusive();
+        }
+        self.wrote = false;
+        self.run.iter().for_each(RunGuard::restart);
+        session.yield_now().await;
+    }
+}
+
+fn register_run(session: &Session, function: Option<&(Vec<u8>, OwnedRequest)>, started_ms: u64) -> RunGuard {
+    let function = function.map(|(name, request)| {
+        let words = request.request().iter().map(<[u8]>::to_vec).collect();
+        FunctionCall { name: name.clone(), command: words, started_ms }
+    });
+    session.scripts().busy.register(function)
+}
+
+/// Waits while a script needs other clients to hold off. Fails with BUSY if it runs too long. Lock
+/// commands never wait, so locks can always be renewed.
+pub async fn wait_for_scripts(session: &mut Session, entry: &CommandEntry) -> CommandResult {
+    let busy = Arc::clone(&session.scripts().busy);
+    let is_exempt = entry.command.flags.has(Flags::ALLOW_BUSY)
+        || entry.command.group == CommandGroup::Lock
+        || !session.transactions().is_empty();
+    if busy.is_unblocked() || is_exempt {
+        return Ok(());
+    }
+    session.settle().await;
+    session.send().await;
+    if busy.wait_until_unblocked().await { Ok(()) } else { Err(busy_error(busy.running_function().is_some())) }
+}
+
+/// Returns the error for a script or function that is running too long.
+pub fn busy_error(is_function: bool) -> CommandError {
+    CommandError::fixed(if is_function {
+        "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE."
+    } else {
+        "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE."
+    })
+}

@@ -1,0 +1,47 @@
+//! Key counts and random keys that the engine provides without a scan.
+//!
+//! Guards: the result is as accurate as a scan's. The first query counts all keys once. After that
+//! the engine updates the counts on each write.
+
+use corering_engine::KeyCount;
+use corering_exec::cell::Response;
+use corering_exec::config::DATABASES;
+use corering_exec::errors::CommandError;
+use corering_exec::scan::{ENTRIES_PER_YIELD, KeyQuery};
+
+use super::session::Session;
+
+impl Session {
+    /// The key count of each database, if the engine currently knows it.
+    pub async fn exact_key_counts(&self) -> Result<Option<Vec<KeyCount>>, CommandError> {
+        Ok(self.client().key_counts().await?)
+    }
+
+    /// Counts all keys and returns the counts. `None` if another count is running, or if too little
+    /// is in memory to keep the counts accurate for long.
+    pub async fn count_all_keys(&self) -> Result<Option<Vec<KeyCount>>, CommandError> {
+        let Some(mut counting) = self.client().count_keys(DATABASES)? else { return Ok(None) };
+        while counting.pass(ENTRIES_PER_YIELD)? {
+            self.yield_now().await;
+        }
+        self.exact_key_counts().await
+    }
+
+    /// Answers a query without a scan, if possible.
+    pub async fn answer_query(&self, query: KeyQuery) -> Result<Option<Response>, CommandError> {
+        match query {
+            KeyQuery::Count(database) => {
+                let counts = match self.exact_key_counts().await? {
+                    None => self.count_all_keys().await?,
+                    counts => counts,
+                };
+                let count = counts.and_then(|counts| counts.get(usize::from(database.0)).copied());
+                Ok(count.map(|count| Response::Integer(count.keys as i64)))
+            }
+            KeyQuery::RandomKey(database) => {
+                let key = self.client().random_key(database, |end| fastrand::u64(..end))?;
+                Ok(key.map(Response::Bulk))
+            }
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Corruption in a database or in its backup, and backups of the wrong database.
+
+use std::collections::BTreeSet;
+
+use corering_resp::Value;
+
+use super::{TestDir, KEYS, compact, fill, flip_bit, metric, value_of};
+use crate::backup::{expect_success, expect_failure, text};
+use crate::common::cluster::Cluster;
+use crate::common::{Client, corering};
+
+/// Returns the keys whose GET fails, and asserts that all others have their values.
+fn failing_keys(client: &mut Client) -> BTreeSet<usize> {
+    (0..KEYS).for_each(|key| client.send(&["GET", &format!("k{key}")]).unwrap());
+    let fails = |key: &usize| match client.reply().unwrap() {
+        Value::Error(_) => true,
+        value => {
+            assert_eq!(value, Value::Bulk(value_of(*key).into_bytes()), "k{key}");
+            false
+        }
+    };
+    (0..KEYS).filter(fails).collect()
+}
+
+fn make_damaged_database(home: &TestDir) {
+    let mut server = home.serve("data", &[]);
+    fill(&mut server.client());
+    assert!(server.stop().success());
+    flip_bit(&home.largest_table("data/shard-0000/tables"), 100_000);
+}
+
+#[test]
+fn a_backup_continues_past_a_damaged_block_and_names_the_lost_keys() {
+    let home = TestDir::new();
+    make_damaged_database(&home);
+    let server = home.serve("data", &["--metrics", "127.0.0.1:0"]);
+    let mut client = server.client();
+    let lost = failing_keys(&mut client);
+    assert!((1..50).contains(&lost.len()), "{lost:?}");
+    for name in ["before-compaction", "after-compaction"] {
+        let output = home.run("backup", &["data", "image"], &["--json"]);
+        let report: serde_json::Value = serde_json::from_str(&expect_success(&output)).unwrap();
+        let [first, last] = ["first", "last"].map(|end| report["lost_keys"][0][end].as_str().unwrap());
+        assert!(lost.iter().all(|key| (first..=last).contains(&format!("k{key}").as_str())), "{report}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(last));
+        assert!(metric(&server, "corering_backup_lost_ranges") > 0.0);
+        let restored = home.run("restore", &["image", name], &[]);
+        expect_success(&restored);
+        assert!(String::from_utf8_lossy(&restored.stderr).contains("were lost"));
+        assert_eq!(failing_keys(&mut home.serve(name, &[]).client()), lost, "{name}");
+        compact(&mut client);
+    }
+}
+
+#[test]
+fn the_database_is_intact_again_once_every_lost_key_is_rewritten_or_deleted() {
+    let home = TestDir::new();
+    make_damaged_database(&home);
+    let mut server = home.serve("data", &[]);
+    let mut client = server.client();
+    let mut lost = failing_keys(&mut client);
+    let last = lost.pop_first().unwrap();
+    compact(&mut client);
+    lost.iter().for_each(|key| client.ok(&format!("SET k{key} {}", value_of(*key))));
+    // Many new keys in the damaged range: some pass the table's filter, but none may count as the missing key.
+    let new = (0..2000).flat_map(|n| [format!("k{last}+{n}"), "new".to_owned()]);
+    assert!(!client.call(&["MSET".to_owned()].into_iter().chain(new).collect::<Vec<_>>()).is_error());
+    compact(&mut client);
+    assert_eq!(failing_keys(&mut client), BTreeSet::from([last]));
+    assert!(server.stop().success());
+    let check = home.run("check", &["data"], &[]);
+    assert_eq!(expect_failure(&check).0, 2);
+    assert!(String::from_utf8_lossy(&check.stdout).contains("were lost with a damaged block"));
+
+    let mut server = home.serve("data", &[]);
+    let mut client = server.client();
+    assert!(!client.cmd(&format!("DEL k{last}")).is_error());
+    compact(&mut client);
+    assert_eq!(client.cmd(&format!("GET k{last}")), Value::Null);
+    assert!(expect_success(&home.run("backup", &["data", "image"], &["--json"])).contains(r#""lost_keys":[]"#));
+    assert!(server.stop().success());
+    expect_success(&home.run("check", &["data"], &[]));
+}
+
+#[test]
+fn an_intact_copy_in_the_earlier_backup_replaces_a_damaged_table() {
+    let home = TestDir::new();
+    let mut server = home.serve("data", &[]);
+    fill(&mut server.client());
+    expect_success(&home.run("backup", &["data", "linked"], &[]));
+    assert!(server.stop().success());
+    home.copy("linked", "image");
+    flip_bit(&home.largest_table("data/shard-0000/tables"), 100_000);
+    expect_success(&home.run("backup", &["data", "image"], &[]));
+    expect_success(&home.run("restore", &["image", "new"], &[]));
+    assert!(failing_keys(&mut home.serve("new", &[]).client()).is_empty());
+}
+
+#[test]
+fn a_damaged_backup_is_found_salvaged_and_repaired_by_the_next() {
+    let home = TestDir::new();
+    let server = home.serve("data", &[]);
+    fill(&mut server.client());
+    expect_success(&home.run("backup", &["data", "image"], &[]));
+    expect_success(&home.run("check", &["image"], &[]));
+    expect_success(&home.run("salvage", &["image", "whole"], &[]));
+    let table = home.largest_table("image/tables");
+    let len = table.metadata().unwrap().len();
+    // A data block, the filter and the footer.
+    for at in [100_000, len - 8192 + 100, len - 4090] {
+        // The backup hard-links the database's file, which must stay intact.
+        std::fs::copy(&table, home.path("copy")).unwrap();
+        std::fs::rename(home.path("copy"), &table).unwrap();
+        flip_bit(&table, at);
+        let check = home.run("check", &["image"], &[]);
+        assert!(expect_failure(&check).0 == 2 && String::from_utf8_lossy(&check.stdout).contains(text(&table)), "byte {at}");
+        let (salvaged, restored) = (format!("salvaged-{at}"), format!("restored-{at}"));
+        assert_eq!(expect_failure(&home.run("salvage", &["image", &salvaged], &[])).0, 2);
+        let keys = home.serve(&salvaged, &[]).client().integer("DBSIZE") as usize;
+        assert!((KEYS - 50..=KEYS).contains(&keys), "byte {at}: {keys}");
+        expect_success(&home.run("backup", &["data", "image"], &[]));
+        expect_success(&home.run("check", &["image"], &[]));
+        expect_success(&home.run("restore", &["image", &restored], &[]));
+        assert!(failing_keys(&mut home.serve(&restored, &[]).client()).is_empty());
+    }
+}
+
+#[test]
+fn the_backup_of_another_database_is_replaced_only_on_request() {
+    let home = TestDir::new();
+    let server = home.serve("data", &[]);
+    server.client().ok("SET a 1");
+    expect_success(&home.run("backup", &["data", "image"], &[]));
+    let empty = home.serve("empty", &["--save-to", text(&home.path("image"))]);
+    let (status, stderr) = expect_failure(&home.run("backup", &["empty", "image"], &[]));
+    assert!(status == 1 && stderr.contains("another database") && stderr.contains("--replace"), "{stderr}");
+    assert!(empty.client().cmd("SAVE").is_error());
+
+    // A restored database may back up to the same directory, even when none of the original's
+    // tables is left.
+    expect_success(&home.run("restore", &["image", "restored"], &[]));
+    let restored = home.serve("restored", &[]);
+    assert_eq!(restored.client().text("GET a"), "1");
+    compact(&mut restored.client());
+    expect_success(&home.run("backup", &["restored", "image"], &[]));
+
+    // The table names identify a backup whose root file is corrupt.
+    flip_bit(&home.path("image/image"), 50);
+    assert_eq!(expect_failure(&home.run("backup", &["empty", "image"], &[])).0, 1);
+    expect_success(&home.run("backup", &["restored", "image"], &[]));
+    expect_success(&home.run("backup", &["empty", "image"], &["--replace"]));
+    empty.client().ok("SAVE");
+}
+
+#[test]
+fn reading_a_collection_that_lost_pages_is_an_error() {
+    let home = TestDir::new();
+    let mut server = home.serve("data", &[]);
+    let mut client = server.client();
+    let fields = (0..2000).flat_map(|n| [format!("f{n}"), n.to_string()]);
+    assert!(
+        !client.call(&["HSET".to_owned(), "h".to_owned()].into_iter().chain(fields).collect::<Vec<_>>()).is_error()
+    );
+    client.ok("SAVE");
+    client.integer("HSET h later 1");
+    assert!(server.stop().success());
+    std::fs::remove_file(&home.files("data/shard-0000/tables", "table")[0]).unwrap();
+    assert_eq!(expect_failure(&home.run("salvage", &["data", "new"], &[])).0, 2);
+    let salvaged = home.serve("new", &[]);
+    let mut client = salvaged.client();
+    for command in ["HGETALL h", "HKEYS h", "HVALS h"] {
+        assert!(client.cmd(command).is_error(), "{command}");
+    }
+    client.ok("SET still connected");
+}
+
+#[test]
+fn salvage_of_a_cluster_node_lists_its_raft_log_as_lost() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.stop(1);
+    let home = TestDir::new();
+    let output = corering(&["salvage", text(&cluster.dir(1)), text(&home.path("new"))]);
+    assert_eq!(expect_failure(&output).0, 2);
+    assert!(String::from_utf8_lossy(&output.stdout).contains("cluster alone"));
+}

@@ -1,0 +1,76 @@
+//! Guarantees for clients across a failover or leadership transfer, tested with real processes.
+
+use std::time::Duration;
+
+use corering_resp::Value;
+
+use crate::common::cluster::Cluster;
+use crate::common::{Client, until};
+
+/// Waits until a node other than `former` leads. Returns a client of that node, and its index.
+fn connect_to_next_leader(cluster: &Cluster, former: usize) -> (Client, usize) {
+    let mut next = None;
+    until("another node leads", || {
+        next = cluster.roles().iter().position(|role| role == "leads").filter(|at| *at != former);
+        next.is_some()
+    });
+    (Client::connect(cluster.port(next.unwrap())), next.unwrap())
+}
+
+#[test]
+fn a_paused_leader_serves_no_stale_read() {
+    for flags in [&["--failover-reads", "lease"], &["--failover-reads", "check"]] {
+        let mut cluster = Cluster::new(flags);
+        let first = cluster.leader();
+        let mut reader = Client::connect(cluster.port(first));
+        reader.ok("SET greeting old");
+        assert_eq!(reader.text("GET greeting"), "old");
+        let stopped = cluster.nodes[first].take().unwrap();
+        stopped.signal("STOP");
+        // A client that is relayed to the paused node would wait for it.
+        std::thread::sleep(Duration::from_secs(1));
+        connect_to_next_leader(&cluster, first).0.ok("SET greeting new");
+        reader.send(&["GET", "greeting"]).unwrap();
+        stopped.signal("CONT");
+        let reply = reader.reply();
+        assert!(reply.is_err(), "{flags:?}: {reply:?}");
+    }
+}
+
+#[test]
+fn a_watch_resumes_on_the_new_leader() {
+    let mut cluster = Cluster::new(&[]);
+    let first = cluster.leader();
+    let mut client = Client::connect(cluster.port(first));
+    let from = client.cmd("KEY.WATCH k").as_array().unwrap()[1].as_integer().unwrap();
+    client.integer("KEY.UNWATCH");
+    (0..50).for_each(|n| client.ok(&format!("SET k {n}")));
+    cluster.nodes[first].take().unwrap().kill();
+    let (mut writer, next) = connect_to_next_leader(&cluster, first);
+    writer.ok("SET k 50");
+    let mut watcher = Client::connect(cluster.port(next));
+    watcher.cmd(&format!("KEY.WATCH k FROM {from}"));
+    for n in 0..52 {
+        if n == 51 {
+            writer.ok("SET k 51");
+        }
+        let shown = String::from_utf8_lossy(&watcher.raw_reply().unwrap()).replace("\r\n", " ");
+        assert!(shown.contains(&format!("put $1 k ${} {n} ", n.to_string().len())), "{shown}");
+    }
+}
+
+#[test]
+fn writes_at_durability_none_need_no_quorum_and_survive_a_leadership_transfer() {
+    // The lease lasts 3.5 s.
+    let cluster = Cluster::new(&["--durability", "none", "--failover", "10000"]);
+    let mut client = Client::connect(cluster.port(0));
+    let followers = |signal| cluster.nodes[1..].iter().flatten().for_each(|node| node.signal(signal));
+    client.ok("SET before 1");
+    followers("STOP");
+    client.ok("SET alone 1");
+    followers("CONT");
+    (1..=200).for_each(|n| assert_eq!(client.integer("INCR count"), n));
+    cluster.admin("lead", 1);
+    let values = ["1", "200"].map(|value| Value::Bulk(value.into()));
+    assert_eq!(connect_to_next_leader(&cluster, 0).0.cmd("MGET alone count"), Value::Array(values.into()));
+}

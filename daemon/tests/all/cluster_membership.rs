@@ -1,0 +1,74 @@
+//! Cluster membership with real processes: which nodes may join, and which of them vote.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::common::cluster::{Cluster, NODES};
+use crate::common::{Client, until};
+
+#[test]
+fn a_learner_joins_with_the_shared_secret_and_votes_only_after_promotion() {
+    let home = tempfile::tempdir().unwrap();
+    let [right, wrong] = ["right", "wrong"].map(|name| {
+        let path = home.path().join(name);
+        std::fs::write(&path, format!("{}\n", name.repeat(8))).unwrap();
+        path.to_str().unwrap().to_owned()
+    });
+    let mut cluster = Cluster::new(&[]);
+    Client::connect(cluster.port(0)).ok("SET greeting hello");
+    // The seed node does not have to be the leader.
+    cluster.stop(1);
+    cluster.start(1, &["--cluster-secret-file", &right]);
+    let seed = format!("127.0.0.1:{}", cluster.ports[1].1);
+    cluster.nodes.push(None);
+    for (flags, cause) in [
+        (&["--cluster-secret-file", &wrong][..], "has a different cluster-secret-file"),
+        (&[], "an address alone needs cluster-secret-file"),
+    ] {
+        let (_, log) = cluster.try_start(NODES, &[&["--join", &seed], flags].concat()).unwrap_err();
+        assert!(log.contains(cause), "{log}");
+    }
+    cluster.start(NODES, &["--join", &seed, "--cluster-secret-file", &right, "--role", "reader"]);
+    assert_eq!(Client::connect(cluster.port(NODES)).text("GET greeting"), "hello");
+    until("the learner has caught up", || cluster.lag(NODES) == Some(0));
+
+    let follower = 1 + cluster.leader() % 2;
+    cluster.admin("drain", follower);
+    assert_eq!(cluster.roles()[NODES], "follows");
+    cluster.stop(follower);
+    cluster.start(follower, &["--role", "reader"]);
+    cluster.stop(NODES);
+    cluster.start(NODES, &["--role", "copy"]);
+    until("the vote has moved", || {
+        let roles = cluster.roles();
+        roles.len() > NODES && roles[follower] == "follows" && roles[NODES] != "follows"
+    });
+}
+
+/// Overwrites files in place. They keep their inodes, as when a file system snapshot is rolled
+/// back.
+fn copy_in_place(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-aT").args([from, to]).status().unwrap().success());
+}
+
+#[test]
+fn a_node_whose_directory_was_rolled_back_gets_a_snapshot() {
+    // Avoid elections: only the current leader knows which entries the node had acknowledged.
+    let mut cluster = Cluster::new(&["--failover", "5000"]);
+    let (home, mut client) = (tempfile::tempdir().unwrap(), Client::connect(cluster.port(0)));
+    cluster.stop(2);
+    copy_in_place(&cluster.dir(2), home.path());
+    cluster.start(2, &[]);
+    client.ok("SET greeting hello");
+    until("the node has it", || cluster.lag(2) == Some(0));
+    cluster.stop(2);
+    std::fs::remove_dir_all(cluster.dir(2).join("entries")).unwrap();
+    copy_in_place(home.path(), &cluster.dir(2));
+    cluster.start(2, &[]);
+    until("the node gets a snapshot", || {
+        cluster.nodes[2].as_ref().unwrap().log_text().matches("joined the cluster").count() == 2
+    });
+    until("it votes again", || cluster.roles() == ["leads", "votes", "votes"]);
+    cluster.stop(1);
+    client.ok("SET greeting again");
+}

@@ -1,0 +1,166 @@
+//! The block cache: the decompressed blocks of one SSTable (docs/internals/tables.md).
+//!
+//! Guards: a block stays in its cache while the cache lives, so readers borrow it without a lock or
+//! a reference count. Eviction replaces the cache with a smaller one.
+//! Does not: decide when to evict; `table_manager/block_caches.rs` does.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+
+use corering_base::event::Event;
+use corering_format::compressed::DecompressedBlock;
+
+/// Slots are allocated in rows of this size, so that blocks that are never read cost almost no
+/// memory.
+const ROW: usize = 32;
+
+/// The memory budget for all block caches of a shard.
+pub struct CacheBudget {
+    max: u64,
+    /// Bytes in use, including replaced caches that are still being read.
+    used: AtomicU64,
+    /// Bytes added since the last eviction.
+    added: AtomicU64,
+    exceeded: Event,
+}
+
+impl CacheBudget {
+    pub fn new(max: u64) -> CacheBudget {
+        CacheBudget { max, used: AtomicU64::new(0), added: AtomicU64::new(0), exceeded: Event::default() }
+    }
+
+    pub fn used(&self) -> u64 {
+        self.used.load(Relaxed)
+    }
+
+    /// Waits until the budget is exceeded. Returns the number of bytes to evict.
+    pub async fn wait_for_excess(&self) -> u64 {
+        self.exceeded.wait().await;
+        self.added.store(0, Relaxed);
+        self.used().saturating_sub(self.max - self.max / 4)
+    }
+
+    fn add(&self, bytes: u64) {
+        let (used, added) = (self.used.fetch_add(bytes, Relaxed), self.added.fetch_add(bytes, Relaxed));
+        // Replaced caches alone may fill the budget. Evicting from the others on every read would
+        // not help.
+        if used > self.max && added > self.max / 8 {
+            self.exceeded.set();
+        }
+    }
+}
+
+#[derive(Default)]
+struct Slot {
+    block: OnceLock<DecompressedBlock>,
+    /// The block was read again after insertion, or a scan read it without caching it.
+    is_referenced: AtomicBool,
+}
+
+/// The block cache of one table.
+pub struct BlockCache {
+    rows: Box<[OnceLock<Box<[Slot; ROW]>>]>,
+    /// Unset for a table that no shard serves.
+    budget: OnceLock<Arc<CacheBudget>>,
+    /// Bytes charged to the budget.
+    bytes: AtomicU64,
+}
+
+impl BlockCache {
+    pub fn new(blocks: usize) -> BlockCache {
+        let rows = (0..blocks.div_ceil(ROW)).map(|_| OnceLock::new()).collect();
+        BlockCache { rows, budget: OnceLock::new(), bytes: AtomicU64::new(0) }
+    }
+
+    /// Charges all later insertions to this budget.
+    pub fn charge_to(&self, budget: &Arc<CacheBudget>) {
+        self.budget.get_or_init(|| Arc::clone(budget));
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Relaxed)
+    }
+
+    #[inline(always)]
+    fn slot(&self, number: usize) -> Option<&Slot> {
+        Some(&self.rows.get(number / ROW)?.get()?[number % ROW])
+    }
+
+    /// Returns a cached block and marks it as referenced.
+    #[inline(always)]
+    pub fn get(&self, number: usize) -> Option<&DecompressedBlock> {
+        let slot = self.slot(number)?;
+        let block = slot.block.get()?;
+        // Avoid writing to the cache line of a hot block that several threads read.
+        if !slot.is_referenced.load(Relaxed) {
+            slot.is_referenced.store(true, Relaxed);
+        }
+        Some(block)
+    }
+
+    /// Returns a cached block without marking it.
+    #[inline(always)]
+    pub fn peek(&self, number: usize) -> Option<&DecompressedBlock> {
+        self.slot(number)?.block.get()
+    }
+
+    /// Inserts a block. If two threads decompressed the same block, both get the first one
+    /// inserted.
+    pub fn put(&self, number: usize, block: DecompressedBlock) -> &DecompressedBlock {
+        self.slot_or_insert(number).block.get_or_init(|| {
+            self.charge(block.bytes().len());
+            block
+        })
+    }
+
+    /// Whether a scan should cache this block. The second scan does, if the budget allows, so a
+    /// full scan evicts nothing.
+    pub fn admits_from_scan(&self, number: usize) -> bool {
+        let has_capacity = self.budget.get().is_some_and(|budget| budget.used() < budget.max - budget.max / 8);
+        has_capacity && self.slot_or_insert(number).is_referenced.swap(true, Relaxed)
+    }
+
+    fn slot_or_insert(&self, number: usize) -> &Slot {
+        let row = self.rows[number / ROW].get_or_init(|| {
+            self.charge(size_of::<[Slot; ROW]>());
+            Box::default()
+        });
+        &row[number % ROW]
+    }
+
+    fn charge(&self, bytes: usize) {
+        if let Some(budget) = self.budget.get() {
+            self.bytes.fetch_add(bytes as u64, Relaxed);
+            budget.add(bytes as u64);
+        }
+    }
+
+    /// A new cache with only the blocks that were read again after insertion.
+    pub fn retain_referenced(&self) -> BlockCache {
+        let retained = BlockCache::new(self.rows.len() * ROW);
+        let mut bytes = 0;
+        for (at, row) in self.rows.iter().enumerate() {
+            for (number, slot) in (at * ROW..).zip(row.get().into_iter().flat_map(|row| row.iter())) {
+                if let Some(block) = slot.block.get().filter(|_| slot.is_referenced.load(Relaxed)) {
+                    bytes += retained.put(number, block.clone()).bytes().len();
+                }
+            }
+            bytes += retained.rows[at].get().map_or(0, |row| size_of_val(&**row));
+        }
+        if let Some(budget) = self.budget.get() {
+            // These blocks are not new, so they must not trigger another eviction.
+            retained.charge_to(budget);
+            retained.bytes.store(bytes as u64, Relaxed);
+            budget.used.fetch_add(bytes as u64, Relaxed);
+        }
+        retained
+    }
+}
+
+impl Drop for BlockCache {
+    fn drop(&mut self) {
+        if let Some(budget) = self.budget.get() {
+            budget.used.fetch_sub(self.bytes(), Relaxed);
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Disk health: decides whether a replica's disk is fast enough for a leader.
+//!
+//! Heartbeats need no disk, so a leader with a stalled disk would keep its leadership and block all
+//! writes. The leader therefore times its own writes. It transfers leadership only to a replica
+//! with a much faster disk, because shared storage slows down for all nodes at once.
+
+use std::collections::VecDeque;
+
+const MS: u64 = 1_000_000;
+/// A single write of this duration marks the disk as slow.
+const STALL: u64 = 1_000 * MS;
+/// So do `SLOW_WRITES_MAX` writes of this duration within `WINDOW`.
+const SLOW_WRITE: u64 = 250 * MS;
+const SLOW_WRITES_MAX: usize = 3;
+const WINDOW: u64 = 10_000 * MS;
+/// A writer round that also saves a vote or starts a segment takes about as long as this many
+/// appends.
+const APPENDS_PER_ROUND: u64 = 8;
+/// A disk must be this many times faster to be worth an election.
+const SPEEDUP_MIN: u64 = 4;
+
+/// What a round of the writer task wrote.
+#[derive(Clone, Copy)]
+pub enum WriteKind {
+    OneBatch,
+    Other,
+}
+
+/// Recent write durations. Times are monotonic nanoseconds, which exclude system suspend.
+#[derive(Default)]
+pub struct DiskHealth {
+    /// When the write in progress started.
+    write_started_at: Option<u64>,
+    slow_writes: VecDeque<u64>,
+    stalled_at: Option<u64>,
+    write_ns: u64,
+}
+
+impl DiskHealth {
+    pub fn start_write(&mut self, now: u64) {
+        self.write_started_at = Some(now);
+    }
+
+    pub fn finish_write(&mut self, now: u64, kind: WriteKind) {
+        let estimate = self.write_ns(now);
+        let took = self.write_started_at.take().map_or(0, |write_started_at| now.saturating_sub(write_started_at));
+        self.write_ns = match kind {
+            WriteKind::OneBatch => took,
+            WriteKind::Other => estimate,
+        };
+        if took >= SLOW_WRITE {
+            self.slow_writes.push_back(now);
+        }
+        if took >= STALL {
+            self.stalled_at = Some(now);
+        }
+    }
+
+    /// The current duration of one append. Replicas compare this value, so it excludes the other
+    /// work of a round.
+    pub fn write_ns(&self, now: u64) -> u64 {
+        self.write_ns.max(self.write_started_at.map_or(0, |write_started_at| now.saturating_sub(write_started_at) / APPENDS_PER_ROUND))
+    }
+
+    /// Whether a replica that reports this [`DiskHealth::write_ns`] would be a much faster leader.
+    pub fn is_much_slower_than(&self, now: u64, write_ns: u64) -> bool {
+        self.write_ns(now) >= (STALL / APPENDS_PER_ROUND).max(write_ns.saturating_mul(SPEEDUP_MIN))
+    }
+
+    pub fn is_slow(&mut self, now: u64) -> bool {
+        let is_expired = |at: u64| now.saturating_sub(at) > WINDOW;
+        while self.slow_writes.front().is_some_and(|at| is_expired(*at)) {
+            self.slow_writes.pop_front();
+        }
+        self.stalled_at = self.stalled_at.filter(|at| !is_expired(*at));
+        let is_hung = self.write_started_at.is_some_and(|write_started_at| now.saturating_sub(write_started_at) >= STALL);
+        is_hung || self.stalled_at.is_some() || self.slow_writes.len() >= SLOW_WRITES_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_stall_or_three_slow_writes_mark_the_disk_slow_for_a_window() {
+        let mut health = DiskHealth::default();
+        let write = |health: &mut DiskHealth, at: u64, took: u64| {
+            health.start_write(at * MS);
+            health.finish_write((at + took) * MS, WriteKind::OneBatch);
+            health.is_slow((at + took) * MS)
+        };
+        assert_eq!([0, 1_000, 2_000].map(|at| write(&mut health, at, 250)), [false, false, true]);
+        assert!(!health.is_slow(10_300 * MS), "the first slow write has left the window");
+        assert!(write(&mut health, 20_000, 1_000) && !health.is_slow(31_001 * MS));
+        health.start_write(40_000 * MS);
+        assert!(!health.is_slow(40_999 * MS) && health.is_slow(41_000 * MS), "a write that has not returned counts as a stall");
+    }
+}

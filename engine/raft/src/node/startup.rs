@@ -1,0 +1,46 @@
+//! Decides at startup whether a replica may use its Raft log.
+//!
+//! Guards: a replica that may have lost acknowledged state never votes or leads under its id.
+//!
+//! | the directory | the other voters are a quorum | they are not |
+//! |---|---|---|
+//! | intact | takes part | takes part |
+//! | log damaged or too short | quarantined | fails with [`Error::Corrupt`] |
+//! | copied or moved | quarantined | fails with [`Error::InvalidArgument`] |
+//!
+//! A quarantined replica keeps its files until it hears from a leader, which has every committed
+//! entry. It is then replaced by a snapshot, under a new id.
+
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_runtime::Fs;
+
+use crate::format::member::MemberRecord;
+use crate::protocol::Membership;
+use crate::store::{RecoveredStore, RaftStore};
+
+pub(super) enum OpenedStore {
+    Intact(Box<RecoveredStore>),
+    Quarantined { record: Box<MemberRecord>, members: Membership, cause: Error },
+}
+
+pub(super) fn open(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<OpenedStore> {
+    let cause = match RaftStore::open(fs, segment_bytes) {
+        Ok(recovered) if !recovered.store.was_copied() => return Ok(OpenedStore::Intact(Box::new(recovered))),
+        Ok(_) => Error::invalid(format!(
+            "{} was copied, moved or restored, so it may lack what this node acknowledged. If the cluster cannot \
+             elect a leader without it, `corering cluster alone` makes it a standalone database",
+            fs.root().display()
+        )),
+        Err(error @ Error::Corrupt { .. }) => error,
+        Err(error) => return Err(error),
+    };
+    let record = RaftStore::peek_record(fs)?;
+    let members = record.extent.as_ref().map_or(&record.config.1, |extent| &extent.members).clone();
+    if !members.is_quorum(|id| id != record.id) {
+        return Err(cause);
+    }
+    tracing::error!(%cause, "this node does not vote; it gets a new snapshot once the other nodes have a leader");
+    Ok(OpenedStore::Quarantined { record: Box::new(record), members, cause })
+}

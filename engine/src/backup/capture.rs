@@ -1,0 +1,79 @@
+//! A consistent point-in-time capture of all shards for a backup: their SSTables and memtables.
+//!
+//! Guards: it has exactly the commits up to [`Capture::at`], and all of them are durable in the
+//! database itself. Its tables stay on disk while it is held.
+
+use std::sync::Arc;
+
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Lsn, ShardId};
+use corering_format::superblock::Superblock;
+use corering_lsm::Memtable;
+use corering_lsm::table_set::TableSet;
+
+use crate::client::Client;
+use crate::shard::{ShardCore, ShardHandle};
+
+pub struct Capture {
+    pub at: CommitTs,
+    pub wall_ms: u64,
+    pub superblock: Superblock,
+    pub shards: Vec<ShardCapture>,
+}
+
+pub struct ShardCapture {
+    pub shard: ShardId,
+    /// Sealed memtables, newest first.
+    pub memtables: Vec<Arc<Memtable>>,
+    pub tables: Arc<TableSet>,
+}
+
+impl Capture {
+    pub async fn take(client: &Client) -> Result<Capture> {
+        // Flush first, because captured memtables stay in memory until the backup has written them.
+        // On a full disk the flush fails, and they are larger.
+        if let Err(error) = client.checkpoint().await {
+            match error {
+                Error::Closed | Error::Poisoned(_) => return Err(error),
+                error => tracing::info!(%error, "the checkpoint before the backup failed; continuing without it"),
+            }
+        }
+        let handles: Vec<&Arc<ShardHandle>> = client.shards().iter().collect();
+        let mut early = Vec::new();
+        if planted(Canary::BackUpShardByShard) {
+            early.push(ShardHandle::with_cores(&handles[..1], |cores| ShardCapture::take(cores[0], handles[0])));
+            client.sync().await?;
+        }
+        // Commit numbers are issued only while a shard is held. So none is issued here, and all
+        // earlier commits are in the memtables.
+        let (mut capture, ends) = ShardHandle::with_cores(&handles, |cores| {
+            let shards = cores.iter_mut().zip(&handles).map(|(core, handle)| ShardCapture::take(core, handle));
+            let (mut shards, ends): (Vec<ShardCapture>, Vec<Lsn>) = shards.unzip();
+            if let Some((first, _)) = early.pop() {
+                shards[0] = first;
+            }
+            let (at, wall_ms) = (client.last_commit(), client.clock().wall_ms());
+            (Capture { at, wall_ms, superblock: client.root().record(), shards }, ends)
+        });
+        // A backup must not hold commits that a machine crash could take from the original. The
+        // syncs are requested together so that they overlap.
+        let logged: Vec<_> = handles.iter().zip(ends).map(|(handle, end)| handle.wait_logged(end)).collect();
+        for logged in logged {
+            logged.await?;
+        }
+        (capture.superblock.journal_salt, capture.superblock.file_identity) = (0, 0);
+        capture.superblock.is_replica = false;
+        Ok(capture)
+    }
+}
+
+impl ShardCapture {
+    /// Captures a shard's current state, and returns the end of its log.
+    fn take(core: &mut ShardCore, handle: &ShardHandle) -> (ShardCapture, Lsn) {
+        core.seal_memtable();
+        let state = core.read_state();
+        let (memtables, tables) = (state.sealed.clone(), Arc::clone(&state.tables));
+        (ShardCapture { shard: handle.view.id, memtables, tables }, core.log().marks().appended())
+    }
+}

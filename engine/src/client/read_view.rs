@@ -1,0 +1,58 @@
+//! Several consistent reads of one shard, on the calling thread.
+
+use std::time::Duration;
+
+use corering_base::error::Result;
+use corering_base::now::Now;
+use corering_runtime::Clock;
+
+use super::{Client, Snapshot};
+pub use crate::shard::read_view::Look;
+
+impl Client {
+    /// Calls `f` with a consistent view of the shard that owns `key`. Its reads see what
+    /// [`Client::get`] would see at one moment.
+    pub fn look<T>(&self, key: &[u8], f: impl FnOnce(&Look<'_>) -> T) -> Result<T> {
+        let view = &self.handle_of(key).view;
+        let (state, at) = view.latest();
+        self.check_open()?;
+        Ok(f(&Look { shard: view.id, state: &state, at, clock: &*self.shared.clock }))
+    }
+
+    /// Like [`Client::look`], but reads from a snapshot.
+    pub fn look_at<T>(&self, snapshot: &Snapshot, key: &[u8], f: impl FnOnce(&Look<'_>) -> T) -> Result<T> {
+        self.check_open()?;
+        let view = &self.handle_of(key).view;
+        let (state, at) = view.at(snapshot.read_ts(view.id));
+        let clock = SnapshotClock { clock: &*self.shared.clock, snapshot };
+        Ok(f(&Look { shard: view.id, state: &state, at, clock: &clock }))
+    }
+}
+
+/// A clock whose wall time is fixed at the time of a snapshot.
+struct SnapshotClock<'a> {
+    clock: &'a dyn Clock,
+    snapshot: &'a Snapshot,
+}
+
+impl Clock for SnapshotClock<'_> {
+    fn monotonic_ns(&self) -> u64 {
+        self.clock.monotonic_ns()
+    }
+
+    fn boot_ns(&self) -> u64 {
+        self.clock.boot_ns()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.now().unix_ms
+    }
+
+    fn now(&self) -> Now {
+        self.snapshot.now()
+    }
+
+    fn pause(&self, time: Duration) {
+        self.clock.pause(time);
+    }
+}

@@ -1,0 +1,236 @@
+//! Opens a replica as a follower. It stays in recovery, applying committed proposals, until it
+//! becomes leader and serves.
+//!
+//! Guards: shards hold only complete, committed proposals. What a remote leader assigned (commit
+//! numbers, the expiry time) is durable here before anything depends on it.
+//! Crash leaves: tables. The next open reapplies the proposals after them.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_base::layout::SUPERBLOCK_FILE;
+use corering_base::now::Now;
+use corering_base::options::Options;
+use corering_format::proposal::{ProposalHeader, ProposalRef};
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
+use corering_runtime::{Clock, Fs, Host};
+use parking_lot::Mutex;
+
+use super::serve::{self, EpochStart, OpenDb};
+use super::threads::{OpenCommand, broadcast, stop_shards};
+use super::{RecoveredDb, commit_outcomes, lock_directory, recover_database};
+use crate::report::RecoveryOutcome;
+use crate::shard::proposals::Proposer;
+use crate::shard::table_manager::disk_budget::DiskBudget;
+use crate::wall_clock::PERSIST_INTERVAL_MS;
+
+/// Proposals are passed to the shards in batches of this count or size. Waking the shards costs
+/// more than a short proposal, and a follower serves no reads.
+const APPLY_BATCH_PROPOSALS: usize = 64;
+const APPLY_BATCH_BYTES: u64 = 256 << 10;
+
+/// A database that is open as a follower; see the module documentation.
+pub struct FollowerDb {
+    host: Arc<dyn Host>,
+    db: RecoveredDb,
+    clock: Arc<GroupClock>,
+    found: RecoveryOutcome,
+    /// This replica has every commit up to this one.
+    through: CommitTs,
+    /// Proposals not yet passed to the shards.
+    unapplied: Vec<Vec<u8>>,
+}
+
+/// The expiry clock of a follower: the time in the newest proposal. Nothing expires before the
+/// first one.
+struct GroupClock {
+    local: Arc<dyn Clock>,
+    leader_time: Mutex<Option<Now>>,
+}
+
+impl Clock for GroupClock {
+    fn monotonic_ns(&self) -> u64 {
+        self.local.monotonic_ns()
+    }
+
+    fn boot_ns(&self) -> u64 {
+        self.local.boot_ns()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.now().unix_ms
+    }
+
+    fn now(&self) -> Now {
+        self.leader_time.lock().unwrap_or_default()
+    }
+
+    fn pause(&self, time: Duration) {
+        self.local.pause(time);
+    }
+}
+
+/// Converts a host's closed database into a replica. From then on only [`FollowerDb::open`] opens
+/// it.
+pub fn mark_as_replica(host: &Arc<dyn Host>) -> Result<()> {
+    let _lock = lock_directory(host)?;
+    let (fs, path) = (host.fs(), Path::new(SUPERBLOCK_FILE));
+    let full_path = fs.root().join(path);
+    let (mut mirror, record) = MirrorFile::load(&fs, path)?;
+    let Some(bytes) = record else { return Err(Error::invalid(format!("{} holds no database", fs.root().display()))) };
+    let superblock =
+        Superblock::decode(&bytes).map_err(|e| Error::Incompatible { path: full_path, what: e.to_string() })?;
+    if superblock.file_identity != 0 || superblock.journal_salt != 0 {
+        return Err(Error::invalid("a database has to be closed before it becomes a replica"));
+    }
+    mirror.save(&Superblock { is_replica: true, has_segment_markers: true, ..superblock }.encode())
+}
+
+/// Checks that a replica is opened as a replica, and a standalone database as standalone.
+pub(super) fn check_kind(fs: &Arc<dyn Fs>, superblock: &Superblock, as_replica: bool) -> Result<()> {
+    let path = fs.root();
+    match (superblock.is_replica, as_replica) {
+        (true, false) => Err(Error::invalid(format!(
+            "{} belongs to a node of a cluster, whose latest writes are only in the cluster's log; `corering cluster alone` makes a standalone database of it",
+            path.display()
+        ))),
+        (false, true) => Err(Error::invalid(format!("{} is not a replica of a cluster", path.display()))),
+        _ => Ok(()),
+    }
+}
+
+/// The error for a replica whose files were copied while it was open. The cluster would count it
+/// twice.
+pub(super) fn copied_replica_error(fs: &Arc<dyn Fs>) -> Error {
+    let path = fs.root();
+    Error::invalid(format!(
+        "the files in {} were copied from another place: a cluster gets a new replica only by snapshot transfer",
+        path.display()
+    ))
+}
+
+impl FollowerDb {
+    /// Recovers this replica from its tables. A replica keeps its shard count. It uses `time` once
+    /// it is leader.
+    pub async fn open(host: &Arc<dyn Host>, options: Options, time: Arc<dyn Clock>) -> Result<FollowerDb> {
+        if options.keep_log.is_some() {
+            return Err(Error::invalid("a replica keeps no log archive: the other replicas have the log"));
+        }
+        let options = Options { create_if_missing: false, ..options };
+        let clock = Arc::new(GroupClock { local: host.clock(), leader_time: Mutex::default() });
+        let mut db = recover_database(host, options, time, Some(Arc::clone(&clock) as Arc<dyn Clock>)).await?;
+        match commit_outcomes::resolve(&db.root, &mut db.home, &db.workers).await {
+            Ok(decided) => {
+                let through = db.workers.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
+                let found = RecoveryOutcome { decided, resharded: None };
+                Ok(FollowerDb { host: Arc::clone(host), db, clock, found, through, unapplied: Vec::new() })
+            }
+            Err(error) => {
+                stop_shards(db.workers).await;
+                Err(error)
+            }
+        }
+    }
+
+    pub fn options(&self) -> &Options {
+        &self.db.home.options
+    }
+
+    pub fn shards(&self) -> usize {
+        self.db.workers.len()
+    }
+
+    pub fn disk_space(&self) -> &Arc<DiskBudget> {
+        &self.db.home.disk_space
+    }
+
+    /// Queues the next committed proposal, which is durable in this replica's Raft log. Returns its
+    /// last commit.
+    pub fn enqueue(&mut self, proposal: Vec<u8>) -> Result<CommitTs> {
+        let damaged = |damage: corering_format::damage::Damage| damage.in_file(&self.db.home.fs.root(), 0);
+        let ProposalHeader { through, reserved, now } = ProposalRef::decode(&proposal).map_err(damaged)?.head;
+        if !planted(Canary::ForgetReserved) {
+            self.db.root.record_reserved(reserved)?;
+        }
+        // After a restart, proposals that some tables already hold are replayed. Their time is
+        // older than those tables.
+        if through >= self.through && !planted(Canary::ForgetGroupClock) {
+            self.observe_leader_time(now)?;
+        }
+        self.unapplied.push(proposal);
+        self.through = self.through.max(through);
+        Ok(through)
+    }
+
+    fn observe_leader_time(&self, now: Now) -> Result<()> {
+        *self.clock.leader_time.lock() = Some(now);
+        // Persist the time, for a restart that finds no proposal in the log.
+        let saved = self.saved_time();
+        if saved.set_backs != now.set_backs || now.unix_ms >= saved.unix_ms.saturating_add(PERSIST_INTERVAL_MS) {
+            self.db.root.change(|record| (record.latest_ms, record.set_backs) = (now.unix_ms, now.set_backs))?;
+        }
+        Ok(())
+    }
+
+    fn saved_time(&self) -> Now {
+        let Superblock { latest_ms, set_backs, .. } = self.db.root.record();
+        Now { unix_ms: latest_ms, set_backs }
+    }
+
+    /// Whether enough proposals are queued to [apply](FollowerDb::apply) them.
+    pub fn is_batch_full(&self) -> bool {
+        let bytes: usize = self.unapplied.iter().map(Vec::len).sum();
+        self.unapplied.len() >= APPLY_BATCH_PROPOSALS || bytes as u64 >= APPLY_BATCH_BYTES.min(self.options().memtable_bytes / 4)
+    }
+
+    /// Passes all queued proposals to the shards. Shards whose memtables hold a commit up to
+    /// `overdue` flush them. Returns the commit up to which everything is in tables.
+    pub async fn apply(&mut self, overdue: Option<CommitTs>) -> Result<CommitTs> {
+        let proposals: Arc<[Vec<u8>]> = std::mem::take(&mut self.unapplied).into();
+        let in_tables = broadcast(&self.db.workers, |_, reply| OpenCommand::ApplyProposals(Arc::clone(&proposals), overdue, reply)).await?;
+        Ok(in_tables.into_iter().min().unwrap_or_default())
+    }
+
+    /// Has shards compact their tables if more than one part in `garbage_parts` is garbage. Returns
+    /// the first known corruption in any table.
+    pub async fn maintain(&mut self, garbage_parts: Option<u64>) -> Result<Option<Error>> {
+        let damage = broadcast(&self.db.workers, |_, reply| OpenCommand::Maintain { garbage_parts, reply }).await?;
+        Ok(damage.into_iter().flatten().next())
+    }
+
+    /// Starts a new epoch, because this replica has become leader. Commits and fencing tokens
+    /// follow the returned number, once that number is committed in Raft.
+    pub fn start_epoch(&mut self) -> Result<CommitTs> {
+        let root = &self.db.root;
+        let leader_time = *self.clock.leader_time.lock();
+        root.clock().adopt_group_time(leader_time.unwrap_or_else(|| self.saved_time()));
+        let (_, start) = root.begin_epoch(self.through, 0)?;
+        // If this database later becomes standalone, the shards' own logs have nothing that a watch
+        // could resume from.
+        root.change(|record| record.history_after = start)?;
+        Ok(start)
+    }
+
+    /// The time by the clock that it uses as leader.
+    pub fn now(&self) -> Now {
+        self.db.root.clock().now()
+    }
+
+    /// Starts serving, once all proposals are applied. New commits go into `entries`, which must
+    /// already have a consumer.
+    pub async fn serve(self, start: CommitTs, entries: Arc<Proposer>) -> Result<OpenDb> {
+        let FollowerDb { host, db: RecoveredDb { lock, root, home, workers }, found, .. } = self;
+        let epoch_start = EpochStart { start, journal: None, found, entries: Some(entries) };
+        serve::serve(&host, &home.options, root, epoch_start, workers, lock).await
+    }
+
+    /// Shuts down without having become leader.
+    pub async fn close(self) {
+        stop_shards(self.db.workers).await;
+    }
+}

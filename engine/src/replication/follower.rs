@@ -1,0 +1,187 @@
+//! A replica in the follower role: it applies committed entries, and may become leader.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_base::options::Options;
+use corering_format::proposal::ProposalAssembler;
+use corering_raft::{RaftEvent, RaftGroup, LogIndex, Term};
+use corering_runtime::{Executor, Host};
+use futures_lite::future::or;
+
+use super::leader::{self, Leadership};
+use super::monitor::SLOW_TICKS;
+use super::unflushed::UnflushedProposals;
+use super::{HealthMonitor, VoterPolicy};
+use crate::engine::Engine;
+use crate::open::follower::FollowerDb;
+
+/// A replica that is not serving. See the module documentation.
+pub struct Replica {
+    host: Arc<dyn Host>,
+    pub(super) group: Arc<dyn RaftGroup>,
+    pub(super) following: FollowerDb,
+    assembler: ProposalAssembler,
+    /// The index of the last applied entry.
+    pub(super) applied: LogIndex,
+    unflushed: UnflushedProposals,
+    needs_snapshot: bool,
+    voting: VoterPolicy,
+    monitor: Option<Arc<HealthMonitor>>,
+    ticks: u64,
+}
+
+/// The outcome of [`Replica::promote`].
+pub enum Promotion {
+    /// The replica serves as leader. [`Leadership`] ends when it is deposed; the engine must then
+    /// be closed.
+    Leader(Engine, Leadership),
+    /// The replica lost leadership before it served anything.
+    Follower(Box<Replica>),
+}
+
+impl Replica {
+    /// Opens a replica. It applies all entries that `group` still has, skipping commits that are
+    /// already in its tables.
+    pub async fn open(host: Arc<dyn Host>, options: Options, group: Arc<dyn RaftGroup>) -> Result<Replica> {
+        let following = FollowerDb::open(&host, options, group.clock().unwrap_or_else(|| host.clock())).await?;
+        // Entries that were compacted from the log are in this replica's tables.
+        let applied = group.status().compacted_index();
+        Ok(Replica {
+            host,
+            group,
+            unflushed: UnflushedProposals::new(following.options(), following.shards()),
+            following,
+            assembler: ProposalAssembler::default(),
+            applied,
+            needs_snapshot: false,
+            voting: VoterPolicy::default(),
+            monitor: None,
+            ticks: 0,
+        })
+    }
+
+    /// Sets how this replica chooses voters when it is the leader.
+    #[must_use]
+    pub fn voting(self, voting: VoterPolicy) -> Replica {
+        Replica { voting, ..self }
+    }
+
+    /// Makes the replica report its health and act on the reports of others. Without a monitor, a
+    /// full disk stops it and damage is not repaired.
+    #[must_use]
+    pub fn with_monitor(self, monitor: Arc<HealthMonitor>) -> Replica {
+        Replica { monitor: Some(monitor), ..self }
+    }
+
+    /// Applies committed entries until this replica is elected. Also fails if it [needs a
+    /// snapshot](Replica::needs_snapshot).
+    pub async fn follow(&mut self) -> Result<Term> {
+        loop {
+            let tick = async {
+                let Some(monitor) = &self.monitor else { return std::future::pending().await };
+                monitor.tick.wait().await;
+                None
+            };
+            // The tick comes first, since events never pause under load.
+            let Some(event) = or(tick, async { Some(self.group.next_event(self.applied).await) }).await else {
+                self.maintain().await?;
+                continue;
+            };
+            match event {
+                RaftEvent::Entry { log_id, bytes } => self.apply_entry(log_id.index, &bytes).await?,
+                RaftEvent::BecameLeader { term } => return Ok(term),
+                RaftEvent::MembersChanged { log_id, .. } => self.applied = log_id.index,
+                RaftEvent::Failed { error } => return Err(error),
+                RaftEvent::NeedsSnapshot { replica } if replica == self.group.status().id => {
+                    self.needs_snapshot = true;
+                    return Err(Error::invalid(
+                        "this replica lacks log entries that the leader can no longer send: it needs a new snapshot",
+                    ));
+                }
+                // These concern only a current or former leader.
+                RaftEvent::Committed { .. }
+                | RaftEvent::LostLeadership { .. }
+                | RaftEvent::LeaderChanged { .. }
+                | RaftEvent::Overwritten { .. }
+                | RaftEvent::NeedsSnapshot { .. } => {}
+            }
+        }
+    }
+
+    /// Keeps disk space free, and checks for damage.
+    async fn maintain(&mut self) -> Result<()> {
+        let Some(monitor) = self.monitor.clone() else { return Ok(()) };
+        if monitor.may_rebuild() {
+            self.needs_snapshot = true;
+            return Err(Error::invalid("this replica has a damaged table: it needs a new snapshot"));
+        }
+        let is_slow_tick = self.ticks.is_multiple_of(SLOW_TICKS);
+        let space = monitor.space(self.unflushed.bytes());
+        // The search for garbage reads samples of the tables.
+        let garbage_divisor =
+            space.garbage_divisor().filter(|_| space.is_low() || self.ticks.is_multiple_of(10 * SLOW_TICKS));
+        self.ticks += 1;
+        self.following.disk_space().reserve_for_log(space.reserved_from_compaction());
+        let overdue = self.unflushed.fit_to_space(space, is_slow_tick);
+        if is_slow_tick || overdue.is_some() {
+            self.apply_and_flush(overdue).await?;
+        }
+        if is_slow_tick && let Some(damage) = self.following.maintain(garbage_divisor).await? {
+            monitor.note_damage(&damage);
+        }
+        monitor.note_applied(self.applied, self.unflushed.bytes());
+        Ok(())
+    }
+
+    /// Whether this replica cannot continue, because its leader no longer has the next entries or
+    /// because its tables are damaged. [`fetch_snapshot`](super::fetch_snapshot) replaces it, once
+    /// it is [closed](Replica::close) and its Raft node has shut down.
+    pub fn needs_snapshot(&self) -> bool {
+        self.needs_snapshot
+    }
+
+    pub(super) async fn apply_entry(&mut self, index: LogIndex, entry: &[u8]) -> Result<()> {
+        self.applied = index;
+        let proposal = self.assembler.add(entry).map_err(|damage| damage.in_file(&self.host.fs().root(), 0))?;
+        let Some(proposal) = proposal else { return Ok(()) };
+        let len = proposal.len();
+        self.unflushed.push(index, self.following.enqueue(proposal)?, len);
+        if self.following.is_batch_full() { self.apply_buffered().await } else { Ok(()) }
+    }
+
+    async fn apply_buffered(&mut self) -> Result<()> {
+        let overdue = self.unflushed.overdue();
+        self.apply_and_flush(overdue).await
+    }
+
+    async fn apply_and_flush(&mut self, overdue: Option<CommitTs>) -> Result<()> {
+        let in_tables = self.following.apply(overdue).await?;
+        if let Some(last) = self.unflushed.mark_flushed(in_tables) {
+            self.group.compact_log(last);
+        }
+        Ok(())
+    }
+
+    /// Starts to serve as leader, in the term that [`Replica::follow`] returned. Proposals are
+    /// built on `executor`, whose thread must outlive the engine.
+    pub async fn promote(mut self, term: Term, executor: Rc<dyn Executor>) -> Result<Promotion> {
+        let start = self.following.start_epoch()?;
+        if !leader::reserve_timestamps(&mut self, term, start, &*executor).await? {
+            return Ok(Promotion::Follower(Box::new(self)));
+        }
+        self.apply_buffered().await?;
+        let Replica { host, group, following, applied, unflushed, voting, monitor, .. } = self;
+        let monitor = monitor.map(|monitor| (monitor, Arc::clone(following.disk_space())));
+        let (leadership, entries) = Leadership::start(group, term, applied, unflushed, voting, monitor, executor);
+        let serving = following.serve(start, entries).await?;
+        Ok(Promotion::Leader(Engine::from_open_db(host, serving, None)?, leadership))
+    }
+
+    /// Closes a replica that is not serving.
+    pub async fn close(self) {
+        self.following.close().await;
+    }
+}

@@ -1,0 +1,160 @@
+//! Membership policy: which replicas a group has, and which of them are voters.
+//!
+//! A replica joins as a learner, and is promoted once it has caught up. The number of voters is
+//! odd, because with two the loss of either would stop all writes. The group therefore goes from
+//! one voter to three in a single change. A voter is only ever replaced, never just removed.
+
+use std::time::Duration;
+
+use corering_raft::{ReplicaId, Member, Members, RaftStatus};
+
+/// A voter that has been unreachable for this long is replaced by a learner.
+const LOST_AFTER: Duration = Duration::from_secs(600);
+
+/// How the leader chooses voters.
+#[derive(Clone, Copy)]
+pub struct VoterPolicy {
+    /// The target number of voters.
+    pub voters: usize,
+    /// Members for which this is false stay learners. Such a voter is demoted as soon as another
+    /// replica can replace it.
+    pub may_vote: fn(&Member) -> bool,
+}
+
+impl Default for VoterPolicy {
+    fn default() -> VoterPolicy {
+        VoterPolicy { voters: 3, may_vote: |_| true }
+    }
+}
+
+/// The membership after `new` has joined as a learner. A learner on the same node that was already
+/// in `before`, when this attempt started, is left from a failed attempt and is removed. `None`:
+/// another replica has joined on that node since, so this attempt may be the failed one.
+pub fn with_learner(members: &Members, before: &Members, new: &Member) -> Option<Members> {
+    let is_later = |member: &Member| member.node == new.node && before.iter().all(|known| known.id != member.id);
+    let others = || members.iter().filter(|member| member.id != new.id);
+    let remaining = others().filter(|member| member.is_voter || member.node != new.node).cloned();
+    (!others().any(is_later)).then(|| remaining.chain([Member { is_voter: false, ..new.clone() }]).collect())
+}
+
+/// The membership that the leader should propose next. `None`: no change. `is_caught_up` says
+/// whether a replica has everything that was committed a moment ago.
+pub fn next_membership(status: &RaftStatus, voting: VoterPolicy, is_caught_up: impl Fn(ReplicaId) -> bool) -> Option<Members> {
+    let is_lost = |id| status.since_last_contact.iter().any(|(replica, since_last_contact)| *replica == id && *since_last_contact >= LOST_AFTER);
+    let members = &status.members;
+    let (voters, learners): (Vec<&Member>, Vec<&Member>) = members.iter().partition(|member| member.is_voter);
+    let mut ready: Vec<&Member> = learners.into_iter().filter(|member| is_caught_up(member.id) && !is_lost(member.id)).collect();
+    // A node has only one replica, so the older one's directory is gone.
+    for new in &ready {
+        if let Some(old) = voters.iter().find(|old| old.node == new.node) {
+            let remaining = members.iter().filter(|member| member.id != old.id).cloned();
+            return Some(promote(remaining, |id| id == new.id));
+        }
+    }
+    ready.retain(|member| (voting.may_vote)(member));
+    let lost = voters.iter().find(|voter| is_lost(voter.id));
+    let lost = lost.or_else(|| voters.iter().find(|voter| !(voting.may_vote)(voter)));
+    if let (Some(lost), Some(new)) = (lost, ready.first()) {
+        let mut next = promote(members.iter().cloned(), |id| id == new.id);
+        next.iter_mut().filter(|member| member.id == lost.id).for_each(|member| member.is_voter = false);
+        return Some(next);
+    }
+    let target = voting.voters.min(voters.len() + ready.len());
+    let missing = target.saturating_sub(usize::from(target.is_multiple_of(2)) + voters.len());
+    let new: Vec<ReplicaId> = ready.iter().take(missing).map(|member| member.id).collect();
+    (missing > 0).then(|| promote(members.iter().cloned(), |id| new.contains(&id)))
+}
+
+fn promote(members: impl Iterator<Item = Member>, should_promote: impl Fn(ReplicaId) -> bool) -> Members {
+    members.map(|member| Member { is_voter: member.is_voter || should_promote(member.id), ..member }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_raft::{LogIndex, Term};
+
+    use super::*;
+
+    /// Replicas with their nodes. Those in `voters` are voters.
+    fn members(replicas: &[(u64, u16)], voters: &[u64]) -> Members {
+        let node = corering_runtime::peers::NodeId;
+        let member = |(id, at): &(u64, u16)| Member {
+            id: ReplicaId(*id),
+            node: node(*at),
+            is_voter: voters.contains(id),
+            metadata: [].into(),
+        };
+        replicas.iter().map(member).collect()
+    }
+
+    fn next_of(members: Members, is_caught_up: &[u64], lost: &[u64]) -> Option<Members> {
+        next_by(VoterPolicy::default(), members, is_caught_up, lost)
+    }
+
+    fn next_by(voting: VoterPolicy, members: Members, is_caught_up: &[u64], lost: &[u64]) -> Option<Members> {
+        let since_last_contact = lost.iter().map(|id| (ReplicaId(*id), LOST_AFTER)).collect();
+        let (term, none) = (Term(1), LogIndex::ZERO);
+        let id = ReplicaId(1);
+        let status = RaftStatus {
+            id,
+            term,
+            leader: Some(id),
+            members,
+            log_range: (none, none),
+            durable_index: none,
+            commit_index: none,
+            match_indexes: vec![],
+            since_last_contact,
+        };
+        next_membership(&status, voting, |id| is_caught_up.contains(&id.0))
+    }
+
+    #[test]
+    fn voters_go_from_one_to_three_in_a_single_change() {
+        let replicas = [(1, 1), (2, 2), (3, 3), (4, 4)];
+        assert_eq!(next_of(members(&replicas[..2], &[1]), &[2], &[]), None);
+        assert_eq!(next_of(members(&replicas[..3], &[1]), &[2], &[]), None);
+        assert_eq!(next_of(members(&replicas[..3], &[1]), &[2, 3], &[]), Some(members(&replicas[..3], &[1, 2, 3])));
+        assert_eq!(next_of(members(&replicas, &[1, 2, 3]), &[4], &[]), None);
+    }
+
+    #[test]
+    fn five_voters_are_reached_via_three() {
+        let (replicas, five) = ([(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)], VoterPolicy { voters: 5, ..VoterPolicy::default() });
+        assert_eq!(next_by(five, members(&replicas, &[1]), &[2, 3, 4], &[]), Some(members(&replicas, &[1, 2, 3])));
+        assert_eq!(next_by(five, members(&replicas, &[1, 2, 3]), &[4], &[]), None);
+        let all = members(&replicas, &[1, 2, 3, 4, 5]);
+        assert_eq!(next_by(five, members(&replicas, &[1, 2, 3]), &[4, 5], &[]), Some(all.clone()));
+        assert_eq!(next_of(all, &[], &[]), None, "a voter is never just removed");
+    }
+
+    #[test]
+    fn a_replica_that_may_not_vote_is_never_promoted_and_is_replaced() {
+        let replicas = [(1, 1), (2, 2), (3, 3), (4, 4)];
+        let voting = VoterPolicy { may_vote: |member| member.id.0 != 3, ..VoterPolicy::default() };
+        assert_eq!(next_by(voting, members(&replicas, &[1]), &[2, 3], &[]), None);
+        assert_eq!(next_by(voting, members(&replicas, &[1, 2, 4]), &[3], &[4]), None);
+        assert_eq!(next_by(voting, members(&replicas, &[1, 2, 3]), &[], &[]), None);
+        assert_eq!(next_by(voting, members(&replicas, &[1, 2, 3]), &[4], &[]), Some(members(&replicas, &[1, 2, 4])));
+    }
+
+    #[test]
+    fn a_lost_voter_is_replaced_by_a_learner() {
+        let replicas = [(1, 1), (2, 2), (3, 3), (4, 4)];
+        assert_eq!(next_of(members(&replicas, &[1, 2, 3]), &[4], &[3]), Some(members(&replicas, &[1, 2, 4])));
+        assert_eq!(next_of(members(&replicas, &[1, 2, 3]), &[], &[3]), None);
+    }
+
+    #[test]
+    fn a_rebuilt_replica_replaces_its_predecessor_on_the_same_node() {
+        let before = members(&[(1, 1), (2, 2), (3, 3)], &[1, 2, 3]);
+        let new = |id| members(&[(id, 3)], &[]).remove(0);
+        let with_new = members(&[(1, 1), (2, 2), (3, 3), (8, 3)], &[1, 2, 3]);
+        assert_eq!(with_learner(&before, &before, &new(8)).as_ref(), Some(&with_new));
+        // An attempt that began earlier comes late.
+        assert_eq!(with_learner(&with_new, &before, &new(7)), None);
+        // The transfer was interrupted, and starts again.
+        assert_eq!(with_learner(&with_new, &with_new, &new(9)), Some(members(&[(1, 1), (2, 2), (3, 3), (9, 3)], &[1, 2, 3])));
+        assert_eq!(next_of(with_new, &[8], &[]), Some(members(&[(1, 1), (2, 2), (8, 3)], &[1, 2, 8])));
+    }
+}

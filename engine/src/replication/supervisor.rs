@@ -1,0 +1,127 @@
+//! The leader's periodic work on health reports: it sets the write quota, frees its own disk, and starts repairs.
+//!
+//! Guards: the quota is set before the first write of a term.
+//! Leaves to `space.rs` and `repair.rs`: the decisions.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use corering_base::ids::ShardId;
+use corering_raft::{ReplicaId, LogIndex, RaftStatus};
+
+use super::leader::LeaderContext;
+use super::monitor::{HealthMonitor, SLOW_TICKS, TICK};
+use super::repair::{self, RepairStep};
+use super::space::{Admission, QuotaLimit};
+use crate::shard::table_manager::disk_budget::DiskBudget;
+
+pub(super) struct Supervisor {
+    context: Rc<LeaderContext>,
+    monitor: Arc<HealthMonitor>,
+    disk_budget: Arc<DiskBudget>,
+    admission: Admission,
+    /// The commit index at the previous tick.
+    recent: LogIndex,
+    /// A replica to be rebuilt, and the last log index when it was first seen as a learner.
+    rebuild: Option<(ReplicaId, LogIndex)>,
+    has_started_transfer: bool,
+}
+
+impl Supervisor {
+    pub(super) fn new(context: Rc<LeaderContext>, monitor: Arc<HealthMonitor>, disk_budget: Arc<DiskBudget>) -> Supervisor {
+        let (status, admission) = (context.group.status(), Admission::default());
+        let mut supervisor = Supervisor {
+            context,
+            monitor,
+            disk_budget,
+            admission,
+            recent: status.commit_index,
+            rebuild: None,
+            has_started_transfer: false,
+        };
+        supervisor.limit_writes(&status);
+        supervisor
+    }
+
+    /// Runs until this replica loses leadership.
+    pub(super) async fn run(mut self) {
+        for tick in 0u64.. {
+            self.context.executor.sleep(TICK).await;
+            let status = self.context.group.status();
+            if status.term != self.context.term || status.leader != Some(status.id) {
+                break;
+            }
+            let is_slow_tick = tick.is_multiple_of(SLOW_TICKS);
+            self.free_own_disk(is_slow_tick);
+            self.limit_writes(&status);
+            if is_slow_tick {
+                self.context.report_damage();
+            }
+            self.repair(&status);
+            self.recent = status.commit_index;
+        }
+        self.monitor.allow_rebuild(None);
+    }
+
+    fn free_own_disk(&self, is_slow_tick: bool) {
+        let LeaderContext { unflushed, entries, .. } = &*self.context;
+        self.context.compact_log();
+        let space = self.monitor.space(unflushed.borrow().bytes());
+        self.disk_budget.reserve_for_log(space.reserved_from_compaction());
+        // Makes all shards compact away deleted data.
+        self.disk_budget.set_refusing_puts(ShardId(0), space.is_low());
+        let overdue = unflushed.borrow_mut().fit_to_space(space, is_slow_tick);
+        overdue.into_iter().for_each(|through| entries.flush_through(through));
+    }
+
+    fn limit_writes(&mut self, status: &RaftStatus) {
+        let LeaderContext { entries, applied, unflushed, proposed, .. } = &*self.context;
+        self.monitor.note_applied(applied.get(), unflushed.borrow().bytes());
+        let ((last, spent), used) = (proposed.get(), entries.quota.drawn());
+        self.admission.mark(last, spent);
+        if used > spent {
+            // A write that another shard rejected has used quota, and nothing else may trigger the
+            // proposal that accounts for it.
+            entries.wanted.set();
+        }
+        let was_full = self.admission.is_full();
+        let Some(QuotaLimit { bytes, node }) = self.admission.limit(used, &self.monitor.reports(status)) else { return };
+        entries.quota.set_limit(bytes, format!("the disk of node {node}").into());
+        match (was_full, self.admission.is_full()) {
+            (false, true) => {
+                tracing::error!(%node, "a node's disk is full: writes are refused; reads and deletes continue")
+            }
+            (true, false) => tracing::info!("all nodes have free disk space again: writes resume"),
+            (false, false) | (true, true) => {}
+        }
+    }
+
+    fn repair(&mut self, status: &RaftStatus) {
+        let group = &self.context.group;
+        let step = repair::next_step(status, &self.monitor.damaged(status), self.recent);
+        let waiting = self.rebuild.take();
+        // A step that Raft rejects is retried at the next tick.
+        match step {
+            // Only once: a second transfer would restart the timeout after which the leader steps
+            // down.
+            Some(RepairStep::TransferLeadership(target)) if !self.has_started_transfer => {
+                self.has_started_transfer = group.transfer_leadership(status.term, Some(target)).is_ok();
+                if self.has_started_transfer {
+                    tracing::warn!("transferring leadership, because a table of this replica is damaged");
+                }
+            }
+            Some(RepairStep::Demote(members)) => {
+                let demoted =
+                    status.members.iter().zip(&members).find(|(old, new)| old != new).map(|(old, _)| old.node);
+                if let (Some(node), Ok(_)) = (demoted, group.change_members(status, members)) {
+                    tracing::warn!(%node, "a replica has a damaged table: it has no vote until it is rebuilt from a snapshot");
+                }
+            }
+            Some(RepairStep::Rebuild(id)) => {
+                self.rebuild = waiting.filter(|(of, _)| *of == id).or(Some((id, status.log_range.1)));
+            }
+            Some(RepairStep::TransferLeadership(_)) | None => {}
+        }
+        self.monitor.allow_rebuild(self.rebuild.filter(|(_, end)| status.commit_index >= *end).map(|(id, _)| id));
+    }
+}

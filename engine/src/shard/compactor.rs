@@ -1,0 +1,134 @@
+//! The compaction task. It limits the number of a shard's SSTables and their space amplification.
+//!
+//! Guards: a full compaction runs once more than half of the tables' bytes are overwritten, deleted
+//! or expired, even without writes. Such a compaction writes less than it frees, and disk usage
+//! stays within a small multiple of the live data. On a full disk the threshold is much lower.
+//! Does not: read all tables to measure garbage. It takes samples.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corering_base::error::Result;
+use corering_lsm::compaction::CompactionLimits;
+use corering_lsm::garbage_estimate::{GarbageEstimate, estimate_garbage};
+use corering_runtime::off_core;
+use futures_lite::future::or;
+
+use super::background::{RETRY, ShardTasks, poison_if_fatal};
+use super::pace::{Throttle, URGENT, compaction_urgency};
+
+/// Interval between garbage samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// The sampling interval on a full disk.
+const SAMPLE_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(1);
+/// Less garbage than this is not worth a compaction.
+const GARBAGE_BYTES_MIN: u64 = 8 << 20;
+/// On a full disk, compact once garbage exceeds the tables' size divided by this.
+const GARBAGE_DIVISOR_WHEN_FULL: u64 = 16;
+/// How long one part of a compaction waits for readers to release the tables that the previous part
+/// replaced.
+const REMOVAL_MAX: Duration = Duration::from_secs(2);
+
+pub async fn compactor(tasks: Rc<ShardTasks>) {
+    let handle = &tasks.handle;
+    let weak = Arc::downgrade(handle);
+    tasks.table_manager.on_disk_full(move || weak.upgrade().iter().for_each(|handle| handle.compaction.set()));
+    let mut limits = CompactionLimits::default();
+    // Number of waiters for the running compaction.
+    let mut waiters = 0;
+    let mut failures = 0;
+    let mut sampled_ns = tasks.clock.monotonic_ns();
+    loop {
+        if !tasks.table_manager.is_compacting_incrementally() {
+            waiters = handle.with_core(|core| core.compaction_waiters());
+            if waiters > 0 {
+                tasks.shrink_log().await;
+            }
+        }
+        let limits_now = if waiters > 0 { CompactionLimits::FULL } else { limits };
+        let pace = Throttle::new(tasks.clock.monotonic_ns());
+        // Scan overhead counts towards this compaction, whatever triggered it.
+        handle.scan_cost.set_compaction_bytes(tasks.table_manager.pending_compaction_bytes(limits_now));
+        let urgency = || match handle.with_core(|core| core.compaction_waiters()) {
+            0 if !tasks.table_manager.is_disk_full() => {
+                compaction_urgency(tasks.table_manager.runs_behind()).max(handle.scan_cost.urgency(URGENT))
+            }
+            _ => URGENT,
+        };
+        let throttle = |_| pace.pause(tasks.clock.monotonic_ns(), urgency);
+        let compacted = tasks.table_manager.compact_once(&tasks.executor, limits_now, &throttle).await;
+        let has_parts = tasks.table_manager.is_compacting_incrementally();
+        handle.with_core(|core| core.on_compaction_finished(&compacted, if has_parts { 0 } else { waiters }));
+        match compacted {
+            Ok(Some(_)) => {
+                failures = 0;
+                handle.removal.set();
+                if has_parts {
+                    tasks.await_removal().await;
+                    continue;
+                }
+                handle.scan_cost.reset();
+                limits = CompactionLimits::default();
+            }
+            Ok(None) => limits = next_limits(&tasks, &mut sampled_ns).await,
+            Err(error) => {
+                poison_if_fatal(handle, &error);
+                if failures == 0 {
+                    let shard = handle.view.id.0;
+                    tracing::warn!(shard, %error, "a compaction failed; will try again until it succeeds");
+                }
+                failures += 1;
+                or(handle.compaction.wait(), tasks.executor.sleep(RETRY)).await;
+                tasks.executor.sleep(RETRY).await;
+            }
+        }
+    }
+}
+
+/// Waits until a compaction may be due, and returns its limits. Triggers are a memtable flush, scan
+/// overhead that justifies fewer runs than the default, and a high share of garbage.
+async fn next_limits(tasks: &ShardTasks, sampled_ns: &mut u64) -> CompactionLimits {
+    let handle = &tasks.handle;
+    if handle.scan_cost.set_compaction_bytes(tasks.table_manager.pending_compaction_bytes(CompactionLimits::SCANNED)) {
+        return CompactionLimits::SCANNED;
+    }
+    let (_, bytes) = tasks.table_manager.size();
+    let is_full = tasks.table_manager.is_disk_full();
+    if bytes < GARBAGE_BYTES_MIN && !is_full {
+        handle.compaction.wait().await;
+        return CompactionLimits::default();
+    }
+    let every = if is_full { SAMPLE_INTERVAL_WHEN_FULL } else { SAMPLE_INTERVAL };
+    let due_ns = *sampled_ns + every.as_nanos() as u64;
+    let left = Duration::from_nanos(due_ns.saturating_sub(tasks.clock.monotonic_ns()));
+    if !left.is_zero() {
+        or(handle.compaction.wait(), tasks.executor.sleep(left)).await;
+        return CompactionLimits::default();
+    }
+    *sampled_ns = tasks.clock.monotonic_ns();
+    // Flush first: compaction cannot use tombstones that are still in memtables.
+    if tasks.has_much_garbage(is_full).await && tasks.flush_all_memtables().await.is_ok() {
+        CompactionLimits::FULL
+    } else {
+        CompactionLimits::default()
+    }
+}
+
+impl ShardTasks {
+    async fn has_much_garbage(&self, is_full: bool) -> bool {
+        let (state, _) = self.handle.view.at(corering_base::ids::CommitTs::MAX);
+        let (snapshots, now) = (self.table_manager.snapshots(), self.table_manager.expiry_horizon());
+        let estimate: Result<GarbageEstimate> = off_core(&*self.executor, move || estimate_garbage(&state, &snapshots, &now)).await;
+        let Ok(GarbageEstimate { bytes, garbage: hidden }) = estimate else { return false };
+        if is_full { hidden > bytes / GARBAGE_DIVISOR_WHEN_FULL } else { hidden > bytes / 2 && hidden >= GARBAGE_BYTES_MIN }
+    }
+
+    /// Waits for obsolete tables to be removed, because the next part needs their space.
+    async fn await_removal(&self) {
+        let until_ns = self.clock.monotonic_ns() + REMOVAL_MAX.as_nanos() as u64;
+        while self.table_manager.has_retired() && self.clock.monotonic_ns() < until_ns {
+            self.executor.sleep(Duration::from_millis(10)).await;
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Incremental compaction, for when the disk cannot hold the whole output: one table at a time,
+//! each freeing the inputs that it replaces.
+//!
+//! Guards: the table set returns the same result for every key at all times. The output so far is
+//! ordered before its input runs. The inputs keep the tables that extend further, so the output
+//! keeps its tombstones to shadow their contents.
+//! Crash leaves: exactly that state, with two runs for the compacted keys; a later compaction
+//! merges them.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Keyspace, Lsn};
+use corering_format::manifest::Manifest;
+use corering_format::placement::routing_key;
+use corering_lsm::compaction::{WriteExtent, CompactionJob, Retention};
+use corering_lsm::gap::gap_runs;
+use corering_lsm::source::Source;
+use corering_lsm::table_set::{Run, TableSet};
+use corering_lsm::{Progress, ProgressCallback};
+use corering_runtime::Executor;
+
+use super::disk_budget::DiskBudget;
+use super::{TableManager, RunRequest, WrittenRun};
+
+/// The state of an unfinished incremental compaction.
+pub(super) struct IncrementalCompaction {
+    /// The remainder of the input runs, newest first.
+    runs: Vec<Run>,
+    /// The output so far, and the gap runs for unreadable keys.
+    output: Run,
+    gaps: Vec<Run>,
+    resume_after: Option<(Keyspace, Vec<u8>)>,
+    bottommost: bool,
+}
+
+impl IncrementalCompaction {
+    pub(super) fn new(CompactionJob { runs, bottommost, .. }: CompactionJob) -> IncrementalCompaction {
+        // Only a single input run cannot hold older versions of the keys dropped from it.
+        let bottommost = bottommost && runs.len() == 1;
+        IncrementalCompaction { runs, output: Run::new(Vec::new()), gaps: Vec::new(), resume_after: None, bottommost }
+    }
+
+    /// The runs as they appear in the table set, which has no empty runs.
+    fn live_runs(&self) -> Vec<Run> {
+        let all = [&self.output].into_iter().chain(&self.gaps).chain(&self.runs);
+        all.filter(|run| !run.tables().is_empty()).cloned().collect()
+    }
+}
+
+impl TableManager {
+    /// Whether an incremental compaction is in progress.
+    pub fn is_compacting_incrementally(&self) -> bool {
+        self.state.borrow().incremental.is_some()
+    }
+
+    /// Whether obsolete tables still take disk space.
+    pub fn has_retired(&self) -> bool {
+        !self.state.borrow().retired.is_empty()
+    }
+
+    pub(super) async fn compact_next_part(&self, executor: &Rc<dyn Executor>, on_progress: &ProgressCallback<'_>) -> Result<Arc<TableSet>> {
+        let compaction = self.state.borrow_mut().incremental.take().expect("an incremental compaction is in progress");
+        let merged = self.write_part(executor, &compaction, on_progress).await;
+        // After a failure, the next attempt starts over from the current tables.
+        let (tables, next) = merged.map_or_else(|error| (Err(error), None), |(tables, next)| (Ok(tables), next));
+        if next.is_none() {
+            self.home.disk_space.finish_compaction(self.shard);
+        }
+        self.state.borrow_mut().incremental = next;
+        tables
+    }
+
+    async fn write_part(
+        &self,
+        executor: &Rc<dyn Executor>,
+        compaction: &IncrementalCompaction,
+        on_progress: &ProgressCallback<'_>,
+    ) -> Result<(Arc<TableSet>, Option<IncrementalCompaction>)> {
+        let serving = self.serving();
+        let snapshots = serving.snapshots.list(self.shard);
+        let sources: Vec<Source> = compaction.runs.iter().cloned().map(Source::Run).collect();
+        let pages = self.live_pages(&snapshots);
+        let keep = |keyspace: Keyspace, key: &[u8]| {
+            serving.ring.owner_of_key(routing_key(keyspace, key)) == self.shard && pages.should_keep(keyspace, key)
+        };
+        let now = self.expiry_horizon();
+        let retention = Retention { snapshots: &snapshots, bottommost: compaction.bottommost, now, filter: Some(&keep) };
+        let progress = Progress::for_compaction(&compaction.runs, on_progress);
+        let request = RunRequest {
+            progress: Some(&progress),
+            extent: WriteExtent::OneTable(compaction.resume_after.clone()),
+            ..self.run_request(&sources, &retention, serving.ring_version)
+        };
+        let WrittenRun { run, gaps, resume_after } = self.write_run(executor, request).await?;
+        let (runs, ended): (Vec<Run>, Vec<Run>) = match &resume_after {
+            Some((keyspace, key)) => compaction.runs.iter().map(|run| run.split_after(*keyspace, key)).unzip(),
+            None => (Vec::new(), compaction.runs.clone()),
+        };
+        let gap_tables = compaction.gaps.iter().chain(&gaps).flat_map(Run::tables).cloned().collect();
+        let (output, gaps) = (compaction.output.with_appended(&run), gap_runs(gap_tables));
+        let next = IncrementalCompaction { runs, output, gaps, resume_after, bottommost: compaction.bottommost };
+        let (old, new) = (compaction.live_runs(), next.live_runs());
+        let change = |manifest: &mut Manifest, tables: &TableSet| {
+            let merged = tables.with_compacted(&old, new);
+            manifest.runs = merged.metas();
+            merged
+        };
+        let tables = self.update_manifest(executor, change).await?;
+        self.state.borrow_mut().retired.extend(ended.into_iter().filter(|run| !run.tables().is_empty()));
+        let has_more = next.resume_after.is_some();
+        Ok((tables, has_more.then_some(next)))
+    }
+
+    /// What has expired by this time has expired for every reader.
+    pub fn expiry_horizon(&self) -> corering_base::now::Now {
+        let serving = self.serving();
+        serving.snapshots.expiry_horizon(serving.clock.now())
+    }
+
+    /// The live snapshots of this shard.
+    pub fn snapshots(&self) -> Vec<CommitTs> {
+        self.serving().snapshots.list(self.shard)
+    }
+
+    /// The disk space that this shard may still use; see [`DiskBudget::available`].
+    pub fn available_space(&self) -> Option<u64> {
+        self.home.disk_space.available(&*self.home.fs, self.shard)
+    }
+
+    /// See [`DiskBudget::reserve_for_flush`].
+    pub fn reserve_for_flush(&self, bytes: u64) {
+        self.home.disk_space.reserve_for_flush(self.shard, bytes);
+    }
+
+    /// See [`DiskBudget::set_refusing_puts`].
+    pub fn set_refusing_puts(&self, refuses: bool) -> bool {
+        DiskBudget::set_refusing_puts(&self.home.disk_space, self.shard, refuses)
+    }
+
+    /// See [`DiskBudget::is_full`].
+    pub fn is_disk_full(&self) -> bool {
+        self.home.disk_space.is_full()
+    }
+
+    /// See [`DiskBudget::on_full`].
+    pub fn on_disk_full(&self, wake: impl Fn() + Send + 'static) {
+        self.home.disk_space.on_full(self.shard, wake);
+    }
+
+    /// Records in the manifest that the tables cover the log before `end`, up to commit `newest`.
+    pub async fn advance_replay_start(&self, executor: &Rc<dyn Executor>, end: Lsn, newest: CommitTs) -> Result<()> {
+        let change = |manifest: &mut Manifest, tables: &TableSet| {
+            manifest.replay_from = manifest.replay_from.max(end);
+            manifest.max_ts = manifest.max_ts.max(newest);
+            tables.clone()
+        };
+        self.update_manifest(executor, change).await.map(drop)
+    }
+}

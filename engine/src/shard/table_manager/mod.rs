@@ -1,0 +1,529 @@
+//! The table manager: owns a shard's live SSTables, its manifest and the files, and runs flushes
+//! and compactions.
+//!
+//! Guards: a table is read only once its bytes, its directory entry and the manifest that lists it
+//! are durable. It is removed only once no manifest lists it. Its inputs are released only after
+//! every block of it has been read back from the disk.
+//! Crash leaves: files that no manifest lists; the next open removes them.
+
+mod garbage;
+mod manifest_io;
+mod incremental;
+mod removal;
+mod reshard;
+pub mod disk_budget;
+mod block_caches;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use corering_base::error::{Error, Result};
+use corering_base::event::Event;
+use corering_base::ids::{CommitTs, Keyspace, Lsn, ShardId};
+use corering_base::layout::ShardPaths;
+use corering_base::now::Now;
+use corering_base::ring::Ring;
+use corering_format::manifest::{Manifest, TableMeta};
+use corering_format::mirror_file::MirrorFile;
+use corering_format::placement::routing_key;
+use corering_lsm::compaction::{WriteExtent, CompactionJob, CompactionLimits, Retention, RunTarget, RunOutput};
+use corering_lsm::file::TableIdentity;
+use corering_lsm::gap::{gap_runs, write_gaps};
+use corering_lsm::lost_keys::{GapRuns, close_gaps};
+use corering_lsm::source::Source;
+use corering_lsm::table_set::{Run, TableSet, open_table};
+use corering_lsm::{Memtable, Progress, ProgressCallback, compaction};
+use corering_runtime::{Clock, Executor, off_core};
+use corering_txn::snapshots::Snapshots;
+use garbage::LivePages;
+use manifest_io::{decode_manifest, drop_future_tables, open_run, open_tables, remove_unlisted_files};
+use incremental::IncrementalCompaction;
+use disk_budget::table_bytes;
+use block_caches::BlockCaches;
+
+use super::recover::{ShardEnv, sync_dir};
+use super::view::ShardView;
+
+/// How often a shard polls for its turn to run an incremental compaction.
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Bytes of a new table read back per request. Larger requests delay durable writes.
+const READ_BACK_BYTES: u64 = 256 << 10;
+
+/// Manages the tables of one shard. Used only on the shard's thread; nothing is borrowed across an
+/// await.
+pub struct TableManager {
+    state: RefCell<ManagerState>,
+    home: ShardEnv,
+    shard: ShardId,
+    paths: ShardPaths,
+    mirror_returned: Event,
+    failed_sync: FailedSync,
+    block_caches: BlockCaches,
+}
+
+struct ManagerState {
+    /// `None` while a manifest update is being saved.
+    mirror: Option<MirrorFile>,
+    manifest: Manifest,
+    tables: Arc<TableSet>,
+    serving: Option<ServingContext>,
+    /// Obsolete runs: no manifest lists them, but readers may still use them, so their files exist.
+    retired: Vec<Run>,
+    /// The incremental compaction in progress, if any.
+    incremental: Option<IncrementalCompaction>,
+}
+
+/// The first failed sync. Flush and compaction share a directory, so a failure reported to one may
+/// also have lost the other's directory entry, and no later sync would report that. It is recorded
+/// where it happens, before anything else can be synced.
+#[derive(Clone, Default)]
+struct FailedSync(Arc<OnceLock<Error>>);
+
+impl FailedSync {
+    fn record<T>(&self, outcome: Result<T>) -> Result<T> {
+        if let Err(error @ Error::Io { op: "sync", .. }) = &outcome {
+            let _ = self.0.set(error.clone());
+        }
+        outcome
+    }
+
+    fn check(&self) -> Result<()> {
+        self.0.get().map_or(Ok(()), |error| Err(error.clone()))
+    }
+}
+
+/// The context that compactions need once the shard is serving.
+#[derive(Clone)]
+struct ServingContext {
+    /// `None` if the memtables are empty during compactions.
+    view: Option<Arc<ShardView>>,
+    snapshots: Arc<Snapshots>,
+    clock: Arc<dyn Clock>,
+    ring: Arc<Ring>,
+    ring_version: u64,
+}
+
+/// What a compaction keeps: visible versions of the keys that the current ring assigns to this
+/// shard.
+struct CompactionRules<'a> {
+    snapshots: &'a [CommitTs],
+    now: Now,
+    ring: &'a Ring,
+    ring_version: u64,
+}
+
+/// Each shard numbers its new tables in its own range. Blocks, index and filter record their table
+/// but not its shard, so only this detects a write misdirected into another shard's table.
+const NUMBERS_PER_SHARD: u64 = 1_000_000_000_000;
+
+impl TableManager {
+    /// Creates the manifest of an empty shard.
+    pub fn create(home: &ShardEnv, shard: ShardId) -> Result<()> {
+        let paths = ShardPaths::of(shard);
+        let manifest = Manifest {
+            db_id: home.db_id,
+            shard,
+            ring_version: home.ring_version,
+            next_file: 1,
+            replay_from: Lsn::ZERO,
+            max_ts: CommitTs::ZERO,
+            runs: Vec::new(),
+            writers: Vec::new(),
+        };
+        MirrorFile::create(&home.fs, &paths.manifest)?.save(&manifest.encode()?)
+    }
+
+    /// Reads the manifest, drops the tables of an interrupted resharding from it, removes unlisted
+    /// files, and opens the listed tables.
+    pub fn load(home: &ShardEnv, shard: ShardId) -> Result<TableManager> {
+        let paths = ShardPaths::of(shard);
+        let shown = home.fs.root().join(&paths.manifest);
+        let (mirror, record) = MirrorFile::load(&home.fs, &paths.manifest)?;
+        let Some(bytes) = record else {
+            return Err(Error::corrupt(
+                shown,
+                0,
+                "the manifest was never written, though the superblock names the shard",
+            ));
+        };
+        let mut manifest = decode_manifest(home, shard, &bytes)?;
+        let mut manifest_mirror = mirror;
+        if drop_future_tables(&mut manifest, home.ring_version) {
+            manifest_mirror.save(&manifest.encode()?)?;
+        }
+        remove_unlisted_files(&home.fs, &paths, &manifest)?;
+        manifest.next_file = manifest.next_file.max(u64::from(shard.0) * NUMBERS_PER_SHARD + 1);
+        let block_caches = BlockCaches::new(home.options.block_cache_bytes(home.shards));
+        let tables = block_caches.adopt(open_tables(home, shard, &manifest)?);
+        let state =
+            ManagerState { mirror: Some(manifest_mirror), manifest, tables, serving: None, retired: Vec::new(), incremental: None };
+        Ok(TableManager {
+            state: RefCell::new(state),
+            home: home.clone(),
+            shard,
+            paths,
+            mirror_returned: Event::default(),
+            failed_sync: FailedSync::default(),
+            block_caches,
+        })
+    }
+
+    pub fn replay_from(&self) -> Lsn {
+        self.state.borrow().manifest.replay_from
+    }
+
+    pub fn max_commit(&self) -> CommitTs {
+        self.state.borrow().manifest.max_ts
+    }
+
+    pub fn next_file(&self) -> u64 {
+        self.state.borrow().manifest.next_file
+    }
+
+    pub fn tables(&self) -> Arc<TableSet> {
+        Arc::clone(&self.state.borrow().tables)
+    }
+
+    /// The number of tables and their total bytes.
+    pub fn size(&self) -> (u64, u64) {
+        let state = self.state.borrow();
+        (state.tables.table_count(), state.tables.bytes())
+    }
+
+    /// Keys in tables, counting a key once for each run that has it.
+    pub fn keys(&self) -> u64 {
+        self.state.borrow().manifest.runs.iter().flatten().map(|table| table.keys).sum()
+    }
+
+    /// Starts serving. `view` gives access to the memtables.
+    pub fn serve(
+        &self,
+        view: Option<Arc<ShardView>>,
+        snapshots: Arc<Snapshots>,
+        clock: Arc<dyn Clock>,
+        ring: Arc<Ring>,
+        ring_version: u64,
+    ) {
+        self.state.borrow_mut().serving = Some(ServingContext { view, snapshots, clock, ring, ring_version });
+    }
+
+    /// Decides which collection pages a compaction that starts now must keep.
+    fn live_pages<'a>(&self, snapshots: &'a [CommitTs]) -> LivePages<'a> {
+        let view = self.state.borrow().serving.as_ref().and_then(|serving| serving.view.clone());
+        LivePages::new(view, &self.tables(), snapshots)
+    }
+
+    fn serving(&self) -> ServingContext {
+        self.state.borrow().serving.clone().expect("compactions and flushes run only while the shard is serving")
+    }
+
+    /// Flushes sealed memtables (newest first) as the newest run, and makes log replay start at
+    /// `end`.
+    pub async fn flush(
+        &self,
+        executor: &Rc<dyn Executor>,
+        memtables: &[Arc<Memtable>],
+        end: Lsn,
+        progress: &Progress<'_>,
+    ) -> Result<Arc<TableSet>> {
+        let serving = self.serving();
+        let snapshots = serving.snapshots.list(self.shard);
+        let retention = Retention {
+            snapshots: &snapshots,
+            now: serving.snapshots.expiry_horizon(serving.clock.now()),
+            // Without older tables, tombstones have nothing to shadow.
+            bottommost: self.state.borrow().tables.is_empty(),
+            filter: None,
+        };
+        self.flush_with(executor, memtables, end, retention, serving.ring_version, Some(progress)).await
+    }
+
+    async fn flush_with(
+        &self,
+        executor: &Rc<dyn Executor>,
+        memtables: &[Arc<Memtable>],
+        end: Lsn,
+        retention: Retention<'_>,
+        ring_version: u64,
+        progress: Option<&Progress<'_>>,
+    ) -> Result<Arc<TableSet>> {
+        let sources: Vec<Source> = memtables.iter().cloned().map(Source::Memtable).collect();
+        let max_ts = memtables.iter().map(|m| m.max_ts()).max().unwrap_or(CommitTs::ZERO);
+        let request = RunRequest { progress, ..self.run_request(&sources, &retention, ring_version) };
+        let WrittenRun { run, .. } = self.write_run(executor, request).await?;
+        self.update_manifest(executor, |manifest, tables| {
+            let tables = tables.with_newest(run);
+            manifest.runs = tables.metas();
+            manifest.replay_from = manifest.replay_from.max(end);
+            manifest.max_ts = manifest.max_ts.max(max_ts);
+            tables
+        })
+        .await
+    }
+
+    /// The compaction backlog: runs added since a compaction became due.
+    pub fn runs_behind(&self) -> usize {
+        compaction::count_runs(&self.state.borrow().tables).saturating_sub(CompactionLimits::default().runs_max + 1)
+    }
+
+    /// Runs one compaction if there are too many runs, or if some tables hold keys that moved to
+    /// another shard.
+    pub async fn compact_once(
+        &self,
+        executor: &Rc<dyn Executor>,
+        limits: CompactionLimits,
+        on_progress: &ProgressCallback<'_>,
+    ) -> Result<Option<Arc<TableSet>>> {
+        let serving = self.serving();
+        let tables = self.tables();
+        let picked = compaction::pick_compaction(&tables, limits).or_else(|| pick_stale_ring_run(&tables, serving.ring_version));
+        let is_in_progress = self.state.borrow().incremental.is_some();
+        let job = match picked {
+            _ if is_in_progress => return self.compact_next_part(executor, on_progress).await.map(Some),
+            None => return Ok(None),
+            Some(job) => job,
+        };
+        if self.is_too_large(&job) {
+            while !self.home.disk_space.try_start_compaction(self.shard) {
+                executor.sleep(TURN_POLL_INTERVAL).await;
+            }
+            self.state.borrow_mut().incremental = Some(IncrementalCompaction::new(job));
+            return self.compact_next_part(executor, on_progress).await.map(Some);
+        }
+        let snapshots = serving.snapshots.list(self.shard);
+        let rules = CompactionRules {
+            snapshots: &snapshots,
+            now: serving.snapshots.expiry_horizon(serving.clock.now()),
+            ring: &serving.ring,
+            ring_version: serving.ring_version,
+        };
+        let progress = Progress::for_compaction(&job.runs, on_progress);
+        self.compact(executor, job, rules, Some(&progress)).await.map(Some)
+    }
+
+    /// Whether the compaction would need more disk space than is available.
+    fn is_too_large(&self, job: &CompactionJob) -> bool {
+        self.available_space().is_some_and(|left| left < job.bytes)
+    }
+
+    /// The input size of the next compaction under these limits; `None` if none is due.
+    pub fn pending_compaction_bytes(&self, limits: CompactionLimits) -> Option<u64> {
+        compaction::pick_compaction(&self.tables(), limits).map(|job| job.bytes)
+    }
+
+    async fn compact(
+        &self,
+        executor: &Rc<dyn Executor>,
+        job: CompactionJob,
+        rules: CompactionRules<'_>,
+        progress: Option<&Progress<'_>>,
+    ) -> Result<Arc<TableSet>> {
+        let CompactionRules { snapshots, now, ring, ring_version } = rules;
+        let old = job.runs;
+        let sources: Vec<Source> = old.iter().cloned().map(Source::Run).collect();
+        let pages = self.live_pages(snapshots);
+        let keep = |keyspace: Keyspace, key: &[u8]| {
+            ring.owner_of_key(routing_key(keyspace, key)) == self.shard && pages.should_keep(keyspace, key)
+        };
+        let retention = Retention { snapshots, bottommost: job.bottommost, now, filter: Some(&keep) };
+        let request = RunRequest { progress, ..self.run_request(&sources, &retention, ring_version) };
+        let WrittenRun { run, gaps, .. } = self.write_run(executor, request).await?;
+        let GapRuns { open: gaps, closed } = if job.bottommost {
+            close_gaps(&**executor, &run, gaps, snapshots.first().copied().unwrap_or(CommitTs::MAX)).await?
+        } else {
+            GapRuns { open: gaps, closed: Vec::new() }
+        };
+        let change = |manifest: &mut Manifest, tables: &TableSet| {
+            let merged = tables.with_compacted(&old, std::iter::once(run).chain(gaps));
+            manifest.runs = merged.metas();
+            merged
+        };
+        let tables = self.update_manifest(executor, change).await?;
+        self.state.borrow_mut().retired.extend(old.into_iter().chain(closed));
+        Ok(tables)
+    }
+
+    fn run_request<'a>(&self, sources: &'a [Source], retention: &'a Retention<'a>, ring_version: u64) -> RunRequest<'a> {
+        let extent = WriteExtent::Full;
+        RunRequest { into: self.shard, sources, retention, first_file: None, ring_version, progress: None, extent }
+    }
+
+    /// Writes a run into a shard's directory, syncs the directory, and reads the run back. A
+    /// manifest may then list it.
+    async fn write_run(&self, executor: &Rc<dyn Executor>, request: RunRequest<'_>) -> Result<WrittenRun> {
+        let RunRequest { into, sources, retention, first_file, ring_version, progress, extent } = request;
+        let dir = ShardPaths::of(into).tables;
+        let mut allocated = 0;
+        let mut next_id = || match first_file {
+            Some(first) => {
+                allocated += 1;
+                first + allocated - 1
+            }
+            None => {
+                let mut state = self.state.borrow_mut();
+                state.manifest.next_file += 1;
+                state.manifest.next_file - 1
+            }
+        };
+        let target = RunTarget {
+            executor: Rc::clone(executor),
+            fs: &*self.home.fs,
+            dir: &dir,
+            db_id: self.home.db_id,
+            shard: into,
+            ring_version,
+            next_file: &mut next_id,
+            table_bytes: table_bytes(&*self.home.fs),
+            compression: self.home.options.compression,
+            progress,
+            extent,
+        };
+        let RunOutput { tables: metas, gaps, resume_after: up_to } = compaction::write_run(sources, target, retention).await?;
+        let mut next_identity = || TableIdentity { db_id: self.home.db_id, shard: into, id: next_id() };
+        let gap_metas = write_gaps(executor, &*self.home.fs, &dir, &mut next_identity, ring_version, &gaps).await?;
+        if !metas.is_empty() || !gap_metas.is_empty() {
+            let (fs, failed) = (Arc::clone(&self.home.fs), self.failed_sync.clone());
+            off_core(&**executor, move || failed.record(sync_dir(&fs, &dir))).await?;
+        }
+        let run = self.read_back(executor, into, &metas, progress).await?;
+        let gaps = gap_runs(open_run(&self.home, into, &gap_metas)?.tables().to_vec());
+        Ok(WrittenRun { run, gaps, resume_after: up_to })
+    }
+
+    /// Reads new tables back from the disk; they were written with direct I/O, past the page cache.
+    /// This detects a lost or misdirected write while the run can still be rewritten. It also warms
+    /// the page cache, so that gets of these keys, served so far from memtables or cached tables,
+    /// do not wait for the disk.
+    async fn read_back(
+        &self,
+        executor: &Rc<dyn Executor>,
+        shard: ShardId,
+        metas: &[TableMeta],
+        progress: Option<&Progress<'_>>,
+    ) -> Result<Run> {
+        let bytes = metas.iter().map(|meta| meta.bytes).sum();
+        let mut tables = Vec::with_capacity(metas.len());
+        for meta in metas {
+            let (home, expected) = (self.home.clone(), meta.clone());
+            let table = off_core(&**executor, move || {
+                open_table(&*home.fs, &ShardPaths::of(shard).tables, home.db_id, shard, &expected)
+            })
+            .await?;
+            let mut checked = 0;
+            for at in (0..meta.bytes).step_by(READ_BACK_BYTES as usize) {
+                let loaded = Arc::clone(&table);
+                off_core(&**executor, move || loaded.load_blocking(at..at + READ_BACK_BYTES)).await?;
+                checked = table.check_blocks(checked, at + READ_BACK_BYTES)?;
+                if let Some(progress) = progress {
+                    progress.add_read_back(READ_BACK_BYTES, bytes);
+                }
+                compaction::yield_or_sleep(&**executor, progress).await;
+            }
+            tables.push(table);
+        }
+        Ok(Run::new(tables))
+    }
+
+    /// Updates the manifest and the table set together, one update at a time: on disk first, then
+    /// in memory. Fails after a failed sync.
+    async fn update_manifest(
+        &self,
+        executor: &Rc<dyn Executor>,
+        change: impl FnOnce(&mut Manifest, &TableSet) -> TableSet,
+    ) -> Result<Arc<TableSet>> {
+        let mut mirror = self.take_mirror().await?;
+        let guard = ManifestUpdateGuard(self);
+        let outcome = match self.prepare_update(change) {
+            Ok((manifest, bytes, tables)) => {
+                let failed = self.failed_sync.clone();
+                let save = move || {
+                    let saved = failed.check().and_then(|()| failed.record(mirror.save(&bytes)));
+                    (mirror, saved)
+                };
+                let saved;
+                (mirror, saved) = off_core(&**executor, save).await;
+                saved.map(|()| (manifest, tables))
+            }
+            Err(error) => Err(error),
+        };
+        std::mem::forget(guard);
+        let mut state = self.state.borrow_mut();
+        state.mirror = Some(mirror);
+        self.mirror_returned.set();
+        let (manifest, tables) = outcome?;
+        // File numbers may have been allocated during the save.
+        let next_file = manifest.next_file.max(state.manifest.next_file);
+        state.manifest = Manifest { next_file, ..manifest };
+        state.tables = Arc::clone(&tables);
+        Ok(tables)
+    }
+
+    /// Waits for exclusive access to the manifest file. Flushes and compactions compete for it.
+    async fn take_mirror(&self) -> Result<MirrorFile> {
+        loop {
+            self.failed_sync.check()?;
+            let mirror = self.state.borrow_mut().mirror.take();
+            match mirror {
+                Some(mirror) => return Ok(mirror),
+                None => self.mirror_returned.wait().await,
+            }
+        }
+    }
+
+    /// Computes the manifest and table set that result from a change.
+    fn prepare_update(
+        &self,
+        change: impl FnOnce(&mut Manifest, &TableSet) -> TableSet,
+    ) -> Result<(Manifest, Vec<u8>, Arc<TableSet>)> {
+        let state = self.state.borrow();
+        let mut manifest = state.manifest.clone();
+        let tables = self.block_caches.adopt(change(&mut manifest, &state.tables));
+        let bytes = manifest.encode()?;
+        Ok((manifest, bytes, tables))
+    }
+}
+
+/// A drop guard for a manifest update that panics or is cancelled. The manifest's state on disk is
+/// then unknown, so waiters get an error.
+struct ManifestUpdateGuard<'a>(&'a TableManager);
+
+impl Drop for ManifestUpdateGuard<'_> {
+    fn drop(&mut self) {
+        let manager = self.0;
+        let path = manager.home.fs.root().join(&manager.paths.manifest);
+        let cause = std::io::Error::other("a manifest update was interrupted");
+        let _ = manager.failed_sync.record::<()>(Err(Error::io("sync", path, cause)));
+        manager.mirror_returned.set();
+    }
+}
+
+/// A run to be written.
+struct RunRequest<'a> {
+    into: ShardId,
+    sources: &'a [Source],
+    retention: &'a Retention<'a>,
+    /// The first file number to use. If `None`, the manifest allocates the numbers.
+    first_file: Option<u64>,
+    ring_version: u64,
+    progress: Option<&'a Progress<'a>>,
+    extent: WriteExtent,
+}
+
+/// The result of a `RunRequest`.
+struct WrittenRun {
+    run: Run,
+    /// Gap runs for unreadable keys. They go directly after the run.
+    gaps: Vec<Run>,
+    /// See [`RunOutput::resume_after`].
+    resume_after: Option<(Keyspace, Vec<u8>)>,
+}
+
+/// Picks a run that may hold keys that moved to another shard, to rewrite it without them.
+fn pick_stale_ring_run(tables: &TableSet, ring_version: u64) -> Option<CompactionJob> {
+    let runs = tables.runs();
+    let has_stale_ring = |run: &Run| run.tables().iter().any(|table| table.meta().ring_version != ring_version);
+    let at = runs.iter().rposition(has_stale_ring)?;
+    Some(CompactionJob { runs: vec![runs[at].clone()], bottommost: at + 1 == runs.len(), bytes: runs[at].bytes() })
+}

@@ -1,0 +1,97 @@
+//! Catch-up for a watch on a Raft replica: reads the changes from the Raft log, which also has the
+//! proposals of earlier leaders.
+//!
+//! Guards: the same as `backlog.rs`. Proposals are in commit order, and no commit spans two of
+//! them.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_format::proposal::{ProposalRef, ProposalAssembler, proposal_end};
+use corering_format::damage::Damage;
+use corering_runtime::Executor;
+
+use super::feed::change_from_op;
+use super::queue::WatchQueue;
+use super::{Change, WatchEvent};
+use crate::shard::proposals::LeaderGroup;
+
+/// Binary search stops at this many entries, which are read sequentially.
+const LINEAR_READ_MAX: u64 = 64;
+
+/// Queues the committed changes after `from`, up to `upto`. Returns `false` if the watcher is gone.
+pub async fn read_from_raft_log(
+    group: &dyn LeaderGroup,
+    executor: &Rc<dyn Executor>,
+    queue: &WatchQueue,
+    from: CommitTs,
+    upto: CommitTs,
+) -> Result<bool> {
+    let compacted = || Error::Compacted { oldest: upto };
+    let damaged = |damage: Damage| Error::invalid(format!("cannot reread a Raft proposal: {}", damage.what));
+    let (mut after, mut is_complete) = find_start(group, executor, from).await;
+    let (end, mut joiner) = (group.retained().end, ProposalAssembler::default());
+    while after < end {
+        let entries;
+        (entries, after) = group.read(executor, after).await.ok_or_else(compacted)?;
+        for entry in entries {
+            let Some(proposal) = joiner.add(&entry).map_err(damaged)? else { continue };
+            let proposal = ProposalRef::decode(&proposal).map_err(damaged)?;
+            let (begins_after, commits) = changes_in(&proposal, queue).map_err(damaged)?;
+            if !std::mem::replace(&mut is_complete, true) && from < begins_after {
+                return Err(Error::Compacted { oldest: begins_after.min(upto) });
+            }
+            for (at, changes) in commits.into_iter().filter(|(at, _)| from < *at && *at <= upto) {
+                if changes.iter().any(|change| change.is_in_pieces()) {
+                    // The log has only the changed piece, and full values are not retained for
+                    // watches.
+                    return Err(compacted());
+                }
+                if !queue.wait_for_capacity().await || !queue.push(WatchEvent { at, changes }) {
+                    return Ok(false);
+                }
+                queue.advance_catch_up(at);
+                queue.signal();
+            }
+        }
+        executor.yield_now().await;
+    }
+    if is_complete { Ok(true) } else { Err(compacted()) }
+}
+
+/// Returns the index after which to start reading, and whether all commits after `from` are known
+/// to come later.
+async fn find_start(group: &dyn LeaderGroup, executor: &Rc<dyn Executor>, from: CommitTs) -> (u64, bool) {
+    let (mut range, mut is_complete) = (group.retained(), false);
+    while range.end.saturating_sub(range.start) > LINEAR_READ_MAX {
+        let middle = range.start.midpoint(range.end);
+        let read = group.read(executor, middle).await;
+        match read.map(|(entries, _)| entries.iter().find_map(|entry| proposal_end(entry))) {
+            Some(Some(through)) if through <= from => (range.start, is_complete) = (middle, true),
+            Some(_) => range.end = middle,
+            None => (range.start, is_complete) = (middle, false),
+        }
+    }
+    (range.start, is_complete)
+}
+
+type Commits = BTreeMap<CommitTs, Vec<Arc<Change>>>;
+
+/// Returns an upper bound on the commits of earlier proposals, and this proposal's changes to the
+/// watched keys.
+fn changes_in(proposal: &ProposalRef<'_>, queue: &WatchQueue) -> std::result::Result<(CommitTs, Commits), Damage> {
+    let (mut begins_after, mut commits) = (proposal.head.through, Commits::new());
+    proposal.for_each(|record| {
+        begins_after = begins_after.min(CommitTs(record.commit_ts.0.saturating_sub(1)));
+        let walked = record.for_each(|op| {
+            if op.keyspace == queue.keyspace && queue.keys.matches(op.key) {
+                commits.entry(record.commit_ts).or_default().push(Arc::new(change_from_op(op)));
+            }
+        });
+        walked.map_err(|bad| Damage::new(0, bad.to_string()))
+    })?;
+    Ok((begins_after, commits))
+}
