@@ -1,7 +1,7 @@
-//! One process for one group of one system: measures, and prints a line of JSON for each result.
+//! The child process that measures one group of one system and prints a JSON line for each result.
 //!
-//! Guards: a failure of one workload is told and the next one goes on; what was measured before a hang is not lost, because lines are
-//! written as they come.
+//! Guards: a failed workload is reported and the next one runs. Lines are flushed at once, so a
+//! hang does not lose earlier results.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -14,12 +14,12 @@ use crate::store::{Outcome, System};
 use crate::work::{Group, Size, limits, recovery, store, transactions};
 use crate::{python, server};
 
-/// Whether other programs want the processors.
+/// Whether other programs compete for the processors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Condition {
     Free,
     Busy,
-    /// Busy as well, but what is measured goes first.
+    /// Busy, with the measured system at real-time priority.
     RealTime,
 }
 
@@ -39,15 +39,15 @@ impl Condition {
     }
 }
 
-/// What is to be measured.
+/// The workloads and the system that a child process measures.
 pub struct Order {
     pub group: Group,
     pub system: String,
     pub size: Size,
     pub dir: PathBuf,
-    /// Names of workloads; all of the group if there are none.
+    /// Workload names. Empty means the whole group.
     pub only: Vec<String>,
-    /// The priority that they need is given when the process starts.
+    /// The parent starts the process at the priority that these need.
     pub conditions: Vec<Condition>,
 }
 
@@ -62,7 +62,8 @@ impl Reporter {
         self.only.is_empty() || self.only.iter().any(|name| name == workload)
     }
 
-    /// Measure a workload under each condition, if it is wanted. `None`: the system cannot do it.
+    /// Measures a workload under each condition, if it is selected. `measure` returns `None` if the
+    /// system does not support it.
     pub fn measure(&mut self, workload: &str, mut measure: impl FnMut() -> Outcome<Option<Measured>>) {
         if !self.wants(workload) {
             return;
@@ -87,7 +88,7 @@ impl Reporter {
     }
 }
 
-/// Say what comes next, and wait to be told to begin. Whoever does not tell is not waited for.
+/// Announces the next workload and waits for a line on stdin. Returns at once if stdin is closed.
 fn await_turn(workload: &str, condition: Condition) {
     print(&json!({ "next": workload, "condition": condition.name() }));
     let _ = std::io::stdin().read_line(&mut String::new());
@@ -95,7 +96,7 @@ fn await_turn(workload: &str, condition: Condition) {
 
 fn print(line: &Value) {
     let mut out = std::io::stdout().lock();
-    // The parent may have given up; then nobody needs it.
+    // Errors are ignored: the parent may have stopped reading.
     let _ = writeln!(out, "{line}");
     let _ = out.flush();
 }

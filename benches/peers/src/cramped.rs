@@ -1,13 +1,14 @@
-//! Little memory: a control group of its own for this process, with a limit on what it takes and on what the kernel keeps of its files.
+//! Limits this process's memory, page cache included, by moving it into a new cgroup.
 //!
-//! Guards: what was taken before is not counted, and the process is where it was afterwards.
+//! Guards: memory allocated earlier is not counted, and the process returns to its original cgroup
+//! afterwards.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::store::Outcome;
 
-/// While this lives, memory is short.
+/// The memory limit applies until this guard is dropped.
 pub struct Cramped {
     before: PathBuf,
     group: PathBuf,
@@ -16,14 +17,15 @@ pub struct Cramped {
 impl Cramped {
     pub fn to(bytes: u64) -> Outcome<Cramped> {
         let told = fs::read_to_string("/proc/self/cgroup").map_err(|error| format!("/proc/self/cgroup: {error}"))?;
-        // "5:memory:/where" with a hierarchy for each controller, "0::/where" with one for all.
+        // "5:memory:/path" with cgroup v1, "0::/path" with cgroup v2.
         let (root, limit, place) = told
             .lines()
             .find_map(|line| Some(("/sys/fs/cgroup/memory", "memory.limit_in_bytes", line.split_once(":memory:")?.1)))
             .or_else(|| told.lines().find_map(|line| Some(("/sys/fs/cgroup", "memory.max", line.strip_prefix("0::")?))))
-            .ok_or("no control groups here")?;
+            .ok_or("no memory cgroup found in /proc/self/cgroup")?;
         let before = Path::new(root).join(place.trim_start_matches('/'));
-        // Below its own group, whose limit goes on to hold. With one hierarchy for all, a group with processes has none below it.
+        // In v1, nest under the current cgroup so that its limit still applies. In v2, a cgroup
+        // that has processes cannot have such children.
         let above = if limit == "memory.max" { Path::new(root) } else { &before };
         let cramped = Cramped { group: above.join(format!("corering-peers-{}", std::process::id())), before };
         fs::create_dir(&cramped.group).map_err(|error| format!("{}: {error}", cramped.group.display()))?;
@@ -37,7 +39,7 @@ impl Drop for Cramped {
     fn drop(&mut self) {
         let left = enter(&self.before).and_then(|()| fs::remove_dir(&self.group).map_err(|error| error.to_string()));
         if let Err(error) = left {
-            eprintln!("peers: memory stays short: {error}");
+            eprintln!("peers: cannot remove the memory limit: {error}");
         }
     }
 }

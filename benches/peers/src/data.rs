@@ -1,4 +1,4 @@
-//! Keys and values, the same for every system, and which key comes next.
+//! Generates keys, values and key distributions, identical for every system.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ pub type Key = [u8; 16];
 /// Odd, so that multiplying by it visits every number once (Knuth's multiplicative hashing, TAOCP 3, 6.4).
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The `i`-th key; neighbours in number are far apart in key order.
+/// The `i`-th key. Consecutive indexes are far apart in key order.
 pub fn key(i: u64) -> Key {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&i.wrapping_mul(SCATTER).to_be_bytes());
@@ -20,7 +20,8 @@ pub fn key(i: u64) -> Key {
     key
 }
 
-/// The `i`-th key of a batch: one of `tags` tags in braces, which keep the batch on one shard of ours, and a number.
+/// The `i`-th key of a batch: a hash tag in braces, which keeps the batch on one Corering shard,
+/// followed by a number.
 pub fn tagged_key(tag: u64, i: u64) -> Key {
     let mut key = *b"{000000}\0\0\0\0\0\0\0\0";
     let mut rest = tag;
@@ -32,14 +33,14 @@ pub fn tagged_key(tag: u64, i: u64) -> Key {
     key
 }
 
-/// The keys below `count`, in key order.
+/// The first `count` keys, in key order.
 pub fn sorted_keys(count: u64) -> Vec<Key> {
     let mut keys: Vec<Key> = (0..count).map(key).collect();
     keys.sort_unstable_by_key(|key| u128::from_be_bytes(*key));
     keys
 }
 
-/// What values consist of.
+/// The kind of data in values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Content {
     /// Generated JSON records, which compress.
@@ -113,7 +114,7 @@ pub fn letters(len: usize) -> Vec<u8> {
     bytes.iter().map(|byte| b'a' + byte % 26).collect()
 }
 
-/// A number that no other call gives, for names and pauses.
+/// A new random number at each call, for unique names and backoff.
 pub fn random() -> u64 {
     use std::hash::{BuildHasher as _, Hasher as _};
     std::hash::RandomState::new().build_hasher().finish()
@@ -122,14 +123,14 @@ pub fn random() -> u64 {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Choice {
     Uniform,
-    /// With the exponent 0.99 of YCSB; popular keys are spread over all of them.
+    /// Uses YCSB's exponent of 0.99. Hot keys are scattered over the key space.
     Zipf,
 }
 
-/// Draws of a Zipf distribution are slow; so many are made before, and used in turn.
+/// Zipf sampling is slow, so this many samples are precomputed and cycled through.
 const DRAWS: usize = 1 << 20;
 
-/// Numbers below a bound, for one thread.
+/// Generates random indexes below a bound, for one thread.
 pub struct Numbers {
     state: u64,
     bound: u64,
@@ -159,7 +160,7 @@ impl Numbers {
         }
     }
 
-    /// Lehmer's generator with the constants of PCG.
+    /// A linear congruential generator with the constants of PCG.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.state = self.state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         ((self.state >> 32) * bound) >> 32

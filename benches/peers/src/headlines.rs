@@ -1,4 +1,5 @@
-//! The tables of docs/performance.md: some workloads, made anew with each measurement. What stands around them is written by hand.
+//! Generates the tables of docs/performance.md from selected workloads. The text around them is not
+//! generated.
 
 use std::fmt::Write as _;
 
@@ -7,14 +8,15 @@ use crate::results::{OUTDATED, Results, Series};
 use crate::store::Outcome;
 use crate::text::{rate, ratio, time};
 
-/// A table and its caption stand between this mark, with the table's number, and [`END`].
+/// A table and its caption go between this marker, followed by the table's number, and
+/// [`END_MARKER`].
 const MARK: &str = "<!-- made by `make bench`, table ";
 const END: &str = "<!-- end of the table -->";
 
-/// Where this system was measured, it gets a row under that of the defaults.
+/// If this system was measured, it gets a row under the row for default settings.
 const TUNED: (&str, &str) = ("corering-tuned", "↳ tuned: Corering's memtables hold all keys");
 
-/// Workloads and what they are called there.
+/// Workloads and their row labels.
 const TABLES: [&[(&str, &str)]; 2] = [
     &[
         ("put_durable_1", "durable puts, 1 thread"),
@@ -56,7 +58,7 @@ pub fn embedded() -> impl Iterator<Item = &'static str> {
 fn table(all: &[Results], rows: &[(&str, &str)]) -> String {
     let mut table = "| workload | per second | p50 | p99.9 | best peer | ratio | ratio by round |\n".to_owned();
     table.push_str("|---|---|---|---|---|---|---|\n");
-    // Each run that the figures come from, with its rows.
+    // Each run that the figures come from, with the labels of its rows.
     let mut runs: Vec<(String, Vec<&str>)> = Vec::new();
     let mut has_outdated = false;
     for (name, label) in rows {
@@ -120,7 +122,7 @@ fn describe_run(results: &Results, rounds: usize) -> String {
     )
 }
 
-/// The page with its tables as the results are now.
+/// Returns the page with its tables regenerated from the results.
 pub fn renewed(page: &str, all: &[Results]) -> Outcome<String> {
     let mut page = page.to_owned();
     for (number, rows) in TABLES.iter().enumerate() {

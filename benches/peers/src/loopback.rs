@@ -1,7 +1,8 @@
-//! A server that does nothing but answer: what is left of a rate then is the load generator's and the kernel's.
+//! A server that only sends canned replies. Its rate is the limit set by the load generator and the
+//! kernel.
 //!
-//! Does not: keep anything, or tell requests apart. redis-benchmark sends the same request again and again on a connection, in the same length;
-//! the first says what is answered.
+//! Does not: store data or distinguish requests. redis-benchmark repeats one request of constant
+//! length on each connection, so the first request determines the reply.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,12 +13,12 @@ use rustix::io::retry_on_intr;
 
 use crate::store::Outcome;
 
-/// Larger than what 16 requests of the longest kind have.
+/// Larger than 16 of the longest requests.
 const RECEIVED: usize = 64 << 10;
 
 struct Connection {
     stream: TcpStream,
-    /// What came of a request that is not whole.
+    /// The bytes of an incomplete request.
     begun: Vec<u8>,
     request: Option<Request>,
 }
@@ -29,9 +30,9 @@ struct Request {
 }
 
 impl Request {
-    /// The request at the front, if all of it is there.
+    /// Parses the first request, if it is complete.
     fn first_of(bytes: &[u8]) -> Option<Request> {
-        // The number behind a mark, and where its line ends.
+        // Parses the number after a type marker, and returns it with the offset of the next line.
         let number = |at: usize, mark: u8| {
             let line = bytes.get(at..)?.split(|byte| *byte == b'\n').next()?;
             let digits = line.strip_prefix(&[mark])?.strip_suffix(b"\r")?;
@@ -63,7 +64,7 @@ fn reply_to(command: &[u8]) -> &'static [u8] {
 }
 
 impl Connection {
-    /// Answers what came. False: nobody is there any more.
+    /// Replies to the requests received. Returns false if the client has disconnected.
     fn serve(&mut self, received: &mut [u8], replies: &mut Vec<u8>) -> std::io::Result<bool> {
         let came = match self.stream.read(received) {
             Ok(0) => return Ok(false),
@@ -80,12 +81,12 @@ impl Connection {
         self.begun.drain(..whole * len);
         replies.clear();
         (0..whole).for_each(|_| replies.extend_from_slice(reply));
-        // It fits into the socket's buffer: the client sends no more before it has this.
+        // The replies fit in the socket buffer: the client sends no more until it has read them.
         self.stream.write_all(replies).map(|()| true)
     }
 }
 
-/// Serves until it is ended.
+/// Serves until the process is killed.
 pub fn serve(port: u16) -> Outcome<()> {
     let fault = |error: std::io::Error| error.to_string();
     let listener = TcpListener::bind(("127.0.0.1", port)).map_err(fault)?;
@@ -99,7 +100,7 @@ pub fn serve(port: u16) -> Outcome<()> {
     let mut events = Vec::with_capacity(64);
     loop {
         events.clear();
-        // Whoever was stopped between its turns is interrupted here.
+        // The wait fails with EINTR after the process was stopped between its turns.
         let waited = retry_on_intr(|| epoll::wait(&epoll, spare_capacity(&mut events), None));
         waited.map_err(|error| error.to_string())?;
         for event in &events {
@@ -136,14 +137,14 @@ mod tests {
     #[test]
     fn each_request_is_answered() {
         let port = crate::server::free_port().unwrap();
-        // It ends with the process.
+        // The thread ends with the process.
         std::thread::spawn(move || serve(port));
         let connect = || TcpStream::connect(("127.0.0.1", port));
         let mut client = (0..500).find_map(|_| {
             std::thread::sleep(std::time::Duration::from_millis(10));
             connect().ok()
         });
-        let client = client.as_mut().expect("it listens soon");
+        let client = client.as_mut().expect("the server starts listening");
         let requests = b"*2\r\n$4\r\nINCR\r\n$1\r\nk\r\n".repeat(3);
         for part in requests.chunks(7) {
             client.write_all(part).unwrap();

@@ -1,4 +1,4 @@
-//! Where and with what was measured.
+//! Describes the machine and the software versions of a run.
 
 use std::path::Path;
 use std::process::Command;
@@ -45,7 +45,7 @@ fn commit() -> String {
     format!("{}{}", git(&["rev-parse", "--short=12", "HEAD"]), if changed.is_empty() { "" } else { "+changes" })
 }
 
-/// Of the peers: Debian's packages, and crates as Cargo.lock has them.
+/// Versions of the peers: Debian packages, and crates from Cargo.lock.
 fn versions() -> Value {
     let package = |name: &str| said("dpkg-query", &["-W", "-f", "${Version}", name]);
     let lock = read(concat!(env!("CARGO_MANIFEST_DIR"), "/../../Cargo.lock"));

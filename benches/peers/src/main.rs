@@ -1,4 +1,5 @@
-//! `peers`: Corering, its peers and the machine's limits, side by side. `make bench` runs it; benches/results/REPORT.md is what it found.
+//! `peers` benchmarks Corering against other engines and the machine's limits. `make bench` runs
+//! it, and the results are in benches/results/REPORT.md.
 
 #![deny(unsafe_code)]
 
@@ -41,37 +42,37 @@ fn command() -> Command {
     let word = |name: &'static str| Arg::new(name).required(true);
     let hidden = |name: &'static str| Command::new(name).hide(true);
     Command::new("peers")
-        .about("Measures Corering, its peers and the machine's limits side by side")
+        .about("Benchmark Corering against other engines and the machine's limits")
         .subcommand_required(true)
         .subcommand(
             Command::new("run")
-                .about("Measure, print the table, write the results and the pages")
-                .arg(Arg::new("names").value_name("WORKLOAD|GROUP").num_args(0..).help("Only these; `embedded` is the first table of docs/performance.md [default: all of the size]"))
+                .about("Run the benchmarks, print a summary, and write the results and pages")
+                .arg(Arg::new("names").value_name("WORKLOAD|GROUP").num_args(0..).help("Workloads or groups to run; `embedded` is the first table of docs/performance.md [default: all for the size]"))
                 .arg(Arg::new("size").long("size").default_value("quick").value_parser(["tiny", "quick", "full"]).help(
-                    "quick takes some minutes, full more than an hour; tiny shows that it works",
+                    "quick takes a few minutes, full more than an hour; tiny is a smoke test",
                 ))
-                .arg(Arg::new("resume").long("resume").action(ArgAction::SetTrue).help("Leave out what has results of this commit and size"))
+                .arg(Arg::new("resume").long("resume").action(ArgAction::SetTrue).help("Skip workloads that already have results for this commit and size"))
                 .arg(Arg::new("free-only").long("free-only").action(ArgAction::SetTrue).help("Skip the measurements on busy processors"))
-                .arg(Arg::new("rounds").long("rounds").value_parser(value_parser!(u32).range(1..=100)).help("Turns of each system"))
-                .arg(Arg::new("results").long("results").value_parser(value_parser!(PathBuf)).help("Where results go [default: benches/results]"))
-                .arg(Arg::new("page").long("page").value_parser(value_parser!(PathBuf)).help("The page [default: benches/results/REPORT.md]"))
+                .arg(Arg::new("rounds").long("rounds").value_parser(value_parser!(u32).range(1..=100)).help("Number of rounds for each system"))
+                .arg(Arg::new("results").long("results").value_parser(value_parser!(PathBuf)).help("Directory for results [default: benches/results]"))
+                .arg(Arg::new("page").long("page").value_parser(value_parser!(PathBuf)).help("Path of the report [default: benches/results/REPORT.md]"))
                 .arg(Arg::new("data").long("data").value_parser(value_parser!(PathBuf)).help(
-                    "Where databases lie while they are measured; on a real disk [default: CORERING_BENCH_DIR, or beside the build]",
+                    "Directory for the databases, on a real disk [default: CORERING_BENCH_DIR, or beside the build]",
                 )),
         )
         .subcommand(
             Command::new("page")
-                .about("Make the page again from results that are there")
+                .about("Regenerate the report from existing results")
                 .arg(Arg::new("results").long("results").value_parser(value_parser!(PathBuf)))
                 .arg(Arg::new("page").long("page").value_parser(value_parser!(PathBuf))),
         )
         .subcommand(
             Command::new("plot")
                 .about("Draw an SVG chart of each workload's results")
-                .arg(path("dir").help("Where the charts go"))
+                .arg(path("dir").help("Directory for the charts"))
                 .arg(Arg::new("results").long("results").value_parser(value_parser!(PathBuf))),
         )
-        .subcommand(Command::new("list").about("The workloads"))
+        .subcommand(Command::new("list").about("List the groups and workloads"))
         .subcommand(
             hidden("child")
                 .args([word("group"), word("system"), word("size"), path("dir")])
@@ -81,7 +82,7 @@ fn command() -> Command {
         .subcommand(hidden("spin").arg(word("parent")))
         .subcommand(hidden("loopback").args([
             Arg::new("port").long("port").required(true).value_parser(value_parser!(u16)),
-            Arg::new("dir").long("dir").help("Not used; servers are given one"),
+            Arg::new("dir").long("dir").help("Ignored; accepted because every server is given one"),
         ]))
         .subcommand(hidden("write-and-die").args([
             word("system"),
@@ -100,14 +101,14 @@ fn main() {
         Some(("list", _)) => list(),
         Some(("child", matches)) => one_child(matches),
         Some(("spin", matches)) => {
-            text(matches, "parent").parse().map(spin::spin).map_err(|_| "no process id".to_owned())
+            text(matches, "parent").parse().map(spin::spin).map_err(|_| "invalid parent process id".to_owned())
         }
         Some(("loopback", matches)) => loopback::serve(*matches.get_one("port").expect("it is required")),
         Some(("write-and-die", matches)) => System::parse(text(matches, "system")).and_then(|system| {
             let value_len = *matches.get_one("value-len").expect("it is required");
             work::recovery::write_and_die(system, size(matches)?, value_len, dir(matches))
         }),
-        _ => Err("no such command".to_owned()),
+        _ => Err("unknown command".to_owned()),
     };
     if let Err(why) = done {
         eprintln!("peers: {why}");
@@ -124,7 +125,7 @@ fn dir(matches: &ArgMatches) -> &Path {
 }
 
 fn size(matches: &ArgMatches) -> Outcome<Size> {
-    Size::parse(text(matches, "size")).ok_or_else(|| "there is no such size".to_owned())
+    Size::parse(text(matches, "size")).ok_or_else(|| "unknown size".to_owned())
 }
 
 fn results_dir(matches: &ArgMatches) -> PathBuf {
@@ -135,7 +136,8 @@ fn page_path(matches: &ArgMatches) -> PathBuf {
     matches.get_one("page").cloned().unwrap_or_else(|| Path::new(HERE).join(REPORT))
 }
 
-/// Beside the build, which lies on a disk: target/release/peers gives target/bench-data.
+/// The default is beside the build, which is on a disk: target/release/peers gives
+/// target/bench-data.
 fn data_dir(matches: &ArgMatches) -> Outcome<PathBuf> {
     let given = matches.get_one("data").cloned().or_else(|| std::env::var_os("CORERING_BENCH_DIR").map(PathBuf::from));
     let beside = || -> Outcome<PathBuf> {
@@ -143,7 +145,8 @@ fn data_dir(matches: &ArgMatches) -> Outcome<PathBuf> {
         Ok(program.ancestors().nth(2).unwrap_or(Path::new(".")).join("bench-data"))
     };
     let parent: PathBuf = given.map_or_else(beside, Ok)?;
-    // Its own, so that two runs at once spoil only each other's figures.
+    // One directory per process, so that concurrent runs disturb only each other's figures, not
+    // their files.
     Ok(parent.join(format!("peers-{}", std::process::id())))
 }
 
@@ -154,7 +157,7 @@ fn measure(matches: &ArgMatches) -> Outcome<()> {
     }
     for name in &names {
         if work::find(name).is_none() && !Group::ALL.iter().any(|group| group.name() == name) {
-            return Err(format!("there is no workload or group {name}; peers list tells them"));
+            return Err(format!("unknown workload or group {name}; run `peers list` to see the names"));
         }
     }
     let plan = run::Plan {
@@ -180,14 +183,14 @@ fn write_page(results: &Path, page: &Path) -> Outcome<()> {
     let write =
         |page: &Path, text: String| std::fs::write(page, text).map_err(|error| format!("{}: {error}", page.display()));
     write(page, page::page(&all, &remarks))?;
-    // Only with the project's own results.
+    // Only the project's own report also updates docs/performance.md.
     if page == Path::new(HERE).join(REPORT) {
         let headlines = Path::new(HERE).join(HEADLINES);
         let old = std::fs::read_to_string(&headlines).map_err(|error| format!("{}: {error}", headlines.display()))?;
         write(&headlines, headlines::renewed(&old, &all)?)?;
     }
     for name in page::missing(&all) {
-        eprintln!("peers: no results of {name}");
+        eprintln!("peers: no results for {name}");
     }
     Ok(())
 }
@@ -208,14 +211,14 @@ fn list() -> Outcome<()> {
             let _ = writeln!(text, "  {:<22} {}", workload.name, workload.what);
         }
     }
-    // Whoever reads it may have enough of it.
+    // The reader may close the pipe early.
     let _ = std::io::stdout().write_all(text.as_bytes());
     Ok(())
 }
 
 fn one_child(matches: &ArgMatches) -> Outcome<()> {
     let name = text(matches, "group");
-    let group = Group::ALL.into_iter().find(|group| group.name() == name).ok_or("there is no such group")?;
+    let group = Group::ALL.into_iter().find(|group| group.name() == name).ok_or("unknown group")?;
     let conditions = matches.get_many::<String>("condition").into_iter().flatten();
     let conditions: Option<Vec<_>> = conditions.map(|name| child::Condition::parse(name)).collect();
     child::run(child::Order {
@@ -224,7 +227,7 @@ fn one_child(matches: &ArgMatches) -> Outcome<()> {
         size: size(matches)?,
         dir: dir(matches).to_path_buf(),
         only: matches.get_many("only").into_iter().flatten().cloned().collect(),
-        conditions: conditions.ok_or("there is no such condition")?,
+        conditions: conditions.ok_or("unknown condition")?,
     })
 }
 
@@ -239,15 +242,15 @@ mod tests {
 
     #[test]
     fn the_page_is_what_the_results_and_remarks_make() {
-        let all = Results::read_all(&Path::new(HERE).join("../results")).expect("results that can be read");
-        let remarks = page::Remarks::read(&Path::new(HERE).join("remarks.toml")).expect("remarks that can be read");
-        let read = |page| std::fs::read_to_string(Path::new(HERE).join(page)).expect("the page is there");
-        assert!(read(REPORT) == page::page(&all, &remarks), "make it again: cargo run -p corering-peers -- page");
+        let all = Results::read_all(&Path::new(HERE).join("../results")).expect("the results are readable");
+        let remarks = page::Remarks::read(&Path::new(HERE).join("remarks.toml")).expect("the remarks are readable");
+        let read = |page| std::fs::read_to_string(Path::new(HERE).join(page)).expect("the page exists");
+        assert!(read(REPORT) == page::page(&all, &remarks), "REPORT.md is out of date; run: cargo run -p corering-peers -- page");
         let headlines = read(HEADLINES);
-        let renewed = headlines::renewed(&headlines, &all).expect("the page has its marks");
+        let renewed = headlines::renewed(&headlines, &all).expect("the page has its table markers");
         assert!(
             renewed == headlines,
-            "docs/performance.md is not what the results say: cargo run -p corering-peers -- page"
+            "docs/performance.md is out of date; run: cargo run -p corering-peers -- page"
         );
     }
 }

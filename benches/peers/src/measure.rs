@@ -1,8 +1,9 @@
-//! Runs steps in threads for a time and counts them.
+//! Runs a workload's steps in threads for a fixed time and measures throughput and latency.
 //!
-//! Guards: nothing is counted before everybody is warm or after the time is over; a rate is what all threads did between the begin of
-//! counting and the end of the last step that counts, so that threads which starve are no faster for it; latencies are those of every
-//! single step.
+//! Guards: nothing is counted during the warm-up or after the measurement phase. The rate is the
+//! operations of all threads, divided by the time from the start of that phase to the end of the
+//! last counted step, so starved threads do not inflate it. The latency of every counted step is
+//! recorded.
 
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -24,13 +25,13 @@ pub struct Times {
     pub count: Duration,
 }
 
-/// What one run of one workload took.
+/// The result of one run of one workload.
 pub struct Measured {
     pub per_second: f64,
     pub operations: u64,
-    /// Of each step, in nanoseconds.
+    /// Latency of each step, in nanoseconds.
     pub latencies: Histogram<u64>,
-    /// Processor time of this process for each operation; `None` where it does not do the work.
+    /// CPU time per operation. `None` if it is unknown because another process does the work.
     pub cpu_us: Option<f64>,
 }
 
@@ -56,7 +57,7 @@ pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 100_000_000_000, 3).expect("the bounds are in order")
 }
 
-/// One thread's work: each step does some operations, and says how many.
+/// One thread's work. Each step performs some operations and returns their number.
 pub trait Worker {
     fn step(&mut self) -> Outcome<u64>;
 }
@@ -70,12 +71,13 @@ impl<F: FnMut() -> Outcome<u64>> Worker for F {
 /// What one thread counted.
 struct Counted {
     operations: u64,
-    /// The end of the last step that counts.
+    /// When the last counted step ended.
     ended: Instant,
     latencies: Histogram<u64>,
 }
 
-/// Let `threads` workers step for as long as `times` says. `start` is called in each thread.
+/// Runs `threads` workers for the durations in `times`. Each thread calls `start` to create its
+/// worker.
 pub fn run<W: Worker>(threads: u64, times: Times, start: impl Fn(u64) -> Outcome<W> + Sync) -> Outcome<Measured> {
     let phase = AtomicU8::new(WARM);
     let ready = Barrier::new(threads as usize + 1);
@@ -99,7 +101,7 @@ pub fn run<W: Worker>(threads: u64, times: Times, start: impl Fn(u64) -> Outcome
     })
 }
 
-/// So many steps, without a warm-up, that do so many operations together.
+/// Times `steps` steps that perform `operations` operations in total, without a warm-up.
 pub fn timed(steps: u64, operations: u64, mut step: impl FnMut() -> Outcome<()>) -> Outcome<Measured> {
     let (cpu, began, mut latencies) = (cpu_time(), Instant::now(), histogram());
     for _ in 0..steps {
@@ -112,7 +114,7 @@ pub fn timed(steps: u64, operations: u64, mut step: impl FnMut() -> Outcome<()>)
     Ok(Measured { per_second, operations, latencies, cpu_us })
 }
 
-/// Pass through the phases; the begin of the one that counts, and its processor time.
+/// Advances through the phases. Returns the start and the CPU time of the measurement phase.
 fn watch(phase: &AtomicU8, times: Times) -> (Instant, Duration) {
     std::thread::sleep(times.warm);
     let (began, before) = (Instant::now(), cpu_time());
@@ -127,7 +129,7 @@ fn steps(mut worker: impl Worker, phase: &AtomicU8) -> Outcome<Counted> {
     let mut counted = Counted { operations: 0, ended: began, latencies: histogram() };
     loop {
         let seen = phase.load(Ordering::Relaxed);
-        // A single step may be longer than the time: it counts all the same.
+        // A single step may outlast the measurement phase. It still counts.
         if seen == OVER && counted.operations > 0 {
             return Ok(counted);
         }
@@ -151,14 +153,15 @@ fn sum(counted: Vec<Counted>, began: Instant, cpu: Duration) -> Outcome<Measured
         measured.latencies.add(one.latencies).map_err(|error| error.to_string())?;
     }
     if measured.operations == 0 {
-        return Err("nothing was done in the time given".to_owned());
+        return Err("no operation completed in the measurement phase".to_owned());
     }
     measured.per_second = measured.operations as f64 / (last - began).as_secs_f64().max(1e-9);
     measured.cpu_us = Some(cpu.as_secs_f64() * 1e6 / measured.operations as f64);
     Ok(measured)
 }
 
-/// Puts of one thread with `depth` under way; `None` if the system has no such call.
+/// Measures puts from one thread with `depth` in flight. Returns `None` if the system has no
+/// asynchronous put.
 pub fn run_async(
     store: &dyn Store,
     depth: usize,
@@ -172,7 +175,7 @@ pub fn run_async(
     let watched = std::thread::scope(|scope| {
         let watching = scope.spawn(|| watch(&phase, times));
         let done = store.put_async(&mut run, values);
-        // Whoever has no such call is done at once.
+        // A system without an asynchronous put returns at once.
         let watched = watching.join().map_err(|_| "a thread panicked".to_owned());
         done.map(|done| done.and(watched))
     })?;
@@ -205,15 +208,15 @@ impl<F: FnMut() -> Key> AsyncRun for Async<'_, F> {
     }
 }
 
-/// Processor time of this process so far, all threads, user and system.
+/// CPU time of this process so far: all threads, user and system.
 pub fn cpu_time() -> Duration {
     cpu_time_of("self").unwrap_or_default()
 }
 
-/// Processor time of a process so far, as /proc counts it (in hundredths of a second).
+/// CPU time of a process so far, from /proc (in hundredths of a second).
 pub fn cpu_time_of(pid: &str) -> Option<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // Behind the name, which may hold anything.
+    // Skip the process name, which may contain any character.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
     Some(Duration::from_millis(ticks * 10))
@@ -239,7 +242,7 @@ mod tests {
         assert!(measured.latencies.value_at_quantile(0.5) >= 1_000_000);
     }
 
-    /// One thread keeps what all need; the others are served when it is over.
+    /// One thread monopolises a shared lock. The others run only after the measurement phase.
     #[test]
     fn threads_that_starve_add_what_they_did_and_no_more() {
         let times = Times { warm: Duration::from_millis(20), count: Duration::from_millis(100) };
@@ -258,7 +261,7 @@ mod tests {
             })
         });
         let rate = measured.map(|measured| measured.per_second).unwrap_or_default();
-        assert!(rate > 0.0 && rate < 1000.0, "{rate} in a second, each of which takes a millisecond alone");
+        assert!(rate > 0.0 && rate < 1000.0, "{rate} steps per second, although each holds the lock for a millisecond");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! benches/results/REPORT.md: the table with its ratios, made of the results; the goals and the remarks beside it are written by hand in
+//! Generates benches/results/REPORT.md from the results and from the goals and remarks in
 //! `benches/peers/remarks.toml`.
 
 use std::fmt::Write as _;
@@ -15,10 +15,10 @@ use crate::work::WORKLOADS;
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields)]
 pub struct Remarks {
-    /// Before the table.
+    /// Text before the summary table.
     #[serde(default)]
     intro: String,
-    /// Behind it.
+    /// Text at the end of the report.
     #[serde(default)]
     outro: String,
     #[serde(default)]
@@ -30,37 +30,39 @@ pub struct Remarks {
 struct Remark {
     #[serde(default)]
     goals: Vec<Goal>,
-    /// What explains the result.
+    /// Explains the result.
     #[serde(default)]
     text: String,
 }
 
-/// A figure to reach, from GOALS.md.
+/// A performance target.
 #[derive(Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 enum Goal {
-    /// Our rate, in multiples of the best peer's, or of one peer's, possibly in another workload.
+    /// Corering's rate as a multiple of the best peer's or a named peer's, possibly in another
+    /// workload.
     Rate {
         at_least: f64,
         of: Option<String>,
         beside: Option<String>,
     },
-    /// Our median latency, in multiples of the machine's limit.
+    /// Corering's median latency as a multiple of the machine's limit.
     P50OfLimit {
         at_most: f64,
     },
-    /// Our rate, as a part of the machine's limit.
+    /// Corering's rate as a fraction of the machine's limit.
     RateOfLimit {
         at_least: f64,
     },
-    /// With all processors busy, at ordinary priority and at real-time priority.
+    /// p99.9 latency with all processors busy: this at normal priority, the next at real-time
+    /// priority.
     P999BusyUs {
         at_most: f64,
     },
     P999RealTimeUs {
         at_most: f64,
     },
-    /// Bytes a second, in GB.
+    /// Throughput in GB/s.
     GigabytesPerSecond {
         at_least: f64,
     },
@@ -71,13 +73,13 @@ impl Remarks {
         let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
         let remarks: Remarks = toml::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))?;
         for name in remarks.workload.keys() {
-            crate::work::find(name).ok_or_else(|| format!("{}: there is no workload {name}", path.display()))?;
+            crate::work::find(name).ok_or_else(|| format!("{}: unknown workload {name}", path.display()))?;
         }
         Ok(remarks)
     }
 }
 
-/// Where a goal stands: what it says, what was measured, and whether that is enough.
+/// A goal's target, the measured value, and the verdict.
 struct Standing {
     says: String,
     is: String,
@@ -88,7 +90,7 @@ struct Standing {
 enum Verdict {
     Met,
     NotMet,
-    /// The machine's limit, measured beside it, does not come to it either.
+    /// The machine's limit, measured in the same run, also misses the goal.
     BeyondTheLimit,
 }
 
@@ -139,13 +141,13 @@ impl Goal {
             Goal::P50OfLimit { at_most } => {
                 let (limit, series) = here.limit("free")?;
                 let is = ours.times("p50_ns", series)?;
-                let says = format!("p50 at most {at_most} of the {limit}'s");
+                let says = format!("p50 at most {at_most} x {limit} limit");
                 Standing { says, is: ratio(is), verdict: Verdict::of(is <= *at_most, None) }
             }
             Goal::RateOfLimit { at_least } => {
                 let (limit, series) = here.limit("free")?;
                 let is = ours.times("per_second", series)?;
-                let says = format!("{at_least} of the {limit}'s rate");
+                let says = format!("rate at least {at_least} x {limit} limit");
                 Standing { says, is: ratio(is), verdict: Verdict::of(is >= *at_least, None) }
             }
             Goal::P999BusyUs { at_most } => p999_under(Condition::Busy, here, *at_most)?,
@@ -175,17 +177,17 @@ fn p999_under(condition: Condition, here: &Results, at_most_us: f64) -> Option<S
     Some(Standing { says, is: time(is) + &alone(limit, time), verdict })
 }
 
-/// What the machine's limit comes to, behind what we do.
+/// Formats the machine's limit, to follow Corering's figure.
 fn alone(limit: Option<(&str, f64)>, text: impl Fn(f64) -> String) -> String {
-    limit.map_or(String::new(), |(name, is)| format!("; the {name} alone {}", text(is)))
+    limit.map_or(String::new(), |(name, is)| format!("; {name} limit {}", text(is)))
 }
 
-/// The page. It is the same for the same results and remarks.
+/// Renders the report. The output depends only on the results and the remarks.
 pub fn page(all: &[Results], remarks: &Remarks) -> String {
     let mut page = String::new();
     let _ = writeln!(
         page,
-        "# Every measured row, beside peers\n\n<!-- Made by `make bench` from benches/results/*.json and benches/peers/remarks.toml; changes by hand are lost. -->\n\n{}",
+        "# Full benchmark results\n\n<!-- Generated by `make bench` from benches/results/*.json and benches/peers/remarks.toml. Do not edit. -->\n\n{}",
         remarks.intro.trim()
     );
     machine(&mut page, all);
@@ -273,7 +275,7 @@ fn overview(page: &mut String, all: &[Results], remarks: &Remarks) {
     }
 }
 
-/// Whether the goals of a workload are met.
+/// Summarises the verdicts on a workload's goals.
 fn met(results: &Results, all: &[Results], remarks: &Remarks) -> String {
     let goals = remarks.workload.get(results.workload.name).map_or(&[][..], |remark| &remark.goals);
     let verdicts: Vec<Verdict> =
@@ -288,7 +290,7 @@ fn met(results: &Results, all: &[Results], remarks: &Remarks) -> String {
 }
 
 fn goals(page: &mut String, all: &[Results], remarks: &Remarks) {
-    let _ = writeln!(page, "\n## Goals\n\n| workload | goal | is | |\n|---|---|---|---|");
+    let _ = writeln!(page, "\n## Goals\n\n| workload | goal | measured | verdict |\n|---|---|---|---|");
     for results in all {
         let Some(remark) = remarks.workload.get(results.workload.name) else { continue };
         for standing in remark.goals.iter().filter_map(|goal| goal.standing(results, all)) {
@@ -312,7 +314,7 @@ fn details(page: &mut String, results: &Results, first: &Results, remark: Option
     }
     let _ = writeln!(
         page,
-        "| processors | system | {} per second (runs: least–most) | p50 | p99 | p99.9 | max | CPU each |\n|---|---|---|---|---|---|---|---|",
+        "| processors | system | {} per second (runs: min–max) | p50 | p99 | p99.9 | max | CPU per operation |\n|---|---|---|---|---|---|---|---|",
         workload.unit
     );
     for (condition, systems) in results.conditions() {
@@ -343,9 +345,9 @@ fn details(page: &mut String, results: &Results, first: &Results, remark: Option
     }
 }
 
-/// What each system was told, by group.
+/// Writes each system's settings, by group.
 fn settings(page: &mut String, all: &[Results]) {
-    let _ = writeln!(page, "\n## Settings\n\n| workloads | system | told |\n|---|---|---|");
+    let _ = writeln!(page, "\n## Settings\n\n| workloads | system | settings |\n|---|---|---|");
     let mut seen = std::collections::BTreeSet::new();
     for results in all {
         for (system, series) in results.conditions().flat_map(|(_, systems)| systems) {
@@ -357,7 +359,7 @@ fn settings(page: &mut String, all: &[Results]) {
     }
 }
 
-/// The workloads of which there are no results.
+/// The workloads that have no results.
 pub fn missing(all: &[Results]) -> Vec<&'static str> {
     let there = |name: &str| all.iter().any(|results| results.workload.name == name);
     WORKLOADS.iter().map(|workload| workload.name).filter(|name| !there(name)).collect()

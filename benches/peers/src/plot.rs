@@ -1,4 +1,5 @@
-//! A drawing of one workload: a bar for each system, its spread as a line across, one panel for each condition.
+//! Draws an SVG bar chart of one workload: a panel for each condition, and a bar with a min–max
+//! line for each system.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,5 @@
-//! Python programs over our binding, `lmdb` and `rocksdict`, in an environment that scripts/bench.sh makes.
+//! Benchmarks the Python binding, `lmdb` and `rocksdict`, in the environment that scripts/bench.sh
+//! creates.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,7 +12,7 @@ use crate::measure::{Measured, histogram};
 use crate::store::Outcome;
 use crate::work::{Group, Size};
 
-/// Names the environment's interpreter.
+/// The environment variable that holds the path of the interpreter.
 const VARIABLE: &str = "CORERING_BENCH_PYTHON";
 
 pub fn measure(system: &str, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
@@ -38,7 +39,7 @@ fn interpreter() -> Outcome<PathBuf> {
     let given = std::env::var_os(VARIABLE).map(PathBuf::from);
     given
         .filter(|path| path.exists())
-        .ok_or_else(|| format!("no Python environment ({VARIABLE}); scripts/bench.sh makes one"))
+        .ok_or_else(|| format!("no Python environment ({VARIABLE}); scripts/bench.sh creates one"))
 }
 
 fn program(python: &Path, system: &str, what: &str, size: Size, dir: &Path) -> Outcome<Value> {
@@ -59,14 +60,14 @@ fn program(python: &Path, system: &str, what: &str, size: Size, dir: &Path) -> O
     let line = text.lines().last().unwrap_or_default();
     serde_json::from_str(line).map_err(|_| {
         let complaint = String::from_utf8_lossy(&done.stderr);
-        format!("{}: {}", done.status, complaint.lines().last().unwrap_or("it says nothing"))
+        format!("{}: {}", done.status, complaint.lines().last().unwrap_or("no error output"))
     })
 }
 
 fn measured(told: &Value) -> Outcome<Measured> {
-    let number = |name: &str| told[name].as_f64().ok_or_else(|| format!("the program tells no {name}"));
+    let number = |name: &str| told[name].as_f64().ok_or_else(|| format!("the output of bench.py has no {name}"));
     let mut latencies = histogram();
-    for pair in told["latencies_ns"].as_array().ok_or("the program tells no latencies")? {
+    for pair in told["latencies_ns"].as_array().ok_or("the output of bench.py has no latencies")? {
         let (ns, count) = (pair[0].as_u64().unwrap_or(0), pair[1].as_u64().unwrap_or(0));
         latencies.saturating_record_n(ns, count);
     }

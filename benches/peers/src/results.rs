@@ -1,4 +1,4 @@
-//! What was measured of one workload: every run of every system, as a file of JSON.
+//! The results of one workload: every run of every system, stored as a JSON file.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +17,7 @@ pub struct Series {
     settings: String,
 }
 
-/// Middle and ends.
+/// Median, minimum and maximum.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Spread {
     pub median: f64,
@@ -56,7 +56,7 @@ impl Series {
         &self.settings
     }
 
-    /// Why there is no result, or not from all runs.
+    /// The first error, if any run failed.
     pub fn failed(&self) -> Option<&str> {
         self.failed.as_deref()
     }
@@ -115,7 +115,7 @@ pub struct Results {
     pub size: Size,
     pub machine: Value,
     method: u64,
-    /// By condition, the systems in their order.
+    /// The systems of each condition, in their listed order.
     conditions: BTreeMap<String, Vec<(String, Series)>>,
 }
 
@@ -151,7 +151,7 @@ impl Results {
         self.best(condition, |name| !is_ours(name) && !is_limit(name))
     }
 
-    /// The one of ours that the table quotes: the first of the group that was measured.
+    /// The Corering variant that the tables quote: the group's first one that has results.
     pub fn ours(&self, condition: &str) -> Option<(&str, &Series)> {
         let systems = self.conditions.get(condition)?;
         let ours = systems.iter().find(|(name, series)| is_ours(name) && !series.is_empty());
@@ -167,12 +167,12 @@ impl Results {
         self.method < METHOD
     }
 
-    /// What follows the name of its row.
+    /// The footnote mark that follows the row's name.
     pub fn footnote_mark(&self) -> &'static str {
         if self.is_outdated() { " †" } else { "" }
     }
 
-    /// Whether it was measured with this size and of what is there now.
+    /// Whether the results are for this size and for the commit in `machine`.
     pub fn is_of(&self, size: Size, machine: &Value) -> bool {
         self.size == size && self.machine["commit"] == machine["commit"]
     }
@@ -182,7 +182,7 @@ impl Results {
             .conditions
             .iter()
             .map(|(name, systems)| {
-                // A list, for the order.
+                // An array preserves the order.
                 let systems = systems.iter().map(|(system, series)| {
                     let mut json = series.to_json();
                     json["system"] = json!(system);
@@ -209,7 +209,7 @@ impl Results {
     pub fn read(dir: &Path, name: &str) -> Outcome<Results> {
         let text = std::fs::read_to_string(dir.join(format!("{name}.json"))).map_err(|error| error.to_string())?;
         let json: Value = serde_json::from_str(&text).map_err(|error| format!("{name}.json: {error}"))?;
-        let workload = find(name).ok_or_else(|| format!("there is no workload {name}"))?;
+        let workload = find(name).ok_or_else(|| format!("unknown workload {name}"))?;
         let size = json["size"].as_str().and_then(Size::parse).ok_or_else(|| format!("{name}.json has no size"))?;
         let mut results = Results::new(workload, size, &json["machine"]);
         results.method = json["method"].as_u64().unwrap_or(1);
@@ -221,7 +221,7 @@ impl Results {
         Ok(results)
     }
 
-    /// All that are there, in the order of the workloads.
+    /// Reads all existing results, in workload order.
     pub fn read_all(dir: &Path) -> Outcome<Vec<Results>> {
         let there = crate::work::WORKLOADS.iter().filter(|it| dir.join(format!("{}.json", it.name)).exists());
         there.map(|workload| Results::read(dir, workload.name)).collect()

@@ -1,7 +1,8 @@
-//! Measures all systems in turn, several times, and writes down what came.
+//! Runs the benchmark: measures all systems in turn, for several rounds, and writes the results.
 //!
-//! Guards: it ends. Each system is measured in a process of its own with a limit of time; one that fails or hangs is reported, its system
-//! skipped for the rest of the group, and the others go on. What was measured is on disk as soon as a group is done.
+//! Guards: a run terminates. Each system runs in its own process with a timeout. A system that
+//! fails or hangs is reported and skipped for the rest of the group, and the others continue.
+//! Results are written as soon as a group finishes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,14 +19,14 @@ use crate::work::{Group, Size, WORKLOADS, Workload};
 
 pub struct Plan {
     pub size: Size,
-    /// Names of workloads or groups; all that the size has if there are none.
+    /// Names of workloads or groups. Empty means all that the size includes.
     pub names: Vec<String>,
-    /// Leave out workloads whose results of this size and commit are there.
+    /// Skip workloads that already have results for this size and commit.
     pub resume: bool,
     pub results: PathBuf,
-    /// Where databases lie while they are measured.
+    /// The directory for the databases.
     pub data: PathBuf,
-    /// Rounds, instead of what the size says.
+    /// Overrides the size's number of rounds.
     pub rounds: Option<u32>,
     /// Skip the measurements on busy processors.
     pub free_only: bool,
@@ -42,7 +43,7 @@ impl Plan {
     }
 }
 
-/// What one system was found to do in one group: by workload and condition.
+/// One system's results in one group, by workload and condition.
 type Found = BTreeMap<(String, String), Series>;
 
 pub fn run(plan: &Plan) -> Outcome<Vec<Results>> {
@@ -57,11 +58,12 @@ pub fn run(plan: &Plan) -> Outcome<Vec<Results>> {
         let mut found = vec![Found::new(); group.systems().len()];
         let rounds = plan.rounds.unwrap_or(plan.size.rounds(group));
         measure(plan, group, &wanted, rounds, false, &mut found);
-        // Where latency is what counts. A server would have to be told apart from the load that is put on it.
+        // Only this group, where latency matters. For a server, the priority would have to exclude
+        // the load generator.
         if group == Group::Durable && !plan.free_only {
             match may_be_real_time() {
                 Ok(()) => measure(plan, group, &wanted, rounds, true, &mut found),
-                Err(why) => eprintln!("peers: nothing at real-time priority: {why}"),
+                Err(why) => eprintln!("peers: skipping real-time priority: {why}"),
             }
         }
         for workload in wanted {
@@ -101,7 +103,7 @@ fn measure(plan: &Plan, group: Group, wanted: &[&Workload], rounds: u32, real_ti
     let systems = group.systems();
     let mut failed = vec![false; systems.len()];
     for round in 0..rounds {
-        // Each round begins with another one, so that no system is always the first.
+        // Rotate the order each round, so that no system is always first.
         let order = (0..systems.len()).map(|turn| (turn + round as usize) % systems.len());
         let order: Vec<usize> = order.filter(|place| !failed[*place]).collect();
         let priority = if real_time { " at real-time priority" } else { "" };
@@ -110,7 +112,7 @@ fn measure(plan: &Plan, group: Group, wanted: &[&Workload], rounds: u32, real_ti
         let at_once = if matches!(group, Group::Large | Group::Cold) { 1 } else { systems.len() };
         for places in order.chunks(at_once) {
             for (place, why) in in_turn(plan, group, wanted, places, real_time, found) {
-                eprintln!("peers: {} is skipped: {why}", systems[place]);
+                eprintln!("peers: skipping {}: {why}", systems[place]);
                 failed[place] = true;
                 for workload in wanted {
                     for condition in plan.conditions(real_time) {
@@ -138,8 +140,8 @@ struct Runner {
     settings: String,
 }
 
-/// Measure each workload with one of these systems after the other, so that the machine is as fast for all, and only then the next workload.
-/// Gives those that failed.
+/// Runs each workload on all of these systems before the next workload, so that drift in the
+/// machine's speed affects them equally. Returns the systems that failed.
 fn in_turn(
     plan: &Plan,
     group: Group,
@@ -184,7 +186,7 @@ fn in_turn(
 }
 
 impl Runner {
-    /// What it waits for the turn of; none once it has ended.
+    /// The step that the process waits to run, or `None` once it has exited.
     fn step(&self) -> Option<&Step> {
         match &self.next {
             Came::Next(step) => Some(step),
@@ -193,7 +195,7 @@ impl Runner {
     }
 }
 
-/// As the workloads are listed, free processors first.
+/// Sort key: workloads in listed order, free processors first.
 fn order_of(step: &Step) -> (Option<usize>, bool) {
     (WORKLOADS.iter().position(|workload| workload.name == step.workload), step.condition != "free")
 }
@@ -242,7 +244,7 @@ fn take(line: Value, settings: &mut String, found: &mut Found) {
     }
 }
 
-/// About how long a run takes, for the impatient.
+/// Estimates the duration of a run.
 pub fn estimate(plan: &Plan) -> Duration {
     let times = plan.size.times();
     let groups = Group::ALL.into_iter().map(|group| {

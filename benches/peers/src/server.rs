@@ -1,4 +1,5 @@
-//! Servers, ours, Redis and Valkey, under redis-benchmark: rate, latency, and what a request costs the server.
+//! Benchmarks the Corering daemon, Redis and Valkey with redis-benchmark: rate, latency and server
+//! CPU time per request.
 
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -10,14 +11,14 @@ use crate::measure::{Measured, cpu_time_of, histogram};
 use crate::store::Outcome;
 use crate::work::{Size, is_ours};
 
-/// Nothing but answers (`loopback.rs`).
+/// The server that only sends canned replies (`loopback.rs`).
 const LOOPBACK: &str = "loopback";
 const CONNECTIONS: &str = "50";
 /// A JSON record of 100 bytes. redis-benchmark replaces each placeholder with 12 random digits.
 const VALUE: &str =
     r#"{"id":"__rand_int__","customer":"__rand_int__","status":"paid","cents":"__rand_int__","note":"gift"}"#;
 const _: () = assert!(VALUE.len() == crate::data::VALUE_LEN);
-/// A server that does not answer so long after its start has failed.
+/// A server that does not accept connections within this time has failed.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 struct Server {
@@ -36,7 +37,8 @@ impl Server {
             command.arg(LOOPBACK);
         } else if is_ours(system) {
             command.arg("serve");
-            // Ours, and no settings of the daemon, which refuses what it does not know.
+            // These are the benchmark's variables. The daemon would reject them as unknown
+            // settings.
             for name in ["CORERING_BENCH_DIR", "CORERING_BENCH_PYTHON"] {
                 command.env_remove(name);
             }
@@ -62,8 +64,8 @@ impl Server {
             let ended = self.child.try_wait().is_ok_and(|status| status.is_some());
             if ended || Instant::now() > until {
                 let log = std::fs::read_to_string(dir.join("server.log")).unwrap_or_default();
-                let last = log.lines().last().unwrap_or("it says nothing").to_owned();
-                return Err(format!("the server does not answer: {last}"));
+                let last = log.lines().last().unwrap_or("its log is empty").to_owned();
+                return Err(format!("the server did not start listening: {last}"));
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -104,7 +106,7 @@ fn command(system: &str) -> Outcome<(PathBuf, Vec<&'static str>)> {
         "valkey-always" => (valkey(), command("redis-always")?.1),
         "valkey-none" => (valkey(), command("redis-none")?.1),
         LOOPBACK => (std::env::current_exe().map_err(|error| error.to_string())?, Vec::new()),
-        _ => return Err(format!("there is no server {system}")),
+        _ => return Err(format!("unknown server {system}")),
     })
 }
 
@@ -113,12 +115,13 @@ pub fn measure(system: &str, size: Size, dir: &Path, reporter: &mut Reporter) ->
     reporter.settings(format!("{}; redis-benchmark -c {CONNECTIONS}, JSON values of 100 bytes", arguments.join(" ")));
     let server = Server::start(system, dir)?;
     let keys = size.keys(crate::work::Group::Python);
-    // So that gets find something.
+    // Populate the keys, so that gets find values.
     benchmark(&server, "set", 16, keys, keys)?;
     for (name, test) in [("set", "set"), ("get", "get"), ("mset", "mset"), ("incr", "incr")] {
         for pipeline in [1, 16] {
             reporter.measure(&format!("server_{name}_p{pipeline}"), || {
-                // Also warms up, and tells how many requests fill the time.
+                // This run warms up, and its rate gives the number of requests that fill the
+                // measurement time.
                 let first = benchmark(&server, test, pipeline, keys, 4000)?;
                 let count = (first.per_second * size.times().count.as_secs_f64()) as u64;
                 benchmark(&server, test, pipeline, keys, count.max(1000)).map(Some)
@@ -141,7 +144,7 @@ fn request(test: &str) -> Vec<&'static str> {
 
 fn benchmark(server: &Server, test: &str, pipeline: u32, keys: u64, requests: u64) -> Outcome<Measured> {
     let pid = server.child.id().to_string();
-    let before = cpu_time_of(&pid).ok_or("the server is gone")?;
+    let before = cpu_time_of(&pid).ok_or("the server exited before the run")?;
     let done = Command::new("redis-benchmark")
         .args(["-h", "127.0.0.1", "-c", CONNECTIONS])
         .args(["-p", &server.port.to_string(), "-P", &pipeline.to_string()])
@@ -150,17 +153,17 @@ fn benchmark(server: &Server, test: &str, pipeline: u32, keys: u64, requests: u6
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("redis-benchmark: {error}"))?;
-    let cpu = cpu_time_of(&pid).ok_or("the server ended")? - before;
+    let cpu = cpu_time_of(&pid).ok_or("the server exited during the run")? - before;
     let text = String::from_utf8_lossy(&done.stdout);
     if !done.status.success() {
         return Err(format!("redis-benchmark: {} {}", done.status, String::from_utf8_lossy(&done.stderr).trim()));
     }
-    let mut measured = parse(&text).ok_or("redis-benchmark prints something else than it used to")?;
+    let mut measured = parse(&text).ok_or("cannot parse the output of redis-benchmark")?;
     measured.cpu_us = Some(cpu.as_secs_f64() * 1e6 / measured.operations as f64);
     Ok(measured)
 }
 
-/// What redis-benchmark 7 prints without `-q`.
+/// Parses the output of redis-benchmark 7 without `-q`.
 fn parse(text: &str) -> Option<Measured> {
     let number = |word: Option<&str>| word?.parse::<f64>().ok();
     let mut measured = Measured { per_second: 0.0, operations: 0, latencies: histogram(), cpu_us: None };
@@ -175,7 +178,7 @@ fn parse(text: &str) -> Option<Measured> {
         } else if let ["throughput", "summary:", rate, ..] = words[..] {
             measured.per_second = number(Some(rate))?;
         } else if in_percentiles && let [_, "<=", ms, _, "(cumulative", "count", count] = words[..] {
-            // The distribution as a histogram: so many at most so long.
+            // Convert the cumulative distribution to a histogram.
             let count: u64 = count.trim_end_matches(')').parse().ok()?;
             let ns = (number(Some(ms))? * 1e6) as u64;
             measured.latencies.saturating_record_n(ns, count.saturating_sub(before));

@@ -1,17 +1,17 @@
-//! Programs that want all processors, as for "both busy".
+//! Busy-looping processes that occupy all processors, for the "busy" and "real-time" conditions.
 
 use std::process::{Child, Command, Stdio};
 
 use crate::store::Outcome;
 
-/// The command that starts what it is given at real-time priority, or at the ordinary one.
+/// A `chrt` command that runs its arguments at real-time or normal priority.
 pub fn at_priority(real_time: bool) -> Command {
     let mut command = Command::new("chrt");
     command.args(if real_time { ["--rr", "1"] } else { ["--other", "0"] });
     command
 }
 
-/// One process that spins for each processor; gone when this is.
+/// One spinning process per processor. They are killed on drop.
 pub struct Spinners {
     children: Vec<Child>,
 }
@@ -21,7 +21,7 @@ impl Spinners {
         let program = std::env::current_exe().map_err(|error| error.to_string())?;
         let mut spinners = Spinners { children: Vec::new() };
         for _ in 0..std::thread::available_parallelism().map_or(1, |n| n.get()) {
-            // Of ordinary priority, whatever this process has.
+            // Always at normal priority, even if this process is real-time.
             let child = at_priority(false)
                 .arg(&program)
                 .args(["spin", &std::process::id().to_string()])
@@ -44,7 +44,7 @@ impl Drop for Spinners {
     }
 }
 
-/// Spin until `parent` is not this process's parent any more.
+/// Spins until `parent` is no longer this process's parent.
 pub fn spin(parent: u32) {
     while std::os::unix::process::parent_id() == parent {
         for _ in 0..10_000_000 {

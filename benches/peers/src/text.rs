@@ -1,10 +1,10 @@
-//! Figures for people, and the table.
+//! Formats figures and the summary table for the terminal.
 
 use std::fmt::Write as _;
 
 use crate::results::{Results, Series};
 
-/// Nanoseconds.
+/// Formats a duration given in nanoseconds.
 pub fn time(ns: f64) -> String {
     match ns {
         ns if ns < 1e3 => format!("{ns:.0} ns"),
@@ -15,7 +15,7 @@ pub fn time(ns: f64) -> String {
     }
 }
 
-/// Operations a second, three digits.
+/// Formats operations per second with about three digits.
 pub fn rate(rate: f64) -> String {
     match rate {
         rate if rate < 1e3 => format!("{rate:.0}"),
@@ -31,7 +31,7 @@ pub fn rate(rate: f64) -> String {
 pub fn table(all: &[Results]) -> String {
     let mut text = format!(
         "{:<22} {:<9} {:<16} {:>9} {:>19} {:>9} {:>9} {:>9} {:>9} {:>9} {:>8}\n",
-        "workload", "procs", "system", "rate/s", "(runs: min–max)", "p50", "p99", "p99.9", "max", "cpu/op", "ours is"
+        "workload", "procs", "system", "rate/s", "(runs: min–max)", "p50", "p99", "p99.9", "max", "cpu/op", "ratio"
     );
     for results in all {
         for (condition, systems) in results.conditions() {
@@ -62,7 +62,7 @@ fn line(series: &Series, ours: Option<&Series>) -> String {
         ours.and_then(|ours| ours.times("per_second", series)).map_or(String::new(), ratio),
     );
     if let Some(why) = series.failed() {
-        let _ = write!(line, "  (once: {why})");
+        let _ = write!(line, "  (first failure: {why})");
     }
     line
 }

@@ -1,7 +1,7 @@
-//! One system of a group in a process of its own, which measures when it is its turn.
+//! Controls the child process of one system, which runs only during its turn.
 //!
-//! Guards: whoever is not at work is stopped, with all that it started: nothing that one system does in the background is paid for by
-//! another. It ends, by itself or when its time is over.
+//! Guards: between turns the whole process group is stopped, so one system's background work does
+//! not slow another. The process either exits or times out.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -14,16 +14,16 @@ use serde_json::Value;
 
 use crate::store::Outcome;
 
-/// What a system is about to measure.
+/// The workload and condition that a system is about to measure.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
     pub workload: String,
     pub condition: String,
 }
 
-/// What came of a turn.
+/// The result of a turn.
 pub enum Came {
-    /// It waits for the turn of this.
+    /// The process waits for its turn to run this step.
     Next(Step),
     Ended,
 }
@@ -38,19 +38,20 @@ pub struct Turns {
 }
 
 impl Turns {
-    /// Start `command`, which may work for `time` in all.
+    /// Starts `command`, which may run for `time` in total.
     pub fn start(command: &mut Command, time: Duration) -> Outcome<Turns> {
         let started = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            // Its own group, so that servers and spinners stop and end with it.
+            // A separate process group, so that its servers and spinners are stopped and killed
+            // with it.
             .process_group(0)
             .spawn();
         let mut child = started.map_err(|error| error.to_string())?;
         let go = child.stdin.take();
-        let out = child.stdout.take().ok_or("no output")?;
-        let complaints = child.stderr.take().ok_or("no standard error")?;
+        let out = child.stdout.take().ok_or("the child has no stdout pipe")?;
+        let complaints = child.stderr.take().ok_or("the child has no stderr pipe")?;
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
@@ -65,17 +66,18 @@ impl Turns {
         Ok(Turns { child, go, lines, complaints, left: time, heard: false })
     }
 
-    /// Let it measure what it waits for, and make ready for the next. `take` is given what it tells meanwhile.
+    /// Lets the process run its pending step and prepare the next. `on_line` receives each line
+    /// that it reports meanwhile.
     pub fn go_on(&mut self, take: &mut dyn FnMut(Value)) -> Outcome<Came> {
         self.signal("-CONT");
         if let Some(go) = &mut self.go {
-            // If it is gone, its output says so.
+            // If the process has exited, the end of its output shows that.
             let _ = writeln!(go, "go");
         }
         self.until_next(take)
     }
 
-    /// From the start, or from its turn, until it waits for the next.
+    /// Reads output until the process announces its next step or exits.
     pub fn until_next(&mut self, take: &mut dyn FnMut(Value)) -> Outcome<Came> {
         let began = Instant::now();
         let came = loop {
@@ -90,7 +92,7 @@ impl Turns {
                     take(line);
                 }
                 Err(RecvTimeoutError::Disconnected) => break Came::Ended,
-                Err(RecvTimeoutError::Timeout) => return Err("stopped, for its time was over".to_owned()),
+                Err(RecvTimeoutError::Timeout) => return Err("timed out".to_owned()),
             }
         };
         self.left = self.left.saturating_sub(began.elapsed());
@@ -100,25 +102,26 @@ impl Turns {
         Ok(came)
     }
 
-    /// Once it has ended: whether it did so well.
+    /// Reaps a process that has exited and checks that it succeeded.
     pub fn end(mut self) -> Outcome<()> {
         let status = self.child.wait().map_err(|error| error.to_string())?;
-        // What it may have left.
+        // Kill any processes that it left behind.
         self.signal("-KILL");
         if status.success() && self.heard {
             return Ok(());
         }
         let complaint = self.complaints.join().ok().flatten();
-        Err(complaint.unwrap_or_else(|| format!("it ended: {status}")))
+        Err(complaint.unwrap_or_else(|| format!("the process exited: {status}")))
     }
 
-    /// End it with all that it started.
+    /// Kills the process and everything that it started.
     pub fn kill(mut self) {
         self.signal("-KILL");
         let _ = self.child.wait();
     }
 
-    /// To its group, which may be gone; its number is not given out again while this program has not waited long.
+    /// Signals the process group, which may no longer exist. The signal follows any wait closely,
+    /// so the id has not been reused.
     fn signal(&self, signal: &str) {
         let group = format!("-{}", self.child.id());
         let _ = Command::new("kill").args([signal, "--", &group]).stderr(Stdio::null()).status();
@@ -138,12 +141,12 @@ mod tests {
         let two = r#"echo '{"next":"a","condition":"free"}'; read go; echo "{\"told\":\"$go\"}""#;
         let mut turns = script(two, Duration::from_secs(20));
         let mut told = Vec::new();
-        let came = turns.until_next(&mut |line| told.push(line)).expect("it waits for its turn");
+        let came = turns.until_next(&mut |line| told.push(line)).expect("the child announces its step");
         assert!(matches!(came, Came::Next(step) if step.workload == "a" && step.condition == "free"));
         assert!(told.is_empty());
         assert!(matches!(turns.go_on(&mut |line| told.push(line)), Ok(Came::Ended)));
         assert_eq!(told, [serde_json::json!({ "told": "go" })]);
-        turns.end().expect("it ended well");
+        turns.end().expect("the child succeeds");
     }
 
     #[test]

@@ -1,6 +1,8 @@
-//! The harness at its smallest: every system of this process does each kind of thing once, and what came can be read.
+//! Smoke test of the harness: every embedded system runs each kind of workload once, and the output
+//! is readable.
 //!
-//! Not here: servers and Python, which need more programs; the C ABI, whose library cargo does not build for a test.
+//! Not covered: servers and Python, which need other programs, and the C ABI, whose library cargo
+//! does not build for a test.
 
 use std::process::Command;
 
@@ -21,7 +23,7 @@ fn every_system_is_measured_and_a_page_is_made() {
         .expect("the program starts");
     let (table, log) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
     assert!(done.status.success(), "{log}");
-    // Nor is etcd, which is another program.
+    // Ignore failures of the C ABI, and of etcd, which is an external program.
     let is_here = |line: &&str| !line.contains("corering-c ") && !line.contains("etcd ");
     let failed: Vec<&str> = table.lines().filter(|line| line.contains("failed")).filter(is_here).collect();
     assert!(failed.is_empty(), "{failed:#?}\n{log}");
@@ -50,8 +52,8 @@ fn every_system_is_measured_and_a_page_is_made() {
         });
         let conditions: Vec<&str> = conditions.collect();
         assert!(conditions.starts_with(&["free", "busy"]), "{workload} of {system}:\n{table}\n{log}");
-        // Whoever may not have it leaves it out, and says so.
-        let real_time = conditions.contains(&"real-time") || log.contains("nothing at real-time priority");
+        // Without permission for real-time priority, the run skips it and logs that.
+        let real_time = conditions.contains(&"real-time") || log.contains("skipping real-time priority");
         assert!(real_time || workload != "put_durable_1", "{workload} of {system}:\n{table}\n{log}");
     }
     let page = std::fs::read_to_string(page).expect("a page");
@@ -62,7 +64,7 @@ fn every_system_is_measured_and_a_page_is_made() {
         .current_dir(&dir)
         .status();
     assert!(plot.expect("the program starts").success());
-    let drawing = std::fs::read_to_string(dir.path().join("charts/scan_1m.svg")).expect("a drawing");
+    let drawing = std::fs::read_to_string(dir.path().join("charts/scan_1m.svg")).expect("the chart exists");
     assert!(drawing.starts_with("<svg") && drawing.contains("rocksdb"));
-    assert_eq!(std::fs::read_dir(dir.path().join("data")).expect("it was made").count(), 0, "databases are removed");
+    assert_eq!(std::fs::read_dir(dir.path().join("data")).expect("the data directory exists").count(), 0, "databases are removed");
 }

@@ -1,5 +1,5 @@
-//! Ours through the C ABI: `c/store.c`, compiled by the machine's C compiler against corering.h and loaded together with
-//! libcorering.so, so that nothing is inlined that a C program would not have inlined.
+//! Corering through the C ABI. The system's C compiler builds `c/store.c` against corering.h, and
+//! the result is loaded with libcorering.so. Nothing is inlined that a C program could not inline.
 
 #![allow(unsafe_code)]
 
@@ -12,7 +12,7 @@ use std::time::Instant;
 use super::{AsyncRun, Level, Outcome, Session, Store};
 use crate::data::{Key, Values};
 
-/// What `store_get` gives for a key that is not there.
+/// The return value of `store_get` for a missing key.
 const ABSENT: i64 = -1000;
 
 type Open = unsafe extern "C" fn(*const c_char, *mut c_char, usize) -> *mut c_void;
@@ -28,7 +28,7 @@ type QueueReap = unsafe extern "C" fn(*mut c_void, *mut u64, usize) -> i64;
 type QueueFree = unsafe extern "C" fn(*mut c_void);
 type Scan = unsafe extern "C" fn(*mut c_void, *const c_void, usize, u64) -> i64;
 
-/// The functions of `c/store.c`. The library stays loaded to the end of the process.
+/// The functions of `c/store.c`. The library stays loaded until the process exits.
 #[derive(Clone, Copy)]
 struct Calls {
     open: Open,
@@ -60,7 +60,7 @@ impl CoreringC {
         let calls = load(&compile()?)?;
         let path = CString::new(dir.as_os_str().as_encoded_bytes()).map_err(|error| error.to_string())?;
         let mut message = [0_u8; 512];
-        // SAFETY: the path is a C string, and the message as long as said.
+        // SAFETY: the path is a C string, and the message buffer has the given length.
         let db = unsafe { (calls.open)(path.as_ptr(), message.as_mut_ptr().cast(), message.len()) };
         if db.is_null() {
             let end = message.iter().position(|byte| *byte == 0).unwrap_or(message.len());
@@ -70,22 +70,22 @@ impl CoreringC {
     }
 }
 
-/// Directory of libcorering.so: where this program lies.
+/// The directory of libcorering.so, which is that of this executable.
 fn library_dir() -> Outcome<PathBuf> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let dir = program.parent().ok_or("a program without a directory")?;
-    // A test lies one below.
+    let dir = program.parent().ok_or("the executable has no parent directory")?;
+    // A test executable is one directory deeper.
     let near = [dir, dir.parent().unwrap_or(dir)].into_iter().find(|dir| dir.join("libcorering.so").exists());
     near.map(Path::to_path_buf)
         .ok_or(format!("no libcorering.so beside {}: cargo build --release -p corering-ffi", program.display()))
 }
 
-/// Compile `c/store.c`, once for each of our builds.
+/// Compiles `c/store.c`, unless the build directory has a library newer than the source.
 fn compile() -> Outcome<PathBuf> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let (source, libraries) = (here.join("c/store.c"), library_dir()?);
     let built = libraries.join("corering-peers-store.so");
-    // Several children may come here at once; each moves a whole file into place.
+    // Several children may compile at once. Each renames a complete file into place.
     let part = libraries.join(format!("corering-peers-store.{}.so", std::process::id()));
     let newer = |path: &Path| std::fs::metadata(path).and_then(|meta| meta.modified());
     if let (Ok(built_at), Ok(source_at)) = (newer(&built), newer(&source))
@@ -115,7 +115,7 @@ fn open_library(path: &Path) -> Outcome<*mut c_void> {
     // SAFETY: a C string; loading runs no code but libcorering's own.
     let handle = unsafe { libc::dlopen(path.as_ptr(), libc::RTLD_NOW) };
     if handle.is_null() {
-        // SAFETY: after a failure it gives a C string.
+        // SAFETY: `dlerror` returns a C string after a failure.
         let why = unsafe { CStr::from_ptr(libc::dlerror()) };
         return Err(why.to_string_lossy().into_owned());
     }
@@ -123,7 +123,8 @@ fn open_library(path: &Path) -> Outcome<*mut c_void> {
 }
 
 fn load(library: &Path) -> Outcome<Calls> {
-    // The build has no file by the name under which an installed one is found; what is loaded already counts by that name.
+    // The build directory has no file named after the soname. Loading the library first satisfies
+    // that dependency.
     open_library(&library_dir()?.join("libcorering.so"))?;
     let handle = open_library(library)?;
     let find = |name: &CStr| {
@@ -152,7 +153,7 @@ fn load(library: &Path) -> Outcome<Calls> {
 
 impl Drop for CoreringC {
     fn drop(&mut self) {
-        // SAFETY: opened by `open`; sessions borrow the store and are gone.
+        // SAFETY: `open` opened the database. Sessions borrow the store, so none is left.
         unsafe { (self.calls.close)(self.db) };
     }
 }
@@ -178,17 +179,17 @@ impl Store for CoreringC {
         // SAFETY: the database is open.
         let queue = unsafe { (self.calls.queue_new)(self.db, run.depth() as u32) };
         if queue.is_null() {
-            return Some(Err("no queue".to_owned()));
+            return Some(Err("cannot create a completion queue".to_owned()));
         }
         let done = self.put_through(queue, run, values);
-        // SAFETY: made above; not used after this.
+        // SAFETY: the queue was created above and is not used again.
         unsafe { (self.calls.queue_free)(queue) };
         Some(done)
     }
 }
 
 impl CoreringC {
-    /// Puts are known by their place in `began`.
+    /// Each put is identified by its slot in `began`.
     fn put_through(&self, queue: *mut c_void, run: &mut dyn AsyncRun, values: &mut Values) -> Outcome<()> {
         let mut began = vec![Instant::now(); run.depth()];
         let mut free: Vec<u64> = (0..began.len() as u64).collect();
@@ -218,7 +219,7 @@ impl CoreringC {
             if free.len() == began.len() {
                 break;
             }
-            // SAFETY: there is room for as many as said.
+            // SAFETY: `reaped` has the given length.
             let count = status(unsafe { (self.calls.queue_reap)(queue, reaped.as_mut_ptr(), reaped.len()) })?;
             for place in reaped.iter().take(usize::try_from(count).unwrap_or(0)) {
                 run.done(began[*place as usize]);
@@ -252,7 +253,7 @@ impl Session for Own<'_> {
     fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
         let value_len = values.len() / keys.len();
         let durable = c_int::from(level == Level::Durable);
-        // SAFETY: the bytes outlive the call; keys are 16 bytes each, side by side.
+        // SAFETY: the bytes outlive the call. The keys are contiguous, 16 bytes each.
         status(unsafe {
             (self.calls.batch)(self.db, keys.as_ptr(), keys.len(), values.as_ptr().cast(), value_len, durable)
         })

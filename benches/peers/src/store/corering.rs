@@ -1,4 +1,4 @@
-//! Ours, by the Rust API.
+//! Corering through the Rust API.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -83,7 +83,7 @@ fn put_async(client: &Client, run: &mut dyn AsyncRun, values: &mut Values) -> Ou
     let mut under_way: VecDeque<(Pending<_>, Instant)> = VecDeque::new();
     while let Some(key) = run.next() {
         under_way.push_back((client.put(KS, &key, values.take(1), at(Level::Durable)), Instant::now()));
-        // Whatever is there is taken, before somebody is waited for.
+        // Collect completed puts, and block on the oldest only when `depth` are in flight.
         while under_way.len() >= run.depth() || under_way.front().is_some_and(|(oldest, _)| oldest.is_ready()) {
             let Some((oldest, began)) = under_way.pop_front() else { break };
             finish(Some(oldest))?;
@@ -116,7 +116,7 @@ impl Session for Own {
     }
 
     fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
-        // A batch is atomic on one shard; keys that do not share one go into a batch for each.
+        // A batch is atomic on one shard, so the keys are split into one batch per shard.
         let mut batches: Vec<WriteBatch> = Vec::new();
         for (key, value) in pairs(keys, values) {
             let shard = self.client.shard_of(key).index();
@@ -139,7 +139,7 @@ impl Session for Own {
     fn multi_get(&mut self, keys: &[Key]) -> Outcome<usize> {
         let keys: Vec<&[u8]> = keys.iter().map(|key| key.as_slice()).collect();
         let mut found = 0;
-        // Where they lie, as the peers lend theirs.
+        // Borrow the values without copying, as the peers do.
         let read = self.client.multi_get_with(KS, &keys, |value| {
             found += usize::from(value.is_some_and(|value| touch(value.bytes) > 0));
         });

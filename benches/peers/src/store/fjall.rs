@@ -43,7 +43,7 @@ impl Store for Fjall {
     }
 
     fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
-        // Bulk ingestion writes tables and no journal, which the next opening would replay.
+        // Bulk ingestion writes tables directly, leaving no journal for the next open to replay.
         let mut ingestion = self.keys.start_ingestion().map_err(fault)?;
         for key in keys {
             ingestion.write(key.as_slice(), values.take(1)).map_err(fault)?;

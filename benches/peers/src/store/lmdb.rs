@@ -1,6 +1,6 @@
-//! LMDB, by Debian's library.
+//! LMDB, through Debian's C library.
 //!
-//! Guards: the only file that calls it; a transaction that was begun is ended.
+//! Guards: only this file calls the library. Every transaction is committed or aborted.
 
 #![allow(unsafe_code)]
 
@@ -56,7 +56,7 @@ fn checked(result: c_int) -> Outcome<()> {
     if result == 0 {
         return Ok(());
     }
-    // SAFETY: gives a static C string for every number.
+    // SAFETY: `mdb_strerror` returns a static C string for every code.
     Err(unsafe { CStr::from_ptr(mdb_strerror(result)) }.to_string_lossy().into_owned())
 }
 
@@ -67,7 +67,7 @@ fn val(bytes: &[u8]) -> Val {
 impl Val {
     const NONE: Val = Val { len: 0, data: ptr::null_mut() };
 
-    /// SAFETY: the library filled it in a transaction that has not ended.
+    /// SAFETY: the library must have filled this value in a transaction that is still open.
     unsafe fn touched(&self) -> u64 {
         // SAFETY: as the caller promises.
         touch(unsafe { std::slice::from_raw_parts(self.data.cast(), self.len) })
@@ -80,7 +80,7 @@ pub struct Lmdb {
     level: Level,
 }
 
-// SAFETY: an environment may be used by several threads; transactions are each one thread's own.
+// SAFETY: several threads may share an environment. Each transaction is used by one thread.
 unsafe impl Send for Lmdb {}
 // SAFETY: as above.
 unsafe impl Sync for Lmdb {}
@@ -96,7 +96,7 @@ impl Lmdb {
                 Level::NoWait => NO_SYNC,
             };
         let mut store = Lmdb { env: ptr::null_mut(), dbi: 0, level: opening.level };
-        // SAFETY: the environment is made here and closed once; the transaction is ended.
+        // SAFETY: the environment is created here and closed once. The transaction ends here.
         unsafe {
             checked(mdb_env_create(&raw mut store.env))?;
             checked(mdb_env_set_mapsize(store.env, MAP_BYTES))?;
@@ -133,7 +133,7 @@ impl Store for Lmdb {
             Level::NoWait => "MDB_NOSYNC",
         };
         format!(
-            "{durability}; MDB_NOTLS; read transactions are kept and renewed; one write transaction for each put; otherwise defaults"
+            "{durability}; MDB_NOTLS; read transactions are reset and renewed; one write transaction per put; otherwise defaults"
         )
     }
 }
@@ -147,7 +147,7 @@ struct Own<'a> {
 impl Own<'_> {
     fn write<'k>(&mut self, rows: impl Iterator<Item = (&'k [u8], &'k [u8])>) -> Outcome<()> {
         let mut txn = ptr::null_mut();
-        // SAFETY: the transaction is begun and ended here; the bytes outlive the calls.
+        // SAFETY: the transaction starts and ends here. The bytes outlive the calls.
         unsafe {
             checked(mdb_txn_begin(self.store.env, ptr::null_mut(), 0, &raw mut txn))?;
             for (key, value) in rows {
@@ -162,7 +162,8 @@ impl Own<'_> {
     }
 
     fn read<T>(&mut self, read: impl FnOnce(Object, c_uint) -> Outcome<T>) -> Outcome<T> {
-        // SAFETY: the transaction is this session's own; what it lends is used before it is reset.
+        // SAFETY: this session owns the transaction. Data borrowed from it is used before the
+        // reset.
         unsafe {
             if self.reader.is_null() {
                 checked(mdb_txn_begin(self.store.env, ptr::null_mut(), READ_ONLY, &raw mut self.reader))?;
@@ -178,7 +179,7 @@ impl Own<'_> {
 
 fn get(txn: Object, dbi: c_uint, key: &[u8]) -> Outcome<Option<u64>> {
     let (mut key, mut data) = (val(key), Val::NONE);
-    // SAFETY: the transaction goes on until the caller ends it.
+    // SAFETY: the transaction stays open until the caller ends it.
     unsafe {
         match mdb_get(txn, dbi, &raw mut key, &raw mut data) {
             NOT_FOUND => Ok(None),
@@ -190,7 +191,7 @@ fn get(txn: Object, dbi: c_uint, key: &[u8]) -> Outcome<Option<u64>> {
 impl Drop for Own<'_> {
     fn drop(&mut self) {
         if !self.reader.is_null() {
-            // SAFETY: this session's own, and not used after this.
+            // SAFETY: this session owns the transaction, which is not used again.
             unsafe { mdb_txn_abort(self.reader) };
         }
     }
@@ -199,7 +200,7 @@ impl Drop for Own<'_> {
 impl Session for Own<'_> {
     fn take_first(&mut self) -> Option<Outcome<()>> {
         let (mut txn, mut cursor, mut key, mut data) = (ptr::null_mut(), ptr::null_mut(), Val::NONE, Val::NONE);
-        // SAFETY: the transaction is begun and ended here, and its cursor ends with it.
+        // SAFETY: the transaction starts and ends here, and its cursor is closed with it.
         Some(unsafe {
             checked(mdb_txn_begin(self.store.env, ptr::null_mut(), 0, &raw mut txn)).and_then(|()| {
                 checked(mdb_cursor_open(txn, self.store.dbi, &raw mut cursor))
@@ -237,10 +238,10 @@ impl Session for Own<'_> {
             let mut cursor = ptr::null_mut();
             let (mut key, mut data) = (val(from), Val::NONE);
             let mut seen = 0;
-            // SAFETY: the cursor is made here and closed once, before its transaction is reset.
+            // SAFETY: the cursor is opened here and closed once, before its transaction is reset.
             unsafe {
                 checked(mdb_cursor_open(txn, dbi, &raw mut cursor))?;
-                // It takes no empty key.
+                // LMDB rejects an empty key.
                 let mut op = if from.is_empty() { FIRST } else { SET_RANGE };
                 while seen < rows && mdb_cursor_get(cursor, &raw mut key, &raw mut data, op) == 0 {
                     std::hint::black_box(key.touched() + data.touched());

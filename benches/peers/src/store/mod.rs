@@ -1,7 +1,7 @@
-//! One interface to every system that is compared in this process.
+//! A common interface to the embedded key-value stores under comparison.
 //!
-//! Guards: each call does the same thing in all of them, with the same bytes, and touches what it reads; what a system was told
-//! about durability and memory is said in its settings.
+//! Guards: each call does the same work on the same bytes in every system, and touches the data
+//! that it reads. A system's `settings` reports its durability and memory configuration.
 
 mod c_abi;
 mod corering;
@@ -14,23 +14,23 @@ use std::path::Path;
 
 use crate::data::{Key, Values};
 
-/// What went wrong, for the report.
+/// An error message for the report.
 pub type Fault = String;
 pub type Outcome<T> = Result<T, Fault>;
 
-/// When a write is answered.
+/// When a write is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Level {
     /// Once it is durable on disk.
     Durable,
-    /// At once, so that a kill of the process loses nothing if the system has such a level.
+    /// Immediately. Uses the level that survives a process kill, if the system has one.
     NoWait,
 }
 
-/// How a database is to be opened.
+/// Options for opening a database.
 #[derive(Clone, Copy, Debug)]
 pub struct Opening {
-    /// Of the writes to come; some systems need to know it at the opening.
+    /// The level of the writes to come. Some systems need it at open.
     pub level: Level,
     pub tuning: Tuning,
 }
@@ -42,7 +42,7 @@ pub enum Tuning {
     /// The defaults under a memory limit. Only redb deviates: its default cache of 1 GiB would get
     /// the process killed.
     MemoryLimit,
-    /// Memtables of this many bytes in all, so that written data stays in memory and in the log.
+    /// Memtables of this total size in bytes, so that written data stays in memory and in the log.
     Memtables(u64),
 }
 
@@ -51,27 +51,27 @@ impl Tuning {
     pub fn describe(self) -> String {
         match self {
             Tuning::Defaults | Tuning::MemoryLimit => "otherwise defaults".to_owned(),
-            Tuning::Memtables(bytes) => format!("tuned: memtables of up to {} MiB in all", bytes >> 20),
+            Tuning::Memtables(bytes) => format!("tuned: memtables of up to {} MiB in total", bytes >> 20),
         }
     }
 }
 
-/// An open database. Dropped, it is closed.
+/// An open database. Dropping it closes it.
 pub trait Store: Send + Sync {
-    /// A thread's own access.
+    /// Creates a handle for one thread.
     fn session(&self) -> Outcome<Box<dyn Session + '_>>;
 
-    /// What it was told, beside its defaults.
+    /// Describes the settings that differ from the defaults.
     fn settings(&self) -> String;
 
-    /// Write these keys, which are sorted, and leave them in fully compacted tables if the system has
-    /// tables. No background work is left for the measurement.
+    /// Writes the sorted `keys` and leaves them in fully compacted tables, if the system has
+    /// tables. No background work remains for the measurement.
     fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
         load_by_batches(self.session()?.as_mut(), keys, values)
     }
 
-    /// Puts with many under way in one thread: `depth` at a time until `go_on` says no; `done` is told when each began.
-    /// `None`: the system has no such call.
+    /// Issues puts from one thread, `depth` in flight, until `next` returns `None`. `done` receives
+    /// the start time of each completed put. Returns `None` if the system has no asynchronous put.
     fn put_async(&self, _run: &mut dyn AsyncRun, _values: &mut Values) -> Option<Outcome<()>> {
         None
     }
@@ -80,28 +80,29 @@ pub trait Store: Send + Sync {
 /// Drives [`Store::put_async`].
 pub trait AsyncRun {
     fn depth(&self) -> usize;
-    /// The next key, or the end.
+    /// The next key, or `None` to stop.
     fn next(&mut self) -> Option<Key>;
     fn done(&mut self, began: std::time::Instant);
 }
 
 pub trait Session {
     fn put(&mut self, key: &[u8], value: &[u8], level: Level) -> Outcome<()>;
-    /// All or nothing. `values` holds one value for each key, concatenated; see [`pairs`].
+    /// Writes atomically. `values` holds one value for each key, concatenated; see [`pairs`].
     fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()>;
-    /// Some sum over the value, so that it was really read; `None` if there is no such key.
+    /// Returns a sum over the value, which forces it to be read, or `None` if the key is absent.
     fn get(&mut self, key: &[u8]) -> Outcome<Option<u64>>;
-    /// How many of the keys were found.
+    /// Returns the number of keys found.
     fn multi_get(&mut self, keys: &[Key]) -> Outcome<usize>;
-    /// Read at most `rows` rows in key order from `from` on; how many there were.
+    /// Reads at most `rows` rows in key order, starting at `from`. Returns the number read.
     fn scan(&mut self, from: &[u8], rows: u64) -> Outcome<u64>;
-    /// Find the first key and delete it, without waiting for the disk. `None`: it is not compared in that.
+    /// Finds the first key and deletes it without waiting for the disk. Returns `None` if the
+    /// system does not take part in this workload.
     fn take_first(&mut self) -> Option<Outcome<()>> {
         None
     }
 }
 
-/// A sum that needs the value's first and last bytes.
+/// A sum that reads the value's first and last bytes.
 pub fn touch(value: &[u8]) -> u64 {
     value.first().map_or(0, |first| u64::from(*first))
         + value.last().map_or(0, |last| u64::from(*last))
@@ -113,19 +114,19 @@ fn pairs<'a>(keys: &'a [Key], values: &'a [u8]) -> impl Iterator<Item = (&'a [u8
     keys.iter().map(Key::as_slice).zip(values.chunks_exact(values.len() / keys.len()))
 }
 
-/// Write the keys in batches of a thousand.
+/// Writes the keys in batches of 1,000.
 pub fn load_by_batches(session: &mut dyn Session, keys: &[Key], values: &mut Values) -> Outcome<()> {
     keys.chunks(1000).try_for_each(|keys| session.batch(keys, values.take(keys.len()), Level::NoWait))
 }
 
-/// The systems of this process, ours first.
+/// The embedded systems, Corering first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum System {
-    /// Our engine by its Rust API.
+    /// Corering through its Rust API.
     Corering,
     /// The same with memtables that hold all keys, so that no get reads a table.
     CoreringTuned,
-    /// Our engine through the C ABI of libcorering.so.
+    /// Corering through the C ABI of libcorering.so.
     CoreringC,
     RocksDb,
     Lmdb,
@@ -157,10 +158,11 @@ impl System {
     }
 
     pub fn parse(name: &str) -> Outcome<System> {
-        System::ALL.into_iter().find(|system| system.name() == name).ok_or_else(|| format!("there is no system {name}"))
+        System::ALL.into_iter().find(|system| system.name() == name).ok_or_else(|| format!("unknown system {name}"))
     }
 
-    /// Whether a loaded database can be closed and opened again for further runs as it was.
+    /// Whether a loaded database is in the same state after reopening, so that later runs can reuse
+    /// it.
     pub fn reopens(self) -> bool {
         self != System::CoreringTuned
     }

@@ -45,7 +45,7 @@ impl Store for Redb {
         let cache =
             if self.is_limited { format!("cache_size={} MiB; ", LIMITED_CACHE_BYTES >> 20) } else { String::new() };
         format!(
-            "durable: Durability::Immediate; not waiting: Durability::None (a kill of the process loses it); {cache}one write transaction for each put; otherwise defaults"
+            "durable: Durability::Immediate; not waiting: Durability::None (lost if the process is killed); {cache}one write transaction per put; otherwise defaults"
         )
     }
 }

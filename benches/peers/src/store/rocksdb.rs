@@ -1,6 +1,7 @@
-//! RocksDB, by the C API of Debian's library.
+//! RocksDB, through the C API of Debian's library.
 //!
-//! Guards: the only file that calls it; what the library gave is given back to it, once.
+//! Guards: only this file calls the non-transactional API. Every object from the library is freed
+//! exactly once.
 
 #![allow(unsafe_code)]
 
@@ -11,7 +12,7 @@ use std::ptr;
 use super::{Level, Opening, Outcome, Session, Store, Tuning, pairs, touch};
 use crate::data::{Key, Values};
 
-/// Every object of the library.
+/// An opaque pointer to any RocksDB object.
 pub type Object = *mut c_void;
 
 #[link(name = "rocksdb")]
@@ -105,26 +106,26 @@ pub struct RocksDb {
     tuning: Tuning,
 }
 
-// SAFETY: the library says that a database may be used by several threads at once; the options are only read.
+// SAFETY: RocksDB documents a database as thread-safe. The options are only read.
 unsafe impl Send for RocksDb {}
 // SAFETY: as above.
 unsafe impl Sync for RocksDb {}
 
-/// Call with a place for the library's error.
+/// Runs `call` with an error out-parameter and converts the error to a result.
 pub fn checked<T>(call: impl FnOnce(*mut *mut c_char) -> T) -> Outcome<T> {
     let mut error: *mut c_char = ptr::null_mut();
     let result = call(&raw mut error);
     taken(error).map_or(Ok(result), Err)
 }
 
-/// The text of an error, which is freed.
+/// Copies an error message and frees the original.
 fn taken(error: *mut c_char) -> Option<String> {
     if error.is_null() {
         return None;
     }
-    // SAFETY: a C string that the library made for us.
+    // SAFETY: the library allocated this C string for the caller.
     let text = unsafe { CStr::from_ptr(error) }.to_string_lossy().into_owned();
-    // SAFETY: nobody uses it after this.
+    // SAFETY: the string is not used again.
     unsafe { rocksdb_free(error.cast()) };
     Some(text)
 }
@@ -135,7 +136,7 @@ pub fn chars(bytes: &[u8]) -> *const c_char {
 
 /// The library's default options, with `create_if_missing`.
 pub fn options() -> Object {
-    // SAFETY: the object is made here and used as its kind; the caller destroys it.
+    // SAFETY: the object is created here and used as its own type. The caller destroys it.
     unsafe {
         let options = rocksdb_options_create();
         rocksdb_options_set_create_if_missing(options, 1);
@@ -147,7 +148,7 @@ impl RocksDb {
     pub fn open(dir: &Path, opening: Opening) -> Outcome<Box<dyn Store>> {
         let path =
             CString::new(dir.join("rocksdb").into_os_string().into_encoded_bytes()).map_err(|e| e.to_string())?;
-        // SAFETY: each object is made here, used as its kind, and destroyed once.
+        // SAFETY: each object is created here, used as its own type, and destroyed once.
         unsafe {
             let options = options();
             if let Tuning::Memtables(bytes) = opening.tuning {
@@ -191,7 +192,7 @@ impl RocksDb {
 
 impl Drop for RocksDb {
     fn drop(&mut self) {
-        // SAFETY: made in `open`, and not used after this.
+        // SAFETY: the objects were created in `open` and are not used again.
         unsafe {
             rocksdb_column_family_handle_destroy(self.family);
             rocksdb_close(self.db);
@@ -213,7 +214,7 @@ impl Store for RocksDb {
 
     fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
         super::load_by_batches(self.session()?.as_mut(), keys, values)?;
-        // SAFETY: the objects live; null bounds mean everything.
+        // SAFETY: the objects are live. Null bounds mean the whole key range.
         unsafe {
             let options = rocksdb_flushoptions_create();
             let flushed = checked(|error| rocksdb_flush(self.db, options, error));
@@ -229,13 +230,13 @@ struct Own<'a> {
     store: &'a RocksDb,
 }
 
-/// A pinned value, touched and let go.
+/// Touches a pinned value and releases it.
 fn touched(slice: Object) -> Option<u64> {
     if slice.is_null() {
         return None;
     }
     let mut len = 0;
-    // SAFETY: the slice was made for us; its bytes live until it is destroyed.
+    // SAFETY: the caller owns the slice, whose bytes are valid until it is destroyed.
     unsafe {
         let bytes = rocksdb_pinnableslice_value(slice, &raw mut len);
         let sum = touch(std::slice::from_raw_parts(bytes.cast(), len));
@@ -252,7 +253,7 @@ impl Session for Own<'_> {
     }
 
     fn batch(&mut self, keys: &[Key], values: &[u8], level: Level) -> Outcome<()> {
-        // SAFETY: the batch is made here and destroyed once; the bytes outlive the calls.
+        // SAFETY: the batch is created here and destroyed once. The bytes outlive the calls.
         unsafe {
             let batch = rocksdb_writebatch_create();
             for (key, value) in pairs(keys, values) {
@@ -277,7 +278,7 @@ impl Session for Own<'_> {
         let mut values = vec![ptr::null_mut(); keys.len()];
         let mut errors: Vec<*mut c_char> = vec![ptr::null_mut(); keys.len()];
         let store = self.store;
-        // SAFETY: all arrays are as long as said and outlive the call.
+        // SAFETY: all arrays have the given length and outlive the call.
         unsafe {
             rocksdb_batched_multi_get_cf(
                 store.db,
@@ -297,7 +298,8 @@ impl Session for Own<'_> {
 
     fn scan(&mut self, from: &[u8], rows: u64) -> Outcome<u64> {
         let mut seen = 0;
-        // SAFETY: the iterator is made here and destroyed once; its bytes are used before it moves on.
+        // SAFETY: the iterator is created here and destroyed once. Its bytes are used before it
+        // advances.
         unsafe {
             let iterator = rocksdb_create_iterator(self.store.db, self.store.read);
             rocksdb_iter_seek(iterator, chars(from), from.len());

@@ -1,4 +1,4 @@
-//! Ours, by the Rust API.
+//! Corering's transactions, through the Rust API.
 
 use std::path::Path;
 
@@ -11,12 +11,12 @@ use crate::store::Outcome;
 
 const KS: Keyspace = Keyspace::DEFAULT;
 
-/// What becomes of keys that will be written.
+/// Concurrency control for keys that will be written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Manner {
-    /// They are compared at the commit.
+    /// The keys are validated at commit.
     Optimistic,
-    /// They are kept from the read on.
+    /// The keys are locked when they are read.
     Kept,
 }
 
@@ -41,21 +41,21 @@ impl Store for Corering {
         let shards = self.engine.shard_count();
         let manner = match self.manner {
             Manner::Optimistic => "get",
-            Manner::Kept => "get_for_update of what will be written",
+            Manner::Kept => "get_for_update on keys that will be written",
         };
-        format!("Durability::Sync; {shards} shards; strictly serializable; {manner}; fates are not remembered")
+        format!("Durability::Sync; {shards} shards; strictly serializable; {manner}; commit outcomes are not retained")
     }
 }
 
 struct Own {
     client: Client,
     manner: Manner,
-    /// The age of what is run again.
+    /// The number of the transaction being retried, which preserves its age.
     again: Option<TxNumber>,
 }
 
 fn stopped(error: Error) -> Stopped {
-    // A full disk is retryable, too, but not by trying at once.
+    // A full disk is also retryable, but an immediate retry does not help.
     if error.is_retryable() && !error.is_no_space() { Stopped::Again } else { Stopped::Failed(error.to_string()) }
 }
 
@@ -64,14 +64,14 @@ impl Session for Own {
         let options = TransactionOptions {
             durability: Some(Durability::Sync),
             read_only: access == Access::Reads,
-            // The peers remember none.
+            // The peers do not retain commit outcomes.
             remember: std::time::Duration::ZERO,
             again: self.again.take(),
             ..TransactionOptions::default()
         };
         let transaction = self.client.begin(options).map_err(stopped)?;
         let mut running = Running { transaction, manner: self.manner };
-        // What `Client::transact` does.
+        // The same steps as `Client::transact`.
         let done = running.transaction.wait_turn().map_err(stopped).and_then(|()| f(&mut running));
         let done = done.and_then(|()| running.transaction.commit().wait().map(drop).map_err(stopped));
         if matches!(done, Err(Stopped::Again)) {

@@ -1,4 +1,5 @@
-//! etcd (Debian: etcd-server), by its JSON gateway: reads at one revision, and a commit that compares the revision of each key read.
+//! etcd (Debian: etcd-server), through its JSON gateway. A transaction reads at one revision, and
+//! its commit compares the revision of each key read.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -13,7 +14,7 @@ use super::{Access, Session, Step, Stopped, Store, Tx};
 use crate::server::free_port;
 use crate::store::Outcome;
 
-/// A server that does not answer so long after its start has failed.
+/// The timeout for the server's startup and for each read from its socket.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub struct Etcd {
@@ -42,7 +43,7 @@ impl Etcd {
         while Own::connect(port).and_then(|mut own| own.call("/v3/kv/range", &json!({ "key": base64(b"x") }))).is_err()
         {
             if Instant::now() > until || etcd.child.try_wait().is_ok_and(|status| status.is_some()) {
-                return Err("etcd does not answer".to_owned());
+                return Err("etcd did not start responding".to_owned());
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -63,7 +64,7 @@ impl Store for Etcd {
     }
 
     fn settings(&self) -> String {
-        "one member, over a socket by its JSON gateway; each commit compares the revisions of what was read".to_owned()
+        "one member, over a socket through its JSON gateway; each commit compares the revisions of the keys read".to_owned()
     }
 
     fn is_here(&self) -> bool {
@@ -71,7 +72,7 @@ impl Store for Etcd {
     }
 }
 
-/// A connection that is kept.
+/// A persistent HTTP connection.
 struct Own {
     port: u16,
     stream: BufReader<TcpStream>,
@@ -98,7 +99,7 @@ impl Own {
         if status == 200 { Ok(value) } else { Err(format!("etcd: {status} {value}")) }
     }
 
-    /// Status and body.
+    /// Reads an HTTP response and returns its status and body.
     fn answer(&mut self) -> std::io::Result<(u16, Vec<u8>)> {
         let status = self.line()?;
         let status = status.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
@@ -130,7 +131,7 @@ impl Own {
         }
     }
 
-    /// Without its end.
+    /// Reads a line, without its terminator.
     fn line(&mut self) -> std::io::Result<String> {
         let mut line = String::new();
         if self.stream.read_line(&mut line)? == 0 {
@@ -146,7 +147,7 @@ impl Session for Own {
         f(&mut running)?;
         let Running { own, read, writes, .. } = running;
         if access == Access::Reads && writes.is_empty() {
-            // All of it was read at one revision.
+            // All reads were at one revision.
             return Ok(());
         }
         let compare: Vec<Value> = read
@@ -167,9 +168,9 @@ impl Session for Own {
 
 struct Running<'a> {
     own: &'a mut Own,
-    /// Of the first read; the others are of it too.
+    /// The revision of the first read, which later reads also use.
     revision: Option<String>,
-    /// The revision at which each key was written last.
+    /// The modification revision of each key read.
     read: BTreeMap<Vec<u8>, String>,
     writes: BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -191,7 +192,7 @@ impl Tx for Running<'_> {
         let revision = found["mod_revision"].as_str().unwrap_or("0");
         self.read.insert(key.to_vec(), revision.to_owned());
         match found["value"].as_str() {
-            Some(text) => unbase64(text).map(Some).ok_or_else(|| Stopped::Failed("no base64".to_owned())),
+            Some(text) => unbase64(text).map(Some).ok_or_else(|| Stopped::Failed("etcd returned invalid base64".to_owned())),
             None => Ok(None),
         }
     }

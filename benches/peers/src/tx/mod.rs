@@ -1,7 +1,8 @@
-//! Transactions, one face for every system that has them.
+//! A common interface to the systems that have transactions.
 //!
-//! Guards: every system promises the same: what a transaction that writes has read still holds when it commits (serializable), what a
-//! read-only one reads is one state, and a commit is durable when it is told.
+//! Guards: every system gives the same guarantees. A read-write transaction's reads are still valid
+//! when it commits (serializable). A read-only transaction sees one consistent state. A commit is
+//! durable when it is acknowledged.
 
 pub mod corering;
 pub mod etcd;
@@ -13,16 +14,16 @@ use std::time::Duration;
 use crate::data::random;
 use crate::store::Outcome;
 
-/// Why a transaction did not get to its end.
+/// Why a transaction did not commit.
 pub enum Stopped {
-    /// Others were in its way; the same again may succeed.
+    /// It conflicted with other transactions. A retry may succeed.
     Again,
     Failed(String),
 }
 
 pub type Step<T> = Result<T, Stopped>;
 
-/// What a transaction is about to do.
+/// Whether a transaction is read-only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
     Reads,
@@ -38,28 +39,28 @@ pub trait Store: Send + Sync {
     }
 }
 
-/// One thread's way to it.
+/// One thread's handle to a store.
 pub trait Session {
-    /// Run `f` in one transaction and commit it.
+    /// Runs `f` in one transaction and commits it.
     fn attempt(&mut self, access: Access, f: &mut dyn FnMut(&mut dyn Tx) -> Step<()>) -> Step<()>;
-    /// Before it is attempted again; it failed so often.
+    /// Backs off before a retry. `failed` is the number of retries so far.
     fn pause(&mut self, failed: u32) {
         let most_us = (50_u64 << failed.min(10)).min(PAUSE_MAX_US);
         std::thread::sleep(Duration::from_nanos(random() % (most_us * 1000)));
     }
 }
 
-/// A pause is drawn below a bound that doubles up to this, as in our own `transact`.
+/// The backoff is random below a bound that doubles up to this value, as in Corering's `transact`.
 const PAUSE_MAX_US: u64 = 5000;
 
 pub trait Tx {
     fn get(&mut self, key: &[u8]) -> Step<Option<Vec<u8>>>;
-    /// What is read will be written by this transaction.
+    /// Reads a key that this transaction will write.
     fn get_for_update(&mut self, key: &[u8]) -> Step<Option<Vec<u8>>>;
     fn put(&mut self, key: &[u8], value: &[u8]) -> Step<()>;
 }
 
-/// Until it commits. How often it had to be begun again.
+/// Retries the transaction until it commits. Returns the number of retries.
 pub fn run(session: &mut dyn Session, access: Access, f: &mut dyn FnMut(&mut dyn Tx) -> Step<()>) -> Outcome<u32> {
     let mut again = 0;
     loop {
@@ -83,6 +84,6 @@ pub fn open(system: &str, dir: &Path) -> Outcome<Box<dyn Store>> {
         "rocksdb" => rocksdb::RocksDb::open(dir, rocksdb::Manner::Pessimistic),
         "rocksdb-optimistic" => rocksdb::RocksDb::open(dir, rocksdb::Manner::Optimistic),
         "etcd" => etcd::Etcd::open(dir),
-        _ => Err(format!("there is no system {system} with transactions")),
+        _ => Err(format!("unknown transactional system {system}")),
     }
 }

@@ -1,6 +1,7 @@
-//! RocksDB's TransactionDB and OptimisticTransactionDB, by the C API of Debian's library.
+//! RocksDB's TransactionDB and OptimisticTransactionDB, through the C API of Debian's library.
 //!
-//! Guards: the only file that calls this part of it; what the library gave is given back to it, once.
+//! Guards: only this file calls the transaction API. Every object from the library is freed exactly
+//! once.
 
 #![allow(unsafe_code)]
 
@@ -70,9 +71,9 @@ unsafe extern "C" {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Manner {
-    /// TransactionDB: reads lock.
+    /// TransactionDB: reads take locks.
     Pessimistic,
-    /// OptimisticTransactionDB: reads are compared at the commit.
+    /// OptimisticTransactionDB: reads are validated at commit.
     Optimistic,
 }
 
@@ -81,13 +82,13 @@ pub struct RocksDb {
     manner: Manner,
     write: Object,
     read: Object,
-    /// For transactions that write.
+    /// Options for read-write transactions.
     tx: Object,
-    /// For those that only read, at a snapshot.
+    /// Options for read-only transactions, which use a snapshot.
     tx_reads: Object,
 }
 
-// SAFETY: the library says that a database may be used by several threads at once; the options are only read.
+// SAFETY: RocksDB documents a database as thread-safe. The options are only read.
 unsafe impl Send for RocksDb {}
 // SAFETY: as above.
 unsafe impl Sync for RocksDb {}
@@ -96,7 +97,7 @@ impl RocksDb {
     pub fn open(dir: &Path, manner: Manner) -> Outcome<Box<dyn Store>> {
         let path =
             CString::new(dir.join("rocksdb").into_os_string().into_encoded_bytes()).map_err(|e| e.to_string())?;
-        // SAFETY: each object is made here, used as its kind, and destroyed once.
+        // SAFETY: each object is created here, used as its own type, and destroyed once.
         unsafe {
             let options = database_options();
             let (db, [tx, tx_reads]) = match manner {
@@ -129,7 +130,7 @@ impl RocksDb {
 
 impl Drop for RocksDb {
     fn drop(&mut self) {
-        // SAFETY: made in `open`, and not used after this.
+        // SAFETY: the objects were created in `open` and are not used again.
         unsafe {
             match self.manner {
                 Manner::Pessimistic => {
@@ -160,27 +161,27 @@ impl Store for RocksDb {
             Manner::Optimistic => "OptimisticTransactionDB",
         };
         format!(
-            "{manner}; sync=true; what a writing transaction reads, by GetForUpdate, what a read-only one reads, at a snapshot; otherwise defaults"
+            "{manner}; sync=true; read-write transactions read with GetForUpdate, read-only ones at a snapshot; otherwise defaults"
         )
     }
 }
 
 struct Own<'a> {
     store: &'a RocksDb,
-    /// The last transaction, whose memory the next one uses.
+    /// The previous transaction, whose memory the next one reuses.
     old: Object,
 }
 
 impl Drop for Own<'_> {
     fn drop(&mut self) {
         if !self.old.is_null() {
-            // SAFETY: made by `begin`, and not used after this.
+            // SAFETY: the transaction was created in `attempt` and is not used again.
             unsafe { rocksdb_transaction_destroy(self.old) };
         }
     }
 }
 
-/// The library tells by words alone.
+/// The C API reports errors only as text.
 fn stopped(why: String) -> Stopped {
     let again = ["Resource busy", "Operation timed out", "Operation failed. Try again", "Deadlock", "TryAgain"];
     if again.iter().any(|words| why.contains(words)) { Stopped::Again } else { Stopped::Failed(why) }
@@ -189,7 +190,8 @@ fn stopped(why: String) -> Stopped {
 impl Session for Own<'_> {
     fn attempt(&mut self, access: Access, f: &mut dyn FnMut(&mut dyn Tx) -> Step<()>) -> Step<()> {
         let store = self.store;
-        // SAFETY: the objects live as long as the store; the transaction is used by this thread alone, and ended before it is used again.
+        // SAFETY: the objects live as long as the store. Only this thread uses the transaction, and
+        // ends it before reusing it.
         unsafe {
             let options = if access == Access::Reads { store.tx_reads } else { store.tx };
             let tx = match store.manner {
@@ -268,12 +270,12 @@ impl Running {
     }
 }
 
-/// A value that the library made for us, which is freed.
+/// Copies a value that the library allocated and frees the original.
 fn taken(bytes: *mut c_char, len: usize) -> Option<Vec<u8>> {
     if bytes.is_null() {
         return None;
     }
-    // SAFETY: so many bytes, made for us; nobody uses them after this.
+    // SAFETY: the library allocated `len` bytes for the caller. They are not used again.
     unsafe {
         let value = std::slice::from_raw_parts(bytes.cast::<u8>(), len).to_vec();
         rocksdb_free(bytes.cast());

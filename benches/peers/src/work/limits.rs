@@ -1,7 +1,7 @@
-//! What the machine itself can do: the limits that no system passes.
+//! Measures the machine's limits: raw disk I/O and memory latency, as baselines for the workloads.
 //!
-//! Guards: the same lengths and the same disk as the workloads beside which they stand; the file was written before, so that no
-//! write finds an unwritten extent.
+//! Guards: each baseline uses the same I/O sizes and the same disk as its workload. The file is
+//! written in advance, so no write hits an unwritten extent.
 
 #![allow(unsafe_code)]
 
@@ -20,7 +20,7 @@ use crate::measure::{run, timed};
 use crate::store::Outcome;
 
 const BLOCK: usize = 4096;
-/// What a put of 16 + 100 bytes has in a log.
+/// The size of the log frame for a put of 16 + 100 bytes.
 const FRAME: usize = 192;
 const FILE_BYTES: u64 = 64 << 20;
 const READ_FILE_BYTES: u64 = 1 << 30;
@@ -28,7 +28,7 @@ const READ_FILE_BYTES: u64 = 1 << 30;
 pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
     std::fs::create_dir_all(dir).map_err(fault)?;
     reporter
-        .settings("O_DIRECT on a file that was written before; durable: pwritev2(RWF_DSYNC), one at a time".to_owned());
+        .settings("O_DIRECT on a prewritten file; durable: pwritev2(RWF_DSYNC), one at a time".to_owned());
     match group {
         Group::Durable => {
             let file = zeroed(&dir.join("raw"), FILE_BYTES)?;
@@ -43,7 +43,7 @@ pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Ou
                     run(threads, size.times(), |_| Ok(|| together.put(FRAME).map(|()| 1))).map(Some)
                 });
             }
-            // As many bytes as the frames of so many puts have, and as many puts in one write.
+            // Each write counts as `puts` puts and has the size of their frames.
             for (name, blocks, puts) in
                 [("put_durable_1", 1, 1), ("put_durable_async64", 3, 64), ("batch100_durable", 4, 100)]
             {
@@ -80,7 +80,8 @@ pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Ou
         Group::Recovery | Group::Scans => {
             let bytes = size.recovery_bytes("disk").max(FILE_BYTES);
             let file = zeroed(&dir.join("raw"), bytes)?;
-            // All of it, as an opening does: a disk that is shared gives twice as much for a moment.
+            // Read the whole file, as recovery does: a shared disk can be twice as fast in a short
+            // burst.
             let mut read_through = || {
                 let (mut buffer, mut end) = (Aligned::filled(1 << 20), 0);
                 let step = || {
@@ -94,15 +95,16 @@ pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Ou
                 reporter.measure(workload, &mut read_through);
             }
         }
-        _ => return Err("no limit of the disk belongs to it".to_owned()),
+        _ => return Err("this group has no disk baseline".to_owned()),
     }
     Ok(())
 }
 
-/// A chain through as much memory as the keys take, each step of which misses: a get has two or three such steps.
+/// Chases pointers through as much memory as the keys occupy. Each load is a cache miss, and a get
+/// has two or three such misses.
 pub fn memory(group: Group, size: Size, reporter: &mut Reporter) -> Outcome<()> {
     reporter.settings(
-        "one dependent load for each, over 256 bytes for each key, in huge pages where there are some".to_owned(),
+        "one dependent load per operation, over 256 bytes per key, in huge pages if available".to_owned(),
     );
     let label = if group == Group::Small { "1m" } else { "10m" };
     let chain = Chain::new(size.keys(group))?;
@@ -112,7 +114,7 @@ pub fn memory(group: Group, size: Size, reporter: &mut Reporter) -> Outcome<()> 
                 let mut at = (thread * 7919) % chain.len;
                 let chain = &chain;
                 Ok(move || {
-                    // Several for each reading of the clock, which would cost more than the load.
+                    // Several loads per clock reading, which costs more than one load.
                     for _ in 0..16 {
                         at = chain.next(at);
                     }
@@ -128,7 +130,7 @@ pub fn memory(group: Group, size: Size, reporter: &mut Reporter) -> Outcome<()> 
             let mut numbers = Numbers::new(Choice::Uniform, chain.len, thread);
             let chain = &chain;
             Ok(move || {
-                // Independent of each other: the processor overlaps them.
+                // The loads are independent, so the processor overlaps them.
                 let sum = (0..16).fold(0, |sum: u64, _| sum.wrapping_add(chain.next(numbers.draw())));
                 std::hint::black_box(sum);
                 Ok(16)
@@ -139,7 +141,7 @@ pub fn memory(group: Group, size: Size, reporter: &mut Reporter) -> Outcome<()> 
     Ok(())
 }
 
-/// A cycle through all places (Sattolo's algorithm), one in each 256 bytes.
+/// A random cycle through all slots (Sattolo's algorithm), with one slot every 256 bytes.
 struct Chain {
     places: Aligned,
     len: u64,
@@ -172,7 +174,7 @@ fn fault(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// A file full of something, on disk.
+/// Opens a fully written and synced file for direct I/O.
 fn zeroed(path: &Path, bytes: u64) -> Outcome<File> {
     let file = OpenOptions::new()
         .read(true)
@@ -205,7 +207,7 @@ fn write(file: &File, at: u64, bytes: &[u8], flags: libc::c_int) -> Outcome<()> 
 }
 
 fn read(file: &File, at: u64, bytes: &mut [u8]) -> Outcome<()> {
-    // SAFETY: the buffer is as long as said and outlives the call.
+    // SAFETY: the buffer has the given length and outlives the call.
     let done = unsafe { libc::pread(file.as_raw_fd(), bytes.as_mut_ptr().cast(), bytes.len(), at as libc::off_t) };
     whole(done, bytes.len())
 }
@@ -213,12 +215,12 @@ fn read(file: &File, at: u64, bytes: &mut [u8]) -> Outcome<()> {
 fn whole(done: isize, len: usize) -> Outcome<()> {
     match usize::try_from(done) {
         Ok(n) if n == len => Ok(()),
-        Ok(n) => Err(format!("{n} of {len} bytes")),
+        Ok(n) => Err(format!("short read or write: {n} of {len} bytes")),
         Err(_) => Err(std::io::Error::last_os_error().to_string()),
     }
 }
 
-/// Have the kernel write and drop what it holds of a file.
+/// Syncs a file and evicts it from the page cache.
 pub fn drop_pages(path: &Path) -> Outcome<()> {
     let file = File::open(path).map_err(fault)?;
     file.sync_all().map_err(fault)?;
@@ -227,7 +229,7 @@ pub fn drop_pages(path: &Path) -> Outcome<()> {
     if done == 0 { Ok(()) } else { Err(std::io::Error::from_raw_os_error(done).to_string()) }
 }
 
-/// Memory aligned as direct I/O and huge pages want it.
+/// A buffer aligned for direct I/O and huge pages.
 struct Aligned {
     memory: Vec<u8>,
     start: usize,
@@ -257,10 +259,10 @@ impl Aligned {
         &mut self.memory[self.start..self.start + self.len]
     }
 
-    /// Only a wish.
+    /// Only a hint to the kernel.
     fn want_huge_pages(&mut self) {
         let bytes = self.bytes_mut();
-        // SAFETY: a range of this process's own memory; its contents stay.
+        // SAFETY: the range is this process's own memory, and its contents do not change.
         unsafe { libc::madvise(bytes.as_mut_ptr().cast(), bytes.len(), libc::MADV_HUGEPAGE) };
     }
 }

@@ -1,6 +1,7 @@
-//! The workloads: their names, what each does, and which systems take part.
+//! The workloads: their names, descriptions and participating systems.
 //!
-//! Workloads that share a loaded database are a group; one process measures a group of one system.
+//! Workloads that share a loaded database form a group. One process measures one group of one
+//! system.
 
 pub mod limits;
 pub mod recovery;
@@ -63,7 +64,7 @@ impl Group {
         }
     }
 
-    /// Ours first; limits of the machine last.
+    /// Corering comes first and the machine's limits last.
     pub fn systems(self) -> &'static [&'static str] {
         match self {
             Group::Durable => &["corering", "corering-c", "rocksdb", "lmdb", "redb", "fjall", "disk"],
@@ -91,7 +92,7 @@ impl Group {
     }
 }
 
-/// Limits of the machine are no peers.
+/// Whether the name is one of the machine's limits, which do not count as peers.
 pub fn is_limit(system: &str) -> bool {
     matches!(system, "disk" | "memory" | "loopback")
 }
@@ -103,7 +104,7 @@ pub fn is_ours(system: &str) -> bool {
 pub struct Workload {
     pub name: &'static str,
     pub group: Group,
-    /// What is counted.
+    /// The unit of the rate.
     pub unit: &'static str,
     pub what: &'static str,
 }
@@ -116,7 +117,7 @@ pub const WORKLOADS: &[Workload] = &[
     workload("put_durable_1", Group::Durable, "puts", "durable puts, 1 blocking thread"),
     workload("put_durable_8", Group::Durable, "puts", "durable puts, 8 blocking threads"),
     workload("put_durable_64", Group::Durable, "puts", "durable puts, 64 blocking threads"),
-    workload("put_durable_async64", Group::Durable, "puts", "durable puts, 1 thread with 64 under way"),
+    workload("put_durable_async64", Group::Durable, "puts", "durable puts, 1 thread with 64 in flight"),
     workload("batch100_durable", Group::Durable, "puts", "durable atomic batches of 100 puts, 1 thread"),
     workload("put_nowait_1", Group::NoWait, "puts", "puts that do not wait for the disk, 1 thread"),
     workload("batch100_nowait", Group::NoWait, "puts", "atomic batches of 100 puts that do not wait, 1 thread"),
@@ -125,7 +126,7 @@ pub const WORKLOADS: &[Workload] = &[
     workload("get_1m_zipf_1", Group::Small, "gets", "hot gets of 1 million keys, Zipf 0.99, 1 thread"),
     workload("get_1m_zipf_4", Group::Small, "gets", "hot gets of 1 million keys, Zipf 0.99, 4 threads"),
     workload("multi_get16_1m", Group::Small, "keys", "multi_get of 16 of 1 million keys, uniform, 1 thread"),
-    workload("scan_1m", Group::Small, "rows", "scans of all of 1 million keys in order, 1 thread"),
+    workload("scan_1m", Group::Small, "rows", "full scans of 1 million keys in order, 1 thread"),
     workload(
         "get_1m_random_uniform_1",
         Group::Random,
@@ -137,7 +138,7 @@ pub const WORKLOADS: &[Workload] = &[
     workload("get_10m_zipf_1", Group::Large, "gets", "hot gets of 10 million keys, Zipf 0.99, 1 thread"),
     workload("get_10m_zipf_4", Group::Large, "gets", "hot gets of 10 million keys, Zipf 0.99, 4 threads"),
     workload("multi_get16_10m", Group::Large, "keys", "multi_get of 16 of 10 million keys, uniform, 1 thread"),
-    workload("scan_10m", Group::Large, "rows", "scans of all of 10 million keys in order, 1 thread"),
+    workload("scan_10m", Group::Large, "rows", "full scans of 10 million keys in order, 1 thread"),
     workload(
         "get_cold_1",
         Group::Cold,
@@ -156,32 +157,32 @@ pub const WORKLOADS: &[Workload] = &[
         "scan_first",
         Group::Scans,
         "rows",
-        "the first scan of all keys, right after a million were written in random order",
+        "the first full scan, right after 1 million keys were written in random order",
     ),
     workload(
         "queue_fresh",
         Group::Scans,
-        "turns",
-        "the first key goes and a new last one comes: the first 3,000 turns",
+        "steps",
+        "a queue that deletes its first key and appends a new one at each step: the first 3,000 steps",
     ),
-    workload("queue_aged", Group::Scans, "turns", "the same, 3,000 turns after 30,000"),
+    workload("queue_aged", Group::Scans, "steps", "the same queue: 3,000 steps after the first 30,000"),
     workload(
         "scan_scarce",
         Group::Scans,
         "bytes",
-        "a scan of rows of 400 bytes from the disk, with memory for less than half",
+        "a scan of 400-byte rows from disk, with memory for less than half of the data",
     ),
     workload(
         "ycsb_a",
         Group::Ycsb,
         "operations",
-        "YCSB A: half reads, half updates, Zipf; 1000-byte values, 4 threads, not waiting",
+        "YCSB A: half reads, half updates, Zipf; 1000-byte values, 4 threads, not waiting for the disk",
     ),
     workload("ycsb_b", Group::Ycsb, "operations", "YCSB B: 95 % reads, 5 % updates, Zipf"),
     workload("ycsb_c", Group::Ycsb, "operations", "YCSB C: reads, Zipf"),
-    workload("ycsb_d", Group::Ycsb, "operations", "YCSB D: 95 % reads of what is new, 5 % insertions"),
-    workload("ycsb_e", Group::Ycsb, "operations", "YCSB E: 95 % scans of 1 to 100 rows, 5 % insertions"),
-    workload("ycsb_f", Group::Ycsb, "operations", "YCSB F: half reads, half reads with an update of what was read"),
+    workload("ycsb_d", Group::Ycsb, "operations", "YCSB D: 95 % reads of recent keys, 5 % inserts"),
+    workload("ycsb_e", Group::Ycsb, "operations", "YCSB E: 95 % scans of 1 to 100 rows, 5 % inserts"),
+    workload("ycsb_f", Group::Ycsb, "operations", "YCSB F: half reads, half read-modify-writes"),
     workload(
         "ycsbt",
         Group::Transactions,
@@ -200,18 +201,18 @@ pub const WORKLOADS: &[Workload] = &[
         "recovery",
         Group::Recovery,
         "bytes",
-        "opening after a kill, with memtables tuned to hold all keys: keys and values in the log, values of 100 bytes",
+        "recovery after a kill, with memtables tuned to hold all keys; counts the keys and values in the log; 100-byte values",
     ),
     workload(
         "recovery_1000",
         Group::Recovery,
         "bytes",
-        "opening after a kill, with the same tuning, values of 1000 bytes",
+        "recovery after a kill, with the same tuning; 1000-byte values",
     ),
     workload("python_put_durable", Group::Python, "puts", "Python: durable puts, 1 thread"),
     workload("python_put_nowait", Group::Python, "puts", "Python: puts that do not wait, 1 thread"),
-    workload("python_get", Group::Python, "gets", "Python: hot gets of 200 thousand keys, uniform, 1 thread"),
-    workload("server_set_p1", Group::Server, "requests", "SET by redis-benchmark, 50 connections"),
+    workload("python_get", Group::Python, "gets", "Python: hot gets of 200,000 keys, uniform, 1 thread"),
+    workload("server_set_p1", Group::Server, "requests", "SET from redis-benchmark, 50 connections"),
     workload("server_set_p16", Group::Server, "requests", "SET, 50 connections, 16 in a pipeline"),
     workload("server_get_p1", Group::Server, "requests", "GET, 50 connections"),
     workload("server_get_p16", Group::Server, "requests", "GET, 50 connections, 16 in a pipeline"),
@@ -225,10 +226,10 @@ pub fn find(name: &str) -> Option<&'static Workload> {
     WORKLOADS.iter().find(|workload| workload.name == name)
 }
 
-/// How much of everything.
+/// The scale of a run: data sizes, durations and rounds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Size {
-    /// To see that the harness works.
+    /// A smoke test of the harness.
     Tiny,
     Quick,
     Full,
@@ -260,7 +261,7 @@ impl Size {
         Times { warm: Duration::from_millis(warm), count: Duration::from_millis(count) }
     }
 
-    /// How often each system has its turn in a group.
+    /// The number of rounds for a group.
     pub fn rounds(self, group: Group) -> u32 {
         match group {
             Group::Large | Group::Cold | Group::Scans | Group::Recovery => self.pick(1, 1, 3),
@@ -269,7 +270,7 @@ impl Size {
         }
     }
 
-    /// Keys of a loaded database.
+    /// The number of keys in a loaded database.
     pub fn keys(self, group: Group) -> u64 {
         match group {
             Group::Large => self.pick(2000, 10_000_000, 10_000_000),
@@ -281,22 +282,22 @@ impl Size {
         }
     }
 
-    /// Groups that a run without names leaves out.
+    /// Whether a run that names no workloads skips this group.
     pub fn leaves_out(self, group: Group) -> bool {
         match self {
             Size::Full => false,
             Size::Quick => matches!(group, Group::Large),
-            // What needs a compiler, the network or other programs.
+            // These need a compiler, the network or other programs.
             Size::Tiny => matches!(group, Group::Python | Group::Server),
         }
     }
 
-    /// Of YCSB-T.
+    /// The number of YCSB-T accounts.
     pub fn accounts(self) -> u64 {
         self.pick(200, 20_000, 100_000)
     }
 
-    /// Of TPC-C.
+    /// The number of TPC-C warehouses.
     pub fn warehouses(self) -> u64 {
         self.pick(1, 2, 4)
     }
@@ -305,7 +306,8 @@ impl Size {
         self.pick(100, 2_000, 10_000)
     }
 
-    /// Keys and values in the log that is replayed. Peers need a quarter of a minute for an eighth of what we and the disk are asked for.
+    /// Bytes of keys and values in the log to replay. Peers get an eighth of the amount for
+    /// Corering and the disk, and need about 15 seconds for that.
     pub fn recovery_bytes(self, system: &str) -> u64 {
         let (small, large) = (1 << 20, 1 << 30);
         if is_ours(system) || is_limit(system) {
@@ -315,7 +317,7 @@ impl Size {
         }
     }
 
-    /// A process that takes longer for one group, both conditions, is stopped.
+    /// The time after which a process is killed. It covers one group under both conditions.
     pub fn patience(self, group: Group) -> Duration {
         let workloads = WORKLOADS.iter().filter(|workload| workload.group == group).count() as u64;
         let times = self.times();
@@ -323,11 +325,11 @@ impl Size {
         let loading = match group {
             Group::Large | Group::Cold | Group::Scans => self.pick(20, 180, 400),
             Group::Ycsb => self.pick(20, 60, 240),
-            // RocksDB needs a quarter of a minute for each opening.
+            // RocksDB needs about 15 seconds for each recovery.
             Group::Recovery => self.pick(20, 240, 240),
-            // Some systems are asked for each row by itself, before and after.
+            // Some systems take one request per row, for loading and for verification.
             Group::Transactions => self.pick(60, 240, 900),
-            // Requests are counted there, not time.
+            // These runs are bounded by a request count, not by time.
             Group::Server => 180,
             _ => self.pick(20, 60, 120),
         };

@@ -1,7 +1,8 @@
-//! Opening a database whose process was killed with much in its log.
+//! Crash recovery: the time to open a database whose process was killed with a long write-ahead
+//! log.
 //!
-//! The process that measures starts another one, which writes and kills itself, and then times the opening. Systems without a log
-//! open at once; what they would have to do at such a time, they did with each write.
+//! The measuring process starts a writer, which kills itself after writing, and then times the
+//! open. Systems without a log open at once, because they pay that cost on each write.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -40,7 +41,7 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
             let rows = rows(system, size, value_len);
             for row in [0, rows / 2, rows - 1] {
                 if session.get(&key(row))?.is_none() {
-                    return Err(format!("row {row} is lost"));
+                    return Err(format!("row {row} is missing after recovery"));
                 }
             }
             drop(session);
@@ -56,7 +57,7 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
     Ok(())
 }
 
-/// A database whose process was killed.
+/// Runs the writer, which leaves a database as it is after a kill.
 fn leave_a_log(system: System, size: Size, value_len: usize, dir: &Path) -> Outcome<()> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let writer = Command::new(&program)
@@ -66,19 +67,19 @@ fn leave_a_log(system: System, size: Size, value_len: usize, dir: &Path) -> Outc
         .output()
         .map_err(|error| error.to_string())?;
     if std::os::unix::process::ExitStatusExt::signal(&writer.status) != Some(libc::SIGKILL) {
-        return Err(format!("the writer ended: {} {}", writer.status, String::from_utf8_lossy(&writer.stderr)));
+        return Err(format!("the writer exited without being killed: {} {}", writer.status, String::from_utf8_lossy(&writer.stderr)));
     }
-    // The kernel's own writing is not to be timed.
+    // Keep the kernel's writeback out of the measurement.
     sync_all();
     Ok(())
 }
 
-/// Let the kernel write what it holds.
+/// Writes back all dirty pages.
 fn sync_all() {
     let _ = Command::new("sync").status();
 }
 
-/// What the writer does.
+/// The writer process: fills the log, then kills itself.
 pub fn write_and_die(system: System, size: Size, value_len: usize, dir: &Path) -> Outcome<()> {
     let store = system.open(dir, opening())?;
     let mut session = store.session()?;
@@ -88,12 +89,13 @@ pub fn write_and_die(system: System, size: Size, value_len: usize, dir: &Path) -
     for first in (0..all).step_by(1000) {
         keys.clear();
         keys.extend((first..(first + 1000).min(all)).map(key));
-        // The last one is durable, and all before it: redb keeps nothing else over a kill.
+        // The last batch is durable, which makes all earlier ones durable. Otherwise redb would
+        // lose them in the kill.
         let level = if first + 1000 >= all { Level::Durable } else { Level::NoWait };
         session.batch(&keys, values.take(keys.len()), level)?;
     }
     let me = std::process::id().to_string();
-    // As by an operator: no destructor runs.
+    // SIGKILL, so that no destructor runs.
     Command::new("kill").args(["-KILL", &me]).status().map_err(|error| error.to_string())?;
     std::thread::sleep(std::time::Duration::from_secs(5));
     Err(format!("still alive after a kill, in group {}", Group::Recovery.name()))

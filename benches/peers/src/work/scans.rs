@@ -1,4 +1,4 @@
-//! Scans where they are hard: right after a load, behind many deleted keys, and from the disk.
+//! Scans in difficult cases: right after a load, past many tombstones, and from disk.
 
 use std::path::Path;
 
@@ -26,7 +26,7 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
     reporter.measure("queue_aged", || queue(&mut *empty()?.session()?, 10 * TURNS));
     let (rows, mut is_loaded) = (size.keys(Group::Scans), false);
     reporter.measure("scan_scarce", || {
-        // Ours is compared with RocksDB, which keeps sorted tables, too.
+        // Corering is compared with RocksDB, which also uses SSTables.
         if system == System::Lmdb {
             return Ok(None);
         }
@@ -51,7 +51,7 @@ fn first_scan(store: &dyn Store, rows: u64) -> Outcome<Measured> {
 
 fn scan_all(session: &mut dyn Session, rows: u64) -> Outcome<()> {
     let seen = session.scan(&[], u64::MAX)?;
-    if seen == rows { Ok(()) } else { Err(format!("{seen} rows of {rows}")) }
+    if seen == rows { Ok(()) } else { Err(format!("the scan returned {seen} of {rows} rows")) }
 }
 
 fn queue(session: &mut dyn Session, turns_before: u64) -> Outcome<Option<Measured>> {

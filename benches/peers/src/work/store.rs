@@ -1,4 +1,4 @@
-//! The workloads of databases in this process.
+//! Put, get, scan and YCSB workloads for the embedded stores.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -12,17 +12,17 @@ use crate::data::{Choice, Content, Key, Numbers, VALUE_LEN, Values, key, sorted_
 use crate::measure::{Measured, Times, run, run_async};
 use crate::store::{Level, Opening, Outcome, Session, Store, System, Tuning};
 
-/// Keys that are put again and again.
+/// The number of keys that the put workloads overwrite.
 const PUT_KEYS: u64 = 1_000_000;
 const BATCH: u64 = 100;
-/// Different tags of batches: both shards of ours get some.
+/// The number of distinct batch hash tags, enough to reach both of Corering's shards.
 const TAGS: u64 = 1000;
 const MANY: usize = 16;
 const YCSB_VALUE_LEN: usize = 1000;
 const YCSB_THREADS: u64 = 4;
 const NO_WAIT: Opening = Opening { level: Level::NoWait, tuning: Tuning::Defaults };
 
-/// Measure a group of a system, its database below `dir`.
+/// Measures one group of one system, with its database under `dir`.
 pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
     match group {
         Group::Durable => {
@@ -40,12 +40,13 @@ pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &
         Group::Scans => super::scans::measure(system, size, dir, reporter),
         Group::Ycsb => ycsb(system, size, dir, reporter),
         Group::Recovery | Group::Transactions | Group::Python | Group::Server => {
-            Err("not a workload of stores".to_owned())
+            Err("this group does not apply to embedded stores".to_owned())
         }
     }
 }
 
-/// A database with all its keys: one left by a former run where the system can be opened again, else a new one.
+/// Opens a loaded database. Reuses the one from an earlier run if possible, and otherwise loads a
+/// new one.
 fn loaded(system: System, group: Group, size: Size, dir: &Path) -> Outcome<Box<dyn Store>> {
     let mark = dir.join("loaded");
     let keep = system.reopens() && group != Group::Ycsb;
@@ -159,7 +160,7 @@ fn gets(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Rep
             let mut session = store.session()?;
             Ok(move || match session.scan(&[], u64::MAX)? {
                 rows if rows == keys => Ok(rows),
-                rows => Err(format!("{rows} rows of {keys}")),
+                rows => Err(format!("the scan returned {rows} of {keys} rows")),
             })
         })
         .map(Some)
@@ -175,14 +176,16 @@ fn touch_every_block(store: &dyn Store, keys: u64, dir: &Path) -> Outcome<()> {
     sorted_keys(keys).iter().step_by(16).try_for_each(|key| session.get(key).map(drop))
 }
 
-/// Has the kernel keep all files below `dir` in memory, where hot gets find them. A machine that shares its memory with others may have lost them at any time.
+/// Reads all files under `dir` into the page cache, for hot gets. A machine that shares its memory
+/// may evict them at any time.
 fn read_through(dir: &Path) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.is_dir() {
             read_through(&path);
         } else if let (Ok(about), Ok(file)) = (entry.metadata(), std::fs::File::open(&path)) {
-            // A file may end in a hole. What was removed meanwhile is not read by anybody else.
+            // Skip a trailing hole. Errors are ignored: a file that was removed meanwhile is no
+            // longer needed.
             let _ = std::io::copy(&mut file.take(about.blocks() * 512), &mut std::io::sink());
         }
     }
@@ -194,16 +197,16 @@ fn get_from(store: &dyn Store, threads: u64, keys: u64, choice: Choice, times: T
         let mut numbers = Numbers::new(choice, keys, thread);
         Ok(move || match session.get(&key(numbers.draw()))? {
             Some(_) => Ok(1),
-            None => Err("a key that was loaded is not there".to_owned()),
+            None => Err("a loaded key is missing".to_owned()),
         })
     })
 }
 
-/// The memory limit of a process, page cache included, is its keys and values divided by this.
+/// The memory limit, page cache included, is the size of the keys and values divided by this.
 const SCARCE: u64 = 4;
-/// What the systems need to run at all. Only the tiny size is below it.
+/// The minimum that the systems need to run. Only the tiny size falls below it.
 const SCARCE_BYTES_MIN: u64 = 128 << 20;
-/// So many times as long as others a workload with little memory is warmed up.
+/// Under a memory limit, the warm-up is this many times longer.
 const SCARCE_WARM: u32 = 10;
 
 fn cold(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
@@ -220,7 +223,7 @@ fn cold(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outc
             let store = system.open(dir, opening)?;
             let mut times = size.times();
             if cramped.is_some() {
-                // Until memory is full, and whoever merges is done.
+                // Warm up until memory is full and compactions have finished.
                 times.warm *= SCARCE_WARM;
             }
             get_from(&*store, threads, keys, Choice::Uniform, times).map(Some)
@@ -230,7 +233,7 @@ fn cold(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outc
     Ok(())
 }
 
-/// Have the kernel drop what it holds of the files below `dir`.
+/// Evicts the files under `dir` from the page cache.
 pub fn forget(dir: &Path) -> Outcome<()> {
     for entry in std::fs::read_dir(dir).map_err(|error| error.to_string())? {
         let path = entry.map_err(|error| error.to_string())?.path();
@@ -275,8 +278,8 @@ fn run_mixes(store: &dyn Store, mixes: &[Mix], size: Size, reporter: &mut Report
     }
 }
 
-/// Parts of a hundred of each operation (Cooper et al., Benchmarking Cloud Serving Systems with YCSB, 2010, table 2); what
-/// is left are reads.
+/// The percentage of each operation (Cooper et al., Benchmarking Cloud Serving Systems with YCSB,
+/// 2010, table 2). The rest are reads.
 #[derive(Clone, Copy)]
 struct Mix {
     name: &'static str,
@@ -284,7 +287,7 @@ struct Mix {
     insert: u64,
     scan: u64,
     read_modify_write: u64,
-    /// Reads prefer what was inserted last.
+    /// Reads favour the most recently inserted keys.
     latest: bool,
 }
 
@@ -315,7 +318,8 @@ impl Client<'_> {
         if !self.mix.latest {
             return key(drawn);
         }
-        // The newest few thousand, the newer the likelier; the last ones may still be on their way.
+        // Pick among the newest few thousand keys, favouring newer ones. Skip the very last, whose
+        // inserts may be in flight.
         let magnitude = 1 + self.numbers.below(12);
         let back = self.numbers.below(1 << magnitude);
         key(self.next.load(Ordering::Relaxed).saturating_sub(1 + YCSB_THREADS + back))

@@ -1,6 +1,8 @@
-//! The least that threads do whose writes are made durable together: one of those who wait writes for all, and the others sleep.
+//! A minimal group commit, as a baseline: one waiting thread leads and writes for all, while the
+//! others sleep.
 //!
-//! Guards: nobody returns before a write that began after it came has ended. Nobody is woken but to have an answer, or to write.
+//! Guards: a call returns only after a write that started after its arrival has finished. A thread
+//! is woken only to return or to become the leader.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -9,35 +11,35 @@ use rustix::thread::futex::{self, Flags};
 
 use crate::store::Outcome;
 
-/// Threads come in groups, each of which is written while the next one gathers.
+/// Batches threads into groups. One group is written while the next one forms.
 pub struct Together<W> {
     gathering: Mutex<Gathering>,
-    /// What the even groups sleep on, and the odd ones.
+    /// The futex words for even and odd groups.
     words: [AtomicU32; 2],
-    /// Makes so many bytes durable.
+    /// Makes the given number of bytes durable.
     write: W,
 }
 
 struct Gathering {
     group: u32,
     bytes: usize,
-    /// Somebody writes, or was called to.
+    /// A leader is writing, or has been requested.
     is_led: bool,
 }
 
-/// The word of a group that was written.
+/// The futex value that marks a group as written.
 fn written(group: u32) -> u32 {
     group << 1
 }
 
-/// The word of a group one of which is to write.
+/// The futex value that asks one member of a group to become the leader.
 fn called(group: u32) -> u32 {
     group << 1 | 1
 }
 
 impl<W: Fn(usize) -> Outcome<()>> Together<W> {
     pub fn new(write: W) -> Together<W> {
-        // The first groups are 2 and 3, so that each has one before it.
+        // The first groups are 2 and 3, so that each has a predecessor on its futex word.
         let gathering = Gathering { group: 2, bytes: 0, is_led: false };
         let words = [written(0), written(1)].map(AtomicU32::new);
         Together { gathering: Mutex::new(gathering), words, write }
@@ -51,7 +53,7 @@ impl<W: Fn(usize) -> Outcome<()>> Together<W> {
         &self.words[group as usize % 2]
     }
 
-    /// Returns when so many bytes more are durable.
+    /// Returns once `bytes` more bytes are durable.
     pub fn put(&self, bytes: usize) -> Outcome<()> {
         let mut gathering = self.gathering();
         gathering.bytes += bytes;
@@ -64,10 +66,10 @@ impl<W: Fn(usize) -> Outcome<()>> Together<W> {
         loop {
             let seen = word.load(Ordering::Acquire);
             if seen < written(group) {
-                // Whoever slept looks again, whatever ended that.
+                // The loop checks again after any wakeup or error.
                 let _ = futex::wait(word, Flags::PRIVATE, seen, None);
             } else if seen != called(group) {
-                // Or a later group has the word already.
+                // The group is written, or a later group already uses the word.
                 return Ok(());
             } else if word.compare_exchange(seen, written(group - 2), Ordering::AcqRel, Ordering::Relaxed).is_ok() {
                 return self.lead(group);
@@ -96,7 +98,7 @@ impl<W: Fn(usize) -> Outcome<()>> Together<W> {
 }
 
 fn wake(word: &AtomicU32, threads: u32) {
-    // Fails for no address that is there.
+    // This cannot fail for a valid address.
     let _ = futex::wake(word, Flags::PRIVATE, threads);
 }
 
@@ -126,6 +128,6 @@ mod tests {
             }
         });
         assert_eq!(sum.into_inner(), 1600);
-        assert!(groups.into_inner() < 1600, "some went together");
+        assert!(groups.into_inner() < 1600, "some writes were grouped");
     }
 }

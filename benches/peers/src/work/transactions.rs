@@ -1,10 +1,14 @@
-//! Transactions: YCSB-T's closed economy and the two commonest transactions of TPC-C, on every system that has transactions.
+//! Transaction workloads: YCSB-T's closed economy and the two most frequent transactions of TPC-C.
 //!
-//! Guards: after each workload the money, or the orders, are counted: a system that made or lost some has failed, however fast.
+//! Guards: the balances or orders are verified after each workload. A system whose totals are wrong
+//! fails, whatever its speed.
 //!
-//! YCSB-T (Dey, Fekete, Nambiar, Röhm: YCSB+T, 2014): accounts chosen by Zipf; half of the transactions read two, half move money
-//! between two. TPC-C's new-order and payment (TPC-C 5.11, 2.4 and 2.5), half of each, with its rows but without its think times, remote
-//! warehouses and look-up by names; it counts transactions, and is not tpmC.
+//! YCSB-T (Dey, Fekete, Nambiar, Röhm: YCSB+T, 2014) chooses accounts by Zipf. Half of the
+//! transactions read two accounts, and half transfer money between two.
+//!
+//! TPC-C (5.11, sections 2.4 and 2.5) runs new-order and payment in equal shares, with the
+//! standard's rows but without think times, remote warehouses or look-ups by name. The result
+//! counts transactions and is not tpmC.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,10 +52,10 @@ fn row(first: i64, len: usize) -> Vec<u8> {
 }
 
 fn there(found: Option<Vec<u8>>) -> Step<Vec<u8>> {
-    found.ok_or_else(|| Stopped::Failed("a row is not there".to_owned()))
+    found.ok_or_else(|| Stopped::Failed("a row is missing".to_owned()))
 }
 
-/// Add to the number at a row's begin.
+/// Adds `by` to the number at the start of a row and returns the sum.
 fn add(tx: &mut dyn Tx, key: &[u8], by: i64) -> Step<i64> {
     let mut row = there(tx.get_for_update(key)?)?;
     let sum = number(&row) + by;
@@ -68,7 +72,7 @@ fn load(store: &dyn Store, rows: Vec<(Vec<u8>, Vec<u8>)>) -> Outcome<()> {
     Ok(())
 }
 
-/// The sum of the numbers of these rows, while nobody writes.
+/// Sums the numbers of these rows. There must be no concurrent writers.
 fn sum(store: &dyn Store, keys: &[Vec<u8>]) -> Outcome<i64> {
     let mut session = store.session()?;
     let mut total = 0;
@@ -157,7 +161,8 @@ fn district(w: u64, d: u64) -> Vec<u8> {
     format!("d{w:04}:{d:02}").into_bytes()
 }
 
-/// Its next order number; the money it took lies apart, as in many implementations, so that both transactions meet there less.
+/// The key of a district's next order number. As in many implementations, it is separate from the
+/// district's balance, so that the two transactions conflict less.
 fn next_order(w: u64, d: u64) -> Vec<u8> {
     format!("n{w:04}:{d:02}").into_bytes()
 }
@@ -214,7 +219,7 @@ fn orders(store: &dyn Store, size: Size, reporter: &mut Reporter) -> Outcome<()>
     let next = sum(store, &of_all(next_order))? - (size.warehouses() * DISTRICTS) as i64;
     let told = (payments.into_inner() as i64, ordered.into_inner() as i64);
     if (taken[0], next) != told || taken[0] != taken[1] {
-        return Err(format!("warehouses and districts took {taken:?} and have {next} orders; told were {told:?}"));
+        return Err(format!("warehouses and districts hold payments of {taken:?} and {next} orders; acknowledged (payments, orders): {told:?}"));
     }
     Ok(())
 }
@@ -223,7 +228,7 @@ fn new_order(session: &mut dyn Session, numbers: &mut Numbers, size: Size) -> Ou
     let (w, d, c) = (numbers.below(size.warehouses()), numbers.below(DISTRICTS), numbers.below(CUSTOMERS));
     let mut lines: Vec<(u64, i64)> =
         (0..5 + numbers.below(11)).map(|_| (numbers.draw(), 1 + numbers.below(10) as i64)).collect();
-    // In one order, so that those who lock do so in one order.
+    // Sort, so that systems that lock always do so in the same order.
     lines.sort_unstable();
     lines.dedup_by_key(|line| line.0);
     tx::run(session, Access::Writes, &mut |tx| {
@@ -248,7 +253,7 @@ fn new_order(session: &mut dyn Session, numbers: &mut Numbers, size: Size) -> Ou
     Ok(())
 }
 
-/// What was paid.
+/// Runs a payment and returns its amount.
 fn payment(session: &mut dyn Session, numbers: &mut Numbers, size: Size) -> Outcome<u64> {
     let (w, d, c) = (numbers.below(size.warehouses()), numbers.below(DISTRICTS), numbers.below(CUSTOMERS));
     let (amount, unique) = (1 + numbers.below(5000), crate::data::random());
