@@ -1,7 +1,7 @@
-//! One system of a group in a process of its own, which measures when it is its turn.
+//! Controls the child process of one system, which runs only during its turn.
 //!
-//! Guards: whoever is not at work is stopped, with all that it started: nothing that one system does in the background is paid for by
-//! another. It ends, by itself or when its time is over.
+//! Guards: between turns the whole process group is stopped, so one system's background work does
+//! not slow another. The process either exits or times out.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -14,16 +14,16 @@ use serde_json::Value;
 
 use crate::store::Outcome;
 
-/// What a system is about to measure.
+/// The workload and condition that a system is about to measure.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
     pub workload: String,
     pub condition: String,
 }
 
-/// What came of a turn.
+/// The result of a turn.
 pub enum TurnResult {
-    /// It waits for the turn of this.
+    /// The process waits for its turn to run this step.
     Next(Step),
     Ended,
 }
@@ -38,19 +38,20 @@ pub struct SystemProcess {
 }
 
 impl SystemProcess {
-    /// Start `command`, which may work for `time` in all.
+    /// Starts `command`, which may run for `time` in total.
     pub fn start(command: &mut Command, time: Duration) -> Outcome<SystemProcess> {
         let started = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            // Its own group, so that servers and spinners stop and end with it.
+            // A separate process group, so that its servers and spinners are stopped and killed
+            // with it.
             .process_group(0)
             .spawn();
         let mut child = started.map_err(|error| error.to_string())?;
         let stdin = child.stdin.take();
-        let out = child.stdout.take().ok_or("no output")?;
-        let stderr = child.stderr.take().ok_or("no standard error")?;
+        let out = child.stdout.take().ok_or("the child has no stdout pipe")?;
+        let stderr = child.stderr.take().ok_or("the child has no stderr pipe")?;
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
@@ -65,17 +66,18 @@ impl SystemProcess {
         Ok(SystemProcess { child, stdin, lines, stderr, time_left: time, has_output: false })
     }
 
-    /// Let it measure what it waits for, and make ready for the next. `take` is given what it tells meanwhile.
+    /// Lets the process run its pending step and prepare the next. `on_line` receives each line
+    /// that it reports meanwhile.
     pub fn resume(&mut self, on_line: &mut dyn FnMut(Value)) -> Outcome<TurnResult> {
         self.signal("-CONT");
         if let Some(stdin) = &mut self.stdin {
-            // If it is gone, its output says so.
+            // If the process has exited, the end of its output shows that.
             let _ = writeln!(stdin, "go");
         }
         self.run_until_next_step(on_line)
     }
 
-    /// From the start, or from its turn, until it waits for the next.
+    /// Reads output until the process announces its next step or exits.
     pub fn run_until_next_step(&mut self, on_line: &mut dyn FnMut(Value)) -> Outcome<TurnResult> {
         let began = Instant::now();
         let result = loop {
@@ -90,7 +92,7 @@ impl SystemProcess {
                     on_line(line);
                 }
                 Err(RecvTimeoutError::Disconnected) => break TurnResult::Ended,
-                Err(RecvTimeoutError::Timeout) => return Err("stopped, for its time was over".to_owned()),
+                Err(RecvTimeoutError::Timeout) => return Err("timed out".to_owned()),
             }
         };
         self.time_left = self.time_left.saturating_sub(began.elapsed());
@@ -100,25 +102,26 @@ impl SystemProcess {
         Ok(result)
     }
 
-    /// Once it has ended: whether it did so well.
+    /// Reaps a process that has exited and checks that it succeeded.
     pub fn finish(mut self) -> Outcome<()> {
         let status = self.child.wait().map_err(|error| error.to_string())?;
-        // What it may have left.
+        // Kill any processes that it left behind.
         self.signal("-KILL");
         if status.success() && self.has_output {
             return Ok(());
         }
         let last_error = self.stderr.join().ok().flatten();
-        Err(last_error.unwrap_or_else(|| format!("it ended: {status}")))
+        Err(last_error.unwrap_or_else(|| format!("the process exited: {status}")))
     }
 
-    /// End it with all that it started.
+    /// Kills the process and everything that it started.
     pub fn kill(mut self) {
         self.signal("-KILL");
         let _ = self.child.wait();
     }
 
-    /// To its group, which may be gone; its number is not given out again while this program has not waited long.
+    /// Signals the process group, which may no longer exist. The signal follows any wait closely,
+    /// so the id has not been reused.
     fn signal(&self, signal: &str) {
         let group = format!("-{}", self.child.id());
         let _ = Command::new("kill").args([signal, "--", &group]).stderr(Stdio::null()).status();
@@ -138,12 +141,12 @@ mod tests {
         let two = r#"echo '{"next":"a","condition":"free"}'; read go; echo "{\"told\":\"$go\"}""#;
         let mut turns = script(two, Duration::from_secs(20));
         let mut lines = Vec::new();
-        let result = turns.run_until_next_step(&mut |line| lines.push(line)).expect("it waits for its turn");
+        let result = turns.run_until_next_step(&mut |line| lines.push(line)).expect("the child announces its step");
         assert!(matches!(result, TurnResult::Next(step) if step.workload == "a" && step.condition == "free"));
         assert!(lines.is_empty());
         assert!(matches!(turns.resume(&mut |line| lines.push(line)), Ok(TurnResult::Ended)));
         assert_eq!(lines, [serde_json::json!({ "told": "go" })]);
-        turns.finish().expect("it ended well");
+        turns.finish().expect("the child succeeds");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Ours, by the Rust API.
+//! Corering's transactions, through the Rust API.
 
 use std::path::Path;
 
@@ -11,12 +11,12 @@ use crate::store::Outcome;
 
 const KS: Keyspace = Keyspace::DEFAULT;
 
-/// What becomes of keys that will be written.
+/// Concurrency control for keys that will be written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Concurrency {
-    /// They are compared at the commit.
+    /// The keys are validated at commit.
     Optimistic,
-    /// They are kept from the read on.
+    /// The keys are locked when they are read.
     Pessimistic,
 }
 
@@ -41,21 +41,21 @@ impl Store for Corering {
         let shards = self.engine.shard_count();
         let concurrency = match self.concurrency {
             Concurrency::Optimistic => "get",
-            Concurrency::Pessimistic => "get_for_update of what will be written",
+            Concurrency::Pessimistic => "get_for_update on keys that will be written",
         };
-        format!("Durability::Sync; {shards} shards; strictly serializable; {concurrency}; fates are not remembered")
+        format!("Durability::Sync; {shards} shards; strictly serializable; {concurrency}; commit outcomes are not retained")
     }
 }
 
 struct CoreringSession {
     client: Client,
     concurrency: Concurrency,
-    /// The age of what is run again.
+    /// The number of the transaction being retried, which preserves its age.
     again: Option<TxNumber>,
 }
 
 fn to_tx_error(error: Error) -> TxError {
-    // A full disk is retryable, too, but not by trying at once.
+    // A full disk is also retryable, but an immediate retry does not help.
     if error.is_retryable() && !error.is_no_space() { TxError::Conflict } else { TxError::Failed(error.to_string()) }
 }
 
@@ -64,14 +64,14 @@ impl Session for CoreringSession {
         let options = TransactionOptions {
             durability: Some(Durability::Sync),
             read_only: access == Access::Reads,
-            // The peers remember none.
+            // The peers do not retain commit outcomes.
             remember: std::time::Duration::ZERO,
             again: self.again.take(),
             ..TransactionOptions::default()
         };
         let transaction = self.client.begin(options).map_err(to_tx_error)?;
         let mut running = ActiveTx { transaction, concurrency: self.concurrency };
-        // What `Client::transact` does.
+        // The same steps as `Client::transact`.
         let done = running.transaction.wait_turn().map_err(to_tx_error).and_then(|()| f(&mut running));
         let done = done.and_then(|()| running.transaction.commit().wait().map(drop).map_err(to_tx_error));
         if matches!(done, Err(TxError::Conflict)) {
