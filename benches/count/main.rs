@@ -66,7 +66,8 @@ fn rustc() -> Result<String, String> {
 fn count() -> Result<Vec<(&'static str, f64)>, String> {
     if cfg!(debug_assertions) {
         return Err(
-            "counts of a debug build are meaningless; run: cargo run --release -p corering-benches --bin count".to_owned()
+            "counts of a debug build are meaningless; run: cargo run --release -p corering-benches --bin count"
+                .to_owned(),
         );
     }
     let counted = callgrind::count(&["steps"], "count::steps", steps::STEPS.iter().map(|(name, _)| *name))?;

@@ -10,19 +10,19 @@ use std::hint::black_box;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use corering_benches::data::{KS, VALUE, with_durability, key};
+use corering_benches::data::{KS, VALUE, key, with_durability};
 use corering_engine::format::block::Op;
 use corering_engine::format::frame::{self, frame_len};
 use corering_engine::format::record::{self, OpRef, RecordRef};
-use corering_engine::lock::table::{LockSpec, Decision, LockTable};
+use corering_engine::lock::table::{Decision, LockSpec, LockTable};
 use corering_engine::ring::{Ring, VNODES};
 use corering_engine::runtime::Host;
 use corering_engine::{
-    Acquire, Client, CommitTs, Compression, Durability, Engine, Expiry, FencingToken, Kind, Epoch, LockHandle, Lsn,
+    Acquire, Client, CommitTs, Compression, Durability, Engine, Epoch, Expiry, FencingToken, Kind, LockHandle, Lsn,
     Mode, NewSession, Options, Pending, Scan, ScanRange, SessionId, SessionKey, Wait, WriteBatch, WriteOptions,
 };
-use corering_resp::{Decoder, Limits, Decoded};
-use corering_simulator::{Disk, Latency, StepTiming, SchedulePolicy, Sim, SimConfig};
+use corering_resp::{Decoded, Decoder, Limits};
+use corering_simulator::{Disk, Latency, SchedulePolicy, Sim, SimConfig, StepTiming};
 
 /// The number of keys: just past a growth of the index and the insertions that it is spread over,
 /// so that no growth falls into a step.
@@ -268,7 +268,9 @@ fn counted_resp_parse(decoder: &mut Decoder, bytes: &[u8]) {
 #[inline(never)]
 fn counted_get_hot(client: &Client, keys: &[[u8; 16]]) {
     for key in keys {
-        assert!(client.get_with(KS, key, |value| value.is_some_and(|stored| stored.bytes.len() == 100)).expect("a get"));
+        assert!(
+            client.get_with(KS, key, |value| value.is_some_and(|stored| stored.bytes.len() == 100)).expect("a get")
+        );
     }
 }
 

@@ -51,8 +51,7 @@ fn await_one(peers: &mut [Peer]) -> io::Result<()> {
         poll(&mut poll_fds, None)?;
         let ready: Vec<bool> = poll_fds.iter().map(|one| !one.revents().is_empty()).collect();
         for (peer, _) in peers.iter_mut().zip(ready).filter(|(_, is_ready)| *is_ready) {
-            peer.1 -=
-                Some(peer.0.read(&mut [0; 4096])?).filter(|len| *len > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
+            peer.1 -= Some(peer.0.read(&mut [0; 4096])?).filter(|len| *len > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
         }
     }
     Ok(())

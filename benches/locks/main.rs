@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use corering_benches::data::{Database, options};
 use corering_engine::lock::Mode;
-use corering_engine::lock::table::{LockSpec, Decision, LockTable, WaitRequest};
+use corering_engine::lock::table::{Decision, LockSpec, LockTable, WaitRequest};
 use corering_engine::{
     Acquire, AskId, Client, Durability, FencingToken, LockHandle, NewSession, SessionId, SessionKey, Wait,
 };
@@ -83,7 +83,8 @@ fn table_steps() {
         [(0, "table: acquire+release, nothing else held"), (200_000, "table: the same beside 200,000 locks")]
     {
         let mut table: LockTable<u64> = LockTable::new(7);
-        (0..held).for_each(|n| acquire_in_table(&mut table, format!("lock:{n:012}").as_bytes(), &request(n % 1000), n + 1));
+        (0..held)
+            .for_each(|n| acquire_in_table(&mut table, format!("lock:{n:012}").as_bytes(), &request(n % 1000), n + 1));
         let names: Vec<Vec<u8>> = (0..64).map(|n| format!("free:{n:012}").into_bytes()).collect();
         let requests: Vec<LockSpec> = (1..=4).map(request).collect();
         let started = Instant::now();

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use corering_benches::{temp_dir, is_smoke_test};
+use corering_benches::{is_smoke_test, temp_dir};
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::{AlignedBuf, BLOCK, File, Host, OpenMode};
 use criterion::{Criterion, Throughput};

@@ -6,7 +6,7 @@ use corering_benches::data::{KS, VALUE, key};
 use corering_engine::format::block::Op;
 use corering_engine::format::frame::{self, FRAME_HEADER_LEN, frame_len};
 use corering_engine::format::record::{self, OpRef, RecordRef};
-use corering_engine::{CommitTs, Expiry, Kind, Epoch, Lsn};
+use corering_engine::{CommitTs, Epoch, Expiry, Kind, Lsn};
 use criterion::{BenchmarkId, Criterion, Throughput};
 
 const LSN: Lsn = Lsn(4160);

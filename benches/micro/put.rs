@@ -3,7 +3,7 @@
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use corering_benches::data::{Database, KS, RandomNumbers, VALUE, with_durability, key, options};
+use corering_benches::data::{Database, KS, RandomNumbers, VALUE, key, options, with_durability};
 use corering_engine::{Client, Durability, WriteBatch};
 use criterion::{Criterion, Throughput};
 

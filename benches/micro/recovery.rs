@@ -8,7 +8,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use corering_benches::data::{self, Database};
-use corering_benches::{temp_dir, is_smoke_test};
+use corering_benches::{is_smoke_test, temp_dir};
 use corering_engine::Engine;
 use corering_proof::files;
 use criterion::{Criterion, SamplingMode, Throughput};

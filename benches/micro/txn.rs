@@ -5,7 +5,7 @@
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use corering_benches::data::{Database, KS, RandomNumbers, VALUE, with_durability, key, options};
+use corering_benches::data::{Database, KS, RandomNumbers, VALUE, key, options, with_durability};
 use corering_engine::{Client, Durability, Transaction, TransactionOptions, WriteBatch};
 use criterion::{Criterion, Throughput};
 
@@ -19,7 +19,9 @@ pub fn benches(c: &mut Criterion) {
     group.bench_function("one_put", |b| {
         let database = Database::create("txn", options());
         let (client, mut numbers) = (database.engine.client(), RandomNumbers::new(1, KEYS));
-        b.iter(|| client.put(KS, &key(numbers.draw()), &VALUE, with_durability(Durability::Sync)).wait().expect("a put"));
+        b.iter(|| {
+            client.put(KS, &key(numbers.draw()), &VALUE, with_durability(Durability::Sync)).wait().expect("a put")
+        });
     });
     group.bench_function("one_shard", |b| {
         let database = Database::create("txn", options());
@@ -91,7 +93,8 @@ fn orders_from(client: &Client, threads: u64, orders: u64) -> Duration {
             let share = orders / threads + u64::from(thread < orders % threads);
             let (start, end) = (&start, &end);
             scope.spawn(move || {
-                let (mut district, mut stock) = (RandomNumbers::new(thread, DISTRICTS), RandomNumbers::new(thread, STOCK));
+                let (mut district, mut stock) =
+                    (RandomNumbers::new(thread, DISTRICTS), RandomNumbers::new(thread, STOCK));
                 start.wait();
                 for n in 0..share {
                     let (district_id, lines) = (district.draw(), if n % 2 == 0 { 10 } else { 1 });

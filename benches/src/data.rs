@@ -4,7 +4,8 @@ use corering_engine::{Client, Durability, Engine, Keyspace, Options, WriteOption
 
 pub const KS: Keyspace = Keyspace::DEFAULT;
 pub const VALUE: [u8; 100] = [0x5a; 100];
-/// Odd, so that multiplying by it visits every number once (Knuth's multiplicative hashing, TAOCP 3, 6.4).
+/// Odd, so that multiplying by it visits every number once (Knuth's multiplicative hashing, TAOCP
+/// 3, 6.4).
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The `i`-th key, of 16 bytes. Consecutive numbers are far apart in key order.

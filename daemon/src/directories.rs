@@ -1,6 +1,7 @@
 //! Checks the directories that a command line names.
 //!
-//! Guards: a wrong path is a usage error. The engine would report it as damaged data, which has another exit status.
+//! Guards: a wrong path is a usage error. The engine would report it as damaged data, which has
+//! another exit status.
 
 use std::io::ErrorKind;
 use std::path::Path;

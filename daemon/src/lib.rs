@@ -12,6 +12,6 @@ pub mod command;
 pub mod connection;
 mod directories;
 pub mod logging;
-pub mod timestamp;
 pub mod process;
 pub mod server;
+pub mod timestamp;

@@ -119,7 +119,10 @@ mod tests {
     fn this_process_uses_memory_and_time() {
         let memory = Process::memory();
         assert!(memory.rss > 100_000 && memory.peak_rss >= memory.rss && memory.system > memory.rss, "{memory:?}");
-        assert!(memory.anonymous > 0 && memory.anonymous <= memory.rss && memory.virtual_size > memory.rss, "{memory:?}");
+        assert!(
+            memory.anonymous > 0 && memory.anonymous <= memory.rss && memory.virtual_size > memory.rss,
+            "{memory:?}"
+        );
         let disk = Process::disk(Path::new("/")).unwrap();
         assert!(disk.size > 0 && disk.free <= disk.size, "{disk:?}");
         let descriptors = Process::descriptors();

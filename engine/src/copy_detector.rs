@@ -96,7 +96,8 @@ pub async fn run_copy_detector(local: Local, detector: Arc<CopyDetector>, shards
         let durable: Vec<_> = shards.iter().map(|shard| shard.with_core(|core| core.log().marks().durable())).collect();
         let task_detector = Arc::clone(&detector);
         // Writes continue while a table or a directory is synced, so the increments must too.
-        let incremented = run_blocking_via(move || task_detector.increment(&durable), |work| local.executor.briefly_off_core(work));
+        let incremented =
+            run_blocking_via(move || task_detector.increment(&durable), |work| local.executor.briefly_off_core(work));
         if let Err(error) = incremented.await {
             // The markers are left as a killed process would leave them.
             tracing::warn!(%error, "cannot update the copy detector; a copy of the open database may go undetected");

@@ -24,12 +24,12 @@ use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, LocalFuture, RingUse};
 
 use crate::client::{Client, ClientShared};
-use crate::open::{RunningShards, OpenDb, open};
 use crate::copy_detector;
+use crate::open::{OpenDb, RunningShards, open};
 use crate::report::{OpenReport, ShardStats, Stats};
 use crate::shard::service::SpawnTask;
 use crate::watch::dispatch::dispatch;
-use crate::{wall_clock, session_reaper};
+use crate::{session_reaper, wall_clock};
 
 /// An open database.
 ///
@@ -93,7 +93,11 @@ impl Engine {
     }
 
     /// Wraps a database whose shards are running, and starts its background tasks.
-    pub(crate) fn from_open_db(host: Arc<dyn Host>, opened: OpenDb, archive_dir: Option<Arc<dyn Fs>>) -> Result<Engine> {
+    pub(crate) fn from_open_db(
+        host: Arc<dyn Host>,
+        opened: OpenDb,
+        archive_dir: Option<Arc<dyn Fs>>,
+    ) -> Result<Engine> {
         let OpenDb { shared, spawns, copy_detector: pulse, report, running } = opened;
         let client = Client::new(Arc::clone(&shared));
         let (path, io) = (host.fs().root(), host.ring_use());

@@ -9,16 +9,16 @@
 pub mod backup;
 pub mod check;
 pub mod client;
+mod copy_detector;
 pub mod engine;
 mod open;
-mod copy_detector;
 pub mod replication;
 pub mod report;
 pub mod root;
 pub mod salvage;
+mod session_reaper;
 pub mod shard;
 mod wall_clock;
-mod session_reaper;
 pub mod watch;
 mod write_batch;
 
@@ -41,7 +41,7 @@ pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
 pub use engine::{Engine, Local};
 pub use error::{Error, Poisoned, Result, Stage};
-pub use ids::{CommitTs, Expiry, FencingToken, Keyspace, Kind, Epoch, Lsn, SessionId, ShardId, Token};
+pub use ids::{CommitTs, Epoch, Expiry, FencingToken, Keyspace, Kind, Lsn, SessionId, ShardId, Token};
 pub use lock::inspect::{LockInfo, WaitInfo};
 pub use lock::sessions::{LockLost, SessionInfo};
 pub use lock::table::Hold;

@@ -35,7 +35,8 @@ pub async fn run(local: Local) {
             let check_duration = Duration::from_millis(client.now_ms() - now_ms);
             now_ms = client.now_ms();
             is_recheck = suspects && !is_recheck;
-            let pause = if is_recheck { RECHECK_DELAY } else { (check_duration * 9).clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX) };
+            let pause =
+                if is_recheck { RECHECK_DELAY } else { (check_duration * 9).clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX) };
             next_check_ms = Some(now_ms + pause.as_millis() as u64);
         }
         // The first new waiter wakes this task. A wait that ends before the first check causes no

@@ -139,7 +139,9 @@ pub async fn persist_clock(local: Local, root: Arc<Root>) {
         clock.persist_at_ms.store(u64::MAX, Ordering::Relaxed);
         let root = Arc::clone(&root);
         match off_core(&*local.executor, move || root.persist_time()).await {
-            Ok(persisted_ms) => clock.persist_at_ms.store(persisted_ms.saturating_add(PERSIST_INTERVAL_MS), Ordering::Relaxed),
+            Ok(persisted_ms) => {
+                clock.persist_at_ms.store(persisted_ms.saturating_add(PERSIST_INTERVAL_MS), Ordering::Relaxed)
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot persist the current time; keys that expire now may reappear if the clock is set back");
                 local.executor.sleep(RETRY).await;

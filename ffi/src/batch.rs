@@ -91,7 +91,12 @@ impl Batch {
     pub(crate) fn commit(&self, write: WriteParams) -> Pending<CommitTs> {
         let (client, writes) = (&self.db.client, self.writes.clone());
         if !self.summary.sessions.is_empty() {
-            return client.write_batch_with_sessions(writes, self.summary.sessions.clone(), write.guards, write.options);
+            return client.write_batch_with_sessions(
+                writes,
+                self.summary.sessions.clone(),
+                write.guards,
+                write.options,
+            );
         }
         if write.is_guarded() {
             return client.write_batch_guarded(writes, write.guards, write.options);

@@ -11,7 +11,7 @@ use crate::engine::{Error, Pending, ShardId};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::using;
-use crate::op::{Outcome, Op, corering_op, corering_result};
+use crate::op::{Op, Outcome, corering_op, corering_result};
 use crate::options::{self, corering_write_options};
 use crate::raw::Outs;
 use crate::status::corering_status::{self, *};
@@ -44,7 +44,9 @@ fn run(db: &Arc<Db>, ops: Vec<IndexedOp>, write: &WriteParams, outcomes: &mut [O
     }
     for (indexes, pending) in chunks {
         match pending.wait() {
-            Ok(chunk_outcomes) => indexes.into_iter().zip(chunk_outcomes).for_each(|(index, outcome)| outcomes[index] = Some(outcome)),
+            Ok(chunk_outcomes) => {
+                indexes.into_iter().zip(chunk_outcomes).for_each(|(index, outcome)| outcomes[index] = Some(outcome))
+            }
             Err(error) => fail(&indexes, &error, outcomes),
         }
     }

@@ -305,7 +305,14 @@ impl Iter {
         }
         let rest = Some(options.range(caller)?);
         txn.lock()?.check_open()?;
-        let pages = Pages { txn: Arc::downgrade(txn), rest, page: Vec::new(), at: 0, retained: Vec::new(), page_len: PAGE_FIRST };
+        let pages = Pages {
+            txn: Arc::downgrade(txn),
+            rest,
+            page: Vec::new(),
+            at: 0,
+            retained: Vec::new(),
+            page_len: PAGE_FIRST,
+        };
         Ok(Iter::new(&txn.db, Source::Transaction(pages), &options))
     }
 

@@ -159,9 +159,9 @@ impl corering_condition {
             PRESENT => Ok(Condition::Present),
             EQUAL => Ok(Condition::Equal(caller.value(self.expected, self.expected_len)?.to_vec())),
             VERSION => Ok(Condition::Version(CommitTs(self.version))),
-            kind => {
-                Err(Failure::argument(format!("the condition's kind is {kind}, which is not a valid corering_condition_kind")))
-            }
+            kind => Err(Failure::argument(format!(
+                "the condition's kind is {kind}, which is not a valid corering_condition_kind"
+            ))),
         }
     }
 }

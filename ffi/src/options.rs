@@ -199,7 +199,9 @@ impl corering_options {
         Ok(Options {
             shards: match self.shards {
                 0 => None,
-                n => Some(u16::try_from(n).map_err(|_| Failure::argument(format!("shards is {n}; the maximum is 1024")))?),
+                n => Some(
+                    u16::try_from(n).map_err(|_| Failure::argument(format!("shards is {n}; the maximum is 1024")))?,
+                ),
             },
             durability: durability(self.durability, self.interval_ms)?.unwrap_or(Durability::Sync),
             create_if_missing: !has(CORERING_OPEN_MUST_EXIST),
@@ -262,7 +264,11 @@ pub(crate) fn write(caller: &Caller, raw: *const corering_write_options, db: &Db
     let expiry = expiry(options.expires_at_ms, options.ttl_ms, db)?;
     let guards = lock::guards(caller, options.guards, options.guards_len)?;
     let session = if options.session.is_null() { None } else { Some(session::read_key(caller, options.session)?) };
-    Ok(WriteParams { keyspace: keyspace(options.keyspace)?, options: WriteOptions { durability, expiry, session }, guards })
+    Ok(WriteParams {
+        keyspace: keyspace(options.keyspace)?,
+        options: WriteOptions { durability, expiry, session },
+        guards,
+    })
 }
 
 /// A call's parsed `corering_read_options`.
@@ -296,7 +302,9 @@ pub(crate) fn snapshot_of(
 pub(crate) fn keyspace(number: u32) -> Result<Keyspace, Failure> {
     match u16::try_from(number) {
         Ok(n) if Keyspace(n) < Keyspace::FIRST_INTERNAL => Ok(Keyspace(n)),
-        _ => Err(Failure::argument(format!("keyspace is {number}; it must be 0 to {}", Keyspace::FIRST_INTERNAL.0 - 1))),
+        _ => {
+            Err(Failure::argument(format!("keyspace is {number}; it must be 0 to {}", Keyspace::FIRST_INTERNAL.0 - 1)))
+        }
     }
 }
 

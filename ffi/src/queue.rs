@@ -26,7 +26,7 @@ use crate::engine::{Acquire, Awaited, CommitTs, Error, Grant, Pending, PutIf, Va
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
-use crate::op::{Action, Outcome, Op, corering_op, corering_op_kind, corering_result};
+use crate::op::{Action, Op, Outcome, corering_op, corering_op_kind, corering_result};
 use crate::options::{self, corering_write_options};
 use crate::raw::{Caller, Out, Outs};
 use crate::span;
@@ -253,7 +253,8 @@ impl WaitGuard {
 
     fn deliver(&mut self, outcome: Outcome) {
         self.completed = true;
-        self.shared.complete_wait(Completion { user_data: self.user_data, kind: self.kind, outcome }, &mut Wakes::default());
+        self.shared
+            .complete_wait(Completion { user_data: self.user_data, kind: self.kind, outcome }, &mut Wakes::default());
     }
 }
 
@@ -355,7 +356,9 @@ impl Queue {
         let options = &write.options;
         if write.is_guarded() && !matches!(op.action, Action::Sync) {
             let pending = write::start(&self.db, vec![op], write.guards.clone(), *options);
-            return self.complete_when_ready(user_data, kind, pending, |outcomes| outcomes.into_iter().next().unwrap_or(Outcome::Done));
+            return self.complete_when_ready(user_data, kind, pending, |outcomes| {
+                outcomes.into_iter().next().unwrap_or(Outcome::Done)
+            });
         }
         let Op { keyspace, key, action } = op;
         let client = &self.db.client;
@@ -376,7 +379,12 @@ impl Queue {
                 });
             }
             Action::Incr { by, expiry } => {
-                self.complete_when_ready(user_data, kind, client.incr(keyspace, &key, by, with(expiry)), Outcome::Number);
+                self.complete_when_ready(
+                    user_data,
+                    kind,
+                    client.incr(keyspace, &key, by, with(expiry)),
+                    Outcome::Number,
+                );
             }
             // Runs on the shard, so that it sees the writes submitted before it.
             Action::Get => {
@@ -415,7 +423,8 @@ impl Queue {
         to_outcome: impl FnOnce(Result<T, Error>) -> Result<Outcome, Failure> + Send + 'static,
     ) -> Result<(), Failure> {
         self.reserve_wait()?;
-        let pending = start(&self.db).inspect_err(|_| _ = self.shared.outstanding.fetch_sub(WAIT, Ordering::Relaxed))?;
+        let pending =
+            start(&self.db).inspect_err(|_| _ = self.shared.outstanding.fetch_sub(WAIT, Ordering::Relaxed))?;
         let shared = Arc::clone(&self.shared);
         pending.on_ready_among(move |outcome, wakes| {
             let later = move || to_outcome(outcome).unwrap_or_else(Outcome::Failed);
@@ -436,7 +445,10 @@ impl Queue {
             shared.waits.remove(user_data, id);
             let granted = |grant: Grant| Outcome::Granted { token: grant.token.0, count: grant.count };
             let outcome = outcome.map_or_else(|error| Outcome::Failed(error.into()), granted);
-            shared.complete_wait(Completion { user_data, kind: corering_op_kind::CORERING_OP_ACQUIRE as u32, outcome }, wakes);
+            shared.complete_wait(
+                Completion { user_data, kind: corering_op_kind::CORERING_OP_ACQUIRE as u32, outcome },
+                wakes,
+            );
         });
         Ok(())
     }

@@ -155,9 +155,7 @@ impl Caller {
         // SAFETY: as above, the rest of the `len` bytes.
         let unknown = unsafe { std::slice::from_raw_parts(raw.cast::<u8>().add(known), len - known) };
         if unknown.iter().any(|byte| *byte != 0) {
-            return Err(Failure::argument(
-                "the options set a field that is unknown to this version of the library",
-            ));
+            return Err(Failure::argument("the options set a field that is unknown to this version of the library"));
         }
         Ok(options)
     }

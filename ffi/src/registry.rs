@@ -442,7 +442,11 @@ impl Slot {
     fn fault(&self, handle: u64, expected: HandleKind) -> Failure {
         let generation = handle as u32 & GENERATION_MAX;
         let was_issued = generation != 0 && generation <= self.generation.load(Acquire);
-        Failure::Handle(if was_issued { HandleFault::Closed { kind: expected } } else { HandleFault::Unknown { expected } })
+        Failure::Handle(if was_issued {
+            HandleFault::Closed { kind: expected }
+        } else {
+            HandleFault::Unknown { expected }
+        })
     }
 }
 
@@ -568,7 +572,9 @@ mod tests {
                     break;
                 }
                 let old = shared.swap(value(&[round as u8; 64]), Relaxed);
-                let Object::Value(mut bytes) = retire(old, HandleKind::Value).expect("only this thread closes handles").finish() else {
+                let Object::Value(mut bytes) =
+                    retire(old, HandleKind::Value).expect("only this thread closes handles").finish()
+                else {
                     panic!("a value became something else")
                 };
                 bytes.iter_mut().enumerate().for_each(|(n, byte)| *byte = n as u8);

@@ -239,11 +239,9 @@ pub unsafe extern "C" fn corering_get_stats(
         let Stats { shards, snapshots, transactions, backups, .. } = db.engine.stats();
         let counted = match shard {
             CORERING_ALL_SHARDS => shards.as_slice(),
-            one => shards
-                .iter()
-                .find(|counted| u32::from(counted.shard) == one)
-                .map(std::slice::from_ref)
-                .ok_or_else(|| Failure::argument(format!("shard {one} does not exist; the shard count is {}", shards.len())))?,
+            one => shards.iter().find(|counted| u32::from(counted.shard) == one).map(std::slice::from_ref).ok_or_else(
+                || Failure::argument(format!("shard {one} does not exist; the shard count is {}", shards.len())),
+            )?,
         };
         c.fill(stats, &corering_stats::of(counted, snapshots, transactions, db.client.session_count(), &backups))?;
         Ok(CORERING_OK)

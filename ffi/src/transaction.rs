@@ -150,7 +150,9 @@ impl corering_tx_options {
                 STRICT => Isolation::StrictSerializable,
                 SNAPSHOT => Isolation::Snapshot,
                 other => {
-                    return Err(Failure::argument(format!("isolation is {other}, which is not a valid corering_isolation")));
+                    return Err(Failure::argument(format!(
+                        "isolation is {other}, which is not a valid corering_isolation"
+                    )));
                 }
             },
             durability: options::durability(self.durability, self.interval_ms)?,

@@ -34,7 +34,9 @@ fn write(caller: &Caller, raw: *const corering_write_options, txn: &Txn) -> Resu
     let write = options::write(caller, raw, &txn.db)?.without_guards()?;
     match write.options.durability {
         None => Ok(write),
-        Some(_) => Err(Failure::argument("durability cannot be set per write in a transaction; set it in corering_tx_options")),
+        Some(_) => {
+            Err(Failure::argument("durability cannot be set per write in a transaction; set it in corering_tx_options"))
+        }
     }
 }
 

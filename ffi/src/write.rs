@@ -4,7 +4,7 @@ use crate::db::Db;
 use crate::engine::{Guard, Keys, Keyspace, Pending, Tx, WriteOptions};
 use crate::failure::Failure;
 use crate::op::corering_op_kind::*;
-use crate::op::{Action, Outcome, Op, corering_op};
+use crate::op::{Action, Op, Outcome, corering_op};
 
 /// A call's parsed `corering_write_options`.
 pub(crate) struct WriteParams {
@@ -80,7 +80,8 @@ pub(crate) fn start(db: &Db, ops: Vec<Op>, guards: Vec<Guard>, options: WriteOpt
     let key = ops.first().map(|op| op.key.clone()).unwrap_or_default();
     let owner = options.owner();
     let all = move |tx: &mut Tx<'_>| Ok(ops.iter().map(|op| op.run(tx, owner)).collect::<Vec<Outcome>>());
-    let committed = |outcomes: Vec<Outcome>, commit| outcomes.into_iter().map(|outcome| outcome.committed(commit)).collect();
+    let committed =
+        |outcomes: Vec<Outcome>, commit| outcomes.into_iter().map(|outcome| outcome.committed(commit)).collect();
     if guards.is_empty() {
         return db.client.run_commit(&key, options, all, committed);
     }

@@ -147,7 +147,8 @@ fn every_target_is_tested() {
 }
 
 /// The directories that hold the formats of disk files and peer messages.
-const FORMAT_DIRS: [&str; 3] = ["../engine/format/src", "../engine/raft/src/format", "../engine/src/replication/format"];
+const FORMAT_DIRS: [&str; 3] =
+    ["../engine/format/src", "../engine/raft/src/format", "../engine/src/replication/format"];
 /// Format files that another file's target covers.
 const COVERED_BY: [(&str, &str); 3] = [("change", "record"), ("le", "record"), ("set_backs", "proposal")];
 /// Format files that decode nothing.

@@ -138,7 +138,10 @@ impl SmallDisk {
     pub fn trigger_fs_error(&self) -> Result<(), String> {
         let mounts = std::fs::read_to_string("/proc/mounts").map_err(|error| error.to_string())?;
         let mount_point = self.path().display().to_string();
-        let line = mounts.lines().find(|line| line.split(' ').nth(1) == Some(&mount_point)).ok_or("the disk is not mounted")?;
+        let line = mounts
+            .lines()
+            .find(|line| line.split(' ').nth(1) == Some(&mount_point))
+            .ok_or("the disk is not mounted")?;
         let device = line.split(' ').next().unwrap_or_default().trim_start_matches("/dev/");
         let trigger = format!("/sys/fs/ext4/{device}/trigger_fs_error");
         std::fs::write(&trigger, "a test").map_err(|error| format!("{trigger}: {error}"))

@@ -95,7 +95,13 @@ impl<C: Clock, O, R> Client<C, O, R> {
     pub fn invoke(&mut self, key: u64, op: O) {
         assert!(!self.open, "a client has one call at a time");
         self.open = true;
-        self.calls.push(Call { client: self.number, key, op, invoked: self.clock.now(), completion: Completion::Unknown });
+        self.calls.push(Call {
+            client: self.number,
+            key,
+            op,
+            invoked: self.clock.now(),
+            completion: Completion::Unknown,
+        });
     }
 
     fn finish_last(&mut self) -> &mut Call<O, R> {

@@ -16,11 +16,11 @@ pub mod disk;
 pub mod files;
 pub mod history;
 pub mod linearizability;
-pub mod workload;
 pub mod register;
 pub mod text;
 pub mod txn;
+pub mod workload;
 
-pub use history::{Call, Client, Clock, Completion, History, Monotonic, Ticks, CallResult};
+pub use history::{Call, CallResult, Client, Clock, Completion, History, Monotonic, Ticks};
 pub use linearizability::check;
 pub use register::{Condition, Op, Ret};

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
 use crate::history::{Call, Completion, History};
-use crate::register::{Op, Ret, RegisterState};
+use crate::register::{Op, RegisterState, Ret};
 
 type RegisterCall = Call<Op, Ret>;
 

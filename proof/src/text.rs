@@ -85,7 +85,13 @@ mod tests {
                     invoked: 11,
                     completion: Completion::Returned { at: 12, ret: Ret::Value(None) }
                 },
-                Call { client: 100, key: 7, op: Op::Put(5), invoked: 10, completion: Completion::Returned { at: 13, ret: Ret::Done } },
+                Call {
+                    client: 100,
+                    key: 7,
+                    op: Op::Put(5),
+                    invoked: 10,
+                    completion: Completion::Returned { at: 13, ret: Ret::Done }
+                },
                 Call { client: 100, key: 7, op: Op::Incr(-2), invoked: 14, completion: Completion::Unknown },
             ]
         );

@@ -17,12 +17,12 @@ use corering_engine::{
     WriteOptions,
 };
 use corering_simulator::SimConfig;
-use corering_simulator::harness::{Failure, RunContext, CrashPlan, Summary, enumerate, replay};
+use corering_simulator::harness::{CrashPlan, Failure, RunContext, Summary, enumerate, replay};
 
-use crate::stats::RunStats;
 use crate::scenario::REPLAY_SEPARATOR;
-use crate::support::{check_closed, check_after_crash, text};
-use crate::swarm::model::{Content, Model, KeyState};
+use crate::stats::RunStats;
+use crate::support::{check_after_crash, check_closed, text};
+use crate::swarm::model::{Content, KeyState, Model};
 
 /// Later than the end of any run.
 const FAR_FUTURE: Expiry = Expiry(4_000_000_000_000);
@@ -75,7 +75,14 @@ pub const SCRIPTS: [Script; 10] = [
     Script {
         name: "batch",
         shards: 2,
-        steps: &[Batch(0, SYNC), Batch(1, NO_SYNC), Batch(2, NO_SYNC), Put(3, 200, SYNC), Batch(0, NO_SYNC), Batch(5, SYNC)],
+        steps: &[
+            Batch(0, SYNC),
+            Batch(1, NO_SYNC),
+            Batch(2, NO_SYNC),
+            Put(3, 200, SYNC),
+            Batch(0, NO_SYNC),
+            Batch(5, SYNC),
+        ],
     },
     Script {
         name: "delete",
@@ -222,7 +229,8 @@ impl ScriptClient {
     async fn write(&self, changes: Vec<(usize, KeyState)>, level: Durability) -> Result<(), String> {
         let shards: BTreeSet<u16> = changes.iter().map(|(key, _)| self.client.shard_of(&key_name(*key)).0).collect();
         let durable_on_ack = level == SYNC || shards.len() > 1;
-        let id = self.oracle.borrow_mut().model.on_invoke(shards.into_iter().collect(), durable_on_ack, changes.clone());
+        let id =
+            self.oracle.borrow_mut().model.on_invoke(shards.into_iter().collect(), durable_on_ack, changes.clone());
         let options = WriteOptions { durability: Some(level), ..WriteOptions::default() };
         let commit: Result<CommitTs, Error> = match &changes[..] {
             [(key, Some(content))] => {
@@ -233,9 +241,13 @@ impl ScriptClient {
                 let mut batch = WriteBatch::new();
                 for (key, state) in &changes {
                     match state {
-                        Some(content) => {
-                            batch.put_full(Keyspace::DEFAULT, &key_name(*key), &content.bytes, Kind::BYTES, content.expiry)
-                        }
+                        Some(content) => batch.put_full(
+                            Keyspace::DEFAULT,
+                            &key_name(*key),
+                            &content.bytes,
+                            Kind::BYTES,
+                            content.expiry,
+                        ),
                         None => batch.delete(Keyspace::DEFAULT, &key_name(*key)),
                     };
                 }
@@ -311,8 +323,10 @@ async fn open_and_verify(ctx: &RunContext<Oracle>) -> Result<(Engine, ScriptClie
     let shards = ctx.model.borrow().shards;
     let engine = open(&ctx.host, shards).await?;
     let client = engine.client();
-    let found =
-        (0..KEYS).map(|key| client.get(Keyspace::DEFAULT, &key_name(key))).collect::<Result<Vec<_>, _>>().map_err(text)?;
+    let found = (0..KEYS)
+        .map(|key| client.get(Keyspace::DEFAULT, &key_name(key)))
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(text)?;
     let now_ms = client.clock().wall_ms();
     let compared =
         ctx.model.borrow_mut().model.check_recovered(found, now_ms).map_err(|e| format!("{e}\n{}", engine.report()));
@@ -378,7 +392,13 @@ pub fn run(
         Some(text) => replay(&plan, text, oracle, run_script, check),
     };
     done.map(|summary| RunStats::from_enumeration(&summary)).map_err(|failure| {
-        format!("{}: {}\n  {}{REPLAY_SEPARATOR}{}", script.name, failure.message, failure.descriptions.join("\n  "), failure.replay())
+        format!(
+            "{}: {}\n  {}{REPLAY_SEPARATOR}{}",
+            script.name,
+            failure.message,
+            failure.descriptions.join("\n  "),
+            failure.replay()
+        )
     })
 }
 

@@ -168,7 +168,10 @@ impl LockRace {
             return Err(format!("{}: the holder of {next} was fenced", self.lock_name()));
         }
         if self.write(token, None).await? {
-            return Err(format!("{}: a write with token {token} succeeded after one with token {next}", self.lock_name()));
+            return Err(format!(
+                "{}: a write with token {token} succeeded after one with token {next}",
+                self.lock_name()
+            ));
         }
         let lock = LockHandle { name: &self.name, session: rival, token: Some(FencingToken(next)) };
         self.client.release(lock, Some(level)).await.map_err(text)?;
@@ -219,7 +222,10 @@ impl LockRace {
             Ok((before, _)) if before > token => Err(self.stale_write_message(token, before)),
             Ok((_, at)) if ends_ns.is_some_and(|ends| at >= ends) => {
                 let late = at - ends_ns.unwrap_or(at);
-                Err(format!("{}: a write with token {token} took effect {late} ns after its lease expired", self.lock_name()))
+                Err(format!(
+                    "{}: a write with token {token} took effect {late} ns after its lease expired",
+                    self.lock_name()
+                ))
             }
             Ok(_) => Ok(true),
             Err(Error::Lock(LockError::Fenced { .. })) => Ok(false),

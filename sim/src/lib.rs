@@ -4,10 +4,10 @@
 
 #![deny(unsafe_code)]
 
-pub mod stats;
 pub mod crashes;
 pub mod fence;
 pub mod rot;
 pub mod scenario;
+pub mod stats;
 mod support;
 pub mod swarm;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use corering_sim::scenario::{self, Scenario, find, check_pinned_seeds, run_range};
+use corering_sim::scenario::{self, Scenario, check_pinned_seeds, find, run_range};
 use corering_simulator::harness::parse_seeds;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -55,7 +55,10 @@ fn command() -> Command {
                         .help("Run only this scenario (may be repeated)"),
                 )
                 .arg(
-                    Arg::new("threads").long("threads").value_parser(value_parser!(usize)).help("Number of threads [default: one per core]"),
+                    Arg::new("threads")
+                        .long("threads")
+                        .value_parser(value_parser!(usize))
+                        .help("Number of threads [default: one per core]"),
                 )
                 .arg(
                     Arg::new("failures")
@@ -117,7 +120,8 @@ fn run(args: &ArgMatches) -> Result<(), String> {
 }
 
 fn replay(args: &ArgMatches) -> Result<(), String> {
-    let [scenario, what] = ["scenario", "what"].map(|arg| args.get_one::<String>(arg).expect("the argument is required"));
+    let [scenario, what] =
+        ["scenario", "what"].map(|arg| args.get_one::<String>(arg).expect("the argument is required"));
     let seed = what.split('/').next().unwrap_or_default();
     let seed = seed.parse().map_err(|e| format!("{what} does not start with a seed: {e}"))?;
     let stats = (find_scenario(scenario)?.run)(seed, Some(what))?;

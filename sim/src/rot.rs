@@ -160,7 +160,8 @@ pub fn run_bit_flips(seed: u64, _replay: Option<&str>) -> Result<RunStats, Strin
 pub fn run_block_swaps(seed: u64, _replay: Option<&str>) -> Result<RunStats, String> {
     let closed = CLOSED.with(Rc::clone);
     let pairs = swaps(&closed.disk);
-    let corruptions = seed_share(seed, pairs.len()).map(|at| Corruption::Swap { a: pairs[at].0.clone(), b: pairs[at].1.clone() });
+    let corruptions =
+        seed_share(seed, pairs.len()).map(|at| Corruption::Swap { a: pairs[at].0.clone(), b: pairs[at].1.clone() });
     Ok(to_stats("swapped blocks", inject_all(&closed, corruptions)?))
 }
 

@@ -90,7 +90,8 @@ fn format_counts<'a>(counts: impl IntoIterator<Item = (String, &'a u64)>) -> Str
 
 impl fmt::Display for RunStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named = |counts: &BTreeMap<&'static str, u64>| format_counts(counts.iter().map(|(name, n)| (name.to_string(), n)));
+        let named =
+            |counts: &BTreeMap<&'static str, u64>| format_counts(counts.iter().map(|(name, n)| (name.to_string(), n)));
         let faults: BTreeMap<Fault, u64> = self.machine.faults.clone();
         let operations: u64 = self.machine.ops.values().sum();
         writeln!(f, "seeds         {}", self.seeds)?;
@@ -102,7 +103,11 @@ impl fmt::Display for RunStats {
         writeln!(f, "crash points  {}", self.crash_points)?;
         writeln!(f, "clients       {}", named(&self.ops))?;
         writeln!(f, "rejections    {}", named(&self.rejections))?;
-        writeln!(f, "background    {} flushes, {} compactions, {} stalls", self.checkpoints, self.compactions, self.stalls)?;
+        writeln!(
+            f,
+            "background    {} flushes, {} compactions, {} stalls",
+            self.checkpoints, self.compactions, self.stalls
+        )?;
         writeln!(f, "disk          {operations} operations, {} task polls", self.machine.polls)?;
         write!(f, "faults        {}", format_counts(faults.iter().map(|(fault, n)| (format!("{fault:?}"), n))))
     }

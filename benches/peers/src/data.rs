@@ -9,7 +9,8 @@ use rand_distr::{Distribution as _, Zipf};
 pub const VALUE_LEN: usize = 100;
 pub type Key = [u8; 16];
 
-/// Odd, so that multiplying by it visits every number once (Knuth's multiplicative hashing, TAOCP 3, 6.4).
+/// Odd, so that multiplying by it visits every number once (Knuth's multiplicative hashing, TAOCP
+/// 3, 6.4).
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The `i`-th key. Consecutive indexes are far apart in key order.

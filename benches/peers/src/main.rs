@@ -4,12 +4,12 @@
 #![deny(unsafe_code)]
 
 mod child;
-mod memory_limit;
 mod data;
 mod headlines;
 mod loopback;
 mod machine;
 mod measure;
+mod memory_limit;
 mod page;
 mod plot;
 mod python;
@@ -245,12 +245,12 @@ mod tests {
         let all = Results::read_all(&Path::new(HERE).join("../results")).expect("the results are readable");
         let remarks = page::Remarks::read(&Path::new(HERE).join("remarks.toml")).expect("the remarks are readable");
         let read = |page| std::fs::read_to_string(Path::new(HERE).join(page)).expect("the page exists");
-        assert!(read(REPORT) == page::page(&all, &remarks), "REPORT.md is out of date; run: cargo run -p corering-peers -- page");
+        assert!(
+            read(REPORT) == page::page(&all, &remarks),
+            "REPORT.md is out of date; run: cargo run -p corering-peers -- page"
+        );
         let headlines = read(HEADLINES);
         let update_tables = headlines::update_tables(&headlines, &all).expect("the page has its table markers");
-        assert!(
-            updated == headlines,
-            "docs/performance.md is out of date; run: cargo run -p corering-peers -- page"
-        );
+        assert!(updated == headlines, "docs/performance.md is out of date; run: cargo run -p corering-peers -- page");
     }
 }

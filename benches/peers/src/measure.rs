@@ -78,7 +78,11 @@ struct ThreadCounts {
 
 /// Runs `threads` workers for the durations in `times`. Each thread calls `start` to create its
 /// worker.
-pub fn run<W: Worker>(threads: u64, times: PhaseDurations, start: impl Fn(u64) -> Outcome<W> + Sync) -> Outcome<Measurement> {
+pub fn run<W: Worker>(
+    threads: u64,
+    times: PhaseDurations,
+    start: impl Fn(u64) -> Outcome<W> + Sync,
+) -> Outcome<Measurement> {
     let phase = AtomicU8::new(WARM);
     let ready = Barrier::new(threads as usize + 1);
     std::thread::scope(|scope| {

@@ -21,7 +21,9 @@ impl MemoryLimit {
         let (root, limit, cgroup_path) = cgroups
             .lines()
             .find_map(|line| Some(("/sys/fs/cgroup/memory", "memory.limit_in_bytes", line.split_once(":memory:")?.1)))
-            .or_else(|| cgroups.lines().find_map(|line| Some(("/sys/fs/cgroup", "memory.max", line.strip_prefix("0::")?))))
+            .or_else(|| {
+                cgroups.lines().find_map(|line| Some(("/sys/fs/cgroup", "memory.max", line.strip_prefix("0::")?)))
+            })
             .ok_or("no memory cgroup found in /proc/self/cgroup")?;
         let original = Path::new(root).join(cgroup_path.trim_start_matches('/'));
         // In v1, nest under the current cgroup so that its limit still applies. In v2, a cgroup
@@ -37,7 +39,8 @@ impl MemoryLimit {
 
 impl Drop for MemoryLimit {
     fn drop(&mut self) {
-        let restored = enter(&self.original).and_then(|()| fs::remove_dir(&self.group).map_err(|error| error.to_string()));
+        let restored =
+            enter(&self.original).and_then(|()| fs::remove_dir(&self.group).map_err(|error| error.to_string()));
         if let Err(error) = restored {
             eprintln!("peers: cannot remove the memory limit: {error}");
         }

@@ -107,7 +107,8 @@ impl Series {
 pub const OUTDATED: &str = "† Measured by an earlier method, which used one value for all keys and tuned the embedded systems (no compression, \
     large caches and memtables). Do not compare these rows with the others.";
 
-/// Stored with results. Raise it, and reword [`OUTDATED`], when old and new figures cease to be comparable.
+/// Stored with results. Raise it, and reword [`OUTDATED`], when old and new figures cease to be
+/// comparable.
 const METHOD: u64 = 2;
 
 pub struct Results {
@@ -270,7 +271,8 @@ mod tests {
         assert_eq!(read.ours("free").map(|(name, _)| name), Some("corering"));
         assert_eq!(read.limit("free").map(|(name, _)| name), Some("disk"));
         assert!(
-            read.is_current(Size::Tiny, &json!({ "commit": "abc" })) && !read.is_current(Size::Full, &json!({ "commit": "abc" }))
+            read.is_current(Size::Tiny, &json!({ "commit": "abc" }))
+                && !read.is_current(Size::Full, &json!({ "commit": "abc" }))
         );
         assert!(read.best_peer("busy").is_none());
         assert!(!read.is_outdated());

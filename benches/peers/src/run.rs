@@ -14,7 +14,7 @@ use crate::child::Condition;
 use crate::results::{Results, Series};
 use crate::spin::at_priority;
 use crate::store::Outcome;
-use crate::turns::{TurnResult, Step, SystemProcess};
+use crate::turns::{Step, SystemProcess, TurnResult};
 use crate::work::{Group, Size, WORKLOADS, Workload};
 
 pub struct Plan {

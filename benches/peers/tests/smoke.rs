@@ -66,5 +66,9 @@ fn every_system_is_measured_and_a_report_is_generated() {
     assert!(plot.expect("the program starts").success());
     let drawing = std::fs::read_to_string(dir.path().join("charts/scan_1m.svg")).expect("the chart exists");
     assert!(drawing.starts_with("<svg") && drawing.contains("rocksdb"));
-    assert_eq!(std::fs::read_dir(dir.path().join("data")).expect("the data directory exists").count(), 0, "databases are removed");
+    assert_eq!(
+        std::fs::read_dir(dir.path().join("data")).expect("the data directory exists").count(),
+        0,
+        "databases are removed"
+    );
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{Catalog, DEFAULT_USER, AclLog, User, Users};
+use super::{AclLog, Catalog, DEFAULT_USER, User, Users};
 
 pub struct Accounts {
     users: ArcSwap<Users>,

@@ -23,7 +23,8 @@ pub struct Catalog {
 impl Catalog {
     /// `categories` are the names without `@`, in listing order, each with its bit.
     pub fn new(entries: Vec<CatalogEntry>, categories: Vec<(&'static str, u32)>) -> Catalog {
-        let index_by_name = entries.iter().enumerate().map(|(index, entry)| (entry.name.clone(), index as u32)).collect();
+        let index_by_name =
+            entries.iter().enumerate().map(|(index, entry)| (entry.name.clone(), index as u32)).collect();
         Catalog { entries, index_by_name, categories }
     }
 
@@ -67,8 +68,10 @@ impl Catalog {
     /// The commands that a rule about `command` affects: itself and its subcommands.
     pub(super) fn family(&self, command: u32) -> impl Iterator<Item = u32> {
         let name = self.entries.get(command as usize).map_or("", |entry| entry.name.as_str());
-        let is_sub = move |entry: &CatalogEntry| entry.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('|'));
-        let subs = self.entries.iter().enumerate().filter(move |(_, entry)| is_sub(entry)).map(|(index, _)| index as u32);
+        let is_sub =
+            move |entry: &CatalogEntry| entry.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('|'));
+        let subs =
+            self.entries.iter().enumerate().filter(move |(_, entry)| is_sub(entry)).map(|(index, _)| index as u32);
         std::iter::once(command).chain(subs)
     }
 

@@ -128,7 +128,8 @@ fn quoted(text: &[u8]) -> Option<String> {
 
 /// Joins the words of each selector into one rule. `None` if a selector is not closed.
 ///
-/// A pattern inside a selector may end with `)`, too. A saved selector ends with a command rule, so the last of these closes it.
+/// A pattern inside a selector may end with `)`, too. A saved selector ends with a command rule, so
+/// the last of these closes it.
 fn join_selectors(mut words: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
     let mut rules = Vec::new();
     while let [first, rest @ ..] = words {

@@ -175,7 +175,9 @@ mod tests {
             [b'*', tail @ ..] => (0..=text.len()).any(|i| matches_reference(tail, &text[i..])),
             _ => match text {
                 [] => false,
-                [byte, rest @ ..] => match_one(pattern, *byte, &|b| b).is_some_and(|tail| matches_reference(tail, rest)),
+                [byte, rest @ ..] => {
+                    match_one(pattern, *byte, &|b| b).is_some_and(|tail| matches_reference(tail, rest))
+                }
             },
         }
     }

@@ -24,12 +24,12 @@ mod selector;
 mod user;
 mod users;
 
-pub use accounts::{Accounts, LoginRefresh, Login};
+pub use accounts::{Accounts, Login, LoginRefresh};
 pub use catalog::{Catalog, CatalogEntry};
 pub use error::RuleError;
 pub use file::LoadError;
-pub use live::{StandingRequest, LivePermissions, WaitCheck, WaitKind};
-pub use log::{DenialContext, AclLog, DenialReason, AclLogEntry, AclDenial};
+pub use live::{LivePermissions, StandingRequest, WaitCheck, WaitKind};
+pub use log::{AclDenial, AclLog, AclLogEntry, DenialContext, DenialReason};
 pub use password::{PASSWORD_BITS_DEFAULT, PASSWORD_BITS_MAX, generate};
 pub use selector::Selector;
 pub use user::User;

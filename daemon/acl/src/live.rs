@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use super::{Accounts, AclRequest, Catalog, Channel, PermissionError, User, KeyRequirement};
+use super::{Accounts, AclRequest, Catalog, Channel, KeyRequirement, PermissionError, User};
 
 /// Checks a blocked request against a user.
 pub type WaitCheck = Box<dyn Fn(&User, &Catalog) -> Result<(), PermissionError> + Send>;
@@ -62,7 +62,8 @@ impl LivePermissions {
         let users = accounts.users();
         state.user = state.user.take().and_then(|old| users.get(old.name()).filter(|user| user.is_same(&old)).cloned());
         if let Wait::Allowed(kind, check) = &state.wait
-            && let Err(refused) = state.user.as_ref().map_or(Err(PermissionError::Command), |user| check(user, users.catalog()))
+            && let Err(refused) =
+                state.user.as_ref().map_or(Err(PermissionError::Command), |user| check(user, users.catalog()))
         {
             state.wait = Wait::Revoked(*kind, refused);
             self.revoked.store(true, Ordering::SeqCst);

@@ -82,7 +82,8 @@ impl AclLog {
         if let Some(count) = self.counts.get_mut(denial.reason as usize) {
             *count += 1;
         }
-        let is_same = |record: &AclLogEntry| record.denial == denial && now_ms.abs_diff(record.last_ms) <= GROUPING_WINDOW_MS;
+        let is_same =
+            |record: &AclLogEntry| record.denial == denial && now_ms.abs_diff(record.last_ms) <= GROUPING_WINDOW_MS;
         let same = self.records.iter().take(GROUPING_SEARCH_LEN).position(is_same);
         let record = match same.and_then(|index| self.records.remove(index)) {
             Some(existing) => AclLogEntry { count: existing.count + 1, last_ms: now_ms, client, ..existing },

@@ -1,6 +1,6 @@
 //! The key and channel patterns of a selector.
 
-use super::{Channel, KeyPermission, RuleError, KeyTarget, KeyRequirement};
+use super::{Channel, KeyPermission, KeyRequirement, KeyTarget, RuleError};
 use crate::glob;
 
 /// Whether `text` contains whitespace or NUL. Names in rules must not, because whitespace separates
@@ -88,7 +88,9 @@ impl KeyPatterns {
     /// Whether this list has every pattern of `other`, with at least the same access.
     pub fn includes(&self, other: &KeyPatterns) -> bool {
         let has = |old: &KeyPattern| {
-            self.patterns.iter().any(|new| new.glob == old.glob && (new.permission == old.permission || new.permission == KeyPermission::BOTH))
+            self.patterns.iter().any(|new| {
+                new.glob == old.glob && (new.permission == old.permission || new.permission == KeyPermission::BOTH)
+            })
         };
         self.all || !other.all && other.patterns.iter().all(has)
     }

@@ -59,7 +59,8 @@ impl Selector {
 
     /// Whether it allows all keys of `other`, and each of `commands` that `other` allows.
     pub(super) fn retains(&self, other: &Selector, commands: &[u32]) -> bool {
-        let is_retained = |command: &u32| self.commands.allows(*command, None) || !other.commands.allows(*command, None);
+        let is_retained =
+            |command: &u32| self.commands.allows(*command, None) || !other.commands.allows(*command, None);
         self.keys.includes(&other.keys) && commands.iter().all(is_retained)
     }
 

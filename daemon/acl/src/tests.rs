@@ -23,7 +23,11 @@ fn catalog() -> Arc<Catalog> {
         ("auth", FAST),
         ("publish", FAST),
     ];
-    let rows = rows.map(|(name, categories)| CatalogEntry { name: name.to_owned(), categories, is_always_allowed: name == "auth" });
+    let rows = rows.map(|(name, categories)| CatalogEntry {
+        name: name.to_owned(),
+        categories,
+        is_always_allowed: name == "auth",
+    });
     let categories = vec![("string", STRING), ("fast", FAST), ("slow", SLOW), ("dangerous", DANGEROUS)];
     Arc::new(Catalog::new(rows.to_vec(), categories))
 }
@@ -200,9 +204,15 @@ fn permissions_follow_the_rules() {
 
 #[test]
 fn only_enabled_users_authenticate() {
-    let authenticates = |rules: &str, password: &str| users_with(rules).get(b"u").unwrap().accepts_password(password.as_bytes());
+    let authenticates =
+        |rules: &str, password: &str| users_with(rules).get(b"u").unwrap().accepts_password(password.as_bytes());
     assert!(authenticates("on >a >b", "b") && !authenticates("on >a >b", "c") && !authenticates("on >a <a", "a"));
-    assert!(authenticates("on nopass", "whatever") && !authenticates("on", "") && !authenticates(">a", "a") && !authenticates("on nopass >a", "b"));
+    assert!(
+        authenticates("on nopass", "whatever")
+            && !authenticates("on", "")
+            && !authenticates(">a", "a")
+            && !authenticates("on nopass >a", "b")
+    );
     assert!(authenticates("on #ca978112ca1bbdcafac231b39a23dc4da786eff8147c4e72b9807785afee48bb", "a"));
     let shown = format!("{:?}", users_with("on >secret"));
     assert!(!shown.contains("secret") && !shown.contains("2bb80d53"), "{shown}");
@@ -254,16 +264,18 @@ fn the_log_groups_repeats_and_is_bounded() {
     log.record(denial("b"), "first".to_owned(), 2000, 2);
     log.record(denial("a"), "second".to_owned(), 61_000, 2);
     let seen = |log: &AclLog| {
-        log.records()
-            .map(|r| (r.id, r.denial.object.clone(), r.count, r.last_ms, r.client.clone()))
-            .collect::<Vec<_>>()
+        log.records().map(|r| (r.id, r.denial.object.clone(), r.count, r.last_ms, r.client.clone())).collect::<Vec<_>>()
     };
     assert_eq!(
         seen(&log),
         [(0, b"a".to_vec(), 2, 61_000, "second".to_owned()), (1, b"b".to_vec(), 1, 2000, "first".to_owned())]
     );
     log.record(denial("a"), "third".to_owned(), 121_001, 2);
-    assert_eq!(log.records().map(|r| r.id).collect::<Vec<_>>(), [2, 0], "a repeat after more than a minute is a new entry");
+    assert_eq!(
+        log.records().map(|r| r.id).collect::<Vec<_>>(),
+        [2, 0],
+        "a repeat after more than a minute is a new entry"
+    );
     assert_eq!((log.count(DenialReason::Key), log.count(DenialReason::Auth)), (4, 0));
     log.clear();
     assert_eq!(log.records().len(), 0);

@@ -60,7 +60,8 @@ impl Users {
         self.set(DEFAULT_USER, &["resetpass", &rule]).expect("these rules are well formed");
     }
 
-    /// `acl-pubsub-default`: the channels of users and selectors that are created or reset from now on.
+    /// `acl-pubsub-default`: the channels of users and selectors that are created or reset from now
+    /// on.
     pub fn set_default_channels(&mut self, channels: DefaultChannels) {
         self.default_channels = channels;
     }

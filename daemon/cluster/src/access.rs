@@ -1,7 +1,8 @@
 //! What a node requires of its clients, and how that compares with another node.
 //!
-//! Users and TLS are settings of each node, but clients are authenticated by the leader. So nodes exchange their
-//! [`Protection`], and a node relays no client to a leader that requires less than it does itself.
+//! Users and TLS are settings of each node, but clients are authenticated by the leader. So nodes
+//! exchange their [`Protection`], and a node relays no client to a leader that requires less than
+//! it does itself.
 
 use std::sync::{Arc, Weak};
 

@@ -24,7 +24,10 @@ impl<S: Read + Write> FramedChunks<S> {
         self.0.read_exact(&mut len)?;
         let len = u32::from_le_bytes(len) as usize;
         if !(1..=CHUNK_LEN_MAX).contains(&len) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("invalid snapshot chunk length: {len} bytes")));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("invalid snapshot chunk length: {len} bytes"),
+            ));
         }
         let mut chunk = vec![0; len];
         self.0.read_exact(&mut chunk)?;

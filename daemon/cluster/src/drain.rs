@@ -12,10 +12,10 @@
 
 use std::sync::Arc;
 
-use corering_engine::raft::{ReplicaId, RaftGroup as _, Member, Members};
+use corering_engine::raft::{Member, Members, RaftGroup as _, ReplicaId};
 
-use super::node_info::{NodeInfo, is_drained, may_vote};
 use super::node::Node;
+use super::node_info::{NodeInfo, is_drained, may_vote};
 use super::protocol::Refusal;
 use super::{leadership_transfer, members};
 
@@ -63,8 +63,10 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let next = plan_drain(&status.members, &caught_up, target).map_err(Refusal::Refused)?;
     let number = target.node;
     if target.id == status.id {
-        let successor = leadership_transfer::best_successor(&status, node.failover).filter(|successor| !is_drained(successor));
-        let successor = successor.ok_or_else(|| Refusal::Refused(format!("no other node can take over leadership from node {number}")))?;
+        let successor =
+            leadership_transfer::best_successor(&status, node.failover).filter(|successor| !is_drained(successor));
+        let successor = successor
+            .ok_or_else(|| Refusal::Refused(format!("no other node can take over leadership from node {number}")))?;
         leadership_transfer::run(node, successor.id);
         return Err(Refusal::Wait(format!("node {number} is transferring leadership")));
     }
@@ -77,7 +79,9 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     let promoted = next.iter().zip(&status.members).find(|(after, before)| after.is_voter && !before.is_voter);
     let vote = match promoted {
         Some((spare, _)) => format!(" Node {} replaces it as a voter.", spare.node),
-        None if target.is_voter => " No node can replace it as a voter: do not stop another node until it is back.".to_owned(),
+        None if target.is_voter => {
+            " No node can replace it as a voter: do not stop another node until it is back.".to_owned()
+        }
         None => String::new(),
     };
     tracing::info!("node {number} is drained");
@@ -106,7 +110,8 @@ fn replace_members(node: &Node, expected: &Members, next: &Members) -> Result<()
 pub fn step_down_if_drained(node: &Arc<Node>) {
     let status = node.group.status();
     if members::leader(&status).is_some_and(|leader| leader.id == status.id && is_drained(leader))
-        && let Some(successor) = leadership_transfer::best_successor(&status, node.failover).filter(|successor| !is_drained(successor))
+        && let Some(successor) =
+            leadership_transfer::best_successor(&status, node.failover).filter(|successor| !is_drained(successor))
         && let Err(reason) = leadership_transfer::start(node, successor.id)
     {
         tracing::warn!("this node is drained but remains the leader: {reason}");
@@ -129,7 +134,8 @@ mod tests {
             Member { id: ReplicaId(id.into()), node: NodeId(id), is_voter: votes, metadata: info.to_bytes().into() }
         };
         let members: Members = nodes.chars().zip(0..).map(member).collect();
-        let caught_up: Vec<ReplicaId> = members.iter().map(|member| member.id).filter(|id| !unresponsive.contains(&id.0)).collect();
+        let caught_up: Vec<ReplicaId> =
+            members.iter().map(|member| member.id).filter(|id| !unresponsive.contains(&id.0)).collect();
         let letter = |member: &Member| {
             let letter = if member.is_voter { 'v' } else { 'f' };
             if is_drained(member) { letter.to_ascii_uppercase() } else { letter }

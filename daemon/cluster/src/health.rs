@@ -9,15 +9,15 @@ use corering_engine::raft::RaftGroup as _;
 use corering_engine::runtime::net::connect;
 use serde_json::{Value, json};
 
-use super::node_info::NodeInfo;
 use super::access::Protection;
-use super::peers::CONNECT_TIMEOUT;
 use super::listener::{NOT_A_MEMBER, set_timeouts};
 use super::members;
 use super::node::Node;
+use super::node_info::NodeInfo;
+use super::peers::CONNECT_TIMEOUT;
+use super::protocol::{self, Refusal, is_unknown_request};
 use super::removals::{Removals, has_valid_proof};
 use super::tls::Fingerprint;
-use super::protocol::{self, Refusal, is_unknown_request};
 
 fn health_message(node: &Node, to: &Fingerprint) -> Value {
     let mut message = node.peers.greeting(to);
@@ -34,7 +34,9 @@ fn record_message(node: &Node, from: &Fingerprint, message: &Value) {
     peers.update_peer(from, |peer| peer.refuses_writes = message["refuses_writes"] == true);
     let seen = message["others"].as_array().into_iter().flatten().filter_map(NodeInfo::from_json);
     let known = peers.others();
-    for seen in seen.filter(|seen| known.iter().any(|(_, listed)| listed.key == seen.key && listed.cluster_address != seen.cluster_address)) {
+    for seen in seen.filter(|seen| {
+        known.iter().any(|(_, listed)| listed.key == seen.key && listed.cluster_address != seen.cluster_address)
+    }) {
         peers.update_peer(&seen.key, |peer| peer.address_hint = Some(seen.cluster_address.clone()));
     }
     let removals = Removals::from_json(&message["removals"]);

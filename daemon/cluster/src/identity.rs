@@ -64,8 +64,9 @@ impl NodeIdentity {
         let path = dir.join(NODE_FILE);
         let failed = |error: io::Error| Failure::new(exit::DISK, format!("{}: {error}", path.display()));
         match std::fs::read(&path) {
-            Ok(bytes) => NodeIdentity::parse(&bytes)
-                .ok_or_else(|| Failure::new(exit::DAMAGED, format!("{} does not contain a valid node key", path.display()))),
+            Ok(bytes) => NodeIdentity::parse(&bytes).ok_or_else(|| {
+                Failure::new(exit::DAMAGED, format!("{} does not contain a valid node key", path.display()))
+            }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let key = new_key().map_err(failed)?;
                 let identity = NodeIdentity {

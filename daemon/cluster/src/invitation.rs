@@ -58,7 +58,8 @@ pub fn invite(address: &str, key: &Fingerprint, secret: &Secret) -> String {
 pub fn is_valid_ticket(ticket: &str, secret: &Secret) -> bool {
     let Some(bytes) = unhex(ticket).filter(|bytes| bytes.len() == LEN - KEY_LEN) else { return false };
     let Some((expiry, presented)) = bytes.split_first_chunk::<8>() else { return false };
-    constant_time::verify_slices_are_equal(presented, &ticket_mac(secret, *expiry)).is_ok() && now_s() < u64::from_le_bytes(*expiry)
+    constant_time::verify_slices_are_equal(presented, &ticket_mac(secret, *expiry)).is_ok()
+        && now_s() < u64::from_le_bytes(*expiry)
 }
 
 /// Whether `text` has the form `host:port`.

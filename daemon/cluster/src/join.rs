@@ -15,8 +15,8 @@ use aws_lc_rs::digest::{SHA256, digest};
 use corering_engine::layout::{
     LOCK_FILE, MEMBER_FILE, NODE_FILE, RESTORING_FILE, SUPERBLOCK_FILE, UNFINISHED_NODE_FILE,
 };
-use corering_engine::raft::{ReplicaId, Bootstrap, RaftGroup as _, Member, LogId};
-use corering_engine::replication::{make_standalone, has_replica, receive_snapshot};
+use corering_engine::raft::{Bootstrap, LogId, Member, RaftGroup as _, ReplicaId};
+use corering_engine::replication::{has_replica, make_standalone, receive_snapshot};
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::net::{allow_stalls, connect};
 use corering_engine::runtime::peers::NodeId;
@@ -26,17 +26,17 @@ use corering_exec::exit;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
-use super::node_info::{NodeInfo, VERSION, format_address};
 use super::access::Protection;
-use super::peers::CONNECT_TIMEOUT;
 use super::chunks::FramedChunks;
-use super::listener::set_timeouts;
 use super::identity::{NodeIdentity, Secret, random_bytes, unhex};
 use super::invitation::{Invitation, invite, is_address, ticket};
+use super::listener::set_timeouts;
 use super::node::{Node, lock_directory};
+use super::node_info::{NodeInfo, VERSION, format_address};
+use super::peers::CONNECT_TIMEOUT;
 use super::removals::Removals;
-use super::tls::{OutgoingStream, NodeTls};
 use super::shared_secret::SharedSecret;
+use super::tls::{NodeTls, OutgoingStream};
 use super::transfer::SnapshotTransfer;
 use super::{members, protocol};
 
@@ -81,7 +81,8 @@ impl AdvertisedAddresses {
 
 /// Whether the directory belongs to a cluster node, even if its replica is incomplete.
 pub fn is_node(dir: &Path) -> Result<bool, Failure> {
-    Ok(dir.join(MEMBER_FILE).exists() || dir.join(NODE_FILE).exists() && !NodeIdentity::load_or_create(dir)?.peers.is_empty())
+    Ok(dir.join(MEMBER_FILE).exists()
+        || dir.join(NODE_FILE).exists() && !NodeIdentity::load_or_create(dir)?.peers.is_empty())
 }
 
 /// Rejects a directory that must not be started as a node. Does not modify it.
@@ -224,12 +225,20 @@ pub fn join(
     let tls = identity.tls()?;
     let mut targets: Vec<JoinTarget> = Vec::new();
     for NodeInfo { cluster_address, key, .. } in &identity.peers {
-        targets.push(JoinTarget { address: cluster_address.clone(), key: key.to_vec(), ticket: ticket(&identity.secret) });
+        targets.push(JoinTarget {
+            address: cluster_address.clone(),
+            key: key.to_vec(),
+            ticket: ticket(&identity.secret),
+        });
     }
     if targets.is_empty() {
         let Some(invitation) = resolve_invitation(join, shared_secret, &tls, &should_stop)? else { return Ok(false) };
         check_empty(dir)?;
-        targets.push(JoinTarget { address: invitation.address, key: invitation.key.to_vec(), ticket: invitation.ticket });
+        targets.push(JoinTarget {
+            address: invitation.address,
+            key: invitation.key.to_vec(),
+            ticket: invitation.ticket,
+        });
     }
     let (mut deadline, mut attempt, mut last_logged) = (Instant::now() + JOIN_TIMEOUT, 0, String::new());
     loop {
@@ -245,9 +254,10 @@ pub fn join(
                     if Instant::now() < deadline { continue } else { "its nodes disagree about the leader".to_owned() }
                 }
                 None => {
-                    let member = apply_join_reply(&mut identity, &reply, addresses, &tls, &stream).ok_or_else(|| {
-                        Failure::new(exit::DISK, "cannot parse the leader's reply to the join request")
-                    })?;
+                    let member =
+                        apply_join_reply(&mut identity, &reply, addresses, &tls, &stream).ok_or_else(|| {
+                            Failure::new(exit::DISK, "cannot parse the leader's reply to the join request")
+                        })?;
                     identity.save(dir)?;
                     let started_at = Instant::now();
                     let received = mark_restoring(dir).and_then(|()| {
@@ -421,7 +431,13 @@ fn run_on_thread(
     result
 }
 
-fn install_snapshot(dir: &Path, member: Member, stream: OutgoingStream, cluster: u64, transfer: Arc<SnapshotTransfer>) -> Result<(), Error> {
+fn install_snapshot(
+    dir: &Path,
+    member: Member,
+    stream: OutgoingStream,
+    cluster: u64,
+    transfer: Arc<SnapshotTransfer>,
+) -> Result<(), Error> {
     run_on_thread(dir, "corering-fill", move |host, executor| {
         Box::pin(async move {
             receive_snapshot(&host, &executor, member, &mut FramedChunks(stream), &transfer).await?.join(cluster)

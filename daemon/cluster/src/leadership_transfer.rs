@@ -8,11 +8,11 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::raft::{ReplicaId, RaftGroup as _, Member, RaftStatus};
+use corering_engine::raft::{Member, RaftGroup as _, RaftStatus, ReplicaId};
 
-use super::node_info::is_drained;
 use super::members;
 use super::node::Node;
+use super::node_info::is_drained;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -30,7 +30,11 @@ fn candidates(status: &RaftStatus, failover: Duration) -> impl Iterator<Item = &
 /// The best candidate for leadership. A drained node is chosen only if there is no other.
 pub fn best_successor(status: &RaftStatus, failover: Duration) -> Option<&Member> {
     candidates(status, failover).max_by_key(|member| {
-        (!is_drained(member), members::match_index(status, member.id), Reverse(members::since_last_contact(status, member.id)))
+        (
+            !is_drained(member),
+            members::match_index(status, member.id),
+            Reverse(members::since_last_contact(status, member.id)),
+        )
     })
 }
 

@@ -8,30 +8,30 @@
 
 #![deny(unsafe_code)]
 
-pub mod node_info;
 pub mod access;
-pub mod notifier;
-pub mod peers;
 pub mod chaos;
 mod chunks;
 pub mod control;
-pub mod listener;
 pub mod drain;
-pub mod leadership_transfer;
 mod handshakes;
 mod health;
 pub mod identity;
 pub mod invitation;
 pub mod join;
+pub mod leadership_transfer;
+pub mod listener;
 pub mod members;
 pub mod monitor;
 pub mod node;
+pub mod node_info;
+pub mod notifier;
 pub mod operator;
+pub mod peers;
+mod protocol;
 mod removals;
 mod remove;
-mod tls;
 pub mod shared_secret;
 mod shutdown;
 pub mod status;
+mod tls;
 pub mod transfer;
-mod protocol;

@@ -16,14 +16,14 @@ use corering_exec::exit;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
-use super::node_info::NodeInfo;
 use super::access::Protection;
 use super::handshakes::Handshakes;
 use super::identity::hex;
 use super::node::Node;
+use super::node_info::NodeInfo;
 use super::tls::{Fingerprint, IncomingStream, TlsDecryptor};
 use super::transfer::SnapshotTransfer;
-use super::{chaos, health, members, operator, shared_secret, shutdown, protocol};
+use super::{chaos, health, members, operator, protocol, shared_secret, shutdown};
 use crate::status::Cluster as _;
 
 /// Socket timeout while the peer is not authenticated.
@@ -58,7 +58,9 @@ pub fn start(listeners: Vec<TcpListener>, node: &Arc<Node>, admin: AdminHandler)
             }
         };
         let started = thread::Builder::new().name("corering-door".to_owned()).spawn(accept);
-        started.map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot start the cluster port thread: {error}")))?;
+        started.map_err(|error| {
+            Failure::new(exit::UNSUPPORTED, format!("cannot start the cluster port thread: {error}"))
+        })?;
     }
     Ok(())
 }
@@ -88,11 +90,19 @@ fn read_request(stream: TcpStream, node: &Node) -> io::Result<(IncomingStream, F
     Ok((stream, key, request))
 }
 
-fn handle_request(mut stream: IncomingStream, key: &Fingerprint, request: &Value, node: &Arc<Node>, admin: AdminHandler) -> io::Result<()> {
-    let refuse = |stream: &mut IncomingStream, reason: &str| protocol::write_message(stream, &json!({ "refused": reason }));
+fn handle_request(
+    mut stream: IncomingStream,
+    key: &Fingerprint,
+    request: &Value,
+    node: &Arc<Node>,
+    admin: AdminHandler,
+) -> io::Result<()> {
+    let refuse =
+        |stream: &mut IncomingStream, reason: &str| protocol::write_message(stream, &json!({ "refused": reason }));
     match request.get("want").and_then(Value::as_str) {
         Some("frames") => {
-            // A follower may have missed the change that added the sender. A leader has the latest member list.
+            // A follower may have missed the change that added the sender. A leader has the latest
+            // member list.
             let status = node.group.status();
             let is_unlisted_member = || status.leader != Some(status.id) && node.peers.trusts(key, request);
             let from = node.peers.node_id_by_key(key).or_else(|| is_unlisted_member().then(|| node.peers.alias(key)));
@@ -104,9 +114,13 @@ fn handle_request(mut stream: IncomingStream, key: &Fingerprint, request: &Value
             Ok(())
         }
         Some("health") => protocol::write_message(&mut stream, &health::handle_check(node, key, request)),
-        Some("move" | "fault" | "admin" | "shutdown") if !node.peers.trusts(key, request) => refuse(&mut stream, NOT_A_MEMBER),
+        Some("move" | "fault" | "admin" | "shutdown") if !node.peers.trusts(key, request) => {
+            refuse(&mut stream, NOT_A_MEMBER)
+        }
         Some("admin") => protocol::write_message(&mut stream, &admin(node, request)),
-        Some("shutdown") => shutdown::handle_request(node, request, |reply| protocol::write_message(&mut stream, reply)),
+        Some("shutdown") => {
+            shutdown::handle_request(node, request, |reply| protocol::write_message(&mut stream, reply))
+        }
         Some("move") => {
             let info = request.get("about").and_then(NodeInfo::from_json).filter(|info| info.key == *key);
             info.iter().for_each(|info| node.peers.record_address(info.clone()));
@@ -129,7 +143,10 @@ fn handle_request(mut stream: IncomingStream, key: &Fingerprint, request: &Value
         },
         Some("invitation") => {
             let ends = [key, &node.peers.tls.fingerprint];
-            protocol::write_message(&mut stream, &shared_secret::handle_request(node.shared_secret.as_ref(), request, ends, || node.invite()))
+            protocol::write_message(
+                &mut stream,
+                &shared_secret::handle_request(node.shared_secret.as_ref(), request, ends, || node.invite()),
+            )
         }
         Some("order") => operator::handle_command(node, request, &mut stream),
         Some("fault") => match chaos::handle_notification(node, request) {
@@ -176,7 +193,8 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
         return Err(json!({ "refused": format!("this node {what}, unlike the cluster: {advice}") }));
     }
     let number = number.unwrap_or_else(|| node.next_node_id());
-    let peers: Vec<Value> = status.members.iter().filter_map(NodeInfo::from_member).map(|info| info.to_json()).collect();
+    let peers: Vec<Value> =
+        status.members.iter().filter_map(NodeInfo::from_member).map(|info| info.to_json()).collect();
     tracing::info!("the node at {} is joining: starting the snapshot transfer", info.client_address);
     let transfer = node.register_transfer(number, info.client_address);
     let reply = json!({

@@ -6,14 +6,14 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use corering_engine::raft::{ReplicaId, RaftGroup, LogIndex, Member, Members, LogId, RaftError, RaftStatus};
+use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGroup, RaftStatus, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 
-use super::node_info::{NodeInfo, is_drained};
 use super::node::Node;
-use super::tls::Fingerprint;
+use super::node_info::{NodeInfo, is_drained};
 use super::protocol::Refusal;
-use crate::status::{ClusterReport, NodeRole, NodeReport, TransferReport};
+use super::tls::Fingerprint;
+use crate::status::{ClusterReport, NodeReport, NodeRole, TransferReport};
 
 /// A node counts as unresponsive after this time without contact.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
@@ -78,12 +78,15 @@ pub fn await_caught_up(node: &Node) -> Result<(RaftStatus, Vec<ReplicaId>), Refu
     drop(node.group.read_index(initial.term));
     loop {
         let (waited, status) = (started_at.elapsed(), node.group.status());
-        let (timed_out, is_committed) = (waited > ACK_WAIT_MIN.max(node.failover), status.commit_index >= initial.log_range.1);
+        let (timed_out, is_committed) =
+            (waited > ACK_WAIT_MIN.max(node.failover), status.commit_index >= initial.log_range.1);
         if status.term != initial.term || status.leader != Some(status.id) || timed_out && !is_committed {
             return Err(Refusal::Wait("this node is no longer the leader".to_owned()));
         }
-        let is_caught_up =
-            |id| since_last_contact(&status, id).is_some_and(|time| time < waited) && match_index(&status, id) >= Some(initial.log_range.1);
+        let is_caught_up = |id| {
+            since_last_contact(&status, id).is_some_and(|time| time < waited)
+                && match_index(&status, id) >= Some(initial.log_range.1)
+        };
         let ids = status.members.iter().map(|member| member.id);
         let caught_up: Vec<ReplicaId> = ids.filter(|id| *id == status.id || is_caught_up(*id)).collect();
         if timed_out || is_committed && caught_up.len() == status.members.len() {
@@ -94,7 +97,10 @@ pub fn await_caught_up(node: &Node) -> Result<(RaftStatus, Vec<ReplicaId>), Refu
 }
 
 /// Proposes a membership change and waits until it is committed.
-pub fn change_members(group: &dyn RaftGroup, compute_next: impl Fn(&RaftStatus) -> Result<Members, String>) -> Result<RaftStatus, String> {
+pub fn change_members(
+    group: &dyn RaftGroup,
+    compute_next: impl Fn(&RaftStatus) -> Result<Members, String>,
+) -> Result<RaftStatus, String> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     let wait = |reason: &str| {
         std::thread::sleep(POLL_INTERVAL);
@@ -152,7 +158,8 @@ fn redis_node_id(id: ReplicaId) -> String {
 pub fn report(status: &RaftStatus, transfers: Vec<TransferReport>) -> ClusterReport {
     let last = status.log_range.1;
     let nodes = status.members.iter().map(|member| {
-        let NodeInfo { client_address, cluster_address, version, .. } = NodeInfo::from_member(member).unwrap_or_default();
+        let NodeInfo { client_address, cluster_address, version, .. } =
+            NodeInfo::from_member(member).unwrap_or_default();
         let role = match member.is_voter {
             _ if Some(member.id) == status.leader => NodeRole::Leader,
             true => NodeRole::Voter,
@@ -208,22 +215,36 @@ pub fn describe_quorum(status: &RaftStatus) -> String {
 
 fn advice(status: &RaftStatus, transfers: usize) -> String {
     match leader(status) {
-        None => return format!("no leader: {}; this node's log ends at entry {}", describe_quorum(status), status.log_range.1),
+        None => {
+            return format!(
+                "no leader: {}; this node's log ends at entry {}",
+                describe_quorum(status),
+                status.log_range.1
+            );
+        }
         Some(leader) if leader.id != status.id => {
-            return format!("this is a follower's view: only the leader, node {}, knows the replication lag of each node", leader.node);
+            return format!(
+                "this is a follower's view: only the leader, node {}, knows the replication lag of each node",
+                leader.node
+            );
         }
         Some(_) => {}
     }
     let voters = status.members.iter().filter(|member| member.is_voter).count();
-    let unresponsive = status.members.iter().filter(|member| member.is_voter && is_unresponsive(status, member)).count();
+    let unresponsive =
+        status.members.iter().filter(|member| member.is_voter && is_unresponsive(status, member)).count();
     match (voters, status.members.len()) {
-        (1, _) if transfers > 0 => "one voter; learners are promoted once two of them have received their snapshot".to_owned(),
+        (1, _) if transfers > 0 => {
+            "one voter; learners are promoted once two of them have received their snapshot".to_owned()
+        }
         (1, 1) => "one node: invite two more to tolerate the failure of any node".to_owned(),
         (1, _) => "one voter: writes stop if it fails; with three nodes, any one can fail".to_owned(),
         (2, _) => "two voters: writes stop if either fails; with three nodes, any one can fail".to_owned(),
         (voters, _) if unresponsive > 0 => match ((voters - 1) / 2).saturating_sub(unresponsive) {
             0 => "a voter is unresponsive: writes stop if another one fails".to_owned(),
-            more => format!("{unresponsive} of {voters} voters unresponsive; {more} more can fail without loss of quorum"),
+            more => {
+                format!("{unresponsive} of {voters} voters unresponsive; {more} more can fail without loss of quorum")
+            }
         },
         (voters, _) => format!("{} of {voters} voters can fail without loss of quorum", (voters - 1) / 2),
     }
@@ -266,7 +287,10 @@ mod tests {
             log_range: (LogIndex(1), LogIndex(5000)),
             durable_index: LogIndex(5000),
             commit_index: LogIndex(5000),
-            match_indexes: members[1..].iter().map(|(id, _, match_index)| (ReplicaId(*id), LogIndex(*match_index))).collect(),
+            match_indexes: members[1..]
+                .iter()
+                .map(|(id, _, match_index)| (ReplicaId(*id), LogIndex(*match_index)))
+                .collect(),
             since_last_contact: Vec::new(),
         }
     }

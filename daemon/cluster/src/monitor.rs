@@ -11,8 +11,8 @@ use corering_engine::runtime::peers::NodeId;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 
-use super::node_info::NodeInfo;
 use super::node::Node;
+use super::node_info::NodeInfo;
 use super::tls::Fingerprint;
 use super::{health, members};
 
@@ -33,7 +33,8 @@ pub enum ProblemKind {
 /// The problems with other nodes, as this node sees them.
 pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKind), String> {
     let (mut problems, own_protection) = (BTreeMap::new(), node.peers.access.get().protection());
-    let own_name = members::own_member(status).map_or_else(|| "this node".to_owned(), |own| format!("node {}", own.node));
+    let own_name =
+        members::own_member(status).map_or_else(|| "this node".to_owned(), |own| format!("node {}", own.node));
     for (number, info) in node.peers.others() {
         let Some(number) = number else { continue };
         let (peer, name) = (node.peers.peer(&info.key), format!("node {number} at {}", info.cluster_address));
@@ -48,7 +49,8 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
         let other_name = format!("node {number}");
         let unequal = weaker.map(|what| (&other_name, what, &own_name));
         if let Some((weak, what, strong)) = unequal.or(stronger.map(|what| (&own_name, what, &other_name))) {
-            let text = format!("{weak} {what}, unlike {strong}: {strong} rejects its clients while {weak} is the leader");
+            let text =
+                format!("{weak} {what}, unlike {strong}: {strong} rejects its clients while {weak} is the leader");
             problems.insert((number, ProblemKind::Protection), text);
         } else if peer.has_other_users {
             let text = format!("{other_name} and {own_name} have different users, passwords or TLS settings");
@@ -95,7 +97,9 @@ pub fn start(node: &Arc<Node>, seed: Option<String>) -> Result<(), Failure> {
         }
     };
     let started = thread::Builder::new().name("corering-watch".to_owned()).spawn(run);
-    started.map(drop).map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot start the cluster monitor thread: {error}")))
+    started
+        .map(drop)
+        .map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot start the cluster monitor thread: {error}")))
 }
 
 fn roles(status: &RaftStatus) -> BTreeMap<NodeId, String> {
@@ -103,7 +107,9 @@ fn roles(status: &RaftStatus) -> BTreeMap<NodeId, String> {
     // A node that is being rebuilt is briefly listed twice. Its voter entry wins.
     members.sort_by_key(|member| member.is_voter);
     let role = |votes| if votes { "a voter" } else { "a learner" };
-    let described = members.into_iter().filter_map(|member| Some((member.node, NodeInfo::from_member(member)?.client_address, role(member.is_voter))));
+    let described = members
+        .into_iter()
+        .filter_map(|member| Some((member.node, NodeInfo::from_member(member)?.client_address, role(member.is_voter))));
     described.map(|(node, address, role)| (node, format!("{role} at {address}"))).collect()
 }
 
@@ -121,8 +127,17 @@ impl ClusterMonitor {
     }
 
     /// Runs each check on its own thread, so that an unresponsive node delays no other check.
-    fn start_check(&mut self, peer_key: Option<Fingerprint>, interval: Duration, check: impl FnOnce(&Node) + Send + 'static) {
-        if self.checks.get(&peer_key).is_some_and(|(started_at, thread)| started_at.elapsed() < interval || !thread.is_finished()) {
+    fn start_check(
+        &mut self,
+        peer_key: Option<Fingerprint>,
+        interval: Duration,
+        check: impl FnOnce(&Node) + Send + 'static,
+    ) {
+        if self
+            .checks
+            .get(&peer_key)
+            .is_some_and(|(started_at, thread)| started_at.elapsed() < interval || !thread.is_finished())
+        {
             return;
         }
         let node = Arc::clone(&self.node);
@@ -149,7 +164,9 @@ impl ClusterMonitor {
             let (is_resolved, seconds) = (!current.contains_key(problem), started_at.elapsed().as_secs());
             let is_superseded = match kind {
                 ProblemKind::Unreachable => false,
-                ProblemKind::Unresponsive => current.contains_key(&(*node, ProblemKind::Unreachable)) || status.leader != Some(status.id),
+                ProblemKind::Unresponsive => {
+                    current.contains_key(&(*node, ProblemKind::Unreachable)) || status.leader != Some(status.id)
+                }
                 ProblemKind::Protection => current.contains_key(&(*node, ProblemKind::OtherUsers)),
                 ProblemKind::OtherUsers => current.contains_key(&(*node, ProblemKind::Protection)),
             };
@@ -157,7 +174,9 @@ impl ClusterMonitor {
                 let resolution = match kind {
                     ProblemKind::Unreachable => "is reachable again",
                     ProblemKind::Unresponsive => "acknowledges heartbeats again",
-                    ProblemKind::Protection | ProblemKind::OtherUsers => "has the same users and TLS settings as this node again",
+                    ProblemKind::Protection | ProblemKind::OtherUsers => {
+                        "has the same users and TLS settings as this node again"
+                    }
                 };
                 tracing::info!("node {node} {resolution}, after {seconds} s");
             }

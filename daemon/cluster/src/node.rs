@@ -19,8 +19,10 @@ use std::time::Duration;
 use corering_engine::layout::NODE_FILE;
 use corering_engine::pending::pending;
 use corering_engine::raft::format::peer::may_overtake;
-use corering_engine::raft::{RaftGroup, RaftNode as GroupNode, RaftOptions, CLOCK_SKEW_MS_MAX, Term};
-use corering_engine::replication::{Replica, HealthMonitor, Promotion, VoterPolicy, fit_to_disk, convert_to_replica, send_snapshot};
+use corering_engine::raft::{CLOCK_SKEW_MS_MAX, RaftGroup, RaftNode as GroupNode, RaftOptions, Term};
+use corering_engine::replication::{
+    HealthMonitor, Promotion, Replica, VoterPolicy, convert_to_replica, fit_to_disk, send_snapshot,
+};
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::links::{Dial, PeerLinks};
 use corering_engine::runtime::peers::{NodeId, PeerTransport};
@@ -32,20 +34,20 @@ use futures_lite::future;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::node_info::{NodeInfo, may_vote};
 use super::access::{LiveAccess, Protection};
-use super::peers::PeerDirectory;
-use super::chaos::{Chaos, ChaosTransport, ChaosExecutor};
+use super::chaos::{Chaos, ChaosExecutor, ChaosTransport};
 use super::chunks::FramedChunks;
-use super::leadership_transfer::{self, ReleaseClients};
 use super::identity::NodeIdentity;
 use super::invitation::invite;
-use super::tls::IncomingStream;
+use super::leadership_transfer::{self, ReleaseClients};
+use super::node_info::{NodeInfo, may_vote};
+use super::peers::PeerDirectory;
 use super::shared_secret::SharedSecret;
-use super::transfer::{TransferProgress, SnapshotTransfer};
+use super::tls::IncomingStream;
+use super::transfer::{SnapshotTransfer, TransferProgress};
 use super::{members, monitor, shutdown};
+use crate::control::{ControlEvent, ControlSender};
 use crate::notifier::Notifier;
-use crate::control::{ControlSender, ControlEvent};
 use crate::status::{Cluster, ClusterReport, NodeRole, TransferReport};
 
 /// How long a follower replica may take to shut down.
@@ -90,7 +92,8 @@ pub struct Node {
     pub relayed: Mutex<HashSet<String>>,
     pub(super) control: ControlSender,
     is_removed: AtomicBool,
-    /// Snapshots that this node is sending, with the number and the client address of each receiver.
+    /// Snapshots that this node is sending, with the number and the client address of each
+    /// receiver.
     transfers: Mutex<Vec<(NodeId, String, Weak<SnapshotTransfer>)>>,
     this: Weak<Node>,
     machine: Arc<Machine>,
@@ -144,7 +147,8 @@ impl Node {
     /// Starts the node in the configured directory. It reports its state changes as events to
     /// `control`.
     pub fn start(config: NodeConfig) -> Result<Arc<Node>, Failure> {
-        let NodeConfig { dir, options, failover, leases, voter_count, shared_secret, allows_chaos, access, control } = config;
+        let NodeConfig { dir, options, failover, leases, voter_count, shared_secret, allows_chaos, access, control } =
+            config;
         let own_control = control.clone();
         let identity = NodeIdentity::load_or_create(&dir)?;
         let lock = lock_directory(&dir)?;
@@ -152,7 +156,8 @@ impl Node {
         let links = Arc::new(PeerLinks::new(Arc::clone(&peer_directory) as Arc<dyn Dial>, may_overtake));
         let machine = Arc::new(Machine::new(&dir, false)?);
         let host: Arc<dyn Host> = Arc::clone(&machine) as Arc<dyn Host>;
-        let (signals, (sender, receiver), (end, ended)) = (Arc::<NodeSignals>::default(), mpsc::sync_channel(1), mpsc::channel());
+        let (signals, (sender, receiver), (end, ended)) =
+            (Arc::<NodeSignals>::default(), mpsc::sync_channel(1), mpsc::channel());
         let voter_policy = VoterPolicy { voters: voter_count.into(), may_vote };
         let raft_options =
             RaftOptions { failover, leases, history_bytes: options.history_bytes, ..RaftOptions::default() };
@@ -176,7 +181,8 @@ impl Node {
                     peers = Arc::new(ChaosTransport { peers, chaos: Arc::clone(&thread_chaos) });
                     log_executor = Rc::new(ChaosExecutor { executor: log_executor, chaos: thread_chaos });
                 }
-                let group = GroupNode::open(&runner.host, Arc::clone(&peers), &log_executor, raft_options).map(Arc::new);
+                let group =
+                    GroupNode::open(&runner.host, Arc::clone(&peers), &log_executor, raft_options).map(Arc::new);
                 let opened = group.as_ref().ok().cloned();
                 if sender.send(group).is_ok()
                     && let Some(group) = opened
@@ -262,7 +268,12 @@ impl Node {
     }
 
     /// Sends a snapshot to the joining node at the other end of the stream.
-    pub fn transfer_snapshot(&self, client: Client, stream: IncomingStream, transfer: Arc<SnapshotTransfer>) -> Result<(), Error> {
+    pub fn transfer_snapshot(
+        &self,
+        client: Client,
+        stream: IncomingStream,
+        transfer: Arc<SnapshotTransfer>,
+    ) -> Result<(), Error> {
         let group = Arc::clone(&self.group) as Arc<dyn RaftGroup>;
         let (sender, receiver) = mpsc::sync_channel(1);
         let thread = self.machine.start_thread("corering-give", move |executor| {
@@ -350,14 +361,20 @@ impl Cluster for Node {
         let transfers = self.transfers.lock().iter().filter_map(running).collect();
         let problems = monitor::problems(self, &status);
         let quarantine = self.group.quarantine_cause().map(|cause| {
-            format!("this node does not vote and will be rebuilt from a snapshot once the others have a leader: {cause}")
+            format!(
+                "this node does not vote and will be rebuilt from a snapshot once the others have a leader: {cause}"
+            )
         });
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
         unreachable.clone().for_each(|(node, _)| members::mark_unresponsive(&mut status, *node));
         let mut report = members::report(&status, transfers);
         if quarantine.is_some() {
             // The member list still counts it as a voter.
-            report.nodes.iter_mut().filter(|node| node.id == report.own_id).for_each(|own| own.role = NodeRole::Learner);
+            report
+                .nodes
+                .iter_mut()
+                .filter(|node| node.id == report.own_id)
+                .for_each(|own| own.role = NodeRole::Learner);
         }
         ClusterReport {
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
@@ -400,7 +417,9 @@ async fn watch_clock(group: Arc<GroupNode>, executor: Rc<dyn Executor>) {
         let off_ms = group.clock_skew_ms();
         let is_skewed = off_ms.abs() > CLOCK_SKEW_MS_MAX;
         // Require two samples in a row, because a delayed heartbeat looks like skew.
-        if std::mem::replace(&mut was_skewed, is_skewed) != is_skewed || std::mem::replace(&mut is_logged, is_skewed) == is_skewed {
+        if std::mem::replace(&mut was_skewed, is_skewed) != is_skewed
+            || std::mem::replace(&mut is_logged, is_skewed) == is_skewed
+        {
             continue;
         }
         if is_skewed {

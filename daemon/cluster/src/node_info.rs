@@ -38,7 +38,14 @@ impl NodeInfo {
         let key = unhex(&text("key")?)?.try_into().ok()?;
         let (is_drained, is_reader) = (value["is_drained"] == true, value["is_reader"] == true);
         let version = text("version").unwrap_or_default();
-        Some(NodeInfo { client_address: text("clients")?, cluster_address: text("nodes")?, key, is_drained, is_reader, version })
+        Some(NodeInfo {
+            client_address: text("clients")?,
+            cluster_address: text("nodes")?,
+            key,
+            is_drained,
+            is_reader,
+            version,
+        })
     }
 
     pub fn from_member(member: &Member) -> Option<NodeInfo> {

@@ -12,12 +12,12 @@ use std::time::Duration;
 use corering_engine::runtime::net::connect;
 use serde_json::{Value, json};
 
-use super::listener::set_timeouts;
 use super::identity::new_key;
 use super::invitation::Invitation;
+use super::listener::set_timeouts;
 use super::node::Node;
-use super::tls::{IncomingStream, NodeTls};
 pub use super::protocol::Refusal;
+use super::tls::{IncomingStream, NodeTls};
 use super::{chaos, drain, protocol};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,8 +27,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Sends a command to the node that issued the invitation. Returns a sentence that describes the
 /// result.
 pub fn send_command(invitation: &str, command: &Value) -> Result<String, Refusal> {
-    let Invitation { address, key, ticket } =
-        Invitation::parse(invitation).ok_or_else(|| Refusal::Refused("the server returned no valid invitation".to_owned()))?;
+    let Invitation { address, key, ticket } = Invitation::parse(invitation)
+        .ok_or_else(|| Refusal::Refused("the server returned no valid invitation".to_owned()))?;
     let open_stream = || {
         let stream = connect(&address, CONNECT_TIMEOUT)?;
         set_timeouts(&stream, Some(REPLY_TIMEOUT))?;
@@ -43,7 +43,10 @@ pub fn send_command(invitation: &str, command: &Value) -> Result<String, Refusal
 /// Executes the command in `request` and sends the reply.
 pub(super) fn handle_command(node: &Arc<Node>, request: &Value, stream: &mut IncomingStream) -> io::Result<()> {
     let mut reply = |result: Result<String, Refusal>| {
-        protocol::write_message(stream, &result.map_or_else(|refusal| refusal.to_json(), |result| json!({ "done": result })))
+        protocol::write_message(
+            stream,
+            &result.map_or_else(|refusal| refusal.to_json(), |result| json!({ "done": result })),
+        )
     };
     if !node.accepts_ticket(request) {
         return reply(Err(Refusal::Refused("an operator command needs an invitation from this cluster".to_owned())));

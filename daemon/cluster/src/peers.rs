@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use corering_engine::raft::{RaftGroup as _, Member, RaftNode as GroupNode, Term};
+use corering_engine::raft::{Member, RaftGroup as _, RaftNode as GroupNode, Term};
 use corering_engine::runtime::links::{Dial, OutboundStream};
 use corering_engine::runtime::net::connect;
 use corering_engine::runtime::peers::NodeId;
@@ -22,13 +22,13 @@ use corering_exec::exit::Failure;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::node_info::NodeInfo;
 use super::access::{LiveAccess, Protection};
-use super::listener::set_timeouts;
 use super::identity::{NodeIdentity, Secret};
-use super::removals::{Removals, has_valid_proof};
-use super::tls::{Fingerprint, OutgoingStream, NodeTls};
+use super::listener::set_timeouts;
+use super::node_info::NodeInfo;
 use super::protocol;
+use super::removals::{Removals, has_valid_proof};
+use super::tls::{Fingerprint, NodeTls, OutgoingStream};
 
 /// Timeout for each step of opening a Raft frame stream.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -107,7 +107,11 @@ impl PeerDirectory {
     /// the member list, they include the members at the time of its join, without a node id.
     pub fn others(&self) -> Vec<(Option<NodeId>, NodeInfo)> {
         let own_key = self.tls.fingerprint;
-        let mut all: Vec<_> = self.members().iter().filter_map(|member| Some((Some(member.node), NodeInfo::from_member(member)?))).collect();
+        let mut all: Vec<_> = self
+            .members()
+            .iter()
+            .filter_map(|member| Some((Some(member.node), NodeInfo::from_member(member)?)))
+            .collect();
         let identity = self.identity.lock().clone();
         if all.iter().all(|(_, info)| info.key != own_key) {
             all.extend(identity.peers.into_iter().map(|info| (None, info)));
@@ -125,7 +129,9 @@ impl PeerDirectory {
     /// Updates a listed node with the addresses that it has reported since.
     pub fn with_current_address(&self, listed: NodeInfo) -> NodeInfo {
         match self.peer(&listed.key).reported {
-            Some((NodeInfo { client_address, cluster_address, .. }, listed_address)) if listed_address.as_ref().is_none_or(|listed_address| *listed_address == listed.cluster_address) => {
+            Some((NodeInfo { client_address, cluster_address, .. }, listed_address))
+                if listed_address.as_ref().is_none_or(|listed_address| *listed_address == listed.cluster_address) =>
+            {
                 NodeInfo { client_address, cluster_address, ..listed }
             }
             _ => listed,

@@ -82,7 +82,9 @@ impl Removals {
 
     pub fn accepts_ticket(&self, ticket: &str, first: &Secret) -> bool {
         let expiries = self.0.iter().map(|next| next.time_s.saturating_add(VALIDITY.as_secs())).chain([u64::MAX]);
-        self.secrets(first).zip(expiries).any(|(secret, end_s)| now_s() < end_s && invitation::is_valid_ticket(ticket, secret))
+        self.secrets(first)
+            .zip(expiries)
+            .any(|(secret, end_s)| now_s() < end_s && invitation::is_valid_ticket(ticket, secret))
     }
 
     /// Proofs of membership for one connection; see [`has_valid_proof`].

@@ -4,10 +4,10 @@
 //! recorded (`removals.rs`) only once it is committed: until then an election may still need the
 //! node's vote.
 
-use corering_engine::raft::{ReplicaId, RaftGroup as _, Member, Members};
+use corering_engine::raft::{Member, Members, RaftGroup as _, ReplicaId};
 
-use super::node_info::{NodeInfo, is_drained};
 use super::node::Node;
+use super::node_info::{NodeInfo, is_drained};
 use super::protocol::Refusal;
 use super::{health, members};
 
@@ -35,7 +35,8 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     if id == status.id {
         return Err("that node is the leader: transfer leadership first (`corering cluster lead`)".to_owned());
     }
-    let (_, caught_up) = members::await_caught_up(node).map_err(|(Refusal::Wait(reason) | Refusal::Refused(reason))| reason)?;
+    let (_, caught_up) =
+        members::await_caught_up(node).map_err(|(Refusal::Wait(reason) | Refusal::Refused(reason))| reason)?;
     members::change_members(&*node.group, |status| {
         if let Some(target) = status.members.iter().find(|member| member.id == id) {
             check_quorum(&status.members, &caught_up, target)?;
@@ -82,7 +83,8 @@ mod tests {
                 Member { id: ReplicaId(id.into()), node: NodeId(id), is_voter: letter != 'f', metadata: info }
             };
             let members: Members = nodes.chars().zip(0..).map(member).collect();
-            let caught_up: Vec<ReplicaId> = members.iter().map(|member| member.id).filter(|id| !unresponsive.contains(&id.0)).collect();
+            let caught_up: Vec<ReplicaId> =
+                members.iter().map(|member| member.id).filter(|id| !unresponsive.contains(&id.0)).collect();
             match (check_quorum(&members, &caught_up, &members[0]), refusal) {
                 (Ok(()), None) => {}
                 (Err(reason), Some(cause)) if reason.contains(cause) => {}

@@ -15,11 +15,11 @@ use corering_engine::runtime::net::connect;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
-use super::listener::set_timeouts;
 use super::identity::{hex, unhex};
 use super::invitation::Invitation;
-use super::tls::{Fingerprint, NodeTls};
+use super::listener::set_timeouts;
 use super::protocol::{self, Refusal};
+use super::tls::{Fingerprint, NodeTls};
 
 /// The contacted peer sees a MAC and can guess secrets against it offline.
 const LEN_MIN: usize = 32;
@@ -35,11 +35,14 @@ type Endpoints<'a> = [&'a Fingerprint; 2];
 impl SharedSecret {
     /// Reads the secret, without surrounding whitespace and a leading UTF-8 byte order mark.
     pub fn read(path: &Path) -> Result<SharedSecret, Failure> {
-        let refused = |reason: String| Failure::usage(format!("cluster-secret-file: {}: {reason}", redacted_path(path)));
+        let refused =
+            |reason: String| Failure::usage(format!("cluster-secret-file: {}: {reason}", redacted_path(path)));
         let bytes = std::fs::read(path).map_err(|error| refused(error.to_string()))?;
         let secret = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).trim_ascii();
         if secret.len() < LEN_MIN {
-            return Err(refused(format!("the secret must have at least {LEN_MIN} bytes; generate one with `openssl rand -hex 32`")));
+            return Err(refused(format!(
+                "the secret must have at least {LEN_MIN} bytes; generate one with `openssl rand -hex 32`"
+            )));
         }
         Ok(SharedSecret(hmac::Key::new(hmac::HMAC_SHA256, secret)))
     }
@@ -59,7 +62,8 @@ impl SharedSecret {
         set_timeouts(&stream, Some(TIMEOUT))?;
         let (mut stream, key) = tls.connect_any(stream)?;
         let endpoints = [&tls.fingerprint, &key];
-        let reply = protocol::call(&mut stream, &json!({ "want": "invitation", "seal": self.mac(REQUEST_LABEL, endpoints) }))?;
+        let reply =
+            protocol::call(&mut stream, &json!({ "want": "invitation", "seal": self.mac(REQUEST_LABEL, endpoints) }))?;
         let invitation = reply["invitation"].as_str().and_then(Invitation::parse);
         let invitation = invitation.filter(|_| self.has_valid_mac(&reply, REPLY_LABEL, endpoints));
         invitation
@@ -68,7 +72,12 @@ impl SharedSecret {
 }
 
 /// Returns the reply to an [invitation request](SharedSecret::request_invitation).
-pub fn handle_request(secret: Option<&SharedSecret>, request: &Value, endpoints: Endpoints<'_>, invite: impl FnOnce() -> String) -> Value {
+pub fn handle_request(
+    secret: Option<&SharedSecret>,
+    request: &Value,
+    endpoints: Endpoints<'_>,
+    invite: impl FnOnce() -> String,
+) -> Value {
     match secret.filter(|secret| secret.has_valid_mac(request, REQUEST_LABEL, endpoints)) {
         Some(secret) => json!({ "invitation": invite(), "seal": secret.mac(REPLY_LABEL, endpoints) }),
         None => {
@@ -97,7 +106,8 @@ mod tests {
     fn a_mac_is_valid_only_for_its_secret_and_both_keys() {
         let (secret, [one, other, middleman]) = (read(SECRET).unwrap(), [[1; 32], [2; 32], [3; 32]]);
         let request = json!({ "seal": secret.mac(REQUEST_LABEL, [&one, &other]) });
-        let is_invited = |secret, endpoints| handle_request(secret, &request, endpoints, String::new).get("invitation").is_some();
+        let is_invited =
+            |secret, endpoints| handle_request(secret, &request, endpoints, String::new).get("invitation").is_some();
         let (as_saved, another) = (read(&format!("\u{feff}{SECRET}\r\n")).unwrap(), read(&SECRET.repeat(2)).unwrap());
         assert!(is_invited(Some(&as_saved), [&one, &other]));
         assert!(!is_invited(Some(&another), [&one, &other]) && !is_invited(None, [&one, &other]));

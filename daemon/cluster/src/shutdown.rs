@@ -10,8 +10,8 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use serde_json::{Value, json};
 
-use super::node_info::NodeInfo;
 use super::node::Node;
+use super::node_info::NodeInfo;
 use crate::control::ControlEvent;
 
 /// Stops the node that relays the client at this address, if any, and returns whether there was

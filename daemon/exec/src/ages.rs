@@ -35,7 +35,8 @@ impl KeyAges {
         let samples = self.0.lock();
         // The commit happened after the last sample that does not include it.
         let older_count = samples.partition_point(|(_, last)| *last < commit);
-        let sampled_s = older_count.checked_sub(1).and_then(|at| samples.get(at)).map_or(0, |(sampled_s, _)| *sampled_s);
+        let sampled_s =
+            older_count.checked_sub(1).and_then(|at| samples.get(at)).map_or(0, |(sampled_s, _)| *sampled_s);
         now_s.saturating_sub(sampled_s)
     }
 }

@@ -18,11 +18,11 @@ use corering_engine::{CommitTs, Draft, Error, Expiry, Guard, Keys, Keyspace, Pen
 use corering_resp::{Value, direct};
 use parking_lot::Mutex;
 
-use super::context::CommandContext;
 use super::cell::Response;
+use super::context::CommandContext;
 use super::errors::CommandError;
-use super::services::Audience;
 use super::operation::{Notification, rollback_error};
+use super::services::Audience;
 use super::watched::WatchedKey;
 use super::work::PreparedCommand;
 use crate::config::DATABASES;
@@ -66,7 +66,11 @@ impl ScriptAttempt {
     /// Queues a message for publication after the commit. Returns the current number of receivers.
     pub fn publish(&mut self, ctx: &CommandContext, to: Audience, channel: &[u8], message: &[u8]) -> usize {
         self.publishes = true;
-        self.notifications.push(Notification::Published { audience: to, channel: channel.into(), message: message.into() });
+        self.notifications.push(Notification::Published {
+            audience: to,
+            channel: channel.into(),
+            message: message.into(),
+        });
         ctx.services.receivers(to, channel)
     }
 }
@@ -103,7 +107,11 @@ impl CommandContext {
     }
 
     /// Like [`CommandContext::try_command`], but returns the response as a client would get it.
-    pub async fn try_command_response(&self, attempt: &mut ScriptAttempt, mut program: PreparedCommand) -> AttemptResult<Response> {
+    pub async fn try_command_response(
+        &self,
+        attempt: &mut ScriptAttempt,
+        mut program: PreparedCommand,
+    ) -> AttemptResult<Response> {
         attempt.guards.append(&mut program.guards);
         let Some(mut op) = program.op.take() else { return AttemptResult::Done(program.response) };
         let starts_full_scan = program.all_keys && attempt.full_scan_ts.is_none();
@@ -124,8 +132,10 @@ impl CommandContext {
         let (result_slot, mut draft) = (Arc::clone(&slot), Some(std::mem::take(&mut attempt.draft)));
         let program = move |tx: &mut Tx<'_>| {
             let mut run = || {
-                let read_set =
-                    new_keys.iter().map(|key| WatchedKey::capture(tx, keyspace, key.clone())).collect::<Result<_, _>>()?;
+                let read_set = new_keys
+                    .iter()
+                    .map(|key| WatchedKey::capture(tx, keyspace, key.clone()))
+                    .collect::<Result<_, _>>()?;
                 // The operation commits no write that could run out of capacity, so it runs only
                 // once.
                 tx.resume(draft.take().unwrap_or_default());
@@ -167,7 +177,8 @@ impl CommandContext {
     /// Commits the script's writes. Returns false, without any effect, if something that it read
     /// has changed.
     pub async fn commit_script(&self, attempt: ScriptAttempt) -> Result<bool, CommandError> {
-        let ScriptAttempt { shard_keys, guards, watched, full_scan_ts, draft, mut notifications, publishes, .. } = attempt;
+        let ScriptAttempt { shard_keys, guards, watched, full_scan_ts, draft, mut notifications, publishes, .. } =
+            attempt;
         if shard_keys.is_empty() && full_scan_ts.is_none() {
             if publishes {
                 self.services.reserve_slot().publish(notifications);
@@ -178,8 +189,11 @@ impl CommandContext {
             self.client().in_order().await?;
         }
         let (services, notifies) = (Arc::clone(&self.services), publishes || self.notifies());
-        let ready_keys: Vec<(Keyspace, Box<[u8]>)> =
-            notifications.iter().filter_map(Notification::as_ready_key).map(|(keyspace, key)| (keyspace, key.into())).collect();
+        let ready_keys: Vec<(Keyspace, Box<[u8]>)> = notifications
+            .iter()
+            .filter_map(Notification::as_ready_key)
+            .map(|(keyspace, key)| (keyspace, key.into()))
+            .collect();
         let program = move |tx: &mut Tx<'_>| {
             for watched in &watched {
                 if watched.has_changed(tx)? {
@@ -197,8 +211,12 @@ impl CommandContext {
             let ready_keys = ready_keys.iter().map(|(keyspace, key)| Notification::key_ready(*keyspace, key)).collect();
             Ok(Some(services.serve(tx, &mut Vec::new(), ready_keys, notifies)))
         };
-        let extra_keys = self.services.blocked_clients.extra_keys_across(notifications.iter().filter_map(Notification::as_ready_key));
-        let keys: Vec<&[u8]> = shard_keys.values().map(Vec::as_slice).chain(extra_keys.iter().map(|key| &**key)).collect();
+        let extra_keys = self
+            .services
+            .blocked_clients
+            .extra_keys_across(notifications.iter().filter_map(Notification::as_ready_key));
+        let keys: Vec<&[u8]> =
+            shard_keys.values().map(Vec::as_slice).chain(extra_keys.iter().map(|key| &**key)).collect();
         let keys = if full_scan_ts.is_some() { Keys::All } else { Keys::Of(&keys) };
         let options = self.write_options(Expiry::NEVER);
         let result = self.client().run_over(keys, guards, options, program).await?;
@@ -217,7 +235,9 @@ fn value_of(response: Response) -> AttemptResult {
         Response::Bulk(bytes) => AttemptResult::Done(Value::Bulk(bytes)),
         Response::Raw(bytes) => match direct::read(&bytes) {
             Some((value, _)) => AttemptResult::Done(value),
-            None => AttemptResult::Failed(CommandError::fixed("ERR the command's reply cannot be converted for a script")),
+            None => {
+                AttemptResult::Failed(CommandError::fixed("ERR the command's reply cannot be converted for a script"))
+            }
         },
         Response::Failed(error) => AttemptResult::Done(Value::Error(error.as_bytes().to_vec())),
     }

@@ -31,11 +31,11 @@ use corering_engine::{
 use hashbrown::{DefaultHashBuilder, HashTable};
 
 use super::cell::Response;
-use super::services::KeyspaceServices;
 use super::lookups::Lookups;
-use super::write_budget::WriteBudget;
+use super::operation::{Notification, OpOutput, Operation};
+use super::services::KeyspaceServices;
 use super::shard_set::ShardSet;
-use super::operation::{OpOutput, Operation, Notification};
+use super::write_budget::WriteBudget;
 
 /// Maximum bytes of keys and values in one batch. It fits into a journal record together with other
 /// shards' writes.
@@ -78,7 +78,12 @@ pub struct Batcher {
 }
 
 impl Batcher {
-    pub fn new(services: Arc<KeyspaceServices>, client: Client, executor: Rc<dyn Executor>, lookups: Arc<Lookups>) -> Batcher {
+    pub fn new(
+        services: Arc<KeyspaceServices>,
+        client: Client,
+        executor: Rc<dyn Executor>,
+        lookups: Arc<Lookups>,
+    ) -> Batcher {
         let write_budget = WriteBudget::new(services.settings().inbox_len, client.shard_count());
         Batcher {
             services,
@@ -142,7 +147,8 @@ impl PendingBatch {
     /// Submits the batch. If keyspace notifications are on, its events get a position in the
     /// notification order.
     fn run(self, client: &Client, services: Arc<KeyspaceServices>, notifies: bool) -> Pending<Vec<Response>> {
-        let PendingBatch { placement, shards, mut puts, has_duplicates, mut ops, key, options, notifications, .. } = self;
+        let PendingBatch { placement, shards, mut puts, has_duplicates, mut ops, key, options, notifications, .. } =
+            self;
         let is_single_shard = placement != Placement::Several;
         if !notifies && is_single_shard && key.is_none() && !services.blocked_clients.has_waiters() {
             if !has_duplicates {
@@ -186,7 +192,9 @@ impl PendingBatch {
     #[inline(always)]
     fn accepts(&self, entry: &BatchEntry<'_>, options: WriteOptions) -> bool {
         let conflicts = |key: &BatchKey| {
-            self.keys.find(key.hash, |existing| existing.hash == key.hash && !(existing.shares_key && key.shares_key)).is_some()
+            self.keys
+                .find(key.hash, |existing| existing.hash == key.hash && !(existing.shares_key && key.shares_key))
+                .is_some()
         };
         self.bytes + entry.bytes <= BYTES_MAX && self.options == options && !entry.keys.iter().any(conflicts)
     }
@@ -411,7 +419,12 @@ impl Batcher {
         }
         let is_duplicate = |at: usize| keys[..at].iter().any(|before| before.hash == keys[at].hash);
         let has_duplicates = keys.len() > COMPARED_MAX || (1..keys.len()).any(is_duplicate);
-        let entry = BatchEntry { placement: placement.unwrap_or(Placement::One(ShardId::default())), shards, keys: &keys, bytes };
+        let entry = BatchEntry {
+            placement: placement.unwrap_or(Placement::One(ShardId::default())),
+            shards,
+            keys: &keys,
+            bytes,
+        };
         let ticket = self.add_entry(entry, predecessors, options, |batch| {
             for (key, value) in pairs {
                 batch.puts.put_full(keyspace, key, value, Kind::BYTES, expiry);
@@ -493,7 +506,12 @@ impl Batcher {
             }
         }
         batch.bytes += entry.bytes;
-        BatchTicket { op_index: add(batch), outcome: Rc::clone(&batch.outcome), placement: entry.placement, splits_batch }
+        BatchTicket {
+            op_index: add(batch),
+            outcome: Rc::clone(&batch.outcome),
+            placement: entry.placement,
+            splits_batch,
+        }
     }
 
     /// Finds a batch when replies wait for the disk. Returns the pending batch that can take the
@@ -531,12 +549,19 @@ impl Batcher {
     /// the command, starting at the batch with its connection's last command. Also returns whether
     /// a batch with the right placement existed but could not accept it.
     #[inline(always)]
-    fn find_sequenced_batch(&self, entry: &BatchEntry<'_>, predecessors: Predecessors<'_>, options: WriteOptions) -> (Option<usize>, bool) {
+    fn find_sequenced_batch(
+        &self,
+        entry: &BatchEntry<'_>,
+        predecessors: Predecessors<'_>,
+        options: WriteOptions,
+    ) -> (Option<usize>, bool) {
         let batches = self.batches.borrow();
-        let has_last = |batch: &PendingBatch| predecessors.ticket.is_some_and(|last| Rc::ptr_eq(&last.outcome, &batch.outcome));
+        let has_last =
+            |batch: &PendingBatch| predecessors.ticket.is_some_and(|last| Rc::ptr_eq(&last.outcome, &batch.outcome));
         let from = batches.iter().rposition(has_last).unwrap_or(0);
         let mut has_same_placement = false;
-        for (at, batch) in batches.iter().enumerate().skip(from).filter(|(_, batch)| batch.placement == entry.placement) {
+        for (at, batch) in batches.iter().enumerate().skip(from).filter(|(_, batch)| batch.placement == entry.placement)
+        {
             if batch.accepts(entry, options) {
                 return (Some(at), false);
             }

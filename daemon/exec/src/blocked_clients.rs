@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 use super::cell::Response;
 use super::errors::CommandError;
-use super::key_view::{KeyView, STREAM, CollectionType};
+use super::key_view::{CollectionType, KeyView, STREAM};
 use super::operation::Notification;
 use super::wait::{Consumer, PopResult};
 
@@ -257,7 +257,12 @@ impl BlockedClients {
     /// Serves the clients blocked on the keys that `notifications` marks as ready, in that order,
     /// and on the keys written since `seen`. Returns the resulting notifications, including the
     /// replies.
-    pub fn serve(self: &Arc<Self>, tx: &mut Tx<'_>, seen: &mut Vec<usize>, notifications: &[Notification]) -> Vec<Notification> {
+    pub fn serve(
+        self: &Arc<Self>,
+        tx: &mut Tx<'_>,
+        seen: &mut Vec<usize>,
+        notifications: &[Notification],
+    ) -> Vec<Notification> {
         if !self.has_waiters() {
             return Vec::new();
         }
@@ -278,13 +283,19 @@ impl BlockedClients {
                 ready.push_back((keyspace, Box::from(key)));
             }
         };
-        notifications.iter().filter_map(Notification::as_ready_key).for_each(|(keyspace, key)| add(&mut ready, keyspace, key));
+        notifications
+            .iter()
+            .filter_map(Notification::as_ready_key)
+            .for_each(|(keyspace, key)| add(&mut ready, keyspace, key));
         loop {
             tx.each_written(seen, |keyspace, key| add(&mut ready, keyspace, key));
             let Some((keyspace, key)) = ready.pop_front() else { return more };
             let from = more.len();
             self.serve_key(tx, keyspace, &key, retrying, &mut more);
-            more[from..].iter().filter_map(Notification::as_ready_key).for_each(|(keyspace, key)| add(&mut ready, keyspace, key));
+            more[from..]
+                .iter()
+                .filter_map(Notification::as_ready_key)
+                .for_each(|(keyspace, key)| add(&mut ready, keyspace, key));
         }
     }
 
@@ -308,7 +319,8 @@ impl BlockedClients {
         let db_key = (keyspace, Box::from(key));
         // A stream entry is available to every reader.
         if kind == Some(STREAM.kind) {
-            let is_reader = |waiter: &&Arc<BlockedClient>| waiter.value_type == STREAM.kind && waiter.consumer.is_none();
+            let is_reader =
+                |waiter: &&Arc<BlockedClient>| waiter.value_type == STREAM.kind && waiter.consumer.is_none();
             let readers: Vec<Arc<BlockedClient>> = match retrying {
                 Some(retrying) => Some(retrying).filter(is_reader).cloned().into_iter().collect(),
                 None => {
@@ -331,13 +343,16 @@ impl BlockedClients {
         retrying: Option<&Arc<BlockedClient>>,
         notifications: &mut Vec<Notification>,
     ) {
-        let head =
-            |queue: &WaitQueue| queue.iter().find(|waiter| waiter.is_waiting()).map(|head| (head.ticket, Arc::clone(head)));
+        let head = |queue: &WaitQueue| {
+            queue.iter().find(|waiter| waiter.is_waiting()).map(|head| (head.ticket, Arc::clone(head)))
+        };
         let mut heads: BTreeMap<u64, Arc<BlockedClient>> =
             self.queues.lock().by_group.get(db_key).into_iter().flat_map(BTreeMap::values).filter_map(head).collect();
         while let Some((_, waiter)) = heads.pop_first() {
             match self.serve_one(tx, &waiter, &db_key.1, retrying, notifications) {
-                ServeResult::Served | ServeResult::Gone => heads.extend(self.queues.lock().queue_of(&waiter, db_key).and_then(head)),
+                ServeResult::Served | ServeResult::Gone => {
+                    heads.extend(self.queues.lock().queue_of(&waiter, db_key).and_then(head))
+                }
                 ServeResult::Empty => waiter.set_timer(tx, &db_key.1),
                 ServeResult::Deferred => {}
             }
@@ -345,7 +360,12 @@ impl BlockedClients {
     }
 
     /// The first waiter in the key's queue that matches `predicate`.
-    fn first_waiter(&self, keyspace: Keyspace, key: &[u8], predicate: impl Fn(&BlockedClient) -> bool) -> Option<Arc<BlockedClient>> {
+    fn first_waiter(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        predicate: impl Fn(&BlockedClient) -> bool,
+    ) -> Option<Arc<BlockedClient>> {
         let queues = self.queues.lock();
         let queue = queues.by_key.get(&(keyspace, Box::from(key)))?;
         queue.iter().find(|waiter| predicate(waiter) && waiter.is_waiting()).cloned()
@@ -391,7 +411,8 @@ impl BlockedClients {
         };
         waiter.state.lock().status = WaitStatus::Served(response);
         self.remove(waiter);
-        notifications.push(Notification::Served(ServedReply { blocked_clients: Arc::clone(self), waiter: Arc::clone(waiter) }));
+        notifications
+            .push(Notification::Served(ServedReply { blocked_clients: Arc::clone(self), waiter: Arc::clone(waiter) }));
         ServeResult::Served
     }
 
@@ -436,7 +457,13 @@ impl BlockedClients {
         let BlockRequest { value_type, keyspace, mut keys, extra_keys, consumer, take } = new_wait;
         keys.sort_unstable();
         keys.dedup();
-        let state = WaitState { status: WaitStatus::Waiting, is_woken: false, retry_at_ms: None, owns_timer: false, wakeup: None };
+        let state = WaitState {
+            status: WaitStatus::Waiting,
+            is_woken: false,
+            retry_at_ms: None,
+            owns_timer: false,
+            wakeup: None,
+        };
         let waiter = BlockedClient {
             value_type: value_type.kind,
             keyspace,
@@ -548,7 +575,8 @@ impl WaiterHandle {
     /// Retries all of the waiter's keys, in an operation that holds their shards. Also serves the
     /// waiters behind it if elements remain.
     pub fn retry(&self, tx: &mut Tx<'_>) -> Vec<Notification> {
-        let all: Vec<Notification> = self.waiter.keys.iter().map(|key| Notification::key_ready(self.waiter.keyspace, key)).collect();
+        let all: Vec<Notification> =
+            self.waiter.keys.iter().map(|key| Notification::key_ready(self.waiter.keyspace, key)).collect();
         self.blocked_clients.serve_all(tx, &mut Vec::new(), &all, Some(&self.waiter))
     }
 }
@@ -616,7 +644,11 @@ impl WaitGuard {
     fn wake_next(&self) {
         let waiter = &self.handle.waiter;
         for key in &waiter.keys {
-            if let Some(next) = self.handle.blocked_clients.first_waiter(waiter.keyspace, key, |next| next.value_type == waiter.value_type) {
+            if let Some(next) = self
+                .handle
+                .blocked_clients
+                .first_waiter(waiter.keyspace, key, |next| next.value_type == waiter.value_type)
+            {
                 next.wake();
             }
         }

@@ -2,12 +2,12 @@
 //! operation.
 
 use corering_engine::{After, Edit, Expiry, Keyspace, Kind, SessionId, Tx, ValueRef};
-use corering_resp::{ReplyFormat, Reply};
+use corering_resp::{Reply, ReplyFormat};
 
 use super::errors::CommandError;
 use super::events::{Event as KeyEvent, KeyEvents};
 use super::fields::{self, Budget};
-use super::key_view::{KeyView, HASH, CollectionType};
+use super::key_view::{CollectionType, HASH, KeyView};
 use super::operation::Notification;
 
 /// The response of an operation. It is encoded in the client's protocol once the operation is

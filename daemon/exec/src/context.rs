@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corering_engine::{Client, Expiry, Keyspace, SessionKey, ShardId, WriteOptions};
-use corering_resp::{ReplyFormat, Protocol};
+use corering_resp::{Protocol, ReplyFormat};
 
 use super::cursors::Cursors;
 use super::services::KeyspaceServices;

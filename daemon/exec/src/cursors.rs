@@ -171,7 +171,9 @@ mod tests {
         let cursors = Cursors::default();
         for key in [&b"key:17"[..], b"k", b"", b"\0", b"\0\0", b"k\0x", b"\xff\xff\xff"] {
             let cursor = cursors.after(key, counter(5));
-            let ScanPosition::From(from) = Cursors::default().position(cursor) else { panic!("the cursor should be unknown") };
+            let ScanPosition::From(from) = Cursors::default().position(cursor) else {
+                panic!("the cursor should be unknown")
+            };
             assert!(from.as_slice() <= key, "{from:?} {key:?}");
         }
     }

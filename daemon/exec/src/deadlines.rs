@@ -1,7 +1,8 @@
 //! Keys ordered by deadline, in bounded memory.
 //!
-//! Guards: a key has at most one entry. When the table is full, the entries with the latest times are dropped, and the earliest
-//! dropped time is kept, so that the owner can find those keys again by a scan.
+//! Guards: a key has at most one entry. When the table is full, the entries with the latest times
+//! are dropped, and the earliest dropped time is kept, so that the owner can find those keys again
+//! by a scan.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;

@@ -53,9 +53,12 @@ pub struct ReplyShape {
 }
 
 impl ReplyShape {
-    pub const KEYS: ReplyShape = ReplyShape { header: |reply, len| reply.array(len), entry: |reply, key, _| reply.bulk(key) };
-    pub const VALUES: ReplyShape = ReplyShape { header: |reply, len| reply.array(len), entry: |reply, _, value| reply.bulk(value) };
-    pub const MEMBERS: ReplyShape = ReplyShape { header: |reply, len| reply.set(len), entry: |reply, key, _| reply.bulk(key) };
+    pub const KEYS: ReplyShape =
+        ReplyShape { header: |reply, len| reply.array(len), entry: |reply, key, _| reply.bulk(key) };
+    pub const VALUES: ReplyShape =
+        ReplyShape { header: |reply, len| reply.array(len), entry: |reply, _, value| reply.bulk(value) };
+    pub const MEMBERS: ReplyShape =
+        ReplyShape { header: |reply, len| reply.set(len), entry: |reply, key, _| reply.bulk(key) };
     pub const PAIRS: ReplyShape = ReplyShape {
         header: |reply, len| reply.map(len),
         entry: |reply, key, value| {

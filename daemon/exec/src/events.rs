@@ -157,7 +157,12 @@ impl ExpiryTracker {
 }
 
 /// Scans all keys for those that have an expiry.
-pub async fn scan_expiring_keys(client: Client, executor: Rc<dyn Executor>, services: Arc<KeyspaceServices>, expiries: Arc<ExpiryTracker>) {
+pub async fn scan_expiring_keys(
+    client: Client,
+    executor: Rc<dyn Executor>,
+    services: Arc<KeyspaceServices>,
+    expiries: Arc<ExpiryTracker>,
+) {
     let scan = scan_all_keys(&services, &client, &executor, |keyspace, key, value| {
         if !value.expiry.is_never() {
             expiries.track_scanned_key(&client, keyspace, key)?;
@@ -193,7 +198,8 @@ impl KeyspaceServices {
             return;
         }
         if !self.has_no_subscribers() && self.expiries.begin_scan() {
-            let scan = scan_expiring_keys(client.clone(), Rc::clone(executor), Arc::clone(self), Arc::clone(&self.expiries));
+            let scan =
+                scan_expiring_keys(client.clone(), Rc::clone(executor), Arc::clone(self), Arc::clone(&self.expiries));
             executor.spawn(TaskClass::Background, Box::pin(scan));
         }
         while let Some((keyspace, key)) = self.expiries.take_due(client.clock().wall_ms()) {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use corering_engine::{Expiry, Guard, Keys, Tx};
 
-use super::context::CommandContext;
 use super::cell::Response;
+use super::context::CommandContext;
 use super::errors::CommandError;
 use super::operation::{Operation, rollback_error};
 use super::watched::WatchedKey;
@@ -50,7 +50,11 @@ impl ExecBatch {
 impl CommandContext {
     /// Runs the whole batch atomically. Returns `None`, without any effect, if a watched key has
     /// changed.
-    pub async fn run_exec_batch(&self, batch: ExecBatch, watched: Vec<WatchedKey>) -> Result<Option<Vec<ExecResult>>, CommandError> {
+    pub async fn run_exec_batch(
+        &self,
+        batch: ExecBatch,
+        watched: Vec<WatchedKey>,
+    ) -> Result<Option<Vec<ExecResult>>, CommandError> {
         let ExecBatch { mut keys, all_keys, guards, mut ops, results } = batch;
         keys.extend(watched.iter().map(|watched| watched.key().to_vec()));
         let mut responses = Vec::new();
@@ -94,8 +98,9 @@ impl CommandContext {
             responses = op_responses;
         }
         let mut responses = responses.into_iter();
-        let results =
-            results.into_iter().map(|result| result.unwrap_or_else(|| ExecResult::Replied(responses.next().unwrap_or(Response::Null))));
+        let results = results
+            .into_iter()
+            .map(|result| result.unwrap_or_else(|| ExecResult::Replied(responses.next().unwrap_or(Response::Null))));
         Ok(Some(results.collect()))
     }
 }

@@ -12,16 +12,16 @@ use std::sync::Arc;
 use corering_engine::{Durability, Error, Expiry, Guard, Keys, Pending, ShardId, Tx};
 use corering_resp::{Reply, Request};
 
-use super::context::CommandContext;
+use super::batcher::{BYTES_MAX, Batcher, BatchingPolicy, Pairs, Placement, batchable_bytes};
 use super::cell::Response;
+use super::context::CommandContext;
 use super::errors::{CommandError, CommandResult};
 use super::events::Event;
-use super::key_view::{KeyView, HASH};
-use super::output::{OutputQueue, UNKNOWN_BYTES, PendingReply};
-use super::operation::{Operation, Notification};
-use super::batcher::{BYTES_MAX, BatchingPolicy, Pairs, Placement, Batcher, batchable_bytes};
+use super::key_view::{HASH, KeyView};
+use super::operation::{Notification, Operation};
+use super::output::{OutputQueue, PendingReply, UNKNOWN_BYTES};
 use super::scan::KeyVisitor;
-use super::work::{RangeRead, WorkKind, ReadFn, Work, pairs, build_op};
+use super::work::{RangeRead, ReadFn, Work, WorkKind, build_op, pairs};
 
 /// Bytes charged for a collection update, on top of the request's size. This limits a batch to
 /// about 300 updates, so that it does not hold its shard for long.
@@ -188,7 +188,9 @@ impl CommandExecutor {
                 return self.inspect_in_place(key, f).map(|()| Progress::Finished);
             }
             WorkKind::InspectWithArgs(request, f) if self.can_read_in_place(&work.guards, key) => {
-                return self.inspect_in_place(key, |found, reply| f(found, *request, reply)).map(|()| Progress::Finished);
+                return self
+                    .inspect_in_place(key, |found, reply| f(found, *request, reply))
+                    .map(|()| Progress::Finished);
             }
             WorkKind::Range(request, entries) => {
                 if !self.can_read_in_place(&work.guards, key) {
@@ -200,7 +202,11 @@ impl CommandExecutor {
             WorkKind::Visit(visit) if work.keys.only().is_some() && self.can_read_in_place(&work.guards, key) => {
                 return self.visit_one(key, &mut **visit).map(|()| Progress::Finished);
             }
-            WorkKind::OverAllKeys(_) | WorkKind::Visit(_) | WorkKind::Scan(_) | WorkKind::Block(_) | WorkKind::Flush(_) => return Ok(Progress::Unfinished),
+            WorkKind::OverAllKeys(_)
+            | WorkKind::Visit(_)
+            | WorkKind::Scan(_)
+            | WorkKind::Block(_)
+            | WorkKind::Flush(_) => return Ok(Progress::Unfinished),
             WorkKind::Respond(response) => {
                 return match std::mem::replace(response, Response::Null) {
                     Response::Failed(error) => Err(error),
@@ -221,7 +227,12 @@ impl CommandExecutor {
     /// Runs the work as an atomic operation over its keys.
     fn run_as_op(&mut self, work: &mut Work<'_>, batch_bytes: Option<usize>) {
         let is_read_only = work.is_read_only();
-        let submit_options = SubmitOptions { batch_bytes, shares_key: work.shares_key || is_read_only, is_read_only, may_unblock: work.may_unblock };
+        let submit_options = SubmitOptions {
+            batch_bytes,
+            shares_key: work.shares_key || is_read_only,
+            is_read_only,
+            may_unblock: work.may_unblock,
+        };
         let keys = &*work.keys.all();
         let bytes = match &work.kind {
             WorkKind::Atomic(_, bytes) => *bytes,
@@ -236,7 +247,12 @@ impl CommandExecutor {
 
     /// Replies with a range of a collection if it is small, or could shrink during the reply.
     /// Otherwise writes nothing and returns false.
-    pub fn reply_small_range(&mut self, key: &[u8], request: Request<'_>, entries: &RangeRead) -> Result<bool, CommandError> {
+    pub fn reply_small_range(
+        &mut self,
+        key: &[u8],
+        request: Request<'_>,
+        entries: &RangeRead,
+    ) -> Result<bool, CommandError> {
         let RangeRead { value_type, find, shape, .. } = *entries;
         self.inspect_in_place(key, |found, reply| {
             found.with_collection(value_type, |collection| {
@@ -305,7 +321,8 @@ impl CommandExecutor {
     /// no other shard.
     fn direct_write_shard(&self, key: &[u8]) -> Option<ShardId> {
         let shard = self.ctx.client.shard_of(key);
-        let runs_alone = !self.ctx.notifies() && !self.is_awaited(key) && self.ordering_shards(&[shard], false).is_none();
+        let runs_alone =
+            !self.ctx.notifies() && !self.is_awaited(key) && self.ordering_shards(&[shard], false).is_none();
         runs_alone.then_some(shard)
     }
 
@@ -341,17 +358,29 @@ impl CommandExecutor {
     }
 
     /// Runs an atomic operation over `keys` and replies with its response once it is durable.
-    fn submit(&mut self, keys: &[&[u8]], bytes: usize, submit_options: SubmitOptions, guards: Vec<Guard>, mut op: Operation) {
+    fn submit(
+        &mut self,
+        keys: &[&[u8]],
+        bytes: usize,
+        submit_options: SubmitOptions,
+        guards: Vec<Guard>,
+        mut op: Operation,
+    ) {
         if let (Some(len), [key]) = (submit_options.batch_bytes, keys) {
             return self.batch_op(key, len, bytes, submit_options, op);
         }
         let (keyspace, blocked_clients) = (self.ctx.keyspace, &self.ctx.services.blocked_clients);
-        if submit_options.may_unblock || self.ctx.notifies() || keys.iter().any(|key| blocked_clients.is_awaited(keyspace, key)) {
+        if submit_options.may_unblock
+            || self.ctx.notifies()
+            || keys.iter().any(|key| blocked_clients.is_awaited(keyspace, key))
+        {
             let (response, shards) = self.run_and_serve(keys, submit_options.is_read_only, guards, op);
             return self.queue_multi_shard_reply(shards.into_iter(), PendingReply::Response(response), bytes);
         }
         let shards = self.ctx.shards_of(keys);
-        let mut response = self.dispatch(keys, &shards, submit_options.is_read_only, guards, move |tx| op(tx).map(|(response, _)| response));
+        let mut response = self.dispatch(keys, &shards, submit_options.is_read_only, guards, move |tx| {
+            op(tx).map(|(response, _)| response)
+        });
         if response.has_place() {
             // A client may have blocked on a key since the check.
             keys.iter().for_each(|key| blocked_clients.wake_consumers(keyspace, key));
@@ -440,7 +469,14 @@ impl CommandExecutor {
         if submit_options.is_read_only {
             predecessors.shards = None;
         }
-        let ticket = self.batcher.add_op((self.ctx.keyspace, key), written, submit_options.shares_key, predecessors, options, op);
+        let ticket = self.batcher.add_op(
+            (self.ctx.keyspace, key),
+            written,
+            submit_options.shares_key,
+            predecessors,
+            options,
+            op,
+        );
         self.batching.record_batched(ticket.splits_batch);
         let shard = ticket.placement.shard_of(key, &self.ctx.client);
         self.queue_reply(shard, PendingReply::Batched(ticket), bytes);

@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 use super::all_keys::scan_all_keys;
 use super::cell::KeyCell;
 use super::deadlines::{Deadlines, Key};
-use super::key_view::{KeyView, HASH};
+use super::key_view::{HASH, KeyView};
+use super::operation::{Notification, Outbox};
 use super::services::KeyspaceServices;
-use super::operation::{Outbox, Notification};
 
 /// The keyspace of the server's own metadata. Clients cannot access it.
 const METADATA: Keyspace = Keyspace(0xfe00);
@@ -75,7 +75,8 @@ impl SingletonTask {
 
 impl FieldExpiry {
     pub fn new(bytes_max: usize) -> FieldExpiry {
-        let table = DeadlineTable { deadlines: Deadlines::new(usize::MAX, bytes_max), prune_at_bytes: PRUNED_BYTES_MIN };
+        let table =
+            DeadlineTable { deadlines: Deadlines::new(usize::MAX, bytes_max), prune_at_bytes: PRUNED_BYTES_MIN };
         let (has_marker, is_searched, search, expiry, pruning) = Default::default();
         FieldExpiry { table: Mutex::new(table), has_marker, is_searched, search, expiry, pruning }
     }
@@ -104,7 +105,8 @@ impl KeyspaceServices {
     /// Schedules the field expiry of hashes that were copied, moved or restored.
     pub fn track_field_expiry(&self, tx: &Tx<'_>, notifications: &[Notification]) {
         for (keyspace, key) in notifications.iter().filter_map(Notification::as_ready_key) {
-            if let Some(at_ms) = KeyView::new(tx, keyspace, key).and_then(|found| found.first_field_expiry()).ok().flatten()
+            if let Some(at_ms) =
+                KeyView::new(tx, keyspace, key).and_then(|found| found.first_field_expiry()).ok().flatten()
             {
                 self.field_expiry.schedule((keyspace, key), at_ms);
             }
@@ -114,11 +116,13 @@ impl KeyspaceServices {
     /// Starts the background work that is due. Called periodically by one thread.
     pub fn remove_expired_fields(self: &Arc<Self>, client: &Client, executor: &Rc<dyn Executor>) {
         let (field_expiry, now_ms) = (&self.field_expiry, client.clock().wall_ms());
-        let worker = || ExpiryWorker { services: Arc::clone(self), client: client.clone(), executor: Rc::clone(executor) };
+        let worker =
+            || ExpiryWorker { services: Arc::clone(self), client: client.clone(), executor: Rc::clone(executor) };
         let mut table = field_expiry.table.lock();
         let (is_empty, is_due) = (table.deadlines.is_empty(), table.deadlines.is_due(now_ms));
         let dropped_are_due = !is_due && table.deadlines.dropped_from_ms.is_some_and(|from_ms| from_ms <= now_ms);
-        let searches = !field_expiry.search.is_running() && (!field_expiry.is_searched.swap(true, Ordering::Relaxed) || dropped_are_due);
+        let searches = !field_expiry.search.is_running()
+            && (!field_expiry.is_searched.swap(true, Ordering::Relaxed) || dropped_are_due);
         if searches {
             table.deadlines.dropped_from_ms = None;
         }

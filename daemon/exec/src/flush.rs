@@ -13,9 +13,9 @@ use std::ops::Range;
 use corering_engine::{Client, CommitTs, Error, Expiry, Keyspace, ScanRange, Snapshot, WriteBatch, WriteOptions};
 use futures_lite::future;
 
-use super::context::CommandContext;
 use super::cell::Response;
-use super::operation::{Operation, Notification};
+use super::context::CommandContext;
+use super::operation::{Notification, Operation};
 use crate::config::DATABASES;
 
 /// Maximum keys and bytes that one batch deletes. A flush that fits into one batch is atomic and
@@ -189,7 +189,10 @@ mod tests {
     #[test]
     fn an_intent_record_holds_the_databases_and_the_last_commit() {
         for databases in [0..DATABASES, 3..4] {
-            assert_eq!(decode_intent(&encode_intent(&databases, CommitTs(1 << 40))), Some((databases, CommitTs(1 << 40))));
+            assert_eq!(
+                decode_intent(&encode_intent(&databases, CommitTs(1 << 40))),
+                Some((databases, CommitTs(1 << 40)))
+            );
         }
         for torn in [&b"flush"[..], b"flush\0\0\0\x10\0", b"other"] {
             assert_eq!(decode_intent(torn), None);

@@ -162,6 +162,9 @@ impl<'a> KeyView<'a> {
 pub fn type_name(kind: Kind) -> &'static str {
     match kind {
         Kind::BYTES | Kind::PIECES => "string",
-        _ => COLLECTION_TYPES.iter().find(|value_type| value_type.kind == kind).map_or("unknown", |value_type| value_type.name),
+        _ => COLLECTION_TYPES
+            .iter()
+            .find(|value_type| value_type.kind == kind)
+            .map_or("unknown", |value_type| value_type.name),
     }
 }

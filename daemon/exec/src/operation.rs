@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use corering_engine::{Error, Expiry, Keyspace, Tx};
 
+use super::blocked_clients::ServedReply;
 use super::cell::Response;
 use super::errors::CommandError;
 use super::events::{Event as KeyEvent, KeyEvents};
-use super::services::{Audience, KeyspaceServices};
 use super::sequencer::SequenceSlot;
-use super::blocked_clients::ServedReply;
+use super::services::{Audience, KeyspaceServices};
 
 /// An effect of an operation that is published after its commit.
 #[derive(Debug)]
@@ -74,7 +74,9 @@ impl Notification {
     pub fn publish(&self, services: &KeyspaceServices) {
         match self {
             Notification::Changed(keyspace, key, events) => services.publish_events(*keyspace, key, events),
-            Notification::Renamed { keyspace, from, to, expiry } => services.publish_renamed(*keyspace, from, to, *expiry),
+            Notification::Renamed { keyspace, from, to, expiry } => {
+                services.publish_renamed(*keyspace, from, to, *expiry)
+            }
             Notification::Flushed(keyspace) => services.expiries.clear(*keyspace),
             Notification::KeyReady(..) => {}
             Notification::Served(reply) => reply.deliver(),
@@ -111,7 +113,13 @@ impl Outbox {
 impl KeyspaceServices {
     /// Ends an operation: serves the clients blocked on the keys written since `seen`.
     /// `notifications` are the operation's own.
-    pub fn serve(self: &Arc<KeyspaceServices>, tx: &mut Tx<'_>, seen: &mut Vec<usize>, mut notifications: Vec<Notification>, notifies: bool) -> Outbox {
+    pub fn serve(
+        self: &Arc<KeyspaceServices>,
+        tx: &mut Tx<'_>,
+        seen: &mut Vec<usize>,
+        mut notifications: Vec<Notification>,
+        notifies: bool,
+    ) -> Outbox {
         self.track_field_expiry(tx, &notifications);
         let more = self.blocked_clients.serve(tx, seen, &notifications);
         notifications.extend(more);
@@ -119,7 +127,13 @@ impl KeyspaceServices {
     }
 
     /// Like [`KeyspaceServices::serve`], after the next operation of the same batch.
-    pub fn serve_next(self: &Arc<KeyspaceServices>, tx: &mut Tx<'_>, seen: &mut Vec<usize>, notifications: Vec<Notification>, outbox: &mut Outbox) {
+    pub fn serve_next(
+        self: &Arc<KeyspaceServices>,
+        tx: &mut Tx<'_>,
+        seen: &mut Vec<usize>,
+        notifications: Vec<Notification>,
+        outbox: &mut Outbox,
+    ) {
         self.track_field_expiry(tx, &notifications);
         let more = self.blocked_clients.serve(tx, seen, &notifications);
         outbox.notifications.extend(notifications.into_iter().chain(more));

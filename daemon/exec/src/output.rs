@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 
 use corering_engine::{CommitTs, Error, Pending, ShardId};
-use corering_resp::{ReplyFormat, Reply};
+use corering_resp::{Reply, ReplyFormat};
 
+use super::batcher::{BatchTicket, Predecessors};
 use super::cell::Response;
 use super::errors::CommandError;
 use super::shard_set::ShardSet;
-use super::batcher::{Predecessors, BatchTicket};
 
 /// Above this, replies are sent before more requests are run.
 pub const FULL_BYTES: usize = 256 << 10;
@@ -236,13 +236,17 @@ impl OutputQueue {
     pub fn settle_ready(&mut self) -> usize {
         let mut count = 0;
         while !self.is_full()
-            && let Some(Entry { waiting: PendingReply::Batched(ticket), form, muted, staged, .. }) = self.waiting.front()
+            && let Some(Entry { waiting: PendingReply::Batched(ticket), form, muted, staged, .. }) =
+                self.waiting.front()
         {
             let (form, muted, staged) = (*form, *muted, *staged);
             if ticket.is_stored() && !muted && staged == self.moved {
                 Reply::new(&mut self.ready, form).ok();
             } else {
-                let Some(response) = ticket.is_stored().then_some(Response::Ok).or_else(|| ticket.try_take_response()) else { break };
+                let Some(response) = ticket.is_stored().then_some(Response::Ok).or_else(|| ticket.try_take_response())
+                else {
+                    break;
+                };
                 self.move_staged(staged);
                 let written = self.write(response, form, muted);
                 debug_assert!(written.is_ok(), "errors are left to settle_one");

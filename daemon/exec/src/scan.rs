@@ -5,8 +5,8 @@
 use corering_engine::{Keyspace, ScanRange, ValueRef};
 use corering_resp::Reply;
 
-use super::context::CommandContext;
 use super::cell::Response;
+use super::context::CommandContext;
 use super::errors::{CommandError, CommandResult};
 use super::key_view::KeyView;
 use super::operation::Operation;

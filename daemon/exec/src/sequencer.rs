@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::services::KeyspaceServices;
 use super::operation::Notification;
+use super::services::KeyspaceServices;
 
 #[derive(Default)]
 pub struct NotificationSequencer {

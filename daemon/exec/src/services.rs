@@ -10,13 +10,13 @@ use corering_engine::Error;
 use corering_engine::runtime::cgroup;
 
 use super::ages::KeyAges;
+use super::blocked_clients::BlockedClients;
 use super::cursors::Cursors;
 use super::events::ExpiryTracker;
 use super::field_expiry::FieldExpiry;
-use super::sequencer::NotificationSequencer;
 use super::key_counts::KeyCounts;
 use super::landmarks::AllLandmarks;
-use super::blocked_clients::BlockedClients;
+use super::sequencer::NotificationSequencer;
 use crate::config::Settings;
 
 /// The receivers of a message: SUBSCRIBE and PSUBSCRIBE clients, or SSUBSCRIBE clients.
@@ -71,7 +71,8 @@ impl KeyspaceServices {
             settings_version: AtomicU64::new(0),
             blocked_clients: Arc::default(),
             sequencer: NotificationSequencer::default(),
-            // The larger share: a key that does not fit may expire without an event, whereas a hash is only cleaned up later.
+            // The larger share: a key that does not fit may expire without an event, whereas a hash
+            // is only cleaned up later.
             expiries: Arc::new(ExpiryTracker::new(memory / 4)),
             cursors: Cursors::default(),
             landmarks: AllLandmarks::default(),

@@ -4,8 +4,8 @@ use corering_engine::Tx;
 
 use super::cell::Response;
 use super::errors::CommandError;
-use super::key_view::{KeyView, CollectionType};
-use super::operation::{OpOutput, Operation, Notification, lift_engine_error};
+use super::key_view::{CollectionType, KeyView};
+use super::operation::{Notification, OpOutput, Operation, lift_engine_error};
 
 /// The response of a pop attempt, if it found anything, and its notifications. An attempt that
 /// finds nothing may still create a consumer.
@@ -16,7 +16,8 @@ pub fn pop_result(output: Option<OpOutput>) -> PopResult {
     output.map_or((None, Vec::new()), |(response, notifications)| (Some(response), notifications))
 }
 
-/// A waiter in a stream's consumer group. If one finds nothing, so do all with the same `group` and `claim_ms`.
+/// A waiter in a stream's consumer group. If one finds nothing, so do all with the same `group` and
+/// `claim_ms`.
 pub struct Consumer {
     pub group: Box<[u8]>,
     /// The consumer also claims pending entries that have been idle for this long.
@@ -73,7 +74,9 @@ impl BlockingPop {
     pub fn into_op(mut self) -> Operation {
         Box::new(move |tx| {
             let found = self.pop.pop(tx, None);
-            lift_engine_error(found.map(|(response, notifications)| (response.unwrap_or_else(|| Response::Raw(self.empty_reply.clone())), notifications)))
+            lift_engine_error(found.map(|(response, notifications)| {
+                (response.unwrap_or_else(|| Response::Raw(self.empty_reply.clone())), notifications)
+            }))
         })
     }
 }

@@ -9,16 +9,16 @@ use std::collections::HashMap;
 use corering_engine::{BATCH_BYTES_MAX, Error, Expiry, Guard, Keyspace, Tx, ValueRef};
 use corering_resp::{OwnedRequest, Reply, Request};
 
+use super::cell::{KeyCell, Response};
 use super::context::CommandContext;
-use super::cell::{Response, KeyCell};
+use super::entry_range::{FindRangeFn, ReplyShape};
 use super::errors::{CommandError, CommandResult};
 use super::events::Event;
 use super::flush;
-use super::key_view::{KeyView, CollectionType};
-use super::operation::{OpOutput, Operation, Notification};
-use super::entry_range::{FindRangeFn, ReplyShape};
+use super::key_view::{CollectionType, KeyView};
+use super::operation::{Notification, OpOutput, Operation};
+use super::scan::{KeyScan, KeyVisitor, scan_op, visitor_op};
 use super::wait::BlockingPop;
-use super::scan::{KeyVisitor, KeyScan, visitor_op, scan_op};
 
 /// The return type of a key command's handler.
 pub type WorkResult<'a> = Result<Work<'a>, CommandError>;
@@ -147,7 +147,10 @@ impl<'a> Work<'a> {
     }
 
     /// Lets `f` write the reply from a key and its collection.
-    pub fn inspect(key: &'a [u8], f: impl FnMut(&KeyView<'_>, &mut Reply<'_>) -> CommandResult + Send + 'static) -> WorkResult<'a> {
+    pub fn inspect(
+        key: &'a [u8],
+        f: impl FnMut(&KeyView<'_>, &mut Reply<'_>) -> CommandResult + Send + 'static,
+    ) -> WorkResult<'a> {
         Ok(Work::new(WorkKeys::One(key), WorkKind::Inspect(Box::new(f))))
     }
 
@@ -157,7 +160,12 @@ impl<'a> Work<'a> {
     }
 
     /// Replies with a range of collection entries.
-    pub fn range(request: Request<'a>, value_type: CollectionType, find: FindRangeFn, shape: ReplyShape) -> WorkResult<'a> {
+    pub fn range(
+        request: Request<'a>,
+        value_type: CollectionType,
+        find: FindRangeFn,
+        shape: ReplyShape,
+    ) -> WorkResult<'a> {
         Ok(Work::new(
             WorkKeys::One(request.arg(1)),
             WorkKind::Range(request, Box::new(RangeRead { value_type, find, shape, is_large: false })),
@@ -333,7 +341,8 @@ fn update_op(
     Box::new(move |tx| {
         let mut cell = KeyCell::new(tx, keyspace, &key, notifies);
         let response = f(&mut cell).unwrap_or_else(Response::Failed);
-        let is_awaited = cell.is_changed() && blocked_clients.as_ref().is_some_and(|blocked_clients| blocked_clients.has_waiters());
+        let is_awaited =
+            cell.is_changed() && blocked_clients.as_ref().is_some_and(|blocked_clients| blocked_clients.has_waiters());
         let mut notifications = cell.into_notification().map_or_else(Vec::new, |notifications| vec![notifications]);
         if is_awaited {
             notifications.push(Notification::key_ready(keyspace, &key));
@@ -376,7 +385,8 @@ pub fn set_all<'p>(
     let mut notifications = Vec::new();
     for (key, value) in pairs {
         if notifies {
-            notifications.extend((!tx.has(keyspace, key)?).then(|| Notification::single_event(keyspace, key, Event::New)));
+            notifications
+                .extend((!tx.has(keyspace, key)?).then(|| Notification::single_event(keyspace, key, Event::New)));
             notifications.push(Notification::single_event(keyspace, key, Event::Set));
         }
         tx.put(keyspace, key, value, corering_engine::Kind::BYTES, Expiry::NEVER)?;
@@ -388,7 +398,9 @@ pub fn set_all<'p>(
 pub fn build_op<K: AsRef<[u8]>>(kind: WorkKind<'_>, keys: &[K], may_unblock: bool, ctx: &CommandContext) -> Operation {
     let key = || keys.first().map(|key| key.as_ref().to_vec()).unwrap_or_default();
     match kind {
-        WorkKind::Read(f) => inspect_op(key(), ctx, move |found, reply| found.with_full_value(|value| f(value, reply))?),
+        WorkKind::Read(f) => {
+            inspect_op(key(), ctx, move |found, reply| found.with_full_value(|value| f(value, reply))?)
+        }
         WorkKind::Inspect(f) => inspect_op(key(), ctx, f),
         WorkKind::InspectWithArgs(request, f) => {
             let kept = OwnedRequest::new(request);

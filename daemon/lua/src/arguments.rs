@@ -19,8 +19,9 @@ pub fn bad_argument(name: &str, index: usize, reason: &str) -> String {
 
 /// Parses a string as a number, like C's `strtod`.
 pub fn parse_number(text: &[u8]) -> Option<f64> {
-    let text =
-        std::str::from_utf8(text).ok()?.trim_matches(|character: char| character.is_ascii_whitespace() || character == '\x0b');
+    let text = std::str::from_utf8(text)
+        .ok()?
+        .trim_matches(|character: char| character.is_ascii_whitespace() || character == '\x0b');
     let unsigned = text.trim_start_matches(['-', '+']);
     if let Some(digits) = unsigned.strip_prefix("0x").or_else(|| unsigned.strip_prefix("0X")) {
         let value = u64::from_str_radix(digits, 16).ok()? as f64;

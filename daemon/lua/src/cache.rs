@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use super::functions::Functions;
 use super::busy::BusyTracker;
+use super::functions::Functions;
 
 /// Maximum number of cached scripts that came from EVAL.
 const EVALUATED_MAX: usize = 500;

@@ -50,12 +50,14 @@ pub fn from_reply(value: Value, protocol: Protocol) -> OwnedValue {
             single_field_table("verbatim_string", OwnedValue::Table(parts.into()))
         }
         Value::Array(items) | Value::Push(items) => OwnedValue::List(items.into_iter().map(convert).collect()),
-        Value::Set(items) => {
-            single_field_table("set", OwnedValue::Table(items.into_iter().map(|item| (convert(item), OwnedValue::Boolean(true))).collect()))
-        }
-        Value::Map(pairs) => {
-            single_field_table("map", OwnedValue::Table(pairs.into_iter().map(|(key, value)| (convert(key), convert(value))).collect()))
-        }
+        Value::Set(items) => single_field_table(
+            "set",
+            OwnedValue::Table(items.into_iter().map(|item| (convert(item), OwnedValue::Boolean(true))).collect()),
+        ),
+        Value::Map(pairs) => single_field_table(
+            "map",
+            OwnedValue::Table(pairs.into_iter().map(|(key, value)| (convert(key), convert(value))).collect()),
+        ),
     }
 }
 
@@ -122,7 +124,9 @@ impl ReturnWriter<'_> {
 }
 
 pub fn field<'a>(pairs: &'a [(OwnedValue, OwnedValue)], name: &str) -> Option<&'a OwnedValue> {
-    pairs.iter().find_map(|(key, value)| matches!(key, OwnedValue::Text(key) if key == name.as_bytes()).then_some(value))
+    pairs
+        .iter()
+        .find_map(|(key, value)| matches!(key, OwnedValue::Text(key) if key == name.as_bytes()).then_some(value))
 }
 
 /// Returns the message of an error table.

@@ -83,7 +83,13 @@ impl Library {
         });
         let functions = functions.collect::<Option<_>>()?;
         let body = shebang::body(source).into();
-        Some(Library { name: parse_library_name(source).ok()?, source: source.to_vec(), body, sha: Sha::of(source), functions })
+        Some(Library {
+            name: parse_library_name(source).ok()?,
+            source: source.to_vec(),
+            body,
+            sha: Sha::of(source),
+            functions,
+        })
     }
 }
 
@@ -226,7 +232,11 @@ mod tests {
             ("#!lua name=a name=a\n", Err("Invalid metadata value, name argument was given multiple times")),
             ("#!lua foo\n", Err("Invalid metadata value given: foo")),
         ] {
-            assert_eq!(parse_library_name(source.as_bytes()), name.map(|name| name.into()).map_err(str::to_owned), "{source}");
+            assert_eq!(
+                parse_library_name(source.as_bytes()),
+                name.map(|name| name.into()).map_err(str::to_owned),
+                "{source}"
+            );
         }
         assert_eq!(shebang::body(b"#!lua name=a\nx"), b"\nx");
     }

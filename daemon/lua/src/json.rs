@@ -88,7 +88,11 @@ fn write(out: &mut Vec<u8>, value: &OwnedValue, options: &Options) -> Result<(),
 }
 
 /// Returns the table's length as a JSON array, or `None` if it is encoded as an object.
-fn array_len(table: &OwnedValue, pairs: &[(OwnedValue, OwnedValue)], options: &Options) -> Result<Option<usize>, String> {
+fn array_len(
+    table: &OwnedValue,
+    pairs: &[(OwnedValue, OwnedValue)],
+    options: &Options,
+) -> Result<Option<usize>, String> {
     let mut max = 0.0_f64;
     for (key, _) in pairs {
         match key {

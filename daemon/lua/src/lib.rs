@@ -10,25 +10,25 @@
 
 mod arguments;
 mod bits;
+mod busy;
 mod cache;
 mod convert;
 pub mod functions;
+#[allow(unsafe_code)]
+mod host;
 mod json;
 mod library;
-mod vm;
 mod msgpack;
 #[allow(unsafe_code)]
 mod native;
 mod numbers;
-mod pattern;
 #[allow(unsafe_code)]
 mod owned_value;
-mod busy;
+mod pattern;
 pub mod shebang;
 mod strings;
 mod structs;
-#[allow(unsafe_code)]
-mod host;
+mod vm;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -36,9 +36,9 @@ use std::sync::Arc;
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult};
 
-pub use self::cache::{Scripts, Sha};
 pub use self::busy::{FunctionCall, KillResult, RunGuard};
-pub use self::host::{HostResponse, HostRequest};
+pub use self::cache::{Scripts, Sha};
+pub use self::host::{HostRequest, HostResponse};
 
 use corering_resp::Protocol;
 
@@ -163,7 +163,8 @@ fn acquire_vm(config: &VmConfig<'_>) -> Result<VmSlot, ScriptError> {
     if let Some(pooled) = pooled.filter(|pooled| pooled.vm.is_reusable(config.memory_max)) {
         return Ok(pooled);
     }
-    let startup_error = |reason: String| ScriptError::Error(format!("ERR cannot create a Lua VM: {reason}").into_bytes());
+    let startup_error =
+        |reason: String| ScriptError::Error(format!("ERR cannot create a Lua VM: {reason}").into_bytes());
     let stack = DefaultStack::new(STACK_LEN).map_err(|error| startup_error(error.to_string()))?;
     Ok(VmSlot { vm: Vm::new(config).map_err(|error| startup_error(error.to_string()))?, stack })
 }

@@ -41,7 +41,12 @@ pub fn wrap_function(
 }
 
 /// Reads `count` arguments from a table that may have gaps.
-pub fn read_arguments(lua: &Lua, list: LuaValue, count: usize, depth: DepthLimit) -> Result<Vec<OwnedValue>, ReadError> {
+pub fn read_arguments(
+    lua: &Lua,
+    list: LuaValue,
+    count: usize,
+    depth: DepthLimit,
+) -> Result<Vec<OwnedValue>, ReadError> {
     let mut items = vec![OwnedValue::Nil; count];
     if let OwnedValue::Table(pairs) = owned_value::read(lua, list, depth.with_levels(depth.levels() + 1))? {
         for (key, value) in pairs {
@@ -89,8 +94,10 @@ pub fn cmsgpack_library(lua: &Lua) -> mlua::Result<Table> {
     };
     library.raw_set("pack", wrap_function(lua, "pack", || DepthLimit::Truncate(msgpack::NESTING_MAX), pack)?)?;
     library.raw_set("unpack", wrap_function(lua, "unpack", || FLAT, |args| unpack(args, 0, 0))?)?;
-    library
-        .raw_set("unpack_one", wrap_function(lua, "unpack_one", || FLAT, |args| unpack(args, 1, args.integer_or(1, 0)?))?)?;
+    library.raw_set(
+        "unpack_one",
+        wrap_function(lua, "unpack_one", || FLAT, |args| unpack(args, 1, args.integer_or(1, 0)?))?,
+    )?;
     let limited = |args: &Arguments| unpack(args, args.integer(1)?, args.integer_or(2, 0)?);
     library.raw_set("unpack_limit", wrap_function(lua, "unpack_limit", || FLAT, limited)?)?;
     Ok(library)
@@ -150,7 +157,8 @@ pub fn cjson_library(lua: &Lua, options: Rc<RefCell<Options>>) -> mlua::Result<T
     library.raw_set("decode", decode)?;
     for (name, configure) in OPTION_SETTERS {
         let shared = Rc::clone(&options);
-        let configure = wrap_function(lua, name, || DepthLimit::Reject(1), move |args| configure(args, &mut shared.borrow_mut()))?;
+        let configure =
+            wrap_function(lua, name, || DepthLimit::Reject(1), move |args| configure(args, &mut shared.borrow_mut()))?;
         library.raw_set(*name, configure)?;
     }
     let new = lua.create_function(|lua, ()| cjson_library(lua, Rc::default()))?;

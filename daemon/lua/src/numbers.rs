@@ -80,7 +80,11 @@ mod tests {
             (f64::INFINITY, "inf", "inf"),
             (-f64::NAN, "-nan", "-nan"),
         ] {
-            assert_eq!((format_general(value, 17).as_str(), format_lua(value).as_str()), (seventeen, fourteen), "{value}");
+            assert_eq!(
+                (format_general(value, 17).as_str(), format_lua(value).as_str()),
+                (seventeen, fourteen),
+                "{value}"
+            );
         }
         assert_eq!((to_i64(f64::NAN), to_i64(2f64.powi(63)), to_i64(-3.9)), (i64::MIN, i64::MIN, -3));
     }

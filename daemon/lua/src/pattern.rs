@@ -252,7 +252,9 @@ impl<'a> Matcher<'a> {
     /// Returns the offset after the pattern item that starts at `p`.
     fn item_end(&self, p: usize) -> Result<usize, MatchError> {
         match self.pattern_byte(p) {
-            Some(b'%') if self.pattern_byte(p + 1).is_none() => Err(MatchError::Invalid("malformed pattern (ends with '%')")),
+            Some(b'%') if self.pattern_byte(p + 1).is_none() => {
+                Err(MatchError::Invalid("malformed pattern (ends with '%')"))
+            }
             Some(b'%') => Ok(p + 2),
             Some(b'[') => {
                 let missing = MatchError::Invalid("malformed pattern (missing ']')");

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use mlua::{Function, Lua, LuaString, MultiValue, Table, Value as LuaValue};
 
 use super::arguments::{bad_argument, parse_number};
-use super::pattern::{Capture, PatternMatch, Matcher, MatchError, is_plain};
 use super::host::HostChannel;
+use super::pattern::{Capture, MatchError, Matcher, PatternMatch, is_plain};
 use super::{TEXT_LEN_MAX, native, numbers};
 
 /// Why a string function failed.
@@ -89,13 +89,20 @@ fn wrap_function(
 fn to_lua_results(lua: &Lua, results: Results) -> mlua::Result<MultiValue> {
     match results {
         Ok(results) => Ok(std::iter::once(LuaValue::Nil).chain(results).collect()),
-        Err(StringError::Message(message)) => Ok(MultiValue::from_iter([LuaValue::String(lua.create_string(message)?)])),
+        Err(StringError::Message(message)) => {
+            Ok(MultiValue::from_iter([LuaValue::String(lua.create_string(message)?)]))
+        }
         Err(StringError::Lua(error)) => Err(error),
     }
 }
 
 /// Creates the iterator that `gmatch` returns.
-fn make_gmatch_iterator(lua: &Lua, host: Rc<HostChannel>, text: LuaString, pattern: LuaString) -> mlua::Result<Function> {
+fn make_gmatch_iterator(
+    lua: &Lua,
+    host: Rc<HostChannel>,
+    text: LuaString,
+    pattern: LuaString,
+) -> mlua::Result<Function> {
     let from = Cell::new(0);
     let next = lua.create_function(move |lua, ()| {
         let bytes = text.as_bytes();
@@ -198,7 +205,10 @@ impl StringCall<'_> {
     }
 
     /// Calls `f` for each match in `gsub`'s order, and with `None` for the text between matches.
-    fn for_each_match(&self, mut f: impl FnMut(&[u8], Option<&PatternMatch>) -> Result<(), StringError>) -> Result<i64, StringError> {
+    fn for_each_match(
+        &self,
+        mut f: impl FnMut(&[u8], Option<&PatternMatch>) -> Result<(), StringError>,
+    ) -> Result<i64, StringError> {
         let (text, pattern) = (self.text(0)?, self.text(1)?);
         let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
         let max = self.integer_or(3, text.len() as i64 + 1)?;
@@ -284,7 +294,12 @@ fn strip_anchor(pattern: &[u8]) -> (&[u8], bool) {
 }
 
 /// Appends a replacement string, in which `%1` stands for the first capture.
-fn append_replacement(out: &mut Vec<u8>, text: &[u8], found: &PatternMatch, replacement: &[u8]) -> Result<(), StringError> {
+fn append_replacement(
+    out: &mut Vec<u8>,
+    text: &[u8],
+    found: &PatternMatch,
+    replacement: &[u8],
+) -> Result<(), StringError> {
     let mut rest = replacement;
     while let Some(at) = memchr::memchr(b'%', rest) {
         out.extend_from_slice(&rest[..at]);

@@ -148,7 +148,8 @@ fn put_in_byte_order(out: &mut Vec<u8>, bytes: &[u8], little_endian: bool) {
 pub fn unpack(args: &Arguments) -> Result<Vec<OwnedValue>, String> {
     let (text, data) = (args.text(0)?, args.text(1)?);
     let mut format = FormatParser::new(args.name, &text);
-    let Some(mut offset) = usize::try_from(args.integer_or(2, 1)?).ok().and_then(|position| position.checked_sub(1)) else {
+    let Some(mut offset) = usize::try_from(args.integer_or(2, 1)?).ok().and_then(|position| position.checked_sub(1))
+    else {
         return args.arg_error(2, "offset must be 1 or greater");
     };
     let mut out: Vec<OwnedValue> = Vec::new();

@@ -206,7 +206,9 @@ fn other_scripts_run_while_one_is_suspended() {
     let mut first = script("local a = redis.call('x') return a .. KEYS[1]");
     assert!(matches!(first.resume(HostResponse::Continue), ScriptStatus::Yielded(HostRequest::Call { .. })));
     assert_eq!(eval("return redis.call('echo', 'second')"), Ok(bulk("second")));
-    let ScriptStatus::Finished(result) = first.resume(HostResponse::Reply(bulk("first "))) else { panic!("the script did not finish") };
+    let ScriptStatus::Finished(result) = first.resume(HostResponse::Reply(bulk("first "))) else {
+        panic!("the script did not finish")
+    };
     assert_eq!(result, Ok(b"$8\r\nfirst k1\r\n".to_vec()));
 }
 

@@ -14,11 +14,14 @@ use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue, VmState};
 
 use super::cache::Sha;
+use super::host::{HostChannel, HostYielder};
 use super::json::Options;
-use super::library::{Rand48, FLAT};
+use super::library::{FLAT, Rand48};
 use super::owned_value::{DepthLimit, OwnedValue, ReadError};
-use super::host::{HostYielder, HostChannel};
-use super::{DEPTH_MAX, ScriptError, ScriptInput, SourceKind, VmConfig, TEXT_LEN_MAX, convert, library, native, owned_value, strings};
+use super::{
+    DEPTH_MAX, ScriptError, ScriptInput, SourceKind, TEXT_LEN_MAX, VmConfig, convert, library, native, owned_value,
+    strings,
+};
 
 /// VM instructions between two abort checks. One instruction can be slow, because Lua interns
 /// strings by a hash that skips most of a long string.
@@ -68,7 +71,8 @@ pub struct Vm {
 impl Vm {
     pub fn new(config: &VmConfig) -> mlua::Result<Vm> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::default())?;
-        let (host, uncaught, resp3) = (Rc::new(HostChannel::new()), UncaughtError::default(), Rc::new(Cell::new(false)));
+        let (host, uncaught, resp3) =
+            (Rc::new(HostChannel::new()), UncaughtError::default(), Rc::new(Cell::new(false)));
         let (rng, json) = (Rc::new(Rand48::new()), Rc::new(RefCell::new(Options::default())));
         let string: Table = lua.globals().get("string")?;
         strings::install(&lua, &string, &host)?;
@@ -91,7 +95,10 @@ impl Vm {
         native.raw_set("cmsgpack", library::cmsgpack_library(&lua)?)?;
         native.raw_set("cjson", library::cjson_library(&lua, Rc::clone(&json))?)?;
         let shared_state = Rc::clone(&rng);
-        native.raw_set("random", library::wrap_function(&lua, "random", || FLAT, move |args| shared_state.random(args))?)?;
+        native.raw_set(
+            "random",
+            library::wrap_function(&lua, "random", || FLAT, move |args| shared_state.random(args))?,
+        )?;
         let shared_state = Rc::clone(&rng);
         let seed = library::wrap_function(
             &lua,
@@ -222,8 +229,9 @@ impl Vm {
     }
 
     fn call(&self, compiled: Function, input: ScriptInput) -> mlua::Result<OwnedValue> {
-        let list =
-            |items: Vec<Vec<u8>>| owned_value::write(&self.lua, &OwnedValue::List(items.into_iter().map(OwnedValue::Text).collect()));
+        let list = |items: Vec<Vec<u8>>| {
+            owned_value::write(&self.lua, &OwnedValue::List(items.into_iter().map(OwnedValue::Text).collect()))
+        };
         let (keys, args) = (list(input.keys)?, list(input.args)?);
         let run = match input.kind {
             SourceKind::Script => {
@@ -232,7 +240,9 @@ impl Vm {
                 compiled
             }
             SourceKind::Library => self.make_library_call.call((compiled, LuaValue::Nil))?,
-            SourceKind::Function(name) => self.make_library_call.call((compiled, self.lua.create_string(name)?, keys, args))?,
+            SourceKind::Function(name) => {
+                self.make_library_call.call((compiled, self.lua.create_string(name)?, keys, args))?
+            }
         };
         let (succeeded, value): (bool, LuaValue) = self.xpcall.call((run, &self.handler))?;
         if !succeeded {
@@ -285,7 +295,8 @@ fn make_acl_check(lua: &Lua, host: &Rc<HostChannel>) -> mlua::Result<Function> {
     let host = Rc::clone(host);
     let check = lua.create_function(move |lua, (list, count): (LuaValue, usize)| {
         let error_value = |text: &str| owned_value::write(lua, &convert::error_table(text.as_bytes().to_vec()));
-        let args = library::read_arguments(lua, list, count, FLAT).ok().and_then(|items| convert::command_args(items).ok());
+        let args =
+            library::read_arguments(lua, list, count, FLAT).ok().and_then(|items| convert::command_args(items).ok());
         let Some(args) = args else {
             return Ok((
                 error_value("ERR Please specify at least one argument for this redis.acl_check_cmd() call")?,

@@ -142,7 +142,10 @@ impl<'a> Reader<'a> {
                 lzf::decompress(compressed, len)
             }
             first => {
-                let len = usize::try_from(self.decode_len(first)?).ok().filter(|len| *len <= self.string_len_max).ok_or(Damaged)?;
+                let len = usize::try_from(self.decode_len(first)?)
+                    .ok()
+                    .filter(|len| *len <= self.string_len_max)
+                    .ok_or(Damaged)?;
                 let text = self.take(len)?;
                 self.charge(len)?;
                 Ok(text.to_vec())

@@ -192,7 +192,10 @@ impl Value {
                 out.push(kinds::STREAM_LISTPACKS_2);
                 stream.put(&mut out, target.back_length);
                 if target.back_length == BackLength::Minimal && stream.depends_on_form() {
-                    return append_footer(out, if target.is_valkey { VERSION_VALKEY } else { VERSION_MINIMAL_BACK_LENGTH });
+                    return append_footer(
+                        out,
+                        if target.is_valkey { VERSION_VALKEY } else { VERSION_MINIMAL_BACK_LENGTH },
+                    );
                 }
             }
         }
@@ -220,7 +223,9 @@ impl Value {
             }
             kinds::HASH => Value::Hash(reader.read_counted(|reader| Ok((reader.string()?, reader.string()?)))?),
             kinds::LIST_ZIPLIST => Value::List(ziplist::read(&reader.string()?)?),
-            kinds::LIST_QUICKLIST => Value::List(flatten(reader.read_counted(|reader| ziplist::read(&reader.string()?))?)),
+            kinds::LIST_QUICKLIST => {
+                Value::List(flatten(reader.read_counted(|reader| ziplist::read(&reader.string()?))?))
+            }
             kinds::LIST_QUICKLIST_2 => Value::List(flatten(reader.read_counted(quicklist_node)?)),
             kinds::SET_INTSET => Value::Set(ziplist::read_intset(&reader.string()?)?),
             kinds::SET_LISTPACK => Value::Set(listpack::read(&reader.string()?)?),
@@ -229,20 +234,23 @@ impl Value {
             kinds::HASH_LISTPACK => Value::Hash(into_pairs(listpack::read(&reader.string()?)?)?),
             kinds::ZSET_ZIPLIST => Value::SortedSet(into_scored_members(ziplist::read(&reader.string()?)?)?),
             kinds::ZSET_LISTPACK => Value::SortedSet(into_scored_members(listpack::read(&reader.string()?)?)?),
-            kinds::VALKEY_HASH_2 if version >= VERSION_VALKEY => Value::HashWithExpiry(reader.read_counted(|reader| {
-                let (field, value) = (reader.string()?, reader.string()?);
-                let at_ms = match i64::from_le_bytes(reader.array()?) {
-                    VALKEY_NO_EXPIRY => 0,
-                    at_ms => u64::try_from(at_ms).map_err(|_| Damaged)?.max(1),
-                };
-                Ok((field, value, at_ms))
-            })?),
+            kinds::VALKEY_HASH_2 if version >= VERSION_VALKEY => {
+                Value::HashWithExpiry(reader.read_counted(|reader| {
+                    let (field, value) = (reader.string()?, reader.string()?);
+                    let at_ms = match i64::from_le_bytes(reader.array()?) {
+                        VALKEY_NO_EXPIRY => 0,
+                        at_ms => u64::try_from(at_ms).map_err(|_| Damaged)?.max(1),
+                    };
+                    Ok((field, value, at_ms))
+                })?)
+            }
             kind @ kinds::HASH_LISTPACK_EX_PRE_GA.. if version >= VERSION_VALKEY => {
                 return Err(RestoreError::Unsupported(kind, "an unknown Valkey type"));
             }
             kind @ (kinds::HASH_METADATA | kinds::HASH_METADATA_PRE_GA) => {
                 let first = if kind == kinds::HASH_METADATA { u64::from_le_bytes(reader.array()?) } else { 1 };
-                let expiry_ms = |delta: u64| if delta == 0 { Ok(0) } else { first.checked_add(delta - 1).ok_or(Damaged) };
+                let expiry_ms =
+                    |delta: u64| if delta == 0 { Ok(0) } else { first.checked_add(delta - 1).ok_or(Damaged) };
                 Value::HashWithExpiry(reader.read_counted(|reader| {
                     let at_ms = expiry_ms(reader.len()?)?;
                     Ok((reader.string()?, reader.string()?, at_ms))
@@ -252,7 +260,9 @@ impl Value {
                 reader.array::<8>()?;
                 Value::HashWithExpiry(into_fields_with_expiry(listpack::read(&reader.string()?)?)?)
             }
-            kinds::HASH_LISTPACK_EX_PRE_GA => Value::HashWithExpiry(into_fields_with_expiry(listpack::read(&reader.string()?)?)?),
+            kinds::HASH_LISTPACK_EX_PRE_GA => {
+                Value::HashWithExpiry(into_fields_with_expiry(listpack::read(&reader.string()?)?)?)
+            }
             kinds::STREAM_LISTPACKS => return Ok(Value::Stream(Stream::read(reader, 1)?)),
             kinds::STREAM_LISTPACKS_2 => return Ok(Value::Stream(Stream::read(reader, 2)?)),
             kinds::STREAM_LISTPACKS_3 => return Ok(Value::Stream(Stream::read(reader, 3)?)),
@@ -278,7 +288,8 @@ impl Value {
             Value::List(elements) => !elements.is_empty(),
             Value::Set(members) => are_nonempty_and_unique(members.iter()),
             Value::SortedSet(members) => {
-                members.iter().all(|(_, score)| !score.is_nan()) && are_nonempty_and_unique(members.iter().map(|(member, _)| member))
+                members.iter().all(|(_, score)| !score.is_nan())
+                    && are_nonempty_and_unique(members.iter().map(|(member, _)| member))
             }
             Value::Hash(fields) => are_nonempty_and_unique(fields.iter().map(|(field, _)| field)),
             Value::HashWithExpiry(fields) => are_nonempty_and_unique(fields.iter().map(|(field, _, _)| field)),

@@ -6,7 +6,8 @@
 //!  entry: encoding, with a length or an integer | string | length of both, 7 bits a byte, read backwards
 //! ```
 //!
-//! The last part of an entry is its back length. Servers disagree about its size for three entry lengths ([`BackLength`]).
+//! The last part of an entry is its back length. Servers disagree about its size for three entry
+//! lengths ([`BackLength`]).
 
 use corering_resp::parse_i64;
 
@@ -18,8 +19,9 @@ const UNKNOWN_COUNT: u16 = u16::MAX;
 /// Header length of a string of 4,096 bytes or more.
 const LONG_STRING_HEADER_LEN: usize = 5;
 
-/// The form of the back length for entries of 16,383, 2,097,151 and 268,435,455 bytes. No encoding suits both kinds of server,
-/// and by default neither checks a stream when it is restored: the first read of the wrong form aborts the server.
+/// The form of the back length for entries of 16,383, 2,097,151 and 268,435,455 bytes. No encoding
+/// suits both kinds of server, and by default neither checks a stream when it is restored: the
+/// first read of the wrong form aborts the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BackLength {
     /// With a leading zero byte: Redis before 8.8, Valkey before 9.1.

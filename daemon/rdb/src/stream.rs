@@ -196,7 +196,12 @@ impl Group {
         const NO_OWNER: usize = usize::MAX;
         let mut pending = reader.read_counted(|reader| {
             let id = Id::from_bytes(reader.array()?);
-            Ok(PendingEntry { id, delivered_ms: u64::from_le_bytes(reader.array()?), delivery_count: reader.len()?, consumer: NO_OWNER })
+            Ok(PendingEntry {
+                id,
+                delivered_ms: u64::from_le_bytes(reader.array()?),
+                delivery_count: reader.len()?,
+                consumer: NO_OWNER,
+            })
         })?;
         pending.sort_by_key(|entry| entry.id);
         let mut read_pending_of = |consumer: usize, reader: &mut Reader<'_>| {
@@ -218,17 +223,26 @@ impl Group {
             Ok(())
         })?;
         if version >= 5 {
-            // Released entries have no consumer, which Redis shows as an empty name. Here a consumer of that name holds them.
+            // Released entries have no consumer, which Redis shows as an empty name. Here a
+            // consumer of that name holds them.
             let unnamed = consumers.iter().position(|consumer| consumer.name.is_empty());
             let released = read_pending_of(unnamed.unwrap_or(consumers.len()), reader)?;
             if unnamed.is_none() && !released.is_empty() {
                 consumers.push(Consumer { name: Vec::new(), seen_ms: 0 });
             }
         }
-        if pending.iter().any(|entry| entry.consumer == NO_OWNER) || pending.windows(2).any(|pair| pair[0].id == pair[1].id) {
+        if pending.iter().any(|entry| entry.consumer == NO_OWNER)
+            || pending.windows(2).any(|pair| pair[0].id == pair[1].id)
+        {
             return Err(Damaged);
         }
-        Ok(Group { name, last_delivered: last, entries_read: (read != ENTRIES_READ_UNKNOWN).then_some(read), pending, consumers })
+        Ok(Group {
+            name,
+            last_delivered: last,
+            entries_read: (read != ENTRIES_READ_UNKNOWN).then_some(read),
+            pending,
+            consumers,
+        })
     }
 }
 

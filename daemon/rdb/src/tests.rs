@@ -33,12 +33,23 @@ fn stream() -> impl Strategy<Value = Stream> {
                 .iter()
                 .step_by(3)
                 .enumerate()
-                .map(|(nth, entry)| PendingEntry { id: entry.id, delivered_ms: 1 << 40, delivery_count: 2, consumer: nth % consumers })
+                .map(|(nth, entry)| PendingEntry {
+                    id: entry.id,
+                    delivered_ms: 1 << 40,
+                    delivery_count: 2,
+                    consumer: nth % consumers,
+                })
                 .collect(),
             consumers: (0..consumers).map(|nth| Consumer { name: vec![nth as u8], seen_ms: 5 }).collect(),
         };
         let groups = groups.into_iter().map(group).collect();
-        Stream { entries_added: entries.len() as u64 + 1, max_deleted_id: Id { ms: 0, sequence: 1 }, last_id: last, entries, groups }
+        Stream {
+            entries_added: entries.len() as u64 + 1,
+            max_deleted_id: Id { ms: 0, sequence: 1 },
+            last_id: last,
+            entries,
+            groups,
+        }
     })
 }
 
@@ -110,7 +121,8 @@ fn a_short_payload_cannot_claim_unbounded_memory() {
 #[test]
 fn payloads_are_converted_for_the_server_that_reads_them() {
     let entries = vec![Entry { id: Id { ms: 1, sequence: 1 }, fields: vec![b"f".to_vec(), vec![b'x'; 16_378]] }];
-    let stream = Value::Stream(Stream { entries, last_id: Id { ms: 1, sequence: 1 }, entries_added: 1, ..Stream::default() });
+    let stream =
+        Value::Stream(Stream { entries, last_id: Id { ms: 1, sequence: 1 }, entries_added: 1, ..Stream::default() });
     let hash = Value::HashWithExpiry(vec![(b"a".to_vec(), b"1".to_vec(), 1 << 42), (b"b".to_vec(), b"2".to_vec(), 0)]);
     for (info, stream_version, hash_version) in [
         ("", 14, 12),

@@ -26,7 +26,8 @@ pub fn parse_float(text: &[u8]) -> Option<f64> {
         .map(|parsed| parsed.value)
 }
 
-/// Parses a bound of a score range. Like Redis, treats the text as a C string and an empty one as 0.
+/// Parses a bound of a score range. Like Redis, treats the text as a C string and an empty one as
+/// 0.
 pub fn parse_bound(text: &[u8]) -> Option<f64> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     let Some(parsed) = strtod(text) else { return text.is_empty().then_some(0.0) };
@@ -43,7 +44,8 @@ fn strtod(text: &[u8]) -> Option<ParsedFloat<'_>> {
         [b'+', rest @ ..] => (false, rest),
         rest => (false, rest),
     };
-    let parsed = parse_inf_or_nan(unsigned).or_else(|| parse_hexadecimal(unsigned)).or_else(|| parse_decimal(unsigned))?;
+    let parsed =
+        parse_inf_or_nan(unsigned).or_else(|| parse_hexadecimal(unsigned)).or_else(|| parse_decimal(unsigned))?;
     Some(if negative { ParsedFloat { value: -parsed.value, ..parsed } } else { parsed })
 }
 

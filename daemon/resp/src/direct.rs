@@ -53,7 +53,7 @@ fn read_elements(count: usize, mut rest: &[u8]) -> Option<(Vec<Value>, &[u8])> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ReplyFormat, Protocol, Reply, ReplyReader};
+    use crate::{Protocol, Reply, ReplyFormat, ReplyReader};
 
     #[test]
     fn direct_replies_decode_like_resp_replies() {

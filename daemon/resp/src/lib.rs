@@ -7,11 +7,11 @@
 
 #![deny(unsafe_code)]
 
-pub mod lookahead;
 mod c_float;
 pub mod direct;
 mod inline;
 pub mod long_double;
+pub mod lookahead;
 pub mod number;
 pub mod reader;
 pub mod reply;
@@ -21,5 +21,5 @@ pub use self::c_float::{parse_bound, parse_float};
 pub use self::inline::split_inline;
 pub use self::number::{parse_i64, parse_u64};
 pub use self::reader::{ReplyReader, Value};
-pub use self::reply::{ReplyFormat, Protocol, Reply, double_text};
-pub use self::request::{Decoder, OwnedRequest, Limits, Decoded, ProtocolError, Oversized, Request};
+pub use self::reply::{Protocol, Reply, ReplyFormat, double_text};
+pub use self::request::{Decoded, Decoder, Limits, Oversized, OwnedRequest, ProtocolError, Request};

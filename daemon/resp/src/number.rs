@@ -14,7 +14,9 @@ pub fn parse_u64(text: &[u8]) -> Option<u64> {
 #[inline(always)]
 pub fn parse_header_fast(bytes: &[u8], type_byte: u8) -> Option<(usize, &[u8])> {
     // Nearly all headers have at most three digits, so load them as one 64-bit word.
-    let Some(word) = bytes.first_chunk().map(|word| u64::from_le_bytes(*word)) else { return parse_header_bytewise(bytes, type_byte) };
+    let Some(word) = bytes.first_chunk().map(|word| u64::from_le_bytes(*word)) else {
+        return parse_header_bytewise(bytes, type_byte);
+    };
     let digit = |index: usize| usize::from(((word >> (8 * index)) as u8).wrapping_sub(b'0'));
     let ends_at = |index: usize| (word >> (8 * index)) as u16 == u16::from_le_bytes(*b"\r\n");
     if word as u8 != type_byte || digit(1) > 9 {
@@ -30,13 +32,18 @@ pub fn parse_header_fast(bytes: &[u8], type_byte: u8) -> Option<(usize, &[u8])> 
     if ends_at(3) {
         return Some((two, &bytes[5..]));
     }
-    if ends_at(4) && digit(3) <= 9 { Some((two * 10 + digit(3), &bytes[6..])) } else { parse_header_bytewise(bytes, type_byte) }
+    if ends_at(4) && digit(3) <= 9 {
+        Some((two * 10 + digit(3), &bytes[6..]))
+    } else {
+        parse_header_bytewise(bytes, type_byte)
+    }
 }
 
 #[inline(never)]
 fn parse_header_bytewise(bytes: &[u8], type_byte: u8) -> Option<(usize, &[u8])> {
     const DIGITS_MAX: usize = 9;
-    let digit = |index: usize| bytes.get(index).map(|byte| usize::from(byte.wrapping_sub(b'0'))).filter(|digit| *digit < 10);
+    let digit =
+        |index: usize| bytes.get(index).map(|byte| usize::from(byte.wrapping_sub(b'0'))).filter(|digit| *digit < 10);
     if *bytes.first()? != type_byte {
         return None;
     }
@@ -81,7 +88,12 @@ mod tests {
             for byte in &mut bytes[..6] {
                 (*byte, choice) = (letters[choice % letters.len()], choice / letters.len());
             }
-            assert_eq!(parse_header_fast(&bytes, b'$'), parse_header_bytewise(&bytes, b'$'), "{}", bytes.escape_ascii());
+            assert_eq!(
+                parse_header_fast(&bytes, b'$'),
+                parse_header_bytewise(&bytes, b'$'),
+                "{}",
+                bytes.escape_ascii()
+            );
         }
     }
 

@@ -1,6 +1,7 @@
 //! Encodes replies in RESP2 or RESP3, whichever the client chose.
 //!
-//! Guards: every writer appends exactly one well-formed element; an error's text cannot break out of its line.
+//! Guards: every writer appends exactly one well-formed element; an error's text cannot break out
+//! of its line.
 
 /// The protocol version of one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -229,7 +230,9 @@ impl<'a> Reply<'a> {
             _ if self.form.is_direct => self.long_header(type_byte, n),
             0..10 => self.out.extend_from_slice(&[type_byte, digit(n), b'\r', b'\n']),
             10..100 => self.out.extend_from_slice(&[type_byte, digit(n / 10), digit(n), b'\r', b'\n']),
-            100..1000 => self.out.extend_from_slice(&[type_byte, digit(n / 100), digit(n / 10), digit(n), b'\r', b'\n']),
+            100..1000 => {
+                self.out.extend_from_slice(&[type_byte, digit(n / 100), digit(n / 10), digit(n), b'\r', b'\n'])
+            }
             _ => self.long_header(type_byte, n),
         }
     }

@@ -4,9 +4,9 @@
 //! and a declared length reserves nothing. A value too large to store is discarded as it arrives.
 //! A request's arguments are slices of the input buffer. Only inline arguments are copied.
 
-use super::lookahead::look_ahead;
 use super::inline;
-use super::number::{parse_i64, parse_header_fast};
+use super::lookahead::look_ahead;
+use super::number::{parse_header_fast, parse_i64};
 
 /// Maximum length of a line: an inline command, or the header of an array or a bulk string.
 const LINE_LEN_MAX: usize = 64 << 10;
@@ -141,11 +141,9 @@ impl<'a> Request<'a> {
     #[inline]
     pub fn pairs(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone + use<'a> {
         let bytes = self.bytes;
-        self.spans
-            .as_chunks()
-            .0
-            .iter()
-            .map(move |pair: &[Span; 2]| (pair[0].slice(bytes).unwrap_or_default(), pair[1].slice(bytes).unwrap_or_default()))
+        self.spans.as_chunks().0.iter().map(move |pair: &[Span; 2]| {
+            (pair[0].slice(bytes).unwrap_or_default(), pair[1].slice(bytes).unwrap_or_default())
+        })
     }
 
     /// Returns argument `i`, or an empty slice past the end. Handlers run after the arity check.
@@ -355,7 +353,9 @@ impl Decoder {
     fn growth(&self, space: usize) -> usize {
         let filled = self.buf.len();
         let (missing, elements_left) = match self.state {
-            DecoderState::BulkData { left, len } => ((self.cursor + len as usize + 2).saturating_sub(filled), left as usize - 1),
+            DecoderState::BulkData { left, len } => {
+                ((self.cursor + len as usize + 2).saturating_sub(filled), left as usize - 1)
+            }
             DecoderState::BulkHeader { left } => (0, left as usize),
             _ => return space,
         };
@@ -365,14 +365,16 @@ impl Decoder {
         // Expect the remaining elements to be as long as those so far, or slightly longer.
         let expected = (self.cursor / self.spans.len().max(1)).saturating_mul(elements_left);
         let margin = if elements_left > 0 { filled / 8 } else { 0 };
-        let mut size = (filled + missing + margin + 2 * RECEIVE_SPACE_MAX).saturating_add(expected).saturating_add(expected / 8);
+        let mut size =
+            (filled + missing + margin + 2 * RECEIVE_SPACE_MAX).saturating_add(expected).saturating_add(expected / 8);
         while size > LARGE_GROWTH * filled {
             size /= LARGE_GROWTH / 2;
         }
         size - filled
     }
 
-    /// Frees the buffer of a large request that has been handled, so that it is not held while the reply is awaited.
+    /// Frees the buffer of a large request that has been handled, so that it is not held while the
+    /// reply is awaited.
     pub fn free_large_request(&mut self) {
         if self.cursor - self.start >= LARGE_BUFFER_LEN && matches!(self.state, DecoderState::Start) {
             self.buf = self.buf.split_off(self.cursor);
@@ -450,7 +452,9 @@ impl Decoder {
                 Ok(StepResult::Incomplete) => return Ok(Decoded::Incomplete),
                 Ok(StepResult::Rejected(oversized)) => return Ok(Decoded::Rejected(oversized)),
                 Ok(StepResult::Array) => return Ok(Decoded::Request(self.array())),
-                Ok(StepResult::Inline) => return Ok(Decoded::Request(Request { bytes: &self.inline, spans: &self.spans })),
+                Ok(StepResult::Inline) => {
+                    return Ok(Decoded::Request(Request { bytes: &self.inline, spans: &self.spans }));
+                }
                 Err(error) => {
                     self.state = DecoderState::Failed(error);
                     self.buf = Vec::new();
@@ -478,7 +482,8 @@ impl Decoder {
         let len_max = (limits.bulk_len as usize).min(limits.stored_bulk_len);
         let spans = &mut self.spans;
         let mut take = || {
-            let (count, mut rest) = parse_header_fast(unparsed, b'*').filter(|(count, _)| (1..=FAST_PATH_ARGS_MAX).contains(count))?;
+            let (count, mut rest) =
+                parse_header_fast(unparsed, b'*').filter(|(count, _)| (1..=FAST_PATH_ARGS_MAX).contains(count))?;
             for _ in 0..count {
                 let (len, value) = parse_header_fast(rest, b'$').filter(|(len, _)| *len <= len_max)?;
                 spans.push(Span { start: (unparsed.len() - value.len()) as u32, len: len as u32 });

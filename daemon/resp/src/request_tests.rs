@@ -98,7 +98,10 @@ fn error_messages_match_redis() {
 #[test]
 fn an_unauthenticated_peer_has_lower_limits() {
     let args: Vec<Vec<u8>> = (0..11).map(|_| b"x".to_vec()).collect();
-    assert_eq!(decode_in_chunks(&encode(&args), &[], &UNAUTHENTICATED), [Event::Error(ProtocolError::UnauthenticatedCount)]);
+    assert_eq!(
+        decode_in_chunks(&encode(&args), &[], &UNAUTHENTICATED),
+        [Event::Error(ProtocolError::UnauthenticatedCount)]
+    );
     assert_eq!(
         decode_in_chunks(b"*1\r\n$16385\r\n", &[], &UNAUTHENTICATED),
         [Event::Error(ProtocolError::UnauthenticatedBulkLen)]

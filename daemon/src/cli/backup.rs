@@ -14,8 +14,8 @@ use rustix::fs::Access;
 use serde_json::{Value, json};
 
 use crate::directories;
-use crate::timestamp::{format_timestamp, parse_timestamp};
 use crate::server::backups;
+use crate::timestamp::{format_timestamp, parse_timestamp};
 
 /// A backup of a closed database retains this much of each log, which its server's watches and log
 /// archive may still need.
@@ -102,7 +102,9 @@ pub fn run_backup(matches: &ArgMatches) -> Result<(), Failure> {
     };
     for range in report["lost_keys"].as_array().into_iter().flatten() {
         let [first, last] = ["first", "last"].map(|end| range[end].as_str().unwrap_or_default());
-        warn(&format!("keys from \"{first}\" to \"{last}\" were lost with a damaged block; they are missing from the backup too"));
+        warn(&format!(
+            "keys from \"{first}\" to \"{last}\" were lost with a damaged block; they are missing from the backup too"
+        ));
     }
     if matches.get_flag("json") {
         return exit::print(format_args!("{report}\n"));
@@ -141,7 +143,9 @@ pub fn check_directories(settings: &Settings) -> Result<(), Failure> {
 fn check_writable(dir: &Path) -> std::io::Result<()> {
     for ancestor in std::path::absolute(dir)?.ancestors() {
         match std::fs::metadata(ancestor) {
-            Ok(metadata) if metadata.is_dir() => return Ok(rustix::fs::access(ancestor, Access::WRITE_OK | Access::EXEC_OK)?),
+            Ok(metadata) if metadata.is_dir() => {
+                return Ok(rustix::fs::access(ancestor, Access::WRITE_OK | Access::EXEC_OK)?);
+            }
             Ok(_) => return Err(ErrorKind::NotADirectory.into()),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -153,8 +157,9 @@ fn check_writable(dir: &Path) -> std::io::Result<()> {
 /// Requests the backup from the server that has the database open, and returns its report. `None`
 /// if there is no server.
 fn backup_via_server(dir: &Path, dest: &Path, options: BackupOptions) -> Result<Option<Value>, Failure> {
-    let reply = backups::request_backup(dir, dest, options)
-        .map_err(|error| Failure::new(exit::DISK, format!("cannot request a backup from the server of {}: {error}", dir.display())))?;
+    let reply = backups::request_backup(dir, dest, options).map_err(|error| {
+        Failure::new(exit::DISK, format!("cannot request a backup from the server of {}: {error}", dir.display()))
+    })?;
     let Some(mut reply) = reply else { return Ok(None) };
     if let Some(message) = reply["error"].as_str() {
         let status = reply["status"].as_i64().and_then(|status| i32::try_from(status).ok()).unwrap_or(exit::DISK);
@@ -185,7 +190,8 @@ fn backup_offline(dir: &Path, dest: &Path, backup: BackupOptions) -> Result<Back
 pub fn run_restore(matches: &ArgMatches) -> Result<(), Failure> {
     let (backup_dir, dir) = (path(matches, "image"), path(matches, "dir"));
     let log = matches.get_one::<PathBuf>("log");
-    let until = matches.get_one::<String>("until").map(|time| parse_timestamp(time)).transpose().map_err(Failure::usage)?;
+    let until =
+        matches.get_one::<String>("until").map(|time| parse_timestamp(time)).transpose().map_err(Failure::usage)?;
     directories::require("the backup directory", &backup_dir)?;
     log.map_or(Ok(()), |log| directories::require("the --log directory", log))?;
     directories::refuse_inside_backup(&dir)?;

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use corering_cluster::chaos::{FaultKind, DURATION_MAX, process};
+use corering_cluster::chaos::{DURATION_MAX, FaultKind, process};
 use corering_cluster::operator;
 use corering_cluster::operator::Refusal;
 use corering_exec::exit;
@@ -33,8 +33,18 @@ pub fn command() -> Command {
                 .value_parser(FaultKind::ALL.map(FaultKind::name))
                 .help("Faults to choose from at random"),
         )
-        .arg(flag("every", "TIME").value_parser(parse_duration).default_value("10m").help("Time from one fault to the next"))
-        .arg(flag("for", "TIME").value_parser(parse_duration).default_value("30s").help("Duration of each fault, at most 30s"))
+        .arg(
+            flag("every", "TIME")
+                .value_parser(parse_duration)
+                .default_value("10m")
+                .help("Time from one fault to the next"),
+        )
+        .arg(
+            flag("for", "TIME")
+                .value_parser(parse_duration)
+                .default_value("30s")
+                .help("Duration of each fault, at most 30s"),
+        )
         .arg(flag("count", "N").value_parser(value_parser!(u64).range(1..)).help("Stop after this many faults"))
         .arg(flag("node", "NODE").help("Target node, by number or address [default: drawn each time]"))
         .args_conflicts_with_subcommands(true)

@@ -20,17 +20,24 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 pub fn command() -> Command {
-    let node =
-        || Arg::new("node").value_name("NODE").required(true).help("Node number or address, as shown by `corering cluster`");
+    let node = || {
+        Arg::new("node")
+            .value_name("NODE")
+            .required(true)
+            .help("Node number or address, as shown by `corering cluster`")
+    };
     with_connection_flags(Command::new("cluster"))
         // The flags are accepted before and after the subcommand.
         .mut_args(|flag| flag.global(true))
         .about("Show cluster status, create a cluster, or change its members")
         .subcommand(
-            Command::new("start")
-                .about("Turn a running server into the first node of a cluster, and print an invitation for other nodes"),
+            Command::new("start").about(
+                "Turn a running server into the first node of a cluster, and print an invitation for other nodes",
+            ),
         )
-        .subcommand(Command::new("invite").about("Print the command with which another node can join; valid for one hour"))
+        .subcommand(
+            Command::new("invite").about("Print the command with which another node can join; valid for one hour"),
+        )
         .subcommand(Command::new("lead").about("Transfer leadership to a node").arg(node()))
         .subcommand(
             Command::new("drain")
@@ -39,7 +46,9 @@ pub fn command() -> Command {
         )
         .subcommand(Command::new("resume").about("Cancel the drain of a node without restarting it").arg(node()))
         .subcommand(
-            Command::new("remove").about("Remove a node permanently; refused if the cluster could not accept writes without it").arg(node()),
+            Command::new("remove")
+                .about("Remove a node permanently; refused if the cluster could not accept writes without it")
+                .arg(node()),
         )
         .subcommand(
             Command::new("alone")
@@ -59,7 +68,8 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         Some(("invite", matches)) => invite("INVITE", matches),
         Some(("lead", matches)) => run_node_command("LEAD", matches, "is taking over as leader"),
         Some((action @ ("drain" | "resume"), matches)) => {
-            let reply = request_with_retry(matches, &json!({ "do": action, "node": matches.get_one::<String>("node") }))?;
+            let reply =
+                request_with_retry(matches, &json!({ "do": action, "node": matches.get_one::<String>("node") }))?;
             exit::print(format_args!("{reply}\n"))
         }
         Some(("remove", matches)) => run_node_command("REMOVE", matches, "was removed from the cluster"),
@@ -70,7 +80,10 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             if let Ok(Some(last)) = last {
                 exit::print(format_args!("{last}\n"))?;
             }
-            exit::print(format_args!("{} is now a standalone database; start it with `corering serve`\n", dir.display()))
+            exit::print(format_args!(
+                "{} is now a standalone database; start it with `corering serve`\n",
+                dir.display()
+            ))
         }
         _ => {
             let status = call(matches, &["CLUSTER", "STATUS"])?;

@@ -18,7 +18,9 @@ pub fn flag(name: &'static str, value: &'static str, help: &'static str) -> Arg 
 /// Adds the flags for the server's address, user and TLS.
 pub fn with_connection_flags(command: Command) -> Command {
     command
-        .after_help(format!("The password is read from the URL, or else from the environment variable {PASSWORD_VARIABLE}."))
+        .after_help(format!(
+            "The password is read from the URL, or else from the environment variable {PASSWORD_VARIABLE}."
+        ))
         .arg(
             flag("url", "URL", "redis://[:PASSWORD@]HOST[:PORT], or rediss:// for TLS")
                 .conflicts_with_all(["port", "socket", "host"]),
@@ -67,7 +69,8 @@ pub fn connect_as(matches: &ArgMatches, name: Option<&str>) -> Result<Connection
 
 /// Returns `HOST:PORT` and the password.
 fn parse_url(url: &str) -> Result<(String, Option<String>), Failure> {
-    let invalid_url = || Failure::usage("--url must look like redis://[:PASSWORD@]HOST[:PORT], or begin with rediss://");
+    let invalid_url =
+        || Failure::usage("--url must look like redis://[:PASSWORD@]HOST[:PORT], or begin with rediss://");
     let rest = url.strip_prefix("redis://").or_else(|| url.strip_prefix("rediss://")).ok_or_else(invalid_url)?;
     let (password, rest) = match rest.rsplit_once('@') {
         Some((user, rest)) => (user.split_once(':').map(|(_, password)| password.to_owned()), rest),

@@ -28,6 +28,12 @@ impl LastEntry {
 impl fmt::Display for LastEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let copy::LastEntry { log_id: place, unix_ms } = self.0;
-        write!(f, "last log entry: term {}, index {}; last write at {}", place.term, place.index, format_timestamp(unix_ms))
+        write!(
+            f,
+            "last log entry: term {}, index {}; last write at {}",
+            place.term,
+            place.index,
+            format_timestamp(unix_ms)
+        )
     }
 }

@@ -16,12 +16,7 @@ pub fn with_flags(command: Command) -> Command {
         Arg::new(name).long(name).value_name(value).help(help).requires("live")
     };
     with_connection_flags(command)
-        .arg(
-            Arg::new("live")
-                .long("live")
-                .action(clap::ArgAction::SetTrue)
-                .help("Poll a running server repeatedly"),
-        )
+        .arg(Arg::new("live").long("live").action(clap::ArgAction::SetTrue).help("Poll a running server repeatedly"))
         .arg(flag("interval", "SECONDS", "Time between samples").value_parser(value_parser!(f64)).default_value("1"))
         .arg(
             flag("looks", "N", "Number of samples [default: until interrupted]")
@@ -55,8 +50,7 @@ type InfoFields = BTreeMap<String, String>;
 
 fn fetch_info(connection: &mut Connection) -> Result<InfoFields, Failure> {
     let reply = connection.call(&["INFO", "stats", "stages", "clients", "persistence", "transactions", "locks"])?;
-    let text =
-        reply.as_bytes().ok_or_else(|| Failure::new(exit::DISK, "the reply to INFO is not a string"))?;
+    let text = reply.as_bytes().ok_or_else(|| Failure::new(exit::DISK, "the reply to INFO is not a string"))?;
     Ok(parse(&String::from_utf8_lossy(text)))
 }
 
@@ -112,8 +106,10 @@ fn as_text(now: &InfoFields, previous: Option<&InfoFields>, interval: Duration) 
 fn format_transactions(now: &InfoFields, rate: &dyn Fn(&str) -> f64) -> String {
     let text = |name: &str| now.get(name).map_or("?", String::as_str);
     let aborted = ["changed", "kept", "wounded", "too_old"];
-    let reasons: Vec<String> =
-        aborted.iter().map(|reason| format!("{} {}", text(&format!("transactions_aborted_{reason}")), reason)).collect();
+    let reasons: Vec<String> = aborted
+        .iter()
+        .map(|reason| format!("{} {}", text(&format!("transactions_aborted_{reason}")), reason))
+        .collect();
     format!(
         "transactions: {:.0} commits/s, {:.0} EXEC/s; aborted {}, {} failed, {} rolled back, {} retried; {} key lock waits; \
          {} open, the oldest for {} ms; {} EXEC refused by WATCH\n",
@@ -196,7 +192,8 @@ mod tests {
             text_of_locks.contains("locks: 5 grants/s, 4 held") && text_of_locks.contains("2 writes fenced"),
             "{text_of_locks}"
         );
-        let durable = text.lines().find(|line| line.trim_start().starts_with("durable")).expect("a line for the durable stage");
+        let durable =
+            text.lines().find(|line| line.trim_start().starts_with("durable")).expect("a line for the durable stage");
         assert_eq!(
             durable.split_whitespace().collect::<Vec<_>>(),
             ["durable", "3", "31.500", "40.000", "41.000", "42.000"]

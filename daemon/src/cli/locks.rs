@@ -107,8 +107,13 @@ fn format_text(list: &Value, now_ms: u64) -> String {
         }
         for (position, waiter) in items(lock, "waiting").iter().enumerate() {
             let waited = format_duration(ms(field(waiter, "waited-ms")).unwrap_or(0));
-            let _ =
-                writeln!(text, "  {}. waiting {waited} for {}: {}", position + 1, printable(field(waiter, "mode")), format_session(waiter));
+            let _ = writeln!(
+                text,
+                "  {}. waiting {waited} for {}: {}",
+                position + 1,
+                printable(field(waiter, "mode")),
+                format_session(waiter)
+            );
         }
         if let Some(more) = unlisted_count(lock, "waiting-count", "waiting") {
             let _ = writeln!(text, "  and {more} more waiters");

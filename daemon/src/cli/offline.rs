@@ -36,8 +36,9 @@ pub fn check_command() -> Command {
 }
 
 pub fn stat_command() -> Command {
-    let command = Command::new("stat")
-        .about("Show the size and state of a closed database without reading its data, or the activity of a running server");
+    let command = Command::new("stat").about(
+        "Show the size and state of a closed database without reading its data, or the activity of a running server",
+    );
     live::with_flags(with_dir(command)).mut_arg("dir", |dir| dir.required(false).required_unless_present("live"))
 }
 

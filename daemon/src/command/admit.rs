@@ -8,7 +8,7 @@ use super::admin::pubsub::allowed_while_subscribed;
 use super::lock::guard;
 use super::permissions;
 use super::table::CommandEntry;
-use crate::command::spec::{Flags, CommandGroup};
+use crate::command::spec::{CommandGroup, Flags};
 use crate::connection::session::Session;
 
 /// Where a command comes from.
@@ -61,7 +61,8 @@ fn admit_one(session: &Session, entry: &CommandEntry, request: Request<'_>, orig
     if !session.login().is_unrestricted() {
         permissions::admit(session, entry, request, origin)?;
     }
-    let is_subscriber = origin == Origin::Request && session.protocol() == Protocol::Resp2 && session.info().is_subscriber();
+    let is_subscriber =
+        origin == Origin::Request && session.protocol() == Protocol::Resp2 && session.info().is_subscriber();
     if is_subscriber && !allowed_while_subscribed(entry.command.name) {
         return Err(CommandError::text(format!(
             "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",

@@ -7,12 +7,12 @@ use corering_types::key::{databases, dump, keys, object, sort};
 use corering_types::list::{list_pops, lists};
 use corering_types::set::sets;
 use corering_types::stream::{group_reads, groups, info as stream_info, streams};
-use corering_types::string::{bitmaps, lcs, multi_key, hyperloglog_debug, hyperloglog, strings};
-use corering_types::zset::{set_ops, geo, sorted_sets};
+use corering_types::string::{bitmaps, hyperloglog, hyperloglog_debug, lcs, multi_key, strings};
+use corering_types::zset::{geo, set_ops, sorted_sets};
 
 use super::admin::{
-    acl, client, config as config_command, connection, debug, docs, latency, memory, modules, monitor, pubsub, scripts,
-    server, multi_node, slow_log,
+    acl, client, config as config_command, connection, debug, docs, latency, memory, modules, monitor, multi_node,
+    pubsub, scripts, server, slow_log,
 };
 use super::functions;
 use super::lock::{guard, locks, sessions};

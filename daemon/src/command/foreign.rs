@@ -1,4 +1,5 @@
-//! Commands and categories of Redis 8.8 and Valkey 9.1 that ACL rules may name, so that their ACL files load here.
+//! Commands and categories of Redis 8.8 and Valkey 9.1 that ACL rules may name, so that their ACL
+//! files load here.
 //!
 //! Guards: a rule that names one of them grants nothing. If the daemon has a command of the same
 //! name, the entry here is ignored.

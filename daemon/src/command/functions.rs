@@ -10,8 +10,10 @@ use corering_acl::glob;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{Client, Error, Expiry, Keyspace, ScanRange, WriteBatch};
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_lua::functions::{LibraryMap, UpdateGuard, Function, Functions, Library, LoadPolicy, parse_library_name};
-use corering_lua::{HostResponse, HostRequest, ScriptError, ScriptInput, ScriptStatus, SourceKind, Script, Sha, shebang};
+use corering_lua::functions::{Function, Functions, Library, LibraryMap, LoadPolicy, UpdateGuard, parse_library_name};
+use corering_lua::{
+    HostRequest, HostResponse, Script, ScriptError, ScriptInput, ScriptStatus, Sha, SourceKind, shebang,
+};
 use corering_rdb as rdb;
 use corering_rdb::RestoreFunctionsError;
 use corering_resp::{Protocol, Reply, Request, Value};
@@ -19,7 +21,7 @@ use corering_types::args::integer;
 use futures_lite::future;
 
 use super::script::{EVAL, EVAL_RO, KEYS, KEYS_RO, PreparedScript, execute, row, setup};
-use crate::command::spec::{Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
 const WRITE: Flags = Flags::WRITE.or(Flags::NOSCRIPT);
@@ -141,7 +143,10 @@ async fn begin_change<'f>(session: &Session, functions: &'f Functions) -> Update
 
 /// Replaces the current libraries with those that `build` returns, first in the database and then
 /// in memory.
-async fn replace_libraries(session: &Session, build: impl FnOnce(&Functions) -> Result<LibraryMap, String>) -> CommandResult {
+async fn replace_libraries(
+    session: &Session,
+    build: impl FnOnce(&Functions) -> Result<LibraryMap, String>,
+) -> CommandResult {
     let functions = &session.scripts().functions;
     let change = begin_change(session, functions).await;
     let (before, after) = (functions.libraries(), build(functions).map_err(command_error)?);
@@ -175,7 +180,8 @@ async fn run_library(session: &Session, source: &[u8]) -> Result<Library, Comman
         protocol: Protocol::Resp2,
         kind: SourceKind::Library,
     };
-    let registration_error = |reason: &[u8]| CommandError::bytes([b"ERR Error registering functions: ", reason].concat());
+    let registration_error =
+        |reason: &[u8]| CommandError::bytes([b"ERR Error registering functions: ", reason].concat());
     let to_error = |failure| match failure {
         ScriptError::Error(text) if text.starts_with(b"ERR Error compiling") => CommandError::bytes(text),
         ScriptError::Error(text) => registration_error(&text),
@@ -193,10 +199,13 @@ async fn run_library(session: &Session, source: &[u8]) -> Result<Library, Comman
                 HostResponse::Continue
             }
             // A library cannot call commands while it is loading.
-            ScriptStatus::Yielded(HostRequest::Call { .. } | HostRequest::AclCheck { .. }) => HostResponse::Reply(Value::Error(b"ERR commands cannot be called while a library is loading".to_vec())),
+            ScriptStatus::Yielded(HostRequest::Call { .. } | HostRequest::AclCheck { .. }) => {
+                HostResponse::Reply(Value::Error(b"ERR commands cannot be called while a library is loading".to_vec()))
+            }
         };
     };
-    let library = Library::new(source, &registration).ok_or_else(|| command_error("cannot read the functions that the library registered"))?;
+    let library = Library::new(source, &registration)
+        .ok_or_else(|| command_error("cannot read the functions that the library registered"))?;
     if library.functions.is_empty() {
         return Err(command_error("No functions registered"));
     }
@@ -234,7 +243,9 @@ fn restore<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
             Some(b"replace") => LoadPolicy::Replace,
             Some(b"flush") => LoadPolicy::Flush,
             Some(_) => {
-                return Err(command_error("Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."));
+                return Err(command_error(
+                    "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
+                ));
             }
         };
         let max = session.settings().value_len_max() as usize;
@@ -302,7 +313,8 @@ fn list(session: &mut Session, request: Request<'_>) -> CommandResult {
     }
     let all = session.scripts().functions.libraries();
     let is_match = |name: &[u8]| pattern.is_none_or(|pattern| glob::matches_ignoring_case(pattern, name));
-    let libraries: Vec<&Library> = all.values().map(|library| &**library).filter(|library| is_match(&library.name)).collect();
+    let libraries: Vec<&Library> =
+        all.values().map(|library| &**library).filter(|library| is_match(&library.name)).collect();
     let mut reply = session.reply();
     reply.array(libraries.len());
     for library in libraries {
@@ -352,7 +364,11 @@ async fn run(session: &mut Session, request: Request<'_>, read_only: bool) -> Co
 }
 
 /// Looks up the function that a request names and checks the request's arguments.
-pub(super) fn prepare(session: &Session, request: Request<'_>, read_only: bool) -> Result<PreparedScript, CommandError> {
+pub(super) fn prepare(
+    session: &Session,
+    request: Request<'_>,
+    read_only: bool,
+) -> Result<PreparedScript, CommandError> {
     let (library, function) =
         session.scripts().functions.find(request.arg(1)).ok_or_else(|| command_error("Function not found"))?;
     let key_count = parse_key_count(request)?;
@@ -372,7 +388,9 @@ fn parse_key_count(request: Request<'_>) -> Result<usize, CommandError> {
     let count = integer(request.arg(2)).map_err(|_| command_error("Bad number of keys provided"))?;
     match usize::try_from(count) {
         Err(_) => Err(command_error("Number of keys can't be negative")),
-        Ok(count) if count > request.len() - 3 => Err(command_error("Number of keys can't be greater than number of args")),
+        Ok(count) if count > request.len() - 3 => {
+            Err(command_error("Number of keys can't be greater than number of args"))
+        }
         Ok(count) => Ok(count),
     }
 }

@@ -1,4 +1,5 @@
-//! In debug builds, compares the keys that a handler is about to use with those that the permission check saw.
+//! In debug builds, compares the keys that a handler is about to use with those that the permission
+//! check saw.
 //!
 //! Guards: a command whose table row omits a key fails in every test that runs it, for every user.
 //! Does not: cover handlers that return no [`Work`]. `tests/all/permissions/generated.rs` tests
@@ -8,7 +9,7 @@ use std::collections::HashSet;
 
 use corering_acl::KeyTarget;
 use corering_exec::errors::CommandError;
-use corering_exec::work::{WorkKeys, WorkResult, Work};
+use corering_exec::work::{Work, WorkKeys, WorkResult};
 use corering_resp::Request;
 
 use super::lock::guard;
@@ -29,7 +30,9 @@ pub fn audit(entry: &CommandEntry, request: Request<'_>, result: &mut WorkResult
 }
 
 fn is_covered(entry: &CommandEntry, request: Request<'_>, work: &Work<'_>) -> bool {
-    let inner = guard::inner_command(entry, request).into_iter().flat_map(|(inner, rest)| permissions::required_keys(inner, rest));
+    let inner = guard::inner_command(entry, request)
+        .into_iter()
+        .flat_map(|(inner, rest)| permissions::required_keys(inner, rest));
     let (mut keys, mut all_keys) = (HashSet::new(), false);
     for required in permissions::required_keys(entry, request).chain(inner) {
         match required.target {

@@ -23,7 +23,7 @@ use corering_types::args::integer;
 use corering_types::key::rdb_value;
 use futures_channel::oneshot;
 
-use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::migrations::Reservation;
 use crate::connection::session::Session;
 
@@ -146,7 +146,9 @@ fn snapshot_key(tx: &Tx<'_>, keyspace: Keyspace, key: &[u8]) -> Result<Option<Ke
 async fn snapshot_keys(session: &Session, keys: &[Vec<u8>]) -> Result<Vec<KeySnapshot>, CommandError> {
     let (keyspace, owned_keys) = (session.keyspace(), keys.to_vec());
     let key_slices: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-    let read = move |tx: &mut Tx<'_>| Ok(owned_keys.iter().map(|key| snapshot_key(tx, keyspace, key)).collect::<Result<Vec<_>, _>>());
+    let read = move |tx: &mut Tx<'_>| {
+        Ok(owned_keys.iter().map(|key| snapshot_key(tx, keyspace, key)).collect::<Result<Vec<_>, _>>())
+    };
     let options = session.ctx().write_options(Expiry::NEVER);
     let found = session.client().run_over(Held::Of(&key_slices), Vec::new(), options, read).await??;
     Ok(found.into_iter().flatten().collect())
@@ -215,7 +217,9 @@ fn migrate<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
             };
             std::thread::Builder::new().name("migrate".to_owned()).spawn(task).map_err(io_error("starting"))?;
             let Some(received) = session.wait_blocked(&mut receiver).await else { return Ok(()) };
-            let results = received.unwrap_or_else(|_| Err(CommandError::fixed("IOERR the transfer to the target instance was aborted")))?;
+            let results = received.unwrap_or_else(|_| {
+                Err(CommandError::fixed("IOERR the transfer to the target instance was aborted"))
+            })?;
             let mut confirmed = Vec::new();
             for (sent, result) in sent.into_iter().zip(results) {
                 match result {
@@ -261,7 +265,8 @@ struct TargetConnection(Connection);
 impl TargetConnection {
     fn open(target: &Target) -> Result<TargetConnection, CommandError> {
         let deadline = Instant::now() + target.timeout;
-        let socket = Socket::connect_within(&target.host, target.port, target.timeout).map_err(io_error("connecting"))?;
+        let socket =
+            Socket::connect_within(&target.host, target.port, target.timeout).map_err(io_error("connecting"))?;
         let mut connection = Connection::new(socket);
         connection.set_deadline(deadline);
         Ok(TargetConnection(connection))
@@ -289,7 +294,12 @@ impl TargetConnection {
 
 /// Deletes the `deleted` keys on the target and restores `keys` there. An unacknowledged key counts
 /// as not transferred.
-fn transfer(target: &Target, deleted: &[Vec<u8>], keys: &[KeySnapshot], replace: bool) -> Result<RestoreResults, CommandError> {
+fn transfer(
+    target: &Target,
+    deleted: &[Vec<u8>],
+    keys: &[KeySnapshot],
+    replace: bool,
+) -> Result<RestoreResults, CommandError> {
     let mut connection = TargetConnection::open(target)?;
     if !target.credentials.is_empty() {
         let mut args: Vec<&[u8]> = vec![b"AUTH"];

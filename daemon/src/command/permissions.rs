@@ -8,7 +8,10 @@
 
 use std::sync::{Arc, LazyLock};
 
-use corering_acl::{AclRequest, Catalog, Channel, DenialContext, KeyPermission, DenialReason, AclDenial, PermissionError, CatalogEntry, User, WaitKind, KeyRequirement};
+use corering_acl::{
+    AclDenial, AclRequest, Catalog, CatalogEntry, Channel, DenialContext, DenialReason, KeyPermission, KeyRequirement,
+    PermissionError, User, WaitKind,
+};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{OwnedRequest, Request};
 use corering_types::string::options::StringOptions;
@@ -28,7 +31,10 @@ struct Invocation<'a> {
 }
 
 /// All keys, lock names and key prefixes that a request needs permission for.
-pub(super) fn required_keys<'a>(entry: &CommandEntry, request: Request<'a>) -> impl Iterator<Item = KeyRequirement<'a>> {
+pub(super) fn required_keys<'a>(
+    entry: &CommandEntry,
+    request: Request<'a>,
+) -> impl Iterator<Item = KeyRequirement<'a>> {
     let specs = entry.command.keys.iter().filter(|keys| !keys.access.has(Access::NOT_KEY));
     let keys = specs.flat_map(move |keys| {
         let need = need(key_access(entry, keys, request));
@@ -62,7 +68,10 @@ impl AclRequest for Invocation<'_> {
 }
 
 fn need(access: Access) -> KeyPermission {
-    KeyPermission { reads: access.has(Access::ACCESS), writes: access.has(Access::UPDATE.or(Access::INSERT).or(Access::DELETE)) }
+    KeyPermission {
+        reads: access.has(Access::ACCESS),
+        writes: access.has(Access::UPDATE.or(Access::INSERT).or(Access::DELETE)),
+    }
 }
 
 /// Returns a command's access to the keys of one key spec. For some commands it depends on their
@@ -82,7 +91,8 @@ pub(super) fn key_access(entry: &CommandEntry, keys: &KeySpec, request: Request<
         // Every option of DELEX is a comparison.
         "delex" if request.len() > 2 => Access::RW.or(Access::ACCESS).or(Access::DELETE),
         "delex" => Access::RM.or(Access::DELETE),
-        // All values of BITFIELD are numbers, types or modes, so these words can only be operations.
+        // All values of BITFIELD are numbers, types or modes, so these words can only be
+        // operations.
         "bitfield" if !request.skip(2).iter().any(is_write) => Access::RO.or(Access::ACCESS),
         // A command without a rule here needs full access.
         _ => Access::RW.or(Access::ACCESS).or(Access::UPDATE),
@@ -135,12 +145,22 @@ impl<'a> Denied<'a> {
     }
 }
 
-fn authorize_one<'a>(user: &User, catalog: &Catalog, entry: &'a CommandEntry, request: Request<'a>) -> Result<(), Denied<'a>> {
+fn authorize_one<'a>(
+    user: &User,
+    catalog: &Catalog,
+    entry: &'a CommandEntry,
+    request: Request<'a>,
+) -> Result<(), Denied<'a>> {
     user.check_permission(catalog, &Invocation { entry, request }).map_err(|refused| Denied { entry, request, refused })
 }
 
 /// Checks whether a user may run a command, including a command wrapped in GUARD.
-pub fn authorize<'a>(user: &User, catalog: &Catalog, entry: &'a CommandEntry, request: Request<'a>) -> Result<(), Denied<'a>> {
+pub fn authorize<'a>(
+    user: &User,
+    catalog: &Catalog,
+    entry: &'a CommandEntry,
+    request: Request<'a>,
+) -> Result<(), Denied<'a>> {
     authorize_one(user, catalog, entry, request)?;
     guard::inner_command(entry, request).map_or(Ok(()), |(inner, rest)| authorize_one(user, catalog, inner, rest))
 }
@@ -159,16 +179,21 @@ pub fn admit_again(session: &Session, entry: &CommandEntry, request: Request<'_>
     authorize(login.user(), login.catalog(), entry, request).map_err(|denied| deny(session, &denied, Origin::Request))
 }
 
-/// Registers a request that may block, so that a change of its user is checked against it. Returns false for other requests.
+/// Registers a request that may block, so that a change of its user is checked against it. Returns
+/// false for other requests.
 pub fn begin_wait(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
     let kind = match entry.command.name {
         "lock.acquire" | "tx.getforupdate" | "migrate" => WaitKind::Other,
-        _ if entry.command.flags.has(Flags::BLOCKING) && entry.command.handler.key_handler().is_some() => WaitKind::Element,
+        _ if entry.command.flags.has(Flags::BLOCKING) && entry.command.handler.key_handler().is_some() => {
+            WaitKind::Element
+        }
         _ => return false,
     };
     let Some(entry) = table::find_for_request(request) else { return false };
     let owned = OwnedRequest::new(request);
-    let check = move |user: &User, catalog: &Catalog| user.check_permission(catalog, &Invocation { entry, request: owned.request() });
+    let check = move |user: &User, catalog: &Catalog| {
+        user.check_permission(catalog, &Invocation { entry, request: owned.request() })
+    };
     session.info().rights.begin_wait(session.accounts(), kind, Box::new(check));
     true
 }

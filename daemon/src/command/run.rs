@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use corering_exec::cell::Response;
-use corering_exec::executor::Progress;
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::work::{PreparedCommand, WorkResult, Work};
+use corering_exec::executor::Progress;
+use corering_exec::work::{PreparedCommand, Work, WorkResult};
 use corering_resp::Request;
 
 use super::key_audit::audit;
@@ -14,7 +14,7 @@ use super::secrets::{REDACTED, secret_positions};
 use super::table::{self, CommandEntry};
 use crate::command::spec::{Flags, Handler};
 use crate::connection::session::Session;
-use crate::connection::stats::command_times::{BusyTime, STALL_NS, SLOW_ARG_BYTES_MAX, SLOW_ARGS_MAX, SlowLogEntry};
+use crate::connection::stats::command_times::{BusyTime, SLOW_ARG_BYTES_MAX, SLOW_ARGS_MAX, STALL_NS, SlowLogEntry};
 
 /// The result of starting a request.
 pub enum Started<'a> {
@@ -62,12 +62,20 @@ pub fn start<'a>(session: &mut Session, entry: &CommandEntry, request: Request<'
     }
 }
 
-fn into_pending<'a>(work_result: WorkResult<'a>, remaining: impl FnOnce(Box<Work<'a>>) -> Remaining<'a>) -> Started<'a> {
+fn into_pending<'a>(
+    work_result: WorkResult<'a>,
+    remaining: impl FnOnce(Box<Work<'a>>) -> Remaining<'a>,
+) -> Started<'a> {
     work_result.map_or_else(|error| Started::Finished(Err(error)), |work| Started::Pending(remaining(Box::new(work))))
 }
 
 /// Runs the remaining work of a request.
-pub async fn finish(session: &mut Session, entry: &CommandEntry, request: Request<'_>, remaining: Remaining<'_>) -> CommandResult {
+pub async fn finish(
+    session: &mut Session,
+    entry: &CommandEntry,
+    request: Request<'_>,
+    remaining: Remaining<'_>,
+) -> CommandResult {
     let may_block = permissions::begin_wait(session, entry, request);
     let outcome = run_rest(session, entry, request, remaining).await;
     if may_block {
@@ -76,7 +84,12 @@ pub async fn finish(session: &mut Session, entry: &CommandEntry, request: Reques
     outcome
 }
 
-async fn run_rest(session: &mut Session, entry: &CommandEntry, request: Request<'_>, remaining: Remaining<'_>) -> CommandResult {
+async fn run_rest(
+    session: &mut Session,
+    entry: &CommandEntry,
+    request: Request<'_>,
+    remaining: Remaining<'_>,
+) -> CommandResult {
     let (rest, busy) = match remaining {
         Remaining::All => {
             session.order_after_batches(None).await;
@@ -162,7 +175,11 @@ pub async fn run_on_connection(session: &mut Session, entry: &CommandEntry, requ
 
 /// Prepares a command as part of an atomic operation. A command that does not operate on keys runs
 /// immediately, and the result holds its reply.
-pub async fn prepare_command(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> Result<PreparedCommand, CommandError> {
+pub async fn prepare_command(
+    session: &mut Session,
+    entry: &CommandEntry,
+    request: Request<'_>,
+) -> Result<PreparedCommand, CommandError> {
     if let Some(handler) = entry.command.handler.key_handler() {
         let started_ns = start_timer(session);
         let mut work_result = handler(session.ctx(), request);
@@ -226,7 +243,9 @@ fn record_slow(session: &Session, entry: &CommandEntry, request: Request<'_>, bu
         session.stats().latency.add(event, session.wall_us() / 1_000_000, busy.total_ns / 1_000_000);
     }
     let limit = session.settings().slowlog_log_slower_than_us;
-    if limit >= 0 && busy.total_ns >= (limit as u64).saturating_mul(1000) && !entry.command.flags.has(Flags::SKIP_SLOWLOG)
+    if limit >= 0
+        && busy.total_ns >= (limit as u64).saturating_mul(1000)
+        && !entry.command.flags.has(Flags::SKIP_SLOWLOG)
     {
         session.stats().slow_commands.fetch_add(1, Ordering::Relaxed);
         let slow = SlowLogEntry {

@@ -8,20 +8,22 @@
 use std::sync::Arc;
 
 use corering_engine::runtime::LocalFuture;
-use corering_exec::attempt::{ScriptAttempt, AttemptResult};
+use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::services::Audience;
 use corering_lua as script;
-use corering_lua::{HostResponse, HostRequest, ScriptError, ScriptInput, ScriptStatus, SourceKind, Script, VmConfig, Sha, shebang};
+use corering_lua::{
+    HostRequest, HostResponse, Script, ScriptError, ScriptInput, ScriptStatus, Sha, SourceKind, VmConfig, shebang,
+};
 use corering_resp::{OwnedRequest, Request, Value};
 use corering_types::args::integer;
 
 use super::admit::{Origin, admit};
 use super::permissions;
-use super::table::CommandEntry;
 use super::script_scheduler::ScriptScheduler;
+use super::table::CommandEntry;
 use super::{functions, run, table};
-use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::registry::ClientFlags;
 use crate::connection::session::Session;
 
@@ -95,7 +97,9 @@ fn refuse_if_debugging(session: &Session) -> CommandResult {
         return Ok(());
     }
     session.info().set(ClientFlags::WANTS_DEBUGGER, false);
-    Err(CommandError::fixed("ERR the script was not run: this connection requested script debugging, which is not supported"))
+    Err(CommandError::fixed(
+        "ERR the script was not run: this connection requested script debugging, which is not supported",
+    ))
 }
 
 async fn run_source(session: &mut Session, request: Request<'_>, read_only: bool) -> CommandResult {
@@ -137,7 +141,13 @@ impl PreparedScript {
     fn new(request: Request<'_>, sha: Sha, source: &[u8], read_only: bool) -> Result<PreparedScript, CommandError> {
         let key_count = parse_key_count(request)?;
         let (source, declares_no_writes) = parse_shebang(source)?;
-        Ok(PreparedScript { kind: SourceKind::Script, sha, source: source.into(), key_count, read_only: read_only || declares_no_writes })
+        Ok(PreparedScript {
+            kind: SourceKind::Script,
+            sha,
+            source: source.into(),
+            key_count,
+            read_only: read_only || declares_no_writes,
+        })
     }
 
     /// Runs the script within an uncommitted attempt and returns its reply. As in Redis, writes
@@ -172,10 +182,12 @@ impl PreparedScript {
             };
             response = match script_request {
                 HostRequest::Yield => HostResponse::Continue,
-                HostRequest::AclCheck { args: words } => HostResponse::Reply(match is_permitted(session, OwnedRequest::from_args(&words).request()) {
-                    Ok(is_allowed) => Value::Integer(i64::from(is_allowed)),
-                    Err(error) => Value::Error(error.as_bytes().to_vec()),
-                }),
+                HostRequest::AclCheck { args: words } => {
+                    HostResponse::Reply(match is_permitted(session, OwnedRequest::from_args(&words).request()) {
+                        Ok(is_allowed) => Value::Integer(i64::from(is_allowed)),
+                        Err(error) => Value::Error(error.as_bytes().to_vec()),
+                    })
+                }
                 HostRequest::Call { args: words, protocol } => {
                     session.swap_protocol(protocol);
                     match call_command(session, attempt, scheduler, &words, self.read_only).await {
@@ -220,7 +232,9 @@ pub(super) fn setup(session: &Session) -> VmConfig<'_> {
 pub(super) fn compile(session: &Session, sha: &Sha, source: &[u8]) -> Result<(), CommandError> {
     script::check_syntax(sha, source, &setup(session)).map_err(|failure| match failure {
         ScriptError::Error(text) => CommandError::bytes(text),
-        ScriptError::Aborted | ScriptError::OutOfMemory => CommandError::fixed("ERR not enough memory to compile the script"),
+        ScriptError::Aborted | ScriptError::OutOfMemory => {
+            CommandError::fixed("ERR not enough memory to compile the script")
+        }
     })
 }
 
@@ -229,7 +243,8 @@ pub fn declares_read_only(session: &Session, entry: &CommandEntry, request: Requ
     let prepared = match entry.command.name {
         "fcall" | "fcall_ro" => functions::prepare(session, request, false),
         name if name.starts_with("evalsha") => PreparedScript::from_cache(session, request, false),
-        _ => parse_key_count(request).and_then(|_| PreparedScript::new(request, Sha::of(request.arg(1)), request.arg(1), false)),
+        _ => parse_key_count(request)
+            .and_then(|_| PreparedScript::new(request, Sha::of(request.arg(1)), request.arg(1), false)),
     };
     prepared.is_ok_and(|prepared| prepared.read_only)
 }

@@ -8,7 +8,7 @@ use corering_lua::{FunctionCall, RunGuard};
 use corering_resp::OwnedRequest;
 
 use super::table::CommandEntry;
-use crate::command::spec::{Flags, CommandGroup};
+use crate::command::spec::{CommandGroup, Flags};
 use crate::connection::session::Session;
 
 /// Time that a script may run before it yields its thread, in milliseconds.
@@ -67,7 +67,9 @@ impl ScriptScheduler {
         self.conflicts += 1;
         let elapsed_ms = session.monotonic_ms() - self.started_ms;
         if self.conflicts > CONFLICTS_MAX || elapsed_ms > CONFLICT_MS_MAX {
-            self.run.get_or_insert_with(|| register_run(session, self.function.as_ref(), self.started_ms)).make_exclusive();
+            self.run
+                .get_or_insert_with(|| register_run(session, self.function.as_ref(), self.started_ms))
+                .make_exclusive();
         }
         self.wrote = false;
         self.run.iter().for_each(RunGuard::restart);

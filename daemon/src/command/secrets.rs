@@ -17,8 +17,10 @@ const SETTINGS: [&str; 6] =
 pub fn secret_positions(entry: &CommandEntry, request: Request<'_>) -> Vec<usize> {
     // Each mark is a keyword and the offset of a secret after it.
     let after = |marks: &[(&str, usize)]| {
-        let is_at = |position: usize, word: &str| position > 0 && request.arg(position).eq_ignore_ascii_case(word.as_bytes());
-        let is_secret = |position: &usize| marks.iter().any(|(word, distance)| is_at(position.saturating_sub(*distance), word));
+        let is_at =
+            |position: usize, word: &str| position > 0 && request.arg(position).eq_ignore_ascii_case(word.as_bytes());
+        let is_secret =
+            |position: &usize| marks.iter().any(|(word, distance)| is_at(position.saturating_sub(*distance), word));
         (1..request.len()).filter(is_secret).collect()
     };
     match entry.full_name.as_str() {

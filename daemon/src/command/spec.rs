@@ -1,6 +1,6 @@
 //! Command specifications whose handlers take this server's connections.
 
-pub use corering_types::spec::{ALL_NODES, Access, Categories, Flags, CommandGroup, KeySpec};
+pub use corering_types::spec::{ALL_NODES, Access, Categories, CommandGroup, Flags, KeySpec};
 
 use crate::connection::Session;
 

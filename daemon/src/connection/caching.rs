@@ -7,7 +7,7 @@ use std::sync::Arc;
 use corering_exec::errors::CommandResult;
 
 use super::session::Session;
-use super::tracking::{TrackingOptions, Tracker};
+use super::tracking::{Tracker, TrackingOptions};
 
 /// The scope of the last CLIENT CACHING command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -54,10 +54,11 @@ impl Mailbox {
                 Message::Encoded(_) => None,
             });
             let mut new = BTreeSet::new();
-            let merged = match last.into_iter().find(|(other_form, other, _)| *other_form == form && &***other == prefix) {
-                Some((_, _, keys)) => keys,
-                None => &mut new,
-            };
+            let merged =
+                match last.into_iter().find(|(other_form, other, _)| *other_form == form && &***other == prefix) {
+                    Some((_, _, keys)) => keys,
+                    None => &mut new,
+                };
             *bytes += keys.iter().filter(|key| merged.insert(Box::from(**key))).map(|key| key.len()).sum::<usize>();
             if !new.is_empty() {
                 queue.push_back(Message::Keys(form, prefix.into(), new));

@@ -3,17 +3,16 @@
 
 pub mod caching;
 pub mod handle;
-mod lock_binding;
 mod key_queries;
-pub mod subscriptions;
+mod lock_binding;
 pub mod lock_sessions;
 pub mod mailbox;
 pub mod migrations;
 pub mod monitors;
+pub mod multi;
 pub mod names;
 pub mod pauses;
 pub mod pubsub;
-pub mod multi;
 pub mod registry;
 mod replies;
 mod run;
@@ -21,11 +20,12 @@ pub mod saves;
 pub mod session;
 pub mod shared;
 pub mod stats;
+pub mod subscriptions;
 pub mod thread;
 pub mod tracking;
 pub mod transactions;
+pub mod transport;
 mod users;
 pub mod watches;
-pub mod transport;
 
 pub use self::session::{MigratedSession, ReplyMode, Session};

@@ -409,7 +409,10 @@ impl Registry {
     /// All connections that were not killed, in no particular order.
     pub fn all(&self) -> Vec<Arc<ClientInfo>> {
         let alive = |client: &&Arc<ClientInfo>| !client.is_killed();
-        self.stripes.iter().flat_map(|stripe| stripe.lock().values().filter(alive).cloned().collect::<Vec<_>>()).collect()
+        self.stripes
+            .iter()
+            .flat_map(|stripe| stripe.lock().values().filter(alive).cloned().collect::<Vec<_>>())
+            .collect()
     }
 
     pub fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {

@@ -6,16 +6,16 @@
 use std::time::Duration;
 
 use corering_engine::Tx;
+use corering_exec::blocked_clients::{BlockRequest, WaitGuard, WaitOutcome};
 use corering_exec::cell::Response;
-use corering_exec::executor::{CommandExecutor, ENTRIES_PER_YIELD};
-use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::key_view::{KeyView, STREAM};
-use corering_exec::blocked_clients::{WaitGuard, WaitOutcome, BlockRequest};
-use corering_exec::operation::lift_engine_error;
 use corering_exec::entry_range::EntryRange;
-use corering_exec::wait::{WaitDeadline, BlockingPop};
-use corering_exec::scan::{KeyVisitor, KeyScan};
-use corering_exec::work::{RangeRead, WorkKind, Work};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::executor::{CommandExecutor, ENTRIES_PER_YIELD};
+use corering_exec::key_view::{KeyView, STREAM};
+use corering_exec::operation::lift_engine_error;
+use corering_exec::scan::{KeyScan, KeyVisitor};
+use corering_exec::wait::{BlockingPop, WaitDeadline};
+use corering_exec::work::{RangeRead, Work, WorkKind};
 use corering_exec::{flush, scan};
 use corering_resp::Request;
 use futures_lite::future;
@@ -103,7 +103,10 @@ impl Session {
             let (chunk, rest) = unread.split(ENTRIES_READ_PER_YIELD);
             self.client().look_at(&snapshot, key, |view| {
                 KeyView::new(view, keyspace, key)?.with_collection(value_type, |collection| {
-                    Ok(collection.tree(chunk.tree)?.walk(chunk.ranks.clone(), chunk.direction, |_, _| true).map(drop)?)
+                    Ok(collection
+                        .tree(chunk.tree)?
+                        .walk(chunk.ranks.clone(), chunk.direction, |_, _| true)
+                        .map(drop)?)
                 })
             })??;
             self.flush_and_yield().await?;
@@ -115,7 +118,8 @@ impl Session {
             let client = self.client().clone();
             let mut reply = self.reply();
             let written = client.look_at(&snapshot, key, |view| {
-                KeyView::new(view, keyspace, key)?.with_collection(value_type, |collection| shape.write(collection, &chunk, &mut reply))
+                KeyView::new(view, keyspace, key)?
+                    .with_collection(value_type, |collection| shape.write(collection, &chunk, &mut reply))
             });
             // The header is already sent, so the client would mistake an error for an element.
             if let Err(error) = written.map_err(CommandError::from).and_then(|written| written) {
@@ -205,7 +209,9 @@ impl Session {
         let waiter = guard.as_ref().map(|guard| guard.handle.clone());
         let first_attempt = move |tx: &mut Tx<'_>| {
             let found = pop.pop(tx, None);
-            let found = found.or_else(|error| lift_engine_error(Err(error)).map(|(response, notifications)| (Some(response), notifications)))?;
+            let found = found.or_else(|error| {
+                lift_engine_error(Err(error)).map(|(response, notifications)| (Some(response), notifications))
+            })?;
             if let (None, Some(waiter)) = (&found.0, &waiter) {
                 waiter.enqueue(tx);
             }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use corering_acl::Accounts;
 use corering_cluster::access::{Access, ClientService};
-use corering_cluster::control::{ControlSender, ControlEvent};
+use corering_cluster::control::{ControlEvent, ControlSender};
 use corering_cluster::status::Cluster;
 use corering_engine::{Engine, Error, ShardId};
 use corering_exec::config::Settings;

@@ -81,7 +81,11 @@ impl Session {
 
     fn count_subscriptions(&self) {
         let count = |kind| self.subscriptions.names(kind).len();
-        self.info().set_subscriptions([count(SubscriptionKind::Channel), count(SubscriptionKind::Pattern), count(SubscriptionKind::Shard)]);
+        self.info().set_subscriptions([
+            count(SubscriptionKind::Channel),
+            count(SubscriptionKind::Pattern),
+            count(SubscriptionKind::Shard),
+        ]);
     }
 
     /// Starts sending key changes to the client. Returns the watch's id and the commit after which

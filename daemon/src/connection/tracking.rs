@@ -119,7 +119,12 @@ impl Tracking {
     }
 
     /// Enables tracking for a client. It takes effect once the returned future completes.
-    pub fn enable(self: &Arc<Self>, info: &Arc<ClientInfo>, mode: TrackingOptions, client: &Client) -> (Arc<Tracker>, Pending<()>) {
+    pub fn enable(
+        self: &Arc<Self>,
+        info: &Arc<ClientInfo>,
+        mode: TrackingOptions,
+        client: &Client,
+    ) -> (Arc<Tracker>, Pending<()>) {
         let tracker = Arc::new(Tracker { client: Arc::clone(info), mode, is_broken: AtomicBool::new(false) });
         let mut is_following = self.is_following.lock();
         self.remove(info.id);
@@ -207,7 +212,9 @@ impl Tracking {
         while max > 0 && self.keys.load(Ordering::Relaxed) as u64 > max {
             let start = fastrand::usize(..STRIPES);
             let any_key = |stripe: &Mutex<Stripe>| stripe.lock().readers.keys().next().cloned();
-            let Some(key) = (start..start + STRIPES).find_map(|at| any_key(&self.stripes[at % STRIPES])) else { return };
+            let Some(key) = (start..start + STRIPES).find_map(|at| any_key(&self.stripes[at % STRIPES])) else {
+                return;
+            };
             self.invalidate_readers(&key, 0);
         }
     }
@@ -252,9 +259,11 @@ impl Tracking {
         let keys = if user.is_unrestricted() || keys.is_empty() {
             keys
         } else {
-            // Without BCAST the client has named the key itself, perhaps to EXISTS, for which any permission is enough.
+            // Without BCAST the client has named the key itself, perhaps to EXISTS, for which any
+            // permission is enough.
             let need = if tracker.mode.broadcasts { KeyPermission::READ } else { KeyPermission::default() };
-            permitted = keys.iter().copied().filter(|key| user.may_access_keys(&KeyRequirement::key(0, key, need))).collect();
+            permitted =
+                keys.iter().copied().filter(|key| user.may_access_keys(&KeyRequirement::key(0, key, need))).collect();
             if permitted.is_empty() {
                 return;
             }
@@ -278,7 +287,8 @@ impl Tracking {
             None => target.mailbox.put(form.write(keys).into()),
         };
         let settings = self.services.settings();
-        let limit = if target.is_subscriber() { settings.pubsub_output_limit } else { settings.client_output_buffer_limit };
+        let limit =
+            if target.is_subscriber() { settings.pubsub_output_limit } else { settings.client_output_buffer_limit };
         if limit.hard_bytes > 0 && queued_bytes as u64 > limit.hard_bytes {
             tracing::warn!(client.address = %target.addr, client_id = target.id, "disconnecting a client: it does not read its messages");
             self.registry.kill(target);

@@ -24,8 +24,9 @@ const OPEN_MAX: usize = 100;
 /// Number of ended transactions whose outcome and age a connection remembers.
 const ENDED_MAX: usize = 32;
 
-const UNKNOWN: CommandError =
-    CommandError::fixed("NOTX this connection has no such transaction: start one with TX.BEGIN, or check its outcome with TX.FATE");
+const UNKNOWN: CommandError = CommandError::fixed(
+    "NOTX this connection has no such transaction: start one with TX.BEGIN, or check its outcome with TX.FATE",
+);
 const ABORTED_BY_QUERY: CommandError =
     CommandError::fixed("NOTX the transaction has ended: another connection ran TX.FATE on it; begin another");
 

@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::io;
 use std::sync::Arc;
 
-use corering_engine::runtime::net::{Net, DetachedStream, Stream};
+use corering_engine::runtime::net::{DetachedStream, Net, Stream};
 use corering_tls::Tls;
 use corering_tls::der::{Certificate, common_name};
 use rustls::ServerConnection;
@@ -65,7 +65,14 @@ impl TlsSession {
         let mut connection = ServerConnection::new(tls.config())?;
         // The connection's loop limits the buffered replies.
         connection.set_buffer_limit(None);
-        Ok(TlsSession { connection, plaintext: Vec::new(), recv_bytes: RECV_BYTES, ended: false, failed: None, name_taken: false })
+        Ok(TlsSession {
+            connection,
+            plaintext: Vec::new(),
+            recv_bytes: RECV_BYTES,
+            ended: false,
+            failed: None,
+            name_taken: false,
+        })
     }
 
     /// Processes received bytes. Returns the bytes to send for the handshake to continue.
@@ -173,7 +180,10 @@ impl Transport {
                 let text = b"-ERR this server wants TLS: use rediss:// or --tls\r\n";
                 // The client is rejected whether or not it reads this.
                 let _ = self.stream.send_all(text.to_vec()).await;
-                let error = io::Error::new(io::ErrorKind::InvalidData, "the client does not use TLS, which this server requires");
+                let error = io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the client does not use TLS, which this server requires",
+                );
                 return (Err(error), buf);
             }
             *mode.borrow_mut() = TransportMode::Plain;

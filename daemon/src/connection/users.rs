@@ -5,10 +5,12 @@
 
 use std::sync::Arc;
 
-use corering_acl::{Accounts, Channel, LoginRefresh, StandingRequest, Login, KeyPermission, User, Users, WaitKind, KeyRequirement};
+use corering_acl::{
+    Accounts, Channel, KeyPermission, KeyRequirement, Login, LoginRefresh, StandingRequest, User, Users, WaitKind,
+};
+use corering_exec::blocked_clients::WaitOutcome;
 use corering_exec::cell::Response;
 use corering_exec::errors::CommandError;
-use corering_exec::blocked_clients::WaitOutcome;
 
 use super::pubsub::SubscriptionKind;
 use super::session::Session;
@@ -134,9 +136,10 @@ impl Session {
     fn may_keep_subscriptions(&self) -> bool {
         let (user, catalog) = (self.login.user(), self.login.catalog());
         let may = |command: &str, first_word, key, channel| {
-            catalog
-                .find(command)
-                .is_some_and(|command| user.check_permission(catalog, &StandingRequest { command, first_arg: first_word, key, channel }).is_ok())
+            catalog.find(command).is_some_and(|command| {
+                user.check_permission(catalog, &StandingRequest { command, first_arg: first_word, key, channel })
+                    .is_ok()
+            })
         };
         let may_subscribe = |(kind, command): (SubscriptionKind, &str)| {
             self.subscriptions.names(kind).iter().all(|name| {
@@ -145,12 +148,20 @@ impl Session {
             })
         };
         let may_watch = |(key, is_prefix)| {
-            let wanted = if is_prefix { KeyRequirement::prefix(1, key, KeyPermission::READ) } else { KeyRequirement::key(1, key, KeyPermission::READ) };
+            let wanted = if is_prefix {
+                KeyRequirement::prefix(1, key, KeyPermission::READ)
+            } else {
+                KeyRequirement::key(1, key, KeyPermission::READ)
+            };
             may("key.watch", Some(key), Some(wanted), None)
         };
-        [(SubscriptionKind::Channel, "subscribe"), (SubscriptionKind::Pattern, "psubscribe"), (SubscriptionKind::Shard, "ssubscribe")]
-            .into_iter()
-            .all(may_subscribe)
+        [
+            (SubscriptionKind::Channel, "subscribe"),
+            (SubscriptionKind::Pattern, "psubscribe"),
+            (SubscriptionKind::Shard, "ssubscribe"),
+        ]
+        .into_iter()
+        .all(may_subscribe)
             && self.watches.keys().all(may_watch)
             && (!self.tracks() || may("client|tracking", None, None, None))
             && (!self.info().is_monitor() || may("monitor", None, None, None))

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use corering_acl::{DEFAULT_USER, User};
 use corering_cluster::access::{Access, LiveAccess, Protection};
-use corering_cluster::control::{ControlSender, ControlEvent};
+use corering_cluster::control::{ControlEvent, ControlSender};
 use corering_cluster::identity::{hex, unhex};
 use corering_cluster::invitation::invite;
 use corering_cluster::node::{Node, Upstream};
@@ -141,14 +141,17 @@ impl AdminService {
             // Over TCP, `SHUTDOWN` goes through the leader, whose users may have changed since this
             // node read its own.
             ("shutdown", _) if caller.is_unix || node.is_none() => {
-                self.control.send(ControlEvent::Stop { save: parse_shutdown_save(request)?, reason: "SHUTDOWN command" });
+                self.control
+                    .send(ControlEvent::Stop { save: parse_shutdown_save(request)?, reason: "SHUTDOWN command" });
                 Ok(Vec::new())
             }
             ("cluster|start", Some(_)) => Err(generic_error(ALREADY_A_NODE)),
             ("cluster|start", None) => {
                 let (sender, receiver) = futures_channel::oneshot::channel();
                 self.control.send(ControlEvent::CreateCluster(sender, caller.local_address.clone()));
-                let invitation = block_on(receiver).map_err(|_| generic_error("the server is shutting down"))?.map_err(generic_error)?;
+                let invitation = block_on(receiver)
+                    .map_err(|_| generic_error("the server is shutting down"))?
+                    .map_err(generic_error)?;
                 encode_reply(caller.protocol, |reply| reply.bulk(invitation.as_bytes()))
             }
             (_, None) => Err(CommandError::fixed(WAITS_FOR_START)),
@@ -170,7 +173,8 @@ impl AdminService {
     ) -> ReplyResult {
         let (name, owned) = (entry.full_name.as_str(), OwnedRequest::from_args(args));
         let is_read = matches!(name, "auth" | "cluster|status");
-        let deadline = Instant::now() + if is_read { self.leader_wait().min(STATUS_WAIT_MAX) } else { self.leader_wait() };
+        let deadline =
+            Instant::now() + if is_read { self.leader_wait().min(STATUS_WAIT_MAX) } else { self.leader_wait() };
         let failure = loop {
             let failure = match node.leader() {
                 None => CommandError::fixed(NO_LEADER),
@@ -185,10 +189,14 @@ impl AdminService {
                         && (caller.is_unix || self.access.get().protection().requires_password) =>
                 {
                     let text = invite(&leader.info.cluster_address, &leader.info.key, &node.peers.first_secret);
-                    return authorized.and_then(|()| encode_reply(caller.protocol, |reply| reply.bulk(text.as_bytes())));
+                    return authorized
+                        .and_then(|()| encode_reply(caller.protocol, |reply| reply.bulk(text.as_bytes())));
                 }
                 Some(Upstream { is_legacy: true, info, .. }) => {
-                    break generic_error(format!("the leader runs an older release: send this command to {}", info.client_address));
+                    break generic_error(format!(
+                        "the leader runs an older release: send this command to {}",
+                        info.client_address
+                    ));
                 }
                 Some(leader) => {
                     if leader.shortfall.is_some() {
@@ -212,7 +220,13 @@ impl AdminService {
         if is_read { execute(node, caller.protocol, name, owned.request()) } else { Err(failure) }
     }
 
-    fn forward(&self, node: &Node, leader: &Upstream, caller: &Caller, args: &[Vec<u8>]) -> std::io::Result<ReplyResult> {
+    fn forward(
+        &self,
+        node: &Node,
+        leader: &Upstream,
+        caller: &Caller,
+        args: &[Vec<u8>],
+    ) -> std::io::Result<ReplyResult> {
         let encoded = |args: &[Vec<u8>]| args.iter().map(|arg| hex(arg)).collect::<Value>();
         let request = json!({
             "want": "admin",
@@ -234,8 +248,7 @@ pub fn run_forwarded(node: &Node, request: &Value) -> Value {
     if status.leader != Some(status.id) || node.client().is_none() {
         return json!({ "wait": "it is no longer the leader" });
     }
-    let decoded =
-        |args: &Value| args.as_array()?.iter().map(|arg| unhex(arg.as_str()?)).collect::<Option<Vec<_>>>();
+    let decoded = |args: &Value| args.as_array()?.iter().map(|arg| unhex(arg.as_str()?)).collect::<Option<Vec<_>>>();
     let caller = Caller {
         login: decoded(&request["login"]).and_then(|login| login.try_into().ok()),
         certificate_name: request["certified"].as_str().and_then(unhex),
@@ -248,7 +261,9 @@ pub fn run_forwarded(node: &Node, request: &Value) -> Value {
             let required = access.protection();
             let exposed = (follower.is_public() && required.is_local_only()).then_some("is not in protected mode");
             if let Some(what) = follower.transport_shortfall(required).or(exposed) {
-                return Err(generic_error(format!("this node {what}, unlike the leader: give all nodes the same settings")));
+                return Err(generic_error(format!(
+                    "this node {what}, unlike the leader: give all nodes the same settings"
+                )));
             }
         }
         let args = decoded(&request["words"]).filter(|args| !args.is_empty());

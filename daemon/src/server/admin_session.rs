@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use corering_acl::DEFAULT_USER;
 use corering_cluster::status::ADMIN_CLIENT;
 use corering_exec::errors::CommandError;
-use corering_resp::{Decoder, Decoded, Protocol, Reply};
+use corering_resp::{Decoded, Decoder, Protocol, Reply};
 use futures_channel::oneshot;
 
 use super::admin::{AdminService, Caller};

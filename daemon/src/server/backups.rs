@@ -123,7 +123,9 @@ pub fn request_backup(dir: &Path, dest: &Path, options: BackupOptions) -> io::Re
     server.shutdown(std::net::Shutdown::Write)?;
     let mut reply = String::new();
     server.read_to_string(&mut reply)?;
-    serde_json::from_str(&reply).map(Some).map_err(|_| io::Error::other("the server exited before the backup was complete"))
+    serde_json::from_str(&reply)
+        .map(Some)
+        .map_err(|_| io::Error::other("the server exited before the backup was complete"))
 }
 
 pub fn as_json(Backup { report, lost, .. }: &Backup) -> Value {

@@ -73,7 +73,13 @@ pub struct Balancer {
 
 impl Balancer {
     pub fn new(threads: usize) -> Balancer {
-        Balancer { retired: vec![false; threads], cooldown: 0, saturated_rounds: 0, spread_after_rounds: 2, since_spread: u32::MAX }
+        Balancer {
+            retired: vec![false; threads],
+            cooldown: 0,
+            saturated_rounds: 0,
+            spread_after_rounds: 2,
+            since_spread: u32::MAX,
+        }
     }
 
     /// Runs one round and returns new directives for some threads. `idle_cpus` is the number of
@@ -145,7 +151,8 @@ impl Balancer {
         }
         if !directives.is_empty() {
             let was_futile = self.since_spread < 5 * (COOLDOWN_ROUNDS + 1);
-            self.spread_after_rounds = if was_futile { (self.spread_after_rounds * 2).min(BACKOFF_ROUNDS_MAX) } else { 2 };
+            self.spread_after_rounds =
+                if was_futile { (self.spread_after_rounds * 2).min(BACKOFF_ROUNDS_MAX) } else { 2 };
         }
         directives
     }
@@ -173,7 +180,12 @@ mod tests {
     }
 
     /// The directives from `count` rounds with constant loads.
-    fn run_rounds(balancer: &mut Balancer, count: u32, loads: &[ThreadLoad], idle_cpus: f64) -> Vec<(usize, Directive)> {
+    fn run_rounds(
+        balancer: &mut Balancer,
+        count: u32,
+        loads: &[ThreadLoad],
+        idle_cpus: f64,
+    ) -> Vec<(usize, Directive)> {
         (0..count).flat_map(|_| balancer.rebalance(loads, idle_cpus)).collect()
     }
 
@@ -201,7 +213,11 @@ mod tests {
         let directives = run_rounds(&mut balancer, 2, &loads, 0.9);
         assert_eq!(directives, [(0, Directive::Keep), (1, Directive::Move { to: 0, count: 25 })]);
         assert_eq!(balancer.serving(), 2);
-        assert_eq!(run_rounds(&mut balancer, 20, &[load(0.7, 25), load(0.6, 25)], 0.5), [], "too much work for one thread");
+        assert_eq!(
+            run_rounds(&mut balancer, 20, &[load(0.7, 25), load(0.6, 25)], 0.5),
+            [],
+            "too much work for one thread"
+        );
     }
 
     #[test]

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corering_cluster::control::ControlEvent;
-use corering_cluster::leadership_transfer::ReleaseClients;
 use corering_cluster::join::AdvertisedAddresses;
-use corering_cluster::node::{NodeConfig, Node};
+use corering_cluster::leadership_transfer::ReleaseClients;
+use corering_cluster::node::{Node, NodeConfig};
 use corering_cluster::shared_secret::SharedSecret;
 use corering_cluster::status::Cluster;
-use corering_cluster::{chaos, listener, drain, leadership_transfer, join, monitor};
+use corering_cluster::{chaos, drain, join, leadership_transfer, listener, monitor};
 use corering_engine::Engine;
 use corering_engine::raft::RaftGroup as _;
 use corering_exec::config::Settings;
@@ -27,8 +27,8 @@ use super::admin::{self, ALREADY_A_NODE, AdminService};
 use super::follower_backups::FollowerBackups;
 use super::process_state::ProcessState;
 use super::relay::Relay;
-use super::service::{StopReason, SAMPLE_INTERVAL, Service, close_after};
-use super::sockets::{Sockets, PortSharing, check_free, bind_cluster_port};
+use super::service::{SAMPLE_INTERVAL, Service, StopReason, close_after};
+use super::sockets::{PortSharing, Sockets, bind_cluster_port, check_free};
 use super::start::announce;
 use super::{joining, notify};
 use crate::connection::shared::Shared;
@@ -40,8 +40,9 @@ const STEP_DOWN_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 fn advertised_addresses(settings: &Settings) -> Result<AdvertisedAddresses, Failure> {
     const OFFSET: u16 = 10_000;
     let cluster_port = settings.cluster_port.or_else(|| settings.port.checked_add(OFFSET));
-    let cluster_port = cluster_port
-        .ok_or_else(|| Failure::usage(format!("port {} plus 10000 is not a valid port: set cluster-port", settings.port)))?;
+    let cluster_port = cluster_port.ok_or_else(|| {
+        Failure::usage(format!("port {} plus 10000 is not a valid port: set cluster-port", settings.port))
+    })?;
     let names = settings.bind.iter().map(|name| name.trim_start_matches('-').trim_matches(['[', ']']));
     let mut names: Vec<&str> = names.filter(|name| !matches!(*name, "*" | "::*" | "0.0.0.0" | "::")).collect();
     // Prefer an address that other hosts can reach to a loopback address.
@@ -201,7 +202,11 @@ impl NodeLoop<'_> {
     fn run_as_follower(&mut self) -> Result<(), Failure> {
         let watchdog = notify::watchdog_interval();
         loop {
-            match self.program.events.recv_timeout(watchdog.map_or(SAMPLE_INTERVAL, |interval| interval.min(SAMPLE_INTERVAL))) {
+            match self
+                .program
+                .events
+                .recv_timeout(watchdog.map_or(SAMPLE_INTERVAL, |interval| interval.min(SAMPLE_INTERVAL)))
+            {
                 Ok(ControlEvent::BecameLeader(engine)) => {
                     if !self.run_as_leader(engine)? {
                         return Ok(());

@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use corering_engine::{ShardId, TOGETHER};
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_resp::{Decoder, Decoded, Oversized, Request};
+use corering_resp::{Decoded, Decoder, Oversized, Request};
 use futures_lite::future;
 
 use super::shard::ShardServer;
@@ -20,9 +20,9 @@ use crate::command::admit::{Origin, admit};
 use crate::command::dispatch::{Resolved, resolve};
 use crate::command::permissions;
 use crate::command::run::{self, Remaining, Started};
+use crate::command::script_scheduler::wait_for_scripts;
 use crate::command::spec::Flags;
 use crate::command::table::{CommandEntry, LastCommand};
-use crate::command::script_scheduler::wait_for_scripts;
 use crate::command::tx::multi;
 use crate::connection::handle::{Connection, Phase};
 use crate::connection::session::{MigratedSession, Session};
@@ -353,7 +353,9 @@ async fn run_deferred(
 fn is_still_admitted(session: &mut Session, entry: &CommandEntry, request: Request<'_>) -> bool {
     session.refresh_user()
         && !session.is_closing()
-        && permissions::admit_again(session, entry, request).map_err(|error| multi::reject(session, request, error)).is_ok()
+        && permissions::admit_again(session, entry, request)
+            .map_err(|error| multi::reject(session, request, error))
+            .is_ok()
 }
 
 #[inline(always)]

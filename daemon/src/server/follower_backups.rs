@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corering_cluster::node_info::NodeInfo;
 use corering_cluster::members;
 use corering_cluster::node::Node;
+use corering_cluster::node_info::NodeInfo;
 use corering_engine::layout::CONTROL_FILE;
 use corering_engine::raft::RaftGroup as _;
 use corering_exec::exit;

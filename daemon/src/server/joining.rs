@@ -18,7 +18,7 @@ use super::admin::AdminService;
 use super::process_state::ProcessState;
 use super::relay::Relay;
 use super::service::SAMPLE_INTERVAL;
-use super::sockets::{Sockets, PortSharing};
+use super::sockets::{PortSharing, Sockets};
 use super::start::announce;
 use super::{cluster_node, notify};
 

@@ -195,7 +195,8 @@ fn render(sources: &MetricSources) -> Option<String> {
         }
         let Some(node) = node else { return Some(text.0) };
         write_cluster(&node.report(), &mut text);
-        let ahead = "Offset of this machine's clock from the cluster time that is used for key expiry; positive if ahead.";
+        let ahead =
+            "Offset of this machine's clock from the cluster time that is used for key expiry; positive if ahead.";
         text.single("corering_cluster_clock_ahead_seconds", GAUGE, ahead, node.group.clock_skew_ms() as f64 / 1e3);
         if node.chaos.is_allowed {
             write_chaos(&node.chaos, &mut text);
@@ -209,7 +210,12 @@ fn write_chaos(chaos: &Chaos, text: &mut Exposition) {
     for kind in FaultKind::ALL {
         text.sample("corering_chaos_faults_total", &[("fault", kind.name())], chaos.count(kind));
     }
-    text.single("corering_chaos_fault_under_way", GAUGE, "1 while a fault is active.", u8::from(chaos.has_active_fault()));
+    text.single(
+        "corering_chaos_fault_under_way",
+        GAUGE,
+        "1 while a fault is active.",
+        u8::from(chaos.has_active_fault()),
+    );
 }
 
 fn write_cluster(report: &ClusterReport, text: &mut Exposition) {
@@ -227,7 +233,12 @@ fn write_cluster(report: &ClusterReport, text: &mut Exposition) {
         return;
     }
     let spare = voters().filter(|node| node.lag_entries.is_some()).count().saturating_sub(voters().count() / 2 + 1);
-    text.single("corering_cluster_spare_voters", GAUGE, "Number of further voters that can fail without loss of quorum.", spare);
+    text.single(
+        "corering_cluster_spare_voters",
+        GAUGE,
+        "Number of further voters that can fail without loss of quorum.",
+        spare,
+    );
     text.family("corering_cluster_node_heard", GAUGE, "1 if the node is responding to the leader.");
     for node in &report.nodes {
         text.sample(
@@ -291,7 +302,11 @@ fn write_commands(shared: &Shared, text: &mut Exposition) {
     text.single("corering_slow_commands_total", COUNTER, "Commands slower than slowlog-log-slower-than.", slow);
     let stalls = stats.stalls.load(Ordering::Relaxed);
     text.single("corering_held_up_total", COUNTER, "Commands that stalled other clients for over 0.1 s.", stalls);
-    text.family("corering_ended_connections_total", COUNTER, "Connections closed or rejected by the server, by reason.");
+    text.family(
+        "corering_ended_connections_total",
+        COUNTER,
+        "Connections closed or rejected by the server, by reason.",
+    );
     let ended = stats.disconnects();
     for reason in ["maxclients", "protected_mode", "timeout", "tls", "unread_messages", "unread_replies"] {
         let count = ended.get(reason).copied().unwrap_or(0);
@@ -362,11 +377,7 @@ fn write_engine(shared: &Shared, text: &mut Exposition) {
     text.single("corering_lock_sessions", GAUGE, "Live lock sessions.", shared.engine.client().session_count());
     text.single("corering_locks_held", GAUGE, "Lock grants currently held.", stats.sum(|shard| shard.lock_holds));
     text.single("corering_lock_waiters", GAUGE, "Requests waiting for a lock.", stats.sum(|shard| shard.lock_waiters));
-    text.family(
-        "corering_lock_outcomes_total",
-        COUNTER,
-        "Lock requests, held locks and guarded writes, by outcome.",
-    );
+    text.family("corering_lock_outcomes_total", COUNTER, "Lock requests, held locks and guarded writes, by outcome.");
     for (outcome, count) in [
         ("granted", counts.grants),
         ("refused", counts.refused),

@@ -1,9 +1,9 @@
 //! Gauges of a cluster node that has no serving engine to report them.
 
-use corering_cluster::node_info::NodeInfo;
 use corering_cluster::members;
 use corering_cluster::node::Node;
-use corering_cluster::transfer::{TransferProgress, SnapshotTransfer};
+use corering_cluster::node_info::NodeInfo;
+use corering_cluster::transfer::{SnapshotTransfer, TransferProgress};
 use corering_engine::raft::RaftGroup as _;
 
 /// Returns the name, help text and value of each gauge. `follower` is set unless the node is

@@ -5,7 +5,7 @@ use std::sync::{Arc, mpsc};
 
 use corering_acl::Accounts;
 use corering_cluster::access::{Access, LiveAccess};
-use corering_cluster::control::{ControlSender, ControlEvent};
+use corering_cluster::control::{ControlEvent, ControlSender};
 use corering_exec::config::Settings;
 use corering_exec::exit::Failure;
 use corering_tls::Tls;

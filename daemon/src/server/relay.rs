@@ -189,7 +189,8 @@ impl RelayWorker {
             return;
         }
         let Some(Upstream { number, shortfall, .. }) = self.leader() else { return };
-        for relayed in self.connections.borrow().values().filter(|relayed| relayed.leader != number || shortfall.is_some())
+        for relayed in
+            self.connections.borrow().values().filter(|relayed| relayed.leader != number || shortfall.is_some())
         {
             // The client's end is closed later, after the replies that have already arrived.
             relayed.server.shutdown();
@@ -312,7 +313,10 @@ impl RelayWorker {
         let Upstream { number, info, .. } = node.leader().filter(|leader| leader.shortfall.is_none())?;
         let node = Arc::clone(node);
         let is_still_leader = move || node.leader().is_some_and(|leader| leader.number == number);
-        Some((number, self.net.connect(&*self.executor, info.client_address, CONNECT_TIMEOUT, is_still_leader).await.ok()?))
+        Some((
+            number,
+            self.net.connect(&*self.executor, info.client_address, CONNECT_TIMEOUT, is_still_leader).await.ok()?,
+        ))
     }
 }
 

@@ -18,7 +18,7 @@ use super::threads::ServingThreads;
 use super::{backups, notify};
 use crate::command::{functions, table};
 use crate::connection::names::CommandNames;
-use crate::connection::shared::{SharedInit, Shared};
+use crate::connection::shared::{Shared, SharedInit};
 use crate::connection::stats::RefusalChange;
 use crate::process::Process;
 
@@ -69,7 +69,9 @@ impl Service {
         let service = prepared.map_err(|failure| close_after(engine, failure))?;
         match start_shards(&service.shared, &service.threads, sockets) {
             Ok(()) => Ok(service),
-            Err(failure) => Err(service.shutdown(Err(failure)).err().unwrap_or_else(|| Failure::usage("no shard is listening"))),
+            Err(failure) => {
+                Err(service.shutdown(Err(failure)).err().unwrap_or_else(|| Failure::usage("no shard is listening")))
+            }
         }
     }
 
@@ -81,8 +83,9 @@ impl Service {
     ) -> Result<Service, Failure> {
         let metrics = program.metrics()?;
         let settings = program.settings.clone();
-        let backups = backups::serve(&settings.dir, engine)
-            .inspect_err(|error| tracing::warn!(error.message = %error, "`corering backup` cannot connect to this server"));
+        let backups = backups::serve(&settings.dir, engine).inspect_err(
+            |error| tracing::warn!(error.message = %error, "`corering backup` cannot connect to this server"),
+        );
         let client = engine.client();
         flush::finish_interrupted(&client)?;
         program.identity.port = port;
@@ -119,8 +122,12 @@ impl Service {
                 }
                 Ok(ControlEvent::EngineFailed(error)) => return StopReason::Failed(error),
                 Ok(ControlEvent::NodeFailed(error)) => return StopReason::Failed(error),
-                Ok(ControlEvent::CreateCluster(reply, local_address)) => return StopReason::CreateCluster(reply, local_address),
-                Ok(ControlEvent::LostLeadership | ControlEvent::BecameLeader(_) | ControlEvent::NeedsRebuild) => return StopReason::LostLeadership,
+                Ok(ControlEvent::CreateCluster(reply, local_address)) => {
+                    return StopReason::CreateCluster(reply, local_address);
+                }
+                Ok(ControlEvent::LostLeadership | ControlEvent::BecameLeader(_) | ControlEvent::NeedsRebuild) => {
+                    return StopReason::LostLeadership;
+                }
                 // `shared` holds a sender, so this error is a timeout.
                 Err(_) => {
                     let now = Instant::now();

@@ -92,9 +92,7 @@ impl ShardServer {
         if is_denied(stream.peer(), &settings, &self.thread.shared.accounts) && !self.is_node(stream.peer()) {
             self.thread.shared.stats.count_disconnect("protected_mode");
             tracing::warn!(client.address = %format_address(stream.peer()), "rejected a client from another host: no password is set (protected-mode)");
-            self.thread
-                .executor
-                .spawn(TaskClass::Foreground, Box::pin(async move { reject(stream, PROTECTED).await }));
+            self.thread.executor.spawn(TaskClass::Foreground, Box::pin(async move { reject(stream, PROTECTED).await }));
             return;
         }
         let max = settings.maxclients as usize;
@@ -114,7 +112,9 @@ impl ShardServer {
             }
             self.thread.shared.stats.count_disconnect("maxclients");
             tracing::warn!("rejected a client: the maxclients limit is reached");
-            self.thread.executor.spawn(TaskClass::Foreground, Box::pin(async move { reject(stream, MAX_CLIENTS_REPLY).await }));
+            self.thread
+                .executor
+                .spawn(TaskClass::Foreground, Box::pin(async move { reject(stream, MAX_CLIENTS_REPLY).await }));
             return;
         };
         if let Some(stats) = stats {
@@ -276,7 +276,9 @@ impl ShardServer {
                     ("unread_messages", "it does not read its messages")
                 }
                 Phase::Receiving if client.is_subscriber() => continue,
-                Phase::Receiving if idle_timeout_ms > 0 && idle_ms > idle_timeout_ms => ("timeout", "it was idle for too long"),
+                Phase::Receiving if idle_timeout_ms > 0 && idle_ms > idle_timeout_ms => {
+                    ("timeout", "it was idle for too long")
+                }
                 Phase::Sending { bytes } if limit.soft_bytes > 0 && bytes >= limit.soft_bytes && idle_ms > stuck_ms => {
                     ("unread_replies", "it does not read its replies")
                 }

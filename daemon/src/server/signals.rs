@@ -2,7 +2,7 @@
 //! immediately. SIGHUP, which closed terminals and log rotation scripts send, is ignored: the
 //! server has no log file of its own.
 
-use corering_cluster::control::{ControlSender, ControlEvent};
+use corering_cluster::control::{ControlEvent, ControlSender};
 use corering_exec::exit;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;

@@ -67,7 +67,9 @@ impl Sockets {
             let configured = settings.bind.join(", ");
             return Err(match configured.as_str() {
                 "" => Failure::usage("no address to listen on: set bind or unixsocket"),
-                _ => Failure::new(exit::IN_USE, format!("this machine has none of the addresses in bind: {configured}")),
+                _ => {
+                    Failure::new(exit::IN_USE, format!("this machine has none of the addresses in bind: {configured}"))
+                }
             });
         }
         Ok(sockets)
@@ -100,7 +102,8 @@ pub fn check_free(settings: &Settings) -> Result<u16, Failure> {
     let mut port = settings.port;
     for BindAddress { ip, is_optional } in bind_addresses(settings)? {
         let address = SocketAddr::new(ip, port);
-        port = bind_with_retry(address, is_optional, || BoundSocket::check_tcp(address))?.map_or(port, |free| free.port());
+        port =
+            bind_with_retry(address, is_optional, || BoundSocket::check_tcp(address))?.map_or(port, |free| free.port());
     }
     if let Some(path) = &settings.unixsocket {
         BoundSocket::check_unix(path).map_err(|error| socket_failure(path, &error))?;
@@ -285,8 +288,7 @@ mod tests {
     #[test]
     fn without_a_password_only_this_host_is_served() {
         let from = |ip: &str| Address::Tcp(SocketAddr::new(ip.parse().unwrap(), 5));
-        let denies =
-            |ip: &str, settings: &Settings| is_denied(&from(ip), settings, &users::load(settings).unwrap());
+        let denies = |ip: &str, settings: &Settings| is_denied(&from(ip), settings, &users::load(settings).unwrap());
         let open = Settings::default();
         for (ip, denied) in [
             ("127.0.0.1", false),
@@ -308,6 +310,9 @@ mod tests {
     #[test]
     fn no_address_is_an_error() {
         let settings = Settings { bind: Vec::new(), ..Settings::default() };
-        assert_eq!(Sockets::bind(&settings, 1, PortSharing::Exclusive).err().map(|failure| failure.status), Some(exit::USAGE));
+        assert_eq!(
+            Sockets::bind(&settings, 1, PortSharing::Exclusive).err().map(|failure| failure.status),
+            Some(exit::USAGE)
+        );
     }
 }

@@ -12,9 +12,9 @@ use corering_exec::exit::Failure;
 use corering_tls::Tls;
 
 use super::process_state::ProcessState;
-use super::service::{StopReason, Service, close_after};
-use super::sockets::{Sockets, PortSharing, check_free, is_loopback_name};
-use super::{joining, cluster_node, notify, signals, users};
+use super::service::{Service, StopReason, close_after};
+use super::sockets::{PortSharing, Sockets, check_free, is_loopback_name};
+use super::{cluster_node, joining, notify, signals, users};
 use crate::directories;
 use crate::logging::LevelHandle;
 
@@ -48,7 +48,8 @@ pub fn serve(mut settings: Settings, levels: LevelHandle, config_file: Option<&P
     let is_node = join::is_node(&settings.dir)? || settings.join.is_some();
     let config_file = config_file.map(|path| path.display().to_string()).unwrap_or_default();
     let mut program = ProcessState::new(settings, levels, config_file, control, events)?;
-    let first = if joining::must_wait_for_start(&program.settings) { joining::wait_for_start } else { serve_standalone };
+    let first =
+        if joining::must_wait_for_start(&program.settings) { joining::wait_for_start } else { serve_standalone };
     if is_node || first(&mut program)? { cluster_node::run(&mut program) } else { Ok(()) }
 }
 
@@ -102,9 +103,7 @@ pub fn announce(program: &ProcessState, addresses: &str, description: &str) -> R
         "ready on {addresses}: data in {dir}, {description}, durability {durability}"
     );
     if program.access.get().protection().is_local_only() && settings.bind.iter().any(|name| !is_loopback_name(name)) {
-        tracing::warn!(
-            "only clients on this host are served: no password is set (see requirepass and protected-mode)"
-        );
+        tracing::warn!("only clients on this host are served: no password is set (see requirepass and protected-mode)");
     }
     notify::ready(&format!("ready on {addresses}"));
     Ok(())

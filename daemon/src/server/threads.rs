@@ -14,7 +14,7 @@ use corering_exec::counter::Counter;
 use crossbeam_utils::CachePadded;
 use parking_lot::Mutex;
 
-use super::balance::{Balancer, ThreadLoad, Directive};
+use super::balance::{Balancer, Directive, ThreadLoad};
 use crate::connection::registry::ClientInfo;
 use crate::connection::session::MigratedSession;
 use crate::connection::transport::DetachedTransport;

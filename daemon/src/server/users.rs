@@ -7,8 +7,7 @@ use crate::command::permissions::catalog;
 
 /// Loads the users from the setting `user` or from `aclfile`. An error names the setting to change.
 pub fn load(settings: &Settings) -> Result<Accounts, String> {
-    const CONFLICT: &str =
-        "users are defined both in the setting `user` and in `aclfile`: use only one of them";
+    const CONFLICT: &str = "users are defined both in the setting `user` and in `aclfile`: use only one of them";
     let mut users = Users::new(catalog());
     users.set_default_password(settings.default_password());
     users.set_default_channels(settings.default_channels);

@@ -21,7 +21,15 @@ enum CallMode {
     DryRun,
 }
 
-const CALL_MODES: [CallMode; 7] = [CallMode::Direct, CallMode::Exec, CallMode::Late, CallMode::Eval, CallMode::Fcall, CallMode::Check, CallMode::DryRun];
+const CALL_MODES: [CallMode; 7] = [
+    CallMode::Direct,
+    CallMode::Exec,
+    CallMode::Late,
+    CallMode::Eval,
+    CallMode::Fcall,
+    CallMode::Check,
+    CallMode::DryRun,
+];
 
 fn error(reply: &Value) -> Option<String> {
     match reply {
@@ -392,9 +400,7 @@ fn users_can_be_defined_in_settings_and_passwords_are_never_shown() {
     for password in ["sesame", "word\r\n", "fourth", "third"] {
         assert!(!output.contains(password), "{password} is exposed");
     }
-    let [name, hash] = &client.cmd("CONFIG GET requirepass").as_array().unwrap().to_vec()[..] else {
-        panic!("a pair")
-    };
+    let [name, hash] = &client.cmd("CONFIG GET requirepass").as_array().unwrap().to_vec()[..] else { panic!("a pair") };
     assert_eq!(name.as_bytes(), Some(&b"requirepass"[..]));
     // CONFIG SET accepts the hash that CONFIG GET returns, and the password is unchanged.
     let set = [b"CONFIG", &b"SET"[..], b"requirepass", hash.as_bytes().unwrap()];

@@ -1,8 +1,8 @@
 //! Backups, restores and the log archive report success only when all data is there.
 
 mod archive;
-mod directories;
 mod backups;
+mod directories;
 mod usage;
 
 use std::os::unix::fs::FileExt;

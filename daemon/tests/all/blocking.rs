@@ -205,7 +205,8 @@ fn a_waiter_is_served_from_the_key_that_a_transaction_wrote_first() {
         ("BLPOP k1 k2 k3 k4 0", "RPUSH k3 first | RPUSH k1 second", "*2 $2 k3 $5 first "),
         ("XREAD BLOCK 0 STREAMS s t $ $", "XADD t 1-1 f 1 | XADD s 1-3 f 3", "*1 *2 $1 t *1 *2 $3 1-1 *2 $1 f $1 1 "),
     ] {
-        let transcript = ScenarioRunner::play(&|| server.client(), &format!("a > {waits}\nb MULTI | {writes} | EXEC\na <"));
+        let transcript =
+            ScenarioRunner::play(&|| server.client(), &format!("a > {waits}\nb MULTI | {writes} | EXEC\na <"));
         assert_eq!(transcript.last().unwrap().replace("\\r\\n", " "), format!("a: {reply}"));
     }
 }

@@ -111,7 +111,9 @@ fn values_of_all_lengths_round_trip() {
     assert_eq!(client.call(&[b"SET".as_slice(), b"k", &longest]), Value::Simple(b"OK".to_vec()));
     assert_eq!(client.integer("STRLEN k"), 64 << 20);
     let too_long = vec![b'x'; (65 << 20) + 1];
-    let Value::Error(text) = client.call(&[b"SET".as_slice(), b"k2", &too_long]) else { panic!("the oversized value was accepted") };
+    let Value::Error(text) = client.call(&[b"SET".as_slice(), b"k2", &too_long]) else {
+        panic!("the oversized value was accepted")
+    };
     assert_eq!(text, b"ERR the value has 68157441 bytes; at most 68157440 are allowed (client-query-buffer-limit)");
     assert_eq!(client.cmd("PING"), Value::Simple(b"PONG".to_vec()), "the connection stays usable");
     let long_key = "k".repeat((64 << 10) + 1);
@@ -514,8 +516,7 @@ fn a_connection_keeps_its_state_when_it_moves_to_another_thread() {
         holders.iter_mut().for_each(|client| assert_eq!(client.text("PING"), "PONG"));
         std::thread::sleep(Duration::from_millis(10));
     }
-    let held =
-        |admin: &mut Client| (0..8).filter(|i| admin.cmd(&format!("LOCK.INFO held:{i}")) != Value::Null).count();
+    let held = |admin: &mut Client| (0..8).filter(|i| admin.cmd(&format!("LOCK.INFO held:{i}")) != Value::Null).count();
     assert_eq!(held(&mut admin), 8, "their sessions are kept alive");
     drop(holders);
     until("the locks to go with their connections", || held(&mut admin) == 0);
@@ -530,7 +531,8 @@ fn a_connection_keeps_its_state_when_it_moves_to_another_thread() {
         let mut client = server.client();
         let requests = [&["AUTH", "secret"][..], &["SET", "later", &i.to_string()], &["GET", "later"]];
         client.send_raw(&requests.iter().flat_map(|request| encode(request)).collect::<Vec<u8>>()).unwrap();
-        for expected in [Value::Simple(b"OK".to_vec()), Value::Simple(b"OK".to_vec()), Value::Bulk(i.to_string().into())]
+        for expected in
+            [Value::Simple(b"OK".to_vec()), Value::Simple(b"OK".to_vec()), Value::Bulk(i.to_string().into())]
         {
             assert_eq!(client.reply().unwrap(), expected);
         }
@@ -627,7 +629,11 @@ fn a_pipeline_is_equivalent_to_running_its_commands_one_by_one() {
             let differs = key_events.iter().zip(expected).position(|(actual, expected)| actual != expected);
             let from = differs.unwrap_or(0).saturating_sub(5);
             let part = |events: &'_ [String]| events.iter().skip(from).take(12).cloned().collect::<Vec<_>>();
-            assert_eq!(part(key_events), part(expected), "{key}, from event {from}: every change is published, in order");
+            assert_eq!(
+                part(key_events),
+                part(expected),
+                "{key}, from event {from}: every change is published, in order"
+            );
             assert_eq!(key_events.len(), expected.len(), "{key}");
         }
     }

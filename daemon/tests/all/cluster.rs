@@ -181,7 +181,9 @@ fn a_large_collection_survives_conversion_to_a_cluster_and_back() {
     let first = cluster.leader();
     grow(&mut Client::connect(cluster.port(first)), 200);
     cluster.nodes[first].take().unwrap().kill();
-    until("another node leads", || cluster.roles().iter().enumerate().any(|(index, role)| index != first && role == "leads"));
+    until("another node leads", || {
+        cluster.roles().iter().enumerate().any(|(index, role)| index != first && role == "leads")
+    });
     let second = cluster.leader();
     grow(&mut Client::connect(cluster.port(second)), 300);
     cluster.nodes.iter_mut().filter_map(Option::take).for_each(|mut node| node.kill());

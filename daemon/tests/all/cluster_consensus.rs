@@ -176,7 +176,8 @@ fn a_learner_notifies_systemd_while_it_joins_follows_and_gets_a_snapshot() {
     serve.args(["--port", &port.to_string(), "--cluster-port", &cluster_port.to_string()]);
     serve.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "400000").env_remove("WATCHDOG_PID");
     serve.stderr(std::fs::File::create(dir.with_extension("log")).unwrap());
-    // The second start is of a copied directory, for which the node restarts itself to get a snapshot.
+    // The second start is of a copied directory, for which the node restarts itself to get a
+    // snapshot.
     for _ in 0..2 {
         let mut node = KillOnDrop(serve.spawn().unwrap());
         for message in ["EXTEND_TIMEOUT_USEC=900000000\nWATCHDOG=1\n", "READY=1\n", "WATCHDOG=1\n", "WATCHDOG=1\n"] {

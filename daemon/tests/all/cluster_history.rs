@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use corering_proof::txn::workload::{WorkloadInstance, CheckSummary, check_history};
+use corering_proof::txn::workload::{CheckSummary, WorkloadInstance, check_history};
 use corering_proof::{Monotonic, linearizability};
 
 use crate::common::SetOnDrop;
@@ -53,7 +53,9 @@ fn check_transactions(endpoint: Endpoint<'_>, stop: &AtomicBool) -> CheckSummary
     let mut total = CheckSummary::default();
     while !stop.load(Ordering::SeqCst) {
         let workload = WorkloadInstance::new(total.histories);
-        total.add(&check_history(&record_history(endpoint, workload)).unwrap_or_else(|why| panic!("{workload:?}: {why}")));
+        total.add(
+            &check_history(&record_history(endpoint, workload)).unwrap_or_else(|why| panic!("{workload:?}: {why}")),
+        );
     }
     total
 }

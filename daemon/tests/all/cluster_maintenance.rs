@@ -72,7 +72,9 @@ fn run_counter(client_id: usize, ports: &[(u16, u16)], shared: &CounterState) {
     let (key, mut last) = (format!("counter:{client_id}"), 0);
     while !shared.stop.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(1));
-        let Some(mut client) = (client_id..client_id + NODES).find_map(|at| Client::try_connect(ports[at % NODES].0).ok()) else {
+        let Some(mut client) =
+            (client_id..client_id + NODES).find_map(|at| Client::try_connect(ports[at % NODES].0).ok())
+        else {
             continue;
         };
         for (command, step) in [("INCR", 1), ("GET", 0)].into_iter().cycle() {
@@ -128,7 +130,8 @@ fn a_rolling_restart_causes_no_client_error_and_acknowledges_every_write() {
     }
     assert_eq!(counters.finish(), Anomalies::default(), "{}", cluster.logs());
     let log_of = |at: usize| cluster.nodes[at].as_ref().unwrap().log_text();
-    let transfers: usize = (0..NODES).map(|at| log_of(at).matches("another node has taken over leadership").count()).sum();
+    let transfers: usize =
+        (0..NODES).map(|at| log_of(at).matches("another node has taken over leadership").count()).sum();
     assert_eq!(transfers, 2, "{}", cluster.logs());
 }
 

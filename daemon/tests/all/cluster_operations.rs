@@ -14,7 +14,9 @@ fn try_call(cluster: &Cluster, at: usize, request: &[&str]) -> Option<Value> {
 }
 
 fn await_write(cluster: &Cluster, at: usize) {
-    until("a write is acknowledged", || try_call(cluster, at, &["SET", "k", "v"]) == Some(Value::Simple(b"OK".to_vec())));
+    until("a write is acknowledged", || {
+        try_call(cluster, at, &["SET", "k", "v"]) == Some(Value::Simple(b"OK".to_vec()))
+    });
 }
 
 fn await_log(cluster: &Cluster, at: usize, text: &str) {

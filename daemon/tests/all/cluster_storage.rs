@@ -180,9 +180,7 @@ fn a_long_transaction_beside_other_writers_causes_no_election() {
             let _end = SetOnDrop(&stop);
             for n in 0..8 {
                 let (mut writer, key, stop) = (Client::connect(port), format!("other:{n}"), &stop);
-                scope.spawn(
-                    move || while !stop.load(Ordering::Relaxed) && writer.try_call(&["INCR", &key]).is_ok() {},
-                );
+                scope.spawn(move || while !stop.load(Ordering::Relaxed) && writer.try_call(&["INCR", &key]).is_ok() {});
             }
             // Double the transaction until it holds its shard for three times the `failover`
             // timeout.

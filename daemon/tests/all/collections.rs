@@ -5,7 +5,7 @@ use corering_resp::Value;
 
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
-use crate::compat::{Compare, Mismatches, ClientPair, Random, compare_all};
+use crate::compat::{ClientPair, Compare, Mismatches, Random, compare_all};
 
 /// A command template, and how its replies are compared. The placeholders are key (`K`), member
 /// (`M`), value (`V`), index (`I`), number (`N`), score (`S`), bit offset (`P`), bit (`B`) and

@@ -17,7 +17,7 @@
 
 use std::fmt::Write as _;
 
-use corering_resp::{Decoder, Limits, Decoded, ReplyReader, Value};
+use corering_resp::{Decoded, Decoder, Limits, ReplyReader, Value};
 
 use crate::common::redis::Redis;
 use crate::common::{Client, Server};
@@ -64,7 +64,8 @@ struct Line {
 
 /// Splits a line like an inline command. Uses our own parser, which has its own tests.
 pub fn split(text: &str) -> Vec<Vec<u8>> {
-    let limits = Limits { authenticated: true, bulk_len: 1 << 20, stored_bulk_len: 1 << 20, stored_request_len: 1 << 20 };
+    let limits =
+        Limits { authenticated: true, bulk_len: 1 << 20, stored_bulk_len: 1 << 20, stored_request_len: 1 << 20 };
     let mut decoder = Decoder::new();
     decoder.feed(text.as_bytes());
     decoder.feed(b"\n");
@@ -145,7 +146,8 @@ fn near(a: &Value, b: &Value, tolerance: i64) -> bool {
         (Value::Integer(a), Value::Integer(b)) => a.abs_diff(*b) <= tolerance.unsigned_abs(),
         (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| near(a, b, tolerance)),
         (Value::Map(a), Value::Map(b)) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| near(&a.0, &b.0, tolerance) && near(&a.1, &b.1, tolerance))
+            a.len() == b.len()
+                && a.iter().zip(b).all(|(a, b)| near(&a.0, &b.0, tolerance) && near(&a.1, &b.1, tolerance))
         }
         (a, b) => a == b,
     }
@@ -288,7 +290,12 @@ fn on_each_state(commands: impl Iterator<Item = String>) -> Vec<(Vec<Vec<u8>>, C
     all
 }
 
-pub fn compare_all(mismatches: &mut Mismatches, what: &str, pair: &mut ClientPair, commands: Vec<(Vec<Vec<u8>>, Compare)>) {
+pub fn compare_all(
+    mismatches: &mut Mismatches,
+    what: &str,
+    pair: &mut ClientPair,
+    commands: Vec<(Vec<Vec<u8>>, Compare)>,
+) {
     let args: Vec<Vec<Vec<u8>>> = commands.iter().map(|(args, _)| args.clone()).collect();
     let replies = pair.pipeline(&args);
     for ((args, compare), replies) in commands.iter().zip(&replies) {
@@ -655,7 +662,12 @@ fn command_info_matches_redis() {
             let (redis, ours) = (redis.as_array().unwrap(), ours.as_array().unwrap());
             mismatches.compared += 1;
             if sorted(Value::Array(redis[..9].to_vec())) != sorted(Value::Array(ours[..9].to_vec())) {
-                let _ = writeln!(mismatches.text, "{name}\n  {}\n  {}", format_values(&redis[..9]), format_values(&ours[..9]));
+                let _ = writeln!(
+                    mismatches.text,
+                    "{name}\n  {}\n  {}",
+                    format_values(&redis[..9]),
+                    format_values(&ours[..9])
+                );
             }
             // We implement only some of the subcommands.
             for sub in ours[9].as_array().unwrap() {

@@ -55,7 +55,8 @@ fn step_requests(writer: usize, step: u64) -> Vec<u8> {
     let old = step.saturating_sub(DELETE_LAG);
     bytes.extend(encode(&["DEL", &format!("w{writer}:{old}")]));
     // Keys on any shards: written by one command, and by a transaction.
-    let [wide, exec] = [MSET_PREFIX, EXEC_PREFIX].map(|prefix| (0..3).map(move |n| cross_shard_key(prefix, writer, n)).collect::<Vec<_>>());
+    let [wide, exec] = [MSET_PREFIX, EXEC_PREFIX]
+        .map(|prefix| (0..3).map(move |n| cross_shard_key(prefix, writer, n)).collect::<Vec<_>>());
     let now = step.to_string();
     bytes.extend(encode(&["MSET", &wide[0], &now, &wide[1], &now, &wide[2], &now]));
     bytes.extend(encode(&["MULTI"]));
@@ -118,8 +119,14 @@ fn verify(client: &mut Client, writer: usize, progress: Progress, context: &str)
     assert!((acked..=sent).contains(&a), "{context}: writer {writer} has {progress:?}, the pair is at {a}");
     for prefix in [MSET_PREFIX, EXEC_PREFIX] {
         let values = [0, 1, 2].map(|n| number(client, cross_shard_key(prefix, writer, n)));
-        assert!(values.iter().all(|n| *n == values[0]), "{context}: {prefix} of writer {writer} is only partly applied: {values:?}");
-        assert!((acked..=sent).contains(&values[0]), "{context}: writer {writer} has {progress:?}, {prefix} is at {values:?}");
+        assert!(
+            values.iter().all(|n| *n == values[0]),
+            "{context}: {prefix} of writer {writer} is only partly applied: {values:?}"
+        );
+        assert!(
+            (acked..=sent).contains(&values[0]),
+            "{context}: writer {writer} has {progress:?}, {prefix} is at {values:?}"
+        );
     }
     for step in acked.saturating_sub(2 * DELETE_LAG).max(1)..=sent {
         let stored = client.call(&["GET", &format!("w{writer}:{step}")]);
@@ -130,7 +137,9 @@ fn verify(client: &mut Client, writer: usize, progress: Progress, context: &str)
         let deleted = step + DELETE_LAG <= acked;
         let may_be_deleted = step + DELETE_LAG <= sent;
         match stored {
-            Value::Null => assert!(!written || may_be_deleted, "{context}: w{writer}:{step} is lost; known {progress:?}"),
+            Value::Null => {
+                assert!(!written || may_be_deleted, "{context}: w{writer}:{step} is lost; known {progress:?}")
+            }
             found => {
                 assert_eq!(found, expected, "{context}: w{writer}:{step}");
                 assert!(!deleted, "{context}: w{writer}:{step} is back after its deletion; known {progress:?}");
@@ -217,7 +226,9 @@ fn run(flags: &[&str], seed: u64) {
     for (writer, progress) in progress.into_iter().enumerate() {
         verify(&mut client, writer, progress, &format!("{flags:?}, seed {seed}, at the end"));
     }
-    println!("{flags:?}: {total} steps of {REPLIES_PER_STEP} writes were acknowledged across {round} crashes; none is lost");
+    println!(
+        "{flags:?}: {total} steps of {REPLIES_PER_STEP} writes were acknowledged across {round} crashes; none is lost"
+    );
     assert!(total > 0, "nothing was written");
 }
 

@@ -71,7 +71,11 @@ impl Model {
                 other => panic!("{context}: {key} is {other:?}"),
             };
             let is_possible = self.in_doubt.get(key).is_some_and(|value| *value == found);
-            assert!(found == *expected || is_possible, "{context}: {key} has {:?} bytes", found.map(|value| value.len()));
+            assert!(
+                found == *expected || is_possible,
+                "{context}: {key} has {:?} bytes",
+                found.map(|value| value.len())
+            );
         }
     }
 }
@@ -224,12 +228,21 @@ fn a_full_disk_takes_writes_again_once_its_keys_are_deleted() {
         };
         assert!(refused.starts_with("MISCONF no space left"), "{refused}; {}", server.diagnostics());
         for n in 0..count {
-            assert_eq!(client.integer(&format!("DEL {round}:{n}")), 1, "delete {n} of {count}; {}", server.diagnostics());
+            assert_eq!(
+                client.integer(&format!("DEL {round}:{n}")),
+                1,
+                "delete {n} of {count}; {}",
+                server.diagnostics()
+            );
         }
         fitted.push(count);
         let started = Instant::now();
         while client.call(&["SET", "again", &value]).is_error() {
-            assert!(started.elapsed() < Duration::from_secs(60), "{fitted:?} fitted, and now none; {}", server.diagnostics());
+            assert!(
+                started.elapsed() < Duration::from_secs(60),
+                "{fitted:?} fitted, and now none; {}",
+                server.diagnostics()
+            );
             std::thread::sleep(Duration::from_millis(100));
         }
     }

@@ -3,7 +3,7 @@
 
 use crate::common::Server;
 use crate::common::redis::Redis;
-use crate::compat::{Compare, Mismatches, ClientPair, Random, compare_all};
+use crate::compat::{ClientPair, Compare, Mismatches, Random, compare_all};
 
 fn words(line: &str) -> Vec<Vec<u8>> {
     line.split_ascii_whitespace().map(|word| word.as_bytes().to_vec()).collect()

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 use std::time::Duration;
 
 use corering_proof::workload::OpGenerator;
-use corering_proof::{Client as Recorder, Condition, History, Monotonic, Op, Ret, CallResult, linearizability};
+use corering_proof::{CallResult, Client as Recorder, Condition, History, Monotonic, Op, Ret, linearizability};
 use corering_resp::Value;
 
 use crate::common::Server;
@@ -101,7 +101,8 @@ fn run(flags: &[&str], seed: u64) {
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..CLIENTS)
                 .map(|n| {
-                    let (endpoint, completed, stop, number) = (Endpoint::Standalone(&port), &completed, &stop, round * CLIENTS + n);
+                    let (endpoint, completed, stop, number) =
+                        (Endpoint::Standalone(&port), &completed, &stop, round * CLIENTS + n);
                     scope.spawn(move || run_client(endpoint, "register", clock, number, completed, stop))
                 })
                 .collect();
@@ -132,7 +133,8 @@ fn run(flags: &[&str], seed: u64) {
         recorder.complete(parse_outcome(Op::Get, client.try_call(&command("register", key, Op::Get))));
     }
     history.extend(recorder.into_calls());
-    let accepted = linearizability::check(history).unwrap_or_else(|violation| panic!("{flags:?}, seed {seed}: {violation}"));
+    let accepted =
+        linearizability::check(history).unwrap_or_else(|violation| panic!("{flags:?}, seed {seed}: {violation}"));
     println!("{flags:?}: {accepted:?}");
 }
 

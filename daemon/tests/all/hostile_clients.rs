@@ -233,8 +233,9 @@ fn many_clients_can_send_one_byte_at_a_time() {
 #[test]
 fn partial_requests_and_abrupt_disconnects_leak_no_connection() {
     let mut server = Server::start(&["--durability", "sync"]);
-    let requests = [encode(&["SET", "k", "v"]), encode(&["INCR", "n"]), encode(&["MGET", "k", "n"]), b"PING\r\n".to_vec()]
-        .concat();
+    let requests =
+        [encode(&["SET", "k", "v"]), encode(&["INCR", "n"]), encode(&["MGET", "k", "n"]), b"PING\r\n".to_vec()]
+            .concat();
     for len in 0..requests.len() {
         let mut stream = TcpStream::connect(("127.0.0.1", server.port)).unwrap();
         stream.write_all(&requests[..len]).unwrap();

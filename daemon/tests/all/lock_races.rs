@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use corering_proof::{Client as Recorder, Condition, History, Monotonic, Op, Ret, CallResult, linearizability};
+use corering_proof::{CallResult, Client as Recorder, Condition, History, Monotonic, Op, Ret, linearizability};
 use corering_resp::Value;
 
 use crate::common::server::KillOnDrop;
@@ -313,7 +313,10 @@ fn acquires_and_releases_are_linearizable_across_crashes_and_pauses() {
                     let (sessions, stop) = (&sessions, &stop);
                     scope.spawn(move || {
                         let mut leftover_sessions = Vec::new();
-                        (run_lock_client(port, clock, round * 5 + n, sessions, stop, &mut leftover_sessions), leftover_sessions)
+                        (
+                            run_lock_client(port, clock, round * 5 + n, sessions, stop, &mut leftover_sessions),
+                            leftover_sessions,
+                        )
                     })
                 })
                 .collect();

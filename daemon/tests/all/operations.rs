@@ -224,14 +224,9 @@ fn the_additions_of_redis_7_2_are_supported() {
     let server = Server::start(&["--shards", "1", "--durability", "none"]);
     let mut client = server.client();
     client.cmd("ZADD z 1 a 2.5 b");
-    assert_eq!(
-        client.cmd("ZRANK z b WITHSCORE"),
-        Value::Array(vec![Value::Integer(1), Value::Bulk(b"2.5".to_vec())])
-    );
+    assert_eq!(client.cmd("ZRANK z b WITHSCORE"), Value::Array(vec![Value::Integer(1), Value::Bulk(b"2.5".to_vec())]));
     assert_eq!(client.cmd("ZREVRANK z b withscore").as_array().unwrap()[0], Value::Integer(0));
-    assert!(
-        client.cmd("ZRANK z c WITHSCORE") == Value::Null && client.cmd("ZRANK nothing c WITHSCORE") == Value::Null
-    );
+    assert!(client.cmd("ZRANK z c WITHSCORE") == Value::Null && client.cmd("ZRANK nothing c WITHSCORE") == Value::Null);
     assert!(client.cmd("ZRANK z b ODD").is_error() && client.cmd("ZRANK z b WITHSCORE x").is_error());
     assert_eq!(client.cmd("WAITAOF 1 0 0"), Value::Array(vec![Value::Integer(1), Value::Integer(0)]));
     assert!(client.cmd("WAITAOF 2 0 0").is_error() && client.cmd("WAITAOF 1 0 -1").is_error());

@@ -185,7 +185,8 @@ fn flushall_is_atomic_across_a_crash() {
         // Wait until some keys are gone, to crash in the middle of the FLUSHALL.
         let started = Instant::now();
         let mut other = server.client();
-        while started.elapsed() < Duration::from_millis(300) && other.integer("EXISTS key:0 key:1 key:17 key:99") == 4 {}
+        while started.elapsed() < Duration::from_millis(300) && other.integer("EXISTS key:0 key:1 key:17 key:99") == 4 {
+        }
         std::thread::sleep(Duration::from_millis(round));
         server.kill();
         let server = Server::start_in(&home.path().join("data"), &["--shards", "2"]);
@@ -251,7 +252,8 @@ fn randomkey_is_not_biased_towards_isolated_keys() {
     (0..=KEYS).for_each(|_| assert_eq!(client.reply().unwrap(), Value::Simple(b"OK".to_vec())));
     let sampled: Vec<String> = (0..400).map(|_| client.text("RANDOMKEY")).collect();
     assert!(sampled.iter().filter(|key| *key == "x").count() <= 2, "x came too often");
-    let low = sampled.iter().filter_map(|key| key.strip_prefix("user:")?.parse::<usize>().ok()).filter(|i| *i < KEYS / 2);
+    let low =
+        sampled.iter().filter_map(|key| key.strip_prefix("user:")?.parse::<usize>().ok()).filter(|i| *i < KEYS / 2);
     // The expected count is 200, with a standard deviation of 10.
     assert!((130..=270).contains(&low.count()), "one half comes more often");
     assert!(sampled.iter().collect::<BTreeSet<_>>().len() > 380, "the same keys come again");

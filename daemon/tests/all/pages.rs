@@ -90,7 +90,9 @@ fn pages_named_in_sources_exist() {
             let name = rest[..end].trim_end_matches('.');
             if name.contains(".md") {
                 named += 1;
-                errors.extend(link_error(&root().join("README.md"), name).map(|why| format!("{}: {why}", source.display())));
+                errors.extend(
+                    link_error(&root().join("README.md"), name).map(|why| format!("{}: {why}", source.display())),
+                );
             }
         }
     }

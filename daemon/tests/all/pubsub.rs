@@ -397,7 +397,10 @@ fn new_key_and_key_miss_events_match_redis() {
 #[test]
 fn expired_events_cover_keys_from_before_the_restart_or_the_setting() {
     // On a busy machine the restart takes longer than the keys' TTL. Retry with a longer TTL then.
-    let messages = [4000, 16_000, 64_000].into_iter().find_map(expired_events_of_old_keys).expect("a server starts within a minute");
+    let messages = [4000, 16_000, 64_000]
+        .into_iter()
+        .find_map(expired_events_of_old_keys)
+        .expect("a server starts within a minute");
     let expected = ["before:start", "before:setting", "list", "since"];
     assert!(messages.iter().zip(expected).all(|(messages, key)| messages.contains(key)), "{messages:?}");
 }

@@ -13,7 +13,9 @@ use corering_daemon::command::{families, table};
 use corering_engine::lock::{LOCK_NAME_MAX, WAITERS_MAX};
 use corering_engine::options::{BATCH_BYTES_MAX, KEY_LEN_MAX, SHARDS_MAX, VALUE_LEN_MAX};
 use corering_engine::watch::WATCH_LIMIT_BYTES;
-use corering_exec::config::{Mutability, DATABASES, ConfigParameter, SETTINGS, Setting, find_parameter, parameter_names};
+use corering_exec::config::{
+    ConfigParameter, DATABASES, Mutability, SETTINGS, Setting, find_parameter, parameter_names,
+};
 
 /// A section of the command reference: its heading, its introduction, and a predicate that selects
 /// its commands.
@@ -28,11 +30,15 @@ const fn redis_section(heading: &'static str, includes: fn(&Command) -> bool) ->
 }
 
 const SECTIONS: &[Section] = &[
-    redis_section("Strings", |command| matches!(command.group, CommandGroup::String | CommandGroup::Bitmap | CommandGroup::HyperLogLog)),
+    redis_section("Strings", |command| {
+        matches!(command.group, CommandGroup::String | CommandGroup::Bitmap | CommandGroup::HyperLogLog)
+    }),
     redis_section("Hashes", |command| command.group == CommandGroup::Hash),
     redis_section("Lists", |command| command.group == CommandGroup::List),
     redis_section("Sets", |command| command.group == CommandGroup::Set),
-    redis_section("Sorted sets and geospatial indexes", |command| matches!(command.group, CommandGroup::SortedSet | CommandGroup::Geo)),
+    redis_section("Sorted sets and geospatial indexes", |command| {
+        matches!(command.group, CommandGroup::SortedSet | CommandGroup::Geo)
+    }),
     redis_section("Streams", |command| command.group == CommandGroup::Stream),
     redis_section("Generic key commands", |command| command.group == CommandGroup::Generic && !is_extension(command)),
     redis_section("Scripts and functions", |command| command.group == CommandGroup::Scripting),
@@ -158,7 +164,9 @@ fn render_settings() -> String {
         | name | value | default | live | description |\n|---|---|---|---|---|\n"
         .to_owned();
     let cell = |text: &str| text.replace('|', "\\|");
-    for setting in SETTINGS.iter().filter(|setting| matches!(setting.mutability, Mutability::AtStart | Mutability::AtRuntime)) {
+    for setting in
+        SETTINGS.iter().filter(|setting| matches!(setting.mutability, Mutability::AtStart | Mutability::AtRuntime))
+    {
         let (help, default) = split_help(setting);
         let runtime = if setting.mutability == Mutability::AtRuntime { "yes" } else { "" };
         let (value, help, default) = (cell(setting.value_name), cell(help), cell(default));
@@ -275,7 +283,11 @@ fn every_known_difference_from_redis_is_documented() {
             }
         }
     }
-    assert!(undocumented.is_empty(), "describe these differences in the command's `differs` field:\n{}", undocumented.join("\n"));
+    assert!(
+        undocumented.is_empty(),
+        "describe these differences in the command's `differs` field:\n{}",
+        undocumented.join("\n")
+    );
 }
 
 #[test]
@@ -289,9 +301,6 @@ fn every_command_is_in_one_section_and_documented() {
             "{name} is not a Redis command: use `details` instead of `differs`"
         );
         let is_plain = matches!(command.handler, Handler::Container) || command.arity.abs() == 1;
-        assert!(
-            is_plain || syntax(command, name).is_some(),
-            "{name} has no syntax for the reference: set its `usage`"
-        );
+        assert!(is_plain || syntax(command, name).is_some(), "{name} has no syntax for the reference: set its `usage`");
     }
 }

@@ -78,11 +78,7 @@ fn assert_opens_intact(commit: &str) {
             let flags: Vec<&str> = shards.into_iter().flat_map(|shards| ["--shards", shards]).collect();
             for start in ["first", "second"] {
                 let mut server = Server::start_in(&dir, &flags);
-                assert_replies(
-                    &mut server.client(),
-                    &queries,
-                    &format!("{commit} {name}, {shards:?}, {start} start"),
-                );
+                assert_replies(&mut server.client(), &queries, &format!("{commit} {name}, {shards:?}, {start} start"));
                 server.stop();
             }
         }

@@ -45,7 +45,11 @@ fn concurrent_scripts_are_atomic_and_lose_no_update() {
                 while !stop.load(Ordering::Relaxed) {
                     for (a, b) in &keys {
                         let both = reader.call(&["MGET", a, b]);
-                        assert_eq!(both.as_array().unwrap()[0], both.as_array().unwrap()[1], "a script is only partly visible");
+                        assert_eq!(
+                            both.as_array().unwrap()[0],
+                            both.as_array().unwrap()[1],
+                            "a script is only partly visible"
+                        );
                     }
                 }
             });

@@ -4,7 +4,7 @@
 use crate::common::redis::Redis;
 use crate::common::{Client, Server, until};
 use crate::compat::split;
-use crate::newer_commands::{show, blocked_client};
+use crate::newer_commands::{blocked_client, show};
 
 /// Command templates. [`Random::expand`] replaces the placeholders, such as `K`, `ID` and `TRIM`.
 const COMMANDS: &[&str] = &[
@@ -126,7 +126,8 @@ fn events(subscriber: &mut Client) -> Vec<String> {
 fn generated_stream_commands_match_redis() {
     let Some(redis) = Redis::start(&[]) else { return };
     let ours = Server::start(&["--shards", "2", "--durability", "none"]);
-    // Redis 7.2 and 7.4 changed when consumers are created, how a group's lag is counted, and what `+` means to a reader.
+    // Redis 7.2 and 7.4 changed when consumers are created, how a group's lag is counted, and what
+    // `+` means to a reader.
     let is_recent = redis.since("7.4", "generated commands that read streams, claim entries or set ids");
     let is_compared = |template: &&str| {
         is_recent || !["XREAD", "CLAIM", "XINFO", "XSETID"].iter().any(|word| template.contains(word))
@@ -279,7 +280,8 @@ fn waiting_consumers_are_served_in_order() {
     let mut client = server.client();
     client.ok("XGROUP CREATE s g $ MKSTREAM");
     let options = ["", "CLAIM 900000", "NOACK", "CLAIM 800000"].repeat(3);
-    let wait = |options| blocked_client(&server, &format!("XREADGROUP GROUP g w COUNT 1 BLOCK 0 {options} STREAMS s >"));
+    let wait =
+        |options| blocked_client(&server, &format!("XREADGROUP GROUP g w COUNT 1 BLOCK 0 {options} STREAMS s >"));
     let mut waiters: Vec<Client> = options.into_iter().map(wait).collect();
     client.call(&["EVAL", "for id = 1, 7 do redis.call('xadd', 's', id, 'f', 'v') end", "0"]);
     (8..=12).for_each(|id| drop(client.text(&format!("XADD s {id} f v"))));

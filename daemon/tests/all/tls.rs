@@ -180,8 +180,7 @@ fn many_encrypted_connections_move_between_threads() {
         for thread in 0..8 {
             let (ca, server) = (&ca, &server);
             scope.spawn(move || {
-                let mut clients: Vec<_> =
-                    (0..4).map(|_| ca.client(server, "localhost", None).unwrap()).collect();
+                let mut clients: Vec<_> = (0..4).map(|_| ca.client(server, "localhost", None).unwrap()).collect();
                 for n in 1..=1_500 {
                     for (at, client) in clients.iter_mut().enumerate() {
                         let reply = client.cmd(&format!("INCR n:{thread}:{at}")).unwrap();
@@ -248,7 +247,8 @@ fn client_certificates_made_by_openssl_are_accepted() {
     let [cert_file, _] = openssl_cert("client");
     let [_, another_key] = openssl_cert("stranger");
     for version in [&TLS12, &TLS13] {
-        let connect = |client_cert: &[String; 2]| ca.client_with_version(version, &server, "localhost", Some(client_cert));
+        let connect =
+            |client_cert: &[String; 2]| ca.client_with_version(version, &server, "localhost", Some(client_cert));
         for name in ["client", "own"] {
             connect(&openssl_cert(name)).unwrap_or_else(|error| panic!("{name}, {version:?}: {error}"));
         }

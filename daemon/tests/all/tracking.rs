@@ -321,7 +321,9 @@ fn the_tracking_table_is_bounded_and_counted() {
     }
     assert_eq!(invalidations, 15, "evicted keys are invalidated");
     drop(a);
-    until("no client is tracking", || stat(&mut z, "tracking_clients") == 0 && stat(&mut z, "tracking_total_keys") == 0);
+    until("no client is tracking", || {
+        stat(&mut z, "tracking_clients") == 0 && stat(&mut z, "tracking_total_keys") == 0
+    });
 }
 
 /// Returns the invalidations that a client gets when it runs `lines` and another client then writes

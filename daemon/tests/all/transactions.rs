@@ -83,11 +83,7 @@ fn concurrent_transfers_conserve_the_total() {
             let mut client = server.client();
             let mut reads = 0;
             while !stop.load(Ordering::Relaxed) {
-                assert_eq!(
-                    balances(client.cmd(&format!("MGET{}", all_accounts()))).iter().sum::<i64>(),
-                    1200,
-                    "MGET"
-                );
+                assert_eq!(balances(client.cmd(&format!("MGET{}", all_accounts()))).iter().sum::<i64>(), 1200, "MGET");
                 client.ok("MULTI");
                 client.cmd(&format!("MGET{}", all_accounts()));
                 let Value::Array(parts) = client.cmd("EXEC") else { panic!("no array") };
@@ -111,7 +107,11 @@ fn concurrent_transfers_conserve_the_total() {
             let places: String = (0..7).map(|i| format!(" place:{i}")).collect();
             while client.cmd(&format!("EXISTS{places}")) == Value::Integer(0) {}
             while !stop.load(Ordering::Relaxed) {
-                assert_eq!(client.cmd(&format!("EXISTS{places}")), Value::Integer(1), "the key exists under exactly one name");
+                assert_eq!(
+                    client.cmd(&format!("EXISTS{places}")),
+                    Value::Integer(1),
+                    "the key exists under exactly one name"
+                );
             }
         });
         let retries: u64 = watchers.into_iter().map(|watcher| watcher.join().unwrap()).sum();
@@ -201,7 +201,8 @@ fn multi_key_commands_are_atomic_across_shards() {
     };
     server.client().ok("MSET token:0 0 token:1 1 token:2 2");
     std::thread::scope(|scope| {
-        let makers = [(1, "DEL"), (2, "UNLINK")].map(|(owner, delete)| scope.spawn(move || set_and_delete(owner, delete)));
+        let makers =
+            [(1, "DEL"), (2, "UNLINK")].map(|(owner, delete)| scope.spawn(move || set_and_delete(owner, delete)));
         let deleters = ["DEL", "UNLINK"].map(|delete| scope.spawn(move || delete_whatever_is_there(delete)));
         let movers = [3, 4].map(|seed| scope.spawn(move || rename(seed)));
         let reader = scope.spawn(read_snapshots);
@@ -418,10 +419,7 @@ fn exec_is_atomic_across_a_crash() {
             let found: Vec<i64> =
                 found.iter().map(|value| if *value == Value::Null { 0 } else { number(value) }).collect();
             assert!(found.iter().all(|number| *number == found[0]), "round {round}, client {n}: {found:?}");
-            assert!(
-                (*acked..=*acked + 1).contains(&found[0]),
-                "round {round}, client {n}: {found:?} after {acked}"
-            );
+            assert!((*acked..=*acked + 1).contains(&found[0]), "round {round}, client {n}: {found:?} after {acked}");
             *acked = found[0];
         }
         let time = Duration::from_millis(random.u64(30..200));
@@ -625,7 +623,10 @@ fn acknowledged_writes_survive_the_loss_of_the_log_buffers() {
     // How many records are only in the journal at a crash depends on when the shards' logs last
     // caught up.
     while journaled < 200 {
-        assert!(crashes < 20, "too few records were only in the journal to prove anything: {journaled} records in {crashes} crashes");
+        assert!(
+            crashes < 20,
+            "too few records were only in the journal to prove anything: {journaled} records in {crashes} crashes"
+        );
         std::thread::scope(|scope| {
             for writer in 0..8 {
                 let server = &server;

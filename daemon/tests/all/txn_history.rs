@@ -10,7 +10,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
-use corering_proof::txn::workload::{WorkloadInstance, TxnRecorder, CheckSummary, TxnPlan, Step, TxnStyle, check_history};
+use corering_proof::txn::workload::{
+    CheckSummary, Step, TxnPlan, TxnRecorder, TxnStyle, WorkloadInstance, check_history,
+};
 use corering_proof::txn::{Outcome, Txn};
 use corering_resp::Value;
 
@@ -148,7 +150,8 @@ impl TxnClient<'_> {
     }
 
     fn interactive(&mut self, plan: &TxnPlan, recorder: &mut TxnRecorder) -> Result<(), TxnFailure> {
-        let begin: &[&[u8]] = if plan.style == TxnStyle::ReadOnly { &[b"TX.BEGIN", b"READONLY"] } else { &[b"TX.BEGIN"] };
+        let begin: &[&[u8]] =
+            if plan.style == TxnStyle::ReadOnly { &[b"TX.BEGIN", b"READONLY"] } else { &[b"TX.BEGIN"] };
         let id = bytes(&self.call(begin)?).expect("an id").to_vec();
         let mut violation = None;
         for step in &plan.steps {

@@ -37,7 +37,8 @@ fn next_element<'a>(bytes: &mut &'a [u8]) -> Option<Element<'a>> {
         // No certificate needs more than four length bytes. Zero length bytes mean an indefinite
         // length.
         let digits = usize::from(first & 0x7f);
-        let (digits, remainder) = rest.split_at_checked(digits).filter(|(digits, _)| (1..=4).contains(&digits.len()))?;
+        let (digits, remainder) =
+            rest.split_at_checked(digits).filter(|(digits, _)| (1..=4).contains(&digits.len()))?;
         rest = remainder;
         digits.iter().fold(0, |len, digit| len << 8 | usize::from(*digit))
     };
@@ -87,7 +88,8 @@ impl Certificate<'_> {
         let (not_before, not_after) = (parse_time(&mut dates)?, parse_time(&mut dates)?);
         let subject = expect_element(&mut tbs, SEQUENCE)?.contents;
         let key = expect_element(&mut tbs, SEQUENCE)?.encoded;
-        let is_well_formed = bytes.is_empty() && certificate.is_empty() && dates.is_empty() && same_algorithm == algorithm;
+        let is_well_formed =
+            bytes.is_empty() && certificate.is_empty() && dates.is_empty() && same_algorithm == algorithm;
         // Only later versions have fields after the key.
         let is_well_formed = is_well_formed && (tbs.is_empty() || !is_v1);
         let signed = signed.encoded;

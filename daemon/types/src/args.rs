@@ -4,7 +4,7 @@ use corering_acl::glob;
 use corering_engine::{Keyspace, Kind, ValueRef};
 use corering_exec::config::DATABASES;
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::key_view::{HASH, SORTED_SET, CollectionType, type_name};
+use corering_exec::key_view::{CollectionType, HASH, SORTED_SET, type_name};
 use corering_resp::{Request, parse_i64};
 
 pub fn integer(text: &[u8]) -> Result<i64, CommandError> {

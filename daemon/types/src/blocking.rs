@@ -9,15 +9,15 @@
 use std::sync::Arc;
 
 use corering_engine::Tx;
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
-use corering_exec::key_view::{STREAM, CollectionType};
-use corering_exec::wait::{Consumer, ReadyKey, Pop, PopResult, WaitDeadline, BlockingPop};
-use corering_exec::work::{WorkResult, Work};
-use corering_resp::{ReplyFormat, Reply, Request, parse_float};
+use corering_exec::key_view::{CollectionType, STREAM};
+use corering_exec::wait::{BlockingPop, Consumer, Pop, PopResult, ReadyKey, WaitDeadline};
+use corering_exec::work::{Work, WorkResult};
+use corering_resp::{Reply, ReplyFormat, Request, parse_float};
 
-use super::args::{parse_counted_keys, integer};
+use super::args::{integer, parse_counted_keys};
 
 /// Parses a timeout in seconds into a deadline. 0 means wait forever.
 pub fn parse_timeout(ctx: &CommandContext, seconds: &[u8]) -> Result<WaitDeadline, CommandError> {
@@ -108,7 +108,12 @@ pub fn blocking_pop<'a, E: PopEnd>(ctx: &CommandContext, request: Request<'a>, e
 
 /// Builds a blocking pop that uses only the keys it waits on and replies with a null array on
 /// timeout.
-fn new_blocking_pop(ctx: &CommandContext, value_type: CollectionType, until: WaitDeadline, pop: impl Pop + 'static) -> BlockingPop {
+fn new_blocking_pop(
+    ctx: &CommandContext,
+    value_type: CollectionType,
+    until: WaitDeadline,
+    pop: impl Pop + 'static,
+) -> BlockingPop {
     let empty_reply = null_array_reply(ctx.form());
     BlockingPop { value_type, extra_key_count: 0, consumer: None, until, empty_reply, pop: Box::new(pop) }
 }

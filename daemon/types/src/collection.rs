@@ -8,11 +8,11 @@ use corering_engine::{Collection, Direction, Tree};
 use corering_exec::context::CommandContext;
 use corering_exec::cursors::{Cursors, ScanPosition};
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::key_view::{HASH, LIST, SET, SORTED_SET, STREAM, CollectionType};
-use corering_exec::work::{WorkResult, Work};
-use corering_resp::{ReplyFormat, Reply, Request, parse_i64};
+use corering_exec::key_view::{CollectionType, HASH, LIST, SET, SORTED_SET, STREAM};
+use corering_exec::work::{Work, WorkResult};
+use corering_resp::{Reply, ReplyFormat, Request, parse_i64};
 
-use super::args::{ScanOptions, parse_cursor, integer};
+use super::args::{ScanOptions, integer, parse_cursor};
 
 /// HSCAN, SSCAN and ZSCAN: returns entries of the first tree, starting at a cursor. A collection
 /// that Redis would store in a compact encoding is returned in one call.
@@ -33,7 +33,15 @@ pub fn scan<'a>(
             Err(error) => Err(error.clone()),
             Ok(options) => {
                 let write_entry = if options.names_only { reply_name_only } else { write_entry };
-                scan_from((value_type, collection), &position, options, &services.cursors, random, reply.form(), write_entry)
+                scan_from(
+                    (value_type, collection),
+                    &position,
+                    options,
+                    &services.cursors,
+                    random,
+                    reply.form(),
+                    write_entry,
+                )
             }
         })?;
         reply.array(2);
@@ -68,7 +76,8 @@ fn scan_from(
         }
         ScanPosition::From(key) => tree.rank(key)?.0,
     };
-    let returns_all = tree.is_small() || matches!(position, ScanPosition::Start) && compact_encoding(value_type, collection)?.is_some();
+    let returns_all = tree.is_small()
+        || matches!(position, ScanPosition::Start) && compact_encoding(value_type, collection)?.is_some();
     let count = if returns_all { u64::MAX } else { options.count as u64 };
     let end = tree.len().min(from.saturating_add(count));
     let (mut bytes, mut elements, mut last) = (Vec::new(), 0, Vec::new());
@@ -158,7 +167,10 @@ pub fn listpack_bytes(text: &[u8]) -> u64 {
 
 /// Returns the compact encoding that Redis would use for the collection with default settings, if
 /// any.
-fn compact_encoding(value_type: CollectionType, collection: &Collection<'_>) -> Result<Option<&'static str>, CommandError> {
+fn compact_encoding(
+    value_type: CollectionType,
+    collection: &Collection<'_>,
+) -> Result<Option<&'static str>, CommandError> {
     let tree = collection.tree(0)?;
     let all_entries_match = |max: u64, predicate: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
         let mut all_match = tree.len() <= max;
@@ -203,7 +215,11 @@ pub fn encoding(value_type: CollectionType, collection: &Collection<'_>) -> Resu
 }
 
 /// Estimates the total size of the entries from the first `samples` of them. 0 means all entries.
-pub fn estimate_size(value_type: CollectionType, collection: &Collection<'_>, samples: u64) -> Result<u64, CommandError> {
+pub fn estimate_size(
+    value_type: CollectionType,
+    collection: &Collection<'_>,
+    samples: u64,
+) -> Result<u64, CommandError> {
     let mut total = 0;
     for tree in 0..value_type.trees {
         let tree = collection.tree(tree)?;
@@ -229,7 +245,10 @@ pub fn parse_pop_count(text: &[u8]) -> Result<u64, CommandError> {
 pub fn parse_random_count(text: &[u8]) -> Result<i64, CommandError> {
     let count = integer(text)?;
     if count < -REPEATED_MAX {
-        return Err(CommandError::text(format!("ERR value is out of range: the count must be {} or more", -REPEATED_MAX)));
+        return Err(CommandError::text(format!(
+            "ERR value is out of range: the count must be {} or more",
+            -REPEATED_MAX
+        )));
     }
     Ok(count)
 }

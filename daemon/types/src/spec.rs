@@ -260,8 +260,9 @@ impl KeySpec {
         let (first, end) = if let Some(parsed) = self.parser.and_then(|parser| parser(request)) {
             (parsed.start, parsed.end)
         } else if let Some(find) = self.find {
-            let follows_keyword =
-                |at: &usize| self.keyword.is_none_or(|keyword| request.arg(at - 1).eq_ignore_ascii_case(keyword.as_bytes()));
+            let follows_keyword = |at: &usize| {
+                self.keyword.is_none_or(|keyword| request.arg(at - 1).eq_ignore_ascii_case(keyword.as_bytes()))
+            };
             find(request).filter(follows_keyword).map_or((0, 0), |at| (at, at + 1))
         } else if let Some(keyword) = self.keyword {
             let is_keyword = |at: &usize| request.arg(*at).eq_ignore_ascii_case(keyword.as_bytes());
@@ -373,7 +374,9 @@ impl Command {
             Handler::Batchable(handler) => Handler::Batchable(handler),
             Handler::Help => Handler::Help,
             Handler::Container => Handler::Container,
-            Handler::Immediate(_) | Handler::Async(_) => unreachable!("{} takes a connection that cannot exist", self.name),
+            Handler::Immediate(_) | Handler::Async(_) => {
+                unreachable!("{} takes a connection that cannot exist", self.name)
+            }
         };
         Command {
             name: self.name,

@@ -103,17 +103,22 @@ pub enum Canary {
     /// A leader trusts its own clock even if the other replicas' clocks disagree
     /// (`tests/sim/planted.rs`).
     TrustOwnClock,
-    /// A replica opens its Raft log without comparing it with the recorded extent (`tests/sim/planted.rs`).
+    /// A replica opens its Raft log without comparing it with the recorded extent
+    /// (`tests/sim/planted.rs`).
     TrustShortLog,
     /// A leader's lease ignores the timeouts of its followers (`tests/sim/planted.rs`).
     LeaseByOwnTimeout,
-    /// A replica that restarts with a shorter timeout forgets the longer one (`tests/sim/planted.rs`).
+    /// A replica that restarts with a shorter timeout forgets the longer one
+    /// (`tests/sim/planted.rs`).
     ForgetLongerTimeout,
-    /// A leader with a slow disk transfers leadership to a replica that is as slow (`tests/sim/planted.rs`).
+    /// A leader with a slow disk transfers leadership to a replica that is as slow
+    /// (`tests/sim/planted.rs`).
     TransferToSlowDisk,
-    /// The election timeout ignores the time that it takes to write a vote (`tests/sim/planted.rs`).
+    /// The election timeout ignores the time that it takes to write a vote
+    /// (`tests/sim/planted.rs`).
     TimeOutDuringVote,
-    /// A voter stops standing for election as soon as its demotion is in its log (`tests/sim/planted.rs`).
+    /// A voter stops standing for election as soon as its demotion is in its log
+    /// (`tests/sim/planted.rs`).
     RetireBeforeCommit,
 }
 

@@ -63,44 +63,25 @@ pub struct Poisoned {
 #[derive(Clone, Debug)]
 pub enum Error {
     /// An argument or option is invalid. The call had no effect.
-    InvalidArgument {
-        what: String,
-    },
+    InvalidArgument { what: String },
     /// The key has `len` bytes, more than the limit `max`.
-    KeyTooLarge {
-        len: u64,
-        max: u64,
-    },
+    KeyTooLarge { len: u64, max: u64 },
     /// The value has `len` bytes, more than the limit `max`.
-    ValueTooLarge {
-        len: u64,
-        max: u64,
-    },
+    ValueTooLarge { len: u64, max: u64 },
     /// The batch has `bytes` bytes of keys and values, more than the limit `max`.
-    BatchTooLarge {
-        bytes: u64,
-        max: u64,
-    },
+    BatchTooLarge { bytes: u64, max: u64 },
     /// An atomic operation on shard `first` used a key of shard `other`, which it does not hold.
-    CrossShard {
-        first: ShardId,
-        other: ShardId,
-    },
+    CrossShard { first: ShardId, other: ShardId },
     /// `incr` found a value that is not a decimal 64-bit integer.
     NotAnInteger,
     /// The result of `incr` does not fit in a signed 64-bit integer.
     Overflow,
     /// The queue named `queue` has reached its `limit`. The call had no effect and can be retried.
     /// If `limit` is zero, `queue` describes another temporary obstacle.
-    Busy {
-        queue: &'static str,
-        limit: u64,
-    },
+    Busy { queue: &'static str, limit: u64 },
     /// The disk has no space for more log records. The call had no effect. Reads and deletes still
     /// work.
-    NoSpace {
-        path: PathBuf,
-    },
+    NoSpace { path: PathBuf },
     /// A shard has stopped after a failure. The write was not acknowledged and may or may not be
     /// durable. Reopen the database.
     Poisoned(Arc<Poisoned>),
@@ -110,46 +91,25 @@ pub enum Error {
     Tx(TxError),
     /// A watch starts before the retained history. All changes after commit `oldest` are still
     /// available.
-    Compacted {
-        oldest: CommitTs,
-    },
+    Compacted { oldest: CommitTs },
     /// A watch was cancelled because its events were not consumed in time. A new watch from commit
     /// `resume` misses nothing.
-    Lagged {
-        resume: CommitTs,
-    },
+    Lagged { resume: CommitTs },
     /// The engine is closed.
     Closed,
     /// The directory is open in another process, or through another handle in this process.
     /// `holder_pid` identifies that process, if it is known.
-    Locked {
-        path: PathBuf,
-        holder_pid: Option<u32>,
-    },
+    Locked { path: PathBuf, holder_pid: Option<u32> },
     /// The file `path` is corrupt at byte `offset`: its contents differ from what was written. If
     /// recovery finds this, the database is not opened.
-    Corrupt {
-        path: PathBuf,
-        offset: u64,
-        what: String,
-    },
+    Corrupt { path: PathBuf, offset: u64, what: String },
     /// The directory or file has a format that this version cannot read.
-    Incompatible {
-        path: PathBuf,
-        what: String,
-    },
+    Incompatible { path: PathBuf, what: String },
     /// The kernel, the container or a resource limit denies something that the engine needs. `what`
     /// names the remedy.
-    Unsupported {
-        what: String,
-    },
+    Unsupported { what: String },
     /// The file operation `op` failed on `path`, at byte `offset` if it had one.
-    Io {
-        op: &'static str,
-        path: PathBuf,
-        offset: Option<u64>,
-        source: Arc<io::Error>,
-    },
+    Io { op: &'static str, path: PathBuf, offset: Option<u64>, source: Arc<io::Error> },
 }
 
 impl Error {
@@ -257,7 +217,10 @@ impl fmt::Display for Error {
                 "the requested changes are no longer retained; the earliest watch is from commit {oldest}: read the current state, then watch from there"
             ),
             Error::Lagged { resume } => {
-                write!(f, "the watch was cancelled because its events were not consumed in time; watch again from commit {resume}")
+                write!(
+                    f,
+                    "the watch was cancelled because its events were not consumed in time; watch again from commit {resume}"
+                )
             }
             Error::Closed => f.write_str("the engine is closed"),
             Error::Locked { path, holder_pid: Some(pid) } if *pid == std::process::id() => {

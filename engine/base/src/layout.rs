@@ -86,7 +86,8 @@ impl TopEntry {
     }
 }
 
-/// Whether a file system, a NAS or a file manager creates this name on its own. A directory that holds only such names counts as empty.
+/// Whether a file system, a NAS or a file manager creates this name on its own. A directory that
+/// holds only such names counts as empty.
 pub fn is_file_system_name(name: &str) -> bool {
     const NAMES: [&str; 14] = [
         "lost+found",
@@ -217,7 +218,15 @@ mod tests {
     #[test]
     fn file_names_of_released_databases_are_unchanged() {
         let paths = ShardPaths::of(ShardId(7));
-        let all = [&paths.dir, &paths.wal, &paths.tables, &paths.manifest, &paths.log_buffer, &paths.segment_marker, &paths.copy_detector];
+        let all = [
+            &paths.dir,
+            &paths.wal,
+            &paths.tables,
+            &paths.manifest,
+            &paths.log_buffer,
+            &paths.segment_marker,
+            &paths.copy_detector,
+        ];
         let inside = ["", "/wal", "/tables", "/manifest", "/stage", "/wal.begun", "/pulse"];
         assert_eq!(all.map(|path| path.display().to_string()), inside.map(|name| format!("shard-0007{name}")));
         assert_eq!(paths.table(42), Path::new("shard-0007/tables/0000000042.table"));

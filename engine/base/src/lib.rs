@@ -6,7 +6,6 @@
 #![deny(unsafe_code)]
 
 pub mod canary;
-pub mod wait_group;
 pub mod error;
 pub mod event;
 pub mod ids;
@@ -23,3 +22,4 @@ pub mod ring;
 pub mod sync;
 pub mod tx_error;
 pub mod value;
+pub mod wait_group;

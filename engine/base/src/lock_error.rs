@@ -61,7 +61,9 @@ impl std::fmt::Display for LockError {
             ),
             LockError::TimedOut => f.write_str("timed out waiting for the lock"),
             LockError::NotHeld => f.write_str("the session does not hold this lock"),
-            LockError::WrongToken { current } => write!(f, "wrong fencing token: the session holds this lock with token {current}"),
+            LockError::WrongToken { current } => {
+                write!(f, "wrong fencing token: the session holds this lock with token {current}")
+            }
             LockError::Expired => f.write_str("the lease has expired; acquire the lock again"),
             LockError::Fenced { token, current: Some(current) } => {
                 write!(f, "fenced: token {token} no longer holds the lock; the current token is {current}")

@@ -195,7 +195,8 @@ impl Options {
     #[doc(hidden)]
     pub fn block_cache_bytes(&self, shards: u16) -> u64 {
         let share = self.memory.unwrap_or(MEMORY_MIN) / u64::from(self.shards.unwrap_or(shards).max(1));
-        (share.saturating_sub(self.memtable_bytes.saturating_mul(MEMTABLES_PER_SHARD)) / 2).max(share / MEMTABLES_PER_SHARD)
+        (share.saturating_sub(self.memtable_bytes.saturating_mul(MEMTABLES_PER_SHARD)) / 2)
+            .max(share / MEMTABLES_PER_SHARD)
     }
 
     /// Returns the shard count of a new database if the process may use `processors` processors.
@@ -229,7 +230,9 @@ impl Options {
         }
         if (1..MEMTABLE_BYTES_MIN).contains(&self.memtable_bytes) {
             let value = self.memtable_bytes;
-            return Err(Error::invalid(format!("memtable_bytes = {value}: must be 0 (automatic) or at least {MEMTABLE_BYTES_MIN}")));
+            return Err(Error::invalid(format!(
+                "memtable_bytes = {value}: must be 0 (automatic) or at least {MEMTABLE_BYTES_MIN}"
+            )));
         }
         if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&self.segment_bytes) {
             let value = self.segment_bytes;

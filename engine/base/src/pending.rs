@@ -11,8 +11,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use super::wait_group::{WaitGroup, Wakes};
 use super::sync::{Condvar, Mutex};
+use super::wait_group::{WaitGroup, Wakes};
 use crate::error::{Error, Result};
 
 /// Drives the work that a pending result waits for.
@@ -413,7 +413,11 @@ impl<T> Future for Pending<T> {
                 Poll::Pending
             }
             SlotState::Done => panic!("a Pending was polled after it completed"),
-            SlotState::Waiting | SlotState::WaitingInGroup(_) | SlotState::AskedToHelp | SlotState::ReadyAfterAsked(_) | SlotState::Callback(_) => {
+            SlotState::Waiting
+            | SlotState::WaitingInGroup(_)
+            | SlotState::AskedToHelp
+            | SlotState::ReadyAfterAsked(_)
+            | SlotState::Callback(_) => {
                 unreachable!("a result is awaited in only one way")
             }
         }

@@ -64,9 +64,9 @@ impl fmt::Display for TxError {
                     key.escape_ascii()
                 )
             }
-            TxError::Wounded => f.write_str(
-                "an older transaction took a key lock from this one to avoid a deadlock; run it again",
-            ),
+            TxError::Wounded => {
+                f.write_str("an older transaction took a key lock from this one to avoid a deadlock; run it again")
+            }
             TxError::Ended { how } => write!(f, "the transaction has ended: {how}; begin another"),
             TxError::TooOld { age_ms, max_ms } => {
                 write!(f, "the transaction was open for {age_ms} ms; at most {max_ms} are allowed; it had no effect")

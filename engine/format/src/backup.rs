@@ -134,7 +134,10 @@ impl BackupRoot {
             let manifest = Manifest::decode(reader.take(len, "a manifest")?)
                 .map_err(|damage| Damage::new(at + damage.at as usize, damage.what))?;
             if manifest.shard.0 != number || manifest.db_id != superblock.db_id {
-                return Err(Damage::new(at, format!("found the manifest of shard {} where that of shard {number} was expected", manifest.shard)));
+                return Err(Damage::new(
+                    at,
+                    format!("found the manifest of shard {} where that of shard {number} was expected", manifest.shard),
+                ));
             }
             let tables: usize = manifest.runs.iter().map(Vec::len).sum();
             let fingerprints = reader.take(tables * 8, "the fingerprints of a shard's tables")?;
@@ -150,11 +153,11 @@ impl BackupRoot {
 
 #[cfg(test)]
 mod tests {
-    use corering_base::ids::{Keyspace, Epoch, Lsn};
+    use corering_base::ids::{Epoch, Keyspace, Lsn};
     use corering_base::now::SetBacks;
 
     use super::*;
-    use crate::manifest::{KeyBound, ForeignWriter};
+    use crate::manifest::{ForeignWriter, KeyBound};
 
     fn sample() -> BackupRoot {
         let superblock = Superblock {

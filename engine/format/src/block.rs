@@ -31,7 +31,7 @@ use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 use corering_base::options::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
 use super::bloom;
-use super::change::{self, HEAD_LEN_MAX, ChangeHeader};
+use super::change::{self, ChangeHeader, HEAD_LEN_MAX};
 use super::damage::Damage;
 use super::le::{u32_at, u64_at};
 
@@ -427,7 +427,10 @@ impl<'a> BlockRef<'a> {
                 return Err(Damage::new(start, format!("entry {i} is not canonically encoded")));
             }
             if start != end {
-                return Err(Damage::new(start, format!("entry {i} starts here, but the previous entry ended at {end}")));
+                return Err(Damage::new(
+                    start,
+                    format!("entry {i} starts here, but the previous entry ended at {end}"),
+                ));
             }
             end = start + entry.body_len();
             let key = (entry.keyspace, entry.key, entry.ts);

@@ -13,8 +13,9 @@
 //!  | crc | flags | len | db id | table id | groups of 8 × u32 …
 //! ```
 //!
-//! `crc` covers the bytes from 4 to `len`. The hash is XXH3-64 of the key with the keyspace as its seed; its upper
-//! half chooses the group (multiply and shift), its lower half the bits. Hash, salts and choice are frozen.
+//! `crc` covers the bytes from 4 to `len`. The hash is XXH3-64 of the key with the keyspace as its
+//! seed; its upper half chooses the group (multiply and shift), its lower half the bits. Hash,
+//! salts and choice are frozen.
 
 use std::ops::Range;
 
@@ -128,7 +129,10 @@ impl<'a> BloomRef<'a> {
         let table = u64_at(bytes, TABLE).ok_or_else(short)?;
         let groups = bytes.get(HEADER_LEN..).ok_or_else(short)?;
         if len != bytes.len() as u64 || groups.is_empty() || !groups.len().is_multiple_of(GROUP_LEN) {
-            return Err(Damage::new(LEN.start, format!("the bloom filter claims {len} bytes, but has {}", bytes.len())));
+            return Err(Damage::new(
+                LEN.start,
+                format!("the bloom filter claims {len} bytes, but has {}", bytes.len()),
+            ));
         }
         let found = crc32fast::hash(&bytes[FLAGS.start..]);
         if stored != found {

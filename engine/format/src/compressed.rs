@@ -111,7 +111,10 @@ impl<'a> CompressedBlock<'a> {
         block::verify_crc(bytes)?;
         let decompressed_len = decompressed_len as usize;
         if !(HEADER_LEN..=DECOMPRESSED_MAX).contains(&decompressed_len) {
-            return Err(Damage::new(DECOMPRESSED_LEN.start, format!("block {}: invalid decompressed length {decompressed_len}", id.number)));
+            return Err(Damage::new(
+                DECOMPRESSED_LEN.start,
+                format!("block {}: invalid decompressed length {decompressed_len}", id.number),
+            ));
         }
         Ok(CompressedBlock { bytes, codec, decompressed_len })
     }
@@ -127,7 +130,10 @@ impl<'a> CompressedBlock<'a> {
             other => return Err(Damage::new(CODEC.start, format!("unknown codec {other}; a newer version wrote it"))),
         };
         if len != Some(body.len()) || BlockRef::reopen_from_header(&bytes).is_none() {
-            return Err(Damage::new(HEADER_LEN, format!("the data does not decompress to a block of {} bytes", bytes.len())));
+            return Err(Damage::new(
+                HEADER_LEN,
+                format!("the data does not decompress to a block of {} bytes", bytes.len()),
+            ));
         }
         Ok(DecompressedBlock(bytes))
     }

@@ -157,7 +157,10 @@ impl Footer {
             let start = read_u64(at.clone());
             match start.checked_add(read_u64(len.clone())) {
                 Some(end) if end <= file_len => Ok(start..end),
-                _ => Err(damaged(at.start, format!("{name}: {} bytes from {start} extend past the end of the file", read_u64(len)))),
+                _ => Err(damaged(
+                    at.start,
+                    format!("{name}: {} bytes from {start} extend past the end of the file", read_u64(len)),
+                )),
             }
         };
         let index = section(INDEX_AT, INDEX_LEN, "index")?;

@@ -104,7 +104,11 @@ fn write_prefix(name: &[u8], key: &mut Vec<u8>) {
 /// The ring token of [`hold_prefix`], which determines the lock's shard.
 pub fn lock_ring_token(name: &[u8]) -> Token {
     // The hash tag of a name wrapped in braces is the name itself.
-    if hash_tag(name).len() == name.len() && name.contains(&b'}') { token_of(&hold_prefix(name)) } else { token_of(name) }
+    if hash_tag(name).len() == name.len() && name.contains(&b'}') {
+        token_of(&hold_prefix(name))
+    } else {
+        token_of(name)
+    }
 }
 
 /// Writes the key of a session's hold into the reusable buffer `key`.
@@ -195,7 +199,8 @@ impl StoredSession {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<StoredSession, Damage> {
-        let Some(header) = bytes.get(..LABEL_AT).filter(|h| h[0] == CURRENT_VERSION && is_zero(&h[1..SECRET.start])) else {
+        let Some(header) = bytes.get(..LABEL_AT).filter(|h| h[0] == CURRENT_VERSION && is_zero(&h[1..SECRET.start]))
+        else {
             return Err(Damage::new(0, format!("invalid session record ({} bytes)", bytes.len())));
         };
         let secret = header[SECRET].try_into().map(u128::from_le_bytes).expect("sixteen bytes");

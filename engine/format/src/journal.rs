@@ -156,7 +156,11 @@ impl<'a> JournalRecord<'a> {
             let lsns = [PART_LSN, PART_PREVIOUS, PART_AT].map(|field| Lsn(fixed_u64(header, field)));
             let [lsn, previous, first] = lsns;
             let has_reserved_bits = !is_zero(&header[PART_SHARD.end..PART_LSN.start]);
-            if has_reserved_bits || lsns.iter().any(|lsn| *lsn > Lsn::LIMIT) || previous > lsn || first <= lsn || frames.is_empty()
+            if has_reserved_bits
+                || lsns.iter().any(|lsn| *lsn > Lsn::LIMIT)
+                || previous > lsn
+                || first <= lsn
+                || frames.is_empty()
             {
                 return Err(Damage::new(at, "invalid part in a journal record"));
             }

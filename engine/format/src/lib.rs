@@ -7,33 +7,33 @@
 
 #![deny(unsafe_code)]
 
+pub mod backup;
 pub mod batch;
-pub mod segment_marker;
 pub mod block;
 pub mod bloom;
 pub mod change;
-pub mod proposal;
+pub mod commit_outcome;
+pub mod compressed;
+pub mod copy_marker;
 pub mod damage;
 pub mod edits;
 pub mod ephemeral;
-pub mod commit_outcome;
 pub mod footer;
 pub mod frame;
 pub mod hold;
-pub mod backup;
 pub mod journal;
-pub mod log_archive;
 pub mod le;
+pub mod log_archive;
 pub mod lost_keys;
 pub mod manifest;
 pub mod mirror;
 pub mod mirror_file;
-pub mod compressed;
 pub mod page;
 pub mod placement;
-pub mod copy_marker;
+pub mod proposal;
 pub mod record;
 pub mod segment;
+pub mod segment_marker;
 mod set_backs;
 pub mod superblock;
 pub mod table_index;

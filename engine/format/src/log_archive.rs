@@ -166,7 +166,8 @@ pub fn decode(frame: &[u8]) -> Result<ArchiveFrame<'_>, Damage> {
     }
     let payload = reader.take(fixed_u32(head, LEN) as usize, "a frame's payload")?;
     let mut numbers = payload.chunks_exact(8).map(|bytes| fixed_u64(bytes, 0..8));
-    let mut number = || numbers.next().ok_or_else(|| Damage::new(ARCHIVE_HEADER_LEN, "the frame's payload is too short"));
+    let mut number =
+        || numbers.next().ok_or_else(|| Damage::new(ARCHIVE_HEADER_LEN, "the frame's payload is too short"));
     match fixed_u32(head, KIND) {
         BEGIN => Ok(ArchiveFrame::Begin { db_id: number()?, after: CommitTs(number()?) }),
         RECORDS => Ok(ArchiveFrame::Records(Records(payload))),

@@ -1,12 +1,13 @@
-//! The only block of a gap table (`engine/lsm/src/gap.rs`): what is known about the keys that a damaged table has lost.
+//! The only block of a gap table (`engine/lsm/src/gap.rs`): what is known about the keys that a
+//! damaged table has lost.
 //!
 //! ```text
 //!  0      64    68  72      80         88
 //!  | text | crc | 0 | count | bits len | bits … | zeros up to a multiple of 4096
 //! ```
 //!
-//! The text makes the block invalid for every reader of tables. `crc` covers the bytes from 68 to the end of `bits`. A block may also hold
-//! the text alone; then nothing is known.
+//! The text makes the block invalid for every reader of tables. `crc` covers the bytes from 68 to
+//! the end of `bits`. A block may also hold the text alone; then nothing is known.
 
 use std::ops::Range;
 
@@ -35,8 +36,8 @@ impl LostKeys {
         bloom::clear(&mut self.bits, hash);
     }
 
-    /// The count alone would accept the filter's false positives in place of lost keys. The bits alone would miss a lost key whose bits
-    /// other keys have set too.
+    /// The count alone would accept the filter's false positives in place of lost keys. The bits
+    /// alone would miss a lost key whose bits other keys have set too.
     pub fn is_empty(&self) -> bool {
         self.count == 0 && self.bits.iter().all(|byte| *byte == 0)
     }

@@ -212,7 +212,8 @@ impl ForeignWriter {
             let below = ends.entry(db_id).or_default();
             *below = (*below).max(id + 1);
         }
-        let mut writers: Vec<ForeignWriter> = ends.into_iter().map(|(db_id, below)| ForeignWriter { db_id, below }).collect();
+        let mut writers: Vec<ForeignWriter> =
+            ends.into_iter().map(|(db_id, below)| ForeignWriter { db_id, below }).collect();
         writers.sort_by_key(|writer| writer.below);
         writers
     }

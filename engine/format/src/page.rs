@@ -69,7 +69,8 @@ pub fn generation_of(value: &[u8]) -> Option<Generation> {
         .then(|| Generation { after: CommitTs(fixed_u64(value, AFTER)), nth: fixed_u32(value, NTH) })
 }
 
-/// The value of a collection whose changes are logged as edits (`edits.rs`). It is short, since each edit writes it.
+/// The value of a collection whose changes are logged as edits (`edits.rs`). It is short, since
+/// each edit writes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stub {
     pub generation: Generation,

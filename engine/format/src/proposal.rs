@@ -158,7 +158,10 @@ impl ProposalAssembler {
         let header = entry.get(..FRAGMENT_HEADER_LEN).ok_or_else(|| Damage::new(0, "the log entry has no header"))?;
         let (version, flags) = (header[VERSION][0], header[FRAGMENT][0]);
         if version != CURRENT_VERSION {
-            return Err(Damage::new(0, format!("the log entry has version {version}; this build reads version {CURRENT_VERSION}")));
+            return Err(Damage::new(
+                0,
+                format!("the log entry has version {version}; this build reads version {CURRENT_VERSION}"),
+            ));
         }
         if flags > FIRST | LAST || !is_zero(&header[FRAGMENT.end..]) {
             return Err(Damage::new(FRAGMENT.start, "the log entry sets header bytes that this version does not know"));
@@ -205,7 +208,10 @@ impl<'a> ProposalRef<'a> {
             let (ops, rest) = rest.split_at_checked(fixed_u32(header, LEN) as usize).ok_or_else(short)?;
             let commit_ts = CommitTs(fixed_u64(header, COMMIT_TS));
             if commit_ts > self.head.through {
-                return Err(Damage::new(at, format!("commit {commit_ts} is in a proposal that ends at {}", self.head.through)));
+                return Err(Damage::new(
+                    at,
+                    format!("commit {commit_ts} is in a proposal that ends at {}", self.head.through),
+                ));
             }
             each(RecordRef { commit_ts, kind: RecordKind::Write, op_count: fixed_u32(header, OP_COUNT), ops })?;
             left = rest;
@@ -279,7 +285,10 @@ mod tests {
     fn set_backs_precede_the_commits() {
         let set_backs = SetBacks::from_iter([SetBack { up_to: CommitTs(7), latest_ms: 0x0908 }]);
         let head = ProposalHeader { now: Now { set_backs, ..NOW }, ..HEAD };
-        let assembled = ProposalAssembler::default().add(&proposal(&[record(9, &[], &[b"k"])]).finish(head, 1 << 20)[0]).unwrap().unwrap();
+        let assembled = ProposalAssembler::default()
+            .add(&proposal(&[record(9, &[], &[b"k"])]).finish(head, 1 << 20)[0])
+            .unwrap()
+            .unwrap();
         assert_eq!(assembled[16..40], [6, 5, 0, 0, 0, 0, 0, 1, 7, 0, 0, 0, 0, 0, 0, 0, 8, 9, 0, 0, 0, 0, 0, 0]);
         assert_eq!(ProposalRef::decode(&assembled).unwrap().head, head);
         assert_eq!(commits(&assembled).unwrap(), [(9, vec![b"k".to_vec()])]);
@@ -302,7 +311,10 @@ mod tests {
 
     #[test]
     fn malformed_proposals_are_rejected() {
-        let whole = ProposalAssembler::default().add(&proposal(&[record(7, &[], &[b"k"])]).finish(HEAD, 1 << 20)[0]).unwrap().unwrap();
+        let whole = ProposalAssembler::default()
+            .add(&proposal(&[record(7, &[], &[b"k"])]).finish(HEAD, 1 << 20)[0])
+            .unwrap()
+            .unwrap();
         for len in 1..whole.len() {
             // The header alone is an empty proposal.
             assert_eq!(commits(&whole[..len]).is_err(), len != PROPOSAL_HEADER_LEN, "{len} bytes");

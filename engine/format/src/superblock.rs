@@ -231,8 +231,13 @@ mod tests {
         assert_eq!(Superblock::decode(&longer.encode()[..150]), Err(BadSuperblock::Length(150)));
         let mut before = expected[..96].to_vec();
         before[0] = 2;
-        let superblock =
-            Superblock { file_identity: 0, latest_ms: 0, set_backs: SetBacks::default(), has_segment_markers: false, ..superblock };
+        let superblock = Superblock {
+            file_identity: 0,
+            latest_ms: 0,
+            set_backs: SetBacks::default(),
+            has_segment_markers: false,
+            ..superblock
+        };
         assert_eq!(Superblock::decode(&before), Ok(superblock));
         assert_eq!(superblock.encode(), before);
         expected[0] = 4;

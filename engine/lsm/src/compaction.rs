@@ -235,7 +235,8 @@ async fn write_tables(
             }
         } else if is_wanted {
             versions.reset(position.keyspace, position.key());
-            let trusted = if has_gaps { trusted_cursor_count(&cursors, position.keyspace, position.key()) } else { None };
+            let trusted =
+                if has_gaps { trusted_cursor_count(&cursors, position.keyspace, position.key()) } else { None };
             let tied = || picker.tied().filter(|i| trusted.is_none_or(|trusted| *i < trusted));
             versions.collect(&mut cursors, tied(), retention, &mut yielder).await?;
             // A reader that finds nothing here would reach the gap.
@@ -430,7 +431,8 @@ impl KeyVersions {
                     yielder.yield_now().await;
                 }
             }
-            self.lost_older = cursors[i].gaps().iter().any(|gap| !gap.has_newest && gap.covers(self.keyspace, &self.key));
+            self.lost_older =
+                cursors[i].gaps().iter().any(|gap| !gap.has_newest && gap.covers(self.keyspace, &self.key));
             if self.lost_older {
                 // Versions from older sources must not stand in for the lost ones.
                 break;
@@ -519,7 +521,11 @@ pub fn pick_compaction(tables: &TableSet, limits: CompactionLimits) -> Option<Co
     let sizes: Vec<u64> = groups.iter().map(|group| runs[group.clone()].iter().map(Run::bytes).sum()).collect();
     let chosen = pick_sizes(&sizes, limits)?;
     let span = groups[chosen.start].start..groups[chosen.end - 1].end;
-    Some(CompactionJob { runs: runs[span.clone()].to_vec(), bottommost: span.end == runs.len(), bytes: sizes[chosen].iter().sum() })
+    Some(CompactionJob {
+        runs: runs[span.clone()].to_vec(),
+        bottommost: span.end == runs.len(),
+        bytes: sizes[chosen].iter().sum(),
+    })
 }
 
 /// The number of runs that count towards [`CompactionLimits`].

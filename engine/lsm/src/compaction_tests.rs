@@ -6,7 +6,7 @@ use corering_base::now::Now;
 use corering_runtime::UNSYNCED_MAX;
 
 use super::*;
-use crate::memtable::{MemWriter, KeyOrder};
+use crate::memtable::{KeyOrder, MemWriter};
 use crate::node::NewVersion;
 use crate::testing::{TableFixture, keep_all};
 
@@ -62,7 +62,8 @@ fn a_flush_reports_progress_in_small_steps_until_complete() {
         };
         let progress = Progress::for_flush(&memtables, &callback);
         let sources = [Source::Memtable(Arc::clone(&memtables[0]))];
-        let run = TableFixture::new(TABLE_BYTES).write_with_progress(&sources, &keep_all(&[]), Some(&progress)).unwrap();
+        let run =
+            TableFixture::new(TABLE_BYTES).write_with_progress(&sources, &keep_all(&[]), Some(&progress)).unwrap();
         let written = *reports.borrow().last().unwrap();
         assert!((Progress::COMPLETE * 3 / 4..Progress::COMPLETE * 9 / 10).contains(&written), "{order:?}: {written}");
         for at in (0..run.bytes()).step_by(100_000) {
@@ -129,7 +130,8 @@ fn filtered_keys_are_dropped() {
     assert_eq!(versions(&run), [(b"a".to_vec(), 1), (b"c".to_vec(), 3)]);
     let none = |_: Keyspace, _: &[u8]| false;
     let mut bench = TableFixture::new(TABLE_BYTES);
-    let run = bench.write(&[memtable(&[(b"a", 1, value)])], &Retention { filter: Some(&none), ..keep_all(&[]) }).unwrap();
+    let run =
+        bench.write(&[memtable(&[(b"a", 1, value)])], &Retention { filter: Some(&none), ..keep_all(&[]) }).unwrap();
     assert!(run.tables().is_empty() && bench.fs.names().is_empty());
 }
 
@@ -189,7 +191,8 @@ fn nothing_is_left_behind_by_a_failed_run() {
 
 #[test]
 fn compaction_bounds_run_count_and_write_amplification() {
-    let cases = [50_u64, 500, 2000].map(|flushes| [(flushes, CompactionLimits::default()), (flushes, CompactionLimits::SCANNED)]);
+    let cases = [50_u64, 500, 2000]
+        .map(|flushes| [(flushes, CompactionLimits::default()), (flushes, CompactionLimits::SCANNED)]);
     for (flushes, limits) in cases.into_iter().flatten() {
         let mut sizes: Vec<u64> = Vec::new();
         let mut written = 0;

@@ -80,7 +80,8 @@ impl DeletedRanges {
             {
                 open.lowest_put = Some(key.to_vec());
             }
-            let contains = |range: &DeletedRange| range.keyspace == keyspace && *range.lower <= *key && *key < *range.upper;
+            let contains =
+                |range: &DeletedRange| range.keyspace == keyspace && *range.lower <= *key && *key < *range.upper;
             if let Some(at) = ranges.iter().position(contains) {
                 let since = ranges[at].since;
                 let upper = std::mem::replace(&mut ranges[at].upper, key.to_vec());
@@ -99,7 +100,8 @@ impl DeletedRanges {
     /// See [`DeletedRangeIndex::range_end`].
     pub fn range_end(&self, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<Vec<u8>> {
         let state = self.state.lock();
-        let contains = |range: &&DeletedRange| range.keyspace == keyspace && *range.lower <= *key && *key < *range.upper;
+        let contains =
+            |range: &&DeletedRange| range.keyspace == keyspace && *range.lower <= *key && *key < *range.upper;
         state.ranges.iter().filter(|range| range.since <= at).find(contains).map(|range| range.upper.clone())
     }
 
@@ -116,7 +118,9 @@ impl DeletedRanges {
     /// See [`DeletedRangeIndex::finish_range`].
     pub fn finish_range(&self, number: u64, key: &[u8]) {
         let RangeSet { ranges, open, .. } = &mut *self.state.lock();
-        let Some(OpenRange { keyspace, mut lower, lowest_put: put, mut since, .. }) = open.take_if(|open| open.number == number) else {
+        let Some(OpenRange { keyspace, mut lower, lowest_put: put, mut since, .. }) =
+            open.take_if(|open| open.number == number)
+        else {
             return;
         };
         let mut upper = put.filter(|put| **put < *key).unwrap_or_else(|| key.to_vec());
@@ -124,7 +128,8 @@ impl DeletedRanges {
             return;
         }
         // Absorb all overlapping or adjacent ranges.
-        let touches = |range: &mut DeletedRange| range.keyspace == keyspace && range.lower <= upper && lower <= range.upper;
+        let touches =
+            |range: &mut DeletedRange| range.keyspace == keyspace && range.lower <= upper && lower <= range.upper;
         for range in ranges.extract_if(.., touches).collect::<Vec<_>>() {
             lower = lower.min(range.lower);
             upper = upper.max(range.upper);
@@ -149,7 +154,7 @@ mod tests {
     use crate::merged_scan::MergedScan;
     use crate::range::Range;
     use crate::read_state::ReadState;
-    use crate::{MemWriter, NewVersion, KeyOrder};
+    use crate::{KeyOrder, MemWriter, NewVersion};
 
     const KEYSPACE: Keyspace = Keyspace(1);
 
@@ -177,7 +182,11 @@ mod tests {
         assert_eq!(end(&ranges, 9, "c").as_deref(), Some("e"));
         assert_eq!((end(&ranges, 9, "e"), end(&ranges, 9, "f").as_deref()), (None, Some("k")));
         record_range(&ranges, 9, "e", "e1");
-        assert_eq!((end(&ranges, 9, "b").as_deref(), end(&ranges, 8, "b")), (Some("k"), None), "the ranges are merged again");
+        assert_eq!(
+            (end(&ranges, 9, "b").as_deref(), end(&ranges, 8, "b")),
+            (Some("k"), None),
+            "the ranges are merged again"
+        );
     }
 
     #[test]

@@ -116,7 +116,8 @@ pub(super) fn fence(keyspace: Keyspace, key: &[u8], skip: usize) -> u128 {
     let rest = key.get(skip..).unwrap_or_default();
     // Most keys are long enough for a single load.
     let first = rest.first_chunk().copied().unwrap_or_else(|| padded_bytes_from(rest, 0));
-    u128::from(keyspace.0) << (8 * FENCE_KEY_LEN) | u128::from_be_bytes(first) >> (8 * (size_of::<u128>() - FENCE_KEY_LEN))
+    u128::from(keyspace.0) << (8 * FENCE_KEY_LEN)
+        | u128::from_be_bytes(first) >> (8 * (size_of::<u128>() - FENCE_KEY_LEN))
 }
 
 /// The `LEN` key bytes after the first `skip`, zero-padded.

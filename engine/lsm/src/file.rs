@@ -15,17 +15,17 @@ use corering_base::ids::{CommitTs, Keyspace, ShardId};
 use corering_format::block::{BlockId, BlockRef, Entries};
 use corering_format::bloom;
 use corering_format::bloom::BloomRef;
+use corering_format::compressed::{CompressedBlock, DecompressedBlock, VerifiedBlock, is_compressed};
 use corering_format::damage::Damage;
 use corering_format::footer::{FOOTER_LEN, Footer, FooterFault, TABLE_VERSION};
 use corering_format::manifest::TableMeta;
-use corering_format::compressed::{VerifiedBlock, CompressedBlock, DecompressedBlock, is_compressed};
 use corering_format::table_index::{BlockHandle, IndexEntry, IndexRef};
 use parking_lot::Mutex;
 
 use super::Lookup;
+use super::block_cache::BlockCache;
 use super::fence::Fences;
 use super::merge::Direction;
-use super::block_cache::BlockCache;
 pub use corering_base::layout::table_name as file_name;
 use corering_base::prefetch::{CACHE_LINE, prefetch, prefetch_lines};
 use corering_runtime::{BLOCK, File, Mapping};
@@ -110,8 +110,10 @@ impl Table {
         let mut table = Table { file: Arc::new(file), cache: BlockCache::new(0) };
         let TableIdentity { db_id, id, .. } = expected;
         let footer_ref = &table.footer;
-        let index = IndexRef::open(table.section(&footer_ref.index), db_id, id).map_err(|e| table.damaged(footer_ref.index.start, e))?;
-        BloomRef::open(table.section(&footer_ref.bloom), db_id, id).map_err(|e| table.damaged(footer_ref.bloom.start, e))?;
+        let index = IndexRef::open(table.section(&footer_ref.index), db_id, id)
+            .map_err(|e| table.damaged(footer_ref.index.start, e))?;
+        BloomRef::open(table.section(&footer_ref.bloom), db_id, id)
+            .map_err(|e| table.damaged(footer_ref.bloom.start, e))?;
         if index.count() != blocks || blocks == 0 {
             let what = format!("the index has {} blocks, the footer {blocks}", index.count());
             return Err(Error::corrupt(&table.path, footer_ref.index.start, what));
@@ -192,7 +194,8 @@ impl Table {
 
     pub(super) fn index(&self) -> Result<IndexRef<'_>> {
         let section = self.section(&self.footer.index);
-        IndexRef::reopen(section).ok_or_else(|| self.damaged(self.footer.index.start, Damage::new(0, "the index is missing")))
+        IndexRef::reopen(section)
+            .ok_or_else(|| self.damaged(self.footer.index.start, Damage::new(0, "the index is missing")))
     }
 
     pub(super) fn index_entry<'a>(&self, index: &IndexRef<'a>, i: usize) -> Result<IndexEntry<'a>> {
@@ -221,7 +224,12 @@ impl Table {
 
     /// Returns a block for a sequential reader. A decompressed block may bypass the block cache.
     #[inline]
-    pub(super) fn block_for_iteration(&self, handle: BlockHandle, number: usize, purpose: ReadPurpose) -> Result<VerifiedBlock<'_>> {
+    pub(super) fn block_for_iteration(
+        &self,
+        handle: BlockHandle,
+        number: usize,
+        purpose: ReadPurpose,
+    ) -> Result<VerifiedBlock<'_>> {
         let cached = if purpose == ReadPurpose::Scan { self.cache.get(number) } else { self.cache.peek(number) };
         if let Some(decompressed) = cached {
             return Ok(VerifiedBlock::InPlace(decompressed.block()));
@@ -287,8 +295,10 @@ impl Table {
 
     #[inline(never)]
     fn decompress(&self, handle: BlockHandle, number: usize) -> Result<DecompressedBlock> {
-        let decompressed = CompressedBlock::open(self.stored_bytes(handle), handle.len, self.block_id(number)).and_then(|block| block.decompress());
-        let decompressed = decompressed.map_err(|damage| self.record_damage(number, self.damaged(handle.at, damage)))?;
+        let decompressed = CompressedBlock::open(self.stored_bytes(handle), handle.len, self.block_id(number))
+            .and_then(|block| block.decompress());
+        let decompressed =
+            decompressed.map_err(|damage| self.record_damage(number, self.damaged(handle.at, damage)))?;
         self.set_checked(number);
         Ok(decompressed)
     }
@@ -368,7 +378,9 @@ impl Table {
     /// bytes must be in memory. Returns the first block that ends later.
     pub fn check_blocks(&self, first: usize, upto: u64) -> Result<usize> {
         let mut number = first;
-        while let Some(handle) = self.fences.block_handle(number).filter(|handle| handle.at + u64::from(handle.len) <= upto) {
+        while let Some(handle) =
+            self.fences.block_handle(number).filter(|handle| handle.at + u64::from(handle.len) <= upto)
+        {
             self.prefetch_block(number + 1);
             self.check_crc(handle, number)?;
             number += 1;
@@ -521,7 +533,9 @@ impl Table {
         if let Some(decompressed) = self.cache.peek(number) {
             return Some(decompressed.block());
         }
-        BlockRef::reopen_from_header(self.map.get(byte_range(self.fences.block_handle(number)?)).filter(|bytes| !is_compressed(bytes))?)
+        BlockRef::reopen_from_header(
+            self.map.get(byte_range(self.fences.block_handle(number)?)).filter(|bytes| !is_compressed(bytes))?,
+        )
     }
 
     /// [`bloom::hash`], for `get`.

@@ -303,7 +303,13 @@ mod tests {
 
     fn gap(lower: &str, upper: &str, newest: u64) -> Gap {
         let key = |key: &str| (Keyspace(1), key.as_bytes().to_vec());
-        Gap { lower: key(lower), upper: key(upper), newest: CommitTs(newest), has_newest: true, source: SourceTable::default() }
+        Gap {
+            lower: key(lower),
+            upper: key(upper),
+            newest: CommitTs(newest),
+            has_newest: true,
+            source: SourceTable::default(),
+        }
     }
 
     #[test]
@@ -321,7 +327,9 @@ mod tests {
 
     #[test]
     fn later_versions_of_the_last_key_of_a_gap_are_stale() {
-        assert!(gap("b", "d", 1).lost_newest_of(Keyspace(1), b"d") && !gap("b", "d", 1).lost_newest_of(Keyspace(1), b"b"));
+        assert!(
+            gap("b", "d", 1).lost_newest_of(Keyspace(1), b"d") && !gap("b", "d", 1).lost_newest_of(Keyspace(1), b"b")
+        );
         assert!(gap("b", "d", 1).covers(Keyspace(1), b"b") && !gap("b", "d", 1).covers(Keyspace(2), b"c"));
     }
 }

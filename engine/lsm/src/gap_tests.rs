@@ -18,8 +18,8 @@ use crate::range::Range;
 use crate::read_state::ReadState;
 use crate::source::Source;
 use crate::table_set::{Run, TableSet};
-use crate::testing::{TableFixture, DB, SHARD, keep_all};
-use crate::{Lookup, MemWriter, NewVersion, KeyOrder};
+use crate::testing::{DB, SHARD, TableFixture, keep_all};
+use crate::{KeyOrder, Lookup, MemWriter, NewVersion};
 
 const KS: Keyspace = Keyspace(1);
 const KEYS: u64 = 300;
@@ -135,7 +135,10 @@ fn check_across_compactions(bench: &mut TableFixture, runs: &[Run], gaps: &[(u64
     let twice = compact(bench, &once, &ALL);
     check_reads(&state(twice.clone()), gaps, "fully compacted twice");
     assert_eq!(twice.len(), once.len());
-    assert!(pick_compaction(&TableSet::new(twice), CompactionLimits::SCANNED).is_none(), "picked a compaction that would change nothing");
+    assert!(
+        pick_compaction(&TableSet::new(twice), CompactionLimits::SCANNED).is_none(),
+        "picked a compaction that would change nothing"
+    );
 }
 
 #[test]

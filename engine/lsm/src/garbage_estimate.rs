@@ -72,7 +72,9 @@ fn is_garbage_in_table(table: &Table, at: u64, state: &ReadState, snapshots: &[C
         return Ok(false);
     }
     let number = (at as u128 * table.block_count() as u128 / u128::from(table.meta().bytes)) as usize;
-    let Ok(block) = table.block_for_iteration(table.block_handle(number)?, number, ReadPurpose::Background) else { return Ok(false) };
+    let Ok(block) = table.block_for_iteration(table.block_handle(number)?, number, ReadPurpose::Background) else {
+        return Ok(false);
+    };
     let block = block.block();
     Ok(block.entry(block.count() / 2).is_some_and(|entry| is_garbage(&entry, state, snapshots, now)))
 }

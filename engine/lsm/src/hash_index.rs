@@ -80,8 +80,12 @@ impl SlotTable {
         assert!(len.is_power_of_two());
         let first = bump.alloc_zeroed_chunk(arena, len * size_of::<Slot>()).cast::<Slot>();
         let ptr = bump.alloc(arena, size_of::<SlotTable>()).cast::<SlotTable>();
-        let slots =
-            SlotTable { mask: len - 1, older: AtomicPtr::new(older), moved: AtomicUsize::new(0), first: first.as_ptr() };
+        let slots = SlotTable {
+            mask: len - 1,
+            older: AtomicPtr::new(older),
+            moved: AtomicUsize::new(0),
+            first: first.as_ptr(),
+        };
         // SAFETY: the allocation is fresh, aligned and large enough, and lives as long as the
         // arena. Zeroed slots are null pointers.
         unsafe {
@@ -139,7 +143,8 @@ impl SlotTable {
 
 fn node_of<'a>(slot: *mut u8) -> Option<Node<'a>> {
     let ptr = NonNull::new(address_of(slot))?;
-    // SAFETY: slots hold nodes of the arena that holds the slots; each was loaded with acquire (or by the writer itself).
+    // SAFETY: slots hold nodes of the arena that holds the slots; each was loaded with acquire (or
+    // by the writer itself).
     Some(unsafe { Node::from_ptr(ptr) })
 }
 

@@ -127,7 +127,13 @@ impl KeyCounter {
     }
 
     /// Updates the counts for a key whose state changes from `before` to `version`.
-    fn record_write(&mut self, keyspace: Keyspace, before: Lookup<'_>, version: &NewVersion<'_>, now: &impl Fn() -> Now) {
+    fn record_write(
+        &mut self,
+        keyspace: Keyspace,
+        before: Lookup<'_>,
+        version: &NewVersion<'_>,
+        now: &impl Fn() -> Now,
+    ) {
         if let Lookup::Found(value) = before
             && !self.horizon.is_past(value.expiry, value.version)
         {

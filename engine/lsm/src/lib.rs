@@ -5,15 +5,18 @@
 
 #![deny(unsafe_code)]
 
-pub mod multi_get;
 mod arena;
+pub mod block_cache;
 pub mod collection;
 pub mod compaction;
+pub mod deleted_ranges;
 mod fence;
 pub mod file;
 pub mod gap;
+pub mod garbage_estimate;
 mod hash_index;
 pub mod inserts;
+pub mod key_counter;
 pub mod lost_keys;
 #[cfg(test)]
 mod measure;
@@ -21,39 +24,36 @@ pub mod mem_cursor;
 pub mod memtable;
 pub mod merge;
 pub mod merged_scan;
+pub mod multi_get;
 mod node;
 mod position;
 pub mod range;
 pub mod read_state;
 pub mod sample;
-pub mod block_cache;
 mod skiplist;
+mod skiplist_index;
 mod sorted;
 pub mod source;
 mod table_cursor;
 pub mod table_set;
-pub mod key_counter;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
 pub mod verify;
-pub mod deleted_ranges;
-mod skiplist_index;
-pub mod garbage_estimate;
 pub mod writer;
 
 use corering_base::ids::CommitTs;
 use corering_base::value::ValueRef;
 
-pub use multi_get::TOGETHER;
 pub use arena::ChunkPool;
 pub use compaction::{Progress, ProgressCallback};
 pub use inserts::{Inserts, insert_all};
-pub use mem_cursor::MemCursor;
-pub use memtable::{MemWriter, Memtable, KeyOrder};
-pub use node::NewVersion;
 pub use key_counter::{KeyCount, KeyCounter};
+pub use mem_cursor::MemCursor;
+pub use memtable::{KeyOrder, MemWriter, Memtable};
+pub use multi_get::TOGETHER;
+pub use node::NewVersion;
 
 /// The result of looking up a key at some version. The reader must check the value's expiry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,7 +1,9 @@
-//! Decides when all keys of a damaged block have been written or deleted again, so that its gap table can be dropped.
+//! Decides when all keys of a damaged block have been written or deleted again, so that its gap
+//! table can be dropped.
 //!
-//! Guards: a gap is dropped only when newer keys account for both the number of lost keys and their bits in the damaged table's filter.
-//! Does not: drop a gap that an earlier version wrote, because that records neither.
+//! Guards: a gap is dropped only when newer keys account for both the number of lost keys and their
+//! bits in the damaged table's filter. Does not: drop a gap that an earlier version wrote, because
+//! that records neither.
 
 use std::sync::Arc;
 
@@ -51,7 +53,12 @@ pub struct GapRuns {
 
 /// Splits the gaps of a bottommost compaction that wrote `run` into open and closed. Versions after
 /// `oldest_snapshot` do not count, because that snapshot would still reach the gap.
-pub async fn close_gaps(executor: &dyn Executor, run: &Run, gaps: Vec<Run>, oldest_snapshot: CommitTs) -> Result<GapRuns> {
+pub async fn close_gaps(
+    executor: &dyn Executor,
+    run: &Run,
+    gaps: Vec<Run>,
+    oldest_snapshot: CommitTs,
+) -> Result<GapRuns> {
     if gaps.is_empty() || run.tables().is_empty() {
         return Ok(GapRuns { open: gaps, closed: Vec::new() });
     }
@@ -80,8 +87,11 @@ async fn is_rewritten(executor: &dyn Executor, run: &Run, group: &[Arc<Table>], 
     for table in group {
         let Some(gap) = Gap::from_block(table, 0)? else { return Ok(false) };
         cursor.seek(gap.lower.0, &gap.lower.1)?;
-        // The compaction has dropped older versions of the keys that the gap covers, so these are newer.
-        while let Some(entry) = cursor.entry().filter(|entry| (entry.keyspace, entry.key) <= (gap.upper.0, &gap.upper.1[..])) {
+        // The compaction has dropped older versions of the keys that the gap covers, so these are
+        // newer.
+        while let Some(entry) =
+            cursor.entry().filter(|entry| (entry.keyspace, entry.key) <= (gap.upper.0, &gap.upper.1[..]))
+        {
             if entry.ts <= up_to && gap.covers(entry.keyspace, entry.key) {
                 lost.remove(Table::hash(entry.keyspace, entry.key));
             }

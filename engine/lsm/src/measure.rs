@@ -1,6 +1,7 @@
 //! Microbenchmarks of memtables and SSTables, with a million 16-byte keys and 100-byte values.
 //!
-//! Run: `cargo test --release -p corering-engine table::measure -- --ignored --nocapture --test-threads=1`
+//! Run:
+//! `cargo test --release -p corering-engine table::measure -- --ignored --nocapture --test-threads=1`
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -8,10 +9,10 @@ use std::time::Instant;
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 use corering_format::block::Op;
 
-use super::multi_get::{PendingGet, prefetch_keys};
-use super::memtable::{MemWriter, Memtable, KeyOrder};
+use super::memtable::{KeyOrder, MemWriter, Memtable};
 use super::merge::Direction;
 use super::merged_scan::MergedScan;
+use super::multi_get::{PendingGet, prefetch_keys};
 use super::node::NewVersion;
 use super::range::Range;
 use super::read_state::ReadState;

@@ -19,8 +19,8 @@ use super::arena::{Arena, Bump, ChunkPool};
 use super::hash_index::{HashIndex, IndexWriter};
 use super::node::{NewVersion, Node};
 use super::skiplist::{Finger, Skiplist, height_of};
-use super::sorted::SortedKeys;
 use super::skiplist_index::SkiplistIndex;
+use super::sorted::SortedKeys;
 
 /// Whether a memtable can be read in key order while it is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,9 +53,11 @@ pub struct Memtable {
     sealed: AtomicBool,
 }
 
-// SAFETY: `list` points into `arena`, which lives and moves with it (chunks stay in place); all else is Send.
+// SAFETY: `list` points into `arena`, which lives and moves with it (chunks stay in place); all
+// else is Send.
 unsafe impl Send for Memtable {}
-// SAFETY: what `list` points at is only used through atomics or after publication (`node.rs`); all else is Sync.
+// SAFETY: what `list` points at is only used through atomics or after publication (`node.rs`); all
+// else is Sync.
 unsafe impl Sync for Memtable {}
 
 impl Memtable {
@@ -354,8 +356,9 @@ fn increment(count: &AtomicU64) {
 
 /// A node with its lifetime erased, for the writer's own finger.
 fn erase_lifetime(node: NonNull<u8>) -> Node<'static> {
-    // SAFETY: only called with nodes of the writer's own memtable; the finger that keeps them is a private field of the
-    // writer, beside the `Arc` that keeps the arena, and is used only in its methods.
+    // SAFETY: only called with nodes of the writer's own memtable; the finger that keeps them is a
+    // private field of the writer, beside the `Arc` that keeps the arena, and is used only in its
+    // methods.
     unsafe { Node::from_ptr(node) }
 }
 

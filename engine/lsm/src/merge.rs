@@ -170,7 +170,8 @@ impl MergePicker {
         let direction = self.direction;
         let is_before = |other: &Head| {
             other.sort_key < head.sort_key
-                || (other.sort_key == head.sort_key && is_before_with_equal_fence(direction, other.cursor, head.cursor, cursors))
+                || (other.sort_key == head.sort_key
+                    && is_before_with_equal_fence(direction, other.cursor, head.cursor, cursors))
         };
         let heads = &mut self.heads[at..];
         let mut before = 0;
@@ -189,7 +190,8 @@ impl MergePicker {
 
     #[inline(never)]
     fn count_tied<C: Positioned>(&self, first: &Position, cursors: &[C]) -> usize {
-        let is_same = |head: &&Head| cursors[head.cursor].position().is_some_and(|position| position.is_same_key(first));
+        let is_same =
+            |head: &&Head| cursors[head.cursor].position().is_some_and(|position| position.is_same_key(first));
         1 + self.heads[1..].iter().take_while(is_same).count()
     }
 }

@@ -12,17 +12,18 @@ use corering_base::now::Now;
 use corering_base::value::ValueRef;
 use corering_format::compressed::DecompressedBlock;
 
+use super::deleted_ranges::DeletedRangeIndex;
 use super::merge::{Direction, MergePicker, Positioned};
 use super::position::Position;
 use super::range::Range;
 use super::read_state::ReadState;
 use super::source::{Cursor, trusted_cursor_count};
-use super::deleted_ranges::DeletedRangeIndex;
 
 /// Returns whether a shard owns a key.
 pub type OwnershipFilter<'a> = Arc<dyn Fn(&[u8]) -> bool + Send + Sync + 'a>;
 
-/// One shard's share of a scan. `owns` is for a shard that may still hold keys which have moved away.
+/// One shard's share of a scan. `owns` is for a shard that may still hold keys which have moved
+/// away.
 pub struct ScanPart<'a, S> {
     pub state: S,
     /// The snapshot. It is an earlier one for a shard that has stopped.
@@ -152,7 +153,11 @@ impl<'a> MergedScan<'a> {
     #[inline]
     fn count_tombstone(&mut self, deleted: &mut TombstoneStreak) -> Result<()> {
         deleted.keys += 1;
-        if deleted.keys == TOMBSTONES_TO_SKIP || deleted.keys == TOMBSTONES_TO_RECORD { self.skip_or_record_range(deleted) } else { Ok(()) }
+        if deleted.keys == TOMBSTONES_TO_SKIP || deleted.keys == TOMBSTONES_TO_RECORD {
+            self.skip_or_record_range(deleted)
+        } else {
+            Ok(())
+        }
     }
 
     #[cold]
@@ -191,7 +196,11 @@ impl<'a> MergedScan<'a> {
 
     /// Makes the writers track puts among the deleted keys, then rescans those keys: they may have
     /// changed before tracking started.
-    fn start_deleted_ranges(&mut self, deleted_ranges: &dyn DeletedRangeIndex, deleted: &mut TombstoneStreak) -> Result<()> {
+    fn start_deleted_ranges(
+        &mut self,
+        deleted_ranges: &dyn DeletedRangeIndex,
+        deleted: &mut TombstoneStreak,
+    ) -> Result<()> {
         let Some((keyspace, key)) = deleted.from.take() else { return Ok(()) };
         let mut parts: Vec<(usize, CommitTs)> = self.cursors.iter().map(|source| (source.part, source.at)).collect();
         parts.dedup();
@@ -225,8 +234,10 @@ impl<'a> MergedScan<'a> {
         let started = std::mem::take(&mut deleted.started);
         let Some(deleted_ranges) = self.deleted_ranges.as_ref().filter(|_| !self.has_gaps) else { return };
         let last = || vec![0xff; LAST_LEN];
-        let end =
-            self.current_key().filter(|(keyspace, _)| *keyspace == self.range.keyspace).map_or_else(last, |(_, key)| key);
+        let end = self
+            .current_key()
+            .filter(|(keyspace, _)| *keyspace == self.range.keyspace)
+            .map_or_else(last, |(_, key)| key);
         started.into_iter().for_each(|(part, range_id)| deleted_ranges.finish_range(part, range_id, &end));
     }
 
@@ -238,7 +249,8 @@ impl<'a> MergedScan<'a> {
         let part = self.cursors[i].part;
         let first = self.cursors.partition_point(|source| source.part < part);
         let end = self.cursors.partition_point(|source| source.part <= part);
-        trusted_cursor_count(&self.cursors[first..end], position.keyspace, position.key()).is_some_and(|trusted| i >= first + trusted)
+        trusted_cursor_count(&self.cursors[first..end], position.keyspace, position.key())
+            .is_some_and(|trusted| i >= first + trusted)
     }
 
     /// Returns the next key and value, or `None` at the end. After an error the scan is unusable.
@@ -390,7 +402,8 @@ impl<'a> MergedScan<'a> {
                 continue;
             }
             let source = &self.cursors[i];
-            let Some(position) = source.position().filter(|position| position.ts <= source.at && source.owns(position)) else {
+            let Some(position) = source.position().filter(|position| position.ts <= source.at && source.owns(position))
+            else {
                 continue;
             };
             if newest.is_none_or(|(known, ..)| known < position.ts) {
@@ -399,7 +412,9 @@ impl<'a> MergedScan<'a> {
         }
         Ok(match newest {
             Some((_, true, i)) => Resolution::Found(i),
-            Some((_, false, i)) if self.cursors[i].position().is_some_and(|position| position.deleted) => Resolution::Deleted,
+            Some((_, false, i)) if self.cursors[i].position().is_some_and(|position| position.deleted) => {
+                Resolution::Deleted
+            }
             Some(_) | None => Resolution::Invisible,
         })
     }

@@ -90,7 +90,8 @@ impl NewVersion<'_> {
     }
 }
 
-// SAFETY: a node is a pointer into memory that outlives 'a and is only read, or changed through its atomics.
+// SAFETY: a node is a pointer into memory that outlives 'a and is only read, or changed through its
+// atomics.
 unsafe impl Send for Node<'_> {}
 // SAFETY: as above.
 unsafe impl Sync for Node<'_> {}
@@ -148,7 +149,8 @@ impl<'a> Node<'a> {
     }
 
     fn head(self) -> &'a NodeHead {
-        // SAFETY: a node's head was written before its pointer was published; only its atomic changes.
+        // SAFETY: a node's head was written before its pointer was published; only its atomic
+        // changes.
         unsafe { self.ptr.cast::<NodeHead>().as_ref() }
     }
 

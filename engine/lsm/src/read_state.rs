@@ -38,7 +38,10 @@ impl ReadState {
     /// The key's hash in the memtables.
     #[inline]
     pub(super) fn hash(&self, keyspace: Keyspace, key: &[u8]) -> u64 {
-        debug_assert!(self.sealed.iter().all(|table| table.hash_seed() == self.active.hash_seed()), "all memtables use the same hash seed");
+        debug_assert!(
+            self.sealed.iter().all(|table| table.hash_seed() == self.active.hash_seed()),
+            "all memtables use the same hash seed"
+        );
         self.active.hash(keyspace, key)
     }
 

@@ -61,7 +61,13 @@ impl SkiplistIndex {
     ///
     /// # Safety
     /// Every call must pass the same list.
-    pub unsafe fn node_before<'a>(&self, list: Skiplist<'a>, keys: u64, keyspace: Keyspace, key: &[u8]) -> Option<Node<'a>> {
+    pub unsafe fn node_before<'a>(
+        &self,
+        list: Skiplist<'a>,
+        keys: u64,
+        keyspace: Keyspace,
+        key: &[u8],
+    ) -> Option<Node<'a>> {
         let size = keys.checked_ilog2()?.checked_sub(KEYS_MIN_LOG2)?;
         let size = (size as usize).min(SIZES - 1);
         if self.by_size[size].get().is_none() && self.searches.fetch_add(1, Ordering::Relaxed) == SEEKS_BEFORE_REBUILD {
@@ -72,7 +78,8 @@ impl SkiplistIndex {
         let samples = self.by_size[..=size].iter().rev().find_map(OnceLock::get)?;
         // The last sample with a lower fence, which also has a lower key.
         let last = samples.fences.equal_range(fence(keyspace, key, 0)).start.checked_sub(1)?;
-        // SAFETY: a node of this list, as the caller promises; publication through the `OnceLock` ordered the loads.
+        // SAFETY: a node of this list, as the caller promises; publication through the `OnceLock`
+        // ordered the loads.
         samples.nodes.get(last).map(|node| unsafe { Node::from_ptr(*node) })
     }
 }
@@ -87,7 +94,7 @@ mod tests {
 
     use super::*;
     use crate::mem_cursor::MemCursor;
-    use crate::memtable::{MemWriter, KeyOrder};
+    use crate::memtable::{KeyOrder, MemWriter};
     use crate::node::NewVersion;
 
     /// Some keys are spread evenly, and some cluster between two samples. The last bytes are beyond

@@ -14,7 +14,7 @@ use corering_base::ids::Keyspace;
 use corering_base::prefetch::prefetch;
 use parking_lot::Mutex;
 
-use super::fence::{FENCE_KEY_LEN as FENCED, SearchTree, padded_bytes_from, fence};
+use super::fence::{FENCE_KEY_LEN as FENCED, SearchTree, fence, padded_bytes_from};
 use super::memtable::Memtable;
 use super::node::Node;
 
@@ -156,7 +156,8 @@ impl Memtable {
 impl<'a> SortedView<'a> {
     #[inline]
     pub fn get(self, at: usize) -> Option<Node<'a>> {
-        // SAFETY: a node of the memtable that `self` borrows; publication through the `OnceLock` ordered the loads.
+        // SAFETY: a node of the memtable that `self` borrows; publication through the `OnceLock`
+        // ordered the loads.
         self.keys.nodes.get(at).map(|node| unsafe { Node::from_ptr(*node) })
     }
 
@@ -192,7 +193,11 @@ const _: () = assert!(size_of::<SortItem<'_>>() == 32);
 impl<'a> SortItem<'a> {
     fn new(node: Node<'a>) -> SortItem<'a> {
         let key = node.key();
-        SortItem { prefix: fence(node.keyspace(), key, 0), more: u64::from_be_bytes(padded_bytes_from(key, FENCED)), node }
+        SortItem {
+            prefix: fence(node.keyspace(), key, 0),
+            more: u64::from_be_bytes(padded_bytes_from(key, FENCED)),
+            node,
+        }
     }
 
     /// The cached prefix without its first `shared` bits.

@@ -10,13 +10,13 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::prefetch::prefetch_lines;
 use corering_format::block::{Entries, Offset};
-use corering_format::compressed::{VerifiedBlock, DecompressedBlock};
+use corering_format::compressed::{DecompressedBlock, VerifiedBlock};
 use corering_format::table_index::BlockHandle;
 
-use super::file::{ReadPurpose, Table, prefetch_entries, prefetch_block_header};
+use super::file::{ReadPurpose, Table, prefetch_block_header, prefetch_entries};
 use super::gap::Gap;
 use super::merge::Direction;
-use super::position::{RawSlice, Position};
+use super::position::{Position, RawSlice};
 use super::table_set::Run;
 
 /// The size of the first decode batch, small for short scans. It doubles with each batch.
@@ -130,7 +130,8 @@ impl RunCursor {
     #[cold]
     fn record_lost_versions(&mut self) {
         let (Some(position), Some(block)) = (self.position(), &self.block) else { return };
-        let gap = Gap::from_older_versions(&self.run.tables()[block.table], (position.keyspace, position.key().to_vec()));
+        let gap =
+            Gap::from_older_versions(&self.run.tables()[block.table], (position.keyspace, position.key().to_vec()));
         if !self.gaps.contains(&gap) {
             self.gaps.push(gap);
         }
@@ -264,8 +265,11 @@ impl RunCursor {
         // Short scans never reach the next block. If that block resembles this one, each entry has
         // a counterpart one block length ahead.
         let is_long_scan = self.batch_len > DECODED_FIRST;
-        let counterpart_offset =
-            if is_long_scan { self.run.tables()[block.table].offset_to_next_block(block.block, block.handle, direction) } else { 0 };
+        let counterpart_offset = if is_long_scan {
+            self.run.tables()[block.table].offset_to_next_block(block.block, block.handle, direction)
+        } else {
+            0
+        };
         self.batch_len = DECODED_MAX.min(2 * self.batch_len);
         self.decoded.reserve(end - start);
         self.decoded.extend((start..end).map_while(|entry| {
@@ -306,7 +310,8 @@ impl RunCursor {
         let found = match self.entry_after_batch(direction) {
             Ok(found) => found,
             Err(error) => {
-                let next = self.block.as_ref().and_then(|from| self.adjacent_block((from.table, from.block), direction));
+                let next =
+                    self.block.as_ref().and_then(|from| self.adjacent_block((from.table, from.block), direction));
                 let found = self.skip_damage(error, next, direction)?;
                 // All versions of a key are in one table.
                 if !leave_key && next.map(|(table, _)| table) == self.block.as_ref().map(|from| from.table) {

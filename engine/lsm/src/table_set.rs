@@ -14,8 +14,8 @@ use corering_format::manifest::{BOUND_LEN_MAX, Manifest, TableMeta};
 use corering_runtime::{Fs, OpenMode};
 
 use super::Lookup;
-use super::file::{Table, TableIdentity, file_name};
 use super::block_cache::BlockCache;
+use super::file::{Table, TableIdentity, file_name};
 
 /// A get prefetches the bloom filters of this many runs before it probes the first, so that their
 /// misses overlap.
@@ -89,7 +89,8 @@ impl Run {
     }
 
     fn is_same(&self, other: &Run) -> bool {
-        self.tables.len() == other.tables.len() && self.tables.iter().zip(other.tables()).all(|(a, b)| a.is_same_file(b))
+        self.tables.len() == other.tables.len()
+            && self.tables.iter().zip(other.tables()).all(|(a, b)| a.is_same_file(b))
     }
 
     /// The tables whose bounds include the key. Bounds hold only a prefix of long keys, so there
@@ -198,7 +199,8 @@ impl TableSet {
     /// The same tables, with the block cache replaced wherever `new_cache` returns one.
     #[must_use]
     pub fn with_caches(&self, mut new_cache: impl FnMut(&Table) -> Option<BlockCache>) -> TableSet {
-        let mut table = |old: &Arc<Table>| new_cache(old).map_or_else(|| Arc::clone(old), |cache| old.with_cache(cache));
+        let mut table =
+            |old: &Arc<Table>| new_cache(old).map_or_else(|| Arc::clone(old), |cache| old.with_cache(cache));
         TableSet { runs: self.runs.iter().map(|run| Run::new(run.tables.iter().map(&mut table).collect())).collect() }
     }
 

@@ -15,11 +15,11 @@ use corering_base::ids::{CommitTs, ShardId};
 use corering_base::now::Now;
 use corering_base::options::Compression;
 use corering_runtime::{
-    BLOCK, BlockingJob, DurableWay, Executor, File, Fs, IoDone, IoOp, LocalFuture, LockError, Mapping, OpenMode,
-    SharedRegion, Allocation, TaskClass,
+    Allocation, BLOCK, BlockingJob, DurableWay, Executor, File, Fs, IoDone, IoOp, LocalFuture, LockError, Mapping,
+    OpenMode, SharedRegion, TaskClass,
 };
 
-use super::compaction::{WriteExtent, Progress, Retention, RunTarget, RunOutput, write_run};
+use super::compaction::{Progress, Retention, RunOutput, RunTarget, WriteExtent, write_run};
 use super::file::{Table, TableIdentity, file_name};
 use super::gap::{gap_runs, write_gap};
 use super::source::Source;
@@ -259,7 +259,13 @@ pub const SHARD: ShardId = ShardId(3);
 
 impl TableFixture {
     pub fn new(table_bytes: u64) -> TableFixture {
-        TableFixture { fs: MemFs::default(), executor: Rc::default(), next: 0, table_bytes, compression: Compression::None }
+        TableFixture {
+            fs: MemFs::default(),
+            executor: Rc::default(),
+            next: 0,
+            table_bytes,
+            compression: Compression::None,
+        }
     }
 
     pub fn identity(id: u64) -> TableIdentity {
@@ -299,7 +305,14 @@ impl TableFixture {
         for gap in &gaps {
             self.next += 1;
             let executor = Rc::clone(&self.executor) as Rc<dyn Executor>;
-            lost.push(block_on(write_gap(executor, &self.fs, Path::new(""), TableFixture::identity(self.next), 9, gap))?);
+            lost.push(block_on(write_gap(
+                executor,
+                &self.fs,
+                Path::new(""),
+                TableFixture::identity(self.next),
+                9,
+                gap,
+            ))?);
         }
         let gaps = gap_runs(Run::open(&self.fs, Path::new(""), DB, SHARD, &lost)?.tables().to_vec());
         Ok(std::iter::once(Run::open(&self.fs, Path::new(""), DB, SHARD, &tables)?).chain(gaps).collect())

@@ -13,18 +13,18 @@ use corering_format::block::Op;
 use corering_format::manifest::Manifest;
 use proptest::prelude::*;
 
-use super::multi_get::{PendingGet, prefetch_keys};
 use super::compaction::{CompactionLimits, Retention, pick_compaction};
 use super::file::file_name;
-use super::memtable::{MemWriter, Memtable, KeyOrder};
+use super::memtable::{KeyOrder, MemWriter, Memtable};
 use super::merge::Direction;
 use super::merged_scan::{MergedScan, ScanPart};
+use super::multi_get::{PendingGet, prefetch_keys};
 use super::node::NewVersion;
 use super::range::Range;
 use super::read_state::ReadState;
 use super::source::Source;
 use super::table_set::TableSet;
-use super::testing::{TableFixture, DB, SHARD};
+use super::testing::{DB, SHARD, TableFixture};
 use super::*;
 
 const NOW: u64 = 1000;
@@ -81,16 +81,24 @@ impl Shard {
     fn flush(&mut self, count: usize) {
         let from = self.sealed.len().saturating_sub(count);
         let sources: Vec<Source> = self.sealed.split_off(from).into_iter().map(Source::Memtable).collect();
-        let retention =
-            Retention { snapshots: &self.snapshots, bottommost: self.tables.is_empty(), now: Now::at_ms(NOW), filter: None };
+        let retention = Retention {
+            snapshots: &self.snapshots,
+            bottommost: self.tables.is_empty(),
+            now: Now::at_ms(NOW),
+            filter: None,
+        };
         let run = self.bench.write(&sources, &retention).unwrap();
         self.tables = Arc::new(self.tables.with_newest(run));
     }
 
     fn compact(&mut self, limits: CompactionLimits) {
         while let Some(job) = pick_compaction(&self.tables, limits) {
-            let retention =
-                Retention { snapshots: &self.snapshots, bottommost: job.bottommost, now: Now::at_ms(NOW), filter: None };
+            let retention = Retention {
+                snapshots: &self.snapshots,
+                bottommost: job.bottommost,
+                now: Now::at_ms(NOW),
+                filter: None,
+            };
             let run = self.bench.write(&job.sources(), &retention).unwrap();
             self.tables = Arc::new(self.tables.with_compacted(&job.runs, [run]));
         }
@@ -401,8 +409,11 @@ fn read_all(shard: &Shard, bytes: Vec<u8>) -> Result<Vec<Row>, Error> {
     shard.bench.fs.put(Path::new(&file_name(1)), bytes);
     let table = Arc::new(shard.bench.open(1)?);
     let tables = TableSet::new(vec![table_set::Run::new(vec![table])]);
-    let state =
-        ReadState { active: MemWriter::new(KeyOrder::Maintained, 1).seal(), sealed: Vec::new(), tables: Arc::new(tables) };
+    let state = ReadState {
+        active: MemWriter::new(KeyOrder::Maintained, 1).seal(),
+        sealed: Vec::new(),
+        tables: Arc::new(tables),
+    };
     let mut found = Vec::new();
     for at in [CommitTs(60), CommitTs::MAX] {
         for key in shard.model.keys() {

@@ -10,10 +10,10 @@ use corering_base::ids::{CommitTs, Keyspace};
 use corering_format::block::{Op, cmp_versions};
 use corering_format::bloom;
 use corering_format::bloom::BloomRef;
+use corering_format::compressed::is_compressed;
 use corering_format::damage::Damage;
 use corering_format::footer::FOOTER_LEN;
 use corering_format::manifest::{KeyBound, TableMeta};
-use corering_format::compressed::is_compressed;
 use corering_format::table_index::IndexRef;
 
 use super::file::Table;
@@ -140,7 +140,11 @@ impl Table {
     fn verify_zero(&self, from: u64, to: u64) -> Result<()> {
         let bytes = self.map().get(from as usize..to as usize);
         let Some(bytes) = bytes else {
-            return Err(Error::corrupt(self.path(), from, format!("a section ends at {from}, but the next starts at {to}")));
+            return Err(Error::corrupt(
+                self.path(),
+                from,
+                format!("a section ends at {from}, but the next starts at {to}"),
+            ));
         };
         match bytes.iter().position(|byte| *byte != 0) {
             Some(at) => {

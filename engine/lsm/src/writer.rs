@@ -15,9 +15,9 @@ use corering_base::options::Compression;
 use corering_format::block::{BlockBuilder, BlockId, EntryRef, HEADER_LEN, Op, large_block_head};
 use corering_format::bloom;
 use corering_format::bloom::BloomBuilder;
+use corering_format::compressed::BlockCompressor;
 use corering_format::footer::{FOOTER_LEN, Footer};
 use corering_format::manifest::{KeyBound, TableMeta};
-use corering_format::compressed::BlockCompressor;
 use corering_format::table_index::{BlockHandle, IndexBuilder};
 use corering_runtime::{
     AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, IoDone, IoOp, LocalFuture, OpenMode, UNSYNCED_MAX,
@@ -58,7 +58,16 @@ struct BufferedWriter {
 impl BufferedWriter {
     fn new(executor: Rc<dyn Executor>, file: Arc<dyn File>) -> BufferedWriter {
         let buf = AlignedBuf::zeroed(WRITE_LEN);
-        BufferedWriter { executor, file, buf, filled: 0, offset: 0, pending_write: None, pending_sync: None, sync_offset: 0 }
+        BufferedWriter {
+            executor,
+            file,
+            buf,
+            filled: 0,
+            offset: 0,
+            pending_write: None,
+            pending_sync: None,
+            sync_offset: 0,
+        }
     }
 
     fn position(&self) -> u64 {

@@ -59,7 +59,10 @@ impl DiskHealth {
     /// The current duration of one append. Replicas compare this value, so it excludes the other
     /// work of a round.
     pub fn write_ns(&self, now: u64) -> u64 {
-        self.write_ns.max(self.write_started_at.map_or(0, |write_started_at| now.saturating_sub(write_started_at) / APPENDS_PER_ROUND))
+        self.write_ns.max(
+            self.write_started_at
+                .map_or(0, |write_started_at| now.saturating_sub(write_started_at) / APPENDS_PER_ROUND),
+        )
     }
 
     /// Whether a replica that reports this [`DiskHealth::write_ns`] would be a much faster leader.
@@ -73,7 +76,8 @@ impl DiskHealth {
             self.slow_writes.pop_front();
         }
         self.stalled_at = self.stalled_at.filter(|at| !is_expired(*at));
-        let is_hung = self.write_started_at.is_some_and(|write_started_at| now.saturating_sub(write_started_at) >= STALL);
+        let is_hung =
+            self.write_started_at.is_some_and(|write_started_at| now.saturating_sub(write_started_at) >= STALL);
         is_hung || self.stalled_at.is_some() || self.slow_writes.len() >= SLOW_WRITES_MAX
     }
 }
@@ -94,6 +98,9 @@ mod tests {
         assert!(!health.is_slow(10_300 * MS), "the first slow write has left the window");
         assert!(write(&mut health, 20_000, 1_000) && !health.is_slow(31_001 * MS));
         health.start_write(40_000 * MS);
-        assert!(!health.is_slow(40_999 * MS) && health.is_slow(41_000 * MS), "a write that has not returned counts as a stall");
+        assert!(
+            !health.is_slow(40_999 * MS) && health.is_slow(41_000 * MS),
+            "a write that has not returned counts as a stall"
+        );
     }
 }

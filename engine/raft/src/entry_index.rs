@@ -11,7 +11,7 @@ use std::sync::Arc;
 use corering_base::error::{Error, Result};
 use corering_runtime::{AlignedBuf, Executor, File, IoBuf, IoOp, short_read_error};
 
-use super::{LogIndex, LogId};
+use super::{LogId, LogIndex};
 use crate::format::entry_log::LogBatch;
 use crate::protocol::{Entry, RaftLog};
 
@@ -77,11 +77,17 @@ impl BatchSpan {
     pub async fn read(self, executor: &dyn Executor, after: LogIndex, until: LogIndex) -> Result<(LogId, Vec<Entry>)> {
         let buf = IoBuf::heap(AlignedBuf::zeroed(self.len), self.len);
         let done = executor.io(&self.file, IoOp::Read { offset: self.offset, buf }).await;
-        let complete = done.result.and_then(|len| if len == self.len { Ok(()) } else { Err(short_read_error(len, self.len)) });
+        let complete =
+            done.result.and_then(|len| if len == self.len { Ok(()) } else { Err(short_read_error(len, self.len)) });
         complete.map_err(|error| Error::io_at("read", self.file.path(), self.offset, error))?;
         let bytes = done.buf.expect("a read returns its buffer");
-        let damaged =
-            |at: usize| Error::corrupt(self.file.path(), self.offset + at as u64, "a batch of Raft log entries is missing or damaged");
+        let damaged = |at: usize| {
+            Error::corrupt(
+                self.file.path(),
+                self.offset + at as u64,
+                "a batch of Raft log entries is missing or damaged",
+            )
+        };
         let (mut log, mut at) = (RaftLog::starting_after(self.prev), 0);
         while at < self.len {
             let (batch, len) =
@@ -140,7 +146,8 @@ mod tests {
             assert!(entry_index.span_after(last).is_none());
             let read = sim.spawn("reader", async move {
                 for after in (starts_after.0..last.0).map(LogIndex) {
-                    let (prev, entries) = entry_index.span_after(after).unwrap().read(&*executor, after, last).await.unwrap();
+                    let (prev, entries) =
+                        entry_index.span_after(after).unwrap().read(&*executor, after, last).await.unwrap();
                     assert!(prev.index == after && log.contains(prev) && !entries.is_empty());
                     assert!(log.entries_after(after, u64::MAX).starts_with(&entries), "seed {seed}, after {after}");
                 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ReplicaId, RaftEvent, LogIndex, LogId, Term};
+use super::{LogId, LogIndex, RaftEvent, ReplicaId, Term};
 use crate::protocol::{Entry, LeaderState, Payload, Raft};
 
 #[derive(Default)]
@@ -44,9 +44,11 @@ impl EventCursor {
 
     fn next_needs_snapshot(&mut self, raft: &Raft) -> Option<RaftEvent> {
         let own = raft.needs_snapshot().then(|| raft.id());
-        let current: BTreeSet<ReplicaId> = raft.leader_state().into_iter().flat_map(LeaderState::needing_snapshot).chain(own).collect();
+        let current: BTreeSet<ReplicaId> =
+            raft.leader_state().into_iter().flat_map(LeaderState::needing_snapshot).chain(own).collect();
         let replica = current.difference(&self.needing_snapshot).next().copied();
-        self.needing_snapshot = current.into_iter().filter(|id| self.needing_snapshot.contains(id) || Some(*id) == replica).collect();
+        self.needing_snapshot =
+            current.into_iter().filter(|id| self.needing_snapshot.contains(id) || Some(*id) == replica).collect();
         replica.map(|replica| RaftEvent::NeedsSnapshot { replica })
     }
 

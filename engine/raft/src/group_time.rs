@@ -144,13 +144,16 @@ impl ClockSamples {
         }
         self.0.retain(|_, (_, at)| ms(now.saturating_sub(*at)) <= SAMPLE_TTL_MS);
         let (own, known) = (boot_offset(wall_ms, now), time.known_offset());
-        let offset_of = |id: ReplicaId| if id == own_id { Some(own) } else { self.0.get(&id).map(|(offset, _)| *offset) };
+        let offset_of =
+            |id: ReplicaId| if id == own_id { Some(own) } else { self.0.get(&id).map(|(offset, _)| *offset) };
         let all = || std::iter::once(own).chain(self.0.values().map(|(offset, _)| *offset));
-        let quorum_offset = all().find(|one| config.is_quorum(|id| offset_of(id).is_some_and(|other| clocks_agree(*one, other))));
+        let quorum_offset =
+            all().find(|one| config.is_quorum(|id| offset_of(id).is_some_and(|other| clocks_agree(*one, other))));
         let closest_to_known = || all().find(|one| known.is_some_and(|known| clocks_agree(*one, known)));
         let chosen = quorum_offset.or_else(closest_to_known);
         // Samples include network delay. Following every one would move the time back and forth.
-        let is_significant = |chosen: &i64| *chosen == own || known.is_none_or(|known| (chosen - known).abs() > 2 * SAMPLE_DELAY_MS_MAX);
+        let is_significant =
+            |chosen: &i64| *chosen == own || known.is_none_or(|known| (chosen - known).abs() > 2 * SAMPLE_DELAY_MS_MAX);
         if let Some(chosen) = chosen.filter(is_significant) {
             time.offset_ms.store(chosen, Ordering::Relaxed);
         }
@@ -187,7 +190,8 @@ mod tests {
             let reported = ClockReadings { own_ms: correct_ms.saturating_add_signed(hours * HOUR), group_ms: 0 };
             samples.record(&time, ReplicaId(id), reported, now, now);
         }
-        let member = |id: u16| Member { id: ReplicaId(id.into()), node: NodeId(id), is_voter: true, metadata: [].into() };
+        let member =
+            |id: u16| Member { id: ReplicaId(id.into()), node: NodeId(id), is_voter: true, metadata: [].into() };
         let agreement = samples.update_group_time(&time, ReplicaId(0), &Membership::new((0..3).map(member).collect()));
         ((time.wall_ms().cast_signed() - correct_ms.cast_signed() + HOUR / 2).div_euclid(HOUR), agreement)
     }
@@ -196,10 +200,18 @@ mod tests {
     fn group_time_follows_a_quorum_or_else_the_boot_clock() {
         assert_eq!(group_time_error(false, &[0, 0]), (0, ClockAgreement::Agree));
         assert_eq!(group_time_error(false, &[5, 0, 0]), (0, ClockAgreement::Agree));
-        assert_eq!(group_time_error(true, &[0, 5, 5]), (5, ClockAgreement::Agree), "a quorum of the clocks was changed");
+        assert_eq!(
+            group_time_error(true, &[0, 5, 5]),
+            (5, ClockAgreement::Agree),
+            "a quorum of the clocks was changed"
+        );
         assert_eq!(group_time_error(true, &[5]), (0, ClockAgreement::NoQuorum), "the leader's own clock has jumped");
         assert_eq!(group_time_error(true, &[5, 0]), (0, ClockAgreement::Disagree));
         assert_eq!(group_time_error(true, &[5, -7, 9]), (0, ClockAgreement::Disagree));
-        assert_eq!(group_time_error(false, &[5, 0]), (5, ClockAgreement::Disagree), "the correct clock cannot be determined");
+        assert_eq!(
+            group_time_error(false, &[5, 0]),
+            (5, ClockAgreement::Disagree),
+            "the correct clock cannot be determined"
+        );
     }
 }

@@ -27,7 +27,8 @@ impl Lease {
     /// Reads the clock last, so that everything read before this call is older than that reading.
     pub fn is_valid(&self, term: Term, now_ns: impl FnOnce() -> u64) -> bool {
         let until_ns = self.until_ns.load(Ordering::SeqCst);
-        let is_unchanged = self.term.load(Ordering::SeqCst) == term.0 && self.until_ns.load(Ordering::SeqCst) == until_ns;
+        let is_unchanged =
+            self.term.load(Ordering::SeqCst) == term.0 && self.until_ns.load(Ordering::SeqCst) == until_ns;
         is_unchanged && now_ns() < until_ns
     }
 }

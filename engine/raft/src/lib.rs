@@ -26,17 +26,17 @@
 
 #![deny(unsafe_code)]
 
+mod disk_health;
+mod entry_index;
+mod events;
 pub mod format;
+mod group_time;
 mod lease;
 mod node;
-pub mod protocol;
-mod disk_health;
-mod replay;
-mod entry_index;
 mod prealloc;
+pub mod protocol;
+mod replay;
 pub mod store;
-mod events;
-mod group_time;
 
 use std::fmt;
 use std::rc::Rc;
@@ -47,9 +47,9 @@ use corering_base::error::Error;
 use corering_runtime::peers::NodeId;
 use corering_runtime::{Clock, Executor, LocalFuture};
 
+pub use self::group_time::CLOCK_SKEW_MS_MAX;
 pub use self::node::{RaftNode, RaftOptions};
 pub use self::store::Bootstrap;
-pub use self::group_time::CLOCK_SKEW_MS_MAX;
 
 /// A Raft term: the number of an election. Each term has at most one leader.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -275,7 +275,11 @@ pub trait RaftGroup: Send + Sync {
 
     /// Reads about a megabyte of committed entries after `after`. `None`: they were compacted, or
     /// there are none.
-    fn read_committed(&self, _executor: &Rc<dyn Executor>, _after: LogIndex) -> LocalFuture<'static, Option<CommittedEntries>> {
+    fn read_committed(
+        &self,
+        _executor: &Rc<dyn Executor>,
+        _after: LogIndex,
+    ) -> LocalFuture<'static, Option<CommittedEntries>> {
         Box::pin(std::future::ready(None))
     }
 

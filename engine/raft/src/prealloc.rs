@@ -16,7 +16,7 @@ use std::time::Duration;
 use corering_base::error::{Error, Result};
 use corering_base::pending::{Pending, pending};
 use corering_runtime::{AlignedBuf, BLOCK, Executor, IoBuf, IoOp, TaskClass, off_core};
-use corering_wal::segments::{Segment, SegmentDir, PreallocatedSegment};
+use corering_wal::segments::{PreallocatedSegment, Segment, SegmentDir};
 
 /// Compaction frees several segments at a time, but they are needed one by one.
 const POOL_LEN_MAX: usize = 4;
@@ -51,8 +51,10 @@ impl SegmentPool {
             return;
         }
         let ((completer, created), stop_fill) = (pending(None), Rc::new(Cell::new(!with_zeros)));
-        let (dir, task_executor, sequence, should_stop) = (self.dir.clone(), Rc::clone(executor), self.next_sequence, Rc::clone(&stop_fill));
-        let task = async move { completer.complete(create_segment(&dir, &task_executor, sequence, &should_stop).await) };
+        let (dir, task_executor, sequence, should_stop) =
+            (self.dir.clone(), Rc::clone(executor), self.next_sequence, Rc::clone(&stop_fill));
+        let task =
+            async move { completer.complete(create_segment(&dir, &task_executor, sequence, &should_stop).await) };
         executor.spawn(TaskClass::Foreground, Box::pin(task));
         self.next_sequence += 1;
         self.in_progress = Some(Preallocation { created, stop_fill });
@@ -102,7 +104,12 @@ impl SegmentPool {
     }
 }
 
-async fn create_segment(dir: &SegmentDir, executor: &Rc<dyn Executor>, sequence: u64, should_stop: &Cell<bool>) -> Result<PreallocatedSegment> {
+async fn create_segment(
+    dir: &SegmentDir,
+    executor: &Rc<dyn Executor>,
+    sequence: u64,
+    should_stop: &Cell<bool>,
+) -> Result<PreallocatedSegment> {
     let spare = dir.preallocate(executor, sequence, 0).await?;
     let (mut offset, end) = (spare.written, spare.capacity + BLOCK as u64);
     while offset < end && spare.written < spare.capacity && !should_stop.get() {

@@ -53,7 +53,13 @@ pub fn list_segments(dir: &SegmentDir, record: &MemberRecord) -> Result<SegmentL
             Some(header) if header.cluster == record.cluster && header.replica == record.id => {
                 listing.segments.push((file, header))
             }
-            Some(_) => return Err(Error::corrupt(dir.full_path(&path), 0, "the segment belongs to the Raft log of another replica")),
+            Some(_) => {
+                return Err(Error::corrupt(
+                    dir.full_path(&path),
+                    0,
+                    "the segment belongs to the Raft log of another replica",
+                ));
+            }
             None if record.extent.is_none() && has_batch(&read_all(&file)?, BLOCK, sequence, 0) => {
                 return Err(Error::corrupt(dir.full_path(&path), 0, BAD_HEADER));
             }
@@ -114,7 +120,10 @@ impl Replay {
     pub fn replay_segment(&mut self, file: &Arc<dyn File>, header: &LogSegmentHeader, end: Option<u64>) -> Result<()> {
         let damaged = |at: usize, what: String| Error::corrupt(file.path(), at as u64, what);
         if self.log.is_some() && header.batch != self.next_batch {
-            return Err(damaged(0, format!("the segment starts with batch {}, expected {}", header.batch, self.next_batch)));
+            return Err(damaged(
+                0,
+                format!("the segment starts with batch {}, expected {}", header.batch, self.next_batch),
+            ));
         }
         self.next_batch = header.batch;
         self.log.get_or_insert_with(|| RaftLog::starting_after(header.prev));

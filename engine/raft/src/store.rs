@@ -49,17 +49,17 @@ use corering_base::ids::{Lsn, ShardId};
 use corering_base::layout::{ENTRIES_DIR, MEMBER_FILE, old_segment_name};
 use corering_format::mirror_file::MirrorFile;
 use corering_runtime::{BLOCK, Executor, File, Fs, IoBuf, IoOp, OpenMode, off_core};
-use corering_wal::segments::{Segment, SegmentDir};
 use corering_wal::log_buffer::LogIdentity;
+use corering_wal::segments::{Segment, SegmentDir};
 use parking_lot::Mutex;
 
-use super::replay::{SegmentListing, Replay, check_segments, list_segments};
 use super::entry_index::EntryIndex;
 use super::prealloc::SegmentPool;
-use super::{ReplicaId, LogIndex, Members, LogId};
+use super::replay::{Replay, SegmentListing, check_segments, list_segments};
+use super::{LogId, LogIndex, Members, ReplicaId};
 use crate::format::entry_log::{LogBatch, LogSegmentHeader};
 use crate::format::member::{LogExtent, MemberRecord};
-use crate::protocol::{HardState, Membership, Entry, RaftLog, Payload, WriteRequest};
+use crate::protocol::{Entry, HardState, Membership, Payload, RaftLog, WriteRequest};
 
 /// The initial Raft state of a replica that is about to join a group for the first time.
 #[derive(Clone, Debug)]
@@ -170,7 +170,13 @@ impl Bootstrap {
         }
         let first = segment_dir(fs, self.cluster, 0).file_path(1);
         let file = fs.open(&first, OpenMode::CreateNewDirect).map_err(|e| Error::io("create", shown(&first), e))?;
-        let header = LogSegmentHeader { cluster: self.cluster, replica: self.id, segment: 1, batch: 1, prev: self.last_included };
+        let header = LogSegmentHeader {
+            cluster: self.cluster,
+            replica: self.id,
+            segment: 1,
+            batch: 1,
+            prev: self.last_included,
+        };
         file.write_durable_blocking(0, &header.encode()).map_err(|e| Error::io("write", shown(&first), e))?;
         for dir in [entries, Path::new("")] {
             fs.sync_dir(dir).map_err(|e| Error::io("sync directory", shown(dir), e))?;
@@ -196,7 +202,8 @@ impl Bootstrap {
 }
 
 fn decode_record(fs: &Arc<dyn Fs>, bytes: Option<Vec<u8>>) -> Result<MemberRecord> {
-    let bytes = bytes.ok_or_else(|| Error::invalid(format!("{} does not belong to a Raft group", fs.root().display())))?;
+    let bytes =
+        bytes.ok_or_else(|| Error::invalid(format!("{} does not belong to a Raft group", fs.root().display())))?;
     MemberRecord::decode(&bytes).map_err(|damage| damage.in_file(&fs.root().join(MEMBER_FILE), 0))
 }
 
@@ -239,7 +246,8 @@ impl RaftStore {
             return Err(Error::corrupt(last.file.path(), replay.end, what));
         }
         if log.last().term > record.hard_state.term {
-            let what = format!("the saved term is {}, but the log has term {}", record.hard_state.term, log.last().term);
+            let what =
+                format!("the saved term is {}, but the log has term {}", record.hard_state.term, log.last().term);
             return Err(Error::corrupt(fs.root().join(MEMBER_FILE), 0, what));
         }
         for path in unused {
@@ -279,8 +287,8 @@ impl RaftStore {
         &self.record
     }
 
-    /// Whether the directory was copied, moved to another file system or restored from files. It may then be out
-    /// of date, or have a twin with the same id.
+    /// Whether the directory was copied, moved to another file system or restored from files. It
+    /// may then be out of date, or have a twin with the same id.
     pub fn was_copied(&self) -> bool {
         self.record.file_id != 0 && self.member.lock().identity() != self.record.file_id
     }
@@ -316,7 +324,9 @@ impl RaftStore {
 
     /// Whether the request takes exactly one durable write.
     pub fn is_one_batch(&self, request: &WriteRequest) -> bool {
-        let is_data = request.hard_state.is_none() && !request.entries.is_empty() && last_members(request.entries.iter()).is_none();
+        let is_data = request.hard_state.is_none()
+            && !request.entries.is_empty()
+            && last_members(request.entries.iter()).is_none();
         is_data && self.has_capacity_for(LogBatch::disk_len(&request.entries) as u64)
     }
 
@@ -430,7 +440,9 @@ impl RaftStore {
         let Some(live) = self.has_compacted_segment().then(|| self.live.pop_front()).flatten() else { return Ok(()) };
         let last = self.live.front().expect("the last segment is never retired").prev;
         if retention.history_bytes > 0 || (last > retention.needed_after && retention.bytes_max > 0) {
-            return self.retain_segment(executor, RetainedSegment { sequence: live.sequence, last, bytes: live.capacity }).await;
+            return self
+                .retain_segment(executor, RetainedSegment { sequence: live.sequence, last, bytes: live.capacity })
+                .await;
         }
         self.entry_index.lock().remove_segments_through(live.sequence);
         let segment = Segment {
@@ -454,7 +466,8 @@ impl RaftStore {
         let space = renamed.await?;
         self.retained_bytes += segment.bytes;
         self.retained.push_back(segment);
-        self.retained_bytes_max = space.map_or(u64::MAX, |space| (space.free + self.total_bytes()) / RETAINED_SPACE_DIVISOR);
+        self.retained_bytes_max =
+            space.map_or(u64::MAX, |space| (space.free + self.total_bytes()) / RETAINED_SPACE_DIVISOR);
         Ok(())
     }
 
@@ -471,7 +484,8 @@ impl RaftStore {
     /// removed at once, just as a replica starts to read them.
     pub fn exceeds_retention(&self, retention: Retention) -> bool {
         self.retained.front().is_some_and(|oldest| {
-            let is_for_replicas = oldest.last > retention.needed_after && self.total_bytes() <= retention.bytes_max.min(self.retained_bytes_max);
+            let is_for_replicas = oldest.last > retention.needed_after
+                && self.total_bytes() <= retention.bytes_max.min(self.retained_bytes_max);
             !is_for_replicas && self.retained_bytes > retention.history_bytes.min(self.retained_bytes_max)
         })
     }

@@ -137,7 +137,8 @@ pub struct SlotBuf {
     region: Arc<SharedRegion>,
 }
 
-// SAFETY: slots do not overlap and each exists once, so moving one moves the only access to its bytes.
+// SAFETY: slots do not overlap and each exists once, so moving one moves the only access to its
+// bytes.
 unsafe impl Send for SlotBuf {}
 // SAFETY: `&SlotBuf` gives only `&[u8]`.
 unsafe impl Sync for SlotBuf {}
@@ -151,7 +152,8 @@ impl SlotBuf {
 impl std::ops::Deref for SlotBuf {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: inside the region (see `take_slots`), initialised (file or zeroed memory), and only this handle writes it.
+        // SAFETY: inside the region (see `take_slots`), initialised (file or zeroed memory), and
+        // only this handle writes it.
         unsafe { std::slice::from_raw_parts(self.ptr.as_ptr(), self.len) }
     }
 }

@@ -47,7 +47,9 @@ impl<'a> Hierarchy<'a> {
         let (root, mount_point) = (Path::new(mount.next()?), Path::new(mount.next()?));
         let mut system = system.split(' ');
         match (system.next()?, system.nth(1)?) {
-            ("cgroup2", _) => Some(Hierarchy { root, mount_point, files: &["memory.max", "memory.high"], is_v1: false }),
+            ("cgroup2", _) => {
+                Some(Hierarchy { root, mount_point, files: &["memory.max", "memory.high"], is_v1: false })
+            }
             ("cgroup", options) if options.split(',').any(|option| option == "memory") => {
                 Some(Hierarchy { root, mount_point, files: &["memory.limit_in_bytes"], is_v1: true })
             }
@@ -58,9 +60,11 @@ impl<'a> Hierarchy<'a> {
     /// The process's group, from a line of `/proc/self/cgroup`: `number:controllers:path`.
     fn group(&self, line: &str) -> Option<PathBuf> {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        let is_this_hierarchy = if self.is_v1 { controllers.split(',').any(|c| c == "memory") } else { controllers.is_empty() };
+        let is_this_hierarchy =
+            if self.is_v1 { controllers.split(',').any(|c| c == "memory") } else { controllers.is_empty() };
         // A cgroup outside the mounted subtree is treated as its root.
-        is_this_hierarchy.then(|| self.mount_point.join(Path::new(path).strip_prefix(self.root).unwrap_or(Path::new(""))))
+        is_this_hierarchy
+            .then(|| self.mount_point.join(Path::new(path).strip_prefix(self.root).unwrap_or(Path::new(""))))
     }
 }
 

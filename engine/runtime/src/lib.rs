@@ -19,16 +19,16 @@
 
 #![deny(unsafe_code)]
 
-mod inline_executor;
 pub mod buffer;
+pub mod cgroup;
 pub mod chunks;
 pub mod glommio;
-pub mod cgroup;
 pub mod host;
+mod inline_executor;
+mod io_backend;
 pub mod links;
 pub mod net;
 pub mod peers;
-mod io_backend;
 #[cfg(test)]
 mod tests;
 mod threads;
@@ -47,8 +47,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-pub use inline_executor::InlineExecutor;
 pub use buffer::{AlignedBuf, IoBuf, SharedRegion, SlotBuf};
+pub use inline_executor::InlineExecutor;
 pub use io_backend::RingUse;
 pub use uring::DiskFacts;
 
@@ -123,7 +123,11 @@ impl IoDone {
     pub fn written(self) -> io::Result<IoBuf> {
         let done = self.result?;
         let buf = self.buf.expect("a write returns its buffer");
-        if done == buf.len() || planted(Canary::IgnoreShortWrite) { Ok(buf) } else { Err(short_write_error(done, buf.len())) }
+        if done == buf.len() || planted(Canary::IgnoreShortWrite) {
+            Ok(buf)
+        } else {
+            Err(short_write_error(done, buf.len()))
+        }
     }
 }
 

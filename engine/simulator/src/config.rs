@@ -112,7 +112,12 @@ impl SimConfig {
                 name_ns: (1_000, 30_000),
                 tail_one_in: *rng.pick(&[20, 200, 5_000]),
             },
-            policy: *rng.pick(&[SchedulePolicy::Uniform, SchedulePolicy::Uniform, SchedulePolicy::Oldest, SchedulePolicy::Priorities]),
+            policy: *rng.pick(&[
+                SchedulePolicy::Uniform,
+                SchedulePolicy::Uniform,
+                SchedulePolicy::Oldest,
+                SchedulePolicy::Priorities,
+            ]),
             pace: *rng.pick(&[StepTiming::Instant, StepTiming::Steady, StepTiming::Stalls]),
             background_one_in: *rng.pick(&[2, 8, 64]),
             durable_way: *rng.pick(&[None, Some(DurableWay::Blocking), Some(DurableWay::Ring)]),

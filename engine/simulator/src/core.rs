@@ -20,8 +20,8 @@ use super::config::SchedulePolicy;
 use super::file;
 use super::host::SimExecutor;
 use super::points::{CrashPoint, OpKind, Phase};
-use super::ready::{WakeGuard, ReadyQueue, TaskId, TaskWaker, WokenTask};
-use super::state::{CrashUnwind, DiskImage, SimEvent, Lane, OpInfo, SharedState, SimState};
+use super::ready::{ReadyQueue, TaskId, TaskWaker, WakeGuard, WokenTask};
+use super::state::{CrashUnwind, DiskImage, Lane, OpInfo, SharedState, SimEvent, SimState};
 use super::stop::{Stop, StopReport};
 
 pub(super) type CrashPointHook = Box<dyn FnMut(&CrashPoint, Phase, DiskImage)>;
@@ -374,7 +374,11 @@ impl Core {
                 if payload.is::<CrashUnwind>() {
                     return Ok(false);
                 }
-                Err(Stop::Panicked { task: name.to_string(), message: panic_message(&*payload), report: self.report(0) })
+                Err(Stop::Panicked {
+                    task: name.to_string(),
+                    message: panic_message(&*payload),
+                    report: self.report(0),
+                })
             }
         }
     }

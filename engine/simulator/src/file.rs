@@ -13,13 +13,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use corering_runtime::{File, IoDone, IoOp, Mapped, Mapping, Allocation};
+use corering_runtime::{Allocation, File, IoDone, IoOp, Mapped, Mapping};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::disk::Ino;
 use super::faults::Fault;
 use super::points::OpKind;
-use super::state::{SimEvent, InFlight, IoSlot, OpInfo, OpenFlags, SharedState, SimState, crashed_error};
+use super::state::{InFlight, IoSlot, OpInfo, OpenFlags, SharedState, SimEvent, SimState, crashed_error};
 use super::transfer::{check_open_flags, eio, enospc};
 
 pub(super) struct SimFile {
@@ -316,7 +316,14 @@ impl SimFile {
         }
     }
 
-    pub fn open(shared: &Arc<SharedState>, epoch: u64, state: &mut SimState, ino: Ino, path: PathBuf, flags: OpenFlags) -> SimFile {
+    pub fn open(
+        shared: &Arc<SharedState>,
+        epoch: u64,
+        state: &mut SimState,
+        ino: Ino,
+        path: PathBuf,
+        flags: OpenFlags,
+    ) -> SimFile {
         let token = Arc::new(());
         state.handles.push((ino, Arc::downgrade(&token)));
         SimFile { shared: Arc::clone(shared), epoch, ino, path: path.into(), flags, token }

@@ -22,7 +22,12 @@ pub(super) struct SimFs {
 }
 
 impl SimFs {
-    fn perform<T>(&self, kind: OpKind, path: &Path, apply: impl FnOnce(&mut SimState) -> io::Result<T>) -> io::Result<T> {
+    fn perform<T>(
+        &self,
+        kind: OpKind,
+        path: &Path,
+        apply: impl FnOnce(&mut SimState) -> io::Result<T>,
+    ) -> io::Result<T> {
         let op = OpInfo { content: name_hash(path), ..OpInfo::for_path(kind, path) };
         self.shared.perform(self.epoch, &op, |state| {
             let ns = state.latency(kind, path, 0);

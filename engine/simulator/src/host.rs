@@ -15,13 +15,14 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
 use corering_base::pending::{Completer, pending};
 use corering_runtime::{
-    BlockingJob, Clock, DurableWay, Executor, File, Fs, Host, IoDone, IoOp, LocalFuture, ShardMain, ShardThread, TaskClass,
+    BlockingJob, Clock, DurableWay, Executor, File, Fs, Host, IoDone, IoOp, LocalFuture, ShardMain, ShardThread,
+    TaskClass,
 };
 
 use super::core::Core;
 use super::file::{SimFile, Transfer};
 use super::fs::SimFs;
-use super::state::{SimEvent, EventKey, Lane, ShardRecord, ShardStart, SharedState};
+use super::state::{EventKey, Lane, ShardRecord, ShardStart, SharedState, SimEvent};
 
 pub(super) struct SimHost {
     pub shared: Arc<SharedState>,
@@ -198,8 +199,11 @@ impl Executor for SimExecutor {
     }
 
     fn finish_off_core(&self) -> LocalFuture<'static, ()> {
-        let last =
-            if self.blocking_jobs.running.get() { self.off_core(Box::new(|| ())) } else { Box::pin(std::future::ready(())) };
+        let last = if self.blocking_jobs.running.get() {
+            self.off_core(Box::new(|| ()))
+        } else {
+            Box::pin(std::future::ready(()))
+        };
         self.blocking_jobs.ended.set(true);
         last
     }
@@ -220,7 +224,12 @@ pub(super) struct BlockingJobQueue {
 }
 
 impl BlockingJobQueue {
-    fn submit(self: &Rc<BlockingJobQueue>, executor: &SimExecutor, core: &Core, work: BlockingJob) -> LocalFuture<'static, ()> {
+    fn submit(
+        self: &Rc<BlockingJobQueue>,
+        executor: &SimExecutor,
+        core: &Core,
+        work: BlockingJob,
+    ) -> LocalFuture<'static, ()> {
         let (completer, done) = pending(None);
         self.jobs.borrow_mut().push_back((work, completer));
         if !self.running.replace(true) {

@@ -46,7 +46,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-pub use config::{Latency, StepTiming, SchedulePolicy, SimConfig};
+pub use config::{Latency, SchedulePolicy, SimConfig, StepTiming};
 pub use disk::Disk;
 pub use disk::crash::CrashKind;
 pub use faults::{Fault, FaultRow, FaultRule, Faults, Trigger};
@@ -55,7 +55,7 @@ pub use rng::Rng;
 pub use state::DiskImage;
 pub use stop::{Stop, StopReport};
 pub use trace::Counters;
-pub use world::{NetworkStats, Link, World, WorldStop};
+pub use world::{Link, NetworkStats, World, WorldStop};
 
 use corering_runtime::{Executor, Host, LocalFuture, TaskClass};
 

@@ -22,7 +22,8 @@ pub(super) struct RegionMemory {
 
 // SAFETY: this value owns the memory, which is not tied to a thread.
 unsafe impl Send for RegionMemory {}
-// SAFETY: `&RegionMemory` only reads, and only in the simulation's thread between polls, where no slot is being written.
+// SAFETY: `&RegionMemory` only reads, and only in the simulation's thread between polls, where no
+// slot is being written.
 unsafe impl Sync for RegionMemory {}
 
 fn layout(len: usize) -> Layout {
@@ -72,7 +73,8 @@ impl LiveRegion {
     pub fn map(ino: Ino, inode: &Inode, first: usize, len: usize) -> (LiveRegion, Arc<SharedRegion>) {
         let memory = Arc::new(RegionMemory::load(inode, first, len));
         let keep = Box::new(Arc::clone(&memory));
-        // SAFETY: the memory is aligned to BLOCK and lives as long as `keep`; the simulation only reads it.
+        // SAFETY: the memory is aligned to BLOCK and lives as long as `keep`; the simulation only
+        // reads it.
         let region = unsafe { SharedRegion::from_raw(memory.ptr, memory.len, keep) };
         (LiveRegion { ino, first, memory }, Arc::new(region))
     }

@@ -4,13 +4,15 @@
 //! It is implemented here because the stream defines what a seed means. A crate's generator may
 //! change between versions, and every recorded seed would then replay a different run.
 
-/// A seeded generator. Two with the same seed give the same numbers on every machine and in every build.
+/// A seeded generator. Two with the same seed give the same numbers on every machine and in every
+/// build.
 #[derive(Clone, Debug)]
 pub struct Rng {
     state: [u64; 4],
 }
 
-/// One step of splitmix64; also a good mixer of two words when called as `splitmix(a ^ splitmix(b))`.
+/// One step of splitmix64; also a good mixer of two words when called as
+/// `splitmix(a ^ splitmix(b))`.
 pub fn splitmix(word: u64) -> u64 {
     let mut z = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -11,9 +11,9 @@ use corering_runtime::{IoDone, IoOp, ShardMain};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::config::SimConfig;
-use super::disk::{Disk, Ino, InFlightWrite};
+use super::disk::{Disk, InFlightWrite, Ino};
 use super::faults::{Fault, Faults};
-use super::points::{CrashPoint, OpKind, Phase, CrashPoints};
+use super::points::{CrashPoint, CrashPoints, OpKind, Phase};
 use super::region::LiveRegion;
 use super::rng::Rng;
 use super::trace::Trace;

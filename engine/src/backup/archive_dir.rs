@@ -42,7 +42,8 @@ impl ArchiveDir {
         ArchiveDir { fs, db_id, lock: None, newest: None }
     }
 
-    /// Switches to what the path leads to now. True if the directory was replaced, or the newest file removed, replaced or truncated.
+    /// Switches to what the path leads to now. True if the directory was replaced, or the newest
+    /// file removed, replaced or truncated.
     pub fn follow_path(&mut self) -> Result<bool> {
         let root = self.fs.root();
         let failed = |error| Error::io("open", &root, error);

@@ -55,7 +55,13 @@ pub fn list_archive_files(fs: &Arc<dyn Fs>, db_id: u64) -> Result<Vec<(PathBuf, 
 }
 
 /// Scans a file of this database up to its last seal at or before `until_ms`.
-pub fn scan_archive_file(fs: &Arc<dyn Fs>, db_id: u64, path: PathBuf, after: CommitTs, until_ms: u64) -> Result<ArchiveFile> {
+pub fn scan_archive_file(
+    fs: &Arc<dyn Fs>,
+    db_id: u64,
+    path: PathBuf,
+    after: CommitTs,
+    until_ms: u64,
+) -> Result<ArchiveFile> {
     let full_path = fs.root().join(&path);
     let file = fs.open(&path, OpenMode::Read).map_err(|error| Error::io("open", &full_path, error))?;
     let mut scanned = ArchiveFile { path, sealed_len: 0, last: None, later: None, damage: None };
@@ -86,7 +92,8 @@ pub fn scan_archive_file(fs: &Arc<dyn Fs>, db_id: u64, path: PathBuf, after: Com
 
 /// Returns the highest commit of any valid seal at or after byte `from`.
 fn last_sealed_from(file: &dyn File, from: u64) -> Result<Option<CommitTs>> {
-    // The size is taken first: what the writer appends during the search must not look like a seal after damage.
+    // The size is taken first: what the writer appends during the search must not look like a seal
+    // after damage.
     let size = file.size().map_err(|error| Error::io("measure", file.path(), error))?;
     if from > 0 && read_frame(file, from)?.is_some_and(|frame| decode(&frame).is_ok()) {
         return Ok(None);
@@ -95,7 +102,9 @@ fn last_sealed_from(file: &dyn File, from: u64) -> Result<Option<CommitTs>> {
     for at in (from..size).step_by(SEARCH_STEP) {
         let mut bytes = vec![0; SEARCH_STEP + ARCHIVE_HEADER_LEN - 1];
         let len = file.read_blocking(at, &mut bytes).map_err(|error| Error::io_at("read", file.path(), at, error))?;
-        for (offset, _) in (at..size).zip(bytes[..len].windows(ARCHIVE_HEADER_LEN)).filter(|(_, header)| may_be_seal(header)) {
+        for (offset, _) in
+            (at..size).zip(bytes[..len].windows(ARCHIVE_HEADER_LEN)).filter(|(_, header)| may_be_seal(header))
+        {
             if let Some(frame) = read_frame(file, offset)?
                 && let Ok(ArchiveFrame::Seal(seal)) = decode(&frame)
             {

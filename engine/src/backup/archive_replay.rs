@@ -18,12 +18,12 @@ use corering_format::log_archive::{ArchiveFrame, decode};
 use corering_format::manifest::Manifest;
 use corering_format::placement::routing_key;
 use corering_format::record::RecordRef;
-use corering_lsm::compaction::{WriteExtent, Retention, RunTarget, TABLE_BYTES, write_run};
+use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run};
 use corering_lsm::source::Source;
-use corering_lsm::{MemWriter, NewVersion, KeyOrder};
+use corering_lsm::{KeyOrder, MemWriter, NewVersion};
 use corering_runtime::{Fs, OpenMode};
 
-use super::archive_file::{DamagedFrame, ArchiveFile, LaterSeal, list_archive_files, scan_archive_file, read_frame};
+use super::archive_file::{ArchiveFile, DamagedFrame, LaterSeal, list_archive_files, read_frame, scan_archive_file};
 use super::copier::TableCopier;
 use crate::shard::recover::ShardEnv;
 
@@ -57,7 +57,8 @@ impl ArchiveReplay {
                 fs.root().display()
             )));
         }
-        let mut replay = ArchiveReplay { fs: Arc::clone(fs), files: Vec::new(), at: backup.at, wall_ms: backup.wall_ms };
+        let mut replay =
+            ArchiveReplay { fs: Arc::clone(fs), files: Vec::new(), at: backup.at, wall_ms: backup.wall_ms };
         // Damage does no harm if a later file has the same commits.
         let mut damage: Vec<(PathBuf, DamagedFrame)> = Vec::new();
         let (mut later, mut gap) = (None, None);
@@ -126,14 +127,21 @@ impl ArchiveReplay {
 
     /// Writes the archived records as tables of the database being restored, and adds them to the
     /// manifests. Returns the number of commits, counted once per shard.
-    pub async fn apply(&self, copier: &TableCopier, env: &ShardEnv, manifests: &mut [Manifest], now_ms: u64) -> Result<u64> {
+    pub async fn apply(
+        &self,
+        copier: &TableCopier,
+        env: &ShardEnv,
+        manifests: &mut [Manifest],
+        now_ms: u64,
+    ) -> Result<u64> {
         let ring = Ring::new(env.shards, env.vnodes);
         let new = || MemWriter::new(KeyOrder::Deferred, env.hash_seed);
         let mut memory: Vec<MemWriter> = manifests.iter().map(|_| new()).collect();
         let mut commits = 0;
         for (archived, before) in &self.files {
             let full_path = self.fs.root().join(&archived.path);
-            let file = self.fs.open(&archived.path, OpenMode::Read).map_err(|error| Error::io("open", &full_path, error))?;
+            let file =
+                self.fs.open(&archived.path, OpenMode::Read).map_err(|error| Error::io("open", &full_path, error))?;
             let mut at = 0;
             while at < archived.sealed_len {
                 let Some(frame) = read_frame(&*file, at)? else {
@@ -179,13 +187,20 @@ fn format_seconds(ms: u64) -> String {
 }
 
 /// Writes a memtable as the newest run of a shard.
-async fn flush_memtable(copier: &TableCopier, env: &ShardEnv, manifest: &mut Manifest, memory: MemWriter, now_ms: u64) -> Result<()> {
+async fn flush_memtable(
+    copier: &TableCopier,
+    env: &ShardEnv,
+    manifest: &mut Manifest,
+    memory: MemWriter,
+    now_ms: u64,
+) -> Result<()> {
     let memtable = memory.seal();
     if memtable.is_empty() {
         return Ok(());
     }
     let shard: ShardId = manifest.shard;
-    let retention = Retention { snapshots: &[], bottommost: manifest.runs.is_empty(), now: Now::at_ms(now_ms), filter: None };
+    let retention =
+        Retention { snapshots: &[], bottommost: manifest.runs.is_empty(), now: Now::at_ms(now_ms), filter: None };
     let dir = ShardPaths::of(shard).tables;
     let next_file = &mut manifest.next_file;
     let target = RunTarget {

@@ -22,7 +22,7 @@ use corering_base::sync::Mutex;
 use corering_format::log_archive::{RecordsFrame, Seal};
 use corering_format::record::{RecordKind, RecordRef};
 use corering_runtime::{Executor, Fs};
-use corering_wal::reader::{ReadOutcome, LogReader, LogRange};
+use corering_wal::reader::{LogRange, LogReader, ReadOutcome};
 use futures_lite::future::or;
 
 use super::archive_dir::ArchiveDir;
@@ -171,7 +171,8 @@ impl Archiver {
     fn write_seal(&mut self, after: CommitTs, progress: ArchiveProgress, wall_ms: u64) -> Result<()> {
         // Sync the records first, so that no crash leaves a valid seal after torn records.
         self.dir.sync()?;
-        let seal = Seal { upto: progress.upto, wall_ms, ring_version: progress.ring_version, next: progress.next.clone() };
+        let seal =
+            Seal { upto: progress.upto, wall_ms, ring_version: progress.ring_version, next: progress.next.clone() };
         self.dir.append(after, &seal.encode())?;
         self.dir.sync()?;
         self.progress = Some(progress);
@@ -199,7 +200,8 @@ impl Archiver {
         Ok(match (self.dir.last_seal()?, self.progress_before_replace.clone()) {
             (Some(seal), _) if seal.ring_version == record.ring_version && seal.next.len() == ends.len() => {
                 if seal.next.iter().zip(&ends).any(|(next, end)| next > end) {
-                    // The database was rolled back to a copy or a snapshot. The archive has commits that it never made.
+                    // The database was rolled back to a copy or a snapshot. The archive has commits
+                    // that it never made.
                     return Ok(self.leave_gap(seal.upto, now, record.ring_version));
                 }
                 ArchiveProgress { upto: seal.upto, ring_version: seal.ring_version, next: seal.next }
@@ -245,7 +247,13 @@ impl Archiver {
 
     /// Archives a shard's records after `progress`, up to commit `upto`. Returns the next position
     /// to read, or `None` if some records have been trimmed.
-    async fn archive_shard(&mut self, shard: usize, progress: &ArchiveProgress, upto: CommitTs, is_first: bool) -> Result<Option<Lsn>> {
+    async fn archive_shard(
+        &mut self,
+        shard: usize,
+        progress: &ArchiveProgress,
+        upto: CommitTs,
+        is_first: bool,
+    ) -> Result<Option<Lsn>> {
         let handle = &self.client.shards()[shard];
         let (id, ranges) = handle.with_core(|core| (core.log().identity(), core.log().durable_ranges()));
         let from = progress.next[shard];

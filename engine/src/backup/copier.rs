@@ -38,7 +38,12 @@ pub struct TableCopier {
 
 impl TableCopier {
     pub fn new(executor: Rc<dyn Executor>, clock: &Arc<dyn Clock>) -> TableCopier {
-        TableCopier { executor, clock: Arc::clone(clock), throttle: Throttle::with_slice(clock.monotonic_ns(), WORK_SLICE), urgency: 0 }
+        TableCopier {
+            executor,
+            clock: Arc::clone(clock),
+            throttle: Throttle::with_slice(clock.monotonic_ns(), WORK_SLICE),
+            urgency: 0,
+        }
     }
 
     /// Creates a copier that never pauses.
@@ -94,7 +99,13 @@ impl TableCopier {
 
     /// Creates `path` as a copy of the file `source`. It clones or hard-links the file if the file
     /// system allows.
-    pub async fn link_or_copy(&self, from: &Arc<dyn Fs>, source: &Path, to: &Arc<dyn Fs>, path: &Path) -> Result<TransferMethod> {
+    pub async fn link_or_copy(
+        &self,
+        from: &Arc<dyn Fs>,
+        source: &Path,
+        to: &Arc<dyn Fs>,
+        path: &Path,
+    ) -> Result<TransferMethod> {
         let full_path = to.root().join(path);
         let file =
             from.open(source, OpenMode::Read).map_err(|error| Error::io("open", from.root().join(source), error))?;

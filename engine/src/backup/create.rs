@@ -12,17 +12,17 @@ use corering_base::ids::{CommitTs, Lsn, ShardId};
 use corering_base::layout::{ShardPaths, table_name};
 use corering_base::options::Compression;
 use corering_format::backup::{BackupRoot, BackupShard, BackupTable};
-use corering_format::manifest::{KeyBound, Manifest, TableMeta, ForeignWriter};
+use corering_format::manifest::{ForeignWriter, KeyBound, Manifest, TableMeta};
 use corering_format::mirror_file::MirrorFile;
-use corering_lsm::compaction::{WriteExtent, Retention, RunTarget, TABLE_BYTES, RunOutput, write_run};
+use corering_lsm::compaction::{Retention, RunOutput, RunTarget, TABLE_BYTES, WriteExtent, write_run};
 use corering_lsm::file::{Table, TableIdentity};
 use corering_lsm::gap::{gap_runs, write_gaps};
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, open_table};
 use corering_runtime::{Fs, OpenMode};
 
-use super::copier::{TransferMethod, TableCopier};
 use super::capture::{Capture, ShardCapture};
+use super::copier::{TableCopier, TransferMethod};
 use super::restore::open_backup_table;
 use super::store::{BackupStore, backup_table_path};
 use super::{Backup, BackupOptions, BackupReport, LostRange};
@@ -30,12 +30,18 @@ use crate::client::Client;
 
 type Tables = Vec<Arc<Table>>;
 
-pub async fn create_backup(copier: &TableCopier, client: &Client, dest: &Arc<dyn Fs>, options: BackupOptions) -> Result<Backup> {
+pub async fn create_backup(
+    copier: &TableCopier,
+    client: &Client,
+    dest: &Arc<dyn Fs>,
+    options: BackupOptions,
+) -> Result<Backup> {
     let Some(first) = client.shards().first() else { return Err(Error::Closed) };
     let source = first.with_core(|core| Arc::clone(&core.log().dir().fs));
     let store = BackupStore::open(Arc::clone(dest))?;
     let record = client.root().record();
-    // Each replica of a cluster has an identity of its own, and any of them may be the leader that makes the next backup.
+    // Each replica of a cluster has an identity of its own, and any of them may be the leader that
+    // makes the next backup.
     if !options.replace_other && !record.is_replica {
         check_lineage(&store, &source, record.db_id)?;
     }
@@ -47,7 +53,8 @@ pub async fn create_backup(copier: &TableCopier, client: &Client, dest: &Arc<dyn
     result
 }
 
-/// Refuses to replace a backup unless it is of this database, or of one that this was restored from.
+/// Refuses to replace a backup unless it is of this database, or of one that this was restored
+/// from.
 fn check_lineage(store: &BackupStore, source: &Arc<dyn Fs>, db_id: u64) -> Result<()> {
     let db_ids = store.databases()?;
     let Some(other) = db_ids.first().filter(|_| !db_ids.contains(&db_id)) else { return Ok(()) };
@@ -65,7 +72,12 @@ fn check_lineage(store: &BackupStore, source: &Arc<dyn Fs>, db_id: u64) -> Resul
     )))
 }
 
-async fn write_backup(copier: &TableCopier, client: &Client, source: &Arc<dyn Fs>, store: &BackupStore) -> Result<Backup> {
+async fn write_backup(
+    copier: &TableCopier,
+    client: &Client,
+    source: &Arc<dyn Fs>,
+    store: &BackupStore,
+) -> Result<Backup> {
     let Capture { at, wall_ms, superblock, mut shards } = Capture::take(client).await?;
     let mut writer = BackupWriter {
         copier,

@@ -7,14 +7,14 @@
 
 mod archive_dir;
 mod archive_file;
-mod copier;
-mod archiver;
 mod archive_replay;
-mod snapshot_source;
-mod create;
+mod archiver;
 mod capture;
-mod snapshot_target;
+mod copier;
+mod create;
 mod restore;
+mod snapshot_source;
+mod snapshot_target;
 mod stats;
 mod store;
 mod workers;
@@ -22,13 +22,15 @@ mod workers;
 use std::path::Path;
 use std::sync::Arc;
 
+pub use restore::{RestoreOptions, RestoreReport, restore, restore_on};
+pub(crate) use restore::{
+    check_openable, open_backup_table, remove_restore_marker as forget_mark, restored_superblock,
+};
 pub(crate) use snapshot_source::SnapshotSource;
 pub(crate) use snapshot_target::{SnapshotTarget, SuspendedTarget};
-pub use restore::{RestoreOptions, RestoreReport, restore, restore_on};
-pub(crate) use restore::{check_openable, remove_restore_marker as forget_mark, open_backup_table, restored_superblock};
 pub use stats::{ArchiveGap, ArchiveStats, BackupStats};
 pub use store::check_destination;
-pub(crate) use store::{is_backup, backup_table_path, read_backup_root};
+pub(crate) use store::{backup_table_path, is_backup, read_backup_root};
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
@@ -82,7 +84,8 @@ pub struct Backup {
     pub lost: Vec<LostRange>,
 }
 
-/// Some keys from `first` to `last` were in a damaged block. Reading one is an error, also after a restore. Long keys are truncated.
+/// Some keys from `first` to `last` were in a damaged block. Reading one is an error, also after a
+/// restore. Long keys are truncated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostRange {
     pub first: (Keyspace, Vec<u8>),
@@ -107,7 +110,8 @@ impl Backups {
         let (archiver, recorder) = (Arc::new(ArchiverHandle::default()), Arc::clone(&self.recorder));
         recorder.archive_attempt_ended(client.clock().monotonic_ms(), &Ok(()));
         *self.archiver.lock() = Some(Arc::clone(&archiver));
-        let task: ShardMain = Box::new(|executor| Box::pin(archiver::run_archiver(client, executor, dir, archiver, recorder)));
+        let task: ShardMain =
+            Box::new(|executor| Box::pin(archiver::run_archiver(client, executor, dir, archiver, recorder)));
         self.workers.start(host, "corering-keep", task)
     }
 
@@ -168,7 +172,8 @@ impl Engine {
         let task: ShardMain = Box::new(move |executor| {
             Box::pin(async move {
                 let copier = TableCopier::new(executor, client.clock());
-                let result = async { create::create_backup(&copier, &client, &host.fs_at(&dest)?, options).await }.await;
+                let result =
+                    async { create::create_backup(&copier, &client, &host.fs_at(&dest)?, options).await }.await;
                 task_recorder.backup_ended(result.as_ref().ok().map(|backup| backup.report));
                 done.complete(result);
             })

@@ -15,17 +15,17 @@ use corering_base::ids::{CommitTs, Epoch, Lsn};
 use corering_base::layout::{LOCK_FILE, MEMBER_FILE, RESTORING_FILE, SUPERBLOCK_FILE, ShardPaths};
 use corering_base::options::Options;
 use corering_format::backup::{BackupRoot, BackupShard, BackupTable};
-use corering_format::manifest::{Manifest, ForeignWriter};
+use corering_format::manifest::{ForeignWriter, Manifest};
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
 use corering_lsm::file::{Table, TableIdentity};
 use corering_runtime::host::Machine;
-use corering_runtime::{InlineExecutor, Executor, Fs, Host, OpenMode};
+use corering_runtime::{Executor, Fs, Host, InlineExecutor, OpenMode};
 
-use super::copier::{TransferMethod, TableCopier};
 use super::archive_replay::ArchiveReplay;
+use super::copier::{TableCopier, TransferMethod};
 use super::create::lost_ranges;
-use super::store::{BACKUP_ROOT_FILE, list, lock, backup_table_path, read_backup_root};
+use super::store::{BACKUP_ROOT_FILE, backup_table_path, list, lock, read_backup_root};
 use crate::open::remove_orphan_shards;
 use crate::root::above_all_issued;
 use crate::shard::recover::{ShardEnv, create_shard, sync_dir};
@@ -211,8 +211,7 @@ pub fn check_openable(fs: &Arc<dyn Fs>, has_superblock: bool) -> Result<()> {
     let exists =
         |name: &str| fs.exists(Path::new(name)).map_err(|error| Error::io("look for", fs.root().join(name), error));
     if !has_superblock && exists(BACKUP_ROOT_FILE)? {
-        let what =
-            "this is a backup, not a database; use `corering restore` to create a database from it in another directory";
+        let what = "this is a backup, not a database; use `corering restore` to create a database from it in another directory";
         return Err(Error::Incompatible { path: fs.root().join(BACKUP_ROOT_FILE), what: what.to_owned() });
     }
     if !exists(RESTORING_FILE)? {
@@ -221,8 +220,7 @@ pub fn check_openable(fs: &Arc<dyn Fs>, has_superblock: bool) -> Result<()> {
     if has_superblock {
         return remove_restore_marker(fs);
     }
-    let what =
-        "a restore or a snapshot transfer was interrupted here, and the database is incomplete: run it again";
+    let what = "a restore or a snapshot transfer was interrupted here, and the database is incomplete: run it again";
     Err(Error::Incompatible { path: fs.root().join(RESTORING_FILE), what: what.to_owned() })
 }
 

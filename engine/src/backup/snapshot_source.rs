@@ -18,7 +18,7 @@ use corering_runtime::chunks::ChunkStream;
 use corering_runtime::{AlignedBuf, Clock, Fs, OpenMode};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::copier::{TableCopier, CHUNK_BYTES, chunk_len_at};
+use super::copier::{CHUNK_BYTES, TableCopier, chunk_len_at};
 use super::create::describe_shard;
 use crate::client::Client;
 
@@ -64,10 +64,18 @@ impl SnapshotSource {
     }
 
     /// Sends a table, followed by its checksum.
-    pub async fn send(&self, copier: &TableCopier, shard: ShardId, id: u64, chunks: &mut dyn ChunkStream) -> Result<()> {
+    pub async fn send(
+        &self,
+        copier: &TableCopier,
+        shard: ShardId,
+        id: u64,
+        chunks: &mut dyn ChunkStream,
+    ) -> Result<()> {
         let table = self.backup.tables().find(|table| (table.shard, table.meta.id) == (shard, id));
         let Some(table) = table else {
-            return Err(Error::invalid(format!("the new replica requested table {id} of shard {shard}, which is not in the snapshot")));
+            return Err(Error::invalid(format!(
+                "the new replica requested table {id} of shard {shard}, which is not in the snapshot"
+            )));
         };
         let (len, path, source) = (table.meta.bytes, ShardPaths::of(shard).table(id), Arc::clone(&self.source));
         let full_path = source.root().join(&path);

@@ -24,7 +24,7 @@ use corering_runtime::{AlignedBuf, BLOCK, Executor, Host, IoBuf, IoOp, OpenMode}
 use xxhash_rust::xxh3::Xxh3;
 
 use super::copier::TableCopier;
-use super::restore::{DirLock, begin_replica, restored_manifest, open_backup_table};
+use super::restore::{DirLock, begin_replica, open_backup_table, restored_manifest};
 use crate::shard::recover::{ShardEnv, create_shard, sync_dir};
 
 /// The directory of a new replica that is receiving a snapshot.
@@ -105,7 +105,9 @@ impl SnapshotTarget {
             options: Options::default(),
         };
         let task_env = env.clone();
-        self.copier.run_blocking(move || (0..task_env.shards).try_for_each(|shard| create_shard(&task_env, ShardId(shard)))).await?;
+        self.copier
+            .run_blocking(move || (0..task_env.shards).try_for_each(|shard| create_shard(&task_env, ShardId(shard))))
+            .await?;
         self.env = Some(env);
         Ok(())
     }
@@ -129,7 +131,11 @@ impl SnapshotTarget {
             let chunk = chunks.receive().await.map_err(failed)?;
             let chunk_len = chunk.len() as u64;
             if chunk_len == 0 || !chunk.len().is_multiple_of(BLOCK) || at + chunk_len > len {
-                return Err(Error::corrupt(&full_path, at, format!("received an invalid chunk of {chunk_len} bytes for a table of {len} bytes")));
+                return Err(Error::corrupt(
+                    &full_path,
+                    at,
+                    format!("received an invalid chunk of {chunk_len} bytes for a table of {len} bytes"),
+                ));
             }
             checksum.update(&chunk);
             let mut buf = AlignedBuf::zeroed(chunk.len());

@@ -122,13 +122,15 @@ fn list_destination(fs: &Arc<dyn Fs>) -> Result<Vec<String>> {
         names.iter().find(|name| ![LOCK_FILE, BACKUP_ROOT_FILE, TABLES, UNFINISHED].contains(&name.as_str()))
     {
         let root = fs.root();
-        let what = format!("{} holds {foreign}, which is not part of a backup: choose an empty directory", root.display());
+        let what =
+            format!("{} holds {foreign}, which is not part of a backup: choose an empty directory", root.display());
         return Err(Error::invalid(what));
     }
     Ok(names)
 }
 
-/// Fails if the existing directory `dest` holds files that make a backup refuse it. Changes nothing.
+/// Fails if the existing directory `dest` holds files that make a backup refuse it. Changes
+/// nothing.
 pub fn check_destination(dest: &Path) -> Result<()> {
     list_destination(&Machine::new(dest, false)?.fs()).map(drop)
 }
@@ -157,7 +159,14 @@ pub fn read_backup_root(fs: &Arc<dyn Fs>) -> Result<BackupRoot> {
     }
     let file = fs.open(path, OpenMode::Read).map_err(|error| Error::io("open", &full_path, error))?;
     let len = file.size().map_err(|error| Error::io("measure", &full_path, error))?;
-    let mut bytes = vec![0; usize::try_from(len).map_err(|_| Error::corrupt(&full_path, 0, "too large for the root file of a backup"))?];
+    let mut bytes = vec![
+        0;
+        usize::try_from(len).map_err(|_| Error::corrupt(
+            &full_path,
+            0,
+            "too large for the root file of a backup"
+        ))?
+    ];
     file.read_all_blocking(0, &mut bytes).map_err(|error| Error::io("read", &full_path, error))?;
     BackupRoot::decode(&bytes).map_err(|damage| damage.in_file(&full_path, 0))
 }

@@ -1,7 +1,8 @@
 //! The threads that write backups and the log archive.
 //!
-//! Guards: no shard thread, and no thread that a shard waits for, touches a backup destination, so a destination that hangs delays no write.
-//! Closing the engine cancels these threads and waits for them.
+//! Guards: no shard thread, and no thread that a shard waits for, touches a backup destination, so
+//! a destination that hangs delays no write. Closing the engine cancels these threads and waits for
+//! them.
 
 use std::rc::Rc;
 use std::sync::Arc;

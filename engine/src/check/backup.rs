@@ -5,7 +5,7 @@ use std::sync::Arc;
 use corering_runtime::Fs;
 
 use super::{Findings, ShardCheck};
-use crate::backup::{open_backup_table, backup_table_path, read_backup_root};
+use crate::backup::{backup_table_path, open_backup_table, read_backup_root};
 
 pub fn check(fs: &Arc<dyn Fs>, out: &mut Findings<'_>) {
     let root = match read_backup_root(fs) {

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use corering_base::error::{Error, Result};
 use corering_base::ids::Lsn;
 use corering_base::layout::{is_unfinished_segment, parse_segment_name};
-use corering_format::batch::{BATCH_HEADER_LEN, Frames, DecodedHeader, decode_header};
+use corering_format::batch::{BATCH_HEADER_LEN, DecodedHeader, Frames, decode_header};
 use corering_format::record::RecordRef;
 use corering_format::segment;
-use corering_format::segment::{SEGMENT_HEADER_LEN, DecodedSegmentHeader};
+use corering_format::segment::{DecodedSegmentHeader, SEGMENT_HEADER_LEN};
 use corering_runtime::{AlignedBuf, BLOCK, Executor, File};
-use corering_txn::in_doubt::{RecordOutcome, InDoubtTail};
+use corering_txn::in_doubt::{InDoubtTail, RecordOutcome};
 use corering_wal::log_buffer::{find_slots, open_log_buffer};
-use corering_wal::scan::{SegmentFiles, LogScan, LogScanner};
-use corering_wal::{ReplayBounds, LogIdentity, SegmentDir};
+use corering_wal::scan::{LogScan, LogScanner, SegmentFiles};
+use corering_wal::{LogIdentity, ReplayBounds, SegmentDir};
 
 use super::reader::ReadOnly;
 use super::shard::ShardContext;
@@ -29,8 +29,7 @@ pub async fn check(ctx: &ShardContext<'_>, found: &mut ShardCheck, out: &mut Fin
     let id = LogIdentity { db_id: ctx.superblock.db_id, shard: ctx.shard };
     // The size of new segments; none is created.
     let segment_bytes = BLOCK as u64;
-    let dir =
-        SegmentDir { fs: Arc::clone(ctx.fs), path: ctx.paths.wal.clone(), id, segment_bytes, history_bytes: 0 };
+    let dir = SegmentDir { fs: Arc::clone(ctx.fs), path: ctx.paths.wal.clone(), id, segment_bytes, history_bytes: 0 };
     let executor: Rc<dyn Executor> = ReadOnly::executor();
     let from = ctx.manifest.replay_from;
     let bounds = ReplayBounds { from, durable_floor: from, epoch: ctx.superblock.epoch };
@@ -112,7 +111,9 @@ fn check_headers(ctx: &ShardContext<'_>, dir: &SegmentDir, files: &SegmentFiles,
             DecodedSegmentHeader::NeverWritten | DecodedSegmentHeader::Valid(_) => continue,
         }
         let batch = match decode_header(first) {
-            DecodedHeader::Valid(batch) if batch.db_id == dir.id.db_id && batch.shard == dir.id.shard => Some(batch.lsn),
+            DecodedHeader::Valid(batch) if batch.db_id == dir.id.db_id && batch.shard == dir.id.shard => {
+                Some(batch.lsn)
+            }
             DecodedHeader::Valid(_) | DecodedHeader::NeverWritten | DecodedHeader::Unreadable => None,
         };
         // It was started if a later one was, if it holds data to replay, or if replay has nowhere
@@ -122,10 +123,7 @@ fn check_headers(ctx: &ShardContext<'_>, dir: &SegmentDir, files: &SegmentFiles,
             out.damage(full_path, 0, format!("the header of a segment in use is damaged{holds}"));
             is_intact = false;
         } else {
-            out.note(
-                full_path,
-                "the header of a preallocated segment is unreadable; the next open rewrites it",
-            );
+            out.note(full_path, "the header of a preallocated segment is unreadable; the next open rewrites it");
         }
     }
     is_intact
@@ -164,7 +162,9 @@ fn check_unlogged(
         if !buffered.follows(end, exact) {
             continue;
         }
-        for (lsn, payload) in Frames::new(&buffered.payload, buffered.lsn.advance(BATCH_HEADER_LEN as u64), buffered.epoch) {
+        for (lsn, payload) in
+            Frames::new(&buffered.payload, buffered.lsn.advance(BATCH_HEADER_LEN as u64), buffered.epoch)
+        {
             if let Some(what) = records.find_problem(payload) {
                 out.damage(&full_path, 0, format!("the record of position {lsn}: {what}"));
             }
@@ -211,8 +211,8 @@ impl RecordChecker<'_> {
         if self.undecided.push_record(&record, payload) == RecordOutcome::AbortMarker {
             return None;
         }
-        let mut invalid =
-            (record.commit_ts <= before).then(|| format!("commit {} is out of order after commit {before}", record.commit_ts));
+        let mut invalid = (record.commit_ts <= before)
+            .then(|| format!("commit {} is out of order after commit {before}", record.commit_ts));
         let scan = record.for_each(|op| {
             if invalid.is_none() {
                 invalid = self.ctx.misplaced(op.keyspace, op.key);

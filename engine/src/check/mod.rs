@@ -124,18 +124,14 @@ fn check_names(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>
                 out.note(path, format!("left by a change of the shard count to {shards}; the next open removes it"));
             }
             Some(TopEntry::Shard(_) | TopEntry::Lock | TopEntry::Superblock | TopEntry::Journal) => {}
-            Some(TopEntry::CopyDetector | TopEntry::Control | TopEntry::Member | TopEntry::Entries | TopEntry::Node) => {}
+            Some(
+                TopEntry::CopyDetector | TopEntry::Control | TopEntry::Member | TopEntry::Entries | TopEntry::Node,
+            ) => {}
             Some(TopEntry::Restoring) => {
-                out.note(
-                    path,
-                    "marker of a restore that was interrupted at its very end; the next open removes it",
-                );
+                out.note(path, "marker of a restore that was interrupted at its very end; the next open removes it");
             }
             Some(TopEntry::Creating) => {
-                out.note(
-                    path,
-                    "marker of a database creation that was interrupted at its very end; it has no effect",
-                );
+                out.note(path, "marker of a database creation that was interrupted at its very end; it has no effect");
             }
             Some(TopEntry::UnfinishedJournal) => {
                 out.note(path, "a journal whose creation was interrupted; the next open recreates it");

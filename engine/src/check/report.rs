@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 
 use corering_base::ids::{CommitTs, Lsn, ShardId};
-use corering_txn::outcome::UnsettledShard;
 use corering_txn::expected::ExpectedCommits;
+use corering_txn::outcome::UnsettledShard;
 
 /// The progress of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]

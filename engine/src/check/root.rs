@@ -65,10 +65,17 @@ pub fn check_mirrored(fs: &Arc<dyn Fs>, path: &Path, out: &mut Findings<'_>) -> 
     });
     match sequences {
         [Some((a, payload_a)), Some((b, payload_b))] if a == b && payload_a != payload_b => {
-            out.damage(&full_path, COPY_LEN as u64, format!("copies A and B have the same sequence number {a} but differ"));
+            out.damage(
+                &full_path,
+                COPY_LEN as u64,
+                format!("copies A and B have the same sequence number {a} but differ"),
+            );
         }
         [Some((a, _)), Some((b, _))] if a != b => {
-            out.note(&full_path, format!("copy A has sequence number {a}, copy B has {b}; the next open repairs the older"));
+            out.note(
+                &full_path,
+                format!("copy A has sequence number {a}, copy B has {b}; the next open repairs the older"),
+            );
         }
         _ => {}
     }

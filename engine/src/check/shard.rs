@@ -55,7 +55,8 @@ pub async fn check(
 }
 
 fn check_names(fs: &Arc<dyn Fs>, paths: &ShardPaths, out: &mut Findings<'_>) {
-    let known = [&paths.wal, &paths.tables, &paths.manifest, &paths.log_buffer, &paths.segment_marker, &paths.copy_detector];
+    let known =
+        [&paths.wal, &paths.tables, &paths.manifest, &paths.log_buffer, &paths.segment_marker, &paths.copy_detector];
     for name in list(fs, &paths.dir, out) {
         let path = paths.dir.join(name);
         if !known.contains(&&path) {
@@ -103,7 +104,11 @@ fn check_numbers(manifest: &Manifest, full_path: &Path, out: &mut Findings<'_>) 
         out.damage(full_path, 0, format!("table {} is listed twice", pair[0]));
     }
     if let Some(last) = ids.last().filter(|last| **last >= manifest.next_file) {
-        out.damage(full_path, 0, format!("table {last} is listed, but the next free file number is {}", manifest.next_file));
+        out.damage(
+            full_path,
+            0,
+            format!("table {last} is listed, but the next free file number is {}", manifest.next_file),
+        );
     }
     let newest = manifest.runs.iter().flatten().map(|table| table.max_ts).max().unwrap_or_default();
     if newest > manifest.max_ts {

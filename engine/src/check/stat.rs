@@ -13,7 +13,7 @@ use corering_format::superblock::Superblock;
 use corering_runtime::host::Machine;
 use corering_runtime::{BLOCK, Executor, Fs, Host};
 use corering_wal::scan::LogScanner;
-use corering_wal::{ReplayBounds, LogIdentity, SegmentDir};
+use corering_wal::{LogIdentity, ReplayBounds, SegmentDir};
 
 use super::lock;
 use super::reader::ReadOnly;

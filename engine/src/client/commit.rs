@@ -14,7 +14,7 @@ use corering_format::commit_outcome::{COMMIT_OUTCOMES, TAGS, outcome_key, tag_of
 use corering_lsm::range::Range;
 use corering_txn::lock::Guard;
 use corering_txn::stats::Transactions;
-use corering_txn::{TxError, TxStatus, TxNumber};
+use corering_txn::{TxError, TxNumber, TxStatus};
 
 use super::transaction::{Key, TransactionId};
 use super::{Client, Isolation, Keys, Snapshot, Transaction, TransactionOptions, WriteOptions};
@@ -167,7 +167,12 @@ impl CrossShardProgram for CommitProgram {
 }
 
 impl Client {
-    pub(super) fn commit(&self, prepared: PreparedCommit, guards: Vec<Guard>, options: WriteOptions) -> Pending<CommitTs> {
+    pub(super) fn commit(
+        &self,
+        prepared: PreparedCommit,
+        guards: Vec<Guard>,
+        options: WriteOptions,
+    ) -> Pending<CommitTs> {
         let PreparedCommit { validation, writes, mut shards } = prepared;
         let read = validation.checked_reads().map(|(key, _)| key);
         shards.extend(read.chain(writes.keys()).map(|(_, key)| self.shard_of(key)));
@@ -182,9 +187,17 @@ impl Client {
         let (completer, result) = self.cross_shard_pending(&shards, &guards);
         let releases_locks_of = Some(validation.status.number);
         let transactions = Arc::clone(&self.shared.transactions);
-        let program = Box::new(CommitProgram { validation, writes, transactions, completer, writer_tag: self.writer_tag });
+        let program =
+            Box::new(CommitProgram { validation, writes, transactions, completer, writer_tag: self.writer_tag });
         let level = self.level_of(options.durability);
-        self.try_execute(CrossShardOp { key_shards: shards, guards, program, level, reads: ReadScope::Visible, releases_locks_of });
+        self.try_execute(CrossShardOp {
+            key_shards: shards,
+            guards,
+            program,
+            level,
+            reads: ReadScope::Visible,
+            releases_locks_of,
+        });
         result
     }
 

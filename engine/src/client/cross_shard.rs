@@ -83,7 +83,14 @@ impl Client {
         let (completer, mut result) = self.cross_shard_pending(&key_shards, &guards);
         let program = Box::new(ClosureProgram { f, finish, value: None, completer });
         let level = self.level_of(options.durability);
-        result.will_retry = !self.try_execute(CrossShardOp { key_shards, guards, program, level, reads: ReadScope::Latest, releases_locks_of: None });
+        result.will_retry = !self.try_execute(CrossShardOp {
+            key_shards,
+            guards,
+            program,
+            level,
+            reads: ReadScope::Latest,
+            releases_locks_of: None,
+        });
         result
     }
 
@@ -94,7 +101,9 @@ impl Client {
             Keys::Of([]) => Err(Error::invalid("an atomic operation needs at least one key")),
             Keys::On(shards) => {
                 if shards.is_empty() || shards.iter().any(|shard| shard.0 >= self.shard_count()) {
-                    return Err(Error::invalid("an atomic operation needs at least one shard, and all its shards must exist"));
+                    return Err(Error::invalid(
+                        "an atomic operation needs at least one shard, and all its shards must exist",
+                    ));
                 }
                 let mut key_shards = shards.to_vec();
                 key_shards.sort_unstable();

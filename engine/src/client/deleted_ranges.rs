@@ -1,4 +1,5 @@
-//! Lets scans skip deleted ranges, in which no key has a value (`engine/lsm/src/deleted_ranges.rs`).
+//! Lets scans skip deleted ranges, in which no key has a value
+//! (`engine/lsm/src/deleted_ranges.rs`).
 
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_lsm::deleted_ranges::DeletedRangeIndex;

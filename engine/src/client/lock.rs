@@ -8,7 +8,7 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{Expiry, FencingToken, Kind, SessionId, ShardId};
 use corering_base::options::Durability;
 use corering_base::pending::{Completer, Helper, Pending, pending};
-use corering_format::hold::{SESSIONS, StoredSession, session_key, lock_ring_token};
+use corering_format::hold::{SESSIONS, StoredSession, lock_ring_token, session_key};
 use corering_txn::lock::deadlock::{BlockedWait, ShardWait};
 use corering_txn::lock::inspect::{LockInfo, Page};
 use corering_txn::lock::sessions::{LockLost, SessionInfo};
@@ -124,7 +124,8 @@ impl Client {
     /// Fails with [`Error::InvalidArgument`] on a cluster node.
     pub fn create_transient_session(&self, new: NewSession) -> Result<SessionKey> {
         if self.shared.proposer.is_some() {
-            // After a failover its locks would be free while the old leader's process still relies on them.
+            // After a failover its locks would be free while the old leader's process still relies
+            // on them.
             return Err(Error::invalid("transient sessions are not supported in a cluster"));
         }
         let (key, ttl_ms) = self.new_session_key(&new)?;
@@ -209,7 +210,9 @@ impl Client {
             if let Err(error) = deleted {
                 // A restart would bring the session back with its holds, but its waits are
                 // cancelled now.
-                client.submit_to_every_shard(|reply| Request::Lock(LockRequest::CancelSessionWaits { session: id, reply }));
+                client.submit_to_every_shard(|reply| {
+                    Request::Lock(LockRequest::CancelSessionWaits { session: id, reply })
+                });
                 return finish(&client, Err(error));
             }
             let on_all_shards =
@@ -253,7 +256,8 @@ impl Client {
         for handle in &self.shared.shards {
             let mut from = Some(0);
             while let Some(position) = from {
-                let request = submit_lock_request(handle, |reply| LockRequest::DeadlockCandidates { from: position, reply });
+                let request =
+                    submit_lock_request(handle, |reply| LockRequest::DeadlockCandidates { from: position, reply });
                 let Some(page) = unless_closed(request.await)? else { break };
                 found.extend(page.found);
                 from = page.next;
@@ -280,7 +284,8 @@ impl Client {
     /// and was aborted.
     pub(crate) async fn abort_victim(&self, wait: ShardWait, cycle: Vec<SessionId>) -> Result<Option<Vec<u8>>> {
         let handle = &self.shared.shards[wait.shard.index()];
-        let request = submit_lock_request(handle, |reply| LockRequest::AbortVictim { wait_id: wait.wait_id, cycle, reply });
+        let request =
+            submit_lock_request(handle, |reply| LockRequest::AbortVictim { wait_id: wait.wait_id, cycle, reply });
         Ok(unless_closed(request.await)?.flatten())
     }
 
@@ -376,7 +381,9 @@ impl Client {
             if let Err(error) = self.shared.root.record_unsynced_lease(max_hold_ms(ttl_ms, lease_ms)) {
                 return Pending::ready(Err(error));
             }
-            let fast_path = self.try_fast_path(handle, |core, make_completer| core.try_acquire_fast(name, &spec, level, make_completer));
+            let fast_path = self.try_fast_path(handle, |core, make_completer| {
+                core.try_acquire_fast(name, &spec, level, make_completer)
+            });
             if let Some(result) = fast_path {
                 return result;
             }
@@ -393,8 +400,9 @@ impl Client {
         if level != Durability::Sync {
             let handle = self.handle_of_lock(lock.name);
             let name = lock.name;
-            let fast_path =
-                self.try_fast_path(handle, |core, make_completer| core.try_release_fast(name, session, token, level, make_completer));
+            let fast_path = self.try_fast_path(handle, |core, make_completer| {
+                core.try_release_fast(name, session, token, level, make_completer)
+            });
             if let Some(result) = fast_path {
                 return result;
             }
@@ -406,9 +414,13 @@ impl Client {
     pub fn downgrade(&self, lock: LockHandle<'_>, durability: Option<Durability>) -> Pending<Grant> {
         let (session, token, level) = (lock.session.id, lock.token, self.level_of(durability));
         match self.check_lock(lock.name, lock.session) {
-            Ok(_) => {
-                self.submit_for_lock(lock.name, |name, reply| LockRequest::Downgrade { name, session, token, level, reply })
-            }
+            Ok(_) => self.submit_for_lock(lock.name, |name, reply| LockRequest::Downgrade {
+                name,
+                session,
+                token,
+                level,
+                reply,
+            }),
             Err(error) => Pending::ready(Err(error)),
         }
     }
@@ -450,8 +462,9 @@ impl Client {
         let LockFilter { matches, at_most, shown_max } = filter;
         let list = |reply| LockRequest::List { from: position, at_most, shown_max, matches, reply };
         let after = (shard + 1 < self.shared.shards.len()).then(|| LockCursor::new(shard + 1, 0));
-        submit_lock_request(handle, list)
-            .then(move |Page { found, next }| Ok((found, next.map(|position| LockCursor::new(shard, position)).or(after))))
+        submit_lock_request(handle, list).then(move |Page { found, next }| {
+            Ok((found, next.map(|position| LockCursor::new(shard, position)).or(after)))
+        })
     }
 
     /// Returns the shard that manages a lock. It is the shard of the key with the same name, except

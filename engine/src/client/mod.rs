@@ -3,14 +3,14 @@
 //! Guards: a read never switches threads. A write does so at most once, and not at all while its
 //! shard is idle.
 
-mod deleted_ranges;
 mod commit;
 mod count;
 mod cross_shard;
+mod deleted_ranges;
 mod leader;
 mod lock;
-mod read_view;
 mod read;
+mod read_view;
 mod scan;
 mod transaction;
 mod watch;

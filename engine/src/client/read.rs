@@ -6,9 +6,9 @@ use arc_swap::Guard;
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
 use corering_base::value::{Value, ValueRef};
-use corering_lsm::multi_get::{PendingGet, TOGETHER, prefetch_keys};
 use corering_lsm::collection::View;
 use corering_lsm::collection::pieces::reassemble;
+use corering_lsm::multi_get::{PendingGet, TOGETHER, prefetch_keys};
 use corering_lsm::read_state::ReadState;
 
 use super::{Client, Snapshot};
@@ -129,8 +129,10 @@ impl Client {
 
     /// Loads the state of each key's shard, once per shard.
     fn views_of(&self, keys: &[&[u8]]) -> ShardViews {
-        let mut views =
-            ShardViews { states: Vec::with_capacity(keys.len().min(usize::from(self.shard_count()))), state_index: [0; TOGETHER] };
+        let mut views = ShardViews {
+            states: Vec::with_capacity(keys.len().min(usize::from(self.shard_count()))),
+            state_index: [0; TOGETHER],
+        };
         for (key, state_index) in keys.iter().zip(&mut views.state_index) {
             let shard = self.shard_of(key);
             *state_index = views.states.iter().position(|(taken, ..)| *taken == shard).unwrap_or(views.states.len());

@@ -8,11 +8,11 @@ use corering_base::ids::{CommitTs, Keyspace, Kind, ShardId};
 use corering_base::now::Now;
 use corering_base::pending::{Helper, Pending, pending};
 use corering_base::value::{Entry, Value, ValueRef};
+use corering_lsm::deleted_ranges::DeletedRangeIndex;
 use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::deleted_ranges::DeletedRangeIndex;
 use corering_runtime::LocalFuture;
 use corering_txn::snapshots::RegisteredSnapshot;
 
@@ -109,7 +109,11 @@ impl ValueAssembler {
     /// Assembles a row and frees the earlier ones, which are no longer referenced.
     #[cold]
     #[inline(never)]
-    fn assemble_replacing<'a>(&'a mut self, key: &'a [u8], stored: ValueRef<'_>) -> Result<Option<(&'a [u8], ValueRef<'a>)>> {
+    fn assemble_replacing<'a>(
+        &'a mut self,
+        key: &'a [u8],
+        stored: ValueRef<'_>,
+    ) -> Result<Option<(&'a [u8], ValueRef<'a>)>> {
         self.values.clear();
         Ok(Some((key, self.assemble(key, stored)?)))
     }
@@ -147,7 +151,9 @@ impl Scan {
     pub fn next_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
         match self.merged.next_pinned()? {
-            Some((key, stored)) if stored.kind == Kind::PIECES => Ok(Some((key, self.assembler.assemble(key, stored)?))),
+            Some((key, stored)) if stored.kind == Kind::PIECES => {
+                Ok(Some((key, self.assembler.assemble(key, stored)?)))
+            }
             row => Ok(row),
         }
     }
@@ -324,9 +330,11 @@ impl Client {
     /// last resharding may hold keys that have moved away.
     pub(super) fn owner_filter(&self, state: &ReadState, shard: ShardId) -> Option<OwnershipFilter<'static>> {
         let version = self.shared.ring_version;
-        let is_current = state.tables.runs().iter().flat_map(|run| run.tables()).all(|t| t.meta().ring_version == version);
+        let is_current =
+            state.tables.runs().iter().flat_map(|run| run.tables()).all(|t| t.meta().ring_version == version);
         let ring = Arc::clone(&self.shared.ring);
-        (!is_current).then(|| -> OwnershipFilter<'static> { Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard) })
+        (!is_current)
+            .then(|| -> OwnershipFilter<'static> { Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard) })
     }
 
     pub(super) fn ensure_sorted(&self) -> Result<()> {
@@ -359,7 +367,10 @@ fn fence(handle: &Arc<ShardHandle>) -> Pending<()> {
     submit_request(handle, |reply| Request::Fence { reply })
 }
 
-fn submit_request(handle: &Arc<ShardHandle>, make: impl FnOnce(corering_base::pending::Completer<()>) -> Request) -> Pending<()> {
+fn submit_request(
+    handle: &Arc<ShardHandle>,
+    make: impl FnOnce(corering_base::pending::Completer<()>) -> Request,
+) -> Pending<()> {
     let (completer, result) = pending(Some(Arc::clone(handle) as Arc<dyn Helper>));
     if let Err(request) = handle.submit(make(completer)) {
         request.refuse(Error::Busy { queue: "inbox of the shard", limit: handle.inbox_capacity() });

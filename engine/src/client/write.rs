@@ -55,9 +55,7 @@ pub enum PutIf {
     Done(CommitTs),
     /// The condition did not hold. `current` is the key's version, or `None` if the key does not
     /// exist.
-    Refused {
-        current: Option<CommitTs>,
-    },
+    Refused { current: Option<CommitTs> },
 }
 
 impl Client {

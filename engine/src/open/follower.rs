@@ -15,8 +15,8 @@ use corering_base::ids::CommitTs;
 use corering_base::layout::SUPERBLOCK_FILE;
 use corering_base::now::Now;
 use corering_base::options::Options;
-use corering_format::proposal::{ProposalHeader, ProposalRef};
 use corering_format::mirror_file::MirrorFile;
+use corering_format::proposal::{ProposalHeader, ProposalRef};
 use corering_format::superblock::Superblock;
 use corering_runtime::{Clock, Fs, Host};
 use parking_lot::Mutex;
@@ -185,14 +185,17 @@ impl FollowerDb {
     /// Whether enough proposals are queued to [apply](FollowerDb::apply) them.
     pub fn is_batch_full(&self) -> bool {
         let bytes: usize = self.unapplied.iter().map(Vec::len).sum();
-        self.unapplied.len() >= APPLY_BATCH_PROPOSALS || bytes as u64 >= APPLY_BATCH_BYTES.min(self.options().memtable_bytes / 4)
+        self.unapplied.len() >= APPLY_BATCH_PROPOSALS
+            || bytes as u64 >= APPLY_BATCH_BYTES.min(self.options().memtable_bytes / 4)
     }
 
     /// Passes all queued proposals to the shards. Shards whose memtables hold a commit up to
     /// `overdue` flush them. Returns the commit up to which everything is in tables.
     pub async fn apply(&mut self, overdue: Option<CommitTs>) -> Result<CommitTs> {
         let proposals: Arc<[Vec<u8>]> = std::mem::take(&mut self.unapplied).into();
-        let in_tables = broadcast(&self.db.workers, |_, reply| OpenCommand::ApplyProposals(Arc::clone(&proposals), overdue, reply)).await?;
+        let in_tables =
+            broadcast(&self.db.workers, |_, reply| OpenCommand::ApplyProposals(Arc::clone(&proposals), overdue, reply))
+                .await?;
         Ok(in_tables.into_iter().min().unwrap_or_default())
     }
 

@@ -6,12 +6,12 @@
 //! Crash leaves: at any point, a database that the next open accepts. Each module here says what
 //! may be incomplete.
 
-mod create;
 mod commit_outcomes;
+mod create;
 pub mod follower;
-mod reshard_steps;
 mod redo;
 pub mod reshard;
+mod reshard_steps;
 mod serve;
 mod threads;
 
@@ -24,11 +24,11 @@ use corering_base::ids::CommitTs;
 use corering_base::layout::LOCK_FILE;
 use corering_base::options::Options;
 use corering_runtime::{Clock, Host, LockError, OpenMode};
-use corering_wal::journal_file::{JournalFile, JournalContents};
+use corering_wal::journal_file::{JournalContents, JournalFile};
 pub use create::remove_orphan_shards;
 use serve::EpochStart;
-pub use serve::{RunningShards, OpenDb};
-use threads::{ShardWorker, stop_shards, start_shards};
+pub use serve::{OpenDb, RunningShards};
+use threads::{ShardWorker, start_shards, stop_shards};
 
 use crate::copy_detector;
 use crate::report::RecoveryOutcome;
@@ -82,7 +82,8 @@ async fn recover_database(
     follower::check_kind(&fs, &superblock, group_clock.is_some())?;
     let root = Arc::new(Root::new(host, time, mirror, superblock));
     let options = options.fitted(options.shards.unwrap_or(0).max(superblock.shards), host.memory());
-    let copied = if root.is_copy() { copy_detector::check_copy(&fs, superblock.epoch, superblock.shards)? } else { None };
+    let copied =
+        if root.is_copy() { copy_detector::check_copy(&fs, superblock.epoch, superblock.shards)? } else { None };
     let is_copy = copied.is_some();
     if is_copy && superblock.is_replica {
         return Err(follower::copied_replica_error(&fs));
@@ -109,7 +110,12 @@ async fn recover_database(
 }
 
 /// Brings the recovered shards to a consistent state and starts a new epoch.
-async fn start_epoch(host: &Arc<dyn Host>, home: &mut ShardEnv, root: &Root, workers: &mut Vec<ShardWorker>) -> Result<EpochStart> {
+async fn start_epoch(
+    host: &Arc<dyn Host>,
+    home: &mut ShardEnv,
+    root: &Root,
+    workers: &mut Vec<ShardWorker>,
+) -> Result<EpochStart> {
     let previous_epoch = home.epoch;
     let mut found = RecoveryOutcome { decided: commit_outcomes::resolve(root, home, workers).await?, resharded: None };
     let shards = root.record().shards;

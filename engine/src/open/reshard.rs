@@ -17,7 +17,7 @@ use corering_format::manifest::TableMeta;
 use corering_runtime::Host;
 use corering_wal::journal_file::JournalContents;
 
-use super::threads::{OpenCommand, ShardWorker, broadcast, stop_shards, start_shards};
+use super::threads::{OpenCommand, ShardWorker, broadcast, start_shards, stop_shards};
 use crate::root::Root;
 use crate::shard::recover::{ShardEnv, create_shard, remove_shard};
 
@@ -94,7 +94,8 @@ pub(crate) async fn run(
     // those numbers nor hide data that carries them.
     let newest = workers.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
     let mut incoming = incoming.into_iter();
-    let take_in = |_: &ShardWorker, reply| OpenCommand::ImportTables(incoming.next().unwrap_or_default(), newest, reply);
+    let take_in =
+        |_: &ShardWorker, reply| OpenCommand::ImportTables(incoming.next().unwrap_or_default(), newest, reply);
     broadcast(&workers[..usize::from(to)], take_in).await?;
     workers.iter_mut().for_each(|shard| shard.opened.max_commit = newest);
     // The commit point: the new ring takes effect here.

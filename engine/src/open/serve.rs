@@ -26,10 +26,10 @@ use super::redo::redo_all;
 use super::threads::{OpenCommand, ShardWorker, broadcast, stop_shards};
 use crate::client::{Client, ClientShared};
 use crate::copy_detector::CopyDetector;
-use crate::report::{RecoveryOutcome, OpenReport};
+use crate::report::{OpenReport, RecoveryOutcome};
 use crate::root::Root;
-use crate::shard::proposals::Proposer;
 use crate::shard::journal::SharedJournal;
+use crate::shard::proposals::Proposer;
 use crate::shard::service::{ServeParams, SpawnTask};
 use crate::shard::{LockRequest, Request, ShardHandle};
 use crate::watch::hub::WatchHub;
@@ -96,7 +96,8 @@ pub async fn serve(
     };
     let journal = match &entries {
         Some(entries) => SharedJournal::replicated(Arc::clone(entries), workers.len()),
-        None => SharedJournal::new(journal, superblock.journal_salt, workers.len()).with_copy_detector(copy_detector.clone()),
+        None => SharedJournal::new(journal, superblock.journal_salt, workers.len())
+            .with_copy_detector(copy_detector.clone()),
     };
     let journal = Arc::new(journal);
     let report = OpenReport::new(superblock.db_id, workers.iter().map(|s| s.opened.report.clone()).collect(), found);

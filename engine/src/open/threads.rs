@@ -15,8 +15,8 @@ use corering_base::ring::Ring;
 use corering_format::hold::StoredSession;
 use corering_format::manifest::TableMeta;
 use corering_runtime::{Clock, Executor, Host, ShardMain, ShardThread};
-use corering_txn::outcome::{UnsettledShard, AbortFrom};
 use corering_txn::expected::ExpectedCommits;
+use corering_txn::outcome::{AbortFrom, UnsettledShard};
 use corering_wal::journal_file::JournalContents;
 
 use super::reshard::{MoveOrder, Moved, Settled};
@@ -127,7 +127,10 @@ pub async fn start_shards(
 
 /// Sends a command to each shard and waits for all replies. An error is returned only after all
 /// have replied.
-pub async fn broadcast<T>(workers: &[ShardWorker], mut command: impl FnMut(&ShardWorker, Completer<T>) -> OpenCommand) -> Result<Vec<T>> {
+pub async fn broadcast<T>(
+    workers: &[ShardWorker],
+    mut command: impl FnMut(&ShardWorker, Completer<T>) -> OpenCommand,
+) -> Result<Vec<T>> {
     let mut results = Vec::new();
     for shard in workers {
         let (reply, response) = pending(None);
@@ -206,24 +209,30 @@ async fn run_shard(
     };
     loop {
         match mailboxes.commands.receive().await {
-            OpenCommand::Resolve { abort_from, epoch, reply } => reply.complete(offline.resolve_in_doubt(abort_from, epoch).await),
+            OpenCommand::Resolve { abort_from, epoch, reply } => {
+                reply.complete(offline.resolve_in_doubt(abort_from, epoch).await)
+            }
             OpenCommand::PrepareReshard(reply) => reply.complete(offline.prepare_reshard().await),
             OpenCommand::ExportKeys(command, reply) => reply.complete(offline.export_keys(&command).await),
-            OpenCommand::ImportTables(tables, newest, reply) => reply.complete(offline.import_tables(tables, newest).await),
-            OpenCommand::ApplyProposals(proposals, overdue, reply) => reply.complete(offline.apply_proposals(&proposals, overdue).await),
+            OpenCommand::ImportTables(tables, newest, reply) => {
+                reply.complete(offline.import_tables(tables, newest).await)
+            }
+            OpenCommand::ApplyProposals(proposals, overdue, reply) => {
+                reply.complete(offline.apply_proposals(&proposals, overdue).await)
+            }
             OpenCommand::Maintain { garbage_parts, reply } => reply.complete(offline.maintain(garbage_parts).await),
             OpenCommand::Sessions(ring, reply) => reply.complete(offline.sessions(&ring)),
             OpenCommand::Exit => return Ok(()),
             OpenCommand::Serve(command, reply) => {
                 let edits = offline.pending_edits(&command.ring);
-                let ((handle, tasks), edits) = match edits.and_then(|edits| Ok((offline.into_tasks(&home, command)?, edits)))
-                {
-                    Ok(parts) => parts,
-                    Err(error) => {
-                        reply.complete(Err(error));
-                        return Ok(());
-                    }
-                };
+                let ((handle, tasks), edits) =
+                    match edits.and_then(|edits| Ok((offline.into_tasks(&home, command)?, edits))) {
+                        Ok(parts) => parts,
+                        Err(error) => {
+                            reply.complete(Err(error));
+                            return Ok(());
+                        }
+                    };
                 reply.complete(Ok((Arc::clone(&handle), edits)));
                 return serve(handle, tasks, mailboxes.spawns).await;
             }

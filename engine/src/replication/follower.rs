@@ -7,7 +7,7 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
 use corering_base::options::Options;
 use corering_format::proposal::ProposalAssembler;
-use corering_raft::{RaftEvent, RaftGroup, LogIndex, Term};
+use corering_raft::{LogIndex, RaftEvent, RaftGroup, Term};
 use corering_runtime::{Executor, Host};
 use futures_lite::future::or;
 

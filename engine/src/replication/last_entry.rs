@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::layout::{ENTRIES_DIR, MEMBER_FILE, SUPERBLOCK_FILE, parse_segment_name};
-use corering_format::proposal::proposal_header;
 use corering_format::mirror_file::MirrorFile;
+use corering_format::proposal::proposal_header;
 use corering_format::superblock::Superblock;
 use corering_raft::format::entry_log::{LogBatch, LogSegmentHeader};
 use corering_raft::protocol::Payload;
-use corering_raft::{LogIndex, LogId};
+use corering_raft::{LogId, LogIndex};
 use corering_runtime::{BLOCK, Fs, OpenMode};
 
 /// The end of a replica's log. Of two replicas, the one with the greater `log_id` is more up to
@@ -56,7 +56,8 @@ pub fn last_entry(fs: &Arc<dyn Fs>) -> Result<Option<LastEntry>> {
         last.get_or_insert(header.prev);
         valid_through = valid_through.min(header.prev.index);
     }
-    let superblock = MirrorFile::peek(fs, Path::new(SUPERBLOCK_FILE))?.and_then(|bytes| Superblock::decode(&bytes).ok());
+    let superblock =
+        MirrorFile::peek(fs, Path::new(SUPERBLOCK_FILE))?.and_then(|bytes| Superblock::decode(&bytes).ok());
     Ok(last.map(|log_id| LastEntry { log_id, unix_ms: superblock.map_or(0, |superblock| superblock.latest_ms) }))
 }
 

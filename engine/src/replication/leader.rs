@@ -15,13 +15,13 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Lsn};
 use corering_base::pending::{Completer, Pending, pending};
-use corering_raft::{ENTRY_LEN_MAX, RaftEvent, RaftGroup, LogIndex, RaftError, Term};
+use corering_raft::{ENTRY_LEN_MAX, LogIndex, RaftError, RaftEvent, RaftGroup, Term};
 use corering_runtime::{Executor, LocalFuture, TaskClass};
 
 use super::supervisor::Supervisor;
 use super::unflushed::UnflushedProposals;
-use super::{Replica, HealthMonitor, VoterPolicy, membership};
-use crate::shard::proposals::{CommitProposal, Proposer, LeaderGroup, ReadEntries, reserve_for};
+use super::{HealthMonitor, Replica, VoterPolicy, membership};
+use crate::shard::proposals::{CommitProposal, LeaderGroup, Proposer, ReadEntries, reserve_for};
 use crate::shard::table_manager::disk_budget::DiskBudget;
 
 /// Longer proposals are split into several entries, so that no entry delays the other messages
@@ -128,7 +128,12 @@ struct InFlightProposal {
 
 /// Proposes entries in order, and returns the index of the last. `None`: this node is no longer the
 /// leader.
-async fn propose_entries(group: &dyn RaftGroup, term: Term, executor: &dyn Executor, entries: Vec<Arc<[u8]>>) -> Option<LogIndex> {
+async fn propose_entries(
+    group: &dyn RaftGroup,
+    term: Term,
+    executor: &dyn Executor,
+    entries: Vec<Arc<[u8]>>,
+) -> Option<LogIndex> {
     let mut last = None;
     for entry in entries {
         if last.is_some() {
@@ -150,7 +155,12 @@ async fn propose_entries(group: &dyn RaftGroup, term: Term, executor: &dyn Execu
 
 /// Commits a reservation of the commit timestamps after `start` for this leader. Returns false if
 /// it loses leadership.
-pub(super) async fn reserve_timestamps(replica: &mut Replica, term: Term, start: CommitTs, executor: &dyn Executor) -> Result<bool> {
+pub(super) async fn reserve_timestamps(
+    replica: &mut Replica,
+    term: Term,
+    start: CommitTs,
+    executor: &dyn Executor,
+) -> Result<bool> {
     let entries = reserve_for(replica.following.shards(), start, replica.following.now(), ENTRY_LEN);
     let Some(last) = propose_entries(&*replica.group, term, executor, entries).await else { return Ok(false) };
     loop {
@@ -184,7 +194,8 @@ async fn run_proposer(context: Rc<LeaderContext>) {
                 return;
             }
             let spent = entries.quota.drawn();
-            let Some(CommitProposal { entries, through, ends }) = entries.build_proposal(&**executor, ENTRY_LEN).await else {
+            let Some(CommitProposal { entries, through, ends }) = entries.build_proposal(&**executor, ENTRY_LEN).await
+            else {
                 proposed.set((proposed.get().0, spent));
                 break;
             };
@@ -225,7 +236,11 @@ async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
         }
         let damaged = monitor.as_ref().map(|monitor| monitor.damaged(&status)).unwrap_or_default();
         let is_caught_up = |id| {
-            !damaged.contains(&id) && status.match_indexes.iter().any(|(replica, match_index)| *replica == id && *match_index >= commit_index)
+            !damaged.contains(&id)
+                && status
+                    .match_indexes
+                    .iter()
+                    .any(|(replica, match_index)| *replica == id && *match_index >= commit_index)
         };
         if let Some(members) = membership::next_membership(&status, voting, is_caught_up) {
             // Rejected while another change is in progress. The next round tries again.
@@ -245,7 +260,10 @@ async fn run_event_loop(context: Rc<LeaderContext>, completer: Completer<()>) {
             RaftEvent::LostLeadership { .. } if planted(Canary::KeepLeaderMemory) => {}
             RaftEvent::LostLeadership { .. } => break Ok(()),
             RaftEvent::Failed { error } => break Err(error),
-            RaftEvent::BecameLeader { .. } | RaftEvent::LeaderChanged { .. } | RaftEvent::Overwritten { .. } | RaftEvent::NeedsSnapshot { .. } => {}
+            RaftEvent::BecameLeader { .. }
+            | RaftEvent::LeaderChanged { .. }
+            | RaftEvent::Overwritten { .. }
+            | RaftEvent::NeedsSnapshot { .. } => {}
         }
     };
     let reason = ended.as_ref().err().map_or_else(|| "another replica is the leader".to_owned(), Error::to_string);

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use corering_raft::{ReplicaId, Member, Members, RaftStatus};
+use corering_raft::{Member, Members, RaftStatus, ReplicaId};
 
 /// A voter that has been unreachable for this long is replaced by a learner.
 const LOST_AFTER: Duration = Duration::from_secs(600);
@@ -39,11 +39,21 @@ pub fn with_learner(members: &Members, before: &Members, new: &Member) -> Option
 
 /// The membership that the leader should propose next. `None`: no change. `is_caught_up` says
 /// whether a replica has everything that was committed a moment ago.
-pub fn next_membership(status: &RaftStatus, voting: VoterPolicy, is_caught_up: impl Fn(ReplicaId) -> bool) -> Option<Members> {
-    let is_lost = |id| status.since_last_contact.iter().any(|(replica, since_last_contact)| *replica == id && *since_last_contact >= LOST_AFTER);
+pub fn next_membership(
+    status: &RaftStatus,
+    voting: VoterPolicy,
+    is_caught_up: impl Fn(ReplicaId) -> bool,
+) -> Option<Members> {
+    let is_lost = |id| {
+        status
+            .since_last_contact
+            .iter()
+            .any(|(replica, since_last_contact)| *replica == id && *since_last_contact >= LOST_AFTER)
+    };
     let members = &status.members;
     let (voters, learners): (Vec<&Member>, Vec<&Member>) = members.iter().partition(|member| member.is_voter);
-    let mut ready: Vec<&Member> = learners.into_iter().filter(|member| is_caught_up(member.id) && !is_lost(member.id)).collect();
+    let mut ready: Vec<&Member> =
+        learners.into_iter().filter(|member| is_caught_up(member.id) && !is_lost(member.id)).collect();
     // A node has only one replica, so the older one's directory is gone.
     for new in &ready {
         if let Some(old) = voters.iter().find(|old| old.node == new.node) {
@@ -120,7 +130,8 @@ mod tests {
 
     #[test]
     fn five_voters_are_reached_via_three() {
-        let (replicas, five) = ([(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)], VoterPolicy { voters: 5, ..VoterPolicy::default() });
+        let (replicas, five) =
+            ([(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)], VoterPolicy { voters: 5, ..VoterPolicy::default() });
         assert_eq!(next_by(five, members(&replicas, &[1]), &[2, 3, 4], &[]), Some(members(&replicas, &[1, 2, 3])));
         assert_eq!(next_by(five, members(&replicas, &[1, 2, 3]), &[4], &[]), None);
         let all = members(&replicas, &[1, 2, 3, 4, 5]);
@@ -154,7 +165,10 @@ mod tests {
         // An attempt that began earlier comes late.
         assert_eq!(with_learner(&with_new, &before, &new(7)), None);
         // The transfer was interrupted, and starts again.
-        assert_eq!(with_learner(&with_new, &with_new, &new(9)), Some(members(&[(1, 1), (2, 2), (3, 3), (9, 3)], &[1, 2, 3])));
+        assert_eq!(
+            with_learner(&with_new, &with_new, &new(9)),
+            Some(members(&[(1, 1), (2, 2), (3, 3), (9, 3)], &[1, 2, 3]))
+        );
         assert_eq!(next_of(with_new, &[8], &[]), Some(members(&[(1, 1), (2, 2), (8, 3)], &[1, 2, 8])));
     }
 }

@@ -11,8 +11,6 @@
 //! another, as they would replay a write-ahead log. A failover finishes the recovery, by the same
 //! steps as after a crash.
 
-mod standalone;
-mod snapshot;
 mod follower;
 pub mod format;
 mod last_entry;
@@ -20,22 +18,24 @@ mod leader;
 mod membership;
 mod monitor;
 mod repair;
-mod space;
-mod supervisor;
+mod snapshot;
 mod snapshot_progress;
+mod space;
+mod standalone;
+mod supervisor;
 mod unflushed;
 
 use std::sync::Arc;
 
-pub use standalone::make_standalone;
-pub use snapshot::{ReceivedSnapshot, fetch_snapshot, serve_snapshot, has_replica, receive_snapshot, send_snapshot};
-pub use follower::{Replica, Promotion};
+pub use follower::{Promotion, Replica};
 pub use last_entry::{LastEntry, last_entry};
 pub use leader::Leadership;
 pub use membership::VoterPolicy;
 pub use monitor::HealthMonitor;
+pub use snapshot::{ReceivedSnapshot, fetch_snapshot, has_replica, receive_snapshot, send_snapshot, serve_snapshot};
+pub use snapshot_progress::{SnapshotTransfer, TransferProgress};
 pub use space::fit_to_disk;
-pub use snapshot_progress::{TransferProgress, SnapshotTransfer};
+pub use standalone::make_standalone;
 
 use corering_base::error::Result;
 use corering_base::options::Options;

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use corering_base::error::Error;
 use corering_base::event::Event;
-use corering_raft::{ReplicaId, RaftGroup, LogIndex, RaftOptions, RaftStatus};
-use corering_runtime::peers::{ReceivedFrame, NodeId, PeerTransport};
+use corering_raft::{LogIndex, RaftGroup, RaftOptions, RaftStatus, ReplicaId};
+use corering_runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_runtime::{Clock, Executor, Fs, Host, TaskClass};
 use parking_lot::Mutex;
 
@@ -47,7 +47,8 @@ pub struct HealthMonitor {
 
 #[derive(Default)]
 struct OwnHealth {
-    /// The last applied entry, and the bytes of log up to it that are not in tables. `None` until the replica has applied any.
+    /// The last applied entry, and the bytes of log up to it that are not in tables. `None` until
+    /// the replica has applied any.
     applied: Option<(LogIndex, u64)>,
     is_damaged: bool,
     rebuild: Option<ReplicaId>,
@@ -55,7 +56,12 @@ struct OwnHealth {
 
 impl HealthMonitor {
     /// `raft_options`: the options with which the Raft node was opened.
-    pub fn new(host: &Arc<dyn Host>, group: Arc<dyn RaftGroup>, peers: Arc<dyn PeerTransport>, raft_options: RaftOptions) -> Arc<HealthMonitor> {
+    pub fn new(
+        host: &Arc<dyn Host>,
+        group: Arc<dyn RaftGroup>,
+        peers: Arc<dyn PeerTransport>,
+        raft_options: RaftOptions,
+    ) -> Arc<HealthMonitor> {
         let (own, received, tick) = Default::default();
         Arc::new(HealthMonitor { group, peers, fs: host.fs(), clock: host.clock(), raft_options, own, received, tick })
     }

@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use corering_raft::{ReplicaId, LogIndex, Member, Members, RaftStatus};
+use corering_raft::{LogIndex, Member, Members, RaftStatus, ReplicaId};
 
 /// A replica that has been silent for longer is not relied on.
 const SILENT_MAX: Duration = Duration::from_millis(500);
@@ -52,8 +52,10 @@ pub fn next_step(status: &RaftStatus, damaged: &[ReplicaId], recent: LogIndex) -
     let voter = voters.iter().find(|voter| damaged.contains(&voter.id))?.id;
     // The number of voters is even only while another repair is in progress.
     let can_spare_one = !voters.len().is_multiple_of(2) && voters.iter().all(is_up);
-    let demoted =
-        status.members.iter().map(|member| Member { is_voter: member.is_voter && member.id != voter, ..member.clone() });
+    let demoted = status
+        .members
+        .iter()
+        .map(|member| Member { is_voter: member.is_voter && member.id != voter, ..member.clone() });
     can_spare_one.then(|| RepairStep::Demote(demoted.collect()))
 }
 
@@ -65,8 +67,12 @@ mod tests {
     use super::*;
 
     fn members(voters: &[u64]) -> Members {
-        let member =
-            |id: u64| Member { id: ReplicaId(id), node: NodeId(id as u16), is_voter: voters.contains(&id), metadata: [].into() };
+        let member = |id: u64| Member {
+            id: ReplicaId(id),
+            node: NodeId(id as u16),
+            is_voter: voters.contains(&id),
+            metadata: [].into(),
+        };
         (1..=3).map(member).collect()
     }
 

@@ -43,15 +43,17 @@ use corering_base::error::{Error, Result};
 use corering_base::layout::{MEMBER_FILE, RESTORING_FILE, ShardPaths};
 use corering_format::backup::BackupRoot;
 use corering_format::mirror_file::MirrorFile;
-use corering_raft::{ReplicaId, Bootstrap, RaftGroup, LogPin, Member, Members, LogId, RaftError};
+use corering_raft::{Bootstrap, LogId, LogPin, Member, Members, RaftError, RaftGroup, ReplicaId};
 use corering_runtime::chunks::{CHUNK_LEN_MAX, ChunkStream};
 use corering_runtime::{Executor, Fs, Host};
 
 use super::membership::with_learner;
 use super::snapshot_progress::SnapshotTransfer;
-use crate::backup::{TableCopier, SnapshotSource, SnapshotTarget, forget_mark};
+use crate::backup::{SnapshotSource, SnapshotTarget, TableCopier, forget_mark};
 use crate::client::Client;
-use crate::replication::format::snapshot_wire::{SnapshotReply, SnapshotPlan, SnapshotRequest, VerifyReply, VerifyRequest};
+use crate::replication::format::snapshot_wire::{
+    SnapshotPlan, SnapshotReply, SnapshotRequest, VerifyReply, VerifyRequest,
+};
 
 /// The transfer fails after this many rounds: the leader writes faster than the new replica can
 /// receive.
@@ -169,7 +171,11 @@ impl SnapshotReceiver<'_> {
 
     /// Fetches the missing tables of a plan, then [requests](SnapshotReceiver::request_plan) the
     /// next plan.
-    async fn fetch_tables(&mut self, received: &mut SnapshotTarget, image: &BackupRoot) -> Result<Option<SnapshotPlan>> {
+    async fn fetch_tables(
+        &mut self,
+        received: &mut SnapshotTarget,
+        image: &BackupRoot,
+    ) -> Result<Option<SnapshotPlan>> {
         for table in image.tables() {
             if received.has(&table) {
                 continue;
@@ -190,7 +196,8 @@ impl SnapshotReceiver<'_> {
         self.request_plan(SnapshotRequest::Done).await
     }
 
-    /// If a table arrived damaged, asks the leader to check its own file, and names the node that has the damage.
+    /// If a table arrived damaged, asks the leader to check its own file, and names the node that
+    /// has the damage.
     async fn locate_damage(&mut self, error: Error, table: VerifyRequest) -> Error {
         let Error::Corrupt { path, offset, what } = error else { return error };
         let sent = self.chunks.send(table.encode()).await;
@@ -310,7 +317,8 @@ async fn send_tables(
 }
 
 async fn send_plan(pin: &LogPin, lent: &SnapshotSource, chunks: &mut dyn ChunkStream) -> Result<()> {
-    let plan = SnapshotPlan { log_id: pin.log_id, members: pin.members.clone(), image: lent.backup.clone() }.encode()?;
+    let plan =
+        SnapshotPlan { log_id: pin.log_id, members: pin.members.clone(), image: lent.backup.clone() }.encode()?;
     chunks.send(SnapshotReply::Plan { len: plan.len() as u64 }.encode()).await.map_err(send_error)?;
     for part in plan.chunks(CHUNK_LEN_MAX) {
         chunks.send(part.to_vec()).await.map_err(send_error)?;
@@ -322,14 +330,17 @@ async fn send_plan(pin: &LogPin, lent: &SnapshotSource, chunks: &mut dyn ChunkSt
 /// of its snapshot transfer.
 async fn add_learner(group: &dyn RaftGroup, executor: &dyn Executor, before: &Members, member: Member) -> Result<()> {
     let refused = |refused: RaftError| Error::invalid(format!("the new replica cannot join: {refused}"));
-    let too_late = || refused(RaftError::InvalidMembership { reason: "another replica has joined on its node in the meantime" });
+    let too_late =
+        || refused(RaftError::InvalidMembership { reason: "another replica has joined on its node in the meantime" });
     let log_id = loop {
         let status = group.status();
         match group.change_members(&status, with_learner(&status.members, before, &member).ok_or_else(too_late)?) {
             Ok(log_id) => break log_id,
             // Another change or a leadership transfer is in progress. The next attempt shows the
             // outcome.
-            Err(RaftError::InvalidMembership { .. } | RaftError::TransferInProgress | RaftError::TooManyUncommitted) => executor.sleep(POLL_INTERVAL).await,
+            Err(
+                RaftError::InvalidMembership { .. } | RaftError::TransferInProgress | RaftError::TooManyUncommitted,
+            ) => executor.sleep(POLL_INTERVAL).await,
             Err(gone @ RaftError::NotLeader { .. }) => return Err(refused(gone)),
         }
     };
@@ -349,7 +360,10 @@ async fn add_learner(group: &dyn RaftGroup, executor: &dyn Executor, before: &Me
 async fn await_following(group: &dyn RaftGroup, executor: &dyn Executor, pin: &LogPin, id: ReplicaId) -> Result<()> {
     for _ in 0..PIN_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
         let match_indexes = group.status().match_indexes;
-        if match_indexes.iter().any(|(replica, matched)| *replica == id && *matched >= pin.log_id.index && matched.0 > 0) {
+        if match_indexes
+            .iter()
+            .any(|(replica, matched)| *replica == id && *matched >= pin.log_id.index && matched.0 > 0)
+        {
             return Ok(());
         }
         executor.sleep(POLL_INTERVAL).await;
@@ -361,7 +375,7 @@ async fn await_following(group: &dyn RaftGroup, executor: &dyn Executor, pin: &L
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-    use corering_raft::{RaftEvent, LogIndex, RaftStatus, Term};
+    use corering_raft::{LogIndex, RaftEvent, RaftStatus, Term};
     use corering_runtime::LocalFuture;
     use corering_runtime::peers::NodeId;
     use corering_simulator::Sim;

@@ -1,4 +1,5 @@
-//! The state of a snapshot transfer that outlives one connection: its progress, and the tables that have arrived.
+//! The state of a snapshot transfer that outlives one connection: its progress, and the tables that
+//! have arrived.
 //!
 //! Guards: a transfer that is retried in the same process does not fetch a complete table again.
 //! Leaves to `snapshot.rs`: the protocol.
@@ -23,7 +24,8 @@ pub struct TransferProgress {
 
 /// One side of a snapshot transfer. Other threads may read its progress.
 ///
-/// The receiver passes the same value to every attempt. Between attempts it holds the lock of the directory.
+/// The receiver passes the same value to every attempt. Between attempts it holds the lock of the
+/// directory.
 #[derive(Default)]
 pub struct SnapshotTransfer {
     progress: Mutex<TransferProgress>,

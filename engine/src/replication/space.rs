@@ -13,7 +13,7 @@ use corering_runtime::peers::NodeId;
 use corering_runtime::{BLOCK, DiskSpace, Fs};
 
 use crate::replication::format::health::HealthReport;
-use crate::shard::table_manager::disk_budget::{flushed_size_max, compaction_reserve};
+use crate::shard::table_manager::disk_budget::{compaction_reserve, flushed_size_max};
 
 /// A log segment takes at most 1/n of the disk.
 const SEGMENT_DISK_DIVISOR: u64 = 128;
@@ -67,7 +67,8 @@ impl SpaceBudget {
         self.segment_bytes
     }
 
-    /// Whether to flush and compact for space. This starts before writes are refused, and ends after they resume.
+    /// Whether to flush and compact for space. This starts before writes are refused, and ends
+    /// after they resume.
     pub fn is_low(self) -> bool {
         self.headroom() < 2 * self.resume()
     }

@@ -17,13 +17,13 @@ use corering_base::layout::{ENTRIES_DIR, MEMBER_FILE, SUPERBLOCK_FILE};
 use corering_base::options::Options;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
-use corering_raft::protocol::{RaftLog, Payload};
-use corering_raft::store::{RecoveredStore, RaftStore};
-use corering_raft::{ReplicaId, RaftEvent, RaftGroup, LogPin, LogIndex, Members, LogId, RaftError, RaftStatus, Term};
+use corering_raft::protocol::{Payload, RaftLog};
+use corering_raft::store::{RaftStore, RecoveredStore};
+use corering_raft::{LogId, LogIndex, LogPin, Members, RaftError, RaftEvent, RaftGroup, RaftStatus, ReplicaId, Term};
 use corering_runtime::{Executor, Fs, Host, LocalFuture};
 use parking_lot::Mutex;
 
-use super::{Replica, Promotion};
+use super::{Promotion, Replica};
 use crate::root::above_all_issued;
 
 /// A group with a single replica. It delivers the entries of the log, then becomes leader and
@@ -185,7 +185,8 @@ pub async fn make_standalone(host: &Arc<dyn Host>, options: Options, executor: R
 fn update_superblock(fs: &Arc<dyn Fs>, change: impl FnOnce(&mut Superblock)) -> Result<()> {
     let root = Path::new(SUPERBLOCK_FILE);
     let (mut mirror, record) = MirrorFile::load(fs, root)?;
-    let record = record.ok_or_else(|| Error::invalid(format!("{} does not contain a database", fs.root().display())))?;
+    let record =
+        record.ok_or_else(|| Error::invalid(format!("{} does not contain a database", fs.root().display())))?;
     let incompatible = |what: String| Error::Incompatible { path: fs.root().join(root), what };
     let mut superblock = Superblock::decode(&record).map_err(|error| incompatible(error.to_string()))?;
     change(&mut superblock);

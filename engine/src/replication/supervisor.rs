@@ -1,4 +1,5 @@
-//! The leader's periodic work on health reports: it sets the write quota, frees its own disk, and starts repairs.
+//! The leader's periodic work on health reports: it sets the write quota, frees its own disk, and
+//! starts repairs.
 //!
 //! Guards: the quota is set before the first write of a term.
 //! Leaves to `space.rs` and `repair.rs`: the decisions.
@@ -7,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::ids::ShardId;
-use corering_raft::{ReplicaId, LogIndex, RaftStatus};
+use corering_raft::{LogIndex, RaftStatus, ReplicaId};
 
 use super::leader::LeaderContext;
 use super::monitor::{HealthMonitor, SLOW_TICKS, TICK};
@@ -28,7 +29,11 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    pub(super) fn new(context: Rc<LeaderContext>, monitor: Arc<HealthMonitor>, disk_budget: Arc<DiskBudget>) -> Supervisor {
+    pub(super) fn new(
+        context: Rc<LeaderContext>,
+        monitor: Arc<HealthMonitor>,
+        disk_budget: Arc<DiskBudget>,
+    ) -> Supervisor {
         let (status, admission) = (context.group.status(), Admission::default());
         let mut supervisor = Supervisor {
             context,
@@ -85,7 +90,9 @@ impl Supervisor {
             entries.wanted.set();
         }
         let was_full = self.admission.is_full();
-        let Some(QuotaLimit { bytes, node }) = self.admission.limit(used, &self.monitor.reports(status)) else { return };
+        let Some(QuotaLimit { bytes, node }) = self.admission.limit(used, &self.monitor.reports(status)) else {
+            return;
+        };
         entries.quota.set_limit(bytes, format!("the disk of node {node}").into());
         match (was_full, self.admission.is_full()) {
             (false, true) => {

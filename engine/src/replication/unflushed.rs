@@ -35,7 +35,13 @@ impl UnflushedProposals {
     /// shards flush on their own before they are ordered to.
     pub fn new(options: &Options, shards: usize) -> UnflushedProposals {
         let bytes_max = options.memtable_bytes.saturating_mul(shards as u64).max(2 * options.segment_bytes);
-        UnflushedProposals { proposals: VecDeque::new(), bytes: 0, bytes_max, disk_max: u64::MAX, flush_ordered: CommitTs::ZERO }
+        UnflushedProposals {
+            proposals: VecDeque::new(),
+            bytes: 0,
+            bytes_max,
+            disk_max: u64::MAX,
+            flush_ordered: CommitTs::ZERO,
+        }
     }
 
     pub fn len(&self) -> usize {

@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use corering_base::ids::{CommitTs, Keyspace, Epoch, Lsn, ShardId};
+use corering_base::ids::{CommitTs, Epoch, Keyspace, Lsn, ShardId};
 use corering_base::layout::{ShardPaths, parse_segment_name};
 use corering_format::batch::{
-    BATCH_HEADER_LEN, BatchHeader, Frames, DecodedHeader, batch_len, verify_body, decode_header,
+    BATCH_HEADER_LEN, BatchHeader, DecodedHeader, Frames, batch_len, decode_header, verify_body,
 };
 use corering_format::block::Op;
 use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
 use corering_format::manifest::Manifest;
-use corering_format::record::{SINGLE_SHARD, OpRef, RecordRef, encode, encoded_len};
-use corering_format::segment::{SEGMENT_HEADER_LEN, DecodedSegmentHeader};
+use corering_format::record::{OpRef, RecordRef, SINGLE_SHARD, encode, encoded_len};
+use corering_format::segment::{DecodedSegmentHeader, SEGMENT_HEADER_LEN};
 use corering_format::{frame, segment};
 use corering_lsm::Memtable;
 use corering_runtime::{BLOCK, Mapping, OpenMode};
@@ -74,7 +74,8 @@ pub fn read(
     let from = manifest.map_or(Lsn::ZERO, |manifest| manifest.replay_from);
     let settled = manifest.map_or(CommitTs::ZERO, |manifest| manifest.max_ts);
     let (batches, durable_mark) = find_batches(source_db, shard, from, losses);
-    let mut reader = LogSalvager { replay: Replay::new(shard, settled, MEMTABLE_BYTES, 0), losses, shard, last: settled };
+    let mut reader =
+        LogSalvager { replay: Replay::new(shard, settled, MEMTABLE_BYTES, 0), losses, shard, last: settled };
     let mut expected = if manifest.is_some() { from } else { batches.keys().next().copied().unwrap_or(from) };
     let mut before: Option<&Batch> = None;
     for (lsn, batch) in &batches {
@@ -140,7 +141,12 @@ pub fn read(
 
 /// Returns all batches from `from` on that are at their correct offset, and the LSN up to which the
 /// log was durable.
-fn find_batches(source_db: &SourceDb, shard: ShardId, from: Lsn, losses: &mut Losses<'_>) -> (BTreeMap<Lsn, Batch>, Lsn) {
+fn find_batches(
+    source_db: &SourceDb,
+    shard: ShardId,
+    from: Lsn,
+    losses: &mut Losses<'_>,
+) -> (BTreeMap<Lsn, Batch>, Lsn) {
     let dir = ShardPaths::of(shard).wal;
     let (mut found, mut durable_mark) = (BTreeMap::<Lsn, Batch>::new(), from);
     let names = source_db.fs.list(&dir).unwrap_or_else(|error| {
@@ -165,7 +171,9 @@ fn find_batches(source_db: &SourceDb, shard: ShardId, from: Lsn, losses: &mut Lo
                 durable_mark = durable_mark.max(header.base_lsn);
                 Some(header.base_lsn)
             }
-            DecodedSegmentHeader::Valid(_) | DecodedSegmentHeader::NeverWritten | DecodedSegmentHeader::Unreadable => None,
+            DecodedSegmentHeader::Valid(_) | DecodedSegmentHeader::NeverWritten | DecodedSegmentHeader::Unreadable => {
+                None
+            }
         };
         let mut at = SEGMENT_HEADER_LEN;
         while at + BLOCK <= file.bytes.len() {
@@ -174,7 +182,8 @@ fn find_batches(source_db: &SourceDb, shard: ShardId, from: Lsn, losses: &mut Lo
                 at += BLOCK;
                 continue;
             };
-            let belongs_to_log = header.db_id == source_db.db_id && header.shard == shard && header.epoch <= source_db.epoch;
+            let belongs_to_log =
+                header.db_id == source_db.db_id && header.shard == shard && header.epoch <= source_db.epoch;
             if belongs_to_log && base.is_none() && header.lsn >= from && header.lsn.0 >= offset {
                 // The segment header is corrupt, so derive the base LSN from its first batch.
                 base = Some(Lsn(header.lsn.0 - offset));

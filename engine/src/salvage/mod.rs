@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Keyspace, Kind, Epoch, ShardId};
+use corering_base::ids::{CommitTs, Epoch, Keyspace, Kind, ShardId};
 use corering_base::layout::{ENTRIES_DIR, JOURNAL_FILE, MEMBER_FILE, SUPERBLOCK_FILE, ShardPaths, parse_shard_dir};
 use corering_base::options::Options;
 use corering_base::ring::VNODES;
@@ -171,8 +171,10 @@ async fn copy_shards(source_db: &SourceDb, target: &Target, losses: &mut Losses<
 }
 
 fn resolve_commits(shards: &[(ShardId, Option<Manifest>, SalvagedLog)]) -> Option<Vec<outcome::AbortFrom>> {
-    let shard_commits: Vec<_> =
-        shards.iter().map(|(_, _, log)| (Some(log.replay.in_doubt.max_commit), &log.replay.in_doubt.expected)).collect();
+    let shard_commits: Vec<_> = shards
+        .iter()
+        .map(|(_, _, log)| (Some(log.replay.in_doubt.max_commit), &log.replay.in_doubt.expected))
+        .collect();
     let unsettled: Vec<_> = shards.iter().map(|(_, _, log)| log.replay.in_doubt.unsettled()).collect();
     outcome::check_and_resolve(&shard_commits, Some(&unsettled)).ok()
 }
@@ -180,7 +182,9 @@ fn resolve_commits(shards: &[(ShardId, Option<Manifest>, SalvagedLog)]) -> Optio
 fn identify_source(fs: Arc<dyn Fs>, losses: &mut Losses<'_>) -> Result<SourceDb> {
     let full_path = fs.root().join(SUPERBLOCK_FILE);
     let superblock = match MirrorFile::peek(&fs, Path::new(SUPERBLOCK_FILE)) {
-        Ok(Some(bytes)) => Superblock::decode(&bytes).map_err(|error| losses.add(&full_path, 0, error.to_string())).ok(),
+        Ok(Some(bytes)) => {
+            Superblock::decode(&bytes).map_err(|error| losses.add(&full_path, 0, error.to_string())).ok()
+        }
         Ok(None) => None,
         Err(error) => {
             losses.add_error(error, &full_path);
@@ -225,7 +229,8 @@ fn read_manifest(source_db: &SourceDb, shard: ShardId, losses: &mut Losses<'_>) 
             None
         }
     };
-    let manifest = Manifest::decode(&bytes?).map_err(|damage| losses.add_error(damage.in_file(&full_path, 0), &full_path)).ok()?;
+    let manifest =
+        Manifest::decode(&bytes?).map_err(|damage| losses.add_error(damage.in_file(&full_path, 0), &full_path)).ok()?;
     (manifest.db_id == source_db.db_id && manifest.shard == shard).then_some(manifest)
 }
 

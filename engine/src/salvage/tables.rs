@@ -9,10 +9,10 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, ShardId};
 use corering_base::layout::{ShardPaths, parse_table_name, table_name};
 use corering_base::options::Compression;
-use corering_format::block::{BlockId, BlockRef};
 use corering_format::backup::BackupShard;
-use corering_format::manifest::{Manifest, TableMeta};
+use corering_format::block::{BlockId, BlockRef};
 use corering_format::compressed::VerifiedBlock;
+use corering_format::manifest::{Manifest, TableMeta};
 use corering_lsm::file::{Table, TableIdentity};
 use corering_lsm::gap::{Gap, SourceTable, write_gap};
 use corering_lsm::table_set::{Run, open_table};
@@ -21,7 +21,7 @@ use corering_runtime::{Fs, Mapping, OpenMode};
 
 use super::target::Target;
 use super::{Key, Losses, SourceDb};
-use crate::backup::{open_backup_table, backup_table_path};
+use crate::backup::{backup_table_path, open_backup_table};
 
 /// The shard's salvaged runs, newest first.
 pub async fn salvage_runs(
@@ -64,8 +64,10 @@ pub async fn salvage_backup_runs(
     for run in &shard.manifest.runs {
         let (mut tables, mut gaps) = (Vec::new(), Vec::new());
         for entry in all.by_ref().take(run.len()) {
-            let (path, identity) =
-                (backup_table_path(&entry), TableIdentity { db_id: entry.db_id, shard: entry.shard, id: entry.meta.id });
+            let (path, identity) = (
+                backup_table_path(&entry),
+                TableIdentity { db_id: entry.db_id, shard: entry.shard, id: entry.meta.id },
+            );
             let file = TableFile { fs, path: &path, identity, meta: Some(entry.meta) };
             let (table, lost) = intact_part(file, open_backup_table(fs, &entry, &path), target, losses).await?;
             tables.extend(table);
@@ -79,12 +81,18 @@ pub async fn salvage_backup_runs(
 
 /// Without a manifest, makes each table file a run of its own. Of two tables with versions of one
 /// key, the one with later commits is newer.
-async fn runs_without_manifest(source_db: &SourceDb, target: &Target, shard: ShardId, losses: &mut Losses<'_>) -> Result<Vec<Run>> {
+async fn runs_without_manifest(
+    source_db: &SourceDb,
+    target: &Target,
+    shard: ShardId,
+    losses: &mut Losses<'_>,
+) -> Result<Vec<Run>> {
     let dir = ShardPaths::of(shard).tables;
     let names = source_db.fs.list(&dir).unwrap_or_default();
     let mut all = Vec::new();
     for id in names.iter().filter_map(|name| parse_table_name(name)) {
-        let (table, gaps) = salvage_table(source_db, target, infer_identity(source_db, shard, id), None, losses).await?;
+        let (table, gaps) =
+            salvage_table(source_db, target, infer_identity(source_db, shard, id), None, losses).await?;
         let newest = table.as_ref().map_or(CommitTs::MAX, |table| table.meta().max_ts);
         all.push((newest, id, [Run::new(table.into_iter().collect()), Run::new(gaps)]));
     }
@@ -147,7 +155,8 @@ async fn intact_part(
     };
     losses.add_error(error, &full_path);
     let bytes = fs.open(path, OpenMode::Read).and_then(|file| file.map());
-    let intact = bytes.map(|bytes| IntactBlocks::find(&bytes, identity, meta)).unwrap_or_else(|_| IntactBlocks::all_lost(meta));
+    let intact =
+        bytes.map(|bytes| IntactBlocks::find(&bytes, identity, meta)).unwrap_or_else(|_| IntactBlocks::all_lost(meta));
     let mut gaps = Vec::new();
     for (offset, gap) in &intact.gaps {
         losses.add_gap(&full_path, *offset, "blocks are damaged or missing", gap);
@@ -233,7 +242,9 @@ impl IntactBlocks {
             if number > next {
                 let lower = last.take().map_or_else(first_key, successor);
                 let upper = key(0).unwrap_or_else(first_key);
-                found.gaps.push((end as u64, Gap { lower, upper, newest, has_newest: true, source: SourceTable::default() }));
+                found
+                    .gaps
+                    .push((end as u64, Gap { lower, upper, newest, has_newest: true, source: SourceTable::default() }));
             }
             last = key(block.count() - 1);
             entries += block.count() as u64;
@@ -245,7 +256,9 @@ impl IntactBlocks {
             let upper = (meta.upper.keyspace, meta.upper.prefix().to_vec());
             let lower = last.map_or_else(first_key, successor);
             if lower <= upper {
-                found.gaps.push((end as u64, Gap { lower, upper, newest, has_newest: true, source: SourceTable::default() }));
+                found
+                    .gaps
+                    .push((end as u64, Gap { lower, upper, newest, has_newest: true, source: SourceTable::default() }));
             }
         }
         found

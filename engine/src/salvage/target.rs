@@ -18,12 +18,12 @@ use corering_format::mirror_file::MirrorFile;
 use corering_format::placement::routing_key;
 use corering_format::superblock::Superblock;
 use corering_lsm::Memtable;
-use corering_lsm::compaction::{WriteExtent, Retention, RunTarget, TABLE_BYTES, write_run};
+use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run};
 use corering_lsm::file::TableIdentity;
 use corering_lsm::source::Source;
 use corering_lsm::table_set::Run;
 use corering_runtime::host::{Machine, has_entries};
-use corering_runtime::{InlineExecutor, Executor, Fs, Host};
+use corering_runtime::{Executor, Fs, Host, InlineExecutor};
 
 use crate::engine::Engine;
 use crate::shard::recover::sync_dir;
@@ -51,7 +51,9 @@ impl Target {
         let fs = host.fs();
         let path = Path::new(SUPERBLOCK_FILE);
         let (mut mirror, record) = MirrorFile::load(&fs, path)?;
-        let bytes = record.ok_or_else(|| Error::corrupt(fs.root().join(path), 0, "the superblock is empty, although it was just written"))?;
+        let bytes = record.ok_or_else(|| {
+            Error::corrupt(fs.root().join(path), 0, "the superblock is empty, although it was just written")
+        })?;
         let own = Superblock::decode(&bytes)
             .map_err(|error| Error::Incompatible { path: fs.root().join(path), what: error.to_string() })?;
         if let Some(old) = old {
@@ -110,7 +112,8 @@ impl Target {
         let first = self.next_file.get();
         let (mut mirror, record) = MirrorFile::load(&self.fs, &paths.manifest)?;
         let full_path = self.fs.root().join(&paths.manifest);
-        let bytes = record.ok_or_else(|| Error::corrupt(&full_path, 0, "the manifest is empty, although it was just written"))?;
+        let bytes = record
+            .ok_or_else(|| Error::corrupt(&full_path, 0, "the manifest is empty, although it was just written"))?;
         let manifest = Manifest::decode(&bytes).map_err(|damage| damage.in_file(&full_path, 0))?;
         let target = RunTarget {
             executor: Rc::clone(&self.executor),

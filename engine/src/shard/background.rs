@@ -24,8 +24,8 @@ use futures_lite::future::or;
 use super::core::ShardCore;
 use super::group_commit::GroupCommit;
 use super::handle::ShardHandle;
-use super::table_manager::TableManager;
 use super::pace::{Throttle, URGENT};
+use super::table_manager::TableManager;
 use crate::root::Root;
 
 /// Requests executed before the pump yields to the core's other tasks.

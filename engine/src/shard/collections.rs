@@ -15,7 +15,7 @@ use corering_format::damage::Damage;
 use corering_format::page::{PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key};
 use corering_format::record::OpRef;
 use corering_lsm::collection::recent::OpenCollection;
-use corering_lsm::collection::{Collection, Edit, WorkingCopy, Pages, PagesOf, View, edit_mismatch_error};
+use corering_lsm::collection::{Collection, Edit, Pages, PagesOf, View, WorkingCopy, edit_mismatch_error};
 
 use super::edits::drain_changed_pages;
 use super::tx::{Tx, check_sizes};
@@ -109,10 +109,19 @@ impl Tx<'_> {
         if let Some(opened) = self.opened.take_if(|opened| opened.has_key(keyspace, key)) {
             return Ok(opened);
         }
-        let Some(value) = self.stored(keyspace, key)? else { return Ok(OpenCollection::new(keyspace, key, kind, trees)) };
+        let Some(value) = self.stored(keyspace, key)? else {
+            return Ok(OpenCollection::new(keyspace, key, kind, trees));
+        };
         let ValueRef { bytes, kind, expiry, version } = value;
         let recent = self.shard_for(key)?.recent.borrow_mut().take(keyspace, key, version);
-        let opened = |working, version| OpenCollection { keyspace, key: key.to_vec(), kind, expiry, version, working_copy: working };
+        let opened = |working, version| OpenCollection {
+            keyspace,
+            key: key.to_vec(),
+            kind,
+            expiry,
+            version,
+            working_copy: working,
+        };
         let mut opened = match (recent, Stub::decode(bytes)) {
             (Some(recent), _) => OpenCollection { kind, expiry, version, ..recent },
             (None, None) => {
@@ -192,7 +201,14 @@ impl Tx<'_> {
     }
 
     /// Writes the changed pages, and the top page if the collection has a stub.
-    pub(super) fn write_pages(&mut self, at: usize, keyspace: Keyspace, key: &[u8], working: &mut WorkingCopy, destination: Destination) {
+    pub(super) fn write_pages(
+        &mut self,
+        at: usize,
+        keyspace: Keyspace,
+        key: &[u8],
+        working: &mut WorkingCopy,
+        destination: Destination,
+    ) {
         drain_changed_pages(keyspace, key, working, |op| {
             self.wrote_pages = true;
             self.write_to(at, op, destination);
@@ -205,7 +221,11 @@ impl Tx<'_> {
         self.check_writable(keyspace)?;
         let at = self.shard_index(key)?;
         if self.shards[at].ephemerals.is_empty() && !self.sets_owners() && expiry.is_never() {
-            self.write_to(at, OpRef { keyspace, key, change: Op::Put { value, kind, expiry } }, Destination::LogAndMemory);
+            self.write_to(
+                at,
+                OpRef { keyspace, key, change: Op::Put { value, kind, expiry } },
+                Destination::LogAndMemory,
+            );
         } else {
             self.update(keyspace, key, value, kind, expiry)?;
         }
@@ -214,7 +234,13 @@ impl Tx<'_> {
     }
 
     /// Checks that the whole collection can be written, because a partial write is not allowed.
-    pub(super) fn check_collection_fits(&self, keyspace: Keyspace, key: &[u8], value: Option<&[u8]>, working: &WorkingCopy) -> Result<()> {
+    pub(super) fn check_collection_fits(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        value: Option<&[u8]>,
+        working: &WorkingCopy,
+    ) -> Result<()> {
         self.check_writable(keyspace)?;
         let value_len = value.map_or(0, <[u8]>::len);
         check_sizes(key, value_len)?;
@@ -261,7 +287,8 @@ impl Tx<'_> {
         // Remove the previous value and its owner.
         self.delete(to.0, to.1)?;
         let (kind, expiry, version) = (value.kind, value.expiry, CommitTs::ZERO);
-        let mut copy = OpenCollection { keyspace: to.0, key: to.1.to_vec(), kind, expiry, version, working_copy: working };
+        let mut copy =
+            OpenCollection { keyspace: to.0, key: to.1.to_vec(), kind, expiry, version, working_copy: working };
         self.write_collection(&mut copy).map(drop)
     }
 }

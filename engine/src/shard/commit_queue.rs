@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
-use corering_base::wait_group::WaitGroup;
 use corering_base::error::Stage;
 use corering_base::ids::{CommitTs, Lsn};
 use corering_base::pending::Sleeper;
+use corering_base::wait_group::WaitGroup;
 
 use super::core::ShardCore;
 use super::gate::Gate;
@@ -116,7 +116,12 @@ impl ShardCore {
         let at = if commit <= self.view.visible() { None } else { self.waiters.iter().rposition(is_match) };
         match at {
             Some(at) => {
-                let waiter = Waiter { need: LogWait::Nothing, wrote: None, since_ns: None, completion: Completion::Reply(reply) };
+                let waiter = Waiter {
+                    need: LogWait::Nothing,
+                    wrote: None,
+                    since_ns: None,
+                    completion: Completion::Reply(reply),
+                };
                 self.waiters.insert(at + 1, waiter);
             }
             None => self.outbox.replies.push((reply, Ok(CommitTs::ZERO))),
@@ -126,7 +131,12 @@ impl ShardCore {
     /// Enqueues a cross-shard commit. The caller holds all its shards, and calls
     /// [`ShardCore::pass_gates`] on each after enqueuing on all.
     pub(super) fn enqueue_at_gate(&mut self, need: LogWait, wrote: Option<CommitTs>, gate: Arc<Gate>) {
-        self.waiters.push_back(Waiter { need, wrote, since_ns: None, completion: Completion::Gate { gate, arrived: false } });
+        self.waiters.push_back(Waiter {
+            need,
+            wrote,
+            since_ns: None,
+            completion: Completion::Gate { gate, arrived: false },
+        });
     }
 
     pub(super) fn pass_gates(&mut self) {
@@ -140,11 +150,13 @@ impl ShardCore {
         if failed.abandon_if_read_only() {
             return self.release_waiters();
         }
-        let is_match = |waiter: &Waiter| matches!(&waiter.completion, Completion::Gate { gate, .. } if Arc::ptr_eq(gate, failed));
+        let is_match =
+            |waiter: &Waiter| matches!(&waiter.completion, Completion::Gate { gate, .. } if Arc::ptr_eq(gate, failed));
         if self.waiters.iter().any(is_match) {
             let cause = "another shard of the same commit stopped".to_owned();
             if self.log.is_replicated() {
-                // The usual reason is the end of the leadership. A shard that failed has logged its own error.
+                // The usual reason is the end of the leadership. A shard that failed has logged its
+                // own error.
                 self.stop(Stage::Sync, cause);
             } else {
                 self.poison(Stage::Sync, cause);
@@ -180,7 +192,8 @@ impl ShardCore {
                     break;
                 }
             }
-            let Waiter { wrote, since_ns, completion, .. } = self.waiters.pop_front().expect("the front was checked above");
+            let Waiter { wrote, since_ns, completion, .. } =
+                self.waiters.pop_front().expect("the front was checked above");
             if let Some(since_ns) = since_ns {
                 self.stages.answered(since_ns, self.clock.monotonic_ns());
             }
@@ -298,7 +311,12 @@ impl ShardCore {
 
 /// Makes all commits up to `at` visible to watches and readers, and then queues the change
 /// listener's notification.
-fn make_visible(feed: &mut Option<Box<Feed>>, view: &ShardView, notification: &mut Option<Box<ListenerNotification>>, at: CommitTs) {
+fn make_visible(
+    feed: &mut Option<Box<Feed>>,
+    view: &ShardView,
+    notification: &mut Option<Box<ListenerNotification>>,
+    at: CommitTs,
+) {
     if let Some(feed) = feed {
         feed.publish(at);
     }

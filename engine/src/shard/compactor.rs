@@ -119,9 +119,14 @@ impl ShardTasks {
     async fn has_much_garbage(&self, is_full: bool) -> bool {
         let (state, _) = self.handle.view.at(corering_base::ids::CommitTs::MAX);
         let (snapshots, now) = (self.table_manager.snapshots(), self.table_manager.expiry_horizon());
-        let estimate: Result<GarbageEstimate> = off_core(&*self.executor, move || estimate_garbage(&state, &snapshots, &now)).await;
+        let estimate: Result<GarbageEstimate> =
+            off_core(&*self.executor, move || estimate_garbage(&state, &snapshots, &now)).await;
         let Ok(GarbageEstimate { bytes, garbage: hidden }) = estimate else { return false };
-        if is_full { hidden > bytes / GARBAGE_DIVISOR_WHEN_FULL } else { hidden > bytes / 2 && hidden >= GARBAGE_BYTES_MIN }
+        if is_full {
+            hidden > bytes / GARBAGE_DIVISOR_WHEN_FULL
+        } else {
+            hidden > bytes / 2 && hidden >= GARBAGE_BYTES_MIN
+        }
     }
 
     /// Waits for obsolete tables to be removed, because the next part needs their space.

@@ -10,7 +10,7 @@ use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::now::Now;
 use corering_format::record::OpRef;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::{KeyCount, NewVersion, KeyCounter};
+use corering_lsm::{KeyCount, KeyCounter, NewVersion};
 
 use super::core::ShardCore;
 

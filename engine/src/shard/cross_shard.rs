@@ -18,17 +18,17 @@ use corering_base::ids::{CommitTs, ShardId};
 use corering_base::options::Durability;
 use corering_format::block::Op;
 use corering_format::ephemeral::EPHEMERALS;
-use corering_format::record::{SINGLE_SHARD, OpRef, encoded_len};
+use corering_format::record::{OpRef, SINGLE_SHARD, encoded_len};
 use corering_txn::TxNumber;
 use corering_txn::lock::Guard;
 use corering_txn::timestamps::allocate_cross_shard;
 use corering_wal::SpaceClass;
 use parking_lot::Mutex;
 
+use super::commit_queue::LogWait;
 use super::core::{ShardCore, Stalled, WriteRefusal, space_class_of};
 use super::gate::Gate;
 use super::handle::ShardHandle;
-use super::commit_queue::LogWait;
 use super::request::Reply;
 use super::tx::{ShardTimestamps, Tx, TxShard};
 use super::write_set::WriteSet;
@@ -166,15 +166,14 @@ impl CrossShardExecution<'_, '_> {
     }
 
     fn shard_index(&self, shard: ShardId) -> usize {
-        self.cores
-            .binary_search_by_key(&shard, |core| core.view.id)
-            .expect("all shards of the operation are locked")
+        self.cores.binary_search_by_key(&shard, |core| core.view.id).expect("all shards of the operation are locked")
     }
 
     /// Runs the program and returns its write set for each shard. There are none if it failed.
     fn run(&mut self) -> (Result<()>, Vec<WriteSet>, Option<ShardTimestamps>) {
         let states: Vec<_> = self.cores.iter().map(|core| core.view.latest().0).collect();
-        let parts: Vec<TxShard<'_>> = self.cores.iter().zip(&states).map(|(core, state)| core.tx_shard(state)).collect();
+        let parts: Vec<TxShard<'_>> =
+            self.cores.iter().zip(&states).map(|(core, state)| core.tx_shard(state)).collect();
         let mut tx = Tx::new(&parts, self.cores[0].tx_context());
         let result = self.op.program.run(&mut tx);
         let writes = if result.is_ok() { tx.take_writes() } else { Vec::new() };
@@ -191,7 +190,8 @@ impl CrossShardExecution<'_, '_> {
     /// the commits in `wait_for`.
     fn reply_read_only(&mut self, result: Result<()>, wait_for: Option<ShardTimestamps>) {
         let program = std::mem::replace(&mut self.op.program, Box::new(NoopProgram));
-        let has_invisible = self.op.reads == ReadScope::Latest && self.cores.iter().any(|core| core.has_invisible_commits());
+        let has_invisible =
+            self.op.reads == ReadScope::Latest && self.cores.iter().any(|core| core.has_invisible_commits());
         if has_invisible && self.cores.len() > 1 {
             // A later commit on a fully visible shard must not become visible before the data that
             // was read on another shard.
@@ -220,7 +220,9 @@ impl CrossShardExecution<'_, '_> {
                 }
             });
             match &wait_for {
-                Some(wait_for) => core.reply_when_visible(wait_for.get(&core.view.id).copied().unwrap_or_default(), on_visible),
+                Some(wait_for) => {
+                    core.reply_when_visible(wait_for.get(&core.view.id).copied().unwrap_or_default(), on_visible)
+                }
                 None => core.enqueue_waiter(LogWait::Nothing, None, on_visible),
             }
         }

@@ -21,7 +21,7 @@ use corering_format::record::OpRef;
 use corering_lsm::Lookup;
 use corering_lsm::collection::edit::{PAGE_BYTES, page_bytes};
 use corering_lsm::collection::recent::OpenCollection;
-use corering_lsm::collection::{Edit, WorkingCopy, PagesOf, edit_mismatch_error, read_top};
+use corering_lsm::collection::{Edit, PagesOf, WorkingCopy, edit_mismatch_error, read_top};
 
 use super::tx::Tx;
 use crate::write_batch::Destination;
@@ -51,7 +51,12 @@ pub(super) fn plain_put(value: &[u8]) -> Op<'_> {
 
 /// Calls `write` for each changed page, and for the top page if there is a stub. The pages then
 /// count as written.
-pub(super) fn drain_changed_pages(keyspace: Keyspace, key: &[u8], working: &mut WorkingCopy, mut write: impl FnMut(OpRef<'_>)) {
+pub(super) fn drain_changed_pages(
+    keyspace: Keyspace,
+    key: &[u8],
+    working: &mut WorkingCopy,
+    mut write: impl FnMut(OpRef<'_>),
+) {
     let mut stored_key = Vec::new();
     for (number, page) in working.changed().chain(working.page(TOP).map(|top| (TOP, top))) {
         if stored_key.is_empty() {
@@ -87,7 +92,10 @@ impl Tx<'_> {
             self.check_collection_fits(opened.keyspace, &opened.key, working.value().as_deref(), working)?;
         }
         if self.edit_bytes + actions > BATCH_BYTES_MAX {
-            return Err(Error::BatchTooLarge { bytes: (self.edit_bytes + actions) as u64, max: BATCH_BYTES_MAX as u64 });
+            return Err(Error::BatchTooLarge {
+                bytes: (self.edit_bytes + actions) as u64,
+                max: BATCH_BYTES_MAX as u64,
+            });
         }
         if actions_before == 0 {
             let stub = Stub { generation: working.generation(), edits: working.edits().map_or(1, |edits| edits + 1) };
@@ -131,7 +139,10 @@ impl Tx<'_> {
         let number = opened.working_copy.edits().filter(|_| len > 0)?;
         let at = self.shard_index(&opened.key).expect("the operation has written the stub");
         let key = page_key(opened.keyspace, &opened.key, opened.working_copy.generation(), number);
-        self.write_log_only(at, OpRef { keyspace: EDITS, key: &key, change: plain_put(&opened.working_copy.ops()[..len]) });
+        self.write_log_only(
+            at,
+            OpRef { keyspace: EDITS, key: &key, change: plain_put(&opened.working_copy.ops()[..len]) },
+        );
         Some(at)
     }
 
@@ -149,7 +160,8 @@ impl Tx<'_> {
         let opened = self.opened.as_ref()?;
         let (keyspace, key, generation) = parse_page_key(page_key)?;
         let number = u64::from_be_bytes(*page_key.last_chunk()?);
-        (opened.has_key(keyspace, key) && opened.working_copy.generation() == generation).then(|| opened.working_copy.page(number))?
+        (opened.has_key(keyspace, key) && opened.working_copy.generation() == generation)
+            .then(|| opened.working_copy.page(number))?
     }
 
     /// Loads the collection as of its top page, which may lag behind its stub.
@@ -214,7 +226,8 @@ impl Tx<'_> {
         let (at, mut edit_key) = (self.shard_index(key)?, page_key(keyspace, key, generation, TOP));
         for number in *numbers.start()..=last {
             set_number(&mut edit_key, number);
-            let destination = if planted(Canary::ForgetEdits) { Destination::LogAndMemory } else { self.redo_destination() };
+            let destination =
+                if planted(Canary::ForgetEdits) { Destination::LogAndMemory } else { self.redo_destination() };
             self.write_to(at, OpRef { keyspace: EDITS, key: &edit_key, change: Op::Delete }, destination);
         }
         Ok((last < *numbers.end()).then(|| PendingEdits { numbers: last + 1..=*pending.numbers.end(), ..pending }))

@@ -96,11 +96,14 @@ impl Ephemerals {
     /// Updates the index after a record with these ops was written.
     pub(super) fn apply<'a>(&mut self, ops: impl Iterator<Item = OpRef<'a>>) {
         for op in ops.filter(|op| op.keyspace == EPHEMERALS) {
-            let (keyspace, key) = parse_entry_key(op.key).expect("the shard writes only owner entries to this keyspace");
+            let (keyspace, key) =
+                parse_entry_key(op.key).expect("the shard writes only owner entries to this keyspace");
             match op.change {
-                Op::Put { value, .. } => {
-                    self.set(keyspace, key, decode_entry(value).expect("the shard writes only owner entries to this keyspace"))
-                }
+                Op::Put { value, .. } => self.set(
+                    keyspace,
+                    key,
+                    decode_entry(value).expect("the shard writes only owner entries to this keyspace"),
+                ),
                 Op::Delete => self.clear(keyspace, key),
             }
         }

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
-use corering_format::proposal::ProposalRef;
 use corering_format::placement::routing_key;
+use corering_format::proposal::ProposalRef;
 use corering_lsm::KeyOrder;
 use corering_lsm::compaction::CompactionLimits;
+use corering_lsm::garbage_estimate::estimate_garbage;
 use corering_lsm::read_state::ReadState;
 use corering_lsm::table_set::TableSet;
-use corering_lsm::garbage_estimate::estimate_garbage;
 use corering_runtime::off_core;
 use corering_txn::snapshots::Snapshots;
 
@@ -31,7 +31,8 @@ pub fn damage_in(tables: &TableSet) -> Option<Error> {
     Some(Error::corrupt(table.path(), 0, "a block of this table cannot be read"))
 }
 
-/// Whether the error says that a table is damaged or missing, which a snapshot from another replica repairs.
+/// Whether the error says that a table is damaged or missing, which a snapshot from another replica
+/// repairs.
 pub fn is_table_damage(error: &Error) -> bool {
     let path = match error {
         Error::Corrupt { path, .. } => path,
@@ -48,8 +49,9 @@ impl OfflineShard {
         for proposal in proposals {
             let proposal = ProposalRef::decode(proposal).map_err(|damage| self.damaged(damage))?;
             let (ring, shard, after) = (&self.ring, self.shard, self.table_manager.max_commit());
-            let applied =
-                self.replay.apply_proposal(&proposal, after, |keyspace, key| ring.owner_of_key(routing_key(keyspace, key)) == shard);
+            let applied = self.replay.apply_proposal(&proposal, after, |keyspace, key| {
+                ring.owner_of_key(routing_key(keyspace, key)) == shard
+            });
             applied.map_err(|damage| self.damaged(damage))?;
         }
         if self.replay.is_full() || Some(flushed_through(self.replay.memtables())) < overdue {
@@ -96,7 +98,11 @@ impl OfflineShard {
             self.replay.full.push(std::mem::replace(&mut self.replay.memory, next).seal());
         }
         let newest_first: Vec<_> = self.replay.full.iter().rev().cloned().collect();
-        match self.table_manager.flush_offline(&self.executor, &newest_first, self.recovered.end, self.clock.now()).await {
+        match self
+            .table_manager
+            .flush_offline(&self.executor, &newest_first, self.recovered.end, self.clock.now())
+            .await
+        {
             Err(error) if is_transient(&error) => {
                 if self.flush_retry_ns.replace(self.clock.monotonic_ns() + FLUSH_RETRY_NS).is_none() {
                     tracing::warn!(shard = self.shard.0, %error, "a flush failed; will try again until it succeeds");
@@ -118,7 +124,8 @@ impl OfflineShard {
         let (clock, ring) = (Arc::clone(&self.clock), Arc::clone(&self.ring));
         self.table_manager.serve(None, Arc::new(Snapshots::new(Arc::default())), clock, ring, self.ring_version);
         loop {
-            let merged = self.table_manager.compact_once(&self.executor, std::mem::take(&mut limits), &|_| Duration::ZERO).await;
+            let merged =
+                self.table_manager.compact_once(&self.executor, std::mem::take(&mut limits), &|_| Duration::ZERO).await;
             let has_merged = merged.map(|tables| tables.is_some());
             // The next compaction may need the space.
             self.table_manager.remove_unreferenced(&self.executor).await;

@@ -12,14 +12,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use corering_base::wait_group::Wakes;
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
+use corering_base::wait_group::Wakes;
 use parking_lot::Mutex;
 
 use super::handle::ShardHandle;
-use super::watermark::{HasLatch, CommitLatch};
 use super::request::Reply;
+use super::watermark::{CommitLatch, HasLatch};
 
 pub struct Gate {
     latch: CommitLatch,

@@ -56,11 +56,17 @@ impl GroupCommit {
                 return false;
             }
         }
-        let delay = self.delay.get_or_insert(Delay { since_ns: now_ns, initial_waiters: waiting, peak_waiters: waiting, last_arrival_ns: now_ns });
+        let delay = self.delay.get_or_insert(Delay {
+            since_ns: now_ns,
+            initial_waiters: waiting,
+            peak_waiters: waiting,
+            last_arrival_ns: now_ns,
+        });
         if waiting > delay.peak_waiters {
             (delay.peak_waiters, delay.last_arrival_ns) = (waiting, now_ns);
         }
-        let in_time = now_ns - delay.last_arrival_ns <= self.write_ns / 2 && now_ns - delay.since_ns <= self.write_ns * 3;
+        let in_time =
+            now_ns - delay.last_arrival_ns <= self.write_ns / 2 && now_ns - delay.since_ns <= self.write_ns * 3;
         if waiting < self.expected && in_time {
             return true;
         }
@@ -129,6 +135,10 @@ mod tests {
         assert!(delays.iter().all(|ns| *ns <= WRITE / 2 + 1000));
         let misses = delays.iter().filter(|ns| **ns > 0).count();
         assert!((10..60).contains(&misses), "{misses}");
-        assert_eq!(delays.iter().rposition(|ns| *ns > 0).map(|last| last > 9000), Some(true), "the wait is retried occasionally");
+        assert_eq!(
+            delays.iter().rposition(|ns| *ns > 0).map(|last| last > 9000),
+            Some(true),
+            "the wait is retried occasionally"
+        );
     }
 }

@@ -24,14 +24,14 @@ use corering_wal::flush::{FlushError, perform_blocking};
 use corering_wal::{FlushPlan, FlushStep};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::commit_queue::SyncTarget;
 use super::core::{Outbox, ShardCore};
 use super::gate::GateEvents;
 use super::inbox::Inbox;
 use super::journal::SharedJournal;
-use super::commit_queue::SyncTarget;
 use super::request::{Reply, Request};
-use super::stages::Stage;
 use super::scan_cost::ScanCost;
+use super::stages::Stage;
 use super::tx::Tx;
 use super::view::ShardView;
 
@@ -195,7 +195,8 @@ impl ShardHandle {
         let mut cores: Vec<&mut ShardCore> = guards.iter_mut().map(|guard| &mut **guard).collect();
         let result = f(&mut cores);
         // Unlock all shards before any notification, because a callback may lock them again.
-        let outboxes: Vec<Outbox> = shards.iter().zip(guards).map(|(shard, core)| shard.unlock_deferred(core)).collect();
+        let outboxes: Vec<Outbox> =
+            shards.iter().zip(guards).map(|(shard, core)| shard.unlock_deferred(core)).collect();
         for (shard, outbox) in shards.iter().zip(outboxes) {
             shard.process_outbox(outbox);
         }
@@ -411,7 +412,8 @@ impl DerefMut for CoreGuard<'_> {
 impl Drop for CoreGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let cause = "an assertion failed while the shard was executing a request; please report this bug".to_owned();
+            let cause =
+                "an assertion failed while the shard was executing a request; please report this bug".to_owned();
             let view = &self.shard.view;
             view.poison(Arc::new(Poisoned { shard: view.id, stage: error::Stage::Assertion, cause }));
             // These tasks fail the waiters in the commit queue and in the inbox.

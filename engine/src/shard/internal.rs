@@ -20,7 +20,7 @@ use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::MergedScan;
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::{MemWriter, KeyOrder};
+use corering_lsm::{KeyOrder, MemWriter};
 use corering_txn::lock::sessions::Sessions;
 
 use super::edits::PendingEdits;
@@ -114,7 +114,12 @@ impl OfflineShard {
         let pending = found.0.into_iter().filter_map(|(prefix, numbers)| {
             let first = [&prefix[..], &numbers.start().to_be_bytes()].concat();
             let (keyspace, key, generation) = parse_page_key(&first)?;
-            (ring.owner_of_key(key) == self.shard).then(|| PendingEdits { keyspace, key: key.to_vec(), generation, numbers })
+            (ring.owner_of_key(key) == self.shard).then(|| PendingEdits {
+                keyspace,
+                key: key.to_vec(),
+                generation,
+                numbers,
+            })
         });
         Ok(pending.collect())
     }

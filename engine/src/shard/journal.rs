@@ -15,14 +15,14 @@ use corering_format::journal::RecordWriter;
 use corering_runtime::{AlignedBuf, BLOCK, IoBuf};
 use corering_wal::FlushPlan;
 use corering_wal::flush::FlushError;
-use corering_wal::journal::{Journal, FreeSpace};
+use corering_wal::journal::{FreeSpace, Journal};
 use corering_wal::journal_file::{JournalFile, extend};
 use parking_lot::Mutex;
 
+use super::combiner::{Combiner, CombinerGuard};
 use super::core::{Outbox, ShardCore};
-use super::proposals::Proposer;
 use super::handle::ShardHandle;
-use super::combiner::{CombinerGuard, Combiner};
+use super::proposals::Proposer;
 use crate::copy_detector::CopyDetector;
 
 /// The journal that all shards share. See the module documentation.
@@ -72,7 +72,15 @@ impl SharedJournal {
             (file, journal)
         });
         let (journal, writer) = (Combiner::new(journal), AtomicUsize::new(ANY_SHARD));
-        SharedJournal { journal, shards: OnceLock::new(), writer, copy_detector: None, proposer: None, to_extend, extended }
+        SharedJournal {
+            journal,
+            shards: OnceLock::new(),
+            writer,
+            copy_detector: None,
+            proposer: None,
+            to_extend,
+            extended,
+        }
     }
 
     pub fn with_copy_detector(self, copy_detector: Option<Arc<CopyDetector>>) -> SharedJournal {
@@ -113,7 +121,9 @@ impl SharedJournal {
     /// Attaches all shards of the database, which use the journal from now on.
     pub fn attach(&self, shards: &[Arc<ShardHandle>]) {
         if let Some(copy_detector) = &self.copy_detector {
-            shards.iter().for_each(|shard| shard.with_core(|core| core.log_mut().set_detector_tick(copy_detector.counter())));
+            shards
+                .iter()
+                .for_each(|shard| shard.with_core(|core| core.log_mut().set_detector_tick(copy_detector.counter())));
         }
         let part_max = self.journal.try_take().and_then(|mut journal| Some(journal.data().as_ref()?.1.part_max()));
         let Some(part_max) = part_max else { return };

@@ -9,10 +9,10 @@ use corering_base::ids::{FencingToken, SessionId};
 use corering_base::options::Durability;
 use corering_base::pending::Completer;
 use corering_txn::lock::Grant;
-use corering_txn::lock::table::{LockSpec, Decision, Release};
+use corering_txn::lock::table::{Decision, LockSpec, Release};
 
-use super::core::ShardCore;
 use super::commit_queue::LogWait;
+use super::core::ShardCore;
 use super::lock_request::Released;
 use super::request::Reply;
 
@@ -88,7 +88,8 @@ impl ShardCore {
             return FastPath::Unavailable;
         }
         let now_ms = self.now_ms();
-        let Some(lock_id) = self.locks.table().find(name).filter(|lock_id| !self.locks.table().has_waiters(*lock_id)) else {
+        let Some(lock_id) = self.locks.table().find(name).filter(|lock_id| !self.locks.table().has_waiters(*lock_id))
+        else {
             return FastPath::Unavailable;
         };
         let (logged, remaining) = match self.locks.table().decide_release(lock_id, session, token, now_ms) {

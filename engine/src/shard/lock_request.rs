@@ -117,7 +117,9 @@ impl LockRequest {
             LockRequest::Release { reply, .. } => reply.complete(Err(error)),
             LockRequest::Cancel { reply, .. } => reply.complete(Err(error)),
             LockRequest::Renew { reply, .. } => reply.complete(Err(error)),
-            LockRequest::EndSession { reply, .. } | LockRequest::CancelSessionWaits { reply, .. } => reply.complete(Err(error)),
+            LockRequest::EndSession { reply, .. } | LockRequest::CancelSessionWaits { reply, .. } => {
+                reply.complete(Err(error))
+            }
             LockRequest::AbortVictim { reply, .. } => reply.complete(Err(error)),
             LockRequest::Info { reply, .. } => reply.complete(Err(error)),
             LockRequest::List { reply, .. } => reply.complete(Err(error)),

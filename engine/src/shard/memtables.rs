@@ -12,9 +12,9 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace, Lsn};
 use corering_lsm::read_state::ReadState;
 use corering_lsm::table_set::TableSet;
-use corering_lsm::{ChunkPool, Memtable, KeyOrder, Progress};
+use corering_lsm::{ChunkPool, KeyOrder, Memtable, Progress};
 use corering_runtime::BACKGROUND_WEIGHT;
-use corering_wal::{SpaceClass, Segment};
+use corering_wal::{Segment, SpaceClass};
 
 use super::core::{ShardCore, WriteRefusal};
 use super::request::Reply;
@@ -54,14 +54,16 @@ fn active_limit(memtable_bytes: u64, first_bytes: u64, sealed: usize, flush_prog
     }
     let parts = flush_progress.min(Progress::COMPLETE) + FILL_AHEAD;
     let to_fill = memtable_bytes.saturating_sub(first_bytes);
-    (memtable_bytes - to_fill).saturating_add((to_fill / u64::from(Progress::COMPLETE)).saturating_mul(u64::from(parts)))
+    (memtable_bytes - to_fill)
+        .saturating_add((to_fill / u64::from(Progress::COMPLETE)).saturating_mul(u64::from(parts)))
 }
 
 impl ShardCore {
     /// Whether large values have pushed the memtables past their total budget. Writes then stall as
     /// long as a flush can free memory.
     fn exceeds_memory_budget(&self) -> bool {
-        let budget = self.memtable_bytes.saturating_add(self.memory.initial_index_bytes()).saturating_mul(SEALED_MAX as u64 + 2);
+        let budget =
+            self.memtable_bytes.saturating_add(self.memory.initial_index_bytes()).saturating_mul(SEALED_MAX as u64 + 2);
         !self.sealed.is_empty() && self.memory_bytes() >= budget
     }
 
@@ -71,7 +73,12 @@ impl ShardCore {
             self.outbox.kick_background = true;
             return true;
         }
-        let limit = active_limit(self.memtable_bytes, self.memory.initial_index_bytes(), self.sealed.len(), self.flush_progress);
+        let limit = active_limit(
+            self.memtable_bytes,
+            self.memory.initial_index_bytes(),
+            self.sealed.len(),
+            self.flush_progress,
+        );
         let full = self.memory.bytes() >= limit;
         if !full && (self.memory.table().is_empty() || self.log_bytes() < self.log_bytes_max()) {
             return false;

@@ -13,7 +13,7 @@ use corering_base::ids::{CommitTs, Lsn};
 use corering_base::pending::pending;
 use corering_lsm::garbage_estimate::estimate_live_memtable_bytes;
 use corering_runtime::{BLOCK, off_core};
-use corering_wal::{Segment, PreallocatedSegment};
+use corering_wal::{PreallocatedSegment, Segment};
 use futures_lite::future::or;
 
 use super::background::{ATTEMPTS, RETRY, ShardTasks};
@@ -54,8 +54,13 @@ struct Preallocator {
 
 /// The only task that creates, renames or removes segment files while the shard is serving.
 pub async fn segment_preallocator(tasks: Rc<ShardTasks>) {
-    let mut preallocator =
-        Preallocator { failures: 0, segment_bytes_max: u64::MAX, flushed_at: None, seen_at: Lsn::ZERO, has_retained_files: false };
+    let mut preallocator = Preallocator {
+        failures: 0,
+        segment_bytes_max: u64::MAX,
+        flushed_at: None,
+        seen_at: Lsn::ZERO,
+        has_retained_files: false,
+    };
     loop {
         let waiters = tasks.shrink_waiters.take();
         if !waiters.is_empty() {
@@ -261,7 +266,8 @@ impl ShardTasks {
     fn resume_puts_if_space(&self) {
         let dir = self.handle.with_core(|core| core.log().dir().clone());
         let (small, disk_bytes) = (dir.bytes_min(), dir.fs.space().map_or(u64::MAX, |space| space.total));
-        let enough = (disk_bytes / RESUME_DISK_DIVISOR / BLOCK as u64 * BLOCK as u64).clamp(small, RESUME_SEGMENTS * small);
+        let enough =
+            (disk_bytes / RESUME_DISK_DIVISOR / BLOCK as u64 * BLOCK as u64).clamp(small, RESUME_SEGMENTS * small);
         if self.fitting_segment_bytes(enough, enough).is_some() {
             self.refuse_puts(false);
         }
@@ -302,7 +308,9 @@ impl ShardTasks {
 
     fn has_large_files(&self) -> bool {
         !self.retired.borrow().is_empty()
-            || self.handle.with_core(|core| core.log().has_segment_larger_than(LARGE_FILE_SEGMENTS * core.log().dir().bytes_min()))
+            || self.handle.with_core(|core| {
+                core.log().has_segment_larger_than(LARGE_FILE_SEGMENTS * core.log().dir().bytes_min())
+            })
     }
 
     async fn should_keep_memtables(&self) -> bool {

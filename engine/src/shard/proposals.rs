@@ -86,7 +86,11 @@ pub fn reserve(start: CommitTs, now: Now, entry_len_max: usize) -> Vec<Arc<[u8]>
 }
 
 fn head(shards: usize, through: CommitTs, now: Now) -> ProposalHeader {
-    ProposalHeader { through, reserved: CommitTs(through.0.saturating_add(leader_reserve(shards))), now: now.as_of(through) }
+    ProposalHeader {
+        through,
+        reserved: CommitTs(through.0.saturating_add(leader_reserve(shards))),
+        now: now.as_of(through),
+    }
 }
 
 impl Proposer {

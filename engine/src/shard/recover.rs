@@ -18,11 +18,11 @@ use corering_runtime::{Clock, Executor, Fs};
 use corering_txn::outcome::AbortFrom;
 use corering_wal::journal_file::JournalContents;
 use corering_wal::log_buffer::{find_slots, open_log_buffer};
-use corering_wal::{ReplayBounds, LogIdentity, LogReport, RecoveredLog, SegmentDir, recover};
+use corering_wal::{LogIdentity, LogReport, RecoveredLog, ReplayBounds, SegmentDir, recover};
 
+use super::replay::Replay;
 use super::table_manager::TableManager;
 use super::table_manager::disk_budget::DiskBudget;
-use super::replay::Replay;
 use crate::copy_detector::{self, CopyPoint};
 
 /// What recovery found and did on one shard.
@@ -49,7 +49,8 @@ pub struct OfflineShard {
     /// The replayed contents of the log. Its active memtable takes the next writes.
     pub replay: Replay,
     pub report: ShardReport,
-    /// At a follower whose last flush found the disk full: when to try again, by the monotonic clock.
+    /// At a follower whose last flush found the disk full: when to try again, by the monotonic
+    /// clock.
     pub(super) flush_retry_ns: Option<u64>,
 }
 
@@ -200,7 +201,8 @@ pub async fn recover_shard(
     let from = table_manager.replay_from();
     let bounds = ReplayBounds { from, durable_floor: from, epoch: env.epoch };
     let recovered =
-        recover(&executor, &log_dir, bounds, read_buffered, &mut |frames, to_come| replay.apply(frames, to_come)).await?;
+        recover(&executor, &log_dir, bounds, read_buffered, &mut |frames, to_come| replay.apply(frames, to_come))
+            .await?;
     if let Some(what) = journal_contents.and_then(|journaled| journaled.describe_loss(shard, recovered.end)) {
         let active = &recovered.segments.active;
         return Err(Error::corrupt(active.file.path(), active.file_offset(recovered.end), what));

@@ -10,12 +10,12 @@ use corering_base::canary::{Canary, planted};
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Lsn, ShardId};
 use corering_format::batch::Frames;
 use corering_format::block::Op;
-use corering_format::proposal::ProposalRef;
 use corering_format::damage::Damage;
+use corering_format::proposal::ProposalRef;
 use corering_format::record::{BadRecord, RecordRef};
-use corering_lsm::{Inserts, MemWriter, Memtable, NewVersion, KeyOrder};
+use corering_lsm::{Inserts, KeyOrder, MemWriter, Memtable, NewVersion};
+use corering_txn::in_doubt::{InDoubtRecord, InDoubtTail, RecordOutcome};
 use corering_txn::outcome::AbortFrom;
-use corering_txn::in_doubt::{RecordOutcome, InDoubtTail, InDoubtRecord};
 
 use super::internal::InternalKeys;
 use super::memtables::SEALED_MAX;
@@ -47,7 +47,11 @@ impl Replay {
     /// All commits up to `settled` are in SSTables.
     pub fn new(shard: ShardId, settled: CommitTs, memtable_bytes: u64, hash_seed: u64) -> Replay {
         Replay {
-            memory: MemWriter::with_pool(KeyOrder::Deferred, hash_seed, memtable_bytes.saturating_mul(MEMTABLES_POOLED)),
+            memory: MemWriter::with_pool(
+                KeyOrder::Deferred,
+                hash_seed,
+                memtable_bytes.saturating_mul(MEMTABLES_POOLED),
+            ),
             full: Vec::new(),
             internal_keys: InternalKeys::default(),
             in_doubt: InDoubtTail::new(shard, settled),
@@ -140,8 +144,8 @@ impl Replay {
         let Some(newest) = ready.last() else { return };
         let mut inserts = Inserts::new(&mut self.memory);
         for next in ready {
-            let inserted =
-                RecordRef::decode(&next.payload).and_then(|record| insert(&record, &mut inserts, &mut self.internal_keys));
+            let inserted = RecordRef::decode(&next.payload)
+                .and_then(|record| insert(&record, &mut inserts, &mut self.internal_keys));
             inserted.expect("the record was validated earlier");
         }
         inserts.finish();
@@ -188,10 +192,10 @@ fn without_expiry(change: Op<'_>) -> Op<'_> {
 
 #[cfg(test)]
 mod tests {
-    use corering_base::ids::{Keyspace, Epoch};
+    use corering_base::ids::{Epoch, Keyspace};
     use corering_format::frame;
     use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
-    use corering_format::record::{SINGLE_SHARD, OpRef, encode, encoded_len};
+    use corering_format::record::{OpRef, SINGLE_SHARD, encode, encoded_len};
 
     use super::*;
 

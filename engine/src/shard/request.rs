@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use corering_base::wait_group::Wakes;
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::options::Durability;
 use corering_base::pending::{Completer, Sleeper};
+use corering_base::wait_group::Wakes;
 use corering_txn::TxStatus;
 
 use crate::shard::lock_request::LockRequest;

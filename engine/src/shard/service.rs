@@ -18,19 +18,20 @@ use corering_txn::lock::sessions::Sessions;
 use corering_txn::snapshots::Snapshots;
 use corering_txn::timestamps::Timestamps;
 use corering_wal::Log;
-use corering_wal::log_buffer::{SLOTS, initial_buffer_bytes, buffer_bytes};
+use corering_wal::log_buffer::{SLOTS, buffer_bytes, initial_buffer_bytes};
 
 use super::background::{
-    TimestampReservation, ShardTasks, memtable_flusher, log_flusher, journal_writer, lock_timer, memory_manager, pump, table_remover,
+    ShardTasks, TimestampReservation, journal_writer, lock_timer, log_flusher, memory_manager, memtable_flusher, pump,
+    table_remover,
 };
+use super::compactor::compactor;
 use super::core::{CoreParts, ShardCore};
 use super::handle::ShardHandle;
 use super::journal::SharedJournal;
 use super::memtables::SealedMemtable;
-use super::compactor::compactor;
-use super::recover::{ShardEnv, OfflineShard};
-use super::replay::Replay;
 use super::preallocation::segment_preallocator;
+use super::recover::{OfflineShard, ShardEnv};
+use super::replay::Replay;
 use super::view::ShardView;
 use crate::root::Root;
 
@@ -137,7 +138,8 @@ impl OfflineShard {
             SharedRegion::in_memory(buffer_bytes(env.options.segment_bytes))
         } else {
             let full_path = env.fs.root().join(&self.paths.log_buffer);
-            self.map_log_buffer(env.options.segment_bytes).map_err(|e| Error::io("map the log buffer", &full_path, e))?
+            self.map_log_buffer(env.options.segment_bytes)
+                .map_err(|e| Error::io("map the log buffer", &full_path, e))?
         };
         let slots = region.take_slots(SLOTS);
         let applied = self.table_manager.replay_from();
@@ -155,7 +157,13 @@ impl OfflineShard {
         });
         let sealed = full.into_iter().map(|memtable| SealedMemtable { memtable, end }).collect();
         let view = Arc::new(ShardView::new(self.shard, state, visible));
-        self.table_manager.serve(Some(Arc::clone(&view)), snapshots, Arc::clone(&clock), Arc::clone(&ring), ring_version);
+        self.table_manager.serve(
+            Some(Arc::clone(&view)),
+            snapshots,
+            Arc::clone(&clock),
+            Arc::clone(&ring),
+            ring_version,
+        );
         let core = ShardCore::new(CoreParts {
             view: Arc::clone(&view),
             log,

@@ -17,12 +17,12 @@ use corering_format::ephemeral::{EPHEMERALS, decode_entry, encode_entry, entry_k
 use corering_format::page::{Generation, PAGES};
 use corering_format::placement::routing_key;
 use corering_format::record::OpRef;
-use corering_lsm::collection::recent::{OpenCollection, CollectionCache};
+use corering_lsm::collection::recent::{CollectionCache, OpenCollection};
 use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
 use corering_lsm::range::Range;
 use corering_lsm::read_state::ReadState;
-use corering_lsm::{KeyCount, Lookup, KeyCounter};
+use corering_lsm::{KeyCount, KeyCounter, Lookup};
 use corering_runtime::Clock;
 use corering_txn::TxNumber;
 use corering_txn::key_locks::KeyLocks;
@@ -287,7 +287,12 @@ impl<'a> Tx<'a> {
 
     /// Passes one of this operation's writes to `f` if it is a live value. Returns whether the scan
     /// continues.
-    fn visit_own_write(&self, key: &[u8], value: Option<&Value>, f: &mut impl FnMut(&[u8], ValueRef<'_>) -> bool) -> bool {
+    fn visit_own_write(
+        &self,
+        key: &[u8],
+        value: Option<&Value>,
+        f: &mut impl FnMut(&[u8], ValueRef<'_>) -> bool,
+    ) -> bool {
         match value.filter(|value| !self.now().is_past(value.expiry, value.version)) {
             Some(value) => f(key, value.lend()),
             None => true,
@@ -325,7 +330,9 @@ impl<'a> Tx<'a> {
                 self.delete(keyspace, key)?;
                 Ok(ExpiryCheck::Removed)
             }
-            Lookup::Found(value) => Ok(ExpiryCheck::NotExpired { until: (!value.expiry.is_never()).then_some(value.expiry) }),
+            Lookup::Found(value) => {
+                Ok(ExpiryCheck::NotExpired { until: (!value.expiry.is_never()).then_some(value.expiry) })
+            }
             Lookup::Deleted { .. } | Lookup::Missing => Ok(ExpiryCheck::NotExpired { until: None }),
         }
     }

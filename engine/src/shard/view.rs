@@ -12,8 +12,8 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Poisoned};
 use corering_base::ids::{CommitTs, ShardId};
 use corering_lsm::KeyOrder;
-use corering_lsm::read_state::ReadState;
 use corering_lsm::deleted_ranges::DeletedRanges;
+use corering_lsm::read_state::ReadState;
 use corering_runtime::BACKGROUND_WEIGHT;
 use corering_txn::timestamps::InFlight;
 

@@ -11,7 +11,7 @@ use corering_lsm::collection::recent::CacheTicket;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
-use crate::write_batch::{RoutedOps, Destination, WriteBatch};
+use crate::write_batch::{Destination, RoutedOps, WriteBatch};
 
 /// Up to this many writes, a key is found by linear search.
 const LINEAR_SEARCH_MAX: usize = 12;

@@ -15,7 +15,7 @@ use corering_base::ids::{CommitTs, Lsn};
 use corering_format::record::{RecordKind, RecordRef};
 use corering_runtime::Executor;
 use corering_wal::LogIdentity;
-use corering_wal::reader::{ReadOutcome, LogReader, LogRange};
+use corering_wal::reader::{LogRange, LogReader, ReadOutcome};
 
 use super::feed::change_from_op;
 use super::hub::{Backlog, WatchHub};

@@ -193,7 +193,12 @@ async fn scan_prefix(
 }
 
 /// Asks the shards of these keys to delete those that have expired.
-pub async fn delete_expired(client: Client, executor: Rc<dyn Executor>, hub: Arc<WatchHub>, watched_keys: Vec<Arc<WatchedKey>>) {
+pub async fn delete_expired(
+    client: Client,
+    executor: Rc<dyn Executor>,
+    hub: Arc<WatchHub>,
+    watched_keys: Vec<Arc<WatchedKey>>,
+) {
     let submit = |watched: &Arc<WatchedKey>| {
         let own = Arc::clone(watched);
         client.run(&watched.1, WriteOptions::default(), move |tx| tx.remove_if_expired(own.0, &own.1))
@@ -243,7 +248,8 @@ mod tests {
         assert_eq!(keys(expiries.take_due(20)), [(1, b"a".to_vec()), (0, b"a".to_vec())]);
         expiries.record_change(&Change { what: What::Deleted, ..put(b"b", 1) });
         assert_eq!((expiries.next_ms(), expiries.len()), (None, 0));
-        (0..DELETE_BATCH_MAX as u64 + 1).for_each(|n| expiries.insert_if_absent(Keyspace(0), &n.to_be_bytes(), Expiry(n + 1)));
+        (0..DELETE_BATCH_MAX as u64 + 1)
+            .for_each(|n| expiries.insert_if_absent(Keyspace(0), &n.to_be_bytes(), Expiry(n + 1)));
         assert_eq!((expiries.take_due(u64::MAX).len(), expiries.len()), (DELETE_BATCH_MAX, 1));
     }
 }

@@ -18,8 +18,8 @@ use corering_format::record::OpRef;
 use corering_lsm::collection::View;
 use corering_lsm::collection::pieces::reassemble;
 
-use super::listener::{Follower, ListenerState, ListenerNotification};
 use super::hub::WatchHub;
+use super::listener::{Follower, ListenerNotification, ListenerState};
 use super::{Change, What};
 
 /// Maximum bytes that wait for the dispatcher.
@@ -147,7 +147,9 @@ impl Feed {
     /// Whether this commit, which was recorded last, has values in pieces that must be assembled
     /// for watchers.
     pub fn has_pieces(&self, at: CommitTs) -> bool {
-        self.not_visible.back().is_some_and(|part| part.at == at && part.changes.iter().any(|change| change.is_in_pieces()))
+        self.not_visible
+            .back()
+            .is_some_and(|part| part.at == at && part.changes.iter().any(|change| change.is_in_pieces()))
     }
 
     /// Assembles those values from the shard's state at that commit. If a piece is corrupt,

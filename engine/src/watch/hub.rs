@@ -15,7 +15,7 @@ use corering_base::ids::{CommitTs, Expiry, ShardId};
 use corering_base::sync::Mutex;
 use corering_txn::timestamps::Timestamps;
 
-use super::expiry::{Expiries, WatchedKey, ExpiryScan};
+use super::expiry::{Expiries, ExpiryScan, WatchedKey};
 use super::feed::{FeedPart, PublishedChanges};
 use super::index::WatchIndex;
 use super::queue::WatchQueue;
@@ -96,7 +96,12 @@ impl WatchHub {
     /// Registers a watch, once every shard has a feed of `round`. It is live if the history covers
     /// `from`, and otherwise catches up from the log. Returns `None` if the feeds were stopped in
     /// the meantime.
-    pub fn register(&self, round: u64, from: Option<CommitTs>, make: impl FnOnce(CommitTs) -> WatchQueue) -> Option<Registration> {
+    pub fn register(
+        &self,
+        round: u64,
+        from: Option<CommitTs>,
+        make: impl FnOnce(CommitTs) -> WatchQueue,
+    ) -> Option<Registration> {
         let mut state = self.state.lock();
         if state.round != round {
             return None;

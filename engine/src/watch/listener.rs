@@ -73,8 +73,9 @@ impl ListenerState {
         if count == 0 {
             return;
         }
-        let notification =
-            notification.get_or_insert_with(|| Box::new(ListenerNotification { listener: Arc::clone(&self.listener), keys: Vec::new() }));
+        let notification = notification.get_or_insert_with(|| {
+            Box::new(ListenerNotification { listener: Arc::clone(&self.listener), keys: Vec::new() })
+        });
         notification.keys.extend(self.not_visible.drain(..count).map(|(_, touched)| touched));
     }
 }

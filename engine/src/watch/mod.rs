@@ -12,14 +12,14 @@
 //! this. `listener.rs` reports changes immediately, without a global order.
 
 mod backlog;
-mod raft_backlog;
 pub(crate) mod dispatch;
 mod expiry;
 pub(crate) mod feed;
-pub(crate) mod listener;
 pub(crate) mod hub;
 mod index;
+pub(crate) mod listener;
 pub(crate) mod queue;
+mod raft_backlog;
 
 use std::sync::Arc;
 

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
-use corering_format::proposal::{ProposalRef, ProposalAssembler, proposal_end};
 use corering_format::damage::Damage;
+use corering_format::proposal::{ProposalAssembler, ProposalRef, proposal_end};
 use corering_runtime::Executor;
 
 use super::feed::change_from_op;

@@ -62,7 +62,10 @@ fn writes_on_a_copy_on_write_file_system_never_kill_the_process() {
         let disk = match mount(kind) {
             Ok(disk) => disk,
             Err(reason) => {
-                report_skipped("writes_on_a_copy_on_write_file_system_never_kill_the_process", &format!("{kind}: {reason}"));
+                report_skipped(
+                    "writes_on_a_copy_on_write_file_system_never_kill_the_process",
+                    &format!("{kind}: {reason}"),
+                );
                 continue;
             }
         };

@@ -59,7 +59,11 @@ fn run_random_op(client: &Client, rng: &mut Rng) {
                 tx.key_count(into)
             });
             let (counted, counts) = (moved.wait().unwrap(), key_counts(client));
-            assert_eq!(counted, counts.map(|counts| counts[usize::from(into.0)].keys), "an atomic operation counts its own writes");
+            assert_eq!(
+                counted,
+                counts.map(|counts| counts[usize::from(into.0)].keys),
+                "an atomic operation counts its own writes"
+            );
         }
     }
 }
@@ -82,7 +86,11 @@ fn keys_are_counted_as_they_are_written() {
             }
             let counts = key_counts(&client).expect("all data is in memory");
             for (keyspace, count) in counts.iter().enumerate() {
-                assert_eq!(count.keys, count_by_scan(&client, Keyspace(keyspace as u16)), "database {keyspace}, {round}");
+                assert_eq!(
+                    count.keys,
+                    count_by_scan(&client, Keyspace(keyspace as u16)),
+                    "database {keyspace}, {round}"
+                );
             }
         }
         engine.close().unwrap();

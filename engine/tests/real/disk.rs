@@ -51,7 +51,10 @@ impl Model {
             let found = engine.client().get(KS, &key.to_be_bytes()).unwrap();
             let found = found.map(|value| u64::from_le_bytes(value.bytes[..8].try_into().unwrap()));
             let is_in_doubt = self.in_doubt.get(key) == Some(&found);
-            assert!(found == *expected || is_in_doubt, "{context}: key {key} has {found:?}, but {expected:?} was acknowledged");
+            assert!(
+                found == *expected || is_in_doubt,
+                "{context}: key {key} has {found:?}, but {expected:?} was acknowledged"
+            );
         }
     }
 

@@ -111,7 +111,10 @@ impl Pairs {
     fn put_until_it_works(&mut self, client: &Client) {
         let start = Instant::now();
         while let Some(error) = self.put_wave(client).pop() {
-            assert!(start.elapsed() < Duration::from_secs(20), "commits still fail although there is free space: {error}");
+            assert!(
+                start.elapsed() < Duration::from_secs(20),
+                "commits still fail although there is free space: {error}"
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -131,7 +134,10 @@ impl Pairs {
             let found = one.map(|(_, number)| number);
             let expected = self.acknowledged.get(&pair).copied().flatten();
             let is_in_doubt = self.in_doubt.get(&pair).is_some_and(|values| values.contains(&found));
-            assert!(found == expected || is_in_doubt, "{context}: pair {pair} has {found:?}, but {expected:?} was acknowledged");
+            assert!(
+                found == expected || is_in_doubt,
+                "{context}: pair {pair} has {found:?}, but {expected:?} was acknowledged"
+            );
         }
     }
 }

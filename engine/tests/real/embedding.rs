@@ -20,7 +20,8 @@ fn small_options() -> Options {
 /// Runs `test` against a database on a simulated machine, whose clock the test controls.
 fn simulated<T: 'static>(sim: &Rc<Sim>, test: impl AsyncFnOnce(&Sim, Engine) -> T + 'static) -> T {
     let inner = Rc::clone(sim);
-    let ran = sim.block_on(async move { test(&inner, Engine::open_on(inner.host(), small_options()).await.unwrap()).await });
+    let ran =
+        sim.block_on(async move { test(&inner, Engine::open_on(inner.host(), small_options()).await.unwrap()).await });
     ran.unwrap_or_else(|stop| panic!("{stop}"))
 }
 
@@ -38,7 +39,8 @@ async fn put_expiring(client: &Client, keys: [&str; 2], ttl_ms: u64) {
 
 #[test]
 fn a_snapshot_keeps_values_that_expire_while_it_is_open_across_compactions() {
-    // Whether the values are in tables before the view is taken, and whether the clock is set back meanwhile.
+    // Whether the values are in tables before the view is taken, and whether the clock is set back
+    // meanwhile.
     for (flushed, set_back) in [(false, false), (true, false), (false, true), (true, true)] {
         let sim = Rc::new(Sim::new(0));
         simulated(&sim, async move |sim, engine| {

@@ -189,7 +189,10 @@ fn an_invalid_session_creates_no_keys() {
     assert_eq!(db.get(b"k"), None);
     let long = vec![b'x'; 65535];
     let b = db.session(DAY);
-    assert!(matches!(client.put(KS, &long, b"", with_session(Some(b))).wait(), Err(Error::KeyTooLarge { max: 65534, .. })));
+    assert!(matches!(
+        client.put(KS, &long, b"", with_session(Some(b))).wait(),
+        Err(Error::KeyTooLarge { max: 65534, .. })
+    ));
 }
 
 #[test]
@@ -295,7 +298,10 @@ fn sequential_keys_increase_and_never_repeat() {
         db.open([3, 2, 5, 1][round]);
     }
     let long = vec![b'x'; 65517];
-    assert!(matches!(db.client().put_sequential(KS, &long, b"", with_session(None)).wait(), Err(Error::KeyTooLarge { .. })));
+    assert!(matches!(
+        db.client().put_sequential(KS, &long, b"", with_session(None)).wait(),
+        Err(Error::KeyTooLarge { .. })
+    ));
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Round-trip property tests of every on-disk format: decoding returns what was encoded. The fuzz
 //! targets (`fuzz/`) check the converse: whatever decodes would be encoded to the same bytes.
 
-use corering_engine::format::batch::{BATCH_HEADER_LEN, BatchHeader, Frames, DecodedHeader, verify_body, decode_header};
+use corering_engine::format::batch::{
+    BATCH_HEADER_LEN, BatchHeader, DecodedHeader, Frames, decode_header, verify_body,
+};
 use corering_engine::format::block::{BlockBuilder, BlockId, BlockRef, EntryRef, Op, cmp_versions};
 use corering_engine::format::bloom::{self, BloomBuilder, BloomRef};
 use corering_engine::format::ephemeral::{decode_entry, encode_entry, entry_key, parse_entry_key};
@@ -10,18 +12,18 @@ use corering_engine::format::hold::{
     StoredHold, StoredSession, hold_key, parse_hold_key, parse_session_key, session_key,
 };
 use corering_engine::format::journal::{self, JournalPart, RecordWriter};
-use corering_engine::format::manifest::{KeyBound, Manifest, TableMeta, ForeignWriter};
+use corering_engine::format::manifest::{ForeignWriter, KeyBound, Manifest, TableMeta};
 use corering_engine::format::mirror::{self, DecodedCopy};
 use corering_engine::format::record::{OpRef, RecordRef, encode, encoded_len};
-use corering_engine::format::segment::{self, SEGMENT_HEADER_LEN, DecodedSegmentHeader, SegmentHeader};
+use corering_engine::format::segment::{self, DecodedSegmentHeader, SEGMENT_HEADER_LEN, SegmentHeader};
 use corering_engine::format::superblock::Superblock;
 use corering_engine::format::table_index::{BlockHandle, IndexBuilder, IndexRef};
 use corering_engine::format::{footer, frame};
 use corering_engine::now::{SetBack, SetBacks};
 use corering_engine::runtime::BLOCK;
 use corering_engine::wal::LogIdentity;
-use corering_engine::wal::log_buffer::{SLOT_BATCH_AT, start_slot, find_slots};
-use corering_engine::{CommitTs, Expiry, FencingToken, Keyspace, Kind, Epoch, Lsn, Mode, SessionId, ShardId};
+use corering_engine::wal::log_buffer::{SLOT_BATCH_AT, find_slots, start_slot};
+use corering_engine::{CommitTs, Epoch, Expiry, FencingToken, Keyspace, Kind, Lsn, Mode, SessionId, ShardId};
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use corering_engine::{Durability, Engine, Keyspace, Options, ScanRange, WriteOptions};
 use corering_proof::workload::OpGenerator;
-use corering_proof::{Client, History, Monotonic, Op, Ret, CallResult, linearizability};
+use corering_proof::{CallResult, Client, History, Monotonic, Op, Ret, linearizability};
 
 const CLIENTS: u32 = 6;
 const KEYS: u64 = 5;
@@ -30,7 +30,8 @@ fn run_client(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> His
         let options = WriteOptions { durability: Some(level), ..WriteOptions::default() };
         recorder.invoke(key, op);
         let call = crate::register::submit(&client, key, op, options);
-        let outcome = if number.is_multiple_of(2) { call.wait() } else { futures_lite::future::block_on(call.finish()) };
+        let outcome =
+            if number.is_multiple_of(2) { call.wait() } else { futures_lite::future::block_on(call.finish()) };
         match outcome {
             CallResult::Ok(Ret::Value(value)) => load.record_read(value),
             CallResult::Ok(_) => {}

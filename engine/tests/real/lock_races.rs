@@ -14,7 +14,7 @@ use corering_engine::{
     LockHandle, Mode, NewSession, Options, Pending, SessionKey, Wait, WriteOptions,
 };
 use corering_proof::register::Condition;
-use corering_proof::{Client as Recorder, Completion, History, Monotonic, Op, Ret, CallResult, linearizability};
+use corering_proof::{CallResult, Client as Recorder, Completion, History, Monotonic, Op, Ret, linearizability};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 const DAY: Duration = Duration::from_secs(86_400);
@@ -174,7 +174,8 @@ fn run_client(engine: &Engine, clock: Monotonic, number: u32, calls: u32) -> His
             None => {
                 // Neither a timed-out wait nor a failed try has acquired the lock.
                 let wait = if next_random(&mut random).is_multiple_of(2) { Wait::No } else { Wait::Ms(1) };
-                let request = Acquire { session: own_session, mode: Mode::Exclusive, wait, lease: None, durability: Some(level) };
+                let request =
+                    Acquire { session: own_session, mode: Mode::Exclusive, wait, lease: None, durability: Some(level) };
                 recorder.invoke(key as u64, Op::PutIf(Condition::Equal(FREE), client_value));
                 match client.acquire(&name, request).wait() {
                     Ok(grant) => {
@@ -238,7 +239,10 @@ fn acquires_and_releases_are_linearizable() {
         });
         engine.close().unwrap();
     }
-    let taken = history.iter().filter(|call| matches!(call.completion, Completion::Returned { ret: Ret::Applied(true), .. })).count();
+    let taken = history
+        .iter()
+        .filter(|call| matches!(call.completion, Completion::Returned { ret: Ret::Applied(true), .. }))
+        .count();
     let accepted = linearizability::check(history).unwrap_or_else(|violation| panic!("{violation}"));
     println!("{accepted:?}, {taken} acquires and releases");
     assert!(taken > calls as usize, "{taken}");
@@ -282,7 +286,8 @@ fn grants_are_fifo_and_skip_cancelled_and_killed_waiters() {
             waiter.cancelled = client.cancel(id, &name, waiter.session.id).wait().unwrap();
             assert!(waiter.cancelled, "the request was queued");
         }
-        let killed: Vec<usize> = (0..QUEUE_LEN).filter(|at| at % 7 != 3 && next_random(&mut random).is_multiple_of(5)).collect();
+        let killed: Vec<usize> =
+            (0..QUEUE_LEN).filter(|at| at % 7 != 3 && next_random(&mut random).is_multiple_of(5)).collect();
         let doomed: Vec<_> = killed.iter().map(|at| sessions[*at].id).collect();
         let killer = {
             let client = client.clone();

@@ -198,7 +198,10 @@ fn lost_holds_are_reported_and_released_ones_are_not() {
     let (a, b) = (db.session(DAY), db.session(Duration::from_millis(1500)));
     client.acquire(b"released", try_exclusive(a)).wait().unwrap();
     client.release(handle(b"released", a), None).wait().unwrap();
-    let lease = client.acquire(b"lease", Acquire { lease: Some(Duration::from_millis(500)), ..try_exclusive(a) }).wait().unwrap();
+    let lease = client
+        .acquire(b"lease", Acquire { lease: Some(Duration::from_millis(500)), ..try_exclusive(a) })
+        .wait()
+        .unwrap();
     let session = client.acquire(b"session", try_exclusive(b)).wait().unwrap();
     let mut lost: Vec<LockLost> =
         (0..2).map(|_| receiver.recv_timeout(Duration::from_secs(10)).expect("two holds are lost")).collect();
@@ -311,7 +314,8 @@ fn an_expired_session_loses_its_locks_and_its_writes_are_fenced() {
     let client = db.client();
     let (short, other) = (db.session(Duration::from_millis(1500)), db.session(DAY));
     let names: Vec<Vec<u8>> = (0..10).map(|i| format!("lock {i}").into_bytes()).collect();
-    let tokens: Vec<_> = names.iter().map(|name| client.acquire(name, try_exclusive(short)).wait().unwrap().token).collect();
+    let tokens: Vec<_> =
+        names.iter().map(|name| client.acquire(name, try_exclusive(short)).wait().unwrap().token).collect();
     let put = |name: &[u8], token| {
         let guards = vec![Guard { name: name.to_vec(), token }];
         let write = client.run_guarded(b"data", guards, WriteOptions::default(), |tx| {
@@ -366,7 +370,8 @@ fn a_cross_shard_deadlock_is_broken() {
     let waits: Vec<_> = (0..3)
         .map(|i| {
             std::thread::sleep(Duration::from_millis(5));
-            client.acquire(&names[(i + 1) % 3], Acquire { wait: Wait::AsLongAsTheSession, ..try_exclusive(sessions[i]) })
+            client
+                .acquire(&names[(i + 1) % 3], Acquire { wait: Wait::AsLongAsTheSession, ..try_exclusive(sessions[i]) })
         })
         .collect();
     let mut waits = waits.into_iter();
@@ -389,7 +394,8 @@ fn locks_and_sessions_survive_a_restart_with_resharding() {
     let (a, b) = (db.session(DAY), db.session(DAY));
     let names: Vec<Vec<u8>> = (0..50).map(|i| format!("lock {i}").into_bytes()).collect();
     let client = db.client();
-    let tokens: Vec<_> = names.iter().map(|name| client.acquire(name, try_exclusive(a)).wait().unwrap().token).collect();
+    let tokens: Vec<_> =
+        names.iter().map(|name| client.acquire(name, try_exclusive(a)).wait().unwrap().token).collect();
     for name in &names[40..] {
         client.release(handle(name, a), None).wait().unwrap();
     }
@@ -449,7 +455,11 @@ fn until_lost_leases_expire_a_try_reports_the_delay_and_a_wait_blocks() {
         }
     }
     assert!(client.lock_info(b"l").wait().unwrap().is_none());
-    assert_eq!(lock_error(client.acquire(b"kept", try_exclusive(session)).wait()), LockError::Held, "this lock has a holder");
+    assert_eq!(
+        lock_error(client.acquire(b"kept", try_exclusive(session)).wait()),
+        LockError::Held,
+        "this lock has a holder"
+    );
     client.acquire(b"l", Acquire { wait: Wait::Ms(20_000), ..try_exclusive(session) }).wait().unwrap();
     assert!(opened.elapsed() >= Duration::from_millis(1300), "{:?}", opened.elapsed());
     client.acquire(b"m", try_exclusive(session)).wait().unwrap();
@@ -461,7 +471,8 @@ fn tokens_keep_increasing_after_an_old_copy_is_restored() {
     let take = |db: &Db| {
         let client = db.client();
         let session = db.session(DAY);
-        let grants = (0..100).map(|n| client.acquire(format!("lock {n}").as_bytes(), try_exclusive(session)).wait().unwrap());
+        let grants =
+            (0..100).map(|n| client.acquire(format!("lock {n}").as_bytes(), try_exclusive(session)).wait().unwrap());
         let last = grants.map(|grant| grant.token).max().unwrap();
         client.end_session(session).wait().unwrap();
         last

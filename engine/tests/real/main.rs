@@ -4,12 +4,11 @@
 
 mod basics;
 mod check;
+mod compaction;
 mod compression;
+mod copy_detector;
 mod copy_on_write;
 mod counts;
-#[path = "../support/workload.rs"]
-mod workload;
-mod tombstones;
 mod disk;
 mod disk_commits;
 mod embedding;
@@ -22,14 +21,15 @@ mod lock_races;
 mod locks;
 mod long_values;
 mod map;
-mod compaction;
 mod pending;
-mod copy_detector;
 mod read_only;
 #[path = "../support/register.rs"]
 mod register;
 mod salvage;
+mod tombstones;
 mod transactions;
 mod txn_history;
 mod watch;
 mod watch_expiry;
+#[path = "../support/workload.rs"]
+mod workload;

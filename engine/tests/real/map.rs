@@ -1,4 +1,5 @@
-//! ARCHITECTURE.md is true: each file of the source is in a room of the map, and no room uses what its row says it knows nothing of.
+//! ARCHITECTURE.md is true: each file of the source is in a room of the map, and no room uses what
+//! its row says it knows nothing of.
 //!
 //! The rules are read from the map itself. A section there whose heading names a folder of sources, "## Rooms of … (`folder/`)", has:
 //! - a table. Its first column names rooms (`` `shard/` ``, `` `root.rs` ``), its last what they know nothing of: rooms, modules or items
@@ -159,7 +160,8 @@ fn faults(section: &Section, sources: &[Source]) -> BTreeSet<String> {
     faults
 }
 
-/// Without comments, and without the tests at its end. Adds the modules that are only for tests to `tests`.
+/// Without comments, and without the tests at its end. Adds the modules that are only for tests to
+/// `tests`.
 fn source(path: &str, text: &str, tests: &mut Vec<Modules>) -> Source {
     const TEST: &str = "#[cfg(test)]";
     let module = module_of(path);

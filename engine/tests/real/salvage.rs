@@ -106,7 +106,10 @@ fn one_flipped_byte_loses_only_nearby_keys() {
         // The last write of a log can hold everything since the last flush. When corrupt, it looks
         // like a write torn by a crash.
         let max = if is_log { KEYS as usize / 4 } else { LOST_MAX };
-        assert!(lost <= max && (lost == 0 || losses > 0 || is_log), "{context}: {lost} keys lost, {losses} losses reported");
+        assert!(
+            lost <= max && (lost == 0 || losses > 0 || is_log),
+            "{context}: {lost} keys lost, {losses} losses reported"
+        );
         // The keys of lost log records are unknown, so they keep their earlier values.
         assert!(stale.is_empty() || is_log, "{context}: {} keys have stale values", stale.len());
         assert!(stale.iter().all(|(key, value)| was_written(key, value)), "{context}: a value that was never written");

@@ -91,7 +91,10 @@ fn a_key_put_among_tombstones_is_found_by_the_next_scan() {
         for _ in 0..2 {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
-                    assert!(!scan_from(&client, &client.snapshot().unwrap(), 0, 1).is_empty(), "the last key is never deleted");
+                    assert!(
+                        !scan_from(&client, &client.snapshot().unwrap(), 0, 1).is_empty(),
+                        "the last key is never deleted"
+                    );
                 }
             });
         }
@@ -103,7 +106,8 @@ fn a_key_put_among_tombstones_is_found_by_the_next_scan() {
                     for _ in 0..2000 {
                         let key = rng.below(KEYS / 2) * 2 + writer;
                         put(&client, key, 2);
-                        let seen = scan_from(&client, &client.snapshot().unwrap(), key.saturating_sub(rng.below(300)), 2);
+                        let seen =
+                            scan_from(&client, &client.snapshot().unwrap(), key.saturating_sub(rng.below(300)), 2);
                         delete(&client, key);
                         assert!(seen.iter().any(|(seen, _)| *seen == key) || seen.iter().all(|(seen, _)| *seen < key));
                     }

@@ -463,7 +463,10 @@ fn concurrent_transfers_preserve_the_total_balance() {
                     let sum: i64 = if n == 0 {
                         (0..ACCOUNTS).map(|i| parse_number(&read(&mut tx, &account(i)).unwrap())).sum()
                     } else {
-                        scan_rows(&mut tx, ScanRange::prefix(KS, b"account"), 100).iter().map(|row| parse_number(&row.1)).sum()
+                        scan_rows(&mut tx, ScanRange::prefix(KS, b"account"), 100)
+                            .iter()
+                            .map(|row| parse_number(&row.1))
+                            .sum()
                     };
                     assert_eq!(sum, 100 * ACCOUNTS as i64);
                     tx.commit().wait().unwrap();

@@ -11,10 +11,10 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
-use crate::workload::{WorkloadClient, ClientRecord};
+use crate::workload::{ClientRecord, WorkloadClient};
 use corering_engine::{Client, Engine, Options, WriteOptions};
-use corering_proof::txn::workload::{WorkloadInstance, CheckSummary, check_history};
 use corering_proof::txn::cross_check::{Verdict, strictly_serializable};
+use corering_proof::txn::workload::{CheckSummary, WorkloadInstance, check_history};
 use corering_proof::txn::{Action, Outcome, Txn, check};
 
 const CLIENTS: u32 = 6;
@@ -43,10 +43,19 @@ fn run_workload(client: &Client, workload: WorkloadInstance) -> Vec<Txn> {
                     XorShift((workload.number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (u64::from(number + 1) << 32));
                 let tick = || ticks.fetch_add(1, Ordering::SeqCst);
                 let write = WriteOptions::default();
-                let workload_client = WorkloadClient { client, number, workload, values, tick: &tick, is_blocking: true, write_options: write };
+                let workload_client = WorkloadClient {
+                    client,
+                    number,
+                    workload,
+                    values,
+                    tick: &tick,
+                    is_blocking: true,
+                    write_options: write,
+                };
                 let record = RefCell::new(ClientRecord::default());
                 for _ in 0..TXNS_PER_CLIENT {
-                    let can_continue = futures_lite::future::block_on(workload_client.run_transaction(&mut |n| rng.below(n), &record));
+                    let can_continue =
+                        futures_lite::future::block_on(workload_client.run_transaction(&mut |n| rng.below(n), &record));
                     assert!(can_continue, "workload {}: the engine failed", workload.number);
                 }
                 let ClientRecord { done, violation, .. } = record.into_inner();
@@ -79,7 +88,8 @@ fn transactions_of_many_threads_are_strictly_serializable() {
     let mut total = CheckSummary::default();
     while total.transactions < target {
         let workload = WorkloadInstance::new(total.histories);
-        let stats = check_history(&run_workload(&client, workload)).unwrap_or_else(|reason| panic!("{workload:?}: {reason}"));
+        let stats =
+            check_history(&run_workload(&client, workload)).unwrap_or_else(|reason| panic!("{workload:?}: {reason}"));
         total.add(&stats);
     }
     stop.store(true, Ordering::Relaxed);

@@ -16,7 +16,9 @@ use corering_engine::backup::restore_on;
 use corering_engine::runtime::{Executor, Host, LocalFuture};
 use corering_engine::{Durability, Engine, Error, Keyspace, Options, RestoreOptions, WriteBatch, WriteOptions};
 use corering_simulator::SimConfig;
-use corering_simulator::harness::{RunContext, CrashPlan, SEEDS_VARIABLE, Summary, enumerate, run_seeds, seeds_from_env};
+use corering_simulator::harness::{
+    CrashPlan, RunContext, SEEDS_VARIABLE, Summary, enumerate, run_seeds, seeds_from_env,
+};
 
 const KEYS: u32 = 6;
 const KS: Keyspace = Keyspace::DEFAULT;
@@ -144,7 +146,11 @@ async fn scenario(ctx: RunContext<Model>) -> Result<(), String> {
         write_round(&engine, &ctx.model).await?;
         back_up(&ctx, &engine).await?;
         let (round, model) = (restore_to_free_dir(&ctx, 3).await?, ctx.model.borrow().clone());
-        if Some(round) < model.backup_round { Err(format!("round {round} was restored; model: {model:?}")) } else { Ok(()) }
+        if Some(round) < model.backup_round {
+            Err(format!("round {round} was restored; model: {model:?}"))
+        } else {
+            Ok(())
+        }
     };
     let outcome = outcome.await;
     let closed = engine.close_async().await.map_err(error_text);

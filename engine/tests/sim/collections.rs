@@ -13,7 +13,7 @@ use corering_engine::{
     VALUE_LEN_MAX, View, WriteOptions,
 };
 use corering_simulator::SimConfig;
-use corering_simulator::harness::{RunContext, CrashPlan, SEEDS_VARIABLE, Summary, enumerate};
+use corering_simulator::harness::{CrashPlan, RunContext, SEEDS_VARIABLE, Summary, enumerate};
 
 use crate::support::recovers_for_each_seed;
 
@@ -145,7 +145,8 @@ async fn open_and_write(ctx: &RunContext<Model>, shards: u16, steps: u64) -> Res
                 let Some((snapshot, lists)) = &pinned else { continue };
                 for n in 0..NAMES {
                     let found = engine.client().look_at(snapshot, &name(n), |look| read(look, n));
-                    if found.and_then(|found| found).map_err(error_text)? != *lists.get(&n).cloned().unwrap_or_default() {
+                    if found.and_then(|found| found).map_err(error_text)? != *lists.get(&n).cloned().unwrap_or_default()
+                    {
                         return Err(format!("a snapshot lost its list {n}"));
                     }
                 }

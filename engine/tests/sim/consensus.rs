@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::raft::{
-    ReplicaId, RaftEvent, Bootstrap, RaftGroup, LogIndex, Member, Members, RaftNode, RaftOptions, LogId, RaftError, Term,
+    Bootstrap, LogId, LogIndex, Member, Members, RaftError, RaftEvent, RaftGroup, RaftNode, RaftOptions, ReplicaId,
+    Term,
 };
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, Host};
@@ -128,7 +129,8 @@ impl TestCluster {
     fn check_committed(&self, at: usize, log_id: LogId) {
         let mut oracle = self.oracle.borrow_mut();
         let first = *oracle.committed.entry(log_id.index).or_insert(log_id);
-        let is_overwritten = oracle.overwritten.iter().any(|(term, from)| *term == log_id.term && *from <= log_id.index);
+        let is_overwritten =
+            oracle.overwritten.iter().any(|(term, from)| *term == log_id.term && *from <= log_id.index);
         drop(oracle);
         self.check(first == log_id, || format!("replica {at} has {log_id} where {first} was committed"));
         self.check(!is_overwritten, || format!("replica {at}: {log_id} was reported as overwritten"));
@@ -220,17 +222,27 @@ async fn run_replica(group: Rc<TestCluster>, at: usize, sim: Sim, host: Arc<dyn 
             RaftEvent::Committed { through } => group.on_committed(at, through),
             RaftEvent::BecameLeader { term } => {
                 group.on_became_leader(at, term);
-                drop(sim.spawn("writer", run_writer(Rc::clone(&group), Rc::clone(&node), sim.executor("writer"), term)));
+                drop(
+                    sim.spawn("writer", run_writer(Rc::clone(&group), Rc::clone(&node), sim.executor("writer"), term)),
+                );
                 // One reader uses read index checks, and blocks while no quorum replies. The other
                 // relies on the lease.
                 for uses_read_index in [true, false] {
-                    let reader = run_reader(Rc::clone(&group), at, Rc::clone(&node), sim.executor("reader"), term, uses_read_index);
+                    let reader = run_reader(
+                        Rc::clone(&group),
+                        at,
+                        Rc::clone(&node),
+                        sim.executor("reader"),
+                        term,
+                        uses_read_index,
+                    );
                     drop(sim.spawn("reader", reader));
                 }
             }
             RaftEvent::LostLeadership { term } => {
                 let mut replica = group.replicas[at].borrow_mut();
-                group.check(replica.leader_term == Some(term), || format!("replica {at} was not leader in term {term}"));
+                group
+                    .check(replica.leader_term == Some(term), || format!("replica {at} was not leader in term {term}"));
                 // State that was only in memory may not be committed.
                 replica.leader_term = None;
                 let tables = replica.tables;
@@ -238,17 +250,24 @@ async fn run_replica(group: Rc<TestCluster>, at: usize, sim: Sim, host: Arc<dyn 
             }
             RaftEvent::Overwritten { term, from } => {
                 let mut oracle = group.oracle.borrow_mut();
-                let acknowledged =
-                    oracle.acknowledged.range(from..).find(|(_, log_id)| log_id.term == term).map(|(_, log_id)| *log_id);
+                let acknowledged = oracle
+                    .acknowledged
+                    .range(from..)
+                    .find(|(_, log_id)| log_id.term == term)
+                    .map(|(_, log_id)| *log_id);
                 oracle.overwritten.push((term, from));
                 drop(oracle);
-                group.check(acknowledged.is_none(), || format!("replica {at}: {acknowledged:?} was acknowledged and then overwritten"));
+                group.check(acknowledged.is_none(), || {
+                    format!("replica {at}: {acknowledged:?} was acknowledged and then overwritten")
+                });
             }
             RaftEvent::LeaderChanged { .. } | RaftEvent::MembersChanged { .. } => {}
             RaftEvent::NeedsSnapshot { replica } if replica == id(at) && setup.is_damaged.get() => {
                 setup.asks_for_snapshot.set(true)
             }
-            RaftEvent::NeedsSnapshot { replica } => group.fail(format!("replica {at} reports that replica {replica} needs a snapshot")),
+            RaftEvent::NeedsSnapshot { replica } => {
+                group.fail(format!("replica {at} reports that replica {replica} needs a snapshot"))
+            }
             RaftEvent::Failed { error } => {
                 *group.errors[at].borrow_mut() = Some(format!("replica {at} failed: {error}"));
                 return;
@@ -288,7 +307,9 @@ async fn run_writer(group: Rc<TestCluster>, node: Rc<RaftNode>, executor: Rc<dyn
                 group.check(other.is_none(), || format!("{log_id} was assigned twice"));
             }
             Err(RaftError::NotLeader { .. }) => return,
-            Err(RaftError::TooManyUncommitted | RaftError::TransferInProgress | RaftError::InvalidMembership { .. }) => {}
+            Err(
+                RaftError::TooManyUncommitted | RaftError::TransferInProgress | RaftError::InvalidMembership { .. },
+            ) => {}
         }
         if group.transfers_leadership.get() && group.rng.borrow_mut().one_in(100) {
             transfer_leadership(&group, &node, &executor, term).await;
@@ -314,7 +335,14 @@ async fn transfer_leadership(group: &TestCluster, node: &RaftNode, executor: &Rc
 }
 
 /// Reads at a leader, which may have been deposed without knowing it.
-async fn run_reader(group: Rc<TestCluster>, at: usize, node: Rc<RaftNode>, executor: Rc<dyn Executor>, term: Term, uses_read_index: bool) {
+async fn run_reader(
+    group: Rc<TestCluster>,
+    at: usize,
+    node: Rc<RaftNode>,
+    executor: Rc<dyn Executor>,
+    term: Term,
+    uses_read_index: bool,
+) {
     while group.replicas[at].borrow().leader_term == Some(term) {
         let pause = group.random_between(100, 3_000);
         executor.sleep(Duration::from_micros(pause)).await;
@@ -607,7 +635,8 @@ fn run_with_faults(group: &Rc<TestCluster>, rng: &mut Rng, scenarios_one_in: u64
 fn committed_entries_survive_all_faults() {
     let stats = for_each_seed(0..24, run);
     let sum = |of: fn(&RunStats) -> u64| stats.values().map(of).sum::<u64>();
-    let (acknowledged, leaders, overwritten) = (sum(|s| s.acknowledged as u64), sum(|s| s.leaders as u64), sum(|s| s.overwritten as u64));
+    let (acknowledged, leaders, overwritten) =
+        (sum(|s| s.acknowledged as u64), sum(|s| s.leaders as u64), sum(|s| s.overwritten as u64));
     println!(
         "{} seeds: {acknowledged} entries acknowledged, {leaders} leaders, {overwritten} terms with overwritten entries, {} reads, healed after {} ms at most",
         stats.len(),
@@ -626,12 +655,15 @@ enum Failure {
 
 /// Returns the time until the next leader commits an entry.
 fn measure_failover(seed: u64, failure: Failure) -> Result<u64, String> {
-    let group =
-        start_cluster(seed, Link { late_one_in: 0, lost: 0, duplicated: 0, delay_ns: (50_000, 200_000), ..Link::RELIABLE });
+    let group = start_cluster(
+        seed,
+        Link { late_one_in: 0, lost: 0, duplicated: 0, delay_ns: (50_000, 200_000), ..Link::RELIABLE },
+    );
     group.transfers_leadership.set(false);
     let ran = (|| {
         run_for(&group, 1_500 * MS + MS * group.random_between(0, 60) as u32)?;
-        let leader = (0..REPLICAS).find(|at| group.replicas[*at].borrow().leader_term.is_some()).ok_or("there is no leader")?;
+        let leader =
+            (0..REPLICAS).find(|at| group.replicas[*at].borrow().leader_term.is_some()).ok_or("there is no leader")?;
         let (died, term) = (group.world.now_ns(), group.replicas[leader].borrow().leader_term);
         let node = NodeId(leader as u16);
         match failure {
@@ -640,7 +672,8 @@ fn measure_failover(seed: u64, failure: Failure) -> Result<u64, String> {
                 group.world.machine(node).add_fault(FaultRule::new("*", Fault::SyncError, Trigger::From(0)))
             }
         }
-        let is_expected = |error: &str| failure == Failure::FailedDisk && error.starts_with(&format!("replica {leader} failed"));
+        let is_expected =
+            |error: &str| failure == Failure::FailedDisk && error.starts_with(&format!("replica {leader} failed"));
         while group.oracle.borrow().acknowledged.values().next_back().map(|log_id| log_id.term) <= term {
             if group.world.now_ns() - died > 5_000_000_000 {
                 return Err("no failover within 5 s".to_owned());

@@ -14,11 +14,11 @@ use std::time::Duration;
 use corering_engine::raft::format::peer::Frame;
 use corering_engine::raft::protocol::Message;
 use corering_engine::raft::{RaftNode, RaftOptions, Term};
-use corering_engine::runtime::peers::{ReceivedFrame, NodeId};
+use corering_engine::runtime::peers::{NodeId, ReceivedFrame};
 use corering_engine::runtime::{BlockingJob, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 use corering_simulator::{Link, Rng};
 
-use crate::consensus::{TestCluster, MS, start_cluster, options, run_for};
+use crate::consensus::{MS, TestCluster, options, run_for, start_cluster};
 
 /// How one node differs from the default.
 #[derive(Default)]
@@ -111,7 +111,10 @@ impl Executor for SlowDiskExecutor {
 }
 
 /// Runs a scenario on a reliable network, once a leader commits entries.
-fn with_group(seed: u64, scenario: impl FnOnce(&Rc<TestCluster>, &mut Rng) -> Result<(), String>) -> Result<(), String> {
+fn with_group(
+    seed: u64,
+    scenario: impl FnOnce(&Rc<TestCluster>, &mut Rng) -> Result<(), String>,
+) -> Result<(), String> {
     let group = start_cluster(seed, Link::RELIABLE);
     group.transfers_leadership.set(false);
     let ran = await_commit_after(&group, Term(0), 10_000 * MS)

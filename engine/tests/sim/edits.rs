@@ -96,8 +96,9 @@ fn random_op(tx: &mut Tx<'_>, model: &mut Model, rng: &mut Rng) -> Result<(), Er
         match rng.below(60) {
             0..35 => drop(tx.edit(KS, name, Kind::FIRST_COLLECTION, 1, |edit| random_edits(edit, &mut model[n], rng))?),
             35..41 => {
-                let half_done =
-                    |edit: &mut Edit<'_>| random_edits(edit, &mut model[n].clone(), rng).and(Err::<(), _>(Error::Closed));
+                let half_done = |edit: &mut Edit<'_>| {
+                    random_edits(edit, &mut model[n].clone(), rng).and(Err::<(), _>(Error::Closed))
+                };
                 assert!(matches!(tx.edit(KS, name, Kind::FIRST_COLLECTION, 1, half_done), Err(Error::Closed)));
             }
             41..46 => assert_eq!(read(tx, name)?, model[n], "an operation reads its own changes"),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use corering_engine::runtime::{Host, LocalFuture};
 use corering_engine::{Durability, Engine, Keyspace, Options, WriteOptions};
-use corering_simulator::harness::{RunContext, CrashPlan, Summary, enumerate};
+use corering_simulator::harness::{CrashPlan, RunContext, Summary, enumerate};
 use corering_simulator::{CrashKind, Rng, SimConfig};
 
 use crate::support::recovers_for_each_seed;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{Durability, Engine, Keyspace, Options, WriteOptions};
-use corering_simulator::harness::{RunContext, CrashPlan, SEEDS_VARIABLE, Summary, enumerate};
+use corering_simulator::harness::{CrashPlan, RunContext, SEEDS_VARIABLE, Summary, enumerate};
 use corering_simulator::{CrashKind, Sim, SimConfig};
 
 use crate::support::{check_crash_state, recovers_for_each_seed};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Durability, Engine, Keyspace, Options, WriteOptions};
 use corering_proof::workload::OpGenerator;
-use corering_proof::{Client, History, Op, Ret, Ticks, CallResult, linearizability};
+use corering_proof::{CallResult, Client, History, Op, Ret, Ticks, linearizability};
 use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, Trigger};
 
 use crate::support::for_each_seed;
@@ -167,7 +167,9 @@ fn a_recorded_history_with_one_stale_read_is_rejected() {
     history.sort_by_key(|call| call.invoked);
     // Replace the value of the last read with that of the first.
     let reads: Vec<usize> = (0..history.len())
-        .filter(|n| matches!(&history[*n].completion, corering_proof::Completion::Returned { ret: Ret::Value(Some(_)), .. }))
+        .filter(|n| {
+            matches!(&history[*n].completion, corering_proof::Completion::Returned { ret: Ret::Value(Some(_)), .. })
+        })
         .filter(|n| history[*n].key == 0)
         .collect();
     let (first, last) = (reads[0], *reads.last().unwrap());

@@ -74,7 +74,10 @@ fn values_stay_in_memory_until_they_are_deleted() {
         let loaded = db.bytes();
         let (tables, after_idle) = db.idle();
         assert_eq!(tables, 0);
-        assert!(after_idle + 32 * MB < loaded, "the large preallocated segment is removed: {loaded} bytes, then {after_idle}");
+        assert!(
+            after_idle + 32 * MB < loaded,
+            "the large preallocated segment is removed: {loaded} bytes, then {after_idle}"
+        );
         db.put(0..overwrites);
         db.write(0..KEYS, |batch, key| _ = batch.delete(KS, key));
         assert_eq!(db.uses_short_segments(), overwrites > 0, "{:?}", db.sim.disk(|disk| disk.files()));

@@ -13,9 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::layout::is_old_segment;
-use corering_engine::raft::{ReplicaId, Bootstrap, RaftGroup, Member, Members, RaftNode, RaftOptions, LogId, RaftStatus};
+use corering_engine::raft::{
+    Bootstrap, LogId, Member, Members, RaftGroup, RaftNode, RaftOptions, RaftStatus, ReplicaId,
+};
 use corering_engine::replication::{
-    Replica, HealthMonitor, Promotion, SnapshotTransfer, fit_to_disk, convert_to_replica, serve_snapshot, has_replica, receive_snapshot,
+    HealthMonitor, Promotion, Replica, SnapshotTransfer, convert_to_replica, fit_to_disk, has_replica,
+    receive_snapshot, serve_snapshot,
 };
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, Host};
@@ -23,9 +26,9 @@ use corering_engine::{Client, Engine, Error, Keyspace, Options, WriteOptions};
 use corering_simulator::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
 
 use crate::replication::{Contents, check_equal, read_all};
+use crate::support::connection::{Connection, connect};
 use crate::support::for_each_seed;
 use crate::support::group::IsolatedGroup;
-use crate::support::connection::{Connection, connect};
 use crate::support::users::{Oracle, check, serve};
 
 pub const MS: Duration = Duration::from_millis(1);
@@ -106,7 +109,9 @@ impl ClusterState {
         let votes = |id| status.members.iter().any(|member| member.id == id && member.is_voter);
         let has_all = |node: &Option<Arc<RaftNode>>| {
             let own = node.as_ref().map(|node| node.status());
-            own.is_some_and(|own| votes(own.id) && own.durable_index == status.log_range.1 && own.commit_index == status.log_range.1)
+            own.is_some_and(|own| {
+                votes(own.id) && own.durable_index == status.log_range.1 && own.commit_index == status.log_range.1
+            })
         };
         status.members.len() == NODES && self.nodes.borrow().iter().all(has_all)
     }
@@ -135,7 +140,11 @@ impl Process {
     async fn run(self) -> Result<(), String> {
         let shared = &self.shared;
         if !has_replica(&self.host).map_err(text)? || shared.is_wiped[self.at].take() {
-            if self.at == 0 && !shared.is_bootstrapped.get() { self.bootstrap_group().await? } else { self.receive_until_done().await? }
+            if self.at == 0 && !shared.is_bootstrapped.get() {
+                self.bootstrap_group().await?
+            } else {
+                self.receive_until_done().await?
+            }
         }
         shared.is_bootstrapped.set(true);
         loop {
@@ -315,7 +324,9 @@ impl TestCluster {
             }
             if let Some((leader, status)) = self.shared.leader() {
                 // A node that is not the leader drops snapshot requests.
-                (0..NODES).filter(|at| *at != leader).for_each(|at| self.shared.snapshot_requests[at].borrow_mut().clear());
+                (0..NODES)
+                    .filter(|at| *at != leader)
+                    .for_each(|at| self.shared.snapshot_requests[at].borrow_mut().clear());
                 let has_changed = self.shared.members.replace(status.members.clone()) != status.members;
                 self.shared.count(|totals| totals.changes += u64::from(has_changed));
             }
@@ -536,7 +547,11 @@ fn empty_nodes_join_a_serving_database_and_converge() {
         sum(|t| t.failovers),
         sum(|t| t.acknowledged),
     );
-    assert!(sum(|t| t.snapshots) >= 2 * totals.len() as u64 && sum(|t| t.failed_transfers) > 0 && sum(|t| t.acknowledged) > 0);
+    assert!(
+        sum(|t| t.snapshots) >= 2 * totals.len() as u64
+            && sum(|t| t.failed_transfers) > 0
+            && sum(|t| t.acknowledged) > 0
+    );
 }
 
 #[test]

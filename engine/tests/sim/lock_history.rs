@@ -18,7 +18,7 @@ use corering_engine::{
     Options, SessionId, SessionKey, Wait,
 };
 use corering_proof::register::Condition;
-use corering_proof::{Client as Recording, History, Op, Ret, Ticks, CallResult, linearizability};
+use corering_proof::{CallResult, Client as Recording, History, Op, Ret, Ticks, linearizability};
 use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, Trigger};
 use futures_lite::FutureExt;
 
@@ -288,15 +288,27 @@ async fn run_doomed(engine: Engine, pause: Rc<dyn Executor>, world: Rc<World>, e
                 continue;
             }
             Err(error) => {
-                acquire_recorder.borrow_mut().complete(if is_refusal(&error) { CallResult::Failed } else { CallResult::Indeterminate });
-                release_recorder.borrow_mut().complete(if is_refusal(&error) { CallResult::Failed } else { CallResult::Indeterminate });
+                acquire_recorder.borrow_mut().complete(if is_refusal(&error) {
+                    CallResult::Failed
+                } else {
+                    CallResult::Indeterminate
+                });
+                release_recorder.borrow_mut().complete(if is_refusal(&error) {
+                    CallResult::Failed
+                } else {
+                    CallResult::Indeterminate
+                });
                 if is_refusal(&error) {
                     continue;
                 }
                 return;
             }
         }
-        release_recorder.borrow_mut().complete(if killed.is_ok() { CallResult::Ok(Ret::Applied(true)) } else { CallResult::Indeterminate });
+        release_recorder.borrow_mut().complete(if killed.is_ok() {
+            CallResult::Ok(Ret::Applied(true))
+        } else {
+            CallResult::Indeterminate
+        });
         if killed.is_err() {
             return;
         }
@@ -418,7 +430,8 @@ fn acquires_and_releases_are_linearizable_and_fifo() {
 fn a_recorded_history_with_a_lock_granted_twice_is_rejected() {
     let (mut history, _) = record(1).unwrap();
     let is_acquire = |op: &Op| matches!(op, Op::PutIf(Condition::Equal(FREE), _));
-    let mut acquires: Vec<usize> = (0..history.len()).filter(|n| is_acquire(&history[*n].op) && history[*n].key == 0).collect();
+    let mut acquires: Vec<usize> =
+        (0..history.len()).filter(|n| is_acquire(&history[*n].op) && history[*n].key == 0).collect();
     acquires.sort_unstable_by_key(|n| history[*n].invoked);
     let mut twice = history[acquires[acquires.len() / 2]].clone();
     twice.client += 1000;

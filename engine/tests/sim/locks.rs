@@ -20,7 +20,7 @@ use corering_engine::{
     Acquire, Durability, Engine, Error, Expiry, Guard, Keyspace, Kind, LockError, LockHandle, Mode, NewSession,
     Options, SessionId, SessionKey, Wait, WriteOptions,
 };
-use corering_simulator::harness::{RunContext, CrashPlan, Summary, enumerate};
+use corering_simulator::harness::{CrashPlan, RunContext, Summary, enumerate};
 use corering_simulator::{JoinHandle, Rng, SimConfig};
 
 use crate::support::for_each_seed;
@@ -217,7 +217,13 @@ async fn open(host: &Arc<dyn Host>) -> Result<Engine, String> {
 }
 
 /// Runs one client: a session and a few lock acquisitions.
-async fn run_client(engine: Engine, ctx: Rc<RunContext<Model>>, world: Rc<World>, rounds: u64, seed: u64) -> Result<(), String> {
+async fn run_client(
+    engine: Engine,
+    ctx: Rc<RunContext<Model>>,
+    world: Rc<World>,
+    rounds: u64,
+    seed: u64,
+) -> Result<(), String> {
     let mut rng = Rng::stream(seed, "locker");
     let client = engine.client();
     let (session, ttl) = match world.resume_session(&engine, &mut rng) {
@@ -415,9 +421,12 @@ async fn check(ctx: RunContext<Model>, seed: u64) -> Result<(), String> {
     let outcome = async {
         for (name, (acknowledged, attempted)) in ctx.model.borrow().written.clone() {
             let key = [REGISTER, NAMES[name]].concat();
-            let found = engine.client().get(Keyspace(0), &key).map_err(error_text)?.map_or(0, |value| number(&value.bytes));
+            let found =
+                engine.client().get(Keyspace(0), &key).map_err(error_text)?.map_or(0, |value| number(&value.bytes));
             if !(acknowledged..=attempted).contains(&found) {
-                return Err(format!("the register of lock {name} has {found}; {acknowledged} was acknowledged, {attempted} attempted"));
+                return Err(format!(
+                    "the register of lock {name} has {found}; {acknowledged} was acknowledged, {attempted} attempted"
+                ));
             }
         }
         run_clients(&ctx, &world, &engine, 2, seed + 1_000_000).await

@@ -5,10 +5,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use corering_engine::format::segment::{SEGMENT_HEADER_LEN, DecodedSegmentHeader, decode, parse_name};
+use corering_engine::format::segment::{DecodedSegmentHeader, SEGMENT_HEADER_LEN, decode, parse_name};
 use corering_engine::runtime::{Fs, Host, LocalFuture, OpenMode};
 use corering_engine::{Durability, Engine, Error, Keyspace, Options, WriteOptions};
-use corering_simulator::harness::{RunContext, CrashPlan, Summary, enumerate};
+use corering_simulator::harness::{CrashPlan, RunContext, Summary, enumerate};
 use corering_simulator::{Rng, SimConfig};
 
 use crate::support::for_each_seed;
@@ -48,7 +48,8 @@ fn last_started_segment(fs: &Arc<dyn Fs>) -> Option<PathBuf> {
         let file = fs.open(&Path::new(WAL).join(name), OpenMode::Read);
         let mut header = vec![0; SEGMENT_HEADER_LEN];
         let is_read = file.is_ok_and(|file| file.read_all_blocking(0, &mut header).is_ok());
-        is_read && matches!(decode(&header), DecodedSegmentHeader::Valid(found) if Some(found.sequence) == parse_name(name))
+        is_read
+            && matches!(decode(&header), DecodedSegmentHeader::Valid(found) if Some(found.sequence) == parse_name(name))
     };
     names.iter().rfind(is_started).map(|name| Path::new(WAL).join(name))
 }

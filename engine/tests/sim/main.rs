@@ -5,29 +5,28 @@ mod backup;
 mod collections;
 mod consensus;
 mod consensus_faults;
-mod replication;
-#[path = "../support/workload.rs"]
-mod workload;
 mod edits;
 mod engine;
 mod expiry;
 mod faults;
 mod growth;
 mod history;
+mod idle;
 mod joining;
-mod log_archive;
-mod silent_faults;
 mod lock_history;
 mod locks;
+mod log_archive;
 mod lost_segment;
 mod order;
 mod planted;
 #[path = "../support/register.rs"]
 mod register;
 mod replica_faults;
+mod replication;
 mod reshard;
-mod idle;
 mod scans;
+mod session_reaper;
+mod silent_faults;
 mod sole_leader;
 mod space;
 mod stall;
@@ -36,8 +35,9 @@ mod support;
 mod txn;
 mod txn_history;
 mod wal;
-mod session_reaper;
 mod watch;
+#[path = "../support/workload.rs"]
+mod workload;
 
 /// The simulation clones disks and models at each crash point, which takes a third of the run time
 /// with glibc's allocator.

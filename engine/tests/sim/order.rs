@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use corering_engine::runtime::{Executor, Host, LocalFuture};
 use corering_engine::{Client, Engine, Expiry, Keys, Keyspace, Kind, Options, ShardId, WriteOptions};
-use corering_simulator::harness::{RunContext, CrashPlan, Summary, enumerate};
+use corering_simulator::harness::{CrashPlan, RunContext, Summary, enumerate};
 use corering_simulator::{Rng, SimConfig};
 
 use crate::support::recovers_for_each_seed;
@@ -185,7 +185,9 @@ async fn check(ctx: RunContext<Model>, seed: u64) -> Result<(), String> {
             let mut model = ctx.model.borrow_mut();
             let (submitted, acknowledged) = (model.submitted[client], model.acknowledged[client]);
             if !(acknowledged..=submitted).contains(&newest) {
-                return Err(format!("client {client}: {acknowledged} of {submitted} writes were acknowledged, but the last visible is {newest}"));
+                return Err(format!(
+                    "client {client}: {acknowledged} of {submitted} writes were acknowledged, but the last visible is {newest}"
+                ));
             }
             // A value that was read once must never be lost.
             (model.submitted[client], model.acknowledged[client]) = (newest, newest);

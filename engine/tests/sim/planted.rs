@@ -10,7 +10,7 @@ use corering_simulator::harness::{run_seeds, seeds_from_env};
 
 use crate::consensus_faults::{damage, demotion, slow_disks, timeouts};
 use crate::{
-    backup, collections, consensus, replication, edits, faults, joining, lock_history, lost_segment, order, wal, watch,
+    backup, collections, consensus, edits, faults, joining, lock_history, lost_segment, order, replication, wal, watch,
 };
 
 /// Asserts that with the bug planted, some seed fails with a message that contains one of
@@ -152,7 +152,12 @@ fn a_leader_that_counts_itself_in_the_quorum_early_is_detected() {
 
 #[test]
 fn a_replica_that_acknowledges_before_its_sync_is_detected() {
-    assert_detected(Canary::AcceptAppendBeforeDisk, 24, consensus::run, &["which was acknowledged", "needs a snapshot"]);
+    assert_detected(
+        Canary::AcceptAppendBeforeDisk,
+        24,
+        consensus::run,
+        &["which was acknowledged", "needs a snapshot"],
+    );
 }
 
 #[test]
@@ -187,17 +192,32 @@ fn a_replica_that_trusts_a_short_log_is_detected() {
 
 #[test]
 fn a_lease_that_ignores_follower_timeouts_is_detected() {
-    assert_detected(Canary::LeaseByOwnTimeout, timeouts::SEEDS, timeouts::run_with_long_timeout_leader, &["as it had a lease"]);
+    assert_detected(
+        Canary::LeaseByOwnTimeout,
+        timeouts::SEEDS,
+        timeouts::run_with_long_timeout_leader,
+        &["as it had a lease"],
+    );
 }
 
 #[test]
 fn a_lease_too_long_for_followers_of_an_old_release_is_detected() {
-    assert_detected(Canary::LeaseByOwnTimeout, timeouts::SEEDS, timeouts::run_with_released_followers, &["as it had a lease"]);
+    assert_detected(
+        Canary::LeaseByOwnTimeout,
+        timeouts::SEEDS,
+        timeouts::run_with_released_followers,
+        &["as it had a lease"],
+    );
 }
 
 #[test]
 fn a_restart_that_forgets_a_longer_timeout_is_detected() {
-    assert_detected(Canary::ForgetLongerTimeout, timeouts::SEEDS, timeouts::run_with_shortened_timeout, &["as it had a lease"]);
+    assert_detected(
+        Canary::ForgetLongerTimeout,
+        timeouts::SEEDS,
+        timeouts::run_with_shortened_timeout,
+        &["as it had a lease"],
+    );
 }
 
 #[test]

@@ -12,7 +12,7 @@ use corering_engine::root::{SUPERBLOCK_FILE, above_all_issued};
 use corering_engine::{Client, CommitTs, Error, Keyspace, WriteOptions};
 use corering_simulator::{CrashKind, Rng};
 
-use crate::joining::{TestCluster, MS, NODES, ClusterState, converge, node, run_with, text};
+use crate::joining::{ClusterState, MS, NODES, TestCluster, converge, node, run_with, text};
 use crate::support::for_each_seed;
 
 const KS: Keyspace = Keyspace::DEFAULT;
@@ -320,7 +320,8 @@ fn a_restore_starts_above_all_versions_after_hundreds_of_failovers() {
         start_quiet(group, 0..NODES);
         group.wait_until("not all nodes are voters", |shared| shared.has_converged() && serves(shared))?;
         let host = group.shared.world.machine(node(0)).host();
-        let root = MirrorFile::peek(&host.fs(), Path::new(SUPERBLOCK_FILE)).map_err(text)?.expect("the superblock exists");
+        let root =
+            MirrorFile::peek(&host.fs(), Path::new(SUPERBLOCK_FILE)).map_err(text)?.expect("the superblock exists");
         let backed_up = Superblock::decode(&root).map_err(text)?;
         while group.shared.totals.get().failovers < 300 {
             group.wait_until("no leader serves", serves)?;

@@ -12,8 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::now::SET_BACKS_MAX;
-use corering_engine::raft::{ReplicaId, Bootstrap, RaftGroup, LogIndex, Member, RaftNode, RaftOptions, LogId, RaftStatus, Term};
-use corering_engine::replication::{Replica, Promotion, convert_to_replica};
+use corering_engine::raft::{
+    Bootstrap, LogId, LogIndex, Member, RaftGroup, RaftNode, RaftOptions, RaftStatus, ReplicaId, Term,
+};
+use corering_engine::replication::{Promotion, Replica, convert_to_replica};
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Clock, Executor, Host};
 use corering_engine::{Client, Error, Keyspace, Options, ScanRange};
@@ -22,7 +24,7 @@ use parking_lot::Mutex;
 
 use crate::support::clocks::ClockChecker;
 use crate::support::for_each_seed;
-use crate::support::group::{IsolatedGroup, Coordinator, NODES, AppointedGroup};
+use crate::support::group::{AppointedGroup, Coordinator, IsolatedGroup, NODES};
 use crate::support::users::{Oracle, check, read_lists, serve};
 
 const MS: Duration = Duration::from_millis(1);
@@ -147,10 +149,15 @@ impl TestCluster {
         let group: Arc<dyn RaftGroup> = match self.leaders {
             LeaderChoice::Appointed => AppointedGroup::open(&host, at, peers, Arc::clone(&self.board), executor),
             LeaderChoice::Elected => {
-                let member =
-                    |at: u64| Member { id: ReplicaId(1 + at), node: NodeId(at as u16), is_voter: true, metadata: Arc::new([]) };
+                let member = |at: u64| Member {
+                    id: ReplicaId(1 + at),
+                    node: NodeId(at as u16),
+                    is_voter: true,
+                    metadata: Arc::new([]),
+                };
                 let members = (0..NODES as u64).map(member).collect();
-                let bootstrap = Bootstrap { cluster: 7, id: ReplicaId(1 + at as u64), members, last_included: LogId::default() };
+                let bootstrap =
+                    Bootstrap { cluster: 7, id: ReplicaId(1 + at as u64), members, last_included: LogId::default() };
                 // After a restart this is rejected, as it must be.
                 let _ = bootstrap.create(&host.fs());
                 let options = RaftOptions {
@@ -504,7 +511,12 @@ fn one_failover(cluster: &TestCluster, rng: &mut Rng, kind: CrashKind) -> Result
     cluster.run_for(MS * if cluster.failovers.get() > before { 5 } else { 1 }, kind)
 }
 
-fn run_with(seed: u64, leaders: LeaderChoice, clocks: Option<Rc<ClockChecker>>, schedule: FaultSchedule) -> Result<Totals, String> {
+fn run_with(
+    seed: u64,
+    leaders: LeaderChoice,
+    clocks: Option<Rc<ClockChecker>>,
+    schedule: FaultSchedule,
+) -> Result<Totals, String> {
     let (cluster, mut rng) = (new_cluster(seed, leaders, clocks), Rng::stream(seed, "disturbances"));
     let world = cluster.world.clone();
     (0..NODES).for_each(|at| cluster.start_node(at));
@@ -538,7 +550,10 @@ fn acknowledged_writes_survive_appointed_leaders_and_replicas_converge() {
 
 #[test]
 fn acknowledged_writes_survive_elected_leaders() {
-    assert!(check_seeds(run_elected).values().any(|totals| totals.caught_up > 0), "no watch continues across a failover");
+    assert!(
+        check_seeds(run_elected).values().any(|totals| totals.caught_up > 0),
+        "no watch continues across a failover"
+    );
 }
 
 #[test]

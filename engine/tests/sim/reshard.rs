@@ -15,7 +15,7 @@ use corering_engine::ring::{Ring, VNODES};
 use corering_engine::runtime::{Host, LocalFuture};
 use corering_engine::{Durability, Engine, Keyspace, Options, ScanRange, WriteOptions};
 use corering_simulator::SimConfig;
-use corering_simulator::harness::{RunContext, CrashPlan, SEEDS_VARIABLE, Summary, enumerate};
+use corering_simulator::harness::{CrashPlan, RunContext, SEEDS_VARIABLE, Summary, enumerate};
 
 use crate::support::recovers_for_each_seed;
 

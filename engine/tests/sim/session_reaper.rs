@@ -73,7 +73,8 @@ async fn wait_with_a_poisoned_shard(sim: Sim, stopped: u16) -> Result<usize, Err
     for name in &names {
         client.acquire(name, request(holder, Wait::No)).await?;
     }
-    let waits: Vec<_> = names.iter().map(|name| client.acquire(name, request(waiter, Wait::AsLongAsTheSession))).collect();
+    let waits: Vec<_> =
+        names.iter().map(|name| client.acquire(name, request(waiter, Wait::AsLongAsTheSession))).collect();
     sim.add_fault(FaultRule::new(format!("*shard-000{stopped}/*.seg"), Fault::WriteError, Trigger::From(1)));
     // Too long for the journal.
     for n in 0..16u32 {

@@ -80,7 +80,8 @@ fn run_with_silent_fault(nth: u64, fault: Fault, workload: fn(FaultyMachine) -> 
     );
     let model = Model::default();
     let rule = FaultRule::new("*.table", fault, Trigger::Nth(nth));
-    sim.block_on(workload(FaultyMachine { sim: sim.clone(), model: Rc::clone(&model), rule })).map_err(error_text)??;
+    sim.block_on(workload(FaultyMachine { sim: sim.clone(), model: Rc::clone(&model), rule }))
+        .map_err(error_text)??;
     let was_injected = !sim.silent_faults(0).is_empty();
     // The log has been trimmed up to what the tables hold.
     sim.crash(CrashKind::Machine);
@@ -138,7 +139,10 @@ async fn reshard(machine: FaultyMachine) -> Result<(), String> {
 /// Loses or misdirects each table write in turn. There must be `at_least` such writes.
 fn fault_each_write(at_least: u64, workload: fn(FaultyMachine) -> Workload) {
     for fault in [Fault::LostWrite, Fault::MisdirectedWrite] {
-        let injects = |nth| run_with_silent_fault(nth, fault, workload).unwrap_or_else(|reason| panic!("write {nth}, {fault:?}: {reason}"));
+        let injects = |nth| {
+            run_with_silent_fault(nth, fault, workload)
+                .unwrap_or_else(|reason| panic!("write {nth}, {fault:?}: {reason}"))
+        };
         let writes = (0..).find(|nth| !injects(*nth)).expect("a workload is finite");
         println!("{writes} writes, each {fault:?}");
         assert!(writes >= at_least, "{writes} writes");

@@ -1,17 +1,18 @@
 //! Decisions that a Raft leader makes alone, without elections or faults: which membership changes
 //! it accepts, and when it drops log segments.
 
-use corering_engine::raft::{Bootstrap, RaftGroup, Member, RaftNode, RaftOptions, LogId, RaftError};
+use corering_engine::raft::{Bootstrap, LogId, Member, RaftError, RaftGroup, RaftNode, RaftOptions};
 use corering_simulator::{Link, World};
 
-use crate::consensus::{CLUSTER, REPLICAS, MS, id, members, options};
+use crate::consensus::{CLUSTER, MS, REPLICAS, id, members, options};
 
 /// A replica that leads a single-member group. The other nodes never reply.
 fn sole_leader(options: RaftOptions) -> (World, RaftNode) {
     let world = World::with(0, Link::RELIABLE);
     let [at, ..] = [(); REPLICAS].map(|()| world.add_machine());
     let sim = world.machine(at);
-    let bootstrap = Bootstrap { cluster: CLUSTER, id: id(0), members: members()[..1].to_vec(), last_included: LogId::default() };
+    let bootstrap =
+        Bootstrap { cluster: CLUSTER, id: id(0), members: members()[..1].to_vec(), last_included: LogId::default() };
     bootstrap.create(&sim.host().fs()).unwrap();
     let node = RaftNode::open(&sim.host(), world.peers(at), &sim.executor("consensus"), options).unwrap();
     world.run_for(2_000 * MS).unwrap();
@@ -38,7 +39,8 @@ fn a_membership_change_based_on_a_stale_status_is_rejected() {
 fn a_log_at_its_size_limit_drops_one_segment_at_a_time() {
     // An entry takes one block, so a segment holds 15 entries and the files 240. Memory is
     // compacted about 60 entries at a time.
-    let (world, node) = sole_leader(RaftOptions { retained_memory_bytes: 64 << 10, retained_disk_bytes: 1 << 20, ..options() });
+    let (world, node) =
+        sole_leader(RaftOptions { retained_memory_bytes: 64 << 10, retained_disk_bytes: 1 << 20, ..options() });
     let (_hold, term) = (node.pin_log(), node.status().term);
     let mut oldest = node.retained_after();
     for _ in 0..500 {

@@ -18,7 +18,7 @@ use corering_engine::{
     Client, Durability, Engine, Error, Expiry, Fate, Keys, Keyspace, Kind, Options, ScanRange, TransactionId,
     TransactionOptions, WriteOptions,
 };
-use corering_simulator::harness::{RunContext, CrashPlan, Summary, enumerate};
+use corering_simulator::harness::{CrashPlan, RunContext, Summary, enumerate};
 use corering_simulator::{Rng, SimConfig};
 
 use crate::support::recovers_for_each_seed;
@@ -176,7 +176,8 @@ fn check_latest(client: &Client) -> Result<(), String> {
     }
     for (pair, stem) in pairs.iter().enumerate().flat_map(|(i, _)| [(i, "shadow"), (i, "far")]) {
         let on = if stem == "far" { (pair + 1) % usize::from(SHARDS) } else { pair };
-        let (copied, now) = (read_number(client, &key_per_shard(client, stem)[on])?, read_number(client, &pairs[pair])?);
+        let (copied, now) =
+            (read_number(client, &key_per_shard(client, stem)[on])?, read_number(client, &pairs[pair])?);
         if copied > now {
             return Err(format!("{stem} has {copied}, copied from a lost commit; the source has {now}"));
         }
@@ -262,10 +263,14 @@ async fn check(ctx: RunContext<Model>, seed: u64) -> Result<(), String> {
     let engine = open(&ctx.host).await?;
     let outcome = async {
         let client = engine.client();
-        let found: Vec<i64> =
-            key_per_shard(&client, "pair").iter().map(|key| read_number(&client, key)).collect::<Result<_, String>>()?;
+        let found: Vec<i64> = key_per_shard(&client, "pair")
+            .iter()
+            .map(|key| read_number(&client, key))
+            .collect::<Result<_, String>>()?;
         let expected = ctx.model.borrow().clone();
-        if found.iter().any(|n| *n != found[0]) || !(expected.acknowledged as i64..=expected.attempted as i64).contains(&found[0]) {
+        if found.iter().any(|n| *n != found[0])
+            || !(expected.acknowledged as i64..=expected.attempted as i64).contains(&found[0])
+        {
             return Err(format!("pairs have {found:?}; {expected:?}"));
         }
         {
@@ -277,7 +282,9 @@ async fn check(ctx: RunContext<Model>, seed: u64) -> Result<(), String> {
         for (id, committed) in &expected.outcomes {
             let fate = client.fate(*id).await.map_err(error_text)?;
             if *committed != matches!(fate, Fate::Committed(_)) {
-                return Err(format!("transaction {id} was reported as committed: {committed}, but its outcome is {fate:?}"));
+                return Err(format!(
+                    "transaction {id} was reported as committed: {committed}, but its outcome is {fate:?}"
+                ));
             }
         }
         ctx.model.borrow_mut().outcomes.clear();

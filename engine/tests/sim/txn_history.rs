@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Durability, Engine, Keyspace, Options, ScanRange, TransactionOptions, WriteOptions};
-use corering_proof::txn::workload::{WorkloadInstance, TxnRecorder, CheckSummary, check_history};
+use corering_proof::txn::workload::{CheckSummary, TxnRecorder, WorkloadInstance, check_history};
 use corering_proof::txn::{Outcome, Txn};
 use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Rng, Sim, SimConfig, Trigger};
 
-use crate::workload::{WorkloadClient, ClientRecord};
 use crate::support::for_each_seed;
+use crate::workload::{ClientRecord, WorkloadClient};
 
 const CLIENTS: u32 = 6;
 /// Maximum number of transactions per client and epoch.
@@ -90,7 +90,13 @@ async fn open(host: &Arc<dyn Host>, shards: u16) -> Result<Engine, String> {
     Engine::open_on(Arc::clone(host), options).await.map_err(error_text)
 }
 
-async fn run_client(engine: Engine, pause: Rc<dyn Executor>, record: Rc<RefCell<ClientRecord>>, world: World, number: u32) {
+async fn run_client(
+    engine: Engine,
+    pause: Rc<dyn Executor>,
+    record: Rc<RefCell<ClientRecord>>,
+    world: World,
+    number: u32,
+) {
     let mut rng = Rng::stream(world.seed, &format!("client {number}"));
     for _ in 0..TXNS_PER_CLIENT {
         let tick = || world.tick();
@@ -160,8 +166,10 @@ async fn run_epoch(
         let options = TransactionOptions { read_only: true, ..TransactionOptions::default() };
         let invoked_at = world.tick();
         let mut tx = client.begin(options).map_err(error_text)?;
-        let rows =
-            tx.scan_async(ScanRange::prefix(Keyspace::DEFAULT, &world.workload.prefix()), 1000).await.map_err(error_text)?;
+        let rows = tx
+            .scan_async(ScanRange::prefix(Keyspace::DEFAULT, &world.workload.prefix()), 1000)
+            .await
+            .map_err(error_text)?;
         let mut execution = TxnRecorder::new(world.workload);
         execution.record_read_all(rows.iter().map(|row| (&row.key[..], &row.value.bytes[..])))?;
         let outcome = Outcome::Committed { at: world.tick() };
@@ -185,8 +193,9 @@ fn record(seed: u64) -> Result<Vec<Txn>, String> {
     let mut previous: Vec<Rc<RefCell<ClientRecord>>> = Vec::new();
     for epoch in 0..EPOCHS {
         let records: Vec<Rc<RefCell<ClientRecord>>> = (0..CLIENTS).map(|_| Rc::default()).collect();
-        let engine =
-            sim.block_on(run_epoch(sim.clone(), world.clone(), epoch, previous.clone(), records.clone())).map_err(error_text)??;
+        let engine = sim
+            .block_on(run_epoch(sim.clone(), world.clone(), epoch, previous.clone(), records.clone()))
+            .map_err(error_text)??;
         for record in previous {
             history.append(&mut record.borrow_mut().done);
         }

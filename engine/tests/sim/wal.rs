@@ -11,13 +11,15 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use corering_engine::format::batch::{Frames, DecodedHeader, decode_header};
+use corering_engine::format::batch::{DecodedHeader, Frames, decode_header};
 use corering_engine::format::mirror_file::MirrorFile;
 use corering_engine::runtime::{Fs, LocalFuture};
-use corering_engine::wal::log_buffer::{SLOTS, find_slots, open_log_buffer, buffer_bytes};
-use corering_engine::wal::{FlushPlan, ReplayBounds, Log, LogIdentity, FlushStep, SpaceClass, SegmentDir, flush, recover};
+use corering_engine::wal::log_buffer::{SLOTS, buffer_bytes, find_slots, open_log_buffer};
+use corering_engine::wal::{
+    FlushPlan, FlushStep, Log, LogIdentity, ReplayBounds, SegmentDir, SpaceClass, flush, recover,
+};
 use corering_engine::{Lsn, ShardId};
-use corering_simulator::harness::{RunContext, CrashPlan, Summary, enumerate};
+use corering_simulator::harness::{CrashPlan, RunContext, Summary, enumerate};
 use corering_simulator::{CrashKind, Rng, SimConfig};
 
 use crate::support::recovers_for_each_seed;
@@ -86,7 +88,8 @@ async fn open(ctx: &RunContext<Model>) -> Result<OpenLog, String> {
     let dir =
         SegmentDir { fs: Arc::clone(&fs), path: "log".into(), id, segment_bytes: SEGMENT_BYTES, history_bytes: 0 };
     let buffer_path = Path::new("log/stage");
-    let buffered = async |end| Ok(find_slots(&open_log_buffer(&fs, buffer_path)?, id, corering_engine::Epoch(root.epoch), end));
+    let buffered =
+        async |end| Ok(find_slots(&open_log_buffer(&fs, buffer_path)?, id, corering_engine::Epoch(root.epoch), end));
     let from = Lsn(root.from);
     let start = ReplayBounds { from, durable_floor: from, epoch: corering_engine::Epoch(root.epoch) };
     let mut records = root.before;
@@ -175,7 +178,9 @@ impl OpenLog {
         if write.buf[batch..].iter().any(|byte| *byte != 0) {
             return Err("the padding after a batch is not all zeros".to_owned());
         }
-        let DecodedHeader::Valid(header) = decode_header(&write.buf) else { return Err("the write does not start with a batch header".to_owned()) };
+        let DecodedHeader::Valid(header) = decode_header(&write.buf) else {
+            return Err("the write does not start with a batch header".to_owned());
+        };
         if header.len() != batch || header.end() != write.end {
             return Err(format!("the write is not the batch that ends at {}", write.end));
         }
@@ -185,7 +190,10 @@ impl OpenLog {
         let is_short = batch <= 16 << 10 && (write.durable || plan.sync.is_some());
         let (is_first, has_zeros) = (end > *written && end < size, padded_end > end);
         if padded_end > size || is_short && is_first != has_zeros || !is_short && has_zeros {
-            return Err(format!("a batch of {batch} bytes at {} of {size}, {written} written: {padded_end}", write.offset));
+            return Err(format!(
+                "a batch of {batch} bytes at {} of {size}, {written} written: {padded_end}",
+                write.offset
+            ));
         }
         *written = padded_end.max(*written);
         Ok(())
@@ -261,7 +269,8 @@ async fn check(ctx: RunContext<Model>, seed: u64) -> Result<(), String> {
     }
     // A record that was read once must never be lost.
     let records = open.records;
-    *ctx.model.borrow_mut() = Model { created: true, attempted: records, acknowledged: records, acknowledged_durable: records };
+    *ctx.model.borrow_mut() =
+        Model { created: true, attempted: records, acknowledged: records, acknowledged_durable: records };
     open.write(&ctx, &mut Rng::stream(seed, "after"), true).await
 }
 

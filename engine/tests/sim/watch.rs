@@ -17,7 +17,7 @@ use corering_engine::{
     CommitTs, Durability, Engine, Error, Expiry, Keyspace, LockError, NewSession, Options, ScanRange, WatchEvent,
     WatchKeys, WatchOptions, What, WriteBatch, WriteOptions,
 };
-use corering_simulator::harness::{RunContext, CrashPlan, Summary, enumerate};
+use corering_simulator::harness::{CrashPlan, RunContext, Summary, enumerate};
 use corering_simulator::{Rng, SimConfig};
 
 use crate::support::for_each_seed;
@@ -140,7 +140,9 @@ async fn watcher(engine: Engine, ctx: Rc<RunContext<Model>>, stop: Rc<Cell<bool>
                         match status {
                             ExpiryStatus::NonePending => return Ok(()),
                             ExpiryStatus::Pending => ctx.executor.sleep(Duration::from_millis(5)).await,
-                            ExpiryStatus::Unreported(key) => return Err(format!("the expiry of {key:?} was never reported")),
+                            ExpiryStatus::Unreported(key) => {
+                                return Err(format!("the expiry of {key:?} was never reported"));
+                            }
                         }
                     }
                     ctx.executor.sleep(Duration::from_micros(100)).await;
@@ -309,9 +311,12 @@ async fn compare(engine: &Engine, model: &Model) -> Result<(), String> {
         model.last.iter().filter_map(|(key, value)| value.clone().map(|value| (key.clone(), value))).collect();
     let keys: BTreeSet<_> = stored.keys().chain(received.keys()).collect();
     for key in keys {
-        let (stored_number, received_number) = (stored.get(key).map(|v| number_of(v)), received.get(key).map(|v| number_of(v)));
+        let (stored_number, received_number) =
+            (stored.get(key).map(|v| number_of(v)), received.get(key).map(|v| number_of(v)));
         // The key's session may have ended since, or the key may have expired.
-        if stored_number != received_number && !(key.starts_with(b"e") && stored_number.is_none() || key.starts_with(b"t") && stored_number.is_none()) {
+        if stored_number != received_number
+            && !(key.starts_with(b"e") && stored_number.is_none() || key.starts_with(b"t") && stored_number.is_none())
+        {
             return Err(format!("{key:?} has {stored_number:?}, but the watcher received {received_number:?}"));
         }
     }
@@ -327,7 +332,9 @@ async fn run_clients(ctx: &Rc<RunContext<Model>>, engine: &Engine, rounds: u64, 
     let stop = Rc::new(Cell::new(false));
     let watching = ctx.sim.spawn("watcher", watcher(engine.clone(), Rc::clone(ctx), Rc::clone(&stop), seed));
     let clients: Vec<_> = (0..3)
-        .map(|n| ctx.sim.spawn(&format!("client {n}"), run_client(engine.clone(), Rc::clone(ctx), rounds, seed * 3 + n)))
+        .map(|n| {
+            ctx.sim.spawn(&format!("client {n}"), run_client(engine.clone(), Rc::clone(ctx), rounds, seed * 3 + n))
+        })
         .collect();
     let mut outcome = Ok(());
     for client in clients {

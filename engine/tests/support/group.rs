@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use corering_engine::canary::{Canary, planted};
 use corering_engine::pending::{Completer, Pending, pending};
-use corering_engine::raft::{ReplicaId, RaftEvent, RaftGroup, LogPin, LogIndex, Members, LogId, RaftError, RaftStatus, Term};
-use corering_engine::runtime::peers::{ReceivedFrame, NodeId, PeerTransport};
+use corering_engine::raft::{
+    LogId, LogIndex, LogPin, Members, RaftError, RaftEvent, RaftGroup, RaftStatus, ReplicaId, Term,
+};
+use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{
     AlignedBuf, BLOCK, Executor, File, Fs, Host, IoBuf, IoOp, LocalFuture, OpenMode, TaskClass,
 };
@@ -164,9 +166,15 @@ impl AppointedGroup {
         let file = open_file(&fs, &mut state);
         state.written = state.last();
         let state = Mutex::new(state);
-        let group = Arc::new_cyclic(|this| AppointedGroup { this: Weak::clone(this), me, coordinator, peers, file, state });
+        let group =
+            Arc::new_cyclic(|this| AppointedGroup { this: Weak::clone(this), me, coordinator, peers, file, state });
         group.publish_last_entry();
-        for task in [AppointedGroup::write_loop, AppointedGroup::send_loop, AppointedGroup::receive_loop, AppointedGroup::resend_loop] {
+        for task in [
+            AppointedGroup::write_loop,
+            AppointedGroup::send_loop,
+            AppointedGroup::receive_loop,
+            AppointedGroup::resend_loop,
+        ] {
             executor.spawn(TaskClass::Foreground, task(Arc::clone(&group), Rc::clone(&executor)));
         }
         group
@@ -208,7 +216,11 @@ impl AppointedGroup {
                 let next_write = {
                     let mut state = self.sync_term();
                     let (from, to) = (state.written, state.last());
-                    if from == to { Err(state.wait()) } else { Ok((from, to, state.truncations, encode_records(&state, from))) }
+                    if from == to {
+                        Err(state.wait())
+                    } else {
+                        Ok((from, to, state.truncations, encode_records(&state, from)))
+                    }
                 };
                 let (from, to, truncations, buf) = match next_write {
                     Ok(next_write) => next_write,
@@ -242,7 +254,8 @@ impl AppointedGroup {
         let state = self.sync_term();
         let leader = self.coordinator.lock().leader.filter(|leader| *leader != self.me);
         if let Some(leader) = leader {
-            let match_index = if planted(Canary::AcceptAppendBeforeDisk) { state.matched } else { state.matched.min(state.written) };
+            let match_index =
+                if planted(Canary::AcceptAppendBeforeDisk) { state.matched } else { state.matched.min(state.written) };
             self.send_frame(leader, &[ACCEPTED, state.term, match_index], &[]);
         }
     }
@@ -263,14 +276,24 @@ impl AppointedGroup {
                         while state.next_index[to] <= state.last().min(state.match_index[to] + INFLIGHT_MAX) {
                             let index = state.next_index[to];
                             let entry = &state.log[index as usize - 1];
-                            let head =
-                                [APPEND, state.term, state.commit_index, index - 1, state.term_of(index - 1), entry.term];
+                            let head = [
+                                APPEND,
+                                state.term,
+                                state.commit_index,
+                                index - 1,
+                                state.term_of(index - 1),
+                                entry.term,
+                            ];
                             self.send_frame(to, &head, &entry.bytes);
                             state.next_index[to] += 1;
                         }
                         // If any of these entries is lost, the reply to this heartbeat reveals it.
                         let last = state.next_index[to] - 1;
-                        self.send_frame(to, &[HEARTBEAT, state.term, state.commit_index, last, state.term_of(last)], &[]);
+                        self.send_frame(
+                            to,
+                            &[HEARTBEAT, state.term, state.commit_index, last, state.term_of(last)],
+                            &[],
+                        );
                     }
                     state.wait()
                 };

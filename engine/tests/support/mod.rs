@@ -5,8 +5,8 @@
 #![allow(dead_code)]
 
 pub mod clocks;
-pub mod group;
 pub mod connection;
+pub mod group;
 pub mod users;
 
 use std::collections::BTreeMap;
@@ -57,7 +57,10 @@ pub fn for_each_seed<T: Send>(
 }
 
 /// Like [`for_each_seed`], for a test that crashes at every point of a scenario and recovers.
-pub fn recovers_for_each_seed(default_seeds: Range<u64>, run: impl Fn(u64) -> Result<Summary, String> + Sync + RefUnwindSafe) {
+pub fn recovers_for_each_seed(
+    default_seeds: Range<u64>,
+    run: impl Fn(u64) -> Result<Summary, String> + Sync + RefUnwindSafe,
+) {
     let summaries = for_each_seed(default_seeds, run);
     let mut total = Summary::default();
     summaries.values().for_each(|summary| total.merge(summary));

@@ -5,7 +5,7 @@
 #![allow(dead_code)]
 
 use corering_engine::{Client, Condition, Error, Keyspace, Pending, PutIf, Value, WriteOptions};
-use corering_proof::{Condition as Asked, Op, Ret, CallResult};
+use corering_proof::{CallResult, Condition as Asked, Op, Ret};
 
 const KS: Keyspace = Keyspace::DEFAULT;
 

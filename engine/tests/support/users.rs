@@ -341,7 +341,10 @@ impl User {
             })
         });
         let (len, _) = pushed.await?;
-        assert!(self.oracle.pushed.borrow_mut().insert((n, len)), "two pushes both reported that {name} has {len} elements");
+        assert!(
+            self.oracle.pushed.borrow_mut().insert((n, len)),
+            "two pushes both reported that {name} has {len} elements"
+        );
         self.oracle.acknowledge(&name, len);
         Ok(())
     }
@@ -387,8 +390,11 @@ impl User {
         let request = Acquire { session, mode: Mode::Exclusive, wait: Wait::No, lease: None, durability: Some(level) };
         // One lock is never released. Each attempt uses a new name, because a reply may be lost
         // while the lock is held.
-        let name =
-            if held_lock.is_none() { format!("kept:{}", self.oracle.next_attempt("kept")) } else { "passed on".to_owned() };
+        let name = if held_lock.is_none() {
+            format!("kept:{}", self.oracle.next_attempt("kept"))
+        } else {
+            "passed on".to_owned()
+        };
         let grant = client.acquire(name.as_bytes(), request).await?;
         Oracle::check_newer(&self.oracle.token, before, grant.token.0).unwrap();
         if held_lock.is_none() {

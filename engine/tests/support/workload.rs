@@ -12,7 +12,7 @@ use corering_engine::{
     Client, Error, Expiry, Fate, Keys, Keyspace, Kind, Pending, ScanRange, TransactionId, TransactionOptions,
     WriteOptions,
 };
-use corering_proof::txn::workload::{WorkloadInstance, TxnRecorder, TxnPlan, Step, TxnStyle};
+use corering_proof::txn::workload::{Step, TxnPlan, TxnRecorder, TxnStyle, WorkloadInstance};
 use corering_proof::txn::{Outcome, Txn};
 
 const KS: Keyspace = Keyspace::DEFAULT;
@@ -57,7 +57,9 @@ impl WorkloadClient<'_> {
         let mut execution = TxnRecorder::new(self.workload);
         let mut violation = None;
         let done = match plan.style {
-            TxnStyle::Interactive | TxnStyle::ReadOnly => self.run_interactive(&plan, invoked_at, &mut execution, &mut violation, record).await,
+            TxnStyle::Interactive | TxnStyle::ReadOnly => {
+                self.run_interactive(&plan, invoked_at, &mut execution, &mut violation, record).await
+            }
             TxnStyle::OneShot => self.run_atomic_op(&plan, invoked_at, &mut execution, record).await,
             TxnStyle::Single => self.run_single(&plan, &mut execution),
         };
@@ -125,17 +127,29 @@ impl WorkloadClient<'_> {
                     let rows = if self.is_blocking { tx.scan(all, 1000)? } else { tx.scan_async(all, 1000).await? };
                     // Only a transaction that commits is guaranteed to have seen a consistent
                     // state.
-                    *violation = execution.record_read_all(rows.iter().map(|row| (&row.key[..], &row.value.bytes[..]))).err();
+                    *violation =
+                        execution.record_read_all(rows.iter().map(|row| (&row.key[..], &row.value.bytes[..]))).err();
                 }
             }
         }
-        let txn = Txn { client: self.number, actions: execution.actions.clone(), invoked: invoked_at, outcome: Outcome::Unknown };
+        let txn = Txn {
+            client: self.number,
+            actions: execution.actions.clone(),
+            invoked: invoked_at,
+            outcome: Outcome::Unknown,
+        };
         record.borrow_mut().in_flight = Some(InFlight { txn, id: Some(tx.id()) });
         let commit = tx.commit();
         self.resolve(commit).await.map(drop)
     }
 
-    async fn run_atomic_op(&self, plan: &TxnPlan, invoked_at: u64, execution: &mut TxnRecorder, record: &RefCell<ClientRecord>) -> Result<(), Error> {
+    async fn run_atomic_op(
+        &self,
+        plan: &TxnPlan,
+        invoked_at: u64,
+        execution: &mut TxnRecorder,
+        record: &RefCell<ClientRecord>,
+    ) -> Result<(), Error> {
         let actions = TxnRecorder::intended_writes(self.workload, plan);
         let txn = Txn { client: self.number, actions: actions.clone(), invoked: invoked_at, outcome: Outcome::Unknown };
         record.borrow_mut().in_flight = Some(InFlight { txn, id: None });
@@ -175,7 +189,11 @@ fn key_of(step: &Step) -> Option<u64> {
 
 impl ClientRecord {
     /// After a reopen, resolves the outcome of the transaction that was in flight, if it has an id.
-    pub async fn resolve_in_flight(record: &RefCell<ClientRecord>, client: &Client, tick: &dyn Fn() -> u64) -> Result<(), Error> {
+    pub async fn resolve_in_flight(
+        record: &RefCell<ClientRecord>,
+        client: &Client,
+        tick: &dyn Fn() -> u64,
+    ) -> Result<(), Error> {
         let in_flight = record.borrow_mut().in_flight.take();
         let Some(InFlight { mut txn, id }) = in_flight else { return Ok(()) };
         if let Some(id) = id {

@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use corering_base::ids::{CommitTs, ShardId};
 use corering_format::record::{RecordKind, RecordRef};
 
-use super::outcome::{CommitPart, UnsettledShard, AbortFrom};
 use super::expected::ExpectedCommits;
+use super::outcome::{AbortFrom, CommitPart, UnsettledShard};
 
 /// Tracks the in-doubt records of one log. It is fed the records in log order.
 pub struct InDoubtTail {

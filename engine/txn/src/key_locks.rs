@@ -127,7 +127,13 @@ pub struct KeyGrant {
 
 impl KeyLocks {
     /// Acquires a key lock or waits for it. Returns the grants to reply to.
-    pub fn acquire(&mut self, keyspace: Keyspace, key: &[u8], txn: &Arc<TxStatus>, reply: Completer<()>) -> Vec<KeyGrant> {
+    pub fn acquire(
+        &mut self,
+        keyspace: Keyspace,
+        key: &[u8],
+        txn: &Arc<TxStatus>,
+        reply: Completer<()>,
+    ) -> Vec<KeyGrant> {
         let full: Key = (keyspace, key.into());
         let Some(held) = self.held.get_mut(&full) else {
             self.insert(full.clone(), txn);
@@ -217,7 +223,9 @@ impl KeyLocks {
         if self.held.is_empty() {
             return false;
         }
-        self.held.get(&(keyspace, Box::from(key))).is_some_and(|held| held.holder.number != number && held.holder.holds_locks())
+        self.held
+            .get(&(keyspace, Box::from(key)))
+            .is_some_and(|held| held.holder.number != number && held.holder.holds_locks())
     }
 
     pub fn len(&self) -> usize {
@@ -335,7 +343,11 @@ mod tests {
         for i in 0..200_u32 {
             txn.record_conflict(KS, &i.to_be_bytes());
             let lost = txn.conflicts();
-            assert!(lost.in_last_attempt && lost.keys.len() <= CONFLICT_KEYS_MAX && lost.keys.contains(&(KS, i.to_be_bytes().into())));
+            assert!(
+                lost.in_last_attempt
+                    && lost.keys.len() <= CONFLICT_KEYS_MAX
+                    && lost.keys.contains(&(KS, i.to_be_bytes().into()))
+            );
         }
         txn.record_conflict(KS, &vec![7; CONFLICT_BYTES_MAX]);
         assert_eq!(txn.conflicts().keys.len(), 1);

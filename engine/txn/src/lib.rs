@@ -3,14 +3,14 @@
 
 #![deny(unsafe_code)]
 
-pub mod outcome;
+pub mod expected;
+pub mod in_doubt;
 pub mod key_locks;
 pub mod lock;
-pub mod expected;
+pub mod outcome;
 pub mod snapshots;
 pub mod stats;
 pub mod timestamps;
-pub mod in_doubt;
 
 pub use corering_base::tx_error::TxError;
-pub use key_locks::{TxStatus, TxNumber};
+pub use key_locks::{TxNumber, TxStatus};

@@ -9,7 +9,7 @@ use std::fmt;
 
 use corering_base::ids::{CommitTs, ShardId};
 
-use super::expected::{MissingCommit, ExpectedCommits, find_missing};
+use super::expected::{ExpectedCommits, MissingCommit, find_missing};
 
 /// One shard's part of a cross-shard commit, as found in its log.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -50,7 +50,8 @@ impl LogInconsistency {
     /// The shard whose log is at fault.
     pub fn shard(&self) -> ShardId {
         match self {
-            LogInconsistency::ParticipantsDiffer { shard, .. } | LogInconsistency::Missing(MissingCommit { shard, .. }) => *shard,
+            LogInconsistency::ParticipantsDiffer { shard, .. }
+            | LogInconsistency::Missing(MissingCommit { shard, .. }) => *shard,
         }
     }
 }
@@ -150,7 +151,11 @@ pub fn resolve(shards: &[UnsettledShard]) -> Result<Vec<AbortFrom>, LogInconsist
 }
 
 /// Returns the lost data if an aborted commit is one that some shard had settled.
-fn find_lost_commit(shards: &[UnsettledShard], found: &[BTreeMap<CommitTs, &CommitPart>], aborted_from: &[Option<CommitTs>]) -> Option<MissingCommit> {
+fn find_lost_commit(
+    shards: &[UnsettledShard],
+    found: &[BTreeMap<CommitTs, &CommitPart>],
+    aborted_from: &[Option<CommitTs>],
+) -> Option<MissingCommit> {
     let is_aborted = |at: usize, commit: CommitTs| aborted_from[at].is_some_and(|first| first <= commit);
     let known = shards.iter().enumerate().find_map(|(at, shard)| {
         let mut aborted_parts = shard.parts.iter().skip_while(|part| !is_aborted(at, part.commit));

@@ -8,8 +8,8 @@ use corering_base::error::Error;
 use corering_runtime::Clock;
 use parking_lot::Mutex;
 
+use super::key_locks::{ConflictKeys, TxNumber, TxStatus};
 use super::outcome::Decided;
-use super::key_locks::{ConflictKeys, TxStatus, TxNumber};
 use crate::TxError;
 
 /// All transactions of one engine.

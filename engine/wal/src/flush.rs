@@ -12,8 +12,8 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::Stage;
 use corering_runtime::{AlignedBuf, Clock, DurableWay, Executor, File, IoBuf, IoOp};
 
-use super::segment_marker::MarkerWrite;
 use super::log::FlushPlan;
+use super::segment_marker::MarkerWrite;
 
 /// The I/O error that ended a log flush.
 #[derive(Debug)]

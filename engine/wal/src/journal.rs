@@ -158,7 +158,10 @@ impl Journal {
         self.needed_from = self.unlogged.front().map_or(sequence, |extent| extent.sequence);
         let len = record.finish(self.salt, sequence, self.needed_from);
         // Leave one block free after the record, unless this is the record that frees space.
-        let offset = self.find_offset((len + BLOCK) as u64).or_else(|| self.find_offset(len as u64)).expect("free space was checked");
+        let offset = self
+            .find_offset((len + BLOCK) as u64)
+            .or_else(|| self.find_offset(len as u64))
+            .expect("free space was checked");
         self.sequence += 1;
         self.next_offset = offset + len as u64;
         self.bytes_since_flush_request += len as u64;

@@ -15,7 +15,7 @@ use corering_base::layout::{JOURNAL_FILE, UNFINISHED_JOURNAL_FILE};
 use corering_format::batch::{BATCH_HEADER_LEN, Frames};
 use corering_format::damage::Damage;
 use corering_format::journal::{JournalPart, decode};
-use corering_runtime::{AlignedBuf, BLOCK, File, Fs, OpenMode, Allocation};
+use corering_runtime::{AlignedBuf, Allocation, BLOCK, File, Fs, OpenMode};
 
 use super::journal::RECORD_MAX;
 use super::log_buffer::BufferedBatch;
@@ -118,7 +118,11 @@ impl JournalContents {
         let path = Path::new(JOURNAL_FILE);
         let full_path = fs.root().join(path);
         if !fs.exists(path).map_err(|e| Error::io("look for", &full_path, e))? {
-            return Err(Error::corrupt(full_path, 0, "the journal is missing, and it may hold writes that the logs lack"));
+            return Err(Error::corrupt(
+                full_path,
+                0,
+                "the journal is missing, and it may hold writes that the logs lack",
+            ));
         }
         let file = fs.open(path, mode).map_err(|e| Error::io("open", &full_path, e))?;
         if mode != OpenMode::Read {
@@ -164,7 +168,9 @@ impl JournalContents {
     /// its end after all batches were appended.
     pub fn describe_loss(&self, shard: ShardId, end: Lsn) -> Option<String> {
         let required_end = self.required_end.get(&shard).filter(|required_end| **required_end > end)?;
-        Some(format!("the log ends here, at position {end}, but the journal shows that it was durable up to {required_end}"))
+        Some(format!(
+            "the log ends here, at position {end}, but the journal shows that it was durable up to {required_end}"
+        ))
     }
 }
 
@@ -239,7 +245,10 @@ impl JournalContents {
             None => {}
             Some(batch) => {
                 let batch_end = batch.exact_end();
-                return Err(format!("shard {}: frames for position {} do not continue the batch, which ends at {batch_end}", part.shard, part.at));
+                return Err(format!(
+                    "shard {}: frames for position {} do not continue the batch, which ends at {batch_end}",
+                    part.shard, part.at
+                ));
             }
         }
         Ok(())

@@ -3,22 +3,22 @@
 
 #![deny(unsafe_code)]
 
-pub mod segment_marker;
 pub mod flush;
 pub mod journal;
 pub mod journal_file;
 pub mod log;
-pub mod watermarks;
-pub mod quota;
-pub mod recovery;
-pub mod reader;
-pub mod segments;
 pub mod log_buffer;
+pub mod quota;
+pub mod reader;
+pub mod recovery;
 pub mod scan;
+pub mod segment_marker;
+pub mod segments;
+pub mod watermarks;
 
-pub use log::{Appended, FlushPlan, Log, FlushStep, AppendError, SpaceClass, PendingWork};
-pub use watermarks::Watermarks;
-pub use recovery::{RecoveredLog, recover};
-pub use segments::{Segment, SegmentDir, SegmentSet, PreallocatedSegment};
+pub use log::{AppendError, Appended, FlushPlan, FlushStep, Log, PendingWork, SpaceClass};
 pub use log_buffer::LogIdentity;
-pub use scan::{ReplayBounds, LogReport};
+pub use recovery::{RecoveredLog, recover};
+pub use scan::{LogReport, ReplayBounds};
+pub use segments::{PreallocatedSegment, Segment, SegmentDir, SegmentSet};
+pub use watermarks::Watermarks;

@@ -9,11 +9,11 @@ use std::rc::Rc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::Lsn;
-use corering_format::batch::{BATCH_HEADER_LEN, BatchHeader, Frames, DecodedHeader, verify_body, decode_header};
+use corering_format::batch::{BATCH_HEADER_LEN, BatchHeader, DecodedHeader, Frames, decode_header, verify_body};
 use corering_runtime::{AlignedBuf, BLOCK, Executor, IoBuf, IoOp};
 
-use super::segments::Segment;
 use super::log_buffer::LogIdentity;
+use super::segments::Segment;
 
 /// Bytes per read.
 const READ_STEP: usize = 256 << 10;
@@ -84,7 +84,9 @@ impl LogReader {
         }
         let header = match decode_header(self.unread()) {
             DecodedHeader::Valid(header) if self.is_expected(&header) => header,
-            DecodedHeader::Valid(_) | DecodedHeader::NeverWritten | DecodedHeader::Unreadable => return Ok(ReadOutcome::Gone),
+            DecodedHeader::Valid(_) | DecodedHeader::NeverWritten | DecodedHeader::Unreadable => {
+                return Ok(ReadOutcome::Gone);
+            }
         };
         if !self.fill_buffer(header.len()).await? || !verify_body(&header, &self.unread()[..header.len()]) {
             return Ok(ReadOutcome::Gone);

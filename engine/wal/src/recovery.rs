@@ -19,10 +19,10 @@ use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
 use corering_format::segment::SEGMENT_HEADER_LEN;
 use corering_runtime::{AlignedBuf, BLOCK, Executor, File, IoBuf, IoOp};
 
-use super::segment_marker::{MarkerFile, MarkerWrite};
-use super::segments::{Segment, SegmentDir, SegmentSet, PreallocatedSegment};
 use super::log_buffer::BufferedBatch;
-use super::scan::{Apply, ReplayBounds, LogReport, FileExtent, LogScan, LogScanner, replay};
+use super::scan::{Apply, FileExtent, LogReport, LogScan, LogScanner, ReplayBounds, replay};
+use super::segment_marker::{MarkerFile, MarkerWrite};
+use super::segments::{PreallocatedSegment, Segment, SegmentDir, SegmentSet};
 
 /// A log that can be appended to.
 pub struct RecoveredLog {
@@ -48,12 +48,25 @@ pub async fn recover(
         }
         let (lsn, bytes) = frames.raw();
         let before = held_back.replace((lsn, bytes.to_vec(), frames.settled()));
-        before.map_or(Ok(()), |(lsn, bytes, settled)| apply(Frames::from_verified_bytes(lsn, &bytes, settled), bytes_remaining))
+        before.map_or(Ok(()), |(lsn, bytes, settled)| {
+            apply(Frames::from_verified_bytes(lsn, &bytes, settled), bytes_remaining)
+        })
     };
     let mut repair = Repair { executor, dir, bounds, report: LogReport::default() };
     let scanner = LogScanner { executor, dir, bounds, is_opening: true };
     let scan = scanner.scan(apply).await?;
-    let LogScan { trimmed, sealed, active, preallocated: candidates, incomplete, end, exact_end, unconfirmed, to_clear, report } = scan;
+    let LogScan {
+        trimmed,
+        sealed,
+        active,
+        preallocated: candidates,
+        incomplete,
+        end,
+        exact_end,
+        unconfirmed,
+        to_clear,
+        report,
+    } = scan;
     repair.report = report;
     // This may fail, so it runs before anything is changed.
     let buffered = buffered(end).await?;
@@ -146,7 +159,12 @@ struct Repair<'a> {
 
 impl Repair<'_> {
     /// Makes a preallocated segment the active one.
-    async fn start_segment(&self, marker_file: &MarkerFile, preallocated: PreallocatedSegment, base: Lsn) -> Result<Segment> {
+    async fn start_segment(
+        &self,
+        marker_file: &MarkerFile,
+        preallocated: PreallocatedSegment,
+        base: Lsn,
+    ) -> Result<Segment> {
         let header = self.dir.header(preallocated.sequence, base, self.bounds.epoch);
         let path = preallocated.file.path().to_path_buf();
         let done = self.executor.io(&preallocated.file, IoOp::WriteDurable { offset: 0, buf: header }).await;
@@ -164,7 +182,11 @@ impl Repair<'_> {
 
     /// Keeps the highest-numbered preallocated segment if it is large enough, and removes the
     /// others.
-    fn choose_preallocated(&self, mut candidates: Vec<PreallocatedSegment>, active: Option<u64>) -> Result<Option<PreallocatedSegment>> {
+    fn choose_preallocated(
+        &self,
+        mut candidates: Vec<PreallocatedSegment>,
+        active: Option<u64>,
+    ) -> Result<Option<PreallocatedSegment>> {
         candidates.sort_by_key(|s| s.sequence);
         let keep = candidates
             .last()
@@ -185,7 +207,12 @@ impl Repair<'_> {
 
     /// Rewrites data whose earlier fsync may have failed. A new fsync alone would not cover it, yet
     /// everything replayed is treated as durable from here on. The caller syncs.
-    async fn rewrite_unconfirmed(&self, scanner: &LogScanner<'_>, active: Option<&Segment>, unconfirmed: &VecDeque<FileExtent>) -> Result<()> {
+    async fn rewrite_unconfirmed(
+        &self,
+        scanner: &LogScanner<'_>,
+        active: Option<&Segment>,
+        unconfirmed: &VecDeque<FileExtent>,
+    ) -> Result<()> {
         let header = active.map(|segment| (&segment.file, 0, SEGMENT_HEADER_LEN as u64));
         let extents = unconfirmed.iter().map(|extent| (&extent.file, extent.offset, extent.len));
         for (file, offset, len) in header.into_iter().chain(extents) {

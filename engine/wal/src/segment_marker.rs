@@ -12,10 +12,10 @@ use std::sync::Arc;
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::layout::segment_marker_path;
-use corering_format::segment_marker::{MARKER_FILE_LEN, SegmentMarker, LastSegment, MARKER_LEN, decode};
+use corering_format::segment_marker::{LastSegment, MARKER_FILE_LEN, MARKER_LEN, SegmentMarker, decode};
 use corering_runtime::{AlignedBuf, File, IoBuf, OpenMode};
 
-use super::segments::{Segment, SegmentDir, PreallocatedSegment};
+use super::segments::{PreallocatedSegment, Segment, SegmentDir};
 
 /// The file that holds the segment markers.
 #[derive(Clone)]
@@ -38,7 +38,8 @@ impl MarkerFile {
         let file = match open_existing(dir, &path)? {
             Some(file) => file,
             None => {
-                let file = dir.fs.open(&path, OpenMode::CreateNewDirect).map_err(|e| Error::io("create", &full_path, e))?;
+                let file =
+                    dir.fs.open(&path, OpenMode::CreateNewDirect).map_err(|e| Error::io("create", &full_path, e))?;
                 let zeros = AlignedBuf::zeroed(MARKER_FILE_LEN);
                 file.write_durable_blocking(0, &zeros).map_err(|e| Error::io("write", &full_path, e))?;
                 file
@@ -93,12 +94,17 @@ pub fn read(dir: &SegmentDir) -> Result<Option<SegmentMarker>> {
     file.read_blocking(0, &mut bytes).map_err(|e| Error::io("read", &full_path, e))?;
     match decode(&bytes) {
         LastSegment::Nothing => Ok(None),
-        LastSegment::Segment(marker) if marker.db_id == dir.id.db_id && marker.shard == dir.id.shard => Ok(Some(marker)),
+        LastSegment::Segment(marker) if marker.db_id == dir.id.db_id && marker.shard == dir.id.shard => {
+            Ok(Some(marker))
+        }
         LastSegment::Segment(marker) => {
-            let what = format!("the segment marker belongs to shard {} of database {:016x}", marker.shard, marker.db_id);
+            let what =
+                format!("the segment marker belongs to shard {} of database {:016x}", marker.shard, marker.db_id);
             Err(Error::corrupt(full_path, 0, what))
         }
-        LastSegment::Unreadable => Err(Error::corrupt(full_path, 0, "the marker of the last log segment is unreadable")),
+        LastSegment::Unreadable => {
+            Err(Error::corrupt(full_path, 0, "the marker of the last log segment is unreadable"))
+        }
     }
 }
 

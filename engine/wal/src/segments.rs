@@ -23,10 +23,10 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{Epoch, Lsn};
 use corering_base::layout::{segment_name, unfinished_segment_name};
 use corering_format::segment::{SEGMENT_HEADER_LEN, SegmentHeader};
-use corering_runtime::{AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, OpenMode, Allocation, off_core};
+use corering_runtime::{AlignedBuf, Allocation, BLOCK, Executor, File, Fs, IoBuf, OpenMode, off_core};
 
-use super::segment_marker::MarkerFile;
 use super::log_buffer::LogIdentity;
+use super::segment_marker::MarkerFile;
 
 /// A shard's first segment is small, to keep small databases small. Each later one doubles in size.
 const FIRST_SEGMENT_BYTES: u64 = 128 << 10;
@@ -213,7 +213,8 @@ impl SegmentDir {
 
     pub fn header(&self, sequence: u64, base: Lsn, epoch: Epoch) -> IoBuf {
         let mut block = AlignedBuf::zeroed(SEGMENT_HEADER_LEN);
-        SegmentHeader { db_id: self.id.db_id, shard: self.id.shard, sequence, base_lsn: base, epoch }.encode(&mut block);
+        SegmentHeader { db_id: self.id.db_id, shard: self.id.shard, sequence, base_lsn: base, epoch }
+            .encode(&mut block);
         IoBuf::heap(block, SEGMENT_HEADER_LEN)
     }
 
@@ -222,12 +223,22 @@ impl SegmentDir {
     ///
     /// The file gets its final name once it is complete. The next open removes an incomplete file
     /// left by a kill.
-    pub async fn preallocate(&self, executor: &Rc<dyn Executor>, sequence: u64, batch_bytes: u64) -> Result<PreallocatedSegment> {
+    pub async fn preallocate(
+        &self,
+        executor: &Rc<dyn Executor>,
+        sequence: u64,
+        batch_bytes: u64,
+    ) -> Result<PreallocatedSegment> {
         self.preallocate_exact(executor, sequence, self.bytes_wanted(sequence, batch_bytes, u64::MAX)).await
     }
 
     /// Like [`SegmentDir::preallocate`], for a file of exactly `bytes` bytes.
-    pub async fn preallocate_exact(&self, executor: &Rc<dyn Executor>, sequence: u64, bytes: u64) -> Result<PreallocatedSegment> {
+    pub async fn preallocate_exact(
+        &self,
+        executor: &Rc<dyn Executor>,
+        sequence: u64,
+        bytes: u64,
+    ) -> Result<PreallocatedSegment> {
         let dir = self.clone();
         off_core(&**executor, move || dir.preallocate_blocking(sequence, bytes)).await
     }
@@ -247,7 +258,8 @@ impl SegmentDir {
     fn create_file(&self, mut sequence: u64) -> Result<(u64, UnfinishedFile, Arc<dyn File>)> {
         loop {
             let (final_path, path) = (self.file_path(sequence), self.path.join(unfinished_segment_name(sequence)));
-            let taken = self.fs.exists(&final_path).map_err(|e| Error::io("look for", self.full_path(&final_path), e))?;
+            let taken =
+                self.fs.exists(&final_path).map_err(|e| Error::io("look for", self.full_path(&final_path), e))?;
             if !taken {
                 match self.fs.open(&path, OpenMode::CreateNewDirect) {
                     Ok(file) => {

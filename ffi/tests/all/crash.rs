@@ -80,7 +80,8 @@ fn kill_in_a_loop(source: &str, level: &str) {
             acknowledged.pop();
         }
         die_while_opening(&program, &data, level, round);
-        // Every second time the next writer itself recovers from the kill, without a clean close in between.
+        // Every second time the next writer itself recovers from the kill, without a clean close in
+        // between.
         if round % 2 == 1 || round + 1 == rounds() {
             check(&program, &data, &acknowledged, &format!("{source} at {level}, after round {round}"));
         }

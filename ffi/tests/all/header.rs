@@ -119,5 +119,8 @@ fn cpp14_gets_one_clear_error() {
         .output()
         .expect("a compiler is installed");
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && stderr.contains("needs C++17") && stderr.matches("error:").count() == 1, "{stderr}");
+    assert!(
+        !output.status.success() && stderr.contains("needs C++17") && stderr.matches("error:").count() == 1,
+        "{stderr}"
+    );
 }

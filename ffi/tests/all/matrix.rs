@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::support::{address_sanitizer, compile, expect_success, root, valgrind, test_dir};
+use crate::support::{address_sanitizer, compile, expect_success, root, test_dir, valgrind};
 
 const SOURCE: &str = "c/tests/matrix.c";
 const HANDLES: [&str; 7] = ["db", "batch", "snapshot", "iterator", "queue", "watch", "tx"];

@@ -1,10 +1,11 @@
-//! The programs of bindings/c and bindings/cpp, compiled and run against this build: every function, every misuse (plain, under
-//! AddressSanitizer and valgrind), the examples. `matrix.rs` runs the matrix of all functions.
+//! The programs of bindings/c and bindings/cpp, compiled and run against this build: every
+//! function, every misuse (plain, under AddressSanitizer and valgrind), the examples. `matrix.rs`
+//! runs the matrix of all functions.
 
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{address_sanitizer, compile, expect_success, valgrind, test_dir};
+use crate::support::{address_sanitizer, compile, expect_success, test_dir, valgrind};
 
 fn run(program: &Path, dir: &Path) {
     let output = Command::new(program).arg(dir).current_dir(dir).output().expect("the program can be started");

@@ -57,7 +57,10 @@ fn every_exported_function_has_the_five_headings_in_order() {
                 ["Owns: ", "Writes: ", "Threads: ", "Status: ", "Safety: "].map(|heading| comment.find(heading)).into();
             assert!(positions.iter().all(Option::is_some), "{location}: a heading is missing");
             assert!(positions.is_sorted(), "{location}: the headings are out of order");
-            assert!(lines[number + 1].contains("extern \"C\" fn corering_"), "{location}: the name lacks the corering_ prefix");
+            assert!(
+                lines[number + 1].contains("extern \"C\" fn corering_"),
+                "{location}: the name lacks the corering_ prefix"
+            );
         }
     }
     assert!(functions > 30, "only {functions} exported functions were found: is the search pattern out of date?");

@@ -1,4 +1,5 @@
-//! Pins what programs link against: the exported names, the numbers of the statuses, the layout of the structs, the soname.
+//! Pins what programs link against: the exported names, the numbers of the statuses, the layout of
+//! the structs, the soname.
 
 use std::collections::BTreeSet;
 use std::mem::{offset_of, size_of};

@@ -1,4 +1,5 @@
-//! The targets under libFuzzer: `FUZZ_TARGET=name fuzz [libFuzzer's options] [corpus …]`. Built and run by `scripts/fuzz.sh`.
+//! The targets under libFuzzer: `FUZZ_TARGET=name fuzz [libFuzzer's options] [corpus …]`. Built and
+//! run by `scripts/fuzz.sh`.
 
 #![no_main]
 

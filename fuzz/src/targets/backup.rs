@@ -15,5 +15,7 @@ pub fn planted(input: &[u8]) {
 
 fn check_with(input: &[u8], alter: fn(BackupRoot) -> BackupRoot) {
     let decode = |bytes: &[u8]| BackupRoot::decode(bytes).ok().map(alter);
-    round_trip::check(&seal::with_magic_and_crc(b"CRimage\n", input), decode, |root| root.encode().expect("it was decoded"));
+    round_trip::check(&seal::with_magic_and_crc(b"CRimage\n", input), decode, |root| {
+        root.encode().expect("it was decoded")
+    });
 }

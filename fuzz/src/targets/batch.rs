@@ -1,8 +1,8 @@
-//! Fuzzes WAL batches (`engine/format/src/batch.rs`): the classification of headers and bodies, and that a
-//! valid batch equals its re-encoding.
+//! Fuzzes WAL batches (`engine/format/src/batch.rs`): the classification of headers and bodies, and
+//! that a valid batch equals its re-encoding.
 
 use corering_engine::format::batch::{
-    BATCH_HEADER_LEN, BatchHeader, Frames, DecodedHeader, batch_len, verify_body, decode_header,
+    BATCH_HEADER_LEN, BatchHeader, DecodedHeader, Frames, batch_len, decode_header, verify_body,
 };
 use corering_engine::format::frame;
 use corering_engine::runtime::BLOCK;

@@ -1,5 +1,5 @@
-//! Fuzzes SSTable data blocks (`engine/format/src/block.rs`): arbitrary entries behind a valid checksum, and
-//! searches against a linear scan.
+//! Fuzzes SSTable data blocks (`engine/format/src/block.rs`): arbitrary entries behind a valid
+//! checksum, and searches against a linear scan.
 
 use corering_engine::format::block::{BlockBuilder, BlockId, BlockRef, EntryRef, Op, cmp_versions};
 use corering_engine::format::bloom;

@@ -1,5 +1,5 @@
-//! Fuzzes Bloom filters (`engine/format/src/bloom.rs`): there are no false negatives, and a flipped bit is
-//! detected.
+//! Fuzzes Bloom filters (`engine/format/src/bloom.rs`): there are no false negatives, and a flipped
+//! bit is detected.
 
 use corering_engine::Keyspace;
 use corering_engine::format::bloom::{BloomBuilder, BloomRef, hash};

@@ -1,8 +1,9 @@
-//! Fuzzes `engine/format/src/compressed.rs`: compressed blocks with arbitrary bytes behind a valid header.
+//! Fuzzes `engine/format/src/compressed.rs`: compressed blocks with arbitrary bytes behind a valid
+//! header.
 
 use corering_engine::Compression;
 use corering_engine::format::block::BlockId;
-use corering_engine::format::compressed::{CompressedBlock, BlockCompressor, DECOMPRESSED_MAX};
+use corering_engine::format::compressed::{BlockCompressor, CompressedBlock, DECOMPRESSED_MAX};
 
 use crate::{memory, seal};
 
@@ -19,7 +20,8 @@ pub fn planted(input: &[u8]) {
 }
 
 fn decompress(bytes: &[u8], alter: fn(&mut [u8])) -> Option<Vec<u8>> {
-    let decompressed = || CompressedBlock::open(bytes, bytes.len() as u32, ID).and_then(|compressed| compressed.decompress());
+    let decompressed =
+        || CompressedBlock::open(bytes, bytes.len() as u32, ID).and_then(|compressed| compressed.decompress());
     let decompressed = memory::at_most(DECOMPRESSED_MAX + memory::ERROR_TEXT, "a block", decompressed).ok()?;
     let block = decompressed.block();
     (0..=block.count()).for_each(|index| _ = block.entry(index));
@@ -35,7 +37,10 @@ fn check_with(input: &[u8], alter: fn(&mut [u8])) {
     let Some(plain) = decompress(&seal::with_magic_and_crc(b"", &bytes), alter) else { return };
     for compression in [Compression::Lz4, Compression::Zstd] {
         if let Some(compressed) = BlockCompressor::new(compression).compress_block(&plain) {
-            assert_eq!(decompress(compressed, alter).expect("the block was just compressed")[HEADER_LEN..], plain[HEADER_LEN..]);
+            assert_eq!(
+                decompress(compressed, alter).expect("the block was just compressed")[HEADER_LEN..],
+                plain[HEADER_LEN..]
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Fuzzes collection edits (`engine/format/src/edits.rs`): decoded operations survive a round trip, and no key
-//! is longer than the input.
+//! Fuzzes collection edits (`engine/format/src/edits.rs`): decoded operations survive a round trip,
+//! and no key is longer than the input.
 
 use corering_engine::format::edits::{EditOp, EditOpReader, EditOpWriter};
 

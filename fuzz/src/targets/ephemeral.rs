@@ -1,5 +1,5 @@
-//! Fuzzes `engine/format/src/ephemeral.rs`: the owner entry of an ephemeral key, and the key that it is stored
-//! under.
+//! Fuzzes `engine/format/src/ephemeral.rs`: the owner entry of an ephemeral key, and the key that
+//! it is stored under.
 
 use corering_engine::SessionId;
 use corering_engine::format::damage::Damage;

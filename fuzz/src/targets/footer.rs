@@ -1,5 +1,5 @@
-//! Fuzzes SSTable footers (`engine/format/src/footer.rs`): an accepted footer equals its re-encoding, and its
-//! sections lie within the file.
+//! Fuzzes SSTable footers (`engine/format/src/footer.rs`): an accepted footer equals its
+//! re-encoding, and its sections lie within the file.
 
 use corering_engine::format::footer::{FOOTER_LEN, Footer, FooterFault, MAGIC_BYTES, TABLE_VERSION};
 

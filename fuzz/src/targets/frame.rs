@@ -1,5 +1,5 @@
-//! Fuzzes WAL frames (`engine/format/src/frame.rs`): a frame is valid only at its own LSN and in its own
-//! epoch.
+//! Fuzzes WAL frames (`engine/format/src/frame.rs`): a frame is valid only at its own LSN and in
+//! its own epoch.
 
 use corering_engine::format::frame::{FRAME_HEADER_LEN, decode, finish, frame_len};
 use corering_engine::{Epoch, Lsn};

@@ -1,5 +1,5 @@
-//! Fuzzes `engine/format/src/hold.rs`: stored lock holds and sessions, and the keys that they are stored
-//! under.
+//! Fuzzes `engine/format/src/hold.rs`: stored lock holds and sessions, and the keys that they are
+//! stored under.
 
 use corering_engine::SessionId;
 use corering_engine::format::damage::Damage;

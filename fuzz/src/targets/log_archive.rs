@@ -19,10 +19,15 @@ fn check_with(input: &[u8], records_lost: usize) {
         assert_eq!(log_archive::file_name(db_id, after), name);
     }
     let bytes = seal::with_magic_and_crc(b"CRkl", input);
-    let Ok(frame) = memory::at_most(4 * bytes.len() + memory::ERROR_TEXT, "a frame", || log_archive::decode(&bytes)) else { return };
+    let Ok(frame) = memory::at_most(4 * bytes.len() + memory::ERROR_TEXT, "a frame", || log_archive::decode(&bytes))
+    else {
+        return;
+    };
     assert!(log_archive::payload_len(&bytes).is_some_and(|len| log_archive::ARCHIVE_HEADER_LEN + len <= bytes.len()));
     match &frame {
-        ArchiveFrame::Begin { db_id, after } => assert_eq!(log_archive::decode(&log_archive::encode_begin(*db_id, *after)), Ok(frame)),
+        ArchiveFrame::Begin { db_id, after } => {
+            assert_eq!(log_archive::decode(&log_archive::encode_begin(*db_id, *after)), Ok(frame))
+        }
         ArchiveFrame::Seal(seal) => assert_eq!(log_archive::decode(&seal.encode()), Ok(frame)),
         ArchiveFrame::Records(records) => {
             let mut writer = RecordsFrame::default();

@@ -4,7 +4,7 @@
 use corering_engine::format::batch::BATCH_HEADER_LEN;
 use corering_engine::runtime::BLOCK;
 use corering_engine::wal::LogIdentity;
-use corering_engine::wal::log_buffer::{SLOT_BATCH_AT, BufferedBatch, start_slot, find_slots};
+use corering_engine::wal::log_buffer::{BufferedBatch, SLOT_BATCH_AT, find_slots, start_slot};
 use corering_engine::{Epoch, Lsn, ShardId};
 
 use super::frame::framed;

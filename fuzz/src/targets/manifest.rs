@@ -1,5 +1,5 @@
-//! Fuzzes `engine/format/src/manifest.rs`: an accepted manifest equals its re-encoding, and its counts cause
-//! no allocation by themselves.
+//! Fuzzes `engine/format/src/manifest.rs`: an accepted manifest equals its re-encoding, and its
+//! counts cause no allocation by themselves.
 
 use corering_engine::format::damage::Damage;
 use corering_engine::format::manifest::{Manifest, TableMeta};

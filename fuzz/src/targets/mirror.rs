@@ -1,4 +1,5 @@
-//! Fuzzes mirrored root records (`engine/format/src/mirror.rs`): decoding one copy, and choosing between two.
+//! Fuzzes mirrored root records (`engine/format/src/mirror.rs`): decoding one copy, and choosing
+//! between two.
 
 use corering_engine::format::mirror::{DecodedCopy, MIRROR_HEADER_LEN, MirrorState, decode, encode, reconcile};
 

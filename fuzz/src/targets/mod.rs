@@ -1,42 +1,42 @@
 //! The fuzz targets, one file per decoder.
 
+mod backup;
 mod batch;
-mod segment_marker;
 mod block;
 mod bloom;
-mod proposal;
+mod compressed;
+mod copy_marker;
 mod der;
 mod edits;
 mod entry;
 mod entry_log;
 mod ephemeral;
-mod snapshot_wire;
 mod footer;
 mod frame;
 mod glob;
 mod health;
 mod hold;
-mod backup;
-mod table_index;
 mod journal;
 mod log_archive;
+mod log_buffer;
 mod long_double;
 mod lost_keys;
 mod manifest;
 mod member;
 mod mirror;
 mod number;
-mod compressed;
 mod page;
 mod peer;
-mod copy_marker;
+mod proposal;
 mod rdb;
 mod record;
 mod reply;
 mod request;
 mod segment;
-mod log_buffer;
+mod segment_marker;
+mod snapshot_wire;
 mod superblock;
+mod table_index;
 
 use crate::Target;
 

@@ -1,5 +1,5 @@
-//! Fuzzes collection pages (`engine/format/src/page.rs`): an accepted value equals its re-encoding, and all
-//! its offsets are in bounds.
+//! Fuzzes collection pages (`engine/format/src/page.rs`): an accepted value equals its re-encoding,
+//! and all its offsets are in bounds.
 
 use corering_engine::format::damage::Damage;
 use corering_engine::format::page::{PageRef, Root};

@@ -14,5 +14,9 @@ pub fn planted(input: &[u8]) {
 }
 
 fn check_with(input: &[u8], alter: fn(Frame) -> Frame) {
-    round_trip::check(&seal::with_magic_and_crc(b"", input), |bytes| Frame::decode(bytes).ok().map(alter), Frame::encode);
+    round_trip::check(
+        &seal::with_magic_and_crc(b"", input),
+        |bytes| Frame::decode(bytes).ok().map(alter),
+        Frame::encode,
+    );
 }

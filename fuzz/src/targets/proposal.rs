@@ -1,6 +1,7 @@
-//! Fuzzes `engine/format/src/proposal.rs`: the commits in a Raft proposal, in one piece and in several.
+//! Fuzzes `engine/format/src/proposal.rs`: the commits in a Raft proposal, in one piece and in
+//! several.
 
-use corering_engine::format::proposal::{ProposalRef, ProposalWriter, ProposalAssembler, proposal_end};
+use corering_engine::format::proposal::{ProposalAssembler, ProposalRef, ProposalWriter, proposal_end};
 use corering_engine::format::record::OpRef;
 
 use crate::input::Input;

@@ -1,9 +1,9 @@
-//! Fuzzes WAL records (`engine/format/src/record.rs`): an accepted record equals its re-encoding, byte for
-//! byte.
+//! Fuzzes WAL records (`engine/format/src/record.rs`): an accepted record equals its re-encoding,
+//! byte for byte.
 
 use corering_engine::CommitTs;
 use corering_engine::format::record::{
-    BadRecord, OpRef, RecordKind, RecordRef, ABORT_LEN, encode, encode_abort, encoded_len,
+    ABORT_LEN, BadRecord, OpRef, RecordKind, RecordRef, encode, encode_abort, encoded_len,
 };
 
 use crate::{memory, seal};

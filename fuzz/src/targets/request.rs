@@ -1,7 +1,7 @@
 //! Fuzzes the RESP request decoder (`resp/src/request.rs`, with `resp/src/inline.rs`) with input
 //! split into arbitrary pieces.
 
-use corering_resp::{Decoder, Limits, Decoded, ProtocolError, Oversized};
+use corering_resp::{Decoded, Decoder, Limits, Oversized, ProtocolError};
 
 use crate::input::Input;
 use crate::memory;
@@ -69,7 +69,9 @@ fn decode(stream: &[u8], pieces: &[u8], limits: &Limits, feed: Feed) -> Vec<Outc
     let (mut rest, mut pieces, mut fed) = (stream, pieces.iter(), 0);
     loop {
         match decoder.next(limits) {
-            Ok(Decoded::Request(request)) => decoded.push(Outcome::Request(request.iter().map(<[u8]>::to_vec).collect())),
+            Ok(Decoded::Request(request)) => {
+                decoded.push(Outcome::Request(request.iter().map(<[u8]>::to_vec).collect()))
+            }
             Ok(Decoded::Rejected(refusal)) => decoded.push(Outcome::Refused(refusal)),
             Err(error) => {
                 assert_eq!(decoder.next(limits).expect_err("an error is permanent"), error);

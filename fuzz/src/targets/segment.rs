@@ -1,6 +1,7 @@
-//! Fuzzes `engine/format/src/segment.rs`: the header block of a WAL segment, and segment file names.
+//! Fuzzes `engine/format/src/segment.rs`: the header block of a WAL segment, and segment file
+//! names.
 
-use corering_engine::format::segment::{SEGMENT_HEADER_LEN, DecodedSegmentHeader, decode, file_name, parse_name};
+use corering_engine::format::segment::{DecodedSegmentHeader, SEGMENT_HEADER_LEN, decode, file_name, parse_name};
 
 use crate::{memory, seal};
 

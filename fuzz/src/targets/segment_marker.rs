@@ -1,6 +1,7 @@
-//! Fuzzes `engine/format/src/segment_marker.rs`: the two markers that name the segment a log started last.
+//! Fuzzes `engine/format/src/segment_marker.rs`: the two markers that name the segment a log
+//! started last.
 
-use corering_engine::format::segment_marker::{SegmentMarker, LastSegment, MARKER_LEN, decode};
+use corering_engine::format::segment_marker::{LastSegment, MARKER_LEN, SegmentMarker, decode};
 
 use crate::{round_trip, seal};
 

@@ -1,6 +1,6 @@
 //! Fuzzes `engine/src/replication/format/snapshot_wire.rs`: the messages of a snapshot transfer.
 
-use corering_engine::replication::format::snapshot_wire::{SnapshotReply, SnapshotPlan, SnapshotRequest};
+use corering_engine::replication::format::snapshot_wire::{SnapshotPlan, SnapshotReply, SnapshotRequest};
 
 use crate::round_trip;
 

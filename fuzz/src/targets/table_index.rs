@@ -1,5 +1,5 @@
-//! Fuzzes SSTable indexes (`engine/format/src/table_index.rs`): an accepted index equals its re-encoding, and
-//! searches match a linear scan.
+//! Fuzzes SSTable indexes (`engine/format/src/table_index.rs`): an accepted index equals its
+//! re-encoding, and searches match a linear scan.
 
 use corering_engine::format::block::cmp_versions;
 use corering_engine::format::damage::Damage;

@@ -1,9 +1,9 @@
 //! Planted bug: the condition variable and the futex never wake their waiters.
 
-#[path = "../../../engine/base/src/wait_group.rs"]
-pub mod wait_group;
 #[path = "../../../engine/base/src/pending.rs"]
 pub mod pending;
+#[path = "../../../engine/base/src/wait_group.rs"]
+pub mod wait_group;
 
 mod sync {
     pub use crate::shim::Mutex;

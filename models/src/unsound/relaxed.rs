@@ -1,14 +1,14 @@
 //! Planted bug: every atomic operation is relaxed, whatever ordering was requested, and fences do
 //! nothing.
 
-#[path = "../../../engine/base/src/event.rs"]
-pub mod event;
-#[path = "../../../engine/src/shard/watermark.rs"]
-pub mod watermark;
-#[path = "../../../engine/runtime/src/glommio/sleep.rs"]
-pub mod sleep;
 #[path = "../../../engine/src/shard/combiner.rs"]
 pub mod combiner;
+#[path = "../../../engine/base/src/event.rs"]
+pub mod event;
+#[path = "../../../engine/runtime/src/glommio/sleep.rs"]
+pub mod sleep;
+#[path = "../../../engine/src/shard/watermark.rs"]
+pub mod watermark;
 
 mod sync {
     use std::sync::atomic::Ordering;

@@ -377,9 +377,7 @@ fn commits_are_atomic_in_every_order_of_steps_and_crashes() {
 
 #[test]
 fn planted_bugs_are_found() {
-    for bug in
-        [Bug::SettledIsDurable, Bug::NoGate, Bug::NoAbortRecord, Bug::ServeEarly, Bug::NoCascade]
-    {
+    for bug in [Bug::SettledIsDurable, Bug::NoGate, Bug::NoAbortRecord, Bug::ServeEarly, Bug::NoCascade] {
         let (states, found) = explore(2, 4, 2, bug);
         assert!(found, "{bug:?} in {states} states");
     }

@@ -114,7 +114,8 @@ impl Member {
     fn tick(&mut self) {
         self.vote_delay = self.vote_delay.saturating_sub(1);
         if let Some(leader) = self.leader() {
-            (leader.lease, leader.pending_lease) = (leader.lease.saturating_sub(1), leader.pending_lease.saturating_sub(1));
+            (leader.lease, leader.pending_lease) =
+                (leader.lease.saturating_sub(1), leader.pending_lease.saturating_sub(1));
         }
     }
 }
@@ -126,7 +127,8 @@ impl Leases {
 
     fn campaign(&self, replica: &mut Member, is_transfer: bool) -> Option<()> {
         (replica.term < self.terms && replica.leader().is_none()).then(|| {
-            *replica = Member { role: Role::Candidate { is_transfer }, term: replica.term + 1, has_voted: true, ..*replica };
+            *replica =
+                Member { role: Role::Candidate { is_transfer }, term: replica.term + 1, has_voted: true, ..*replica };
         })
     }
 
@@ -140,7 +142,9 @@ impl Leases {
                 replica.become_follower(term);
                 replica.vote_delay = if self.has_bug(Bug::VotesAtOnceAfterRestart) { 0 } else { self.ticks };
             }
-            Action::Campaign if replica.vote_delay == 0 || self.has_bug(Bug::CampaignsDuringLease) => self.campaign(replica, false)?,
+            Action::Campaign if replica.vote_delay == 0 || self.has_bug(Bug::CampaignsDuringLease) => {
+                self.campaign(replica, false)?
+            }
             Action::AcceptTransfer if replica.transfer_term == Some(term) => self.campaign(replica, true)?,
             Action::Heartbeat => {
                 let leader = replica.leader()?;
@@ -185,7 +189,8 @@ impl Leases {
             // Together with the candidate's own vote, one vote is a quorum.
             Action::Elect(_) if replica.term < other.term || (replica.term == other.term && !replica.has_voted) => {
                 let Role::Candidate { is_transfer } = other.role else { return None };
-                let withholds_vote = (replica.vote_delay > 0 || replica.leader().is_some()) && !self.has_bug(Bug::VotesDuringLease);
+                let withholds_vote =
+                    (replica.vote_delay > 0 || replica.leader().is_some()) && !self.has_bug(Bug::VotesDuringLease);
                 (is_transfer || !withholds_vote).then(|| replica.become_follower(other.term))?;
                 (replica.has_voted, other.role) = (true, Role::Leader(LeaderState::default()));
             }
@@ -216,7 +221,10 @@ impl Model for Leases {
         use Action::*;
         actions.push((0, Tick));
         for at in 0..REPLICAS {
-            actions.extend([Suspend, Restart, Campaign, AcceptTransfer, Heartbeat, Renew, RequestArrives, Admit, Write].map(|own| (at, own)));
+            actions.extend(
+                [Suspend, Restart, Campaign, AcceptTransfer, Heartbeat, Renew, RequestArrives, Admit, Write]
+                    .map(|own| (at, own)),
+            );
             for other in (0..REPLICAS).filter(|other| *other != at) {
                 actions.extend([Follow, LearnTerm, Elect, TransferLeadership].map(|with| (at, with(other))));
             }
@@ -231,7 +239,10 @@ impl Model for Leases {
                 state.replicas.iter_mut().for_each(Member::tick);
                 state.replicas[at] = before.replicas[at];
             }
-            Action::Follow(other) | Action::LearnTerm(other) | Action::Elect(other) | Action::TransferLeadership(other) => {
+            Action::Follow(other)
+            | Action::LearnTerm(other)
+            | Action::Elect(other)
+            | Action::TransferLeadership(other) => {
                 self.apply_pair(state.replicas.get_disjoint_mut([at, other.into()]).ok()?, at, action)?;
             }
             _ => self.apply_local(&mut state, at, action)?,

@@ -57,7 +57,8 @@ macro_rules! a_commit_of_two_shards {
         }
 
         || {
-            let shard = || Shard { mark: files::watermark::Watermark::new(CommitTs(1)), is_attached: Mutex::new(false) };
+            let shard =
+                || Shard { mark: files::watermark::Watermark::new(CommitTs(1)), is_attached: Mutex::new(false) };
             let shards = Arc::new([shard(), shard()]);
             let gate = std::sync::Arc::new(Gate(files::watermark::CommitLatch::new(CommitTs(2), 2)));
             let flushers = [0, 1].map(|at| {
@@ -80,7 +81,11 @@ macro_rules! a_commit_of_two_shards {
             assert!(second >= first, "the commit is on one shard ({first}) and not on the other ({second})");
             assert!(shards[0].mark.get() >= second, "the commit is on the second shard and not on the first");
             flushers.into_iter().for_each(|flusher| flusher.join().expect("a flusher"));
-            assert_eq!(shards.each_ref().map(|shard| shard.mark.get()), [CommitTs(2); 2], "the commit finally appears on both shards");
+            assert_eq!(
+                shards.each_ref().map(|shard| shard.mark.get()),
+                [CommitTs(2); 2],
+                "the commit finally appears on both shards"
+            );
         }
     }};
 }
@@ -113,7 +118,8 @@ impl sound::watermark::HasLatch for Gate {
 #[test]
 fn a_watermark_never_goes_back_from_gate_to_gate() {
     model(|| {
-        let gates = [2, 3].map(|commit| std::sync::Arc::new(Gate(sound::watermark::CommitLatch::new(CommitTs(commit), 2))));
+        let gates =
+            [2, 3].map(|commit| std::sync::Arc::new(Gate(sound::watermark::CommitLatch::new(CommitTs(commit), 2))));
         let mark = Arc::new(sound::watermark::Watermark::new(CommitTs(1)));
         let (own, own_gates) = (Arc::clone(&mark), gates.clone());
         let shard = thread::spawn(move || {

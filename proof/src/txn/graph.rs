@@ -69,7 +69,10 @@ impl Graph {
     pub fn edges_of(&self, edge: Edge, within: &[usize]) -> Vec<(usize, usize)> {
         let kind = Edges::NONE.and(edge);
         let inside = |to: &usize| within.binary_search(to).is_ok();
-        within.iter().flat_map(|from| self.successors(*from, kind).into_iter().filter(inside).map(|to| (*from, to))).collect()
+        within
+            .iter()
+            .flat_map(|from| self.successors(*from, kind).into_iter().filter(inside).map(|to| (*from, to)))
+            .collect()
     }
 
     /// The shortest path over edges of these kinds through `within`, including both endpoints.

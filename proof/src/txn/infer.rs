@@ -98,7 +98,11 @@ impl Inference<'_> {
     /// `must_be_last`, the value must be its writer's final write to the key.
     fn resolve_writer(&mut self, reader: usize, key: u64, value: i64, must_be_last: bool) -> Option<usize> {
         let Some(writer) = self.writers.get(&(key, value)).copied() else {
-            self.report(AnomalyKind::ThinAir, vec![reader], format!("T{reader} read {value} from key {key}, which was never written"));
+            self.report(
+                AnomalyKind::ThinAir,
+                vec![reader],
+                format!("T{reader} read {value} from key {key}, which was never written"),
+            );
             return None;
         };
         if self.history[writer].outcome == Outcome::Aborted {

@@ -9,12 +9,12 @@
 //! In a register, each write has a unique value, and the order is known only where a transaction
 //! read before it wrote, or from real time.
 
+pub mod cross_check;
 pub mod cycles;
 mod graph;
 pub mod history;
 pub mod infer;
 pub mod workload;
-pub mod cross_check;
 
 pub use cycles::{Anomaly, AnomalyKind};
 pub use history::{Action, Outcome, Txn};

@@ -115,7 +115,8 @@ impl WorkloadInstance {
             TxnStyle::OneShot | TxnStyle::Interactive => {
                 // Of two conditional writes, one may happen without the other. If the reply were
                 // lost, the checker could not know which.
-                let changes_max = if style == TxnStyle::OneShot && self.workload == Workload::Set { 1 } else { u64::MAX };
+                let changes_max =
+                    if style == TxnStyle::OneShot && self.workload == Workload::Set { 1 } else { u64::MAX };
                 let mut changes = 0;
                 for _ in 0..1 + below(4) {
                     let (key, for_update) = (below(keys), below(4) == 0);

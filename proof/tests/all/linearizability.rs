@@ -161,10 +161,7 @@ fn good() -> Vec<Named> {
             "an indeterminate read adds no constraint",
             vec![indeterminate(1, Get, 0), call(0, Put(1), 1, 2, Ret::Done), call(0, Get, 4, 5, value(1))],
         ),
-        (
-            "events with equal times are concurrent",
-            vec![call(0, Put(1), 1, 3, Ret::Done), call(1, Get, 3, 4, NOTHING)],
-        ),
+        ("events with equal times are concurrent", vec![call(0, Put(1), 1, 3, Ret::Done), call(1, Get, 3, 4, NOTHING)]),
         (
             "increments in any order",
             vec![

@@ -136,8 +136,16 @@ fn list_cases() -> Vec<AnomalyCase> {
             vec![concurrent(vec![append(1, 1)]), concurrent(vec![list(1, &[]), list(1, &[1])])],
         ),
         bad("own write not read", AnomalyKind::Internal, vec![concurrent(vec![append(1, 1), list(1, &[])])]),
-        bad("applied twice", AnomalyKind::Duplicate, vec![concurrent(vec![append(1, 1)]), concurrent(vec![list(1, &[1, 1])])]),
-        bad("out of thin air", AnomalyKind::ThinAir, vec![concurrent(vec![append(1, 1)]), concurrent(vec![list(1, &[9])])]),
+        bad(
+            "applied twice",
+            AnomalyKind::Duplicate,
+            vec![concurrent(vec![append(1, 1)]), concurrent(vec![list(1, &[1, 1])])],
+        ),
+        bad(
+            "out of thin air",
+            AnomalyKind::ThinAir,
+            vec![concurrent(vec![append(1, 1)]), concurrent(vec![list(1, &[9])])],
+        ),
         bad(
             "two orders of one list",
             AnomalyKind::Incompatible,
@@ -158,7 +166,11 @@ fn list_cases() -> Vec<AnomalyCase> {
             AnomalyKind::GSingle,
             vec![txn(1, 2, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])]), txn(5, 6, vec![list(1, &[1])])],
         ),
-        real_time_case("lost write", AnomalyKind::GSingle, vec![txn(1, 2, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])])]),
+        real_time_case(
+            "lost write",
+            AnomalyKind::GSingle,
+            vec![txn(1, 2, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])])],
+        ),
         real_time_case(
             "a write of unknown outcome that was observed and then lost",
             AnomalyKind::GSingle,
@@ -180,7 +192,11 @@ fn list_cases() -> Vec<AnomalyCase> {
 fn register_cases() -> Vec<AnomalyCase> {
     vec![
         bad("read of aborted", AnomalyKind::G1a, vec![aborted(vec![write(1, 1)]), concurrent(vec![read(1, 1)])]),
-        bad("dirty read", AnomalyKind::G1b, vec![concurrent(vec![write(1, 1), write(1, 2)]), concurrent(vec![read(1, 1)])]),
+        bad(
+            "dirty read",
+            AnomalyKind::G1b,
+            vec![concurrent(vec![write(1, 1), write(1, 2)]), concurrent(vec![read(1, 1)])],
+        ),
         bad(
             "cyclic information flow",
             AnomalyKind::G1c,
@@ -222,7 +238,11 @@ fn register_cases() -> Vec<AnomalyCase> {
             AnomalyKind::GSingle,
             vec![txn(1, 2, vec![write(1, 1)]), txn(3, 4, vec![write(1, 2)]), txn(5, 6, vec![read(1, 1)])],
         ),
-        real_time_case("lost write", AnomalyKind::GSingle, vec![txn(1, 2, vec![write(1, 1)]), txn(3, 4, vec![empty(1)])]),
+        real_time_case(
+            "lost write",
+            AnomalyKind::GSingle,
+            vec![txn(1, 2, vec![write(1, 1)]), txn(3, 4, vec![empty(1)])],
+        ),
         real_time_case(
             "a read that goes back",
             AnomalyKind::GSingle,
@@ -260,8 +280,10 @@ const MISSED_BY_SECOND_CHECKER: [&str; 2] = ["out of thin air", "out of thin air
 #[test]
 fn the_second_checker_rejects_them_too() {
     let all = list_cases().into_iter().chain(register_cases());
-    let passed: Vec<_> =
-        all.filter(|bad| !matches!(strictly_serializable(&bad.history), Verdict::Invalid(_))).map(|bad| bad.name).collect();
+    let passed: Vec<_> = all
+        .filter(|bad| !matches!(strictly_serializable(&bad.history), Verdict::Invalid(_)))
+        .map(|bad| bad.name)
+        .collect();
     assert_eq!(passed, MISSED_BY_SECOND_CHECKER);
 }
 
@@ -269,7 +291,10 @@ fn the_second_checker_rejects_them_too() {
 fn valid_histories_have_no_anomalies() {
     let good = [
         vec![],
-        vec![concurrent(vec![append(1, 1), list(1, &[1])]), concurrent(vec![list(1, &[1]), append(1, 2), list(1, &[1, 2])])],
+        vec![
+            concurrent(vec![append(1, 1), list(1, &[1])]),
+            concurrent(vec![list(1, &[1]), append(1, 2), list(1, &[1, 2])]),
+        ],
         // An indeterminate transaction that did not commit, and one that did.
         vec![unknown(1, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])])],
         vec![unknown(1, vec![append(1, 1)]), txn(3, 4, vec![list(1, &[])]), txn(5, 6, vec![list(1, &[1])])],
@@ -311,7 +336,8 @@ fn generated_txns() -> impl Strategy<Value = Vec<GeneratedTxn>> {
 fn to_history(generated: &[GeneratedTxn], lists: bool) -> Vec<Txn> {
     let mut state: std::collections::BTreeMap<u64, Vec<i64>> = Default::default();
     let mut value = 0;
-    generated.iter()
+    generated
+        .iter()
         .enumerate()
         .map(|(n, generated)| {
             let at = 1_000 + 10 * n as u64;

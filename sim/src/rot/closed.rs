@@ -79,7 +79,10 @@ pub fn build_closed_db() -> Result<ClosedDb, String> {
     let reopened = Sim::with(3, SimConfig::of_seed(3), disk.clone());
     let expected = reopened.block_on(read_contents(reopened.clone(), transaction)).map_err(text)?.map_err(text)?;
     reopened.power_off();
-    let is_complete = expected.sessions.len() == 1 && expected.holds.len() == 1 && expected.owner.is_some() && expected.fate.is_some();
+    let is_complete = expected.sessions.len() == 1
+        && expected.holds.len() == 1
+        && expected.owner.is_some()
+        && expected.fate.is_some();
     let has = |key: &[u8]| expected.values.contains_key(key);
     if !is_complete || ![EPHEMERAL, EXPIRING].into_iter().all(has) || expected.values.len() < KEYS as usize {
         return Err(format!("the fixture is incomplete: {expected:?}"));

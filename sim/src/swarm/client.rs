@@ -8,9 +8,9 @@
 //! ones, `locking.rs` sessions and locks, `ephemeral.rs` ephemeral and sequential keys, and
 //! `watching.rs` watches.
 
-mod locking;
 mod cross_shard;
 mod ephemeral;
+mod locking;
 mod read;
 mod watching;
 mod write;
@@ -189,7 +189,12 @@ impl SimClient {
         pending.await
     }
 
-    fn complete_write(&mut self, id: WriteId, what: &str, result: Result<Option<CommitTs>, Error>) -> Result<(), String> {
+    fn complete_write(
+        &mut self,
+        id: WriteId,
+        what: &str,
+        result: Result<Option<CommitTs>, Error>,
+    ) -> Result<(), String> {
         match self.world.classify(what, result)? {
             Outcome::Done(commit) => self.ack_write(id, commit).map_err(|e| format!("{what}: {e}")),
             Outcome::Rejected => self.reject_write(id).map_err(|e| format!("{what}: {e}")),

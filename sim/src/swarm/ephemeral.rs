@@ -116,10 +116,17 @@ impl EphemeralOracle {
     }
 
     /// Checks a read of a key.
-    pub fn check_read(&mut self, key: &[u8], found: Option<&Value>, locks: &LockOracle, now_ms: u64) -> Result<(), String> {
+    pub fn check_read(
+        &mut self,
+        key: &[u8],
+        found: Option<&Value>,
+        locks: &LockOracle,
+        now_ms: u64,
+    ) -> Result<(), String> {
         let Some(history) = self.keys.get_mut(key) else { return Ok(()) };
         let number = found.map(|value| number_of(&value.bytes));
-        let wrong = |history: &KeyHistory| Err(format!("at {now_ms} {} returned {number:?}: {history:?}", display_key(key)));
+        let wrong =
+            |history: &KeyHistory| Err(format!("at {now_ms} {} returned {number:?}: {history:?}", display_key(key)));
         match number {
             None => {
                 let may_be_gone = |version: &KeyVersion| match (version.number, version.owner) {
@@ -131,9 +138,14 @@ impl EphemeralOracle {
             }
             Some(number) => {
                 let position = history.steps.iter().position(|version| version.number == Some(number));
-                let Some(position) = position.filter(|position| *position >= history.floor) else { return wrong(history) };
+                let Some(position) = position.filter(|position| *position >= history.floor) else {
+                    return wrong(history);
+                };
                 if history.steps[position].owner.is_some_and(|owner| locks.has_ended(owner)) {
-                    return Err(format!("{} exists after the end of its session was acknowledged: {history:?}", display_key(key)));
+                    return Err(format!(
+                        "{} exists after the end of its session was acknowledged: {history:?}",
+                        display_key(key)
+                    ));
                 }
                 history.raise_floor(position);
                 Ok(())
@@ -180,7 +192,13 @@ impl EphemeralOracle {
     }
 
     /// Checks a key after recovery and makes its value the new base.
-    pub fn check_recovered(&mut self, key: &[u8], found: Option<&Value>, locks: &LockOracle, now_ms: u64) -> Result<(), String> {
+    pub fn check_recovered(
+        &mut self,
+        key: &[u8],
+        found: Option<&Value>,
+        locks: &LockOracle,
+        now_ms: u64,
+    ) -> Result<(), String> {
         self.check_read(key, found, locks, now_ms)?;
         let history = self.history(key);
         let number = found.map(|value| number_of(&value.bytes));

@@ -16,7 +16,9 @@ impl InvariantChecker {
         let now = engine.stats();
         for (at, shard) in now.shards.iter().enumerate() {
             let before = self.before.as_ref().and_then(|stats| stats.shards.get(at));
-            if let Err(what) = check_order(shard).and_then(|()| before.map_or(Ok(()), |before| check_monotonic(before, shard))) {
+            if let Err(what) =
+                check_order(shard).and_then(|()| before.map_or(Ok(()), |before| check_monotonic(before, shard)))
+            {
                 return Err(format!("{what}: {shard:?}, before: {before:?}"));
             }
         }

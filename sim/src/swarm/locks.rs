@@ -57,7 +57,17 @@ impl ClientHold {
         requested_ms: u64,
     ) -> ClientHold {
         let until_ms = lease_ms.map_or(u64::MAX, |lease| requested_ms + lease);
-        ClientHold { name, session, token, mode, lease_ms, until_ms, durable: false, maybe_lost: false, changing: false }
+        ClientHold {
+            name,
+            session,
+            token,
+            mode,
+            lease_ms,
+            until_ms,
+            durable: false,
+            maybe_lost: false,
+            changing: false,
+        }
     }
 
     fn is_same(&self, other: &ClientHold) -> bool {
@@ -122,7 +132,10 @@ impl LockOracle {
             (state.in_use, state.maybe_lost) = (true, false);
         }
         // If a crash had lost one of its grants, the session would no longer exist.
-        self.client_holds.iter_mut().filter(|client_hold| client_hold.session == id).for_each(|client_hold| client_hold.maybe_lost = false);
+        self.client_holds
+            .iter_mut()
+            .filter(|client_hold| client_hold.session == id)
+            .for_each(|client_hold| client_hold.maybe_lost = false);
     }
 
     /// Whether the session's owner can no longer rely on it.
@@ -295,9 +308,13 @@ impl LockOracle {
 
     /// Whether a later grant that conflicts with this token's hold was acknowledged.
     pub fn is_stale(&self, name: usize, token: u64) -> bool {
-        let Some(original) = self.grants.iter().find(|grant| grant.name == name && grant.token == token) else { return false };
+        let Some(original) = self.grants.iter().find(|grant| grant.name == name && grant.token == token) else {
+            return false;
+        };
         let after = self.grants.iter().filter(|grant| grant.name == name && grant.token > token);
-        after.into_iter().any(|later| later.session == original.session || modes_conflict(later.granted, original.weakest))
+        after
+            .into_iter()
+            .any(|later| later.session == original.session || modes_conflict(later.granted, original.weakest))
     }
 
     /// Checks the engine's notification that a hold has expired.
@@ -347,8 +364,11 @@ impl LockOracle {
     /// Checks the state of a lock after recovery.
     pub fn check_recovered(&mut self, name: usize, info: Option<&LockInfo>, now_ms: u64) -> Result<(), String> {
         let holds = info.map_or(&[][..], |info| &info.holds[..]);
-        for client_hold in self.client_holds.iter().filter(|b| b.name == name && !b.maybe_lost && self.until_ms(b) > now_ms) {
-            let is_there = holds.iter().any(|h| h.session == client_hold.session && h.token >= FencingToken(client_hold.token));
+        for client_hold in
+            self.client_holds.iter().filter(|b| b.name == name && !b.maybe_lost && self.until_ms(b) > now_ms)
+        {
+            let is_there =
+                holds.iter().any(|h| h.session == client_hold.session && h.token >= FencingToken(client_hold.token));
             if !is_there {
                 return Err(format!("at {now_ms} the hold {client_hold:?} is gone: {holds:?}"));
             }
@@ -357,8 +377,9 @@ impl LockOracle {
             return Err(format!("{hold:?} belongs to a session whose end was acknowledged"));
         }
         for client_hold in self.client_holds.iter_mut().filter(|client_hold| client_hold.name == name) {
-            let is_same =
-                |h: &&Hold| (h.session, h.token.0, h.lease_ms) == (client_hold.session, client_hold.token, client_hold.lease_ms);
+            let is_same = |h: &&Hold| {
+                (h.session, h.token.0, h.lease_ms) == (client_hold.session, client_hold.token, client_hold.lease_ms)
+            };
             if holds.iter().any(|hold| is_same(&hold)) {
                 (client_hold.durable, client_hold.maybe_lost) = (true, false);
             }

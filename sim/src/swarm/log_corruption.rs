@@ -30,7 +30,8 @@ fn durable_batches(disk: &Disk) -> Vec<DurableBatch> {
         let bytes = disk.read(&path).unwrap_or_default();
         for offset in (BLOCK..bytes.len()).step_by(BLOCK) {
             if let DecodedHeader::Valid(header) = decode_header(&bytes[offset..]) {
-                let batch = DurableBatch { path: path.clone(), offset, len: BATCH_HEADER_LEN + header.payload_len as usize };
+                let batch =
+                    DurableBatch { path: path.clone(), offset, len: BATCH_HEADER_LEN + header.payload_len as usize };
                 found.push((header, batch));
             }
         }
@@ -65,7 +66,8 @@ pub fn corrupt_log(world: &World, seed: u64) -> Result<(), String> {
     // The copy's wall clock starts over. Advance it so that expired keys stay expired.
     sim.jump_wall_ms(i64::try_from(world.sim.now_ns() / 1_000_000 + world.jumped_ms.get()).unwrap_or(i64::MAX));
     let copy = Rc::new(world.copied_to(&sim));
-    let result = sim.block_on(open_and_verify(Rc::clone(&copy), path.clone(), rng)).map_err(text).and_then(|result| result);
+    let result =
+        sim.block_on(open_and_verify(Rc::clone(&copy), path.clone(), rng)).map_err(text).and_then(|result| result);
     sim.power_off();
     let detected = result.map_err(|e| format!("{what}: {e}"))?;
     world.stats.borrow_mut().record_op(if detected { "log corruption detected" } else { "harmless log corruption" });

@@ -6,15 +6,15 @@
 //! or a crash at an operation that the seed selects. `check` verifies the files before each open,
 //! and the cheap invariants are checked after every step of every task.
 
-mod watches;
 mod client;
-mod counters;
-mod log_corruption;
-mod locks;
-mod invariants;
 mod config;
-pub mod model;
+mod counters;
 mod ephemeral;
+mod invariants;
+mod locks;
+mod log_corruption;
+pub mod model;
+mod watches;
 mod world;
 
 use std::cell::{Cell, RefCell};
@@ -27,17 +27,17 @@ use corering_engine::runtime::Host;
 use corering_engine::{Engine, Error, Keyspace, Options, ScanRange, ShardId};
 use corering_simulator::{CrashKind, Disk, FaultRule, Phase, Rng, Sim, Stop};
 
-use self::watches::WatchOracle;
 use self::client::SimClient;
-use self::counters::{Counter, Register};
-use self::locks::LockOracle;
-use self::invariants::InvariantChecker;
 use self::config::{EpochEnd, LOG_FILES, SwarmConfig, draw_faults, draw_silent_fault};
-use self::model::Model;
+use self::counters::{Counter, Register};
 use self::ephemeral::EphemeralOracle;
+use self::invariants::InvariantChecker;
+use self::locks::LockOracle;
+use self::model::Model;
+use self::watches::WatchOracle;
 use self::world::{COUNTER_NAMES, COUNTERS, World};
 use crate::stats::RunStats;
-use crate::support::{check_ignoring, check_closed, text};
+use crate::support::{check_closed, check_ignoring, text};
 
 /// Runs one seed; a replay prints every event.
 pub fn run(seed: u64, replay: Option<&str>) -> Result<RunStats, String> {
@@ -166,7 +166,13 @@ fn run_epoch(world: &Rc<World>, slot: &Slot, rng: &mut Rng, seed: u64, number: u
 }
 
 /// Runs one epoch. The `late` faults are armed only after the database is open.
-async fn epoch_task(world: Rc<World>, slot: Slot, mut rng: Rng, end: EpochEnd, late: Vec<FaultRule>) -> Result<EpochOutcome, String> {
+async fn epoch_task(
+    world: Rc<World>,
+    slot: Slot,
+    mut rng: Rng,
+    end: EpochEnd,
+    late: Vec<FaultRule>,
+) -> Result<EpochOutcome, String> {
     let host = world.sim.host();
     world.sim.set_faults_enabled(false);
     check_before_open(&world, &host).await?;
@@ -226,7 +232,11 @@ async fn final_epoch(world: Rc<World>, slot: Slot, mut rng: Rng) -> Result<(), S
     verify(&world, &engine).await.map_err(|e| format!("final epoch: {e}"))?;
     world.closing.set(true);
     close(&world, &slot, &engine).await?;
-    if world.damaged_files.borrow().is_empty() { check_closed(&host).await } else { check_before_open(&world, &host).await }
+    if world.damaged_files.borrow().is_empty() {
+        check_closed(&host).await
+    } else {
+        check_before_open(&world, &host).await
+    }
 }
 
 /// Opens the database with a random shard count.

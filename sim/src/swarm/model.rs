@@ -207,7 +207,11 @@ impl Model {
         let Some(step) = self.keys[key].steps.iter().position(of_step) else { return Ok(()) };
         let position = step + 1;
         if self.keys[key].state(position).as_ref().is_none_or(|content| *content.bytes != *bytes) {
-            return Err(format!("{}: a watch delivered {}, which differs from the value written", self.name(key), describe_bytes(bytes)));
+            return Err(format!(
+                "{}: a watch delivered {}, which differs from the value written",
+                self.name(key),
+                describe_bytes(bytes)
+            ));
         }
         match self.commit(&self.keys[key], position) {
             Some(commit) if commit != at => {
@@ -399,7 +403,10 @@ impl Model {
 
     fn check_observations(&self, key: usize) -> Result<(), String> {
         let Some(observed) = self.observed.get(&key) else { return Ok(()) };
-        match observed.iter().find(|(at, positions)| !positions.iter().any(|position| self.is_position_at(key, *position, *at))) {
+        match observed
+            .iter()
+            .find(|(at, positions)| !positions.iter().any(|position| self.is_position_at(key, *position, *at)))
+        {
             None => Ok(()),
             Some((at, positions)) => Err(format!(
                 "at {at}, {} was observed at positions {positions:?} of its history, which contradicts the commit timestamps learned since: {:?}",
@@ -411,7 +418,13 @@ impl Model {
 
     /// Checks a read in a view. It must be repeatable and show exactly the commits up to the view's
     /// timestamp, each with all its keys.
-    pub fn check_view_read(&mut self, view: &mut View, key: usize, found: Option<&Value>, now_ms: u64) -> Result<(), String> {
+    pub fn check_view_read(
+        &mut self,
+        view: &mut View,
+        key: usize,
+        found: Option<&Value>,
+        now_ms: u64,
+    ) -> Result<(), String> {
         let now_ms = view.taken_ms.unwrap_or(now_ms);
         let mut positions = self.matching_positions(key, view.floors[key], found, now_ms);
         if let Some(at) = view.at {
@@ -427,8 +440,10 @@ impl Model {
             }
         }
         if positions.is_empty() {
-            let what =
-                format!("a view at {:?} that started at position {}, with {:?}", view.at, view.floors[key], view.includes);
+            let what = format!(
+                "a view at {:?} that started at position {}, with {:?}",
+                view.at, view.floors[key], view.includes
+            );
             return Err(self.describe_mismatch(key, &what, found, now_ms));
         }
         for (before, (id, _)) in steps.iter().enumerate() {
@@ -518,7 +533,11 @@ impl Model {
             |write: &Write| write.shards.len() > 1 && write.shards.iter().any(|shard| self.lost_tails.contains(shard));
         for (gone, key) in lost.iter().filter(|(gone, _)| !is_undetectable(&self.writes[gone])) {
             if let Some(other) = kept.get(gone) {
-                return Err(format!("a write is present in {} but missing from {}", self.name(*other), self.name(*key)));
+                return Err(format!(
+                    "a write is present in {} but missing from {}",
+                    self.name(*other),
+                    self.name(*key)
+                ));
             }
             // Such a write may survive on another shard and yet be lost on the one that it shares
             // with this write.

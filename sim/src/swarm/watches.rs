@@ -90,7 +90,9 @@ impl WatchOracle {
             self.commits.insert(number, at);
             let delivered = self.watchers.values().find_map(|watcher| watcher.numbers.get(&number));
             if let Some(delivered) = delivered.filter(|delivered| **delivered != at) {
-                return Err(format!("#{number} was acknowledged as commit {at}, but a watch delivered it at {delivered}"));
+                return Err(format!(
+                    "#{number} was acknowledged as commit {at}, but a watch delivered it at {delivered}"
+                ));
             }
         }
         if let Some(watcher) = self.watchers.values().find(|watcher| watcher.has_missed(at, &key, &acked)) {
@@ -136,7 +138,8 @@ impl WatchOracle {
                 return wrong("the key is not watched");
             }
             if let Some(number) = value {
-                let was_attempted = attempted.get(&number).is_some_and(|entry| entry.0 == key.0 && key.1.starts_with(&entry.1));
+                let was_attempted =
+                    attempted.get(&number).is_some_and(|entry| entry.0 == key.0 && key.1.starts_with(&entry.1));
                 if !was_attempted {
                     return wrong("the write was never attempted, or was rejected");
                 }
@@ -158,7 +161,9 @@ impl WatchOracle {
     /// Records the watch's claim that everything up to `at` was delivered, and checks it.
     pub fn on_progress(&mut self, number: usize, at: CommitTs) -> Result<(), String> {
         let watcher = self.get(number);
-        let Some(before) = watcher.reached.replace(at) else { return Err("a watch reported progress before it started".to_owned()) };
+        let Some(before) = watcher.reached.replace(at) else {
+            return Err("a watch reported progress before it started".to_owned());
+        };
         if at < before {
             return Err(format!("the progress of a watch went back from {before} to {at}"));
         }
@@ -170,9 +175,7 @@ impl WatchOracle {
         let missed = self.acked.iter().find(|((at, key), acked)| watcher.has_missed(*at, key, acked));
         match missed {
             None => Ok(()),
-            Some(((at, key), acked)) => {
-                Err(format!("a watch missed commit {at} of {key:?}, {acked:?}"))
-            }
+            Some(((at, key), acked)) => Err(format!("a watch missed commit {at} of {key:?}, {acked:?}")),
         }
     }
 

@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use corering_engine::{CommitTs, Engine, Error, Expiry, Keyspace, LockLost, TxError};
 use corering_simulator::{CrashKind, Fault, Sim};
 
-use super::watches::{WatchOracle, Key};
-use super::counters::{Counter, Register};
-use super::locks::{ClientHold, LockOracle};
 use super::config::SwarmConfig;
-use super::model::{AckedPositions, Content, Model};
+use super::counters::{Counter, Register};
 use super::ephemeral::EphemeralOracle;
+use super::locks::{ClientHold, LockOracle};
+use super::model::{AckedPositions, Content, Model};
+use super::watches::{Key, WatchOracle};
 use crate::stats::RunStats;
 
 /// The keyspace of the counters.
@@ -138,7 +138,11 @@ impl World {
 
     pub fn finish_sync(&self, sync_point: SyncPoint) {
         self.model.borrow_mut().finish_sync(sync_point.writes);
-        self.counters.borrow_mut().iter_mut().zip(sync_point.counts).for_each(|(counter, floor)| counter.finish_sync(floor));
+        self.counters
+            .borrow_mut()
+            .iter_mut()
+            .zip(sync_point.counts)
+            .for_each(|(counter, floor)| counter.finish_sync(floor));
         let mut registers = self.registers.borrow_mut();
         registers.iter_mut().zip(sync_point.tokens).for_each(|(register, floor)| register.finish_sync(floor));
         self.locks.borrow_mut().finish_sync(sync_point.holds);
@@ -202,7 +206,11 @@ impl World {
         self.poll_silent_faults();
         let message = error.to_string();
         matches!(error, Error::Corrupt { .. } | Error::Incompatible { .. } | Error::Io { .. })
-            && self.damaged_files.borrow().iter().any(|p| message.contains(&p.path_fragment) && (p.may_fail_open || !permanent))
+            && self
+                .damaged_files
+                .borrow()
+                .iter()
+                .any(|p| message.contains(&p.path_fragment) && (p.may_fail_open || !permanent))
     }
 
     pub fn classify<T>(&self, what: &str, result: Result<T, Error>) -> Result<Outcome<T>, String> {

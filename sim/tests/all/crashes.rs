@@ -1,7 +1,7 @@
 //! Crashes each script at a sample of its crash points. `make sim` covers all of them.
 
-use corering_sim::stats::RunStats;
 use corering_sim::crashes::{SCRIPTS, run};
+use corering_sim::stats::RunStats;
 use corering_simulator::harness::run_seeds;
 
 #[test]

@@ -1,7 +1,7 @@
 //! A random sample of bit flips and block swaps in a closed database. `make sim` covers all of
 //! them.
 
-use corering_sim::rot::{swap_blocks_between_tables, sample};
+use corering_sim::rot::{sample, swap_blocks_between_tables};
 
 #[test]
 fn bit_rot_is_harmless_or_reported_with_its_location() {

@@ -1,6 +1,6 @@
 //! Runs a few hundred swarm seeds, and checks that a seed is deterministic across builds.
 
-use corering_sim::scenario::{find, check_pinned_seeds, run_range};
+use corering_sim::scenario::{check_pinned_seeds, find, run_range};
 use corering_simulator::harness::seeds_from_env;
 
 #[test]

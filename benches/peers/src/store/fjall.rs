@@ -4,7 +4,7 @@ use std::path::Path;
 
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 
-use super::{Level, StoreOptions, Outcome, Session, Store, Tuning, pairs, touch};
+use super::{Level, Outcome, Session, Store, StoreOptions, Tuning, pairs, touch};
 use crate::data::{Key, Values};
 
 pub struct Fjall {

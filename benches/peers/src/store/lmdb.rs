@@ -8,7 +8,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_uint, c_void};
 use std::path::Path;
 use std::ptr;
 
-use super::{Level, StoreOptions, Outcome, Session, Store, pairs, touch};
+use super::{Level, Outcome, Session, Store, StoreOptions, pairs, touch};
 use crate::data::Key;
 
 type Object = *mut c_void;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use redb::{Database, Durability, ReadableDatabase, TableDefinition};
 
-use super::{Level, StoreOptions, Outcome, Session, Store, Tuning, pairs, touch};
+use super::{Level, Outcome, Session, Store, StoreOptions, Tuning, pairs, touch};
 use crate::data::Key;
 
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("keys");

@@ -9,7 +9,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_uchar, c_void};
 use std::path::Path;
 use std::ptr;
 
-use super::{Level, StoreOptions, Outcome, Session, Store, Tuning, pairs, touch};
+use super::{Level, Outcome, Session, Store, StoreOptions, Tuning, pairs, touch};
 use crate::data::{Key, Values};
 
 /// An opaque pointer to any RocksDB object.

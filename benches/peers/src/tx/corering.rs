@@ -6,7 +6,7 @@ use corering_engine::{
     Client, Durability, Engine, Error, Keyspace, Options, Transaction, TransactionOptions, TxNumber,
 };
 
-use super::{Access, Session, TxResult, TxError, Store, Tx};
+use super::{Access, Session, Store, Tx, TxError, TxResult};
 use crate::store::Outcome;
 
 const KS: Keyspace = Keyspace::DEFAULT;
@@ -43,7 +43,9 @@ impl Store for Corering {
             Concurrency::Optimistic => "get",
             Concurrency::Pessimistic => "get_for_update on keys that will be written",
         };
-        format!("Durability::Sync; {shards} shards; strictly serializable; {concurrency}; commit outcomes are not retained")
+        format!(
+            "Durability::Sync; {shards} shards; strictly serializable; {concurrency}; commit outcomes are not retained"
+        )
     }
 }
 

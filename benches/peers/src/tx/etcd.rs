@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::{Access, Session, TxResult, TxError, Store, Tx};
+use super::{Access, Session, Store, Tx, TxError, TxResult};
 use crate::server::free_port;
 use crate::store::Outcome;
 
@@ -40,7 +40,9 @@ impl Etcd {
             .map_err(|error| format!("etcd: {error}"))?;
         let mut etcd = Etcd { child, port };
         let until = Instant::now() + TIMEOUT;
-        while Connection::connect(port).and_then(|mut connection| connection.call("/v3/kv/range", &json!({ "key": base64(b"x") }))).is_err()
+        while Connection::connect(port)
+            .and_then(|mut connection| connection.call("/v3/kv/range", &json!({ "key": base64(b"x") })))
+            .is_err()
         {
             if Instant::now() > until || etcd.child.try_wait().is_ok_and(|status| status.is_some()) {
                 return Err("etcd did not start responding".to_owned());
@@ -64,7 +66,8 @@ impl Store for Etcd {
     }
 
     fn settings(&self) -> String {
-        "one member, over a socket through its JSON gateway; each commit compares the revisions of the keys read".to_owned()
+        "one member, over a socket through its JSON gateway; each commit compares the revisions of the keys read"
+            .to_owned()
     }
 
     fn is_in_process(&self) -> bool {
@@ -192,7 +195,9 @@ impl Tx for ActiveTx<'_> {
         let revision = found["mod_revision"].as_str().unwrap_or("0");
         self.read.insert(key.to_vec(), revision.to_owned());
         match found["value"].as_str() {
-            Some(text) => unbase64(text).map(Some).ok_or_else(|| TxError::Failed("etcd returned invalid base64".to_owned())),
+            Some(text) => {
+                unbase64(text).map(Some).ok_or_else(|| TxError::Failed("etcd returned invalid base64".to_owned()))
+            }
             None => Ok(None),
         }
     }

@@ -9,7 +9,7 @@ use std::ffi::{CString, c_char, c_uchar};
 use std::path::Path;
 use std::ptr;
 
-use super::{Access, Session, TxResult, TxError, Store, Tx};
+use super::{Access, Session, Store, Tx, TxError, TxResult};
 use crate::store::Outcome;
 use crate::store::rocksdb::{Object, chars, checked, options as database_options};
 
@@ -196,7 +196,9 @@ impl Session for RocksDbSession<'_> {
             let options = if access == Access::Reads { store.tx_reads } else { store.tx };
             let tx = match store.concurrency {
                 Concurrency::Pessimistic => rocksdb_transaction_begin(store.db, store.write, options, self.old),
-                Concurrency::Optimistic => rocksdb_optimistictransaction_begin(store.db, store.write, options, self.old),
+                Concurrency::Optimistic => {
+                    rocksdb_optimistictransaction_begin(store.db, store.write, options, self.old)
+                }
             };
             self.old = tx;
             let (mut read, mut snapshot) = (store.read, ptr::null_mut());

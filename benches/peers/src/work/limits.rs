@@ -11,11 +11,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::recovery::LOGS;
 use super::group_commit::GroupCommit;
+use super::recovery::LOGS;
 use super::{Group, Size};
 use crate::child::Reporter;
-use crate::data::{KeyDistribution, IndexGenerator};
+use crate::data::{IndexGenerator, KeyDistribution};
 use crate::measure::{run, timed};
 use crate::store::Outcome;
 
@@ -27,8 +27,7 @@ const READ_FILE_BYTES: u64 = 1 << 30;
 
 pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
     std::fs::create_dir_all(dir).map_err(fault)?;
-    reporter
-        .settings("O_DIRECT on a prewritten file; durable: pwritev2(RWF_DSYNC), one at a time".to_owned());
+    reporter.settings("O_DIRECT on a prewritten file; durable: pwritev2(RWF_DSYNC), one at a time".to_owned());
     match group {
         Group::Durable => {
             let file = zeroed(&dir.join("raw"), FILE_BYTES)?;
@@ -103,9 +102,8 @@ pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Ou
 /// Chases pointers through as much memory as the keys occupy. Each load is a cache miss, and a get
 /// has two or three such misses.
 pub fn memory(group: Group, size: Size, reporter: &mut Reporter) -> Outcome<()> {
-    reporter.settings(
-        "one dependent load per operation, over 256 bytes per key, in huge pages if available".to_owned(),
-    );
+    reporter
+        .settings("one dependent load per operation, over 256 bytes per key, in huge pages if available".to_owned());
     let label = if group == Group::Small { "1m" } else { "10m" };
     let chain = Chain::new(size.keys(group))?;
     for threads in [1, 4] {

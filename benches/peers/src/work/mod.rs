@@ -3,11 +3,11 @@
 //! Workloads that share a loaded database form a group. One process measures one group of one
 //! system.
 
+mod group_commit;
 pub mod limits;
 pub mod recovery;
 pub mod scans;
 pub mod store;
-mod group_commit;
 pub mod transactions;
 
 use std::time::Duration;

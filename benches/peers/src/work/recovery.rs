@@ -12,7 +12,7 @@ use super::{Group, Size};
 use crate::child::Reporter;
 use crate::data::{Content, Key, VALUE_LEN, Values, key};
 use crate::measure::{Measurement, histogram};
-use crate::store::{Level, StoreOptions, Outcome, System, Tuning};
+use crate::store::{Level, Outcome, StoreOptions, System, Tuning};
 
 /// Tuned, because at default settings a flush would trim the log long before it is this long.
 fn opening() -> StoreOptions {
@@ -50,7 +50,12 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
             let mut latencies = histogram();
             latencies.saturating_record(took.as_nanos() as u64);
             let cpu_us = Some(cpu.as_secs_f64() * 1e6 / bytes as f64);
-            Ok(Some(Measurement { per_second: bytes as f64 / took.as_secs_f64(), operations: bytes, latencies, cpu_us }))
+            Ok(Some(Measurement {
+                per_second: bytes as f64 / took.as_secs_f64(),
+                operations: bytes,
+                latencies,
+                cpu_us,
+            }))
         });
     }
     reporter.settings(settings);
@@ -67,7 +72,11 @@ fn write_log_and_crash(system: System, size: Size, value_len: usize, dir: &Path)
         .output()
         .map_err(|error| error.to_string())?;
     if std::os::unix::process::ExitStatusExt::signal(&writer.status) != Some(libc::SIGKILL) {
-        return Err(format!("the writer exited without being killed: {} {}", writer.status, String::from_utf8_lossy(&writer.stderr)));
+        return Err(format!(
+            "the writer exited without being killed: {} {}",
+            writer.status,
+            String::from_utf8_lossy(&writer.stderr)
+        ));
     }
     // Keep the kernel's writeback out of the measurement.
     sync_all();

@@ -5,10 +5,10 @@ use std::path::Path;
 use super::store::drop_page_cache;
 use super::{Group, Size};
 use crate::child::Reporter;
-use crate::memory_limit::MemoryLimit;
 use crate::data::{Content, Key, VALUE_LEN, Values, key, sorted_keys};
 use crate::measure::{Measurement, timed};
-use crate::store::{Level, StoreOptions, Outcome, Session, Store, System, Tuning, load_by_batches};
+use crate::memory_limit::MemoryLimit;
+use crate::store::{Level, Outcome, Session, Store, StoreOptions, System, Tuning, load_by_batches};
 
 const ROW: usize = 400;
 const QUEUED: u64 = 1000;

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Group, Size};
 use crate::child::Reporter;
-use crate::memory_limit::MemoryLimit;
-use crate::data::{KeyDistribution, Content, Key, IndexGenerator, VALUE_LEN, Values, key, sorted_keys, tagged_key};
+use crate::data::{Content, IndexGenerator, Key, KeyDistribution, VALUE_LEN, Values, key, sorted_keys, tagged_key};
 use crate::measure::{Measurement, PhaseDurations, run, run_async};
-use crate::store::{Level, StoreOptions, Outcome, Session, Store, System, Tuning};
+use crate::memory_limit::MemoryLimit;
+use crate::store::{Level, Outcome, Session, Store, StoreOptions, System, Tuning};
 
 /// The number of keys that the put workloads overwrite.
 const PUT_KEYS: u64 = 1_000_000;
@@ -191,7 +191,13 @@ fn warm_page_cache(dir: &Path) {
     }
 }
 
-fn get_from(store: &dyn Store, threads: u64, keys: u64, distribution: KeyDistribution, times: PhaseDurations) -> Outcome<Measurement> {
+fn get_from(
+    store: &dyn Store,
+    threads: u64,
+    keys: u64,
+    distribution: KeyDistribution,
+    times: PhaseDurations,
+) -> Outcome<Measurement> {
     run(threads, times, |thread| {
         let mut session = store.session()?;
         let mut numbers = IndexGenerator::new(distribution, keys, thread);
@@ -213,7 +219,8 @@ fn cold(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outc
     drop(loaded(system, Group::Cold, size, dir)?);
     let opening = StoreOptions { tuning: Tuning::MemoryLimit, ..NO_WAIT };
     let keys = size.keys(Group::Cold);
-    let scarce = Some((keys * (size_of::<Key>() + VALUE_LEN) as u64 / MEMORY_LIMIT_DIVISOR).max(MEMORY_LIMIT_BYTES_MIN));
+    let scarce =
+        Some((keys * (size_of::<Key>() + VALUE_LEN) as u64 / MEMORY_LIMIT_DIVISOR).max(MEMORY_LIMIT_BYTES_MIN));
     for (name, threads, memory) in
         [("get_cold_1", 1, None), ("get_cold_4", 4, None), ("get_scarce_1", 1, scarce), ("get_scarce_4", 4, scarce)]
     {

@@ -15,10 +15,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Size;
 use crate::child::Reporter;
-use crate::data::{KeyDistribution, IndexGenerator, letters};
+use crate::data::{IndexGenerator, KeyDistribution, letters};
 use crate::measure::run;
 use crate::store::Outcome;
-use crate::tx::{self, Access, Session, TxResult, TxError, Store, Tx};
+use crate::tx::{self, Access, Session, Store, Tx, TxError, TxResult};
 
 const THREADS: u64 = 8;
 const LOAD_BATCH: usize = 64;
@@ -219,7 +219,9 @@ fn orders(store: &dyn Store, size: Size, reporter: &mut Reporter) -> Outcome<()>
     let next = sum(store, &of_all(next_order))? - (size.warehouses() * DISTRICTS) as i64;
     let acknowledged = (payments.into_inner() as i64, ordered.into_inner() as i64);
     if (taken[0], next) != acknowledged || taken[0] != taken[1] {
-        return Err(format!("warehouses and districts hold payments of {taken:?} and {next} orders; acknowledged (payments, orders): {acknowledged:?}"));
+        return Err(format!(
+            "warehouses and districts hold payments of {taken:?} and {next} orders; acknowledged (payments, orders): {acknowledged:?}"
+        ));
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_engine::runtime::peers::{ReceivedFrame, SendQueueFull, NodeId, PeerTransport};
+use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame, SendQueueFull};
 use corering_engine::runtime::{BlockingJob, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 
 use super::{Chaos, FaultKind};

@@ -25,7 +25,8 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    pub const ALL: [FaultKind; 5] = [FaultKind::Stop, FaultKind::Kill, FaultKind::Partition, FaultKind::SlowDisk, FaultKind::TransferLeadership];
+    pub const ALL: [FaultKind; 5] =
+        [FaultKind::Stop, FaultKind::Kill, FaultKind::Partition, FaultKind::SlowDisk, FaultKind::TransferLeadership];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -113,7 +114,8 @@ impl Chaos {
             return Err(Refusal::Wait("another fault is still active".to_owned()));
         }
         let Some(fault) = fault else { return Ok(()) };
-        state.latest = Some(RecordedFault { kind: fault.kind, until: Instant::now() + fault.duration, is_local: false });
+        state.latest =
+            Some(RecordedFault { kind: fault.kind, until: Instant::now() + fault.duration, is_local: false });
         state.counts[fault.kind as usize] += 1;
         drop(state);
         // Not a warning, because the log would suppress it as a repeat of the previous one.
@@ -160,7 +162,10 @@ mod tests {
         chaos.mark_local();
         assert!(!chaos.is_injecting(FaultKind::Partition) && !chaos.has_active_fault());
         chaos.record(Some(&long)).unwrap();
-        assert!(chaos.has_active_fault() && !chaos.is_injecting(FaultKind::Partition), "the fault targets another node");
+        assert!(
+            chaos.has_active_fault() && !chaos.is_injecting(FaultKind::Partition),
+            "the fault targets another node"
+        );
         chaos.mark_local();
         assert!(chaos.is_injecting(FaultKind::Partition) && !chaos.is_injecting(FaultKind::SlowDisk));
         assert!([None, Some(&finished)].into_iter().all(|next| matches!(chaos.record(next), Err(Refusal::Wait(_)))));

@@ -10,13 +10,13 @@ pub mod process;
 
 use std::sync::Arc;
 
-use corering_engine::raft::{RaftGroup as _, Member, RaftStatus};
+use corering_engine::raft::{Member, RaftGroup as _, RaftStatus};
 use serde_json::{Value, json};
 
-pub use self::effects::{ChaosTransport, ChaosExecutor};
-pub use self::fault::{Chaos, Fault, FaultKind, DURATION_MAX};
-use super::node_info::{NodeInfo, is_drained};
+pub use self::effects::{ChaosExecutor, ChaosTransport};
+pub use self::fault::{Chaos, DURATION_MAX, Fault, FaultKind};
 use super::node::Node;
+use super::node_info::{NodeInfo, is_drained};
 use super::protocol::Refusal;
 use super::{leadership_transfer, members};
 
@@ -46,7 +46,9 @@ fn pick_fault(status: &RaftStatus, command: &Value) -> Result<Fault, String> {
     let kind = kind.ok_or("this node does not support that fault")?;
     let member = match kind {
         FaultKind::TransferLeadership => members::leader(status),
-        FaultKind::Stop | FaultKind::Kill | FaultKind::Partition | FaultKind::SlowDisk => named.or_else(|| fastrand::choice(&status.members)),
+        FaultKind::Stop | FaultKind::Kill | FaultKind::Partition | FaultKind::SlowDisk => {
+            named.or_else(|| fastrand::choice(&status.members))
+        }
     };
     let fault = member.and_then(|member| Fault::new(kind, member.node, command["for_ms"].as_u64()?));
     fault.ok_or_else(|| format!("a fault can last at most {DURATION_MAX:?}"))

@@ -1,7 +1,7 @@
 //! Explains why a configuration file is not TOML, and names files with secrets in messages.
 //!
-//! Guards: the message gives line and column. It repeats a value only if its setting is known and not secret, so that no password
-//! reaches a log.
+//! Guards: the message gives line and column. It repeats a value only if its setting is known and
+//! not secret, so that no password reaches a log.
 
 use super::{Mutability, find, redis};
 
@@ -18,7 +18,8 @@ pub(super) fn syntax_error(text: &str, offset: usize, message: &str) -> String {
     let line = text[start..].lines().next().unwrap_or_default().trim();
     let (name, rest) = line.split_at(line.find([' ', '\t', '=']).unwrap_or(line.len()));
     let value = rest.trim_start();
-    let setting = find(name).filter(|setting| matches!(setting.mutability, Mutability::AtStart | Mutability::AtRuntime));
+    let setting =
+        find(name).filter(|setting| matches!(setting.mutability, Mutability::AtStart | Mutability::AtRuntime));
     let is_redis_syntax = !value.is_empty() && !value.starts_with('=');
     let advice = match (setting, redis::hint(name)) {
         (Some(setting), _) if !is_redis_syntax => return format!("{position}, in `{}`: {message}", setting.name),

@@ -86,7 +86,9 @@ impl fmt::Display for ConfigError {
                     None => Ok(()),
                 }
             }
-            ConfigError::RedisOnly { name, source, hint } => write!(f, "{} is not a setting: {hint}", describe(name, source)),
+            ConfigError::RedisOnly { name, source, hint } => {
+                write!(f, "{} is not a setting: {hint}", describe(name, source))
+            }
             ConfigError::Duplicate { first, second, source } => {
                 write!(f, "{} is the same setting as `{first}`: specify only one", describe(second, source))
             }
@@ -252,8 +254,10 @@ fn to_flag_values(value: &DeValue<'_>, setting: &Setting) -> Option<Vec<String>>
         DeValue::Boolean(b) => Some(vec![b.to_string()]),
         DeValue::Array(items) if setting.is_list => {
             let is_list = |item: &DeValue<'_>| matches!(item, DeValue::Array(_));
-            let texts: Option<Vec<Vec<String>>> =
-                items.iter().map(|item| to_flag_values(item.get_ref(), setting).filter(|_| !is_list(item.get_ref()))).collect();
+            let texts: Option<Vec<Vec<String>>> = items
+                .iter()
+                .map(|item| to_flag_values(item.get_ref(), setting).filter(|_| !is_list(item.get_ref())))
+                .collect();
             Some(texts?.concat())
         }
         _ => None,
@@ -306,7 +310,11 @@ fn find_settable(name: &str, source: &Source) -> Result<&'static Setting, Config
         Some(setting) if matches!(setting.mutability, Mutability::AtStart | Mutability::AtRuntime) => Ok(setting),
         _ => Err(match redis::hint(name) {
             Some(hint) => ConfigError::RedisOnly { name: name.to_owned(), source: source.clone(), hint },
-            None => ConfigError::Unknown { name: name.to_owned(), source: source.clone(), suggestion: closest_setting_name(name) },
+            None => ConfigError::Unknown {
+                name: name.to_owned(),
+                source: source.clone(),
+                suggestion: closest_setting_name(name),
+            },
         }),
     }
 }

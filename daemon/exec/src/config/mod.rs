@@ -79,8 +79,9 @@ impl ConfigParameter {
 
 /// Looks up a CONFIG parameter by name or alias.
 pub fn find_parameter(name: &str) -> Option<ConfigParameter> {
-    let redis =
-        |name: &str| REDIS_SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(name)).map(ConfigParameter::Redis);
+    let redis = |name: &str| {
+        REDIS_SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(name)).map(ConfigParameter::Redis)
+    };
     let lookup = |name: &str| find(name).map(ConfigParameter::Native).or_else(|| redis(name));
     lookup(name).or_else(|| lookup(REDIS_ALIASES.iter().find(|(other, _)| other.eq_ignore_ascii_case(name))?.1))
 }
@@ -109,8 +110,9 @@ mod tests {
     #[test]
     fn immutable_settings_accept_another_spelling_of_their_value() {
         let mut settings = Settings::default();
-        let mut change =
-            |name: &str, value: &str| find_parameter(name).unwrap().change(&mut settings, value).map_err(|error| error.0);
+        let mut change = |name: &str, value: &str| {
+            find_parameter(name).unwrap().change(&mut settings, value).map_err(|error| error.0)
+        };
         assert_eq!(change("memtable-bytes", "64MB"), Ok(()));
         assert_eq!(change("memtable-bytes", "32mb"), Err(IMMUTABLE.to_owned()));
         assert_eq!(change("maxmemory", "0mb"), Ok(()));

@@ -305,9 +305,7 @@ fn shutdown_flags(value: &str) -> Result<String, BadValue> {
 pub fn hint(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_lowercase().replace('_', "-");
     Some(match name.as_str() {
-        "appendfsync" => {
-            "use `durability`: \"sync\" for always, \"interval:1000\" for everysec, \"none\" for no"
-        }
+        "appendfsync" => "use `durability`: \"sync\" for always, \"interval:1000\" for everysec, \"none\" for no",
         "loglevel" => "use `log-level`: error, warn, info, debug or trace",
         "maxmemory" => super::NO_EVICTION,
         "min-replicas-to-write" | "min-slaves-to-write" => super::NO_REPLICAS,
@@ -315,7 +313,9 @@ pub fn hint(name: &str) -> Option<&'static str> {
             "leave it out: every write goes to the write-ahead log, and `durability` sets when it is acknowledged"
         }
         "logfile" | "syslog-enabled" => "leave it out: logs go to standard error, which systemd collects",
-        "daemonize" | "supervised" | "pidfile" => "leave it out: the server runs in the foreground, under systemd or your shell",
+        "daemonize" | "supervised" | "pidfile" => {
+            "leave it out: the server runs in the foreground, under systemd or your shell"
+        }
         "tls-port" => "leave it out: `tls = \"yes\"` or \"optional\" enables TLS on the normal port",
         "databases" => "leave it out: there are always 16",
         "include" | "loadmodule" | "rename-command" => "leave it out: it is not supported",

@@ -270,7 +270,8 @@ impl Settings {
 
     /// The limits of the request parser.
     pub fn request_limits(&self, authenticated: bool) -> corering_resp::Limits {
-        let request_len_max = usize::try_from(self.request_bytes_max()).unwrap_or(usize::MAX).min(u32::MAX as usize / 2);
+        let request_len_max =
+            usize::try_from(self.request_bytes_max()).unwrap_or(usize::MAX).min(u32::MAX as usize / 2);
         corering_resp::Limits {
             authenticated,
             bulk_len: i64::try_from(self.proto_max_bulk_len).unwrap_or(i64::MAX),

@@ -31,10 +31,9 @@ const CHUNK_LEN: usize = 1 << 20;
 const ROUNDS: u32 = 4;
 
 pub fn run(dir: &Path, time: Duration, json: bool) -> Result<(), Failure> {
-    let scratch = tempfile::Builder::new()
-        .prefix("corering-disk-")
-        .tempdir_in(dir)
-        .map_err(|error| Failure::new(exit::DISK, format!("cannot create a benchmark directory in {}: {error}", dir.display())))?;
+    let scratch = tempfile::Builder::new().prefix("corering-disk-").tempdir_in(dir).map_err(|error| {
+        Failure::new(exit::DISK, format!("cannot create a benchmark directory in {}: {error}", dir.display()))
+    })?;
     let machine = Machine::new(scratch.path(), false)?;
     let results = measure(&machine, time).map_err(|error| Failure::new(exit::DISK, error))?;
     if json {
@@ -315,8 +314,11 @@ mod tests {
         let text = disk_report::as_text(&results);
         assert!(text.contains("single-threaded durable puts") && text.contains("shards"), "{text}");
         run(dir.path(), Duration::from_millis(2), true).expect("the command succeeds");
-        let left: Vec<_> =
-            std::fs::read_dir(dir.path()).expect("the directory exists").flatten().map(|entry| entry.file_name()).collect();
+        let left: Vec<_> = std::fs::read_dir(dir.path())
+            .expect("the directory exists")
+            .flatten()
+            .map(|entry| entry.file_name())
+            .collect();
         assert_eq!(left, ["scratch"]);
     }
 }

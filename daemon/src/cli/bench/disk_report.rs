@@ -201,7 +201,13 @@ mod tests {
         let figures = figures.iter().map(|&(name, bytes, depth, ns)| {
             let mut latencies = histogram();
             latencies.saturating_record(ns);
-            DiskMeasurement { name: name.to_owned(), bytes, depth, latencies, per_second: f64::from(depth) * 1e9 / ns as f64 }
+            DiskMeasurement {
+                name: name.to_owned(),
+                bytes,
+                depth,
+                latencies,
+                per_second: f64::from(depth) * 1e9 / ns as f64,
+            }
         });
         DiskResults { facts, direct: true, figures: figures.collect() }
     }
@@ -209,8 +215,10 @@ mod tests {
     #[test]
     fn a_slow_flush_and_poor_log_scaling_are_reported() {
         let facts = DiskFacts { write_cache: Some("write back".to_owned()), fua: Some(false), ..DiskFacts::default() };
-        let found =
-            make_results(facts, &[("durable_blocking", 4096, 1, 8_000_000), ("durable_two_files", 4096, 2, 16_000_000)]);
+        let found = make_results(
+            facts,
+            &[("durable_blocking", 4096, 1, 8_000_000), ("durable_two_files", 4096, 2, 16_000_000)],
+        );
         let text = found.advice().join("\n");
         for part in ["125 per second", "without FUA", "interval:80", "only 1.0 times"] {
             assert!(text.contains(part), "{part} is missing in {text}");

@@ -12,7 +12,7 @@ use hdrhistogram::Histogram;
 
 use super::keys;
 use super::keys::{KeyGenerator, ValueGenerator};
-use super::measure::{WorkloadResult, RunControl, ThreadResult, histogram, record, run_threads};
+use super::measure::{RunControl, ThreadResult, WorkloadResult, histogram, record, run_threads};
 use super::open_loop::{Completions, Pacer};
 use super::plan::{Plan, Target, Workload};
 
@@ -41,9 +41,11 @@ pub fn run(plan: &Plan) -> Result<Vec<WorkloadResult>, Failure> {
         }
         let client = engine.client();
         let make_worker = |thread| Ok(Worker::new(plan, &client, thread));
-        results.push(run_threads(plan, workload, make_worker, |worker, thread, run| match Pacer::for_thread(plan, thread) {
-            Some(pace) => worker.work_paced(workload, run, pace).map_err(Failure::from),
-            None => worker.work(workload, run).map(ThreadResult::from).map_err(Failure::from),
+        results.push(run_threads(plan, workload, make_worker, |worker, thread, run| {
+            match Pacer::for_thread(plan, thread) {
+                Some(pace) => worker.work_paced(workload, run, pace).map_err(Failure::from),
+                None => worker.work(workload, run).map(ThreadResult::from).map_err(Failure::from),
+            }
         })?);
     }
     engine.close()?;

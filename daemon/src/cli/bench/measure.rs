@@ -9,7 +9,7 @@ use corering_exec::exit::Failure;
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::pauses::{SlowOps, Pauses};
+use super::pauses::{Pauses, SlowOps};
 use super::plan::{Limit, Plan, Workload};
 
 /// The largest recordable latency. Histograms have three significant digits.
@@ -96,7 +96,9 @@ impl RunControl {
         }
         match self.limit {
             Limit::Time(_) => wanted,
-            Limit::Operations(total) => total.saturating_sub(self.claimed.fetch_add(wanted, Ordering::Relaxed)).min(wanted),
+            Limit::Operations(total) => {
+                total.saturating_sub(self.claimed.fetch_add(wanted, Ordering::Relaxed)).min(wanted)
+            }
         }
     }
 
@@ -146,8 +148,13 @@ pub fn run_threads<W>(
         (results, elapsed, pause_monitor.and_then(|pause_monitor| pause_monitor.join().ok()))
     });
     bar.finish_and_clear();
-    let mut summary =
-        WorkloadResult { workload, operations: run.done.load(Ordering::Relaxed), elapsed, latencies: histogram(), paced: None };
+    let mut summary = WorkloadResult {
+        workload,
+        operations: run.done.load(Ordering::Relaxed),
+        elapsed,
+        latencies: histogram(),
+        paced: None,
+    };
     for result in results {
         let thread_result = result?;
         summary.latencies.add(thread_result.latencies).expect("the histograms have the same bounds");

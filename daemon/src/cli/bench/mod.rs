@@ -1,7 +1,7 @@
 //! `corering bench`: workloads for an in-process engine, or for a server over a socket.
 //!
-//! Guards: every operation is counted and its latency recorded, errors end the run, and both modes measure the same
-//! workloads in the same way.
+//! Guards: every operation is counted and its latency recorded, errors end the run, and both modes
+//! measure the same workloads in the same way.
 
 pub mod cli;
 mod disk;

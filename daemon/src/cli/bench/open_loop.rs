@@ -42,7 +42,11 @@ impl Pacer {
         let interval_ns = 1e9 * f64::from(plan.threads) / plan.rate?;
         // Stagger the threads, so that they do not all start at the same time.
         let stagger = Duration::from_nanos((interval_ns * f64::from(thread) / f64::from(plan.threads)) as u64);
-        Some(Pacer { schedule: Schedule { start: Instant::now() + stagger, interval_ns }, next: 0, start_delays: histogram() })
+        Some(Pacer {
+            schedule: Schedule { start: Instant::now() + stagger, interval_ns },
+            next: 0,
+            start_delays: histogram(),
+        })
     }
 
     pub fn schedule(&self) -> Schedule {
@@ -109,7 +113,10 @@ impl CompletedOps {
 
     /// Builds the result of the thread that `pace` paced.
     pub fn finish(self, refused: u64, pace: Pacer) -> ThreadResult {
-        ThreadResult { latencies: self.latencies, paced: Some(OpenLoopStats::new(refused, pace.start_delays, self.slow)) }
+        ThreadResult {
+            latencies: self.latencies,
+            paced: Some(OpenLoopStats::new(refused, pace.start_delays, self.slow)),
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use corering_engine::runtime::host::{allowed_processors, set_thread_affinity, set_realtime_priority};
+use corering_engine::runtime::host::{allowed_processors, set_realtime_priority, set_thread_affinity};
 
 /// Sleep interval of a monitor thread.
 const SLEEP: Duration = Duration::from_micros(500);
@@ -142,7 +142,8 @@ mod tests {
     fn pauses_are_subtracted_from_overlapping_operations() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let pauses = Pauses::from_overlapping(vec![(at(30), at(35)), (at(10), at(18)), (at(12), at(20)), (at(13), at(14))]);
+        let pauses =
+            Pauses::from_overlapping(vec![(at(30), at(35)), (at(10), at(18)), (at(12), at(20)), (at(13), at(14))]);
         assert_eq!((pauses.count(), pauses.longest()), (2, Duration::from_millis(10)));
         let excluding_pauses = |from, to| {
             let one = SlowOps { intervals: vec![(at(from), at(to))] };

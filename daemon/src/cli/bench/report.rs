@@ -74,7 +74,9 @@ fn describe(plan: &Plan) -> String {
         Target::Socket { address } => format!("over {address}"),
     };
     let load = match plan.rate {
-        Some(rate) => format!("{} threads, {rate} operations per second, latency from the scheduled start", plan.threads),
+        Some(rate) => {
+            format!("{} threads, {rate} operations per second, latency from the scheduled start", plan.threads)
+        }
         None => format!("{} threads, {} operations in flight each", plan.threads, plan.pipeline),
     };
     format!(

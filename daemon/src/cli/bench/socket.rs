@@ -11,7 +11,7 @@ use hdrhistogram::Histogram;
 
 use super::keys;
 use super::keys::{KeyGenerator, ValueGenerator};
-use super::measure::{WorkloadResult, RunControl, ThreadResult, histogram, record, run_threads};
+use super::measure::{RunControl, ThreadResult, WorkloadResult, histogram, record, run_threads};
 use super::open_loop::{CompletedOps, Pacer, Schedule};
 use super::plan::{Plan, Workload};
 use crate::cli::connect::connection_failed;
@@ -27,11 +27,15 @@ pub fn run(plan: &Plan, address: &str) -> Result<Vec<WorkloadResult>, Failure> {
             preload(plan, address)?;
         }
         let make_worker = |thread| Worker::new(plan, address, thread);
-        results.push(run_threads(plan, workload, make_worker, |worker, thread, run| match Pacer::for_thread(plan, thread) {
-            // Each SCAN needs the cursor from the previous reply.
-            Some(_) if workload == Workload::Scan => Err(Failure::usage("the scan workload cannot run at a fixed rate over a socket")),
-            Some(pace) => worker.run_open_loop(workload, run, pace),
-            None => worker.run_closed_loop(workload, run).map(ThreadResult::from),
+        results.push(run_threads(plan, workload, make_worker, |worker, thread, run| {
+            match Pacer::for_thread(plan, thread) {
+                // Each SCAN needs the cursor from the previous reply.
+                Some(_) if workload == Workload::Scan => {
+                    Err(Failure::usage("the scan workload cannot run at a fixed rate over a socket"))
+                }
+                Some(pace) => worker.run_open_loop(workload, run, pace),
+                None => worker.run_closed_loop(workload, run).map(ThreadResult::from),
+            }
         })?);
     }
     Ok(results)

@@ -13,7 +13,7 @@ use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
 use corering_types::args::integer;
 
-use crate::command::spec::{ALL_NODES, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{ALL_NODES, Command, CommandGroup, Flags, Handler};
 use crate::command::{permissions, table};
 use crate::connection::session::Session;
 
@@ -195,7 +195,8 @@ fn genpass(session: &mut Session, request: Request<'_>) -> CommandResult {
     const NO_RANDOMNESS: CommandError = CommandError::fixed("ERR cannot read random bytes from the operating system");
     check_at_most_one_arg(request)?;
     let bits = request.get(2).map(integer).transpose()?.unwrap_or(acl::PASSWORD_BITS_DEFAULT as i64);
-    let bits = usize::try_from(bits).ok().filter(|bits| (1..=acl::PASSWORD_BITS_MAX).contains(bits)).ok_or(INVALID_BITS)?;
+    let bits =
+        usize::try_from(bits).ok().filter(|bits| (1..=acl::PASSWORD_BITS_MAX).contains(bits)).ok_or(INVALID_BITS)?;
     let password = acl::generate(bits).ok_or(NO_RANDOMNESS)?;
     session.reply().bulk(password.as_bytes());
     Ok(())
@@ -206,7 +207,8 @@ fn dryrun(session: &mut Session, request: Request<'_>) -> CommandResult {
     let name = request.arg(2);
     let user = users.get(name).ok_or_else(|| error_from_parts(&[b"ERR User '", name, b"' not found"]))?;
     let inner = request.skip(3);
-    let entry = table::find_for_request(inner).ok_or_else(|| error_from_parts(&[b"ERR Command '", inner.arg(0), b"' not found"]))?;
+    let entry = table::find_for_request(inner)
+        .ok_or_else(|| error_from_parts(&[b"ERR Command '", inner.arg(0), b"' not found"]))?;
     if !entry.command.accepts_argc(inner.len()) {
         return Err(CommandError::arity(&entry.full_name));
     }

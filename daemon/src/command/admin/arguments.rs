@@ -141,11 +141,14 @@ impl UsageParser<'_> {
                 }
                 "[" => {
                     let (inner, inner_repeats) = self.parse_sequence(true);
-                    let sequence: &mut Vec<Argument> = branches.last_mut().expect("there is always at least one branch");
+                    let sequence: &mut Vec<Argument> =
+                        branches.last_mut().expect("there is always at least one branch");
                     // `<key> [<key> ...]` is a single argument that occurs one or more times.
                     if inner_repeats && !inner.is_empty() && sequence.ends_with(&inner) {
                         let before = sequence.split_off(sequence.len() - inner.len());
-                        sequence.extend(Argument::from_sequence(before).map(|argument| Argument { multiple: true, ..argument }));
+                        sequence.extend(
+                            Argument::from_sequence(before).map(|argument| Argument { multiple: true, ..argument }),
+                        );
                         continue;
                     }
                     let Some(inner) = Argument::from_sequence(inner) else { continue };
@@ -293,7 +296,9 @@ mod tests {
     fn a_value_after_a_choice_is_a_separate_argument() {
         let [key, position, pivot] = parse("<key> BEFORE | AFTER <pivot>").try_into().unwrap();
         assert_eq!((key.kind, pivot.kind), (ArgumentKind::Value { token: None }, ArgumentKind::Value { token: None }));
-        assert!(matches!(position.kind, ArgumentKind::OneOf(words) if words.iter().all(|word| word.kind == ArgumentKind::Token)));
+        assert!(
+            matches!(position.kind, ArgumentKind::OneOf(words) if words.iter().all(|word| word.kind == ArgumentKind::Token))
+        );
     }
 
     #[test]

@@ -1,13 +1,13 @@
 //! CLIENT and its subcommands: listing, naming and closing connections.
 
+use corering_exec::blocked_clients::WaitOutcome;
 use corering_exec::cell::Response;
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::blocked_clients::WaitOutcome;
 use corering_resp::{Request, parse_i64};
 use corering_types::args::{integer, validate_name};
 
 use crate::command::admin::{pauses, tracking};
-use crate::command::spec::{ALL_NODES, Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{ALL_NODES, Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::registry::{ClientFlags, ClientInfo};
 use crate::connection::session::{ReplyMode, Session};
 
@@ -167,9 +167,9 @@ fn unblock(session: &mut Session, request: Request<'_>) -> CommandResult {
     let outcome = match request.arg(3).to_ascii_lowercase().as_slice() {
         b"" if request.len() == 3 => WaitOutcome::TimedOut,
         b"timeout" => WaitOutcome::TimedOut,
-        b"error" => {
-            WaitOutcome::Response(Response::Failed(CommandError::fixed("UNBLOCKED client unblocked via CLIENT UNBLOCK")))
-        }
+        b"error" => WaitOutcome::Response(Response::Failed(CommandError::fixed(
+            "UNBLOCKED client unblocked via CLIENT UNBLOCK",
+        ))),
         _ => return Err(CommandError::fixed("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
     };
     let id = integer(request.arg(2))?;

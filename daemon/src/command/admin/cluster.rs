@@ -27,7 +27,8 @@ pub fn start<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Co
         if session.cluster().is_some() {
             return Err(CommandError::fixed("ERR this server is already a cluster node"));
         }
-        let invitation = session.create_cluster().await.unwrap_or_else(|_| Err("the server is shutting down".to_owned()));
+        let invitation =
+            session.create_cluster().await.unwrap_or_else(|_| Err("the server is shutting down".to_owned()));
         session.reply().bulk(invitation.map_err(command_error)?.as_bytes());
         Ok(())
     })
@@ -40,7 +41,11 @@ pub fn invite(session: &mut Session, _: Request<'_>) -> CommandResult {
 }
 
 /// Runs an operation that needs a quorum, off the shard's thread.
-async fn run_with_quorum(session: &mut Session, node: &[u8], operation: fn(&dyn Cluster, &str) -> Result<(), String>) -> CommandResult {
+async fn run_with_quorum(
+    session: &mut Session,
+    node: &[u8],
+    operation: fn(&dyn Cluster, &str) -> Result<(), String>,
+) -> CommandResult {
     let (cluster, node) = (Arc::clone(cluster(session)?), String::from_utf8_lossy(node).into_owned());
     session.off_core(move || operation(&*cluster, &node)).await.map_err(command_error)?;
     session.reply().ok();

@@ -8,7 +8,7 @@ use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 use corering_tls::Tls;
 
-use crate::command::spec::{ALL_NODES, Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{ALL_NODES, Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::LOADING).or(Flags::STALE);

@@ -7,7 +7,7 @@ use corering_types::args::{parse_database, validate_name};
 
 use super::pubsub;
 use crate::command::permissions;
-use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
 const BASE: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE).or(Flags::FAST);
@@ -29,7 +29,8 @@ pub const COMMANDS: &[Command] = &[
         .summary("Returns PONG, or the given message."),
     row("echo", 2, "1.0.0", PLAIN, Handler::Immediate(echo)).summary("Returns the given message."),
     row("quit", -1, "1.0.0", BEFORE_AUTH, Handler::Immediate(quit)).summary("Closes the connection."),
-    row("reset", 1, "6.2.0", BEFORE_AUTH, Handler::Immediate(reset)).summary("Resets the connection to its initial state."),
+    row("reset", 1, "6.2.0", BEFORE_AUTH, Handler::Immediate(reset))
+        .summary("Resets the connection to its initial state."),
     row("select", 2, "1.0.0", PLAIN, Handler::Immediate(select)).summary("Selects the database for this connection."),
 ];
 

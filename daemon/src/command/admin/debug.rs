@@ -16,7 +16,7 @@ use corering_resp::{Protocol, Request};
 use corering_types::args::integer;
 use corering_types::key::rdb_value;
 
-use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::saves::{SaveKind, SaveStart};
 use crate::connection::session::Session;
 

@@ -6,7 +6,7 @@ use corering_resp::{Reply, Request};
 
 use super::arguments;
 use crate::command::permissions::key_access;
-use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::command::table::CommandEntry;
 use crate::command::{families, table};
 use crate::connection::session::Session;

@@ -86,7 +86,8 @@ fn requested_sections(request: Request<'_>) -> Vec<&'static str> {
     let all = named.iter().any(|name| matches!(name.as_slice(), b"all" | b"everything"));
     let default = named.is_empty() || named.iter().any(|name| name == b"default");
     let is_wanted = |section: &str| {
-        all || default && !PER_COMMAND_SECTIONS.contains(&section) || named.iter().any(|name| name == section.as_bytes())
+        all || default && !PER_COMMAND_SECTIONS.contains(&section)
+            || named.iter().any(|name| name == section.as_bytes())
     };
     SECTIONS.iter().copied().filter(|section| is_wanted(section)).collect()
 }

@@ -4,7 +4,7 @@ use corering_exec::errors::CommandResult;
 use corering_resp::Request;
 
 use super::latency_report;
-use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::command::table;
 use crate::connection::session::Session;
 

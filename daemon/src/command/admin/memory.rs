@@ -6,7 +6,7 @@ use corering_resp::Request;
 use corering_types::key::object::memory_usage;
 
 use super::info;
-use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::session::Session;
 use crate::process::Process;
 
@@ -22,7 +22,9 @@ pub const COMMANDS: &[Command] = &[row("memory", -2, Handler::Container)
     .subcommands(MEMORY)];
 
 const MEMORY: &[Command] = &[
-    row("doctor", 2, Handler::Immediate(doctor)).tips(TIPS).summary("Returns a readable report of unusual memory usage."),
+    row("doctor", 2, Handler::Immediate(doctor))
+        .tips(TIPS)
+        .summary("Returns a readable report of unusual memory usage."),
     row("help", 2, Handler::Help).flags(Flags::LOADING.or(Flags::STALE)).summary("Prints this help."),
     row("malloc-stats", 2, Handler::Immediate(malloc_stats))
         .tips(TIPS)
@@ -34,7 +36,9 @@ const MEMORY: &[Command] = &[
         .summary("Asks the allocator to release unused memory."),
     row("stats", 2, Handler::Async(stats))
         .tips(TIPS)
-        .differs("Only fields that apply to this server are returned: there is no overhead of Redis's tables, and no fork.")
+        .differs(
+            "Only fields that apply to this server are returned: there is no overhead of Redis's tables, and no fork.",
+        )
         .summary("Returns a breakdown of memory usage."),
     row("usage", -3, Handler::Keys(memory_usage))
         .flags(Flags::READONLY)
@@ -77,8 +81,7 @@ fn doctor(session: &mut Session, _: Request<'_>) -> CommandResult {
     if session.stats().refuses_writes() {
         findings.push("Writes are refused: the disk is full.".to_owned());
     }
-    let text =
-        if findings.is_empty() { "No unusual memory usage was found.".to_owned() } else { findings.join("\n") };
+    let text = if findings.is_empty() { "No unusual memory usage was found.".to_owned() } else { findings.join("\n") };
     session.reply().verbatim("txt", text.as_bytes());
     Ok(())
 }
@@ -105,8 +108,10 @@ fn stats<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Comman
             ("dataset.bytes", dataset),
         ];
         let percent = |part: u64, total: u64| part as f64 * 100.0 / total.max(1) as f64;
-        let shares =
-            [("dataset.percentage", percent(dataset, memory.anonymous)), ("peak.percentage", percent(memory.anonymous, peak))];
+        let shares = [
+            ("dataset.percentage", percent(dataset, memory.anonymous)),
+            ("peak.percentage", percent(memory.anonymous, peak)),
+        ];
         let mut reply = session.reply();
         reply.map(numbers.len() + shares.len());
         for (name, number) in numbers {

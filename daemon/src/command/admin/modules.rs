@@ -5,7 +5,7 @@ use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 use corering_types::args::integer;
 
-use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::NOSCRIPT);
@@ -38,7 +38,9 @@ const MODULE: &[Command] = &[
     row("loadex", -3, "7.0.0", LOADS, Handler::Immediate(reject_load))
         .usage("<path> [CONFIG <name> <value> ...] [ARGS <arg> ...]")
         .summary("Returns an error: modules depend on the internals of Redis."),
-    row("unload", 3, "4.0.0", LOADS, Handler::Immediate(unload)).usage("<name>").summary("Returns an error: no module is loaded."),
+    row("unload", 3, "4.0.0", LOADS, Handler::Immediate(unload))
+        .usage("<name>")
+        .summary("Returns an error: no module is loaded."),
 ];
 
 fn list(session: &mut Session, _: Request<'_>) -> CommandResult {

@@ -10,18 +10,21 @@ use crate::command::admin::tracking::track_reads;
 use crate::command::admit::Origin;
 use crate::command::script::runs_script;
 use crate::command::secrets::{REDACTED, secret_positions};
-use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::command::table::CommandEntry;
 use crate::command::tx::multi;
 use crate::connection::session::Session;
 
 const FLAGS: Flags = Flags::ADMIN.or(Flags::NOSCRIPT).or(Flags::LOADING).or(Flags::STALE);
 
-pub const COMMANDS: &[Command] = &[Command::new("monitor", 1, CommandGroup::Server, "1.0.0", Handler::Immediate(monitor))
-    .flags(FLAGS)
-    .categories(Categories::NONE)
-    .differs("If a script is retried because other clients changed its keys, the commands of every attempt are shown.")
-    .summary("Streams every command that the server runs.")];
+pub const COMMANDS: &[Command] =
+    &[Command::new("monitor", 1, CommandGroup::Server, "1.0.0", Handler::Immediate(monitor))
+        .flags(FLAGS)
+        .categories(Categories::NONE)
+        .differs(
+            "If a script is retried because other clients changed its keys, the commands of every attempt are shown.",
+        )
+        .summary("Streams every command that the server runs.")];
 
 fn monitor(session: &mut Session, _: Request<'_>) -> CommandResult {
     if !session.info().is_running("monitor") {
@@ -44,7 +47,8 @@ pub fn before_command(session: &Session, entry: &CommandEntry, request: Request<
     if session.tracks() {
         track_reads(session, entry, request, origin);
     }
-    let is_deferred = origin == Origin::Request && (multi::should_queue(session, entry) || is_shown_after_running(entry));
+    let is_deferred =
+        origin == Origin::Request && (multi::should_queue(session, entry) || is_shown_after_running(entry));
     if session.shared().monitors.has_any() && !is_deferred {
         send_to_monitors(session, entry, request, origin);
     }

@@ -5,7 +5,7 @@ use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 
 use super::cluster;
-use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
 const STALE: Flags = Flags::STALE;

@@ -8,7 +8,7 @@ use corering_types::args::integer;
 use futures_lite::future;
 
 use crate::command::script;
-use crate::command::spec::{Flags, CommandGroup};
+use crate::command::spec::{CommandGroup, Flags};
 use crate::command::table::{self, CommandEntry};
 use crate::connection::pauses::PauseMode;
 use crate::connection::session::Session;
@@ -40,8 +40,9 @@ fn may_write_or_publish(session: &Session, entry: &CommandEntry, request: Reques
         return true;
     }
     if entry.command.name == "exec" {
-        let may_write =
-            |index, queued: &OwnedRequest| table::entry_at(index).is_some_and(|entry| may_write_or_publish(session, entry, queued.request()));
+        let may_write = |index, queued: &OwnedRequest| {
+            table::entry_at(index).is_some_and(|entry| may_write_or_publish(session, entry, queued.request()))
+        };
         return session.queued().iter().any(|(index, queued)| may_write(*index, queued));
     }
     if script::runs_script(entry) {

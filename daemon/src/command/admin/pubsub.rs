@@ -8,7 +8,7 @@ use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::services::Audience;
 use corering_resp::{Protocol, Request};
 
-use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::pubsub::SubscriptionKind;
 use crate::connection::session::Session;
 
@@ -51,7 +51,9 @@ pub const COMMANDS: &[Command] = &[
         .complexity("O(N) where N is the number of the channel's subscribers")
         .summary("Sends a message to the subscribers of a shard channel and returns their number."),
     row("publish", 3, "2.0.0", BASE.or(Flags::FAST), Handler::Immediate(publish))
-        .complexity("O(N+M) where N is the number of the channel's subscribers and M is the number of subscribed patterns")
+        .complexity(
+            "O(N+M) where N is the number of the channel's subscribers and M is the number of subscribed patterns",
+        )
         .summary("Sends a message to the subscribers of a channel and returns their number."),
     Command::new("pubsub", -2, CommandGroup::Pubsub, "2.8.0", Handler::Container)
         .complexity("Depends on subcommand.")
@@ -123,7 +125,12 @@ fn subscribe_to(session: &mut Session, request: Request<'_>, kind: SubscriptionK
     Ok(())
 }
 
-fn unsubscribe_from(session: &mut Session, request: Request<'_>, kind: SubscriptionKind, label: &[u8]) -> CommandResult {
+fn unsubscribe_from(
+    session: &mut Session,
+    request: Request<'_>,
+    kind: SubscriptionKind,
+    label: &[u8],
+) -> CommandResult {
     let mut names: Vec<Vec<u8>> = request.iter().skip(1).map(<[u8]>::to_vec).collect();
     if names.is_empty() {
         names = session.subscribed(kind);
@@ -204,7 +211,8 @@ fn shardnumsub(session: &mut Session, request: Request<'_>) -> CommandResult {
 }
 
 fn reply_subscriber_counts(session: &mut Session, audience: Audience, request: Request<'_>) -> CommandResult {
-    let counts: Vec<usize> = request.iter().skip(2).map(|name| session.pubsub().subscriber_count(audience, name)).collect();
+    let counts: Vec<usize> =
+        request.iter().skip(2).map(|name| session.pubsub().subscriber_count(audience, name)).collect();
     let mut reply = session.reply();
     // Not a map, in RESP3 either.
     reply.array(2 * counts.len());

@@ -5,9 +5,9 @@ use corering_lua as script;
 use corering_lua::{KillResult, Sha};
 use corering_resp::Request;
 
-use crate::command::script::{parse_shebang, compile, row};
-use crate::command::spec::{Command, Flags, CommandGroup, Handler};
+use crate::command::script::{compile, parse_shebang, row};
 use crate::command::script_scheduler::busy_error;
+use crate::command::spec::{Command, CommandGroup, Flags, Handler};
 use crate::connection::registry::ClientFlags;
 use crate::connection::session::Session;
 
@@ -72,9 +72,7 @@ fn load(session: &mut Session, request: Request<'_>) -> CommandResult {
     let sha = Sha::of(source);
     compile(session, &sha, parse_shebang(source)?.0)?;
     if !session.scripts().load(&sha, source) {
-        return Err(CommandError::fixed(
-            "ERR the script cache is full; free it with SCRIPT FLUSH",
-        ));
+        return Err(CommandError::fixed("ERR the script cache is full; free it with SCRIPT FLUSH"));
     }
     session.reply().bulk(sha.hex().as_bytes());
     Ok(())

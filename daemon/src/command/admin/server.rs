@@ -9,7 +9,7 @@ use corering_types::args::integer;
 use futures_lite::future;
 
 use super::info;
-use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::saves::{SaveKind, SaveStart};
 use crate::connection::session::Session;
 

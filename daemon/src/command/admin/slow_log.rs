@@ -3,7 +3,7 @@
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Request, parse_i64};
 
-use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
 const ADMIN: Flags = Flags::ADMIN.or(Flags::LOADING).or(Flags::STALE);

@@ -6,7 +6,7 @@ use corering_resp::Request;
 use corering_types::args::integer;
 
 use crate::command::admit::Origin;
-use crate::command::spec::{Flags, CommandGroup};
+use crate::command::spec::{CommandGroup, Flags};
 use crate::command::table::CommandEntry;
 use crate::connection::session::Session;
 use crate::connection::tracking::TrackingOptions;
@@ -120,7 +120,8 @@ fn check_no_overlap(new: &[Vec<u8>], existing: &[Vec<u8>]) -> CommandResult {
     let overlaps = |a: &[u8], b: &[u8]| a.starts_with(b) || b.starts_with(a);
     for (index, prefix) in new.iter().enumerate() {
         let with_existing = existing.iter().find(|other| overlaps(prefix, other)).map(|other| (other, "an existing"));
-        let with_new = new[index + 1..].iter().find(|other| overlaps(prefix, other)).map(|other| (other, "another provided"));
+        let with_new =
+            new[index + 1..].iter().find(|other| overlaps(prefix, other)).map(|other| (other, "another provided"));
         if let Some((other, which)) = with_existing.or(with_new) {
             let (prefix, other) = (String::from_utf8_lossy(prefix), String::from_utf8_lossy(other));
             return Err(CommandError::text(format!(

@@ -8,7 +8,7 @@ use corering_acl::KeyPermission;
 use corering_engine::Guard;
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
-use corering_exec::work::{WorkKind, WorkResult, Work};
+use corering_exec::work::{Work, WorkKind, WorkResult};
 use corering_resp::Request;
 
 use super::locks::parse_token;
@@ -44,7 +44,10 @@ fn guard<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
 
 fn lock_names(request: Request<'_>) -> Vec<acl::KeyRequirement<'_>> {
     let count = parse_guards(request).map_or(0, |(guards, _)| guards.len());
-    (1..3 * count).step_by(3).map(|position| acl::KeyRequirement::key(position, request.arg(position), KeyPermission::READ)).collect()
+    (1..3 * count)
+        .step_by(3)
+        .map(|position| acl::KeyRequirement::key(position, request.arg(position), KeyPermission::READ))
+        .collect()
 }
 
 /// Returns the command that a GUARD request wraps, or `None` if the request is not a GUARD or wraps

@@ -35,7 +35,8 @@ const SCAN_SHOWN_MAX: usize = 100;
 
 /// A command that changes the lock named by its first argument.
 const fn lock_write_row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
-    write_row(name, arity, flags, handler).extra_keys(|request| vec![KeyRequirement::key(1, request.arg(1), KeyPermission::WRITE)])
+    write_row(name, arity, flags, handler)
+        .extra_keys(|request| vec![KeyRequirement::key(1, request.arg(1), KeyPermission::WRITE)])
 }
 
 pub const COMMANDS: &[Command] = &[
@@ -105,7 +106,11 @@ enum LockCommand {
     Renew,
 }
 
-fn parse_lock_options(session: &Session, request: Request<'_>, command: LockCommand) -> Result<LockOptions, CommandError> {
+fn parse_lock_options(
+    session: &Session,
+    request: Request<'_>,
+    command: LockCommand,
+) -> Result<LockOptions, CommandError> {
     let (mut mode, mut wait, mut lease, mut token, mut key, mut level) = (None, None, None, None, None, None);
     let (mut permits, mut units) = (None, None);
     let mut words = request.skip(2).iter();
@@ -171,7 +176,8 @@ fn reply_grant(session: &mut Session, grant: Grant) {
 
 fn acquire<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let LockOptions { mode, wait, lease, session: key, durability, .. } = parse_lock_options(session, request, LockCommand::Acquire)?;
+        let LockOptions { mode, wait, lease, session: key, durability, .. } =
+            parse_lock_options(session, request, LockCommand::Acquire)?;
         let name = request.arg(1);
         let params = Acquire { session: key, mode, wait, lease, durability: Some(durability) };
         let id = session.lock_sessions().next_request_id();
@@ -208,7 +214,8 @@ async fn retry_while_busy<T>(session: &Session, submit: impl Fn() -> Pending<T>)
 
 fn release<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let LockOptions { token, session: key, durability, .. } = parse_lock_options(session, request, LockCommand::Change)?;
+        let LockOptions { token, session: key, durability, .. } =
+            parse_lock_options(session, request, LockCommand::Change)?;
         let lock = LockHandle { name: request.arg(1), session: key, token };
         let released = session.client().release(lock, Some(durability)).await?;
         session.reply().integer(if released.expired { -1 } else { i64::from(released.count) });
@@ -227,7 +234,8 @@ fn renew<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
 
 fn downgrade<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        let LockOptions { token, session: key, durability, .. } = parse_lock_options(session, request, LockCommand::Change)?;
+        let LockOptions { token, session: key, durability, .. } =
+            parse_lock_options(session, request, LockCommand::Change)?;
         let lock = LockHandle { name: request.arg(1), session: key, token };
         let grant = session.client().downgrade(lock, Some(durability)).await?;
         reply_grant(session, grant);

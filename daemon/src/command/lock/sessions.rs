@@ -11,7 +11,7 @@ use corering_engine::{Error, LockError, NewSession, SessionId, SessionInfo, Sess
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request, parse_i64};
 
-use crate::command::spec::{Categories, Command, Flags, CommandGroup, Handler};
+use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
 const FAST: Flags = Flags::NOSCRIPT.or(Flags::FAST);
@@ -147,7 +147,9 @@ fn use_session<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFutur
         let key = parse_session_key(request.arg(1), request.arg(2))?;
         let grace = match (request.len(), request.get(3)) {
             (3, _) => None,
-            (5, Some(word)) if word.eq_ignore_ascii_case(b"bind") => Some(parse_millis("the grace period", request.arg(4))?),
+            (5, Some(word)) if word.eq_ignore_ascii_case(b"bind") => {
+                Some(parse_millis("the grace period", request.arg(4))?)
+            }
             _ => return Err(CommandError::SYNTAX),
         };
         session.client().keep_alive(key)?;

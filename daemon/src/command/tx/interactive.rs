@@ -21,7 +21,7 @@ use corering_types::string::options::StringOptions;
 
 use crate::command::lock::locks::parse_token;
 use crate::command::lock::sessions::{parse_hex, parse_millis};
-use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::session::Session;
 use crate::connection::transactions::{InteractiveTx, TxStatus};
 
@@ -39,7 +39,9 @@ const READS: Flags = FAST.or(Flags::READONLY);
 const WRITES: Flags = FAST.or(Flags::WRITE).or(Flags::DENYOOM);
 
 const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, CommandGroup::Transactions, "0.1.0", handler).flags(flags).categories(Categories::TRANSACTION)
+    Command::new(name, arity, CommandGroup::Transactions, "0.1.0", handler)
+        .flags(flags)
+        .categories(Categories::TRANSACTION)
 }
 
 pub const COMMANDS: &[Command] = &[
@@ -168,11 +170,12 @@ async fn wait_for_key_lock(session: &mut Session, key_lock: &mut Pending<()>) ->
     }
 }
 
-fn parse_begin_options(session: &Session, request: Request<'_>) -> Result<(TransactionOptions, &'static str), CommandError> {
-    let mut options = TransactionOptions {
-        durability: session.ctx().write_options(Expiry::NEVER).durability,
-        ..Default::default()
-    };
+fn parse_begin_options(
+    session: &Session,
+    request: Request<'_>,
+) -> Result<(TransactionOptions, &'static str), CommandError> {
+    let mut options =
+        TransactionOptions { durability: session.ctx().write_options(Expiry::NEVER).durability, ..Default::default() };
     let mut isolation = "serializable";
     let mut words = request.skip(1).iter();
     while let Some(word) = words.next() {
@@ -204,7 +207,9 @@ fn reply_value(reply: &mut Reply<'_>, found: Option<&Value>) -> CommandResult {
 fn get<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let (keyspace, key) = (session.keyspace(), request.arg(2));
-        let found = session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| Ok(tx.check_open()?.get(keyspace, key)?))?;
+        let found = session
+            .transactions()
+            .with(parse_transaction_id(request.arg(1))?, |tx| Ok(tx.check_open()?.get(keyspace, key)?))?;
         session.count_lookup(key, found.is_some());
         reply_value(&mut session.reply(), found.as_ref())
     })
@@ -273,7 +278,8 @@ fn parse_scan_options(keyspace: Keyspace, request: Request<'_>) -> Result<ScanOp
             return Err(CommandError::SYNTAX);
         }
     }
-    let mut range = prefix.map_or(ScanRange::all(keyspace), |position| ScanRange::prefix(keyspace, request.arg(position)));
+    let mut range =
+        prefix.map_or(ScanRange::all(keyspace), |position| ScanRange::prefix(keyspace, request.arg(position)));
     range.reverse = reverse;
     if let Some(lower) = lower.filter(|lower| bound_key(lower) >= bound_key(&range.lower)) {
         range.lower = lower;
@@ -365,7 +371,8 @@ fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
             }
             let allowed = options.condition.allows(found.as_ref().map(|value| &value.bytes[..]))?;
             if allowed {
-                let kept_expiry = found.as_ref().filter(|_| options.keep_ttl).map_or(Expiry::NEVER, |value| value.expiry);
+                let kept_expiry =
+                    found.as_ref().filter(|_| options.keep_ttl).map_or(Expiry::NEVER, |value| value.expiry);
                 tx.put(keyspace, key, value, expiry.unwrap_or(kept_expiry), notifies)?;
             }
             Ok((allowed, found))
@@ -402,7 +409,8 @@ fn guard(session: &mut Session, request: Request<'_>) -> CommandResult {
 }
 
 fn savepoint(session: &mut Session, request: Request<'_>) -> CommandResult {
-    let Savepoint(number) = session.transactions().with(parse_transaction_id(request.arg(1))?, InteractiveTx::savepoint)?;
+    let Savepoint(number) =
+        session.transactions().with(parse_transaction_id(request.arg(1))?, InteractiveTx::savepoint)?;
     session.reply().integer(i64::try_from(number).unwrap_or(i64::MAX));
     Ok(())
 }
@@ -421,7 +429,9 @@ fn rollback_to(session: &mut Session, request: Request<'_>) -> CommandResult {
 
 fn release(session: &mut Session, request: Request<'_>) -> CommandResult {
     let savepoint = parse_savepoint(request.arg(2))?;
-    session.transactions().with(parse_transaction_id(request.arg(1))?, |tx| Ok(tx.check_open()?.release(savepoint)?))?;
+    session
+        .transactions()
+        .with(parse_transaction_id(request.arg(1))?, |tx| Ok(tx.check_open()?.release(savepoint)?))?;
     session.reply().ok();
     Ok(())
 }

@@ -6,15 +6,15 @@
 
 use corering_engine::Keyspace;
 use corering_engine::runtime::LocalFuture;
-use corering_exec::attempt::{ScriptAttempt, AttemptResult};
-use corering_exec::exec_batch::{ExecBatch, ExecResult};
+use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::cell::Response;
 use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::exec_batch::{ExecBatch, ExecResult};
 use corering_exec::watched::WatchedKey;
 use corering_resp::Request;
 
 use crate::command::admit::{Origin, admit};
-use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::command::table::{self, CommandEntry};
 use crate::command::{run, script, script_scheduler};
 use crate::connection::multi::MultiQueue;
@@ -24,11 +24,14 @@ const BASE: Flags = Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE);
 const FAST: Flags = BASE.or(Flags::FAST).or(Flags::ALLOW_BUSY);
 
 const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, CommandGroup::Transactions, since, handler).flags(flags).categories(Categories::TRANSACTION)
+    Command::new(name, arity, CommandGroup::Transactions, since, handler)
+        .flags(flags)
+        .categories(Categories::TRANSACTION)
 }
 
 pub const COMMANDS: &[Command] = &[
-    row("multi", 1, "1.2.0", FAST, Handler::Immediate(multi)).summary("Starts a transaction. The following commands are queued until EXEC."),
+    row("multi", 1, "1.2.0", FAST, Handler::Immediate(multi))
+        .summary("Starts a transaction. The following commands are queued until EXEC."),
     row("exec", 1, "1.2.0", BASE.or(Flags::SKIP_SLOWLOG), Handler::Async(exec))
         .complexity("Depends on the queued commands.")
         .summary("Runs the queued commands atomically."),
@@ -162,7 +165,12 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
 }
 
 /// Replies to EXEC with the results of its commands. `None` means that a watched key changed.
-async fn reply_exec(session: &mut Session, queue: &MultiQueue, selected: Keyspace, results: Option<Vec<ExecResult>>) -> CommandResult {
+async fn reply_exec(
+    session: &mut Session,
+    queue: &MultiQueue,
+    selected: Keyspace,
+    results: Option<Vec<ExecResult>>,
+) -> CommandResult {
     if let Some(stats) = session.shard_stats() {
         if results.is_some() { stats.exec_committed.add(1) } else { stats.exec_watched.add(1) }
     }

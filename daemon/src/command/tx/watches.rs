@@ -7,15 +7,15 @@ use corering_acl as acl;
 use corering_acl::KeyPermission;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{CommitTs, Expiry, SessionKey, WatchKeys, WatchOptions};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Request, parse_i64};
 
 use crate::command::lock::sessions;
 use crate::command::lock::sessions::parse_millis;
-use crate::command::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::session::Session;
 use crate::connection::watches::resp_integer as watch_number;
 
@@ -124,7 +124,8 @@ fn seq<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
         let ephemeral = options.ephemeral || options.session.is_some();
         let owner = ephemeral.then(|| options.owner(session.ctx())).transpose()?;
         let write = corering_engine::WriteOptions { session: owner, ..session.ctx().write_options(options.expiry) };
-        let created = session.client().put_sequential(session.keyspace(), request.arg(1), request.arg(2), write).await?;
+        let created =
+            session.client().put_sequential(session.keyspace(), request.arg(1), request.arg(2), write).await?;
         let mut reply = session.reply();
         reply.array(2);
         reply.bulk(&created.key);

@@ -2,7 +2,7 @@
 
 use corering_engine::backup::BackupStats;
 
-use super::{COUNTER, GAUGE, Exposition};
+use super::{COUNTER, Exposition, GAUGE};
 
 pub fn write(stats: &BackupStats, text: &mut Exposition) {
     text.family("corering_backups_total", COUNTER, "Backups that this server has attempted, by outcome.");

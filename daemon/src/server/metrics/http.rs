@@ -105,7 +105,8 @@ impl hyper::rt::Read for Socket<'_> {
 
 impl hyper::rt::Write for Socket<'_> {
     fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        // hyper echoes the client's version. Health checks may match `HTTP/1.1 200` for any request.
+        // hyper echoes the client's version. Health checks may match `HTTP/1.1 200` for any
+        // request.
         let is_first = !std::mem::replace(&mut self.has_written, true);
         match bytes.strip_prefix(b"HTTP/1.0").filter(|_| is_first) {
             Some(rest) => self.stream.write_all(&[b"HTTP/1.1", rest].concat())?,

@@ -9,7 +9,7 @@ use corering_engine::{Engine, Keyspace, Options, WriteOptions};
 use corering_proof::disk::{DiskSpec, SmallDisk};
 
 use super::{TestDir, flip_bit, metric};
-use crate::backup::{expect_success, expect_failure, text};
+use crate::backup::{expect_failure, expect_success, text};
 use crate::common::{Server, corering, until};
 
 fn serve_with_archive(home: &TestDir, name: &str) -> Server {
@@ -125,7 +125,8 @@ fn a_gap_is_in_the_report_and_the_stats_until_the_next_backup() {
 fn unusable_directories_and_failed_backups_are_reported() {
     let home = TestDir::new();
     std::fs::write(home.path("file"), "").unwrap();
-    let check = |flag, dir| corering(&["serve", "--check", "--dir", text(&home.path("data")), flag, text(&home.path(dir))]);
+    let check =
+        |flag, dir| corering(&["serve", "--check", "--dir", text(&home.path("data")), flag, text(&home.path(dir))]);
     for flag in ["--save-to", "--keep-log"] {
         let (status, stderr) = expect_failure(&check(flag, "file/below"));
         assert!(status == 1 && stderr.contains(&flag[2..]), "{stderr}");

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use corering_resp::Value;
 
-use super::{TestDir, KEYS, compact, fill, flip_bit, metric, value_of};
-use crate::backup::{expect_success, expect_failure, text};
+use super::{KEYS, TestDir, compact, fill, flip_bit, metric, value_of};
+use crate::backup::{expect_failure, expect_success, text};
 use crate::common::cluster::Cluster;
 use crate::common::{Client, corering};
 
@@ -62,7 +62,8 @@ fn the_database_is_intact_again_once_every_lost_key_is_rewritten_or_deleted() {
     let last = lost.pop_first().unwrap();
     compact(&mut client);
     lost.iter().for_each(|key| client.ok(&format!("SET k{key} {}", value_of(*key))));
-    // Many new keys in the damaged range: some pass the table's filter, but none may count as the missing key.
+    // Many new keys in the damaged range: some pass the table's filter, but none may count as the
+    // missing key.
     let new = (0..2000).flat_map(|n| [format!("k{last}+{n}"), "new".to_owned()]);
     assert!(!client.call(&["MSET".to_owned()].into_iter().chain(new).collect::<Vec<_>>()).is_error());
     compact(&mut client);
@@ -113,7 +114,10 @@ fn a_damaged_backup_is_found_salvaged_and_repaired_by_the_next() {
         std::fs::rename(home.path("copy"), &table).unwrap();
         flip_bit(&table, at);
         let check = home.run("check", &["image"], &[]);
-        assert!(expect_failure(&check).0 == 2 && String::from_utf8_lossy(&check.stdout).contains(text(&table)), "byte {at}");
+        assert!(
+            expect_failure(&check).0 == 2 && String::from_utf8_lossy(&check.stdout).contains(text(&table)),
+            "byte {at}"
+        );
         let (salvaged, restored) = (format!("salvaged-{at}"), format!("restored-{at}"));
         assert_eq!(expect_failure(&home.run("salvage", &["image", &salvaged], &[])).0, 2);
         let keys = home.serve(&salvaged, &[]).client().integer("DBSIZE") as usize;

@@ -2,7 +2,7 @@
 //! nothing.
 
 use super::TestDir;
-use crate::backup::{expect_success, expect_failure, text};
+use crate::backup::{expect_failure, expect_success, text};
 use crate::common::corering;
 
 /// Creates a directory with the closed database "data" and its backup "image".

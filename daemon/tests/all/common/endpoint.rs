@@ -35,7 +35,9 @@ impl Endpoint<'_> {
     /// leadership or has no leader. The outcome of the call is then unknown.
     pub fn check_reply(self, reply: std::io::Result<Value>) -> std::io::Result<Value> {
         let is_leader_lost = |text: &str| {
-            ["CLUSTERDOWN", "another copy leads", "another replica is the leader", "the engine is closed"].iter().any(|cause| text.contains(cause))
+            ["CLUSTERDOWN", "another copy leads", "another replica is the leader", "the engine is closed"]
+                .iter()
+                .any(|cause| text.contains(cause))
         };
         match (self, reply?) {
             (Endpoint::Cluster(..), Value::Error(text)) if is_leader_lost(&String::from_utf8_lossy(&text)) => {

@@ -113,7 +113,8 @@ impl Server {
     /// Returns the exit status, if any, and the log, for failure messages.
     pub fn diagnostics(&mut self) -> String {
         let ended = self.child.as_mut().and_then(|child| child.try_wait().unwrap());
-        let state = ended.map_or_else(|| "the server is running".to_string(), |status| format!("the server exited with {status}"));
+        let state = ended
+            .map_or_else(|| "the server is running".to_string(), |status| format!("the server exited with {status}"));
         format!("{state}:\n{}", self.log_text())
     }
 

@@ -1,7 +1,8 @@
 //! DUMP payloads of other servers, in hexadecimal.
 
-/// Dumped by Redis 8.8.0 after `SET a hi`, `RPUSH l a 1`, `SADD s a`, `SADD i 1 2`, `ZADD z 1.5 a`, `HSET h a 1 b 2` with an expiry
-/// for `a`, and a stream `x` whose entries 1-1 and 2-1 are pending for consumer `c` of group `g`. XNACK has released 2-1.
+/// Dumped by Redis 8.8.0 after `SET a hi`, `RPUSH l a 1`, `SADD s a`, `SADD i 1 2`, `ZADD z 1.5 a`,
+/// `HSET h a 1 b 2` with an expiry for `a`, and a stream `x` whose entries 1-1 and 2-1 are pending
+/// for consumer `c` of group `g`. XNACK has released 2-1.
 pub const REDIS_8_8: &[(&str, &str)] = &[
     ("a", "000268690e00dd304797dd020f65"),
     ("l", "1201020c0c00000002008161020101ff0e00e6cdf35cff24bef4"),

@@ -159,7 +159,8 @@ fn no_command_reaches_a_forbidden_key() {
         .flat_map(|category| admin.cmd(&format!("ACL CAT {category}")).as_array().unwrap().to_vec())
         .map(|name| text(&name))
         .collect();
-    // MIGRATE would connect to whatever is generated, and has a test of its own. Locks and sessions have no keys.
+    // MIGRATE would connect to whatever is generated, and has a test of its own. Locks and sessions
+    // have no keys.
     names.retain(|name| name != "migrate" && !WHOLE_DATABASE.contains(&name.as_str()));
     names.retain(|name| !["lock.", "session.", "key.watch", "function|"].iter().any(|family| name.starts_with(family)));
     let (mut refused, mut succeeded) = (0, 0);

@@ -156,7 +156,10 @@ fn tracking_reports_only_permitted_keys() {
     user.ok("CLIENT TRACKING ON BCAST");
     admin.ok("MSET session:1 v log:1 v shop:1 v");
     let received = pushes(&mut user).unwrap();
-    assert!(received.contains("shop:1") && !received.contains("session:1") && !received.contains("log:1"), "{received}");
+    assert!(
+        received.contains("shop:1") && !received.contains("session:1") && !received.contains("log:1"),
+        "{received}"
+    );
     user.ok("CLIENT TRACKING OFF");
     user.ok("CLIENT TRACKING ON");
     user.cmd("GET cart:1");

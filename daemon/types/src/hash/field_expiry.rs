@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
-use corering_exec::fields::{remove, set_expiry, expiry_of};
+use corering_exec::fields::{expiry_of, remove, set_expiry};
 use corering_exec::key_view::HASH;
 use corering_exec::services::KeyspaceServices;
-use corering_exec::work::{WorkResult, Work};
-use corering_resp::{ReplyFormat, OwnedRequest, Reply, Request};
+use corering_exec::work::{Work, WorkResult};
+use corering_resp::{OwnedRequest, Reply, ReplyFormat, Request};
 
 use super::hashes::{PER_FIELD, row};
 use super::options::{Condition, ExCommand, ExOptions, NewExpiry, condition_and_fields, parse_expiry_ms, parse_fields};
@@ -138,7 +138,13 @@ fn check_type(cell: &KeyCell<'_, '_>) -> Result<(), CommandError> {
     if cell.found()?.has_other_type(HASH) { Err(CommandError::WRONG_TYPE) } else { Ok(()) }
 }
 
-fn expire_at<'a>(ctx: &CommandContext, request: Request<'a>, unit: Unit, base_ms: u64, name: &'static str) -> WorkResult<'a> {
+fn expire_at<'a>(
+    ctx: &CommandContext,
+    request: Request<'a>,
+    unit: Unit,
+    base_ms: u64,
+    name: &'static str,
+) -> WorkResult<'a> {
     let (owned_request, form, services) = (OwnedRequest::new(request), ctx.form(), Arc::clone(ctx.services()));
     Work::update_collection(request.arg(1), move |cell| {
         let request = owned_request.request();
@@ -267,7 +273,8 @@ fn hgetdel<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
 }
 
 fn hgetex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    let (owned_request, form, services, now_ms) = (OwnedRequest::new(request), ctx.form(), Arc::clone(ctx.services()), ctx.wall_ms());
+    let (owned_request, form, services, now_ms) =
+        (OwnedRequest::new(request), ctx.form(), Arc::clone(ctx.services()), ctx.wall_ms());
     Work::update_collection(request.arg(1), move |cell| {
         check_type(cell)?;
         let options = ExOptions::parse(owned_request.request(), ExCommand::Get, now_ms)?;
@@ -294,7 +301,9 @@ fn hsetex<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         if let Some(must_exist) = options.must_exist {
             let condition_met = cell.found()?.with_fields(names(), |hash| {
                 let hash = hash.tree(0)?;
-                names().try_fold(true, |condition_met, field| Ok(condition_met && hash.get(field)?.is_some() == must_exist))
+                names().try_fold(true, |condition_met, field| {
+                    Ok(condition_met && hash.get(field)?.is_some() == must_exist)
+                })
             })?;
             if !condition_met {
                 return Ok(Response::Integer(0));

@@ -1,18 +1,18 @@
 //! Commands on hashes: fields and their values under one key.
 
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
+use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::fields::{remove, set_expiry};
-use corering_exec::key_view::{KeyView, HASH};
-use corering_exec::entry_range::{FindRangeFn, ReplyShape, EntryRange};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::key_view::{HASH, KeyView};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::long_double::LongDouble;
 use corering_resp::{Reply, Request, parse_i64};
 
 use crate::args::integer;
 use crate::collection;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const READ: Flags = Flags::READONLY;
 const READ_FAST: Flags = READ.or(Flags::FAST);
@@ -88,9 +88,7 @@ pub const COMMANDS: &[Command] = &[
         .tips(UNORDERED)
         .complexity(ALL_FIELDS)
         .summary("Returns all fields and their values.")
-        .differs(
-            "Fields are returned in byte order; Redis returns those of a small hash in insertion order.",
-        ),
+        .differs("Fields are returned in byte order; Redis returns those of a small hash in insertion order."),
     row("hkeys", 2, "2.0.0", READ, Handler::Keys(hkeys))
         .keys(GET)
         .tips(UNORDERED)
@@ -225,7 +223,9 @@ fn reply_value(value: Option<&[u8]>, reply: &mut Reply<'_>) {
 }
 
 fn hget<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    Work::inspect_with_args(request, |found, request, reply| with_field_value(found, request, |value| reply_value(value, reply)))
+    Work::inspect_with_args(request, |found, request, reply| {
+        with_field_value(found, request, |value| reply_value(value, reply))
+    })
 }
 
 fn hexists<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {

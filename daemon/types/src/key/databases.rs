@@ -4,18 +4,18 @@
 //! in the destination are served.
 
 use corering_engine::{Error, Keyspace, ScanRange, Tx};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
 use corering_exec::config::DATABASES;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::events::{Event as KeyEvent, KeyEvents};
 use corering_exec::operation::Notification;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::Request;
 
 use crate::args;
 use crate::args::integer;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const FAST: Flags = Flags::WRITE.or(Flags::FAST);
 

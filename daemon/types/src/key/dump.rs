@@ -1,19 +1,19 @@
 //! DUMP and RESTORE: serializing values for transfer between servers.
 
 use corering_engine::Expiry;
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::events::{Event as KeyEvent, KeyEvents};
 use corering_exec::operation::{Notification, lift_engine_error};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_rdb::{DECODED_MAX, RestoreError, Value};
 use corering_resp::{OwnedRequest, Request};
 
 use super::expiry::from_unix_ms;
 use super::rdb_value;
 use crate::args::integer;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
     Command::new(name, arity, CommandGroup::Generic, since, handler).flags(flags).categories(Categories::KEYSPACE)
@@ -118,7 +118,8 @@ fn restore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     };
     // BUSYKEY takes precedence over an invalid payload.
     let decoded = decode();
-    let (keyspace, notifies, owned_request) = (ctx.keyspace(), ctx.notifies(), OwnedRequest::from_args(&[request.arg(1).to_vec()]));
+    let (keyspace, notifies, owned_request) =
+        (ctx.keyspace(), ctx.notifies(), OwnedRequest::from_args(&[request.arg(1).to_vec()]));
     Work::atomic_unblocking(vec![request.arg(1)], move |tx| {
         let key = owned_request.request().arg(0);
         let mut run = || {

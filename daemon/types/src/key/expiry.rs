@@ -78,6 +78,9 @@ mod tests {
         assert_eq!(parse_signed(b"-5", Unit::Seconds, 1000, "expire"), Ok(-4000));
         assert!(parse_signed(i64::MIN.to_string().as_bytes(), Unit::Seconds, 0, "expire").is_err());
         assert_eq!(from_unix_ms(-4000), Expiry(1));
-        assert_eq!((round_to_seconds(1499), round_to_seconds(1500), round_to_seconds(u64::MAX)), (1, 2, (u64::MAX / 1000) as i64));
+        assert_eq!(
+            (round_to_seconds(1499), round_to_seconds(1500), round_to_seconds(u64::MAX)),
+            (1, 2, (u64::MAX / 1000) as i64)
+        );
     }
 }

@@ -1,16 +1,16 @@
 //! Generic commands on keys of any type: deletion, TTL, type and renaming.
 
 use corering_engine::Expiry;
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::type_name;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::Request;
 
 use super::expiry::Unit;
 use super::{expiry, random_key, scan};
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::string::multi_key;
 
 const READ: Flags = Flags::READONLY;
@@ -58,9 +58,7 @@ pub const COMMANDS: &[Command] = &[
     row("type", 2, "1.0.0", READ_FAST, Handler::Batchable(type_of))
         .keys(INSPECT)
         .summary("Returns the data type of a key."),
-    row("expire", -3, "1.0.0", WRITE_FAST, Handler::Keys(expire))
-        .keys(MODIFY)
-        .summary("Sets a key's TTL, in seconds."),
+    row("expire", -3, "1.0.0", WRITE_FAST, Handler::Keys(expire)).keys(MODIFY).summary("Sets a key's TTL, in seconds."),
     row("pexpire", -3, "2.6.0", WRITE_FAST, Handler::Keys(pexpire))
         .keys(MODIFY)
         .summary("Sets a key's TTL, in milliseconds."),

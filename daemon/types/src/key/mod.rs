@@ -5,7 +5,7 @@ pub mod dump;
 pub mod expiry;
 pub mod keys;
 pub mod object;
-pub mod rdb_value;
 pub mod random_key;
+pub mod rdb_value;
 pub mod scan;
 pub mod sort;

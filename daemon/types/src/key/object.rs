@@ -5,12 +5,12 @@ use std::sync::Arc;
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::KeyView;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Request, parse_i64};
 
 use crate::args::integer;
 use crate::collection;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const HELP: Flags = Flags::LOADING.or(Flags::STALE);
 const KEY: &[KeySpec] = &[KeySpec::one(2, Access::RO)];
@@ -31,8 +31,10 @@ pub const COMMANDS: &[Command] = &[Command::new("object", -2, CommandGroup::Gene
     .subcommands(OBJECT)];
 
 const OBJECT: &[Command] = &[
-    key_row("encoding", "2.2.3", Handler::Keys(encoding)).summary("Return the encoding that Redis would use for the value."),
-    key_row("freq", "4.0.0", Handler::Keys(freq)).summary("Return the error of a server without LFU: access frequency is not tracked."),
+    key_row("encoding", "2.2.3", Handler::Keys(encoding))
+        .summary("Return the encoding that Redis would use for the value."),
+    key_row("freq", "4.0.0", Handler::Keys(freq))
+        .summary("Return the error of a server without LFU: access frequency is not tracked."),
     Command::new("help", 2, CommandGroup::Generic, "6.2.0", Handler::Help)
         .flags(HELP)
         .categories(Categories::KEYSPACE)
@@ -125,7 +127,8 @@ pub fn memory_usage<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<
                 reply.null();
                 return Ok(());
             }
-            (Some(_), Some(value_type)) => found.with_collection(value_type, |collection| collection::estimate_size(value_type, collection, samples))?,
+            (Some(_), Some(value_type)) => found
+                .with_collection(value_type, |collection| collection::estimate_size(value_type, collection, samples))?,
             (Some(_), None) => found.string()?.len() as u64,
         };
         reply.integer((key_len as u64 + bytes) as i64 + ENTRY_OVERHEAD);

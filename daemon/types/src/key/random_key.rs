@@ -10,12 +10,12 @@
 use std::sync::Arc;
 
 use corering_engine::{Keyspace, ScanRange, ValueRef};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
-use corering_exec::services::KeyspaceServices;
+use corering_exec::context::CommandContext;
 use corering_exec::landmarks::Landmarks;
 use corering_exec::scan::{KeyQuery, KeyScan};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::services::KeyspaceServices;
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::Request;
 
 /// Landmarks stay valid for this multiple of the time it took to build them, so rebuilding uses at

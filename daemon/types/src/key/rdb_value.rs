@@ -3,7 +3,7 @@
 use corering_engine::{After, Direction, Edit, Error, Expiry, Keyspace, Kind, Tree, Tx};
 use corering_exec::errors::CommandError;
 use corering_exec::fields;
-use corering_exec::key_view::{KeyView, HASH, LIST, SET, SORTED_SET, STREAM};
+use corering_exec::key_view::{HASH, KeyView, LIST, SET, SORTED_SET, STREAM};
 use corering_rdb::{Consumer, Entry, Group, Id, Stream, Value};
 
 use crate::stream::counts::{EntryCounts, GroupProgress};
@@ -28,8 +28,9 @@ pub fn read(found: &KeyView<'_>) -> Result<Option<Value>, CommandError> {
                 SET => Value::Set(map_entries(&entries, |member, _| member.to_vec())?),
                 HASH if fields::first_expiry(collection)?.is_some() => {
                     let expiry_ms = |field: &[u8]| fields::expiry_of(collection, field).map(Option::unwrap_or_default);
-                    let all =
-                        map_entries(&entries, |field, value| Ok::<_, Error>((field.to_vec(), value.to_vec(), expiry_ms(field)?)))?;
+                    let all = map_entries(&entries, |field, value| {
+                        Ok::<_, Error>((field.to_vec(), value.to_vec(), expiry_ms(field)?))
+                    })?;
                     Value::HashWithExpiry(all.into_iter().collect::<Result<_, Error>>()?)
                 }
                 HASH => Value::Hash(map_entries(&entries, |field, value| (field.to_vec(), value.to_vec()))?),
@@ -83,7 +84,13 @@ fn read_stream(entries: &Tree<'_>, metadata: &Tree<'_>) -> Result<Stream, Comman
         let pending = pending.collect();
         let progress = counts.ensure_counted(entries, progress)?;
         let consumers = consumers.into_iter().map(|(name, seen_ms)| Consumer { name, seen_ms }).collect();
-        all_groups.push(Group { name, last_delivered: to_rdb_id(progress.last_delivered), entries_read: progress.entries_read, pending, consumers });
+        all_groups.push(Group {
+            name,
+            last_delivered: to_rdb_id(progress.last_delivered),
+            entries_read: progress.entries_read,
+            pending,
+            consumers,
+        });
     }
     Ok(Stream {
         entries: map_entries(entries, |id, value| Entry {
@@ -145,16 +152,30 @@ fn write_stream(edit: &mut Edit<'_>, stream: &Stream) -> corering_engine::Result
     for Entry { id, fields } in &stream.entries {
         edit.put(ENTRIES, &from_rdb_id(*id).to_bytes(), &encode_fields(fields.iter().map(Vec::as_slice)))?;
     }
-    StreamState { last_id: from_rdb_id(stream.last_id), max_deleted_id: from_rdb_id(stream.max_deleted_id), entries_added: stream.entries_added }.save(edit)?;
+    StreamState {
+        last_id: from_rdb_id(stream.last_id),
+        max_deleted_id: from_rdb_id(stream.max_deleted_id),
+        entries_added: stream.entries_added,
+    }
+    .save(edit)?;
     for group in &stream.groups {
-        let progress = GroupProgress { last_delivered: from_rdb_id(group.last_delivered), entries_read: group.entries_read, is_uncounted: false };
+        let progress = GroupProgress {
+            last_delivered: from_rdb_id(group.last_delivered),
+            entries_read: group.entries_read,
+            is_uncounted: false,
+        };
         set_progress(edit, &group.name, progress)?;
         for consumer in &group.consumers {
             mark_seen(edit, &group.name, &consumer.name, consumer.seen_ms)?;
         }
         for pending in &group.pending {
             let consumer = group.consumers.get(pending.consumer).map_or(Vec::new(), |consumer| consumer.name.clone());
-            let pending = PendingEntry { id: from_rdb_id(pending.id), since_ms: pending.delivered_ms, delivery_count: pending.delivery_count, consumer };
+            let pending = PendingEntry {
+                id: from_rdb_id(pending.id),
+                since_ms: pending.delivered_ms,
+                delivery_count: pending.delivery_count,
+                consumer,
+            };
             pending.save(edit, &group.name)?;
         }
     }

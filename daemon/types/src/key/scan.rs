@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use corering_acl::glob;
 use corering_engine::{Keyspace, ScanRange, ValueRef};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::cursors::ScanPosition;
 use corering_exec::errors::{CommandError, CommandResult};
-use corering_exec::services::KeyspaceServices;
 use corering_exec::key_counts::KeyCount;
 use corering_exec::scan::{KeyQuery, KeyScan};
-use corering_exec::work::{WorkResult, Work};
-use corering_resp::{ReplyFormat, Reply, Request};
+use corering_exec::services::KeyspaceServices;
+use corering_exec::work::{Work, WorkResult};
+use corering_resp::{Reply, ReplyFormat, Request};
 
 use crate::args::{ScanOptions, parse_cursor};
 

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use corering_engine::{Keyspace, Tx};
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
-use corering_exec::key_view::{KeyView, LIST, CollectionType};
-use corering_exec::operation::{OpOutput, Notification, lift_engine_error};
-use corering_exec::wait::{ReadyKey, BlockingPop, pop_result};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::key_view::{CollectionType, KeyView, LIST};
+use corering_exec::operation::{Notification, OpOutput, lift_engine_error};
+use corering_exec::wait::{BlockingPop, ReadyKey, pop_result};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Reply, Request};
 
-use super::lists::{ListEnd, LOGARITHMIC, row};
+use super::lists::{LOGARITHMIC, ListEnd, row};
 use crate::spec::{Access, Categories, Command, Flags, Handler, KeySpec};
 use crate::{blocking, collection};
 
@@ -65,11 +65,17 @@ pub const COMMANDS: &[Command] = &[
         .keys(MOVE)
         .complexity(LOGARITHMIC)
         .summary("Like RPOPLPUSH, but blocks while the source is empty."),
-    blocking_row("blmpop", -5, "7.0.0", WRITE.or(Flags::MOVABLEKEYS), Handler::Keys(blocking::blocking_multi_pop::<ListEnd>))
-        .keys(&[KeySpec::counted(2, POP)])
-        .usage("<timeout> <numkeys> <key> [<key> ...] LEFT | RIGHT [COUNT <count>]")
-        .complexity("O(N+M) where N is the number of keys and M is the number of elements returned")
-        .summary("Like LMPOP, but blocks while all lists are empty."),
+    blocking_row(
+        "blmpop",
+        -5,
+        "7.0.0",
+        WRITE.or(Flags::MOVABLEKEYS),
+        Handler::Keys(blocking::blocking_multi_pop::<ListEnd>),
+    )
+    .keys(&[KeySpec::counted(2, POP)])
+    .usage("<timeout> <numkeys> <key> [<key> ...] LEFT | RIGHT [COUNT <count>]")
+    .complexity("O(N+M) where N is the number of keys and M is the number of elements returned")
+    .summary("Like LMPOP, but blocks while all lists are empty."),
 ];
 
 /// Pops up to `count` elements.
@@ -151,13 +157,23 @@ impl ListMove {
         let mut cell = KeyCell::new(tx, keyspace, target, notifies);
         cell.edit(LIST, self.to.push_event(), |list| Ok(self.to.push(list, &element)?))?;
         // Same event order as in Redis: the push first, then the pop.
-        let notifications = cell.into_notification().into_iter().chain(pop_notification).chain([Notification::key_ready(keyspace, target)]);
+        let notifications = cell
+            .into_notification()
+            .into_iter()
+            .chain(pop_notification)
+            .chain([Notification::key_ready(keyspace, target)]);
         Ok(Some((Response::Bulk(element), notifications.collect())))
     }
 
     /// Moves an element within one list. The key and its TTL are preserved, even if the list has
     /// only that element.
-    fn rotate(self, tx: &mut Tx<'_>, keyspace: Keyspace, key: &[u8], notifies: bool) -> Result<Option<OpOutput>, CommandError> {
+    fn rotate(
+        self,
+        tx: &mut Tx<'_>,
+        keyspace: Keyspace,
+        key: &[u8],
+        notifies: bool,
+    ) -> Result<Option<OpOutput>, CommandError> {
         let mut cell = KeyCell::new(tx, keyspace, key, notifies);
         let element = cell.edit(LIST, self.to.push_event(), |list| {
             let element = self.from.pop(list)?.unwrap_or_default();
@@ -192,10 +208,13 @@ fn blocking_move<'a>(ctx: &CommandContext, request: Request<'a>, ends: ListMove,
     let until = blocking::parse_timeout(ctx, timeout)?;
     let (keyspace, services) = (ctx.keyspace(), Arc::clone(ctx.services()));
     let owned_keys = [request.arg(1).to_vec(), request.arg(2).to_vec()];
-    let pop = move |tx: &mut Tx<'_>, _: ReadyKey<'_>| ends.run(tx, keyspace, [&owned_keys[0], &owned_keys[1]], services.notifies()).map(pop_result);
+    let pop = move |tx: &mut Tx<'_>, _: ReadyKey<'_>| {
+        ends.run(tx, keyspace, [&owned_keys[0], &owned_keys[1]], services.notifies()).map(pop_result)
+    };
     let mut empty_reply = Vec::new();
     Reply::new(&mut empty_reply, ctx.form()).null();
-    let wait = BlockingPop { value_type: LIST, extra_key_count: 1, consumer: None, until, empty_reply, pop: Box::new(pop) };
+    let wait =
+        BlockingPop { value_type: LIST, extra_key_count: 1, consumer: None, until, empty_reply, pop: Box::new(pop) };
     Work::wait(vec![request.arg(1), request.arg(2)], wait)
 }
 

@@ -1,17 +1,17 @@
 //! Commands on lists: pushing at either end, and access by index or value.
 
 use corering_engine::{Direction, Edit, Error, Tree};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
+use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::LIST;
-use corering_exec::entry_range::{FindRangeFn, ReplyShape, EntryRange};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::Request;
 
 use crate::args::integer;
 use crate::collection::index_range;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const READ: Flags = Flags::READONLY;
 const WRITE: Flags = Flags::WRITE;

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 
 use corering_engine::{Direction, Keyspace, Tx};
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
+use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{KeyView, SET};
 use corering_exec::operation::lift_engine_error;
-use corering_exec::entry_range::{FindRangeFn, ReplyShape, EntryRange};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Reply, Request};
 
 use crate::args::{parse_counted_keys, parse_limit};
 use crate::collection;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const READ: Flags = Flags::READONLY;
 const READ_FAST: Flags = READ.or(Flags::FAST);
@@ -325,7 +325,8 @@ impl SetOp {
         first.with_collection(SET, |set| {
             let set = set.tree(0)?;
             set.walk(0..set.len(), Direction::Forward, |member, _| {
-                let is_in = |other: &KeyView<'_>| other.with_collection(SET, |set| Ok(set.tree(0)?.get(member)?.is_some()));
+                let is_in =
+                    |other: &KeyView<'_>| other.with_collection(SET, |set| Ok(set.tree(0)?.get(member)?.is_some()));
                 for other in others {
                     match is_in(other) {
                         Ok(is_in) if is_in == must_contain => {}

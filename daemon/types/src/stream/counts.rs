@@ -98,7 +98,9 @@ impl EntryCounts {
     pub fn advance(&self, group: GroupProgress, id: StreamId) -> GroupProgress {
         let read = match group.entries_read {
             // A trim may have removed entries that the group has not counted.
-            Some(read) if group.last_delivered >= self.first && !self.has_gap_from(group.last_delivered) => Some(read + 1),
+            Some(read) if group.last_delivered >= self.first && !self.has_gap_from(group.last_delivered) => {
+                Some(read + 1)
+            }
             _ if self.state.entries_added > 0 => self.added_up_to(id),
             read => read,
         };
@@ -110,7 +112,9 @@ impl EntryCounts {
         let added = self.state.entries_added;
         let read = match group.entries_read {
             _ if added == 0 || self.len == 0 => return Some(0),
-            _ if group.last_delivered < self.first && self.state.max_deleted_id < self.first => return Some(self.len as i64),
+            _ if group.last_delivered < self.first && self.state.max_deleted_id < self.first => {
+                return Some(self.len as i64);
+            }
             Some(read) if !self.has_gap_from(group.last_delivered) => read,
             _ => self.added_up_to(group.last_delivered)?,
         };

@@ -8,7 +8,7 @@ use corering_engine::{Direction, Edit, Error, Tree};
 
 use super::groups::{PendingEntry, all_pending, get_pending};
 use super::id::StreamId;
-use super::layout::{DELIVERY_ORDER, PENDING_ENTRIES, prefix_ranks, prefix, remove_prefix};
+use super::layout::{DELIVERY_ORDER, PENDING_ENTRIES, prefix, prefix_ranks, remove_prefix};
 use super::streams::{ENTRIES, METADATA};
 
 fn index_key(group: &[u8], since_ms: u64, id: StreamId) -> Vec<u8> {
@@ -21,7 +21,8 @@ fn split_index_key(key: &[u8]) -> (u64, StreamId) {
     (head.last_chunk().map_or(0, |time| u64::from_be_bytes(*time)), StreamId::from_bytes(id))
 }
 
-/// Records that a pending entry's delivery time has changed. `None`: it was not, or is no longer, pending.
+/// Records that a pending entry's delivery time has changed. `None`: it was not, or is no longer,
+/// pending.
 pub fn update(
     stream: &mut Edit<'_>,
     group: &[u8],
@@ -83,7 +84,8 @@ pub fn oldest(stream: &mut Edit<'_>, group: &[u8], latest_ms: u64, count: u64) -
     let read = |stream: &Edit<'_>| {
         let metadata = stream.tree(METADATA);
         let keys = oldest_keys(&stream.tree(ENTRIES), &metadata, group, latest_ms, count)?;
-        let current = |(since_ms, id)| Ok(get_pending(&metadata, group, id)?.filter(|pending| pending.since_ms == since_ms));
+        let current =
+            |(since_ms, id)| Ok(get_pending(&metadata, group, id)?.filter(|pending| pending.since_ms == since_ms));
         keys.into_iter().map(current).collect::<Result<Option<Vec<PendingEntry>>, Error>>()
     };
     ensure_built(stream, group)?;

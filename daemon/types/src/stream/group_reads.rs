@@ -4,17 +4,18 @@
 use std::sync::Arc;
 
 use corering_engine::{Collection, Direction, Edit, Error, Keyspace, Tree, Tx};
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_view::{KeyView, STREAM};
 use corering_exec::wait::{Consumer, ReadyKey};
-use corering_exec::work::{WorkResult, Work};
-use corering_resp::{ReplyFormat, OwnedRequest, Reply, Request};
+use corering_exec::work::{Work, WorkResult};
+use corering_resp::{OwnedRequest, Reply, ReplyFormat, Request};
 
 use super::counts::{EntryCounts, GroupProgress};
 use super::groups::{
-    NEW_CONSUMER, PendingEntry, PER_PENDING, all_pending, for_each_pending, get_pending, progress, record_attempt, remove_pending, set_progress,
+    NEW_CONSUMER, PER_PENDING, PendingEntry, all_pending, for_each_pending, get_pending, progress, record_attempt,
+    remove_pending, set_progress,
 };
 use super::id::StreamId;
 use super::streams::{ENTRIES, METADATA, ReadOptions, reply_entry, reply_id_and_fields, reply_streams, row};
@@ -132,8 +133,8 @@ struct GroupReader {
 
 impl GroupReader {
     fn check(&self, tx: &Tx<'_>, keyspace: Keyspace, key: &[u8]) -> CommandResult {
-        let last =
-            KeyView::new(tx, keyspace, key)?.with_collection(STREAM, |stream| Ok(progress(&stream.tree(METADATA)?, &self.group)?))?;
+        let last = KeyView::new(tx, keyspace, key)?
+            .with_collection(STREAM, |stream| Ok(progress(&stream.tree(METADATA)?, &self.group)?))?;
         let missing = || {
             let text = [
                 b"NOGROUP No such key '",
@@ -147,7 +148,8 @@ impl GroupReader {
         last.map(drop).ok_or_else(missing)
     }
 
-    /// Delivers pending entries that are due to be claimed, and then new ones. `None` if there are neither.
+    /// Delivers pending entries that are due to be claimed, and then new ones. `None` if there are
+    /// neither.
     fn new_entries(&self, cell: &mut KeyCell<'_, '_>, is_blocked: bool) -> Result<Option<Vec<u8>>, CommandError> {
         let now_ms = cell.now_ms();
         let mut entries = Vec::new();
@@ -170,13 +172,24 @@ impl GroupReader {
     /// Returns the number of entries claimed.
     fn claim_idle(&self, stream: &mut Edit<'_>, now_ms: u64, reply: &mut Reply<'_>) -> Result<u64, Error> {
         let Some(latest_ms) = self.claim_ms.and_then(|idle_ms| now_ms.checked_sub(idle_ms)) else { return Ok(0) };
-        let idle = delivery_order::oldest(stream, &self.group, latest_ms.max(PendingEntry::RELEASED_END - 1), self.count)?;
+        let idle =
+            delivery_order::oldest(stream, &self.group, latest_ms.max(PendingEntry::RELEASED_END - 1), self.count)?;
         for before in &idle {
             let id = before.id.to_bytes();
             let fields = stream.tree(ENTRIES).get(&id)?.unwrap_or_default();
-            self.reply_delivery(reply, &id, fields, now_ms.saturating_sub(before.delivered_ms()), before.delivery_count);
-            let after =
-                PendingEntry { since_ms: now_ms, delivery_count: before.count_after(1), consumer: self.consumer.clone(), ..*before };
+            self.reply_delivery(
+                reply,
+                &id,
+                fields,
+                now_ms.saturating_sub(before.delivered_ms()),
+                before.delivery_count,
+            );
+            let after = PendingEntry {
+                since_ms: now_ms,
+                delivery_count: before.count_after(1),
+                consumer: self.consumer.clone(),
+                ..*before
+            };
             after.save(stream, &self.group)?;
         }
         Ok(idle.len() as u64)
@@ -200,7 +213,8 @@ impl GroupReader {
         let group = ids.iter().fold(counts.ensure_counted(&entries, group)?, |group, id| counts.advance(group, *id));
         set_progress(stream, &self.group, group)?;
         for id in ids.iter().filter(|_| !self.no_ack) {
-            PendingEntry { id: *id, since_ms: now_ms, delivery_count: 1, consumer: self.consumer.clone() }.save(stream, &self.group)?;
+            PendingEntry { id: *id, since_ms: now_ms, delivery_count: 1, consumer: self.consumer.clone() }
+                .save(stream, &self.group)?;
         }
         Ok(ids.len() as u64)
     }
@@ -233,7 +247,8 @@ impl GroupReader {
         cell.edit_without_event(STREAM, |stream| {
             for pending in &own_pending {
                 if stream.tree(ENTRIES).get(&pending.id.to_bytes())?.is_some() {
-                    let redelivered = PendingEntry { since_ms: now_ms, delivery_count: pending.count_after(1), ..pending.clone() };
+                    let redelivered =
+                        PendingEntry { since_ms: now_ms, delivery_count: pending.count_after(1), ..pending.clone() };
                     redelivered.save(stream, &self.group)?;
                 }
             }
@@ -243,7 +258,9 @@ impl GroupReader {
         let mut reply = Reply::new(&mut bytes, self.form);
         reply.array(own_pending.len());
         cell.found()?.with_collection(STREAM, |stream| {
-            own_pending.iter().try_for_each(|pending| reply_pending_entry(&stream.tree(ENTRIES)?, pending.id, &mut reply))
+            own_pending
+                .iter()
+                .try_for_each(|pending| reply_pending_entry(&stream.tree(ENTRIES)?, pending.id, &mut reply))
         })?;
         Ok(bytes)
     }
@@ -261,8 +278,14 @@ fn reply_pending_entry(entries: &Tree<'_>, id: StreamId, reply: &mut Reply<'_>) 
     Ok(())
 }
 
-/// Records a consumer's attempt to read or claim, and publishes the event if that creates the consumer.
-fn record_consumer_attempt(cell: &mut KeyCell<'_, '_>, group: &[u8], consumer: &[u8], has_received: bool) -> CommandResult {
+/// Records a consumer's attempt to read or claim, and publishes the event if that creates the
+/// consumer.
+fn record_consumer_attempt(
+    cell: &mut KeyCell<'_, '_>,
+    group: &[u8],
+    consumer: &[u8],
+    has_received: bool,
+) -> CommandResult {
     let now_ms = cell.now_ms();
     let (is_new, _) =
         cell.edit_without_event(STREAM, |stream| Ok(record_attempt(stream, group, consumer, now_ms, has_received)?))?;
@@ -386,7 +409,10 @@ fn reply_summary(pending: &[PendingEntry], reply: &mut Reply<'_>) {
     reply.bulk(first.id.to_string().as_bytes());
     reply.bulk(last.id.to_string().as_bytes());
     let mut counts = std::collections::BTreeMap::<&[u8], u64>::new();
-    pending.iter().filter(|pending| !pending.is_released()).for_each(|pending| *counts.entry(&pending.consumer).or_default() += 1);
+    pending
+        .iter()
+        .filter(|pending| !pending.is_released())
+        .for_each(|pending| *counts.entry(&pending.consumer).or_default() += 1);
     reply.array(counts.len());
     for (consumer, count) in counts {
         reply.array(2);
@@ -478,7 +504,8 @@ fn xclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
                 };
                 let count = claim.count.unwrap_or(count);
                 let since_ms = claim.since_ms.unwrap_or(now_ms);
-                PendingEntry { id, since_ms, delivery_count: count, consumer: consumer.to_vec() }.save(stream, group)?;
+                PendingEntry { id, since_ms, delivery_count: count, consumer: consumer.to_vec() }
+                    .save(stream, group)?;
                 claimed.push(id);
             }
             Ok(claimed)
@@ -569,7 +596,8 @@ fn xautoclaim<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
                 let id = before.id;
                 if exists {
                     let count = before.count_after(u64::from(!just_id));
-                    PendingEntry { id, since_ms: now_ms, delivery_count: count, consumer: consumer.to_vec() }.save(stream, group)?;
+                    PendingEntry { id, since_ms: now_ms, delivery_count: count, consumer: consumer.to_vec() }
+                        .save(stream, group)?;
                     claimed.push(id);
                 } else {
                     remove_pending(stream, group, id)?;

@@ -4,22 +4,23 @@
 //! Groups are stored in the stream's metadata tree (`layout.rs`).
 
 use corering_engine::{Direction, Edit, Error, Tree};
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::STREAM;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Request};
 
 use super::counts::GroupProgress;
 use super::id::StreamId;
 use super::layout::{
-    ACTIVE_TIMES, CONSUMERS, DELIVERY_ORDER, GROUPS, PENDING_ENTRIES, prefix_ranks, decode_numbers, prefix, put_numbers, remove_prefix,
+    ACTIVE_TIMES, CONSUMERS, DELIVERY_ORDER, GROUPS, PENDING_ENTRIES, decode_numbers, prefix, prefix_ranks,
+    put_numbers, remove_prefix,
 };
 use super::streams::{METADATA, StreamState, row};
 use super::{delivery_order, identity};
 use crate::args::integer;
-use crate::spec::{Access, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const WRITE: Flags = Flags::WRITE;
 const GROUP: &[KeySpec] = &[KeySpec::one(2, Access::RW.or(Access::UPDATE))];
@@ -113,7 +114,8 @@ impl PendingEntry {
 
     pub fn save(&self, stream: &mut Edit<'_>, group: &[u8]) -> Result<(), Error> {
         let value = [&self.since_ms.to_le_bytes()[..], &self.delivery_count.to_le_bytes(), &self.consumer].concat();
-        let before_ms = stream.put(METADATA, &pending_key(group, self.id), &value)?.map(|before| decode_numbers::<1>(&before)[0]);
+        let before_ms =
+            stream.put(METADATA, &pending_key(group, self.id), &value)?.map(|before| decode_numbers::<1>(&before)[0]);
         delivery_order::update(stream, group, self.id, before_ms, Some(self.since_ms))
     }
 }
@@ -134,7 +136,12 @@ pub fn get_pending(metadata: &Tree<'_>, group: &[u8], id: StreamId) -> Result<Op
 }
 
 /// Calls `f` for a group's pending entries, starting at ID `from`, until it returns false.
-pub fn for_each_pending(metadata: &Tree<'_>, group: &[u8], from: StreamId, mut f: impl FnMut(PendingEntry) -> bool) -> Result<(), Error> {
+pub fn for_each_pending(
+    metadata: &Tree<'_>,
+    group: &[u8],
+    from: StreamId,
+    mut f: impl FnMut(PendingEntry) -> bool,
+) -> Result<(), Error> {
     let prefix = prefix(PENDING_ENTRIES, group);
     let all = prefix_ranks(metadata, &prefix)?;
     let start = metadata.rank(&pending_key(group, from))?.0;
@@ -187,7 +194,8 @@ pub fn active_ms(metadata: &Tree<'_>, group: &[u8], consumer: &[u8], seen_ms: u6
     Ok(Some(active_ms).filter(|active_ms| *active_ms != NEVER))
 }
 
-/// Records a consumer's attempt to read or claim, and creates the consumer if needed. Returns whether it is new.
+/// Records a consumer's attempt to read or claim, and creates the consumer if needed. Returns
+/// whether it is new.
 pub fn record_attempt(
     stream: &mut Edit<'_>,
     group: &[u8],
@@ -202,7 +210,9 @@ pub fn record_attempt(
     }
     match stream.tree(METADATA).get(&consumer_key(group, consumer))?.map(decode_numbers) {
         Some([seen_ms]) if seen_ms.abs_diff(now_ms) < SEEN_RESOLUTION_MS => return Ok(false),
-        Some(seen_ms) if stream.tree(METADATA).get(&active_key)?.is_none() => put_numbers(stream, &active_key, seen_ms)?,
+        Some(seen_ms) if stream.tree(METADATA).get(&active_key)?.is_none() => {
+            put_numbers(stream, &active_key, seen_ms)?
+        }
         Some(_) => {}
         None => put_numbers(stream, &active_key, [NEVER])?,
     }
@@ -281,7 +291,8 @@ fn change_group<'a>(
         if cell.get()?.is_none() {
             return Err(NO_STREAM);
         }
-        let group = cell.found()?.with_collection(STREAM, |stream| Ok(progress(&stream.tree(METADATA)?, request.arg(3))?))?;
+        let group =
+            cell.found()?.with_collection(STREAM, |stream| Ok(progress(&stream.tree(METADATA)?, request.arg(3))?))?;
         f(cell, request, group.ok_or_else(|| no_group_error(request.arg(3), request.arg(2)))?)
     })
 }
@@ -306,7 +317,11 @@ fn create<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
                 return Err(CommandError::fixed("BUSYGROUP Consumer Group name already exists"));
             }
             StreamState::load(&stream.tree(METADATA))?.save(stream)?;
-            set_progress(stream, group, GroupProgress { last_delivered: last, entries_read: options.entries_read, is_uncounted: false })?;
+            set_progress(
+                stream,
+                group,
+                GroupProgress { last_delivered: last, entries_read: options.entries_read, is_uncounted: false },
+            )?;
             Ok(Response::Ok)
         })
     })
@@ -320,7 +335,11 @@ fn set_id<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
                 b"$" => StreamState::load(&stream.tree(METADATA))?.last_id,
                 id => StreamId::parse_any(id, 0)?,
             };
-            Ok(set_progress(stream, request.arg(3), GroupProgress { last_delivered: last, entries_read: options.entries_read, is_uncounted: false })?)
+            Ok(set_progress(
+                stream,
+                request.arg(3),
+                GroupProgress { last_delivered: last, entries_read: options.entries_read, is_uncounted: false },
+            )?)
         })?;
         cell.notify_collection(STREAM, "xgroup-setid");
         Ok(Response::Ok)

@@ -1,24 +1,26 @@
 //! Idempotent producers: `XADD ... IDMP` adds a message only once, even if it is sent repeatedly.
 //! `XCFGSET` sets the deduplication window.
 //!
-//! Guards: a message is remembered in the same commit as its entry, so the guarantee survives a crash and a failover. A producer's
-//! latest `maxsize` messages are remembered for `duration` seconds, counted from the time in the entry's ID. Expired records are
-//! ignored, and later idempotent additions remove them.
+//! Guards: a message is remembered in the same commit as its entry, so the guarantee survives a
+//! crash and a failover. A producer's latest `maxsize` messages are remembered for `duration`
+//! seconds, counted from the time in the entry's ID. Expired records are ignored, and later
+//! idempotent additions remove them.
 
 use std::ops::RangeInclusive;
 
 use corering_engine::{Edit, Error, Tree};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::STREAM;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::Request;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::id::StreamId;
 use super::layout::{
-    IDEMPOTENCY, MESSAGES, MESSAGES_BY_AGE, MESSAGES_BY_PRODUCER, prefix_ranks, decode_numbers, put_numbers, remove_prefix,
+    IDEMPOTENCY, MESSAGES, MESSAGES_BY_AGE, MESSAGES_BY_PRODUCER, decode_numbers, prefix_ranks, put_numbers,
+    remove_prefix,
 };
 use super::streams::{METADATA, encode_fields};
 use crate::args::integer;
@@ -44,7 +46,12 @@ impl IdempotencyConfig {
     /// `None` for a stream that has never used the feature.
     fn load(metadata: &Tree<'_>) -> Result<Option<IdempotencyConfig>, Error> {
         let stored = metadata.get(IDEMPOTENCY)?.map(decode_numbers);
-        Ok(stored.map(|[duration_s, max_size, added, duplicates]| IdempotencyConfig { duration_s, max_size, added, duplicates }))
+        Ok(stored.map(|[duration_s, max_size, added, duplicates]| IdempotencyConfig {
+            duration_s,
+            max_size,
+            added,
+            duplicates,
+        }))
     }
 
     fn save(self, stream: &mut Edit<'_>) -> Result<(), Error> {

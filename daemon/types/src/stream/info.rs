@@ -4,16 +4,16 @@ use corering_engine::{Direction, Tree};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_view::STREAM;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Reply, Request};
 
 use super::counts::{EntryCounts, GroupProgress};
-use super::groups::{PendingEntry, PER_PENDING, active_ms, all_pending, consumers, groups, no_group_error, progress};
+use super::groups::{PER_PENDING, PendingEntry, active_ms, all_pending, consumers, groups, no_group_error, progress};
 use super::id::StreamId;
 use super::idempotency;
 use super::streams::{ENTRIES, METADATA, StreamState, reply_entry, row};
 use crate::args::integer;
-use crate::spec::{Access, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const INSPECT: &[KeySpec] = &[KeySpec::one(2, Access::RO.or(Access::ACCESS))];
 const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
@@ -137,7 +137,12 @@ fn reply_progress(group: GroupProgress, counts: &EntryCounts, reply: &mut Reply<
     }
 }
 
-fn reply_groups_in_full(entries: &Tree<'_>, metadata: &Tree<'_>, max_count: u64, reply: &mut Reply<'_>) -> CommandResult {
+fn reply_groups_in_full(
+    entries: &Tree<'_>,
+    metadata: &Tree<'_>,
+    max_count: u64,
+    reply: &mut Reply<'_>,
+) -> CommandResult {
     let (groups, counts) = (groups(metadata)?, EntryCounts::load(entries, metadata)?);
     reply.array(groups.len());
     for (group, progress) in groups {
@@ -159,7 +164,8 @@ fn reply_groups_in_full(entries: &Tree<'_>, metadata: &Tree<'_>, max_count: u64,
         reply.bulk(b"consumers");
         reply.array(consumers.len());
         for (consumer, seen_ms) in consumers {
-            let own_pending: Vec<&PendingEntry> = pending.iter().filter(|pending| pending.belongs_to(&consumer)).collect();
+            let own_pending: Vec<&PendingEntry> =
+                pending.iter().filter(|pending| pending.belongs_to(&consumer)).collect();
             reply.map(5);
             reply.bulk(b"name");
             reply.bulk(&consumer);

@@ -21,7 +21,8 @@
 //!  | 8 | producer: 16 | ID |                 empty                                         idempotency.rs
 //! ```
 //!
-//! `group` is the length of the name in two bytes, and the name. Numbers are big-endian in keys and little-endian in values.
+//! `group` is the length of the name in two bytes, and the name. Numbers are big-endian in keys and
+//! little-endian in values.
 
 use std::ops::Range;
 

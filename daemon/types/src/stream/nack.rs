@@ -1,11 +1,11 @@
 //! `XNACK`: a consumer releases pending entries, so that another consumer can claim them
 //! immediately.
 
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::STREAM;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::Request;
 
 use super::delivery_order;

@@ -63,8 +63,7 @@ impl Node {
     fn entry_bytes(&self, id: StreamId, entry: &[u8]) -> u64 {
         let pairs = decode_fields(entry).count() as i64 / 2;
         let deltas = [id.ms.wrapping_sub(self.base.ms), id.seq.wrapping_sub(self.base.seq)];
-        let head =
-            listpack_integer_bytes(0) + deltas.map(|by| listpack_integer_bytes(by as i64)).iter().sum::<u64>();
+        let head = listpack_integer_bytes(0) + deltas.map(|by| listpack_integer_bytes(by as i64)).iter().sum::<u64>();
         head + if decode_fields(entry).step_by(2).eq(self.names.iter().map(Vec::as_slice)) {
             decode_fields(entry).skip(1).step_by(2).map(listpack_bytes).sum::<u64>() + listpack_integer_bytes(pairs + 3)
         } else {
@@ -78,9 +77,11 @@ impl Node {
         self.entries += 1;
     }
 
-    /// Accounts for the `removed` entries since a known boundary, assuming that they were like the node's first one.
+    /// Accounts for the `removed` entries since a known boundary, assuming that they were like the
+    /// node's first one.
     fn add_removed(&mut self, removed: u64, first: &[u8], limits: NodeLimits) {
-        let (entry_size, len) = (self.entry_bytes(self.base, first), decode_fields(first).map(<[u8]>::len).sum::<usize>() as u64);
+        let (entry_size, len) =
+            (self.entry_bytes(self.base, first), decode_fields(first).map(<[u8]>::len).sum::<usize>() as u64);
         let capacity = 1 + limits.bytes.saturating_sub(self.bytes + len).div_ceil(entry_size);
         let removed = removed % capacity.min(limits.entries);
         self.entries += removed;

@@ -2,14 +2,14 @@
 //! trim options.
 
 use corering_engine::{Edit, Error, Tree};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::STREAM;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Reply, Request};
 
-use super::groups::{groups, get_pending, progress, remove_pending};
+use super::groups::{get_pending, groups, progress, remove_pending};
 use super::id::StreamId;
 use super::streams::{METADATA, delete_entry};
 use crate::args::integer;

@@ -7,14 +7,14 @@
 use std::sync::{Arc, OnceLock};
 
 use corering_engine::{Collection, Direction, Edit, Error, Keyspace, Tree, Tx};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
+use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{KeyView, STREAM};
-use corering_exec::entry_range::{FindRangeFn, ReplyShape, EntryRange};
 use corering_exec::wait::ReadyKey;
-use corering_exec::work::{WorkResult, Work};
-use corering_resp::{ReplyFormat, Reply, Request};
+use corering_exec::work::{Work, WorkResult};
+use corering_resp::{Reply, ReplyFormat, Request};
 
 use super::id::{NewId, StreamId};
 use super::layout::STATE;
@@ -22,7 +22,7 @@ use super::trim::AddTrimOptions;
 use super::{idempotency, identity, references};
 use crate::args::integer;
 use crate::blocking;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const READ: Flags = Flags::READONLY;
 const WRITE: Flags = Flags::WRITE;
@@ -121,7 +121,8 @@ impl StreamState {
     }
 
     pub fn save(self, stream: &mut Edit<'_>) -> Result<(), Error> {
-        let bytes = [&self.last_id.to_bytes()[..], &self.max_deleted_id.to_bytes(), &self.entries_added.to_le_bytes()].concat();
+        let bytes =
+            [&self.last_id.to_bytes()[..], &self.max_deleted_id.to_bytes(), &self.entries_added.to_le_bytes()].concat();
         stream.put(METADATA, STATE, &bytes).map(drop)
     }
 }
@@ -183,7 +184,8 @@ fn new_id(requested: NewId, last: StreamId, now_ms: u64) -> Result<StreamId, Com
 }
 
 fn xadd<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    let AddTrimOptions { trim, no_mkstream: only_present, message, id } = AddTrimOptions::parse(request, true, ctx.settings())?;
+    let AddTrimOptions { trim, no_mkstream: only_present, message, id } =
+        AddTrimOptions::parse(request, true, ctx.settings())?;
     let fields = |at: usize| request.len() - at - 1;
     let Some((requested, at)) = id.filter(|(_, at)| fields(*at) > 0 && fields(*at).is_multiple_of(2)) else {
         return Err(CommandError::arity("xadd"));
@@ -197,7 +199,8 @@ fn xadd<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         }
         let now_ms = cell.now_ms();
         if let Some(message) = message
-            && let (Some(id), _) = cell.edit_without_event(STREAM, |stream| Ok(message.find_duplicate(stream, now_ms)?))?
+            && let (Some(id), _) =
+                cell.edit_without_event(STREAM, |stream| Ok(message.find_duplicate(stream, now_ms)?))?
         {
             return Ok(Response::Bulk(id.to_string().into_bytes()));
         }
@@ -295,7 +298,8 @@ fn xsetid<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
                 ));
             }
             let deleted = if deleted == StreamId::MIN { state.max_deleted_id } else { deleted };
-            StreamState { last_id: last, entries_added: added.unwrap_or(state.entries_added), max_deleted_id: deleted }.save(stream)?;
+            StreamState { last_id: last, entries_added: added.unwrap_or(state.entries_added), max_deleted_id: deleted }
+                .save(stream)?;
             Ok(())
         })?;
         cell.notify_collection(STREAM, "xsetid");

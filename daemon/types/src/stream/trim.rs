@@ -10,7 +10,7 @@ use corering_resp::Request;
 use super::id::{NewId, StreamId};
 use super::idempotency::Message;
 use super::nodes::{self, NodeLimits};
-use super::references::{RefPolicy, GroupRefs};
+use super::references::{GroupRefs, RefPolicy};
 use super::streams::{ENTRIES, METADATA};
 use crate::args::integer;
 
@@ -64,7 +64,9 @@ impl AddTrimOptions {
                     let threshold = request.arg(at);
                     strategy = Some(if by == b"maxlen" {
                         let len = u64::try_from(integer(threshold)?);
-                        TrimStrategy::MaxLen(len.map_err(|_| CommandError::fixed("ERR The MAXLEN argument must be >= 0."))?)
+                        TrimStrategy::MaxLen(
+                            len.map_err(|_| CommandError::fixed("ERR The MAXLEN argument must be >= 0."))?,
+                        )
                     } else {
                         TrimStrategy::MinId(StreamId::parse(threshold, 0)?)
                     });

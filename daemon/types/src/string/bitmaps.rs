@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use corering_engine::{Bytes, Kind, VALUE_LEN_MAX};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::events::Event as KeyEvent;
 use corering_exec::operation::Notification;
-use corering_exec::work::{WorkResult, Work, set_all};
+use corering_exec::work::{Work, WorkResult, set_all};
 use corering_resp::{OwnedRequest, Reply, Request};
 
 use crate::args::integer;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const READ: Flags = Flags::READONLY;
 const WRITE: Flags = Flags::WRITE.or(Flags::DENYOOM);
@@ -155,7 +155,8 @@ struct BitRange {
 }
 
 impl BitRange {
-    /// `[start [end [BYTE | BIT]]]`. BITPOS reports a wrong unit before a wrong end, BITCOUNT after it.
+    /// `[start [end [BYTE | BIT]]]`. BITPOS reports a wrong unit before a wrong end, BITCOUNT after
+    /// it.
     fn parse(args: Request<'_>, checks_unit_first: bool) -> Result<BitRange, CommandError> {
         if args.len() > 3 {
             return Err(CommandError::SYNTAX);
@@ -417,7 +418,11 @@ struct Subcommand {
     op: FieldOp,
 }
 
-fn parse_subcommands(mut args: Request<'_>, max_bulk: u64, is_read_only: bool) -> Result<Vec<Subcommand>, CommandError> {
+fn parse_subcommands(
+    mut args: Request<'_>,
+    max_bulk: u64,
+    is_read_only: bool,
+) -> Result<Vec<Subcommand>, CommandError> {
     let (mut fields, mut overflow) = (Vec::new(), Overflow::Wrap);
     while !args.is_empty() {
         let name = args.arg(0).to_ascii_lowercase();
@@ -453,7 +458,11 @@ fn parse_subcommands(mut args: Request<'_>, max_bulk: u64, is_read_only: bool) -
 }
 
 /// Runs the subcommands in order and writes their replies. Returns the changed bytes by offset.
-fn run_subcommands(fields: &[Subcommand], string: &Bytes<'_>, reply: &mut Reply<'_>) -> Result<BTreeMap<usize, u8>, CommandError> {
+fn run_subcommands(
+    fields: &[Subcommand],
+    string: &Bytes<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<BTreeMap<usize, u8>, CommandError> {
     let mut changed = BTreeMap::new();
     reply.array(fields.len());
     for Subcommand { width, at, op } in fields {

@@ -12,19 +12,21 @@
 //! HyperLogLog sketches", 2017.
 
 use corering_engine::{Expiry, Keyspace, Tx, ValueRef};
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
 use corering_exec::events::Event as KeyEvent;
 use corering_exec::operation::lift_engine_error;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Request};
 
 use crate::args::require_string;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
-    Command::new(name, arity, CommandGroup::HyperLogLog, "2.8.9", handler).flags(flags).categories(Categories::HYPERLOGLOG)
+    Command::new(name, arity, CommandGroup::HyperLogLog, "2.8.9", handler)
+        .flags(flags)
+        .categories(Categories::HYPERLOGLOG)
 }
 
 const WRITE_DENYOOM: Flags = Flags::WRITE.or(Flags::DENYOOM);
@@ -126,7 +128,9 @@ impl HyperLogLog {
         let bytes = require_string(value)?.bytes;
         match bytes {
             [b'H', b'Y', b'L', b'L', 0, ..] if bytes.len() == DENSE_LEN => Ok(HyperLogLog::Dense(bytes.to_vec())),
-            [b'H', b'Y', b'L', b'L', 1, ..] if bytes.len() >= HEADER_LEN => HyperLogLog::decode_sparse(&bytes[HEADER_LEN..]),
+            [b'H', b'Y', b'L', b'L', 1, ..] if bytes.len() >= HEADER_LEN => {
+                HyperLogLog::decode_sparse(&bytes[HEADER_LEN..])
+            }
             _ => Err(NOT_A_HYPERLOGLOG),
         }
     }
@@ -296,7 +300,10 @@ fn pfcount<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let (keyspace, owned_request) = (ctx.keyspace(), OwnedRequest::new(request));
     let keys: Vec<&[u8]> = request.skip(1).iter().collect();
     Work::atomic(keys, 0, move |tx| {
-        lift_engine_error(union_of(tx, keyspace, owned_request.request()).map(|merged| (Response::Integer(merged.estimate()), Vec::new())))
+        lift_engine_error(
+            union_of(tx, keyspace, owned_request.request())
+                .map(|merged| (Response::Integer(merged.estimate()), Vec::new())),
+        )
     })
 }
 

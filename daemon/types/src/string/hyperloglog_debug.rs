@@ -1,14 +1,14 @@
 //! PFDEBUG and PFSELFTEST: inspect a HyperLogLog and test the accuracy of its estimate.
 
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Request};
 
-use super::hyperloglog::{EVENT, HEADER_LEN, NOT_A_HYPERLOGLOG, REGISTERS, HyperLogLog, register_of};
+use super::hyperloglog::{EVENT, HEADER_LEN, HyperLogLog, NOT_A_HYPERLOGLOG, REGISTERS, register_of};
 use crate::args::require_string;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
     Command::new(name, arity, CommandGroup::HyperLogLog, "2.8.9", handler)

@@ -4,13 +4,13 @@
 //! TTL, and creates no key.
 
 use corering_engine::Expiry;
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
 use corering_exec::events::Event as KeyEvent;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::long_double::LongDouble;
-use corering_resp::{ReplyFormat, Reply, Request, parse_i64};
+use corering_resp::{Reply, ReplyFormat, Request, parse_i64};
 
 use super::options::{ExpiryOption, parse_expiry_option};
 use crate::args::require_string;
@@ -144,7 +144,10 @@ impl<'a> IncrexOptions<'a> {
                 b"saturate" if !options.saturates => options.saturates = true,
                 b"enx" if !options.keeps_expiry && !options.persists => options.keeps_expiry = true,
                 b"persist" if !has_expiry && !options.keeps_expiry => options.persists = true,
-                _ => options.time = Some((parse_expiry_option(arg).filter(|_| !has_expiry).ok_or(CommandError::SYNTAX)?, value()?)),
+                _ => {
+                    options.time =
+                        Some((parse_expiry_option(arg).filter(|_| !has_expiry).ok_or(CommandError::SYNTAX)?, value()?))
+                }
             }
         }
         Ok(options)

@@ -5,19 +5,19 @@
 //! consistent state.
 
 use corering_engine::{Expiry, KEY_LEN_MAX, Kind, ValueRef};
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::events::{Event as KeyEvent, KeyEvents};
 use corering_exec::key_view::KeyView;
 use corering_exec::operation::{Notification, lift_engine_error};
 use corering_exec::scan::KeyVisitor;
-use corering_exec::work::{WorkResult, Work, pairs, set_all};
+use corering_exec::work::{Work, WorkResult, pairs, set_all};
 use corering_resp::{OwnedRequest, Reply, Request};
 
 use super::options::StringOptions;
-use crate::args::{parse_database, integer};
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::args::{integer, parse_database};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::stream::identity;
 
 const PER_KEY: &str = "O(N) where N is the number of keys given";
@@ -250,6 +250,9 @@ pub fn copy<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
         identity::detach_copy(tx, destination, &to)?;
         let events = KeyEvents { events: vec![KeyEvent::New, KeyEvent::CopyTo], expiry };
         let notifications = notifies.then(|| Notification::Changed(destination, to.clone(), events));
-        Ok((Response::Integer(1), notifications.into_iter().chain([Notification::key_ready(destination, &to)]).collect()))
+        Ok((
+            Response::Integer(1),
+            notifications.into_iter().chain([Notification::key_ready(destination, &to)]).collect(),
+        ))
     })
 }

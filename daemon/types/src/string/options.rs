@@ -117,7 +117,9 @@ impl<'a> StringOptions<'a> {
 
     /// A condition may be repeated, and the last one wins. Different conditions conflict.
     fn set_condition(&mut self, condition: SetCondition) -> Result<(), CommandError> {
-        if self.condition != SetCondition::Always && std::mem::discriminant(&self.condition) != std::mem::discriminant(&condition) {
+        if self.condition != SetCondition::Always
+            && std::mem::discriminant(&self.condition) != std::mem::discriminant(&condition)
+        {
             return Err(CommandError::SYNTAX);
         }
         self.condition = condition;
@@ -125,19 +127,26 @@ impl<'a> StringOptions<'a> {
     }
 
     fn parse(request: Request<'a>, from: usize, command: StringCommand) -> Result<StringOptions<'a>, CommandError> {
-        let mut options = StringOptions { condition: SetCondition::Always, get: false, keep_ttl: false, persist: false, time: None };
+        let mut options =
+            StringOptions { condition: SetCondition::Always, get: false, keep_ttl: false, persist: false, time: None };
         let mut args = request.skip(from).iter();
         while let Some(arg) = args.next() {
             let is = |name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
             match command {
-                StringCommand::Set | StringCommand::Msetex if is("nx") => options.set_condition(SetCondition::Absent)?,
-                StringCommand::Set | StringCommand::Msetex if is("xx") => options.set_condition(SetCondition::Present)?,
+                StringCommand::Set | StringCommand::Msetex if is("nx") => {
+                    options.set_condition(SetCondition::Absent)?
+                }
+                StringCommand::Set | StringCommand::Msetex if is("xx") => {
+                    options.set_condition(SetCondition::Present)?
+                }
                 StringCommand::Set if arg.get(..2).is_some_and(|start| start.eq_ignore_ascii_case(b"if")) => {
                     let condition = args.next().and_then(|value| SetCondition::comparison(arg, value));
                     options.set_condition(condition.ok_or(CommandError::SYNTAX)?)?;
                 }
                 StringCommand::Set if is("get") => options.get = true,
-                StringCommand::Set | StringCommand::Msetex if is("keepttl") && options.time.is_none() => options.keep_ttl = true,
+                StringCommand::Set | StringCommand::Msetex if is("keepttl") && options.time.is_none() => {
+                    options.keep_ttl = true
+                }
                 StringCommand::Getex if is("persist") && options.time.is_none() => options.persist = true,
                 _ => {
                     let time = parse_expiry_option(arg).ok_or(CommandError::SYNTAX)?;

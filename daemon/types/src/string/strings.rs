@@ -1,20 +1,20 @@
 //! Commands on single strings. Each write is one atomic operation on the shard that owns its key.
 
 use corering_engine::{Expiry, ValueRef};
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::events::Event as KeyEvent;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::long_double::LongDouble;
 use corering_resp::{Reply, Request, parse_i64};
 
 use super::increx::increx;
-use super::options::{self, StringOptions, SetCondition};
+use super::options::{self, SetCondition, StringOptions};
 use crate::args::{integer, require_string};
 use crate::key::expiry;
 use crate::key::expiry::Unit;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const READ: Flags = Flags::READONLY;
 const READ_FAST: Flags = READ.or(Flags::FAST);
@@ -370,7 +370,9 @@ fn incrbyfloat<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let by = LongDouble::parse(request.arg(2));
     Work::update(request.arg(1), move |cell| {
         let (number, expiry) = match cell.get_full()? {
-            Some(value) => (LongDouble::parse(require_string(value)?.bytes).ok_or(CommandError::NOT_A_FLOAT)?, value.expiry),
+            Some(value) => {
+                (LongDouble::parse(require_string(value)?.bytes).ok_or(CommandError::NOT_A_FLOAT)?, value.expiry)
+            }
             None => (LongDouble::ZERO, Expiry::NEVER),
         };
         let by = by.ok_or(CommandError::NOT_A_FLOAT)?;

@@ -6,7 +6,7 @@
 
 use corering_engine::{Direction, Error, Tree};
 use corering_exec::errors::CommandError;
-use corering_exec::key_view::{KeyView, SET, SORTED_SET, CollectionType};
+use corering_exec::key_view::{CollectionType, KeyView, SET, SORTED_SET};
 
 use super::sorted_sets::ScoredMembers;
 

@@ -2,12 +2,12 @@
 //! score of 1 for each member.
 
 use corering_engine::{Keyspace, Tx};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::KeyView;
 use corering_exec::operation::lift_engine_error;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Reply, Request, parse_float};
 
 use super::operand::Operand;
@@ -19,7 +19,8 @@ use crate::spec::{Access, Command, Flags, Handler, KeySpec};
 const READ: Flags = Flags::READONLY.or(Flags::MOVABLEKEYS);
 const WRITE: Flags = Flags::WRITE.or(Flags::DENYOOM).or(Flags::MOVABLEKEYS);
 const GET: &[KeySpec] = &[KeySpec::counted(1, Access::RO.or(Access::ACCESS))];
-const STORE: &[KeySpec] = &[KeySpec::one(1, Access::OW.or(Access::UPDATE)), KeySpec::counted(2, Access::RO.or(Access::ACCESS))];
+const STORE: &[KeySpec] =
+    &[KeySpec::one(1, Access::OW.or(Access::UPDATE)), KeySpec::counted(2, Access::RO.or(Access::ACCESS))];
 const N_LOG_N: &str = "O(N log(N)) where N is the total size of all inputs";
 const USAGE: &str =
     "<numkeys> <key> [<key> ...] [WEIGHTS <weight> ...] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]";
@@ -304,6 +305,8 @@ fn zintercard<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> 
     let (keyspace, keys) = (ctx.keyspace(), combination.key_args(args));
     Work::atomic(keys, 0, move |tx| {
         let members = combination.members(tx, keyspace);
-        lift_engine_error(members.map(|members| (Response::Integer((members.len() as u64).min(max_count) as i64), Vec::new())))
+        lift_engine_error(
+            members.map(|members| (Response::Integer((members.len() as u64).min(max_count) as i64), Vec::new())),
+        )
     })
 }

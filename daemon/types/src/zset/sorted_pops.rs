@@ -1,10 +1,10 @@
 //! Commands that pop members from sorted sets, including the blocking variants.
 
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
-use corering_exec::key_view::{SORTED_SET, CollectionType};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::key_view::{CollectionType, SORTED_SET};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Reply, Request};
 
 use super::sorted_ranges::{reply_all_scored, reply_flat};

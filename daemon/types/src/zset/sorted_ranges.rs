@@ -3,16 +3,18 @@
 use std::ops::Range;
 
 use corering_engine::{Collection, Direction, Error, Keyspace, Tree, Tx};
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
+use corering_exec::entry_range::{EntryRange, ReplyShape};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_view::{KeyView, SORTED_SET};
 use corering_exec::operation::{Notification, lift_engine_error};
-use corering_exec::entry_range::{ReplyShape, EntryRange};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Reply, Request, parse_bound};
 
-use super::sorted_sets::{BY_SCORE, ScoredMembers, fill, decode_order_key, encode_order_key, score_to_sort_key, remove};
+use super::sorted_sets::{
+    BY_SCORE, ScoredMembers, decode_order_key, encode_order_key, fill, remove, score_to_sort_key,
+};
 use crate::args::integer;
 use crate::collection::index_range;
 
@@ -74,12 +76,7 @@ const LINEAR_SEARCH_MAX: u64 = 128;
 
 /// Returns the ranks of a lexicographic range. Redis leaves the result unspecified unless the
 /// members ascend in score order, as they do when all scores are equal.
-fn lex_range_ranks(
-    zset: &Tree<'_>,
-    min: LexBound<'_>,
-    max: LexBound<'_>,
-    reverse: bool,
-) -> Result<Range<u64>, Error> {
+fn lex_range_ranks(zset: &Tree<'_>, min: LexBound<'_>, max: LexBound<'_>, reverse: bool) -> Result<Range<u64>, Error> {
     let len = zset.len();
     let at = |rank| zset.at(rank).map(|entry| decode_order_key(entry.map_or(&[], |(key, _)| key)));
     let ((first_score, first), (last_score, last)) = (at(0)?, at(len.saturating_sub(1))?);
@@ -87,7 +84,8 @@ fn lex_range_ranks(
         return Ok(0..0);
     }
     if first_score != last_score && len <= LINEAR_SEARCH_MAX {
-        // Members are skipped until one is past the near end, and then taken until one is past the far end.
+        // Members are skipped until one is past the near end, and then taken until one is past the
+        // far end.
         let (direction, mut skipped, mut taken) = (if reverse { Direction::Reverse } else { Direction::Forward }, 0, 0);
         zset.walk(0..len, direction, |key, _| {
             let name = decode_order_key(key).1;
@@ -162,7 +160,8 @@ impl<'a> RangeSpec<'a> {
                 if self.reverse && !ranks.is_empty() { len - ranks.end..len - ranks.start } else { ranks }
             }
             RangeBy::Score => {
-                score_bound_rank(&entries, parse_score_bound(min)?, false)?..score_bound_rank(&entries, parse_score_bound(max)?, true)?
+                score_bound_rank(&entries, parse_score_bound(min)?, false)?
+                    ..score_bound_rank(&entries, parse_score_bound(max)?, true)?
             }
             RangeBy::Lex => lex_range_ranks(&entries, parse_lex_bound(min)?, parse_lex_bound(max)?, self.reverse)?,
         };
@@ -324,7 +323,9 @@ pub fn zrangestore<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult
             let entry_range = parse_range(request.skip(3), IMPLIED)?.0.find(zset)?;
             Ok(members_of(zset, &entry_range)?)
         });
-        lift_engine_error(members.and_then(|members| store(tx, keyspace, request.arg(1), "zrangestore", &members, notifies)))
+        lift_engine_error(
+            members.and_then(|members| store(tx, keyspace, request.arg(1), "zrangestore", &members, notifies)),
+        )
     })
 }
 
@@ -377,7 +378,9 @@ mod tests {
 
     #[test]
     fn limit_applies_in_iteration_order() {
-        let apply_limit = |reverse, limit, range| RangeSpec { limit, reverse, ..RangeSpec::new(RangeBy::Score, b"", b"") }.apply_limit(range);
+        let apply_limit = |reverse, limit, range| {
+            RangeSpec { limit, reverse, ..RangeSpec::new(RangeBy::Score, b"", b"") }.apply_limit(range)
+        };
         assert_eq!(apply_limit(false, None, 3..9), 3..9);
         assert_eq!(apply_limit(false, Some((1, 2)), 3..9), 4..6);
         assert_eq!(apply_limit(true, Some((1, 2)), 3..9), 6..8);

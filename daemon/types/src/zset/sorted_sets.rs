@@ -6,16 +6,16 @@
 use std::cmp::Ordering;
 
 use corering_engine::{Collection, Edit, Error, Tree};
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_view::SORTED_SET;
-use corering_exec::work::{WorkResult, Work};
-use corering_resp::{ReplyFormat, OwnedRequest, Reply, Request, double_text, parse_float};
+use corering_exec::work::{Work, WorkResult};
+use corering_resp::{OwnedRequest, Reply, ReplyFormat, Request, double_text, parse_float};
 
 use super::{sorted_pops as pops, sorted_ranges as ranges};
 use crate::collection;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const READ: Flags = Flags::READONLY;
 const READ_FAST: Flags = READ.or(Flags::FAST);
@@ -497,7 +497,9 @@ fn zrandmember<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     Work::inspect(request.arg(1), move |found, reply| {
         found.with_collection(SORTED_SET, |zset| {
             let members = zset.tree(SCORES)?;
-            collection::reply_random(&members, count, with_scores, reply, |reply, score| reply.double(decode_score(score)))
+            collection::reply_random(&members, count, with_scores, reply, |reply, score| {
+                reply.double(decode_score(score))
+            })
         })
     })
 }

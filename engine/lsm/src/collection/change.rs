@@ -9,8 +9,8 @@ use corering_base::error::{Error, Result};
 use corering_format::page::{Child, PAGE_HEAD, Page, PageEntry, PageRef};
 
 use super::edit::page_bytes;
+use super::tree::{Pages, child_for_key, child_of, entries_below, load, missing_page_error};
 use super::working_copy::PageCache;
-use super::tree::{Pages, child_of, entries_below, load, missing_page_error, child_for_key};
 
 /// Minimum entries in each half of a split inner page, however large they are. With fewer, the tree
 /// would grow without bound.
@@ -122,7 +122,13 @@ impl TreeEditor<'_> {
 
     /// Propagates an in-place change of the page at the end of `path` to its ancestors, as far as
     /// their bytes change.
-    fn update_ancestors(&mut self, root: &mut Page, mut path: &[PathStep], outcome: &ChangeOutcome, mut is_balanced: bool) -> Result<Edge> {
+    fn update_ancestors(
+        &mut self,
+        root: &mut Page,
+        mut path: &[PathStep],
+        outcome: &ChangeOutcome,
+        mut is_balanced: bool,
+    ) -> Result<Edge> {
         let (count_delta, mut edge, mut level) = (outcome.count_delta, outcome.edge, 0);
         // First the pages that must be split, merged or removed.
         while !is_balanced && let Some((&PathStep { span, child }, ancestors)) = path.split_last() {
@@ -161,7 +167,10 @@ impl TreeEditor<'_> {
         {
             path = ancestors;
             let page = path.last().map_or(&mut *root, |step| self.cache.mark_dirty(step.child.number));
-            page.overwrite(span.end, &Child { entries: child.entries.saturating_add_signed(count_delta), ..child }.encode());
+            page.overwrite(
+                span.end,
+                &Child { entries: child.entries.saturating_add_signed(count_delta), ..child }.encode(),
+            );
         }
         Ok(edge)
     }
@@ -186,7 +195,15 @@ impl TreeEditor<'_> {
 
     /// Stores a modified child of `page` that now has `entries` entries. An oversized child is
     /// split, and an empty one is removed. Returns whether `page` changed.
-    fn store_child(&mut self, page: &mut Page, span: EntrySpan, child: Child, entries: u64, lower: Page, edge: Edge) -> bool {
+    fn store_child(
+        &mut self,
+        page: &mut Page,
+        span: EntrySpan,
+        child: Child,
+        entries: u64,
+        lower: Page,
+        edge: Edge,
+    ) -> bool {
         if lower.view().count() == 0 {
             self.cache.free(child.number);
             page.remove(span.start..span.end, 1);
@@ -272,7 +289,11 @@ impl TreeEditor<'_> {
             let child = child_of(self, entry)?;
             let (from, to) = (ranks.start.max(start), ranks.end.min(start + child.entries));
             if from < to {
-                touched.push((EntrySpan { index, start: entry.start, end: entry.end }, child, from - start..to - start));
+                touched.push((
+                    EntrySpan { index, start: entry.start, end: entry.end },
+                    child,
+                    from - start..to - start,
+                ));
             }
             start += child.entries;
         }
@@ -360,7 +381,8 @@ impl TreeEditor<'_> {
 #[inline(always)]
 fn find_child(pages: &dyn Pages, page: PageRef<'_>, locator: &mut Locator<'_>) -> Result<PathStep> {
     let step = |index, entry: PageEntry<'_>| {
-        child_of(pages, entry).map(|child| PathStep { span: EntrySpan { index, start: entry.start, end: entry.end }, child })
+        child_of(pages, entry)
+            .map(|child| PathStep { span: EntrySpan { index, start: entry.start, end: entry.end }, child })
     };
     match locator {
         Locator::Key(key) => {

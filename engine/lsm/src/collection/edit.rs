@@ -11,9 +11,9 @@ use corering_format::edits::{EditOp, EditOpReader};
 use corering_format::page::{Generation, Page, Root, TREES_MAX};
 
 use super::Collection;
-use super::change::{Change, TreeEditor, Locator};
-use super::working_copy::{EditState, WorkingCopy};
+use super::change::{Change, Locator, TreeEditor};
 use super::tree::{Pages, Tree};
+use super::working_copy::{EditState, WorkingCopy};
 
 /// The size of a leaf page. The memtable gets a new version of each page that an operation changes,
 /// so larger pages fill it sooner.
@@ -133,7 +133,12 @@ impl<'a> Edit<'a> {
     }
 
     pub fn remove_at(&mut self, tree: usize, rank: u64) -> Result<Option<Vec<u8>>> {
-        self.change(tree, Locator::Rank(rank), Change::Remove, EditOp::RemoveRange { ranks: rank..rank.saturating_add(1) })
+        self.change(
+            tree,
+            Locator::Rank(rank),
+            Change::Remove,
+            EditOp::RemoveRange { ranks: rank..rank.saturating_add(1) },
+        )
     }
 
     /// Removes all entries with these ranks.
@@ -146,7 +151,13 @@ impl<'a> Edit<'a> {
         self.editor.remove_range(&mut self.trees[tree], ranks)
     }
 
-    fn change(&mut self, tree: usize, locator: Locator<'_>, change: Change<'_>, op: EditOp<'_>) -> Result<Option<Vec<u8>>> {
+    fn change(
+        &mut self,
+        tree: usize,
+        locator: Locator<'_>,
+        change: Change<'_>,
+        op: EditOp<'_>,
+    ) -> Result<Option<Vec<u8>>> {
         let outcome = self.editor.edit_tree(&mut self.trees[tree], locator, change);
         let outcome = outcome.inspect_err(|_| self.is_changed = true)?;
         if outcome.is_change() {

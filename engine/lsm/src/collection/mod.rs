@@ -6,20 +6,20 @@
 
 mod change;
 pub mod edit;
-pub mod working_copy;
 pub mod pieces;
 pub mod recent;
 pub mod tree;
 mod view;
+pub mod working_copy;
 
 #[cfg(test)]
 mod tests;
 
 pub use edit::Edit;
-pub use working_copy::WorkingCopy;
 pub use pieces::Bytes;
 pub use tree::{Pages, Tree};
 pub use view::{PagesOf, View};
+pub use working_copy::WorkingCopy;
 
 use corering_base::error::{Error, Result};
 use corering_format::page::{Generation, PageRef, Root, Stub, TOP, TREES_MAX, Top};

@@ -120,7 +120,9 @@ mod tests {
             working_copy: WorkingCopy::new(1),
         };
         let mut recent = CollectionCache::new(1 << 20);
-        let take = |recent: &mut CollectionCache, n, commit| recent.take(Keyspace::DEFAULT, &key(n), CommitTs(commit)).is_some();
+        let take = |recent: &mut CollectionCache, n, commit| {
+            recent.take(Keyspace::DEFAULT, &key(n), CommitTs(commit)).is_some()
+        };
         recent.insert(collection(1));
         assert!(!take(&mut recent, 1, 7), "it is not committed");
         let (first, second) = (recent.insert(collection(1)), recent.insert(collection(1)));

@@ -7,7 +7,7 @@ use corering_format::page::{Generation, PageRef, Root};
 use proptest::prelude::*;
 
 use super::edit::page_bytes;
-use super::{Collection, Edit, WorkingCopy, Pages, Tree};
+use super::{Collection, Edit, Pages, Tree, WorkingCopy};
 use crate::merge::Direction;
 
 /// The stored value and pages of one key.

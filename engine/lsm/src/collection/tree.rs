@@ -120,12 +120,7 @@ impl<'a> Tree<'a> {
     }
 
     /// Calls `f` for the entries with these ranks until it returns false.
-    pub fn walk(
-        &self,
-        ranks: Range<u64>,
-        direction: Direction,
-        mut f: impl FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<()> {
+    pub fn walk(&self, ranks: Range<u64>, direction: Direction, mut f: impl FnMut(&[u8], &[u8]) -> bool) -> Result<()> {
         let ranks = ranks.start..ranks.end.min(self.len());
         if !ranks.is_empty() {
             self.walk_page(self.root, ranks, direction, &mut f)?;

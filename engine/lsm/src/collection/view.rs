@@ -34,7 +34,12 @@ impl<'a> PagesOf<'a> {
         PagesOf::with_generation(view, keyspace, key, generation_of(value).unwrap_or_default())
     }
 
-    pub fn with_generation(view: &'a dyn View, keyspace: Keyspace, key: &'a [u8], generation: Generation) -> PagesOf<'a> {
+    pub fn with_generation(
+        view: &'a dyn View,
+        keyspace: Keyspace,
+        key: &'a [u8],
+        generation: Generation,
+    ) -> PagesOf<'a> {
         PagesOf { view, keyspace, key, generation, key_buffer: RefCell::default() }
     }
 }

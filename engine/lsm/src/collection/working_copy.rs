@@ -63,7 +63,10 @@ impl WorkingCopy {
     }
 
     pub fn from_top(top: &Top<'_>) -> WorkingCopy {
-        WorkingCopy { edits: Some(Box::new(EditState { last: top.edits, ..EditState::default() })), ..WorkingCopy::from_root(&top.root) }
+        WorkingCopy {
+            edits: Some(Box::new(EditState { last: top.edits, ..EditState::default() })),
+            ..WorkingCopy::from_root(&top.root)
+        }
     }
 
     /// The number of the last edit; `None` if the key has no stub.

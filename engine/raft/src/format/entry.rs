@@ -21,8 +21,8 @@ use corering_format::damage::Damage;
 use corering_format::le::Reader;
 use corering_runtime::peers::NodeId;
 
-use crate::protocol::{Membership, Entry, Payload};
-use crate::{ReplicaId, Member, Members, Term};
+use crate::protocol::{Entry, Membership, Payload};
+use crate::{Member, Members, ReplicaId, Term};
 
 const ENTRY_HEADER_LEN: usize = 16;
 const KIND_NOOP: u8 = 0;
@@ -114,7 +114,8 @@ pub(super) mod tests {
     use super::*;
 
     pub fn some_config() -> Membership {
-        let member = |id, is_voter| Member { id: ReplicaId(id), node: NodeId(3), is_voter, metadata: b"b:1".as_slice().into() };
+        let member =
+            |id, is_voter| Member { id: ReplicaId(id), node: NodeId(3), is_voter, metadata: b"b:1".as_slice().into() };
         Membership { members: vec![member(7, true)], outgoing: Some(vec![member(9, false)]) }
     }
 

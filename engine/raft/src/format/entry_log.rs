@@ -25,7 +25,7 @@ use corering_runtime::{AlignedBuf, BLOCK, IoBuf};
 
 use super::entry::{entry_len, put_entry, read_entry};
 use crate::protocol::Entry;
-use crate::{ReplicaId, LogIndex, LogId, Term};
+use crate::{LogId, LogIndex, ReplicaId, Term};
 
 const MAGIC: Range<usize> = 0..8;
 const CRC: Range<usize> = MAGIC.end..MAGIC.end + 4;

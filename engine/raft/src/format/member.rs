@@ -11,15 +11,15 @@
 //!
 //! `epoch` counts the opens. `vote` is the id of the replica that this one voted for in `term`, or
 //! zero. `file_id` distinguishes this file from any copy of it. `members_at` is the index of the
-//! membership's log entry. `engine/format/src/mirror.rs` stores and checksums the record. Release 2d3b80d
-//! neither writes nor reads the part after the members.
+//! membership's log entry. `engine/format/src/mirror.rs` stores and checksums the record. Release
+//! 2d3b80d neither writes nor reads the part after the members.
 
 use corering_format::damage::Damage;
 use corering_format::le::Reader;
 
 use super::entry::{put_config, read_config};
 use crate::protocol::{HardState, Membership};
-use crate::{ReplicaId, LogIndex, Term};
+use crate::{LogIndex, ReplicaId, Term};
 
 const VERSION: u16 = 1;
 
@@ -74,7 +74,8 @@ impl MemberRecord {
         out.extend_from_slice(&VERSION.to_le_bytes());
         out.extend_from_slice(&[0; 6]);
         let vote = self.hard_state.vote.map_or(0, |vote| vote.0);
-        for number in [self.cluster, self.id.0, self.epoch, self.file_id, self.hard_state.term.0, vote, self.config.0.0] {
+        for number in [self.cluster, self.id.0, self.epoch, self.file_id, self.hard_state.term.0, vote, self.config.0.0]
+        {
             out.extend_from_slice(&number.to_le_bytes());
         }
         put_config(&mut out, &self.config.1);
@@ -89,7 +90,10 @@ impl MemberRecord {
         let mut reader = Reader::new(bytes);
         let version = reader.u16("the version")?;
         if version != VERSION {
-            return Err(Damage::new(0, format!("the member record has version {version}; this build reads version {VERSION}")));
+            return Err(Damage::new(
+                0,
+                format!("the member record has version {version}; this build reads version {VERSION}"),
+            ));
         }
         reader.take(6, "zeros")?;
         let cluster = reader.u64("the cluster")?;
@@ -102,7 +106,16 @@ impl MemberRecord {
         let config = (at, read_config(&mut reader)?);
         let no_vote_ns = if reader.remaining() > 0 { reader.u64("the no-vote period")? } else { 0 };
         let extent = (reader.remaining() > 0).then(|| LogExtent::read(&mut reader)).transpose()?;
-        Ok(MemberRecord { cluster, id, epoch, file_id, hard_state: HardState { term, vote }, config, no_vote_ns, extent })
+        Ok(MemberRecord {
+            cluster,
+            id,
+            epoch,
+            file_id,
+            hard_state: HardState { term, vote },
+            config,
+            no_vote_ns,
+            extent,
+        })
     }
 }
 

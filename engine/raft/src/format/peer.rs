@@ -16,7 +16,7 @@ use corering_format::le::{Reader, u32_at};
 
 use super::entry::{entry_len, put_entry, read_entry};
 use crate::protocol::{Entry, Message};
-use crate::{ReplicaId, LogIndex, LogId, Term};
+use crate::{LogId, LogIndex, ReplicaId, Term};
 
 const CRC: Range<usize> = 0..4;
 const VERSION: u8 = 1;
@@ -55,11 +55,15 @@ impl Frame {
     pub fn encode(&self) -> Vec<u8> {
         let (kind, term, a, b, c, entries): (u8, Term, u64, u64, u64, &[Entry]) = match &self.message {
             Message::PreVote { term, last } => (1, *term, last.term.0, last.index.0, 0, &[]),
-            Message::RequestVote { term, last, is_transfer } => (2, *term, last.term.0, last.index.0, u64::from(*is_transfer), &[]),
+            Message::RequestVote { term, last, is_transfer } => {
+                (2, *term, last.term.0, last.index.0, u64::from(*is_transfer), &[])
+            }
             Message::PreVoteGranted { term } => (3, *term, 0, 0, 0, &[]),
             Message::VoteGranted { term } => (4, *term, 0, 0, 0, &[]),
             Message::StaleTerm { term } => (5, *term, 0, 0, 0, &[]),
-            Message::Heartbeat { term, sent_at, commit_index, needed_after } => (6, *term, *sent_at, commit_index.0, needed_after.0, &[]),
+            Message::Heartbeat { term, sent_at, commit_index, needed_after } => {
+                (6, *term, *sent_at, commit_index.0, needed_after.0, &[])
+            }
             Message::HeartbeatReply { term, sent_at, no_vote } => (7, *term, *sent_at, *no_vote, self.write_ns, &[]),
             Message::AppendEntries { term, prev, commit_index, entries } => {
                 (8, *term, prev.term.0, prev.index.0, commit_index.0, entries)

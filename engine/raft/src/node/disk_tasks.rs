@@ -8,10 +8,10 @@ use corering_base::error::Result;
 use corering_runtime::{Clock, Executor};
 
 use super::NodeShared;
-use crate::protocol::{Membership, Entry, Timeouts, WriteRequest};
 use crate::disk_health::WriteKind;
-use crate::store::{Retention, RaftStore};
-use crate::{LogIndex, RaftOptions, LogId};
+use crate::protocol::{Entry, Membership, Timeouts, WriteRequest};
+use crate::store::{RaftStore, Retention};
+use crate::{LogId, LogIndex, RaftOptions};
 
 /// The maximum size of the entries in one read from memory.
 const READ_BYTES_MAX: u64 = 1 << 20;
@@ -43,12 +43,18 @@ pub(super) async fn run_writer(shared: &Arc<NodeShared>, executor: Rc<dyn Execut
             let (through, pinned_after) = (state.compactable_index, state.pinned_after());
             state.raft.compact_log(through, pinned_after);
             let starts_after = state.raft.log().compacted().index;
-            let compaction = (starts_after != compacted_index).then(|| (starts_after, state.raft.config_at(starts_after).clone()));
-            let retention = Retention { needed_after: state.raft.needed_after().min(pinned_after), bytes_max: retained_disk_bytes, history_bytes };
+            let compaction =
+                (starts_after != compacted_index).then(|| (starts_after, state.raft.config_at(starts_after).clone()));
+            let retention = Retention {
+                needed_after: state.raft.needed_after().min(pinned_after),
+                bytes_max: retained_disk_bytes,
+                history_bytes,
+            };
             let request = state.raft.take_write();
             compacted_index = starts_after;
             let saves_extent = request.is_none() && state.save_extent_at.is_some_and(|at| shared.clock.boot_ns() >= at);
-            let has_cleanup = compaction.is_some() || store.has_compacted_segment() || store.exceeds_retention(retention);
+            let has_cleanup =
+                compaction.is_some() || store.has_compacted_segment() || store.exceeds_retention(retention);
             (request.is_some() || saves_extent || has_cleanup).then(|| {
                 state.disk.start_write(shared.clock.monotonic_ns());
                 WriterRound { request, compaction, retention, saves_extent }
@@ -59,7 +65,8 @@ pub(super) async fn run_writer(shared: &Arc<NodeShared>, executor: Rc<dyn Execut
             continue;
         };
         let is_one_batch = round.request.as_ref().is_some_and(|request| store.is_one_batch(request));
-        let has_no_cleanup = round.compaction.is_none() && !store.has_compacted_segment() && !store.exceeds_retention(round.retention);
+        let has_no_cleanup =
+            round.compaction.is_none() && !store.has_compacted_segment() && !store.exceeds_retention(round.retention);
         let kind = if is_one_batch && has_no_cleanup { WriteKind::OneBatch } else { WriteKind::Other };
         if let Err(error) = run_round(store, &executor, round).await {
             transfer_after_write_failure(shared).await;
@@ -88,10 +95,13 @@ pub(super) async fn run_writer(shared: &Arc<NodeShared>, executor: Rc<dyn Execut
 /// After a failed write, a leader transfers leadership at once, so that the group need not wait for
 /// an election timeout. The write still counts as in flight, so nothing is acknowledged.
 async fn transfer_after_write_failure(shared: &Arc<NodeShared>) {
-    let transferred_term =
-        shared.update(|state, now| state.raft.leader_term().filter(|term| state.raft.transfer_leadership(now, *term, None).is_ok()));
+    let transferred_term = shared.update(|state, now| {
+        state.raft.leader_term().filter(|term| state.raft.transfer_leadership(now, *term, None).is_ok())
+    });
     if transferred_term.is_some() {
-        shared.wait_for(move |state| (state.is_stopped() || state.raft.leader_term() != transferred_term).then_some(())).await;
+        shared
+            .wait_for(move |state| (state.is_stopped() || state.raft.leader_term() != transferred_term).then_some(()))
+            .await;
     }
 }
 
@@ -127,13 +137,18 @@ pub(super) async fn run_reader(shared: Arc<NodeShared>, executor: Rc<dyn Executo
 
 /// Reads at least one committed entry after `after`, and the id of the preceding entry. Segments
 /// that cannot be read are dropped from the entry index.
-pub(super) async fn read_committed(shared: &NodeShared, executor: &dyn Executor, after: LogIndex) -> Option<(LogId, Vec<Entry>)> {
+pub(super) async fn read_committed(
+    shared: &NodeShared,
+    executor: &dyn Executor,
+    after: LogIndex,
+) -> Option<(LogId, Vec<Entry>)> {
     let (span, until) = {
         let state = shared.state.lock();
         let log = state.raft.log();
         if let Some(term) = log.term_at(after) {
             let mut entries = log.entries_after(after, READ_BYTES_MAX);
-            entries.truncate(usize::try_from(state.raft.commit_index().0.saturating_sub(after.0)).unwrap_or(usize::MAX));
+            entries
+                .truncate(usize::try_from(state.raft.commit_index().0.saturating_sub(after.0)).unwrap_or(usize::MAX));
             return (!entries.is_empty()).then_some((LogId { term, index: after }, entries));
         }
         (shared.entry_index.lock().span_after(after)?, log.compacted().index)

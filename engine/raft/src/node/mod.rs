@@ -7,8 +7,8 @@
 //! connections also carry other traffic.
 
 mod disk_tasks;
-mod startup;
 mod peers;
+mod startup;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -20,22 +20,25 @@ use std::time::Duration;
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::event::Event as Flag;
-use corering_runtime::peers::{ReceivedFrame, NodeId, PeerTransport};
+use corering_runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_runtime::{Clock, Executor, Host, LocalFuture, TaskClass};
 use parking_lot::Mutex;
 
-use self::startup::OpenedStore;
 use self::peers::Peer;
-use super::lease::Lease;
+use self::startup::OpenedStore;
 use super::disk_health::DiskHealth;
 use super::entry_index::EntryIndex;
-use super::store::{RecoveredStore, RaftStore};
 use super::events::EventCursor;
-use super::group_time::{GroupTime, ClockSamples, SAMPLE_WAIT_NS, ClockAgreement};
-use super::{CommittedEntries, ReplicaId, ENTRY_LEN_MAX, RaftEvent, RaftGroup, LogPin, LogIndex, Members, LogId, RaftError, RaftStatus, Term};
+use super::group_time::{ClockAgreement, ClockSamples, GroupTime, SAMPLE_WAIT_NS};
+use super::lease::Lease;
+use super::store::{RaftStore, RecoveredStore};
+use super::{
+    CommittedEntries, ENTRY_LEN_MAX, LogId, LogIndex, LogPin, Members, RaftError, RaftEvent, RaftGroup, RaftStatus,
+    ReplicaId, Term,
+};
 use crate::format::member::MemberRecord;
 use crate::format::peer::{ClockReadings, Frame};
-use crate::protocol::{Entry, LeaderState, RaftLog, Message, Payload, Raft, InitialState, Timeouts};
+use crate::protocol::{Entry, InitialState, LeaderState, Message, Payload, Raft, RaftLog, Timeouts};
 
 /// The settings of a Raft node.
 #[derive(Clone, Copy, Debug)]
@@ -159,7 +162,8 @@ impl RaftNode {
         options: RaftOptions,
     ) -> Result<RaftNode> {
         let (timeouts, clock) = (Timeouts::from_failover(options.failover), host.clock());
-        let (mut store, record, log, commit_index, quarantine) = match startup::open(&host.fs(), options.segment_bytes)? {
+        let (mut store, record, log, commit_index, quarantine) = match startup::open(&host.fs(), options.segment_bytes)?
+        {
             OpenedStore::Intact(recovered) => {
                 let RecoveredStore { store, log, commit_index } = *recovered;
                 let record = store.record().clone();
@@ -182,7 +186,8 @@ impl RaftNode {
             retained_bytes_max: options.retained_memory_bytes,
         };
         let opened_at = clock.boot_ns();
-        let (mut raft, entry_index) = (Raft::new(start, opened_at), store.as_ref().map(RaftStore::entry_index).unwrap_or_default());
+        let (mut raft, entry_index) =
+            (Raft::new(start, opened_at), store.as_ref().map(RaftStore::entry_index).unwrap_or_default());
         if !planted(Canary::ForgetLongerTimeout) {
             raft.withhold_votes(opened_at, promised);
         }
@@ -235,7 +240,8 @@ impl RaftNode {
             writer_shared.wake_all();
         };
         executor.spawn(TaskClass::Foreground, Box::pin(write));
-        executor.spawn(TaskClass::Foreground, Box::pin(disk_tasks::run_reader(Arc::clone(&shared), Rc::clone(executor))));
+        executor
+            .spawn(TaskClass::Foreground, Box::pin(disk_tasks::run_reader(Arc::clone(&shared), Rc::clone(executor))));
         executor.spawn(TaskClass::Foreground, Box::pin(tick(Arc::clone(&shared), Rc::clone(executor))));
         Ok(RaftNode { shared })
     }
@@ -249,7 +255,9 @@ impl RaftNode {
         self.shared.update(|state, now| {
             self.shared.record_frame(state, now, on_frame.from, &frame);
             match frame.message {
-                Message::Heartbeat { term, .. } if term >= state.raft.term() => self.shared.clock.adopt(frame.clocks, now),
+                Message::Heartbeat { term, .. } if term >= state.raft.term() => {
+                    self.shared.clock.adopt(frame.clocks, now)
+                }
                 Message::HeartbeatReply { term, sent_at, .. } if state.raft.leader_term() == Some(term) => {
                     state.clock_samples.record(&self.shared.clock, frame.from, frame.clocks, sent_at, now);
                 }
@@ -319,7 +327,8 @@ impl NodeShared {
         let may_hold_lease = self.options.leases && !state.is_stopped();
         self.lease.set(state.raft.term(), if may_hold_lease { state.raft.lease_until(now) } else { 0 });
         let has_changed = state.observable() != before;
-        let (has_write, has_reads, is_sooner) = (state.raft.has_pending_write(), state.raft.has_disk_reads(), state.raft.next_tick_at() < deadline);
+        let (has_write, has_reads, is_sooner) =
+            (state.raft.has_pending_write(), state.raft.has_disk_reads(), state.raft.next_tick_at() < deadline);
         let waiters = if has_changed { std::mem::take(&mut state.waiters) } else { Vec::new() };
         drop(state);
         self.flush_outbox();
@@ -358,7 +367,9 @@ impl NodeShared {
 
     fn queue_messages(&self, state: &mut NodeState) {
         if let Some(reason) = state.raft.violation().filter(|_| state.failed.is_none()) {
-            state.failed = Some(Error::invalid(format!("this replica cannot continue because a Raft invariant was violated: {reason}")));
+            state.failed = Some(Error::invalid(format!(
+                "this replica cannot continue because a Raft invariant was violated: {reason}"
+            )));
         }
         for (to, message) in state.raft.take_messages() {
             let known = state.raft.config().member(to).map(|member| member.node);
@@ -458,7 +469,9 @@ impl RaftGroup for RaftNode {
 
     fn ready_to_propose(&self, term: Term) -> LocalFuture<'static, std::result::Result<(), RaftError>> {
         self.shared.wait_for(move |state| match state.raft.leader_term() {
-            Some(current) if current == term && !state.is_stopped() => state.raft.is_ready_to_propose().then_some(Ok(())),
+            Some(current) if current == term && !state.is_stopped() => {
+                state.raft.is_ready_to_propose().then_some(Ok(()))
+            }
             _ => Some(Err(RaftError::NotLeader { leader: state.raft.leader() })),
         })
     }
@@ -508,7 +521,11 @@ impl RaftGroup for RaftNode {
         self.shared.state.lock().raft.retained_after()
     }
 
-    fn read_committed(&self, executor: &Rc<dyn Executor>, after: LogIndex) -> LocalFuture<'static, Option<CommittedEntries>> {
+    fn read_committed(
+        &self,
+        executor: &Rc<dyn Executor>,
+        after: LogIndex,
+    ) -> LocalFuture<'static, Option<CommittedEntries>> {
         let (shared, executor) = (Arc::clone(&self.shared), Rc::clone(executor));
         Box::pin(async move {
             let (_, entries) = disk_tasks::read_committed(&shared, &*executor, after).await?;
@@ -556,8 +573,14 @@ impl RaftGroup for RaftNode {
             log_range: (raft.log().compacted().index.next(), raft.log().last_index()),
             durable_index: raft.durable_index(),
             commit_index: raft.commit_index(),
-            match_indexes: raft.leader_state().map(|leader_state| leader_state.match_indexes().collect()).unwrap_or_default(),
-            since_last_contact: raft.leader_state().map(|leader_state| leader_state.since_last_contact(now).collect()).unwrap_or_default(),
+            match_indexes: raft
+                .leader_state()
+                .map(|leader_state| leader_state.match_indexes().collect())
+                .unwrap_or_default(),
+            since_last_contact: raft
+                .leader_state()
+                .map(|leader_state| leader_state.since_last_contact(now).collect())
+                .unwrap_or_default(),
         }
     }
 }

@@ -38,7 +38,10 @@ impl NodeShared {
         let monotonic = self.clock.monotonic_ns();
         let is_slow = disk.is_slow(monotonic);
         raft.set_disk_slow(now, is_slow);
-        let Some(leader_state) = raft.leader_state().filter(|leader_state| is_slow && !leader_state.is_transferring()) else { return };
+        let Some(leader_state) = raft.leader_state().filter(|leader_state| is_slow && !leader_state.is_transferring())
+        else {
+            return;
+        };
         let is_faster = |id: &ReplicaId| {
             let is_faster = peers.get(id).is_some_and(|peer| disk.is_much_slower_than(monotonic, peer.write_ns));
             is_faster || planted(Canary::TransferToSlowDisk)
@@ -47,7 +50,8 @@ impl NodeShared {
         faster.sort_by_key(|(_, match_index)| std::cmp::Reverse(*match_index));
         // A transfer to a learner or to an unreachable replica is rejected.
         let term = raft.term();
-        if let Some((to, _)) = faster.into_iter().find(|(id, _)| raft.transfer_leadership(now, term, Some(*id)).is_ok()) {
+        if let Some((to, _)) = faster.into_iter().find(|(id, _)| raft.transfer_leadership(now, term, Some(*id)).is_ok())
+        {
             tracing::warn!(%to, "this node's disk is slow; transferring leadership to a replica with a faster disk");
         }
     }

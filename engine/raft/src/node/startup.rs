@@ -18,7 +18,7 @@ use corering_runtime::Fs;
 
 use crate::format::member::MemberRecord;
 use crate::protocol::Membership;
-use crate::store::{RecoveredStore, RaftStore};
+use crate::store::{RaftStore, RecoveredStore};
 
 pub(super) enum OpenedStore {
     Intact(Box<RecoveredStore>),

@@ -1,6 +1,6 @@
 //! Raft membership (the configuration) and its quorums, including joint consensus.
 
-use crate::{ReplicaId, Member, Members};
+use crate::{Member, Members, ReplicaId};
 
 /// The members of a group. During a change of voters it also has the previous members (joint
 /// consensus), and every decision needs a quorum of both.
@@ -30,7 +30,8 @@ impl Membership {
 
     /// All members to which entries are replicated.
     pub fn all_members(&self) -> impl Iterator<Item = &Member> {
-        let removed = self.outgoing_members().iter().filter(|member| self.members.iter().all(|other| other.id != member.id));
+        let removed =
+            self.outgoing_members().iter().filter(|member| self.members.iter().all(|other| other.id != member.id));
         self.members.iter().chain(removed)
     }
 

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use corering_base::canary::{Canary, planted};
 
 use super::{HardState, Message, Raft, Role};
-use crate::{ReplicaId, LogId, Term};
+use crate::{LogId, ReplicaId, Term};
 
 impl Raft {
     /// Whether a lease that this replica supported may still be valid. A leader's own lease ends
@@ -28,8 +28,9 @@ impl Raft {
     /// with that entry, and then no other can win (Ongaro's thesis, 4.2.2). Its own vote does not
     /// count.
     fn may_campaign(&self) -> bool {
-        let committed =
-            self.configs.partition_point(|(index, _)| *index <= self.commit_index || planted(Canary::RetireBeforeCommit));
+        let committed = self
+            .configs
+            .partition_point(|(index, _)| *index <= self.commit_index || planted(Canary::RetireBeforeCommit));
         self.configs[committed.saturating_sub(1)..].iter().any(|(_, config)| config.is_voter(self.id))
     }
 
@@ -148,7 +149,8 @@ impl Raft {
         {
             // A split vote. If the third replica is down neither candidate wins, so one of them
             // retries after a heartbeat interval.
-            self.election_elapsed = self.election_elapsed.max(self.election_timeout.saturating_sub(self.timeouts.heartbeat_interval));
+            self.election_elapsed =
+                self.election_elapsed.max(self.election_timeout.saturating_sub(self.timeouts.heartbeat_interval));
         }
     }
 

@@ -6,7 +6,7 @@
 use corering_base::canary::{Canary, planted};
 
 use super::{Entry, Message, Payload, Raft, Role};
-use crate::{ReplicaId, LogIndex, LogId, Term};
+use crate::{LogId, LogIndex, ReplicaId, Term};
 
 impl Raft {
     /// Whether a message is from the current leader. If so, this replica becomes its follower.
@@ -28,25 +28,41 @@ impl Raft {
 
     /// A heartbeat's commit index never exceeds what this replica has acknowledged. If the log is
     /// shorter, the directory was rolled back, and its promises are lost too.
-    pub(super) fn on_heartbeat(&mut self, from: ReplicaId, sent_at: u64, commit_index: LogIndex, needed_after: LogIndex) {
+    pub(super) fn on_heartbeat(
+        &mut self,
+        from: ReplicaId,
+        sent_at: u64,
+        commit_index: LogIndex,
+        needed_after: LogIndex,
+    ) {
         if commit_index > self.log.last_index() && !planted(Canary::KeepIdAfterRollback) {
             (self.is_quarantined, self.needs_snapshot) = (true, true);
             return;
         }
         self.needed_after = needed_after;
         self.advance_commit_index(commit_index);
-        self.outbox.push((from, Message::HeartbeatReply { term: self.hard_state.term, sent_at, no_vote: self.timeouts.election_min }));
+        self.outbox.push((
+            from,
+            Message::HeartbeatReply { term: self.hard_state.term, sent_at, no_vote: self.timeouts.election_min },
+        ));
     }
 
     fn advance_commit_index(&mut self, commit_index: LogIndex) {
         self.commit_index = self.commit_index.max(commit_index.min(self.log.last_index()));
     }
 
-    pub(super) fn on_append_entries(&mut self, from: ReplicaId, prev: LogId, commit_index: LogIndex, entries: Vec<Entry>) {
+    pub(super) fn on_append_entries(
+        &mut self,
+        from: ReplicaId,
+        prev: LogId,
+        commit_index: LogIndex,
+        entries: Vec<Entry>,
+    ) {
         let term = self.hard_state.term;
         // Every leader has the committed entries, at the same indexes.
         if prev.index > self.commit_index && !self.log.contains(prev) {
-            self.outbox.push((from, Message::AppendRejected { term, rejected: prev.index, hint: self.conflict_hint(prev) }));
+            self.outbox
+                .push((from, Message::AppendRejected { term, rejected: prev.index, hint: self.conflict_hint(prev) }));
             return;
         }
         self.needs_snapshot = false;

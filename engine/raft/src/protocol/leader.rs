@@ -9,8 +9,8 @@ use std::time::Duration;
 use corering_base::canary::{Canary, planted};
 
 use super::progress::Progress;
-use super::{Membership, Entry, Payload, Raft, Role};
-use crate::{ReplicaId, LogIndex, Members, LogId, RaftError, Term};
+use super::{Entry, Membership, Payload, Raft, Role};
+use crate::{LogId, LogIndex, Members, RaftError, ReplicaId, Term};
 
 /// The maximum size of the uncommitted entries.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
@@ -120,7 +120,8 @@ impl Raft {
             return;
         }
         let is_heartbeat_due = now >= leader_state.next_heartbeat_at;
-        let timed_out: Vec<ReplicaId> = leader_state.progress.iter().filter(|(_, peer)| peer.is_resend_due(now)).map(|(id, _)| *id).collect();
+        let timed_out: Vec<ReplicaId> =
+            leader_state.progress.iter().filter(|(_, peer)| peer.is_resend_due(now)).map(|(id, _)| *id).collect();
         for id in timed_out {
             self.resend(now, id);
         }
@@ -135,7 +136,11 @@ impl Raft {
         // Followers may have an entry durably before the leader does.
         let own = if planted(Canary::CountSelfEarly) { self.log.last_index() } else { self.durable_index };
         let match_index = |id: ReplicaId| {
-            if id == self.id { own } else { leader_state.progress.get(&id).map_or(LogIndex::ZERO, |peer| peer.match_index) }
+            if id == self.id {
+                own
+            } else {
+                leader_state.progress.get(&id).map_or(LogIndex::ZERO, |peer| peer.match_index)
+            }
         };
         let quorum_index = LogIndex(self.config().quorum_value(|id| match_index(id).0));
         // An entry of an earlier term can be on a quorum and still be overwritten (Raft paper,
@@ -185,7 +190,9 @@ impl Raft {
     pub fn is_ready_to_propose(&self) -> bool {
         let uncommitted = self.log.size_between(self.commit_index, self.log.last_index());
         let is_disk_idle = self.in_flight.is_none() && !self.has_pending_write();
-        is_disk_idle && uncommitted <= UNCOMMITTED_BYTES_MAX / 2 && self.leader_state().is_some_and(|leader_state| leader_state.transfer.is_none())
+        is_disk_idle
+            && uncommitted <= UNCOMMITTED_BYTES_MAX / 2
+            && self.leader_state().is_some_and(|leader_state| leader_state.transfer.is_none())
     }
 
     /// Starts a membership change.

@@ -8,23 +8,24 @@ use corering_base::canary::{Canary, planted};
 
 use super::progress::Progress;
 use super::{Message, Raft, Role};
-use crate::{ReplicaId, RaftError, Term};
+use crate::{RaftError, ReplicaId, Term};
 
 impl Raft {
     /// Sends a heartbeat to all replicas. Returns its round.
     pub(super) fn broadcast_heartbeat(&mut self, now: u64) -> u64 {
-        let (term, commit_index, heartbeat_interval) = (self.hard_state.term, self.commit_index, self.timeouts.heartbeat_interval);
+        let (term, commit_index, heartbeat_interval) =
+            (self.hard_state.term, self.commit_index, self.timeouts.heartbeat_interval);
         // Entries can be committed without the leader's own disk, so it may lack them after a
         // crash.
         let durable_index = self.durable_index;
         let Role::Leader(leader_state) = &mut self.role else { return 0 };
         leader_state.heartbeat_round = now.max(leader_state.heartbeat_round + 1);
-        leader_state.next_heartbeat_at = now + leader_state.progress.values().map(|peer| peer.heartbeat_interval).fold(heartbeat_interval, u64::min);
+        leader_state.next_heartbeat_at =
+            now + leader_state.progress.values().map(|peer| peer.heartbeat_interval).fold(heartbeat_interval, u64::min);
         let (sent_at, needed_after) = (leader_state.heartbeat_round, leader_state.needed_after().min(durable_index));
-        let heartbeats = leader_state
-            .progress
-            .iter()
-            .map(|(id, peer)| (*id, Message::Heartbeat { term, sent_at, commit_index: commit_index.min(peer.match_index), needed_after }));
+        let heartbeats = leader_state.progress.iter().map(|(id, peer)| {
+            (*id, Message::Heartbeat { term, sent_at, commit_index: commit_index.min(peer.match_index), needed_after })
+        });
         self.outbox.extend(heartbeats);
         sent_at
     }
@@ -33,7 +34,9 @@ impl Raft {
         let Role::Leader(leader_state) = &self.role else { return };
         // The leader always acknowledges itself.
         let quorum_value = |value_of: fn(&Progress) -> u64| {
-            self.config().quorum_value(|id| if id == self.id { u64::MAX } else { leader_state.progress.get(&id).map_or(0, value_of) })
+            self.config().quorum_value(|id| {
+                if id == self.id { u64::MAX } else { leader_state.progress.get(&id).map_or(0, value_of) }
+            })
         };
         let quorum_value = (quorum_value(|peer| peer.acked_round), quorum_value(|peer| peer.lease_until));
         if let Role::Leader(leader_state) = &mut self.role {
@@ -45,12 +48,14 @@ impl Raft {
         let timeouts = self.timeouts.for_follower(no_vote);
         if let Some(peer) = self.progress_in_term(from, term) {
             let since = if planted(Canary::LeaseFromReply) { now } else { sent_at.min(now) };
-            (peer.lease_until, peer.heartbeat_interval) = (peer.lease_until.max(since + timeouts.lease), timeouts.heartbeat_interval);
+            (peer.lease_until, peer.heartbeat_interval) =
+                (peer.lease_until.max(since + timeouts.lease), timeouts.heartbeat_interval);
             peer.acked_round = peer.acked_round.max(sent_at);
             let since_last_contact = now.saturating_sub(std::mem::replace(&mut peer.heard_at, now));
             self.update_quorum_acks();
             if let Role::Leader(leader_state) = &mut self.role {
-                leader_state.next_heartbeat_at = leader_state.next_heartbeat_at.min(leader_state.heartbeat_round + timeouts.heartbeat_interval);
+                leader_state.next_heartbeat_at =
+                    leader_state.next_heartbeat_at.min(leader_state.heartbeat_round + timeouts.heartbeat_interval);
             }
             if since_last_contact > self.timeouts.resend {
                 self.reset_backoff(now, from);
@@ -82,9 +87,16 @@ impl Raft {
         let (config, id) = (self.config(), self.id);
         let leader_state = self.require_leader(term)?;
         let is_eligible = |(other, peer): &(&ReplicaId, &Progress)| {
-            to.is_none_or(|to| to == **other) && config.is_voter(**other) && peer.heard_at + self.timeouts.election_min > now
+            to.is_none_or(|to| to == **other)
+                && config.is_voter(**other)
+                && peer.heard_at + self.timeouts.election_min > now
         };
-        let target = leader_state.progress.iter().filter(is_eligible).max_by_key(|(_, peer)| peer.match_index).map(|(target, _)| *target);
+        let target = leader_state
+            .progress
+            .iter()
+            .filter(is_eligible)
+            .max_by_key(|(_, peer)| peer.match_index)
+            .map(|(target, _)| *target);
         let Some(target) = target.filter(|target| *target != id) else {
             return Err(RaftError::InvalidMembership { reason: "no reachable voter can take over leadership" });
         };

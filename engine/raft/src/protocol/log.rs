@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::Membership;
-use crate::{LogIndex, LogId, Term};
+use crate::{LogId, LogIndex, Term};
 
 /// The content of a log entry.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -140,7 +140,10 @@ impl RaftLog {
         let from = usize::try_from(after.0.saturating_sub(self.compacted.index.0)).unwrap_or(usize::MAX);
         let until = self.size_through(after).saturating_add(size_max);
         let slots = self.slots.iter().skip(from).enumerate();
-        slots.take_while(|(at, slot)| *at == 0 || slot.cumulative_size <= until).map(|(_, slot)| slot.entry.clone()).collect()
+        slots
+            .take_while(|(at, slot)| *at == 0 || slot.cumulative_size <= until)
+            .map(|(_, slot)| slot.entry.clone())
+            .collect()
     }
 }
 
@@ -176,7 +179,10 @@ mod tests {
     #[test]
     fn entries_after_is_limited_by_size_but_returns_at_least_one() {
         let mut log = log(log_id(1, 10), &[2, 2, 2]);
-        assert_eq!([0, 100, 199, 200, 999].map(|size_max| log.entries_after(LogIndex(10), size_max).len()), [1, 1, 1, 2, 3]);
+        assert_eq!(
+            [0, 100, 199, 200, 999].map(|size_max| log.entries_after(LogIndex(10), size_max).len()),
+            [1, 1, 1, 2, 3]
+        );
         log.compact(LogIndex(11));
         assert_eq!(log.size_between(LogIndex(11), LogIndex(13)), 200);
         assert_eq!(log.entries_after(LogIndex(12), 100).len(), 1);

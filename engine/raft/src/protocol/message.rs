@@ -1,7 +1,7 @@
 //! The Raft messages that replicas exchange.
 
 use super::Entry;
-use crate::{LogIndex, LogId, Term};
+use crate::{LogId, LogIndex, Term};
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Message {

@@ -14,6 +14,7 @@
 //! - Asynchronous log writes: new entries are accepted while a write is in flight.
 
 mod config;
+mod election;
 mod follower;
 mod leader;
 mod lease;
@@ -21,21 +22,20 @@ mod log;
 mod message;
 mod progress;
 #[cfg(test)]
-mod timing;
-mod election;
-#[cfg(test)]
 mod random_walk;
+#[cfg(test)]
+mod timing;
 
 use std::collections::BTreeSet;
 
 pub use config::Membership;
 pub use leader::LeaderState;
-pub use log::{Entry, RaftLog, Payload};
+pub use log::{Entry, Payload, RaftLog};
 pub use message::Message;
 
 use corering_base::canary::{Canary, planted};
 
-use super::{ReplicaId, LogIndex, LogId, Term};
+use super::{LogId, LogIndex, ReplicaId, Term};
 
 const MS: u64 = 1_000_000;
 
@@ -61,14 +61,21 @@ impl Timeouts {
     /// The timeouts for a failover within about `failover`.
     pub fn from_failover(failover: std::time::Duration) -> Timeouts {
         let failover_ns = u64::try_from(failover.as_nanos()).unwrap_or(u64::MAX).clamp(70 * MS, 3_600_000 * MS);
-        Timeouts { heartbeat_interval: failover_ns / 14, lease: failover_ns * 5 / 14, election_min: failover_ns / 2, election_max: failover_ns, resend: failover_ns / 7 }
+        Timeouts {
+            heartbeat_interval: failover_ns / 14,
+            lease: failover_ns * 5 / 14,
+            election_min: failover_ns / 2,
+            election_max: failover_ns,
+            resend: failover_ns / 7,
+        }
     }
 
     /// These timeouts, shortened as needed for a follower that reports this no-vote period.
     fn for_follower(self, no_vote: u64) -> Timeouts {
         let from_ns = |failover| Timeouts::from_failover(std::time::Duration::from_nanos(failover));
         let follower = match no_vote {
-            // Release 2d3b80d reports none. Safety assumes the shortest timeout, liveness the default.
+            // Release 2d3b80d reports none. Safety assumes the shortest timeout, liveness the
+            // default.
             0 => Timeouts { lease: from_ns(0).lease, ..from_ns(700 * MS) },
             _ => from_ns(no_vote.saturating_mul(2)),
         };
@@ -108,7 +115,8 @@ enum Role {
     /// Collects pre-votes for the next term.
     PreCandidate {
         granted: BTreeSet<ReplicaId>,
-        /// The votes of its candidacy in the current term, if that timed out. A late vote may still win it.
+        /// The votes of its candidacy in the current term, if that timed out. A late vote may still
+        /// win it.
         votes: Option<BTreeSet<ReplicaId>>,
     },
     Candidate {
@@ -189,7 +197,16 @@ pub struct Raft {
 
 impl Raft {
     pub fn new(initial: InitialState, now: u64) -> Raft {
-        let InitialState { id, mut hard_state, config, log, commit_index, timeouts, seed: rng_state, retained_bytes_max } = initial;
+        let InitialState {
+            id,
+            mut hard_state,
+            config,
+            log,
+            commit_index,
+            timeouts,
+            seed: rng_state,
+            retained_bytes_max,
+        } = initial;
         // Entries in the log came from a leader of their term, so the term is at least that.
         if log.last().term > hard_state.term {
             hard_state = HardState { term: log.last().term, vote: None };
@@ -264,7 +281,8 @@ impl Raft {
         match &self.role {
             Role::Leader(_) => self.tick_leader(now),
             Role::Follower { .. } | Role::PreCandidate { .. } | Role::Candidate { .. } => {
-                let is_due = self.election_elapsed >= self.election_timeout + self.vote_grace && now >= self.no_vote_until;
+                let is_due =
+                    self.election_elapsed >= self.election_timeout + self.vote_grace && now >= self.no_vote_until;
                 if is_due && self.voted_at.is_none() && !self.is_quarantined {
                     self.start_pre_vote(now);
                 }
@@ -278,7 +296,9 @@ impl Raft {
         match &self.role {
             Role::Leader(leader_state) => leader_state.next_tick_at().min(next_heartbeat),
             _ if self.is_quarantined => next_heartbeat,
-            _ => (self.ticked_at + (self.election_timeout + self.vote_grace).saturating_sub(self.election_elapsed).max(MS)).min(next_heartbeat),
+            _ => (self.ticked_at
+                + (self.election_timeout + self.vote_grace).saturating_sub(self.election_elapsed).max(MS))
+            .min(next_heartbeat),
         }
     }
 
@@ -289,7 +309,9 @@ impl Raft {
         }
         match message {
             Message::PreVote { term, last } => self.on_pre_vote(now, from, term, last),
-            Message::RequestVote { term, last, is_transfer } => self.on_request_vote(now, from, term, last, is_transfer),
+            Message::RequestVote { term, last, is_transfer } => {
+                self.on_request_vote(now, from, term, last, is_transfer)
+            }
             Message::PreVoteGranted { term } => self.on_pre_vote_granted(now, from, term),
             Message::VoteGranted { term } => self.on_vote_granted(now, from, term),
             Message::StaleTerm { term } => self.observe_term(term),
@@ -309,15 +331,21 @@ impl Raft {
                     self.needs_snapshot = compacted.index > self.commit_index && !self.log.contains(compacted);
                 }
             }
-            Message::HeartbeatReply { term, sent_at, no_vote } => self.on_heartbeat_reply(now, from, term, sent_at, no_vote),
+            Message::HeartbeatReply { term, sent_at, no_vote } => {
+                self.on_heartbeat_reply(now, from, term, sent_at, no_vote)
+            }
             Message::AppendAccepted { term, through } => self.on_append_accepted(now, from, term, through),
-            Message::AppendRejected { term, rejected, hint } => self.on_append_rejected(now, from, term, rejected, hint),
+            Message::AppendRejected { term, rejected, hint } => {
+                self.on_append_rejected(now, from, term, rejected, hint)
+            }
         }
     }
 
     /// Whether [`Raft::take_write`] would return a request.
     pub fn has_pending_write(&self) -> bool {
-        let is_new = self.hard_state != self.submitted_hard_state || self.submitted_index < self.log.last_index() || !self.after_write.is_empty();
+        let is_new = self.hard_state != self.submitted_hard_state
+            || self.submitted_index < self.log.last_index()
+            || !self.after_write.is_empty();
         is_new && self.in_flight.is_none()
     }
 
@@ -328,12 +356,14 @@ impl Raft {
         }
         let hard_state = (self.hard_state != self.submitted_hard_state).then_some(self.hard_state);
         let entries = self.log.entries_after(self.submitted_index, WRITE_BYTES_MAX);
-        let prev = LogId { term: self.log.term_at(self.submitted_index).unwrap_or_default(), index: self.submitted_index };
+        let prev =
+            LogId { term: self.log.term_at(self.submitted_index).unwrap_or_default(), index: self.submitted_index };
         self.submitted_index = LogIndex(self.submitted_index.0 + entries.len() as u64);
         self.submitted_hard_state = self.hard_state;
         // Acknowledgements of later entries wait for the write of those entries.
         let after_write = std::mem::take(&mut self.after_write);
-        let (on_durable, after_write) = after_write.into_iter().partition(|(_, message)| self.is_covered_by_write(message));
+        let (on_durable, after_write) =
+            after_write.into_iter().partition(|(_, message)| self.is_covered_by_write(message));
         self.after_write = after_write;
         self.in_flight = Some(InFlightWrite { hard_state: self.hard_state, through: self.submitted_index, on_durable });
         Some(WriteRequest { hard_state, prev, entries, commit_index: self.commit_index })
@@ -462,7 +492,8 @@ impl Raft {
         self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut random = (self.rng_state ^ (self.rng_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         random = (random ^ (random >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        self.election_timeout = self.timeouts.election_min + (random ^ (random >> 31)) % (self.timeouts.election_max - self.timeouts.election_min);
+        self.election_timeout = self.timeouts.election_min
+            + (random ^ (random >> 31)) % (self.timeouts.election_max - self.timeouts.election_min);
         if self.is_disk_slow {
             self.election_timeout += self.timeouts.election_max;
         }

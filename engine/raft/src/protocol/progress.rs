@@ -7,7 +7,7 @@
 //! which to read, and [`Raft::send_disk_entries`] sends them.
 
 use super::{Entry, Message, Raft, Role};
-use crate::{ReplicaId, LogIndex, LogId, Term};
+use crate::{LogId, LogIndex, ReplicaId, Term};
 
 /// The maximum size of the entries in one message, unless a single entry is larger.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
@@ -43,7 +43,8 @@ pub struct Progress {
 impl Progress {
     /// Enters the probe state, starting with this entry.
     fn probe(&mut self, next_index: LogIndex, now: u64) {
-        (self.next_index, self.in_flight_after, self.is_probing, self.resend_at) = (next_index, LogIndex(next_index.0 - 1), true, now);
+        (self.next_index, self.in_flight_after, self.is_probing, self.resend_at) =
+            (next_index, LogIndex(next_index.0 - 1), true, now);
     }
 
     /// Whether a message in flight is overdue for acknowledgement.
@@ -56,7 +57,8 @@ impl Raft {
     /// Keeps a [`Progress`] for exactly the other members.
     pub(super) fn sync_progress(&mut self, now: u64) {
         let next_index = self.log.last_index();
-        let ids: Vec<ReplicaId> = self.config().all_members().map(|member| member.id).filter(|id| *id != self.id).collect();
+        let ids: Vec<ReplicaId> =
+            self.config().all_members().map(|member| member.id).filter(|id| *id != self.id).collect();
         let (resend_timeout, heartbeat_interval) = (self.timeouts.resend, self.timeouts.heartbeat_interval);
         let Role::Leader(leader_state) = &mut self.role else { return };
         if ids.len() != leader_state.progress.len() || ids.iter().any(|id| !leader_state.progress.contains_key(id)) {
@@ -89,13 +91,15 @@ impl Raft {
     /// Sends a follower the entries that it lacks, within the flow control limits.
     pub(super) fn send_entries(&mut self, now: u64, id: ReplicaId) {
         let (term, last, commit_index) = (self.hard_state.term, self.log.last(), self.commit_index);
-        let (compacted, retained_after) = (Message::LogCompacted { term, compacted: self.log.compacted() }, self.retained_after());
+        let (compacted, retained_after) =
+            (Message::LogCompacted { term, compacted: self.log.compacted() }, self.retained_after());
         let Role::Leader(leader_state) = &mut self.role else { return };
         let Some(peer) = leader_state.progress.get_mut(&id) else { return };
         while peer.next_index <= last.index && !(peer.is_probing && now < peer.resend_at) {
             let prev_index = LogIndex(peer.next_index.0 - 1);
             let in_flight_bytes = self.log.size_between(peer.in_flight_after, prev_index);
-            if in_flight_bytes >= IN_FLIGHT_BYTES_MAX || prev_index.0 >= peer.in_flight_after.0 + IN_FLIGHT_ENTRIES_MAX {
+            if in_flight_bytes >= IN_FLIGHT_BYTES_MAX || prev_index.0 >= peer.in_flight_after.0 + IN_FLIGHT_ENTRIES_MAX
+            {
                 return;
             }
             let Some(prev_term) = self.log.term_at(prev_index) else {
@@ -103,7 +107,8 @@ impl Raft {
                     peer.probe(peer.next_index, now + peer.resend_timeout);
                     self.disk_reads.retain(|(other, _)| *other != id);
                     // Skip the disk read for a follower that is unreachable.
-                    self.disk_reads.extend((now < peer.heard_at + self.timeouts.election_min).then_some((id, prev_index)));
+                    self.disk_reads
+                        .extend((now < peer.heard_at + self.timeouts.election_min).then_some((id, prev_index)));
                     return;
                 }
                 // Its reply to this empty append shows when it has installed a snapshot.
@@ -160,7 +165,8 @@ impl Raft {
             return;
         }
         // If its match index is unknown, probing from the last entry reveals the most.
-        let next_index = if peer.match_index > LogIndex::ZERO { peer.match_index.next() } else { peer.next_index.min(last.index) };
+        let next_index =
+            if peer.match_index > LogIndex::ZERO { peer.match_index.next() } else { peer.next_index.min(last.index) };
         peer.probe(next_index, now);
         self.send_entries(now, id);
     }
@@ -169,7 +175,9 @@ impl Raft {
     /// timeout that grew during its absence.
     pub(super) fn reset_backoff(&mut self, now: u64, id: ReplicaId) {
         let backoff_min = self.timeouts.resend;
-        if let Some(peer) = self.progress_in_term(id, self.hard_state.term).filter(|peer| peer.resend_timeout > backoff_min) {
+        if let Some(peer) =
+            self.progress_in_term(id, self.hard_state.term).filter(|peer| peer.resend_timeout > backoff_min)
+        {
             (peer.resend_timeout, peer.resend_at) = (backoff_min, now);
             if peer.is_resend_due(now) {
                 self.resend(now, id);
@@ -206,7 +214,14 @@ impl Raft {
         self.maybe_send_timeout_now();
     }
 
-    pub(super) fn on_append_rejected(&mut self, now: u64, from: ReplicaId, term: Term, rejected: LogIndex, hint: LogId) {
+    pub(super) fn on_append_rejected(
+        &mut self,
+        now: u64,
+        from: ReplicaId,
+        term: Term,
+        rejected: LogIndex,
+        hint: LogId,
+    ) {
         let (compacted_index, retained_after) = (self.log.compacted().index, self.retained_after());
         let mut common = hint.index.min(self.log.last_index());
         while self.log.term_at(common).is_some_and(|term| term > hint.term) && common > compacted_index {

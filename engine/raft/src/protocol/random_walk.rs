@@ -44,7 +44,8 @@ struct Walk {
 }
 
 fn members(voters: &[u64], learners: &[u64]) -> Members {
-    let member = |id: u64, votes| Member { id: ReplicaId(id), node: NodeId(id as u16), is_voter: votes, metadata: [].into() };
+    let member =
+        |id: u64, votes| Member { id: ReplicaId(id), node: NodeId(id as u16), is_voter: votes, metadata: [].into() };
     let mut all: Members = voters.iter().map(|id| member(*id, true)).collect();
     all.extend(learners.iter().map(|id| member(*id, false)));
     all.sort_by_key(|member| member.id);
@@ -88,7 +89,16 @@ impl Walk {
         let config = (LogIndex::ZERO, Membership::new(members(&[1, 2, 3], &[])));
         let seed = self.rng.next_u64();
         Raft::new(
-            InitialState { id: ReplicaId(id), hard_state, config, log, commit_index, timeouts: self.timeouts, seed, retained_bytes_max: 64 << 20 },
+            InitialState {
+                id: ReplicaId(id),
+                hard_state,
+                config,
+                log,
+                commit_index,
+                timeouts: self.timeouts,
+                seed,
+                retained_bytes_max: 64 << 20,
+            },
             now,
         )
     }
@@ -177,7 +187,8 @@ impl Walk {
             self.complete_write(at);
         }
         self.replicas[at].in_flight = None;
-        let (hard_state, log, commit_index) = (self.replicas[at].hard_state, self.replicas[at].log.clone(), self.replicas[at].commit_index);
+        let (hard_state, log, commit_index) =
+            (self.replicas[at].hard_state, self.replicas[at].log.clone(), self.replicas[at].commit_index);
         self.replicas[at].raft = self.start(at as u64 + 1, hard_state, log, commit_index, now);
     }
 
@@ -212,7 +223,10 @@ impl Walk {
         if raft.leader_term() == Some(term) && now < raft.lease_until(now) {
             self.leases += 1;
             let newest = self.committed.values().next_back().map(|entry| entry.term);
-            assert!(newest <= Some(term), "replica {id} holds a lease in term {term}, but {newest:?} has committed an entry");
+            assert!(
+                newest <= Some(term),
+                "replica {id} holds a lease in term {term}, but {newest:?} has committed an entry"
+            );
         }
     }
 }
@@ -235,7 +249,9 @@ fn walk(seeds: std::ops::Range<u64>, steps: u64) -> [u64; 4] {
 fn random_walks_preserve_raft_safety() {
     let seeds = std::env::var("WALKS").ok().and_then(|walks| walks.parse().ok()).unwrap_or(300);
     let [committed, leaders, leases, changes] = walk(0..seeds, 5_000);
-    println!("{seeds} walks: {committed} entries, {leaders} leaders, {leases} lease checks, {changes} membership changes");
+    println!(
+        "{seeds} walks: {committed} entries, {leaders} leaders, {leases} lease checks, {changes} membership changes"
+    );
     assert!(committed > seeds && leaders > seeds && leases > seeds && changes > 0);
 }
 

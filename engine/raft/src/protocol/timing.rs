@@ -18,7 +18,8 @@ impl ThreeReplicas {
     /// All replicas draw the same election timeouts. The last one is down.
     fn new() -> ThreeReplicas {
         let timeouts = Timeouts::from_failover(std::time::Duration::from_millis(700));
-        let member = |id: u16| Member { id: ReplicaId(id.into()), node: NodeId(id), is_voter: true, metadata: [].into() };
+        let member =
+            |id: u16| Member { id: ReplicaId(id.into()), node: NodeId(id), is_voter: true, metadata: [].into() };
         let start = |id| InitialState {
             id: ReplicaId(id),
             hard_state: HardState::default(),
@@ -54,7 +55,10 @@ impl ThreeReplicas {
                 replica.on_write_durable(self.now);
             }
             messages.extend(
-                replica.take_messages().into_iter().map(|(to, message)| (ReplicaId(*at as u64), to.0 as usize, message)),
+                replica
+                    .take_messages()
+                    .into_iter()
+                    .map(|(to, message)| (ReplicaId(*at as u64), to.0 as usize, message)),
             );
         }
         let has_messages = !messages.is_empty();
@@ -81,8 +85,11 @@ fn a_split_vote_costs_one_heartbeat_interval() {
 fn a_hopeless_pre_vote_prompts_the_up_to_date_replica_to_campaign() {
     let mut cluster = ThreeReplicas::new();
     cluster.replicas[1].push_entry(Entry { term: Term(0), payload: Payload::Noop });
-    (cluster.replicas[0].election_timeout, cluster.replicas[1].election_timeout) = (cluster.timeouts.election_min, cluster.timeouts.election_max);
-    assert!(cluster.run_until(|cluster| cluster.replicas[1].leader_term().is_some()) <= cluster.timeouts.election_min + MS);
+    (cluster.replicas[0].election_timeout, cluster.replicas[1].election_timeout) =
+        (cluster.timeouts.election_min, cluster.timeouts.election_max);
+    assert!(
+        cluster.run_until(|cluster| cluster.replicas[1].leader_term().is_some()) <= cluster.timeouts.election_min + MS
+    );
 }
 
 #[test]
@@ -92,6 +99,10 @@ fn a_returning_replica_catches_up_within_one_heartbeat_interval() {
         cluster.run_until(|cluster| cluster.now >= down_ms * MS);
         assert!(cluster.has_leader());
         cluster.down = None;
-        assert!(cluster.run_until(|cluster| cluster.replicas[2].durable_index() > LogIndex::ZERO) <= cluster.timeouts.heartbeat_interval, "{down_ms} ms");
+        assert!(
+            cluster.run_until(|cluster| cluster.replicas[2].durable_index() > LogIndex::ZERO)
+                <= cluster.timeouts.heartbeat_interval,
+            "{down_ms} ms"
+        );
     }
 }

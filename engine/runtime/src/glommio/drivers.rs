@@ -20,7 +20,7 @@ use super::run_queue::RunQueue;
 use super::runner::{Runner, TASKS_PER_TURN};
 use crate::TaskClass;
 use crate::host::sys;
-use crate::uring::{Reactor, IdleTime, Wait};
+use crate::uring::{IdleTime, Reactor, Wait};
 
 /// The foreground's time slice when the background also has work. After it, glommio schedules by
 /// shares.

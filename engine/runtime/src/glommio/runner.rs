@@ -15,7 +15,7 @@ use super::run_queue::RunQueue;
 use super::tasks::catch_panic;
 use crate::TaskClass;
 use crate::host::sys::monotonic_ns;
-use crate::uring::{Reactor, IdleTime, Wait};
+use crate::uring::{IdleTime, Reactor, Wait};
 
 /// Tasks run between two reactor turns: few enough to submit I/O promptly, and enough to amortise a
 /// system call.

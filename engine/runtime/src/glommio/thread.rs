@@ -19,14 +19,14 @@ use super::blocking_threads::BlockingThreads;
 use super::check;
 use super::drivers::Drivers;
 use super::executor::ShardExecutor;
-use super::run_queue::RunQueue;
 use super::leak;
+use super::run_queue::RunQueue;
 use super::tasks::{Tasks, catch_panic};
 use super::weight::BackgroundWeight;
 use crate::host::sys;
-use crate::io_backend::{BackendTracker, BackendChoice};
-use crate::threads::{SyscallQueue, FallbackScheduler};
-use crate::uring::{WakeupOp, DiskProfile, Op, Reactor, IdleTime, WriteModeChooser};
+use crate::io_backend::{BackendChoice, BackendTracker};
+use crate::threads::{FallbackScheduler, SyscallQueue};
+use crate::uring::{DiskProfile, IdleTime, Op, Reactor, WakeupOp, WriteModeChooser};
 use crate::{ShardMain, ShardThread, TaskClass};
 
 /// Effectively disables preemption, since the drivers do their own time slicing. glommio 0.9 loses
@@ -144,7 +144,11 @@ fn create_resources(config: &mut ThreadConfig) -> Result<ThreadResources> {
     };
     match reactor {
         Ok(reactor) => {
-            let executor = if config.backends.choice() == BackendChoice::Best { make_executor(config.shard, &reactor) } else { None };
+            let executor = if config.backends.choice() == BackendChoice::Best {
+                make_executor(config.shard, &reactor)
+            } else {
+                None
+            };
             config.backends.record_uring();
             Ok(ThreadResources { run_queue, reactor, executor })
         }
@@ -224,7 +228,8 @@ async fn run_on_glommio(config: &ThreadConfig, run_queue: Arc<RunQueue>, reactor
     glommio::executor().yield_task_queue_now().await;
 
     let on_exit = OnDrop(Rc::clone(&drivers), Drivers::stop);
-    let (tasks, blocking_threads) = spawn_main_task(config, run_queue, reactor, (drivers.idle_time(), weight), main, on_exit);
+    let (tasks, blocking_threads) =
+        spawn_main_task(config, run_queue, reactor, (drivers.idle_time(), weight), main, on_exit);
     drivers.run_foreground().await;
 
     tasks.cancel_all();
@@ -239,7 +244,8 @@ fn run_without_glommio(config: &ThreadConfig, run_queue: Arc<RunQueue>, reactor:
     let weight = Rc::new(BackgroundWeight::default());
     let scheduler = FallbackScheduler::new(config.shard, Arc::clone(&run_queue), reactor.clone(), Rc::clone(&weight));
     let on_exit = OnDrop(Rc::clone(&scheduler), FallbackScheduler::stop);
-    let (tasks, blocking_threads) = spawn_main_task(config, run_queue, reactor, (scheduler.idle_time(), weight), main, on_exit);
+    let (tasks, blocking_threads) =
+        spawn_main_task(config, run_queue, reactor, (scheduler.idle_time(), weight), main, on_exit);
     scheduler.run();
 
     tasks.cancel_all();

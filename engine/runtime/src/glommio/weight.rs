@@ -13,7 +13,8 @@ use crate::BACKGROUND_WEIGHT;
 /// How soon a weight change takes effect.
 const PERIOD: Duration = Duration::from_millis(1);
 
-/// The shares of the background task queue. glommio's default queue, which runs the foreground, has 1000.
+/// The shares of the background task queue. glommio's default queue, which runs the foreground, has
+/// 1000.
 #[derive(Default)]
 pub struct BackgroundWeight {
     source: RefCell<Option<Arc<AtomicU32>>>,

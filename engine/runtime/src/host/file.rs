@@ -16,7 +16,7 @@ use rustix::fs::StatxFlags;
 
 use super::map::{self, MemoryPressure};
 use super::sys;
-use crate::{BLOCK, File, Mapping, Allocation};
+use crate::{Allocation, BLOCK, File, Mapping};
 
 /// The maximum size of one transfer. The kernel's own limit is just below 2 GiB.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 30;
@@ -77,7 +77,9 @@ pub fn allocate_or_undo(file: &StdFile, len: u64) -> io::Result<Allocation> {
         return Ok(Allocation::Reserved);
     }
     let done = match sys::allocate(file, 0, len) {
-        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => write_zeros(file, before, len).map(|()| Allocation::Written),
+        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+            write_zeros(file, before, len).map(|()| Allocation::Written)
+        }
         Ok(()) if is_zfs(file) => write_zeros(file, before, len).map(|()| Allocation::Written),
         other => other.map(|()| Allocation::Reserved),
     };

@@ -19,11 +19,11 @@ use rustix::fs::{
     unlinkat,
 };
 
-use super::scratch::ScratchDir;
 use super::file::HostFile;
-use super::lock::{DirLockMode, DirLock};
+use super::lock::{DirLock, DirLockMode};
 use super::map::MemoryPressure;
 use super::owner::Owner;
+use super::scratch::ScratchDir;
 use super::{region, sys};
 use crate::{BLOCK, DiskSpace, File, Fs, LockError, OpenMode, SharedRegion};
 
@@ -116,7 +116,9 @@ impl HostFs {
         let reason = match sys::set_direct(file, true) {
             Ok(()) => match sys::direct_alignment(file) {
                 None => return Ok(true),
-                Some((memory, offset)) if is_supported_alignment(memory) && is_supported_alignment(offset) => return Ok(true),
+                Some((memory, offset)) if is_supported_alignment(memory) && is_supported_alignment(offset) => {
+                    return Ok(true);
+                }
                 Some((memory, offset)) => {
                     sys::set_direct(file, false)?;
                     format!("it requires memory aligned to {memory} and offsets to {offset} bytes")

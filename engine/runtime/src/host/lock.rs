@@ -161,7 +161,13 @@ fn start_lock_thread(dir: BorrowedFd<'_>, name: &Path, mode: DirLockMode) -> Res
 }
 
 /// The body of the lock thread. `dir` stays open while the caller waits for the result.
-fn hold_lock(dir: RawFd, name: &Path, mode: DirLockMode, result_tx: &Sender<Result<(), LockError>>, stop_rx: &Receiver<()>) {
+fn hold_lock(
+    dir: RawFd,
+    name: &Path,
+    mode: DirLockMode,
+    result_tx: &Sender<Result<(), LockError>>,
+    stop_rx: &Receiver<()>,
+) {
     let Ok(dir) = sys::unshare_fds_except(dir) else { return };
     match lock_files(dir, name, mode) {
         Ok(_locked) => {
@@ -200,22 +206,24 @@ fn write_holder_pid(file: &File, pid: Option<u32>) {
 
 /// Returns the PID of the lock holder, if it is visible in this PID namespace.
 fn holder(file: &File) -> Option<u32> {
-    let whole_file = Flock { start: 0, length: 0, pid: None, typ: FlockType::WriteLock, offset_type: FlockOffsetType::Set };
+    let whole_file =
+        Flock { start: 0, length: 0, pid: None, typ: FlockType::WriteLock, offset_type: FlockOffsetType::Set };
     match fcntl_getlk(file, &whole_file) {
         Ok(Some(held)) => held.pid.and_then(|pid| u32::try_from(pid.as_raw_nonzero().get()).ok()),
         Ok(None) | Err(_) => read_holder_pid(file),
     }
 }
 
-/// Whether this process has a lock on the directory. Readers take no record lock, so [`holder`] does not find them. The lock is in the
-/// descriptor table of one thread.
+/// Whether this process has a lock on the directory. Readers take no record lock, so [`holder`]
+/// does not find them. The lock is in the descriptor table of one thread.
 fn is_locked_here(dir: BorrowedFd<'_>) -> bool {
     let Ok(own_stat) = rustix::fs::fstat(dir) else { return false };
     let entries = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
     entries(Path::new("/proc/self/task")).any(|task| {
         entries(&task.path().join("fd")).any(|fd| {
             let info = || std::fs::read_to_string(task.path().join("fdinfo").join(fd.file_name()));
-            rustix::fs::stat(fd.path()).is_ok_and(|file| (file.st_dev, file.st_ino) == (own_stat.st_dev, own_stat.st_ino))
+            rustix::fs::stat(fd.path())
+                .is_ok_and(|file| (file.st_dev, file.st_ino) == (own_stat.st_dev, own_stat.st_ino))
                 && info().is_ok_and(|info| info.contains("FLOCK"))
         })
     })

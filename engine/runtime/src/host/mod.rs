@@ -3,7 +3,6 @@
 //! Guards: higher layers reach the operating system only through this module.
 //! Leaves to `glommio/` and `uring/`: everything that runs inside a shard thread.
 
-mod scratch;
 mod clock;
 mod file;
 mod fs;
@@ -11,6 +10,7 @@ mod lock;
 mod map;
 mod owner;
 mod region;
+mod scratch;
 pub(crate) mod sys;
 
 use std::any::Any;
@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 pub use clock::SystemClock;
-pub use sys::{allowed_processors, set_thread_affinity, set_realtime_priority};
+pub use sys::{allowed_processors, set_realtime_priority, set_thread_affinity};
 
 pub(crate) use file::{HostFile, TRANSFER_BYTES_MAX, read_hit_eof, zero_write_error};
 
@@ -30,7 +30,7 @@ use corering_base::layout::is_file_system_name;
 
 use crate::glommio::{ThreadConfig, start_thread};
 use crate::io_backend::BackendTracker;
-use crate::uring::{DiskProfile, DiskFacts};
+use crate::uring::{DiskFacts, DiskProfile};
 use crate::{Clock, Executor, Fs, Host, LocalFuture, RingUse, ShardMain, ShardThread, cgroup};
 
 /// The shard ID that messages use for a thread that belongs to no shard.
@@ -56,7 +56,12 @@ impl Machine {
     /// parents.
     pub fn new(root: &Path, create_if_missing: bool) -> Result<Machine> {
         let fs = open_dir(root, create_if_missing)?;
-        Ok(Machine { clock: Arc::new(clock::SystemClock), disk: DiskProfile::probe(root), fs, backends: Arc::default() })
+        Ok(Machine {
+            clock: Arc::new(clock::SystemClock),
+            disk: DiskProfile::probe(root),
+            fs,
+            backends: Arc::default(),
+        })
     }
 
     /// Creates a host for an engine that must not modify `root`. Writes go to a temporary
@@ -80,7 +85,8 @@ impl Machine {
         main: impl FnOnce(Rc<dyn Executor>) -> LocalFuture<'static, ()> + Send + 'static,
     ) -> Result<Box<dyn ShardThread>> {
         let (disk, backends, name) = (self.disk.clone(), Arc::clone(&self.backends), name.to_owned());
-        let config = ThreadConfig { shard: NO_SHARD, name, processor: None, processors: self.processors(), disk, backends };
+        let config =
+            ThreadConfig { shard: NO_SHARD, name, processor: None, processors: self.processors(), disk, backends };
         start_thread(config, Box::new(main))
     }
 

@@ -18,8 +18,8 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// The user for whom root acts in `dir`: the directory's owner or, in a directory of root, that of its lock file. `None` if the process
-    /// is not root, or both belong to root.
+    /// The user for whom root acts in `dir`: the directory's owner or, in a directory of root, that
+    /// of its lock file. `None` if the process is not root, or both belong to root.
     pub fn for_dir(dir: &impl AsFd) -> Option<Owner> {
         if !geteuid().is_root() {
             return None;
@@ -31,7 +31,8 @@ impl Owner {
 
     /// Gives a new file or directory to this user.
     pub fn chown(self, file: &impl AsFd) {
-        // Some file systems have no owners, and some map root to another user. The file is usable by this process either way.
+        // Some file systems have no owners, and some map root to another user. The file is usable
+        // by this process either way.
         if let Err(error) = fchown(file, Some(self.uid), Some(self.gid)) {
             tracing::warn!(uid = self.uid, %error, "cannot give a new file to the owner of its directory");
         }

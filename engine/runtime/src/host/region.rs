@@ -33,7 +33,10 @@ pub fn stores_always_succeed(dir: &impl AsFd) -> bool {
 
 fn check_len(len: usize) -> io::Result<()> {
     if len == 0 || !len.is_multiple_of(BLOCK) {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the length of a shared region must be a multiple of 4096 bytes"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "the length of a shared region must be a multiple of 4096 bytes",
+        ));
     }
     Ok(())
 }

@@ -102,7 +102,8 @@ pub fn is_resident(bytes: &[u8]) -> bool {
         let len = (end - at).min(page * residency.len());
         // SAFETY: the pages containing `bytes` are mapped. The kernel writes one byte per page, and
         // `residency` has a byte for each.
-        let status = unsafe { libc::mincore(bytes.as_ptr().with_addr(at).cast_mut().cast(), len, residency.as_mut_ptr()) };
+        let status =
+            unsafe { libc::mincore(bytes.as_ptr().with_addr(at).cast_mut().cast(), len, residency.as_mut_ptr()) };
         status != 0 || residency[..len.div_ceil(page)].iter().all(|page| page & 1 == 1)
     })
 }
@@ -204,7 +205,8 @@ pub fn boot_ns() -> u64 {
 
 fn clock_ns(clock: libc::clockid_t) -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is written before the call returns. It cannot fail: both clocks exist on every Linux.
+    // SAFETY: `time` is written before the call returns. It cannot fail: both clocks exist on every
+    // Linux.
     unsafe { libc::clock_gettime(clock, &raw mut time) };
     (time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64
 }
@@ -224,7 +226,8 @@ pub fn thread_usage() -> CoreUsage {
 const MASK_WORDS: usize = 1024;
 type Mask = [u64; MASK_WORDS];
 
-/// Processors that the calling thread may run on; the kernel has already taken the cgroup's cpuset into account.
+/// Processors that the calling thread may run on; the kernel has already taken the cgroup's cpuset
+/// into account.
 pub fn allowed_processors() -> io::Result<Vec<usize>> {
     let mut mask: Mask = [0; MASK_WORDS];
     // SAFETY: the mask's true size is given; the kernel writes no more than that.

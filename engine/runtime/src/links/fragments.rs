@@ -52,7 +52,9 @@ impl FrameDecoder {
         while let Some((header, rest)) = left.split_first_chunk::<HEADER_LEN>() {
             let [a, b, c, d, kind, ..] = *header;
             let len = u32::from_le_bytes([a, b, c, d]) as usize;
-            if !(1..=FRAGMENT_LEN).contains(&len) || !(WHOLE..=LAST).contains(&kind) || self.parts.len() + len > FRAME_LEN_MAX
+            if !(1..=FRAGMENT_LEN).contains(&len)
+                || !(WHOLE..=LAST).contains(&kind)
+                || self.parts.len() + len > FRAME_LEN_MAX
             {
                 return invalid("invalid frame header");
             }

@@ -14,7 +14,7 @@ use corering_base::event::Event;
 use parking_lot::Mutex;
 
 use super::fragments::{FRAGMENT_LEN, FrameDecoder};
-use crate::peers::{ReceivedFrame, NodeId};
+use crate::peers::{NodeId, ReceivedFrame};
 use crate::{Executor, TaskClass};
 
 /// Decrypts an incoming stream.
@@ -87,7 +87,11 @@ impl Inbox {
         }
     }
 
-    async fn read(&self, AcceptedStream { from, socket, mut decryptor }: AcceptedStream, executor: &dyn Executor) -> io::Result<()> {
+    async fn read(
+        &self,
+        AcceptedStream { from, socket, mut decryptor }: AcceptedStream,
+        executor: &dyn Executor,
+    ) -> io::Result<()> {
         let stream = executor.net().ok_or(io::ErrorKind::Unsupported)?.adopt(socket)?;
         let (mut decoder, mut received) = (FrameDecoder::default(), Vec::new());
         loop {

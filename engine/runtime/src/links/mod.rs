@@ -7,8 +7,8 @@
 //! Crash leaves: lost frames. The receiver drops a partial frame.
 //! Does not: authenticate the peer or encrypt the stream. [`Dial`] does both.
 
-mod inbox;
 mod fragments;
+mod inbox;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use self::fragments::{FRAGMENT_LEN, HEADER_LEN, LAST, PART, WHOLE, put_fragment};
 pub use self::inbox::Decryptor;
 use self::inbox::{AcceptedStream, Inbox};
-use self::fragments::{HEADER_LEN, LAST, PART, FRAGMENT_LEN, WHOLE, put_fragment};
 use super::host::sys::request_time_slice;
-use super::peers::{ReceivedFrame, FRAME_LEN_MAX, SendQueueFull, NodeId, PeerTransport};
+use super::peers::{FRAME_LEN_MAX, NodeId, PeerTransport, ReceivedFrame, SendQueueFull};
 use super::{Executor, LocalFuture, TaskClass};
 
 /// The number of bytes that may be queued for one node before frames are rejected.
@@ -105,7 +105,8 @@ impl SendQueue {
     /// sender thread takes longer.
     fn try_send_inline(&mut self, frame: &[u8]) -> bool {
         let is_next = self.bytes == 0 && frame.len() <= INLINE_SEND_MAX;
-        let Some(stream) = self.idle_stream.as_mut().filter(|stream| is_next && readiness(&***stream) == PollFlags::OUT)
+        let Some(stream) =
+            self.idle_stream.as_mut().filter(|stream| is_next && readiness(&***stream) == PollFlags::OUT)
         else {
             return false;
         };
@@ -383,7 +384,8 @@ mod tests {
     #[test]
     fn a_heartbeat_overtakes_queued_frames_and_a_full_queue_rejects() {
         let mut queue = SendQueue::default();
-        let frames: [Arc<[u8]>; 3] = [vec![b'x'; 2 * FRAGMENT_LEN + 5].into(), b"after".as_slice().into(), [b'b'; 3].into()];
+        let frames: [Arc<[u8]>; 3] =
+            [vec![b'x'; 2 * FRAGMENT_LEN + 5].into(), b"after".as_slice().into(), [b'b'; 3].into()];
         queue.bytes = frames.iter().map(|frame| frame.len()).sum();
         queue.ordered.extend(frames[..2].iter().cloned());
         let mut stream = Vec::new();

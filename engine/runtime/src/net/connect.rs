@@ -31,8 +31,9 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_keepalive(&keepalive)
 }
 
-/// Lets a [tuned](tune) connection survive a peer that is alive and does not read for a while, as during a snapshot
-/// transfer to a slow disk. `TCP_USER_TIMEOUT` would end it. Keepalive still notices a peer that is gone.
+/// Lets a [tuned](tune) connection survive a peer that is alive and does not read for a while, as
+/// during a snapshot transfer to a slow disk. `TCP_USER_TIMEOUT` would end it. Keepalive still
+/// notices a peer that is gone.
 pub fn allow_stalls(stream: &TcpStream) -> io::Result<()> {
     socket2::SockRef::from(stream).set_tcp_user_timeout(None)
 }

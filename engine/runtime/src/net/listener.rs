@@ -12,10 +12,10 @@ use std::sync::Arc;
 use socket2::Socket;
 
 use super::bound::{BoundSocket, SocketFile};
-use super::stream::Stream;
 use super::local_mutex::LocalMutex;
+use super::stream::Stream;
 use super::{Address, TcpOptions};
-use crate::uring::{NetOp, Op, Reactor, OpHandle};
+use crate::uring::{NetOp, Op, OpHandle, Reactor};
 
 pub struct Listener {
     reactor: Reactor,

@@ -11,8 +11,8 @@
 mod bound;
 mod connect;
 mod listener;
-mod stream;
 mod local_mutex;
+mod stream;
 
 use std::fmt;
 use std::io;

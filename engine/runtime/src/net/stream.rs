@@ -17,7 +17,7 @@ use socket2::Socket;
 
 use super::Address;
 use super::local_mutex::LocalMutex;
-use crate::uring::{NetOp, Op, RECV_BUFFER_BYTES, Reactor, OpHandle};
+use crate::uring::{NetOp, Op, OpHandle, RECV_BUFFER_BYTES, Reactor};
 
 /// The capacity reserved when a receive is given a full buffer.
 const RECV_RESERVE_BYTES: usize = 16 << 10;
@@ -54,7 +54,10 @@ pub struct DetachedStream {
 
 /// Waits for the operation in flight and applies `take` to it. Returns `None` if there is none.
 #[inline(always)]
-fn await_in_flight<T>(slot: &RefCell<Option<OpHandle>>, take: impl Fn(&mut NetOp) -> T) -> impl Future<Output = Option<T>> {
+fn await_in_flight<T>(
+    slot: &RefCell<Option<OpHandle>>,
+    take: impl Fn(&mut NetOp) -> T,
+) -> impl Future<Output = Option<T>> {
     poll_fn(move |context| {
         let mut slot = slot.borrow_mut();
         let Some(handle) = &mut *slot else { return Poll::Ready(None) };
@@ -69,7 +72,8 @@ fn await_in_flight<T>(slot: &RefCell<Option<OpHandle>>, take: impl Fn(&mut NetOp
 
 impl Stream {
     pub(super) fn new(reactor: Reactor, socket: Socket) -> io::Result<Stream> {
-        let (local, peer) = (Address::from_sock_addr(&socket.local_addr()?), Address::from_sock_addr(&socket.peer_addr()?));
+        let (local, peer) =
+            (Address::from_sock_addr(&socket.local_addr()?), Address::from_sock_addr(&socket.peer_addr()?));
         Ok(Stream::attach(reactor, DetachedStream { socket, local, peer }))
     }
 
@@ -131,7 +135,10 @@ impl Stream {
         if count > 0 {
             return (Ok(count), buf);
         }
-        if self.receive.borrow().is_none() && self.short_receives.get() >= MULTISHOT_THRESHOLD && self.reactor.supports_multishot_recv() {
+        if self.receive.borrow().is_none()
+            && self.short_receives.get() >= MULTISHOT_THRESHOLD
+            && self.reactor.supports_multishot_recv()
+        {
             self.start_receive(NetOp::receive_multishot(&self.socket));
             self.is_multishot.set(true);
         }
@@ -142,13 +149,16 @@ impl Stream {
         }
         if self.receive.borrow().is_none() {
             self.start_receive(NetOp::receive(&self.socket, buf));
-            let (received, buf) = await_in_flight(&self.receive, NetOp::take_transferred).await.unwrap_or((Ok(0), Vec::new()));
+            let (received, buf) =
+                await_in_flight(&self.receive, NetOp::take_transferred).await.unwrap_or((Ok(0), Vec::new()));
             let is_short = received.as_ref().is_ok_and(|count| *count <= RECV_BUFFER_BYTES);
             self.short_receives.set(if is_short { self.short_receives.get().saturating_add(1) } else { 0 });
             return (received, buf);
         }
         // An earlier, dropped call started this receive with its own buffer.
-        let Some((result, received)) = await_in_flight(&self.receive, NetOp::take_transferred).await else { return (Ok(0), buf) };
+        let Some((result, received)) = await_in_flight(&self.receive, NetOp::take_transferred).await else {
+            return (Ok(0), buf);
+        };
         match result {
             Ok(count) => {
                 let start = received.len() - count;

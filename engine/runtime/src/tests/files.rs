@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use super::{machine, on_shard};
 use crate::host::Machine;
-use crate::{AlignedBuf, BLOCK, Executor, File, Host, IoBuf, IoOp, LocalFuture, OpenMode, Allocation};
+use crate::{AlignedBuf, Allocation, BLOCK, Executor, File, Host, IoBuf, IoOp, LocalFuture, OpenMode};
 
 /// Runs the same check on each kind of file system.
 fn on_each_file_system(check: impl Fn(&Machine)) {

@@ -213,7 +213,11 @@ fn an_unread_flood_gets_backpressure() {
                     }
                     executor.sleep(Duration::from_millis(100)).await;
                     let (first, mut flood) = stream.recv(Vec::with_capacity(FLOOD)).await;
-                    assert!((1..1 << 20).contains(&first.unwrap()), "{} bytes were buffered without a reader", flood.len());
+                    assert!(
+                        (1..1 << 20).contains(&first.unwrap()),
+                        "{} bytes were buffered without a reader",
+                        flood.len()
+                    );
                     while flood.len() < FLOOD {
                         let (count, bytes) = stream.recv(flood).await;
                         assert!(count.unwrap() > 0);
@@ -309,11 +313,15 @@ fn dropped_receives_and_sends_lose_and_reorder_nothing() {
     let received = on_shard(&machine(dir.path()), move |executor| {
         Box::pin(async move {
             let listener = executor.net().unwrap().listener(bound);
-            assert!(poll_once(listener.accept()).is_none(), "the first poll only starts the accept; the next call gets the connection");
+            assert!(
+                poll_once(listener.accept()).is_none(),
+                "the first poll only starts the accept; the next call gets the connection"
+            );
             let stream = listener.accept().await.unwrap();
             let mut all = Vec::new();
             for round in 0.. {
-                // A large buffer for the dropped call and a small one for the next, so that something is left over.
+                // A large buffer for the dropped call and a small one for the next, so that
+                // something is left over.
                 if round % 3 > 0
                     && let Some((count, buf)) = poll_once(stream.recv(Vec::with_capacity(8192)))
                 {

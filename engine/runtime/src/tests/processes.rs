@@ -84,7 +84,10 @@ fn the_runtime_keeps_its_promises_without_glommio_and_without_io_uring() {
     }
     for backend in ["calls", "turns"] {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["runtime::tests::", "--skip", "runtime::tests::processes"]).env(BACKEND_VAR, backend).stdin(Stdio::null());
+        command
+            .args(["runtime::tests::", "--skip", "runtime::tests::processes"])
+            .env(BACKEND_VAR, backend)
+            .stdin(Stdio::null());
         // These tests check timings, which concurrent tests would distort.
         command.args(["--skip", "is_seen_soon", "--skip", "soon_interrupts"]);
         let output = command.output().unwrap();

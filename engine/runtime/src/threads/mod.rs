@@ -8,10 +8,10 @@
 //! glommio cannot start without io_uring.
 
 mod queue;
-mod sys;
 mod scheduler;
+mod sys;
 mod workers;
 
 pub(crate) use queue::SyscallQueue;
-pub(crate) use sys::execute_request;
 pub(crate) use scheduler::FallbackScheduler;
+pub(crate) use sys::execute_request;

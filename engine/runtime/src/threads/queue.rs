@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use socket2::Socket;
 
-use super::sys::{Event, Epoll, execute_request};
+use super::sys::{Epoll, Event, execute_request};
 use super::workers::Workers;
 use crate::host::sys::monotonic_ns;
-use crate::uring::{Completion, Request, LinkedRequests, RequestPart, Wait};
+use crate::uring::{Completion, LinkedRequests, Request, RequestPart, Wait};
 
 /// How often a busy thread polls its sockets and timers. Each poll is a system call.
 const POLL_INTERVAL_NS: u64 = 50_000;
@@ -218,7 +218,9 @@ impl SyscallQueue {
 
     /// Whether `enter` may find something to do.
     pub fn has_work(&self) -> bool {
-        !self.completions.is_empty() || self.workers.has_completions() || monotonic_ns() - self.polled_ns > POLL_INTERVAL_NS
+        !self.completions.is_empty()
+            || self.workers.has_completions()
+            || monotonic_ns() - self.polled_ns > POLL_INTERVAL_NS
     }
 
     /// Polls for readiness and optionally waits for an event.
@@ -271,7 +273,8 @@ impl SyscallQueue {
 
     /// Passes every available completion to `on_completion`.
     pub fn drain_completions(&mut self, mut on_completion: impl FnMut(Completion<'_>)) {
-        let mut deliver = |key, part, result| on_completion(Completion { key, part, result, bytes: None, has_more: false });
+        let mut deliver =
+            |key, part, result| on_completion(Completion { key, part, result, bytes: None, has_more: false });
         for (key, result) in self.completions.drain(..) {
             deliver(key, RequestPart::Transfer, result);
         }

@@ -11,9 +11,9 @@ use corering_base::ids::ShardId;
 
 use super::sys::thread_time_ns;
 use crate::TaskClass;
-use crate::glommio::{RunQueue, Runner, TASKS_PER_TURN, BackgroundWeight};
+use crate::glommio::{BackgroundWeight, RunQueue, Runner, TASKS_PER_TURN};
 use crate::host::sys::monotonic_ns;
-use crate::uring::{Reactor, IdleTime, Wait};
+use crate::uring::{IdleTime, Reactor, Wait};
 
 /// The scheduling weight of the foreground.
 const FOREGROUND_WEIGHT: u64 = 1000;
@@ -26,7 +26,12 @@ pub struct FallbackScheduler {
 }
 
 impl FallbackScheduler {
-    pub fn new(shard: ShardId, run_queue: Arc<RunQueue>, reactor: Reactor, weight: Rc<BackgroundWeight>) -> Rc<FallbackScheduler> {
+    pub fn new(
+        shard: ShardId,
+        run_queue: Arc<RunQueue>,
+        reactor: Reactor,
+        weight: Rc<BackgroundWeight>,
+    ) -> Rc<FallbackScheduler> {
         Rc::new(FallbackScheduler { runner: Runner::new(shard, run_queue, reactor), weight })
     }
 

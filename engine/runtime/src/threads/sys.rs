@@ -40,7 +40,9 @@ pub fn execute_request(request: Request) -> i32 {
         Request::Accept { fd } => {
             let no_address = std::ptr::null_mut();
             // SAFETY: no peer address is requested.
-            to_completion_result(unsafe { libc::accept4(fd, no_address, std::ptr::null_mut(), libc::SOCK_CLOEXEC) } as isize)
+            to_completion_result(
+                unsafe { libc::accept4(fd, no_address, std::ptr::null_mut(), libc::SOCK_CLOEXEC) } as isize
+            )
         }
         Request::Receive { fd, memory, len } => {
             // SAFETY: as for a read.
@@ -60,7 +62,8 @@ pub fn execute_request(request: Request) -> i32 {
 /// CPU time used by the calling thread.
 pub fn thread_time_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is written before the call returns. It cannot fail: the clock exists on every Linux.
+    // SAFETY: `time` is written before the call returns. It cannot fail: the clock exists on every
+    // Linux.
     unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
     (time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64
 }

@@ -19,7 +19,7 @@ use parking_lot::{Condvar, Mutex};
 use super::sys::execute_request;
 use crate::glommio::SleepFlag;
 use crate::host;
-use crate::uring::{Request, LinkedRequests, RequestPart};
+use crate::uring::{LinkedRequests, Request, RequestPart};
 
 /// Enough for a log write and its sync, a memtable flush, a compaction, and their reads. The
 /// threads wait for the disk, not for CPU.
@@ -76,7 +76,8 @@ fn fully_succeeded(request: Request, result: i32) -> bool {
 impl PoolState {
     fn perform(&self, Job { key, requests: (first, second) }: Job) {
         let result = execute_request(first);
-        let second_result = second.map(|request| if fully_succeeded(first, result) { execute_request(request) } else { -libc::ECANCELED });
+        let second_result = second
+            .map(|request| if fully_succeeded(first, result) { execute_request(request) } else { -libc::ECANCELED });
         // Push both results before notifying, so that the shard thread is woken once.
         if let Some(result) = second_result {
             self.done.push((key, RequestPart::Sync, result));

@@ -70,7 +70,8 @@ impl BufferRing {
         entry.set_len(RECV_BUFFER_BYTES as u32);
         entry.set_bid(id);
         self.tail = self.tail.wrapping_add(1);
-        // SAFETY: the first entry is initialised, and its reserved bytes are aligned and written only here.
+        // SAFETY: the first entry is initialised, and its reserved bytes are aligned and written
+        // only here.
         let tail = unsafe { AtomicU16::from_ptr(BufRingEntry::tail(self.entries.as_ptr()).cast_mut()) };
         tail.store(self.tail, Ordering::Release);
     }
@@ -80,7 +81,8 @@ impl BufferRing {
     pub fn with_buffer<T>(&mut self, id: u16, len: usize, with_buffer: impl FnOnce(&[u8]) -> T) -> T {
         // SAFETY: the completion transferred ownership of the buffer back, with `len` bytes
         // written.
-        let result = with_buffer(unsafe { std::slice::from_raw_parts(self.buffer(id).as_ptr(), len.min(RECV_BUFFER_BYTES)) });
+        let result =
+            with_buffer(unsafe { std::slice::from_raw_parts(self.buffer(id).as_ptr(), len.min(RECV_BUFFER_BYTES)) });
         self.provide(id);
         result
     }

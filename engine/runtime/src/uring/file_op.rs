@@ -7,8 +7,8 @@ use std::io;
 use std::os::fd::RawFd;
 use std::sync::Arc;
 
-use super::request::{Request, LinkedRequests, RequestPart};
 use super::disk::RingSync;
+use super::request::{LinkedRequests, Request, RequestPart};
 use crate::host::{HostFile, TRANSFER_BYTES_MAX, read_hit_eof, zero_write_error};
 use crate::threads::execute_request;
 use crate::{File, IoBuf, IoDone, IoOp};
@@ -127,7 +127,8 @@ impl FileOp {
         if is_cancelled {
             results.transfer = Some(execute_request(transfer));
         }
-        let is_complete = results.transfer.and_then(|transferred| usize::try_from(transferred).ok()) == Some(self.chunk_len());
+        let is_complete =
+            results.transfer.and_then(|transferred| usize::try_from(transferred).ok()) == Some(self.chunk_len());
         if let Some(sync) = sync.filter(|_| is_complete) {
             results.sync = Some(execute_request(sync));
         }

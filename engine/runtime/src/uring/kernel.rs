@@ -12,8 +12,8 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use io_uring::{IoUring, Probe, cqueue, opcode, squeue, types};
 
-use super::request::{Completion, Request, LinkedRequests, RequestPart, Wait};
 use super::buffer_ring::{BUFFER_GROUP, BufferRing};
+use super::request::{Completion, LinkedRequests, Request, RequestPart, Wait};
 use crate::host::sys;
 
 /// Submission queue size: the most entries per `io_uring_enter`. Further entries wait in the
@@ -252,7 +252,9 @@ impl UringQueue {
             match (cqueue::buffer_select(cqe.flags()), &mut pool) {
                 (Some(id), Some(pool)) => {
                     let len = usize::try_from(result).unwrap_or(0);
-                    pool.with_buffer(id, len, |bytes| on_completion(Completion { key, part, result, bytes: Some(bytes), has_more }));
+                    pool.with_buffer(id, len, |bytes| {
+                        on_completion(Completion { key, part, result, bytes: Some(bytes), has_more })
+                    });
                 }
                 _ => on_completion(Completion { key, part, result, bytes: None, has_more }),
             }
@@ -279,6 +281,7 @@ fn user_data(key: usize, part: RequestPart) -> u64 {
 }
 
 fn split(user_data: u64) -> (usize, RequestPart) {
-    let part = if user_data >> PART_SHIFT == RequestPart::Sync as u64 { RequestPart::Sync } else { RequestPart::Transfer };
+    let part =
+        if user_data >> PART_SHIFT == RequestPart::Sync as u64 { RequestPart::Sync } else { RequestPart::Transfer };
     ((user_data & ((1 << PART_SHIFT) - 1)) as usize, part)
 }

@@ -6,26 +6,26 @@
 //! drained before its memory is freed.
 //! Leaves to `glommio/`: when the thread runs, submits and sleeps.
 
-mod wakeup_op;
-mod request;
+mod buffer_ring;
 mod disk;
 mod file_op;
 mod kernel;
 mod net_op;
 mod op;
-mod buffer_ring;
 mod reactor;
+mod request;
 mod timer_op;
+mod wakeup_op;
 mod write_mode;
 
-pub(crate) use wakeup_op::WakeupOp;
-pub(crate) use request::{Completion, Request, LinkedRequests, RequestPart, Wait};
-pub(crate) use disk::DiskProfile;
+pub(crate) use buffer_ring::RECV_BUFFER_BYTES;
 pub use disk::DiskFacts;
+pub(crate) use disk::DiskProfile;
 pub(crate) use file_op::FileOp;
 pub(crate) use net_op::NetOp;
 pub(crate) use op::Op;
-pub(crate) use buffer_ring::RECV_BUFFER_BYTES;
-pub(crate) use reactor::{Reactor, OpHandle};
+pub(crate) use reactor::{OpHandle, Reactor};
+pub(crate) use request::{Completion, LinkedRequests, Request, RequestPart, Wait};
 pub(crate) use timer_op::TimerOp;
+pub(crate) use wakeup_op::WakeupOp;
 pub(crate) use write_mode::{IdleTime, WriteModeChooser};

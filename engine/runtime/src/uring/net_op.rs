@@ -12,8 +12,8 @@ use std::rc::Rc;
 
 use socket2::Socket;
 
-use super::request::Request;
 use super::buffer_ring;
+use super::request::Request;
 
 /// The maximum size of one send or receive.
 const TRANSFER_BYTES_MAX: usize = 1 << 30;
@@ -204,7 +204,9 @@ impl NetOp {
     pub fn take_transferred(&mut self) -> (io::Result<usize>, Vec<u8>) {
         let (count, buf) = match &mut self.kind {
             NetOpKind::Accept { .. } | NetOpKind::ReceiveMultishot { .. } => (0, Vec::new()),
-            NetOpKind::Receive { buf, received: count } | NetOpKind::Send { buf, sent: count } => (*count, std::mem::take(buf)),
+            NetOpKind::Receive { buf, received: count } | NetOpKind::Send { buf, sent: count } => {
+                (*count, std::mem::take(buf))
+            }
         };
         (self.failure.take().map_or(Ok(count), Err), buf)
     }

@@ -1,10 +1,10 @@
 //! The asynchronous operations of a shard thread's reactor.
 
-use super::wakeup_op::WakeupOp;
-use super::request::{LinkedRequests, RequestPart};
 use super::file_op::FileOp;
 use super::net_op::NetOp;
+use super::request::{LinkedRequests, RequestPart};
 use super::timer_op::TimerOp;
+use super::wakeup_op::WakeupOp;
 
 /// An operation with the memory and the descriptor that the kernel uses for it.
 pub enum Op {

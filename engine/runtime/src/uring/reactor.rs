@@ -17,9 +17,9 @@ use std::task::{Context, Poll, Waker};
 use slab::Slab;
 use socket2::Socket;
 
-use super::request::{Completion, LinkedRequests, Wait};
 use super::kernel::UringQueue;
 use super::op::Op;
+use super::request::{Completion, LinkedRequests, Wait};
 use crate::threads::SyscallQueue;
 
 struct Slot {
@@ -229,7 +229,9 @@ impl ReactorState {
         overflowed.into_iter().for_each(|key| self.backend.cancel(key));
         for key in finished.drain(..) {
             let slot = &mut self.slots[key];
-            if slot.op.needs_resubmit() && !(slot.state == SlotState::Abandoned && slot.op.is_cancelled_when_abandoned()) {
+            if slot.op.needs_resubmit()
+                && !(slot.state == SlotState::Abandoned && slot.op.is_cancelled_when_abandoned())
+            {
                 self.submit_slot(key);
             } else if slot.state == SlotState::Abandoned {
                 self.slots.remove(key);
@@ -268,7 +270,11 @@ pub struct OpHandle {
 impl OpHandle {
     /// Polls a multishot operation for data. Returns `None` once it has finished and has no data
     /// left.
-    pub fn poll_multishot<T>(&self, context: &mut Context<'_>, take: impl FnOnce(&mut Op) -> Option<T>) -> Poll<Option<T>> {
+    pub fn poll_multishot<T>(
+        &self,
+        context: &mut Context<'_>,
+        take: impl FnOnce(&mut Op) -> Option<T>,
+    ) -> Poll<Option<T>> {
         let Some(key) = self.key else { return Poll::Ready(None) };
         let mut state = self.reactor.state.borrow_mut();
         let slot = &mut state.slots[key];

@@ -118,7 +118,12 @@ fn other_mode(mode: DurableWay) -> DurableWay {
 
 impl WriteModeChooser {
     pub fn new(idle_time: Rc<IdleTime>) -> WriteModeChooser {
-        WriteModeChooser { classes: Default::default(), idle_time, idle_time_at_start: Cell::new(0), contended: Cell::new(false) }
+        WriteModeChooser {
+            classes: Default::default(),
+            idle_time,
+            idle_time_at_start: Cell::new(0),
+            contended: Cell::new(false),
+        }
     }
 
     fn class(&self, len: usize) -> &SizeClassStats {

@@ -359,7 +359,8 @@ impl Inode {
 
 /// Picks one version of a block that a crash may leave.
 fn surviving_version(chain: &Chain, len_seq: u64, style: &super::crash::DamageStyle, rng: &mut Rng) -> Page {
-    let first_lost_truncation = chain.unsynced.iter().position(|v| v.is_truncation && v.seq > len_seq).unwrap_or(chain.unsynced.len());
+    let first_lost_truncation =
+        chain.unsynced.iter().position(|v| v.is_truncation && v.seq > len_seq).unwrap_or(chain.unsynced.len());
     let possible = &chain.unsynced[..first_lost_truncation];
     let from = possible.iter().rposition(|v| v.is_truncation);
     let version = |kept: usize| -> &Page {

@@ -100,8 +100,13 @@ mod tests {
             InjectedCrash { point: 12, phase: Phase::Before, kind: CrashKind::Machine, damage: 3 },
             InjectedCrash { point: 2, phase: Phase::After, kind: CrashKind::Process, damage: 0 },
         ];
-        let failure =
-            Failure { scenario: "s".into(), seed: 7, crashes: crashes.clone(), descriptions: vec![], message: "m".into() };
+        let failure = Failure {
+            scenario: "s".into(),
+            seed: 7,
+            crashes: crashes.clone(),
+            descriptions: vec![],
+            message: "m".into(),
+        };
         assert_eq!(failure.replay(), "7/12b:m3/2a:p0");
         assert_eq!(parse(&failure.replay()), Some((7, crashes)));
         assert_eq!(parse("7"), Some((7, vec![])));

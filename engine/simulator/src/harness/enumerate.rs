@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use corering_runtime::{Executor, Host, LocalFuture};
 
-use super::crash_chain::{InjectedCrash, Failure, REPLAY_VARIABLE, parse};
+use super::crash_chain::{Failure, InjectedCrash, REPLAY_VARIABLE, parse};
 use crate::rng::splitmix;
 use crate::{Counters, CrashKind, CrashPoint, Disk, DiskImage, Faults, OpKind, Phase, Rng, Sim, SimConfig};
 
@@ -140,7 +140,13 @@ where
     Ok(summary)
 }
 
-fn run<M, S, C>(plan: &CrashPlan, replay_chain: Option<Vec<InjectedCrash>>, model: M, scenario: S, check: C) -> Result<Summary, Box<Failure>>
+fn run<M, S, C>(
+    plan: &CrashPlan,
+    replay_chain: Option<Vec<InjectedCrash>>,
+    model: M,
+    scenario: S,
+    check: C,
+) -> Result<Summary, Box<Failure>>
 where
     M: Clone + 'static,
     S: Fn(RunContext<M>) -> LocalFuture<'static, Result<(), String>>,
@@ -220,7 +226,12 @@ impl<C> Run<'_, C> {
     }
 
     /// Recovers from each distinct disk that a crash of this kind may leave at this point.
-    fn crash_and_recover<M: Clone + 'static>(&mut self, state: &CrashState<M>, kind: CrashKind, damages: u64) -> Result<(), Box<Failure>>
+    fn crash_and_recover<M: Clone + 'static>(
+        &mut self,
+        state: &CrashState<M>,
+        kind: CrashKind,
+        damages: u64,
+    ) -> Result<(), Box<Failure>>
     where
         C: Fn(RunContext<M>) -> LocalFuture<'static, Result<(), String>>,
     {

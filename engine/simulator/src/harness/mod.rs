@@ -5,6 +5,6 @@ mod crash_chain;
 mod enumerate;
 mod seeds;
 
-pub use crash_chain::{InjectedCrash, Failure, REPLAY_VARIABLE};
-pub use enumerate::{RunContext, CrashPlan, Summary, enumerate, replay};
+pub use crash_chain::{Failure, InjectedCrash, REPLAY_VARIABLE};
+pub use enumerate::{CrashPlan, RunContext, Summary, enumerate, replay};
 pub use seeds::{SEEDS_VARIABLE, SeedFailure, parse_seeds, run_seeds, seeds_from_env};

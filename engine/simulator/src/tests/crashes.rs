@@ -322,7 +322,10 @@ fn handles_from_a_crashed_epoch_have_no_effect() {
     assert!(host.start_shard(corering_base::ids::ShardId(0), None, Box::new(|_| Box::pin(async {}))).is_err());
     let never = executor.io(&file, IoOp::SyncData);
     let never = sim.spawn("for ever", never);
-    assert!(matches!(sim.run_until(|| false), Err(Stop::Deadlock(_))), "an operation from a crashed epoch never completes");
+    assert!(
+        matches!(sim.run_until(|| false), Err(Stop::Deadlock(_))),
+        "an operation from a crashed epoch never completes"
+    );
     assert!(!never.is_finished());
     sim.host().fs().lock(Path::new("")).expect("the lock died with its holder");
     drop(lock);

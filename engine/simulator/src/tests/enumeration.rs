@@ -6,7 +6,7 @@
 
 use corering_runtime::{IoOp, LocalFuture};
 
-use super::harness::{Failure, RunContext, CrashPlan, Summary, enumerate, replay};
+use super::harness::{CrashPlan, Failure, RunContext, Summary, enumerate, replay};
 use super::*;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -151,7 +151,8 @@ fn run_with(seed: u64, bug: Bug, sync_fails: bool, crashes: Option<&str>) -> Res
             }
         })
     };
-    let check = move |ctx: RunContext<Model>| -> LocalFuture<'static, Result<(), String>> { Box::pin(recover(ctx, bug)) };
+    let check =
+        move |ctx: RunContext<Model>| -> LocalFuture<'static, Result<(), String>> { Box::pin(recover(ctx, bug)) };
     match crashes {
         None => enumerate(&plan, Model::default(), scenario, check),
         Some(crashes) => replay(&plan, crashes, Model::default(), scenario, check),

@@ -65,7 +65,10 @@ fn runs_are_deterministic_per_seed_and_differ_between_seeds() {
 #[test]
 fn the_trace_hash_of_a_seed_is_the_same_in_every_build() {
     let hash = busy_run(42).0;
-    assert_eq!(hash, 0x12b8_d226_12d3_fb99, "if the simulator itself changed, update the expected hash to {hash:#018x}");
+    assert_eq!(
+        hash, 0x12b8_d226_12d3_fb99,
+        "if the simulator itself changed, update the expected hash to {hash:#018x}"
+    );
 }
 
 #[test]

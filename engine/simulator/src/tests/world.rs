@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corering_runtime::peers::{SendQueueFull, NodeId, PeerTransport};
+use corering_runtime::peers::{NodeId, PeerTransport, SendQueueFull};
 
 use super::*;
 
@@ -38,7 +38,8 @@ impl Pair {
     /// Starts a process on the second node that records what it receives.
     fn listen(&self) {
         let machine = self.world.machine(self.nodes[1]);
-        let (peer, clock, received) = (self.world.peers(self.nodes[1]), machine.host().clock(), Rc::clone(&self.received));
+        let (peer, clock, received) =
+            (self.world.peers(self.nodes[1]), machine.host().clock(), Rc::clone(&self.received));
         machine.spawn("listener", async move {
             loop {
                 let number = u64::from_le_bytes(peer.receive().await.frame[..].try_into().unwrap());
@@ -95,7 +96,10 @@ fn frames_are_lost_duplicated_delayed_and_reordered_as_configured() {
     let (received, carried) = all(Link { lost: 100_000, ..Link::RELIABLE });
     assert!(received.is_sorted() && received.len() as u64 == 1_000 - carried.lost && (50..200).contains(&carried.lost));
     let (received, carried) = all(Link { duplicated: 100_000, ..Link::RELIABLE });
-    assert!(received.len() as u64 == 1_000 + carried.duplicated && (50..200).contains(&carried.duplicated), "{carried:?}");
+    assert!(
+        received.len() as u64 == 1_000 + carried.duplicated && (50..200).contains(&carried.duplicated),
+        "{carried:?}"
+    );
     let (received, carried) = all(Link { delay_ns: (1_000, 100_000), ..Link::RELIABLE });
     assert!(received.len() == 1_000 && !received.is_sorted() && carried.overtaken > 100, "{carried:?}");
     let (received, carried) = all(Link { late_one_in: 100, ..Link::RELIABLE });

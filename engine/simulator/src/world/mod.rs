@@ -18,8 +18,8 @@
 //! assert_eq!((received.from, &received.frame[..]), (a, &b"hello"[..]));
 //! ```
 
-mod time;
 mod network;
+mod time;
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -30,11 +30,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+pub use self::network::{Link, NetworkStats};
 use self::time::LocalTime;
-pub use self::network::{NetworkStats, Link};
 use corering_runtime::peers::{NodeId, PeerTransport};
 
-use self::network::{SimPeers, SimNetwork};
+use self::network::{SimNetwork, SimPeers};
 use super::rng::{Rng, splitmix};
 use super::{CrashKind, Disk, Sim, SimConfig, Stop};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use corering_runtime::LocalFuture;
-use corering_runtime::peers::{ReceivedFrame, FRAME_LEN_MAX, SendQueueFull, NodeId, PeerTransport};
+use corering_runtime::peers::{FRAME_LEN_MAX, NodeId, PeerTransport, ReceivedFrame, SendQueueFull};
 use parking_lot::Mutex;
 
 use crate::rng::{Rng, splitmix};
@@ -30,8 +30,14 @@ pub struct Link {
 
 impl Link {
     /// A link without faults.
-    pub const RELIABLE: Link =
-        Link { delay_ns: (50_000, 50_000), late_one_in: 0, lost: 0, duplicated: 0, is_partitioned: false, window: FRAME_LEN_MAX };
+    pub const RELIABLE: Link = Link {
+        delay_ns: (50_000, 50_000),
+        late_one_in: 0,
+        lost: 0,
+        duplicated: 0,
+        is_partitioned: false,
+        window: FRAME_LEN_MAX,
+    };
 
     /// A link whose behaviour is derived from the seed.
     pub fn of_seed(seed: u64) -> Link {

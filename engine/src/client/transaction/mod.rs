@@ -18,7 +18,7 @@ use corering_base::options::{BATCH_BYTES_MAX, Durability};
 use corering_base::pending::Pending;
 use corering_lsm::range::Range;
 use corering_txn::lock::Guard;
-use corering_txn::{TxError, TxStatus, TxNumber};
+use corering_txn::{TxError, TxNumber, TxStatus};
 
 use super::commit::{PreparedCommit, Validation};
 use super::{Client, Snapshot, WriteOptions};
@@ -273,11 +273,7 @@ impl Transaction {
             writes,
             shards: std::mem::take(&mut self.lock_shards),
         };
-        self.client.commit(
-            prepared,
-            guards,
-            WriteOptions { durability: self.options.durability, ..Default::default() },
-        )
+        self.client.commit(prepared, guards, WriteOptions { durability: self.options.durability, ..Default::default() })
     }
 
     /// Ends the transaction and discards its writes. Fails with [`TxError::Ended`] if it has
@@ -345,7 +341,11 @@ impl Transaction {
         } else {
             return Ok(());
         };
-        let how = if tx_error == TxError::Wounded { "an older transaction needed its keys" } else { "it exceeded its timeout" };
+        let how = if tx_error == TxError::Wounded {
+            "an older transaction needed its keys"
+        } else {
+            "it exceeded its timeout"
+        };
         Err(self.abort(tx_error, how))
     }
 

@@ -1,4 +1,5 @@
-//! A replica's health report to the other replicas: its free space, and whether its tables are damaged.
+//! A replica's health report to the other replicas: its free space, and whether its tables are
+//! damaged.
 //!
 //! ```text
 //!  0     4      5      6       7   8      16        24         32       40
@@ -13,7 +14,7 @@
 use std::ops::Range;
 
 use corering_format::le::{fixed_u32, fixed_u64};
-use corering_raft::{ReplicaId, LogIndex};
+use corering_raft::{LogIndex, ReplicaId};
 
 const CRC: Range<usize> = 0..4;
 const TAG: Range<usize> = CRC.end..CRC.end + 2;

@@ -30,12 +30,12 @@
 
 use corering_base::error::Result;
 use corering_base::ids::ShardId;
-use corering_format::damage::Damage;
 use corering_format::backup::BackupRoot;
+use corering_format::damage::Damage;
 use corering_format::le::Reader;
 use corering_raft::format::entry::{put_config, read_config};
 use corering_raft::protocol::Membership;
-use corering_raft::{LogIndex, Member, Members, LogId, Term};
+use corering_raft::{LogId, LogIndex, Member, Members, Term};
 use corering_runtime::peers::NodeId;
 
 const VERSION: u8 = 1;
@@ -197,7 +197,11 @@ impl SnapshotPlan {
         let members = read_config(&mut reader)?.members;
         let at = reader.at();
         let image = BackupRoot::decode(reader.take(reader.remaining(), "the list of tables")?);
-        Ok(SnapshotPlan { log_id, members, image: image.map_err(|damage| Damage::new(at + damage.at as usize, damage.what))? })
+        Ok(SnapshotPlan {
+            log_id,
+            members,
+            image: image.map_err(|damage| Damage::new(at + damage.at as usize, damage.what))?,
+        })
     }
 }
 
@@ -243,7 +247,12 @@ mod tests {
             runs: Vec::new(),
             writers: Vec::new(),
         };
-        BackupRoot { at: CommitTs(9), wall_ms: 1, superblock, shards: vec![BackupShard { manifest, fingerprints: Vec::new() }] }
+        BackupRoot {
+            at: CommitTs(9),
+            wall_ms: 1,
+            superblock,
+            shards: vec![BackupShard { manifest, fingerprints: Vec::new() }],
+        }
     }
 
     fn member() -> Member {

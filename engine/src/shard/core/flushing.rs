@@ -2,8 +2,8 @@
 //! handles failures.
 
 use corering_base::ids::{CommitTs, Lsn};
-use corering_format::proposal::ProposalWriter;
 use corering_format::journal::RecordWriter;
+use corering_format::proposal::ProposalWriter;
 use corering_wal::flush::FlushError;
 use corering_wal::{FlushPlan, FlushStep};
 

@@ -16,38 +16,38 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use corering_base::wait_group::Wakes;
 use corering_base::error::{Error, Poisoned, Result, Stage};
 use corering_base::ids::{CommitTs, Lsn, ShardId};
 use corering_base::options::Durability;
 use corering_base::ring::Ring;
+use corering_base::wait_group::Wakes;
 use corering_format::block::Op;
 use corering_format::commit_outcome::COMMIT_OUTCOMES;
 use corering_format::record::OpRef;
-use corering_lsm::collection::recent::{CollectionCache, CacheTicket};
+use corering_lsm::collection::recent::{CacheTicket, CollectionCache};
 use corering_lsm::read_state::ReadState;
 use corering_lsm::table_set::TableSet;
-use corering_lsm::{MemWriter, KeyOrder, KeyCounter};
+use corering_lsm::{KeyCounter, KeyOrder, MemWriter};
 use corering_runtime::Clock;
 use corering_txn::TxError;
 use corering_txn::key_locks::{KeyGrant, KeyLocks, TxNumber};
 use corering_txn::timestamps::Timestamps;
-use corering_wal::{Log, SpaceClass, PendingWork};
+use corering_wal::{Log, PendingWork, SpaceClass};
 
+use super::commit_queue::{LogWait, Sleepers, SyncTarget, SyncWaiter, Waiter};
 use super::ephemeral::Ephemerals;
 use super::gate::GateEvents;
-use super::commit_queue::{SyncWaiter, LogWait, SyncTarget, Sleepers, Waiter};
 use super::lock_request::LockRequest;
 use super::locking::LockManager;
 use super::memtables::SealedMemtable;
 use super::request::{Program, Reply, Request};
 use super::stages::Stages;
-use super::tx::{Tx, TxShard, TxContext};
+use super::tx::{Tx, TxContext, TxShard};
 use super::view::ShardView;
 use super::write_set::WriteSet;
 use crate::watch::feed::Feed;
-use crate::watch::listener::{Follower, ListenerNotification};
 use crate::watch::hub::WatchHub;
+use crate::watch::listener::{Follower, ListenerNotification};
 use crate::write_batch::WriteBatch;
 
 /// A record written without durability is passed to the kernel after at most this time.
@@ -416,7 +416,9 @@ impl ShardCore {
                 return Some(result.map(|result| (result, commit)));
             }
             Ok((commit, need)) => self.enqueue_waiter(need, Some(commit), reply(result)),
-            Err(WriteRefusal::Retry(_)) => self.stall(Stalled::Commit(PendingCommit { writes, level, reply: reply(result) })),
+            Err(WriteRefusal::Retry(_)) => {
+                self.stall(Stalled::Commit(PendingCommit { writes, level, reply: reply(result) }))
+            }
             Err(WriteRefusal::Failed(error)) => {
                 self.outbox.kick_background = true;
                 return Some(Err(error));

@@ -7,17 +7,17 @@ use corering_base::options::Durability;
 use corering_format::block::Op;
 use corering_format::ephemeral::EPHEMERALS;
 use corering_format::record;
-use corering_format::record::{SINGLE_SHARD, OpRef};
+use corering_format::record::{OpRef, SINGLE_SHARD};
 use corering_lsm::{NewVersion, insert_all};
-use corering_wal::{Appended, AppendError, SpaceClass};
+use corering_wal::{AppendError, Appended, SpaceClass};
 
 use super::{IDLE_WRITE_NS, ShardCore, WriteRefusal, space_class_of};
-use crate::shard::ephemeral::changes_owners;
 use crate::shard::commit_queue::LogWait;
+use crate::shard::ephemeral::changes_owners;
 use crate::shard::read_view::Look;
 use crate::shard::request::Reply;
 use crate::shard::stages::{self, SAMPLED};
-use crate::write_batch::{RoutedOps, Destination};
+use crate::write_batch::{Destination, RoutedOps};
 
 /// A record that was appended to the log.
 struct LoggedRecord {
@@ -123,7 +123,10 @@ impl ShardCore {
     /// Appends a record with the next commit timestamp. It is invisible until it is applied, which
     /// happens before any other write.
     #[inline(always)]
-    fn append<'a>(&mut self, ops: impl Iterator<Item = OpRef<'a>> + Clone) -> std::result::Result<LoggedRecord, WriteRefusal> {
+    fn append<'a>(
+        &mut self,
+        ops: impl Iterator<Item = OpRef<'a>> + Clone,
+    ) -> std::result::Result<LoggedRecord, WriteRefusal> {
         let space = space_class_of(ops.clone());
         self.check_memory(space)?;
         // Prefetch the memory for the insert while the record is appended.
@@ -207,7 +210,11 @@ impl ShardCore {
     }
 
     /// Checks that a record of `len` bytes could be written now.
-    pub(in crate::shard) fn check_capacity(&mut self, len: usize, space: SpaceClass) -> std::result::Result<(), WriteRefusal> {
+    pub(in crate::shard) fn check_capacity(
+        &mut self,
+        len: usize,
+        space: SpaceClass,
+    ) -> std::result::Result<(), WriteRefusal> {
         self.check_memory(space)?;
         self.log.can_append(len, space).map_err(|refused| self.to_write_refusal(refused))
     }

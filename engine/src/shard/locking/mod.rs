@@ -17,15 +17,15 @@ use corering_base::pending::Completer;
 use corering_format::block::Op;
 use corering_format::hold::{HOLDS, StoredHold, hold_key};
 use corering_format::record::OpRef;
-use corering_txn::lock::wait_queue::WaiterId;
 use corering_txn::lock::inspect::Page;
 use corering_txn::lock::sessions::Sessions;
-use corering_txn::lock::table::{LockSpec, Decision, LockId, LockTable, NewHold, Release, WaitRequest};
+use corering_txn::lock::table::{Decision, LockId, LockSpec, LockTable, NewHold, Release, WaitRequest};
+use corering_txn::lock::wait_queue::WaiterId;
 use corering_txn::lock::{AskId, Grant, Guard, LOCK_NAME_MAX, LockError, WAITERS_MAX};
 use corering_wal::SpaceClass;
 
-use super::core::{ShardCore, Stalled, WriteRefusal};
 use super::commit_queue::{LogWait, SyncTarget};
+use super::core::{ShardCore, Stalled, WriteRefusal};
 use super::lock_counts::LockCounts;
 use super::lock_request::{LockRequest, Released, Wait};
 use super::request::Reply;
@@ -176,8 +176,12 @@ impl ShardCore {
             LockRequest::DeadlockCandidates { .. } | LockRequest::Blocked { .. } => Ok(()),
             LockRequest::Renew { .. } | LockRequest::AbortVictim { .. } | LockRequest::Cancel { .. } => Ok(()),
             LockRequest::CancelSessionWaits { .. } => Ok(()),
-            LockRequest::Release { .. } | LockRequest::EndSession { .. } => self.check_capacity(RECORD_MAX, SpaceClass::Reserve),
-            LockRequest::Acquire { .. } | LockRequest::Downgrade { .. } => self.check_capacity(RECORD_MAX, SpaceClass::Ordinary),
+            LockRequest::Release { .. } | LockRequest::EndSession { .. } => {
+                self.check_capacity(RECORD_MAX, SpaceClass::Reserve)
+            }
+            LockRequest::Acquire { .. } | LockRequest::Downgrade { .. } => {
+                self.check_capacity(RECORD_MAX, SpaceClass::Ordinary)
+            }
         };
         match capacity {
             Ok(()) => self.dispatch_lock_request(request),
@@ -197,7 +201,9 @@ impl ShardCore {
             }
             LockRequest::Cancel { name, session, id, reply } => {
                 let lock_id = self.locks.table.find(&name);
-                let lock_id = lock_id.and_then(|lock_id| self.locks.table.find_request(lock_id, session, id).map(|waiter_id| (lock_id, waiter_id)));
+                let lock_id = lock_id.and_then(|lock_id| {
+                    self.locks.table.find_request(lock_id, session, id).map(|waiter_id| (lock_id, waiter_id))
+                });
                 if let Some((lock_id, waiter_id)) = lock_id {
                     // The requester cut the wait short, so it is reported as a timeout.
                     self.locks.counts.cancelled += 1;
@@ -291,7 +297,8 @@ impl ShardCore {
         match self.locks.table.decide(lock_id, &spec, now_ms, self.clock.wall_ms()) {
             // Serving earlier waiters may have used up the log space.
             Ok(Decision::Grant(hold))
-                if self.locks.may_grant(now_ms, &hold) && self.check_capacity(RECORD_MAX, SpaceClass::Ordinary).is_ok() =>
+                if self.locks.may_grant(now_ms, &hold)
+                    && self.check_capacity(RECORD_MAX, SpaceClass::Ordinary).is_ok() =>
             {
                 self.grant(lock_id, hold, pending);
             }
@@ -413,8 +420,8 @@ impl ShardCore {
     ) {
         let now_ms = self.now_ms();
         let lock_id = self.locks.table.find(name).ok_or(LockError::NotHeld);
-        let decided =
-            lock_id.and_then(|lock_id| Ok((lock_id, self.locks.table.decide_release(lock_id, session, token, now_ms)?)));
+        let decided = lock_id
+            .and_then(|lock_id| Ok((lock_id, self.locks.table.decide_release(lock_id, session, token, now_ms)?)));
         let (lock_id, logged, released) = match decided {
             Ok((lock_id, Release::Decremented(hold))) => {
                 let logged = self.log_hold(lock_id, hold, level);
@@ -451,8 +458,8 @@ impl ShardCore {
     fn downgrade(&mut self, name: &[u8], session: SessionId, token: Option<FencingToken>, pending: PendingGrant) {
         let now_ms = self.now_ms();
         let lock_id = self.locks.table.find(name).ok_or(LockError::NotHeld);
-        let decided =
-            lock_id.and_then(|lock_id| Ok((lock_id, self.locks.table.decide_downgrade(lock_id, session, token, now_ms)?)));
+        let decided = lock_id
+            .and_then(|lock_id| Ok((lock_id, self.locks.table.decide_downgrade(lock_id, session, token, now_ms)?)));
         let (lock_id, hold) = match decided {
             Ok(decided) => decided,
             Err(refusal) => return self.refuse_lock_request(pending, refusal),
@@ -473,7 +480,11 @@ impl ShardCore {
     fn refuse_lock_request(&mut self, pending: PendingGrant, refusal: LockError) {
         // Reply through the commit queue, because the state that caused the refusal may not be
         // durable yet.
-        self.enqueue_waiter(LogWait::Nothing, None, Reply::to(pending.reply, move |done| done.and(Err(Error::Lock(refusal)))));
+        self.enqueue_waiter(
+            LogWait::Nothing,
+            None,
+            Reply::to(pending.reply, move |done| done.and(Err(Error::Lock(refusal)))),
+        );
     }
 
     fn refuse_unlogged(&mut self, cause: WriteRefusal, notify: impl FnOnce(Error) + Send + 'static) {

@@ -10,7 +10,7 @@ use corering_txn::lock::sessions::LockLost;
 use corering_txn::lock::table::{Due, LockId};
 use corering_wal::SpaceClass;
 
-use super::{RECORD_MAX, BATCH_MAX};
+use super::{BATCH_MAX, RECORD_MAX};
 use crate::shard::core::{ShardCore, WriteRefusal};
 use crate::shard::request::Reply;
 

@@ -61,7 +61,8 @@ impl DiskBudget {
     pub fn available(&self, fs: &dyn Fs, shard: ShardId) -> Option<u64> {
         let DiskSpace { free, total: whole } = fs.space()?;
         let reservations = self.shared.lock();
-        let others: u64 = reservations.flush_bytes.iter().filter(|(owner, _)| **owner != shard).map(|(_, need)| need).sum();
+        let others: u64 =
+            reservations.flush_bytes.iter().filter(|(owner, _)| **owner != shard).map(|(_, need)| need).sum();
         Some(free.saturating_sub(others + compaction_reserve(whole)).saturating_sub(reservations.log))
     }
 
@@ -129,7 +130,11 @@ mod tests {
     #[test]
     fn one_shard_at_a_time_compacts_incrementally() {
         let budget = DiskBudget::default();
-        assert!(budget.try_start_compaction(ShardId(1)) && budget.try_start_compaction(ShardId(1)) && !budget.try_start_compaction(ShardId(0)));
+        assert!(
+            budget.try_start_compaction(ShardId(1))
+                && budget.try_start_compaction(ShardId(1))
+                && !budget.try_start_compaction(ShardId(0))
+        );
         budget.finish_compaction(ShardId(0));
         assert!(!budget.try_start_compaction(ShardId(0)));
         budget.finish_compaction(ShardId(1));

@@ -48,7 +48,13 @@ fn with_empty_caches(tables: &TableSet) -> TableSet {
 impl<'a> LivePages<'a> {
     /// `tables` are the live tables, and `snapshots` the live snapshots.
     pub fn new(view: Option<Arc<ShardView>>, tables: &TableSet, snapshots: &'a [CommitTs]) -> LivePages<'a> {
-        LivePages { view, tables: RefCell::new(with_empty_caches(tables)), lookups: Cell::new(0), snapshots, last: RefCell::default() }
+        LivePages {
+            view,
+            tables: RefCell::new(with_empty_caches(tables)),
+            lookups: Cell::new(0),
+            snapshots,
+            last: RefCell::default(),
+        }
     }
 
     /// Returns false for a page of a collection that no longer exists.

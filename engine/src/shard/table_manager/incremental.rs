@@ -14,7 +14,7 @@ use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace, Lsn};
 use corering_format::manifest::Manifest;
 use corering_format::placement::routing_key;
-use corering_lsm::compaction::{WriteExtent, CompactionJob, Retention};
+use corering_lsm::compaction::{CompactionJob, Retention, WriteExtent};
 use corering_lsm::gap::gap_runs;
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, TableSet};
@@ -22,7 +22,7 @@ use corering_lsm::{Progress, ProgressCallback};
 use corering_runtime::Executor;
 
 use super::disk_budget::DiskBudget;
-use super::{TableManager, RunRequest, WrittenRun};
+use super::{RunRequest, TableManager, WrittenRun};
 
 /// The state of an unfinished incremental compaction.
 pub(super) struct IncrementalCompaction {
@@ -60,7 +60,11 @@ impl TableManager {
         !self.state.borrow().retired.is_empty()
     }
 
-    pub(super) async fn compact_next_part(&self, executor: &Rc<dyn Executor>, on_progress: &ProgressCallback<'_>) -> Result<Arc<TableSet>> {
+    pub(super) async fn compact_next_part(
+        &self,
+        executor: &Rc<dyn Executor>,
+        on_progress: &ProgressCallback<'_>,
+    ) -> Result<Arc<TableSet>> {
         let compaction = self.state.borrow_mut().incremental.take().expect("an incremental compaction is in progress");
         let merged = self.write_part(executor, &compaction, on_progress).await;
         // After a failure, the next attempt starts over from the current tables.
@@ -86,7 +90,8 @@ impl TableManager {
             serving.ring.owner_of_key(routing_key(keyspace, key)) == self.shard && pages.should_keep(keyspace, key)
         };
         let now = self.expiry_horizon();
-        let retention = Retention { snapshots: &snapshots, bottommost: compaction.bottommost, now, filter: Some(&keep) };
+        let retention =
+            Retention { snapshots: &snapshots, bottommost: compaction.bottommost, now, filter: Some(&keep) };
         let progress = Progress::for_compaction(&compaction.runs, on_progress);
         let request = RunRequest {
             progress: Some(&progress),

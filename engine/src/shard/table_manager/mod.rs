@@ -6,19 +6,20 @@
 //! every block of it has been read back from the disk.
 //! Crash leaves: files that no manifest lists; the next open removes them.
 
+mod block_caches;
+pub mod disk_budget;
 mod garbage;
-mod manifest_io;
 mod incremental;
+mod manifest_io;
 mod removal;
 mod reshard;
-pub mod disk_budget;
-mod block_caches;
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use block_caches::BlockCaches;
 use corering_base::error::{Error, Result};
 use corering_base::event::Event;
 use corering_base::ids::{CommitTs, Keyspace, Lsn, ShardId};
@@ -28,7 +29,7 @@ use corering_base::ring::Ring;
 use corering_format::manifest::{Manifest, TableMeta};
 use corering_format::mirror_file::MirrorFile;
 use corering_format::placement::routing_key;
-use corering_lsm::compaction::{WriteExtent, CompactionJob, CompactionLimits, Retention, RunTarget, RunOutput};
+use corering_lsm::compaction::{CompactionJob, CompactionLimits, Retention, RunOutput, RunTarget, WriteExtent};
 use corering_lsm::file::TableIdentity;
 use corering_lsm::gap::{gap_runs, write_gaps};
 use corering_lsm::lost_keys::{GapRuns, close_gaps};
@@ -37,11 +38,10 @@ use corering_lsm::table_set::{Run, TableSet, open_table};
 use corering_lsm::{Memtable, Progress, ProgressCallback, compaction};
 use corering_runtime::{Clock, Executor, off_core};
 use corering_txn::snapshots::Snapshots;
-use garbage::LivePages;
-use manifest_io::{decode_manifest, drop_future_tables, open_run, open_tables, remove_unlisted_files};
-use incremental::IncrementalCompaction;
 use disk_budget::table_bytes;
-use block_caches::BlockCaches;
+use garbage::LivePages;
+use incremental::IncrementalCompaction;
+use manifest_io::{decode_manifest, drop_future_tables, open_run, open_tables, remove_unlisted_files};
 
 use super::recover::{ShardEnv, sync_dir};
 use super::view::ShardView;
@@ -157,8 +157,14 @@ impl TableManager {
         manifest.next_file = manifest.next_file.max(u64::from(shard.0) * NUMBERS_PER_SHARD + 1);
         let block_caches = BlockCaches::new(home.options.block_cache_bytes(home.shards));
         let tables = block_caches.adopt(open_tables(home, shard, &manifest)?);
-        let state =
-            ManagerState { mirror: Some(manifest_mirror), manifest, tables, serving: None, retired: Vec::new(), incremental: None };
+        let state = ManagerState {
+            mirror: Some(manifest_mirror),
+            manifest,
+            tables,
+            serving: None,
+            retired: Vec::new(),
+            incremental: None,
+        };
         Ok(TableManager {
             state: RefCell::new(state),
             home: home.clone(),
@@ -278,7 +284,8 @@ impl TableManager {
     ) -> Result<Option<Arc<TableSet>>> {
         let serving = self.serving();
         let tables = self.tables();
-        let picked = compaction::pick_compaction(&tables, limits).or_else(|| pick_stale_ring_run(&tables, serving.ring_version));
+        let picked =
+            compaction::pick_compaction(&tables, limits).or_else(|| pick_stale_ring_run(&tables, serving.ring_version));
         let is_in_progress = self.state.borrow().incremental.is_some();
         let job = match picked {
             _ if is_in_progress => return self.compact_next_part(executor, on_progress).await.map(Some),
@@ -345,7 +352,12 @@ impl TableManager {
         Ok(tables)
     }
 
-    fn run_request<'a>(&self, sources: &'a [Source], retention: &'a Retention<'a>, ring_version: u64) -> RunRequest<'a> {
+    fn run_request<'a>(
+        &self,
+        sources: &'a [Source],
+        retention: &'a Retention<'a>,
+        ring_version: u64,
+    ) -> RunRequest<'a> {
         let extent = WriteExtent::Full;
         RunRequest { into: self.shard, sources, retention, first_file: None, ring_version, progress: None, extent }
     }
@@ -380,7 +392,8 @@ impl TableManager {
             progress,
             extent,
         };
-        let RunOutput { tables: metas, gaps, resume_after: up_to } = compaction::write_run(sources, target, retention).await?;
+        let RunOutput { tables: metas, gaps, resume_after: up_to } =
+            compaction::write_run(sources, target, retention).await?;
         let mut next_identity = || TableIdentity { db_id: self.home.db_id, shard: into, id: next_id() };
         let gap_metas = write_gaps(executor, &*self.home.fs, &dir, &mut next_identity, ring_version, &gaps).await?;
         if !metas.is_empty() || !gap_metas.is_empty() {

@@ -18,7 +18,7 @@ use corering_lsm::table_set::{Run, TableSet};
 use corering_runtime::Executor;
 
 use super::manifest_io::open_run;
-use super::{TableManager, CompactionRules, RunRequest};
+use super::{CompactionRules, RunRequest, TableManager};
 
 /// Resharding operations on a shard that is not serving.
 impl TableManager {

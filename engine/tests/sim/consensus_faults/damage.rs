@@ -10,12 +10,12 @@ use corering_engine::layout::{ENTRIES_DIR, MEMBER_FILE, parse_segment_name};
 use corering_engine::raft::format::entry_log::{LogBatch, LogSegmentHeader};
 use corering_engine::raft::format::member::MemberRecord;
 use corering_engine::raft::store::RaftStore;
-use corering_engine::raft::{Bootstrap, RaftGroup, RaftNode, LogId};
+use corering_engine::raft::{Bootstrap, LogId, RaftGroup, RaftNode};
 use corering_engine::runtime::BLOCK;
 use corering_simulator::{CrashKind, Link, Rng, Sim, World};
 
 use super::{await_commit_after, committed_term, run_until, setup, with_group};
-use crate::consensus::{CLUSTER, TestCluster, MS, start_replica, id, members, options, run_for};
+use crate::consensus::{CLUSTER, MS, TestCluster, id, members, options, run_for, start_replica};
 use crate::support::for_each_seed;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -151,8 +151,12 @@ fn the_only_voter_refuses_a_damaged_log_and_removes_nothing() {
         let world = World::with(0, Link::RELIABLE);
         let at = world.add_machine();
         let sim = world.machine(at);
-        let bootstrap =
-            Bootstrap { cluster: CLUSTER, id: id(0), members: members()[..1].to_vec(), last_included: LogId::default() };
+        let bootstrap = Bootstrap {
+            cluster: CLUSTER,
+            id: id(0),
+            members: members()[..1].to_vec(),
+            last_included: LogId::default(),
+        };
         bootstrap.create(&sim.host().fs()).unwrap();
         let open = || RaftNode::open(&sim.host(), world.peers(at), &sim.executor("consensus"), options());
         let node = open().unwrap();

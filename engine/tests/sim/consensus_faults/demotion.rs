@@ -3,8 +3,10 @@
 //!
 //! This runs on the state machine alone, since the window is a single message.
 
-use corering_engine::raft::protocol::{HardState, Membership, Entry, RaftLog, Message, Payload, Raft, InitialState, Timeouts};
-use corering_engine::raft::{ReplicaId, LogIndex, Member, Members, LogId};
+use corering_engine::raft::protocol::{
+    Entry, HardState, InitialState, Membership, Message, Payload, Raft, RaftLog, Timeouts,
+};
+use corering_engine::raft::{LogId, LogIndex, Member, Members, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 
 use crate::consensus::options;

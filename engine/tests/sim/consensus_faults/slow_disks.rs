@@ -10,7 +10,8 @@ use crate::support::for_each_seed;
 
 pub const SEEDS: u64 = 12;
 
-/// All disks become slow at once. The leader stays and commits; when it is lost, another is elected.
+/// All disks become slow at once. The leader stays and commits; when it is lost, another is
+/// elected.
 pub fn run(seed: u64) -> Result<(), String> {
     with_group(seed, |group, rng| {
         let delay = MS * rng.between(200, 600) as u32;
@@ -50,7 +51,9 @@ fn a_leader_transfers_leadership_to_the_only_fast_disk() {
             let [slow, fast] = group.others(leader);
             [leader, slow].into_iter().for_each(|node| setup(group, node).disk_delay.set(300 * MS));
             await_commit_after(group, term, 20_000 * MS)?;
-            run_until(group, 20_000 * MS, "the node with the fast disk does not become leader", || group.leader() == Some(fast))?;
+            run_until(group, 20_000 * MS, "the node with the fast disk does not become leader", || {
+                group.leader() == Some(fast)
+            })?;
             run_without_election(group, 5_000 * MS)
         })
     });

@@ -1,4 +1,5 @@
-//! Replicas with different values of `failover`, as in a rolling restart. No read under a lease may be stale.
+//! Replicas with different values of `failover`, as in a rolling restart. No read under a lease may
+//! be stale.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use corering_engine::runtime::peers::NodeId;
 use corering_simulator::{CrashKind, Rng};
 
 use super::{await_commit_after, committed_term, run_until, run_without_election, setup, with_group};
-use crate::consensus::{TestCluster, MS, crash, id, run_for};
+use crate::consensus::{MS, TestCluster, crash, id, run_for};
 use crate::support::for_each_seed;
 
 pub const SEEDS: u64 = 4;

@@ -16,7 +16,8 @@ fn run_full_disk(seed: u64) -> Result<u64, String> {
         let (sim, model) = (sim.clone(), Rc::clone(&model));
         async move {
             // Half of the smallest segment holds seven individually synced deletes.
-            let (options, deletes) = if seed.is_multiple_of(3) { (options(), KEYS / 2) } else { (large_options(), KEYS) };
+            let (options, deletes) =
+                if seed.is_multiple_of(3) { (options(), KEYS / 2) } else { (large_options(), KEYS) };
             let engine = Engine::open_on(host, options).await.map_err(error_text)?;
             let outcome = async {
                 fill(&engine, &model).await?;
@@ -127,9 +128,11 @@ fn run_release_on_full_disk(seed: u64) -> Result<u64, String> {
         let (sim, host) = (sim.clone(), sim.host());
         async move {
             // The disk is still full.
-            let engine = Engine::open_on(Arc::clone(&host), large_options()).await.map_err(|e| format!("opening: {e}"))?;
+            let engine =
+                Engine::open_on(Arc::clone(&host), large_options()).await.map_err(|e| format!("opening: {e}"))?;
             for name in &names {
-                if engine.client().lock_info(name).await.map_err(error_text)?.is_some_and(|info| !info.holds.is_empty()) {
+                if engine.client().lock_info(name).await.map_err(error_text)?.is_some_and(|info| !info.holds.is_empty())
+                {
                     return Err("a released lock is held again after a crash".to_owned());
                 }
             }

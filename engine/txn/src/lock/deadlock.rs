@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use corering_base::ids::{SessionId, ShardId};
 
-use super::wait_queue::Ticket;
 use super::names::LockId;
+use super::wait_queue::Ticket;
 
 /// Identifies a session's wait for a lock on some shard, by the ticket with which it started.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -170,7 +170,9 @@ impl Holds {
         match self {
             Holds::One(entry) if entry.hold.token == token => Some(&entry.hold),
             Holds::None | Holds::One(_) => None,
-            Holds::Many(many) => many.by_token.get(&token).and_then(|session| self.get(*session)).map(|entry| &entry.hold),
+            Holds::Many(many) => {
+                many.by_token.get(&token).and_then(|session| self.get(*session)).map(|entry| &entry.hold)
+            }
         }
     }
 

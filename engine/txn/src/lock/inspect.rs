@@ -8,9 +8,9 @@ use corering_base::ids::SessionId;
 use super::Mode;
 use super::deadlock::{BlockedWait, WaitId};
 use super::hold::Hold;
-use super::wait_queue::WaiterId;
 use super::names::LockId;
 use super::table::LockTable;
+use super::wait_queue::WaiterId;
 
 /// Number of contended locks or name slots that one call examines.
 pub const PAGE: usize = 4096;
@@ -137,7 +137,9 @@ impl<R> LockTable<R> {
 
     /// Returns one of the session's requests for the lock, if this wait is still in progress.
     pub fn waiter_of(&self, wait_id: &WaitId) -> Option<WaiterId> {
-        self.session_waits.get(&(wait_id.session, wait_id.lock)).filter(|own| own.first_ticket == wait_id.first_ticket)?;
+        self.session_waits
+            .get(&(wait_id.session, wait_id.lock))
+            .filter(|own| own.first_ticket == wait_id.first_ticket)?;
         let lock = self.names.lock(wait_id.lock);
         let is_of_session = |at: &WaiterId| self.waiters.get(*at).spec.session == wait_id.session;
         lock.upgrade.filter(is_of_session).or_else(|| {

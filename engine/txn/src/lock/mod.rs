@@ -7,13 +7,13 @@
 
 pub mod deadlock;
 mod hold;
-pub mod wait_queue;
 pub mod inspect;
 pub mod losses;
 mod names;
 pub mod sessions;
 pub mod table;
 mod timers;
+pub mod wait_queue;
 
 use std::time::Duration;
 

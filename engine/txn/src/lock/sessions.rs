@@ -127,8 +127,9 @@ impl Sessions {
     /// Restarts the session's TTL. An expired session stays expired.
     pub fn keep_alive(&self, key: SessionKey, now_ms: u64) -> Result<(), LockError> {
         let moved = self.with(key, |session| {
-            let longer =
-                |deadline: u64| is_live_at(deadline, now_ms).then(|| deadline.max(now_ms.saturating_add(session.ttl_ms)));
+            let longer = |deadline: u64| {
+                is_live_at(deadline, now_ms).then(|| deadline.max(now_ms.saturating_add(session.ttl_ms)))
+            };
             session.deadline_ms.fetch_update(Ordering::AcqRel, Ordering::Acquire, longer)
         })?;
         moved.map(drop).map_err(|_| LockError::NoSession { id: key.id })

@@ -8,7 +8,7 @@ use corering_base::ids::Lsn;
 use corering_format::batch::BATCH_HEADER_LEN;
 use corering_format::journal::{JournalPart, RecordWriter, part_len};
 
-use super::{OpenBatch, Log, SLOT_BATCH_AT, SealedBatch};
+use super::{Log, OpenBatch, SLOT_BATCH_AT, SealedBatch};
 
 impl Log {
     /// Sets the maximum bytes that the journal takes at a time. Zero disables it.
@@ -68,7 +68,8 @@ impl Log {
         let flush_requested = std::mem::take(&mut self.journal_wants_flush);
         // Unsynced data delays the next journal write, so flush at half full: two short waits
         // instead of one long one.
-        let is_half_full = self.open_batch.as_ref().is_some_and(|open_batch| open_batch.used > open_batch.slot.len() / 2);
+        let is_half_full =
+            self.open_batch.as_ref().is_some_and(|open_batch| open_batch.used > open_batch.slot.len() / 2);
         if flush_requested || is_half_full {
             self.journaling = self.seal_batch();
         }

@@ -11,16 +11,16 @@
 //! has arrived. A single writer never waits for others, and many writers share the write after the
 //! one in flight.
 
-mod replicated;
 mod journaled;
 mod plan;
+mod replicated;
 mod space;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
-pub use plan::{BatchWrite, FlushPlan, FlushStep, Rollover, PendingWork};
+pub use plan::{BatchWrite, FlushPlan, FlushStep, PendingWork, Rollover};
 
 use corering_base::error::Error;
 use corering_base::ids::{CommitTs, Epoch, Lsn};
@@ -30,10 +30,10 @@ use corering_format::frame;
 use corering_format::frame::{FRAME_HEADER_LEN, frame_len};
 use corering_runtime::{AlignedBuf, IoBuf, SlotBuf};
 
-use super::watermarks::Watermarks;
+use super::log_buffer::{LogIdentity, SLOT_BATCH_AT, SLOTS, start_slot};
 use super::reader::LogRange;
 use super::segments::{Segment, SegmentDir, SegmentSet};
-use super::log_buffer::{LogIdentity, SLOT_BATCH_AT, SLOTS, start_slot};
+use super::watermarks::Watermarks;
 
 /// Maximum number of large batches, built outside the log buffer, that may wait to be written.
 const HEAP_BATCHES_MAX: usize = 2;
@@ -144,7 +144,14 @@ pub struct Log {
 
 impl Log {
     /// A log that continues at the end that recovery found. `slots` come from the log buffer.
-    pub fn new(dir: SegmentDir, epoch: Epoch, slots: Vec<SlotBuf>, segments: SegmentSet, end: Lsn, applied: Lsn) -> Log {
+    pub fn new(
+        dir: SegmentDir,
+        epoch: Epoch,
+        slots: Vec<SlotBuf>,
+        segments: SegmentSet,
+        end: Lsn,
+        applied: Lsn,
+    ) -> Log {
         let trimmed = segments.first_lsn().min(applied);
         Log {
             dir,

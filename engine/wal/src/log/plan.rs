@@ -111,7 +111,12 @@ impl Log {
         // A batch whose end the journal is about to take must wait, because it cannot be copied
         // once it is handed to the kernel.
         let may_write = self.sealed.front().is_some_and(|front| !journal || front.header.end() <= secured);
-        PendingWork { journal, log: (may_write || must_log > durable) && !self.in_flight && !self.stopped, must_log, may_write }
+        PendingWork {
+            journal,
+            log: (may_write || must_log > durable) && !self.in_flight && !self.stopped,
+            must_log,
+            may_write,
+        }
     }
 
     /// Sets a deadline for syncing the appended data. Returns whether it is earlier than the
@@ -206,7 +211,8 @@ impl Log {
                 }
             }
         };
-        let SealedBatch { mut buf, mut header, .. } = self.sealed.pop_front().expect("the caller checked for a sealed batch");
+        let SealedBatch { mut buf, mut header, .. } =
+            self.sealed.pop_front().expect("the caller checked for a sealed batch");
         header.durable = self.marks.durable();
         header.settled = self.settled;
         header.detector_tick = self.detector_tick.load(Ordering::Acquire);
@@ -238,7 +244,10 @@ impl Log {
         let (copy, rest) = buf[..SHORT_BATCH].split_at_mut(batch.len());
         copy.copy_from_slice(batch);
         rest.fill(0);
-        IoBuf::heap(buf, usize::try_from(space_left).map_or(ZERO_FILL_BYTES, |space_left| space_left.min(ZERO_FILL_BYTES)))
+        IoBuf::heap(
+            buf,
+            usize::try_from(space_left).map_or(ZERO_FILL_BYTES, |space_left| space_left.min(ZERO_FILL_BYTES)),
+        )
     }
 
     /// Notes that all steps of `plan` succeeded.

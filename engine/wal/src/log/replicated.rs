@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use corering_base::ids::{CommitTs, Lsn};
 use corering_format::batch::BATCH_HEADER_LEN;
-use corering_format::proposal::ProposalWriter;
 use corering_format::frame::{decode_unverified, frame_len};
+use corering_format::proposal::ProposalWriter;
 use corering_format::record::RecordRef;
 use corering_runtime::buffer::Backing;
 
@@ -52,7 +52,8 @@ impl Log {
     /// From now on puts draw on this quota.
     pub fn limit_puts(&mut self, quota: Arc<Quota>) {
         if let Some(replication) = &mut self.replication {
-            // Only a log with this error set asks `draw_quota`, so a database without replicas pays nothing for it.
+            // Only a log with this error set asks `draw_quota`, so a database without replicas pays
+            // nothing for it.
             self.disk_full = Some(quota.refusal());
             replication.quota = Some(quota);
         }

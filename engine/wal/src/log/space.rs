@@ -9,8 +9,8 @@ use corering_base::ids::Lsn;
 use corering_format::batch::batch_len;
 use corering_format::segment::SEGMENT_HEADER_LEN;
 
-use super::{Log, AppendError, SpaceClass};
-use crate::segments::{Segment, PreallocatedSegment};
+use super::{AppendError, Log, SpaceClass};
+use crate::segments::{PreallocatedSegment, Segment};
 
 /// Half of the last segment is reserved for writes that free space, up to this limit: a thousand
 /// deletes, each synced alone.
@@ -48,7 +48,12 @@ impl Log {
         }
         // All unwritten data may have to go into the preallocated segment.
         let waiting = worst_end.bytes_since(self.marks.written());
-        if self.segments.preallocated.as_ref().is_some_and(|preallocated| waiting + reserved(preallocated.capacity) <= preallocated.capacity) {
+        if self
+            .segments
+            .preallocated
+            .as_ref()
+            .is_some_and(|preallocated| waiting + reserved(preallocated.capacity) <= preallocated.capacity)
+        {
             return Ok(());
         }
         self.min_preallocated_bytes = self.min_preallocated_bytes.max(waiting + waiting.min(RESERVED_BYTES_MAX));
@@ -121,7 +126,11 @@ impl Log {
 
     /// Size of all log files: in use, preallocated, and kept for recycling.
     pub fn file_bytes(&self) -> u64 {
-        let preallocated = self.segments.preallocated.as_ref().map_or(0, |preallocated| preallocated.capacity + SEGMENT_HEADER_LEN as u64);
+        let preallocated = self
+            .segments
+            .preallocated
+            .as_ref()
+            .map_or(0, |preallocated| preallocated.capacity + SEGMENT_HEADER_LEN as u64);
         self.segments.bytes() + preallocated + self.recycled_bytes
     }
 

@@ -6,11 +6,11 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::{Epoch, Lsn};
 use corering_base::layout;
 use corering_format::segment;
-use corering_format::segment::{SEGMENT_HEADER_LEN, DecodedSegmentHeader};
-use corering_runtime::{BLOCK, OpenMode, Allocation};
+use corering_format::segment::{DecodedSegmentHeader, SEGMENT_HEADER_LEN};
+use corering_runtime::{Allocation, BLOCK, OpenMode};
 
 use super::LogScanner;
-use crate::segments::{Segment, PreallocatedSegment, initially_written};
+use crate::segments::{PreallocatedSegment, Segment, initially_written};
 
 /// The files of a log.
 pub struct SegmentFiles {
@@ -24,13 +24,17 @@ pub struct SegmentFiles {
 impl LogScanner<'_> {
     /// Called when no started segment covers the replay start. That is valid only if nothing was
     /// ever written.
-    pub(super) async fn check_nothing_is_missing(&self, live: &[Segment], preallocated: &[PreallocatedSegment]) -> Result<()> {
+    pub(super) async fn check_nothing_is_missing(
+        &self,
+        live: &[Segment],
+        preallocated: &[PreallocatedSegment],
+    ) -> Result<()> {
         let needed = self.bounds.from.max(self.bounds.durable_floor);
         // The first epoch ends durably only once every log has a started segment.
         if needed > Lsn::ZERO || !live.is_empty() || self.bounds.epoch > Epoch(1) {
-            let found = live
-                .first()
-                .map_or("no segment was ever started".to_owned(), |s| format!("the oldest segment begins at {}", s.base));
+            let found = live.first().map_or("no segment was ever started".to_owned(), |s| {
+                format!("the oldest segment begins at {}", s.base)
+            });
             return Err(Error::corrupt(
                 self.dir.full_path(&self.dir.path),
                 0,
@@ -90,7 +94,9 @@ impl LogScanner<'_> {
                 DecodedSegmentHeader::Valid(h) if h.sequence == sequence => {
                     live.push(Segment { file, sequence, base: h.base_lsn, capacity, written });
                 }
-                DecodedSegmentHeader::Valid(_) | DecodedSegmentHeader::NeverWritten | DecodedSegmentHeader::Unreadable => {
+                DecodedSegmentHeader::Valid(_)
+                | DecodedSegmentHeader::NeverWritten
+                | DecodedSegmentHeader::Unreadable => {
                     preallocated.push(PreallocatedSegment { file, sequence, capacity, written });
                 }
             }

@@ -21,7 +21,7 @@ pub use files::SegmentFiles;
 use readahead::SegmentReader;
 
 use super::segment_marker;
-use super::segments::{Segment, SegmentDir, PreallocatedSegment};
+use super::segments::{PreallocatedSegment, Segment, SegmentDir};
 
 /// What recovery did with one shard's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -100,8 +100,12 @@ fn choose_action(found: Found, lookahead: Lookahead) -> ScanAction {
         {
             ScanAction::End
         }
-        (Found::SegmentFull | Found::NeverWritten | Found::NotABatch, Lookahead::DurableMark(mark)) => ScanAction::Refuse(mark),
-        (Found::SegmentFull | Found::NeverWritten | Found::NotABatch, Lookahead::Misdirected(lsn)) => ScanAction::RefuseMisdirected(lsn),
+        (Found::SegmentFull | Found::NeverWritten | Found::NotABatch, Lookahead::DurableMark(mark)) => {
+            ScanAction::Refuse(mark)
+        }
+        (Found::SegmentFull | Found::NeverWritten | Found::NotABatch, Lookahead::Misdirected(lsn)) => {
+            ScanAction::RefuseMisdirected(lsn)
+        }
         (Found::FutureEpoch(epoch), _) => ScanAction::RefuseEpoch(epoch),
         (Found::SegmentFull | Found::NeverWritten, Lookahead::Nothing) => ScanAction::End,
         (Found::NotABatch, Lookahead::Nothing) => ScanAction::Truncate,
@@ -240,7 +244,9 @@ impl LogScanner<'_> {
                 }
                 ScanAction::Refuse(mark) => return Err(self.missing_batch_error(&current.segment, position, mark)),
                 ScanAction::RefuseMisdirected(lsn) => {
-                    let what = format!("misdirected write: the batch for log position {lsn} is at a wrong offset after this one");
+                    let what = format!(
+                        "misdirected write: the batch for log position {lsn} is at a wrong offset after this one"
+                    );
                     return Err(self.corruption_at(&current.segment, position, what));
                 }
                 ScanAction::RefuseEpoch(epoch) => {
@@ -305,7 +311,10 @@ mod tests {
         for found in [Found::SegmentFull, Found::NeverWritten, Found::NotABatch] {
             assert_eq!(choose_action(found, Lookahead::NextSegment), ScanAction::Roll);
             assert_eq!(choose_action(found, mark), ScanAction::Refuse(Lsn(8192)));
-            assert_eq!(choose_action(found, Lookahead::Misdirected(Lsn(4096))), ScanAction::RefuseMisdirected(Lsn(4096)));
+            assert_eq!(
+                choose_action(found, Lookahead::Misdirected(Lsn(4096))),
+                ScanAction::RefuseMisdirected(Lsn(4096))
+            );
         }
         assert_eq!(choose_action(Found::NotABatch, Lookahead::Nothing), ScanAction::Truncate);
         assert_eq!(choose_action(Found::NeverWritten, Lookahead::Nothing), ScanAction::End);

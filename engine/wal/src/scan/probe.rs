@@ -5,13 +5,13 @@ use std::sync::Arc;
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::ids::{Epoch, Lsn};
-use corering_format::batch::{BatchHeader, DecodedHeader, verify_body, decode_header};
+use corering_format::batch::{BatchHeader, DecodedHeader, decode_header, verify_body};
 use corering_format::segment::SEGMENT_HEADER_LEN;
 use corering_runtime::{BLOCK, File};
 
 use super::readahead::{READ_STEP, SegmentReader};
-use super::{Found, Lookahead, LogScanner};
-use crate::segments::{Segment, PreallocatedSegment};
+use super::{Found, LogScanner, Lookahead};
+use crate::segments::{PreallocatedSegment, Segment};
 
 impl LogScanner<'_> {
     pub(super) async fn probe(&self, reader: &mut SegmentReader, position: Lsn, epoch: Epoch) -> Result<Found> {

@@ -35,7 +35,14 @@ pub(super) struct SegmentReader {
 impl SegmentReader {
     pub(super) fn new(segment: Segment, from: Lsn) -> SegmentReader {
         let skipped = from.bytes_since(segment.base) as usize;
-        SegmentReader { segment, bytes: Vec::new(), skipped, in_flight: VecDeque::new(), submitted: skipped, free: Vec::new() }
+        SegmentReader {
+            segment,
+            bytes: Vec::new(),
+            skipped,
+            in_flight: VecDeque::new(),
+            submitted: skipped,
+            free: Vec::new(),
+        }
     }
 
     /// The buffered data from `position` on.
@@ -50,7 +57,10 @@ impl SegmentReader {
 
     /// Continues at `position` and drops everything before it.
     pub(super) fn skip_to(&mut self, position: Lsn) {
-        *self = SegmentReader { free: std::mem::take(&mut self.free), ..SegmentReader::new(self.segment.clone(), position) };
+        *self = SegmentReader {
+            free: std::mem::take(&mut self.free),
+            ..SegmentReader::new(self.segment.clone(), position)
+        };
     }
 
     pub(super) fn remaining(&self, position: Lsn) -> u64 {

@@ -93,8 +93,8 @@ pub fn expect_success(what: &str, output: &Output) {
     );
 }
 
-/// The command that runs a C source of the bindings in `dir` under AddressSanitizer (with leaks) and
-/// UndefinedBehaviorSanitizer.
+/// The command that runs a C source of the bindings in `dir` under AddressSanitizer (with leaks)
+/// and UndefinedBehaviorSanitizer.
 pub fn address_sanitizer(source: &str, dir: &Path) -> Command {
     let flags = ["-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-fno-omit-frame-pointer"];
     let mut command = Command::new(compile(source, &flags, dir));

@@ -65,7 +65,9 @@ fn external_reads(inference: &mut Inference<'_>, n: usize) -> Vec<(u64, Vec<i64>
                     None => values.ends_with(&state.own),
                 };
                 if !fits {
-                    wrong.push(format!("T{n} read {values:?} from key {key}, which contradicts its own earlier operations"));
+                    wrong.push(format!(
+                        "T{n} read {values:?} from key {key}, which contradicts its own earlier operations"
+                    ));
                 } else if state.known.is_none() {
                     first.push((*key, values[..values.len() - state.own.len()].to_vec()));
                 }
@@ -81,12 +83,17 @@ fn external_reads(inference: &mut Inference<'_>, n: usize) -> Vec<(u64, Vec<i64>
 fn check_reads(inference: &mut Inference<'_>, key: u64, reads: &[(usize, Vec<i64>)], longest: &[i64]) {
     for (reader, values) in reads {
         if !longest.starts_with(values) {
-            let explanation = format!("T{reader} read {values:?} from key {key}, but another transaction read {longest:?}");
+            let explanation =
+                format!("T{reader} read {values:?} from key {key}, but another transaction read {longest:?}");
             inference.report(AnomalyKind::Incompatible, vec![*reader], explanation);
         }
         let distinct: BTreeSet<_> = values.iter().collect();
         if distinct.len() < values.len() {
-            inference.report(AnomalyKind::Duplicate, vec![*reader], format!("T{reader} read {values:?} from key {key}"));
+            inference.report(
+                AnomalyKind::Duplicate,
+                vec![*reader],
+                format!("T{reader} read {values:?} from key {key}"),
+            );
         }
         for (at, value) in values.iter().enumerate() {
             inference.resolve_writer(*reader, key, *value, at + 1 == values.len());

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Order, Inference, last_write};
+use super::{Inference, Order, last_write};
 use crate::txn::cycles::AnomalyKind;
 use crate::txn::graph::Edge;
 use crate::txn::history::{Action, Outcome};
@@ -61,7 +61,8 @@ fn gather(inference: &mut Inference<'_>, n: usize, keys: &mut BTreeMap<u64, Regi
             }
             Action::Read { key, value } if end.is_some() => match known.insert(key, value) {
                 Some(before) if before != value => {
-                    let explanation = format!("T{n} read {value:?} from key {key}, after it had read or written {before:?}");
+                    let explanation =
+                        format!("T{n} read {value:?} from key {key}, after it had read or written {before:?}");
                     inference.report(AnomalyKind::Internal, vec![n], explanation);
                 }
                 Some(_) => {}

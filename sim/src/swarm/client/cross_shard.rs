@@ -60,7 +60,8 @@ impl SimClient {
     /// Atomically reads keys of any client and writes this client's keys.
     pub(super) async fn cross_shard_program(&mut self) -> Result<(), String> {
         let level = self.level();
-        let changes: Vec<(usize, KeyState)> = self.random_own_keys().into_iter().map(|key| (key, self.new_state())).collect();
+        let changes: Vec<(usize, KeyState)> =
+            self.random_own_keys().into_iter().map(|key| (key, self.new_state())).collect();
         let read: Vec<usize> = (0..self.rng.below(4)).map(|_| self.random_key()).collect();
         let floors = self.world.model.borrow().floors();
         let id = self.invoke_write(level, changes.clone());
@@ -190,7 +191,9 @@ impl SimClient {
         let Outcome::Done(turn) = self.world.classify("turn", txn.tx.turn())? else { return Ok(TxnFlow::Ended) };
         for pending in turn {
             let result = self.wait_for(pending).await;
-            let Outcome::Done(()) = self.world.classify("wait for the turn", result)? else { return Ok(TxnFlow::Ended) };
+            let Outcome::Done(()) = self.world.classify("wait for the turn", result)? else {
+                return Ok(TxnFlow::Ended);
+            };
         }
         Ok(TxnFlow::Continue)
     }
@@ -203,7 +206,9 @@ impl SimClient {
             6..=9 => self.txn_write(txn),
             10 => {
                 let result = txn.tx.savepoint();
-                let Outcome::Done(savepoint) = self.world.classify("savepoint", result)? else { return Ok(TxnFlow::Ended) };
+                let Outcome::Done(savepoint) = self.world.classify("savepoint", result)? else {
+                    return Ok(TxnFlow::Ended);
+                };
                 txn.savepoints.push((savepoint, txn.writes.clone()));
                 Ok(TxnFlow::Continue)
             }
@@ -216,7 +221,9 @@ impl SimClient {
         let (keyspace, name) = self.name(key);
         let now_ms = self.now_ms();
         let result = txn.tx.get(keyspace, &name);
-        let Outcome::Done(found) = self.world.classify("get in a transaction", result)? else { return Ok(TxnFlow::Ended) };
+        let Outcome::Done(found) = self.world.classify("get in a transaction", result)? else {
+            return Ok(TxnFlow::Ended);
+        };
         if txn.locked.contains(&key) {
             self.check_locked_read(txn, Read { key, found, now_ms, locked: true })?;
         } else {
@@ -227,7 +234,8 @@ impl SimClient {
 
     fn check_txn_read(&self, txn: &mut OpenTxn, read: Read) -> Result<(), String> {
         if let Some(own) = txn.writes.get(&read.key) {
-            return check_own_write(own, read.found.as_ref()).map_err(|e| format!("a transaction reads its own write: {e}"));
+            return check_own_write(own, read.found.as_ref())
+                .map_err(|e| format!("a transaction reads its own write: {e}"));
         }
         txn.view.take_at(read.now_ms);
         let mut model = self.world.model.borrow_mut();
@@ -269,7 +277,9 @@ impl SimClient {
         let reverse = self.rng.coin();
         let scan = txn.tx.scan_async(ScanRange { reverse, ..ScanRange::all(keyspace) }, usize::MAX).await;
         let now_ms = self.now_ms();
-        let Outcome::Done(entries) = self.world.classify("scan in a transaction", scan)? else { return Ok(TxnFlow::Ended) };
+        let Outcome::Done(entries) = self.world.classify("scan in a transaction", scan)? else {
+            return Ok(TxnFlow::Ended);
+        };
         txn.view.take_at(now_ms);
         let mut found: BTreeMap<Vec<u8>, Value> = entries.into_iter().map(|e| (e.key, e.value)).collect();
         let names = self.world.model.borrow().names().to_vec();

@@ -3,8 +3,8 @@
 use corering_engine::{Durability, Error, Expiry, LockError, Made, SessionKey, WriteOptions};
 
 use super::SimClient;
+use crate::swarm::ephemeral::{EPHEMERAL, KeyVersion, PREFIXES};
 use crate::swarm::model::number_of;
-use crate::swarm::ephemeral::{KeyVersion, EPHEMERAL, PREFIXES};
 use crate::swarm::world::Outcome;
 
 /// The number of ephemeral keys that each client writes.
@@ -121,7 +121,8 @@ impl SimClient {
         let made = self.wait_for(made).await;
         match self.classify_ephemeral("put_sequential", made)? {
             Outcome::Done(made) => {
-                let key_version = KeyVersion { number: Some(number), owner: session.map(|session| session.id), durable_on_ack };
+                let key_version =
+                    KeyVersion { number: Some(number), owner: session.map(|session| session.id), durable_on_ack };
                 self.world.ephemeral.borrow_mut().made(prefix, &made, before, key_version)?;
                 let Made { key, version } = made;
                 self.world.watches.borrow_mut().on_ack(version, EPHEMERAL, key, Some(number), durable_on_ack)

@@ -121,7 +121,9 @@ impl SimClient {
                 Ok(())
             }
             LockOutcome::Failed(LockError::NoSession { .. }) if may_have_ended => Ok(()),
-            LockOutcome::Failed(LockError::NoSession { .. }) if self.world.locks.borrow().session(session.id).is_none() => {
+            LockOutcome::Failed(LockError::NoSession { .. })
+                if self.world.locks.borrow().session(session.id).is_none() =>
+            {
                 Ok(())
             }
             LockOutcome::Failed(error) => self.unexpected("end_session", &error),
@@ -291,7 +293,9 @@ impl SimClient {
         let changed = self.client.downgrade(lock, level);
         let changed = self.wait_for(changed).await;
         match self.classify_lock("downgrade", changed)? {
-            LockOutcome::Done(grant) if grant.token.0 != hold.token => Err(format!("downgraded to {grant:?}: {hold:?}")),
+            LockOutcome::Done(grant) if grant.token.0 != hold.token => {
+                Err(format!("downgraded to {grant:?}: {hold:?}"))
+            }
             LockOutcome::Done(_) | LockOutcome::Unknown => Ok(()),
             LockOutcome::Failed(error) => self.on_hold_error("downgrade", hold, self.must_hold(&hold), error),
         }
@@ -310,7 +314,9 @@ impl SimClient {
                 Err(format!("a valid hold was released as expired: {hold:?}"))
             }
             LockOutcome::Done(_) | LockOutcome::Unknown => Ok(()),
-            LockOutcome::Failed(error) => self.on_hold_error("release", hold, was_valid && self.is_unexpired(&hold), error),
+            LockOutcome::Failed(error) => {
+                self.on_hold_error("release", hold, was_valid && self.is_unexpired(&hold), error)
+            }
         }
     }
 
@@ -338,9 +344,10 @@ impl SimClient {
             self.write_in_program(name, token, level).await
         };
         match self.classify_lock("a guarded write", written)? {
-            LockOutcome::Done(_) if is_stale => {
-                Err(format!("a write with token {token} succeeded after a later grant: {:?}", self.world.locks.borrow()))
-            }
+            LockOutcome::Done(_) if is_stale => Err(format!(
+                "a write with token {token} succeeded after a later grant: {:?}",
+                self.world.locks.borrow()
+            )),
             LockOutcome::Done(before) => {
                 self.world.stats.borrow_mut().record_op("guarded write accepted");
                 self.world.registers.borrow_mut()[name].on_ack(token, before, level == Durability::Sync)
@@ -348,8 +355,10 @@ impl SimClient {
             LockOutcome::Failed(LockError::Fenced { .. }) => {
                 self.world.stats.borrow_mut().record_rejection("fenced");
                 if self.world.locks.borrow().must_hold(name, token, self.world.now_ms()) {
-                    return self
-                        .unexpected("a guarded write", &LockError::Fenced { token: FencingToken(token), current: None });
+                    return self.unexpected(
+                        "a guarded write",
+                        &LockError::Fenced { token: FencingToken(token), current: None },
+                    );
                 }
                 Ok(())
             }
@@ -396,7 +405,8 @@ impl SimClient {
             self.world.registers.borrow_mut()[name].check_recovered(found)?;
         }
         let locks = self.world.locks.borrow();
-        if let Some(id) = locks.required_sessions(self.world.now_ms()).into_iter().find(|id| self.client.session(*id).is_none())
+        if let Some(id) =
+            locks.required_sessions(self.world.now_ms()).into_iter().find(|id| self.client.session(*id).is_none())
         {
             return Err(format!("session {id} is gone: {locks:?}"));
         }

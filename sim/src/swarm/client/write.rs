@@ -210,17 +210,15 @@ impl SimClient {
     }
 
     /// Checks what a program of the key's writer read before it wrote.
-    fn check_read_before(
-        &self,
-        key: usize,
-        id: WriteId,
-        found: Option<&[u8]>,
-        times: [u64; 2],
-    ) -> Result<(), String> {
+    fn check_read_before(&self, key: usize, id: WriteId, found: Option<&[u8]>, times: [u64; 2]) -> Result<(), String> {
         let model = self.world.model.borrow();
         let state = model.before(key, id);
         let allowed = times.map(|now| state.as_ref().filter(|c| !c.expiry.is_past(now)).map(|c| &*c.bytes));
-        if allowed.contains(&found) { Ok(()) } else { Err(format!("a program read {found:?} from key {key}, expected one of {allowed:?}")) }
+        if allowed.contains(&found) {
+            Ok(())
+        } else {
+            Err(format!("a program read {found:?} from key {key}, expected one of {allowed:?}"))
+        }
     }
 
     pub(super) async fn increment(&mut self) -> Result<(), String> {

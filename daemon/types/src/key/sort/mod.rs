@@ -11,17 +11,17 @@ use std::ops::Range;
 use corering_acl as acl;
 use corering_acl::KeyPermission;
 use corering_engine::{Direction, Keyspace, Tx};
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
-use corering_exec::cell::{Response, KeyCell};
 use corering_exec::errors::CommandError;
-use corering_exec::key_view::{KeyView, HASH, LIST, SET, SORTED_SET};
+use corering_exec::key_view::{HASH, KeyView, LIST, SET, SORTED_SET};
 use corering_exec::operation::{Notification, lift_engine_error};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Reply, Request, parse_bound};
 
-use self::order::{Pattern, WeightedElement, Weight, limit_range, sort as in_order};
+use self::order::{Pattern, Weight, WeightedElement, limit_range, sort as in_order};
 use crate::args::integer;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::zset::sorted_sets;
 use crate::zset::sorted_sets::BY_SCORE;
 
@@ -165,7 +165,9 @@ impl SortOptions {
         if !sorts {
             return Ok(elements);
         }
-        let weighted = elements.into_iter().map(|element| Ok(WeightedElement { weight: self.weight_of(&element, lookup)?, element }));
+        let weighted = elements
+            .into_iter()
+            .map(|element| Ok(WeightedElement { weight: self.weight_of(&element, lookup)?, element }));
         Ok(in_order(weighted.collect::<Result<_, CommandError>>()?, self.descending, window))
     }
 
@@ -252,7 +254,8 @@ fn run<'a>(ctx: &CommandContext, request: Request<'a>, options: SortOptions) -> 
                     list.insert_at(0, index as u64, element.as_deref().unwrap_or_default())
                 })
             })?;
-            let notifications = cell.into_notification().into_iter().chain([Notification::key_ready(keyspace, destination)]);
+            let notifications =
+                cell.into_notification().into_iter().chain([Notification::key_ready(keyspace, destination)]);
             Ok((Response::Integer(sorted.len() as i64), notifications.collect()))
         };
         lift_engine_error(sort())

@@ -3,15 +3,15 @@
 mod compare;
 
 use corering_engine::{Error, Kind};
-use corering_exec::context::CommandContext;
 use corering_exec::cell::Response;
+use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Reply, Request};
 
 use self::compare::Comparison;
 use crate::args::integer;
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 pub const COMMANDS: &[Command] = &[Command::new("lcs", -3, CommandGroup::String, "7.0.0", Handler::Keys(lcs))
     .flags(Flags::READONLY)
@@ -111,7 +111,8 @@ fn lcs<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let options = LcsOptions::parse(request.skip(3));
     let owned_keys = [request.arg(1).to_vec(), request.arg(2).to_vec()];
     Work::atomic(vec![request.arg(1), request.arg(2)], 0, move |tx| {
-        let read_string = |key| Ok::<_, Error>(string_or_empty(tx.get(keyspace, key)?.map(|value| (value.kind, value.bytes))));
+        let read_string =
+            |key| Ok::<_, Error>(string_or_empty(tx.get(keyspace, key)?.map(|value| (value.kind, value.bytes))));
         let (a, b) = (read_string(&owned_keys[0])?, read_string(&owned_keys[1])?);
         let compare = || {
             let (a, b, options) = (a?, b?, options.clone()?);

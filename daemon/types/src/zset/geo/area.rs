@@ -1,7 +1,7 @@
 //! Search areas: the geohash cells that cover a circle or a box, and the test of whether a point is
 //! inside.
 
-use super::hash::{Bounds, Point, STEPS_MAX, GeoCell};
+use super::hash::{Bounds, GeoCell, Point, STEPS_MAX};
 
 /// Half the length of the equator in the Mercator projection.
 const MERCATOR_MAX_M: f64 = 20_037_726.37;
@@ -39,7 +39,8 @@ impl Area {
             Shape::Circle { radius } => (radius, radius, radius),
             Shape::Box { width, height } => (width / 2.0, height / 2.0, (width / 2.0).hypot(height / 2.0)),
         };
-        let Bounds { longitude: (west, east), latitude: (south, north) } = Bounds::around(self.centre, half_width, half_height);
+        let Bounds { longitude: (west, east), latitude: (south, north) } =
+            Bounds::around(self.centre, half_width, half_height);
         let mut steps = steps_for(reach, self.centre.latitude);
         let mut cell = GeoCell::containing(self.centre, steps);
         // If the centre is near an edge of its cell, the area may extend beyond the neighbouring

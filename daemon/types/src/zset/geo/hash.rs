@@ -99,7 +99,10 @@ impl Point {
         let (latitude, other_latitude) = (radians(self.latitude), radians(other.latitude));
         let sin_latitude = ((other_latitude - latitude) / 2.0).sin();
         let sin_longitude = ((radians(other.longitude) - radians(self.longitude)) / 2.0).sin();
-        2.0 * EARTH_RADIUS_M * (sin_latitude * sin_latitude + latitude.cos() * other_latitude.cos() * sin_longitude * sin_longitude).sqrt().asin()
+        2.0 * EARTH_RADIUS_M
+            * (sin_latitude * sin_latitude + latitude.cos() * other_latitude.cos() * sin_longitude * sin_longitude)
+                .sqrt()
+                .asin()
     }
 
     /// Returns the standard geohash string: 11 characters, the last of which is padding.
@@ -138,8 +141,12 @@ impl Bounds {
         let Point { longitude, latitude } = centre;
         let delta_latitude = degrees(half_height_m);
         let poleward_latitude = if latitude < 0.0 { latitude - delta_latitude } else { latitude + delta_latitude };
-        let delta_longitude = half_width_m / EARTH_RADIUS_M / radians(poleward_latitude).cos() / (std::f64::consts::PI / 180.0);
-        Bounds { longitude: (longitude - delta_longitude, longitude + delta_longitude), latitude: (latitude - delta_latitude, latitude + delta_latitude) }
+        let delta_longitude =
+            half_width_m / EARTH_RADIUS_M / radians(poleward_latitude).cos() / (std::f64::consts::PI / 180.0);
+        Bounds {
+            longitude: (longitude - delta_longitude, longitude + delta_longitude),
+            latitude: (latitude - delta_latitude, latitude + delta_latitude),
+        }
     }
 }
 

@@ -10,13 +10,13 @@ mod search;
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{KeyView, SORTED_SET};
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Reply, Request, parse_float};
 
 use self::hash::Point;
 use super::sorted_sets;
 use super::sorted_sets::{SCORES, get_score};
-use crate::spec::{Access, Categories, Command, Flags, CommandGroup, Handler, KeySpec};
+use crate::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 
 const fn row(name: &'static str, arity: i32, since: &'static str, flags: Flags, handler: Handler) -> Command {
     Command::new(name, arity, CommandGroup::Geo, since, handler).flags(flags).categories(Categories::GEO).keys(GET)
@@ -34,7 +34,8 @@ const fn store_key_spec(keyword: &'static str, from: usize) -> KeySpec {
 }
 
 const GET: &[KeySpec] = &[KeySpec::one(1, READ_ACCESS)];
-const GET_OR_STORE: &[KeySpec] = &[KeySpec::one(1, READ_ACCESS), store_key_spec("STORE", 6), store_key_spec("STOREDIST", 6)];
+const GET_OR_STORE: &[KeySpec] =
+    &[KeySpec::one(1, READ_ACCESS), store_key_spec("STORE", 6), store_key_spec("STOREDIST", 6)];
 
 const PER_MEMBER: &str = "O(N log(M)) where N is the number of members given and M is the size of the sorted set";
 const SEARCH: &str = "O(N+log(M)) where N is the number of members in the geohash cells that cover the area and M is the size of the sorted set";

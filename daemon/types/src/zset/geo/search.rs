@@ -5,12 +5,12 @@ use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{KeyView, SORTED_SET};
 use corering_exec::operation::lift_engine_error;
-use corering_exec::work::{WorkResult, Work};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::{OwnedRequest, Reply, Request, parse_float};
 
 use super::area::{Area, Shape};
 use super::hash::Point;
-use super::{member_positions, parse_point, reply_distance, reply_point, parse_unit};
+use super::{member_positions, parse_point, parse_unit, reply_distance, reply_point};
 use crate::args::integer;
 use crate::zset::sorted_ranges::store;
 use crate::zset::sorted_sets::{BY_SCORE, ScoredMembers, decode_order_key, encode_order_key};
@@ -85,7 +85,9 @@ impl Search {
         let found = found.filter(|found| found.value.is_some());
         let member = |at: usize| {
             let Some(found) = found else { return Ok(None) };
-            let position = member_positions(found, OwnedRequest::from_args(&[request.arg(at).to_vec()]).request())?.pop().flatten();
+            let position = member_positions(found, OwnedRequest::from_args(&[request.arg(at).to_vec()]).request())?
+                .pop()
+                .flatten();
             position.map(Some).ok_or(CommandError::fixed("ERR could not decode requested zset member"))
         };
         let (mut centre, mut shape) = (None, None);
@@ -201,7 +203,8 @@ impl Search {
             let members = zset.tree(BY_SCORE)?;
             for cell in area.cells().into_iter() {
                 let (first, end) = cell.score_range();
-                let range = members.rank(&encode_order_key(first, b""))?.0..members.rank(&encode_order_key(end, b""))?.0;
+                let range =
+                    members.rank(&encode_order_key(first, b""))?.0..members.rank(&encode_order_key(end, b""))?.0;
                 members.walk(range, Direction::Forward, |key, _| {
                     let (score, member) = decode_order_key(key);
                     let point = Point::from_score(score);
@@ -288,11 +291,8 @@ fn search<'a>(ctx: &CommandContext, request: Request<'a>, command: GeoCommand) -
             let search = Search::parse(command, request, Some(&found))?;
             let hits = search.run(&found)?;
             let score = |hit: &GeoMatch| if search.stores_distances { hit.distance } else { hit.score };
-            let members: ScoredMembers = hits
-                .into_iter()
-                .map(|hit| (score(&hit), hit))
-                .map(|(score, hit)| (hit.member, score))
-                .collect();
+            let members: ScoredMembers =
+                hits.into_iter().map(|hit| (score(&hit), hit)).map(|(score, hit)| (hit.member, score)).collect();
             store(tx, keyspace, request.arg(destination), event, &members, notifies)
         };
         lift_engine_error(run())

@@ -3,8 +3,8 @@
 use corering_base::ids::SessionId;
 
 use super::{Lock, LockId, LockTable, Ticket};
-use crate::lock::wait_queue::{Waiter, WaiterId};
 use crate::lock::names::LockNames;
+use crate::lock::wait_queue::{Waiter, WaiterId};
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {

@@ -16,11 +16,11 @@ use std::hash::{BuildHasherDefault, Hasher};
 pub use due::Due;
 use due::Timer;
 
-use super::hold::{HoldEntry, Holds};
 pub use super::hold::{Hold, NewHold};
+use super::hold::{HoldEntry, Holds};
+pub use super::names::LockId;
 pub use super::wait_queue::Ticket;
 use super::wait_queue::{ListEnds, WaiterId, Waiters};
-pub use super::names::LockId;
 use corering_base::canary::{Canary, planted};
 use corering_base::ids::{FencingToken, SessionId};
 
