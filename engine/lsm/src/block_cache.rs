@@ -1,4 +1,4 @@
-//! The block cache: the decompressed blocks of one SSTable (docs/internals/tables.md).
+//! The block cache: the decompressed blocks of one SSTable (docs/internals/lsm.md).
 //!
 //! Guards: a block stays in its cache while the cache lives, so readers borrow it without a lock or
 //! a reference count. Eviction replaces the cache with a smaller one.

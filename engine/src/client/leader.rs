@@ -1,5 +1,5 @@
 //! Linearizable requests on a Raft leader, which may have been deposed without knowing it
-//! (docs/internals/copies.md).
+//! (docs/internals/replication.md).
 //!
 //! Guards: an admitted request sees every write that was acknowledged before it arrived. Nothing
 //! else checks this, so a server must admit each request before running it on a replica.

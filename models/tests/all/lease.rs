@@ -1,4 +1,4 @@
-//! A stateright model of leader leases and read index (laws 7 and 8 of `docs/internals/copies.md`).
+//! A stateright model of leader leases and read index (laws 7 and 8 of `docs/internals/replication.md`).
 //! It explores every order of heartbeats, votes, leadership transfers and restarts of three
 //! replicas. An admitted request must see every write that was acknowledged before it arrived.
 //!
