@@ -237,9 +237,9 @@ pub fn machine_of(results: &Results) -> String {
 fn overview(page: &mut String, all: &[Results], remarks: &Remarks) {
     let _ = writeln!(
         page,
-        "\n## The table\n\nEach figure is the median of its rounds. *Ours is*: our median rate divided by the best peer's. \
-         Each workload's section names its machine if that is another one.\n\n\
-         | workload | processors | ours, per second | p50 | p99.9 | best peer, per second | ours is | the machine's limit: per second, p50, p99.9 | goals |\n|---|---|---|---|---|---|---|---|---|"
+        "\n## Summary\n\nEach figure is the median of its rounds. *Ratio* is Corering's rate divided by the best peer's. \
+         Each workload's section names its machine if it differs.\n\n\
+         | workload | processors | Corering, per second | p50 | p99.9 | best peer, per second | ratio | the machine's limit: per second, p50, p99.9 | goals |\n|---|---|---|---|---|---|---|---|---|"
     );
     for results in all {
         for (condition, _) in results.conditions() {

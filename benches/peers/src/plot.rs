@@ -25,7 +25,7 @@ pub fn draw(results: &Results) -> String {
         r##"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{y}" viewBox="0 0 {WIDTH} {y}" font-family="sans-serif" font-size="12">
 <rect width="100%" height="100%" fill="#ffffff"/>
 <text x="10" y="20" font-size="14" font-weight="bold">{}</text>
-<text x="10" y="36" fill="#666666">{} a second; the thin line is the spread of all runs; at the right p50 and p99.9</text>
+<text x="10" y="36" fill="#666666">{} per second; thin line: min to max of all runs; right: p50 / p99.9</text>
 {body}</svg>"##,
         escape(results.workload.what),
         results.workload.unit,
