@@ -44,7 +44,8 @@ step_readme() {
 # These steps run each release's tests and compare the public API with each release. Both use the package from the step `python`.
 step_released() { build_debug && "${PYTHON:-python3}" scripts/released-test.py "$target/debug" "$target/python-test/clean/bin/python"; }
 step_surface() {
-    build_debug && bash scripts/cargo.sh doc corering-engine --no-deps &&
+    bash scripts/cargo.sh clippy corering-engine --features corering-engine/simulator --test released_paths -- -D warnings &&
+        build_debug && bash scripts/cargo.sh doc corering-engine --no-deps &&
         "${PYTHON:-python3}" scripts/surface compare --built "$target/debug" --rustdoc "$target/doc/corering_engine" \
             --python "$target/python-test/clean/bin/python"
 }

@@ -12,6 +12,7 @@ pub mod client;
 mod copy_detector;
 pub mod engine;
 mod open;
+mod released;
 pub mod replication;
 pub mod report;
 pub mod root;
@@ -22,14 +23,17 @@ mod wall_clock;
 pub mod watch;
 mod write_batch;
 
-pub use corering_base::{canary, error, ids, layout, now, options, pending, queue, ring, value};
-pub use corering_lsm::collection;
+pub use corering_base::{canary, error, now, options, pending, queue, ring, value};
 #[cfg(feature = "simulator")]
 pub use corering_simulator as simulator;
-pub use corering_txn::lock;
+pub use released::{collection, format, ids, layout, lock, runtime, txn, wal};
+pub use {corering_lsm as lsm, corering_raft as raft};
+// Former names.
+#[doc(hidden)]
 pub use {
-    corering_format as format, corering_lsm as lsm, corering_raft as raft, corering_runtime as runtime,
-    corering_txn as txn, corering_wal as wal,
+    corering_format::mirror_file as mirror,
+    ids::Epoch as Life,
+    released::{consensus, copy, table},
 };
 
 pub use backup::{BackupOptions, BackupReport, RestoreOptions, RestoreReport};
@@ -61,3 +65,7 @@ pub use txn::{TxError, TxNumber};
 pub use value::{Condition, Entry, Value, ValueRef, parse_integer};
 pub use watch::{Change, Follower, Touched, Watch, WatchEvent, WatchKeys, WatchOptions, What};
 pub use write_batch::WriteBatch;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/rust.md")]
+struct ManualPage;

@@ -241,3 +241,7 @@ impl Stats {
         self.shards.iter().map(of).sum()
     }
 }
+
+// Former name.
+#[doc(hidden)]
+pub use RecoveryOutcome as Found;

@@ -214,3 +214,7 @@ fn epoch_reserve(record: &Superblock) -> u64 {
 fn lost_lease_ms(record: &Superblock, boot: u64) -> u64 {
     if record.boot == boot { 0 } else { record.unsynced_lease_ms }
 }
+
+// Former name.
+#[doc(hidden)]
+pub use above_all_issued as behind_all_given_out;

@@ -161,3 +161,7 @@ impl Client {
         if self.shared.closed.load(Ordering::Acquire) { Err(Error::Closed) } else { Ok(()) }
     }
 }
+
+// Former name.
+#[doc(hidden)]
+pub use ClientShared as Shared;

@@ -316,3 +316,11 @@ pub async fn table_remover(tasks: Rc<ShardTasks>) {
         }
     }
 }
+
+// Former name.
+#[doc(hidden)]
+pub use self::{
+    TimestampReservation as Reserve, journal_writer as journaler, lock_timer as lock_keeper, log_flusher as flusher,
+    memory_manager as memory_keeper, memtable_flusher as checkpointer, poison_if_fatal as stop_if_final,
+    table_remover as remover,
+};

@@ -129,7 +129,7 @@ struct CrossShardExecution<'a, 'c> {
 struct ShardWrites {
     index: usize,
     writes: WriteSet,
-    room: SpaceClass,
+    space: SpaceClass,
     len: usize,
 }
 
@@ -247,8 +247,8 @@ impl CrossShardExecution<'_, '_> {
             .enumerate()
             .filter(|(at, writes)| !writes.is_empty() || depends_on(*at))
             .map(|(at, writes)| {
-                let room = space_class_of(writes.bound().logged());
-                ShardWrites { index: at, writes, room, len: 0 }
+                let space = space_class_of(writes.bound().logged());
+                ShardWrites { index: at, writes, space, len: 0 }
             })
             .collect()
     }
@@ -256,10 +256,10 @@ impl CrossShardExecution<'_, '_> {
     fn check_capacity(&mut self, parts: &[ShardWrites]) -> std::result::Result<(), WriteRefusal> {
         for part in parts {
             let core = &mut self.cores[part.index];
-            match core.check_capacity(part.len, part.room) {
+            match core.check_capacity(part.len, part.space) {
                 Ok(()) => {}
                 Err(WriteRefusal::Retry(shard)) => {
-                    core.stall(Stalled::Space { len: part.len, space: part.room });
+                    core.stall(Stalled::Space { len: part.len, space: part.space });
                     return Err(WriteRefusal::Retry(shard));
                 }
                 Err(WriteRefusal::Failed(error)) => {
@@ -285,7 +285,7 @@ impl CrossShardExecution<'_, '_> {
         for part in parts {
             let core = &mut self.cores[part.index];
             core.tag(part.writes.writer_tag());
-            let need = core.write_part(commit, participants, part.writes.bound(), level, part.room, part.len);
+            let need = core.write_part(commit, participants, part.writes.bound(), level, part.space, part.len);
             core.commit_recent(part.writes.recent(), commit);
             needs[part.index] = (need, Some(commit));
         }
@@ -301,3 +301,7 @@ impl CrossShardExecution<'_, '_> {
         self.cores.iter_mut().for_each(|core| core.pass_gates());
     }
 }
+
+// Former name.
+#[doc(hidden)]
+pub use self::{CrossShardOp as Joint, CrossShardProgram as JointProgram, ReadScope as Reads};

@@ -185,8 +185,8 @@ impl SharedJournal {
                 journal.mark_logged(shard.view.id, shard.with_core(|core| core.log().marks().durable()));
             }
         }
-        let room = journal.free_space();
-        let len_max = if room == FreeSpace::LastBlock { BLOCK } else { buf.len() };
+        let space = journal.free_space();
+        let len_max = if space == FreeSpace::LastBlock { BLOCK } else { buf.len() };
         let mut record = RecordWriter::new(&mut buf[..len_max]);
         let mut batch = JournalBatch { plan: None, shards: Vec::new(), waiting: 0, grows_to: None };
         let mut ends = Vec::new();
@@ -199,7 +199,7 @@ impl SharedJournal {
                     return None;
                 }
                 batch.waiting += core.waiting();
-                let copied = if room != FreeSpace::None { core.copy_to_journal(&mut record) } else { None };
+                let copied = if space != FreeSpace::None { core.copy_to_journal(&mut record) } else { None };
                 if copied.is_none() {
                     core.fall_back_to_log();
                 }
@@ -210,7 +210,7 @@ impl SharedJournal {
                 batch.shards.push(shard);
             }
         }
-        if record.is_empty() && room != FreeSpace::LastBlock {
+        if record.is_empty() && space != FreeSpace::LastBlock {
             journal.return_buf(buf);
             return None;
         }
@@ -332,3 +332,7 @@ impl JournalWrite<'_> {
         is_woken || shared.is_busy() || shared.waiting_shard().is_none()
     }
 }
+
+// Former name.
+#[doc(hidden)]
+pub use self::JournalWrite as Flight;

@@ -255,7 +255,7 @@ impl ShardCore {
     }
 
     /// Starts recording a deleted range for a reader at `at` that has met many tombstones; see
-    /// [`crate::table::deleted_ranges`]. Returns `None` if the shard has commits that the reader
+    /// [`corering_lsm::deleted_ranges`]. Returns `None` if the shard has commits that the reader
     /// does not see.
     pub fn start_deleted_range(&self, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<u64> {
         let in_memory = self.sealed.iter().map(|sealed| &sealed.memtable).chain([self.memory.table()]);

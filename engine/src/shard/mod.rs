@@ -56,3 +56,7 @@ pub use view::ShardView;
 
 // For the files that `corering-models` compiles against loom's primitives.
 use corering_base::{event, queue, sync};
+
+// Former name.
+#[doc(hidden)]
+pub use {FastPath as InPlace, cross_shard as joint, proposals as entries, table_manager as keeper};

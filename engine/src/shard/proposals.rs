@@ -215,3 +215,7 @@ impl Proposer {
         self.shards().for_each(|(_, shard)| shard.with_core(|core| core.stop(Stage::Sync, cause.to_owned())));
     }
 }
+
+// Former name.
+#[doc(hidden)]
+pub use self::{CommitProposal as Cut, LeaderGroup as OfGroup, Proposer as Entries, ReadEntries as ReadAgain};

@@ -229,3 +229,7 @@ pub async fn recover_shard(
         flush_retry_ns: None,
     })
 }
+
+// Former name.
+#[doc(hidden)]
+pub use self::{OfflineShard as Offline, ShardEnv as Home};

@@ -225,3 +225,7 @@ pub fn thread_exited_error(shard: ShardId) -> Error {
         cause: "the shard's thread ended unexpectedly".to_owned(),
     }))
 }
+
+// Former name.
+#[doc(hidden)]
+pub use self::{ServeParams as ServeOrder, thread_exited_error as thread_is_gone};

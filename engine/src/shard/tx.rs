@@ -609,3 +609,7 @@ fn own_writes_in<'w>(writes: impl Iterator<Item = OpRef<'w>>, range: &Range) -> 
     }
     own
 }
+
+// Former name.
+#[doc(hidden)]
+pub use self::{ExpiryCheck as Overdue, TxContext as TxWorld, TxShard as TxPart};

@@ -519,3 +519,7 @@ impl ShardCore {
         }
     }
 }
+
+// Former name.
+#[doc(hidden)]
+pub use self::{LockManager as Locks, PendingGrant as Parked};

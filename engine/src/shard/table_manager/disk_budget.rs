@@ -113,6 +113,10 @@ fn table_bytes_of(disk_bytes: u64) -> u64 {
     (disk_bytes / TABLES_MIN).clamp(TABLE_BYTES_MIN, TABLE_BYTES)
 }
 
+// Former name.
+#[doc(hidden)]
+pub use self::{DiskBudget as DiskRoom, flushed_size_max as as_tables};
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -540,3 +540,7 @@ fn pick_stale_ring_run(tables: &TableSet, ring_version: u64) -> Option<Compactio
     let at = runs.iter().rposition(has_stale_ring)?;
     Some(CompactionJob { runs: vec![runs[at].clone()], bottommost: at + 1 == runs.len(), bytes: runs[at].bytes() })
 }
+
+// Former name.
+#[doc(hidden)]
+pub use self::{TableManager as Keeper, disk_budget as room};
