@@ -2,6 +2,7 @@
 //! binary, because linking the engine per module costs more than the tests. Each test has its own
 //! directory, and none changes process-wide state.
 
+mod architecture;
 mod basics;
 mod check;
 mod compaction;
@@ -20,7 +21,6 @@ mod history;
 mod lock_races;
 mod locks;
 mod long_values;
-mod map;
 mod pending;
 mod read_only;
 #[path = "../support/register.rs"]
