@@ -19,7 +19,7 @@ pub struct NodeInfo {
     pub key: Fingerprint,
     /// The node is about to be stopped (`drain.rs`).
     pub is_drained: bool,
-    /// The node has `role = reader`: it is a learner that is never promoted.
+    /// The node has `role = learner`, so it is never promoted.
     pub is_reader: bool,
     /// The program version that the node reported at its last start.
     pub version: String,

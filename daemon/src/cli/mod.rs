@@ -74,6 +74,7 @@ fn flag(setting: &'static Setting) -> Arg {
     // Also accept the spelling with underscores, as the file does.
     let argument = if setting.name.contains('-') { argument.alias(setting.name.replace('-', "_")) } else { argument };
     argument
+        .visible_aliases(setting.former_name)
         .action(action)
         .allow_hyphen_values(matches!(setting.name, "requirepass" | "bind" | "slowlog-log-slower-than"))
 }

@@ -172,7 +172,7 @@ fn a_learner_notifies_systemd_while_it_joins_follows_and_gets_a_snapshot() {
         until(start, || socket.recv(&mut buffer).is_ok_and(|len| buffer[..len].starts_with(start.as_bytes())));
     };
     let mut serve = Command::new(env!("CARGO_BIN_EXE_corering"));
-    serve.args(["serve", "--role", "reader", "--join", &cluster.invitation("invite")]).arg("--dir").arg(&dir);
+    serve.args(["serve", "--role", "learner", "--join", &cluster.invitation("invite")]).arg("--dir").arg(&dir);
     serve.args(["--port", &port.to_string(), "--cluster-port", &cluster_port.to_string()]);
     serve.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "400000").env_remove("WATCHDOG_PID");
     serve.stderr(std::fs::File::create(dir.with_extension("log")).unwrap());

@@ -1,5 +1,6 @@
 //! Configuration errors name their cause and never reveal secrets.
 
+use crate::common::client::encode;
 use crate::common::{Server, corering, until};
 
 /// Runs `serve --check`; returns whether it succeeded, and its output.
@@ -240,6 +241,16 @@ fn a_secret_in_place_of_a_path_is_not_shown() {
         for path in ["missing.key", home.path().join("missing").to_str().unwrap()] {
             let (is_ok, message) = check(&[&[flag, path], more].concat());
             assert!(!is_ok && message.contains(path), "{message}");
+        }
+    }
+}
+
+#[test]
+fn former_names_of_settings_and_values_still_work() {
+    for flags in [["--replicas", "5", "--role", "learner"], ["--copies", "5", "--role", "reader"]] {
+        let server = Server::start(&flags);
+        for (name, value) in [("replicas", "5"), ("copies", "5"), ("role", "reader")] {
+            assert_eq!(server.client().call_raw(&["CONFIG", "GET", name]), encode(&[name, value]), "{flags:?}");
         }
     }
 }

@@ -472,6 +472,14 @@ mod tests {
     }
 
     #[test]
+    fn a_former_name_works_in_the_file_and_the_environment() {
+        assert_eq!(load(Some(file("copies = 5").path()), vec![], vec![]).unwrap().replicas, 5);
+        assert_eq!(load(None, environment(&[("CORERING_COPIES", "7")]), vec![]).unwrap().replicas, 7);
+        let both = load(Some(file("copies = 5\nreplicas = 3").path()), vec![], vec![]);
+        assert!(matches!(both, Err(ConfigError::Duplicate { .. })), "{both:?}");
+    }
+
+    #[test]
     fn the_packaged_systemd_config_loads() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/systemd/corering.toml");
         let settings = load(Some(&path), vec![], vec![]).unwrap();

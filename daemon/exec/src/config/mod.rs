@@ -89,7 +89,7 @@ pub fn find_parameter(name: &str) -> Option<ConfigParameter> {
 /// All parameter names of CONFIG, without duplicates.
 pub fn parameter_names() -> impl Iterator<Item = &'static str> {
     let redis = REDIS_SETTINGS.iter().map(|setting| setting.name).chain(REDIS_ALIASES.iter().map(|(name, _)| *name));
-    SETTINGS.iter().map(|setting| setting.name).chain(redis.filter(|name| find(name).is_none()))
+    SETTINGS.iter().flat_map(Setting::names).chain(redis.filter(|name| find(name).is_none()))
 }
 
 #[cfg(test)]

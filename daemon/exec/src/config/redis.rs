@@ -1,5 +1,5 @@
-//! Redis settings that have no effect here. Clients and operators still set and read them, so each
-//! accepts the values that Redis accepts and reports them back.
+//! Redis settings that have no effect here, except for `stream-node-max-*`. Clients and operators
+//! still set and read them, so each accepts the values that Redis accepts and reports them back.
 //!
 //! A row in `table.rs` takes precedence over one here, so implementing a setting only needs a new
 //! row there.

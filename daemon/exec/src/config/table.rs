@@ -24,6 +24,8 @@ pub enum Mutability {
 
 pub struct Setting {
     pub name: &'static str,
+    /// The name in earlier releases, which is still accepted everywhere.
+    pub former_name: Option<&'static str>,
     /// The placeholder for the value in `--help`.
     pub value_name: &'static str,
     pub help: &'static str,
@@ -35,6 +37,11 @@ pub struct Setting {
 }
 
 impl Setting {
+    /// The name, and the former name if there is one.
+    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+        std::iter::once(self.name).chain(self.former_name)
+    }
+
     /// Whether the value is free text, in which every character counts.
     pub(super) fn is_text(&self) -> bool {
         self.is_list || matches!(self.value_name, "PASSWORD" | "DIR" | "FILE" | "PATH" | "NAME" | "VERSION" | "HOST")
@@ -44,9 +51,8 @@ impl Setting {
 /// Finds a setting by name. Ignores case, and accepts `_` for `-`.
 pub fn find(name: &str) -> Option<&'static Setting> {
     let same = |a: u8, b: u8| a.eq_ignore_ascii_case(&b) || (a == b'_' && b == b'-');
-    SETTINGS.iter().find(|setting| {
-        setting.name.len() == name.len() && name.bytes().zip(setting.name.bytes()).all(|(a, b)| same(a, b))
-    })
+    let matches = |known: &str| known.len() == name.len() && name.bytes().zip(known.bytes()).all(|(a, b)| same(a, b));
+    SETTINGS.iter().find(|setting| setting.names().any(matches))
 }
 
 /// Clears the values of a list setting. Does nothing for other settings.
@@ -74,7 +80,7 @@ const fn row(
     set: fn(&mut Settings, &str) -> Result<(), BadValue>,
     get: fn(&Settings) -> String,
 ) -> Setting {
-    Setting { name, value_name, help, mutability, is_list: false, set, get }
+    Setting { name, former_name: None, value_name, help, mutability, is_list: false, set, get }
 }
 
 use Mutability::{Alias, AtRuntime, AtStart, Fixed};
@@ -207,9 +213,10 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.failover = Duration::from_millis(values::integer(v, 100, 3_600_000)?); Ok(()) }, |s| s.failover.as_millis().to_string()),
     row("failover-reads", "lease|check", "With `check`, the leader confirms its leadership with a quorum before it runs requests, instead of relying on a clock-based lease [default: lease]", AtStart,
         |s, v| { s.leases = values::leases(v)?; Ok(()) }, |s| if s.leases { "lease" } else { "check" }.to_owned()),
-    row("copies", "3|5|7", "Number of voting replicas, once enough nodes have joined; must be the same on all nodes [default: 3]", AtStart,
-        |s, v| { s.replicas = values::replica_count(v)?; Ok(()) }, |s| s.replicas.to_string()),
-    row("role", "copy|reader", "A `reader` (learner) replicates all data, but does not vote and cannot become leader [default: copy]", AtStart,
+    Setting { former_name: Some("copies"), ..row("replicas", "3|5|7", "Number of voting replicas, once enough nodes have joined; must be the same on all nodes [default: 3]", AtStart,
+        |s, v| { s.replicas = values::replica_count(v)?; Ok(()) }, |s| s.replicas.to_string()) },
+    // CONFIG GET returns the former names of the roles, as released.
+    row("role", "voter|learner", "A learner replicates all data, but does not vote and cannot become leader; `copy` and `reader` are the former names [default: voter]", AtStart,
         |s, v| { s.is_learner = values::is_learner(v)?; Ok(()) }, |s| if s.is_learner { "reader" } else { "copy" }.to_owned()),
     row("cluster-secret-file", "FILE", "File with a shared secret of at least 32 bytes; nodes that have it join without an invitation [default: none]", AtStart,
         |s, v| { s.cluster_secret_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.cluster_secret_file)),

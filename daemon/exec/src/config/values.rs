@@ -203,9 +203,9 @@ pub(super) fn leases(text: &str) -> Result<bool, BadValue> {
 
 pub(super) fn is_learner(text: &str) -> Result<bool, BadValue> {
     match text.to_ascii_lowercase().as_str() {
-        "copy" => Ok(false),
-        "reader" => Ok(true),
-        _ => invalid("argument must be 'copy' or 'reader'"),
+        "voter" | "copy" => Ok(false),
+        "learner" | "reader" => Ok(true),
+        _ => invalid("argument must be 'voter' or 'learner'"),
     }
 }
 
