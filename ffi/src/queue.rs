@@ -593,10 +593,10 @@ pub unsafe extern "C" fn corering_queue_submit_and_wait(
         let (accepted, reaped) = (accepted.required("accepted")?, reaped.required("reaped")?);
         let queue = using::<Queue, _>(queue)?;
         let ops = c.array("ops", ops, count)?;
+        let at_most = if capacity == 0 { Some(Duration::ZERO) } else { span::timeout(wait_ms)? };
         if !ops.is_empty() {
             queue.submit_all(c, ops, options, accepted)?;
         }
-        let at_most = if capacity == 0 { Some(Duration::ZERO) } else { span::timeout(wait_ms)? };
         queue.wait(at_most, || queue.reap(&results, reaped))?;
         Ok(CORERING_OK)
     })

@@ -16,8 +16,8 @@ public:
     corering_db *raw() const noexcept { return raw_.get(); }
 
     static result<db> try_open(const std::string &path, const open_options &options = {}) {
-        if (path.find('\0') != std::string::npos) {
-            return failure{CORERING_ERROR_INVALID_ARGUMENT, "invalid argument: the path has a zero byte"};
+        if (has_zero_byte(path) || has_zero_byte(options.keep_log)) {
+            return zero_byte_failure();
         }
         corering_options raw{};
         (void)corering_options_init(&raw, sizeof raw);
@@ -42,8 +42,15 @@ public:
     /// `until`, or to the end of the log.
     static result<done> try_restore(const std::string &image, const std::string &path, const std::string &log = {},
                                     std::optional<std::chrono::system_clock::time_point> until = {}) {
+        if (has_zero_byte(image) || has_zero_byte(path) || has_zero_byte(log)) {
+            return zero_byte_failure();
+        }
         const auto since_1970 = until.value_or(std::chrono::system_clock::time_point{}).time_since_epoch();
         const auto until_ms = std::chrono::duration_cast<milliseconds>(since_1970).count();
+        // The C call reads 0 as the end of the log.
+        if (until && until_ms <= 0) {
+            return failure{CORERING_ERROR_INVALID_ARGUMENT, "invalid argument: `until` is earlier than any backup"};
+        }
         return detail::check(corering_restore(image.c_str(), log.empty() ? nullptr : log.c_str(),
                                               static_cast<std::uint64_t>(until_ms), path.c_str()));
     }
@@ -350,6 +357,9 @@ public:
     /// Takes a consistent online backup into the directory `dest`. `restore` creates a database
     /// from it.
     result<done> try_backup(const std::string &dest) {
+        if (has_zero_byte(dest)) {
+            return zero_byte_failure();
+        }
         return detail::check(corering_backup(raw_.get(), dest.c_str()));
     }
     result<corering_stats> try_stats(std::uint32_t shard = CORERING_ALL_SHARDS) const {
@@ -457,6 +467,11 @@ public:
         corering_stats stats(std::uint32_t shard = CORERING_ALL_SHARDS) const { return try_stats(shard).value(); })
 
 private:
+    static bool has_zero_byte(const std::string &path) { return path.find('\0') != std::string::npos; }
+    static failure zero_byte_failure() {
+        return failure{CORERING_ERROR_INVALID_ARGUMENT, "invalid argument: the path has a zero byte"};
+    }
+
     static std::vector<corering_bytes> raw_keys(const std::vector<bytes> &keys) {
         std::vector<corering_bytes> raw;
         raw.reserve(keys.size());

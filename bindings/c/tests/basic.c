@@ -452,7 +452,11 @@ static void test_submit_and_wait(corering_db *db)
     CHECK(submitted == COUNT);
     expect(db, "awaited", "400");
 
-    /* What came before the descriptor was asked for makes it readable, too. Without time to wait, somebody else writes. */
+    /* A call with an invalid timeout submits nothing. */
+    CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_queue_submit_and_wait(queue, ops, 1, NULL, &taken, (uint64_t)-5, results, 16, &count));
+    CHECK(taken == 0);
+
+    /* Earlier completions also make a new descriptor readable. With no time to wait, the shard's thread does the write. */
     CHECK_OK(corering_queue_submit_and_wait(queue, ops, 1, NULL, &taken, 0, NULL, 0, &count));
     CHECK(taken == 1 && count == 0);
     CHECK_OK(corering_sync(db));

@@ -780,6 +780,9 @@ int main(int argc, char **argv) {
     db.checkpoint();
     db.compact();
     db.backup(dir + "/image");
+    const std::string cut_short = dir + std::string("/restored\0x", 11);
+    CHECK(!db.try_backup(cut_short) && !corering::db::try_restore(dir + "/image", cut_short));
+    CHECK(!corering::db::try_restore(dir + "/image", dir + "/restored", {}, std::chrono::system_clock::time_point{}));
     corering::db::restore(dir + "/image", dir + "/restored");
     CHECK(corering::db::open(dir + "/restored").stats().tables > 0);
     const auto stats = db.stats();
