@@ -56,7 +56,7 @@ SEEDS ?= 0..2000
 sim:
 	cargo run --release -p corering-sim -- run $(SEEDS)
 
-COURSE ?= the_loss_of_one_leader
+COURSE ?= acknowledged_writes_survive_one_failover
 sim-copies:
 	SIM_SEEDS=$(SEEDS) cargo test --release -p corering-engine --test sim -- --nocapture $(COURSE)
 

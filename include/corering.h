@@ -39,12 +39,12 @@
 #define CORERING_VALUE_LEN_MAX 536870912
 
 /**
- * Bytes of the longest label of a session.
+ * The maximum length of a session label, in bytes.
  */
 #define CORERING_SESSION_LABEL_MAX 256
 
 /**
- * Bytes of the longest name of a lock.
+ * The maximum length of a lock name, in bytes.
  */
 #define CORERING_LOCK_NAME_MAX 1024
 
@@ -59,8 +59,8 @@
 #define CORERING_ALL_SHARDS 4294967295
 
 /**
- * The outcome of a call. Zero: done. Above zero: done, with an answer other than the usual one. Below zero: an error.
- * These numbers are for ever; later versions may add some.
+ * The outcome of a call. Zero: success. Positive: success with a special result. Negative: an
+ * error. These numbers are stable; later versions may add more.
  */
 enum corering_status
 #if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
@@ -88,11 +88,11 @@ enum corering_status
      */
     CORERING_BUFFER_TOO_SMALL = 4,
     /**
-     * An argument makes no sense; nothing was done.
+     * An argument is invalid; nothing was done.
      */
     CORERING_ERROR_INVALID_ARGUMENT = -1,
     /**
-     * The handle is null, of another kind, or was never given out.
+     * The handle is null, of another kind, or was never issued.
      */
     CORERING_ERROR_INVALID_HANDLE = -2,
     /**
@@ -108,11 +108,11 @@ enum corering_status
      */
     CORERING_ERROR_ABI_MISMATCH = -5,
     /**
-     * More handles are open than the library can number.
+     * The limit on open handles is reached.
      */
     CORERING_ERROR_TOO_MANY_HANDLES = -6,
     /**
-     * The library found a mistake of its own; the call may or may not have taken effect.
+     * The library hit an internal error; the call may or may not have taken effect.
      */
     CORERING_ERROR_PANIC = -7,
     /**
@@ -124,15 +124,15 @@ enum corering_status
      */
     CORERING_ERROR_VALUE_TOO_LARGE = -9,
     /**
-     * The atomic batch holds more bytes than the engine takes at once.
+     * The atomic batch exceeds the engine's size limit.
      */
     CORERING_ERROR_BATCH_TOO_LARGE = -10,
     /**
-     * Not given any more: batches and transactions may have keys of any shards.
+     * No longer returned: batches and transactions may span any shards.
      */
     CORERING_ERROR_CROSS_SHARD = -11,
     /**
-     * An increment met a value that is no decimal 64-bit integer.
+     * An increment found a value that is not a decimal 64-bit integer.
      */
     CORERING_ERROR_NOT_AN_INTEGER = -12,
     /**
@@ -144,11 +144,11 @@ enum corering_status
      */
     CORERING_ERROR_BUSY = -14,
     /**
-     * The disk has no room; nothing was done; the same call may succeed once there is room.
+     * The disk is full; nothing was done; the same call may succeed once space is freed.
      */
     CORERING_ERROR_NO_SPACE = -15,
     /**
-     * A shard stopped for good; the write may or may not be found after the next opening.
+     * A shard has failed permanently; the write may or may not be present after the next open.
      */
     CORERING_ERROR_POISONED = -16,
     /**
@@ -156,11 +156,11 @@ enum corering_status
      */
     CORERING_ERROR_LOCKED = -17,
     /**
-     * Bytes on disk are not what was written there; the message names the file and the byte.
+     * Data on disk is corrupt; the message names the file and the byte offset.
      */
     CORERING_ERROR_CORRUPT = -18,
     /**
-     * The directory was written by something that this version cannot read.
+     * The directory has a format that this version cannot read.
      */
     CORERING_ERROR_INCOMPATIBLE = -19,
     /**
@@ -172,7 +172,7 @@ enum corering_status
      */
     CORERING_ERROR_IO = -21,
     /**
-     * Others hold the lock and waiting was not asked for; the same call may succeed later.
+     * Others hold the lock and the call did not request a wait; the same call may succeed later.
      */
     CORERING_ERROR_LOCK_HELD = -22,
     /**
@@ -188,7 +188,7 @@ enum corering_status
      */
     CORERING_ERROR_WRONG_TOKEN = -25,
     /**
-     * The lease has run out; the lock must be taken anew.
+     * The lease has expired; the lock must be acquired again.
      */
     CORERING_ERROR_LEASE_EXPIRED = -26,
     /**
@@ -204,7 +204,8 @@ enum corering_status
      */
     CORERING_ERROR_WRONG_SECRET = -29,
     /**
-     * Sessions wait for each other, and this request gave way; the message names them; the same call may succeed later.
+     * This request failed in order to break a deadlock; the message names the sessions; the same
+     * call may succeed later.
      */
     CORERING_ERROR_DEADLOCK = -30,
     /**
@@ -212,24 +213,27 @@ enum corering_status
      */
     CORERING_ERROR_OTHER_PERMITS = -31,
     /**
-     * Changes so far back are not kept any more; `corering_watch_progress` tells from where there are all.
+     * The requested changes are no longer retained; `corering_watch_progress` returns the earliest
+     * version to watch from.
      */
     CORERING_ERROR_COMPACTED = -32,
     /**
-     * The watch was cut off because it was not taken from; `corering_watch_progress` tells from where to go on.
+     * The watch was dropped because its consumer fell behind; `corering_watch_progress` returns
+     * the version to resume from.
      */
     CORERING_ERROR_LAGGED = -33,
     /**
-     * No lock is granted yet after the machine was stopped, and waiting was not asked for; the message says for how long; the same call
-     * may succeed then.
+     * Locks are not granted yet after a machine crash, and the call did not request a wait; the
+     * message gives the remaining time; the same call may succeed then.
      */
     CORERING_ERROR_LOCK_NOT_YET = -34,
     /**
-     * Others changed what the transaction read, or kept what it would write; nothing was done; run it again.
+     * Another transaction changed what this one read, or locked a key that it writes; nothing was
+     * done; retry it.
      */
     CORERING_ERROR_CONFLICT = -40,
     /**
-     * The transaction was committed, rolled back or ended before.
+     * The transaction has already been committed, rolled back or ended.
      */
     CORERING_ERROR_TRANSACTION_ENDED = -41,
     /**
@@ -237,11 +241,13 @@ enum corering_status
      */
     CORERING_ERROR_TRANSACTION_TOO_OLD = -42,
     /**
-     * More than a transaction may hold; it is still open, without this call.
+     * The call would exceed the transaction's size limit and had no effect; the transaction is
+     * still open.
      */
     CORERING_ERROR_TRANSACTION_TOO_LARGE = -43,
     /**
-     * The savepoint is not in this transaction, or was rolled back beyond; it is still open.
+     * The savepoint is not in this transaction, or was removed by a rollback to an earlier one;
+     * the transaction is still open.
      */
     CORERING_ERROR_NO_SAVEPOINT = -44,
     /**
@@ -259,8 +265,8 @@ typedef int32_t corering_status;
 #endif // __cplusplus
 
 /**
- * When a write is answered. At every level, a process that is killed loses nothing that was answered; only a crash of
- * the machine may, at the levels `interval` and `none`.
+ * When a write is acknowledged. At every level, killing the process loses no acknowledged write.
+ * Only a machine crash can, at the levels `interval` and `none`.
  */
 enum corering_durability
 #if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
@@ -280,7 +286,7 @@ enum corering_durability
      */
     CORERING_DURABILITY_INTERVAL = 2,
     /**
-     * At once; durable when something else makes it so.
+     * At once; durable when a later sync covers it.
      */
     CORERING_DURABILITY_NONE = 3,
 };
@@ -309,19 +315,20 @@ enum corering_open_flags
      */
     CORERING_OPEN_MUST_NOT_EXIST = 2,
     /**
-     * Pin the shards' threads to processors, which no other program uses.
+     * Pin the shards' threads to processors. Meant for processors that no other program uses.
      */
     CORERING_OPEN_PIN_THREADS = 4,
     /**
-     * Change nothing in the directory, which may lie on a read-only file system; writes and locks are refused. Nobody may have it open to write.
+     * Change nothing in the directory, which may be on a read-only file system. Writes and locks
+     * are rejected. The database must not be open for writing elsewhere.
      */
     CORERING_OPEN_READ_ONLY = 8,
     /**
-     * Do not compress new tables. Without this flag or the next, they are compressed by LZ4.
+     * Do not compress new tables. Without this flag or the next, they are compressed with LZ4.
      */
     CORERING_OPEN_COMPRESS_NONE = 16,
     /**
-     * Compress new tables by Zstandard: smaller, and slower.
+     * Compress new tables with Zstandard: smaller, but slower.
      */
     CORERING_OPEN_COMPRESS_ZSTD = 32,
 };
@@ -346,11 +353,11 @@ enum corering_scan_flags
      */
     CORERING_SCAN_REVERSE = 1,
     /**
-     * Leave out the key that equals `lower`.
+     * Exclude the key that equals `lower`.
      */
     CORERING_SCAN_LOWER_EXCLUSIVE = 2,
     /**
-     * Take in the key that equals `upper`.
+     * Include the key that equals `upper`.
      */
     CORERING_SCAN_UPPER_INCLUSIVE = 4,
     /**
@@ -363,7 +370,8 @@ enum corering_scan_flags
      */
     CORERING_SCAN_KEYS_ONLY = 16,
     /**
-     * `corering_iterator_fill` stops once it has read about 1 MiB, which bounds the iterator's memory. Only END then tells the end.
+     * `corering_iterator_fill` stops once it has read about 1 MiB, which bounds the iterator's
+     * memory. Only END then marks the end of the scan.
      */
     CORERING_SCAN_SHORT_FILLS = 32,
 };
@@ -384,11 +392,11 @@ enum corering_watch_flags
 #endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
  {
     /**
-     * All keys that begin with `key`; with none, all keys of the keyspace.
+     * Watch all keys that start with `key`; with an empty `key`, the whole keyspace.
      */
     CORERING_WATCH_PREFIX = 1,
     /**
-     * Everything after the commit `from`, rather than from now on.
+     * Deliver all changes after the commit `from`, instead of starting now.
      */
     CORERING_WATCH_FROM = 2,
 };
@@ -409,11 +417,11 @@ enum corering_change_flags
 #endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
  {
     /**
-     * The key is gone; else it has the value now.
+     * The key was deleted. Without this flag, it was set to the value.
      */
     CORERING_CHANGE_DELETED = 1,
     /**
-     * Another change of the same commit comes next, and waits already.
+     * Another change of the same commit follows, and is already available.
      */
     CORERING_CHANGE_MORE = 2,
 };
@@ -426,7 +434,7 @@ typedef uint32_t corering_change_flags;
 #endif // __cplusplus
 
 /**
- * What a conditional write asks of what is there.
+ * What a conditional write requires of the current value.
  */
 enum corering_condition_kind
 #if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
@@ -434,15 +442,15 @@ enum corering_condition_kind
 #endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
  {
     /**
-     * Nothing.
+     * No condition.
      */
     CORERING_IF_ALWAYS = 0,
     /**
-     * There is no such key.
+     * The key does not exist.
      */
     CORERING_IF_ABSENT = 1,
     /**
-     * There is such a key.
+     * The key exists.
      */
     CORERING_IF_PRESENT = 2,
     /**
@@ -491,7 +499,7 @@ enum corering_op_kind
      */
     CORERING_OP_INCR = 5,
     /**
-     * Make durable everything that was answered before. Has no key. Only in a queue.
+     * Make all previously acknowledged writes durable. Has no key. Only in a queue.
      */
     CORERING_OP_SYNC = 6,
     /**
@@ -503,7 +511,7 @@ enum corering_op_kind
      */
     CORERING_OP_ACQUIRE = 8,
     /**
-     * Only in results: a watch given to `corering_queue_watch` has something to be taken.
+     * In results only: a watch passed to `corering_queue_watch` is ready to be read.
      */
     CORERING_OP_WATCH = 9,
     /**
@@ -515,7 +523,7 @@ enum corering_op_kind
      */
     CORERING_OP_GET_FOR_UPDATE = 11,
     /**
-     * In results only: the session of `corering_queue_lost` has lost something.
+     * In results only: the session of `corering_queue_lost` has lost a hold or has ended.
      */
     CORERING_OP_LOST = 12,
     /**
@@ -540,15 +548,16 @@ enum corering_lock_mode
 #endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
  {
     /**
-     * Alone.
+     * One holder only.
      */
     CORERING_LOCK_EXCLUSIVE = 0,
     /**
-     * Together with others that share it. Whoever holds it so and takes it exclusively upgrades it.
+     * Shared with other holders in this mode. A shared holder upgrades by acquiring the lock
+     * exclusively.
      */
     CORERING_LOCK_SHARED = 1,
     /**
-     * `units` of `permits`.
+     * Takes `units` out of `permits`.
      */
     CORERING_LOCK_SEMAPHORE = 2,
 };
@@ -561,7 +570,7 @@ typedef uint32_t corering_lock_mode;
 #endif // __cplusplus
 
 /**
- * What a transaction must look as if it had run alone among.
+ * The isolation level of a transaction.
  */
 enum corering_isolation
 #if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
@@ -569,11 +578,13 @@ enum corering_isolation
 #endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
  {
     /**
-     * All others, in an order that agrees with real time.
+     * Strict serializability: transactions appear to run one at a time, in an order consistent
+     * with real time.
      */
     CORERING_ISOLATION_STRICT = 0,
     /**
-     * It reads one state, and nobody else wrote what it writes since; two that read each other's keys may both commit.
+     * Snapshot isolation: reads see one snapshot, and write-write conflicts abort. Write skew is
+     * possible: two transactions that read each other's keys may both commit.
      */
     CORERING_ISOLATION_SNAPSHOT = 1,
 };
@@ -598,7 +609,7 @@ enum corering_tx_flags
      */
     CORERING_TX_READ_ONLY = 1,
     /**
-     * Its fate cannot be asked later, which saves a write.
+     * Do not record the commit outcome for `corering_tx_fate`, which saves a write.
      */
     CORERING_TX_NO_FATE = 2,
 };
@@ -619,8 +630,9 @@ enum corering_session_flags
 #endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
  {
     /**
-     * The session does not outlive this opening of the database: after a close or a crash, the next opening frees its locks and deletes
-     * its ephemeral keys at once. For sessions whose key never leaves the process. `corering_session_persist` undoes it.
+     * The session does not survive a restart: after a close or a crash, the next open immediately
+     * releases its locks and deletes its ephemeral keys. Meant for sessions whose credentials
+     * never leave the process. `corering_session_persist` undoes it.
      */
     CORERING_SESSION_TRANSIENT = 1,
 };
@@ -633,8 +645,9 @@ typedef uint32_t corering_session_flags;
 #endif // __cplusplus
 
 /**
- * What a key holds. Programs write strings. Of any other type, gets, scans and watches give internal bytes that are not the collection:
- * a put of these bytes replaces it with a string.
+ * The type of a key's value. Programs write strings. For any other type, gets, scans and watches
+ * return internal bytes, not the collection. Putting those bytes back replaces the collection with
+ * a string.
  */
 enum corering_type
 #if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
@@ -661,7 +674,8 @@ typedef uint32_t corering_type;
 #endif // __cplusplus
 
 /**
- * Writes that take effect together or not at all, whatever shards their keys belong to. For one thread at a time.
+ * An atomic write batch: all of its writes take effect or none, across any shards. For one thread
+ * at a time.
  */
 typedef struct corering_batch corering_batch;
 
@@ -671,18 +685,19 @@ typedef struct corering_batch corering_batch;
 typedef struct corering_db corering_db;
 
 /**
- * Walks over keys in order. For one thread at a time.
+ * Iterates over keys in order. For one thread at a time.
  */
 typedef struct corering_iterator corering_iterator;
 
 /**
- * Operations under way, and those that are done and not yet reaped. Any number of threads may use it at the same time.
+ * A completion queue: operations in flight, and completions not yet reaped. Any number of threads
+ * may use it at the same time.
  */
 typedef struct corering_queue corering_queue;
 
 /**
- * One state of the whole database, kept for reading. Any number of threads may use it at the same time. What was
- * overwritten since it was made takes memory until it is freed.
+ * A consistent read view of the whole database. Any number of threads may use it at the same time.
+ * Values overwritten since it was taken use memory until it is freed.
  */
 typedef struct corering_snapshot corering_snapshot;
 
@@ -701,15 +716,16 @@ typedef struct corering_watch corering_watch;
  */
 typedef struct corering_options {
     /**
-     * The bytes of this struct that the program knows: sizeof(corering_options).
+     * The size of this struct as the program was compiled: sizeof(corering_options).
      */
     size_t struct_size;
     /**
-     * Shards, each with its own core and log; 0: what an existing database has, or one for each processor, at most 4.
+     * The number of shards, each with its own core and log; 0: as in the existing database, or
+     * else one per processor, at most 4.
      */
     uint32_t shards;
     /**
-     * The level of writes that do not name one: a `corering_durability`.
+     * The default `corering_durability` of writes.
      */
     uint32_t durability;
     /**
@@ -721,16 +737,16 @@ typedef struct corering_options {
      */
     uint32_t flags;
     /**
-     * Memory for each shard before its memtable is written as a table, of which up to four wait for that while others are faster; 0: the
-     * engine's default.
+     * The size at which a shard's memtable is flushed to an SSTable. Up to four memtables per
+     * shard wait for their flush when writers are faster. 0: the engine's default.
      */
     uint64_t memtable_bytes;
     /**
-     * Length of a full-grown log segment; 0: the engine's default.
+     * The full size of a log segment; 0: the engine's default.
      */
     uint64_t segment_bytes;
     /**
-     * Requests that may wait for one shard; 0: the engine's default.
+     * The number of requests that may queue for one shard; 0: the engine's default.
      */
     uint32_t inbox_len;
     /**
@@ -738,23 +754,27 @@ typedef struct corering_options {
      */
     uint32_t reserved;
     /**
-     * Bytes of each shard's log that are kept beyond what recovery needs, for watches from further back.
+     * Bytes of each shard's log that are retained beyond what recovery needs, for watches that
+     * start in the past.
      */
     uint64_t history_bytes;
     /**
-     * Memory for all shards, which bounds what waits to be written as tables; writers wait when it is full. 0: half of what the machine or the
-     * process's control group grants. A `memtable_bytes` that is not 0 holds whatever this is.
+     * The memory budget of all shards, which bounds the memtables not yet flushed. Writers stall
+     * when it is used up. 0: half of what the machine or the process's cgroup grants. A non-zero
+     * `memtable_bytes` takes precedence.
      */
     uint64_t memory_bytes;
     /**
-     * Keep every commit in this directory, too, so that `corering_restore` can go on from an image to any second; null: do not. The logs then keep
-     * 256 MiB of each shard's past.
+     * The directory of the log archive, which receives every commit, so that `corering_restore`
+     * can roll a backup forward to any second; null: no archive. With an archive, each shard's log
+     * retains 256 MiB of history.
      */
     const char *keep_log;
 } corering_options;
 
 /**
- * A condition of a write: the token is the one of a present holder of the lock, whose lease is running.
+ * A fencing condition on a write: the token must belong to a current holder of the lock whose
+ * lease has not expired.
  */
 typedef struct corering_guard {
     /**
@@ -766,8 +786,8 @@ typedef struct corering_guard {
 } corering_guard;
 
 /**
- * A session: whoever has this may act for it, in this process or, after the database was opened again, in another. Keep the
- * secret as one.
+ * A session's credentials. Any holder of this struct may act for the session: in this process or,
+ * after the database is reopened, in another. Keep `secret` confidential.
  */
 typedef struct corering_session {
     uint64_t id;
@@ -779,11 +799,11 @@ typedef struct corering_session {
  */
 typedef struct corering_write_options {
     /**
-     * The bytes of this struct that the program knows: sizeof(corering_write_options).
+     * The size of this struct as the program was compiled: sizeof(corering_write_options).
      */
     size_t struct_size;
     /**
-     * The name space of the key: 0 to 65279.
+     * The namespace of the key: 0 to 65279.
      */
     uint32_t keyspace;
     /**
@@ -799,15 +819,17 @@ typedef struct corering_write_options {
      */
     uint32_t reserved;
     /**
-     * Milliseconds since 1970 at which the value ceases to exist; 0: never.
+     * Expiry time in milliseconds since 1970; 0: never.
      */
     uint64_t expires_at_ms;
     /**
-     * Milliseconds from now at which the value ceases to exist; 0: never. Not together with `expires_at_ms`.
+     * The time to live, in milliseconds from now; 0: no expiry. Cannot be combined with
+     * `expires_at_ms`.
      */
     uint64_t ttl_ms;
     /**
-     * The write takes effect only if all of these hold at that moment, else it fails as FENCED and changes nothing.
+     * The write takes effect only if all these guards hold at that moment. Otherwise it fails with
+     * FENCED and changes nothing.
      */
     const struct corering_guard *guards;
     /**
@@ -815,7 +837,8 @@ typedef struct corering_write_options {
      */
     size_t guards_len;
     /**
-     * Keys that are put are ephemeral: they go when this session ends. Null: they stay.
+     * Makes the keys that are put ephemeral: they are deleted when this session ends. Null: they
+     * persist.
      */
     const struct corering_session *session;
 } corering_write_options;
@@ -825,11 +848,11 @@ typedef struct corering_write_options {
  */
 typedef struct corering_read_options {
     /**
-     * The bytes of this struct that the program knows: sizeof(corering_read_options).
+     * The size of this struct as the program was compiled: sizeof(corering_read_options).
      */
     size_t struct_size;
     /**
-     * The name space of the key: 0 to 65279.
+     * The namespace of the key: 0 to 65279.
      */
     uint32_t keyspace;
     /**
@@ -843,8 +866,8 @@ typedef struct corering_read_options {
 } corering_read_options;
 
 /**
- * Bytes in memory of the library. Free it with `corering_value_free`; a value of zeroes (no `data`) is none, and needs
- * no freeing.
+ * Bytes allocated by the library. Free them with `corering_value_free`. An all-zero value (null
+ * `data`) means no value, and needs no freeing.
  */
 typedef struct corering_value {
     /**
@@ -857,17 +880,17 @@ typedef struct corering_value {
      */
     uint64_t version;
     /**
-     * Milliseconds since 1970 at which it ceases to exist; 0: never.
+     * Expiry time in milliseconds since 1970; 0: never.
      */
     uint64_t expires_at_ms;
     /**
-     * The library's own; do not change it.
+     * Internal to the library; do not change it.
      */
     uint64_t owner;
 } corering_value;
 
 /**
- * Some bytes of the program.
+ * A byte slice in the program's memory.
  */
 typedef struct corering_bytes {
     const void *data;
@@ -906,7 +929,7 @@ typedef struct corering_op {
      */
     uint32_t kind;
     /**
-     * The name space of the key: 0 to 65279.
+     * The namespace of the key: 0 to 65279.
      */
     uint32_t keyspace;
     const void *key;
@@ -925,15 +948,16 @@ typedef struct corering_op {
      */
     int64_t delta;
     /**
-     * For PUT, PUT_IF and an INCR of a new key: milliseconds since 1970 at which the value ceases to exist; 0: never.
+     * For PUT, PUT_IF and an INCR of a new key: the expiry time in milliseconds since 1970; 0:
+     * never.
      */
     uint64_t expires_at_ms;
     /**
-     * The same as milliseconds from now at which the value ceases to exist; 0: never.
+     * The expiry as a time to live, in milliseconds from now; 0: never.
      */
     uint64_t ttl_ms;
     /**
-     * Comes back in the result.
+     * Returned unchanged in the result.
      */
     uint64_t user_data;
     /**
@@ -947,29 +971,31 @@ typedef struct corering_op {
  */
 typedef struct corering_result {
     /**
-     * The operation's.
+     * The operation's `user_data`.
      */
     uint64_t user_data;
     /**
-     * How it went. Below zero, `value` holds the text of the error.
+     * The operation's status. If it is negative, `value` holds the error message.
      */
     corering_status status;
     /**
-     * The operation's: a `corering_op_kind`.
+     * The operation's `corering_op_kind`.
      */
     uint32_t kind;
     /**
-     * PUT, PUT_IF, BATCH and COMMIT: the commit; GET and GET_FOR_UPDATE: the commit that wrote the value; a PUT_IF that was refused: the commit that wrote what is there, 0 if
-     * nothing is; ACQUIRE: the fencing token.
+     * PUT, PUT_IF, BATCH and COMMIT: the commit version. GET and GET_FOR_UPDATE: the version of
+     * the value. A refused PUT_IF: the version of the current value, 0 if there is none. ACQUIRE:
+     * the fencing token.
      */
     uint64_t version;
     /**
-     * INCR: the new number. DELETE: 1 if the key was there. ACQUIRE: how often the session holds the lock. An error: the number that
-     * `corering_error_errno` would give.
+     * INCR: the new number. DELETE: 1 if the key existed. ACQUIRE: the session's hold count. An
+     * error: the number that `corering_error_errno` would return.
      */
     int64_t integer;
     /**
-     * GET, GET_FOR_UPDATE: the value. An error: its text, in UTF-8. To be freed with `corering_value_free`.
+     * GET, GET_FOR_UPDATE: the value. An error: its message, in UTF-8. Free it with
+     * `corering_value_free`.
      */
     struct corering_value value;
     /**
@@ -979,15 +1005,15 @@ typedef struct corering_result {
 } corering_result;
 
 /**
- * What a scan runs over. A bound that is null is none.
+ * The range and options of a scan. A null bound means unbounded.
  */
 typedef struct corering_scan_options {
     /**
-     * The bytes of this struct that the program knows: sizeof(corering_scan_options).
+     * The size of this struct as the program was compiled: sizeof(corering_scan_options).
      */
     size_t struct_size;
     /**
-     * The name space of the keys: 0 to 65279.
+     * The namespace of the keys: 0 to 65279.
      */
     uint32_t keyspace;
     /**
@@ -995,32 +1021,32 @@ typedef struct corering_scan_options {
      */
     uint32_t flags;
     /**
-     * The least key; without CORERING_SCAN_LOWER_EXCLUSIVE, it belongs to the range.
+     * The lower bound; inclusive unless CORERING_SCAN_LOWER_EXCLUSIVE is set.
      */
     const void *lower;
     size_t lower_len;
     /**
-     * The greatest key; with CORERING_SCAN_UPPER_INCLUSIVE, it belongs to the range.
+     * The upper bound; exclusive unless CORERING_SCAN_UPPER_INCLUSIVE is set.
      */
     const void *upper;
     size_t upper_len;
     /**
-     * Only keys that begin so, beside the bounds.
+     * Restricts the scan to keys with this prefix, in addition to the bounds.
      */
     const void *prefix;
     size_t prefix_len;
     /**
-     * At most so many entries; 0: all.
+     * The maximum number of entries; 0: no limit.
      */
     uint64_t limit;
     /**
-     * Read as of this snapshot; null: one of its own, made now.
+     * The snapshot to read; null: an implicit snapshot, taken now.
      */
     struct corering_snapshot *snapshot;
 } corering_scan_options;
 
 /**
- * A key and its value, in memory of the iterator that gave it.
+ * A key and its value, in memory owned by the iterator.
  */
 typedef struct corering_entry {
     const uint8_t *key;
@@ -1032,25 +1058,25 @@ typedef struct corering_entry {
      */
     uint64_t version;
     /**
-     * Milliseconds since 1970 at which it ceases to exist; 0: never.
+     * Expiry time in milliseconds since 1970; 0: never.
      */
     uint64_t expires_at_ms;
 } corering_entry;
 
 /**
- * How a session is made.
+ * Options for creating a session.
  */
 typedef struct corering_session_options {
     /**
-     * The bytes of this struct that the program knows: sizeof(corering_session_options).
+     * The size of this struct as the program was compiled: sizeof(corering_session_options).
      */
     size_t struct_size;
     /**
-     * It ends when it was not kept alive for so long; 0: 10000.
+     * The session ends after this many milliseconds without a keep-alive; 0: 10000.
      */
     uint64_t ttl_ms;
     /**
-     * For people who look at locks: at most CORERING_SESSION_LABEL_MAX bytes.
+     * A description for operators who inspect locks: at most CORERING_SESSION_LABEL_MAX bytes.
      */
     const void *label;
     size_t label_len;
@@ -1065,13 +1091,13 @@ typedef struct corering_session_options {
 } corering_session_options;
 
 /**
- * A session, to look at.
+ * Information about a session.
  */
 typedef struct corering_session_info {
     uint64_t id;
     uint64_t ttl_ms;
     /**
-     * Until it runs out, if it is not kept alive.
+     * The time until it expires without a keep-alive.
      */
     uint64_t left_ms;
     uint32_t label_len;
@@ -1086,11 +1112,11 @@ typedef struct corering_session_info {
 } corering_session_info;
 
 /**
- * A hold that ended without being released: its lease ran out, or its session ended.
+ * A hold that ended without being released: its lease expired, or its session ended.
  */
 typedef struct corering_loss {
     /**
-     * The hold's fencing token, with which nothing can be written any more.
+     * The hold's fencing token, which no longer permits writes.
      */
     uint64_t token;
     uint32_t name_len;
@@ -1105,11 +1131,11 @@ typedef struct corering_loss {
 } corering_loss;
 
 /**
- * How a lock is taken. The functions that end or change a hold heed the durability alone.
+ * Options for acquiring a lock. Functions that release or change a hold use only the durability.
  */
 typedef struct corering_lock_options {
     /**
-     * The bytes of this struct that the program knows: sizeof(corering_lock_options).
+     * The size of this struct as the program was compiled: sizeof(corering_lock_options).
      */
     size_t struct_size;
     /**
@@ -1117,7 +1143,8 @@ typedef struct corering_lock_options {
      */
     uint32_t mode;
     /**
-     * For CORERING_LOCK_SEMAPHORE: how many there are in all; everybody who uses the name says the same number.
+     * For CORERING_LOCK_SEMAPHORE: the total number of permits. All users of the name must pass
+     * the same number.
      */
     uint32_t permits;
     /**
@@ -1125,8 +1152,9 @@ typedef struct corering_lock_options {
      */
     uint32_t units;
     /**
-     * A `corering_durability`. To acquire, CORERING_DURABILITY_DEFAULT is sync, whatever the database's level: below that, a
-     * crash of the machine may lose the grant, and the next opening waits for as long as it could still run.
+     * A `corering_durability`. For an acquire, CORERING_DURABILITY_DEFAULT means sync, whatever
+     * the database's level. At a weaker level, a machine crash may lose the grant, and after the
+     * next open locks wait for as long as that grant could still be valid.
      */
     uint32_t durability;
     /**
@@ -1148,15 +1176,15 @@ typedef struct corering_lock_options {
 } corering_lock_options;
 
 /**
- * What the holder of a lock is told.
+ * The result of acquiring a lock.
  */
 typedef struct corering_grant {
     /**
-     * The fencing token: larger than those of all grants before it.
+     * The fencing token: larger than that of every earlier grant.
      */
     uint64_t token;
     /**
-     * How often the session holds the lock now; it is to be released as often.
+     * The session's reentrant hold count. The lock must be released this many times.
      */
     uint32_t count;
     /**
@@ -1170,11 +1198,11 @@ typedef struct corering_grant {
  */
 typedef struct corering_lock_part {
     /**
-     * The session's number.
+     * The session's id.
      */
     uint64_t session;
     /**
-     * Of a hold: its fencing token. 0: the session waits.
+     * For a holder: its fencing token. 0: the session is waiting.
      */
     uint64_t token;
     /**
@@ -1182,24 +1210,25 @@ typedef struct corering_lock_part {
      */
     uint32_t mode;
     /**
-     * Of a semaphore: the permits in all, and those held or asked for.
+     * For a semaphore: the total permits, and the units held or requested.
      */
     uint32_t permits;
     uint32_t units;
     /**
-     * Of a hold: how often the session has taken it.
+     * For a holder: its reentrant hold count.
      */
     uint32_t count;
     /**
-     * Of a hold: milliseconds since 1970 at which it was granted.
+     * For a holder: the time of the grant, in milliseconds since 1970.
      */
     uint64_t since_ms;
     /**
-     * Of a hold: the milliseconds that its lease runs on; CORERING_WAIT_FOREVER if it ends with the session only.
+     * For a holder: the milliseconds left on its lease; CORERING_WAIT_FOREVER if the hold ends
+     * only with the session.
      */
     uint64_t left_ms;
     /**
-     * Of a wait: how long it has lasted.
+     * For a waiter: how long it has waited.
      */
     uint64_t waited_ms;
     /**
@@ -1213,7 +1242,7 @@ typedef struct corering_lock_part {
  */
 typedef struct corering_lock_entry {
     /**
-     * How many hold it, and how many wait for it.
+     * The number of holders and of waiters.
      */
     uint64_t holders;
     uint64_t waiters;
@@ -1229,11 +1258,11 @@ typedef struct corering_lock_entry {
 } corering_lock_entry;
 
 /**
- * How a transaction is begun.
+ * Options for beginning a transaction.
  */
 typedef struct corering_tx_options {
     /**
-     * The bytes of this struct that the program knows: sizeof(corering_tx_options).
+     * The size of this struct as the program was compiled: sizeof(corering_tx_options).
      */
     size_t struct_size;
     /**
@@ -1241,7 +1270,7 @@ typedef struct corering_tx_options {
      */
     uint32_t isolation;
     /**
-     * A `corering_durability`. Over several shards a commit is always durable when it is answered.
+     * A `corering_durability`. A cross-shard commit is always durable when it is acknowledged.
      */
     uint32_t durability;
     /**
@@ -1253,33 +1282,35 @@ typedef struct corering_tx_options {
      */
     uint32_t flags;
     /**
-     * It is ended when it was open for so long; 0: 60000.
+     * The transaction is aborted after it has been open for this many milliseconds; 0: 60000.
      */
     uint64_t timeout_ms;
     /**
-     * How long its fate can be asked after it committed; 0: 600000.
+     * How long after the commit `corering_tx_fate` can report it; 0: 600000.
      */
     uint64_t remember_ms;
     /**
-     * For a transaction that is run again: the number of the attempt before, which has ended; so it keeps its age, and the
-     * oldest wins. 0: a new one.
+     * For a retry: the `corering_tx_number` of the previous attempt, which must have ended. The
+     * retry keeps that age, and the oldest transaction wins a conflict. 0: a new transaction.
      */
     uint64_t again;
 } corering_tx_options;
 
 /**
- * Names a transaction for ever; to be kept before the commit by who wants to ask its fate.
+ * A permanently unique transaction id. Save it before the commit in order to call
+ * `corering_tx_fate` later.
  */
 typedef struct corering_tx_id {
     uint8_t bytes[16];
 } corering_tx_id;
 
 /**
- * How much of what a transaction may have it has.
+ * A transaction's resource usage and limits.
  */
 typedef struct corering_tx_usage {
     /**
-     * The bytes of this struct that the program knows: sizeof(corering_tx_usage). Set it before the call.
+     * The size of this struct as the program was compiled: sizeof(corering_tx_usage). Set it
+     * before the call.
      */
     size_t struct_size;
     /**
@@ -1300,7 +1331,8 @@ typedef struct corering_tx_usage {
 } corering_tx_usage;
 
 /**
- * What `corering_transact` runs: it reads and writes by `tx`, and answers 0 or more to commit, an error's status to give up.
+ * The callback of `corering_transact`. It reads and writes through `tx`, and returns 0 or more to
+ * commit, or an error status to abort.
  */
 typedef int32_t (*corering_tx_function)(struct corering_tx *tx, void *context);
 
@@ -1309,7 +1341,7 @@ typedef int32_t (*corering_tx_function)(struct corering_tx *tx, void *context);
  */
 typedef struct corering_latency {
     /**
-     * How often it was measured; if never, the others are zero.
+     * The number of samples. If it is 0, so are the other fields.
      */
     uint64_t count;
     uint64_t p50_ns;
@@ -1319,11 +1351,12 @@ typedef struct corering_latency {
 } corering_latency;
 
 /**
- * What shards have done since the database was opened, and what they hold now.
+ * Counters since the database was opened, and current gauges.
  */
 typedef struct corering_stats {
     /**
-     * The bytes of this struct that the program knows: sizeof(corering_stats). Set it before the call.
+     * The size of this struct as the program was compiled: sizeof(corering_stats). Set it before
+     * the call.
      */
     size_t struct_size;
     /**
@@ -1341,12 +1374,12 @@ typedef struct corering_stats {
     uint64_t flushes;
     uint64_t flushed_bytes;
     /**
-     * Memtables written as tables, and tables merged.
+     * Memtable flushes, and compactions.
      */
     uint64_t checkpoints;
     uint64_t merges;
     /**
-     * Writes that had to wait for memory.
+     * Write stalls: writes that had to wait for memory.
      */
     uint64_t stalls;
     /**
@@ -1354,7 +1387,7 @@ typedef struct corering_stats {
      */
     uint64_t undurable_bytes;
     /**
-     * Bytes of log that the next opening would replay.
+     * Bytes of log that the next open would replay.
      */
     uint64_t replay_bytes;
     /**
@@ -1362,12 +1395,12 @@ typedef struct corering_stats {
      */
     uint64_t log_file_bytes;
     /**
-     * Bytes of memtables, and how many of them are on their way to a table.
+     * Bytes in memtables, and the number of sealed memtables that await their flush.
      */
     uint64_t memory_bytes;
     uint64_t sealed_memtables;
     /**
-     * Sorted tables, and their bytes.
+     * SSTables, and their bytes.
      */
     uint64_t tables;
     uint64_t table_bytes;
@@ -1380,23 +1413,24 @@ typedef struct corering_stats {
      */
     uint64_t snapshots;
     /**
-     * How long writes waited in an inbox for their shard's core; only those that their caller could not execute.
+     * Time that writes waited in a shard's inbox. Covers only writes that the calling thread could
+     * not execute itself.
      */
     struct corering_latency hopped;
     /**
-     * How long they took to execute, into the log's batch and into memory; a sample of them.
+     * Time to execute a write, into the log buffer and the memtable; sampled.
      */
     struct corering_latency appended;
     /**
-     * How long those that wait for the disk waited for their flush to begin; a sample of them.
+     * Time that writes which wait for the disk waited for their log flush to start; sampled.
      */
     struct corering_latency queued;
     /**
-     * How long flushes took.
+     * Duration of log flushes.
      */
     struct corering_latency durable;
     /**
-     * How long those that wait for the disk took from their execution to their answer; a sample of them.
+     * Time from execution to acknowledgement, for writes that wait for the disk; sampled.
      */
     struct corering_latency applied;
     /**
@@ -1406,7 +1440,8 @@ typedef struct corering_stats {
     uint64_t tx_committed;
     uint64_t tx_rolled_back;
     /**
-     * Aborted: what they read was changed; another one kept a key; an older one took a key; open for too long.
+     * Aborts by cause: a read was invalidated; another transaction had locked a key; an older
+     * transaction took a key (wound-wait); timeout.
      */
     uint64_t tx_aborted_changed;
     uint64_t tx_aborted_kept;
@@ -1417,20 +1452,20 @@ typedef struct corering_stats {
      */
     uint64_t tx_failed;
     /**
-     * Waits for a key that another transaction kept.
+     * Waits for a key that another transaction had locked.
      */
     uint64_t tx_waits;
     /**
-     * Open now, and the milliseconds that the oldest of them is old.
+     * Transactions open now, and the age of the oldest in milliseconds.
      */
     uint64_t tx_open;
     uint64_t tx_oldest_ms;
     /**
-     * Of the transactions begun, those that ran again what was aborted before.
+     * Begun transactions that were retries of aborted ones.
      */
     uint64_t tx_retried;
     /**
-     * Milliseconds for which those were open that ended: of all together, and the longest.
+     * Lifetime of finished transactions in milliseconds: the total and the maximum.
      */
     uint64_t tx_age_ms_total;
     uint64_t tx_age_ms_max;
@@ -1439,36 +1474,36 @@ typedef struct corering_stats {
      */
     uint64_t lock_sessions;
     /**
-     * Names of locks that are held or wanted, and how many hold them and wait for them now.
+     * Locks that are held or waited for now, and their holders and waiters.
      */
     uint64_t lock_names;
     uint64_t lock_holds;
     uint64_t lock_waiters;
     /**
-     * Grants, those included by which a session took once more what it held.
+     * Grants, including reentrant ones.
      */
     uint64_t lock_grants;
     /**
-     * Tries that were refused because others held the lock, or none is granted yet.
+     * Attempts rejected because others held the lock, or because locks were not being granted yet.
      */
     uint64_t lock_refused;
     /**
-     * Waits that are over, and their milliseconds: of all together, and the longest.
+     * Finished waits, and their total and maximum duration in milliseconds.
      */
     uint64_t lock_waits;
     uint64_t lock_wait_ms_total;
     uint64_t lock_wait_ms_max;
     /**
-     * Of these, those that ended with their time, and those that were taken back.
+     * Of these, the waits that timed out, and those that were cancelled.
      */
     uint64_t lock_timeouts;
     uint64_t lock_cancelled;
     /**
-     * Requests that gave way because sessions waited for each other.
+     * Requests that failed in order to break a deadlock.
      */
     uint64_t lock_deadlocks;
     /**
-     * Holds whose lease ran out, and those that ended with their session.
+     * Holds whose lease expired, and those that ended with their session.
      */
     uint64_t lock_expired;
     uint64_t lock_orphaned;
@@ -1477,8 +1512,8 @@ typedef struct corering_stats {
      */
     uint64_t lock_fenced;
     /**
-     * Key ranges that the last backup lacks, because the database had lost them with damaged blocks. This and the next two are of the
-     * whole database.
+     * Key ranges missing from the last backup, because the database had lost them to damaged
+     * blocks. This field and the next two cover the whole database.
      */
     uint64_t backup_lost_ranges;
     /**
@@ -1497,11 +1532,11 @@ typedef struct corering_stats {
  */
 typedef struct corering_watch_options {
     /**
-     * The bytes of this struct that the program knows: sizeof(corering_watch_options).
+     * The size of this struct as the program was compiled: sizeof(corering_watch_options).
      */
     size_t struct_size;
     /**
-     * The name space of the keys: 0 to 65279.
+     * The namespace of the keys: 0 to 65279.
      */
     uint32_t keyspace;
     /**
@@ -1509,23 +1544,24 @@ typedef struct corering_watch_options {
      */
     uint32_t flags;
     /**
-     * One key; with CORERING_WATCH_PREFIX, what keys begin with. `corering_watch_options_init` sets that flag, so "user:1" then also
-     * matches "user:12": clear the flag to watch one key.
+     * The key, or with CORERING_WATCH_PREFIX the prefix. `corering_watch_options_init` sets that
+     * flag, so "user:1" then also matches "user:12": clear the flag to watch one key.
      */
     const void *key;
     size_t key_len;
     /**
-     * With CORERING_WATCH_FROM: a version, or what `corering_watch_progress` told; 0: from the first commit on.
+     * With CORERING_WATCH_FROM: a version, or a result of `corering_watch_progress`; 0: from the
+     * first commit.
      */
     uint64_t from;
     /**
-     * Bytes of changes that may wait before the watch is cut off; 0: 32 MiB.
+     * Bytes of unread changes that may queue before the watch fails with LAGGED; 0: 32 MiB.
      */
     uint64_t limit_bytes;
 } corering_watch_options;
 
 /**
- * A change of a key, in memory of the watch that gave it.
+ * A change of a key, in memory owned by the watch.
  */
 typedef struct corering_change {
     const uint8_t *key;
@@ -1537,7 +1573,8 @@ typedef struct corering_change {
      */
     uint64_t version;
     /**
-     * Milliseconds since 1970 at which the value ceases to exist, of which a change tells then; 0: never.
+     * Expiry time in milliseconds since 1970; 0: never. The expiry is reported as a further
+     * change.
      */
     uint64_t expires_at_ms;
     uint32_t keyspace;
@@ -1568,7 +1605,7 @@ extern "C" {
 uint32_t corering_abi_version(void);
 
 /**
- * The version of the library, such as "0.1.0".
+ * The version of the library, such as "0.2.0".
  *
  * Owns: the library; the text is static.
  * Writes: nothing.
@@ -1601,8 +1638,9 @@ const char *corering_status_name(int32_t status);
 bool corering_status_is_retryable(int32_t status);
 
 /**
- * Whether a write that was not acknowledged may yet be found later. Every other error means: nothing was written.
- * A number that this version does not have may mean anything, so it counts as a yes.
+ * Whether a write that was not acknowledged may still have committed. Every other error means that
+ * nothing was written. A status unknown to this version could mean anything, so the result is
+ * true.
  *
  * Owns: nothing.
  * Writes: nothing.
@@ -1613,22 +1651,22 @@ bool corering_status_is_retryable(int32_t status);
 bool corering_status_may_have_committed(int32_t status);
 
 /**
- * The text behind the last call of this thread that failed: which argument, file, byte, limit, process. UTF-8, ended
- * by a zero byte, cut to fit. Successful calls leave it alone. Empty if no call of this thread has failed.
+ * Returns the message of this thread's last failed call, which names the argument, file, byte,
+ * limit or process. The text is UTF-8, zero-terminated and truncated to fit. Successful calls do
+ * not change it. It is empty if no call on this thread has failed.
  *
  * Owns: the caller keeps the buffer.
- * Writes: `buffer`; the text's length without the zero byte to `len`, if given.
+ * Writes: `buffer`; the text's length without the zero byte to `len`, if not null.
  * Threads: any; each has its own text.
- * Status: OK; BUFFER_TOO_SMALL if the text was cut; INVALID_ARGUMENT for null with a capacity (the text stays).
- * Safety: `buffer` has room for `capacity` bytes; `len` is null or writable.
+ * Status: OK; BUFFER_TOO_SMALL if the text was truncated; INVALID_ARGUMENT for a null buffer with
+ *   a capacity (the message is kept).
+ * Safety: `buffer` has space for `capacity` bytes; `len` is null or writable.
  */
-corering_status corering_error_message(char *buffer,
-                                       size_t capacity,
-                                       size_t *len);
+corering_status corering_error_message(char *buffer, size_t capacity, size_t *len);
 
 /**
- * The operating system's error number (errno) behind the last call of this thread that failed with IO or NO_SPACE; 0 if the last failure
- * has none. Successful calls leave it alone.
+ * Returns the errno of this thread's last failed call, if that failed with IO or NO_SPACE; 0 if
+ * the last failure has none. Successful calls do not change it.
  *
  * Owns: nothing.
  * Writes: nothing.
@@ -1645,7 +1683,7 @@ int32_t corering_error_errno(void);
  * Writes: `struct_size` bytes at `options`.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
- * Safety: `options` has room for `struct_size` bytes.
+ * Safety: `options` has space for `struct_size` bytes.
  */
 corering_status corering_options_init(struct corering_options *options, size_t struct_size);
 
@@ -1656,7 +1694,7 @@ corering_status corering_options_init(struct corering_options *options, size_t s
  * Writes: `struct_size` bytes at `options`.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
- * Safety: `options` has room for `struct_size` bytes.
+ * Safety: `options` has space for `struct_size` bytes.
  */
 corering_status corering_write_options_init(struct corering_write_options *options,
                                             size_t struct_size);
@@ -1668,21 +1706,21 @@ corering_status corering_write_options_init(struct corering_write_options *optio
  * Writes: `struct_size` bytes at `options`.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
- * Safety: `options` has room for `struct_size` bytes.
+ * Safety: `options` has space for `struct_size` bytes.
  */
 corering_status corering_read_options_init(struct corering_read_options *options,
                                            size_t struct_size);
 
 /**
- * Opens the database in the directory `path`, and makes it if there is none (see CORERING_OPEN_MUST_EXIST). `options`
- * may be null for the defaults.
+ * Opens the database in the directory `path`, creating it if it does not exist (see
+ * CORERING_OPEN_MUST_EXIST). `options` may be null for the defaults.
  *
- * Owns: the caller owns the handle; `corering_close` ends it.
+ * Owns: the caller owns the handle and releases it with `corering_close`.
  * Writes: the handle to `db`, null on failure.
  * Threads: any. It starts a thread for each shard; blocks while the log is replayed.
  * Status: OK; ABI_MISMATCH; INVALID_ARGUMENT; LOCKED (the message names the holder); CORRUPT; INCOMPATIBLE;
  *   UNSUPPORTED (io_uring or locked memory; the message says what to do); NO_SPACE; IO.
- * Safety: `path` ends with a zero byte; `options` is null or begins with its size; `db` is writable.
+ * Safety: `path` is zero-terminated; `options` is null or begins with its size; `db` is writable.
  */
 corering_status corering_open(uint32_t abi_version,
                               const char *path,
@@ -1690,55 +1728,58 @@ corering_status corering_open(uint32_t abi_version,
                               struct corering_db **db);
 
 /**
- * Closes a database: everything answered becomes durable, its threads end. The handle ends here whatever the status.
- * Batches, snapshots, iterators and queues of the database answer CLOSED from here on, and are still to be freed.
- * Calls of other threads that are under way are answered first, with what they did or with CLOSED.
+ * Closes a database: makes all acknowledged writes durable and stops its threads. The handle
+ * becomes invalid whatever the status. The database's batches, snapshots, iterators and queues
+ * return CLOSED from now on, and must still be freed. Calls in progress on other threads finish
+ * first, with their result or with CLOSED.
  *
- * Owns: the handle ends here.
+ * Owns: the handle becomes invalid.
  * Writes: nothing.
  * Threads: any; blocks.
- * Status: OK, also for null; CLOSED if it was closed before; INVALID_HANDLE; FORKED; POISONED or IO if something
- *   that was answered at a level below sync could not be made durable.
- * Safety: any pointer will do; it is not dereferenced.
+ * Status: OK, also for null; CLOSED if it was already closed; INVALID_HANDLE; FORKED; POISONED or
+ *   IO if a write that was acknowledged at a level below sync could not be made durable.
+ * Safety: any pointer is allowed; it is not dereferenced.
  */
 corering_status corering_close(struct corering_db *db);
 
 /**
- * Makes durable everything that was answered before, at whatever level.
+ * Makes all previously acknowledged writes durable, whatever their durability level.
  *
  * Owns: nothing.
  * Writes: nothing.
  * Threads: any; blocks.
  * Status: OK; INVALID_HANDLE; CLOSED; FORKED; POISONED; IO.
- * Safety: no pointers but the handle.
+ * Safety: no pointers except the handle.
  */
 corering_status corering_sync(struct corering_db *db);
 
 /**
- * Writes what is in memory as sorted tables and trims the log, so that the next opening has nothing to replay.
+ * Flushes the memtables to SSTables and trims the write-ahead log, so that the next open has
+ * nothing to replay.
  *
  * Owns: nothing.
  * Writes: nothing.
  * Threads: any; blocks, for seconds if there is much in memory.
  * Status: OK; INVALID_HANDLE; CLOSED; FORKED; POISONED; NO_SPACE; IO.
- * Safety: no pointers but the handle.
+ * Safety: no pointers except the handle.
  */
 corering_status corering_checkpoint(struct corering_db *db);
 
 /**
- * Writes everything anew, as one run of sorted tables in each shard, without what was replaced, deleted or has expired: the disk space of
- * that becomes free, and reads of tables look in one place. It writes as much as the database has, and needs as much space meanwhile.
+ * Runs a full compaction: rewrites each shard as one sorted run, without overwritten, deleted or
+ * expired entries. This frees their disk space, and a table read then searches one run. It writes
+ * as much data as the database holds, and temporarily needs as much extra space.
  *
  * Owns: nothing.
  * Writes: nothing.
- * Threads: any; blocks, for as long as that takes.
+ * Threads: any; blocks until the compaction is finished.
  * Status: OK; INVALID_HANDLE; CLOSED; FORKED; POISONED; NO_SPACE; IO; CORRUPT, if a table is damaged.
- * Safety: no pointers but the handle.
+ * Safety: no pointers except the handle.
  */
 corering_status corering_compact(struct corering_db *db);
 
 /**
- * How many shards the database has.
+ * Returns the number of shards of the database.
  *
  * Owns: nothing.
  * Writes: `count`, 0 on failure.
@@ -1749,14 +1790,15 @@ corering_status corering_compact(struct corering_db *db);
 corering_status corering_shard_count(struct corering_db *db, uint32_t *count);
 
 /**
- * What the opening found and did: what was replayed from each log, what was cut, which keys were moved. UTF-8, ended
- * by a zero byte, cut to fit.
+ * Returns the recovery report of the open: what was replayed from each log, what was truncated,
+ * and which keys were moved. The text is UTF-8, zero-terminated and truncated to fit.
  *
  * Owns: the caller keeps the buffer.
- * Writes: `buffer`; the text's length without the zero byte to `len`, if given.
+ * Writes: `buffer`; the text's length without the zero byte to `len`, if not null.
  * Threads: any.
- * Status: OK; BUFFER_TOO_SMALL if the text was cut; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
- * Safety: `buffer` has room for `capacity` bytes; `len` is null or writable.
+ * Status: OK; BUFFER_TOO_SMALL if the text was truncated; INVALID_ARGUMENT; INVALID_HANDLE;
+ *   CLOSED; FORKED.
+ * Safety: `buffer` has space for `capacity` bytes; `len` is null or writable.
  */
 corering_status corering_open_report(struct corering_db *db,
                                      char *buffer,
@@ -1764,32 +1806,39 @@ corering_status corering_open_report(struct corering_db *db,
                                      size_t *len);
 
 /**
- * Makes an image of the database, of one moment, while it serves. The directory `dest` is missing, empty, or has an earlier image of it: that stays
- * whole until the new one is, and what it has already is not copied again. `corering_restore` makes a database of an image.
+ * Takes a consistent online backup of the database. The directory `dest` must be missing, be
+ * empty, or hold an earlier backup of this database. An earlier backup stays valid until the new
+ * one is complete, and the files that it already has are not copied again. `corering_restore`
+ * creates a database from a backup.
  *
  * Owns: nothing.
  * Writes: nothing.
- * Threads: any; blocks, for as long as it takes to copy the database. On one file system its files are shared, not copied.
- * Status: OK; INVALID_ARGUMENT, also if `dest` holds something else, such as another database's image; INVALID_HANDLE; CLOSED; FORKED; LOCKED, if another image is being made there;
- *   POISONED; NO_SPACE; IO; CORRUPT, if the index of a table is damaged. Keys that the database has lost with a damaged block are
- *   missing in the image too; `backup_lost_ranges` of `corering_stats` counts them.
- * Safety: `dest` ends with a zero byte.
+ * Threads: any; blocks while the database is copied. Within one file system the files are shared,
+ *   not copied.
+ * Status: OK; INVALID_ARGUMENT, also if `dest` holds something else, such as another database's
+ *   backup; INVALID_HANDLE; CLOSED; FORKED; LOCKED, if another backup to `dest` is in progress;
+ *   POISONED; NO_SPACE; IO; CORRUPT, if the index of a table is damaged. Keys that the database
+ *   has lost to a damaged block are missing from the backup too; `backup_lost_ranges` of
+ *   `corering_stats` counts them.
+ * Safety: `dest` is zero-terminated.
  */
-corering_status corering_backup(struct corering_db *db,
-                                const char *dest);
+corering_status corering_backup(struct corering_db *db, const char *dest);
 
 /**
- * Makes a database in the directory `dir`, which is missing or empty, of an image. With `log`, a directory that `keep_log` of the options named, it
- * goes on from the image by what was committed since, until `until_ms` (in milliseconds since 1970; 0: to the log's end). The database is one of its own:
- * its fencing tokens and versions are above all of the old one's.
+ * Restores the backup `image` into the directory `dir`, which must be missing or empty. For
+ * point-in-time recovery, `log` names the log archive (the directory in the option `keep_log`).
+ * Commits after the backup are then replayed up to `until_ms` (milliseconds since 1970; 0: to the
+ * end of the log). The result is an independent database: its fencing tokens and versions are
+ * greater than all of the original's.
  *
  * Owns: nothing.
  * Writes: nothing.
- * Threads: any; blocks, for as long as it takes to read the image.
- * Status: OK; INVALID_ARGUMENT, also if there is no image, if it is later than `until_ms`, if `log` is not of this database or is not
- *   known to reach `until_ms`, or if `dir` is not empty; LOCKED; CORRUPT, if the image or the log is damaged, or the log has a gap;
+ * Threads: any; blocks while the backup is read.
+ * Status: OK; INVALID_ARGUMENT, also if there is no backup, if it is newer than `until_ms`, if
+ *   `log` belongs to another database or is not known to reach `until_ms`, or if `dir` is not
+ *   empty; LOCKED; CORRUPT, if the backup or the log is damaged, or the log has a gap;
  *   INCOMPATIBLE; NO_SPACE; IO.
- * Safety: `image` and `dir` end with a zero byte; `log` is null or does.
+ * Safety: `image` and `dir` are zero-terminated; `log` is null or zero-terminated.
  */
 corering_status corering_restore(const char *image,
                                  const char *log,
@@ -1797,12 +1846,12 @@ corering_status corering_restore(const char *image,
                                  const char *dir);
 
 /**
- * As `corering_restore`, and reports what was reached.
+ * Like `corering_restore`, but also reports the recovery point that was reached.
  *
  * Owns: nothing.
  * Writes: `version`: the new database has every commit of the original up to this one. `time_ms`: when the original had that state, in
  *   milliseconds since 1970. Zeros on failure.
- * Threads: any; blocks, for as long as it takes to read the image.
+ * Threads: any; blocks while the backup is read.
  * Status: those of `corering_restore`.
  * Safety: as for `corering_restore`; each output is null or can be written.
  */
@@ -1814,21 +1863,21 @@ corering_status corering_restore_reached(const char *image,
                                          uint64_t *time_ms);
 
 /**
- * Frees a value that the library gave out, and zeroes it.
+ * Frees a value that the library returned, and zeroes it.
  *
- * Owns: the value ends here.
+ * Owns: the value becomes invalid.
  * Writes: zeroes to `value`.
  * Threads: any.
- * Status: OK, also for null and for a value of zeroes; CLOSED if a copy of it was freed before; INVALID_HANDLE if it
- *   is not one of the library's; FORKED.
- * Safety: `value` is null or leads to a `corering_value`.
+ * Status: OK, also for null and for a value of zeroes; CLOSED if a copy of it was already freed;
+ *   INVALID_HANDLE if it is not one of the library's; FORKED.
+ * Safety: `value` is null or points to a `corering_value`.
  */
 corering_status corering_value_free(struct corering_value *value);
 
 /**
- * The value of a key, in memory of the library. `options` may be null.
+ * Gets the value of a key, in memory allocated by the library. `options` may be null.
  *
- * Owns: the caller owns the value; `corering_value_free` ends it.
+ * Owns: the caller owns the value and releases it with `corering_value_free`.
  * Writes: `value`, zeroes if there is none.
  * Threads: any; runs in the calling thread, without waiting for a write.
  * Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; CORRUPT;
@@ -1842,16 +1891,19 @@ corering_status corering_get(struct corering_db *db,
                              struct corering_value *value);
 
 /**
- * The value of a key, in memory of the caller: the fast way. `options` may be null.
+ * Gets the value of a key into the caller's buffer, which is faster than `corering_get`. `options`
+ * may be null.
  *
  * Owns: the caller keeps the buffer.
- * Writes: the bytes to `buffer`, all or none; the value's length to `value_len`, also if the buffer is too small;
- *   its version to `version`, if given. A `capacity` of 0 asks for the length alone.
+ * Writes: the bytes to `buffer`, all or none; the value's length to `value_len`, also if the
+ *   buffer is too small; its version to `version`, if not null. A `capacity` of 0 asks for the
+ *   length alone.
  * Threads: any; runs in the calling thread, without waiting for a write.
  * Status: OK; NOT_FOUND; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT;
  *   IO.
- * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `buffer` has room for `capacity`
- *   bytes and does not overlap the key; `value_len` is writable; `version` is null or writable.
+ * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `buffer` has space
+ *   for `capacity` bytes and does not overlap the key; `value_len` is writable; `version` is null
+ *   or writable.
  */
 corering_status corering_get_into(struct corering_db *db,
                                   const void *key,
@@ -1863,15 +1915,16 @@ corering_status corering_get_into(struct corering_db *db,
                                   uint64_t *version);
 
 /**
- * The values of many keys at once, all of one keyspace and snapshot. `options` may be null.
+ * Gets the values of many keys, all from one keyspace and snapshot. `options` may be null.
  *
- * Owns: the caller owns the values; `corering_value_free` ends each.
- * Writes: `count` values in the order of the keys; zeroes for a key that is not there; zeroes to all on failure.
+ * Owns: the caller owns the values and releases each with `corering_value_free`.
+ * Writes: `count` values in the order of the keys; zeroes for a missing key; all zeroes on
+ *   failure.
  * Threads: any; runs in the calling thread, without waiting for a write.
- * Status: OK, also if no key is there; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE;
- *   TOO_MANY_HANDLES; CORRUPT; IO.
- * Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size; `values` has room
- *   for `count`.
+ * Status: OK, also if none of the keys exists; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
+ *   KEY_TOO_LARGE; TOO_MANY_HANDLES; CORRUPT; IO.
+ * Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size;
+ *   `values` has space for `count`.
  */
 corering_status corering_multi_get(struct corering_db *db,
                                    const struct corering_bytes *keys,
@@ -1880,15 +1933,19 @@ corering_status corering_multi_get(struct corering_db *db,
                                    struct corering_value *values);
 
 /**
- * The values of many keys at once, in memory of the caller: the fast way. All of one keyspace and snapshot. `options` may be null.
+ * Gets the values of many keys into the caller's buffer, which is faster than
+ * `corering_multi_get`. All come from one keyspace and snapshot. `options` may be null.
  *
  * Owns: the caller keeps the buffer.
- * Writes: the values' bytes to `buffer`, one behind the other, and to `values` where each lies, in the order of the keys; no `data` for a
- *   key that is not there; the length of all to `values_len`, also if the buffer is too small, and then nothing to `values`.
+ * Writes: the values back to back to `buffer`, and their locations to `values`, in the order of
+ *   the keys; `data` is null for a missing key. The total length goes to `values_len`, also if the
+ *   buffer is too small; `values` is then zeroed.
  * Threads: any; runs in the calling thread, without waiting for a write.
- * Status: OK, also if no key is there; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO.
- * Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size; `buffer` has room for `capacity`
- *   bytes and overlaps none of the keys; `values` has room for `count`; `values_len` is writable.
+ * Status: OK, also if none of the keys exists; BUFFER_TOO_SMALL; INVALID_ARGUMENT; INVALID_HANDLE;
+ *   CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO.
+ * Safety: `keys` has `count` keys, each with its bytes; `options` is null or begins with its size;
+ *   `buffer` has space for `capacity` bytes and overlaps none of the keys; `values` has space for
+ *   `count`; `values_len` is writable.
  */
 corering_status corering_multi_get_into(struct corering_db *db,
                                         const struct corering_bytes *keys,
@@ -1900,11 +1957,11 @@ corering_status corering_multi_get_into(struct corering_db *db,
                                         size_t *values_len);
 
 /**
- * Stores a value under a key, over whatever was there. `options` may be null.
+ * Stores a value under a key, overwriting any previous value. `options` may be null.
  *
  * Owns: the caller keeps key and value.
- * Writes: the commit to `version`, if given.
- * Threads: any; blocks until the write is as durable as asked for.
+ * Writes: the commit version to `version`, if not null.
+ * Threads: any; blocks until the write is as durable as requested.
  * Status: OK; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; BUSY; NO_SPACE;
  *   POISONED.
  * Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its size; `version`
@@ -1922,10 +1979,10 @@ corering_status corering_put(struct corering_db *db,
  * Removes a key. `options` may be null.
  *
  * Owns: the caller keeps the key.
- * Writes: whether it was there to `existed`, if given.
- * Threads: any; blocks until the write is as durable as asked for.
- * Status: OK, also if the key was not there; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY;
- *   NO_SPACE; POISONED.
+ * Writes: whether the key existed to `existed`, if not null.
+ * Threads: any; blocks until the write is as durable as requested.
+ * Status: OK, also if the key did not exist; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
+ *   FORKED; KEY_TOO_LARGE; BUSY; NO_SPACE; POISONED.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `existed` is null or writable.
  */
 corering_status corering_delete(struct corering_db *db,
@@ -1935,15 +1992,17 @@ corering_status corering_delete(struct corering_db *db,
                                 bool *existed);
 
 /**
- * Stores a value under a key if `condition` holds for what is there. `options` may be null.
+ * Stores a value under a key if `condition` holds for the current value. `options` may be null.
  *
  * Owns: the caller keeps key, value and condition.
- * Writes: to `version`, if given: the commit; if refused, the commit that wrote what is there, 0 if nothing is.
- * Threads: any; blocks until the write, or what refused it, is as durable as asked for.
+ * Writes: to `version`, if not null: the commit version; if refused, the version of the current
+ *   value, or 0 if there is none.
+ * Threads: any; blocks until the write, or the value that caused the refusal, is as durable as
+ *   requested.
  * Status: OK; REFUSED; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; BUSY;
  *   NO_SPACE; POISONED.
- * Safety: `key` has `key_len` bytes, `value` has `value_len`, the condition's `expected` as many as it says;
- *   `options` is null or begins with its size; `version` is null or writable.
+ * Safety: `key` has `key_len` bytes, `value` has `value_len`, the condition's `expected` has
+ *   `expected_len`; `options` is null or begins with its size; `version` is null or writable.
  */
 corering_status corering_put_if(struct corering_db *db,
                                 const void *key,
@@ -1955,12 +2014,12 @@ corering_status corering_put_if(struct corering_db *db,
                                 uint64_t *version);
 
 /**
- * Adds `by` to the decimal number under a key, 0 if there is none, and keeps its expiry; the expiry in `options`, which
- * may be null, is for a key that is new.
+ * Adds `by` to the decimal integer under a key; a missing key counts as 0. An existing key keeps
+ * its expiry. The expiry in `options`, which may be null, applies to a new key.
  *
  * Owns: the caller keeps the key.
- * Writes: the new number to `result`, if given.
- * Threads: any; blocks until the write is as durable as asked for.
+ * Writes: the new number to `result`, if not null.
+ * Threads: any; blocks until the write is as durable as requested.
  * Status: OK; NOT_AN_INTEGER; OVERFLOW; FENCED; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY;
  *   NO_SPACE; POISONED.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `result` is null or writable.
@@ -1988,9 +2047,9 @@ corering_status corering_key_type(struct corering_db *db,
                                   uint32_t *key_type);
 
 /**
- * Makes an empty batch for a database.
+ * Creates an empty batch for a database.
  *
- * Owns: the caller owns the batch; `corering_batch_free` ends it.
+ * Owns: the caller owns the batch and releases it with `corering_batch_free`.
  * Writes: the handle to `batch`, null on failure.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; TOO_MANY_HANDLES.
@@ -1999,23 +2058,24 @@ corering_status corering_key_type(struct corering_db *db,
 corering_status corering_batch_new(struct corering_db *db, struct corering_batch **batch);
 
 /**
- * Ends a batch; what was not committed is forgotten.
+ * Frees a batch and discards its uncommitted writes.
  *
- * Owns: the handle ends here.
+ * Owns: the handle becomes invalid.
  * Writes: nothing.
  * Threads: any.
- * Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
- * Safety: any pointer will do; it is not dereferenced.
+ * Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+ * Safety: any pointer is allowed; it is not dereferenced.
  */
 corering_status corering_batch_free(struct corering_batch *batch);
 
 /**
- * Adds: store a value under a key. Of `options`, which may be null, it heeds the keyspace, the expiry and the session; a `ttl_ms`
- * counts from here. The commit is at least as durable as `options` asks for. Guards are refused.
+ * Adds a put to the batch. `options` may be null; its keyspace, expiry and session apply, and a
+ * `ttl_ms` counts from this call. The commit is at least as durable as `options` requests. Guards
+ * are rejected.
  *
  * Owns: the caller keeps key and value; they are copied.
  * Writes: nothing.
- * Threads: one at a time for a batch.
+ * Threads: one at a time per batch.
  * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; BATCH_TOO_LARGE.
  * Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its size.
  */
@@ -2027,11 +2087,12 @@ corering_status corering_batch_put(struct corering_batch *batch,
                                    const struct corering_write_options *options);
 
 /**
- * Adds: remove a key. Of `options`, which may be null, it heeds the keyspace, and the durability as `corering_batch_put` does.
+ * Adds a delete to the batch. `options` may be null; its keyspace applies, and its durability as
+ * in `corering_batch_put`.
  *
  * Owns: the caller keeps the key; it is copied.
  * Writes: nothing.
- * Threads: one at a time for a batch.
+ * Threads: one at a time per batch.
  * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BATCH_TOO_LARGE.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size.
  */
@@ -2041,35 +2102,36 @@ corering_status corering_batch_delete(struct corering_batch *batch,
                                       const struct corering_write_options *options);
 
 /**
- * Empties a batch, for use again.
+ * Empties a batch for reuse.
  *
  * Owns: nothing.
  * Writes: nothing.
- * Threads: one at a time for a batch.
+ * Threads: one at a time per batch.
  * Status: OK; INVALID_HANDLE; CLOSED; FORKED.
- * Safety: no pointers but the handle.
+ * Safety: no pointers except the handle.
  */
 corering_status corering_batch_clear(struct corering_batch *batch);
 
 /**
- * How many writes a batch holds.
+ * Returns the number of writes in a batch.
  *
  * Owns: nothing.
  * Writes: `count`, 0 on failure.
- * Threads: one at a time for a batch.
+ * Threads: one at a time per batch.
  * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
  * Safety: `count` is writable.
  */
 corering_status corering_batch_len(struct corering_batch *batch, size_t *count);
 
 /**
- * Does all writes of a batch at once. The batch keeps them, so that a commit that was refused can be tried again;
- * `corering_batch_clear` empties it. Of `options`, which may be null, it heeds the durability, the guards, and the session, for
- * the puts that name none. The keyspace and the expiry are each write's own, and are refused in `options` if no write has them.
+ * Commits all writes of a batch atomically. The batch keeps them, so that a rejected commit can be
+ * retried; `corering_batch_clear` empties it. `options` may be null; its durability and guards
+ * apply, and its session applies to the puts that name none. Keyspace and expiry are set per
+ * write, and are rejected in `options` if no write has them.
  *
  * Owns: the caller keeps the batch.
- * Writes: the commit to `version`, if given.
- * Threads: one at a time for a batch; blocks until the writes are as durable as asked for.
+ * Writes: the commit version to `version`, if not null.
+ * Threads: one at a time per batch; blocks until the writes are as durable as requested.
  * Status: OK; BATCH_TOO_LARGE; FENCED; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE;
  *   POISONED.
  * Safety: `options` is null or begins with its size; `version` is null or writable.
@@ -2079,20 +2141,21 @@ corering_status corering_batch_commit(struct corering_batch *batch,
                                       uint64_t *version);
 
 /**
- * Does many independent operations: one hop for each shard that they write to, one wait for all. Those of one shard
- * take effect in their order, and a get sees the writes before it. They are not atomic together: each has its own
- * outcome, and one that fails leaves the others alone. Of `options`, which may be null, it heeds the durability, the session and the
- * guards, on which then each operation depends, also a get. The keyspace and the expiry are each operation's own, and are refused in
+ * Executes many independent operations, with one request per shard written to and one wait for
+ * all. Operations on the same shard take effect in order, and a get sees the writes before it. The
+ * call is not atomic: each operation has its own outcome, and a failure does not affect the
+ * others. `options` may be null; its durability, session and guards apply. Every operation depends
+ * on the guards, including gets. Keyspace and expiry are set per operation, and are rejected in
  * `options` if no operation has them.
  *
- * Owns: the caller keeps the operations and what they lead to; it owns the values of the results, each to be freed
- *   with `corering_value_free`.
+ * Owns: the caller keeps the operations and the memory they point to; it owns the values of the
+ *   results, each to be freed with `corering_value_free`.
  * Writes: `count` results, in the order of the operations; zeroes on failure.
- * Threads: any; blocks until all writes are as durable as asked for.
+ * Threads: any; blocks until all writes are as durable as requested.
  * Status: OK if each operation has its own status in its result; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED:
  *   then nothing was done.
- * Safety: `ops` has `count` operations, each with its bytes; `options` is null or begins with its size; `results`
- *   has room for `count`.
+ * Safety: `ops` has `count` operations, each with its bytes; `options` is null or begins with its
+ *   size; `results` has space for `count`.
  */
 corering_status corering_execute(struct corering_db *db,
                                  const struct corering_op *ops,
@@ -2101,9 +2164,9 @@ corering_status corering_execute(struct corering_db *db,
                                  struct corering_result *results);
 
 /**
- * Keeps the present state of all shards for reading.
+ * Takes a snapshot of the current state of all shards.
  *
- * Owns: the caller owns the snapshot; `corering_snapshot_free` ends it.
+ * Owns: the caller owns the snapshot and releases it with `corering_snapshot_free`.
  * Writes: the handle to `snapshot`, null on failure.
  * Threads: any; may wait for a write that is on its way to disk.
  * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; POISONED.
@@ -2114,16 +2177,16 @@ corering_status corering_snapshot_new(struct corering_db *db, struct corering_sn
 /**
  * Releases a snapshot. Iterators made from it keep what they need.
  *
- * Owns: the handle ends here.
+ * Owns: the handle becomes invalid.
  * Writes: nothing.
  * Threads: any.
- * Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
- * Safety: any pointer will do; it is not dereferenced.
+ * Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+ * Safety: any pointer is allowed; it is not dereferenced.
  */
 corering_status corering_snapshot_free(struct corering_snapshot *snapshot);
 
 /**
- * The last commit that the snapshot shows.
+ * Returns the version of the last commit that is visible in the snapshot.
  *
  * Owns: nothing.
  * Writes: `version`, 0 on failure.
@@ -2140,34 +2203,35 @@ corering_status corering_snapshot_version(struct corering_snapshot *snapshot, ui
  * Writes: `struct_size` bytes at `options`.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
- * Safety: `options` has room for `struct_size` bytes.
+ * Safety: `options` has space for `struct_size` bytes.
  */
 corering_status corering_scan_options_init(struct corering_scan_options *options,
                                            size_t struct_size);
 
 /**
- * Begins to walk over a range of keys, in order over all shards, in one consistent state. `options` may be null for
- * all keys of keyspace 0. The iterator stands before the first entry.
+ * Creates an iterator over a range of keys, in order across all shards, on a consistent view.
+ * `options` may be null for all keys of keyspace 0. The iterator is positioned before the first
+ * entry.
  *
- * Owns: the caller owns the iterator; `corering_iterator_free` ends it. The bounds are copied. A snapshot in the
- *   options may be freed before the iterator.
+ * Owns: the caller owns the iterator and releases it with `corering_iterator_free`. The bounds are
+ *   copied. A snapshot in the options may be freed before the iterator.
  * Writes: the handle to `iterator`, null on failure.
  * Threads: any; makes a snapshot if none is given.
  * Status: OK, also if the range is empty; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE;
  *   TOO_MANY_HANDLES; POISONED; CORRUPT; IO.
- * Safety: `options` is null or begins with its size, its bounds have as many bytes as they say; `iterator` is
- *   writable.
+ * Safety: `options` is null or begins with its size, its bounds have the stated lengths;
+ *   `iterator` is writable.
  */
 corering_status corering_scan(struct corering_db *db,
                               const struct corering_scan_options *options,
                               struct corering_iterator **iterator);
 
 /**
- * The next entry.
+ * Returns the next entry.
  *
  * Owns: the iterator owns the bytes; they are valid until the next call with this iterator.
  * Writes: `entry`, zeroes at the end or on failure.
- * Threads: one at a time for an iterator.
+ * Threads: one at a time per iterator.
  * Status: OK; END; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED, also if the database was closed; FORKED; CORRUPT; IO.
  * Safety: `entry` is writable.
  */
@@ -2175,14 +2239,15 @@ corering_status corering_iterator_next(struct corering_iterator *iterator,
                                        struct corering_entry *entry);
 
 /**
- * The next entries, at most `capacity`: one call for many rows, none of which is copied.
+ * Returns up to `capacity` entries in one call, without copying them.
  *
  * Owns: the iterator owns the bytes; they are valid until the next call with this iterator.
- * Writes: `entries`, zeroes behind the last; how many there are to `count`.
- * Threads: one at a time for an iterator.
- * Status: OK with at least one entry; END with none; INVALID_ARGUMENT, also for a capacity of 0; INVALID_HANDLE;
- *   CLOSED; FORKED; CORRUPT; IO. An error that is met behind some entries is the next call's.
- * Safety: `entries` has room for `capacity`; `count` is writable.
+ * Writes: `entries`, zeroes after the last; their number to `count`.
+ * Threads: one at a time per iterator.
+ * Status: OK with at least one entry; END with none; INVALID_ARGUMENT, also for a capacity of 0;
+ *   INVALID_HANDLE; CLOSED; FORKED; CORRUPT; IO. An error that occurs after some entries is
+ *   returned by the next call.
+ * Safety: `entries` has space for `capacity`; `count` is writable.
  */
 corering_status corering_iterator_fill(struct corering_iterator *iterator,
                                        struct corering_entry *entries,
@@ -2190,22 +2255,22 @@ corering_status corering_iterator_fill(struct corering_iterator *iterator,
                                        size_t *count);
 
 /**
- * Ends an iterator.
+ * Frees an iterator.
  *
- * Owns: the handle and the bytes of its entries end here.
+ * Owns: the handle and the bytes of its entries become invalid.
  * Writes: nothing.
  * Threads: any.
- * Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
- * Safety: any pointer will do; it is not dereferenced.
+ * Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+ * Safety: any pointer is allowed; it is not dereferenced.
  */
 corering_status corering_iterator_free(struct corering_iterator *iterator);
 
 /**
- * Makes a completion queue for a database, for at most `capacity` (1 to 1048576) operations under way or not reaped.
- * Waits for others (a lock, a key, a turn, a change, a loss) count only once they have ended, so they cannot keep writes out. A queue
- * may have 1048576 of them.
+ * Creates a completion queue for a database, for at most `capacity` (1 to 1048576) operations in
+ * flight or not yet reaped. Waits (for a lock, a key, a turn, a change or a lost hold) count only
+ * once they have ended, so they cannot block writes. A queue may have 1048576 waits.
  *
- * Owns: the caller owns the queue; `corering_queue_free` ends it.
+ * Owns: the caller owns the queue and releases it with `corering_queue_free`.
  * Writes: the handle to `queue`, null on failure.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; TOO_MANY_HANDLES; IO.
@@ -2218,7 +2283,7 @@ corering_status corering_queue_new(struct corering_db *db,
 /**
  * The descriptor that is readable whenever a completion can be reaped. Poll it; do not read, write or close it.
  *
- * Owns: the queue owns the descriptor; it ends with the queue.
+ * Owns: the queue owns the descriptor and closes it when it is freed.
  * Writes: `fd`, 0 on failure.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
@@ -2228,14 +2293,15 @@ corering_status corering_queue_fd(struct corering_queue *queue,
                                   int32_t *fd);
 
 /**
- * Submits operations without waiting for them. Those of one shard take effect in the order in which one thread submits
- * them, and a get sees the writes submitted before it. Of `options`, which may be null, it heeds the durability, the session and the
- * guards, on which then each operation depends; the keyspace and the expiry are each operation's own, and are refused in
- * `options` if no operation has them. An operation that makes no sense is accepted and fails in its completion.
- * Completions come as operations end, in any order: `user_data` says whose each is.
+ * Submits operations without waiting for them. Operations on the same shard take effect in the
+ * order in which one thread submits them, and a get sees the writes submitted before it. `options`
+ * may be null; its durability, session and guards apply, and every operation depends on the
+ * guards. Keyspace and expiry are set per operation, and are rejected in `options` if no operation
+ * has them. An invalid operation is accepted and fails in its completion. Completions arrive in
+ * any order; `user_data` identifies each.
  *
- * Owns: the caller keeps the operations and what they lead to; they are copied.
- * Writes: to `accepted` how many were taken, from the first on.
+ * Owns: the caller keeps the operations and the memory they point to; they are copied.
+ * Writes: to `accepted`, the number of operations accepted, counted from the first.
  * Threads: any; does not wait for the disk.
  * Status: OK if at least one was accepted, or none was given; BUSY if the queue is full: reap, then submit again;
  *   INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
@@ -2249,19 +2315,23 @@ corering_status corering_queue_submit(struct corering_queue *queue,
                                       size_t *accepted);
 
 /**
- * Submits operations as `corering_queue_submit` does, as many as there is room for, and takes completions as `corering_queue_reap` does. If
- * there are none, it waits for the first ones, up to `wait_ms`; 0 does not wait, CORERING_WAIT_FOREVER has no end. This thread then
- * makes the writes durable itself if nobody else is at it, which is the fastest way for a thread that has nothing else to do: give it
- * all operations that are ready. Without operations it only waits. It does not wait if nothing is under way.
+ * Submits as many operations as fit, like `corering_queue_submit`, and reaps completions, like
+ * `corering_queue_reap`. If there are none, it waits up to `wait_ms` for the first; 0 does not
+ * wait, and CORERING_WAIT_FOREVER has no timeout. The calling thread then makes the writes durable
+ * itself, unless another thread is doing so. This is the fastest method for a thread with no other
+ * work: pass it all operations that are ready. Without operations it only waits. It does not wait
+ * if nothing is in flight.
  *
- * Owns: as in those.
- * Writes: to `accepted` how many were taken, from the first on; `results`, zeroes behind the last; how many there are to `reaped`.
- * Threads: any; blocks until there is a completion, no operation is under way any more, or `wait_ms` have passed and its own write, if it is at
- *   one, has ended.
- * Status: OK, also if none was accepted or none is done; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED if the queue was freed, also meanwhile, or, with
- *   operations, if the database was closed; FORKED.
- * Safety: `ops` has `count` operations, each with its bytes; `options` is null or begins with its size; `results` has room for
- *   `capacity`; `accepted` and `reaped` are writable.
+ * Owns: as for `corering_queue_submit` and `corering_queue_reap`.
+ * Writes: to `accepted`, the number of operations accepted, counted from the first; `results`,
+ *   zeroes after the last; their number to `reaped`.
+ * Threads: any; blocks until there is a completion, no operation is in flight, or `wait_ms` have
+ *   passed and any disk write that this thread has started is finished.
+ * Status: OK, also if none was accepted or has completed; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED
+ *   if the queue was freed, also during the call, or if operations were passed and the database
+ *   was closed; FORKED.
+ * Safety: `ops` has `count` operations, each with its bytes; `options` is null or begins with its
+ *   size; `results` has space for `capacity`; `accepted` and `reaped` are writable.
  */
 corering_status corering_queue_submit_and_wait(struct corering_queue *queue,
                                                const struct corering_op *ops,
@@ -2274,8 +2344,8 @@ corering_status corering_queue_submit_and_wait(struct corering_queue *queue,
                                                size_t *reaped);
 
 /**
- * Submits an atomic batch without waiting for it. The batch keeps its writes and may be changed or freed at once. Of
- * `options`, which may be null, it heeds what `corering_batch_commit` does.
+ * Submits an atomic batch without waiting for it. The batch keeps its writes and may be changed or
+ * freed at once. `options` may be null, and applies as in `corering_batch_commit`.
  *
  * Owns: the caller keeps the batch; its writes are copied.
  * Writes: nothing.
@@ -2290,14 +2360,14 @@ corering_status corering_queue_submit_batch(struct corering_queue *queue,
                                             uint64_t user_data);
 
 /**
- * Takes completions that are there, at most `capacity`, without waiting. The descriptor stays readable while some are
- * left. Completions can be reaped after the database was closed.
+ * Reaps up to `capacity` available completions without waiting. The descriptor stays readable
+ * while some are left. Completions can be reaped after the database was closed.
  *
  * Owns: the caller owns the values of the results, each to be freed with `corering_value_free`.
- * Writes: `results`, zeroes behind the last; how many there are to `count`.
+ * Writes: `results`, zeroes after the last; their number to `count`.
  * Threads: any.
  * Status: OK, also if there are none; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED if the queue was freed; FORKED.
- * Safety: `results` has room for `capacity`; `count` is writable.
+ * Safety: `results` has space for `capacity`; `count` is writable.
  */
 corering_status corering_queue_reap(struct corering_queue *queue,
                                     struct corering_result *results,
@@ -2305,33 +2375,35 @@ corering_status corering_queue_reap(struct corering_queue *queue,
                                     size_t *count);
 
 /**
- * Ends a queue. Operations that are under way go on and take effect; their completions are dropped, as are those not
- * reaped. To know every outcome, reap before. Who waits in `corering_queue_submit_and_wait` is told CLOSED.
+ * Frees a queue. Operations in flight continue and take effect. Their completions are dropped, as
+ * are unreaped ones, so reap first to learn every outcome. Threads blocked in
+ * `corering_queue_submit_and_wait` return CLOSED.
  *
- * Owns: the handle and the descriptor end here.
+ * Owns: the handle becomes invalid and the descriptor is closed.
  * Writes: nothing.
  * Threads: any.
- * Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
- * Safety: any pointer will do; it is not dereferenced.
+ * Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+ * Safety: any pointer is allowed; it is not dereferenced.
  */
 corering_status corering_queue_free(struct corering_queue *queue);
 
 /**
- * Fills `options` with the defaults: ten seconds to live, no label.
+ * Fills `options` with the defaults: a time to live of ten seconds, no label.
  *
  * Owns: the caller keeps the struct.
  * Writes: `struct_size` bytes at `options`.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
- * Safety: `options` has room for `struct_size` bytes.
+ * Safety: `options` has space for `struct_size` bytes.
  */
 corering_status corering_session_options_init(struct corering_session_options *options,
                                               size_t struct_size);
 
 /**
- * Makes a session, durably. It lives until `corering_session_end` or `corering_session_kill`, or until it was not kept
- * alive for its time to live; not only as long as this process, unless it has CORERING_SESSION_TRANSIENT. Each opening of the database
- * begins its time to live and its leases anew. `options` may be null.
+ * Creates a durable session. It lives until `corering_session_end` or `corering_session_kill`, or
+ * until its time to live passes without a keep-alive. It outlives this process unless it has
+ * CORERING_SESSION_TRANSIENT. Each open of the database restarts its time to live and its leases.
+ * `options` may be null.
  *
  * Owns: the caller keeps the session, which needs no freeing.
  * Writes: `session`.
@@ -2351,55 +2423,56 @@ corering_status corering_session_open(struct corering_db *db,
  * Writes: nothing.
  * Threads: any; blocks until the session is durable.
  * Status: OK; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
- * Safety: `session` is null or a session.
+ * Safety: `session` is null or points to a session.
  */
 corering_status corering_session_persist(struct corering_db *db,
                                          const struct corering_session *session);
 
 /**
- * Begins a session's time to live anew. Every third of it is often enough.
+ * Restarts a session's time to live. Once every third of the time to live is often enough.
  *
  * Owns: the caller keeps the session.
  * Writes: nothing.
  * Threads: any; does not wait.
  * Status: OK; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
- * Safety: `session` is null or a session.
+ * Safety: `session` is null or points to a session.
  */
 corering_status corering_session_keep_alive(struct corering_db *db,
                                             const struct corering_session *session);
 
 /**
- * Ends a session with all its holds and waits; what waits for a grant answers NO_SESSION.
+ * Ends a session with all its holds and waits. Pending acquires return NO_SESSION.
  *
- * Owns: the caller keeps the struct, which names nothing any more.
+ * Owns: the caller keeps the struct, which no longer refers to a session.
  * Writes: nothing.
  * Threads: any; blocks until the end is durable.
  * Status: OK; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
- * Safety: `session` is null or a session.
+ * Safety: `session` is null or points to a session.
  */
 corering_status corering_session_end(struct corering_db *db,
                                      const struct corering_session *session);
 
 /**
- * As `corering_session_end`, by whoever knows no more than the session's number: for administrators.
+ * Like `corering_session_end`, but needs only the session's id, not its secret. For
+ * administrators.
  *
  * Owns: nothing.
  * Writes: nothing.
  * Threads: any; blocks until the end is durable.
  * Status: OK; NO_SESSION; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
- * Safety: no pointers but the handle.
+ * Safety: no pointers except the handle.
  */
-corering_status corering_session_kill(struct corering_db *db,
-                                      uint64_t id);
+corering_status corering_session_kill(struct corering_db *db, uint64_t id);
 
 /**
- * The sessions that live, without their secrets. A `capacity` of 0 asks for their number alone.
+ * Lists the live sessions, without their secrets. A `capacity` of 0 returns only their number.
  *
  * Owns: the caller keeps the array.
- * Writes: at most `capacity` sessions, zeroes behind the last; how many live to `count`, also if there are more.
+ * Writes: at most `capacity` sessions, zeroes after the last; their total number to `count`, even
+ *   if it exceeds `capacity`.
  * Threads: any.
  * Status: OK; BUFFER_TOO_SMALL if there are more; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
- * Safety: `sessions` has room for `capacity`; `count` is writable.
+ * Safety: `sessions` has space for `capacity`; `count` is writable.
  */
 corering_status corering_session_list(struct corering_db *db,
                                       struct corering_session_info *sessions,
@@ -2407,16 +2480,18 @@ corering_status corering_session_list(struct corering_db *db,
                                       size_t *count);
 
 /**
- * The next hold that the session lost, waited for up to `wait_ms`; 0 only looks, CORERING_WAIT_FOREVER has no end. Losses are
- * kept for the session from the first call of this, or of `corering_queue_lost`, on.
+ * Returns the next hold that the session lost, waiting up to `wait_ms`; 0 does not wait, and
+ * CORERING_WAIT_FOREVER has no timeout. Losses are recorded from the session's first call of this
+ * function or of `corering_queue_lost`.
  *
  * Owns: the caller keeps the session.
  * Writes: `loss`, zeroes if there is none.
- * Threads: any; each loss is told once, to one of those who ask.
- * Status: OK; END if there was none in time; NO_SESSION if the session has ended, and with it all its holds, also those that were
- *   not told one by one; BUSY if more than 65536 waited to be taken: the oldest are gone, ask again for the others; WRONG_SECRET;
- *   INVALID_ARGUMENT; INVALID_HANDLE; CLOSED, also if the database is closed meanwhile; FORKED.
- * Safety: `session` is null or a session; `loss` is writable.
+ * Threads: any; each loss is reported once, to one caller.
+ * Status: OK; END on timeout; NO_SESSION if the session has ended, which loses all its holds,
+ *   including those not reported individually; BUSY if more than 65536 losses were queued: the
+ *   oldest were dropped, call again for the rest; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE;
+ *   CLOSED, also if the database is closed during the call; FORKED.
+ * Safety: `session` is null or points to a session; `loss` is writable.
  */
 corering_status corering_session_lost(struct corering_db *db,
                                       const struct corering_session *session,
@@ -2424,44 +2499,48 @@ corering_status corering_session_lost(struct corering_db *db,
                                       struct corering_loss *loss);
 
 /**
- * Has a completion of the kind CORERING_OP_LOST arrive in the queue, once, when the session has lost a hold or has ended. Take with
- * `corering_session_lost` and a `wait_ms` of 0 until END, then ask again. Asking again before completes what was asked first as
- * CLOSED.
+ * Requests one completion of kind CORERING_OP_LOST for when the session loses a hold or ends.
+ * After it arrives, call `corering_session_lost` with a `wait_ms` of 0 until END, then request the
+ * next. A second request while one is pending completes the first with CLOSED.
  *
  * Owns: the caller keeps queue and session.
  * Writes: nothing.
  * Threads: any; does not wait.
  * Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. NO_SESSION and WRONG_SECRET are in the
  *   completion.
- * Safety: `session` is null or a session.
+ * Safety: `session` is null or points to a session.
  */
 corering_status corering_queue_lost(struct corering_queue *queue,
                                     const struct corering_session *session,
                                     uint64_t user_data);
 
 /**
- * Fills `options` with the defaults: exclusive, no wait, for as long as the session lives, durable before it is answered.
+ * Fills `options` with the defaults: exclusive, no wait, held as long as the session lives,
+ * durable before it is acknowledged.
  *
  * Owns: the caller keeps the struct.
  * Writes: `struct_size` bytes at `options`.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
- * Safety: `options` has room for `struct_size` bytes.
+ * Safety: `options` has space for `struct_size` bytes.
  */
 corering_status corering_lock_options_init(struct corering_lock_options *options,
                                            size_t struct_size);
 
 /**
- * Takes a lock for a session, or takes it once more. Who waits is served strictly in order. `options` may be null.
+ * Acquires a lock for a session. Locks are reentrant, and waiters are served in strict FIFO order.
+ * `options` may be null.
  *
  * Owns: the caller keeps session and name. The session holds the lock until `corering_lock_release`, or the end of the lease or
  *   of the session.
- * Writes: `grant`, if given.
- * Threads: any; blocks until the lock is granted and that is as durable as asked for, or `wait_ms` have passed.
- * Status: OK; LOCK_HELD; LOCK_NOT_YET; LOCK_TIMEOUT; LEASE_EXPIRED if the session's own earlier hold has just run out; DEADLOCK;
- *   OTHER_PERMITS; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
- * Safety: `session` is null or a session; `name` has `name_len` bytes; `options` is null or begins with its size; `grant`
- *   is null or writable.
+ * Writes: `grant`, if not null.
+ * Threads: any; blocks until the lock is granted and the grant is as durable as requested, or
+ *   `wait_ms` have passed.
+ * Status: OK; LOCK_HELD; LOCK_NOT_YET; LOCK_TIMEOUT; LEASE_EXPIRED if the session's own earlier
+ *   hold has just expired; DEADLOCK; OTHER_PERMITS; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT;
+ *   INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED.
+ * Safety: `session` is null or points to a session; `name` has `name_len` bytes; `options` is null
+ *   or begins with its size; `grant` is null or writable.
  */
 corering_status corering_lock_acquire(struct corering_db *db,
                                       const struct corering_session *session,
@@ -2471,18 +2550,20 @@ corering_status corering_lock_acquire(struct corering_db *db,
                                       struct corering_grant *grant);
 
 /**
- * Gives a lock back, or one of the times that the session has taken it. `token` is the hold's, or 0 for whatever the session
- * holds by this name. Of `options`, which may be null, it heeds the durability. A hold whose lease has run out is removed a little
- * later (1 % of the lease, at least 50 ms): until then the answer is OK with `expired`, afterwards NOT_HELD. Both mean that it was lost.
+ * Releases a lock, or decrements its reentrant hold count. `token` is the hold's token, or 0 for
+ * whatever the session holds under this name. `options` may be null; only its durability applies.
+ * An expired hold is removed after a grace period (1 % of the lease, at least 50 ms). Until then
+ * the call returns OK with `expired` set, and afterwards NOT_HELD. Both mean that the lock was
+ * lost.
  *
  * Owns: the caller keeps session and name.
- * Writes: how often the session still holds it to `count`, and to `expired` whether the lease had run out before, so that
- *   others may have held the lock already; both if given.
- * Threads: any; blocks until the release is as durable as asked for.
+ * Writes: the remaining hold count to `count`; to `expired`, whether the lease had already
+ *   expired, so that others may have held the lock since. Either may be null.
+ * Threads: any; blocks until the release is as durable as requested.
  * Status: OK; NOT_HELD; WRONG_TOKEN; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY;
  *   NO_SPACE; POISONED.
- * Safety: `session` is null or a session; `name` has `name_len` bytes; `options` is null or begins with its size; `count`
- *   and `expired` are null or writable.
+ * Safety: `session` is null or points to a session; `name` has `name_len` bytes; `options` is null
+ *   or begins with its size; `count` and `expired` are null or writable.
  */
 corering_status corering_lock_release(struct corering_db *db,
                                       const struct corering_session *session,
@@ -2494,14 +2575,16 @@ corering_status corering_lock_release(struct corering_db *db,
                                       bool *expired);
 
 /**
- * Begins the lease of a hold anew, with its whole length. `token` is the hold's, or 0 for whatever the session holds.
+ * Renews the lease of a hold for its full length. `token` is the hold's token, or 0 for whatever
+ * the session holds.
  *
  * Owns: the caller keeps session and name.
- * Writes: the hold's token to `current`, if given.
+ * Writes: the hold's token to `current`, if not null.
  * Threads: any; does not wait for the disk.
  * Status: OK; NOT_HELD; WRONG_TOKEN; LEASE_EXPIRED; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
  *   FORKED; BUSY; POISONED.
- * Safety: `session` is null or a session; `name` has `name_len` bytes; `current` is null or writable.
+ * Safety: `session` is null or points to a session; `name` has `name_len` bytes; `current` is null
+ *   or writable.
  */
 corering_status corering_lock_renew(struct corering_db *db,
                                     const struct corering_session *session,
@@ -2511,16 +2594,16 @@ corering_status corering_lock_renew(struct corering_db *db,
                                     uint64_t *current);
 
 /**
- * Shares a lock that the session holds exclusively, without letting go; the token stays. `token` is the hold's, or 0. Of
- * `options`, which may be null, it heeds the durability.
+ * Downgrades an exclusive hold to a shared one without releasing the lock. The token does not
+ * change. `token` is the hold's token, or 0. `options` may be null; only its durability applies.
  *
  * Owns: the caller keeps session and name.
- * Writes: `grant`, if given.
- * Threads: any; blocks until the change is as durable as asked for.
+ * Writes: `grant`, if not null.
+ * Threads: any; blocks until the change is as durable as requested.
  * Status: OK; NOT_HELD; WRONG_TOKEN; LEASE_EXPIRED; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
  *   FORKED; BUSY; NO_SPACE; POISONED.
- * Safety: `session` is null or a session; `name` has `name_len` bytes; `options` is null or begins with its size; `grant`
- *   is null or writable.
+ * Safety: `session` is null or points to a session; `name` has `name_len` bytes; `options` is null
+ *   or begins with its size; `grant` is null or writable.
  */
 corering_status corering_lock_downgrade(struct corering_db *db,
                                         const struct corering_session *session,
@@ -2531,14 +2614,15 @@ corering_status corering_lock_downgrade(struct corering_db *db,
                                         struct corering_grant *grant);
 
 /**
- * Who holds a lock, then who waits for it, in the order in which they will be served.
+ * Lists the holders of a lock, then its waiters in the order in which they will be served.
  *
  * Owns: the caller keeps the array.
- * Writes: at most `capacity` parts, zeroes behind the last; how many there are to `count`, also if there are more.
+ * Writes: at most `capacity` parts, zeroes after the last; their total number to `count`, even if
+ *   it exceeds `capacity`.
  * Threads: any.
- * Status: OK; NOT_FOUND if nobody holds it or waits; BUFFER_TOO_SMALL if there are more; INVALID_ARGUMENT; INVALID_HANDLE;
- *   CLOSED; FORKED; BUSY; POISONED.
- * Safety: `name` has `name_len` bytes; `parts` has room for `capacity`; `count` is writable.
+ * Status: OK; NOT_FOUND if the lock has no holder or waiter; BUFFER_TOO_SMALL if there are more;
+ *   INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; POISONED.
+ * Safety: `name` has `name_len` bytes; `parts` has space for `capacity`; `count` is writable.
  */
 corering_status corering_lock_info(struct corering_db *db,
                                    const void *name,
@@ -2548,15 +2632,16 @@ corering_status corering_lock_info(struct corering_db *db,
                                    size_t *count);
 
 /**
- * Some of the locks that are held or waited for, in no order. A lock that is there from the first call to the last is in exactly one
- * answer. An answer may be empty and not the last: `next` tells.
+ * Returns one page of the locks that are held or waited for, in no particular order. A lock that
+ * exists from the first call to the last appears in exactly one page. An empty page need not be
+ * the last: check `next`.
  *
  * Owns: the caller keeps the array.
- * Writes: at most `capacity` locks, zeroes behind the last; how many to `count`; to `next` the `cursor` of the next call, 0 if there are
- *   no more.
+ * Writes: at most `capacity` locks, zeroes after the last; how many to `count`; to `next` the
+ *   `cursor` of the next call, 0 if there are no more.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT, also for a capacity of 0; INVALID_HANDLE; CLOSED; FORKED; BUSY; POISONED.
- * Safety: `locks` has room for `capacity`; `count` and `next` are writable.
+ * Safety: `locks` has space for `capacity`; `count` and `next` are writable.
  */
 corering_status corering_lock_scan(struct corering_db *db,
                                    uint64_t cursor,
@@ -2566,16 +2651,18 @@ corering_status corering_lock_scan(struct corering_db *db,
                                    uint64_t *next);
 
 /**
- * As `corering_lock_acquire`, without waiting: the grant is a completion of kind CORERING_OP_ACQUIRE, with the token in
- * `version` and the count in `integer`. A wait ends with its `wait_ms`, by `corering_queue_cancel` (both LOCK_TIMEOUT) or with its
- * session (NO_SESSION); it takes one of the queue's places until then. `options` may be null.
+ * Asynchronous `corering_lock_acquire`: the grant arrives as a completion of kind
+ * CORERING_OP_ACQUIRE, with the token in `version` and the hold count in `integer`. The wait also
+ * ends after `wait_ms`, on `corering_queue_cancel` (both LOCK_TIMEOUT), or with its session
+ * (NO_SESSION). Until then it counts towards the queue's limit on waits. `options` may be null.
  *
  * Owns: the caller keeps session and name; they are copied.
  * Writes: nothing.
  * Threads: any; does not wait.
- * Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. The others of
- *   `corering_lock_acquire` are in the completion.
- * Safety: `session` is null or a session; `name` has `name_len` bytes; `options` is null or begins with its size.
+ * Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
+ *   FORKED. The other statuses of `corering_lock_acquire` arrive in the completion.
+ * Safety: `session` is null or points to a session; `name` has `name_len` bytes; `options` is null
+ *   or begins with its size.
  */
 corering_status corering_queue_acquire(struct corering_queue *queue,
                                        const struct corering_session *session,
@@ -2585,40 +2672,41 @@ corering_status corering_queue_acquire(struct corering_queue *queue,
                                        uint64_t user_data);
 
 /**
- * Ends the wait of a `corering_queue_acquire` of this queue: it leaves the line, and the others move up. Its completion comes all the
- * same, and once: LOCK_TIMEOUT, or the grant if that was first; then the session holds the lock, which is to be released. Of
- * several waits with this `user_data`, all are ended.
+ * Cancels a `corering_queue_acquire` of this queue, and removes it from the lock's wait queue. Its
+ * completion still arrives, exactly once: LOCK_TIMEOUT, or the grant if that came first. In that
+ * case the session holds the lock and must release it. All waits with this `user_data` are
+ * cancelled.
  *
  * Owns: nothing.
  * Writes: nothing.
  * Threads: any; does not wait.
- * Status: OK; NOT_FOUND if the queue has no such wait: it was never asked for, or its completion is there already; BUSY: ask again;
- *   INVALID_HANDLE; CLOSED; FORKED; POISONED.
- * Safety: any pointer will do; it is not dereferenced.
+ * Status: OK; NOT_FOUND if the queue has no such wait: it was never submitted, or has already
+ *   completed; BUSY: retry; INVALID_HANDLE; CLOSED; FORKED; POISONED.
+ * Safety: any pointer is allowed; it is not dereferenced.
  */
-corering_status corering_queue_cancel(struct corering_queue *queue,
-                                      uint64_t user_data);
+corering_status corering_queue_cancel(struct corering_queue *queue, uint64_t user_data);
 
 /**
- * Fills `options` with the defaults: strict serializability, the database's durability, one minute, a new age.
+ * Fills `options` with the defaults: strict serializability, the database's durability, a timeout
+ * of one minute, not a retry.
  *
  * Owns: the caller keeps the struct.
  * Writes: `struct_size` bytes at `options`.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
- * Safety: `options` has room for `struct_size` bytes.
+ * Safety: `options` has space for `struct_size` bytes.
  */
-corering_status corering_tx_options_init(struct corering_tx_options *options,
-                                         size_t struct_size);
+corering_status corering_tx_options_init(struct corering_tx_options *options, size_t struct_size);
 
 /**
  * Begins a transaction. `options` may be null.
  *
- * Owns: the caller owns the transaction; `corering_tx_free` ends it, also after it was committed or rolled back.
+ * Owns: the caller owns the transaction and releases it with `corering_tx_free`, also after a
+ *   commit or rollback.
  * Writes: the handle to `tx`, null on failure.
  * Threads: any; does not wait.
- * Status: OK; INVALID_ARGUMENT, also for an `again` that was never given out or is still open; INVALID_HANDLE; CLOSED; FORKED;
- *   TOO_MANY_HANDLES.
+ * Status: OK; INVALID_ARGUMENT, also for an `again` that was never issued or is still open;
+ *   INVALID_HANDLE; CLOSED; FORKED; TOO_MANY_HANDLES.
  * Safety: `options` is null or begins with its size; `tx` is writable.
  */
 corering_status corering_tx_begin(struct corering_db *db,
@@ -2626,18 +2714,19 @@ corering_status corering_tx_begin(struct corering_db *db,
                                   struct corering_tx **tx);
 
 /**
- * Frees a transaction; one that is open is rolled back. A commit that is under way by a queue goes on.
+ * Frees a transaction, and rolls it back if it is open. A commit already submitted to a queue
+ * continues.
  *
- * Owns: the handle ends here.
+ * Owns: the handle becomes invalid.
  * Writes: nothing.
  * Threads: any.
- * Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
- * Safety: any pointer will do; it is not dereferenced.
+ * Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+ * Safety: any pointer is allowed; it is not dereferenced.
  */
 corering_status corering_tx_free(struct corering_tx *tx);
 
 /**
- * The name by which the transaction's fate can be asked (`corering_tx_fate`).
+ * Returns the transaction's id, with which `corering_tx_fate` looks up its commit outcome.
  *
  * Owns: the caller keeps the struct.
  * Writes: `id`, zeroes on failure.
@@ -2648,7 +2737,8 @@ corering_status corering_tx_free(struct corering_tx *tx);
 corering_status corering_tx_get_id(struct corering_tx *tx, struct corering_tx_id *id);
 
 /**
- * The transaction's age, for `again` of the one that runs the same once more. Never zero.
+ * Returns the number that represents the transaction's age, to pass as `again` in a retry. Never
+ * zero.
  *
  * Owns: nothing.
  * Writes: `number`, 0 on failure.
@@ -2659,11 +2749,11 @@ corering_status corering_tx_get_id(struct corering_tx *tx, struct corering_tx_id
 corering_status corering_tx_number(struct corering_tx *tx, uint64_t *number);
 
 /**
- * How much of what a transaction may have it has.
+ * Returns a transaction's resource usage and limits.
  *
  * Owns: the caller keeps the struct.
  * Writes: as many bytes of `usage` as its `struct_size` says; nothing on failure.
- * Threads: one at a time for a transaction.
+ * Threads: one at a time per transaction.
  * Status: OK, also after its end; INVALID_ARGUMENT for null, or for a size that no version of the struct has; INVALID_HANDLE; CLOSED;
  *   FORKED.
  * Safety: `usage` is null or begins with its size.
@@ -2672,11 +2762,11 @@ corering_status corering_tx_get_usage(struct corering_tx *tx,
                                       struct corering_tx_usage *usage);
 
 /**
- * Makes a place in the transaction to go back to.
+ * Creates a savepoint.
  *
  * Owns: the transaction keeps it.
  * Writes: its number to `savepoint`, 0 on failure.
- * Threads: one at a time for a transaction.
+ * Threads: one at a time per transaction.
  * Status: OK; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
  * Safety: `savepoint` is writable.
  */
@@ -2684,36 +2774,37 @@ corering_status corering_tx_savepoint(struct corering_tx *tx,
                                       uint64_t *savepoint);
 
 /**
- * Forgets the writes since a savepoint, and the savepoints made since; it stays. What was read stays read, keys that are kept
- * stay kept.
+ * Discards the writes and savepoints made since a savepoint. The savepoint itself stays. Reads
+ * stay in the read set, and locked keys stay locked.
  *
  * Owns: nothing.
  * Writes: nothing.
- * Threads: one at a time for a transaction.
+ * Threads: one at a time per transaction.
  * Status: OK; NO_SAVEPOINT; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_HANDLE; CLOSED; FORKED.
- * Safety: no pointers but the handle.
+ * Safety: no pointers except the handle.
  */
 corering_status corering_tx_rollback_to(struct corering_tx *tx,
                                         uint64_t savepoint);
 
 /**
- * Forgets a savepoint, and those made since; the writes stay.
+ * Releases a savepoint and all later ones. The writes stay.
  *
  * Owns: nothing.
  * Writes: nothing.
- * Threads: one at a time for a transaction.
+ * Threads: one at a time per transaction.
  * Status: OK; NO_SAVEPOINT; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_HANDLE; CLOSED; FORKED.
- * Safety: no pointers but the handle.
+ * Safety: no pointers except the handle.
  */
 corering_status corering_tx_release(struct corering_tx *tx,
                                     uint64_t savepoint);
 
 /**
- * Has the commit take effect only if all these tokens hold their locks at that moment; else it fails as FENCED.
+ * Makes the commit conditional on fencing tokens. Unless all of them hold their locks at that
+ * moment, the commit fails with FENCED.
  *
  * Owns: the caller keeps the guards; they are copied.
  * Writes: nothing.
- * Threads: one at a time for a transaction.
+ * Threads: one at a time per transaction.
  * Status: OK; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
  * Safety: `guards` has `count` guards, each with its name's bytes.
  */
@@ -2722,38 +2813,41 @@ corering_status corering_tx_guard(struct corering_tx *tx,
                                   size_t count);
 
 /**
- * Commits. It ends the transaction, whatever the status; the handle is still to be freed.
+ * Commits the transaction. It ends whatever the status; the handle must still be freed.
  *
  * Owns: the caller keeps the handle.
- * Writes: the commit to `version`, if given; 0 if it wrote nothing.
- * Threads: one at a time for a transaction; blocks until the commit is durable and seen everywhere.
- * Status: OK; CONFLICT: nothing was done, run it again; FENCED; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_HANDLE; CLOSED;
- *   FORKED; BUSY; NO_SPACE; POISONED: ask `corering_tx_fate` after the next opening; INVALID_ARGUMENT, and it is still open, for the
- *   transaction of a function that `corering_transact` runs.
+ * Writes: the commit version to `version`, if not null; 0 if it wrote nothing.
+ * Threads: one at a time per transaction; blocks until the commit is durable and visible on all
+ *   shards.
+ * Status: OK; CONFLICT: nothing was done, retry; FENCED; TRANSACTION_ENDED; TRANSACTION_TOO_OLD;
+ *   INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED: call `corering_tx_fate` after the
+ *   next open; INVALID_ARGUMENT for a transaction of `corering_transact`, which stays open.
  * Safety: `version` is null or writable.
  */
-corering_status corering_tx_commit(struct corering_tx *tx,
-                                   uint64_t *version);
+corering_status corering_tx_commit(struct corering_tx *tx, uint64_t *version);
 
 /**
- * Rolls back: the transaction ends, and nothing was done. The handle is still to be freed.
+ * Rolls the transaction back. The handle must still be freed.
  *
  * Owns: the caller keeps the handle.
  * Writes: nothing.
- * Threads: any; whoever waits for a key of this transaction in another thread is answered TRANSACTION_ENDED.
+ * Threads: any; a call on another thread that waits for a key in this transaction returns
+ *   TRANSACTION_ENDED.
  * Status: OK; TRANSACTION_ENDED; INVALID_HANDLE; CLOSED; FORKED.
- * Safety: no pointers but the handle.
+ * Safety: no pointers except the handle.
  */
 corering_status corering_tx_rollback(struct corering_tx *tx);
 
 /**
- * What became of a transaction, in this opening of the database or in one before. Only of one that is not under way any more.
+ * Looks up the commit outcome of a transaction, also after the database was reopened. The
+ * transaction must no longer be in progress.
  *
  * Owns: nothing.
- * Writes: the commit to `version`, if given; 0 if it did not happen.
- * Threads: any; may wait for writes that are under way.
- * Status: OK if it committed; NOT_FOUND if it did not, or wrote nothing; TRANSACTION_TOO_OLD if that is longer ago than it was to be
- *   remembered, and nobody knows; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; POISONED; CORRUPT; IO.
+ * Writes: the commit version to `version`, if not null; 0 if it did not commit.
+ * Threads: any; may wait for writes in progress.
+ * Status: OK if it committed; NOT_FOUND if it did not, or wrote nothing; TRANSACTION_TOO_OLD if
+ *   its retention period has passed and the outcome is unknown; INVALID_ARGUMENT; INVALID_HANDLE;
+ *   CLOSED; FORKED; POISONED; CORRUPT; IO.
  * Safety: `id` is null or an id; `version` is null or writable.
  */
 corering_status corering_tx_fate(struct corering_db *db,
@@ -2761,23 +2855,30 @@ corering_status corering_tx_fate(struct corering_db *db,
                                  uint64_t *version);
 
 /**
- * Runs `function` in a transaction and commits it: again and again, in new transactions of the same age, each when it is its turn
- * (`corering_tx_wait_turn`) and with pauses between them (`corering_tx_pause_ns`), until that succeeds or fails for another reason than others' work. `options` may be null.
+ * Runs `function` in a transaction and commits it, retrying until it succeeds or fails for a
+ * reason other than contention. Each retry is a new transaction of the same age. It backs off
+ * (`corering_tx_pause_ns`) and waits for its turn (`corering_tx_wait_turn`). `options` may be
+ * null.
  *
- * `function` is given the transaction and `context`, and may be run any number of times: what it does besides reading and writing by
- * the transaction must bear that. If it answers 0 or more, the transaction is committed; if it answers CONFLICT or BUSY, as a call
- * with the transaction may, it is run again; any other error gives up: nothing was written, and that error is the answer here. It must
- * not commit. If it rolls back or frees the transaction, the answer is TRANSACTION_ENDED, unless it gives up.
+ * `function` receives the transaction and `context`. It may run any number of times, so its side
+ * effects outside the transaction must be safe to repeat. If it returns 0 or more, the transaction
+ * is committed. If it returns CONFLICT or BUSY, as calls on the transaction may, it is retried.
+ * Any other error aborts: nothing is written, and this call returns that error. `function` must
+ * not commit. If it rolls back or frees the transaction, this call returns TRANSACTION_ENDED,
+ * unless `function` aborts with an error.
  *
- * A commit whose outcome is not known, or a full disk, ends it: nothing is run again that may have been done. To ask
- * `corering_tx_fate` then, have the function keep `corering_tx_get_id`.
+ * A commit with an unknown outcome, or a full disk, ends the loop: work that may have committed is
+ * never retried. To call `corering_tx_fate` in that case, have `function` save the result of
+ * `corering_tx_get_id`.
  *
- * Owns: the library owns the transaction; `function` must not keep it. Iterators that it made are still to be freed.
- * Writes: the commit to `version`, if given; 0 if it wrote nothing.
- * Threads: any; `function` runs in the calling thread only, with no lock of the library held, and may call whatever it likes.
- *   Blocks until the commit is durable and seen everywhere.
- * Status: OK; what `function` gave up with; what `corering_tx_begin` and `corering_tx_commit` give, but no CONFLICT and no BUSY;
- *   INVALID_ARGUMENT for null, or if `function` answers with a number below 0 that is no status.
+ * Owns: the library owns the transaction; `function` must not keep it. Iterators that it created
+ *   must still be freed.
+ * Writes: the commit version to `version`, if not null; 0 if it wrote nothing.
+ * Threads: any; `function` runs only in the calling thread, with no library lock held, and may
+ *   call any function. Blocks until the commit is durable and visible on all shards.
+ * Status: OK; the error that `function` aborted with; those of `corering_tx_begin` and
+ *   `corering_tx_commit`, except CONFLICT and BUSY; INVALID_ARGUMENT for null, or if `function`
+ *   returns a negative number that is not a status.
  * Safety: `options` is null or begins with its size; `version` is null or writable; `function` is a function of this type that can be
  *   called with `context`, and returns: no `longjmp` may leave it, and an exception that does ends the process.
  */
@@ -2788,9 +2889,10 @@ corering_status corering_transact(struct corering_db *db,
                                   uint64_t *version);
 
 /**
- * How long to wait before a transaction that failed `attempt` times before is run again: drawn at random below 50 us,
- * doubled with each attempt up to 5 ms. `again` is its age, as in `corering_tx_options`: 0 if it is known where that lost, since it will
- * wait for its turn then (`corering_tx_wait_turn`).
+ * Returns the backoff before retrying a transaction that has already failed `attempt` times. It is
+ * random, below a limit that starts at 50 us and doubles with each attempt up to 5 ms. `again` is
+ * as in `corering_tx_options`. The backoff is 0 if the conflicting keys are known, because the
+ * retry then waits for its turn (`corering_tx_wait_turn`).
  *
  * Owns: nothing.
  * Writes: `nanoseconds`, 0 on failure.
@@ -2804,55 +2906,57 @@ corering_status corering_tx_pause_ns(struct corering_db *db,
                                      uint64_t *nanoseconds);
 
 /**
- * Waits for the turn of a transaction that is run again, before anything else is done with it: it keeps the keys at which the attempts
- * before it lost, as by `corering_tx_get_for_update`, each once all older ones that want the key have had it. Without it, the same
- * may be lost again. One that is not run again has its turn at once.
+ * Waits for the turn of a retried transaction; call it before anything else on the transaction. It
+ * locks the keys on which earlier attempts conflicted, like `corering_tx_get_for_update`, each
+ * after all older transactions that want the key have had it. Without this call, the retry may
+ * lose the same conflict again. It returns at once for a transaction that is not a retry.
  *
  * Owns: the caller keeps the handle.
  * Writes: nothing.
- * Threads: one at a time for a transaction; blocks. Rolling the transaction back in another thread ends the wait.
- * Status: OK; CONFLICT: an older one needed a key, run it again; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_HANDLE; CLOSED;
- *   FORKED; POISONED.
- * Safety: no pointers but the handle.
+ * Threads: one at a time per transaction; blocks. Rolling the transaction back in another thread
+ *   ends the wait.
+ * Status: OK; CONFLICT: an older transaction needed a key, retry; TRANSACTION_ENDED;
+ *   TRANSACTION_TOO_OLD; INVALID_HANDLE; CLOSED; FORKED; POISONED.
+ * Safety: no pointers except the handle.
  */
 corering_status corering_tx_wait_turn(struct corering_tx *tx);
 
 /**
- * As `corering_tx_wait_turn`, without waiting: its turn is a completion of the queue, of the kind CORERING_OP_TURN.
+ * Asynchronous `corering_tx_wait_turn`: the turn arrives as a completion of kind CORERING_OP_TURN.
  *
  * Owns: the caller keeps the handle.
  * Writes: nothing.
- * Threads: one at a time for a transaction; does not wait.
+ * Threads: one at a time per transaction; does not wait.
  * Status: OK; BUSY if the queue has too many waits; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; INVALID_ARGUMENT for the transaction
  *   of another database; INVALID_HANDLE; CLOSED; FORKED.
- * Safety: no pointers but the handles.
+ * Safety: no pointers except the handles.
  */
 corering_status corering_queue_wait_turn(struct corering_queue *queue,
                                          struct corering_tx *tx,
                                          uint64_t user_data);
 
 /**
- * As `corering_tx_commit`, without waiting: the outcome is a completion of the queue, of the kind CORERING_OP_COMMIT. The handle
- * may be freed at once.
+ * Asynchronous `corering_tx_commit`: the outcome arrives as a completion of kind
+ * CORERING_OP_COMMIT. The handle may be freed at once.
  *
  * Owns: the caller keeps the handle.
  * Writes: nothing.
- * Threads: one at a time for a transaction; does not wait for the disk.
- * Status: OK; BUSY if the queue is full: the transaction is still open; INVALID_ARGUMENT, also for the transaction of another database,
- *   and for that of a function that `corering_transact` runs; INVALID_HANDLE; CLOSED; FORKED.
- * Safety: no pointers but the handles.
+ * Threads: one at a time per transaction; does not wait for the disk.
+ * Status: OK; BUSY if the queue is full: the transaction is still open; INVALID_ARGUMENT, also for
+ *   a transaction of another database or of `corering_transact`; INVALID_HANDLE; CLOSED; FORKED.
+ * Safety: no pointers except the handles.
  */
 corering_status corering_queue_commit(struct corering_queue *queue,
                                       struct corering_tx *tx,
                                       uint64_t user_data);
 
 /**
- * The value of a key as the transaction sees it: one state of the database, and its own writes, whose `version` is UINT64_MAX.
- * `options` may be null.
+ * Gets the value of a key from the transaction's snapshot or from its own writes, whose `version`
+ * is UINT64_MAX. `options` may be null.
  *
- * Owns: the caller owns the value; `corering_value_free` ends it.
+ * Owns: the caller owns the value and releases it with `corering_value_free`.
  * Writes: `value`, zeroes if there is none.
- * Threads: one at a time for a transaction; does not wait.
+ * Threads: one at a time per transaction; does not wait.
  * Status: OK; NOT_FOUND; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; INVALID_ARGUMENT; INVALID_HANDLE;
  *   CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; CORRUPT; IO.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `value` is writable.
@@ -2864,15 +2968,16 @@ corering_status corering_tx_get(struct corering_tx *tx,
                                 struct corering_value *value);
 
 /**
- * The latest value of a key, which the transaction keeps: no other one changes or keeps it before this one has ended. Waits for an
- * older transaction that keeps it, and takes it from a younger one. `options` may be null.
+ * Locks a key and gets its latest value. No other transaction can change or lock the key until
+ * this one ends. Conflicts follow wound-wait: the call waits for an older holder, and takes the
+ * lock from a younger one. `options` may be null.
  *
- * Owns: the caller owns the value; `corering_value_free` ends it.
+ * Owns: the caller owns the value and releases it with `corering_value_free`.
  * Writes: `value`, zeroes if there is none.
- * Threads: one at a time for a transaction; blocks as long as an older transaction keeps the key.
- * Status: OK; NOT_FOUND: there is no such key, and it is kept; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD;
- *   TRANSACTION_TOO_LARGE; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES;
- *   POISONED; CORRUPT; IO.
+ * Threads: one at a time per transaction; blocks while an older transaction holds the key lock.
+ * Status: OK; NOT_FOUND: the key does not exist, but is locked; CONFLICT; TRANSACTION_ENDED;
+ *   TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE;
+ *   CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; POISONED; CORRUPT; IO.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `value` is writable.
  */
 corering_status corering_tx_get_for_update(struct corering_tx *tx,
@@ -2882,12 +2987,12 @@ corering_status corering_tx_get_for_update(struct corering_tx *tx,
                                            struct corering_value *value);
 
 /**
- * Stores a value under a key when the transaction commits. Of `options`, which may be null, it heeds the keyspace, the expiry and the
- * session. If that session has ended, this call or the commit answers NO_SESSION.
+ * Stores a value under a key when the transaction commits. `options` may be null; its keyspace,
+ * expiry and session apply. If that session has ended, this call or the commit returns NO_SESSION.
  *
  * Owns: the caller keeps key and value; they are copied.
  * Writes: nothing.
- * Threads: one at a time for a transaction; does not wait.
+ * Threads: one at a time per transaction; does not wait.
  * Status: OK; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE;
  *   CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE.
  * Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its size.
@@ -2900,12 +3005,12 @@ corering_status corering_tx_put(struct corering_tx *tx,
                                 const struct corering_write_options *options);
 
 /**
- * Removes a key when the transaction commits. It does not say whether the key was there: that would be a read. Of `options`, which
- * may be null, it heeds the keyspace.
+ * Removes a key when the transaction commits. It does not report whether the key existed, since
+ * that would be a read. `options` may be null; its keyspace applies.
  *
  * Owns: the caller keeps the key; it is copied.
  * Writes: nothing.
- * Threads: one at a time for a transaction; does not wait.
+ * Threads: one at a time per transaction; does not wait.
  * Status: OK; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE;
  *   CLOSED; FORKED; KEY_TOO_LARGE.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size.
@@ -2916,16 +3021,17 @@ corering_status corering_tx_delete(struct corering_tx *tx,
                                    const struct corering_write_options *options);
 
 /**
- * Stores a value under a key when the transaction commits, if `condition` holds for what the transaction sees there; that is then a
- * part of what must still hold at the commit. Of `options`, which may be null, it heeds what `corering_tx_put` does.
+ * Stores a value under a key when the transaction commits, if `condition` holds for the value that
+ * the transaction sees. The check is a read, and is validated at the commit. `options` may be
+ * null, and applies as in `corering_tx_put`.
  *
  * Owns: the caller keeps key, value and condition; they are copied.
  * Writes: nothing.
- * Threads: one at a time for a transaction; does not wait.
+ * Threads: one at a time per transaction; does not wait.
  * Status: OK; REFUSED: the condition does not hold, the transaction is still open; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD;
  *   TRANSACTION_TOO_LARGE; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; CORRUPT; IO.
- * Safety: `key` has `key_len` bytes, `value` has `value_len`, the condition's `expected` as many as it says; `options` is null or
- *   begins with its size.
+ * Safety: `key` has `key_len` bytes, `value` has `value_len`, the condition's `expected` has
+ *   `expected_len`; `options` is null or begins with its size.
  */
 corering_status corering_tx_put_if(struct corering_tx *tx,
                                    const void *key,
@@ -2936,29 +3042,33 @@ corering_status corering_tx_put_if(struct corering_tx *tx,
                                    const struct corering_write_options *options);
 
 /**
- * Begins to walk over a range of keys as the transaction sees it, with its own writes in their places. It is read a page at a time:
- * what lies beyond the page that was reached is not read yet, so that others may change it, and later writes of the transaction show
- * there. `options` may be null for all keys of keyspace 0; it takes no snapshot.
+ * Creates an iterator over a range of keys as the transaction sees it, merged with its own writes.
+ * The range is read one page at a time. Keys beyond the current page have not been read yet, so
+ * others may change them, and later writes of the transaction appear there. `options` may be null
+ * for all keys of keyspace 0; it must not name a snapshot.
  *
- * Owns: the caller owns the iterator; `corering_iterator_free` ends it. It answers TRANSACTION_ENDED once the transaction has
- *   ended, CLOSED once that was freed.
+ * Owns: the caller owns the iterator and releases it with `corering_iterator_free`. It returns
+ *   TRANSACTION_ENDED once the transaction has ended, and CLOSED once that was freed.
  * Writes: the handle to `iterator`, null on failure.
- * Threads: one at a time for a transaction, also of its iterators; does not wait.
- * Status: OK, also if the range is empty; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; TRANSACTION_ENDED;
- *   TOO_MANY_HANDLES. The iterator's calls may answer CONFLICT, TRANSACTION_ENDED, TRANSACTION_TOO_OLD and TRANSACTION_TOO_LARGE, too.
- * Safety: `options` is null or begins with its size, its bounds have as many bytes as they say; `iterator` is writable.
+ * Threads: one at a time per transaction, including its iterators; does not wait.
+ * Status: OK, also if the range is empty; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
+ *   KEY_TOO_LARGE; TRANSACTION_ENDED; TOO_MANY_HANDLES. Calls on the iterator may also return
+ *   CONFLICT, TRANSACTION_ENDED, TRANSACTION_TOO_OLD and TRANSACTION_TOO_LARGE.
+ * Safety: `options` is null or begins with its size, its bounds have the stated lengths;
+ *   `iterator` is writable.
  */
 corering_status corering_tx_scan(struct corering_tx *tx,
                                  const struct corering_scan_options *options,
                                  struct corering_iterator **iterator);
 
 /**
- * As `corering_tx_get_for_update`, without waiting: the grant is a completion of the queue, of the kind CORERING_OP_GET_FOR_UPDATE,
- * with the value, which is read when it is reaped. Rolling the transaction back ends the wait.
+ * Asynchronous `corering_tx_get_for_update`: the grant arrives as a completion of kind
+ * CORERING_OP_GET_FOR_UPDATE. Its value is read when the completion is reaped. Rolling the
+ * transaction back ends the wait.
  *
  * Owns: the caller keeps the key; it is copied.
  * Writes: nothing.
- * Threads: one at a time for a transaction; does not wait.
+ * Threads: one at a time per transaction; does not wait.
  * Status: OK; BUSY if the queue has too many waits; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; READ_ONLY; INVALID_ARGUMENT, also for
  *   the transaction of another database; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size.
@@ -2976,8 +3086,8 @@ corering_status corering_queue_get_for_update(struct corering_queue *queue,
  * Owns: the caller keeps the struct.
  * Writes: as many bytes of `stats` as its `struct_size` says; nothing on failure.
  * Threads: any.
- * Status: OK; INVALID_ARGUMENT for null, a struct_size that no version has, or a shard that is not there;
- *   INVALID_HANDLE; CLOSED; FORKED.
+ * Status: OK; INVALID_ARGUMENT for null, a struct_size that no version has, or a shard that does
+ *   not exist; INVALID_HANDLE; CLOSED; FORKED.
  * Safety: `stats` is null or begins with its size.
  */
 corering_status corering_get_stats(struct corering_db *db,
@@ -2992,21 +3102,21 @@ corering_status corering_get_stats(struct corering_db *db,
  * Writes: `struct_size` bytes at `options`.
  * Threads: any.
  * Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
- * Safety: `options` has room for `struct_size` bytes.
+ * Safety: `options` has space for `struct_size` bytes.
  */
 corering_status corering_watch_options_init(struct corering_watch_options *options,
                                             size_t struct_size);
 
 /**
- * Begins to watch keys: each change after the start is delivered once, in the order of commits, when a reader could see it.
- * `options` may be null for all keys of keyspace 0, from now on. Whether everything after `from` is still there
- * `corering_watch_next` says.
+ * Creates a watch. Each change after the start is delivered once, in commit order, when it becomes
+ * visible to readers. `options` may be null for all keys of keyspace 0, starting now.
+ * `corering_watch_next` reports if the changes after `from` are no longer retained.
  *
- * Owns: the caller owns the watch; `corering_watch_free` ends it. The key is copied.
+ * Owns: the caller owns the watch and releases it with `corering_watch_free`. The key is copied.
  * Writes: the handle to `watch`, null on failure.
  * Threads: any; does not wait for the disk.
- * Status: OK; INVALID_ARGUMENT, also for a `from` that is no commit yet; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE;
- *   TOO_MANY_HANDLES; POISONED.
+ * Status: OK; INVALID_ARGUMENT, also for a `from` beyond the latest commit; INVALID_HANDLE;
+ *   CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; POISONED.
  * Safety: `options` is null or begins with its size, and its `key` has `key_len` bytes; `watch` is writable.
  */
 corering_status corering_watch_new(struct corering_db *db,
@@ -3014,14 +3124,17 @@ corering_status corering_watch_new(struct corering_db *db,
                                    struct corering_watch **watch);
 
 /**
- * The next change, waited for up to `wait_ms`; 0 only looks, CORERING_WAIT_FOREVER has no end.
+ * Returns the next change, waiting up to `wait_ms`; 0 does not wait, and CORERING_WAIT_FOREVER has
+ * no timeout.
  *
- * Owns: the watch owns the bytes; they are valid until the next call of this function with this watch, or its end.
+ * Owns: the watch owns the bytes; they are valid until the next call of this function on this
+ *   watch, or until the watch is freed.
  * Writes: `change`, zeroes if there is none.
- * Threads: one at a time for a watch.
- * Status: OK; END if none came in time; LAGGED if the watch was cut off because it was not taken from, COMPACTED if changes
- *   so far back are not kept: `corering_watch_progress` tells from where to watch again; CLOSED, also if the database was
- *   closed, or the watch freed meanwhile, behind what waits; INVALID_ARGUMENT; INVALID_HANDLE; FORKED; POISONED; CORRUPT; IO.
+ * Threads: one at a time per watch.
+ * Status: OK; END on timeout; LAGGED if the consumer fell behind, or COMPACTED if the changes are
+ *   no longer retained: `corering_watch_progress` returns the version to watch from; CLOSED, after
+ *   the queued changes, also if the database was closed or the watch was freed during the call;
+ *   INVALID_ARGUMENT; INVALID_HANDLE; FORKED; POISONED; CORRUPT; IO.
  * Safety: `change` is writable.
  */
 corering_status corering_watch_next(struct corering_watch *watch,
@@ -3029,56 +3142,58 @@ corering_status corering_watch_next(struct corering_watch *watch,
                                     struct corering_change *change);
 
 /**
- * The version up to which everything was taken, also when nothing has changed for long: a watch from there loses nothing. After
- * COMPACTED: the earliest version from which there can be one.
+ * Returns the version up to which all changes were read. It advances even if the watched keys do
+ * not change. A new watch from this version misses nothing. After COMPACTED, it is the earliest
+ * version that a watch can start from.
  *
  * Owns: nothing.
  * Writes: `version`, 0 on failure.
- * Threads: the one that takes.
+ * Threads: the thread that reads the changes.
  * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED if the watch was freed; FORKED.
  * Safety: `version` is writable.
  */
-corering_status corering_watch_progress(struct corering_watch *watch,
-                                        uint64_t *version);
+corering_status corering_watch_progress(struct corering_watch *watch, uint64_t *version);
 
 /**
- * Has a completion of the kind CORERING_OP_WATCH arrive in the queue, once, when something can be taken from the watch or it has
- * ended. Take with a `wait_ms` of 0 until END, then ask again. Asking again before, or freeing the watch, completes what
- * was asked first as CLOSED.
+ * Requests one completion of kind CORERING_OP_WATCH for when the watch has a change or has ended.
+ * After it arrives, call `corering_watch_next` with a `wait_ms` of 0 until END, then request the
+ * next. A second request, or freeing the watch, completes a pending request with CLOSED.
  *
  * Owns: the caller keeps queue and watch.
  * Writes: nothing.
  * Threads: any; does not wait.
  * Status: OK; BUSY if the queue has too many waits; INVALID_ARGUMENT for a watch of another database; INVALID_HANDLE; CLOSED; FORKED.
- * Safety: no pointers but the handles.
+ * Safety: no pointers except the handles.
  */
 corering_status corering_queue_watch(struct corering_queue *queue,
                                      struct corering_watch *watch,
                                      uint64_t user_data);
 
 /**
- * Ends a watch. Who waits in `corering_watch_next` is told CLOSED.
+ * Frees a watch. A thread blocked in `corering_watch_next` returns CLOSED.
  *
- * Owns: the handle and the bytes of its last change end here.
+ * Owns: the handle and the bytes of its last change become invalid.
  * Writes: nothing.
  * Threads: any.
- * Status: OK, also for null; CLOSED if it was freed before; INVALID_HANDLE; FORKED.
- * Safety: any pointer will do; it is not dereferenced.
+ * Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+ * Safety: any pointer is allowed; it is not dereferenced.
  */
 corering_status corering_watch_free(struct corering_watch *watch);
 
 /**
- * Stores a value under a new key: `prefix` and 20 decimal digits, a number larger than that of any key made so before. No
- * number comes twice, also after deletes and restarts. `options` may be null; with a session, the key is ephemeral. Guards
- * are refused.
+ * Stores a value under a new sequential key: `prefix` followed by 20 decimal digits. The number is
+ * larger than that of any earlier sequential key, and is never reused, even after deletes and
+ * restarts. `options` may be null; with a session, the key is ephemeral. Guards are rejected.
  *
  * Owns: the caller keeps prefix and value.
- * Writes: the key to `key`; its length to `key_len`, also if the buffer is too small; the commit to `version`, if given.
- * Threads: any; blocks until the write is as durable as asked for.
+ * Writes: the key to `key`; its length to `key_len`, also if the buffer is too small; the commit
+ *   version to `version`, if not null.
+ * Threads: any; blocks until the write is as durable as requested.
  * Status: OK; BUFFER_TOO_SMALL if `capacity` is less than `prefix_len` + 20: nothing was written; NO_SESSION; WRONG_SECRET;
  *   INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; BUSY; NO_SPACE; POISONED.
- * Safety: `prefix` has `prefix_len` bytes, `value` has `value_len`; `options` is null or begins with its size; `key` has room
- *   for `capacity` bytes; `key_len` is writable; `version` is null or writable.
+ * Safety: `prefix` has `prefix_len` bytes, `value` has `value_len`; `options` is null or begins
+ *   with its size; `key` has space for `capacity` bytes; `key_len` is writable; `version` is null
+ *   or writable.
  */
 corering_status corering_put_sequential(struct corering_db *db,
                                         const void *prefix,
@@ -3092,13 +3207,14 @@ corering_status corering_put_sequential(struct corering_db *db,
                                         uint64_t *version);
 
 /**
- * The session that an ephemeral key is of: `id`, without its secret. Of `options`, which may be null, it heeds the keyspace.
+ * Returns the id of the session that owns an ephemeral key. `options` may be null; its keyspace
+ * applies.
  *
  * Owns: the caller keeps the key.
- * Writes: `session_id`, 0 if the key is none's.
- * Threads: any; asks the key's shard.
- * Status: OK; NOT_FOUND if the key is not there or not ephemeral; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
- *   KEY_TOO_LARGE; BUSY; POISONED.
+ * Writes: `session_id`, 0 if no session owns the key.
+ * Threads: any; sends a request to the key's shard.
+ * Status: OK; NOT_FOUND if the key does not exist or is not ephemeral; INVALID_ARGUMENT;
+ *   INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY; POISONED.
  * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `session_id` is writable.
  */
 corering_status corering_key_session(struct corering_db *db,

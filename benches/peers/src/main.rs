@@ -250,7 +250,7 @@ mod tests {
             "REPORT.md is out of date; run: cargo run -p corering-peers -- page"
         );
         let headlines = read(HEADLINES);
-        let update_tables = headlines::update_tables(&headlines, &all).expect("the page has its table markers");
+        let updated = headlines::update_tables(&headlines, &all).expect("the page has its table markers");
         assert!(updated == headlines, "docs/performance.md is out of date; run: cargo run -p corering-peers -- page");
     }
 }

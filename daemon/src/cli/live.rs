@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use corering_exec::exit;
@@ -31,12 +31,14 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let samples = matches.get_one::<u64>("looks").copied().unwrap_or(u64::MAX);
     let mut connection = connect(matches)?;
     let mut previous: Option<InfoFields> = None;
+    let mut sampled_at = Instant::now();
     for sample in 0..samples {
         if sample > 0 {
             std::thread::sleep(interval);
         }
         let now = fetch_info(&mut connection)?;
-        let output = if matches.get_flag("json") { as_json(&now) } else { as_text(&now, previous.as_ref(), interval) };
+        let elapsed = std::mem::replace(&mut sampled_at, Instant::now()).elapsed();
+        let output = if matches.get_flag("json") { as_json(&now) } else { as_text(&now, previous.as_ref(), elapsed) };
         if !exit::print_while_open(format_args!("{output}"))? {
             return Ok(());
         }
@@ -66,12 +68,12 @@ fn parts(value: &str) -> BTreeMap<&str, &str> {
     value.split(',').filter_map(|part| part.split_once('=')).collect()
 }
 
-fn as_text(now: &InfoFields, previous: Option<&InfoFields>, interval: Duration) -> String {
+fn as_text(now: &InfoFields, previous: Option<&InfoFields>, elapsed: Duration) -> String {
     let number =
         |fields: &InfoFields, name: &str| fields.get(name).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
     let rate = |name: &str| {
         let done = previous.map_or(0, |previous| number(now, name).saturating_sub(number(previous, name)));
-        done as f64 / interval.as_secs_f64()
+        done as f64 / elapsed.as_secs_f64()
     };
     let text = |name: &str| now.get(name).map_or("?", String::as_str);
     let mut output = format!(

@@ -12,7 +12,7 @@ mod connection;
 mod follower_backups;
 mod joining;
 mod metrics;
-mod node_metrics;
+pub mod node_metrics;
 mod notify;
 mod process_state;
 mod relay;

@@ -31,6 +31,7 @@ mod lifecycle;
 mod lock_races;
 mod locks;
 mod memory_bounds;
+mod metrics_reference;
 mod migrate;
 mod newer_commands;
 mod numbers;

@@ -1,5 +1,5 @@
 //! Generates docs/commands.md and docs/settings.md from the daemon's tables, and compares them with
-//! the committed pages.
+//! the committed pages. `metrics_reference.rs` does the same for docs/metrics.md.
 //!
 //! `make references` rewrites the pages. Their text is in the code: a command's `summary`,
 //! `differs` and `details`, and a setting's `help`.
@@ -205,13 +205,13 @@ fn render_settings() -> String {
 }
 
 #[track_caller]
-fn compare(name: &str, new: &str) {
+pub fn compare(name: &str, new: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("docs").join(name);
     if std::env::var_os("CORERING_BLESS").is_some() {
         std::fs::write(&path, new).unwrap();
     }
     let old = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(old == new, "docs/{name} does not match the daemon's tables; regenerate it with `make references`");
+    assert!(old == new, "docs/{name} does not match the daemon; regenerate it with `make references`");
 }
 
 #[test]
@@ -239,15 +239,12 @@ fn the_marked_limits_in_the_manual_match_the_code() {
     let rows = [
         ("a key", format_bytes(KEY_LEN_MAX)),
         ("a value", format_bytes(VALUE_LEN_MAX)),
-        (
-            "what one command, `EXEC`, script, transaction or batch writes, if it is more than one value",
-            format_bytes(BATCH_BYTES_MAX),
-        ),
+        ("a multi-value write: one command, `EXEC`, script, transaction or batch", format_bytes(BATCH_BYTES_MAX)),
         ("databases for Redis clients", DATABASES.to_string()),
         ("shards", format_count(usize::from(SHARDS_MAX))),
         ("the name of a lock", format!("{} bytes", format_count(LOCK_NAME_MAX))),
-        ("who waits for locks of one shard", format_count(WAITERS_MAX)),
-        ("changes that wait for a watch", format!("{}, or its `LIMIT`", format_bytes(WATCH_LIMIT_BYTES as usize))),
+        ("lock waiters per shard", format_count(WAITERS_MAX)),
+        ("buffered changes per watch", format!("{}, or its `LIMIT`", format_bytes(WATCH_LIMIT_BYTES as usize))),
     ];
     for (what, limit) in &rows {
         let row = format!("| {what} * | {limit} |");

@@ -1,7 +1,7 @@
 //! Microbenchmarks of memtables and SSTables, with a million 16-byte keys and 100-byte values.
 //!
 //! Run:
-//! `cargo test --release -p corering-engine table::measure -- --ignored --nocapture --test-threads=1`
+//! `cargo test --release -p corering-lsm measure -- --ignored --nocapture --test-threads=1`
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -47,7 +47,10 @@ impl ArchiveReplay {
     /// of all. Fails if commits before that time may be missing.
     pub fn plan(fs: &Arc<dyn Fs>, backup: &BackupRoot, until_ms: Option<u64>) -> Result<ArchiveReplay> {
         if until_ms.is_some_and(|until_ms| until_ms < backup.wall_ms) {
-            return Err(Error::invalid("the backup is newer than the requested time: use an earlier backup"));
+            return Err(Error::invalid(format!(
+                "the backup is newer than the requested time: it was made at {} (seconds since 1970); use an earlier backup",
+                format_seconds(backup.wall_ms)
+            )));
         }
         let db_id = backup.superblock.db_id;
         let files = list_archive_files(fs, db_id)?;

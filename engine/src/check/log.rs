@@ -136,7 +136,10 @@ fn note_leftovers(dir: &SegmentDir, scan: &LogScan, out: &mut Findings<'_>) {
         out.note(path, what);
     }
     for old in &scan.trimmed {
-        out.note(dir.full_path(&dir.file_path(old.sequence)), "trimmed history; the next open removes it");
+        out.note(
+            dir.full_path(&dir.file_path(old.sequence)),
+            "trimmed history; the next open removes it, unless `history-bytes` retains it",
+        );
     }
 }
 

@@ -30,7 +30,7 @@ pub const COMMANDS: &[Command] = &[
         .flags(ADMIN.or(Flags::NO_ASYNC_LOADING).or(Flags::NO_MULTI))
         .complexity("O(N) where N is the amount of data written since the last checkpoint")
         .summary("Writes a checkpoint and waits for it.")
-        .differs("Flushes the memtables to SSTables and writes no RDB file. With the setting `save-to`, it writes [a backup](operations.md#backup) \
+        .differs("Flushes the memtables to SSTables and writes no RDB file. With the setting `save-to`, it writes [a backup](backup.md) \
             there."),
     Command::new("bgsave", -1, CommandGroup::Server, "1.0.0", Handler::Immediate(bgsave))
         .flags(ADMIN.or(Flags::NO_ASYNC_LOADING))

@@ -38,7 +38,7 @@ const OBJECT: &[Command] = &[
     Command::new("help", 2, CommandGroup::Generic, "6.2.0", Handler::Help)
         .flags(HELP)
         .categories(Categories::KEYSPACE)
-        .summary("Print this help."),
+        .summary("Prints this help."),
     key_row("idletime", "2.2.3", Handler::Keys(idletime))
         .summary("Return the number of seconds since the key was last written.")
         .differs("Reads do not reset it, and time before the server started is not counted."),

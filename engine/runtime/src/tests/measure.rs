@@ -1,5 +1,5 @@
 //! Measurements for benches/results/CHOICES.md. They are printed, not checked:
-//! `cargo test --release -p corering-engine measure -- --ignored --nocapture`.
+//! `cargo test --release -p corering-runtime measure -- --ignored --nocapture`.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -84,20 +84,18 @@ fn the_runtime_keeps_its_promises_without_glommio_and_without_io_uring() {
     }
     for backend in ["calls", "turns"] {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command
-            .args(["runtime::tests::", "--skip", "runtime::tests::processes"])
-            .env(BACKEND_VAR, backend)
-            .stdin(Stdio::null());
+        command.args(["tests::", "--skip", "tests::processes"]).env(BACKEND_VAR, backend).stdin(Stdio::null());
         // These tests check timings, which concurrent tests would distort.
         command.args(["--skip", "is_seen_soon", "--skip", "soon_interrupts"]);
         let output = command.output().unwrap();
-        assert!(output.status.success(), "{backend}: {}", String::from_utf8_lossy(&output.stdout));
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && stdout.contains("test tests::net::"), "{backend}: {stdout}");
     }
 }
 
 fn child_command(mut command: Command, role: &str, dir: &Path) -> Command {
     command
-        .args(["--exact", "runtime::tests::processes::the_other_process", "--nocapture"])
+        .args(["--exact", "tests::processes::the_other_process", "--nocapture"])
         .env(ROLE_VAR, role)
         .env(DIR_VAR, dir);
     command

@@ -77,7 +77,7 @@ impl fmt::Display for Failure {
         for line in &self.descriptions {
             writeln!(f, "  {line}")?;
         }
-        write!(f, "replay: {REPLAY_VARIABLE}='{}' cargo test -p corering-engine {}", self.replay(), self.scenario)
+        write!(f, "replay: {REPLAY_VARIABLE}='{}' cargo test --workspace {}", self.replay(), self.scenario)
     }
 }
 
