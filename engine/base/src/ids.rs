@@ -116,6 +116,8 @@ pub struct Keyspace(pub u16);
 impl Keyspace {
     /// Keyspace 0.
     pub const DEFAULT: Keyspace = Keyspace(0);
+    /// Named keyspaces get their numbers from here up, starting with the highest.
+    pub const FIRST_NAMED: Keyspace = Keyspace(0x8000);
     /// The first keyspace that is reserved for the engine.
     pub const FIRST_INTERNAL: Keyspace = Keyspace(0xff00);
 

@@ -1,11 +1,13 @@
 //! Routing of stored keys: an internal key that belongs to a user key is on that key's shard,
 //! whatever braces the key has.
 
-use corering_base::ids::Keyspace;
+use corering_base::ids::{Keyspace, ShardId};
+use corering_base::ring::Ring;
 
 use super::edits::EDITS;
 use super::ephemeral::EPHEMERALS;
 use super::page::{PAGE_KEY_TAIL, PAGES};
+use super::range_tombstone::RANGE_TOMBSTONES;
 
 /// Length of the keyspace number that follows an ephemeral key in its entry's key.
 pub const KEYSPACE_LEN: usize = 2;
@@ -22,4 +24,10 @@ pub fn routing_key(keyspace: Keyspace, key: &[u8]) -> &[u8] {
         _ => 0,
     };
     key.get(..key.len().wrapping_sub(tail)).unwrap_or(key)
+}
+
+/// Whether a shard stores this key. Every shard stores every range tombstone.
+#[inline]
+pub fn is_stored_on(ring: &Ring, shard: ShardId, keyspace: Keyspace, key: &[u8]) -> bool {
+    keyspace == RANGE_TOMBSTONES || ring.owner_of_key(routing_key(keyspace, key)) == shard
 }

@@ -2,8 +2,8 @@
 //! it to move keys.
 //!
 //! Guards: a reader at any of the given snapshots, or at the latest commit, finds the same data in
-//! the new run as in its sources. Invisible data is dropped: versions between snapshots and, in the
-//! bottommost run, tombstones and expired values.
+//! the new run as in its sources. Invisible data is dropped: versions between snapshots, versions
+//! under the sources' range tombstones and, in the bottommost run, tombstones and expired values.
 //! An error removes the files written so far. After a crash, the shard removes files that no
 //! manifest lists.
 
@@ -14,18 +14,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_base::canary::{Canary, planted};
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace, ShardId};
 use corering_base::now::Now;
 use corering_base::options::Compression;
 use corering_format::block::{EntryRef, Op};
 use corering_format::manifest::TableMeta;
+use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_runtime::{Executor, Fs};
 
 use super::file::{TableIdentity, file_name};
 use super::gap::{Gap, coalesce_gaps};
 use super::memtable::Memtable;
 use super::merge::{Direction, MergePicker, Positioned};
+use super::range_tombstones::{RangeTombstones, StoredTombstones};
 use super::sorted::SortStep;
 use super::source::{Cursor, Source, trusted_cursor_count};
 use super::table_set::{Run, TableSet};
@@ -75,6 +78,8 @@ pub struct RunOutput {
     pub gaps: Vec<Gap>,
     /// The last key processed, if the output stopped before the end of the sources.
     pub resume_after: Option<(Keyspace, Vec<u8>)>,
+    /// See [`TableSet::dropped_tombstones`].
+    pub dropped_tombstones: CommitTs,
 }
 
 /// The progress of a flush or compaction, weighted by the cost of each phase.
@@ -208,6 +213,15 @@ async fn write_tables(
         WriteExtent::Full => (false, None),
         WriteExtent::OneTable(start_after) => (true, start_after.clone()),
     };
+    let stored = StoredTombstones::read(sources)?;
+    let mut tombstones = RangeTombstones::build(&stored.tombstones, retention.snapshots);
+    if planted(Canary::ForgetRangeDelete) {
+        tombstones = RangeTombstones::default();
+    }
+    // An earlier part may have kept deleted versions for a snapshot that has ended since.
+    let is_obsolete = |commit| retention.bottommost && !is_partial && retention.is_visible_to_all(commit);
+    let obsolete = stored.tombstones.into_iter().map(|(commit, _)| commit).filter(|commit| is_obsolete(*commit));
+    let mut output = RunOutput { dropped_tombstones: obsolete.max().unwrap_or_default(), ..RunOutput::default() };
     for cursor in &mut cursors {
         cursor.skip_damaged_blocks();
         seek_after(cursor, start_after.as_ref())?;
@@ -215,14 +229,21 @@ async fn write_tables(
     let mut has_gaps = cursors.iter().any(|cursor| !cursor.gaps().is_empty());
     let mut picker = MergePicker::new(Direction::Forward, &cursors);
     let mut versions = KeyVersions::default();
-    let mut output = RunOutput::default();
     let mut writer: Option<TableWriter> = None;
     while let Some(position) = picker.choose(&cursors) {
         yielder.keys += picker.tied().len() as u64;
         let is_newest = |i: usize| cursors[i].position().is_none_or(|other| other.ts <= position.ts);
-        let is_wanted = retention.filter.is_none_or(|keep| keep(position.keyspace, position.key()));
+        let is_wanted = retention.filter.is_none_or(|keep| keep(position.keyspace, position.key()))
+            && !(position.keyspace == RANGE_TOMBSTONES && is_obsolete(position.ts));
+        let is_range_deleted = !tombstones.is_empty()
+            && position.ts < tombstones.deleted_at(position.keyspace, position.key(), CommitTs::MAX);
         let mut written = 0;
-        if is_wanted && !has_gaps && retention.is_visible_to_all(position.ts) && picker.tied().all(is_newest) {
+        if is_wanted
+            && !has_gaps
+            && !is_range_deleted
+            && retention.is_visible_to_all(position.ts)
+            && picker.tied().all(is_newest)
+        {
             // No other version is visible.
             let mut entry = position.entry();
             let is_dead = retention.is_dead(&entry);
@@ -241,7 +262,7 @@ async fn write_tables(
             versions.collect(&mut cursors, tied(), retention, &mut yielder).await?;
             // A reader that finds nothing here would reach the gap.
             let shadows_gap = trusted.is_some() || versions.lost_older;
-            versions.retain_visible(retention, retention.bottommost && !shadows_gap);
+            versions.retain_visible(retention, &tombstones, retention.bottommost && !shadows_gap);
             versions.rewind(&mut cursors, tied())?;
             for (at, version) in versions.found.iter().enumerate() {
                 cursors[version.cursor].seek_version(version.ts)?;
@@ -446,13 +467,14 @@ impl KeyVersions {
     }
 
     /// Drops the versions that need not be kept.
-    fn retain_visible(&mut self, retention: &Retention<'_>, bottommost: bool) {
+    fn retain_visible(&mut self, retention: &Retention<'_>, tombstones: &RangeTombstones, bottommost: bool) {
         let mut newer: Option<CommitTs> = None;
         self.found.retain(|version| {
-            // A snapshot sees this version if it is at or after it, and before the next newer one.
+            // If any reader sees this version, then the first one at or after it does.
             let first = retention.snapshots.partition_point(|at| *at < version.ts);
-            let seen = retention.snapshots.get(first).is_some_and(|at| newer.is_some_and(|newer| *at < newer));
-            let keep = newer.is_none() || seen;
+            let at = retention.snapshots.get(first).copied().unwrap_or(CommitTs::MAX);
+            let keep = newer.is_none_or(|newer| at < newer)
+                && tombstones.deleted_at(self.keyspace, &self.key, at) <= version.ts;
             newer = Some(version.ts);
             keep
         });

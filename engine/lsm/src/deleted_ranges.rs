@@ -229,7 +229,12 @@ mod tests {
     #[test]
     fn the_head_of_a_queue_is_one_skip_away_regardless_of_its_age() {
         let (mut memory, counted) = (MemWriter::new(KeyOrder::Maintained, 7), Arc::<Counted>::default());
-        let state = ReadState { active: Arc::clone(memory.table()), sealed: Vec::new(), tables: Arc::default() };
+        let state = ReadState {
+            active: Arc::clone(memory.table()),
+            sealed: Vec::new(),
+            tables: Arc::default(),
+            range_tombstones: Default::default(),
+        };
         let put = Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value: b"" };
         (0..200u8).for_each(|key| memory.insert(KEYSPACE, &[key], NewVersion { ts: CommitTs(1), op: put }));
         for head in 0..200u8 {

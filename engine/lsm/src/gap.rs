@@ -18,6 +18,7 @@ use corering_format::bloom;
 use corering_format::bloom::{BloomBuilder, BloomRef};
 use corering_format::lost_keys::LostKeys;
 use corering_format::manifest::{KeyBound, TableMeta};
+use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_format::table_index::{BlockHandle, IndexBuilder};
 use corering_runtime::{Executor, Fs};
 
@@ -105,6 +106,11 @@ impl Gap {
         Gap { lower: key.clone(), upper: key, newest: table.meta().max_ts, has_newest: false, source }
     }
 
+    /// Whether range tombstones were lost. They share no block with other keys.
+    pub fn has_range_tombstones(&self) -> bool {
+        self.upper.0 == RANGE_TOMBSTONES
+    }
+
     /// Whether the key may be lost, so that older sources must not be used for it.
     pub fn covers(&self, keyspace: Keyspace, key: &[u8]) -> bool {
         (self.lower.0, &self.lower.1[..]) <= (keyspace, key)
@@ -153,7 +159,9 @@ pub fn coalesce_gaps(mut gaps: Vec<Gap>) -> Vec<Gap> {
     gaps.sort_by(|one, other| one.lower.cmp(&other.lower));
     let mut coalesced: Vec<Gap> = Vec::new();
     for gap in gaps {
-        match coalesced.iter_mut().rev().find(|other| other.touches(&gap) && other.source == gap.source) {
+        let is_alike =
+            |other: &Gap| other.source == gap.source && other.has_range_tombstones() == gap.has_range_tombstones();
+        match coalesced.iter_mut().rev().find(|other| other.touches(&gap) && is_alike(other)) {
             Some(other) => {
                 other.newest = other.newest.max(gap.newest);
                 if gap.upper > other.upper {

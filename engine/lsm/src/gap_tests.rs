@@ -71,7 +71,12 @@ fn reopened(bench: &TableFixture, run: &Run) -> Run {
 
 fn state(runs: Vec<Run>) -> ReadState {
     let active = MemWriter::new(KeyOrder::Maintained, 7).seal();
-    ReadState { active, sealed: Vec::new(), tables: Arc::new(TableSet::new(runs)) }
+    ReadState {
+        active,
+        sealed: Vec::new(),
+        tables: Arc::new(TableSet::new(runs)),
+        range_tombstones: Default::default(),
+    }
 }
 
 fn compact(bench: &mut TableFixture, runs: &[Run], retention: &Retention<'_>) -> Vec<Run> {

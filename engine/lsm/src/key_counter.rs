@@ -305,6 +305,7 @@ mod tests {
                 active: Arc::clone(writer.table()),
                 sealed: Vec::new(),
                 tables: Arc::new(TableSet::default()),
+                range_tombstones: Default::default(),
             };
             let mut model = BTreeMap::new();
             let mut tally = None;

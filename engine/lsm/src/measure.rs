@@ -97,8 +97,12 @@ fn memtable_and_tables() {
     let kept = fill(KeyOrder::Maintained, "insert, order kept");
     gets(&kept);
     let empty = || Arc::clone(MemWriter::new(KeyOrder::Deferred, 1).table());
-    let of =
-        |sealed: Vec<Arc<Memtable>>, tables: TableSet| ReadState { active: empty(), sealed, tables: Arc::new(tables) };
+    let of = |sealed: Vec<Arc<Memtable>>, tables: TableSet| ReadState {
+        active: empty(),
+        sealed,
+        tables: Arc::new(tables),
+        range_tombstones: Default::default(),
+    };
     scan(&of(vec![Arc::clone(&kept)], TableSet::default()), "scan, order kept", Direction::Forward);
     drop(kept);
 

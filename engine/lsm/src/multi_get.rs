@@ -52,9 +52,14 @@ impl<'a> PendingGet<'a> {
             && node.has_key(self.keyspace, self.key)
             && let Some(version) = node.version_at(self.at)
         {
-            return Ok(Lookup::from_op(version.ts(), version.op()));
+            return Ok(self.unless_range_deleted(Lookup::from_op(version.ts(), version.op())));
         }
-        self.get_older()
+        self.get_older().map(|found| self.unless_range_deleted(found))
+    }
+
+    #[inline(always)]
+    fn unless_range_deleted(&self, found: Lookup<'a>) -> Lookup<'a> {
+        self.state.range_tombstones.apply(self.keyspace, self.key, self.at, found)
     }
 
     #[inline(never)]

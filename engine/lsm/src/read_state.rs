@@ -3,6 +3,7 @@
 //! Guards: it is immutable. A reader takes the current one, and everything borrowed from it stays
 //! valid while the reader holds it, across seals, flushes and compactions.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corering_base::error::Result;
@@ -14,6 +15,7 @@ use super::mem_cursor::MemCursor;
 use super::memtable::Memtable;
 use super::merge::Positioned;
 use super::range::Range;
+use super::range_tombstones::RangeTombstones;
 use super::source::{Cursor, Source};
 use super::table_cursor::RunCursor;
 use super::table_set::TableSet;
@@ -26,6 +28,8 @@ pub struct ReadState {
     /// Newest first.
     pub sealed: Vec<Arc<Memtable>>,
     pub tables: Arc<TableSet>,
+    /// The range tombstones of all these sources.
+    pub range_tombstones: RangeTombstones,
 }
 
 impl ReadState {
@@ -50,7 +54,7 @@ impl ReadState {
     pub(super) fn get_hashed(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
         match self.active.get_hashed(keyspace, key, hash, at) {
             Lookup::Missing => self.get_older(keyspace, key, hash, at),
-            found => Ok(found),
+            found => Ok(self.range_tombstones.apply(keyspace, key, at, found)),
         }
     }
 
@@ -60,10 +64,13 @@ impl ReadState {
         for table in &self.sealed {
             let found = table.get_hashed(keyspace, key, hash, at);
             if found != Lookup::Missing {
-                return Ok(found);
+                return Ok(self.range_tombstones.apply(keyspace, key, at, found));
             }
         }
-        self.tables.get(keyspace, key, at)
+        if self.range_tombstones.is_empty() {
+            return self.tables.get(keyspace, key, at);
+        }
+        Ok(self.range_tombstones.apply(keyspace, key, at, self.tables.get(keyspace, key, at)?))
     }
 
     /// The newest version of the key, given its [hash](ReadState::hash). Returns `None` if a disk
@@ -72,15 +79,16 @@ impl ReadState {
         // Every write calls this, usually for a recently written key.
         let newest = self.active.get_hashed(keyspace, key, hash, CommitTs::MAX);
         if newest != Lookup::Missing {
-            return Some(newest);
+            return Some(self.range_tombstones.apply(keyspace, key, CommitTs::MAX, newest));
         }
-        match self.get_in_memory(keyspace, key, hash, CommitTs::MAX) {
-            Lookup::Missing if !self.tables.is_empty() => self.tables.peek(keyspace, key),
-            found => Some(found),
-        }
+        let found = match self.get_in_memory(keyspace, key, hash, CommitTs::MAX) {
+            Lookup::Missing if !self.tables.is_empty() => self.tables.peek(keyspace, key)?,
+            found => found,
+        };
+        Some(self.range_tombstones.apply(keyspace, key, CommitTs::MAX, found))
     }
 
-    /// Same as `get_hashed`, but searches only the memtables.
+    /// Same as `get_hashed`, but searches only the memtables, and ignores range tombstones.
     pub(super) fn get_in_memory(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Lookup<'_> {
         let mut found = self.memtables(at).map(|table| table.get_hashed(keyspace, key, hash, at));
         found.find(|found| *found != Lookup::Missing).unwrap_or(Lookup::Missing)
@@ -90,7 +98,9 @@ impl ReadState {
     /// visible are always in a memtable.
     pub fn changed_in_memory(&self, keyspace: Keyspace, key: &[u8]) -> CommitTs {
         let last = self.get_in_memory(keyspace, key, self.hash(keyspace, key), CommitTs::MAX);
-        last.version().unwrap_or(CommitTs::ZERO)
+        let range_deleted = self.range_tombstones.deleted_at(keyspace, key, CommitTs::MAX);
+        let range_deleted = self.memtables(range_deleted).next().map(|_| range_deleted);
+        last.version().max(range_deleted).unwrap_or(CommitTs::ZERO)
     }
 
     /// The memtable at index `age`, where 0 is the newest.
@@ -103,6 +113,9 @@ impl ReadState {
 
     /// Whether a key of `range` has a version, or was deleted, after `since`.
     pub fn changed_since(&self, range: &Range, since: CommitTs) -> Result<bool> {
+        if self.range_tombstones.overlaps_after(range, since) {
+            return Ok(true);
+        }
         for source in self.sources().iter().filter(|source| source.max_ts() > since) {
             let mut cursor = source.cursor()?;
             range.seek_to_start(&mut cursor)?;
@@ -117,6 +130,23 @@ impl ReadState {
             }
         }
         Ok(false)
+    }
+
+    /// Adds the keyspaces among `wanted` that have a version of any key. It visits every key of the
+    /// memtables.
+    pub fn collect_keyspaces(&self, wanted: std::ops::Range<Keyspace>, found: &mut BTreeSet<Keyspace>) -> Result<()> {
+        let in_memory = self.memtables(CommitTs::MAX).flat_map(|table| table.entries_so_far());
+        found.extend(in_memory.map(|entry| entry.keyspace).filter(|keyspace| wanted.contains(keyspace)));
+        for run in self.tables.runs() {
+            let mut cursor = Source::Run(run.clone()).cursor()?;
+            cursor.skip_damaged_blocks();
+            cursor.seek(wanted.start, &[])?;
+            while let Some((keyspace, _)) = cursor.key().filter(|(keyspace, _)| *keyspace < wanted.end) {
+                found.insert(keyspace);
+                cursor.seek(Keyspace(keyspace.0 + 1), &[])?;
+            }
+        }
+        Ok(())
     }
 
     /// The sources, newest first.

@@ -140,12 +140,25 @@ pub fn open_table(fs: &dyn Fs, dir: &Path, db_id: u64, shard: ShardId, meta: &Ta
 #[derive(Clone, Default)]
 pub struct TableSet {
     runs: Vec<Run>,
+    dropped_tombstones: CommitTs,
 }
 
 impl TableSet {
     /// Takes runs, newest first, and drops empty ones.
     pub fn new(runs: Vec<Run>) -> TableSet {
-        TableSet { runs: runs.into_iter().filter(|run| !run.tables.is_empty()).collect() }
+        let runs = runs.into_iter().filter(|run| !run.tables.is_empty()).collect();
+        TableSet { runs, dropped_tombstones: CommitTs::ZERO }
+    }
+
+    /// The flush or compaction that made this set dropped the range tombstones up to this commit,
+    /// and all that they deleted. Zero if it dropped none.
+    pub fn dropped_tombstones(&self) -> CommitTs {
+        self.dropped_tombstones
+    }
+
+    #[must_use]
+    pub fn with_dropped_tombstones(self, dropped_tombstones: CommitTs) -> TableSet {
+        TableSet { dropped_tombstones, ..self }
     }
 
     /// Opens all tables of a manifest.
@@ -201,7 +214,7 @@ impl TableSet {
     pub fn with_caches(&self, mut new_cache: impl FnMut(&Table) -> Option<BlockCache>) -> TableSet {
         let mut table =
             |old: &Arc<Table>| new_cache(old).map_or_else(|| Arc::clone(old), |cache| old.with_cache(cache));
-        TableSet { runs: self.runs.iter().map(|run| Run::new(run.tables.iter().map(&mut table).collect())).collect() }
+        TableSet::new(self.runs.iter().map(|run| Run::new(run.tables.iter().map(&mut table).collect())).collect())
     }
 
     /// The set with adjacent runs replaced by their compaction output, newest first. Runs flushed

@@ -110,6 +110,7 @@ impl Shard {
             active: Arc::clone(self.writer.table()),
             sealed: self.sealed.clone(),
             tables: Arc::clone(&self.tables),
+            range_tombstones: Default::default(),
         }
     }
 
@@ -413,6 +414,7 @@ fn read_all(shard: &Shard, bytes: Vec<u8>) -> Result<Vec<Row>, Error> {
         active: MemWriter::new(KeyOrder::Maintained, 1).seal(),
         sealed: Vec::new(),
         tables: Arc::new(tables),
+        range_tombstones: Default::default(),
     };
     let mut found = Vec::new();
     for at in [CommitTs(60), CommitTs::MAX] {

@@ -18,6 +18,7 @@ use corering_format::bloom::BloomBuilder;
 use corering_format::compressed::BlockCompressor;
 use corering_format::footer::{FOOTER_LEN, Footer};
 use corering_format::manifest::{KeyBound, TableMeta};
+use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_format::table_index::{BlockHandle, IndexBuilder};
 use corering_runtime::{
     AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, IoDone, IoOp, LocalFuture, OpenMode, UNSYNCED_MAX,
@@ -172,6 +173,8 @@ pub struct TableWriter {
     upper: Option<KeyBound>,
     hashes: Vec<u64>,
     totals: Totals,
+    /// The last entry was a range tombstone.
+    is_in_tombstones: bool,
 }
 
 impl TableWriter {
@@ -196,6 +199,7 @@ impl TableWriter {
             index: IndexBuilder::default(),
             upper: None,
             hashes: Vec::new(),
+            is_in_tombstones: false,
             totals: Totals {
                 entries: 0,
                 keys: 0,
@@ -217,7 +221,10 @@ impl TableWriter {
     /// Appends a version. `is_first` is set for the first version of a key; otherwise the key is
     /// that of the previous entry.
     pub async fn add(&mut self, entry: &EntryRef<'_>, is_first: bool) -> Result<()> {
-        if self.block_is_full(entry) {
+        // Range tombstones get blocks of their own, so that the index shows whether a damaged block
+        // held any.
+        let is_tombstone = entry.keyspace == RANGE_TOMBSTONES;
+        if std::mem::replace(&mut self.is_in_tombstones, is_tombstone) != is_tombstone || self.block_is_full(entry) {
             self.finish_block().await?;
         }
         match entry.op {

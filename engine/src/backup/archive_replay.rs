@@ -17,6 +17,7 @@ use corering_format::backup::BackupRoot;
 use corering_format::log_archive::{ArchiveFrame, decode};
 use corering_format::manifest::Manifest;
 use corering_format::placement::routing_key;
+use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_format::record::RecordRef;
 use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run};
 use corering_lsm::source::Source;
@@ -163,7 +164,9 @@ impl ArchiveReplay {
                         let insert = |op: corering_format::record::OpRef<'_>| {
                             let shard = ring.owner_of_key(routing_key(op.keyspace, op.key));
                             let version = NewVersion { ts, op: op.change };
-                            memory[shard.index()].insert(op.keyspace, op.key, version);
+                            let all = op.keyspace == RANGE_TOMBSTONES;
+                            let shards = if all { &mut memory[..] } else { &mut memory[shard.index()..=shard.index()] };
+                            shards.iter_mut().for_each(|memory| memory.insert(op.keyspace, op.key, version));
                         };
                         record.for_each(insert).map_err(bad)?;
                     }

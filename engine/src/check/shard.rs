@@ -7,7 +7,7 @@ use corering_base::ids::{Keyspace, ShardId};
 use corering_base::layout::ShardPaths;
 use corering_base::ring::Ring;
 use corering_format::manifest::Manifest;
-use corering_format::placement::routing_key;
+use corering_format::placement::{is_stored_on, routing_key};
 use corering_format::superblock::Superblock;
 use corering_runtime::Fs;
 use corering_wal::journal_file::JournalContents;
@@ -29,7 +29,8 @@ impl ShardContext<'_> {
     /// Describes the problem if the key belongs to another shard.
     pub fn misplaced(&self, keyspace: Keyspace, key: &[u8]) -> Option<String> {
         let owner = self.ring.owner_of_key(routing_key(keyspace, key));
-        (owner != self.shard).then(|| format!("a key of {} bytes that belongs to shard {owner}", key.len()))
+        (!is_stored_on(self.ring, self.shard, keyspace, key))
+            .then(|| format!("a key of {} bytes that belongs to shard {owner}", key.len()))
     }
 }
 

@@ -7,8 +7,10 @@ mod commit;
 mod count;
 mod cross_shard;
 mod deleted_ranges;
+mod keyspaces;
 mod leader;
 mod lock;
+mod range_delete;
 mod read;
 mod read_view;
 mod scan;
@@ -23,6 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub use commit::Fate;
 pub use count::Counting;
 pub use cross_shard::Keys;
+pub use keyspaces::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
 pub use read_view::Look;
 pub use scan::{Scan, ScanRange, Snapshot};
@@ -41,6 +44,7 @@ use corering_txn::stats::Transactions;
 
 use crate::root::Root;
 use crate::shard::ShardHandle;
+use crate::shard::dropped_keyspaces::DroppedKeyspaces;
 use crate::shard::proposals::Proposer;
 use crate::watch::hub::WatchHub;
 
@@ -64,6 +68,9 @@ pub struct ClientShared {
     pub closed: AtomicBool,
     /// Set if this engine is the leader of a Raft group.
     pub proposer: Option<Arc<Proposer>>,
+    pub(crate) dropped_keyspaces: Arc<DroppedKeyspaces>,
+    /// The numbers that had keys when the first named keyspace was created after the open.
+    pub(crate) occupied_keyspaces: std::sync::OnceLock<Arc<std::collections::BTreeSet<crate::Keyspace>>>,
 }
 
 impl ClientShared {

@@ -101,6 +101,7 @@ pub async fn serve(
     };
     let journal = Arc::new(journal);
     let report = OpenReport::new(superblock.db_id, workers.iter().map(|s| s.opened.report.clone()).collect(), found);
+    let dropped_keyspaces = Arc::default();
     let mut results = Vec::new();
     for shard in &workers {
         let order = ServeParams {
@@ -112,6 +113,7 @@ pub async fn serve(
             sessions: Arc::clone(&sessions),
             root: Arc::clone(&root),
             visible: start,
+            dropped_keyspaces: Arc::clone(&dropped_keyspaces),
             journal: Arc::clone(&journal),
         };
         let (reply, response) = pending(None);
@@ -166,6 +168,8 @@ pub async fn serve(
             let host = Arc::clone(host);
             Box::new(move || host.random_u64())
         },
+        dropped_keyspaces,
+        occupied_keyspaces: Default::default(),
         closed: AtomicBool::new(false),
         proposer: entries,
     });

@@ -87,17 +87,20 @@ impl Losses<'_> {
         self.list.push(Loss { path: path.into(), offset, what: what.into(), keys: None });
     }
 
-    fn add_error(&mut self, add_error: Error, fallback_path: &Path) {
-        match add_error {
+    fn add_error(&mut self, error: Error, fallback_path: &Path) {
+        match error {
             Error::Corrupt { path, offset, what } => self.add(path, offset, what),
-            Error::Io { ref path, offset, .. } => self.add(path.clone(), offset.unwrap_or(0), add_error.to_string()),
+            Error::Io { ref path, offset, .. } => self.add(path.clone(), offset.unwrap_or(0), error.to_string()),
             other => self.add(fallback_path, 0, other.to_string()),
         }
     }
 
-    fn add_gap(&mut self, path: impl Into<PathBuf>, offset: u64, what: impl Into<String>, add_gap: &Gap) {
-        let keys = Some((add_gap.lower.clone(), add_gap.upper.clone()));
-        self.list.push(Loss { path: path.into(), offset, what: what.into(), keys });
+    fn add_gap(&mut self, path: impl Into<PathBuf>, offset: u64, what: impl Into<String>, gap: &Gap) {
+        let (what, keys) = match gap.has_range_tombstones() {
+            true => (what.into() + "; it held range deletes, so keys that they deleted may reappear", None),
+            false => (what.into(), Some((gap.lower.clone(), gap.upper.clone()))),
+        };
+        self.list.push(Loss { path: path.into(), offset, what, keys });
     }
 }
 

@@ -24,6 +24,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const SAMPLE_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(1);
 /// Less garbage than this is not worth a compaction.
 const GARBAGE_BYTES_MIN: u64 = 8 << 20;
+/// More range tombstones than this are worth a compaction, because their index is in memory.
+const RANGE_TOMBSTONES_MAX: usize = 1 << 16;
 /// On a full disk, compact once garbage exceeds the tables' size divided by this.
 const GARBAGE_DIVISOR_WHEN_FULL: u64 = 16;
 /// How long one part of a compaction waits for readers to release the tables that the previous part
@@ -119,6 +121,10 @@ impl ShardTasks {
     async fn has_much_garbage(&self, is_full: bool) -> bool {
         let (state, _) = self.handle.view.at(corering_base::ids::CommitTs::MAX);
         let (snapshots, now) = (self.table_manager.snapshots(), self.table_manager.expiry_horizon());
+        let oldest_reader = snapshots.first().copied().unwrap_or(corering_base::ids::CommitTs::MAX);
+        if state.range_tombstones.count_up_to(oldest_reader) > RANGE_TOMBSTONES_MAX {
+            return true;
+        }
         let estimate: Result<GarbageEstimate> =
             off_core(&*self.executor, move || estimate_garbage(&state, &snapshots, &now)).await;
         let Ok(GarbageEstimate { bytes, garbage: hidden }) = estimate else { return false };

@@ -256,6 +256,7 @@ impl CrossShardExecution<'_, '_> {
     fn check_capacity(&mut self, parts: &[ShardWrites]) -> std::result::Result<(), WriteRefusal> {
         for part in parts {
             let core = &mut self.cores[part.index];
+            core.dropped_keyspaces.check_writes(part.writes.ops()).map_err(WriteRefusal::Failed)?;
             match core.check_capacity(part.len, part.space) {
                 Ok(()) => {}
                 Err(WriteRefusal::Retry(shard)) => {

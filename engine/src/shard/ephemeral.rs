@@ -110,11 +110,6 @@ impl Ephemerals {
     }
 }
 
-/// Whether a record sets or clears the owner of any key.
-pub(super) fn changes_owners<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> bool {
-    ops.any(|op| op.keyspace == EPHEMERALS)
-}
-
 impl ShardCore {
     pub fn ephemerals(&self) -> &Ephemerals {
         &self.ephemerals

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
-use corering_format::placement::routing_key;
+use corering_format::placement::is_stored_on;
 use corering_format::proposal::ProposalRef;
 use corering_lsm::KeyOrder;
 use corering_lsm::compaction::CompactionLimits;
@@ -49,9 +49,8 @@ impl OfflineShard {
         for proposal in proposals {
             let proposal = ProposalRef::decode(proposal).map_err(|damage| self.damaged(damage))?;
             let (ring, shard, after) = (&self.ring, self.shard, self.table_manager.max_commit());
-            let applied = self.replay.apply_proposal(&proposal, after, |keyspace, key| {
-                ring.owner_of_key(routing_key(keyspace, key)) == shard
-            });
+            let applied =
+                self.replay.apply_proposal(&proposal, after, |keyspace, key| is_stored_on(ring, shard, keyspace, key));
             applied.map_err(|damage| self.damaged(damage))?;
         }
         if self.replay.is_full() || Some(flushed_through(self.replay.memtables())) < overdue {
@@ -81,7 +80,8 @@ impl OfflineShard {
     async fn has_garbage(&self, parts: u64) -> bool {
         let (active, sealed) =
             (Arc::clone(self.replay.memory.table()), self.replay.full.iter().rev().cloned().collect());
-        let state = Arc::new(ReadState { active, sealed, tables: self.table_manager.tables() });
+        let range_tombstones = self.range_tombstones().unwrap_or_default();
+        let state = Arc::new(ReadState { active, sealed, tables: self.table_manager.tables(), range_tombstones });
         let now = self.clock.now();
         let estimate = off_core(&*self.executor, move || estimate_garbage(&state, &[], &now)).await;
         estimate.is_ok_and(|estimate| estimate.garbage > estimate.bytes / parts)

@@ -57,6 +57,12 @@ pub(super) struct InternalValue {
 }
 
 impl InternalKeys {
+    /// The values of a keyspace, with their commits.
+    pub(super) fn values_of(&self, keyspace: Keyspace) -> impl Iterator<Item = (CommitTs, &[u8])> {
+        let entries = self.last.iter().filter(move |((own, _), _)| *own == keyspace);
+        entries.filter_map(|(_, entry)| entry.as_ref().map(|entry| (entry.version, &entry.value[..])))
+    }
+
     pub fn record(&mut self, op: OpRef<'_>, version: CommitTs) {
         if op.keyspace < Keyspace::FIRST_INTERNAL || op.keyspace == PAGES {
             return;
@@ -129,6 +135,7 @@ impl OfflineShard {
             active: MemWriter::new(KeyOrder::Maintained, self.hash_seed).seal(),
             sealed: Vec::new(),
             tables: self.table_manager.tables(),
+            range_tombstones: Default::default(),
         };
         MergedScan::single(&state, Range::all(keyspace, Direction::Forward), CommitTs::MAX)
     }

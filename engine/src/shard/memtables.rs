@@ -147,6 +147,7 @@ impl ShardCore {
             active: Arc::clone(self.memory.table()),
             sealed: self.sealed.iter().rev().map(|sealed| Arc::clone(&sealed.memtable)).collect(),
             tables: Arc::clone(&self.tables),
+            range_tombstones: self.range_tombstones.clone(),
         })
     }
 
@@ -222,7 +223,7 @@ impl ShardCore {
     /// Returns the segments to recycle.
     pub fn on_memtables_flushed(&mut self, count: usize, end: Lsn, tables: Arc<TableSet>) -> Vec<Segment> {
         self.sealed.drain(..count);
-        self.tables = tables;
+        self.set_tables(tables);
         self.flush_error = None;
         self.flush_progress = 0;
         self.publish();
@@ -274,7 +275,7 @@ impl ShardCore {
     /// found nothing to compact, or failed.
     pub fn on_compaction_finished(&mut self, compacted: &Result<Option<Arc<TableSet>>>, waiters: usize) {
         if let Ok(Some(tables)) = compacted {
-            self.tables = Arc::clone(tables);
+            self.set_tables(Arc::clone(tables));
             self.counters.merges += 1;
             self.publish();
         }

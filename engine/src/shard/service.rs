@@ -26,6 +26,7 @@ use super::background::{
 };
 use super::compactor::compactor;
 use super::core::{CoreParts, ShardCore};
+use super::dropped_keyspaces::DroppedKeyspaces;
 use super::handle::ShardHandle;
 use super::journal::SharedJournal;
 use super::memtables::SealedMemtable;
@@ -46,6 +47,7 @@ pub struct ServeParams {
     pub root: Arc<Root>,
     pub visible: CommitTs,
     pub journal: Arc<SharedJournal>,
+    pub(crate) dropped_keyspaces: Arc<DroppedKeyspaces>,
 }
 
 /// A task for a shard's thread.
@@ -127,9 +129,22 @@ async fn shut_down(handle: &Arc<ShardHandle>) -> Result<()> {
 impl OfflineShard {
     /// Converts the recovered shard into the handle and task state of a serving shard.
     pub fn into_tasks(self, env: &ShardEnv, params: ServeParams) -> Result<(Arc<ShardHandle>, Rc<ShardTasks>)> {
-        let ServeParams { epoch, ring, ring_version, timestamps, snapshots, sessions, root, visible, journal } = params;
+        let ServeParams {
+            epoch,
+            ring,
+            ring_version,
+            timestamps,
+            snapshots,
+            sessions,
+            root,
+            visible,
+            journal,
+            dropped_keyspaces,
+        } = params;
         let clock: Arc<dyn Clock> = root.clock();
         let mut locks = self.locks(&ring, &sessions, root.grace_until_ms())?;
+        self.load_dropped_keyspaces(&ring, &dropped_keyspaces)?;
+        let range_tombstones = self.range_tombstones()?;
         let ephemerals = self.ephemerals(&ring)?;
         ephemerals.sessions().for_each(|session| locks.clean_up_if_ended(session));
         let reservation = TimestampReservation { root, timestamps: Arc::clone(&timestamps) };
@@ -154,12 +169,13 @@ impl OfflineShard {
             active: Arc::clone(memory.table()),
             sealed: full.iter().rev().map(Arc::clone).collect(),
             tables: Arc::clone(&tables),
+            range_tombstones,
         });
         let sealed = full.into_iter().map(|memtable| SealedMemtable { memtable, end }).collect();
         let view = Arc::new(ShardView::new(self.shard, state, visible));
         self.table_manager.serve(
             Some(Arc::clone(&view)),
-            snapshots,
+            Arc::clone(&snapshots),
             Arc::clone(&clock),
             Arc::clone(&ring),
             ring_version,
@@ -176,6 +192,8 @@ impl OfflineShard {
             clock: Arc::clone(&clock),
             locks,
             ephemerals,
+            snapshots,
+            dropped_keyspaces,
             read_only: env.options.read_only,
             keeps_history: env.options.history_bytes > 0,
         });

@@ -32,6 +32,7 @@ use corering_txn::timestamps::Timestamps;
 use super::edits::plain_put;
 use super::ephemeral::Ephemerals;
 use super::long_values::AssembledValues;
+use super::range_deletes::OwnRangeDeletes;
 use super::write_set::WriteSet;
 use crate::write_batch::{Destination, WriteBatch};
 
@@ -67,6 +68,8 @@ pub struct Tx<'a> {
     pub(super) opened: Option<OpenCollection>,
     /// Values that were assembled from pieces since the last write.
     pub(super) assembled: AssembledValues,
+    /// The ranges that it has deleted.
+    pub(super) range_deletes: Option<Box<OwnRangeDeletes>>,
 }
 
 /// A commit timestamp for each of some shards.
@@ -142,6 +145,7 @@ pub struct Draft {
     edit_bytes: usize,
     written: u32,
     changes_owners: bool,
+    range_deletes: Option<Box<OwnRangeDeletes>>,
 }
 
 /// The result of trying to remove a key that was believed to have expired.
@@ -183,6 +187,7 @@ impl<'a> Tx<'a> {
             wait_for: None,
             opened: None,
             assembled: AssembledValues::default(),
+            range_deletes: None,
         }
     }
 
@@ -205,6 +210,9 @@ impl<'a> Tx<'a> {
         let at = self.shard_index(routing_key(keyspace, key))?;
         if let Some(own) = self.writes[at].get(keyspace, key) {
             return Ok(own_value(own).filter(|own| !own.expiry.is_past(self.now().unix_ms)));
+        }
+        if self.is_range_deleted(keyspace, key) {
+            return Ok(None);
         }
         Ok(match self.shards[at].state.get(keyspace, key, CommitTs::MAX)? {
             Lookup::Found(value) if !self.now().is_past(value.expiry, value.version) => Some(value),
@@ -236,7 +244,7 @@ impl<'a> Tx<'a> {
             ScanPart { state: part.state, at: CommitTs::MAX, owns: Some(owns) }
         });
         let mut own = own_writes_in(self.writes.iter().flat_map(WriteSet::ops), &range).into_iter().peekable();
-        let direction = range.direction;
+        let (keyspace, direction) = (range.keyspace, range.direction);
         let comes_first = |a: &[u8], b: &[u8]| match direction {
             Direction::Forward => a <= b,
             Direction::Reverse => a >= b,
@@ -250,7 +258,7 @@ impl<'a> Tx<'a> {
                     return Ok(());
                 }
             }
-            if !replaced && !f(key, value) {
+            if !replaced && !self.is_range_deleted(keyspace, key) && !f(key, value) {
                 return Ok(());
             }
         }
@@ -265,7 +273,7 @@ impl<'a> Tx<'a> {
     /// Returns the number of keys in a keyspace, including this operation's writes. Returns `None`
     /// if the count is unknown, or if the operation does not hold all shards.
     pub fn key_count(&self, keyspace: Keyspace) -> Result<Option<u64>> {
-        if self.shards.len() != usize::from(self.context.ring.shards()) {
+        if self.shards.len() != usize::from(self.context.ring.shards()) || self.range_deletes.is_some() {
             return Ok(None);
         }
         let (mut count, now) = (KeyCount::default(), *self.now());
@@ -409,6 +417,9 @@ impl<'a> Tx<'a> {
     /// Adds a write to one shard's write set. The caller has checked the size limit.
     pub(super) fn write_to(&mut self, at: usize, op: OpRef<'_>, destination: Destination) {
         self.assembled.take();
+        if let Some(own) = &mut self.range_deletes {
+            own.written.insert((op.keyspace, op.key.to_vec()));
+        }
         let replaced = self.writes[at].write_to(op, destination);
         self.bytes = self.bytes + op.byte_len() - replaced;
         self.written = self.written.wrapping_add(1);
@@ -550,14 +561,16 @@ impl<'a> Tx<'a> {
         let edit_bytes = std::mem::take(&mut self.edit_bytes);
         let (bytes, changes_owners) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.changes_owners));
         let (written, bytes_max) = (self.written, self.bytes_max);
+        let range_deletes = self.range_deletes.take();
         let writes = self.shards.iter().zip(self.take_writes()).map(|(part, writes)| (part.shard, writes));
-        Draft { writes: writes.collect(), bytes, bytes_max, edit_bytes, written, changes_owners }
+        Draft { writes: writes.collect(), bytes, bytes_max, edit_bytes, written, changes_owners, range_deletes }
     }
 
     /// Resumes another operation's writes. Call this before any write. This operation must hold the
     /// shards of the draft's keys.
     pub fn resume(&mut self, draft: Draft) {
-        let Draft { writes, bytes, bytes_max, edit_bytes, written, changes_owners } = draft;
+        let Draft { writes, bytes, bytes_max, edit_bytes, written, changes_owners, range_deletes } = draft;
+        self.range_deletes = range_deletes;
         self.bytes_max = self.bytes_max.max(bytes_max);
         for (shard, writes) in writes.into_iter().filter(|(_, writes)| !writes.is_empty()) {
             let at = self.shards.iter().position(|part| part.shard == shard);
@@ -577,7 +590,7 @@ impl<'a> Tx<'a> {
 
     /// Discards the writes so far.
     pub(crate) fn discard(&mut self) {
-        self.opened = None;
+        (self.opened, self.range_deletes) = (None, None);
         drop(self.take_writes());
         (self.bytes, self.edit_bytes) = (0, 0);
     }

@@ -19,6 +19,7 @@ mod log_archive;
 mod lost_segment;
 mod order;
 mod planted;
+mod range_deletes;
 #[path = "../support/register.rs"]
 mod register;
 mod replica_faults;

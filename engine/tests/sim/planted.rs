@@ -41,6 +41,11 @@ fn assert_detected<T: Send>(canary: Canary, seeds: u64, run: fn(u64) -> Result<T
 }
 
 #[test]
+fn a_range_delete_that_compaction_forgets_is_detected() {
+    assert_detected(Canary::ForgetRangeDelete, 12, crate::range_deletes::run, &["but the map has"]);
+}
+
+#[test]
 fn retrying_a_failed_sync_is_detected() {
     assert_detected(Canary::RetryFailedSync, 16, faults::failing::run_log_failure, &["no shard stopped"]);
 }

@@ -586,3 +586,13 @@ fn check_seeds(run: fn(u64) -> Result<Totals, String>) -> BTreeMap<u64, Totals> 
     assert!(failovers > totals.len() as u64 / 2 && acknowledged > 0 && lost > 0 && sum(|t| t.answered_alone) > 0);
     totals
 }
+
+#[test]
+fn range_deletes_survive_failovers_on_all_replicas() {
+    check_seeds(|seed| {
+        run_with(seed, LeaderChoice::Elected, None, |cluster, rng, kind| {
+            cluster.oracle.deletes_ranges.set(true);
+            many_failovers(cluster, rng, kind)
+        })
+    });
+}

@@ -18,6 +18,8 @@ const KS: Keyspace = Keyspace::DEFAULT;
 const LISTS: u64 = 2;
 const PAIR: [&[u8]; 4] = [b"pair:a", b"pair:b", b"pair:c", b"pair:d"];
 const COUNTER: &[u8] = b"counter";
+/// The number of the one key with the prefix `generation:`.
+const GENERATION: &str = "one:generation";
 const ACCOUNTS: u64 = 5;
 const INITIAL_BALANCE: u64 = 1000;
 const MS: Duration = Duration::from_millis(1);
@@ -30,6 +32,8 @@ type Bounds = (u64, u64);
 pub struct Oracle {
     /// Set to stop the users.
     pub stop: Cell<bool>,
+    /// Adds a user that replaces ranges of keys.
+    pub deletes_ranges: Cell<bool>,
     /// Each user that may write holds a clone.
     writers: Rc<()>,
     pub acknowledged: Cell<u64>,
@@ -140,8 +144,14 @@ pub fn check(client: &Client, oracle: &Oracle, is_leader: impl Fn() -> bool) -> 
     let accounts = (0..ACCOUNTS).map(|n| get(client, account(n).as_bytes())).sum::<Result<u64, _>>()?;
     let expired: Vec<String> = oracle.expired.borrow().iter().cloned().collect();
     let resurrected = expired.iter().find(|key| matches!(client.get(KS, key.as_bytes()), Ok(Some(_))));
+    let attempted = oracle.bounds.borrow().get(GENERATION).map_or(0, |(_, attempted)| *attempted);
+    let generations = (1..=attempted).map(|n| get(client, format!("generation:{n}").as_bytes()));
+    let (generations, newest) = (generations.sum::<Result<u64, _>>()?, get(client, GENERATION.as_bytes())?);
     if !is_leader() {
         return Ok(());
+    }
+    if generations != newest {
+        return Err(format!("generations before {newest} were not deleted: their sum is {generations}"));
     }
     single.iter().try_for_each(|(name, found)| oracle.check_bounds(name, *found))?;
     if pair.iter().any(|n| *n != pair[0]) {
@@ -196,6 +206,10 @@ pub fn serve(sim: &Sim, engine: &Engine, oracle: &Rc<Oracle>) {
     drop(sim.spawn("weak", async move { weak.repeat(async |user| user.put_unsynced().await).await }));
     let counter = user("counter");
     drop(sim.spawn("counter", async move { counter.repeat(async |user| user.count().await).await }));
+    if oracle.deletes_ranges.get() {
+        let ranges = user("ranges");
+        drop(sim.spawn("ranges", async move { ranges.repeat(async |user| user.replace_range().await).await }));
+    }
     let (watcher, term_start) = (user("watcher"), engine.client().last_commit());
     drop(sim.spawn("watcher", async move { watcher.repeat(async |user| user.watch(term_start).await).await }));
 }
@@ -245,6 +259,20 @@ impl User {
             self.client().await?.put(KS, name.as_bytes(), &next.to_le_bytes(), WriteOptions::default()).await?,
         );
         self.oracle.acknowledge(&name, next);
+        Ok(())
+    }
+
+    /// Deletes all generations, and writes the next one.
+    async fn replace_range(&self) -> Result<(), Error> {
+        let next = self.oracle.next_attempt(GENERATION);
+        let client = self.client().await?;
+        let replaced = client.run_over(corering_engine::Keys::All, Vec::new(), WriteOptions::default(), move |tx| {
+            tx.delete_range(corering_engine::ScanRange::prefix(KS, b"generation:"))?;
+            let mut keys = [GENERATION.to_owned(), format!("generation:{next}")].into_iter();
+            keys.try_for_each(|key| tx.put(KS, key.as_bytes(), &next.to_le_bytes(), Kind::BYTES, Expiry::NEVER))
+        });
+        replaced.await?;
+        self.oracle.acknowledge(GENERATION, next);
         Ok(())
     }
 

@@ -22,19 +22,24 @@ use corering_base::options::Durability;
 use corering_base::ring::Ring;
 use corering_base::wait_group::Wakes;
 use corering_format::block::Op;
+use corering_format::catalog::CATALOG;
 use corering_format::commit_outcome::COMMIT_OUTCOMES;
+use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_format::record::OpRef;
 use corering_lsm::collection::recent::{CacheTicket, CollectionCache};
+use corering_lsm::range_tombstones::RangeTombstones;
 use corering_lsm::read_state::ReadState;
 use corering_lsm::table_set::TableSet;
 use corering_lsm::{KeyCounter, KeyOrder, MemWriter};
 use corering_runtime::Clock;
 use corering_txn::TxError;
 use corering_txn::key_locks::{KeyGrant, KeyLocks, TxNumber};
+use corering_txn::snapshots::Snapshots;
 use corering_txn::timestamps::Timestamps;
 use corering_wal::{Log, PendingWork, SpaceClass};
 
 use super::commit_queue::{LogWait, Sleepers, SyncTarget, SyncWaiter, Waiter};
+use super::dropped_keyspaces::DroppedKeyspaces;
 use super::ephemeral::Ephemerals;
 use super::gate::GateEvents;
 use super::lock_request::LockRequest;
@@ -131,6 +136,9 @@ pub struct ShardCore {
     pub(super) memory_from: Lsn,
     pub(super) sealed: VecDeque<SealedMemtable>,
     pub(super) tables: Arc<TableSet>,
+    pub(super) range_tombstones: RangeTombstones,
+    pub(super) snapshots: Arc<Snapshots>,
+    pub(super) dropped_keyspaces: Arc<DroppedKeyspaces>,
     pub(super) waiters: VecDeque<Waiter>,
     /// Threads that wait for the next flush.
     pub(super) sleepers: Sleepers,
@@ -192,16 +200,19 @@ pub struct CoreParts {
     pub clock: Arc<dyn Clock>,
     pub locks: LockManager,
     pub ephemerals: Ephemerals,
+    pub snapshots: Arc<Snapshots>,
+    pub(crate) dropped_keyspaces: Arc<DroppedKeyspaces>,
     pub read_only: bool,
     pub keeps_history: bool,
 }
 
 impl ShardCore {
     pub fn new(parts: CoreParts) -> ShardCore {
-        let CoreParts { view, log, memory, sealed, tables, memtable_bytes, .. } = parts;
+        let CoreParts { view, log, memory, sealed, tables, memtable_bytes, snapshots, dropped_keyspaces, .. } = parts;
         let CoreParts { timestamps, ring, clock, locks, ephemerals, read_only, keeps_history, .. } = parts;
         let logs_edits = !log.is_replicated();
         let memory_from = sealed.back().map_or(log.marks().applied(), |last| last.end);
+        let range_tombstones = view.latest().0.range_tombstones.clone();
         let mut core = ShardCore {
             view,
             log,
@@ -209,6 +220,9 @@ impl ShardCore {
             memory_from,
             sealed,
             tables,
+            range_tombstones,
+            snapshots,
+            dropped_keyspaces,
             waiters: VecDeque::new(),
             sleepers: Sleepers::None,
             sync_waiters: Vec::new(),
@@ -570,9 +584,11 @@ impl ShardCore {
 }
 
 /// Returns the class of log space that a write may use. Deletes, with their transaction's outcome
-/// record, free space and are accepted when nothing else is.
+/// record or their catalog entry, free space and are accepted when nothing else is.
 pub(super) fn space_class_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> SpaceClass {
-    let frees = ops.all(|op| matches!(op.change, Op::Delete) || op.keyspace == COMMIT_OUTCOMES);
+    let frees = ops.all(|op| {
+        matches!(op.change, Op::Delete) || matches!(op.keyspace, COMMIT_OUTCOMES | RANGE_TOMBSTONES | CATALOG)
+    });
     if frees { SpaceClass::Reserve } else { SpaceClass::Ordinary }
 }
 

@@ -2,9 +2,10 @@
 //! queue.
 
 use corering_base::error::Error;
-use corering_base::ids::{CommitTs, ShardId};
+use corering_base::ids::{CommitTs, Keyspace, ShardId};
 use corering_base::options::Durability;
 use corering_format::block::Op;
+use corering_format::catalog::CATALOG;
 use corering_format::ephemeral::EPHEMERALS;
 use corering_format::record;
 use corering_format::record::{OpRef, SINGLE_SHARD};
@@ -13,7 +14,6 @@ use corering_wal::{AppendError, Appended, SpaceClass};
 
 use super::{IDLE_WRITE_NS, ShardCore, WriteRefusal, space_class_of};
 use crate::shard::commit_queue::LogWait;
-use crate::shard::ephemeral::changes_owners;
 use crate::shard::read_view::Look;
 use crate::shard::request::Reply;
 use crate::shard::stages::{self, SAMPLED};
@@ -127,6 +127,7 @@ impl ShardCore {
         &mut self,
         ops: impl Iterator<Item = OpRef<'a>> + Clone,
     ) -> std::result::Result<LoggedRecord, WriteRefusal> {
+        self.dropped_keyspaces.check_writes(ops.clone()).map_err(WriteRefusal::Failed)?;
         let space = space_class_of(ops.clone());
         self.check_memory(space)?;
         // Prefetch the memory for the insert while the record is appended.
@@ -150,8 +151,8 @@ impl ShardCore {
         if let Some(feed) = &mut self.feed {
             feed.record_commit(commit, ops.clone());
         }
-        if changes_owners(ops.clone()) {
-            self.ephemerals.apply(ops.clone());
+        if ops.clone().any(|op| op.keyspace >= Keyspace::FIRST_INTERNAL) {
+            self.apply_internal(commit, ops.clone());
         }
         if self.view.deleted_ranges.is_used() {
             self.view.deleted_ranges.record_writes(ops.clone());
@@ -167,6 +168,14 @@ impl ShardCore {
         }
         self.counters.writes += 1;
         self.counters.write_bytes += len as u64;
+    }
+
+    /// Updates the indexes of internal keyspaces.
+    #[inline(never)]
+    fn apply_internal<'a>(&mut self, commit: CommitTs, ops: impl Iterator<Item = OpRef<'a>> + Clone) {
+        self.ephemerals.apply(ops.clone());
+        self.apply_range_deletes(commit, ops.clone());
+        ops.filter(|op| op.keyspace == CATALOG).for_each(|op| self.dropped_keyspaces.record(op.key, op.change.value()));
     }
 
     fn log_wait_for(&mut self, appended: Appended, level: Durability) -> LogWait {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace, Lsn};
 use corering_format::manifest::Manifest;
-use corering_format::placement::routing_key;
+use corering_format::placement::is_stored_on;
 use corering_lsm::compaction::{CompactionJob, Retention, WriteExtent};
 use corering_lsm::gap::gap_runs;
 use corering_lsm::source::Source;
@@ -87,7 +87,7 @@ impl TableManager {
         let sources: Vec<Source> = compaction.runs.iter().cloned().map(Source::Run).collect();
         let pages = self.live_pages(&snapshots);
         let keep = |keyspace: Keyspace, key: &[u8]| {
-            serving.ring.owner_of_key(routing_key(keyspace, key)) == self.shard && pages.should_keep(keyspace, key)
+            is_stored_on(&serving.ring, self.shard, keyspace, key) && pages.should_keep(keyspace, key)
         };
         let now = self.expiry_horizon();
         let retention =
@@ -98,7 +98,7 @@ impl TableManager {
             extent: WriteExtent::OneTable(compaction.resume_after.clone()),
             ..self.run_request(&sources, &retention, serving.ring_version)
         };
-        let WrittenRun { run, gaps, resume_after } = self.write_run(executor, request).await?;
+        let WrittenRun { run, gaps, resume_after, .. } = self.write_run(executor, request).await?;
         let (runs, ended): (Vec<Run>, Vec<Run>) = match &resume_after {
             Some((keyspace, key)) => compaction.runs.iter().map(|run| run.split_after(*keyspace, key)).unzip(),
             None => (Vec::new(), compaction.runs.clone()),

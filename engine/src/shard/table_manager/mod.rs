@@ -28,7 +28,8 @@ use corering_base::now::Now;
 use corering_base::ring::Ring;
 use corering_format::manifest::{Manifest, TableMeta};
 use corering_format::mirror_file::MirrorFile;
-use corering_format::placement::routing_key;
+use corering_format::placement::is_stored_on;
+use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_lsm::compaction::{CompactionJob, CompactionLimits, Retention, RunOutput, RunTarget, WriteExtent};
 use corering_lsm::file::TableIdentity;
 use corering_lsm::gap::{gap_runs, write_gaps};
@@ -258,9 +259,9 @@ impl TableManager {
         let sources: Vec<Source> = memtables.iter().cloned().map(Source::Memtable).collect();
         let max_ts = memtables.iter().map(|m| m.max_ts()).max().unwrap_or(CommitTs::ZERO);
         let request = RunRequest { progress, ..self.run_request(&sources, &retention, ring_version) };
-        let WrittenRun { run, .. } = self.write_run(executor, request).await?;
+        let WrittenRun { run, dropped_tombstones, .. } = self.write_run(executor, request).await?;
         self.update_manifest(executor, |manifest, tables| {
-            let tables = tables.with_newest(run);
+            let tables = tables.with_newest(run).with_dropped_tombstones(dropped_tombstones);
             manifest.runs = tables.metas();
             manifest.replay_from = manifest.replay_from.max(end);
             manifest.max_ts = manifest.max_ts.max(max_ts);
@@ -332,11 +333,11 @@ impl TableManager {
         let sources: Vec<Source> = old.iter().cloned().map(Source::Run).collect();
         let pages = self.live_pages(snapshots);
         let keep = |keyspace: Keyspace, key: &[u8]| {
-            ring.owner_of_key(routing_key(keyspace, key)) == self.shard && pages.should_keep(keyspace, key)
+            is_stored_on(ring, self.shard, keyspace, key) && pages.should_keep(keyspace, key)
         };
         let retention = Retention { snapshots, bottommost: job.bottommost, now, filter: Some(&keep) };
         let request = RunRequest { progress, ..self.run_request(&sources, &retention, ring_version) };
-        let WrittenRun { run, gaps, .. } = self.write_run(executor, request).await?;
+        let WrittenRun { run, gaps, dropped_tombstones, .. } = self.write_run(executor, request).await?;
         let GapRuns { open: gaps, closed } = if job.bottommost {
             close_gaps(&**executor, &run, gaps, snapshots.first().copied().unwrap_or(CommitTs::MAX)).await?
         } else {
@@ -345,7 +346,7 @@ impl TableManager {
         let change = |manifest: &mut Manifest, tables: &TableSet| {
             let merged = tables.with_compacted(&old, std::iter::once(run).chain(gaps));
             manifest.runs = merged.metas();
-            merged
+            merged.with_dropped_tombstones(dropped_tombstones)
         };
         let tables = self.update_manifest(executor, change).await?;
         self.state.borrow_mut().retired.extend(old.into_iter().chain(closed));
@@ -392,7 +393,7 @@ impl TableManager {
             progress,
             extent,
         };
-        let RunOutput { tables: metas, gaps, resume_after: up_to } =
+        let RunOutput { tables: metas, gaps, resume_after, dropped_tombstones } =
             compaction::write_run(sources, target, retention).await?;
         let mut next_identity = || TableIdentity { db_id: self.home.db_id, shard: into, id: next_id() };
         let gap_metas = write_gaps(executor, &*self.home.fs, &dir, &mut next_identity, ring_version, &gaps).await?;
@@ -402,7 +403,7 @@ impl TableManager {
         }
         let run = self.read_back(executor, into, &metas, progress).await?;
         let gaps = gap_runs(open_run(&self.home, into, &gap_metas)?.tables().to_vec());
-        Ok(WrittenRun { run, gaps, resume_after: up_to })
+        Ok(WrittenRun { run, gaps, resume_after, dropped_tombstones })
     }
 
     /// Reads new tables back from the disk; they were written with direct I/O, past the page cache.
@@ -531,6 +532,8 @@ struct WrittenRun {
     gaps: Vec<Run>,
     /// See [`RunOutput::resume_after`].
     resume_after: Option<(Keyspace, Vec<u8>)>,
+    /// See [`RunOutput::dropped_tombstones`].
+    dropped_tombstones: CommitTs,
 }
 
 /// Picks a run that may hold keys that moved to another shard, to rewrite it without them.
@@ -538,7 +541,11 @@ fn pick_stale_ring_run(tables: &TableSet, ring_version: u64) -> Option<Compactio
     let runs = tables.runs();
     let has_stale_ring = |run: &Run| run.tables().iter().any(|table| table.meta().ring_version != ring_version);
     let at = runs.iter().rposition(has_stale_ring)?;
-    Some(CompactionJob { runs: vec![runs[at].clone()], bottommost: at + 1 == runs.len(), bytes: runs[at].bytes() })
+    // After an interrupted incremental compaction, a newer run may hold keys under this run's range
+    // tombstones.
+    let may_have_tombstones = runs[at].tables().iter().any(|table| table.meta().upper.keyspace >= RANGE_TOMBSTONES);
+    let bottommost = at + 1 == runs.len() && (at == 0 || !may_have_tombstones);
+    Some(CompactionJob { runs: vec![runs[at].clone()], bottommost, bytes: runs[at].bytes() })
 }
 
 // Former name.

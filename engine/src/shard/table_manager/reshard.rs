@@ -75,6 +75,7 @@ impl TableManager {
     ) -> Result<[Vec<TableMeta>; 2]> {
         let tables = self.tables();
         let sources: Vec<Source> = tables.runs().iter().cloned().map(Source::Run).collect();
+        // The copy is bottommost, so it has neither range tombstones nor what they deleted.
         let is_moving = |keyspace: Keyspace, key: &[u8]| to.owner_of_key(routing_key(keyspace, key)) == destination;
         let retention = Retention { snapshots: &[], bottommost: true, now, filter: Some(&is_moving) };
         let request = RunRequest {
