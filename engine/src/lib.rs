@@ -41,6 +41,7 @@ pub use client::{
     Acquire, Client, Counting, Fate, Isolation, Keys, LockCursor, LockFilter, LockHandle, Look, Made, NewSession,
     PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,
 };
+pub use client::{Committed, DeleteIf, UpdateResults};
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
 pub use engine::{Engine, Local};
@@ -60,6 +61,7 @@ pub use options::{
 pub use pending::Pending;
 pub use report::{OpenReport, ShardStats, Stats};
 pub use shard::{After, Counters, Draft, NameFilter, Refused, Released, StageTimes, Stages, Tx, Wait};
+pub use shard::{Update, UpdateResult};
 pub use txn::stats::TxStats;
 pub use txn::{TxError, TxNumber};
 pub use value::{Condition, Entry, Value, ValueRef, parse_integer};

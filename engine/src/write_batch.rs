@@ -4,11 +4,14 @@
 //! so that a batch of many small writes needs few allocations.
 
 use corering_base::ids::{Expiry, Keyspace, Kind};
+use corering_base::value::Condition;
 use corering_format::block::Op;
 use corering_format::record::OpRef;
 use corering_lsm::collection::recent::CacheTicket;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
+
+use crate::shard::deferred::{Deferred, Update};
 
 /// Fewer bytes of replaced writes are not worth compacting the buffer.
 const UNUSED_MIN: usize = 64 << 10;
@@ -63,8 +66,16 @@ struct Put {
     expiry: Expiry,
 }
 
-/// A list of writes that are applied atomically. If a key is written more than once, the last write
-/// wins.
+/// The deferred operations of a batch.
+#[derive(Clone, Debug, Default)]
+struct DeferredOps {
+    /// Each operation, with its position among all writes of the batch.
+    ops: Vec<(usize, Deferred)>,
+    bytes: usize,
+}
+
+/// A list of writes that are applied atomically and in order. A put or a delete replaces the
+/// earlier writes of its key, and a blind update ([`WriteBatch::update`]) builds on them.
 ///
 /// Submit it with `Client::write_batch`, which also checks the size limits.
 #[derive(Clone, Debug, Default)]
@@ -79,6 +90,8 @@ pub struct WriteBatch {
     pub(crate) cache_ticket: CacheTicket,
     /// Number of leading writes that are known to have distinct keys.
     distinct: usize,
+    /// Boxed, because most batches have none and every operation's write set contains a batch.
+    deferred: Option<Box<DeferredOps>>,
 }
 
 impl WriteBatch {
@@ -119,6 +132,56 @@ impl WriteBatch {
     /// Adds a delete.
     pub fn delete(&mut self, keyspace: Keyspace, key: &[u8]) -> &mut WriteBatch {
         self.push(OpRef { keyspace, key, change: Op::Delete })
+    }
+
+    /// Adds a blind update. The commit applies it to the key's value after the earlier writes of
+    /// the batch. If it fails, the whole batch fails and changes nothing.
+    /// `Client::write_batch_with_results` returns its result.
+    pub fn update(&mut self, keyspace: Keyspace, key: &[u8], update: Update) -> &mut WriteBatch {
+        self.defer(Deferred::Update { keyspace, key: key.to_vec(), update, owner: None })
+    }
+
+    /// Adds an [`Update::Incr`].
+    pub fn incr(&mut self, keyspace: Keyspace, key: &[u8], by: i64) -> &mut WriteBatch {
+        self.update(keyspace, key, Update::Incr { by, expiry: Expiry::NEVER })
+    }
+
+    /// Adds an [`Update::Append`].
+    pub fn append(&mut self, keyspace: Keyspace, key: &[u8], bytes: &[u8]) -> &mut WriteBatch {
+        self.update(keyspace, key, Update::Append { bytes: bytes.to_vec(), expiry: Expiry::NEVER })
+    }
+
+    /// Adds an [`Update::DeleteIf`].
+    pub fn delete_if(&mut self, keyspace: Keyspace, key: &[u8], condition: Condition) -> &mut WriteBatch {
+        self.update(keyspace, key, Update::DeleteIf(condition))
+    }
+
+    /// Adds an [`Update::PutSequential`].
+    pub fn put_sequential(&mut self, keyspace: Keyspace, prefix: &[u8], value: &[u8]) -> &mut WriteBatch {
+        self.update(keyspace, prefix, Update::PutSequential { value: value.to_vec(), expiry: Expiry::NEVER })
+    }
+
+    /// Adds an [`Update::Expire`].
+    pub fn expire(&mut self, keyspace: Keyspace, key: &[u8], expiry: Expiry) -> &mut WriteBatch {
+        self.update(keyspace, key, Update::Expire(expiry))
+    }
+
+    fn defer(&mut self, op: Deferred) -> &mut WriteBatch {
+        let position = self.len();
+        let deferred = self.deferred.get_or_insert_default();
+        deferred.bytes += op.bytes();
+        deferred.ops.push((position, op));
+        self
+    }
+
+    /// Returns whether the batch has blind updates.
+    pub fn has_updates(&self) -> bool {
+        self.deferred.is_some()
+    }
+
+    /// Returns the deferred operations, each with its position among all writes.
+    pub(crate) fn deferred(&self) -> &[(usize, Deferred)] {
+        self.deferred.as_ref().map_or(&[], |deferred| &deferred.ops)
     }
 
     /// Declares that the writes so far have distinct keys, which saves the search for duplicates.
@@ -184,19 +247,31 @@ impl WriteBatch {
         WriteSlot { start, key_len: key.len(), put, keyspace, destination: Destination::LogAndMemory }
     }
 
-    /// Returns the number of writes.
+    /// Returns the number of writes, including blind updates.
     pub fn len(&self) -> usize {
+        self.slots.len() + self.deferred().len()
+    }
+
+    /// Returns the number of puts and deletes.
+    pub(crate) fn plain_len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Returns the keys of all writes, in order.
+    /// Returns the size that counts towards [`BATCH_BYTES_MAX`](crate::BATCH_BYTES_MAX): the keys
+    /// and values of all writes, and [`Update::bytes`] of each blind update.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.byte_len() + self.deferred.as_ref().map_or(0, |deferred| deferred.bytes)
+    }
+
+    /// Returns the keys of all puts and deletes, in order.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.ops().map(|op| op.key)
     }
 
     /// Returns whether the batch has no writes.
     pub fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.slots.is_empty() && self.deferred.is_none()
     }
 
     /// Removes all writes, but keeps the allocated memory for reuse.
@@ -204,14 +279,16 @@ impl WriteBatch {
         self.bytes.clear();
         self.slots.clear();
         self.distinct = 0;
+        self.deferred = None;
         self.unused = 0;
     }
 
-    /// Returns the total bytes of keys and values, excluding replaced writes.
+    /// Returns the total bytes of the puts and deletes, excluding replaced writes.
     pub(crate) fn byte_len(&self) -> usize {
         self.bytes.len() - self.unused
     }
 
+    /// Iterates over the puts and deletes.
     pub(crate) fn ops(&self) -> impl Iterator<Item = OpRef<'_>> + Clone {
         self.slots.iter().map(|slot| self.op(slot))
     }

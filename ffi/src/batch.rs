@@ -7,7 +7,9 @@ use std::ffi::c_void;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::db::{Db, corering_db};
-use crate::engine::{BATCH_BYTES_MAX, CommitTs, Durability, Error, Keyspace, Kind, Pending, SessionKey, WriteBatch};
+use crate::engine::{
+    BATCH_BYTES_MAX, CommitTs, Committed, Durability, Error, Keyspace, Kind, Pending, SessionKey, Update, WriteBatch,
+};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
@@ -23,14 +25,14 @@ pub struct corering_batch(());
 pub(crate) struct Batch {
     pub db: Arc<Db>,
     pub writes: WriteBatch,
-    /// Bytes of keys and values in `writes`.
-    bytes: usize,
     summary: OptionsSummary,
 }
 
 /// A summary of the options passed with a batch's writes.
 #[derive(Default)]
 struct OptionsSummary {
+    /// Number of blind updates.
+    updates: usize,
     has_puts: bool,
     has_expiry: bool,
     /// The keyspaces used, except the default one.
@@ -62,15 +64,37 @@ fn stricter(one: Durability, other: Durability) -> Durability {
 }
 
 impl Batch {
-    /// Accounts for a new write. Rejects early what the engine would reject at commit, so that a
+    /// Checks that a new write fits. Rejects early what the engine would reject at commit, so that a
     /// batch cannot grow without bound.
-    fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
-        let bytes = self.bytes + bytes;
+    fn check_fits(&self, bytes: usize) -> Result<(), Failure> {
+        let bytes = self.writes.bytes() + bytes;
         if bytes > BATCH_BYTES_MAX && !self.writes.is_empty() {
             return Err(Error::BatchTooLarge { bytes: bytes as u64, max: BATCH_BYTES_MAX as u64 }.into());
         }
-        self.bytes = bytes;
         Ok(())
+    }
+
+    /// Adds a blind update, and returns the index of its result.
+    pub(crate) fn update(&mut self, key: &[u8], update: Update, write: &WriteParams) -> Result<usize, Failure> {
+        update.check_sizes(key)?;
+        self.check_fits(update.bytes(key))?;
+        let summary = &mut self.summary;
+        summary.record(write);
+        if !matches!(update, Update::DeleteIf(_)) {
+            summary.has_puts = true;
+            summary.has_expiry |= !write.options.expiry.is_never();
+        }
+        if let Some(session) = write.options.session {
+            summary.sessions.insert(self.writes.len(), session);
+        }
+        self.writes.update(write.keyspace, key, update);
+        summary.updates += 1;
+        Ok(summary.updates - 1)
+    }
+
+    pub(crate) fn commit_with_results(&self, write: WriteParams) -> Pending<Committed> {
+        let (writes, sessions) = (self.writes.clone(), self.summary.sessions.clone());
+        self.db.client.write_batch_full(writes, sessions, write.guards, write.options)
     }
 
     /// Checks the commit's options against those of the writes, and raises its durability to the
@@ -123,7 +147,7 @@ pub unsafe extern "C" fn corering_batch_new(db: *mut corering_db, batch: *mut *m
     guarded!(|c| {
         let out = c.out(batch).required("batch")?;
         let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
-        let new = Batch { db, writes: WriteBatch::new(), bytes: 0, summary: OptionsSummary::default() };
+        let new = Batch { db, writes: WriteBatch::new(), summary: OptionsSummary::default() };
         out.set(object::publish(Object::Batch(Box::new(Mutex::new(new))))?);
         Ok(CORERING_OK)
     })
@@ -169,7 +193,7 @@ pub unsafe extern "C" fn corering_batch_put(
         let mut batch = lock(&batch)?;
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
         let write = options::write(c, options, &batch.db)?.without_guards()?;
-        batch.grow(key.len() + value.len())?;
+        batch.check_fits(key.len() + value.len())?;
         batch.summary.record(&write);
         batch.summary.has_puts = true;
         batch.summary.has_expiry |= !write.options.expiry.is_never();
@@ -202,7 +226,7 @@ pub unsafe extern "C" fn corering_batch_delete(
         let mut batch = lock(&batch)?;
         let key = c.key(key, key_len)?;
         let write = options::write(c, options, &batch.db)?.without_guards()?;
-        batch.grow(key.len())?;
+        batch.check_fits(key.len())?;
         batch.summary.record(&write);
         batch.writes.delete(write.keyspace, key);
         Ok(CORERING_OK)
@@ -222,13 +246,12 @@ pub unsafe extern "C" fn corering_batch_clear(batch: *mut corering_batch) -> cor
         let batch = using::<Mutex<Batch>, _>(batch)?;
         let mut batch = lock(&batch)?;
         batch.writes.clear();
-        batch.bytes = 0;
         batch.summary = OptionsSummary::default();
         Ok(CORERING_OK)
     })
 }
 
-/// Returns the number of writes in a batch.
+/// Returns the number of writes in a batch, including blind updates.
 ///
 /// Owns: nothing.
 /// Writes: `count`, 0 on failure.
@@ -244,6 +267,24 @@ pub unsafe extern "C" fn corering_batch_len(batch: *mut corering_batch, count: *
     })
 }
 
+/// Returns the size of a batch as it counts towards the limit of 128 MiB: the keys and values of all
+/// its writes, and 20 more bytes for each blind update. A loader can commit whenever this passes a
+/// threshold.
+///
+/// Owns: nothing.
+/// Writes: `bytes`, 0 on failure.
+/// Threads: one at a time per batch.
+/// Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
+/// Safety: `bytes` is writable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn corering_batch_bytes(batch: *mut corering_batch, bytes: *mut usize) -> corering_status {
+    guarded!(|c| {
+        let out = c.out(bytes).required("bytes")?;
+        out.set(lock(&*using::<Mutex<Batch>, _>(batch)?)?.writes.bytes());
+        Ok(CORERING_OK)
+    })
+}
+
 /// Commits all writes of a batch atomically. The batch keeps them, so that a rejected commit can be
 /// retried; `corering_batch_clear` empties it. `options` may be null; its durability and guards
 /// apply, and its session applies to the puts that name none. Keyspace and expiry are set per
@@ -253,7 +294,7 @@ pub unsafe extern "C" fn corering_batch_len(batch: *mut corering_batch, count: *
 /// Writes: the commit version to `version`, if not null.
 /// Threads: one at a time per batch; blocks until the writes are as durable as requested.
 /// Status: OK; BATCH_TOO_LARGE; FENCED; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE;
-///   POISONED.
+///   POISONED; with blind updates, also those of `corering_batch_commit_results`.
 /// Safety: `options` is null or begins with its size; `version` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_batch_commit(

@@ -7,10 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::db::{Db, corering_db};
-use crate::engine::{Acquire, FencingToken, Grant, Guard, LockCursor, LockFilter, LockHandle, Mode, SessionKey, Wait};
+use crate::engine::{
+    Acquire, FencingToken, Grant, Guard, LockCursor, LockFilter, LockHandle, Mode, Released, SessionKey, Wait,
+};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::using;
+use crate::op::{Outcome, corering_op_kind};
 use crate::options;
 use crate::queue::{Queue, corering_queue};
 use crate::raw::{Caller, c_struct};
@@ -500,6 +503,41 @@ pub unsafe extern "C" fn corering_queue_acquire(
         let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
         let acquire = corering_lock_options::read(c, options)?.acquire(session)?;
         queue.acquire(user_data, name, acquire)?;
+        Ok(CORERING_OK)
+    })
+}
+
+/// Asynchronous `corering_lock_release`: the outcome arrives as a completion of kind
+/// CORERING_OP_RELEASE, with the remaining hold count in `integer`. Its `version` is 1 if the lease
+/// had already expired, and 0 otherwise. `token` is the hold's token, or 0 for whatever the session
+/// holds under this name. `options` may be null; only its durability applies.
+///
+/// Owns: the caller keeps session and name; they are copied.
+/// Writes: nothing.
+/// Threads: any; does not wait for the disk.
+/// Status: OK; BUSY if the queue is full: the lock is still held; INVALID_ARGUMENT; INVALID_HANDLE;
+///   CLOSED; FORKED. The other statuses of `corering_lock_release` arrive in the completion.
+/// Safety: `session` is null or points to a session; `name` has `name_len` bytes; `options` is null
+///   or begins with its size.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn corering_queue_release(
+    queue: *mut corering_queue,
+    session: *const corering_session,
+    name: *const c_void,
+    name_len: usize,
+    token: u64,
+    options: *const corering_lock_options,
+    user_data: u64,
+) -> corering_status {
+    guarded!(|c| {
+        let queue = using::<Queue, _>(queue)?;
+        let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
+        let options = corering_lock_options::read(c, options)?;
+        let level = options::durability(options.durability, options.interval_ms)?;
+        let lock = LockHandle { name, session, token: token_of(token) };
+        let kind = corering_op_kind::CORERING_OP_RELEASE as u32;
+        let released = |Released { count, expired }| Outcome::Released { count, expired };
+        queue.submit(user_data, kind, released, |db| db.client.release(lock, level))?;
         Ok(CORERING_OK)
     })
 }

@@ -4,11 +4,15 @@
 use std::ffi::c_void;
 
 use crate::db::Db;
-use crate::engine::{CommitTs, Condition, Error, Expiry, Keyspace, Kind, Refused, SessionId, Tx, Value, ValueRef};
+use crate::engine::{
+    CommitTs, Condition, Error, Expiry, Keyspace, Kind, Refused, SessionId, Tx, UpdateResult, Value, ValueRef,
+};
 use crate::failure::Failure;
 use crate::options;
 use crate::raw::{Caller, c_struct};
+use crate::session::corering_session;
 use crate::status::corering_status::{self, *};
+use crate::update_buffered::publish_results;
 use crate::value::corering_value;
 
 /// A byte slice in the program's memory.
@@ -85,6 +89,18 @@ pub enum corering_op_kind {
     CORERING_OP_LOST = 12,
     /// In results only: the transaction of `corering_queue_wait_turn` has its turn.
     CORERING_OP_TURN = 13,
+    /// Store `value` under a new key: `key` followed by 20 digits, as `corering_put_sequential`.
+    CORERING_OP_PUT_SEQUENTIAL = 14,
+    /// Set or remove the expiry of a key, as `corering_expire`. NOT_FOUND if there is no such key.
+    CORERING_OP_EXPIRE = 15,
+    /// Append `value` to the value of a key, as `corering_append`.
+    CORERING_OP_APPEND = 16,
+    /// Remove a key if `condition` holds, as `corering_delete_if`. REFUSED if it does not.
+    CORERING_OP_DELETE_IF = 17,
+    /// In results only: the lock of `corering_queue_release`.
+    CORERING_OP_RELEASE = 18,
+    /// In results only: the session of `corering_queue_session_open`.
+    CORERING_OP_SESSION_OPEN = 19,
 }
 use corering_op_kind::*;
 
@@ -99,15 +115,15 @@ pub struct corering_op {
     pub keyspace: u32,
     pub key: *const c_void,
     pub key_len: usize,
-    /// For PUT and PUT_IF.
+    /// For PUT, PUT_IF, PUT_SEQUENTIAL and APPEND.
     pub value: *const c_void,
     pub value_len: usize,
-    /// For PUT_IF.
+    /// For PUT_IF and DELETE_IF.
     pub condition: corering_condition,
     /// For INCR.
     pub delta: i64,
-    /// For PUT, PUT_IF and an INCR of a new key: the expiry time in milliseconds since 1970; 0:
-    /// never.
+    /// For PUT, PUT_IF, PUT_SEQUENTIAL, EXPIRE, and an INCR or APPEND of a new key: the expiry time
+    /// in milliseconds since 1970; 0: never.
     pub expires_at_ms: u64,
     /// The expiry as a time to live, in milliseconds from now; 0: never.
     pub ttl_ms: u64,
@@ -128,15 +144,18 @@ pub struct corering_result {
     pub status: corering_status,
     /// The operation's `corering_op_kind`.
     pub kind: u32,
-    /// PUT, PUT_IF, BATCH and COMMIT: the commit version. GET and GET_FOR_UPDATE: the version of
-    /// the value. A refused PUT_IF: the version of the current value, 0 if there is none. ACQUIRE:
-    /// the fencing token.
+    /// PUT, PUT_IF, PUT_SEQUENTIAL, BATCH and COMMIT: the commit version. GET and GET_FOR_UPDATE:
+    /// the version of the value. A refused PUT_IF or DELETE_IF: the version of the current value, 0
+    /// if there is none. ACQUIRE: the fencing token. RELEASE: 1 if the lease had already expired.
+    /// SESSION_OPEN: the session's id.
     pub version: u64,
-    /// INCR: the new number. DELETE: 1 if the key existed. ACQUIRE: the session's hold count. An
+    /// INCR: the new number. APPEND: the new length. PUT_SEQUENTIAL: the number in the key. DELETE
+    /// and DELETE_IF: 1 if the key existed. ACQUIRE and RELEASE: the session's hold count. An
     /// error: the number that `corering_error_errno` would return.
     pub integer: i64,
-    /// GET, GET_FOR_UPDATE: the value. An error: its message, in UTF-8. Free it with
-    /// `corering_value_free`.
+    /// GET, GET_FOR_UPDATE: the value. PUT_SEQUENTIAL: the new key. BATCH and COMMIT with blind
+    /// updates: their results, as in `corering_batch_commit_results`. SESSION_OPEN: the bytes of a
+    /// `corering_session`. An error: its message, in UTF-8. Free it with `corering_value_free`.
     pub value: corering_value,
     /// Zero.
     pub reserved: [u64; 2],
@@ -179,6 +198,10 @@ pub(crate) enum Action {
     Delete,
     PutIf { value: Vec<u8>, expiry: Expiry, condition: Condition },
     Incr { by: i64, expiry: Expiry },
+    Append { value: Vec<u8>, expiry: Expiry },
+    DeleteIf { condition: Condition },
+    PutSequential { value: Vec<u8>, expiry: Expiry },
+    Expire { expiry: Expiry },
     Sync,
 }
 
@@ -199,6 +222,22 @@ pub(crate) enum Outcome {
         token: u64,
         count: u32,
     },
+    /// A sequential key. Its version is zero until the commit.
+    Created {
+        key: Vec<u8>,
+        version: u64,
+    },
+    /// A commit, and the results of its blind updates.
+    Committed {
+        version: u64,
+        results: Vec<UpdateResult>,
+    },
+    Released {
+        count: u32,
+        expired: bool,
+    },
+    Session(corering_session),
+    NotFound,
     Done,
     Failed(Failure),
     /// Evaluated on the program's thread that reaps the result.
@@ -212,6 +251,10 @@ impl Op {
         const DELETE: u32 = CORERING_OP_DELETE as u32;
         const PUT_IF: u32 = CORERING_OP_PUT_IF as u32;
         const INCR: u32 = CORERING_OP_INCR as u32;
+        const APPEND: u32 = CORERING_OP_APPEND as u32;
+        const DELETE_IF: u32 = CORERING_OP_DELETE_IF as u32;
+        const PUT_SEQUENTIAL: u32 = CORERING_OP_PUT_SEQUENTIAL as u32;
+        const EXPIRE: u32 = CORERING_OP_EXPIRE as u32;
         const SYNC: u32 = CORERING_OP_SYNC as u32;
         options::check_zero("the operation's reserved field", c_op.reserved.iter().fold(0, |all, part| all | part))?;
         let value = || Ok::<_, Failure>(caller.value(c_op.value, c_op.value_len)?.to_vec());
@@ -225,6 +268,10 @@ impl Op {
                 Action::PutIf { value: value()?, expiry: expiry()?, condition }
             }
             INCR => Action::Incr { by: c_op.delta, expiry: expiry()? },
+            APPEND => Action::Append { value: value()?, expiry: expiry()? },
+            DELETE_IF => Action::DeleteIf { condition: c_op.condition.to_engine(caller)? },
+            PUT_SEQUENTIAL => Action::PutSequential { value: value()?, expiry: expiry()? },
+            EXPIRE => Action::Expire { expiry: expiry()? },
             SYNC => Action::Sync,
             kind => {
                 return Err(Failure::argument(format!(
@@ -243,9 +290,10 @@ impl Op {
     /// The bytes that the operation adds to a log record.
     pub(crate) fn len(&self) -> usize {
         let value = match &self.action {
-            Action::Put { value, .. } | Action::PutIf { value, .. } => value.len(),
+            Action::Put { value, .. } | Action::PutIf { value, .. } | Action::Append { value, .. } => value.len(),
+            Action::PutSequential { value, .. } => value.len() + 20,
             Action::Incr { .. } => 20,
-            Action::Get | Action::Delete | Action::Sync => 0,
+            Action::Get | Action::Delete | Action::DeleteIf { .. } | Action::Expire { .. } | Action::Sync => 0,
         };
         self.key.len() + value
     }
@@ -278,6 +326,20 @@ impl Op {
                 })
             }
             Action::Incr { by, expiry } => tx.incr(keyspace, key, *by, *expiry, owner).map(Outcome::Number),
+            Action::Append { value, expiry } => {
+                tx.append(keyspace, key, value, *expiry, owner).map(|len| Outcome::Number(len as i64))
+            }
+            Action::DeleteIf { condition } => Ok(match tx.delete_if(keyspace, key, condition)? {
+                Ok(existed) => Outcome::Existed(existed),
+                Err(Refused { current }) => Outcome::Refused { version: current.map_or(0, |version| version.0) },
+            }),
+            Action::PutSequential { value, expiry } => {
+                let key = tx.put_sequential(keyspace, key, value, Kind::BYTES, *expiry, owner)?;
+                Ok(Outcome::Created { key, version: 0 })
+            }
+            Action::Expire { expiry } => {
+                Ok(if tx.expire(keyspace, key, *expiry)? { Outcome::Done } else { Outcome::NotFound })
+            }
             Action::Sync => Err(Error::invalid("CORERING_OP_SYNC is only valid in a queue; call corering_sync")),
         }
     }
@@ -292,12 +354,13 @@ impl Outcome {
             Outcome::Put => Outcome::Written { version: commit.0 },
             Outcome::Value(Some(value)) => Outcome::Value(Some(Value { version: resolve(value.version), ..value })),
             Outcome::Refused { version } => Outcome::Refused { version: resolve(CommitTs(version)).0 },
+            Outcome::Created { key, .. } => Outcome::Created { key, version: commit.0 },
             other => other,
         }
     }
 
     /// Converts to the C result. If no handle is left for a value, the result is that error. If
-    /// none is left for an error's message, the message is omitted.
+    /// none is left for an error's message or for what a successful write returns, that is omitted.
     pub(crate) fn into_c(self, user_data: u64, kind: u32) -> corering_result {
         let mut result = corering_result {
             user_data,
@@ -316,7 +379,7 @@ impl Outcome {
                     Err(failure) => result.status = failure.status(),
                 }
             }
-            Outcome::Value(None) => result.status = CORERING_NOT_FOUND,
+            Outcome::Value(None) | Outcome::NotFound => result.status = CORERING_NOT_FOUND,
             Outcome::Written { version } => result.version = version,
             Outcome::Refused { version } => {
                 result.status = CORERING_REFUSED;
@@ -327,6 +390,26 @@ impl Outcome {
             Outcome::Granted { token, count } => {
                 result.version = token;
                 result.integer = count.into();
+            }
+            Outcome::Created { key, version } => {
+                result.version = version;
+                result.integer = UpdateResult::Key(key.clone()).to_integer();
+                result.value = corering_value::publish_bytes(key, version, 0).unwrap_or(corering_value::NONE);
+            }
+            Outcome::Committed { version, results } => {
+                result.version = version;
+                result.value = publish_results(&results, version);
+            }
+            Outcome::Released { count, expired } => {
+                result.version = expired.into();
+                result.integer = count.into();
+            }
+            Outcome::Session(session) => {
+                let bytes = [session.id, session.secret[0], session.secret[1]].map(u64::to_ne_bytes).concat();
+                match corering_value::publish_bytes(bytes, 0, 0) {
+                    Ok(value) => (result.version, result.value) = (session.id, value),
+                    Err(failure) => result.status = failure.status(),
+                }
             }
             Outcome::Put | Outcome::Done => {}
             Outcome::Deferred(evaluate) => return evaluate().into_c(user_data, kind),

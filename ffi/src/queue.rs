@@ -22,7 +22,9 @@ use rustix::event::{EventfdFlags, eventfd};
 use crate::batch::{Batch, corering_batch, lock};
 use crate::db::{Db, corering_db};
 use crate::engine::queue::Queue as Completions;
-use crate::engine::{Acquire, Awaited, CommitTs, Error, Grant, Pending, PutIf, ValueRef, Wakes, WriteOptions};
+use crate::engine::{
+    Acquire, Awaited, CommitTs, Committed, Error, Grant, Pending, PutIf, ValueRef, Wakes, WriteOptions,
+};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
@@ -355,10 +357,7 @@ impl Queue {
     fn start(&self, user_data: u64, kind: u32, op: Op, write: &WriteParams) {
         let options = &write.options;
         if write.is_guarded() && !matches!(op.action, Action::Sync) {
-            let pending = write::start(&self.db, vec![op], write.guards.clone(), *options);
-            return self.complete_when_ready(user_data, kind, pending, |outcomes| {
-                outcomes.into_iter().next().unwrap_or(Outcome::Done)
-            });
+            return self.start_on_shard(user_data, kind, op, write);
         }
         let Op { keyspace, key, action } = op;
         let client = &self.db.client;
@@ -386,6 +385,9 @@ impl Queue {
                     Outcome::Number,
                 );
             }
+            Action::Append { .. } | Action::DeleteIf { .. } | Action::PutSequential { .. } | Action::Expire { .. } => {
+                self.start_on_shard(user_data, kind, Op { keyspace, key, action }, write);
+            }
             // Runs on the shard, so that it sees the writes submitted before it.
             Action::Get => {
                 let route = key.clone();
@@ -394,6 +396,14 @@ impl Queue {
             }
             Action::Sync => self.complete_when_ready(user_data, kind, client.sync(), |()| Outcome::Done),
         }
+    }
+
+    /// Submits an operation as a program for its shard, under the guards, if any.
+    fn start_on_shard(&self, user_data: u64, kind: u32, op: Op, write: &WriteParams) {
+        let pending = write::start(&self.db, vec![op], write.guards.clone(), write.options);
+        self.complete_when_ready(user_data, kind, pending, |outcomes| {
+            outcomes.into_iter().next().unwrap_or(Outcome::Done)
+        });
     }
 
     /// Starts work other than a single-key operation, if there is a slot for its completion.
@@ -603,7 +613,9 @@ pub unsafe extern "C" fn corering_queue_submit_and_wait(
 }
 
 /// Submits an atomic batch without waiting for it. The batch keeps its writes and may be changed or
-/// freed at once. `options` may be null, and applies as in `corering_batch_commit`.
+/// freed at once. `options` may be null, and applies as in `corering_batch_commit`. If the batch has
+/// blind updates, the completion's `value` holds their results, as in
+/// `corering_batch_commit_results`, and must be freed.
 ///
 /// Owns: the caller keeps the batch; its writes are copied.
 /// Writes: nothing.
@@ -627,6 +639,11 @@ pub unsafe extern "C" fn corering_queue_submit_batch(
         }
         let write = batch.commit_options(options::write(c, options, &queue.db)?)?;
         let kind = corering_op_kind::CORERING_OP_BATCH as u32;
+        if batch.writes.has_updates() {
+            let committed = |Committed { version, results }| Outcome::Committed { version: version.0, results };
+            queue.submit(user_data, kind, committed, |_| batch.commit_with_results(write))?;
+            return Ok(CORERING_OK);
+        }
         let written = |version: CommitTs| Outcome::Written { version: version.0 };
         queue.submit(user_data, kind, written, |_| batch.commit(write))?;
         Ok(CORERING_OK)

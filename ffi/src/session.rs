@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::db::{Db, corering_db};
-use crate::engine::{NewSession, SessionId, SessionKey};
+use crate::engine::{NewSession, Pending, SessionId, SessionKey};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::lock::CORERING_LOCK_NAME_MAX;
@@ -122,6 +122,37 @@ impl corering_session_options {
     };
 }
 
+/// Validated `corering_session_options`.
+struct OpenRequest {
+    new: NewSession,
+    is_transient: bool,
+}
+
+impl OpenRequest {
+    fn read(c: &Caller, options: *const corering_session_options) -> Result<OpenRequest, Failure> {
+        let options = c.options(options, corering_session_options::NEW)?;
+        check_flags("flags", options.flags, CORERING_SESSION_TRANSIENT as u32)?;
+        check_zero("reserved", options.reserved)?;
+        if options.label_len > CORERING_SESSION_LABEL_MAX {
+            return Err(Failure::argument(format!("a label has at most {CORERING_SESSION_LABEL_MAX} bytes")));
+        }
+        let label = c.bytes("the label", options.label, options.label_len)?.to_vec();
+        let ttl_ms = match span::checked("ttl_ms", options.ttl_ms)? {
+            0 => TTL_MS_DEFAULT,
+            ms => ms,
+        };
+        let new = NewSession { ttl: Duration::from_millis(ttl_ms), label };
+        Ok(OpenRequest { new, is_transient: options.flags & CORERING_SESSION_TRANSIENT as u32 != 0 })
+    }
+
+    fn start(self, db: &Db) -> Pending<SessionKey> {
+        match self.is_transient {
+            true => Pending::ready(db.client.create_transient_session(self.new)),
+            false => db.client.create_session(self.new),
+        }
+    }
+}
+
 pub(crate) fn read_key(caller: &Caller, session: *const corering_session) -> Result<SessionKey, Failure> {
     Ok(caller.read_struct("the session", session)?.key())
 }
@@ -163,23 +194,33 @@ pub unsafe extern "C" fn corering_session_open(
     guarded!(|c| {
         let out = c.out(session).required("session")?;
         let db = using::<Arc<Db>, _>(db)?;
-        let options = c.options(options, corering_session_options::NEW)?;
-        check_flags("flags", options.flags, CORERING_SESSION_TRANSIENT as u32)?;
-        check_zero("reserved", options.reserved)?;
-        if options.label_len > CORERING_SESSION_LABEL_MAX {
-            return Err(Failure::argument(format!("a label has at most {CORERING_SESSION_LABEL_MAX} bytes")));
-        }
-        let label = c.bytes("the label", options.label, options.label_len)?.to_vec();
-        let ttl_ms = match span::checked("ttl_ms", options.ttl_ms)? {
-            0 => TTL_MS_DEFAULT,
-            ms => ms,
-        };
-        let new = NewSession { ttl: Duration::from_millis(ttl_ms), label };
-        let key = match options.flags & CORERING_SESSION_TRANSIENT as u32 {
-            0 => db.client.create_session(new).wait()?,
-            _ => db.client.create_transient_session(new)?,
-        };
-        out.set(corering_session::of(key));
+        out.set(corering_session::of(OpenRequest::read(c, options)?.start(&db).wait()?));
+        Ok(CORERING_OK)
+    })
+}
+
+/// Asynchronous `corering_session_open`: the session arrives as a completion of kind
+/// CORERING_OP_SESSION_OPEN. Its `version` is the session's id, and its `value` holds the bytes of
+/// the `corering_session`: copy them with `memcpy`, then free the value. A session whose completion
+/// is never reaped ends after its time to live. `options` may be null.
+///
+/// Owns: the caller keeps the options; they are copied.
+/// Writes: nothing.
+/// Threads: any; does not wait for the disk.
+/// Status: OK; BUSY if the queue is full; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. The
+///   other statuses of `corering_session_open`, and TOO_MANY_HANDLES, arrive in the completion.
+/// Safety: `options` is null or begins with its size, and its `label` has `label_len` bytes.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn corering_queue_session_open(
+    queue: *mut corering_queue,
+    options: *const corering_session_options,
+    user_data: u64,
+) -> corering_status {
+    guarded!(|c| {
+        let queue = using::<Queue, _>(queue)?;
+        let request = OpenRequest::read(c, options)?;
+        let kind = corering_op_kind::CORERING_OP_SESSION_OPEN as u32;
+        queue.submit(user_data, kind, |key| Outcome::Session(corering_session::of(key)), |db| request.start(db))?;
         Ok(CORERING_OK)
     })
 }

@@ -106,13 +106,16 @@ pub enum corering_status {
     /// A write in a read-only transaction, which is still open; or a write, session or compaction in a database that was opened with
     /// CORERING_OPEN_READ_ONLY.
     CORERING_ERROR_READ_ONLY = -45,
+    /// The condition of a conditional delete in a batch or a transaction does not hold; nothing was
+    /// written; the message names the key.
+    CORERING_ERROR_CONDITION_FAILED = -50,
 }
 
 use corering_status::*;
 
 impl corering_status {
     /// Every status, in the order of the header.
-    pub const ALL: [corering_status; 45] = [
+    pub const ALL: [corering_status; 46] = [
         CORERING_OK,
         CORERING_NOT_FOUND,
         CORERING_REFUSED,
@@ -158,6 +161,7 @@ impl corering_status {
         CORERING_ERROR_TRANSACTION_TOO_LARGE,
         CORERING_ERROR_NO_SAVEPOINT,
         CORERING_ERROR_READ_ONLY,
+        CORERING_ERROR_CONDITION_FAILED,
     ];
 
     /// The status with this number, if there is one.
@@ -217,6 +221,7 @@ impl corering_status {
             CORERING_ERROR_TRANSACTION_TOO_LARGE => c"transaction_too_large",
             CORERING_ERROR_NO_SAVEPOINT => c"no_savepoint",
             CORERING_ERROR_READ_ONLY => c"read_only",
+            CORERING_ERROR_CONDITION_FAILED => c"condition_failed",
         }
     }
 
@@ -249,6 +254,7 @@ impl From<&Error> for corering_status {
     fn from(error: &Error) -> corering_status {
         match error {
             Error::InvalidArgument { .. } if error.is_read_only() => CORERING_ERROR_READ_ONLY,
+            Error::InvalidArgument { .. } if error.is_condition_failed() => CORERING_ERROR_CONDITION_FAILED,
             Error::InvalidArgument { .. } => CORERING_ERROR_INVALID_ARGUMENT,
             Error::KeyTooLarge { .. } => CORERING_ERROR_KEY_TOO_LARGE,
             Error::ValueTooLarge { .. } => CORERING_ERROR_VALUE_TOO_LARGE,

@@ -14,7 +14,7 @@ use crate::batch::lock;
 use crate::db::{Db, corering_db};
 use crate::engine::{
     CommitTs, Error, Fate, Isolation, Keyspace, Pending, Savepoint, Transaction, TransactionId, TransactionOptions,
-    TxNumber, Value,
+    TxNumber, UpdateResults, Value,
 };
 use crate::failure::Failure;
 use crate::guard::guarded;
@@ -23,10 +23,12 @@ use crate::object::{self, HandleKind, Object, using};
 use crate::op::{Outcome, corering_op_kind};
 use crate::options;
 use crate::queue::{Queue, corering_queue};
-use crate::raw::c_struct;
+use crate::raw::{Caller, c_struct};
 use crate::registry::Retired;
 use crate::span;
 use crate::status::corering_status::{self, *};
+use crate::update_buffered::publish_results;
+use crate::value::corering_value;
 
 /// A transaction over any keys. For one thread at a time.
 #[allow(non_camel_case_types)]
@@ -245,6 +247,12 @@ impl Txn {
         }
     }
 
+    /// Returns the receiver of the results of its blind updates. This works after the database was
+    /// closed, so that a successful commit is never reported as a failure.
+    fn update_results(&self) -> UpdateResults {
+        lock(&self.inner).map(|mut inner| inner.update_results()).unwrap_or_default()
+    }
+
     /// Rolls back, which wakes any call that still waits for a key lock.
     fn end(&self) {
         if let Ok(mut inner) = lock(&self.inner) {
@@ -453,7 +461,8 @@ pub unsafe extern "C" fn corering_tx_guard(
 ///   shards.
 /// Status: OK; CONFLICT: nothing was done, retry; FENCED; TRANSACTION_ENDED; TRANSACTION_TOO_OLD;
 ///   INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED: call `corering_tx_fate` after the
-///   next open; INVALID_ARGUMENT for a transaction of `corering_transact`, which stays open.
+///   next open; INVALID_ARGUMENT for a transaction of `corering_transact`, which stays open; with
+///   blind updates, also those of `corering_tx_commit_results`.
 /// Safety: `version` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_commit(tx: *mut corering_tx, version: *mut u64) -> corering_status {
@@ -464,6 +473,37 @@ pub unsafe extern "C" fn corering_tx_commit(tx: *mut corering_tx, version: *mut 
         let pending = txn.lock()?.commit();
         drop(txn);
         out.set(pending.wait()?.0);
+        Ok(CORERING_OK)
+    })
+}
+
+/// Like `corering_tx_commit`, and returns the results of the transaction's blind updates, as
+/// `corering_batch_commit_results` does. Updates that were rolled back to a savepoint have none.
+///
+/// Owns: the caller keeps the handle, and releases `results` with `corering_value_free`.
+/// Writes: the commit version to `version`, if not null; `results`, zeroes if there are none.
+/// Threads: as for `corering_tx_commit`.
+/// Status: those of `corering_tx_commit`. If a blind update fails, nothing is written:
+///   CONDITION_FAILED; NOT_AN_INTEGER; OVERFLOW; INVALID_ARGUMENT for an append to a collection;
+///   VALUE_TOO_LARGE; BATCH_TOO_LARGE; NO_SESSION; CORRUPT; IO.
+/// Safety: `version` is null or writable; `results` is writable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn corering_tx_commit_results(
+    tx: *mut corering_tx,
+    version: *mut u64,
+    results: *mut corering_value,
+) -> corering_status {
+    guarded!(|c| {
+        let version = c.out(version);
+        let results = c.out(results).required("results")?;
+        let txn = using::<Arc<Txn>, _>(tx)?;
+        txn.check_commit()?;
+        let receiver = txn.update_results();
+        let pending = txn.lock()?.commit();
+        drop(txn);
+        let commit = pending.wait()?.0;
+        version.set(commit);
+        results.set(publish_results(receiver.get(), commit));
         Ok(CORERING_OK)
     })
 }
@@ -542,6 +582,36 @@ fn attempt(txn: &Arc<Txn>, function: impl FnOnce(*mut corering_tx) -> i32) -> Re
     attempt
 }
 
+/// The retry loop of `corering_transact`. It passes the attempt that committed to `committed`.
+fn transact(
+    c: &Caller,
+    db: *mut corering_db,
+    options: *const corering_tx_options,
+    function: corering_tx_function,
+    context: *mut c_void,
+    committed: impl FnOnce(&Txn, CommitTs),
+) -> Result<corering_status, Failure> {
+    // Unpin the handle, because the callback may close the database.
+    let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
+    let mut options = c.options(options, corering_tx_options::NEW)?.to_engine()?;
+    let function = function.ok_or_else(|| Failure::argument("function is null"))?;
+    let mut attempts = 0_u32;
+    loop {
+        db.check_open()?;
+        let txn = Arc::new(Txn::begin(&db, options.clone(), true)?);
+        options.again = Some(txn.number);
+        match attempt(&txn, |tx| function(tx, context))? {
+            Attempt::Committed(commit) => {
+                committed(&txn, commit);
+                return Ok(CORERING_OK);
+            }
+            Attempt::Aborted(status) => return Ok(status),
+            Attempt::Retry => std::thread::sleep(db.client.pause(options.again, attempts)),
+        }
+        attempts = attempts.saturating_add(1);
+    }
+}
+
 /// Runs `function` in a transaction and commits it, retrying until it succeeds or fails for a
 /// reason other than contention. Each retry is a new transaction of the same age. It backs off
 /// (`corering_tx_pause_ns`) and waits for its turn (`corering_tx_wait_turn`). `options` may be
@@ -578,25 +648,34 @@ pub unsafe extern "C" fn corering_transact(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(version);
-        // Unpin the handle, because the callback may close the database.
-        let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
-        let mut options = c.options(options, corering_tx_options::NEW)?.to_engine()?;
-        let function = function.ok_or_else(|| Failure::argument("function is null"))?;
-        let mut attempts = 0_u32;
-        loop {
-            db.check_open()?;
-            let txn = Arc::new(Txn::begin(&db, options.clone(), true)?);
-            options.again = Some(txn.number);
-            match attempt(&txn, |tx| function(tx, context))? {
-                Attempt::Committed(commit) => {
-                    out.set(commit.0);
-                    return Ok(CORERING_OK);
-                }
-                Attempt::Aborted(status) => return Ok(status),
-                Attempt::Retry => std::thread::sleep(db.client.pause(options.again, attempts)),
-            }
-            attempts = attempts.saturating_add(1);
-        }
+        transact(c, db, options, function, context, |_, commit| out.set(commit.0))
+    })
+}
+
+/// Like `corering_transact`, and returns the results of the blind updates of the attempt that
+/// committed, as `corering_batch_commit_results` does.
+///
+/// Owns: as for `corering_transact`; the caller releases `results` with `corering_value_free`.
+/// Writes: the commit version to `version`, if not null; `results`, zeroes if there are none.
+/// Threads: as for `corering_transact`.
+/// Status: as for `corering_transact`.
+/// Safety: as for `corering_transact`; `results` is writable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn corering_transact_results(
+    db: *mut corering_db,
+    options: *const corering_tx_options,
+    function: corering_tx_function,
+    context: *mut c_void,
+    version: *mut u64,
+    results: *mut corering_value,
+) -> corering_status {
+    guarded!(|c| {
+        let version = c.out(version);
+        let results = c.out(results).required("results")?;
+        transact(c, db, options, function, context, |txn, commit| {
+            version.set(commit.0);
+            results.set(publish_results(txn.update_results().get(), commit.0));
+        })
     })
 }
 
@@ -682,7 +761,8 @@ pub unsafe extern "C" fn corering_queue_wait_turn(
 }
 
 /// Asynchronous `corering_tx_commit`: the outcome arrives as a completion of kind
-/// CORERING_OP_COMMIT. The handle may be freed at once.
+/// CORERING_OP_COMMIT. The handle may be freed at once. If the transaction has blind updates, the
+/// completion's `value` holds their results, as in `corering_tx_commit_results`, and must be freed.
 ///
 /// Owns: the caller keeps the handle.
 /// Writes: nothing.
@@ -702,7 +782,10 @@ pub unsafe extern "C" fn corering_queue_commit(
         txn.check_commit()?;
         let mut inner = txn.lock()?;
         let kind = corering_op_kind::CORERING_OP_COMMIT as u32;
-        queue.submit(user_data, kind, |commit: CommitTs| Outcome::Written { version: commit.0 }, |_| inner.commit())?;
+        let receiver = inner.update_results();
+        let committed =
+            move |commit: CommitTs| Outcome::Committed { version: commit.0, results: receiver.get().to_vec() };
+        queue.submit(user_data, kind, committed, |_| inner.commit())?;
         Ok(CORERING_OK)
     })
 }

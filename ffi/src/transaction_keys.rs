@@ -30,7 +30,7 @@ fn keyspace(caller: &Caller, raw: *const corering_read_options, txn: &Txn) -> Re
 
 /// Converts the options of a write. Rejects durability and guards, which are set for the whole
 /// transaction.
-fn write(caller: &Caller, raw: *const corering_write_options, txn: &Txn) -> Result<WriteParams, Failure> {
+pub(crate) fn write(caller: &Caller, raw: *const corering_write_options, txn: &Txn) -> Result<WriteParams, Failure> {
     let write = options::write(caller, raw, &txn.db)?.without_guards()?;
     match write.options.durability {
         None => Ok(write),
@@ -54,7 +54,8 @@ fn deliver(out: Out<'_, corering_value>, found: Option<Value>) -> Result<corerin
 }
 
 /// Gets the value of a key from the transaction's snapshot or from its own writes, whose `version`
-/// is UINT64_MAX. `options` may be null.
+/// is UINT64_MAX. It sees its blind updates too, or fails as they would (`corering_tx_incr`).
+/// `options` may be null.
 ///
 /// Owns: the caller owns the value and releases it with `corering_value_free`.
 /// Writes: `value`, zeroes if there is none.

@@ -51,7 +51,14 @@ impl WriteParams {
     /// Like [`WriteParams::check_applied`], for an array of operations.
     #[inline]
     pub(crate) fn check_applied_to(&self, ops: &[corering_op]) -> Result<(), Failure> {
-        let storing = [CORERING_OP_PUT as u32, CORERING_OP_PUT_IF as u32, CORERING_OP_INCR as u32];
+        let storing = [
+            CORERING_OP_PUT as u32,
+            CORERING_OP_PUT_IF as u32,
+            CORERING_OP_INCR as u32,
+            CORERING_OP_APPEND as u32,
+            CORERING_OP_PUT_SEQUENTIAL as u32,
+            CORERING_OP_EXPIRE as u32,
+        ];
         let keyed = || ops.iter().filter(|op| op.kind != CORERING_OP_SYNC as u32);
         let puts = || ops.iter().filter(|op| storing.contains(&op.kind));
         self.check_applied(
@@ -64,7 +71,7 @@ impl WriteParams {
         !self.guards.is_empty()
     }
 
-    /// Runs one guarded operation and waits for its outcome.
+    /// Runs one operation, under the guards if there are any, and waits for its outcome.
     pub(crate) fn guarded(self, db: &Db, key: &[u8], action: Action) -> Result<Outcome, Failure> {
         let op = Op { keyspace: self.keyspace, key: key.to_vec(), action };
         match start(db, vec![op], self.guards, self.options).wait()?.pop() {

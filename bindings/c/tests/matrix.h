@@ -183,6 +183,25 @@ CALL(tx_fate) { return corering_tx_fate(AT(0), AT(1), AT(2)); }
 /* A pointer to a function does not go into one to an object. */
 static inline int32_t put_in_it(corering_tx *tx, void *context) { (void)context; return corering_tx_put(tx, TEXT("transacted"), TEXT("v"), NULL); }
 CALL(transact) { return corering_transact(AT(0), AT(1), AT(2) != NULL ? put_in_it : NULL, AT(3), AT(4)); }
+CALL(append) { return corering_append(AT(0), AT(1), LEN(0), AT(2), LEN(1), AT(3), AT(4)); }
+CALL(expire) { return corering_expire(AT(0), AT(1), LEN(0), AT(2)); }
+CALL(delete_if) { return corering_delete_if(AT(0), AT(1), LEN(0), AT(2), AT(3), AT(4), AT(5)); }
+CALL(batch_incr) { return corering_batch_incr(AT(0), AT(1), LEN(0), 1, AT(2), AT(3)); }
+CALL(batch_append) { return corering_batch_append(AT(0), AT(1), LEN(0), AT(2), LEN(1), AT(3), AT(4)); }
+CALL(batch_delete_if) { return corering_batch_delete_if(AT(0), AT(1), LEN(0), AT(2), AT(3), AT(4)); }
+CALL(batch_put_sequential) { return corering_batch_put_sequential(AT(0), AT(1), LEN(0), AT(2), LEN(1), AT(3), AT(4)); }
+CALL(batch_expire) { return corering_batch_expire(AT(0), AT(1), LEN(0), AT(2), AT(3)); }
+CALL(tx_incr) { return corering_tx_incr(AT(0), AT(1), LEN(0), 1, AT(2), AT(3)); }
+CALL(tx_append) { return corering_tx_append(AT(0), AT(1), LEN(0), AT(2), LEN(1), AT(3), AT(4)); }
+CALL(tx_delete_if) { return corering_tx_delete_if(AT(0), AT(1), LEN(0), AT(2), AT(3), AT(4)); }
+CALL(tx_put_sequential) { return corering_tx_put_sequential(AT(0), AT(1), LEN(0), AT(2), LEN(1), AT(3), AT(4)); }
+CALL(tx_expire) { return corering_tx_expire(AT(0), AT(1), LEN(0), AT(2), AT(3)); }
+CALL(batch_bytes) { return corering_batch_bytes(AT(0), AT(1)); }
+CALL(batch_commit_results) { (void)corering_batch_incr(AT(0), TEXT("counted"), 1, NULL, NULL); return corering_batch_commit_results(AT(0), AT(1), AT(2), AT(3)); }
+CALL(tx_commit_results) { (void)corering_tx_incr(AT(0), TEXT("counted"), 1, NULL, NULL); return corering_tx_commit_results(AT(0), AT(1), AT(2)); }
+CALL(transact_results) { return corering_transact_results(AT(0), AT(1), AT(2) != NULL ? put_in_it : NULL, AT(3), AT(4), AT(5)); }
+CALL(queue_release) { return corering_queue_release(AT(0), AT(1), AT(2), LEN(0), 0, AT(3), 7); }
+CALL(queue_session_open) { return corering_queue_session_open(AT(0), AT(1), 7); }
 CALL(tx_pause_ns) { return corering_tx_pause_ns(AT(0), 0, 3, AT(1)); }
 CALL(tx_wait_turn) { return corering_tx_wait_turn(AT(0)); }
 CALL(queue_wait_turn) { return corering_queue_wait_turn(AT(0), AT(1), 7); }
@@ -314,6 +333,25 @@ static const struct function functions[] = {
     /* No transaction has the id of zeroes. */
     F(tx_fate, CORERING_NOT_FOUND, CLOSED, POINTERS(HANDLE(db, DB), IN(id, TX_ID, INVALID), OUT(version, PLAIN, uint64_t, CORERING_NOT_FOUND)), NONE),
     F(transact, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, TX_OPTIONS, OK), IN(function, KEY, INVALID), IN(context, KEY, OK), OUT(version, PLAIN, uint64_t, OK)), NONE),
+    F(append, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, LOCK_NAME, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(new_len, PLAIN, size_t, OK)), LENGTHS({"key_len", LOCK_NAME_LEN, OK}, {"value_len", 1, OK})),
+    F(expire, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, WRITE_OPTIONS, OK)), LENGTHS({"key_len", 1, OK})),
+    F(delete_if, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, LOCK_NAME, INVALID), IN(condition, CONDITION, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(existed, PLAIN, bool, OK), OUT(current, PLAIN, uint64_t, OK)), LENGTHS({"key_len", LOCK_NAME_LEN, OK})),
+    F(batch_incr, OK, OK, POINTERS(HANDLE(batch, BATCH), IN(key, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(index, PLAIN, size_t, OK)), LENGTHS({"key_len", 1, OK})),
+    F(batch_append, OK, OK, POINTERS(HANDLE(batch, BATCH), IN(key, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(index, PLAIN, size_t, OK)), LENGTHS({"key_len", 1, OK}, {"value_len", 1, OK})),
+    F(batch_delete_if, OK, OK, POINTERS(HANDLE(batch, BATCH), IN(key, KEY, INVALID), IN(condition, CONDITION, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(index, PLAIN, size_t, OK)), LENGTHS({"key_len", 1, OK})),
+    F(batch_put_sequential, OK, OK, POINTERS(HANDLE(batch, BATCH), IN(prefix, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(index, PLAIN, size_t, OK)), LENGTHS({"prefix_len", 1, OK}, {"value_len", 1, OK})),
+    F(batch_expire, OK, OK, POINTERS(HANDLE(batch, BATCH), IN(key, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(index, PLAIN, size_t, OK)), LENGTHS({"key_len", 1, OK})),
+    F(tx_incr, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(key, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(index, PLAIN, size_t, OK)), LENGTHS({"key_len", 1, OK})),
+    F(tx_append, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(key, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(index, PLAIN, size_t, OK)), LENGTHS({"key_len", 1, OK}, {"value_len", 1, OK})),
+    F(tx_delete_if, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(key, KEY, INVALID), IN(condition, CONDITION, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(index, PLAIN, size_t, OK)), LENGTHS({"key_len", 1, OK})),
+    F(tx_put_sequential, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(prefix, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(index, PLAIN, size_t, OK)), LENGTHS({"prefix_len", 1, OK}, {"value_len", 1, OK})),
+    F(tx_expire, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(key, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(index, PLAIN, size_t, OK)), LENGTHS({"key_len", 1, OK})),
+    F(batch_bytes, OK, OK, POINTERS(HANDLE(batch, BATCH), OUT(bytes, PLAIN, size_t, INVALID)), NONE),
+    F(batch_commit_results, OK, CLOSED, POINTERS(HANDLE(batch, BATCH), IN(options, WRITE_OPTIONS, OK), OUT(version, PLAIN, uint64_t, OK), OUT(results, NEW_VALUE, corering_value, INVALID)), NONE),
+    F(tx_commit_results, OK, CLOSED, POINTERS(HANDLE(tx, TX), OUT(version, PLAIN, uint64_t, OK), OUT(results, NEW_VALUE, corering_value, INVALID)), NONE),
+    F(transact_results, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, TX_OPTIONS, OK), IN(function, KEY, INVALID), IN(context, KEY, OK), OUT(version, PLAIN, uint64_t, OK), OUT(results, NEW_VALUE, corering_value, INVALID)), NONE),
+    F(queue_release, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), IN(session, SESSION, INVALID), IN(name, LOCK_NAME, INVALID), IN(options, LOCK_OPTIONS, OK)), LENGTHS({"name_len", LOCK_NAME_LEN, INVALID})),
+    F(queue_session_open, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), IN(options, SESSION_OPTIONS, OK)), NONE),
     F(tx_pause_ns, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(nanoseconds, PLAIN, uint64_t, INVALID)), NONE),
     F(tx_wait_turn, OK, CLOSED, POINTERS(HANDLE(tx, TX)), NONE),
     F(queue_wait_turn, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(tx, TX)), NONE),

@@ -16,6 +16,7 @@ use crate::tx_error::TxError;
 pub type Result<T> = std::result::Result<T, Error>;
 
 const READ_ONLY: &str = "the database was opened as read only";
+const CONDITION_FAILED: &str = "nothing was written, because a condition does not hold";
 
 /// The operation during which a shard failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -128,6 +129,17 @@ impl Error {
         matches!(self, Error::InvalidArgument { what } if what == READ_ONLY)
     }
 
+    #[doc(hidden)]
+    pub fn condition_failed(key: &[u8]) -> Error {
+        Error::invalid(format!("{CONDITION_FAILED} for the key \"{}\"", key.escape_ascii()))
+    }
+
+    /// Returns whether a batch or a transaction failed because the condition of one of its
+    /// conditional deletes does not hold. It had no effect.
+    pub fn is_condition_failed(&self) -> bool {
+        matches!(self, Error::InvalidArgument { what } if what.starts_with(CONDITION_FAILED))
+    }
+
     /// Creates an [`Error::Io`] without an offset.
     pub fn io(op: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Error {
         Error::Io { op, path: path.into(), offset: None, source: Arc::new(source) }
@@ -188,6 +200,7 @@ fn limit_advice(error: &io::Error) -> &'static str {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Error::InvalidArgument { what } if self.is_condition_failed() => f.write_str(what),
             Error::InvalidArgument { what } => write!(f, "invalid argument: {what}"),
             Error::KeyTooLarge { len, max } => write!(f, "the key has {len} bytes; at most {max} are allowed"),
             Error::ValueTooLarge { len, max } => write!(f, "the value has {len} bytes; at most {max} are allowed"),

@@ -16,11 +16,12 @@ use corering_txn::lock::Guard;
 use corering_txn::stats::Transactions;
 use corering_txn::{TxError, TxNumber, TxStatus};
 
-use super::transaction::{Key, TransactionId};
+use super::transaction::{Key, TransactionId, UpdateResults};
 use super::{Client, Isolation, Keys, Snapshot, Transaction, TransactionOptions, WriteOptions};
 use crate::shard::cross_shard::{CrossShardOp, CrossShardProgram, ReadScope};
+use crate::shard::deferred::Deferred;
 use crate::shard::tx::TxWrite;
-use crate::shard::{Request, Tx};
+use crate::shard::{Request, Tx, UpdateResult};
 
 /// The random backoff of [`Client::transact`] is below a bound that starts here and doubles with
 /// each attempt, up to `BACKOFF_MAX`.
@@ -51,12 +52,64 @@ pub(super) struct Validation {
 pub(super) struct PreparedCommit {
     pub validation: Validation,
     pub writes: BTreeMap<Key, TxWrite>,
+    pub deferred: Option<Box<DeferredCommit>>,
     /// The shards on which it holds key locks.
     pub shards: BTreeSet<ShardId>,
 }
 
+/// The deferred operations of a commit. They precede its buffered writes.
+pub(super) struct DeferredCommit {
+    ops: Vec<Deferred>,
+    shards: BTreeSet<ShardId>,
+    /// The keys that are validated like those of buffered writes.
+    written: BTreeSet<Key>,
+    /// The keys that the transaction only updates, and has not read.
+    blind: BTreeSet<Key>,
+    /// The results of the latest execution.
+    results: Vec<UpdateResult>,
+    receiver: UpdateResults,
+}
+
+impl DeferredCommit {
+    pub fn new(client: &Client, ops: Vec<Deferred>, receiver: UpdateResults) -> DeferredCommit {
+        let mut shards = BTreeSet::new();
+        ops.iter().for_each(|op| op.add_shards(&client.shared.ring, &mut shards));
+        DeferredCommit { ops, shards, written: BTreeSet::new(), blind: BTreeSet::new(), results: Vec::new(), receiver }
+    }
+
+    fn classify_keys(&mut self, reads: &BTreeMap<Key, Option<CommitTs>>) {
+        for op in &self.ops {
+            let Some(key) = op.key().map(|(keyspace, key)| (keyspace, key.to_vec())) else { continue };
+            let is_blind = !op.overwrites() && !reads.contains_key(&key);
+            if is_blind { &mut self.blind } else { &mut self.written }.insert(key);
+        }
+    }
+
+    /// Checks the key locks of the blind updates by the wound-wait rule. A younger holder loses:
+    /// its commit finds that the key has changed.
+    ///
+    /// The conflict is not recorded. Otherwise the retry would lock the key and make every other
+    /// blind update conflict in turn. The retry keeps its age, so it eventually wins.
+    fn check_locks(&self, tx: &Tx<'_>, number: TxNumber) -> Result<()> {
+        for (keyspace, key) in &self.blind {
+            if tx.is_locked_by_older(*keyspace, key, number)? {
+                return Err(Error::Tx(TxError::Kept { key: key[..].into() }));
+            }
+        }
+        Ok(())
+    }
+
+    fn resolve(&mut self, tx: &mut Tx<'_>) -> Result<()> {
+        self.results.clear();
+        for op in &self.ops {
+            self.results.extend(op.resolve(tx, None)?);
+        }
+        Ok(())
+    }
+}
+
 impl Validation {
-    fn run(&self, tx: &Tx<'_>, writes: &BTreeMap<Key, TxWrite>) -> Result<()> {
+    fn run<'k>(&self, tx: &Tx<'_>, written: impl Iterator<Item = &'k Key>) -> Result<()> {
         let fail = |error| Err(Error::Tx(error));
         if self.status.is_wounded() {
             return fail(TxError::Wounded);
@@ -64,7 +117,7 @@ impl Validation {
         if !planted(Canary::SkipReadCheck) {
             self.check_reads(tx)?;
         }
-        for key @ (keyspace, name) in writes.keys() {
+        for key @ (keyspace, name) in written {
             if tx.is_locked_by_other(*keyspace, name, self.status.number)? {
                 return fail(TxError::Kept { key: name[..].into() });
             }
@@ -76,14 +129,14 @@ impl Validation {
     }
 
     /// Records the conflicting keys, which the next attempt locks first.
-    fn record_conflicts(&self, tx: &Tx<'_>, writes: &BTreeMap<Key, TxWrite>) -> Result<()> {
+    fn record_conflicts<'k>(&self, tx: &Tx<'_>, written: impl Iterator<Item = &'k Key>) -> Result<()> {
         let is_locked = |(keyspace, name): &Key| tx.is_locked_by_other(*keyspace, name, self.status.number);
         for (key, seen) in self.checked_reads() {
             if !is_read_current(tx, key, seen)? || is_locked(key)? {
                 self.status.record_conflict(key.0, &key.1);
             }
         }
-        for key in writes.keys() {
+        for key in written {
             if is_locked(key)? || self.was_written_since(tx, key)? {
                 self.status.record_conflict(key.0, &key.1);
             }
@@ -136,6 +189,7 @@ fn is_read_current(tx: &Tx<'_>, (keyspace, name): &Key, seen: &Option<CommitTs>)
 struct CommitProgram {
     validation: Validation,
     writes: BTreeMap<Key, TxWrite>,
+    deferred: Option<Box<DeferredCommit>>,
     transactions: Arc<Transactions>,
     completer: Completer<CommitTs>,
     writer_tag: u64,
@@ -144,16 +198,21 @@ struct CommitProgram {
 impl CrossShardProgram for CommitProgram {
     fn run(&mut self, tx: &mut Tx<'_>) -> Result<()> {
         tx.set_writer_tag(self.writer_tag);
-        if let Err(conflict) = self.validation.run(tx, &self.writes) {
-            if let Err(error) = self.validation.record_conflicts(tx, &self.writes) {
+        let written = self.writes.keys().chain(self.deferred.iter().flat_map(|deferred| &deferred.written));
+        if let Err(conflict) = self.validation.run(tx, written.clone()) {
+            if let Err(error) = self.validation.record_conflicts(tx, written.clone()) {
                 tracing::debug!(%error, "cannot determine the conflicting keys of a transaction");
             }
             // Once the conflict is reported, an immediate retry must see the conflicting writes.
             if self.validation.scans.is_empty() {
-                let keys = self.validation.reads.keys().chain(self.writes.keys());
+                let keys = self.validation.reads.keys().chain(written);
                 tx.set_conflicting_keys(keys.map(|(keyspace, key)| (*keyspace, &key[..])));
             }
             return Err(conflict);
+        }
+        if let Some(deferred) = &mut self.deferred {
+            deferred.check_locks(tx, self.validation.status.number)?;
+            deferred.resolve(tx)?;
         }
         self.writes.iter().try_for_each(|((keyspace, key), write)| tx.apply_buffered(*keyspace, key, write))
     }
@@ -162,6 +221,9 @@ impl CrossShardProgram for CommitProgram {
         // Release its key locks, in case the commit never reached its shards.
         self.validation.status.end();
         self.transactions.ended(self.validation.status.number, result.as_ref().map(drop));
+        if let (Ok(_), Some(deferred)) = (&result, self.deferred) {
+            deferred.receiver.publish(deferred.results);
+        }
         self.completer.complete(result);
     }
 }
@@ -173,7 +235,13 @@ impl Client {
         guards: Vec<Guard>,
         options: WriteOptions,
     ) -> Pending<CommitTs> {
-        let PreparedCommit { validation, writes, mut shards } = prepared;
+        let PreparedCommit { validation, writes, mut deferred, mut shards } = prepared;
+        if let Some(deferred) = &mut deferred {
+            deferred.classify_keys(&validation.reads);
+            shards.append(&mut deferred.shards);
+        }
+        // Deferred operations read the latest state, which may not be durable yet.
+        let reads = if deferred.is_some() { ReadScope::Latest } else { ReadScope::Visible };
         let read = validation.checked_reads().map(|(key, _)| key);
         shards.extend(read.chain(writes.keys()).map(|(_, key)| self.shard_of(key)));
         if validation.isolation == Isolation::StrictSerializable && !validation.scans.is_empty() {
@@ -187,24 +255,31 @@ impl Client {
         let (completer, result) = self.cross_shard_pending(&shards, &guards);
         let releases_locks_of = Some(validation.status.number);
         let transactions = Arc::clone(&self.shared.transactions);
-        let program =
-            Box::new(CommitProgram { validation, writes, transactions, completer, writer_tag: self.writer_tag });
-        let level = self.level_of(options.durability);
-        self.try_execute(CrossShardOp {
-            key_shards: shards,
-            guards,
-            program,
-            level,
-            reads: ReadScope::Visible,
-            releases_locks_of,
+        let program = Box::new(CommitProgram {
+            validation,
+            writes,
+            deferred,
+            transactions,
+            completer,
+            writer_tag: self.writer_tag,
         });
+        let level = self.level_of(options.durability);
+        self.try_execute(CrossShardOp { key_shards: shards, guards, program, level, reads, releases_locks_of });
         result
     }
 
     /// Adds the record of the transaction's commit outcome to its writes.
-    pub(super) fn add_outcome_record(&self, id: TransactionId, time: Duration, writes: &mut BTreeMap<Key, TxWrite>) {
+    pub(super) fn add_outcome_record(
+        &self,
+        id: TransactionId,
+        time: Duration,
+        writes: &mut BTreeMap<Key, TxWrite>,
+        deferred: Option<&DeferredCommit>,
+    ) {
         // Prefer a shard that it already writes to, if one has a tag. Otherwise this adds a shard.
-        let tag = writes.keys().find_map(|(_, key)| tag_of(&self.shared.ring, self.shard_of(key))).unwrap_or(0);
+        let updated = deferred.into_iter().flat_map(|deferred| deferred.shards.iter().copied());
+        let mut shards = writes.keys().map(|(_, key)| self.shard_of(key)).chain(updated);
+        let tag = shards.find_map(|shard| tag_of(&self.shared.ring, shard)).unwrap_or(0);
         let until = self.shared.clock.wall_ms().saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         let outcome = TxWrite::Put { value: Vec::new(), kind: Kind::BYTES, expiry: Expiry::at_ms(until), owner: None };
         writes.insert((COMMIT_OUTCOMES, outcome_key(tag, id.0).to_vec()), outcome);

@@ -13,6 +13,7 @@ mod read;
 mod read_view;
 mod scan;
 mod transaction;
+mod update;
 mod watch;
 mod write;
 
@@ -26,7 +27,9 @@ pub use cross_shard::Keys;
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
 pub use read_view::Look;
 pub use scan::{Scan, ScanRange, Snapshot};
+pub use transaction::UpdateResults;
 pub use transaction::{Isolation, Savepoint, Transaction, TransactionId, TransactionOptions, Usage};
+pub use update::{Committed, DeleteIf};
 pub use write::{Made, PutIf, WriteOptions};
 
 use corering_base::error::{Error, Result};

@@ -166,6 +166,9 @@ impl Client {
         guards: Vec<Guard>,
         options: WriteOptions,
     ) -> Pending<CommitTs> {
+        if batch.has_updates() {
+            return self.write_batch_with_sessions(batch, BTreeMap::new(), guards, options);
+        }
         let shards = match self.check_batch(&batch) {
             Err(error) => return Pending::ready(Err(error)),
             Ok(shards) if shards.is_empty() => return Pending::ready(Ok(CommitTs::ZERO)),
@@ -189,22 +192,7 @@ impl Client {
         guards: Vec<Guard>,
         options: WriteOptions,
     ) -> Pending<CommitTs> {
-        let checked = sessions.values().try_for_each(|session| self.check_session_key(*session));
-        let shards = match checked.and_then(|()| self.check_batch(&batch)) {
-            Err(error) => return Pending::ready(Err(error)),
-            Ok(shards) if shards.is_empty() => return Pending::ready(Ok(CommitTs::ZERO)),
-            Ok(shards) => shards,
-        };
-        let all = move |tx: &mut Tx<'_>| {
-            batch.ops().enumerate().try_for_each(|(at, OpRef { keyspace, key, change })| match change {
-                Op::Put { value, kind, expiry } => {
-                    let owner = sessions.get(&at).map(|session| session.id).or(options.owner());
-                    tx.put_as(keyspace, key, value, kind, expiry, owner)
-                }
-                Op::Delete => tx.delete(keyspace, key),
-            })
-        };
-        self.run_on_shards(shards, guards, options, all, |(), commit| commit)
+        self.write_batch_full(batch, sessions, guards, options).then(|committed| Ok(committed.version))
     }
 
     /// Like [`Client::run`], but only if each guard's fencing token holds its lock, with an
@@ -384,8 +372,9 @@ impl Client {
         self.level_of(options.durability)
     }
 
-    /// Validates the batch's sizes, and returns the shards of its keys in ascending order.
-    fn check_batch(&self, batch: &WriteBatch) -> Result<Vec<ShardId>> {
+    /// Validates the batch's sizes, and returns the shards of its puts and deletes in ascending
+    /// order.
+    pub(super) fn check_batch(&self, batch: &WriteBatch) -> Result<Vec<ShardId>> {
         self.check_open()?;
         let mut shards = Vec::new();
         for op in batch.ops() {
@@ -395,7 +384,7 @@ impl Client {
                 shards.insert(at, shard);
             }
         }
-        let bytes = batch.byte_len();
+        let bytes = batch.bytes();
         if bytes > BATCH_BYTES_MAX && batch.len() > 1 {
             return Err(Error::BatchTooLarge { bytes: bytes as u64, max: BATCH_BYTES_MAX as u64 });
         }

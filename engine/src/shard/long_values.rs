@@ -61,6 +61,21 @@ impl Tx<'_> {
         Ok(len)
     }
 
+    /// Converts a value to the form in which its key's entry should be rewritten. A long value is
+    /// split into pieces, so that the entry is small. If watches read the log, it needs the whole
+    /// value instead.
+    pub(super) fn prepare_metadata_change(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
+        let must_convert = self.stored(keyspace, key)?.is_some_and(|stored| match stored.kind {
+            Kind::BYTES => stored.bytes.len() >= PIECED_LEN_MIN && self.can_write_pieces(key, stored.bytes.len()),
+            Kind::PIECES => self.context.keeps_history,
+            _ => false,
+        });
+        if must_convert {
+            self.patch(keyspace, key, &[])?;
+        }
+        Ok(())
+    }
+
     /// Whether `bytes` bytes can be written as pieces under this key.
     fn can_write_pieces(&self, key: &[u8], bytes: usize) -> bool {
         let pages = bytes / PIECE + PAGES_ABOVE_MAX;

@@ -122,6 +122,16 @@ impl TxWrite {
     pub fn to_value(&self) -> Option<Value> {
         own_value(self.op()).map(ValueRef::to_value)
     }
+
+    /// Like [`TxWrite::to_value`], without a copy.
+    pub(crate) fn into_value(self) -> Option<Value> {
+        match self {
+            TxWrite::Put { value, kind, expiry, .. } => {
+                Some(Value { bytes: value, kind, expiry, version: CommitTs::MAX })
+            }
+            TxWrite::Delete => None,
+        }
+    }
 }
 
 /// Converts a buffered write into the value that its own operation reads.
@@ -311,6 +321,9 @@ impl<'a> Tx<'a> {
 
     /// Applies all writes of a batch. `owner` owns the keys that it puts.
     pub fn write_all(&mut self, batch: &WriteBatch, owner: Option<SessionId>) -> Result<()> {
+        if batch.has_updates() {
+            return self.write_in_order(batch, |_| owner).map(drop);
+        }
         // Most batches are spread evenly over the shards.
         let (writes, bytes) = (batch.len().div_ceil(self.writes.len()), batch.byte_len().div_ceil(self.writes.len()));
         self.writes.iter_mut().for_each(|own| own.reserve(writes, bytes));
@@ -517,6 +530,11 @@ impl<'a> Tx<'a> {
     /// Whether another transaction holds a key lock on this key.
     pub(crate) fn is_locked_by_other(&self, keyspace: Keyspace, key: &[u8], number: TxNumber) -> Result<bool> {
         Ok(self.shard_for(key)?.locks.is_held_by_other(keyspace, key, number))
+    }
+
+    /// Whether an older transaction holds a key lock on this key.
+    pub(crate) fn is_locked_by_older(&self, keyspace: Keyspace, key: &[u8], number: TxNumber) -> Result<bool> {
+        Ok(self.shard_for(key)?.locks.is_held_by_older(keyspace, key, number))
     }
 
     /// Makes `session` the owner of a key that this operation writes.

@@ -33,11 +33,11 @@ impl WriteSet {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.batch.is_empty()
+        self.batch.plain_len() == 0
     }
 
     pub fn len(&self) -> usize {
-        self.batch.len()
+        self.batch.plain_len()
     }
 
     /// Returns the `nth` key that was written.
@@ -53,8 +53,8 @@ impl WriteSet {
     pub fn reserve(&mut self, writes: usize, bytes: usize) {
         let WriteSet { batch, index, seed } = self;
         batch.reserve(writes, bytes);
-        if batch.len() + writes > LINEAR_SEARCH_MAX {
-            index.reserve(batch.len() + writes - index.len(), |at| hash_at(batch, *at, *seed));
+        if batch.plain_len() + writes > LINEAR_SEARCH_MAX {
+            index.reserve(batch.plain_len() + writes - index.len(), |at| hash_at(batch, *at, *seed));
         }
     }
 
@@ -74,7 +74,7 @@ impl WriteSet {
     /// is never looked up.
     pub fn append(&mut self, op: OpRef<'_>, destination: Destination) {
         self.batch.push(op);
-        self.batch.set_destination(self.batch.len() - 1, destination);
+        self.batch.set_destination(self.batch.plain_len() - 1, destination);
     }
 
     /// Reserves capacity for `writes` final writes whose keys and values total `bytes` bytes.
@@ -93,24 +93,24 @@ impl WriteSet {
         let (keyspace, key) = (op.keyspace, op.key);
         let is = |at: usize| batch.key_at(at) == (keyspace, key);
         if index.is_empty() {
-            if let Some(at) = (0..batch.len()).find(|at| is(*at)) {
+            if let Some(at) = (0..batch.plain_len()).find(|at| is(*at)) {
                 return (at, batch.replace(at, op));
             }
             batch.push(op);
-            if batch.len() > LINEAR_SEARCH_MAX {
+            if batch.plain_len() > LINEAR_SEARCH_MAX {
                 index.reserve(INDEX_CAPACITY_MIN, |at| hash_at(batch, *at, *seed));
-                for at in 0..batch.len() {
+                for at in 0..batch.plain_len() {
                     index.insert_unique(hash_at(batch, at, *seed), at, |at| hash_at(batch, *at, *seed));
                 }
             }
-            return (batch.len() - 1, 0);
+            return (batch.plain_len() - 1, 0);
         }
         match index.entry(keyspace.hash(key, *seed), |at| is(*at), |at| hash_at(batch, *at, *seed)) {
             Entry::Occupied(occupied) => (*occupied.get(), batch.replace(*occupied.get(), op)),
             Entry::Vacant(free) => {
-                free.insert(batch.len());
+                free.insert(batch.plain_len());
                 batch.push(op);
-                (batch.len() - 1, 0)
+                (batch.plain_len() - 1, 0)
             }
         }
     }
@@ -118,7 +118,7 @@ impl WriteSet {
     fn find(&self, keyspace: Keyspace, key: &[u8]) -> Option<usize> {
         let is = |at: usize| self.batch.key_at(at) == (keyspace, key);
         if self.index.is_empty() {
-            return (0..self.batch.len()).find(|at| is(*at));
+            return (0..self.batch.plain_len()).find(|at| is(*at));
         }
         self.index.find(keyspace.hash(key, self.seed), |at| is(*at)).copied()
     }

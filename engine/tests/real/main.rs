@@ -4,6 +4,7 @@
 
 mod architecture;
 mod basics;
+mod blind_updates;
 mod check;
 mod compaction;
 mod compression;

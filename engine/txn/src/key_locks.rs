@@ -228,6 +228,11 @@ impl KeyLocks {
             .is_some_and(|held| held.holder.number != number && held.holder.holds_locks())
     }
 
+    /// Whether an older transaction holds the key's lock.
+    pub fn is_held_by_older(&self, keyspace: Keyspace, key: &[u8], number: TxNumber) -> bool {
+        self.is_held_by_other(keyspace, key, number) && self.held[&(keyspace, Box::from(key))].holder.number < number
+    }
+
     pub fn len(&self) -> usize {
         self.held.len()
     }

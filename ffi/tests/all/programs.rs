@@ -19,6 +19,12 @@ fn every_function_works_from_c() {
 }
 
 #[test]
+fn blind_updates_work_from_c() {
+    let dir = test_dir("updates-c");
+    run(&compile("c/tests/updates.c", &[], dir.path()), dir.path());
+}
+
+#[test]
 fn options_take_effect_or_are_refused() {
     let dir = test_dir("options-c");
     run(&compile("c/tests/options.c", &[], dir.path()), dir.path());

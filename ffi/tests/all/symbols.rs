@@ -119,11 +119,36 @@ const EXPORTED: [&str; 99] = [
 
 /// Additions since the first minor version, by the minor version that introduced them. A library
 /// that lacks them rejects a program that calls them. A new field in an options struct also counts.
-const ADDED: [(u32, &[&str]); 2] = [
+const ADDED: [(u32, &[&str]); 3] = [
     // corering_options::memory_bytes and ::keep_log
     (2, &["corering_backup", "corering_restore"]),
     // corering_session_options::flags; CORERING_SCAN_STRINGS_ONLY, _KEYS_ONLY and _SHORT_FILLS
     (3, &["corering_error_errno", "corering_key_type", "corering_restore_reached", "corering_session_persist"]),
+    // CORERING_OP_PUT_SEQUENTIAL to _SESSION_OPEN; CORERING_ERROR_CONDITION_FAILED
+    (
+        3,
+        &[
+            "corering_append",
+            "corering_batch_append",
+            "corering_batch_bytes",
+            "corering_batch_commit_results",
+            "corering_batch_delete_if",
+            "corering_batch_expire",
+            "corering_batch_incr",
+            "corering_batch_put_sequential",
+            "corering_delete_if",
+            "corering_expire",
+            "corering_queue_release",
+            "corering_queue_session_open",
+            "corering_transact_results",
+            "corering_tx_append",
+            "corering_tx_commit_results",
+            "corering_tx_delete_if",
+            "corering_tx_expire",
+            "corering_tx_incr",
+            "corering_tx_put_sequential",
+        ],
+    ),
 ];
 
 fn all_exported() -> BTreeSet<&'static str> {
@@ -244,6 +269,7 @@ fn status_numbers_are_stable() {
         (-43, "transaction_too_large"),
         (-44, "no_savepoint"),
         (-45, "read_only"),
+        (-50, "condition_failed"),
     ];
     for (number, name) in pinned {
         let status = corering_status::from_number(number).unwrap_or_else(|| panic!("{number} is gone"));
@@ -288,8 +314,14 @@ fn enum_and_constant_values_are_stable() {
         CORERING_OP_GET_FOR_UPDATE,
         CORERING_OP_LOST,
         CORERING_OP_TURN,
+        CORERING_OP_PUT_SEQUENTIAL,
+        CORERING_OP_EXPIRE,
+        CORERING_OP_APPEND,
+        CORERING_OP_DELETE_IF,
+        CORERING_OP_RELEASE,
+        CORERING_OP_SESSION_OPEN,
     ];
-    assert_eq!(ops.map(|op| op as u32), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13]);
+    assert_eq!(ops.map(|op| op as u32), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19]);
     assert_eq!([CORERING_ISOLATION_STRICT, CORERING_ISOLATION_SNAPSHOT].map(|level| level as u32), [0, 1]);
     assert_eq!([CORERING_TX_READ_ONLY, CORERING_TX_NO_FATE].map(|flag| flag as u32), [1, 2]);
     let modes = [CORERING_LOCK_EXCLUSIVE, CORERING_LOCK_SHARED, CORERING_LOCK_SEMAPHORE];

@@ -6,6 +6,7 @@
 
 mod reads;
 mod savepoints;
+mod updates;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +21,10 @@ use corering_lsm::range::Range;
 use corering_txn::lock::Guard;
 use corering_txn::{TxError, TxNumber, TxStatus};
 
-use super::commit::{PreparedCommit, Validation};
+pub use self::updates::UpdateResults;
+
+use self::updates::DeferredOps;
+use super::commit::{DeferredCommit, PreparedCommit, Validation};
 use super::{Client, Snapshot, WriteOptions};
 use crate::shard::tx::TxWrite;
 
@@ -151,6 +155,9 @@ pub struct Transaction {
     /// The earliest expiry of any value that a scan returned.
     expires: Expiry,
     writes: BTreeMap<Key, TxWrite>,
+    deferred: DeferredOps,
+    /// Created on first use.
+    results: Option<UpdateResults>,
     /// Total bytes of the keys in `reads`.
     read_bytes: usize,
     write_bytes: usize,
@@ -191,6 +198,8 @@ impl Client {
             scans: Vec::new(),
             expires: Expiry::NEVER,
             writes: BTreeMap::new(),
+            deferred: DeferredOps::default(),
+            results: None,
             read_bytes: 0,
             write_bytes: 0,
             savepoints: Vec::new(),
@@ -228,7 +237,7 @@ impl Transaction {
     /// Returns the current resource usage and limits.
     pub fn usage(&self) -> Usage {
         Usage {
-            write_bytes: (self.write_bytes + self.undo_bytes) as u64,
+            write_bytes: (self.write_bytes + self.deferred.bytes + self.undo_bytes) as u64,
             write_bytes_max: WRITE_BYTES_MAX as u64,
             reads: (self.reads.len() + self.scans.len()) as u64,
             reads_max: READS_MAX as u64,
@@ -249,16 +258,20 @@ impl Transaction {
             return Pending::ready(Err(error));
         }
         self.ended = Some(COMMITTED);
-        if self.writes.is_empty() && self.locked.is_empty() && self.guards.is_empty() {
+        if self.writes.is_empty() && self.deferred.is_empty() && self.locked.is_empty() && self.guards.is_empty() {
             // It read one consistent snapshot, so there is nothing to validate.
             self.client.shared.transactions.ended(self.status.number, Ok(()));
             self.release_key_locks();
             return Pending::ready(Ok(CommitTs::ZERO));
         }
         let guards = std::mem::take(&mut self.guards);
+        let deferred = (!self.deferred.is_empty()).then(|| {
+            let ops = self.take_deferred();
+            Box::new(DeferredCommit::new(&self.client, ops, self.results.get_or_insert_default().clone()))
+        });
         let mut writes = std::mem::take(&mut self.writes);
-        if !writes.is_empty() && !self.options.remember.is_zero() {
-            self.client.add_outcome_record(self.id, self.options.remember, &mut writes);
+        if (!writes.is_empty() || deferred.is_some()) && !self.options.remember.is_zero() {
+            self.client.add_outcome_record(self.id, self.options.remember, &mut writes, deferred.as_deref());
         }
         let prepared = PreparedCommit {
             validation: Validation {
@@ -271,6 +284,7 @@ impl Transaction {
                 status: Arc::clone(&self.status),
             },
             writes,
+            deferred,
             shards: std::mem::take(&mut self.lock_shards),
         };
         self.client.commit(prepared, guards, WriteOptions { durability: self.options.durability, ..Default::default() })
@@ -310,6 +324,7 @@ impl Transaction {
         self.view = None;
         self.reads.clear();
         self.writes.clear();
+        self.deferred = DeferredOps::default();
         self.savepoints.clear();
         self.release_key_locks();
     }

@@ -23,6 +23,7 @@ impl Transaction {
     /// Returns the value of `key`, including the transaction's own writes.
     pub fn get(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.check()?;
+        self.preview_key(keyspace, key, Transaction::get)?;
         if let Some(own) = self.own_write(keyspace, key) {
             return Ok(own);
         }
@@ -87,6 +88,7 @@ impl Transaction {
     /// Returns the value of a key that was locked with [`Transaction::keep`].
     pub fn get_kept(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
         self.check()?;
+        self.preview_key(keyspace, key, Transaction::get_kept)?;
         if let Some(own) = self.own_write(keyspace, key) {
             // The commit must still check that the key did not change before it was locked.
             return Ok(own);
@@ -128,6 +130,7 @@ impl Transaction {
     }
 
     fn scan_in_order(&mut self, range: ScanRange, limit: usize, bytes_max: usize) -> Result<(Vec<Entry>, bool)> {
+        self.preview_range(&range, limit)?;
         let view = self.view();
         let mut stored = self.client.scan_sorted(&view, range.clone())?;
         let mut next = stored.next().transpose()?;

@@ -26,6 +26,8 @@ impl Transaction {
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<()> {
         self.check()?;
         let at = self.savepoint_at(savepoint)?;
+        self.drop_previews();
+        self.deferred.roll_back_to(savepoint);
         // Undo the newest first.
         for (_, undo) in self.savepoints.split_off(at).into_iter().rev() {
             for (key, before) in undo {

@@ -87,6 +87,9 @@ impl Transaction {
 
     fn write(&mut self, keyspace: Keyspace, key: &[u8], write: TxWrite) -> Result<()> {
         let full_key = (keyspace, key.to_vec());
+        if !self.deferred.is_empty() {
+            self.take_preview(&full_key);
+        }
         let before = self.writes.get(&full_key);
         let used = self.write_bytes - before.map_or(0, |before| before.bytes(key)) + write.bytes(key);
         // The replaced write is saved once per savepoint.
@@ -94,7 +97,7 @@ impl Transaction {
             Some((_, undo)) if !undo.contains_key(&full_key) => undo_bytes(&full_key, before),
             Some(_) | None => 0,
         };
-        check_limit("bytes of writes", used + self.undo_bytes + replaced, WRITE_BYTES_MAX)?;
+        check_limit("bytes of writes", used + self.deferred.bytes + self.undo_bytes + replaced, WRITE_BYTES_MAX)?;
         (self.write_bytes, self.undo_bytes) = (used, self.undo_bytes + replaced);
         match self.savepoints.last_mut() {
             Some((_, undo)) => {
