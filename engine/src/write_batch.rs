@@ -166,6 +166,12 @@ impl WriteBatch {
         self.update(keyspace, key, Update::Expire(expiry))
     }
 
+    /// Adds the deletion of all keys of a range, including the batch's earlier writes there; see
+    /// `Client::delete_range`.
+    pub fn delete_range(&mut self, range: crate::ScanRange) -> &mut WriteBatch {
+        self.defer(Deferred::DeleteRange(range))
+    }
+
     fn defer(&mut self, op: Deferred) -> &mut WriteBatch {
         let position = self.len();
         let deferred = self.deferred.get_or_insert_default();
@@ -174,7 +180,7 @@ impl WriteBatch {
         self
     }
 
-    /// Returns whether the batch has blind updates.
+    /// Returns whether the batch has blind updates or range deletes.
     pub fn has_updates(&self) -> bool {
         self.deferred.is_some()
     }

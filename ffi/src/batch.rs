@@ -7,7 +7,7 @@ use std::ffi::c_void;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::db::{Db, corering_db};
-use crate::engine::{
+use crate::engine::{ScanRange, 
     BATCH_BYTES_MAX, CommitTs, Committed, Durability, Error, Keyspace, Kind, Pending, SessionKey, Update, WriteBatch,
 };
 use crate::failure::Failure;
@@ -90,6 +90,13 @@ impl Batch {
         self.writes.update(write.keyspace, key, update);
         summary.updates += 1;
         Ok(summary.updates - 1)
+    }
+
+    pub(crate) fn delete_range(&mut self, range: ScanRange) -> Result<(), Failure> {
+        self.check_fits(WriteBatch::new().delete_range(range.clone()).bytes())?;
+        self.summary.keyspaces.insert(range.keyspace);
+        self.writes.delete_range(range);
+        Ok(())
     }
 
     pub(crate) fn commit_with_results(&self, write: WriteParams) -> Pending<Committed> {

@@ -10,7 +10,7 @@ mod deleted_ranges;
 mod keyspaces;
 mod leader;
 mod lock;
-mod range_delete;
+pub(crate) mod range_delete;
 mod read;
 mod read_view;
 mod scan;

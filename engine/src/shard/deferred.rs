@@ -6,6 +6,7 @@
 //! Does not: decide how they conflict with other transactions (`client/commit.rs`).
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, SessionId, ShardId};
@@ -16,7 +17,10 @@ use corering_format::record::OpRef;
 
 use super::conditional::{incremented, not_appendable};
 use super::ephemeral::SEQUENCE_DIGITS;
+use super::range_deletes::tombstone_of;
 use super::tx::{Tx, TxWrite, check_sizes};
+use crate::client::ScanRange;
+use crate::client::range_delete::check_deletable;
 use crate::write_batch::WriteBatch;
 
 /// What an update counts towards the size limits beyond its key and operand: the longest counter or
@@ -124,6 +128,15 @@ impl Update {
     }
 }
 
+/// Returns the bytes that a range delete counts towards the size limits: its bounds and 20 more.
+fn range_bytes(range: &ScanRange) -> usize {
+    let len = |bound: &Bound<Vec<u8>>| match bound {
+        Bound::Included(key) | Bound::Excluded(key) => key.len(),
+        Bound::Unbounded => 0,
+    };
+    len(&range.lower) + len(&range.upper) + UPDATE_BYTES
+}
+
 /// One entry in the ordered list of a batch's or a transaction's deferred operations.
 #[derive(Clone, Debug)]
 pub(crate) enum Deferred {
@@ -139,13 +152,14 @@ pub(crate) enum Deferred {
         key: Vec<u8>,
         write: TxWrite,
     },
+    DeleteRange(ScanRange),
 }
 
 impl Deferred {
     /// Returns the one key that the operation changes, if that is known before the commit.
     pub fn key(&self) -> Option<(Keyspace, &[u8])> {
         match self {
-            Deferred::Update { update: Update::PutSequential { .. }, .. } => None,
+            Deferred::Update { update: Update::PutSequential { .. }, .. } | Deferred::DeleteRange(_) => None,
             Deferred::Update { keyspace, key, .. } | Deferred::Write { keyspace, key, .. } => Some((*keyspace, key)),
         }
     }
@@ -153,8 +167,10 @@ impl Deferred {
     /// Adds the shards that must be locked to resolve the operation.
     pub fn add_shards(&self, ring: &Ring, shards: &mut BTreeSet<ShardId>) {
         match self {
-            Deferred::Update { key, .. } | Deferred::Write { key, .. } => shards.insert(ring.owner_of_key(key)),
-        };
+            Deferred::Update { key, .. } | Deferred::Write { key, .. } => _ = shards.insert(ring.owner_of_key(key)),
+            Deferred::DeleteRange(_) if shards.len() == usize::from(ring.shards()) => {}
+            Deferred::DeleteRange(_) => shards.extend((0..ring.shards()).map(ShardId)),
+        }
     }
 
     /// Returns the bytes that it counts towards the size limit.
@@ -162,6 +178,7 @@ impl Deferred {
         match self {
             Deferred::Update { key, update, .. } => update.bytes(key),
             Deferred::Write { key, write, .. } => write.bytes(key),
+            Deferred::DeleteRange(range) => range_bytes(range),
         }
     }
 
@@ -169,6 +186,7 @@ impl Deferred {
         match self {
             Deferred::Update { key, update, .. } => update.check_sizes(key),
             Deferred::Write { key, write, .. } => check_sizes(key, write.op().value_len()),
+            Deferred::DeleteRange(range) => check_deletable(range.keyspace).and(tombstone_of(&range.clone().into())).map(drop),
         }
     }
 
@@ -187,6 +205,7 @@ impl Deferred {
         let next = match self {
             Deferred::Update { key, update, .. } => update.preview(key, current)?,
             Deferred::Write { write, .. } => write.to_value(),
+            Deferred::DeleteRange(_) => None,
         };
         Ok(next.filter(|value| !value.expiry.is_past(now_ms)))
     }
@@ -198,6 +217,7 @@ impl Deferred {
                 tx.apply_update(*keyspace, key, update, owner.or(default_owner)).map(Some)
             }
             Deferred::Write { keyspace, key, write } => tx.apply_buffered(*keyspace, key, write).map(|()| None),
+            Deferred::DeleteRange(range) => tx.delete_range(range.clone()).map(|()| None),
         }
     }
 }

@@ -147,6 +147,12 @@ const ADDED: [(u32, &[&str]); 3] = [
             "corering_tx_expire",
             "corering_tx_incr",
             "corering_tx_put_sequential",
+            "corering_batch_delete_range",
+            "corering_delete_range",
+            "corering_keyspace_drop",
+            "corering_keyspace_list",
+            "corering_keyspace_open",
+            "corering_tx_delete_range",
         ],
     ),
 ];

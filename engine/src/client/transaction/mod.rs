@@ -4,6 +4,7 @@
 //! nothing that a crash could undo. Its writes are buffered until the commit, which takes effect
 //! only if its reads are still valid.
 
+mod range_deletes;
 mod reads;
 mod savepoints;
 mod updates;
@@ -156,6 +157,7 @@ pub struct Transaction {
     expires: Expiry,
     writes: BTreeMap<Key, TxWrite>,
     deferred: DeferredOps,
+    deleted_ranges: range_deletes::DeletedRanges,
     /// Created on first use.
     results: Option<UpdateResults>,
     /// Total bytes of the keys in `reads`.
@@ -199,6 +201,7 @@ impl Client {
             expires: Expiry::NEVER,
             writes: BTreeMap::new(),
             deferred: DeferredOps::default(),
+            deleted_ranges: Default::default(),
             results: None,
             read_bytes: 0,
             write_bytes: 0,

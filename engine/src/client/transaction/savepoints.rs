@@ -28,6 +28,7 @@ impl Transaction {
         let at = self.savepoint_at(savepoint)?;
         self.drop_previews();
         self.deferred.roll_back_to(savepoint);
+        self.deleted_ranges.roll_back_to(savepoint.0);
         // Undo the newest first.
         for (_, undo) in self.savepoints.split_off(at).into_iter().rev() {
             for (key, before) in undo {

@@ -93,6 +93,12 @@ impl DeferredOps {
         }
     }
 
+    /// The updated keys of a keyspace from `lower` on, ascending.
+    pub fn keys_from(&self, keyspace: Keyspace, lower: &[u8]) -> impl Iterator<Item = &Vec<u8>> {
+        let from = (Bound::Included(lower), Bound::Unbounded);
+        self.by_key.get(&keyspace).into_iter().flat_map(move |keys| keys.range::<[u8], _>(from)).map(|(key, _)| key)
+    }
+
     /// Returns the first updated key of `range`, in its direction.
     fn first_key_in(&self, range: &Range) -> Option<Vec<u8>> {
         let keys = self.by_key.get(&range.keyspace)?;
@@ -174,7 +180,7 @@ impl Transaction {
     }
 
     /// Adds an operation to the list, after the buffered write of its key.
-    fn defer(&mut self, op: Deferred) -> Result<()> {
+    pub(super) fn defer(&mut self, op: Deferred) -> Result<()> {
         let key = op.key().map(|(keyspace, key)| (keyspace, key.to_vec()));
         let preview = key.as_ref().and_then(|key| self.take_preview(key));
         let undo = self.savepoints.last_mut().map(|(_, undo)| undo);
