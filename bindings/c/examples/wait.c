@@ -5,7 +5,7 @@
 #include <stdio.h>
 #include <string.h>
 
-enum { COUNT = 1000, AT_ONCE = 64 };
+enum { COUNT = 1000, IN_FLIGHT = 64 };
 
 static int fail(const char *what)
 {
@@ -19,17 +19,17 @@ int main(int argc, char **argv)
 {
     corering_db *db;
     corering_queue *queue;
-    corering_op ops[AT_ONCE];
-    corering_result results[AT_ONCE];
-    char keys[AT_ONCE][32];
+    corering_op ops[IN_FLIGHT];
+    corering_result results[IN_FLIGHT];
+    char keys[IN_FLIGHT][32];
     size_t submitted = 0, finished = 0, accepted, count, n;
 
     if (corering_open(CORERING_ABI_VERSION, argc > 1 ? argv[1] : "wait-data", NULL, &db) < 0) return fail("open");
-    if (corering_queue_new(db, AT_ONCE, &queue) < 0) return fail("queue");
+    if (corering_queue_new(db, IN_FLIGHT, &queue) < 0) return fail("queue");
 
     while (finished < COUNT) {
         /* The call copies the operations, so the array can be reused afterwards. */
-        for (n = 0; n < AT_ONCE && submitted + n < COUNT; n++) {
+        for (n = 0; n < IN_FLIGHT && submitted + n < COUNT; n++) {
             memset(&ops[n], 0, sizeof ops[n]);
             ops[n].kind = CORERING_OP_PUT;
             ops[n].key = keys[n];
@@ -38,7 +38,7 @@ int main(int argc, char **argv)
             ops[n].value_len = 5;
             ops[n].user_data = submitted + n;
         }
-        if (corering_queue_submit_and_wait(queue, ops, n, NULL, &accepted, CORERING_WAIT_FOREVER, results, AT_ONCE, &count) < 0)
+        if (corering_queue_submit_and_wait(queue, ops, n, NULL, &accepted, CORERING_WAIT_FOREVER, results, IN_FLIGHT, &count) < 0)
             return fail("submit and wait");
         submitted += accepted; /* The rest did not fit, and are submitted again. */
         for (n = 0; n < count; n++) {

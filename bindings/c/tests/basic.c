@@ -1,4 +1,4 @@
-/* Every function of corering.h as it is meant to be used. Usage: basic DIR */
+/* Tests the intended use of every function of corering.h. Usage: basic DIR */
 #include "check.h"
 
 #include <poll.h>
@@ -103,7 +103,7 @@ static void test_options_of_writes(corering_db *db)
     options.ttl_ms = 0;
     options.expires_at_ms = now + 3600000;
     CHECK_OK(corering_put(db, TEXT("dated"), TEXT("1"), &options, NULL));
-    /* An increment keeps it. */
+    /* An increment keeps the expiry time. */
     CHECK_OK(corering_incr(db, TEXT("dated"), 1, NULL, NULL));
     CHECK_OK(corering_get(db, TEXT("dated"), NULL, &value));
     CHECK(value.expires_at_ms == now + 3600000 && equals(&value, "2"));
@@ -173,7 +173,7 @@ static void test_multi_get_into(corering_db *db)
         CHECK(values[n].len == (n % 4 < 2 ? 0 : LEN));
         CHECK(values[n].len == 0 || memcmp(values[n].data, "ab", LEN) == 0);
     }
-    /* One byte too few, or none at all: the length, and nothing else. */
+    /* A buffer that is one byte short, or absent, yields only the required length. */
     CHECK_STATUS(CORERING_BUFFER_TOO_SMALL, corering_multi_get_into(db, keys, KEYS, NULL, buffer, there - 1, values, &len));
     CHECK(len == there && values[1].data == NULL && values[2].data == NULL);
     CHECK_STATUS(CORERING_BUFFER_TOO_SMALL, corering_multi_get_into(db, keys, KEYS, NULL, NULL, 0, values, &len));
@@ -201,12 +201,12 @@ static void test_batch(corering_db *db)
     expect(db, "{b}1", "one");
     expect(db, "{b}2", "two");
     CHECK_STATUS(CORERING_NOT_FOUND, corering_get_into(db, TEXT("{b}3"), NULL, NULL, 0, &count, NULL));
-    /* The same writes again: the batch kept them. */
+    /* The batch retains its writes, so it can be committed again. */
     CHECK_OK(corering_delete(db, TEXT("{b}1"), NULL, NULL));
     CHECK_OK(corering_batch_commit(batch, NULL, NULL));
     expect(db, "{b}1", "one");
     CHECK_OK(corering_batch_clear(batch));
-    /* Keys of several shards. */
+    /* Keys on several shards. */
     for (n = 0; n < 64; n++) {
         char key[16];
         CHECK_OK(corering_batch_put(batch, key, (size_t)snprintf(key, sizeof key, "spread%d", n), TEXT("v"), NULL));
@@ -253,7 +253,7 @@ static void test_execute(corering_db *db)
         CHECK(ops[n].kind != CORERING_OP_DELETE || results[n].integer == 1);
         CHECK_OK(corering_value_free(&results[n].value));
     }
-    /* One that fails leaves its neighbours alone; gets alone need no hop. */
+    /* A failed operation does not affect the others. Gets alone need no thread hop. */
     memset(ops, 0, sizeof ops);
     ops[0].kind = CORERING_OP_PUT;
     ops[1].kind = CORERING_OP_INCR;
@@ -378,7 +378,7 @@ static void test_queue(corering_db *db)
         CHECK_OK(corering_queue_reap(queue, results, 16, &count));
         for (n = 0; n < count; n++) {
             CHECK_OK(results[n].status);
-            /* Of one key: in the order in which they were submitted. */
+            /* Operations on one key run in submission order. */
             CHECK(results[n].integer == (int64_t)results[n].user_data + 1);
         }
         done += count;
@@ -424,7 +424,7 @@ static void test_submit_and_wait(corering_db *db)
     size_t submitted = 0, done = 0, taken, count, n;
     pthread_t thread;
     CHECK_OK(corering_queue_new(db, CAPACITY, &queue));
-    /* Nothing is under way: nothing to wait for. */
+    /* Nothing is in flight, so the call does not wait. */
     CHECK_OK(corering_queue_submit_and_wait(queue, NULL, 0, NULL, &taken, CORERING_WAIT_FOREVER, results, 16, &count));
     CHECK(taken == 0 && count == 0);
     memset(ops, 0, sizeof ops);
@@ -441,7 +441,7 @@ static void test_submit_and_wait(corering_db *db)
         CHECK(taken <= many && count > 0);
         for (n = 0; n < count; n++) {
             CHECK_OK(results[n].status);
-            /* Taken in order, done in any. */
+            /* Operations are accepted in order, but complete in any order. */
             CHECK(results[n].integer == (int64_t)results[n].user_data + 1);
             CHECK(results[n].user_data < submitted + taken && !seen[results[n].user_data]);
             seen[results[n].user_data] = 1;
@@ -461,7 +461,7 @@ static void test_submit_and_wait(corering_db *db)
     CHECK_OK(corering_queue_submit_and_wait(queue, NULL, 0, NULL, &taken, CORERING_WAIT_FOREVER, results, 16, &count));
     CHECK(count == 1 && poll(&readable, 1, 0) == 0);
 
-    /* A wait that ends with its time; one that another thread's submission ends; and one that ends with its queue. */
+    /* A wait ends on timeout, on another thread's submission, or when its queue is freed. */
     CHECK_OK(corering_session_open(db, NULL, &holder));
     CHECK_OK(corering_session_open(db, NULL, &waiter));
     CHECK_OK(corering_lock_options_init(&forever, sizeof forever));
@@ -508,7 +508,7 @@ static void test_stats(corering_db *db)
     CHECK_OK(corering_get_stats(db, 1, &stats));
     CHECK(stats.shards == 1);
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_get_stats(db, 2, &stats));
-    /* An older program gets what it knows, a later one zeroes for what this library does not have. */
+    /* An older program gets the fields it knows; a newer one gets zeroes for unknown fields. */
     memset(&stats, 0xff, sizeof stats);
     stats.struct_size = offsetof(corering_stats, snapshots) + sizeof stats.snapshots;
     CHECK_OK(corering_get_stats(db, CORERING_ALL_SHARDS, &stats));
@@ -652,7 +652,7 @@ static void test_locks(corering_db *db)
     CHECK_STATUS(CORERING_ERROR_NO_SESSION, corering_session_kill(db, b.id));
 }
 
-/* Each way to write, with a guard that holds and with one that does not. */
+/* Tests each kind of write with a valid guard and with an invalid one. */
 static void test_guards(corering_db *db)
 {
     corering_session a = open_session(db, 60000, "guards");
@@ -745,7 +745,7 @@ static corering_result reap_one(corering_queue *queue)
     return result;
 }
 
-/* A grant is a completion; the end of a session cancels its waits. */
+/* A grant arrives as a completion. Ending a session cancels its waits. */
 static void test_asynchronous_locks(corering_db *db)
 {
     corering_session holder = open_session(db, 60000, "holder"), next = open_session(db, 60000, "next");
@@ -775,7 +775,7 @@ static void test_asynchronous_locks(corering_db *db)
     CHECK_OK(corering_session_end(db, &holder));
 }
 
-/* Page by page, each lock once. */
+/* A paginated scan returns each lock once. */
 static void test_scan_of_locks(corering_db *db)
 {
     corering_session session = open_session(db, 60000, "many");
@@ -813,7 +813,7 @@ static void *cancel_third(void *queue)
     return NULL;
 }
 
-/* A wait is ended alone, and has one completion: that, or the grant. */
+/* A wait is cancelled individually and has one completion: the cancellation or the grant. */
 static void test_cancelled_waits(corering_db *db)
 {
     corering_session holder = open_session(db, 60000, "holder"), session = open_session(db, 60000, "waiter");
@@ -842,14 +842,14 @@ static void test_cancelled_waits(corering_db *db)
     CHECK_OK(corering_lock_info(db, TEXT("cancelled"), parts, 4, &count));
     CHECK(count == 2 && parts[1].session == session.id);
 
-    /* The other wait of the session stands, until it is granted; then there is nothing to be cancelled. */
+    /* The session's other wait remains until it is granted; then nothing is left to cancel. */
     CHECK_OK(corering_lock_release(db, &holder, TEXT("cancelled"), 0, NULL, NULL, NULL));
     result = reap_one(queue);
     CHECK(result.user_data == 2 && result.status == CORERING_OK && result.integer == 1);
     CHECK_STATUS(CORERING_NOT_FOUND, corering_queue_cancel(queue, 2));
     CHECK_OK(corering_lock_release(db, &session, TEXT("cancelled"), 0, NULL, NULL, NULL));
 
-    /* Those of one tag go together. */
+    /* Waits with the same tag are cancelled together. */
     CHECK_OK(corering_lock_acquire(db, &holder, TEXT("cancelled"), NULL, NULL));
     CHECK_OK(corering_queue_acquire(queue, &session, TEXT("cancelled"), &wait, 4));
     CHECK_OK(corering_queue_acquire(queue, &session, TEXT("cancelled"), &wait, 4));
@@ -861,7 +861,7 @@ static void test_cancelled_waits(corering_db *db)
     }
     CHECK_OK(corering_lock_release(db, &holder, TEXT("cancelled"), 0, NULL, NULL, NULL));
 
-    /* Another thread cancels while the holder lets go. */
+    /* Another thread cancels while the holder releases the lock. */
     for (round = 0; round < 300; round++) {
         pthread_t thread;
         wait.durability = round % 2 ? CORERING_DURABILITY_NONE : CORERING_DURABILITY_DEFAULT;
@@ -893,7 +893,7 @@ static void test_cancelled_waits(corering_db *db)
     CHECK_OK(corering_session_end(db, &holder));
 }
 
-/* A session is told of each hold that it lost, and of its own end. */
+/* A session is notified of each lock that it lost, and of its own end. */
 static void test_lost_locks(corering_db *db)
 {
     corering_session holder = open_session(db, 60000, "holder"), other = open_session(db, 60000, "other");
@@ -916,7 +916,7 @@ static void test_lost_locks(corering_db *db)
     CHECK(loss.token == grant.token && loss.name_len == 6 && memcmp(loss.name, "leased", 7) == 0);
     CHECK_STATUS(CORERING_END, corering_session_lost(db, &holder, 10, &loss));
 
-    /* Whoever asks again takes the place of who asked before; another session's losses are its own. */
+    /* A new request replaces the previous one. Each session sees only its own losses. */
     CHECK_OK(corering_queue_lost(queue, &holder, 2));
     CHECK_OK(corering_queue_lost(queue, &holder, 3));
     result = reap_one(queue);
@@ -932,7 +932,7 @@ static void test_lost_locks(corering_db *db)
     CHECK_OK(corering_value_free(&result.value));
     CHECK_STATUS(CORERING_ERROR_WRONG_SECRET, corering_session_lost(db, &wrong, 0, &loss));
 
-    /* What a lock's owner gives back is not lost; what a session's end takes away is. */
+    /* A lock released by its owner is not a loss; a lock revoked by the session's end is. */
     CHECK_OK(corering_lock_acquire(db, &holder, TEXT("given"), NULL, NULL));
     CHECK_OK(corering_lock_release(db, &holder, TEXT("given"), 0, NULL, NULL, NULL));
     CHECK_OK(corering_session_kill(db, holder.id));
@@ -943,7 +943,7 @@ static void test_lost_locks(corering_db *db)
     CHECK_OK(corering_session_end(db, &other));
 }
 
-/* A session that was kept goes on after the database was closed and opened. */
+/* A saved session resumes after the database is closed and reopened. */
 static void test_session_after_restart(const char *dir)
 {
     corering_db *db = open_db(dir, "restart");
@@ -959,7 +959,7 @@ static void test_session_after_restart(const char *dir)
     CHECK_OK(corering_lock_acquire(db, &session, TEXT("l"), NULL, &after));
     CHECK(after.token == before.token && after.count == 2);
 
-    /* A wait that is under way when the database closes is answered. */
+    /* A wait that is pending when the database closes still completes. */
     other = open_session(db, 60000, "other");
     CHECK_OK(corering_queue_new(db, 8, &queue));
     CHECK_OK(corering_queue_acquire(queue, &other, TEXT("l"), &wait, 1));
@@ -984,8 +984,8 @@ static uint32_t crc32_of(const unsigned char *bytes, size_t len)
     return ~crc;
 }
 
-/* As if the machine had been stopped while a lock was held of which nothing was on disk: the root record, in its first copy. */
-static void stop_the_machine(const char *path)
+/* Simulates a machine crash with an unsynced lock held, by editing the first superblock copy. */
+static void simulate_machine_crash(const char *path)
 {
     enum { CRC = 8, SEQUENCE = 16, RECORD = 24, UNSYNCED_LEASE = RECORD + 48, BOOT = RECORD + 56, END = RECORD + 144 };
     unsigned char copy[END];
@@ -1012,7 +1012,7 @@ static void test_locks_after_the_machine_was_stopped(const char *dir)
     corering_db *db = open_db(dir, "stopped");
     CHECK_OK(corering_close(db));
     (void)snprintf(path, sizeof path, "%s/stopped/superblock", dir);
-    stop_the_machine(path);
+    simulate_machine_crash(path);
     db = open_db(dir, "stopped");
     session = open_session(db, 60000, "early");
     CHECK_STATUS(CORERING_ERROR_LOCK_NOT_YET, corering_lock_acquire(db, &session, TEXT("l"), NULL, NULL));
@@ -1045,7 +1045,7 @@ static void expect_in(corering_tx *tx, const char *key, const char *wanted)
     CHECK_OK(corering_value_free(&value));
 }
 
-/* Its keys lie on both shards. */
+/* The transaction's keys are on both shards. */
 static void test_transactions(corering_db *db)
 {
     corering_tx *tx = begin(db, 0, 0);
@@ -1085,7 +1085,7 @@ static void test_transactions(corering_db *db)
     CHECK(equals(&value, "again") && value.expires_at_ms > 0);
     CHECK_OK(corering_value_free(&value));
 
-    /* What is not committed was not done. */
+    /* Uncommitted writes have no effect. */
     tx = begin(db, 0, 0);
     CHECK_OK(corering_tx_put(tx, TEXT("tx0"), TEXT("never"), NULL));
     CHECK_OK(corering_tx_rollback(tx));
@@ -1095,7 +1095,7 @@ static void test_transactions(corering_db *db)
     CHECK_OK(corering_tx_free(tx));
     expect(db, "tx0", "new");
 
-    /* One state, whatever others write; and no writes. */
+    /* A read-only transaction sees one snapshot despite other writers, and cannot write. */
     tx = begin(db, CORERING_TX_READ_ONLY, 0);
     expect_in(tx, "tx0", "new");
     CHECK_OK(corering_put(db, TEXT("tx0"), TEXT("later"), NULL, NULL));
@@ -1108,7 +1108,7 @@ static void test_transactions(corering_db *db)
     CHECK_OK(corering_tx_free(tx));
 }
 
-/* Entries of the database and its own, in one order, over many pages, both ways. */
+/* A scan merges stored entries and own writes in order, across pages, in both directions. */
 static void test_scan_of_a_transaction(corering_db *db)
 {
     enum { MANY = 700 };
@@ -1119,7 +1119,7 @@ static void test_scan_of_a_transaction(corering_db *db)
     corering_batch *batch;
     char key[16];
     size_t count;
-    int n, way;
+    int n, behaviour;
     CHECK_OK(corering_batch_new(db, &batch));
     for (n = 0; n < MANY; n += 2) {
         CHECK_OK(corering_batch_put(batch, key, (size_t)snprintf(key, sizeof key, "ts%03d", n), TEXT("db"), NULL));
@@ -1133,11 +1133,11 @@ static void test_scan_of_a_transaction(corering_db *db)
     CHECK_OK(corering_scan_options_init(&options, sizeof options));
     options.prefix = "ts";
     options.prefix_len = 2;
-    for (way = 0; way < 2; way++) {
-        options.flags = way == 0 ? 0 : CORERING_SCAN_REVERSE;
+    for (behaviour = 0; behaviour < 2; behaviour++) {
+        options.flags = behaviour == 0 ? 0 : CORERING_SCAN_REVERSE;
         CHECK_OK(corering_tx_scan(tx, &options, &iterator));
         for (n = 1; n < MANY; n++) {
-            const int wanted = way == 0 ? n : MANY - n;
+            const int wanted = behaviour == 0 ? n : MANY - n;
             CHECK_OK(corering_iterator_next(iterator, &entry));
             (void)snprintf(key, sizeof key, "ts%03d", wanted);
             CHECK(entry.key_len == 5 && memcmp(entry.key, key, 5) == 0);
@@ -1160,7 +1160,7 @@ static void test_scan_of_a_transaction(corering_db *db)
     CHECK(count == 49 && memcmp(entries[48].key, "ts150", 5) == 0);
     CHECK_STATUS(CORERING_END, corering_iterator_fill(iterator, entries, 100, &count));
     CHECK_OK(corering_iterator_free(iterator));
-    /* Somebody puts a key where it has looked. */
+    /* Another writer inserts a key into the scanned range. */
     CHECK_OK(corering_put(db, TEXT("ts1000"), TEXT("phantom"), NULL, NULL));
     CHECK_STATUS(CORERING_ERROR_CONFLICT, corering_tx_commit(tx, NULL));
     CHECK_OK(corering_tx_free(tx));
@@ -1202,7 +1202,7 @@ static void test_conflicts(corering_db *db)
     CHECK_OK(corering_tx_number(a, &age));
     CHECK_OK(corering_tx_free(a));
 
-    /* The age is kept, so that it takes the key from the younger one. */
+    /* The retry keeps its age, so it takes the key from the younger transaction. */
     b = begin(db, 0, 0);
     CHECK_OK(corering_tx_get_for_update(b, TEXT("c"), NULL, &value));
     CHECK_OK(corering_value_free(&value));
@@ -1222,7 +1222,7 @@ static void test_conflicts(corering_db *db)
         CHECK(pause < (attempt < 6 ? UINT64_C(50000) << attempt : 5000000));
     }
 
-    /* One that lost waits for its turn instead of a while, and then nobody comes between. */
+    /* A retry waits for its turn instead of backing off; no other writer can then intervene. */
     for (attempt = 0; attempt < 2; attempt++) {
         a = begin(db, 0, 0);
         expect_in(a, "c", "of a");
@@ -1276,7 +1276,7 @@ static void test_guarded_transaction(corering_db *db)
     CHECK_OK(corering_session_end(db, &session));
 }
 
-/* A grant and a commit are completions. */
+/* Grants and commits arrive as completions. */
 static void test_asynchronous_transactions(corering_db *db)
 {
     corering_tx *older = begin(db, 0, 0), *younger = begin(db, 0, 0), *gone = begin(db, 0, 0);
@@ -1296,7 +1296,7 @@ static void test_asynchronous_transactions(corering_db *db)
     CHECK_OK(corering_value_free(&result.value));
     CHECK_OK(corering_tx_put(older, TEXT("turn"), TEXT("1"), NULL));
     CHECK_OK(corering_queue_commit(queue, older, 4));
-    /* The grant may come before the commit's completion does, and has its value. */
+    /* The grant may arrive before the commit's completion, and carries the committed value. */
     while (result.user_data != 2) {
         result = reap_one(queue);
         CHECK(result.status == CORERING_OK && (result.user_data == 2 || result.version > 0));
@@ -1315,7 +1315,7 @@ static void test_asynchronous_transactions(corering_db *db)
     result = reap_one(queue);
     CHECK(result.user_data == 6 && result.status == CORERING_OK && result.version > 0);
     expect(db, "turn", "2");
-    /* What is refused at once takes no place in the queue. */
+    /* A request that is rejected immediately uses no queue slot. */
     CHECK_STATUS(CORERING_ERROR_TRANSACTION_ENDED, corering_queue_get_for_update(queue, gone, TEXT("turn"), NULL, 7));
     CHECK_OK(corering_queue_commit(queue, gone, 8));
     result = reap_one(queue);
@@ -1327,23 +1327,23 @@ static void test_asynchronous_transactions(corering_db *db)
     CHECK_OK(corering_tx_free(gone));
 }
 
-/* ---- functions that are run in a transaction until it commits ---- */
+/* ---- callbacks that are retried in a transaction until it commits ---- */
 
-enum way { COMMITS, GIVES_UP, ANSWERS_A_CONFLICT, COMMITS_BY_ITSELF, ROLLS_BACK, FREES, ANSWERS_NONSENSE, CLOSES };
+enum behaviour { COMMITS, RETURNS_ERROR, RETURNS_CONFLICT, COMMITS_BY_ITSELF, ROLLS_BACK, FREES, RETURNS_INVALID_STATUS, CLOSES };
 
-struct transacted {
+struct callback_state {
     corering_db *db;
-    enum way way;
-    int disturbed; /* so many runs are */
+    enum behaviour behaviour;
+    int conflicts; /* number of runs that get a conflicting write */
     int runs;
     uint64_t age;
     corering_tx_id first, last;
 };
 
-/* Adds one to the number at "counted", which others change meanwhile in the runs that are disturbed. */
+/* Increments the key "counted". In the first `conflicts` runs, another write changes it too. */
 static int32_t add_one(corering_tx *tx, void *context)
 {
-    struct transacted *own = (struct transacted *)context;
+    struct callback_state *own = (struct callback_state *)context;
     corering_value value;
     char text[24];
     uint64_t age;
@@ -1361,16 +1361,16 @@ static int32_t add_one(corering_tx *tx, void *context)
     if (own->runs++ == 0) {
         own->first = own->last;
     }
-    if (own->disturbed >= own->runs) {
+    if (own->conflicts >= own->runs) {
         CHECK_OK(corering_put(own->db, TEXT("counted"), text, (size_t)snprintf(text, sizeof text, "%ld", n + 100), NULL, NULL));
     }
     if (status >= 0) {
         status = corering_tx_put(tx, TEXT("counted"), text, (size_t)snprintf(text, sizeof text, "%ld", n + 1), NULL);
     }
-    switch (own->way) {
-    case GIVES_UP:
+    switch (own->behaviour) {
+    case RETURNS_ERROR:
         return CORERING_ERROR_OVERFLOW;
-    case ANSWERS_A_CONFLICT:
+    case RETURNS_CONFLICT:
         return own->runs < 4 ? CORERING_ERROR_CONFLICT : CORERING_OK;
     case COMMITS_BY_ITSELF:
         CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_tx_commit(tx, NULL));
@@ -1381,13 +1381,13 @@ static int32_t add_one(corering_tx *tx, void *context)
     case FREES:
         CHECK_OK(corering_tx_free(tx));
         return CORERING_OK;
-    case ANSWERS_NONSENSE:
+    case RETURNS_INVALID_STATUS:
         return -9999;
     case CLOSES:
         CHECK_OK(corering_close(own->db));
         return CORERING_OK;
     default:
-        /* An answer above zero is none of an error. */
+        /* A positive status is not an error. */
         return status >= 0 ? CORERING_REFUSED : status;
     }
 }
@@ -1396,7 +1396,7 @@ static void *add_many(void *db)
 {
     int n;
     for (n = 0; n < 50; n++) {
-        struct transacted own = {.db = db, .way = COMMITS};
+        struct callback_state own = {.db = db, .behaviour = COMMITS};
         CHECK_OK(corering_transact(db, NULL, add_one, &own, NULL));
     }
     return NULL;
@@ -1405,20 +1405,20 @@ static void *add_many(void *db)
 static void test_transact(const char *dir)
 {
     static const struct {
-        enum way way;
+        enum behaviour behaviour;
         int32_t wanted;
         int runs;
     } ends[] = {
-        {GIVES_UP, CORERING_ERROR_OVERFLOW, 1},
-        {ANSWERS_A_CONFLICT, CORERING_OK, 4},
+        {RETURNS_ERROR, CORERING_ERROR_OVERFLOW, 1},
+        {RETURNS_CONFLICT, CORERING_OK, 4},
         {COMMITS_BY_ITSELF, CORERING_OK, 1},
         {ROLLS_BACK, CORERING_ERROR_TRANSACTION_ENDED, 1},
         {FREES, CORERING_ERROR_TRANSACTION_ENDED, 1},
-        {ANSWERS_NONSENSE, CORERING_ERROR_INVALID_ARGUMENT, 1},
+        {RETURNS_INVALID_STATUS, CORERING_ERROR_INVALID_ARGUMENT, 1},
         {CLOSES, CORERING_ERROR_CLOSED, 1},
     };
     corering_db *db = open_db(dir, "transact");
-    struct transacted own = {.db = db, .way = COMMITS, .disturbed = 2};
+    struct callback_state own = {.db = db, .behaviour = COMMITS, .conflicts = 2};
     corering_tx_options options;
     corering_stats stats;
     uint64_t version = 0, found;
@@ -1427,7 +1427,7 @@ static void test_transact(const char *dir)
     pthread_t threads[4];
     size_t n;
 
-    /* Twice others come first: it is run again, and what it did then is not there. */
+    /* Two runs conflict with other writes and are retried; their writes are discarded. */
     CHECK_OK(corering_transact(db, NULL, add_one, &own, &version));
     CHECK(own.runs == 3 && version > 0);
     expect(db, "counted", "201");
@@ -1435,10 +1435,10 @@ static void test_transact(const char *dir)
     CHECK(found == version && memcmp(&own.first, &own.last, sizeof own.first) != 0);
     CHECK_STATUS(CORERING_NOT_FOUND, corering_tx_fate(db, &own.first, NULL));
 
-    /* What it may not do is refused, and is not done in part. */
+    /* A forbidden operation is rejected and has no partial effect. */
     CHECK_OK(corering_tx_options_init(&options, sizeof options));
     options.flags = CORERING_TX_READ_ONLY;
-    own = (struct transacted){.db = db, .way = COMMITS};
+    own = (struct callback_state){.db = db, .behaviour = COMMITS};
     version = 7;
     CHECK_STATUS(CORERING_ERROR_READ_ONLY, corering_transact(db, &options, add_one, &own, &version));
     CHECK(own.runs == 1 && version == 0);
@@ -1454,26 +1454,26 @@ static void test_transact(const char *dir)
     for (n = 0; n < sizeof ends / sizeof ends[0]; n++) {
         (void)snprintf(text, sizeof text, "%ld", counted);
         expect(db, "counted", text);
-        own = (struct transacted){.db = db, .way = ends[n].way};
+        own = (struct callback_state){.db = db, .behaviour = ends[n].behaviour};
         version = 7;
         CHECK_STATUS(ends[n].wanted, corering_transact(db, NULL, add_one, &own, &version));
         CHECK(own.runs == ends[n].runs);
         CHECK((version > 0) == (ends[n].wanted == CORERING_OK));
         counted += ends[n].wanted == CORERING_OK;
-        if (ends[n].way != CLOSES) {
+        if (ends[n].behaviour != CLOSES) {
             stats.struct_size = sizeof stats;
             CHECK_OK(corering_get_stats(db, CORERING_ALL_SHARDS, &stats));
             CHECK(stats.tx_open == 0);
         }
     }
-    /* The last one closed it, and so nothing was written. */
+    /* The last callback closed the database, so it wrote nothing. */
     db = open_db(dir, "transact");
     (void)snprintf(text, sizeof text, "%ld", counted);
     expect(db, "counted", text);
     CHECK_OK(corering_close(db));
 }
 
-/* What a transaction may not exceed: bytes, and its time. */
+/* Tests a transaction's size and time limits. */
 static void test_limits_of_transactions(corering_db *db)
 {
     enum { LEN = 48 << 20 };
@@ -1488,7 +1488,7 @@ static void test_limits_of_transactions(corering_db *db)
     usage.struct_size = sizeof usage;
     CHECK_OK(corering_tx_get_usage(tx, &usage));
     CHECK(usage.write_bytes > 2 * (uint64_t)LEN && usage.write_bytes < usage.write_bytes_max);
-    /* It is still open, without that call. */
+    /* The transaction stays open, and the rejected call has no effect. */
     expect_in(tx, "large 3", NULL);
     CHECK_OK(corering_tx_put(tx, TEXT("large 1"), TEXT("small"), NULL));
     CHECK_OK(corering_tx_put(tx, TEXT("large 2"), TEXT("small"), NULL));
@@ -1511,7 +1511,7 @@ static void test_limits_of_transactions(corering_db *db)
     CHECK_OK(corering_tx_free(tx));
 }
 
-/* The fate of a transaction is known by its id, also in the next opening. */
+/* A transaction's commit outcome can be looked up by its id, even after reopening. */
 static void test_fate(const char *dir)
 {
     corering_db *db = open_db(dir, "fate");

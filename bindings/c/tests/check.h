@@ -1,4 +1,4 @@
-/* What the C tests share: a check that says where it failed, and short ways to make what they test with. */
+/* Shared by the C tests: checks that report their source location, and fixtures. */
 #ifndef CORERING_TESTS_CHECK_H
 #define CORERING_TESTS_CHECK_H
 
@@ -41,7 +41,7 @@ static inline void check_status_at(const char *file, int line, int32_t wanted, i
 #define CHECK_STATUS(wanted, call) check_status_at(__FILE__, __LINE__, (wanted), (call), #call)
 #define CHECK_OK(call) CHECK_STATUS(CORERING_OK, call)
 
-/* A key or value that is written as a text. */
+/* Expands a string literal to the pointer and length of a key or value. */
 #define TEXT(text) (text), sizeof(text) - 1
 
 static inline corering_options small_options(void)

@@ -1,9 +1,9 @@
 /*
- * Writes until it is killed, and tells on its standard output what was acknowledged; or reads such a list on its standard
- * input and checks that all of it is there, and that no batch and no transaction is there in part.
+ * Crash test. `write` runs until it is killed and prints each acknowledged write. `check` reads that
+ * list from standard input and verifies that no write is missing and no batch or transaction is torn.
  *
- *   crash write DIR sync|interval|none ROUND     prints a line for each answer: put, queue, batch (of one shard), wide (a batch over
- *                                                shards) or tx (a transaction over shards), then ROUND and N
+ *   crash write DIR sync|interval|none ROUND     prints a line per acknowledgement: put, queue, batch (one shard), wide (cross-shard
+ *                                                batch) or tx (cross-shard transaction), then ROUND and N
  *   crash check DIR                              exits with 0 if nothing is missing
  */
 #include "check.h"
@@ -18,29 +18,29 @@ static corering_db *db;
 static corering_write_options level;
 static const char *round_name;
 
-static size_t key_of(char *key, size_t room, const char *way, const char *round, unsigned long n, int part)
+static size_t key_of(char *key, size_t capacity, const char *kind, const char *round, unsigned long n, int part)
 {
-    /* The tag keeps the keys of one batch on one shard; without it, they lie on any. */
-    const char *format = strcmp(way, "wide") == 0 || strcmp(way, "tx") == 0 ? "%s-%s-%lu-%d" : "{%s-%s-%lu}%d";
-    return (size_t)snprintf(key, room, format, way, round, n, part);
+    /* The hash tag keeps a batch's keys on one shard; untagged keys can be on any shard. */
+    const char *format = strcmp(kind, "wide") == 0 || strcmp(kind, "tx") == 0 ? "%s-%s-%lu-%d" : "{%s-%s-%lu}%d";
+    return (size_t)snprintf(key, capacity, format, kind, round, n, part);
 }
 
-/* How many keys one step of this way writes, whole or not at all. */
-static int parts_of(const char *way)
+/* Returns the number of keys that one operation of this kind writes atomically. */
+static int parts_of(const char *kind)
 {
-    return strcmp(way, "put") == 0 || strcmp(way, "queue") == 0 ? 1 : BATCH_KEYS;
+    return strcmp(kind, "put") == 0 || strcmp(kind, "queue") == 0 ? 1 : BATCH_KEYS;
 }
 
-static size_t value_of(char *value, size_t room, const char *key)
+static size_t value_of(char *value, size_t capacity, const char *key)
 {
-    return (size_t)snprintf(value, room, "the value of %s, and some more of it: %s%s%s", key, key, key, key);
+    return (size_t)snprintf(value, capacity, "the value of %s, and some more of it: %s%s%s", key, key, key, key);
 }
 
-/* One write call for each line: a pipe takes it whole, however many threads write. */
-static void acknowledge(const char *way, unsigned long n)
+/* One write call per line: pipe writes are atomic, so lines of threads do not interleave. */
+static void acknowledge(const char *kind, unsigned long n)
 {
     char line[64];
-    const int len = snprintf(line, sizeof line, "%s %s %lu\n", way, round_name, n);
+    const int len = snprintf(line, sizeof line, "%s %s %lu\n", kind, round_name, n);
     CHECK(write(STDOUT_FILENO, line, (size_t)len) == len);
 }
 
@@ -57,10 +57,10 @@ static void *put_one_by_one(void *unused)
     return NULL;
 }
 
-/* Of one shard or over several, as its argument says. */
+/* Commits single-shard or cross-shard batches, depending on the argument. */
 static void *commit_batches(void *argument)
 {
-    const char *way = argument;
+    const char *kind = argument;
     char key[64], value[512];
     corering_batch *batch;
     unsigned long n;
@@ -68,17 +68,17 @@ static void *commit_batches(void *argument)
     CHECK_OK(corering_batch_new(db, &batch));
     for (n = 0;; n++) {
         for (part = 0; part < BATCH_KEYS; part++) {
-            const size_t key_len = key_of(key, sizeof key, way, round_name, n, part);
+            const size_t key_len = key_of(key, sizeof key, kind, round_name, n, part);
             CHECK_OK(corering_batch_put(batch, key, key_len, value, value_of(value, sizeof value, key), NULL));
         }
         CHECK_OK(corering_batch_commit(batch, &level, NULL));
         CHECK_OK(corering_batch_clear(batch));
-        acknowledge(way, n);
+        acknowledge(kind, n);
     }
     return NULL;
 }
 
-/* Each reads what the one before wrote, and writes the next. */
+/* Each transaction reads the previous one's write, then writes the next. */
 static void *commit_transactions(void *unused)
 {
     char key[64], value[512];
@@ -152,7 +152,7 @@ static void *submit_and_reap(void *unused)
     return NULL;
 }
 
-static void open_it(const char *path, const char *name)
+static void open_database(const char *path, const char *name)
 {
     corering_options options = small_options();
     CHECK_OK(corering_write_options_init(&level, sizeof level));
@@ -188,11 +188,11 @@ static int write_until_killed(void)
     return 0;
 }
 
-static bool is_there(const char *way, const char *round, unsigned long n, int part)
+static bool is_present(const char *kind, const char *round, unsigned long n, int part)
 {
     char key[64], wanted[512];
     corering_value found;
-    const size_t key_len = key_of(key, sizeof key, way, round, n, part);
+    const size_t key_len = key_of(key, sizeof key, kind, round, n, part);
     const corering_status status = corering_get(db, key, key_len, NULL, &found);
     CHECK(status == CORERING_OK || status == CORERING_NOT_FOUND);
     if (status == CORERING_OK) {
@@ -206,21 +206,21 @@ static bool is_there(const char *way, const char *round, unsigned long n, int pa
     return status == CORERING_OK;
 }
 
-/* Ways that write several keys at once, and how far each came in the round that is read. */
-static const char *const whole_ways[] = {"batch", "wide", "tx"};
-enum { WHOLE_WAYS = sizeof whole_ways / sizeof whole_ways[0] };
+/* Kinds of write that cover several keys; their progress is tracked for the current round. */
+static const char *const atomic_kinds[] = {"batch", "wide", "tx"};
+enum { ATOMIC_KINDS = sizeof atomic_kinds / sizeof atomic_kinds[0] };
 
-/* What stands behind the last that was acknowledged: whole or absent. */
-static void check_unacknowledged(const char *round, const unsigned long next[WHOLE_WAYS])
+/* Checks that writes after the last acknowledged one are either complete or absent. */
+static void check_unacknowledged(const char *round, const unsigned long next[ATOMIC_KINDS])
 {
     unsigned long n;
     int at, part;
-    for (at = 0; at < WHOLE_WAYS; at++) {
+    for (at = 0; at < ATOMIC_KINDS; at++) {
         for (n = next[at]; n < next[at] + 10; n++) {
-            const bool first = is_there(whole_ways[at], round, n, 0);
+            const bool first = is_present(atomic_kinds[at], round, n, 0);
             for (part = 1; part < BATCH_KEYS; part++) {
-                if (is_there(whole_ways[at], round, n, part) != first) {
-                    fprintf(stderr, "%s %s %lu is there in part\n", whole_ways[at], round, n);
+                if (is_present(atomic_kinds[at], round, n, part) != first) {
+                    fprintf(stderr, "%s %s %lu is there in part\n", atomic_kinds[at], round, n);
                     exit(1);
                 }
             }
@@ -228,16 +228,16 @@ static void check_unacknowledged(const char *round, const unsigned long next[WHO
     }
 }
 
-static int check_what_was_acknowledged(void)
+static int check_acknowledged(void)
 {
-    char line[128], way[16], round[16], last_round[16] = "";
-    unsigned long n, next[WHOLE_WAYS] = {0}, checked[WHOLE_WAYS] = {0}, all = 0, missing = 0;
+    char line[128], kind[16], round[16], last_round[16] = "";
+    unsigned long n, next[ATOMIC_KINDS] = {0}, checked[ATOMIC_KINDS] = {0}, all = 0, missing = 0;
     int at, part;
     while (fgets(line, sizeof line, stdin) != NULL) {
         if (line[strlen(line) - 1] != '\n') {
-            continue; /* the writer was killed within this line */
+            continue; /* the writer was killed in the middle of this line */
         }
-        CHECK(sscanf(line, "%15s %15s %lu", way, round, &n) == 3);
+        CHECK(sscanf(line, "%15s %15s %lu", kind, round, &n) == 3);
         if (strcmp(round, last_round) != 0) {
             if (last_round[0] != '\0') {
                 check_unacknowledged(last_round, next);
@@ -245,14 +245,14 @@ static int check_what_was_acknowledged(void)
             memcpy(last_round, round, sizeof last_round);
             memset(next, 0, sizeof next);
         }
-        for (part = 0; part < parts_of(way); part++) {
-            if (!is_there(way, round, n, part)) {
-                fprintf(stderr, "%s %s %lu (%d) was acknowledged and is missing\n", way, round, n, part);
+        for (part = 0; part < parts_of(kind); part++) {
+            if (!is_present(kind, round, n, part)) {
+                fprintf(stderr, "%s %s %lu (%d) was acknowledged and is missing\n", kind, round, n, part);
                 missing++;
             }
         }
-        for (at = 0; at < WHOLE_WAYS; at++) {
-            if (strcmp(way, whole_ways[at]) == 0) {
+        for (at = 0; at < ATOMIC_KINDS; at++) {
+            if (strcmp(kind, atomic_kinds[at]) == 0) {
                 next[at] = n + 1;
                 checked[at]++;
             }
@@ -264,9 +264,9 @@ static int check_what_was_acknowledged(void)
     }
     CHECK_OK(corering_close(db));
     printf("%lu acknowledged, %lu missing\n", all, missing);
-    for (at = 0; at < WHOLE_WAYS; at++) {
+    for (at = 0; at < ATOMIC_KINDS; at++) {
         if (checked[at] == 0) {
-            fprintf(stderr, "no %s was ever acknowledged\n", whole_ways[at]);
+            fprintf(stderr, "no %s was ever acknowledged\n", atomic_kinds[at]);
             return 1;
         }
     }
@@ -276,13 +276,13 @@ static int check_what_was_acknowledged(void)
 int main(int argc, char **argv)
 {
     if (argc == 5 && strcmp(argv[1], "write") == 0) {
-        open_it(argv[2], argv[3]);
+        open_database(argv[2], argv[3]);
         round_name = argv[4];
         return write_until_killed();
     }
     if (argc == 3 && strcmp(argv[1], "check") == 0) {
-        open_it(argv[2], "sync");
-        return check_what_was_acknowledged();
+        open_database(argv[2], "sync");
+        return check_acknowledged();
     }
     fprintf(stderr, "usage: crash write DIR sync|interval|none ROUND | crash check DIR\n");
     return 2;

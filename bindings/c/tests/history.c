@@ -1,7 +1,7 @@
 /*
- * Clients whose histories are checked: threads that call and wait, and one thread with a completion queue that keeps a call of
- * each of several clients under way. Each call is told on the standard output before it is made, in the lines of the crate
- * corering-proof, and again when it was answered; so the program may be killed at any moment.
+ * Clients for the history checker: threads that make blocking calls, and one thread that keeps a call in flight for each of
+ * several clients on a completion queue. Each call is logged to standard output, in the line format of the crate
+ * corering-proof, before it starts and again when it returns. The program can therefore be killed at any moment.
  *
  *   history DIR sync|interval|none SEED
  */
@@ -14,7 +14,7 @@
 
 enum { THREADS = 3, IN_FLIGHT = 4, KEYS = 5 };
 
-/* One client: what it draws, and the call under way. */
+/* One client: its random state and its call in flight. */
 typedef struct {
     unsigned number;
     uint64_t random;
@@ -35,85 +35,85 @@ static uint64_t now(void)
     return (uint64_t)time.tv_sec * 1000000000u + (uint64_t)time.tv_nsec;
 }
 
-/* One write call for each line: a pipe takes it whole, however many threads write. */
-static void tell(const char *line, int len)
+/* One write call per line: pipe writes are atomic, so lines of threads do not interleave. */
+static void log_line(const char *line, int len)
 {
     CHECK(write(STDOUT_FILENO, line, (size_t)len) == len);
 }
 
-static uint64_t below(client *who, uint64_t n)
+static uint64_t random_below(client *caller, uint64_t n)
 {
-    who->random = who->random * 6364136223846793005u + 1442695040888963407u;
-    return (who->random >> 33) % n;
+    caller->random = caller->random * 6364136223846793005u + 1442695040888963407u;
+    return (caller->random >> 33) % n;
 }
 
-/* A value that nobody else writes. */
-static size_t next_value(client *who)
+/* Generates a value that no other call writes. */
+static size_t next_value(client *caller)
 {
-    who->written += 1000;
-    return (size_t)snprintf(who->value, sizeof who->value, "%lld",
-                            (long long)(who->number + 1) * 1000000000000 + (long long)who->written);
+    caller->written += 1000;
+    return (size_t)snprintf(caller->value, sizeof caller->value, "%lld",
+                            (long long)(caller->number + 1) * 1000000000000 + (long long)caller->written);
 }
 
-/* Draws a call and tells of it. */
-static void ask(client *who)
+/* Picks a random call and logs its invocation. */
+static void log_invocation(client *caller)
 {
     char line[160];
-    const uint64_t key = below(who, KEYS), choice = below(who, 100);
+    const uint64_t key = random_below(caller, KEYS), choice = random_below(caller, 100);
     const char *name = "get", *first = "", *second = "";
-    corering_op *op = &who->op;
+    corering_op *op = &caller->op;
     memset(op, 0, sizeof *op);
-    op->key = who->key;
-    op->key_len = (size_t)snprintf(who->key, sizeof who->key, "register:%u", (unsigned)key);
-    op->value = who->value;
-    op->user_data = (uint64_t)(who - clients);
+    op->key = caller->key;
+    op->key_len = (size_t)snprintf(caller->key, sizeof caller->key, "register:%u", (unsigned)key);
+    op->value = caller->value;
+    op->user_data = (uint64_t)(caller - clients);
     if (choice < 40) {
         op->kind = CORERING_OP_GET;
     } else if (choice < 62) {
         op->kind = CORERING_OP_PUT;
-        op->value_len = next_value(who);
+        op->value_len = next_value(caller);
         name = "put";
-        first = who->value;
+        first = caller->value;
     } else if (choice < 72) {
         op->kind = CORERING_OP_DELETE;
         name = "delete";
     } else if (choice < 90) {
         op->kind = CORERING_OP_PUT_IF;
-        op->value_len = next_value(who);
+        op->value_len = next_value(caller);
         op->condition.kind = choice < 80 ? CORERING_IF_ABSENT : choice < 85 ? CORERING_IF_PRESENT : CORERING_IF_EQUAL;
         name = choice < 80 ? "absent" : choice < 85 ? "present" : "equal";
-        first = who->value;
+        first = caller->value;
         if (choice >= 85) {
-            op->condition.expected = who->expected;
+            op->condition.expected = caller->expected;
             op->condition.expected_len =
-                (size_t)snprintf(who->expected, sizeof who->expected, "%lld", (long long)who->seen);
-            first = who->expected;
-            second = who->value;
+                (size_t)snprintf(caller->expected, sizeof caller->expected, "%lld", (long long)caller->seen);
+            first = caller->expected;
+            second = caller->value;
         }
     } else {
         op->kind = CORERING_OP_INCR;
-        op->delta = (int64_t)below(who, 4) + 1;
-        (void)snprintf(who->value, sizeof who->value, "%lld", (long long)op->delta);
+        op->delta = (int64_t)random_below(caller, 4) + 1;
+        (void)snprintf(caller->value, sizeof caller->value, "%lld", (long long)op->delta);
         name = "add";
-        first = who->value;
+        first = caller->value;
     }
     if (op->kind == CORERING_OP_GET || op->kind == CORERING_OP_DELETE || op->kind == CORERING_OP_INCR) {
         op->value = NULL;
     }
-    tell(line, snprintf(line, sizeof line, "ask %u %llu %u %s %s %s\n", who->number, (unsigned long long)now(),
+    log_line(line, snprintf(line, sizeof line, "ask %u %llu %u %s %s %s\n", caller->number, (unsigned long long)now(),
                         (unsigned)key, name, first, second));
 }
 
-/* Tells what the call under way was answered. */
-static void answer(client *who, corering_status status, const corering_value *value, int64_t integer)
+/* Logs the result of the call in flight. */
+static void log_result(client *caller, corering_status status, const corering_value *value, int64_t integer)
 {
     char line[160], what[64];
     const uint64_t at = now();
     if (status == CORERING_ERROR_BUSY) {
-        tell(line, snprintf(line, sizeof line, "ref %u\n", who->number));
+        log_line(line, snprintf(line, sizeof line, "ref %u\n", caller->number));
         return;
     }
-    switch (who->op.kind) {
+    switch (caller->op.kind) {
     case CORERING_OP_GET:
         CHECK(status == CORERING_OK || status == CORERING_NOT_FOUND);
         (void)snprintf(what, sizeof what, "nothing");
@@ -121,7 +121,7 @@ static void answer(client *who, corering_status status, const corering_value *va
             CHECK(value->len < sizeof what);
             memcpy(what, value->data, value->len);
             what[value->len] = '\0';
-            who->seen = strtoll(what, NULL, 10);
+            caller->seen = strtoll(what, NULL, 10);
         }
         break;
     case CORERING_OP_PUT:
@@ -141,20 +141,20 @@ static void answer(client *who, corering_status status, const corering_value *va
         (void)snprintf(what, sizeof what, "sum %lld", (long long)integer);
         break;
     }
-    tell(line, snprintf(line, sizeof line, "ans %u %llu %s\n", who->number, (unsigned long long)at, what));
+    log_line(line, snprintf(line, sizeof line, "ans %u %llu %s\n", caller->number, (unsigned long long)at, what));
 }
 
-static void *call_and_wait(void *mine)
+static void *call_and_wait(void *argument)
 {
-    client *who = mine;
-    const corering_op *op = &who->op;
+    client *caller = argument;
+    const corering_op *op = &caller->op;
     for (;;) {
         corering_value value;
         corering_status status;
         int64_t integer = 0;
         bool existed = false;
         memset(&value, 0, sizeof value);
-        ask(who);
+        log_invocation(caller);
         switch (op->kind) {
         case CORERING_OP_GET:
             status = corering_get(db, op->key, op->key_len, NULL, &value);
@@ -173,17 +173,17 @@ static void *call_and_wait(void *mine)
             status = corering_incr(db, op->key, op->key_len, op->delta, &level, &integer);
             break;
         }
-        answer(who, status, &value, integer);
+        log_result(caller, status, &value, integer);
         CHECK_OK(corering_value_free(&value));
     }
     return NULL;
 }
 
-static void submit(corering_queue *queue, client *who)
+static void submit(corering_queue *queue, client *caller)
 {
     size_t accepted;
-    ask(who);
-    CHECK_OK(corering_queue_submit(queue, &who->op, 1, &level, &accepted));
+    log_invocation(caller);
+    CHECK_OK(corering_queue_submit(queue, &caller->op, 1, &level, &accepted));
     CHECK(accepted == 1);
 }
 
@@ -204,10 +204,10 @@ static void *submit_and_reap(void *unused)
         CHECK(poll(&readable, 1, -1) == 1);
         CHECK_OK(corering_queue_reap(queue, results, IN_FLIGHT, &count));
         for (n = 0; n < count; n++) {
-            client *who = &clients[results[n].user_data];
-            answer(who, results[n].status, &results[n].value, results[n].integer);
+            client *caller = &clients[results[n].user_data];
+            log_result(caller, results[n].status, &results[n].value, results[n].integer);
             CHECK_OK(corering_value_free(&results[n].value));
-            submit(queue, who);
+            submit(queue, caller);
         }
     }
     return NULL;

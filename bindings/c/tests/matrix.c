@@ -1,9 +1,9 @@
 /*
- * The matrix: every function of the header, and for each: everything right, from another thread, each pointer null, each
- * length zero, each handle closed and of another kind, the receiver ended twice, the database closed before its objects
- * and while calls and operations are under way, and a child after fork. Every row has the status that matrix.h says; the
- * process neither crashes nor hangs; what failed leaves its outputs zero. Prints a line for each row that held. All that a
- * call is given lies in blocks of exactly its size, so that AddressSanitizer sees a byte too many.
+ * Misuse matrix. Calls every function of the header: with valid arguments, from another thread, with each pointer null, with each
+ * length zero, with each handle closed or of the wrong kind, with the receiver freed twice, with the database closed before its
+ * objects or during calls and operations, and in a forked child. Each row must return the status listed in matrix.h, must not crash
+ * or hang, and must zero its outputs on failure. Prints a line for each row that passes. Every argument is in an allocation of
+ * exactly its size, so that AddressSanitizer detects a one-byte overrun.
  * Usage: matrix DIR [without-database]
  */
 #include "matrix.h"
@@ -29,7 +29,7 @@ static corering_db *open_new(void)
     return db;
 }
 
-static void *exactly(const void *bytes, size_t size)
+static void *copy_exact(const void *bytes, size_t size)
 {
     void *copy = malloc(size);
     CHECK(copy != NULL);
@@ -37,7 +37,7 @@ static void *exactly(const void *bytes, size_t size)
     return copy;
 }
 
-/* ---- a call that is right, to be changed ---- */
+/* ---- a valid call, which each row then modifies ---- */
 
 struct call {
     const struct function *f;
@@ -47,7 +47,7 @@ struct call {
     corering_db *own_db;        /* opened for this call, to be closed by it */
 };
 
-/* None without a database. */
+/* Creates no handle if there is no database. */
 static void *make_handle(enum what what, struct call *call, corering_db *db)
 {
     corering_batch *batch;
@@ -88,7 +88,7 @@ static void *make_handle(enum what what, struct call *call, corering_db *db)
     }
 }
 
-static int32_t end_handle(enum what what, void *handle)
+static int32_t free_handle(enum what what, void *handle)
 {
     switch (what) {
     case DB:
@@ -136,72 +136,72 @@ static void *make_input(enum what what, struct call *call, corering_db *db)
     stats.struct_size = sizeof stats;
     switch (what) {
     case KEY:
-        return exactly("k", 1);
+        return copy_exact("k", 1);
     case NUMBER_KEY:
-        return exactly("n", 1);
+        return copy_exact("n", 1);
     case PATH:
         (void)snprintf(path, sizeof path, "%s/made%d-%u", dir, (int)getpid(), atomic_fetch_add(&opened, 1));
-        return exactly(path, strlen(path) + 1);
+        return copy_exact(path, strlen(path) + 1);
     case OPTIONS:
-        return exactly(&options, sizeof options);
+        return copy_exact(&options, sizeof options);
     case WRITE_OPTIONS:
         CHECK_OK(corering_write_options_init(&write, sizeof write));
-        return exactly(&write, sizeof write);
+        return copy_exact(&write, sizeof write);
     case READ_OPTIONS:
         CHECK_OK(corering_read_options_init(&read, sizeof read));
-        return exactly(&read, sizeof read);
+        return copy_exact(&read, sizeof read);
     case SCAN_OPTIONS:
         CHECK_OK(corering_scan_options_init(&scan, sizeof scan));
-        return exactly(&scan, sizeof scan);
+        return copy_exact(&scan, sizeof scan);
     case CONDITION:
-        return exactly(&condition, sizeof condition);
+        return copy_exact(&condition, sizeof condition);
     case KEYS:
-        key.data = call->inner = exactly("k", 1);
+        key.data = call->inner = copy_exact("k", 1);
         key.len = 1;
-        return exactly(&key, sizeof key);
+        return copy_exact(&key, sizeof key);
     case OPS:
         op.kind = CORERING_OP_GET;
-        op.key = call->inner = exactly("k", 1);
+        op.key = call->inner = copy_exact("k", 1);
         op.key_len = 1;
-        return exactly(&op, sizeof op);
+        return copy_exact(&op, sizeof op);
     case SESSION_OPTIONS:
         CHECK_OK(corering_session_options_init(&session_options, sizeof session_options));
-        return exactly(&session_options, sizeof session_options);
+        return copy_exact(&session_options, sizeof session_options);
     case SESSION:
         CHECK_OK(corering_session_options_init(&session_options, sizeof session_options));
         session_options.ttl_ms = 3600000;
         CHECK(db == NULL || corering_session_open(db, &session_options, &session) == CORERING_OK);
-        return exactly(&session, sizeof session);
-    case LOCK_NAME: /* Its own for each call. */
+        return copy_exact(&session, sizeof session);
+    case LOCK_NAME: /* Unique to each call. */
         (void)snprintf(path, sizeof path, "lock%08u", atomic_fetch_add(&opened, 1));
-        return exactly(path, LOCK_NAME_LEN);
+        return copy_exact(path, LOCK_NAME_LEN);
     case LOCK_OPTIONS:
         CHECK_OK(corering_lock_options_init(&lock, sizeof lock));
-        return exactly(&lock, sizeof lock);
+        return copy_exact(&lock, sizeof lock);
     case WATCH_OPTIONS:
         CHECK_OK(corering_watch_options_init(&watch, sizeof watch));
-        return exactly(&watch, sizeof watch);
+        return copy_exact(&watch, sizeof watch);
     case TX_OPTIONS:
         CHECK_OK(corering_tx_options_init(&tx_options, sizeof tx_options));
-        return exactly(&tx_options, sizeof tx_options);
+        return copy_exact(&tx_options, sizeof tx_options);
     case TX_ID:
         memset(&id, 0xff, sizeof id);
-        return exactly(&id, sizeof id);
+        return copy_exact(&id, sizeof id);
     case TX_USAGE:
         memset(&usage, 0x5a, sizeof usage);
         usage.struct_size = sizeof usage;
-        return exactly(&usage, sizeof usage);
+        return copy_exact(&usage, sizeof usage);
     case GUARDS:
-        guard.name = call->inner = exactly("g", 1);
+        guard.name = call->inner = copy_exact("g", 1);
         guard.name_len = 1;
         guard.token = 7;
-        return exactly(&guard, sizeof guard);
+        return copy_exact(&guard, sizeof guard);
     case STATS:
-        return exactly(&stats, sizeof stats);
+        return copy_exact(&stats, sizeof stats);
     default:
         memset(&value, 0, sizeof value);
         CHECK(db == NULL || corering_get(db, TEXT("k"), NULL, &value) == CORERING_OK);
-        return exactly(&value, sizeof value);
+        return copy_exact(&value, sizeof value);
     }
 }
 
@@ -210,7 +210,7 @@ static bool is_output(enum what what) { return what >= PLAIN; }
 
 static bool has_receiver(const struct function *f) { return is_handle(f->pointers[0].what); }
 
-static void soil_outputs(struct call *call)
+static void poison_outputs(struct call *call)
 {
     size_t p;
     for (p = 0; call->f->pointers[p].name != NULL; p++) {
@@ -242,10 +242,10 @@ static struct call prepare(const struct function *f, corering_db *db)
     return call;
 }
 
-/* An array of no elements, of which none is written. */
+/* Whether this is a zero-length array, to which nothing is written. */
 static bool is_empty(const struct call *call, size_t p) { return call->f->pointers[p].is_array && call->args.len[0] == 0; }
 
-/* End what a successful call made. */
+/* Frees the outputs of a successful call. */
 static void release_outputs(const struct call *call)
 {
     size_t p;
@@ -256,7 +256,7 @@ static void release_outputs(const struct call *call)
             continue;
         }
         if (what >= NEW_DB && what <= NEW_TX) {
-            CHECK_OK(end_handle((enum what)(DB + (what - NEW_DB)), *(void **)out));
+            CHECK_OK(free_handle((enum what)(DB + (what - NEW_DB)), *(void **)out));
         } else if (what == NEW_VALUE) {
             CHECK_OK(corering_value_free(out));
         } else if (what == NEW_RESULT) {
@@ -283,7 +283,7 @@ static void check_zeroed(const struct call *call, const char *row)
 static int32_t run(struct call *call, const char *row)
 {
     int32_t status;
-    soil_outputs(call);
+    poison_outputs(call);
     status = call->f->call(&call->args);
     if (status < 0) {
         check_zeroed(call, row);
@@ -293,14 +293,14 @@ static int32_t run(struct call *call, const char *row)
     return status;
 }
 
-/* End the handles that are still open, and the memory. The changed pointers were put back before. */
+/* Frees the open handles and the memory. Modified pointers must have been restored. */
 static void finish(struct call *call)
 {
     size_t p;
     for (p = 0; call->f->pointers[p].name != NULL; p++) {
         enum what what = call->f->pointers[p].what;
         if (is_handle(what) && (what != DB || call->own_db != NULL)) {
-            int32_t status = end_handle(what, what == DB ? (void *)call->own_db : call->args.at[p]);
+            int32_t status = free_handle(what, what == DB ? (void *)call->own_db : call->args.at[p]);
             CHECK(status == CORERING_OK || status == CORERING_ERROR_CLOSED);
         }
         if (what == OWNED_VALUE) {
@@ -311,7 +311,7 @@ static void finish(struct call *call)
     free(call->inner);
 }
 
-static void held(const struct function *f, const char *row, const char *name)
+static void report_pass(const struct function *f, const char *row, const char *name)
 {
     printf("%s: %s%s%s\n", f->name, row, *name ? " " : "", name);
 }
@@ -325,14 +325,14 @@ static void expect(struct call *call, int32_t wanted, const char *row, const cha
 
 /* ---- the rows ---- */
 
-static void rows_right(const struct function *f, corering_db *db)
+static void rows_valid(const struct function *f, corering_db *db)
 {
     struct call call = prepare(f, db);
     expect(&call, f->good, "right", "");
-    held(f, "right", "");
+    report_pass(f, "right", "");
     if (f->ends) {
         expect(&call, CORERING_ERROR_CLOSED, "twice", "");
-        held(f, "twice", "");
+        report_pass(f, "twice", "");
     }
     finish(&call);
 }
@@ -350,7 +350,7 @@ static void rows_thread(const struct function *f, corering_db *db)
     CHECK(pthread_create(&thread, NULL, run_in_thread, &call) == 0);
     CHECK(pthread_join(thread, NULL) == 0);
     finish(&call);
-    held(f, "thread", "");
+    report_pass(f, "thread", "");
 }
 
 static void rows_null(const struct function *f, corering_db *db)
@@ -363,7 +363,7 @@ static void rows_null(const struct function *f, corering_db *db)
         expect(&call, f->pointers[p].when_null, "null", f->pointers[p].name);
         call.args.at[p] = right;
         finish(&call);
-        held(f, "null", f->pointers[p].name);
+        report_pass(f, "null", f->pointers[p].name);
     }
 }
 
@@ -375,7 +375,7 @@ static void rows_zero(const struct function *f, corering_db *db)
         call.args.len[n] = 0;
         expect(&call, f->lengths[n].when_zero, "zero", f->lengths[n].name);
         finish(&call);
-        held(f, "zero", f->lengths[n].name);
+        report_pass(f, "zero", f->lengths[n].name);
     }
 }
 
@@ -398,23 +398,23 @@ static void rows_handles(const struct function *f, corering_db *db, corering_db 
                 call.args.at[p] = kind == DB ? (void *)db : make_handle((enum what)kind, &other, db);
                 expect(&call, CORERING_ERROR_INVALID_HANDLE, "of another kind", f->pointers[p].name);
                 if (kind != DB) {
-                    CHECK_OK(end_handle((enum what)kind, call.args.at[p]));
+                    CHECK_OK(free_handle((enum what)kind, call.args.at[p]));
                 }
             }
         }
-        /* The address of something else. */
+        /* A pointer to something that is not a handle. */
         call.args.at[p] = &call;
         expect(&call, CORERING_ERROR_INVALID_HANDLE, "invented", f->pointers[p].name);
-        held(f, "of another kind", f->pointers[p].name);
+        report_pass(f, "of another kind", f->pointers[p].name);
         call.args.at[p] = right;
         if (what == DB) {
             call.args.at[p] = closed_db;
         } else {
-            CHECK_OK(end_handle(what, right));
+            CHECK_OK(free_handle(what, right));
         }
         expect(&call, CORERING_ERROR_CLOSED, "closed", f->pointers[p].name);
         expect(&call, CORERING_ERROR_CLOSED, "closed", f->pointers[p].name);
-        held(f, "closed", f->pointers[p].name);
+        report_pass(f, "closed", f->pointers[p].name);
         call.args.at[p] = right;
         finish(&call);
     }
@@ -432,13 +432,13 @@ static void rows_db_closed_before(void)
     for (f = 0; f < FUNCTIONS; f++) {
         if (has_receiver(&functions[f])) {
             expect(&calls[f], functions[f].db_closed, "database closed before", "");
-            held(&functions[f], "database closed before", "");
+            report_pass(&functions[f], "database closed before", "");
         }
         finish(&calls[f]);
     }
 }
 
-/* ---- closing with calls and operations under way ---- */
+/* ---- closing with calls and operations in flight ---- */
 
 static atomic_bool closing, closed;
 static atomic_uint calling;
@@ -447,7 +447,7 @@ static void *call_until_closed(void *argument)
 {
     struct call *call = argument;
     const struct function *f = call->f;
-    /* An end comes once, while the database closes. */
+    /* A function that frees its receiver is called once, while the database closes. */
     while (f->ends && !atomic_load(&closing)) {
         (void)sched_yield();
     }
@@ -459,7 +459,7 @@ static void *call_until_closed(void *argument)
             CHECK_STATUS(CORERING_OK, status);
             return NULL;
         }
-        /* An iterator, a queue and a transaction come to their end by so many calls. */
+        /* Repeated calls can exhaust an iterator, fill a queue or end a transaction. */
         CHECK(status == f->good || status == CORERING_ERROR_CLOSED || status == CORERING_END || status == CORERING_ERROR_BUSY ||
               status == CORERING_ERROR_TRANSACTION_ENDED);
         if (was_closed) {
@@ -512,7 +512,7 @@ static void rows_pending_at_close(void)
     for (f = 0; f < FUNCTIONS; f++) {
         if (has_receiver(&functions[f])) {
             CHECK(pthread_join(threads[f], NULL) == 0);
-            held(&functions[f], "pending at close", "");
+            report_pass(&functions[f], "pending at close", "");
         }
         finish(&calls[f]);
     }
@@ -537,21 +537,21 @@ static void rows_fork(corering_db *db)
         for (f = 0; f < FUNCTIONS; f++) {
             bool is_parents = has_receiver(&functions[f]) || functions[f].pointers[0].what == OWNED_VALUE;
             expect(&calls[f], is_parents ? CORERING_ERROR_FORKED : functions[f].good, "fork", "");
-            held(&functions[f], "fork", "");
+            report_pass(&functions[f], "fork", "");
         }
         CHECK(fflush(stdout) == 0);
         _exit(0);
     }
     CHECK(waitpid(child, &status, 0) == child);
     CHECK(WIFEXITED(status) && WEXITSTATUS(status) == 0);
-    /* The parent did not notice. */
+    /* The parent is unaffected. */
     for (f = 0; f < FUNCTIONS; f++) {
         finish(&calls[f]);
     }
     CHECK_OK(corering_sync(db));
 }
 
-/* ---- what needs no database: valgrind cannot run one ---- */
+/* ---- rows that need no database: valgrind cannot run one ---- */
 
 static void rows_without_database(const struct function *f)
 {
@@ -562,9 +562,9 @@ static void rows_without_database(const struct function *f)
         expect(&call, CORERING_ERROR_INVALID_HANDLE, "invented", f->pointers[0].name);
         call.args.at[0] = NULL;
         finish(&call);
-        held(f, "null", f->pointers[0].name);
+        report_pass(f, "null", f->pointers[0].name);
     } else if (f->call != call_open) {
-        rows_right(f, NULL);
+        rows_valid(f, NULL);
         rows_thread(f, NULL);
         rows_null(f, NULL);
         rows_zero(f, NULL);
@@ -587,7 +587,7 @@ int main(int argc, char **argv)
     closed_db = open_new();
     CHECK_OK(corering_close(closed_db));
     for (f = 0; f < FUNCTIONS; f++) {
-        rows_right(&functions[f], db);
+        rows_valid(&functions[f], db);
         rows_thread(&functions[f], db);
         rows_null(&functions[f], db);
         rows_zero(&functions[f], db);

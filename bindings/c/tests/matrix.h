@@ -1,11 +1,11 @@
-/* Every function of corering.h with its pointers and lengths: the table that matrix.c runs over. The test that runs it
+/* The table for matrix.c: every function of corering.h with its pointers and lengths. The test that runs it
  * compares the rows with the header, so that no function and no parameter can be left out. */
 #ifndef CORERING_TESTS_MATRIX_H
 #define CORERING_TESTS_MATRIX_H
 
 #include "check.h"
 
-/* What stands behind a pointer that is right. */
+/* What a valid pointer argument points to. */
 enum what {
     NOTHING,
     /* handles */
@@ -13,7 +13,7 @@ enum what {
     /* inputs */
     KEY, NUMBER_KEY, PATH, OPTIONS, WRITE_OPTIONS, READ_OPTIONS, SCAN_OPTIONS, KEYS, OPS, CONDITION,
     SESSION, SESSION_OPTIONS, LOCK_NAME, LOCK_OPTIONS, WATCH_OPTIONS, TX_OPTIONS, TX_ID, TX_USAGE, GUARDS,
-    /* what a call reads and writes */
+    /* inputs that the call also writes */
     STATS, OWNED_VALUE,
     /* outputs */
     PLAIN, NEW_DB, NEW_BATCH, NEW_SNAPSHOT, NEW_ITERATOR, NEW_QUEUE, NEW_WATCH, NEW_TX, NEW_VALUE, NEW_RESULT,
@@ -22,10 +22,10 @@ enum what {
 struct pointer {
     const char *name;
     enum what what;
-    size_t size;       /* of an output */
-    int32_t when_null; /* the status then */
+    size_t size;       /* size of an output */
+    int32_t when_null; /* the status if the pointer is null */
     bool is_zeroed;    /* an output that is zero after a failure */
-    bool is_array;     /* its elements are as many as the first length says */
+    bool is_array;     /* the first length is its element count */
 };
 
 struct length {
@@ -44,9 +44,9 @@ struct args {
 struct function {
     const char *name;
     int32_t (*call)(struct args *args);
-    int32_t good;      /* the status when everything is right */
-    int32_t db_closed; /* and when the database behind the receiver was closed */
-    bool ends;         /* the receiver's life */
+    int32_t good;      /* the status with valid arguments */
+    int32_t db_closed; /* the status after the receiver's database is closed */
+    bool ends;         /* the call closes or frees the receiver */
     struct pointer pointers[POINTERS_MAX + 1];
     struct length lengths[LENGTHS_MAX + 1];
 };
@@ -115,7 +115,7 @@ CALL(session_options_init) { return corering_session_options_init(AT(0), LEN(0))
 CALL(session_open) { return corering_session_open(AT(0), AT(1), AT(2)); }
 CALL(session_persist) { return corering_session_persist(AT(0), AT(1)); }
 CALL(session_keep_alive) { return corering_session_keep_alive(AT(0), AT(1)); }
-/* A session ends once: each call ends a new one, as long as one can be made. */
+/* A session can end only once, so each call opens a new one if it can. */
 CALL(session_end)
 {
     corering_session made;
@@ -133,7 +133,7 @@ CALL(session_lost) { return corering_session_lost(AT(0), AT(1), 0, AT(2)); }
 CALL(queue_lost) { return corering_queue_lost(AT(0), AT(1), 7); }
 CALL(lock_options_init) { return corering_lock_options_init(AT(0), LEN(0)); }
 CALL(lock_acquire) { return corering_lock_acquire(AT(0), AT(1), AT(2), LEN(0), AT(3), AT(4)); }
-/* What needs a hold is given one, if that is possible. */
+/* Tries to acquire the lock first, for calls that need it held. */
 #define HOLD_FIRST (void)corering_lock_acquire(AT(0), AT(1), AT(2), LEN(0), NULL, NULL)
 CALL(lock_release) { HOLD_FIRST; return corering_lock_release(AT(0), AT(1), AT(2), LEN(0), 0, AT(3), AT(4), AT(5)); }
 CALL(lock_renew) { HOLD_FIRST; return corering_lock_renew(AT(0), AT(1), AT(2), LEN(0), 0, AT(3)); }
@@ -148,7 +148,7 @@ CALL(lock_info)
 }
 CALL(lock_scan) { return corering_lock_scan(AT(0), 0, AT(1), LEN(0), AT(2), AT(3)); }
 CALL(queue_acquire) { return corering_queue_acquire(AT(0), AT(1), AT(2), LEN(0), AT(3), 7); }
-/* Of something that nobody asked for. */
+/* Cancels a tag that was never submitted. */
 CALL(queue_cancel) { return corering_queue_cancel(AT(0), 12345); }
 
 CALL(watch_options_init) { return corering_watch_options_init(AT(0), LEN(0)); }
@@ -180,16 +180,16 @@ CALL(tx_guard) { return corering_tx_guard(AT(0), AT(1), LEN(0)); }
 CALL(tx_commit) { (void)corering_tx_put(AT(0), TEXT("committed"), TEXT("v"), NULL); return corering_tx_commit(AT(0), AT(1)); }
 CALL(tx_rollback) { return corering_tx_rollback(AT(0)); }
 CALL(tx_fate) { return corering_tx_fate(AT(0), AT(1), AT(2)); }
-/* A pointer to a function does not go into one to an object. */
-static inline int32_t put_in_it(corering_tx *tx, void *context) { (void)context; return corering_tx_put(tx, TEXT("transacted"), TEXT("v"), NULL); }
-CALL(transact) { return corering_transact(AT(0), AT(1), AT(2) != NULL ? put_in_it : NULL, AT(3), AT(4)); }
+/* A function pointer cannot be stored in an object pointer. */
+static inline int32_t put_callback(corering_tx *tx, void *context) { (void)context; return corering_tx_put(tx, TEXT("transacted"), TEXT("v"), NULL); }
+CALL(transact) { return corering_transact(AT(0), AT(1), AT(2) != NULL ? put_callback : NULL, AT(3), AT(4)); }
 CALL(tx_pause_ns) { return corering_tx_pause_ns(AT(0), 0, 3, AT(1)); }
 CALL(tx_wait_turn) { return corering_tx_wait_turn(AT(0)); }
 CALL(queue_wait_turn) { return corering_queue_wait_turn(AT(0), AT(1), 7); }
 CALL(queue_commit) { return corering_queue_commit(AT(0), AT(1), 7); }
 CALL(queue_get_for_update) { return corering_queue_get_for_update(AT(0), AT(1), AT(2), LEN(0), AT(3), 7); }
 
-/* ---- and what it is given ---- */
+/* ---- the arguments of each function ---- */
 
 #define INVALID CORERING_ERROR_INVALID_ARGUMENT
 #define OK CORERING_OK
@@ -201,8 +201,8 @@ CALL(queue_get_for_update) { return corering_queue_get_for_update(AT(0), AT(1), 
 #define IN(name, what, when_null) {#name, what, 0, when_null, false, false}
 #define OUT(name, what, type, when_null) {#name, what, sizeof(type), when_null, true, false}
 #define OUT_ARRAY(name, what, type) {#name, what, sizeof(type), INVALID, true, true}
-/* A buffer, or a struct that a failed call leaves alone. */
-#define ROOM(name, what, size, when_null) {#name, what, size, when_null, false, false}
+/* A buffer, or a struct that a failed call leaves unchanged. */
+#define OUT_BUFFER(name, what, size, when_null) {#name, what, size, when_null, false, false}
 #define POINTERS(...) {__VA_ARGS__}
 #define LENGTHS(...) {__VA_ARGS__}
 #define NONE {{0}}
@@ -216,11 +216,11 @@ static const struct function functions[] = {
     F(status_name, OK, OK, NONE, NONE),
     F(status_is_retryable, OK, OK, NONE, NONE),
     F(status_may_have_committed, OK, OK, NONE, NONE),
-    F(error_message, OK, OK, POINTERS(ROOM(buffer, PLAIN, 512, INVALID), OUT(len, PLAIN, size_t, OK)), LENGTHS({"capacity", 512, SHORT})),
-    F(options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_options), INVALID})),
-    F(write_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_write_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_write_options), INVALID})),
-    F(read_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_read_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_read_options), INVALID})),
-    F(scan_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_scan_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_scan_options), INVALID})),
+    F(error_message, OK, OK, POINTERS(OUT_BUFFER(buffer, PLAIN, 512, INVALID), OUT(len, PLAIN, size_t, OK)), LENGTHS({"capacity", 512, SHORT})),
+    F(options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_options), INVALID})),
+    F(write_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_write_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_write_options), INVALID})),
+    F(read_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_read_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_read_options), INVALID})),
+    F(scan_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_scan_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_scan_options), INVALID})),
     F(open, OK, OK, POINTERS(IN(path, PATH, INVALID), IN(options, OPTIONS, OK), OUT(db, NEW_DB, void *, INVALID)), NONE),
     F_END(close, db, DB),
     F(sync, OK, CLOSED, POINTERS(HANDLE(db, DB)), NONE),
@@ -229,14 +229,14 @@ static const struct function functions[] = {
     F(backup, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(dest, PATH, INVALID)), NONE),
     F(restore, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(image, PATH, INVALID), IN(log, PATH, CORERING_ERROR_IO), IN(dir, PATH, INVALID)), NONE),
     F(shard_count, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(count, PLAIN, uint32_t, INVALID)), NONE),
-    F(open_report, OK, CLOSED, POINTERS(HANDLE(db, DB), ROOM(buffer, PLAIN, 4096, INVALID), OUT(len, PLAIN, size_t, OK)), LENGTHS({"capacity", 4096, SHORT})),
+    F(open_report, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT_BUFFER(buffer, PLAIN, 4096, INVALID), OUT(len, PLAIN, size_t, OK)), LENGTHS({"capacity", 4096, SHORT})),
     F(restore_reached, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(image, PATH, INVALID), IN(log, PATH, CORERING_ERROR_IO), IN(dir, PATH, INVALID), OUT(version, PLAIN, uint64_t, CORERING_ERROR_IO), OUT(time_ms, PLAIN, uint64_t, CORERING_ERROR_IO)), NONE),
-    F(get_stats, OK, CLOSED, POINTERS(HANDLE(db, DB), ROOM(stats, STATS, sizeof(corering_stats), INVALID)), NONE),
+    F(get_stats, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT_BUFFER(stats, STATS, sizeof(corering_stats), INVALID)), NONE),
     F(value_free, OK, OK, POINTERS(IN(value, OWNED_VALUE, OK)), NONE),
     F(get, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT(value, NEW_VALUE, corering_value, INVALID)), LENGTHS({"key_len", 1, CORERING_NOT_FOUND})),
-    F(get_into, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), ROOM(buffer, PLAIN, 8, INVALID), OUT(value_len, PLAIN, size_t, INVALID), OUT(version, PLAIN, uint64_t, OK)), LENGTHS({"key_len", 1, CORERING_NOT_FOUND}, {"capacity", 8, SHORT})),
+    F(get_into, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT_BUFFER(buffer, PLAIN, 8, INVALID), OUT(value_len, PLAIN, size_t, INVALID), OUT(version, PLAIN, uint64_t, OK)), LENGTHS({"key_len", 1, CORERING_NOT_FOUND}, {"capacity", 8, SHORT})),
     F(multi_get, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(keys, KEYS, INVALID), IN(options, READ_OPTIONS, OK), OUT_ARRAY(values, NEW_VALUE, corering_value)), LENGTHS({"count", 1, OK})),
-    F(multi_get_into, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(keys, KEYS, INVALID), IN(options, READ_OPTIONS, OK), ROOM(buffer, PLAIN, 8, INVALID), OUT_ARRAY(values, PLAIN, corering_bytes), OUT(values_len, PLAIN, size_t, INVALID)), LENGTHS({"count", 1, OK}, {"capacity", 8, SHORT})),
+    F(multi_get_into, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(keys, KEYS, INVALID), IN(options, READ_OPTIONS, OK), OUT_BUFFER(buffer, PLAIN, 8, INVALID), OUT_ARRAY(values, PLAIN, corering_bytes), OUT(values_len, PLAIN, size_t, INVALID)), LENGTHS({"count", 1, OK}, {"capacity", 8, SHORT})),
     F(put, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(version, PLAIN, uint64_t, OK)), LENGTHS({"key_len", 1, OK}, {"value_len", 1, OK})),
     F(delete, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, NUMBER_KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(existed, PLAIN, bool, OK)), LENGTHS({"key_len", 1, OK})),
     F(put_if, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(value, KEY, INVALID), IN(condition, CONDITION, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(version, PLAIN, uint64_t, OK)), LENGTHS({"key_len", 1, OK}, {"value_len", 1, OK})),
@@ -263,42 +263,42 @@ static const struct function functions[] = {
     F(queue_submit_batch, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(batch, BATCH), IN(options, WRITE_OPTIONS, OK)), NONE),
     F(queue_reap, OK, OK, POINTERS(HANDLE(queue, QUEUE), OUT_ARRAY(results, NEW_RESULT, corering_result), OUT(count, PLAIN, size_t, INVALID)), LENGTHS({"capacity", 1, OK})),
     F_END(queue_free, queue, QUEUE),
-    F(session_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_session_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_session_options), INVALID})),
+    F(session_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_session_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_session_options), INVALID})),
     F(session_open, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, SESSION_OPTIONS, OK), OUT(session, PLAIN, corering_session, INVALID)), NONE),
     F(session_persist, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID)), NONE),
     F(session_keep_alive, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID)), NONE),
     F(session_end, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID)), NONE),
     F(session_kill, OK, CLOSED, POINTERS(HANDLE(db, DB)), NONE),
-    /* There are more sessions than one by now. */
+    /* Several sessions exist by now. */
     F(session_list, SHORT, CLOSED, POINTERS(HANDLE(db, DB), OUT_ARRAY(sessions, PLAIN, corering_session_info), OUT(count, PLAIN, size_t, INVALID)), LENGTHS({"capacity", 1, SHORT})),
-    /* It holds nothing. */
+    /* The session holds no locks. */
     F(session_lost, CORERING_END, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID), OUT(loss, PLAIN, corering_loss, INVALID)), NONE),
     F(queue_lost, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), IN(session, SESSION, INVALID)), NONE),
-    F(lock_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_lock_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_lock_options), INVALID})),
+    F(lock_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_lock_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_lock_options), INVALID})),
     F(lock_acquire, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID), IN(name, LOCK_NAME, INVALID), IN(options, LOCK_OPTIONS, OK), OUT(grant, PLAIN, corering_grant, OK)), LENGTHS({"name_len", LOCK_NAME_LEN, INVALID})),
     F(lock_release, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID), IN(name, LOCK_NAME, INVALID), IN(options, LOCK_OPTIONS, OK), OUT(count, PLAIN, uint32_t, OK), OUT(expired, PLAIN, bool, OK)), LENGTHS({"name_len", LOCK_NAME_LEN, INVALID})),
     F(lock_renew, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID), IN(name, LOCK_NAME, INVALID), OUT(current, PLAIN, uint64_t, OK)), LENGTHS({"name_len", LOCK_NAME_LEN, INVALID})),
     F(lock_downgrade, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(session, SESSION, INVALID), IN(name, LOCK_NAME, INVALID), IN(options, LOCK_OPTIONS, OK), OUT(grant, PLAIN, corering_grant, OK)), LENGTHS({"name_len", LOCK_NAME_LEN, INVALID})),
-    F(lock_info, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, LOCK_NAME, INVALID), ROOM(parts, PLAIN, sizeof(corering_lock_part), INVALID), OUT(count, PLAIN, size_t, INVALID)), LENGTHS({"name_len", LOCK_NAME_LEN, INVALID}, {"capacity", 1, SHORT})),
+    F(lock_info, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, LOCK_NAME, INVALID), OUT_BUFFER(parts, PLAIN, sizeof(corering_lock_part), INVALID), OUT(count, PLAIN, size_t, INVALID)), LENGTHS({"name_len", LOCK_NAME_LEN, INVALID}, {"capacity", 1, SHORT})),
     F(lock_scan, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT_ARRAY(locks, PLAIN, corering_lock_entry), OUT(count, PLAIN, size_t, INVALID), OUT(next, PLAIN, uint64_t, INVALID)), LENGTHS({"capacity", 1, INVALID})),
     F(queue_acquire, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), IN(session, SESSION, INVALID), IN(name, LOCK_NAME, INVALID), IN(options, LOCK_OPTIONS, OK)), LENGTHS({"name_len", LOCK_NAME_LEN, INVALID})),
     F(queue_cancel, CORERING_NOT_FOUND, CLOSED, POINTERS(HANDLE(queue, QUEUE)), NONE),
-    F(watch_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_watch_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_watch_options), INVALID})),
+    F(watch_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_watch_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_watch_options), INVALID})),
     F(watch_new, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, WATCH_OPTIONS, OK), OUT(watch, NEW_WATCH, void *, INVALID)), NONE),
-    /* It watches a key that nobody writes. */
+    /* The watched key is never written. */
     F(watch_next, CORERING_END, CLOSED, POINTERS(HANDLE(watch, WATCH), OUT(change, PLAIN, corering_change, INVALID)), NONE),
     F(watch_progress, OK, OK, POINTERS(HANDLE(watch, WATCH), OUT(version, PLAIN, uint64_t, INVALID)), NONE),
     F_END(watch_free, watch, WATCH),
     F(queue_watch, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(watch, WATCH)), NONE),
-    F(put_sequential, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(prefix, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), ROOM(key, PLAIN, 21, INVALID), OUT(key_len, PLAIN, size_t, INVALID), OUT(version, PLAIN, uint64_t, OK)), LENGTHS({"prefix_len", 1, OK}, {"value_len", 1, OK}, {"capacity", 21, SHORT})),
+    F(put_sequential, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(prefix, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT_BUFFER(key, PLAIN, 21, INVALID), OUT(key_len, PLAIN, size_t, INVALID), OUT(version, PLAIN, uint64_t, OK)), LENGTHS({"prefix_len", 1, OK}, {"value_len", 1, OK}, {"capacity", 21, SHORT})),
     F(key_type, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT(key_type, PLAIN, uint32_t, INVALID)), LENGTHS({"key_len", 1, OK})),
     F(key_session, CORERING_NOT_FOUND, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, CORERING_NOT_FOUND), OUT(session_id, PLAIN, uint64_t, INVALID)), LENGTHS({"key_len", 1, CORERING_NOT_FOUND})),
-    F(tx_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_tx_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_tx_options), INVALID})),
+    F(tx_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_tx_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_tx_options), INVALID})),
     F(tx_begin, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, TX_OPTIONS, OK), OUT(tx, NEW_TX, void *, INVALID)), NONE),
     F_END(tx_free, tx, TX),
     F(tx_get_id, OK, OK, POINTERS(HANDLE(tx, TX), OUT(id, PLAIN, corering_tx_id, INVALID)), NONE),
     F(tx_number, OK, OK, POINTERS(HANDLE(tx, TX), OUT(number, PLAIN, uint64_t, INVALID)), NONE),
-    F(tx_get_usage, OK, CLOSED, POINTERS(HANDLE(tx, TX), ROOM(usage, TX_USAGE, sizeof(corering_tx_usage), INVALID)), NONE),
+    F(tx_get_usage, OK, CLOSED, POINTERS(HANDLE(tx, TX), OUT_BUFFER(usage, TX_USAGE, sizeof(corering_tx_usage), INVALID)), NONE),
     F(tx_get, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT(value, NEW_VALUE, corering_value, INVALID)), LENGTHS({"key_len", 1, OK})),
     F(tx_get_for_update, CORERING_NOT_FOUND, CLOSED, POINTERS(HANDLE(tx, TX), IN(key, LOCK_NAME, INVALID), IN(options, READ_OPTIONS, CORERING_NOT_FOUND), OUT(value, NEW_VALUE, corering_value, INVALID)), LENGTHS({"key_len", LOCK_NAME_LEN, OK})),
     F(tx_put, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(key, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK)), LENGTHS({"key_len", 1, OK}, {"value_len", 1, OK})),
@@ -311,7 +311,7 @@ static const struct function functions[] = {
     F(tx_guard, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(guards, GUARDS, INVALID)), LENGTHS({"count", 1, OK})),
     F(tx_commit, OK, CLOSED, POINTERS(HANDLE(tx, TX), OUT(version, PLAIN, uint64_t, OK)), NONE),
     F(tx_rollback, OK, CLOSED, POINTERS(HANDLE(tx, TX)), NONE),
-    /* No transaction has the id of zeroes. */
+    /* No transaction has the all-zero id. */
     F(tx_fate, CORERING_NOT_FOUND, CLOSED, POINTERS(HANDLE(db, DB), IN(id, TX_ID, INVALID), OUT(version, PLAIN, uint64_t, CORERING_NOT_FOUND)), NONE),
     F(transact, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, TX_OPTIONS, OK), IN(function, KEY, INVALID), IN(context, KEY, OK), OUT(version, PLAIN, uint64_t, OK)), NONE),
     F(tx_pause_ns, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(nanoseconds, PLAIN, uint64_t, INVALID)), NONE),

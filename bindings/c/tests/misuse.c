@@ -1,7 +1,7 @@
 /*
- * The misuse matrix: every function that takes a handle, with every handle that it must refuse; every pointer and length
- * that can be seen to be wrong; handles used after their database; closing with calls and operations under way; fork.
- * Each row must answer with the status written here, and the process must live. Run plain and under
+ * Misuse tests: every function that takes a handle, with every handle that it must reject; detectably invalid pointers and
+ * lengths; handles used after their database is closed; closing with calls and operations in flight; fork.
+ * Each row must return the status listed here, and the process must survive. Run both plain and under
  * AddressSanitizer. Usage: misuse DIR
  */
 #include "check.h"
@@ -13,7 +13,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-/* ---- every function that takes a handle, in a form that takes any ---- */
+/* ---- a wrapper with a uniform signature for every function that takes a handle ---- */
 
 static corering_db *any_db; /* open while the matrix runs */
 
@@ -267,7 +267,7 @@ enum kind { DB, BATCH, SNAPSHOT, ITERATOR, QUEUE, TX, KINDS };
 struct row {
     const char *name;
     enum kind kind;
-    bool null_is_fine; /* the functions that free, and options that may leave a snapshot out */
+    bool null_is_fine; /* true for functions that free, and for an optional snapshot in options */
     with_handle call;
 };
 
@@ -366,10 +366,10 @@ static void test_matrix(const char *dir)
         expect_row(row, CORERING_ERROR_INVALID_HANDLE, on_heap, "a pointer to the heap");
         expect_row(row, CORERING_ERROR_INVALID_HANDLE, (void *)1, "1");
         expect_row(row, CORERING_ERROR_INVALID_HANDLE, (void *)UINTPTR_MAX, "-1");
-        /* Its index has never been given out. */
+        /* A handle whose index was never allocated. */
         expect_row(row, CORERING_ERROR_INVALID_HANDLE, (char *)open.of[row->kind] + (UINT64_C(0x7fffff) << 28),
                    "an invented handle");
-        /* The handle that its place will have after the next use. */
+        /* The handle that this slot will have when it is next reused. */
         expect_row(row, CORERING_ERROR_INVALID_HANDLE, (char *)open.of[row->kind] + 1, "a handle of the future");
     }
     free_handles(&open);
@@ -410,7 +410,7 @@ static void test_outputs_null(corering_db *db)
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_write_options_init(NULL, sizeof(corering_write_options)));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_read_options_init(NULL, sizeof(corering_read_options)));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_scan_options_init(NULL, sizeof(corering_scan_options)));
-    /* Outputs that may be left out. */
+    /* Optional outputs. */
     CHECK_OK(corering_put(db, TEXT("k"), TEXT("v"), NULL, NULL));
     CHECK_OK(corering_delete(db, TEXT("k"), NULL, NULL));
     CHECK_OK(corering_incr(db, TEXT("n"), 1, NULL, NULL));
@@ -436,7 +436,7 @@ static void test_inputs(corering_db *db)
 
     memset(&condition, 0, sizeof condition);
     memset(&op, 0, sizeof op);
-    /* Null with a length. */
+    /* A null pointer with a nonzero length. */
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_put(db, NULL, 1, TEXT("v"), NULL, NULL));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_put(db, TEXT("k"), NULL, 1, NULL, NULL));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_get(db, NULL, 1, NULL, &value));
@@ -453,7 +453,7 @@ static void test_inputs(corering_db *db)
     CHECK(values[0].data == NULL && values[1].data == NULL);
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_open(CORERING_ABI_VERSION, NULL, NULL, &db));
     CHECK(db == NULL);
-    /* Lengths that nothing has: refused before a byte is read. */
+    /* Impossible lengths are rejected before any byte is read. */
     db = any_db;
     CHECK_STATUS(CORERING_ERROR_KEY_TOO_LARGE, corering_put(db, "k", SIZE_MAX, TEXT("v"), NULL, NULL));
     CHECK_STATUS(CORERING_ERROR_KEY_TOO_LARGE, corering_put(db, "k", CORERING_KEY_LEN_MAX + 1, TEXT("v"), NULL, NULL));
@@ -462,9 +462,9 @@ static void test_inputs(corering_db *db)
     CHECK_STATUS(CORERING_ERROR_KEY_TOO_LARGE, corering_get(db, "k", SIZE_MAX, NULL, &value));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_multi_get(db, keys, SIZE_MAX, NULL, values));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_execute(db, &op, SIZE_MAX / 2, NULL, &result));
-    /* Not aligned. */
+    /* A misaligned pointer. */
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_execute(db, (const corering_op *)(void *)(odd + 1), 1, NULL, &result));
-    /* Zero lengths are lengths. */
+    /* Zero is a valid length. */
     CHECK_OK(corering_put(db, TEXT("empty"), NULL, 0, NULL, NULL));
     CHECK_OK(corering_get(db, TEXT("empty"), NULL, &value));
     CHECK(value.data != NULL && value.len == 0);
@@ -479,7 +479,7 @@ static void test_inputs(corering_db *db)
     CHECK_OK(corering_delete(db, NULL, 0, NULL, NULL));
     CHECK_OK(corering_multi_get(db, NULL, 0, NULL, NULL));
     CHECK_OK(corering_execute(db, NULL, 0, NULL, NULL));
-    /* Operations that make no sense fail one by one. */
+    /* Invalid operations fail individually. */
     CHECK_OK(corering_execute(db, &op, 1, NULL, &result));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, result.status);
     CHECK_OK(corering_value_free(&result.value));
@@ -488,7 +488,7 @@ static void test_inputs(corering_db *db)
     CHECK_OK(corering_execute(db, &op, 1, NULL, &result));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, result.status);
     CHECK_OK(corering_value_free(&result.value));
-    /* A batch cannot be fed what a put refuses. */
+    /* A batch rejects the same inputs as a put. */
     CHECK_OK(corering_batch_new(db, &batch));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_batch_put(batch, NULL, 1, TEXT("v"), NULL));
     CHECK_STATUS(CORERING_ERROR_KEY_TOO_LARGE, corering_batch_delete(batch, "k", SIZE_MAX, NULL));
@@ -518,7 +518,7 @@ static void test_options(corering_db *db)
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_put(db, TEXT("k"), TEXT("v"), &write, NULL));
     write.struct_size = SIZE_MAX;
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_put(db, TEXT("k"), TEXT("v"), &write, NULL));
-    /* A program of a later version: fine as long as it does not use what this one lacks. */
+    /* A program built for a later version works as long as it uses no newer options. */
     CHECK_OK(corering_write_options_init((corering_write_options *)(void *)&longer, sizeof longer));
     CHECK(longer.known.struct_size == sizeof longer && longer.later == 0);
     CHECK_OK(corering_put(db, TEXT("k"), TEXT("v"), &longer.known, NULL));
@@ -539,7 +539,7 @@ static void test_options(corering_db *db)
     BAD_WRITE(durability, CORERING_DURABILITY_INTERVAL);
     BAD_WRITE(interval_ms, 5);
     BAD_WRITE(reserved, 1);
-    /* A deadline that has passed, and a thousand years and some. */
+    /* An expired deadline, and a duration of over a thousand years. */
     BAD_WRITE(ttl_ms, (uint64_t)999000 - 1000000);
     BAD_WRITE(ttl_ms, 32000000000000);
     write.ttl_ms = 0;
@@ -680,7 +680,7 @@ static void test_options_of_transactions(corering_db *db)
     options.flags = CORERING_TX_NO_FATE;
     options.remember_ms = 5;
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_tx_begin(db, &options, &tx));
-    /* The age of one that is still open. */
+    /* The age of a transaction that is still open. */
     same = begin(db);
     CHECK_OK(corering_tx_number(same, &number));
     CHECK(number > 0);
@@ -691,7 +691,7 @@ static void test_options_of_transactions(corering_db *db)
     options.again = number;
     CHECK_OK(corering_tx_begin(db, &options, &same));
     CHECK_OK(corering_tx_free(tx));
-    /* What belongs to the whole transaction. */
+    /* Options that apply only to the whole transaction. */
     CHECK_OK(corering_write_options_init(&write, sizeof write));
     write.durability = CORERING_DURABILITY_SYNC;
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_tx_put(same, TEXT("k"), TEXT("v"), &write));
@@ -705,9 +705,8 @@ static void test_options_of_transactions(corering_db *db)
     CHECK_OK(corering_tx_free(same));
 }
 
-/* Freed while its commit is under way: that goes on. */
-/* What is over does not become half an eternity. */
-static void test_spans_that_are_over(corering_db *db)
+/* A negative duration must not wrap around to a huge timeout. */
+static void test_negative_durations(corering_db *db)
 {
     const uint64_t over = (uint64_t)0 - 1000;
     corering_session session;
@@ -726,7 +725,7 @@ static void test_spans_that_are_over(corering_db *db)
     options.lease_ms = 0;
     options.wait_ms = over;
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_lock_acquire(db, &session, TEXT("over"), &options, NULL));
-    /* A program's own number for "as long as it takes". */
+    /* A caller's own constant for "wait forever". */
     options.wait_ms = INT64_MAX;
     CHECK_OK(corering_lock_acquire(db, &session, TEXT("over"), &options, NULL));
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_session_lost(db, &session, over, &loss));
@@ -736,7 +735,8 @@ static void test_spans_that_are_over(corering_db *db)
     CHECK_OK(corering_session_end(db, &session));
 }
 
-static void test_free_with_a_commit_under_way(corering_db *db)
+/* A commit in flight continues after its transaction is freed. */
+static void test_free_with_a_commit_in_flight(corering_db *db)
 {
     corering_tx *tx;
     corering_queue *queue;
@@ -782,8 +782,8 @@ static void *wait_for_key(void *argument)
     return NULL;
 }
 
-/* A wait ends when its transaction is rolled back, or freed, by another thread; and when the database is closed. */
-static void test_waits_that_are_ended(const char *dir)
+/* A wait ends when another thread rolls back or frees its transaction, or the database closes. */
+static void test_interrupted_waits(const char *dir)
 {
     corering_db *db = open_db(dir, "awaited");
     int way;
@@ -817,7 +817,7 @@ static void test_waits_that_are_ended(const char *dir)
     }
 }
 
-/* A grant that is reaped after its transaction was freed has nobody to read for. */
+/* A grant that is reaped after its transaction was freed has no transaction to read in. */
 static void test_a_grant_after_its_transaction(corering_db *db)
 {
     corering_tx *tx = begin(db);
@@ -836,7 +836,7 @@ static void test_a_grant_after_its_transaction(corering_db *db)
     CHECK_OK(corering_queue_free(queue));
 }
 
-/* ---- after the database, with things under way ---- */
+/* ---- closing the database with live objects and operations in flight ---- */
 
 static void test_objects_outlive_their_db(const char *dir)
 {
@@ -894,7 +894,7 @@ static void submit_many(corering_queue *queue)
     CHECK(taken == MANY);
 }
 
-static void test_close_with_operations_under_way(const char *dir)
+static void test_close_with_operations_in_flight(const char *dir)
 {
     corering_db *db = open_db(dir, "pending");
     corering_queue *queue;
@@ -904,7 +904,7 @@ static void test_close_with_operations_under_way(const char *dir)
     CHECK_OK(corering_queue_new(db, MANY, &queue));
     submit_many(queue);
     CHECK_OK(corering_close(db));
-    /* Every one of them is answered: done, or closed before it began. */
+    /* Every operation completes: it either ran or was closed before it started. */
     while (total < MANY) {
         CHECK_OK(corering_queue_reap(queue, results, 16, &count));
         for (n = 0; n < count; n++) {
@@ -917,7 +917,7 @@ static void test_close_with_operations_under_way(const char *dir)
         (void)sched_yield();
     }
     CHECK_OK(corering_queue_free(queue));
-    /* And the other way round: the queue goes first, what was submitted is done all the same. */
+    /* The reverse order: the queue is freed first, and submitted operations still run. */
     db = open_db(dir, "pending2");
     CHECK_OK(corering_queue_new(db, MANY, &queue));
     submit_many(queue);
@@ -964,7 +964,7 @@ static void test_full_queue(corering_db *db)
 
 /* ---- threads ---- */
 
-static atomic_ulong answered;
+static atomic_ulong completed;
 static atomic_bool started;
 
 static void *use_until_closed(void *db)
@@ -980,11 +980,11 @@ static void *use_until_closed(void *db)
         if (status == CORERING_ERROR_CLOSED) {
             return NULL;
         }
-        atomic_fetch_add(&answered, 1);
+        atomic_fetch_add(&completed, 1);
     }
 }
 
-static void *close_it(void *db)
+static void *close_database(void *db)
 {
     corering_status status = corering_close(db);
     CHECK(status == CORERING_OK || status == CORERING_ERROR_CLOSED);
@@ -1006,7 +1006,7 @@ static void test_close_under_other_threads(const char *dir)
             (void)sched_yield();
         }
         for (n = 0; n < 2; n++) {
-            CHECK(pthread_create(&closers[n], NULL, close_it, db) == 0);
+            CHECK(pthread_create(&closers[n], NULL, close_database, db) == 0);
         }
         for (wins = n = 0; n < 2; n++) {
             CHECK(pthread_join(closers[n], &won) == 0);
@@ -1030,7 +1030,7 @@ static void *walk_shared_iterator(void *iterator)
     return NULL;
 }
 
-static void test_one_thread_objects_in_two(corering_db *db)
+static void test_single_thread_objects_in_two_threads(corering_db *db)
 {
     corering_iterator *iterator;
     pthread_t threads[2];
@@ -1089,7 +1089,7 @@ static void *message_of_this_thread(void *wanted)
     return NULL;
 }
 
-static void test_messages_are_each_threads_own(corering_db *db)
+static void test_error_messages_are_thread_local(corering_db *db)
 {
     char text[256], cut[8];
     char wanted[] = "null pointer";
@@ -1122,7 +1122,7 @@ static void in_child(const struct handles *h, corering_value *value, const char 
     CHECK_OK(corering_get(own, TEXT("k"), NULL, &found));
     CHECK(found.len == 12);
     CHECK_OK(corering_value_free(&found));
-    /* The parent's numbers do not lead to the child's objects. */
+    /* The parent's handles do not resolve to the child's objects. */
     CHECK_STATUS(CORERING_ERROR_FORKED, corering_sync(h->of[DB]));
     CHECK_OK(corering_close(own));
 }
@@ -1143,7 +1143,7 @@ static void test_fork(const char *dir, corering_db *db)
     }
     CHECK(waitpid(child, &status, 0) == child);
     CHECK(WIFEXITED(status) && WEXITSTATUS(status) == 0);
-    /* The parent did not notice. */
+    /* The parent is unaffected. */
     CHECK_OK(corering_put(db, TEXT("k"), TEXT("still here"), NULL, NULL));
     CHECK_OK(corering_value_free(&value));
     free_handles(&h);
@@ -1161,17 +1161,17 @@ int main(int argc, char **argv)
     test_of_another_db(dir, any_db);
     test_ends_of_transactions(any_db);
     test_options_of_transactions(any_db);
-    test_spans_that_are_over(any_db);
-    test_free_with_a_commit_under_way(any_db);
-    test_waits_that_are_ended(dir);
+    test_negative_durations(any_db);
+    test_free_with_a_commit_in_flight(any_db);
+    test_interrupted_waits(dir);
     test_a_grant_after_its_transaction(any_db);
     test_objects_outlive_their_db(dir);
-    test_close_with_operations_under_way(dir);
+    test_close_with_operations_in_flight(dir);
     test_full_queue(any_db);
     test_close_under_other_threads(dir);
-    test_one_thread_objects_in_two(any_db);
+    test_single_thread_objects_in_two_threads(any_db);
     test_calls_at_a_threads_end(any_db);
-    test_messages_are_each_threads_own(any_db);
+    test_error_messages_are_thread_local(any_db);
     test_fork(dir, any_db);
     CHECK_OK(corering_close(any_db));
     printf("misuse: %lu checks\n", checks_done);

@@ -1,4 +1,4 @@
-/* Options take effect or are refused; waits do not take the places of writes; scans select. Usage: options DIR */
+/* Options take effect or are rejected; waits use no write slots; scans filter. Usage: options DIR */
 #include "check.h"
 
 #include <errno.h>
@@ -39,7 +39,7 @@ static corering_result reap_one(corering_queue *queue)
     return result;
 }
 
-static void waits_leave_room_for_writes(corering_db *db)
+static void waits_use_no_write_slots(corering_db *db)
 {
     enum { WATCHES = 20, LOCK = 100, LOSS, KEY, PUT };
     corering_watch *watches[WATCHES];
@@ -69,7 +69,7 @@ static void waits_leave_room_for_writes(corering_db *db)
     CHECK_STATUS(CORERING_NOT_FOUND, corering_tx_get_for_update(older, TEXT("kept"), NULL, &none));
     CHECK_OK(corering_queue_get_for_update(queue, younger, TEXT("kept"), NULL, KEY));
 
-    /* One put ends all watches' waits: more completions than the queue has places, and each comes once. */
+    /* One put ends every watch's wait. Completions exceed the queue's capacity; each arrives once. */
     memset(&op, 0, sizeof op);
     op.kind = CORERING_OP_PUT;
     op.key = "k";
@@ -87,7 +87,7 @@ static void waits_leave_room_for_writes(corering_db *db)
     CHECK(reap_one(queue).user_data == KEY);
     CHECK_OK(corering_session_end(db, &holder));
     CHECK(reap_one(queue).user_data + reap_one(queue).user_data == LOCK + LOSS);
-    /* Nothing is under way, so this does not wait. */
+    /* Nothing is in flight, so this does not wait. */
     CHECK_OK(corering_queue_submit_and_wait(queue, NULL, 0, NULL, &accepted, CORERING_WAIT_FOREVER, results, 4, &count));
     CHECK(count == 0);
     CHECK_OK(corering_tx_free(younger));
@@ -98,7 +98,7 @@ static void waits_leave_room_for_writes(corering_db *db)
     CHECK_OK(corering_queue_free(queue));
 }
 
-static void options_of_a_whole_call(corering_db *db)
+static void per_call_options(corering_db *db)
 {
     corering_write_options five = write_options(), brief = write_options();
     corering_batch *batch;
@@ -123,7 +123,7 @@ static void options_of_a_whole_call(corering_db *db)
     }
     CHECK(!has(db, "dropped"));
 
-    /* One struct for the writes and for the call drops nothing. */
+    /* Passing the same options to the writes and to the call is accepted: none is ignored. */
     five.ttl_ms = op.ttl_ms = brief.ttl_ms;
     op.keyspace = 5;
     CHECK_OK(corering_batch_put(batch, TEXT("shared"), TEXT(""), &five));
@@ -137,7 +137,7 @@ static void options_of_a_whole_call(corering_db *db)
     CHECK_OK(corering_queue_free(queue));
 }
 
-static void a_commit_is_as_durable_as_its_writes_ask(corering_db *db)
+static void a_commit_honours_the_durability_of_its_writes(corering_db *db)
 {
     corering_write_options durable = write_options(), lazy = write_options();
     corering_stats stats = {.struct_size = sizeof stats};
@@ -153,7 +153,7 @@ static void a_commit_is_as_durable_as_its_writes_ask(corering_db *db)
     CHECK_OK(corering_batch_free(batch));
 }
 
-/* How many entries the scan has, and how many its first fill. */
+/* Returns the scan's entry count, and stores the count of its first fill in `first`. */
 static size_t count_entries(corering_iterator *iterator, size_t value_len, size_t *first)
 {
     corering_entry entries[64];
@@ -227,9 +227,9 @@ int main(int argc, char **argv)
 {
     const char *dir = argc > 1 ? argv[1] : ".";
     corering_db *db = open_db(dir, "options");
-    waits_leave_room_for_writes(db);
-    options_of_a_whole_call(db);
-    a_commit_is_as_durable_as_its_writes_ask(db);
+    waits_use_no_write_slots(db);
+    per_call_options(db);
+    a_commit_honours_the_durability_of_its_writes(db);
     short_fills(db);
     CHECK_OK(corering_close(db));
     transient_sessions(dir);

@@ -3,14 +3,14 @@
 
 int main() {
     using std::chrono::milliseconds;
-    const milliseconds soon(10000);
+    const milliseconds timeout(10000);
     auto db = corering::db::open("recipes-data");
     auto session = db.new_session(), other = db.new_session();
 
     // Leader election: candidates lead in order of arrival.
     corering::election election(db, session, "cleaner");
     auto leaders = election.observe();
-    auto leadership = election.campaign("host 7", soon);
+    auto leadership = election.campaign("host 7", timeout);
     db.put("cleaned", "now", corering::guarded_by(leadership)); // a write that only the leader may make
     while (leaders.next(milliseconds(100))) {
         std::cout << "leads: " << (leaders.entries().empty() ? "" : leaders.entries().begin()->second) << "\n";
@@ -20,7 +20,7 @@ int main() {
     // Many readers or one writer.
     corering::read_write_lock catalogue(session, "catalogue");
     {
-        auto reading = catalogue.read(soon);
+        auto reading = catalogue.read(timeout);
         reading.upgrade(); // from shared to exclusive
         db.put("catalogue", "new", corering::guarded_by(reading));
     }
@@ -30,12 +30,12 @@ int main() {
     auto closed = gate.close(session);
     std::cout << "passed while closed: " << gate.pass(other, milliseconds(50)) << "\n";
     closed.unlock();
-    std::cout << "passed: " << gate.pass(other, soon) << "\n";
+    std::cout << "passed: " << gate.pass(other, timeout) << "\n";
 
     // A double barrier: the participants enter and leave together.
-    const auto work = [&db, soon](corering::session &own) {
-        corering::double_barrier party(db, own, "round 1", 2);
-        return party.enter(soon) && party.leave(soon); // waits for both, each time
+    const auto work = [&db, timeout](corering::session &participant) {
+        corering::double_barrier party(db, participant, "round 1", 2);
+        return party.enter(timeout) && party.leave(timeout); // waits for both, each time
     };
     std::thread second([&] { work(other); });
     std::cout << "done together: " << work(session) << "\n";
@@ -53,9 +53,9 @@ int main() {
     // Service discovery.
     corering::registry services(db);
     services.add(session, "web", "1", "10.0.0.7:8080");
-    const auto places = services.discover("web");
-    for (const auto &place : places.entries()) {
-        std::cout << place.first << " at " << place.second << "\n";
+    const auto instances = services.discover("web");
+    for (const auto &instance : instances.entries()) {
+        std::cout << instance.first << " at " << instance.second << "\n";
     }
     services.withdraw("web", "1");
 

@@ -1,4 +1,4 @@
-// What programs do by accident with corering.hpp: it works, is refused, or does not compile. Usage: accidents DIR
+// Accidental uses of corering.hpp either work, are rejected, or do not compile. Usage: accidents DIR
 #include <corering.hpp>
 #include <corering/recipes.hpp>
 
@@ -30,8 +30,8 @@ corering::status refused(Call call) {
     return CORERING_OK;
 }
 
-/* What is over never lasts for ever: a deadline that has passed, however shortly before. */
-void times_that_are_over(corering::db &db) {
+/* A deadline that has passed, however recently, never means "forever". */
+void expired_deadlines(corering::db &db) {
     for (const std::chrono::nanoseconds over : {-1000000000ns, -1ns}) {
         corering::write_options write;
         write.ttl = over;
@@ -70,7 +70,7 @@ void times_that_are_over(corering::db &db) {
     CHECK(db.get("stays")->expires_at_ms() > 0);
 }
 
-/* What options are given is theirs, also if it came from a temporary. */
+/* Options own their arguments, including those that came from temporaries. */
 void temporaries(corering::db &db) {
     const std::string user = "a customer whose name is longer than a string holds in itself";
     db.put(user + "/order/1", "paid");
@@ -92,7 +92,7 @@ void temporaries(corering::db &db) {
     CHECK(db.put_if(user + "/order/1", "sent", paid));
     CHECK(watch.next(20s)->changes.at(0).key == user + "/order/1");
 
-    /* Options with a guard stay right when the lock moves. */
+    /* Options with a guard stay valid when the lock is moved. */
     auto session = db.new_session();
     auto lock = session.acquire("short");
     const auto guarded = corering::guarded_by(lock);
@@ -102,7 +102,7 @@ void temporaries(corering::db &db) {
     static_assert(!std::is_constructible_v<corering::mirror, corering::db, std::string>, "it would outlive its database");
 }
 
-/* After its end a session answers; its keys go with it, also those that a queue has put. */
+/* An ended session returns errors. Its keys are deleted, including those put through a queue. */
 void sessions(corering::db &db) {
     auto session = db.new_session();
     auto queue = db.new_queue();
@@ -126,8 +126,8 @@ void sessions(corering::db &db) {
     CHECK(refused([&] { barrier.leave(); }) == CORERING_ERROR_INVALID_ARGUMENT);
 }
 
-/* How programs have always written it. */
-void as_ever(corering::db &db) {
+/* Source compatibility with the forms that existing programs use. */
+void source_compatibility(corering::db &db) {
     const corering::bytes lower("a", 1);
     corering::range range{0, lower, std::nullopt, std::nullopt};
     range.upper = "b";
@@ -144,8 +144,8 @@ void as_ever(corering::db &db) {
     CHECK(prefix == "p" && (*db.get("k")).str() == "v" && db.get("k")->view() == "v" && db.get("k").value().view() == "v");
 }
 
-/* Exactly zero is the default, also where it is given. */
-void zero_spans(corering::db &db) {
+/* A duration of exactly zero selects the default, even when it is set explicitly. */
+void zero_durations(corering::db &db) {
     corering::write_options write;
     const milliseconds copied = write.ttl;
     write.ttl = copied;
@@ -183,7 +183,7 @@ void ephemeral_keys_of_batches_and_transactions(corering::db &db) {
     CHECK(!db.type("batch") && !db.type("tx") && db.type("plain"));
 }
 
-/* A get into a string writes what its value needs, not all of the string's capacity. */
+/* A get into a string writes only the value's length, not the string's whole capacity. */
 void a_string_that_once_was_large(corering::db &db) {
     db.put("small", "x");
     db.put("large", std::string(100000, 'y'));
@@ -238,11 +238,11 @@ int main(int argc, char **argv) {
     corering::open_options small;
     small.shards = 2;
     auto db = corering::db::open(dir + "/accidents", small);
-    times_that_are_over(db);
+    expired_deadlines(db);
     temporaries(db);
     sessions(db);
-    as_ever(db);
-    zero_spans(db);
+    source_compatibility(db);
+    zero_durations(db);
     bounds_from_a_pointer_and_a_length();
     ephemeral_keys_of_batches_and_transactions(db);
     a_string_that_once_was_large(db);

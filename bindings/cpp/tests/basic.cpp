@@ -1,4 +1,4 @@
-// Every function of corering.hpp, in both families. Usage: basic DIR
+// Tests every function of corering.hpp, in its throwing and `try_` forms. Usage: basic DIR
 #include <corering.hpp>
 #include <corering/recipes.hpp>
 
@@ -162,7 +162,7 @@ void completions(corering::db &db) {
     auto batch = db.new_batch();
     batch.put("q2", "b");
     queue.submit(8, batch);
-    queue.incr(9, "k", 1); // "k" is no number
+    queue.incr(9, "k", 1); // "k" is not a number
     std::map<std::uint64_t, corering::completion> done;
     pollfd readable{queue.fd(), POLLIN, 0};
     while (done.size() < 9) {
@@ -193,7 +193,7 @@ void waits(corering::db &db) {
         }
     }
     CHECK(done.at(1).version() > 0 && done.at(2).integer() == 7);
-    CHECK(queue.wait().empty()); // nothing is under way
+    CHECK(queue.wait().empty()); // nothing is in flight
     corering_op op{};
     op.kind = CORERING_OP_GET;
     op.key = "awaited";
@@ -279,7 +279,7 @@ void locks(corering::db &db) {
     CHECK(thrown([&] { two.unlock(); }).code == CORERING_ERROR_NO_SESSION);
 }
 
-/// What a lock was taken with stays with it: an upgrade keeps its lease, and no step waits more for the disk than the first.
+/// A lock keeps its options: an upgrade keeps the lease, and no later call is more durable than the first.
 void locks_keep_their_options(corering::db &db) {
     auto a = db.new_session(), b = db.new_session();
     lock_options leased = lock_options::shared();
@@ -290,7 +290,7 @@ void locks_keep_their_options(corering::db &db) {
         const auto parts = db.lock_info("options");
         CHECK(parts.size() == 1 && parts[0].mode == CORERING_LOCK_EXCLUSIVE && parts[0].left_ms <= 30000);
     }
-    // A share that is gone cannot be upgraded, and the attempt leaves nothing behind.
+    // An expired shared lock cannot be upgraded, and the attempt leaves no state behind.
     leased.lease = milliseconds(20);
     auto lost = a.acquire("options", leased);
     while (!db.lock_info("options").empty()) {
@@ -317,7 +317,7 @@ void locks_keep_their_options(corering::db &db) {
     CHECK(db.stats().flushes - before < 25);
 }
 
-/// The session's thread renews what has a ttl, until it is given back, and says when it cannot; it does not renew leases.
+/// The session's thread renews locks with a ttl until release, and reports failure. It does not renew leases.
 void locks_are_kept_alive(corering::db &db) {
     const auto at_once = lock_options().waiting(milliseconds(0));
     auto own = db.new_session(), other = db.new_session();
@@ -350,7 +350,7 @@ void locks_are_kept_alive(corering::db &db) {
     auto granted = own.granted("granted", reaped[0].version(), 1, with_ttl);
     std::this_thread::sleep_for(milliseconds(700));
     CHECK(db.put("k", "granted", guarded_by(granted)) > 0);
-    // Given back behind its back.
+    // Release the lock through the C API, without the lock object's knowledge.
     CHECK(corering_lock_release(db.raw(), &own.key(), "granted", 7, 0, nullptr, nullptr, nullptr) == CORERING_OK);
     while (granted.lost() == CORERING_OK) {
         std::this_thread::yield();
@@ -367,7 +367,7 @@ void locks_are_kept_alive(corering::db &db) {
     CHECK(thrown([&] { lost.unlock(); }).code == CORERING_ERROR_NOT_HELD);
 }
 
-/// The thread keeps a session alive beyond its time to live, without it the session ends, and a kept key goes on with it.
+/// The thread keeps a session alive past its ttl; without it the session expires. A saved key resumes the session.
 void keeping_alive(corering::db &db) {
     corering::session_options options;
     options.ttl = milliseconds(1500);
@@ -420,7 +420,7 @@ void asynchronous_locks(corering::db &db) {
     CHECK(db.get("k")->view() == "asynchronously");
 }
 
-/// A session is told of the holds that it lost, by a wait of its own or by a completion, and of its end.
+/// A session learns of lost locks, through a blocking wait or a completion, and of its own end.
 void losses(corering::db &db) {
     auto session = db.new_session();
     auto queue = db.new_queue(8);
@@ -456,7 +456,7 @@ void recipes(corering::db &db) {
     while (db.lock_info("boss").size() < 2) {
         std::this_thread::yield();
     }
-    a.end(); // as if it had died
+    a.end(); // simulates a crash
     next.join();
     CHECK(thrown([&] { db.put("k", "of the old leader", guarded_by(first)); }).code == CORERING_ERROR_FENCED);
 
@@ -503,7 +503,7 @@ void watches(corering::db &db) {
     CHECK(event->version == first && event->changes.size() == 1 && *event->changes[0].value == "one");
     event = watch.next(soon);
     CHECK(event->version == second && event->changes.size() == 2);
-    // Within a commit there is no order.
+    // Changes within a commit are unordered.
     const auto &deleted = event->changes[event->changes[0].key == "{w}1" ? 0 : 1];
     const auto &put = event->changes[event->changes[0].key == "{w}1" ? 1 : 0];
     CHECK(deleted.key == "{w}1" && !deleted.value && put.key == "{w}2" && *put.value == "two");
@@ -634,7 +634,7 @@ void transactions(corering::db &db) {
     auto reading = db.begin(corering::transaction_options::reading());
     CHECK(thrown([&] { reading.put("t1", "x"); }).code == CORERING_ERROR_READ_ONLY);
 
-    // It is run again until it commits, and not after another error.
+    // The callback is retried until it commits, but not after any other error.
     int runs = 0;
     const int answer = db.transact([&](corering::transaction &again) {
         (void)again.get("t1");
@@ -667,7 +667,7 @@ void transactions(corering::db &db) {
     }));
     CHECK(runs == 3 && db.get("t1")->view() == "quiet at last");
 
-    // Nor after it committed by itself, whatever another call then answers.
+    // It is not retried after it has committed explicitly, whatever a later call returns.
     const auto loses = [&] {
         auto other = db.begin();
         (void)other.get("t1");
@@ -692,7 +692,7 @@ void transactions(corering::db &db) {
         return loses().error();
     });
     CHECK(!quiet && quiet.error().code == CORERING_ERROR_CONFLICT && db.get("t3")->view() == "twice");
-    // Before it, it does run again.
+    // A conflict before that commit does cause a retry.
     runs = 0;
     db.transact([&](corering::transaction &again) {
         again.put("t3", "again");
@@ -710,7 +710,7 @@ void transactions(corering::db &db) {
     lock.unlock();
     CHECK(thrown([&] { guarded.commit(); }).code == CORERING_ERROR_FENCED);
 
-    // A bank among threads: nothing is made or lost.
+    // Bank transfers between threads preserve the total.
     for (int n = 0; n < 4; n++) {
         db.put("account" + std::to_string(n), "100");
     }

@@ -1,6 +1,6 @@
-// As bindings/c/tests/crash.c, through corering.hpp: writes until it is killed, or checks a list of what was acknowledged.
+// C++ version of bindings/c/tests/crash.c: writes until it is killed, or checks a list of acknowledged writes.
 //
-//   crash write DIR sync|interval|none ROUND     prints "put ROUND N", "batch ROUND N" or "tx ROUND N" for each answer
+//   crash write DIR sync|interval|none ROUND     prints "put ROUND N", "batch ROUND N" or "tx ROUND N" per acknowledgement
 //   crash check DIR                              exits with 0 if nothing is missing
 #include <corering.hpp>
 
@@ -26,18 +26,18 @@ corering::open_options small() {
 
 constexpr int parts_each = 3;
 
-// The tag keeps a batch on one shard; the keys of a transaction lie on any.
-std::string key_of(const std::string &way, const std::string &round, unsigned long n, int part) {
-    if (way == "tx") {
-        return way + "-" + round + "-" + std::to_string(n) + "-" + std::to_string(part);
+// The hash tag keeps a batch on one shard; a transaction's keys can be on any shard.
+std::string key_of(const std::string &kind, const std::string &round, unsigned long n, int part) {
+    if (kind == "tx") {
+        return kind + "-" + round + "-" + std::to_string(n) + "-" + std::to_string(part);
     }
-    return "{" + way + "-" + round + "-" + std::to_string(n) + "}" + std::to_string(part);
+    return "{" + kind + "-" + round + "-" + std::to_string(n) + "}" + std::to_string(part);
 }
 
 std::string value_of(const std::string &key) { return "the value of " + key + std::string(200, 'x'); }
 
-void acknowledge(const std::string &way, const std::string &round, unsigned long n) {
-    const std::string line = way + " " + round + " " + std::to_string(n) + "\n";
+void acknowledge(const std::string &kind, const std::string &round, unsigned long n) {
+    const std::string line = kind + " " + round + " " + std::to_string(n) + "\n";
     if (write(STDOUT_FILENO, line.data(), line.size()) != static_cast<ssize_t>(line.size())) {
         std::exit(1);
     }
@@ -81,37 +81,37 @@ int write_until_killed(corering::db &db, const std::string &level, const std::st
     }
 }
 
-// What stands behind the last one that was acknowledged: whole or absent.
-unsigned long count_torn(corering::db &db, const std::string &way, const std::string &round, unsigned long next) {
+// Writes after the last acknowledged one must be either complete or absent.
+unsigned long count_torn(corering::db &db, const std::string &kind, const std::string &round, unsigned long next) {
     unsigned long torn = 0;
     for (unsigned long n = next; n < next + 10; n++) {
         int there = 0;
         for (int part = 0; part < parts_each; part++) {
-            there += db.get(key_of(way, round, n, part)) ? 1 : 0;
+            there += db.get(key_of(kind, round, n, part)) ? 1 : 0;
         }
         if (there != 0 && there != parts_each) {
-            std::cerr << way << " " << round << " " << n << " is there in part\n";
+            std::cerr << kind << " " << round << " " << n << " is there in part\n";
             torn++;
         }
     }
     return torn;
 }
 
-int check_what_was_acknowledged(corering::db &db) {
+int check_acknowledged(corering::db &db) {
     unsigned long checked = 0, missing = 0, torn = 0;
     std::map<std::pair<std::string, std::string>, unsigned long> next;
     std::string line;
-    // A line without its end was cut by the kill.
+    // A line without a newline was truncated by the kill.
     while (std::getline(std::cin, line) && !std::cin.eof()) {
         std::istringstream words(line);
-        std::string way, round;
+        std::string kind, round;
         unsigned long n = 0;
-        words >> way >> round >> n;
-        if (way != "put") {
-            next[{way, round}] = n + 1;
+        words >> kind >> round >> n;
+        if (kind != "put") {
+            next[{kind, round}] = n + 1;
         }
-        for (int part = 0; part < (way == "put" ? 1 : parts_each); part++) {
-            const auto key = key_of(way, round, n, part);
+        for (int part = 0; part < (kind == "put" ? 1 : parts_each); part++) {
+            const auto key = key_of(kind, round, n, part);
             const auto found = db.get(key);
             if (!found || found->view() != value_of(key)) {
                 std::cerr << key << " was acknowledged and is " << (found ? "wrong" : "missing") << "\n";
@@ -145,7 +145,7 @@ int main(int argc, char **argv) {
         }
         if (mode == "check" && argc == 3) {
             auto db = corering::db::open(argv[2], small());
-            return check_what_was_acknowledged(db);
+            return check_acknowledged(db);
         }
     } catch (const corering::error &error) {
         std::cerr << error.what() << "\n";

@@ -1,4 +1,4 @@
-// Types of keys, in the database DIR/types: it has a collection of each type, named after it, and a long string. Usage: types DIR
+// Tests key types. DIR/types must hold a collection of each type, named after the type, and a long string. Usage: types DIR
 #include <corering.hpp>
 
 #include <cstdio>

@@ -7,7 +7,7 @@ from typing import Any
 import corering
 import pytest
 
-#: Small, so that tests meet sealed memtables and several segments.
+#: Small sizes, so that tests reach sealed memtables and several segments.
 SMALL: dict[str, Any] = {
     "shards": 2,
     "memtable_bytes": 1 << 20,

@@ -1,4 +1,4 @@
-"""The asyncio client: futures answered from the completion descriptor."""
+"""The asyncio client: futures resolved through the completion descriptor."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_every_operation(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_keys_of_a_session_go_with_it(tmp_path: Path) -> None:
+def test_ephemeral_keys_are_deleted_with_their_session(tmp_path: Path) -> None:
     async def test(db: aio.AsyncDatabase) -> None:
         with db._db.session() as session:
             await db.put(b"put", b"v", session=session)
@@ -95,7 +95,7 @@ def test_the_loop_is_not_blocked_by_durable_writes(tmp_path: Path) -> None:
                 await asyncio.sleep(0)
 
         ticker = asyncio.create_task(tick())
-        # One after the other: together, they may all be durable within a few turns of the loop.
+        # Write sequentially: concurrent writes could all become durable within a few loop iterations.
         for n in range(50):
             await db.put(b"k%d" % n, b"v" * 100)
         ticker.cancel()
@@ -119,7 +119,7 @@ def test_failures_are_raised_where_they_are_awaited(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_a_cancelled_write_is_done_all_the_same(tmp_path: Path) -> None:
+def test_a_cancelled_write_still_runs(tmp_path: Path) -> None:
     async def test(db: aio.AsyncDatabase) -> None:
         task = asyncio.create_task(db.put(b"k", b"v"))
         await asyncio.sleep(0)
@@ -132,7 +132,7 @@ def test_a_cancelled_write_is_done_all_the_same(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_close_waits_for_what_is_under_way(tmp_path: Path) -> None:
+def test_close_waits_for_operations_in_flight(tmp_path: Path) -> None:
     async def main() -> None:
         async with opened(tmp_path) as db:
             tasks = [asyncio.create_task(db.put(b"k%d" % n, b"v")) for n in range(50)]
@@ -147,7 +147,7 @@ def test_close_waits_for_what_is_under_way(tmp_path: Path) -> None:
         assert len(list(db)) == 50
 
 
-def test_one_database_for_both_ways(tmp_path: Path) -> None:
+def test_sync_and_async_clients_share_a_database(tmp_path: Path) -> None:
     with corering.open(tmp_path / "db", **SMALL) as db:
 
         async def main() -> None:

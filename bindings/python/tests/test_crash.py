@@ -1,5 +1,5 @@
-"""A program that is killed with SIGKILL while it writes: every acknowledged write is there, at every level of durability, and every
-batch and transaction is whole or absent."""
+"""Kills a writer with SIGKILL. Every acknowledged write must survive, at every durability level,
+and every batch and transaction must be either complete or absent."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def commit():
 def transact():
     n = 0
     while True:
-        # Keys of any shards.
+        # The keys can be on any shard.
         keys = [b"tx-%s-%d-%d" % (round.encode(), n, part) for part in range(3)]
         with db.transaction(durability=durability) as tx:
             for part, key in enumerate(keys):
@@ -85,12 +85,12 @@ def write_and_kill(path: Path, level: str, round_: int) -> list[bytes]:
     assert writer.stdout is not None
     first = writer.stdout.readline()
     time.sleep(0.05 + 0.097 * round_ % 0.4)
-    assert writer.poll() is None, "the writer ended by itself"
+    assert writer.poll() is None, "the writer exited before the kill"
     writer.kill()
     rest = writer.stdout.read()
     writer.wait()
     writer.stdout.close()
-    # The last line may have been cut by the kill.
+    # The kill may have truncated the last line.
     return (first + rest).split(b"\n")[:-1]
 
 
@@ -109,4 +109,4 @@ def test_nothing_acknowledged_is_lost(tmp_path: Path, level: str) -> None:
                 transactions = Counter(entry.key.rsplit(b"-", 1)[0] for entry in db.scan(prefix=b"tx-"))
                 assert batches and transactions, "no batch or no transaction was ever committed"
                 torn = {name: parts for name, parts in (batches + transactions).items() if parts != 3}
-                assert not torn, f"there in part: {torn}"
+                assert not torn, f"partially written: {torn}"

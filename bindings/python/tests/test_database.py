@@ -1,4 +1,4 @@
-"""Single keys, options, many keys: the synchronous client."""
+"""The synchronous client: single-key operations, options and multi-key operations."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from corering import Condition, Durability, Operation
 from .conftest import SMALL
 
 
-def test_the_version_is_the_packages() -> None:
+def test_the_version_matches_the_package() -> None:
     from importlib.metadata import version
 
     assert corering.__version__ == version("corering")
@@ -51,7 +51,7 @@ def test_get_and_put(db: corering.Database) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 1, 4095, 4096, 4097, 1 << 20])
-def test_values_of_all_lengths_come_back(db: corering.Database, length: int) -> None:
+def test_values_of_all_lengths_round_trip(db: corering.Database, length: int) -> None:
     value = bytes(n % 251 for n in range(length))
     db[b"v"] = value
     assert db[b"v"] == value
@@ -66,7 +66,7 @@ def test_keys_are_any_bytes(db: corering.Database, key: bytes) -> None:
     assert db[key] == b"here" and list(db) == [key]
 
 
-def test_bytes_like_is_taken_and_text_is_not(db: corering.Database) -> None:
+def test_bytes_like_is_accepted_and_text_is_not(db: corering.Database) -> None:
     db.put(bytearray(b"k"), memoryview(b"value")[1:])
     assert db.get(memoryview(b"k")) == b"alue"
     for wrong in ("text", 5, None):
@@ -131,7 +131,7 @@ def test_durability(db: corering.Database) -> None:
         db.put(b"k", b"v", durability="soon")
 
 
-def test_keyspaces_are_apart(db: corering.Database) -> None:
+def test_keyspaces_are_isolated(db: corering.Database) -> None:
     db.put(b"k", b"zero")
     db.put(b"k", b"five", keyspace=5)
     assert db.get(b"k") == b"zero" and db.get(b"k", keyspace=5) == b"five"
@@ -174,7 +174,7 @@ def test_execute(db: corering.Database) -> None:
     assert db[b"{e}a"] == b"10"
 
 
-def test_all_of_it(db: corering.Database, tmp_path: Path) -> None:
+def test_checkpoint_compaction_and_stats(db: corering.Database, tmp_path: Path) -> None:
     db[b"k"] = b"v"
     db.checkpoint()
     db[b"gone"] = b"v" * 10000
@@ -190,7 +190,7 @@ def test_all_of_it(db: corering.Database, tmp_path: Path) -> None:
     assert db.path == str(tmp_path / "db") and db.path in repr(db)
 
 
-def test_an_image_becomes_a_database_of_its_own(tmp_path: Path) -> None:
+def test_a_backup_becomes_an_independent_database(tmp_path: Path) -> None:
     with corering.open(tmp_path / "db", keep_log=tmp_path / "log", **SMALL) as db:
         db[b"k"] = b"before"
         db.backup(tmp_path / "image")
@@ -207,7 +207,7 @@ def test_an_image_becomes_a_database_of_its_own(tmp_path: Path) -> None:
         corering.open(tmp_path / "image")
 
 
-def test_what_was_written_is_there_after_opening_again(tmp_path: Path) -> None:
+def test_writes_survive_reopening(tmp_path: Path) -> None:
     with corering.open(tmp_path / "db", **SMALL) as db:
         for n in range(1000):
             db.put(b"k%d" % n, b"v" * n, durability="none")
@@ -227,17 +227,17 @@ def test_two_databases_at_once(tmp_path: Path) -> None:
 def test_threads_share_one_database(db: corering.Database) -> None:
     failures: list[BaseException] = []
 
-    def work(who: int) -> None:
+    def work(worker: int) -> None:
         try:
             for n in range(200):
-                key, value = b"%d-%d" % (who, n), b"%d" % who * (n * 40)
+                key, value = b"%d-%d" % (worker, n), b"%d" % worker * (n * 40)
                 db.put(key, value, durability="none")
                 assert db[key] == value
                 db.incr(b"all")
         except BaseException as failure:
             failures.append(failure)
 
-    threads = [threading.Thread(target=work, args=(who,)) for who in range(4)]
+    threads = [threading.Thread(target=work, args=(worker,)) for worker in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -246,8 +246,8 @@ def test_threads_share_one_database(db: corering.Database) -> None:
     assert db[b"all"] == b"800"
 
 
-def test_the_interpreter_goes_on_while_a_call_blocks(db: corering.Database) -> None:
-    """A put that waits for the disk does not keep other threads from running."""
+def test_a_blocking_call_releases_the_gil(db: corering.Database) -> None:
+    """A put that waits for the disk does not block other threads."""
     counted = 0
     done = threading.Event()
 
@@ -267,7 +267,7 @@ def test_the_interpreter_goes_on_while_a_call_blocks(db: corering.Database) -> N
     assert counted > 50
 
 
-def test_tables_are_compressed_as_chosen_and_read_whatever_is_chosen_later(tmp_path: Path) -> None:
+def test_tables_use_the_chosen_compression_and_stay_readable_after_it_changes(tmp_path: Path) -> None:
     orders = {b"order:%05d" % n: b'{"number": %d, "state": "paid", "currency": "EUR"}' % n * 4 for n in range(5000)}
     sizes = []
     for compression in ("none", "lz4", "zstd"):

@@ -1,4 +1,4 @@
-"""What programs rely on over time: restarts, large values, late releases, many tasks."""
+"""Behaviour that long-running programs rely on: restarts, large values, late releases, many tasks."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_a_snapshot_keeps_what_expires_while_it_is_open(db: corering.Database) -
                 db.compact()
                 assert then[b"body"] == tx[b"body"] == b"1" and len(then) == len(list(tx.scan())) == 2
                 return
-        ttl *= 2  # The machine was too slow to see them at all.
+        ttl *= 2  # The machine was too slow: the keys expired before they were seen.
 
 
 KILLED = """
@@ -62,7 +62,7 @@ asyncio.run(main())
 """
 
 
-def test_locks_of_a_killed_process_are_free_unless_its_session_could_go_on(tmp_path: Path) -> None:
+def test_locks_of_a_killed_process_are_free_unless_its_session_is_resumable(tmp_path: Path) -> None:
     ended = subprocess.run([sys.executable, "-c", KILLED, tmp_path / "db"], timeout=120, check=False)
     assert ended.returncode == -signal.SIGKILL
     with corering.open(tmp_path / "db") as db:
@@ -111,7 +111,7 @@ def test_batches_and_transactions_put_ephemeral_keys(db: corering.Database) -> N
     assert list(db) == [b"stays"]
 
 
-def test_any_kind_of_number_is_a_span_or_a_count(db: corering.Database, tmp_path: Path) -> None:
+def test_any_numeric_type_is_accepted_as_a_duration_or_count(db: corering.Database, tmp_path: Path) -> None:
     class Two:
         def __index__(self) -> int:
             return 2
@@ -131,7 +131,7 @@ def test_any_kind_of_number_is_a_span_or_a_count(db: corering.Database, tmp_path
         assert other.shards == 2
 
 
-def test_a_deadline_that_has_passed_is_one_try(db: corering.Database) -> None:
+def test_an_expired_deadline_allows_one_attempt(db: corering.Database) -> None:
     with db.session() as one, db.session() as other:
         assert one.lock("l").acquire(timeout=-0.001)
         assert not other.lock("l").acquire(timeout=-0.001)
@@ -169,7 +169,7 @@ def test_a_release_is_false_however_long_ago_the_lease_ran_out(db: corering.Data
         eventually(lambda: db.lock_info("l") == [])
 
 
-def test_an_error_of_the_operating_system_has_its_number(tmp_path: Path) -> None:
+def test_an_os_error_carries_its_errno(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(corering.IoError) as raised:
         corering.open(tmp_path / "file" / "db")
@@ -202,7 +202,7 @@ def test_the_calls_of_asyncio(tmp_path: Path) -> None:
             await db.clear()
             await db.update({b"a": b"1", b"b": b"2"})
             assert await db.setdefault(b"c", b"3") == b"3" and await db.pop(b"a") == b"1" and await db.pop(b"a", None) is None
-            assert [key async for key in db.keys()] == [b"b", b"c"]  # noqa: SIM118 (no dict)
+            assert [key async for key in db.keys()] == [b"b", b"c"]  # noqa: SIM118 (not a dict)
             assert [value async for value in db.values()] == [b"2", b"3"]
             await db.checkpoint()
             await db.compact()
@@ -236,12 +236,12 @@ def test_batches_in_asyncio(db: corering.Database) -> None:
     asyncio.run(main())
 
 
-def test_waiting_tasks_take_neither_threads_nor_the_places_of_writes(db: corering.Database) -> None:
-    def keepers() -> set[threading.Thread]:
+def test_waiting_tasks_use_neither_threads_nor_write_slots(db: corering.Database) -> None:
+    def keep_alive_threads() -> set[threading.Thread]:
         return {thread for thread in threading.enumerate() if thread.name == "corering-session"}
 
     async def main() -> None:
-        before = keepers()
+        before = keep_alive_threads()
         async with aio.AsyncDatabase(db, capacity=2) as adb:
 
             async def listen() -> None:
@@ -256,9 +256,9 @@ def test_waiting_tasks_take_neither_threads_nor_the_places_of_writes(db: corerin
                 tasks = [asyncio.ensure_future(task()) for task in [listen, lock] * 30]
                 while len(await adb.lock_info("l")) < 31:
                     await asyncio.sleep(0.01)
-                assert len(keepers() - before) == 1
+                assert len(keep_alive_threads() - before) == 1
                 await asyncio.gather(*(adb.put(b"k", b"v") for _ in range(10)))
             await asyncio.gather(*tasks)
-        eventually(lambda: keepers() <= before)
+        eventually(lambda: keep_alive_threads() <= before)
 
     asyncio.run(asyncio.wait_for(main(), 120))

@@ -1,4 +1,4 @@
-"""Every failure is a class with facts; objects that are used after their end answer, and do not crash."""
+"""Every failure has an exception class with details. Using a closed object raises instead of crashing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from corering._native import lib
 from .conftest import SMALL
 
 
-def test_every_status_below_zero_has_a_class() -> None:
+def test_every_negative_status_has_a_class() -> None:
     statuses = {getattr(lib, name) for name in dir(lib) if name.startswith("CORERING_ERROR_")}
     assert set(errors._Classes.by_status) == statuses
     assert len(set(errors._Classes.by_status.values())) == len(statuses)
@@ -24,7 +24,7 @@ def test_every_status_below_zero_has_a_class() -> None:
         assert kind.__name__ in corering.__all__ and issubclass(kind, corering.Error)
 
 
-def test_an_error_says_what_one_may_do() -> None:
+def test_errors_expose_predicates() -> None:
     busy = errors.error(lib.CORERING_ERROR_BUSY, "full")
     assert isinstance(busy, corering.BusyError) and busy.retryable and not busy.may_have_committed
     poisoned = errors.error(lib.CORERING_ERROR_POISONED, "sync")
@@ -36,7 +36,7 @@ def test_an_error_says_what_one_may_do() -> None:
     assert type(copy) is corering.BusyError and copy.status == busy.status and str(copy) == "full"
 
 
-def test_the_text_has_the_facts(db: corering.Database) -> None:
+def test_the_message_includes_details(db: corering.Database) -> None:
     with pytest.raises(corering.KeyTooLargeError, match="70000.*65536"):
         db.put(b"k" * 70000, b"")
     with pytest.raises(ValueError):
@@ -60,7 +60,7 @@ def test_must_exist(tmp_path: Path) -> None:
         corering.open(tmp_path / "db", shards=0)
 
 
-def test_what_is_only_read_takes_no_writes(tmp_path: Path) -> None:
+def test_a_read_only_database_rejects_writes(tmp_path: Path) -> None:
     with corering.open(tmp_path / "db", **SMALL) as db:
         db[b"k"] = b"v"
     with corering.open(tmp_path / "db", read_only=True) as reader, corering.open(tmp_path / "db", read_only=True) as other:
@@ -70,7 +70,7 @@ def test_what_is_only_read_takes_no_writes(tmp_path: Path) -> None:
         assert isinstance(refused.value, corering.InvalidArgumentError), "as programs catch it"
 
 
-def test_after_its_end_everything_answers_closed(tmp_path: Path) -> None:
+def test_closed_objects_raise_closed_error(tmp_path: Path) -> None:
     db = corering.open(tmp_path / "db", **SMALL)
     db[b"k"] = b"v"
     batch, snapshot, scan = db.batch(), db.snapshot(), db.scan()
@@ -96,7 +96,7 @@ def test_after_its_end_everything_answers_closed(tmp_path: Path) -> None:
     scan.close()
 
 
-def test_a_database_that_is_forgotten_warns_and_closes(tmp_path: Path) -> None:
+def test_an_unclosed_database_warns_and_closes(tmp_path: Path) -> None:
     db = corering.open(tmp_path / "db", **SMALL)
     db[b"k"] = b"v"
     with pytest.warns(ResourceWarning, match="not closed"):

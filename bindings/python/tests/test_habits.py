@@ -1,4 +1,4 @@
-"""What people type first who come from dict, sqlite3 or asyncio."""
+"""Idioms that users of dict, sqlite3 or asyncio try first."""
 
 from __future__ import annotations
 
@@ -52,10 +52,10 @@ def test_text_is_refused_wherever_a_key_is_wanted(db: corering.Database) -> None
         with pytest.raises(TypeError, match="bytes are needed, not str"):
             want("a")
     for other in ("a", None):
-        assert other not in db and db.transact(lambda tx: other not in tx), "as a dict answers"  # noqa: B023 (called at once)
+        assert other not in db and db.transact(lambda tx: other not in tx), "same as dict"  # noqa: B023 (called at once)
 
 
-def test_wrong_times_are_named(db: corering.Database) -> None:
+def test_errors_name_invalid_durations(db: corering.Database) -> None:
     wrongs: list[tuple[type[Exception], str, dict[str, Any]]] = [
         (TypeError, "ttl is a number of seconds or a timedelta, not '5'", {"ttl": "5"}),
         (ValueError, "ttl is -1", {"ttl": -1}),
@@ -73,11 +73,11 @@ def test_wrong_times_are_named(db: corering.Database) -> None:
         db.watch().next(timeout="5")  # type: ignore[arg-type]
     assert b"k" not in db
     with db.lock("l", timeout=datetime.timedelta(seconds=5)) as lock:
-        assert lock.acquire(True, -1), "as threading has it"
+        assert lock.acquire(True, -1), "same as threading"
         lock.release()
 
 
-def test_what_is_in_use_keeps_its_database(tmp_path: Path) -> None:
+def test_live_objects_keep_their_database_open(tmp_path: Path) -> None:
     def opened() -> corering.Database:
         return corering.open(tmp_path / "db", **SMALL)
 
@@ -105,7 +105,7 @@ def test_what_is_in_use_keeps_its_database(tmp_path: Path) -> None:
         and_closed()
 
 
-def test_an_async_function_is_no_transaction_of_threads(db: corering.Database) -> None:
+def test_a_synchronous_transaction_rejects_an_async_function(db: corering.Database) -> None:
     async def move(tx: corering.Transaction) -> None:
         tx[b"k"] = b"v"
 
@@ -118,7 +118,7 @@ def test_an_async_function_is_no_transaction_of_threads(db: corering.Database) -
     assert b"k" not in db
 
 
-def test_a_path_is_not_cut(tmp_path: Path) -> None:
+def test_a_path_with_a_zero_byte_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="zero byte"):
         corering.open(f"{tmp_path}/a\0b")
     assert list(tmp_path.iterdir()) == []
@@ -141,7 +141,7 @@ def test_opening_and_scanning_in_asyncio(tmp_path: Path) -> None:
             async with db.transaction() as tx:
                 tx.put(b"1999", b"own")
                 assert len([key async for key, _ in tx.scan(b"1")]) == 101
-        # What asks for a coroutine gets one.
+        # APIs that require a coroutine get one.
         task = asyncio.create_task(aio.open(tmp_path / "db", **SMALL))
         async with await task as db:
             assert await db.get(b"000") == b"v"
@@ -149,7 +149,7 @@ def test_opening_and_scanning_in_asyncio(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_closing_in_asyncio_ends_what_waits_for_others(tmp_path: Path) -> None:
+def test_closing_in_asyncio_ends_pending_waits(tmp_path: Path) -> None:
     async def main(db: corering.Database) -> None:
         adb = aio.AsyncDatabase(db)
         with db.session() as holder, db.session() as own, db.transaction() as older:

@@ -1,4 +1,4 @@
-"""Sessions, locks, guards, and what is built from them."""
+"""Sessions, locks, guards, and the recipes built on them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def eventually(holds: Callable[[], bool]) -> None:
         time.sleep(0.002)
 
 
-def test_a_session_is_told_what_it_lost(db: corering.Database) -> None:
+def test_a_session_is_notified_of_lost_locks(db: corering.Database) -> None:
     with db.session() as session:
         assert session.next_loss(timeout=0) is None
         lock = session.lock("leased", lease=0.02)
@@ -41,13 +41,13 @@ def test_a_session_is_told_what_it_lost(db: corering.Database) -> None:
         session.detach()
 
 
-def test_a_task_is_told_what_its_session_lost(tmp_path: Path) -> None:
+def test_a_task_is_notified_of_lost_locks(tmp_path: Path) -> None:
     async def main() -> None:
         async with await aio.open(tmp_path / "db", **SMALL) as db, db.lock("leased", lease=0.3) as lock:
             waiting = asyncio.ensure_future(db.next_loss(lock.session))
             await asyncio.sleep(0.01)
             assert not waiting.done()
-            # A task that is cancelled takes no loss away.
+            # A cancelled task does not consume a loss notification.
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting
@@ -161,7 +161,7 @@ def test_a_ttl_is_kept_alive_and_a_lease_is_not(db: corering.Database) -> None:
         leased = db.lock("leased", lease=1)
         assert leased.acquire()
         with db.lock("name", ttl=1) as lock, own.semaphore("permits", 2, units=2, ttl=1) as permits:
-            # Taken again and released once, it is held.
+            # After a reentrant acquire and one release, the lock is still held.
             assert lock.acquire()
             lock.release()
             time.sleep(3)
@@ -172,7 +172,7 @@ def test_a_ttl_is_kept_alive_and_a_lease_is_not(db: corering.Database) -> None:
             assert part.token == lock.token and part.left is not None and 0 < part.left <= 1
         time.sleep(0.5)
         for held in (lock, permits):
-            # One that was released is renewed no more.
+            # A released lock is no longer renewed.
             assert not held.held and held.lost is None
         assert db.lock_info("name") == [] and db.lock_info("leased") == []
         with other.lock("leased", blocking=False), pytest.raises(corering.FencedError):
@@ -197,12 +197,12 @@ def test_a_ttl_is_kept_alive_through_an_upgrade(db: corering.Database) -> None:
 
 
 def test_a_lock_that_cannot_be_kept_alive_is_lost(db: corering.Database) -> None:
-    # Nobody renews what a session without a thread holds,
+    # Locks of a session without a keep-alive thread are not renewed.
     idle = db.session(keep_alive=False)
     lock = idle.lock("l", ttl=0.05)
     assert lock.acquire()
     eventually(lambda: db.lock_info("l") == [])
-    # nor what no object holds any more; who renews is told when it is in vain.
+    # Neither are locks whose object was dropped. A failed renewal is reported as a loss.
     session = db.session()
     session.lock("forgotten", ttl=0.05).acquire()
     eventually(lambda: db.lock_info("forgotten") == [])
@@ -251,7 +251,7 @@ def test_a_process_that_is_stopped_loses_its_lock(tmp_path: Path) -> None:
     assert said == "fenced\nNone\n" and holder.returncode == 0
 
 
-def test_a_share_that_is_gone_cannot_be_upgraded(db: corering.Database) -> None:
+def test_a_lost_shared_lock_cannot_be_upgraded(db: corering.Database) -> None:
     with db.session() as a, db.session() as b:
         lock = a.lock("l", mode="shared", lease=0.02)
         assert lock.acquire()
@@ -269,7 +269,7 @@ def test_a_share_that_is_gone_cannot_be_upgraded(db: corering.Database) -> None:
             assert part.mode == "exclusive" and part.left is not None and part.left <= 60
 
 
-def test_a_lock_is_changed_and_given_back_as_durably_as_it_was_taken(db: corering.Database) -> None:
+def test_a_lock_is_changed_and_released_as_durably_as_it_was_acquired(db: corering.Database) -> None:
     with db.session() as session:
         with session.lock("l", durability="none"):
             pass
@@ -298,7 +298,7 @@ def test_a_session_lives_while_it_is_kept_alive(db: corering.Database) -> None:
         db.put(b"k", b"w", guard=lock)
 
 
-def test_a_deadlock_is_told_to_one(db: corering.Database) -> None:
+def test_a_deadlock_is_reported_to_one_waiter(db: corering.Database) -> None:
     a, b = db.session(), db.session()
     assert a.lock("1").acquire() and b.lock("2").acquire()
     outcomes: list[str] = []
@@ -334,7 +334,7 @@ time.sleep(60)
 """
 
 
-def test_a_lock_outlives_a_kill_and_its_session_goes_on(tmp_path: Path) -> None:
+def test_a_lock_survives_a_kill_and_its_session_resumes(tmp_path: Path) -> None:
     path = tmp_path / "db"
     holder = subprocess.Popen([sys.executable, "-c", HOLDER, str(path)], stdout=subprocess.PIPE, text=True)
     assert holder.stdout is not None
@@ -385,8 +385,8 @@ def test_locks_of_coroutines(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def stop_the_machine(path: Path, lease_ms: int) -> None:
-    """As if it had been stopped while a lock was held of which nothing was on disk: the root record, in both copies."""
+def simulate_machine_crash(path: Path, lease_ms: int) -> None:
+    """Simulates a machine crash with an unsynced lock held, by editing both superblock copies."""
     copies = bytearray(path.read_bytes())
     record = copies[: 24 + 144]
     record[16:24] = (int.from_bytes(record[16:24], "little") + 1).to_bytes(8, "little")
@@ -400,7 +400,7 @@ def stop_the_machine(path: Path, lease_ms: int) -> None:
 
 def test_after_the_machine_was_stopped_no_lock_is_granted_for_a_while(tmp_path: Path) -> None:
     corering.open(tmp_path / "db", **SMALL).close()
-    stop_the_machine(tmp_path / "db" / "superblock", 1000)
+    simulate_machine_crash(tmp_path / "db" / "superblock", 1000)
     with corering.open(tmp_path / "db", **SMALL) as db, db.session() as session:
         with pytest.raises(corering.LockNotYetError, match=r"\d ms yet") as raised, session.lock("l", blocking=False):
             pass
@@ -422,7 +422,7 @@ def test_all_locks_are_listed(db: corering.Database) -> None:
     assert db.locks() == []
 
 
-def test_what_happens_to_locks_is_counted(db: corering.Database) -> None:
+def test_lock_events_are_counted(db: corering.Database) -> None:
     with db.session() as a, db.session() as b:
         a.lock("l").acquire()
         assert not b.lock("l").acquire(blocking=False) and not b.lock("l").acquire(timeout=0.01)
@@ -458,7 +458,7 @@ def test_a_cancelled_task_gives_up_its_wait_and_nothing_else(tmp_path: Path) -> 
                     await waiting[1]
                     assert await db.put(b"k", b"v", guard=other) > 0, "its session lives"
 
-                # The grant comes while the task is cancelled.
+                # The grant arrives while the task is being cancelled.
                 for _ in range(50):
                     held.acquire()
                     task = asyncio.create_task(enter())
@@ -476,7 +476,7 @@ def test_a_ttl_of_coroutines_is_kept_alive(tmp_path: Path) -> None:
     async def main() -> None:
         async with await aio.open(tmp_path / "db", **SMALL) as db:
             async with db.lock("leased", lease=1) as leased, db.lock("name", ttl=1) as lock:
-                time.sleep(1.5)  # A loop that is busy loses nothing either.
+                time.sleep(1.5)  # A blocked event loop does not lose the lock either.
                 await asyncio.sleep(1.5)
                 with pytest.raises(corering.LockHeldError):
                     async with db.lock("name", blocking=False):
@@ -500,7 +500,7 @@ def test_recipes(db: corering.Database) -> None:
         campaign = threading.Thread(target=lambda: of_b.campaign(b"b"))
         campaign.start()
         eventually(lambda: len(db.lock_info("boss")) == 2)
-        a.close()  # as if it had died
+        a.close()  # simulates a crash
         campaign.join()
         assert of_b.leader() == b"b"
         with pytest.raises(corering.FencedError):

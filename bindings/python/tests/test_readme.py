@@ -1,4 +1,4 @@
-"""The Python that is shown in the READMEs runs."""
+"""Runs the Python snippets in the READMEs."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def test_entries_unpack(filled: corering.Database) -> None:
         assert value == b"v%d" % int(key[1:])
 
 
-def test_a_scan_can_be_left(filled: corering.Database) -> None:
+def test_a_scan_can_be_abandoned(filled: corering.Database) -> None:
     with filled.scan() as scan:
         assert len(list(itertools.islice(scan, 3))) == 3
     assert list(scan) == []
@@ -64,7 +64,7 @@ def test_a_scan_can_be_left(filled: corering.Database) -> None:
     gc.collect()
 
 
-def test_a_snapshot_does_not_move(filled: corering.Database) -> None:
+def test_a_snapshot_does_not_change(filled: corering.Database) -> None:
     with filled.snapshot() as snapshot:
         del filled[b"k000"]
         filled[b"k001"] = b"changed"
@@ -83,7 +83,7 @@ def test_a_snapshot_does_not_move(filled: corering.Database) -> None:
     snapshot.close()
 
 
-def test_a_scan_is_one_state(filled: corering.Database) -> None:
+def test_a_scan_reads_one_snapshot(filled: corering.Database) -> None:
     scan = filled.scan(prefix=b"k")
     seen = [next(scan).key]
     for n in range(1000):

@@ -1,4 +1,4 @@
-"""Handlers of signals run while a call waits, and what they interrupt leaves nothing behind."""
+"""Signal handlers run while a call waits, and an interrupted call leaves no state behind."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_ctrl_c_ends_a_wait(db_and_holder: tuple[corering.Database, corering.Ses
             poker.start()
             with pytest.raises(KeyboardInterrupt):
                 WAITS[what](db, own)
-            assert time.monotonic() - interrupted[0] < 10 and heard[0] < interrupted[0], "a handler that returns ends no wait"
+            assert time.monotonic() - interrupted[0] < 10 and heard[0] < interrupted[0], "a handler that returns does not end the wait"
             assert time.process_time() - spent < 0.15, "it sleeps while it waits"
             poker.join()
             assert [(lock.holders, lock.waiters) for lock in db.locks()] == [(1, 0), (1, 0)]
@@ -87,8 +87,8 @@ class Alarm(Exception):
     pass
 
 
-class Ringing:
-    """A handler that raises while it is `armed`: not in the lines of the test that look at what came of it."""
+class RaisingHandler:
+    """A signal handler that raises only while `armed`, so that it cannot interrupt the test's checks."""
 
     def __init__(self, number: int) -> None:
         self.number, self.armed, self.rung = number, False, 0
@@ -99,7 +99,7 @@ class Ringing:
             self.rung += 1
             raise Alarm
 
-    def __enter__(self) -> Ringing:
+    def __enter__(self) -> RaisingHandler:
         self.before = signal.signal(self.number, self.ring)
         return self
 
@@ -107,21 +107,21 @@ class Ringing:
         signal.signal(self.number, self.before)
 
 
-def test_a_grant_in_the_moment_of_an_interrupt_is_given_back(db: corering.Database) -> None:
+def test_a_grant_that_races_with_an_interrupt_is_released(db: corering.Database) -> None:
     lock = db.lock("l", durability="none")
-    with db.session() as holder, Ringing(signal.SIGUSR1) as handler:
+    with db.session() as holder, RaisingHandler(signal.SIGUSR1) as handler:
         held = holder.lock("l", durability="none")
         for n in range(60):
             assert held.acquire()
 
-            def release_and_ring(pause: float = n % 6 * 0.0002) -> None:
+            def release_and_signal(pause: float = n % 6 * 0.0002) -> None:
                 while len(db.lock_info("l")) < 2:
                     time.sleep(0.0005)
                 held.release()
                 time.sleep(pause)
                 os.kill(os.getpid(), signal.SIGUSR1)
 
-            other = threading.Thread(target=release_and_ring)
+            other = threading.Thread(target=release_and_signal)
             other.start()
             taken = False
             try:
@@ -147,12 +147,12 @@ def test_no_change_is_lost_by_an_interrupt(db: corering.Database) -> None:
 
     seen: list[bytes] = []
     writer = threading.Thread(target=write)
-    with db.watch() as watch, Ringing(signal.SIGALRM) as handler:
+    with db.watch() as watch, RaisingHandler(signal.SIGALRM) as handler:
         writer.start()
         calls = 0
         while len(seen) < 600:
             event = None
-            # Each second call is left alone, so that a slow machine gets somewhere.
+            # Every second call is uninterrupted, so that a slow machine makes progress.
             calls += 1
             if calls % 2:
                 signal.setitimer(signal.ITIMER_REAL, 0.0002 * (calls % 9 + 1))

@@ -1,4 +1,4 @@
-"""Locks of `Database.lock` and `Database.semaphore` between threads: as those of `threading`."""
+"""`Database.lock` and `Database.semaphore` behave between threads like their `threading` counterparts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_threads_exclude_each_other(db: corering.Database, shared: bool) -> None
     assert db[b"n"] == b"100" and not lock.held and db.locks() == []
 
 
-def test_a_semaphore_lets_so_many_in(db: corering.Database) -> None:
+def test_a_semaphore_limits_concurrent_holders(db: corering.Database) -> None:
     inside, most = 0, 0
     count = threading.Lock()
 
@@ -51,7 +51,7 @@ def test_a_semaphore_lets_so_many_in(db: corering.Database) -> None:
 
     in_threads(8, enter)
     assert most == 3
-    # One thread that takes permits again is given others: it may take them for threads that give them back.
+    # Permits are not reentrant: one thread can acquire several, and other threads can release them.
     permits = db.semaphore("three", 3)
     assert [permits.acquire(blocking=False) for _ in range(4)] == [True, True, True, False]
     in_threads(2, permits.release)
@@ -63,7 +63,7 @@ def test_a_semaphore_lets_so_many_in(db: corering.Database) -> None:
     assert db.locks() == []
 
 
-def test_a_thread_may_take_its_lock_again_and_any_may_release_it(db: corering.Database) -> None:
+def test_a_lock_is_reentrant_and_any_thread_can_release_it(db: corering.Database) -> None:
     lock = db.lock("l")
     with lock, db.lock("l") as again, db.lock("l", mode="shared"):
         assert again.token == lock.token
@@ -98,7 +98,7 @@ def test_a_lock_outlives_the_thread_that_took_it(db: corering.Database) -> None:
     assert lock.release() and db.lock("l", blocking=False).acquire()
 
 
-def test_sessions_of_threads_that_ended_are_used_again(db: corering.Database) -> None:
+def test_sessions_of_finished_threads_are_reused(db: corering.Database) -> None:
     def take() -> None:
         with db.lock("l"):
             pass
@@ -113,7 +113,7 @@ def test_sessions_of_threads_that_ended_are_used_again(db: corering.Database) ->
         time.sleep(0.01)
 
 
-def test_threads_that_wait_for_each_other_are_told(db: corering.Database) -> None:
+def test_a_deadlock_between_threads_is_reported(db: corering.Database) -> None:
     both, told = threading.Barrier(2), []
 
     def take(first: str, second: str) -> None:

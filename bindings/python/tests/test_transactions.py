@@ -21,7 +21,7 @@ ROUNDS = int(os.environ.get("CORERING_TEST_CRASH_ROUNDS", "4"))
 
 
 def keys(count: int = 16) -> list[bytes]:
-    """Of both shards."""
+    """Returns keys on both shards."""
     return [b"key%d" % n for n in range(count)]
 
 
@@ -64,7 +64,7 @@ def test_an_exception_rolls_back(db: corering.Database) -> None:
     assert stats.tx_rolled_back == 2 and stats.tx_open == 0
 
 
-def test_it_reads_one_state(db: corering.Database) -> None:
+def test_a_transaction_reads_one_snapshot(db: corering.Database) -> None:
     db[b"a"] = b"1"
     with db.transaction(read_only=True) as tx:
         assert tx[b"a"] == b"1"
@@ -76,7 +76,7 @@ def test_it_reads_one_state(db: corering.Database) -> None:
     assert tx.version == 0
 
 
-def test_a_conflict_is_told(db: corering.Database) -> None:
+def test_a_conflict_is_reported(db: corering.Database) -> None:
     db[b"a"] = b"1"
     with pytest.raises(corering.ConflictError) as caught, db.transaction() as tx:
         tx[b"b"] = tx[b"a"]
@@ -148,7 +148,7 @@ def test_guards(db: corering.Database) -> None:
     assert db[b"led"] == b"yes"
 
 
-def test_it_is_run_until_it_commits_and_never_after_another_error(db: corering.Database) -> None:
+def test_transact_retries_until_commit_but_not_after_other_errors(db: corering.Database) -> None:
     runs: list[int] = []
 
     @db.transactional
@@ -173,14 +173,14 @@ def test_it_is_run_until_it_commits_and_never_after_another_error(db: corering.D
     assert len(tries) == 1
 
 
-def lose(db: corering.Database) -> None:
-    """A conflict of another transaction."""
+def raise_conflict(db: corering.Database) -> None:
+    """Raises a conflict from a different transaction."""
     with db.transaction() as tx:
         tx[b"mine"] = tx.get(b"theirs", b"")
         db[b"theirs"] = b"changed"
 
 
-def test_what_committed_by_itself_is_not_run_again(db: corering.Database) -> None:
+def test_a_callback_that_committed_explicitly_is_not_retried(db: corering.Database) -> None:
     runs: list[str] = []
 
     def commits(tx: corering.Transaction) -> None:
@@ -190,7 +190,7 @@ def test_what_committed_by_itself_is_not_run_again(db: corering.Database) -> Non
         tx.commit()
         with pytest.raises(corering.TransactionEndedError):
             tx.commit()
-        lose(db)
+        raise_conflict(db)
 
     with pytest.raises(corering.ConflictError):
         db.transact(commits)
@@ -199,7 +199,7 @@ def test_what_committed_by_itself_is_not_run_again(db: corering.Database) -> Non
     def does_not(tx: corering.Transaction) -> None:
         runs.append("does not")
         if len(runs) < 4:
-            lose(db)
+            raise_conflict(db)
         tx[b"k"] = b"%d" % len(runs)
 
     db.transact(does_not)
@@ -213,7 +213,7 @@ def test_what_committed_by_itself_is_not_run_again(db: corering.Database) -> Non
                 runs.append("as a task")
                 tx.put(b"k", b"%d" % len(runs))
                 await tx.commit()
-                lose(db)
+                raise_conflict(db)
 
             with pytest.raises(corering.ConflictError):
                 await adb.transact(commits)
@@ -221,7 +221,7 @@ def test_what_committed_by_itself_is_not_run_again(db: corering.Database) -> Non
             async def does_not(tx: AsyncTransaction) -> None:
                 runs.append("does not, as a task")
                 if len(runs) < 8:
-                    lose(db)
+                    raise_conflict(db)
                 tx.put(b"k", b"%d" % len(runs))
 
             await adb.transact(does_not)
@@ -328,7 +328,7 @@ def test_a_cancelled_task_gives_up_its_keys(db: corering.Database) -> None:
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            # Younger, and yet it has the key at once.
+            # This transaction is younger, yet it gets the key immediately.
             async with adb.transaction() as tx:
                 assert await asyncio.wait_for(tx.get_for_update(b"other"), 10) is None
             holder.put(b"k", b"v")
@@ -344,7 +344,7 @@ def test_a_cancelled_task_gives_up_its_keys(db: corering.Database) -> None:
     assert db[b"k"] == b"v"
 
 
-def test_a_task_that_is_cancelled_while_it_commits_asks_the_fate(db: corering.Database) -> None:
+def test_a_task_cancelled_during_commit_looks_up_the_outcome(db: corering.Database) -> None:
     async def run() -> None:
         async with AsyncDatabase(db) as adb:
             begun: list[AsyncTransaction] = []
@@ -353,7 +353,7 @@ def test_a_task_that_is_cancelled_while_it_commits_asks_the_fate(db: corering.Da
                 begun.append(tx)
                 tx.put(b"k", b"v")
 
-            # One turn of the loop takes the task to its commit, and the next hears of it, if at all, behind the cancellation.
+            # One loop iteration takes the task to its commit. The result, if any, arrives after the cancellation.
             task = asyncio.create_task(adb.transact(writes))
             await asyncio.sleep(0)
             assert [tx.open for tx in begun] == [False]
@@ -398,16 +398,16 @@ def run_and_kill(path: Path, round_: int) -> list[list[bytes]]:
     assert writer.stdout is not None
     first = writer.stdout.readline()
     time.sleep(0.05 + 0.083 * round_ % 0.3)
-    assert writer.poll() is None, "the writer ended by itself"
+    assert writer.poll() is None, "the writer exited before the kill"
     writer.kill()
     rest = writer.stdout.read()
     writer.wait()
     writer.stdout.close()
-    # The last line may have been cut by the kill.
+    # The kill may have truncated the last line.
     return [line.split() for line in (first + rest).split(b"\n")[:-1]]
 
 
-def test_after_a_kill_each_is_whole_or_absent_as_its_fate_says(tmp_path: Path) -> None:
+def test_after_a_kill_each_transaction_is_atomic_and_matches_its_fate(tmp_path: Path) -> None:
     said: list[list[bytes]] = []
     for round_ in range(ROUNDS):
         said += run_and_kill(tmp_path / "db", round_)

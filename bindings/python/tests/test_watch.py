@@ -1,4 +1,4 @@
-"""Watches, ephemeral and sequential keys, and what is built from them."""
+"""Watches, ephemeral and sequential keys, and the recipes built on them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_changes_come_in_order_and_together(db: corering.Database) -> None:
             db.watch(key=b"a", prefix=b"b")
 
 
-def test_a_watch_goes_on_after_a_restart(tmp_path: Path) -> None:
+def test_a_watch_resumes_after_a_restart(tmp_path: Path) -> None:
     with corering.open(tmp_path, **SMALL) as db:
         first = db.put(b"a", b"1")
         later = [db.put(b"a", str(n).encode()) for n in range(20)]
@@ -49,7 +49,7 @@ def test_a_watch_goes_on_after_a_restart(tmp_path: Path) -> None:
         assert [next(watch).version for _ in later] == later
 
 
-def test_who_does_not_take_is_told_from_where_to_go_on(db: corering.Database) -> None:
+def test_a_lagging_watcher_learns_where_to_resume(db: corering.Database) -> None:
     with db.watch(limit_bytes=5000) as watch:
         versions = [db.put(b"k", b"x" * 500) for _ in range(100)]
         with pytest.raises(corering.LaggedError):
@@ -214,7 +214,7 @@ time.sleep(600)
 """
 
 
-def test_a_member_that_was_killed_is_gone_after_its_time(tmp_path: Path) -> None:
+def test_a_killed_member_is_removed_after_its_ttl(tmp_path: Path) -> None:
     child = subprocess.Popen([sys.executable, "-c", MEMBER, str(tmp_path)], stdout=subprocess.PIPE)
     assert child.stdout is not None and child.stdout.readline() == b"in\n"
     child.send_signal(signal.SIGKILL)
@@ -226,9 +226,9 @@ def test_a_member_that_was_killed_is_gone_after_its_time(tmp_path: Path) -> None
             if list(members.values()) == [b"stays"]:
                 break
         else:
-            pytest.fail("the member stays")
+            pytest.fail("the member was not removed")
         assert recipes.Registry(db).discover("web") == {}
-        # Its lock is free by now, or soon.
+        # The member's lock is free by now, or will be soon.
         lock = election.campaign(b"next", timeout=30)
         assert election.leader() == b"next"
         election.resign(lock)
