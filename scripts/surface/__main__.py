@@ -1,11 +1,11 @@
-"""Compares the names that programs rely on with those of a release: C, C++, Python, Rust, and the daemon's.
+"""Compares the public API with that of each release: C, C++, Python, Rust and the daemon.
 
     python3 scripts/surface take --built DIR --python PYTHON --rustdoc DIR > surface.json
     python3 scripts/surface compare --built DIR --python PYTHON --rustdoc DIR
 
-`compare` looks at every release in daemon/tests/released/. It prints what a build removed (-) or changed (~), and ends with status 1 if
-there is any that `accepted.json` beside the release's `surface.json` does not name with its new value and the reason. DIR of --built has
-libcorering.so and corering, of any profile; PYTHON has the package installed.
+`compare` checks every release in daemon/tests/released/ and prints the names that the build removed (-) or changed (~). It exits with
+status 1 unless `accepted.json`, beside the release's `surface.json`, lists each of them with its new value and a reason. The --built
+directory contains libcorering.so and corering, from any profile; PYTHON has the package installed.
 """
 
 from __future__ import annotations
@@ -38,35 +38,35 @@ def take(built: Path, python: str, rustdoc: Path) -> dict[str, str]:
 
 
 def compare(release: Path, now: dict[str, str]) -> int:
-    """How many names are gone or changed without a reason."""
-    then: dict[str, str] = json.loads((release / "surface.json").read_text())
+    """Returns the number of removed or changed names without a reason, plus stale accepted entries."""
+    released: dict[str, str] = json.loads((release / "surface.json").read_text())
     accepted: dict[str, dict[str, str | None]] = json.loads((release / "accepted.json").read_text())
-    bad = 0
-    for name in sorted(then):
-        is_now = now.get(name)
-        if is_now == then[name]:
+    failures = 0
+    for name in sorted(released):
+        current = now.get(name)
+        if current == released[name]:
             continue
-        if name in accepted and accepted[name]["now"] == is_now and accepted[name]["why"]:
+        if name in accepted and accepted[name]["now"] == current and accepted[name]["why"]:
             continue
-        bad += 1
-        print(f"- {name}: {then[name]}" if is_now is None else f"~ {name}: {then[name]} -> {is_now}")
-    for name in sorted(name for name in accepted if now.get(name) == then.get(name)):
-        bad += 1
-        print(f"accepted.json names {name}, which is as it was")
-    added = len(now.keys() - then.keys())
-    print(f"{release.name}: {len(then)} names, {bad} removed or changed without a reason, {len(accepted)} with one, {added} added")
-    return bad
+        failures += 1
+        print(f"- {name}: {released[name]}" if current is None else f"~ {name}: {released[name]} -> {current}")
+    for name in sorted(name for name in accepted if now.get(name) == released.get(name)):
+        failures += 1
+        print(f"accepted.json names {name}, which has not changed")
+    added = len(now.keys() - released.keys())
+    print(f"{release.name}: {len(released)} names, {failures} removed or changed without a reason, {len(accepted)} with one, {added} added")
+    return failures
 
 
 def main() -> int:
-    top = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    top.add_argument("what", choices=("take", "compare"))
-    top.add_argument("--built", type=Path, required=True)
-    top.add_argument("--python", required=True)
-    top.add_argument("--rustdoc", type=Path, required=True)
-    given = top.parse_args()
-    now = take(given.built.resolve(), given.python, given.rustdoc)
-    if given.what == "take":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", choices=("take", "compare"))
+    parser.add_argument("--built", type=Path, required=True)
+    parser.add_argument("--python", required=True)
+    parser.add_argument("--rustdoc", type=Path, required=True)
+    args = parser.parse_args()
+    now = take(args.built.resolve(), args.python, args.rustdoc)
+    if args.what == "take":
         json.dump(now, sys.stdout, indent=0, sort_keys=True, ensure_ascii=False)
         print()
         return 0

@@ -1,4 +1,4 @@
-"""C: functions, constants, the layout of structs as the compiler has it, and what the shared library exports."""
+"""C API: functions, constants, compiled struct layouts, and the shared library's exports."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def header(path: Path) -> dict[str, str]:
     for body in re.findall(r"enum \w+\s*(?::\s*\w+)?\s*\{(.*?)\}", plain, flags=re.DOTALL):
         names.update({f"c.constant.{name}": value for name, value in re.findall(r"(CORERING_\w+)\s*=\s*(-?\w+)", body)})
     functions = re.findall(r"^([\w \*]+?[ \*])(corering_\w+)\(([^;{]*?)\);", plain, flags=re.MULTILINE | re.DOTALL)
-    for answer, name, arguments in functions:
-        names[f"c.function.{name}"] = words(f"{answer}({arguments})").replace("* ", "*")
+    for return_type, name, arguments in functions:
+        names[f"c.function.{name}"] = words(f"{return_type}({arguments})").replace("* ", "*")
     return {**names, **layouts(path, plain)}
 
 
 def layouts(path: Path, plain: str) -> dict[str, str]:
-    """Sizes and offsets, told by a program that the compiler makes."""
+    """Returns struct sizes and field offsets, printed by a generated C program."""
     program = ["#include <stdio.h>", f'#include "{path.resolve()}"', "int main(void) {"]
     for name, body in re.findall(r"typedef struct (corering_\w+)\s*\{(.*?)\}\s*\1;", plain, flags=re.DOTALL):
         program.append(f'printf("{name} %zu\\n", sizeof({name}));')
@@ -31,8 +31,8 @@ def layouts(path: Path, plain: str) -> dict[str, str]:
             field = re.match(r"\s*(.*?[ \*])(\w+)(\[\w+\])?\s*$", line, flags=re.DOTALL)
             if field:
                 kind = words(field[1] + (field[3] or ""))
-                place = f"offsetof({name}, {field[2]}), sizeof((({name}*)0)->{field[2]})"
-                program.append(f'printf("{name}.{field[2]} %zu+%zu {kind}\\n", {place});')
+                extent = f"offsetof({name}, {field[2]}), sizeof((({name}*)0)->{field[2]})"
+                program.append(f'printf("{name}.{field[2]} %zu+%zu {kind}\\n", {extent});')
     program.append("return 0; }")
     with tempfile.TemporaryDirectory() as work:
         source = Path(work, "layouts.c")

@@ -1,4 +1,4 @@
-"""C++: what clang finds public in the namespace `corering`."""
+"""C++ API: the public declarations that clang finds in the namespace `corering`."""
 
 from __future__ import annotations
 
@@ -27,30 +27,30 @@ def take(include: Path) -> dict[str, str]:
 
 def walk(node: dict[str, Any], path: str, names: dict[str, str]) -> None:
     access = "private" if node.get("tagUsed") == "class" else "public"
-    for one in node.get("inner", []):
-        kind, name = one.get("kind"), one.get("name", "")
+    for child in node.get("inner", []):
+        kind, name = child.get("kind"), child.get("name", "")
         if kind == "AccessSpecDecl":
-            access = one.get("access", access)
-        elif access != "public" or one.get("isImplicit") or not name or name == "detail" or name.startswith("~"):
+            access = child.get("access", access)
+        elif access != "public" or child.get("isImplicit") or not name or name == "detail" or name.startswith("~"):
             continue
-        elif kind == "NamespaceDecl" or (kind in CLASSES and one.get("inner")):
+        elif kind == "NamespaceDecl" or (kind in CLASSES and child.get("inner")):
             if kind != "NamespaceDecl":
-                add(path + name, one, names)
-            walk(one, path + name + ("<>::" if kind == "ClassTemplateDecl" else "::"), names)
+                add(path + name, child, names)
+            walk(child, path + name + ("<>::" if kind == "ClassTemplateDecl" else "::"), names)
         elif kind in MEMBERS:
-            add(path + name, declared(one), names)
+            add(path + name, declared(child), names)
 
 
 def declared(node: dict[str, Any]) -> dict[str, Any]:
-    """What a template of a function declares."""
+    """Returns the function declaration inside a function template, or else the node itself."""
     if node["kind"] != "FunctionTemplateDecl":
         return node
     inner: list[dict[str, Any]] = node.get("inner", [])
-    return next((one for one in inner if "Decl" in one.get("kind", "") and one.get("type")), node)
+    return next((child for child in inner if "Decl" in child.get("kind", "") and child.get("type")), node)
 
 
 def add(path: str, node: dict[str, Any], names: dict[str, str]) -> None:
-    """Overloads are told apart by numbers, in the order of the header."""
+    """Records a declaration. Overloads are numbered in header order."""
     name, number = f"cpp.{path}", 1
     kind = words(node.get("type", {}).get("qualType", "") or node["kind"])
     defaults = sum(part.get("kind") == "ParmVarDecl" and "init" in part for part in node.get("inner", []))

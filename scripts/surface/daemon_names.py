@@ -1,6 +1,6 @@
-"""The daemon: flags (which are keys and variables, too), exit codes, commands, settings, fields of INFO, metrics and JSON reports.
+"""Daemon API: flags (also as TOML keys and environment variables), exit codes, commands, settings, INFO fields, metrics, JSON reports.
 
-It is started on a new directory and free ports of 127.0.0.1, and ended again.
+The daemon is started in a new directory on free ports of 127.0.0.1, and stopped afterwards.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from typing import Any
 
 from text import words
 
-PATIENCE_SECONDS = 60
+TIMEOUT_SECONDS = 60
 
 
 class Redis:
     """A connection that speaks RESP2."""
 
     def __init__(self, port: int) -> None:
-        self.link = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_SECONDS)
-        self.stream = self.link.makefile("rb")
+        self.socket = socket.create_connection(("127.0.0.1", port), timeout=TIMEOUT_SECONDS)
+        self.stream = self.socket.makefile("rb")
 
     def read(self) -> Any:
         line = self.stream.readline().rstrip(b"\r\n")
@@ -42,13 +42,13 @@ class Redis:
             return None if rest == "-1" else self.stream.read(int(rest) + 2)[:-2].decode("utf-8", "replace")
         return [self.read() for _ in range(int(rest))]
 
-    def ask(self, *arguments: str) -> Any:
+    def request(self, *arguments: str) -> Any:
         sent = b"".join(b"$%d\r\n%s\r\n" % (len(word.encode()), word.encode()) for word in arguments)
-        self.link.sendall(b"*%d\r\n%s" % (len(arguments), sent))
+        self.socket.sendall(b"*%d\r\n%s" % (len(arguments), sent))
         return self.read()
 
     def pairs(self, *arguments: str) -> Iterator[tuple[Any, Any]]:
-        flat = self.ask(*arguments)
+        flat = self.request(*arguments)
         return zip(flat[::2], flat[1::2])
 
 
@@ -74,29 +74,29 @@ def flags(program: Path, *command: str) -> dict[str, str]:
 
 @contextmanager
 def serving(program: Path, work: Path) -> Iterator[tuple[Redis, Path]]:
-    """A connection, and where the log is."""
+    """Starts the daemon, and yields a connection and the path of its log."""
     log, port = work / "log", work / "port"
-    bare = {name: value for name, value in os.environ.items() if not name.startswith("CORERING_")}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("CORERING_")}
     where = ["--dir", str(work / "data"), "--port", "0", "--port-file", str(port), "--metrics", "127.0.0.1:0"]
-    with log.open("w") as written:
+    with log.open("w") as log_file:
         command = [str(program), "serve", *where, "--shards", "2", "--log-format", "json"]
-        server = subprocess.Popen(command, stdout=written, stderr=written, env=bare)
+        server = subprocess.Popen(command, stdout=log_file, stderr=log_file, env=environment)
     try:
-        began = time.monotonic()
+        started = time.monotonic()
         while not (port.exists() and port.read_text().strip()):
-            if server.poll() is not None or time.monotonic() - began > PATIENCE_SECONDS:
+            if server.poll() is not None or time.monotonic() - started > TIMEOUT_SECONDS:
                 raise SystemExit(f"surface: the daemon does not start: {log.read_text()}")
             time.sleep(0.02)
         yield Redis(int(port.read_text())), log
     finally:
         server.send_signal(signal.SIGTERM)
-        server.wait(PATIENCE_SECONDS)
+        server.wait(TIMEOUT_SECONDS)
 
 
 def commands(redis: Redis) -> dict[str, str]:
     names = {}
-    for name, arity, marks, first, last, step, *_ in redis.ask("COMMAND"):
-        names[f"command.{name}"] = f"arity {arity} keys {first} {last} {step} {' '.join(sorted(marks))}"
+    for name, arity, command_flags, first, last, step, *_ in redis.request("COMMAND"):
+        names[f"command.{name}"] = f"arity {arity} keys {first} {last} {step} {' '.join(sorted(command_flags))}"
     for name, flat in redis.pairs("COMMAND", "DOCS"):
         doc = dict(zip(flat[::2], flat[1::2]))
         if doc.get("syntax"):
@@ -109,8 +109,8 @@ def metrics(log: Path) -> dict[str, str]:
     at = re.search(r"127\.0\.0\.1:(\d+)/metrics|metrics[^\"]*?127\.0\.0\.1:(\d+)", log.read_text())
     if not at:
         raise SystemExit("surface: the log does not say where metrics are")
-    with urllib.request.urlopen(f"http://127.0.0.1:{at[1] or at[2]}/metrics", timeout=PATIENCE_SECONDS) as answer:
-        text = answer.read().decode()
+    with urllib.request.urlopen(f"http://127.0.0.1:{at[1] or at[2]}/metrics", timeout=TIMEOUT_SECONDS) as response:
+        text = response.read().decode()
     kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, flags=re.MULTILINE))
     labels: dict[str, set[str]] = {name: set() for name in kinds}
     for name, inside in re.findall(r"^([a-z_]+)(?:\{(.*?)\})? ", text, flags=re.MULTILINE):
@@ -120,12 +120,12 @@ def metrics(log: Path) -> dict[str, str]:
 
 
 def fields(value: Any, path: str) -> dict[str, str]:
-    """The names within a report, of the first element where there are several."""
-    inside = value.items() if isinstance(value, dict) else [("[]", one) for one in value[:1]] if isinstance(value, list) else []
+    """Returns the field names of a JSON report. Only the first element of a list is inspected."""
+    inside = value.items() if isinstance(value, dict) else [("[]", item) for item in value[:1]] if isinstance(value, list) else []
     names = {}
-    for key, one in inside:
-        names[f"{path}.{key}"] = type(one).__name__
-        names.update(fields(one, f"{path}.{key}"))
+    for key, item in inside:
+        names[f"{path}.{key}"] = type(item).__name__
+        names.update(fields(item, f"{path}.{key}"))
     return names
 
 
@@ -136,14 +136,14 @@ def take(program: Path) -> dict[str, str]:
         with serving(program, work) as (redis, log):
             names.update(commands(redis))
             names.update({f"config.{name}": "setting" for name, _ in redis.pairs("CONFIG", "GET", "*")})
-            for line in redis.ask("INFO", "everything").splitlines():
+            for line in redis.request("INFO", "everything").splitlines():
                 if ":" in line and not line.startswith("#"):
                     names["info." + re.sub(r"\d+", "N", line.partition(":")[0])] = "field"
             for command in (["SESSION.OPEN"], ["LOCK.ACQUIRE", "l"], ["SET", "k", "v"], ["GET", "k"]):
-                redis.ask(*command)
+                redis.request(*command)
             names.update(metrics(log))
         for report in ("stat", "check"):
             command = [str(program), report, "--json", str(work / "data")]
-            told = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-            names.update(fields(json.loads(told), f"json.{report}"))
+            stdout = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+            names.update(fields(json.loads(stdout), f"json.{report}"))
     return names

@@ -1,11 +1,11 @@
-"""Python: classes, functions and their arguments, asked of the interpreter that has the package installed."""
+"""Python API: classes, functions and signatures, from the interpreter that has the package installed."""
 
 from __future__ import annotations
 
 import json
 import subprocess
 
-# Runs there, without this file's directory.
+# Runs in that interpreter, which cannot import from this directory.
 PROGRAM = r'''
 import importlib, inspect, json, re
 
@@ -61,6 +61,6 @@ print(json.dumps(names))
 
 
 def take(python: str) -> dict[str, str]:
-    told = subprocess.run([python, "-c", PROGRAM], check=True, capture_output=True, text=True, cwd="/").stdout
-    names: dict[str, str] = json.loads(told)
+    stdout = subprocess.run([python, "-c", PROGRAM], check=True, capture_output=True, text=True, cwd="/").stdout
+    names: dict[str, str] = json.loads(stdout)
     return names

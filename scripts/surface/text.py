@@ -1,4 +1,4 @@
-"""Text in one form, so that a line break is no difference."""
+"""Normalises whitespace, so that line breaks do not count as differences."""
 
 from __future__ import annotations
 
