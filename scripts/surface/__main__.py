@@ -37,6 +37,12 @@ def take(built: Path, python: str, rustdoc: Path) -> dict[str, str]:
     }
 
 
+def is_same(name: str, one: str | None, other: str | None) -> bool:
+    if name.startswith("rust.") and one is not None and other is not None:
+        return rust_names.comparable(one) == rust_names.comparable(other)
+    return one == other
+
+
 def compare(release: Path, now: dict[str, str]) -> int:
     """Returns the number of removed or changed names without a reason, plus stale accepted entries."""
     released: dict[str, str] = json.loads((release / "surface.json").read_text())
@@ -44,13 +50,13 @@ def compare(release: Path, now: dict[str, str]) -> int:
     failures = 0
     for name in sorted(released):
         current = now.get(name)
-        if current == released[name]:
+        if is_same(name, current, released[name]):
             continue
-        if name in accepted and accepted[name]["now"] == current and accepted[name]["why"]:
+        if name in accepted and is_same(name, current, accepted[name]["now"]) and accepted[name]["why"]:
             continue
         failures += 1
         print(f"- {name}: {released[name]}" if current is None else f"~ {name}: {released[name]} -> {current}")
-    for name in sorted(name for name in accepted if now.get(name) == released.get(name)):
+    for name in sorted(name for name in accepted if is_same(name, now.get(name), released.get(name))):
         failures += 1
         print(f"accepted.json names {name}, which has not changed")
     added = len(now.keys() - released.keys())
