@@ -2,8 +2,8 @@
 //! batches MSETs, and pipelined single-key commands.
 //!
 //! Guards: a connection's commands keep their order in the engine, across all shards. No client
-//! sees a later one first, and no crash keeps it without the earlier ones
-//! (docs/internals/life-of-a-request.md). An unbatched command submits the pending batches first.
+//! sees a later one first, and at `sync` no crash keeps it without the earlier ones
+//! (docs/internals/commits.md). An unbatched command submits the pending batches first.
 //! A batch changes each string at most once, so that a watcher sees every change. For a collection,
 //! watchers only learn that it changed. Each command remains atomic.
 //!

@@ -2,8 +2,8 @@
 //!
 //! Guards: a read sees the same client's earlier writes on that shard, even unacknowledged ones,
 //! because it is queued behind them. Other clients see a client's writes in command order, across
-//! all shards, and no crash keeps a later write without an earlier one
-//! (docs/internals/life-of-a-request.md).
+//! all shards, and at `sync` no crash keeps a later write without an earlier one
+//! (docs/internals/commits.md).
 //! Does not: wait. Work that must yield is returned to the connection's task, which continues it.
 
 use std::rc::Rc;

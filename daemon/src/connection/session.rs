@@ -3,8 +3,8 @@
 //!
 //! Guards: a read sees the same connection's earlier writes on that shard, even unacknowledged
 //! ones, because it is queued behind them. Other clients see a connection's writes in command
-//! order, across all shards, and no crash keeps a later write without an earlier one
-//! (docs/internals/life-of-a-request.md).
+//! order, across all shards, and at `sync` no crash keeps a later write without an earlier one
+//! (docs/internals/commits.md).
 
 use std::rc::Rc;
 use std::sync::Arc;

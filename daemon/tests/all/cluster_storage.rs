@@ -139,11 +139,13 @@ fn a_replica_with_a_corrupt_table_is_rebuilt_from_a_healthy_one() {
     bytes[offset] ^= 4;
     std::fs::write(&table, bytes).unwrap();
     cluster.start(1, &[]);
+    let is_rebuilt = |cluster: &Cluster| log(cluster, 1).matches("joined the cluster").count() == 2;
+    // The node may hand over its leadership before the client sees the failed read.
     until("node 1 reads the damage", || {
         transfer_leadership(&cluster, 1);
-        !(0..KEYS).all(|n| has_value(&cluster, n, LEN))
+        !(0..KEYS).all(|n| has_value(&cluster, n, LEN)) || is_rebuilt(&cluster)
     });
-    until("node 1 gets a snapshot", || log(&cluster, 1).matches("joined the cluster").count() == 2);
+    until("node 1 gets a snapshot", || is_rebuilt(&cluster));
     cluster.await_voters(NODES);
     transfer_leadership(&cluster, 1);
     assert!((0..KEYS).all(|n| has_value(&cluster, n, LEN)), "{}", cluster.logs());

@@ -336,7 +336,7 @@ fn invalid_tls_settings_are_named_at_startup() {
     std::fs::write(&key, "nothing").unwrap();
     let key = key.display().to_string();
     for (flags, text) in [
-        (vec!["--tls", "yes"], "tls needs tls-cert-file: give a file in PEM format"),
+        (vec!["--tls", "yes"], "tls needs tls-cert-file: specify a file in PEM format"),
         (vec!["--tls", "yes", "--tls-cert-file", "/nothing/there"], "tls needs tls-key-file"),
         (vec!["--tls", "yes", "--tls-cert-file", &key, "--tls-key-file", &key], "tls-key-file /"),
         (vec!["--tls", "maybe"], "'no', 'optional' or 'yes'"),

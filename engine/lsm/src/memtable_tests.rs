@@ -315,7 +315,7 @@ proptest! {
 
 /// One writer, with point and ordered readers. A reader that knows a write has returned finds it,
 /// and versions never go back. Ordered readers see ascending keys and every write completed before
-/// they started. See docs/internals/testing.md for the ThreadSanitizer results.
+/// they started. See docs/internals/testing.md for the the ThreadSanitizer run.
 #[test]
 fn readers_never_miss_what_was_written_before_they_began() {
     // Miri is a thousand times slower but needs fewer rounds: it also detects races that did no
