@@ -4,12 +4,12 @@
 
 use std::ffi::c_void;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 
 use crate::batch::lock;
 use crate::db::{Db, corering_db};
-use crate::engine::{Entry, Kind, Scan, ScanRange, ValueRef};
-use crate::failure::{Failure, HandleFault};
+use crate::engine::{Direction, Kind, Scan, ScanRange, ValueRef};
+use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::key_type::corering_type;
 use crate::object::{self, HandleKind, Object, using};
@@ -19,13 +19,10 @@ use crate::raw::{Caller, c_struct};
 use crate::snapshot::corering_snapshot;
 use crate::status::corering_status::{self, *};
 use crate::transaction::Txn;
+use crate::transaction_pages::Pages;
 
-/// Entries per page of a transaction's iterator. The first page is small, for callers that read
-/// only a few entries.
-const PAGE_FIRST: usize = 16;
-const PAGE_MAX: usize = 256;
 /// A transaction's page, and a short fill, end with the entry that reaches this many bytes.
-const FILL_BYTES: usize = 1 << 20;
+pub(crate) const FILL_BYTES: usize = 1 << 20;
 /// The flags that allow a short fill.
 const SHORT_FILL_FLAGS: u32 =
     CORERING_SCAN_STRINGS_ONLY as u32 | CORERING_SCAN_KEYS_ONLY as u32 | CORERING_SCAN_SHORT_FILLS as u32;
@@ -33,6 +30,31 @@ const SHORT_FILL_FLAGS: u32 =
 /// Iterates over keys in order. For one thread at a time.
 #[allow(non_camel_case_types)]
 pub struct corering_iterator(());
+
+/// The entry that `corering_iterator_seek` finds. "After", "before", "first" and "last" refer to the
+/// order of the scan: with CORERING_SCAN_REVERSE, "after" means a smaller key.
+#[allow(non_camel_case_types)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u32)]
+pub enum corering_seek_mode {
+    /// The first entry at or after the key.
+    CORERING_SEEK_AT_OR_AFTER = 0,
+    /// The last entry at or before the key.
+    CORERING_SEEK_AT_OR_BEFORE = 1,
+    /// The first entry of the range. The key is not used.
+    CORERING_SEEK_FIRST = 2,
+    /// The last entry of the range. The key is not used.
+    CORERING_SEEK_LAST = 3,
+}
+use corering_seek_mode::*;
+
+impl corering_seek_mode {
+    fn from_number(mode: u32) -> Result<corering_seek_mode, Failure> {
+        let all = [CORERING_SEEK_AT_OR_AFTER, CORERING_SEEK_AT_OR_BEFORE, CORERING_SEEK_FIRST, CORERING_SEEK_LAST];
+        let found = all.into_iter().find(|known| *known as u32 == mode);
+        found.ok_or_else(|| Failure::argument(format!("mode is {mode}, which is not a corering_seek_mode")))
+    }
+}
 
 /// The range and options of a scan. A null bound means unbounded.
 #[allow(non_camel_case_types)]
@@ -69,7 +91,7 @@ pub struct corering_entry {
     pub key_len: usize,
     pub value: *const u8,
     pub value_len: usize,
-    /// The commit that wrote it.
+    /// The commit that wrote it; UINT64_MAX for a transaction's own write.
     pub version: u64,
     /// Expiry time in milliseconds since 1970; 0: never.
     pub expires_at_ms: u64,
@@ -93,7 +115,7 @@ impl corering_entry {
 }
 
 impl corering_scan_options {
-    const NEW: corering_scan_options = corering_scan_options {
+    pub(crate) const NEW: corering_scan_options = corering_scan_options {
         struct_size: size_of::<corering_scan_options>(),
         keyspace: 0,
         flags: 0,
@@ -107,13 +129,17 @@ impl corering_scan_options {
         snapshot: std::ptr::null_mut(),
     };
 
-    fn range(&self, caller: &Caller) -> Result<ScanRange, Failure> {
+    pub(crate) fn has(&self, flag: options::corering_scan_flags) -> bool {
+        self.flags & flag as u32 != 0
+    }
+
+    pub(crate) fn range(&self, caller: &Caller) -> Result<ScanRange, Failure> {
         let known = CORERING_SCAN_REVERSE as u32
             | CORERING_SCAN_LOWER_EXCLUSIVE as u32
             | CORERING_SCAN_UPPER_INCLUSIVE as u32
             | SHORT_FILL_FLAGS;
         options::check_flags("flags", self.flags, known)?;
-        let has = |flag: options::corering_scan_flags| self.flags & flag as u32 != 0;
+        let has = |flag| self.has(flag);
         let limits = ScanLimits {
             lower: key_if_given(caller, self.lower, self.lower_len)?,
             lower_exclusive: has(CORERING_SCAN_LOWER_EXCLUSIVE),
@@ -134,48 +160,33 @@ fn key_if_given(caller: &Caller, data: *const c_void, len: usize) -> Result<Opti
 /// Where an iterator's entries come from.
 enum Source {
     Stored(Box<Scan>),
-    Transaction(Pages),
+    Transaction(Box<Pages>),
 }
 
-/// A transaction's entries, page by page.
-struct Pages {
-    txn: Weak<Txn>,
-    /// The range after the current page; `None` at the end.
-    rest: Option<ScanRange>,
-    page: Vec<Entry>,
-    at: usize,
-    /// Earlier pages, to which the program may still hold pointers.
-    retained: Vec<Vec<Entry>>,
-    page_len: usize,
+/// The direction of a step, relative to the order of the scan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    Next,
+    Prev,
 }
 
-impl Pages {
-    fn next_ref(&mut self, limit: u64) -> Result<Option<(&[u8], ValueRef<'_>)>, Failure> {
-        if self.at == self.page.len() && !self.fill(limit)? {
-            return Ok(None);
+impl Step {
+    fn direction(self, order: Direction) -> Direction {
+        match self {
+            Step::Next => order,
+            Step::Prev => order.opposite(),
         }
-        let Entry { key, value } = &self.page[self.at];
-        self.at += 1;
-        Ok(Some((key, value.lend())))
     }
+}
 
-    fn fill(&mut self, limit: u64) -> Result<bool, Failure> {
-        let txn = self.txn.upgrade().ok_or(Failure::Handle(HandleFault::Closed { kind: HandleKind::Tx }))?;
-        let Some(range) = self.rest.clone() else { return Ok(false) };
-        let page_len = self.page_len.min(usize::try_from(limit).unwrap_or(usize::MAX));
-        let (page, is_full) = txn.lock()?.scan_page(range, page_len, FILL_BYTES)?;
-        self.retained.push(std::mem::replace(&mut self.page, page));
-        self.at = 0;
-        self.page_len = PAGE_MAX.min(2 * self.page_len);
-        match (self.page.last(), &mut self.rest) {
-            (Some(last), Some(rest)) if is_full => {
-                let after_last = Bound::Excluded(last.key.clone());
-                if rest.reverse { rest.upper = after_last } else { rest.lower = after_last }
-            }
-            _ => self.rest = None,
-        }
-        Ok(!self.page.is_empty())
-    }
+/// Where a source is, relative to the entry that the program received last.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Place {
+    OnEntry,
+    /// A fill went on after its last entry, and found the end or entries to leave out.
+    PastEntry,
+    /// At an end of the range that the program knows of, or at the result of a seek.
+    Elsewhere,
 }
 
 impl Source {
@@ -183,7 +194,7 @@ impl Source {
     fn release(&mut self) {
         match self {
             Source::Stored(scan) => scan.release(),
-            Source::Transaction(pages) => pages.retained.clear(),
+            Source::Transaction(pages) => pages.release(),
         }
     }
 
@@ -210,10 +221,10 @@ impl Source {
     ) -> (usize, FillEnd) {
         let strings_only = flags & CORERING_SCAN_STRINGS_ONLY as u32 != 0;
         let keys_only = flags & CORERING_SCAN_KEYS_ONLY as u32 != 0;
-        let (mut filled, mut bytes) = (0, 0);
+        let (mut filled, mut bytes, mut is_skipped) = (0, 0, false);
         while filled < capacity && bytes < FILL_BYTES {
             if filled as u64 == limit {
-                return (filled, FillEnd::Last);
+                return (filled, FillEnd::Limit);
             }
             let next = match self {
                 Source::Stored(scan) if keys_only => scan.next_stored_kept().map_err(Failure::from),
@@ -227,7 +238,8 @@ impl Source {
             };
             // Skipped entries count too: their block stays in memory until the next call.
             bytes += key.len() + value.bytes.len();
-            if !strings_only || is_string(value.kind) {
+            is_skipped = strings_only && !is_string(value.kind);
+            if !is_skipped {
                 let entry = corering_entry::of((key, value));
                 emit(filled, if keys_only { corering_entry { value_len: 0, ..entry } } else { entry });
                 filled += 1;
@@ -236,17 +248,30 @@ impl Source {
                 bytes = 0;
             }
         }
-        (filled, FillEnd::Full)
+        (filled, if is_skipped { FillEnd::Skipping } else { FillEnd::Full })
     }
 }
 
-fn is_string(kind: Kind) -> bool {
+/// Moves to the next entry that the scan does not leave out. Returns false at the end.
+fn skip_entry(scan: &mut Scan, flags: u32) -> Result<bool, Failure> {
+    while let Some((_, value)) = scan.next_stored()? {
+        if flags & CORERING_SCAN_STRINGS_ONLY as u32 == 0 || is_string(value.kind) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+pub(crate) fn is_string(kind: Kind) -> bool {
     corering_type::of(kind) == corering_type::CORERING_TYPE_STRING
 }
 
 /// Why a fill stopped.
 enum FillEnd {
     Full,
+    /// Full, after entries that were left out.
+    Skipping,
+    Limit,
     Last,
     Failed(Failure),
 }
@@ -262,7 +287,7 @@ fn fill(
     let mut filled = 0;
     while filled < capacity {
         if filled as u64 == limit {
-            return (filled, FillEnd::Last);
+            return (filled, FillEnd::Limit);
         }
         match next(limit - filled as u64) {
             Ok(Some(entry)) => emit(filled, entry),
@@ -277,6 +302,10 @@ fn fill(
 pub(crate) struct Iter {
     db: Arc<Db>,
     scan: Source,
+    order: Direction,
+    place: Place,
+    limit: u64,
+    /// The part of `limit` that is left since the last seek.
     left: u64,
     /// The flags of [`SHORT_FILL_FLAGS`] that are set.
     short_fill_flags: u32,
@@ -285,7 +314,7 @@ pub(crate) struct Iter {
 }
 
 impl Iter {
-    fn open(db: &Arc<Db>, caller: &Caller, options: &corering_scan_options) -> Result<Iter, Failure> {
+    pub(crate) fn open(db: &Arc<Db>, caller: &Caller, options: &corering_scan_options) -> Result<Iter, Failure> {
         let range = options.range(caller)?;
         let scan = match options::snapshot_of(options.snapshot, db)? {
             Some(snapshot) => db.client.scan(&snapshot.view, range)?,
@@ -303,29 +332,91 @@ impl Iter {
         if !options.snapshot.is_null() {
             return Err(Failure::argument("a transaction reads from its own view; do not pass a snapshot"));
         }
-        let rest = Some(options.range(caller)?);
+        let range = options.range(caller)?;
         txn.lock()?.check_open()?;
-        let pages = Pages {
-            txn: Arc::downgrade(txn),
-            rest,
-            page: Vec::new(),
-            at: 0,
-            retained: Vec::new(),
-            page_len: PAGE_FIRST,
-        };
+        let pages = Box::new(Pages::new(txn, range, &options));
         Ok(Iter::new(&txn.db, Source::Transaction(pages), &options))
     }
 
     fn new(db: &Arc<Db>, scan: Source, options: &corering_scan_options) -> Iter {
         let left = if options.limit == 0 { u64::MAX } else { options.limit };
-        Iter { db: Arc::clone(db), scan, left, short_fill_flags: options.flags & SHORT_FILL_FLAGS, failed: None }
+        Iter {
+            db: Arc::clone(db),
+            scan,
+            order: if options.has(CORERING_SCAN_REVERSE) { Direction::Reverse } else { Direction::Forward },
+            place: Place::Elsewhere,
+            limit: left,
+            left,
+            short_fill_flags: options.flags & SHORT_FILL_FLAGS,
+            failed: None,
+        }
     }
 
     /// Prepares for a call that returns entries.
-    fn begin(&mut self) -> Result<(), Failure> {
+    #[inline]
+    fn begin(&mut self, step: Step) -> Result<(), Failure> {
         self.db.check_open()?;
         self.scan.release();
-        self.failed.take().map_or(Ok(()), Err)
+        self.failed.take().map_or(Ok(()), Err)?;
+        match &mut self.scan {
+            // At the limit the iterator does not move, so it must not turn either.
+            Source::Stored(_) if step == Step::Next && self.left == 0 => {}
+            Source::Stored(scan) => {
+                scan.turn(step.direction(self.order))?;
+                if step == Step::Prev && self.place == Place::PastEntry {
+                    skip_entry(scan, self.short_fill_flags)?;
+                }
+            }
+            Source::Transaction(pages) => pages.begin(step, self.place)?,
+        }
+        Ok(())
+    }
+
+    /// Returns whether there is such an entry.
+    fn seek(&mut self, mode: corering_seek_mode, key: &[u8]) -> Result<bool, Failure> {
+        self.db.check_open()?;
+        let (step, key) = match mode {
+            CORERING_SEEK_AT_OR_AFTER => (Step::Next, Some(key)),
+            CORERING_SEEK_AT_OR_BEFORE => (Step::Prev, Some(key)),
+            CORERING_SEEK_FIRST => (Step::Next, None),
+            CORERING_SEEK_LAST => (Step::Prev, None),
+        };
+        // The key may be that of an entry of this iterator, whose block the seek can free.
+        let key = key.map(<[u8]>::to_vec);
+        self.scan.release();
+        (self.failed, self.left, self.place) = (None, self.limit, Place::Elsewhere);
+        match &mut self.scan {
+            Source::Stored(scan) => {
+                scan.restart(step.direction(self.order), key.as_deref().map_or(Bound::Unbounded, Bound::Included))?;
+                let is_found = skip_entry(scan, self.short_fill_flags)?;
+                scan.unread();
+                Ok(is_found)
+            }
+            Source::Transaction(pages) => pages.seek(step, key.as_deref()),
+        }
+    }
+
+    /// Steps back. The limit does not apply.
+    fn prev(&mut self) -> Result<Option<corering_entry>, Failure> {
+        self.begin(Step::Prev)?;
+        let (left, mut found) = (std::mem::replace(&mut self.left, 1), None);
+        let filled = self.fill(1, |_, entry| found = Some(entry));
+        self.left = left;
+        filled.map(|_| found)
+    }
+
+    /// Counts the remaining entries, without reading values.
+    pub(crate) fn count(mut self) -> Result<u64, Failure> {
+        match &mut self.scan {
+            Source::Stored(scan) => {
+                let mut count = 0;
+                while count < self.left && skip_entry(scan, self.short_fill_flags)? {
+                    count += 1;
+                }
+                Ok(count)
+            }
+            Source::Transaction(pages) => pages.count(self.left),
+        }
     }
 
     /// Emits up to `capacity` entries without copying, and returns their number.
@@ -336,8 +427,10 @@ impl Iter {
         };
         self.left -= filled as u64;
         match end {
-            FillEnd::Full => {}
-            FillEnd::Last => self.left = 0,
+            FillEnd::Limit if filled == 0 => {}
+            FillEnd::Last if filled == 0 => self.place = Place::Elsewhere,
+            FillEnd::Full | FillEnd::Limit => self.place = Place::OnEntry,
+            FillEnd::Skipping | FillEnd::Last => self.place = Place::PastEntry,
             FillEnd::Failed(failure) if filled == 0 => return Err(failure),
             FillEnd::Failed(failure) => self.failed = Some(failure),
         }
@@ -390,7 +483,8 @@ pub unsafe extern "C" fn corering_scan(
     })
 }
 
-/// Returns the next entry.
+/// Returns the next entry in the order of the scan, and moves the iterator to it. After END, the
+/// iterator is after the last entry, unless the scan's `limit` was the cause.
 ///
 /// Owns: the iterator owns the bytes; they are valid until the next call with this iterator.
 /// Writes: `entry`, zeroes at the end or on failure.
@@ -406,12 +500,13 @@ pub unsafe extern "C" fn corering_iterator_next(
         let out = c.out(entry).required("entry")?;
         let iter = using::<Mutex<Iter>, _>(iterator)?;
         let mut iter = lock(&iter)?;
-        iter.begin()?;
+        iter.begin(Step::Next)?;
         Ok(if iter.fill(1, |_, entry| out.set(entry))? == 0 { CORERING_END } else { CORERING_OK })
     })
 }
 
-/// Returns up to `capacity` entries in one call, without copying them.
+/// Returns up to `capacity` entries in one call, without copying them. The iterator moves as by one
+/// `corering_iterator_next` for each, so it is then on the last entry returned.
 ///
 /// Owns: the iterator owns the bytes; they are valid until the next call with this iterator.
 /// Writes: `entries`, zeroes after the last; their number to `count`.
@@ -436,10 +531,77 @@ pub unsafe extern "C" fn corering_iterator_fill(
         }
         let iter = using::<Mutex<Iter>, _>(iterator)?;
         let mut iter = lock(&iter)?;
-        iter.begin()?;
+        iter.begin(Step::Next)?;
         let filled = iter.fill(capacity, |index, entry| outs.set(index, entry))?;
         count.set(filled);
         Ok(if filled == 0 { CORERING_END } else { CORERING_OK })
+    })
+}
+
+/// Finds an entry as `mode`, a `corering_seek_mode`, says. The next call of
+/// `corering_iterator_next`, `corering_iterator_fill` or `corering_iterator_prev` returns that entry
+/// first, whichever it is. Later calls step from there. The iterator keeps its view and its range,
+/// and `key` may be outside the range. The scan's `limit` starts again.
+///
+/// If there is no such entry, the status is END. The iterator is then after the last entry (for
+/// AT_OR_AFTER and FIRST) or before the first (for AT_OR_BEFORE and LAST), and can step away from
+/// that end.
+///
+/// A transaction's iterator stops reading ahead at its first seek or `corering_iterator_prev`. From
+/// then on each call sees all earlier writes of the transaction, and only the keys that the
+/// iterator moves over count as read, from the sought key onwards. The entry that a seek finds is
+/// read by the seek. Each seek counts as one range towards the transaction's limit of reads.
+///
+/// Owns: the caller keeps the key, which may be that of an entry of this iterator. The bytes of
+///   earlier entries become invalid.
+/// Writes: nothing.
+/// Threads: one at a time per iterator.
+/// Status: OK; END; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO. For a
+///   transaction also CONFLICT, TRANSACTION_ENDED, TRANSACTION_TOO_OLD and TRANSACTION_TOO_LARGE.
+///   After CORRUPT or IO from any call, the position is unspecified until a seek succeeds.
+/// Safety: `key` has `key_len` bytes; it may be null if that is 0.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn corering_iterator_seek(
+    iterator: *mut corering_iterator,
+    key: *const c_void,
+    key_len: usize,
+    mode: u32,
+) -> corering_status {
+    guarded!(|c| {
+        let iter = using::<Mutex<Iter>, _>(iterator)?;
+        let (key, mode) = (c.key(key, key_len)?, corering_seek_mode::from_number(mode)?);
+        let is_found = lock(&iter)?.seek(mode, key)?;
+        Ok(if is_found { CORERING_OK } else { CORERING_END })
+    })
+}
+
+/// Returns the entry before the one that the iterator returned last, against the order of the scan,
+/// and moves the iterator to it. Directly after a seek, it returns the entry that the seek found.
+/// If the iterator is after the last entry, it returns the last entry. A new iterator is before the
+/// first entry and gives END; so does a step back from the first entry, after which
+/// `corering_iterator_next` returns the first entry.
+///
+/// It neither obeys nor counts towards the scan's `limit`. A change of direction costs a seek.
+/// To step back from an earlier entry of a fill, seek AT_OR_AFTER its key and, if that gives OK,
+/// discard the result of one call.
+///
+/// Owns: the iterator owns the bytes; they are valid until the next call with this iterator.
+/// Writes: `entry`, zeroes at the end or on failure.
+/// Threads: one at a time per iterator.
+/// Status: OK; END; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; CORRUPT; IO. For a transaction also
+///   CONFLICT, TRANSACTION_ENDED, TRANSACTION_TOO_OLD and TRANSACTION_TOO_LARGE.
+/// Safety: `entry` is writable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn corering_iterator_prev(
+    iterator: *mut corering_iterator,
+    entry: *mut corering_entry,
+) -> corering_status {
+    guarded!(|c| {
+        let out = c.out(entry).required("entry")?;
+        let iter = using::<Mutex<Iter>, _>(iterator)?;
+        let Some(found) = lock(&iter)?.prev()? else { return Ok(CORERING_END) };
+        out.set(found);
+        Ok(CORERING_OK)
     })
 }
 

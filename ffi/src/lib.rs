@@ -19,6 +19,7 @@ compile_error!("a handle is a 64-bit number in the form of a pointer");
 
 mod backup;
 mod batch;
+mod count;
 mod db;
 mod error;
 mod execute;
@@ -43,6 +44,7 @@ mod stats;
 mod status;
 mod transaction;
 mod transaction_keys;
+mod transaction_pages;
 mod value;
 mod version;
 mod waits;
@@ -53,6 +55,7 @@ pub(crate) use corering_engine as engine;
 
 pub use backup::*;
 pub use batch::*;
+pub use count::*;
 pub use db::*;
 pub use error::*;
 pub use execute::*;

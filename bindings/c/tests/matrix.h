@@ -102,6 +102,11 @@ CALL(snapshot_version) { return corering_snapshot_version(AT(0), AT(1)); }
 CALL(scan) { return corering_scan(AT(0), AT(1), AT(2)); }
 CALL(iterator_next) { return corering_iterator_next(AT(0), AT(1)); }
 CALL(iterator_fill) { return corering_iterator_fill(AT(0), AT(1), LEN(0), AT(2)); }
+CALL(iterator_seek) { return corering_iterator_seek(AT(0), AT(1), LEN(0), CORERING_SEEK_AT_OR_AFTER); }
+CALL(iterator_prev) { return corering_iterator_prev(AT(0), AT(1)); }
+CALL(count) { return corering_count(AT(0), AT(1), AT(2)); }
+CALL(tx_count) { return corering_tx_count(AT(0), AT(1), AT(2)); }
+CALL(estimate) { return corering_estimate(AT(0), AT(1), AT(2), AT(3)); }
 CALL(iterator_free) { return corering_iterator_free(AT(0)); }
 CALL(queue_new) { return corering_queue_new(AT(0), 8, AT(1)); }
 CALL(queue_fd) { return corering_queue_fd(AT(0), AT(1)); }
@@ -255,6 +260,11 @@ static const struct function functions[] = {
     F(scan, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, SCAN_OPTIONS, OK), OUT(iterator, NEW_ITERATOR, void *, INVALID)), NONE),
     F(iterator_next, OK, CLOSED, POINTERS(HANDLE(iterator, ITERATOR), OUT(entry, PLAIN, corering_entry, INVALID)), NONE),
     F(iterator_fill, OK, CLOSED, POINTERS(HANDLE(iterator, ITERATOR), OUT_ARRAY(entries, PLAIN, corering_entry), OUT(count, PLAIN, size_t, INVALID)), LENGTHS({"capacity", 1, INVALID})),
+    F(iterator_seek, OK, CLOSED, POINTERS(HANDLE(iterator, ITERATOR), IN(key, KEY, INVALID)), LENGTHS({"key_len", 1, OK})),
+    F(iterator_prev, CORERING_END, CLOSED, POINTERS(HANDLE(iterator, ITERATOR), OUT(entry, PLAIN, corering_entry, INVALID)), NONE),
+    F(count, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, SCAN_OPTIONS, OK), OUT(count, PLAIN, uint64_t, INVALID)), NONE),
+    F(tx_count, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(options, SCAN_OPTIONS, OK), OUT(count, PLAIN, uint64_t, INVALID)), NONE),
+    F(estimate, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, SCAN_OPTIONS, OK), OUT(keys, PLAIN, uint64_t, OK), OUT(bytes, PLAIN, uint64_t, OK)), NONE),
     F_END(iterator_free, iterator, ITERATOR),
     F(queue_new, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(queue, NEW_QUEUE, void *, INVALID)), NONE),
     F(queue_fd, OK, OK, POINTERS(HANDLE(queue, QUEUE), OUT(fd, PLAIN, int32_t, INVALID)), NONE),

@@ -10,6 +10,7 @@ pub mod block_cache;
 pub mod collection;
 pub mod compaction;
 pub mod deleted_ranges;
+pub mod estimate;
 mod fence;
 pub mod file;
 pub mod gap;

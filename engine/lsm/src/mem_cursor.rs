@@ -20,6 +20,9 @@ use super::sorted::RawSortedView;
 
 /// Prefetch distance in the sorted key array.
 const AHEAD: usize = 12;
+/// A skip list has no backward links. A step back searches for the previous node of this level and
+/// collects the nodes from there, so one search serves 16 steps on average.
+const BACKWARD_LEVEL: usize = 2;
 
 /// A cursor over a memtable in key order.
 pub struct MemCursor {
@@ -30,6 +33,8 @@ pub struct MemCursor {
     at: Option<CurrentVersion>,
     /// The node at which the next seek starts, if known.
     seek_hint: Option<NonNull<u8>>,
+    /// Consecutive skip list nodes for steps back. Valid if the last one is the current node.
+    trail: Vec<NonNull<u8>>,
 }
 
 /// The current node and version, and the decoded entry.
@@ -51,7 +56,7 @@ impl MemCursor {
         if !table.is_ordered() {
             return Err(Error::invalid("cannot scan an unordered memtable: it must be sealed first"));
         }
-        Ok(MemCursor { table, sorted: None, index: 0, at: None, seek_hint: None })
+        Ok(MemCursor { table, sorted: None, index: 0, at: None, seek_hint: None, trail: Vec::new() })
     }
 
     #[inline]
@@ -109,6 +114,7 @@ impl MemCursor {
     /// Seeks to the newest version of the last key before `key`.
     pub fn seek_before(&mut self, keyspace: Keyspace, key: &[u8]) {
         let seek_hint = self.seek_hint.take();
+        self.trail.clear();
         if let Some((before, _)) = self.neighbours(seek_hint, keyspace, key) {
             self.at = before.and_then(at_newest);
             return;
@@ -147,7 +153,9 @@ impl MemCursor {
         }
     }
 
-    /// Moves to the newest version of the previous key.
+    /// Moves to the newest version of the previous key. It may miss keys that were inserted after
+    /// the cursor was created.
+    #[inline]
     pub fn prev_key(&mut self) {
         let Some(at) = &self.at else { return };
         match &self.sorted {
@@ -160,12 +168,31 @@ impl MemCursor {
                 self.at = sorted.get(self.index).and_then(at_newest);
             }
             None => {
+                let node = at.node;
+                if self.trail.pop() != Some(node) || self.trail.is_empty() {
+                    self.collect_trail(node);
+                }
                 // SAFETY: a node of `table`, kept by the cursor.
-                let node: Node<'_> = unsafe { Node::from_ptr(at.node) };
-                let sides = self.neighbours(None, node.keyspace(), node.key());
-                self.at = sides.and_then(|(before, _)| before).and_then(at_newest);
+                self.at = self.trail.last().and_then(|before| at_newest(unsafe { Node::from_ptr(*before) }));
             }
         }
+    }
+
+    /// Fills the trail with the nodes directly before `end`. It stays empty if there are none.
+    #[inline(never)]
+    fn collect_trail(&mut self, end: NonNull<u8>) {
+        self.trail.clear();
+        let Some(list) = self.table.skiplist() else { return };
+        // SAFETY: a node of `table`, kept by the cursor.
+        let end: Node<'_> = unsafe { Node::from_ptr(end) };
+        let start = list.last_before(BACKWARD_LEVEL, end.full_key());
+        let nodes = std::iter::successors(Some(start), |node| {
+            // The level above reveals a more distant node, whose cache miss can overlap.
+            (1..node.height().min(2)).filter_map(|level| node.next(level)).for_each(Node::prefetch);
+            node.next(0).inspect(|next| next.prefetch())
+        });
+        let before = nodes.take_while(|node| *node != end).skip(usize::from(list.is_head(start)));
+        self.trail.extend(before.map(Node::as_ptr));
     }
 
     /// Moves to the next older version of the same key. Returns false without moving if there is

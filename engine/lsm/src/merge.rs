@@ -25,6 +25,22 @@ impl Direction {
         }
     }
 
+    #[must_use]
+    pub fn opposite(self) -> Direction {
+        match self {
+            Direction::Forward => Direction::Reverse,
+            Direction::Reverse => Direction::Forward,
+        }
+    }
+
+    /// Compares two keys by their order in this direction.
+    pub fn cmp_keys(self, a: &[u8], b: &[u8]) -> Ordering {
+        match self {
+            Direction::Forward => a.cmp(b),
+            Direction::Reverse => b.cmp(a),
+        }
+    }
+
     fn cmp(self, a: &Position, b: &Position) -> Ordering {
         match self {
             Direction::Forward => a.cmp_key(b),
@@ -79,6 +95,19 @@ impl MergePicker {
         picker
     }
 
+    /// Starts again, after the cursors were repositioned.
+    pub fn restart<C: Positioned>(&mut self, direction: Direction, cursors: &[C]) {
+        self.heads.clear();
+        self.heads.extend((0..cursors.len()).map(|cursor| Head { sort_key: 0, cursor }));
+        (self.direction, self.tied) = (direction, cursors.len());
+        self.reinsert_selected(cursors);
+    }
+
+    /// The cursor at the first key, whether it is selected or not.
+    pub fn front(&self) -> Option<usize> {
+        self.heads.first().map(|head| head.cursor)
+    }
+
     /// Ends the merge: no more cursors are selected.
     pub fn finish(&mut self) {
         self.heads.clear();
@@ -97,11 +126,12 @@ impl MergePicker {
         if self.tied == 1 { self.heads.first().map(|head| head.cursor) } else { None }
     }
 
-    /// Fast path for forward merges, after the single selected cursor has advanced to `fence`.
-    /// Selects the next cursor if no other has the same fence, and otherwise selects none.
+    /// Fast path after the single selected cursor has advanced to `fence`, which is mapped by
+    /// [`Direction::rising`]. Selects the next cursor if no other has the same fence, and otherwise
+    /// selects none.
     #[inline(always)]
     pub fn choose_single<C: Positioned>(&mut self, fence: u128, cursors: &[C]) -> Option<usize> {
-        debug_assert_eq!((self.tied, self.direction), (1, Direction::Forward));
+        debug_assert_eq!(self.tied, 1);
         self.sift(0, Head { sort_key: fence, cursor: self.heads[0].cursor }, cursors);
         let first = self.heads[0];
         // An equality test would load 16 bytes that were just stored in two halves, which stalls
@@ -111,7 +141,7 @@ impl MergePicker {
         is_single.then_some(first.cursor)
     }
 
-    /// Deselects the single selected cursor without advancing it, so that it is selected again.
+    /// Deselects the selected cursors without advancing them, so that they are selected again.
     #[inline]
     pub fn choose_again(&mut self) {
         self.tied = 0;

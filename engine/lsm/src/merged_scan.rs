@@ -3,7 +3,7 @@
 //! Guards: every key that has a value at the snapshot, in the shard that owns it, is returned
 //! exactly once. Tombstones and expired values are skipped.
 
-use std::ops::Deref;
+use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
 use corering_base::error::Result;
@@ -91,6 +91,9 @@ pub struct MergedScan<'a> {
     has_gaps: bool,
     /// Known ranges without live values.
     deleted_ranges: Option<Arc<dyn DeletedRangeIndex>>,
+    /// A row was unread since the last seek. While no cursor is selected, it is the first in the
+    /// merge.
+    has_unread: bool,
 }
 
 /// After this many consecutive tombstones, the scan looks for a known deleted range.
@@ -139,14 +142,66 @@ impl<'a> MergedScan<'a> {
         let picker = MergePicker::new(range.direction, &cursors);
         let end_fence = range.direction.rising(range.end_fence());
         let has_gaps = cursors.iter().any(|source| !source.cursor.gaps().is_empty());
-        Ok(MergedScan { range, cursors, picker, end_fence, now, has_gaps, deleted_ranges: None })
+        Ok(MergedScan { range, cursors, picker, end_fence, now, has_gaps, deleted_ranges: None, has_unread: false })
     }
 
-    /// Makes a forward scan skip known deleted ranges.
+    /// Makes the scan skip known deleted ranges while it moves forward.
     #[must_use]
     pub fn with_deleted_ranges(mut self, deleted_ranges: Arc<dyn DeletedRangeIndex>) -> MergedScan<'a> {
-        self.deleted_ranges = Some(deleted_ranges).filter(|_| self.range.direction == Direction::Forward);
+        self.deleted_ranges = Some(deleted_ranges);
         self
+    }
+
+    #[inline]
+    pub fn direction(&self) -> Direction {
+        self.range.direction
+    }
+
+    /// Continues at the first key from `from` in `direction`, within the range. The sources and
+    /// their cursors are reused, and pinned rows stay valid.
+    pub fn restart(&mut self, direction: Direction, from: Bound<&[u8]>) -> Result<()> {
+        self.finish_in(direction);
+        self.range.seek_all(self.range.clamp(direction, from), &mut self.cursors)?;
+        self.picker.restart(direction, &self.cursors);
+        self.has_gaps = self.cursors.iter().any(|source| !source.cursor.gaps().is_empty());
+        Ok(())
+    }
+
+    /// Puts the scan at the end of the range in `direction`.
+    fn finish_in(&mut self, direction: Direction) {
+        self.range.direction = direction;
+        self.end_fence = direction.rising(self.range.end_fence());
+        self.has_unread = false;
+        self.picker.finish();
+    }
+
+    /// Continues in the opposite direction: with an unread row, or else beside the last row
+    /// returned. An exhausted scan continues at that end of the range. A scan that has not been
+    /// read since it started becomes exhausted.
+    pub fn turn(&mut self) -> Result<()> {
+        let direction = self.range.direction.opposite();
+        let Some(front) = self.picker.front().and_then(|front| self.cursors[front].position()) else {
+            return self.restart(direction, Bound::Unbounded);
+        };
+        let key = front.key().to_vec();
+        if self.picker.tied().len() > 0 {
+            self.restart(direction, Bound::Excluded(&key))
+        } else if self.has_unread {
+            self.restart(direction, Bound::Included(&key))?;
+            // Select the row again, so that a second turn finds it.
+            self.advance()?;
+            self.unread();
+            Ok(())
+        } else {
+            self.finish_in(direction);
+            Ok(())
+        }
+    }
+
+    /// Makes the scan return its last row again.
+    pub fn unread(&mut self) {
+        self.has_unread |= self.picker.tied().len() > 0;
+        self.picker.choose_again();
     }
 
     /// Counts a tombstone.
@@ -162,7 +217,8 @@ impl<'a> MergedScan<'a> {
 
     #[cold]
     fn skip_or_record_range(&mut self, deleted: &mut TombstoneStreak) -> Result<()> {
-        let Some(deleted_ranges) = self.deleted_ranges.clone().filter(|_| !self.has_gaps) else { return Ok(()) };
+        let can_skip = !self.has_gaps && self.range.direction == Direction::Forward;
+        let Some(deleted_ranges) = self.deleted_ranges.clone().filter(|_| can_skip) else { return Ok(()) };
         if deleted.keys == TOMBSTONES_TO_SKIP {
             deleted.from = self.current_key();
         }
@@ -224,7 +280,7 @@ impl<'a> MergedScan<'a> {
             source.cursor.seek(keyspace, to(source.part))?;
             self.has_gaps |= !source.cursor.gaps().is_empty();
         }
-        self.picker = MergePicker::new(self.range.direction, &self.cursors);
+        self.picker.restart(self.range.direction, &self.cursors);
         Ok(())
     }
 
@@ -259,7 +315,7 @@ impl<'a> MergedScan<'a> {
     pub fn next(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         // Each path returns separately: the fast path has the position at hand and would have to
         // reload it after a join.
-        if let Some(next) = self.advance_fast() {
+        if let Some(next) = self.advance_fast(Direction::Forward) {
             return Ok(self.row_of(next));
         }
         Ok(self.advance()?.and_then(|next| self.row_of(next)))
@@ -273,7 +329,7 @@ impl<'a> MergedScan<'a> {
     /// Same as [`MergedScan::next`], but the bytes stay valid until [`MergedScan::release`].
     #[inline(always)]
     pub fn next_pinned(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        let next = match self.advance_fast() {
+        let next = match self.advance_fast(Direction::Forward) {
             None => self.advance()?,
             next => next,
         };
@@ -292,23 +348,30 @@ impl<'a> MergedScan<'a> {
         self.cursors.iter_mut().for_each(|source| source.pinned.clear());
     }
 
-    /// The fast path of [`MergedScan::advance`], for most rows of a forward scan: already decoded,
-    /// and with a unique fence. On `None`, `advance` continues from here.
+    /// The fast path of [`MergedScan::advance`], for most rows of a scan in `direction`, which is a
+    /// constant: already decoded, and with a unique fence. On `None`, `advance` continues from here.
     #[inline(always)]
-    fn advance_fast(&mut self) -> Option<usize> {
-        if self.range.direction == Direction::Reverse || self.has_gaps {
+    fn advance_fast(&mut self, direction: Direction) -> Option<usize> {
+        if self.range.direction != direction || self.has_gaps {
             return None;
         }
         let one = self.picker.single()?;
         let fence = match &mut self.cursors[one].cursor {
-            Cursor::Run(run) => run.next_fast(self.end_fence)?,
+            Cursor::Run(run) => match direction {
+                Direction::Forward => run.next_fast(self.end_fence)?,
+                Direction::Reverse => run.prev_fast(self.end_fence)?,
+            },
             Cursor::Mem(memtable) => {
-                memtable.next_key();
-                let Some(position) = memtable.position().filter(|position| position.fence < self.end_fence) else {
+                match direction {
+                    Direction::Forward => memtable.next_key(),
+                    Direction::Reverse => memtable.prev_key(),
+                }
+                let fence = memtable.position().map(|position| direction.rising(position.fence));
+                let Some(fence) = fence.filter(|fence| *fence < self.end_fence) else {
                     self.picker.reinsert_selected(&self.cursors);
                     return None;
                 };
-                position.fence
+                fence
             }
         };
         let next = self.picker.choose_single(fence, &self.cursors)?;
@@ -322,9 +385,12 @@ impl<'a> MergedScan<'a> {
     }
 
     /// Moves to the next visible key, and returns the cursor with its version. Not inlined, so that
-    /// the fast path fits into the caller's loop.
+    /// the forward fast path fits into the caller's loop.
     #[inline(never)]
     fn advance(&mut self) -> Result<Option<usize>> {
+        if let Some(next) = self.advance_fast(Direction::Reverse) {
+            return Ok(Some(next));
+        }
         let mut deleted = TombstoneStreak::default();
         let found = self.advance_past_tombstones(&mut deleted)?;
         if !deleted.started.is_empty() {

@@ -84,6 +84,18 @@ impl<'a> Skiplist<'a> {
         std::iter::successors(self.head.next(level), move |node| node.next(level))
     }
 
+    /// The last node before the key that reaches a level, or the head. Its successors on that and
+    /// all lower levels include every node from the key onwards.
+    pub fn last_before(self, level: usize, key: (Keyspace, &[u8])) -> Node<'a> {
+        let mut successor = None;
+        let descend = |at, level| last_on_level(at, level, &mut successor, |next| next.full_key() < key);
+        (level..HEIGHT_MAX).rev().fold(self.head, descend)
+    }
+
+    pub fn is_head(self, node: Node<'a>) -> bool {
+        node == self.head
+    }
+
     /// Returns the last node before the key and the first node at or after it, which were adjacent
     /// at some instant. The second is not reloaded from the first, because nodes may have been
     /// inserted between them. The search starts at `from`, a node before the key, if given.

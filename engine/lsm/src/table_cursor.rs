@@ -220,7 +220,10 @@ impl RunCursor {
         let block = self.load_block(number, table, block)?;
         let entry = match direction {
             Direction::Forward => 0,
-            Direction::Reverse => block.count() - 1,
+            Direction::Reverse => {
+                table.prefetch_block(block.block.saturating_sub(1));
+                block.count() - 1
+            }
         };
         Ok(Some((block, entry)))
     }
@@ -421,8 +424,25 @@ impl RunCursor {
 
     /// Moves from a key's oldest version to its newest.
     fn move_to_newest(&mut self) -> Result<()> {
-        while self.step(Direction::Reverse, false)? {}
+        while !self.is_known_newest() && self.step(Direction::Reverse, false)? {}
         Ok(())
+    }
+
+    /// Whether the previous entry is known to have another key. At the start of a block the index
+    /// tells, so that the previous block is not loaded twice.
+    fn is_known_newest(&self) -> bool {
+        let (Some(position), Some(block)) = (self.position(), &self.block) else { return true };
+        if let Some(before) = self.next_decoded(Direction::Reverse) {
+            return !self.decoded[before].is_same_key(position);
+        }
+        let key = (position.keyspace, position.key());
+        if let Some(before) = self.first.checked_sub(1) {
+            return block.entries().get(before).is_some_and(|entry| (entry.keyspace, entry.key) != key);
+        }
+        // All versions of a key are in one table.
+        let Some(before) = block.block.checked_sub(1) else { return true };
+        let last = self.run.tables()[block.table].index().ok().and_then(|index| index.entry(before));
+        last.is_some_and(|(_, (keyspace, last, _))| (keyspace, last) != key)
     }
 
     /// Moves to the newest version of the next key.
@@ -449,6 +469,19 @@ impl RunCursor {
             return None;
         }
         self.at += 1;
+        Some(fence)
+    }
+
+    /// The reverse of [`RunCursor::next_fast`]: moves to the previous entry if its fence shows that
+    /// it is the only version of its key. `end` and the result are mapped by [`Direction::rising`].
+    #[inline(always)]
+    pub fn prev_fast(&mut self, end: u128) -> Option<u128> {
+        let [before, to, from] = self.decoded.get(self.at.checked_sub(2)?..=self.at)? else { return None };
+        let fence = Direction::Reverse.rising(to.fence);
+        if to.fence == from.fence || to.fence == before.fence || fence >= end {
+            return None;
+        }
+        self.at -= 1;
         Some(fence)
     }
 

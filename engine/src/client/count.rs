@@ -1,6 +1,7 @@
 //! Key counts and random keys.
 
 use std::collections::VecDeque;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use corering_base::error::Result;
@@ -17,7 +18,7 @@ use corering_lsm::{KeyCount, KeyCounter};
 use corering_runtime::LocalFuture;
 use corering_txn::snapshots::RegisteredSnapshot;
 
-use super::Client;
+use super::{Client, ScanRange, Snapshot};
 use crate::shard::{Request, ShardHandle};
 
 /// Positions sampled for a random key. If fewer than one in this many has a key, keys are sparse.
@@ -38,6 +39,55 @@ pub struct Counting {
 }
 
 impl Client {
+    /// Returns the exact number of keys in `range`. It copies and assembles no value, but visits
+    /// every key, as a scan does.
+    ///
+    /// A whole keyspace is counted in constant time if [`Client::key_counts`] covers it and none of
+    /// its keys has an expiry. The first count of all of keyspace 0 establishes these counts. From
+    /// then on, each write to that keyspace looks up whether its key exists.
+    pub fn count(&self, range: ScanRange) -> Result<u64> {
+        let is_from_start = match &range.lower {
+            Bound::Included(lower) => lower.is_empty(),
+            lower => *lower == Bound::Unbounded,
+        };
+        if is_from_start
+            && range.upper == Bound::Unbounded
+            && let Some(count) = self.maintained_count(range.keyspace)?
+            // Expired keys may be counted for a moment longer.
+            && count.expiring == 0
+        {
+            return Ok(count.keys);
+        }
+        self.count_at(&self.view()?, range)
+    }
+
+    /// Returns the exact number of keys that `range` has in a snapshot. It visits every key.
+    pub fn count_at(&self, snapshot: &Snapshot, range: ScanRange) -> Result<u64> {
+        let mut scan = self.scan(snapshot, ScanRange { reverse: false, ..range })?;
+        let mut keys = 0;
+        while scan.next_stored()?.is_some() {
+            keys += 1;
+        }
+        Ok(keys)
+    }
+
+    /// Returns the count that the shards maintain for a keyspace. It is established only for
+    /// keyspace 0, because any other would require a scan of all keyspaces before it.
+    fn maintained_count(&self, keyspace: Keyspace) -> Result<Option<KeyCount>> {
+        let read = || -> Result<Option<KeyCount>> {
+            let (counts, fences) = self.read_key_counts()?;
+            fences.into_iter().try_for_each(Pending::wait)?;
+            Ok(counts.and_then(|counts| counts.get(usize::from(keyspace.0)).copied()))
+        };
+        let known = read()?;
+        if known.is_some() || keyspace != Keyspace::DEFAULT {
+            return Ok(known);
+        }
+        let Some(mut counting) = self.count_keys(1)? else { return Ok(None) };
+        while counting.pass(usize::MAX)? {}
+        read()
+    }
+
     /// Returns the number of keys in each keyspace, starting with keyspace 0. The cost does not
     /// depend on the number of keys. An expired key may be counted for a moment longer.
     ///

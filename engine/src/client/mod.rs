@@ -6,7 +6,9 @@
 mod commit;
 mod count;
 mod cross_shard;
+mod cursor;
 mod deleted_ranges;
+mod estimate;
 mod leader;
 mod lock;
 mod read;
@@ -23,9 +25,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub use commit::Fate;
 pub use count::Counting;
 pub use cross_shard::Keys;
+pub use cursor::Cursor;
+pub use estimate::Estimate;
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
 pub use read_view::Look;
 pub use scan::{Scan, ScanRange, Snapshot};
+pub use transaction::cursor::TransactionCursor;
 pub use transaction::{Isolation, Savepoint, Transaction, TransactionId, TransactionOptions, Usage};
 pub use write::{Made, PutIf, WriteOptions};
 

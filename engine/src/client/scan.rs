@@ -22,6 +22,8 @@ use crate::shard::{Request, ShardHandle};
 /// Attempts to read the watermarks of all shards consistently, before falling back to locking the
 /// shards.
 const COLLECTS_MAX: usize = 64;
+/// For read-triggered compaction, a seek counts as this many rows of each shard.
+const ROWS_PER_SEEK: u64 = 64;
 
 /// A consistent view of all shards, with every commit up to its version and none after it.
 ///
@@ -65,6 +67,11 @@ impl ScanRange {
         ScanRange { keyspace, lower: Bound::Unbounded, upper: Bound::Unbounded, reverse: false }
     }
 
+    /// Returns the direction in which the range is scanned.
+    pub fn direction(&self) -> Direction {
+        if self.reverse { Direction::Reverse } else { Direction::Forward }
+    }
+
     /// Returns the range of the keys that start with `prefix`, ascending.
     pub fn prefix(keyspace: Keyspace, prefix: &[u8]) -> ScanRange {
         let upper = match prefix.iter().rposition(|b| *b != 0xff) {
@@ -81,9 +88,7 @@ impl ScanRange {
 
 impl From<ScanRange> for Range {
     fn from(range: ScanRange) -> Range {
-        let ScanRange { keyspace, lower, upper, reverse } = range;
-        let direction = if reverse { Direction::Reverse } else { Direction::Forward };
-        Range { keyspace, lower, upper, direction }
+        Range { direction: range.direction(), keyspace: range.keyspace, lower: range.lower, upper: range.upper }
     }
 }
 
@@ -91,8 +96,8 @@ impl From<ScanRange> for Range {
 /// created from.
 pub struct Scan {
     merged: MergedScan<'static>,
-    /// Retains the versions that the scan may still reach.
-    _view: RegisteredSnapshot,
+    /// Retains the versions that the scan may still reach, unless its transaction does.
+    _view: Option<RegisteredSnapshot>,
     rows: u64,
     assembler: ValueAssembler,
 }
@@ -162,6 +167,47 @@ impl Scan {
     pub fn next_stored_kept(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
         self.merged.next_pinned()
+    }
+
+    /// Continues at the first key from `from` in `direction`, within the scan's range.
+    ///
+    /// This, [`Scan::turn`] and [`Scan::unread`] are the parts of a [`Cursor`](super::Cursor), for
+    /// callers that hand out pointers. [`Direction::Forward`] is ascending for every range.
+    pub fn restart(&mut self, direction: Direction, from: Bound<&[u8]>) -> Result<()> {
+        self.record_seek()?;
+        self.merged.restart(direction, from)
+    }
+
+    /// Continues in `direction` from the entry returned last, or from the end of the range that the
+    /// scan is at. A change of direction costs a seek.
+    #[inline]
+    pub fn turn(&mut self, direction: Direction) -> Result<()> {
+        if self.merged.direction() == direction {
+            return Ok(());
+        }
+        self.record_seek()?;
+        self.merged.turn()
+    }
+
+    /// Makes the scan return its last entry again, in either direction.
+    pub fn unread(&mut self) {
+        self.merged.unread();
+    }
+
+    fn record_seek(&mut self) -> Result<()> {
+        let client = &self.assembler.client;
+        self.rows += ROWS_PER_SEEK * client.shared.shards.len() as u64;
+        client.check_open()
+    }
+
+    /// Like [`Scan::next_ref`], but the value's bytes are empty. Its kind, expiry and version are
+    /// set, and a value that is stored in pieces is not assembled.
+    #[inline]
+    pub fn next_key(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        Ok(self.next_stored()?.map(|(key, stored)| {
+            let kind = if stored.kind == Kind::PIECES { Kind::BYTES } else { stored.kind };
+            (key, ValueRef { bytes: &[], kind, ..stored })
+        }))
     }
 
     /// Releases all entries returned so far. Pointers to them become invalid.
@@ -312,8 +358,19 @@ impl Client {
 
     fn begin_scan(&self, range: ScanRange, view: RegisteredSnapshot) -> Result<Scan> {
         self.check_open()?;
-        let assembler = ValueAssembler { client: self.clone(), keyspace: range.keyspace, values: Vec::new() };
-        Ok(Scan { merged: self.merged_scan(range, &view)?, _view: view, rows: 0, assembler })
+        let assembler = self.assembler(range.keyspace);
+        Ok(Scan { merged: self.merged_scan(range, &view)?, _view: Some(view), rows: 0, assembler })
+    }
+
+    /// Like [`Client::scan_sorted`], for a scan that is read only while `snapshot` lives.
+    pub(super) fn scan_within(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Scan> {
+        self.check_open()?;
+        let assembler = self.assembler(range.keyspace);
+        Ok(Scan { merged: self.merged_scan(range, &snapshot.registered)?, _view: None, rows: 0, assembler })
+    }
+
+    fn assembler(&self, keyspace: Keyspace) -> ValueAssembler {
+        ValueAssembler { client: self.clone(), keyspace, values: Vec::new() }
     }
 
     fn merged_scan(&self, range: ScanRange, view: &RegisteredSnapshot) -> Result<MergedScan<'static>> {

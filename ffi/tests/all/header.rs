@@ -22,6 +22,7 @@ const FILES: [&str; 21] = [
     "execute",
     "snapshot",
     "iterator",
+    "count",
     "queue",
     "session",
     "lock",

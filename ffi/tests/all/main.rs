@@ -3,6 +3,7 @@
 //! process start a program.
 
 mod crash;
+mod cursors;
 mod header;
 mod history;
 mod matrix;

@@ -4,6 +4,7 @@
 //! nothing that a crash could undo. Its writes are buffered until the commit, which takes effect
 //! only if its reads are still valid.
 
+pub(super) mod cursor;
 mod reads;
 mod savepoints;
 mod writes;

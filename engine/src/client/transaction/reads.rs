@@ -1,19 +1,17 @@
 //! A transaction's reads: its own writes first, then its snapshot, or the latest value of a key
 //! that it has locked.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corering_base::error::Result;
-use corering_base::ids::{Expiry, Keyspace};
+use corering_base::ids::Keyspace;
 use corering_base::pending::{Helper, Pending, pending};
 use corering_base::value::{Entry, Value};
-use corering_lsm::merge::Direction;
-use corering_lsm::range::Range;
 use corering_txn::TxError;
 
-use super::{Key, READ_BYTES_MAX, READS_MAX, Transaction, check_limit};
+use super::cursor::TransactionCursor;
+use super::{READ_BYTES_MAX, READS_MAX, Transaction, check_limit};
 use crate::client::write::submit;
 use crate::client::{ScanRange, Snapshot};
 use crate::shard::Request;
@@ -128,58 +126,36 @@ impl Transaction {
     }
 
     fn scan_in_order(&mut self, range: ScanRange, limit: usize, bytes_max: usize) -> Result<(Vec<Entry>, bool)> {
-        let view = self.view();
-        let mut stored = self.client.scan_sorted(&view, range.clone())?;
-        let mut next = stored.next().transpose()?;
-        let mut entries: Vec<Entry> = Vec::new();
-        let mut consumed: Range = range.into();
-        let mut own = writes_in(&self.writes, consumed.clone()).peekable();
-        let forward = consumed.direction == Direction::Forward;
-        let mut bytes = 0;
-        let before = |a: &[u8], b: &[u8]| if forward { a < b } else { a > b };
+        let mut cursor = TransactionCursor::new(self, range)?;
+        let (mut entries, mut bytes) = (Vec::new(), 0);
         while entries.len() < limit && bytes < bytes_max {
-            let (own_key, stored_key) = (own.peek().map(|(key, _)| *key), next.as_ref().map(|entry| &entry.key[..]));
-            let take_own = match (own_key, stored_key) {
-                (None, None) => break,
-                (Some(_), None) => true,
-                (None, Some(_)) => false,
-                (Some(own), Some(stored)) => !before(stored, own),
-            };
-            if take_own {
-                let (key, write) = own.next().expect("peeked");
-                if next.as_ref().is_some_and(|entry| entry.key == key) {
-                    next = stored.next().transpose()?;
-                }
-                if let Some(value) = write.to_value() {
-                    bytes += write.bytes(key);
-                    entries.push(Entry { key: key.to_vec(), value });
-                }
-                continue;
-            }
-            let entry = next.take().expect("checked above");
-            next = stored.next().transpose()?;
-            if let Some(at) = entry.value.expiry.unix_ms() {
-                let first = self.expires.unix_ms().map_or(at, |first| first.min(at));
-                self.expires = Expiry::at_ms(first);
-            }
-            bytes += entry.key.len() + entry.value.bytes.len();
-            entries.push(entry);
+            let Some((key, value)) = cursor.advance(self)? else { return Ok((entries, false)) };
+            bytes += key.len() + value.bytes.len();
+            entries.push(Entry { key: key.to_vec(), value: value.to_value() });
         }
-        drop(own);
-        let is_full = entries.len() == limit || bytes >= bytes_max;
-        if is_full && let Some(last) = entries.last() {
-            // The rest of the range was not read.
-            let end = Bound::Included(last.key.clone());
-            if forward { consumed.upper = end } else { consumed.lower = end }
-        }
-        if !self.options.read_only {
-            self.check_read_limit()?;
-            self.scans.push(consumed);
-        }
-        Ok((entries, is_full))
+        Ok((entries, true))
     }
 
-    fn view(&mut self) -> Arc<Snapshot> {
+    /// Creates a cursor over `range` that includes the transaction's own writes. It is positioned
+    /// before the first entry. Blocks as [`Transaction::scan`] does.
+    pub fn cursor(&mut self, range: ScanRange) -> Result<TransactionCursor> {
+        self.check()?;
+        self.client.ensure_sorted()?;
+        TransactionCursor::new(self, range)
+    }
+
+    /// Returns the number of keys in `range`, including the transaction's own writes. It visits
+    /// every key, and the whole range counts as read.
+    pub fn count(&mut self, range: ScanRange) -> Result<u64> {
+        let mut cursor = self.cursor(ScanRange { reverse: false, ..range })?.keys_only();
+        let mut keys = 0;
+        while cursor.advance(self)?.is_some() {
+            keys += 1;
+        }
+        Ok(keys)
+    }
+
+    pub(super) fn view(&mut self) -> Arc<Snapshot> {
         Arc::clone(self.view.get_or_insert_with(|| Arc::new(self.client.visible_view())))
     }
 
@@ -203,7 +179,7 @@ impl Transaction {
         Ok(())
     }
 
-    fn check_read_limit(&self) -> Result<()> {
+    pub(super) fn check_read_limit(&self) -> Result<()> {
         check_limit("reads", self.reads.len() + self.scans.len() + 1, READS_MAX)
     }
 
@@ -214,25 +190,4 @@ impl Transaction {
         }
         self.writes.get(&(keyspace, key.to_vec())).map(TxWrite::to_value)
     }
-}
-
-/// Iterates over the writes in `range`, in its direction. It is lazy, so a page costs only as much
-/// as it holds.
-fn writes_in(writes: &BTreeMap<Key, TxWrite>, range: Range) -> impl Iterator<Item = (&[u8], &TxWrite)> {
-    let keyspace = range.keyspace;
-    let forward = range.direction == Direction::Forward;
-    // Pass only the starting bound: `BTreeMap::range` panics if two bounds are in the wrong order.
-    let bounds = match (forward, range.lower.clone(), range.upper.clone()) {
-        (true, Bound::Unbounded, _) => (Bound::Included((keyspace, Vec::new())), Bound::Unbounded),
-        (true, lower, _) => (lower.map(|key| (keyspace, key)), Bound::Unbounded),
-        (false, _, Bound::Unbounded) => {
-            let next = keyspace.0.checked_add(1).map(|next| (Keyspace(next), Vec::new()));
-            (Bound::Unbounded, next.map_or(Bound::Unbounded, Bound::Excluded))
-        }
-        (false, _, upper) => (Bound::Unbounded, upper.map(|key| (keyspace, key))),
-    };
-    let mut walk = writes.range(bounds);
-    std::iter::from_fn(move || if forward { walk.next() } else { walk.next_back() })
-        .take_while(move |((keyspace, key), _)| range.is_before_end(*keyspace, key))
-        .map(|((_, key), write)| (&key[..], write))
 }

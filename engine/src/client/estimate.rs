@@ -1,0 +1,68 @@
+//! Estimates of the size of a key range (`engine/lsm/src/estimate.rs`).
+
+use corering_base::error::Result;
+use corering_base::ids::{Keyspace, Kind};
+use corering_base::value::ValueRef;
+use corering_lsm::collection::Bytes;
+use corering_lsm::estimate::sample_range;
+
+use super::{Client, ScanRange, Snapshot};
+
+/// The approximate size of a key range; see [`Client::estimate`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Estimate {
+    /// The number of keys.
+    pub keys: u64,
+    /// The sum of the lengths of these keys and their values, uncompressed. Of a collection, only
+    /// the part that is stored under its key counts.
+    pub bytes: u64,
+}
+
+impl Client {
+    /// Estimates the keys and bytes in `range`, without overwritten, deleted and expired values. It
+    /// costs some thousand point reads, however large the range is. The first call blocks as
+    /// [`Client::scan`] does.
+    ///
+    /// Results for up to about a thousand keys are exact, unless the range also holds very many
+    /// deleted keys. Others are a sample, and within 20 %. The error can be larger if less than 1 %
+    /// of the stored versions in the range are live, or if a few values that are not yet in a table
+    /// hold most of the bytes.
+    pub fn estimate(&self, range: ScanRange) -> Result<Estimate> {
+        self.estimate_at(&self.view()?, range)
+    }
+
+    /// Like [`Client::estimate`], in a snapshot.
+    pub fn estimate_at(&self, snapshot: &Snapshot, range: ScanRange) -> Result<Estimate> {
+        self.check_open()?;
+        self.ensure_sorted()?;
+        let (keyspace, now) = (range.keyspace, snapshot.now());
+        let shards: Vec<_> =
+            self.shared.shards.iter().map(|handle| handle.view.at(snapshot.read_ts(handle.view.id))).collect();
+        let measure = |shard: usize, key: &[u8], value: ValueRef<'_>| {
+            let is_live = !now.is_past(value.expiry, value.version) && self.shard_of(key).index() == shard;
+            is_live.then(|| self.entry_bytes(snapshot, keyspace, key, value)).transpose()
+        };
+        if let Some((keys, bytes)) = sample_range(&shards, &range.clone().into(), &measure)? {
+            return Ok(Estimate { keys, bytes });
+        }
+        let mut scan = self.scan_within(snapshot, ScanRange { reverse: false, ..range })?;
+        let mut exact = Estimate::default();
+        while let Some((key, stored)) = scan.next_stored()? {
+            exact.keys += 1;
+            exact.bytes += self.entry_bytes(snapshot, keyspace, key, stored)?;
+        }
+        Ok(exact)
+    }
+
+    /// The length of a key and its value, which is not assembled.
+    fn entry_bytes(&self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8], stored: ValueRef<'_>) -> Result<u64> {
+        let len = match stored.kind {
+            Kind::PIECES => {
+                self.look_at(snapshot, key, |look| Bytes::of(look, keyspace, key, stored).map(|bytes| bytes.len()))??
+            }
+            _ => stored.bytes.len(),
+        };
+        Ok((key.len() + len) as u64)
+    }
+}
