@@ -42,6 +42,7 @@ pub use client::{
     PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,
 };
 pub use client::{Committed, DeleteIf, UpdateResults};
+pub use client::{Cursor, Estimate, TransactionCursor};
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
 pub use engine::{Engine, Local};

@@ -5,6 +5,7 @@
 //! only if its reads are still valid.
 
 mod range_deletes;
+pub(super) mod cursor;
 mod reads;
 mod savepoints;
 mod updates;
