@@ -43,6 +43,7 @@ pub use client::{
 };
 pub use client::{Committed, DeleteIf, UpdateResults};
 pub use client::{Cursor, Estimate, TransactionCursor};
+pub use client::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
 pub use engine::{Engine, Local};

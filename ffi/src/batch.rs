@@ -7,8 +7,9 @@ use std::ffi::c_void;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::db::{Db, corering_db};
-use crate::engine::{ScanRange, 
-    BATCH_BYTES_MAX, CommitTs, Committed, Durability, Error, Keyspace, Kind, Pending, SessionKey, Update, WriteBatch,
+use crate::engine::{
+    BATCH_BYTES_MAX, CommitTs, Committed, Durability, Error, Keyspace, Kind, Pending, ScanRange, SessionKey, Update,
+    WriteBatch,
 };
 use crate::failure::Failure;
 use crate::guard::guarded;

@@ -38,7 +38,11 @@ pub unsafe extern "C" fn corering_count(
         let db = using::<Arc<Db>, _>(db)?;
         let options = c.options(options, corering_scan_options::NEW)?;
         let is_plain = options.snapshot.is_null() && options.limit == 0 && !options.has(CORERING_SCAN_STRINGS_ONLY);
-        out.set(if is_plain { db.client.count(options.range(c)?)? } else { Iter::open(&db, c, &options)?.count()? });
+        out.set(if is_plain {
+            db.client.count(options.range(c, &db)?)?
+        } else {
+            Iter::open(&db, c, &options)?.count()?
+        });
         Ok(CORERING_OK)
     })
 }
@@ -96,7 +100,7 @@ pub unsafe extern "C" fn corering_estimate(
         let (keys, bytes) = (c.out(keys), c.out(bytes));
         let db = using::<Arc<Db>, _>(db)?;
         let options = c.options(options, corering_scan_options::NEW)?;
-        let range = options.range(c)?;
+        let range = options.range(c, &db)?;
         if options.limit != 0 || options.has(CORERING_SCAN_STRINGS_ONLY) {
             return Err(Failure::argument("an estimate takes neither a limit nor CORERING_SCAN_STRINGS_ONLY"));
         }

@@ -133,7 +133,7 @@ impl corering_scan_options {
         self.flags & flag as u32 != 0
     }
 
-    pub(crate) fn range(&self, caller: &Caller) -> Result<ScanRange, Failure> {
+    pub(crate) fn range(&self, caller: &Caller, db: &Db) -> Result<ScanRange, Failure> {
         let known = CORERING_SCAN_REVERSE as u32
             | CORERING_SCAN_LOWER_EXCLUSIVE as u32
             | CORERING_SCAN_UPPER_INCLUSIVE as u32
@@ -148,7 +148,12 @@ impl corering_scan_options {
             prefix: key_if_given(caller, self.prefix, self.prefix_len)?,
         };
         let (lower, upper) = limits.bounds();
-        Ok(ScanRange { keyspace: options::keyspace(self.keyspace)?, lower, upper, reverse: has(CORERING_SCAN_REVERSE) })
+        Ok(ScanRange {
+            keyspace: options::keyspace_to_read(self.keyspace, self.snapshot, db)?,
+            lower,
+            upper,
+            reverse: has(CORERING_SCAN_REVERSE),
+        })
     }
 }
 
@@ -315,7 +320,7 @@ pub(crate) struct Iter {
 
 impl Iter {
     pub(crate) fn open(db: &Arc<Db>, caller: &Caller, options: &corering_scan_options) -> Result<Iter, Failure> {
-        let range = options.range(caller)?;
+        let range = options.range(caller, db)?;
         let scan = match options::snapshot_of(options.snapshot, db)? {
             Some(snapshot) => db.client.scan(&snapshot.view, range)?,
             None => db.client.scan(&db.client.view()?, range)?,
@@ -332,7 +337,7 @@ impl Iter {
         if !options.snapshot.is_null() {
             return Err(Failure::argument("a transaction reads from its own view; do not pass a snapshot"));
         }
-        let range = options.range(caller)?;
+        let range = options.range(caller, &txn.db)?;
         txn.lock()?.check_open()?;
         let pages = Box::new(Pages::new(txn, range, &options));
         Ok(Iter::new(&txn.db, Source::Transaction(pages), &options))

@@ -46,9 +46,9 @@ mod stats;
 mod status;
 mod transaction;
 mod transaction_keys;
+mod transaction_pages;
 mod update;
 mod update_buffered;
-mod transaction_pages;
 mod value;
 mod version;
 mod waits;
@@ -65,6 +65,7 @@ pub use error::*;
 pub use execute::*;
 pub use iterator::*;
 pub use key_type::*;
+pub use keyspace::*;
 pub use kv::*;
 pub use lock::*;
 pub use op::{
@@ -72,6 +73,7 @@ pub use op::{
 };
 pub use options::*;
 pub use queue::*;
+pub use range_delete::*;
 pub use session::*;
 pub use snapshot::*;
 pub use stats::*;

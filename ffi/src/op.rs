@@ -280,7 +280,7 @@ impl Op {
             }
         };
         let key = caller.key(c_op.key, c_op.key_len)?.to_vec();
-        Ok(Op { keyspace: options::keyspace(c_op.keyspace)?, key, action })
+        Ok(Op { keyspace: options::live_keyspace(c_op.keyspace, db)?, key, action })
     }
 
     pub(crate) fn is_read(&self) -> bool {

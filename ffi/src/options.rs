@@ -265,7 +265,7 @@ pub(crate) fn write(caller: &Caller, raw: *const corering_write_options, db: &Db
     let guards = lock::guards(caller, options.guards, options.guards_len)?;
     let session = if options.session.is_null() { None } else { Some(session::read_key(caller, options.session)?) };
     Ok(WriteParams {
-        keyspace: keyspace(options.keyspace)?,
+        keyspace: live_keyspace(options.keyspace, db)?,
         options: WriteOptions { durability, expiry, session },
         guards,
     })
@@ -284,7 +284,10 @@ pub(crate) fn read(caller: &Caller, raw: *const corering_read_options, db: &Db) 
     }
     let options = caller.options(raw, corering_read_options::NEW)?;
     check_zero("reserved", options.reserved)?;
-    Ok(ReadParams { keyspace: keyspace(options.keyspace)?, snapshot: snapshot_of(options.snapshot, db)? })
+    Ok(ReadParams {
+        keyspace: keyspace_to_read(options.keyspace, options.snapshot, db)?,
+        snapshot: snapshot_of(options.snapshot, db)?,
+    })
 }
 
 /// Looks up the snapshot in the options, if any, and checks that it belongs to this database.
@@ -299,7 +302,21 @@ pub(crate) fn snapshot_of(
     Ok(snapshot)
 }
 
-pub(crate) fn keyspace(number: u32) -> Result<Keyspace, Failure> {
+/// Like [`keyspace`], and refuses the number of a dropped keyspace.
+#[inline]
+pub(crate) fn live_keyspace(number: u32, db: &Db) -> Result<Keyspace, Failure> {
+    let keyspace = keyspace(number)?;
+    db.client.check_keyspace(keyspace)?;
+    Ok(keyspace)
+}
+
+/// Like [`live_keyspace`], except that a snapshot may be older than the drop.
+#[inline]
+pub(crate) fn keyspace_to_read(number: u32, snapshot: *mut corering_snapshot, db: &Db) -> Result<Keyspace, Failure> {
+    if snapshot.is_null() { live_keyspace(number, db) } else { keyspace(number) }
+}
+
+fn keyspace(number: u32) -> Result<Keyspace, Failure> {
     match u16::try_from(number) {
         Ok(n) if Keyspace(n) < Keyspace::FIRST_INTERNAL => Ok(Keyspace(n)),
         _ => {

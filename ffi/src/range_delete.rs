@@ -58,7 +58,7 @@ pub unsafe extern "C" fn corering_delete_range(
 }
 
 /// Adds a range delete to the batch; see `corering_delete_range`. It also deletes the batch's earlier
-/// writes in the range, and not its later ones. `corering_queue_commit` makes it asynchronous.
+/// writes in the range, and not its later ones. Submit the batch to a queue to delete without blocking.
 ///
 /// Owns: the caller keeps `range`; its bounds are copied.
 /// Writes: nothing.

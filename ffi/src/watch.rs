@@ -119,7 +119,7 @@ impl corering_watch_options {
             from: has(CORERING_WATCH_FROM).then_some(CommitTs(self.from)),
             limit_bytes: if self.limit_bytes == 0 { default.limit_bytes } else { self.limit_bytes },
         };
-        Ok(db.client.watch(options::keyspace(self.keyspace)?, keys, watch_options)?)
+        Ok(db.client.watch(options::live_keyspace(self.keyspace, db)?, keys, watch_options)?)
     }
 }
 

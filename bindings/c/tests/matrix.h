@@ -188,6 +188,12 @@ CALL(tx_fate) { return corering_tx_fate(AT(0), AT(1), AT(2)); }
 /* A function pointer cannot be stored in an object pointer. */
 static inline int32_t put_callback(corering_tx *tx, void *context) { (void)context; return corering_tx_put(tx, TEXT("transacted"), TEXT("v"), NULL); }
 CALL(transact) { return corering_transact(AT(0), AT(1), AT(2) != NULL ? put_callback : NULL, AT(3), AT(4)); }
+CALL(delete_range) { return corering_delete_range(AT(0), AT(1), AT(2), AT(3)); }
+CALL(batch_delete_range) { return corering_batch_delete_range(AT(0), AT(1)); }
+CALL(tx_delete_range) { return corering_tx_delete_range(AT(0), AT(1)); }
+CALL(keyspace_open) { return corering_keyspace_open(AT(0), AT(1), LEN(0), 0, AT(2)); }
+CALL(keyspace_list) { uint32_t number; (void)corering_keyspace_open(AT(0), TEXT("listed"), 0, &number); return corering_keyspace_list(AT(0), AT(1)); }
+CALL(keyspace_drop) { uint32_t number; (void)corering_keyspace_open(AT(0), AT(1), LEN(0), 0, &number); return corering_keyspace_drop(AT(0), AT(1), LEN(0)); }
 CALL(append) { return corering_append(AT(0), AT(1), LEN(0), AT(2), LEN(1), AT(3), AT(4)); }
 CALL(expire) { return corering_expire(AT(0), AT(1), LEN(0), AT(2)); }
 CALL(delete_if) { return corering_delete_if(AT(0), AT(1), LEN(0), AT(2), AT(3), AT(4), AT(5)); }
@@ -343,6 +349,12 @@ static const struct function functions[] = {
     /* No transaction has the all-zero id. */
     F(tx_fate, CORERING_NOT_FOUND, CLOSED, POINTERS(HANDLE(db, DB), IN(id, TX_ID, INVALID), OUT(version, PLAIN, uint64_t, CORERING_NOT_FOUND)), NONE),
     F(transact, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, TX_OPTIONS, OK), IN(function, KEY, INVALID), IN(context, KEY, OK), OUT(version, PLAIN, uint64_t, OK)), NONE),
+    F(delete_range, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(range, SCAN_OPTIONS, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(version, PLAIN, uint64_t, OK)), NONE),
+    F(batch_delete_range, OK, OK, POINTERS(HANDLE(batch, BATCH), IN(range, SCAN_OPTIONS, INVALID)), NONE),
+    F(tx_delete_range, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(range, SCAN_OPTIONS, INVALID)), NONE),
+    F(keyspace_open, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, KEY, INVALID), OUT(keyspace, PLAIN, uint32_t, INVALID)), LENGTHS({"name_len", 1, INVALID})),
+    F(keyspace_list, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(names, NEW_VALUE, corering_value, INVALID)), NONE),
+    F(keyspace_drop, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(name, KEY, INVALID)), LENGTHS({"name_len", 1, INVALID})),
     F(append, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, LOCK_NAME, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(new_len, PLAIN, size_t, OK)), LENGTHS({"key_len", LOCK_NAME_LEN, OK}, {"value_len", 1, OK})),
     F(expire, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, WRITE_OPTIONS, OK)), LENGTHS({"key_len", 1, OK})),
     F(delete_if, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, LOCK_NAME, INVALID), IN(condition, CONDITION, INVALID), IN(options, WRITE_OPTIONS, OK), OUT(existed, PLAIN, bool, OK), OUT(current, PLAIN, uint64_t, OK)), LENGTHS({"key_len", LOCK_NAME_LEN, OK})),

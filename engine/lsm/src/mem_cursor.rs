@@ -64,6 +64,10 @@ impl MemCursor {
         self.at.as_ref().map(|at| &at.position)
     }
 
+    pub fn max_ts(&self) -> corering_base::ids::CommitTs {
+        self.table.max_ts()
+    }
+
     /// The current version.
     pub fn entry(&self) -> Option<EntryRef<'_>> {
         self.position().map(Position::entry)

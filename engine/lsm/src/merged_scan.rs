@@ -16,7 +16,9 @@ use super::deleted_ranges::DeletedRangeIndex;
 use super::merge::{Direction, MergePicker, Positioned};
 use super::position::Position;
 use super::range::Range;
+use super::range_tombstones::RangeTombstones;
 use super::read_state::ReadState;
+use super::scan_window::ScanWindow;
 use super::source::{Cursor, trusted_cursor_count};
 
 /// Returns whether a shard owns a key.
@@ -37,6 +39,10 @@ struct ShardCursor<'a> {
     /// The index of its `ScanPart`.
     part: usize,
     at: CommitTs,
+    /// Range tombstones delete the versions before this commit, in the scan's current window.
+    deleted_below: CommitTs,
+    /// An upper bound on the versions up to `at` in its source.
+    newest: CommitTs,
     owns: Option<OwnershipFilter<'a>>,
     /// Decompressed blocks that returned rows still borrow from.
     pinned: Vec<DecompressedBlock>,
@@ -74,6 +80,7 @@ enum Resolution {
     /// This cursor has the visible version.
     Found(usize),
     Deleted,
+    RangeDeleted,
     /// The key has expired, belongs to another shard, or was written after the snapshot.
     Invisible,
 }
@@ -86,6 +93,10 @@ pub struct MergedScan<'a> {
     picker: MergePicker,
     /// Every key whose direction-mapped fence is below this is before the end of the range.
     end_fence: u128,
+    /// The same for the end of the range or of the window, whichever comes first.
+    fast_fence: u128,
+    /// `None` if there are no range tombstones.
+    window: Option<Box<ScanWindow>>,
     now: Now,
     /// Some keys are lost to damage and are skipped.
     has_gaps: bool,
@@ -103,6 +114,9 @@ const TOMBSTONES_TO_RECORD: u32 = if cfg!(test) { 3 } else { 32 };
 /// The threshold is lower right after a deleted range, because every scan that skips the range
 /// reaches these tombstones.
 const TOMBSTONES_TO_EXTEND: u32 = if cfg!(test) { 2 } else { 12 };
+
+/// After this many keys under one range tombstone, seeking past the rest is cheaper than stepping.
+const RANGE_DELETED_TO_SKIP: u32 = if cfg!(test) { 2 } else { 16 };
 
 /// A key of this many 0xff bytes sorts after nearly every key.
 const LAST_LEN: usize = 64;
@@ -132,17 +146,41 @@ impl<'a> MergedScan<'a> {
         now: Now,
     ) -> Result<MergedScan<'a>> {
         let mut cursors = Vec::new();
+        let mut window =
+            parts.iter().any(|part| !part.state.range_tombstones.is_empty()).then(Box::<ScanWindow>::default);
         for (part, ScanPart { state, at, owns }) in parts.into_iter().enumerate() {
+            window.iter_mut().for_each(|window| window.push(&state.range_tombstones, at));
             for mut cursor in state.cursors(at)? {
                 cursor.skip_damaged_blocks();
-                cursors.push(ShardCursor { cursor, part, at, owns: owns.clone(), pinned: Vec::new() });
+                let (newest, deleted_below) = (cursor.max_ts().min(at), CommitTs::ZERO);
+                cursors.push(ShardCursor {
+                    cursor,
+                    part,
+                    at,
+                    deleted_below,
+                    newest,
+                    owns: owns.clone(),
+                    pinned: Vec::new(),
+                });
             }
         }
         range.seek_all_to_start(&mut cursors)?;
         let picker = MergePicker::new(range.direction, &cursors);
         let end_fence = range.direction.rising(range.end_fence());
         let has_gaps = cursors.iter().any(|source| !source.cursor.gaps().is_empty());
-        Ok(MergedScan { range, cursors, picker, end_fence, now, has_gaps, deleted_ranges: None, has_unread: false })
+        let fast_fence = if window.is_some() { 0 } else { end_fence };
+        Ok(MergedScan {
+            range,
+            cursors,
+            picker,
+            end_fence,
+            fast_fence,
+            window,
+            now,
+            has_gaps,
+            deleted_ranges: None,
+            has_unread: false,
+        })
     }
 
     /// Makes the scan skip known deleted ranges while it moves forward.
@@ -173,6 +211,56 @@ impl<'a> MergedScan<'a> {
         self.end_fence = direction.rising(self.range.end_fence());
         self.has_unread = false;
         self.picker.finish();
+        self.reset_window();
+    }
+
+    /// Hides all keys of the ranges that the scan's transaction has deleted. A restart must follow.
+    pub fn hide(&mut self, ranges: RangeTombstones) {
+        self.window.get_or_insert_default().set_own(ranges);
+        // Other scans must not learn that these keys are deleted.
+        self.deleted_ranges = None;
+    }
+
+    fn reset_window(&mut self) {
+        self.window.iter_mut().for_each(|window| window.reset());
+        self.fast_fence = if self.window.is_some() { 0 } else { self.end_fence };
+    }
+
+    /// Moves the window to the selected key, if that has left it.
+    #[inline(never)]
+    fn follow_window(&mut self) {
+        let direction = self.range.direction;
+        let position = self.picker.front().and_then(|front| self.cursors[front].position());
+        let (Some(window), Some(position)) = (&mut self.window, position) else { return };
+        if !window.contains(position, direction) {
+            window.enter(position, direction);
+            self.cursors.iter_mut().for_each(|source| source.deleted_below = window.deleted_below(source.part));
+            self.fast_fence = self.end_fence.min(window.end_fence(direction));
+        }
+    }
+
+    /// Counts a key under a range tombstone. After a few, the sources that have only deleted
+    /// versions jump to the end of the window.
+    #[cold]
+    fn count_range_deleted(&mut self, deleted: &mut TombstoneStreak) -> Result<()> {
+        let direction = self.range.direction;
+        let Some(window) = &mut self.window else { return Ok(()) };
+        window.deleted_keys = window.deleted_keys.saturating_add(1);
+        let Some((keyspace, key)) = window.edge().filter(|_| window.deleted_keys == RANGE_DELETED_TO_SKIP) else {
+            return self.count_tombstone(deleted);
+        };
+        for source in self.cursors.iter_mut().filter(|source| source.newest < source.deleted_below) {
+            if source.position().is_some_and(|position| window.contains(position, direction)) {
+                match direction {
+                    Direction::Forward => source.cursor.seek(keyspace, key)?,
+                    Direction::Reverse => source.cursor.seek_before(keyspace, key)?,
+                }
+                self.has_gaps |= !source.cursor.gaps().is_empty();
+            }
+        }
+        // This selects the current key again if another source has it. It is still deleted.
+        self.picker.restart(direction, &self.cursors);
+        Ok(())
     }
 
     /// Continues in the opposite direction: with an unread row, or else beside the last row
@@ -281,6 +369,7 @@ impl<'a> MergedScan<'a> {
             self.has_gaps |= !source.cursor.gaps().is_empty();
         }
         self.picker.restart(self.range.direction, &self.cursors);
+        self.reset_window();
         Ok(())
     }
 
@@ -358,8 +447,8 @@ impl<'a> MergedScan<'a> {
         let one = self.picker.single()?;
         let fence = match &mut self.cursors[one].cursor {
             Cursor::Run(run) => match direction {
-                Direction::Forward => run.next_fast(self.end_fence)?,
-                Direction::Reverse => run.prev_fast(self.end_fence)?,
+                Direction::Forward => run.next_fast(self.fast_fence)?,
+                Direction::Reverse => run.prev_fast(self.fast_fence)?,
             },
             Cursor::Mem(memtable) => {
                 match direction {
@@ -367,7 +456,7 @@ impl<'a> MergedScan<'a> {
                     Direction::Reverse => memtable.prev_key(),
                 }
                 let fence = memtable.position().map(|position| direction.rising(position.fence));
-                let Some(fence) = fence.filter(|fence| *fence < self.end_fence) else {
+                let Some(fence) = fence.filter(|fence| *fence < self.fast_fence) else {
                     self.picker.reinsert_selected(&self.cursors);
                     return None;
                 };
@@ -377,7 +466,10 @@ impl<'a> MergedScan<'a> {
         let next = self.picker.choose_single(fence, &self.cursors)?;
         let source = &self.cursors[next];
         let position = source.position()?;
-        if position.ts <= source.at && position.has_value(&self.now) && source.owns(position) {
+        if (source.deleted_below..=source.at).contains(&position.ts)
+            && position.has_value(&self.now)
+            && source.owns(position)
+        {
             return Some(next);
         }
         self.picker.choose_again();
@@ -423,10 +515,17 @@ impl<'a> MergedScan<'a> {
             {
                 return Ok(None);
             }
+            if self.window.is_some() {
+                self.follow_window();
+            }
             if let Some(one) = self.picker.single()
                 && let source = &self.cursors[one]
-                && position.ts <= source.at
+                && let Some(position) = source.position().filter(|position| position.ts <= source.at)
             {
+                if position.ts < source.deleted_below {
+                    self.count_range_deleted(deleted)?;
+                    continue;
+                }
                 if position.has_value(&self.now) && source.owns(position) && !(self.has_gaps && self.is_lost(one)) {
                     return Ok(Some(one));
                 }
@@ -446,7 +545,11 @@ impl<'a> MergedScan<'a> {
                         self.count_tombstone(deleted)?;
                         continue;
                     }
-                    Resolution::Deleted | Resolution::Invisible => {}
+                    Resolution::RangeDeleted if is_latest => {
+                        self.count_range_deleted(deleted)?;
+                        continue;
+                    }
+                    Resolution::Deleted | Resolution::RangeDeleted | Resolution::Invisible => {}
                 }
             }
             deleted.keys = 0;
@@ -477,6 +580,7 @@ impl<'a> MergedScan<'a> {
             }
         }
         Ok(match newest {
+            Some((version, _, i)) if version < self.cursors[i].deleted_below => Resolution::RangeDeleted,
             Some((_, true, i)) => Resolution::Found(i),
             Some((_, false, i)) if self.cursors[i].position().is_some_and(|position| position.deleted) => {
                 Resolution::Deleted

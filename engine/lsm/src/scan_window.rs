@@ -22,6 +22,8 @@ pub(super) struct ScanWindow {
     /// The fragment at whose start the window ends. `None` if it has no end, or is not `is_valid`.
     edge: Option<Fragment>,
     is_valid: bool,
+    /// The window is in one of the ranges of `own`.
+    is_own: bool,
     /// Deleted keys that the scan has met in this window.
     pub deleted_keys: u32,
 }
@@ -34,10 +36,6 @@ impl ScanWindow {
 
     pub fn set_own(&mut self, own: RangeTombstones) {
         self.own = own;
-    }
-
-    pub fn has_own(&self) -> bool {
-        !self.own.is_empty()
     }
 
     /// Forgets the window, after the scan has jumped.
@@ -73,20 +71,18 @@ impl ScanWindow {
         for Part { tombstones, at, deleted_below } in &mut self.parts {
             let edge;
             (*deleted_below, edge) = tombstones.span(key, *at, direction);
-            if own > CommitTs::ZERO {
-                *deleted_below = CommitTs::MAX;
-            }
             let is_nearer = |edge: &&Fragment| {
                 nearest
                     .is_none_or(|known| edge.starts_by((known.fence, &known.key)) == (direction == Direction::Forward))
             };
             nearest = edge.filter(is_nearer).or(nearest);
         }
+        self.is_own = own > CommitTs::ZERO;
         (self.edge, self.is_valid, self.deleted_keys) = (nearest.cloned(), true, 0);
     }
 
     /// The versions before this commit are deleted in the window.
     pub fn deleted_below(&self, part: usize) -> CommitTs {
-        self.parts[part].deleted_below
+        if self.is_own { CommitTs::MAX } else { self.parts.get(part).map_or(CommitTs::ZERO, |part| part.deleted_below) }
     }
 }

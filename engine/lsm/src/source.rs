@@ -96,6 +96,14 @@ impl Cursor {
         }
     }
 
+    /// An upper bound on the versions that the source has now.
+    pub fn max_ts(&self) -> CommitTs {
+        match self {
+            Cursor::Mem(cursor) => cursor.max_ts(),
+            Cursor::Run(cursor) => cursor.max_ts(),
+        }
+    }
+
     pub fn is_in_memory(&self) -> bool {
         matches!(self, Cursor::Mem(_))
     }

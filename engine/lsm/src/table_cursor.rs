@@ -112,6 +112,10 @@ impl RunCursor {
         &self.gaps
     }
 
+    pub fn max_ts(&self) -> corering_base::ids::CommitTs {
+        self.run.max_ts()
+    }
+
     /// The table and block numbers of the adjacent block.
     fn adjacent_block(&self, (number, block): (usize, usize), direction: Direction) -> Option<(usize, usize)> {
         let tables = self.run.tables();

@@ -210,6 +210,11 @@ impl Scan {
         }))
     }
 
+    /// Hides the ranges that the scan's transaction has deleted. A restart must follow.
+    pub(super) fn hide(&mut self, ranges: corering_lsm::range_tombstones::RangeTombstones) {
+        self.merged.hide(ranges);
+    }
+
     /// Releases all entries returned so far. Pointers to them become invalid.
     pub fn release(&mut self) {
         self.merged.release();

@@ -186,7 +186,9 @@ impl Deferred {
         match self {
             Deferred::Update { key, update, .. } => update.check_sizes(key),
             Deferred::Write { key, write, .. } => check_sizes(key, write.op().value_len()),
-            Deferred::DeleteRange(range) => check_deletable(range.keyspace).and(tombstone_of(&range.clone().into())).map(drop),
+            Deferred::DeleteRange(range) => {
+                check_deletable(range.keyspace).and(tombstone_of(&range.clone().into())).map(drop)
+            }
         }
     }
 

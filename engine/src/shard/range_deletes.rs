@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace};
-use corering_format::block::Op;
 use corering_format::damage::Damage;
 use corering_format::range_tombstone::{RANGE_TOMBSTONES, RangeTombstone, can_delete_range_of};
 use corering_format::record::OpRef;

@@ -25,6 +25,7 @@ mod lock_races;
 mod locks;
 mod long_values;
 mod pending;
+mod range_deletes;
 mod read_only;
 #[path = "../support/register.rs"]
 mod register;

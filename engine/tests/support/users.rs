@@ -266,7 +266,7 @@ impl User {
     async fn replace_range(&self) -> Result<(), Error> {
         let next = self.oracle.next_attempt(GENERATION);
         let client = self.client().await?;
-        let replaced = client.run_over(corering_engine::Keys::All, Vec::new(), WriteOptions::default(), move |tx| {
+        let replaced = client.run_over(Keys::All, Vec::new(), WriteOptions::default(), move |tx| {
             tx.delete_range(corering_engine::ScanRange::prefix(KS, b"generation:"))?;
             let mut keys = [GENERATION.to_owned(), format!("generation:{next}")].into_iter();
             keys.try_for_each(|key| tx.put(KS, key.as_bytes(), &next.to_le_bytes(), Kind::BYTES, Expiry::NEVER))

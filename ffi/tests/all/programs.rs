@@ -19,6 +19,12 @@ fn every_function_works_from_c() {
 }
 
 #[test]
+fn range_deletes_and_keyspaces_work_from_c() {
+    let dir = test_dir("ranges-c");
+    run(&compile("c/tests/ranges.c", &[], dir.path()), dir.path());
+}
+
+#[test]
 fn blind_updates_work_from_c() {
     let dir = test_dir("updates-c");
     run(&compile("c/tests/updates.c", &[], dir.path()), dir.path());

@@ -41,6 +41,8 @@ pub struct TransactionCursor {
     own: Option<(Vec<u8>, Value)>,
     /// The index in the transaction's `scans` of the range read since the last seek.
     read: Option<usize>,
+    /// The changes of the transaction's range deletes that `stored` knows of.
+    range_deletes: u64,
 }
 
 impl TransactionCursor {
@@ -57,6 +59,7 @@ impl TransactionCursor {
             stored_direction: Some(order),
             own: None,
             read: None,
+            range_deletes: 0,
         })
     }
 
@@ -131,8 +134,17 @@ impl TransactionCursor {
         if self.ended == Some(direction) {
             return Ok(None);
         }
+        if self.range_deletes != tx.deleted_ranges.changes {
+            self.stored.hide(tx.deleted_ranges.index.clone().unwrap_or_default());
+            (self.range_deletes, self.stored_direction) = (tx.deleted_ranges.changes, None);
+        }
         if self.ended.is_some() || self.stored_direction != Some(direction) {
             self.start(tx, direction)?;
+        }
+        if tx.deferred.has_keys() {
+            let (from, mut rest) = (self.from.clone().map(|(_, key)| key), Range { direction, ..self.range.clone() });
+            *if direction == Direction::Forward { &mut rest.lower } else { &mut rest.upper } = from;
+            tx.preview_step(rest)?;
         }
         self.own = self.next_own(&tx.writes, direction)?;
         let row = match &self.own {

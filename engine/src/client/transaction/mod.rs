@@ -4,8 +4,8 @@
 //! nothing that a crash could undo. Its writes are buffered until the commit, which takes effect
 //! only if its reads are still valid.
 
-mod range_deletes;
 pub(super) mod cursor;
+mod range_deletes;
 mod reads;
 mod savepoints;
 mod updates;

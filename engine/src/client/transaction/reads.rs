@@ -128,7 +128,6 @@ impl Transaction {
     }
 
     fn scan_in_order(&mut self, range: ScanRange, limit: usize, bytes_max: usize) -> Result<(Vec<Entry>, bool)> {
-        self.preview_range(&range, limit)?;
         let mut cursor = TransactionCursor::new(self, range)?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         while entries.len() < limit && bytes < bytes_max {
@@ -188,9 +187,7 @@ impl Transaction {
 
     /// Returns the transaction's own write to a key, if there is one.
     fn own_write(&self, keyspace: Keyspace, key: &[u8]) -> Option<Option<Value>> {
-        if self.writes.is_empty() {
-            return None;
-        }
-        self.writes.get(&(keyspace, key.to_vec())).map(TxWrite::to_value)
+        let written = if self.writes.is_empty() { None } else { self.writes.get(&(keyspace, key.to_vec())) };
+        written.map(TxWrite::to_value).or_else(|| self.deleted_ranges.covers(keyspace, key).then_some(None))
     }
 }

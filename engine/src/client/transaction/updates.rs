@@ -13,7 +13,7 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, OnceLock};
 
 use corering_base::error::Result;
-use corering_base::ids::{Expiry, Keyspace, Kind};
+use corering_base::ids::{Expiry, Keyspace};
 use corering_base::value::{Condition, Value};
 use corering_lsm::merge::Direction;
 use corering_lsm::range::Range;
@@ -21,7 +21,6 @@ use corering_txn::lock::SessionKey;
 
 use super::savepoints::undo_bytes;
 use super::{Key, Savepoint, Transaction, WRITE_BYTES_MAX, check_limit};
-use crate::client::ScanRange;
 use crate::shard::deferred::Deferred;
 use crate::shard::tx::TxWrite;
 use crate::shard::{Update, UpdateResult};
@@ -65,6 +64,10 @@ pub(super) struct DeferredOps {
 impl DeferredOps {
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
+    }
+
+    pub fn has_keys(&self) -> bool {
+        !self.by_key.is_empty()
     }
 
     fn push(&mut self, next_savepoint: u64, op: Deferred) {
@@ -227,19 +230,15 @@ impl Transaction {
         self.compute_preview(keyspace, key, read)
     }
 
-    /// Like [`Transaction::preview_key`], for the keys that a page of `limit` entries can reach.
-    pub(super) fn preview_range(&mut self, range: &ScanRange, limit: usize) -> Result<()> {
-        if self.deferred.is_empty() {
-            return Ok(());
-        }
+    /// Like [`Transaction::preview_key`], for the keys that a cursor's next step in `rest` can reach.
+    pub(super) fn preview_step(&mut self, mut rest: Range) -> Result<()> {
         self.trim_previews();
-        let (mut rest, mut entries): (Range, usize) = (range.clone().into(), 0);
-        while entries < limit
-            && let Some(key) = self.deferred.first_key_in(&rest)
-        {
+        while let Some(key) = self.deferred.first_key_in(&rest) {
             self.compute_preview(rest.keyspace, &key, Transaction::get)?;
             let key = (rest.keyspace, key);
-            entries += usize::from(matches!(self.writes.get(&key), Some(TxWrite::Put { kind: Kind::BYTES, .. })));
+            if let Some(TxWrite::Put { .. }) = self.writes.get(&key) {
+                break;
+            }
             match rest.direction {
                 Direction::Forward => rest.lower = Bound::Excluded(key.1),
                 Direction::Reverse => rest.upper = Bound::Excluded(key.1),
