@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::support::root;
 
 /// The source files, in the order of the header.
-const FILES: [&str; 21] = [
+const FILES: [&str; 23] = [
     "version",
     "status",
     "error",
@@ -27,6 +27,8 @@ const FILES: [&str; 21] = [
     "lock",
     "transaction",
     "transaction_keys",
+    "update",
+    "update_buffered",
     "stats",
     "watch",
 ];
