@@ -22,6 +22,7 @@ const FILES: [&str; 23] = [
     "execute",
     "snapshot",
     "iterator",
+    "count",
     "queue",
     "session",
     "lock",
