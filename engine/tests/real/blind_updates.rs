@@ -160,6 +160,12 @@ fn reads_scans_and_savepoints_of_a_transaction_agree_with_a_model() {
                     if reverse {
                         expected.reverse();
                     }
+                    let mut cursor = tx.cursor(ScanRange { reverse: !reverse, ..ScanRange::all(KS) }).unwrap();
+                    let last = cursor.last(&mut tx).unwrap().map(|(key, value)| (key, value.bytes));
+                    assert!(last == expected.first().map(|(key, (bytes, _))| (&key[..], &bytes[..])), "round {round}");
+                    if limit == 1 {
+                        assert_eq!(tx.count(ScanRange::all(KS)).unwrap(), expected.len() as u64, "round {round}");
+                    }
                     expected.truncate(limit);
                     let page = tx.scan(ScanRange { reverse, ..ScanRange::all(KS) }, limit).unwrap();
                     let page = page.into_iter().map(|entry| (entry.key, (entry.value.bytes, entry.value.expiry)));
@@ -299,13 +305,15 @@ fn reading_an_updated_key_makes_the_transaction_depend_on_it() {
             assert!(tx.commit().wait().unwrap_err().is_lost_race());
             assert_eq!(get(&client, b"n").unwrap(), b"15");
         }
-        // A scan of another range does not.
+        // A scan that ends before the key does not.
+        put(&client, b"first", b"");
         let mut tx = begin(&client, isolation);
         tx.incr(KS, b"n", 1).unwrap();
-        assert!(tx.scan(ScanRange::prefix(KS, b"m"), 10).unwrap().is_empty());
+        assert_eq!(tx.scan(ScanRange::all(KS), 1).unwrap()[0].key, b"first");
         client.incr(KS, b"n", 10, PLAIN).wait().unwrap();
         tx.commit().wait().unwrap();
         assert_eq!(get(&client, b"n").unwrap(), b"26");
+        client.delete(KS, b"first", PLAIN).wait().unwrap();
     }
 }
 

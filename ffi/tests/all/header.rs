@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::support::root;
 
 /// The source files, in the order of the header.
-const FILES: [&str; 23] = [
+const FILES: [&str; 24] = [
     "version",
     "status",
     "error",

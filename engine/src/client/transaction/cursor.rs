@@ -134,7 +134,7 @@ impl TransactionCursor {
         if self.ended.is_some() || self.stored_direction != Some(direction) {
             self.start(tx, direction)?;
         }
-        self.own = self.next_own(&tx.writes, direction)?;
+        self.own = self.next_own(tx, direction)?;
         let row = match &self.own {
             Some((key, value)) => Some((&key[..], value.lend())),
             None if self.keys_only => self.stored.next_key()?,
@@ -173,8 +173,12 @@ impl TransactionCursor {
 
     /// Moves to the transaction's next put, unless a stored entry comes first. Skips the stored
     /// entries that its writes replace.
-    fn next_own(&mut self, writes: &BTreeMap<Key, TxWrite>, direction: Direction) -> Result<Option<(Vec<u8>, Value)>> {
-        while let Some((key, write)) = self.next_write(writes, direction) {
+    fn next_own(&mut self, tx: &mut Transaction, direction: Direction) -> Result<Option<(Vec<u8>, Value)>> {
+        loop {
+            if !tx.deferred.is_empty() {
+                self.preview_next(tx, direction)?;
+            }
+            let Some((key, write)) = self.next_write(&tx.writes, direction) else { break };
             let order = self.stored.next_stored()?.map(|(stored, _)| direction.cmp_keys(stored, key));
             if order != Some(Ordering::Equal) {
                 self.stored.unread();
@@ -189,6 +193,23 @@ impl TransactionCursor {
             }
         }
         Ok(None)
+    }
+
+    /// If the next key has blind updates, makes their result visible among the writes.
+    fn preview_next(&mut self, tx: &mut Transaction, direction: Direction) -> Result<()> {
+        let (keyspace, from) = (self.range.keyspace, self.from.as_ref().map(|(_, key)| &key[..]));
+        let updated = tx.deferred.next_key(keyspace, direction, from);
+        let Some(key) = updated.filter(|key| self.range.contains(keyspace, key)) else { return Ok(()) };
+        if self.next_write(&tx.writes, direction).is_some_and(|(written, _)| direction.cmp_keys(written, key).is_le()) {
+            return Ok(());
+        }
+        let is_next = self.stored.next_stored()?.is_none_or(|(stored, _)| direction.cmp_keys(stored, key).is_ge());
+        self.stored.unread();
+        if !is_next {
+            return Ok(());
+        }
+        let key = key.to_vec();
+        tx.preview_key(keyspace, &key, Transaction::get)
     }
 
     /// The first write from `from` within the range.

@@ -128,7 +128,6 @@ impl Transaction {
     }
 
     fn scan_in_order(&mut self, range: ScanRange, limit: usize, bytes_max: usize) -> Result<(Vec<Entry>, bool)> {
-        self.preview_range(&range, limit)?;
         let mut cursor = TransactionCursor::new(self, range)?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         while entries.len() < limit && bytes < bytes_max {

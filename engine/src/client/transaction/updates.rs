@@ -9,19 +9,17 @@
 //! only a cache, and are removed before a commit or a rollback to a savepoint.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, RangeBounds};
+use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
 use corering_base::error::Result;
-use corering_base::ids::{Expiry, Keyspace, Kind};
+use corering_base::ids::{Expiry, Keyspace};
 use corering_base::value::{Condition, Value};
 use corering_lsm::merge::Direction;
-use corering_lsm::range::Range;
 use corering_txn::lock::SessionKey;
 
 use super::savepoints::undo_bytes;
 use super::{Key, Savepoint, Transaction, WRITE_BYTES_MAX, check_limit};
-use crate::client::ScanRange;
 use crate::shard::deferred::Deferred;
 use crate::shard::tx::TxWrite;
 use crate::shard::{Update, UpdateResult};
@@ -93,16 +91,14 @@ impl DeferredOps {
         }
     }
 
-    /// Returns the first updated key of `range`, in its direction.
-    fn first_key_in(&self, range: &Range) -> Option<Vec<u8>> {
-        let keys = self.by_key.get(&range.keyspace)?;
-        let (lower, upper) = (range.lower.as_ref(), range.upper.as_ref());
-        // Pass only the starting bound: `BTreeMap::range` panics if two bounds are in the wrong order.
-        let (key, _) = match range.direction {
-            Direction::Forward => keys.range::<Vec<u8>, _>((lower, Bound::Unbounded)).next(),
-            Direction::Reverse => keys.range::<Vec<u8>, _>((Bound::Unbounded, upper)).next_back(),
+    /// Returns the first key with operations, starting at `from` in `direction`.
+    pub fn next_key(&self, keyspace: Keyspace, direction: Direction, from: Bound<&[u8]>) -> Option<&[u8]> {
+        let keys = self.by_key.get(&keyspace)?;
+        let (key, _) = match direction {
+            Direction::Forward => keys.range::<[u8], _>((from, Bound::Unbounded)).next(),
+            Direction::Reverse => keys.range::<[u8], _>((Bound::Unbounded, from)).next_back(),
         }?;
-        RangeBounds::<Vec<u8>>::contains(&(lower, upper), key).then(|| key.clone())
+        Some(key)
     }
 }
 
@@ -217,29 +213,10 @@ impl Transaction {
         if self.deferred.is_empty() {
             return Ok(());
         }
-        self.trim_previews();
+        if self.deferred.preview_bytes > PREVIEW_BYTES_MAX {
+            self.drop_previews();
+        }
         self.compute_preview(keyspace, key, read)
-    }
-
-    /// Like [`Transaction::preview_key`], for the keys that a page of `limit` entries can reach.
-    pub(super) fn preview_range(&mut self, range: &ScanRange, limit: usize) -> Result<()> {
-        if self.deferred.is_empty() {
-            return Ok(());
-        }
-        self.trim_previews();
-        let (mut rest, mut entries): (Range, usize) = (range.clone().into(), 0);
-        while entries < limit
-            && let Some(key) = self.deferred.first_key_in(&rest)
-        {
-            self.compute_preview(rest.keyspace, &key, Transaction::get)?;
-            let key = (rest.keyspace, key);
-            entries += usize::from(matches!(self.writes.get(&key), Some(TxWrite::Put { kind: Kind::BYTES, .. })));
-            match rest.direction {
-                Direction::Forward => rest.lower = Bound::Excluded(key.1),
-                Direction::Reverse => rest.upper = Bound::Excluded(key.1),
-            }
-        }
-        Ok(())
     }
 
     fn compute_preview(&mut self, keyspace: Keyspace, key: &[u8], read: Read) -> Result<()> {
@@ -289,11 +266,5 @@ impl Transaction {
             self.writes.remove(&key);
         }
         self.deferred.preview_bytes = 0;
-    }
-
-    fn trim_previews(&mut self) {
-        if self.deferred.preview_bytes > PREVIEW_BYTES_MAX {
-            self.drop_previews();
-        }
     }
 }
