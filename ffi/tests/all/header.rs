@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::support::root;
 
 /// The source files, in the order of the header.
-const FILES: [&str; 23] = [
+const FILES: &[&str] = &[
     "version",
     "status",
     "error",
@@ -30,6 +30,8 @@ const FILES: [&str; 23] = [
     "transaction_keys",
     "update",
     "update_buffered",
+    "range_delete",
+    "keyspace",
     "stats",
     "watch",
 ];

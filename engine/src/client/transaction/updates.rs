@@ -9,14 +9,13 @@
 //! only a cache, and are removed before a commit or a rollback to a savepoint.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, RangeBounds};
+use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
 use corering_base::error::Result;
 use corering_base::ids::{Expiry, Keyspace};
 use corering_base::value::{Condition, Value};
 use corering_lsm::merge::Direction;
-use corering_lsm::range::Range;
 use corering_txn::lock::SessionKey;
 
 use super::savepoints::undo_bytes;
@@ -66,10 +65,6 @@ impl DeferredOps {
         self.ops.is_empty()
     }
 
-    pub fn has_keys(&self) -> bool {
-        !self.by_key.is_empty()
-    }
-
     fn push(&mut self, next_savepoint: u64, op: Deferred) {
         if let Some((keyspace, key)) = op.key() {
             self.by_key.entry(keyspace).or_default().entry(key.to_vec()).or_default().push(self.ops.len());
@@ -102,16 +97,14 @@ impl DeferredOps {
         self.by_key.get(&keyspace).into_iter().flat_map(move |keys| keys.range::<[u8], _>(from)).map(|(key, _)| key)
     }
 
-    /// Returns the first updated key of `range`, in its direction.
-    fn first_key_in(&self, range: &Range) -> Option<Vec<u8>> {
-        let keys = self.by_key.get(&range.keyspace)?;
-        let (lower, upper) = (range.lower.as_ref(), range.upper.as_ref());
-        // Pass only the starting bound: `BTreeMap::range` panics if two bounds are in the wrong order.
-        let (key, _) = match range.direction {
-            Direction::Forward => keys.range::<Vec<u8>, _>((lower, Bound::Unbounded)).next(),
-            Direction::Reverse => keys.range::<Vec<u8>, _>((Bound::Unbounded, upper)).next_back(),
+    /// Returns the first key with operations, starting at `from` in `direction`.
+    pub fn next_key(&self, keyspace: Keyspace, direction: Direction, from: Bound<&[u8]>) -> Option<&[u8]> {
+        let keys = self.by_key.get(&keyspace)?;
+        let (key, _) = match direction {
+            Direction::Forward => keys.range::<[u8], _>((from, Bound::Unbounded)).next(),
+            Direction::Reverse => keys.range::<[u8], _>((Bound::Unbounded, from)).next_back(),
         }?;
-        RangeBounds::<Vec<u8>>::contains(&(lower, upper), key).then(|| key.clone())
+        Some(key)
     }
 }
 
@@ -226,25 +219,10 @@ impl Transaction {
         if self.deferred.is_empty() {
             return Ok(());
         }
-        self.trim_previews();
-        self.compute_preview(keyspace, key, read)
-    }
-
-    /// Like [`Transaction::preview_key`], for the keys that a cursor's next step in `rest` can reach.
-    pub(super) fn preview_step(&mut self, mut rest: Range) -> Result<()> {
-        self.trim_previews();
-        while let Some(key) = self.deferred.first_key_in(&rest) {
-            self.compute_preview(rest.keyspace, &key, Transaction::get)?;
-            let key = (rest.keyspace, key);
-            if let Some(TxWrite::Put { .. }) = self.writes.get(&key) {
-                break;
-            }
-            match rest.direction {
-                Direction::Forward => rest.lower = Bound::Excluded(key.1),
-                Direction::Reverse => rest.upper = Bound::Excluded(key.1),
-            }
+        if self.deferred.preview_bytes > PREVIEW_BYTES_MAX {
+            self.drop_previews();
         }
-        Ok(())
+        self.compute_preview(keyspace, key, read)
     }
 
     fn compute_preview(&mut self, keyspace: Keyspace, key: &[u8], read: Read) -> Result<()> {
@@ -294,11 +272,5 @@ impl Transaction {
             self.writes.remove(&key);
         }
         self.deferred.preview_bytes = 0;
-    }
-
-    fn trim_previews(&mut self) {
-        if self.deferred.preview_bytes > PREVIEW_BYTES_MAX {
-            self.drop_previews();
-        }
     }
 }
