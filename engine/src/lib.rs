@@ -42,7 +42,6 @@ pub use client::{
     PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,
 };
 pub use client::{Committed, DeleteIf, UpdateResults};
-pub use client::{Committed, DeleteIf, UpdateResults};
 pub use client::{Cursor, Estimate, TransactionCursor};
 pub use client::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
