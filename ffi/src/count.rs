@@ -74,7 +74,7 @@ pub unsafe extern "C" fn corering_tx_count(
 /// its elements. `options` may be null for all keys of keyspace 0. `snapshot` applies; `limit` and
 /// CORERING_SCAN_STRINGS_ONLY are refused; the other flags only select the bounds.
 ///
-/// The cost is that of some thousand gets, however large the range is. Results for up to about a
+/// The cost is bounded for any range: usually a few thousand gets. Results for up to about a
 /// thousand keys are exact, unless the range also holds very many deleted keys. Others are a sample,
 /// and within 20 %. The error can be larger if less than 1 % of the stored versions in the range are
 /// live, or if a few values that are not yet in a table hold most of the bytes.

@@ -27,7 +27,6 @@ static corering_write_options write_options(uint32_t keyspace, uint64_t expires_
     corering_write_options options;
     CHECK_OK(corering_write_options_init(&options, sizeof options));
     options.keyspace = keyspace;
-    options.durability = CORERING_DURABILITY_NONE;
     options.expires_at_ms = expires_at_ms;
     return options;
 }

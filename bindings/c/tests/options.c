@@ -191,7 +191,8 @@ static void short_fills(corering_db *db)
         scan.limit = 9;
         CHECK_OK(n < 4 ? corering_scan(db, &scan, &iterator) : corering_tx_scan(tx, &scan, &iterator));
         CHECK(count_entries(iterator, scan.flags == CORERING_SCAN_KEYS_ONLY ? 0 : sizeof value, &first) == 9);
-        CHECK(first == (scan.flags == 0 ? 9u : 4u));
+        /* A transaction's scan of keys retains no values, so they do not end its fill. */
+        CHECK(first == (scan.flags == 0 || (n >= 4 && scan.flags == CORERING_SCAN_KEYS_ONLY) ? 9u : 4u));
     }
     CHECK_OK(corering_tx_free(tx));
 }

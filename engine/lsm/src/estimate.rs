@@ -28,6 +28,8 @@ const MEMTABLE_LEVEL_MAX: usize = 10;
 const FIRST_ROUND_SAMPLES: u64 = 512;
 /// A round with this many samples is the last, whatever its error.
 const LAST_ROUND_SAMPLES: u64 = 8192;
+/// Ranges with fewer keys are scanned, unless the last round finds them among many dead versions.
+const SAMPLED_KEYS_MIN: f64 = 2000.0;
 /// Entries examined in a sampled block.
 const ENTRIES_PER_BLOCK: usize = 4;
 /// The accepted relative standard error. It is computed as if samples were independent, which
@@ -68,7 +70,9 @@ pub fn sample_range(
         let [keys, bytes] = round.totals;
         // Keys that no sample hit add no variance, so assume that one more was nearly hit.
         let keys = Total { variance: keys.variance + (stride(level) as f64).powi(2), ..keys };
-        if (keys.is_precise() && bytes.is_precise()) || round.samples >= LAST_ROUND_SAMPLES {
+        if (keys.sum >= SAMPLED_KEYS_MIN && keys.is_precise() && bytes.is_precise())
+            || round.samples >= LAST_ROUND_SAMPLES
+        {
             return Ok(Some((keys.sum.round() as u64, bytes.sum.round() as u64)));
         }
     }
@@ -177,10 +181,12 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Samples one in every `stride` blocks.
+    /// Samples two in every `stride` blocks. One is drawn by length, so that rare large values are
+    /// found, and one uniformly, so that those do not crowd out the small ones.
     fn sample_table(&mut self, shard: usize, table: &Table, blocks: Span<usize>, stride: usize) -> Result<()> {
-        for stratum in strata(blocks, stride) {
-            let (number, probability) = self.draw_block(table, stratum)?;
+        for (stratum, by_length) in strata(blocks, stride).flat_map(|blocks| [(blocks.clone(), false), (blocks, true)])
+        {
+            let (number, expected_draws) = self.draw_block(table, stratum, by_length)?;
             let block = match table.block_for_iteration(table.block_handle(number)?, number, ReadPurpose::Background) {
                 Err(Error::Corrupt { .. }) => continue,
                 block => block?,
@@ -192,14 +198,13 @@ impl Round<'_> {
                 let size = self.size_of(shard, (entry.keyspace, entry.key), entry.ts)?;
                 sample.iter_mut().zip(size).for_each(|(sum, amount)| *sum += amount * entries.len() as f64);
             }
-            self.add(sample, probability.recip());
+            self.add(sample, expected_draws.recip());
         }
         Ok(())
     }
 
-    /// Draws one of the blocks, and returns it with its probability. Half of the draws are by
-    /// length, so that rare large values are found without crowding out the small ones.
-    fn draw_block(&mut self, table: &Table, blocks: Span<usize>) -> Result<(usize, f64)> {
+    /// Draws one of the blocks. Returns it with the sum of its probabilities in both kinds of draw.
+    fn draw_block(&mut self, table: &Table, blocks: Span<usize>, by_length: bool) -> Result<(usize, f64)> {
         let offset = |number: usize| -> Result<usize> {
             let is_end = number == table.block_count();
             Ok(if is_end { table.footer().data_len } else { table.block_handle(number)?.at } as usize)
@@ -207,17 +212,17 @@ impl Round<'_> {
         let start = offset(blocks.start)?;
         let len = offset(blocks.end)?.saturating_sub(start).max(1);
         let mut number = blocks.start;
-        if self.draw(2) == 0 {
-            number += self.draw(blocks.len());
-        } else {
+        if by_length {
             let (byte, mut end) = (start + self.draw(len), blocks.end);
             while end - number > 1 {
                 let middle = number.midpoint(end);
                 if offset(middle)? <= byte { number = middle } else { end = middle }
             }
+        } else {
+            number += self.draw(blocks.len());
         }
         let share = offset(number + 1)?.saturating_sub(offset(number)?) as f64 / len as f64;
-        Ok((number, (share + (blocks.len() as f64).recip()) / 2.0))
+        Ok((number, share + (blocks.len() as f64).recip()))
     }
 }
 

@@ -20,8 +20,8 @@ pub struct Estimate {
 }
 
 impl Client {
-    /// Estimates the keys and bytes in `range`, without overwritten, deleted and expired values. It
-    /// costs some thousand point reads, however large the range is. The first call blocks as
+    /// Estimates the keys and bytes in `range`, without overwritten, deleted and expired values. Its
+    /// cost is bounded for any range: usually a few thousand point reads. The first call blocks as
     /// [`Client::scan`] does.
     ///
     /// Results for up to about a thousand keys are exact, unless the range also holds very many

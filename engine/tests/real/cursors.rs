@@ -320,7 +320,8 @@ fn exactly_the_keys_that_a_cursor_moved_over_conflict() {
     let client = engine.client();
     let put = |key: u8| client.put(KS, &[key], b"", WriteOptions::default()).wait().unwrap();
     (1..10).for_each(|n| _ = put(10 * n));
-    let cases: [(Vec<Move>, &[(u8, u8)]); 8] = [
+    type Case = (Vec<Move>, &'static [(u8, u8)]);
+    let cases: [Case; 8] = [
         (vec![Seek(vec![25]), Next], &[(25, 40)]),
         (vec![SeekBack(vec![45]), Prev], &[(30, 45)]),
         (vec![Seek(vec![35]), Prev, Next, Next], &[(30, 50)]),

@@ -72,6 +72,10 @@ fn estimates_follow_overwrites_deletes_expiry_compression_and_resharding() {
     let engine = open(&dir, 3, Compression::None);
     let client = engine.client();
     check(&client, "resharded");
+    write(&client, 0..KEYS, |batch, key, _| _ = batch.put(KS, key, &[5; 200]));
+    write(&client, [30_002].into_iter(), |batch, key, _| _ = batch.put(KS, key, &vec![3; 8 << 20]));
+    engine.compact().unwrap();
+    check(&client, "one large value");
     write(&client, (2..50_000).step_by(10_000), |batch, key, _| _ = batch.put(KS, key, &vec![3; 2 << 20]));
     engine.compact().unwrap();
     check(&client, "a few large values");

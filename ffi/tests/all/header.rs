@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::support::root;
 
 /// The source files, in the order of the header.
-const FILES: [&str; 21] = [
+const FILES: [&str; 22] = [
     "version",
     "status",
     "error",
