@@ -6,8 +6,8 @@
 //! Does not: open shards (`open/`).
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
@@ -21,9 +21,11 @@ use corering_base::mailbox::Mailbox;
 use corering_base::options::Options;
 use corering_base::pending::Pending;
 use corering_runtime::host::Machine;
-use corering_runtime::{Fs, Host, LocalFuture, RingUse};
+use corering_runtime::messages::Messages;
+use corering_runtime::{Fs, Host, LocalFuture, LogScope, RingUse};
 
-use crate::client::{Client, ClientShared};
+use crate::client::forked::ForkTemplate;
+use crate::client::{Client, ClientShared, ForkedReader};
 use crate::copy_detector;
 use crate::open::{OpenDb, RunningShards, open};
 use crate::report::{OpenReport, ShardStats, Stats};
@@ -52,6 +54,11 @@ struct EngineInner {
     io: RingUse,
     host: Arc<dyn Host>,
     backups: Backups,
+    /// The process that opened the database.
+    pid: u32,
+    /// Set if the database is read-only.
+    fork_template: OnceLock<ForkTemplate>,
+    log: LogScope,
 }
 
 impl Engine {
@@ -73,7 +80,48 @@ impl Engine {
         } else {
             Machine::new(path, options.create_if_missing)?
         });
-        futures_lite::future::block_on(Engine::open_on(host, options))
+        let engine = futures_lite::future::block_on(Engine::open_on(Arc::clone(&host), options.clone()))?;
+        if options.read_only {
+            let shards = engine.shard_count();
+            let cache_bytes = options.fitted(shards, host.memory()).block_cache_bytes(shards);
+            let template = ForkTemplate::prepare(&engine.inner.client, host.clock(), cache_bytes)?;
+            engine.inner.fork_template.get_or_init(|| template);
+        }
+        Ok(engine)
+    }
+
+    /// Like [`Engine::open`], but the database's log messages go to `messages` instead of the
+    /// program's `tracing` subscriber. They include those of a failed open and of the close, and a
+    /// summary of the recovery.
+    pub fn open_with_messages(path: impl AsRef<Path>, options: Options, messages: &Messages) -> Result<Engine> {
+        LogScope::new(messages).run(|| {
+            let engine = Engine::open(path, options)?;
+            tracing::info!("opened {}: {}", engine.path().display(), engine.report());
+            Ok(engine)
+        })
+    }
+
+    /// Returns a reader for a child process that inherited this handle through `fork`. Call it once
+    /// in each child. It starts no thread and opens no file, and works even if other threads of the
+    /// parent were reading at the time of the fork.
+    ///
+    /// The reader sees the data as of the open, even after the parent has closed the database. It
+    /// has its own block cache. In the child, the inherited handle may only be dropped, and
+    /// inherited clients, snapshots and scans must be neither used nor dropped.
+    ///
+    /// Fails unless [`Engine::open`] opened the database read-only and it was open at the fork.
+    pub fn reader_after_fork(&self) -> Result<ForkedReader> {
+        let Some(template) = self.inner.fork_template.get() else {
+            return Err(Error::invalid("only a database that was opened read-only can be read after a fork"));
+        };
+        if self.inner.shared.closed.load(Ordering::Acquire) {
+            return Err(Error::Closed);
+        }
+        Ok(template.reader(&self.inner.client))
+    }
+
+    fn is_inherited(&self) -> bool {
+        self.inner.pid != std::process::id()
     }
 
     /// Like [`Engine::open`], for the directory of a real or simulated host.
@@ -102,7 +150,20 @@ impl Engine {
         let client = Client::new(Arc::clone(&shared));
         let (path, io) = (host.fs().root(), host.ring_use());
         let running = Mutex::new(Some(running));
-        let inner = EngineInner { client, shared, spawns, running, report, path, io, host, backups: Backups::new() };
+        let inner = EngineInner {
+            client,
+            shared,
+            spawns,
+            running,
+            report,
+            path,
+            io,
+            host,
+            backups: Backups::new(),
+            pid: std::process::id(),
+            fork_template: OnceLock::new(),
+            log: LogScope::current(),
+        };
         let engine = Engine { inner: Arc::new(inner) };
         engine.spawn_on(ShardId(0), |local| Box::pin(session_reaper::run(local)))?;
         engine.spawn_on(ShardId(0), |local| Box::pin(dispatch(local)))?;
@@ -227,13 +288,18 @@ impl Engine {
     ///
     /// Blocks, and must not be called on a shard thread.
     pub fn close(&self) -> Result<()> {
-        let backups = futures_lite::future::block_on(self.inner.backups.close());
-        let closed = match self.inner.begin_close() {
-            Some(running) => futures_lite::future::block_on(running.wait_for_shutdown(true)),
-            None => Ok(()),
-        };
-        backups.join();
-        closed
+        if self.is_inherited() {
+            return Err(Error::invalid("the database belongs to the parent process and cannot be closed after a fork"));
+        }
+        self.inner.log.run(|| {
+            let backups = futures_lite::future::block_on(self.inner.backups.close());
+            let closed = match self.inner.begin_close() {
+                Some(running) => futures_lite::future::block_on(running.wait_for_shutdown(true)),
+                None => Ok(()),
+            };
+            backups.join();
+            closed
+        })
     }
 
     /// Async version of [`Engine::close`]. The task must not run on a shard thread.
@@ -261,6 +327,15 @@ impl EngineInner {
     }
 }
 
+impl Drop for Engine {
+    fn drop(&mut self) {
+        if self.is_inherited() {
+            // Closing would wait for threads that do not exist here, and remove the parent's files.
+            std::mem::forget(Arc::clone(&self.inner));
+        }
+    }
+}
+
 impl Drop for EngineInner {
     fn drop(&mut self) {
         let backups = self.backups.cancel();
@@ -273,7 +348,7 @@ impl Drop for EngineInner {
             if ended.is_ready()
                 && let Err(error) = ended.wait()
             {
-                tracing::error!(path = %self.path.display(), %error, "the engine did not close cleanly when its last handle was dropped");
+                self.log.run(|| tracing::error!(path = %self.path.display(), %error, "the engine did not close cleanly when its last handle was dropped"));
             }
         }
     }

@@ -10,6 +10,7 @@ pub mod backup;
 pub mod check;
 pub mod client;
 mod copy_detector;
+pub mod destroy;
 pub mod engine;
 mod open;
 mod released;
@@ -19,6 +20,7 @@ pub mod root;
 pub mod salvage;
 mod session_reaper;
 pub mod shard;
+pub mod tuple;
 mod wall_clock;
 pub mod watch;
 mod write_batch;
@@ -41,8 +43,10 @@ pub use client::{
     Acquire, Client, Counting, Fate, Isolation, Keys, LockCursor, LockFilter, LockHandle, Look, Made, NewSession,
     PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,
 };
+pub use client::{ForkedReader, PinnedValue};
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
+pub use corering_runtime::messages::{MESSAGE_LEN_MAX, MESSAGES_MAX, Message, MessageLevel, Messages};
 pub use engine::{Engine, Local};
 pub use error::{Error, Poisoned, Result, Stage};
 pub use ids::{CommitTs, Epoch, Expiry, FencingToken, Keyspace, Kind, Lsn, SessionId, ShardId, Token};
@@ -64,6 +68,7 @@ pub use txn::stats::TxStats;
 pub use txn::{TxError, TxNumber};
 pub use value::{Condition, Entry, Value, ValueRef, parse_integer};
 pub use watch::{Change, Follower, Touched, Watch, WatchEvent, WatchKeys, WatchOptions, What};
+pub use watch::{Previous, WatchSelection, WatchUpdate};
 pub use write_batch::WriteBatch;
 
 #[cfg(doctest)]

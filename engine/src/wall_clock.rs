@@ -10,11 +10,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use corering_base::event::Event;
+use corering_base::fork_safe::Mutex;
 use corering_base::ids::CommitTs;
 use corering_base::now::{Now, SetBack, SetBacks};
 use corering_runtime::{Clock, off_core};
 use corering_txn::timestamps::Timestamps;
-use parking_lot::Mutex;
 
 use crate::client::Local;
 use crate::root::Root;

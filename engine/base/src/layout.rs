@@ -7,6 +7,7 @@
 //! journal                           small writes of all shards; `journal.new` during creation
 //! pulse                             the copy detector: distinguishes a copy from the original
 //! restoring                         present until a restore is complete
+//! corering-destroying               the former superblock, until a destroy is complete
 //! control                           a server's socket for backup requests
 //! member                            a replica's persistent Raft state
 //! entries/…016.seg                  the Raft log
@@ -39,6 +40,8 @@ pub const UNFINISHED_JOURNAL_FILE: &str = "journal.new";
 pub const PULSE_FILE: &str = "pulse";
 /// Marks a directory in which a restore is in progress.
 pub const RESTORING_FILE: &str = "restoring";
+/// Marks a database that is being destroyed.
+pub const DESTROYING_FILE: &str = "corering-destroying";
 /// A server's socket for backup requests. The engine only recognizes the name.
 pub const CONTROL_FILE: &str = "control";
 /// A replica's persistent Raft state.
@@ -59,6 +62,7 @@ pub enum TopEntry {
     UnfinishedJournal,
     CopyDetector,
     Restoring,
+    Destroying,
     Control,
     Member,
     Entries,
@@ -77,6 +81,7 @@ impl TopEntry {
             UNFINISHED_JOURNAL_FILE => Some(TopEntry::UnfinishedJournal),
             PULSE_FILE => Some(TopEntry::CopyDetector),
             RESTORING_FILE => Some(TopEntry::Restoring),
+            DESTROYING_FILE => Some(TopEntry::Destroying),
             CONTROL_FILE => Some(TopEntry::Control),
             MEMBER_FILE => Some(TopEntry::Member),
             ENTRIES_DIR => Some(TopEntry::Entries),

@@ -8,6 +8,7 @@
 pub mod canary;
 pub mod error;
 pub mod event;
+pub mod fork_safe;
 pub mod ids;
 pub mod layout;
 pub mod lock_error;

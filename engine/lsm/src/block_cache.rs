@@ -22,11 +22,25 @@ pub struct CacheBudget {
     /// Bytes added since the last eviction.
     added: AtomicU64,
     exceeded: Event,
+    /// Evicts in place of a background task. It receives the number of bytes to keep.
+    evictor: Option<Box<dyn Fn(u64) + Send + Sync>>,
 }
 
 impl CacheBudget {
     pub fn new(max: u64) -> CacheBudget {
-        CacheBudget { max, used: AtomicU64::new(0), added: AtomicU64::new(0), exceeded: Event::default() }
+        CacheBudget {
+            max,
+            used: AtomicU64::new(0),
+            added: AtomicU64::new(0),
+            exceeded: Event::default(),
+            evictor: None,
+        }
+    }
+
+    /// Creates a budget for a process without background tasks. The reader that exceeds it calls
+    /// `evictor` with the number of bytes to keep.
+    pub fn with_evictor(max: u64, evictor: impl Fn(u64) + Send + Sync + 'static) -> CacheBudget {
+        CacheBudget { evictor: Some(Box::new(evictor)), ..CacheBudget::new(max) }
     }
 
     pub fn used(&self) -> u64 {
@@ -45,7 +59,12 @@ impl CacheBudget {
         // Replaced caches alone may fill the budget. Evicting from the others on every read would
         // not help.
         if used > self.max && added > self.max / 8 {
-            self.exceeded.set();
+            match &self.evictor {
+                None => self.exceeded.set(),
+                // Of several readers, only one evicts.
+                Some(evict) if self.added.swap(0, Relaxed) > self.max / 8 => evict(self.max - self.max / 4),
+                Some(_) => {}
+            }
         }
     }
 }

@@ -7,10 +7,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use corering_base::fork_safe::Mutex;
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_format::block::Op;
 use corering_format::record::OpRef;
-use parking_lot::Mutex;
 
 /// Maximum number of deleted ranges per shard.
 const RANGES_MAX: usize = 16;

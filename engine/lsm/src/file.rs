@@ -4,7 +4,6 @@
 //! and each data block on first use. Corruption errors name the file and the byte offset.
 //! Does not: detect bit rot under the mapping after that first use; `verify` rereads everything.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +19,6 @@ use corering_format::damage::Damage;
 use corering_format::footer::{FOOTER_LEN, Footer, FooterFault, TABLE_VERSION};
 use corering_format::manifest::TableMeta;
 use corering_format::table_index::{BlockHandle, IndexEntry, IndexRef};
-use parking_lot::Mutex;
 
 use super::Lookup;
 use super::block_cache::BlockCache;
@@ -28,7 +26,7 @@ use super::fence::Fences;
 use super::merge::Direction;
 pub use corering_base::layout::table_name as file_name;
 use corering_base::prefetch::{CACHE_LINE, prefetch, prefetch_lines};
-use corering_runtime::{BLOCK, File, Mapping};
+use corering_runtime::{BLOCK, File, LogScope, Mapping};
 
 /// Cache lines prefetched per entry before a block search: the fixed part and a short key.
 const TOUCHED_LINES: usize = 2;
@@ -81,8 +79,10 @@ pub struct TableFile {
     fences: Fences,
     /// One bit per block, set once its checksum is verified.
     checked: Box<[AtomicU64]>,
-    /// Blocks that were found damaged.
-    damaged: Mutex<BTreeSet<usize>>,
+    /// One bit per block, set once it was found damaged. A lock would not be safe after a fork.
+    damaged: Box<[AtomicU64]>,
+    /// Damage is found and logged on the readers' threads.
+    log: LogScope,
     /// Consecutive sampled lookups that passed the bloom filter; at most [`HIT_STREAK_MAX`].
     hit_streak: AtomicU8,
 }
@@ -97,14 +97,15 @@ impl Table {
         let footer = read_footer(&map, &path, expected)?;
         map.fetch_ahead(footer.index.start.min(footer.bloom.start) as usize..map.len());
         let blocks = footer.blocks as usize;
-        let checked = (0..blocks.div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
+        let bitmap = || (0..blocks.div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
         let file = TableFile {
             path,
             map,
             footer,
             fences: Fences::default(),
-            checked,
-            damaged: Mutex::default(),
+            checked: bitmap(),
+            damaged: bitmap(),
+            log: LogScope::current(),
             hit_streak: AtomicU8::new(0),
         };
         let mut table = Table { file: Arc::new(file), cache: BlockCache::new(0) };
@@ -263,8 +264,9 @@ impl Table {
         if self.is_gap() {
             return self.gap_error();
         }
-        if self.damaged.lock().insert(number) {
-            tracing::error!(%error, "an SSTable block is damaged; reads of its keys fail until they are rewritten or deleted");
+        let bit = 1 << (number % 64);
+        if self.damaged.get(number / 64).is_some_and(|word| word.fetch_or(bit, Ordering::Relaxed) & bit == 0) {
+            self.log.run(|| tracing::error!(%error, "an SSTable block is damaged; reads of its keys fail until they are rewritten or deleted"));
         }
         error
     }
@@ -272,7 +274,8 @@ impl Table {
     /// The number of blocks found damaged in this table, or in the table that this gap table
     /// replaces.
     pub fn damaged_blocks(&self) -> u64 {
-        if self.is_gap() { 1 } else { self.damaged.lock().len() as u64 }
+        let count = |word: &AtomicU64| u64::from(word.load(Ordering::Relaxed).count_ones());
+        if self.is_gap() { 1 } else { self.damaged.iter().map(count).sum() }
     }
 
     /// Loads a block's bytes into memory. Returns whether the block is compressed.

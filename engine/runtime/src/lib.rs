@@ -27,6 +27,8 @@ pub mod host;
 mod inline_executor;
 mod io_backend;
 pub mod links;
+mod log_scope;
+pub mod messages;
 pub mod net;
 pub mod peers;
 #[cfg(test)]
@@ -50,6 +52,7 @@ use parking_lot::Mutex;
 pub use buffer::{AlignedBuf, IoBuf, SharedRegion, SlotBuf};
 pub use inline_executor::InlineExecutor;
 pub use io_backend::RingUse;
+pub use log_scope::LogScope;
 pub use uring::DiskFacts;
 
 use corering_base::canary::{Canary, planted};
@@ -199,6 +202,11 @@ pub trait File: Send + Sync {
     /// The number of hard links. With more than one, other paths share the data.
     fn link_count(&self) -> u64 {
         1
+    }
+    /// Whether another open of the database may still map the file, in any process. Truncating it
+    /// would raise SIGBUS there.
+    fn is_mapped_elsewhere(&self) -> bool {
+        false
     }
     /// Lets an implementation of [`Executor::io`] downcast to its own file type.
     fn as_any(&self) -> &dyn Any;

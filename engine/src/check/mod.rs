@@ -85,6 +85,7 @@ pub async fn check_on(host: Arc<dyn Host>, progress: &mut dyn FnMut(CheckProgres
 pub(crate) fn lock(fs: &Arc<dyn Fs>) -> Result<Box<dyn Any + Send + Sync>> {
     let root = fs.root();
     let io = |op, e| Error::io(op, &root, e);
+    crate::destroy::check_not_destroyed(fs)?;
     let names = fs.list(Path::new("")).map_err(|e| io("list", e))?;
     if !names.iter().any(|name| name == SUPERBLOCK_FILE || parse_shard_dir(name).is_some()) {
         // Report a backup or an interrupted restore as such.
@@ -130,6 +131,7 @@ fn check_names(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>
             Some(TopEntry::Restoring) => {
                 out.note(path, "marker of a restore that was interrupted at its very end; the next open removes it");
             }
+            Some(TopEntry::Destroying) => out.damage(path, 0, "the database was partly destroyed"),
             Some(TopEntry::Creating) => {
                 out.note(path, "marker of a database creation that was interrupted at its very end; it has no effect");
             }

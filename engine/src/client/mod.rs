@@ -7,8 +7,10 @@ mod commit;
 mod count;
 mod cross_shard;
 mod deleted_ranges;
+pub(crate) mod forked;
 mod leader;
 mod lock;
+mod pinned;
 mod read;
 mod read_view;
 mod scan;
@@ -23,7 +25,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub use commit::Fate;
 pub use count::Counting;
 pub use cross_shard::Keys;
+pub use forked::ForkedReader;
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
+pub use pinned::PinnedValue;
 pub use read_view::Look;
 pub use scan::{Scan, ScanRange, Snapshot};
 pub use transaction::{Isolation, Savepoint, Transaction, TransactionId, TransactionOptions, Usage};
@@ -34,6 +38,7 @@ use corering_base::ids::ShardId;
 use corering_base::options::Durability;
 use corering_base::pending::Helper;
 use corering_base::ring::Ring;
+use corering_lsm::deleted_ranges::DeletedRanges;
 use corering_runtime::{Clock, Executor};
 use corering_txn::lock::sessions::Sessions;
 use corering_txn::snapshots::Snapshots;
@@ -64,6 +69,8 @@ pub struct ClientShared {
     pub closed: AtomicBool,
     /// Set if this engine is the leader of a Raft group.
     pub proposer: Option<Arc<Proposer>>,
+    /// In a forked child: its own deleted ranges, which replace those of the shards.
+    pub(crate) forked_ranges: Option<Vec<DeletedRanges>>,
 }
 
 impl ClientShared {

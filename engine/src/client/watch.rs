@@ -13,15 +13,22 @@ use crate::shard::ShardHandle;
 use crate::shard::tx::check_sizes;
 use crate::watch::hub::WatchHub;
 use crate::watch::queue::WatchQueue;
-use crate::watch::{Follower, Watch, WatchKeys, WatchOptions};
+use crate::watch::{Follower, Watch, WatchKeys, WatchOptions, WatchSelection};
 
 impl Client {
     /// Watches every change of `keys` after commit `options.from`, or from now on if that is
     /// `None`.
     pub fn watch(&self, keyspace: Keyspace, keys: WatchKeys, options: WatchOptions) -> Result<Watch> {
+        self.watch_selection(keyspace, keys.into(), options)
+    }
+
+    /// Like [`Client::watch`], but can also watch a key range and deliver previous values.
+    pub fn watch_selection(&self, keyspace: Keyspace, keys: WatchSelection, options: WatchOptions) -> Result<Watch> {
         self.check_open()?;
-        check_sizes(keys.bytes(), 0)?;
+        [&keys.lower].into_iter().chain(&keys.upper).try_for_each(|bound| check_sizes(bound, 0))?;
         let hub = &self.shared.hub;
+        // Requested before the shards are locked below, so every later commit sees the request.
+        let previous = keys.wants_previous.then(|| hub.previous.add(keyspace, &keys));
         let began_ms = options.from.map_or_else(|| self.shared.clock.wall_ms(), |_| 0);
         loop {
             let round = hub.round();
@@ -31,7 +38,7 @@ impl Client {
             let make = |from| WatchQueue::new(keyspace, keys.clone(), options.limit_bytes, from, began_ms);
             if let Some(entered) = hub.register(round, options.from, make) {
                 let (id, queue) = entered?;
-                return Ok(Watch::new(queue, Arc::clone(hub), id));
+                return Ok(Watch::new(queue, Arc::clone(hub), id, previous));
             }
         }
     }

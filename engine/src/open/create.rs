@@ -27,6 +27,7 @@ pub fn find_or_create(host: &Arc<dyn Host>, options: &Options) -> Result<(Mirror
     let fs = host.fs();
     let path = Path::new(SUPERBLOCK_FILE);
     let full_path = fs.root().join(path);
+    crate::destroy::check_not_destroyed(&fs)?;
     if fs.exists(path).map_err(|e| Error::io("look for", &full_path, e))? {
         let (mirror, record) = MirrorFile::load(&fs, path)?;
         backup::check_openable(&fs, record.is_some())?;

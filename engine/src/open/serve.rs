@@ -168,6 +168,7 @@ pub async fn serve(
         },
         closed: AtomicBool::new(false),
         proposer: entries,
+        forked_ranges: None,
     });
     redo_all(&Client::new(Arc::clone(&shared)), &spawns, edits_left).await;
     Ok(OpenDb { shared, spawns, copy_detector, report, running })

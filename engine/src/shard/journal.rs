@@ -41,6 +41,8 @@ pub struct SharedJournal {
     to_extend: Mutex<Option<JournalFile>>,
     /// The length to which the file was extended. The next record makes it durable.
     extended: AtomicU64,
+    /// Callers' threads write the journal too.
+    log_scope: corering_runtime::LogScope,
 }
 
 const ANY_SHARD: usize = usize::MAX;
@@ -80,6 +82,7 @@ impl SharedJournal {
             proposer: None,
             to_extend,
             extended,
+            log_scope: corering_runtime::LogScope::current(),
         }
     }
 
@@ -298,7 +301,7 @@ impl JournalWrite<'_> {
         let written = match outcome {
             Ok(plan) => plan.write.expect("the plan has a write"),
             Err(error) => {
-                tracing::warn!(%error, "journal write failed; the journal is disabled and each shard syncs its own log");
+                shared.log_scope.run(|| tracing::warn!(%error, "journal write failed; the journal is disabled and each shard syncs its own log"));
                 *journal.data() = None;
                 drop(journal);
                 shared.detach_shards();

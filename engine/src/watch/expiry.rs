@@ -7,6 +7,7 @@
 //! Does not: decide when a value expires for readers. Its expiry does that, to the millisecond.
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::Bound;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use corering_lsm::source::Source;
 use corering_runtime::Executor;
 
 use super::hub::WatchHub;
-use super::{Change, WatchKeys, What};
+use super::{Change, WatchKeys, WatchSelection, What};
 use crate::client::{Client, ScanRange, WriteOptions};
 use crate::shard::tx::ExpiryCheck;
 
@@ -102,7 +103,7 @@ impl Expiries {
 pub struct ExpiryScan {
     pub id: u64,
     pub keyspace: Keyspace,
-    pub keys: WatchKeys,
+    pub keys: WatchSelection,
     /// Keys that expired up to this time are not reported.
     pub after_ms: u64,
 }
@@ -127,7 +128,7 @@ impl ExpiryScan {
 pub async fn scan_expiries(client: Client, executor: Rc<dyn Executor>, hub: Arc<WatchHub>, scan: ExpiryScan) {
     for shard in client.shards() {
         let state = Arc::clone(&shard.view.latest().0);
-        let result = match &scan.keys {
+        let result = match &scan.keys.keys {
             WatchKeys::One(key) => scan_key(&state, &hub, &scan, key),
             WatchKeys::Prefix(prefix) => scan_prefix(&state, &executor, &hub, &scan, prefix).await,
         };
@@ -166,7 +167,9 @@ async fn scan_prefix(
             executor.yield_now().await;
         }
     }
-    let range: Range = ScanRange::prefix(scan.keyspace, prefix).into();
+    let of_prefix = ScanRange::prefix(scan.keyspace, prefix);
+    let upper = scan.keys.upper.clone().map_or(of_prefix.upper, Bound::Excluded);
+    let range: Range = ScanRange { lower: Bound::Included(scan.keys.lower.clone()), upper, ..of_prefix }.into();
     for run in state.tables.runs() {
         let mut cursor = Source::Run(run.clone()).cursor()?;
         range.seek_to_start(&mut cursor)?;

@@ -17,10 +17,14 @@ use corering_format::block::Op;
 use corering_format::record::OpRef;
 use corering_lsm::collection::View;
 use corering_lsm::collection::pieces::reassemble;
+use corering_runtime::Clock;
 
 use super::hub::WatchHub;
 use super::listener::{Follower, ListenerNotification, ListenerState};
+use super::previous::PreviousValues;
 use super::{Change, What};
+use crate::shard::ShardView;
+use crate::shard::read_view::Look;
 
 /// Maximum bytes that wait for the dispatcher.
 const PUBLISHED_BYTES_MAX: u64 = 64 << 20;
@@ -30,6 +34,7 @@ const PUBLISHED_BYTES_MAX: u64 = 64 << 20;
 pub struct FeedPart {
     pub at: CommitTs,
     pub changes: Vec<Arc<Change>>,
+    pub previous: PreviousValues,
 }
 
 impl FeedPart {
@@ -37,11 +42,13 @@ impl FeedPart {
     pub fn from_ops<'a>(at: CommitTs, ops: impl Iterator<Item = OpRef<'a>>) -> Option<FeedPart> {
         let changes: Vec<Arc<Change>> =
             ops.filter(|op| op.keyspace < Keyspace::FIRST_INTERNAL).map(|op| Arc::new(change_from_op(op))).collect();
-        (!changes.is_empty()).then_some(FeedPart { at, changes })
+        (!changes.is_empty()).then_some(FeedPart { at, changes, previous: PreviousValues::default() })
     }
 
     fn bytes(&self) -> u64 {
-        size_of::<FeedPart>() as u64 + self.changes.iter().map(|change| change.bytes()).sum::<u64>()
+        size_of::<FeedPart>() as u64
+            + self.previous.bytes()
+            + self.changes.iter().map(|change| change.bytes()).sum::<u64>()
     }
 }
 
@@ -144,6 +151,18 @@ impl Feed {
         self.not_visible.extend(FeedPart::from_ops(at, ops.filter(is_reported)));
     }
 
+    /// Reads the requested previous values for the commit that was recorded last. It must not be
+    /// applied yet.
+    #[inline(never)]
+    pub fn record_previous(&mut self, at: CommitTs, view: &ShardView, clock: &dyn Clock) {
+        if let Some(part) = self.not_visible.back_mut().filter(|part| part.at == at)
+            && !self.hub.previous.is_empty()
+        {
+            let (state, _) = view.latest();
+            part.previous = self.hub.previous.read(&part.changes, &Look { shard: view.id, state: &state, at, clock });
+        }
+    }
+
     /// Whether this commit, which was recorded last, has values in pieces that must be assembled
     /// for watchers.
     pub fn has_pieces(&self, at: CommitTs) -> bool {
@@ -156,7 +175,7 @@ impl Feed {
     /// watchers only learn that the key changed, as for a collection.
     #[cold]
     pub fn assemble_pieces(&mut self, view: &dyn View) {
-        let Some(FeedPart { at, changes }) = self.not_visible.back_mut() else { return };
+        let Some(FeedPart { at, changes, .. }) = self.not_visible.back_mut() else { return };
         for change in changes.iter_mut().filter(|change| change.is_in_pieces()) {
             if let Change { keyspace, key, what: What::Put { value, kind, expiry } } = Arc::make_mut(change)
                 && let stored = (ValueRef { bytes: value, kind: *kind, expiry: *expiry, version: *at })

@@ -18,6 +18,7 @@ use corering_txn::timestamps::Timestamps;
 use super::expiry::{Expiries, ExpiryScan, WatchedKey};
 use super::feed::{FeedPart, PublishedChanges};
 use super::index::WatchIndex;
+use super::previous::{PreviousRequests, PreviousValues};
 use super::queue::WatchQueue;
 use super::{Change, WatchEvent};
 use crate::shard::ShardView;
@@ -28,6 +29,7 @@ const HISTORY_MAX: u64 = 16 << 20;
 pub struct WatchHub {
     timestamps: Arc<Timestamps>,
     published: Vec<PublishedChanges>,
+    pub previous: Arc<PreviousRequests>,
     /// Wakes the dispatcher.
     pub wake: Event,
     /// All commits up to here were delivered to the matching watches.
@@ -69,6 +71,7 @@ impl WatchHub {
         WatchHub {
             timestamps,
             published: (0..shards).map(|_| PublishedChanges::default()).collect(),
+            previous: Arc::default(),
             wake: Event::default(),
             frontier: AtomicU64::new(0),
             state: Mutex::default(),
@@ -225,7 +228,9 @@ impl WatchHub {
         let mut due = state.expiries.take_due(now_ms);
         due.retain(|watched_key| {
             let mut watched = false;
-            state.index.visit(watched_key.0, &watched_key.1, |_| watched = true);
+            state
+                .index
+                .visit(watched_key.0, &watched_key.1, |id| watched |= state.live[&id].keys.matches(&watched_key.1));
             watched
         });
         due
@@ -264,11 +269,12 @@ impl WatchHub {
         parts.retain(|part| part.at > before);
         parts.sort_by_key(|part| part.at);
         let mut parts = parts.into_iter().peekable();
-        while let Some(FeedPart { at, mut changes }) = parts.next() {
+        while let Some(FeedPart { at, mut changes, mut previous }) = parts.next() {
             while let Some(more) = parts.next_if(|part| part.at == at) {
                 changes.extend(more.changes);
+                previous.merge(more.previous);
             }
-            state.deliver(WatchEvent { at, changes }, &mut to_signal);
+            state.deliver(WatchEvent { at, changes }, &previous, &mut to_signal);
         }
         if upto > before {
             self.frontier.store(upto.0, Ordering::Release);
@@ -317,7 +323,7 @@ impl HubState {
             }
         }
         if queue.go_live(at) {
-            self.index.add(queue.keyspace, &queue.keys, id);
+            self.index.add(queue.keyspace, &queue.keys.keys, id);
             self.live.insert(id, Arc::clone(queue));
             let (keyspace, keys, after_ms) = (queue.keyspace, queue.keys.clone(), queue.began_ms);
             self.expiry_scans.push(ExpiryScan { id, keyspace, keys, after_ms });
@@ -327,17 +333,25 @@ impl HubState {
 
     fn remove_live(&mut self, id: u64) {
         if let Some(queue) = self.live.remove(&id) {
-            self.index.remove(queue.keyspace, &queue.keys, id);
+            self.index.remove(queue.keyspace, &queue.keys.keys, id);
         }
     }
 
-    fn deliver(&mut self, event: WatchEvent, to_signal: &mut BTreeMap<u64, Arc<WatchQueue>>) {
+    fn deliver(
+        &mut self,
+        event: WatchEvent,
+        previous: &PreviousValues,
+        to_signal: &mut BTreeMap<u64, Arc<WatchQueue>>,
+    ) {
         let mut of_watch: BTreeMap<u64, Vec<Arc<Change>>> = BTreeMap::new();
         for change in &event.changes {
             let mut watched = false;
             self.index.visit(change.keyspace, &change.key, |id| {
-                watched = true;
-                of_watch.entry(id).or_default().push(Arc::clone(change));
+                // The index knows only the common prefix of a range.
+                if self.live[&id].keys.matches(&change.key) {
+                    watched = true;
+                    of_watch.entry(id).or_default().push(Arc::clone(change));
+                }
             });
             if watched {
                 self.expiries.record_change(change);
@@ -345,7 +359,7 @@ impl HubState {
         }
         for (id, changes) in of_watch {
             let queue = &self.live[&id];
-            let is_open = queue.push(WatchEvent { at: event.at, changes });
+            let is_open = queue.push_with_previous(WatchEvent { at: event.at, changes }, previous);
             to_signal.entry(id).or_insert_with(|| Arc::clone(queue));
             if !is_open {
                 self.remove_live(id);

@@ -1,5 +1,5 @@
-//! Watches: a change feed for one key or a key prefix, in commit order across all shards
-//! (docs/watch.md).
+//! Watches: a change feed for one key, a key prefix or a key range, in commit order across all
+//! shards (docs/watch.md).
 //!
 //! Guards: no change is delivered before it is visible to readers, twice, or out of order. A
 //! lagging watcher blocks no writer, and is told where to resume. Without watches, a write costs
@@ -18,13 +18,17 @@ pub(crate) mod feed;
 pub(crate) mod hub;
 mod index;
 pub(crate) mod listener;
+pub(crate) mod previous;
 pub(crate) mod queue;
 mod raft_backlog;
+mod selection;
 
 use std::sync::Arc;
 
 pub use listener::{Follower, Touched};
+pub use previous::Previous;
 pub use queue::Watch;
+pub use selection::WatchSelection;
 
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 
@@ -77,6 +81,21 @@ pub struct WatchEvent {
 impl WatchEvent {
     fn bytes(&self) -> u64 {
         size_of::<WatchEvent>() as u64 + self.changes.iter().map(|change| change.bytes()).sum::<u64>()
+    }
+}
+
+/// An event, and the values that its changes replaced.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct WatchUpdate {
+    pub event: WatchEvent,
+    /// One for each change of the event. Empty without [`WatchSelection::with_previous`].
+    pub previous: Vec<Previous>,
+}
+
+impl WatchUpdate {
+    fn bytes(&self) -> u64 {
+        self.event.bytes() + self.previous.iter().map(Previous::bytes).sum::<u64>()
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -15,13 +16,14 @@ use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::sync::{Condvar, Mutex};
 
 use super::hub::WatchHub;
-use super::{WatchEvent, WatchKeys};
+use super::previous::{PreviousRequest, PreviousValues};
+use super::{WatchEvent, WatchKeys, WatchSelection, WatchUpdate};
 
 type Notify = Arc<dyn Fn() + Send + Sync>;
 
 pub struct WatchQueue {
     pub keyspace: Keyspace,
-    pub keys: WatchKeys,
+    pub keys: WatchSelection,
     /// The start time of a watch that starts now: earlier expirations are not reported. Zero for a
     /// watch that starts in the past.
     pub began_ms: u64,
@@ -33,7 +35,7 @@ pub struct WatchQueue {
 }
 
 struct QueueState {
-    events: VecDeque<WatchEvent>,
+    events: VecDeque<WatchUpdate>,
     bytes: u64,
     /// All matching commits up to here were queued. Once the watch is live, the hub's frontier is
     /// more recent.
@@ -46,11 +48,11 @@ struct QueueState {
 }
 
 impl QueueState {
-    fn take(&mut self) -> Option<WatchEvent> {
-        let event = self.events.pop_front()?;
-        self.bytes -= event.bytes();
-        self.reached = self.reached.max(event.at);
-        Some(event)
+    fn take(&mut self) -> Option<WatchUpdate> {
+        let update = self.events.pop_front()?;
+        self.bytes -= update.bytes();
+        self.reached = self.reached.max(update.event.at);
+        Some(update)
     }
 
     fn is_closed(&self) -> bool {
@@ -59,7 +61,13 @@ impl QueueState {
 }
 
 impl WatchQueue {
-    pub fn new(keyspace: Keyspace, keys: WatchKeys, limit_bytes: u64, from: CommitTs, began_ms: u64) -> WatchQueue {
+    pub fn new(
+        keyspace: Keyspace,
+        keys: WatchSelection,
+        limit_bytes: u64,
+        from: CommitTs,
+        began_ms: u64,
+    ) -> WatchQueue {
         let state = QueueState {
             events: VecDeque::new(),
             bytes: 0,
@@ -84,6 +92,11 @@ impl WatchQueue {
     /// Queues an event. A live watch that exceeds its limit ends as lagged. Returns `false` if the
     /// watch takes no more events.
     pub fn push(&self, event: WatchEvent) -> bool {
+        self.push_with_previous(event, &PreviousValues::default())
+    }
+
+    /// Like [`WatchQueue::push`], for a commit whose previous values were recorded.
+    pub fn push_with_previous(&self, event: WatchEvent, previous: &PreviousValues) -> bool {
         let mut state = self.state.lock();
         if state.is_closed() {
             return false;
@@ -93,16 +106,18 @@ impl WatchQueue {
         if state.live && event.at <= state.reached {
             return true;
         }
-        let bytes = event.bytes();
+        let wanted = event.changes.iter().filter(|_| self.keys.wants_previous);
+        let update = WatchUpdate { previous: wanted.map(|change| previous.get(change)).collect(), event };
+        let bytes = update.bytes();
         match state.events.front() {
             Some(front) if state.live && state.bytes + bytes > self.limit_bytes => {
-                let resume = CommitTs(front.at.0 - 1);
+                let resume = CommitTs(front.event.at.0 - 1);
                 mark_lagged(&mut state, resume);
                 false
             }
             Some(_) | None => {
                 state.bytes += bytes;
-                state.events.push_back(event);
+                state.events.push_back(update);
                 true
             }
         }
@@ -136,7 +151,7 @@ impl WatchQueue {
     pub fn end_as_lagged(&self, at: CommitTs) {
         let mut state = self.state.lock();
         if !state.is_closed() {
-            let resume = state.events.front().map_or(at.max(state.reached), |front| CommitTs(front.at.0 - 1));
+            let resume = state.events.front().map_or(at.max(state.reached), |front| CommitTs(front.event.at.0 - 1));
             mark_lagged(&mut state, resume);
         }
     }
@@ -172,7 +187,7 @@ impl WatchQueue {
         }
     }
 
-    fn next(&self, state: &mut QueueState) -> Option<Result<WatchEvent>> {
+    fn next(&self, state: &mut QueueState) -> Option<Result<WatchUpdate>> {
         match state.take() {
             Some(event) => {
                 if !state.live {
@@ -197,21 +212,33 @@ pub struct Watch {
     queue: Arc<WatchQueue>,
     hub: Arc<WatchHub>,
     id: u64,
+    _previous: Option<PreviousRequest>,
 }
 
 impl Watch {
-    pub(crate) fn new(queue: Arc<WatchQueue>, hub: Arc<WatchHub>, id: u64) -> Watch {
-        Watch { queue, hub, id }
+    pub(crate) fn new(queue: Arc<WatchQueue>, hub: Arc<WatchHub>, id: u64, previous: Option<PreviousRequest>) -> Watch {
+        Watch { queue, hub, id, _previous: previous }
     }
 
     /// Returns the next event if one is queued. After the last event, returns the error that ended
     /// the watch.
     pub fn try_next(&self) -> Result<Option<WatchEvent>> {
+        Ok(self.try_next_update()?.map(|update| update.event))
+    }
+
+    /// Like [`Watch::try_next`], with the previous values.
+    pub fn try_next_update(&self) -> Result<Option<WatchUpdate>> {
         self.queue.next(&mut self.queue.state.lock()).transpose()
     }
 
     /// Waits for the next event. Only one task may wait at a time.
     pub fn next(&self) -> impl Future<Output = Result<WatchEvent>> + '_ {
+        let mut next = self.next_update();
+        poll_fn(move |cx| Pin::new(&mut next).poll(cx).map_ok(|update| update.event))
+    }
+
+    /// Like [`Watch::next`], with the previous values.
+    pub fn next_update(&self) -> impl Future<Output = Result<WatchUpdate>> + Unpin + '_ {
         poll_fn(|cx| {
             let mut state = self.queue.state.lock();
             match self.queue.next(&mut state) {
@@ -227,6 +254,11 @@ impl Watch {
     /// Blocks this thread until the next event, or returns `None` on timeout. Do not call this on a
     /// shard's thread.
     pub fn wait(&self, at_most: Option<Duration>) -> Result<Option<WatchEvent>> {
+        Ok(self.wait_update(at_most)?.map(|update| update.event))
+    }
+
+    /// Like [`Watch::wait`], with the previous values.
+    pub fn wait_update(&self, at_most: Option<Duration>) -> Result<Option<WatchUpdate>> {
         let mut state = self.queue.state.lock();
         let is_empty = |state: &mut QueueState| state.events.is_empty() && state.end.is_none();
         match at_most {
@@ -242,7 +274,7 @@ impl Watch {
         let frontier = self.hub.frontier();
         let state = self.queue.state.lock();
         match state.events.front() {
-            Some(front) => CommitTs(front.at.0 - 1).max(state.reached),
+            Some(front) => CommitTs(front.event.at.0 - 1).max(state.reached),
             None if state.live && state.end.is_none() => frontier.max(state.reached),
             None => state.reached,
         }
@@ -274,8 +306,9 @@ impl Watch {
         self.queue.keyspace
     }
 
+    /// The watched key or prefix. For a range, the common prefix of its bounds.
     pub fn keys(&self) -> &WatchKeys {
-        &self.queue.keys
+        &self.queue.keys.keys
     }
 }
 
@@ -309,13 +342,13 @@ mod tests {
 
     #[test]
     fn commits_from_before_a_watch_went_live_are_not_delivered_again() {
-        let queue = WatchQueue::new(Keyspace(0), WatchKeys::Prefix(Vec::new()), 1000, CommitTs(3), 0);
+        let queue = WatchQueue::new(Keyspace(0), WatchKeys::Prefix(Vec::new()).into(), 1000, CommitTs(3), 0);
         assert!(queue.push(event(4)), "read from the log");
         assert!(queue.go_live(CommitTs(6)));
         // Commit 5 was in flight when the watch had read up to 6.
         assert!(queue.push(event(5)) && queue.push(event(7)));
         let mut state = queue.state.lock();
-        let delivered = std::iter::from_fn(|| state.take()).map(|event| event.at.0);
+        let delivered = std::iter::from_fn(|| state.take()).map(|update| update.event.at.0);
         assert_eq!(delivered.collect::<Vec<_>>(), [4, 7]);
     }
 }

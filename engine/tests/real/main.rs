@@ -10,6 +10,7 @@ mod compression;
 mod copy_detector;
 mod copy_on_write;
 mod counts;
+mod destroy;
 mod disk;
 mod disk_commits;
 mod embedding;
@@ -21,15 +22,19 @@ mod history;
 mod lock_races;
 mod locks;
 mod long_values;
+mod messages;
 mod pending;
+mod pinned;
 mod read_only;
 #[path = "../support/register.rs"]
 mod register;
 mod salvage;
 mod tombstones;
 mod transactions;
+mod tuple;
 mod txn_history;
 mod watch;
 mod watch_expiry;
+mod watch_selection;
 #[path = "../support/workload.rs"]
 mod workload;

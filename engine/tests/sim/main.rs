@@ -5,6 +5,7 @@ mod backup;
 mod collections;
 mod consensus;
 mod consensus_faults;
+mod destroy;
 mod edits;
 mod engine;
 mod expiry;

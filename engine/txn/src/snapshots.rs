@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use corering_base::fork_safe::Mutex;
 use corering_base::ids::{CommitTs, ShardId};
 use corering_base::now::Now;
 use corering_runtime::Clock;
-use parking_lot::Mutex;
 
 use super::timestamps::Timestamps;
 

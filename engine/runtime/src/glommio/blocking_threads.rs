@@ -89,7 +89,7 @@ impl BlockingThreads {
             }
             jobs.into_iter().for_each(|job| job.run(shard));
         };
-        match thread::Builder::new().name(format!("corering-{shard}-fs")).spawn(run) {
+        match thread::Builder::new().name(format!("corering-{shard}-fs")).spawn(crate::LogScope::inherit(run)) {
             Ok(handle) => Some((sender, handle)),
             Err(error) => {
                 tracing::warn!(

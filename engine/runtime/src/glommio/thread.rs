@@ -27,7 +27,7 @@ use crate::host::sys;
 use crate::io_backend::{BackendChoice, BackendTracker};
 use crate::threads::{FallbackScheduler, SyscallQueue};
 use crate::uring::{DiskProfile, IdleTime, Op, Reactor, WakeupOp, WriteModeChooser};
-use crate::{ShardMain, ShardThread, TaskClass};
+use crate::{LogScope, ShardMain, ShardThread, TaskClass};
 
 /// Effectively disables preemption, since the drivers do their own time slicing. glommio 0.9 loses
 /// wakes if this timer fires after it has polled its events and before it has run the first task:
@@ -81,9 +81,9 @@ pub fn start_thread(config: ThreadConfig, main: ShardMain) -> Result<Box<dyn Sha
     let (start, started) = sync_channel(1);
     let handle = thread::Builder::new()
         .name(config.name.clone())
-        .spawn(move || {
+        .spawn(LogScope::inherit(move || {
             catch_panic(shard, "and terminated its thread", || run(config, main, &start));
-        })
+        }))
         .map_err(|e| check::thread_spawn_error(shard, &e))?;
     Ok(Box::new(Thread { shard, handle: Mutex::new(Some(handle)), started: Mutex::new(started) }))
 }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use rustix::fs::StatxFlags;
 
 use super::map::{self, MemoryPressure};
+use super::map_lock::MapTag;
 use super::sys;
 use crate::{Allocation, BLOCK, File, Mapping};
 
@@ -27,11 +28,18 @@ pub struct HostFile {
     /// Whether direct I/O was requested and granted.
     direct: bool,
     memory_pressure: Arc<MemoryPressure>,
+    map_tag: MapTag,
 }
 
 impl HostFile {
-    pub fn new(file: StdFile, path: PathBuf, direct: bool, memory_pressure: &Arc<MemoryPressure>) -> HostFile {
-        HostFile { file, path, direct, memory_pressure: Arc::clone(memory_pressure) }
+    pub fn new(
+        file: StdFile,
+        path: PathBuf,
+        direct: bool,
+        memory_pressure: &Arc<MemoryPressure>,
+        map_tag: MapTag,
+    ) -> HostFile {
+        HostFile { file, path, direct, memory_pressure: Arc::clone(memory_pressure), map_tag }
     }
 
     pub fn fd(&self) -> RawFd {
@@ -187,7 +195,12 @@ impl File for HostFile {
     }
 
     fn map(&self) -> io::Result<Mapping> {
+        self.map_tag.mark(&self.file);
         Ok(Arc::new(map::map_file(&self.file, &self.memory_pressure)?))
+    }
+
+    fn is_mapped_elsewhere(&self) -> bool {
+        self.map_tag.has_other_marks(&self.file)
     }
 
     fn identity(&self) -> u64 {

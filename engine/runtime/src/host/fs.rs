@@ -22,6 +22,7 @@ use rustix::fs::{
 use super::file::HostFile;
 use super::lock::{DirLock, DirLockMode};
 use super::map::MemoryPressure;
+use super::map_lock::MapTag;
 use super::owner::Owner;
 use super::scratch::ScratchDir;
 use super::{region, sys};
@@ -47,6 +48,7 @@ pub struct HostFs {
     is_btrfs: bool,
     /// Page cache pressure observed on this tree's files.
     memory_pressure: Arc<MemoryPressure>,
+    map_tag: MapTag,
     /// Set if this is a scratch copy of a database that must not change. Some of its files are
     /// symlinks to the original.
     scratch: Option<(ScratchDir, Box<dyn Any + Send + Sync>)>,
@@ -65,6 +67,7 @@ impl HostFs {
             mode: AtomicU32::new(MODE),
             direct_unsupported: AtomicBool::new(false),
             memory_pressure: Arc::default(),
+            map_tag: MapTag::random()?,
             scratch: None,
         })
     }
@@ -244,7 +247,7 @@ impl Fs for HostFs {
         }
         // Do not pass O_DIRECT to `open`: if it is rejected, the new file has already been created.
         let direct = want_direct && self.make_direct(&file, path)?;
-        Ok(Arc::new(HostFile::new(file, self.display_path.join(path), direct, &self.memory_pressure)))
+        Ok(Arc::new(HostFile::new(file, self.display_path.join(path), direct, &self.memory_pressure, self.map_tag)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

@@ -8,6 +8,7 @@ mod file;
 mod fs;
 mod lock;
 mod map;
+mod map_lock;
 mod owner;
 mod region;
 mod scratch;
@@ -31,7 +32,7 @@ use corering_base::layout::is_file_system_name;
 use crate::glommio::{ThreadConfig, start_thread};
 use crate::io_backend::BackendTracker;
 use crate::uring::{DiskFacts, DiskProfile};
-use crate::{Clock, Executor, Fs, Host, LocalFuture, RingUse, ShardMain, ShardThread, cgroup};
+use crate::{Clock, Executor, Fs, Host, LocalFuture, LogScope, RingUse, ShardMain, ShardThread, cgroup};
 
 /// The shard ID that messages use for a thread that belongs to no shard.
 const NO_SHARD: ShardId = ShardId(u16::MAX);
@@ -49,6 +50,8 @@ pub struct Machine {
     fs: Arc<fs::HostFs>,
     disk: DiskProfile,
     backends: Arc<BackendTracker>,
+    /// The scope in which the host was created. Its threads run in it.
+    log: LogScope,
 }
 
 impl Machine {
@@ -61,6 +64,7 @@ impl Machine {
             disk: DiskProfile::probe(root),
             fs,
             backends: Arc::default(),
+            log: LogScope::current(),
         })
     }
 
@@ -75,7 +79,13 @@ impl Machine {
         let scratch = scratch::ScratchDir::copy_from(root, is_read_only)?;
         let disk = DiskProfile::probe(scratch.path());
         let fs = fs::HostFs::scratch(root, scratch, guard).map_err(|e| Error::io("open", root, e))?;
-        Ok(Machine { clock: Arc::new(clock::SystemClock), disk, fs: Arc::new(fs), backends: Arc::default() })
+        Ok(Machine {
+            clock: Arc::new(clock::SystemClock),
+            disk,
+            fs: Arc::new(fs),
+            backends: Arc::default(),
+            log: LogScope::current(),
+        })
     }
 
     /// Starts a non-shard thread with the same kind of executor as a shard.
@@ -87,7 +97,7 @@ impl Machine {
         let (disk, backends, name) = (self.disk.clone(), Arc::clone(&self.backends), name.to_owned());
         let config =
             ThreadConfig { shard: NO_SHARD, name, processor: None, processors: self.processors(), disk, backends };
-        start_thread(config, Box::new(main))
+        self.log.run(|| start_thread(config, Box::new(main)))
     }
 
     /// The properties that the kernel reports for the directory's block device.
@@ -104,6 +114,7 @@ impl Machine {
             disk: DiskProfile::probe(root),
             fs: Arc::new(fs),
             backends: Arc::default(),
+            log: LogScope::current(),
         }
     }
 }
@@ -164,7 +175,8 @@ impl Host for Machine {
     fn start_shard(&self, shard: ShardId, processor: Option<usize>, main: ShardMain) -> Result<Box<dyn ShardThread>> {
         let (disk, backends) = (self.disk.clone(), Arc::clone(&self.backends));
         let name = format!("corering-{shard}");
-        start_thread(ThreadConfig { shard, name, processor, processors: self.processors(), disk, backends }, main)
+        let config = ThreadConfig { shard, name, processor, processors: self.processors(), disk, backends };
+        self.log.run(|| start_thread(config, main))
     }
 
     fn start_worker(&self, name: &str, main: ShardMain) -> Result<Box<dyn ShardThread>> {

@@ -158,12 +158,12 @@ impl Workers {
 
     fn start(&self) -> io::Result<JoinHandle<()>> {
         let (shared, processors) = (Arc::clone(&self.shared), self.processors.clone());
-        thread::Builder::new().name(self.name.clone()).spawn(move || {
+        thread::Builder::new().name(self.name.clone()).spawn(crate::LogScope::inherit(move || {
             if let Err(error) = host::set_thread_affinity(&processors) {
                 tracing::debug!(%error, "cannot set the CPU affinity of a file I/O thread; it stays on its shard's processor");
             }
             shared.work();
-        })
+        }))
     }
 
     pub fn has_completions(&self) -> bool {

@@ -156,6 +156,8 @@ pub struct ShardCore {
     pub(super) feed: Option<Box<Feed>>,
     pub(super) order: KeyOrder,
     closing: bool,
+    /// A caller's thread may be the one that stops the shard.
+    log_scope: corering_runtime::LogScope,
     read_only: bool,
     keeps_history: bool,
     logs_edits: bool,
@@ -227,6 +229,7 @@ impl ShardCore {
             feed: None,
             order: KeyOrder::Deferred,
             closing: false,
+            log_scope: corering_runtime::LogScope::current(),
             read_only,
             keeps_history,
             logs_edits,
@@ -475,7 +478,7 @@ impl ShardCore {
 
     /// [Stops](Self::stop) the shard after a failure.
     pub fn poison(&mut self, stage: Stage, cause: String) {
-        tracing::error!(shard = self.view.id.0, %stage, cause, "the shard stops");
+        self.log_scope.run(|| tracing::error!(shard = self.view.id.0, %stage, cause, "the shard stops"));
         self.stop(stage, cause);
     }
 

@@ -149,6 +149,7 @@ impl ShardCore {
     fn apply<'a>(&mut self, commit: CommitTs, len: usize, ops: impl Iterator<Item = OpRef<'a>> + Clone) {
         if let Some(feed) = &mut self.feed {
             feed.record_commit(commit, ops.clone());
+            feed.record_previous(commit, &self.view, &*self.clock);
         }
         if changes_owners(ops.clone()) {
             self.ephemerals.apply(ops.clone());

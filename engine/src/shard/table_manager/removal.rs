@@ -44,8 +44,8 @@ impl TableManager {
         let path = self.paths.table(meta.id);
         // The removal reports any failure here.
         let Ok(file) = self.home.fs.open(&path, OpenMode::ReadWrite) else { return };
-        if file.link_count() > 1 {
-            // A backup has a hard link to the file.
+        if file.link_count() > 1 || file.is_mapped_elsewhere() {
+            // A backup has a hard link to the file, or a reader from an earlier open still uses it.
             return;
         }
         let clock = self.serving().clock;

@@ -1,0 +1,96 @@
+//! Values that are borrowed from a memtable, an SSTable or the block cache without a copy.
+//!
+//! Guards: the bytes stay valid and unchanged while the value lives, even after the database is
+//! closed, reopened, compacted or destroyed.
+
+#![allow(unsafe_code)]
+
+use std::ops::Deref;
+use std::ptr::NonNull;
+use std::sync::Arc;
+
+use corering_base::error::Result;
+use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
+use corering_base::now::Now;
+use corering_base::value::{Value, ValueRef};
+use corering_lsm::read_state::ReadState;
+
+use super::{Client, Snapshot};
+use crate::shard::read_view::live;
+
+/// A value that refers to the engine's memory. It dereferences to its bytes.
+///
+/// It keeps the memtables, SSTables and block caches of its shard alive, as they were at the time
+/// of the read. Their memory and disk space is not freed until it is dropped.
+pub struct PinnedValue(Storage);
+
+enum Storage {
+    Borrowed {
+        bytes: NonNull<[u8]>,
+        kind: Kind,
+        expiry: Expiry,
+        version: CommitTs,
+        _state: Arc<ReadState>,
+    },
+    /// A value that is stored in pieces has no contiguous bytes to borrow.
+    Assembled(Value),
+}
+
+// SAFETY: the pointer is a shared borrow of immutable bytes of a `ReadState`, which is Send and Sync.
+unsafe impl Send for PinnedValue {}
+// SAFETY: as above.
+unsafe impl Sync for PinnedValue {}
+
+impl PinnedValue {
+    /// Returns the bytes with their type tag, expiry and version.
+    pub fn value(&self) -> ValueRef<'_> {
+        match self.0 {
+            Storage::Borrowed { bytes, kind, expiry, version, .. } => {
+                // SAFETY: the bytes were borrowed from `_state`, which neither moves nor drops.
+                ValueRef { bytes: unsafe { bytes.as_ref() }, kind, expiry, version }
+            }
+            Storage::Assembled(ref value) => value.lend(),
+        }
+    }
+}
+
+impl Deref for PinnedValue {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        self.value().bytes
+    }
+}
+
+impl Client {
+    /// Like [`Client::get`], but borrows the value instead of copying it.
+    pub fn get_pinned(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<PinnedValue>> {
+        let (state, at) = self.handle_of(key).view.latest();
+        self.pin(&state, keyspace, key, at, || self.shared.clock.now())
+    }
+
+    /// Like [`Client::get_at`], but borrows the value instead of copying it. The value may outlive
+    /// the snapshot.
+    pub fn get_pinned_at(&self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8]) -> Result<Option<PinnedValue>> {
+        let view = &self.handle_of(key).view;
+        let (state, at) = view.at(snapshot.read_ts(view.id));
+        self.pin(&state, keyspace, key, at, || snapshot.now())
+    }
+
+    fn pin(
+        &self,
+        state: &Arc<ReadState>,
+        keyspace: Keyspace,
+        key: &[u8],
+        at: CommitTs,
+        now: impl FnOnce() -> Now,
+    ) -> Result<Option<PinnedValue>> {
+        self.check_open()?;
+        let Some(stored) = live(state.get(keyspace, key, at)?, now) else { return Ok(None) };
+        let ValueRef { bytes, kind, expiry, version } = stored;
+        Ok(Some(PinnedValue(match kind {
+            Kind::PIECES => Storage::Assembled(self.assemble_value(state, keyspace, key, stored)?),
+            _ => Storage::Borrowed { bytes: bytes.into(), kind, expiry, version, _state: Arc::clone(state) },
+        })))
+    }
+}
