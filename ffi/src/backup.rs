@@ -15,7 +15,7 @@ use crate::object;
 use crate::raw::Caller;
 use crate::status::corering_status::{self, *};
 
-fn path<'a>(what: &'static str, text: &'a CStr) -> Result<&'a Path, Failure> {
+pub(crate) fn path<'a>(what: &'static str, text: &'a CStr) -> Result<&'a Path, Failure> {
     if text.is_empty() {
         return Err(Failure::argument(format!("{what} is empty")));
     }

@@ -8,8 +8,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::engine::{AskId, Client, Engine, Error, Options};
-use crate::failure::Failure;
+use crate::engine::{AskId, Client, Engine, Error, Messages, Options};
+use crate::failure::{Failure, HandleFault};
+use crate::fork::{self, reading};
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object};
 use crate::options::corering_options;
@@ -25,6 +26,9 @@ pub struct corering_db(());
 pub(crate) struct Db {
     pub engine: Engine,
     pub client: Client,
+    pub messages: Messages,
+    /// `engine` belongs to an ancestor process, and `client` can only read (`fork.rs`).
+    is_inherited: bool,
     closed: AtomicBool,
     /// The next id for a lock request made through a queue.
     next_request_id: AtomicU64,
@@ -32,13 +36,23 @@ pub(crate) struct Db {
 
 impl Db {
     fn open(path: &Path, options: Options) -> Result<Db, Failure> {
-        let engine = process::without_signals(|| Engine::open(path, options))?;
-        Ok(Db { client: engine.client(), engine, closed: AtomicBool::new(false), next_request_id: AtomicU64::new(0) })
+        let messages = Messages::default();
+        let engine = process::without_signals(|| Engine::open_with_messages(path, options, &messages))?;
+        let (closed, next_request_id) = Default::default();
+        Ok(Db { client: engine.client(), engine, messages, is_inherited: false, closed, next_request_id })
+    }
+
+    /// Returns the child's view of a database that it inherited, if that is read-only.
+    pub(crate) fn after_fork(&self) -> Option<Db> {
+        let client = self.engine.reader_after_fork().ok()?.into_client();
+        let (messages, closed, next_request_id) = Default::default();
+        Some(Db { engine: self.engine.clone(), client, messages, is_inherited: true, closed, next_request_id })
     }
 
     fn close(&self) -> Result<(), Failure> {
         self.closed.store(true, Ordering::Release);
-        Ok(self.engine.close()?)
+        self.messages.close();
+        if self.is_inherited { Ok(()) } else { Ok(self.engine.close()?) }
     }
 
     pub(crate) fn check_open(&self) -> Result<(), Failure> {
@@ -95,7 +109,8 @@ pub unsafe extern "C" fn corering_open(
 /// Closes a database: makes all acknowledged writes durable and stops its threads. The handle
 /// becomes invalid whatever the status. The database's batches, snapshots, iterators and queues
 /// return CLOSED from now on, and must still be freed. Calls in progress on other threads finish
-/// first, with their result or with CLOSED.
+/// first, with their result or with CLOSED. In a forked child, closing an inherited read-only handle
+/// does not affect the parent.
 ///
 /// Owns: the handle becomes invalid.
 /// Writes: nothing.
@@ -106,7 +121,11 @@ pub unsafe extern "C" fn corering_open(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_close(db: *mut corering_db) -> corering_status {
     guarded!(|_c| {
-        let Some(retired) = object::retire(db, HandleKind::Db)? else { return Ok(CORERING_OK) };
+        let retired = match object::retire(db, HandleKind::Db) {
+            Err(Failure::Handle(HandleFault::Forked)) => object::retire(fork::adopted(db)?, HandleKind::Db),
+            retired => retired,
+        };
+        let Some(retired) = retired? else { return Ok(CORERING_OK) };
         let Object::Db(db) = retired.object() else { unreachable!("the kind was checked") };
         let closed = db.close();
         drop(retired.finish());
@@ -174,7 +193,7 @@ pub unsafe extern "C" fn corering_compact(db: *mut corering_db) -> corering_stat
 pub unsafe extern "C" fn corering_shard_count(db: *mut corering_db, count: *mut u32) -> corering_status {
     guarded!(|c| {
         let out = c.out(count).required("count")?;
-        out.set(object::using::<Arc<Db>, _>(db)?.engine.shard_count().into());
+        out.set(reading(db)?.engine.shard_count().into());
         Ok(CORERING_OK)
     })
 }
@@ -198,7 +217,7 @@ pub unsafe extern "C" fn corering_open_report(
     guarded!(|c| {
         let len = c.out(len);
         let buffer = c.buffer(buffer.cast::<c_void>(), capacity)?;
-        let text = object::using::<Arc<Db>, _>(db)?.engine.report().to_string();
+        let text = reading(db)?.engine.report().to_string();
         len.set(text.len());
         buffer.put_text(&text);
         Ok(if text.len() < capacity { CORERING_OK } else { CORERING_BUFFER_TOO_SMALL })

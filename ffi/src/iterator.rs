@@ -383,7 +383,7 @@ pub unsafe extern "C" fn corering_scan(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(iterator).required("iterator")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = crate::fork::reading(db)?;
         let iter = Iter::open(&db, c, &c.options(options, corering_scan_options::NEW)?)?;
         out.set(object::publish(Object::Iterator(Box::new(Mutex::new(iter))))?);
         Ok(CORERING_OK)

@@ -3,12 +3,11 @@
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
-use std::sync::Arc;
 
-use crate::db::{Db, corering_db};
+use crate::db::corering_db;
 use crate::engine::{Error, Kind, Look, View};
+use crate::fork::reading;
 use crate::guard::guarded;
-use crate::object::using;
 use crate::options::{self, corering_read_options};
 use crate::status::corering_status::{self, *};
 
@@ -62,7 +61,7 @@ pub unsafe extern "C" fn corering_key_type(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(key_type).required("key_type")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = reading(db)?;
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
         let kind = |look: &Look<'_>| Ok::<_, Error>(look.value(read.keyspace, key)?.map(|value| value.kind));

@@ -42,7 +42,7 @@ pub unsafe extern "C" fn corering_get(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(value).required("value")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = crate::fork::reading(db)?;
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
         let found = match &read.snapshot {
@@ -82,7 +82,7 @@ pub unsafe extern "C" fn corering_get_into(
     guarded!(|c| {
         let (len, version) = (c.out(value_len), c.out(version));
         let len = len.required("value_len")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = crate::fork::reading(db)?;
         let key = c.key(key, key_len)?;
         let buffer = c.buffer(buffer, capacity)?;
         let read = options::read(c, options, &db)?;
@@ -124,7 +124,7 @@ pub unsafe extern "C" fn corering_multi_get(
 ) -> corering_status {
     guarded!(|c| {
         let outs = c.outs("values", values, count)?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = crate::fork::reading(db)?;
         let keys = c.array("keys", keys, count)?;
         let keys = keys.iter().map(|key| c.key(key.data, key.len)).collect::<Result<Vec<_>, _>>()?;
         let read = options::read(c, options, &db)?;
@@ -167,7 +167,7 @@ pub unsafe extern "C" fn corering_multi_get_into(
         let len = c.out(values_len);
         let outs = c.outs("values", values, count)?;
         let len = len.required("values_len")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = crate::fork::reading(db)?;
         let keys = c.array("keys", keys, count)?;
         let buffer = c.buffer(buffer, capacity)?;
         let read = options::read(c, options, &db)?;

@@ -57,6 +57,8 @@ pub(crate) enum Object {
     Watch(Box<Watcher>),
     /// Only keeps the bytes alive: C reads them directly.
     Value(#[allow(dead_code)] Vec<u8>),
+    /// Like `Value`, for the memory behind a pinned value or a report. It is only ever dropped.
+    Backing(#[allow(dead_code)] Box<dyn std::any::Any>),
     Tx(Arc<Txn>),
 }
 
@@ -68,7 +70,7 @@ impl Object {
             Object::Snapshot(_) => HandleKind::Snapshot,
             Object::Iterator(_) => HandleKind::Iterator,
             Object::Queue(_) => HandleKind::Queue,
-            Object::Value(_) => HandleKind::Value,
+            Object::Value(_) | Object::Backing(_) => HandleKind::Value,
             Object::Watch(_) => HandleKind::Watch,
             Object::Tx(_) => HandleKind::Tx,
         }

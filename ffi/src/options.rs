@@ -50,6 +50,12 @@ pub enum corering_open_flags {
     CORERING_OPEN_PIN_THREADS = 4,
     /// Change nothing in the directory, which may be on a read-only file system. Writes and locks
     /// are rejected. The database must not be open for writing elsewhere.
+    ///
+    /// The handle stays valid in a child after `fork`, even if other threads were reading. Gets,
+    /// multi-gets, key types, new snapshots, new scans and `corering_close` work there; other
+    /// calls, and inherited snapshots and iterators, return FORKED. The child has its own block
+    /// cache, starts no thread, and need not close the handle. It keeps seeing the data as of the
+    /// open, even if the parent closes the database and a writer then opens it.
     CORERING_OPEN_READ_ONLY = 8,
     /// Do not compress new tables. Without this flag or the next, they are compressed with LZ4.
     CORERING_OPEN_COMPRESS_NONE = 16,

@@ -29,9 +29,9 @@ use std::cell::{Cell, UnsafeCell};
 use std::ffi::c_void;
 use std::marker::PhantomData;
 use std::ptr;
-use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicU64};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use crossbeam_utils::{Backoff, CachePadded};
@@ -85,6 +85,19 @@ pub(crate) struct Registry {
     /// Stack of free slots: a counter against ABA in the upper half, index + 1 in the lower.
     free: AtomicU64,
     records: AtomicPtr<CachePadded<HazardRecord>>,
+    /// The registry that was inherited through `fork`. Nothing changes it any more.
+    parent: Option<&'static Registry>,
+    /// The inherited handles that this process uses, as an append-only list.
+    adoptions: OnceLock<Box<Adoption>>,
+    /// Serializes appends.
+    adopting: Mutex<()>,
+}
+
+/// An inherited handle, and the handle of this process that stands in for it.
+struct Adoption {
+    inherited: u64,
+    own: u64,
+    next: OnceLock<Box<Adoption>>,
 }
 
 // SAFETY: a slot's object is written only by the thread that took the slot from the free stack or
@@ -140,6 +153,8 @@ fn start(inherited: Option<&'static Registry>) -> Result<&'static Registry, Fail
     if incarnation > INCARNATION_MAX {
         return Err(Failure::Handle(HandleFault::Forked));
     }
+    // Create the key before any handle exists, so that no fork interrupts a reader that creates it.
+    exit_key();
     let new = Box::into_raw(Box::new(Registry {
         fork_detector: ForkDetector::new(),
         incarnation,
@@ -147,6 +162,9 @@ fn start(inherited: Option<&'static Registry>) -> Result<&'static Registry, Fail
         used: AtomicU32::new(0),
         free: AtomicU64::new(0),
         records: AtomicPtr::new(ptr::null_mut()),
+        parent: inherited,
+        adoptions: OnceLock::new(),
+        adopting: Mutex::new(()),
     }));
     let old = inherited.map_or(ptr::null_mut(), |r| ptr::from_ref(r).cast_mut());
     match REGISTRY.compare_exchange(old, new, AcqRel, Acquire) {
@@ -203,6 +221,27 @@ pub(crate) fn retire(handle: u64, kind: HandleKind) -> Result<Retired, Failure> 
         Ok(_) => Ok(Retired { registry, slot, handle, done: false }),
         Err(_) => Err(slot.fault(handle, kind)),
     }
+}
+
+/// Returns the handle that stands in for an inherited one. On first use, `make` creates its object
+/// from the inherited object, or refuses.
+#[inline]
+pub(crate) fn adopt(
+    handle: u64,
+    kind: HandleKind,
+    make: impl FnOnce(&Object) -> Option<Object>,
+) -> Result<u64, Failure> {
+    let registry = registry()?;
+    if let Ok(own) = registry.adopted(handle) {
+        return Ok(own);
+    }
+    let _adopting = registry.adopting.lock().unwrap_or_else(PoisonError::into_inner);
+    registry.adopted(handle).or_else(|end| {
+        let object = registry.inherited(handle, kind).and_then(make).ok_or(Failure::Handle(HandleFault::Forked))?;
+        let own = insert(object)?;
+        end.get_or_init(|| Box::new(Adoption { inherited: handle, own, next: OnceLock::new() }));
+        Ok(own)
+    })
 }
 
 /// An object that is pinned for this call.
@@ -281,6 +320,32 @@ fn index_of(handle: u64) -> u32 {
 }
 
 impl Registry {
+    /// Returns the stand-in for an inherited handle, or else the end of the list.
+    #[inline]
+    fn adopted(&self, handle: u64) -> Result<u64, &OnceLock<Box<Adoption>>> {
+        let mut link = &self.adoptions;
+        while let Some(adoption) = link.get() {
+            if adoption.inherited == handle {
+                return Ok(adoption.own);
+            }
+            link = &adoption.next;
+        }
+        Err(link)
+    }
+
+    /// Returns the object behind an ancestor's handle, if that was open at the fork.
+    fn inherited(&self, handle: u64, kind: HandleKind) -> Option<&'static Object> {
+        let parent = self.parent?;
+        let in_parent = parent.adopted(handle).unwrap_or(handle);
+        let Ok(slot) = parent.find(in_parent, kind) else { return parent.inherited(handle, kind) };
+        if slot.live.load(SeqCst) != in_parent {
+            return None;
+        }
+        // SAFETY: the object was stored before `live` was set, and no thread of this process writes
+        // to an inherited registry.
+        unsafe { (*slot.object.get()).as_ref() }
+    }
+
     #[inline]
     fn find(&self, handle: u64, kind: HandleKind) -> Result<&Slot, Failure> {
         if handle & HANDLE_BIT == 0 || kind_bits(handle) != kind as u64 || handle == u64::MAX {

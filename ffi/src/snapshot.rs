@@ -41,7 +41,7 @@ pub unsafe extern "C" fn corering_snapshot_new(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(snapshot).required("snapshot")?;
-        let db = object::using::<Arc<Db>, _>(db)?;
+        let db = crate::fork::reading(db)?;
         let snap = Snap { view: db.client.snapshot()?, db: Arc::clone(&db) };
         out.set(object::publish(Object::Snapshot(Arc::new(snap)))?);
         Ok(CORERING_OK)

@@ -18,13 +18,18 @@ pub enum corering_status {
     CORERING_END = 3,
     /// The caller's buffer is too short; the length that it needs was written.
     CORERING_BUFFER_TOO_SMALL = 4,
+    /// A check found damage, or a salvage could not copy all data; the report has the details.
+    CORERING_DAMAGED = 5,
+    /// The value before a change is not known.
+    CORERING_UNAVAILABLE = 6,
     /// An argument is invalid; nothing was done.
     CORERING_ERROR_INVALID_ARGUMENT = -1,
     /// The handle is null, of another kind, or was never issued.
     CORERING_ERROR_INVALID_HANDLE = -2,
     /// The handle, or the database behind it, was closed.
     CORERING_ERROR_CLOSED = -3,
-    /// The handle belongs to the process that this one was forked from.
+    /// The handle belongs to the process that this one was forked from. The exception is a
+    /// read through a handle that was opened with CORERING_OPEN_READ_ONLY.
     CORERING_ERROR_FORKED = -4,
     /// The program was compiled for an ABI that this library does not have.
     CORERING_ERROR_ABI_MISMATCH = -5,
@@ -112,12 +117,14 @@ use corering_status::*;
 
 impl corering_status {
     /// Every status, in the order of the header.
-    pub const ALL: [corering_status; 45] = [
+    pub const ALL: [corering_status; 47] = [
         CORERING_OK,
         CORERING_NOT_FOUND,
         CORERING_REFUSED,
         CORERING_END,
         CORERING_BUFFER_TOO_SMALL,
+        CORERING_DAMAGED,
+        CORERING_UNAVAILABLE,
         CORERING_ERROR_INVALID_ARGUMENT,
         CORERING_ERROR_INVALID_HANDLE,
         CORERING_ERROR_CLOSED,
@@ -177,6 +184,8 @@ impl corering_status {
             CORERING_REFUSED => c"refused",
             CORERING_END => c"end",
             CORERING_BUFFER_TOO_SMALL => c"buffer_too_small",
+            CORERING_DAMAGED => c"damaged",
+            CORERING_UNAVAILABLE => c"unavailable",
             CORERING_ERROR_INVALID_ARGUMENT => c"invalid_argument",
             CORERING_ERROR_INVALID_HANDLE => c"invalid_handle",
             CORERING_ERROR_CLOSED => c"closed",

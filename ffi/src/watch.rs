@@ -1,5 +1,5 @@
-//! Watches: every change of a key or prefix, in commit order. Also sequential keys, and the owners
-//! of ephemeral keys.
+//! Watches: every change of a key, prefix or range, in commit order. Also sequential keys, and the
+//! owners of ephemeral keys.
 
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use crate::batch::lock;
 use crate::db::{Db, corering_db};
-use crate::engine::{Change, CommitTs, Error, Watch, WatchEvent, WatchKeys, WatchOptions, What};
+use crate::engine::{
+    Change, CommitTs, Error, Previous, Watch, WatchKeys, WatchOptions, WatchSelection, WatchUpdate, What,
+};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
@@ -35,6 +37,13 @@ pub enum corering_watch_flags {
     CORERING_WATCH_PREFIX = 1,
     /// Deliver all changes after the commit `from`, instead of starting now.
     CORERING_WATCH_FROM = 2,
+    /// Record the value before each change, for `corering_watch_previous`. While the watch exists,
+    /// each write to a watched key first reads that key, from disk if necessary. The values count
+    /// towards `limit_bytes`.
+    CORERING_WATCH_PREVIOUS = 4,
+    /// Watch the keys from `key` (inclusive) to `upper` (exclusive). Overrides
+    /// CORERING_WATCH_PREFIX.
+    CORERING_WATCH_RANGE = 8,
 }
 use corering_watch_flags::*;
 
@@ -71,6 +80,9 @@ pub struct corering_watch_options {
     pub from: u64,
     /// Bytes of unread changes that may queue before the watch fails with LAGGED; 0: 32 MiB.
     pub limit_bytes: u64,
+    /// With CORERING_WATCH_RANGE: the upper bound, which must be above `key`; empty: no bound.
+    pub upper: *const c_void,
+    pub upper_len: usize,
 }
 
 /// A change of a key, in memory owned by the watch.
@@ -104,13 +116,26 @@ impl corering_watch_options {
         key_len: 0,
         from: 0,
         limit_bytes: 0,
+        upper: std::ptr::null(),
+        upper_len: 0,
     };
 
     fn open(&self, caller: &Caller, db: &Db) -> Result<Watch, Failure> {
-        options::check_flags("flags", self.flags, CORERING_WATCH_PREFIX as u32 | CORERING_WATCH_FROM as u32)?;
+        let known = [CORERING_WATCH_PREFIX, CORERING_WATCH_FROM, CORERING_WATCH_PREVIOUS, CORERING_WATCH_RANGE];
+        options::check_flags("flags", self.flags, known.into_iter().fold(0, |all, flag| all | flag as u32))?;
         let has = |flag: corering_watch_flags| self.flags & flag as u32 != 0;
         let key = caller.key(self.key, self.key_len)?.to_vec();
-        let keys = if has(CORERING_WATCH_PREFIX) { WatchKeys::Prefix(key) } else { WatchKeys::One(key) };
+        let upper = Some(caller.key(self.upper, self.upper_len)?).filter(|upper| !upper.is_empty());
+        let keys = if has(CORERING_WATCH_RANGE) {
+            WatchSelection::range(&key, upper)?
+        } else if upper.is_some() {
+            return Err(Failure::argument("upper is set without CORERING_WATCH_RANGE"));
+        } else if has(CORERING_WATCH_PREFIX) {
+            WatchKeys::Prefix(key).into()
+        } else {
+            WatchKeys::One(key).into()
+        };
+        let keys = if has(CORERING_WATCH_PREVIOUS) { keys.with_previous() } else { keys };
         let default = WatchOptions::default();
         if self.from != 0 && !has(CORERING_WATCH_FROM) {
             return Err(Failure::argument("from is set without CORERING_WATCH_FROM"));
@@ -119,7 +144,7 @@ impl corering_watch_options {
             from: has(CORERING_WATCH_FROM).then_some(CommitTs(self.from)),
             limit_bytes: if self.limit_bytes == 0 { default.limit_bytes } else { self.limit_bytes },
         };
-        Ok(db.client.watch(options::keyspace(self.keyspace)?, keys, watch_options)?)
+        Ok(db.client.watch_selection(options::keyspace(self.keyspace)?, keys, watch_options)?)
     }
 }
 
@@ -136,7 +161,7 @@ pub(crate) struct Watcher {
 
 #[derive(Default)]
 struct EventCursor {
-    event: Option<WatchEvent>,
+    update: Option<WatchUpdate>,
     next: usize,
 }
 
@@ -153,10 +178,11 @@ impl Watcher {
 
     /// Returns the next change, or `None` on timeout.
     fn next(&self, cursor: &mut EventCursor, wait: Option<Duration>) -> Result<Option<corering_change>, Failure> {
-        if cursor.event.as_ref().is_none_or(|event| cursor.next >= event.changes.len()) {
-            *cursor = EventCursor { event: self.wait(wait)?, next: 0 };
+        if cursor.update.as_ref().is_none_or(|update| cursor.next >= update.event.changes.len()) {
+            cursor.update = None;
+            *cursor = EventCursor { update: self.wait(wait)?, next: 0 };
         }
-        let Some(event) = &cursor.event else { return Ok(None) };
+        let Some(WatchUpdate { event, .. }) = &cursor.update else { return Ok(None) };
         let change = &event.changes[cursor.next];
         cursor.next += 1;
         let more = cursor.next < event.changes.len();
@@ -164,8 +190,12 @@ impl Watcher {
         Ok(Some(to_c_change(event.at, change, more)))
     }
 
-    fn wait(&self, at_most: Option<Duration>) -> Result<Option<WatchEvent>, Failure> {
-        let event = if at_most == Some(Duration::ZERO) { self.watch.try_next() } else { self.watch.wait(at_most) };
+    fn wait(&self, at_most: Option<Duration>) -> Result<Option<WatchUpdate>, Failure> {
+        let event = if at_most == Some(Duration::ZERO) {
+            self.watch.try_next_update()
+        } else {
+            self.watch.wait_update(at_most)
+        };
         event.map_err(|error| {
             if let Error::Compacted { oldest } = &error {
                 self.oldest.store(oldest.0, Ordering::Release);
@@ -224,12 +254,13 @@ pub unsafe extern "C" fn corering_watch_options_init(
 /// visible to readers. `options` may be null for all keys of keyspace 0, starting now.
 /// `corering_watch_next` reports if the changes after `from` are no longer retained.
 ///
-/// Owns: the caller owns the watch and releases it with `corering_watch_free`. The key is copied.
+/// Owns: the caller owns the watch and releases it with `corering_watch_free`. The keys are copied.
 /// Writes: the handle to `watch`, null on failure.
 /// Threads: any; does not wait for the disk.
 /// Status: OK; INVALID_ARGUMENT, also for a `from` beyond the latest commit; INVALID_HANDLE;
 ///   CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; POISONED.
-/// Safety: `options` is null or begins with its size, and its `key` has `key_len` bytes; `watch` is writable.
+/// Safety: `options` is null or begins with its size, and its `key` and `upper` have their
+///   lengths; `watch` is writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_watch_new(
     db: *mut corering_db,
@@ -269,6 +300,51 @@ pub unsafe extern "C" fn corering_watch_next(
         let next = watcher.next(&mut *lock(&watcher.cursor)?, span::timeout(wait_ms)?)?;
         let Some(next) = next else { return Ok(CORERING_END) };
         out.set(next);
+        Ok(CORERING_OK)
+    })
+}
+
+/// Returns the value that the key had before the change that `corering_watch_next` returned last.
+/// The watch must have CORERING_WATCH_PREVIOUS. `previous` gets the key, and the value with its own
+/// version and expiry. A deletion that reports an expiry has the expired value, unless a flush or
+/// compaction has already dropped it.
+///
+/// A watch that starts now has the previous value of every change. The log does not store previous
+/// values, so a watch with CORERING_WATCH_FROM lacks them for the changes that it replays. Those
+/// are the commits up to the moment when it has caught up, including some made after its creation.
+///
+/// Owns: the watch owns the bytes; they are valid as long as those of the change.
+/// Writes: `previous`; zeroes unless the status is OK.
+/// Threads: the thread that reads the changes.
+/// Status: OK; NOT_FOUND if the key did not exist or had expired; UNAVAILABLE, which is positive,
+///   if the change was replayed or the old value is in a damaged block; INVALID_ARGUMENT, also
+///   without the flag or if the last `corering_watch_next` returned no change; INVALID_HANDLE;
+///   CLOSED if the watch was freed; FORKED.
+/// Safety: `previous` is writable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn corering_watch_previous(
+    watch: *mut corering_watch,
+    previous: *mut corering_change,
+) -> corering_status {
+    guarded!(|c| {
+        let out = c.out(previous).required("previous")?;
+        let watcher = using::<Watcher, _>(watch)?;
+        let cursor = lock(&watcher.cursor)?;
+        let update = cursor.update.as_ref().ok_or(Failure::argument("the watch has no current change"))?;
+        let index = cursor.next - 1;
+        let value = match update.previous.get(index) {
+            None => return Err(Failure::argument("the watch was created without CORERING_WATCH_PREVIOUS")),
+            Some(Previous::Absent) => return Ok(CORERING_NOT_FOUND),
+            Some(Previous::Unavailable) => return Ok(CORERING_UNAVAILABLE),
+            Some(Previous::Value(value)) => value,
+        };
+        out.set(corering_change {
+            value: value.bytes.as_ptr(),
+            value_len: value.bytes.len(),
+            expires_at_ms: value.expiry.0,
+            flags: 0,
+            ..to_c_change(value.version, &update.event.changes[index], false)
+        });
         Ok(CORERING_OK)
     })
 }

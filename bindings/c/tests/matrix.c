@@ -196,6 +196,12 @@ static void *make_input(enum what what, struct call *call, corering_db *db)
         guard.name_len = 1;
         guard.token = 7;
         return exactly(&guard, sizeof guard);
+    case ELEMENT:
+        return exactly(&(corering_element){.kind = CORERING_ELEMENT_NULL}, sizeof(corering_element));
+    case PACKED_TUPLE:
+        return exactly("\2k", 3);
+    case EMPTY_REPORT:
+        return exactly(&(corering_report){0}, sizeof(corering_report));
     case STATS:
         return exactly(&stats, sizeof stats);
     default:

@@ -13,6 +13,7 @@ enum what {
     /* inputs */
     KEY, NUMBER_KEY, PATH, OPTIONS, WRITE_OPTIONS, READ_OPTIONS, SCAN_OPTIONS, KEYS, OPS, CONDITION,
     SESSION, SESSION_OPTIONS, LOCK_NAME, LOCK_OPTIONS, WATCH_OPTIONS, TX_OPTIONS, TX_ID, TX_USAGE, GUARDS,
+    ELEMENT, PACKED_TUPLE, EMPTY_REPORT,
     /* what a call reads and writes */
     STATS, OWNED_VALUE,
     /* outputs */
@@ -189,6 +190,19 @@ CALL(queue_wait_turn) { return corering_queue_wait_turn(AT(0), AT(1), 7); }
 CALL(queue_commit) { return corering_queue_commit(AT(0), AT(1), 7); }
 CALL(queue_get_for_update) { return corering_queue_get_for_update(AT(0), AT(1), AT(2), LEN(0), AT(3), 7); }
 
+CALL(get_pinned) { return corering_get_pinned(AT(0), AT(1), LEN(0), AT(2), AT(3)); }
+/* Until the queue is empty. */
+CALL(next_message) { int32_t status; while ((status = corering_next_message(AT(0), 0, AT(1))) == CORERING_OK) {} return status; }
+CALL(message_count) { return corering_message_count(AT(0), AT(1)); }
+CALL(message_fd) { return corering_message_fd(AT(0), AT(1)); }
+CALL(check) { return corering_check(AT(0), AT(1)); }
+CALL(salvage) { return corering_salvage(AT(0), AT(1), AT(2)); }
+CALL(destroy) { return corering_destroy(AT(0), AT(1)); }
+CALL(report_free) { return corering_report_free(AT(0)); }
+CALL(tuple_pack) { return corering_tuple_pack(AT(0), LEN(0), AT(1), LEN(1), AT(2)); }
+CALL(tuple_unpack) { return corering_tuple_unpack(AT(0), LEN(1), AT(1), AT(2), LEN(0), AT(3)); }
+CALL(watch_previous) { return corering_watch_previous(AT(0), AT(1)); }
+
 /* ---- and what it is given ---- */
 
 #define INVALID CORERING_ERROR_INVALID_ARGUMENT
@@ -319,6 +333,19 @@ static const struct function functions[] = {
     F(queue_wait_turn, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(tx, TX)), NONE),
     F(queue_commit, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(tx, TX)), NONE),
     F(queue_get_for_update, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(tx, TX), IN(key, LOCK_NAME, INVALID), IN(options, READ_OPTIONS, OK)), LENGTHS({"key_len", LOCK_NAME_LEN, OK})),
+    F(get_pinned, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT(value, NEW_VALUE, corering_value, INVALID)), LENGTHS({"key_len", 1, OK})),
+    F(next_message, CORERING_END, CLOSED, POINTERS(HANDLE(db, DB), OUT(message, PLAIN, corering_message, INVALID)), NONE),
+    F(message_count, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(count, PLAIN, size_t, INVALID)), NONE),
+    F(message_fd, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(fd, PLAIN, int32_t, INVALID)), NONE),
+    /* The paths do not exist. */
+    F(check, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), NONE),
+    F(salvage, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(new_dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), NONE),
+    F(destroy, CORERING_NOT_FOUND, CORERING_NOT_FOUND, POINTERS(IN(dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_NOT_FOUND)), NONE),
+    F(report_free, OK, OK, POINTERS(IN(report, EMPTY_REPORT, OK)), NONE),
+    F(tuple_pack, OK, OK, POINTERS(IN(elements, ELEMENT, INVALID), ROOM(buffer, PLAIN, 1, INVALID), OUT(len, PLAIN, size_t, INVALID)), LENGTHS({"count", 1, OK}, {"capacity", 1, SHORT})),
+    F(tuple_unpack, OK, OK, POINTERS(IN(key, PACKED_TUPLE, INVALID), ROOM(buffer, PLAIN, 3, INVALID), OUT_ARRAY(elements, PLAIN, corering_element), OUT(count, PLAIN, size_t, INVALID)), LENGTHS({"capacity", 1, SHORT}, {"key_len", 3, OK})),
+    /* It has no current change. */
+    F(watch_previous, INVALID, INVALID, POINTERS(HANDLE(watch, WATCH), OUT(previous, PLAIN, corering_change, INVALID)), NONE),
 };
 
 enum { FUNCTIONS = sizeof functions / sizeof functions[0] };

@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::support::root;
 
 /// The source files, in the order of the header.
-const FILES: [&str; 21] = [
+const FILES: [&str; 25] = [
     "version",
     "status",
     "error",
@@ -29,6 +29,10 @@ const FILES: [&str; 21] = [
     "transaction_keys",
     "stats",
     "watch",
+    "pinned",
+    "messages",
+    "maintenance",
+    "tuple",
 ];
 
 fn generated() -> String {

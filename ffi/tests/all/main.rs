@@ -2,6 +2,7 @@
 //! because linking the engine per module would cost more than the tests. Tests that need their own
 //! process start a program.
 
+mod care;
 mod crash;
 mod header;
 mod history;

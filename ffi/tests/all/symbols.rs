@@ -123,7 +123,26 @@ const ADDED: [(u32, &[&str]); 2] = [
     // corering_options::memory_bytes and ::keep_log
     (2, &["corering_backup", "corering_restore"]),
     // corering_session_options::flags; CORERING_SCAN_STRINGS_ONLY, _KEYS_ONLY and _SHORT_FILLS
-    (3, &["corering_error_errno", "corering_key_type", "corering_restore_reached", "corering_session_persist"]),
+    (
+        3,
+        &[
+            "corering_error_errno",
+            "corering_key_type",
+            "corering_restore_reached",
+            "corering_session_persist",
+            "corering_check",
+            "corering_destroy",
+            "corering_get_pinned",
+            "corering_message_count",
+            "corering_message_fd",
+            "corering_next_message",
+            "corering_report_free",
+            "corering_salvage",
+            "corering_tuple_pack",
+            "corering_tuple_unpack",
+            "corering_watch_previous",
+        ],
+    ),
 ];
 
 fn all_exported() -> BTreeSet<&'static str> {
@@ -204,6 +223,8 @@ fn status_numbers_are_stable() {
         (2, "refused"),
         (3, "end"),
         (4, "buffer_too_small"),
+        (5, "damaged"),
+        (6, "unavailable"),
         (-1, "invalid_argument"),
         (-2, "invalid_handle"),
         (-3, "closed"),
