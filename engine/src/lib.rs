@@ -10,6 +10,7 @@ pub mod backup;
 pub mod check;
 pub mod client;
 mod copy_detector;
+pub mod destroy;
 pub mod engine;
 mod open;
 mod released;
@@ -19,6 +20,7 @@ pub mod root;
 pub mod salvage;
 mod session_reaper;
 pub mod shard;
+pub mod tuple;
 mod wall_clock;
 pub mod watch;
 mod write_batch;
@@ -43,9 +45,11 @@ pub use client::{
 };
 pub use client::{Committed, DeleteIf, UpdateResults};
 pub use client::{Cursor, Estimate, TransactionCursor};
+pub use client::{ForkedReader, PinnedValue};
 pub use client::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
+pub use corering_runtime::messages::{MESSAGE_LEN_MAX, MESSAGES_MAX, Message, MessageLevel, Messages};
 pub use engine::{Engine, Local};
 pub use error::{Error, Poisoned, Result, Stage};
 pub use ids::{CommitTs, Epoch, Expiry, FencingToken, Keyspace, Kind, Lsn, SessionId, ShardId, Token};
@@ -67,7 +71,9 @@ pub use shard::{Update, UpdateResult};
 pub use txn::stats::TxStats;
 pub use txn::{TxError, TxNumber};
 pub use value::{Condition, Entry, Value, ValueRef, parse_integer};
+pub use watch::DeletedRange;
 pub use watch::{Change, Follower, Touched, Watch, WatchEvent, WatchKeys, WatchOptions, What};
+pub use watch::{Previous, WatchSelection, WatchUpdate};
 pub use write_batch::WriteBatch;
 
 #[cfg(doctest)]

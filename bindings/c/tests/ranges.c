@@ -34,6 +34,8 @@ static void ranges(void)
     corering_scan_options range = with_prefix(0, "a");
     corering_batch *batch;
     corering_tx *tx;
+    corering_watch *watch;
+    corering_change change;
     uint64_t version, keys;
     CHECK_OK(put(0, "a1"));
     CHECK_OK(put(0, "b1"));
@@ -42,7 +44,12 @@ static void ranges(void)
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_delete_range(db, &range, NULL, NULL));
     range.limit = 0;
     CHECK(count(0, "") == 2);
+    CHECK_OK(corering_watch_new(db, NULL, &watch));
     CHECK_OK(corering_delete_range(db, &range, NULL, &version));
+    CHECK_OK(corering_watch_next(watch, CORERING_WAIT_FOREVER, &change));
+    CHECK(change.flags == (CORERING_CHANGE_DELETED | CORERING_CHANGE_RANGE) && change.version == version);
+    CHECK(change.key_len == 1 && change.key[0] == 'a' && change.value_len == 1 && change.value[0] == 'b');
+    CHECK_OK(corering_watch_free(watch));
     CHECK(version > 0 && count(0, "") == 1 && count(1, "") == 1);
 
     CHECK_OK(corering_batch_new(db, &batch));

@@ -1,5 +1,5 @@
-//! Watches: a change feed for one key or a key prefix, in commit order across all shards
-//! (docs/watch.md).
+//! Watches: a change feed for one key, a key prefix or a key range, in commit order across all
+//! shards (docs/watch.md).
 //!
 //! Guards: no change is delivered before it is visible to readers, twice, or out of order. A
 //! lagging watcher blocks no writer, and is told where to resume. Without watches, a write costs
@@ -18,14 +18,21 @@ pub(crate) mod feed;
 pub(crate) mod hub;
 mod index;
 pub(crate) mod listener;
+pub(crate) mod previous;
 pub(crate) mod queue;
 mod raft_backlog;
+mod range_deletes;
+mod selection;
 
 use std::sync::Arc;
 
 pub use listener::{Follower, Touched};
+pub use previous::Previous;
 pub use queue::Watch;
+pub use range_deletes::DeletedRange;
+pub use selection::WatchSelection;
 
+use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind};
 
 /// Default limit on the bytes of changes that are queued for a watcher.
@@ -77,6 +84,40 @@ pub struct WatchEvent {
 impl WatchEvent {
     fn bytes(&self) -> u64 {
         size_of::<WatchEvent>() as u64 + self.changes.iter().map(|change| change.bytes()).sum::<u64>()
+    }
+}
+
+/// An event, with the values that its changes replaced and the ranges that its commit deleted.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct WatchUpdate {
+    pub event: WatchEvent,
+    /// One for each change of the event. Empty without [`WatchSelection::with_previous`].
+    pub previous: Vec<Previous>,
+    /// The ranges that the commit deleted. They apply before the event's changes, which may then be
+    /// empty.
+    pub deleted_ranges: Vec<DeletedRange>,
+}
+
+impl WatchUpdate {
+    fn bytes(&self) -> u64 {
+        let range_bytes = |range: &DeletedRange| {
+            size_of::<DeletedRange>() + range.lower.len() + range.upper.as_ref().map_or(0, Vec::len)
+        };
+        self.event.bytes()
+            + self.previous.iter().map(Previous::bytes).sum::<u64>()
+            + self.deleted_ranges.iter().map(range_bytes).sum::<usize>() as u64
+    }
+
+    /// Fails if the event alone would hide a range delete.
+    fn into_event(self) -> Result<WatchEvent> {
+        if self.deleted_ranges.is_empty() {
+            return Ok(self.event);
+        }
+        Err(Error::invalid(format!(
+            "commit {} deleted a range of the watched keys, which an event cannot show; use `Watch::next_update`",
+            self.event.at
+        )))
     }
 }
 

@@ -87,7 +87,7 @@ fn changes_in(proposal: &ProposalRef<'_>, queue: &WatchQueue) -> std::result::Re
     proposal.for_each(|record| {
         begins_after = begins_after.min(CommitTs(record.commit_ts.0.saturating_sub(1)));
         let walked = record.for_each(|op| {
-            if op.keyspace == queue.keyspace && queue.keys.matches(op.key) {
+            if queue.selects(op.keyspace, op.key, op.change.value()) {
                 commits.entry(record.commit_ts).or_default().push(Arc::new(change_from_op(op)));
             }
         });

@@ -12,6 +12,7 @@ mod copy_detector;
 mod copy_on_write;
 mod counts;
 mod cursors;
+mod destroy;
 mod disk;
 mod disk_commits;
 mod embedding;
@@ -24,7 +25,9 @@ mod history;
 mod lock_races;
 mod locks;
 mod long_values;
+mod messages;
 mod pending;
+mod pinned;
 mod range_deletes;
 mod read_only;
 #[path = "../support/register.rs"]
@@ -32,8 +35,10 @@ mod register;
 mod salvage;
 mod tombstones;
 mod transactions;
+mod tuple;
 mod txn_history;
 mod watch;
 mod watch_expiry;
+mod watch_selection;
 #[path = "../support/workload.rs"]
 mod workload;

@@ -199,3 +199,42 @@ fn names_keep_their_numbers_and_avoid_those_in_use() {
     assert!(db.put(gone, b"late", b"", WriteOptions::default()).wait().is_err());
     assert_eq!(db.keyspace("gone").wait().unwrap(), Keyspace(top - 4));
 }
+
+#[test]
+fn watches_see_a_range_delete_live_and_from_the_log() {
+    use corering_engine::{DeletedRange, WatchKeys, WatchOptions, What};
+
+    let dir = tempfile::tempdir().unwrap();
+    let options = || Options { history_bytes: 1 << 20, ..options() };
+    let engine = Engine::open(dir.path(), options()).unwrap();
+    fill(&engine.client(), KS, KEYS, 1);
+    let from = Some(engine.client().last_commit());
+    let watch = |engine: &Engine| {
+        let keys = [b"00001", b"00001", b"00003"].map(|prefix| WatchKeys::Prefix(prefix.to_vec()));
+        let keys = keys.into_iter().chain([12, 13].map(|number| WatchKeys::One(key(number))));
+        Vec::from_iter(
+            keys.map(|keys| engine.client().watch(KS, keys, WatchOptions { from, ..Default::default() }).unwrap()),
+        )
+    };
+    let check = |watches: Vec<corering_engine::Watch>| {
+        let next = |nth: usize| watches[nth].wait_update(Some(std::time::Duration::from_secs(60))).unwrap().unwrap();
+        let update = next(0);
+        assert_eq!(
+            update.deleted_ranges,
+            [DeletedRange { keyspace: KS, lower: key(12), upper: Some(b"00002".to_vec()) }]
+        );
+        assert_eq!(Vec::from_iter(update.event.changes.iter().map(|change| &change.key)), [&key(13)]);
+        assert!(watches[1].wait(None).unwrap_err().to_string().contains("next_update"));
+        assert_eq!(next(2).event.changes[0].key, key(30), "the range ends before these keys");
+        assert_eq!(next(3).event.changes[0].what, What::Deleted);
+        assert!(matches!(&next(4).event.changes[..], [change] if change.what != What::Deleted));
+    };
+    let (db, live, mut batch) = (engine.client(), watch(&engine), WriteBatch::new());
+    batch.delete_range(range(12, 25)).put(KS, &key(13), b"again");
+    db.write_batch(batch, WriteOptions::default()).wait().unwrap();
+    db.put(KS, &key(30), b"", WriteOptions::default()).wait().unwrap();
+    check(live);
+    check(watch(&engine));
+    engine.close().unwrap();
+    check(watch(&Engine::open(dir.path(), options()).unwrap()));
+}

@@ -262,16 +262,13 @@ impl User {
         Ok(())
     }
 
-    /// Deletes all generations, and writes the next one.
+    /// Deletes all generations, and writes the next one with a blind update.
     async fn replace_range(&self) -> Result<(), Error> {
         let next = self.oracle.next_attempt(GENERATION);
-        let client = self.client().await?;
-        let replaced = client.run_over(Keys::All, Vec::new(), WriteOptions::default(), move |tx| {
-            tx.delete_range(corering_engine::ScanRange::prefix(KS, b"generation:"))?;
-            let mut keys = [GENERATION.to_owned(), format!("generation:{next}")].into_iter();
-            keys.try_for_each(|key| tx.put(KS, key.as_bytes(), &next.to_le_bytes(), Kind::BYTES, Expiry::NEVER))
-        });
-        replaced.await?;
+        let (mut batch, key) = (WriteBatch::new(), format!("generation:{next}"));
+        batch.delete_range(corering_engine::ScanRange::prefix(KS, b"generation:"));
+        batch.append(KS, key.as_bytes(), &next.to_le_bytes()).put(KS, GENERATION.as_bytes(), &next.to_le_bytes());
+        self.client().await?.write_batch(batch, WriteOptions::default()).await?;
         self.oracle.acknowledge(GENERATION, next);
         Ok(())
     }

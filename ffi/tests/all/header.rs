@@ -34,6 +34,10 @@ const FILES: &[&str] = &[
     "keyspace",
     "stats",
     "watch",
+    "pinned",
+    "messages",
+    "maintenance",
+    "tuple",
 ];
 
 fn generated() -> String {
