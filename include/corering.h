@@ -59,6 +59,16 @@
 #define CORERING_ALL_SHARDS 4294967295
 
 /**
+ * The number of log messages that a database queues.
+ */
+#define CORERING_MESSAGES_MAX 256
+
+/**
+ * The maximum nesting of tuples inside the outermost one.
+ */
+#define CORERING_TUPLE_DEPTH_MAX 32
+
+/**
  * The outcome of a call. Zero: success. Positive: success with a special result. Negative: an
  * error. These numbers are stable; later versions may add more.
  */
@@ -88,6 +98,14 @@ enum corering_status
      */
     CORERING_BUFFER_TOO_SMALL = 4,
     /**
+     * A check found damage, or a salvage could not copy all data; the report has the details.
+     */
+    CORERING_DAMAGED = 5,
+    /**
+     * The value before a change is not known.
+     */
+    CORERING_UNAVAILABLE = 6,
+    /**
      * An argument is invalid; nothing was done.
      */
     CORERING_ERROR_INVALID_ARGUMENT = -1,
@@ -100,7 +118,8 @@ enum corering_status
      */
     CORERING_ERROR_CLOSED = -3,
     /**
-     * The handle belongs to the process that this one was forked from.
+     * The handle belongs to the process that this one was forked from. The exception is a
+     * read through a handle that was opened with CORERING_OPEN_READ_ONLY.
      */
     CORERING_ERROR_FORKED = -4,
     /**
@@ -255,6 +274,11 @@ enum corering_status
      * CORERING_OPEN_READ_ONLY.
      */
     CORERING_ERROR_READ_ONLY = -45,
+    /**
+     * The condition of a conditional delete in a batch or a transaction does not hold; nothing was
+     * written; the message names the key.
+     */
+    CORERING_ERROR_CONDITION_FAILED = -50,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -321,6 +345,12 @@ enum corering_open_flags
     /**
      * Change nothing in the directory, which may be on a read-only file system. Writes and locks
      * are rejected. The database must not be open for writing elsewhere.
+     *
+     * The handle stays valid in a child after `fork`, even if other threads were reading. Gets,
+     * multi-gets, key types, new snapshots, new scans and `corering_close` work there; other
+     * calls, and inherited snapshots and iterators, return FORKED. The child has its own block
+     * cache, starts no thread, and need not close the handle. It keeps seeing the data as of the
+     * open, even if the parent closes the database and a writer then opens it.
      */
     CORERING_OPEN_READ_ONLY = 8,
     /**
@@ -384,6 +414,40 @@ typedef uint32_t corering_scan_flags;
 #endif // __cplusplus
 
 /**
+ * The entry that `corering_iterator_seek` finds. "After", "before", "first" and "last" refer to the
+ * order of the scan: with CORERING_SCAN_REVERSE, "after" means a smaller key.
+ */
+enum corering_seek_mode
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * The first entry at or after the key.
+     */
+    CORERING_SEEK_AT_OR_AFTER = 0,
+    /**
+     * The last entry at or before the key.
+     */
+    CORERING_SEEK_AT_OR_BEFORE = 1,
+    /**
+     * The first entry of the range. The key is not used.
+     */
+    CORERING_SEEK_FIRST = 2,
+    /**
+     * The last entry of the range. The key is not used.
+     */
+    CORERING_SEEK_LAST = 3,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_seek_mode corering_seek_mode;
+#else
+typedef uint32_t corering_seek_mode;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
  * Flags of `corering_watch_options`.
  */
 enum corering_watch_flags
@@ -399,6 +463,17 @@ enum corering_watch_flags
      * Deliver all changes after the commit `from`, instead of starting now.
      */
     CORERING_WATCH_FROM = 2,
+    /**
+     * Record the value before each change, for `corering_watch_previous`. While the watch exists,
+     * each write to a watched key first reads that key, from disk if necessary. The values count
+     * towards `limit_bytes`.
+     */
+    CORERING_WATCH_PREVIOUS = 4,
+    /**
+     * Watch the keys from `key` (inclusive) to `upper` (exclusive). Overrides
+     * CORERING_WATCH_PREFIX.
+     */
+    CORERING_WATCH_RANGE = 8,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -424,6 +499,11 @@ enum corering_change_flags
      * Another change of the same commit follows, and is already available.
      */
     CORERING_CHANGE_MORE = 2,
+    /**
+     * With CORERING_CHANGE_DELETED: a range delete removed the watched keys from `key` (inclusive) to `value` (exclusive; empty for the
+     * end of the keyspace), if there were any. It precedes the commit's other changes. A watch on one key gets an ordinary deletion.
+     */
+    CORERING_CHANGE_RANGE = 4,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -530,6 +610,30 @@ enum corering_op_kind
      * In results only: the transaction of `corering_queue_wait_turn` has its turn.
      */
     CORERING_OP_TURN = 13,
+    /**
+     * Store `value` under a new key: `key` followed by 20 digits, as `corering_put_sequential`.
+     */
+    CORERING_OP_PUT_SEQUENTIAL = 14,
+    /**
+     * Set or remove the expiry of a key, as `corering_expire`. NOT_FOUND if there is no such key.
+     */
+    CORERING_OP_EXPIRE = 15,
+    /**
+     * Append `value` to the value of a key, as `corering_append`.
+     */
+    CORERING_OP_APPEND = 16,
+    /**
+     * Remove a key if `condition` holds, as `corering_delete_if`. REFUSED if it does not.
+     */
+    CORERING_OP_DELETE_IF = 17,
+    /**
+     * In results only: the lock of `corering_queue_release`.
+     */
+    CORERING_OP_RELEASE = 18,
+    /**
+     * In results only: the session of `corering_queue_session_open`.
+     */
+    CORERING_OP_SESSION_OPEN = 19,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -670,6 +774,149 @@ enum corering_type
 typedef enum corering_type corering_type;
 #else
 typedef uint32_t corering_type;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * Flags of `corering_keyspace_open`. Without them, a missing keyspace is created.
+ */
+enum corering_keyspace_flags
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * Return NOT_FOUND instead of creating the keyspace.
+     */
+    CORERING_KEYSPACE_MUST_EXIST = 1,
+    /**
+     * Fail with INVALID_ARGUMENT if the keyspace exists.
+     */
+    CORERING_KEYSPACE_MUST_NOT_EXIST = 2,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_keyspace_flags corering_keyspace_flags;
+#else
+typedef uint32_t corering_keyspace_flags;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * The severity of a log message. The numbers are those of Python's `logging`.
+ */
+enum corering_level
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * Normal operation, such as a recovery or the end of a failure.
+     */
+    CORERING_LEVEL_INFO = 20,
+    /**
+     * A failure that the engine retries or works around.
+     */
+    CORERING_LEVEL_WARNING = 30,
+    /**
+     * A failure that affects calls or data, such as a full disk or a damaged block.
+     */
+    CORERING_LEVEL_ERROR = 40,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_level corering_level;
+#else
+typedef uint32_t corering_level;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * The kind of a `corering_finding`.
+ */
+enum corering_finding_kind
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * From a check: bytes that differ from what was written, or cannot be read.
+     */
+    CORERING_FINDING_DAMAGE = 1,
+    /**
+     * From a check: a harmless remark, such as a leftover of a crash that the next open repairs.
+     */
+    CORERING_FINDING_NOTE = 2,
+    /**
+     * From a salvage: data that could not be copied.
+     */
+    CORERING_FINDING_LOSS = 3,
+    /**
+     * From a destroy: a file or directory that is not the database's and was left in place.
+     */
+    CORERING_FINDING_KEPT = 4,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_finding_kind corering_finding_kind;
+#else
+typedef uint32_t corering_finding_kind;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * The type of a `corering_element`. Types sort in this order, except that the three integer types
+ * sort together by value.
+ */
+enum corering_element_type
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    CORERING_ELEMENT_NULL = 0,
+    /**
+     * `len` bytes at `data`.
+     */
+    CORERING_ELEMENT_BYTES = 1,
+    /**
+     * `len` bytes of UTF-8 at `data`, not zero-terminated.
+     */
+    CORERING_ELEMENT_TEXT = 2,
+    /**
+     * A nested tuple of `len` elements, which follow it in the array. A tuple among them counts as
+     * one, and is followed by its own elements.
+     */
+    CORERING_ELEMENT_TUPLE = 3,
+    /**
+     * The number `integer`. Unpacking uses this type for every integer that fits.
+     */
+    CORERING_ELEMENT_INT = 4,
+    /**
+     * The number `magnitude`.
+     */
+    CORERING_ELEMENT_UINT = 5,
+    /**
+     * The negative of `magnitude`.
+     */
+    CORERING_ELEMENT_NEGATIVE_UINT = 6,
+    /**
+     * The number `real`. -0.0 sorts before 0.0, and a NaN beyond the infinity of its sign.
+     */
+    CORERING_ELEMENT_DOUBLE = 7,
+    /**
+     * False if `integer` is 0, otherwise true.
+     */
+    CORERING_ELEMENT_BOOL = 8,
+    /**
+     * 16 bytes at `data`; `len` is 16.
+     */
+    CORERING_ELEMENT_UUID = 9,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_element_type corering_element_type;
+#else
+typedef uint32_t corering_element_type;
 #endif // __STDC_VERSION__ >= 202311L
 #endif // __cplusplus
 
@@ -935,12 +1182,12 @@ typedef struct corering_op {
     const void *key;
     size_t key_len;
     /**
-     * For PUT and PUT_IF.
+     * For PUT, PUT_IF, PUT_SEQUENTIAL and APPEND.
      */
     const void *value;
     size_t value_len;
     /**
-     * For PUT_IF.
+     * For PUT_IF and DELETE_IF.
      */
     struct corering_condition condition;
     /**
@@ -948,8 +1195,8 @@ typedef struct corering_op {
      */
     int64_t delta;
     /**
-     * For PUT, PUT_IF and an INCR of a new key: the expiry time in milliseconds since 1970; 0:
-     * never.
+     * For PUT, PUT_IF, PUT_SEQUENTIAL, EXPIRE, and an INCR or APPEND of a new key: the expiry time
+     * in milliseconds since 1970; 0: never.
      */
     uint64_t expires_at_ms;
     /**
@@ -983,19 +1230,22 @@ typedef struct corering_result {
      */
     uint32_t kind;
     /**
-     * PUT, PUT_IF, BATCH and COMMIT: the commit version. GET and GET_FOR_UPDATE: the version of
-     * the value. A refused PUT_IF: the version of the current value, 0 if there is none. ACQUIRE:
-     * the fencing token.
+     * PUT, PUT_IF, PUT_SEQUENTIAL, BATCH and COMMIT: the commit version. GET and GET_FOR_UPDATE:
+     * the version of the value. A refused PUT_IF or DELETE_IF: the version of the current value, 0
+     * if there is none. ACQUIRE: the fencing token. RELEASE: 1 if the lease had already expired.
+     * SESSION_OPEN: the session's id.
      */
     uint64_t version;
     /**
-     * INCR: the new number. DELETE: 1 if the key existed. ACQUIRE: the session's hold count. An
+     * INCR: the new number. APPEND: the new length. PUT_SEQUENTIAL: the number in the key. DELETE
+     * and DELETE_IF: 1 if the key existed. ACQUIRE and RELEASE: the session's hold count. An
      * error: the number that `corering_error_errno` would return.
      */
     int64_t integer;
     /**
-     * GET, GET_FOR_UPDATE: the value. An error: its message, in UTF-8. Free it with
-     * `corering_value_free`.
+     * GET, GET_FOR_UPDATE: the value. PUT_SEQUENTIAL: the new key. BATCH and COMMIT with blind
+     * updates: their results, as in `corering_batch_commit_results`. SESSION_OPEN: the bytes of a
+     * `corering_session`. An error: its message, in UTF-8. Free it with `corering_value_free`.
      */
     struct corering_value value;
     /**
@@ -1054,7 +1304,7 @@ typedef struct corering_entry {
     const uint8_t *value;
     size_t value_len;
     /**
-     * The commit that wrote it.
+     * The commit that wrote it; UINT64_MAX for a transaction's own write.
      */
     uint64_t version;
     /**
@@ -1558,6 +1808,11 @@ typedef struct corering_watch_options {
      * Bytes of unread changes that may queue before the watch fails with LAGGED; 0: 32 MiB.
      */
     uint64_t limit_bytes;
+    /**
+     * With CORERING_WATCH_RANGE: the upper bound, which must be above `key`; empty: no bound.
+     */
+    const void *upper;
+    size_t upper_len;
 } corering_watch_options;
 
 /**
@@ -1585,9 +1840,125 @@ typedef struct corering_change {
 } corering_change;
 
 /**
+ * A log message.
+ */
+typedef struct corering_message {
+    /**
+     * When it was logged, in milliseconds since 1970.
+     */
+    uint64_t time_ms;
+    /**
+     * The number of messages dropped directly before this one, because the queue was full.
+     */
+    uint64_t dropped;
+    /**
+     * A `corering_level`.
+     */
+    uint32_t level;
+    /**
+     * The length of `text` without its zero byte.
+     */
+    uint32_t text_len;
+    /**
+     * One line of zero-terminated UTF-8, with control characters escaped, truncated to fit. The
+     * wording may change between releases.
+     */
+    char text[2048];
+} corering_message;
+
+/**
+ * One entry of a report. The report owns all that it points to.
+ */
+typedef struct corering_finding {
+    /**
+     * A `corering_finding_kind`.
+     */
+    uint32_t kind;
+    /**
+     * Zero.
+     */
+    uint32_t reserved;
+    /**
+     * The file or directory, zero-terminated; empty if unknown.
+     */
+    const char *path;
+    /**
+     * For damage and losses: the byte offset in the file.
+     */
+    uint64_t offset;
+    /**
+     * A description in zero-terminated UTF-8. The wording may change between releases.
+     */
+    const char *text;
+    /**
+     * For a loss: the first and the last key that may be affected, both inclusive. Long keys may
+     * be truncated. Their `data` is null if the keys are unknown.
+     */
+    struct corering_bytes first_key;
+    struct corering_bytes last_key;
+    uint32_t first_keyspace;
+    uint32_t last_keyspace;
+} corering_finding;
+
+/**
+ * The result of a check, salvage or destroy. Free it with `corering_report_free`. An all-zero
+ * report needs no freeing.
+ */
+typedef struct corering_report {
+    /**
+     * The findings, damage and losses first.
+     */
+    const struct corering_finding *findings;
+    size_t findings_len;
+    /**
+     * The number of findings that are damage or losses.
+     */
+    uint64_t problems;
+    /**
+     * Check and salvage: the number of shards; 0 if a check cannot read the superblock.
+     */
+    uint64_t shards;
+    /**
+     * Check: SSTables checked. Destroy: files removed.
+     */
+    uint64_t files;
+    /**
+     * Check: bytes read from the shards.
+     */
+    uint64_t bytes;
+    /**
+     * Salvage: keys in the new database.
+     */
+    uint64_t keys;
+    /**
+     * Internal to the library; do not change it.
+     */
+    uint64_t owner;
+} corering_report;
+
+/**
+ * An element of a tuple. Fields that its type does not use are ignored, and zero after unpacking.
+ */
+typedef struct corering_element {
+    /**
+     * A `corering_element_type`.
+     */
+    uint32_t kind;
+    /**
+     * Zero.
+     */
+    uint32_t reserved;
+    const void *data;
+    size_t len;
+    int64_t integer;
+    uint64_t magnitude;
+    double real;
+} corering_element;
+
+/**
  * Every status, in the order of the header.
  */
-#define corering_status_ALL { CORERING_OK, CORERING_NOT_FOUND, CORERING_REFUSED, CORERING_END, CORERING_BUFFER_TOO_SMALL, CORERING_ERROR_INVALID_ARGUMENT, CORERING_ERROR_INVALID_HANDLE, CORERING_ERROR_CLOSED, CORERING_ERROR_FORKED, CORERING_ERROR_ABI_MISMATCH, CORERING_ERROR_TOO_MANY_HANDLES, CORERING_ERROR_PANIC, CORERING_ERROR_KEY_TOO_LARGE, CORERING_ERROR_VALUE_TOO_LARGE, CORERING_ERROR_BATCH_TOO_LARGE, CORERING_ERROR_CROSS_SHARD, CORERING_ERROR_NOT_AN_INTEGER, CORERING_ERROR_OVERFLOW, CORERING_ERROR_BUSY, CORERING_ERROR_NO_SPACE, CORERING_ERROR_POISONED, CORERING_ERROR_LOCKED, CORERING_ERROR_CORRUPT, CORERING_ERROR_INCOMPATIBLE, CORERING_ERROR_UNSUPPORTED, CORERING_ERROR_IO, CORERING_ERROR_LOCK_HELD, CORERING_ERROR_LOCK_TIMEOUT, CORERING_ERROR_NOT_HELD, CORERING_ERROR_WRONG_TOKEN, CORERING_ERROR_LEASE_EXPIRED, CORERING_ERROR_FENCED, CORERING_ERROR_NO_SESSION, CORERING_ERROR_WRONG_SECRET, CORERING_ERROR_DEADLOCK, CORERING_ERROR_OTHER_PERMITS, CORERING_ERROR_COMPACTED, CORERING_ERROR_LAGGED, CORERING_ERROR_LOCK_NOT_YET, CORERING_ERROR_CONFLICT, CORERING_ERROR_TRANSACTION_ENDED, CORERING_ERROR_TRANSACTION_TOO_OLD, CORERING_ERROR_TRANSACTION_TOO_LARGE, CORERING_ERROR_NO_SAVEPOINT, CORERING_ERROR_READ_ONLY, }
+#define corering_status_ALL { CORERING_OK, CORERING_NOT_FOUND, CORERING_REFUSED, CORERING_END, CORERING_BUFFER_TOO_SMALL, CORERING_DAMAGED, CORERING_UNAVAILABLE, CORERING_ERROR_INVALID_ARGUMENT, CORERING_ERROR_INVALID_HANDLE, CORERING_ERROR_CLOSED, CORERING_ERROR_FORKED, CORERING_ERROR_ABI_MISMATCH, CORERING_ERROR_TOO_MANY_HANDLES, CORERING_ERROR_PANIC, CORERING_ERROR_KEY_TOO_LARGE, CORERING_ERROR_VALUE_TOO_LARGE, CORERING_ERROR_BATCH_TOO_LARGE, CORERING_ERROR_CROSS_SHARD, CORERING_ERROR_NOT_AN_INTEGER, CORERING_ERROR_OVERFLOW, CORERING_ERROR_BUSY, CORERING_ERROR_NO_SPACE, CORERING_ERROR_POISONED, CORERING_ERROR_LOCKED, CORERING_ERROR_CORRUPT, CORERING_ERROR_INCOMPATIBLE, CORERING_ERROR_UNSUPPORTED, CORERING_ERROR_IO, CORERING_ERROR_LOCK_HELD, CORERING_ERROR_LOCK_TIMEOUT, CORERING_ERROR_NOT_HELD, CORERING_ERROR_WRONG_TOKEN, CORERING_ERROR_LEASE_EXPIRED, CORERING_ERROR_FENCED, CORERING_ERROR_NO_SESSION, CORERING_ERROR_WRONG_SECRET, CORERING_ERROR_DEADLOCK, CORERING_ERROR_OTHER_PERMITS, CORERING_ERROR_COMPACTED, CORERING_ERROR_LAGGED, CORERING_ERROR_LOCK_NOT_YET, CORERING_ERROR_CONFLICT, CORERING_ERROR_TRANSACTION_ENDED, CORERING_ERROR_TRANSACTION_TOO_OLD, CORERING_ERROR_TRANSACTION_TOO_LARGE, CORERING_ERROR_NO_SAVEPOINT, CORERING_ERROR_READ_ONLY, CORERING_ERROR_CONDITION_FAILED, }
 
 #ifdef __cplusplus
 extern "C" {
@@ -1731,7 +2102,8 @@ corering_status corering_open(uint32_t abi_version,
  * Closes a database: makes all acknowledged writes durable and stops its threads. The handle
  * becomes invalid whatever the status. The database's batches, snapshots, iterators and queues
  * return CLOSED from now on, and must still be freed. Calls in progress on other threads finish
- * first, with their result or with CLOSED.
+ * first, with their result or with CLOSED. In a forked child, closing an inherited read-only handle
+ * does not affect the parent.
  *
  * Owns: the handle becomes invalid.
  * Writes: nothing.
@@ -2113,7 +2485,7 @@ corering_status corering_batch_delete(struct corering_batch *batch,
 corering_status corering_batch_clear(struct corering_batch *batch);
 
 /**
- * Returns the number of writes in a batch.
+ * Returns the number of writes in a batch, including blind updates.
  *
  * Owns: nothing.
  * Writes: `count`, 0 on failure.
@@ -2122,6 +2494,19 @@ corering_status corering_batch_clear(struct corering_batch *batch);
  * Safety: `count` is writable.
  */
 corering_status corering_batch_len(struct corering_batch *batch, size_t *count);
+
+/**
+ * Returns the size of a batch as it counts towards the limit of 128 MiB: the keys and values of all
+ * its writes, and 20 more bytes for each blind update. A loader can commit whenever this passes a
+ * threshold.
+ *
+ * Owns: nothing.
+ * Writes: `bytes`, 0 on failure.
+ * Threads: one at a time per batch.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED.
+ * Safety: `bytes` is writable.
+ */
+corering_status corering_batch_bytes(struct corering_batch *batch, size_t *bytes);
 
 /**
  * Commits all writes of a batch atomically. The batch keeps them, so that a rejected commit can be
@@ -2133,7 +2518,7 @@ corering_status corering_batch_len(struct corering_batch *batch, size_t *count);
  * Writes: the commit version to `version`, if not null.
  * Threads: one at a time per batch; blocks until the writes are as durable as requested.
  * Status: OK; BATCH_TOO_LARGE; FENCED; NO_SESSION; WRONG_SECRET; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE;
- *   POISONED.
+ *   POISONED; with blind updates, also those of `corering_batch_commit_results`.
  * Safety: `options` is null or begins with its size; `version` is null or writable.
  */
 corering_status corering_batch_commit(struct corering_batch *batch,
@@ -2227,7 +2612,8 @@ corering_status corering_scan(struct corering_db *db,
                               struct corering_iterator **iterator);
 
 /**
- * Returns the next entry.
+ * Returns the next entry in the order of the scan, and moves the iterator to it. After END, the
+ * iterator is after the last entry, unless the scan's `limit` was the cause.
  *
  * Owns: the iterator owns the bytes; they are valid until the next call with this iterator.
  * Writes: `entry`, zeroes at the end or on failure.
@@ -2239,7 +2625,8 @@ corering_status corering_iterator_next(struct corering_iterator *iterator,
                                        struct corering_entry *entry);
 
 /**
- * Returns up to `capacity` entries in one call, without copying them.
+ * Returns up to `capacity` entries in one call, without copying them. The iterator moves as by one
+ * `corering_iterator_next` for each, so it is then on the last entry returned.
  *
  * Owns: the iterator owns the bytes; they are valid until the next call with this iterator.
  * Writes: `entries`, zeroes after the last; their number to `count`.
@@ -2255,6 +2642,56 @@ corering_status corering_iterator_fill(struct corering_iterator *iterator,
                                        size_t *count);
 
 /**
+ * Finds an entry as `mode`, a `corering_seek_mode`, says. The next call of
+ * `corering_iterator_next`, `corering_iterator_fill` or `corering_iterator_prev` returns that entry
+ * first, whichever it is. Later calls step from there. The iterator keeps its view and its range,
+ * and `key` may be outside the range. The scan's `limit` starts again.
+ *
+ * If there is no such entry, the status is END. The iterator is then after the last entry (for
+ * AT_OR_AFTER and FIRST) or before the first (for AT_OR_BEFORE and LAST), and can step away from
+ * that end.
+ *
+ * A transaction's iterator stops reading ahead at its first seek or `corering_iterator_prev`. From
+ * then on each call sees all earlier writes of the transaction, and only the keys that the
+ * iterator moves over count as read, from the sought key onwards. The entry that a seek finds is
+ * read by the seek. Each seek counts as one range towards the transaction's limit of reads.
+ *
+ * Owns: the caller keeps the key, which may be that of an entry of this iterator. The bytes of
+ *   earlier entries become invalid.
+ * Writes: nothing.
+ * Threads: one at a time per iterator.
+ * Status: OK; END; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CORRUPT; IO. For a
+ *   transaction also CONFLICT, TRANSACTION_ENDED, TRANSACTION_TOO_OLD and TRANSACTION_TOO_LARGE.
+ *   After CORRUPT or IO from any call, the position is unspecified until a seek succeeds.
+ * Safety: `key` has `key_len` bytes; it may be null if that is 0.
+ */
+corering_status corering_iterator_seek(struct corering_iterator *iterator,
+                                       const void *key,
+                                       size_t key_len,
+                                       uint32_t mode);
+
+/**
+ * Returns the entry before the one that the iterator returned last, against the order of the scan,
+ * and moves the iterator to it. Directly after a seek, it returns the entry that the seek found.
+ * If the iterator is after the last entry, it returns the last entry. A new iterator is before the
+ * first entry and gives END; so does a step back from the first entry, after which
+ * `corering_iterator_next` returns the first entry.
+ *
+ * It neither obeys nor counts towards the scan's `limit`. A change of direction costs a seek.
+ * To step back from an earlier entry of a fill, seek AT_OR_AFTER its key and, if that gives OK,
+ * discard the result of one call.
+ *
+ * Owns: the iterator owns the bytes; they are valid until the next call with this iterator.
+ * Writes: `entry`, zeroes at the end or on failure.
+ * Threads: one at a time per iterator.
+ * Status: OK; END; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; CORRUPT; IO. For a transaction also
+ *   CONFLICT, TRANSACTION_ENDED, TRANSACTION_TOO_OLD and TRANSACTION_TOO_LARGE.
+ * Safety: `entry` is writable.
+ */
+corering_status corering_iterator_prev(struct corering_iterator *iterator,
+                                       struct corering_entry *entry);
+
+/**
  * Frees an iterator.
  *
  * Owns: the handle and the bytes of its entries become invalid.
@@ -2264,6 +2701,67 @@ corering_status corering_iterator_fill(struct corering_iterator *iterator,
  * Safety: any pointer is allowed; it is not dereferenced.
  */
 corering_status corering_iterator_free(struct corering_iterator *iterator);
+
+/**
+ * The exact number of entries that `corering_scan` would return with these options, which may be
+ * null for all keys of keyspace 0. `limit`, `snapshot` and CORERING_SCAN_STRINGS_ONLY apply. No value
+ * is copied or assembled, but every key is visited; `corering_estimate` avoids that.
+ *
+ * All of keyspace 0, without those three options, is visited only by the first call. Later calls
+ * take constant time while none of its keys has an expiry and overwritten values are in memory.
+ * In return, each later write to keyspace 0 looks up whether its key exists.
+ *
+ * Owns: the caller keeps the options.
+ * Writes: `count`, 0 on failure.
+ * Threads: any; runs in the calling thread; may wait for a write that is on its way to disk.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; POISONED; CORRUPT; IO.
+ * Safety: `options` is null or begins with its size, its bounds have the stated lengths; `count` is
+ *   writable.
+ */
+corering_status corering_count(struct corering_db *db,
+                               const struct corering_scan_options *options,
+                               uint64_t *count);
+
+/**
+ * The exact number of entries that `corering_tx_scan` would return with these options, including
+ * the transaction's own writes. No value is copied or assembled, but every key is visited. The
+ * range counts as read; if `limit` is reached, only up to the last key counted.
+ *
+ * Owns: the caller keeps the options.
+ * Writes: `count`, 0 on failure.
+ * Threads: one at a time per transaction; runs in the calling thread.
+ * Status: OK; INVALID_ARGUMENT, also if the options name a snapshot; INVALID_HANDLE; CLOSED; FORKED;
+ *   KEY_TOO_LARGE; CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; CORRUPT; IO.
+ * Safety: `options` is null or begins with its size, its bounds have the stated lengths; `count` is
+ *   writable.
+ */
+corering_status corering_tx_count(struct corering_tx *tx,
+                                  const struct corering_scan_options *options,
+                                  uint64_t *count);
+
+/**
+ * Estimates the number of keys in a range, and the sum of the lengths of these keys and their
+ * values. Overwritten, deleted and expired values do not count, and compression has no effect, so
+ * this is not the size on disk. A collection of a Redis client counts as one key, without most of
+ * its elements. `options` may be null for all keys of keyspace 0. `snapshot` applies; `limit` and
+ * CORERING_SCAN_STRINGS_ONLY are refused; the other flags only select the bounds.
+ *
+ * The cost is bounded for any range: usually a few thousand gets. Results for up to about a
+ * thousand keys are exact, unless the range also holds very many deleted keys. Others are a sample,
+ * and within 20 %. The error can be larger if less than 1 % of the stored versions in the range are
+ * live, or if a few values that are not yet in a table hold most of the bytes.
+ *
+ * Owns: the caller keeps the options.
+ * Writes: `keys` and `bytes`, 0 on failure. Each may be null.
+ * Threads: any; runs in the calling thread.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; POISONED; CORRUPT; IO.
+ * Safety: `options` is null or begins with its size, its bounds have the stated lengths; `keys` and
+ *   `bytes` are null or writable.
+ */
+corering_status corering_estimate(struct corering_db *db,
+                                  const struct corering_scan_options *options,
+                                  uint64_t *keys,
+                                  uint64_t *bytes);
 
 /**
  * Creates a completion queue for a database, for at most `capacity` (1 to 1048576) operations in
@@ -2345,7 +2843,9 @@ corering_status corering_queue_submit_and_wait(struct corering_queue *queue,
 
 /**
  * Submits an atomic batch without waiting for it. The batch keeps its writes and may be changed or
- * freed at once. `options` may be null, and applies as in `corering_batch_commit`.
+ * freed at once. `options` may be null, and applies as in `corering_batch_commit`. If the batch has
+ * blind updates, the completion's `value` holds their results, as in
+ * `corering_batch_commit_results`, and must be freed.
  *
  * Owns: the caller keeps the batch; its writes are copied.
  * Writes: nothing.
@@ -2414,6 +2914,23 @@ corering_status corering_session_options_init(struct corering_session_options *o
 corering_status corering_session_open(struct corering_db *db,
                                       const struct corering_session_options *options,
                                       struct corering_session *session);
+
+/**
+ * Asynchronous `corering_session_open`: the session arrives as a completion of kind
+ * CORERING_OP_SESSION_OPEN. Its `version` is the session's id, and its `value` holds the bytes of
+ * the `corering_session`: copy them with `memcpy`, then free the value. A session whose completion
+ * is never reaped ends after its time to live. `options` may be null.
+ *
+ * Owns: the caller keeps the options; they are copied.
+ * Writes: nothing.
+ * Threads: any; does not wait for the disk.
+ * Status: OK; BUSY if the queue is full; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED. The
+ *   other statuses of `corering_session_open`, and TOO_MANY_HANDLES, arrive in the completion.
+ * Safety: `options` is null or begins with its size, and its `label` has `label_len` bytes.
+ */
+corering_status corering_queue_session_open(struct corering_queue *queue,
+                                            const struct corering_session_options *options,
+                                            uint64_t user_data);
 
 /**
  * Makes a session that was opened with CORERING_SESSION_TRANSIENT outlive restarts, with all that it holds. Call it before the session
@@ -2672,6 +3189,28 @@ corering_status corering_queue_acquire(struct corering_queue *queue,
                                        uint64_t user_data);
 
 /**
+ * Asynchronous `corering_lock_release`: the outcome arrives as a completion of kind
+ * CORERING_OP_RELEASE, with the remaining hold count in `integer`. Its `version` is 1 if the lease
+ * had already expired, and 0 otherwise. `token` is the hold's token, or 0 for whatever the session
+ * holds under this name. `options` may be null; only its durability applies.
+ *
+ * Owns: the caller keeps session and name; they are copied.
+ * Writes: nothing.
+ * Threads: any; does not wait for the disk.
+ * Status: OK; BUSY if the queue is full: the lock is still held; INVALID_ARGUMENT; INVALID_HANDLE;
+ *   CLOSED; FORKED. The other statuses of `corering_lock_release` arrive in the completion.
+ * Safety: `session` is null or points to a session; `name` has `name_len` bytes; `options` is null
+ *   or begins with its size.
+ */
+corering_status corering_queue_release(struct corering_queue *queue,
+                                       const struct corering_session *session,
+                                       const void *name,
+                                       size_t name_len,
+                                       uint64_t token,
+                                       const struct corering_lock_options *options,
+                                       uint64_t user_data);
+
+/**
  * Cancels a `corering_queue_acquire` of this queue, and removes it from the lock's wait queue. Its
  * completion still arrives, exactly once: LOCK_TIMEOUT, or the grant if that came first. In that
  * case the session holds the lock and must release it. All waits with this `user_data` are
@@ -2821,10 +3360,27 @@ corering_status corering_tx_guard(struct corering_tx *tx,
  *   shards.
  * Status: OK; CONFLICT: nothing was done, retry; FENCED; TRANSACTION_ENDED; TRANSACTION_TOO_OLD;
  *   INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; POISONED: call `corering_tx_fate` after the
- *   next open; INVALID_ARGUMENT for a transaction of `corering_transact`, which stays open.
+ *   next open; INVALID_ARGUMENT for a transaction of `corering_transact`, which stays open; with
+ *   blind updates, also those of `corering_tx_commit_results`.
  * Safety: `version` is null or writable.
  */
 corering_status corering_tx_commit(struct corering_tx *tx, uint64_t *version);
+
+/**
+ * Like `corering_tx_commit`, and returns the results of the transaction's blind updates, as
+ * `corering_batch_commit_results` does. Updates that were rolled back to a savepoint have none.
+ *
+ * Owns: the caller keeps the handle, and releases `results` with `corering_value_free`.
+ * Writes: the commit version to `version`, if not null; `results`, zeroes if there are none.
+ * Threads: as for `corering_tx_commit`.
+ * Status: those of `corering_tx_commit`. If a blind update fails, nothing is written:
+ *   CONDITION_FAILED; NOT_AN_INTEGER; OVERFLOW; INVALID_ARGUMENT for an append to a collection;
+ *   VALUE_TOO_LARGE; BATCH_TOO_LARGE; NO_SESSION; CORRUPT; IO.
+ * Safety: `version` is null or writable; `results` is writable.
+ */
+corering_status corering_tx_commit_results(struct corering_tx *tx,
+                                           uint64_t *version,
+                                           struct corering_value *results);
 
 /**
  * Rolls the transaction back. The handle must still be freed.
@@ -2889,6 +3445,23 @@ corering_status corering_transact(struct corering_db *db,
                                   uint64_t *version);
 
 /**
+ * Like `corering_transact`, and returns the results of the blind updates of the attempt that
+ * committed, as `corering_batch_commit_results` does.
+ *
+ * Owns: as for `corering_transact`; the caller releases `results` with `corering_value_free`.
+ * Writes: the commit version to `version`, if not null; `results`, zeroes if there are none.
+ * Threads: as for `corering_transact`.
+ * Status: as for `corering_transact`.
+ * Safety: as for `corering_transact`; `results` is writable.
+ */
+corering_status corering_transact_results(struct corering_db *db,
+                                          const struct corering_tx_options *options,
+                                          corering_tx_function function,
+                                          void *context,
+                                          uint64_t *version,
+                                          struct corering_value *results);
+
+/**
  * Returns the backoff before retrying a transaction that has already failed `attempt` times. It is
  * random, below a limit that starts at 50 us and doubles with each attempt up to 5 ms. `again` is
  * as in `corering_tx_options`. The backoff is 0 if the conflicting keys are known, because the
@@ -2937,7 +3510,8 @@ corering_status corering_queue_wait_turn(struct corering_queue *queue,
 
 /**
  * Asynchronous `corering_tx_commit`: the outcome arrives as a completion of kind
- * CORERING_OP_COMMIT. The handle may be freed at once.
+ * CORERING_OP_COMMIT. The handle may be freed at once. If the transaction has blind updates, the
+ * completion's `value` holds their results, as in `corering_tx_commit_results`, and must be freed.
  *
  * Owns: the caller keeps the handle.
  * Writes: nothing.
@@ -2952,7 +3526,8 @@ corering_status corering_queue_commit(struct corering_queue *queue,
 
 /**
  * Gets the value of a key from the transaction's snapshot or from its own writes, whose `version`
- * is UINT64_MAX. `options` may be null.
+ * is UINT64_MAX. It sees its blind updates too, or fails as they would (`corering_tx_incr`).
+ * `options` may be null.
  *
  * Owns: the caller owns the value and releases it with `corering_value_free`.
  * Writes: `value`, zeroes if there is none.
@@ -3081,6 +3656,436 @@ corering_status corering_queue_get_for_update(struct corering_queue *queue,
                                               uint64_t user_data);
 
 /**
+ * Appends bytes to the value of a key. A missing key is created with the expiry and session of
+ * `options`, which may be null; an existing key keeps its own. The first append to a value of
+ * 15 KiB or more rewrites it in pieces. Later ones log only the pieces that change, unless the
+ * database keeps a history for watches.
+ *
+ * Owns: the caller keeps key and value.
+ * Writes: the new length of the value to `new_len`, if not null.
+ * Threads: any; blocks until the write is as durable as requested.
+ * Status: OK; INVALID_ARGUMENT, also if the key holds a collection; FENCED; NO_SESSION;
+ *   WRONG_SECRET; READ_ONLY; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE, also if
+ *   the result would be; BUSY; NO_SPACE; POISONED; CORRUPT; IO.
+ * Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its
+ *   size; `new_len` is null or writable.
+ */
+corering_status corering_append(struct corering_db *db,
+                                const void *key,
+                                size_t key_len,
+                                const void *value,
+                                size_t value_len,
+                                const struct corering_write_options *options,
+                                size_t *new_len);
+
+/**
+ * Removes a key if `condition` holds for its current value. `options` may be null.
+ *
+ * Owns: the caller keeps key and condition.
+ * Writes: whether a key was removed to `existed`, if not null. To `current`, if not null: if
+ *   refused, the version of the current value; otherwise, or if there is none, 0.
+ * Threads: any; blocks until the write, or the value that caused the refusal, is as durable as
+ *   requested.
+ * Status: OK; REFUSED; FENCED; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
+ *   KEY_TOO_LARGE; VALUE_TOO_LARGE; BUSY; NO_SPACE; POISONED; CORRUPT; IO.
+ * Safety: `key` has `key_len` bytes, the condition's `expected` has `expected_len`; `options` is
+ *   null or begins with its size; `existed` and `current` are null or writable.
+ */
+corering_status corering_delete_if(struct corering_db *db,
+                                   const void *key,
+                                   size_t key_len,
+                                   const struct corering_condition *condition,
+                                   const struct corering_write_options *options,
+                                   bool *existed,
+                                   uint64_t *current);
+
+/**
+ * Sets the expiry of a key to that of `options`. Null options, or options without an expiry,
+ * remove the key's expiry. A time in the past removes the key. Otherwise the key keeps its value,
+ * of any type, and its session, and gets a new version; watches report a put. A long value is
+ * logged as by `corering_append`.
+ *
+ * Owns: the caller keeps the key.
+ * Writes: nothing.
+ * Threads: any; blocks until the write is as durable as requested.
+ * Status: OK; NOT_FOUND; FENCED; READ_ONLY; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
+ *   KEY_TOO_LARGE; BUSY; NO_SPACE; POISONED; CORRUPT; IO.
+ * Safety: `key` has `key_len` bytes; `options` is null or begins with its size.
+ */
+corering_status corering_expire(struct corering_db *db,
+                                const void *key,
+                                size_t key_len,
+                                const struct corering_write_options *options);
+
+/**
+ * Adds an increment to the batch. The commit applies it as `corering_incr` does. Its result is the
+ * new number. `options` may be null; its keyspace, expiry and session apply. A `ttl_ms` counts
+ * from this call.
+ *
+ * This is a blind update: the commit computes it from the latest value, after the earlier writes
+ * of the batch. If it fails there, the commit fails and writes nothing.
+ * `corering_batch_commit_results` returns its result. Durability and guards in `options` are
+ * treated as in `corering_batch_put`.
+ *
+ * Owns: the caller keeps the key; it is copied.
+ * Writes: to `index`, if not null, the position of its result: the number of earlier blind updates
+ *   in the batch.
+ * Threads: one at a time per batch; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BATCH_TOO_LARGE.
+ * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `index` is null or
+ *   writable.
+ */
+corering_status corering_batch_incr(struct corering_batch *batch,
+                                    const void *key,
+                                    size_t key_len,
+                                    int64_t by,
+                                    const struct corering_write_options *options,
+                                    size_t *index);
+
+/**
+ * Adds an append to the batch. The commit applies it as `corering_append` does. Its result is the
+ * new length. `options` may be null; its keyspace applies, and its expiry and session apply to a
+ * new key. A `ttl_ms` counts from this call.
+ *
+ * This is a blind update; see `corering_batch_incr`.
+ *
+ * Owns: the caller keeps key and value; they are copied.
+ * Writes: to `index`, if not null, the position of its result: the number of earlier blind updates
+ *   in the batch.
+ * Threads: one at a time per batch; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE;
+ *   BATCH_TOO_LARGE.
+ * Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its
+ *   size; `index` is null or writable.
+ */
+corering_status corering_batch_append(struct corering_batch *batch,
+                                      const void *key,
+                                      size_t key_len,
+                                      const void *value,
+                                      size_t value_len,
+                                      const struct corering_write_options *options,
+                                      size_t *index);
+
+/**
+ * Adds a conditional delete to the batch. The commit applies it if `condition` holds then, and
+ * otherwise fails with CONDITION_FAILED. Its result is 1 if the key existed, else 0. `options` may
+ * be null; its keyspace applies.
+ *
+ * This is a blind update; see `corering_batch_incr`.
+ *
+ * Owns: the caller keeps key and condition; they are copied.
+ * Writes: to `index`, if not null, the position of its result: the number of earlier blind updates
+ *   in the batch.
+ * Threads: one at a time per batch; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE;
+ *   BATCH_TOO_LARGE.
+ * Safety: `key` has `key_len` bytes, the condition's `expected` has `expected_len`; `options` is
+ *   null or begins with its size; `index` is null or writable.
+ */
+corering_status corering_batch_delete_if(struct corering_batch *batch,
+                                         const void *key,
+                                         size_t key_len,
+                                         const struct corering_condition *condition,
+                                         const struct corering_write_options *options,
+                                         size_t *index);
+
+/**
+ * Adds a sequential put to the batch. The commit applies it as `corering_put_sequential` does. Its
+ * result is the generated number: the key is `prefix` followed by that number in 20 decimal
+ * digits, with leading zeros. `options` may be null; its keyspace, expiry and session apply. A
+ * `ttl_ms` counts from this call.
+ *
+ * This is a blind update; see `corering_batch_incr`.
+ *
+ * Owns: the caller keeps prefix and value; they are copied.
+ * Writes: to `index`, if not null, the position of its result: the number of earlier blind updates
+ *   in the batch.
+ * Threads: one at a time per batch; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE;
+ *   BATCH_TOO_LARGE.
+ * Safety: `prefix` has `prefix_len` bytes, `value` has `value_len`; `options` is null or begins
+ *   with its size; `index` is null or writable.
+ */
+corering_status corering_batch_put_sequential(struct corering_batch *batch,
+                                              const void *prefix,
+                                              size_t prefix_len,
+                                              const void *value,
+                                              size_t value_len,
+                                              const struct corering_write_options *options,
+                                              size_t *index);
+
+/**
+ * Adds an expiry change to the batch. The commit applies it as `corering_expire` does, and a
+ * missing key is not an error. Its result is 1 if the key existed, else 0. `options` may be null;
+ * its keyspace and expiry apply, and without an expiry the key's expiry is removed. A `ttl_ms`
+ * counts from this call.
+ *
+ * This is a blind update; see `corering_batch_incr`.
+ *
+ * Owns: the caller keeps the key; it is copied.
+ * Writes: to `index`, if not null, the position of its result: the number of earlier blind updates
+ *   in the batch.
+ * Threads: one at a time per batch; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BATCH_TOO_LARGE.
+ * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `index` is null or
+ *   writable.
+ */
+corering_status corering_batch_expire(struct corering_batch *batch,
+                                      const void *key,
+                                      size_t key_len,
+                                      const struct corering_write_options *options,
+                                      size_t *index);
+
+/**
+ * Adds an increment to the transaction. The commit applies it as `corering_incr` does. Its result
+ * is the new number. `options` may be null; its keyspace, expiry and session apply. A `ttl_ms`
+ * counts from this call.
+ *
+ * This is a blind update: the commit computes it from the latest value, after the earlier writes
+ * of the transaction. If it fails there, the commit fails and writes nothing.
+ * `corering_tx_commit_results` returns its result. It is not a read, so transactions that only
+ * update a key do not conflict over it. If another transaction has locked the key, the younger of
+ * the two gets CONFLICT.
+ *
+ * A later get or scan of the key sees the update, or fails with the status that the update would
+ * have, and makes the transaction depend on the key. A rollback to a savepoint discards the
+ * update, and its index is used again. A transaction can have 1048576 blind updates.
+ *
+ * Owns: the caller keeps the key; it is copied.
+ * Writes: to `index`, if not null, the position of its result: the number of earlier blind updates
+ *   in the transaction.
+ * Threads: one at a time per transaction; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CONFLICT;
+ *   TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY; NO_SESSION;
+ *   WRONG_SECRET.
+ * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `index` is null or
+ *   writable.
+ */
+corering_status corering_tx_incr(struct corering_tx *tx,
+                                 const void *key,
+                                 size_t key_len,
+                                 int64_t by,
+                                 const struct corering_write_options *options,
+                                 size_t *index);
+
+/**
+ * Adds an append to the transaction. The commit applies it as `corering_append` does. Its result
+ * is the new length. `options` may be null; its keyspace applies, and its expiry and session apply
+ * to a new key. A `ttl_ms` counts from this call.
+ *
+ * This is a blind update; see `corering_tx_incr`.
+ *
+ * Owns: the caller keeps key and value; they are copied.
+ * Writes: to `index`, if not null, the position of its result: the number of earlier blind updates
+ *   in the transaction.
+ * Threads: one at a time per transaction; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE;
+ *   CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY;
+ *   NO_SESSION; WRONG_SECRET.
+ * Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its
+ *   size; `index` is null or writable.
+ */
+corering_status corering_tx_append(struct corering_tx *tx,
+                                   const void *key,
+                                   size_t key_len,
+                                   const void *value,
+                                   size_t value_len,
+                                   const struct corering_write_options *options,
+                                   size_t *index);
+
+/**
+ * Adds a conditional delete to the transaction. The commit applies it if `condition` holds then,
+ * and otherwise fails with CONDITION_FAILED. Its result is 1 if the key existed, else 0. `options`
+ * may be null; its keyspace applies.
+ *
+ * This is a blind update; see `corering_tx_incr`. Unlike `corering_tx_put_if`, it does not read
+ * the key.
+ *
+ * Owns: the caller keeps key and condition; they are copied.
+ * Writes: to `index`, if not null, the position of its result: the number of earlier blind updates
+ *   in the transaction.
+ * Threads: one at a time per transaction; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE;
+ *   CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY;
+ *   NO_SESSION; WRONG_SECRET.
+ * Safety: `key` has `key_len` bytes, the condition's `expected` has `expected_len`; `options` is
+ *   null or begins with its size; `index` is null or writable.
+ */
+corering_status corering_tx_delete_if(struct corering_tx *tx,
+                                      const void *key,
+                                      size_t key_len,
+                                      const struct corering_condition *condition,
+                                      const struct corering_write_options *options,
+                                      size_t *index);
+
+/**
+ * Adds a sequential put to the transaction. The commit applies it as `corering_put_sequential`
+ * does. Its result is the generated number: the key is `prefix` followed by that number in 20
+ * decimal digits, with leading zeros. `options` may be null; its keyspace, expiry and session
+ * apply. A `ttl_ms` counts from this call.
+ *
+ * This is a blind update; see `corering_tx_incr`. The transaction's own gets and scans do not see
+ * the new key.
+ *
+ * Owns: the caller keeps prefix and value; they are copied.
+ * Writes: to `index`, if not null, the position of its result: the number of earlier blind updates
+ *   in the transaction.
+ * Threads: one at a time per transaction; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE;
+ *   CONFLICT; TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY;
+ *   NO_SESSION; WRONG_SECRET.
+ * Safety: `prefix` has `prefix_len` bytes, `value` has `value_len`; `options` is null or begins
+ *   with its size; `index` is null or writable.
+ */
+corering_status corering_tx_put_sequential(struct corering_tx *tx,
+                                           const void *prefix,
+                                           size_t prefix_len,
+                                           const void *value,
+                                           size_t value_len,
+                                           const struct corering_write_options *options,
+                                           size_t *index);
+
+/**
+ * Adds an expiry change to the transaction. The commit applies it as `corering_expire` does, and a
+ * missing key is not an error. Its result is 1 if the key existed, else 0. `options` may be null;
+ * its keyspace and expiry apply, and without an expiry the key's expiry is removed. A `ttl_ms`
+ * counts from this call.
+ *
+ * This is a blind update; see `corering_tx_incr`.
+ *
+ * Owns: the caller keeps the key; it is copied.
+ * Writes: to `index`, if not null, the position of its result: the number of earlier blind updates
+ *   in the transaction.
+ * Threads: one at a time per transaction; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; CONFLICT;
+ *   TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE; READ_ONLY; NO_SESSION;
+ *   WRONG_SECRET.
+ * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `index` is null or
+ *   writable.
+ */
+corering_status corering_tx_expire(struct corering_tx *tx,
+                                   const void *key,
+                                   size_t key_len,
+                                   const struct corering_write_options *options,
+                                   size_t *index);
+
+/**
+ * Like `corering_batch_commit`, and returns the results of the batch's blind updates. The bytes of
+ * `results` are one `int64_t` for each update, in the order in which they were added, and in the
+ * machine's byte order. They may be unaligned, so read them with `memcpy`. If the limit on open
+ * handles is reached, the commit succeeds without results.
+ *
+ * Owns: the caller keeps the batch, and releases `results` with `corering_value_free`.
+ * Writes: the commit version to `version`, if not null, 0 if nothing was written; `results`, zeroes
+ *   if there are none.
+ * Threads: as for `corering_batch_commit`.
+ * Status: those of `corering_batch_commit`. If a blind update fails, nothing is written:
+ *   CONDITION_FAILED; NOT_AN_INTEGER; OVERFLOW; INVALID_ARGUMENT for an append to a collection;
+ *   VALUE_TOO_LARGE; CORRUPT; IO.
+ * Safety: `options` is null or begins with its size; `version` is null or writable; `results` is
+ *   writable.
+ */
+corering_status corering_batch_commit_results(struct corering_batch *batch,
+                                              const struct corering_write_options *options,
+                                              uint64_t *version,
+                                              struct corering_value *results);
+
+/**
+ * Deletes all keys of a range, atomically on all shards. The time does not depend on the number of
+ * keys; compaction frees their space later. `range` gives the keyspace, bounds and prefix as for a
+ * scan, and must not have a limit, a snapshot or CORERING_SCAN_STRINGS_ONLY. `options` may be null;
+ * its guards and durability apply. With several shards the call always waits for the disk.
+ *
+ * Owns: the caller keeps both options.
+ * Writes: to `version`, if not null, the commit's version; 0 if the bounds allow no key.
+ * Threads: any; blocks until the write is durable.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY; NO_SPACE; POISONED;
+ *   the failures of guards.
+ * Safety: `range` and `options` begin with their size, the bounds have the stated lengths; `version`
+ *   is null or writable.
+ */
+corering_status corering_delete_range(struct corering_db *db,
+                                      const struct corering_scan_options *range,
+                                      const struct corering_write_options *options,
+                                      uint64_t *version);
+
+/**
+ * Adds a range delete to the batch; see `corering_delete_range`. It also deletes the batch's earlier
+ * writes in the range, and not its later ones. Submit the batch to a queue to delete without blocking.
+ *
+ * Owns: the caller keeps `range`; its bounds are copied.
+ * Writes: nothing.
+ * Threads: one at a time per batch; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BATCH_TOO_LARGE.
+ * Safety: `range` begins with its size, its bounds have the stated lengths.
+ */
+corering_status corering_batch_delete_range(struct corering_batch *batch,
+                                            const struct corering_scan_options *range);
+
+/**
+ * Deletes a range in the transaction; see `corering_delete_range`. It also deletes the
+ * transaction's earlier writes in the range, and later reads see that. It is not a read: the commit
+ * also deletes keys that others have written in the meantime.
+ *
+ * Owns: the caller keeps `range`; its bounds are copied.
+ * Writes: nothing.
+ * Threads: one at a time per transaction; does not wait.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; READ_ONLY; CONFLICT;
+ *   TRANSACTION_ENDED; TRANSACTION_TOO_OLD; TRANSACTION_TOO_LARGE.
+ * Safety: `range` begins with its size, its bounds have the stated lengths.
+ */
+corering_status corering_tx_delete_range(struct corering_tx *tx,
+                                         const struct corering_scan_options *range);
+
+/**
+ * The number of the keyspace with this name, which has 1 to 255 bytes. Use it as `keyspace` in any
+ * options. It is the same after a restart and in backups, until the keyspace is dropped.
+ *
+ * Names get the numbers from 65279 down to 32768, skipping those that hold keys. A program that
+ * also chooses numbers itself should stay below 32768.
+ *
+ * Owns: the caller keeps the name.
+ * Writes: `keyspace`, 0 unless the status is OK.
+ * Threads: any; blocks until a new keyspace is durable.
+ * Status: OK; NOT_FOUND; INVALID_ARGUMENT, also for a new name in a read-only database; INVALID_HANDLE; CLOSED;
+ *   FORKED; KEY_TOO_LARGE; BUSY; NO_SPACE; POISONED; CORRUPT; IO.
+ * Safety: `name` has `name_len` bytes; `keyspace` is writable.
+ */
+corering_status corering_keyspace_open(struct corering_db *db,
+                                       const void *name,
+                                       size_t name_len,
+                                       uint32_t flags,
+                                       uint32_t *keyspace);
+
+/**
+ * Lists the named keyspaces, ordered by name. Each entry of the list is one byte with the length of
+ * the name, followed by the name. `corering_count` and `corering_estimate` give their sizes.
+ *
+ * Owns: the caller owns `names` and releases it with `corering_value_free`.
+ * Writes: `names`, which is empty if there are none.
+ * Threads: any; runs in the calling thread, without waiting for a write.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; TOO_MANY_HANDLES; CORRUPT; IO.
+ * Safety: `names` is writable.
+ */
+corering_status corering_keyspace_list(struct corering_db *db, struct corering_value *names);
+
+/**
+ * Deletes a named keyspace with all its keys, in constant time. Calls with its number fail with
+ * INVALID_ARGUMENT from then on, except for reads from a snapshot. The name gets a new number if it is
+ * opened again; the old one is reused only after all others.
+ *
+ * Owns: the caller keeps the name.
+ * Writes: nothing.
+ * Threads: any; blocks until the drop is durable.
+ * Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; BUSY; NO_SPACE;
+ *   POISONED; CORRUPT; IO.
+ * Safety: `name` has `name_len` bytes.
+ */
+corering_status corering_keyspace_drop(struct corering_db *db,
+                                       const void *name,
+                                       size_t name_len);
+
+/**
  * The counters of one shard (0, 1, …), or of all together with CORERING_ALL_SHARDS.
  *
  * Owns: the caller keeps the struct.
@@ -3112,12 +4117,13 @@ corering_status corering_watch_options_init(struct corering_watch_options *optio
  * visible to readers. `options` may be null for all keys of keyspace 0, starting now.
  * `corering_watch_next` reports if the changes after `from` are no longer retained.
  *
- * Owns: the caller owns the watch and releases it with `corering_watch_free`. The key is copied.
+ * Owns: the caller owns the watch and releases it with `corering_watch_free`. The keys are copied.
  * Writes: the handle to `watch`, null on failure.
  * Threads: any; does not wait for the disk.
  * Status: OK; INVALID_ARGUMENT, also for a `from` beyond the latest commit; INVALID_HANDLE;
  *   CLOSED; FORKED; KEY_TOO_LARGE; TOO_MANY_HANDLES; POISONED.
- * Safety: `options` is null or begins with its size, and its `key` has `key_len` bytes; `watch` is writable.
+ * Safety: `options` is null or begins with its size, and its `key` and `upper` have their
+ *   lengths; `watch` is writable.
  */
 corering_status corering_watch_new(struct corering_db *db,
                                    const struct corering_watch_options *options,
@@ -3140,6 +4146,28 @@ corering_status corering_watch_new(struct corering_db *db,
 corering_status corering_watch_next(struct corering_watch *watch,
                                     uint64_t wait_ms,
                                     struct corering_change *change);
+
+/**
+ * Returns the value that the key had before the change that `corering_watch_next` returned last.
+ * The watch must have CORERING_WATCH_PREVIOUS. `previous` gets the key, and the value with its own
+ * version and expiry. A deletion that reports an expiry has the expired value, unless a flush or
+ * compaction has already dropped it.
+ *
+ * A watch that starts now has the previous value of every change. The log does not store previous
+ * values, so a watch with CORERING_WATCH_FROM lacks them for the changes that it replays. Those
+ * are the commits up to the moment when it has caught up, including some made after its creation.
+ *
+ * Owns: the watch owns the bytes; they are valid as long as those of the change.
+ * Writes: `previous`; zeroes unless the status is OK.
+ * Threads: the thread that reads the changes.
+ * Status: OK; NOT_FOUND if the key did not exist or had expired; UNAVAILABLE, which is positive,
+ *   if the change was replayed or the old value is in a damaged block; INVALID_ARGUMENT, also
+ *   without the flag or if the last `corering_watch_next` returned no change; INVALID_HANDLE;
+ *   CLOSED if the watch was freed; FORKED.
+ * Safety: `previous` is writable.
+ */
+corering_status corering_watch_previous(struct corering_watch *watch,
+                                        struct corering_change *previous);
 
 /**
  * Returns the version up to which all changes were read. It advances even if the watched keys do
@@ -3222,6 +4250,172 @@ corering_status corering_key_session(struct corering_db *db,
                                      size_t key_len,
                                      const struct corering_read_options *options,
                                      uint64_t *session_id);
+
+/**
+ * Like `corering_get`, but without a copy: `data` points into a memtable, a mapped SSTable or the
+ * block cache. Only a value that was modified in place (as by SETRANGE) is copied. The bytes have
+ * no alignment and must not be written.
+ *
+ * The bytes stay valid and unchanged until the value is freed, even if the key is overwritten or
+ * the database is closed, reopened or destroyed. Until then the value keeps the memtables,
+ * SSTables and cached blocks of its shard from being freed, so copy what you keep for long.
+ *
+ * Owns: the caller owns the value and releases it with `corering_value_free`.
+ * Writes: `value`, zeroes if there is none.
+ * Threads: any; runs in the calling thread, without waiting for a write.
+ * Status: OK; NOT_FOUND; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE;
+ *   TOO_MANY_HANDLES; CORRUPT; IO.
+ * Safety: `key` has `key_len` bytes; `options` is null or begins with its size; `value` is writable.
+ */
+corering_status corering_get_pinned(struct corering_db *db,
+                                    const void *key,
+                                    size_t key_len,
+                                    const struct corering_read_options *options,
+                                    struct corering_value *value);
+
+/**
+ * Takes the database's oldest log message, waiting up to `wait_ms`; 0 does not wait, and
+ * CORERING_WAIT_FOREVER has no timeout. Messages report recovery, a full disk, a damaged block, a
+ * failing log archive and the like. Every open logs a summary at level INFO.
+ *
+ * A database queues up to CORERING_MESSAGES_MAX messages and then drops the oldest, so a program
+ * need not read them. Messages that are unread at `corering_close`, or that it logs, are lost.
+ *
+ * Owns: the caller keeps the struct; there is nothing to free.
+ * Writes: `message`, zeroes if there is none.
+ * Threads: any; each message goes to one caller.
+ * Status: OK; END on timeout; CLOSED, also if the database is closed during the wait;
+ *   INVALID_ARGUMENT; INVALID_HANDLE; FORKED, also for a read-only database.
+ * Safety: `message` is writable.
+ */
+corering_status corering_next_message(struct corering_db *db,
+                                      uint64_t wait_ms,
+                                      struct corering_message *message);
+
+/**
+ * Returns the number of queued log messages. It takes no lock and makes no system call, so a
+ * binding can call it after each operation.
+ *
+ * Owns: nothing.
+ * Writes: `count`, 0 on failure.
+ * Threads: any.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED, also for a read-only database.
+ * Safety: `count` is writable.
+ */
+corering_status corering_message_count(struct corering_db *db, size_t *count);
+
+/**
+ * Returns a file descriptor that is readable while log messages are queued. When it is, call
+ * `corering_next_message` with a `wait_ms` of 0 until END. Do not read or close it.
+ *
+ * Owns: the database owns the descriptor. Remove it from the event loop before `corering_close`.
+ * Writes: `fd`, 0 on failure. Each call returns the same descriptor.
+ * Threads: any.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED, also for a read-only database; IO.
+ * Safety: `fd` is writable.
+ */
+corering_status corering_message_fd(struct corering_db *db, int32_t *fd);
+
+/**
+ * Verifies every checksum of the closed database or the backup in `dir`, and changes nothing. It
+ * continues after damage. Read-only handles may stay open.
+ *
+ * Owns: the caller owns the report and releases it with `corering_report_free`.
+ * Writes: `report`, if not null, on OK and DAMAGED; zeroes on failure.
+ * Threads: any; blocks while all files are read.
+ * Status: OK if there is no damage; DAMAGED, which is positive; INVALID_ARGUMENT, also if `dir`
+ *   holds no database; LOCKED if it is open for writing; INCOMPATIBLE after an interrupted restore
+ *   or destroy; IO, also if `dir` does not exist; TOO_MANY_HANDLES.
+ * Safety: `dir` is zero-terminated; `report` is null or writable.
+ */
+corering_status corering_check(const char *dir, struct corering_report *report);
+
+/**
+ * Copies the intact data of the closed database or the backup in `dir` into a new database in
+ * `new_dir`, which must be missing or empty. `dir` is not changed. A key whose newest version is
+ * in a damaged block is lost; an older value never takes its place. After a failure or a crash,
+ * `new_dir` may hold an incomplete database: destroy it and start again.
+ *
+ * Owns: the caller owns the report and releases it with `corering_report_free`.
+ * Writes: `report`, if not null, on OK and DAMAGED; zeroes on failure.
+ * Threads: any; blocks while the data is copied. The threads that it starts end before it returns.
+ * Status: OK if nothing was lost; DAMAGED, which is positive, if the new database is usable but
+ *   lacks data; INVALID_ARGUMENT, also if `dir` holds no database or `new_dir` is not empty;
+ *   LOCKED; CORRUPT if too little is left to identify the database; INCOMPATIBLE; UNSUPPORTED;
+ *   NO_SPACE; IO, also if `dir` does not exist; TOO_MANY_HANDLES.
+ * Safety: `dir` and `new_dir` are zero-terminated; `report` is null or writable.
+ */
+corering_status corering_salvage(const char *dir,
+                                 const char *new_dir,
+                                 struct corering_report *report);
+
+/**
+ * Deletes the closed database in `dir`, even a damaged one. The directory itself stays, and so do
+ * other files in it, backups and the log archive. After a failure or a crash, call it again: a
+ * partly destroyed database fails to open with INCOMPATIBLE.
+ *
+ * Owns: the caller owns the report and releases it with `corering_report_free`.
+ * Writes: `report`, if not null, on OK; otherwise zeroes.
+ * Threads: any; blocks until the removal is durable.
+ * Status: OK; NOT_FOUND if `dir` is missing or empty; INVALID_ARGUMENT, also if `dir` holds
+ *   something else, such as a backup; LOCKED if the database is open, even read-only; IO;
+ *   TOO_MANY_HANDLES.
+ * Safety: `dir` is zero-terminated; `report` is null or writable.
+ */
+corering_status corering_destroy(const char *dir, struct corering_report *report);
+
+/**
+ * Frees a report, and zeroes it.
+ *
+ * Owns: the report and its findings become invalid.
+ * Writes: zeroes to `report`.
+ * Threads: any.
+ * Status: OK, also for null and for a report of zeroes; CLOSED if a copy of it was already freed;
+ *   INVALID_HANDLE if it is not one of the library's; FORKED.
+ * Safety: `report` is null or points to a `corering_report`.
+ */
+corering_status corering_report_free(struct corering_report *report);
+
+/**
+ * Encodes a tuple as a key, in the format of FoundationDB's tuple layer. Packed tuples sort as the
+ * tuples do element by element, and a tuple sorts before its extensions. `count` includes the
+ * elements of nested tuples.
+ *
+ * To scan the tuples that extend a prefix, pack it. Append the byte 0x00 for the lower bound, and
+ * 0xff for the upper bound.
+ *
+ * Owns: the caller keeps the elements and the buffer.
+ * Writes: the key to `buffer`, all or none; its length to `len`, also if the buffer is too small.
+ * Threads: any.
+ * Status: OK; BUFFER_TOO_SMALL; INVALID_ARGUMENT, also for text that is not UTF-8 or nesting
+ *   beyond CORERING_TUPLE_DEPTH_MAX.
+ * Safety: `elements` has `count` elements, each with its bytes; `buffer` has space for `capacity`
+ *   bytes; `len` is writable.
+ */
+corering_status corering_tuple_pack(const struct corering_element *elements,
+                                    size_t count,
+                                    void *buffer,
+                                    size_t capacity,
+                                    size_t *len);
+
+/**
+ * Decodes a key that `corering_tuple_pack` produced. A tuple has at most `key_len` elements.
+ *
+ * Owns: the caller keeps all memory. The `data` of the elements points into `buffer`.
+ * Writes: the elements to `elements`, all or none; their number, including those of nested tuples,
+ *   to `count`, also if `capacity` is too small; their bytes to `buffer`.
+ * Threads: any.
+ * Status: OK; BUFFER_TOO_SMALL; INVALID_ARGUMENT, also if the key is not a packed tuple (the
+ *   message has the byte offset).
+ * Safety: `key` has `key_len` bytes; `buffer` has space for `key_len` bytes and does not overlap
+ *   the key; `elements` has space for `capacity`; `count` is writable.
+ */
+corering_status corering_tuple_unpack(const void *key,
+                                      size_t key_len,
+                                      void *buffer,
+                                      struct corering_element *elements,
+                                      size_t capacity,
+                                      size_t *count);
 
 #ifdef __cplusplus
 }  // extern "C"

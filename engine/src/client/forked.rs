@@ -81,6 +81,8 @@ impl ForkTemplate {
             batch_seed: parent.batch_seed,
             closed: AtomicBool::new(false),
             proposer: None,
+            dropped_keyspaces: Arc::clone(&parent.dropped_keyspaces),
+            occupied_keyspaces: Default::default(),
             forked_ranges: Some(parent.shards.iter().map(|_| Default::default()).collect()),
         };
         ForkedReader { client: Client::new(Arc::new(shared)) }
