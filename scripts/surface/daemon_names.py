@@ -59,10 +59,11 @@ def flags(program: Path, *command: str) -> dict[str, str]:
     names = {}
     for flag, value, rest in re.findall(r"^ +(?:-\w, )?(--[\w-]+)(?: (<[^>]+>))?((?:.*)(?:\n {10,}\S.*)*)", text, flags=re.MULTILINE):
         default = re.search(r"\[default: (.*?)\]", words(rest))
-        names[f"{path} {flag}"] = words(f"{value} {'= ' + default[1] if default else ''}")
-        if command == ("serve",) and flag not in ("--help", "--config"):
-            key = flag[2:].replace("-", "_")
-            names[f"toml.{key}"] = names[f"environment.CORERING_{key.upper()}"] = value
+        for name in (flag, *re.findall(r"\[alias(?:es)?: (--[\w-]+)\]", words(rest))):
+            names[f"{path} {name}"] = words(f"{value} {'= ' + default[1] if default else ''}")
+            if command == ("serve",) and name not in ("--help", "--config"):
+                key = name[2:].replace("-", "_")
+                names[f"toml.{key}"] = names[f"environment.CORERING_{key.upper()}"] = value
     for sub in re.findall(r"^  (\w+)  ", text.partition("Commands:")[2].partition("Options:")[0], flags=re.MULTILINE):
         if sub != "help":
             names["daemon." + " ".join((*command, sub))] = "subcommand"
