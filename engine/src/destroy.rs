@@ -108,7 +108,7 @@ impl Remover {
         };
         let all_own = names.iter().all(|name| TopEntry::parse(name).is_some() || is_file_system_name(name));
         let is_unfinished = (all_own || has(TopEntry::Lock)) && (is_marker(CREATING_FILE) || is_marker(RESTORING_FILE));
-        if has(TopEntry::Destroying) || has_shard || is_unfinished || has_superblock() {
+        if names.iter().any(|name| name == DESTROYING_FILE) || has_shard || is_unfinished || has_superblock() {
             return Ok(true);
         }
         if names.iter().all(|name| name == LOCK_FILE || is_file_system_name(name)) {
@@ -135,11 +135,11 @@ impl Remover {
         for name in self.list("")? {
             let path = Path::new(&name);
             match TopEntry::parse(&name) {
-                Some(TopEntry::Lock | TopEntry::Destroying) => {}
+                Some(TopEntry::Lock) => {}
                 Some(TopEntry::Shard(shard)) => self.remove_shard(&ShardPaths::of(shard))?,
                 Some(TopEntry::Entries) => self.remove_dir_of(path, is_segment)?,
                 Some(_) => self.remove_file(path)?,
-                None if is_file_system_name(&name) => {}
+                None if name == DESTROYING_FILE || is_file_system_name(&name) => {}
                 None => self.keep(path),
             }
         }

@@ -40,7 +40,7 @@ pub const UNFINISHED_JOURNAL_FILE: &str = "journal.new";
 pub const PULSE_FILE: &str = "pulse";
 /// Marks a directory in which a restore is in progress.
 pub const RESTORING_FILE: &str = "restoring";
-/// Marks a database that is being destroyed.
+/// Marks a database that is being destroyed. It is not a [`TopEntry`]: such a directory never opens.
 pub const DESTROYING_FILE: &str = "corering-destroying";
 /// A server's socket for backup requests. The engine only recognizes the name.
 pub const CONTROL_FILE: &str = "control";
@@ -62,7 +62,6 @@ pub enum TopEntry {
     UnfinishedJournal,
     CopyDetector,
     Restoring,
-    Destroying,
     Control,
     Member,
     Entries,
@@ -81,7 +80,6 @@ impl TopEntry {
             UNFINISHED_JOURNAL_FILE => Some(TopEntry::UnfinishedJournal),
             PULSE_FILE => Some(TopEntry::CopyDetector),
             RESTORING_FILE => Some(TopEntry::Restoring),
-            DESTROYING_FILE => Some(TopEntry::Destroying),
             CONTROL_FILE => Some(TopEntry::Control),
             MEMBER_FILE => Some(TopEntry::Member),
             ENTRIES_DIR => Some(TopEntry::Entries),

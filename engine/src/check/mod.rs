@@ -131,7 +131,6 @@ fn check_names(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>
             Some(TopEntry::Restoring) => {
                 out.note(path, "marker of a restore that was interrupted at its very end; the next open removes it");
             }
-            Some(TopEntry::Destroying) => out.damage(path, 0, "the database was partly destroyed"),
             Some(TopEntry::Creating) => {
                 out.note(path, "marker of a database creation that was interrupted at its very end; it has no effect");
             }
