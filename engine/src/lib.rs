@@ -1,7 +1,7 @@
 //! The thread-per-core storage engine behind Corering.
 //!
 //! Each core owns one shard ([`ShardId`]) of a hash ring, with its own write-ahead log and LSM
-//! tree. Start with [`Engine::open`], then read and write through a [`Client`]. `ARCHITECTURE.md`
+//! tree. Start with the [`prelude`], which lists the types that most programs need. `ARCHITECTURE.md`
 //! describes the design.
 
 #![deny(unsafe_code)]
@@ -13,6 +13,7 @@ mod copy_detector;
 pub mod destroy;
 pub mod engine;
 mod open;
+pub mod prelude;
 mod released;
 pub mod replication;
 pub mod report;
@@ -40,13 +41,11 @@ pub use {
 
 pub use backup::{BackupOptions, BackupReport, RestoreOptions, RestoreReport};
 pub use client::{
-    Acquire, Client, Counting, Fate, Isolation, Keys, LockCursor, LockFilter, LockHandle, Look, Made, NewSession,
-    PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,
+    Acquire, Client, Committed, Counting, Cursor, DeleteIf, Estimate, Fate, ForkedReader, Isolation, KEYSPACE_NAME_MAX,
+    Keys, LockCursor, LockFilter, LockHandle, Look, Made, NAMED_KEYSPACES_MAX, NewSession, PinnedValue, PutIf,
+    Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionCursor, TransactionId, TransactionOptions,
+    UpdateResults, Usage, WriteOptions,
 };
-pub use client::{Committed, DeleteIf, UpdateResults};
-pub use client::{Cursor, Estimate, TransactionCursor};
-pub use client::{ForkedReader, PinnedValue};
-pub use client::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
 pub use corering_runtime::messages::{MESSAGE_LEN_MAX, MESSAGES_MAX, Message, MessageLevel, Messages};
@@ -66,14 +65,16 @@ pub use options::{
 };
 pub use pending::Pending;
 pub use report::{OpenReport, ShardStats, Stats};
-pub use shard::{After, Counters, Draft, NameFilter, Refused, Released, StageTimes, Stages, Tx, Wait};
-pub use shard::{Update, UpdateResult};
+pub use shard::{
+    After, Counters, Draft, NameFilter, Refused, Released, StageTimes, Stages, Tx, Update, UpdateResult, Wait,
+};
 pub use txn::stats::TxStats;
 pub use txn::{TxError, TxNumber};
 pub use value::{Condition, Entry, Value, ValueRef, parse_integer};
-pub use watch::DeletedRange;
-pub use watch::{Change, Follower, Touched, Watch, WatchEvent, WatchKeys, WatchOptions, What};
-pub use watch::{Previous, WatchSelection, WatchUpdate};
+pub use watch::{
+    Change, DeletedRange, Follower, Previous, Touched, Watch, WatchEvent, WatchKeys, WatchOptions, WatchSelection,
+    WatchUpdate, What,
+};
 pub use write_batch::WriteBatch;
 
 #[cfg(doctest)]

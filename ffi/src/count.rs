@@ -4,8 +4,9 @@
 
 use std::sync::Arc;
 
-use crate::db::{Db, corering_db};
+use crate::db::corering_db;
 use crate::failure::Failure;
+use crate::fork::reading;
 use crate::guard::guarded;
 use crate::iterator::{Iter, corering_scan_options};
 use crate::object::using;
@@ -35,7 +36,7 @@ pub unsafe extern "C" fn corering_count(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(count).required("count")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = reading(db)?;
         let options = c.options(options, corering_scan_options::NEW)?;
         let is_plain = options.snapshot.is_null() && options.limit == 0 && !options.has(CORERING_SCAN_STRINGS_ONLY);
         out.set(if is_plain {
@@ -98,7 +99,7 @@ pub unsafe extern "C" fn corering_estimate(
 ) -> corering_status {
     guarded!(|c| {
         let (keys, bytes) = (c.out(keys), c.out(bytes));
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = reading(db)?;
         let options = c.options(options, corering_scan_options::NEW)?;
         let range = options.range(c, &db)?;
         if options.limit != 0 || options.has(CORERING_SCAN_STRINGS_ONLY) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use crate::db::{Db, corering_db};
 use crate::failure::Failure;
+use crate::fork::reading;
 use crate::guard::guarded;
 use crate::object::using;
 use crate::status::corering_status::{self, *};
@@ -46,7 +47,7 @@ pub unsafe extern "C" fn corering_keyspace_open(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(keyspace).required("keyspace")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = reading(db)?;
         let name = c.key(name, name_len)?;
         let found = match flags {
             0 => Some(db.client.keyspace(name).wait()?),
@@ -72,7 +73,7 @@ pub unsafe extern "C" fn corering_keyspace_open(
 pub unsafe extern "C" fn corering_keyspace_list(db: *mut corering_db, names: *mut corering_value) -> corering_status {
     guarded!(|c| {
         let out = c.out(names).required("names")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = reading(db)?;
         let entries = db.client.keyspaces()?.into_iter().map(|(name, _)| std::iter::once(name.len() as u8).chain(name));
         out.set(corering_value::publish_bytes(entries.flatten().collect(), 0, 0)?);
         Ok(CORERING_OK)

@@ -106,6 +106,7 @@ for_each_target!(
     batch,
     block,
     bloom,
+    catalog,
     compressed,
     copy_marker,
     der,
@@ -130,6 +131,7 @@ for_each_target!(
     page,
     peer,
     proposal,
+    range_tombstone,
     rdb,
     record,
     reply,
@@ -139,6 +141,7 @@ for_each_target!(
     snapshot_wire,
     superblock,
     table_index,
+    tuple,
 );
 
 #[test]
@@ -154,7 +157,8 @@ const COVERED_BY: [(&str, &str); 3] = [("change", "record"), ("le", "record"), (
 /// Format files that decode nothing.
 const WITHOUT_DECODER: [&str; 6] = ["commit_outcome", "damage", "lib", "mirror_file", "mod", "placement"];
 /// The other decoders: those of the log buffer and of client input.
-const OTHER_DECODERS: [&str; 8] = ["der", "glob", "log_buffer", "long_double", "number", "rdb", "reply", "request"];
+const OTHER_DECODERS: [&str; 9] =
+    ["der", "glob", "log_buffer", "long_double", "number", "rdb", "reply", "request", "tuple"];
 
 #[test]
 fn every_decoder_has_a_target() {

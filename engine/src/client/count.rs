@@ -50,7 +50,9 @@ impl Client {
             Bound::Included(lower) => lower.is_empty(),
             lower => *lower == Bound::Unbounded,
         };
+        // A forked child, whose database is always read-only, must not lock the shards.
         if is_from_start
+            && !self.shared.read_only
             && range.upper == Bound::Unbounded
             && let Some(count) = self.maintained_count(range.keyspace)?
             // Expired keys may be counted for a moment longer.

@@ -4,6 +4,7 @@ mod backup;
 mod batch;
 mod block;
 mod bloom;
+mod catalog;
 mod compressed;
 mod copy_marker;
 mod der;
@@ -28,6 +29,7 @@ mod number;
 mod page;
 mod peer;
 mod proposal;
+mod range_tombstone;
 mod rdb;
 mod record;
 mod reply;
@@ -37,6 +39,7 @@ mod segment_marker;
 mod snapshot_wire;
 mod superblock;
 mod table_index;
+mod tuple;
 
 use crate::Target;
 
@@ -51,6 +54,7 @@ pub const TARGETS: &[Target] = targets![
     batch,
     block,
     bloom,
+    catalog,
     compressed,
     copy_marker,
     der,
@@ -75,6 +79,7 @@ pub const TARGETS: &[Target] = targets![
     page,
     peer,
     proposal,
+    range_tombstone,
     rdb,
     record,
     reply,
@@ -84,4 +89,5 @@ pub const TARGETS: &[Target] = targets![
     snapshot_wire,
     superblock,
     table_index,
+    tuple,
 ];
