@@ -27,6 +27,7 @@ mod guard;
 mod iterator;
 mod key_type;
 mod kv;
+mod load;
 mod lock;
 mod object;
 mod op;
@@ -59,6 +60,7 @@ pub use execute::*;
 pub use iterator::*;
 pub use key_type::*;
 pub use kv::*;
+pub use load::*;
 pub use lock::*;
 pub use op::{
     corering_bytes, corering_condition, corering_condition_kind, corering_op, corering_op_kind, corering_result,

@@ -6,6 +6,7 @@ use crate::batch::Batch;
 use crate::db::Db;
 use crate::failure::{Failure, HandleFault};
 use crate::iterator::Iter;
+use crate::load::Loader;
 use crate::queue::Queue;
 use crate::registry::{self, PinnedObject, Retired};
 use crate::snapshot::Snap;
@@ -24,12 +25,13 @@ pub(crate) enum HandleKind {
     Value = 6,
     Watch = 7,
     Tx = 0,
+    Load = 8,
 }
 
 impl HandleKind {
     pub(crate) fn from_bits(bits: u64) -> Option<HandleKind> {
         use HandleKind::*;
-        [Db, Batch, Snapshot, Iterator, Queue, Value, Watch, Tx].into_iter().find(|kind| *kind as u64 == bits)
+        [Db, Batch, Snapshot, Iterator, Queue, Value, Watch, Tx, Load].into_iter().find(|kind| *kind as u64 == bits)
     }
 
     pub(crate) fn noun(self) -> &'static str {
@@ -42,6 +44,7 @@ impl HandleKind {
             HandleKind::Value => "value",
             HandleKind::Watch => "watch",
             HandleKind::Tx => "transaction",
+            HandleKind::Load => "load",
         }
     }
 }
@@ -58,6 +61,7 @@ pub(crate) enum Object {
     /// Only keeps the bytes alive: C reads them directly.
     Value(#[allow(dead_code)] Vec<u8>),
     Tx(Arc<Txn>),
+    Load(Box<Loader>),
 }
 
 impl Object {
@@ -71,6 +75,7 @@ impl Object {
             Object::Value(_) => HandleKind::Value,
             Object::Watch(_) => HandleKind::Watch,
             Object::Tx(_) => HandleKind::Tx,
+            Object::Load(_) => HandleKind::Load,
         }
     }
 }
@@ -98,7 +103,7 @@ macro_rules! kinded {
 
 kinded! {
     Arc<Db> => Db, Mutex<Batch> => Batch, Arc<Snap> => Snapshot, Mutex<Iter> => Iterator, Queue => Queue, Watcher => Watch,
-    Arc<Txn> => Tx,
+    Arc<Txn> => Tx, Loader => Load,
 }
 
 /// An object that is pinned for the duration of a call.

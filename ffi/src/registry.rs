@@ -4,7 +4,7 @@
 //! dereferenced.
 //!
 //! ```text
-//!  63   62..60  59..52       51..28   27..0
+//!  63   62..59  58..51       50..27   26..0
 //!  1    kind    incarnation  index    generation
 //! ```
 //!
@@ -41,9 +41,9 @@ use crate::object::{HandleKind, Object};
 use crate::process::ForkDetector;
 
 const HANDLE_BIT: u64 = 1 << 63;
-const KIND_SHIFT: u32 = 60;
-const INCARNATION_SHIFT: u32 = 52;
-const INDEX_SHIFT: u32 = 28;
+const KIND_SHIFT: u32 = 59;
+const INCARNATION_SHIFT: u32 = 51;
+const INDEX_SHIFT: u32 = 27;
 const GENERATION_MAX: u32 = (1 << INDEX_SHIFT) - 1;
 const INDEX_COUNT: u32 = 1 << (INCARNATION_SHIFT - INDEX_SHIFT);
 /// A child more forks deep than this gets no handles, because their numbers would repeat.

@@ -56,6 +56,7 @@ static void *make_handle(enum what what, struct call *call, corering_db *db)
     corering_queue *queue;
     corering_watch *watch;
     corering_watch_options watched;
+    corering_load *load;
     corering_tx *tx;
     if (db == NULL) {
         return NULL;
@@ -79,6 +80,9 @@ static void *make_handle(enum what what, struct call *call, corering_db *db)
         watched.key_len = 9;
         CHECK_OK(corering_watch_new(db, &watched, &watch));
         return watch;
+    case LOAD:
+        CHECK_OK(corering_load_begin(db, NULL, &load));
+        return load;
     case TX:
         CHECK_OK(corering_tx_begin(db, NULL, &tx));
         return tx;
@@ -101,6 +105,8 @@ static int32_t end_handle(enum what what, void *handle)
         return corering_iterator_free(handle);
     case WATCH:
         return corering_watch_free(handle);
+    case LOAD:
+        return corering_load_free(handle);
     case TX:
         return corering_tx_free(handle);
     default:
@@ -127,6 +133,9 @@ static void *make_input(enum what what, struct call *call, corering_db *db)
     corering_tx_usage usage;
     corering_tx_id id;
     corering_guard guard;
+    corering_load_options load_options;
+    corering_load_entry load_entry = {NULL, 1, NULL, 1, 0};
+    corering_load_stats load_stats = {sizeof load_stats, 0, 0, 0, 0, 0, 0};
     char path[4096];
 
     memset(&session, 0, sizeof session);
@@ -196,6 +205,14 @@ static void *make_input(enum what what, struct call *call, corering_db *db)
         guard.name_len = 1;
         guard.token = 7;
         return exactly(&guard, sizeof guard);
+    case LOAD_OPTIONS:
+        CHECK_OK(corering_load_options_init(&load_options, sizeof load_options));
+        return exactly(&load_options, sizeof load_options);
+    case LOAD_ENTRIES:
+        load_entry.key = load_entry.value = call->inner = exactly("k", 1);
+        return exactly(&load_entry, sizeof load_entry);
+    case LOAD_STATS:
+        return exactly(&load_stats, sizeof load_stats);
     case STATS:
         return exactly(&stats, sizeof stats);
     default:

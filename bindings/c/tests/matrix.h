@@ -9,14 +9,15 @@
 enum what {
     NOTHING,
     /* handles */
-    DB, BATCH, SNAPSHOT, ITERATOR, QUEUE, WATCH, TX, LAST_HANDLE = TX,
+    DB, BATCH, SNAPSHOT, ITERATOR, QUEUE, WATCH, LOAD, TX, LAST_HANDLE = TX,
     /* inputs */
     KEY, NUMBER_KEY, PATH, OPTIONS, WRITE_OPTIONS, READ_OPTIONS, SCAN_OPTIONS, KEYS, OPS, CONDITION,
     SESSION, SESSION_OPTIONS, LOCK_NAME, LOCK_OPTIONS, WATCH_OPTIONS, TX_OPTIONS, TX_ID, TX_USAGE, GUARDS,
+    LOAD_OPTIONS, LOAD_ENTRIES,
     /* what a call reads and writes */
-    STATS, OWNED_VALUE,
+    LOAD_STATS, STATS, OWNED_VALUE,
     /* outputs */
-    PLAIN, NEW_DB, NEW_BATCH, NEW_SNAPSHOT, NEW_ITERATOR, NEW_QUEUE, NEW_WATCH, NEW_TX, NEW_VALUE, NEW_RESULT,
+    PLAIN, NEW_DB, NEW_BATCH, NEW_SNAPSHOT, NEW_ITERATOR, NEW_QUEUE, NEW_WATCH, NEW_LOAD, NEW_TX, NEW_VALUE, NEW_RESULT,
 };
 
 struct pointer {
@@ -95,6 +96,13 @@ CALL(batch_delete) { return corering_batch_delete(AT(0), AT(1), LEN(0), AT(2)); 
 CALL(batch_clear) { return corering_batch_clear(AT(0)); }
 CALL(batch_len) { return corering_batch_len(AT(0), AT(1)); }
 CALL(batch_commit) { return corering_batch_commit(AT(0), AT(1), AT(2)); }
+CALL(load_options_init) { return corering_load_options_init(AT(0), LEN(0)); }
+CALL(load_begin) { return corering_load_begin(AT(0), AT(1), AT(2)); }
+CALL(load_put) { return corering_load_put(AT(0), AT(1), LEN(0), AT(2), LEN(1), AT(3)); }
+CALL(load_put_many) { return corering_load_put_many(AT(0), AT(1), LEN(0), AT(2)); }
+CALL(load_progress) { return corering_load_progress(AT(0), AT(1)); }
+CALL(load_commit) { return corering_load_commit(AT(0), AT(1)); }
+CALL(load_free) { return corering_load_free(AT(0)); }
 CALL(execute) { return corering_execute(AT(0), AT(1), LEN(0), AT(2), AT(3)); }
 CALL(snapshot_new) { return corering_snapshot_new(AT(0), AT(1)); }
 CALL(snapshot_free) { return corering_snapshot_free(AT(0)); }
@@ -248,6 +256,13 @@ static const struct function functions[] = {
     F(batch_clear, OK, OK, POINTERS(HANDLE(batch, BATCH)), NONE),
     F(batch_len, OK, OK, POINTERS(HANDLE(batch, BATCH), OUT(count, PLAIN, size_t, INVALID)), NONE),
     F(batch_commit, OK, CLOSED, POINTERS(HANDLE(batch, BATCH), IN(options, WRITE_OPTIONS, OK), OUT(version, PLAIN, uint64_t, OK)), NONE),
+    F(load_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_load_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_load_options), INVALID})),
+    F(load_begin, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, LOAD_OPTIONS, OK), OUT(load, NEW_LOAD, void *, INVALID)), NONE),
+    F(load_put, OK, CLOSED, POINTERS(HANDLE(load, LOAD), IN(key, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK)), LENGTHS({"key_len", 1, OK}, {"value_len", 1, OK})),
+    F(load_put_many, OK, CLOSED, POINTERS(HANDLE(load, LOAD), IN(entries, LOAD_ENTRIES, INVALID), IN(options, WRITE_OPTIONS, OK)), LENGTHS({"count", 1, OK})),
+    F(load_progress, OK, OK, POINTERS(HANDLE(load, LOAD), IN(stats, LOAD_STATS, INVALID)), NONE),
+    F(load_commit, OK, CLOSED, POINTERS(HANDLE(load, LOAD), OUT(version, PLAIN, uint64_t, OK)), NONE),
+    F_END(load_free, load, LOAD),
     F(execute, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(ops, OPS, INVALID), IN(options, WRITE_OPTIONS, OK), OUT_ARRAY(results, NEW_RESULT, corering_result)), LENGTHS({"count", 1, OK})),
     F(snapshot_new, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(snapshot, NEW_SNAPSHOT, void *, INVALID)), NONE),
     F_END(snapshot_free, snapshot, SNAPSHOT),

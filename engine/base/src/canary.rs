@@ -120,6 +120,10 @@ pub enum Canary {
     /// A voter stops standing for election as soon as its demotion is in its log
     /// (`tests/sim/planted.rs`).
     RetireBeforeCommit,
+    /// Recovery keeps the pending run of a bulk load that did not commit (`tests/sim/bulk_load.rs`).
+    KeepUncommittedLoad,
+    /// A bulk load does not become visible on the first shard (`tests/sim/bulk_load.rs`).
+    PublishPartialLoad,
 }
 
 impl Canary {

@@ -29,6 +29,7 @@ pub mod manifest;
 pub mod mirror;
 pub mod mirror_file;
 pub mod page;
+mod pending_load;
 pub mod placement;
 pub mod proposal;
 pub mod record;

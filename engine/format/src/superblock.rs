@@ -62,7 +62,7 @@ pub struct Superblock {
     /// The machine's boot id at that time.
     pub boot: u64,
     /// Watches cannot replay commits up to this one from the logs, because they were made under
-    /// another ring.
+    /// another ring or precede a bulk load. Setting it is the commit point of such a load.
     pub history_after: CommitTs,
     /// Sessions created up to this commit may have been granted locks that a machine crash lost.
     /// Zero if there are none.

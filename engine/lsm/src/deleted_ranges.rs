@@ -97,6 +97,13 @@ impl DeletedRanges {
         self.is_used.store(!ranges.is_empty() || open.is_some(), Ordering::Relaxed);
     }
 
+    /// Forgets all ranges. The shard's holder calls this before it adds keys without reporting them.
+    pub fn clear(&self) {
+        let RangeSet { ranges, open, .. } = &mut *self.state.lock();
+        (*ranges, *open) = (Vec::new(), None);
+        self.is_used.store(false, Ordering::Relaxed);
+    }
+
     /// See [`DeletedRangeIndex::range_end`].
     pub fn range_end(&self, at: CommitTs, keyspace: Keyspace, key: &[u8]) -> Option<Vec<u8>> {
         let state = self.state.lock();

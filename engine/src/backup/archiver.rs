@@ -204,6 +204,10 @@ impl Archiver {
                     // that it never made.
                     return Ok(self.leave_gap(seal.upto, now, record.ring_version));
                 }
+                if seal.upto < record.history_after {
+                    // A bulk load bypassed the log while the database was open without the archive.
+                    return Ok(self.leave_gap(seal.upto, now, record.ring_version));
+                }
                 ArchiveProgress { upto: seal.upto, ring_version: seal.ring_version, next: seal.next }
             }
             // The logs of the previous ring were fully resolved when this ring took effect.

@@ -47,15 +47,26 @@ impl Capture {
         }
         // Commit numbers are issued only while a shard is held. So none is issued here, and all
         // earlier commits are in the memtables.
-        let (mut capture, ends) = ShardHandle::with_cores(&handles, |cores| {
+        let mut try_capture = |cores: &mut [&mut ShardCore]| {
+            // The tables may hold part of a bulk load.
+            if cores.iter().any(|core| core.is_paused()) {
+                return None;
+            }
             let shards = cores.iter_mut().zip(&handles).map(|(core, handle)| ShardCapture::take(core, handle));
             let (mut shards, ends): (Vec<ShardCapture>, Vec<Lsn>) = shards.unzip();
             if let Some((first, _)) = early.pop() {
                 shards[0] = first;
             }
             let (at, wall_ms) = (client.last_commit(), client.clock().wall_ms());
-            (Capture { at, wall_ms, superblock: client.root().record(), shards }, ends)
-        });
+            Some((Capture { at, wall_ms, superblock: client.root().record(), shards }, ends))
+        };
+        let (mut capture, ends) = loop {
+            match ShardHandle::with_cores(&handles, &mut try_capture) {
+                Some(captured) => break captured,
+                // A paused shard executes this request when it resumes.
+                None => client.sync().await?,
+            }
+        };
         // A backup must not hold commits that a machine crash could take from the original. The
         // syncs are requested together so that they overlap.
         let logged: Vec<_> = handles.iter().zip(ends).map(|(handle, end)| handle.wait_logged(end)).collect();

@@ -104,6 +104,7 @@ pub async fn restore_on(
         db_id: superblock.db_id,
         epoch: superblock.epoch,
         ring_version: superblock.ring_version,
+        history_after: superblock.history_after,
         shards: superblock.shards,
         vnodes: superblock.vnodes,
         hash_seed: host.random_u64(),

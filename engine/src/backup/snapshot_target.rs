@@ -95,6 +95,7 @@ impl SnapshotTarget {
             db_id: self.db_id,
             epoch: Epoch(1),
             ring_version: backup.superblock.ring_version,
+            history_after: backup.superblock.history_after,
             shards: backup.superblock.shards,
             vnodes: backup.superblock.vnodes,
             hash_seed: self.host.random_u64(),

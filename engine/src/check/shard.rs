@@ -77,7 +77,7 @@ fn read_manifest(
         out.damage(full_path, 0, "the manifest was never written, though the superblock lists the shard");
         return None;
     };
-    let manifest = match Manifest::decode(&bytes) {
+    let mut manifest = match Manifest::decode(&bytes) {
         Ok(manifest) => manifest,
         Err(damage) => {
             out.report_error(damage.in_file(&full_path, 0));
@@ -92,6 +92,7 @@ fn read_manifest(
         out.damage(full_path, 0, what);
         return None;
     }
+    manifest.resolve_pending_load(superblock.history_after);
     check_numbers(&manifest, &full_path, out);
     Some(manifest)
 }

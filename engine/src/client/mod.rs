@@ -8,6 +8,7 @@ mod count;
 mod cross_shard;
 mod deleted_ranges;
 mod leader;
+mod load;
 mod lock;
 mod read;
 mod read_view;
@@ -23,6 +24,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub use commit::Fate;
 pub use count::Counting;
 pub use cross_shard::Keys;
+pub(crate) use load::Loads;
+pub use load::{Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress};
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
 pub use read_view::Look;
 pub use scan::{Scan, ScanRange, Snapshot};
@@ -64,6 +67,7 @@ pub struct ClientShared {
     pub closed: AtomicBool,
     /// Set if this engine is the leader of a Raft group.
     pub proposer: Option<Arc<Proposer>>,
+    pub(crate) loads: Loads,
 }
 
 impl ClientShared {

@@ -102,6 +102,7 @@ fn create_database(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFil
         db_id: superblock.db_id,
         epoch: superblock.epoch,
         ring_version: superblock.ring_version,
+        history_after: superblock.history_after,
         shards: superblock.shards,
         vnodes: superblock.vnodes,
         hash_seed: host.random_u64(),

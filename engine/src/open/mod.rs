@@ -94,6 +94,7 @@ async fn recover_database(
         db_id: superblock.db_id,
         epoch: superblock.epoch,
         ring_version: superblock.ring_version,
+        history_after: superblock.history_after,
         shards: superblock.shards,
         vnodes: superblock.vnodes,
         hash_seed: host.random_u64(),

@@ -24,7 +24,7 @@ use corering_wal::journal_file::JournalFile;
 
 use super::redo::redo_all;
 use super::threads::{OpenCommand, ShardWorker, broadcast, stop_shards};
-use crate::client::{Client, ClientShared};
+use crate::client::{Client, ClientShared, Loads};
 use crate::copy_detector::CopyDetector;
 use crate::report::{OpenReport, RecoveryOutcome};
 use crate::root::Root;
@@ -168,6 +168,7 @@ pub async fn serve(
         },
         closed: AtomicBool::new(false),
         proposer: entries,
+        loads: Loads::new(options),
     });
     redo_all(&Client::new(Arc::clone(&shared)), &spawns, edits_left).await;
     Ok(OpenDb { shared, spawns, copy_detector, report, running })

@@ -229,8 +229,9 @@ fn read_manifest(source_db: &SourceDb, shard: ShardId, losses: &mut Losses<'_>) 
             None
         }
     };
-    let manifest =
+    let mut manifest =
         Manifest::decode(&bytes?).map_err(|damage| losses.add_error(damage.in_file(&full_path, 0), &full_path)).ok()?;
+    manifest.resolve_pending_load(source_db.superblock.map_or(CommitTs::ZERO, |superblock| superblock.history_after));
     (manifest.db_id == source_db.db_id && manifest.shard == shard).then_some(manifest)
 }
 

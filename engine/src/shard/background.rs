@@ -7,7 +7,7 @@
 //! the work, and it is retried after transient failures (a full disk), so no event is needed twice.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,7 @@ use corering_txn::timestamps::Timestamps;
 use corering_wal::{FlushStep, Segment, flush};
 use futures_lite::future::or;
 
+use super::bulk_load::ShardLoad;
 use super::core::ShardCore;
 use super::group_commit::GroupCommit;
 use super::handle::ShardHandle;
@@ -44,6 +45,10 @@ pub struct ShardTasks {
     pub retired: RefCell<VecDeque<Segment>>,
     /// Callers of [`ShardTasks::shrink_log`].
     pub(super) shrink_waiters: RefCell<Vec<Completer<()>>>,
+    /// The bulk loads in progress, by id.
+    pub(super) loads: RefCell<BTreeMap<u64, ShardLoad>>,
+    /// The number of jobs from the shard's job queue that have started and not finished.
+    pub(super) running_jobs: Cell<usize>,
 }
 
 /// The reservation of commit timestamps. Memtable flushes keep it ahead of the timestamps that were

@@ -136,6 +136,9 @@ impl ShardCore {
             if keys.is_empty() {
                 return true;
             }
+            if self.is_held() {
+                return false;
+            }
             let ops = keys.iter().map(|(keyspace, key)| OpRef { keyspace: *keyspace, key, change: Op::Delete });
             match self.write(ops, Durability::None) {
                 // No client requested this, so there is no reply.

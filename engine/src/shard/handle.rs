@@ -28,6 +28,7 @@ use super::commit_queue::SyncTarget;
 use super::core::{Outbox, ShardCore};
 use super::gate::GateEvents;
 use super::inbox::Inbox;
+use super::jobs::JobQueue;
 use super::journal::SharedJournal;
 use super::request::{Reply, Request};
 use super::scan_cost::ScanCost;
@@ -59,6 +60,7 @@ pub struct ShardHandle {
     pub locks: Event,
     /// The engine is closing this shard.
     pub close: Event,
+    pub(crate) jobs: JobQueue,
     /// The log has data to flush and no flush is in progress.
     flush_wanted: AtomicBool,
     pub journal: Arc<SharedJournal>,
@@ -83,6 +85,7 @@ impl ShardHandle {
             removal: Event::default(),
             locks: Event::default(),
             close: Event::default(),
+            jobs: JobQueue::new(),
             flush_wanted: AtomicBool::new(false),
             journal,
             journal_wanted: Event::default(),

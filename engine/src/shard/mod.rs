@@ -2,6 +2,7 @@
 //! life cycle and background tasks.
 
 pub mod background;
+pub(crate) mod bulk_load;
 mod collections;
 mod combiner;
 mod commit_queue;
@@ -19,6 +20,7 @@ mod growth;
 pub mod handle;
 mod inbox;
 mod internal;
+pub(crate) mod jobs;
 pub mod journal;
 pub mod lock_counts;
 mod lock_fast_path;

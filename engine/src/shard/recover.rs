@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::{Epoch, ShardId};
+use corering_base::ids::{CommitTs, Epoch, ShardId};
 use corering_base::layout::ShardPaths;
 use corering_base::options::Options;
 use corering_base::pending::Pending;
@@ -76,6 +76,8 @@ pub struct ShardEnv {
     pub db_id: u64,
     pub epoch: Epoch,
     pub ring_version: u64,
+    /// The superblock's `history_after`, which decides the outcome of an interrupted bulk load.
+    pub history_after: CommitTs,
     pub shards: u16,
     pub vnodes: u16,
     /// Chosen at random at each open, so that clients cannot pick keys that collide in hash tables.

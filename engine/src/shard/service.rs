@@ -19,6 +19,7 @@ use corering_txn::snapshots::Snapshots;
 use corering_txn::timestamps::Timestamps;
 use corering_wal::Log;
 use corering_wal::log_buffer::{SLOTS, buffer_bytes, initial_buffer_bytes};
+use futures_lite::future::or;
 
 use super::background::{
     ShardTasks, TimestampReservation, journal_writer, lock_timer, log_flusher, memory_manager, memtable_flusher, pump,
@@ -27,6 +28,7 @@ use super::background::{
 use super::compactor::compactor;
 use super::core::{CoreParts, ShardCore};
 use super::handle::ShardHandle;
+use super::jobs::start_jobs;
 use super::journal::SharedJournal;
 use super::memtables::SealedMemtable;
 use super::preallocation::segment_preallocator;
@@ -67,16 +69,15 @@ pub async fn serve(handle: Arc<ShardHandle>, tasks: Rc<ShardTasks>, spawns: Arc<
     }
     executor.spawn(TaskClass::Background, Box::pin(table_remover(Rc::clone(&tasks))));
     let spawner = Rc::clone(&executor);
-    executor.spawn(
-        TaskClass::Foreground,
-        Box::pin(async move {
-            loop {
-                let task = spawns.receive().await;
-                spawner.spawn(TaskClass::Foreground, task(Rc::clone(&spawner)));
-            }
-        }),
-    );
+    let start_tasks = async move {
+        loop {
+            let task = spawns.receive().await;
+            spawner.spawn(TaskClass::Foreground, task(Rc::clone(&spawner)));
+        }
+    };
+    executor.spawn(TaskClass::Foreground, Box::pin(or(start_tasks, start_jobs(Rc::clone(&tasks)))));
     handle.close.wait().await;
+    tasks.close_loads().await;
     let result = shut_down(&handle).await;
     if result.is_ok() && !handle.with_core(|core| core.is_read_only()) {
         tasks.shrink_log().await;
@@ -188,6 +189,8 @@ impl OfflineShard {
             reservation,
             retired: Default::default(),
             shrink_waiters: Default::default(),
+            loads: Default::default(),
+            running_jobs: Default::default(),
         });
         Ok((handle, tasks))
     }

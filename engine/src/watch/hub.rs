@@ -18,6 +18,7 @@ use corering_txn::timestamps::Timestamps;
 use super::expiry::{Expiries, ExpiryScan, WatchedKey};
 use super::feed::{FeedPart, PublishedChanges};
 use super::index::WatchIndex;
+use super::loaded::LoadedRuns;
 use super::queue::WatchQueue;
 use super::{Change, WatchEvent};
 use crate::shard::ShardView;
@@ -54,6 +55,8 @@ struct HubState {
     /// scanned yet.
     expiries: Expiries,
     expiry_scans: Vec<ExpiryScan>,
+    /// Bulk loads that have not been delivered, oldest first.
+    loads: VecDeque<LoadedRuns>,
     ended: Option<Error>,
 }
 
@@ -235,9 +238,16 @@ impl WatchHub {
         self.state.lock().expiries.next_ms()
     }
 
+    /// Queues a bulk load for delivery. Call it before the load's commit number is allocated.
+    pub(crate) fn announce_load(&self, load: LoadedRuns) {
+        self.state.lock().loads.push_back(load);
+    }
+
     /// Delivers the commits that all shards have published. Returns the queues to signal.
     pub fn dispatch<'a>(&self, views: impl Iterator<Item = &'a ShardView>) -> Vec<Arc<WatchQueue>> {
         let mut state = self.state.lock();
+        let passed = if state.is_running { self.frontier() } else { self.timestamps.last() };
+        state.loads.retain(|load| load.at > passed);
         if !state.is_running {
             self.published.iter().for_each(|published| published.take_up_to(CommitTs::MAX, &mut Vec::new()));
             return Vec::new();
@@ -268,8 +278,10 @@ impl WatchHub {
             while let Some(more) = parts.next_if(|part| part.at == at) {
                 changes.extend(more.changes);
             }
+            state.deliver_loads(at, &mut to_signal);
             state.deliver(WatchEvent { at, changes }, &mut to_signal);
         }
+        state.deliver_loads(upto, &mut to_signal);
         if upto > before {
             self.frontier.store(upto.0, Ordering::Release);
         }
@@ -358,6 +370,32 @@ impl HubState {
         {
             self.history_bytes -= oldest.bytes();
             self.since = oldest.at;
+        }
+    }
+
+    /// Delivers the bulk loads up to commit `upto`, and ends the watches that they are too large
+    /// for. The history does not keep a load, so it restarts after each.
+    fn deliver_loads(&mut self, upto: CommitTs, to_signal: &mut BTreeMap<u64, Arc<WatchQueue>>) {
+        while self.loads.front().is_some_and(|load| load.at <= upto)
+            && let Some(mut load) = self.loads.pop_front()
+        {
+            let at = load.at;
+            for (id, queue) in self.live.clone().into_iter().filter(|(_, queue)| !queue.has_reached(at)) {
+                let is_open = match load.changes_of(&queue) {
+                    Some(changes) if changes.is_empty() => continue,
+                    Some(changes) => {
+                        changes.iter().for_each(|change| self.expiries.record_change(change));
+                        queue.push(WatchEvent { at, changes })
+                    }
+                    None => false,
+                };
+                if !is_open {
+                    queue.end(Error::Compacted { oldest: at });
+                    self.remove_live(id);
+                }
+                to_signal.insert(id, queue);
+            }
+            (self.history, self.history_bytes, self.since) = (VecDeque::new(), 0, at);
         }
     }
 

@@ -18,6 +18,7 @@ pub(crate) mod feed;
 pub(crate) mod hub;
 mod index;
 pub(crate) mod listener;
+pub(crate) mod loaded;
 pub(crate) mod queue;
 mod raft_backlog;
 

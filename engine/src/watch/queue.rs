@@ -123,6 +123,15 @@ impl WatchQueue {
         state.reached = state.reached.max(at);
     }
 
+    pub(super) fn limit_bytes(&self) -> u64 {
+        self.limit_bytes
+    }
+
+    /// Whether the watch starts at or after commit `at`, or has received it.
+    pub(super) fn has_reached(&self, at: CommitTs) -> bool {
+        self.state.lock().reached >= at
+    }
+
     /// Ends the watch with `error`.
     pub fn end(&self, error: Error) {
         let mut state = self.state.lock();

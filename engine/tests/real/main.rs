@@ -4,6 +4,7 @@
 
 mod architecture;
 mod basics;
+mod bulk_load;
 mod check;
 mod compaction;
 mod compression;

@@ -2,6 +2,7 @@
 //! the engine ten times costs more than the tests. The modules share only `support`.
 
 mod backup;
+mod bulk_load;
 mod collections;
 mod consensus;
 mod consensus_faults;

@@ -17,7 +17,7 @@ use crate::{
 /// `expected`, and that this seed passes without it.
 ///
 /// `seeds` is the number of seeds, from 0, that the scenario's own test runs.
-fn assert_detected<T: Send>(canary: Canary, seeds: u64, run: fn(u64) -> Result<T, String>, expected: &[&str]) {
+pub fn assert_detected<T: Send>(canary: Canary, seeds: u64, run: fn(u64) -> Result<T, String>, expected: &[&str]) {
     let seeds = seeds_from_env(0..seeds);
     let failure_of = |seed: u64, canary| {
         let planted = |seed| {

@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 use crate::support::{address_sanitizer, compile, expect_success, root, test_dir, valgrind};
 
 const SOURCE: &str = "c/tests/matrix.c";
-const HANDLES: [&str; 7] = ["db", "batch", "snapshot", "iterator", "queue", "watch", "tx"];
+const HANDLES: [&str; 8] = ["db", "batch", "snapshot", "iterator", "queue", "watch", "load", "tx"];
 
 /// A function's name, and its parameters as they are declared.
 fn functions(header: &str) -> Vec<(String, Vec<String>)> {

@@ -24,6 +24,12 @@ fn options_take_effect_or_are_refused() {
     run(&compile("c/tests/options.c", &[], dir.path()), dir.path());
 }
 
+#[test]
+fn bulk_loads_work_from_c() {
+    let dir = test_dir("load-c");
+    run(&compile("c/tests/load.c", &[], dir.path()), dir.path());
+}
+
 /// Programs cannot create collections, so the test writes them through the engine first.
 #[test]
 fn collections_are_distinguished_from_strings() {

@@ -76,6 +76,8 @@ pub(super) enum Stalled {
         len: usize,
         space: SpaceClass,
     },
+    /// No request: the shard is held for the commit of a bulk load.
+    Paused,
 }
 
 /// Actions to perform after the shard's lock is released.
@@ -138,6 +140,8 @@ pub struct ShardCore {
     /// Progress of the running memtable flush; see [`Progress`].
     pub(super) flush_progress: u32,
     pub(super) stalled: Option<Stalled>,
+    /// A bulk load is committing (`bulk_load/pause.rs`).
+    pub(super) is_paused: bool,
     pub(super) memtable_flush_waiters: Vec<(Lsn, Reply)>,
     /// Waiters for a full compaction.
     pub(super) compaction_waiters: Vec<Reply>,
@@ -214,6 +218,7 @@ impl ShardCore {
             sync_waiters: Vec::new(),
             flush_progress: 0,
             stalled: None,
+            is_paused: false,
             memtable_flush_waiters: Vec::new(),
             compaction_waiters: Vec::new(),
             flush_error: None,
@@ -458,13 +463,15 @@ impl ShardCore {
                     self.stall(Stalled::Space { len, space });
                 }
             }
-            (None, _) => {}
+            (Some(Stalled::Paused), None) => {}
+            (None, _) => return,
         }
+        self.hold_if_paused();
     }
 
     pub(super) fn refuse_stalled(&mut self, stalled: Stalled, error: Error) {
         let reply = match stalled {
-            Stalled::Space { .. } => return,
+            Stalled::Space { .. } | Stalled::Paused => return,
             Stalled::Commit(pending) => pending.reply,
             Stalled::Lock(request) => Reply::new(move |done| {
                 request.refuse(done.err().unwrap_or(Error::Closed));

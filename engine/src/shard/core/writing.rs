@@ -215,6 +215,9 @@ impl ShardCore {
         len: usize,
         space: SpaceClass,
     ) -> std::result::Result<(), WriteRefusal> {
+        if self.is_held() {
+            return Err(WriteRefusal::Retry(self.view.id));
+        }
         self.check_memory(space)?;
         self.log.can_append(len, space).map_err(|refused| self.to_write_refusal(refused))
     }

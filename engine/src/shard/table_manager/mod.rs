@@ -10,7 +10,9 @@ mod block_caches;
 pub mod disk_budget;
 mod garbage;
 mod incremental;
+mod loading;
 mod manifest_io;
+mod notify;
 mod removal;
 mod reshard;
 
@@ -21,7 +23,6 @@ use std::time::Duration;
 
 use block_caches::BlockCaches;
 use corering_base::error::{Error, Result};
-use corering_base::event::Event;
 use corering_base::ids::{CommitTs, Keyspace, Lsn, ShardId};
 use corering_base::layout::ShardPaths;
 use corering_base::now::Now;
@@ -41,7 +42,9 @@ use corering_txn::snapshots::Snapshots;
 use disk_budget::table_bytes;
 use garbage::LivePages;
 use incremental::IncrementalCompaction;
+use loading::encode_with_pending;
 use manifest_io::{decode_manifest, drop_future_tables, open_run, open_tables, remove_unlisted_files};
+use notify::Notify;
 
 use super::recover::{ShardEnv, sync_dir};
 use super::view::ShardView;
@@ -58,7 +61,7 @@ pub struct TableManager {
     home: ShardEnv,
     shard: ShardId,
     paths: ShardPaths,
-    mirror_returned: Event,
+    mirror_returned: Notify,
     failed_sync: FailedSync,
     block_caches: BlockCaches,
 }
@@ -73,6 +76,8 @@ struct ManagerState {
     retired: Vec<Run>,
     /// The incremental compaction in progress, if any.
     incremental: Option<IncrementalCompaction>,
+    /// The run of a bulk load that is committing. Saved manifests list it; `manifest` does not.
+    pending_load: Vec<TableMeta>,
 }
 
 /// The first failed sync. Flush and compaction share a directory, so a failure reported to one may
@@ -135,7 +140,7 @@ impl TableManager {
         MirrorFile::create(&home.fs, &paths.manifest)?.save(&manifest.encode()?)
     }
 
-    /// Reads the manifest, drops the tables of an interrupted resharding from it, removes unlisted
+    /// Reads the manifest, resolves an interrupted bulk load or resharding, removes unlisted
     /// files, and opens the listed tables.
     pub fn load(home: &ShardEnv, shard: ShardId) -> Result<TableManager> {
         let paths = ShardPaths::of(shard);
@@ -150,7 +155,8 @@ impl TableManager {
         };
         let mut manifest = decode_manifest(home, shard, &bytes)?;
         let mut manifest_mirror = mirror;
-        if drop_future_tables(&mut manifest, home.ring_version) {
+        let had_load = manifest.resolve_pending_load(home.history_after);
+        if drop_future_tables(&mut manifest, home.ring_version) || had_load {
             manifest_mirror.save(&manifest.encode()?)?;
         }
         remove_unlisted_files(&home.fs, &paths, &manifest)?;
@@ -164,13 +170,14 @@ impl TableManager {
             serving: None,
             retired: Vec::new(),
             incremental: None,
+            pending_load: Vec::new(),
         };
         Ok(TableManager {
             state: RefCell::new(state),
             home: home.clone(),
             shard,
             paths,
-            mirror_returned: Event::default(),
+            mirror_returned: Notify::default(),
             failed_sync: FailedSync::default(),
             block_caches,
         })
@@ -464,7 +471,7 @@ impl TableManager {
         std::mem::forget(guard);
         let mut state = self.state.borrow_mut();
         state.mirror = Some(mirror);
-        self.mirror_returned.set();
+        self.mirror_returned.notify_all();
         let (manifest, tables) = outcome?;
         // File numbers may have been allocated during the save.
         let next_file = manifest.next_file.max(state.manifest.next_file);
@@ -493,7 +500,7 @@ impl TableManager {
         let state = self.state.borrow();
         let mut manifest = state.manifest.clone();
         let tables = self.block_caches.adopt(change(&mut manifest, &state.tables));
-        let bytes = manifest.encode()?;
+        let bytes = encode_with_pending(&manifest, &state.pending_load)?;
         Ok((manifest, bytes, tables))
     }
 }
@@ -508,7 +515,7 @@ impl Drop for ManifestUpdateGuard<'_> {
         let path = manager.home.fs.root().join(&manager.paths.manifest);
         let cause = std::io::Error::other("a manifest update was interrupted");
         let _ = manager.failed_sync.record::<()>(Err(Error::io("sync", path, cause)));
-        manager.mirror_returned.set();
+        manager.mirror_returned.notify_all();
     }
 }
 

@@ -1,0 +1,117 @@
+//! The commit protocol of a bulk load that writes tables (docs/internals/bulk-load.md).
+//!
+//! Guards: the load is durable on all shards or on none, and becomes visible on all at once.
+//! Crash leaves: pending runs in some or all manifests. The superblock decides their outcome.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Lsn};
+use corering_lsm::table_set::Run;
+use corering_runtime::{Executor, off_core};
+
+use super::progress::LoadPhase;
+use super::tables::TableLoad;
+use crate::shard::background::ShardTasks;
+use crate::shard::bulk_load::{LoadStatus, Pause, PreparedLoad};
+use crate::shard::jobs::join_all;
+use crate::watch::loaded::LoadedRuns;
+
+impl TableLoad {
+    pub(super) async fn run_commit(&mut self, executor: &dyn Executor) -> Result<CommitTs> {
+        self.write_rest().await?;
+        loop {
+            self.renew_version();
+            let version = self.version;
+            *self.counters.phase.lock() = LoadPhase::Merging;
+            self.counters.status.merged_bytes.store(0, Ordering::Relaxed);
+            let runs = self.on_all(async move |tasks, status| tasks.finish_load(status, version).await).await?;
+            *self.counters.phase.lock() = LoadPhase::Committing;
+            // Keep this work out of the pause.
+            let root = Arc::clone(self.client.root());
+            off_core(executor, move || root.reserve_ahead_of(version)).await?;
+            self.client.checkpoint().await?;
+            let pause = Pause::begin(self.client.shards(), executor).await?;
+            let log_ends = self.on_all(async |tasks, _| tasks.drain_for_load().await).await?;
+            if self.client.last_commit() < version {
+                let prepared = self.prepare(runs, log_ends).await?;
+                return self.commit_prepared(executor, pause, prepared).await;
+            }
+        }
+    }
+
+    /// Lists each shard's run as pending in its manifest, or none of them.
+    async fn prepare(&self, runs: Vec<Run>, log_ends: Vec<Lsn>) -> Result<Vec<PreparedLoad>> {
+        if self.client.shards().iter().any(|shard| shard.view.has_listener.load(Ordering::Relaxed)) {
+            let what = "a large load cannot be reported to the database's change listener; nothing was loaded";
+            return Err(Error::Unsupported { what: what.to_owned() });
+        }
+        let last = self.client.last_commit();
+        let prepared = join_all(runs.into_iter().zip(log_ends).enumerate().map(|(shard, (run, end))| {
+            self.on_shard(shard, async move |tasks, status| tasks.prepare_load(status, run, end, last).await)
+        }));
+        let prepared = prepared.await;
+        if prepared.is_err() {
+            let abort = self.on_all(async |tasks, _| {
+                tasks.abort_prepared_load().await;
+                Ok(())
+            });
+            abort.await?;
+        }
+        prepared
+    }
+
+    /// Passes the commit point, then installs and publishes the load.
+    async fn commit_prepared(
+        &self,
+        executor: &dyn Executor,
+        pause: Pause<'_>,
+        prepared: Vec<PreparedLoad>,
+    ) -> Result<CommitTs> {
+        let (shared, version) = (&self.client.shared, self.version);
+        let runs = prepared.iter().map(|part| part.run.clone()).collect();
+        // Until the watermarks advance, compactions must keep the versions that the load replaces.
+        let _replaced = shared.snapshots.register(&*shared.clock);
+        let installed = async {
+            let keep_files = self.on_all(async |tasks, status| {
+                tasks.keep_load_files(status);
+                Ok(())
+            });
+            keep_files.await?;
+            let root = Arc::clone(&shared.root);
+            off_core(executor, move || root.change(|superblock| superblock.history_after = version)).await?;
+            let install = |(shard, part)| {
+                self.on_shard(shard, async move |tasks, _| {
+                    tasks.install_load(part, version).await;
+                    Ok(())
+                })
+            };
+            join_all(prepared.into_iter().enumerate().map(install)).await
+        };
+        if let Err(error) = installed.await {
+            return Err(pause.poison(&error.to_string()));
+        }
+        // Detect a clock set-back before the commit, because expiries may be based on the new time.
+        shared.clock.now();
+        shared.hub.announce_load(LoadedRuns::new(version, runs));
+        pause.publish(version).await?;
+        shared.hub.wake.set();
+        let settle = self.on_all(async |tasks, _| {
+            tasks.save_load_outcome().await;
+            tasks.handle.compaction.set();
+            Ok(())
+        });
+        // A shard that has closed in the meantime leaves this to the next open.
+        let _ = settle.await;
+        Ok(version)
+    }
+
+    /// Runs a step on all shards in parallel, and waits for all of them.
+    async fn on_all<T: Send + 'static>(
+        &self,
+        step: impl AsyncFnOnce(&ShardTasks, &LoadStatus) -> Result<T> + Clone + Send + 'static,
+    ) -> Result<Vec<T>> {
+        join_all((0..self.client.shards().len()).map(|shard| self.on_shard(shard, step.clone()))).await
+    }
+}

@@ -1,0 +1,283 @@
+//! Bulk load: any number of puts as one commit, written directly as SSTables
+//! (docs/internals/bulk-load.md).
+//!
+//! Guards: a load that has lost an entry can no longer commit. It buffers at most two chunks per
+//! shard.
+
+mod commit;
+mod order;
+mod progress;
+mod tables;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Expiry, Keyspace};
+use corering_base::options::{BATCH_BYTES_MAX, Durability, Options};
+use corering_base::pending::{Pending, pending};
+use order::OrderCheck;
+use progress::Counters;
+pub use progress::{LoadMonitor, LoadPhase, LoadProgress};
+use tables::TableLoad;
+
+use super::{Client, WriteOptions};
+use crate::shard::bulk_load::{Chunk, LoadStatus};
+use crate::shard::tx::check_sizes;
+use crate::write_batch::WriteBatch;
+
+/// Maximum size of a load that is committed as a batch although it could write tables.
+const SMALL_BYTES_MAX: u64 = 1 << 20;
+/// Sorted input gains nothing from larger chunks.
+const SORTED_CHUNK_BYTES_MAX: u64 = 1 << 20;
+/// Larger chunks take too long to sort in one step.
+const CHUNK_BYTES_MAX: u64 = 64 << 20;
+
+/// The settings and state that the loads of one engine share.
+pub(crate) struct Loads {
+    memtable_bytes: u64,
+    has_log_archive: bool,
+    next_id: AtomicU64,
+}
+
+impl Loads {
+    pub(crate) fn new(options: &Options) -> Loads {
+        let has_log_archive = options.keep_log.is_some();
+        Loads { memtable_bytes: options.memtable_bytes, has_log_archive, next_id: AtomicU64::new(0) }
+    }
+}
+
+/// The order in which a bulk load receives its keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LoadOrder {
+    /// Any order. If a key is put more than once, its last value wins.
+    Unsorted,
+    /// Strictly ascending byte order within each keyspace. Any other key fails the load. The input
+    /// is written only once if the keyspaces come in ascending order too.
+    Sorted,
+}
+
+/// A bulk load: any number of puts that become durable and visible as one commit.
+///
+/// Loaded keys replace existing ones, and other keys stay. Nothing is visible before
+/// [`Load::commit`], and dropping the load discards it. The database serves reads and writes
+/// meanwhile. The load buffers about one memtable per shard, whatever its size.
+///
+/// ```
+/// use corering_engine::{Engine, Expiry, Keyspace, LoadOrder, Options};
+///
+/// # let dir = tempfile::tempdir().unwrap();
+/// let engine = Engine::open(dir.path(), Options::default())?;
+/// let mut load = engine.client().load(LoadOrder::Sorted)?;
+/// for number in 0..1000_u32 {
+///     load.put(Keyspace::DEFAULT, &number.to_be_bytes(), b"value", Expiry::NEVER)?;
+/// }
+/// load.commit().wait()?;
+/// assert!(engine.client().get(Keyspace::DEFAULT, &999_u32.to_be_bytes())?.is_some());
+/// # Ok::<(), corering_engine::Error>(())
+/// ```
+pub struct Load {
+    client: Client,
+    counters: Arc<Counters>,
+    /// Set if the input is declared sorted.
+    order: Option<OrderCheck>,
+    /// The load is committed as a batch up to this size.
+    small_bytes: usize,
+    chunk_bytes: usize,
+    state: State,
+}
+
+enum State {
+    /// All entries so far, which fit in a batch.
+    Small(Chunk),
+    Tables(TableLoad),
+    Failed(Error),
+    /// The commit has taken over.
+    Committing,
+}
+
+impl Client {
+    /// Begins a bulk load. Fails if the database is read-only.
+    ///
+    /// A replica, or a database with a log archive, must log every commit. Its loads are limited to
+    /// [`BATCH_BYTES_MAX`], counting 32 bytes for each entry besides its key and value.
+    pub fn load(&self, order: LoadOrder) -> Result<Load> {
+        self.check_open()?;
+        self.shared.check_writable()?;
+        let Loads { memtable_bytes, next_id, .. } = &self.shared.loads;
+        let status = LoadStatus { id: next_id.fetch_add(1, Ordering::Relaxed), ..LoadStatus::default() };
+        let is_sorted = order == LoadOrder::Sorted;
+        let chunk_bytes_max = if is_sorted { SORTED_CHUNK_BYTES_MAX } else { CHUNK_BYTES_MAX };
+        Ok(Load {
+            client: self.clone(),
+            counters: Arc::new(Counters { status, ..Counters::default() }),
+            order: is_sorted.then(OrderCheck::default),
+            small_bytes: match self.reason_to_log_loads() {
+                Some(_) => BATCH_BYTES_MAX,
+                None => (memtable_bytes / 4).min(SMALL_BYTES_MAX) as usize,
+            },
+            chunk_bytes: (memtable_bytes / 2).min(chunk_bytes_max) as usize,
+            state: State::Small(Chunk::default()),
+        })
+    }
+
+    /// Returns why loads cannot bypass the log, if they cannot.
+    fn reason_to_log_loads(&self) -> Option<&'static str> {
+        let archived = self.shared.loads.has_log_archive.then_some("has a log archive (keep_log)");
+        self.shared.proposer.as_ref().map(|_| "is replicated").or(archived)
+    }
+}
+
+impl Load {
+    /// Adds a put. Blocks while the disk is behind, so it must not be called on a shard thread.
+    ///
+    /// # Errors
+    ///
+    /// A key or value that is too large, or a keyspace that is reserved for the engine, is refused
+    /// without affecting the load. Any other error discards the load, and later calls repeat it:
+    ///
+    /// - [`Error::InvalidArgument`]: the key violates [`LoadOrder::Sorted`].
+    /// - [`Error::NoSpace`], [`Error::Io`], [`Error::Corrupt`]: the load's tables cannot be written.
+    /// - [`Error::Unsupported`]: the load is too large for this database; see [`Client::load`].
+    /// - [`Error::Closed`]: the database was closed.
+    #[inline]
+    pub fn put(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> Result<()> {
+        check_entry(keyspace, key, value)?;
+        match self.buffer(keyspace, key, value, expiry) {
+            Ok(false) => Ok(()),
+            buffered => futures_lite::future::block_on(self.write_or_fail(buffered)),
+        }
+    }
+
+    /// Async version of [`Load::put`]. Dropping the future before it is ready fails the load.
+    pub async fn put_async(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> Result<()> {
+        check_entry(keyspace, key, value)?;
+        match self.buffer(keyspace, key, value, expiry) {
+            Ok(false) => Ok(()),
+            buffered => self.write_or_fail(buffered).await,
+        }
+    }
+
+    /// Returns the current progress.
+    pub fn progress(&self) -> LoadProgress {
+        self.monitor().progress()
+    }
+
+    /// Returns a handle that reads the progress from other threads, and during the commit.
+    pub fn monitor(&self) -> LoadMonitor {
+        LoadMonitor(Arc::clone(&self.counters))
+    }
+
+    /// Commits the load. The result is the commit number, which is the version of all loaded keys,
+    /// or zero for an empty load. It is ready once the load is durable and visible.
+    ///
+    /// Other writes wait briefly at the end of the commit. After an error the database is
+    /// unchanged, unless [`Error::may_have_committed`] holds.
+    pub fn commit(mut self) -> Pending<CommitTs> {
+        let counters = Arc::clone(&self.counters);
+        let committed = match std::mem::replace(&mut self.state, State::Committing) {
+            State::Small(chunk) => {
+                *counters.phase.lock() = LoadPhase::Committing;
+                let mut batch = WriteBatch::new();
+                for op in chunk.ops() {
+                    batch.push(op);
+                }
+                drop(chunk);
+                let options = WriteOptions { durability: Some(Durability::Sync), ..WriteOptions::default() };
+                self.client.write_batch(batch, options)
+            }
+            State::Tables(tables) => tables.commit(),
+            State::Failed(error) => Pending::ready(Err(error)),
+            State::Committing => unreachable!("the commit consumes the load"),
+        };
+        let (completer, result) = pending(None);
+        committed.on_ready(move |outcome| {
+            *counters.phase.lock() = if outcome.is_ok() { LoadPhase::Committed } else { LoadPhase::Failed };
+            completer.complete(outcome);
+        });
+        result
+    }
+
+    /// Buffers an entry. Returns whether a buffer is full.
+    #[inline]
+    fn buffer(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> Result<bool> {
+        if let State::Failed(error) = &self.state {
+            return Err(error.clone());
+        }
+        self.client.check_open()?;
+        // Only this thread writes these counters.
+        let Counters { entries, bytes, .. } = &*self.counters;
+        let number = entries.load(Ordering::Relaxed) + 1;
+        if let Some(violation) = self.order.as_mut().and_then(|order| order.violation(keyspace, key)) {
+            return Err(Error::invalid(format!(
+                "the load was declared sorted, but the key of entry {number} {violation} the previous key of keyspace {}; \
+                 nothing was loaded; sort the keys bytewise, or load them as unsorted",
+                keyspace.0
+            )));
+        }
+        let is_full = match &mut self.state {
+            State::Small(chunk) => {
+                chunk.push(keyspace, key, value, expiry);
+                chunk.memory_bytes() > self.small_bytes
+            }
+            State::Tables(tables) => tables.buffer(keyspace, key, value, expiry),
+            State::Failed(_) | State::Committing => unreachable!("the load accepts entries"),
+        };
+        entries.store(number, Ordering::Relaxed);
+        bytes.store(bytes.load(Ordering::Relaxed) + (key.len() + value.len()) as u64, Ordering::Relaxed);
+        Ok(is_full)
+    }
+
+    /// Writes the full buffers after [`Load::buffer`] succeeded, or else discards the load.
+    async fn write_or_fail(&mut self, buffered: Result<bool>) -> Result<()> {
+        let interrupted = State::Failed(Error::invalid("a put of the load was interrupted"));
+        let written = match (std::mem::replace(&mut self.state, interrupted), buffered) {
+            (State::Small(chunk), Ok(_)) => async { self.begin_tables(chunk)?.write_full_chunks().await }.await,
+            (State::Tables(tables), Ok(_)) => tables.write_full_chunks().await,
+            (State::Tables(tables), Err(error)) => Err(tables.fail(error).await),
+            (_, Err(error)) => Err(error),
+            (State::Failed(_) | State::Committing, Ok(_)) => unreachable!("the load accepted an entry"),
+        };
+        match written {
+            Ok(tables) => self.state = State::Tables(tables),
+            Err(error) => {
+                self.state = State::Failed(error.clone());
+                *self.counters.phase.lock() = LoadPhase::Failed;
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the entries of a load that has outgrown a batch into the chunks of their shards.
+    fn begin_tables(&self, small: Chunk) -> Result<TableLoad> {
+        if let Some(reason) = self.client.reason_to_log_loads() {
+            let what = format!(
+                "a load is limited to {} MiB because the database {reason}; nothing was loaded; split it into smaller loads",
+                BATCH_BYTES_MAX >> 20
+            );
+            return Err(Error::Unsupported { what });
+        }
+        let mut tables = TableLoad::new(self.client.clone(), Arc::clone(&self.counters), self.chunk_bytes);
+        for (keyspace, key, value, expiry) in small.entries() {
+            tables.buffer(keyspace, key, value, expiry);
+        }
+        Ok(tables)
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        if !matches!(self.state, State::Committing) {
+            *self.counters.phase.lock() = LoadPhase::Failed;
+        }
+    }
+}
+
+#[inline]
+fn check_entry(keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
+    if keyspace >= Keyspace::FIRST_INTERNAL {
+        return Err(Error::invalid(format!("keyspace {} is reserved for the engine", keyspace.0)));
+    }
+    check_sizes(key, value.len())
+}

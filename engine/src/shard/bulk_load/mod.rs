@@ -1,0 +1,238 @@
+//! A shard's part of a bulk load (docs/internals/bulk-load.md). Each step runs as a job on the
+//! shard's thread, and a load runs one step per shard at a time.
+//!
+//! Guards: the files of a load that fails, is cancelled or outlives its shard are removed, unless
+//! the load may have committed.
+//! Crash leaves: tables that no manifest lists, or a pending run that the superblock decides.
+//! Does not: order the steps across shards (`client/load/`).
+
+mod chunk;
+mod pause;
+mod run_writer;
+mod sorter;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+pub(crate) use chunk::Chunk;
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Lsn};
+use corering_format::block::Op;
+use corering_format::ephemeral::{EPHEMERALS, entry_key};
+use corering_format::record::OpRef;
+use corering_lsm::Lookup;
+use corering_lsm::table_set::{Run, TableSet};
+use pause::POLL_INTERVAL;
+pub(crate) use pause::Pause;
+use run_writer::RunWriter;
+use sorter::Sorter;
+
+use super::background::{ShardTasks, poison_if_fatal};
+
+/// The state of a load that its client and all shards share.
+#[derive(Default)]
+pub(crate) struct LoadStatus {
+    /// Distinguishes the loads of one engine.
+    pub id: u64,
+    /// Bytes of keys and values in the chunks that were written.
+    pub written_bytes: AtomicU64,
+    /// Bytes of keys and values that the final merge has written.
+    pub merged_bytes: AtomicU64,
+    pub cancelled: AtomicBool,
+}
+
+impl LoadStatus {
+    fn is_cancelled(&self) -> bool {
+        self.cancelled.load(Ordering::SeqCst)
+    }
+}
+
+/// A shard's part of a load, between two steps.
+#[derive(Default)]
+pub(super) struct ShardLoad {
+    sorter: Sorter,
+    /// The numbers of all its table files.
+    files: BTreeSet<u64>,
+}
+
+/// What a step needs to write tables.
+struct LoadContext<'a> {
+    tasks: &'a ShardTasks,
+    status: &'a LoadStatus,
+    files: &'a mut BTreeSet<u64>,
+}
+
+/// A shard's part of a load whose run is pending in the manifest.
+pub(crate) struct PreparedLoad {
+    pub run: Run,
+    /// The owner entries of the ephemeral keys that the load replaces.
+    released: Vec<Vec<u8>>,
+}
+
+impl ShardTasks {
+    /// Writes a sorted chunk with the load's version.
+    pub(crate) async fn write_load_chunk(&self, status: &LoadStatus, chunk: &Chunk, version: CommitTs) -> Result<()> {
+        self.load_step(status, async |sorter, context| sorter.add(context, chunk, version).await).await?;
+        status.written_bytes.fetch_add(chunk.input_bytes(), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Merges the chunks into one durable run with this version.
+    pub(crate) async fn finish_load(&self, status: &LoadStatus, version: CommitTs) -> Result<Run> {
+        let run = self.load_step(status, async |sorter, context| sorter.finish(context, version).await).await?;
+        self.sync_load_files().await.map(|()| run)
+    }
+
+    /// Waits until the paused shard is held and its tables have all its commits. Returns the end of
+    /// its log.
+    pub(crate) async fn drain_for_load(&self) -> Result<Lsn> {
+        while !self.handle.with_core(|core| core.refusal().map_or(Ok(core.is_held()), Err))? {
+            self.executor.sleep(POLL_INTERVAL).await;
+        }
+        self.flush_all_memtables().await?;
+        let end = self.handle.with_core(|core| core.log_mut().seal_batch());
+        self.handle.wait_logged(end).await.map(|_| end)
+    }
+
+    /// Lists the finished run as pending in the manifest of the drained shard. `end` is the end of
+    /// its log, and `last` the last commit of all shards.
+    pub(crate) async fn prepare_load(
+        &self,
+        status: &LoadStatus,
+        run: Run,
+        end: Lsn,
+        last: CommitTs,
+    ) -> Result<PreparedLoad> {
+        let released = self.owners_replaced_by(&run)?;
+        let mut run = run;
+        if !released.is_empty() {
+            let tombstones = self.load_step(status, async |_, context| {
+                let mut writer = RunWriter::new(context, run.max_ts());
+                for op in tombstones_of(&released) {
+                    writer.add(context, op).await?;
+                }
+                writer.finish(context).await
+            });
+            // Internal keyspaces sort after those of users.
+            let tombstones = tombstones.await?;
+            run = run.with_appended(&tombstones);
+            self.sync_load_files().await?;
+        }
+        let prepared = self.table_manager.prepare_load(&self.executor, &run, end, last).await;
+        prepared.inspect_err(|error| poison_if_fatal(&self.handle, error))?;
+        Ok(PreparedLoad { run, released })
+    }
+
+    /// Returns the sorted owner entries of the ephemeral keys that `run` has.
+    fn owners_replaced_by(&self, run: &Run) -> Result<Vec<Vec<u8>>> {
+        let ephemeral_keys: Vec<_> = self.handle.with_core(|core| {
+            let ephemerals = core.ephemerals();
+            ephemerals.sessions().flat_map(|session| ephemerals.keys_of(session)).cloned().collect()
+        });
+        let (loaded, mut entries) = (TableSet::new(vec![run.clone()]), Vec::new());
+        for (keyspace, key) in ephemeral_keys {
+            if loaded.get(keyspace, &key, CommitTs::MAX)? != Lookup::Missing {
+                entries.push(entry_key(keyspace, &key));
+            }
+        }
+        entries.sort_unstable();
+        Ok(entries)
+    }
+
+    /// Withdraws the pending run of a load that will not commit.
+    pub(crate) async fn abort_prepared_load(&self) {
+        if self.table_manager.abort_load() {
+            self.save_load_outcome().await;
+        }
+    }
+
+    /// Gives up the load's files without removing them, because the load may commit.
+    pub(crate) fn keep_load_files(&self, status: &LoadStatus) {
+        self.loads.borrow_mut().remove(&status.id);
+    }
+
+    /// Adds the run of a committed load to the read state. Readers do not see it until the
+    /// watermark reaches `version`.
+    pub(crate) async fn install_load(&self, load: PreparedLoad, version: CommitTs) {
+        let has_keys = !load.run.tables().is_empty();
+        let tables = self.table_manager.install_load(load.run, version).await;
+        self.handle.with_core(|core| {
+            if has_keys {
+                core.view.deleted_ranges.clear();
+                core.tally = None;
+            }
+            core.ephemerals.apply(tombstones_of(&load.released));
+            core.tables = Arc::clone(&tables);
+            // This publishes the tables with a new active memtable. A reader that still has the
+            // previous read state therefore sees no commit that follows the load.
+            core.seal_memtable();
+        });
+    }
+
+    /// Saves the manifest without a pending run. If that fails, the superblock still has the
+    /// outcome.
+    pub(crate) async fn save_load_outcome(&self) {
+        if let Err(error) = self.table_manager.save_manifest(&self.executor).await {
+            tracing::warn!(shard = self.handle.view.id.0, %error, "cannot save the manifest after a bulk load");
+            poison_if_fatal(&self.handle, &error);
+        }
+    }
+
+    /// Removes the files of a cancelled load. A step that is running removes them itself.
+    pub(crate) async fn discard_load(&self, status: &LoadStatus) {
+        let load = self.loads.borrow_mut().remove(&status.id);
+        self.remove_load_files(load.unwrap_or_default()).await;
+    }
+
+    /// Ends all loads when the shard closes. A load that has paused the shard finishes first.
+    pub(super) async fn close_loads(&self) {
+        while self.handle.with_core(|core| (!core.is_paused()).then(|| self.handle.jobs.close())).is_none() {
+            self.executor.sleep(POLL_INTERVAL).await;
+        }
+        while self.running_jobs.get() > 0 {
+            self.executor.sleep(POLL_INTERVAL).await;
+        }
+        for load in self.loads.take().into_values() {
+            self.remove_load_files(load).await;
+        }
+    }
+
+    /// Runs a step that writes tables. If it fails, the shard's part of the load is discarded.
+    async fn load_step<T>(
+        &self,
+        status: &LoadStatus,
+        step: impl AsyncFnOnce(&mut Sorter, &mut LoadContext<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let mut load = self.loads.borrow_mut().remove(&status.id).unwrap_or_default();
+        let result = step(&mut load.sorter, &mut LoadContext { tasks: self, status, files: &mut load.files }).await;
+        let error = match result {
+            Ok(_) if status.is_cancelled() => Error::Closed,
+            Ok(value) => {
+                self.loads.borrow_mut().insert(status.id, load);
+                return Ok(value);
+            }
+            Err(error) if error.is_no_space() => self.table_manager.no_space_error(),
+            Err(error) => error,
+        };
+        self.remove_load_files(load).await;
+        Err(error)
+    }
+
+    async fn sync_load_files(&self) -> Result<()> {
+        let synced = self.table_manager.sync_tables_dir(&*self.executor).await;
+        synced.inspect_err(|error| poison_if_fatal(&self.handle, error))
+    }
+
+    async fn remove_load_files(&self, ShardLoad { sorter, files }: ShardLoad) {
+        // A file keeps its disk space while it is open or mapped.
+        drop(sorter);
+        for id in files {
+            self.table_manager.remove_table(&*self.executor, id).await;
+        }
+    }
+}
+
+fn tombstones_of(owner_entries: &[Vec<u8>]) -> impl Iterator<Item = OpRef<'_>> {
+    owner_entries.iter().map(|key| OpRef { keyspace: EPHEMERALS, key, change: Op::Delete })
+}

@@ -1,0 +1,102 @@
+//! Writes one sorted run of a bulk load, whose entries all have the load's version.
+//!
+//! Guards: the tables of the finished run are synced and were read back. The run stops growing
+//! before the disk is full, or soon after its load is cancelled.
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
+use corering_base::pending::Pending;
+use corering_format::block::EntryRef;
+use corering_format::record::OpRef;
+use corering_lsm::compaction::TABLE_BYTES;
+use corering_lsm::table_set::Run;
+use corering_lsm::writer::TableWriter;
+
+use super::LoadContext;
+
+/// Bytes of entries written between two yields.
+const YIELD_BYTES: u64 = 32 << 10;
+/// The free disk space is checked this many times per table.
+const SPACE_CHECKS_PER_TABLE: u64 = 64;
+
+pub(super) struct RunWriter {
+    version: CommitTs,
+    table_bytes: u64,
+    /// The tables that are written and verified.
+    run: Run,
+    /// The next table, which is read back while `table` is written.
+    verifying: Option<Pending<Run>>,
+    table: Option<TableWriter>,
+    /// Bytes that may be written before the disk space is checked again.
+    allowance: u64,
+    bytes_since_yield: u64,
+}
+
+impl RunWriter {
+    pub fn new(context: &LoadContext<'_>, version: CommitTs) -> RunWriter {
+        RunWriter {
+            version,
+            table_bytes: context.tasks.table_manager.table_bytes(),
+            run: Run::new(Vec::new()),
+            verifying: None,
+            table: None,
+            allowance: 0,
+            bytes_since_yield: 0,
+        }
+    }
+
+    /// Appends an entry whose key is above all earlier ones.
+    pub async fn add(&mut self, context: &mut LoadContext<'_>, op: OpRef<'_>) -> Result<()> {
+        let tasks = context.tasks;
+        let entry = EntryRef { keyspace: op.keyspace, key: op.key, ts: self.version, op: op.change };
+        let len = entry.encoded_len() as u64;
+        if len > self.allowance {
+            self.allowance = len.max(self.table_bytes / SPACE_CHECKS_PER_TABLE);
+            tasks.table_manager.check_load_space(self.allowance)?;
+        }
+        self.allowance -= len;
+        let table = match &mut self.table {
+            Some(table) => table,
+            None => {
+                let (id, table) = tasks.table_manager.create_table(&tasks.executor)?;
+                context.files.insert(id);
+                self.table.insert(table)
+            }
+        };
+        table.add(&entry, true).await?;
+        if table.has_reached(self.table_bytes, TABLE_BYTES) {
+            self.finish_table(context).await?;
+        }
+        self.bytes_since_yield += len;
+        if self.bytes_since_yield >= YIELD_BYTES {
+            self.bytes_since_yield = 0;
+            tasks.executor.yield_now().await;
+            if context.status.is_cancelled() || tasks.handle.jobs.is_closed() {
+                return Err(Error::Closed);
+            }
+        }
+        Ok(())
+    }
+
+    async fn finish_table(&mut self, context: &LoadContext<'_>) -> Result<()> {
+        let Some(table) = self.table.take() else { return Ok(()) };
+        let meta = table.finish().await?;
+        self.await_verified().await?;
+        let jobs = &context.tasks.handle.jobs;
+        self.verifying = Some(jobs.run(async |tasks| tasks.table_manager.verify_table(&tasks.executor, meta).await));
+        Ok(())
+    }
+
+    async fn await_verified(&mut self) -> Result<()> {
+        if let Some(verifying) = self.verifying.take() {
+            self.run = self.run.with_appended(&verifying.await?);
+        }
+        Ok(())
+    }
+
+    pub async fn finish(mut self, context: &LoadContext<'_>) -> Result<Run> {
+        self.finish_table(context).await?;
+        self.await_verified().await?;
+        Ok(self.run)
+    }
+}

@@ -1,0 +1,121 @@
+//! The table and manifest operations of a bulk load (docs/internals/bulk-load.md).
+//!
+//! Guards: from [`TableManager::prepare_load`] until the load is installed or aborted, every saved
+//! manifest lists its run as pending.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use corering_base::error::{Error, Result};
+use corering_base::ids::{CommitTs, Lsn, ShardId};
+use corering_format::manifest::{Manifest, TableMeta};
+use corering_lsm::file::TableIdentity;
+use corering_lsm::table_set::{Run, TableSet};
+use corering_lsm::writer::TableWriter;
+use corering_runtime::{Executor, off_core};
+
+use super::TableManager;
+use super::disk_budget::table_bytes;
+use crate::shard::recover::sync_dir;
+
+/// Stands for no shard, so that the reservations of all shards count.
+const NO_SHARD: ShardId = ShardId(u16::MAX);
+
+impl TableManager {
+    /// The target size of a table on this disk.
+    pub(crate) fn table_bytes(&self) -> u64 {
+        table_bytes(&*self.home.fs)
+    }
+
+    /// Fails unless all shards can write `bytes` at once without using reserved space.
+    pub(crate) fn check_load_space(&self, bytes: u64) -> Result<()> {
+        let needed = bytes * u64::from(self.home.options.shards.unwrap_or(self.home.shards));
+        match self.home.disk_space.available(&*self.home.fs, NO_SHARD) {
+            Some(available) if available < needed => Err(self.no_space_error()),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(crate) fn no_space_error(&self) -> Error {
+        Error::NoSpace { path: self.home.fs.root().join(&self.paths.tables) }
+    }
+
+    /// Creates a table that no manifest lists. Returns its file number and its writer.
+    pub(crate) fn create_table(&self, executor: &Rc<dyn Executor>) -> Result<(u64, TableWriter)> {
+        let id = self.next_file();
+        self.state.borrow_mut().manifest.next_file += 1;
+        let identity = TableIdentity { db_id: self.home.db_id, shard: self.shard, id };
+        let (ring_version, compression) = (self.serving().ring_version, self.home.options.compression);
+        let (fs, dir) = (&*self.home.fs, &self.paths.tables);
+        Ok((id, TableWriter::create(Rc::clone(executor), fs, dir, identity, ring_version, compression)?))
+    }
+
+    /// Reads a new table back from the disk, and returns it as a run.
+    pub(crate) async fn verify_table(&self, executor: &Rc<dyn Executor>, meta: TableMeta) -> Result<Run> {
+        self.read_back(executor, self.shard, &[meta], None).await
+    }
+
+    /// Makes the directory entries of new tables durable.
+    pub(crate) async fn sync_tables_dir(&self, executor: &dyn Executor) -> Result<()> {
+        let (fs, dir, failed) = (Arc::clone(&self.home.fs), self.paths.tables.clone(), self.failed_sync.clone());
+        off_core(executor, move || failed.record(sync_dir(&fs, &dir))).await
+    }
+
+    /// Removes a table that no manifest lists as live.
+    pub(crate) async fn remove_table(&self, executor: &dyn Executor, id: u64) {
+        let (fs, path) = (Arc::clone(&self.home.fs), self.paths.table(id));
+        if let Err(error) = off_core(executor, move || fs.remove_file(&path)).await {
+            tracing::warn!(shard = self.shard.0, id, %error, "cannot remove a table of a bulk load; the next open will remove it");
+        }
+    }
+
+    /// Saves the manifest with `run` as its pending run. The tables must cover the whole log, which
+    /// ends at `end`, and `last` is the last commit of all shards. Replay must skip that log, whose
+    /// aborted records would look committed below the load's commit number.
+    pub(crate) async fn prepare_load(
+        &self,
+        executor: &Rc<dyn Executor>,
+        run: &Run,
+        end: Lsn,
+        last: CommitTs,
+    ) -> Result<()> {
+        self.state.borrow_mut().pending_load = run.metas();
+        self.advance_replay_start(executor, end, last).await
+    }
+
+    /// Forgets the pending run. Returns whether there was one.
+    pub(crate) fn abort_load(&self) -> bool {
+        !std::mem::take(&mut self.state.borrow_mut().pending_load).is_empty()
+    }
+
+    /// Makes the pending run of a committed load the newest run. This writes nothing, so it cannot
+    /// fail.
+    pub(crate) async fn install_load(&self, run: Run, version: CommitTs) -> Arc<TableSet> {
+        // An update in flight would replace the table set. After a failed sync, none succeeds.
+        while self.state.borrow().mirror.is_none() && self.failed_sync.check().is_ok() {
+            self.mirror_returned.wait().await;
+        }
+        let mut state = self.state.borrow_mut();
+        let tables = self.block_caches.adopt(state.tables.with_newest(run));
+        state.pending_load.clear();
+        state.manifest.runs = tables.metas();
+        state.manifest.max_ts = version;
+        state.tables = Arc::clone(&tables);
+        tables
+    }
+
+    /// Saves the manifest as it is in memory.
+    pub(crate) async fn save_manifest(&self, executor: &Rc<dyn Executor>) -> Result<()> {
+        self.update_manifest(executor, |_, tables| tables.clone()).await.map(drop)
+    }
+}
+
+/// Encodes a manifest together with the pending run of a load, which is empty if there is none.
+pub(super) fn encode_with_pending(manifest: &Manifest, pending: &[TableMeta]) -> Result<Vec<u8>> {
+    if pending.is_empty() {
+        return manifest.encode();
+    }
+    let mut manifest = manifest.clone();
+    manifest.runs.insert(0, pending.to_vec());
+    manifest.encode()
+}
