@@ -42,6 +42,8 @@ pub use client::{
     PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,
 };
 pub use client::{Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress};
+pub use client::{Committed, DeleteIf, UpdateResults};
+pub use client::{Cursor, Estimate, TransactionCursor};
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
 pub use engine::{Engine, Local};
@@ -61,6 +63,7 @@ pub use options::{
 pub use pending::Pending;
 pub use report::{OpenReport, ShardStats, Stats};
 pub use shard::{After, Counters, Draft, NameFilter, Refused, Released, StageTimes, Stages, Tx, Wait};
+pub use shard::{Update, UpdateResult};
 pub use txn::stats::TxStats;
 pub use txn::{TxError, TxNumber};
 pub use value::{Condition, Entry, Value, ValueRef, parse_integer};

@@ -6,14 +6,19 @@
 mod commit;
 mod count;
 mod cross_shard;
+mod cursor;
 mod deleted_ranges;
+mod keyspaces;
+mod estimate;
 mod leader;
 mod load;
 mod lock;
+pub(crate) mod range_delete;
 mod read;
 mod read_view;
 mod scan;
 mod transaction;
+mod update;
 mod watch;
 mod write;
 
@@ -26,10 +31,16 @@ pub use count::Counting;
 pub use cross_shard::Keys;
 pub(crate) use load::Loads;
 pub use load::{Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress};
+pub use keyspaces::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
+pub use cursor::Cursor;
+pub use estimate::Estimate;
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
 pub use read_view::Look;
 pub use scan::{Scan, ScanRange, Snapshot};
+pub use transaction::UpdateResults;
+pub use transaction::cursor::TransactionCursor;
 pub use transaction::{Isolation, Savepoint, Transaction, TransactionId, TransactionOptions, Usage};
+pub use update::{Committed, DeleteIf};
 pub use write::{Made, PutIf, WriteOptions};
 
 use corering_base::error::{Error, Result};
@@ -44,6 +55,7 @@ use corering_txn::stats::Transactions;
 
 use crate::root::Root;
 use crate::shard::ShardHandle;
+use crate::shard::dropped_keyspaces::DroppedKeyspaces;
 use crate::shard::proposals::Proposer;
 use crate::watch::hub::WatchHub;
 
@@ -68,6 +80,9 @@ pub struct ClientShared {
     /// Set if this engine is the leader of a Raft group.
     pub proposer: Option<Arc<Proposer>>,
     pub(crate) loads: Loads,
+    pub(crate) dropped_keyspaces: Arc<DroppedKeyspaces>,
+    /// The numbers that had keys when the first named keyspace was created after the open.
+    pub(crate) occupied_keyspaces: std::sync::OnceLock<Arc<std::collections::BTreeSet<crate::Keyspace>>>,
 }
 
 impl ClientShared {
