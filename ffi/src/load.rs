@@ -303,8 +303,8 @@ pub unsafe extern "C" fn corering_load_progress(
 /// Writes: the commit version to `version`, if not null; 0 for an empty load.
 /// Threads: one at a time per load; blocks until the load is durable, which for unsorted input
 ///   includes rewriting it.
-/// Status: OK; the failure of an earlier put; INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; IO;
-///   CORRUPT; POISONED.
+/// Status: OK; the failure of an earlier put; INVALID_ARGUMENT if one of its keyspaces was dropped;
+///   INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; IO; CORRUPT; POISONED.
 /// Safety: `version` is null or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_load_commit(load: *mut corering_load, version: *mut u64) -> corering_status {

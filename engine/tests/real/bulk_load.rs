@@ -6,10 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use corering_engine::backup::restore;
+use corering_engine::runtime::Host;
+use corering_engine::runtime::host::Machine;
+use corering_engine::salvage::salvage;
 use corering_engine::{
     Client, CommitTs, Durability, Engine, Error, Expiry, KEY_LEN_MAX, Keyspace, Load, LoadOrder, LoadPhase, NewSession,
     Options, RestoreOptions, ScanRange, TransactionOptions, Watch, WatchKeys, WatchOptions, WriteOptions,
 };
+use corering_format::manifest::Manifest;
+use corering_format::mirror_file::MirrorFile;
+use corering_format::superblock::Superblock;
 
 const KS: Keyspace = Keyspace(2);
 /// So many entries are too large for a batch.
@@ -142,13 +148,17 @@ fn no_reader_sees_part_of_a_load() {
         });
         let written = scope.spawn(|| {
             let increments = (0..).take_while(|_| !is_done.load(Ordering::Relaxed));
-            increments.map(|_| client.incr(Keyspace(0), b"n", 1, WriteOptions::default()).wait().unwrap()).count()
+            increments.fold(0, |count, _| {
+                let sum = client.incr(Keyspace(0), b"n", 1, WriteOptions::default()).wait().unwrap();
+                assert_eq!(sum, count + 1);
+                sum
+            })
         });
         // More loads than a shard may have runs, so that compactions take part.
         let loaded = scope.spawn(|| (1..=12).for_each(|fill| _ = load_all(&client, fill))).join();
         is_done.store(true, Ordering::Relaxed);
         loaded.unwrap();
-        let count = written.join().unwrap() as i64;
+        let count = written.join().unwrap();
         assert_eq!(client.incr(Keyspace(0), b"n", 0, WriteOptions::default()).wait().unwrap(), count);
     });
 }
@@ -192,6 +202,67 @@ fn scans_and_counts_include_keys_loaded_into_a_deleted_range() {
     assert_eq!((count(), contents(&client, KS).len(), contents(&client, KS).len()), (20, 20, 20));
     load_all(&client, 2);
     assert_eq!((count(), contents(&client, KS).len()), (u64::from(KEYS) + 20, KEYS as usize + 20));
+}
+
+#[test]
+fn a_range_delete_covers_only_the_loads_that_committed_before_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(dir.path(), options()).unwrap();
+    let client = engine.client();
+    let delete = |prefix: &[u8]| client.delete_range(ScanRange::prefix(KS, prefix), WriteOptions::default()).wait();
+    let load = filled(&client, 1);
+    delete(b"").unwrap();
+    load.commit().wait().unwrap();
+    delete(b"001").unwrap();
+    assert!(contents(&client, KS).into_keys().eq((0..1000).map(key)));
+    engine.compact().unwrap();
+    assert!(contents(&client, KS).into_keys().eq((0..1000).map(key)));
+}
+
+#[test]
+fn a_load_into_a_keyspace_that_was_dropped_fails() {
+    for keys in [1, KEYS] {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(dir.path(), options()).unwrap();
+        let client = engine.client();
+        let (users, mut load) = (client.keyspace("users").wait().unwrap(), client.load(LoadOrder::Sorted).unwrap());
+        (0..keys).for_each(|number| load.put(users, &key(number), &[1; 100], Expiry::NEVER).unwrap());
+        client.drop_keyspace("users").wait().unwrap();
+        assert!(load.put(users, b"z", b"", Expiry::NEVER).unwrap_err().to_string().contains("was dropped"));
+        assert!(load.commit().wait().unwrap_err().to_string().contains("was dropped"));
+        assert!(contents(&client, users).is_empty());
+        put(&client, b"writes", b"resume");
+    }
+}
+
+/// Edits the metadata into what a crash just before or after the commit point leaves.
+#[test]
+fn salvage_keeps_a_pending_run_only_if_its_load_committed() {
+    for is_committed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let (db, salvaged) = (dir.path().join("db"), dir.path().join("salvaged"));
+        let engine = Engine::open(&db, options()).unwrap();
+        let version = load_all(&engine.client(), 1);
+        engine.close().unwrap();
+        let fs = Machine::new(&db, false).unwrap().fs();
+        let edit = |path: &str, change: &dyn Fn(&[u8]) -> Vec<u8>| {
+            let (mut mirror, bytes) = MirrorFile::load(&fs, Path::new(path)).unwrap();
+            mirror.save(&change(&bytes.unwrap())).unwrap();
+        };
+        let before = CommitTs(version.0 - 1);
+        for shard in 0..3 {
+            let pending =
+                |bytes: &[u8]| Manifest { max_ts: before, ..Manifest::decode(bytes).unwrap() }.encode().unwrap();
+            edit(&format!("shard-{shard:04}/manifest"), &pending);
+        }
+        let history_after = if is_committed { version } else { before };
+        edit("superblock", &|bytes| Superblock { history_after, ..Superblock::decode(bytes).unwrap() }.encode());
+        salvage(&db, &salvaged, &mut |_| ()).unwrap();
+        for dir in [&db, &salvaged] {
+            let engine = Engine::open(dir, options()).unwrap();
+            assert_eq!(contents(&engine.client(), KS).len(), if is_committed { KEYS as usize } else { 0 });
+        }
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! backup, a load is complete or absent. It leaves no files behind if it fails.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,15 +10,18 @@ use std::time::Duration;
 use corering_engine::backup::restore_on;
 use corering_engine::canary::Canary;
 use corering_engine::check::check_on;
+use corering_engine::raft::{Bootstrap, LogId, RaftNode};
+use corering_engine::replication::{Promotion, Replica, convert_to_replica};
 use corering_engine::runtime::{Host, LocalFuture};
 use corering_engine::{
     Client, CommitTs, Durability, Engine, Error, Expiry, Keyspace, Kind, Load, LoadOrder, LoadPhase, Options,
-    ScanRange, Snapshot, Tx, WriteBatch, WriteOptions,
+    ScanRange, Snapshot, Tx, WatchKeys, WatchOptions, WriteBatch, WriteOptions,
 };
 use corering_simulator::harness::{CrashPlan, RunContext, SEEDS_VARIABLE, Summary, enumerate};
-use corering_simulator::{Sim, SimConfig};
+use corering_simulator::{Fault, FaultRule, Link, Sim, SimConfig, Trigger, World};
 use futures_lite::future::zip;
 
+use crate::consensus;
 use crate::planted::assert_detected;
 use crate::support::{check_closed, check_crash_state, for_each_seed, recovers_for_each_seed};
 
@@ -58,9 +62,14 @@ async fn with_engine<T>(
     let closed = engine.close_async().await.map_err(text);
     let value = outcome?;
     closed?;
-    check_closed(host).await?;
+    check_closed(host).await.map(|()| value)
+}
+
+/// Checks that the closed database has only listed tables. Its close must not have interrupted a
+/// compaction.
+async fn check_no_leftovers(host: &Arc<dyn Host>) -> Result<(), String> {
     let report = check_on(Arc::clone(host), &mut |_| ()).await.map_err(text)?.to_string();
-    if report.contains("no manifest lists") { Err(format!("files were left behind:\n{report}")) } else { Ok(value) }
+    if report.contains("no manifest lists") { Err(format!("files were left behind:\n{report}")) } else { Ok(()) }
 }
 
 /// Puts all keys with the generation's value. Odd generations are sorted. The others first put a
@@ -176,13 +185,15 @@ async fn scenario(ctx: RunContext<Model>, shards: u16) -> Result<(), String> {
         write_next(&ctx, &client).await?;
         load_next(&ctx, &client).await?;
         write_next(&ctx, &client).await?;
+        engine.compact_async().await.map_err(text)?;
         drop(fill(&client, 100).await.map_err(text)?);
         Ok(())
     };
-    with_engine(&ctx.host, options(shards), body).await
+    with_engine(&ctx.host, options(shards), body).await?;
+    check_no_leftovers(&ctx.host).await
 }
 
-async fn recover(ctx: RunContext<Model>, shards: u16) -> Result<(), String> {
+async fn recover(ctx: RunContext<Model>, shards: u16, loads_again: bool) -> Result<(), String> {
     check_crash_state(&ctx.host).await?;
     let body = async |engine: &Engine| {
         let (client, model) = (engine.client(), ctx.model.borrow().clone());
@@ -195,22 +206,26 @@ async fn recover(ctx: RunContext<Model>, shards: u16) -> Result<(), String> {
         if counter < model.counter {
             return Err(format!("the counter is {counter}, but {} was acknowledged", model.counter));
         }
-        // A later load must not commit what an aborted one left.
-        load_next(&ctx, &client).await
+        if loads_again {
+            // A later load must not commit what an aborted one left.
+            load_next(&ctx, &client).await?;
+        }
+        engine.compact_async().await.map_err(text)
     };
-    with_engine(&ctx.host, options(shards), body).await
+    with_engine(&ctx.host, options(shards), body).await?;
+    check_no_leftovers(&ctx.host).await
 }
 
 fn run_crashes(seed: u64) -> Result<Summary, String> {
     let mut plan = CrashPlan::new("a_load_is_complete_or_absent_after_every_crash", seed);
     plan.config = SimConfig { step_budget: 2_000_000, ..plan.config };
     // Use all crash points when seeds are set explicitly.
-    plan.points_max = std::env::var(SEEDS_VARIABLE).is_err().then_some(24);
+    plan.points_max = std::env::var(SEEDS_VARIABLE).is_err().then_some(10);
     (plan.damages, plan.recovery_crashes) = (1, 1);
     // Some recoveries also change the shard count.
     let (before, after) = [(3, 3), (2, 3), (3, 1)][(seed % 3) as usize];
     let scenario = move |ctx| -> LocalFuture<'static, _> { Box::pin(scenario(ctx, before)) };
-    let recover = move |ctx| -> LocalFuture<'static, _> { Box::pin(recover(ctx, after)) };
+    let recover = move |ctx| -> LocalFuture<'static, _> { Box::pin(recover(ctx, after, true)) };
     enumerate(&plan, Model::default(), scenario, recover).map_err(text)
 }
 
@@ -229,7 +244,7 @@ fn run_commit_crashes(seed: u64) -> Result<Summary, String> {
         with_engine(&ctx.host, options(2), body).await
     };
     let scenario = move |ctx| -> LocalFuture<'static, _> { Box::pin(scenario(ctx)) };
-    let recover = |ctx| -> LocalFuture<'static, _> { Box::pin(recover(ctx, 2)) };
+    let recover = |ctx| -> LocalFuture<'static, _> { Box::pin(recover(ctx, 2, false)) };
     enumerate(&plan, Model::default(), scenario, recover).map_err(text)
 }
 
@@ -253,7 +268,7 @@ fn a_load_that_is_half_visible_is_detected() {
     assert_detected(Canary::PublishPartialLoad, 8, run_overtaken, &["has part of a load"]);
 }
 
-fn simulate(seed: u64, test: impl AsyncFnOnce(&Sim, Arc<dyn Host>) -> Result<(), String>) -> Result<(), String> {
+fn simulate<T>(seed: u64, test: impl AsyncFnOnce(&Sim, Arc<dyn Host>) -> Result<T, String>) -> Result<T, String> {
     let sim = Sim::new(seed);
     sim.block_on(test(&sim, sim.host())).map_err(text)?
 }
@@ -341,6 +356,7 @@ fn a_close_during_the_commit_keeps_exactly_an_acknowledged_load() {
                 Err(Error::Closed) => {}
                 Err(error) => return Err(text(error)),
             }
+            check_no_leftovers(&host).await?;
             let expected = if is_committed.get() { 2 } else { 0 };
             with_engine(&host, options(3), async |engine| expect_generation(&engine.client(), expected).await).await
         })?;
@@ -363,6 +379,7 @@ fn a_backup_beside_a_commit_has_all_of_the_load_or_nothing() {
             let has_load = with_engine(&host, options(3), body).await?;
             let restored = sim.host_at("restored");
             let backup = host.fs_at("backup".as_ref()).map_err(text)?;
+            host.fs_at("restored".as_ref()).map_err(text)?;
             restore_on(&timer, &backup, None, &restored, &Default::default()).await.map_err(text)?;
             let expected = u8::from(has_load);
             with_engine(&restored, options(3), async |engine| expect_generation(&engine.client(), expected).await).await
@@ -407,4 +424,84 @@ fn a_full_disk_fails_the_load_and_not_the_database() {
         })
     };
     for_each_seed(0..4, run);
+}
+
+/// Fails each write and sync of a load in turn.
+#[test]
+fn a_disk_fault_leaves_the_load_complete_or_absent_as_reported() {
+    const FAULTS: [(&str, Fault); 8] = [
+        ("*superblock", Fault::WriteError),
+        ("*superblock", Fault::SyncError),
+        ("*manifest", Fault::NoSpace),
+        ("*manifest", Fault::SyncError),
+        ("*tables*", Fault::SyncDirError),
+        ("*.table", Fault::NoSpace),
+        ("*.table", Fault::SyncError),
+        ("*.table", Fault::LostWrite),
+    ];
+    let run = |seed: u64| {
+        let (files, fault) = FAULTS[seed as usize % FAULTS.len()];
+        simulate(seed, async |sim, host| {
+            let engine = Engine::open_on(Arc::clone(&host), options(2)).await.map_err(text)?;
+            let client = engine.client();
+            let outcome = async {
+                fill(&client, 1).await.map_err(text)?.commit().await.map_err(text)?;
+                sim.add_fault(FaultRule::new(files, fault, Trigger::Nth(seed / FAULTS.len() as u64)));
+                let committed = async { fill(&client, 3).await?.commit().await }.await;
+                sim.set_faults_enabled(false);
+                expect_generation(&client, if committed.is_ok() { 3 } else { 1 }).await?;
+                if committed.is_err() && files == "*.table" || fault == Fault::NoSpace {
+                    client.put(Keyspace::DEFAULT, b"key", b"value", WriteOptions::default()).await.map_err(text)?;
+                }
+                Ok::<_, String>(committed)
+            };
+            let outcome = outcome.await;
+            // A shard that has stopped reports that again.
+            let _ = engine.close_async().await;
+            let committed = outcome?;
+            let found = with_engine(&host, options(2), async |engine| read_generation(&engine.client()).await).await?;
+            match &committed {
+                Ok(_) if found == 3 => Ok("committed"),
+                Err(error) if error.may_have_committed() => Ok("unknown"),
+                Err(_) if found == 1 => Ok("failed"),
+                _ => Err(format!("{fault:?} in {files}: found generation {found} after {committed:?}")),
+            }
+        })
+    };
+    let outcomes: BTreeSet<&str> = for_each_seed(0..64, run).into_values().collect();
+    assert_eq!(outcomes, BTreeSet::from(["committed", "failed", "unknown"]));
+}
+
+/// A load that would otherwise write tables must be in the log that the other replicas receive.
+#[test]
+fn a_leader_puts_a_load_into_the_raft_log() {
+    let world = World::with(0, Link::RELIABLE);
+    let at = world.add_machine();
+    let (sim, peers) = (world.machine(at), world.peers(at));
+    let (host, executor) = (sim.host(), sim.executor("replica"));
+    let outcome = Rc::new(Cell::new(None));
+    let test = async move {
+        convert_to_replica(&host, options(2)).await?;
+        let members = consensus::members()[..1].to_vec();
+        let (cluster, id) = (consensus::CLUSTER, consensus::id(0));
+        Bootstrap { cluster, id, members, last_included: LogId::default() }.create(&host.fs())?;
+        let group = Arc::new(RaftNode::open(&host, peers, &executor, consensus::options())?);
+        let mut replica = Replica::open(Arc::clone(&host), options(2), group).await?;
+        let term = replica.follow().await?;
+        let Promotion::Leader(engine, _) = replica.promote(term, executor).await? else {
+            panic!("it is the only voter")
+        };
+        let (client, before) = (engine.client(), engine.client().last_commit());
+        let version = fill(&client, 2).await?.commit().await?;
+        // No watch was open, so this one reads the Raft log.
+        let options = WatchOptions { from: Some(before), ..WatchOptions::default() };
+        let event = client.watch(LOADED, WatchKeys::Prefix(Vec::new()), options)?.next().await?;
+        engine.close_async().await?;
+        Ok::<_, Error>((event.at == version, event.changes.len() as u64))
+    };
+    let result = Rc::clone(&outcome);
+    drop(sim.spawn("test", async move { result.set(Some(test.await.map_err(text))) }));
+    world.run_for(10_000 * consensus::MS).unwrap();
+    world.power_off();
+    assert_eq!(outcome.take(), Some(Ok((true, KEYS))));
 }

@@ -153,6 +153,13 @@ const ADDED: [(u32, &[&str]); 3] = [
             "corering_keyspace_list",
             "corering_keyspace_open",
             "corering_tx_delete_range",
+            "corering_load_begin",
+            "corering_load_commit",
+            "corering_load_free",
+            "corering_load_options_init",
+            "corering_load_progress",
+            "corering_load_put",
+            "corering_load_put_many",
         ],
     ),
 ];

@@ -47,6 +47,8 @@ impl TableLoad {
             let what = "a large load cannot be reported to the database's change listener; nothing was loaded";
             return Err(Error::Unsupported { what: what.to_owned() });
         }
+        // No keyspace is dropped while the shards are held.
+        self.keyspaces.iter().try_for_each(|keyspace| self.client.check_keyspace(*keyspace))?;
         let last = self.client.last_commit();
         let prepared = join_all(runs.into_iter().zip(log_ends).enumerate().map(|(shard, (run, end))| {
             self.on_shard(shard, async move |tasks, status| tasks.prepare_load(status, run, end, last).await)

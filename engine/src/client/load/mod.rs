@@ -133,7 +133,7 @@ impl Load {
     ///
     /// # Errors
     ///
-    /// A key or value that is too large, or a keyspace that is reserved for the engine, is refused
+    /// A key or value that is too large, or a keyspace that is reserved or was dropped, is refused
     /// without affecting the load. Any other error discards the load, and later calls repeat it:
     ///
     /// - [`Error::InvalidArgument`]: the key violates [`LoadOrder::Sorted`].
@@ -142,7 +142,7 @@ impl Load {
     /// - [`Error::Closed`]: the database was closed.
     #[inline]
     pub fn put(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> Result<()> {
-        check_entry(keyspace, key, value)?;
+        check_entry(&self.client, keyspace, key, value)?;
         match self.buffer(keyspace, key, value, expiry) {
             Ok(false) => Ok(()),
             buffered => futures_lite::future::block_on(self.write_or_fail(buffered)),
@@ -151,7 +151,7 @@ impl Load {
 
     /// Async version of [`Load::put`]. Dropping the future before it is ready fails the load.
     pub async fn put_async(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> Result<()> {
-        check_entry(keyspace, key, value)?;
+        check_entry(&self.client, keyspace, key, value)?;
         match self.buffer(keyspace, key, value, expiry) {
             Ok(false) => Ok(()),
             buffered => self.write_or_fail(buffered).await,
@@ -172,7 +172,8 @@ impl Load {
     /// or zero for an empty load. It is ready once the load is durable and visible.
     ///
     /// Other writes wait briefly at the end of the commit. After an error the database is
-    /// unchanged, unless [`Error::may_have_committed`] holds.
+    /// unchanged, unless [`Error::may_have_committed`] holds. The commit fails if one of the load's
+    /// keyspaces was dropped in the meantime.
     pub fn commit(mut self) -> Pending<CommitTs> {
         let counters = Arc::clone(&self.counters);
         let committed = match std::mem::replace(&mut self.state, State::Committing) {
@@ -275,9 +276,10 @@ impl Drop for Load {
 }
 
 #[inline]
-fn check_entry(keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
+fn check_entry(client: &Client, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
     if keyspace >= Keyspace::FIRST_INTERNAL {
         return Err(Error::invalid(format!("keyspace {} is reserved for the engine", keyspace.0)));
     }
+    client.check_keyspace(keyspace)?;
     check_sizes(key, value.len())
 }

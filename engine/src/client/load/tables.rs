@@ -3,6 +3,7 @@
 //! Guards: each shard writes one chunk of the load at a time, in the order of the input. Dropping
 //! the load removes its files.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -27,6 +28,8 @@ pub(super) struct TableLoad {
     pub version: CommitTs,
     /// The last commit when `version` was chosen.
     chosen_at: CommitTs,
+    /// The keyspaces of all entries.
+    pub keyspaces: BTreeSet<Keyspace>,
     chunk_bytes: usize,
     /// For each shard, the chunk being filled and the one being written.
     filling: Vec<Chunk>,
@@ -38,12 +41,13 @@ impl TableLoad {
         let (chosen_at, shards) = (client.last_commit(), 0..client.shard_count());
         let (filling, writing) = shards.map(|_| (Chunk::default(), None)).unzip();
         let version = CommitTs(chosen_at.0 + VERSION_GAP);
-        TableLoad { client, counters, version, chosen_at, chunk_bytes, filling, writing }
+        TableLoad { client, counters, version, chosen_at, keyspaces: BTreeSet::new(), chunk_bytes, filling, writing }
     }
 
     /// Buffers an entry. Returns whether its chunk is full.
     #[inline]
     pub fn buffer(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> bool {
+        self.keyspaces.insert(keyspace);
         let chunk = &mut self.filling[self.client.shard_of(key).index()];
         chunk.push(keyspace, key, value, expiry);
         chunk.memory_bytes() >= self.chunk_bytes

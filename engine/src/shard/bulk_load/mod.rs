@@ -12,7 +12,6 @@ mod run_writer;
 mod sorter;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub(crate) use chunk::Chunk;
@@ -160,10 +159,10 @@ impl ShardTasks {
         self.handle.with_core(|core| {
             if has_keys {
                 core.view.deleted_ranges.clear();
-                core.tally = None;
+                core.expired_keys += core.tally.take().map_or(0, |mut tally| tally.take_expired());
             }
             core.ephemerals.apply(tombstones_of(&load.released));
-            core.tables = Arc::clone(&tables);
+            core.set_tables(tables);
             // This publishes the tables with a new active memtable. A reader that still has the
             // previous read state therefore sees no commit that follows the load.
             core.seal_memtable();
