@@ -43,7 +43,9 @@ pub use client::{
 };
 pub use client::{Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress};
 pub use client::{Committed, DeleteIf, UpdateResults};
+pub use client::{Committed, DeleteIf, UpdateResults};
 pub use client::{Cursor, Estimate, TransactionCursor};
+pub use client::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
 pub use engine::{Engine, Local};

@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::support::root;
 
 /// The source files, in the order of the header.
-const FILES: [&str; 21] = [
+const FILES: &[&str] = &[
     "version",
     "status",
     "error",
@@ -28,6 +28,10 @@ const FILES: [&str; 21] = [
     "lock",
     "transaction",
     "transaction_keys",
+    "update",
+    "update_buffered",
+    "range_delete",
+    "keyspace",
     "stats",
     "watch",
 ];
