@@ -41,11 +41,10 @@ pub use client::{
     Acquire, Client, Counting, Fate, Isolation, Keys, LockCursor, LockFilter, LockHandle, Look, Made, NewSession,
     PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionId, TransactionOptions, Usage, WriteOptions,
 };
-pub use client::{Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress};
-pub use client::{Committed, DeleteIf, UpdateResults};
 pub use client::{Committed, DeleteIf, UpdateResults};
 pub use client::{Cursor, Estimate, TransactionCursor};
 pub use client::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
+pub use client::{Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress};
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};
 pub use engine::{Engine, Local};

@@ -101,6 +101,20 @@ fn sorted_input_is_written_once_and_bypasses_the_log() {
     assert!(put(&engine.client(), b"next", b"") > version);
 }
 
+/// The writer's memory grows with the keys of a table, so many small entries need several tables.
+#[test]
+fn a_load_of_many_small_entries_is_split_into_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(dir.path(), Options { shards: Some(1), ..options() }).unwrap();
+    let (client, numbers) = (engine.client(), 0..300_000_u32);
+    let mut load = client.load(LoadOrder::Sorted).unwrap();
+    numbers.clone().for_each(|number| load.put(KS, &number.to_be_bytes(), b"", Expiry::NEVER).unwrap());
+    load.commit().wait().unwrap();
+    assert_eq!(engine.stats().sum(|shard| shard.tables), 3);
+    let scan = client.scan(&client.view().unwrap(), ScanRange::all(KS)).unwrap();
+    assert!(scan.map(|entry| entry.unwrap().key).eq(numbers.map(u32::to_be_bytes)));
+}
+
 #[test]
 fn input_that_is_not_sorted_as_declared_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();

@@ -4,8 +4,8 @@
 
 mod architecture;
 mod basics;
-mod bulk_load;
 mod blind_updates;
+mod bulk_load;
 mod check;
 mod compaction;
 mod compression;

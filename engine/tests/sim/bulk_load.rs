@@ -458,6 +458,7 @@ fn a_disk_fault_leaves_the_load_complete_or_absent_as_reported() {
             let outcome = outcome.await;
             // A shard that has stopped reports that again.
             let _ = engine.close_async().await;
+            drop((client, engine));
             let committed = outcome?;
             let found = with_engine(&host, options(2), async |engine| read_generation(&engine.client()).await).await?;
             match &committed {

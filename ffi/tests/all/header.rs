@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "kv",
     "key_type",
     "batch",
+    "load",
     "execute",
     "snapshot",
     "iterator",

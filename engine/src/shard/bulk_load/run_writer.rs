@@ -27,6 +27,8 @@ pub(super) struct RunWriter {
     /// The next table, which is read back while `table` is written.
     verifying: Option<Pending<Run>>,
     table: Option<TableWriter>,
+    /// The keys that `table` may still take.
+    keys_left: u64,
     /// Bytes that may be written before the disk space is checked again.
     allowance: u64,
     bytes_since_yield: u64,
@@ -40,6 +42,7 @@ impl RunWriter {
             run: Run::new(Vec::new()),
             verifying: None,
             table: None,
+            keys_left: 0,
             allowance: 0,
             bytes_since_yield: 0,
         }
@@ -60,11 +63,13 @@ impl RunWriter {
             None => {
                 let (id, table) = tasks.table_manager.create_table(&tasks.executor)?;
                 context.files.insert(id);
+                self.keys_left = tasks.table_manager.load_table_keys_max();
                 self.table.insert(table)
             }
         };
         table.add(&entry, true).await?;
-        if table.has_reached(self.table_bytes, TABLE_BYTES) {
+        self.keys_left -= 1;
+        if self.keys_left == 0 || table.has_reached(self.table_bytes, TABLE_BYTES) {
             self.finish_table(context).await?;
         }
         self.bytes_since_yield += len;

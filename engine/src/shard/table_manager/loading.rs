@@ -20,8 +20,15 @@ use crate::shard::recover::sync_dir;
 
 /// Stands for no shard, so that the reservations of all shards count.
 const NO_SHARD: ShardId = ShardId(u16::MAX);
+/// A table may have this many keys however little memory there is, to keep the manifest small.
+const TABLE_KEYS_MIN: u64 = 1 << 17;
 
 impl TableManager {
+    /// The most keys in a table of a load. Its writer keeps eight bytes per key for the Bloom filter.
+    pub(crate) fn load_table_keys_max(&self) -> u64 {
+        (self.home.options.memtable_bytes / 8).max(TABLE_KEYS_MIN)
+    }
+
     /// The target size of a table on this disk.
     pub(crate) fn table_bytes(&self) -> u64 {
         table_bytes(&*self.home.fs)
