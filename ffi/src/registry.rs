@@ -4,8 +4,8 @@
 //! dereferenced.
 //!
 //! ```text
-//!  63   62..59  58..51       50..27   26..0
-//!  1    kind    incarnation  index    generation
+//!  63   62..60  59..52       51..28   27             26..0
+//!  1    kind    incarnation  index    kind's 4th bit generation
 //! ```
 //!
 //! The top bit is never set in a user-space address, so no pointer passes for a handle. `index`
@@ -41,10 +41,11 @@ use crate::object::{HandleKind, Object};
 use crate::process::ForkDetector;
 
 const HANDLE_BIT: u64 = 1 << 63;
-const KIND_SHIFT: u32 = 59;
-const INCARNATION_SHIFT: u32 = 51;
-const INDEX_SHIFT: u32 = 27;
-const GENERATION_MAX: u32 = (1 << INDEX_SHIFT) - 1;
+const KIND_SHIFT: u32 = 60;
+const INCARNATION_SHIFT: u32 = 52;
+const INDEX_SHIFT: u32 = 28;
+const HIGH_KIND_SHIFT: u32 = 27;
+const GENERATION_MAX: u32 = (1 << HIGH_KIND_SHIFT) - 1;
 const INDEX_COUNT: u32 = 1 << (INCARNATION_SHIFT - INDEX_SHIFT);
 /// A child more forks deep than this gets no handles, because their numbers would repeat.
 const INCARNATION_MAX: u64 = 0xff;
@@ -169,7 +170,7 @@ pub(crate) fn insert(object: Object) -> Result<u64, Failure> {
     let index = registry.take_slot()?;
     let slot = registry.slot(index).expect("an allocated slot exists");
     let handle = HANDLE_BIT
-        | (kind as u64) << KIND_SHIFT
+        | kind_field(kind as u64)
         | registry.incarnation << INCARNATION_SHIFT
         | u64::from(index) << INDEX_SHIFT
         | u64::from(slot.generation.load(Relaxed));
@@ -272,8 +273,13 @@ impl Drop for Retired {
     }
 }
 
+/// Places the four bits of a kind in a handle.
+const fn kind_field(bits: u64) -> u64 {
+    (bits & 7) << KIND_SHIFT | (bits >> 3) << HIGH_KIND_SHIFT
+}
+
 fn kind_bits(handle: u64) -> u64 {
-    (handle & !HANDLE_BIT) >> KIND_SHIFT
+    (handle & !HANDLE_BIT) >> KIND_SHIFT | (handle >> HIGH_KIND_SHIFT & 1) << 3
 }
 
 fn index_of(handle: u64) -> u32 {
@@ -283,7 +289,7 @@ fn index_of(handle: u64) -> u32 {
 impl Registry {
     #[inline]
     fn find(&self, handle: u64, kind: HandleKind) -> Result<&Slot, Failure> {
-        if handle & HANDLE_BIT == 0 || kind_bits(handle) != kind as u64 || handle == u64::MAX {
+        if handle & HANDLE_BIT == 0 || handle & kind_field(0xf) != kind_field(kind as u64) || handle == u64::MAX {
             return Err(not_of_kind(handle, kind));
         }
         if handle >> INCARNATION_SHIFT & INCARNATION_MAX != self.incarnation {

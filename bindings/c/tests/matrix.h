@@ -286,7 +286,7 @@ static const struct function functions[] = {
     F(batch_clear, OK, OK, POINTERS(HANDLE(batch, BATCH)), NONE),
     F(batch_len, OK, OK, POINTERS(HANDLE(batch, BATCH), OUT(count, PLAIN, size_t, INVALID)), NONE),
     F(batch_commit, OK, CLOSED, POINTERS(HANDLE(batch, BATCH), IN(options, WRITE_OPTIONS, OK), OUT(version, PLAIN, uint64_t, OK)), NONE),
-    F(load_options_init, OK, OK, POINTERS(ROOM(options, PLAIN, sizeof(corering_load_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_load_options), INVALID})),
+    F(load_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_load_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_load_options), INVALID})),
     F(load_begin, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(options, LOAD_OPTIONS, OK), OUT(load, NEW_LOAD, void *, INVALID)), NONE),
     F(load_put, OK, CLOSED, POINTERS(HANDLE(load, LOAD), IN(key, KEY, INVALID), IN(value, KEY, INVALID), IN(options, WRITE_OPTIONS, OK)), LENGTHS({"key_len", 1, OK}, {"value_len", 1, OK})),
     F(load_put_many, OK, CLOSED, POINTERS(HANDLE(load, LOAD), IN(entries, LOAD_ENTRIES, INVALID), IN(options, WRITE_OPTIONS, OK)), LENGTHS({"count", 1, OK})),
