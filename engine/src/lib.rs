@@ -42,7 +42,7 @@ pub use {
 pub use backup::{BackupOptions, BackupReport, RestoreOptions, RestoreReport};
 pub use client::{
     Acquire, Client, Committed, Counting, Cursor, DeleteIf, Estimate, Fate, ForkedReader, Isolation, KEYSPACE_NAME_MAX,
-    Keys, LockCursor, LockFilter, LockHandle, Look, Made, NAMED_KEYSPACES_MAX, NewSession, PinnedValue, PutIf,
+    Keys, Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress, LockCursor, LockFilter, LockHandle, Look, Made, NAMED_KEYSPACES_MAX, NewSession, PinnedValue, PutIf,
     Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionCursor, TransactionId, TransactionOptions,
     UpdateResults, Usage, WriteOptions,
 };

@@ -12,6 +12,7 @@ mod estimate;
 pub(crate) mod forked;
 mod keyspaces;
 mod leader;
+mod load;
 mod lock;
 mod pinned;
 pub(crate) mod range_delete;
@@ -34,6 +35,8 @@ pub use cursor::Cursor;
 pub use estimate::Estimate;
 pub use forked::ForkedReader;
 pub use keyspaces::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
+pub(crate) use load::Loads;
+pub use load::{Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress};
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
 pub use pinned::PinnedValue;
 pub use read_view::Look;
@@ -81,6 +84,7 @@ pub struct ClientShared {
     pub closed: AtomicBool,
     /// Set if this engine is the leader of a Raft group.
     pub proposer: Option<Arc<Proposer>>,
+    pub(crate) loads: Loads,
     pub(crate) dropped_keyspaces: Arc<DroppedKeyspaces>,
     /// The numbers that had keys when the first named keyspace was created after the open.
     pub(crate) occupied_keyspaces: std::sync::OnceLock<Arc<std::collections::BTreeSet<crate::Keyspace>>>,

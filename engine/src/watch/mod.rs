@@ -19,6 +19,7 @@ pub(crate) mod hub;
 mod index;
 pub(crate) mod listener;
 pub(crate) mod previous;
+pub(crate) mod loaded;
 pub(crate) mod queue;
 mod raft_backlog;
 mod range_deletes;

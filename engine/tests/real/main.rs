@@ -5,6 +5,7 @@
 mod architecture;
 mod basics;
 mod blind_updates;
+mod bulk_load;
 mod check;
 mod compaction;
 mod compression;

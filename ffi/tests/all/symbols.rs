@@ -171,6 +171,13 @@ const ADDED: [(u32, &[&str]); 2] = [
             "corering_tx_incr",
             "corering_tx_put_sequential",
             "corering_watch_previous",
+            "corering_load_begin",
+            "corering_load_commit",
+            "corering_load_free",
+            "corering_load_options_init",
+            "corering_load_progress",
+            "corering_load_put",
+            "corering_load_put_many",
         ],
     ),
 ];
