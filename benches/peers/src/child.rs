@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::measure::Measurement;
 use crate::spin::Spinners;
 use crate::store::{Outcome, System};
-use crate::work::{Group, Size, limits, recovery, store, transactions};
+use crate::work::{Group, Size, counter, limits, recovery, store, transactions};
 use crate::{python, server};
 
 /// Whether other programs compete for the processors.
@@ -106,8 +106,9 @@ pub fn run(job: Job) -> Outcome<()> {
     let mut reporter = Reporter { only, conditions };
     match (group, system.as_str()) {
         (Group::Server, _) => server::measure(&system, size, &dir, &mut reporter),
-        (Group::Python, _) => python::measure(&system, size, &dir, &mut reporter),
+        (Group::Python | Group::PythonPool, _) => python::measure(&system, group, size, &dir, &mut reporter),
         (Group::Transactions, name) => transactions::measure(name, size, &dir, &mut reporter),
+        (Group::Counter, name) => counter::measure(name, size, &dir, &mut reporter),
         (_, "disk") => limits::disk(group, size, &dir, &mut reporter),
         (_, "memory") => limits::memory(group, size, &mut reporter),
         (Group::Recovery, name) => recovery::measure(System::parse(name)?, size, &dir, &mut reporter),

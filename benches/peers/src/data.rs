@@ -8,6 +8,7 @@ use rand_distr::{Distribution as _, Zipf};
 
 pub const VALUE_LEN: usize = 100;
 pub type Key = [u8; 16];
+pub const ROW_LEN: usize = size_of::<Key>() + VALUE_LEN;
 
 /// Odd, so that multiplying by it visits every number once (Knuth's multiplicative hashing, TAOCP
 /// 3, 6.4).

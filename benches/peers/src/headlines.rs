@@ -3,10 +3,12 @@
 
 use std::fmt::Write as _;
 
+use crate::figures;
 use crate::page::machine_of;
 use crate::results::{OUTDATED, Results, Series};
 use crate::store::Outcome;
 use crate::text::{rate, ratio, time};
+use crate::work::is_ours;
 
 /// A table and its caption go between this marker, followed by the table's number, and
 /// [`END_MARKER`].
@@ -17,7 +19,9 @@ const END_MARKER: &str = "<!-- end of the table -->";
 const TUNED: (&str, &str) = ("corering-tuned", "↳ tuned: Corering's memtables hold all keys");
 
 /// Workloads and their row labels.
-const TABLES: [&[(&str, &str)]; 2] = [
+type Rows = &'static [(&'static str, &'static str)];
+
+const TABLES: [Rows; 3] = [
     &[
         ("put_durable_1", "durable puts, 1 thread"),
         ("put_durable_8", "durable puts, 8 threads"),
@@ -48,16 +52,45 @@ const TABLES: [&[(&str, &str)]; 2] = [
         ("server_incr_p16", "`INCR`, 16 in a pipeline"),
         ("server_mset_p16", "`MSET` of ten keys, 16 in a pipeline"),
     ],
+    &[
+        ("seek_forward", "a seek and 100 steps forward"),
+        ("seek_backward", "a seek and 100 steps backward"),
+        ("count_500k", "keys counted in a range of 500,000"),
+        ("estimate_2k", "size estimates of 2,000 keys"),
+        ("estimate_20k", "size estimates of 20,000 keys"),
+        ("estimate_500k", "size estimates of 500,000 keys"),
+        ("range_delete_500k", "a durable range delete of 500,000 keys"),
+        ("get_after_deletes", "gets after 10,000 range deletes"),
+        ("seek_after_deletes", "scans of 100 rows after 10,000 range deletes"),
+        ("scan_after_deletes", "rows of a full scan after 10,000 range deletes"),
+        ("keyspace_drop_1k", "the drop of a keyspace with 1,000 keys"),
+        ("keyspace_drop_1m", "the drop of a keyspace with 1 million keys"),
+        ("counter_64", "durable transactions that increment one counter, 64 threads"),
+        ("python_pool_get", "Python, 4 forked workers: `get` of 100 bytes"),
+        ("python_pool_get_100k", "Python, 4 forked workers: `get` of 100 kB"),
+        ("python_pool_buffer", "Python, 4 forked workers: `get_buffer` of 100 kB"),
+    ],
 ];
 
-/// The workloads of the first table.
-pub fn embedded() -> impl Iterator<Item = &'static str> {
-    TABLES[0].iter().map(|(name, _)| *name)
+/// Names that select the workloads of a table on the command line.
+pub const ALIASES: [(&str, Rows); 2] = [("embedded", TABLES[0]), ("embedded-api", TABLES[2])];
+
+/// The columns of a table, and the function that appends a row.
+struct Layout {
+    columns: &'static [&'static str],
+    row: fn(&mut String, &str, &Series, &Results),
 }
 
-fn table(all: &[Results], rows: &[(&str, &str)]) -> String {
-    let mut table = "| workload | per second | p50 | p99.9 | best peer | ratio | ratio by round |\n".to_owned();
-    table.push_str("|---|---|---|---|---|---|---|\n");
+const BEST_PEER: Layout = Layout {
+    columns: &["workload", "per second", "p50", "p99.9", "best peer", "ratio", "ratio by round"],
+    row: best_peer_row,
+};
+const ALL_PEERS: Layout =
+    Layout { columns: &["workload", "per second", "p50", "peers", "ratios", "other figures"], row: all_peers_row };
+const LAYOUTS: [Layout; TABLES.len()] = [BEST_PEER, BEST_PEER, ALL_PEERS];
+
+fn table(all: &[Results], rows: &[(&str, &str)], Layout { columns, row }: &Layout) -> String {
+    let mut table = format!("| {} |\n|{}\n", columns.join(" | "), "---|".repeat(columns.len()));
     // Each run that the figures come from, with the labels of its rows.
     let mut runs: Vec<(String, Vec<&str>)> = Vec::new();
     let mut has_outdated = false;
@@ -67,7 +100,7 @@ fn table(all: &[Results], rows: &[(&str, &str)]) -> String {
             .and_then(|results| Some((results, results.ours("free")?)))
             .filter(|(_, (system, _))| *system != TUNED.0)
         else {
-            let _ = writeln!(table, "| {label} | not measured | | | | | |");
+            let _ = writeln!(table, "| {label} | not measured |{}", " |".repeat(columns.len() - 2));
             continue;
         };
         row(&mut table, label, ours, results);
@@ -93,7 +126,28 @@ fn table(all: &[Results], rows: &[(&str, &str)]) -> String {
     table
 }
 
-fn row(table: &mut String, label: &str, ours: &Series, results: &Results) {
+fn all_peers_row(table: &mut String, label: &str, ours: &Series, results: &Results) {
+    let systems = results.systems("free");
+    let peers = systems.iter().filter(|(system, _)| !is_ours(system)).map(|(system, theirs)| {
+        match theirs.median("per_second").zip(ours.ratio("per_second", theirs)) {
+            Some((peer_rate, times)) => (format!("{system} {}", rate(peer_rate)), ratio(times)),
+            None => (format!("{system} failed"), "–".to_owned()),
+        }
+    });
+    let (rates, ratios): (Vec<String>, Vec<String>) = peers.unzip();
+    let _ = writeln!(
+        table,
+        "| {label}{} | {} | {} | {} | {} | {} |",
+        results.footnote_mark(),
+        rate(ours.median("per_second").unwrap_or_default()),
+        time(ours.median("p50_ns").unwrap_or_default()),
+        rates.join(", "),
+        ratios.join(", "),
+        figures::describe_all(systems).join("; ")
+    );
+}
+
+fn best_peer_row(table: &mut String, label: &str, ours: &Series, results: &Results) {
     let median = |series: &Series, field| series.median(field).unwrap_or_default();
     let comparison = results.best_peer("free").and_then(|(peer, theirs)| {
         let (times, rounds) = (ours.ratio("per_second", theirs)?, ours.ratio_by_round("per_second", theirs)?);
@@ -130,7 +184,7 @@ pub fn update_tables(page: &str, all: &[Results]) -> Outcome<String> {
         let missing = |line: &str| format!("docs/performance.md has no line {}", line.trim());
         let start = page.find(&mark).ok_or_else(|| missing(&mark))? + mark.len();
         let len = page[start..].find(END_MARKER).ok_or_else(|| missing(END_MARKER))?;
-        page.replace_range(start..start + len, &table(all, rows));
+        page.replace_range(start..start + len, &table(all, rows, &LAYOUTS[number]));
     }
     Ok(page)
 }
@@ -158,7 +212,7 @@ mod tests {
             results("get_1m_uniform_1", "a", &[("corering", 40.0), ("corering-tuned", 500.0), ("lmdb", 100.0)]),
             results("get_10m_uniform_1", "a", &[("corering-tuned", 500.0), ("lmdb", 100.0)]),
         ];
-        let table = table(&all, &[("get_1m_uniform_1", "small"), ("get_10m_uniform_1", "large")]);
+        let table = table(&all, &[("get_1m_uniform_1", "small"), ("get_10m_uniform_1", "large")], &BEST_PEER);
         let rows: Vec<&str> = table.lines().skip(2).collect();
         assert!(rows[0].starts_with("| small | 40 |") && rows[0].contains("| lmdb 100 | 0.40x |"), "{table}");
         assert!(rows[1].contains("tuned") && rows[1].contains("| lmdb 100 | 5.00x |"), "{table}");
@@ -166,10 +220,21 @@ mod tests {
     }
 
     #[test]
+    fn the_api_table_has_every_peer_and_the_other_figures() {
+        let mut counter = results("counter_64", "a", &[("corering", 400.0), ("rocksdb", 100.0)]);
+        let mut optimistic = Series::default();
+        optimistic.push(&json!({ "per_second": 800.0, "conflicts": 9 }));
+        counter.add("free", "rocksdb-optimistic", optimistic);
+        let table = table(&[counter], &[("counter_64", "counter")], &ALL_PEERS);
+        let cells = "| rocksdb 100, rocksdb-optimistic 800 | 4.00x, 0.50x | rocksdb-optimistic: 9 conflicts |";
+        assert!(table.contains(cells), "{table}");
+    }
+
+    #[test]
     fn rows_of_another_run_are_named() {
         let ours = [("corering", 1.0)];
         let all = [results("scan_1m", "old", &ours), results("tpcc", "new", &ours), results("ycsb_e", "new", &ours)];
-        let table = table(&all, &[("scan_1m", "scan"), ("tpcc", "orders"), ("ycsb_e", "ranges")]);
+        let table = table(&all, &[("scan_1m", "scan"), ("tpcc", "orders"), ("ycsb_e", "ranges")], &BEST_PEER);
         assert!(table.contains("\nMeasured at commit new,"), "{table}");
         assert!(table.contains("\nExcept \"scan\": measured at commit old,"), "{table}");
     }

@@ -5,6 +5,7 @@
 
 mod child;
 mod data;
+mod figures;
 mod headlines;
 mod loopback;
 mod machine;
@@ -47,7 +48,7 @@ fn command() -> Command {
         .subcommand(
             Command::new("run")
                 .about("Run the benchmarks, print a summary, and write the results and pages")
-                .arg(Arg::new("names").value_name("WORKLOAD|GROUP").num_args(0..).help("Workloads or groups to run; `embedded` is the first table of docs/performance.md [default: all for the size]"))
+                .arg(Arg::new("names").value_name("WORKLOAD|GROUP").num_args(0..).help("Workloads or groups to run; `embedded` and `embedded-api` are tables of docs/performance.md [default: all for the size]"))
                 .arg(Arg::new("size").long("size").default_value("quick").value_parser(["tiny", "quick", "full"]).help(
                     "quick takes a few minutes, full more than an hour; tiny is a smoke test",
                 ))
@@ -152,8 +153,10 @@ fn data_dir(matches: &ArgMatches) -> Outcome<PathBuf> {
 
 fn measure(matches: &ArgMatches) -> Outcome<()> {
     let mut names: Vec<String> = matches.get_many("names").into_iter().flatten().cloned().collect();
-    if names.extract_if(.., |name| name == "embedded").count() > 0 {
-        names.extend(headlines::embedded().map(str::to_owned));
+    for (alias, rows) in headlines::ALIASES {
+        if names.extract_if(.., |name| name == alias).count() > 0 {
+            names.extend(rows.iter().map(|(name, _)| (*name).to_owned()));
+        }
     }
     for name in &names {
         if work::find(name).is_none() && !Group::ALL.iter().any(|group| group.name() == name) {

@@ -13,6 +13,7 @@ use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
 use crate::data::{Key, Values};
+use crate::figures::Figure;
 use crate::store::{AsyncRun, Outcome, Store};
 
 const WARM: u8 = 0;
@@ -33,9 +34,15 @@ pub struct Measurement {
     pub latencies: Histogram<u64>,
     /// CPU time per operation. `None` if it is unknown because another process does the work.
     pub cpu_us: Option<f64>,
+    pub figures: Vec<(Figure, f64)>,
 }
 
 impl Measurement {
+    pub fn with(mut self, figure: Figure, value: f64) -> Measurement {
+        self.figures.push((figure, value));
+        self
+    }
+
     pub fn to_json(&self) -> Value {
         let at = |quantile| self.latencies.value_at_quantile(quantile);
         let mut json = json!({
@@ -48,6 +55,9 @@ impl Measurement {
         });
         if let Some(cpu) = self.cpu_us {
             json["cpu_us"] = json!(cpu);
+        }
+        for (figure, value) in &self.figures {
+            json[figure.name()] = json!(value);
         }
         json
     }
@@ -115,7 +125,7 @@ pub fn timed(steps: u64, operations: u64, mut step: impl FnMut() -> Outcome<()>)
     }
     let per_second = operations as f64 / began.elapsed().as_secs_f64();
     let cpu_us = Some((cpu_time() - cpu).as_secs_f64() * 1e6 / operations as f64);
-    Ok(Measurement { per_second, operations, latencies, cpu_us })
+    Ok(Measurement { per_second, operations, latencies, cpu_us, figures: Vec::new() })
 }
 
 /// Advances through the phases. Returns the start and the CPU time of the measurement phase.
@@ -150,7 +160,8 @@ fn steps(mut worker: impl Worker, phase: &AtomicU8) -> Outcome<ThreadCounts> {
 
 fn sum(counted: Vec<ThreadCounts>, began: Instant, cpu: Duration) -> Outcome<Measurement> {
     let mut last = began;
-    let mut measured = Measurement { per_second: 0.0, operations: 0, latencies: histogram(), cpu_us: None };
+    let mut measured =
+        Measurement { per_second: 0.0, operations: 0, latencies: histogram(), cpu_us: None, figures: Vec::new() };
     for one in counted {
         measured.operations += one.operations;
         last = last.max(one.ended);

@@ -7,6 +7,7 @@ use std::path::Path;
 use serde::Deserialize;
 
 use crate::child::Condition;
+use crate::figures::{self, Figure};
 use crate::results::{OUTDATED, Results, Series};
 use crate::store::Outcome;
 use crate::text::{rate, ratio, time};
@@ -60,6 +61,15 @@ enum Goal {
         at_most: f64,
     },
     P999RealTimeUs {
+        at_most: f64,
+    },
+    /// Corering's median latency.
+    P50Us {
+        at_most: f64,
+    },
+    /// A bound on one of Corering's other figures.
+    Figure {
+        name: Figure,
         at_most: f64,
     },
     /// Throughput in GB/s.
@@ -152,6 +162,15 @@ impl Goal {
             }
             Goal::P999BusyUs { at_most } => p999_under(Condition::Busy, here, *at_most)?,
             Goal::P999RealTimeUs { at_most } => p999_under(Condition::RealTime, here, *at_most)?,
+            Goal::P50Us { at_most } => {
+                let (actual, at_most) = (ours.median("p50_ns")?, at_most * 1e3);
+                let target = format!("p50 at most {}", time(at_most));
+                GoalStatus { target, actual: time(actual), verdict: Verdict::of(actual <= at_most, None) }
+            }
+            Goal::Figure { name, at_most } => {
+                let (actual, target) = (name.of(ours)?, format!("at most {}", name.format(*at_most)));
+                GoalStatus { target, actual: name.format(actual), verdict: Verdict::of(actual <= *at_most, None) }
+            }
             Goal::GigabytesPerSecond { at_least } => {
                 let gigabytes = |series: &Series| Some(series.median("per_second")? / 1e9);
                 let actual = gigabytes(ours)?;
@@ -338,6 +357,12 @@ fn details(page: &mut String, results: &Results, first: &Results, remark: Option
                 latency("max_ns"),
                 series.of("cpu_us").map_or(String::new(), |it| time(it.median * 1e3)),
             );
+        }
+    }
+    for (condition, systems) in results.conditions() {
+        let figures = figures::describe_all(systems);
+        if !figures.is_empty() {
+            let _ = writeln!(page, "\nOther figures ({condition}): {}.", figures.join("; "));
         }
     }
     if let Some(remark) = remark.filter(|remark| !remark.text.trim().is_empty()) {

@@ -10,18 +10,17 @@ use crate::child::Reporter;
 use crate::data::{Content, POOL_VALUES, VALUE_LEN, Values};
 use crate::measure::{Measurement, histogram};
 use crate::store::Outcome;
-use crate::work::{Group, Size};
+use crate::work::{Group, Size, WORKLOADS};
 
 /// The environment variable that holds the path of the interpreter.
 const VARIABLE: &str = "CORERING_BENCH_PYTHON";
 
-pub fn measure(system: &str, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
+pub fn measure(system: &str, group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
     let python = interpreter()?;
     let mut settings = None;
-    for (name, what) in
-        [("python_put_durable", "put_durable"), ("python_put_nowait", "put_nowait"), ("python_get", "get")]
-    {
-        reporter.measure(name, || {
+    for workload in WORKLOADS.iter().filter(|workload| workload.group == group) {
+        let what = workload.name.trim_start_matches("python_");
+        reporter.measure(workload.name, || {
             let _ = std::fs::remove_dir_all(dir);
             std::fs::create_dir_all(dir).map_err(|error| error.to_string())?;
             let output = run_script(&python, system, what, size, dir)?;
@@ -76,5 +75,6 @@ fn parse_measurement(output: &Value) -> Outcome<Measurement> {
         operations: number("operations")? as u64,
         latencies,
         cpu_us: Some(number("cpu_us")?),
+        figures: Vec::new(),
     })
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 
 use crate::child::Condition;
+use crate::figures::Figure;
 use crate::store::Outcome;
 use crate::work::{Size, Workload, find, is_limit, is_ours};
 
@@ -38,8 +39,9 @@ impl Spread {
 impl Series {
     pub fn push(&mut self, line: &Value) {
         let fields = ["per_second", "operations", "p50_ns", "p99_ns", "p999_ns", "max_ns", "cpu_us"];
-        let kept = fields.iter().filter(|name| !line[**name].is_null());
-        self.runs.push(Value::Object(kept.map(|name| ((*name).to_owned(), line[*name].clone())).collect()));
+        let fields = fields.into_iter().chain(Figure::ALL.iter().map(|figure| figure.name()));
+        let kept = fields.filter(|name| !line[*name].is_null());
+        self.runs.push(Value::Object(kept.map(|name| (name.to_owned(), line[name].clone())).collect()));
     }
 
     pub fn fail(&mut self, why: &str) {
@@ -133,6 +135,11 @@ impl Results {
     pub fn conditions(&self) -> impl Iterator<Item = (&str, &[(String, Series)])> {
         let measured = Condition::ALL.iter().filter_map(|condition| self.conditions.get_key_value(condition.name()));
         measured.map(|(name, systems)| (name.as_str(), systems.as_slice()))
+    }
+
+    /// The systems of one condition.
+    pub fn systems(&self, condition: &str) -> &[(String, Series)] {
+        self.conditions.get(condition).map_or(&[], Vec::as_slice)
     }
 
     pub fn series(&self, condition: &str, system: &str) -> Option<&Series> {

@@ -166,7 +166,8 @@ fn benchmark(server: &Server, test: &str, pipeline: u32, keys: u64, requests: u6
 /// Parses the output of redis-benchmark 7 without `-q`.
 fn parse(text: &str) -> Option<Measurement> {
     let number = |word: Option<&str>| word?.parse::<f64>().ok();
-    let mut measured = Measurement { per_second: 0.0, operations: 0, latencies: histogram(), cpu_us: None };
+    let mut measured =
+        Measurement { per_second: 0.0, operations: 0, latencies: histogram(), cpu_us: None, figures: Vec::new() };
     let mut before = 0;
     let mut in_percentiles = false;
     for line in text.split(['\n', '\r']).map(str::trim) {

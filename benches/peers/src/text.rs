@@ -61,6 +61,9 @@ fn line(series: &Series, ours: Option<&Series>) -> String {
         series.of("cpu_us").map_or(String::new(), |it| time(it.median * 1e3)),
         ours.and_then(|ours| ours.ratio("per_second", series)).map_or(String::new(), ratio),
     );
+    if let Some(figures) = crate::figures::describe(series) {
+        let _ = write!(line, "  {figures}");
+    }
     if let Some(why) = series.failed() {
         let _ = write!(line, "  (first failure: {why})");
     }

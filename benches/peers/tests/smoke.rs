@@ -72,3 +72,32 @@ fn every_system_is_measured_and_a_report_is_generated() {
         "databases are removed"
     );
 }
+
+/// The workloads verify their own results: row counts, and the counter's final value.
+#[test]
+fn the_embedded_api_workloads_run_and_report_their_figures() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory beside the build");
+    let done = Command::new(env!("CARGO_BIN_EXE_peers"))
+        .args(["run", "--size", "tiny", "--free-only", "--results", "results", "--page", "page.md", "--data"])
+        .arg(dir.path().join("data"))
+        .args(["seek_forward", "seek_backward", "count_500k", "estimate_500k", "counter_64"])
+        .args(["range_delete_500k", "get_after_deletes", "keyspace_drop_1k"])
+        .current_dir(&dir)
+        .output()
+        .expect("the program starts");
+    let (table, log) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    assert!(done.status.success() && !table.contains("fail"), "{table}\n{log}");
+    for (workload, system, figure) in [
+        ("seek_backward", "lmdb", ""),
+        ("estimate_500k", "rocksdb", "% error"),
+        ("range_delete_500k", "corering", "MiB after compaction"),
+        ("get_after_deletes", "rocksdb", "the time"),
+        ("keyspace_drop_1k", "corering", ""),
+        ("counter_64", "corering", " 0 conflicts"),
+    ] {
+        let row = table.lines().find(|line| line.split_whitespace().take(3).eq([workload, "free", system]));
+        assert!(row.is_some_and(|row| row.contains(figure)), "{workload} of {system}:\n{table}\n{log}");
+    }
+    let page = std::fs::read_to_string(dir.path().join("page.md")).expect("a page");
+    assert!(page.contains("| counter_64 | at most 0 conflicts | 0 conflicts | met |"), "{page}");
+}

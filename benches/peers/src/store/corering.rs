@@ -7,10 +7,11 @@ use std::time::Instant;
 
 use corering_engine::{Client, Durability, Engine, Keyspace, Options, Pending, ScanRange, WriteBatch, WriteOptions};
 
-use super::{AsyncRun, Level, Outcome, Session, Store, Tuning, pairs, touch};
+use super::{AsyncRun, Cursor, Direction, Level, NamedKeyspace, Outcome, Session, Store, Tuning, pairs, touch};
 use crate::data::{Key, Values};
 
 const KS: Keyspace = Keyspace::DEFAULT;
+const KEYSPACE_NAME: &str = "named";
 
 pub struct Corering {
     engine: Engine,
@@ -51,20 +52,9 @@ impl Store for Corering {
     }
 
     fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
-        let client = self.engine.client();
-        let mut in_flight = VecDeque::new();
-        for key in keys {
-            in_flight.push_back(client.put(KS, key, values.take(1), write_options(Level::NoWait)));
-            if in_flight.len() == 64 {
-                finish(in_flight.pop_front())?;
-            }
-        }
-        while !in_flight.is_empty() {
-            finish(in_flight.pop_front())?;
-        }
-        client.sync().wait().map_err(|error| error.to_string())?;
+        put_all(&self.engine.client(), KS, keys, values)?;
         match self.tuning {
-            Tuning::Defaults | Tuning::MemoryLimit => self.engine.compact().map_err(|error| error.to_string()),
+            Tuning::Defaults | Tuning::MemoryLimit => self.compact(),
             Tuning::Memtables(_) if self.engine.stats().sum(|shard| shard.tables) == 0 => Ok(()),
             Tuning::Memtables(_) => Err("the memtables did not hold all keys".to_owned()),
         }
@@ -73,6 +63,51 @@ impl Store for Corering {
     fn put_async(&self, run: &mut dyn AsyncRun, values: &mut Values) -> Option<Outcome<()>> {
         Some(put_async(&self.engine.client(), run, values))
     }
+
+    fn cursor(&self) -> Outcome<Box<dyn Cursor + '_>> {
+        let client = self.engine.client();
+        let cursor = client.snapshot().and_then(|snapshot| client.cursor(&snapshot, ScanRange::all(KS)));
+        Ok(Box::new(CoreringCursor { cursor: cursor.map_err(|error| error.to_string())?, client }))
+    }
+
+    fn estimate_bytes(&self, from: &Key, to: &Key) -> Outcome<u64> {
+        let estimate = self.engine.client().estimate(range(from, to));
+        estimate.map(|estimate| estimate.bytes).map_err(|error| error.to_string())
+    }
+
+    fn delete_range(&self, from: &Key, to: &Key, level: Level) -> Outcome<()> {
+        finish(Some(self.engine.client().delete_range(range(from, to), write_options(level))))
+    }
+
+    fn compact(&self) -> Outcome<()> {
+        self.engine.compact().map_err(|error| error.to_string())
+    }
+
+    fn load_keyspace(&self, keys: &[Key], values: &mut Values) -> Outcome<Box<dyn NamedKeyspace + '_>> {
+        let client = self.engine.client();
+        let keyspace = client.create_keyspace(KEYSPACE_NAME).wait().map_err(|error| error.to_string())?;
+        put_all(&client, keyspace, keys, values)?;
+        self.compact()?;
+        Ok(Box::new(CoreringSession { client }))
+    }
+}
+
+fn range(from: &Key, to: &Key) -> ScanRange {
+    ScanRange { lower: Bound::Included(from.to_vec()), upper: Bound::Excluded(to.to_vec()), ..ScanRange::all(KS) }
+}
+
+fn put_all(client: &Client, keyspace: Keyspace, keys: &[Key], values: &mut Values) -> Outcome<()> {
+    let mut in_flight = VecDeque::new();
+    for key in keys {
+        in_flight.push_back(client.put(keyspace, key, values.take(1), write_options(Level::NoWait)));
+        if in_flight.len() == 64 {
+            finish(in_flight.pop_front())?;
+        }
+    }
+    while !in_flight.is_empty() {
+        finish(in_flight.pop_front())?;
+    }
+    finish(Some(client.sync()))
 }
 
 fn finish<T>(pending: Option<Pending<T>>) -> Outcome<()> {
@@ -160,5 +195,42 @@ impl Session for CoreringSession {
             Ok(seen)
         };
         scan().map_err(|error: corering_engine::Error| error.to_string())
+    }
+}
+
+impl NamedKeyspace for CoreringSession {
+    fn drop_keyspace(&mut self) -> Outcome<()> {
+        let existed = self.client.drop_keyspace(KEYSPACE_NAME).wait().map_err(|error| error.to_string())?;
+        if existed { Ok(()) } else { Err("the keyspace did not exist".to_owned()) }
+    }
+}
+
+struct CoreringCursor {
+    client: Client,
+    cursor: corering_engine::Cursor,
+}
+
+impl Cursor for CoreringCursor {
+    fn seek_and_step(&mut self, key: &Key, direction: Direction, steps: u64) -> Outcome<u64> {
+        let cursor = &mut self.cursor;
+        let mut read = || {
+            let mut row = if direction == Direction::Forward { cursor.seek(key)? } else { cursor.seek_back(key)? };
+            let mut seen = 0;
+            while let Some((key, value)) = row {
+                std::hint::black_box(touch(key) + touch(value.bytes));
+                seen += 1;
+                if seen > steps {
+                    break;
+                }
+                row = if direction == Direction::Forward { cursor.next()? } else { cursor.prev()? };
+            }
+            Ok(seen)
+        };
+        read().map_err(|error: corering_engine::Error| error.to_string())
+    }
+
+    fn count_from(&mut self, key: &Key) -> Outcome<u64> {
+        let range = ScanRange { lower: Bound::Included(key.to_vec()), ..ScanRange::all(KS) };
+        self.client.count(range).map_err(|error| error.to_string())
     }
 }

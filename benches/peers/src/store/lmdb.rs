@@ -8,7 +8,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_uint, c_void};
 use std::path::Path;
 use std::ptr;
 
-use super::{Level, Outcome, Session, Store, StoreOptions, pairs, touch};
+use super::{Cursor, Direction, Level, Outcome, Session, Store, StoreOptions, pairs, touch};
 use crate::data::Key;
 
 type Object = *mut c_void;
@@ -48,6 +48,7 @@ const NO_TLS: c_uint = 0x20_0000;
 const NOT_FOUND: c_int = -30798;
 const FIRST: c_uint = 0;
 const NEXT: c_uint = 8;
+const PREV: c_uint = 12;
 const SET_RANGE: c_uint = 17;
 /// Address space, not memory.
 const MAP_BYTES: usize = 64 << 30;
@@ -127,6 +128,17 @@ impl Store for Lmdb {
         Ok(Box::new(LmdbSession { store: self, reader: ptr::null_mut() }))
     }
 
+    fn cursor(&self) -> Outcome<Box<dyn Cursor + '_>> {
+        let mut session = LmdbSession { store: self, reader: ptr::null_mut() };
+        let mut cursor = ptr::null_mut();
+        // SAFETY: the session owns the transaction, and ends it after the cursor is closed.
+        unsafe {
+            checked(mdb_txn_begin(self.env, ptr::null_mut(), READ_ONLY, &raw mut session.reader))?;
+            checked(mdb_cursor_open(session.reader, self.dbi, &raw mut cursor))?;
+        }
+        Ok(Box::new(LmdbCursor { cursor, _session: session }))
+    }
+
     fn settings(&self) -> String {
         let durability = match self.level {
             Level::Durable => "its default, a sync at each commit",
@@ -140,7 +152,7 @@ impl Store for Lmdb {
 
 struct LmdbSession<'a> {
     store: &'a Lmdb,
-    /// A read transaction that was reset, or null.
+    /// A read transaction, or null. It is reset between reads, unless a cursor uses it.
     reader: Object,
 }
 
@@ -252,5 +264,42 @@ impl Session for LmdbSession<'_> {
             }
             Ok(seen)
         })
+    }
+}
+
+struct LmdbCursor<'a> {
+    cursor: Object,
+    _session: LmdbSession<'a>,
+}
+
+impl Drop for LmdbCursor<'_> {
+    fn drop(&mut self) {
+        // SAFETY: the cursor is not used again.
+        unsafe { mdb_cursor_close(self.cursor) };
+    }
+}
+
+impl Cursor for LmdbCursor<'_> {
+    fn seek_and_step(&mut self, key: &Key, direction: Direction, steps: u64) -> Outcome<u64> {
+        let (mut key, mut data, mut op, mut seen) = (val(key), Val::NONE, SET_RANGE, 0);
+        // SAFETY: the cursor and its transaction are open.
+        unsafe {
+            while seen <= steps && mdb_cursor_get(self.cursor, &raw mut key, &raw mut data, op) == 0 {
+                std::hint::black_box(key.touched() + data.touched());
+                seen += 1;
+                op = if direction == Direction::Forward { NEXT } else { PREV };
+            }
+        }
+        Ok(seen)
+    }
+
+    fn count_from(&mut self, key: &Key) -> Outcome<u64> {
+        let (mut key, mut data, mut op, mut seen) = (val(key), Val::NONE, SET_RANGE, 0);
+        // SAFETY: the cursor and its transaction are open.
+        while unsafe { mdb_cursor_get(self.cursor, &raw mut key, &raw mut data, op) } == 0 {
+            seen += 1;
+            op = NEXT;
+        }
+        Ok(seen)
     }
 }

@@ -75,6 +75,58 @@ pub trait Store: Send + Sync {
     fn put_async(&self, _run: &mut dyn AsyncRun, _values: &mut Values) -> Option<Outcome<()>> {
         None
     }
+
+    /// Creates a cursor over a snapshot of all keys.
+    fn cursor(&self) -> Outcome<Box<dyn Cursor + '_>> {
+        unsupported()
+    }
+
+    /// Estimates the size of the rows from `from` up to, but excluding, `to`.
+    fn estimate_bytes(&self, _from: &Key, _to: &Key) -> Outcome<u64> {
+        unsupported()
+    }
+
+    /// Deletes the keys from `from` up to, but excluding, `to`.
+    fn delete_range(&self, _from: &Key, _to: &Key, _level: Level) -> Outcome<()> {
+        unsupported()
+    }
+
+    /// Flushes the memtables and compacts all tables.
+    fn compact(&self) -> Outcome<()> {
+        unsupported()
+    }
+
+    /// Like [`Store::load`], into a new named keyspace.
+    fn load_keyspace(&self, _keys: &[Key], _values: &mut Values) -> Outcome<Box<dyn NamedKeyspace + '_>> {
+        unsupported()
+    }
+}
+
+fn unsupported<T>() -> Outcome<T> {
+    Err("the harness does not implement this call for this system".to_owned())
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Direction {
+    Forward,
+    Backward,
+}
+
+pub trait Cursor {
+    /// Seeks `key`, which exists, and takes up to `steps` steps. Returns the number of rows read.
+    fn seek_and_step(&mut self, key: &Key, direction: Direction, steps: u64) -> Outcome<u64>;
+    /// Counts the keys from `key` to the end, without reading their values.
+    fn count_from(&mut self, key: &Key) -> Outcome<u64>;
+}
+
+/// A keyspace of Corering, or a column family of RocksDB.
+pub trait NamedKeyspace {
+    /// Drops the keyspace durably. Its files may be removed later.
+    fn drop_keyspace(&mut self) -> Outcome<()>;
+}
+
+pub fn expect_rows(seen: u64, expected: u64) -> Outcome<()> {
+    if seen == expected { Ok(()) } else { Err(format!("found {seen} rows instead of {expected}")) }
 }
 
 /// Drives [`Store::put_async`].

@@ -9,7 +9,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_uchar, c_void};
 use std::path::Path;
 use std::ptr;
 
-use super::{Level, Outcome, Session, Store, StoreOptions, Tuning, pairs, touch};
+use super::{Cursor, Direction, Level, NamedKeyspace, Outcome, Session, Store, StoreOptions, Tuning, pairs, touch};
 use crate::data::{Key, Values};
 
 /// An opaque pointer to any RocksDB object.
@@ -87,9 +87,47 @@ unsafe extern "C" {
     fn rocksdb_iter_value(iterator: Object, len: *mut usize) -> *const c_char;
     fn rocksdb_flushoptions_create() -> Object;
     fn rocksdb_flushoptions_destroy(options: Object);
-    fn rocksdb_flush(db: Object, options: Object, error: *mut *mut c_char);
-    fn rocksdb_compact_range(
+    fn rocksdb_flush_cf(db: Object, options: Object, family: Object, error: *mut *mut c_char);
+    fn rocksdb_iter_seek_for_prev(iterator: Object, key: *const c_char, len: usize);
+    fn rocksdb_iter_prev(iterator: Object);
+    fn rocksdb_create_column_family(
         db: Object,
+        options: Object,
+        name: *const c_char,
+        error: *mut *mut c_char,
+    ) -> Object;
+    fn rocksdb_drop_column_family(db: Object, family: Object, error: *mut *mut c_char);
+    fn rocksdb_writebatch_put_cf(
+        batch: Object,
+        family: Object,
+        key: *const c_char,
+        key_len: usize,
+        value: *const c_char,
+        value_len: usize,
+    );
+    fn rocksdb_delete_range_cf(
+        db: Object,
+        options: Object,
+        family: Object,
+        start: *const c_char,
+        start_len: usize,
+        limit: *const c_char,
+        limit_len: usize,
+        error: *mut *mut c_char,
+    );
+    fn rocksdb_approximate_sizes(
+        db: Object,
+        count: c_int,
+        starts: *const *const c_char,
+        start_lens: *const usize,
+        limits: *const *const c_char,
+        limit_lens: *const usize,
+        sizes: *mut u64,
+        error: *mut *mut c_char,
+    );
+    fn rocksdb_compact_range_cf(
+        db: Object,
+        family: Object,
         start: *const c_char,
         start_len: usize,
         limit: *const c_char,
@@ -182,6 +220,18 @@ impl RocksDb {
         }
     }
 
+    fn compact_family(&self, family: Object) -> Outcome<()> {
+        // SAFETY: the objects are live. Null bounds mean the whole key range.
+        unsafe {
+            let options = rocksdb_flushoptions_create();
+            let flushed = checked(|error| rocksdb_flush_cf(self.db, options, family, error));
+            rocksdb_flushoptions_destroy(options);
+            flushed?;
+            rocksdb_compact_range_cf(self.db, family, ptr::null(), 0, ptr::null(), 0);
+        }
+        Ok(())
+    }
+
     fn write_options(&self, level: Level) -> Object {
         match level {
             Level::Durable => self.durable,
@@ -214,15 +264,66 @@ impl Store for RocksDb {
 
     fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
         super::load_by_batches(self.session()?.as_mut(), keys, values)?;
-        // SAFETY: the objects are live. Null bounds mean the whole key range.
-        unsafe {
-            let options = rocksdb_flushoptions_create();
-            let flushed = checked(|error| rocksdb_flush(self.db, options, error));
-            rocksdb_flushoptions_destroy(options);
-            flushed?;
-            rocksdb_compact_range(self.db, ptr::null(), 0, ptr::null(), 0);
+        self.compact()
+    }
+
+    fn cursor(&self) -> Outcome<Box<dyn Cursor + '_>> {
+        Ok(Box::new(RocksDbCursor::new(self)))
+    }
+
+    fn estimate_bytes(&self, from: &Key, to: &Key) -> Outcome<u64> {
+        let (from, to, len, mut bytes) = (chars(from), chars(to), size_of::<Key>(), 0);
+        // SAFETY: each array has one element. The keys outlive the call.
+        checked(|error| unsafe {
+            rocksdb_approximate_sizes(
+                self.db,
+                1,
+                &raw const from,
+                &raw const len,
+                &raw const to,
+                &raw const len,
+                &raw mut bytes,
+                error,
+            );
+        })?;
+        Ok(bytes)
+    }
+
+    fn delete_range(&self, from: &Key, to: &Key, level: Level) -> Outcome<()> {
+        let options = self.write_options(level);
+        // SAFETY: the keys outlive the call.
+        checked(|error| unsafe {
+            rocksdb_delete_range_cf(self.db, options, self.family, chars(from), from.len(), chars(to), to.len(), error);
+        })
+    }
+
+    fn compact(&self) -> Outcome<()> {
+        self.compact_family(self.family)
+    }
+
+    fn load_keyspace(&self, keys: &[Key], values: &mut Values) -> Outcome<Box<dyn NamedKeyspace + '_>> {
+        // SAFETY: the options are created here and destroyed once.
+        let handle = unsafe {
+            let options = options();
+            let handle = checked(|error| rocksdb_create_column_family(self.db, options, c"named".as_ptr(), error));
+            rocksdb_options_destroy(options);
+            handle?
+        };
+        let family = ColumnFamily { store: self, handle };
+        for keys in keys.chunks(1000) {
+            // SAFETY: the batch is created here and destroyed once. The bytes outlive the calls.
+            unsafe {
+                let batch = rocksdb_writebatch_create();
+                for (key, value) in pairs(keys, values.take(keys.len())) {
+                    rocksdb_writebatch_put_cf(batch, handle, chars(key), key.len(), chars(value), value.len());
+                }
+                let written = checked(|error| rocksdb_write(self.db, self.no_wait, batch, error));
+                rocksdb_writebatch_destroy(batch);
+                written?;
+            }
         }
-        Ok(())
+        self.compact_family(handle)?;
+        Ok(Box::new(family))
     }
 }
 
@@ -297,23 +398,89 @@ impl Session for RocksDbSession<'_> {
     }
 
     fn scan(&mut self, from: &[u8], rows: u64) -> Outcome<u64> {
-        let mut seen = 0;
-        // SAFETY: the iterator is created here and destroyed once. Its bytes are used before it
-        // advances.
+        Ok(RocksDbCursor::new(self.store).read(from, Direction::Forward, rows))
+    }
+}
+
+struct RocksDbCursor<'a> {
+    iterator: Object,
+    _store: &'a RocksDb,
+}
+
+impl RocksDbCursor<'_> {
+    fn new(store: &RocksDb) -> RocksDbCursor<'_> {
+        // SAFETY: the store outlives the iterator.
+        RocksDbCursor { iterator: unsafe { rocksdb_create_iterator(store.db, store.read) }, _store: store }
+    }
+
+    /// Reads at most `rows` rows, starting at `from`. Returns the number read.
+    fn read(&mut self, from: &[u8], direction: Direction, rows: u64) -> u64 {
+        let (iterator, mut seen) = (self.iterator, 0);
+        // SAFETY: the iterator is live. Its bytes are used before it moves.
         unsafe {
-            let iterator = rocksdb_create_iterator(self.store.db, self.store.read);
-            rocksdb_iter_seek(iterator, chars(from), from.len());
-            while seen < rows && rocksdb_iter_valid(iterator) != 0 {
+            match direction {
+                Direction::Forward => rocksdb_iter_seek(iterator, chars(from), from.len()),
+                Direction::Backward => rocksdb_iter_seek_for_prev(iterator, chars(from), from.len()),
+            }
+            while rocksdb_iter_valid(iterator) != 0 {
                 let (mut key_len, mut value_len) = (0, 0);
                 let key = rocksdb_iter_key(iterator, &raw mut key_len);
                 let value = rocksdb_iter_value(iterator, &raw mut value_len);
                 let key = touch(std::slice::from_raw_parts(key.cast(), key_len));
                 std::hint::black_box(key + touch(std::slice::from_raw_parts(value.cast(), value_len)));
                 seen += 1;
-                rocksdb_iter_next(iterator);
+                match direction {
+                    _ if seen >= rows => break,
+                    Direction::Forward => rocksdb_iter_next(iterator),
+                    Direction::Backward => rocksdb_iter_prev(iterator),
+                }
             }
-            rocksdb_iter_destroy(iterator);
+        }
+        seen
+    }
+}
+
+impl Drop for RocksDbCursor<'_> {
+    fn drop(&mut self) {
+        // SAFETY: the iterator is not used again.
+        unsafe { rocksdb_iter_destroy(self.iterator) };
+    }
+}
+
+impl Cursor for RocksDbCursor<'_> {
+    fn seek_and_step(&mut self, key: &Key, direction: Direction, steps: u64) -> Outcome<u64> {
+        Ok(self.read(key, direction, steps + 1))
+    }
+
+    fn count_from(&mut self, key: &Key) -> Outcome<u64> {
+        let mut seen = 0;
+        // SAFETY: the iterator is live, and the key outlives the call.
+        unsafe {
+            rocksdb_iter_seek(self.iterator, chars(key), key.len());
+            while rocksdb_iter_valid(self.iterator) != 0 {
+                seen += 1;
+                rocksdb_iter_next(self.iterator);
+            }
         }
         Ok(seen)
+    }
+}
+
+struct ColumnFamily<'a> {
+    store: &'a RocksDb,
+    handle: Object,
+}
+
+impl NamedKeyspace for ColumnFamily<'_> {
+    fn drop_keyspace(&mut self) -> Outcome<()> {
+        // SAFETY: the handle is live.
+        checked(|error| unsafe { rocksdb_drop_column_family(self.store.db, self.handle, error) })
+    }
+}
+
+impl Drop for ColumnFamily<'_> {
+    fn drop(&mut self) {
+        // SAFETY: the handle is not used again.
+        unsafe { rocksdb_column_family_handle_destroy(self.handle) };
     }
 }

@@ -110,4 +110,8 @@ impl Tx for ActiveTx {
     fn put(&mut self, key: &[u8], value: &[u8]) -> TxResult<()> {
         self.transaction.put(KS, key, value).map_err(to_tx_error)
     }
+
+    fn increment(&mut self, key: &[u8]) -> TxResult<()> {
+        self.transaction.incr(KS, key, 1).map(drop).map_err(to_tx_error)
+    }
 }

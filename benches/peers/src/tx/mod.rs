@@ -58,6 +58,17 @@ pub trait Tx {
     /// Reads a key that this transaction will write.
     fn get_for_update(&mut self, key: &[u8]) -> TxResult<Option<Vec<u8>>>;
     fn put(&mut self, key: &[u8], value: &[u8]) -> TxResult<()>;
+    /// Adds one to a decimal counter. Without a blind update, this is a read and a write.
+    fn increment(&mut self, key: &[u8]) -> TxResult<()> {
+        let counter = parse_counter(self.get_for_update(key)?)?;
+        self.put(key, (counter + 1).to_string().as_bytes())
+    }
+}
+
+/// A missing counter is zero.
+pub fn parse_counter(value: Option<Vec<u8>>) -> TxResult<u64> {
+    let parsed = value.map_or(Ok(0), |value| String::from_utf8_lossy(&value).parse());
+    parsed.map_err(|error| TxError::Failed(format!("the counter is not a number: {error}")))
 }
 
 /// Retries the transaction until it commits. Returns the number of retries.

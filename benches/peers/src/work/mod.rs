@@ -3,8 +3,11 @@
 //! Workloads that share a loaded database form a group. One process measures one group of one
 //! system.
 
+pub mod counter;
+mod cursors;
 mod group_commit;
 pub mod limits;
+mod ranges;
 pub mod recovery;
 pub mod scans;
 pub mod store;
@@ -27,12 +30,16 @@ pub enum Group {
     Ycsb,
     Transactions,
     Recovery,
+    Cursors,
+    Ranges,
+    Counter,
     Python,
+    PythonPool,
     Server,
 }
 
 impl Group {
-    pub const ALL: [Group; 12] = [
+    pub const ALL: [Group; 16] = [
         Group::Durable,
         Group::NoWait,
         Group::Small,
@@ -43,7 +50,11 @@ impl Group {
         Group::Ycsb,
         Group::Transactions,
         Group::Recovery,
+        Group::Cursors,
+        Group::Ranges,
+        Group::Counter,
         Group::Python,
+        Group::PythonPool,
         Group::Server,
     ];
 
@@ -59,7 +70,11 @@ impl Group {
             Group::Ycsb => "ycsb",
             Group::Transactions => "transactions",
             Group::Recovery => "recovery",
+            Group::Cursors => "cursors",
+            Group::Ranges => "ranges",
+            Group::Counter => "counter",
             Group::Python => "python",
+            Group::PythonPool => "python_pool",
             Group::Server => "server",
         }
     }
@@ -77,7 +92,11 @@ impl Group {
             Group::Ycsb => &["corering", "rocksdb", "lmdb", "redb", "fjall"],
             Group::Transactions => &["corering", "corering-kept", "rocksdb", "rocksdb-optimistic", "etcd"],
             Group::Recovery => &["corering", "rocksdb", "lmdb", "redb", "fjall", "disk"],
+            Group::Cursors => &["corering", "rocksdb", "lmdb"],
+            Group::Ranges => &["corering", "rocksdb"],
+            Group::Counter => &["corering", "rocksdb", "rocksdb-optimistic"],
             Group::Python => &["corering", "lmdb", "rocksdict"],
+            Group::PythonPool => &["corering", "lmdb"],
             Group::Server => &[
                 "corering-sync",
                 "corering-none",
@@ -209,9 +228,30 @@ pub const WORKLOADS: &[Workload] = &[
         "bytes",
         "recovery after a kill, with the same tuning; 1000-byte values",
     ),
+    workload(
+        "seek_forward",
+        Group::Cursors,
+        "seeks",
+        "a seek and 100 steps forward with a reused cursor, 1 million keys",
+    ),
+    workload("seek_backward", Group::Cursors, "seeks", "a seek and 100 steps backward with a reused cursor"),
+    workload("count_500k", Group::Cursors, "keys", "an exact count of a range of 500,000 keys"),
+    workload("estimate_2k", Group::Cursors, "estimates", "size estimates of random ranges of 2,000 keys"),
+    workload("estimate_20k", Group::Cursors, "estimates", "size estimates of random ranges of 20,000 keys"),
+    workload("estimate_500k", Group::Cursors, "estimates", "size estimates of random ranges of 500,000 keys"),
+    workload("range_delete_500k", Group::Ranges, "deletes", "one durable range delete of 500,000 of 1 million keys"),
+    workload("get_after_deletes", Group::Ranges, "gets", "hot gets after 10,000 range deletes of 10 keys each"),
+    workload("seek_after_deletes", Group::Ranges, "scans", "scans of 100 rows after the same deletes"),
+    workload("scan_after_deletes", Group::Ranges, "rows", "full scans after the same deletes"),
+    workload("keyspace_drop_1k", Group::Ranges, "drops", "one drop of a keyspace with 1,000 keys"),
+    workload("keyspace_drop_1m", Group::Ranges, "drops", "one drop of a keyspace with 1 million keys"),
+    workload("counter_64", Group::Counter, "transactions", "durable increments of one counter, 64 threads"),
     workload("python_put_durable", Group::Python, "puts", "Python: durable puts, 1 thread"),
     workload("python_put_nowait", Group::Python, "puts", "Python: puts that do not wait, 1 thread"),
     workload("python_get", Group::Python, "gets", "Python: hot gets of 200,000 keys, uniform, 1 thread"),
+    workload("python_pool_get", Group::PythonPool, "gets", "Python: 4 forked workers read 200,000 values of 100 bytes"),
+    workload("python_pool_get_100k", Group::PythonPool, "gets", "Python: 4 forked workers read 1,000 values of 100 kB"),
+    workload("python_pool_buffer", Group::PythonPool, "gets", "Python: the same values of 100 kB, as buffers"),
     workload("server_set_p1", Group::Server, "requests", "SET from redis-benchmark, 50 connections"),
     workload("server_set_p16", Group::Server, "requests", "SET, 50 connections, 16 in a pipeline"),
     workload("server_get_p1", Group::Server, "requests", "GET, 50 connections"),
@@ -288,7 +328,7 @@ impl Size {
             Size::Full => false,
             Size::Quick => matches!(group, Group::Large),
             // These need a compiler, the network or other programs.
-            Size::Tiny => matches!(group, Group::Python | Group::Server),
+            Size::Tiny => matches!(group, Group::Python | Group::PythonPool | Group::Server),
         }
     }
 
@@ -325,10 +365,12 @@ impl Size {
         let loading = match group {
             Group::Large | Group::Cold | Group::Scans => self.pick(20, 180, 400),
             Group::Ycsb => self.pick(20, 60, 240),
+            Group::Ranges => self.pick(60, 180, 240),
             // RocksDB needs about 15 seconds for each recovery.
             Group::Recovery => self.pick(20, 240, 240),
             // Some systems take one request per row, for loading and for verification.
             Group::Transactions => self.pick(60, 240, 900),
+            Group::Counter => 60,
             // These runs are bounded by a request count, not by time.
             Group::Server => 180,
             _ => self.pick(20, 60, 120),

@@ -55,6 +55,7 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
                 operations: bytes,
                 latencies,
                 cpu_us,
+                figures: Vec::new(),
             }))
         });
     }

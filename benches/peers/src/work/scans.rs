@@ -8,7 +8,7 @@ use crate::child::Reporter;
 use crate::data::{Content, Key, VALUE_LEN, Values, key, sorted_keys};
 use crate::measure::{Measurement, timed};
 use crate::memory_limit::MemoryLimit;
-use crate::store::{Level, Outcome, Session, Store, StoreOptions, System, Tuning, load_by_batches};
+use crate::store::{Level, Outcome, Session, Store, StoreOptions, System, Tuning, expect_rows, load_by_batches};
 
 const ROW: usize = 400;
 const QUEUED: u64 = 1000;
@@ -50,8 +50,7 @@ fn first_scan(store: &dyn Store, rows: u64) -> Outcome<Measurement> {
 }
 
 fn scan_all(session: &mut dyn Session, rows: u64) -> Outcome<()> {
-    let seen = session.scan(&[], u64::MAX)?;
-    if seen == rows { Ok(()) } else { Err(format!("the scan returned {seen} of {rows} rows")) }
+    expect_rows(session.scan(&[], u64::MAX)?, rows)
 }
 
 fn queue(session: &mut dyn Session, turns_before: u64) -> Outcome<Option<Measurement>> {

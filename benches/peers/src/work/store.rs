@@ -20,7 +20,7 @@ const TAGS: u64 = 1000;
 const MULTI_GET_KEYS: usize = 16;
 const YCSB_VALUE_LEN: usize = 1000;
 const YCSB_THREADS: u64 = 4;
-const NO_WAIT: StoreOptions = StoreOptions { level: Level::NoWait, tuning: Tuning::Defaults };
+pub const NO_WAIT: StoreOptions = StoreOptions { level: Level::NoWait, tuning: Tuning::Defaults };
 
 /// Measures one group of one system, with its database under `dir`.
 pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
@@ -39,7 +39,9 @@ pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &
         Group::Cold => cold(system, size, dir, reporter),
         Group::Scans => super::scans::measure(system, size, dir, reporter),
         Group::Ycsb => ycsb(system, size, dir, reporter),
-        Group::Recovery | Group::Transactions | Group::Python | Group::Server => {
+        Group::Cursors => super::cursors::measure(system, size, dir, reporter),
+        Group::Ranges => super::ranges::measure(system, size, dir, reporter),
+        Group::Recovery | Group::Transactions | Group::Counter | Group::Python | Group::PythonPool | Group::Server => {
             Err("this group does not apply to embedded stores".to_owned())
         }
     }
@@ -47,7 +49,7 @@ pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &
 
 /// Opens a loaded database. Reuses the one from an earlier run if possible, and otherwise loads a
 /// new one.
-fn loaded(system: System, group: Group, size: Size, dir: &Path) -> Outcome<Box<dyn Store>> {
+pub fn loaded(system: System, group: Group, size: Size, dir: &Path) -> Outcome<Box<dyn Store>> {
     let mark = dir.join("loaded");
     let keep = system.reopens() && group != Group::Ycsb;
     if keep && mark.exists() {
@@ -170,7 +172,7 @@ fn gets(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Rep
 
 /// Fills block caches and page tables, which a timed warm-up is too short for: reads every 16th key
 /// in key order. A block of 4 KiB holds about 30.
-fn touch_every_block(store: &dyn Store, keys: u64, dir: &Path) -> Outcome<()> {
+pub fn touch_every_block(store: &dyn Store, keys: u64, dir: &Path) -> Outcome<()> {
     warm_page_cache(dir);
     let mut session = store.session()?;
     sorted_keys(keys).iter().step_by(16).try_for_each(|key| session.get(key).map(drop))
