@@ -50,6 +50,12 @@ pub enum corering_open_flags {
     CORERING_OPEN_PIN_THREADS = 4,
     /// Change nothing in the directory, which may be on a read-only file system. Writes and locks
     /// are rejected. The database must not be open for writing elsewhere.
+    ///
+    /// The handle stays valid in a child after `fork`, even if other threads were reading. Gets,
+    /// multi-gets, key types, new snapshots, new scans and `corering_close` work there; other
+    /// calls, and inherited snapshots and iterators, return FORKED. The child has its own block
+    /// cache, starts no thread, and need not close the handle. It keeps seeing the data as of the
+    /// open, even if the parent closes the database and a writer then opens it.
     CORERING_OPEN_READ_ONLY = 8,
     /// Do not compress new tables. Without this flag or the next, they are compressed with LZ4.
     CORERING_OPEN_COMPRESS_NONE = 16,
@@ -265,7 +271,7 @@ pub(crate) fn write(caller: &Caller, raw: *const corering_write_options, db: &Db
     let guards = lock::guards(caller, options.guards, options.guards_len)?;
     let session = if options.session.is_null() { None } else { Some(session::read_key(caller, options.session)?) };
     Ok(WriteParams {
-        keyspace: keyspace(options.keyspace)?,
+        keyspace: live_keyspace(options.keyspace, db)?,
         options: WriteOptions { durability, expiry, session },
         guards,
     })
@@ -284,7 +290,10 @@ pub(crate) fn read(caller: &Caller, raw: *const corering_read_options, db: &Db) 
     }
     let options = caller.options(raw, corering_read_options::NEW)?;
     check_zero("reserved", options.reserved)?;
-    Ok(ReadParams { keyspace: keyspace(options.keyspace)?, snapshot: snapshot_of(options.snapshot, db)? })
+    Ok(ReadParams {
+        keyspace: keyspace_to_read(options.keyspace, options.snapshot, db)?,
+        snapshot: snapshot_of(options.snapshot, db)?,
+    })
 }
 
 /// Looks up the snapshot in the options, if any, and checks that it belongs to this database.
@@ -299,7 +308,21 @@ pub(crate) fn snapshot_of(
     Ok(snapshot)
 }
 
-pub(crate) fn keyspace(number: u32) -> Result<Keyspace, Failure> {
+/// Like [`keyspace`], and refuses the number of a dropped keyspace.
+#[inline]
+pub(crate) fn live_keyspace(number: u32, db: &Db) -> Result<Keyspace, Failure> {
+    let keyspace = keyspace(number)?;
+    db.client.check_keyspace(keyspace)?;
+    Ok(keyspace)
+}
+
+/// Like [`live_keyspace`], except that a snapshot may be older than the drop.
+#[inline]
+pub(crate) fn keyspace_to_read(number: u32, snapshot: *mut corering_snapshot, db: &Db) -> Result<Keyspace, Failure> {
+    if snapshot.is_null() { live_keyspace(number, db) } else { keyspace(number) }
+}
+
+fn keyspace(number: u32) -> Result<Keyspace, Failure> {
     match u16::try_from(number) {
         Ok(n) if Keyspace(n) < Keyspace::FIRST_INTERNAL => Ok(Keyspace(n)),
         _ => {

@@ -3,7 +3,7 @@
 //! Guards: every key that has a value at the snapshot, in the shard that owns it, is returned
 //! exactly once. Tombstones and expired values are skipped.
 
-use std::ops::Deref;
+use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
 use corering_base::error::Result;
@@ -16,7 +16,9 @@ use super::deleted_ranges::DeletedRangeIndex;
 use super::merge::{Direction, MergePicker, Positioned};
 use super::position::Position;
 use super::range::Range;
+use super::range_tombstones::RangeTombstones;
 use super::read_state::ReadState;
+use super::scan_window::ScanWindow;
 use super::source::{Cursor, trusted_cursor_count};
 
 /// Returns whether a shard owns a key.
@@ -37,6 +39,10 @@ struct ShardCursor<'a> {
     /// The index of its `ScanPart`.
     part: usize,
     at: CommitTs,
+    /// Range tombstones delete the versions before this commit, in the scan's current window.
+    deleted_below: CommitTs,
+    /// An upper bound on the versions up to `at` in its source.
+    newest: CommitTs,
     owns: Option<OwnershipFilter<'a>>,
     /// Decompressed blocks that returned rows still borrow from.
     pinned: Vec<DecompressedBlock>,
@@ -74,6 +80,7 @@ enum Resolution {
     /// This cursor has the visible version.
     Found(usize),
     Deleted,
+    RangeDeleted,
     /// The key has expired, belongs to another shard, or was written after the snapshot.
     Invisible,
 }
@@ -86,11 +93,18 @@ pub struct MergedScan<'a> {
     picker: MergePicker,
     /// Every key whose direction-mapped fence is below this is before the end of the range.
     end_fence: u128,
+    /// The same for the end of the range or of the window, whichever comes first.
+    fast_fence: u128,
+    /// `None` if there are no range tombstones.
+    window: Option<Box<ScanWindow>>,
     now: Now,
     /// Some keys are lost to damage and are skipped.
     has_gaps: bool,
     /// Known ranges without live values.
     deleted_ranges: Option<Arc<dyn DeletedRangeIndex>>,
+    /// A row was unread since the last seek. While no cursor is selected, it is the first in the
+    /// merge.
+    has_unread: bool,
 }
 
 /// After this many consecutive tombstones, the scan looks for a known deleted range.
@@ -100,6 +114,9 @@ const TOMBSTONES_TO_RECORD: u32 = if cfg!(test) { 3 } else { 32 };
 /// The threshold is lower right after a deleted range, because every scan that skips the range
 /// reaches these tombstones.
 const TOMBSTONES_TO_EXTEND: u32 = if cfg!(test) { 2 } else { 12 };
+
+/// After this many keys under one range tombstone, seeking past the rest is cheaper than stepping.
+const RANGE_DELETED_TO_SKIP: u32 = if cfg!(test) { 2 } else { 16 };
 
 /// A key of this many 0xff bytes sorts after nearly every key.
 const LAST_LEN: usize = 64;
@@ -129,24 +146,150 @@ impl<'a> MergedScan<'a> {
         now: Now,
     ) -> Result<MergedScan<'a>> {
         let mut cursors = Vec::new();
+        let mut window =
+            parts.iter().any(|part| !part.state.range_tombstones.is_empty()).then(Box::<ScanWindow>::default);
         for (part, ScanPart { state, at, owns }) in parts.into_iter().enumerate() {
+            window.iter_mut().for_each(|window| window.push(&state.range_tombstones, at));
             for mut cursor in state.cursors(at)? {
                 cursor.skip_damaged_blocks();
-                cursors.push(ShardCursor { cursor, part, at, owns: owns.clone(), pinned: Vec::new() });
+                let (newest, deleted_below) = (cursor.max_ts().min(at), CommitTs::ZERO);
+                cursors.push(ShardCursor {
+                    cursor,
+                    part,
+                    at,
+                    deleted_below,
+                    newest,
+                    owns: owns.clone(),
+                    pinned: Vec::new(),
+                });
             }
         }
         range.seek_all_to_start(&mut cursors)?;
         let picker = MergePicker::new(range.direction, &cursors);
         let end_fence = range.direction.rising(range.end_fence());
         let has_gaps = cursors.iter().any(|source| !source.cursor.gaps().is_empty());
-        Ok(MergedScan { range, cursors, picker, end_fence, now, has_gaps, deleted_ranges: None })
+        let fast_fence = if window.is_some() { 0 } else { end_fence };
+        Ok(MergedScan {
+            range,
+            cursors,
+            picker,
+            end_fence,
+            fast_fence,
+            window,
+            now,
+            has_gaps,
+            deleted_ranges: None,
+            has_unread: false,
+        })
     }
 
-    /// Makes a forward scan skip known deleted ranges.
+    /// Makes the scan skip known deleted ranges while it moves forward.
     #[must_use]
     pub fn with_deleted_ranges(mut self, deleted_ranges: Arc<dyn DeletedRangeIndex>) -> MergedScan<'a> {
-        self.deleted_ranges = Some(deleted_ranges).filter(|_| self.range.direction == Direction::Forward);
+        self.deleted_ranges = Some(deleted_ranges);
         self
+    }
+
+    #[inline]
+    pub fn direction(&self) -> Direction {
+        self.range.direction
+    }
+
+    /// Continues at the first key from `from` in `direction`, within the range. The sources and
+    /// their cursors are reused, and pinned rows stay valid.
+    pub fn restart(&mut self, direction: Direction, from: Bound<&[u8]>) -> Result<()> {
+        self.finish_in(direction);
+        self.range.seek_all(self.range.clamp(direction, from), &mut self.cursors)?;
+        self.picker.restart(direction, &self.cursors);
+        self.has_gaps = self.cursors.iter().any(|source| !source.cursor.gaps().is_empty());
+        Ok(())
+    }
+
+    /// Puts the scan at the end of the range in `direction`.
+    fn finish_in(&mut self, direction: Direction) {
+        self.range.direction = direction;
+        self.end_fence = direction.rising(self.range.end_fence());
+        self.has_unread = false;
+        self.picker.finish();
+        self.reset_window();
+    }
+
+    /// Hides all keys of the ranges that the scan's transaction has deleted. A restart must follow.
+    pub fn hide(&mut self, ranges: RangeTombstones) {
+        self.window.get_or_insert_default().set_own(ranges);
+        // Other scans must not learn that these keys are deleted.
+        self.deleted_ranges = None;
+    }
+
+    fn reset_window(&mut self) {
+        self.window.iter_mut().for_each(|window| window.reset());
+        self.fast_fence = if self.window.is_some() { 0 } else { self.end_fence };
+    }
+
+    /// Moves the window to the selected key, if that has left it.
+    #[inline(never)]
+    fn follow_window(&mut self) {
+        let direction = self.range.direction;
+        let position = self.picker.front().and_then(|front| self.cursors[front].position());
+        let (Some(window), Some(position)) = (&mut self.window, position) else { return };
+        if !window.contains(position, direction) {
+            window.enter(position, direction);
+            self.cursors.iter_mut().for_each(|source| source.deleted_below = window.deleted_below(source.part));
+            self.fast_fence = self.end_fence.min(window.end_fence(direction));
+        }
+    }
+
+    /// Counts a key under a range tombstone. After a few, the sources that have only deleted
+    /// versions jump to the end of the window.
+    #[cold]
+    fn count_range_deleted(&mut self, deleted: &mut TombstoneStreak) -> Result<()> {
+        let direction = self.range.direction;
+        let Some(window) = &mut self.window else { return Ok(()) };
+        window.deleted_keys = window.deleted_keys.saturating_add(1);
+        let Some((keyspace, key)) = window.edge().filter(|_| window.deleted_keys == RANGE_DELETED_TO_SKIP) else {
+            return self.count_tombstone(deleted);
+        };
+        for source in self.cursors.iter_mut().filter(|source| source.newest < source.deleted_below) {
+            if source.position().is_some_and(|position| window.contains(position, direction)) {
+                match direction {
+                    Direction::Forward => source.cursor.seek(keyspace, key)?,
+                    Direction::Reverse => source.cursor.seek_before(keyspace, key)?,
+                }
+                self.has_gaps |= !source.cursor.gaps().is_empty();
+            }
+        }
+        // This selects the current key again if another source has it. It is still deleted.
+        self.picker.restart(direction, &self.cursors);
+        Ok(())
+    }
+
+    /// Continues in the opposite direction: with an unread row, or else beside the last row
+    /// returned. An exhausted scan continues at that end of the range. A scan that has not been
+    /// read since it started becomes exhausted.
+    pub fn turn(&mut self) -> Result<()> {
+        let direction = self.range.direction.opposite();
+        let Some(front) = self.picker.front().and_then(|front| self.cursors[front].position()) else {
+            return self.restart(direction, Bound::Unbounded);
+        };
+        let key = front.key().to_vec();
+        if self.picker.tied().len() > 0 {
+            self.restart(direction, Bound::Excluded(&key))
+        } else if self.has_unread {
+            self.restart(direction, Bound::Included(&key))?;
+            // Select the row again, so that a second turn finds it.
+            self.advance()?;
+            self.unread();
+            Ok(())
+        } else {
+            self.finish_in(direction);
+            Ok(())
+        }
+    }
+
+    /// Makes the scan return its last row again.
+    pub fn unread(&mut self) {
+        self.has_unread |= self.picker.tied().len() > 0;
+        self.picker.choose_again();
     }
 
     /// Counts a tombstone.
@@ -162,7 +305,8 @@ impl<'a> MergedScan<'a> {
 
     #[cold]
     fn skip_or_record_range(&mut self, deleted: &mut TombstoneStreak) -> Result<()> {
-        let Some(deleted_ranges) = self.deleted_ranges.clone().filter(|_| !self.has_gaps) else { return Ok(()) };
+        let can_skip = !self.has_gaps && self.range.direction == Direction::Forward;
+        let Some(deleted_ranges) = self.deleted_ranges.clone().filter(|_| can_skip) else { return Ok(()) };
         if deleted.keys == TOMBSTONES_TO_SKIP {
             deleted.from = self.current_key();
         }
@@ -224,7 +368,8 @@ impl<'a> MergedScan<'a> {
             source.cursor.seek(keyspace, to(source.part))?;
             self.has_gaps |= !source.cursor.gaps().is_empty();
         }
-        self.picker = MergePicker::new(self.range.direction, &self.cursors);
+        self.picker.restart(self.range.direction, &self.cursors);
+        self.reset_window();
         Ok(())
     }
 
@@ -259,7 +404,7 @@ impl<'a> MergedScan<'a> {
     pub fn next(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         // Each path returns separately: the fast path has the position at hand and would have to
         // reload it after a join.
-        if let Some(next) = self.advance_fast() {
+        if let Some(next) = self.advance_fast(Direction::Forward) {
             return Ok(self.row_of(next));
         }
         Ok(self.advance()?.and_then(|next| self.row_of(next)))
@@ -273,7 +418,7 @@ impl<'a> MergedScan<'a> {
     /// Same as [`MergedScan::next`], but the bytes stay valid until [`MergedScan::release`].
     #[inline(always)]
     pub fn next_pinned(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
-        let next = match self.advance_fast() {
+        let next = match self.advance_fast(Direction::Forward) {
             None => self.advance()?,
             next => next,
         };
@@ -292,29 +437,39 @@ impl<'a> MergedScan<'a> {
         self.cursors.iter_mut().for_each(|source| source.pinned.clear());
     }
 
-    /// The fast path of [`MergedScan::advance`], for most rows of a forward scan: already decoded,
-    /// and with a unique fence. On `None`, `advance` continues from here.
+    /// The fast path of [`MergedScan::advance`], for most rows of a scan in `direction`, which is a
+    /// constant: already decoded, and with a unique fence. On `None`, `advance` continues from here.
     #[inline(always)]
-    fn advance_fast(&mut self) -> Option<usize> {
-        if self.range.direction == Direction::Reverse || self.has_gaps {
+    fn advance_fast(&mut self, direction: Direction) -> Option<usize> {
+        if self.range.direction != direction || self.has_gaps {
             return None;
         }
         let one = self.picker.single()?;
         let fence = match &mut self.cursors[one].cursor {
-            Cursor::Run(run) => run.next_fast(self.end_fence)?,
+            Cursor::Run(run) => match direction {
+                Direction::Forward => run.next_fast(self.fast_fence)?,
+                Direction::Reverse => run.prev_fast(self.fast_fence)?,
+            },
             Cursor::Mem(memtable) => {
-                memtable.next_key();
-                let Some(position) = memtable.position().filter(|position| position.fence < self.end_fence) else {
+                match direction {
+                    Direction::Forward => memtable.next_key(),
+                    Direction::Reverse => memtable.prev_key(),
+                }
+                let fence = memtable.position().map(|position| direction.rising(position.fence));
+                let Some(fence) = fence.filter(|fence| *fence < self.fast_fence) else {
                     self.picker.reinsert_selected(&self.cursors);
                     return None;
                 };
-                position.fence
+                fence
             }
         };
         let next = self.picker.choose_single(fence, &self.cursors)?;
         let source = &self.cursors[next];
         let position = source.position()?;
-        if position.ts <= source.at && position.has_value(&self.now) && source.owns(position) {
+        if (source.deleted_below..=source.at).contains(&position.ts)
+            && position.has_value(&self.now)
+            && source.owns(position)
+        {
             return Some(next);
         }
         self.picker.choose_again();
@@ -322,9 +477,12 @@ impl<'a> MergedScan<'a> {
     }
 
     /// Moves to the next visible key, and returns the cursor with its version. Not inlined, so that
-    /// the fast path fits into the caller's loop.
+    /// the forward fast path fits into the caller's loop.
     #[inline(never)]
     fn advance(&mut self) -> Result<Option<usize>> {
+        if let Some(next) = self.advance_fast(Direction::Reverse) {
+            return Ok(Some(next));
+        }
         let mut deleted = TombstoneStreak::default();
         let found = self.advance_past_tombstones(&mut deleted)?;
         if !deleted.started.is_empty() {
@@ -357,10 +515,17 @@ impl<'a> MergedScan<'a> {
             {
                 return Ok(None);
             }
+            if self.window.is_some() {
+                self.follow_window();
+            }
             if let Some(one) = self.picker.single()
                 && let source = &self.cursors[one]
-                && position.ts <= source.at
+                && let Some(position) = source.position().filter(|position| position.ts <= source.at)
             {
+                if position.ts < source.deleted_below {
+                    self.count_range_deleted(deleted)?;
+                    continue;
+                }
                 if position.has_value(&self.now) && source.owns(position) && !(self.has_gaps && self.is_lost(one)) {
                     return Ok(Some(one));
                 }
@@ -380,7 +545,11 @@ impl<'a> MergedScan<'a> {
                         self.count_tombstone(deleted)?;
                         continue;
                     }
-                    Resolution::Deleted | Resolution::Invisible => {}
+                    Resolution::RangeDeleted if is_latest => {
+                        self.count_range_deleted(deleted)?;
+                        continue;
+                    }
+                    Resolution::Deleted | Resolution::RangeDeleted | Resolution::Invisible => {}
                 }
             }
             deleted.keys = 0;
@@ -411,6 +580,7 @@ impl<'a> MergedScan<'a> {
             }
         }
         Ok(match newest {
+            Some((version, _, i)) if version < self.cursors[i].deleted_below => Resolution::RangeDeleted,
             Some((_, true, i)) => Resolution::Found(i),
             Some((_, false, i)) if self.cursors[i].position().is_some_and(|position| position.deleted) => {
                 Resolution::Deleted

@@ -6,10 +6,14 @@
 mod commit;
 mod count;
 mod cross_shard;
+mod cursor;
 mod deleted_ranges;
+mod estimate;
+pub(crate) mod forked;
 mod keyspaces;
 mod leader;
 mod lock;
+mod pinned;
 pub(crate) mod range_delete;
 mod read;
 mod read_view;
@@ -26,11 +30,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub use commit::Fate;
 pub use count::Counting;
 pub use cross_shard::Keys;
+pub use cursor::Cursor;
+pub use estimate::Estimate;
+pub use forked::ForkedReader;
 pub use keyspaces::{KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
 pub use lock::{Acquire, LockCursor, LockFilter, LockHandle, NewSession};
+pub use pinned::PinnedValue;
 pub use read_view::Look;
 pub use scan::{Scan, ScanRange, Snapshot};
 pub use transaction::UpdateResults;
+pub use transaction::cursor::TransactionCursor;
 pub use transaction::{Isolation, Savepoint, Transaction, TransactionId, TransactionOptions, Usage};
 pub use update::{Committed, DeleteIf};
 pub use write::{Made, PutIf, WriteOptions};
@@ -40,6 +49,7 @@ use corering_base::ids::ShardId;
 use corering_base::options::Durability;
 use corering_base::pending::Helper;
 use corering_base::ring::Ring;
+use corering_lsm::deleted_ranges::DeletedRanges;
 use corering_runtime::{Clock, Executor};
 use corering_txn::lock::sessions::Sessions;
 use corering_txn::snapshots::Snapshots;
@@ -74,6 +84,8 @@ pub struct ClientShared {
     pub(crate) dropped_keyspaces: Arc<DroppedKeyspaces>,
     /// The numbers that had keys when the first named keyspace was created after the open.
     pub(crate) occupied_keyspaces: std::sync::OnceLock<Arc<std::collections::BTreeSet<crate::Keyspace>>>,
+    /// In a forked child: its own deleted ranges, which replace those of the shards.
+    pub(crate) forked_ranges: Option<Vec<DeletedRanges>>,
 }
 
 impl ClientShared {

@@ -175,11 +175,10 @@ impl<'a> ShardLog<'a> {
                         if let RecordKind::Part(_) = record.kind {
                             self.unsettled.push_back(at);
                         }
-                        let (keyspace, keys) = (self.queue.keyspace, &self.queue.keys);
                         let mut changes = Vec::new();
                         record
                             .for_each(|op| {
-                                if op.keyspace == keyspace && keys.matches(op.key) {
+                                if self.queue.selects(op.keyspace, op.key, op.change.value()) {
                                     changes.push(Arc::new(change_from_op(op)));
                                 }
                             })

@@ -4,7 +4,7 @@
 //! Guards: the listener is called once the change is visible, so a read that starts after the call
 //! sees it. It is called before the writer's reply, so no client with that reply knows more than
 //! the listener. Watches are notified later, but in a global order.
-//! Does not: report keys that expire.
+//! Does not: report keys that expire, or that a range delete removes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

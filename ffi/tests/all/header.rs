@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::support::root;
 
 /// The source files, in the order of the header.
-const FILES: [&str; 21] = [
+const FILES: &[&str] = &[
     "version",
     "status",
     "error",
@@ -22,13 +22,22 @@ const FILES: [&str; 21] = [
     "execute",
     "snapshot",
     "iterator",
+    "count",
     "queue",
     "session",
     "lock",
     "transaction",
     "transaction_keys",
+    "update",
+    "update_buffered",
+    "range_delete",
+    "keyspace",
     "stats",
     "watch",
+    "pinned",
+    "messages",
+    "maintenance",
+    "tuple",
 ];
 
 fn generated() -> String {

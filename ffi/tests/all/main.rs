@@ -2,7 +2,9 @@
 //! because linking the engine per module would cost more than the tests. Tests that need their own
 //! process start a program.
 
+mod care;
 mod crash;
+mod cursors;
 mod header;
 mod history;
 mod matrix;
