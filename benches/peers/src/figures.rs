@@ -16,11 +16,22 @@ pub enum Figure {
     Conflicts,
     DiskBeforeMib,
     DiskAfterMib,
+    /// Peak resident memory of the process.
+    ResidentMib,
+    /// The same without mapped files.
+    AnonymousMib,
 }
 
 impl Figure {
-    pub const ALL: &[Figure] =
-        &[Figure::Slowdown, Figure::ErrorPercent, Figure::Conflicts, Figure::DiskBeforeMib, Figure::DiskAfterMib];
+    pub const ALL: &[Figure] = &[
+        Figure::Slowdown,
+        Figure::ErrorPercent,
+        Figure::Conflicts,
+        Figure::DiskBeforeMib,
+        Figure::DiskAfterMib,
+        Figure::ResidentMib,
+        Figure::AnonymousMib,
+    ];
 
     /// The key in the results.
     pub fn name(self) -> &'static str {
@@ -30,6 +41,8 @@ impl Figure {
             Figure::Conflicts => "conflicts",
             Figure::DiskBeforeMib => "disk_before_mib",
             Figure::DiskAfterMib => "disk_after_mib",
+            Figure::ResidentMib => "resident_mib",
+            Figure::AnonymousMib => "anonymous_mib",
         }
     }
 
@@ -45,6 +58,8 @@ impl Figure {
             Figure::Conflicts => format!("{value:.0} conflicts"),
             Figure::DiskBeforeMib => format!("{value:.0} MiB on disk before"),
             Figure::DiskAfterMib => format!("{value:.0} MiB after compaction"),
+            Figure::ResidentMib => format!("{value:.0} MiB resident"),
+            Figure::AnonymousMib => format!("{value:.0} MiB anonymous"),
         }
     }
 }

@@ -14,6 +14,7 @@ mod memory_limit;
 mod page;
 mod plot;
 mod python;
+mod resident_memory;
 mod results;
 mod run;
 mod server;

@@ -256,7 +256,7 @@ pub fn estimate(plan: &Plan) -> Duration {
             (Group::Large, _) => 8.0,
             (Group::Cold, _) => 4.0,
             (Group::Ycsb | Group::Recovery, Size::Full) => 12.0,
-            (Group::Python | Group::PythonPool | Group::Ranges, _) => 4.0,
+            (Group::Python | Group::PythonPool | Group::Ranges | Group::BulkLoad, _) => 4.0,
             _ => 1.0,
         };
         let conditions = plan.conditions(false).len() as u32 + u32::from(group == Group::Durable && !plan.free_only);

@@ -5,9 +5,11 @@ use std::ops::Bound;
 use std::path::Path;
 use std::time::Instant;
 
-use corering_engine::{Client, Durability, Engine, Keyspace, Options, Pending, ScanRange, WriteBatch, WriteOptions};
+use corering_engine::{
+    Client, Durability, Engine, Expiry, Keyspace, LoadOrder, Options, Pending, ScanRange, WriteBatch, WriteOptions,
+};
 
-use super::{AsyncRun, Cursor, Direction, Level, NamedKeyspace, Outcome, Session, Store, Tuning, pairs, touch};
+use super::{AsyncRun, Cursor, Direction, Level, NamedKeyspace, Order, Outcome, Session, Store, Tuning, pairs, touch};
 use crate::data::{Key, Values};
 
 const KS: Keyspace = Keyspace::DEFAULT;
@@ -24,6 +26,9 @@ impl Corering {
         if let Tuning::Memtables(bytes) = tuning {
             let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
             options.memtable_bytes = bytes / processors;
+        }
+        if let Tuning::Budget(bytes) = tuning {
+            options.memory = Some(bytes);
         }
         let engine = Engine::open(dir, options).map_err(|error| error.to_string())?;
         Ok(Box::new(Corering { engine, tuning }))
@@ -54,7 +59,7 @@ impl Store for Corering {
     fn load(&self, keys: &[Key], values: &mut Values) -> Outcome<()> {
         put_all(&self.engine.client(), KS, keys, values)?;
         match self.tuning {
-            Tuning::Defaults | Tuning::MemoryLimit => self.compact(),
+            Tuning::Defaults | Tuning::MemoryLimit | Tuning::Budget(_) => self.compact(),
             Tuning::Memtables(_) if self.engine.stats().sum(|shard| shard.tables) == 0 => Ok(()),
             Tuning::Memtables(_) => Err("the memtables did not hold all keys".to_owned()),
         }
@@ -81,6 +86,15 @@ impl Store for Corering {
 
     fn compact(&self) -> Outcome<()> {
         self.engine.compact().map_err(|error| error.to_string())
+    }
+
+    fn bulk_load(&self, order: Order, keys: &mut dyn Iterator<Item = Key>, values: &mut Values) -> Outcome<()> {
+        let order = if order == Order::Sorted { LoadOrder::Sorted } else { LoadOrder::Unsorted };
+        let mut load = self.engine.client().load(order).map_err(|error| error.to_string())?;
+        for key in keys {
+            load.put(KS, &key, values.take(1), Expiry::NEVER).map_err(|error| error.to_string())?;
+        }
+        finish(Some(load.commit()))
     }
 
     fn load_keyspace(&self, keys: &[Key], values: &mut Values) -> Outcome<Box<dyn NamedKeyspace + '_>> {

@@ -44,6 +44,8 @@ pub enum Tuning {
     MemoryLimit,
     /// Memtables of this total size in bytes, so that written data stays in memory and in the log.
     Memtables(u64),
+    /// Corering's `memory` setting, in bytes.
+    Budget(u64),
 }
 
 impl Tuning {
@@ -52,6 +54,7 @@ impl Tuning {
         match self {
             Tuning::Defaults | Tuning::MemoryLimit => "otherwise defaults".to_owned(),
             Tuning::Memtables(bytes) => format!("tuned: memtables of up to {} MiB in total", bytes >> 20),
+            Tuning::Budget(bytes) => format!("memory = {} MiB; otherwise defaults", bytes >> 20),
         }
     }
 }
@@ -100,6 +103,18 @@ pub trait Store: Send + Sync {
     fn load_keyspace(&self, _keys: &[Key], _values: &mut Values) -> Outcome<Box<dyn NamedKeyspace + '_>> {
         unsupported()
     }
+
+    /// Writes the rows directly as tables, and returns once they are durable and visible.
+    fn bulk_load(&self, _order: Order, _keys: &mut dyn Iterator<Item = Key>, _values: &mut Values) -> Outcome<()> {
+        unsupported()
+    }
+}
+
+/// The order of a bulk load's keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Order {
+    Sorted,
+    Unsorted,
 }
 
 fn unsupported<T>() -> Outcome<T> {

@@ -6,10 +6,12 @@
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_char, c_int, c_uchar, c_void};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::ptr;
 
-use super::{Cursor, Direction, Level, NamedKeyspace, Outcome, Session, Store, StoreOptions, Tuning, pairs, touch};
+use super::{
+    Cursor, Direction, Level, NamedKeyspace, Order, Outcome, Session, Store, StoreOptions, Tuning, pairs, touch,
+};
 use crate::data::{Key, Values};
 
 /// An opaque pointer to any RocksDB object.
@@ -89,6 +91,30 @@ unsafe extern "C" {
     fn rocksdb_flushoptions_destroy(options: Object);
     fn rocksdb_flush_cf(db: Object, options: Object, family: Object, error: *mut *mut c_char);
     fn rocksdb_iter_seek_for_prev(iterator: Object, key: *const c_char, len: usize);
+    fn rocksdb_envoptions_create() -> Object;
+    fn rocksdb_envoptions_destroy(options: Object);
+    fn rocksdb_sstfilewriter_create(env: Object, options: Object) -> Object;
+    fn rocksdb_sstfilewriter_open(writer: Object, path: *const c_char, error: *mut *mut c_char);
+    fn rocksdb_sstfilewriter_put(
+        writer: Object,
+        key: *const c_char,
+        key_len: usize,
+        value: *const c_char,
+        value_len: usize,
+        error: *mut *mut c_char,
+    );
+    fn rocksdb_sstfilewriter_finish(writer: Object, error: *mut *mut c_char);
+    fn rocksdb_sstfilewriter_destroy(writer: Object);
+    fn rocksdb_ingestexternalfileoptions_create() -> Object;
+    fn rocksdb_ingestexternalfileoptions_set_move_files(options: Object, yes: c_uchar);
+    fn rocksdb_ingestexternalfileoptions_destroy(options: Object);
+    fn rocksdb_ingest_external_file(
+        db: Object,
+        paths: *const *const c_char,
+        count: usize,
+        options: Object,
+        error: *mut *mut c_char,
+    );
     fn rocksdb_iter_prev(iterator: Object);
     fn rocksdb_create_column_family(
         db: Object,
@@ -142,6 +168,7 @@ pub struct RocksDb {
     durable: Object,
     no_wait: Object,
     tuning: Tuning,
+    dir: PathBuf,
 }
 
 // SAFETY: RocksDB documents a database as thread-safe. The options are only read.
@@ -216,6 +243,7 @@ impl RocksDb {
                 durable,
                 no_wait: rocksdb_writeoptions_create(),
                 tuning: opening.tuning,
+                dir: dir.to_path_buf(),
             }))
         }
     }
@@ -299,6 +327,35 @@ impl Store for RocksDb {
 
     fn compact(&self) -> Outcome<()> {
         self.compact_family(self.family)
+    }
+
+    /// Writes one SST file and moves it into the database. The writer refuses unsorted keys.
+    fn bulk_load(&self, _order: Order, keys: &mut dyn Iterator<Item = Key>, values: &mut Values) -> Outcome<()> {
+        let path =
+            CString::new(self.dir.join("load.sst").into_os_string().into_encoded_bytes()).map_err(|e| e.to_string())?;
+        let path = path.as_ptr();
+        // SAFETY: each object is created here and destroyed once. The bytes outlive the calls.
+        unsafe {
+            let (env, options, ingest) =
+                (rocksdb_envoptions_create(), options(), rocksdb_ingestexternalfileoptions_create());
+            rocksdb_ingestexternalfileoptions_set_move_files(ingest, 1);
+            let writer = rocksdb_sstfilewriter_create(env, options);
+            let loaded = checked(|error| rocksdb_sstfilewriter_open(writer, path, error)).and_then(|()| {
+                for key in keys {
+                    let value = values.take(1);
+                    checked(|error| {
+                        rocksdb_sstfilewriter_put(writer, chars(&key), key.len(), chars(value), value.len(), error)
+                    })?;
+                }
+                checked(|error| rocksdb_sstfilewriter_finish(writer, error))?;
+                checked(|error| rocksdb_ingest_external_file(self.db, &raw const path, 1, ingest, error))
+            });
+            rocksdb_sstfilewriter_destroy(writer);
+            rocksdb_ingestexternalfileoptions_destroy(ingest);
+            rocksdb_options_destroy(options);
+            rocksdb_envoptions_destroy(env);
+            loaded
+        }
     }
 
     fn load_keyspace(&self, keys: &[Key], values: &mut Values) -> Outcome<Box<dyn NamedKeyspace + '_>> {

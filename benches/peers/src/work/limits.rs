@@ -1,7 +1,8 @@
 //! Measures the machine's limits: raw disk I/O and memory latency, as baselines for the workloads.
 //!
 //! Guards: each baseline uses the same I/O sizes and the same disk as its workload. The file is
-//! written in advance, so no write hits an unwritten extent.
+//! written in advance, so no write hits an unwritten extent, except beside bulk loads, which also
+//! create their files.
 
 #![allow(unsafe_code)]
 
@@ -11,12 +12,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::bulk_load::{LOADS, input_bytes};
 use super::group_commit::GroupCommit;
 use super::recovery::LOGS;
 use super::{Group, Size};
 use crate::child::Reporter;
-use crate::data::{IndexGenerator, KeyDistribution};
-use crate::measure::{run, timed};
+use crate::data::{Content, IndexGenerator, KeyDistribution, POOL_VALUES, VALUE_LEN, Values};
+use crate::measure::{Measurement, run, timed};
 use crate::store::Outcome;
 
 const BLOCK: usize = 4096;
@@ -94,9 +96,29 @@ pub fn disk(group: Group, size: Size, dir: &Path, reporter: &mut Reporter) -> Ou
                 reporter.measure(workload, &mut read_through);
             }
         }
+        Group::BulkLoad => {
+            reporter.settings("O_DIRECT writes of 4 MiB of random bytes to a new file, then fsync".to_owned());
+            for (name, ..) in LOADS {
+                reporter.measure(name, || write_new_file(&dir.join("raw"), input_bytes(size)).map(Some));
+            }
+        }
         _ => return Err("this group has no disk baseline".to_owned()),
     }
     Ok(())
+}
+
+fn write_new_file(path: &Path, bytes: u64) -> Outcome<Measurement> {
+    let mut buffer = Aligned::filled(4 << 20);
+    let len = buffer.len;
+    buffer.bytes_mut().copy_from_slice(&Values::new(Content::Random, VALUE_LEN).take(POOL_VALUES)[..len]);
+    let _ = std::fs::remove_file(path);
+    let file =
+        OpenOptions::new().write(true).create_new(true).custom_flags(libc::O_DIRECT).open(path).map_err(fault)?;
+    let bytes = bytes.next_multiple_of(len as u64);
+    timed(1, bytes, || {
+        (0..bytes).step_by(len).try_for_each(|at| write(&file, at, buffer.bytes(), 0))?;
+        file.sync_all().map_err(fault)
+    })
 }
 
 /// Chases pointers through as much memory as the keys occupy. Each load is a cache miss, and a get

@@ -3,6 +3,7 @@
 //! Workloads that share a loaded database form a group. One process measures one group of one
 //! system.
 
+mod bulk_load;
 pub mod counter;
 mod cursors;
 mod group_commit;
@@ -33,13 +34,14 @@ pub enum Group {
     Cursors,
     Ranges,
     Counter,
+    BulkLoad,
     Python,
     PythonPool,
     Server,
 }
 
 impl Group {
-    pub const ALL: [Group; 16] = [
+    pub const ALL: [Group; 17] = [
         Group::Durable,
         Group::NoWait,
         Group::Small,
@@ -53,6 +55,7 @@ impl Group {
         Group::Cursors,
         Group::Ranges,
         Group::Counter,
+        Group::BulkLoad,
         Group::Python,
         Group::PythonPool,
         Group::Server,
@@ -73,6 +76,7 @@ impl Group {
             Group::Cursors => "cursors",
             Group::Ranges => "ranges",
             Group::Counter => "counter",
+            Group::BulkLoad => "load",
             Group::Python => "python",
             Group::PythonPool => "python_pool",
             Group::Server => "server",
@@ -95,6 +99,7 @@ impl Group {
             Group::Cursors => &["corering", "rocksdb", "lmdb"],
             Group::Ranges => &["corering", "rocksdb"],
             Group::Counter => &["corering", "rocksdb", "rocksdb-optimistic"],
+            Group::BulkLoad => &["corering", "rocksdb", "disk"],
             Group::Python => &["corering", "lmdb", "rocksdict"],
             Group::PythonPool => &["corering", "lmdb"],
             Group::Server => &[
@@ -246,6 +251,9 @@ pub const WORKLOADS: &[Workload] = &[
     workload("keyspace_drop_1k", Group::Ranges, "drops", "one drop of a keyspace with 1,000 keys"),
     workload("keyspace_drop_1m", Group::Ranges, "drops", "one drop of a keyspace with 1 million keys"),
     workload("counter_64", Group::Counter, "transactions", "durable increments of one counter, 64 threads"),
+    workload("load_sorted", Group::BulkLoad, "bytes", "a durable bulk load of sorted keys and values"),
+    workload("load_sorted_random", Group::BulkLoad, "bytes", "the same load with values of random bytes"),
+    workload("load_unsorted", Group::BulkLoad, "bytes", "a durable bulk load of keys in random order"),
     workload("python_put_durable", Group::Python, "puts", "Python: durable puts, 1 thread"),
     workload("python_put_nowait", Group::Python, "puts", "Python: puts that do not wait, 1 thread"),
     workload("python_get", Group::Python, "gets", "Python: hot gets of 200,000 keys, uniform, 1 thread"),
@@ -317,6 +325,7 @@ impl Size {
             Group::Cold => self.pick(2000, 6_000_000, 10_000_000),
             Group::Scans => self.pick(2000, 2_000_000, 8_000_000),
             Group::Ycsb => self.pick(2000, 100_000, 1_000_000),
+            Group::BulkLoad => self.pick(20_000, 3_000_000, 20_000_000),
             Group::Python => self.pick(2000, 200_000, 200_000),
             _ => self.pick(2000, 1_000_000, 1_000_000),
         }
@@ -371,6 +380,7 @@ impl Size {
             // Some systems take one request per row, for loading and for verification.
             Group::Transactions => self.pick(60, 240, 900),
             Group::Counter => 60,
+            Group::BulkLoad => self.pick(60, 180, 900),
             // These runs are bounded by a request count, not by time.
             Group::Server => 180,
             _ => self.pick(20, 60, 120),

@@ -40,6 +40,7 @@ pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &
         Group::Scans => super::scans::measure(system, size, dir, reporter),
         Group::Ycsb => ycsb(system, size, dir, reporter),
         Group::Cursors => super::cursors::measure(system, size, dir, reporter),
+        Group::BulkLoad => super::bulk_load::measure(system, size, dir, reporter),
         Group::Ranges => super::ranges::measure(system, size, dir, reporter),
         Group::Recovery | Group::Transactions | Group::Counter | Group::Python | Group::PythonPool | Group::Server => {
             Err("this group does not apply to embedded stores".to_owned())
