@@ -44,6 +44,8 @@ pub enum Tuning {
     MemoryLimit,
     /// Memtables of this total size in bytes, so that written data stays in memory and in the log.
     Memtables(u64),
+    /// Corering's `memory` setting, in bytes.
+    Budget(u64),
 }
 
 impl Tuning {
@@ -52,6 +54,7 @@ impl Tuning {
         match self {
             Tuning::Defaults | Tuning::MemoryLimit => "otherwise defaults".to_owned(),
             Tuning::Memtables(bytes) => format!("tuned: memtables of up to {} MiB in total", bytes >> 20),
+            Tuning::Budget(bytes) => format!("memory = {} MiB; otherwise defaults", bytes >> 20),
         }
     }
 }
@@ -75,6 +78,70 @@ pub trait Store: Send + Sync {
     fn put_async(&self, _run: &mut dyn AsyncRun, _values: &mut Values) -> Option<Outcome<()>> {
         None
     }
+
+    /// Creates a cursor over a snapshot of all keys.
+    fn cursor(&self) -> Outcome<Box<dyn Cursor + '_>> {
+        unsupported()
+    }
+
+    /// Estimates the size of the rows from `from` up to, but excluding, `to`.
+    fn estimate_bytes(&self, _from: &Key, _to: &Key) -> Outcome<u64> {
+        unsupported()
+    }
+
+    /// Deletes the keys from `from` up to, but excluding, `to`.
+    fn delete_range(&self, _from: &Key, _to: &Key, _level: Level) -> Outcome<()> {
+        unsupported()
+    }
+
+    /// Flushes the memtables and compacts all tables.
+    fn compact(&self) -> Outcome<()> {
+        unsupported()
+    }
+
+    /// Like [`Store::load`], into a new named keyspace.
+    fn load_keyspace(&self, _keys: &[Key], _values: &mut Values) -> Outcome<Box<dyn NamedKeyspace + '_>> {
+        unsupported()
+    }
+
+    /// Writes the rows directly as tables, and returns once they are durable and visible.
+    fn bulk_load(&self, _order: Order, _keys: &mut dyn Iterator<Item = Key>, _values: &mut Values) -> Outcome<()> {
+        unsupported()
+    }
+}
+
+/// The order of a bulk load's keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Order {
+    Sorted,
+    Unsorted,
+}
+
+fn unsupported<T>() -> Outcome<T> {
+    Err("the harness does not implement this call for this system".to_owned())
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Direction {
+    Forward,
+    Backward,
+}
+
+pub trait Cursor {
+    /// Seeks `key`, which exists, and takes up to `steps` steps. Returns the number of rows read.
+    fn seek_and_step(&mut self, key: &Key, direction: Direction, steps: u64) -> Outcome<u64>;
+    /// Counts the keys from `key` to the end, without reading their values.
+    fn count_from(&mut self, key: &Key) -> Outcome<u64>;
+}
+
+/// A keyspace of Corering, or a column family of RocksDB.
+pub trait NamedKeyspace {
+    /// Drops the keyspace durably. Its files may be removed later.
+    fn drop_keyspace(&mut self) -> Outcome<()>;
+}
+
+pub fn expect_rows(seen: u64, expected: u64) -> Outcome<()> {
+    if seen == expected { Ok(()) } else { Err(format!("found {seen} rows instead of {expected}")) }
 }
 
 /// Drives [`Store::put_async`].
