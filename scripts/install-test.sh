@@ -96,10 +96,6 @@ mkdir "$work/cmake"
 cat > "$work/cmake/CMakeLists.txt" << CMAKE
 cmake_minimum_required(VERSION 3.18)
 project(uses_corering C CXX)
-find_package(corering 0.99 QUIET)
-if(corering_FOUND)
-  message(FATAL_ERROR "a request for a later version was accepted")
-endif()
 # Projects written for the first release request this version.
 find_package(corering 0.1 REQUIRED)
 find_package(corering $series REQUIRED)
@@ -110,6 +106,11 @@ foreach(language c cpp)
     target_compile_features(\${kind}_\${language} PRIVATE cxx_std_17 c_std_11)
   endforeach()
 endforeach()
+# This comes last, because a failed search resets corering_DIR.
+find_package(corering 0.99 QUIET)
+if(corering_FOUND)
+  message(FATAL_ERROR "a request for a later version was accepted")
+endif()
 CMAKE
 cmake -S "$work/cmake" -B "$work/cmake/build" -DCMAKE_PREFIX_PATH="$prefix" \
     -Dcorering_DIR="$libdir/cmake/corering" > "$work/cmake.log" 2>&1 || { cat "$work/cmake.log"; exit 1; }
