@@ -921,6 +921,67 @@ typedef uint32_t corering_element_type;
 #endif // __cplusplus
 
 /**
+ * Flags of `corering_load_options`.
+ */
+enum corering_load_flags
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * The keys of each keyspace arrive in strictly ascending order, as by `memcmp` with a prefix
+     * first. Any other key fails the load. Such input is written only once if the keyspaces come
+     * in ascending order too. Without this flag keys may come in any order, and the last put of a
+     * key wins.
+     */
+    CORERING_LOAD_SORTED = 1,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_load_flags corering_load_flags;
+#else
+typedef uint32_t corering_load_flags;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * What a load is doing.
+ */
+enum corering_load_phase
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * It accepts puts.
+     */
+    CORERING_LOAD_RECEIVING = 0,
+    /**
+     * The commit is writing the last entries, and merging unsorted input.
+     */
+    CORERING_LOAD_MERGING = 1,
+    /**
+     * The commit is making the entries durable and visible.
+     */
+    CORERING_LOAD_COMMITTING = 2,
+    /**
+     * All entries are durable and visible.
+     */
+    CORERING_LOAD_COMMITTED = 3,
+    /**
+     * A put or the commit has failed the load.
+     */
+    CORERING_LOAD_FAILED = 4,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_load_phase corering_load_phase;
+#else
+typedef uint32_t corering_load_phase;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
  * An atomic write batch: all of its writes take effect or none, across any shards. For one thread
  * at a time.
  */
@@ -935,6 +996,12 @@ typedef struct corering_db corering_db;
  * Iterates over keys in order. For one thread at a time.
  */
 typedef struct corering_iterator corering_iterator;
+
+/**
+ * A bulk load: any number of puts that become durable and visible as one commit. For one thread at
+ * a time, except for `corering_load_progress`.
+ */
+typedef struct corering_load corering_load;
 
 /**
  * A completion queue: operations in flight, and completions not yet reaped. Any number of threads
@@ -1166,6 +1233,72 @@ typedef struct corering_condition {
      */
     uint64_t version;
 } corering_condition;
+
+/**
+ * How a bulk load is done.
+ */
+typedef struct corering_load_options {
+    /**
+     * The size of this struct as the program was compiled: sizeof(corering_load_options).
+     */
+    size_t struct_size;
+    /**
+     * A combination of `corering_load_flags`.
+     */
+    uint32_t flags;
+    /**
+     * Zero.
+     */
+    uint32_t reserved;
+} corering_load_options;
+
+/**
+ * One entry of `corering_load_put_many`.
+ */
+typedef struct corering_load_entry {
+    const void *key;
+    size_t key_len;
+    const void *value;
+    size_t value_len;
+    /**
+     * Expiry time in milliseconds since 1970; 0: the expiry in the call's options, if any.
+     */
+    uint64_t expires_at_ms;
+} corering_load_entry;
+
+/**
+ * The progress of a load. Byte counts are those of keys and values, before compression.
+ */
+typedef struct corering_load_stats {
+    /**
+     * Set by the program before the call: sizeof(corering_load_stats).
+     */
+    size_t struct_size;
+    /**
+     * A `corering_load_phase`.
+     */
+    uint32_t phase;
+    /**
+     * Zero.
+     */
+    uint32_t reserved;
+    /**
+     * The entries that were put, including repeated keys.
+     */
+    uint64_t entries;
+    /**
+     * The bytes that were put.
+     */
+    uint64_t bytes;
+    /**
+     * The part of `bytes` that has left the load's buffers. It equals `bytes` after the commit.
+     */
+    uint64_t written_bytes;
+    /**
+     * The part of `bytes` that the commit has merged. It equals `bytes` after the commit.
+     */
+    uint64_t merged_bytes;
+} corering_load_stats;
 
 /**
  * One operation of `corering_execute` or `corering_queue_submit`. Zero what its kind does not use.
@@ -2524,6 +2657,119 @@ corering_status corering_batch_bytes(struct corering_batch *batch, size_t *bytes
 corering_status corering_batch_commit(struct corering_batch *batch,
                                       const struct corering_write_options *options,
                                       uint64_t *version);
+
+/**
+ * Fills `options` with the defaults: unsorted input.
+ *
+ * Owns: the caller keeps the struct.
+ * Writes: `struct_size` bytes at `options`.
+ * Threads: any.
+ * Status: OK; INVALID_ARGUMENT for null, or for a size that no version of the struct has.
+ * Safety: `options` has space for `struct_size` bytes.
+ */
+corering_status corering_load_options_init(struct corering_load_options *options,
+                                           size_t struct_size);
+
+/**
+ * Begins a bulk load. `options` may be null for unsorted input. A load may have any size and span
+ * keyspaces. Its keys replace existing ones, and other keys stay. Nothing is visible before
+ * `corering_load_commit`, and the database serves reads and writes meanwhile.
+ *
+ * Each open load buffers up to one memtable per shard. Unsorted input needs twice its size on
+ * disk until the commit. With `keep_log`, a load is limited to 128 MiB, counting 32 bytes for each
+ * entry besides its key and value, and is held in memory.
+ *
+ * Owns: the caller owns the load and releases it with `corering_load_free`, also after a commit.
+ * Writes: the handle to `load`, null on failure.
+ * Threads: any.
+ * Status: OK; INVALID_ARGUMENT, also if the database is read-only; INVALID_HANDLE; CLOSED; FORKED;
+ *   TOO_MANY_HANDLES.
+ * Safety: `options` is null or begins with its size; `load` is writable.
+ */
+corering_status corering_load_begin(struct corering_db *db,
+                                    const struct corering_load_options *options,
+                                    struct corering_load **load);
+
+/**
+ * Adds a put to the load. `options` may be null; its keyspace and expiry apply, and a `ttl_ms`
+ * counts from this call. Guards and sessions are rejected. A load is always durable.
+ *
+ * A call with invalid pointers, options or sizes has no effect. Any other failure discards the
+ * whole load, and later puts and the commit repeat it.
+ *
+ * Owns: the caller keeps key and value; they are copied.
+ * Writes: nothing.
+ * Threads: one at a time per load; blocks while the disk is behind.
+ * Status: OK; INVALID_ARGUMENT, also if the key violates CORERING_LOAD_SORTED or the load is
+ *   committed; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; NO_SPACE; IO;
+ *   CORRUPT, if written data cannot be read back; UNSUPPORTED, beyond the limit with `keep_log`.
+ * Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its size.
+ */
+corering_status corering_load_put(struct corering_load *load,
+                                  const void *key,
+                                  size_t key_len,
+                                  const void *value,
+                                  size_t value_len,
+                                  const struct corering_write_options *options);
+
+/**
+ * Adds `count` puts to the load in order, each as `corering_load_put` does with these `options`.
+ * If any entry has an invalid pointer or size, none is added.
+ *
+ * Owns: the caller keeps the entries; their keys and values are copied.
+ * Writes: nothing.
+ * Threads: one at a time per load; blocks while the disk is behind.
+ * Status: those of `corering_load_put`.
+ * Safety: `entries` has `count` elements, whose keys and values have their lengths; `options` is
+ *   null or begins with its size.
+ */
+corering_status corering_load_put_many(struct corering_load *load,
+                                       const struct corering_load_entry *entries,
+                                       size_t count,
+                                       const struct corering_write_options *options);
+
+/**
+ * Reports the progress of a load. It works during and after the commit, and after a failure.
+ *
+ * Owns: the caller keeps the struct.
+ * Writes: `stats`, up to its `struct_size`.
+ * Threads: any, also while another thread puts or commits; never blocks.
+ * Status: OK; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED if the load was freed; FORKED.
+ * Safety: `stats` begins with its size, and has space for that many bytes.
+ */
+corering_status corering_load_progress(struct corering_load *load,
+                                       struct corering_load_stats *stats);
+
+/**
+ * Commits the load: all its keys become durable and visible at once, with one version. Other
+ * writes wait briefly at the end of the commit. After a failure other than POISONED, the database
+ * is unchanged. The load cannot be retried; a second call repeats the result of the first.
+ *
+ * A load of more than 1 MiB, or a quarter of a memtable, bypasses the log. A watch receives its
+ * keys only if they fit the watch's limit, and otherwise ends with COMPACTED. Afterwards no watch
+ * of any keyspace can start before the load's version.
+ *
+ * Owns: the caller keeps the handle and frees it.
+ * Writes: the commit version to `version`, if not null; 0 for an empty load.
+ * Threads: one at a time per load; blocks until the load is durable, which for unsorted input
+ *   includes rewriting it.
+ * Status: OK; the failure of an earlier put; INVALID_ARGUMENT if one of its keyspaces was dropped;
+ *   INVALID_HANDLE; CLOSED; FORKED; BUSY; NO_SPACE; IO; CORRUPT; POISONED.
+ * Safety: `version` is null or writable.
+ */
+corering_status corering_load_commit(struct corering_load *load, uint64_t *version);
+
+/**
+ * Frees a load. If it was not committed, it is discarded, and its files are removed in the
+ * background.
+ *
+ * Owns: the handle becomes invalid.
+ * Writes: nothing.
+ * Threads: any; waits for a put or a commit in another thread.
+ * Status: OK, also for null; CLOSED if it was already freed; INVALID_HANDLE; FORKED.
+ * Safety: any pointer is allowed; it is not dereferenced.
+ */
+corering_status corering_load_free(struct corering_load *load);
 
 /**
  * Executes many independent operations, with one request per shard written to and one wait for

@@ -42,9 +42,9 @@ pub use {
 pub use backup::{BackupOptions, BackupReport, RestoreOptions, RestoreReport};
 pub use client::{
     Acquire, Client, Committed, Counting, Cursor, DeleteIf, Estimate, Fate, ForkedReader, Isolation, KEYSPACE_NAME_MAX,
-    Keys, Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress, LockCursor, LockFilter, LockHandle, Look, Made, NAMED_KEYSPACES_MAX, NewSession, PinnedValue, PutIf,
-    Savepoint, Scan, ScanRange, Snapshot, Transaction, TransactionCursor, TransactionId, TransactionOptions,
-    UpdateResults, Usage, WriteOptions,
+    Keys, Load, LoadMonitor, LoadOrder, LoadPhase, LoadProgress, LockCursor, LockFilter, LockHandle, Look, Made,
+    NAMED_KEYSPACES_MAX, NewSession, PinnedValue, PutIf, Savepoint, Scan, ScanRange, Snapshot, Transaction,
+    TransactionCursor, TransactionId, TransactionOptions, UpdateResults, Usage, WriteOptions,
 };
 pub use collection::{Bytes, Collection, Edit, PagesOf, Tree, View};
 pub use corering_base::wait_group::{Awaited, Wakes};

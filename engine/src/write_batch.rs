@@ -8,6 +8,7 @@ use corering_base::value::Condition;
 use corering_format::block::Op;
 use corering_format::record::OpRef;
 use corering_lsm::collection::recent::CacheTicket;
+use corering_lsm::range::Range;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
@@ -168,8 +169,8 @@ impl WriteBatch {
 
     /// Adds the deletion of all keys of a range, including the batch's earlier writes there; see
     /// `Client::delete_range`.
-    pub fn delete_range(&mut self, range: crate::ScanRange) -> &mut WriteBatch {
-        self.defer(Deferred::DeleteRange(range))
+    pub fn delete_range(&mut self, range: impl Into<Range>) -> &mut WriteBatch {
+        self.defer(Deferred::DeleteRange(range.into()))
     }
 
     fn defer(&mut self, op: Deferred) -> &mut WriteBatch {

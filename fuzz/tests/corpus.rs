@@ -155,7 +155,8 @@ const FORMAT_DIRS: [&str; 3] =
 /// Format files that another file's target covers.
 const COVERED_BY: [(&str, &str); 3] = [("change", "record"), ("le", "record"), ("set_backs", "proposal")];
 /// Format files that decode nothing.
-const WITHOUT_DECODER: [&str; 6] = ["commit_outcome", "damage", "lib", "mirror_file", "mod", "placement"];
+const WITHOUT_DECODER: [&str; 7] =
+    ["commit_outcome", "damage", "lib", "mirror_file", "mod", "pending_load", "placement"];
 /// The other decoders: those of the log buffer and of client input.
 const OTHER_DECODERS: [&str; 9] =
     ["der", "glob", "log_buffer", "long_double", "number", "rdb", "reply", "request", "tuple"];

@@ -81,6 +81,7 @@ impl ForkTemplate {
             batch_seed: parent.batch_seed,
             closed: AtomicBool::new(false),
             proposer: None,
+            loads: super::Loads::new(&Default::default()),
             dropped_keyspaces: Arc::clone(&parent.dropped_keyspaces),
             occupied_keyspaces: Default::default(),
             forked_ranges: Some(parent.shards.iter().map(|_| Default::default()).collect()),

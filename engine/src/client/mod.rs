@@ -15,7 +15,7 @@ mod leader;
 mod load;
 mod lock;
 mod pinned;
-pub(crate) mod range_delete;
+mod range_delete;
 mod read;
 mod read_view;
 mod scan;

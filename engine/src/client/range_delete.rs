@@ -1,19 +1,11 @@
 //! Deleting a range of keys with one record on each shard.
 
-use corering_base::error::{Error, Result};
-use corering_base::ids::{CommitTs, Keyspace};
+use corering_base::ids::CommitTs;
 use corering_base::pending::Pending;
 
 use super::{Client, Keys, ScanRange, WriteOptions};
 use crate::Guard;
-
-/// Programs cannot delete ranges of the engine's own keys.
-pub(crate) fn check_deletable(keyspace: Keyspace) -> Result<()> {
-    if keyspace < Keyspace::FIRST_INTERNAL {
-        return Ok(());
-    }
-    Err(Error::invalid(format!("keyspace {} is reserved for the engine", keyspace.0)))
-}
+use crate::shard::range_deletes::check_deletable;
 
 impl Client {
     /// Deletes all keys of a range, atomically on all shards. The time does not depend on the number

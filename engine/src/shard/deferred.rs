@@ -14,13 +14,12 @@ use corering_base::ring::Ring;
 use corering_base::value::{Condition, Value};
 use corering_format::block::Op;
 use corering_format::record::OpRef;
+use corering_lsm::range::Range;
 
 use super::conditional::{incremented, not_appendable};
 use super::ephemeral::SEQUENCE_DIGITS;
-use super::range_deletes::tombstone_of;
+use super::range_deletes::{check_deletable, tombstone_of};
 use super::tx::{Tx, TxWrite, check_sizes};
-use crate::client::ScanRange;
-use crate::client::range_delete::check_deletable;
 use crate::write_batch::WriteBatch;
 
 /// What an update counts towards the size limits beyond its key and operand: the longest counter or
@@ -129,7 +128,7 @@ impl Update {
 }
 
 /// Returns the bytes that a range delete counts towards the size limits: its bounds and 20 more.
-fn range_bytes(range: &ScanRange) -> usize {
+fn range_bytes(range: &Range) -> usize {
     let len = |bound: &Bound<Vec<u8>>| match bound {
         Bound::Included(key) | Bound::Excluded(key) => key.len(),
         Bound::Unbounded => 0,
@@ -152,7 +151,7 @@ pub(crate) enum Deferred {
         key: Vec<u8>,
         write: TxWrite,
     },
-    DeleteRange(ScanRange),
+    DeleteRange(Range),
 }
 
 impl Deferred {
@@ -186,9 +185,7 @@ impl Deferred {
         match self {
             Deferred::Update { key, update, .. } => update.check_sizes(key),
             Deferred::Write { key, write, .. } => check_sizes(key, write.op().value_len()),
-            Deferred::DeleteRange(range) => {
-                check_deletable(range.keyspace).and(tombstone_of(&range.clone().into())).map(drop)
-            }
+            Deferred::DeleteRange(range) => check_deletable(range.keyspace).and(tombstone_of(range)).map(drop),
         }
     }
 

@@ -28,6 +28,14 @@ use crate::write_batch::Destination;
 /// The commit number under which an operation indexes its own range deletes.
 const OWN: CommitTs = CommitTs::MAX;
 
+/// Programs cannot delete ranges of the engine's own keys.
+pub(crate) fn check_deletable(keyspace: Keyspace) -> Result<()> {
+    if keyspace < Keyspace::FIRST_INTERNAL {
+        return Ok(());
+    }
+    Err(Error::invalid(format!("keyspace {} is reserved for the engine", keyspace.0)))
+}
+
 /// Validates a range. Returns `None` if it holds no key.
 pub(crate) fn tombstone_of(range: &Range) -> Result<Option<RangeTombstone>> {
     for bound in [&range.lower, &range.upper] {

@@ -33,7 +33,7 @@ impl LoadedRuns {
         let (mut changes, mut watch_bytes_left) = (Vec::new(), queue.limit_bytes());
         for run in self.runs.iter().filter(|run| !run.tables().is_empty()) {
             let mut cursor = Source::Run(run.clone()).cursor().ok()?;
-            cursor.seek(queue.keyspace, queue.keys.bytes()).ok()?;
+            cursor.seek(queue.keyspace, &queue.keys.lower).ok()?;
             while let Some(entry) = cursor.entry()
                 && entry.keyspace == queue.keyspace
                 && queue.keys.matches(entry.key)

@@ -7,9 +7,8 @@ use corering_lsm::range_tombstones::{RangeTombstones, Readers};
 
 use super::{Key, Transaction, WRITE_BYTES_MAX, check_limit};
 use crate::client::ScanRange;
-use crate::client::range_delete::check_deletable;
 use crate::shard::deferred::Deferred;
-use crate::shard::range_deletes::tombstone_of;
+use crate::shard::range_deletes::{check_deletable, tombstone_of};
 use crate::shard::tx::TxWrite;
 
 /// The ranges in which the transaction no longer sees its snapshot.
@@ -65,7 +64,7 @@ impl Transaction {
         let updated = self.deferred.keys_from(tombstone.keyspace, &tombstone.lower);
         let updated = updated.take_while(|key| tombstone.covers(tombstone.keyspace, key)).cloned();
         let keys: Vec<Vec<u8>> = puts.chain(updated).collect();
-        let op = Deferred::DeleteRange(range);
+        let op = Deferred::DeleteRange(range.into());
         // Check the limit first, so that a refusal changes nothing. Each delete may save an undo record.
         let saved = if self.savepoints.is_empty() { 0 } else { self.write_bytes };
         let added = op.bytes() + saved + 2 * keys.iter().map(Vec::len).sum::<usize>();
