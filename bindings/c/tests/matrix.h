@@ -197,7 +197,8 @@ CALL(tx_fate) { return corering_tx_fate(AT(0), AT(1), AT(2)); }
 /* A function pointer cannot be stored in an object pointer. */
 static inline int32_t put_callback(corering_tx *tx, void *context) { (void)context; return corering_tx_put(tx, TEXT("transacted"), TEXT("v"), NULL); }
 CALL(transact) { return corering_transact(AT(0), AT(1), AT(2) != NULL ? put_callback : NULL, AT(3), AT(4)); }
-CALL(delete_range) { return corering_delete_range(AT(0), AT(1), AT(2), AT(3)); }
+/* The other calls expect their key to exist. */
+CALL(delete_range) { int32_t status = corering_delete_range(AT(0), AT(1), AT(2), AT(3)); return status == CORERING_OK ? corering_put(AT(0), TEXT("k"), TEXT("v"), NULL, NULL) : status; }
 CALL(batch_delete_range) { return corering_batch_delete_range(AT(0), AT(1)); }
 CALL(tx_delete_range) { return corering_tx_delete_range(AT(0), AT(1)); }
 CALL(keyspace_open) { return corering_keyspace_open(AT(0), AT(1), LEN(0), 0, AT(2)); }
