@@ -11,6 +11,7 @@ python=${PYTHON:-python3}
 
 has_program() { command -v "$1" > /dev/null 2>&1; }
 has_venv() { "$python" -c 'import venv, ensurepip' 2> /dev/null; }
+has_python_tests() { "$python" -c 'import test.mapping_tests' 2> /dev/null; }
 has_python_header() {
     [ -f "$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))' 2> /dev/null)/Python.h" ]
 }
@@ -62,6 +63,10 @@ has_rocksdb              |librocksdb-dev |benchmarks against other engines
 has_lmdb                 |liblmdb-dev    |benchmarks against other engines
 has_python_header        |python3-dev    |the C side of the Python binding
 NEEDS
+    # The package is named after the version of Debian's interpreter.
+    local version
+    version=$(apt-cache depends python3 2> /dev/null | sed -n 's/^ *Depends: python\(3\.[0-9]*\)$/\1/p' || true)
+    echo "has_python_tests |libpython${version:-3}-testsuite |CPython's tests of the mapping protocol"
 }
 
 # Sets `packages` and `reasons` to what is missing.

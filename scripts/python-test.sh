@@ -2,7 +2,7 @@
 # Builds the Python wheel, installs it into an empty virtual environment with --no-index, and runs its tests and mypy --strict
 # there. Then runs the redis-py tests against the daemon. Usage: sh scripts/python-test.sh [pytest arguments]
 #
-# PYTHON selects the interpreter. Downloads (maturin, cffi, pytest, mypy) use pip's own configuration.
+# PYTHON selects the interpreter. Downloads (maturin, cffi, pytest, mypy, and the packages under test) use pip's own configuration.
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -33,22 +33,24 @@ export CARGO_TARGET_DIR
 # Build the wheel and those of its dependencies.
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/dist" "$binding"
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/test-dist" \
-    'pytest>=8,<9' 'mypy>=1.11,<2' 'redis>=6.1,<7' 'celery>=5.5,<6' 'rq>=2.6,<4' 'huey>=2.5,<4' 'django>=4.2,<7' 'django-cacheops>=7,<9' 'hiredis>=3.2,<4'
+    'pytest>=8,<9' 'mypy>=1.11,<2' 'redis>=6.1,<7' 'celery>=5.5,<6' 'rq>=2.6,<4' 'huey>=2.5,<4' 'django>=4.2,<7' \
+    'django-cacheops>=7,<9' 'hiredis>=3.2,<4' 'rocksdict>=0.3.25,<0.4' 'lmdb>=1.5,<4'
 
 "$python" -m venv "$work/clean"
 install="$work/clean/bin/pip --disable-pip-version-check --quiet install --no-index --no-compile"
 $install --find-links "$work/dist" corering
 "$work/clean/bin/python" -c 'import corering; print("corering", corering.__version__, "is installed from its wheel alone")'
-$install --find-links "$work/test-dist" --find-links "$work/dist" pytest mypy redis celery rq huey django django-cacheops
+$install --find-links "$work/test-dist" --find-links "$work/dist" pytest mypy redis celery rq huey django django-cacheops rocksdict lmdb
 
 # Run outside the source tree, where `import corering` would find the package without its native library.
 rm -rf "$work/run"
-mkdir -p "$work/run/bindings/python"
-cp -r "$binding/tests" "$binding/README.md" "$binding/pyproject.toml" "$work/run/bindings/python/"
+mkdir -p "$work/run/bindings/python" "$work/run/engine/tests"
+cp "$root/engine/tests/tuple_vectors.txt" "$work/run/engine/tests/"
+cp -r "$binding/tests" "$binding/examples" "$binding/README.md" "$binding/pyproject.toml" "$work/run/bindings/python/"
 [ ! -f "$root/README.md" ] || cp "$root/README.md" "$work/run/"
 cd "$work/run/bindings/python"
 "$work/clean/bin/python" -m pytest -q "$@"
-"$work/clean/bin/python" -m mypy --strict -p corering -p tests
+"$work/clean/bin/python" -m mypy --strict -p corering -p tests -m examples.copy_database
 
 # Test unmodified Redis clients and task queues against the daemon. The caller may have built it already.
 if [ -z "${CORERING_TEST_SERVER:-}" ]; then

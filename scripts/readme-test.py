@@ -34,7 +34,7 @@ PYTHON = os.environ.get("CORERING_PYTHON", str(TARGET / "python-test/clean/bin/p
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("CORERING_")}
 PATIENCE_SECONDS = 60
 WANTED = ("c", "python", "console", "sh")
-EXAMPLES = ("docs/c-abi.md", "docs/cpp.md", "docs/python.md", "docs/locks.md", "docs/transactions.md", "docs/watch.md", "docs/security.md")
+EXAMPLES = tuple(f"docs/{page}.md" for page in ("c-abi", "cpp", "python", "porting", "locks", "transactions", "watch", "security"))
 ASK = "redis-cli -p 6380"
 PROMPT = "127.0.0.1:6380> "
 # Numbers of commits, ids and secrets.

@@ -31,8 +31,13 @@ int64_t crpy_get_into(corering_db *db, const char *key, size_t key_len, uint32_t
 int32_t crpy_multi_get(corering_db *db, const char *keys, const size_t *key_lens, size_t count, uint32_t keyspace,
                        corering_snapshot *snapshot, crpy_rows *rows);
 
-/* At most `limit` rows: key, value, key, value. */
-int32_t crpy_fill(corering_iterator *iterator, size_t limit, crpy_rows *rows);
+/* At most `limit` rows: key, value, key, value. `metadata`, if not null, gets the version and the
+ * expiry of each row. */
+int32_t crpy_fill(corering_iterator *iterator, size_t limit, crpy_rows *rows, uint64_t *metadata);
+
+/* Adds `count` entries to a load. `cells` holds key, value, key, value, and `lens` their lengths. */
+int32_t crpy_load_put(corering_load *load, const char *cells, const uint64_t *lens, const uint64_t *expiries,
+                      size_t count, const corering_write_options *options);
 
 int32_t crpy_submit(corering_queue *queue, uint32_t kind, uint32_t keyspace, const char *key, size_t key_len,
                     const char *value, size_t value_len, uint64_t user_data);
@@ -180,7 +185,7 @@ int32_t crpy_multi_get(corering_db *db, const char *keys, const size_t *key_lens
     return status;
 }
 
-int32_t crpy_fill(corering_iterator *iterator, size_t limit, crpy_rows *rows)
+int32_t crpy_fill(corering_iterator *iterator, size_t limit, crpy_rows *rows, uint64_t *metadata)
 {
     enum { AT_ONCE = 256 };
     corering_entry entries[AT_ONCE];
@@ -194,6 +199,33 @@ int32_t crpy_fill(corering_iterator *iterator, size_t limit, crpy_rows *rows)
             !crpy_rows_add(rows, entries[n].value, entries[n].value_len)) {
             return CORERING_ERROR_TOO_MANY_HANDLES;
         }
+        if (metadata != NULL) {
+            metadata[2 * n] = entries[n].version;
+            metadata[2 * n + 1] = entries[n].expires_at_ms;
+        }
+    }
+    return status;
+}
+
+int32_t crpy_load_put(corering_load *load, const char *cells, const uint64_t *lens, const uint64_t *expiries,
+                      size_t count, const corering_write_options *options)
+{
+    enum { AT_ONCE = 256 };
+    corering_load_entry entries[AT_ONCE];
+    corering_status status = CORERING_OK;
+    while (count > 0 && status == CORERING_OK) {
+        size_t n;
+        for (n = 0; n < AT_ONCE && n < count; n++) {
+            entries[n].key = cells;
+            entries[n].key_len = *lens++;
+            cells += entries[n].key_len;
+            entries[n].value = cells;
+            entries[n].value_len = *lens++;
+            cells += entries[n].value_len;
+            entries[n].expires_at_ms = *expiries++;
+        }
+        status = corering_load_put_many(load, entries, n, options);
+        count -= n;
     }
     return status;
 }

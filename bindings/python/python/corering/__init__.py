@@ -8,8 +8,8 @@
         for key, value in db.scan(prefix=b"user:"):
             ...
 
-Keys and values are bytes. Every object except `Scan`, `Batch` and `Transaction` is thread-safe.
-Every call releases the GIL. `corering.aio` has the same API for asyncio.
+Keys and values are bytes. Every object except `Scan`, `Batch`, `Load` and `Transaction` is
+thread-safe. Every call releases the GIL. `corering.aio` has the same API for asyncio.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from .errors import (
     BusyError,
     ClosedError,
     CompactedError,
+    ConditionFailedError,
     ConflictError,
     CorruptError,
     CrossShardError,
@@ -65,11 +66,16 @@ from .errors import (
     WrongSecretError,
     WrongTokenError,
 )
+from .keyspaces import Keyspace
+from .loading import Load, LoadProgress
 from .locks import Lock, LockEntry, LockPart, Loss, Session, SessionInfo, SessionKey
+from .maintenance import Finding, Report, check, destroy, salvage
 from .operations import Operation, Result
-from .reading import Scan
-from .settings import Condition, Durability, Entry, PutIf, Restored, Stats, Value
+from .scanning import Scan
+from .settings import Condition, Durability, Entry, Estimate, FullEntry, PutIf, Restored, Stats, Value
 from .transactions import Savepoint, Transaction, Usage
+from .tuples import pack, pack_range, unpack
+from .updates import Deferred
 from .watching import Change, Event, Watch
 
 __version__: str = _ffi.string(_lib.corering_version()).decode()
@@ -88,25 +94,33 @@ __all__ = [
     "ClosedError",
     "CompactedError",
     "Condition",
+    "ConditionFailedError",
     "ConflictError",
     "CorruptError",
     "CrossShardError",
     "Database",
     "DeadlockError",
+    "Deferred",
     "Durability",
     "Entry",
     "Error",
+    "Estimate",
     "Event",
     "FencedError",
+    "Finding",
     "ForkedError",
+    "FullEntry",
     "IncompatibleError",
     "IncrementOverflowError",
     "InvalidArgumentError",
     "InvalidHandleError",
     "IoError",
     "KeyTooLargeError",
+    "Keyspace",
     "LaggedError",
     "LeaseExpiredError",
+    "Load",
+    "LoadProgress",
     "Lock",
     "LockEntry",
     "LockError",
@@ -127,6 +141,7 @@ __all__ = [
     "PoisonedError",
     "PutIf",
     "ReadOnlyError",
+    "Report",
     "Restored",
     "Result",
     "Savepoint",
@@ -150,7 +165,13 @@ __all__ = [
     "WrongSecretError",
     "WrongTokenError",
     "aio",
+    "check",
+    "destroy",
     "open",
+    "pack",
+    "pack_range",
     "recipes",
     "restore",
+    "salvage",
+    "unpack",
 ]

@@ -8,40 +8,68 @@ thread.
 from __future__ import annotations
 
 import asyncio
-import collections
 import contextlib
 import datetime
 import functools
 import os
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union, overload
+from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable
+from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Union, overload
 
+from . import maintenance
 from ._native import ffi, lib
-from .database import _RAISES, Batch, Database, Snapshot, open_database
-from .errors import ClosedError, Error, check, last_error
-from .locks import Lock, LockEntry, LockPart, Loss, Session, SessionInfo
-from .operations import Operation, Result, result
-from .settings import BytesLike, Condition, DurabilityLike, Guards, PutIf, Span, Stats, Value, guard_list, write_options
+from .async_keyspaces import AsyncKeyspace as AsyncKeyspace
+from .async_loading import AsyncLoad as AsyncLoad
+from .async_scanning import AsyncCursor as AsyncCursor
+from .async_scanning import AsyncScan as AsyncScan
+from .batch import Writes
+from .completions import Completions, closed_error
+from .database import Batch, Database, Snapshot, open_database
+from .errors import ClosedError, Error, NotHeldError
+from .loading import LoadProgress
+from .locks import DEFAULT_TTL, Lock, LockEntry, LockPart, Loss, Session, SessionInfo, SessionKey, session_options
+from .maintenance import Report
+from .operations import Operation, Result
+from .ranges import Bounds, Selection
+from .settings import (
+    RAISES,
+    Buffer,
+    BytesLike,
+    Condition,
+    DurabilityLike,
+    Entries,
+    Entry,
+    Estimate,
+    FullEntry,
+    Guards,
+    KeyspaceLike,
+    PutIf,
+    Span,
+    Stats,
+    Value,
+    guard_list,
+    milliseconds,
+    pairs,
+    write_options,
+)
+from .starting import Starting
 from .tasks import AsyncBatch as AsyncBatch
 from .tasks import AsyncLock as AsyncLock
-from .tasks import AsyncScan as AsyncScan
 from .tasks import AsyncTransaction as AsyncTransaction
 from .tasks import AsyncWatch as AsyncWatch
-from .tasks import OpeningSession, Starting
+from .tasks import OpeningSession
 from .transactions import How, is_lost_race, pause
+from .updates import resolve
 
 if TYPE_CHECKING:
-    from typing_extensions import Concatenate, ParamSpec
+    from typing_extensions import Concatenate, ParamSpec, Unpack
 
     P = ParamSpec("P")
 
 T = TypeVar("T")
 
-_REAP_BATCH = 256
 
-
-class AsyncDatabase:
+class AsyncDatabase(Completions):
     """A database for coroutines of one event loop. Get one from `corering.aio.open`, or wrap one:
     `AsyncDatabase(db)`.
 
@@ -50,29 +78,9 @@ class AsyncDatabase:
     """
 
     def __init__(self, db: Database, *, capacity: int = 1024, owns: bool = False) -> None:
-        self._db = db
+        super().__init__(db, capacity)
         self._owns = owns
-        self._loop = asyncio.get_running_loop()
-        self._capacity = capacity
-        queue = ffi.new("corering_queue **")
-        check(lib.corering_queue_new(db._db, capacity, queue))
-        self._queue: Any = queue[0]
-        fd = ffi.new("int32_t *")
-        check(lib.corering_queue_fd(self._queue, fd))
-        self._fd = int(fd[0])
-        self._results = ffi.new("corering_result[]", _REAP_BATCH)
-        self._count = ffi.new("size_t *")
-        self._open: dict[int, asyncio.Future[Result]] = {}
-        self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()
         self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
-        #: Tags in `_open` of waits on other parties, such as another transaction, and of lock
-        #: waits, which can be cancelled.
-        self._waits: set[int] = set()
-        self._lock_waits: set[int] = set()
-        self._next = 0
-        self._closing = False
-        self._closed = False
-        self._loop.add_reader(self._fd, self._reap)
 
     @property
     def database(self) -> Database:
@@ -94,26 +102,30 @@ class AsyncDatabase:
     # -- reads: no await inside --
 
     @overload
-    async def get(self, key: BytesLike, default: None = None, *, keyspace: int = 0) -> Optional[bytes]: ...
+    async def get(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
     @overload
-    async def get(self, key: BytesLike, default: T, *, keyspace: int = 0) -> Union[bytes, T]: ...
-    async def get(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
+    async def get(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
+    async def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """Returns the value of a key, or `default`. Sees every acknowledged write."""
         return self._db.get(key, default, keyspace=keyspace)
 
-    async def get_value(self, key: BytesLike, *, keyspace: int = 0) -> Optional[Value]:
+    async def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
         """The value of a key with its version and expiry, or None."""
         return self._db.get_value(key, keyspace=keyspace)
 
-    async def exists(self, key: BytesLike, *, keyspace: int = 0) -> bool:
+    async def get_buffer(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[memoryview]:
+        """Like `Database.get_buffer`."""
+        return self._db.get_buffer(key, keyspace=keyspace)
+
+    async def exists(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> bool:
         """Whether there is such a key."""
         return self._db.exists(key, keyspace=keyspace)
 
-    async def type(self, key: BytesLike, *, keyspace: int = 0) -> Optional[str]:
+    async def type(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[str]:
         """Like `Database.type`."""
         return self._db.type(key, keyspace=keyspace)
 
-    async def multi_get(self, keys: list[BytesLike], *, keyspace: int = 0) -> list[Optional[bytes]]:
+    async def multi_get(self, keys: list[BytesLike], *, keyspace: KeyspaceLike = 0) -> list[Optional[bytes]]:
         """Returns the values of many keys, in their order; None for a missing key."""
         return self._db.multi_get(keys, keyspace=keyspace)
 
@@ -123,16 +135,28 @@ class AsyncDatabase:
         """
         return await self._loop.run_in_executor(None, self._db.snapshot)
 
-    def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> AsyncScan:
+    @overload
+    def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[False] = False, **range_: Any) -> AsyncScan: ...
+    @overload
+    def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[True], **range_: Any) -> AsyncScan[FullEntry]: ...
+    def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> AsyncScan[Any]:
         """Like `Database.scan`. `async for key, value in db.scan():` reads in another thread, a few
         hundred entries at a time. Awaiting it instead returns a `Scan`, which reads in the event
-        loop's thread.
+        loop's thread. `async with` gives a cursor.
         """
         return AsyncScan(self, lambda: self._db.scan(prefix, **range_))
 
-    def keys(self) -> AsyncIterator[bytes]:
-        """All keys of keyspace 0, in order, for `async for`."""
-        return (entry.key async for entry in self.scan(keys_only=True))
+    async def count(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> int:
+        """Like `Database.count`, in another thread."""
+        return await self._in_thread(lambda: self._db.count(prefix, keyspace=keyspace, **range_))
+
+    async def estimate(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **bounds: Unpack[Bounds]) -> Estimate:
+        """Like `Database.estimate`, in another thread."""
+        return await self._in_thread(lambda: self._db.estimate(prefix, keyspace=keyspace, **bounds))
+
+    def keys(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> AsyncIterator[bytes]:
+        """Like `Database.keys`, for `async for`."""
+        return (entry.key async for entry in self.scan(prefix, keyspace=keyspace, keys_only=True, **range_))
 
     def values(self) -> AsyncIterator[bytes]:
         """All values of keyspace 0, in the order of their keys."""
@@ -147,12 +171,12 @@ class AsyncDatabase:
     async def put(
         self,
         key: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         *,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         durability: Optional[DurabilityLike] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> int:
@@ -167,7 +191,7 @@ class AsyncDatabase:
         key: BytesLike,
         *,
         durability: Optional[DurabilityLike] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         guard: Optional[Guards] = None,
     ) -> bool:
         """Removes a key and returns whether it existed."""
@@ -176,13 +200,13 @@ class AsyncDatabase:
     async def put_if(
         self,
         key: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         condition: Condition,
         *,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         durability: Optional[DurabilityLike] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> PutIf:
@@ -201,7 +225,7 @@ class AsyncDatabase:
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         durability: Optional[DurabilityLike] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> int:
@@ -214,20 +238,73 @@ class AsyncDatabase:
     async def put_sequential(
         self,
         prefix: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         *,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         durability: Optional[DurabilityLike] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         session: Optional[Session] = None,
     ) -> tuple[bytes, int]:
-        """Like `Database.put_sequential`, in another thread."""
-        return await self._in_thread(
-            lambda: self._db.put_sequential(
-                prefix, value, ttl=ttl, expires_at=expires_at, durability=durability, keyspace=keyspace, session=session
-            )
-        )
+        """Like `Database.put_sequential`."""
+        operation = Operation.put_sequential(prefix, value, ttl=ttl, expires_at=expires_at, keyspace=keyspace)
+        done = await self._run(operation, durability, None, session)
+        return b"%b%020d" % (operation.key, done.integer), done.version
+
+    async def append(
+        self,
+        key: BytesLike,
+        value: Buffer,
+        *,
+        ttl: Optional[Span] = None,
+        expires_at: Optional[datetime.datetime] = None,
+        durability: Optional[DurabilityLike] = None,
+        keyspace: KeyspaceLike = 0,
+        guard: Optional[Guards] = None,
+        session: Optional[Session] = None,
+    ) -> int:
+        """Like `Database.append`."""
+        operation = Operation.append(key, value, ttl=ttl, expires_at=expires_at, keyspace=keyspace)
+        return (await self._run(operation, durability, guard, session)).integer
+
+    async def expire(
+        self,
+        key: BytesLike,
+        ttl: Optional[Span] = None,
+        *,
+        expires_at: Optional[datetime.datetime] = None,
+        durability: Optional[DurabilityLike] = None,
+        keyspace: KeyspaceLike = 0,
+        guard: Optional[Guards] = None,
+    ) -> bool:
+        """Like `Database.expire`."""
+        return bool(await self._run(Operation.expire(key, ttl, expires_at=expires_at, keyspace=keyspace), durability, guard))
+
+    async def delete_if(
+        self,
+        key: BytesLike,
+        condition: Condition,
+        *,
+        durability: Optional[DurabilityLike] = None,
+        keyspace: KeyspaceLike = 0,
+        guard: Optional[Guards] = None,
+    ) -> bool:
+        """Like `Database.delete_if`."""
+        return bool(await self._run(Operation.delete_if(key, condition, keyspace=keyspace), durability, guard))
+
+    async def delete_range(
+        self,
+        prefix: Optional[BytesLike] = None,
+        *,
+        durability: Optional[DurabilityLike] = None,
+        keyspace: KeyspaceLike = 0,
+        guard: Optional[Guards] = None,
+        **bounds: Unpack[Bounds],
+    ) -> int:
+        """Like `Database.delete_range`."""
+        batch = self.batch(durability=durability, guard=guard)
+        batch.delete_range(prefix, keyspace=keyspace, **bounds)
+        return await self.commit(batch)
 
     async def execute(
         self,
@@ -241,36 +318,38 @@ class AsyncDatabase:
         return await self._in_thread(lambda: self._db.execute(given, durability=durability, guard=guard))
 
     @overload
-    async def pop(self, key: BytesLike) -> bytes: ...
+    async def pop(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> bytes: ...
     @overload
-    async def pop(self, key: BytesLike, default: T) -> Union[bytes, T]: ...
-    async def pop(self, key: BytesLike, default: Any = _RAISES) -> Any:
+    async def pop(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
+    async def pop(self, key: BytesLike, default: Any = RAISES, *, keyspace: KeyspaceLike = 0) -> Any:
         """Like `Database.pop`."""
 
         async def take(tx: AsyncTransaction) -> Optional[bytes]:
-            found = await tx.get_for_update(key)
+            found = await tx.get_for_update(key, keyspace=keyspace)
             if found is not None:
-                tx.delete(key)
+                tx.delete(key, keyspace=keyspace)
             return found
 
         found = await self.transact(take)
-        if found is None and default is _RAISES:
+        if found is None and default is RAISES:
             raise KeyError(key)
         return default if found is None else found
 
-    async def setdefault(self, key: BytesLike, default: BytesLike) -> bytes:
-        """Like `Database.setdefault`, in another thread."""
-        return await self._in_thread(lambda: self._db.setdefault(key, default))
+    async def popitem(self, *, keyspace: KeyspaceLike = 0) -> Entry:
+        """Like `Database.popitem`, in another thread."""
+        return await self._in_thread(lambda: self._db.popitem(keyspace=keyspace))
 
-    async def update(
-        self, entries: Union[Mapping[bytes, BytesLike], Iterable[tuple[BytesLike, BytesLike]]] = (), /
-    ) -> None:
+    async def setdefault(self, key: BytesLike, default: Buffer, *, keyspace: KeyspaceLike = 0) -> bytes:
+        """Like `Database.setdefault`, in another thread."""
+        return await self._in_thread(lambda: self._db.setdefault(key, default, keyspace=keyspace))
+
+    async def update(self, entries: Entries = (), /, *, keyspace: KeyspaceLike = 0) -> None:
         """Stores many values atomically."""
         async with self.batch() as batch:
-            for key, value in entries.items() if isinstance(entries, Mapping) else entries:
-                batch.put(key, value)
+            for key, value in pairs(entries):
+                batch.put(key, value, keyspace=keyspace)
 
-    async def clear(self, *, keyspace: int = 0) -> None:
+    async def clear(self, *, keyspace: KeyspaceLike = 0) -> None:
         """Like `Database.clear`, in another thread."""
         await self._in_thread(lambda: self._db.clear(keyspace=keyspace))
 
@@ -283,12 +362,13 @@ class AsyncDatabase:
         return await self._commit(batch, batch._batch, durability, guard)
 
     async def _commit(
-        self, batch: Batch, writes: Any, durability: Optional[DurabilityLike] = None, guard: Optional[Guards] = None
+        self, batch: Batch, writes: Writes, durability: Optional[DurabilityLike] = None, guard: Optional[Guards] = None
     ) -> int:
         guards = [*guard_list(batch._guard), *guard_list(guard)]
         options = write_options(None, None, batch._durability if durability is None else durability, 0, guards or None)
         with batch._committing():
-            done = await self._submit(lambda at: int(lib.corering_queue_submit_batch(self._queue, writes, options, at)))
+            done = await self._submit(lambda at: int(lib.corering_queue_submit_batch(self._queue, writes.raw, options, at)))
+        resolve(writes.updates, done.value)
         batch.version = done.version
         return done.version
 
@@ -316,11 +396,34 @@ class AsyncDatabase:
         """Returns the recovery report of the open."""
         return self._db.report()
 
+    async def log_messages(self) -> None:
+        """Like `Database.log_messages`. The event loop already does this as each message arrives."""
+        self._db.log_messages()
+
     def batch(self, *, durability: Optional[DurabilityLike] = None, guard: Optional[Guards] = None) -> AsyncBatch:
         """Creates an atomic write batch. `async with db.batch() as b:` commits at the end of the
         block. You can also pass it to `commit`.
         """
         return AsyncBatch(self, durability, guard)
+
+    def load(self, *, sorted: bool = False, progress: Optional[Callable[[LoadProgress], object]] = None) -> AsyncLoad:
+        """Like `Database.load`, for `async with db.load() as load:`."""
+        return AsyncLoad(self, sorted, progress)
+
+    # -- named keyspaces --
+
+    async def keyspace(self, name: Union[str, BytesLike], *, must_exist: bool = False, must_not_exist: bool = False) -> AsyncKeyspace:
+        """Like `Database.keyspace`, in another thread."""
+        found = await self._in_thread(lambda: self._db.keyspace(name, must_exist=must_exist, must_not_exist=must_not_exist))
+        return AsyncKeyspace(self, found.name, found.number)
+
+    async def keyspaces(self) -> list[str]:
+        """Like `Database.keyspaces`, in another thread."""
+        return await self._in_thread(self._db.keyspaces)
+
+    async def drop_keyspace(self, name: Union[str, BytesLike]) -> bool:
+        """Like `Database.drop_keyspace`, in another thread."""
+        return await self._in_thread(lambda: self._db.drop_keyspace(name))
 
     # -- transactions --
 
@@ -366,7 +469,27 @@ class AsyncDatabase:
 
     def session(self, **how: Any) -> OpeningSession:
         """Like `Database.session`: `async with db.session() as session:`, or `session = await db.session()`."""
-        return OpeningSession(self, lambda: self._db.session(**how))
+        return OpeningSession(self, lambda: self._open_session(**how))
+
+    async def _open_session(
+        self,
+        *,
+        ttl: Span = DEFAULT_TTL,
+        label: Union[str, bytes] = b"",
+        keep_alive: bool = True,
+        key: Optional[SessionKey] = None,
+        transient: bool = False,
+    ) -> Session:
+        if key is not None:
+            return await self._in_thread(lambda: self._db.session(ttl=ttl, keep_alive=keep_alive, key=key, transient=transient))
+        options, kept = session_options(milliseconds(ttl), label, transient)
+        done = await self._submit(lambda at: int(lib.corering_queue_session_open(self._queue, options, at)))
+        del kept
+        raw = ffi.new("corering_session *")
+        ffi.buffer(raw)[:] = done.value
+        session = Session(self._db._home, raw, options.ttl_ms / 1000, keep_alive, self._db)
+        session._transient = transient
+        return session
 
     async def sessions(self) -> list[SessionInfo]:
         """Lists the live sessions."""
@@ -378,7 +501,7 @@ class AsyncDatabase:
         """
         await self._in_thread(lambda: self._db.kill_session(id))
 
-    async def key_session(self, key: BytesLike, *, keyspace: int = 0) -> Optional[int]:
+    async def key_session(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[int]:
         """Like `Database.key_session`, in another thread."""
         return await self._in_thread(lambda: self._db.key_session(key, keyspace=keyspace))
 
@@ -424,7 +547,7 @@ class AsyncDatabase:
         finally:
             self._lock_waits.discard(at)
         if done.error is not None:
-            raise _closed() if self._closing else done.error
+            raise closed_error() if self._closing else done.error
         lock.granted(done.version)
 
     async def _cancel_acquire(self, lock: Lock, at: int, outcome: asyncio.Future[Result]) -> None:
@@ -434,7 +557,28 @@ class AsyncDatabase:
         if done.error is None:
             lock.granted(done.version)
             with contextlib.suppress(Error):
-                await self._loop.run_in_executor(None, lock.release)
+                await self._release(lock)
+
+    async def _release(self, lock: Lock) -> None:
+        """Like `Lock.release`, for a lock of a `Session`, through the queue."""
+        with lock._mutex:
+            hold = lock._held()
+            lock._decrement_hold(hold)
+        session, name = hold.session, lock.name
+
+        def send(at: int) -> int:
+            return int(lib.corering_queue_release(self._queue, session._key, name, len(name), hold.token, lock._options, at))
+
+        try:
+            await self._submit(send)
+        except NotHeldError:
+            if not lock._may_have_expired(hold):
+                raise
+        except ClosedError:
+            if self._db.closed:
+                raise
+            # Only the queue is closed. The session lives on, and must not keep the lock.
+            await self._loop.run_in_executor(None, session._release_grant, name, hold.token)
 
     async def _cancel(self, at: int) -> None:
         while lib.corering_queue_cancel(self._queue, at) == lib.CORERING_ERROR_BUSY:
@@ -472,7 +616,7 @@ class AsyncDatabase:
                 # Its completion is ignored if it still arrives.
                 waiting = self._open.pop(at, None)
                 if waiting is not None and not waiting.done():
-                    waiting.set_exception(_closed())
+                    waiting.set_exception(closed_error())
             for at in list(self._lock_waits):
                 await self._cancel(at)
             if self._open:
@@ -481,120 +625,11 @@ class AsyncDatabase:
             if self._owns:
                 await self._loop.run_in_executor(None, self._db.close)
 
-    def _end(self) -> None:
-        if not self._closed:
-            self._closed = True
-            self._loop.remove_reader(self._fd)
-            for waiting in self._waiting:
-                if not waiting.done():
-                    waiting.set_result(None)
-            check(lib.corering_queue_free(self._queue))
-
     async def __aenter__(self) -> AsyncDatabase:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
-
-    def __del__(self) -> None:
-        if not getattr(self, "_closed", True):
-            # The loop's reader kept this object alive, so the loop is gone too.
-            lib.corering_queue_free(self._queue)
-
-    async def _in_thread(self, call: Callable[[], T]) -> T:
-        if self._closing:
-            raise _closed()
-        return await self._loop.run_in_executor(None, call)
-
-    # -- the queue --
-
-    async def _run(
-        self,
-        operation: Operation,
-        durability: Optional[DurabilityLike],
-        guard: Optional[Guards] = None,
-        session: Optional[Session] = None,
-    ) -> Result:
-        options = write_options(None, None, durability, 0, guard, session)
-        return await self._submit(lambda at: self._send(operation, options, at))
-
-    async def _submit(self, send: Callable[[int], int]) -> Result:
-        _, outcome = await self._begin(send)
-        done = await outcome
-        if done.error is not None:
-            raise done.error
-        return done
-
-    async def _await(self, send: Callable[[int], int]) -> Result:
-        """Like `_submit`, for a wait that depends on others and may never end."""
-        at, outcome = await self._begin(send)
-        self._waits.add(at)
-        try:
-            done = await outcome
-        finally:
-            self._waits.discard(at)
-        if done.error is not None:
-            raise done.error
-        return done
-
-    async def _begin(self, send: Callable[[int], int]) -> tuple[int, asyncio.Future[Result]]:
-        """Submits a request once the queue has a free slot. Returns its tag and the future of its
-        completion.
-        """
-        try:
-            while True:
-                if self._closing:
-                    raise _closed()
-                at = self._next
-                status = send(at)
-                if status >= 0:
-                    break
-                if status != lib.CORERING_ERROR_BUSY:
-                    raise last_error(status)
-                await self._turn()
-        except BaseException:
-            # This task may have been woken for a free slot, so pass the wake-up on.
-            self._wake_one()
-            raise
-        self._next = at + 1
-        future: asyncio.Future[Result] = self._loop.create_future()
-        self._open[at] = future
-        return at, future
-
-    async def _turn(self) -> None:
-        """Waits until a completion was reaped."""
-        turn: asyncio.Future[None] = self._loop.create_future()
-        self._waiting.append(turn)
-        await turn
-
-    def _send(self, operation: Operation, options: Any, at: int) -> int:
-        op = ffi.new("corering_op *")
-        kept: list[Any] = []
-        operation.fill(op, kept)
-        op.user_data = at
-        return int(lib.corering_queue_submit(self._queue, op, 1, options, self._count))
-
-    def _reap(self) -> None:
-        check(lib.corering_queue_reap(self._queue, self._results, _REAP_BATCH, self._count))
-        for at in range(self._count[0]):
-            raw = self._results[at]
-            future = self._open.pop(raw.user_data, None)
-            done = result(raw)
-            # The caller may have been cancelled. Its write took effect anyway.
-            if future is not None and not future.done():
-                future.set_result(done)
-            self._wake_one()
-
-    def _wake_one(self) -> None:
-        while self._waiting:
-            turn = self._waiting.popleft()
-            if not turn.done():
-                turn.set_result(None)
-                break
-
-
-def _closed() -> ClosedError:
-    return ClosedError("the asynchronous database is closed", lib.CORERING_ERROR_CLOSED)
 
 
 class Opening(Starting[AsyncDatabase]):
@@ -622,3 +657,18 @@ def open(path: Union[str, os.PathLike[str]], *, capacity: int = 1024, **options:
         return AsyncDatabase(db, capacity=capacity, owns=True)
 
     return Opening(begin)
+
+
+async def check(path: Union[str, os.PathLike[str]]) -> Report:
+    """Like `corering.check`, in another thread."""
+    return await asyncio.to_thread(maintenance.check, path)
+
+
+async def salvage(path: Union[str, os.PathLike[str]], new_path: Union[str, os.PathLike[str]]) -> Report:
+    """Like `corering.salvage`, in another thread."""
+    return await asyncio.to_thread(maintenance.salvage, path, new_path)
+
+
+async def destroy(path: Union[str, os.PathLike[str]]) -> Optional[Report]:
+    """Like `corering.destroy`, in another thread."""
+    return await asyncio.to_thread(maintenance.destroy, path)

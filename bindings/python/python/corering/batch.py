@@ -11,13 +11,49 @@ from typing import Any, Optional
 from ._native import ffi, lib
 from .errors import Error, check
 from .locks import Session
-from .settings import BytesLike, DurabilityLike, Guards, Span, as_bytes, write_options
+from .settings import (
+    Buffer,
+    BytesLike,
+    DurabilityLike,
+    Guards,
+    KeyspaceLike,
+    Span,
+    as_bytes,
+    as_value,
+    keyspace_number,
+    write_options,
+)
+from .updates import Deferred, Updates, resolve, take_results
 
 
-class Batch:
+class Writes:
+    """A corering_batch, and the blind updates in it."""
+
+    def __init__(self, db: Any) -> None:
+        out = ffi.new("corering_batch **")
+        check(lib.corering_batch_new(db, out))
+        self.raw = ffi.gc(out[0], lib.corering_batch_free)
+        self.updates: list[Deferred[Any]] = []
+
+    def add(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]]) -> None:
+        call = getattr(lib, "corering_batch_" + name)
+        if update is None:
+            check(call(self.raw, *arguments))
+        else:
+            check(call(self.raw, *arguments, ffi.NULL))
+            self.updates.append(update)
+
+    def __len__(self) -> int:
+        count = ffi.new("size_t *")
+        check(lib.corering_batch_len(self.raw, count))
+        return int(count[0])
+
+
+class Batch(Updates):
     """An atomic write batch: all of its writes take effect or none, across any shards.
 
-    The end of a `with` block commits the writes that no `commit` in the block has committed.
+    The end of a `with` block commits the writes that no `commit` in the block has committed. Blind
+    updates, such as `incr`, return a `Deferred` that has its result after the commit.
     """
 
     #: The version of the last commit; None before the first.
@@ -34,50 +70,64 @@ class Batch:
         self._durability = durability
         self._guard = guard
         self._db = db
-        self._batch = _new_batch(db)
+        self._check = check if keeps is None else keeps._check
+        self._batch = Writes(db)
         self._in_block = False
         #: After a commit within a block: a second batch with the writes that were added since.
-        self._uncommitted: Any = None
+        self._uncommitted: Optional[Writes] = None
 
     def put(
         self,
         key: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         *,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         session: Optional[Session] = None,
     ) -> Batch:
         """Adds a put. With a `session`, the key is deleted when the session ends."""
-        key, value = as_bytes(key), as_bytes(value)
-        options = write_options(ttl, expires_at, None, keyspace, None, session)
-        check(lib.corering_batch_put(self._batch, key, len(key), value, len(value), options))
+        key, value = as_bytes(key), as_value(value)
+        options = write_options(ttl, expires_at, None, keyspace_number(keyspace, self._db), None, session)
+        check(lib.corering_batch_put(self._batch.raw, key, len(key), value, len(value), options))
         if self._uncommitted is not None:
-            check(lib.corering_batch_put(self._uncommitted, key, len(key), value, len(value), options))
+            check(lib.corering_batch_put(self._uncommitted.raw, key, len(key), value, len(value), options))
         return self
 
-    def delete(self, key: BytesLike, *, keyspace: int = 0) -> Batch:
+    def delete(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Batch:
         """Adds a delete."""
         key = as_bytes(key)
-        options = write_options(None, None, None, keyspace)
-        check(lib.corering_batch_delete(self._batch, key, len(key), options))
+        options = write_options(None, None, None, keyspace_number(keyspace, self._db))
+        check(lib.corering_batch_delete(self._batch.raw, key, len(key), options))
         if self._uncommitted is not None:
-            check(lib.corering_batch_delete(self._uncommitted, key, len(key), options))
+            check(lib.corering_batch_delete(self._uncommitted.raw, key, len(key), options))
         return self
 
-    def __setitem__(self, key: BytesLike, value: BytesLike) -> None:
+    def _add(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]] = None) -> None:
+        self._batch.add(name, arguments, update)
+        if self._uncommitted is not None:
+            self._uncommitted.add(name, arguments, update)
+
+    def __setitem__(self, key: BytesLike, value: Buffer) -> None:
         self.put(key, value)
 
     def __delitem__(self, key: BytesLike) -> None:
         self.delete(key)
 
     def __len__(self) -> int:
-        return _len(self._batch)
+        return len(self._batch)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the batch, as it counts towards the limit of 128 MiB."""
+        size = ffi.new("size_t *")
+        check(lib.corering_batch_bytes(self._batch.raw, size))
+        return int(size[0])
 
     def clear(self) -> None:
         """Discards all writes in the batch."""
-        check(lib.corering_batch_clear(self._batch))
+        check(lib.corering_batch_clear(self._batch.raw))
+        self._batch.updates = []
         self._uncommitted = None
 
     def commit(self) -> int:
@@ -85,11 +135,12 @@ class Batch:
         """
         return self._commit(self._batch)
 
-    def _commit(self, writes: Any) -> int:
-        version = ffi.new("uint64_t *")
+    def _commit(self, writes: Writes) -> int:
+        version, results = ffi.new("uint64_t *"), ffi.new("corering_value *")
         options = write_options(None, None, self._durability, 0, self._guard)
         with self._committing():
-            check(lib.corering_batch_commit(writes, options, version))
+            self._check(lib.corering_batch_commit_results(writes.raw, options, version, results))
+        resolve(writes.updates, take_results(results))
         self.version = int(version[0])
         return self.version
 
@@ -100,7 +151,7 @@ class Batch:
         """
         before = self._uncommitted
         if self._in_block:
-            self._uncommitted = _new_batch(self._db)
+            self._uncommitted = Writes(self._db)
         try:
             yield
         except Error as error:
@@ -108,11 +159,11 @@ class Batch:
                 self._uncommitted = before
             raise
 
-    def _leave_block(self) -> Any:
+    def _leave_block(self) -> Optional[Writes]:
         """The writes that are still to be committed, or None."""
         uncommitted, self._uncommitted, self._in_block = self._uncommitted, None, False
         writes = self._batch if uncommitted is None else uncommitted
-        return writes if _len(writes) or (uncommitted is None and self.version is None) else None
+        return writes if len(writes) or (uncommitted is None and self.version is None) else None
 
     def __enter__(self) -> Batch:
         self._in_block = True
@@ -124,15 +175,3 @@ class Batch:
         writes = self._leave_block()
         if kind is None and writes is not None:
             self._commit(writes)
-
-
-def _new_batch(db: Any) -> Any:
-    out = ffi.new("corering_batch **")
-    check(lib.corering_batch_new(db, out))
-    return ffi.gc(out[0], lib.corering_batch_free)
-
-
-def _len(batch: Any) -> int:
-    count = ffi.new("size_t *")
-    check(lib.corering_batch_len(batch, count))
-    return int(count[0])

@@ -8,15 +8,17 @@ import itertools
 import os
 import threading
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union, overload
 
 from . import settings
 from ._native import ffi, lib
 from .batch import Batch as Batch
-from .errors import check, last_error
+from .errors import check, error
 from .holding import Parties
 from .home import Home
+from .keyspaces import Keyspace, encode_name, list_keyspaces, open_keyspace
+from .loading import Load, LoadProgress
 from .locks import (
     DEFAULT_TTL,
     Lock,
@@ -34,21 +36,40 @@ from .locks import (
     session_list,
 )
 from .operations import Operation, Result, run
+from .ranges import Bounds, delete_options
 from .reading import _MISSING, Reader, _buffer, _get, _unpack
-from .settings import BytesLike, Condition, DurabilityLike, Guards, PutIf, Restored, Span, Stats, as_bytes, write_options
+from .settings import (
+    RAISES,
+    Buffer,
+    BytesLike,
+    Condition,
+    DurabilityLike,
+    Entries,
+    Entry,
+    Guards,
+    KeyspaceLike,
+    PutIf,
+    Restored,
+    Span,
+    Stats,
+    as_bytes,
+    as_path,
+    as_value,
+    keyspace_number,
+    pairs,
+    read_options,
+    write_options,
+)
 from .snapshot import Snapshot as Snapshot
 from .transactions import How, Transaction, fate, refuse_coroutine, transact
 from .watching import Watch, new_watch
 
 if TYPE_CHECKING:
-    from typing_extensions import Concatenate, ParamSpec
+    from typing_extensions import Concatenate, ParamSpec, Unpack
 
     P = ParamSpec("P")
 
 T = TypeVar("T")
-
-#: Stands for a default that was not given.
-_RAISES: Any = object()
 
 _put = lib.crpy_put
 _open = lib.corering_open
@@ -61,11 +82,22 @@ def own_label() -> bytes:
 
 
 class Database(Reader):
-    """An open database. Any number of threads may use it at the same time. Get one from `corering.open`."""
+    """An open database. Any number of threads may use it at the same time. Get one from `corering.open`.
+
+    One that was opened with `read_only` can be read in a forked child, and is pickled as its path.
+    """
+
+    #: For a read-only database: the absolute path and the options with which a copy is opened.
+    _reopen: Optional[tuple[str, dict[str, Any]]] = None
+    _keeps_history = False
+    #: The process that is expected to call `close`; None for an unpickled copy.
+    _closer_pid: Optional[int] = None
 
     def __init__(self, handle: Any, path: str) -> None:
         self._db = handle
-        self._home = home = Home(handle)
+        self._home = home = Home(handle, path)
+        self._check = home.messages.check
+        self._closer_pid = os.getpid()
         self._path = path
         self._open = True
         # The sessions must not reference this object, which owns them.
@@ -74,10 +106,10 @@ class Database(Reader):
     # -- fast paths: no options, bytes in and bytes out --
 
     @overload
-    def get(self, key: BytesLike, default: None = None, *, keyspace: int = 0) -> Optional[bytes]: ...
+    def get(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
     @overload
-    def get(self, key: BytesLike, default: T, *, keyspace: int = 0) -> Union[bytes, T]: ...
-    def get(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
+    def get(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
+    def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """The value of a key, or `default`. Runs in this thread and waits for no write."""
         if type(key) is bytes and keyspace == 0:
             data = _buffer.data
@@ -91,34 +123,29 @@ class Database(Reader):
     def put(
         self,
         key: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         *,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         durability: Optional[DurabilityLike] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> int:
         """Stores a value, and returns its version once it is as durable as requested. With a
         `session`, the key is deleted when the session ends.
         """
-        key, value = as_bytes(key), as_bytes(value)
-        options = write_options(ttl, expires_at, durability, keyspace, guard, session)
+        key, value = as_bytes(key), as_value(value)
+        options = write_options(ttl, expires_at, durability, keyspace_number(keyspace, self._db), guard, session)
         if options == ffi.NULL:
-            done: int = _put(self._db, key, len(key), value, len(value))
-            if done < 0:
-                raise last_error(done)
-            return done
+            return self._check(_put(self._db, key, len(key), value, len(value)))
         version = ffi.new("uint64_t *")
-        check(lib.corering_put(self._db, key, len(key), value, len(value), options, version))
+        self._check(lib.corering_put(self._db, key, len(key), value, len(value), options, version))
         return int(version[0])
 
-    def __setitem__(self, key: BytesLike, value: BytesLike) -> None:
-        key, value = as_bytes(key), as_bytes(value)
-        done = _put(self._db, key, len(key), value, len(value))
-        if done < 0:
-            raise last_error(done)
+    def __setitem__(self, key: BytesLike, value: Buffer) -> None:
+        key, value = as_bytes(key), as_value(value)
+        self._check(_put(self._db, key, len(key), value, len(value)))
 
     def __delitem__(self, key: BytesLike) -> None:
         if not self.delete(key):
@@ -129,36 +156,36 @@ class Database(Reader):
         key: BytesLike,
         *,
         durability: Optional[DurabilityLike] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         guard: Optional[Guards] = None,
     ) -> bool:
         """Removes a key and returns whether it existed."""
         key = as_bytes(key)
         existed = ffi.new("bool *")
-        options = write_options(None, None, durability, keyspace, guard)
-        check(lib.corering_delete(self._db, key, len(key), options, existed))
+        options = write_options(None, None, durability, keyspace_number(keyspace, self._db), guard)
+        self._check(lib.corering_delete(self._db, key, len(key), options, existed))
         return bool(existed[0])
 
     def put_if(
         self,
         key: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         condition: Condition,
         *,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         durability: Optional[DurabilityLike] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> PutIf:
         """Stores a value if `condition` holds for the current value."""
-        key, value = as_bytes(key), as_bytes(value)
+        key, value = as_bytes(key), as_value(value)
         raw_condition = ffi.new("corering_condition *")
         kept = condition.fill(raw_condition)
         version = ffi.new("uint64_t *")
-        options = write_options(ttl, expires_at, durability, keyspace, guard, session)
-        status = check(
+        options = write_options(ttl, expires_at, durability, keyspace_number(keyspace, self._db), guard, session)
+        status = self._check(
             lib.corering_put_if(self._db, key, len(key), value, len(value), raw_condition, options, version)
         )
         del kept
@@ -172,7 +199,7 @@ class Database(Reader):
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         durability: Optional[DurabilityLike] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         guard: Optional[Guards] = None,
         session: Optional[Session] = None,
     ) -> int:
@@ -181,19 +208,19 @@ class Database(Reader):
         """
         key = as_bytes(key)
         number = ffi.new("int64_t *")
-        options = write_options(ttl, expires_at, durability, keyspace, guard, session)
-        check(lib.corering_incr(self._db, key, len(key), by, options, number))
+        options = write_options(ttl, expires_at, durability, keyspace_number(keyspace, self._db), guard, session)
+        self._check(lib.corering_incr(self._db, key, len(key), by, options, number))
         return int(number[0])
 
     def put_sequential(
         self,
         prefix: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         *,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
         durability: Optional[DurabilityLike] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         session: Optional[Session] = None,
     ) -> tuple[bytes, int]:
         """Stores a value under a new sequential key, and returns the key and its version.
@@ -201,65 +228,179 @@ class Database(Reader):
         The key is `prefix` followed by a 20-digit number. The number is larger than that of any
         earlier sequential key, and is never reused.
         """
-        prefix, value = as_bytes(prefix), as_bytes(value)
+        prefix, value = as_bytes(prefix), as_value(value)
         capacity = len(prefix) + 20
         key, length, version = ffi.new("char[]", capacity), ffi.new("size_t *"), ffi.new("uint64_t *")
-        options = write_options(ttl, expires_at, durability, keyspace, None, session)
-        check(
+        options = write_options(ttl, expires_at, durability, keyspace_number(keyspace, self._db), None, session)
+        self._check(
             lib.corering_put_sequential(
                 self._db, prefix, len(prefix), value, len(value), options, key, capacity, length, version
             )
         )
         return bytes(ffi.buffer(key, length[0])), int(version[0])
 
+    def append(
+        self,
+        key: BytesLike,
+        value: Buffer,
+        *,
+        ttl: Optional[Span] = None,
+        expires_at: Optional[datetime.datetime] = None,
+        durability: Optional[DurabilityLike] = None,
+        keyspace: KeyspaceLike = 0,
+        guard: Optional[Guards] = None,
+        session: Optional[Session] = None,
+    ) -> int:
+        """Appends to the value of a key, and returns its new length. A missing key is created; an
+        expiry and a `session` apply only then.
+        """
+        key, value = as_bytes(key), as_value(value)
+        length = ffi.new("size_t *")
+        options = write_options(ttl, expires_at, durability, keyspace_number(keyspace, self._db), guard, session)
+        self._check(lib.corering_append(self._db, key, len(key), value, len(value), options, length))
+        return int(length[0])
+
+    def expire(
+        self,
+        key: BytesLike,
+        ttl: Optional[Span] = None,
+        *,
+        expires_at: Optional[datetime.datetime] = None,
+        durability: Optional[DurabilityLike] = None,
+        keyspace: KeyspaceLike = 0,
+        guard: Optional[Guards] = None,
+    ) -> bool:
+        """Sets the expiry of a key and keeps its value. Without `ttl` and `expires_at`, removes the
+        expiry. Returns whether the key existed.
+        """
+        key = as_bytes(key)
+        options = write_options(ttl, expires_at, durability, keyspace_number(keyspace, self._db), guard)
+        return bool(self._check(lib.corering_expire(self._db, key, len(key), options)) == lib.CORERING_OK)
+
+    def delete_if(
+        self,
+        key: BytesLike,
+        condition: Condition,
+        *,
+        durability: Optional[DurabilityLike] = None,
+        keyspace: KeyspaceLike = 0,
+        guard: Optional[Guards] = None,
+    ) -> bool:
+        """Removes a key if `condition` holds for its current value, and returns whether it held."""
+        key = as_bytes(key)
+        raw_condition = ffi.new("corering_condition *")
+        kept = condition.fill(raw_condition)
+        options = write_options(None, None, durability, keyspace_number(keyspace, self._db), guard)
+        status = self._check(lib.corering_delete_if(self._db, key, len(key), raw_condition, options, ffi.NULL, ffi.NULL))
+        del kept
+        return bool(status == lib.CORERING_OK)
+
+    def delete_range(
+        self,
+        prefix: Optional[BytesLike] = None,
+        *,
+        durability: Optional[DurabilityLike] = None,
+        keyspace: KeyspaceLike = 0,
+        guard: Optional[Guards] = None,
+        **bounds: Unpack[Bounds],
+    ) -> int:
+        """Atomically deletes the keys with `prefix`, or from `lower` (inclusive) to `upper`
+        (exclusive), and returns the commit version. The prefix `b""` selects all keys.
+
+        The time does not depend on the number of keys; compaction frees their space later. A watch
+        gets one `Change` with `is_range`.
+        """
+        range_, kept = delete_options(self._db, prefix, keyspace, **bounds)
+        version = ffi.new("uint64_t *")
+        self._check(lib.corering_delete_range(self._db, range_, write_options(None, None, durability, 0, guard), version))
+        del kept
+        return int(version[0])
+
     # -- dict methods --
 
     @overload
-    def pop(self, key: BytesLike) -> bytes: ...
+    def pop(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> bytes: ...
     @overload
-    def pop(self, key: BytesLike, default: T) -> Union[bytes, T]: ...
-    def pop(self, key: BytesLike, default: Any = _RAISES) -> Any:
+    def pop(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
+    def pop(self, key: BytesLike, default: Any = RAISES, *, keyspace: KeyspaceLike = 0) -> Any:
         """Atomically removes a key and returns its value. For a missing key, returns `default` or
         raises `KeyError`.
         """
 
         def take(tx: Transaction) -> Optional[bytes]:
-            found = tx.get_for_update(key)
+            found = tx.get_for_update(key, keyspace=keyspace)
             if found is not None:
-                tx.delete(key)
+                tx.delete(key, keyspace=keyspace)
             return found
 
         found = self.transact(take)
-        if found is None and default is _RAISES:
+        if found is None and default is RAISES:
             raise KeyError(key)
         return default if found is None else found
 
-    def setdefault(self, key: BytesLike, default: BytesLike) -> bytes:
+    def popitem(self, *, keyspace: KeyspaceLike = 0) -> Entry:
+        """Atomically removes the entry with the smallest key and returns it. Raises `KeyError` if
+        there is none.
+        """
+        while True:
+            with self.scan(keyspace=keyspace, limit=1, full=True) as scan:
+                first = next(scan, None)
+            if first is None:
+                raise KeyError("popitem(): the keyspace is empty")
+            if self.delete_if(first.key, Condition.version(first.value.version), keyspace=keyspace):
+                return Entry(first.key, first.value.data)
+
+    def setdefault(self, key: BytesLike, default: Buffer, *, keyspace: KeyspaceLike = 0) -> bytes:
         """Returns the value of a key, after storing `default` if the key is missing."""
         while True:
-            if self.put_if(key, default, Condition.absent()):
-                return as_bytes(default)
-            found = self.get(key)
+            if self.put_if(key, default, Condition.absent(), keyspace=keyspace):
+                return as_value(default)
+            found = self.get(key, keyspace=keyspace)
             if found is not None:
                 return found
 
-    def update(
-        self, entries: Union[Mapping[bytes, BytesLike], Iterable[tuple[BytesLike, BytesLike]]] = (), /
-    ) -> None:
+    def update(self, entries: Entries = (), /, *, keyspace: KeyspaceLike = 0) -> None:
         """Stores many values atomically."""
         with self.batch() as batch:
-            for key, value in entries.items() if isinstance(entries, Mapping) else entries:
-                batch.put(key, value)
+            for key, value in pairs(entries):
+                batch.put(key, value, keyspace=keyspace)
 
-    def clear(self, *, keyspace: int = 0) -> None:
-        """Removes all current keys, a few hundred at a time. Not atomic: others may see a partial
-        result.
+    def clear(self, *, keyspace: KeyspaceLike = 0) -> None:
+        """Removes all keys of a keyspace, with one atomic range delete.
+
+        While a watch is open, or with `history_bytes`, it instead deletes a few hundred keys at a
+        time, so that watches get a change for each key. Others may then see a partial result.
+        `delete_range(b"")` is always atomic.
         """
+        if not (self._home.watches or self._keeps_history):
+            self.delete_range(b"", keyspace=keyspace)
+            return
         with self.scan(keyspace=keyspace, keys_only=True) as entries:
             while chunk := list(itertools.islice(entries, 256)):
                 with self.batch() as batch:
                     for entry in chunk:
                         batch.delete(entry.key, keyspace=keyspace)
+
+    # -- named keyspaces --
+
+    def keyspace(self, name: Union[str, BytesLike], *, must_exist: bool = False, must_not_exist: bool = False) -> Keyspace:
+        """Returns the keyspace with this name of 1 to 255 bytes, and creates it durably if it is
+        missing.
+
+        With `must_exist`, and in a read-only database, a missing one raises `KeyError`. With
+        `must_not_exist`, an existing one raises `InvalidArgumentError`. Names get the numbers from
+        32768 up, so a program that also chooses numbers should stay below that.
+        """
+        return open_keyspace(self, name, must_exist or (self._reopen is not None and not must_not_exist), must_not_exist)
+
+    def keyspaces(self) -> list[str]:
+        """The names of the named keyspaces, in order."""
+        return list_keyspaces(self._db)
+
+    def drop_keyspace(self, name: Union[str, BytesLike]) -> bool:
+        """Deletes a named keyspace with all its keys, in constant time. Returns whether it existed."""
+        raw = encode_name(name)
+        return bool(self._check(lib.corering_keyspace_drop(self._db, raw, len(raw))) == lib.CORERING_OK)
 
     # -- watches --
 
@@ -270,23 +411,28 @@ class Database(Reader):
         key: Optional[BytesLike] = None,
         since: Optional[int] = None,
         limit_bytes: int = 0,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
+        lower: Optional[BytesLike] = None,
+        upper: Optional[BytesLike] = None,
+        previous: bool = False,
     ) -> Watch:
-        """Watches a key, a prefix or all keys: delivers every change, in commit order.
+        """Watches a key, a prefix, the keys from `lower` (inclusive) to `upper` (exclusive), or all
+        keys: delivers every change, in commit order.
 
         It starts now, or after the version `since`. It fails with `LaggedError` if more than
-        `limit_bytes` (default 32 MiB) of changes are unread.
+        `limit_bytes` (default 32 MiB) of changes are unread. With `previous`, each change has the
+        value before it, which costs every write to a watched key a read.
         """
-        return new_watch(self._home, key, prefix, since, limit_bytes, keyspace, self)
+        return new_watch(self._home, key, prefix, since, limit_bytes, keyspace, self, lower, upper, previous)
 
-    def key_session(self, key: BytesLike, *, keyspace: int = 0) -> Optional[int]:
+    def key_session(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[int]:
         """Returns the id of the session that owns an ephemeral key; None if the key is missing or
         not ephemeral.
         """
         key = as_bytes(key)
-        options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, ffi.NULL])
+        options = read_options(self._db, keyspace)
         found = ffi.new("uint64_t *")
-        status = check(lib.corering_key_session(self._db, key, len(key), options, found))
+        status = self._check(lib.corering_key_session(self._db, key, len(key), options, found))
         return None if status == lib.CORERING_NOT_FOUND else int(found[0])
 
     # -- many at once --
@@ -296,6 +442,19 @@ class Database(Reader):
         block.
         """
         return Batch(self._db, durability, guard, self)
+
+    def load(self, *, sorted: bool = False, progress: Optional[Callable[[LoadProgress], object]] = None) -> Load:
+        """Begins a bulk load: puts of any total size that become durable and visible as one commit.
+        `with db.load() as load: load.update(entries)` commits at the end of the block.
+
+        With `sorted`, the keys of each keyspace must ascend strictly, and are written only once.
+        Otherwise the last put of a key wins, and the load needs twice its size on disk. `progress`
+        is called in this thread after each megabyte or so, and periodically during the commit.
+
+        With `keep_log`, a load is limited to 128 MiB. A watch whose `limit_bytes` cannot hold the
+        load's keys ends with `CompactedError`.
+        """
+        return Load(self, sorted, progress)
 
     def execute(
         self,
@@ -388,7 +547,6 @@ class Database(Reader):
         A `transient` session instead ends at the next open, with its locks and keys, unless its
         `key` was read.
         """
-        label = label.encode() if isinstance(label, str) else label
         return new_session(self._home, ttl, label, keep_alive, key, self, transient)
 
     def lock(
@@ -456,17 +614,17 @@ class Database(Reader):
 
     def kill_session(self, id: int) -> None:
         """Ends a session by its id, without its secret."""
-        check(lib.corering_session_kill(self._db, id))
+        self._check(lib.corering_session_kill(self._db, id))
 
     # -- database-wide operations --
 
     def sync(self) -> None:
         """Makes all previously acknowledged writes durable."""
-        check(lib.corering_sync(self._db))
+        self._check(lib.corering_sync(self._db))
 
     def checkpoint(self) -> None:
         """Flushes the memtables to SSTables and trims the write-ahead log."""
-        check(lib.corering_checkpoint(self._db))
+        self._check(lib.corering_checkpoint(self._db))
 
     def compact(self) -> None:
         """Runs a full compaction, which drops overwritten, deleted and expired entries.
@@ -474,7 +632,7 @@ class Database(Reader):
         This frees their disk space, and a table read then searches one sorted run. Blocks while the
         whole database is rewritten.
         """
-        check(lib.corering_compact(self._db))
+        self._check(lib.corering_compact(self._db))
 
     def backup(self, dest: Union[str, os.PathLike[str]]) -> None:
         """Takes a consistent online backup into the directory `dest`, for `corering.restore`.
@@ -482,26 +640,34 @@ class Database(Reader):
         The directory must be missing, be empty, or hold an earlier backup. An earlier backup stays
         valid until the new one is complete, and the files that it already has are not copied again.
         """
-        check(lib.corering_backup(self._db, as_path(dest)))
+        self._check(lib.corering_backup(self._db, as_path(dest)))
 
     def stats(self, shard: Optional[int] = None) -> Stats:
         """Counters of one shard, or of all together."""
         raw = ffi.new("corering_stats *")
         raw.struct_size = ffi.sizeof("corering_stats")
-        check(lib.corering_get_stats(self._db, lib.CORERING_ALL_SHARDS if shard is None else shard, raw))
+        self._check(lib.corering_get_stats(self._db, lib.CORERING_ALL_SHARDS if shard is None else shard, raw))
         return Stats(**{name: getattr(raw, name) for name in Stats.__dataclass_fields__})
 
     def report(self) -> str:
         """Returns the recovery report of the open."""
         buffer = ffi.new("char[]", 65536)
-        check(lib.corering_open_report(self._db, buffer, 65536, ffi.NULL))
+        self._check(lib.corering_open_report(self._db, buffer, 65536, ffi.NULL))
         text: bytes = ffi.string(buffer)
         return text.decode("utf-8", "replace")
+
+    def log_messages(self) -> None:
+        """Passes the engine's queued messages to the logger "corering" of `logging`.
+
+        Opening, closing, writes and failed calls do this too. A program that is idle for long, or
+        only reads, can call it from a timer.
+        """
+        self._home.messages.forward()
 
     @property
     def shards(self) -> int:
         count = ffi.new("uint32_t *")
-        check(lib.corering_shard_count(self._db, count))
+        self._check(lib.corering_shard_count(self._db, count))
         return int(count[0])
 
     @property
@@ -518,7 +684,17 @@ class Database(Reader):
         if self._open:
             self._session_pool.close()
             self._open = False
-            check(lib.corering_close(self._db))
+            try:
+                self.log_messages()
+            finally:
+                check(lib.corering_close(self._db))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self._reopen is None:
+            raise TypeError("only a database that was opened with read_only=True can be pickled")
+        if not self._open:
+            raise error(lib.CORERING_ERROR_CLOSED, "a closed database cannot be pickled")
+        return (_open_copy, self._reopen)
 
     def __enter__(self) -> Database:
         return self
@@ -529,19 +705,12 @@ class Database(Reader):
     def __del__(self) -> None:
         if getattr(self, "_open", False):
             self._open = False
-            warnings.warn(f"the database {self._path} was not closed", ResourceWarning, source=self, stacklevel=2)
+            if self._closer_pid == os.getpid():
+                warnings.warn(f"the database {self._path} was not closed", ResourceWarning, source=self, stacklevel=2)
             lib.corering_close(self._db)
 
     def __repr__(self) -> str:
         return f"<corering.Database {self._path!r}{'' if self._open else ', closed'}>"
-
-
-def as_path(path: Union[str, os.PathLike[str]]) -> bytes:
-    """Encodes a path for the library."""
-    directory = os.fsencode(path)
-    if b"\0" in directory:
-        raise ValueError(f"the path {path!r} has a zero byte")
-    return directory
 
 
 def restore(
@@ -596,7 +765,7 @@ def open_database(
     - `pin_threads`: pins each shard's thread to its own processor.
     - `read_only`: changes nothing in the directory, which may be on a read-only file system, and
       rejects writes and locks. Several processes may read at the same time, while none has it open
-      for writing.
+      for writing. The object can be read in a forked child, and is pickled as its path.
     - `memtable_bytes`: the size at which a shard's memtable is flushed to an SSTable.
     - `segment_bytes`: the size of each file of the write-ahead log.
     - `inbox_len`: how many requests may queue for a shard before more are rejected with
@@ -647,4 +816,16 @@ def open_database(
     options.keep_log = log
     handle = ffi.new("corering_db **")
     check(_open(lib.CORERING_ABI_VERSION, directory, options, handle))
-    return Database(handle[0], os.fspath(path))
+    db = Database(handle[0], os.fspath(path))
+    db._keeps_history = history_bytes is not None
+    if read_only:
+        db._reopen = (os.path.realpath(path), given)
+    db.log_messages()
+    return db
+
+
+def _open_copy(path: str, options: dict[str, Any]) -> Database:
+    """Unpickles a read-only database. The copy closes silently when it is garbage-collected."""
+    db = open_database(path, read_only=True, **options)
+    db._closer_pid = None
+    return db

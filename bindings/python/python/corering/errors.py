@@ -207,6 +207,10 @@ class ReadOnlyError(TransactionError, InvalidArgumentError):
     """A write in a read-only transaction, which is still open, or in a database that was opened with `read_only`."""
 
 
+class ConditionFailedError(Error):
+    """The condition of a `delete_if` in a batch or a transaction did not hold; nothing was written."""
+
+
 class CompactedError(Error):
     """The requested changes are no longer retained. The watch's `progress` is the earliest version
     to watch from.
@@ -261,6 +265,7 @@ class _Classes:
         lib.CORERING_ERROR_TRANSACTION_TOO_LARGE: TransactionTooLargeError,
         lib.CORERING_ERROR_NO_SAVEPOINT: NoSavepointError,
         lib.CORERING_ERROR_READ_ONLY: ReadOnlyError,
+        lib.CORERING_ERROR_CONDITION_FAILED: ConditionFailedError,
         lib.CORERING_ERROR_COMPACTED: CompactedError,
         lib.CORERING_ERROR_LAGGED: LaggedError,
     }

@@ -10,11 +10,13 @@ from __future__ import annotations
 import select
 import threading
 import time
+import weakref
 from typing import Any, Callable, Optional
 
 from ._native import ffi, lib
 from .errors import Error, check
 from .keeping import KeepAliveThread
+from .messages import Messages
 from .operations import Result, result
 
 #: Most waits end within this time, and then cost one call.
@@ -27,8 +29,11 @@ _TAG = 0
 class Home:
     """What the objects of one database share."""
 
-    def __init__(self, db: Any) -> None:
+    def __init__(self, db: Any, path: str) -> None:
         self.db = db
+        self.messages = Messages(db, path)
+        #: The open watches.
+        self.watches: weakref.WeakSet[object] = weakref.WeakSet()
         self.keep_alive_thread = KeepAliveThread(db)
         self._idle: list[_Queue] = []
 

@@ -433,9 +433,7 @@ class Lock:
                 )
             )
         except NotHeldError:
-            # The engine removes a hold soon after its lease expires. A hold that `upgrade` reported
-            # as lost no longer belongs to this object.
-            if not self._options.lease_ms or str(hold.lost) == _SHARE_LOST:
+            if not self._may_have_expired(hold):
                 raise
             return False
         except Error:
@@ -449,6 +447,12 @@ class Lock:
         finally:
             self._end_use(session)
         return not expired[0]
+
+    def _may_have_expired(self, hold: Hold) -> bool:
+        """Whether an expired lease explains that the engine no longer has this hold. A hold that
+        `upgrade` reported as lost no longer belongs to this object.
+        """
+        return bool(self._options.lease_ms) and str(hold.lost) != _SHARE_LOST
 
     def renew(self) -> None:
         """Renews the lease. A lock with a ttl is renewed automatically."""
@@ -553,7 +557,7 @@ def new_semaphore(
 def new_session(
     home: Home,
     ttl: Span,
-    label: bytes,
+    label: Union[str, bytes],
     keep_alive: bool,
     key: Optional[SessionKey],
     keeps: Any = None,
@@ -569,12 +573,19 @@ def new_session(
         raw.secret = [int.from_bytes(key.secret[:8], "big"), int.from_bytes(key.secret[8:], "big")]
         check(lib.corering_session_keep_alive(db, raw))
     else:
-        kept = ffi.from_buffer(label)
-        options = ffi.new("corering_session_options *")
-        check(lib.corering_session_options_init(options, ffi.sizeof("corering_session_options")))
-        options.ttl_ms, options.label, options.label_len = ms, kept, len(label)
-        options.flags = lib.CORERING_SESSION_TRANSIENT if transient else 0
+        options, kept = session_options(ms, label, transient)
         check(lib.corering_session_open(db, options, raw))
+        del kept
     session = Session(home, raw, ms / 1000, keep_alive, keeps)
     session._transient = transient
     return session
+
+
+def session_options(ttl_ms: int, label: Union[str, bytes], transient: bool) -> tuple[Any, Any]:
+    """Returns a corering_session_options, and the object that must live as long as it is in use."""
+    kept = ffi.from_buffer(label.encode() if isinstance(label, str) else label)
+    options = ffi.new("corering_session_options *")
+    check(lib.corering_session_options_init(options, ffi.sizeof("corering_session_options")))
+    options.ttl_ms, options.label, options.label_len = ttl_ms, kept, len(kept)
+    options.flags = lib.CORERING_SESSION_TRANSIENT if transient else 0
+    return options, kept

@@ -9,7 +9,18 @@ from typing import Any, Optional
 
 from ._native import ffi, lib
 from .errors import Error, check, error
-from .settings import BytesLike, Condition, Span, as_bytes, milliseconds, unix_ms
+from .settings import (
+    Buffer,
+    BytesLike,
+    Condition,
+    KeyspaceLike,
+    Span,
+    as_bytes,
+    as_value,
+    keyspace_number,
+    milliseconds,
+    unix_ms,
+)
 
 
 @dataclass(frozen=True)
@@ -23,27 +34,27 @@ class Operation:
     by: int = 0
     ttl: Optional[Span] = None
     expires_at: Optional[datetime.datetime] = None
-    keyspace: int = 0
+    keyspace: KeyspaceLike = 0
 
     @staticmethod
-    def get(key: BytesLike, *, keyspace: int = 0) -> Operation:
+    def get(key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Operation:
         return Operation(lib.CORERING_OP_GET, as_bytes(key), keyspace=keyspace)
 
     @staticmethod
     def put(
         key: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         *,
         condition: Optional[Condition] = None,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
     ) -> Operation:
         kind = lib.CORERING_OP_PUT if condition is None else lib.CORERING_OP_PUT_IF
-        return Operation(kind, as_bytes(key), as_bytes(value), condition, 0, ttl, expires_at, keyspace)
+        return Operation(kind, as_bytes(key), as_value(value), condition, 0, ttl, expires_at, keyspace)
 
     @staticmethod
-    def delete(key: BytesLike, *, keyspace: int = 0) -> Operation:
+    def delete(key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Operation:
         return Operation(lib.CORERING_OP_DELETE, as_bytes(key), keyspace=keyspace)
 
     @staticmethod
@@ -53,16 +64,53 @@ class Operation:
         *,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
     ) -> Operation:
         """An expiry applies only to a new key."""
         return Operation(lib.CORERING_OP_INCR, as_bytes(key), by=by, ttl=ttl, expires_at=expires_at, keyspace=keyspace)
 
-    def fill(self, place: Any, kept: list[Any]) -> None:
-        """Fills a corering_op. `kept` must live as long as that is in use."""
+    @staticmethod
+    def append(
+        key: BytesLike,
+        value: Buffer,
+        *,
+        ttl: Optional[Span] = None,
+        expires_at: Optional[datetime.datetime] = None,
+        keyspace: KeyspaceLike = 0,
+    ) -> Operation:
+        """Like `Database.append`. The result's `integer` is the new length."""
+        return Operation(lib.CORERING_OP_APPEND, as_bytes(key), as_value(value), ttl=ttl, expires_at=expires_at, keyspace=keyspace)
+
+    @staticmethod
+    def put_sequential(
+        prefix: BytesLike,
+        value: Buffer,
+        *,
+        ttl: Optional[Span] = None,
+        expires_at: Optional[datetime.datetime] = None,
+        keyspace: KeyspaceLike = 0,
+    ) -> Operation:
+        """Like `Database.put_sequential`. The result's `value` is the new key."""
+        kind = lib.CORERING_OP_PUT_SEQUENTIAL
+        return Operation(kind, as_bytes(prefix), as_value(value), ttl=ttl, expires_at=expires_at, keyspace=keyspace)
+
+    @staticmethod
+    def delete_if(key: BytesLike, condition: Condition, *, keyspace: KeyspaceLike = 0) -> Operation:
+        """Like `Database.delete_if`. The result is true if the condition held."""
+        return Operation(lib.CORERING_OP_DELETE_IF, as_bytes(key), condition=condition, keyspace=keyspace)
+
+    @staticmethod
+    def expire(
+        key: BytesLike, ttl: Optional[Span] = None, *, expires_at: Optional[datetime.datetime] = None, keyspace: KeyspaceLike = 0
+    ) -> Operation:
+        """Like `Database.expire`. The result is true if the key existed."""
+        return Operation(lib.CORERING_OP_EXPIRE, as_bytes(key), ttl=ttl, expires_at=expires_at, keyspace=keyspace)
+
+    def fill(self, place: Any, kept: list[Any], db: Any = None) -> None:
+        """Fills a corering_op for the database handle `db`. `kept` must live as long as that is in use."""
         key, value = ffi.from_buffer(self.key), ffi.from_buffer(self.value)
         kept += [key, value]
-        place.kind, place.keyspace = self.kind, self.keyspace
+        place.kind, place.keyspace = self.kind, keyspace_number(self.keyspace, db)
         place.key, place.key_len = key, len(self.key)
         place.value, place.value_len = value, len(self.value)
         place.delta = self.by
@@ -78,11 +126,11 @@ class Operation:
 class Result:
     """The outcome of one operation. True unless it failed, was refused or found nothing."""
 
-    #: The value that a get found.
+    #: The value that a get found, or the key that a sequential put created.
     value: Optional[bytes] = None
     #: The commit version; for a refused put, the version of the current value.
     version: int = 0
-    #: The new number of an increment; 1 if a deleted key existed.
+    #: The new number of an increment; the new length after an append; 1 if a deleted key existed.
     integer: int = 0
     #: The error, if it failed.
     error: Optional[Error] = None
@@ -108,6 +156,6 @@ def run(db: Any, operations: Iterable[Operation], options: Any) -> list[Result]:
     results = ffi.new("corering_result[]", len(given))
     kept: list[Any] = []
     for place, operation in zip(ops, given):
-        operation.fill(place, kept)
+        operation.fill(place, kept, db)
     check(lib.corering_execute(db, ops, len(given), options, results))
     return [result(raw) for raw in results]

@@ -4,11 +4,26 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Iterator
-from typing import Any, Optional, TypeVar, Union, overload
+from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Union, overload
 
 from ._native import ffi, lib
-from .errors import check, last_error
-from .settings import BytesLike, Entry, Value, as_bytes, from_unix_ms
+from .ranges import Bounds, ScanOptions, Selection, bounds_options, range_options
+from .scanning import Scan as Scan
+from .scanning import new_rows, open_scan, split_rows
+from .settings import (
+    BytesLike,
+    Estimate,
+    FullEntry,
+    KeyspaceLike,
+    Value,
+    as_bytes,
+    from_unix_ms,
+    keyspace_number,
+    read_options,
+)
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 T = TypeVar("T")
 
@@ -49,14 +64,16 @@ class Reader:
 
     _db: Any
     _snapshot: Any = ffi.NULL
+    #: Raises for a status below zero, and forwards the engine's messages.
+    _check: Callable[[int], int]
 
     @overload
-    def get(self, key: BytesLike, default: None = None, *, keyspace: int = 0) -> Optional[bytes]: ...
+    def get(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
     @overload
-    def get(self, key: BytesLike, default: T, *, keyspace: int = 0) -> Union[bytes, T]: ...
-    def get(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
+    def get(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
+    def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """The value of a key, or `default`."""
-        key = as_bytes(key)
+        key, keyspace = as_bytes(key), keyspace_number(keyspace, self._db)
         while True:
             buffer = _buffer
             data = buffer.data
@@ -71,33 +88,52 @@ class Reader:
 
     def _grow(self, found: int, key: bytes, keyspace: int) -> None:
         if found != _TOO_SMALL:
-            raise last_error(found)
+            self._check(found)
         value = self.get_value(key, keyspace=keyspace)
         _buffer.resize(max(2 * _buffer.capacity, len(value.data) if value is not None else 0))
 
-    def get_value(self, key: BytesLike, *, keyspace: int = 0) -> Optional[Value]:
+    def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
         """The value of a key with its version and expiry, or None."""
         key = as_bytes(key)
-        options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, self._snapshot])
+        options = read_options(self._db, keyspace, self._snapshot)
         value = ffi.new("corering_value *")
-        if check(lib.corering_get(self._db, key, len(key), options, value)) == lib.CORERING_NOT_FOUND:
+        if self._check(lib.corering_get(self._db, key, len(key), options, value)) == lib.CORERING_NOT_FOUND:
             return None
         try:
             return Value(bytes(ffi.buffer(value.data, value.len)), value.version, from_unix_ms(value.expires_at_ms))
         finally:
             lib.corering_value_free(value)
 
-    def multi_get(self, keys: Iterable[BytesLike], *, keyspace: int = 0) -> list[Optional[bytes]]:
+    def get_buffer(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[memoryview]:
+        """The value of a key as a read-only `memoryview`, without a copy; None if it is missing.
+
+        The bytes stay valid and unchanged as long as anything refers to them, such as a slice or
+        `numpy.frombuffer`, even after an overwrite or `close`. Until then their shard's memtables
+        and SSTables cannot be freed, so copy what you keep for long.
+        """
+        key = as_bytes(key)
+        options = read_options(self._db, keyspace, self._snapshot)
+        value = ffi.new("corering_value *")
+        if self._check(lib.corering_get_pinned(self._db, key, len(key), options, value)) == lib.CORERING_NOT_FOUND:
+            return None
+        data = ffi.gc(value.data, lambda _: lib.corering_value_free(value))
+        return memoryview(ffi.buffer(data, value.len)).toreadonly()
+
+    def multi_get(self, keys: Iterable[BytesLike], *, keyspace: KeyspaceLike = 0) -> list[Optional[bytes]]:
         """Returns the values of many keys, in their order; None for a missing key."""
         key_bytes = [as_bytes(key) for key in keys]
         lens = ffi.new("size_t[]", [len(key) for key in key_bytes])
-        rows = _rows()
+        rows = new_rows()
         status = lib.crpy_multi_get(
-            self._db, b"".join(key_bytes), lens, len(key_bytes), keyspace, self._snapshot, rows
+            self._db, b"".join(key_bytes), lens, len(key_bytes), keyspace_number(keyspace, self._db), self._snapshot, rows
         )
-        check(status)
-        return list(_split_rows(rows))
+        self._check(status)
+        return list(split_rows(rows))
 
+    @overload
+    def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[False] = False, **range_: Unpack[ScanOptions]) -> Scan: ...
+    @overload
+    def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[True], **range_: Unpack[ScanOptions]) -> Scan[FullEntry]: ...
     def scan(
         self,
         prefix: Optional[BytesLike] = None,
@@ -108,19 +144,22 @@ class Reader:
         upper_inclusive: bool = False,
         reverse: bool = False,
         limit: Optional[int] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         strings_only: bool = False,
         keys_only: bool = False,
-    ) -> Scan:
+        full: bool = False,
+    ) -> Scan[Any]:
         """Iterates over entries in key order, on a consistent view.
 
         The range is the keys with `prefix`, the keys from `lower` (inclusive) to `upper`
         (exclusive), or all keys. `reverse` starts at the end of the range and does not change its
         bounds. `strings_only` skips the collections of Redis clients (see `type`). With
-        `keys_only`, every value is empty and none is copied.
+        `keys_only`, every value is empty and none is copied. With `full`, every value is a `Value`,
+        with version and expiry. The result is also a cursor: see `Scan.seek` and `Scan.prev`.
         """
         options, kept = range_options(
-            prefix=prefix,
+            self._db,
+            prefix,
             lower=lower,
             upper=upper,
             lower_exclusive=lower_exclusive,
@@ -131,13 +170,39 @@ class Reader:
             strings_only=strings_only,
             keys_only=keys_only,
         )
-        if options is None:
-            return Scan(ffi.NULL)
-        options.snapshot = self._snapshot
-        iterator = ffi.new("corering_iterator **")
-        check(lib.corering_scan(self._db, options, iterator))
+        if options is not None:
+            options.snapshot = self._snapshot
+        scan = open_scan(lib.corering_scan, self._db, options, self, full)
         del kept
-        return Scan(iterator[0], self)
+        return scan
+
+    def count(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> int:
+        """The exact number of entries that `scan` would return. It visits each key, but reads no
+        value.
+
+        All of keyspace 0 is usually visited only once. The engine then maintains its count, which
+        costs each later write to it a lookup.
+        """
+        options, kept = range_options(self._db, prefix, keyspace=keyspace, **range_)
+        if options is None:
+            return 0
+        options.snapshot = self._snapshot
+        count = ffi.new("uint64_t *")
+        self._check(lib.corering_count(self._db, options, count))
+        del kept
+        return int(count[0])
+
+    def estimate(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **bounds: Unpack[Bounds]) -> Estimate:
+        """Estimates the number of keys in a range and their size with values, usually within 20 %.
+
+        The bounds are those of `scan`. It costs a few thousand gets, however large the range is.
+        """
+        options, kept = bounds_options(self._db, prefix, keyspace, **bounds)
+        options.snapshot = self._snapshot
+        keys, size = ffi.new("uint64_t *"), ffi.new("uint64_t *")
+        self._check(lib.corering_estimate(self._db, options, keys, size))
+        del kept
+        return Estimate(keys[0], size[0])
 
     def __getitem__(self, key: BytesLike) -> bytes:
         value = self.get(key)
@@ -148,11 +213,11 @@ class Reader:
     def __contains__(self, key: object) -> bool:
         return isinstance(key, (bytes, bytearray, memoryview)) and self.exists(key)
 
-    def exists(self, key: BytesLike, *, keyspace: int = 0) -> bool:
+    def exists(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> bool:
         """Whether the key exists. Like `key in db`, but for any keyspace."""
         return self.type(key, keyspace=keyspace) is not None
 
-    def type(self, key: BytesLike, *, keyspace: int = 0) -> Optional[str]:
+    def type(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[str]:
         """Returns the type of a key, or None if it is missing.
 
         Programs write only `"string"`. Redis clients also create collections: `"hash"`, `"list"`,
@@ -161,15 +226,14 @@ class Reader:
         """
         key = as_bytes(key)
         found = ffi.new("uint32_t *")
-        options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, self._snapshot])
-        if check(lib.corering_key_type(self._db, key, len(key), options, found)) == lib.CORERING_NOT_FOUND:
+        options = read_options(self._db, keyspace, self._snapshot)
+        if self._check(lib.corering_key_type(self._db, key, len(key), options, found)) == lib.CORERING_NOT_FOUND:
             return None
         return _TYPE_NAMES.get(found[0], "other")
 
     def __len__(self) -> int:
-        """How many keys keyspace 0 has. It counts them, which takes as long as reading them."""
-        with self.scan(keys_only=True) as entries:
-            return entries.count()
+        """The number of keys in keyspace 0; see `count`."""
+        return self.count()
 
     def __bool__(self) -> bool:
         """True, also if it is empty: `if db:` asks whether there is a database."""
@@ -181,9 +245,9 @@ class Reader:
     def __reversed__(self) -> Iterator[bytes]:
         return (entry.key for entry in self.scan(reverse=True, keys_only=True))
 
-    def keys(self) -> Iterator[bytes]:
-        """All keys of keyspace 0, in order."""
-        return (entry.key for entry in self.scan(keys_only=True))
+    def keys(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> Iterator[bytes]:
+        """The keys that `scan` would return, by default all of keyspace 0. It reads no value."""
+        return (entry.key for entry in self.scan(prefix, keyspace=keyspace, keys_only=True, **range_))
 
     def values(self) -> Iterator[bytes]:
         """All values of keyspace 0, in the order of their keys."""
@@ -192,140 +256,3 @@ class Reader:
     def items(self) -> Scan:
         """All entries of keyspace 0, in the order of their keys."""
         return self.scan()
-
-
-def range_options(
-    *,
-    prefix: Optional[BytesLike] = None,
-    lower: Optional[BytesLike] = None,
-    upper: Optional[BytesLike] = None,
-    lower_exclusive: bool = False,
-    upper_inclusive: bool = False,
-    reverse: bool = False,
-    limit: Optional[int] = None,
-    keyspace: int = 0,
-    strings_only: bool = False,
-    keys_only: bool = False,
-) -> tuple[Any, list[Any]]:
-    """Returns a corering_scan_options (None if `limit` is 0), and the objects that must live as
-    long as it is in use.
-    """
-    options = ffi.new("corering_scan_options *")
-    lib.corering_scan_options_init(options, ffi.sizeof("corering_scan_options"))
-    options.keyspace = keyspace
-    options.flags = (
-        (lib.CORERING_SCAN_REVERSE if reverse else 0)
-        | (lib.CORERING_SCAN_LOWER_EXCLUSIVE if lower_exclusive else 0)
-        | (lib.CORERING_SCAN_UPPER_INCLUSIVE if upper_inclusive else 0)
-        | (lib.CORERING_SCAN_STRINGS_ONLY if strings_only else 0)
-        | (lib.CORERING_SCAN_KEYS_ONLY if keys_only else 0)
-        | lib.CORERING_SCAN_SHORT_FILLS
-    )
-    kept: list[Any] = []
-    for name, bound in (("prefix", prefix), ("lower", lower), ("upper", upper)):
-        if bound is not None:
-            data = as_bytes(bound)
-            kept.append(ffi.new("char[]", data))
-            setattr(options, name, kept[-1])
-            setattr(options, name + "_len", len(data))
-    if limit is not None:
-        if limit < 0:
-            raise ValueError("limit must not be negative")
-        if limit == 0:
-            return None, kept
-        options.limit = limit
-    return options, kept
-
-
-def _rows() -> Any:
-    rows = lib.crpy_rows_new()
-    if rows == ffi.NULL:
-        raise MemoryError
-    return ffi.gc(rows, lib.crpy_rows_free)
-
-
-_ABSENT = 2**64 - 1
-
-
-def _split_rows(rows: Any) -> Iterator[Optional[bytes]]:
-    """Splits a row buffer into its byte strings."""
-    count = rows.count
-    if count == 0:
-        return
-    data: bytes = _unpack(rows.data, rows.len) if rows.len > 0 else b""
-    at = 0
-    for length in _unpack(rows.lens, count):
-        if length == _ABSENT:
-            yield None
-        else:
-            yield data[at : at + length]
-            at += length
-
-
-class Scan(Iterator[Entry]):
-    """An iterator over a range. For one thread at a time. It is freed when exhausted, closed or
-    garbage-collected.
-    """
-
-    def __init__(self, iterator: Any, of: Any = None) -> None:
-        self._iterator = iterator
-        #: Keeps the database, snapshot or transaction alive as long as the scan.
-        self._owner = of
-        self._ready: Iterator[Entry] = iter(())
-        self._rows: Any = None
-        self._rows_per_read = 16
-
-    def __iter__(self) -> Scan:
-        return self
-
-    def __next__(self) -> Entry:
-        for entry in self._ready:
-            return entry
-        if not self._fill():
-            self.close()
-            raise StopIteration
-        return next(self._ready)
-
-    def _fill(self) -> bool:
-        if not self._read():
-            return False
-        cells = list(_split_rows(self._rows))
-        self._ready = map(Entry._make, zip(cells[::2], cells[1::2]))
-        return True
-
-    def _read(self) -> bool:
-        """Fetches the next rows: a few at first, for callers that read only a few, then many at
-        once, up to about a megabyte.
-        """
-        if self._iterator == ffi.NULL:
-            return False
-        if self._rows is None:
-            self._rows = _rows()
-        status = check(lib.crpy_fill(self._iterator, self._rows_per_read, self._rows))
-        self._rows_per_read = 256
-        return bool(status != lib.CORERING_END)
-
-    def count(self) -> int:
-        """Consumes the remaining entries and returns their number."""
-        count = sum(1 for _ in self._ready)
-        while self._read():
-            count += self._rows.count // 2
-        self.close()
-        return count
-
-    def close(self) -> None:
-        """Frees the iterator and discards the remaining entries."""
-        iterator, self._iterator = self._iterator, ffi.NULL
-        self._ready, self._owner = iter(()), None
-        if iterator != ffi.NULL:
-            lib.corering_iterator_free(iterator)
-
-    def __enter__(self) -> Scan:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def __del__(self) -> None:
-        if getattr(self, "_iterator", None) is not None:
-            self.close()

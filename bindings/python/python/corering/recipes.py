@@ -54,7 +54,10 @@ class Mirror:
             if event.version <= self._seen:
                 continue
             for change in event.changes:
-                if change.value is None:
+                if change.is_range:
+                    for key in list(filter(change.covers, self.entries)):
+                        del self.entries[key]
+                elif change.value is None:
                     self.entries.pop(change.key, None)
                 else:
                     self.entries[change.key] = change.value

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import datetime
 import math
+import operator
+import os
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Optional, Protocol, Union
+from typing import Any, NamedTuple, Optional, Protocol, Union, cast
 
 from ._native import ffi, lib
+from .errors import error
 
 #: The types accepted as bytes.
 BytesLike = Union[bytes, bytearray, memoryview]
@@ -22,6 +25,96 @@ def as_bytes(data: BytesLike) -> bytes:
     if isinstance(data, (bytearray, memoryview)):
         return bytes(data)
     raise TypeError(f"bytes are needed, not {type(data).__name__}; encode text first")
+
+
+class Buffer(Protocol):
+    """The types accepted as a value: any object with the buffer protocol, such as a NumPy array."""
+
+    def __buffer__(self, flags: int, /) -> memoryview: ...
+
+
+def as_value(data: Buffer) -> bytes:
+    """Converts a value to bytes. The elements of an array are stored in C order."""
+    if isinstance(data, bytes):
+        return data
+    try:
+        # NumPy's text scalars are both str and buffers.
+        view = None if isinstance(data, str) else memoryview(data)
+    except TypeError:
+        view = None
+    if view is None:
+        raise TypeError(f"bytes are needed, not {type(data).__name__}; encode text first")
+    with view:
+        # In the format of a structure, field names stand between colons.
+        if "O" in "".join(view.format.split(":")[::2]):
+            raise TypeError("bytes are needed, not an array of references to objects")
+        return view.tobytes()
+
+
+class _KeysAndItems(Protocol):
+    def keys(self) -> Iterable[bytes]: ...
+    def __getitem__(self, key: bytes, /) -> Buffer: ...
+
+
+_Pairs = Iterable[tuple[BytesLike, Buffer]]
+
+#: What `dict.update` takes: a mapping, or pairs of key and value.
+Entries = Union[_KeysAndItems, _Pairs]
+
+#: Stands for a default that was not given.
+RAISES: Any = object()
+
+
+def pairs(entries: Any) -> _Pairs:
+    """Iterates over `Entries`."""
+    if hasattr(entries, "items"):
+        return cast(_Pairs, entries.items())
+    if hasattr(entries, "keys"):
+        return ((key, entries[key]) for key in entries.keys())  # noqa: SIM118 (it may not be iterable)
+    return cast(_Pairs, entries)
+
+
+def as_path(path: Union[str, os.PathLike[str]]) -> bytes:
+    """Encodes a path for the library."""
+    directory = os.fsencode(path)
+    if b"\0" in directory:
+        raise ValueError(f"the path {path!r} has a zero byte")
+    return directory
+
+
+class NamedKeyspace:
+    """The identity of a named keyspace: the base of `Keyspace` and `AsyncKeyspace`."""
+
+    def __init__(self, db: Any, name: str, number: int) -> None:
+        self._db = db
+        self.name = name
+        #: Its number, as in `Change.keyspace`. It stays the same until the keyspace is dropped.
+        self.number = number
+
+    def __repr__(self) -> str:
+        return f"<corering.{type(self).__name__} {self.name!r}>"
+
+
+#: A named keyspace, or a keyspace number.
+KeyspaceLike = Union[int, NamedKeyspace]
+
+
+def keyspace_number(keyspace: KeyspaceLike, db: Any) -> int:
+    """The number of a keyspace of the database handle `db`."""
+    if type(keyspace) is int:
+        return keyspace
+    if isinstance(keyspace, NamedKeyspace):
+        if keyspace._db != db:
+            raise error(lib.CORERING_ERROR_INVALID_ARGUMENT, f"the keyspace {keyspace.name!r} belongs to another database object")
+        return keyspace.number
+    if not hasattr(keyspace, "__index__"):
+        raise TypeError(f"keyspace is a number or the result of db.keyspace(name), not {keyspace!r}")
+    return operator.index(keyspace)
+
+
+def read_options(db: Any, keyspace: KeyspaceLike, snapshot: Any = ffi.NULL) -> Any:
+    """A corering_read_options."""
+    return ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace_number(keyspace, db), 0, snapshot])
 
 
 @dataclass(frozen=True)
@@ -82,9 +175,9 @@ class Condition:
         return Condition(lib.CORERING_IF_PRESENT)
 
     @staticmethod
-    def equal(value: BytesLike) -> Condition:
+    def equal(value: Buffer) -> Condition:
         """The value is exactly this."""
-        return Condition(lib.CORERING_IF_EQUAL, as_bytes(value))
+        return Condition(lib.CORERING_IF_EQUAL, as_value(value))
 
     @staticmethod
     def version(version: int) -> Condition:
@@ -128,6 +221,21 @@ class Entry(NamedTuple):
 
     key: bytes
     value: bytes
+
+
+class FullEntry(NamedTuple):
+    """A key, and its value with version and expiry."""
+
+    key: bytes
+    value: Value
+
+
+class Estimate(NamedTuple):
+    """The approximate size of a range."""
+
+    keys: int
+    #: The total length of the keys and values, before compression.
+    bytes: int
 
 
 @dataclass(frozen=True)

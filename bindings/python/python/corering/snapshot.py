@@ -17,6 +17,7 @@ class Snapshot(Reader):
     def __init__(self, db: Any, keeps: Any = None) -> None:
         self._db = db
         self._owner = keeps
+        self._check = check if keeps is None else keeps._check
         out = ffi.new("corering_snapshot **")
         check(lib.corering_snapshot_new(db, out))
         self._snapshot = out[0]

@@ -1,70 +1,39 @@
-"""The asynchronous batches, sessions, scans, watches, transactions and locks. Import them from `corering.aio`."""
+"""The asynchronous batches, sessions, watches, transactions and locks. Import them from `corering.aio`."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine, Generator
+from collections.abc import Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union, overload
+from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Union, overload
 
-from ._native import ffi, lib
+from ._native import lib
+from .async_scanning import AsyncScan
 from .batch import Batch
 from .errors import ClosedError, InvalidHandleError
 from .locks import Lock, Session
-from .reading import Scan
-from .settings import BytesLike, DurabilityLike, Entry, Guards, Value, as_bytes
+from .ranges import Selection
+from .settings import (
+    BytesLike,
+    DurabilityLike,
+    FullEntry,
+    Guards,
+    KeyspaceLike,
+    Value,
+    as_bytes,
+    read_options,
+)
+from .starting import Starting
 from .transactions import How, TransactionBase, scan
+from .updates import resolve
 from .watching import Event, Watch
 
 if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
     from .aio import AsyncDatabase
 
 T = TypeVar("T")
-
-
-class Starting(Coroutine[Any, Any, T]):
-    """A coroutine that is created only when it is awaited."""
-
-    def __init__(self, begin: Callable[[], Coroutine[Any, Any, T]]) -> None:
-        self._begin = begin
-        self._begun: Optional[Coroutine[Any, Any, T]] = None
-
-    def _coroutine(self) -> Coroutine[Any, Any, T]:
-        if self._begun is None:
-            self._begun = self._begin()
-        return self._begun
-
-    def send(self, value: Any) -> Any:
-        return self._coroutine().send(value)
-
-    def throw(self, *what: Any) -> Any:
-        return self._coroutine().throw(*what)
-
-    def close(self) -> None:
-        if self._begun is not None:
-            self._begun.close()
-
-    def __await__(self) -> Generator[Any, Any, T]:
-        return self._coroutine().__await__()
-
-
-class AsyncScan(Starting[Scan]):
-    """The result of `AsyncDatabase.scan`. `async for` reads without blocking the loop; `await`
-    returns a `Scan`.
-    """
-
-    def __init__(self, db: AsyncDatabase, make: Callable[[], Scan]) -> None:
-        self._loop, self._make = db._loop, make
-        super().__init__(self._scan)
-
-    async def _scan(self) -> Scan:
-        return await self._loop.run_in_executor(None, self._make)
-
-    async def __aiter__(self) -> AsyncIterator[Entry]:
-        with await self._scan() as scan:
-            while await self._loop.run_in_executor(None, scan._fill):
-                for entry in scan._ready:
-                    yield entry
 
 
 class AsyncBatch(Batch):
@@ -93,9 +62,9 @@ class OpeningSession(Starting[Session]):
     the session.
     """
 
-    def __init__(self, db: AsyncDatabase, make: Callable[[], Session]) -> None:
+    def __init__(self, db: AsyncDatabase, begin: Callable[[], Coroutine[Any, Any, Session]]) -> None:
         self._loop = db._loop
-        super().__init__(lambda: db._in_thread(make))
+        super().__init__(begin)
 
     async def __aenter__(self) -> Session:
         self._session = await self
@@ -150,9 +119,9 @@ class AsyncWatch:
 class AsyncTransaction(TransactionBase):
     """A transaction of one task.
 
-    Among reads and writes, only `get_for_update` and `scan` suspend. Cancelling the task inside the
-    block rolls the transaction back. A task that is cancelled during the commit does not learn the
-    outcome: call `AsyncDatabase.fate`.
+    Among reads and writes, only `get_for_update`, `scan` and `count` suspend. Cancelling the task
+    inside the block rolls the transaction back. A task that is cancelled during the commit does not
+    learn the outcome: call `AsyncDatabase.fate`.
     """
 
     #: The commit version, once it has committed; 0 if it wrote nothing.
@@ -163,27 +132,27 @@ class AsyncTransaction(TransactionBase):
         self._async_db = db
 
     @overload
-    async def get(self, key: BytesLike, default: None = None, *, keyspace: int = 0) -> Optional[bytes]: ...
+    async def get(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
     @overload
-    async def get(self, key: BytesLike, default: T, *, keyspace: int = 0) -> Union[bytes, T]: ...
-    async def get(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
+    async def get(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
+    async def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """The value as the transaction sees it, own writes included, or `default`."""
         return self._get(lib.corering_tx_get, key, default, keyspace)
 
-    async def get_value(self, key: BytesLike, *, keyspace: int = 0) -> Optional[Value]:
+    async def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
         """The value with its version and expiry, or None."""
         return self._value(lib.corering_tx_get, key, keyspace)
 
     @overload
-    async def get_for_update(self, key: BytesLike, default: None = None, *, keyspace: int = 0) -> Optional[bytes]: ...
+    async def get_for_update(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
     @overload
-    async def get_for_update(self, key: BytesLike, default: T, *, keyspace: int = 0) -> Union[bytes, T]: ...
-    async def get_for_update(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
+    async def get_for_update(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
+    async def get_for_update(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """Locks the key and returns its latest value. No other transaction can change or lock the
         key until this one ends.
         """
         key = as_bytes(key)
-        options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, ffi.NULL])
+        options = read_options(self._db, keyspace)
         queue = self._async_db._queue
 
         def send(at: int) -> int:
@@ -196,9 +165,17 @@ class AsyncTransaction(TransactionBase):
         queue = self._async_db._queue
         await self._async_db._await(lambda at: int(lib.corering_queue_wait_turn(queue, self._tx, at)))
 
-    def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> AsyncScan:
+    @overload
+    def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[False] = False, **range_: Any) -> AsyncScan: ...
+    @overload
+    def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[True], **range_: Any) -> AsyncScan[FullEntry]: ...
+    def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> AsyncScan[Any]:
         """Like `AsyncDatabase.scan`, as the transaction sees it, read a page at a time."""
-        return AsyncScan(self._async_db, lambda: scan(self, prefix, range_))
+        return AsyncScan(self._async_db, lambda: scan(self, prefix, **range_))
+
+    async def count(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> int:
+        """Like `Transaction.count`, in another thread."""
+        return await self._async_db._in_thread(lambda: self._count(prefix, keyspace, range_))
 
     async def commit(self) -> int:
         """Commits, and returns the commit version once it is durable and visible on all shards; 0
@@ -207,6 +184,7 @@ class AsyncTransaction(TransactionBase):
         queue = self._async_db._queue
         with self._committing():
             done = await self._async_db._submit(lambda at: self._send(queue, at))
+        resolve(self._updates, done.value)
         self.version = done.version
         return done.version
 
@@ -259,8 +237,13 @@ class AsyncLock:
 
     async def __aexit__(self, *_: object) -> None:
         lock, self._lock = self._lock, None
-        if lock is not None:
-            await self._do(lock.session.close if self._session is None else lock.release)
+        if lock is None:
+            return
+        if self._session is None:
+            # Ending the session releases the lock, in one write.
+            await self._do(lock.session.close)
+        else:
+            await asyncio.shield(self._db._release(lock))
 
     async def _do(self, call: Callable[[], Any]) -> None:
         """Runs `call` in a thread, to completion even if the task is cancelled meanwhile."""
@@ -268,5 +251,5 @@ class AsyncLock:
 
 
 # Show these classes under the module that exports them.
-for _class in (AsyncBatch, AsyncLock, AsyncScan, AsyncTransaction, AsyncWatch):
+for _class in (AsyncBatch, AsyncLock, AsyncTransaction, AsyncWatch):
     _class.__module__ = "corering.aio"

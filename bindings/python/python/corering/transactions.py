@@ -9,28 +9,39 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Callable, Optional, TypeVar, Union, overload
+from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Union, overload
 
 from ._native import ffi, lib
 from .errors import Error, check
 from .home import Home
 from .locks import Session
 from .operations import Result
-from .reading import Scan, range_options
+from .ranges import Selection, range_options
+from .scanning import Scan, open_scan
 from .settings import (
+    Buffer,
     BytesLike,
     Condition,
     DurabilityLike,
+    FullEntry,
     Guards,
+    KeyspaceLike,
     Span,
     Value,
     as_bytes,
     as_durability,
+    as_value,
     from_unix_ms,
     guards_of,
+    keyspace_number,
     milliseconds,
+    read_options,
     write_options,
 )
+from .updates import Deferred, Updates, resolve, take_results
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 T = TypeVar("T")
 
@@ -81,12 +92,14 @@ class How:
         return options
 
 
-class TransactionBase:
+class TransactionBase(Updates):
     """The common base of blocking and asyncio transactions. For one thread at a time."""
 
     def __init__(self, home: Home, how: How, again: int = 0, keeps: Any = None) -> None:
         """`keeps` is an object that must live as long as the transaction."""
         self._home, self._owner = home, keeps
+        self._db = home.db
+        self._updates: list[Deferred[Any]] = []
         out = ffi.new("corering_tx **")
         check(lib.corering_tx_begin(home.db, how.options(again), out))
         self._tx = ffi.gc(out[0], lib.corering_tx_free)
@@ -114,9 +127,9 @@ class TransactionBase:
         """Neither committed nor rolled back by the program."""
         return self._open
 
-    def _value(self, call: Any, key: BytesLike, keyspace: int) -> Optional[Value]:
+    def _value(self, call: Any, key: BytesLike, keyspace: KeyspaceLike) -> Optional[Value]:
         key = as_bytes(key)
-        options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, ffi.NULL])
+        options = read_options(self._db, keyspace)
         value = ffi.new("corering_value *")
         if check(call(self._tx, key, len(key), options, value)) == lib.CORERING_NOT_FOUND:
             return None
@@ -125,31 +138,31 @@ class TransactionBase:
         finally:
             lib.corering_value_free(value)
 
-    def _get(self, call: Any, key: BytesLike, default: Any, keyspace: int) -> Any:
+    def _get(self, call: Any, key: BytesLike, default: Any, keyspace: KeyspaceLike) -> Any:
         found = self._value(call, key, keyspace)
         return default if found is None else found.data
 
     def _put(
         self,
         key: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         ttl: Optional[Span],
         expires_at: Optional[datetime.datetime],
-        keyspace: int,
+        keyspace: KeyspaceLike,
         session: Optional[Session] = None,
     ) -> None:
-        key, value = as_bytes(key), as_bytes(value)
-        options = write_options(ttl, expires_at, None, keyspace, None, session)
+        key, value = as_bytes(key), as_value(value)
+        options = write_options(ttl, expires_at, None, keyspace_number(keyspace, self._db), None, session)
         check(lib.corering_tx_put(self._tx, key, len(key), value, len(value), options))
 
     def put(
         self,
         key: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         *,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         session: Optional[Session] = None,
     ) -> None:
         """Stores a value when the transaction commits. With a `session`, the key is deleted when
@@ -157,32 +170,51 @@ class TransactionBase:
         """
         self._put(key, value, ttl, expires_at, keyspace, session)
 
-    def delete(self, key: BytesLike, *, keyspace: int = 0) -> None:
+    def delete(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> None:
         """Removes a key when the transaction commits. It does not report whether the key existed,
         since that would be a read: use `key in tx`.
         """
         key = as_bytes(key)
-        check(lib.corering_tx_delete(self._tx, key, len(key), write_options(None, None, None, keyspace)))
+        check(lib.corering_tx_delete(self._tx, key, len(key), write_options(None, None, None, keyspace_number(keyspace, self._db))))
 
     def put_if(
         self,
         key: BytesLike,
-        value: BytesLike,
+        value: Buffer,
         condition: Condition,
         *,
         ttl: Optional[Span] = None,
         expires_at: Optional[datetime.datetime] = None,
-        keyspace: int = 0,
+        keyspace: KeyspaceLike = 0,
         session: Optional[Session] = None,
     ) -> bool:
         """Stores a value if `condition` holds for what the transaction sees, which must then still hold at the commit."""
-        key, value = as_bytes(key), as_bytes(value)
+        key, value = as_bytes(key), as_value(value)
         asked = ffi.new("corering_condition *")
         kept = condition.fill(asked)
-        options = write_options(ttl, expires_at, None, keyspace, None, session)
+        options = write_options(ttl, expires_at, None, keyspace_number(keyspace, self._db), None, session)
         status = check(lib.corering_tx_put_if(self._tx, key, len(key), value, len(value), asked, options))
         del kept
         return bool(status == lib.CORERING_OK)
+
+    def _add(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]] = None) -> None:
+        call = getattr(lib, "corering_tx_" + name)
+        if update is None:
+            check(call(self._tx, *arguments))
+        else:
+            index = ffi.new("size_t *")
+            check(call(self._tx, *arguments, index))
+            # This drops the updates that were rolled back to a savepoint.
+            self._updates[index[0] :] = [update]
+
+    def _count(self, prefix: Optional[BytesLike], keyspace: KeyspaceLike, range_: Selection) -> int:
+        options, kept = range_options(self._db, prefix, keyspace=keyspace, **range_)
+        if options is None:
+            return 0
+        count = ffi.new("uint64_t *")
+        check(lib.corering_tx_count(self._tx, options, count))
+        del kept
+        return int(count[0])
 
     def guard(self, guard: Guards) -> None:
         """The commit takes effect only if these locks are held at that moment, else it fails with `FencedError`."""
@@ -267,29 +299,29 @@ class Transaction(TransactionBase):
     version: Optional[int] = None
 
     @overload
-    def get(self, key: BytesLike, default: None = None, *, keyspace: int = 0) -> Optional[bytes]: ...
+    def get(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
     @overload
-    def get(self, key: BytesLike, default: T, *, keyspace: int = 0) -> Union[bytes, T]: ...
-    def get(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
+    def get(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
+    def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """The value as the transaction sees it, own writes included, or `default`."""
         return self._get(lib.corering_tx_get, key, default, keyspace)
 
-    def get_value(self, key: BytesLike, *, keyspace: int = 0) -> Optional[Value]:
+    def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
         """The value with its version and expiry, or None."""
         return self._value(lib.corering_tx_get, key, keyspace)
 
     @overload
-    def get_for_update(self, key: BytesLike, default: None = None, *, keyspace: int = 0) -> Optional[bytes]: ...
+    def get_for_update(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
     @overload
-    def get_for_update(self, key: BytesLike, default: T, *, keyspace: int = 0) -> Union[bytes, T]: ...
-    def get_for_update(self, key: BytesLike, default: Any = None, *, keyspace: int = 0) -> Any:
+    def get_for_update(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
+    def get_for_update(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """Locks the key and returns its latest value. No other transaction can change or lock the
         key until this one ends.
         """
         if not self._home.is_main_thread():
             return self._get(lib.corering_tx_get_for_update, key, default, keyspace)
         key = as_bytes(key)
-        options = ffi.new("corering_read_options *", [ffi.sizeof("corering_read_options"), keyspace, 0, ffi.NULL])
+        options = read_options(self._db, keyspace)
         found = self._wait(
             lambda queue: int(lib.corering_queue_get_for_update(queue, self._tx, key, len(key), options, 0))
         )
@@ -311,9 +343,17 @@ class Transaction(TransactionBase):
             raise done.error
         return done
 
-    def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> Scan:
+    @overload
+    def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[False] = False, **range_: Any) -> Scan: ...
+    @overload
+    def scan(self, prefix: Optional[BytesLike] = None, *, full: Literal[True], **range_: Any) -> Scan[FullEntry]: ...
+    def scan(self, prefix: Optional[BytesLike] = None, **range_: Any) -> Scan[Any]:
         """Like `Database.scan`, as the transaction sees it, read a page at a time."""
-        return scan(self, prefix, range_)
+        return scan(self, prefix, **range_)
+
+    def count(self, prefix: Optional[BytesLike] = None, *, keyspace: KeyspaceLike = 0, **range_: Unpack[Selection]) -> int:
+        """Like `Database.count`, as the transaction sees it. The range counts as read."""
+        return self._count(prefix, keyspace, range_)
 
     def __getitem__(self, key: BytesLike) -> bytes:
         found = self._value(lib.corering_tx_get, key, 0)
@@ -321,7 +361,7 @@ class Transaction(TransactionBase):
             raise KeyError(key)
         return found.data
 
-    def __setitem__(self, key: BytesLike, value: BytesLike) -> None:
+    def __setitem__(self, key: BytesLike, value: Buffer) -> None:
         self._put(key, value, None, None, 0)
 
     def __delitem__(self, key: BytesLike) -> None:
@@ -337,9 +377,10 @@ class Transaction(TransactionBase):
         if it wrote nothing.
         """
         self._open = False
-        version = ffi.new("uint64_t *")
+        version, results = ffi.new("uint64_t *"), ffi.new("corering_value *")
         with self._committing():
-            check(lib.corering_tx_commit(self._tx, version))
+            self._home.messages.check(lib.corering_tx_commit_results(self._tx, version, results))
+        resolve(self._updates, take_results(results))
         self.version = int(version[0])
         return self.version
 
@@ -354,14 +395,11 @@ class Transaction(TransactionBase):
         self._abandon()
 
 
-def scan(tx: TransactionBase, prefix: Optional[BytesLike], range_: dict[str, Any]) -> Scan:
-    options, kept = range_options(prefix=prefix, **range_)
-    if options is None:
-        return Scan(ffi.NULL)
-    iterator = ffi.new("corering_iterator **")
-    check(lib.corering_tx_scan(tx._tx, options, iterator))
+def scan(tx: TransactionBase, prefix: Optional[BytesLike], *, full: bool = False, **range_: Any) -> Scan[Any]:
+    options, kept = range_options(tx._db, prefix, **range_)
+    opened = open_scan(lib.corering_tx_scan, tx._tx, options, tx, full)
     del kept
-    return Scan(iterator[0], tx)
+    return opened
 
 
 def fate(db: Any, id: bytes) -> Optional[int]:

@@ -1,4 +1,4 @@
-"""Watches: every change of a key or prefix, in commit order."""
+"""Watches: every change of a key, prefix or range, in commit order."""
 
 from __future__ import annotations
 
@@ -11,12 +11,21 @@ from typing import Any, Optional
 from ._native import ffi, lib
 from .errors import ClosedError, InvalidHandleError, check
 from .home import Home
-from .settings import BytesLike, Span, as_bytes, from_unix_ms, wait_ms
+from .settings import (
+    BytesLike,
+    KeyspaceLike,
+    Span,
+    Value,
+    as_bytes,
+    from_unix_ms,
+    keyspace_number,
+    wait_ms,
+)
 
 
 @dataclass(frozen=True)
 class Change:
-    """What happened to a key."""
+    """What happened to a key, or to a range of keys."""
 
     key: bytes
     #: None: the key was deleted.
@@ -26,6 +35,21 @@ class Change:
     #: When the value expires. The expiry is reported as a further event.
     expires_at: Optional[datetime.datetime]
     keyspace: int
+    #: Whether this is a range delete: of the keys from `key` (inclusive) to `upper` (exclusive;
+    #: None: no bound), clipped to the watch. A watch of one key gets an ordinary delete instead.
+    is_range: bool = False
+    upper: Optional[bytes] = None
+    #: For a watch with `previous`: the value before the change; None if the key did not exist.
+    previous: Optional[Value] = None
+    #: False if `previous` is not known: it was not requested, this is a range delete, or the change
+    #: was replayed from the log.
+    previous_known: bool = False
+
+    def covers(self, key: bytes) -> bool:
+        """Whether this change applies to `key`."""
+        if not self.is_range:
+            return key == self.key
+        return self.key <= key and (self.upper is None or key < self.upper)
 
 
 @dataclass(frozen=True)
@@ -44,9 +68,12 @@ class Watch(Iterator[Event]):
     back. In both cases `progress` is the version to watch from.
     """
 
+    _has_previous = False
+
     def __init__(self, handle: Any, home: Home, keeps: Any = None) -> None:
         self._watch = handle
         self._home, self._owner = home, keeps
+        home.watches.add(self)
         self._version = ffi.new("uint64_t *")
         #: The changes read so far of the current event, their number, and the buffer for the next
         #: one. The tuple is replaced as a whole, and a change stays in its buffer until then, so
@@ -75,14 +102,7 @@ class Watch(Iterator[Event]):
             changes, count, raw = self._partial_event
             if raw.version == 0 and check(lib.corering_watch_next(handle, longest, raw)) == lib.CORERING_END:
                 return None
-            deleted = raw.flags & lib.CORERING_CHANGE_DELETED
-            change = Change(
-                bytes(ffi.buffer(raw.key, raw.key_len)) if raw.key_len else b"",
-                None if deleted else bytes(ffi.buffer(raw.value, raw.value_len)) if raw.value_len else b"",
-                int(raw.version),
-                from_unix_ms(raw.expires_at_ms),
-                int(raw.keyspace),
-            )
+            change = self._change(handle, raw)
             changes[count:] = [change]
             if raw.flags & lib.CORERING_CHANGE_MORE:
                 self._partial_event = (changes, count + 1, ffi.new("corering_change *"))
@@ -90,6 +110,22 @@ class Watch(Iterator[Event]):
             event = Event(change.version, tuple(changes))
             self._partial_event = ([], 0, ffi.new("corering_change *"))
             return event
+
+    def _change(self, handle: Any, raw: Any) -> Change:
+        key = bytes(ffi.buffer(raw.key, raw.key_len)) if raw.key_len else b""
+        value = bytes(ffi.buffer(raw.value, raw.value_len)) if raw.value_len else b""
+        if raw.flags & lib.CORERING_CHANGE_RANGE:
+            return Change(key, None, raw.version, None, raw.keyspace, is_range=True, upper=value or None)
+        previous, known = self._previous(handle) if self._has_previous else (None, False)
+        stored = None if raw.flags & lib.CORERING_CHANGE_DELETED else value
+        return Change(key, stored, raw.version, from_unix_ms(raw.expires_at_ms), raw.keyspace, previous=previous, previous_known=known)
+
+    def _previous(self, handle: Any) -> tuple[Optional[Value], bool]:
+        raw = ffi.new("corering_change *")
+        status = check(lib.corering_watch_previous(handle, raw))
+        if status != lib.CORERING_OK:
+            return None, status == lib.CORERING_NOT_FOUND
+        return Value(bytes(ffi.buffer(raw.value, raw.value_len)), raw.version, from_unix_ms(raw.expires_at_ms)), True
 
     @property
     def progress(self) -> int:
@@ -105,6 +141,7 @@ class Watch(Iterator[Event]):
         self._partial_event = ([], 0, ffi.new("corering_change *"))
         if watch != ffi.NULL:
             lib.corering_watch_free(watch)
+            self._home.watches.discard(self)
 
     def __iter__(self) -> Watch:
         return self
@@ -136,22 +173,36 @@ def new_watch(
     prefix: Optional[BytesLike],
     since: Optional[int],
     limit_bytes: int,
-    keyspace: int,
-    keeps: Any = None,
+    keyspace: KeyspaceLike,
+    keeps: Any,
+    lower: Optional[BytesLike],
+    upper: Optional[BytesLike],
+    previous: bool,
 ) -> Watch:
     """`keeps` is an object that must live as long as the watch."""
     if key is not None and prefix is not None:
         raise ValueError("pass either a key or a prefix, not both")
+    is_range = lower is not None or upper is not None
+    if is_range and (key is not None or prefix is not None):
+        raise ValueError("lower and upper cannot be combined with a key or a prefix")
+    end = b"" if upper is None else as_bytes(upper)
+    if upper is not None and not end:
+        raise ValueError("upper is empty, so no key is below it; pass None for no bound")
     options = ffi.new("corering_watch_options *")
     check(lib.corering_watch_options_init(options, ffi.sizeof("corering_watch_options")))
-    watched = as_bytes(key if key is not None else prefix if prefix is not None else b"")
-    kept = ffi.from_buffer(watched)
-    options.keyspace, options.limit_bytes = keyspace, limit_bytes
+    watched = as_bytes(next((given for given in (key, prefix, lower) if given is not None), b""))
+    kept, kept_end = ffi.from_buffer(watched), ffi.from_buffer(end)
+    options.keyspace, options.limit_bytes = keyspace_number(keyspace, home.db), limit_bytes
     options.key, options.key_len = kept, len(watched)
-    options.flags = 0 if key is not None else lib.CORERING_WATCH_PREFIX
+    options.upper, options.upper_len = kept_end, len(end)
+    options.flags = 0 if key is not None else lib.CORERING_WATCH_RANGE if is_range else lib.CORERING_WATCH_PREFIX
+    if previous:
+        options.flags |= lib.CORERING_WATCH_PREVIOUS
     if since is not None:
         options.flags |= lib.CORERING_WATCH_FROM
         setattr(options, "from", since)
     handle = ffi.new("corering_watch **")
     check(lib.corering_watch_new(home.db, options, handle))
-    return Watch(handle[0], home, keeps)
+    watch = Watch(handle[0], home, keeps)
+    watch._has_previous = previous
+    return watch

@@ -1,0 +1,99 @@
+"""Scans and cursors for asyncio. Import them from `corering.aio`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar
+
+from .scanning import E, Scan
+from .settings import BytesLike
+from .starting import Starting
+
+if TYPE_CHECKING:
+    from .aio import AsyncDatabase
+
+T = TypeVar("T")
+
+
+class AsyncScan(Starting[Scan[E]]):
+    """The result of `AsyncDatabase.scan`. `async for` reads without blocking the loop, and
+    `async with` gives an `AsyncCursor`. `await` returns a `Scan`.
+    """
+
+    __module__ = "corering.aio"
+
+    def __init__(self, db: AsyncDatabase, make: Callable[[], Scan[E]]) -> None:
+        self._loop = db._loop
+        self._make: Callable[[], Scan[E]] = make
+        super().__init__(self._scan)
+
+    async def _scan(self) -> Scan[E]:
+        return await self._loop.run_in_executor(None, self._make)
+
+    async def __aiter__(self) -> AsyncIterator[E]:
+        with await self._scan() as scan:
+            while await self._loop.run_in_executor(None, scan._fill):
+                for entry in scan._ready:
+                    yield entry
+
+    async def __aenter__(self) -> AsyncCursor[E]:
+        self._cursor: AsyncCursor[E] = AsyncCursor(await self._scan())
+        return self._cursor
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._cursor._close()
+
+
+class AsyncCursor(AsyncIterator[E]):
+    """A scan of one task that can seek and step back: `async with db.scan() as cursor:`. It reads
+    in another thread. After a cancelled call, its position is unspecified until the next seek.
+    """
+
+    __module__ = "corering.aio"
+
+    def __init__(self, scan: Scan[E]) -> None:
+        self._scan: Scan[E] = scan
+        #: The last call in another thread, which outlives a cancelled task.
+        self._running: Optional[asyncio.Future[Any]] = None
+
+    async def seek(self, key: Optional[BytesLike] = None) -> bool:
+        """Like `Scan.seek`."""
+        return await self._in_thread(lambda: self._scan.seek(key))
+
+    async def seek_back(self, key: Optional[BytesLike] = None) -> bool:
+        """Like `Scan.seek_back`."""
+        return await self._in_thread(lambda: self._scan.seek_back(key))
+
+    async def prev(self) -> Optional[E]:
+        """Like `Scan.prev`."""
+        return await self._in_thread(self._scan.prev)
+
+    async def next(self) -> Optional[E]:
+        """The next entry, or None at the end."""
+        await self._settle()
+        entry: Optional[E] = next(self._scan._ready, None)
+        if entry is None and await self._in_thread(self._scan._fill):
+            entry = next(self._scan._ready)
+        return entry
+
+    async def __anext__(self) -> E:
+        entry = await self.next()
+        if entry is None:
+            raise StopAsyncIteration
+        return entry
+
+    async def _settle(self) -> None:
+        if self._running is not None and not self._running.done():
+            await asyncio.wait([self._running])
+
+    async def _in_thread(self, call: Callable[[], T]) -> T:
+        await self._settle()
+        self._running = running = asyncio.get_running_loop().run_in_executor(None, call)
+        return await asyncio.shield(running)
+
+    async def _close(self) -> None:
+        try:
+            await self._settle()
+        finally:
+            self._scan.close()

@@ -1,0 +1,169 @@
+"""The completion queue and the message descriptor of an `AsyncDatabase`, polled by its event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import os
+from typing import Any, Callable, Optional, TypeVar
+
+from ._native import ffi, lib
+from .database import Database
+from .errors import ClosedError, check, last_error
+from .locks import Session
+from .operations import Operation, Result, result
+from .settings import DurabilityLike, Guards, write_options
+
+T = TypeVar("T")
+
+_REAP_BATCH = 256
+
+
+class Completions:
+    """Submits requests to a completion queue, and resolves a future for each."""
+
+    def __init__(self, db: Database, capacity: int) -> None:
+        self._db = db
+        self._loop = asyncio.get_running_loop()
+        self._capacity = capacity
+        queue = ffi.new("corering_queue **")
+        check(lib.corering_queue_new(db._db, capacity, queue))
+        self._queue: Any = queue[0]
+        fd = ffi.new("int32_t *")
+        check(lib.corering_queue_fd(self._queue, fd))
+        self._fd = int(fd[0])
+        self._results = ffi.new("corering_result[]", _REAP_BATCH)
+        self._count = ffi.new("size_t *")
+        self._open: dict[int, asyncio.Future[Result]] = {}
+        self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()
+        #: Tags in `_open` of waits on other parties, such as another transaction, and of lock
+        #: waits, which can be cancelled.
+        self._waits: set[int] = set()
+        self._lock_waits: set[int] = set()
+        self._next = 0
+        self._closing = False
+        self._closed = False
+        self._loop.add_reader(self._fd, self._reap)
+        check(lib.corering_message_fd(db._db, fd))
+        # A duplicate, because the database may be closed first, or be wrapped twice in one loop.
+        self._message_file = open(os.dup(fd[0]), "rb", buffering=0)  # noqa: SIM115 (closed by `_stop_messages`)
+        self._loop.add_reader(self._message_file, self._forward_messages)
+
+    def _forward_messages(self) -> None:
+        if not self._db._home.messages.forward():
+            self._stop_messages()
+
+    def _stop_messages(self) -> None:
+        if not self._message_file.closed:
+            self._loop.remove_reader(self._message_file)
+            self._message_file.close()
+
+    def _end(self) -> None:
+        if not self._closed:
+            self._closed = True
+            self._loop.remove_reader(self._fd)
+            self._stop_messages()
+            for waiting in self._waiting:
+                if not waiting.done():
+                    waiting.set_result(None)
+            check(lib.corering_queue_free(self._queue))
+
+    def __del__(self) -> None:
+        if not getattr(self, "_closed", True):
+            # The loop's reader kept this object alive, so the loop is gone too.
+            lib.corering_queue_free(self._queue)
+            if hasattr(self, "_message_file"):
+                self._message_file.close()
+
+    async def _in_thread(self, call: Callable[[], T]) -> T:
+        if self._closing:
+            raise closed_error()
+        return await self._loop.run_in_executor(None, call)
+
+    async def _run(
+        self,
+        operation: Operation,
+        durability: Optional[DurabilityLike],
+        guard: Optional[Guards] = None,
+        session: Optional[Session] = None,
+    ) -> Result:
+        options = write_options(None, None, durability, 0, guard, session)
+        return await self._submit(lambda at: self._send(operation, options, at))
+
+    async def _submit(self, send: Callable[[int], int]) -> Result:
+        _, outcome = await self._begin(send)
+        done = await outcome
+        if done.error is not None:
+            raise done.error
+        return done
+
+    async def _await(self, send: Callable[[int], int]) -> Result:
+        """Like `_submit`, for a wait that depends on others and may never end."""
+        at, outcome = await self._begin(send)
+        self._waits.add(at)
+        try:
+            done = await outcome
+        finally:
+            self._waits.discard(at)
+        if done.error is not None:
+            raise done.error
+        return done
+
+    async def _begin(self, send: Callable[[int], int]) -> tuple[int, asyncio.Future[Result]]:
+        """Submits a request once the queue has a free slot. Returns its tag and the future of its
+        completion.
+        """
+        try:
+            while True:
+                if self._closing:
+                    raise closed_error()
+                at = self._next
+                status = send(at)
+                if status >= 0:
+                    break
+                if status != lib.CORERING_ERROR_BUSY:
+                    raise last_error(status)
+                await self._turn()
+        except BaseException:
+            # This task may have been woken for a free slot, so pass the wake-up on.
+            self._wake_one()
+            raise
+        self._next = at + 1
+        future: asyncio.Future[Result] = self._loop.create_future()
+        self._open[at] = future
+        return at, future
+
+    async def _turn(self) -> None:
+        """Waits until a completion was reaped."""
+        turn: asyncio.Future[None] = self._loop.create_future()
+        self._waiting.append(turn)
+        await turn
+
+    def _send(self, operation: Operation, options: Any, at: int) -> int:
+        op = ffi.new("corering_op *")
+        kept: list[Any] = []
+        operation.fill(op, kept, self._db._db)
+        op.user_data = at
+        return int(lib.corering_queue_submit(self._queue, op, 1, options, self._count))
+
+    def _reap(self) -> None:
+        check(lib.corering_queue_reap(self._queue, self._results, _REAP_BATCH, self._count))
+        for at in range(self._count[0]):
+            raw = self._results[at]
+            future = self._open.pop(raw.user_data, None)
+            done = result(raw)
+            # The caller may have been cancelled. Its write took effect anyway.
+            if future is not None and not future.done():
+                future.set_result(done)
+            self._wake_one()
+
+    def _wake_one(self) -> None:
+        while self._waiting:
+            turn = self._waiting.popleft()
+            if not turn.done():
+                turn.set_result(None)
+                break
+
+
+def closed_error() -> ClosedError:
+    return ClosedError("the asynchronous database is closed", lib.CORERING_ERROR_CLOSED)

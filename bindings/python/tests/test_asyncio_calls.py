@@ -1,0 +1,120 @@
+"""Keyspaces, cursors, blind updates, loads and queued lock calls in asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+from collections.abc import AsyncIterator, Awaitable
+from typing import Any, Callable
+
+import corering
+import pytest
+from corering import Condition, aio
+
+
+def run(db: corering.Database, test: Callable[[aio.AsyncDatabase], Awaitable[None]]) -> None:
+    async def main() -> None:
+        async with aio.AsyncDatabase(db) as adb:
+            await asyncio.wait_for(test(adb), 300)
+
+    asyncio.run(main())
+
+
+class NoThreads(concurrent.futures.ThreadPoolExecutor):
+    def submit(self, *args: Any, **kwargs: Any) -> Any:
+        raise AssertionError("a call left the event loop's thread")
+
+
+def test_writes_sessions_and_releases_use_the_queue(db: corering.Database) -> None:
+    async def test(adb: aio.AsyncDatabase) -> None:
+        asyncio.get_running_loop().set_default_executor(NoThreads())
+        session = await adb.session(label="worker", ttl=600)
+        assert [(info.id, info.label, info.ttl) for info in db.sessions()] == [(session.id, b"worker", 600)]
+        async with adb.lock("l", session=session) as lock:
+            key, version = await adb.put_sequential(b"s/", b"v", session=session)
+            assert db.get_value(key) == (b"v", version, None) and db.key_session(key) == session.id
+            assert await adb.append(b"k", b"ab", guard=lock) == 2
+        assert not lock.held and db.lock_info("l") == []
+        async with adb.lock("l", session=session, lease=0.02):
+            while db.lock_info("l"):
+                await asyncio.sleep(0.01)
+        assert await adb.expire(b"k", 1000) and not await adb.expire(b"missing")
+        assert not await adb.delete_if(b"k", Condition.absent()) and await adb.delete_if(b"k", Condition.present())
+        async with adb.batch() as batch:
+            first = batch.incr(b"n")
+        async with adb.transaction() as tx:
+            second = tx.incr(b"n")
+        assert (first.result, second.result) == (1, 2)
+        assert await adb.delete_range(b"s/") > version and list(db) == [b"n"]
+        session.close()
+
+    run(db, test)
+
+
+def test_a_lock_is_released_after_the_queue_has_closed(db: corering.Database) -> None:
+    async def test(adb: aio.AsyncDatabase) -> None:
+        async with adb.session() as session:
+            async with adb.lock("l", session=session):
+                await adb.close()
+            assert db.lock_info("l") == []
+
+    run(db, test)
+
+
+def test_keyspaces(db: corering.Database) -> None:
+    async def test(adb: aio.AsyncDatabase) -> None:
+        users = await adb.keyspace("users")
+        await users.update({b"a": b"1", b"b": b"2", b"c": b"3"})
+        assert await users.incr(b"a") == 2 and await users.setdefault(b"d", b"4") == b"4"
+        assert await users.get_buffer(b"a") == memoryview(b"2")
+        assert await users.pop(b"b") == b"2" and await users.popitem() == (b"a", b"2")
+        assert [key async for key in users.keys(lower=b"d")] == [b"d"] and db.get(b"c", keyspace=users) == b"3"
+        async with adb.transaction() as tx:
+            assert await tx.count(keyspace=users) == await users.count() == (await users.estimate()).keys == 2
+        await users.clear()
+        assert await users.count() == await adb.count() == 0 and await adb.keyspaces() == ["users"]
+        assert await adb.drop_keyspace("users")
+        with pytest.raises(corering.InvalidArgumentError):
+            await users.put(b"k", b"v")
+
+    run(db, test)
+
+
+def test_cursors(db: corering.Database) -> None:
+    db.update((b"%02d" % n, b"v") for n in range(50))
+
+    async def test(adb: aio.AsyncDatabase) -> None:
+        async with adb.transaction() as tx:
+            for scan in (adb.scan(full=True), tx.scan(full=True)):
+                async with scan as cursor:
+                    assert await cursor.seek(b"475") and [entry.key async for entry in cursor] == [b"48", b"49"]
+                    assert await cursor.prev() == (b"49", db.get_value(b"49"))
+                    assert await cursor.seek_back(b"005") and await cursor.next() == (b"00", db.get_value(b"00"))
+                    assert await cursor.prev() is None
+
+    run(db, test)
+
+
+def test_loads(db: corering.Database) -> None:
+    async def entries() -> AsyncIterator[tuple[bytes, bytes]]:
+        for n in range(100):
+            yield b"c%03d" % n, bytes(30000)
+
+    async def test(adb: aio.AsyncDatabase) -> None:
+        seen: list[corering.LoadProgress] = []
+        async with adb.load(sorted=True, progress=seen.append) as load:
+            await asyncio.gather(*(load.put(b"a%03d" % n, bytes(30000)) for n in range(100)))
+            await load.update((b"b%03d" % n, bytes(30000)) for n in range(100))
+            await load.update(entries())
+            assert len(db) == 0
+        assert len(db) == seen[-1].entries == 300 and seen[-1].phase == "committed" and load.version
+
+        with pytest.raises(corering.ClosedError, match="CancelledError"):
+            async with adb.load() as load:
+                task = asyncio.ensure_future(load.update((b"d%03d" % n, bytes(30000)) for n in range(100)))
+                await asyncio.sleep(0)
+                task.cancel()
+                await asyncio.wait([task])
+        assert len(db) == 300
+
+    run(db, test)

@@ -1,0 +1,86 @@
+"""Blind updates: on the database, in batches and in transactions."""
+
+from __future__ import annotations
+
+import datetime
+from typing import Optional
+
+import corering
+import pytest
+from corering import Condition, Operation
+
+
+def expiry(db: corering.Database, key: bytes) -> Optional[datetime.datetime]:
+    value = db.get_value(key)
+    assert value is not None
+    return value.expires_at
+
+
+def test_single_updates(db: corering.Database) -> None:
+    assert db.append(b"k", b"ab") == 2 and db.append(b"k", b"c") == 3
+    assert db.expire(b"k", 1000) and expiry(db, b"k") is not None and db[b"k"] == b"abc"
+    assert db.expire(b"k") and expiry(db, b"k") is None and not db.expire(b"missing", 1)
+    assert not db.delete_if(b"k", Condition.equal(b"ab")) and db.delete_if(b"k", Condition.equal(b"abc")) and b"k" not in db
+
+
+def test_updates_as_operations(db: corering.Database) -> None:
+    operations = [Operation.append(b"k", b"ab"), Operation.expire(b"k", 1000), Operation.delete_if(b"k", Condition.absent())]
+    appended, expired, refused, numbered = db.execute([*operations, Operation.put_sequential(b"s", b"v")])
+    assert appended.integer == 2 and expired and expiry(db, b"k") and not refused and db[numbered.value or b""] == b"v"
+
+
+@pytest.mark.parametrize("kind", ["batch", "transaction"])
+def test_results_arrive_with_the_commit(db: corering.Database, kind: str) -> None:
+    db.update({b"n": b"5", b"old": b"x", b"ttl": b""})
+    with getattr(db, kind)() as writes:
+        results = [
+            writes.incr(b"n", -7),
+            writes.append(b"log", b"abc"),
+            writes.delete_if(b"old", Condition.equal(b"x")),
+            writes.expire(b"ttl", 1000),
+            writes.expire(b"missing", 1000),
+        ]
+        key = writes.put_sequential(b"outbox/", b"mail")
+        with pytest.raises(RuntimeError, match="not committed"):
+            _ = key.result
+    assert [update.result for update in results] == [-2, 3, True, True, False]
+    assert db[key.result] == b"mail" and b"old" not in db and expiry(db, b"ttl") is not None
+
+
+@pytest.mark.parametrize("kind", ["batch", "transaction"])
+def test_a_failed_condition_writes_nothing(db: corering.Database, kind: str) -> None:
+    with pytest.raises(corering.ConditionFailedError), getattr(db, kind)() as writes:
+        count = writes.incr(b"n")
+        writes.delete_if(b"k", Condition.present())
+    assert len(db) == 0 and not count.done
+
+
+def test_the_end_of_a_block_does_not_repeat_an_increment(db: corering.Database) -> None:
+    with db.batch() as batch:
+        dropped = batch.incr(b"n", 100)
+        batch.clear()
+        assert batch.nbytes == 0
+        first = batch.incr(b"n")
+        assert batch.put(b"k", bytes(1000)).nbytes > 1000
+        batch.commit()
+        second = batch.incr(b"n", 10)
+    assert (dropped.done, first.result, second.result, db[b"n"]) == (False, 1, 11, b"11")
+
+
+def test_a_savepoint_discards_updates(db: corering.Database) -> None:
+    with db.transaction() as tx:
+        updates = []
+        for by in (1, 10):
+            updates.append(tx.incr(b"n", by))
+            with tx.savepoint() as savepoint:
+                updates.append(tx.incr(b"n", 100))
+                savepoint.rollback()
+    assert [update.result if update.done else None for update in updates] == [1, None, 11, None]
+
+
+def test_increments_do_not_conflict(db: corering.Database) -> None:
+    transactions = [db.transaction(durability="none") for _ in range(64)]
+    counts = [tx.incr(b"n") for tx in transactions]
+    for tx in transactions:
+        tx.commit()
+    assert [count.result for count in counts] == list(range(1, 65))
