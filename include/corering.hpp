@@ -9,8 +9,8 @@
  * before its batches, snapshots, iterators and queues, which then return `closed`.
  *
  * Thread safety is as in corering.h. Any number of threads may share a `db`, `snapshot` or
- * `completion_queue`, and a `session` except to end it. A `batch`, `iterator`, `transaction` or
- * `lock` is for one thread at a time.
+ * `completion_queue`, and a `session` except to end it. A `batch`, `iterator`, `transaction`,
+ * `bulk_load` or `lock` is for one thread at a time.
  */
 #ifndef CORERING_HPP
 #define CORERING_HPP
@@ -26,6 +26,7 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <iterator>
 #include <memory>
 #include <optional>
@@ -146,6 +147,29 @@ inline result<done> check(status code) {
     return done{};
 }
 
+/// Runs a C call that has one output, and returns that output.
+template <class T, class Call>
+result<T> output(Call call) {
+    T out{};
+    const status code = call(&out);
+    if (code < 0) {
+        return failure::last(code);
+    }
+    return out;
+}
+
+/// Whether a call returned OK, as opposed to a positive status such as NOT_FOUND or END.
+inline result<bool> found(status code) {
+    if (code < 0) {
+        return failure::last(code);
+    }
+    return code == CORERING_OK;
+}
+
+inline failure invalid(const std::string &why) {
+    return failure{CORERING_ERROR_INVALID_ARGUMENT, "invalid argument: " + why};
+}
+
 /// Owns a handle and frees it on destruction.
 template <class T, corering_status (*Free)(T *)>
 class handle {
@@ -186,6 +210,15 @@ inline std::uint64_t wait_ms(const std::optional<std::chrono::milliseconds> &wai
 
 inline bytes view(const std::uint8_t *data, std::size_t len) noexcept {
     return bytes(reinterpret_cast<const char *>(data), len);
+}
+
+/// Decodes the results of blind updates, which may be unaligned.
+inline std::vector<std::int64_t> update_results(bytes encoded) {
+    std::vector<std::int64_t> results(encoded.size() / sizeof(std::int64_t));
+    if (!results.empty()) {
+        std::memcpy(results.data(), encoded.data(), results.size() * sizeof(std::int64_t));
+    }
+    return results;
 }
 
 /// Sizes a string for a get to fill. Growing a string writes zeroes, so the size is based on the
@@ -236,7 +269,7 @@ struct open_options {
     /// point in time; empty: no archive.
     std::string keep_log{};
     /// Changes nothing in the directory, which may be on a read-only file system. Writes and locks
-    /// are rejected.
+    /// are rejected. A forked child may use the handle for gets, snapshots and scans.
     bool read_only = false;
     corering::compression compression = corering::compression::lz4;
 };
@@ -314,7 +347,7 @@ struct read_options {
     inline corering_read_options raw() const;
 };
 
-/// The range and options of a scan.
+/// A range of keys to scan, count or erase, and the options of a scan.
 struct range {
     std::uint32_t keyspace = 0;
     std::optional<owned_bytes> lower{};
@@ -406,7 +439,25 @@ struct put_if_outcome {
     explicit operator bool() const noexcept { return done; }
 };
 
-/// A key and its value, in the iterator's memory. Valid until the iterator advances.
+/// The outcome of a conditional delete.
+struct erase_if_outcome {
+    /// The condition held.
+    bool done;
+    /// A key was removed.
+    bool existed;
+    /// If it was refused, the version of the current value (0: there is none).
+    std::uint64_t version;
+    explicit operator bool() const noexcept { return done; }
+};
+
+/// The approximate size of a range.
+struct size_estimate {
+    std::uint64_t keys;
+    /// The lengths of these keys and their values, before compression.
+    std::uint64_t bytes;
+};
+
+/// A key and its value, in the iterator's memory. Valid until the iterator moves.
 struct entry {
     bytes key;
     bytes value;
@@ -420,12 +471,19 @@ public:
     explicit completion(const corering_result &raw) noexcept : raw_(raw), value_(raw.value) {}
 
     std::uint64_t user_data() const noexcept { return raw_.user_data; }
+    /// A `corering_op_kind`.
+    std::uint32_t kind() const noexcept { return raw_.kind; }
     status code() const noexcept { return raw_.status; }
     bool ok() const noexcept { return raw_.status >= 0; }
     std::uint64_t version() const noexcept { return raw_.version; }
     std::int64_t integer() const noexcept { return raw_.integer; }
-    /// The value that a get found. Valid as long as this object.
+    /// The value that a get found, or the key of a sequential put. Valid as long as this object.
     bytes value() const noexcept CORERING_LENDS { return ok() ? value_.view() : bytes(); }
+    /// For the commit of a batch or transaction: the results of its blind updates; see `committed`.
+    std::vector<std::int64_t> results() const {
+        const bool is_commit = kind() == CORERING_OP_BATCH || kind() == CORERING_OP_COMMIT;
+        return detail::update_results(is_commit ? value() : bytes());
+    }
     /// Only if not ok().
     failure error() const { return failure{raw_.status, value_.str(), static_cast<int>(raw_.integer)}; }
 

@@ -49,23 +49,51 @@ public:
         const auto until_ms = std::chrono::duration_cast<milliseconds>(since_1970).count();
         // The C call reads 0 as the end of the log.
         if (until && until_ms <= 0) {
-            return failure{CORERING_ERROR_INVALID_ARGUMENT, "invalid argument: `until` is earlier than any backup"};
+            return detail::invalid("`until` is earlier than any backup");
         }
         return detail::check(corering_restore(image.c_str(), log.empty() ? nullptr : log.c_str(),
                                               static_cast<std::uint64_t>(until_ms), path.c_str()));
+    }
+    /// Verifies every checksum of a closed database or a backup, and changes nothing. Damage is not
+    /// a failure of the call: test the report's `clean()`.
+    static result<maintenance_report> try_check(const std::string &path) {
+        if (has_zero_byte(path)) {
+            return zero_byte_failure();
+        }
+        corering_report raw;
+        return detail::take_report(corering_check(path.c_str(), &raw), raw);
+    }
+    /// Copies the intact data of a closed database or a backup into a new database in `new_path`,
+    /// which must be missing or empty. If the report is not `clean()`, that database is usable but
+    /// lacks data.
+    static result<maintenance_report> try_salvage(const std::string &path, const std::string &new_path) {
+        if (has_zero_byte(path) || has_zero_byte(new_path)) {
+            return zero_byte_failure();
+        }
+        corering_report raw;
+        return detail::take_report(corering_salvage(path.c_str(), new_path.c_str(), &raw), raw);
+    }
+    /// Deletes a closed database, even a damaged one. The directory stays, and so do other files in
+    /// it, which the report lists. Its `files` is 0 if the directory is missing or empty.
+    static result<maintenance_report> try_destroy(const std::string &path) {
+        if (has_zero_byte(path)) {
+            return zero_byte_failure();
+        }
+        corering_report raw;
+        return detail::take_report(corering_destroy(path.c_str(), &raw), raw);
     }
     /// Makes all acknowledged writes durable and stops the threads. The object is empty afterwards,
     /// whatever the outcome.
     result<done> try_close() { return detail::check(corering_close(raw_.release())); }
 
     result<std::optional<value>> try_get(bytes key, const read_options &options = {}) const {
-        const auto raw = options.raw();
-        corering_value found;
-        const status code = corering_get(raw_.get(), key.data(), key.size(), &raw, &found);
-        if (code < 0) {
-            return failure::last(code);
-        }
-        return code == CORERING_NOT_FOUND ? std::optional<value>() : std::optional<value>(value(found));
+        return read(corering_get, key, options);
+    }
+    /// Like `try_get`, but without a copy. The value stays valid even if the key is overwritten or
+    /// the database is closed. Until it is destroyed, it keeps the memtables, SSTables and cached
+    /// blocks of its shard from being freed, so copy what you keep for long.
+    result<std::optional<value>> try_get_pinned(bytes key, const read_options &options = {}) const {
+        return read(corering_get_pinned, key, options);
     }
     /// Copies the value into `into` and reuses its memory, which is faster. Returns false if the
     /// key does not exist.
@@ -185,6 +213,43 @@ public:
         }
         return existed;
     }
+    /// Deletes all keys of a range atomically, in a time that does not depend on their number. A
+    /// range without bounds is its whole keyspace. It must have no limit, snapshot or
+    /// `strings_only`. Returns the commit version; 0 if the bounds allow no key.
+    template <class = void> // So that `erase({})` selects the empty key, not all keys.
+    result<std::uint64_t> try_erase(const range &keys, const write_options &options = {}) {
+        const auto bounds = keys.raw();
+        const auto raw = options.raw();
+        return detail::output<std::uint64_t>(
+            [&](std::uint64_t *out) { return corering_delete_range(raw_.get(), &bounds, &raw, out); });
+    }
+    /// Removes a key if the condition holds for its current value.
+    result<erase_if_outcome> try_erase_if(bytes key, const condition &condition, const write_options &options = {}) {
+        const auto raw = options.raw();
+        return detail::output<erase_if_outcome>([&](erase_if_outcome *out) {
+            const status code = corering_delete_if(raw_.get(), key.data(), key.size(), &condition.raw(), &raw,
+                                                   &out->existed, &out->version);
+            out->done = code == CORERING_OK;
+            return code;
+        });
+    }
+    /// Appends to a value and returns its new length. A missing key is created with the expiry and
+    /// session of `options`; an existing key keeps its own.
+    result<std::size_t> try_append(bytes key, bytes value, const write_options &options = {}) {
+        const auto raw = options.raw();
+        return detail::output<std::size_t>([&](std::size_t *out) {
+            return corering_append(raw_.get(), key.data(), key.size(), value.data(), value.size(), &raw, out);
+        });
+    }
+    /// Sets or removes the expiry of a key, which keeps its value. Returns whether the key existed.
+    result<bool> try_expire(bytes key, const expiry &when, const write_options &options = {}) {
+        auto timed = when.try_apply(options);
+        if (!timed) {
+            return timed.error();
+        }
+        const auto raw = timed->raw();
+        return detail::found(corering_expire(raw_.get(), key.data(), key.size(), &raw));
+    }
     result<put_if_outcome> try_put_if(bytes key, bytes value, const condition &condition,
                                       const write_options &options = {}) {
         const auto raw = options.raw();
@@ -228,6 +293,64 @@ public:
         const auto raw = over.raw();
         return make_object<iterator>([&](corering_iterator **out) { return corering_scan(raw_.get(), &raw, out); });
     }
+    /// The exact number of entries that `scan` would return. It copies no value, but may visit
+    /// every key; see corering_count.
+    result<std::uint64_t> try_count(const range &over = {}) const {
+        const auto raw = over.raw();
+        return detail::output<std::uint64_t>([&](std::uint64_t *out) { return corering_count(raw_.get(), &raw, out); });
+    }
+    /// Estimates the size of a range from a sample, normally within 20 %; see corering_estimate.
+    /// The range must have no limit or `strings_only`.
+    result<size_estimate> try_estimate(const range &over = {}) const {
+        const auto raw = over.raw();
+        return detail::output<size_estimate>(
+            [&](size_estimate *out) { return corering_estimate(raw_.get(), &raw, &out->keys, &out->bytes); });
+    }
+    /// The number of the keyspace with this name, which has 1 to 255 bytes. A missing keyspace is
+    /// created. Use the number as `keyspace` in any options; it is stable until the keyspace is
+    /// dropped. Numbers that a program chooses itself should be below 32768.
+    result<std::uint32_t> try_keyspace(bytes name) { return open_keyspace(name, 0); }
+    /// Like `try_keyspace`, but fails with CORERING_ERROR_INVALID_ARGUMENT if the keyspace exists.
+    result<std::uint32_t> try_create_keyspace(bytes name) {
+        return open_keyspace(name, CORERING_KEYSPACE_MUST_NOT_EXIST);
+    }
+    /// Like `try_keyspace`, but returns none instead of creating the keyspace.
+    result<std::optional<std::uint32_t>> try_find_keyspace(bytes name) const {
+        std::uint32_t number = 0;
+        const status code =
+            corering_keyspace_open(raw_.get(), name.data(), name.size(), CORERING_KEYSPACE_MUST_EXIST, &number);
+        if (code < 0) {
+            return failure::last(code);
+        }
+        return code == CORERING_NOT_FOUND ? std::optional<std::uint32_t>() : std::optional<std::uint32_t>(number);
+    }
+    /// The names of the named keyspaces, in order.
+    result<std::vector<std::string>> try_keyspaces() const {
+        corering_value raw;
+        const status code = corering_keyspace_list(raw_.get(), &raw);
+        if (code < 0) {
+            return failure::last(code);
+        }
+        const value list(raw);
+        std::vector<std::string> names;
+        for (bytes rest = list.view(); !rest.empty(); rest.remove_prefix(1 + names.back().size())) {
+            names.emplace_back(rest.substr(1, static_cast<unsigned char>(rest[0])));
+        }
+        return names;
+    }
+    /// Deletes a named keyspace with all its keys, in constant time, and returns whether it existed.
+    /// Calls with its number then fail with CORERING_ERROR_INVALID_ARGUMENT, except for reads from
+    /// a snapshot.
+    result<bool> try_drop_keyspace(bytes name) {
+        return detail::found(corering_keyspace_drop(raw_.get(), name.data(), name.size()));
+    }
+    /// Begins a bulk load. The database serves reads and writes meanwhile.
+    result<bulk_load> try_new_load(const load_options &options = {}) {
+        corering_load_options raw{};
+        raw.struct_size = sizeof raw;
+        raw.flags = options.sorted ? CORERING_LOAD_SORTED : 0u;
+        return make_object<bulk_load>([&](corering_load **out) { return corering_load_begin(raw_.get(), &raw, out); });
+    }
     result<completion_queue> try_new_queue(std::uint32_t capacity = 1024) {
         return make_object<completion_queue>(
             [&](corering_queue **out) { return corering_queue_new(raw_.get(), capacity, out); });
@@ -261,44 +384,22 @@ public:
     /// outcome, or if `f` itself committed.
     template <class F>
     result<std::uint64_t> try_transact(F f, transaction_options options = {}) {
-        for (std::uint32_t attempt = 0;; attempt++) {
-            failure why;
-            {
-                auto tx = try_begin(options);
-                if (!tx) {
-                    return tx.error();
-                }
-                auto number = tx->try_number();
-                if (!number) {
-                    return number.error();
-                }
-                options.again = *number;
-                result<done> outcome = tx->try_wait_turn();
-                if (outcome) {
-                    outcome = f(*tx);
-                }
-                if (outcome) {
-                    auto commit = tx->try_commit();
-                    if (commit) {
-                        return commit;
-                    }
-                    why = commit.error();
-                } else {
-                    why = outcome.error();
-                }
-                if (tx->may_have_committed() || !why.lost_a_race()) {
-                    return why;
-                }
-            }
-            auto paused = try_pause(options.again, attempt);
-            if (!paused) {
-                return paused.error();
-            }
-        }
+        return try_retry(f, options, &transaction::try_commit);
+    }
+    /// Like `try_transact`, and returns the results of the blind updates of the attempt that
+    /// committed.
+    template <class F>
+    result<committed> try_transact_results(F f, transaction_options options = {}) {
+        return try_retry(f, options, &transaction::try_commit_results);
     }
     /// Creates a session, which owns locks: `session.acquire("name")`.
     result<session> try_new_session(const session_options &options = {}) {
         return session::try_open(raw_.get(), options);
+    }
+    /// Takes ownership of a session that `completion_queue::open_session` opened; see
+    /// `session::opened`.
+    result<session> try_opened_session(const completion &opened, const session_options &options = {}) {
+        return session::try_opened(raw_.get(), opened, options);
     }
     /// The holders of a lock, then its waiters in order; empty if there are none.
     result<std::vector<corering_lock_part>> try_lock_info(bytes name) const {
@@ -371,6 +472,30 @@ public:
         }
         return stats;
     }
+    /// Takes the oldest log message, or returns nothing on timeout. Without `wait` there is no
+    /// timeout. Messages report recovery, a full disk, a damaged block and the like. A program need
+    /// not read them: beyond CORERING_MESSAGES_MAX, the oldest are dropped.
+    result<std::optional<log_message>> try_next_message(std::optional<milliseconds> wait = std::nullopt) {
+        corering_message raw;
+        const status code = corering_next_message(raw_.get(), detail::wait_ms(wait), &raw);
+        if (code < 0) {
+            return failure::last(code);
+        }
+        if (code == CORERING_END) {
+            return std::optional<log_message>();
+        }
+        return std::optional<log_message>(
+            log_message{static_cast<log_level>(raw.level), std::string(raw.text, raw.text_len), raw.time_ms, raw.dropped});
+    }
+    /// The number of queued log messages. It takes no lock and makes no system call.
+    result<std::size_t> try_message_count() const {
+        return detail::output<std::size_t>([&](std::size_t *out) { return corering_message_count(raw_.get(), out); });
+    }
+    /// Readable while log messages are queued. Poll it; do not read or close it. Remove it from the
+    /// event loop before the database closes.
+    result<int> try_message_fd() const {
+        return detail::output<int>([&](int *out) { return corering_message_fd(raw_.get(), out); });
+    }
 
     CORERING_THROWING(
         static db open(const std::string &path, const open_options &options = {}) {
@@ -380,9 +505,17 @@ public:
                             std::optional<std::chrono::system_clock::time_point> until = {}) {
             (void)try_restore(image, path, log, until).value();
         }
+        [[nodiscard]] static maintenance_report check(const std::string &path) { return try_check(path).value(); }
+        [[nodiscard]] static maintenance_report salvage(const std::string &path, const std::string &new_path) {
+            return try_salvage(path, new_path).value();
+        }
+        static maintenance_report destroy(const std::string &path) { return try_destroy(path).value(); }
         void close() { (void)try_close().value(); }
         std::optional<value> get(bytes key, const read_options &options = {}) const {
             return try_get(key, options).value();
+        }
+        std::optional<value> get_pinned(bytes key, const read_options &options = {}) const {
+            return try_get_pinned(key, options).value();
         }
         bool get(bytes key, std::string &into, const read_options &options = {}) const {
             return try_get(key, into, options).value();
@@ -409,6 +542,19 @@ public:
             return try_key_session(key, options).value();
         }
         bool erase(bytes key, const write_options &options = {}) { return try_erase(key, options).value(); }
+        template <class = void>
+        std::uint64_t erase(const range &keys, const write_options &options = {}) {
+            return try_erase(keys, options).value();
+        }
+        erase_if_outcome erase_if(bytes key, const condition &condition, const write_options &options = {}) {
+            return try_erase_if(key, condition, options).value();
+        }
+        std::size_t append(bytes key, bytes value, const write_options &options = {}) {
+            return try_append(key, value, options).value();
+        }
+        bool expire(bytes key, const expiry &when, const write_options &options = {}) {
+            return try_expire(key, when, options).value();
+        }
         put_if_outcome put_if(bytes key, bytes value, const condition &condition, const write_options &options = {}) {
             return try_put_if(key, value, condition, options).value();
         }
@@ -421,6 +567,14 @@ public:
         batch new_batch() { return try_new_batch().value(); }
         snapshot new_snapshot() const { return try_new_snapshot().value(); }
         iterator scan(const range &over = {}) const { return try_scan(over).value(); }
+        std::uint64_t count(const range &over = {}) const { return try_count(over).value(); }
+        size_estimate estimate(const range &over = {}) const { return try_estimate(over).value(); }
+        std::uint32_t keyspace(bytes name) { return try_keyspace(name).value(); }
+        std::uint32_t create_keyspace(bytes name) { return try_create_keyspace(name).value(); }
+        std::optional<std::uint32_t> find_keyspace(bytes name) const { return try_find_keyspace(name).value(); }
+        std::vector<std::string> keyspaces() const { return try_keyspaces().value(); }
+        bool drop_keyspace(bytes name) { return try_drop_keyspace(name).value(); }
+        bulk_load new_load(const load_options &options = {}) { return try_new_load(options).value(); }
         completion_queue new_queue(std::uint32_t capacity = 1024) { return try_new_queue(capacity).value(); }
         transaction begin(const transaction_options &options = {}) { return try_begin(options).value(); }
         std::optional<std::uint64_t> fate(const transaction_id &id) const { return try_fate(id).value(); }
@@ -430,30 +584,29 @@ public:
         /// after an unknown outcome or after `f` itself committed.
         template <class F>
         auto transact(F f, transaction_options options = {}) -> decltype(f(std::declval<transaction &>())) {
-            for (std::uint32_t attempt = 0;; attempt++) {
-                {
-                    std::optional<transaction> tx;
-                    try {
-                        tx.emplace(begin(options));
-                        options.again = tx->number();
-                        tx->wait_turn();
-                        if constexpr (std::is_void_v<decltype(f(*tx))>) {
-                            f(*tx);
-                            (void)tx->commit();
-                            return;
-                        } else {
-                            auto returned = f(*tx);
-                            (void)tx->commit();
-                            return returned;
-                        }
-                    } catch (const error &why) {
-                        if ((tx && tx->may_have_committed()) || !why.lost_a_race()) {
-                            throw;
-                        }
-                    }
-                } // Releases its key locks before the backoff.
-                pause(options.again, attempt);
-            }
+            return retry(options, [&](transaction &tx) {
+                if constexpr (std::is_void_v<decltype(f(tx))>) {
+                    f(tx);
+                    (void)tx.commit();
+                } else {
+                    auto returned = f(tx);
+                    (void)tx.commit();
+                    return returned;
+                }
+            });
+        }
+        /// Like `transact`, for an `f` that returns nothing. Returns the results of the blind
+        /// updates of the attempt that committed.
+        template <class F>
+        committed transact_results(F f, transaction_options options = {}) {
+            static_assert(std::is_void_v<decltype(f(std::declval<transaction &>()))>, "`f` must return nothing");
+            return retry(options, [&](transaction &tx) {
+                f(tx);
+                return tx.commit_results();
+            });
+        }
+        session opened_session(const completion &opened, const session_options &options = {}) {
+            return try_opened_session(opened, options).value();
         }
         session new_session(const session_options &options = {}) { return try_new_session(options).value(); }
         std::vector<corering_lock_part> lock_info(bytes name) const { return try_lock_info(name).value(); }
@@ -464,13 +617,92 @@ public:
         void checkpoint() { (void)try_checkpoint().value(); }
         void compact() { (void)try_compact().value(); }
         void backup(const std::string &dest) { (void)try_backup(dest).value(); }
+        std::optional<log_message> next_message(std::optional<milliseconds> wait = std::nullopt) {
+            return try_next_message(wait).value();
+        }
+        std::size_t message_count() const { return try_message_count().value(); }
+        int message_fd() const { return try_message_fd().value(); }
         corering_stats stats(std::uint32_t shard = CORERING_ALL_SHARDS) const { return try_stats(shard).value(); })
 
 private:
-    static bool has_zero_byte(const std::string &path) { return path.find('\0') != std::string::npos; }
-    static failure zero_byte_failure() {
-        return failure{CORERING_ERROR_INVALID_ARGUMENT, "invalid argument: the path has a zero byte"};
+    template <class Get>
+    result<std::optional<value>> read(Get call, bytes key, const read_options &options) const {
+        const auto raw = options.raw();
+        corering_value found;
+        const status code = call(raw_.get(), key.data(), key.size(), &raw, &found);
+        if (code < 0) {
+            return failure::last(code);
+        }
+        return code == CORERING_NOT_FOUND ? std::optional<value>() : std::optional<value>(value(found));
     }
+    result<std::uint32_t> open_keyspace(bytes name, std::uint32_t flags) {
+        return detail::output<std::uint32_t>([&](std::uint32_t *out) {
+            return corering_keyspace_open(raw_.get(), name.data(), name.size(), flags, out);
+        });
+    }
+
+    template <class F, class T>
+    result<T> try_retry(F &f, transaction_options options, result<T> (transaction::*commit)()) {
+        for (std::uint32_t attempt = 0;; attempt++) {
+            failure why;
+            {
+                auto tx = try_begin(options);
+                if (!tx) {
+                    return tx.error();
+                }
+                auto number = tx->try_number();
+                if (!number) {
+                    return number.error();
+                }
+                options.again = *number;
+                result<done> outcome = tx->try_wait_turn();
+                if (outcome) {
+                    outcome = f(*tx);
+                }
+                if (outcome) {
+                    auto ended = ((*tx).*commit)();
+                    if (ended) {
+                        return ended;
+                    }
+                    why = ended.error();
+                } else {
+                    why = outcome.error();
+                }
+                if (tx->may_have_committed() || !why.lost_a_race()) {
+                    return why;
+                }
+            }
+            auto paused = try_pause(options.again, attempt);
+            if (!paused) {
+                return paused.error();
+            }
+        }
+    }
+#ifndef CORERING_NO_EXCEPTIONS
+    /* `run` also commits. */
+    template <class Run>
+    auto retry(transaction_options options, Run run) -> decltype(run(std::declval<transaction &>())) {
+        for (std::uint32_t attempt = 0;; attempt++) {
+            {
+                std::optional<transaction> tx;
+                try {
+                    tx.emplace(begin(options));
+                    options.again = tx->number();
+                    tx->wait_turn();
+                    return run(*tx);
+                } catch (const error &why) {
+                    if ((tx && tx->may_have_committed()) || !why.lost_a_race()) {
+                        throw;
+                    }
+                }
+            } // Releases its key locks before the backoff.
+            pause(options.again, attempt);
+        }
+    }
+#endif
+
+    static bool has_zero_byte(const std::string &path) { return path.find('\0') != std::string::npos; }
+    static failure zero_byte_failure() { return detail::invalid("the path has a zero byte"); }
 
     static std::vector<corering_bytes> raw_keys(const std::vector<bytes> &keys) {
         std::vector<corering_bytes> raw;

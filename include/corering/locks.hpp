@@ -306,6 +306,8 @@ public:
         void downgrade() { (void)try_downgrade().value(); })
 
 private:
+    friend class completion_queue;
+
     void release_quietly() noexcept {
         if (db_ != nullptr) {
             stop_renewal();
@@ -367,6 +369,17 @@ struct session_options {
     /// or `detach` was called. Otherwise each open restarts its ttl and its leases, even if its
     /// process was killed.
     bool transient = false;
+
+    /// The result borrows the label.
+    corering_session_options raw() const {
+        corering_session_options raw{};
+        raw.struct_size = sizeof raw;
+        raw.ttl_ms = ttl.raw();
+        raw.label = label.data();
+        raw.label_len = label.size();
+        raw.flags = transient ? CORERING_SESSION_TRANSIENT : 0u;
+        return raw;
+    }
 };
 
 /// The owner of locks. Destruction ends the session and releases all that it holds; `detach` keeps
@@ -375,12 +388,7 @@ struct session_options {
 class session {
 public:
     static result<session> try_open(corering_db *db, const session_options &options = {}) {
-        corering_session_options raw{};
-        raw.struct_size = sizeof raw;
-        raw.ttl_ms = options.ttl.raw();
-        raw.label = options.label.data();
-        raw.label_len = options.label.size();
-        raw.flags = options.transient ? CORERING_SESSION_TRANSIENT : 0u;
+        const auto raw = options.raw();
         corering_session key{};
         const status code = corering_session_open(db, &raw, &key);
         if (code < 0) {
@@ -395,6 +403,19 @@ public:
         if (code < 0) {
             return failure::last(code);
         }
+        return session(db, key, options);
+    }
+    /// Takes ownership of the session in a completion of `completion_queue::open_session`, or
+    /// returns the completion's error. Pass the options that the queue was given. Does not wait.
+    static result<session> try_opened(corering_db *db, const completion &opened, const session_options &options = {}) {
+        if (!opened.ok()) {
+            return opened.error();
+        }
+        corering_session key{};
+        if (opened.kind() != CORERING_OP_SESSION_OPEN || opened.value().size() != sizeof key) {
+            return detail::invalid("the completion is not that of open_session");
+        }
+        std::memcpy(&key, opened.value().data(), sizeof key);
         return session(db, key, options);
     }
 
@@ -500,6 +521,9 @@ public:
         }
         static session attach(corering_db *db, corering_session key, const session_options &options = {}) {
             return try_attach(db, key, options).value();
+        }
+        static session opened(corering_db *db, const completion &opened, const session_options &options = {}) {
+            return try_opened(db, opened, options).value();
         }
         void keep_alive() { (void)try_keep_alive().value(); }
         std::optional<loss> next_loss(std::optional<milliseconds> wait = std::nullopt) const {

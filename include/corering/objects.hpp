@@ -1,4 +1,4 @@
-/* Batch, snapshot, iterator and completion queue. Include <corering.hpp> instead of this file. */
+/* Snapshots and iterators, then the other classes. Include <corering.hpp> instead of this file. */
 #ifndef CORERING_OBJECTS_HPP
 #define CORERING_OBJECTS_HPP
 
@@ -77,79 +77,39 @@ inline corering_scan_options range::raw() const {
     return raw;
 }
 
-/// An atomic write batch: all of its writes take effect or none, across any shards.
-class batch {
-public:
-    explicit batch(corering_batch *raw) noexcept : raw_(raw) {}
-    corering_batch *raw() const noexcept { return raw_.get(); }
-
-    result<done> try_put(bytes key, bytes value, const write_options &options = {}) {
-        const auto raw = options.raw();
-        return detail::check(corering_batch_put(raw_.get(), key.data(), key.size(), value.data(), value.size(), &raw));
-    }
-    result<done> try_erase(bytes key, const write_options &options = {}) {
-        const auto raw = options.raw();
-        return detail::check(corering_batch_delete(raw_.get(), key.data(), key.size(), &raw));
-    }
-    result<done> try_clear() { return detail::check(corering_batch_clear(raw_.get())); }
-    result<std::size_t> try_size() const {
-        std::size_t count = 0;
-        const status code = corering_batch_len(raw_.get(), &count);
-        if (code < 0) {
-            return failure::last(code);
-        }
-        return count;
-    }
-    /// Commits all writes atomically. The batch keeps them, so that a rejected commit can be
-    /// retried. Keyspace and expiry are set per write, and are rejected here if no write has them.
-    result<std::uint64_t> try_commit(const write_options &options = {}) {
-        const auto raw = options.raw();
-        std::uint64_t version = 0;
-        const status code = corering_batch_commit(raw_.get(), &raw, &version);
-        if (code < 0) {
-            return failure::last(code);
-        }
-        return version;
-    }
-    CORERING_THROWING(
-        batch &put(bytes key, bytes value, const write_options &options = {}) {
-            (void)try_put(key, value, options).value();
-            return *this;
-        }
-        batch &erase(bytes key, const write_options &options = {}) {
-            (void)try_erase(key, options).value();
-            return *this;
-        }
-        void clear() { (void)try_clear().value(); }
-        std::size_t size() const { return try_size().value(); }
-        std::uint64_t commit(const write_options &options = {}) { return try_commit(options).value(); })
-
-private:
-    detail::handle<corering_batch, corering_batch_free> raw_;
-};
-
-/// Iterates over a range of keys in order, on a consistent view.
+/// A cursor over a range of keys, on a consistent view. It starts before the first entry. "After",
+/// "before", "first" and "last" refer to the order of the scan, which `range::reverse` inverts.
 class iterator {
 public:
     explicit iterator(corering_iterator *raw) noexcept : raw_(raw) {}
     corering_iterator *raw() const noexcept { return raw_.get(); }
 
     /// The next entry, or none at the end.
-    result<std::optional<entry>> try_next() {
-        corering_entry raw;
-        const status code = corering_iterator_next(raw_.get(), &raw);
-        if (code < 0) {
-            return failure::last(code);
-        }
-        if (code == CORERING_END) {
-            return std::optional<entry>();
-        }
-        return std::optional<entry>(entry{detail::view(raw.key, raw.key_len), detail::view(raw.value, raw.value_len),
-                                          raw.version, raw.expires_at_ms});
-    }
+    result<std::optional<entry>> try_next() { return move_by(corering_iterator_next); }
+    /// The entry before the one that was returned last, or none at the start. After the end it is
+    /// the last entry. `range::limit` does not apply. A change of direction costs a seek.
+    result<std::optional<entry>> try_prev() { return move_by(corering_iterator_prev); }
+    /// Finds the first entry at or after `key`. The following `next`, `prev` or loop returns that
+    /// entry first. If there is none, the result is false and the iterator is after the last entry.
+    ///
+    /// Every seek keeps the view and the range, and restarts `range::limit`. `key` may be outside
+    /// the range, or the key of this iterator's current entry.
+    result<bool> try_seek(bytes key) { return seek_to(key, CORERING_SEEK_AT_OR_AFTER); }
+    /// Like `try_seek`, for the last entry at or before `key`. If there is none, the iterator is
+    /// before the first entry.
+    result<bool> try_seek_back(bytes key) { return seek_to(key, CORERING_SEEK_AT_OR_BEFORE); }
+    /// Like `try_seek`, for the first entry of the range.
+    result<bool> try_seek_first() { return seek_to(bytes(), CORERING_SEEK_FIRST); }
+    /// Like `try_seek_back`, for the last entry of the range.
+    result<bool> try_seek_last() { return seek_to(bytes(), CORERING_SEEK_LAST); }
 
 #ifndef CORERING_NO_EXCEPTIONS
     std::optional<entry> next() { return try_next().value(); }
+    std::optional<entry> prev() { return try_prev().value(); }
+    bool seek(bytes key) { return try_seek(key).value(); }
+    bool seek_back(bytes key) { return try_seek_back(key).value(); }
+    bool seek_first() { return try_seek_first().value(); }
+    bool seek_last() { return try_seek_last().value(); }
 
     /// For `for (const corering::entry &e : db.scan(...))`.
     class step {
@@ -183,235 +143,39 @@ public:
 #endif
 
 private:
+    template <class Move>
+    result<std::optional<entry>> move_by(Move call) {
+        corering_entry raw;
+        const status code = call(raw_.get(), &raw);
+        if (code < 0) {
+            return failure::last(code);
+        }
+        if (code == CORERING_END) {
+            return std::optional<entry>();
+        }
+        return std::optional<entry>(entry{detail::view(raw.key, raw.key_len), detail::view(raw.value, raw.value_len),
+                                          raw.version, raw.expires_at_ms});
+    }
+    result<bool> seek_to(bytes key, std::uint32_t mode) {
+        return detail::found(corering_iterator_seek(raw_.get(), key.data(), key.size(), mode));
+    }
+
     detail::handle<corering_iterator, corering_iterator_free> raw_;
 };
 
 } // namespace corering
 
+/* Each file uses those before it. */
+#include "updates.hpp"
+
+#include "batch.hpp"
+#include "load.hpp"
+#include "maintenance.hpp"
 #include "transactions.hpp"
-
-namespace corering {
-
-/// The number of operations accepted, counted from the first, and the completions reaped.
-struct submitted {
-    std::size_t accepted;
-    std::vector<completion> reaped;
-};
-
-/// Submit without waiting, then poll one descriptor, or wait, and reap.
-class completion_queue {
-public:
-    explicit completion_queue(corering_queue *raw) noexcept : raw_(raw) {}
-    corering_queue *raw() const noexcept { return raw_.get(); }
-
-    /// Readable whenever a completion can be reaped. Poll it; do not read, write or close it.
-    result<int> try_fd() const {
-        int fd = -1;
-        const status code = corering_queue_fd(raw_.get(), &fd);
-        if (code < 0) {
-            return failure::last(code);
-        }
-        return fd;
-    }
-    /// Returns the number of operations accepted, counted from the first.
-    result<std::size_t> try_submit(const corering_op *ops, std::size_t count, const write_options &options = {}) {
-        const auto raw = options.raw();
-        std::size_t accepted = 0;
-        const status code = corering_queue_submit(raw_.get(), ops, count, &raw, &accepted);
-        if (code < 0) {
-            return failure::last(code);
-        }
-        return accepted;
-    }
-    result<done> try_get(std::uint64_t user_data, bytes key, std::uint32_t keyspace = 0) {
-        return one(op(CORERING_OP_GET, user_data, key, keyspace), write_options());
-    }
-    result<done> try_put(std::uint64_t user_data, bytes key, bytes value, const write_options &options = {}) {
-        return one(writing(op(CORERING_OP_PUT, user_data, key, options.keyspace), value, options), options);
-    }
-    result<done> try_erase(std::uint64_t user_data, bytes key, const write_options &options = {}) {
-        return one(op(CORERING_OP_DELETE, user_data, key, options.keyspace), options);
-    }
-    result<done> try_put_if(std::uint64_t user_data, bytes key, bytes value, const condition &condition,
-                            const write_options &options = {}) {
-        auto made = writing(op(CORERING_OP_PUT_IF, user_data, key, options.keyspace), value, options);
-        made.condition = condition.raw();
-        return one(made, options);
-    }
-    result<done> try_incr(std::uint64_t user_data, bytes key, std::int64_t by, const write_options &options = {}) {
-        auto made = writing(op(CORERING_OP_INCR, user_data, key, options.keyspace), bytes(), options);
-        made.delta = by;
-        return one(made, options);
-    }
-    result<done> try_sync(std::uint64_t user_data) {
-        return one(op(CORERING_OP_SYNC, user_data, bytes(), 0), write_options());
-    }
-    result<done> try_submit(std::uint64_t user_data, const batch &batch, const write_options &options = {}) {
-        const auto raw = options.raw();
-        return detail::check(corering_queue_submit_batch(raw_.get(), batch.raw(), &raw, user_data));
-    }
-    /// The grant arrives as a completion, with the token in `version()`. `session::granted` turns
-    /// it into a lock.
-    result<done> try_acquire(std::uint64_t user_data, const session &session, bytes name,
-                             const lock_options &options = {}) {
-        const auto raw = options.raw();
-        return detail::check(
-            corering_queue_acquire(raw_.get(), &session.key(), name.data(), name.size(), &raw, user_data));
-    }
-    /// Cancels the lock waits with this tag, and returns false if there are none. Each still
-    /// completes: with CORERING_ERROR_LOCK_TIMEOUT, or with the grant if that came first.
-    result<bool> try_cancel(std::uint64_t user_data) {
-        const status code = corering_queue_cancel(raw_.get(), user_data);
-        if (code < 0) {
-            return failure::last(code);
-        }
-        return code == CORERING_OK;
-    }
-    /// Completes when the session loses a hold or ends. `session::next_loss` reports which.
-    result<done> try_lost(std::uint64_t user_data, const session &session) {
-        return detail::check(corering_queue_lost(raw_.get(), &session.key(), user_data));
-    }
-    /// Commits asynchronously. The outcome arrives as a completion.
-    result<done> try_commit(std::uint64_t user_data, transaction &tx) {
-        const status code = corering_queue_commit(raw_.get(), tx.raw(), user_data);
-        tx.committed_ = tx.committed_ || code >= 0;
-        return detail::check(code);
-    }
-    /// Completes when a retried transaction has its turn.
-    result<done> try_wait_turn(std::uint64_t user_data, const transaction &tx) {
-        return detail::check(corering_queue_wait_turn(raw_.get(), tx.raw(), user_data));
-    }
-    /// The key lock arrives as a completion, with the value.
-    result<done> try_get_for_update(std::uint64_t user_data, const transaction &tx, bytes key,
-                                    std::uint32_t keyspace = 0) {
-        read_options options;
-        options.keyspace = keyspace;
-        const auto raw = options.raw();
-        return detail::check(
-            corering_queue_get_for_update(raw_.get(), tx.raw(), key.data(), key.size(), &raw, user_data));
-    }
-    /// Reaps up to `limit` available completions without waiting.
-    result<std::vector<completion>> try_reap(std::size_t limit = 256) {
-        std::vector<corering_result> raw(limit);
-        std::size_t count = 0;
-        const status code = corering_queue_reap(raw_.get(), raw.data(), raw.size(), &count);
-        if (code < 0) {
-            return failure::last(code);
-        }
-        return completions(raw, count);
-    }
-    /// Like `try_reap`, but waits for the first completion: up to `wait` or, without it, as long as
-    /// an operation is in flight. This thread may flush the log itself meanwhile.
-    result<std::vector<completion>> try_wait(std::optional<milliseconds> wait = std::nullopt, std::size_t limit = 256) {
-        auto done = try_submit_and_wait(nullptr, 0, {}, wait, limit);
-        if (!done) {
-            return done.error();
-        }
-        return std::move(done->reaped);
-    }
-    /// Submits as many operations as fit, then waits like `try_wait`. This is the fastest method
-    /// for a thread with no other work.
-    result<submitted> try_submit_and_wait(const corering_op *ops, std::size_t count, const write_options &options = {},
-                                          std::optional<milliseconds> wait = std::nullopt, std::size_t limit = 256) {
-        const auto raw = options.raw();
-        std::vector<corering_result> results(limit);
-        std::size_t accepted = 0;
-        std::size_t reaped = 0;
-        const status code =
-            corering_queue_submit_and_wait(raw_.get(), ops, count, &raw, &accepted, detail::wait_ms(wait),
-                                           results.data(), results.size(), &reaped);
-        if (code < 0) {
-            return failure::last(code);
-        }
-        return submitted{accepted, completions(results, reaped)};
-    }
-    CORERING_THROWING(
-        int fd() const { return try_fd().value(); }
-        void get(std::uint64_t user_data, bytes key, std::uint32_t keyspace = 0) {
-            (void)try_get(user_data, key, keyspace).value();
-        }
-        void put(std::uint64_t user_data, bytes key, bytes value, const write_options &options = {}) {
-            (void)try_put(user_data, key, value, options).value();
-        }
-        void erase(std::uint64_t user_data, bytes key, const write_options &options = {}) {
-            (void)try_erase(user_data, key, options).value();
-        }
-        void put_if(std::uint64_t user_data, bytes key, bytes value, const condition &condition,
-                    const write_options &options = {}) {
-            (void)try_put_if(user_data, key, value, condition, options).value();
-        }
-        void incr(std::uint64_t user_data, bytes key, std::int64_t by, const write_options &options = {}) {
-            (void)try_incr(user_data, key, by, options).value();
-        }
-        void sync(std::uint64_t user_data) { (void)try_sync(user_data).value(); }
-        void submit(std::uint64_t user_data, const batch &batch, const write_options &options = {}) {
-            (void)try_submit(user_data, batch, options).value();
-        }
-        void acquire(std::uint64_t user_data, const session &session, bytes name, const lock_options &options = {}) {
-            (void)try_acquire(user_data, session, name, options).value();
-        }
-        bool cancel(std::uint64_t user_data) { return try_cancel(user_data).value(); }
-        void lost(std::uint64_t user_data, const session &session) { (void)try_lost(user_data, session).value(); }
-        void commit(std::uint64_t user_data, transaction &tx) { (void)try_commit(user_data, tx).value(); }
-        void wait_turn(std::uint64_t user_data, const transaction &tx) { (void)try_wait_turn(user_data, tx).value(); }
-        void get_for_update(std::uint64_t user_data, const transaction &tx, bytes key, std::uint32_t keyspace = 0) {
-            (void)try_get_for_update(user_data, tx, key, keyspace).value();
-        }
-        std::vector<completion> reap(std::size_t limit = 256) { return try_reap(limit).value(); }
-        std::vector<completion> wait(std::optional<milliseconds> wait = std::nullopt, std::size_t limit = 256) {
-            return try_wait(wait, limit).value();
-        }
-        submitted submit_and_wait(const corering_op *ops, std::size_t count, const write_options &options = {},
-                                  std::optional<milliseconds> wait = std::nullopt, std::size_t limit = 256) {
-            return try_submit_and_wait(ops, count, options, wait, limit).value();
-        })
-
-private:
-    static std::vector<completion> completions(const std::vector<corering_result> &raw, std::size_t count) {
-        std::vector<completion> made;
-        made.reserve(count);
-        for (std::size_t n = 0; n < count; n++) {
-            made.emplace_back(raw[n]);
-        }
-        return made;
-    }
-    static corering_op op(std::uint32_t kind, std::uint64_t user_data, bytes key, std::uint32_t keyspace) {
-        corering_op made{};
-        made.kind = kind;
-        made.keyspace = keyspace;
-        made.key = key.data();
-        made.key_len = key.size();
-        made.user_data = user_data;
-        return made;
-    }
-    static corering_op writing(corering_op made, bytes value, const write_options &options) {
-        const auto raw = options.raw();
-        made.value = value.data();
-        made.value_len = value.size();
-        made.ttl_ms = raw.ttl_ms;
-        made.expires_at_ms = raw.expires_at_ms;
-        return made;
-    }
-    /* Expiry and keyspace are in the operation. The call gets only the durability, the guards and
-     * the session. */
-    result<done> one(const corering_op &made, const write_options &options) {
-        write_options level;
-        level.durability = options.durability;
-        level.guards = options.guards;
-        level.session = options.session;
-        auto accepted = try_submit(&made, 1, level);
-        if (!accepted) {
-            return accepted.error();
-        }
-        return done{};
-    }
-
-    detail::handle<corering_queue, corering_queue_free> raw_;
-};
-
-} // namespace corering
-
+#include "tuple.hpp"
 #include "watch.hpp"
+
+#include "queue.hpp"
 
 #include "db.hpp"
 

@@ -57,6 +57,9 @@ public:
             for (const change &one : found->changes) {
                 if (one.value) {
                     entries_[one.key] = *one.value;
+                } else if (one.is_range) {
+                    entries_.erase(entries_.lower_bound(one.key),
+                                   one.upper ? entries_.lower_bound(*one.upper) : entries_.end());
                 } else {
                     entries_.erase(one.key);
                 }

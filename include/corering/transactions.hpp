@@ -108,7 +108,50 @@ public:
         }
         return code == CORERING_OK;
     }
-    /// Entries as the transaction sees them, read a page at a time.
+    /// Deletes a range like `db::erase`, including the transaction's earlier writes in it. It is not
+    /// a read: the commit also deletes keys that others have written in the meantime.
+    template <class = void>
+    result<done> try_erase(const range &keys) {
+        const auto raw = keys.raw();
+        return detail::check(corering_tx_delete_range(raw_.get(), &raw));
+    }
+    /// A blind update like `db::incr`; see `committed`. Its result is the new number.
+    ///
+    /// A blind update is not a read, so transactions that only update a key do not conflict over
+    /// it. A later get or scan of the key sees the update, and is a read.
+    result<update_index> try_incr(bytes key, std::int64_t by = 1, const write_options &options = {}) {
+        return detail::add_update(corering_tx_incr, raw_.get(), key, options, by);
+    }
+    /// A blind update like `db::append`. Its result is the new length.
+    result<update_index> try_append(bytes key, bytes value, const write_options &options = {}) {
+        return detail::add_update(corering_tx_append, raw_.get(), key, options, value.data(), value.size());
+    }
+    /// A blind update that deletes the key. If the condition does not hold, the commit fails with
+    /// CORERING_ERROR_CONDITION_FAILED. Its result is 1 if the key existed, else 0.
+    result<update_index> try_erase_if(bytes key, const condition &condition, const write_options &options = {}) {
+        return detail::add_update(corering_tx_delete_if, raw_.get(), key, options, &condition.raw());
+    }
+    /// A blind update like `db::put_sequential`. Its result is the number for `sequential_key`.
+    /// The transaction's own reads do not see the new key.
+    result<update_index> try_put_sequential(bytes prefix, bytes value, const write_options &options = {}) {
+        return detail::add_update(corering_tx_put_sequential, raw_.get(), prefix, options, value.data(),
+                                  value.size());
+    }
+    /// A blind update like `db::expire`. Its result is 1 if the key existed, else 0.
+    result<update_index> try_expire(bytes key, const expiry &when, const write_options &options = {}) {
+        auto timed = when.try_apply(options);
+        if (!timed) {
+            return timed.error();
+        }
+        return detail::add_update(corering_tx_expire, raw_.get(), key, *timed);
+    }
+    /// The number of entries that `scan` would return. The range counts as read.
+    result<std::uint64_t> try_count(const range &over = {}) {
+        const auto raw = over.raw();
+        return detail::output<std::uint64_t>(
+            [&](std::uint64_t *out) { return corering_tx_count(raw_.get(), &raw, out); });
+    }
+    /// Entries as the transaction sees them, read a page at a time until the first seek or `prev`.
     result<iterator> try_scan(const range &over = {}) {
         const auto raw = over.raw();
         corering_iterator *made = nullptr;
@@ -144,6 +187,18 @@ public:
         }
         return version;
     }
+    /// Like `try_commit`, and returns the results of the blind updates. Updates that were rolled
+    /// back to a savepoint have none, and later ones reuse their indexes.
+    result<committed> try_commit_results() {
+        std::uint64_t version = 0;
+        corering_value results;
+        const status code = corering_tx_commit_results(raw_.get(), &version, &results);
+        committed_ = committed_ || code >= 0 || corering_status_may_have_committed(code);
+        if (code < 0) {
+            return failure::last(code);
+        }
+        return committed{version, detail::update_results(value(results).view())};
+    }
     /// Whether it was committed, was submitted to a queue for commit, or has an unknown outcome.
     /// `db::transact` then does not retry it.
     bool may_have_committed() const noexcept { return committed_; }
@@ -164,11 +219,32 @@ public:
         bool put_if(bytes key, bytes value, const condition &condition, const write_options &options = {}) {
             return try_put_if(key, value, condition, options).value();
         }
+        template <class = void>
+        void erase(const range &keys) {
+            (void)try_erase(keys).value();
+        }
+        update_index incr(bytes key, std::int64_t by = 1, const write_options &options = {}) {
+            return try_incr(key, by, options).value();
+        }
+        update_index append(bytes key, bytes value, const write_options &options = {}) {
+            return try_append(key, value, options).value();
+        }
+        update_index erase_if(bytes key, const condition &condition, const write_options &options = {}) {
+            return try_erase_if(key, condition, options).value();
+        }
+        update_index put_sequential(bytes prefix, bytes value, const write_options &options = {}) {
+            return try_put_sequential(prefix, value, options).value();
+        }
+        update_index expire(bytes key, const expiry &when, const write_options &options = {}) {
+            return try_expire(key, when, options).value();
+        }
+        std::uint64_t count(const range &over = {}) { return try_count(over).value(); }
         iterator scan(const range &over = {}) { return try_scan(over).value(); }
         void guard(const lock &lock) { (void)try_guard(lock).value(); }
         inline savepoint new_savepoint();
         corering_tx_usage usage() const { return try_usage().value(); }
         std::uint64_t commit() { return try_commit().value(); }
+        committed commit_results() { return try_commit_results().value(); }
         void rollback() { (void)try_rollback().value(); })
 
 private:

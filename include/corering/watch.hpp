@@ -6,9 +6,11 @@
 #error "include <corering.hpp>"
 #endif
 
+#include <tuple>
+
 namespace corering {
 
-/// What is watched: one key, or, by default, all keys that begin with `prefix`.
+/// What is watched: one key, a range, or, by default, all keys that begin with `prefix`.
 struct watch_options {
     std::uint32_t keyspace = 0;
     std::optional<owned_bytes> key{};
@@ -17,15 +19,46 @@ struct watch_options {
     std::optional<std::uint64_t> since{};
     /// Bytes of unread changes that may queue before the watch fails as lagged; 0: 32 MiB.
     std::uint64_t limit_bytes = 0;
+    /// With either bound, the keys from `lower` (inclusive) to `upper` (exclusive) are watched.
+    /// They cannot be combined with `key` or `prefix`.
+    std::optional<owned_bytes> lower{};
+    std::optional<owned_bytes> upper{};
+    /// Fills `change::previous`. Each write to a watched key then first reads that key.
+    bool previous = false;
 };
 
-/// What happened to a key.
+/// The value that a key had before a change.
+struct previous_value {
+    std::string value;
+    std::uint64_t version;
+    std::uint64_t expires_at_ms;
+};
+
+/// What happened to a key, or to a range of keys.
 struct change {
     std::string key;
     /// None: the key was deleted.
     std::optional<std::string> value;
     std::uint64_t expires_at_ms;
     std::uint32_t keyspace;
+    /// All keys from `key` (inclusive) to `upper` (exclusive; none: no bound) were deleted. The
+    /// range is clipped to what is watched. A watch of one key gets an ordinary delete instead.
+    bool is_range = false;
+    std::optional<std::string> upper{};
+    /// With `watch_options::previous`: the old value; none if there was none or it is unavailable.
+    std::optional<previous_value> previous{};
+    /// The old value is not known, as for a change that was replayed from the log.
+    bool previous_unavailable = false;
+
+    /// For structured bindings, which name the first four members.
+    template <std::size_t Index>
+    auto &get() noexcept {
+        return std::get<Index>(std::tie(key, value, expires_at_ms, keyspace));
+    }
+    template <std::size_t Index>
+    const auto &get() const noexcept {
+        return std::get<Index>(std::tie(key, value, expires_at_ms, keyspace));
+    }
 };
 
 /// All changes that one commit made to what is watched.
@@ -44,13 +77,24 @@ public:
     corering_watch *raw() const noexcept { return raw_.get(); }
 
     static result<watch> try_open(corering_db *db, const watch_options &options = {}) {
+        const bool is_range = options.lower || options.upper;
+        if (is_range && (options.key || !options.prefix.empty())) {
+            return detail::invalid("a watch with bounds takes neither a key nor a prefix");
+        }
+        // The C call reads an empty upper bound as none.
+        if (options.upper && options.upper->empty()) {
+            return detail::invalid("the upper bound of a watch is empty");
+        }
         corering_watch_options raw{};
         raw.struct_size = sizeof raw;
         raw.keyspace = options.keyspace;
-        const owned_bytes &watched = options.key ? *options.key : options.prefix;
+        const owned_bytes &watched = options.key ? *options.key : options.lower ? *options.lower : options.prefix;
         raw.key = watched.data();
         raw.key_len = watched.size();
-        raw.flags = (options.key ? 0u : CORERING_WATCH_PREFIX) | (options.since ? CORERING_WATCH_FROM : 0u);
+        raw.upper = options.upper ? options.upper->data() : nullptr;
+        raw.upper_len = options.upper ? options.upper->size() : 0;
+        raw.flags = (options.key || is_range ? 0u : CORERING_WATCH_PREFIX) | (is_range ? CORERING_WATCH_RANGE : 0u) |
+                    (options.since ? CORERING_WATCH_FROM : 0u) | (options.previous ? CORERING_WATCH_PREVIOUS : 0u);
         raw.from = options.since.value_or(0);
         raw.limit_bytes = options.limit_bytes;
         corering_watch *made = nullptr;
@@ -58,7 +102,9 @@ public:
         if (code < 0) {
             return failure::last(code);
         }
-        return watch(made);
+        watch opened(made);
+        opened.has_previous_ = options.previous;
+        return opened;
     }
 
     /// Returns the next event, or nothing on timeout. Without `wait` there is no timeout.
@@ -76,8 +122,14 @@ public:
             }
             event.version = raw.version;
             change made{std::string(detail::view(raw.key, raw.key_len)), std::nullopt, raw.expires_at_ms, raw.keyspace};
+            made.is_range = (raw.flags & CORERING_CHANGE_RANGE) != 0;
             if ((raw.flags & CORERING_CHANGE_DELETED) == 0) {
                 made.value = std::string(detail::view(raw.value, raw.value_len));
+            } else if (made.is_range && raw.value_len != 0) {
+                made.upper = std::string(detail::view(raw.value, raw.value_len));
+            }
+            if (const status added = add_previous(made); added < 0) {
+                return failure::last(added);
             }
             event.changes.push_back(std::move(made));
             if ((raw.flags & CORERING_CHANGE_MORE) == 0) {
@@ -151,9 +203,35 @@ public:
 #endif
 
 private:
+    status add_previous(change &to) const {
+        if (!has_previous_) {
+            return CORERING_OK;
+        }
+        corering_change raw;
+        const status code = corering_watch_previous(raw_.get(), &raw);
+        if (code == CORERING_OK) {
+            to.previous =
+                previous_value{std::string(detail::view(raw.value, raw.value_len)), raw.version, raw.expires_at_ms};
+        }
+        to.previous_unavailable = code == CORERING_UNAVAILABLE;
+        return code;
+    }
+
     detail::handle<corering_watch, corering_watch_free> raw_;
+    bool has_previous_ = false;
 };
 
 } // namespace corering
+
+namespace std {
+
+template <>
+struct tuple_size<corering::change> : integral_constant<size_t, 4> {};
+template <size_t Index>
+struct tuple_element<Index, corering::change> {
+    using type = remove_reference_t<decltype(declval<corering::change &>().get<Index>())>;
+};
+
+} // namespace std
 
 #endif /* CORERING_WATCH_HPP */

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{address_sanitizer, compile, expect_success, test_dir, valgrind};
+use crate::support::{address_sanitizer, compile, expect_success, root, test_dir, valgrind};
 
 fn run(program: &Path, dir: &Path) {
     let output = Command::new(program).arg(dir).current_dir(dir).output().expect("the program can be started");
@@ -68,6 +68,20 @@ fn collections_are_distinguished_from_strings() {
 fn every_function_works_from_cpp() {
     let dir = test_dir("basic-cpp");
     run(&compile("cpp/tests/basic.cpp", &[], dir.path()), dir.path());
+}
+
+#[test]
+fn cursors_range_deletes_updates_and_loads_work_from_cpp() {
+    let dir = test_dir("embedded-cpp");
+    run(&compile("cpp/tests/embedded.cpp", &[], dir.path()), dir.path());
+}
+
+#[test]
+fn cpp_tuples_match_the_golden_vectors() {
+    let dir = test_dir("tuples-cpp");
+    let program = compile("cpp/tests/tuples.cpp", &["-fno-exceptions"], dir.path());
+    let output = Command::new(program).arg(root().join("engine/tests/tuple_vectors.txt")).output();
+    expect_success("tuples.cpp", &output.expect("the program can be started"));
 }
 
 #[test]
