@@ -22,9 +22,8 @@ public:
         const auto raw = options.raw();
         return detail::check(corering_batch_delete(raw_.get(), key.data(), key.size(), &raw));
     }
-    /// Deletes a range like `db::erase`, including the batch's earlier writes in it.
-    template <class = void>
-    result<done> try_erase(const range &keys) {
+    /// Deletes a range like `db::erase_range`, including the batch's earlier writes in it.
+    result<done> try_erase_range(const range &keys) {
         const auto raw = keys.raw();
         return detail::check(corering_batch_delete_range(raw_.get(), &raw));
     }
@@ -100,9 +99,8 @@ public:
             (void)try_erase(key, options).value();
             return *this;
         }
-        template <class = void>
-        batch &erase(const range &keys) {
-            (void)try_erase(keys).value();
+        batch &erase_range(const range &keys) {
+            (void)try_erase_range(keys).value();
             return *this;
         }
         batch &incr(corering::bytes key, std::int64_t by = 1, const write_options &options = {}) {

@@ -216,8 +216,7 @@ public:
     /// Deletes all keys of a range atomically, in a time that does not depend on their number. A
     /// range without bounds is its whole keyspace. It must have no limit, snapshot or
     /// `strings_only`. Returns the commit version; 0 if the bounds allow no key.
-    template <class = void> // So that `erase({})` selects the empty key, not all keys.
-    result<std::uint64_t> try_erase(const range &keys, const write_options &options = {}) {
+    result<std::uint64_t> try_erase_range(const range &keys, const write_options &options = {}) {
         const auto bounds = keys.raw();
         const auto raw = options.raw();
         return detail::output<std::uint64_t>(
@@ -542,9 +541,8 @@ public:
             return try_key_session(key, options).value();
         }
         bool erase(bytes key, const write_options &options = {}) { return try_erase(key, options).value(); }
-        template <class = void>
-        std::uint64_t erase(const range &keys, const write_options &options = {}) {
-            return try_erase(keys, options).value();
+        std::uint64_t erase_range(const range &keys, const write_options &options = {}) {
+            return try_erase_range(keys, options).value();
         }
         erase_if_outcome erase_if(bytes key, const condition &condition, const write_options &options = {}) {
             return try_erase_if(key, condition, options).value();

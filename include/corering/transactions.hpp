@@ -108,10 +108,9 @@ public:
         }
         return code == CORERING_OK;
     }
-    /// Deletes a range like `db::erase`, including the transaction's earlier writes in it. It is not
+    /// Deletes a range like `db::erase_range`, including the transaction's earlier writes in it. It is not
     /// a read: the commit also deletes keys that others have written in the meantime.
-    template <class = void>
-    result<done> try_erase(const range &keys) {
+    result<done> try_erase_range(const range &keys) {
         const auto raw = keys.raw();
         return detail::check(corering_tx_delete_range(raw_.get(), &raw));
     }
@@ -219,9 +218,8 @@ public:
         bool put_if(bytes key, bytes value, const condition &condition, const write_options &options = {}) {
             return try_put_if(key, value, condition, options).value();
         }
-        template <class = void>
-        void erase(const range &keys) {
-            (void)try_erase(keys).value();
+        void erase_range(const range &keys) {
+            (void)try_erase_range(keys).value();
         }
         update_index incr(bytes key, std::int64_t by = 1, const write_options &options = {}) {
             return try_incr(key, by, options).value();

@@ -114,21 +114,21 @@ void range_deletes(corering::db db) {
     CHECK(db.count() == 8);
 
     corering::mirror copy(db, "");
-    CHECK(db.erase(between("b", "d")) > 0 && keys_of(db.scan()) == "adefgh");
+    CHECK(db.erase_range(between("b", "d")) > 0 && keys_of(db.scan()) == "adefgh");
     CHECK(copy.next(patience) && copy.entries().size() == 6 && copy.entries().count("d") == 1);
-    db.new_batch().put("b", "").erase(between("b", "e")).put("c", "").commit();
+    db.new_batch().put("b", "").erase_range(between("b", "e")).put("c", "").commit();
     CHECK(keys_of(db.scan()) == "acefgh");
     CHECK(copy.next(patience) && copy.entries().size() == 6 && copy.entries().count("c") == 1);
     corering::range tail;
     tail.lower = "f";
     db.transact([&](corering::transaction &tx) {
-        tx.erase(tail);
+        tx.erase_range(tail);
         CHECK(keys_of(tx.scan()) == "ace");
     });
     CHECK(copy.next(patience) && copy.entries().size() == 3);
     tail.lower = "a";
     tail.limit = 1;
-    CHECK(code(db.try_erase(tail)) == invalid && keys_of(db.scan()) == "ace");
+    CHECK(code(db.try_erase_range(tail)) == invalid && keys_of(db.scan()) == "ace");
 }
 
 void keyspaces(corering::db db) {
@@ -257,7 +257,7 @@ void watches(corering::db db) {
     options.previous = true;
     auto watch = db.watch_keys(options);
     fill(db, "adbc");
-    db.erase(between("c", "z"));
+    db.erase_range(between("c", "z"));
     auto change = watch.next(patience)->changes.at(0);
     CHECK(change.key == "b" && change.previous->value == "old" && change.previous->version == first);
     const auto &[key, value, expires_at_ms, keyspace] = change;
