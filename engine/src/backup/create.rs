@@ -41,8 +41,8 @@ pub async fn create_backup(
     let store = BackupStore::open(Arc::clone(dest))?;
     let record = client.root().record();
     // Each replica of a cluster has an identity of its own, and any of them may be the leader that
-    // makes the next backup.
-    if !options.replace_other && !record.is_replica {
+    // makes the next backup. But every later leader has all commits of an earlier backup.
+    if !options.replace_other && (!record.is_replica || store.newest_version()? > client.last_commit()) {
         check_lineage(&store, &source, record.db_id)?;
     }
     let result = write_backup(copier, client, &source, &store).await;

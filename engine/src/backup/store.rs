@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
+use corering_base::ids::CommitTs;
 use corering_base::layout::{LOCK_FILE, SUPERBLOCK_FILE, is_file_system_name};
 use corering_format::backup::{BackupRoot, BackupTable};
 use corering_runtime::host::Machine;
@@ -75,6 +76,18 @@ impl BackupStore {
                 let writer = |name: &String| u64::from_str_radix(name.split_once('-')?.0, 16).ok();
                 Ok(list(&self.fs, TABLES)?.iter().filter_map(writer).collect())
             }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the newest version in the backup. Zero without a backup, or if its root is damaged.
+    pub fn newest_version(&self) -> Result<CommitTs> {
+        if !is_backup(&self.fs)? {
+            return Ok(CommitTs::ZERO);
+        }
+        match read_backup_root(&self.fs) {
+            Ok(backup) => Ok(backup.tables().map(|table| table.meta.max_ts).max().unwrap_or_default()),
+            Err(Error::Corrupt { .. }) => Ok(CommitTs::ZERO),
             Err(error) => Err(error),
         }
     }

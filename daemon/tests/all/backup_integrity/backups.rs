@@ -7,7 +7,7 @@ use corering_resp::Value;
 use super::{KEYS, TestDir, compact, fill, flip_bit, metric, value_of};
 use crate::backup::{expect_failure, expect_success, text};
 use crate::common::cluster::Cluster;
-use crate::common::{Client, corering};
+use crate::common::{Client, corering, until};
 
 /// Returns the keys whose GET fails, and asserts that all others have their values.
 fn failing_keys(client: &mut Client) -> BTreeSet<usize> {
@@ -186,4 +186,25 @@ fn salvage_of_a_cluster_node_lists_its_raft_log_as_lost() {
     let output = corering(&["salvage", text(&cluster.dir(1)), text(&home.path("new"))]);
     assert_eq!(expect_failure(&output).0, 2);
     assert!(String::from_utf8_lossy(&output.stdout).contains("cluster alone"));
+}
+
+#[test]
+fn a_new_cluster_keeps_a_foreign_backup_and_any_leader_replaces_its_own() {
+    let home = TestDir::new();
+    let server = home.serve("data", &[]);
+    let mut client = server.client();
+    (0..1000).for_each(|number| client.ok(&format!("SET a {number}")));
+    expect_success(&home.run("backup", &["data", "image"], &[]));
+    let mut cluster = Cluster::new(&[]);
+    let image = home.path("image");
+    let back_up = |cluster: &Cluster, flags: &[&str]| {
+        corering(&[&["backup", text(&cluster.dir(cluster.leader())), text(&image)], flags].concat())
+    };
+    let (status, stderr) = expect_failure(&back_up(&cluster, &[]));
+    assert!(status == 1 && stderr.contains("another database"), "{stderr}");
+
+    Client::try_connect(cluster.port(cluster.leader())).unwrap().ok("SET b 1");
+    expect_success(&back_up(&cluster, &["--replace"]));
+    cluster.stop(cluster.leader());
+    until("the next leader replaces the backup", || back_up(&cluster, &[]).status.success());
 }
