@@ -18,7 +18,7 @@ const RUNNING_MAX: usize = 64;
 /// A command and its credentials must fit into one message to the leader.
 const COMMAND_LEN_MAX: usize = 8 << 10;
 /// The TLS record type for handshake messages.
-const TLS_HANDSHAKE: u8 = 22;
+pub const TLS_HANDSHAKE: u8 = 22;
 
 /// Whether the first bytes of a connection come from `corering cluster`. It sends its name in
 /// `HELLO`, and over TLS also as the application protocol (ALPN), which is not encrypted.

@@ -27,12 +27,14 @@ use futures_channel::oneshot;
 use futures_lite::{StreamExt as _, future};
 
 use super::admin::{AdminService, Caller, NO_LEADER, unprotected_leader};
-use super::admin_session::{AdminSessions, is_admin_client};
+use super::admin_session::{AdminSessions, TLS_HANDSHAKE, is_admin_client};
 use super::sockets::PROTECTED;
 use crate::connection::transport::Transport;
 
 /// A client that sends nothing for this long is not `corering cluster`.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a refused TLS client may take for its handshake and its first request.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How often the relay checks for a leader or a leader change.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -259,7 +261,7 @@ impl RelayWorker {
     async fn relay(&self, node: &Arc<Node>, client: Stream, first: Vec<u8>) {
         let (leader, server) = match self.connect_to_leader(node).await {
             Ok(connected) => connected,
-            Err(reason) => return reject(client, format!("-{reason}\r\n")).await,
+            Err(reason) => return self.refuse(client, first, &reason).await,
         };
         if self.is_finishing.get() {
             return client.shutdown();
@@ -283,6 +285,27 @@ impl RelayWorker {
         node.relayed.lock().remove(&relayed_from);
         relayed.server.shutdown();
         self.connections.borrow_mut().remove(&id);
+    }
+
+    /// Sends an error in place of the leader. A TLS client first gets its handshake, because it
+    /// would report a plain reply as a protocol error.
+    async fn refuse(&self, client: Stream, first: Vec<u8>, reason: &str) {
+        let reply = format!("-{reason}\r\n");
+        let tls = self.sessions.admin.access.get().tls;
+        if tls.is_none() || first.first() != Some(&TLS_HANDSHAKE) {
+            return reject(client, reply).await;
+        }
+        client.put_back(first);
+        let transport = Transport::new(client, tls);
+        let answer = async {
+            if matches!(transport.recv(Vec::new()).await.0, Ok(1..)) {
+                // The client is refused whether or not it reads this.
+                let _ = transport.send_all(reply.into_bytes()).await;
+                transport.send_close_notify().await;
+            }
+        };
+        future::or(answer, self.executor.sleep(REFUSAL_TIMEOUT)).await;
+        transport.shutdown();
     }
 
     /// Connects to the leader, and waits for one if necessary.

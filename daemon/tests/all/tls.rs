@@ -14,7 +14,8 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
 
 use crate::common::client::{REPLY_TIMEOUT, encode};
-use crate::common::{Client, Server};
+use crate::common::cluster::Cluster;
+use crate::common::{Client, Server, until};
 
 /// A certificate authority for one test, and the directory of its certificate files.
 struct TestCa {
@@ -65,6 +66,20 @@ impl TestCa {
         host: &str,
         client_cert: Option<&[String; 2]>,
     ) -> std::io::Result<TlsClient> {
+        let mut tls = self.connect(version, server.port, host, client_cert)?;
+        // The server verifies the client's certificate only after the client has finished its side
+        // of the handshake.
+        tls.cmd("PING")?;
+        Ok(tls)
+    }
+
+    fn connect(
+        &self,
+        version: &'static SupportedProtocolVersion,
+        port: u16,
+        host: &str,
+        client_cert: Option<&[String; 2]>,
+    ) -> std::io::Result<TlsClient> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[version])
@@ -80,13 +95,9 @@ impl TestCa {
             }
         };
         let connection = ClientConnection::new(Arc::new(config), host.to_owned().try_into().unwrap()).unwrap();
-        let stream = TcpStream::connect(("127.0.0.1", server.port))?;
+        let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        let mut tls = TlsClient { stream: StreamOwned::new(connection, stream), replies: ReplyReader::new() };
-        // The server verifies the client's certificate only after the client has finished its side
-        // of the handshake.
-        tls.cmd("PING")?;
-        Ok(tls)
+        Ok(TlsClient { stream: StreamOwned::new(connection, stream), replies: ReplyReader::new() })
     }
 }
 
@@ -345,4 +356,18 @@ fn invalid_tls_settings_are_named_at_startup() {
         assert_eq!(status.code(), Some(1), "{log}");
         assert!(log.contains(text), "{log}");
     }
+}
+
+#[test]
+fn a_node_without_a_leader_says_so_over_tls() {
+    let (ca, mut cluster) = (TestCa::new(), Cluster::new(&[]));
+    let [cert, key] = ca.issue("server", "localhost");
+    cluster.stop(0);
+    cluster.start(0, &["--tls", "yes", "--tls-cert-file", &cert, "--tls-key-file", &key]);
+    cluster.nodes[1] = None;
+    cluster.nodes[2] = None;
+    until("the client reads CLUSTERDOWN", || {
+        let reply = ca.connect(&TLS13, cluster.port(0), "localhost", None).and_then(|mut tls| tls.cmd("GET k"));
+        matches!(reply, Ok(Value::Error(text)) if text.starts_with(b"CLUSTERDOWN"))
+    });
 }
