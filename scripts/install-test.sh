@@ -26,7 +26,7 @@ prefix=$work/prefix
 PREFIX=$prefix LIBDIR=$prefix/lib/multiarch sh "$root/scripts/install.sh" install > /dev/null
 libdir=$prefix/lib/multiarch
 [ "$(readlink "$libdir/libcorering.so")" = "$(basename "$(ls "$libdir"/libcorering.so.?)")" ]
-for file in LICENSE-MIT LICENSE-APACHE THIRD-PARTY.txt; do
+for file in LICENSE-MIT LICENSE-APACHE THIRD-PARTY.txt CHANGELOG.md; do
     [ -s "$prefix/share/doc/corering/$file" ] || { say "$file is not installed"; exit 1; }
 done
 

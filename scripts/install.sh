@@ -71,7 +71,7 @@ make_files() {
     for file in corering-config.cmake corering-config-version.cmake; do
         fill "$root/ffi/packaging/$file.in" > "$stage$libdir/cmake/corering/$file"
     done
-    install -m 644 "$root/LICENSE-APACHE" "$root/LICENSE-MIT" "$root/packaging/THIRD-PARTY.txt" "$root/README.md" "$stage$docdir/"
+    install -m 644 "$root/LICENSE-APACHE" "$root/LICENSE-MIT" "$root/packaging/THIRD-PARTY.txt" "$root/README.md" "$root/CHANGELOG.md" "$stage$docdir/"
     install -m 644 "$root"/docs/*.md "$stage$docdir/docs/"
     install -m 644 "$root"/docs/internals/*.md "$stage$docdir/docs/internals/"
     install -m 644 "$root/packaging/systemd/corering.sysusers.conf" "$stage$usersdir/corering.conf"
@@ -141,7 +141,7 @@ uninstall_all() {
     for file in "$root"/include/corering/*.hpp; do
         rm -f "$destdir$includedir/corering/$(basename "$file")"
     done
-    for file in "$root"/LICENSE-* "$root/packaging/THIRD-PARTY.txt" "$root/README.md" "$root"/docs/*.md "$root"/docs/internals/*.md; do
+    for file in "$root"/LICENSE-* "$root/packaging/THIRD-PARTY.txt" "$root/README.md" "$root/CHANGELOG.md" "$root"/docs/*.md "$root"/docs/internals/*.md; do
         name=$(basename "$file")
         # Earlier versions installed the pages next to the README.
         rm -f "$destdir$docdir/$name" "$destdir$docdir/docs/$name" "$destdir$docdir/docs/internals/$name"

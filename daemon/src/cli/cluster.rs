@@ -64,7 +64,7 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         exit::print(format_args!("node {node} {outcome}\n"))
     };
     match matches.subcommand() {
-        Some(("start", matches)) => invite("START", matches),
+        Some(("start", matches)) => invite("START", matches).map(|()| await_restart(matches)),
         Some(("invite", matches)) => invite("INVITE", matches),
         Some(("lead", matches)) => run_node_command("LEAD", matches, "is taking over as leader"),
         Some((action @ ("drain" | "resume"), matches)) => {
@@ -125,6 +125,17 @@ fn request_with_retry(matches: &ArgMatches, request: &serde_json::Value) -> Resu
             Err(Refusal::Wait(reason) | Refusal::Refused(reason)) => return Err(Failure::usage(reason)),
         }
         invited = invitation(matches).map_err(|failure| Refusal::Wait(failure.message));
+    }
+}
+
+/// Waits until a server that is becoming the first node accepts clients again. The cluster exists
+/// either way, so a timeout or a user who may not read the status is no failure.
+fn await_restart(matches: &ArgMatches) {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    while call(matches, &["CLUSTER", "STATUS"]).is_err_and(|failure| !failure.message.contains("NOPERM"))
+        && Instant::now() < deadline
+    {
+        std::thread::sleep(RETRY_DELAY);
     }
 }
 

@@ -58,7 +58,10 @@ fn report_progress(transfer: &SnapshotTransfer, ended: &mpsc::Receiver<()>) {
         if std::mem::replace(&mut before, progress) != progress {
             progressed_at = Instant::now();
         }
-        let status = format!("receiving a snapshot from the leader: {}", describe(progress));
+        let status = match progress.bytes_total {
+            0 => "joining: no snapshot has started yet; `join` must name a node's cluster port".to_owned(),
+            _ => format!("receiving a snapshot from the leader: {}", describe(progress)),
+        };
         if progressed_at.elapsed() < STALL_MAX {
             notify::still_starting(&status);
         }

@@ -116,6 +116,14 @@ fn a_standalone_server_points_to_cluster_start() {
 }
 
 #[test]
+fn the_server_accepts_writes_when_cluster_start_returns() {
+    let mut cluster = Cluster::unstarted(&[]);
+    cluster.start(0, &[]);
+    cluster.invitation("start");
+    assert_eq!(try_call(&cluster, 0, &["SET", "k", "v"]), Some(Value::Simple(b"OK".to_vec())));
+}
+
+#[test]
 fn two_nodes_that_change_address_at_once_find_the_third() {
     let mut cluster = Cluster::new(&[]);
     cluster.stop(1);
