@@ -310,7 +310,13 @@ async fn write_tables(
                 None => Some(gap),
             }
         };
-        output.gaps = coalesce_gaps(gaps.filter_map(part).collect());
+        // No reader misses the keys of a gap that range deletes cover completely.
+        let oldest_reader = retention.snapshots.first().copied().unwrap_or(CommitTs::MAX);
+        let is_needed = |gap: &Gap| {
+            let bounds = [&gap.lower, &gap.upper].map(|(keyspace, key)| (*keyspace, &key[..]));
+            !tombstones.deletes_all(bounds, gap.newest, oldest_reader)
+        };
+        output.gaps = coalesce_gaps(gaps.filter_map(part).filter(is_needed).collect());
     }
     Ok(output)
 }

@@ -251,6 +251,20 @@ impl RangeTombstones {
         }
     }
 
+    /// Whether a reader at `at` sees all versions up to `newest` deleted, for every key from `first`
+    /// to `last` inclusive.
+    pub(super) fn deletes_all(&self, [first, last]: [(Keyspace, &[u8]); 2], newest: CommitTs, at: CommitTs) -> bool {
+        let mut from = first;
+        loop {
+            let (deleted_at, next) = self.span(from, at, Direction::Forward);
+            match next.map(|next| (next.keyspace, &*next.key)) {
+                _ if deleted_at <= newest => return false,
+                Some(next) if next <= last => from = next,
+                _ => return true,
+            }
+        }
+    }
+
     /// Whether a tombstone after `since` overlaps the range.
     pub fn overlaps_after(&self, range: &Range, since: CommitTs) -> bool {
         let range = RangeTombstone::new(range.keyspace, range.lower.as_ref(), range.upper.as_ref());

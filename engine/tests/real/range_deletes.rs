@@ -177,6 +177,31 @@ fn a_damaged_range_tombstone_does_not_bring_keys_back_silently() {
 }
 
 #[test]
+fn compaction_forgets_a_damaged_block_once_a_range_delete_covers_it_for_every_reader() {
+    for (end, has_snapshot, is_clean) in [(1000, false, true), (1000, true, false), (20, false, false)] {
+        let home = tempfile::tempdir().unwrap();
+        let engine = open(home.path());
+        fill(&engine.client(), KS, 500, 1000);
+        engine.checkpoint().unwrap();
+        engine.close().unwrap();
+        let tables = home.path().join(corering_engine::layout::ShardPaths::of(corering_engine::ShardId(0)).tables);
+        let table = tables.read_dir().unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
+        let mut bytes = std::fs::read(&table).unwrap();
+        bytes[100_000..100_000 + 4096].fill(7);
+        std::fs::write(&table, bytes).unwrap();
+
+        let engine = open(home.path());
+        let db = engine.client();
+        let snapshot = has_snapshot.then(|| db.snapshot().unwrap());
+        db.delete_range(range(0, end), WriteOptions::default()).wait().unwrap();
+        engine.compact().unwrap();
+        let unreadable = (0..500).filter(|number| db.get(KS, &key(*number)).is_err()).count();
+        assert_eq!(unreadable == 0, is_clean, "up to {end}, snapshot: {has_snapshot}");
+        drop(snapshot);
+    }
+}
+
+#[test]
 fn names_keep_their_numbers_and_avoid_those_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
