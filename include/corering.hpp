@@ -194,6 +194,19 @@ private:
     T *raw_ = nullptr;
 };
 
+/// Converts a duration, rounding away from zero. One that `To` cannot hold becomes its limit.
+template <class To, class Rep, class Period>
+constexpr To saturating_cast(const std::chrono::duration<Rep, Period> &span) {
+    using wide = std::chrono::duration<long double, typename To::period>;
+    if (wide(span) >= wide(To::max())) {
+        return To::max();
+    }
+    if (wide(span) <= wide(To::min())) {
+        return To::min();
+    }
+    return span < span.zero() ? std::chrono::floor<To>(span) : std::chrono::ceil<To>(span);
+}
+
 inline std::uint64_t unix_ms(std::chrono::system_clock::time_point at) {
     const auto ms = std::chrono::duration_cast<std::chrono::milliseconds>(at.time_since_epoch()).count();
     return ms > 0 ? static_cast<std::uint64_t>(ms) : 1;
@@ -282,7 +295,7 @@ public:
     /// Rounds away from zero to milliseconds, so that a non-zero duration never becomes zero.
     template <class Rep, class Period>
     constexpr lifetime(const std::chrono::duration<Rep, Period> &span)
-        : milliseconds(span < span.zero() ? std::chrono::floor<milliseconds>(span) : std::chrono::ceil<milliseconds>(span)) {}
+        : milliseconds(detail::saturating_cast<milliseconds>(span)) {}
 
     constexpr bool given() const noexcept { return count() != 0; }
     /// The value for the options of corering.h: 0 if unset, and a value that the library rejects if

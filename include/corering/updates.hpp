@@ -14,10 +14,11 @@ public:
     /// A duration of zero or less is rejected with CORERING_ERROR_INVALID_ARGUMENT.
     template <class Rep, class Period>
     expiry(const std::chrono::duration<Rep, Period> &ttl) : ttl_(ttl) {}
-    /// A time in the past removes the key.
+    /// A time in the past removes the key. A time beyond the clock's range becomes its last one.
     template <class Duration>
     expiry(const std::chrono::time_point<std::chrono::system_clock, Duration> &at)
-        : at_(std::chrono::time_point_cast<std::chrono::system_clock::duration>(at)) {}
+        : at_(std::chrono::system_clock::time_point(
+              detail::saturating_cast<std::chrono::system_clock::duration>(at.time_since_epoch()))) {}
     /// Removes the key's expiry.
     static expiry never() { return expiry(std::nullopt); }
 

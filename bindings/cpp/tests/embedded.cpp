@@ -155,6 +155,11 @@ void single_updates(corering::db db) {
     CHECK(code(db.try_expire("k", expiry::never(), timed)) == invalid && db.get("k")->expires_at_ms() != 0);
     CHECK(db.expire("k", std::chrono::system_clock::time_point(5000000000s)));
     CHECK(db.get("k")->expires_at_ms() == 5000000000000);
+    using in_seconds = std::chrono::time_point<std::chrono::system_clock, std::chrono::seconds>;
+    for (const in_seconds late : {in_seconds(253402300799s), in_seconds::max()}) {
+        CHECK(db.expire("k", late) && db.get("k") && db.get("k")->expires_at_ms() > 9000000000000);
+    }
+    CHECK(corering::lifetime(std::chrono::hours::max()).count() > 0);
     CHECK(db.expire("k", expiry::never()) && db.get("k")->expires_at_ms() == 0);
 
     const auto refused = db.erase_if("k", condition::equal("ab"));
