@@ -50,6 +50,12 @@ def test_a_bad_entry_fails_the_load_even_if_its_error_is_caught(db: corering.Dat
     assert len(db) == 0
 
 
+def test_an_update_that_raises_halfway_fails_the_load(db: corering.Database) -> None:
+    with pytest.raises(corering.ClosedError, match="the load has failed"), db.load() as load, pytest.raises(TypeError):
+        load.update([(b"a", b"1"), (b"b", None), (b"c", b"3")])
+    assert len(db) == 0
+
+
 def test_an_exception_or_a_close_discards_the_load(db: corering.Database) -> None:
     with pytest.raises(ZeroDivisionError), db.load() as load:
         load.update(ENTRIES)

@@ -47,12 +47,13 @@ class AsyncLoad(LoadBase):
 
     async def update(self, entries: Union[Entries, AsyncIterable[tuple[BytesLike, Buffer]]], /, *, keyspace: KeyspaceLike = 0) -> None:
         """Like `Load.update`, and also takes an asynchronous iterable."""
-        if isinstance(entries, AsyncIterable):
-            async for key, value in entries:
-                await self.put(key, value, keyspace=keyspace)
-        else:
-            for chunk in self._add_many(entries, keyspace):
-                await self._flush(chunk)
+        with self._failing():
+            if isinstance(entries, AsyncIterable):
+                async for key, value in entries:
+                    await self.put(key, value, keyspace=keyspace)
+            else:
+                for chunk in self._add_many(entries, keyspace):
+                    await self._flush(chunk)
 
     async def _flush(self, chunk: Chunk) -> None:
         with self._failing():

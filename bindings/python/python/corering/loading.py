@@ -219,9 +219,12 @@ class Load(LoadBase):
         self.put(key, value)
 
     def update(self, entries: Entries, /, *, keyspace: KeyspaceLike = 0) -> None:
-        """Adds a mapping, or an iterable of pairs of any length. Faster than `put` for each."""
-        for chunk in self._add_many(entries, keyspace):
-            self._flush(chunk)
+        """Adds a mapping, or an iterable of pairs of any length. Faster than `put` for each. Any
+        exception fails the load, because only some of the entries were added.
+        """
+        with self._failing():
+            for chunk in self._add_many(entries, keyspace):
+                self._flush(chunk)
 
     def _flush(self, chunk: Chunk) -> None:
         with self._failing():
@@ -230,7 +233,8 @@ class Load(LoadBase):
 
     def commit(self) -> int:
         """Makes all entries durable and visible at once, and returns the commit version. A second
-        call returns the same version.
+        call returns the same version. An exception from the progress callback does not stop a
+        commit that has begun; `version` tells whether it succeeded.
         """
         if self.version is not None:
             return self.version
