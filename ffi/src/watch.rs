@@ -337,6 +337,7 @@ pub unsafe extern "C" fn corering_watch_next(
 /// A watch that starts now has the previous value of every change. The log does not store previous
 /// values, so a watch with CORERING_WATCH_FROM lacks them for the changes that it replays. Those
 /// are the commits up to the moment when it has caught up, including some made after its creation.
+/// A bulk load that is too large for a batch reads no previous values either.
 ///
 /// Owns: the watch owns the bytes; they are valid as long as those of the change.
 /// Writes: `previous`; zeroes unless the status is OK.
