@@ -17,7 +17,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use corering_exec::config::{Mutability, SETTINGS, Setting};
 
 const EXIT_STATUSES: &str = "Exit status: 0 done; 1 wrong usage or settings; 2 the data is damaged; 3 the kernel, the container or a limit \
-does not allow what is needed; 4 the disk failed or is full; 5 the directory or the address is in use; 130 ended by a second signal.";
+does not allow what is needed; 4 an I/O error, such as a failed or full disk; 5 the directory or the address is in use; 130 ended by a second signal.";
 
 pub fn command() -> Command {
     Command::new("corering")
