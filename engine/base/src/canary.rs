@@ -126,6 +126,9 @@ pub enum Canary {
     KeepUncommittedLoad,
     /// A bulk load does not become visible on the first shard (`tests/sim/bulk_load.rs`).
     PublishPartialLoad,
+    /// The first shard of a follower or a recovery ignores the commit marker of a bulk load
+    /// (`tests/sim/logged_load.rs`).
+    SkipLoadMarker,
 }
 
 impl Canary {

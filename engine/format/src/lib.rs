@@ -38,5 +38,6 @@ pub mod record;
 pub mod segment;
 pub mod segment_marker;
 mod set_backs;
+pub mod staged_load;
 pub mod superblock;
 pub mod table_index;

@@ -8,6 +8,7 @@ use super::edits::EDITS;
 use super::ephemeral::EPHEMERALS;
 use super::page::{PAGE_KEY_TAIL, PAGES};
 use super::range_tombstone::RANGE_TOMBSTONES;
+use super::staged_load::{LOAD_COMMITS, STAGED, STAGED_PREFIX_LEN};
 
 /// Length of the keyspace number that follows an ephemeral key in its entry's key.
 pub const KEYSPACE_LEN: usize = 2;
@@ -21,13 +22,15 @@ pub fn routing_key(keyspace: Keyspace, key: &[u8]) -> &[u8] {
     let tail = match keyspace {
         EPHEMERALS => KEYSPACE_LEN,
         PAGES | EDITS => PAGE_KEY_TAIL,
+        STAGED => return key.get(STAGED_PREFIX_LEN..).unwrap_or(key),
         _ => 0,
     };
     key.get(..key.len().wrapping_sub(tail)).unwrap_or(key)
 }
 
-/// Whether a shard stores this key. Every shard stores every range tombstone.
+/// Whether a shard stores this key. Every shard has every range tombstone, and the commit marker
+/// of every bulk load.
 #[inline]
 pub fn is_stored_on(ring: &Ring, shard: ShardId, keyspace: Keyspace, key: &[u8]) -> bool {
-    keyspace == RANGE_TOMBSTONES || ring.owner_of_key(routing_key(keyspace, key)) == shard
+    matches!(keyspace, RANGE_TOMBSTONES | LOAD_COMMITS) || ring.owner_of_key(routing_key(keyspace, key)) == shard
 }

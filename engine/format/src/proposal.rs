@@ -25,6 +25,9 @@
 //! commits are grouped by shard, and in order within a shard. A cross-shard commit appears once per
 //! shard, with the same timestamp.
 //!
+//! `version` is 1, or 2 if the proposal has the commit marker of a bulk load (staged_load.rs). A
+//! build that would ignore the marker therefore stops instead.
+//!
 //! The next leader issues commit timestamps after `reserved`. `clock_ms` and the set-backs are the
 //! time by which the leader judged expiry. There is no checksum, because the log has its own.
 
@@ -58,7 +61,8 @@ const COMMIT_HEADER_LEN: usize = COMMIT_TS.end;
 
 const _: () = assert!(FRAGMENT_HEADER_LEN == 8 && PROPOSAL_HEADER_LEN == 24 && COMMIT_HEADER_LEN == 16);
 
-const CURRENT_VERSION: u8 = 1;
+const BASE_VERSION: u8 = 1;
+const CURRENT_VERSION: u8 = 2;
 const FIRST: u8 = 1;
 const LAST: u8 = 2;
 
@@ -77,11 +81,12 @@ pub struct ProposalHeader {
 pub struct ProposalWriter {
     /// Starts with space for both headers.
     bytes: Vec<u8>,
+    version: u8,
 }
 
 impl Default for ProposalWriter {
     fn default() -> ProposalWriter {
-        ProposalWriter { bytes: vec![0; FRAGMENT_HEADER_LEN + PROPOSAL_HEADER_LEN] }
+        ProposalWriter { bytes: vec![0; FRAGMENT_HEADER_LEN + PROPOSAL_HEADER_LEN], version: BASE_VERSION }
     }
 }
 
@@ -89,6 +94,11 @@ impl ProposalWriter {
     /// Whether it has no commits.
     pub fn is_empty(&self) -> bool {
         self.bytes.len() == FRAGMENT_HEADER_LEN + PROPOSAL_HEADER_LEN
+    }
+
+    /// Records that it has the commit marker of a bulk load.
+    pub fn note_load_marker(&mut self) {
+        self.version = CURRENT_VERSION;
     }
 
     /// Appends one shard's record of a commit.
@@ -114,22 +124,26 @@ impl ProposalWriter {
             self.bytes.splice(commits..commits, set_backs::encode(&head.now.set_backs));
         }
         if self.bytes.len() <= len_max {
-            write_fragment_header(&mut self.bytes, FIRST | LAST);
+            write_fragment_header(&mut self.bytes, self.version, FIRST | LAST);
             return vec![self.bytes.into()];
         }
         let chunks = self.bytes[FRAGMENT_HEADER_LEN..].chunks(len_max - FRAGMENT_HEADER_LEN);
         let last = chunks.len() - 1;
         let fragment = |(at, chunk): (usize, &[u8])| {
             let mut fragment = [&[0; FRAGMENT_HEADER_LEN], chunk].concat();
-            write_fragment_header(&mut fragment, if at == 0 { FIRST } else { 0 } | if at == last { LAST } else { 0 });
+            write_fragment_header(
+                &mut fragment,
+                self.version,
+                if at == 0 { FIRST } else { 0 } | if at == last { LAST } else { 0 },
+            );
             Arc::from(fragment)
         };
         chunks.enumerate().map(fragment).collect()
     }
 }
 
-fn write_fragment_header(fragment: &mut [u8], flags: u8) {
-    fragment[VERSION][0] = CURRENT_VERSION;
+fn write_fragment_header(fragment: &mut [u8], version: u8, flags: u8) {
+    fragment[VERSION][0] = version;
     fragment[FRAGMENT][0] = flags;
 }
 
@@ -157,10 +171,10 @@ impl ProposalAssembler {
     pub fn add(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, Damage> {
         let header = entry.get(..FRAGMENT_HEADER_LEN).ok_or_else(|| Damage::new(0, "the log entry has no header"))?;
         let (version, flags) = (header[VERSION][0], header[FRAGMENT][0]);
-        if version != CURRENT_VERSION {
+        if !(BASE_VERSION..=CURRENT_VERSION).contains(&version) {
             return Err(Damage::new(
                 0,
-                format!("the log entry has version {version}; this build reads version {CURRENT_VERSION}"),
+                format!("the log entry has version {version}; this build reads up to version {CURRENT_VERSION}"),
             ));
         }
         if flags > FIRST | LAST || !is_zero(&header[FRAGMENT.end..]) {
@@ -323,7 +337,7 @@ mod tests {
         late[THROUGH][0] = 6;
         late[THROUGH][1] = 0;
         assert!(commits(&late).is_err(), "a commit after the end of the proposal");
-        for (at, byte) in [(0, 2), (1, 4), (2, 1)] {
+        for (at, byte) in [(0, 0), (0, 3), (1, 4), (2, 1)] {
             let mut entry = vec![1, 3, 0, 0, 0, 0, 0, 0];
             entry[at] = byte;
             assert!(ProposalAssembler::default().add(&entry).is_err(), "{entry:?}");

@@ -3,6 +3,8 @@
 //! Guards: the result is a state that the original had, with every commit up to one number. If a
 //! commit may be missing, the restore fails.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,17 +17,20 @@ use corering_base::options::Compression;
 use corering_base::ring::Ring;
 use corering_format::backup::BackupRoot;
 use corering_format::log_archive::{ArchiveFrame, decode};
-use corering_format::manifest::Manifest;
+use corering_format::manifest::{Manifest, TableMeta};
 use corering_format::placement::routing_key;
 use corering_format::range_tombstone::RANGE_TOMBSTONES;
-use corering_format::record::RecordRef;
+use corering_format::record::{BadRecord, RecordRef};
+use corering_format::staged_load::{LOAD_COMMITS, LoadId};
 use corering_lsm::compaction::{Retention, RunTarget, TABLE_BYTES, WriteExtent, write_run};
 use corering_lsm::source::Source;
+use corering_lsm::table_set::TableSet;
 use corering_lsm::{KeyOrder, MemWriter, NewVersion};
-use corering_runtime::{Fs, OpenMode};
+use corering_runtime::{File, Fs, OpenMode};
 
 use super::archive_file::{ArchiveFile, DamagedFrame, LaterSeal, list_archive_files, read_frame, scan_archive_file};
 use super::copier::TableCopier;
+use crate::shard::bulk_load::write_logged_load;
 use crate::shard::recover::ShardEnv;
 
 /// Bytes collected per shard before they are written as tables.
@@ -141,49 +146,113 @@ impl ArchiveReplay {
         let ring = Ring::new(env.shards, env.vnodes);
         let new = || MemWriter::new(KeyOrder::Deferred, env.hash_seed);
         let mut memory: Vec<MemWriter> = manifests.iter().map(|_| new()).collect();
+        let flush = async |memory: &mut [MemWriter], manifests: &mut [Manifest], bytes_min| {
+            for (memory, manifest) in memory.iter_mut().zip(manifests).filter(|(memory, _)| memory.bytes() >= bytes_min)
+            {
+                flush_memtable(copier, env, manifest, std::mem::replace(memory, new()), now_ms).await?;
+            }
+            Ok::<(), Error>(())
+        };
         let mut commits = 0;
         for (archived, before) in &self.files {
-            let full_path = self.fs.root().join(&archived.path);
-            let file =
-                self.fs.open(&archived.path, OpenMode::Read).map_err(|error| Error::io("open", &full_path, error))?;
-            let mut at = 0;
-            while at < archived.sealed_len {
-                let Some(frame) = read_frame(&*file, at)? else {
-                    return Err(Error::corrupt(full_path, at, "the file changed while it was read"));
-                };
-                let decoded = decode(&frame).map_err(|damage| damage.in_file(&full_path, at))?;
-                if let ArchiveFrame::Records(records) = decoded {
-                    for record in records {
-                        let bad = |bad| Error::corrupt(&full_path, at, format!("{bad}"));
-                        let record = RecordRef::decode(record).map_err(bad)?;
+            let path = self.fs.root().join(&archived.path);
+            let file = self.fs.open(&archived.path, OpenMode::Read).map_err(|error| Error::io("open", &path, error))?;
+            let reader = RecordReader { file, path };
+            let FileIndex { frames, loads } = reader.index(archived.sealed_len, *before, self.at)?;
+            // The file has the shards' records one shard after the other. A load must come after
+            // all earlier commits and before all later ones, so each load ends a pass.
+            let mut after = *before;
+            for (upto, load) in loads.into_iter().map(|(at, id)| (at, Some(id))).chain([(self.at, None)]) {
+                for (at, _) in frames.iter().filter(|(_, span)| after < *span.end() && *span.start() <= upto) {
+                    reader.read(*at, |record| {
                         let ts = record.commit_ts;
-                        if ts <= *before || ts > self.at {
-                            continue;
+                        if ts <= after || ts > upto {
+                            return Ok(());
                         }
                         commits += 1;
-                        let insert = |op: corering_format::record::OpRef<'_>| {
-                            let shard = ring.owner_of_key(routing_key(op.keyspace, op.key));
+                        record.for_each(|op| {
+                            let shard = ring.owner_of_key(routing_key(op.keyspace, op.key)).index();
+                            let shards = match op.keyspace {
+                                RANGE_TOMBSTONES => &mut memory[..],
+                                LOAD_COMMITS => &mut [],
+                                _ => &mut memory[shard..=shard],
+                            };
                             let version = NewVersion { ts, op: op.change };
-                            let all = op.keyspace == RANGE_TOMBSTONES;
-                            let shards = if all { &mut memory[..] } else { &mut memory[shard.index()..=shard.index()] };
                             shards.iter_mut().for_each(|memory| memory.insert(op.keyspace, op.key, version));
-                        };
-                        record.for_each(insert).map_err(bad)?;
+                        })
+                    })?;
+                    flush(&mut memory, manifests, MEMTABLE_BYTES).await?;
+                }
+                if let Some(id) = load {
+                    flush(&mut memory, manifests, 0).await?;
+                    for manifest in manifests.iter_mut() {
+                        add_load(copier, env, manifest, id, upto).await?;
                     }
                 }
-                at += frame.len() as u64;
-                for shard in 0..memory.len() {
-                    if memory[shard].bytes() >= MEMTABLE_BYTES {
-                        let full = std::mem::replace(&mut memory[shard], new());
-                        flush_memtable(copier, env, &mut manifests[shard], full, now_ms).await?;
-                    }
-                }
+                after = upto;
             }
         }
-        for (last, manifest) in memory.into_iter().zip(manifests) {
-            flush_memtable(copier, env, manifest, last, now_ms).await?;
-        }
+        flush(&mut memory, manifests, 0).await?;
         Ok(commits)
+    }
+}
+
+/// Reads the records of an archive file.
+struct RecordReader {
+    file: Arc<dyn File>,
+    path: PathBuf,
+}
+
+/// What an archive file has of the commits to replay.
+#[derive(Default)]
+struct FileIndex {
+    /// The offset of each frame, with its lowest and highest commit.
+    frames: Vec<(u64, RangeInclusive<CommitTs>)>,
+    /// The bulk loads, by commit.
+    loads: BTreeMap<CommitTs, LoadId>,
+}
+
+impl RecordReader {
+    /// Calls `f` for each record of the frame at offset `at`. Returns the frame's length.
+    fn read(&self, at: u64, mut f: impl FnMut(RecordRef<'_>) -> std::result::Result<(), BadRecord>) -> Result<u64> {
+        let Some(frame) = read_frame(&*self.file, at)? else {
+            return Err(Error::corrupt(&self.path, at, "the file changed while it was read"));
+        };
+        if let ArchiveFrame::Records(records) = decode(&frame).map_err(|damage| damage.in_file(&self.path, at))? {
+            for record in records {
+                let read = RecordRef::decode(record).and_then(&mut f);
+                read.map_err(|bad| Error::corrupt(&self.path, at, format!("{bad}")))?;
+            }
+        }
+        Ok(frame.len() as u64)
+    }
+
+    /// Indexes the commits after `after` and up to `upto` in the first `len` bytes.
+    fn index(&self, len: u64, after: CommitTs, upto: CommitTs) -> Result<FileIndex> {
+        let (mut index, mut at) = (FileIndex::default(), 0);
+        while at < len {
+            let (mut lowest, mut highest, mut markers) = (CommitTs::MAX, CommitTs::ZERO, Vec::new());
+            let frame_len = self.read(at, |record| {
+                let ts = record.commit_ts;
+                if ts <= after || ts > upto {
+                    return Ok(());
+                }
+                (lowest, highest) = (lowest.min(ts), highest.max(ts));
+                record.for_each(|op| {
+                    if op.keyspace == LOAD_COMMITS {
+                        markers.push((ts, LoadId::decode(op.change.value())));
+                    }
+                })
+            })?;
+            for (ts, id) in markers {
+                index.loads.insert(ts, id.map_err(|damage| damage.in_file(&self.path, at))?);
+            }
+            if lowest <= highest {
+                index.frames.push((at, lowest..=highest));
+            }
+            at += frame_len;
+        }
+        Ok(index)
     }
 }
 
@@ -204,9 +273,32 @@ async fn flush_memtable(
     if memtable.is_empty() {
         return Ok(());
     }
-    let shard: ShardId = manifest.shard;
     let retention =
         Retention { snapshots: &[], bottommost: manifest.runs.is_empty(), now: Now::at_ms(now_ms), filter: None };
+    let sources = [Source::Memtable(memtable)];
+    add_run(copier, env, manifest, async |target| Ok(write_run(&sources, target, &retention).await?.tables)).await
+}
+
+/// Writes the staged entries of a load that committed as `version` as the newest run of a shard.
+async fn add_load(
+    copier: &TableCopier,
+    env: &ShardEnv,
+    manifest: &mut Manifest,
+    id: LoadId,
+    version: CommitTs,
+) -> Result<()> {
+    let tables = TableSet::open(&*env.fs, &ShardPaths::of(manifest.shard).tables, manifest)?;
+    add_run(copier, env, manifest, async |target| write_logged_load(&tables, id, version, target).await).await
+}
+
+/// Adds the tables that `write` writes as the newest run of a shard.
+async fn add_run(
+    copier: &TableCopier,
+    env: &ShardEnv,
+    manifest: &mut Manifest,
+    write: impl AsyncFnOnce(RunTarget<'_>) -> Result<Vec<TableMeta>>,
+) -> Result<()> {
+    let shard: ShardId = manifest.shard;
     let dir = ShardPaths::of(shard).tables;
     let next_file = &mut manifest.next_file;
     let target = RunTarget {
@@ -225,9 +317,9 @@ async fn flush_memtable(
         progress: None,
         extent: WriteExtent::Full,
     };
-    let written = write_run(&[Source::Memtable(memtable)], target, &retention).await?;
-    if !written.tables.is_empty() {
-        manifest.runs.insert(0, written.tables);
+    let tables = write(target).await?;
+    if !tables.is_empty() {
+        manifest.runs.insert(0, tables);
     }
     Ok(())
 }

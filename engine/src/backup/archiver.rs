@@ -66,7 +66,9 @@ pub(super) async fn run_archiver(
     loop {
         let requests = std::mem::take(&mut *handle.requests.lock());
         let began_ms = archiver.client.clock().monotonic_ms();
+        let upto = archiver.client.last_commit();
         let mut sealed = archiver.seal_in_place().await;
+        archiver.client.note_archived(upto);
         if !requests.is_empty() {
             // Damage in the last seal of a file would be indistinguishable from a torn write.
             sealed = sealed.and_then(|()| archiver.repeat_seal());

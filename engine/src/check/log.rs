@@ -12,6 +12,7 @@ use corering_format::batch::{BATCH_HEADER_LEN, DecodedHeader, Frames, decode_hea
 use corering_format::record::RecordRef;
 use corering_format::segment;
 use corering_format::segment::{DecodedSegmentHeader, SEGMENT_HEADER_LEN};
+use corering_format::staged_load::LOAD_COMMITS;
 use corering_runtime::{AlignedBuf, BLOCK, Executor, File};
 use corering_txn::in_doubt::{InDoubtTail, RecordOutcome};
 use corering_wal::log_buffer::{find_slots, open_log_buffer};
@@ -214,13 +215,18 @@ impl RecordChecker<'_> {
         if self.undecided.push_record(&record, payload) == RecordOutcome::AbortMarker {
             return None;
         }
-        let mut invalid = (record.commit_ts <= before)
-            .then(|| format!("commit {} is out of order after commit {before}", record.commit_ts));
+        let (mut invalid, mut is_load) = (None, false);
         let scan = record.for_each(|op| {
+            is_load |= op.keyspace == LOAD_COMMITS;
             if invalid.is_none() {
                 invalid = self.ctx.misplaced(op.keyspace, op.key);
             }
         });
+        // Replay starts before the marker of a bulk load until the next flush, although the
+        // manifest has its commit.
+        if record.commit_ts < before || (record.commit_ts == before && !is_load) {
+            return Some(format!("commit {} is out of order after commit {before}", record.commit_ts));
+        }
         invalid.or_else(|| scan.and_then(|()| record.check()).err().map(|bad| bad.to_string()))
     }
 }

@@ -175,7 +175,9 @@ pub async fn serve(
         forked_ranges: None,
         loads: Loads::new(options),
     });
-    redo_all(&Client::new(Arc::clone(&shared)), &spawns, edits_left).await;
+    let client = Client::new(Arc::clone(&shared));
+    redo_all(&client, &spawns, edits_left).await;
+    client.delete_abandoned_loads(start).await;
     Ok(OpenDb { shared, spawns, copy_detector, report, running })
 }
 

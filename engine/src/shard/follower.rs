@@ -12,6 +12,7 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
 use corering_format::placement::is_stored_on;
 use corering_format::proposal::ProposalRef;
+use corering_format::staged_load::LoadId;
 use corering_lsm::KeyOrder;
 use corering_lsm::compaction::CompactionLimits;
 use corering_lsm::garbage_estimate::estimate_garbage;
@@ -52,11 +53,29 @@ impl OfflineShard {
             let applied =
                 self.replay.apply_proposal(&proposal, after, |keyspace, key| is_stored_on(ring, shard, keyspace, key));
             applied.map_err(|damage| self.damaged(damage))?;
+            // A marker is the only commit of its proposal.
+            if let Some((id, version)) = self.take_load_marker()? {
+                self.apply_load(id, version).await?;
+            }
         }
         if self.replay.is_full() || Some(flushed_through(self.replay.memtables())) < overdue {
             self.flush_and_compact().await?;
         }
         Ok(flushed_through(self.replay.memtables()))
+    }
+
+    /// Adds a committed bulk load on top of all earlier commits. A full disk is an error, because
+    /// no later commit can be applied first.
+    async fn apply_load(&mut self, id: LoadId, version: CommitTs) -> Result<()> {
+        if self.replay.memtables().any(|memtable| !memtable.is_empty()) {
+            self.flush_retry_ns = None;
+            self.flush_and_compact().await?;
+            if !self.replay.full.is_empty() {
+                return Err(self.table_manager.no_space_error());
+            }
+        }
+        self.table_manager.add_logged_load(&self.executor, id, version).await?;
+        self.compact(CompactionLimits::default()).await
     }
 
     /// Compacts all tables if more than `1 / garbage_parts` of their bytes is garbage. Returns the

@@ -39,6 +39,11 @@ impl Gate {
         }
     }
 
+    /// A gate that also waits for its creator to [arrive](Gate::arrive).
+    pub fn held(commit: CommitTs, shards: Vec<Arc<ShardHandle>>, reply: Reply) -> Gate {
+        Gate { latch: CommitLatch::new(commit, shards.len() + 1), ..Gate::new(commit, shards, reply) }
+    }
+
     /// A gate for a read-only operation that read data that is not visible yet. It holds back later
     /// commits and makes nothing visible itself.
     pub fn read_only(shards: Vec<Arc<ShardHandle>>, reply: Reply) -> Gate {

@@ -16,6 +16,7 @@ use corering_format::hold::{HOLDS, SESSIONS, StoredHold, StoredSession, parse_ho
 use corering_format::page::{PAGES, parse_page_key};
 use corering_format::placement::routing_key;
 use corering_format::record::OpRef;
+use corering_format::staged_load::{LOAD_COMMITS, STAGED};
 use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::MergedScan;
 use corering_lsm::range::Range;
@@ -33,6 +34,8 @@ pub struct InternalKeys {
     last: BTreeMap<(Keyspace, Vec<u8>), Option<InternalValue>>,
     /// Collection edits are numerous, so only their numbers are kept.
     edits: EditNumbers,
+    /// The commit number and the value of the last commit marker of a bulk load.
+    pub(super) load_marker: Option<(CommitTs, Vec<u8>)>,
 }
 
 /// The range of edit numbers of each collection, by the common prefix of its edit keys.
@@ -64,7 +67,11 @@ impl InternalKeys {
     }
 
     pub fn record(&mut self, op: OpRef<'_>, version: CommitTs) {
-        if op.keyspace < Keyspace::FIRST_INTERNAL || op.keyspace == PAGES {
+        if op.keyspace < Keyspace::FIRST_INTERNAL || matches!(op.keyspace, PAGES | STAGED) {
+            return;
+        }
+        if op.keyspace == LOAD_COMMITS {
+            self.load_marker = Some((version, op.change.value().to_vec()));
             return;
         }
         if op.keyspace == EDITS {

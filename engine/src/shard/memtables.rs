@@ -224,6 +224,8 @@ impl ShardCore {
     pub fn on_memtables_flushed(&mut self, count: usize, end: Lsn, tables: Arc<TableSet>) -> Vec<Segment> {
         self.sealed.drain(..count);
         self.set_tables(tables);
+        // A load leaves the memtables empty, so this flush began after it.
+        self.unsaved_load = None;
         self.flush_error = None;
         self.flush_progress = 0;
         self.publish();
@@ -252,7 +254,8 @@ impl ShardCore {
     /// Returns the timestamp up to which all commits of this shard are in SSTables.
     pub fn flushed_through(&self) -> CommitTs {
         let in_memory = self.sealed.iter().map(|sealed| &sealed.memtable).chain([self.memory.table()]);
-        flushed_through(in_memory)
+        let flushed = flushed_through(in_memory);
+        self.unsaved_load.map_or(flushed, |load| flushed.min(CommitTs(load.0 - 1)))
     }
 
     /// Starts recording a deleted range for a reader at `at` that has met many tombstones; see

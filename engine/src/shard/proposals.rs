@@ -8,6 +8,7 @@
 
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ pub struct Proposer {
     pub quota: Arc<Quota>,
     /// Table corruption that was not found by one of the shard's reads.
     damage: OnceLock<Error>,
+    /// The next proposal has the commit marker of a bulk load.
+    pub(crate) has_load_marker: AtomicBool,
 }
 
 /// The leader engine's interface to its Raft group. Entries are identified by their log index.
@@ -103,6 +106,7 @@ impl Proposer {
             read_requests: Mutex::new(Some(Vec::new())),
             quota: Arc::default(),
             damage: OnceLock::new(),
+            has_load_marker: AtomicBool::new(false),
         }
     }
 
@@ -161,6 +165,9 @@ impl Proposer {
         }
         if writer.is_empty() {
             return None;
+        }
+        if self.has_load_marker.swap(false, Ordering::SeqCst) {
+            writer.note_load_marker();
         }
         let entries = writer.finish(head(attached.shards.len(), through, attached.clock.now()), entry_len_max);
         if planted(Canary::AcknowledgeBeforeQuorum) {

@@ -61,6 +61,10 @@ impl OfflineShard {
     pub async fn resolve_in_doubt(&mut self, abort_from: AbortFrom, epoch: Epoch) -> Result<()> {
         let settled = self.replay.in_doubt.settled_up_to();
         self.replay.resolve_in_doubt(abort_from);
+        if let Some((id, version)) = self.take_load_marker()? {
+            // Replay started at the marker, so the memtables have only later commits.
+            self.table_manager.add_logged_load(&self.executor, id, version).await?;
+        }
         let Some(first) = abort_from else { return Ok(()) };
         tracing::info!(shard = self.shard.0, %first, "discarding the log tail, which depends on a cross-shard commit that other shards do not have");
         let mut record = [0; ABORT_LEN];

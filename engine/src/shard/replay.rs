@@ -13,6 +13,7 @@ use corering_format::block::Op;
 use corering_format::damage::Damage;
 use corering_format::proposal::ProposalRef;
 use corering_format::record::{BadRecord, RecordRef};
+use corering_format::staged_load::LOAD_COMMITS;
 use corering_lsm::{Inserts, KeyOrder, MemWriter, Memtable, NewVersion};
 use corering_txn::in_doubt::{InDoubtRecord, InDoubtTail, RecordOutcome};
 use corering_txn::outcome::AbortFrom;
@@ -109,7 +110,9 @@ impl Replay {
             let read = record.for_each(|op| {
                 if is_own(op.keyspace, op.key) {
                     self.internal_keys.record(op, record.commit_ts);
-                    inserts.push(op.keyspace, op.key, NewVersion { ts: record.commit_ts, op: op.change });
+                    if op.keyspace != LOAD_COMMITS {
+                        inserts.push(op.keyspace, op.key, NewVersion { ts: record.commit_ts, op: op.change });
+                    }
                 }
             });
             read.map_err(|bad| Damage::new(0, format!("commit {}: {bad}", record.commit_ts)))
@@ -178,7 +181,9 @@ fn insert<'a>(
     record.for_each(|op| {
         let change = if planted(Canary::ForgetExpiry) { without_expiry(op.change) } else { op.change };
         internal_keys.record(op, record.commit_ts);
-        inserts.push(op.keyspace, op.key, NewVersion { ts: record.commit_ts, op: change });
+        if op.keyspace != LOAD_COMMITS {
+            inserts.push(op.keyspace, op.key, NewVersion { ts: record.commit_ts, op: change });
+        }
     })
 }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Lsn};
 use corering_format::record::{RecordKind, RecordRef};
+use corering_format::staged_load::LOAD_COMMITS;
 use corering_runtime::Executor;
 use corering_wal::LogIdentity;
 use corering_wal::reader::{LogRange, LogReader, ReadOutcome};
@@ -175,14 +176,19 @@ impl<'a> ShardLog<'a> {
                         if let RecordKind::Part(_) = record.kind {
                             self.unsettled.push_back(at);
                         }
-                        let mut changes = Vec::new();
+                        let (mut changes, mut is_load) = (Vec::new(), false);
                         record
                             .for_each(|op| {
+                                is_load |= op.keyspace == LOAD_COMMITS;
                                 if self.queue.selects(op.keyspace, op.key, op.change.value()) {
                                     changes.push(Arc::new(change_from_op(op)));
                                 }
                             })
                             .map_err(bad)?;
+                        if is_load {
+                            // The log has the loaded keys only as staged entries.
+                            return Err(Error::Compacted { oldest: at });
+                        }
                         if changes.iter().any(|change| change.is_in_pieces()) {
                             // The log has only the changed piece, and full values are not retained
                             // for watches.

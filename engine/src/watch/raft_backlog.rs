@@ -12,6 +12,7 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
 use corering_format::damage::Damage;
 use corering_format::proposal::{ProposalAssembler, ProposalRef, proposal_end};
+use corering_format::staged_load::LOAD_COMMITS;
 use corering_runtime::Executor;
 
 use super::feed::change_from_op;
@@ -45,6 +46,10 @@ pub async fn read_from_raft_log(
                 return Err(Error::Compacted { oldest: begins_after.min(upto) });
             }
             for (at, changes) in commits.into_iter().filter(|(at, _)| from < *at && *at <= upto) {
+                if changes.iter().any(|change| change.keyspace == LOAD_COMMITS) {
+                    // The log has the loaded keys only as staged entries.
+                    return Err(Error::Compacted { oldest: at });
+                }
                 if changes.iter().any(|change| change.is_in_pieces()) {
                     // The log has only the changed piece, and full values are not retained for
                     // watches.
@@ -81,13 +86,13 @@ async fn find_start(group: &dyn LeaderGroup, executor: &Rc<dyn Executor>, from: 
 type Commits = BTreeMap<CommitTs, Vec<Arc<Change>>>;
 
 /// Returns an upper bound on the commits of earlier proposals, and this proposal's changes to the
-/// watched keys.
+/// watched keys, including the commit markers of bulk loads.
 fn changes_in(proposal: &ProposalRef<'_>, queue: &WatchQueue) -> std::result::Result<(CommitTs, Commits), Damage> {
     let (mut begins_after, mut commits) = (proposal.head.through, Commits::new());
     proposal.for_each(|record| {
         begins_after = begins_after.min(CommitTs(record.commit_ts.0.saturating_sub(1)));
         let walked = record.for_each(|op| {
-            if queue.selects(op.keyspace, op.key, op.change.value()) {
+            if op.keyspace == LOAD_COMMITS || queue.selects(op.keyspace, op.key, op.change.value()) {
                 commits.entry(record.commit_ts).or_default().push(Arc::new(change_from_op(op)));
             }
         });

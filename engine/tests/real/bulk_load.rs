@@ -340,12 +340,18 @@ fn the_log_archive_has_a_load_or_reports_a_gap() {
     engine.backup(&backup).unwrap();
     load_all(&engine.client(), 1);
     let (mut large, value) = (engine.client().load(LoadOrder::Unsorted).unwrap(), vec![0; 1 << 20]);
-    let refusal = (0..129).find_map(|number| large.put(KS, &key(number), &value, Expiry::NEVER).err());
-    assert!(matches!(&refusal, Some(Error::Unsupported { what }) if what.contains("keep_log")), "{refusal:?}");
+    // The keys share a shard, so that the load has to wait for the archiver.
+    let large_key = |number: u32| format!("{{shard}}{number}").into_bytes();
+    (0..140).for_each(|number| large.put(Keyspace::DEFAULT, &large_key(number), &value, Expiry::NEVER).unwrap());
+    let version = large.commit().wait().unwrap();
     engine.close().unwrap();
     restore(&backup, Some(&archive), &restored, &RestoreOptions::default()).unwrap();
     let copy = Engine::open(&restored, options()).unwrap();
     assert!(contents(&copy.client(), KS).into_iter().eq((0..KEYS).map(|n| (key(n), (vec![1; 100], Expiry::NEVER)))));
+    for number in 0..140 {
+        let found = copy.client().get(Keyspace::DEFAULT, &large_key(number)).unwrap().unwrap();
+        assert!(found.version == version && found.bytes == value);
+    }
 
     let engine = Engine::open(&db, Options { history_bytes: 1 << 30, ..options() }).unwrap();
     load_all(&engine.client(), 2);

@@ -25,34 +25,34 @@ use crate::consensus;
 use crate::planted::assert_detected;
 use crate::support::{check_closed, check_crash_state, for_each_seed, recovers_for_each_seed};
 
-const LOADED: Keyspace = Keyspace(1);
-const KEYS: u64 = 120;
+pub const LOADED: Keyspace = Keyspace(1);
+pub const KEYS: u64 = 120;
 const COUNTER: &[u8] = b"counter";
 
 /// What clients know. Each generation overwrites all keys; generation zero has none.
 #[derive(Clone, Default, Debug)]
-struct Model {
-    generation: u8,
+pub struct Model {
+    pub generation: u8,
     /// A generation whose commit has begun and was not acknowledged.
-    pending: Option<u8>,
+    pub pending: Option<u8>,
     /// The last acknowledged value of a counter that is incremented during the loads.
-    counter: i64,
+    pub counter: i64,
 }
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-fn key(number: u64) -> Vec<u8> {
+pub fn key(number: u64) -> Vec<u8> {
     format!("key:{number:06}").into_bytes()
 }
 
-fn options(shards: u16) -> Options {
+pub fn options(shards: u16) -> Options {
     Options { shards: Some(shards), segment_bytes: 64 << 10, memtable_bytes: 8 << 10, ..Options::default() }
 }
 
 /// Opens the database, runs `body`, and closes it even after a failure.
-async fn with_engine<T>(
+pub async fn with_engine<T>(
     host: &Arc<dyn Host>,
     options: Options,
     body: impl AsyncFnOnce(&Engine) -> Result<T, String>,
@@ -74,7 +74,7 @@ async fn check_no_leftovers(host: &Arc<dyn Host>) -> Result<(), String> {
 
 /// Puts all keys with the generation's value. Odd generations are sorted. The others first put a
 /// wrong value under some keys.
-async fn fill(client: &Client, generation: u8) -> Result<Load, Error> {
+pub async fn fill(client: &Client, generation: u8) -> Result<Load, Error> {
     let is_sorted = generation % 2 == 1;
     let mut load = client.load(if is_sorted { LoadOrder::Sorted } else { LoadOrder::Unsorted })?;
     for number in (0..KEYS).step_by(4).filter(|_| !is_sorted) {
@@ -109,7 +109,7 @@ async fn read_snapshot(client: &Client, snapshot: &Snapshot) -> Result<u8, Strin
 }
 
 /// Reads all keys by gets and in both kinds of snapshot, none of which may go back in time.
-async fn read_generation(client: &Client) -> Result<u8, String> {
+pub async fn read_generation(client: &Client) -> Result<u8, String> {
     let get = |number| Ok(client.get(LOADED, &key(number))?.map(|value| value.bytes));
     let by_gets =
         generation_of("a series of gets", &(0..KEYS).map(get).collect::<Result<Vec<_>, Error>>().map_err(text)?)?;
@@ -119,13 +119,13 @@ async fn read_generation(client: &Client) -> Result<u8, String> {
     if seen.is_sorted() { Ok(in_snapshot) } else { Err(format!("readers saw generations {seen:?}")) }
 }
 
-async fn expect_generation(client: &Client, expected: u8) -> Result<(), String> {
+pub async fn expect_generation(client: &Client, expected: u8) -> Result<(), String> {
     let found = read_generation(client).await?;
     if found == expected { Ok(()) } else { Err(format!("found generation {found}, expected {expected}")) }
 }
 
 /// Loads the next generation beside a reader and a writer.
-async fn load_next(ctx: &RunContext<Model>, client: &Client) -> Result<(), String> {
+pub async fn load_next(ctx: &RunContext<Model>, client: &Client) -> Result<(), String> {
     let (generation, is_done) = (ctx.model.borrow().generation + 1, Cell::new(false));
     let before = client.view().map_err(text)?;
     let loader = async {
@@ -165,7 +165,7 @@ async fn load_next(ctx: &RunContext<Model>, client: &Client) -> Result<(), Strin
 }
 
 /// Writes the next generation as a cross-shard batch, which stays in the memtables and the logs.
-async fn write_next(ctx: &RunContext<Model>, client: &Client) -> Result<(), String> {
+pub async fn write_next(ctx: &RunContext<Model>, client: &Client) -> Result<(), String> {
     let (generation, mut batch) = (ctx.model.borrow().generation + 1, WriteBatch::new());
     for number in 0..KEYS {
         batch.put(LOADED, &key(number), &[generation]);
@@ -268,7 +268,7 @@ fn a_load_that_is_half_visible_is_detected() {
     assert_detected(Canary::PublishPartialLoad, 8, run_overtaken, &["has part of a load"]);
 }
 
-fn simulate<T>(seed: u64, test: impl AsyncFnOnce(&Sim, Arc<dyn Host>) -> Result<T, String>) -> Result<T, String> {
+pub fn simulate<T>(seed: u64, test: impl AsyncFnOnce(&Sim, Arc<dyn Host>) -> Result<T, String>) -> Result<T, String> {
     let sim = Sim::new(seed);
     sim.block_on(test(&sim, sim.host())).map_err(text)?
 }
@@ -473,9 +473,8 @@ fn a_disk_fault_leaves_the_load_complete_or_absent_as_reported() {
     assert_eq!(outcomes, BTreeSet::from(["committed", "failed", "unknown"]));
 }
 
-/// A load that would otherwise write tables must be in the log that the other replicas receive.
 #[test]
-fn a_leader_puts_a_load_into_the_raft_log() {
+fn a_watch_cannot_catch_up_across_a_load_in_the_raft_log() {
     let world = World::with(0, Link::RELIABLE);
     let at = world.add_machine();
     let (sim, peers) = (world.machine(at), world.peers(at));
@@ -496,13 +495,13 @@ fn a_leader_puts_a_load_into_the_raft_log() {
         let version = fill(&client, 2).await?.commit().await?;
         // No watch was open, so this one reads the Raft log.
         let options = WatchOptions { from: Some(before), ..WatchOptions::default() };
-        let event = client.watch(LOADED, WatchKeys::Prefix(Vec::new()), options)?.next().await?;
+        let event = client.watch(LOADED, WatchKeys::Prefix(Vec::new()), options)?.next().await;
         engine.close_async().await?;
-        Ok::<_, Error>((event.at == version, event.changes.len() as u64))
+        Ok::<_, Error>(matches!(event, Err(Error::Compacted { oldest }) if oldest == version))
     };
     let result = Rc::clone(&outcome);
     drop(sim.spawn("test", async move { result.set(Some(test.await.map_err(text))) }));
     world.run_for(10_000 * consensus::MS).unwrap();
     world.power_off();
-    assert_eq!(outcome.take(), Some(Ok((true, KEYS))));
+    assert_eq!(outcome.take(), Some(Ok(true)));
 }

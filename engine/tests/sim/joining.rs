@@ -380,6 +380,15 @@ impl TestCluster {
 
     /// The contents of a replica after a crash.
     fn contents(&self, at: usize) -> Result<Contents, String> {
+        self.inspect(at, async |client| read_all(&client))
+    }
+
+    /// Crashes a replica, and calls `read` once it has caught up and leads in isolation.
+    pub fn inspect<T: 'static>(
+        &self,
+        at: usize,
+        read: impl AsyncFnOnce(Client) -> Result<T, String> + 'static,
+    ) -> Result<T, String> {
         self.crash(at, CrashKind::Machine);
         let shared = Rc::clone(&self.shared);
         let sim = shared.world.machine(node(at));
@@ -394,7 +403,7 @@ impl TestCluster {
                 return Err("the standalone replica did not become leader".to_owned());
             };
             check(&engine.client(), &shared.oracle, || true)?;
-            let contents = read_all(&engine.client())?;
+            let contents = read(engine.client()).await?;
             engine.close_async().await.map_err(text)?;
             Ok(contents)
         });

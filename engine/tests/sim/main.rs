@@ -18,6 +18,7 @@ mod joining;
 mod lock_history;
 mod locks;
 mod log_archive;
+mod logged_load;
 mod lost_segment;
 mod order;
 mod planted;

@@ -1,13 +1,15 @@
 //! The commit protocol of a bulk load that writes tables (docs/internals/bulk-load.md).
 //!
 //! Guards: the load is durable on all shards or on none, and becomes visible on all at once.
-//! Crash leaves: pending runs in some or all manifests. The superblock decides their outcome.
+//! Crash leaves: pending runs in some or all manifests, whose outcome the superblock decides; or,
+//! for a logged load, a commit marker in some or all logs.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Lsn};
+use corering_format::staged_load::LoadId;
 use corering_lsm::table_set::Run;
 use corering_runtime::{Executor, off_core};
 
@@ -23,10 +25,14 @@ impl TableLoad {
         self.write_rest().await?;
         loop {
             self.renew_version();
-            let version = self.version;
+            let (version, staged) = (self.version, self.staged_id());
             *self.counters.phase.lock() = LoadPhase::Merging;
             self.counters.status.merged_bytes.store(0, Ordering::Relaxed);
-            let runs = self.on_all(async move |tasks, status| tasks.finish_load(status, version).await).await?;
+            let runs = self.on_all(async move |tasks, status| match staged {
+                Some(id) => tasks.finish_staged_load(status, id, version).await,
+                None => tasks.finish_load(status, version).await,
+            });
+            let runs = runs.await?;
             *self.counters.phase.lock() = LoadPhase::Committing;
             // Keep this work out of the pause.
             let root = Arc::clone(self.client.root());
@@ -36,7 +42,12 @@ impl TableLoad {
             let log_ends = self.on_all(async |tasks, _| tasks.drain_for_load().await).await?;
             if self.client.last_commit() < version {
                 let prepared = self.prepare(runs, log_ends).await?;
-                return self.commit_prepared(executor, pause, prepared).await;
+                match staged {
+                    Some(id) => self.commit_logged(executor, pause, prepared, id).await?,
+                    None => self.commit_prepared(executor, pause, prepared).await?,
+                }
+                self.settle().await;
+                return Ok(version);
             }
         }
     }
@@ -49,9 +60,9 @@ impl TableLoad {
         }
         // No keyspace is dropped while the shards are held.
         self.keyspaces.iter().try_for_each(|keyspace| self.client.check_keyspace(*keyspace))?;
-        let last = self.client.last_commit();
+        let (last, is_logged) = (self.client.last_commit(), self.staging.is_some());
         let prepared = join_all(runs.into_iter().zip(log_ends).enumerate().map(|(shard, (run, end))| {
-            self.on_shard(shard, async move |tasks, status| tasks.prepare_load(status, run, end, last).await)
+            self.on_shard(shard, async move |tasks, status| tasks.prepare_load(status, run, end, last, is_logged).await)
         }));
         let prepared = prepared.await;
         if prepared.is_err() {
@@ -70,26 +81,16 @@ impl TableLoad {
         executor: &dyn Executor,
         pause: Pause<'_>,
         prepared: Vec<PreparedLoad>,
-    ) -> Result<CommitTs> {
+    ) -> Result<()> {
         let (shared, version) = (&self.client.shared, self.version);
         let runs = prepared.iter().map(|part| part.run.clone()).collect();
         // Until the watermarks advance, compactions must keep the versions that the load replaces.
         let _replaced = shared.snapshots.register(&*shared.clock);
         let installed = async {
-            let keep_files = self.on_all(async |tasks, status| {
-                tasks.keep_load_files(status);
-                Ok(())
-            });
-            keep_files.await?;
+            self.keep_files().await?;
             let root = Arc::clone(&shared.root);
             off_core(executor, move || root.change(|superblock| superblock.history_after = version)).await?;
-            let install = |(shard, part)| {
-                self.on_shard(shard, async move |tasks, _| {
-                    tasks.install_load(part, version).await;
-                    Ok(())
-                })
-            };
-            join_all(prepared.into_iter().enumerate().map(install)).await
+            self.install(prepared).await
         };
         if let Err(error) = installed.await {
             return Err(pause.poison(&error.to_string()));
@@ -97,8 +98,63 @@ impl TableLoad {
         // Detect a clock set-back before the commit, because expiries may be based on the new time.
         shared.clock.now();
         shared.hub.announce_load(LoadedRuns::new(version, runs));
-        pause.publish(version).await?;
-        shared.hub.wake.set();
+        pause.publish(version).await.map(drop)
+    }
+
+    /// Logs the commit marker, then installs and publishes the load.
+    async fn commit_logged(
+        &self,
+        executor: &dyn Executor,
+        pause: Pause<'_>,
+        prepared: Vec<PreparedLoad>,
+        id: LoadId,
+    ) -> Result<()> {
+        let (shared, version) = (&self.client.shared, self.version);
+        pause.wait_for_marker_space(executor).await?;
+        // Until the watermarks advance, compactions must keep the versions that the load replaces.
+        let _replaced = shared.snapshots.register(&*shared.clock);
+        // Detect a clock set-back before the commit, because expiries may be based on the new time.
+        shared.clock.now();
+        shared.hub.announce_load(LoadedRuns::new(version, prepared.iter().map(|part| part.run.clone()).collect()));
+        if let Some(proposer) = &shared.proposer {
+            proposer.has_load_marker.store(true, Ordering::SeqCst);
+        }
+        let mut marker = pause.log_marker(id, version).map_err(|error| pause.poison(&error.to_string()))?;
+        let installed = async {
+            marker.wait_durable().await?;
+            self.keep_files().await?;
+            self.install(prepared).await
+        };
+        if let Err(error) = installed.await {
+            let error = pause.poison(&error.to_string());
+            marker.abandon(&error);
+            return Err(error);
+        }
+        marker.publish(pause).await.map(drop)
+    }
+
+    async fn keep_files(&self) -> Result<()> {
+        let kept = self.on_all(async |tasks, status| {
+            tasks.keep_load_files(status);
+            Ok(())
+        });
+        kept.await.map(drop)
+    }
+
+    async fn install(&self, prepared: Vec<PreparedLoad>) -> Result<()> {
+        let version = self.version;
+        let install = |(shard, part)| {
+            self.on_shard(shard, async move |tasks, _| {
+                tasks.install_load(part, version).await;
+                Ok(())
+            })
+        };
+        join_all(prepared.into_iter().enumerate().map(install)).await.map(drop)
+    }
+
+    /// Delivers the published load to watches, and saves the manifests.
+    async fn settle(&self) {
+        self.client.shared.hub.wake.set();
         let settle = self.on_all(async |tasks, _| {
             tasks.save_load_outcome().await;
             tasks.handle.compaction.set();
@@ -106,7 +162,6 @@ impl TableLoad {
         });
         // A shard that has closed in the meantime leaves this to the next open.
         let _ = settle.await;
-        Ok(version)
     }
 
     /// Runs a step on all shards in parallel, and waits for all of them.

@@ -7,6 +7,7 @@
 mod commit;
 mod order;
 mod progress;
+mod staging;
 mod tables;
 
 use std::sync::Arc;
@@ -14,8 +15,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Expiry, Keyspace};
-use corering_base::options::{BATCH_BYTES_MAX, Durability, Options};
+use corering_base::options::{Durability, Options, VALUE_LEN_MAX};
 use corering_base::pending::{Pending, pending};
+use corering_format::staged_load::STAGED_OVERHEAD;
 use order::OrderCheck;
 use progress::Counters;
 pub use progress::{LoadMonitor, LoadPhase, LoadProgress};
@@ -28,7 +30,7 @@ use crate::write_batch::WriteBatch;
 
 /// Maximum size of a load that is committed as a batch although it could write tables.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
-/// Sorted input gains nothing from larger chunks.
+/// Sorted input gains nothing from larger chunks, and neither does a logged load.
 const SORTED_CHUNK_BYTES_MAX: u64 = 1 << 20;
 /// Larger chunks take too long to sort in one step.
 const CHUNK_BYTES_MAX: u64 = 64 << 20;
@@ -37,13 +39,20 @@ const CHUNK_BYTES_MAX: u64 = 64 << 20;
 pub(crate) struct Loads {
     memtable_bytes: u64,
     has_log_archive: bool,
+    /// The last commit that the archiver has tried to copy.
+    archived: AtomicU64,
     next_id: AtomicU64,
 }
 
 impl Loads {
     pub(crate) fn new(options: &Options) -> Loads {
         let has_log_archive = options.keep_log.is_some();
-        Loads { memtable_bytes: options.memtable_bytes, has_log_archive, next_id: AtomicU64::new(0) }
+        Loads {
+            memtable_bytes: options.memtable_bytes,
+            has_log_archive,
+            archived: AtomicU64::new(0),
+            next_id: AtomicU64::new(0),
+        }
     }
 }
 
@@ -84,6 +93,8 @@ pub struct Load {
     /// The load is committed as a batch up to this size.
     small_bytes: usize,
     chunk_bytes: usize,
+    /// The entries must go through the log.
+    is_logged: bool,
     state: State,
 }
 
@@ -99,32 +110,26 @@ enum State {
 impl Client {
     /// Begins a bulk load. Fails if the database is read-only.
     ///
-    /// A replica, or a database with a log archive, must log every commit. Its loads are limited to
-    /// [`BATCH_BYTES_MAX`], counting 32 bytes for each entry besides its key and value.
+    /// A replica, or a database with a log archive, must log every commit. Its loads may have any
+    /// size too, but are written twice: through the log, and again at the commit. Every replica
+    /// needs disk space for both copies. Their longest value is 18 bytes shorter than usual.
     pub fn load(&self, order: LoadOrder) -> Result<Load> {
         self.check_open()?;
         self.shared.check_writable()?;
-        let Loads { memtable_bytes, next_id, .. } = &self.shared.loads;
+        let Loads { memtable_bytes, has_log_archive, next_id, .. } = &self.shared.loads;
         let status = LoadStatus { id: next_id.fetch_add(1, Ordering::Relaxed), ..LoadStatus::default() };
         let is_sorted = order == LoadOrder::Sorted;
-        let chunk_bytes_max = if is_sorted { SORTED_CHUNK_BYTES_MAX } else { CHUNK_BYTES_MAX };
+        let is_logged = *has_log_archive || self.shared.proposer.is_some();
+        let chunk_bytes_max = if is_sorted || is_logged { SORTED_CHUNK_BYTES_MAX } else { CHUNK_BYTES_MAX };
         Ok(Load {
             client: self.clone(),
             counters: Arc::new(Counters { status, ..Counters::default() }),
             order: is_sorted.then(OrderCheck::default),
-            small_bytes: match self.reason_to_log_loads() {
-                Some(_) => BATCH_BYTES_MAX,
-                None => (memtable_bytes / 4).min(SMALL_BYTES_MAX) as usize,
-            },
+            small_bytes: (memtable_bytes / 4).min(SMALL_BYTES_MAX) as usize,
+            is_logged,
             chunk_bytes: (memtable_bytes / 2).min(chunk_bytes_max) as usize,
             state: State::Small(Chunk::default()),
         })
-    }
-
-    /// Returns why loads cannot bypass the log, if they cannot.
-    fn reason_to_log_loads(&self) -> Option<&'static str> {
-        let archived = self.shared.loads.has_log_archive.then_some("has a log archive (keep_log)");
-        self.shared.proposer.as_ref().map(|_| "is replicated").or(archived)
     }
 }
 
@@ -138,11 +143,11 @@ impl Load {
     ///
     /// - [`Error::InvalidArgument`]: the key violates [`LoadOrder::Sorted`].
     /// - [`Error::NoSpace`], [`Error::Io`], [`Error::Corrupt`]: the load's tables cannot be written.
-    /// - [`Error::Unsupported`]: the load is too large for this database; see [`Client::load`].
+    /// - [`Error::Poisoned`]: a shard has stopped, or this replica is no longer the leader.
     /// - [`Error::Closed`]: the database was closed.
     #[inline]
     pub fn put(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> Result<()> {
-        check_entry(&self.client, keyspace, key, value)?;
+        self.check_entry(keyspace, key, value)?;
         match self.buffer(keyspace, key, value, expiry) {
             Ok(false) => Ok(()),
             buffered => futures_lite::future::block_on(self.write_or_fail(buffered)),
@@ -151,7 +156,7 @@ impl Load {
 
     /// Async version of [`Load::put`]. Dropping the future before it is ready fails the load.
     pub async fn put_async(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> Result<()> {
-        check_entry(&self.client, keyspace, key, value)?;
+        self.check_entry(keyspace, key, value)?;
         match self.buffer(keyspace, key, value, expiry) {
             Ok(false) => Ok(()),
             buffered => self.write_or_fail(buffered).await,
@@ -199,6 +204,20 @@ impl Load {
         result
     }
 
+    #[inline]
+    fn check_entry(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
+        if keyspace >= Keyspace::FIRST_INTERNAL {
+            return Err(Error::invalid(format!("keyspace {} is reserved for the engine", keyspace.0)));
+        }
+        self.client.check_keyspace(keyspace)?;
+        check_sizes(key, value.len())?;
+        let max = VALUE_LEN_MAX - STAGED_OVERHEAD;
+        if self.is_logged && value.len() > max {
+            return Err(Error::ValueTooLarge { len: value.len() as u64, max: max as u64 });
+        }
+        Ok(())
+    }
+
     /// Buffers an entry. Returns whether a buffer is full.
     #[inline]
     fn buffer(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> Result<bool> {
@@ -233,7 +252,7 @@ impl Load {
     async fn write_or_fail(&mut self, buffered: Result<bool>) -> Result<()> {
         let interrupted = State::Failed(Error::invalid("a put of the load was interrupted"));
         let written = match (std::mem::replace(&mut self.state, interrupted), buffered) {
-            (State::Small(chunk), Ok(_)) => async { self.begin_tables(chunk)?.write_full_chunks().await }.await,
+            (State::Small(chunk), Ok(_)) => async { self.begin_tables(chunk).await?.write_full_chunks().await }.await,
             (State::Tables(tables), Ok(_)) => tables.write_full_chunks().await,
             (State::Tables(tables), Err(error)) => Err(tables.fail(error).await),
             (_, Err(error)) => Err(error),
@@ -251,15 +270,11 @@ impl Load {
     }
 
     /// Moves the entries of a load that has outgrown a batch into the chunks of their shards.
-    fn begin_tables(&self, small: Chunk) -> Result<TableLoad> {
-        if let Some(reason) = self.client.reason_to_log_loads() {
-            let what = format!(
-                "a load is limited to {} MiB because the database {reason}; nothing was loaded; split it into smaller loads",
-                BATCH_BYTES_MAX >> 20
-            );
-            return Err(Error::Unsupported { what });
-        }
+    async fn begin_tables(&self, small: Chunk) -> Result<TableLoad> {
         let mut tables = TableLoad::new(self.client.clone(), Arc::clone(&self.counters), self.chunk_bytes);
+        if self.is_logged {
+            tables.begin_staging().await?;
+        }
         for (keyspace, key, value, expiry) in small.entries() {
             tables.buffer(keyspace, key, value, expiry);
         }
@@ -273,13 +288,4 @@ impl Drop for Load {
             *self.counters.phase.lock() = LoadPhase::Failed;
         }
     }
-}
-
-#[inline]
-fn check_entry(client: &Client, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
-    if keyspace >= Keyspace::FIRST_INTERNAL {
-        return Err(Error::invalid(format!("keyspace {} is reserved for the engine", keyspace.0)));
-    }
-    client.check_keyspace(keyspace)?;
-    check_sizes(key, value.len())
 }

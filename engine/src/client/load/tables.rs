@@ -1,7 +1,7 @@
 //! A bulk load that writes tables: routes its entries into chunks and hands those to the shards.
 //!
 //! Guards: each shard writes one chunk of the load at a time, in the order of the input. Dropping
-//! the load removes its files.
+//! the load removes its files and its staged entries.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,8 +10,10 @@ use std::sync::atomic::Ordering;
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Expiry, Keyspace};
 use corering_base::pending::Pending;
+use corering_format::staged_load::LoadId;
 
 use super::progress::{Counters, LoadPhase};
+use super::staging::Staging;
 use crate::client::Client;
 use crate::shard::background::ShardTasks;
 use crate::shard::bulk_load::{Chunk, LoadStatus};
@@ -30,6 +32,8 @@ pub(super) struct TableLoad {
     chosen_at: CommitTs,
     /// The keyspaces of all entries.
     pub keyspaces: BTreeSet<Keyspace>,
+    /// Set if the load goes through the log.
+    pub staging: Option<Staging>,
     chunk_bytes: usize,
     /// For each shard, the chunk being filled and the one being written.
     filling: Vec<Chunk>,
@@ -41,7 +45,21 @@ impl TableLoad {
         let (chosen_at, shards) = (client.last_commit(), 0..client.shard_count());
         let (filling, writing) = shards.map(|_| (Chunk::default(), None)).unzip();
         let version = CommitTs(chosen_at.0 + VERSION_GAP);
-        TableLoad { client, counters, version, chosen_at, keyspaces: BTreeSet::new(), chunk_bytes, filling, writing }
+        TableLoad {
+            client,
+            counters,
+            version,
+            chosen_at,
+            keyspaces: BTreeSet::new(),
+            staging: None,
+            chunk_bytes,
+            filling,
+            writing,
+        }
+    }
+
+    pub fn staged_id(&self) -> Option<LoadId> {
+        self.staging.as_ref().map(|staging| staging.id)
     }
 
     /// Buffers an entry. Returns whether its chunk is full.
@@ -73,6 +91,11 @@ impl TableLoad {
                 None => Chunk::default(),
             };
             let mut chunk = std::mem::replace(&mut self.filling[shard], empty);
+            if let Some(id) = self.staged_id() {
+                self.pace_to_archive(shard, chunk.memory_bytes()).await?;
+                self.writing[shard] = Some(self.stage(id, shard, chunk));
+                continue;
+            }
             let (version, chunk_bytes) = (self.version, self.chunk_bytes);
             self.writing[shard] = Some(self.on_shard(shard, async move |tasks, status| {
                 tasks.write_load_chunk(status, &chunk, version).await?;
@@ -97,7 +120,12 @@ impl TableLoad {
         self.filling.iter_mut().for_each(Chunk::sort);
         let first = Arc::clone(&self.client.shards()[0]);
         first.jobs.run(async move |tasks| match self.run_commit(&*tasks.executor).await {
-            Ok(version) => Ok(version),
+            Ok(version) => {
+                if let Some(staging) = self.staging.take() {
+                    let _ = self.unstage(staging.id, Vec::new()).await;
+                }
+                Ok(version)
+            }
             Err(error) => Err(self.fail(error).await),
         })
     }
@@ -131,18 +159,22 @@ impl TableLoad {
         error
     }
 
-    /// Makes the shards remove the files that they have not been told to keep.
-    fn cancel(&self) -> Vec<Pending<()>> {
+    /// Makes the shards remove the files that they have not been told to keep, and the staged entries.
+    fn cancel(&mut self) -> Vec<Pending<()>> {
         if self.counters.status.cancelled.swap(true, Ordering::SeqCst) {
             return Vec::new();
         }
+        let unstaged = self.staging.take().map(|staging| {
+            let writing = self.writing.drain(..).flatten().collect();
+            self.unstage(staging.id, writing)
+        });
         let discard = |shard| {
             self.on_shard(shard, async |tasks, status| {
                 tasks.discard_load(status).await;
                 Ok(())
             })
         };
-        (0..self.client.shards().len()).map(discard).collect()
+        (0..self.client.shards().len()).map(discard).chain(unstaged).collect()
     }
 }
 

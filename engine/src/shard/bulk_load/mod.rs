@@ -7,9 +7,11 @@
 //! Does not: order the steps across shards (`client/load/`).
 
 mod chunk;
+mod marker;
 mod pause;
 mod run_writer;
 mod sorter;
+mod staged;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,12 +22,15 @@ use corering_base::ids::{CommitTs, Lsn};
 use corering_format::block::Op;
 use corering_format::ephemeral::{EPHEMERALS, entry_key};
 use corering_format::record::OpRef;
+use corering_format::staged_load::LoadId;
 use corering_lsm::Lookup;
 use corering_lsm::table_set::{Run, TableSet};
 use pause::POLL_INTERVAL;
 pub(crate) use pause::Pause;
 use run_writer::RunWriter;
 use sorter::Sorter;
+pub(crate) use staged::write_logged_load;
+use staged::{PrefixReader, staged_put};
 
 use super::background::{ShardTasks, poison_if_fatal};
 
@@ -83,6 +88,26 @@ impl ShardTasks {
         self.sync_load_files().await.map(|()| run)
     }
 
+    /// Writes the staged entries of a logged load as one durable run with this version. It may be
+    /// called again with another.
+    pub(crate) async fn finish_staged_load(&self, status: &LoadStatus, id: LoadId, version: CommitTs) -> Result<Run> {
+        self.discard_load(status).await;
+        self.flush_all_memtables().await?;
+        let run = self.load_step(status, async |_, context| {
+            let (tables, dir) = (self.table_manager.tables(), self.table_manager.tables_path());
+            let mut writer = RunWriter::new(context, version);
+            let add = async |key: &[u8], value: &[u8]| {
+                let op = staged_put(key, value, &dir)?;
+                status.merged_bytes.fetch_add(op.byte_len() as u64, Ordering::Relaxed);
+                writer.add(context, op).await
+            };
+            PrefixReader::of_staged(&tables, id)?.for_each(add).await?;
+            writer.finish(context).await
+        });
+        let run = run.await?;
+        self.sync_load_files().await.map(|()| run)
+    }
+
     /// Waits until the paused shard is held and its tables have all its commits. Returns the end of
     /// its log.
     pub(crate) async fn drain_for_load(&self) -> Result<Lsn> {
@@ -95,13 +120,14 @@ impl ShardTasks {
     }
 
     /// Lists the finished run as pending in the manifest of the drained shard. `end` is the end of
-    /// its log, and `last` the last commit of all shards.
+    /// its log, and `last` the last commit of all shards. A logged load needs no pending run.
     pub(crate) async fn prepare_load(
         &self,
         status: &LoadStatus,
         run: Run,
         end: Lsn,
         last: CommitTs,
+        is_logged: bool,
     ) -> Result<PreparedLoad> {
         let released = self.owners_replaced_by(&run)?;
         let mut run = run;
@@ -118,7 +144,12 @@ impl ShardTasks {
             run = run.with_appended(&tombstones);
             self.sync_load_files().await?;
         }
-        let prepared = self.table_manager.prepare_load(&self.executor, &run, end, last).await;
+        let prepared = if is_logged {
+            let replay_from = self.handle.with_core(|core| core.log().replay_from(end));
+            self.table_manager.advance_replay_start(&self.executor, replay_from, last).await
+        } else {
+            self.table_manager.prepare_load(&self.executor, &run, end, last).await
+        };
         prepared.inspect_err(|error| poison_if_fatal(&self.handle, error))?;
         Ok(PreparedLoad { run, released })
     }
@@ -170,11 +201,15 @@ impl ShardTasks {
     }
 
     /// Saves the manifest without a pending run. If that fails, the superblock still has the
-    /// outcome.
+    /// outcome, or the log does.
     pub(crate) async fn save_load_outcome(&self) {
-        if let Err(error) = self.table_manager.save_manifest(&self.executor).await {
-            tracing::warn!(shard = self.handle.view.id.0, %error, "cannot save the manifest after a bulk load");
-            poison_if_fatal(&self.handle, &error);
+        let installed = self.table_manager.max_commit();
+        match self.table_manager.save_manifest(&self.executor).await {
+            Ok(()) => self.handle.with_core(|core| core.unsaved_load = core.unsaved_load.filter(|at| *at > installed)),
+            Err(error) => {
+                tracing::warn!(shard = self.handle.view.id.0, %error, "cannot save the manifest after a bulk load");
+                poison_if_fatal(&self.handle, &error);
+            }
         }
     }
 

@@ -52,7 +52,7 @@ impl ShardCore {
 /// Keeps all shards paused. They resume when it is dropped.
 pub(crate) struct Pause<'a> {
     /// Empty once they have resumed.
-    shards: Vec<&'a Arc<ShardHandle>>,
+    pub(super) shards: Vec<&'a Arc<ShardHandle>>,
 }
 
 impl<'a> Pause<'a> {

@@ -150,6 +150,8 @@ pub struct ShardCore {
     pub(super) stalled: Option<Stalled>,
     /// A bulk load is committing (`bulk_load/pause.rs`).
     pub(super) is_paused: bool,
+    /// The commit of a logged bulk load whose run the saved manifest may not list yet.
+    pub(super) unsaved_load: Option<CommitTs>,
     pub(super) memtable_flush_waiters: Vec<(Lsn, Reply)>,
     /// Waiters for a full compaction.
     pub(super) compaction_waiters: Vec<Reply>,
@@ -235,6 +237,7 @@ impl ShardCore {
             flush_progress: 0,
             stalled: None,
             is_paused: false,
+            unsaved_load: None,
             memtable_flush_waiters: Vec::new(),
             compaction_waiters: Vec::new(),
             flush_error: None,

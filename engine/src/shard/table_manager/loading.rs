@@ -3,12 +3,15 @@
 //! Guards: from [`TableManager::prepare_load`] until the load is installed or aborted, every saved
 //! manifest lists its run as pending.
 
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Lsn, ShardId};
 use corering_format::manifest::{Manifest, TableMeta};
+use corering_format::staged_load::LoadId;
+use corering_lsm::compaction::{RunTarget, WriteExtent};
 use corering_lsm::file::TableIdentity;
 use corering_lsm::table_set::{Run, TableSet};
 use corering_lsm::writer::TableWriter;
@@ -16,6 +19,7 @@ use corering_runtime::{Executor, off_core};
 
 use super::TableManager;
 use super::disk_budget::table_bytes;
+use crate::shard::bulk_load::write_logged_load;
 use crate::shard::recover::sync_dir;
 
 /// Stands for no shard, so that the reservations of all shards count.
@@ -44,7 +48,12 @@ impl TableManager {
     }
 
     pub(crate) fn no_space_error(&self) -> Error {
-        Error::NoSpace { path: self.home.fs.root().join(&self.paths.tables) }
+        Error::NoSpace { path: self.tables_path() }
+    }
+
+    /// The full path of the tables' directory.
+    pub(crate) fn tables_path(&self) -> PathBuf {
+        self.home.fs.root().join(&self.paths.tables)
     }
 
     /// Creates a table that no manifest lists. Returns its file number and its writer.
@@ -109,6 +118,41 @@ impl TableManager {
         state.manifest.max_ts = version;
         state.tables = Arc::clone(&tables);
         tables
+    }
+
+    /// Writes the run of a committed load from its staged entries, and saves it as the newest run.
+    /// The shard is not serving, and its tables have exactly the earlier commits.
+    pub(crate) async fn add_logged_load(
+        &self,
+        executor: &Rc<dyn Executor>,
+        id: LoadId,
+        version: CommitTs,
+    ) -> Result<()> {
+        let target = RunTarget {
+            executor: Rc::clone(executor),
+            fs: &*self.home.fs,
+            dir: &self.paths.tables,
+            db_id: self.home.db_id,
+            shard: self.shard,
+            ring_version: self.home.ring_version,
+            next_file: &mut || {
+                self.state.borrow_mut().manifest.next_file += 1;
+                self.next_file() - 1
+            },
+            table_bytes: self.table_bytes(),
+            compression: self.home.options.compression,
+            progress: None,
+            extent: WriteExtent::Full,
+        };
+        let metas = write_logged_load(&self.tables(), id, version, target).await?;
+        self.sync_tables_dir(&**executor).await?;
+        let run = self.read_back(executor, self.shard, &metas, None).await?;
+        let change = |manifest: &mut Manifest, tables: &TableSet| {
+            let tables = tables.with_newest(run);
+            (manifest.runs, manifest.max_ts) = (tables.metas(), version);
+            tables
+        };
+        self.update_manifest(executor, change).await.map(drop)
     }
 
     /// Saves the manifest as it is in memory.
