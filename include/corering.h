@@ -2676,8 +2676,8 @@ corering_status corering_load_options_init(struct corering_load_options *options
  * `corering_load_commit`, and the database serves reads and writes meanwhile.
  *
  * Each open load buffers up to one memtable per shard. Unsorted input needs twice its size on
- * disk until the commit. With `keep_log`, a load is limited to 128 MiB, counting 32 bytes for each
- * entry besides its key and value, and is held in memory.
+ * disk until the commit. With `keep_log`, a load also goes through the log and the archive, and
+ * any input needs twice its size until a later compaction.
  *
  * Owns: the caller owns the load and releases it with `corering_load_free`, also after a commit.
  * Writes: the handle to `load`, null on failure.
@@ -2702,7 +2702,7 @@ corering_status corering_load_begin(struct corering_db *db,
  * Threads: one at a time per load; blocks while the disk is behind.
  * Status: OK; INVALID_ARGUMENT, also if the key violates CORERING_LOAD_SORTED or the load is
  *   committed; INVALID_HANDLE; CLOSED; FORKED; KEY_TOO_LARGE; VALUE_TOO_LARGE; NO_SPACE; IO;
- *   CORRUPT, if written data cannot be read back; UNSUPPORTED, beyond the limit with `keep_log`.
+ *   CORRUPT, if written data cannot be read back.
  * Safety: `key` has `key_len` bytes, `value` has `value_len`; `options` is null or begins with its size.
  */
 corering_status corering_load_put(struct corering_load *load,

@@ -451,8 +451,7 @@ class Database(Reader):
         Otherwise the last put of a key wins, and the load needs twice its size on disk. `progress`
         is called in this thread after each megabyte or so, and periodically during the commit.
 
-        With `keep_log`, a load is limited to 128 MiB. A watch whose `limit_bytes` cannot hold the
-        load's keys ends with `CompactedError`.
+        A watch whose `limit_bytes` cannot hold the load's keys ends with `CompactedError`.
         """
         return Load(self, sorted, progress)
 
