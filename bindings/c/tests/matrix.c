@@ -483,8 +483,10 @@ static void *call_until_closed(void *argument)
             return NULL;
         }
         /* Repeated calls can exhaust an iterator, fill a queue or end a transaction. */
-        CHECK(status == f->good || status == CORERING_ERROR_CLOSED || status == CORERING_END || status == CORERING_ERROR_BUSY ||
-              status == CORERING_ERROR_TRANSACTION_ENDED);
+        if (status != CORERING_ERROR_CLOSED && status != CORERING_END && status != CORERING_ERROR_BUSY &&
+            status != CORERING_ERROR_TRANSACTION_ENDED) {
+            check_status_at(__FILE__, __LINE__, f->good, status, f->name);
+        }
         if (was_closed) {
             CHECK(status == f->db_closed);
             return NULL;

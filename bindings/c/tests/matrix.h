@@ -198,7 +198,8 @@ CALL(tx_fate) { return corering_tx_fate(AT(0), AT(1), AT(2)); }
 static inline int32_t put_callback(corering_tx *tx, void *context) { (void)context; return corering_tx_put(tx, TEXT("transacted"), TEXT("v"), NULL); }
 CALL(transact) { return corering_transact(AT(0), AT(1), AT(2) != NULL ? put_callback : NULL, AT(3), AT(4)); }
 /* The other calls expect their key to exist. */
-CALL(delete_range) { int32_t status = corering_delete_range(AT(0), AT(1), AT(2), AT(3)); return status == CORERING_OK ? corering_put(AT(0), TEXT("k"), TEXT("v"), NULL, NULL) : status; }
+/* It deletes in a keyspace of its own, because other calls share the database. */
+CALL(delete_range) { if (AT(1) != NULL) { ((corering_scan_options *)AT(1))->keyspace = 9; } return corering_delete_range(AT(0), AT(1), AT(2), AT(3)); }
 CALL(batch_delete_range) { return corering_batch_delete_range(AT(0), AT(1)); }
 CALL(tx_delete_range) { return corering_tx_delete_range(AT(0), AT(1)); }
 CALL(keyspace_open) { return corering_keyspace_open(AT(0), AT(1), LEN(0), 0, AT(2)); }
@@ -409,7 +410,7 @@ static const struct function functions[] = {
     F(queue_wait_turn, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(tx, TX)), NONE),
     F(queue_commit, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(tx, TX)), NONE),
     F(queue_get_for_update, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), HANDLE(tx, TX), IN(key, LOCK_NAME, INVALID), IN(options, READ_OPTIONS, OK)), LENGTHS({"key_len", LOCK_NAME_LEN, OK})),
-    F(get_pinned, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT(value, NEW_VALUE, corering_value, INVALID)), LENGTHS({"key_len", 1, OK})),
+    F(get_pinned, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(key, KEY, INVALID), IN(options, READ_OPTIONS, OK), OUT(value, NEW_VALUE, corering_value, INVALID)), LENGTHS({"key_len", 1, CORERING_NOT_FOUND})),
     F(next_message, CORERING_END, CLOSED, POINTERS(HANDLE(db, DB), OUT(message, PLAIN, corering_message, INVALID)), NONE),
     F(message_count, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(count, PLAIN, size_t, INVALID)), NONE),
     F(message_fd, OK, CLOSED, POINTERS(HANDLE(db, DB), OUT(fd, PLAIN, int32_t, INVALID)), NONE),
@@ -418,8 +419,8 @@ static const struct function functions[] = {
     F(salvage, CORERING_ERROR_IO, CORERING_ERROR_IO, POINTERS(IN(dir, PATH, INVALID), IN(new_dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_ERROR_IO)), NONE),
     F(destroy, CORERING_NOT_FOUND, CORERING_NOT_FOUND, POINTERS(IN(dir, PATH, INVALID), OUT(report, PLAIN, corering_report, CORERING_NOT_FOUND)), NONE),
     F(report_free, OK, OK, POINTERS(IN(report, EMPTY_REPORT, OK)), NONE),
-    F(tuple_pack, OK, OK, POINTERS(IN(elements, ELEMENT, INVALID), ROOM(buffer, PLAIN, 1, INVALID), OUT(len, PLAIN, size_t, INVALID)), LENGTHS({"count", 1, OK}, {"capacity", 1, SHORT})),
-    F(tuple_unpack, OK, OK, POINTERS(IN(key, PACKED_TUPLE, INVALID), ROOM(buffer, PLAIN, 3, INVALID), OUT_ARRAY(elements, PLAIN, corering_element), OUT(count, PLAIN, size_t, INVALID)), LENGTHS({"capacity", 1, SHORT}, {"key_len", 3, OK})),
+    F(tuple_pack, OK, OK, POINTERS(IN(elements, ELEMENT, INVALID), OUT_BUFFER(buffer, PLAIN, 1, INVALID), OUT(len, PLAIN, size_t, INVALID)), LENGTHS({"count", 1, OK}, {"capacity", 1, SHORT})),
+    F(tuple_unpack, OK, OK, POINTERS(IN(key, PACKED_TUPLE, INVALID), OUT_BUFFER(buffer, PLAIN, 3, INVALID), OUT_ARRAY(elements, PLAIN, corering_element), OUT(count, PLAIN, size_t, INVALID)), LENGTHS({"capacity", 1, SHORT}, {"key_len", 3, OK})),
     /* It has no current change. */
     F(watch_previous, INVALID, INVALID, POINTERS(HANDLE(watch, WATCH), OUT(previous, PLAIN, corering_change, INVALID)), NONE),
 };
