@@ -41,8 +41,8 @@ pub async fn create_backup(
     let store = BackupStore::open(Arc::clone(dest))?;
     let record = client.root().record();
     // Each replica of a cluster has an identity of its own, and any of them may be the leader that
-    // makes the next backup. But every later leader has all commits of an earlier backup.
-    if !options.replace_other && (!record.is_replica || store.newest_version()? > client.last_commit()) {
+    // makes the next backup. But an empty cluster may have been recreated after a loss of all nodes.
+    if !options.replace_other && (!record.is_replica || (is_empty(client) && store.has_data()?)) {
         check_lineage(&store, &source, record.db_id)?;
     }
     let result = write_backup(copier, client, &source, &store).await;
@@ -51,6 +51,11 @@ pub async fn create_backup(
         let _ = store.clear_unfinished();
     }
     result
+}
+
+fn is_empty(client: &Client) -> bool {
+    let mut shards = client.shards().iter();
+    shards.all(|shard| shard.with_core(|core| core.tables().is_empty() && core.flushed_through() == CommitTs::MAX))
 }
 
 /// Refuses to replace a backup unless it is of this database, or of one that this was restored

@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
-use corering_base::ids::CommitTs;
 use corering_base::layout::{LOCK_FILE, SUPERBLOCK_FILE, is_file_system_name};
 use corering_format::backup::{BackupRoot, BackupTable};
 use corering_runtime::host::Machine;
@@ -80,16 +79,9 @@ impl BackupStore {
         }
     }
 
-    /// Returns the newest version in the backup. Zero without a backup, or if its root is damaged.
-    pub fn newest_version(&self) -> Result<CommitTs> {
-        if !is_backup(&self.fs)? {
-            return Ok(CommitTs::ZERO);
-        }
-        match read_backup_root(&self.fs) {
-            Ok(backup) => Ok(backup.tables().map(|table| table.meta.max_ts).max().unwrap_or_default()),
-            Err(Error::Corrupt { .. }) => Ok(CommitTs::ZERO),
-            Err(error) => Err(error),
-        }
+    /// Whether there is a backup with at least one table.
+    pub fn has_data(&self) -> Result<bool> {
+        Ok(is_backup(&self.fs)? && !list(&self.fs, TABLES)?.is_empty())
     }
 
     /// Moves a complete and durable table to its final name. It replaces a damaged file of that

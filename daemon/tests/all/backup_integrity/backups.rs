@@ -189,11 +189,10 @@ fn salvage_of_a_cluster_node_lists_its_raft_log_as_lost() {
 }
 
 #[test]
-fn a_new_cluster_keeps_a_foreign_backup_and_any_leader_replaces_its_own() {
+fn an_empty_cluster_keeps_a_foreign_backup_and_any_leader_replaces_its_own() {
     let home = TestDir::new();
     let server = home.serve("data", &[]);
-    let mut client = server.client();
-    (0..1000).for_each(|number| client.ok(&format!("SET a {number}")));
+    server.client().ok("SET a 1");
     expect_success(&home.run("backup", &["data", "image"], &[]));
     let mut cluster = Cluster::new(&[]);
     let image = home.path("image");
