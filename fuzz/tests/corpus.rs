@@ -139,6 +139,7 @@ for_each_target!(
     segment,
     segment_marker,
     snapshot_wire,
+    staged_load,
     superblock,
     table_index,
     tuple,

@@ -37,6 +37,7 @@ mod request;
 mod segment;
 mod segment_marker;
 mod snapshot_wire;
+mod staged_load;
 mod superblock;
 mod table_index;
 mod tuple;
@@ -87,6 +88,7 @@ pub const TARGETS: &[Target] = targets![
     segment,
     segment_marker,
     snapshot_wire,
+    staged_load,
     superblock,
     table_index,
     tuple,
