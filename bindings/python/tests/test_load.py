@@ -52,7 +52,7 @@ def test_a_bad_entry_fails_the_load_even_if_its_error_is_caught(db: corering.Dat
 
 def test_an_update_that_raises_halfway_fails_the_load(db: corering.Database) -> None:
     with pytest.raises(corering.ClosedError, match="the load has failed"), db.load() as load, pytest.raises(TypeError):
-        load.update([(b"a", b"1"), (b"b", None), (b"c", b"3")])
+        load.update([(b"a", b"1"), (b"b", None), (b"c", b"3")])  # type: ignore[list-item]
     assert len(db) == 0
 
 
