@@ -150,19 +150,19 @@ impl<'a> MergedScan<'a> {
             parts.iter().any(|part| !part.state.range_tombstones.is_empty()).then(Box::<ScanWindow>::default);
         for (part, ScanPart { state, at, owns }) in parts.into_iter().enumerate() {
             window.iter_mut().for_each(|window| window.push(&state.range_tombstones, at));
-            for mut cursor in state.cursors(at)? {
+            state.for_each_cursor(at, |mut cursor| {
                 cursor.skip_damaged_blocks();
-                let (newest, deleted_below) = (cursor.max_ts().min(at), CommitTs::ZERO);
+                let newest = if window.is_some() { cursor.max_ts().min(at) } else { at };
                 cursors.push(ShardCursor {
                     cursor,
                     part,
                     at,
-                    deleted_below,
+                    deleted_below: CommitTs::ZERO,
                     newest,
                     owns: owns.clone(),
                     pinned: Vec::new(),
                 });
-            }
+            })?;
         }
         range.seek_all_to_start(&mut cursors)?;
         let picker = MergePicker::new(range.direction, &cursors);
@@ -466,7 +466,9 @@ impl<'a> MergedScan<'a> {
         let next = self.picker.choose_single(fence, &self.cursors)?;
         let source = &self.cursors[next];
         let position = source.position()?;
-        if (source.deleted_below..=source.at).contains(&position.ts)
+        // `RangeInclusive::contains` takes several more instructions.
+        if position.ts.0 <= source.at.0
+            && position.ts.0 >= source.deleted_below.0
             && position.has_value(&self.now)
             && source.owns(position)
         {

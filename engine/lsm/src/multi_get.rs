@@ -47,19 +47,23 @@ impl<'a> PendingGet<'a> {
     }
 
     /// Same as [`ReadState::get`].
+    #[inline]
     pub fn get(&self) -> Result<Lookup<'a>> {
+        if !self.state.range_tombstones.is_empty() {
+            return self.get_unless_range_deleted();
+        }
         if let KeyLocation::InMemory(0, node) = self.location
             && node.has_key(self.keyspace, self.key)
             && let Some(version) = node.version_at(self.at)
         {
-            return Ok(self.unless_range_deleted(Lookup::from_op(version.ts(), version.op())));
+            return Ok(Lookup::from_op(version.ts(), version.op()));
         }
-        self.get_older().map(|found| self.unless_range_deleted(found))
+        self.get_older()
     }
 
-    #[inline(always)]
-    fn unless_range_deleted(&self, found: Lookup<'a>) -> Lookup<'a> {
-        self.state.range_tombstones.apply(self.keyspace, self.key, self.at, found)
+    #[inline(never)]
+    fn get_unless_range_deleted(&self) -> Result<Lookup<'a>> {
+        Ok(self.state.range_tombstones.apply(self.keyspace, self.key, self.at, self.get_older()?))
     }
 
     #[inline(never)]

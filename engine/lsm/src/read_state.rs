@@ -155,16 +155,18 @@ impl ReadState {
         self.memtables(CommitTs::MAX).cloned().map(Source::Memtable).chain(runs).collect()
     }
 
-    /// Cursors over the sources that may have a version at or before `at`, newest first. An active
-    /// unordered memtable is skipped if all its versions are later; otherwise the call fails.
-    pub fn cursors(&self, at: CommitTs) -> Result<Vec<Cursor>> {
-        let runs = self.tables.runs();
-        let mut cursors = Vec::with_capacity(1 + self.sealed.len() + runs.len());
+    /// Calls `add` with a cursor over each source that may have a version at or before `at`, newest
+    /// first. An active unordered memtable is skipped if all its versions are later; otherwise the
+    /// call fails.
+    #[inline]
+    pub(super) fn for_each_cursor(&self, at: CommitTs, mut add: impl FnMut(Cursor)) -> Result<()> {
         for table in self.memtables(at) {
-            cursors.push(Cursor::Mem(MemCursor::new(Arc::clone(table))?));
+            add(Cursor::Mem(MemCursor::new(Arc::clone(table))?));
         }
-        cursors.extend(runs.iter().map(|run| Cursor::Run(RunCursor::new(run.clone(), ReadPurpose::Scan))));
-        Ok(cursors)
+        for run in self.tables.runs() {
+            add(Cursor::Run(RunCursor::new(run.clone(), ReadPurpose::Scan)));
+        }
+        Ok(())
     }
 
     /// The memtables that may have a version at or before `at`, newest first.
