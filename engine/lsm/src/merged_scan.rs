@@ -466,11 +466,10 @@ impl<'a> MergedScan<'a> {
         let next = self.picker.choose_single(fence, &self.cursors)?;
         let source = &self.cursors[next];
         let position = source.position()?;
-        // `RangeInclusive::contains` takes several more instructions.
-        if position.ts.0 <= source.at.0
-            && position.ts.0 >= source.deleted_below.0
+        // An ownership filter is rare, and a call here would force the caller to reload the position.
+        if (source.deleted_below..=source.at).contains(&position.ts)
             && position.has_value(&self.now)
-            && source.owns(position)
+            && source.owns.is_none()
         {
             return Some(next);
         }
