@@ -29,7 +29,8 @@
 //!
 //! db.delete_range(ScanRange::prefix(orders, b"2025:"), WriteOptions::default()).wait()?;
 //! assert_eq!(db.count(ScanRange::all(orders))?, 2);
-//! # Ok::<(), Box<dyn std::error::Error>>(engine.close()?)
+//! engine.close()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 #[doc(no_inline)]

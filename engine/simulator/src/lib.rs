@@ -5,7 +5,8 @@
 //! program give the same [`Sim::trace_hash`], in debug and release builds.
 //!
 //! ```
-//! use corering_engine::runtime::{OpenMode, sim::{CrashKind, Sim}};
+//! use corering_runtime::OpenMode;
+//! use corering_simulator::{CrashKind, Sim};
 //! use std::path::Path;
 //!
 //! let sim = Sim::new(7);

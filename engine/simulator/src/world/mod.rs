@@ -7,7 +7,7 @@
 //! [`World::trace_hash`].
 //!
 //! ```
-//! use corering_engine::runtime::sim::{Link, World};
+//! use corering_simulator::{Link, World};
 //!
 //! let world = World::with(7, Link::RELIABLE);
 //! let [a, b] = [world.add_machine(), world.add_machine()];
