@@ -55,7 +55,7 @@ prepare_python() {
     ln -sf "$(realpath "$target/release/libcorering.so")" \
         "$environment/$(objdump -p "$target/release/libcorering.so" | awk '$1 == "SONAME" { print $2 }')" &&
         "$python" bindings/python/emit.py include bindings/python/src "$environment/_native.c" &&
-        "${CC:-cc}" -O3 -w -shared -fPIC -I"$headers" -Iinclude -Ibindings/python/src "$environment/_native.c" \
+        "${CC:-cc}" -O3 -w -shared -fPIC -I"$headers" -Iinclude -Ibindings/python/src "$environment/_native.c" bindings/python/src/*.c \
             -L"$target/release" -lcorering -Wl,-rpath,"$(realpath "$environment")" -o "$packages/corering/_native.so"
 }
 

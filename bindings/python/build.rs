@@ -1,9 +1,11 @@
-//! Builds the C side of the Python extension module. cffi generates it from include/corering.h, and
-//! it is compiled and linked with the crate corering-ffi into one shared object. Does nothing
-//! without the feature `extension`.
+//! Builds the C side of the Python extension module: what cffi generates from include/corering.h,
+//! and the compiled methods in src/. Both are linked with the crate corering-ffi into one shared
+//! object. Does nothing without the feature `extension`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+const HAND_WRITTEN: [&str; 5] = ["calls.c", "method.c", "module.c", "pinned.c", "target.c"];
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
@@ -15,7 +17,7 @@ fn main() {
     // Holds a symlink to the header at the root, which becomes a copy in a source distribution.
     let include = here.join("include");
     let python = std::env::var("PYO3_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-    for input in [here.join("emit.py"), here.join("src/helpers.h"), include.join("corering.h")] {
+    for input in [here.join("emit.py"), here.join("src"), include.join("corering.h")] {
         println!("cargo:rerun-if-changed={}", input.display());
     }
     println!("cargo:rerun-if-env-changed=PYO3_PYTHON");
@@ -32,6 +34,7 @@ fn main() {
     );
     cc::Build::new()
         .file(&source)
+        .files(HAND_WRITTEN.map(|name| here.join("src").join(name)))
         .include(python_include)
         .include(&include)
         .include(here.join("src"))

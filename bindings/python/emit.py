@@ -14,6 +14,14 @@ import sysconfig
 
 from cffi import FFI
 
+# src/module.c has the module's entry point, which calls cffi's.
+PREAMBLE = """
+#include <corering.h>
+#include "helpers.h"
+#undef PyInit__native
+#define PyInit__native crpy_cffi_init
+"""
+
 
 def declarations(header: str) -> str:
     """What is left for C, without directives but the defines of numbers."""
@@ -59,7 +67,7 @@ def main() -> None:
     ffi = FFI()
     ffi.cdef(declarations((include / "corering.h").read_text()))
     ffi.cdef(declarations(own))
-    ffi.set_source("corering._native", '#include <corering.h>\n#include "helpers.h"\n', py_limited_api=True)
+    ffi.set_source("corering._native", PREAMBLE, py_limited_api=True)
     ffi.emit_c_code(str(output))
 
 

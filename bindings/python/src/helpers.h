@@ -20,9 +20,9 @@ typedef struct crpy_rows {
     size_t lens_capacity;
 } crpy_rows;
 
-/* Returns a value's length, or a negative code if there is no value. */
-int64_t crpy_get(corering_db *db, const char *key, size_t key_len, char *buffer, size_t capacity);
 int64_t crpy_put(corering_db *db, const char *key, size_t key_len, const char *value, size_t value_len);
+
+/* Returns a value's length, or a negative code if there is no value. */
 int64_t crpy_get_into(corering_db *db, const char *key, size_t key_len, uint32_t keyspace, corering_snapshot *snapshot,
                       char *buffer, size_t capacity, uint64_t *version);
 
@@ -123,13 +123,6 @@ static int64_t crpy_length(corering_status status, size_t len)
     default:
         return status;
     }
-}
-
-int64_t crpy_get(corering_db *db, const char *key, size_t key_len, char *buffer, size_t capacity)
-{
-    size_t len;
-    const corering_status status = corering_get_into(db, key, key_len, NULL, buffer, capacity, &len, NULL);
-    return crpy_length(status, len);
 }
 
 int64_t crpy_get_into(corering_db *db, const char *key, size_t key_len, uint32_t keyspace, corering_snapshot *snapshot,

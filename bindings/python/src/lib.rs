@@ -1,5 +1,5 @@
-//! The shared object behind `import corering`: the C code that cffi generates from corering.h,
-//! linked with the C ABI.
+//! The shared object behind `import corering`: the C code that cffi generates from corering.h and
+//! the compiled methods, linked with the C ABI.
 //!
 //! Does not: contain any code except the module's entry point.
 
@@ -21,7 +21,7 @@ unsafe extern "C" {
 /// Called by Python with its interpreter lock held.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn PyInit__native() -> *mut c_void {
-    // SAFETY: cffi generates this function as the module's entry point, so it has the same contract
-    // as this one.
+    // SAFETY: module.c defines this function as the module's entry point, so it has the same
+    // contract as this one.
     unsafe { corering_python_init() }
 }

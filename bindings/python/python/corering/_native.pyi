@@ -1,4 +1,10 @@
-from typing import Any
+from typing import Any, Callable
 
 ffi: Any
 lib: Any
+
+class Method:
+    def __init__(self, function: Callable[..., Any], qualified_name: str) -> None: ...
+
+class Target:
+    def __init__(self, owner_class: type, check: Callable[[int], int], db: int, snapshot: int, keyspace: int) -> None: ...

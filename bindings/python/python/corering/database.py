@@ -12,8 +12,9 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union, overload
 
 from . import settings
-from ._native import ffi, lib
+from ._native import Target, ffi, lib
 from .batch import Batch as Batch
+from .compiled import compiled, new_target
 from .errors import check, error
 from .holding import Parties
 from .home import Home
@@ -37,7 +38,7 @@ from .locks import (
 )
 from .operations import Operation, Result, run
 from .ranges import Bounds, delete_options
-from .reading import _MISSING, Reader, _buffer, _get, _unpack
+from .reading import Reader
 from .settings import (
     RAISES,
     Buffer,
@@ -97,29 +98,20 @@ class Database(Reader):
         self._db = handle
         self._home = home = Home(handle, path)
         self._check = home.messages.check
+        self._target = new_target(Database, self._check, handle)
         self._closer_pid = os.getpid()
         self._path = path
         self._open = True
         # The sessions must not reference this object, which owns them.
         self._session_pool = Parties(lambda: new_session(home, DEFAULT_TTL, own_label(), True, None, transient=True))
 
-    # -- fast paths: no options, bytes in and bytes out --
+    def _keyspace_target(self, number: int) -> Optional[Target]:
+        """None for a subclass, whose keyspaces must call its overrides."""
+        return new_target(Keyspace, self._check, self._db, keyspace=number) if type(self) is Database else None
 
-    @overload
-    def get(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
-    @overload
-    def get(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
-    def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
-        """The value of a key, or `default`. Runs in this thread and waits for no write."""
-        if type(key) is bytes and keyspace == 0:
-            data = _buffer.data
-            found = _get(self._db, key, len(key), data, _buffer.capacity)
-            if found >= 0:
-                return _unpack(data, found)
-            if found == _MISSING:
-                return default
-        return super().get(key, default, keyspace=keyspace)
+    # -- writes --
 
+    @compiled
     def put(
         self,
         key: BytesLike,
@@ -143,6 +135,7 @@ class Database(Reader):
         self._check(lib.corering_put(self._db, key, len(key), value, len(value), options, version))
         return int(version[0])
 
+    @compiled
     def __setitem__(self, key: BytesLike, value: Buffer) -> None:
         key, value = as_bytes(key), as_value(value)
         self._check(_put(self._db, key, len(key), value, len(value)))

@@ -6,6 +6,7 @@ from collections.abc import ItemsView, Iterable, Iterator, KeysView, MutableMapp
 from typing import TYPE_CHECKING, Any, Literal, Optional, TypeVar, Union, overload
 
 from ._native import ffi, lib
+from .compiled import compiled
 from .errors import check
 from .ranges import Bounds, Selection
 from .scanning import Scan
@@ -65,13 +66,16 @@ class Keyspace(NamedKeyspace, MutableMapping[bytes, bytes]):
     def __init__(self, db: Database, name: str, number: int) -> None:
         super().__init__(db._db, name, number)
         self._database = db
+        self._target = db._keyspace_target(number)
 
+    @compiled
     def __getitem__(self, key: BytesLike) -> bytes:
         value = self._database.get(key, keyspace=self.number)
         if value is None:
             raise KeyError(key)
         return value
 
+    @compiled
     def __setitem__(self, key: BytesLike, value: Buffer) -> None:
         self.put(key, value)
 
@@ -79,6 +83,7 @@ class Keyspace(NamedKeyspace, MutableMapping[bytes, bytes]):
         if not self.delete(key):
             raise KeyError(key)
 
+    @compiled
     def __contains__(self, key: object) -> bool:
         return isinstance(key, (bytes, bytearray, memoryview)) and self.exists(key)
 
@@ -103,6 +108,7 @@ class Keyspace(NamedKeyspace, MutableMapping[bytes, bytes]):
     def get(self, key: BytesLike, default: None = None) -> Optional[bytes]: ...
     @overload
     def get(self, key: BytesLike, default: T) -> Union[bytes, T]: ...
+    @compiled
     def get(self, key: BytesLike, default: Any = None) -> Any:
         """Like `Database.get`."""
         return self._database.get(key, default, keyspace=self.number)
@@ -111,6 +117,7 @@ class Keyspace(NamedKeyspace, MutableMapping[bytes, bytes]):
         """Like `Database.get_value`."""
         return self._database.get_value(key, keyspace=self.number)
 
+    @compiled
     def get_buffer(self, key: BytesLike) -> Optional[memoryview]:
         """Like `Database.get_buffer`."""
         return self._database.get_buffer(key, keyspace=self.number)
@@ -119,6 +126,7 @@ class Keyspace(NamedKeyspace, MutableMapping[bytes, bytes]):
         """Like `Database.multi_get`."""
         return self._database.multi_get(keys, keyspace=self.number)
 
+    @compiled
     def exists(self, key: BytesLike) -> bool:
         """Like `Database.exists`."""
         return self._database.exists(key, keyspace=self.number)
@@ -163,6 +171,7 @@ class Keyspace(NamedKeyspace, MutableMapping[bytes, bytes]):
 
     # -- writes --
 
+    @compiled
     def put(self, key: BytesLike, value: Buffer, **options: Any) -> int:
         """Like `Database.put`."""
         return self._database.put(key, value, keyspace=self.number, **options)

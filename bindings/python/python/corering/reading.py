@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Union, overload
 
 from ._native import ffi, lib
+from .compiled import compiled
 from .ranges import Bounds, ScanOptions, Selection, bounds_options, range_options
 from .scanning import Scan as Scan
 from .scanning import new_rows, open_scan, split_rows
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_get = lib.crpy_get
 _unpack = ffi.unpack
 _MISSING = lib.CRPY_NOT_FOUND
 _TOO_SMALL = lib.CRPY_TOO_SMALL
@@ -71,8 +71,9 @@ class Reader:
     def get(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
     @overload
     def get(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
+    @compiled
     def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
-        """The value of a key, or `default`."""
+        """The value of a key, or `default`. Runs in this thread and waits for no write."""
         key, keyspace = as_bytes(key), keyspace_number(keyspace, self._db)
         while True:
             buffer = _buffer
@@ -104,6 +105,7 @@ class Reader:
         finally:
             lib.corering_value_free(value)
 
+    @compiled
     def get_buffer(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[memoryview]:
         """The value of a key as a read-only `memoryview`, without a copy; None if it is missing.
 
@@ -204,15 +206,18 @@ class Reader:
         del kept
         return Estimate(keys[0], size[0])
 
+    @compiled
     def __getitem__(self, key: BytesLike) -> bytes:
         value = self.get(key)
         if value is None:
             raise KeyError(key)
         return value
 
+    @compiled
     def __contains__(self, key: object) -> bool:
         return isinstance(key, (bytes, bytearray, memoryview)) and self.exists(key)
 
+    @compiled
     def exists(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> bool:
         """Whether the key exists. Like `key in db`, but for any keyspace."""
         return self.type(key, keyspace=keyspace) is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ._native import ffi, lib
+from .compiled import new_target
 from .errors import check
 from .reading import Reader
 
@@ -21,6 +22,7 @@ class Snapshot(Reader):
         out = ffi.new("corering_snapshot **")
         check(lib.corering_snapshot_new(db, out))
         self._snapshot = out[0]
+        self._target = new_target(Snapshot, self._check, db, snapshot=out[0])
 
     @property
     def version(self) -> int:
