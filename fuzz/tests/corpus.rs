@@ -106,6 +106,7 @@ for_each_target!(
     batch,
     block,
     bloom,
+    cache_limits,
     catalog,
     compressed,
     copy_marker,

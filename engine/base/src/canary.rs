@@ -129,6 +129,24 @@ pub enum Canary {
     /// The first shard of a follower or a recovery ignores the commit marker of a bulk load
     /// (`tests/sim/logged_load.rs`).
     SkipLoadMarker,
+    /// Eviction deletes ephemeral keys (`tests/sim/eviction.rs`).
+    EvictEphemeralKey,
+    /// A volatile policy evicts keys without an expiry (`tests/sim/eviction.rs`).
+    EvictPersistentKey,
+    /// An eviction is visible before it is durable (`tests/sim/eviction.rs`).
+    EvictWithoutSync,
+    /// An eviction is neither logged nor replicated (`tests/sim/eviction.rs`).
+    EvictWithoutLog,
+    /// Recovery and failover do not load the cache limits (`tests/sim/eviction.rs`).
+    ForgetCacheLimits,
+    /// Writes to the pages of collections do not count as usage (`tests/sim/eviction.rs`).
+    SkipCollectionPages,
+    /// Writers leave all eviction to the background task (`tests/sim/eviction.rs`).
+    SkipWriterEviction,
+    /// Reads do not count as accesses (`tests/sim/eviction.rs`).
+    IgnoreCacheReads,
+    /// A write is accepted although the cache is full (`tests/sim/eviction.rs`).
+    AdmitOverLimit,
 }
 
 impl Canary {

@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::ids::{CommitTs, ShardId};
+use crate::ids::{CommitTs, Keyspace, ShardId};
 use crate::lock_error::LockError;
 use crate::tx_error::TxError;
 
@@ -17,6 +17,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 const READ_ONLY: &str = "the database was opened as read only";
 const CONDITION_FAILED: &str = "nothing was written, because a condition does not hold";
+const CACHE_FULL: &str = "nothing was written, because the cache is full";
 
 /// The operation during which a shard failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -140,6 +141,21 @@ impl Error {
         matches!(self, Error::InvalidArgument { what } if what.starts_with(CONDITION_FAILED))
     }
 
+    #[doc(hidden)]
+    pub fn cache_full(keyspace: Keyspace, limit_bytes: u64, policy: &str) -> Error {
+        Error::invalid(format!(
+            "{CACHE_FULL}: keyspace {} is limited to {limit_bytes} bytes, and the policy {policy} cannot free enough; \
+             delete keys, raise the limit or change the policy",
+            keyspace.0
+        ))
+    }
+
+    /// Returns whether a write was refused because it would exceed the cache limit of a keyspace,
+    /// and eviction cannot free enough. It had no effect. Reads and deletes still work.
+    pub fn is_cache_full(&self) -> bool {
+        matches!(self, Error::InvalidArgument { what } if what.starts_with(CACHE_FULL))
+    }
+
     /// Creates an [`Error::Io`] without an offset.
     pub fn io(op: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Error {
         Error::Io { op, path: path.into(), offset: None, source: Arc::new(source) }
@@ -200,7 +216,7 @@ fn limit_advice(error: &io::Error) -> &'static str {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::InvalidArgument { what } if self.is_condition_failed() => f.write_str(what),
+            Error::InvalidArgument { what } if self.is_condition_failed() || self.is_cache_full() => f.write_str(what),
             Error::InvalidArgument { what } => write!(f, "invalid argument: {what}"),
             Error::KeyTooLarge { len, max } => write!(f, "the key has {len} bytes; at most {max} are allowed"),
             Error::ValueTooLarge { len, max } => write!(f, "the value has {len} bytes; at most {max} are allowed"),

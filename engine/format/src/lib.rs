@@ -11,6 +11,7 @@ pub mod backup;
 pub mod batch;
 pub mod block;
 pub mod bloom;
+pub mod cache_limits;
 pub mod catalog;
 pub mod change;
 pub mod commit_outcome;

@@ -4,6 +4,7 @@ mod backup;
 mod batch;
 mod block;
 mod bloom;
+mod cache_limits;
 mod catalog;
 mod compressed;
 mod copy_marker;
@@ -55,6 +56,7 @@ pub const TARGETS: &[Target] = targets![
     batch,
     block,
     bloom,
+    cache_limits,
     catalog,
     compressed,
     copy_marker,
