@@ -122,6 +122,39 @@ pub enum Canary {
     /// A voter stops standing for election as soon as its demotion is in its log
     /// (`tests/sim/planted.rs`).
     RetireBeforeCommit,
+    /// An acknowledgement with a stale receipt succeeds (`tests/sim/services/`).
+    AcceptStaleReceipt,
+    /// A message whose visibility timeout has passed is never delivered again
+    /// (`tests/sim/services/`).
+    ForgetRedelivery,
+    /// A message does not wait for the earlier ones of its ordering key (`tests/sim/services/`).
+    IgnoreOrderingKey,
+    /// A repeated deduplication id sends the message again (`tests/sim/services/`).
+    IgnoreDeduplication,
+    /// A delayed message is deliverable at once (`tests/sim/services/`).
+    IgnoreDelay,
+    /// A message that has used up its attempts is dropped (`tests/sim/services/`).
+    DropDeadLetter,
+    /// A rollback sends the prepared message (`tests/sim/services/`).
+    SendRolledBack,
+    /// An undecided prepared message is handed to a checker only once (`tests/sim/services/`).
+    ForgetPrepared,
+    /// A run does not compensate the step that failed (`tests/sim/services/`).
+    SkipFailedStep,
+    /// A compensation that keeps failing counts as done (`tests/sim/services/`).
+    DropFailedCompensation,
+    /// A stale task token is accepted (`tests/sim/services/`).
+    AcceptStaleTask,
+    /// A barrier lets a repeated call through (`tests/sim/services/`).
+    RepeatThroughBarrier,
+    /// A barrier lets a compensation without its step through (`tests/sim/services/`).
+    CompensateWithoutStep,
+    /// A barrier lets a step after its compensation through (`tests/sim/services/`).
+    StepAfterCompensation,
+    /// A write or delete leaves the key's refill lease valid (`tests/sim/services/`).
+    KeepRefillLease,
+    /// Every client that misses a key gets a refill lease (`tests/sim/services/`).
+    GrantEveryRefill,
     /// Recovery keeps the pending run of a bulk load that did not commit (`tests/sim/bulk_load.rs`).
     KeepUncommittedLoad,
     /// A bulk load does not become visible on the first shard (`tests/sim/bulk_load.rs`).

@@ -19,6 +19,7 @@ pub mod options;
 pub mod pending;
 pub mod prefetch;
 pub mod queue;
+pub mod refusal;
 pub mod ring;
 pub mod sync;
 pub mod tx_error;

@@ -38,6 +38,7 @@ pub mod range_tombstone;
 pub mod record;
 pub mod segment;
 pub mod segment_marker;
+pub mod services;
 mod set_backs;
 pub mod staged_load;
 pub mod superblock;
