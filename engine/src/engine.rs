@@ -319,6 +319,7 @@ impl EngineInner {
         self.shared.close();
         let running = self.running.lock().take()?;
         self.shared.hub.end(&Error::Closed);
+        self.shared.wait_queues.iter().for_each(|queues| queues.close());
         self.shared.sessions.close_losses();
         for handle in &self.shared.shards {
             handle.close.set();

@@ -19,6 +19,7 @@ pub mod replication;
 pub mod report;
 pub mod root;
 pub mod salvage;
+pub mod services;
 mod session_reaper;
 pub mod shard;
 pub mod tuple;

@@ -12,6 +12,7 @@ use corering_lsm::range::Range;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
+use crate::shard::call::{Call, Deferrable};
 use crate::shard::deferred::{Deferred, Update};
 
 /// Fewer bytes of replaced writes are not worth compacting the buffer.
@@ -171,6 +172,12 @@ impl WriteBatch {
     /// `Client::delete_range`.
     pub fn delete_range(&mut self, range: impl Into<Range>) -> &mut WriteBatch {
         self.defer(Deferred::DeleteRange(range.into()))
+    }
+
+    /// Adds a call of a queue or saga. It runs at the commit and has a result like a blind update.
+    /// If it fails, the batch writes nothing.
+    pub fn call<T: Deferrable>(&mut self, call: Call<T>) -> &mut WriteBatch {
+        self.defer(Deferred::call(call))
     }
 
     fn defer(&mut self, op: Deferred) -> &mut WriteBatch {

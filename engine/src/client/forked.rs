@@ -81,6 +81,7 @@ impl ForkTemplate {
             batch_seed: parent.batch_seed,
             closed: AtomicBool::new(false),
             proposer: None,
+            wait_queues: parent.wait_queues.clone(),
             loads: super::Loads::new(&Default::default()),
             dropped_keyspaces: Arc::clone(&parent.dropped_keyspaces),
             occupied_keyspaces: Default::default(),

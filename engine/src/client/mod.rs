@@ -3,6 +3,7 @@
 //! Guards: a read never switches threads. A write does so at most once, and not at all while its
 //! shard is idle.
 
+pub(crate) mod calls;
 mod commit;
 mod count;
 mod cross_shard;
@@ -21,6 +22,7 @@ mod read_view;
 mod scan;
 mod transaction;
 mod update;
+pub(crate) mod waiters;
 mod watch;
 mod write;
 
@@ -85,6 +87,8 @@ pub struct ClientShared {
     /// Set if this engine is the leader of a Raft group.
     pub proposer: Option<Arc<Proposer>>,
     pub(crate) loads: Loads,
+    /// The waiting polls of each shard.
+    pub(crate) wait_queues: Vec<Arc<waiters::WaitQueues>>,
     pub(crate) dropped_keyspaces: Arc<DroppedKeyspaces>,
     /// The numbers that had keys when the first named keyspace was created after the open.
     pub(crate) occupied_keyspaces: std::sync::OnceLock<Arc<std::collections::BTreeSet<crate::Keyspace>>>,

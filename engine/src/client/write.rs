@@ -114,6 +114,8 @@ impl Client {
             let existed = tx.has(keyspace, &owned)?;
             if existed {
                 tx.delete(keyspace, &owned)?;
+            } else {
+                tx.revoke_refill(keyspace, &owned);
             }
             Ok(existed)
         })

@@ -24,6 +24,7 @@ use corering_wal::journal_file::JournalFile;
 
 use super::redo::redo_all;
 use super::threads::{OpenCommand, ShardWorker, broadcast, stop_shards};
+use crate::client::waiters::WaitQueues;
 use crate::client::{Client, ClientShared, Loads};
 use crate::copy_detector::CopyDetector;
 use crate::report::{OpenReport, RecoveryOutcome};
@@ -172,6 +173,7 @@ pub async fn serve(
         occupied_keyspaces: Default::default(),
         closed: AtomicBool::new(false),
         proposer: entries,
+        wait_queues: spawns.iter().map(WaitQueues::new).collect(),
         forked_ranges: None,
         loads: Loads::new(options),
     });

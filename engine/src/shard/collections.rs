@@ -19,6 +19,7 @@ use corering_lsm::collection::{Collection, Edit, Pages, PagesOf, View, WorkingCo
 
 use super::edits::drain_changed_pages;
 use super::tx::{Tx, check_sizes};
+use super::write_set::WriteSet;
 use crate::write_batch::Destination;
 
 /// The state of a collection after a change.
@@ -59,7 +60,27 @@ impl Tx<'_> {
         debug_assert!(kind >= Kind::FIRST_COLLECTION);
         let opened = self.open_collection(keyspace, key, kind, trees)?;
         debug_assert!(opened.kind == kind, "the caller checked the kind");
-        self.edit_opened(key, opened, f)
+        self.edit_opened(key, opened, |edit, _| f(edit))
+    }
+
+    /// Changes a collection and other internal keys of its shard, all or nothing. `f` can read
+    /// through the operation, and adds its writes to the set that it gets.
+    pub(crate) fn edit_and_write<T>(
+        &mut self,
+        keyspace: Keyspace,
+        key: &[u8],
+        trees: usize,
+        f: impl FnOnce(&mut Edit<'_>, &Tx<'_>, WriteSet) -> Result<(T, WriteSet)>,
+    ) -> Result<T> {
+        let at = self.shard_index(key)?;
+        let opened = self.open_collection(keyspace, key, Kind::FIRST_COLLECTION, trees)?;
+        let ((done, writes), _) = self.edit_opened(key, opened, |edit, tx| {
+            let (done, writes) = f(edit, tx, WriteSet::new(tx.shards[at].state.active.hash_seed()))?;
+            tx.check_capacity(writes.ops().map(|op| (op.keyspace, op.key, op.change.value_len())))?;
+            Ok::<_, Error>((done, writes))
+        })?;
+        writes.ops().for_each(|op| self.write_to(at, op, Destination::LogAndMemory));
+        Ok(done)
     }
 
     /// Changes a collection and writes it under its key.
@@ -68,7 +89,7 @@ impl Tx<'_> {
         &mut self,
         key: &[u8],
         mut opened: OpenCollection,
-        f: impl FnOnce(&mut Edit<'_>) -> std::result::Result<T, E>,
+        f: impl FnOnce(&mut Edit<'_>, &Tx<'_>) -> std::result::Result<T, E>,
     ) -> std::result::Result<(T, After), E> {
         self.close_collection();
         let actions_before = opened.working_copy.ops().len();
@@ -76,7 +97,7 @@ impl Tx<'_> {
             let working = opened.working_copy.begin(self.fresh_generation());
             let pages = PagesOf::with_generation(self, opened.keyspace, key, working.generation());
             let mut edit = Edit::new(working, &pages);
-            let done = f(&mut edit);
+            let done = f(&mut edit, self);
             let is_changed = edit.is_changed();
             opened.working_copy = edit.finish();
             (done, is_changed)

@@ -86,6 +86,8 @@ impl Tx<'_> {
         let existed = current.is_some();
         if existed {
             self.delete(keyspace, key)?;
+        } else {
+            self.revoke_refill(keyspace, key);
         }
         Ok(Ok(existed))
     }

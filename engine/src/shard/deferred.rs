@@ -16,6 +16,7 @@ use corering_format::block::Op;
 use corering_format::record::OpRef;
 use corering_lsm::range::Range;
 
+use super::call::{Call, Deferrable};
 use super::conditional::{incremented, not_appendable};
 use super::ephemeral::SEQUENCE_DIGITS;
 use super::range_deletes::{check_deletable, tombstone_of};
@@ -50,7 +51,7 @@ pub enum Update {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum UpdateResult {
-    /// The counter's value after an increment.
+    /// The counter's value after an increment, or the result of a call.
     Number(i64),
     /// The value's length after an append.
     Length(usize),
@@ -152,13 +153,20 @@ pub(crate) enum Deferred {
         write: TxWrite,
     },
     DeleteRange(Range),
+    Call(Call<UpdateResult>),
 }
 
 impl Deferred {
+    pub fn call<T: Deferrable>(call: Call<T>) -> Deferred {
+        Deferred::Call(call.map(|result| UpdateResult::Number(result.to_number())))
+    }
+
     /// Returns the one key that the operation changes, if that is known before the commit.
     pub fn key(&self) -> Option<(Keyspace, &[u8])> {
         match self {
-            Deferred::Update { update: Update::PutSequential { .. }, .. } | Deferred::DeleteRange(_) => None,
+            Deferred::Update { update: Update::PutSequential { .. }, .. }
+            | Deferred::DeleteRange(_)
+            | Deferred::Call(_) => None,
             Deferred::Update { keyspace, key, .. } | Deferred::Write { keyspace, key, .. } => Some((*keyspace, key)),
         }
     }
@@ -167,6 +175,7 @@ impl Deferred {
     pub fn add_shards(&self, ring: &Ring, shards: &mut BTreeSet<ShardId>) {
         match self {
             Deferred::Update { key, .. } | Deferred::Write { key, .. } => _ = shards.insert(ring.owner_of_key(key)),
+            Deferred::Call(call) => _ = shards.insert(ring.owner_of_key(call.key().1)),
             Deferred::DeleteRange(_) if shards.len() == usize::from(ring.shards()) => {}
             Deferred::DeleteRange(_) => shards.extend((0..ring.shards()).map(ShardId)),
         }
@@ -178,6 +187,7 @@ impl Deferred {
             Deferred::Update { key, update, .. } => update.bytes(key),
             Deferred::Write { key, write, .. } => write.bytes(key),
             Deferred::DeleteRange(range) => range_bytes(range),
+            Deferred::Call(call) => call.bytes(),
         }
     }
 
@@ -186,6 +196,7 @@ impl Deferred {
             Deferred::Update { key, update, .. } => update.check_sizes(key),
             Deferred::Write { key, write, .. } => check_sizes(key, write.op().value_len()),
             Deferred::DeleteRange(range) => check_deletable(range.keyspace).and(tombstone_of(range)).map(drop),
+            Deferred::Call(_) => Ok(()),
         }
     }
 
@@ -196,7 +207,7 @@ impl Deferred {
 
     /// Whether resolving it yields an [`UpdateResult`].
     pub fn has_result(&self) -> bool {
-        matches!(self, Deferred::Update { .. })
+        matches!(self, Deferred::Update { .. } | Deferred::Call(_))
     }
 
     /// Returns the value that resolving it at `now_ms` would leave in place of `current`.
@@ -205,6 +216,7 @@ impl Deferred {
             Deferred::Update { key, update, .. } => update.preview(key, current)?,
             Deferred::Write { write, .. } => write.to_value(),
             Deferred::DeleteRange(_) => None,
+            Deferred::Call(_) => current,
         };
         Ok(next.filter(|value| !value.expiry.is_past(now_ms)))
     }
@@ -217,6 +229,7 @@ impl Deferred {
             }
             Deferred::Write { keyspace, key, write } => tx.apply_buffered(*keyspace, key, write).map(|()| None),
             Deferred::DeleteRange(range) => tx.delete_range(range.clone()).map(|()| None),
+            Deferred::Call(call) => call.run(tx).map(Some),
         }
     }
 }

@@ -16,6 +16,7 @@ use corering_format::hold::{HOLDS, SESSIONS, StoredHold, StoredSession, parse_ho
 use corering_format::page::{PAGES, parse_page_key};
 use corering_format::placement::routing_key;
 use corering_format::record::OpRef;
+use corering_format::services::{BARRIERS, SERVICE_DATA};
 use corering_format::staged_load::{LOAD_COMMITS, STAGED};
 use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::MergedScan;
@@ -67,7 +68,7 @@ impl InternalKeys {
     }
 
     pub fn record(&mut self, op: OpRef<'_>, version: CommitTs) {
-        if op.keyspace < Keyspace::FIRST_INTERNAL || matches!(op.keyspace, PAGES | STAGED) {
+        if op.keyspace < Keyspace::FIRST_INTERNAL || matches!(op.keyspace, PAGES | STAGED | SERVICE_DATA | BARRIERS) {
             return;
         }
         if op.keyspace == LOAD_COMMITS {

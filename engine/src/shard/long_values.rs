@@ -53,7 +53,7 @@ impl Tx<'_> {
             Kind::PIECES => self.open_collection(keyspace, key, kind, pieces::TREES)?,
             _ => OpenCollection { expiry, ..OpenCollection::new(keyspace, key, Kind::PIECES, pieces::TREES) },
         };
-        self.edit_opened(key, opened, |edit| {
+        self.edit_opened(key, opened, |edit, _| {
             pieces::write(edit, 0, &full_value)?;
             parts.iter().try_for_each(|(at, bytes)| pieces::write(edit, *at, bytes))?;
             pieces::set_len(edit, len)

@@ -3,6 +3,7 @@
 
 pub mod background;
 pub(crate) mod bulk_load;
+pub(crate) mod call;
 mod collections;
 mod combiner;
 mod commit_queue;
@@ -36,17 +37,19 @@ pub mod proposals;
 pub(crate) mod range_deletes;
 pub(crate) mod read_view;
 pub mod recover;
+pub(crate) mod refill_leases;
 pub mod replay;
 pub mod request;
 mod scan_cost;
 pub mod service;
+pub(crate) mod service_state;
 pub mod stages;
 pub mod table_manager;
 pub mod tx;
 pub mod view;
 pub mod waits;
 mod watermark;
-mod write_set;
+pub(crate) mod write_set;
 
 pub use collections::After;
 pub use conditional::Refused;

@@ -146,6 +146,7 @@ impl OfflineShard {
         let mut locks = self.locks(&ring, &sessions, root.grace_until_ms())?;
         self.load_dropped_keyspaces(&ring, &dropped_keyspaces)?;
         let range_tombstones = self.range_tombstones()?;
+        let service_names = self.service_names(&ring)?;
         let ephemerals = self.ephemerals(&ring)?;
         ephemerals.sessions().for_each(|session| locks.clean_up_if_ended(session));
         let reservation = TimestampReservation { root, timestamps: Arc::clone(&timestamps) };
@@ -174,6 +175,7 @@ impl OfflineShard {
         });
         let sealed = full.into_iter().map(|memtable| SealedMemtable { memtable, end }).collect();
         let view = Arc::new(ShardView::new(self.shard, state, visible));
+        view.services.set_names(service_names);
         self.table_manager.serve(
             Some(Arc::clone(&view)),
             Arc::clone(&snapshots),

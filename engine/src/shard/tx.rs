@@ -33,6 +33,7 @@ use super::edits::plain_put;
 use super::ephemeral::Ephemerals;
 use super::long_values::AssembledValues;
 use super::range_deletes::OwnRangeDeletes;
+use super::service_state::ServiceState;
 use super::write_set::WriteSet;
 use crate::write_batch::{Destination, WriteBatch};
 
@@ -82,6 +83,7 @@ pub struct TxShard<'a> {
     pub locks: &'a KeyLocks,
     pub ephemerals: &'a Ephemerals,
     pub recent: &'a RefCell<CollectionCache>,
+    pub(super) services: &'a ServiceState,
     /// Its key counts, if they are known.
     pub tally: Option<&'a KeyCounter>,
 }
@@ -446,7 +448,7 @@ impl<'a> Tx<'a> {
     }
 
     /// Checks that keys of this keyspace may be changed.
-    pub(super) fn check_writable(&self, keyspace: Keyspace) -> Result<()> {
+    pub(crate) fn check_writable(&self, keyspace: Keyspace) -> Result<()> {
         if self.context.read_only && keyspace < Keyspace::FIRST_INTERNAL { Err(Error::read_only()) } else { Ok(()) }
     }
 

@@ -18,6 +18,7 @@ use corering_runtime::BACKGROUND_WEIGHT;
 use corering_txn::timestamps::InFlight;
 
 use super::gate::Gate;
+use super::service_state::ServiceState;
 use super::watermark::Watermark;
 
 pub struct ShardView {
@@ -30,6 +31,7 @@ pub struct ShardView {
     poisoned: OnceLock<Arc<Poisoned>>,
     /// Deleted ranges that scans can skip.
     pub deleted_ranges: DeletedRanges,
+    pub(crate) services: ServiceState,
     /// The scheduling weight of the shard's background tasks; see
     /// [`Executor::weigh_background`](crate::runtime::Executor::weigh_background).
     pub background_weight: Arc<AtomicU32>,
@@ -45,6 +47,7 @@ impl ShardView {
             has_listener: AtomicBool::new(false),
             poisoned: OnceLock::new(),
             deleted_ranges: DeletedRanges::default(),
+            services: ServiceState::default(),
             background_weight: Arc::new(AtomicU32::new(BACKGROUND_WEIGHT)),
         }
     }

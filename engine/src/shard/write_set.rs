@@ -19,7 +19,7 @@ const LINEAR_SEARCH_MAX: usize = 12;
 const INDEX_CAPACITY_MIN: usize = 4 * LINEAR_SEARCH_MAX;
 
 #[derive(Clone, Debug)]
-pub(super) struct WriteSet {
+pub(crate) struct WriteSet {
     batch: WriteBatch,
     /// The position of each key's write, once there are too many for linear search.
     index: HashTable<usize>,
@@ -38,6 +38,10 @@ impl WriteSet {
 
     pub fn len(&self) -> usize {
         self.batch.plain_len()
+    }
+
+    pub fn byte_len(&self) -> usize {
+        self.batch.byte_len()
     }
 
     /// Returns the `nth` key that was written.

@@ -343,6 +343,10 @@ impl Transaction {
         }
     }
 
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.client.shared.clock.wall_ms()
+    }
+
     fn age_ms(&self) -> u64 {
         self.client.now_ms().saturating_sub(self.begun_ms)
     }

@@ -20,6 +20,7 @@ use corering_txn::lock::SessionKey;
 
 use super::savepoints::undo_bytes;
 use super::{Key, Savepoint, Transaction, WRITE_BYTES_MAX, check_limit};
+use crate::shard::call::{Call, Deferrable};
 use crate::shard::deferred::Deferred;
 use crate::shard::tx::TxWrite;
 use crate::shard::{Update, UpdateResult};
@@ -136,6 +137,18 @@ impl Transaction {
         session.map_or(Ok(()), |session| self.client.check_session_key(session))?;
         let op = Deferred::Update { keyspace, key: key.to_vec(), update, owner: session.map(|session| session.id) };
         op.check_sizes()?;
+        self.defer_with_result(op)
+    }
+
+    /// Buffers a call of a queue or saga, and returns the index of its result in
+    /// [`Transaction::update_results`]. It runs at the commit, so it causes no conflict. If it
+    /// fails there, for example with a stale receipt, the transaction writes nothing.
+    pub fn call<T: Deferrable>(&mut self, call: Call<T>) -> Result<usize> {
+        self.check_writable()?;
+        self.defer_with_result(Deferred::call(call))
+    }
+
+    fn defer_with_result(&mut self, op: Deferred) -> Result<usize> {
         let index = self.deferred.updates;
         check_limit("blind updates", index + 1, UPDATES_MAX)?;
         self.defer(op)?;

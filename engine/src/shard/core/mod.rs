@@ -275,7 +275,15 @@ impl ShardCore {
     /// This shard as an operation sees it.
     pub(super) fn tx_shard<'a>(&'a self, state: &'a ReadState) -> TxShard<'a> {
         let ShardCore { key_locks: locks, ephemerals, recent, tally, .. } = self;
-        TxShard { shard: self.view.id, state, locks, ephemerals, recent, tally: tally.as_deref() }
+        TxShard {
+            shard: self.view.id,
+            state,
+            locks,
+            ephemerals,
+            recent,
+            services: &self.view.services,
+            tally: tally.as_deref(),
+        }
     }
 
     /// The engine-wide state for an operation.

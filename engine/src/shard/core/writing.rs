@@ -152,7 +152,7 @@ impl ShardCore {
             feed.record_commit(commit, ops.clone());
             feed.record_previous(commit, &self.view, &*self.clock);
         }
-        if ops.clone().any(|op| op.keyspace >= Keyspace::FIRST_INTERNAL) {
+        if ops.clone().any(|op| op.keyspace >= Keyspace::FIRST_INTERNAL) || self.view.services.has_leases() {
             self.apply_internal(commit, ops.clone());
         }
         if self.view.deleted_ranges.is_used() {
@@ -171,10 +171,11 @@ impl ShardCore {
         self.counters.write_bytes += len as u64;
     }
 
-    /// Updates the indexes of internal keyspaces.
+    /// Updates the indexes of internal keyspaces, and revokes refill leases.
     #[inline(never)]
     fn apply_internal<'a>(&mut self, commit: CommitTs, ops: impl Iterator<Item = OpRef<'a>> + Clone) {
         self.ephemerals.apply(ops.clone());
+        self.view.services.record(ops.clone());
         self.apply_range_deletes(commit, ops.clone());
         ops.filter(|op| op.keyspace == CATALOG).for_each(|op| self.dropped_keyspaces.record(op.key, op.change.value()));
     }
