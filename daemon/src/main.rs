@@ -32,6 +32,8 @@ fn main() {
         Some(("restore", matches)) => backup::run_restore(matches),
         Some(("salvage", matches)) => salvage::run(matches),
         Some(("locks", matches)) => locks::run(matches),
+        Some(("queues", matches)) => cli::services::run_queues(matches),
+        Some(("sagas", matches)) => cli::services::run_sagas(matches),
         Some(("cluster", matches)) => cluster::run(matches),
         Some(("chaos", matches)) => chaos::run(matches),
         Some(("bench", matches)) => bench::cli::run(matches),

@@ -42,6 +42,9 @@ pub struct ScriptAttempt {
     notifications: Vec<Notification>,
     /// The script published a message. It must be delivered even if keyspace notifications are off.
     publishes: bool,
+    /// Any error discards all writes, even those before it.
+    pub is_all_or_nothing: bool,
+    is_aborted: bool,
 }
 
 /// The result of one command of a script.
@@ -63,6 +66,12 @@ impl<T> AttemptResult<T> {
 }
 
 impl ScriptAttempt {
+    /// Ends an all-or-nothing attempt because of an error reply.
+    pub fn abort<T>(&mut self, error: CommandError) -> AttemptResult<T> {
+        self.is_aborted = true;
+        AttemptResult::Failed(error)
+    }
+
     /// Queues a message for publication after the commit. Returns the current number of receivers.
     pub fn publish(&mut self, ctx: &CommandContext, to: Audience, channel: &[u8], message: &[u8]) -> usize {
         self.publishes = true;
@@ -97,6 +106,14 @@ impl CommandContext {
         attempt
     }
 
+    /// Whether the error that ended an attempt may stem from reads of different moments, so that
+    /// the script must be retried.
+    pub async fn is_outdated(&self, attempt: &ScriptAttempt, error: &CommandError) -> Result<bool, CommandError> {
+        let is_from_data = |cause: &Error| matches!(cause, Error::Corrupt { .. }) || cause.refusal().is_some();
+        Ok((attempt.is_aborted || error.cause().is_some_and(is_from_data))
+            && self.any_changed(&attempt.watched).await?)
+    }
+
     /// Runs a prepared command as the script's next command.
     pub async fn try_command(&self, attempt: &mut ScriptAttempt, program: PreparedCommand) -> AttemptResult {
         match self.try_command_response(attempt, program).await {
@@ -120,7 +137,7 @@ impl CommandContext {
         {
             return AttemptResult::Failed(error.into());
         }
-        let keyspace = self.keyspace();
+        let keyspace = program.keyspace;
         let mut new_keys = Vec::new();
         for key in program.keys {
             if attempt.seen_keys.insert((keyspace, key.clone())) {

@@ -284,6 +284,12 @@ impl<'t, 'a> KeyCell<'t, 'a> {
         Ok(())
     }
 
+    /// Refuses the cache refills of the key that have begun. A delete does so even if the key is
+    /// missing.
+    pub fn revoke_refill(&self) {
+        self.tx.revoke_refill(self.keyspace, self.key);
+    }
+
     /// A read-only view of the key and its collection.
     pub fn found(&self) -> Result<KeyView<'_>, CommandError> {
         Ok(KeyView::new(self.tx, self.keyspace, self.key)?)

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use corering_engine::services::Refusal;
 use corering_engine::{Error, LockError, TransactionId, TxError};
 
 /// The text of an error reply, starting with its code.
@@ -104,7 +105,12 @@ impl From<Error> for CommandError {
             Error::NoSpace { .. } => CommandError::text(format!("MISCONF {error}")),
             Error::Lock(cause) => CommandError::text(format!("{} {cause}", lock_code(cause))),
             Error::Tx(cause) => CommandError::text(format!("{} {cause}", tx_code(cause))),
-            _ => CommandError::text(format!("ERR {error}")),
+            _ => CommandError::text(match error.refusal() {
+                Some((Refusal::Stale, detail)) => format!("STALE {detail}"),
+                Some((Refusal::NotFound, detail)) => format!("NOTFOUND {detail}"),
+                Some((Refusal::WrongState, detail)) => format!("WRONGSTATE {detail}"),
+                None => format!("ERR {error}"),
+            }),
         };
         CommandError { cause: Some(Arc::new(error)), ..reply }
     }

@@ -17,6 +17,20 @@ pub enum ExecResult {
     Failed(CommandError),
 }
 
+impl ExecResult {
+    pub fn error(&self) -> Option<&CommandError> {
+        match self {
+            ExecResult::Replied(Response::Failed(error)) | ExecResult::Failed(error) => Some(error),
+            ExecResult::Replied(_) => None,
+        }
+    }
+
+    /// Whether a barrier with this result skips the commands after it.
+    pub fn is_zero(&self) -> bool {
+        matches!(self, ExecResult::Replied(Response::Integer(0)))
+    }
+}
+
 /// Collects the key commands of an EXEC into one atomic operation.
 #[derive(Default)]
 pub struct ExecBatch {
@@ -25,13 +39,22 @@ pub struct ExecBatch {
     guards: Vec<Guard>,
     ops: Vec<Operation>,
     results: Vec<Option<ExecResult>>,
+    /// The positions of the barriers in `ops`, ascending.
+    barriers: Vec<usize>,
+    /// Any error discards all writes.
+    pub is_all_or_nothing: bool,
 }
 
 impl ExecBatch {
+    /// Makes the next command a barrier: if it replies 0, the operations after it do not run.
+    pub fn mark_barrier(&mut self) {
+        self.barriers.push(self.ops.len());
+    }
+
     pub fn add(&mut self, program: Result<PreparedCommand, CommandError>) {
         self.results.push(match program {
             Err(error) => Some(ExecResult::Failed(error)),
-            Ok(PreparedCommand { mut keys, all_keys, mut guards, op, response }) => {
+            Ok(PreparedCommand { mut keys, all_keys, mut guards, op, response, .. }) => {
                 self.guards.append(&mut guards);
                 match op {
                     None => Some(ExecResult::Replied(response)),
@@ -55,7 +78,10 @@ impl CommandContext {
         batch: ExecBatch,
         watched: Vec<WatchedKey>,
     ) -> Result<Option<Vec<ExecResult>>, CommandError> {
-        let ExecBatch { mut keys, all_keys, guards, mut ops, results } = batch;
+        let ExecBatch { mut keys, all_keys, guards, mut ops, results, barriers, is_all_or_nothing } = batch;
+        if is_all_or_nothing && let Some(error) = results.iter().flatten().find_map(ExecResult::error) {
+            return Err(error.clone());
+        }
         keys.extend(watched.iter().map(|watched| watched.key().to_vec()));
         let mut responses = Vec::new();
         if keys.is_empty() && !all_keys {
@@ -75,23 +101,31 @@ impl CommandContext {
             let program = move |tx: &mut Tx<'_>| {
                 for watched in &watched {
                     if watched.has_changed(tx)? {
-                        return Ok(None);
+                        return Ok(Ok(None));
                     }
                 }
                 let (mut op_responses, mut notifications) = (Vec::with_capacity(ops.len()), Vec::new());
-                for op in &mut ops {
+                for (at, op) in ops.iter_mut().enumerate() {
                     let (response, more) = op(tx)?;
                     if let Some(error) = rollback_error(&response) {
                         return Err(error);
                     }
+                    if is_all_or_nothing && let Response::Failed(error) = response {
+                        drop(tx.take_draft());
+                        return Ok(Err(error));
+                    }
+                    let is_last = matches!(response, Response::Integer(0)) && barriers.binary_search(&at).is_ok();
                     op_responses.push(response);
                     notifications.extend(more);
+                    if is_last {
+                        break;
+                    }
                 }
                 // Blocked clients see only the state after all commands.
-                Ok(Some((op_responses, services.serve(tx, &mut Vec::new(), notifications, notifies))))
+                Ok(Ok(Some((op_responses, services.serve(tx, &mut Vec::new(), notifications, notifies)))))
             };
             let options = self.write_options(Expiry::NEVER);
-            let Some((op_responses, outbox)) = self.client().run_over(keys, guards, options, program).await? else {
+            let Some((op_responses, outbox)) = self.client().run_over(keys, guards, options, program).await?? else {
                 return Ok(None);
             };
             outbox.publish();

@@ -21,11 +21,14 @@ use super::key_view::{HASH, KeyView};
 use super::operation::{Notification, Operation};
 use super::output::{OutputQueue, PendingReply, UNKNOWN_BYTES};
 use super::scan::KeyVisitor;
+use super::service_call::CallKind;
 use super::work::{RangeRead, ReadFn, Work, WorkKind, build_op, pairs};
 
 /// Bytes charged for a collection update, on top of the request's size. This limits a batch to
 /// about 300 updates, so that it does not hold its shard for long.
 const COLLECTION_BYTES: usize = 160;
+/// Bytes charged for the reply of a receive or claim. A pipeline has up to 64 of them in flight.
+const FETCH_BYTES: usize = UNKNOWN_BYTES / 4;
 /// Number of keys to read between yields.
 const READS_PER_YIELD: usize = 128;
 /// Number of collection entries to reply between yields.
@@ -123,6 +126,10 @@ impl CommandExecutor {
             WorkKind::Respond(_) | WorkKind::Guards => None,
             // Only an unbatched put detects whether its key is new.
             WorkKind::Put(..) if self.ctx.settings.notify_keyspace_events.notifies_new() => None,
+            WorkKind::Call(service) if is_short && !work.may_block() => {
+                self.pipeline_batch_bytes(work.keys.first(), true, request).map(|len| len.max(service.call.bytes()))
+            }
+            WorkKind::Call(_) => None,
             _ if is_short => self.pipeline_batch_bytes(work.keys.only()?, work.shares_key, request),
             _ => None,
         }
@@ -202,6 +209,7 @@ impl CommandExecutor {
             WorkKind::Visit(visit) if work.keys.only().is_some() && self.can_read_in_place(&work.guards, key) => {
                 return self.visit_one(key, &mut **visit).map(|()| Progress::Finished);
             }
+            WorkKind::Call(service) if matches!(service.kind, CallKind::Wait(..)) => return Ok(Progress::Unfinished),
             WorkKind::OverAllKeys(_)
             | WorkKind::Visit(_)
             | WorkKind::Scan(_)
@@ -236,6 +244,8 @@ impl CommandExecutor {
         let keys = &*work.keys.all();
         let bytes = match &work.kind {
             WorkKind::Atomic(_, bytes) => *bytes,
+            WorkKind::Call(service) if matches!(service.kind, CallKind::Fetch) => FETCH_BYTES,
+            WorkKind::Call(service) => service.call.bytes(),
             WorkKind::PutAll(request) => pairs(*request).map(|(_, value)| value.len()).sum(),
             _ if is_read_only => UNKNOWN_BYTES,
             _ => work.keys.first().len(),

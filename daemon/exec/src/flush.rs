@@ -36,6 +36,7 @@ pub async fn run<F: Future<Output = ()>>(
     yield_now: impl Fn() -> F,
 ) -> Result<(), Error> {
     let options = ctx.write_options(Expiry::NEVER);
+    databases(keyspace).try_for_each(|database| ctx.client().revoke_refills(Keyspace(database)))?;
     Sweep { client: ctx.client(), databases: databases(keyspace), options, yield_now }.run().await?;
     ctx.services.blocked_clients.wake_all_consumers();
     ctx.services.field_expiry.request_pruning();
@@ -54,6 +55,7 @@ pub fn flush_op(keyspace: Option<Keyspace>) -> Operation {
     Box::new(move |tx| {
         let mut keys = Vec::new();
         for keyspace in databases(keyspace).map(Keyspace) {
+            tx.revoke_refills(keyspace);
             tx.scan_stored(ScanRange::all(keyspace), |key, _| {
                 keys.push((keyspace, key.to_vec()));
                 true

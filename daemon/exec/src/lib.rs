@@ -34,6 +34,7 @@ pub mod operation;
 pub mod output;
 pub mod scan;
 pub mod sequencer;
+pub mod service_call;
 pub mod services;
 pub mod shard_set;
 pub mod wait;

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
+use corering_engine::services::Call;
 use corering_engine::{BATCH_BYTES_MAX, Error, Expiry, Guard, Keyspace, Tx, ValueRef};
 use corering_resp::{OwnedRequest, Reply, Request};
 
@@ -18,6 +19,7 @@ use super::flush;
 use super::key_view::{CollectionType, KeyView};
 use super::operation::{Notification, OpOutput, Operation};
 use super::scan::{KeyScan, KeyVisitor, scan_op, visitor_op};
+use super::service_call::{CallKind, ServiceCall};
 use super::wait::BlockingPop;
 
 /// The return type of a key command's handler.
@@ -113,6 +115,8 @@ pub enum WorkKind<'a> {
     Scan(Box<dyn KeyScan>),
     /// Pops something, and blocks if nothing is available.
     Block(Box<BlockingPop>),
+    /// A call of a queue, a saga or a refill lease.
+    Call(Box<ServiceCall>),
     /// Deletes all keys of one database, or of all.
     Flush(Option<Keyspace>),
     /// Lock guards for the other commands of an EXEC. Does nothing on its own.
@@ -251,6 +255,19 @@ impl<'a> Work<'a> {
         Ok(Work { may_unblock: true, ..Work::new(WorkKeys::Several(keys), WorkKind::Block(Box::new(wait))) })
     }
 
+    pub fn call(name: &'a [u8], call: Call<OpOutput>, kind: CallKind) -> WorkResult<'a> {
+        let kind = WorkKind::Call(Box::new(ServiceCall { call, kind }));
+        Ok(Work { shares_key: true, ..Work::new(WorkKeys::One(name), kind) })
+    }
+
+    /// Whether the work may wait for other clients.
+    pub fn may_block(&self) -> bool {
+        match &self.kind {
+            WorkKind::Call(service) => matches!(service.kind, CallKind::Wait(..)),
+            kind => matches!(kind, WorkKind::Block(_)),
+        }
+    }
+
     pub fn flush(keyspace: Option<Keyspace>) -> WorkResult<'a> {
         Ok(Work::new(WorkKeys::All, WorkKind::Flush(keyspace)))
     }
@@ -290,17 +307,20 @@ impl<'a> Work<'a> {
         let keys: Vec<Vec<u8>> = self.keys.all().iter().map(|key| key.to_vec()).collect();
         let all_keys = matches!(self.keys, WorkKeys::All);
         let Work { kind, may_unblock, guards, .. } = self;
+        let keyspace = if let WorkKind::Call(service) = &kind { service.call.key().0 } else { ctx.keyspace() };
         let (op, response) = match kind {
             WorkKind::Respond(response) => (None, response),
             WorkKind::Guards => (None, Response::Ok),
             kind => (Some(build_op(kind, &keys, may_unblock, ctx)), Response::Null),
         };
-        PreparedCommand { keys, all_keys, guards, op, response }
+        PreparedCommand { keyspace, keys, all_keys, guards, op, response }
     }
 }
 
 /// A command prepared to run as part of a larger atomic operation.
 pub struct PreparedCommand {
+    /// The keyspace of `keys`.
+    pub keyspace: Keyspace,
     pub keys: Vec<Vec<u8>>,
     /// The command reads keys that it does not name.
     pub all_keys: bool,
@@ -313,7 +333,14 @@ pub struct PreparedCommand {
 impl PreparedCommand {
     /// A command whose response is already known.
     pub fn with_response(response: Response) -> PreparedCommand {
-        PreparedCommand { keys: Vec::new(), all_keys: false, guards: Vec::new(), op: None, response }
+        PreparedCommand {
+            keyspace: Keyspace::DEFAULT,
+            keys: Vec::new(),
+            all_keys: false,
+            guards: Vec::new(),
+            op: None,
+            response,
+        }
     }
 }
 
@@ -430,6 +457,8 @@ pub fn build_op<K: AsRef<[u8]>>(kind: WorkKind<'_>, keys: &[K], may_unblock: boo
             let existed = cell.exists()?;
             if existed {
                 cell.delete()?;
+            } else {
+                cell.revoke_refill();
             }
             Ok(Response::Integer(i64::from(existed)))
         }),
@@ -448,6 +477,7 @@ pub fn build_op<K: AsRef<[u8]>>(kind: WorkKind<'_>, keys: &[K], may_unblock: boo
         WorkKind::Visit(visit) => visitor_op(visit, keys, ctx),
         WorkKind::Scan(scan) => scan_op(scan),
         WorkKind::Block(wait) => wait.into_op(),
+        WorkKind::Call(service) => Box::new(move |tx| service.call.run(tx)),
         WorkKind::Flush(keyspace) => flush::flush_op(keyspace),
         // These need no operation.
         WorkKind::Respond(_) | WorkKind::Guards => Box::new(|_| Ok((Response::Null, Vec::new()))),

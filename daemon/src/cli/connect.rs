@@ -99,8 +99,17 @@ impl Connection {
     }
 
     pub fn call(&mut self, arguments: &[&str]) -> Result<Value, Failure> {
+        Connection::check(self.request(arguments)?)
+    }
+
+    /// Like [`Connection::call`], but returns an error reply as a value.
+    pub fn request(&mut self, arguments: &[impl AsRef<[u8]>]) -> Result<Value, Failure> {
         self.0.send(arguments).map_err(connection_failed)?;
-        match self.0.read_reply().map_err(connection_failed)? {
+        self.0.read_reply().map_err(connection_failed)
+    }
+
+    pub fn check(reply: Value) -> Result<Value, Failure> {
+        match reply {
             Value::Error(text) => {
                 Err(Failure::usage(format!("the server replied: {}", String::from_utf8_lossy(&text))))
             }

@@ -7,9 +7,9 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use corering_resp::Value;
-use serde_json::json;
 
 use super::connect::{connect, flag, with_connection_flags};
+use super::values::{field, format_duration, items, printable, to_json};
 
 pub fn command() -> Command {
     with_connection_flags(Command::new("locks"))
@@ -32,40 +32,6 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64);
     let output = if matches.get_flag("json") { format!("{:#}\n", to_json(&list)) } else { format_text(&list, now_ms) };
     exit::print(format_args!("{output}"))
-}
-
-fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
-    let Value::Map(pairs) = value else { return &Value::Null };
-    let found = pairs.iter().find(|(key, _)| key.as_bytes() == Some(name.as_bytes()));
-    found.map_or(&Value::Null, |(_, value)| value)
-}
-
-fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
-    field(value, name).as_array().unwrap_or_default()
-}
-
-/// Formats a value with control characters escaped, so that it is safe to print to a terminal.
-fn printable(value: &Value) -> String {
-    match value {
-        Value::Integer(n) => n.to_string(),
-        other => match other.as_bytes() {
-            Some(bytes) => String::from_utf8_lossy(bytes).chars().flat_map(escape_control).collect(),
-            None => String::new(),
-        },
-    }
-}
-
-fn escape_control(c: char) -> Vec<char> {
-    if c.is_control() { c.escape_default().collect() } else { vec![c] }
-}
-
-fn format_duration(ms: u64) -> String {
-    match ms {
-        0..1000 => format!("{ms} ms"),
-        1000..60_000 => format!("{:.1} s", ms as f64 / 1000.0),
-        60_000..3_600_000 => format!("{} min", ms / 60_000),
-        _ => format!("{:.1} h", ms as f64 / 3_600_000.0),
-    }
 }
 
 fn format_session(entry: &Value) -> String {
@@ -122,30 +88,4 @@ fn format_text(list: &Value, now_ms: u64) -> String {
     let waiting: i64 = locks.iter().filter_map(|lock| field(lock, "waiting-count").as_integer()).sum();
     let _ = writeln!(text, "{} locks, {waiting} waiting", locks.len());
     text
-}
-
-fn to_json(value: &Value) -> serde_json::Value {
-    match value {
-        Value::Integer(n) => json!(n),
-        Value::Map(pairs) => pairs.iter().map(|(key, value)| (printable(key), to_json(value))).collect(),
-        other => match (other.as_array(), other.as_bytes()) {
-            (Some(items), _) => items.iter().map(to_json).collect(),
-            (None, Some(bytes)) => json!(String::from_utf8_lossy(bytes)),
-            (None, None) => serde_json::Value::Null,
-        },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn control_characters_are_escaped_and_durations_are_formatted() {
-        assert_eq!(printable(&Value::Bulk(b"a\x1b[2J\nb".to_vec())), "a\\u{1b}[2J\\nb");
-        assert_eq!(
-            (format_duration(5), format_duration(2500), format_duration(120_000), format_duration(9_000_000)),
-            ("5 ms".to_owned(), "2.5 s".to_owned(), "2 min".to_owned(), "2.5 h".to_owned())
-        );
-    }
 }

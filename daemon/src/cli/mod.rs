@@ -10,6 +10,8 @@ mod live;
 pub mod locks;
 pub mod offline;
 pub mod salvage;
+pub mod services;
+mod values;
 
 use std::path::PathBuf;
 
@@ -33,6 +35,8 @@ pub fn command() -> Command {
         .subcommand(backup::restore_command())
         .subcommand(salvage::command())
         .subcommand(locks::command())
+        .subcommand(services::queues_command())
+        .subcommand(services::sagas_command())
         .subcommand(cluster::command())
         .subcommand(chaos::command())
         .subcommand(bench::cli::command())

@@ -17,6 +17,7 @@ use super::admin::{
 use super::functions;
 use super::lock::{guard, locks, sessions};
 use super::script;
+use super::services::{deferred, queues, refills, sagas};
 use super::tx::{interactive as tx, multi as transaction, watches};
 use crate::command::migrate;
 use crate::command::spec::Command;
@@ -76,6 +77,10 @@ fn families() -> Vec<&'static [Command]> {
         guard::COMMANDS,
         transaction::COMMANDS,
         tx::COMMANDS,
+        deferred::COMMANDS,
+        queues::COMMANDS,
+        sagas::COMMANDS,
+        refills::COMMANDS,
         pubsub::COMMANDS,
         script::COMMANDS,
         scripts::COMMANDS,

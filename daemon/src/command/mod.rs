@@ -18,6 +18,7 @@ pub mod run;
 pub mod script;
 pub mod script_scheduler;
 mod secrets;
+mod services;
 pub mod spec;
 pub mod table;
 pub mod tx;

@@ -184,6 +184,7 @@ pub fn admit_again(session: &Session, entry: &CommandEntry, request: Request<'_>
 pub fn begin_wait(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
     let kind = match entry.command.name {
         "lock.acquire" | "tx.getforupdate" | "migrate" => WaitKind::Other,
+        "mq.receive" | "mq.check" | "saga.claim" | "saga.status" | "cache.get" => WaitKind::Other,
         _ if entry.command.flags.has(Flags::BLOCKING) && entry.command.handler.key_handler().is_some() => {
             WaitKind::Element
         }

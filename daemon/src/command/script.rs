@@ -22,7 +22,7 @@ use super::admit::{Origin, admit};
 use super::permissions;
 use super::script_scheduler::ScriptScheduler;
 use super::table::CommandEntry;
-use super::{functions, run, table};
+use super::{functions, run, services, table};
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::registry::ClientFlags;
 use crate::connection::session::Session;
@@ -151,7 +151,8 @@ impl PreparedScript {
     }
 
     /// Runs the script within an uncommitted attempt and returns its reply. As in Redis, writes
-    /// made before a script error are kept. The writes of an aborted script are discarded.
+    /// made before a script error are kept, unless the script has changed a queue or saga. The
+    /// writes of an aborted script are discarded.
     async fn run(
         &self,
         session: &mut Session,
@@ -209,8 +210,18 @@ impl PreparedScript {
         drop(script);
         session.select(selected);
         session.swap_protocol(protocol);
+        if let (true, AttemptResult::Done(reply)) = (attempt.is_all_or_nothing, &result)
+            && let Some(error) = error_in(reply)
+        {
+            return attempt.abort(error);
+        }
         result
     }
+}
+
+/// Returns the error of an encoded error reply.
+pub fn error_in(reply: &[u8]) -> Option<CommandError> {
+    reply.strip_prefix(b"-").map(|error| CommandError::bytes(error.trim_ascii_end().to_vec()))
 }
 
 /// An error raised by the script is its reply. After any other failure, its writes are discarded.
@@ -330,6 +341,10 @@ pub(super) async fn execute(session: &mut Session, request: Request<'_>, prepare
                 pending.await?;
                 continue;
             }
+            AttemptResult::Failed(error) if session.ctx().is_outdated(&attempt, &error).await? => {
+                scheduler.record_conflict(session).await;
+                continue;
+            }
             AttemptResult::Failed(error) => return Err(error),
         };
         if !session.ctx().commit_script(attempt).await? {
@@ -337,8 +352,8 @@ pub(super) async fn execute(session: &mut Session, request: Request<'_>, prepare
             continue;
         }
         // The reply is already encoded, but an error is returned as one so that it is counted.
-        if let Some(error) = reply.strip_prefix(b"-") {
-            return Err(CommandError::bytes(error.trim_ascii_end().to_vec()));
+        if let Some(error) = error_in(&reply) {
+            return Err(error);
         }
         session.reply().raw(&reply);
         return Ok(());
@@ -373,6 +388,7 @@ async fn call_command(
     let owned = OwnedRequest::from_args(words);
     let request = owned.request();
     let entry = resolve_command(&request)?;
+    attempt.is_all_or_nothing |= services::is_all_or_nothing(entry, request);
     if !entry.command.accepts_argc(request.len()) {
         return Err(CommandError::fixed("ERR Wrong number of args calling Redis command from script"));
     }

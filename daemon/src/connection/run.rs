@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use corering_engine::Tx;
+use corering_engine::services::Waiting;
+use corering_engine::{Error, Tx};
 use corering_exec::blocked_clients::{BlockRequest, WaitGuard, WaitOutcome};
 use corering_exec::cell::Response;
 use corering_exec::entry_range::EntryRange;
@@ -14,6 +15,7 @@ use corering_exec::executor::{CommandExecutor, ENTRIES_PER_YIELD};
 use corering_exec::key_view::{KeyView, STREAM};
 use corering_exec::operation::lift_engine_error;
 use corering_exec::scan::{KeyScan, KeyVisitor};
+use corering_exec::service_call::CallKind;
 use corering_exec::wait::{BlockingPop, WaitDeadline};
 use corering_exec::work::{RangeRead, Work, WorkKind};
 use corering_exec::{flush, scan};
@@ -48,6 +50,15 @@ impl Session {
             WorkKind::Visit(visit) => self.visit(&keys, visit).await,
             WorkKind::Scan(key_scan) => self.key_scan(key_scan).await,
             WorkKind::Block(wait) => self.blocking_pop(&keys, *wait).await,
+            WorkKind::Call(service) => {
+                let durability = Some(self.settings().durability);
+                let waiting = match service.kind {
+                    CallKind::Wait(poll, timeout) => self.client().poll_at(poll, timeout, durability),
+                    _ => self.client().call_at(service.call, durability).into(),
+                };
+                let Some(found) = self.wait_for_poll(waiting).await else { return Ok(()) };
+                self.response(found?.0).await
+            }
             WorkKind::Flush(keyspace) => {
                 let (mut ctx, server) = (self.executor.ctx.clone(), std::rc::Rc::clone(&self.server));
                 let tracking = &server.shared.tracking;
@@ -65,6 +76,15 @@ impl Session {
                 work.kind = kind;
                 self.executor.run(&mut work, None).map(drop)
             }
+        }
+    }
+
+    /// Waits for a poll. Cancels it and returns `None` if the client disconnects or loses its
+    /// permission.
+    pub async fn wait_for_poll<T>(&mut self, mut waiting: Waiting<T>) -> Option<Result<T, Error>> {
+        match future::poll_once(&mut waiting).await {
+            None => self.wait_blocked(&mut waiting).await,
+            found => found,
         }
     }
 

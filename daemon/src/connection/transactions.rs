@@ -8,13 +8,14 @@ use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use corering_engine::services::Call;
 use corering_engine::{
     Client, CommitTs, Expiry, Keyspace, Kind, Pending, Savepoint, Transaction, TransactionId, TransactionOptions,
     TxNumber, Usage,
 };
 use corering_exec::errors::CommandError;
 use corering_exec::events::{Event as KeyEvent, KeyEvents};
-use corering_exec::operation::Notification;
+use corering_exec::operation::{Notification, OpOutput};
 use parking_lot::Mutex;
 
 use super::shared::Shared;
@@ -104,6 +105,8 @@ pub struct InteractiveTx {
     registration: Option<Registration>,
     /// The notifications to publish after the commit.
     notifications: Vec<Notification>,
+    /// Those of each deferred call. They are known once the commit has run it.
+    call_notifications: Vec<Arc<Mutex<Vec<Notification>>>>,
     savepoints: Vec<(Savepoint, usize)>,
 }
 
@@ -163,6 +166,15 @@ impl InteractiveTx {
         Ok(true)
     }
 
+    /// Defers a call to the commit.
+    pub fn call(&mut self, call: Call<OpOutput>) -> Result<(), CommandError> {
+        let notifications = Arc::new(Mutex::new(Vec::new()));
+        let slot = Arc::clone(&notifications);
+        self.check_open()?.call(call.map(move |(_, notifications)| *slot.lock() = notifications))?;
+        self.call_notifications.push(notifications);
+        Ok(())
+    }
+
     pub fn savepoint(&mut self) -> Result<Savepoint, CommandError> {
         let savepoint = self.check_open()?.savepoint()?;
         self.savepoints.push((savepoint, self.notifications.len()));
@@ -191,10 +203,12 @@ impl InteractiveTx {
             return Err(ABORTED_BY_QUERY);
         }
         let notifications = std::mem::take(&mut self.notifications);
+        let of_calls = std::mem::take(&mut self.call_notifications);
         let shared = self.registration.as_ref().map(|registration| Arc::clone(&registration.shared));
         Ok(self.transaction.commit().then(move |commit| {
             if let Some(shared) = shared {
-                notifications.iter().for_each(|notification| notification.publish(&shared.services));
+                let of_calls = of_calls.iter().flat_map(|slot| std::mem::take(&mut *slot.lock()));
+                of_calls.chain(notifications).for_each(|notification| notification.publish(&shared.services));
                 shared.services.blocked_clients.wake_all_consumers();
             }
             Ok(commit)
@@ -233,7 +247,15 @@ impl Transactions {
         shared.transactions.0.lock().insert(id, TxState::Open);
         let registration = Some(Registration { shared: Arc::clone(shared), id });
         let (notifications, savepoints) = (Vec::new(), Vec::new());
-        lists.open.push(InteractiveTx { transaction, isolation, read_only, registration, notifications, savepoints });
+        lists.open.push(InteractiveTx {
+            transaction,
+            isolation,
+            read_only,
+            registration,
+            notifications,
+            call_notifications: Vec::new(),
+            savepoints,
+        });
         Ok(id)
     }
 

@@ -6,6 +6,7 @@
 
 mod backups;
 mod http;
+mod services;
 
 use std::collections::VecDeque;
 use std::fmt::{Display, Write as _};
@@ -182,6 +183,7 @@ fn render(sources: &MetricSources) -> Option<String> {
     if let Some(shared) = server {
         write_server(&shared, &mut text);
         write_commands(&shared, &mut text);
+        services::write(&shared.engine.client(), &mut text);
         write_process(&shared.services.settings().dir, &mut text);
         write_engine(&shared, &mut text);
     } else {

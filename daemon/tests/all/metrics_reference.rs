@@ -41,8 +41,8 @@ fn add_standalone_families(families: &mut Families) {
     let [backup, archive] = ["backup", "archive"].map(|name| home.path().join(name).display().to_string());
     let server = Server::start(&["--metrics", "127.0.0.1:0", "--save-to", &backup, "--keep-log", &archive]);
     // Some families have no sample before their first event.
-    for command in ["SAVE", "NOSUCHCOMMAND"] {
-        server.client().call(&[command]);
+    for command in ["SAVE", "NOSUCHCOMMAND", "MQ.SEND jobs x", "SAGA.START order x STEP a"] {
+        server.client().cmd(command);
     }
     until("an error is counted", || scrape(metrics_port(&server)).contains("corering_errors_total{"));
     add_families(&scrape(metrics_port(&server)), families);
@@ -65,7 +65,7 @@ fn the_committed_metrics_page_is_the_daemons() {
     let mut families = Families::new();
     add_standalone_families(&mut families);
     add_cluster_families(&mut families);
-    for file in ["metrics.rs", "metrics/backups.rs", "node_metrics.rs"] {
+    for file in ["metrics.rs", "metrics/backups.rs", "metrics/services.rs", "node_metrics.rs"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/server").join(file);
         for rest in std::fs::read_to_string(path).unwrap().split("\"corering_").skip(1) {
             let name = format!("corering_{}", rest.split('"').next().unwrap());

@@ -61,6 +61,21 @@ const SECTIONS: &[Section] = &[
         intro: "These commands are Corering extensions for ephemeral keys, sequential keys and watches. See [watch](watch.md) for their guarantees.",
         includes: |command| command.name.starts_with("key."),
     },
+    Section {
+        heading: "Message queues",
+        intro: "These commands are Corering extensions. See [message queues](queues.md) for their guarantees and defaults.",
+        includes: |command| command.group == CommandGroup::Queue,
+    },
+    Section {
+        heading: "Sagas",
+        intro: "These commands are Corering extensions. See [sagas and TCC](sagas.md) for their guarantees and defaults.",
+        includes: |command| command.group == CommandGroup::Saga,
+    },
+    Section {
+        heading: "Caches",
+        intro: "These commands are Corering extensions. See [caches](cache.md).",
+        includes: |command| command.name.starts_with("cache."),
+    },
 ];
 
 /// Whether a command is a Corering extension. Ours have a `since` of 0.x, while Redis's start at

@@ -131,6 +131,9 @@ bits! {
         TRANSACTION = 19 => "@transaction",
         SCRIPTING = 20 => "@scripting",
         LOCK = 21 => "@lock",
+        QUEUE = 22 => "@queue",
+        SAGA = 23 => "@saga",
+        CACHE = 24 => "@cache",
     }
 }
 
@@ -301,6 +304,8 @@ pub enum CommandGroup {
     Server,
     Pubsub,
     Lock,
+    Queue,
+    Saga,
     Transactions,
     Scripting,
     Hash,
@@ -322,6 +327,8 @@ impl CommandGroup {
             CommandGroup::Server => "server",
             CommandGroup::Pubsub => "pubsub",
             CommandGroup::Lock => "lock",
+            CommandGroup::Queue => "queue",
+            CommandGroup::Saga => "saga",
             CommandGroup::Transactions => "transactions",
             CommandGroup::Scripting => "scripting",
             CommandGroup::Hash => "hash",

@@ -7,6 +7,7 @@ use std::task::Context;
 use std::time::Duration;
 
 use corering_base::error::Result;
+use corering_base::ids::Keyspace;
 use corering_base::options::Durability;
 use corering_base::pending::{Helper, Pending, pending};
 
@@ -99,6 +100,11 @@ impl Client {
             first => completer.complete_with(first.map(|(found, _)| found), wakes),
         });
         Waiting { result, cancel }
+    }
+
+    /// Like [`Tx::revoke_refill`](crate::Tx::revoke_refill), outside an atomic operation.
+    pub fn revoke_refill(&self, keyspace: Keyspace, key: &[u8]) {
+        self.handle_of(key).view.services.revoke_lease(keyspace, key);
     }
 
     pub(crate) fn service_states(&self) -> Result<impl Iterator<Item = &ServiceState>> {

@@ -52,8 +52,14 @@ impl<T: 'static> Call<T> {
 
     /// Converts the result. `f` runs while the shard is held, so it must be quick.
     pub fn map<U: 'static>(self, f: impl Fn(T) -> U + Send + Sync + 'static) -> Call<U> {
+        self.and_read(move |_, result| Ok(f(result)))
+    }
+
+    /// Like [`Call::map`], and lets `f` read the state after the call. If `f` fails, the atomic
+    /// operation must be discarded.
+    pub fn and_read<U: 'static>(self, f: impl Fn(&Tx<'_>, T) -> Result<U> + Send + Sync + 'static) -> Call<U> {
         let Call { keyspace, key, bytes, body } = self;
-        Call::new((keyspace, key), bytes, move |tx| body(tx).map(&f))
+        Call::new((keyspace, key), bytes, move |tx| body(tx).and_then(|result| f(tx, result)))
     }
 }
 

@@ -77,6 +77,12 @@ impl ServiceState {
         self.update(|tables| f(&mut tables.leases))
     }
 
+    pub fn revoke_lease(&self, keyspace: Keyspace, key: &[u8]) {
+        if self.has_leases() {
+            self.update(|tables| tables.revoke(keyspace, key));
+        }
+    }
+
     pub fn revoke_leases(&self, keyspace: Keyspace) {
         self.update(|tables| tables.revoke_where(keyspace, |_| true));
     }
@@ -145,9 +151,7 @@ impl Tx<'_> {
     /// Refuses the refills of `key` that have begun. Every write of the key does that; call this
     /// for a delete that finds nothing to delete.
     pub fn revoke_refill(&self, keyspace: Keyspace, key: &[u8]) {
-        for part in self.shards.iter().filter(|part| part.services.has_leases()) {
-            part.services.update(|tables| tables.revoke(keyspace, key));
-        }
+        self.shards.iter().for_each(|part| part.services.revoke_lease(keyspace, key));
     }
 
     /// Like [`Tx::revoke_refill`], for all keys of a keyspace on the shards of this operation.

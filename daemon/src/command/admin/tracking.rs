@@ -20,9 +20,12 @@ pub fn track_reads(session: &Session, entry: &CommandEntry, request: Request<'_>
         caching.advance(is_queued);
     }
     // Interactive transactions read a snapshot from another point in time. A script's reads are
-    // tracked command by command.
+    // tracked command by command. Queues and sagas are not keys of the database.
     let reads = entry.command.flags.has(Flags::READONLY)
-        && !matches!(entry.command.group, CommandGroup::Transactions | CommandGroup::Scripting);
+        && !matches!(
+            entry.command.group,
+            CommandGroup::Transactions | CommandGroup::Scripting | CommandGroup::Queue | CommandGroup::Saga
+        );
     if is_queued || !reads || !caching.tracks_reads() {
         return;
     }

@@ -8,7 +8,7 @@ use corering_acl::KeyPermission;
 use corering_engine::Guard;
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
-use corering_exec::work::{Work, WorkKind, WorkResult};
+use corering_exec::work::{Work, WorkResult};
 use corering_resp::Request;
 
 use super::locks::parse_token;
@@ -36,7 +36,7 @@ fn guard<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     }
     let entry = resolve_guarded(rest)?;
     let work = entry.command.handler.key_handler().ok_or(NOT_A_WRITE)?(ctx, rest)?;
-    if matches!(work.kind, WorkKind::Block(_)) {
+    if work.may_block() {
         return Err(NOT_A_WRITE);
     }
     Ok(Work { guards, ..work })
@@ -86,7 +86,7 @@ fn resolve_guarded(rest: Request<'_>) -> Result<&'static CommandEntry, CommandEr
         return Err(CommandError::arity(&entry.full_name));
     }
     let writes_keys = entry.command.flags.has(Flags::WRITE) && !entry.command.keys.is_empty();
-    if writes_keys { Ok(entry) } else { Err(NOT_A_WRITE) }
+    if writes_keys && !entry.command.flags.has(Flags::NO_MULTI) { Ok(entry) } else { Err(NOT_A_WRITE) }
 }
 
 const NOT_A_WRITE: CommandError = CommandError::fixed(

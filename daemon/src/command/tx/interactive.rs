@@ -115,7 +115,7 @@ pub const COMMANDS: &[Command] = &[
         .details("It works on any connection, even after a restart. `TXTOOOLD`: the transaction started longer ago than `REMEMBER`, so its outcome is no longer known."),
 ];
 
-fn parse_transaction_id(text: &[u8]) -> Result<TransactionId, CommandError> {
+pub fn parse_transaction_id(text: &[u8]) -> Result<TransactionId, CommandError> {
     const INVALID_ID: CommandError = CommandError::fixed("ERR a transaction ID must have 32 hexadecimal digits");
     parse_hex(text, 32).map(TransactionId).ok_or(INVALID_ID)
 }
@@ -396,6 +396,7 @@ fn del<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
             }
             Ok(deleted)
         })?;
+        request.skip(2).iter().for_each(|key| session.client().revoke_refill(keyspace, key));
         session.reply().integer(deleted);
         Ok(())
     })

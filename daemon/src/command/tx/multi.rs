@@ -14,6 +14,7 @@ use corering_exec::watched::WatchedKey;
 use corering_resp::Request;
 
 use crate::command::admit::{Origin, admit};
+use crate::command::services::{is_all_or_nothing, is_barrier};
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::command::table::{self, CommandEntry};
 use crate::command::{run, script, script_scheduler};
@@ -149,6 +150,10 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
         let selected = session.keyspace();
         let mut batch = ExecBatch::default();
         for (entry, request) in queued_commands(&queue).filter(|(entry, _)| is_in_atomic_op(entry)) {
+            batch.is_all_or_nothing |= is_all_or_nothing(entry, request);
+            if is_barrier(entry, request) {
+                batch.mark_barrier();
+            }
             batch.add(match admit(session, entry, request, Origin::Queued) {
                 Ok(()) => run::prepare_command(session, entry, request).await,
                 Err(error) => Err(error),
@@ -180,9 +185,12 @@ async fn reply_exec(
         return Ok(());
     };
     session.reply().array(queue.requests.len());
-    let mut results = results.into_iter();
+    let (mut results, mut is_skipped) = (results.into_iter(), false);
     for (entry, request) in queued_commands(queue) {
-        let outcome = match is_in_atomic_op(entry).then(|| results.next()).flatten() {
+        let result = is_in_atomic_op(entry).then(|| results.next()).flatten();
+        is_skipped |= result.as_ref().is_some_and(ExecResult::is_zero) && is_barrier(entry, request);
+        let outcome = match result {
+            None if is_skipped => Response::Null.write(&mut session.reply()),
             None => match admit(session, entry, request, Origin::Queued) {
                 Ok(()) => run::run_on_connection(session, entry, request).await,
                 Err(error) => Err(error),
@@ -206,33 +214,60 @@ async fn exec_with_scripts(session: &mut Session, queue: &MultiQueue, watched: &
     for _ in 0..script::ATTEMPTS_MAX {
         session.select(selected);
         let mut attempt = session.ctx().attempt_if(watched);
-        let mut results = Vec::new();
-        let mut retry_after = None;
-        for (entry, request) in queued_commands(queue).filter(|(entry, _)| is_in_atomic_op(entry)) {
-            match try_queued_command(session, entry, request, &mut attempt, &mut scheduler).await {
-                AttemptResult::Done(result) => results.push(result),
-                AttemptResult::Retry(pending) => {
-                    retry_after = Some(pending);
-                    break;
-                }
-                AttemptResult::Failed(error) => {
-                    session.select(selected);
-                    return Err(error);
+        match try_queued_commands(session, queue, &mut attempt, &mut scheduler).await {
+            AttemptResult::Retry(pending) => {
+                pending.await?;
+                continue;
+            }
+            AttemptResult::Failed(error) if !session.ctx().is_outdated(&attempt, &error).await? => {
+                session.select(selected);
+                return Err(error);
+            }
+            AttemptResult::Failed(_) => {}
+            AttemptResult::Done(results) => {
+                if session.ctx().commit_script(attempt).await? {
+                    return reply_exec(session, queue, selected, Some(results)).await;
                 }
             }
         }
-        if let Some(pending) = retry_after {
-            pending.await?;
-        } else if session.ctx().commit_script(attempt).await? {
-            return reply_exec(session, queue, selected, Some(results)).await;
-        } else if session.ctx().any_changed(watched).await? {
+        if session.ctx().any_changed(watched).await? {
             return reply_exec(session, queue, selected, None).await;
-        } else {
-            scheduler.record_conflict(session).await;
         }
+        scheduler.record_conflict(session).await;
     }
     session.select(selected);
     Err(script::TOO_MANY_CONFLICTS)
+}
+
+/// Runs the commands of the atomic operation within the attempt.
+async fn try_queued_commands(
+    session: &mut Session,
+    queue: &MultiQueue,
+    attempt: &mut ScriptAttempt,
+    scheduler: &mut script_scheduler::ScriptScheduler,
+) -> AttemptResult<Vec<ExecResult>> {
+    let (mut results, mut is_skipped) = (Vec::new(), false);
+    for (entry, request) in queued_commands(queue).filter(|(entry, _)| is_in_atomic_op(entry)) {
+        attempt.is_all_or_nothing |= is_all_or_nothing(entry, request);
+        if is_skipped && (entry.command.handler.key_handler().is_some() || script::runs_script(entry)) {
+            results.push(ExecResult::Replied(Response::Null));
+            continue;
+        }
+        let result = match try_queued_command(session, entry, request, attempt, scheduler).await {
+            AttemptResult::Done(result) => result,
+            other => return other.map(|_| Vec::new()),
+        };
+        is_skipped |= result.is_zero() && is_barrier(entry, request);
+        results.push(result);
+    }
+    let error_of = |result: &ExecResult| match result {
+        ExecResult::Replied(Response::Raw(reply)) => script::error_in(reply),
+        other => other.error().cloned(),
+    };
+    match attempt.is_all_or_nothing.then(|| results.iter().find_map(error_of)).flatten() {
+        Some(error) => attempt.abort(error),
+        None => AttemptResult::Done(results),
+    }
 }
 
 /// Runs one queued command within the attempt.

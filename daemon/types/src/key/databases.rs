@@ -86,6 +86,7 @@ fn swapdb<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let services = std::sync::Arc::clone(ctx.services());
     Work::over_all_keys(move |tx| {
         swap(tx, first, second)?;
+        [first, second].into_iter().for_each(|keyspace| tx.revoke_refills(keyspace));
         services.field_expiry.request_rescan();
         // The expiry times of keys must be scanned again.
         Ok((Response::Ok, vec![Notification::Flushed(None)]))

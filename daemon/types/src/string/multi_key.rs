@@ -133,6 +133,8 @@ pub fn del<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             if tx.has(keyspace, key)? {
                 tx.delete(keyspace, key)?;
                 notifications.push(Notification::single_event(keyspace, key, KeyEvent::Del));
+            } else {
+                tx.revoke_refill(keyspace, key);
             }
         }
         Ok((Response::Integer(notifications.len() as i64), notifications))

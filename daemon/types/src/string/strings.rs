@@ -231,6 +231,7 @@ fn getset<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
 
 fn getdel<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     Work::update(request.arg(1), |cell| {
+        cell.revoke_refill();
         let Some(before) = cell.get_full()? else { return Ok(Response::Null) };
         let before = require_string(before)?.bytes.to_vec();
         cell.delete()?;
