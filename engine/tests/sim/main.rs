@@ -29,6 +29,7 @@ mod replica_faults;
 mod replication;
 mod reshard;
 mod scans;
+mod services;
 mod session_reaper;
 mod silent_faults;
 mod sole_leader;

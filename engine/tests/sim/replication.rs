@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use crate::support::clocks::ClockChecker;
 use crate::support::for_each_seed;
 use crate::support::group::{AppointedGroup, Coordinator, IsolatedGroup, NODES};
-use crate::support::users::{Oracle, check, read_lists, serve};
+use crate::support::users::{Clients, Oracle, check, read_lists, serve};
 
 const MS: Duration = Duration::from_millis(1);
 /// The approximate number of crash points that a node passes in a run.
@@ -443,6 +443,27 @@ pub fn run_with_one_wrong_clock(seed: u64) -> Result<u64, String> {
     }
     cluster.world.power_off();
     Ok(served)
+}
+
+/// Runs other clients under faults and crashes of the leader, and then without faults, until
+/// `is_done`. Returns the number of failovers.
+pub fn run_with_clients(seed: u64, clients: Clients, is_done: impl Fn() -> bool) -> Result<u64, String> {
+    let (cluster, mut rng) = (new_cluster(seed, LeaderChoice::Elected, None), Rng::stream(seed, "disturbances"));
+    cluster.oracle.other_clients.get_or_init(|| clients);
+    (0..NODES).for_each(|at| cluster.start_node(at));
+    for round in (0..2000).take_while(|_| !is_done()) {
+        cluster.run_for(MS * rng.between(5, 60) as u32, CrashKind::Machine)?;
+        match cluster.leader() {
+            _ if round >= 50 => cluster.world.heal(),
+            Some((leader, _)) if rng.one_in(4) => {
+                cluster.crash(leader.0.into(), CrashKind::Machine);
+                cluster.start_node(leader.0.into());
+            }
+            _ => cluster.inject_fault(&mut rng),
+        }
+    }
+    cluster.world.power_off();
+    Ok(cluster.failovers.get().saturating_sub(1))
 }
 
 /// The faults that three replicas undergo from their start. The network is healed at the end.

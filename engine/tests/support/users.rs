@@ -34,6 +34,8 @@ pub struct Oracle {
     pub stop: Cell<bool>,
     /// Adds a user that replaces ranges of keys.
     pub deletes_ranges: Cell<bool>,
+    /// Replaces the usual clients of each leader.
+    pub other_clients: std::cell::OnceCell<Clients>,
     /// Each user that may write holds a clone.
     writers: Rc<()>,
     pub acknowledged: Cell<u64>,
@@ -179,6 +181,9 @@ fn account(n: u64) -> String {
 
 /// Starts the users against a database whose leader runs on `sim`.
 pub fn serve(sim: &Sim, engine: &Engine, oracle: &Rc<Oracle>) {
+    if let Some(clients) = oracle.other_clients.get() {
+        return clients(sim, engine);
+    }
     let user = |name: &str| User {
         engine: engine.clone(),
         oracle: Rc::clone(oracle),
@@ -448,3 +453,6 @@ impl User {
         Ok(())
     }
 }
+
+/// Spawns the clients of a new leader.
+pub type Clients = Box<dyn Fn(&Sim, &Engine)>;
