@@ -62,8 +62,8 @@ soak_seeds() {
         make sim SEEDS="$first..$((first + 5000))"
         SIM_SEEDS="$first..$((first + 50))" bash scripts/cargo.sh test corering-engine --test sim --test anchor
         make fuzz SECONDS=10
-        CORERING_TEST_TAKE_OVERS=100 CORERING_TEST_CRASH_ROUNDS=30 CORERING_TEST_HISTORY_ROUNDS=30 \
-            bash scripts/cargo.sh test "corering corering-engine" --test all --test real --test anchor -- cluster crash:: history:: disk
+        CORERING_TEST_TAKE_OVERS=100 CORERING_TEST_CRASH_ROUNDS=30 CORERING_TEST_HISTORY_ROUNDS=30 CORERING_TEST_MESSAGES=1000000 \
+            bash scripts/cargo.sh test "corering corering-engine" --test all --test real --test anchor -- cluster crash:: history:: disk kills::
         [ "$SECONDS" -lt "$until" ] || break
     done
 }

@@ -139,6 +139,7 @@ for_each_target!(
     request,
     segment,
     segment_marker,
+    services,
     snapshot_wire,
     staged_load,
     superblock,

@@ -44,6 +44,7 @@ mod pubsub;
 mod references;
 mod released;
 mod scripts;
+mod services;
 mod settings;
 mod streams;
 mod tls;

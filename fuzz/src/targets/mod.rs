@@ -37,6 +37,7 @@ mod reply;
 mod request;
 mod segment;
 mod segment_marker;
+mod services;
 mod snapshot_wire;
 mod staged_load;
 mod superblock;
@@ -89,6 +90,7 @@ pub const TARGETS: &[Target] = targets![
     request,
     segment,
     segment_marker,
+    services,
     snapshot_wire,
     staged_load,
     superblock,

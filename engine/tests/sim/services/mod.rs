@@ -106,7 +106,7 @@ fn run_with_crashes(
         let engine = sim.block_on(Engine::open_on(sim.host(), options)).unwrap().map_err(|error| error.to_string())?;
         if crashes < CRASHES_MAX {
             sim.crash_at(
-                sim.crash_points() + rng.between(1, 200),
+                sim.crash_points() + rng.between(1, 100),
                 if rng.coin() { Phase::Before } else { Phase::After },
             );
         }

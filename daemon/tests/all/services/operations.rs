@@ -1,0 +1,82 @@
+//! Permissions, metrics, subcommands and backups of queues and sagas.
+
+use super::{check, receive, start};
+use crate::common::{Server, corering};
+use crate::operations::{metrics_port, scrape};
+
+#[test]
+fn names_need_key_permissions() {
+    let (_server, client) = &mut start();
+    client.ok("ACL SETUSER producer on nopass +@queue +@transaction -@dangerous %W~own");
+    client.ok("AUTH producer x");
+    let id = client.text("TX.BEGIN");
+    check(
+        client,
+        &format!(
+            "MQ.SEND own x => 1
+        MQ.SEND other x => NOPERM *
+        MQ.RECEIVE own => NOPERM *
+        MQ.DEAD own => NOPERM *
+        MQ.PURGE own => NOPERM *
+        TX.CALL {id} MQ.SEND own x => OK
+        TX.CALL {id} MQ.SEND other x => NOPERM *
+        TX.CALL {id} SAGA.START own x STEP a => NOPERM *"
+        ),
+    );
+}
+
+#[test]
+fn metrics_and_subcommands_show_names_as_text() {
+    let server = Server::start(&["--metrics", "127.0.0.1:0"]);
+    let client = &mut server.client();
+    for name in [&b"jobs"[..], b"a\n\"b", b"\xfe", b"\xff"] {
+        client.call(&[b"MQ.SEND", name, b"\x1b[2J"]);
+    }
+    let receipt = receive(client, "jobs");
+    check(client, &format!("MQ.REJECT jobs {receipt} DEAD REASON bad => 0\nSAGA.START order x ID 7 STEP pay => 7"));
+    let metrics = scrape(metrics_port(&server));
+    for line in [
+        r#"corering_queue_messages{queue="jobs",state="dead"} 1"#,
+        r#"corering_queue_messages{queue="a\\n\\\"b",state="ready"} 1"#,
+        r#"corering_queue_events_total{queue="\\xfe",event="sent"} 1"#,
+        r#"corering_saga_runs{saga="order",state="ready"} 1"#,
+    ] {
+        assert!(metrics.lines().any(|found| found == line), "{line}");
+    }
+    let run = |words: &str| {
+        let output = corering(&format!("{words} --port {}", server.port).split(' ').collect::<Vec<_>>());
+        let text = String::from_utf8(output.stdout).unwrap();
+        let rows = text.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
+        output.status.success().then(|| rows.collect::<Vec<_>>())
+    };
+    assert_eq!(run("queues").unwrap().len(), 4);
+    assert_eq!(run("queues jobs").unwrap(), ["jobs 0 0 0 0 0 0 1 0 ms 0 ms"]);
+    assert_eq!(run("queues jobs --dead").unwrap(), [r"1 1 - bad \u{1b}[2J"]);
+    assert_eq!(run("sagas order --runs").unwrap(), ["7 running pay action 0 - -"]);
+    assert!(run("sagas order --parked").unwrap().is_empty());
+    assert!(run("sagas --json").unwrap().contains(&r#""active": 1,"#.to_owned()));
+    assert_eq!([run("queues typo"), run("sagas order --run 8")], [None, None]);
+}
+
+#[test]
+fn a_backup_has_the_queues_sagas_and_barriers() {
+    let home = tempfile::tempdir().unwrap();
+    let [backup, restored] = ["backup", "restored"].map(|name| home.path().join(name).display().to_string());
+    let server = Server::start(&["--shards", "2", "--save-to", &backup]);
+    let client = &mut server.client();
+    (0..200).for_each(|n| _ = client.integer(&format!("MQ.SEND q {n} ORDER k")));
+    let receipt = receive(client, "q VISIBILITY 600000");
+    check(client, "SAGA.START s x ID 7 STEP a => 7\nSAGA.BARRIER b ACTION => 1\nSAVE => OK");
+    assert!(corering(&["restore", &backup, &restored]).status.success());
+    let server = Server::start_in(restored.as_ref(), &["--shards", "3"]);
+    check(
+        &mut server.client(),
+        &format!(
+            "MQ.LIST => [q]
+        MQ.ACK q {receipt} => OK
+        MQ.INFO q => [depth 199 ready 1 *]
+        SAGA.CLAIM s => [[id 7 *]]
+        SAGA.BARRIER b ACTION => 0"
+        ),
+    );
+}

@@ -1,0 +1,26 @@
+//! Fuzzes `engine/src/services/`: the stored records of queues and sagas, and the text of receipts.
+
+use corering_engine::services::codec::Record;
+use corering_engine::services::queue::Receipt;
+use corering_engine::services::queue::format::{Death, Delivery, Prepared, QueueHeader, StoredMessage};
+use corering_engine::services::saga::format::{SagaHeader, StoredRun};
+
+use crate::round_trip;
+
+pub fn check(input: &[u8]) {
+    round_trip::check(input, QueueHeader::decode, Record::encode);
+    round_trip::check(input, StoredMessage::decode, Record::encode);
+    round_trip::check(input, Delivery::decode, Record::encode);
+    round_trip::check(input, Death::decode, Record::encode);
+    round_trip::check(input, Prepared::decode, Record::encode);
+    round_trip::check(input, SagaHeader::decode, Record::encode);
+    round_trip::check(input, StoredRun::decode, Record::encode);
+    if let Ok(receipt) = Receipt::parse(input) {
+        assert_eq!(Receipt::parse(receipt.to_string().as_bytes()).ok(), Some(receipt));
+    }
+}
+
+/// Planted bug: the encoder drops the attempts.
+pub fn planted(input: &[u8]) {
+    round_trip::check(input, Delivery::decode, |delivery| Delivery { attempts: 0, ..*delivery }.encode());
+}
