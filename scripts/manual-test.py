@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the commands of docs/start.md, docs/backup.md and docs/operations.md verbatim, in that order and with shared state.
+"""Runs the commands of the manual's pages in PAGES verbatim, in that order and with shared state.
 
 Each ```sh block runs as one script, and must print the text of its `# prints: ...` comments. Cron jobs that a page installs must succeed
 without output, because cron would mail it. A ```yaml block with alerts must use only metrics that the server exports, and must pass
@@ -27,7 +27,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 BUILT = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug"
 # The order matters: later pages use the service that the first one starts.
-PAGES = ("docs/start.md", "docs/backup.md", "docs/operations.md")
+PAGES = ("docs/start.md", "docs/backup.md", "docs/operations.md", "docs/queues.md", "docs/sagas.md")
 # System paths that the pages use.
 PLACES = ("/etc/corering", "/etc/cron.d", "/usr/local", "/var/lib", "/var/backups", "/run/corering", "/tmp/restored")
 PORTS = ("6380", "9121")
