@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use crate::backup::{BackupStats, Backups};
 use crate::check;
 pub use crate::client::Local;
+use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::ids::ShardId;
 use corering_base::layout::parse_table_name;
@@ -172,6 +173,11 @@ impl Engine {
         if let Some(pulse) = pulse {
             let shards = engine.inner.shared.shards.clone();
             engine.spawn_on(ShardId(0), |local| Box::pin(copy_detector::run_copy_detector(local, pulse, shards)))?;
+        }
+        if !planted(Canary::ForgetCacheLimits)
+            && let Err(error) = engine.inner.client.load_cache_limits(None)
+        {
+            tracing::warn!(%error, "cannot read the cache limits; nothing will be evicted");
         }
         if let Some(dir) = archive_dir {
             engine.inner.backups.start_archive(&*engine.inner.host, engine.client(), dir)?;

@@ -7,6 +7,7 @@
 
 mod arena;
 pub mod block_cache;
+pub mod block_sample;
 pub mod collection;
 pub mod compaction;
 pub mod deleted_ranges;

@@ -80,6 +80,8 @@ impl ForkTemplate {
             }),
             batch_seed: parent.batch_seed,
             closed: AtomicBool::new(false),
+            read_flags: Default::default(),
+            caches: Arc::new(crate::eviction::caches::Caches::new(0, 0, 0)),
             proposer: None,
             wait_queues: parent.wait_queues.clone(),
             loads: super::Loads::new(&Default::default()),

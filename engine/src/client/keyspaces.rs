@@ -15,6 +15,7 @@ use corering_format::catalog::{
 };
 use corering_format::damage::Damage;
 
+use super::cache_limits::store_limit;
 use super::{Client, Keys, ScanRange, WriteOptions};
 use crate::shard::Tx;
 
@@ -142,6 +143,7 @@ impl Client {
         self.run_over(Keys::All, Vec::new(), durable(), move |tx| {
             let Some(number) = number_of(tx, &name)? else { return Ok(false) };
             tx.delete_range(ScanRange::all(number))?;
+            store_limit(tx, number, None)?;
             tx.delete(CATALOG, &name_key(&name))?;
             put(tx, &number_key(number), &[])?;
             Ok(true)

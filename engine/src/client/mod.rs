@@ -3,6 +3,7 @@
 //! Guards: a read never switches threads. A write does so at most once, and not at all while its
 //! shard is idle.
 
+mod cache_limits;
 pub(crate) mod calls;
 mod commit;
 mod count;
@@ -28,7 +29,7 @@ mod write;
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 pub use commit::Fate;
 pub use count::Counting;
@@ -50,7 +51,7 @@ pub use update::{Committed, DeleteIf};
 pub use write::{Made, PutIf, WriteOptions};
 
 use corering_base::error::{Error, Result};
-use corering_base::ids::ShardId;
+use corering_base::ids::{Keyspace, ShardId};
 use corering_base::options::Durability;
 use corering_base::pending::Helper;
 use corering_base::ring::Ring;
@@ -60,11 +61,16 @@ use corering_txn::lock::sessions::Sessions;
 use corering_txn::snapshots::Snapshots;
 use corering_txn::stats::Transactions;
 
+use crate::eviction::caches::Caches;
 use crate::root::Root;
 use crate::shard::ShardHandle;
 use crate::shard::dropped_keyspaces::DroppedKeyspaces;
 use crate::shard::proposals::Proposer;
 use crate::watch::hub::WatchHub;
+
+/// The bits of [`ClientShared::read_flags`].
+const CLOSED: u8 = 1;
+const RECORDS_READS: u8 = 2;
 
 /// The state that all clients of an engine share.
 pub struct ClientShared {
@@ -84,6 +90,9 @@ pub struct ClientShared {
     /// The seed of the hash with which a batch finds duplicate keys.
     pub batch_seed: u64,
     pub closed: AtomicBool,
+    /// Zero unless a get has more to do than to read, so that it tests only one flag.
+    pub(crate) read_flags: AtomicU8,
+    pub(crate) caches: Arc<Caches>,
     /// Set if this engine is the leader of a Raft group.
     pub proposer: Option<Arc<Proposer>>,
     pub(crate) loads: Loads,
@@ -99,6 +108,16 @@ pub struct ClientShared {
 impl ClientShared {
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
+        self.read_flags.fetch_or(CLOSED, Ordering::Release);
+    }
+
+    /// Sets whether gets are recorded for eviction.
+    fn set_records_reads(&self, records: bool) {
+        if records {
+            self.read_flags.fetch_or(RECORDS_READS, Ordering::Release);
+        } else {
+            self.read_flags.fetch_and(!RECORDS_READS, Ordering::Release);
+        }
     }
 
     /// Fails if the database was opened read-only.
@@ -184,6 +203,30 @@ impl Client {
 
     fn handle_of(&self, key: &[u8]) -> &Arc<ShardHandle> {
         &self.shared.shards[self.shard_of(key).index()]
+    }
+
+    /// Checks that the database is open, and records the access if the keyspace is a cache.
+    #[inline(always)]
+    fn begin_read(&self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
+        let is_open = self.shared.read_flags.load(Ordering::Acquire) == 0 || self.record_read(keyspace, key);
+        if is_open { Ok(()) } else { Err(Error::Closed) }
+    }
+
+    /// Like [`Client::begin_read`], for several keys.
+    #[inline]
+    fn begin_reads(&self, keyspace: Keyspace, keys: &[&[u8]]) -> Result<()> {
+        match self.shared.read_flags.load(Ordering::Acquire) {
+            0 => Ok(()),
+            _ => keys.iter().try_for_each(|key| self.begin_read(keyspace, key)),
+        }
+    }
+
+    /// Returns whether the database is open.
+    #[cold]
+    #[inline(never)]
+    fn record_read(&self, keyspace: Keyspace, key: &[u8]) -> bool {
+        self.touch(keyspace, key);
+        self.check_open().is_ok()
     }
 
     #[inline]

@@ -85,7 +85,7 @@ impl Client {
         at: CommitTs,
         now: impl FnOnce() -> Now,
     ) -> Result<Option<PinnedValue>> {
-        self.check_open()?;
+        self.begin_read(keyspace, key)?;
         let Some(stored) = live(state.get(keyspace, key, at)?, now) else { return Ok(None) };
         let ValueRef { bytes, kind, expiry, version } = stored;
         Ok(Some(PinnedValue(match kind {

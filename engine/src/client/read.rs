@@ -48,7 +48,7 @@ impl Client {
     #[inline]
     pub fn get_with<T>(&self, keyspace: Keyspace, key: &[u8], f: impl FnOnce(Option<ValueRef<'_>>) -> T) -> Result<T> {
         let (state, at) = self.handle_of(key).view.latest();
-        self.check_open()?;
+        self.begin_read(keyspace, key)?;
         let found = state.get(keyspace, key, at)?;
         match live(found, || self.shared.clock.now()) {
             Some(stored) if stored.kind == Kind::PIECES => self.with_assembled(&state, keyspace, key, stored, f),
@@ -106,7 +106,7 @@ impl Client {
     ) -> Result<()> {
         for keys in keys.chunks(TOGETHER) {
             let views = self.views_of(keys);
-            self.check_open()?;
+            self.begin_reads(keyspace, keys)?;
             for key in views.prefetch(keyspace, keys) {
                 match live(key.get()?, || self.shared.clock.now()) {
                     Some(stored) if stored.kind == Kind::PIECES => {
@@ -146,7 +146,7 @@ impl Client {
 
     /// Returns the value of `key` in a snapshot.
     pub fn get_at(&self, snapshot: &Snapshot, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
-        self.check_open()?;
+        self.begin_read(keyspace, key)?;
         let shard = &self.handle_of(key).view;
         let (state, at) = shard.at(snapshot.read_ts(shard.id));
         let found = state.get(keyspace, key, at)?;

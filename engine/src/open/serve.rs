@@ -27,6 +27,7 @@ use super::threads::{OpenCommand, ShardWorker, broadcast, stop_shards};
 use crate::client::waiters::WaitQueues;
 use crate::client::{Client, ClientShared, Loads};
 use crate::copy_detector::CopyDetector;
+use crate::eviction::caches::Caches;
 use crate::report::{OpenReport, RecoveryOutcome};
 use crate::root::Root;
 use crate::shard::journal::SharedJournal;
@@ -152,6 +153,7 @@ pub async fn serve(
     }
     journal.attach(&shards);
     clean_up_ended_sessions(&shards).await;
+    let batch_seed = host.random_u64();
     let shared = Arc::new(ClientShared {
         ring,
         ring_version: superblock.ring_version,
@@ -164,7 +166,9 @@ pub async fn serve(
         sessions,
         transactions: Arc::new(Transactions::new(host.clock(), report.decided)),
         hub,
-        batch_seed: host.random_u64(),
+        batch_seed,
+        read_flags: Default::default(),
+        caches: Arc::new(Caches::new(superblock.shards, options.memtable_bytes, batch_seed)),
         random: {
             let host = Arc::clone(host);
             Box::new(move || host.random_u64())

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 
 use super::commit_queue::LogWait;
 use super::core::{ShardCore, Stalled, WriteRefusal, space_class_of};
+use super::evicting::check_cache_limits;
 use super::gate::Gate;
 use super::handle::ShardHandle;
 use super::request::Reply;
@@ -159,6 +160,10 @@ impl CrossShardExecution<'_, '_> {
             several => several.iter().map(|part| self.cores[part.index].view.id).collect(),
         };
         parts.iter_mut().for_each(|part| part.len = encoded_len(&participants, part.writes.bound().logged()));
+        if self.cores[0].checks_cache_limits() {
+            let writes = parts.iter().map(|part| (part.index, part.writes.bound().in_memory()));
+            check_cache_limits(self.cores, writes).map_err(WriteRefusal::Failed)?;
+        }
         self.check_capacity(&parts)?;
         self.commit(&parts, &participants);
         self.end_transaction();

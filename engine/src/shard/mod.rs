@@ -16,6 +16,7 @@ pub(crate) mod deferred;
 pub(crate) mod dropped_keyspaces;
 pub(crate) mod edits;
 pub mod ephemeral;
+mod evicting;
 pub(crate) mod follower;
 mod gate;
 mod group_commit;

@@ -49,6 +49,13 @@ pub(crate) fn tombstone_of(range: &Range) -> Result<Option<RangeTombstone>> {
     Ok(RangeTombstone::new(range.keyspace, range.lower.as_ref(), range.upper.as_ref()))
 }
 
+/// Returns the range tombstones among the writes of a record.
+pub(super) fn range_tombstones<'a>(ops: impl Iterator<Item = OpRef<'a>>) -> Vec<RangeTombstone> {
+    ops.filter(|op| op.keyspace == RANGE_TOMBSTONES)
+        .filter_map(|op| RangeTombstone::decode(op.change.value()).ok())
+        .collect()
+}
+
 /// The state of an operation that has deleted a range.
 #[derive(Clone, Debug)]
 pub(super) struct OwnRangeDeletes {
@@ -103,15 +110,15 @@ impl Tx<'_> {
 impl ShardCore {
     /// Indexes and publishes the range tombstones of a record.
     pub(super) fn apply_range_deletes<'a>(&mut self, commit: CommitTs, ops: impl Iterator<Item = OpRef<'a>>) {
-        let mut ops = ops.filter(|op| op.keyspace == RANGE_TOMBSTONES).peekable();
-        if ops.peek().is_none() {
+        let tombstones = range_tombstones(ops);
+        if tombstones.is_empty() {
             return;
         }
+        self.with_meter(|meter, data| meter.record_range_deletes(data, commit, tombstones.clone()));
         // In this order: a snapshot that is missing from the list is at this watermark or later.
         let visible = self.view.visible();
         let readers = Readers { snapshots: &self.snapshots.list(self.view.id), visible };
-        for op in ops {
-            let Ok(tombstone) = RangeTombstone::decode(op.change.value()) else { continue };
+        for tombstone in tombstones {
             self.range_tombstones = self.range_tombstones.with(&tombstone, commit, readers);
             // The number of deleted keys is unknown, so the next query counts again.
             if let Some(mut tally) = self.tally.take_if(|tally| tombstone.keyspace.0 < tally.keyspaces()) {

@@ -292,7 +292,7 @@ fn a_restore_has_all_of_a_load_or_nothing() {
 }
 
 /// Runs `task` on the leader, again after a failover, until it returns a value.
-fn on_leader<T: 'static>(
+pub fn on_leader<T: 'static>(
     group: &TestCluster,
     task: impl AsyncFn(Client) -> Result<T, String> + Clone + 'static,
 ) -> Result<T, String> {
@@ -322,7 +322,7 @@ async fn loaded_state(client: Client) -> Result<(u8, Option<CommitTs>), String> 
 }
 
 /// Unlike [`ClusterState::are_all_voters`], this does not count a replica that has lost its data.
-fn has_three_current_voters(shared: &ClusterState) -> bool {
+pub fn has_three_current_voters(shared: &ClusterState) -> bool {
     let Some((_, status)) = shared.leader() else { return false };
     let votes = |id| status.members.iter().any(|member| member.id == id && member.is_voter);
     let is_settled = status.members.len() == NODES;

@@ -9,6 +9,7 @@ mod consensus_faults;
 mod destroy;
 mod edits;
 mod engine;
+mod eviction;
 mod expiry;
 mod faults;
 mod growth;

@@ -185,10 +185,12 @@ impl ShardTasks {
     /// Adds the run of a committed load to the read state. Readers do not see it until the
     /// watermark reaches `version`.
     pub(crate) async fn install_load(&self, load: PreparedLoad, version: CommitTs) {
-        let has_keys = !load.run.tables().is_empty();
+        let ends = load.run.tables().first().zip(load.run.tables().last());
+        let keyspaces = ends.map(|(first, last)| first.meta().lower.keyspace..=last.meta().upper.keyspace);
         let tables = self.table_manager.install_load(load.run, version).await;
         self.handle.with_core(|core| {
-            if has_keys {
+            if let Some(keyspaces) = keyspaces {
+                core.with_meter(|meter, _| meter.invalidate(keyspaces));
                 core.view.deleted_ranges.clear();
                 core.expired_keys += core.tally.take().map_or(0, |mut tally| tally.take_expired());
             }

@@ -50,6 +50,7 @@ use super::stages::Stages;
 use super::tx::{Tx, TxContext, TxShard};
 use super::view::ShardView;
 use super::write_set::WriteSet;
+use crate::eviction::meter::Meter;
 use crate::watch::feed::Feed;
 use crate::watch::hub::WatchHub;
 use crate::watch::listener::{Follower, ListenerNotification};
@@ -166,6 +167,8 @@ pub struct ShardCore {
     pub(super) tally: Option<Box<KeyCounter>>,
     /// Number of expired keys that key counting has observed.
     pub(crate) expired_keys: u64,
+    /// The sizes of caches, while any keyspace has a limit.
+    pub(super) meter: Option<Box<Meter>>,
     /// The change feed, while there is a watch or a change listener.
     pub(super) feed: Option<Box<Feed>>,
     pub(super) order: KeyOrder,
@@ -176,8 +179,8 @@ pub struct ShardCore {
     keeps_history: bool,
     logs_edits: bool,
     pub(super) memtable_bytes: u64,
-    timestamps: Arc<Timestamps>,
-    ring: Arc<Ring>,
+    pub(super) timestamps: Arc<Timestamps>,
+    pub(super) ring: Arc<Ring>,
     pub(super) clock: Arc<dyn Clock>,
     pub counters: Counters,
     pub stages: Stages,
@@ -248,6 +251,7 @@ impl ShardCore {
             recent: RefCell::new(CollectionCache::new(memtable_bytes / 2)),
             tally: None,
             expired_keys: 0,
+            meter: None,
             feed: None,
             order: KeyOrder::Deferred,
             closing: false,
@@ -345,6 +349,9 @@ impl ShardCore {
     pub fn accepts(&mut self) -> bool {
         if self.stalled.is_some() {
             self.retry_stalled();
+        }
+        if self.meter.is_some() && self.stalled.is_none() {
+            self.assist_evictor();
         }
         // While memtable flushes fail, or once the shard has stopped, a wait would never end. Each
         // request is then executed, and refused if it needs space.

@@ -14,6 +14,7 @@ use corering_wal::{AppendError, Appended, SpaceClass};
 
 use super::{IDLE_WRITE_NS, ShardCore, WriteRefusal, space_class_of};
 use crate::shard::commit_queue::LogWait;
+use crate::shard::evicting::check_cache_limits;
 use crate::shard::read_view::Look;
 use crate::shard::request::Reply;
 use crate::shard::stages::{self, SAMPLED};
@@ -74,7 +75,7 @@ impl ShardCore {
     /// Like [`ShardCore::write`], for writes of which some go only to the log or only to the
     /// memtable.
     #[inline(always)]
-    pub(super) fn write_routed<'a>(
+    pub(in crate::shard) fn write_routed<'a>(
         &mut self,
         ops: impl RoutedOps<'a>,
         level: Durability,
@@ -92,6 +93,10 @@ impl ShardCore {
         ops: impl RoutedOps<'a>,
         level: Durability,
     ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
+        if self.checks_cache_limits() {
+            check_cache_limits(&mut [self], std::iter::once((0, ops.clone().in_memory())))
+                .map_err(WriteRefusal::Failed)?;
+        }
         let began_ns = self.counters.writes.is_multiple_of(SAMPLED).then(|| self.clock.monotonic_ns());
         let LoggedRecord { commit, len, appended } = self.append(ops.clone().logged())?;
         self.apply(commit, len, ops.in_memory());
@@ -157,6 +162,9 @@ impl ShardCore {
         }
         if self.view.deleted_ranges.is_used() {
             self.view.deleted_ranges.record_writes(ops.clone());
+        }
+        if self.meter.is_some() {
+            self.meter_record(commit, ops.clone());
         }
         if self.tally.is_none() {
             insert_all(&mut self.memory, ops.map(|op| (op.keyspace, op.key, NewVersion { ts: commit, op: op.change })));

@@ -1,0 +1,108 @@
+//! The eviction state that all shards and clients of a database share.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
+
+use arc_swap::ArcSwap;
+use corering_base::canary::{Canary, planted};
+use corering_base::event::Event;
+use corering_base::ids::Keyspace;
+use corering_base::options::Durability;
+
+use super::access::AccessTable;
+use super::budget::Budget;
+use super::{CacheLimit, CacheServer};
+
+/// The least memory for a shard's candidate lists.
+const LIST_BYTES_MIN: u64 = 64 << 10;
+
+/// The limits in force. It is replaced while all shards are locked.
+pub(crate) struct Config {
+    pub stored: BTreeMap<Keyspace, CacheLimit>,
+    pub server: Option<CacheServer>,
+    pub durability: Durability,
+    pub budgets: BTreeMap<Keyspace, Arc<Budget>>,
+}
+
+impl Config {
+    pub fn new(stored: BTreeMap<Keyspace, CacheLimit>, server: Option<CacheServer>, durability: Durability) -> Config {
+        let mut budgets: BTreeMap<_, _> =
+            stored.iter().map(|(keyspace, limit)| (*keyspace, Arc::new(Budget::own(*limit, *keyspace)))).collect();
+        if let Some(CacheServer { shared_limit: Some(limit), shared_keyspaces, .. }) = &server {
+            let is_covered =
+                |keyspace: &Keyspace| *keyspace < Keyspace::FIRST_INTERNAL && !stored.contains_key(keyspace);
+            let shared =
+                Arc::new(Budget::shared(*limit, shared_keyspaces.clone().map(Keyspace).filter(is_covered).collect()));
+            budgets.extend(shared.keyspaces.iter().map(|keyspace| (*keyspace, Arc::clone(&shared))));
+        }
+        let durability = server.as_ref().map_or(durability, |server| server.durability);
+        Config { stored, server, durability, budgets }
+    }
+
+    /// Iterates over the budgets, each once.
+    pub fn distinct_budgets(&self) -> impl Iterator<Item = &Arc<Budget>> {
+        self.budgets.iter().filter(|(keyspace, budget)| budget.keyspaces[0] == **keyspace).map(|(_, budget)| budget)
+    }
+}
+
+pub(crate) struct Caches {
+    pub config: ArcSwap<Config>,
+    /// Bit `n % 64` is set if keyspace `n` has a limit.
+    limited: AtomicU64,
+    pub accesses: AccessTable,
+    seed: u64,
+    pub(super) list_bytes_max: usize,
+    /// The number of keys in all keyspaces that have a limit.
+    pub(super) keys: AtomicI64,
+    pub evicted_keys: AtomicU64,
+    /// The evictor starts with the first limit.
+    pub has_evictor: AtomicBool,
+    pub wake: Event,
+}
+
+impl Caches {
+    /// The memory for eviction is less than one more memtable per shard.
+    pub fn new(shards: u16, memtable_bytes: u64, seed: u64) -> Caches {
+        Caches {
+            config: ArcSwap::from_pointee(Config::new(BTreeMap::new(), None, Durability::Sync)),
+            limited: AtomicU64::new(0),
+            accesses: AccessTable::new(shards, memtable_bytes / 2),
+            seed,
+            list_bytes_max: (memtable_bytes / 4).max(LIST_BYTES_MIN) as usize,
+            keys: AtomicI64::new(0),
+            evicted_keys: AtomicU64::new(0),
+            has_evictor: AtomicBool::new(false),
+            wake: Event::default(),
+        }
+    }
+
+    pub fn set_config(&self, config: &Arc<Config>) {
+        self.config.store(Arc::clone(config));
+        self.limited.store(config.budgets.keys().fold(0, |bits, keyspace| bits | 1 << (keyspace.0 % 64)), Relaxed);
+        self.wake.set();
+    }
+
+    /// False only if the keyspace has no limit.
+    #[inline]
+    pub fn may_limit(&self, keyspace: Keyspace) -> bool {
+        self.limited.load(Relaxed) >> (keyspace.0 % 64) & 1 != 0
+    }
+
+    #[inline]
+    pub fn hash(&self, keyspace: Keyspace, key: &[u8]) -> u64 {
+        keyspace.hash(key, self.seed)
+    }
+
+    pub fn keys(&self) -> u64 {
+        self.keys.load(Relaxed).max(0) as u64
+    }
+
+    #[inline]
+    pub fn record_read(&self, keyspace: Keyspace, key: &[u8]) {
+        if self.may_limit(keyspace) && !planted(Canary::IgnoreCacheReads) {
+            self.accesses.record_use(self.hash(keyspace, key));
+        }
+    }
+}
