@@ -279,6 +279,22 @@ enum corering_status
      * written; the message names the key.
      */
     CORERING_ERROR_CONDITION_FAILED = -50,
+    /**
+     * The receipt or task token has timed out or was used already; nothing was written.
+     */
+    CORERING_ERROR_STALE = -60,
+    /**
+     * The prepared message or the run does not exist; nothing was written.
+     */
+    CORERING_ERROR_UNKNOWN_ID = -61,
+    /**
+     * The call contradicts an earlier decision or the run's state; nothing was written.
+     */
+    CORERING_ERROR_WRONG_STATE = -62,
+    /**
+     * The keyspace is at its cache limit, and its policy cannot evict enough; nothing was written.
+     */
+    CORERING_ERROR_CACHE_FULL = -63,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -634,6 +650,11 @@ enum corering_op_kind
      * In results only: the session of `corering_queue_session_open`.
      */
     CORERING_OP_SESSION_OPEN = 19,
+    /**
+     * In results only: a message queue, saga or cache operation. Unless the status is an error,
+     * `value.data` points to an aligned `corering_reply`, which is valid until `value` is freed.
+     */
+    CORERING_OP_SERVICE = 20,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -978,6 +999,451 @@ enum corering_load_phase
 typedef enum corering_load_phase corering_load_phase;
 #else
 typedef uint32_t corering_load_phase;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * What a `corering_mq_op` does. Each kind names the fields that it uses besides `queue`, and those
+ * of its reply. A "write" can also be part of a transaction or batch.
+ */
+enum corering_mq_kind
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * Write. Sends `count` `messages` atomically. Reply: `sent`; `number` is the first id.
+     */
+    CORERING_MQ_SEND = 1,
+    /**
+     * Waits up to `wait_ms`, receives up to `count` messages, and hides them for `visibility_ms`.
+     * Reply: `messages`, none after the timeout.
+     */
+    CORERING_MQ_RECEIVE = 2,
+    /**
+     * Write. Deletes the messages of `count` `receipts`: all, or none if one is STALE.
+     */
+    CORERING_MQ_ACK = 3,
+    /**
+     * Write. Ends the delivery `receipt` as failed, with `retry` and `reason`; or STALE. Reply:
+     * `number` is 1 if it will be delivered again, and 0 if it became a dead letter.
+     */
+    CORERING_MQ_REJECT = 4,
+    /**
+     * Write. Restarts the visibility timeout of `receipt` with `visibility_ms`; or STALE.
+     */
+    CORERING_MQ_EXTEND = 5,
+    /**
+     * Write. Stores the one message at `messages` under `transaction_id`; `count` is 1. If it is
+     * undecided after `visibility_ms`, CHECK returns it. WRONG_STATE after a rollback. Reply:
+     * `number` is 0 if it was prepared or committed already.
+     */
+    CORERING_MQ_PREPARE = 6,
+    /**
+     * Write. Sends the prepared message `transaction_id`, once; or UNKNOWN_ID, or WRONG_STATE
+     * after a rollback. Reply: as for SEND.
+     */
+    CORERING_MQ_COMMIT = 7,
+    /**
+     * Write. Discards the prepared message `transaction_id`; or WRONG_STATE after a commit. Reply:
+     * `number` is 1 if there was one.
+     */
+    CORERING_MQ_ROLLBACK = 8,
+    /**
+     * Like RECEIVE, for prepared messages whose decision is overdue.
+     */
+    CORERING_MQ_CHECK = 9,
+    /**
+     * Lists up to `count` dead letters with ids above `after`. Reply: `messages`.
+     */
+    CORERING_MQ_DEAD_LETTERS = 10,
+    /**
+     * Write. Sends `count` dead letters again: `ids`, or the oldest if that is null. Reply: their
+     * `number`.
+     */
+    CORERING_MQ_REDRIVE = 11,
+    /**
+     * Write. Like REDRIVE, but deletes them.
+     */
+    CORERING_MQ_DISCARD = 12,
+    /**
+     * Write. Changes those `settings` that `changes` selects.
+     */
+    CORERING_MQ_CONFIGURE = 13,
+    /**
+     * Reply: `mq_stats`; or NOT_FOUND.
+     */
+    CORERING_MQ_STATS = 14,
+    /**
+     * Deletes all messages, including dead and prepared ones. Reply: their `number`.
+     */
+    CORERING_MQ_PURGE = 15,
+    /**
+     * Deletes the queue with its messages and settings. Reply: `number` is 1 if it existed.
+     */
+    CORERING_MQ_DELETE = 16,
+    /**
+     * Lists up to `count` names that follow `queue`, which is empty at first. Reply: `names`.
+     */
+    CORERING_MQ_LIST = 17,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_mq_kind corering_mq_kind;
+#else
+typedef uint32_t corering_mq_kind;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * When a rejected message is delivered again, if it has attempts left.
+ */
+enum corering_mq_retry
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * After the queue's exponential backoff.
+     */
+    CORERING_MQ_RETRY_BACKOFF = 0,
+    /**
+     * After the operation's `delay_ms`.
+     */
+    CORERING_MQ_RETRY_AFTER = 1,
+    /**
+     * It becomes a dead letter at once.
+     */
+    CORERING_MQ_RETRY_NEVER = 2,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_mq_retry corering_mq_retry;
+#else
+typedef uint32_t corering_mq_retry;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * Flags that select fields of `corering_mq_settings`.
+ */
+enum corering_mq_changes
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    CORERING_MQ_SET_VISIBILITY = 1,
+    CORERING_MQ_SET_MAX_ATTEMPTS = 2,
+    CORERING_MQ_SET_BACKOFF = 4,
+    CORERING_MQ_SET_BACKOFF_MAX = 8,
+    CORERING_MQ_SET_DEDUP_WINDOW = 16,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_mq_changes corering_mq_changes;
+#else
+typedef uint32_t corering_mq_changes;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * What a `corering_saga_op` does. Each kind names the fields that it uses besides `saga`, and those
+ * of its reply. A "write" can also be part of a transaction or batch. A change of a run that does
+ * not exist fails with UNKNOWN_ID.
+ */
+enum corering_saga_kind
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * Write. Starts the run `id` with `plan` and the input `data`. A null id gives it a unique
+     * one. Reply: `data` is the id; `number` is 1, or 0 if such a run exists already.
+     */
+    CORERING_SAGA_START = 1,
+    /**
+     * Waits up to `wait_ms`, and claims the tasks of up to `count` runs. Reply: `runs`, none after
+     * the timeout.
+     */
+    CORERING_SAGA_CLAIM = 2,
+    /**
+     * Write. Reports the success of the task `id`, `token`, with the result `data`; or STALE.
+     */
+    CORERING_SAGA_COMPLETE = 3,
+    /**
+     * Write. Reports the failure of the task `id`, `token`, with the reason `data`; or STALE.
+     */
+    CORERING_SAGA_FAIL = 4,
+    /**
+     * Write. Restarts the timeout of the task `id`, `token` with `timeout_ms`; or STALE.
+     */
+    CORERING_SAGA_EXTEND = 5,
+    /**
+     * Write. Makes the run `id` compensate, with the reason `data`. WRONG_STATE once all its
+     * actions have succeeded.
+     */
+    CORERING_SAGA_ABORT = 6,
+    /**
+     * Write. Gives the task of the parked run `id` new attempts; WRONG_STATE for any other run.
+     */
+    CORERING_SAGA_RESUME = 7,
+    /**
+     * Waits up to `wait_ms` until the run `id` has ended or is parked. Reply: one of `runs`, after
+     * the timeout as it was when the wait began; or NOT_FOUND.
+     */
+    CORERING_SAGA_GET = 8,
+    /**
+     * Lists up to `count` unfinished runs that follow `id`, which is empty at first. Reply: `runs`.
+     */
+    CORERING_SAGA_RUNS = 9,
+    /**
+     * Reply: `saga_stats`; or NOT_FOUND.
+     */
+    CORERING_SAGA_STATS = 10,
+    /**
+     * Deletes the saga; WRONG_STATE if it has unfinished runs. Reply: `number` is 1 if it existed.
+     */
+    CORERING_SAGA_DELETE = 11,
+    /**
+     * Lists up to `count` names that follow `saga`, which is empty at first. Reply: `names`.
+     */
+    CORERING_SAGA_LIST = 12,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_saga_kind corering_saga_kind;
+#else
+typedef uint32_t corering_saga_kind;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * Flags of `corering_saga_op`, each for one kind.
+ */
+enum corering_saga_flags
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * START: try, confirm, cancel. Once all actions have succeeded, each step is confirmed.
+     */
+    CORERING_SAGA_TCC = 1,
+    /**
+     * FAIL: do not retry. After an action the run compensates; otherwise it is parked.
+     */
+    CORERING_SAGA_PERMANENT = 2,
+    /**
+     * RESUME: count the task as done, because it was done by hand.
+     */
+    CORERING_SAGA_SKIP = 4,
+    /**
+     * RUNS: only the parked ones.
+     */
+    CORERING_SAGA_ONLY_PARKED = 8,
+    /**
+     * DELETE: delete unfinished runs without compensation.
+     */
+    CORERING_SAGA_FORCE = 16,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_saga_flags corering_saga_flags;
+#else
+typedef uint32_t corering_saga_flags;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * The part of a step that a task runs. TCC calls them try, confirm and cancel.
+ */
+enum corering_phase
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    CORERING_PHASE_ACTION = 1,
+    CORERING_PHASE_CONFIRM = 2,
+    CORERING_PHASE_COMPENSATE = 3,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_phase corering_phase;
+#else
+typedef uint32_t corering_phase;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * The state of a saga's run.
+ */
+enum corering_run_state
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    CORERING_RUN_RUNNING = 1,
+    CORERING_RUN_CONFIRMING = 2,
+    CORERING_RUN_COMPENSATING = 3,
+    /**
+     * A confirm or compensation keeps failing, and the run waits for an operator.
+     */
+    CORERING_RUN_PARKED = 4,
+    CORERING_RUN_COMPLETED = 5,
+    CORERING_RUN_COMPENSATED = 6,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_run_state corering_run_state;
+#else
+typedef uint32_t corering_run_state;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * What a `corering_cache_op` does. Each kind names the fields that it uses besides `keyspace`, and
+ * those of its reply. A "write" can also be part of a transaction or batch.
+ */
+enum corering_cache_kind
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * Reads `key`, and takes its lease for `lease_ms` if the value is missing or in the last
+     * `stale_ms` of its life. Waits up to `wait_ms` while the result would be BUSY. Reply: `number`
+     * is a `corering_lookup`; `data` is the value, null if there is none; `token`.
+     */
+    CORERING_CACHE_LOOKUP = 1,
+    /**
+     * Write. Stores `value` under `key`: fresh for `ttl_ms`, then stale for `stale_ms`. Reply:
+     * `number` is 1, or 0 if nothing was stored because `token` is no longer valid.
+     */
+    CORERING_CACHE_FILL = 2,
+    /**
+     * Write. Ends the lease `token` of `key` after a failed load. Reply: `number` is 1 if it was
+     * valid.
+     */
+    CORERING_CACHE_ABANDON = 3,
+    /**
+     * Write. Refuses the refills of `key` that have begun, and keeps its value for at most
+     * `stale_ms`. Reply: `number` is 1 if it existed.
+     */
+    CORERING_CACHE_INVALIDATE = 4,
+    /**
+     * Refuses all refills of the keyspace that have begun.
+     */
+    CORERING_CACHE_REVOKE = 5,
+    /**
+     * Stores the keyspace's `limit_bytes` and `policy`. A limit of 0, without a policy, removes it.
+     */
+    CORERING_CACHE_SET_LIMIT = 6,
+    /**
+     * Reply: `cache_stats`.
+     */
+    CORERING_CACHE_STATS = 7,
+    /**
+     * Reply: the `number` of recent accesses of `key`, and `idle_ms` since the last. NOT_FOUND if
+     * none are recorded, as in a keyspace without a limit.
+     */
+    CORERING_CACHE_ACCESS = 8,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_cache_kind corering_cache_kind;
+#else
+typedef uint32_t corering_cache_kind;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * The result of a lookup.
+ */
+enum corering_lookup
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    CORERING_LOOKUP_HIT = 1,
+    /**
+     * The caller holds the lease. It must load the value, and then fill or abandon the key.
+     */
+    CORERING_LOOKUP_LOAD = 2,
+    /**
+     * Another client is loading the key, and this is the old value.
+     */
+    CORERING_LOOKUP_STALE = 3,
+    /**
+     * Another client is loading the key, and there is no value.
+     */
+    CORERING_LOOKUP_BUSY = 4,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_lookup corering_lookup;
+#else
+typedef uint32_t corering_lookup;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * Which keys are deleted at the limit, as in Redis. A volatile policy evicts only keys with an
+ * expiry. A write for which not enough can be evicted fails with CACHE_FULL.
+ */
+enum corering_eviction_policy
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    CORERING_POLICY_NOEVICTION = 0,
+    CORERING_POLICY_ALLKEYS_LRU = 1,
+    CORERING_POLICY_ALLKEYS_LFU = 2,
+    CORERING_POLICY_ALLKEYS_RANDOM = 3,
+    CORERING_POLICY_VOLATILE_LRU = 4,
+    CORERING_POLICY_VOLATILE_LFU = 5,
+    CORERING_POLICY_VOLATILE_RANDOM = 6,
+    CORERING_POLICY_VOLATILE_TTL = 7,
+    CORERING_POLICY_ALLKEYS_LRM = 8,
+    CORERING_POLICY_VOLATILE_LRM = 9,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_eviction_policy corering_eviction_policy;
+#else
+typedef uint32_t corering_eviction_policy;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
+ * What a participant must do. In every case it commits, and reports success.
+ */
+enum corering_verdict
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * Do the work in the same transaction.
+     */
+    CORERING_VERDICT_PROCEED = 1,
+    /**
+     * Skip the work: it was done before.
+     */
+    CORERING_VERDICT_REPEATED = 2,
+    /**
+     * Skip the compensation: its action has not run, and now never will.
+     */
+    CORERING_VERDICT_NOTHING_TO_COMPENSATE = 3,
+    /**
+     * Skip the action: its compensation came first.
+     */
+    CORERING_VERDICT_ALREADY_COMPENSATED = 4,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_verdict corering_verdict;
+#else
+typedef uint32_t corering_verdict;
 #endif // __STDC_VERSION__ >= 202311L
 #endif // __cplusplus
 
@@ -2089,9 +2555,541 @@ typedef struct corering_element {
 } corering_element;
 
 /**
+ * The result of sending one message.
+ */
+typedef struct corering_mq_sent {
+    /**
+     * A queue numbers its messages from 1.
+     */
+    uint64_t id;
+    /**
+     * Nothing was sent, and `id` is that of the earlier message.
+     */
+    bool is_duplicate;
+} corering_mq_sent;
+
+/**
+ * Identifies one delivery of a message, until its visibility timeout ends.
+ */
+typedef struct corering_mq_receipt {
+    /**
+     * The message's id.
+     */
+    uint64_t id;
+    uint64_t token;
+} corering_mq_receipt;
+
+/**
+ * A received message, a dead letter or an undecided prepared message.
+ */
+typedef struct corering_mq_message {
+    /**
+     * A dead letter has only the id, and a prepared message has zeroes.
+     */
+    struct corering_mq_receipt receipt;
+    struct corering_bytes body;
+    /**
+     * Null if it has none.
+     */
+    struct corering_bytes ordering_key;
+    /**
+     * The number of deliveries or checks, including this one.
+     */
+    uint32_t attempt;
+    /**
+     * When it was sent or prepared, in milliseconds since 1970.
+     */
+    uint64_t sent_ms;
+    /**
+     * For a dead letter: why its last attempt failed.
+     */
+    struct corering_bytes reason;
+    /**
+     * For a prepared message.
+     */
+    struct corering_bytes transaction_id;
+    /**
+     * Zero.
+     */
+    uint64_t reserved[2];
+} corering_mq_message;
+
+/**
+ * The result of a step's action.
+ */
+typedef struct corering_saga_result {
+    struct corering_bytes step;
+    struct corering_bytes data;
+} corering_saga_result;
+
+/**
+ * A run and its current task.
+ */
+typedef struct corering_saga_run {
+    struct corering_bytes id;
+    /**
+     * A `corering_run_state`.
+     */
+    uint32_t state;
+    /**
+     * A `corering_phase`.
+     */
+    uint32_t phase;
+    /**
+     * The name of the current step. An ended run has that of its last task.
+     */
+    struct corering_bytes step;
+    /**
+     * The number of claims of the current task.
+     */
+    uint32_t attempt;
+    struct corering_bytes input;
+    /**
+     * One for each action that has succeeded, in order.
+     */
+    const struct corering_saga_result *results;
+    size_t results_len;
+    /**
+     * Why the run compensates, or empty.
+     */
+    struct corering_bytes cause;
+    /**
+     * Why the last attempt of the current task failed, or empty.
+     */
+    struct corering_bytes last_error;
+    /**
+     * In milliseconds since 1970.
+     */
+    uint64_t started_ms;
+    /**
+     * After CLAIM: completes, fails or extends the task.
+     */
+    uint64_t token;
+    /**
+     * After CLAIM: the time until the claim ends.
+     */
+    uint64_t timeout_ms;
+    /**
+     * After CLAIM: the id for `corering_tx_barrier`, the same in all phases and attempts of a step.
+     */
+    struct corering_bytes barrier_id;
+    /**
+     * Zero.
+     */
+    uint64_t reserved[2];
+} corering_saga_run;
+
+/**
+ * The settings of a message queue.
+ */
+typedef struct corering_mq_settings {
+    /**
+     * How long a received message stays invisible. Default: 30 s.
+     */
+    uint64_t visibility_ms;
+    /**
+     * Deliveries before a message becomes a dead letter; 0: no limit. Default: 10.
+     */
+    uint32_t max_attempts;
+    /**
+     * The pause after the first rejection. It doubles with each attempt. Default: 1 s.
+     */
+    uint64_t backoff_ms;
+    /**
+     * The longest such pause. Default: 5 minutes.
+     */
+    uint64_t backoff_max_ms;
+    /**
+     * How long a deduplication id is remembered. Default: 5 minutes.
+     */
+    uint64_t dedup_window_ms;
+} corering_mq_settings;
+
+/**
+ * The state of a message queue. Later versions may append fields.
+ */
+typedef struct corering_mq_stats {
+    /**
+     * The sum of `ready`, `in_flight`, `delayed` and `blocked`.
+     */
+    uint64_t depth;
+    uint64_t ready;
+    uint64_t in_flight;
+    /**
+     * Messages that wait for their delay or backoff.
+     */
+    uint64_t delayed;
+    /**
+     * Messages that wait for an earlier one of their ordering key.
+     */
+    uint64_t blocked;
+    uint64_t prepared;
+    uint64_t dead;
+    /**
+     * The time since the oldest message in `depth` was sent.
+     */
+    uint64_t oldest_age_ms;
+    /**
+     * The longest time for which a ready message has been deliverable.
+     */
+    uint64_t lag_ms;
+    /**
+     * This and the following counts are totals since the queue was created.
+     */
+    uint64_t sent;
+    uint64_t delivered;
+    uint64_t acknowledged;
+    uint64_t dead_lettered;
+    struct corering_mq_settings settings;
+} corering_mq_stats;
+
+/**
+ * The state of a saga. Later versions may append fields.
+ */
+typedef struct corering_saga_stats {
+    /**
+     * Runs that have neither ended nor been parked.
+     */
+    uint64_t active;
+    /**
+     * Active runs that wait for a worker.
+     */
+    uint64_t ready;
+    uint64_t claimed;
+    uint64_t parked;
+    /**
+     * The longest time for which a run has waited for a worker.
+     */
+    uint64_t lag_ms;
+    /**
+     * This and the following counts are totals since the saga was created.
+     */
+    uint64_t started;
+    uint64_t completed;
+    uint64_t compensated;
+    uint64_t failed_attempts;
+} corering_saga_stats;
+
+/**
+ * The state of a cache. A keyspace without a limit is not measured. The counters start when the
+ * database is opened. Later versions may append fields.
+ */
+typedef struct corering_cache_stats {
+    /**
+     * 0: no limit.
+     */
+    uint64_t limit_bytes;
+    /**
+     * A `corering_eviction_policy`.
+     */
+    uint32_t policy;
+    /**
+     * The keys are being measured. Until then the sizes are inexact, and the limit is not enforced.
+     */
+    bool is_measuring;
+    uint64_t used_bytes;
+    uint64_t keys;
+    uint64_t evicted_keys;
+    uint64_t evicted_bytes;
+    /**
+     * Writes that failed with CACHE_FULL.
+     */
+    uint64_t refused_writes;
+    /**
+     * This and the following counts cover all keyspaces.
+     */
+    uint64_t leases_granted;
+    uint64_t refills_stored;
+    uint64_t refills_refused;
+    uint64_t stale_hits;
+} corering_cache_stats;
+
+/**
+ * The result of a message queue, saga or cache operation. Each kind of operation names the fields
+ * that it sets; the others are zero. Its pointers are valid until it is freed.
+ */
+typedef struct corering_reply {
+    /**
+     * What a transaction or batch would report for the operation.
+     */
+    uint64_t number;
+    uint64_t token;
+    uint64_t idle_ms;
+    struct corering_bytes data;
+    /**
+     * The length of `sent`, `messages`, `runs` or `names`.
+     */
+    size_t count;
+    const struct corering_mq_sent *sent;
+    const struct corering_mq_message *messages;
+    const struct corering_saga_run *runs;
+    const struct corering_bytes *names;
+    const struct corering_mq_stats *mq_stats;
+    const struct corering_saga_stats *saga_stats;
+    const struct corering_cache_stats *cache_stats;
+    /**
+     * Zero.
+     */
+    uint64_t reserved[4];
+    /**
+     * Internal to the library; do not change it.
+     */
+    uint64_t owner;
+} corering_reply;
+
+/**
+ * A message to send.
+ */
+typedef struct corering_mq_new_message {
+    /**
+     * Up to 16 MiB.
+     */
+    struct corering_bytes body;
+    /**
+     * It is not delivered before this time has passed.
+     */
+    uint64_t delay_ms;
+    /**
+     * A later send with this id, within the deduplication window, sends nothing. Null: none.
+     */
+    struct corering_bytes dedup_id;
+    /**
+     * Messages with the same key are delivered in order, one at a time. Null: none.
+     */
+    struct corering_bytes ordering_key;
+    /**
+     * Zero.
+     */
+    uint64_t reserved[2];
+} corering_mq_new_message;
+
+/**
+ * An operation on a message queue (docs/queues.md). Fields that its kind does not use must be zero.
+ */
+typedef struct corering_mq_op {
+    /**
+     * The size of this struct as the program was compiled: sizeof(corering_mq_op).
+     */
+    size_t struct_size;
+    /**
+     * A `corering_mq_kind`.
+     */
+    uint32_t kind;
+    /**
+     * For writes, RECEIVE and CHECK: a `corering_durability`.
+     */
+    uint32_t durability;
+    /**
+     * For CORERING_DURABILITY_INTERVAL: 1 to 3600000.
+     */
+    uint32_t interval_ms;
+    /**
+     * A `corering_mq_retry`.
+     */
+    uint32_t retry;
+    /**
+     * The queue's name: 1 to 255 bytes. The first write creates the queue.
+     */
+    struct corering_bytes queue;
+    /**
+     * 1 to 1000.
+     */
+    size_t count;
+    const struct corering_mq_new_message *messages;
+    const struct corering_mq_receipt *receipts;
+    const uint64_t *ids;
+    struct corering_mq_receipt receipt;
+    /**
+     * 1 to 255 bytes.
+     */
+    struct corering_bytes transaction_id;
+    /**
+     * Truncated to 1024 bytes.
+     */
+    struct corering_bytes reason;
+    /**
+     * 0 does not wait; CORERING_WAIT_FOREVER has no timeout.
+     */
+    uint64_t wait_ms;
+    /**
+     * 0: the queue's setting.
+     */
+    uint64_t visibility_ms;
+    /**
+     * For CORERING_MQ_RETRY_AFTER.
+     */
+    uint64_t delay_ms;
+    uint64_t after;
+    /**
+     * Any of `corering_mq_changes`.
+     */
+    uint32_t changes;
+    struct corering_mq_settings settings;
+} corering_mq_op;
+
+/**
+ * One step of a plan.
+ */
+typedef struct corering_saga_step {
+    /**
+     * 1 to 255 bytes, unique in the plan.
+     */
+    struct corering_bytes name;
+    /**
+     * The time for one attempt, in any phase; 0: 30 s.
+     */
+    uint64_t timeout_ms;
+    /**
+     * Attempts of the action before the run compensates; 0: 5.
+     */
+    uint32_t max_attempts;
+    /**
+     * Zero.
+     */
+    uint32_t reserved;
+} corering_saga_step;
+
+/**
+ * The steps and settings of a run. Each run keeps the plan with which it started.
+ */
+typedef struct corering_saga_plan {
+    /**
+     * 1 to 100 steps, which run in order.
+     */
+    const struct corering_saga_step *steps;
+    size_t steps_len;
+    /**
+     * The pause after a task's first failure, which doubles with each attempt; 0: 1 s.
+     */
+    uint64_t backoff_ms;
+    /**
+     * The longest such pause; 0: 5 minutes.
+     */
+    uint64_t backoff_max_ms;
+    /**
+     * Attempts of a confirm or compensation before the run is parked; 0: 10.
+     */
+    uint32_t park_after;
+    /**
+     * The run compensates unless all actions succeed within this time; 0: no limit.
+     */
+    uint64_t timeout_ms;
+    /**
+     * How long an ended run, and so its id, is remembered; 0: 7 days.
+     */
+    uint64_t retention_ms;
+} corering_saga_plan;
+
+/**
+ * An operation on a saga (docs/sagas.md). Fields that its kind does not use must be zero.
+ */
+typedef struct corering_saga_op {
+    /**
+     * The size of this struct as the program was compiled: sizeof(corering_saga_op).
+     */
+    size_t struct_size;
+    /**
+     * A `corering_saga_kind`.
+     */
+    uint32_t kind;
+    /**
+     * For writes and CLAIM: a `corering_durability`.
+     */
+    uint32_t durability;
+    /**
+     * For CORERING_DURABILITY_INTERVAL: 1 to 3600000.
+     */
+    uint32_t interval_ms;
+    /**
+     * Any of `corering_saga_flags`.
+     */
+    uint32_t flags;
+    /**
+     * The saga's name: 1 to 255 bytes. The first start creates the saga.
+     */
+    struct corering_bytes saga;
+    /**
+     * The run's id: 1 to 255 bytes.
+     */
+    struct corering_bytes id;
+    uint64_t token;
+    /**
+     * The input and results of a run may have 1 MiB together.
+     */
+    struct corering_bytes data;
+    /**
+     * 1 to 1000.
+     */
+    size_t count;
+    /**
+     * 0 does not wait; CORERING_WAIT_FOREVER has no timeout.
+     */
+    uint64_t wait_ms;
+    /**
+     * 0: the step's timeout.
+     */
+    uint64_t timeout_ms;
+    struct corering_saga_plan plan;
+} corering_saga_op;
+
+/**
+ * An operation on a cache (docs/cache.md), whose keys are ordinary keys of a keyspace. Fields that
+ * its kind does not use must be zero.
+ */
+typedef struct corering_cache_op {
+    /**
+     * The size of this struct as the program was compiled: sizeof(corering_cache_op).
+     */
+    size_t struct_size;
+    /**
+     * A `corering_cache_kind`.
+     */
+    uint32_t kind;
+    /**
+     * For writes: a `corering_durability`.
+     */
+    uint32_t durability;
+    /**
+     * For CORERING_DURABILITY_INTERVAL: 1 to 3600000.
+     */
+    uint32_t interval_ms;
+    uint32_t keyspace;
+    struct corering_bytes key;
+    struct corering_bytes value;
+    uint64_t token;
+    /**
+     * 0: no expiry.
+     */
+    uint64_t ttl_ms;
+    uint64_t stale_ms;
+    /**
+     * How long others leave the load to the holder of the lease; 0: 30 s.
+     */
+    uint64_t lease_ms;
+    /**
+     * 0 does not wait; CORERING_WAIT_FOREVER has no timeout.
+     */
+    uint64_t wait_ms;
+    /**
+     * A `corering_eviction_policy`.
+     */
+    uint32_t policy;
+    /**
+     * The maximum size of the live keys and values. It may exceed the machine's memory.
+     */
+    uint64_t limit_bytes;
+} corering_cache_op;
+
+/**
+ * The callback of `corering_cache_get_or_load`. It points `value` at the loaded bytes and returns
+ * 0 or more, or returns an error status.
+ */
+typedef int32_t (*corering_cache_loader)(void *context, struct corering_bytes *value);
+
+/**
  * Every status, in the order of the header.
  */
-#define corering_status_ALL { CORERING_OK, CORERING_NOT_FOUND, CORERING_REFUSED, CORERING_END, CORERING_BUFFER_TOO_SMALL, CORERING_DAMAGED, CORERING_UNAVAILABLE, CORERING_ERROR_INVALID_ARGUMENT, CORERING_ERROR_INVALID_HANDLE, CORERING_ERROR_CLOSED, CORERING_ERROR_FORKED, CORERING_ERROR_ABI_MISMATCH, CORERING_ERROR_TOO_MANY_HANDLES, CORERING_ERROR_PANIC, CORERING_ERROR_KEY_TOO_LARGE, CORERING_ERROR_VALUE_TOO_LARGE, CORERING_ERROR_BATCH_TOO_LARGE, CORERING_ERROR_CROSS_SHARD, CORERING_ERROR_NOT_AN_INTEGER, CORERING_ERROR_OVERFLOW, CORERING_ERROR_BUSY, CORERING_ERROR_NO_SPACE, CORERING_ERROR_POISONED, CORERING_ERROR_LOCKED, CORERING_ERROR_CORRUPT, CORERING_ERROR_INCOMPATIBLE, CORERING_ERROR_UNSUPPORTED, CORERING_ERROR_IO, CORERING_ERROR_LOCK_HELD, CORERING_ERROR_LOCK_TIMEOUT, CORERING_ERROR_NOT_HELD, CORERING_ERROR_WRONG_TOKEN, CORERING_ERROR_LEASE_EXPIRED, CORERING_ERROR_FENCED, CORERING_ERROR_NO_SESSION, CORERING_ERROR_WRONG_SECRET, CORERING_ERROR_DEADLOCK, CORERING_ERROR_OTHER_PERMITS, CORERING_ERROR_COMPACTED, CORERING_ERROR_LAGGED, CORERING_ERROR_LOCK_NOT_YET, CORERING_ERROR_CONFLICT, CORERING_ERROR_TRANSACTION_ENDED, CORERING_ERROR_TRANSACTION_TOO_OLD, CORERING_ERROR_TRANSACTION_TOO_LARGE, CORERING_ERROR_NO_SAVEPOINT, CORERING_ERROR_READ_ONLY, CORERING_ERROR_CONDITION_FAILED, }
+#define corering_status_ALL { CORERING_OK, CORERING_NOT_FOUND, CORERING_REFUSED, CORERING_END, CORERING_BUFFER_TOO_SMALL, CORERING_DAMAGED, CORERING_UNAVAILABLE, CORERING_ERROR_INVALID_ARGUMENT, CORERING_ERROR_INVALID_HANDLE, CORERING_ERROR_CLOSED, CORERING_ERROR_FORKED, CORERING_ERROR_ABI_MISMATCH, CORERING_ERROR_TOO_MANY_HANDLES, CORERING_ERROR_PANIC, CORERING_ERROR_KEY_TOO_LARGE, CORERING_ERROR_VALUE_TOO_LARGE, CORERING_ERROR_BATCH_TOO_LARGE, CORERING_ERROR_CROSS_SHARD, CORERING_ERROR_NOT_AN_INTEGER, CORERING_ERROR_OVERFLOW, CORERING_ERROR_BUSY, CORERING_ERROR_NO_SPACE, CORERING_ERROR_POISONED, CORERING_ERROR_LOCKED, CORERING_ERROR_CORRUPT, CORERING_ERROR_INCOMPATIBLE, CORERING_ERROR_UNSUPPORTED, CORERING_ERROR_IO, CORERING_ERROR_LOCK_HELD, CORERING_ERROR_LOCK_TIMEOUT, CORERING_ERROR_NOT_HELD, CORERING_ERROR_WRONG_TOKEN, CORERING_ERROR_LEASE_EXPIRED, CORERING_ERROR_FENCED, CORERING_ERROR_NO_SESSION, CORERING_ERROR_WRONG_SECRET, CORERING_ERROR_DEADLOCK, CORERING_ERROR_OTHER_PERMITS, CORERING_ERROR_COMPACTED, CORERING_ERROR_LAGGED, CORERING_ERROR_LOCK_NOT_YET, CORERING_ERROR_CONFLICT, CORERING_ERROR_TRANSACTION_ENDED, CORERING_ERROR_TRANSACTION_TOO_OLD, CORERING_ERROR_TRANSACTION_TOO_LARGE, CORERING_ERROR_NO_SAVEPOINT, CORERING_ERROR_READ_ONLY, CORERING_ERROR_CONDITION_FAILED, CORERING_ERROR_STALE, CORERING_ERROR_UNKNOWN_ID, CORERING_ERROR_WRONG_STATE, CORERING_ERROR_CACHE_FULL, }
 
 #ifdef __cplusplus
 extern "C" {
@@ -3123,7 +4121,8 @@ corering_status corering_queue_reap(struct corering_queue *queue,
 /**
  * Frees a queue. Operations in flight continue and take effect. Their completions are dropped, as
  * are unreaped ones, so reap first to learn every outcome. Threads blocked in
- * `corering_queue_submit_and_wait` return CLOSED.
+ * `corering_queue_submit_and_wait` return CLOSED. Waits for messages, tasks and refills are
+ * cancelled.
  *
  * Owns: the handle becomes invalid and the descriptor is closed.
  * Writes: nothing.
@@ -3461,6 +4460,9 @@ corering_status corering_queue_release(struct corering_queue *queue,
  * completion still arrives, exactly once: LOCK_TIMEOUT, or the grant if that came first. In that
  * case the session holds the lock and must release it. All waits with this `user_data` are
  * cancelled.
+ *
+ * It also ends the wait of a message queue, saga or cache operation, as if it had timed out. One
+ * that has already found something still delivers it.
  *
  * Owns: nothing.
  * Writes: nothing.
@@ -4663,6 +5665,235 @@ corering_status corering_tuple_unpack(const void *key,
                                       struct corering_element *elements,
                                       size_t capacity,
                                       size_t *count);
+
+/**
+ * Frees a reply, and zeroes it. The reply in a completion is freed with its value instead.
+ *
+ * Owns: the reply and all that it points to become invalid.
+ * Writes: zeroes to `reply`.
+ * Threads: any.
+ * Status: OK, also for null and for a reply of zeroes; CLOSED if a copy of it was already freed;
+ *   INVALID_HANDLE if it is not one of the library's; FORKED.
+ * Safety: `reply` is null or points to a `corering_reply`.
+ */
+corering_status corering_reply_free(struct corering_reply *reply);
+
+/**
+ * Runs a message queue operation. `reply` may be null.
+ *
+ * Owns: the caller keeps `op`, and releases `reply` with `corering_reply_free`.
+ * Writes: `reply`, zeroes on failure.
+ * Threads: any; blocks for up to `wait_ms`, and until a write is as durable as requested. Closing
+ *   the database ends the wait with CLOSED.
+ * Status: OK; those that `corering_mq_kind` names; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
+ *   FORKED; READ_ONLY; VALUE_TOO_LARGE; BATCH_TOO_LARGE; TOO_MANY_HANDLES; BUSY; NO_SPACE;
+ *   POISONED; CORRUPT; IO.
+ * Safety: `op` begins with its size, and its pointers have the stated lengths; `reply` is null or
+ *   writable.
+ */
+corering_status corering_mq_call(struct corering_db *db,
+                                 const struct corering_mq_op *op,
+                                 struct corering_reply *reply);
+
+/**
+ * Adds a message queue write to a transaction, like a blind update. It runs at the commit and
+ * causes no conflict. If it fails there, the commit returns its status and writes nothing.
+ *
+ * Owns: the caller keeps `op`; its bytes are copied.
+ * Writes: to `index`, if not null, the position of the reply's `number` in the commit's results.
+ * Threads: one at a time per transaction; does not wait.
+ * Status: those of `corering_tx_append`; INVALID_ARGUMENT if `op` is no write or has a durability.
+ * Safety: `op` as for `corering_mq_call`; `index` is null or writable.
+ */
+corering_status corering_mq_in_tx(struct corering_tx *tx,
+                                  const struct corering_mq_op *op,
+                                  size_t *index);
+
+/**
+ * Like `corering_mq_in_tx`, for a batch.
+ *
+ * Owns: the caller keeps `op`; its bytes are copied.
+ * Writes: to `index`, if not null, the position of the reply's `number` in the commit's results.
+ * Threads: one at a time per batch; does not wait.
+ * Status: those of `corering_batch_append`; INVALID_ARGUMENT if `op` is no write or has a durability.
+ * Safety: `op` as for `corering_mq_call`; `index` is null or writable.
+ */
+corering_status corering_mq_in_batch(struct corering_batch *batch,
+                                     const struct corering_mq_op *op,
+                                     size_t *index);
+
+/**
+ * Like `corering_mq_call`, through a completion queue; see CORERING_OP_SERVICE.
+ * `corering_queue_cancel` ends its wait.
+ *
+ * Owns: the caller keeps `op`; its bytes are copied.
+ * Writes: nothing.
+ * Threads: any; does not wait for a write or for another client.
+ * Status: OK; BUSY if the completion queue is full; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
+ *   KEY_TOO_LARGE; VALUE_TOO_LARGE. The completion has the operation's own status.
+ * Safety: `op` as for `corering_mq_call`.
+ */
+corering_status corering_mq_submit(struct corering_queue *queue,
+                                   const struct corering_mq_op *op,
+                                   uint64_t user_data);
+
+/**
+ * Runs a saga operation. `reply` may be null.
+ *
+ * Owns: the caller keeps `op`, and releases `reply` with `corering_reply_free`.
+ * Writes: `reply`, zeroes on failure.
+ * Threads: any; blocks for up to `wait_ms`, and until a write is as durable as requested. Closing
+ *   the database ends the wait with CLOSED.
+ * Status: OK; those that `corering_saga_kind` names; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
+ *   FORKED; READ_ONLY; VALUE_TOO_LARGE; BATCH_TOO_LARGE; TOO_MANY_HANDLES; BUSY; NO_SPACE;
+ *   POISONED; CORRUPT; IO.
+ * Safety: `op` begins with its size, and its pointers have the stated lengths; `reply` is null or
+ *   writable.
+ */
+corering_status corering_saga_call(struct corering_db *db,
+                                   const struct corering_saga_op *op,
+                                   struct corering_reply *reply);
+
+/**
+ * Adds a saga write to a transaction, like a blind update. It runs at the commit and
+ * causes no conflict. If it fails there, the commit returns its status and writes nothing.
+ *
+ * Owns: the caller keeps `op`; its bytes are copied.
+ * Writes: to `index`, if not null, the position of the reply's `number` in the commit's results.
+ * Threads: one at a time per transaction; does not wait.
+ * Status: those of `corering_tx_append`; INVALID_ARGUMENT if `op` is no write or has a durability.
+ * Safety: `op` as for `corering_saga_call`; `index` is null or writable.
+ */
+corering_status corering_saga_in_tx(struct corering_tx *tx,
+                                    const struct corering_saga_op *op,
+                                    size_t *index);
+
+/**
+ * Like `corering_saga_in_tx`, for a batch.
+ *
+ * Owns: the caller keeps `op`; its bytes are copied.
+ * Writes: to `index`, if not null, the position of the reply's `number` in the commit's results.
+ * Threads: one at a time per batch; does not wait.
+ * Status: those of `corering_batch_append`; INVALID_ARGUMENT if `op` is no write or has a durability.
+ * Safety: `op` as for `corering_saga_call`; `index` is null or writable.
+ */
+corering_status corering_saga_in_batch(struct corering_batch *batch,
+                                       const struct corering_saga_op *op,
+                                       size_t *index);
+
+/**
+ * Like `corering_saga_call`, through a completion queue; see CORERING_OP_SERVICE.
+ * `corering_queue_cancel` ends its wait.
+ *
+ * Owns: the caller keeps `op`; its bytes are copied.
+ * Writes: nothing.
+ * Threads: any; does not wait for a write or for another client.
+ * Status: OK; BUSY if the completion queue is full; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
+ *   KEY_TOO_LARGE; VALUE_TOO_LARGE. The completion has the operation's own status.
+ * Safety: `op` as for `corering_saga_call`.
+ */
+corering_status corering_saga_submit(struct corering_queue *queue,
+                                     const struct corering_saga_op *op,
+                                     uint64_t user_data);
+
+/**
+ * Passes the barrier of a saga's step, which makes repeated and reordered calls harmless. `id` and
+ * `phase` are the task's `barrier_id` and `phase`. Commit the transaction whatever the verdict is.
+ * The barrier's state is kept for `retention_ms`, which must outlast the run; 0: for ever.
+ *
+ * Owns: the caller keeps the id.
+ * Writes: a `corering_verdict` to `verdict`, 0 on failure.
+ * Threads: one at a time per transaction.
+ * Status: OK; WRONG_STATE for a confirm without its action, or both a confirm and a compensation;
+ *   those of `corering_tx_get` and `corering_tx_put`, except NOT_FOUND.
+ * Safety: `id` has `id_len` bytes; `verdict` is writable.
+ */
+corering_status corering_tx_barrier(struct corering_tx *tx,
+                                    const void *id,
+                                    size_t id_len,
+                                    uint32_t phase,
+                                    uint64_t retention_ms,
+                                    uint32_t *verdict);
+
+/**
+ * Runs a cache operation. `reply` may be null.
+ *
+ * Owns: the caller keeps `op`, and releases `reply` with `corering_reply_free`.
+ * Writes: `reply`, zeroes on failure.
+ * Threads: any; blocks for up to `wait_ms`, and until a write is as durable as requested. Closing
+ *   the database ends the wait with CLOSED.
+ * Status: OK; those that `corering_cache_kind` names; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED;
+ *   FORKED; READ_ONLY; KEY_TOO_LARGE; VALUE_TOO_LARGE; CACHE_FULL; TOO_MANY_HANDLES; BUSY; NO_SPACE;
+ *   POISONED; CORRUPT; IO.
+ * Safety: `op` begins with its size, and its pointers have the stated lengths; `reply` is null or
+ *   writable.
+ */
+corering_status corering_cache_call(struct corering_db *db,
+                                    const struct corering_cache_op *op,
+                                    struct corering_reply *reply);
+
+/**
+ * Adds a cache write to a transaction, like a blind update. It runs at the commit and
+ * causes no conflict. If it fails there, the commit returns its status and writes nothing.
+ *
+ * Owns: the caller keeps `op`; its bytes are copied.
+ * Writes: to `index`, if not null, the position of the reply's `number` in the commit's results.
+ * Threads: one at a time per transaction; does not wait.
+ * Status: those of `corering_tx_append`; INVALID_ARGUMENT if `op` is no write or has a durability.
+ * Safety: `op` as for `corering_cache_call`; `index` is null or writable.
+ */
+corering_status corering_cache_in_tx(struct corering_tx *tx,
+                                     const struct corering_cache_op *op,
+                                     size_t *index);
+
+/**
+ * Like `corering_cache_in_tx`, for a batch.
+ *
+ * Owns: the caller keeps `op`; its bytes are copied.
+ * Writes: to `index`, if not null, the position of the reply's `number` in the commit's results.
+ * Threads: one at a time per batch; does not wait.
+ * Status: those of `corering_batch_append`; INVALID_ARGUMENT if `op` is no write or has a durability.
+ * Safety: `op` as for `corering_cache_call`; `index` is null or writable.
+ */
+corering_status corering_cache_in_batch(struct corering_batch *batch,
+                                        const struct corering_cache_op *op,
+                                        size_t *index);
+
+/**
+ * Like `corering_cache_call`, through a completion queue; see CORERING_OP_SERVICE.
+ * `corering_queue_cancel` ends its wait.
+ *
+ * Owns: the caller keeps `op`; its bytes are copied.
+ * Writes: nothing.
+ * Threads: any; does not wait for a write or for another client.
+ * Status: OK; BUSY if the completion queue is full; INVALID_ARGUMENT; INVALID_HANDLE; CLOSED; FORKED;
+ *   KEY_TOO_LARGE; VALUE_TOO_LARGE. The completion has the operation's own status.
+ * Safety: `op` as for `corering_cache_call`.
+ */
+corering_status corering_cache_submit(struct corering_queue *queue,
+                                      const struct corering_cache_op *op,
+                                      uint64_t user_data);
+
+/**
+ * Returns a cached value, or calls `load` and caches its result. Concurrent callers wait for that
+ * load, or get the stale value. `op` is a CORERING_CACHE_LOOKUP that may also have the `ttl_ms` and
+ * durability of a fill. Here a `wait_ms` of 0 means no timeout. A failed load releases its lease.
+ * A value that cannot be stored, or was invalidated during the load, is still returned.
+ *
+ * Owns: the caller releases `value` with `corering_value_free`. It keeps the loaded bytes, which
+ *   must be valid until this call returns.
+ * Writes: `value`, without a version or an expiry; zeroes on failure.
+ * Threads: any; blocks. `load` runs at most once, in the calling thread, and may call any function.
+ * Status: OK; the error that `load` returned; LOCK_TIMEOUT if another caller is still loading after
+ *   `wait_ms`; those of `corering_cache_call`.
+ * Safety: `op` as for `corering_cache_call`; `value` is writable; `load` can be called with
+ *   `context`, and returns: no `longjmp` or exception may leave it.
+ */
+corering_status corering_cache_get_or_load(struct corering_db *db,
+                                           const struct corering_cache_op *op,
+                                           corering_cache_loader load,
+                                           void *context,
+                                           struct corering_value *value);
 
 #ifdef __cplusplus
 }  // extern "C"

@@ -7,6 +7,7 @@ use std::ffi::c_void;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::db::{Db, corering_db};
+use crate::engine::services::{Call, Deferrable};
 use crate::engine::{
     BATCH_BYTES_MAX, CommitTs, Committed, Durability, Error, Keyspace, Kind, Pending, ScanRange, SessionKey, Update,
     WriteBatch,
@@ -91,6 +92,15 @@ impl Batch {
         self.writes.update(write.keyspace, key, update);
         summary.updates += 1;
         Ok(summary.updates - 1)
+    }
+
+    /// Adds a call of a service, and returns the index of its result.
+    pub(crate) fn call(&mut self, call: Call<impl Deferrable>) -> Result<usize, Failure> {
+        self.check_fits(call.bytes())?;
+        self.summary.keyspaces.insert(call.key().0);
+        self.writes.call(call);
+        self.summary.updates += 1;
+        Ok(self.summary.updates - 1)
     }
 
     pub(crate) fn delete_range(&mut self, range: ScanRange) -> Result<(), Failure> {

@@ -17,6 +17,8 @@ pub(crate) enum Failure {
     Abi { requested: u32 },
     TooManyHandles { limit: u64 },
     Panic(String),
+    Loader { returned: i32 },
+    LoadTimeout,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +62,10 @@ impl Failure {
             Failure::Abi { .. } => CORERING_ERROR_ABI_MISMATCH,
             Failure::TooManyHandles { .. } => CORERING_ERROR_TOO_MANY_HANDLES,
             Failure::Panic(_) => CORERING_ERROR_PANIC,
+            Failure::Loader { returned } => {
+                corering_status::from_number(*returned).unwrap_or(CORERING_ERROR_INVALID_ARGUMENT)
+            }
+            Failure::LoadTimeout => CORERING_ERROR_LOCK_TIMEOUT,
         }
     }
 }
@@ -83,6 +89,8 @@ impl fmt::Display for Failure {
             ),
             Failure::TooManyHandles { limit } => write!(f, "{limit} handles are open; close some"),
             Failure::Panic(text) => write!(f, "internal error in the library, please report it: {text}"),
+            Failure::Loader { returned } => write!(f, "the cache's loader returned {returned}"),
+            Failure::LoadTimeout => f.write_str("timed out while another caller was loading the key"),
         }
     }
 }

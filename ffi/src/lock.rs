@@ -547,6 +547,9 @@ pub unsafe extern "C" fn corering_queue_release(
 /// case the session holds the lock and must release it. All waits with this `user_data` are
 /// cancelled.
 ///
+/// It also ends the wait of a message queue, saga or cache operation, as if it had timed out. One
+/// that has already found something still delivers it.
+///
 /// Owns: nothing.
 /// Writes: nothing.
 /// Threads: any; does not wait.

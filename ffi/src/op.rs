@@ -10,6 +10,7 @@ use crate::engine::{
 use crate::failure::Failure;
 use crate::options;
 use crate::raw::{Caller, c_struct};
+use crate::reply::Reply;
 use crate::session::corering_session;
 use crate::status::corering_status::{self, *};
 use crate::update_buffered::publish_results;
@@ -18,7 +19,7 @@ use crate::value::corering_value;
 /// A byte slice in the program's memory.
 #[allow(non_camel_case_types)]
 #[repr(C)]
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default, PartialEq)]
 pub struct corering_bytes {
     pub data: *const c_void,
     pub len: usize,
@@ -101,6 +102,9 @@ pub enum corering_op_kind {
     CORERING_OP_RELEASE = 18,
     /// In results only: the session of `corering_queue_session_open`.
     CORERING_OP_SESSION_OPEN = 19,
+    /// In results only: a message queue, saga or cache operation. Unless the status is an error,
+    /// `value.data` points to an aligned `corering_reply`, which is valid until `value` is freed.
+    CORERING_OP_SERVICE = 20,
 }
 use corering_op_kind::*;
 
@@ -237,6 +241,7 @@ pub(crate) enum Outcome {
         expired: bool,
     },
     Session(corering_session),
+    Reply(Box<Reply>),
     NotFound,
     Done,
     Failed(Failure),
@@ -411,6 +416,10 @@ impl Outcome {
                     Err(failure) => result.status = failure.status(),
                 }
             }
+            Outcome::Reply(reply) => match (reply.status(), reply.publish_as_value()) {
+                (status, Ok(value)) => (result.status, result.value) = (status, value),
+                (_, Err(failure)) => result.status = failure.status(),
+            },
             Outcome::Put | Outcome::Done => {}
             Outcome::Deferred(evaluate) => return evaluate().into_c(user_data, kind),
             Outcome::Failed(failure) => {

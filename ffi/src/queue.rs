@@ -22,15 +22,18 @@ use rustix::event::{EventfdFlags, eventfd};
 use crate::batch::{Batch, corering_batch, lock};
 use crate::db::{Db, corering_db};
 use crate::engine::queue::Queue as Completions;
+use crate::engine::services::Cancel;
 use crate::engine::{
-    Acquire, Awaited, CommitTs, Committed, Error, Grant, Pending, PutIf, ValueRef, Wakes, WriteOptions,
+    Acquire, Awaited, Client, CommitTs, Committed, Error, Grant, Pending, PutIf, ValueRef, Wakes, WriteOptions,
 };
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
 use crate::op::{Action, Op, Outcome, corering_op, corering_op_kind, corering_result};
 use crate::options::{self, corering_write_options};
+use crate::polls::Polls;
 use crate::raw::{Caller, Out, Outs};
+use crate::reply::Reply;
 use crate::span;
 use crate::status::corering_status::{self, *};
 use crate::waits::LockWaits;
@@ -72,6 +75,7 @@ struct QueueState {
     listeners: Mutex<Listeners>,
     completed: Condvar,
     waits: LockWaits,
+    polls: Polls,
 }
 
 #[derive(Default)]
@@ -89,6 +93,13 @@ pub(crate) struct Queue {
     shared: Arc<QueueState>,
 }
 
+impl Drop for Queue {
+    /// An orphaned wait would take a message, task or lease that nobody can use.
+    fn drop(&mut self) {
+        self.shared.polls.cancel(0..=u64::MAX);
+    }
+}
+
 impl QueueState {
     fn new(capacity: u32) -> Result<QueueState, Failure> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
@@ -103,6 +114,7 @@ impl QueueState {
             listeners: Mutex::default(),
             completed: Condvar::new(),
             waits: LockWaits::default(),
+            polls: Polls::default(),
         })
     }
 
@@ -463,10 +475,30 @@ impl Queue {
         Ok(())
     }
 
-    /// Cancels the lock waits with this tag. Returns false if there are none.
+    /// Starts a service's wait, and registers it for [`Queue::cancel`].
+    pub(crate) fn submit_poll(
+        &self,
+        user_data: u64,
+        start: impl FnOnce(&Client) -> (Pending<Reply>, Cancel),
+    ) -> Result<(), Failure> {
+        self.reserve_wait()?;
+        let (id, kind) = (self.db.new_request_id(), corering_op_kind::CORERING_OP_SERVICE as u32);
+        let (pending, cancel) = start(&self.db.client);
+        let shared = Arc::clone(&self.shared);
+        shared.polls.insert(user_data, id, cancel);
+        pending.on_ready_among(move |reply, wakes| {
+            shared.polls.remove(user_data, id);
+            let outcome = reply.map(Box::new).map_or_else(|error| Outcome::Failed(error.into()), Outcome::Reply);
+            shared.complete_wait(Completion { user_data, kind, outcome }, wakes);
+        });
+        Ok(())
+    }
+
+    /// Cancels the lock and service waits with this tag. Returns false if there are none.
     pub(crate) fn cancel(&self, user_data: u64) -> Result<bool, Failure> {
         self.db.check_open()?;
-        Ok(self.shared.waits.cancel(&self.db.client, user_data)?)
+        let had_polls = self.shared.polls.cancel(user_data..=user_data);
+        Ok(self.shared.waits.cancel(&self.db.client, user_data)? || had_polls)
     }
 
     pub(crate) fn db(&self) -> &Db {
@@ -677,7 +709,8 @@ pub unsafe extern "C" fn corering_queue_reap(
 
 /// Frees a queue. Operations in flight continue and take effect. Their completions are dropped, as
 /// are unreaped ones, so reap first to learn every outcome. Threads blocked in
-/// `corering_queue_submit_and_wait` return CLOSED.
+/// `corering_queue_submit_and_wait` return CLOSED. Waits for messages, tasks and refills are
+/// cancelled.
 ///
 /// Owns: the handle becomes invalid and the descriptor is closed.
 /// Writes: nothing.

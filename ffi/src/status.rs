@@ -1,5 +1,6 @@
 //! Status codes. A number never changes its meaning.
 
+use crate::engine::services::Refusal;
 use crate::engine::{Error, LockError, TxError};
 
 /// The outcome of a call. Zero: success. Positive: success with a special result. Negative: an
@@ -114,13 +115,21 @@ pub enum corering_status {
     /// The condition of a conditional delete in a batch or a transaction does not hold; nothing was
     /// written; the message names the key.
     CORERING_ERROR_CONDITION_FAILED = -50,
+    /// The receipt or task token has timed out or was used already; nothing was written.
+    CORERING_ERROR_STALE = -60,
+    /// The prepared message or the run does not exist; nothing was written.
+    CORERING_ERROR_UNKNOWN_ID = -61,
+    /// The call contradicts an earlier decision or the run's state; nothing was written.
+    CORERING_ERROR_WRONG_STATE = -62,
+    /// The keyspace is at its cache limit, and its policy cannot evict enough; nothing was written.
+    CORERING_ERROR_CACHE_FULL = -63,
 }
 
 use corering_status::*;
 
 impl corering_status {
     /// Every status, in the order of the header.
-    pub const ALL: [corering_status; 48] = [
+    pub const ALL: [corering_status; 52] = [
         CORERING_OK,
         CORERING_NOT_FOUND,
         CORERING_REFUSED,
@@ -169,6 +178,10 @@ impl corering_status {
         CORERING_ERROR_NO_SAVEPOINT,
         CORERING_ERROR_READ_ONLY,
         CORERING_ERROR_CONDITION_FAILED,
+        CORERING_ERROR_STALE,
+        CORERING_ERROR_UNKNOWN_ID,
+        CORERING_ERROR_WRONG_STATE,
+        CORERING_ERROR_CACHE_FULL,
     ];
 
     /// The status with this number, if there is one.
@@ -231,6 +244,10 @@ impl corering_status {
             CORERING_ERROR_NO_SAVEPOINT => c"no_savepoint",
             CORERING_ERROR_READ_ONLY => c"read_only",
             CORERING_ERROR_CONDITION_FAILED => c"condition_failed",
+            CORERING_ERROR_STALE => c"stale",
+            CORERING_ERROR_UNKNOWN_ID => c"unknown_id",
+            CORERING_ERROR_WRONG_STATE => c"wrong_state",
+            CORERING_ERROR_CACHE_FULL => c"cache_full",
         }
     }
 
@@ -264,7 +281,13 @@ impl From<&Error> for corering_status {
         match error {
             Error::InvalidArgument { .. } if error.is_read_only() => CORERING_ERROR_READ_ONLY,
             Error::InvalidArgument { .. } if error.is_condition_failed() => CORERING_ERROR_CONDITION_FAILED,
-            Error::InvalidArgument { .. } => CORERING_ERROR_INVALID_ARGUMENT,
+            Error::InvalidArgument { .. } if error.is_cache_full() => CORERING_ERROR_CACHE_FULL,
+            Error::InvalidArgument { .. } => match error.refusal() {
+                Some((Refusal::Stale, _)) => CORERING_ERROR_STALE,
+                Some((Refusal::NotFound, _)) => CORERING_ERROR_UNKNOWN_ID,
+                Some((Refusal::WrongState, _)) => CORERING_ERROR_WRONG_STATE,
+                None => CORERING_ERROR_INVALID_ARGUMENT,
+            },
             Error::KeyTooLarge { .. } => CORERING_ERROR_KEY_TOO_LARGE,
             Error::ValueTooLarge { .. } => CORERING_ERROR_VALUE_TOO_LARGE,
             Error::BatchTooLarge { .. } => CORERING_ERROR_BATCH_TOO_LARGE,

@@ -136,6 +136,11 @@ static void *make_input(enum what what, struct call *call, corering_db *db)
     corering_load_options load_options;
     corering_load_entry load_entry = {NULL, 1, NULL, 1, 0};
     corering_load_stats load_stats = {sizeof load_stats, 0, 0, 0, 0, 0, 0};
+    static const corering_mq_new_message message = {.body = {TEXT("m")}};
+    static const corering_saga_step step = {.name = {TEXT("s")}};
+    corering_mq_op mq = {sizeof mq, CORERING_MQ_SEND, .queue = {TEXT("q")}, .count = 1, .messages = &message};
+    corering_saga_op saga = {sizeof saga, CORERING_SAGA_START, .saga = {TEXT("s")}, .plan = {.steps = &step, .steps_len = 1}};
+    corering_cache_op cache = {sizeof cache, CORERING_CACHE_INVALIDATE, .keyspace = 11, .key = {TEXT("c")}};
     char path[4096];
 
     memset(&session, 0, sizeof session);
@@ -211,6 +216,17 @@ static void *make_input(enum what what, struct call *call, corering_db *db)
         return copy_exact("\2k", 3);
     case EMPTY_REPORT:
         return copy_exact(&(corering_report){0}, sizeof(corering_report));
+    case MQ_OP:
+        return copy_exact(&mq, sizeof mq);
+    case SAGA_OP:
+        return copy_exact(&saga, sizeof saga);
+    case CACHE_OP:
+        return copy_exact(&cache, sizeof cache);
+    case LOOKUP_OP:
+        cache.kind = CORERING_CACHE_LOOKUP;
+        return copy_exact(&cache, sizeof cache);
+    case EMPTY_REPLY:
+        return copy_exact(&(corering_reply){0}, sizeof(corering_reply));
     case LOAD_OPTIONS:
         CHECK_OK(corering_load_options_init(&load_options, sizeof load_options));
         return copy_exact(&load_options, sizeof load_options);
@@ -282,6 +298,8 @@ static void release_outputs(const struct call *call)
             CHECK_OK(free_handle((enum what)(DB + (what - NEW_DB)), *(void **)out));
         } else if (what == NEW_VALUE) {
             CHECK_OK(corering_value_free(out));
+        } else if (what == NEW_REPLY) {
+            CHECK_OK(corering_reply_free(out));
         } else if (what == NEW_RESULT) {
             CHECK_OK(corering_value_free(&((corering_result *)out)->value));
         }

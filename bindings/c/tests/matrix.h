@@ -14,11 +14,11 @@ enum what {
     KEY, NUMBER_KEY, PATH, OPTIONS, WRITE_OPTIONS, READ_OPTIONS, SCAN_OPTIONS, KEYS, OPS, CONDITION,
     SESSION, SESSION_OPTIONS, LOCK_NAME, LOCK_OPTIONS, WATCH_OPTIONS, TX_OPTIONS, TX_ID, TX_USAGE, GUARDS,
     ELEMENT, PACKED_TUPLE, EMPTY_REPORT,
-    LOAD_OPTIONS, LOAD_ENTRIES,
+    LOAD_OPTIONS, LOAD_ENTRIES, MQ_OP, SAGA_OP, CACHE_OP, LOOKUP_OP, EMPTY_REPLY,
     /* inputs that the call also writes */
     LOAD_STATS, STATS, OWNED_VALUE,
     /* outputs */
-    PLAIN, NEW_DB, NEW_BATCH, NEW_SNAPSHOT, NEW_ITERATOR, NEW_QUEUE, NEW_WATCH, NEW_LOAD, NEW_TX, NEW_VALUE, NEW_RESULT,
+    PLAIN, NEW_DB, NEW_BATCH, NEW_SNAPSHOT, NEW_ITERATOR, NEW_QUEUE, NEW_WATCH, NEW_LOAD, NEW_TX, NEW_VALUE, NEW_RESULT, NEW_REPLY,
 };
 
 struct pointer {
@@ -202,6 +202,22 @@ CALL(transact) { return corering_transact(AT(0), AT(1), AT(2) != NULL ? put_call
 CALL(delete_range) { if (AT(1) != NULL) { ((corering_scan_options *)AT(1))->keyspace = 9; } return corering_delete_range(AT(0), AT(1), AT(2), AT(3)); }
 CALL(batch_delete_range) { return corering_batch_delete_range(AT(0), AT(1)); }
 CALL(tx_delete_range) { return corering_tx_delete_range(AT(0), AT(1)); }
+CALL(mq_call) { return corering_mq_call(AT(0), AT(1), AT(2)); }
+CALL(mq_in_tx) { return corering_mq_in_tx(AT(0), AT(1), AT(2)); }
+CALL(mq_in_batch) { return corering_mq_in_batch(AT(0), AT(1), AT(2)); }
+CALL(mq_submit) { return corering_mq_submit(AT(0), AT(1), 7); }
+CALL(saga_call) { return corering_saga_call(AT(0), AT(1), AT(2)); }
+CALL(saga_in_tx) { return corering_saga_in_tx(AT(0), AT(1), AT(2)); }
+CALL(saga_in_batch) { return corering_saga_in_batch(AT(0), AT(1), AT(2)); }
+CALL(saga_submit) { return corering_saga_submit(AT(0), AT(1), 7); }
+CALL(cache_call) { return corering_cache_call(AT(0), AT(1), AT(2)); }
+CALL(cache_in_tx) { return corering_cache_in_tx(AT(0), AT(1), AT(2)); }
+CALL(cache_in_batch) { return corering_cache_in_batch(AT(0), AT(1), AT(2)); }
+CALL(cache_submit) { return corering_cache_submit(AT(0), AT(1), 7); }
+CALL(reply_free) { return corering_reply_free(AT(0)); }
+CALL(tx_barrier) { return corering_tx_barrier(AT(0), AT(1), LEN(0), CORERING_PHASE_ACTION, 0, AT(2)); }
+static int32_t load_callback(void *context, corering_bytes *value) { (void)context; *value = (corering_bytes){TEXT("v")}; return 0; }
+CALL(cache_get_or_load) { return corering_cache_get_or_load(AT(0), AT(1), AT(2) != NULL ? load_callback : NULL, AT(3), AT(4)); }
 CALL(keyspace_open) { return corering_keyspace_open(AT(0), AT(1), LEN(0), 0, AT(2)); }
 CALL(keyspace_list) { uint32_t number; (void)corering_keyspace_open(AT(0), TEXT("listed"), 0, &number); return corering_keyspace_list(AT(0), AT(1)); }
 CALL(keyspace_drop) { uint32_t number; (void)corering_keyspace_open(AT(0), AT(1), LEN(0), 0, &number); return corering_keyspace_drop(AT(0), AT(1), LEN(0)); }
@@ -423,6 +439,21 @@ static const struct function functions[] = {
     F(tuple_unpack, OK, OK, POINTERS(IN(key, PACKED_TUPLE, INVALID), OUT_BUFFER(buffer, PLAIN, 3, INVALID), OUT_ARRAY(elements, PLAIN, corering_element), OUT(count, PLAIN, size_t, INVALID)), LENGTHS({"capacity", 1, SHORT}, {"key_len", 3, OK})),
     /* It has no current change. */
     F(watch_previous, INVALID, INVALID, POINTERS(HANDLE(watch, WATCH), OUT(previous, PLAIN, corering_change, INVALID)), NONE),
+    F(mq_call, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(op, MQ_OP, INVALID), OUT(reply, NEW_REPLY, corering_reply, OK)), NONE),
+    F(mq_in_tx, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(op, MQ_OP, INVALID), OUT(index, PLAIN, size_t, OK)), NONE),
+    F(mq_in_batch, OK, CLOSED, POINTERS(HANDLE(batch, BATCH), IN(op, MQ_OP, INVALID), OUT(index, PLAIN, size_t, OK)), NONE),
+    F(mq_submit, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), IN(op, MQ_OP, INVALID)), NONE),
+    F(saga_call, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(op, SAGA_OP, INVALID), OUT(reply, NEW_REPLY, corering_reply, OK)), NONE),
+    F(saga_in_tx, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(op, SAGA_OP, INVALID), OUT(index, PLAIN, size_t, OK)), NONE),
+    F(saga_in_batch, OK, CLOSED, POINTERS(HANDLE(batch, BATCH), IN(op, SAGA_OP, INVALID), OUT(index, PLAIN, size_t, OK)), NONE),
+    F(saga_submit, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), IN(op, SAGA_OP, INVALID)), NONE),
+    F(cache_call, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(op, CACHE_OP, INVALID), OUT(reply, NEW_REPLY, corering_reply, OK)), NONE),
+    F(cache_in_tx, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(op, CACHE_OP, INVALID), OUT(index, PLAIN, size_t, OK)), NONE),
+    F(cache_in_batch, OK, CLOSED, POINTERS(HANDLE(batch, BATCH), IN(op, CACHE_OP, INVALID), OUT(index, PLAIN, size_t, OK)), NONE),
+    F(cache_submit, OK, CLOSED, POINTERS(HANDLE(queue, QUEUE), IN(op, CACHE_OP, INVALID)), NONE),
+    F(reply_free, OK, OK, POINTERS(IN(reply, EMPTY_REPLY, OK)), NONE),
+    F(tx_barrier, OK, CLOSED, POINTERS(HANDLE(tx, TX), IN(id, KEY, INVALID), OUT(verdict, PLAIN, uint32_t, INVALID)), LENGTHS({"id_len", 1, INVALID})),
+    F(cache_get_or_load, OK, CLOSED, POINTERS(HANDLE(db, DB), IN(op, LOOKUP_OP, INVALID), IN(load, KEY, INVALID), IN(context, KEY, OK), OUT(value, NEW_VALUE, corering_value, INVALID)), NONE),
 };
 
 enum { FUNCTIONS = sizeof functions / sizeof functions[0] };

@@ -39,6 +39,14 @@ const FILES: &[&str] = &[
     "messages",
     "maintenance",
     "tuple",
+    "mq_types",
+    "saga_types",
+    "cache_types",
+    "reply",
+    "mq",
+    "saga",
+    "barrier",
+    "cache",
 ];
 
 fn generated() -> String {
@@ -103,8 +111,7 @@ fn the_headers_are_c11_and_cpp17_without_a_warning() {
     std::fs::write(&c, "#include <corering.h>\n#include <corering.h>\nint main(void) { return (int)CORERING_OK; }\n")
         .unwrap();
     let cpp = dir.path().join("only_the_header.cpp");
-    let text =
-        "#include <corering.h>\n#include <corering.hpp>\n#include <corering.hpp>\nint main() { return CORERING_OK; }\n";
+    let text = "#include <corering.h>\n#include <corering.hpp>\n#include <corering/services.hpp>\nint main() { return CORERING_OK; }\n";
     std::fs::write(&cpp, text).unwrap();
     for compiler in ["cc", "clang"] {
         compile(compiler, &["-std=c11"], &c);

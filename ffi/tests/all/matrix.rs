@@ -51,7 +51,10 @@ fn rows_of(header: &str) -> BTreeSet<String> {
         }
         for parameter in &parameters {
             let name = name_of(parameter);
-            if parameter.contains('*') || parameter.starts_with("corering_tx_function ") {
+            if parameter.contains('*')
+                || parameter.starts_with("corering_tx_function ")
+                || parameter.starts_with("corering_cache_loader ")
+            {
                 row("null", name);
             }
             if parameter.starts_with("size_t ") && !parameter.contains('*') {

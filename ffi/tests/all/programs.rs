@@ -31,6 +31,18 @@ fn blind_updates_work_from_c() {
 }
 
 #[test]
+fn queues_sagas_and_caches_work_from_c() {
+    let dir = test_dir("services-c");
+    run(&compile("c/tests/services.c", &[], dir.path()), dir.path());
+}
+
+#[test]
+fn queues_sagas_and_caches_work_from_cpp() {
+    let dir = test_dir("services-cpp");
+    run(&compile("cpp/tests/services.cpp", &[], dir.path()), dir.path());
+}
+
+#[test]
 fn options_take_effect_or_are_refused() {
     let dir = test_dir("options-c");
     run(&compile("c/tests/options.c", &[], dir.path()), dir.path());

@@ -135,6 +135,11 @@ const ADDED: [(u32, &[&str]); 2] = [
             "corering_batch_expire",
             "corering_batch_incr",
             "corering_batch_put_sequential",
+            "corering_cache_call",
+            "corering_cache_get_or_load",
+            "corering_cache_in_batch",
+            "corering_cache_in_tx",
+            "corering_cache_submit",
             "corering_check",
             "corering_count",
             "corering_delete_if",
@@ -150,19 +155,36 @@ const ADDED: [(u32, &[&str]); 2] = [
             "corering_keyspace_drop",
             "corering_keyspace_list",
             "corering_keyspace_open",
+            "corering_load_begin",
+            "corering_load_commit",
+            "corering_load_free",
+            "corering_load_options_init",
+            "corering_load_progress",
+            "corering_load_put",
+            "corering_load_put_many",
             "corering_message_count",
             "corering_message_fd",
+            "corering_mq_call",
+            "corering_mq_in_batch",
+            "corering_mq_in_tx",
+            "corering_mq_submit",
             "corering_next_message",
             "corering_queue_release",
             "corering_queue_session_open",
+            "corering_reply_free",
             "corering_report_free",
             "corering_restore_reached",
+            "corering_saga_call",
+            "corering_saga_in_batch",
+            "corering_saga_in_tx",
+            "corering_saga_submit",
             "corering_salvage",
             "corering_session_persist",
             "corering_transact_results",
             "corering_tuple_pack",
             "corering_tuple_unpack",
             "corering_tx_append",
+            "corering_tx_barrier",
             "corering_tx_commit_results",
             "corering_tx_count",
             "corering_tx_delete_if",
@@ -171,13 +193,6 @@ const ADDED: [(u32, &[&str]); 2] = [
             "corering_tx_incr",
             "corering_tx_put_sequential",
             "corering_watch_previous",
-            "corering_load_begin",
-            "corering_load_commit",
-            "corering_load_free",
-            "corering_load_options_init",
-            "corering_load_progress",
-            "corering_load_put",
-            "corering_load_put_many",
         ],
     ),
 ];
@@ -303,6 +318,10 @@ fn status_numbers_are_stable() {
         (-44, "no_savepoint"),
         (-45, "read_only"),
         (-50, "condition_failed"),
+        (-60, "stale"),
+        (-61, "unknown_id"),
+        (-62, "wrong_state"),
+        (-63, "cache_full"),
     ];
     for (number, name) in pinned {
         let status = corering_status::from_number(number).unwrap_or_else(|| panic!("{number} is gone"));
@@ -376,7 +395,69 @@ fn enum_and_constant_values_are_stable() {
 /// Sizes and offsets as a C compiler sees them on a 64-bit machine. Option structs may grow at the
 /// end; the others may not.
 #[test]
+fn the_numbers_of_services_are_stable() {
+    macro_rules! pinned {
+        ($type:ident: $($name:ident $number:literal),*) => { $(assert_eq!($type::$name as u32, $number);)* };
+    }
+    pinned! { corering_mq_kind:
+        CORERING_MQ_SEND 1, CORERING_MQ_RECEIVE 2, CORERING_MQ_ACK 3, CORERING_MQ_REJECT 4, CORERING_MQ_EXTEND 5,
+        CORERING_MQ_PREPARE 6, CORERING_MQ_COMMIT 7, CORERING_MQ_ROLLBACK 8, CORERING_MQ_CHECK 9,
+        CORERING_MQ_DEAD_LETTERS 10, CORERING_MQ_REDRIVE 11, CORERING_MQ_DISCARD 12, CORERING_MQ_CONFIGURE 13,
+        CORERING_MQ_STATS 14, CORERING_MQ_PURGE 15, CORERING_MQ_DELETE 16, CORERING_MQ_LIST 17
+    }
+    pinned! { corering_mq_retry:
+        CORERING_MQ_RETRY_BACKOFF 0, CORERING_MQ_RETRY_AFTER 1, CORERING_MQ_RETRY_NEVER 2
+    }
+    pinned! { corering_mq_changes:
+        CORERING_MQ_SET_VISIBILITY 1, CORERING_MQ_SET_MAX_ATTEMPTS 2, CORERING_MQ_SET_BACKOFF 4,
+        CORERING_MQ_SET_BACKOFF_MAX 8, CORERING_MQ_SET_DEDUP_WINDOW 16
+    }
+    pinned! { corering_saga_kind:
+        CORERING_SAGA_START 1, CORERING_SAGA_CLAIM 2, CORERING_SAGA_COMPLETE 3, CORERING_SAGA_FAIL 4,
+        CORERING_SAGA_EXTEND 5, CORERING_SAGA_ABORT 6, CORERING_SAGA_RESUME 7, CORERING_SAGA_GET 8,
+        CORERING_SAGA_RUNS 9, CORERING_SAGA_STATS 10, CORERING_SAGA_DELETE 11, CORERING_SAGA_LIST 12
+    }
+    pinned! { corering_saga_flags:
+        CORERING_SAGA_TCC 1, CORERING_SAGA_PERMANENT 2, CORERING_SAGA_SKIP 4, CORERING_SAGA_ONLY_PARKED 8,
+        CORERING_SAGA_FORCE 16
+    }
+    pinned! { corering_phase:
+        CORERING_PHASE_ACTION 1, CORERING_PHASE_CONFIRM 2, CORERING_PHASE_COMPENSATE 3
+    }
+    pinned! { corering_run_state:
+        CORERING_RUN_RUNNING 1, CORERING_RUN_CONFIRMING 2, CORERING_RUN_COMPENSATING 3, CORERING_RUN_PARKED 4,
+        CORERING_RUN_COMPLETED 5, CORERING_RUN_COMPENSATED 6
+    }
+    pinned! { corering_cache_kind:
+        CORERING_CACHE_LOOKUP 1, CORERING_CACHE_FILL 2, CORERING_CACHE_ABANDON 3, CORERING_CACHE_INVALIDATE 4,
+        CORERING_CACHE_REVOKE 5, CORERING_CACHE_SET_LIMIT 6, CORERING_CACHE_STATS 7, CORERING_CACHE_ACCESS 8
+    }
+    pinned! { corering_lookup:
+        CORERING_LOOKUP_HIT 1, CORERING_LOOKUP_LOAD 2, CORERING_LOOKUP_STALE 3, CORERING_LOOKUP_BUSY 4
+    }
+    pinned! { corering_eviction_policy:
+        CORERING_POLICY_NOEVICTION 0, CORERING_POLICY_ALLKEYS_LRU 1, CORERING_POLICY_ALLKEYS_LFU 2,
+        CORERING_POLICY_ALLKEYS_RANDOM 3, CORERING_POLICY_VOLATILE_LRU 4, CORERING_POLICY_VOLATILE_LFU 5,
+        CORERING_POLICY_VOLATILE_RANDOM 6, CORERING_POLICY_VOLATILE_TTL 7, CORERING_POLICY_ALLKEYS_LRM 8,
+        CORERING_POLICY_VOLATILE_LRM 9
+    }
+    pinned! { corering_verdict:
+        CORERING_VERDICT_PROCEED 1, CORERING_VERDICT_REPEATED 2, CORERING_VERDICT_NOTHING_TO_COMPENSATE 3,
+        CORERING_VERDICT_ALREADY_COMPENSATED 4
+    }
+}
+
+#[test]
 fn struct_layouts_are_stable() {
+    assert_eq!(size_of::<corering_mq_op>(), 200);
+    assert_eq!(size_of::<corering_saga_op>(), 160);
+    assert_eq!(size_of::<corering_cache_op>(), 112);
+    assert_eq!(size_of::<corering_reply>(), 144);
+    assert_eq!(size_of::<corering_mq_new_message>(), 72);
+    assert_eq!(size_of::<corering_mq_message>(), 112);
+    assert_eq!(size_of::<corering_mq_sent>(), 16);
+    assert_eq!(size_of::<corering_saga_step>(), 32);
+    assert_eq!(size_of::<corering_saga_run>(), 168);
     assert_eq!(size_of::<corering_value>(), 40);
     assert_eq!(offset_of!(corering_value, owner), 32);
     assert_eq!(size_of::<corering_entry>(), 48);

@@ -211,6 +211,22 @@ class ConditionFailedError(Error):
     """The condition of a `delete_if` in a batch or a transaction did not hold; nothing was written."""
 
 
+class StaleError(Error):
+    """The receipt or task token has timed out or was used already; nothing was written."""
+
+
+class UnknownIdError(Error):
+    """The prepared message or the run does not exist; nothing was written."""
+
+
+class WrongStateError(Error):
+    """The call contradicts an earlier decision or the run's state; nothing was written."""
+
+
+class CacheFullError(Error):
+    """The keyspace is at its cache limit, and its policy cannot evict enough; nothing was written."""
+
+
 class CompactedError(Error):
     """The requested changes are no longer retained. The watch's `progress` is the earliest version
     to watch from.
@@ -268,6 +284,10 @@ class _Classes:
         lib.CORERING_ERROR_CONDITION_FAILED: ConditionFailedError,
         lib.CORERING_ERROR_COMPACTED: CompactedError,
         lib.CORERING_ERROR_LAGGED: LaggedError,
+        lib.CORERING_ERROR_STALE: StaleError,
+        lib.CORERING_ERROR_UNKNOWN_ID: UnknownIdError,
+        lib.CORERING_ERROR_WRONG_STATE: WrongStateError,
+        lib.CORERING_ERROR_CACHE_FULL: CacheFullError,
     }
 
 
