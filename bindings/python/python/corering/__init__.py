@@ -18,12 +18,15 @@ from . import aio as aio
 from . import recipes as recipes
 from ._native import ffi as _ffi
 from ._native import lib as _lib
+from .cache_types import CacheStats, KeyAccess, Lookup
+from .caching import Cache
 from .database import Batch, Database, Snapshot, restore
 from .database import open_database as open
 from .errors import (
     AbiMismatchError,
     BatchTooLargeError,
     BusyError,
+    CacheFullError,
     ClosedError,
     CompactedError,
     ConditionFailedError,
@@ -56,14 +59,17 @@ from .errors import (
     PanicError,
     PoisonedError,
     ReadOnlyError,
+    StaleError,
     TooManyHandlesError,
     TransactionEndedError,
     TransactionError,
     TransactionTooLargeError,
     TransactionTooOldError,
+    UnknownIdError,
     UnsupportedError,
     ValueTooLargeError,
     WrongSecretError,
+    WrongStateError,
     WrongTokenError,
 )
 from .keyspaces import Keyspace
@@ -71,8 +77,13 @@ from .loading import Load, LoadProgress
 from .locks import Lock, LockEntry, LockPart, Loss, Session, SessionInfo, SessionKey
 from .maintenance import Finding, Report, check, destroy, salvage
 from .operations import Operation, Result
+from .queue_types import DeadLetter, Message, NewMessage, QueueStats, Receipt, Sent, Undecided
+from .queues import MessageQueue
+from .saga_types import PermanentFailure, Run, SagaStats, Started, Task, Verdict
+from .sagas import Saga
 from .scanning import Scan
 from .settings import Condition, Durability, Entry, Estimate, FullEntry, PutIf, Restored, Stats, Value
+from .sql_barrier import SqlBarrier
 from .transactions import Savepoint, Transaction, Usage
 from .tuples import pack, pack_range, unpack
 from .updates import Deferred
@@ -90,6 +101,9 @@ __all__ = [
     "Batch",
     "BatchTooLargeError",
     "BusyError",
+    "Cache",
+    "CacheFullError",
+    "CacheStats",
     "Change",
     "ClosedError",
     "CompactedError",
@@ -99,6 +113,7 @@ __all__ = [
     "CorruptError",
     "CrossShardError",
     "Database",
+    "DeadLetter",
     "DeadlockError",
     "Deferred",
     "Durability",
@@ -115,6 +130,7 @@ __all__ = [
     "InvalidArgumentError",
     "InvalidHandleError",
     "IoError",
+    "KeyAccess",
     "KeyTooLargeError",
     "Keyspace",
     "LaggedError",
@@ -129,7 +145,11 @@ __all__ = [
     "LockPart",
     "LockTimeoutError",
     "LockedError",
+    "Lookup",
     "Loss",
+    "Message",
+    "MessageQueue",
+    "NewMessage",
     "NoSavepointError",
     "NoSessionError",
     "NoSpaceError",
@@ -138,31 +158,46 @@ __all__ = [
     "Operation",
     "OtherPermitsError",
     "PanicError",
+    "PermanentFailure",
     "PoisonedError",
     "PutIf",
+    "QueueStats",
     "ReadOnlyError",
+    "Receipt",
     "Report",
     "Restored",
     "Result",
+    "Run",
+    "Saga",
+    "SagaStats",
     "Savepoint",
     "Scan",
+    "Sent",
     "Session",
     "SessionInfo",
     "SessionKey",
     "Snapshot",
+    "SqlBarrier",
+    "StaleError",
+    "Started",
     "Stats",
+    "Task",
     "TooManyHandlesError",
     "Transaction",
     "TransactionEndedError",
     "TransactionError",
     "TransactionTooLargeError",
     "TransactionTooOldError",
+    "Undecided",
+    "UnknownIdError",
     "UnsupportedError",
     "Usage",
     "Value",
     "ValueTooLargeError",
+    "Verdict",
     "Watch",
     "WrongSecretError",
+    "WrongStateError",
     "WrongTokenError",
     "aio",
     "check",

@@ -23,6 +23,8 @@ from .async_loading import AsyncLoad as AsyncLoad
 from .async_scanning import AsyncCursor as AsyncCursor
 from .async_scanning import AsyncScan as AsyncScan
 from .batch import Writes
+from .caching import AsyncCache as AsyncCache
+from .calls import Name
 from .completions import Completions, closed_error
 from .database import Batch, Database, Snapshot, open_database
 from .errors import ClosedError, Error, NotHeldError
@@ -30,7 +32,10 @@ from .loading import LoadProgress
 from .locks import DEFAULT_TTL, Lock, LockEntry, LockPart, Loss, Session, SessionInfo, SessionKey, session_options
 from .maintenance import Report
 from .operations import Operation, Result
+from .queues import AsyncMessageQueue as AsyncMessageQueue
 from .ranges import Bounds, Selection
+from .sagas import AsyncSaga as AsyncSaga
+from .sagas import SagaOptions
 from .settings import (
     RAISES,
     Buffer,
@@ -538,14 +543,14 @@ class AsyncDatabase(Completions):
             return int(lib.corering_queue_acquire(self._queue, session._key, name, len(name), options, at))
 
         at, outcome = await self._begin(send)
-        self._lock_waits.add(at)
+        self._cancellable.add(at)
         try:
             done = await asyncio.shield(outcome)
         except asyncio.CancelledError:
             await asyncio.shield(self._cancel_acquire(lock, at, outcome))
             raise
         finally:
-            self._lock_waits.discard(at)
+            self._cancellable.discard(at)
         if done.error is not None:
             raise closed_error() if self._closing else done.error
         lock.granted(done.version)
@@ -580,10 +585,6 @@ class AsyncDatabase(Completions):
             # Only the queue is closed. The session lives on, and must not keep the lock.
             await self._loop.run_in_executor(None, session._release_grant, name, hold.token)
 
-    async def _cancel(self, at: int) -> None:
-        while lib.corering_queue_cancel(self._queue, at) == lib.CORERING_ERROR_BUSY:
-            await asyncio.sleep(0.001)
-
     async def next_loss(self, session: Session) -> Loss:
         """Like `Session.next_loss`, but waits without a thread: `await db.next_loss(lock.session)`.
         Only one task at a time may wait per session.
@@ -594,6 +595,28 @@ class AsyncDatabase(Completions):
                 return loss
             key = session._key
             await self._await(lambda at: int(lib.corering_queue_lost(self._queue, key, at)))  # noqa: B023 (called at once)
+
+    # -- queues, sagas and caches --
+
+    def queue(self, name: Name, *, durability: Optional[DurabilityLike] = None) -> AsyncMessageQueue:
+        """Like `Database.queue`."""
+        return AsyncMessageQueue(self._db, name, durability)._on(self)
+
+    async def queues(self) -> list[str]:
+        """Like `Database.queues`, in another thread."""
+        return await self._in_thread(self._db.queues)
+
+    def saga(self, name: Name, **options: Unpack[SagaOptions]) -> AsyncSaga:
+        """Like `Database.saga`."""
+        return AsyncSaga(self._db, name, **options)._on(self)
+
+    async def sagas(self) -> list[str]:
+        """Like `Database.sagas`, in another thread."""
+        return await self._in_thread(self._db.sagas)
+
+    def cache(self, keyspace: KeyspaceLike, *, durability: Optional[DurabilityLike] = None) -> AsyncCache:
+        """Like `Database.cache`."""
+        return AsyncCache(self._db, keyspace, durability)._on(self)
 
     # -- watches --
 
@@ -617,7 +640,7 @@ class AsyncDatabase(Completions):
                 waiting = self._open.pop(at, None)
                 if waiting is not None and not waiting.done():
                     waiting.set_exception(closed_error())
-            for at in list(self._lock_waits):
+            for at in list(self._cancellable):
                 await self._cancel(at)
             if self._open:
                 await asyncio.wait(set(self._open.values()))

@@ -23,7 +23,7 @@ from .settings import (
     keyspace_number,
     write_options,
 )
-from .updates import Deferred, Updates, resolve, take_results
+from .updates import Deferred, Updates, buffering_function, resolve, take_results
 
 
 class Writes:
@@ -36,7 +36,7 @@ class Writes:
         self.updates: list[Deferred[Any]] = []
 
     def add(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]]) -> None:
-        call = getattr(lib, "corering_batch_" + name)
+        call = buffering_function("batch", name)
         if update is None:
             check(call(self.raw, *arguments))
         else:

@@ -36,10 +36,10 @@ class Completions:
         self._count = ffi.new("size_t *")
         self._open: dict[int, asyncio.Future[Result]] = {}
         self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()
-        #: Tags in `_open` of waits on other parties, such as another transaction, and of lock
-        #: waits, which can be cancelled.
+        #: Tags in `_open` of waits on other parties, such as another transaction, and of lock and
+        #: service waits, which can be cancelled.
         self._waits: set[int] = set()
-        self._lock_waits: set[int] = set()
+        self._cancellable: set[int] = set()
         self._next = 0
         self._closing = False
         self._closed = False
@@ -48,6 +48,15 @@ class Completions:
         # A duplicate, because the database may be closed first, or be wrapped twice in one loop.
         self._message_file = open(os.dup(fd[0]), "rb", buffering=0)  # noqa: SIM115 (closed by `_stop_messages`)
         self._loop.add_reader(self._message_file, self._forward_messages)
+
+    @staticmethod
+    def _of_running_loop(db: Database) -> Completions:
+        """The queue for coroutines that have no `AsyncDatabase`. It lives as long as the loop is open."""
+        loop = id(asyncio.get_running_loop())
+        queue: Optional[Completions] = db._home.loop_queues.get(loop)
+        if queue is None:
+            queue = db._home.loop_queues[loop] = Completions(db, 1024)
+        return queue
 
     def _forward_messages(self) -> None:
         if not self._db._home.messages.forward():
@@ -132,6 +141,10 @@ class Completions:
         future: asyncio.Future[Result] = self._loop.create_future()
         self._open[at] = future
         return at, future
+
+    async def _cancel(self, at: int) -> None:
+        while lib.corering_queue_cancel(self._queue, at) == lib.CORERING_ERROR_BUSY:
+            await asyncio.sleep(0.001)
 
     async def _turn(self) -> None:
         """Waits until a completion was reaped."""

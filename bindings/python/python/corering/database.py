@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union, overl
 from . import settings
 from ._native import Target, ffi, lib
 from .batch import Batch as Batch
+from .caching import Cache
+from .calls import Name, list_names
 from .compiled import compiled, new_target
 from .errors import check, error
 from .holding import Parties
@@ -37,8 +39,10 @@ from .locks import (
     session_list,
 )
 from .operations import Operation, Result, run
+from .queues import MessageQueue
 from .ranges import Bounds, delete_options
 from .reading import Reader
+from .sagas import Saga, SagaOptions
 from .settings import (
     RAISES,
     Buffer,
@@ -394,6 +398,35 @@ class Database(Reader):
         """Deletes a named keyspace with all its keys, in constant time. Returns whether it existed."""
         raw = encode_name(name)
         return bool(self._check(lib.corering_keyspace_drop(self._db, raw, len(raw))) == lib.CORERING_OK)
+
+    # -- queues, sagas and caches --
+
+    def queue(self, name: Name, *, durability: Optional[DurabilityLike] = None) -> MessageQueue:
+        """Returns the message queue with this name of 1 to 255 bytes. Its first write creates it."""
+        return MessageQueue(self, name, durability)
+
+    def queues(self) -> list[str]:
+        """The names of the message queues, in order."""
+        return list_names(self, "mq", lib.CORERING_MQ_LIST, "queue")
+
+    def saga(self, name: Name, **options: Unpack[SagaOptions]) -> Saga:
+        """Returns a new definition of the saga with this name; add its steps with `Saga.step`.
+
+        With `tcc`, each step is confirmed once all actions have succeeded. The pause after a failure
+        doubles from `backoff` (1 s) to `backoff_max` (300 s). A run compensates unless its actions
+        succeed within `timeout` (no limit). It is parked after `park_after` attempts (10) of a
+        confirm or compensation. An ended run is remembered for `retention` (7 days). Each run keeps
+        the steps and settings with which it started.
+        """
+        return Saga(self, name, **options)
+
+    def sagas(self) -> list[str]:
+        """The names of the sagas, in order."""
+        return list_names(self, "saga", lib.CORERING_SAGA_LIST, "saga")
+
+    def cache(self, keyspace: KeyspaceLike, *, durability: Optional[DurabilityLike] = None) -> Cache:
+        """Returns the cache calls of a keyspace: `db.cache(db.keyspace("pages"))`."""
+        return Cache(self, keyspace, durability)
 
     # -- watches --
 

@@ -34,6 +34,8 @@ class Home:
         self.messages = Messages(db, path)
         #: The open watches.
         self.watches: weakref.WeakSet[object] = weakref.WeakSet()
+        #: Completion queues, by the id of their event loop.
+        self.loop_queues: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self.keep_alive_thread = KeepAliveThread(db)
         self._idle: list[_Queue] = []
 
@@ -121,7 +123,7 @@ class _Queue:
         return True
 
     def cancel(self) -> None:
-        """Cancels a lock wait and reaps its completion, if anything was submitted."""
+        """Cancels a lock or service wait and reaps its completion, if anything was submitted."""
         while lib.corering_queue_cancel(self.raw, _TAG) == lib.CORERING_ERROR_BUSY:
             time.sleep(0.001)
         if not self.count[0]:

@@ -140,8 +140,18 @@ class Result:
         return self.status == 0
 
 
+@dataclass(frozen=True)
+class ServiceResult(Result):
+    """The completion of a queue, saga or cache operation."""
+
+    #: The corering_value that holds its corering_reply. It is freed with this object.
+    reply: Any = None
+
+
 def result(raw: Any) -> Result:
     """Converts a corering_result and frees its value."""
+    if raw.kind == lib.CORERING_OP_SERVICE and raw.status >= 0:
+        return ServiceResult(status=raw.status, reply=ffi.gc(ffi.new("corering_value *", raw.value), lib.corering_value_free))
     data = bytes(ffi.buffer(raw.value.data, raw.value.len)) if raw.value.data != ffi.NULL else None
     lib.corering_value_free(ffi.addressof(raw, "value"))
     status: int = raw.status

@@ -12,11 +12,14 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Union, overload
 
 from ._native import ffi, lib
+from .calls import Name, optional_ms
 from .errors import Error, check
 from .home import Home
+from .keyspaces import encode_name
 from .locks import Session
 from .operations import Result
 from .ranges import Selection, range_options
+from .saga_types import Verdict, phase_number
 from .scanning import Scan, open_scan
 from .settings import (
     Buffer,
@@ -38,7 +41,7 @@ from .settings import (
     read_options,
     write_options,
 )
-from .updates import Deferred, Updates, resolve, take_results
+from .updates import Deferred, Updates, buffering_function, resolve, take_results
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -198,7 +201,7 @@ class TransactionBase(Updates):
         return bool(status == lib.CORERING_OK)
 
     def _add(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]] = None) -> None:
-        call = getattr(lib, "corering_tx_" + name)
+        call = buffering_function("tx", name)
         if update is None:
             check(call(self._tx, *arguments))
         else:
@@ -215,6 +218,17 @@ class TransactionBase(Updates):
         check(lib.corering_tx_count(self._tx, options, count))
         del kept
         return int(count[0])
+
+    def barrier(self, id: Name, phase: str, *, retention: Optional[Span] = None) -> Verdict:
+        """Makes repeated and reordered calls of a saga's step harmless: do the work only
+        `if tx.barrier(task.barrier_id, task.phase):`, and commit in any case.
+
+        Its state is kept for `retention`, which must outlast the run, or else for ever. Raises
+        `WrongStateError` for a confirm without its action, or both a confirm and a compensation.
+        """
+        raw, verdict = encode_name(id), ffi.new("uint32_t *")
+        check(lib.corering_tx_barrier(self._tx, raw, len(raw), phase_number(phase), optional_ms(retention, "retention") or 0, verdict))
+        return Verdict(verdict[0])
 
     def guard(self, guard: Guards) -> None:
         """The commit takes effect only if these locks are held at that moment, else it fails with `FencedError`."""

@@ -55,6 +55,11 @@ def take_results(value: Any) -> bytes:
         lib.corering_value_free(value)
 
 
+def buffering_function(target: str, name: str) -> Any:
+    """The C function that adds the update or service operation `name` to a "batch" or "tx"."""
+    return getattr(lib, f"corering_{name}_in_{target}" if name in ("mq", "saga", "cache") else f"corering_{target}_{name}")
+
+
 class Updates:
     """The writes that batches and transactions have in common.
 
@@ -66,7 +71,7 @@ class Updates:
     _db: Any
 
     def _add(self, name: str, arguments: tuple[Any, ...], update: Optional[Deferred[Any]] = None) -> None:
-        """Calls `corering_batch_<name>` or `corering_tx_<name>`."""
+        """Calls the `buffering_function` of `name`."""
         raise NotImplementedError
 
     def _add_update(self, name: str, convert: Callable[[int], T], *arguments: Any) -> Deferred[T]:

@@ -1,0 +1,131 @@
+"""The decorator of `Cache.memoize`.
+
+Guards: the key of a call depends only on the types and values of its arguments: not on the process,
+on object identity, on the order of a set or dict, or on how the arguments were passed.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import decimal
+import enum
+import functools
+import hashlib
+import inspect
+import pathlib
+import uuid
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, Callable, Optional, Protocol, TypeVar, Union, cast
+
+from .working import finished
+
+T = TypeVar("T")
+
+if TYPE_CHECKING:
+    from typing_extensions import ParamSpec
+
+    from .caching import AsyncCache, Cache
+
+    P = ParamSpec("P")
+    R_co = TypeVar("R_co", covariant=True)
+
+    class Memoized(Protocol[P, R_co]):
+        """For a coroutine function, `invalidate` and `cache_clear` are awaited too."""
+
+        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+        def __get__(self, instance: object, owner: Optional[type] = None) -> Memoized[..., R_co]: ...
+        def cache_key(self, *args: P.args, **kwargs: P.kwargs) -> bytes: ...
+        def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+        def cache_clear(self) -> Any: ...
+
+
+class Serializer(Protocol):
+    def dumps(self, value: Any, /) -> Union[bytes, str]: ...
+    def loads(self, data: bytes, /) -> Any: ...
+
+
+def _content(value: Any) -> bytes:
+    if isinstance(value, enum.Enum):
+        return _encode(value.value)
+    if isinstance(value, (bytes, bytearray)):
+        return bytes(value)
+    if isinstance(value, str):
+        return value.encode("utf-8", "surrogatepass")
+    if isinstance(value, int):
+        return b"%x" % value
+    if isinstance(value, (datetime.datetime, datetime.time)):
+        return _encode((value.isoformat(), value.fold, getattr(value.tzinfo, "key", None)))
+    if value is None or isinstance(
+        value, (float, complex, decimal.Decimal, uuid.UUID, pathlib.PurePath, datetime.date, datetime.timedelta)
+    ):
+        return _content(str(value))
+    if isinstance(value, (tuple, list, OrderedDict)):
+        return b"".join(map(_encode, value.items() if isinstance(value, dict) else value))
+    if isinstance(value, (set, frozenset, dict)):
+        return b"".join(sorted(map(_encode, value.items() if isinstance(value, dict) else value)))
+    if dataclasses.is_dataclass(type(value)):
+        return _encode({field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
+    raise TypeError(f"an argument of type {type(value).__name__} has no stable cache key; pass key=function to memoize")
+
+
+def _encode(value: object) -> bytes:
+    content = _content(value)
+    return f"{type(value).__module__}.{type(value).__qualname__}:{len(content)}:".encode() + content
+
+
+@dataclasses.dataclass
+class Memoizer:
+    """Decorates a function, and gives it `invalidate(*args)`, `cache_clear()` and `cache_key(*args)`."""
+
+    cache: Cache
+    async_cache: Callable[[], AsyncCache]
+    name: Optional[str]
+    key: Optional[Callable[..., object]]
+    serializer: Serializer
+    options: dict[str, Any]
+
+    def __call__(self, function: Callable[P, T]) -> Memoized[P, T]:
+        if self.name is None and (getattr(function, "__name__", "<lambda>") == "<lambda>" or inspect.ismethod(function)):
+            raise TypeError(f"{function!r} has no unique name; pass name= to memoize")
+        name = f"{function.__module__}.{function.__qualname__}" if self.name is None else self.name
+        prefix, signature = f"memoize:{name}\0".encode(), inspect.signature(function)
+        call = cast(Callable[..., Any], function)
+
+        def cache_key(*args: Any, **kwargs: Any) -> bytes:
+            bound = signature.bind(*args, **kwargs)
+            bound.apply_defaults()
+            identity = dict(bound.arguments) if self.key is None else self.key(*bound.args, **bound.kwargs)
+            return prefix + hashlib.sha256(_encode(identity)).digest()
+
+        def cached(*args: Any, **kwargs: Any) -> Any:
+            def load() -> bytes:
+                return self._dump(finished(call(*args, **kwargs)))
+
+            return self.serializer.loads(self.cache.get_or_load(cache_key(*args, **kwargs), load, **self.options))
+
+        async def cached_async(*args: Any, **kwargs: Any) -> Any:
+            async def load() -> bytes:
+                return self._dump(await call(*args, **kwargs))
+
+            return self.serializer.loads(await self.async_cache().get_or_load(cache_key(*args, **kwargs), load, **self.options))
+
+        def invalidate(*args: Any, **kwargs: Any) -> bool:
+            return self.cache.invalidate(cache_key(*args, **kwargs))
+
+        async def invalidate_async(*args: Any, **kwargs: Any) -> bool:
+            return await self.async_cache().invalidate(cache_key(*args, **kwargs))
+
+        async def clear_async() -> None:
+            await self.async_cache().clear(prefix)
+
+        is_async = inspect.iscoroutinefunction(call)
+        wrapper: Any = functools.wraps(call)(cached_async if is_async else cached)
+        wrapper.cache_key = cache_key
+        wrapper.invalidate = invalidate_async if is_async else invalidate
+        wrapper.cache_clear = clear_async if is_async else functools.partial(self.cache.clear, prefix)
+        return cast("Memoized[P, T]", wrapper)
+
+    def _dump(self, value: object) -> bytes:
+        data = self.serializer.dumps(value)
+        return data.encode() if isinstance(data, str) else data

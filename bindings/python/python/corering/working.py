@@ -1,0 +1,59 @@
+"""The loop of saga workers and of checkers of prepared messages."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections.abc import Awaitable
+from typing import Any, Callable
+
+from .errors import ClosedError, Error
+from .messages import logger
+
+_RETRY_SECONDS = 1.0
+
+
+def _should_retry(error: Error) -> bool:
+    if isinstance(error, ClosedError):
+        return False
+    if not error.retryable:
+        raise error
+    logger.warning("a worker will retry: %s", error)
+    return True
+
+
+def repeat(step: Callable[[], bool]) -> None:
+    """Calls `step` until it returns false or the database is closed. Outlasts a full disk."""
+    while True:
+        try:
+            if not step():
+                return
+        except Error as error:
+            if not _should_retry(error):
+                return
+            time.sleep(_RETRY_SECONDS)
+
+
+async def repeat_async(step: Callable[[], Awaitable[bool]]) -> None:
+    while True:
+        try:
+            if not await step():
+                return
+        except Error as error:
+            if not _should_retry(error):
+                return
+            await asyncio.sleep(_RETRY_SECONDS)
+
+
+def finished(result: Any) -> Any:
+    """Refuses the result of a callback that has not done its work yet."""
+    if inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise TypeError(f"{result!r} was returned: run async functions with the database of corering.aio")
+    return result
+
+
+async def awaited(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result

@@ -1,0 +1,129 @@
+"""Cache limits, refills and memoization."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import itertools
+import json
+import threading
+from pathlib import Path
+from typing import Any
+
+import corering
+import pytest
+from corering import aio
+
+
+def test_a_limit_evicts_or_refuses(db: corering.Database) -> None:
+    pages = db.keyspace("pages")
+    cache = db.cache(pages, durability="none")
+    cache.set_limit(100_000, "allkeys-lfu")
+    for n in range(400):
+        cache.get_or_load(b"%d" % n, lambda: bytes(1000))
+    stats = cache.stats()
+    assert (stats.limit_bytes, stats.policy, stats.refills_stored) == (100_000, "allkeys-lfu", 400)
+    assert stats.evicted_keys > 0 and stats.used_bytes < 200_000
+    cache.set_limit(1000, "noeviction")
+    with pytest.raises(corering.CacheFullError):
+        pages[b"k"] = bytes(5000)
+    for _ in range(2):
+        assert cache.get_or_load(b"k", lambda: bytes(5000), timeout=0) == bytes(5000)
+    cache.set_limit(1 << 30)
+    assert pages.setdefault(b"hot", b"v") == pages[b"hot"] and cache.access(b"hot")
+    cache.set_limit(None)
+    assert cache.stats().limit_bytes is None and cache.access(b"hot") is None
+
+
+def test_an_invalidation_refuses_the_refill(db: corering.Database) -> None:
+    cache = db.cache(0)
+
+    def load() -> bytes:
+        with pytest.raises(TimeoutError):
+            cache.get_or_load(b"k", bytes, timeout=0.01)
+        with db.transaction() as tx:
+            cache.invalidate_in(tx, b"k")
+        return b"old"
+
+    assert cache.get_or_load(b"k", load) == b"old" and b"k" not in db
+    with pytest.raises(ZeroDivisionError):
+        cache.get_or_load(b"k", lambda: bytes(1 // 0))
+    assert cache.get_or_load(b"k", bytes, timeout=0) == b"" and cache.invalidate(b"k", stale=600)
+    assert cache.get_or_load(b"k", lambda: cache.get_or_load(b"k", load, stale=3600) + b"new", ttl=600, stale=3600) == b"new"
+    assert cache.lookup(b"k", stale=3600) == corering.Lookup("hit", b"new", 0)
+
+
+@pytest.mark.parametrize("first_load, count", [("succeeds", 10_000), ("fails", 10), ("is cancelled", 10)])
+def test_tasks_that_miss_one_key_share_one_load(db: corering.Database, first_load: str, count: int) -> None:
+    loads = []
+
+    async def load() -> bytes:
+        loads.append(threading.active_count())
+        if len(loads) == 1 and first_load == "fails":
+            raise OSError
+        if len(loads) == 1 and first_load == "is cancelled" and (task := asyncio.current_task()):
+            task.cancel()
+        return await asyncio.sleep(0.01, b"v")
+
+    async def main() -> list[Any]:
+        async with aio.AsyncDatabase(db) as adb:
+            misses = (adb.cache(1).get_or_load(b"k", load, lease=3600, timeout=120) for _ in range(count))
+            return await asyncio.gather(*misses, return_exceptions=True)
+
+    threads, failed = threading.active_count(), first_load != "succeeds"
+    assert asyncio.run(main()).count(b"v") == count - failed
+    assert len(loads) == 1 + failed and max(loads) <= threads
+
+
+def test_memoize_keys_depend_only_on_types_and_values(db: corering.Database) -> None:
+    calls = itertools.count()
+
+    @db.cache(1).memoize(name="f", serializer=json)
+    def f(a: object, b: int = 2) -> int:
+        return next(calls)
+
+    assert f(1) == f(1, 2) == f(b=2, a=1) == 0 and f({"x": 1, "y": 2}) == f({"y": 2, "x": 1})
+    distinct = [
+        1,
+        1.0,
+        True,
+        "1",
+        b"1",
+        (1,),
+        [1],
+        {1},
+        None,
+        ("a", "b"),
+        ("ab",),
+        Path("1"),
+        corering.Verdict(1),
+        corering.KeyAccess(1, 1),
+    ]
+    assert len(set(map(f, distinct))) == len(distinct)
+    assert f.cache_key({"x", "y", "z"}).hex()[-16:] == "324d6dcae88b7777"
+    assert f.invalidate(a=1) and f(1) != 0
+    db.put(b"other", b"", keyspace=1)
+    f.cache_clear()
+    assert list(db.keys(keyspace=1)) == [b"other"]
+    with pytest.raises(TypeError, match="key=function"):
+        f(object())
+    with pytest.raises(TypeError, match="name="):
+        db.cache(1).memoize()(lambda: 1)
+
+
+def test_a_memoized_coroutine_works_in_any_loop(db: corering.Database) -> None:
+    calls = []
+
+    class Users:
+        @db.cache(1).memoize(ttl=600, key=lambda _, id: id)
+        async def find(self, id: int) -> None:
+            calls.append(id)
+
+    async def main() -> None:
+        await asyncio.gather(*(Users().find(7) for _ in range(20)))
+        assert await Users.find.invalidate(None, 7)
+        await Users.find.cache_clear()
+
+    for _ in range(2):
+        asyncio.run(main())
+    assert calls == [7, 7] and inspect.iscoroutinefunction(Users.find)
