@@ -4,7 +4,7 @@
 use std::io::Write as _;
 use std::path::PathBuf;
 
-use corering_daemon::cli::{backup, bench, chaos, cluster, locks, offline, salvage};
+use corering_daemon::cli::{backup, bench, cache, chaos, cluster, locks, offline, salvage};
 use corering_daemon::{cli, logging, server};
 use corering_exec::exit::Failure;
 use corering_exec::{config, exit};
@@ -31,6 +31,7 @@ fn main() {
         Some(("backup", matches)) => backup::run_backup(matches),
         Some(("restore", matches)) => backup::run_restore(matches),
         Some(("salvage", matches)) => salvage::run(matches),
+        Some(("cache", matches)) => cache::run(matches),
         Some(("locks", matches)) => locks::run(matches),
         Some(("queues", matches)) => cli::services::run_queues(matches),
         Some(("sagas", matches)) => cli::services::run_sagas(matches),

@@ -105,6 +105,9 @@ impl From<Error> for CommandError {
             Error::NoSpace { .. } => CommandError::text(format!("MISCONF {error}")),
             Error::Lock(cause) => CommandError::text(format!("{} {cause}", lock_code(cause))),
             Error::Tx(cause) => CommandError::text(format!("{} {cause}", tx_code(cause))),
+            _ if error.is_cache_full() => {
+                CommandError::fixed("OOM command not allowed when used memory > 'maxmemory'.")
+            }
             _ => CommandError::text(match error.refusal() {
                 Some((Refusal::Stale, detail)) => format!("STALE {detail}"),
                 Some((Refusal::NotFound, detail)) => format!("NOTFOUND {detail}"),

@@ -35,6 +35,7 @@ pub enum Event {
     RenameTo,
     CopyTo,
     Expired,
+    Evicted,
     /// The key was created.
     New,
     /// A client read a key that does not exist.
@@ -61,6 +62,7 @@ impl Event {
             Event::RenameTo => "rename_to",
             Event::CopyTo => "copy_to",
             Event::Expired => "expired",
+            Event::Evicted => "evicted",
             Event::New => "new",
             Event::Missed => "keymiss",
             Event::Collection { name, .. } => name,
@@ -72,6 +74,7 @@ impl Event {
             Event::Set | Event::SetRange | Event::Append | Event::IncrBy | Event::IncrByFloat => '$',
             Event::Del | Event::Expire | Event::Persist | Event::RenameFrom | Event::RenameTo | Event::CopyTo => 'g',
             Event::Expired => 'x',
+            Event::Evicted => 'e',
             Event::New => 'n',
             Event::Missed => 'm',
             Event::Collection { class, .. } => class,

@@ -20,6 +20,7 @@ pub mod deadlines;
 pub mod entry_range;
 pub mod errors;
 pub mod events;
+pub mod eviction;
 pub mod exec_batch;
 pub mod executor;
 pub mod exit;

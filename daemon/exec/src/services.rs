@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use corering_engine::Error;
 use corering_engine::runtime::cgroup;
+use corering_engine::{CacheLimit, Durability, Error};
+use parking_lot::Mutex;
 
 use super::ages::KeyAges;
 use super::blocked_clients::BlockedClients;
@@ -58,6 +59,8 @@ pub struct KeyspaceServices {
     pub ages: KeyAges,
     /// When hash fields expire.
     pub field_expiry: FieldExpiry,
+    /// The shared limit and the durability level that eviction uses.
+    pub(crate) eviction_settings: Mutex<Option<(Option<CacheLimit>, Durability)>>,
     started: Instant,
     stopping: AtomicBool,
 }
@@ -79,6 +82,7 @@ impl KeyspaceServices {
             key_counts: KeyCounts::default(),
             ages: KeyAges::default(),
             field_expiry: FieldExpiry::new(memory / 16),
+            eviction_settings: Mutex::default(),
             started: Instant::now(),
             stopping: AtomicBool::new(false),
         }

@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod bench;
+pub mod cache;
 pub mod chaos;
 pub mod cluster;
 mod connect;
@@ -34,6 +35,7 @@ pub fn command() -> Command {
         .subcommand(backup::backup_command())
         .subcommand(backup::restore_command())
         .subcommand(salvage::command())
+        .subcommand(cache::command())
         .subcommand(locks::command())
         .subcommand(services::queues_command())
         .subcommand(services::sagas_command())

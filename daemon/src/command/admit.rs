@@ -6,8 +6,8 @@ use corering_resp::{Protocol, Request};
 use super::admin::monitor;
 use super::admin::pubsub::allowed_while_subscribed;
 use super::lock::guard;
-use super::permissions;
 use super::table::CommandEntry;
+use super::{cache_rules, permissions};
 use crate::command::spec::{CommandGroup, Flags};
 use crate::connection::session::Session;
 
@@ -32,7 +32,7 @@ pub fn admit(session: &Session, entry: &CommandEntry, request: Request<'_>, orig
         && session.login().may_do_all()
         && !session.info().is_subscriber()
     {
-        return Ok(());
+        return cache_rules::apply(session, entry, request, origin);
     }
     admit_by_rules(session, entry, request, origin)
 }
@@ -45,6 +45,7 @@ fn admit_by_rules(session: &Session, entry: &CommandEntry, request: Request<'_>,
     {
         admit_one(session, inner, rest, origin)?;
     }
+    cache_rules::apply(session, entry, request, origin)?;
     if session.is_observed() {
         monitor::before_command(session, entry, request, origin);
     }

@@ -11,8 +11,8 @@ use corering_types::string::{bitmaps, hyperloglog, hyperloglog_debug, lcs, multi
 use corering_types::zset::{geo, set_ops, sorted_sets};
 
 use super::admin::{
-    acl, client, config as config_command, connection, debug, docs, latency, memory, modules, monitor, multi_node,
-    pubsub, scripts, server, slow_log,
+    acl, cache_limits, client, config as config_command, connection, debug, docs, latency, memory, modules, monitor,
+    multi_node, pubsub, scripts, server, slow_log,
 };
 use super::functions;
 use super::lock::{guard, locks, sessions};
@@ -69,6 +69,7 @@ fn families() -> Vec<&'static [Command]> {
         monitor::COMMANDS,
         debug::COMMANDS,
         memory::COMMANDS,
+        cache_limits::COMMANDS,
         modules::COMMANDS,
         multi_node::COMMANDS,
         latency::COMMANDS,

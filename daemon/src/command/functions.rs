@@ -20,7 +20,7 @@ use corering_resp::{Protocol, Reply, Request, Value};
 use corering_types::args::integer;
 use futures_lite::future;
 
-use super::script::{EVAL, EVAL_RO, KEYS, KEYS_RO, PreparedScript, execute, row, setup};
+use super::script::{EVAL, EVAL_RO, KEYS, KEYS_RO, PreparedScript, WhenFull, execute, row, setup};
 use crate::command::spec::{Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
@@ -380,6 +380,11 @@ pub(super) fn prepare(
         source: Arc::clone(&library.body),
         key_count,
         read_only: function.is_read_only(),
+        when_full: if function.flags.iter().any(|flag| flag == b"allow-oom") {
+            WhenFull::Allow
+        } else {
+            WhenFull::RefuseScript
+        },
         kind: SourceKind::Function(function.name),
     })
 }

@@ -5,6 +5,7 @@
 
 pub mod admin;
 pub mod admit;
+pub mod cache_rules;
 pub mod dispatch;
 pub mod families;
 mod foreign;

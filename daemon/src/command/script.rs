@@ -22,7 +22,7 @@ use super::admit::{Origin, admit};
 use super::permissions;
 use super::script_scheduler::ScriptScheduler;
 use super::table::CommandEntry;
-use super::{functions, run, services, table};
+use super::{cache_rules, functions, run, services, table};
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::registry::ClientFlags;
 use crate::connection::session::Session;
@@ -114,6 +114,17 @@ async fn run_cached(session: &mut Session, request: Request<'_>, read_only: bool
     execute(session, request, &prepared).await
 }
 
+/// What a script may do in a full database.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WhenFull {
+    /// It declares no flags. Commands that need space are refused until it has written.
+    RefuseFirstWrite,
+    /// It does not start, unless it is read-only.
+    RefuseScript,
+    /// It declares `allow-oom`.
+    Allow,
+}
+
 /// A script or function that has been validated and is ready to run.
 pub(super) struct PreparedScript {
     pub kind: SourceKind,
@@ -121,6 +132,7 @@ pub(super) struct PreparedScript {
     pub source: Arc<[u8]>,
     pub key_count: usize,
     pub read_only: bool,
+    pub when_full: WhenFull,
 }
 
 impl PreparedScript {
@@ -140,13 +152,14 @@ impl PreparedScript {
 
     fn new(request: Request<'_>, sha: Sha, source: &[u8], read_only: bool) -> Result<PreparedScript, CommandError> {
         let key_count = parse_key_count(request)?;
-        let (source, declares_no_writes) = parse_shebang(source)?;
+        let (source, declares_no_writes, when_full) = parse_shebang(source)?;
         Ok(PreparedScript {
             kind: SourceKind::Script,
             sha,
             source: source.into(),
             key_count,
             read_only: read_only || declares_no_writes,
+            when_full,
         })
     }
 
@@ -175,6 +188,7 @@ impl PreparedScript {
         };
         let (selected, protocol) = (session.keyspace(), session.protocol());
         let mut response = HostResponse::Continue;
+        let mut checks_space = self.when_full != WhenFull::Allow;
         let result = loop {
             let script_request = match script.resume(response) {
                 ScriptStatus::Finished(Ok(reply)) => break AttemptResult::Done(reply),
@@ -191,7 +205,7 @@ impl PreparedScript {
                 }
                 HostRequest::Call { args: words, protocol } => {
                     session.swap_protocol(protocol);
-                    match call_command(session, attempt, scheduler, &words, self.read_only).await {
+                    match call_command(session, attempt, scheduler, &words, self.read_only, &mut checks_space).await {
                         Ok(AttemptResult::Done(value)) => HostResponse::Reply(value),
                         // The script can handle a command's error. Backpressure or an engine
                         // failure ends the attempt.
@@ -251,13 +265,22 @@ pub(super) fn compile(session: &Session, sha: &Sha, source: &[u8]) -> Result<(),
 
 /// Returns whether a script declares that it does not write, in its shebang line or in its library.
 pub fn declares_read_only(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
-    let prepared = match entry.command.name {
+    declared(session, entry, request).is_ok_and(|prepared| prepared.read_only)
+}
+
+/// Returns whether a script's flags forbid starting it in a full database.
+pub fn declares_growth(session: &Session, entry: &CommandEntry, request: Request<'_>) -> bool {
+    declared(session, entry, request)
+        .is_ok_and(|prepared| !prepared.read_only && prepared.when_full == WhenFull::RefuseScript)
+}
+
+fn declared(session: &Session, entry: &CommandEntry, request: Request<'_>) -> Result<PreparedScript, CommandError> {
+    match entry.command.name {
         "fcall" | "fcall_ro" => functions::prepare(session, request, false),
         name if name.starts_with("evalsha") => PreparedScript::from_cache(session, request, false),
         _ => parse_key_count(request)
             .and_then(|_| PreparedScript::new(request, Sha::of(request.arg(1)), request.arg(1), false)),
-    };
-    prepared.is_ok_and(|prepared| prepared.read_only)
+    }
 }
 
 /// Whether a command runs a script.
@@ -299,10 +322,10 @@ fn parse_key_count(request: Request<'_>) -> Result<usize, CommandError> {
     }
 }
 
-/// Returns the script without its shebang line (`#!lua flags=no-writes`), if it has one, and
-/// whether the script is read-only.
-pub(super) fn parse_shebang(source: &[u8]) -> Result<(&[u8], bool), CommandError> {
-    let Some(rest) = source.strip_prefix(b"#!") else { return Ok((source, false)) };
+/// Returns the script without its shebang line (`#!lua flags=no-writes`), if it has one, whether
+/// the script is read-only, and what it may do in a full database.
+pub(super) fn parse_shebang(source: &[u8]) -> Result<(&[u8], bool, WhenFull), CommandError> {
+    let Some(rest) = source.strip_prefix(b"#!") else { return Ok((source, false, WhenFull::RefuseFirstWrite)) };
     if !rest.contains(&b'\n') {
         return Err(CommandError::fixed("ERR Invalid script shebang"));
     }
@@ -312,7 +335,7 @@ pub(super) fn parse_shebang(source: &[u8]) -> Result<(&[u8], bool), CommandError
     if engine != "lua" {
         return Err(CommandError::text(format!("ERR Unexpected engine in script shebang: #!{engine}")));
     }
-    let mut read_only = false;
+    let (mut read_only, mut when_full) = (false, WhenFull::RefuseScript);
     for word in words {
         let Some(flags) = word.strip_prefix("flags=") else {
             return Err(CommandError::text(format!("ERR Unknown lua shebang option: {word}")));
@@ -320,12 +343,13 @@ pub(super) fn parse_shebang(source: &[u8]) -> Result<(&[u8], bool), CommandError
         for flag in flags.split(',').filter(|flag| !flag.is_empty()) {
             match flag {
                 "no-writes" => read_only = true,
-                "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
+                "allow-oom" => when_full = WhenFull::Allow,
+                "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
                 other => return Err(CommandError::text(format!("ERR Unexpected flag in script shebang: {other}"))),
             }
         }
     }
-    Ok((shebang::body(source), read_only))
+    Ok((shebang::body(source), read_only, when_full))
 }
 
 pub(super) async fn execute(session: &mut Session, request: Request<'_>, prepared: &PreparedScript) -> CommandResult {
@@ -384,6 +408,7 @@ async fn call_command(
     scheduler: &mut ScriptScheduler,
     words: &[Vec<u8>],
     read_only: bool,
+    checks_space: &mut bool,
 ) -> Result<AttemptResult, CommandError> {
     let owned = OwnedRequest::from_args(words);
     let request = owned.request();
@@ -393,6 +418,10 @@ async fn call_command(
         return Err(CommandError::fixed("ERR Wrong number of args calling Redis command from script"));
     }
     admit(session, entry, request, Origin::Script { read_only })?;
+    if *checks_space {
+        cache_rules::check_space(session, [(entry, request)])?;
+        *checks_space = !entry.command.flags.has(Flags::WRITE);
+    }
     if let "publish" | "spublish" = entry.command.name {
         let audience = if entry.command.name == "publish" { Audience::All } else { Audience::Shard };
         let receivers = attempt.publish(session.ctx(), audience, request.arg(1), request.arg(2));

@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 use corering_resp::Request;
 use hashbrown::DefaultHashBuilder;
 
+use crate::command::cache_rules::ReadKeys;
 use crate::command::families;
 use crate::command::spec::Command;
 
@@ -22,6 +23,7 @@ pub struct CommandEntry {
     pub subcommands: EntryMap,
     /// Its index in [`CommandTable::names`].
     pub index: u32,
+    pub read_keys: ReadKeys,
 }
 
 pub struct CommandTable {
@@ -53,7 +55,8 @@ impl CommandTable {
             .iter()
             .map(|sub| (sub.name.as_bytes(), CommandTable::build_entry(sub, Some(command.name), names)))
             .collect();
-        CommandEntry { command, full_name, upper: command.name.to_ascii_uppercase(), subcommands, index }
+        let read_keys = ReadKeys::of(command, parent.unwrap_or(command.name));
+        CommandEntry { command, full_name, upper: command.name.to_ascii_uppercase(), subcommands, index, read_keys }
     }
 }
 

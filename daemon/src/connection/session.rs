@@ -399,6 +399,7 @@ impl Session {
             shared.services.expiries.clear(None);
         }
         shared.services.set_settings(settings);
+        shared.services.configure_eviction(self.client());
         self.refresh_settings();
     }
 

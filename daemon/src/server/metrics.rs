@@ -5,6 +5,7 @@
 //! admit the newest.
 
 mod backups;
+mod caches;
 mod http;
 mod services;
 
@@ -186,6 +187,7 @@ fn render(sources: &MetricSources) -> Option<String> {
         services::write(&shared.engine.client(), &mut text);
         write_process(&shared.services.settings().dir, &mut text);
         write_engine(&shared, &mut text);
+        caches::write(&shared.engine.client(), &mut text);
     } else {
         write_process(&sources.node.as_ref()?.1, &mut text);
     }

@@ -100,6 +100,7 @@ impl Service {
             cluster,
         };
         let shared = Arc::new(Shared::new(engine.clone(), init));
+        shared.services.configure_eviction(&client);
         functions::load_stored_libraries(&client, &shared.scripts.functions)?;
         let threads = Arc::new(ServingThreads::new(engine.shard_count()));
         let lock_sessions = Arc::clone(&shared.lock_sessions);

@@ -8,7 +8,7 @@ use crate::common::cluster::Cluster;
 use crate::common::{Client, until};
 
 /// Waits until a node other than `former` leads. Returns a client of that node, and its index.
-fn connect_to_next_leader(cluster: &Cluster, former: usize) -> (Client, usize) {
+pub fn connect_to_next_leader(cluster: &Cluster, former: usize) -> (Client, usize) {
     let mut next = None;
     until("another node leads", || {
         next = cluster.roles().iter().position(|role| role == "leads").filter(|at| *at != former);

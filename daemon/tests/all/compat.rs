@@ -651,7 +651,9 @@ fn command_info_matches_redis() {
                 continue;
             }
             if own.contains(&name.as_str())
-                || ["lock.", "session.", "key.", "tx."].iter().any(|family| name.starts_with(family))
+                || ["lock.", "session.", "key.", "tx.", "mq.", "saga.", "cache."]
+                    .iter()
+                    .any(|family| name.starts_with(family))
             {
                 mismatches.allowed += 1;
                 continue;

@@ -23,6 +23,7 @@ mod crash;
 mod data_directory;
 mod disk;
 mod dumps;
+mod eviction;
 mod field_expiry;
 mod geo;
 mod history;

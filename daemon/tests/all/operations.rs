@@ -40,8 +40,6 @@ fn config_has_every_redis_setting_and_accepts_its_current_value() {
     client.ok("CONFIG SET hash-max-ziplist-entries 10 lua-time-limit 100 repl-backlog-size 1mb");
     assert_eq!(setting(&mut client, "hash-max-listpack-entries").as_deref(), Some("10"));
     assert_eq!(setting(&mut client, "repl-backlog-size").as_deref(), Some("1048576"));
-    let refused = client.cmd("CONFIG SET maxmemory 100mb");
-    assert!(matches!(&refused, Value::Error(text) if text.ends_with(b"(SET ... EX)")), "{refused:?}");
     let Some(redis) = Redis::start(&[]) else { return };
     let ours = names(&mut client);
     let missing: Vec<String> =

@@ -45,7 +45,9 @@ const SECTIONS: &[Section] = &[
     redis_section("Pub/Sub", |command| command.group == CommandGroup::Pubsub),
     redis_section("Transactions", |command| command.group == CommandGroup::Transactions && !is_extension(command)),
     redis_section("Connection management", |command| command.group == CommandGroup::Connection),
-    redis_section("Server management", |command| command.group == CommandGroup::Server),
+    redis_section("Server management", |command| {
+        command.group == CommandGroup::Server && !command.name.starts_with("cache.")
+    }),
     Section {
         heading: "Sessions and locks",
         intro: "These commands are Corering extensions. See [locks](locks.md) for leases, fencing tokens and their guarantees.",
@@ -195,7 +197,6 @@ fn render_settings() -> String {
         | `appendfsync` | alias of `durability`: `always` is `sync`, `everysec` is `interval:1000`, `no` is `none` |\n\
         | `loglevel` | alias of `log-level` |\n\
         | `appendonly` | always `yes`: every write goes to the write-ahead log |\n\
-        | `maxmemory` | always 0: keys are never evicted |\n\
         | `min-replicas-to-write` | always 0: a cluster waits for a quorum instead |\n\
         | `databases` | always 16 |\n",
     );

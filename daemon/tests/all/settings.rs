@@ -61,8 +61,7 @@ fn redis_flags_get_advice() {
     let (is_ok, message) = check(&["--maxmemory-policy", "allkeys-lru"]);
     assert!(is_ok && message.contains("warning: `maxmemory-policy` has no effect"), "{message}");
     for (flags, advice) in [
-        (&["--maxmemory", "100mb"][..], "no eviction"),
-        (&["--save", "900", "1"], "leave it out"),
+        (&["--save", "900", "1"][..], "leave it out"),
         (&["--daemonize"], "leave it out"),
         (&["--min-replicas-to-write", "1"], "quorum"),
     ] {

@@ -139,8 +139,8 @@ pub fn load(
     apply(&mut settings, layer, &Source::Environment)?;
     let flags = flags.into_iter().map(|(setting, values)| (setting, setting.name.to_owned(), values)).collect();
     apply(&mut settings, flags, &Source::Flag)?;
-    if settings.maxmemory_policy != "noeviction" {
-        warnings.push(format!("`maxmemory-policy` has no effect: {}", super::NO_EVICTION));
+    if settings.maxmemory == 0 && settings.maxmemory_policy != corering_engine::EvictionPolicy::NoEviction {
+        warnings.push("`maxmemory-policy` has no effect: `maxmemory` is 0, so nothing is evicted".to_owned());
     }
     warnings.extend(warn_rule_as_user_name(&settings.users));
     Ok(LoadedSettings { settings, warnings })
@@ -271,7 +271,13 @@ fn environment_layer(variables: BTreeMap<String, String>) -> (Layer, Vec<String>
         if variable.starts_with(TEST_PREFIX) || is_service_discovery_variable(&variable, &value) {
             continue;
         }
-        match find_settable(variable.strip_prefix(PREFIX).unwrap_or_default(), &Source::Environment) {
+        let name = variable.strip_prefix(PREFIX).unwrap_or_default();
+        match find_settable(if name == "MAXMEMORY_BYTES" { "maxmemory" } else { name }, &Source::Environment) {
+            // Earlier releases start with this variable and ignore it. An upgrade must not delete keys.
+            Ok(_) if name.eq_ignore_ascii_case("maxmemory") => {
+                warnings
+                    .push(format!("`{variable}` is ignored; to limit the stored size, set {PREFIX}MAXMEMORY_BYTES"));
+            }
             Ok(setting) => layer.push((setting, variable, vec![value])),
             Err(ConfigError::Unknown { source, suggestion, .. }) => {
                 warnings.push(ConfigError::Unknown { name: variable, source, suggestion }.to_string());
@@ -458,11 +464,18 @@ mod tests {
     }
 
     #[test]
+    fn the_maxmemory_variable_that_earlier_releases_ignored_sets_no_limit() {
+        for (variable, bytes, warnings) in [("CORERING_MAXMEMORY", 0, 1), ("CORERING_MAXMEMORY_BYTES", 1024, 0)] {
+            let loaded = load(None, vec![(variable.into(), "1kb".into())], vec![]).unwrap();
+            assert_eq!((loaded.settings.maxmemory, loaded.warnings.len()), (bytes, warnings));
+        }
+    }
+
+    #[test]
     fn redis_only_settings_get_a_hint() {
         for (line, hint) in [
             ("appendfsync = 'everysec'", "interval:1000"),
             ("save = ''", "leave it out"),
-            ("maxmemory = '100mb'", "no eviction"),
             ("hash_max_ziplist_entries = 5", "leave it out"),
         ] {
             let path = file(line);

@@ -26,10 +26,6 @@ pub const DATABASES: u16 = 16;
 /// Redis's error for a setting that cannot change at runtime.
 pub const IMMUTABLE: &str = "can't set immutable config";
 
-/// Advice for users who set `maxmemory`.
-pub const NO_EVICTION: &str = "there is no eviction: data is stored on disk, and keys stay until they are deleted or expire. \
-    Leave maxmemory at 0, and give cache keys a time to live (SET ... EX)";
-
 /// Advice for users who set `min-replicas-to-write`.
 const NO_REPLICAS: &str = "Redis-style replication is not supported, so only 0 is accepted. \
     In a cluster (`corering cluster`) a write is acknowledged once a quorum has it";
@@ -116,7 +112,7 @@ mod tests {
         assert_eq!(change("memtable-bytes", "64MB"), Ok(()));
         assert_eq!(change("memtable-bytes", "32mb"), Err(IMMUTABLE.to_owned()));
         assert_eq!(change("maxmemory", "0mb"), Ok(()));
-        assert!(change("maxmemory", "100mb").unwrap_err().contains("no eviction"));
+        assert_eq!(change("maxmemory", "100mb"), Ok(()));
         assert_eq!(change("appendonly", "YES"), Ok(()));
         assert!(change("appendonly", "no").unwrap_err().contains("durability"));
         assert_eq!(change("slave-read-only", "no"), Ok(()));

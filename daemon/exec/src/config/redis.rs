@@ -307,7 +307,6 @@ pub fn hint(name: &str) -> Option<&'static str> {
     Some(match name.as_str() {
         "appendfsync" => "use `durability`: \"sync\" for always, \"interval:1000\" for everysec, \"none\" for no",
         "loglevel" => "use `log-level`: error, warn, info, debug or trace",
-        "maxmemory" => super::NO_EVICTION,
         "min-replicas-to-write" | "min-slaves-to-write" => super::NO_REPLICAS,
         "save" | "appendonly" | "dbfilename" | "appendfilename" | "appenddirname" => {
             "leave it out: every write goes to the write-ahead log, and `durability` sets when it is acknowledged"

@@ -8,7 +8,7 @@ use std::time::Duration;
 use corering_acl::{DefaultChannels, PasswordHash};
 use corering_engine::options::SHARDS_MAX;
 use corering_engine::runtime::cgroup;
-use corering_engine::{Compression, Durability, Options, VALUE_LEN_MAX};
+use corering_engine::{Compression, Durability, EvictionPolicy, Options, VALUE_LEN_MAX};
 
 use super::events::EventClasses;
 
@@ -81,8 +81,9 @@ pub struct Settings {
     pub durability: Durability,
     /// Memory budget of all shards; `None`: half of the machine's or cgroup's memory.
     pub memory: Option<u64>,
-    /// Only reported: nothing is evicted.
-    pub maxmemory_policy: &'static str,
+    /// The size limit of the databases that have none of their own, or 0 for no limit.
+    pub maxmemory: u64,
+    pub maxmemory_policy: EvictionPolicy,
     /// `None`: derived from `memory`.
     pub memtable_bytes: Option<u64>,
     pub segment_bytes: u64,
@@ -182,7 +183,8 @@ impl Default for Settings {
             shards: None,
             durability: Durability::Sync,
             memory: None,
-            maxmemory_policy: "noeviction",
+            maxmemory: 0,
+            maxmemory_policy: EvictionPolicy::NoEviction,
             memtable_bytes: None,
             segment_bytes: engine.segment_bytes,
             history_bytes: engine.history_bytes,

@@ -68,10 +68,6 @@ const MIB: u64 = 1 << 20;
 /// The largest value that Redis accepts for an `int` setting.
 const INT_MAX: u64 = i32::MAX as u64;
 
-#[rustfmt::skip]
-const EVICTION_POLICIES: &[&str] =
-    &["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl", "allkeys-lru", "allkeys-lfu", "allkeys-random", "noeviction"];
-
 const fn row(
     name: &'static str,
     value_name: &'static str,
@@ -119,8 +115,10 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.durability = values::durability(v)?; Ok(()) }, |s| values::print_durability(s.durability)),
     row("memory", "BYTES", "Memory budget of all shards; writes stall when it is used up [default: half of the machine's memory or of the cgroup limit]", AtStart,
         |s, v| { s.memory = Some(values::bytes(v, MEMORY_MIN, 1 << 50)?); Ok(()) }, |s| s.memory.map(|n| n.to_string()).unwrap_or_default()),
-    row("maxmemory-policy", "POLICY", "Accepted and reported for Redis compatibility; has no effect, because nothing is evicted [default: noeviction]", AtRuntime,
-        |s, v| { s.maxmemory_policy = values::one_of(v, EVICTION_POLICIES)?; Ok(()) }, |s| s.maxmemory_policy.to_owned()),
+    row("maxmemory", "BYTES", "Limit on the stored size of all databases that have no CACHE.LIMIT, or 0 for none; it may exceed memory. Its environment variable is CORERING_MAXMEMORY_BYTES [default: 0]", AtRuntime,
+        |s, v| { s.maxmemory = values::bytes(v, 0, u64::MAX)?; Ok(()) }, |s| s.maxmemory.to_string()),
+    row("maxmemory-policy", "POLICY", "What happens at maxmemory: noeviction, volatile-ttl, or allkeys- or volatile- followed by lru, lfu, lrm or random [default: noeviction]", AtRuntime,
+        |s, v| { s.maxmemory_policy = values::eviction_policy(v)?; Ok(()) }, |s| s.maxmemory_policy.to_string()),
     row("memtable-bytes", "BYTES", "Memtable size per shard at which it is flushed to an SSTable; up to six times as much may be in use [default: 64mb, or less to fit in `memory`]", AtStart,
         |s, v| { s.memtable_bytes = Some(values::bytes(v, 64 << 10, 1 << 40)?); Ok(()) },
         |s| s.memtable_bytes.unwrap_or(MEMTABLE_BYTES).to_string()),
@@ -230,9 +228,6 @@ pub static SETTINGS: &[Setting] = &[
     row("appendonly", "", "", Alias,
         |_, v| if values::yes_no(v)? { Ok(()) } else { Err(BadValue("the write-ahead log cannot be disabled; set `durability` to acknowledge writes without waiting for the disk".to_owned())) },
         |_| "yes".to_owned()),
-    row("maxmemory", "", "", Alias,
-        |_, v| if values::bytes(v, 0, u64::MAX)? == 0 { Ok(()) } else { Err(BadValue(super::NO_EVICTION.to_owned())) },
-        |_| "0".to_owned()),
     row("min-replicas-to-write", "", "", Alias,
         |_, v| if values::integer(v, 0, INT_MAX)? == 0 { Ok(()) } else { Err(BadValue(super::NO_REPLICAS.to_owned())) },
         |_| "0".to_owned()),

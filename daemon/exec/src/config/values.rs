@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use corering_acl::{DefaultChannels, PasswordHash};
-use corering_engine::{Compression, Durability};
+use corering_engine::{Compression, Durability, EvictionPolicy};
 use corering_resp::number::parse_bytes;
 
 use super::events::EventClasses;
@@ -90,6 +90,13 @@ pub(super) fn user(line: &str) -> String {
 pub(super) fn one_of(text: &str, names: &[&'static str]) -> Result<&'static str, BadValue> {
     let found = names.iter().copied().find(|name| name.eq_ignore_ascii_case(text));
     found.ok_or_else(|| BadValue(format!("argument(s) must be one of the following: {}", names.join(", "))))
+}
+
+pub(super) fn eviction_policy(text: &str) -> Result<EvictionPolicy, BadValue> {
+    // The error of Redis 7.4, which has no LRM policies.
+    const EXPECTED: &str = "argument(s) must be one of the following: volatile-lru, volatile-lfu, volatile-random, \
+        volatile-ttl, allkeys-lru, allkeys-lfu, allkeys-random, noeviction";
+    text.parse().or_else(|_| invalid(EXPECTED))
 }
 
 pub(super) fn default_channels(text: &str) -> Result<DefaultChannels, BadValue> {

@@ -52,7 +52,7 @@ const SUBCOMMANDS: &[Command] = &[
         .summary("Sets a flag that is shown but has no effect: connections are not evicted for their memory use."),
     sub("no-touch", 3, "7.2.0", BASE, Handler::Immediate(no_touch))
         .usage("(ON|OFF)")
-        .summary("Sets a flag that is shown but has no effect: access times are not recorded."),
+        .summary("Stops or resumes counting the connection's reads as accesses for eviction."),
     sub("pause", -3, "3.0.0", ADMIN, Handler::Immediate(pauses::pause))
         .usage("<timeout> [WRITE|ALL]")
         .summary("Suspends all client commands, or only writes, for the given number of milliseconds."),

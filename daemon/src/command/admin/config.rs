@@ -29,7 +29,9 @@ const SUBCOMMANDS: &[Command] = &[
         .summary("Returns the settings that match a pattern.")
         .differs("`requirepass` is returned as the SHA-256 hash of the password. `CONFIG SET` also accepts that form."),
     sub("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help."),
-    sub("resetstat", 2, "2.0.0", ADMIN, Handler::Immediate(resetstat)).tips(ALL_NODES).summary("Resets the counters of INFO to zero."),
+    sub("resetstat", 2, "2.0.0", ADMIN, Handler::Immediate(resetstat))
+        .tips(ALL_NODES)
+        .summary("Resets the counters of INFO to zero."),
     sub("rewrite", 2, "2.8.0", ADMIN, Handler::Immediate(rewrite))
         .tips(ALL_NODES)
         .summary("Returns an error: the server does not modify its configuration file.")
@@ -39,8 +41,10 @@ const SUBCOMMANDS: &[Command] = &[
         .tips(ALL_NODES)
         .complexity("O(N) where N is the number of settings")
         .summary("Changes settings: either all of those given, or none.")
-        .differs("A `maxmemory` above 0 is rejected, because there is no eviction. A `min-replicas-to-write` above 0 is also rejected. Setting any \
-            `tls-…-file` reloads all three files. Some settings can only be set [at startup](settings.md)."),
+        .differs(
+            "A `min-replicas-to-write` above 0 is rejected. Setting any \
+            `tls-…-file` reloads all three files. Some settings can only be set [at startup](settings.md).",
+        ),
 ];
 
 fn get(session: &mut Session, request: Request<'_>) -> CommandResult {
@@ -125,6 +129,7 @@ fn set_failed(name: &[u8], reason: &str) -> CommandResult {
 
 fn resetstat(session: &mut Session, _: Request<'_>) -> CommandResult {
     session.stats().reset(session.engine_stats().lock_counts());
+    session.stats().base_evicted_keys.store(session.client().evicted_keys(), std::sync::atomic::Ordering::Relaxed);
     session.reply().ok();
     Ok(())
 }

@@ -4,18 +4,20 @@
 
 use std::fmt::Write as _;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use corering_acl::DenialReason;
 use corering_engine::runtime::LocalFuture;
 use corering_engine::shard::stages::Stage;
 use corering_engine::{Durability, Keyspace};
-use corering_exec::config;
 use corering_exec::config::DATABASES;
 use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::eviction::database_caches;
 use corering_exec::key_counts::KeyCount;
 use corering_resp::Request;
 use corering_types::key::scan::CountScan;
 
+use super::cache_limits;
 use crate::connection::saves::SaveKind;
 use crate::connection::session::Session;
 use crate::process::Process;
@@ -25,6 +27,7 @@ const SECTIONS: &[&str] = &[
     "server",
     "clients",
     "memory",
+    "cache",
     "persistence",
     "stats",
     "locks",
@@ -52,6 +55,7 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
                 "server" => server(session),
                 "clients" => clients(session),
                 "memory" => memory(session),
+                "cache" => cache(session),
                 "persistence" => persistence(session),
                 "stats" => stats(session).await,
                 "locks" => locks(session),
@@ -172,6 +176,9 @@ fn memory(session: &Session) -> String {
     let clients: u64 = session.registry().all().iter().map(|client| client.memory_bytes()).sum();
     let libraries = session.scripts().functions.libraries();
     let peak = memory.peak_rss.max(memory.anonymous);
+    let caches = database_caches(session.client()).unwrap_or_default();
+    let maxmemory_used: u64 =
+        caches.iter().filter(|cache| cache.stats.is_shared).map(|cache| cache.stats.used_bytes).sum();
     let percent = |part: u64, total: u64| format!("{:.2}%", part as f64 * 100.0 / total.max(1) as f64);
     fields! {
         "used_memory": memory.anonymous,
@@ -191,9 +198,10 @@ fn memory(session: &Session) -> String {
         "number_of_cached_scripts": session.scripts().count(),
         "number_of_functions": libraries.values().map(|library| library.functions.len()).sum::<usize>(),
         "number_of_libraries": libraries.len(),
-        "maxmemory": 0,
-        "maxmemory_human": "0B",
-        "maxmemory_policy": config::find_parameter("maxmemory-policy").map_or_else(String::new, |policy| policy.get(session.settings())),
+        "maxmemory": session.settings().maxmemory,
+        "maxmemory_human": human_bytes(session.settings().maxmemory),
+        "maxmemory_policy": session.settings().maxmemory_policy,
+        "maxmemory_used": maxmemory_used,
         "mem_fragmentation_ratio": "1.00",
         "mem_fragmentation_bytes": 0,
         "mem_clients_slaves": 0,
@@ -203,6 +211,15 @@ fn memory(session: &Session) -> String {
         "active_defrag_running": 0,
         "lazyfree_pending_objects": 0,
     }
+}
+
+fn cache(session: &Session) -> String {
+    let mut text = String::new();
+    for cache in database_caches(session.client()).unwrap_or_default() {
+        let fields = cache_limits::fields(&cache).map(|(name, value)| format!("{}={value}", name.replace('-', "_")));
+        let _ = write!(text, "cache_db{}:policy={},{}\r\n", cache.database, cache.limit.policy, fields.join(","));
+    }
+    text
 }
 
 fn ok_or_err(failed: bool) -> &'static str {
@@ -267,7 +284,7 @@ async fn stats(session: &Session) -> String {
         "sync_partial_ok": 0,
         "sync_partial_err": 0,
         "expired_keys": session.engine_stats().sum(|shard| shard.expired_keys),
-        "evicted_keys": 0,
+        "evicted_keys": session.client().evicted_keys().saturating_sub(session.stats().base_evicted_keys.load(Ordering::Relaxed)),
         "evicted_clients": 0,
         "keyspace_hits": sum.hits,
         "keyspace_misses": sum.misses,

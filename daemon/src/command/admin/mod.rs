@@ -2,6 +2,7 @@
 
 pub mod acl;
 pub mod arguments;
+pub mod cache_limits;
 pub mod client;
 pub mod cluster;
 pub mod config;

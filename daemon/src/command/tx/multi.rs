@@ -17,7 +17,7 @@ use crate::command::admit::{Origin, admit};
 use crate::command::services::{is_all_or_nothing, is_barrier};
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::command::table::{self, CommandEntry};
-use crate::command::{run, script, script_scheduler};
+use crate::command::{cache_rules, run, script, script_scheduler};
 use crate::connection::multi::MultiQueue;
 use crate::connection::session::Session;
 
@@ -110,12 +110,16 @@ pub fn reject(session: &mut Session, request: Request<'_>, error: CommandError) 
     if request.arg(0).eq_ignore_ascii_case(b"exec") {
         session.end_multi();
         session.unwatch();
-        let reason = error.as_bytes().strip_prefix(b"ERR ").unwrap_or(error.as_bytes());
-        error = CommandError::bytes([b"EXECABORT Transaction discarded because of: ", reason].concat());
+        error = exec_abort(&error);
     }
     mark_failed(session);
     run::count_rejected(session, request);
     session.fail(&error);
+}
+
+fn exec_abort(cause: &CommandError) -> CommandError {
+    let reason = cause.as_bytes().strip_prefix(b"ERR ").unwrap_or(cause.as_bytes());
+    CommandError::bytes([b"EXECABORT Transaction discarded because of: ", reason].concat())
 }
 
 /// Marks the open transaction, if there is one, so that EXEC fails.
@@ -144,6 +148,7 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
         if queue.refused {
             return Err(EXEC_ABORT);
         }
+        cache_rules::check_space(session, queued_commands(&queue)).map_err(|error| exec_abort(&error))?;
         if queued_commands(&queue).any(|(entry, _)| script::runs_script(entry)) {
             return exec_with_scripts(session, &queue, &watched).await;
         }

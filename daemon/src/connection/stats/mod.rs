@@ -82,6 +82,7 @@ pub struct Stats {
     /// The totals at the last CONFIG RESETSTAT.
     base: Mutex<Sum>,
     base_locks: Mutex<LockCounts>,
+    pub base_evicted_keys: AtomicU64,
     base_commands: Mutex<BTreeMap<u32, CommandSum>>,
     base_codes: Mutex<BTreeMap<String, u64>>,
     codes: Mutex<BTreeMap<String, u64>>,
@@ -106,6 +107,7 @@ impl Stats {
             shards: (0..shards).map(|_| CachePadded::new(ShardStats::new(names.count))).collect(),
             base: Mutex::default(),
             base_locks: Mutex::default(),
+            base_evicted_keys: AtomicU64::new(0),
             base_commands: Mutex::default(),
             base_codes: Mutex::default(),
             codes: Mutex::default(),

@@ -54,6 +54,7 @@ fn move_key<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     if from == destination {
         return Err(CommandError::fixed("ERR source and destination objects are the same"));
     }
+    ctx.check_destination(destination)?;
     Work::atomic_unblocking(vec![request.arg(1)], move |tx| {
         let Some(expiry) = tx.stored(from, &key)?.map(|value| value.expiry) else {
             return Ok((Response::Integer(0), Vec::new()));

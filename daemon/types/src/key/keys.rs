@@ -54,7 +54,7 @@ pub const COMMANDS: &[Command] = &[
         .keys(INSPECT_ALL)
         .tips(SUMMED)
         .complexity(PER_KEY)
-        .summary("Counts how many of the given keys exist. Access times are not tracked."),
+        .summary("Counts how many of the given keys exist, and records an access to each."),
     row("type", 2, "1.0.0", READ_FAST, Handler::Batchable(type_of))
         .keys(INSPECT)
         .summary("Returns the data type of a key."),

@@ -34,14 +34,15 @@ const OBJECT: &[Command] = &[
     key_row("encoding", "2.2.3", Handler::Keys(encoding))
         .summary("Return the encoding that Redis would use for the value."),
     key_row("freq", "4.0.0", Handler::Keys(freq))
-        .summary("Return the error of a server without LFU: access frequency is not tracked."),
+        .summary("Return the logarithmic access counter of the key, under an LFU policy.")
+        .differs("It decays as the cached keys are replaced, not with time, and is at most 62."),
     Command::new("help", 2, CommandGroup::Generic, "6.2.0", Handler::Help)
         .flags(HELP)
         .categories(Categories::KEYSPACE)
         .summary("Prints this help."),
     key_row("idletime", "2.2.3", Handler::Keys(idletime))
-        .summary("Return the number of seconds since the key was last written.")
-        .differs("Reads do not reset it, and time before the server started is not counted."),
+        .summary("Return the number of seconds since the key was last used.")
+        .differs("Reads reset it only in a database with a [limit](cache.md), and time before the server started is not counted."),
     key_row("refcount", "2.2.3", Handler::Keys(refcount))
         .summary("Return 1 for a key that exists.")
         .differs("No value is shared, not even a small integer."),
@@ -79,10 +80,14 @@ pub fn encoding_of(found: &KeyView<'_>) -> Result<&'static str, CommandError> {
 
 fn idletime<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let (services, now_s) = (Arc::clone(ctx.services()), ctx.monotonic_ms() / 1000);
+    let (client, keyspace, key) = (ctx.client().clone(), ctx.keyspace(), request.arg(2).to_vec());
     Work::inspect(request.arg(2), move |found, reply| {
         match found.value {
             None => reply.null(),
-            Some(value) => reply.integer(services.ages.seconds_since(value.version, now_s) as i64),
+            Some(value) => {
+                let since_access = client.key_access(keyspace, &key).map_or(u64::MAX, |access| access.idle.as_secs());
+                reply.integer(services.ages.seconds_since(value.version, now_s).min(since_access) as i64);
+            }
         }
         Ok(())
     })
@@ -98,15 +103,26 @@ fn refcount<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     })
 }
 
-fn freq<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    Work::inspect(request.arg(2), |found, reply| {
-        if found.value.is_some() {
+/// The value that Redis's probabilistic counter is expected to have after this many accesses. It
+/// starts at 5, and each step takes 10 accesses more than the one before.
+fn logarithmic_counter(accesses: u32) -> i64 {
+    let steps = (0..).take_while(|step| step + 5 * step * (step - 1) < i64::from(accesses));
+    steps.last().map_or(0, |step| 5 + step)
+}
+
+fn freq<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    let (client, keyspace, key) = (ctx.client().clone(), ctx.keyspace(), request.arg(2).to_vec());
+    Work::inspect(request.arg(2), move |found, reply| {
+        if found.value.is_none() {
+            reply.null();
+        } else if client.cache_limit(keyspace).is_some_and(|limit| limit.policy.is_lfu()) {
+            reply.integer(logarithmic_counter(client.key_access(keyspace, &key).map_or(0, |access| access.count)));
+        } else {
             return Err(CommandError::fixed(
                 "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \
                  between policies at runtime LRU and LFU data will take some time to adjust.",
             ));
         }
-        reply.null();
         Ok(())
     })
 }

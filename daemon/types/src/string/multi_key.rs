@@ -241,6 +241,7 @@ pub fn copy<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     if keyspace == destination && from == to {
         return Err(CommandError::fixed("ERR source and destination objects are the same"));
     }
+    ctx.check_destination(destination)?;
     Work::atomic_unblocking(vec![request.arg(1), request.arg(2)], move |tx| {
         let Some(expiry) = tx.stored(keyspace, &from)?.map(|value| value.expiry) else {
             return Ok((Response::Integer(0), Vec::new()));
