@@ -7,6 +7,7 @@ use corering_base::options::Durability;
 use corering_format::block::Op;
 use corering_format::catalog::CATALOG;
 use corering_format::ephemeral::EPHEMERALS;
+use corering_format::page::PAGES;
 use corering_format::record;
 use corering_format::record::{OpRef, SINGLE_SHARD};
 use corering_lsm::{NewVersion, insert_all};
@@ -157,7 +158,8 @@ impl ShardCore {
             feed.record_commit(commit, ops.clone());
             feed.record_previous(commit, &self.view, &*self.clock);
         }
-        if ops.clone().any(|op| op.keyspace >= Keyspace::FIRST_INTERNAL) || self.view.services.has_leases() {
+        let is_indexed = |op: OpRef<'_>| op.keyspace >= Keyspace::FIRST_INTERNAL && op.keyspace != PAGES;
+        if ops.clone().any(is_indexed) || self.view.services.has_leases() {
             self.apply_internal(commit, ops.clone());
         }
         if self.view.deleted_ranges.is_used() {
