@@ -40,7 +40,8 @@ Measure = Callable[[int, int, int], float]
 
 
 def run(*words: object, user: str | None = None) -> str:
-    return subprocess.run(list(map(str, words)), user=user, cwd="/", check=True, stdout=subprocess.PIPE, text=True, timeout=PATIENCE_S).stdout
+    command = list(map(str, words))
+    return subprocess.run(command, user=user, cwd="/", check=True, stdout=subprocess.PIPE, text=True, timeout=PATIENCE_S).stdout
 
 
 def scratch() -> tempfile.TemporaryDirectory[str]:
@@ -61,8 +62,9 @@ def postgres(programs: Path) -> Iterator[Measure]:
         def measure(clients: int, batch: int, seconds: int) -> float:
             script = Path(data, "cycle.sql")
             script.write_text(CYCLE.format(batch=batch))
-            run(programs / "psql", *address, "-U", "postgres", "-c", f"SET client_min_messages = error; {TABLE}")
-            report = run(programs / "pgbench", *address, "-U", "postgres", "-n", "-M", "prepared", "-c", clients, "-T", seconds, "-f", script)
+            login = [*address, "-U", "postgres"]
+            run(programs / "psql", *login, "-c", f"SET client_min_messages = error; {TABLE}")
+            report = run(programs / "pgbench", *login, "-n", "-M", "prepared", "-c", clients, "-T", seconds, "-f", script)
             return float(re.findall(r"tps = ([\d.]+)", report)[0]) * batch
 
         try:
@@ -112,7 +114,8 @@ def backlog_rows(program: Path, options: argparse.Namespace) -> Iterator[list[st
         for clients, batch in SHAPES:
             empty, full = medians([partial(load, program, "mq", server.port) for server in servers], clients, batch, options)
             kib = [re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{server.pid}/status").read_text())[0] for server in servers]
-            yield [str(clients), str(batch), f"{empty:,.0f}", f"{full:,.0f}", f"{full / empty:.2f}", "; ".join(str(int(n) >> 10) for n in kib)]
+            memory = "; ".join(str(int(size) >> 10) for size in kib)
+            yield [str(clients), str(batch), f"{empty:,.0f}", f"{full:,.0f}", f"{full / empty:.2f}", memory]
 
 
 def main() -> None:
