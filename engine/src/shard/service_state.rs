@@ -11,9 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use corering_base::canary::{Canary, planted};
 use corering_base::error::Result;
 use corering_base::event::Event;
-use corering_base::ids::Keyspace;
+use corering_base::ids::{Keyspace, Kind};
 use corering_base::ring::Ring;
 use corering_format::block::Op;
+use corering_format::edits::EDITS;
+use corering_format::page::{PAGES, parse_page_key};
 use corering_format::range_tombstone::{RANGE_TOMBSTONES, RangeTombstone};
 use corering_format::record::OpRef;
 use corering_format::services::{QUEUES, SAGAS, SERVICE_DATA};
@@ -144,6 +146,16 @@ impl ServiceState {
 
     pub(super) fn set_names(&self, names: Names) {
         self.tables.lock().names = names;
+    }
+}
+
+/// Whether a write changes only the header or the index of a queue, and so stores no message.
+pub(super) fn is_queue_bookkeeping(op: OpRef<'_>) -> bool {
+    match op.keyspace {
+        QUEUES => true,
+        SERVICE_DATA => matches!(op.change, Op::Put { kind: Kind::FIRST_COLLECTION, .. }),
+        PAGES | EDITS => parse_page_key(op.key).is_some_and(|(owner, ..)| owner == SERVICE_DATA),
+        _ => false,
     }
 }
 

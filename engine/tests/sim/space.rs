@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::runtime::{Executor, Host};
+use corering_engine::services::queue::{NewMessage, Queue};
 use corering_engine::{Compression, Durability, Engine, Error, Keyspace, Options, WriteOptions};
 use corering_simulator::harness::{run_seeds, seeds_from_env};
 use corering_simulator::{CrashKind, Disk, Rng, Sim, SimConfig};
@@ -144,4 +145,31 @@ fn a_full_disk_accepts_writes_again_after_deletes() {
     if let Some(failure) = failures.first() {
         panic!("seed {}: {}; run it again with SIM_SEEDS={}", failure.seed, failure.message, failure.seed);
     }
+}
+
+#[test]
+fn consumers_can_drain_a_queue_that_has_filled_the_disk() {
+    let config = SimConfig { step_budget: 20_000_000, capacity: Some(CAPACITY), ..SimConfig::of_seed(0) };
+    let sim = Sim::with(0, config, Disk::new());
+    let ended = sim.block_on(async {
+        let engine = Engine::open_on(sim.host(), options()).await.unwrap();
+        let (db, queue, executor) = (engine.client(), Queue::named("jobs").unwrap(), sim.executor("timer"));
+        let sends_within = async |seconds| {
+            for _ in 0..seconds {
+                match db.call(queue.send(NewMessage::new(vec![7; VALUE])).unwrap()).await {
+                    Err(Error::NoSpace { .. }) => executor.sleep(Duration::from_secs(1)).await,
+                    sent => return sent.map(|_| true).unwrap(),
+                }
+            }
+            false
+        };
+        while sends_within(FULL_S).await {}
+        while db.queue_stats(&queue).unwrap().unwrap().depth > 0 {
+            let messages = db.call(queue.receive(50, None).unwrap().once()).await.unwrap();
+            db.call(queue.ack(messages.iter().map(|message| message.receipt).collect()).unwrap()).await.unwrap();
+        }
+        assert!(sends_within(RECOVERY_TIMEOUT_S).await);
+        engine.close_async().await.unwrap();
+    });
+    ended.unwrap();
 }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use corering_base::error::{Error, Poisoned, Result, Stage};
-use corering_base::ids::{CommitTs, Lsn, ShardId};
+use corering_base::ids::{CommitTs, Keyspace, Lsn, ShardId};
 use corering_base::options::Durability;
 use corering_base::ring::Ring;
 use corering_base::wait_group::Wakes;
@@ -46,6 +46,7 @@ use super::lock_request::LockRequest;
 use super::locking::LockManager;
 use super::memtables::SealedMemtable;
 use super::request::{Program, Reply, Request};
+use super::service_state::is_queue_bookkeeping;
 use super::stages::Stages;
 use super::tx::{Tx, TxContext, TxShard};
 use super::view::ShardView;
@@ -612,10 +613,13 @@ impl ShardCore {
 }
 
 /// Returns the class of log space that a write may use. Deletes, with their transaction's outcome
-/// record or their catalog entry, free space and are accepted when nothing else is.
+/// record or their catalog entry, free space and are accepted when nothing else is. So are the
+/// receives and acknowledgements that drain a queue.
 pub(super) fn space_class_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> SpaceClass {
     let frees = ops.all(|op| {
-        matches!(op.change, Op::Delete) || matches!(op.keyspace, COMMIT_OUTCOMES | RANGE_TOMBSTONES | CATALOG)
+        matches!(op.change, Op::Delete)
+            || matches!(op.keyspace, COMMIT_OUTCOMES | RANGE_TOMBSTONES | CATALOG)
+            || op.keyspace >= Keyspace::FIRST_INTERNAL && is_queue_bookkeeping(op)
     });
     if frees { SpaceClass::Reserve } else { SpaceClass::Ordinary }
 }
