@@ -1189,7 +1189,7 @@ enum corering_saga_kind
     CORERING_SAGA_RESUME = 7,
     /**
      * Waits up to `wait_ms` until the run `id` has ended or is parked. Reply: one of `runs`, after
-     * the timeout as it was when the wait began; or NOT_FOUND.
+     * the timeout as it is then; or NOT_FOUND.
      */
     CORERING_SAGA_GET = 8,
     /**

@@ -31,7 +31,7 @@ pub enum corering_saga_kind {
     /// Write. Gives the task of the parked run `id` new attempts; WRONG_STATE for any other run.
     CORERING_SAGA_RESUME = 7,
     /// Waits up to `wait_ms` until the run `id` has ended or is parked. Reply: one of `runs`, after
-    /// the timeout as it was when the wait began; or NOT_FOUND.
+    /// the timeout as it is then; or NOT_FOUND.
     CORERING_SAGA_GET = 8,
     /// Lists up to `count` unfinished runs that follow `id`, which is empty at first. Reply: `runs`.
     CORERING_SAGA_RUNS = 9,

@@ -10,7 +10,12 @@ from typing import Any
 
 from text import words
 
-SOURCE = "#include <corering.hpp>\n#include <corering/recipes.hpp>\n"
+SOURCE = """#include <corering.hpp>
+#include <corering/recipes.hpp>
+#if __has_include(<corering/services.hpp>)
+#include <corering/services.hpp>
+#endif
+"""
 CLASSES = {"CXXRecordDecl", "ClassTemplateDecl"}
 MEMBERS = {"CXXMethodDecl", "CXXConstructorDecl", "FieldDecl", "FunctionDecl", "FunctionTemplateDecl", "VarDecl", "TypeAliasDecl"}
 

@@ -72,7 +72,7 @@ impl Client {
     }
 
     /// Runs a poll, and waits up to `timeout` for it to find something. After the timeout, the
-    /// result is what an attempt found, such as an empty list. Waiters are served in order.
+    /// result is what a last attempt finds, such as an empty list. Waiters are served in order.
     pub fn poll<T: Send + 'static>(&self, poll: Poll<T>, timeout: Duration) -> Waiting<T> {
         self.poll_at(poll, timeout, None)
     }
@@ -95,7 +95,7 @@ impl Client {
         let (client, cancel) = (self.clone(), CancelOnDrop(Cancel::new(&ticket)));
         self.call_at(call.clone(), durability).on_ready_among(move |first, wakes| match first {
             Ok((found, Readiness::NotYet { .. })) => {
-                client.enqueue_waiter(&ticket, Box::new(PollWaiter { call, found: Ok(found), completer }));
+                client.enqueue_waiter(&ticket, Box::new(PollWaiter { call, found: Ok(found), deadline_ns, completer }));
             }
             first => completer.complete_with(first.map(|(found, _)| found), wakes),
         });

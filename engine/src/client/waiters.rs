@@ -29,11 +29,11 @@ const SERVED_MAX: usize = 64;
 /// The task retries at least this often, because the wall clock can jump.
 const SLEEP_MS_MAX: u64 = 1000;
 /// The pause after a shard was too busy for an attempt.
-const BUSY_PAUSE_MS: u64 = 5;
+const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
 pub(super) trait Waiter: Send {
-    /// Runs the poll and keeps its result. An error counts as ready.
-    fn attempt(&mut self, tx: &mut Tx<'_>) -> Readiness;
+    /// Runs the poll and keeps its result. After the deadline, and after an error, it is ready.
+    fn attempt(&mut self, tx: &mut Tx<'_>, now_ns: u64) -> Readiness;
     /// Delivers the last result, unless `outcome` is an error.
     fn finish(self: Box<Self>, outcome: Result<()>);
 }
@@ -41,14 +41,15 @@ pub(super) trait Waiter: Send {
 pub(super) struct PollWaiter<T> {
     pub call: Call<(T, Readiness)>,
     pub found: Result<T>,
+    pub deadline_ns: u64,
     pub completer: Completer<T>,
 }
 
 impl<T: Send + 'static> Waiter for PollWaiter<T> {
-    fn attempt(&mut self, tx: &mut Tx<'_>) -> Readiness {
+    fn attempt(&mut self, tx: &mut Tx<'_>, now_ns: u64) -> Readiness {
         match self.call.run(tx) {
-            // A timeout delivers the first result, because this one may never become durable.
-            Ok((_, not_yet @ Readiness::NotYet { .. })) => not_yet,
+            // A cancellation delivers the first result, because this one may never become durable.
+            Ok((_, not_yet @ Readiness::NotYet { .. })) if now_ns < self.deadline_ns => not_yet,
             result => {
                 self.found = result.map(|(found, _)| found);
                 Readiness::Ready
@@ -79,17 +80,23 @@ impl WaitQueue {
         Some(waiter)
     }
 
-    fn remove_until(&mut self, until_ns: u64) -> Vec<Box<dyn Waiter>> {
-        let due: Vec<u64> = self.deadlines.range(..=(until_ns, u64::MAX)).map(|(_, number)| *number).collect();
-        due.into_iter().filter_map(|number| self.remove(number)).collect()
+    fn remove_all(&mut self) -> Vec<Box<dyn Waiter>> {
+        self.deadlines.clear();
+        std::mem::take(&mut self.waiters).into_values().map(|(_, waiter)| waiter).collect()
     }
 
-    /// Moves the first waiters that find something to `served`. Returns when to try again.
-    fn serve(&mut self, tx: &mut Tx<'_>, served: &mut Vec<Box<dyn Waiter>>) -> Option<u64> {
+    /// Moves the waiters that find something, and then those that have timed out, to `served`.
+    /// Returns when to try again.
+    fn serve(&mut self, tx: &mut Tx<'_>, now_ns: u64, served: &mut Vec<Box<dyn Waiter>>) -> Option<u64> {
         while served.len() < SERVED_MAX {
-            let (&number, (_, first)) = self.waiters.iter_mut().next()?;
-            if let Readiness::NotYet { retry_in_ms } = first.attempt(tx) {
-                return retry_in_ms;
+            let (&(mut number), (_, first)) = self.waiters.iter_mut().next()?;
+            if let Readiness::NotYet { retry_in_ms } = first.attempt(tx, now_ns) {
+                let Some((_, timed_out)) = self.deadlines.first().filter(|(deadline_ns, _)| *deadline_ns <= now_ns)
+                else {
+                    return retry_in_ms;
+                };
+                number = *timed_out;
+                self.waiters.get_mut(&number)?.1.attempt(tx, now_ns);
             }
             served.extend(self.remove(number));
         }
@@ -199,14 +206,15 @@ impl Client {
         let (state, clock) = (&self.handle_of(&topic.key).view.services, &self.shared.clock);
         state.subscribe(topic, &changed);
         loop {
-            let retry_in_ms = self.serve_some(&ticket).await;
-            let now_ns = clock.monotonic_ns();
-            queues.with(id, |queue| queue.remove_until(now_ns)).into_iter().for_each(|waiter| waiter.finish(Ok(())));
+            let Ok(retry_in_ms) = self.serve_some(&ticket).await else {
+                executor.sleep(BUSY_PAUSE).await;
+                continue;
+            };
             let Some(deadline_ns) = queues.first_deadline(id) else { break };
             // An attempt that writes nothing completes without yielding.
             executor.yield_now().await;
             let sleep = Duration::from_millis(retry_in_ms.unwrap_or(SLEEP_MS_MAX).min(SLEEP_MS_MAX));
-            let sleep = sleep.min(Duration::from_nanos(deadline_ns.saturating_sub(now_ns)));
+            let sleep = sleep.min(Duration::from_nanos(deadline_ns.saturating_sub(clock.monotonic_ns())));
             if !sleep.is_zero() {
                 or(changed.wait(), executor.sleep(sleep)).await;
             }
@@ -214,20 +222,24 @@ impl Client {
         state.unsubscribe(topic, &changed);
     }
 
-    /// Serves waiters in one atomic operation. Returns when to try again.
-    async fn serve_some(&self, ticket: &Arc<Ticket>) -> Option<u64> {
-        let served = Arc::new(Mutex::new(Vec::new()));
+    /// Serves waiters in one atomic operation. Returns when to try again, and fails only if the
+    /// shard is busy.
+    async fn serve_some(&self, ticket: &Arc<Ticket>) -> Result<Option<u64>> {
+        let (served, now_ns) = (Arc::new(Mutex::new(Vec::new())), self.shared.clock.monotonic_ns());
         let serve = {
             let (ticket, served) = (Arc::clone(ticket), Arc::clone(&served));
-            move |tx: &mut Tx<'_>| Ok(ticket.queues.with(&ticket.queue, |queue| queue.serve(tx, &mut served.lock())))
+            move |tx: &mut Tx<'_>| {
+                Ok(ticket.queues.with(&ticket.queue, |queue| queue.serve(tx, now_ns, &mut served.lock())))
+            }
         };
         let options = WriteOptions { durability: Some(ticket.level), ..WriteOptions::default() };
         let outcome = self.run(&ticket.queue.0.key, options, serve).await;
         let mut finished = std::mem::take(&mut *served.lock());
-        if outcome.as_ref().is_err_and(|error| !matches!(error, Error::Busy { .. })) {
-            finished.extend(ticket.queues.with(&ticket.queue, |queue| queue.remove_until(u64::MAX)));
+        let is_final = outcome.as_ref().is_err_and(|error| !matches!(error, Error::Busy { .. }));
+        if is_final {
+            finished.extend(ticket.queues.with(&ticket.queue, WaitQueue::remove_all));
         }
         finished.into_iter().for_each(|waiter| waiter.finish(outcome.clone().map(drop)));
-        outcome.unwrap_or(Some(BUSY_PAUSE_MS))
+        if is_final { Ok(None) } else { outcome }
     }
 }

@@ -167,8 +167,7 @@ impl Saga {
         self.outcome(id).map(Poll::once)
     }
 
-    /// Like [`Saga::run`], and can wait until the run has ended or is parked. After a timeout, the
-    /// result is the run as it was when the wait began.
+    /// Like [`Saga::run`], and can wait until the run has ended or is parked.
     pub fn outcome(&self, id: &[u8]) -> Result<Poll<Option<Run>>> {
         let id = run_id(id)?;
         let topic = Topic { keyspace: SERVICE_DATA, key: self.0.key(RUNS, &id).into(), kind: "outcome" };

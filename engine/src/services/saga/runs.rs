@@ -114,6 +114,11 @@ impl SagaStore<'_, '_> {
                 }
                 Err(error) => return Err(error),
             };
+            // After a salvage, the index may be older than the run.
+            if (run.progress as u8, run.due_ms) != (class, at_ms) {
+                self.save(&id, &run)?;
+                continue;
+            }
             self.header.failed_attempts += u64::from(class == CLAIMED);
             bytes += run.data_size();
             let is_claimed = run.claim(token, self.now_ms);

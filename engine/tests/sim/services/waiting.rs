@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corering_engine::Error;
 use corering_engine::services::queue::{NewMessage, Queue};
+use corering_engine::services::saga::{Plan, Saga, Step};
 
 use super::{MS, run_alone};
 use crate::support::for_each_seed;
@@ -43,5 +44,17 @@ fn a_clock_that_is_set_back_postpones_no_delivery() {
         sim.jump_wall_ms(-3_600_000);
         assert_eq!(user.db.poll(queue.receive(1, None).unwrap(), 5000 * MS).await.unwrap().len(), 1);
         assert!((299..400).contains(&((sim.now_ns() - sent_ns) / 1_000_000)));
+    });
+}
+
+#[test]
+fn a_wait_that_times_out_returns_the_current_state() {
+    run_alone(0, async |_, _, user| {
+        let (saga, steps) = (Saga::named("order").unwrap(), vec![Step::named("a"), Step::named("b")]);
+        user.call(saga.start(Some(b"7"), &Plan { steps, ..Plan::default() }, b"")).await.unwrap();
+        let [_patient, hurried] = [Duration::MAX, 500 * MS].map(|time| user.db.poll(saga.outcome(b"7").unwrap(), time));
+        let token = user.poll(saga.claim(1)).await.unwrap()[0].token;
+        user.call(saga.complete(b"7", token, b"")).await.unwrap();
+        assert_eq!(hurried.await.unwrap().unwrap().step, b"b");
     });
 }
