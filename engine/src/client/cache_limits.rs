@@ -96,7 +96,9 @@ impl Client {
     /// through a [`Tx`] or a [`Look`](crate::Look) do not.
     #[inline]
     pub fn touch(&self, keyspace: Keyspace, key: &[u8]) {
-        self.shared.caches.record_read(keyspace, key);
+        if let Some(access) = self.shared.caches.begin_read(keyspace, key) {
+            access.record();
+        }
     }
 
     /// Returns the recorded accesses of a key in a keyspace that has a limit. Memory for them is

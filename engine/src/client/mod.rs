@@ -217,7 +217,10 @@ impl Client {
     fn begin_reads(&self, keyspace: Keyspace, keys: &[&[u8]]) -> Result<()> {
         match self.shared.read_flags.load(Ordering::Acquire) {
             0 => Ok(()),
-            _ => keys.iter().try_for_each(|key| self.begin_read(keyspace, key)),
+            _ => {
+                self.shared.caches.prefetch(keyspace, keys);
+                keys.iter().try_for_each(|key| self.begin_read(keyspace, key))
+            }
         }
     }
 

@@ -1,11 +1,13 @@
 //! Point reads, which run on the calling thread.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use arc_swap::Guard;
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Expiry, Keyspace, Kind, ShardId};
 use corering_base::value::{Value, ValueRef};
+use corering_lsm::Lookup;
 use corering_lsm::collection::View;
 use corering_lsm::collection::pieces::reassemble;
 use corering_lsm::multi_get::{PendingGet, TOGETHER, prefetch_keys};
@@ -48,12 +50,32 @@ impl Client {
     #[inline]
     pub fn get_with<T>(&self, keyspace: Keyspace, key: &[u8], f: impl FnOnce(Option<ValueRef<'_>>) -> T) -> Result<T> {
         let (state, at) = self.handle_of(key).view.latest();
-        self.begin_read(keyspace, key)?;
-        let found = state.get(keyspace, key, at)?;
+        let found = match self.shared.read_flags.load(Ordering::Acquire) {
+            0 => state.get(keyspace, key, at)?,
+            _ => self.get_and_record(&state, keyspace, key, at)?,
+        };
         match live(found, || self.shared.clock.now()) {
             Some(stored) if stored.kind == Kind::PIECES => self.with_assembled(&state, keyspace, key, stored, f),
             found => Ok(f(found)),
         }
+    }
+
+    /// Looks up a key while its access history is fetched from memory, and then records the access.
+    #[inline(never)]
+    fn get_and_record<'a>(
+        &self,
+        state: &'a ReadState,
+        keyspace: Keyspace,
+        key: &[u8],
+        at: CommitTs,
+    ) -> Result<Lookup<'a>> {
+        self.check_open()?;
+        let access = self.shared.caches.begin_read(keyspace, key);
+        let found = state.get(keyspace, key, at);
+        if let Some(access) = access {
+            access.record();
+        }
+        found
     }
 
     /// Returns the expiry of `key`, or `None` if the key does not exist. It does not assemble a
@@ -123,6 +145,7 @@ impl Client {
     /// disk, for several keys at once.
     pub fn expect(&self, keyspace: Keyspace, keys: &[&[u8]]) {
         for keys in keys.chunks(TOGETHER) {
+            self.shared.caches.prefetch(keyspace, keys);
             self.views_of(keys).prefetch(keyspace, keys);
         }
     }

@@ -3,9 +3,12 @@
 //! Guards: readers take no lock. Concurrent updates of one bucket may lose or misattribute an
 //! access, which only affects the choice of a victim.
 
+use std::hint::select_unpredictable;
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
+
+use corering_base::prefetch::prefetch;
 
 /// Entries per bucket, which is one cache line.
 const WAYS: usize = 5;
@@ -66,7 +69,9 @@ struct Bucket {
 impl Bucket {
     #[inline]
     fn find(&self, tag: u32) -> Option<&AtomicU64> {
-        self.tags.iter().position(|own| own.load(Relaxed) == tag).map(|way| &self.accesses[way])
+        // A branch would be mispredicted for every other key.
+        let select = |found, way: usize| select_unpredictable(self.tags[way].load(Relaxed) == tag, way, found);
+        self.accesses.get((0..WAYS).fold(WAYS, select))
     }
 
     /// Replaces the oldest entry that is not resident, or else the oldest.
@@ -79,6 +84,28 @@ impl Bucket {
         let way = (0..WAYS).min_by_key(worth).unwrap_or(0);
         self.tags[way].store(tag, Relaxed);
         self.accesses[way].store(access, Relaxed);
+    }
+}
+
+/// A read or an overwrite that is about to be recorded.
+pub(crate) struct PendingUse<'a> {
+    bucket: &'a Bucket,
+    tag: u32,
+    clock: u64,
+}
+
+impl PendingUse<'_> {
+    /// The key may not exist, so a new entry is not resident.
+    #[inline]
+    pub fn record(self) {
+        let PendingUse { bucket, tag, clock } = self;
+        let Some(entry) = bucket.find(tag) else { return bucket.insert(tag, clock | 1) };
+        let old = entry.load(Relaxed);
+        let new = clock | RESIDENT | (Access(old).count_at(clock) + 1).min(COUNT_MAX);
+        // The hottest keys have saturated counts, so their cache lines stay shared between cores.
+        if new != old {
+            entry.store(new, Relaxed);
+        }
     }
 }
 
@@ -158,18 +185,16 @@ impl AccessTable {
         });
     }
 
-    /// Records a read or an overwrite. The key may not exist, so a new entry is not resident.
+    /// Prefetches a key's bucket.
     #[inline]
+    pub fn begin_use(&self, hash: u64) -> Option<PendingUse<'_>> {
+        let bucket = self.bucket(hash)?;
+        prefetch(std::ptr::from_ref(bucket).cast());
+        Some(PendingUse { bucket, tag: hash as u32, clock: self.clock.load(Relaxed) })
+    }
+
     pub fn record_use(&self, hash: u64) {
-        let Some(bucket) = self.bucket(hash) else { return };
-        let clock = self.clock.load(Relaxed);
-        let Some(entry) = bucket.find(hash as u32) else { return bucket.insert(hash as u32, clock | 1) };
-        let old = entry.load(Relaxed);
-        let new = clock | RESIDENT | (Access(old).count_at(clock) + 1).min(COUNT_MAX);
-        // The hottest keys have saturated counts, so their cache lines stay shared between cores.
-        if new != old {
-            entry.store(new, Relaxed);
-        }
+        self.begin_use(hash).into_iter().for_each(PendingUse::record);
     }
 
     /// Records a new key, one of `keys`. It and the miss before it count as one access.

@@ -11,12 +11,14 @@ use corering_base::event::Event;
 use corering_base::ids::Keyspace;
 use corering_base::options::Durability;
 
-use super::access::AccessTable;
+use super::access::{AccessTable, PendingUse};
 use super::budget::Budget;
 use super::{CacheLimit, CacheServer};
 
 /// The least memory for a shard's candidate lists.
 const LIST_BYTES_MIN: u64 = 64 << 10;
+/// The access history of fewer keys stays in the processor's cache.
+const PREFETCH_KEYS_MIN: u64 = 16 << 10;
 
 /// The limits in force. It is replaced while all shards are locked.
 pub(crate) struct Config {
@@ -100,9 +102,17 @@ impl Caches {
     }
 
     #[inline]
-    pub fn record_read(&self, keyspace: Keyspace, key: &[u8]) {
-        if self.may_limit(keyspace) && !planted(Canary::IgnoreCacheReads) {
-            self.accesses.record_use(self.hash(keyspace, key));
+    pub fn begin_read(&self, keyspace: Keyspace, key: &[u8]) -> Option<PendingUse<'_>> {
+        let is_recorded = self.may_limit(keyspace) && !planted(Canary::IgnoreCacheReads);
+        if is_recorded { self.accesses.begin_use(self.hash(keyspace, key)) } else { None }
+    }
+
+    /// Prefetches the access history of keys that are about to be used.
+    pub fn prefetch(&self, keyspace: Keyspace, keys: &[&[u8]]) {
+        if self.keys() >= PREFETCH_KEYS_MIN {
+            for key in keys {
+                self.begin_read(keyspace, key);
+            }
         }
     }
 }
