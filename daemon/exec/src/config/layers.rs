@@ -466,7 +466,7 @@ mod tests {
     #[test]
     fn the_maxmemory_variable_that_earlier_releases_ignored_sets_no_limit() {
         for (variable, bytes, warnings) in [("CORERING_MAXMEMORY", 0, 1), ("CORERING_MAXMEMORY_BYTES", 1024, 0)] {
-            let loaded = load(None, vec![(variable.into(), "1kb".into())], vec![]).unwrap();
+            let loaded = super::load(None, vec![(variable.into(), "1kb".into())], vec![]).unwrap();
             assert_eq!((loaded.settings.maxmemory, loaded.warnings.len()), (bytes, warnings));
         }
     }
