@@ -259,6 +259,9 @@ fn audit_target(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> R
         }
     }
     drop(snapshot);
+    if !losses.list.is_empty() {
+        crate::services::rebuild::rebuild_all(&client)?.into_iter().for_each(|what| losses.add(to, 0, what));
+    }
     engine.close()?;
     Ok(keys)
 }

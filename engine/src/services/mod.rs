@@ -31,6 +31,7 @@ pub mod codec;
 mod limits;
 mod namespace;
 pub mod queue;
+pub(crate) mod rebuild;
 pub mod refill;
 pub mod saga;
 mod store;

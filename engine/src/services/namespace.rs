@@ -15,7 +15,7 @@ use std::sync::Arc;
 use corering_base::error::{Error, Result};
 use corering_base::ids::Keyspace;
 use corering_base::ring::hash_tag;
-use corering_format::services::{QUEUES, SERVICE_DATA};
+use corering_format::services::{QUEUES, SAGAS, SERVICE_DATA};
 
 use super::limits::{check_count, check_name};
 use crate::client::{Client, ScanRange};
@@ -42,6 +42,14 @@ impl Namespace {
         Ok(Namespace { headers, name: name.into(), index_key })
     }
 
+    /// Returns the header key that a data key belongs to.
+    pub fn owner_of(key: &[u8]) -> Option<(Keyspace, &[u8])> {
+        let tag = hash_tag(key);
+        let ([service, len], rest) = key.get(tag.len() + 2..)?.split_first_chunk()?;
+        let headers = [QUEUES, SAGAS].into_iter().find(|headers| headers.0 as u8 == *service)?;
+        Some((headers, if *len == 0 { tag } else { rest.get(..usize::from(*len))? }))
+    }
+
     pub fn header_key(&self) -> (Keyspace, Arc<[u8]>) {
         (self.headers, Arc::clone(&self.name))
     }
@@ -54,14 +62,23 @@ impl Namespace {
         [self.prefix(), &[table], id].concat()
     }
 
+    pub fn table(&self, table: u8) -> ScanRange {
+        ScanRange::prefix(SERVICE_DATA, &self.key(table, &[]))
+    }
+
     /// All keys except the header.
     pub fn data(&self) -> ScanRange {
         ScanRange::prefix(SERVICE_DATA, self.prefix())
     }
 
     pub fn damaged(&self, what: &str) -> Error {
-        let service = if self.headers == QUEUES { "queue" } else { "saga" };
-        Error::corrupt(format!("the {service} \"{}\"", self.name.escape_ascii()), 0, what)
+        Error::corrupt(self.to_string(), 0, what)
+    }
+}
+
+impl std::fmt::Display for Namespace {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the {} \"{}\"", if self.headers == QUEUES { "queue" } else { "saga" }, self.name.escape_ascii())
     }
 }
 
@@ -92,6 +109,7 @@ mod tests {
             if let [Ok(first), Ok(second)] = [&a, &b].map(|name| Namespace::new(QUEUES, name.as_bytes())) {
                 let key = first.key(b'm', b"{x}");
                 prop_assert_eq!(hash_tag(&key), hash_tag(a.as_bytes()));
+                prop_assert_eq!(Namespace::owner_of(&key), Some((QUEUES, a.as_bytes())));
                 prop_assert_eq!(key.starts_with(second.prefix()), a == b);
             }
         }

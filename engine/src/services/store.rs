@@ -208,6 +208,10 @@ impl<'s, 'e, H: Header> Store<'s, 'e, H> {
         self.index.put(BY_TIME, &time_key(class, at_ms, id), value).map(drop)
     }
 
+    pub fn scheduled(&self, class: u8, at_ms: u64, id: &[u8]) -> Result<Option<&[u8]>> {
+        self.index.tree(BY_TIME).get(&time_key(class, at_ms, id))
+    }
+
     /// Removes an entry of the time index, and returns its value.
     pub fn unschedule(&mut self, class: u8, at_ms: u64, id: &[u8]) -> Result<Option<Vec<u8>>> {
         self.index.remove(BY_TIME, &time_key(class, at_ms, id))

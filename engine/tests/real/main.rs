@@ -34,6 +34,7 @@ mod read_only;
 #[path = "../support/register.rs"]
 mod register;
 mod salvage;
+mod salvaged_services;
 mod tombstones;
 mod transactions;
 mod tuple;

@@ -46,16 +46,18 @@ impl QueueStore<'_, '_> {
         self.wall_ms.write(&mut stored);
         content.write(&mut stored);
         self.put_encoded(MESSAGES, &id.to_be_bytes(), &stored, Expiry::NEVER);
-        let is_ordered = !content.ordering_key.is_empty() && !planted(Canary::IgnoreOrderingKey);
-        let delay_ms = if planted(Canary::IgnoreDelay) { 0 } else { *delay_ms };
-        if is_ordered || delay_ms > 0 {
-            let is_blocked = is_ordered && self.append_to_key(&content.ordering_key, id)?;
-            let stage = if is_blocked { Stage::Blocked } else { Stage::Waiting };
-            self.insert(id, &Delivery { stage, due_ms: self.now_ms + delay_ms, attempts: 0, token: 0, is_ordered })?;
-        } else {
-            self.push_fresh(id)?;
-        }
+        self.enqueue(id, &content.ordering_key, if planted(Canary::IgnoreDelay) { 0 } else { *delay_ms }, 0)?;
         Ok(Sent { id, is_duplicate: false })
+    }
+
+    /// Adds a stored message whose id is above all others in the queue.
+    pub(super) fn enqueue(&mut self, id: u64, ordering_key: &[u8], delay_ms: u64, attempts: u32) -> Result<()> {
+        let is_ordered = !ordering_key.is_empty() && !planted(Canary::IgnoreOrderingKey);
+        if !is_ordered && delay_ms == 0 && attempts == 0 {
+            return self.push_fresh(id);
+        }
+        let stage = if is_ordered && self.append_to_key(ordering_key, id)? { Stage::Blocked } else { Stage::Waiting };
+        self.insert(id, &Delivery { stage, due_ms: self.now_ms + delay_ms, attempts, token: 0, is_ordered })
     }
 
     /// Delivers up to `count` messages. Of the first due message of each kind, the oldest is next,
@@ -190,7 +192,7 @@ impl QueueStore<'_, '_> {
         id.try_into().map(u64::from_be_bytes).map_err(|_| self.namespace.damaged("its index has an invalid id"))
     }
 
-    fn delivery(&self, id: u64) -> Result<Option<Delivery>> {
+    pub(super) fn delivery(&self, id: u64) -> Result<Option<Delivery>> {
         self.index.tree(BY_ID).get(&id.to_be_bytes())?.map(|bytes| self.namespace.decode(bytes)).transpose()
     }
 

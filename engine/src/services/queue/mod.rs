@@ -5,6 +5,7 @@ mod delivery;
 #[doc(hidden)]
 pub mod format;
 mod prepared;
+mod rebuild;
 mod types;
 
 use std::time::Duration;
@@ -20,6 +21,7 @@ pub use self::types::{
 };
 use super::limits::{check_count, check_name, millis, positive_millis, truncate_reason};
 use super::namespace::{self, Namespace};
+use super::rebuild::Rebuild;
 use super::store::Store;
 use super::{Call, Poll};
 use crate::client::{Client, Keys, WriteOptions};
@@ -243,10 +245,13 @@ impl Client {
         let namespace = queue.0.clone();
         self.run_over(Keys::All, Vec::new(), WriteOptions::default(), move |tx| {
             let deleted = namespace.update(tx, |store: &mut QueueStore<'_, '_>, _| {
-                let Some(stats) = store.stats()? else { return Ok(None) };
-                (store.header.fresh_start, store.header.fresh) = (store.header.fresh_end, 0);
+                if !store.exists() {
+                    return Ok(None);
+                }
+                let count = QueueHeader::count(store)?;
+                store.header.reset();
                 store.create();
-                Ok(Some(stats.depth + stats.dead + stats.prepared))
+                Ok(Some(count))
             })?;
             deleted.map_or(Ok(0), |deleted| tx.delete_range(namespace.data()).map(|()| deleted))
         })

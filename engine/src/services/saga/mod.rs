@@ -39,7 +39,8 @@ use self::types::check_data_size;
 pub use self::types::{Failure, Plan, Resume, Run, RunFilter, RunState, SagaStats, Started, Step, Task};
 use super::limits::{check_count, check_name, positive_millis, truncate_reason};
 use super::namespace::{self, Namespace};
-use super::store::{BY_ID, Store};
+use super::rebuild::Rebuild;
+use super::store::Store;
 use super::{Call, Poll, Refusal};
 use crate::client::{Client, Keys, WriteOptions};
 use crate::shard::call::{Readiness, Topic};
@@ -220,7 +221,7 @@ impl Client {
         let namespace = saga.0.clone();
         self.run_over(Keys::All, Vec::new(), WriteOptions::default(), move |tx| {
             if unfinished == Unfinished::Refuse
-                && let runs @ 1.. = namespace.read(tx, |store: &SagaStore<'_, '_>| Ok(store.index.tree(BY_ID).len()))?
+                && let runs @ 1.. = namespace.read(tx, SagaHeader::count)?
             {
                 return Err(Refusal::WrongState.error(format_args!("the saga has unfinished runs: {runs}")));
             }

@@ -12,6 +12,7 @@ use super::format::{Phase, Progress, RUNS, SagaHeader, StoredRun};
 use super::types::{Run, RunFilter, SagaStats, Started, Task};
 use crate::services::Refusal;
 use crate::services::limits::{COUNT_MAX, REPLY_BYTES};
+use crate::services::rebuild::Rebuild;
 use crate::services::store::BY_ID;
 
 pub(super) const CLAIMED: u8 = Progress::Claimed as u8;
@@ -114,11 +115,6 @@ impl SagaStore<'_, '_> {
                 }
                 Err(error) => return Err(error),
             };
-            // After a salvage, the index may be older than the run.
-            if (run.progress as u8, run.due_ms) != (class, at_ms) {
-                self.save(&id, &run)?;
-                continue;
-            }
             self.header.failed_attempts += u64::from(class == CLAIMED);
             bytes += run.data_size();
             let is_claimed = run.claim(token, self.now_ms);
@@ -175,5 +171,29 @@ impl SagaStore<'_, '_> {
             compensated,
             failed_attempts,
         }))
+    }
+}
+
+/// A run's record has its whole state.
+impl Rebuild for SagaHeader {
+    const ITEMS: &str = "unfinished runs";
+    const DERIVED: &[u8] = &[];
+    const INDEXED: &[u8] = &[RUNS];
+    type Remembered = ();
+
+    fn count(store: &SagaStore<'_, '_>) -> Result<u64> {
+        Ok(store.index.tree(BY_ID).len())
+    }
+
+    fn remember(_: &SagaStore<'_, '_>, _: &[u8]) -> Result<()> {
+        Ok(())
+    }
+
+    fn reset(&mut self) {}
+
+    fn restore(store: &mut SagaStore<'_, '_>, _: u8, id: &[u8], (): &()) -> Result<()> {
+        let Some(run) = store.run(id)?.filter(|run| run.progress != Progress::Ended) else { return Ok(()) };
+        store.index.put(BY_ID, id, &[])?;
+        store.schedule(run.progress as u8, run.due_ms, id, &[])
     }
 }

@@ -1,0 +1,48 @@
+//! Rebuilds a queue after a salvage. A message whose index entry is lost is deliverable at once.
+
+use corering_base::error::Result;
+
+use super::QueueStore;
+use super::format::{DEAD, Delivery, MESSAGES, PREPARED, Prepared, QueueHeader, SUCCESSORS, TAILS, UNDECIDED};
+use crate::services::rebuild::Rebuild;
+
+impl Rebuild for QueueHeader {
+    const ITEMS: &str = "messages";
+    const DERIVED: &[u8] = &[TAILS, SUCCESSORS];
+    const INDEXED: &[u8] = &[MESSAGES, PREPARED];
+    /// The delivery state of a live message, or the entry of a dead one.
+    type Remembered = (Option<Delivery>, Option<Vec<u8>>);
+
+    fn count(store: &QueueStore<'_, '_>) -> Result<u64> {
+        Ok(store.stats()?.map_or(0, |stats| stats.depth + stats.dead + stats.prepared))
+    }
+
+    fn remember(store: &QueueStore<'_, '_>, id: &[u8]) -> Result<Self::Remembered> {
+        let delivery = store.delivery(store.parse_id(id)?).unwrap_or_default();
+        Ok((delivery, store.scheduled(DEAD, 0, id).unwrap_or_default().map(<[u8]>::to_vec)))
+    }
+
+    fn reset(&mut self) {
+        (self.fresh_start, self.fresh) = (self.fresh_end, 0);
+    }
+
+    fn restore(
+        store: &mut QueueStore<'_, '_>,
+        table: u8,
+        id: &[u8],
+        (delivery, death): &Self::Remembered,
+    ) -> Result<()> {
+        if table == PREPARED {
+            let prepared = store.get_intact::<Prepared>(PREPARED, id)?;
+            return prepared.map_or(Ok(()), |prepared| store.schedule(UNDECIDED, prepared.check_at_ms, id, &[]));
+        }
+        let number = store.parse_id(id)?;
+        store.header.last_id = store.header.last_id.max(number);
+        if let Some(death) = death {
+            return store.schedule(DEAD, 0, id, death);
+        }
+        let (_, ordering_key): (u64, Vec<u8>) = store.get_intact(MESSAGES, id)?.unwrap_or_default();
+        let (due_ms, attempts) = delivery.as_ref().map_or((0, 0), |delivery| (delivery.due_ms, delivery.attempts));
+        store.enqueue(number, &ordering_key, due_ms.saturating_sub(store.now_ms), attempts)
+    }
+}

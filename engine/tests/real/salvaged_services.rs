@@ -1,0 +1,78 @@
+//! Queues and sagas work after a salvage, whichever block was damaged.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use corering_engine::salvage::salvage;
+use corering_engine::services::queue::{NewMessage, Queue, Retry};
+use corering_engine::services::saga::{Plan, RunState, Saga, Step};
+use corering_engine::{Compression, Durability, Engine, Options};
+
+const MESSAGES: u64 = 450;
+const RUNS: u64 = 200;
+
+fn open(dir: &Path) -> Engine {
+    let options =
+        Options { shards: Some(1), durability: Durability::None, compression: Compression::None, ..Options::default() };
+    Engine::open(dir, options).unwrap()
+}
+
+fn fill(dir: &Path, queue: &Queue, saga: &Saga) {
+    let (engine, plan) = (open(dir), Plan { steps: vec![Step::named("a")], ..Plan::default() });
+    let db = engine.client();
+    for n in 0..MESSAGES {
+        let ordering_key = (n % 4 != 0).then(|| vec![(n % 50) as u8]);
+        db.call(queue.send(NewMessage { ordering_key, ..NewMessage::new("body") }).unwrap()).wait().unwrap();
+    }
+    let first = db.call(queue.receive(1, None).unwrap().once()).wait().unwrap().remove(0);
+    db.call(queue.reject(first.receipt, Retry::Never, b"").unwrap()).wait().unwrap();
+    (0..RUNS).for_each(|n| drop(db.call(saga.start(Some(&n.to_be_bytes()), &plan, b"").unwrap()).wait().unwrap()));
+    engine.compact().unwrap();
+    engine.close().unwrap();
+}
+
+/// Does all work. Returns the numbers of messages, dead letters and runs.
+fn drain(dir: &Path, queue: &Queue, saga: &Saga) -> [u64; 3] {
+    let (engine, mut last_of_key) = (open(dir), BTreeMap::new());
+    let db = engine.client();
+    while let Some(message) = db.call(queue.receive(1, None).unwrap().once()).wait().unwrap().pop() {
+        assert!(last_of_key.insert(message.ordering_key, message.receipt.id) < Some(message.receipt.id));
+        db.call(queue.ack(vec![message.receipt]).unwrap()).wait().unwrap();
+    }
+    while let Some(task) = db.call(saga.claim(1).unwrap().once()).wait().unwrap().pop() {
+        db.call(saga.complete(&task.run.id, task.token, b"").unwrap()).wait().unwrap();
+    }
+    let runs: Vec<_> = (0..RUNS).filter_map(|n| db.call(saga.run(&n.to_be_bytes()).unwrap()).wait().unwrap()).collect();
+    assert!(runs.iter().all(|run| run.state == RunState::Completed));
+    let stats = db.queue_stats(queue).unwrap().unwrap();
+    assert_eq!(stats.depth, 0);
+    [stats.acknowledged + stats.dead, stats.dead, runs.len() as u64]
+}
+
+#[test]
+fn every_surviving_message_and_run_is_processed_and_every_loss_is_named() {
+    let (home, queue, saga) = (tempfile::tempdir().unwrap(), Queue::named("q").unwrap(), Saga::named("s{t}").unwrap());
+    let source = home.path().join("source");
+    fill(&source, &queue, &saga);
+    let tables = source.join("shard-0000/tables").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let table = tables.max().unwrap();
+    let (intact, mut outcomes) = (std::fs::read(&table).unwrap(), Vec::new());
+    for offset in (100..intact.len()).step_by(3500) {
+        let (mut damaged, target) = (intact.clone(), tempfile::tempdir().unwrap());
+        damaged[offset] ^= 0xff;
+        std::fs::write(&table, damaged).unwrap();
+        let losses = salvage(&source, target.path(), &mut |_| ()).unwrap().losses;
+        let is_named = |name| losses.iter().any(|loss| loss.what.contains(name));
+        let outcome @ [messages, _, runs] = drain(target.path(), &queue, &saga);
+        assert!(
+            messages == MESSAGES || messages > MESSAGES / 2 && is_named("the queue \"q\""),
+            "{offset}: {outcome:?}"
+        );
+        assert!(runs == RUNS || runs > RUNS / 2 && is_named("the saga \"s{t}\""), "{offset}: {outcome:?}");
+        outcomes.push(outcome);
+    }
+    assert!(outcomes.contains(&[MESSAGES, 1, RUNS]), "{outcomes:?}");
+    assert!(
+        outcomes.iter().any(|[messages, ..]| *messages < MESSAGES) && outcomes.iter().any(|[.., runs]| *runs < RUNS)
+    );
+}
