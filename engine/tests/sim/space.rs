@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use corering_engine::runtime::{Executor, Host};
 use corering_engine::services::queue::{NewMessage, Queue};
-use corering_engine::{Compression, Durability, Engine, Error, Keyspace, Options, WriteOptions};
+use corering_engine::{
+    CacheLimit, Compression, Durability, Engine, Error, EvictionPolicy, Keyspace, Options, WriteOptions,
+};
 use corering_simulator::harness::{run_seeds, seeds_from_env};
 use corering_simulator::{CrashKind, Disk, Rng, Sim, SimConfig};
 
@@ -169,6 +171,22 @@ fn consumers_can_drain_a_queue_that_has_filled_the_disk() {
             db.call(queue.ack(messages.iter().map(|message| message.receipt).collect()).unwrap()).await.unwrap();
         }
         assert!(sends_within(RECOVERY_TIMEOUT_S).await);
+        engine.close_async().await.unwrap();
+    });
+    ended.unwrap();
+}
+
+#[test]
+fn a_limit_can_be_set_on_a_full_disk_and_frees_it() {
+    let config = SimConfig { step_budget: 20_000_000, capacity: Some(CAPACITY), ..SimConfig::of_seed(0) };
+    let sim = Sim::with(0, config, Disk::new());
+    let ended = sim.block_on(async {
+        let (engine, executor) = (Engine::open_on(sim.host(), options()).await.unwrap(), sim.executor("timer"));
+        fill(&engine, &executor, &mut BTreeMap::new(), 0).await.unwrap();
+        let limit = CacheLimit { bytes: 1 << 20, policy: EvictionPolicy::AllKeysLru };
+        engine.client().set_cache_limit(KS, Some(limit)).await.unwrap();
+        executor.sleep(Duration::from_secs(RECOVERY_TIMEOUT_S)).await;
+        put(&engine, 0, 1).await.unwrap();
         engine.close_async().await.unwrap();
     });
     ended.unwrap();

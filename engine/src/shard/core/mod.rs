@@ -22,6 +22,7 @@ use corering_base::options::Durability;
 use corering_base::ring::Ring;
 use corering_base::wait_group::Wakes;
 use corering_format::block::Op;
+use corering_format::cache_limits::CACHE_LIMITS;
 use corering_format::catalog::CATALOG;
 use corering_format::commit_outcome::COMMIT_OUTCOMES;
 use corering_format::range_tombstone::RANGE_TOMBSTONES;
@@ -614,11 +615,11 @@ impl ShardCore {
 
 /// Returns the class of log space that a write may use. Deletes, with their transaction's outcome
 /// record or their catalog entry, free space and are accepted when nothing else is. So are the
-/// receives and acknowledgements that drain a queue.
+/// receives and acknowledgements that drain a queue, and a new limit for a cache.
 pub(super) fn space_class_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> SpaceClass {
     let frees = ops.all(|op| {
         matches!(op.change, Op::Delete)
-            || matches!(op.keyspace, COMMIT_OUTCOMES | RANGE_TOMBSTONES | CATALOG)
+            || matches!(op.keyspace, COMMIT_OUTCOMES | RANGE_TOMBSTONES | CATALOG | CACHE_LIMITS)
             || op.keyspace >= Keyspace::FIRST_INTERNAL && is_queue_bookkeeping(op)
     });
     if frees { SpaceClass::Reserve } else { SpaceClass::Ordinary }
