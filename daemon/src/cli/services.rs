@@ -6,7 +6,7 @@ use corering_exec::exit::{self, Failure};
 use corering_resp::Value;
 
 use super::connect::{Connection, connect, flag, with_connection_flags};
-use super::values::{field, format_table, to_json};
+use super::values::{field, format_table, printable, to_json};
 
 /// The commands and table columns of queues, or of sagas.
 struct Service {
@@ -67,16 +67,16 @@ pub fn sagas_command() -> Command {
 }
 
 pub fn run_queues(matches: &ArgMatches) -> Result<(), Failure> {
-    let mut server = Inspector { connection: connect(matches)?, matches };
+    let mut server = Inspector { connection: connect(matches)?, matches, unreadable: Vec::new() };
     let queues = server.summaries(&QUEUES)?;
     match matches.get_one::<String>("name").filter(|_| matches.get_flag("dead")) {
         Some(name) => print(matches, DEAD_LETTER_COLUMNS, server.pages(&["MQ.DEAD", name], |row| field(row, "id"))?),
-        None => print(matches, QUEUES.columns, queues),
+        None => print(matches, QUEUES.columns, queues).and_then(|()| server.finish()),
     }
 }
 
 pub fn run_sagas(matches: &ArgMatches) -> Result<(), Failure> {
-    let mut server = Inspector { connection: connect(matches)?, matches };
+    let mut server = Inspector { connection: connect(matches)?, matches, unreadable: Vec::new() };
     let sagas = server.summaries(&SAGAS)?;
     let runs = match (matches.get_one::<String>("name"), matches.get_one::<String>("run")) {
         (Some(name), Some(id)) => vec![existing(server.connection.call(&["SAGA.STATUS", name, id])?, "run", id)?],
@@ -84,7 +84,7 @@ pub fn run_sagas(matches: &ArgMatches) -> Result<(), Failure> {
         (Some(name), None) if matches.get_flag("parked") => {
             server.pages(&["SAGA.RUNS", name, "PARKED"], |row| field(row, "id"))?
         }
-        _ => return print(matches, SAGAS.columns, sagas),
+        _ => return print(matches, SAGAS.columns, sagas).and_then(|()| server.finish()),
     };
     print(matches, RUN_COLUMNS, runs)
 }
@@ -103,9 +103,15 @@ fn print(matches: &ArgMatches, columns: &[&str], rows: Vec<Value>) -> Result<(),
 struct Inspector<'a> {
     connection: Connection,
     matches: &'a ArgMatches,
+    /// The errors of damaged queues or sagas, which do not hide the others.
+    unreadable: Vec<String>,
 }
 
 impl Inspector<'_> {
+    fn finish(self) -> Result<(), Failure> {
+        if self.unreadable.is_empty() { Ok(()) } else { Err(Failure::new(exit::DAMAGED, self.unreadable.join("\n"))) }
+    }
+
     /// Returns the state of the named queue or saga, or of all that the user may read.
     fn summaries(&mut self, service: &Service) -> Result<Vec<Value>, Failure> {
         let with_name = |name: Value, info| match info {
@@ -120,6 +126,9 @@ impl Inspector<'_> {
         for name in self.pages(&[service.list], |name| name)? {
             match self.connection.request(&[service.info.as_bytes(), name.as_bytes().unwrap_or_default()])? {
                 Value::Error(text) if text.starts_with(b"NOPERM No permissions to access") => {}
+                Value::Error(text) if text.starts_with(b"ERR") => {
+                    self.unreadable.push(format!("{}: {}", printable(&name), printable(&Value::Bulk(text))));
+                }
                 reply => rows.extend(with_name(name, Connection::check(reply)?)),
             }
         }

@@ -164,7 +164,7 @@ impl PreparedScript {
     }
 
     /// Runs the script within an uncommitted attempt and returns its reply. As in Redis, writes
-    /// made before a script error are kept, unless the script has changed a queue or saga. The
+    /// made before a script error are kept, unless the script writes to a queue or saga. The
     /// writes of an aborted script are discarded.
     async fn run(
         &self,
@@ -224,8 +224,9 @@ impl PreparedScript {
         drop(script);
         session.select(selected);
         session.swap_protocol(protocol);
-        if let (true, AttemptResult::Done(reply)) = (attempt.is_all_or_nothing, &result)
+        if let AttemptResult::Done(reply) = &result
             && let Some(error) = error_in(reply)
+            && (attempt.is_all_or_nothing || services::names_service_write(&self.source))
         {
             return attempt.abort(error);
         }

@@ -12,7 +12,7 @@ use corering_resp::Request;
 
 use super::lock::guard;
 use super::spec::{Access, Command, CommandGroup, Flags, KeySpec};
-use super::table::CommandEntry;
+use super::table::{self, CommandEntry};
 
 const WRITES: Flags = Flags::WRITE.or(Flags::FAST);
 const READS: Flags = Flags::READONLY.or(Flags::FAST);
@@ -31,7 +31,19 @@ fn unguarded(entry: &CommandEntry, request: Request<'_>) -> &'static Command {
 /// Whether any error discards the whole `EXEC` or script that has this command. Otherwise a message
 /// could be acknowledged without its effect, or an effect applied without its message.
 pub fn is_all_or_nothing(entry: &CommandEntry, request: Request<'_>) -> bool {
-    let command = unguarded(entry, request);
+    is_service_write(unguarded(entry, request))
+}
+
+/// Whether a script has the name of such a command as a string literal. It is then all or nothing
+/// even if it fails before the call.
+pub fn names_service_write(source: &[u8]) -> bool {
+    source
+        .split(|byte| matches!(byte, b'"' | b'\''))
+        .filter_map(table::find)
+        .any(|entry| is_service_write(entry.command))
+}
+
+fn is_service_write(command: &Command) -> bool {
     matches!(command.group, CommandGroup::Queue | CommandGroup::Saga) && command.flags.has(Flags::WRITE)
 }
 

@@ -102,9 +102,9 @@ pub const COMMANDS: &[Command] = &[
         .usage("<queue> (COUNT <count> | IDS <message-id> [<message-id> ...])")
         .complexity(PER_MESSAGE)
         .summary("Deletes the oldest dead letters, or those with the given ids. Returns their number."),
-    row("mq.config", -2, WRITES, Handler::Keys(configure))
+    row("mq.config", -4, WRITES, Handler::Keys(configure))
         .usage("<queue> [VISIBILITY <milliseconds>] [ATTEMPTS <count>] [BACKOFF <milliseconds>] [MAXBACKOFF <milliseconds>] [DEDUPWINDOW <milliseconds>]")
-        .summary("Changes the given settings of a queue. It creates the queue if necessary."),
+        .summary("Changes the given settings of a queue, and creates it if necessary. `MQ.INFO` shows them."),
     row("mq.info", 2, READS, Handler::Keys(info))
         .keys(READ_NAME)
         .usage("<queue>")
@@ -116,7 +116,7 @@ pub const COMMANDS: &[Command] = &[
         .complexity("O(N) where N is the number of names returned")
         .summary("Returns the names of the first 1,000 queues, in order. Like `KEYS`, it needs no permission for them."),
     delete_row("mq.purge", Handler::Async(purge))
-        .summary("Deletes all messages of a queue, including dead and prepared ones, and its deduplication ids. Returns the number of messages."),
+        .summary("Deletes all messages of a queue, including dead and prepared ones, and its deduplication ids and decisions. Returns the number of messages."),
     delete_row("mq.delete", Handler::Async(delete))
         .summary("Deletes a queue with its messages and settings. Returns 1 if it existed, else 0."),
 ];

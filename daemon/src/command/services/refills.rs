@@ -42,7 +42,7 @@ pub const COMMANDS: &[Command] = &[
     row("cache.invalidate", -2, WRITES, Handler::Keys(invalidate))
         .usage("<key> [STALE <milliseconds>]")
         .summary("Deletes a key and refuses the refills that have begun. Returns 1 if the key existed, else 0.")
-        .details("`STALE`: keeps the value for at most this long, for readers that accept stale values."),
+        .details("`STALE`: keeps the value for at most this long. Readers must pass at least the same `STALE` to see it as stale."),
 ];
 
 fn cache_key(ctx: &CommandContext, request: Request<'_>) -> Result<CacheKey, CommandError> {

@@ -33,6 +33,7 @@ fn an_acknowledgement_and_its_effects_commit_together_or_not_at_all() {
             let reply = run(client, &["INCR count", "MQ.SEND out x", ack, last]);
             assert!(reply.starts_with(error), "{reply}");
         }
+        assert!(run(client, &["INCR count", "INCR text", ack]).starts_with("ERR value"));
         assert!(run(client, &["INCR count", "MQ.SEND out x", ack]).starts_with(&format!("[{done} {done} OK")));
         assert!(run(client, &["INCR count", ack]).starts_with("STALE"));
         check(client, &format!("GET count => {done}\nMQ.INFO out => [depth {done} *]\nMQ.INFO in => [depth 0 *]"));

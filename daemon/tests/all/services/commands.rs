@@ -87,6 +87,7 @@ fn bad_input_is_refused_with_its_cause_and_creates_nothing() {
         MQ.SEND a}b x => ERR *hash tag*
         MQ.RECEIVE q COUNT 1001 => ERR * 1 to 1000, not 1001
         MQ.RECEIVE q VISIBILITY 0 => ERR * at least 1 ms
+        MQ.CONFIG q => ERR wrong number *
         MQ.ACK q 7 => ERR * a receipt has the form *
         SAGA.START s x STEP a STEP a => ERR * two steps are named *
         SAGA.START s x STEP a TCC => ERR * before its steps
