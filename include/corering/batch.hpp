@@ -12,6 +12,9 @@ namespace corering {
 class batch {
 public:
     explicit batch(corering_batch *raw) noexcept : raw_(raw) {}
+    batch(corering_batch *raw, const corering_db *owner) noexcept : raw_(raw), owner_(owner) {}
+    /// Its database, or null if it was made from a raw handle alone.
+    const corering_db *owner() const noexcept { return owner_; }
     corering_batch *raw() const noexcept { return raw_.get(); }
 
     result<done> try_put(corering::bytes key, corering::bytes value, const write_options &options = {}) {
@@ -131,6 +134,7 @@ public:
 
 private:
     detail::handle<corering_batch, corering_batch_free> raw_;
+    const corering_db *owner_ = nullptr;
 };
 
 } // namespace corering

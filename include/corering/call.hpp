@@ -96,13 +96,18 @@ public:
     /// Makes a write part of the commit, at the commit's durability. If it is refused there, nothing
     /// is written. Returns the index of its number in the commit's results.
     result<std::size_t> try_add_to(transaction &tx) const {
-        return defer([&](auto &op, std::size_t *at) { return detail::functions_of(op).in_tx(tx.raw(), &op, at); });
+        return defer(tx.owner(),
+                     [&](auto &op, std::size_t *at) { return detail::functions_of(op).in_tx(tx.raw(), &op, at); });
     }
     result<std::size_t> try_add_to(batch &to) const {
-        return defer([&](auto &op, std::size_t *at) { return detail::functions_of(op).in_batch(to.raw(), &op, at); });
+        return defer(to.owner(),
+                     [&](auto &op, std::size_t *at) { return detail::functions_of(op).in_batch(to.raw(), &op, at); });
     }
     /// Starts it without blocking. `completion_queue::cancel` ends a wait as if it had timed out.
     result<done> try_submit(completion_queue &queue, std::uint64_t user_data) const {
+        if (is_foreign(queue.owner())) {
+            return detail::invalid("the completion queue belongs to another database");
+        }
         return detail::check(
             std::visit([&](auto &op) { return detail::functions_of(op).submit(queue.raw(), &op, user_data); }, op_));
     }
@@ -126,8 +131,13 @@ public:
 #endif
 
 private:
+    bool is_foreign(const corering_db *owner) const noexcept { return owner != nullptr && owner != db_; }
+
     template <class Add>
-    result<std::size_t> defer(Add add) const {
+    result<std::size_t> defer(const corering_db *owner, Add add) const {
+        if (is_foreign(owner)) {
+            return detail::invalid("the transaction or batch belongs to another database");
+        }
         const auto without_durability = [&](auto op) {
             op.durability = op.interval_ms = 0;
             return detail::output<std::size_t>([&](std::size_t *at) { return add(op, at); });

@@ -283,7 +283,7 @@ public:
         return std::vector<completion>(results.begin(), results.end());
     }
     result<batch> try_new_batch() {
-        return make_object<batch>([&](corering_batch **out) { return corering_batch_new(raw_.get(), out); });
+        return make_object<batch>([&](corering_batch **out) { return corering_batch_new(raw_.get(), out); }, raw_.get());
     }
     result<snapshot> try_new_snapshot() const {
         return make_object<snapshot>([&](corering_snapshot **out) { return corering_snapshot_new(raw_.get(), out); });
@@ -352,11 +352,12 @@ public:
     }
     result<completion_queue> try_new_queue(std::uint32_t capacity = 1024) {
         return make_object<completion_queue>(
-            [&](corering_queue **out) { return corering_queue_new(raw_.get(), capacity, out); });
+            [&](corering_queue **out) { return corering_queue_new(raw_.get(), capacity, out); }, raw_.get());
     }
     result<transaction> try_begin(const transaction_options &options = {}) {
         const auto raw = options.raw();
-        return make_object<transaction>([&](corering_tx **out) { return corering_tx_begin(raw_.get(), &raw, out); });
+        return make_object<transaction>([&](corering_tx **out) { return corering_tx_begin(raw_.get(), &raw, out); },
+                                        raw_.get());
     }
     /// The commit version of a finished transaction; none if it did not commit or wrote nothing.
     /// Fails with TRANSACTION_TOO_OLD if the outcome is no longer recorded.
@@ -711,14 +712,14 @@ private:
         return raw;
     }
 
-    template <class Object, class Make>
-    static result<Object> make_object(Make make) {
+    template <class Object, class Make, class... Owner>
+    static result<Object> make_object(Make make, Owner... owner) {
         decltype(std::declval<Object &>().raw()) raw = nullptr;
         const status code = make(&raw);
         if (code < 0) {
             return failure::last(code);
         }
-        return Object(raw);
+        return Object(raw, owner...);
     }
 
     detail::handle<corering_db, corering_close> raw_;

@@ -18,6 +18,9 @@ struct submitted {
 class completion_queue {
 public:
     explicit completion_queue(corering_queue *raw) noexcept : raw_(raw) {}
+    completion_queue(corering_queue *raw, const corering_db *owner) noexcept : raw_(raw), owner_(owner) {}
+    /// Its database, or null if it was made from a raw handle alone.
+    const corering_db *owner() const noexcept { return owner_; }
     corering_queue *raw() const noexcept { return raw_.get(); }
 
     /// Readable whenever a completion can be reaped. Poll it; do not read, write or close it.
@@ -288,6 +291,7 @@ private:
     }
 
     detail::handle<corering_queue, corering_queue_free> raw_;
+    const corering_db *owner_ = nullptr;
 };
 
 } // namespace corering

@@ -131,8 +131,7 @@ public:
         return {change(CORERING_SAGA_RESUME, CORERING_SAGA_SKIP, id), detail::reply_done};
     }
     CORERING_OPERATION(std::optional<saga_run>, get, (bytes id), (id)) { return wait_call(id, milliseconds(0)); }
-    /// Like `get`, once the run has ended or is parked. After the timeout, its state is the one at
-    /// the start of the wait.
+    /// Like `get`, once the run has ended or is parked, or after the timeout.
     CORERING_OPERATION(std::optional<saga_run>, wait, (bytes id, std::optional<milliseconds> timeout = std::nullopt),
                        (id, timeout)) {
         auto op = plain(CORERING_SAGA_GET);

@@ -56,6 +56,9 @@ class savepoint;
 class transaction {
 public:
     explicit transaction(corering_tx *raw) noexcept : raw_(raw) {}
+    transaction(corering_tx *raw, const corering_db *owner) noexcept : raw_(raw), owner_(owner) {}
+    /// Its database, or null if it was made from a raw handle alone.
+    const corering_db *owner() const noexcept { return owner_; }
     corering_tx *raw() const noexcept { return raw_.get(); }
 
     /// For `db::fate`.
@@ -262,6 +265,7 @@ private:
     friend class completion_queue;
 
     detail::handle<corering_tx, corering_tx_free> raw_;
+    const corering_db *owner_ = nullptr;
     bool committed_ = false;
 };
 

@@ -23,6 +23,14 @@ status code(const result<T> &outcome) {
     return outcome ? status(CORERING_OK) : outcome.error().code;
 }
 
+void a_call_stays_in_its_database(db &database, db other) {
+    const auto send = message_queue(database, "jobs").send_call("a");
+    auto writes = other.new_batch();
+    auto tx = other.begin();
+    auto completions = other.new_queue();
+    CHECK(!send.try_add_to(writes) && !send.try_add_to(tx) && !send.try_submit(completions, 1));
+}
+
 void messages_commit_with_other_writes(db &database) {
     const message_queue jobs(database, "jobs", durability::none());
     CHECK(!jobs.stats());
@@ -125,6 +133,7 @@ void a_load_that_throws_releases_its_lease(db &database) {
 
 int main(int argc, char **argv) {
     auto database = db::open(std::string(argc > 1 ? argv[1] : ".") + "/services-db", {2});
+    a_call_stays_in_its_database(database, db::open(std::string(argc > 1 ? argv[1] : ".") + "/other-db", {1}));
     messages_commit_with_other_writes(database);
     an_unknown_compensation_parks_the_run(database);
     a_load_that_throws_releases_its_lease(database);

@@ -110,12 +110,29 @@ def test_memoize_keys_depend_only_on_types_and_values(db: corering.Database) -> 
     with pytest.raises(TypeError, match="name="):
         db.cache(1).memoize()(lambda: 1)
 
+    def closure() -> int:
+        return next(calls)
+
+    def plain(n: int) -> int:
+        return n + 1
+
+    with pytest.raises(TypeError, match="name="):
+        db.cache(1).memoize()(closure)
+    assert db.cache(1).memoize()(plain)(1) == 2
+
+
+def test_a_read_only_database_returns_the_loaded_value(tmp_path: Path) -> None:
+    corering.open(tmp_path / "closed").close()
+    with corering.open(tmp_path / "closed", read_only=True) as db:
+        assert db.cache(1).get_or_load(b"k", lambda: b"first") == b"first"
+        assert db.cache(1).get_or_load(b"k", lambda: b"second", timeout=0) == b"second"
+
 
 def test_a_memoized_coroutine_works_in_any_loop(db: corering.Database) -> None:
     calls = []
 
     class Users:
-        @db.cache(1).memoize(ttl=600, key=lambda _, id: id)
+        @db.cache(1).memoize(name="find", ttl=600, key=lambda _, id: id)
         async def find(self, id: int) -> None:
             calls.append(id)
 

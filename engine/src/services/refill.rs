@@ -97,7 +97,6 @@ impl CacheKey {
             Some((value, true)) => return Ok((Lookup::Hit(value), Readiness::Ready)),
             found => found.map(|(value, _)| value),
         };
-        tx.check_writable(keyspace)?;
         let (lease, now_ms, last_change) = (self.lease(tx)?, tx.monotonic_ms(), tx.last_change(keyspace, key)?);
         let live = lease.filter(|lease| now_ms < lease.until_ms && !planted(Canary::GrantEveryRefill));
         Ok(tx.service_state(key)?.with_leases(|leases| match (live, stale) {

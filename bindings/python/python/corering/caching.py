@@ -107,8 +107,8 @@ class _Cache(Service):
         `get_or_load`. Exceptions are not cached.
 
         The cache key consists of `name`, by default the function's module and qualified name, and a
-        digest of the arguments that is the same in every process. Give each closure of one function
-        its own name. For arguments other than plain data, such as `self`, pass a `key` function that
+        digest of the arguments that is the same in every process. A lambda or closure must be given
+        a name. For arguments other than plain data, such as `self`, pass a `key` function that
         takes the same arguments and returns plain data.
 
         `serializer` has `dumps` and `loads`, like `json`. With `pickle`, whoever can write the
@@ -158,7 +158,8 @@ class Cache(_Cache):
         after `timeout` they raise `LockTimeoutError`. The value is fresh for `ttl`. For `stale` more
         seconds, one caller reloads it while the others get the old value.
 
-        A value that cannot be stored, or was invalidated during the load, is still returned.
+        A value that cannot be stored, or was invalidated during the load, is still returned. A
+        loader that asks for its own key waits until its lease ends.
         """
         if not stale and (value := self._db.get(key, keyspace=self._keyspace)) is not None:
             return value

@@ -74,6 +74,13 @@ def _encode(value: object) -> bytes:
     return f"{type(value).__module__}.{type(value).__qualname__}:{len(content)}:".encode() + content
 
 
+def _has_unique_name(function: Callable[..., object]) -> bool:
+    """Lambdas, bound methods and closures share their name with others that give different results."""
+    name = getattr(function, "__name__", "<lambda>")
+    captured = getattr(getattr(inspect.unwrap(function), "__code__", None), "co_freevars", ())
+    return name != "<lambda>" and not inspect.ismethod(function) and set(captured) <= {name, "__class__"}
+
+
 @dataclasses.dataclass
 class Memoizer:
     """Decorates a function, and gives it `invalidate(*args)`, `cache_clear()` and `cache_key(*args)`."""
@@ -86,7 +93,7 @@ class Memoizer:
     options: dict[str, Any]
 
     def __call__(self, function: Callable[P, T]) -> Memoized[P, T]:
-        if self.name is None and (getattr(function, "__name__", "<lambda>") == "<lambda>" or inspect.ismethod(function)):
+        if self.name is None and not _has_unique_name(function):
             raise TypeError(f"{function!r} has no unique name; pass name= to memoize")
         name = f"{function.__module__}.{function.__qualname__}" if self.name is None else self.name
         prefix, signature = f"memoize:{name}\0".encode(), inspect.signature(function)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 from collections.abc import Awaitable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union
 
@@ -239,6 +240,8 @@ class MessageQueue(_Queue):
         `decide` returns True to commit and False to roll back. After None, or an exception, which
         is logged, the message is checked again when the visibility timeout has passed.
         """
+        if inspect.iscoroutinefunction(decide):
+            raise TypeError("decide is an async function, which needs the database of corering.aio")
 
         def check_one() -> bool:
             for message in (found := self.check(timeout=idle_timeout)):
