@@ -33,7 +33,10 @@ impl Record for u64 {
     #[inline]
     fn read(input: &mut &[u8]) -> Option<u64> {
         let number;
-        (number, *input) = split_wide_varint(input)?;
+        (number, *input) = match *input {
+            [small @ 0..0x80, rest @ ..] => (u64::from(*small), rest),
+            wide => split_wide_varint(wide)?,
+        };
         Some(number)
     }
 }

@@ -59,7 +59,11 @@ impl Namespace {
     }
 
     pub fn key(&self, table: u8, id: &[u8]) -> Vec<u8> {
-        [self.prefix(), &[table], id].concat()
+        let mut key = Vec::with_capacity(self.index_key.len() + id.len());
+        key.extend_from_slice(self.prefix());
+        key.push(table);
+        key.extend_from_slice(id);
+        key
     }
 
     pub fn table(&self, table: u8) -> ScanRange {

@@ -16,7 +16,9 @@ use super::codec::{Record, record};
 use super::namespace::Namespace;
 use crate::shard::Tx;
 use crate::shard::call::{Call, Readiness};
+use crate::shard::edits::plain_put;
 use crate::shard::write_set::WriteSet;
+use crate::write_batch::Destination;
 
 /// The index tree that is keyed by id.
 pub(super) const BY_ID: usize = 0;
@@ -138,8 +140,9 @@ impl<'s, 'e, H: Header> Store<'s, 'e, H> {
         let is_changed = self.must_write_header || !self.writes.is_empty() || self.index.is_changed();
         if is_changed || self.stored.unwrap_or_default().1 != self.header {
             let timeline = Timeline { latest_ms: self.now_ms, offset_ms: self.now_ms - self.wall_ms };
-            let change = Op::Put { value: &(timeline, self.header).encode(), kind: Kind::BYTES, expiry: Expiry::NEVER };
-            self.writes.write(OpRef { keyspace: self.namespace.headers, key: &self.namespace.name, change });
+            let value = (timeline, self.header).encode();
+            let op = OpRef { keyspace: self.namespace.headers, key: &self.namespace.name, change: plain_put(&value) };
+            self.writes.append(op, Destination::LogAndMemory);
         }
         self.writes
     }
@@ -192,12 +195,18 @@ impl<'s, 'e, H: Header> Store<'s, 'e, H> {
         self.put_encoded(table, id, &record.encode(), Expiry::at_ms(self.wall_ms + ttl_ms));
     }
 
-    pub fn put_encoded(&mut self, table: u8, id: &[u8], value: &[u8], expiry: Expiry) {
+    fn put_encoded(&mut self, table: u8, id: &[u8], value: &[u8], expiry: Expiry) {
         self.write(table, id, Op::Put { value, kind: Kind::BYTES, expiry });
     }
 
     pub fn delete(&mut self, table: u8, id: &[u8]) {
         self.write(table, id, Op::Delete);
+    }
+
+    /// Puts or deletes a record that this call does not use again, which saves indexing the write.
+    pub fn write_unread(&mut self, table: u8, id: &[u8], value: Option<&[u8]>) {
+        let (key, change) = (&self.namespace.key(table, id), value.map_or(Op::Delete, plain_put));
+        self.writes.append(OpRef { keyspace: SERVICE_DATA, key, change }, Destination::LogAndMemory);
     }
 
     fn write(&mut self, table: u8, id: &[u8], change: Op<'_>) {

@@ -79,6 +79,7 @@ impl Tx<'_> {
             tx.check_capacity(writes.ops().map(|op| (op.keyspace, op.key, op.change.value_len())))?;
             Ok::<_, Error>((done, writes))
         })?;
+        self.writes[at].reserve(writes.len(), writes.byte_len());
         writes.ops().for_each(|op| self.write_to(at, op, Destination::LogAndMemory));
         Ok(done)
     }

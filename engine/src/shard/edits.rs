@@ -45,7 +45,7 @@ pub struct PendingEdits {
     pub numbers: RangeInclusive<u64>,
 }
 
-pub(super) fn plain_put(value: &[u8]) -> Op<'_> {
+pub(crate) fn plain_put(value: &[u8]) -> Op<'_> {
     Op::Put { value, kind: Kind::BYTES, expiry: Expiry::NEVER }
 }
 

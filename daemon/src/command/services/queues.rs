@@ -1,5 +1,6 @@
 //! MQ.*: message queues (docs/queues.md).
 
+use std::fmt::Write as _;
 use std::time::Duration;
 
 use corering_engine::Client;
@@ -155,7 +156,8 @@ fn receive<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
 }
 
 fn write_message(reply: &mut Reply<'_>, Message { receipt, body, ordering_key, attempt, sent_ms, .. }: Message) {
-    let (text, key) = (receipt.to_string(), Optional(ordering_key.as_deref()));
+    let (mut text, key) = (String::with_capacity(48), Optional(ordering_key.as_deref()));
+    _ = write!(text, "{receipt}");
     let fields =
         [Bytes(text.as_bytes()), Bytes(&body), Number(receipt.id), Number(attempt.into()), Number(sent_ms), key];
     replies::array(reply, &fields);

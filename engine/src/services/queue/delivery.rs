@@ -3,30 +3,19 @@
 //! Guards: each message is fresh, waiting, blocked, in flight or dead, and at most one receipt for
 //! it is valid. Of the messages of an ordering key, all but the first are blocked.
 
-use std::ops::Range;
-
 use corering_base::canary::{Canary, planted};
 use corering_base::error::Result;
-use corering_base::ids::Expiry;
 
 use super::QueueStore;
 use super::format::*;
-use super::types::{Message, QueueStats, Receipt, Sent};
+use super::index::IndexEntry;
+use super::types::{Message, Receipt, Sent};
 use crate::services::Refusal;
 use crate::services::codec::Record;
 use crate::services::limits::{COUNT_MAX, REPLY_BYTES, backoff_ms};
-use crate::services::store::BY_ID;
 
 const TIMED_OUT: &[u8] = b"the visibility timeout ended";
 const LOST: &[u8] = b"the message is lost, because its data is damaged";
-
-fn class_of(stage: Stage) -> Option<u8> {
-    match stage {
-        Stage::InFlight => Some(IN_FLIGHT),
-        Stage::Waiting => Some(WAITING),
-        Stage::Blocked => None,
-    }
-}
 
 pub(super) fn non_empty(bytes: Vec<u8>) -> Option<Vec<u8>> {
     (!bytes.is_empty()).then_some(bytes)
@@ -45,7 +34,7 @@ impl QueueStore<'_, '_> {
         let mut stored = Vec::with_capacity(content.body.len() + content.ordering_key.len() + 16);
         self.wall_ms.write(&mut stored);
         content.write(&mut stored);
-        self.put_encoded(MESSAGES, &id.to_be_bytes(), &stored, Expiry::NEVER);
+        self.write_unread(MESSAGES, &id.to_be_bytes(), Some(&stored));
         self.enqueue(id, &content.ordering_key, if planted(Canary::IgnoreDelay) { 0 } else { *delay_ms }, 0)?;
         Ok(Sent { id, is_duplicate: false })
     }
@@ -57,13 +46,15 @@ impl QueueStore<'_, '_> {
             return self.push_fresh(id);
         }
         let stage = if is_ordered && self.append_to_key(ordering_key, id)? { Stage::Blocked } else { Stage::Waiting };
-        self.insert(id, &Delivery { stage, due_ms: self.now_ms + delay_ms, attempts, token: 0, is_ordered })
+        self.insert(id, &Delivery { stage, due_ms: self.now_ms + delay_ms, attempts, token: 0, is_ordered, earlier: 0 })
     }
 
     /// Delivers up to `count` messages. Of the first due message of each kind, the oldest is next,
     /// so a retry does not wait for the backlog.
     pub(super) fn receive(&mut self, count: usize, visibility_ms: u64, token: u64) -> Result<Vec<Message>> {
-        let (mut messages, mut bytes) = (Vec::new(), 0);
+        let (mut messages, mut bytes, mut group) = (Vec::new(), 0, 0..0);
+        let due_ms = self.now_ms + visibility_ms;
+        let first = Delivery { stage: Stage::InFlight, due_ms, attempts: 1, token, is_ordered: false, earlier: 0 };
         let mut first_due = self.first_due_id()?;
         // The bound limits the dead letters that one call makes.
         for _ in 0..count + COUNT_MAX {
@@ -71,48 +62,63 @@ impl QueueStore<'_, '_> {
                 break;
             }
             let fresh = self.first_fresh()?.filter(|fresh| first_due.is_none_or(|due| fresh.start < due));
-            let (id, attempts, is_ordered) = match (&fresh, first_due) {
-                (Some(fresh), _) => (self.pop_fresh(fresh)?, 0, false),
+            let message = match (fresh, first_due) {
+                (Some(fresh), _) => {
+                    let id = self.pop_fresh(&fresh)?;
+                    if id != group.end {
+                        self.insert_group(std::mem::replace(&mut group, id..id), &first)?;
+                    }
+                    self.deliver(id, &first)?.inspect(|_| group.end += 1)
+                }
                 (None, Some(id)) => {
-                    let delivery = self.remove(id)?.ok_or_else(|| self.namespace.damaged("its indexes differ"))?;
-                    (id, delivery.attempts, delivery.is_ordered)
+                    let message = self.deliver_indexed(id, &first)?;
+                    first_due = self.first_due_id()?;
+                    message
                 }
                 (None, None) => break,
             };
-            let due_ms = self.now_ms + visibility_ms;
-            let message = self.deliver(id, Delivery { stage: Stage::InFlight, due_ms, attempts, token, is_ordered })?;
             bytes += message.as_ref().map_or(0, |message| message.body.len());
             messages.extend(message);
-            if fresh.is_none() {
-                first_due = self.first_due_id()?;
-            }
         }
-        Ok(messages)
+        self.insert_group(group, &first).map(|()| messages)
     }
 
-    /// Starts the next attempt of a message, or makes it a dead letter.
-    fn deliver(&mut self, id: u64, mut delivery: Delivery) -> Result<Option<Message>> {
-        if self.is_exhausted(&delivery) {
-            return self.add_dead_letter(id, &delivery, TIMED_OUT).map(|()| None);
+    /// Starts the next attempt of a message that is due, or makes it a dead letter.
+    fn deliver_indexed(&mut self, id: u64, first: &Delivery) -> Result<Option<Message>> {
+        let entry = self.find(id)?.ok_or_else(|| self.namespace.damaged("its indexes differ"))?;
+        let last = self.remove(id..id + 1, entry)?;
+        if self.is_exhausted(&last) {
+            return self.add_dead_letter(id, &last, TIMED_OUT).map(|()| None);
         }
+        let next = Delivery { attempts: last.attempts.saturating_add(1), is_ordered: last.is_ordered, ..*first };
+        self.deliver(id, &next)?.map(|message| self.insert(id, &next).map(|()| message)).transpose()
+    }
+
+    /// Reads a message for its consumer. A lost one becomes a dead letter.
+    fn deliver(&mut self, id: u64, delivery: &Delivery) -> Result<Option<Message>> {
         let Some((sent_ms, Content { ordering_key, body })) = self.message(id)? else {
-            return self.add_dead_letter(id, &delivery, LOST).map(|()| None);
+            return self.add_dead_letter(id, delivery, LOST).map(|()| None);
         };
-        delivery.attempts = delivery.attempts.saturating_add(1);
-        self.insert(id, &delivery)?;
         self.header.delivered += 1;
         let (receipt, ordering_key) = (Receipt { id, token: delivery.token }, non_empty(ordering_key));
         Ok(Some(Message { receipt, body, ordering_key, attempt: delivery.attempts, sent_ms }))
     }
 
-    pub(super) fn ack(&mut self, receipt: Receipt) -> Result<()> {
-        let delivery = match self.end_delivery(receipt) {
-            Err(_) if planted(Canary::AcceptStaleReceipt) => return Ok(()),
-            delivery => delivery?,
-        };
-        self.release_key(receipt.id, &delivery)?;
-        self.delete(MESSAGES, &receipt.id.to_be_bytes());
-        self.header.acknowledged += 1;
+    pub(super) fn ack(&mut self, mut receipts: &[Receipt]) -> Result<()> {
+        while let Some(&Receipt { id: first, token }) = receipts.first() {
+            let entry = match self.check_receipt(receipts[0]) {
+                Err(_) if planted(Canary::AcceptStaleReceipt) => return Ok(()),
+                entry => entry?,
+            };
+            let expected = (first..entry.ids.end).map(|id| Receipt { id, token });
+            let count = expected.zip(receipts).take_while(|(expected, given)| expected == *given).count();
+            let ids = first..first + count as u64;
+            let delivery = self.remove(ids.clone(), entry)?;
+            self.release_key(first, &delivery)?;
+            ids.for_each(|id| self.write_unread(MESSAGES, &id.to_be_bytes(), None));
+            self.header.acknowledged += count as u64;
+            receipts = &receipts[count..];
+        }
         Ok(())
     }
 
@@ -136,12 +142,17 @@ impl QueueStore<'_, '_> {
 
     /// Removes a message from the index, if the receipt is valid.
     pub(super) fn end_delivery(&mut self, receipt: Receipt) -> Result<Delivery> {
-        let why = match self.delivery(receipt.id)? {
-            None => "its message is no longer in this queue",
-            Some(delivery) if delivery.token != receipt.token => "it is not from the message's last delivery",
-            Some(delivery) if delivery.stage != Stage::InFlight => "its message was rejected",
-            Some(delivery) if delivery.due_ms <= self.now_ms => "its visibility timeout has ended",
-            Some(delivery) => return self.unindex(receipt.id, delivery),
+        let entry = self.check_receipt(receipt)?;
+        self.remove(receipt.id..receipt.id + 1, entry)
+    }
+
+    fn check_receipt(&self, receipt: Receipt) -> Result<IndexEntry> {
+        let why = match self.find(receipt.id)? {
+            None => "its message is not in flight in this queue",
+            Some(entry) if entry.delivery.token != receipt.token => "it is not from the message's last delivery",
+            Some(entry) if entry.delivery.stage != Stage::InFlight => "its message was rejected",
+            Some(entry) if entry.delivery.due_ms <= self.now_ms => "its visibility timeout has ended",
+            Some(entry) => return Ok(entry),
         };
         Err(Refusal::Stale.error(format_args!("the receipt {receipt} is not valid: {why}")))
     }
@@ -152,109 +163,6 @@ impl QueueStore<'_, '_> {
 
     pub(super) fn message(&self, id: u64) -> Result<Option<StoredMessage>> {
         self.get_intact(MESSAGES, &id.to_be_bytes())
-    }
-
-    pub(super) fn stats(&self) -> Result<Option<QueueStats>> {
-        if !self.exists() {
-            return Ok(None);
-        }
-        let age_ms = |id: Option<u64>| -> Result<u64> {
-            let sent_ms = id.map(|id| self.get_intact(MESSAGES, &id.to_be_bytes())).transpose()?.flatten();
-            Ok(sent_ms.map_or(0, |sent_ms| self.wall_ms.saturating_sub(sent_ms)))
-        };
-        let indexed = self.index.tree(BY_ID);
-        let first_indexed = indexed.at(0)?.map(|(id, _)| self.parse_id(id)).transpose()?;
-        let fresh_age_ms = age_ms(self.first_fresh()?.map(|fresh| fresh.start))?;
-        let (in_flight, timed_out) = (self.count(IN_FLIGHT)?, self.count_due(IN_FLIGHT)?);
-        let (waiting, due) = (self.count(WAITING)?, self.count_due(WAITING)?);
-        let QueueHeader { settings, last_id, fresh, delivered, acknowledged, dead_lettered, .. } = self.header.clone();
-        Ok(Some(QueueStats {
-            depth: fresh + indexed.len(),
-            ready: fresh + timed_out + due,
-            in_flight: in_flight - timed_out,
-            delayed: waiting - due,
-            blocked: indexed.len().saturating_sub(in_flight + waiting),
-            prepared: self.count(UNDECIDED)?,
-            dead: self.count(DEAD)?,
-            oldest_age_ms: fresh_age_ms.max(age_ms(first_indexed)?),
-            lag_ms: fresh_age_ms.max(self.overdue_ms(IN_FLIGHT)?).max(self.overdue_ms(WAITING)?),
-            sent: last_id,
-            delivered,
-            acknowledged,
-            dead_lettered,
-            settings,
-        }))
-    }
-
-    // -- the index
-
-    pub(super) fn parse_id(&self, id: &[u8]) -> Result<u64> {
-        id.try_into().map(u64::from_be_bytes).map_err(|_| self.namespace.damaged("its index has an invalid id"))
-    }
-
-    pub(super) fn delivery(&self, id: u64) -> Result<Option<Delivery>> {
-        self.index.tree(BY_ID).get(&id.to_be_bytes())?.map(|bytes| self.namespace.decode(bytes)).transpose()
-    }
-
-    fn insert(&mut self, id: u64, delivery: &Delivery) -> Result<()> {
-        self.index.put(BY_ID, &id.to_be_bytes(), &delivery.encode())?;
-        class_of(delivery.stage).map_or(Ok(()), |class| self.schedule(class, delivery.due_ms, &id.to_be_bytes(), &[]))
-    }
-
-    fn remove(&mut self, id: u64) -> Result<Option<Delivery>> {
-        self.delivery(id)?.map(|delivery| self.unindex(id, delivery)).transpose()
-    }
-
-    fn unindex(&mut self, id: u64, delivery: Delivery) -> Result<Delivery> {
-        self.index.remove(BY_ID, &id.to_be_bytes())?;
-        if let Some(class) = class_of(delivery.stage) {
-            self.unschedule(class, delivery.due_ms, &id.to_be_bytes())?;
-        }
-        Ok(delivery)
-    }
-
-    fn first_due_id(&self) -> Result<Option<u64>> {
-        let timed_out = self.first_due(IN_FLIGHT)?.filter(|_| !planted(Canary::ForgetRedelivery));
-        let first = timed_out.into_iter().chain(self.first_due(WAITING)?).map(|due| due.id).min();
-        first.map(|id| self.parse_id(id)).transpose()
-    }
-
-    // -- fresh messages
-
-    fn push_fresh(&mut self, id: u64) -> Result<()> {
-        let QueueHeader { fresh_start, fresh_end, .. } = self.header;
-        if fresh_end != id {
-            if fresh_start < fresh_end {
-                self.schedule(FRESH, 0, &fresh_end.to_be_bytes(), &fresh_start.to_be_bytes())?;
-            }
-            self.header.fresh_start = id;
-        }
-        self.header.fresh_end = id + 1;
-        self.header.fresh += 1;
-        Ok(())
-    }
-
-    fn first_fresh(&self) -> Result<Option<Range<u64>>> {
-        let last = self.header.fresh_start..self.header.fresh_end;
-        if last.start + self.header.fresh > last.end
-            && let Some(first) = self.first(FRESH)?
-        {
-            return Ok(Some(self.parse_id(first.value)?..self.parse_id(first.id)?));
-        }
-        Ok((!last.is_empty()).then_some(last))
-    }
-
-    fn pop_fresh(&mut self, first: &Range<u64>) -> Result<u64> {
-        let (next, end) = (first.start + 1, first.end.to_be_bytes());
-        if first.end == self.header.fresh_end {
-            self.header.fresh_start = next;
-        } else if next < first.end {
-            self.schedule(FRESH, 0, &end, &next.to_be_bytes())?;
-        } else {
-            self.unschedule(FRESH, 0, &end)?;
-        }
-        self.header.fresh = self.header.fresh.saturating_sub(1);
-        Ok(first.start)
     }
 
     // -- ordering keys

@@ -79,6 +79,8 @@ record! {
         pub delivered: u64,
         pub acknowledged: u64,
         pub dead_lettered: u64,
+        /// The sum of all [`Delivery::earlier`].
+        pub grouped: u64,
     }
 }
 
@@ -115,6 +117,8 @@ record! {
 }
 
 record! {
+    /// The state of a message, or of a *group*: consecutive fresh messages that one receive has
+    /// delivered. A group has one index entry, under its last id.
     pub struct Delivery {
         pub stage: Stage,
         /// When the message is deliverable, unless it is blocked.
@@ -123,6 +127,8 @@ record! {
         /// The token in the receipt of its last delivery.
         pub token: u64,
         pub is_ordered: bool,
+        /// The number of messages before this one in its group.
+        pub earlier: u64,
     }
 }
 
@@ -159,17 +165,19 @@ mod tests {
             delivered: 5,
             acknowledged: 6,
             dead_lettered: 7,
+            grouped: 8,
         };
         assert_eq!(
             (Timeline { latest_ms: 9, offset_ms: 8 }, header).encode(),
-            b"\x09\x08\xb0\xea\x01\x0a\xe8\x07\xe0\xa7\x12\xe0\xa7\x12\x01\x02\x03\x04\x05\x06\x07"
+            b"\x09\x08\xb0\xea\x01\x0a\xe8\x07\xe0\xa7\x12\xe0\xa7\x12\x01\x02\x03\x04\x05\x06\x07\x08"
         );
         let content = Content { ordering_key: b"k".into(), body: b"hi".into() };
         let message = Outgoing { delay_ms: 4, dedup_id: b"z".into(), content };
         let prepared = Prepared { prepared_ms: 1, check_at_ms: 2, checks: 3, message };
         assert_eq!(Prepared::decode(b"\x01\x02\x03\x04\x01z\x01k\x02hi"), Some(prepared));
-        let delivery = Delivery { stage: Stage::Blocked, due_ms: 128, attempts: 3, token: 4, is_ordered: true };
-        assert_eq!(delivery.encode(), b"\x02\x80\x01\x03\x04\x01");
+        let delivery =
+            Delivery { stage: Stage::Blocked, due_ms: 128, attempts: 3, token: 4, is_ordered: true, earlier: 5 };
+        assert_eq!(delivery.encode(), b"\x02\x80\x01\x03\x04\x01\x05");
         assert_eq!(Death { attempts: 3, reason: b"no".into() }.encode(), b"\x03\x02no");
     }
 }

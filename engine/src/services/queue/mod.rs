@@ -4,6 +4,7 @@ mod dead_letters;
 mod delivery;
 #[doc(hidden)]
 pub mod format;
+mod index;
 mod prepared;
 mod rebuild;
 mod types;
@@ -128,9 +129,7 @@ impl Queue {
     /// Deletes received messages: all of them, or none if a receipt is stale.
     pub fn ack(&self, receipts: Vec<Receipt>) -> Result<Call<()>> {
         check_count("receipts", receipts.len())?;
-        Ok(self.0.call(receipts.len() * MESSAGE_BYTES, move |store: &mut QueueStore<'_, '_>, _| {
-            receipts.iter().try_for_each(|receipt| store.ack(*receipt))
-        }))
+        Ok(self.0.call(receipts.len() * MESSAGE_BYTES, move |store: &mut QueueStore<'_, '_>, _| store.ack(&receipts)))
     }
 
     /// Ends a delivery as failed. The result is true if the message will be delivered again, and

@@ -23,7 +23,7 @@ impl Rebuild for QueueHeader {
     }
 
     fn reset(&mut self) {
-        (self.fresh_start, self.fresh) = (self.fresh_end, 0);
+        (self.fresh_start, self.fresh, self.grouped) = (self.fresh_end, 0, 0);
     }
 
     fn restore(

@@ -159,7 +159,8 @@ pub struct QueueStats {
     pub depth: u64,
     /// Messages that a receive would find.
     pub ready: u64,
-    /// Received messages whose visibility timeout has not ended.
+    /// Received messages whose visibility timeout has not ended. If over 1,000 receives have timed
+    /// out, some of their messages still count here.
     pub in_flight: u64,
     /// Messages that wait for their delay or backoff.
     pub delayed: u64,

@@ -120,7 +120,11 @@ impl Model {
             }
             7..10 => self.receive(count, ms).await,
             10..14 => {
-                let receipts = &[receipt, other][..1 + count % 2];
+                let following = self.receipts.iter().skip_while(|earlier| **earlier != receipt);
+                let receipts = &match count {
+                    1 => vec![receipt, other],
+                    _ => following.take(count / 2).copied().collect(),
+                };
                 let result = self.call(queue.ack(receipts.to_vec())).await;
                 if self.is_accepted(receipts, &result) {
                     receipts.iter().for_each(|receipt| drop(self.live.remove(&receipt.id)));
