@@ -1,10 +1,10 @@
 /* The load of queues.py. Each client repeats: send BATCH messages, receive BATCH, acknowledge them. Prints the messages per second.
  *
- * Usage: queue_load mq|stream PORT CLIENTS BATCH SECONDS BACKLOG
+ * Usage: queue_load mq|stream|floor PORT CLIENTS BATCH SECONDS BACKLOG
  *        queue_load embedded DIRECTORY CLIENTS BATCH SECONDS BACKLOG
  *
  * BACKLOG messages are sent first. One thread drives all connections, and parses replies without allocating, so that the server is the
- * bottleneck. Embedded clients are threads. */
+ * bottleneck. Embedded clients are threads. `floor` replaces each step with one SET, the first with all bodies: no queue does less. */
 #include <arpa/inet.h>
 #include <corering.h>
 #include <netinet/tcp.h>
@@ -33,7 +33,7 @@ static struct pollfd sockets[CLIENTS_MAX];
 static corering_bytes receipts[BATCH_MAX];
 static char output[BUFFER], *out = output;
 static int batch, receipt_count;
-static bool is_stream;
+static bool is_stream, is_floor;
 static corering_db *db;
 static double deadline;
 
@@ -68,7 +68,12 @@ static void bulk(const void *data, size_t len) { header('$', len), memcpy(out, d
 
 static void send_request(int at, int count) {
     char body[BODY];
-    if (clients[at].step == SEND) {
+    if (is_floor) {
+        int bodies = clients[at].step == SEND ? count : 0;
+        text("*3\r\n$3\r\nSET\r\n"), bulk(&at, sizeof at), header('$', bodies * BODY);
+        for (int n = 0; n < bodies; n++) out = random_body(&clients[at], out) + BODY;
+        text("\r\n");
+    } else if (clients[at].step == SEND) {
         if (!is_stream) header('*', 2 + count), text(count == 1 ? "$7\r\nMQ.SEND\r\n$1\r\nq\r\n" : "$8\r\nMQ.MSEND\r\n$1\r\nq\r\n");
         for (int n = 0; n < count; n++) {
             if (is_stream) text("*5\r\n$4\r\nXADD\r\n$1\r\nq\r\n$1\r\n*\r\n$1\r\nb\r\n");
@@ -159,9 +164,9 @@ static void run_threads(int count) {
 }
 
 int main(int argc, char **argv) {
-    require(argc == 7, "usage: queue_load mq|stream|embedded PORT|DIRECTORY CLIENTS BATCH SECONDS BACKLOG");
+    require(argc == 7, "usage: queue_load mq|stream|floor|embedded PORT|DIRECTORY CLIENTS BATCH SECONDS BACKLOG");
     int count = atoi(argv[3]), on = 1;
-    is_stream = strcmp(argv[1], "stream") == 0, batch = atoi(argv[4]);
+    is_stream = strcmp(argv[1], "stream") == 0, is_floor = strcmp(argv[1], "floor") == 0, batch = atoi(argv[4]);
     require(0 < count && count <= CLIENTS_MAX && 0 < batch && batch <= BATCH_MAX, "CLIENTS or BATCH is out of range");
     if (strcmp(argv[1], "embedded") == 0) require(corering_open(CORERING_ABI_VERSION, argv[2], NULL, &db) >= 0, "cannot open");
     for (int at = 0; at < count; at++) {

@@ -4,6 +4,7 @@
 Each client sends a batch of 100-byte messages, receives a batch and acknowledges it. All three steps wait for the disk. Redis runs with
 `appendfsync always`, and only acknowledges: it does not delete the entries. PostgreSQL runs prepared statements from pgbench. All other
 settings are the defaults. The systems take turns, and each figure is the median of the rounds, in messages per second.
+Ratios are over Redis and over PostgreSQL. Three durable SETs for each batch show the limit that the network and the disk set.
 """
 
 from __future__ import annotations
@@ -96,10 +97,11 @@ def medians(systems: Sequence[Measure], clients: int, batch: int, options: argpa
 
 
 def peer_rows(program: Path, options: argparse.Namespace) -> Iterator[list[str]]:
-    yield ["clients", "batch", "Redis", "PostgreSQL", "server", "over Redis; PostgreSQL", "embedded", "over Redis; PostgreSQL"]
+    yield ["clients", "batch", "Redis", "PostgreSQL", "server", "ratios", "three SETs", "ratios", "embedded", "ratios"]
     redis = partial(new_server, program, "stream", [options.redis, "--appendonly", "yes", "--appendfsync", "always", "--save", ""])
     with postgres(options.postgres) as table:
-        systems = [redis, table, partial(new_server, program, "mq", [options.corering, "serve"]), partial(embedded, program)]
+        served = [partial(new_server, program, mode, [options.corering, "serve"]) for mode in ("mq", "floor")]
+        systems = [redis, table, *served, partial(embedded, program)]
         for clients, batch in SHAPES:
             streams, sql, *ours = medians(systems, clients, batch, options)
             cells = [cell for rate in ours for cell in (f"{rate:,.0f}", f"{rate / streams:.2f}; {rate / sql:.1f}")]
