@@ -19,6 +19,11 @@ pub fn name_key(name: &[u8]) -> Vec<u8> {
     [b"n", name].concat()
 }
 
+/// Returns `None` for the other keys of the catalog.
+pub fn parse_name_key(key: &[u8]) -> Option<&[u8]> {
+    key.strip_prefix(b"n")
+}
+
 pub fn number_key(keyspace: Keyspace) -> [u8; 3] {
     let [high, low] = keyspace.0.to_be_bytes();
     [b'#', high, low]

@@ -7,6 +7,7 @@
 //! Does not: depend on any single file of the source. What a superblock, manifest or index held is
 //! reconstructed from the data as far as possible.
 
+mod catalog;
 mod log;
 mod tables;
 mod target;
@@ -238,14 +239,16 @@ fn read_manifest(source_db: &SourceDb, shard: ShardId, losses: &mut Losses<'_>) 
     (manifest.db_id == source_db.db_id && manifest.shard == shard).then_some(manifest)
 }
 
-/// Counts the keys of the new database, and reports the collections that lack pages.
+/// Counts the keys of the new database, and reports the collections that lack pages and the
+/// keyspaces that lack names.
 fn audit_target(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> Result<u64> {
     let options = Options { durability: Durability::None, create_if_missing: false, ..Options::default() };
     let engine = Engine::open(to, options)?;
     let client = engine.client();
-    let mut keys = 0;
+    let (mut keys, mut occupied) = (0, Vec::new());
     let snapshot = client.view()?;
     for keyspace in keyspaces.iter().copied().filter(|keyspace| *keyspace < Keyspace::FIRST_INTERNAL) {
+        let keys_before = keys;
         let mut scan = client.scan(&snapshot, ScanRange::all(keyspace))?;
         while let Some((key, value)) = scan.next_stored()? {
             keys += 1;
@@ -257,10 +260,14 @@ fn audit_target(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> R
                 losses.list.push(Loss { path: to.to_path_buf(), offset: 0, what, keys: Some((name.clone(), name)) });
             }
         }
+        occupied.extend((keys > keys_before).then_some(keyspace));
     }
     drop(snapshot);
     if !losses.list.is_empty() {
         crate::services::rebuild::rebuild_all(&client)?.into_iter().for_each(|what| losses.add(to, 0, what));
+    }
+    for what in catalog::lost_names(&client, &occupied, &losses.list)? {
+        losses.add(to, 0, what);
     }
     engine.close()?;
     Ok(keys)

@@ -181,3 +181,50 @@ fn a_collection_with_a_lost_edit_reverts_to_the_state_before_it() {
     assert_eq!(read.unwrap(), (0..40).map(element).collect::<Vec<_>>());
     engine.close().unwrap();
 }
+
+#[test]
+fn every_keyspace_that_loses_its_name_is_reported() {
+    let mut messages = String::new();
+    for damaged_shards in [&[][..], &[0], &[1]] {
+        let dir = tempfile::tempdir().unwrap();
+        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+        let engine = Engine::open(&old, options()).unwrap();
+        let client = engine.client();
+        let create = |name: String| (name.clone().into_bytes(), client.keyspace(name).wait().unwrap());
+        let named: Vec<_> = (0..24).map(|number| create(format!("space {number}"))).collect();
+        client.drop_keyspace(create("dropped".into()).0).wait().unwrap();
+        // The first table of each shard holds only the catalog.
+        engine.checkpoint().unwrap();
+        let first_table = |shard: &u16| {
+            let tables = corering_base::layout::ShardPaths::of(corering_base::ids::ShardId(*shard)).tables;
+            fs::read_dir(old.join(tables)).unwrap().next().unwrap().unwrap().path()
+        };
+        let tables: Vec<_> = damaged_shards.iter().map(first_table).collect();
+        for keyspace in named.iter().map(|(_, keyspace)| *keyspace).chain([Keyspace::FIRST_NAMED]) {
+            client.put(keyspace, b"key", b"value", WriteOptions::default()).wait().unwrap();
+        }
+        engine.close().unwrap();
+        for table in &tables {
+            let mut bytes = fs::read(table).unwrap();
+            bytes[50] ^= 1;
+            fs::write(table, bytes).unwrap();
+        }
+
+        let losses = salvage(&old, &new, &mut |_| {}).unwrap().losses;
+        assert_eq!(losses.is_empty(), tables.is_empty(), "{losses:?}");
+        let engine = Engine::open(&new, options()).unwrap();
+        let client = engine.client();
+        for entry @ (name, keyspace) in &named {
+            let reports = |what| losses.iter().any(|loss| loss.what.contains(&format!("{} {what}", keyspace.0)));
+            let opens = client.find_keyspace(name).unwrap().is_some();
+            assert_eq!(reports("has lost its name"), !opens, "{losses:?}");
+            assert_eq!(reports("is no longer listed"), opens && !client.keyspaces().unwrap().contains(entry));
+            assert!(client.get(*keyspace, b"key").unwrap().is_some());
+        }
+        engine.close().unwrap();
+        messages.extend(losses.into_iter().map(|loss| loss.what));
+    }
+    for case in ["lost its name \"space", "if it had one", "no longer listed"] {
+        assert!(messages.contains(case), "{case}: {messages}");
+    }
+}
