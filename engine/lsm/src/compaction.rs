@@ -24,15 +24,14 @@ use corering_format::manifest::TableMeta;
 use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_runtime::{Executor, Fs};
 
-use super::file::{TableIdentity, file_name};
 use super::gap::{Gap, coalesce_gaps};
 use super::memtable::Memtable;
 use super::merge::{Direction, MergePicker, Positioned};
 use super::range_tombstones::{RangeTombstones, StoredTombstones};
+use super::run_builder::RunBuilder;
 use super::sorted::SortStep;
 use super::source::{Cursor, Source, trusted_cursor_count};
 use super::table_set::{Run, TableSet};
-use super::writer::TableWriter;
 
 /// Target SSTable size. A table ends with the first key at which it reaches this size.
 pub const TABLE_BYTES: u64 = 64 << 20;
@@ -183,24 +182,17 @@ impl Retention<'_> {
 }
 
 /// Merges the sources (newest first) into a sorted run. The output is empty if no version is kept.
-pub async fn write_run(sources: &[Source], mut target: RunTarget<'_>, retention: &Retention<'_>) -> Result<RunOutput> {
-    let mut ids = Vec::new();
-    let written = write_tables(sources, &mut target, retention, &mut ids).await;
+pub async fn write_run(sources: &[Source], target: RunTarget<'_>, retention: &Retention<'_>) -> Result<RunOutput> {
+    let mut run = RunBuilder::new(target);
+    let written = write_tables(sources, &mut run, retention).await;
     if written.is_err() {
-        for id in ids {
-            // Best effort: the first error is returned, and the next open removes any leftovers.
-            let _ = target.fs.remove_file(&target.dir.join(file_name(id)));
-        }
+        run.discard();
     }
     written
 }
 
-async fn write_tables(
-    sources: &[Source],
-    target: &mut RunTarget<'_>,
-    retention: &Retention<'_>,
-    ids: &mut Vec<u64>,
-) -> Result<RunOutput> {
+async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &Retention<'_>) -> Result<RunOutput> {
+    let target = &run.target;
     let progress = target.progress;
     let mut yielder = Yielder { executor: Rc::clone(&target.executor), progress, keys: 0, versions: 0, bytes: 0 };
     let mut cursors = sources.iter().map(Source::cursor).collect::<Result<Vec<Cursor>>>()?;
@@ -229,7 +221,6 @@ async fn write_tables(
     let mut has_gaps = cursors.iter().any(|cursor| !cursor.gaps().is_empty());
     let mut picker = MergePicker::new(Direction::Forward, &cursors);
     let mut versions = KeyVersions::default();
-    let mut writer: Option<TableWriter> = None;
     while let Some(position) = picker.choose(&cursors) {
         yielder.keys += picker.tied().len() as u64;
         let is_newest = |i: usize| cursors[i].position().is_none_or(|other| other.ts <= position.ts);
@@ -252,7 +243,7 @@ async fn write_tables(
                     entry.op = Op::Delete;
                 }
                 written = entry.encoded_len();
-                current_writer(&mut writer, target, ids)?.add(&entry, true).await?;
+                run.table()?.add(&entry, true).await?;
             }
         } else if is_wanted {
             versions.reset(position.keyspace, position.key());
@@ -270,7 +261,7 @@ async fn write_tables(
                 if is_partial && version.is_dead {
                     entry.op = Op::Delete;
                 }
-                current_writer(&mut writer, target, ids)?.add(&entry, at == 0).await?;
+                run.table()?.add(&entry, at == 0).await?;
                 if yielder.is_due(entry.encoded_len()) {
                     yielder.yield_now().await;
                 }
@@ -279,7 +270,7 @@ async fn write_tables(
         if yielder.is_due(written) {
             yielder.yield_now().await;
         }
-        let is_full = writer.as_ref().is_some_and(|writer| writer.has_reached(target.table_bytes, TABLE_BYTES));
+        let is_full = run.is_table_full();
         if is_full && is_partial {
             output.resume_after =
                 picker.tied().next().and_then(|i| cursors[i].key()).map(|(keyspace, key)| (keyspace, key.to_vec()));
@@ -288,16 +279,14 @@ async fn write_tables(
             cursors[i].next_key()?;
             has_gaps |= !cursors[i].gaps().is_empty();
         }
-        if is_full && let Some(full) = writer.take() {
-            output.tables.push(full.finish().await?);
+        if is_full {
+            run.finish_table().await?;
         }
         if output.resume_after.is_some() {
             break;
         }
     }
-    if let Some(last) = writer {
-        output.tables.push(last.finish().await?);
-    }
+    output.tables = run.finish().await?;
     if has_gaps {
         let gaps = cursors.iter().flat_map(|cursor| cursor.gaps().iter().cloned());
         let part = |gap: Gap| {
@@ -329,28 +318,6 @@ fn seek_after(cursor: &mut Cursor, after: Option<&(Keyspace, Vec<u8>)>) -> Resul
         cursor.next_key()?;
     }
     Ok(())
-}
-
-/// Returns the current table writer, creating one if needed.
-fn current_writer<'w>(
-    writer: &'w mut Option<TableWriter>,
-    target: &mut RunTarget<'_>,
-    ids: &mut Vec<u64>,
-) -> Result<&'w mut TableWriter> {
-    match writer {
-        Some(writer) => Ok(writer),
-        None => Ok(writer.insert(create_writer(target, ids)?)),
-    }
-}
-
-fn create_writer(target: &mut RunTarget<'_>, ids: &mut Vec<u64>) -> Result<TableWriter> {
-    let id = (target.next_file)();
-    let identity = TableIdentity { db_id: target.db_id, shard: target.shard, id };
-    let executor = Rc::clone(&target.executor);
-    let writer =
-        TableWriter::create(executor, target.fs, target.dir, identity, target.ring_version, target.compression)?;
-    ids.push(id);
-    Ok(writer)
 }
 
 /// Poll interval while a reader finishes sorting a memtable.

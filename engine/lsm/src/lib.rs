@@ -32,6 +32,7 @@ mod position;
 pub mod range;
 pub mod range_tombstones;
 pub mod read_state;
+pub mod run_builder;
 pub mod sample;
 mod scan_window;
 mod skiplist;

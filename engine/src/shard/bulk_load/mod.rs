@@ -9,6 +9,7 @@
 mod chunk;
 mod marker;
 mod pause;
+mod run_reader;
 mod run_writer;
 mod sorter;
 mod staged;
@@ -22,15 +23,16 @@ use corering_base::ids::{CommitTs, Lsn};
 use corering_format::block::Op;
 use corering_format::ephemeral::{EPHEMERALS, entry_key};
 use corering_format::record::OpRef;
-use corering_format::staged_load::LoadId;
+use corering_format::staged_load::{LoadId, STAGED};
 use corering_lsm::Lookup;
 use corering_lsm::table_set::{Run, TableSet};
 use pause::POLL_INTERVAL;
 pub(crate) use pause::Pause;
+use run_reader::for_each_value;
 use run_writer::RunWriter;
 use sorter::Sorter;
+use staged::staged_put;
 pub(crate) use staged::write_logged_load;
-use staged::{PrefixReader, staged_put};
 
 use super::background::{ShardTasks, poison_if_fatal};
 
@@ -101,7 +103,7 @@ impl ShardTasks {
                 status.merged_bytes.fetch_add(op.byte_len() as u64, Ordering::Relaxed);
                 writer.add(context, op).await
             };
-            PrefixReader::of_staged(&tables, id)?.for_each(add).await?;
+            for_each_value(&tables, STAGED, &id.encode(), add).await?;
             writer.finish(context).await
         });
         let run = run.await?;

@@ -6,11 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace};
-use corering_format::record::OpRef;
-use corering_lsm::merge::{Direction, MergePicker};
-use corering_lsm::source::{Cursor, Source};
 use corering_lsm::table_set::Run;
 
+use super::run_reader::RunReader;
 use super::run_writer::RunWriter;
 use super::{Chunk, LoadContext};
 
@@ -96,17 +94,11 @@ async fn merge(
     version: CommitTs,
     progress: &AtomicU64,
 ) -> Result<Run> {
-    let mut cursors: Vec<Cursor> =
-        newest_first.into_iter().map(|run| Source::Run(run).cursor()).collect::<Result<_>>()?;
-    cursors.iter_mut().try_for_each(|cursor| cursor.seek(Keyspace(0), &[]))?;
-    let mut picker = MergePicker::new(Direction::Forward, &cursors);
+    let mut reader = RunReader::seek(&newest_first, Keyspace(0), &[])?;
     let mut writer = RunWriter::new(context, version);
-    while let Some(position) = picker.choose(&cursors) {
-        let entry = position.entry();
-        let op = OpRef { keyspace: entry.keyspace, key: entry.key, change: entry.op };
+    while let Some(op) = reader.next()? {
         writer.add(context, op).await?;
         progress.fetch_add(op.byte_len() as u64, Ordering::Relaxed);
-        picker.tied().try_for_each(|tied| cursors[tied].next_key())?;
     }
     writer.finish(context).await
 }

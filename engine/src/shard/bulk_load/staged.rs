@@ -4,10 +4,9 @@
 //! Guards: a run has every staged entry of its shard. An entry that cannot be read is an error.
 
 use std::path::Path;
-use std::rc::Rc;
 
 use corering_base::error::Result;
-use corering_base::ids::{CommitTs, Keyspace};
+use corering_base::ids::CommitTs;
 use corering_format::block::{EntryRef, Op};
 use corering_format::ephemeral::{EPHEMERALS, parse_entry_key};
 use corering_format::manifest::TableMeta;
@@ -15,14 +14,12 @@ use corering_format::range_tombstone::RangeTombstone;
 use corering_format::record::OpRef;
 use corering_format::staged_load::{LOAD_KEY, LoadId, STAGED, STAGING_FLAG, parse_staged, staged_value};
 use corering_lsm::Lookup;
-use corering_lsm::compaction::{RunTarget, TABLE_BYTES};
-use corering_lsm::file::TableIdentity;
-use corering_lsm::merge::{Direction, MergePicker};
-use corering_lsm::source::{Cursor, Source};
+use corering_lsm::compaction::RunTarget;
+use corering_lsm::run_builder::RunBuilder;
 use corering_lsm::table_set::TableSet;
-use corering_lsm::writer::TableWriter;
 
 use super::Chunk;
+use super::run_reader::for_each_value;
 use crate::shard::edits::plain_put;
 use crate::shard::tx::Tx;
 use crate::write_batch::Destination;
@@ -57,44 +54,6 @@ impl Tx<'_> {
     }
 }
 
-/// Reads the newest values of the keys with one prefix. Unlike a scan, it fails at a damaged block.
-/// It ignores range tombstones.
-pub(super) struct PrefixReader {
-    cursors: Vec<Cursor>,
-    picker: MergePicker,
-    keyspace: Keyspace,
-    prefix: Vec<u8>,
-}
-
-impl PrefixReader {
-    fn new(tables: &TableSet, keyspace: Keyspace, prefix: &[u8]) -> Result<PrefixReader> {
-        let runs = tables.runs().iter().cloned();
-        let mut cursors: Vec<Cursor> = runs.map(|run| Source::Run(run).cursor()).collect::<Result<_>>()?;
-        cursors.iter_mut().try_for_each(|cursor| cursor.seek(keyspace, prefix))?;
-        let picker = MergePicker::new(Direction::Forward, &cursors);
-        Ok(PrefixReader { cursors, picker, keyspace, prefix: prefix.to_vec() })
-    }
-
-    pub fn of_staged(tables: &TableSet, id: LoadId) -> Result<PrefixReader> {
-        PrefixReader::new(tables, STAGED, &id.encode())
-    }
-
-    /// Calls `f` with each key and value, in key order.
-    pub async fn for_each(mut self, mut f: impl AsyncFnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
-        while let Some(position) = self.picker.choose(&self.cursors) {
-            let entry = position.entry();
-            if entry.keyspace != self.keyspace || !entry.key.starts_with(&self.prefix) {
-                break;
-            }
-            if let Op::Put { value, .. } = entry.op {
-                f(entry.key, value).await?;
-            }
-            self.picker.tied().try_for_each(|tied| self.cursors[tied].next_key())?;
-        }
-        Ok(())
-    }
-}
-
 /// Writes the run of a load that committed as `version`, for a shard that is not serving. `tables`
 /// must have exactly the shard's earlier commits.
 pub(crate) async fn write_logged_load(
@@ -104,54 +63,26 @@ pub(crate) async fn write_logged_load(
     target: RunTarget<'_>,
 ) -> Result<Vec<TableMeta>> {
     let dir = target.fs.root().join(target.dir);
-    let mut run = OfflineRunWriter { target, version, table: None, written: Vec::new() };
-    let add_staged = async |key: &[u8], value: &[u8]| run.add(staged_put(key, value, &dir)?).await;
-    PrefixReader::of_staged(tables, id)?.for_each(add_staged).await?;
+    let mut run = RunBuilder::new(target);
+    let mut add = async |op: OpRef<'_>| {
+        run.table()?.add(&EntryRef { keyspace: op.keyspace, key: op.key, ts: version, op: op.change }, true).await?;
+        if run.is_table_full() { run.finish_table().await } else { Ok(()) }
+    };
+    let add_staged = async |key: &[u8], value: &[u8]| add(staged_put(key, value, &dir)?).await;
+    for_each_value(tables, STAGED, &id.encode(), add_staged).await?;
     // A loaded key loses its owner. Internal keyspaces sort after those of users.
     let release_owner = async |entry: &[u8], _: &[u8]| {
         let (keyspace, key) = parse_entry_key(entry).map_err(|damage| damage.in_file(&dir, 0))?;
         if tables.get(STAGED, &id.staged_key(keyspace, key), CommitTs::MAX)? == Lookup::Missing {
             return Ok(());
         }
-        run.add(OpRef { keyspace: EPHEMERALS, key: entry, change: Op::Delete }).await
+        add(OpRef { keyspace: EPHEMERALS, key: entry, change: Op::Delete }).await
     };
-    PrefixReader::new(tables, EPHEMERALS, &[])?.for_each(release_owner).await?;
-    run.finish_table().await?;
-    Ok(run.written)
+    for_each_value(tables, EPHEMERALS, &[], release_owner).await?;
+    run.finish().await
 }
 
 /// Decodes a staged entry from the tables in `dir`.
 pub(super) fn staged_put<'a>(key: &'a [u8], value: &'a [u8], dir: &Path) -> Result<OpRef<'a>> {
     parse_staged(key, value).map_err(|damage| damage.in_file(dir, 0))
-}
-
-struct OfflineRunWriter<'a> {
-    target: RunTarget<'a>,
-    version: CommitTs,
-    table: Option<TableWriter>,
-    written: Vec<TableMeta>,
-}
-
-impl OfflineRunWriter<'_> {
-    async fn add(&mut self, op: OpRef<'_>) -> Result<()> {
-        let RunTarget { executor, fs, dir, db_id, shard, ring_version, next_file, table_bytes, compression, .. } =
-            &mut self.target;
-        let table = match &mut self.table {
-            Some(table) => table,
-            None => {
-                let identity = TableIdentity { db_id: *db_id, shard: *shard, id: next_file() };
-                let table = TableWriter::create(Rc::clone(executor), *fs, dir, identity, *ring_version, *compression);
-                self.table.insert(table?)
-            }
-        };
-        table.add(&EntryRef { keyspace: op.keyspace, key: op.key, ts: self.version, op: op.change }, true).await?;
-        if table.has_reached(*table_bytes, TABLE_BYTES) { self.finish_table().await } else { Ok(()) }
-    }
-
-    async fn finish_table(&mut self) -> Result<()> {
-        if let Some(table) = self.table.take() {
-            self.written.push(table.finish().await?);
-        }
-        Ok(())
-    }
 }
