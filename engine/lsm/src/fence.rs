@@ -95,6 +95,11 @@ impl Fences {
         self.handles.get(block).copied()
     }
 
+    /// Returns false only if the block's last key is not this key of the table.
+    pub(super) fn may_end_with(&self, block: usize, keyspace: Keyspace, key: &[u8]) -> bool {
+        self.fences.numbers.get(block).is_none_or(|last| *last == fence(keyspace, key, self.skip))
+    }
+
     /// Returns the candidates for the first block that does not end before the key. The range's end
     /// may equal the block count. The key must be within the table's bounds.
     pub fn narrow(&self, keyspace: Keyspace, key: &[u8]) -> Range<usize> {

@@ -209,6 +209,12 @@ impl Table {
         self.fences.block_handle(number).ok_or_else(|| self.damaged(self.footer.index.start, outside()))
     }
 
+    /// Returns false only if the last key of block `number` is not this key of the table.
+    pub(super) fn may_end_with(&self, number: usize, keyspace: Keyspace, key: &[u8]) -> bool {
+        let last = || self.index().ok()?.entry(number).map(|(_, (keyspace, last, _))| (keyspace, last));
+        self.fences.may_end_with(number, keyspace, key) && last().is_none_or(|last| last == (keyspace, key))
+    }
+
     fn block_id(&self, number: usize) -> BlockId {
         BlockId { db_id: self.footer.db_id, table_id: self.footer.meta.id, number: number as u32 }
     }
@@ -435,16 +441,25 @@ impl Table {
         if is_in_memory { self.get_in_block(number, keyspace, key, hash, CommitTs::MAX).ok() } else { None }
     }
 
-    /// Same as [`Table::get`], for a key that is probably present: the block and the bloom filter
-    /// are prefetched in parallel.
+    /// Same as [`Table::get`], for a key that is probably present. It consults the bloom filter
+    /// only to avoid reading or decompressing the block.
     pub(super) fn get_likely(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
-        self.prefetch_filter(hash);
         let number = self.search(keyspace, key, at)?;
         self.prefetch_block(number);
-        if !self.may_hold(hash) {
+        if !self.is_searchable(number) && !self.may_hold(hash) {
             return Ok(Lookup::Missing);
         }
         self.get_in_block(number, keyspace, key, hash, at)
+    }
+
+    /// Whether a block is in memory, verified and not compressed.
+    #[inline(always)]
+    fn is_searchable(&self, number: usize) -> bool {
+        let is_plain = |handle| !is_compressed(self.stored_bytes(handle));
+        self.cache.peek(number).is_some()
+            || (self.is_checked(number)
+                && !self.map.is_short_of_memory()
+                && self.fences.block_handle(number).is_some_and(is_plain))
     }
 
     /// Predicts the bloom filter's result from recent lookups.

@@ -402,9 +402,16 @@ impl<'a> MergedScan<'a> {
     #[allow(clippy::should_implement_trait)] // the item borrows from the scan
     #[inline(always)]
     pub fn next(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        self.next_expecting(Direction::Forward)
+    }
+
+    /// Same as [`MergedScan::next`], with the fast path for `direction` inlined. That is a constant,
+    /// and affects only speed.
+    #[inline(always)]
+    pub fn next_expecting(&mut self, direction: Direction) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         // Each path returns separately: the fast path has the position at hand and would have to
         // reload it after a join.
-        if let Some(next) = self.advance_fast(Direction::Forward) {
+        if let Some(next) = self.advance_fast(direction) {
             return Ok(self.row_of(next));
         }
         Ok(self.advance()?.and_then(|next| self.row_of(next)))

@@ -68,10 +68,14 @@ pub struct RunCursor {
     /// The block of the decoded entries, and the index of the first one in it.
     block: Option<CursorBlock>,
     first: usize,
+    /// The first decoded entry is known to be the newest version of its key.
+    is_first_newest: bool,
     /// The size of the next decode batch.
     batch_len: usize,
     /// Blocks traversed since the last seek.
     blocks_read: usize,
+    /// The direction of the last decode batch.
+    direction: Direction,
     /// The table and block of the next seek's key, if known.
     seek_hint: Option<(usize, usize)>,
     /// Damaged blocks are skipped instead of reported as errors.
@@ -91,8 +95,10 @@ impl RunCursor {
             at: 0,
             block: None,
             first: 0,
+            is_first_newest: false,
             batch_len: DECODED_FIRST,
             blocks_read: 0,
+            direction: Direction::Forward,
             seek_hint: None,
             skips_damage: false,
             gaps,
@@ -291,6 +297,8 @@ impl RunCursor {
             return Err(self.corrupt_entry_error(&block, broken));
         }
         (self.at, self.first, self.block) = (entry - start, start, Some(block));
+        self.direction = direction;
+        self.is_first_newest = direction == Direction::Reverse && self.batch_starts_key();
         Ok(())
     }
 
@@ -355,16 +363,39 @@ impl RunCursor {
         self.seek_hint = self.block_for(keyspace, key).ok().flatten();
     }
 
+    /// Whether the scan since the last seek was long. The next one is then expected to be similar.
+    #[inline]
+    fn was_long_scan(&self) -> bool {
+        self.blocks_read > 0 && self.batch_len == DECODED_MAX
+    }
+
+    fn reset_batches(&mut self) {
+        self.batch_len = if self.was_long_scan() { DECODED_MAX } else { DECODED_FIRST };
+        self.blocks_read = 0;
+    }
+
+    /// The block that a scan from the next seek is expected to read after the seek's own.
+    #[inline]
+    fn expected_block(&self) -> Option<(usize, usize)> {
+        self.adjacent_block(self.seek_hint.filter(|_| self.was_long_scan())?, self.direction)
+    }
+
     /// The second stage: prefetches the block's header, or starts reading the block from disk.
     pub fn prefetch_header(&self) {
         if let Some((number, block)) = self.seek_hint {
             self.run.tables()[number].prepare_block(block).inspect(|front| prefetch_block_header(front));
+        }
+        if let Some((number, block)) = self.expected_block() {
+            self.run.tables()[number].prefetch_block(block);
         }
     }
 
     /// The third stage: prefetches the block's entries.
     pub fn prefetch_block_entries(&self) {
         if let Some((number, block)) = self.seek_hint {
+            self.run.tables()[number].prefetch_entries(block);
+        }
+        if let Some((number, block)) = self.expected_block() {
             self.run.tables()[number].prefetch_entries(block);
         }
     }
@@ -399,15 +430,19 @@ impl RunCursor {
 
     /// Seeks to the newest version of the first key at or after `key`.
     pub fn seek(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
-        (self.batch_len, self.blocks_read) = (DECODED_FIRST, 0);
+        self.reset_batches();
         let found = self.find(keyspace, key)?;
         self.move_to(found, Direction::Forward)
     }
 
     /// Seeks to the newest version of the last key before `key`.
     pub fn seek_before(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
-        (self.batch_len, self.blocks_read) = (DECODED_FIRST, 0);
+        self.reset_batches();
         match self.find(keyspace, key)? {
+            Some((block, successor @ 1..)) => {
+                self.run.tables()[block.table].prefetch_block(block.block.saturating_sub(1));
+                self.move_to(Some((block, successor - 1)), Direction::Reverse)?;
+            }
             Some(successor) => {
                 self.move_to(Some(successor), Direction::Reverse)?;
                 self.step(Direction::Reverse, true)?;
@@ -432,21 +467,27 @@ impl RunCursor {
         Ok(())
     }
 
-    /// Whether the previous entry is known to have another key. At the start of a block the index
-    /// tells, so that the previous block is not loaded twice.
+    /// Whether the previous entry is known to have another key.
     fn is_known_newest(&self) -> bool {
-        let (Some(position), Some(block)) = (self.position(), &self.block) else { return true };
-        if let Some(before) = self.next_decoded(Direction::Reverse) {
-            return !self.decoded[before].is_same_key(position);
+        let Some(position) = self.position() else { return true };
+        match self.next_decoded(Direction::Reverse) {
+            Some(before) => !self.decoded[before].is_same_key(position),
+            None => self.is_first_newest || self.batch_starts_key(),
         }
+    }
+
+    /// Whether the entry before the decoded batch is known to have another key. At the start of a
+    /// block the index tells, so that the previous block is not loaded twice.
+    #[inline(never)]
+    fn batch_starts_key(&self) -> bool {
+        let (Some(position), Some(block)) = (self.decoded.first(), &self.block) else { return true };
         let key = (position.keyspace, position.key());
         if let Some(before) = self.first.checked_sub(1) {
             return block.entries().get(before).is_some_and(|entry| (entry.keyspace, entry.key) != key);
         }
         // All versions of a key are in one table.
         let Some(before) = block.block.checked_sub(1) else { return true };
-        let last = self.run.tables()[block.table].index().ok().and_then(|index| index.entry(before));
-        last.is_some_and(|(_, (keyspace, last, _))| (keyspace, last) != key)
+        !self.run.tables()[block.table].may_end_with(before, key.0, key.1)
     }
 
     /// Moves to the newest version of the next key.
@@ -480,9 +521,10 @@ impl RunCursor {
     /// it is the only version of its key. `end` and the result are mapped by [`Direction::rising`].
     #[inline(always)]
     pub fn prev_fast(&mut self, end: u128) -> Option<u128> {
-        let [before, to, from] = self.decoded.get(self.at.checked_sub(2)?..=self.at)? else { return None };
+        let [earlier @ .., to, from] = self.decoded.get(..=self.at)? else { return None };
+        let is_newest = earlier.last().map_or(self.is_first_newest, |before| before.fence != to.fence);
         let fence = Direction::Reverse.rising(to.fence);
-        if to.fence == from.fence || to.fence == before.fence || fence >= end {
+        if to.fence == from.fence || !is_newest || fence >= end {
             return None;
         }
         self.at -= 1;

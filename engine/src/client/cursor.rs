@@ -83,6 +83,10 @@ impl Cursor {
     #[inline(always)]
     fn step(&mut self, direction: Direction) -> Result<Option<Row<'_>>> {
         self.scan.turn(direction)?;
-        if self.keys_only { self.scan.next_key() } else { self.scan.next_ref() }
+        match direction {
+            _ if self.keys_only => self.scan.next_key(),
+            Direction::Forward => self.scan.next_expecting(Direction::Forward),
+            Direction::Reverse => self.scan.next_expecting(Direction::Reverse),
+        }
     }
 }

@@ -137,8 +137,14 @@ impl Scan {
     /// Returns the next entry by reference, or `None` at the end of the range.
     #[inline(always)] // as a call with this large result, a row costs a sixth more
     pub fn next_ref(&mut self) -> Result<Option<(&[u8], ValueRef<'_>)>> {
+        self.next_expecting(Direction::Forward)
+    }
+
+    /// See [`MergedScan::next_expecting`].
+    #[inline(always)]
+    pub(super) fn next_expecting(&mut self, direction: Direction) -> Result<Option<(&[u8], ValueRef<'_>)>> {
         self.rows += 1;
-        match self.merged.next()? {
+        match self.merged.next_expecting(direction)? {
             Some((key, stored)) if stored.kind == Kind::PIECES => self.assembler.assemble_replacing(key, stored),
             row => Ok(row),
         }
