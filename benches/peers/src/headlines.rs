@@ -68,7 +68,7 @@ const TABLES: [Rows; 3] = [
         ("counter_64", "durable transactions that increment one counter, 64 threads"),
         ("load_sorted", "bytes of a bulk load, sorted"),
         ("load_sorted_random", "bytes of a bulk load, sorted, values of random bytes"),
-        ("load_unsorted", "bytes of a bulk load, unsorted"),
+        ("load_unsorted", "bytes of a bulk load, unsorted, `memory` = 64 MiB"),
         ("python_pool_get", "Python, 4 forked workers: `get` of 100 bytes"),
         ("python_pool_get_100k", "Python, 4 forked workers: `get` of 100 kB"),
         ("python_pool_buffer", "Python, 4 forked workers: `get_buffer` of 100 kB"),

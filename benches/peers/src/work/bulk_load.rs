@@ -1,4 +1,4 @@
-//! Bulk loads of several times more data than the memory budget.
+//! Bulk loads at default settings, and of several times more data than the memory budget.
 //!
 //! Guards: the time runs until the load is durable. Rows are generated as they are consumed, so the
 //! input does not count as resident memory. A scan verifies the number of rows.
@@ -13,13 +13,14 @@ use crate::measure::timed;
 use crate::resident_memory::peak_during;
 use crate::store::{Level, Order, Outcome, StoreOptions, System, Tuning, expect_rows};
 
-/// Corering's `memory`. The goals in remarks.toml repeat it.
+/// Corering's `memory` in the unsorted load. The goals in remarks.toml repeat it.
 const MEMORY_BYTES: u64 = 64 << 20;
 
-pub const LOADS: [(&str, Order, Content); 3] = [
-    ("load_sorted", Order::Sorted, Content::Json),
-    ("load_sorted_random", Order::Sorted, Content::Random),
-    ("load_unsorted", Order::Unsorted, Content::Json),
+/// The loads share a process, so each peak includes what the allocator kept from the earlier ones.
+pub const LOADS: [(&str, Order, Content, Tuning); 3] = [
+    ("load_sorted", Order::Sorted, Content::Json, Tuning::Defaults),
+    ("load_sorted_random", Order::Sorted, Content::Random, Tuning::Defaults),
+    ("load_unsorted", Order::Unsorted, Content::Json, Tuning::Budget(MEMORY_BYTES)),
 ];
 
 pub fn input_bytes(size: Size) -> u64 {
@@ -27,9 +28,8 @@ pub fn input_bytes(size: Size) -> u64 {
 }
 
 pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
-    let tuning = if system == System::Corering { Tuning::Budget(MEMORY_BYTES) } else { Tuning::Defaults };
     let (rows, mut settings) = (size.keys(Group::BulkLoad), String::new());
-    for (name, order, content) in LOADS {
+    for (name, order, content, tuning) in LOADS {
         // RocksDB ingests only sorted files.
         if system == System::RocksDb && order == Order::Unsorted {
             continue;
@@ -37,7 +37,9 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
         reporter.measure(name, || {
             let _ = std::fs::remove_dir_all(dir);
             let store = system.open(dir, StoreOptions { level: Level::Durable, tuning })?;
-            settings = store.settings();
+            if tuning == Tuning::Defaults {
+                settings = store.settings();
+            }
             let mut values = Values::new(content, VALUE_LEN);
             let mut keys = (0..rows).map(|i| if order == Order::Sorted { ascending_key(i, rows) } else { key(i) });
             let (measured, peak) =

@@ -253,7 +253,7 @@ pub const WORKLOADS: &[Workload] = &[
     workload("counter_64", Group::Counter, "transactions", "durable increments of one counter, 64 threads"),
     workload("load_sorted", Group::BulkLoad, "bytes", "a durable bulk load of sorted keys and values"),
     workload("load_sorted_random", Group::BulkLoad, "bytes", "the same load with values of random bytes"),
-    workload("load_unsorted", Group::BulkLoad, "bytes", "a durable bulk load of keys in random order"),
+    workload("load_unsorted", Group::BulkLoad, "bytes", "a durable bulk load of unsorted keys, memory = 64 MiB"),
     workload("python_put_durable", Group::Python, "puts", "Python: durable puts, 1 thread"),
     workload("python_put_nowait", Group::Python, "puts", "Python: puts that do not wait, 1 thread"),
     workload("python_get", Group::Python, "gets", "Python: hot gets of 200,000 keys, uniform, 1 thread"),
