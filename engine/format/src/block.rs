@@ -98,10 +98,12 @@ pub struct EntryRef<'a> {
 
 impl EntryRef<'_> {
     /// The entry's size in a block, including its tag and offset.
+    #[inline]
     pub fn encoded_len(&self) -> usize {
         TAG_LEN + OFFSET_LEN + self.body_len()
     }
 
+    #[inline]
     fn body_len(&self) -> usize {
         FIRST_LEN + self.head().encoded_len() + self.key.len() + self.op.value_len()
     }
@@ -113,10 +115,12 @@ impl EntryRef<'_> {
     #[inline]
     fn encode_head(&self, out: &mut Vec<u8>) {
         let head = self.head();
-        let mut bytes = [0; FIRST_LEN + HEAD_LEN_MAX];
-        let rest = change::put(change::put(&mut bytes, &[head.flags]), &self.ts.0.to_le_bytes());
+        // Growing by a constant length and truncating avoids a call of `memcpy`.
+        let start = out.len();
+        out.extend_from_slice(&[0; FIRST_LEN + HEAD_LEN_MAX]);
+        let rest = change::put(change::put(&mut out[start..], &[head.flags]), &self.ts.0.to_le_bytes());
         let free = head.put(rest).len();
-        out.extend_from_slice(&bytes[..FIRST_LEN + HEAD_LEN_MAX - free]);
+        out.truncate(out.len() - free);
     }
 }
 
@@ -171,7 +175,7 @@ pub(super) fn check_frame(bytes: &[u8], len: u32, id: BlockId) -> Result<(usize,
 }
 
 /// Writes the checksum of a complete block.
-pub(super) fn seal(block: &mut [u8]) {
+pub fn seal(block: &mut [u8]) {
     let crc = crc32fast::hash(&block[LEN.start..]);
     block[CRC].copy_from_slice(&crc.to_le_bytes());
 }
@@ -223,6 +227,7 @@ impl BlockBuilder {
     }
 
     /// `hash` is the bloom filter hash of the entry's key.
+    #[inline]
     pub fn push(&mut self, entry: &EntryRef<'_>, hash: u64) {
         self.tags.push(tag_of(hash));
         let offset = u16::try_from(self.entries.len()).expect("a block with several entries is short");
@@ -234,14 +239,20 @@ impl BlockBuilder {
 
     /// Returns the finished block. Call `clear` before starting the next.
     pub fn finish(&mut self, id: BlockId) -> &[u8] {
+        seal(self.finish_unsealed(id));
+        &self.bytes
+    }
+
+    /// Like [`BlockBuilder::finish`], but leaves the checksum to [`seal`]. A block that is
+    /// compressed gets another.
+    pub fn finish_unsealed(&mut self, id: BlockId) -> &mut [u8] {
         let head = header(id, self.len(), self.offsets.len());
         self.bytes.clear();
         self.bytes.extend_from_slice(&head);
         self.bytes.extend_from_slice(&self.tags);
         self.bytes.extend_from_slice(self.offsets.as_flattened());
         self.bytes.extend_from_slice(&self.entries);
-        seal(&mut self.bytes);
-        &self.bytes
+        &mut self.bytes
     }
 
     pub fn clear(&mut self) {

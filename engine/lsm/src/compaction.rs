@@ -243,7 +243,10 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
                     entry.op = Op::Delete;
                 }
                 written = entry.encoded_len();
-                run.table()?.add(&entry, true).await?;
+                let table = run.table()?;
+                if !table.try_add(&entry) {
+                    table.add(&entry, true).await?;
+                }
             }
         } else if is_wanted {
             versions.reset(position.keyspace, position.key());

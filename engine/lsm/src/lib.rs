@@ -8,6 +8,7 @@
 mod arena;
 pub mod block_cache;
 pub mod block_sample;
+mod buffered_writer;
 pub mod collection;
 pub mod compaction;
 pub mod deleted_ranges;

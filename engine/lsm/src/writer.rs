@@ -7,12 +7,11 @@
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::Arc;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
 use corering_base::options::Compression;
-use corering_format::block::{BlockBuilder, BlockId, EntryRef, HEADER_LEN, Op, large_block_head};
+use corering_format::block::{BlockBuilder, BlockId, EntryRef, HEADER_LEN, Op, large_block_head, seal};
 use corering_format::bloom;
 use corering_format::bloom::BloomBuilder;
 use corering_format::compressed::BlockCompressor;
@@ -20,14 +19,12 @@ use corering_format::footer::{FOOTER_LEN, Footer};
 use corering_format::manifest::{KeyBound, TableMeta};
 use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_format::table_index::{BlockHandle, IndexBuilder};
-use corering_runtime::{
-    AlignedBuf, BLOCK, Executor, File, Fs, IoBuf, IoDone, IoOp, LocalFuture, OpenMode, UNSYNCED_MAX,
-};
+use corering_runtime::{BLOCK, Executor, Fs, OpenMode};
 
+pub use super::buffered_writer::WriteBuffers;
+use super::buffered_writer::{BufferedWriter, WRITE_LEN};
 use super::file::{TableIdentity, file_name};
 
-/// Bytes per write: large enough for the disk's full rate, small enough not to delay other syncs.
-const WRITE_LEN: usize = 256 << 10;
 /// A block ends before the entry that would make it larger than this…
 const BLOCK_LEN: usize = 4 << 10;
 /// …unless much of its last page would be left empty; then it may grow to this.
@@ -38,116 +35,7 @@ const LARGE_VALUE: usize = 256 << 10;
 /// Keys added to the bloom filter between two yields.
 const HASHES_PER_YIELD: usize = 4096;
 
-const _: () = assert!(WRITE_LEN.is_multiple_of(BLOCK));
 const _: () = assert!(FOOTER_LEN == BLOCK);
-
-/// A double-buffered sequential file writer: one buffer is filled while the other is written.
-struct BufferedWriter {
-    executor: Rc<dyn Executor>,
-    file: Arc<dyn File>,
-    buf: AlignedBuf,
-    filled: usize,
-    /// Where `buf` will be written.
-    offset: u64,
-    /// The write in flight, and its offset.
-    pending_write: Option<(u64, LocalFuture<'static, IoDone>)>,
-    /// The sync in flight, which makes everything before `sync_offset` durable.
-    pending_sync: Option<LocalFuture<'static, IoDone>>,
-    sync_offset: u64,
-}
-
-impl BufferedWriter {
-    fn new(executor: Rc<dyn Executor>, file: Arc<dyn File>) -> BufferedWriter {
-        let buf = AlignedBuf::zeroed(WRITE_LEN);
-        BufferedWriter {
-            executor,
-            file,
-            buf,
-            filled: 0,
-            offset: 0,
-            pending_write: None,
-            pending_sync: None,
-            sync_offset: 0,
-        }
-    }
-
-    fn position(&self) -> u64 {
-        self.offset + self.filled as u64
-    }
-
-    async fn append(&mut self, mut bytes: &[u8]) -> Result<()> {
-        while !bytes.is_empty() {
-            let len = bytes.len().min(self.buf.len() - self.filled);
-            let (now, later) = bytes.split_at(len);
-            self.buf[self.filled..self.filled + len].copy_from_slice(now);
-            self.filled += len;
-            bytes = later;
-            if self.filled == self.buf.len() {
-                self.write().await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Pads with zeros to a multiple of `BLOCK`.
-    async fn pad(&mut self) -> Result<()> {
-        let end = self.filled.next_multiple_of(BLOCK);
-        self.buf[self.filled..end].fill(0);
-        self.filled = end;
-        if self.filled == self.buf.len() {
-            self.write().await?;
-        }
-        Ok(())
-    }
-
-    /// Waits for the previous write, then starts writing the buffer, whose length is a multiple of
-    /// `BLOCK`.
-    async fn write(&mut self) -> Result<()> {
-        if self.filled == 0 {
-            return Ok(());
-        }
-        assert!(self.filled.is_multiple_of(BLOCK));
-        let next = self.wait_for_io().await?.unwrap_or_else(|| AlignedBuf::zeroed(WRITE_LEN));
-        if self.offset - self.sync_offset >= UNSYNCED_MAX {
-            self.start_sync();
-        }
-        let buf = std::mem::replace(&mut self.buf, next);
-        let op = IoOp::Write { offset: self.offset, buf: IoBuf::heap(buf, self.filled) };
-        self.pending_write = Some((self.offset, self.executor.io(&self.file, op)));
-        self.offset += self.filled as u64;
-        self.filled = 0;
-        Ok(())
-    }
-
-    /// Waits for the I/O in flight, and returns the written buffer. If both write and sync fail,
-    /// the sync error is returned, because it is fatal.
-    async fn wait_for_io(&mut self) -> Result<Option<AlignedBuf>> {
-        let written = match self.pending_write.take() {
-            Some((at, written)) => Some((at, written.await.written())),
-            None => None,
-        };
-        if let Some(synced) = self.pending_sync.take() {
-            synced.await.result.map_err(|error| Error::io("sync", self.file.path(), error))?;
-        }
-        let Some((at, buf)) = written else { return Ok(None) };
-        let buf = buf.map_err(|error| Error::io_at("write", self.file.path(), at, error))?;
-        Ok(Some(buf.into_heap()))
-    }
-
-    /// Starts a sync of everything written so far.
-    fn start_sync(&mut self) {
-        self.pending_sync = Some(self.executor.io(&self.file, IoOp::SyncData));
-        self.sync_offset = self.offset;
-    }
-
-    /// Writes the rest, and makes all of it durable.
-    async fn finish(&mut self) -> Result<()> {
-        self.write().await?;
-        self.wait_for_io().await?;
-        self.start_sync();
-        self.wait_for_io().await.map(drop)
-    }
-}
 
 /// Statistics of the entries written so far.
 struct Totals {
@@ -187,10 +75,23 @@ impl TableWriter {
         ring_version: u64,
         compression: Compression,
     ) -> Result<TableWriter> {
+        TableWriter::with_buffers(executor, fs, dir, identity, ring_version, compression, WriteBuffers::default())
+    }
+
+    /// Like [`TableWriter::create`], with the given buffers.
+    pub fn with_buffers(
+        executor: Rc<dyn Executor>,
+        fs: &dyn Fs,
+        dir: &Path,
+        identity: TableIdentity,
+        ring_version: u64,
+        compression: Compression,
+        buffers: WriteBuffers,
+    ) -> Result<TableWriter> {
         let path: PathBuf = dir.join(file_name(identity.id));
         let file = fs.open(&path, OpenMode::CreateNewDirect).map_err(|error| Error::io("create", &path, error))?;
         Ok(TableWriter {
-            out: BufferedWriter::new(executor, file),
+            out: BufferedWriter::new(executor, file, buffers),
             identity,
             ring_version,
             block: BlockBuilder::new(),
@@ -216,6 +117,19 @@ impl TableWriter {
     pub fn has_reached(&self, stored: u64, uncompressed: u64) -> bool {
         let rest = (self.block.len() + self.index.len()) as u64;
         self.out.position() + rest >= stored || self.uncompressed_bytes + rest >= uncompressed
+    }
+
+    /// The fast path of [`TableWriter::add`], for the first version of a key that fits the current
+    /// block. Returns false if it did nothing.
+    #[inline]
+    pub fn try_add(&mut self, entry: &EntryRef<'_>) -> bool {
+        let fits = self.block.len() + entry.encoded_len() <= BLOCK_LEN
+            && self.is_in_tombstones == (entry.keyspace == RANGE_TOMBSTONES);
+        if fits {
+            self.update_totals(entry, true);
+            self.block.push(entry, self.last_hash());
+        }
+        fits
     }
 
     /// Appends a version. `is_first` is set for the first version of a key; otherwise the key is
@@ -250,6 +164,7 @@ impl TableWriter {
         then > BLOCK_LEN && (then > BLOCK_LEN_MAX || empty <= now / 8)
     }
 
+    #[inline(always)]
     fn update_totals(&mut self, entry: &EntryRef<'_>, is_first: bool) {
         let totals = &mut self.totals;
         totals.entries += 1;
@@ -284,12 +199,16 @@ impl TableWriter {
             return Ok(());
         }
         let id = self.next_block();
-        let uncompressed = self.block.finish(id);
+        let uncompressed = self.block.finish_unsealed(id);
         self.uncompressed_bytes += uncompressed.len().next_multiple_of(BLOCK) as u64;
         let bytes = match self.compressor.compress_block(uncompressed) {
             Some(compressed) => compressed,
             // An uncompressed block is read in place, so align it to span as few pages as possible.
-            None => self.out.pad().await.map(|()| uncompressed)?,
+            None => {
+                seal(uncompressed);
+                self.out.pad().await?;
+                uncompressed
+            }
         };
         let (at, len) = (self.out.position(), bytes.len());
         self.out.append(bytes).await?;
@@ -318,7 +237,12 @@ impl TableWriter {
 
     /// Writes index, bloom filter and footer, and syncs the file. The table must have at least one
     /// entry.
-    pub async fn finish(mut self) -> Result<TableMeta> {
+    pub async fn finish(self) -> Result<TableMeta> {
+        Ok(self.finish_for_reuse().await?.0)
+    }
+
+    /// Like [`TableWriter::finish`], and returns the buffers for the next table.
+    pub async fn finish_for_reuse(mut self) -> Result<(TableMeta, WriteBuffers)> {
         self.finish_block().await?;
         let TableIdentity { db_id, id, .. } = self.identity;
         let index = std::mem::take(&mut self.index);
@@ -351,7 +275,7 @@ async fn finish(
     index: IndexBuilder,
     bloom: BloomBuilder,
     meta: TableMeta,
-) -> Result<TableMeta> {
+) -> Result<(TableMeta, WriteBuffers)> {
     let TableIdentity { db_id, id, shard } = identity;
     out.pad().await?;
     let data_len = out.position();
@@ -364,8 +288,7 @@ async fn finish(
     let meta = TableMeta { bytes: out.position() + FOOTER_LEN as u64, ..meta };
     let footer = Footer { db_id, shard, blocks, data_len, index: data_len..bloom_at, bloom: bloom_at..bloom_end, meta };
     out.append(&footer.encode()).await?;
-    out.finish().await?;
-    Ok(footer.meta)
+    Ok((footer.meta, out.finish().await?))
 }
 
 /// Writes a table from a prebuilt block, index and bloom filter.
@@ -379,7 +302,7 @@ pub(super) async fn write_parts(
 ) -> Result<TableMeta> {
     let path = dir.join(file_name(identity.id));
     let file = fs.open(&path, OpenMode::CreateNewDirect).map_err(|error| Error::io("create", &path, error))?;
-    let mut out = BufferedWriter::new(executor, file);
+    let mut out = BufferedWriter::new(executor, file, WriteBuffers::default());
     out.append(block).await?;
-    finish(out, identity, index, bloom, meta).await
+    Ok(finish(out, identity, index, bloom, meta).await?.0)
 }

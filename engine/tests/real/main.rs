@@ -23,6 +23,7 @@ mod forked;
 mod formats;
 mod hermitage;
 mod history;
+mod load_memory;
 mod lock_races;
 mod locks;
 mod long_values;

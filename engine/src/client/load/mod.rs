@@ -1,7 +1,7 @@
 //! Bulk load: any number of puts as one commit, written directly as SSTables
 //! (docs/internals/bulk-load.md).
 //!
-//! Guards: a load that has lost an entry can no longer commit. It buffers at most two chunks per
+//! Guards: a load that has lost an entry can no longer commit. It buffers at most three chunks per
 //! shard.
 
 mod commit;
@@ -70,7 +70,7 @@ pub enum LoadOrder {
 ///
 /// Loaded keys replace existing ones, and other keys stay. Nothing is visible before
 /// [`Load::commit`], and dropping the load discards it. The database serves reads and writes
-/// meanwhile. The load buffers about one memtable per shard, whatever its size.
+/// meanwhile. The load buffers at most two memtables per shard, whatever its size.
 ///
 /// ```
 /// use corering_engine::{Engine, Expiry, Keyspace, LoadOrder, Options};
@@ -272,6 +272,7 @@ impl Load {
     /// Moves the entries of a load that has outgrown a batch into the chunks of their shards.
     async fn begin_tables(&self, small: Chunk) -> Result<TableLoad> {
         let mut tables = TableLoad::new(self.client.clone(), Arc::clone(&self.counters), self.chunk_bytes);
+        tables.is_in_order = self.order.is_some();
         if self.is_logged {
             tables.begin_staging().await?;
         }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Expiry, Keyspace};
-use corering_base::pending::Pending;
+use corering_base::pending::{Pending, pending};
 use corering_format::staged_load::LoadId;
 
 use super::progress::{Counters, LoadPhase};
@@ -32,18 +32,23 @@ pub(super) struct TableLoad {
     chosen_at: CommitTs,
     /// The keyspaces of all entries.
     pub keyspaces: BTreeSet<Keyspace>,
+    last_keyspace: Option<Keyspace>,
+    /// The entries so far are known to ascend, so the chunks need no sorting.
+    pub is_in_order: bool,
     /// Set if the load goes through the log.
     pub staging: Option<Staging>,
     chunk_bytes: usize,
-    /// For each shard, the chunk being filled and the one being written.
+    /// For each shard, the chunk being filled and the one that was submitted last.
     filling: Vec<Chunk>,
     writing: Vec<Option<Pending<Chunk>>>,
+    /// For each shard, the chunk before that.
+    preceding: Vec<Option<Pending<Chunk>>>,
 }
 
 impl TableLoad {
     pub fn new(client: Client, counters: Arc<Counters>, chunk_bytes: usize) -> TableLoad {
         let (chosen_at, shards) = (client.last_commit(), 0..client.shard_count());
-        let (filling, writing) = shards.map(|_| (Chunk::default(), None)).unzip();
+        let (filling, writing) = shards.clone().map(|_| (Chunk::default(), None)).unzip();
         let version = CommitTs(chosen_at.0 + VERSION_GAP);
         TableLoad {
             client,
@@ -51,10 +56,13 @@ impl TableLoad {
             version,
             chosen_at,
             keyspaces: BTreeSet::new(),
+            last_keyspace: None,
+            is_in_order: false,
             staging: None,
             chunk_bytes,
             filling,
             writing,
+            preceding: shards.map(|_| None).collect(),
         }
     }
 
@@ -65,7 +73,11 @@ impl TableLoad {
     /// Buffers an entry. Returns whether its chunk is full.
     #[inline]
     pub fn buffer(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) -> bool {
-        self.keyspaces.insert(keyspace);
+        if self.last_keyspace != Some(keyspace) {
+            self.is_in_order &= self.last_keyspace < Some(keyspace);
+            self.last_keyspace = Some(keyspace);
+            self.keyspaces.insert(keyspace);
+        }
         let chunk = &mut self.filling[self.client.shard_of(key).index()];
         chunk.push(keyspace, key, value, expiry);
         chunk.memory_bytes() >= self.chunk_bytes
@@ -85,31 +97,53 @@ impl TableLoad {
             if self.filling[shard].memory_bytes() < bytes_min {
                 continue;
             }
-            self.filling[shard].sort();
-            let empty = match self.writing[shard].take() {
+            if !self.is_in_order {
+                self.filling[shard].sort();
+            }
+            let oldest = if self.staging.is_some() { &mut self.writing } else { &mut self.preceding };
+            let empty = match oldest[shard].take() {
                 Some(writing) => writing.await?,
                 None => Chunk::default(),
             };
-            let mut chunk = std::mem::replace(&mut self.filling[shard], empty);
-            if let Some(id) = self.staged_id() {
-                self.pace_to_archive(shard, chunk.memory_bytes()).await?;
-                self.writing[shard] = Some(self.stage(id, shard, chunk));
-                continue;
+            let chunk = std::mem::replace(&mut self.filling[shard], empty);
+            match self.staged_id() {
+                Some(id) => {
+                    self.pace_to_archive(shard, chunk.memory_bytes()).await?;
+                    self.writing[shard] = Some(self.stage(id, shard, chunk));
+                }
+                None => self.queue_chunk(shard, chunk),
             }
-            let (version, chunk_bytes) = (self.version, self.chunk_bytes);
-            self.writing[shard] = Some(self.on_shard(shard, async move |tasks, status| {
-                tasks.write_load_chunk(status, &chunk, version).await?;
-                chunk.reset(2 * chunk_bytes);
-                Ok(chunk)
-            }));
         }
         Ok(())
+    }
+
+    /// Queues a chunk behind the one being written, so that the shard need not wait for the caller
+    /// between the two. It fails if that one fails.
+    fn queue_chunk(&mut self, shard: usize, mut chunk: Chunk) {
+        let (version, chunk_bytes) = (self.version, self.chunk_bytes);
+        let previous = self.writing[shard].take().map(|previous| {
+            let (completer, preceding) = pending(None);
+            self.preceding[shard] = Some(preceding);
+            (previous, completer)
+        });
+        self.writing[shard] = Some(self.on_shard(shard, async move |tasks, status| {
+            if let Some((previous, completer)) = previous {
+                let written = previous.await;
+                let outcome = written.as_ref().map(drop).map_err(Error::clone);
+                completer.complete(written);
+                outcome?;
+            }
+            tasks.write_load_chunk(status, &chunk, version).await?;
+            chunk.reset(2 * chunk_bytes);
+            Ok(chunk)
+        }));
     }
 
     /// Writes all remaining entries, and frees the chunks.
     pub async fn write_rest(&mut self) -> Result<()> {
         self.write_chunks(1).await?;
         self.filling.clear();
+        self.preceding.clear();
         join_all(self.writing.drain(..).flatten()).await.map(drop)
     }
 

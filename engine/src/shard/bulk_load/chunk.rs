@@ -1,6 +1,7 @@
 //! A chunk: entries of a bulk load that are buffered in memory.
 
 use corering_base::ids::{Expiry, Keyspace, Kind};
+use corering_base::prefetch::prefetch_ahead;
 use corering_format::block::Op;
 use corering_format::record::OpRef;
 
@@ -30,8 +31,10 @@ pub(crate) struct Chunk {
 
 impl Chunk {
     /// Appends a put whose sizes are within the engine's limits.
+    #[inline]
     pub fn push(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8], expiry: Expiry) {
         let (start, key_len, value_len) = (self.bytes.len(), key.len() as u32, value.len() as u32);
+        prefetch_ahead(self.bytes.as_ptr_range().end, key.len() + value.len());
         self.slots.push(Slot { start, key_len, value_len, expiry, number: self.slots.len() as u32, keyspace });
         self.bytes.extend_from_slice(key);
         self.bytes.extend_from_slice(value);

@@ -26,6 +26,7 @@ use corering_format::record::OpRef;
 use corering_format::staged_load::{LoadId, STAGED};
 use corering_lsm::Lookup;
 use corering_lsm::table_set::{Run, TableSet};
+use corering_lsm::writer::WriteBuffers;
 use pause::POLL_INTERVAL;
 pub(crate) use pause::Pause;
 use run_reader::for_each_value;
@@ -60,6 +61,8 @@ pub(super) struct ShardLoad {
     sorter: Sorter,
     /// The numbers of all its table files.
     files: BTreeSet<u64>,
+    /// The buffers of its last table, for the next one.
+    buffers: Option<WriteBuffers>,
 }
 
 /// What a step needs to write tables.
@@ -67,6 +70,7 @@ struct LoadContext<'a> {
     tasks: &'a ShardTasks,
     status: &'a LoadStatus,
     files: &'a mut BTreeSet<u64>,
+    buffers: &'a mut Option<WriteBuffers>,
 }
 
 /// A shard's part of a load whose run is pending in the manifest.
@@ -243,7 +247,8 @@ impl ShardTasks {
         step: impl AsyncFnOnce(&mut Sorter, &mut LoadContext<'_>) -> Result<T>,
     ) -> Result<T> {
         let mut load = self.loads.borrow_mut().remove(&status.id).unwrap_or_default();
-        let result = step(&mut load.sorter, &mut LoadContext { tasks: self, status, files: &mut load.files }).await;
+        let ShardLoad { sorter, files, buffers } = &mut load;
+        let result = step(sorter, &mut LoadContext { tasks: self, status, files, buffers }).await;
         let error = match result {
             Ok(_) if status.is_cancelled() => Error::Closed,
             Ok(value) => {
@@ -262,7 +267,7 @@ impl ShardTasks {
         synced.inspect_err(|error| poison_if_fatal(&self.handle, error))
     }
 
-    async fn remove_load_files(&self, ShardLoad { sorter, files }: ShardLoad) {
+    async fn remove_load_files(&self, ShardLoad { sorter, files, .. }: ShardLoad) {
         // A file keeps its disk space while it is open or mapped.
         drop(sorter);
         for id in files {

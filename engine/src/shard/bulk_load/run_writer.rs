@@ -18,10 +18,16 @@ use super::LoadContext;
 const YIELD_BYTES: u64 = 32 << 10;
 /// The free disk space is checked this many times per table.
 const SPACE_CHECKS_PER_TABLE: u64 = 64;
+/// Reading back a run's last table overlaps with no other work. Tables therefore start at this
+/// size, and grow to the usual one while they stay within `1 / TAIL_RATIO` of the run.
+const FIRST_TABLE_BYTES: u64 = 16 << 20;
+const TAIL_RATIO: u64 = 8;
 
 pub(super) struct RunWriter {
     version: CommitTs,
     table_bytes: u64,
+    /// The size of `table` before compression at which it ends.
+    uncompressed_bytes_max: u64,
     /// The tables that are written and verified.
     run: Run,
     /// The next table, which is read back while `table` is written.
@@ -39,6 +45,7 @@ impl RunWriter {
         RunWriter {
             version,
             table_bytes: context.tasks.table_manager.table_bytes(),
+            uncompressed_bytes_max: FIRST_TABLE_BYTES,
             run: Run::new(Vec::new()),
             verifying: None,
             table: None,
@@ -46,6 +53,23 @@ impl RunWriter {
             allowance: 0,
             bytes_since_yield: 0,
         }
+    }
+
+    /// The fast path of [`RunWriter::add`], for an entry that fits the current block. Returns false
+    /// if it did nothing.
+    #[inline]
+    pub fn try_add(&mut self, op: OpRef<'_>) -> bool {
+        let entry = EntryRef { keyspace: op.keyspace, key: op.key, ts: self.version, op: op.change };
+        let len = entry.encoded_len() as u64;
+        let is_added = len <= self.allowance
+            && self.keys_left > 1
+            && self.table.as_mut().is_some_and(|table| table.try_add(&entry));
+        if is_added {
+            self.allowance -= len;
+            self.keys_left -= 1;
+            self.bytes_since_yield += len;
+        }
+        is_added
     }
 
     /// Appends an entry whose key is above all earlier ones.
@@ -61,7 +85,7 @@ impl RunWriter {
         let table = match &mut self.table {
             Some(table) => table,
             None => {
-                let (id, table) = tasks.table_manager.create_table(&tasks.executor)?;
+                let (id, table) = tasks.table_manager.create_table(&tasks.executor, context.buffers.take())?;
                 context.files.insert(id);
                 self.keys_left = tasks.table_manager.load_table_keys_max();
                 self.table.insert(table)
@@ -69,7 +93,7 @@ impl RunWriter {
         };
         table.add(&entry, true).await?;
         self.keys_left -= 1;
-        if self.keys_left == 0 || table.has_reached(self.table_bytes, TABLE_BYTES) {
+        if self.keys_left == 0 || table.has_reached(self.table_bytes, self.uncompressed_bytes_max) {
             self.finish_table(context).await?;
         }
         self.bytes_since_yield += len;
@@ -83,9 +107,11 @@ impl RunWriter {
         Ok(())
     }
 
-    async fn finish_table(&mut self, context: &LoadContext<'_>) -> Result<()> {
+    async fn finish_table(&mut self, context: &mut LoadContext<'_>) -> Result<()> {
         let Some(table) = self.table.take() else { return Ok(()) };
-        let meta = table.finish().await?;
+        let (meta, buffers) = table.finish_for_reuse().await?;
+        *context.buffers = Some(buffers);
+        self.uncompressed_bytes_max = (self.run.bytes() / TAIL_RATIO).clamp(FIRST_TABLE_BYTES, TABLE_BYTES);
         self.await_verified().await?;
         let jobs = &context.tasks.handle.jobs;
         self.verifying = Some(jobs.run(async |tasks| tasks.table_manager.verify_table(&tasks.executor, meta).await));
@@ -99,7 +125,7 @@ impl RunWriter {
         Ok(())
     }
 
-    pub async fn finish(mut self, context: &LoadContext<'_>) -> Result<Run> {
+    pub async fn finish(mut self, context: &mut LoadContext<'_>) -> Result<Run> {
         self.finish_table(context).await?;
         self.await_verified().await?;
         Ok(self.run)

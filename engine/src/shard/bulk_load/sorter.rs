@@ -33,7 +33,9 @@ impl Sorter {
         }
         let mut writer = self.open.take().map_or_else(|| RunWriter::new(context, version), |(writer, _)| writer);
         for op in chunk.ops() {
-            writer.add(context, op).await?;
+            if !writer.try_add(op) {
+                writer.add(context, op).await?;
+            }
         }
         self.open = Some((writer, (last.keyspace, last.key.to_vec())));
         Ok(())
@@ -49,7 +51,7 @@ impl Sorter {
         Ok(self.runs.first().map_or_else(|| Run::new(Vec::new()), |(run, _)| run.clone()))
     }
 
-    async fn end_run(&mut self, context: &LoadContext<'_>) -> Result<()> {
+    async fn end_run(&mut self, context: &mut LoadContext<'_>) -> Result<()> {
         if let Some((writer, _)) = self.open.take() {
             self.runs.push((writer.finish(context).await?, 0));
         }
@@ -96,9 +98,15 @@ async fn merge(
 ) -> Result<Run> {
     let mut reader = RunReader::seek(&newest_first, Keyspace(0), &[])?;
     let mut writer = RunWriter::new(context, version);
+    // All shards share the counter, so it is updated only once per block.
+    let mut unreported = 0;
     while let Some(op) = reader.next()? {
-        writer.add(context, op).await?;
-        progress.fetch_add(op.byte_len() as u64, Ordering::Relaxed);
+        unreported += op.byte_len() as u64;
+        if !writer.try_add(op) {
+            writer.add(context, op).await?;
+            progress.fetch_add(std::mem::take(&mut unreported), Ordering::Relaxed);
+        }
     }
+    progress.fetch_add(unreported, Ordering::Relaxed);
     writer.finish(context).await
 }

@@ -14,7 +14,7 @@ use corering_format::staged_load::LoadId;
 use corering_lsm::compaction::{RunTarget, WriteExtent};
 use corering_lsm::file::TableIdentity;
 use corering_lsm::table_set::{Run, TableSet};
-use corering_lsm::writer::TableWriter;
+use corering_lsm::writer::{TableWriter, WriteBuffers};
 use corering_runtime::{Executor, off_core};
 
 use super::TableManager;
@@ -57,13 +57,18 @@ impl TableManager {
     }
 
     /// Creates a table that no manifest lists. Returns its file number and its writer.
-    pub(crate) fn create_table(&self, executor: &Rc<dyn Executor>) -> Result<(u64, TableWriter)> {
+    pub(crate) fn create_table(
+        &self,
+        executor: &Rc<dyn Executor>,
+        buffers: Option<WriteBuffers>,
+    ) -> Result<(u64, TableWriter)> {
         let id = self.next_file();
         self.state.borrow_mut().manifest.next_file += 1;
         let identity = TableIdentity { db_id: self.home.db_id, shard: self.shard, id };
         let (ring_version, compression) = (self.serving().ring_version, self.home.options.compression);
         let (fs, dir) = (&*self.home.fs, &self.paths.tables);
-        Ok((id, TableWriter::create(Rc::clone(executor), fs, dir, identity, ring_version, compression)?))
+        let buffers = buffers.unwrap_or_else(|| WriteBuffers::for_bulk_load(self.home.options.memtable_bytes / 2));
+        Ok((id, TableWriter::with_buffers(Rc::clone(executor), fs, dir, identity, ring_version, compression, buffers)?))
     }
 
     /// Reads a new table back from the disk, and returns it as a run.
