@@ -10,6 +10,7 @@
 
 /* Up to this length, a second copy of a value is cheaper than pinning it. */
 enum { SMALL_VALUE_MAX = 8192 };
+enum { PAGE_LEN = 4096, PREFETCHED_LEN_MAX = 64 * PAGE_LEN };
 
 static corering_read_options read_options(const crpy_call *call)
 {
@@ -48,6 +49,10 @@ static corering_status read_large(const crpy_call *call, PyObject **bytes)
     const corering_status status = pin(call, &value);
     if (status != CORERING_OK) {
         return status;
+    }
+    /* The hardware prefetcher stops at each page. This lets the TLB misses overlap. */
+    for (size_t at = 0; at < value.len && at < PREFETCHED_LEN_MAX; at += PAGE_LEN) {
+        __builtin_prefetch(value.data + at);
     }
     call->target->expects_large = value.len > SMALL_VALUE_MAX;
     *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)value.len);
