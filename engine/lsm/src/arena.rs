@@ -28,6 +28,9 @@ const CHUNK_LEN_MAX: usize = 4 << 20;
 /// Larger chunks request huge pages, on which a dependent cache miss costs half as much.
 const HUGE_PAGE: usize = 2 << 20;
 const PAGE: usize = 4096;
+/// Regular chunks of this size or more are mapped. The heap of the thread that happened to allocate
+/// one would keep its memory after the flush.
+const MAPPED_LEN_MIN: usize = 128 << 10;
 /// Number of largest-size chunks preallocated while memtables fill. Every other size that is not
 /// small gets one.
 const PREALLOCATED_CHUNKS: usize = 2;
@@ -50,18 +53,18 @@ unsafe impl Send for Chunk {}
 
 impl Chunk {
     fn zeroed(len: usize) -> Chunk {
-        let huge = len >= HUGE_PAGE && !cfg!(miri);
-        let (len, align) = if huge { (len.next_multiple_of(PAGE), HUGE_PAGE) } else { (len, 64) };
+        let mapped = len >= MAPPED_LEN_MIN && (len >= HUGE_PAGE || len.is_power_of_two()) && !cfg!(miri);
+        let (len, align) = if mapped && len >= HUGE_PAGE { (len.next_multiple_of(PAGE), HUGE_PAGE) } else { (len, 64) };
         let layout = Layout::from_size_align(len, align).expect("an arena's chunk is smaller than isize::MAX");
-        let ptr = if huge {
-            map_huge(layout)
+        let ptr = if mapped {
+            map_aligned(layout)
         } else {
             // SAFETY: chunks are never empty.
             unsafe { alloc_zeroed(layout) }
         };
         let Some(ptr) = NonNull::new(ptr) else { handle_alloc_error(layout) };
         assert!((ptr.as_ptr().addr() + len) >> ADDRESS_BITS == 0, "addresses have {ADDRESS_BITS} bits");
-        Chunk { ptr, layout, mapped: huge, zeroed: true }
+        Chunk { ptr, layout, mapped, zeroed: true }
     }
 
     /// Faults in every page of a fresh chunk.
@@ -74,9 +77,10 @@ impl Chunk {
     }
 }
 
-/// Maps zeroed memory aligned for huge pages. Returns null when out of memory.
-fn map_huge(layout: Layout) -> *mut u8 {
-    let mapped_len = layout.size() + layout.align();
+/// Maps zeroed memory with this layout. Returns null when out of memory.
+fn map_aligned(layout: Layout) -> *mut u8 {
+    let is_huge = layout.align() == HUGE_PAGE;
+    let mapped_len = layout.size() + if is_huge { HUGE_PAGE } else { 0 };
     // SAFETY: a new private mapping, which aliases nothing.
     let base = unsafe {
         libc::mmap(
@@ -90,6 +94,9 @@ fn map_huge(layout: Layout) -> *mut u8 {
     };
     if base == libc::MAP_FAILED {
         return std::ptr::null_mut();
+    }
+    if !is_huge {
+        return base.cast();
     }
     let front = base.addr().next_multiple_of(layout.align()) - base.addr();
     let ptr = base.wrapping_byte_add(front);
@@ -112,7 +119,7 @@ fn map_huge(layout: Layout) -> *mut u8 {
 impl Drop for Chunk {
     fn drop(&mut self) {
         if self.mapped {
-            // SAFETY: mapped with this length in `map_huge`, unmapped once, here.
+            // SAFETY: mapped with this length in `map_aligned`, unmapped once, here.
             unsafe { libc::munmap(self.ptr.as_ptr().cast(), self.layout.size()) };
         } else {
             // SAFETY: allocated with this layout in `zeroed`, freed once, here.

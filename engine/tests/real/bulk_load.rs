@@ -358,3 +358,14 @@ fn the_log_archive_has_a_load_or_reports_a_gap() {
     engine.close().unwrap();
     assert!(Engine::open(&db, archived).unwrap().report().archive_gap.is_some());
 }
+
+#[test]
+fn a_sorted_load_may_return_to_a_lower_keyspace() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(dir.path(), options()).unwrap();
+    let (client, lower) = (engine.client(), Keyspace(KS.0 - 1));
+    let mut load = filled(&client, 1);
+    (0..KEYS).for_each(|number| load.put(lower, &key(number), &[1; 100], Expiry::NEVER).unwrap());
+    load.commit().wait().unwrap();
+    assert_eq!([lower, KS].map(|keyspace| contents(&client, keyspace).len()), [KEYS as usize; 2]);
+}

@@ -32,6 +32,8 @@ use crate::write_batch::WriteBatch;
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 /// Sorted input gains nothing from larger chunks, and neither does a logged load.
 const SORTED_CHUNK_BYTES_MAX: u64 = 1 << 20;
+/// Each staged chunk costs a sync.
+const STAGED_CHUNK_BYTES_MIN: u64 = 64 << 10;
 /// Larger chunks take too long to sort in one step.
 const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
@@ -120,7 +122,12 @@ impl Client {
         let status = LoadStatus { id: next_id.fetch_add(1, Ordering::Relaxed), ..LoadStatus::default() };
         let is_sorted = order == LoadOrder::Sorted;
         let is_logged = *has_log_archive || self.shared.proposer.is_some();
-        let chunk_bytes_max = if is_sorted || is_logged { SORTED_CHUNK_BYTES_MAX } else { CHUNK_BYTES_MAX };
+        let chunk_bytes_max = match order {
+            // Staging copies a chunk several times, and may overfill a memtable by one.
+            _ if is_logged => (memtable_bytes / 32).clamp(STAGED_CHUNK_BYTES_MIN, SORTED_CHUNK_BYTES_MAX),
+            LoadOrder::Sorted => SORTED_CHUNK_BYTES_MAX,
+            LoadOrder::Unsorted => CHUNK_BYTES_MAX,
+        };
         Ok(Load {
             client: self.clone(),
             counters: Arc::new(Counters { status, ..Counters::default() }),
