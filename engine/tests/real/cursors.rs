@@ -414,3 +414,27 @@ fn a_whole_keyspace_is_counted_by_maintained_counts_where_they_are_exact() {
     put(zero, 5, Expiry::at_ms(FAR_MS));
     assert_eq!((client.count(ScanRange::all(zero)).unwrap(), client.count(ScanRange::all(KS)).unwrap()), (52, 50));
 }
+
+#[test]
+fn backward_steps_find_the_newest_version_at_every_edge_of_a_block() {
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir, 1, Compression::Lz4);
+    let (client, mut model, mut snapshots) = (engine.client(), BTreeMap::new(), Vec::new());
+    for round in 1..=3 {
+        for key in (0..KEYS).step_by(round).map(key) {
+            client.put(KS, &key, &[round as u8; 60], WriteOptions::default()).wait().unwrap();
+            model.insert(key, round as u8);
+        }
+        snapshots.push(client.snapshot().unwrap());
+    }
+    engine.compact().unwrap();
+    let mut cursor = client.cursor(&snapshots[2], ScanRange::all(KS)).unwrap();
+    // The length of one scan decides the batch sizes of the next.
+    for (from, steps) in model.keys().zip([100, 100, 2].into_iter().cycle()) {
+        let mut row = cursor.seek_back(from).unwrap();
+        for (key, round) in model.range(..=from.clone()).rev().take(steps) {
+            assert_eq!(row.map(|(key, value)| (key, value.bytes[0])), Some((&key[..], *round)));
+            row = cursor.prev().unwrap();
+        }
+    }
+}
