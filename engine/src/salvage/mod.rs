@@ -263,11 +263,11 @@ fn audit_target(to: &Path, keyspaces: &[Keyspace], losses: &mut Losses<'_>) -> R
         occupied.extend((keys > keys_before).then_some(keyspace));
     }
     drop(snapshot);
-    if !losses.list.is_empty() {
-        crate::services::rebuild::rebuild_all(&client)?.into_iter().for_each(|what| losses.add(to, 0, what));
-    }
     for what in catalog::lost_names(&client, &occupied, &losses.list)? {
         losses.add(to, 0, what);
+    }
+    if !losses.list.is_empty() {
+        crate::services::rebuild::rebuild_all(&client)?.into_iter().for_each(|what| losses.add(to, 0, what));
     }
     engine.close()?;
     Ok(keys)
