@@ -101,7 +101,7 @@ def peer_rows(program: Path, options: argparse.Namespace) -> Iterator[list[str]]
     redis = partial(new_server, program, "stream", [options.redis, "--appendonly", "yes", "--appendfsync", "always", "--save", ""])
     with postgres(options.postgres) as table:
         served = [partial(new_server, program, mode, [options.corering, "serve"]) for mode in ("mq", "floor")]
-        systems = [redis, table, *served, partial(embedded, program)]
+        systems: list[Measure] = [redis, table, *served, partial(embedded, program)]
         for clients, batch in SHAPES:
             streams, sql, *ours = medians(systems, clients, batch, options)
             cells = [cell for rate in ours for cell in (f"{rate:,.0f}", f"{rate / streams:.2f}; {rate / sql:.1f}")]
