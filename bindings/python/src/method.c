@@ -30,8 +30,6 @@ static const operation operations[] = {
     {"Reader.get", crpy_call_get, TAKES_DEFAULT | TAKES_KEYSPACE},
     {"Reader.get_buffer", crpy_call_get_buffer, TAKES_KEYSPACE},
     {"Reader.exists", crpy_call_exists, TAKES_KEYSPACE | DELEGATES},
-    {"Reader.__getitem__", crpy_call_getitem, DELEGATES},
-    {"Reader.__contains__", crpy_call_exists, DELEGATES},
     {"Database.put", crpy_call_put, TAKES_VALUE | TAKES_KEYSPACE | TAKES_DURABILITY},
     {"Database.__setitem__", crpy_call_setitem, TAKES_VALUE},
     {"Keyspace.get", crpy_call_get, TAKES_DEFAULT | DELEGATES},

@@ -60,11 +60,11 @@ def test_common_calls_run_no_python_method(db: corering.Database) -> None:
     sys.setprofile(lambda frame, _event, _argument: called.add(frame.f_code.co_name))
     try:
         for receiver in receivers:
-            assert b"k" not in receiver and receiver.get(b"k", default=1) == 1
+            assert not receiver.exists(b"k") and receiver.get(b"k", default=1) == 1
             receiver[b"k"] = b"old"
             receiver.put(b"k", b"v", durability="none")
-            assert receiver[b"k"] == receiver.get(b"k") == receiver.get_buffer(b"k") == b"v"
-        assert db.exists(b"k", keyspace=space)
+            assert receiver.get(b"k") == receiver.get_buffer(b"k") == b"v"
+        assert db.exists(b"k", keyspace=space) and b"k" in space and space[b"k"] == b"v"
     finally:
         sys.setprofile(None)
     assert called.isdisjoint(READS + WRITES)
@@ -82,6 +82,11 @@ def test_operators_and_keyspaces_call_the_overrides_of_a_subclass(db: corering.D
     space = db.keyspace("space")
     db[b"k"] = space[b"k"] = b"v"
     assert db[b"k"] == space[b"k"] == space.get(b"k") == b"V" and b"missing" in db and b"missing" in space
+
+
+def test_operators_call_patched_methods(db: corering.Database) -> None:
+    with mock.patch.object(corering.Database, "get", return_value=b"v"), mock.patch.object(corering.Database, "exists", return_value=True):
+        assert db[b"missing"] == b"v" and b"missing" in db
 
 
 def test_introspection_sees_ordinary_methods(db: corering.Database) -> None:

@@ -206,14 +206,13 @@ class Reader:
         del kept
         return Estimate(keys[0], size[0])
 
-    @compiled
+    # The operators are not compiled, so that they call a patched `get` or `exists`.
     def __getitem__(self, key: BytesLike) -> bytes:
         value = self.get(key)
         if value is None:
             raise KeyError(key)
         return value
 
-    @compiled
     def __contains__(self, key: object) -> bool:
         return isinstance(key, (bytes, bytearray, memoryview)) and self.exists(key)
 
