@@ -65,7 +65,7 @@ def postgres(programs: Path) -> Iterator[Measure]:
             script.write_text(CYCLE.format(batch=batch))
             login = [*address, "-U", "postgres"]
             run(programs / "psql", *login, "-c", f"SET client_min_messages = error; {TABLE}")
-            report = run(programs / "pgbench", *login, "-n", "-M", "prepared", "-c", clients, "-T", seconds, "-f", script)
+            report = run(programs / "pgbench", *login, "-n", "-M", "prepared", "-c", clients, "-T", seconds, "-f", script, "postgres")
             return float(re.findall(r"tps = ([\d.]+)", report)[0]) * batch
 
         try:
