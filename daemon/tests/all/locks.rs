@@ -383,8 +383,32 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
         "GEOSEARCHSTORE m n FROMLONLAT 1 1 BYRADIUS 9 km",
         "SORT n STORE m",
         "MOVE k 1",
+        "MQ.SEND q m",
+        "MQ.MSEND q m m",
+        "MQ.RECEIVE q",
+        "MQ.ACK q 1-1",
+        "MQ.REJECT q 1-1",
+        "MQ.EXTEND q 1-1",
+        "MQ.PREPARE q t m",
+        "MQ.COMMIT q t",
+        "MQ.ROLLBACK q t",
+        "MQ.CHECK q",
+        "MQ.CONFIG q ATTEMPTS 1",
+        "MQ.REDRIVE q",
+        "MQ.DISCARD q COUNT 1",
+        "SAGA.START s x STEP a",
+        "SAGA.CLAIM s",
+        "SAGA.COMPLETE s r 1",
+        "SAGA.FAIL s r 1",
+        "SAGA.EXTEND s r 1",
+        "SAGA.ABORT s r",
+        "SAGA.RESUME s r",
+        "SAGA.BARRIER b ACTION",
+        "CACHE.INVALIDATE k",
         &put,
     ];
+    let not_atomic =
+        ["MQ.PURGE q", "MQ.DELETE q", "SAGA.DELETE s", "CACHE.GET n", "CACHE.FILL n 1 v", "CACHE.ABANDON n 1"];
     for write in writes {
         assert_eq!(error_code(&mut old, &format!("GUARD l {stale} {write}")), "FENCED", "{write}");
         assert_eq!(error_code(&mut old, &format!("GUARD nobody {fresh} {write}")), "FENCED", "{write}");
@@ -411,10 +435,12 @@ fn a_guard_refuses_a_stale_holder_whatever_it_writes() {
         let refused = of_transactions
             || of_locks
             || waits
+            || not_atomic.iter().any(|line| line.split(' ').next() == Some(name))
             || ["FLUSHDB", "FLUSHALL", "GUARD", "KEY.SEQ", "SWAPDB", "FUNCTION", "MIGRATE"].contains(&name);
         assert!(tried != refused, "{name}");
     }
-    for line in ["GET k", "FLUSHALL", "NOSUCH", "PING", "LOCK.RELEASE l", "TX.SET 1 k v", "BLPOP n 1"] {
+    let others = ["GET k", "FLUSHALL", "NOSUCH", "PING", "LOCK.RELEASE l", "TX.SET 1 k v", "BLPOP n 1"];
+    for line in others.into_iter().chain(not_atomic).chain(["MQ.RECEIVE q BLOCK 1"]) {
         assert_eq!(error_code(&mut new, &format!("GUARD l {fresh} {line}")), "ERR", "{line}");
     }
     // The current holder's writes succeed, in a pipeline too.
