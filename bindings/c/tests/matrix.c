@@ -500,9 +500,9 @@ static void *call_until_closed(void *argument)
             CHECK_STATUS(CORERING_OK, status);
             return NULL;
         }
-        /* Repeated calls can exhaust an iterator, fill a queue or end a transaction. */
+        /* Repeated calls can exhaust an iterator, fill a queue, or fill or end a transaction. */
         if (status != CORERING_ERROR_CLOSED && status != CORERING_END && status != CORERING_ERROR_BUSY &&
-            status != CORERING_ERROR_TRANSACTION_ENDED) {
+            status != CORERING_ERROR_TRANSACTION_TOO_LARGE && status != CORERING_ERROR_TRANSACTION_ENDED) {
             check_status_at(__FILE__, __LINE__, f->good, status, f->name);
         }
         if (was_closed) {
