@@ -128,8 +128,9 @@ fn run(port: u16, mut kill: impl FnMut() -> u16) {
     std::thread::scope(|scope| {
         let (_over, connect) = (SetOnDrop(&test.is_over), || Connection(&test, None));
         scope.spawn(move || connect().produce(messages));
-        let mut workers: Vec<_> = (0..3).map(|_| scope.spawn(move || connect().consume())).collect();
-        workers.extend((0..4).map(|_| scope.spawn(move || connect().work())));
+        // A long run has more clients, so that their commits share syncs.
+        let mut workers: Vec<_> = (0..kills).map(|_| scope.spawn(move || connect().consume())).collect();
+        workers.extend((0..4 + messages / 10_000).map(|_| scope.spawn(move || connect().work())));
         let wait_until = |is_reached: &mut dyn FnMut() -> bool| {
             let began = Instant::now();
             while !is_reached() {
