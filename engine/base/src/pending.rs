@@ -25,6 +25,14 @@ pub trait Helper: Send + Sync {
     /// Hands the work to another thread. Called when this thread was asked to work for other
     /// waiters too, but already has its result.
     fn pass_on(&self);
+    /// Like [`Helper::help`], for a thread that was asked to work for other waiters too. It must do
+    /// their work or pass it on, even if its own result no longer depends on it.
+    fn take_over(&self, ready: &dyn Fn() -> bool) {
+        if !ready() {
+            self.help(ready);
+        }
+        self.pass_on();
+    }
 }
 
 /// A thread that blocks until its result is ready.
@@ -255,8 +263,7 @@ impl<T> Pending<T> {
             Err(slot) => slot,
         };
         let helper = self.helper.take();
-        let help = || helper.iter().for_each(|helper| slot.help(&**helper));
-        help();
+        helper.iter().for_each(|helper| slot.help(&**helper));
         let mut state = slot.state.lock();
         loop {
             match std::mem::replace(&mut *state, SlotState::Waiting) {
@@ -272,7 +279,7 @@ impl<T> Pending<T> {
                 }
                 SlotState::AskedToHelp => {
                     drop(state);
-                    help();
+                    helper.iter().for_each(|helper| helper.take_over(&|| slot.is_ready()));
                     state = slot.state.lock();
                 }
                 SlotState::Empty | SlotState::Waiting => slot.arrived.wait(&mut state),

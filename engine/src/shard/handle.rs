@@ -447,17 +447,19 @@ impl Drop for CallerFlush<'_> {
 
 impl ShardHandle {
     /// Writes the journal in the calling thread until its reply is ready, unless another thread is
-    /// writing it.
-    fn help_journal(&self, ready: &dyn Fn() -> bool) {
-        let mut is_handled = true;
+    /// writing it. Returns `false` if this thread had no need to try.
+    fn help_journal(&self, ready: &dyn Fn() -> bool) -> bool {
+        let (mut has_tried, mut is_handled) = (false, true);
         while !ready() && self.wants_journal() {
-            let Some(mut flight) = self.journal.begin() else { return };
+            let Some(mut flight) = self.journal.begin() else { return true };
+            has_tried = true;
             let plan = flight.take_plan();
             is_handled = flight.finish(perform_blocking(plan));
         }
         if !is_handled {
             self.journal.wake_next_writer();
         }
+        has_tried
     }
 
     /// Flushes the log in the calling thread until its reply is ready, unless another thread is
@@ -516,5 +518,19 @@ impl Helper for ShardHandle {
     fn pass_on(&self) {
         self.kick();
         self.journal.wake_next_writer();
+    }
+
+    /// A thread that writes a record also finds the next writer, so only one that does not must
+    /// wake another.
+    fn take_over(&self, ready: &dyn Fn() -> bool) {
+        let has_tried = self.help_journal(ready);
+        if !has_tried {
+            self.journal.wake_next_writer();
+        }
+        if !ready() && !self.wants_journal() {
+            self.help_log(ready);
+        } else if !has_tried {
+            self.kick();
+        }
     }
 }

@@ -215,19 +215,30 @@ impl sound::pending::Helper for DeferredHelper {
 
     fn kick(&self) {}
 
+    fn pass_on(&self) {}
+}
+
+/// A helper that has no work for its own thread. Only passing on completes the others' result.
+struct PassingHelper(std::sync::Mutex<Option<sound::pending::Completer<u32>>>);
+
+impl sound::pending::Helper for PassingHelper {
+    fn help(&self, _: &dyn Fn() -> bool) {}
+
+    fn kick(&self) {}
+
     fn pass_on(&self) {
-        let completer = self.0.lock().expect("no thread panics").1.take();
+        let completer = self.0.lock().expect("no thread panics").take();
         completer.into_iter().for_each(|completer| completer.complete(Ok(5)));
     }
 }
 
-/// A thread is asked to help with work that others wait for, but gets its own result first. It must
-/// pass the request on.
+/// A thread is asked to help with work that others wait for, but its own result does not need that
+/// work, or arrives first. It must pass the request on.
 #[test]
 fn a_thread_that_has_its_result_passes_a_help_request_on() {
     loom::model(|| {
         let (others_completer, others) = sound::pending::pending::<u32>(None);
-        let deferred = std::sync::Arc::new(DeferredHelper(std::sync::Mutex::new((1, Some(others_completer)))));
+        let deferred = std::sync::Arc::new(PassingHelper(std::sync::Mutex::new(Some(others_completer))));
         let helper = std::sync::Arc::clone(&deferred);
         let (completer, own) = sound::pending::pending::<u32>(Some(helper as _));
         let sleeper = completer.sleeper().expect("the waiter has a helper");
