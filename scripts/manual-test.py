@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the commands of the manual's pages in PAGES verbatim, in that order and with shared state.
+"""Runs the commands of the manual's pages verbatim. The pages of each list run in order and share their state.
 
 Each ```sh block runs as one script, and must print the text of its `# prints: ...` comments. Cron jobs that a page installs must succeed
 without output, because cron would mail it. A ```yaml block with alerts must use only metrics that the server exports, and must pass
@@ -27,7 +27,14 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 BUILT = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug"
 # The order matters: later pages use the service that the first one starts.
-PAGES = ("docs/start.md", "docs/backup.md", "docs/operations.md", "docs/queues.md", "docs/sagas.md")
+PAGES = ("docs/start.md", "docs/backup.md", "docs/operations.md")
+# These pages assume a running server without TLS or a password, so they get their own.
+PLAIN_PAGES = ("docs/queues.md", "docs/sagas.md")
+PLAIN_SERVER = """make install
+touch /etc/corering/secrets.env
+echo 'metrics = "127.0.0.1:9121"' >> /etc/corering/corering.toml
+systemctl start corering
+"""
 # System paths that the pages use.
 PLACES = ("/etc/corering", "/etc/cron.d", "/usr/local", "/var/lib", "/var/backups", "/run/corering", "/tmp/restored")
 PORTS = ("6380", "9121")
@@ -204,12 +211,13 @@ class Place:
             os.kill(int(pid.read_text()), signal.SIGKILL)
 
 
-def main() -> int:
+def count_failures(pages: tuple[str, ...], setup: str = "") -> int:
     failures = 0
     with tempfile.TemporaryDirectory(prefix="corering-manual-") as work:
         place = Place(Path(work))
         try:
-            for page in PAGES:
+            place.run(setup)
+            for page in pages:
                 tested = [block for block in blocks((ROOT / page).read_text()) if block[0] == "sh" or "alert:" in block[2]]
                 if not tested:
                     failures += 1
@@ -228,6 +236,11 @@ def main() -> int:
                         print(f"{page}:{line}: {wrong}", file=sys.stderr)
         finally:
             place.end()
+    return failures
+
+
+def main() -> int:
+    failures = count_failures(PAGES) + count_failures(PLAIN_PAGES, PLAIN_SERVER)
     return 1 if failures else 0
 
 
