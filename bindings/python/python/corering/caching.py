@@ -111,7 +111,7 @@ class _Cache(Service):
         a name. For arguments other than plain data, such as `self`, pass a `key` function that
         takes the same arguments and returns plain data.
 
-        `serializer` has `dumps` and `loads`, like `json`. With `pickle`, whoever can write the
+        `serializer` has `dumps` and `loads`, like `json`. With `pickle`, any writer of the
         keyspace can run code in this program.
         """
         self._lookup(b"", stale=stale, lease=lease)
