@@ -2,7 +2,7 @@
 # The comparison with peers and with the machine's limits: builds what is measured, makes the Python environment, measures, prints the
 # table, and writes benches/results/*.json, benches/results/REPORT.md and the tables of docs/performance.md.
 #
-# Usage: bash scripts/bench.sh [--no-build] quick|full [--resume] [--free-only] [--rounds N] [embedded | a workload or group ...]
+# Usage: bash scripts/bench.sh [--no-build] quick|full [--resume] [--free-only] [--rounds N] [core | embedded | a workload or group ...]
 #        bash scripts/bench.sh quick changes      only the daemon's instructions and benches/results/CHANGES.md
 #
 # --no-build measures what target/release holds.
@@ -62,7 +62,7 @@ prepare_python() {
 # Only if something of it is measured: nothing was named, or Python was.
 names=" $* "
 environment=$target/bench-python
-if [[ $names == *python* || $names == *embedded* || ! $names =~ \ [a-z][a-z0-9_]*\  ]]; then
+if [[ $names == *python* || $names == *embedded* || $names == *" core "* || ! $names =~ \ [a-z][a-z0-9_]*\  ]]; then
     if prepare_python; then
         export CORERING_BENCH_PYTHON=$environment/bin/python
     else

@@ -1,6 +1,6 @@
 """One workload of one Python library; prints its result as a line of JSON.
 
-Usage: bench.py corering|lmdb|rocksdict WORKLOAD DIR VALUES_FILE KEYS WARM_SECONDS SECONDS
+Usage: bench.py corering|lmdb|rocksdict|call WORKLOAD DIR VALUES_FILE KEYS WARM_SECONDS SECONDS
 
 WORKLOAD is put_durable, put_nowait or get; or, in forked workers, pool_get, pool_get_100k or pool_buffer.
 VALUES_FILE holds distinct values of 100 bytes, concatenated.
@@ -10,8 +10,11 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
+import itertools
 import json
 import multiprocessing
+import operator
 import os
 import pathlib
 import random
@@ -28,16 +31,54 @@ WORKERS = 4
 LARGE_VALUE_LEN = 100_000
 # A data set of large values has this many times fewer keys.
 KEYS_PER_LARGE_VALUE = 200
+# Calls between two readings of the clock while the rate is measured.
+CHUNK_ROWS = 100
 
-Step = Callable[[bytes, bytes], None]
 Rows = list[tuple[bytes, bytes]]
+# Makes one call for each row.
+Loop = Callable[[Rows], None]
 
 
 def key(i: int) -> bytes:
     return struct.pack(">QQ", i * SCATTER & 0xFFFFFFFFFFFFFFFF, i)
 
 
-class Corering:
+def read_rows(get: Callable[[bytes], Any], rows: Rows) -> None:
+    for name, _ in rows:
+        # Reads the value, and raises if the key is missing.
+        get(name)[-1]
+
+
+class Store:
+    settings: str
+    put: Callable[[bytes, bytes], Any]
+    get: Callable[[bytes], Any]
+
+    def put_rows(self, rows: Rows) -> None:
+        put = self.put
+        for name, value in rows:
+            put(name, value)
+
+    def get_rows(self, rows: Rows) -> None:
+        read_rows(self.get, rows)
+
+    def compact(self) -> None:
+        """Only an LSM tree has something to compact."""
+
+    def close(self) -> None:
+        """Only a database has something to close."""
+
+
+class EmptyCall(Store):
+    """The limit: the same loops around C functions that return at once."""
+
+    settings = "os.fspath for a get, operator.is_ for a put"
+
+    def __init__(self, directory: str, durable: bool) -> None:
+        self.put, self.get = operator.is_, os.fspath
+
+
+class Corering(Store):
     def __init__(self, directory: str, durable: bool) -> None:
         import corering
 
@@ -52,7 +93,7 @@ class Corering:
         self.db.close()
 
 
-class Lmdb:
+class Lmdb(Store):
     def __init__(self, directory: str, durable: bool) -> None:
         import lmdb
 
@@ -60,22 +101,23 @@ class Lmdb:
         self.settings += "; a write transaction for each put, a read transaction for each get"
         self.env = lmdb.open(directory, map_size=8 << 30, sync=durable)
 
-    def put(self, name: bytes, value: bytes) -> None:
-        with self.env.begin(write=True) as transaction:
-            transaction.put(name, value)
+    def put_rows(self, rows: Rows) -> None:
+        begin = self.env.begin
+        for name, value in rows:
+            with begin(write=True) as transaction:
+                transaction.put(name, value)
 
-    def get(self, name: bytes) -> bytes:
-        with self.env.begin() as transaction:
-            return transaction.get(name)
-
-    def compact(self) -> None:
-        """A B-tree has nothing to compact."""
+    def get_rows(self, rows: Rows) -> None:
+        begin = self.env.begin
+        for name, _ in rows:
+            with begin() as transaction:
+                transaction.get(name)[-1]
 
     def close(self) -> None:
         self.env.close()
 
 
-class Rocksdict:
+class Rocksdict(Store):
     def __init__(self, directory: str, durable: bool) -> None:
         from rocksdict import Options, Rdict, WriteOptions
 
@@ -94,7 +136,7 @@ class Rocksdict:
         self.db.close()
 
 
-SYSTEMS = {"corering": Corering, "lmdb": Lmdb, "rocksdict": Rocksdict}
+SYSTEMS = {"corering": Corering, "lmdb": Lmdb, "rocksdict": Rocksdict, "call": EmptyCall}
 
 
 @dataclasses.dataclass
@@ -103,67 +145,72 @@ class Timing:
 
     first_ns: int
     last_ns: int
+    operations: int
     cpu_seconds: float
     latencies_ns: collections.Counter[int]
 
 
-def time_steps(step: Step, rows: Rows, warm: float, seconds: float) -> Timing:
-    counts: collections.Counter[int] = collections.Counter()
+def time_loop(loop: Loop, rows: Rows, warm: float, seconds: float) -> Timing:
+    """Measures the rate first and the latencies afterwards: timing a call costs more than a get does."""
     clock = time.perf_counter_ns
-    began = clock()
-    counting_from, until = began + int(warm * 1e9), began + int((warm + seconds) * 1e9)
-    operations, cpu, first, before = 0, 0.0, 0, began
-    while before < until or operations == 0:
-        for name, value in rows:
-            step(name, value)
-            now = clock()
-            if first:
-                operations += 1
-                took = now - before
-                # Three digits are enough.
-                digits = max(took.bit_length() - 10, 0)
-                counts[took >> digits << digits] += 1
-            elif now >= counting_from:
-                first, cpu = now, time.process_time()
-            before = now
-            if now >= until and operations:
-                break
-    return Timing(first, before, time.process_time() - cpu, counts)
+    chunks = itertools.cycle([rows[at : at + CHUNK_ROWS] for at in range(0, len(rows), CHUNK_ROWS)])
+
+    def repeat(run: Loop, duration: float) -> int:
+        operations, until = 0, clock() + duration * 1e9
+        while operations == 0 or clock() < until:
+            chunk = next(chunks)
+            run(chunk)
+            operations += len(chunk)
+        return operations
+
+    def time_each(chunk: Rows) -> None:
+        for row in chunk:
+            single = [row]
+            began = clock()
+            loop(single)
+            took = clock() - began
+            # Three digits are enough.
+            digits = max(took.bit_length() - 10, 0)
+            timing.latencies_ns[took >> digits << digits] += 1
+
+    repeat(loop, warm)
+    first, cpu = clock(), time.process_time()
+    operations = repeat(loop, seconds)
+    timing = Timing(first, clock(), operations, time.process_time() - cpu, collections.Counter())
+    repeat(time_each, seconds / 2)
+    return timing
 
 
-def load(db: Corering | Lmdb | Rocksdict, keys: int, values: list[bytes]) -> None:
-    for i, name in enumerate(sorted(map(key, range(keys)))):
-        db.put(name, values[i % len(values)])
+def load(db: Store, keys: int, values: list[bytes]) -> Rows:
+    rows = list(zip(sorted(map(key, range(keys))), itertools.cycle(values)))
+    db.put_rows(rows)
     db.compact()
+    return rows
+
+
+def draw_keys(keys: int, seed: int) -> list[bytes]:
+    """New objects, which lie in memory in the order of their use and are not shared with a parent process."""
+    return [key(i) for i in random.Random(seed).choices(range(keys), k=100_000)]
 
 
 def measure_single(
     system: str, what: str, directory: str, values: list[bytes], keys: int, warm: float, seconds: float
 ) -> tuple[str, list[Timing]]:
     db = SYSTEMS[system](directory, what == "put_durable")
-    numbers = random.Random(1)
-    # Drawing keys is not what is measured.
-    rows = [(key(numbers.randrange(keys)), values[i % len(values)]) for i in range(min(keys, 100_000))]
     if what == "get":
-        load(db, keys, values)
-        get = db.get
-
-        def step(name: bytes, value: bytes) -> None:
-            if len(get(name)) != VALUE_LEN:
-                raise AssertionError("a key that was put is not there")
+        loop, rows = db.get_rows, [(name, b"") for name in draw_keys(keys, 1)]
+        loop(load(db, keys, values)[::8])
     else:
-        put = db.put
-
-        def step(name: bytes, value: bytes) -> None:
-            put(name, value)
-
-    timing = time_steps(step, rows, warm, seconds)
+        loop, rows = db.put_rows, list(zip(draw_keys(keys, 1), itertools.cycle(values)))
+    timing = time_loop(loop, rows, warm, seconds)
     db.close()
     return db.settings, [timing]
 
 
 def open_shared(system: str, directory: str, buffers: bool) -> tuple[str, Callable[[], Callable[[bytes], Any]]]:
     """Opens a data set read-only. Returns the settings, and a function that gives a forked worker its getter."""
+    if system == "call":
+        return EmptyCall.settings, lambda: os.fspath
     if system == "lmdb":
         import lmdb
 
@@ -182,29 +229,23 @@ def measure_pool(
         keys //= KEYS_PER_LARGE_VALUE
         values = [random.Random(i).randbytes(LARGE_VALUE_LEN) for i in range(keys)]
     db = SYSTEMS[system](directory, False)
-    load(db, keys, values)
+    stored = load(db, keys, values)
     db.close()
     # Keep the kernel's writeback out of the measurement.
     os.sync()
-    stored = [(name, values[i % len(values)]) for i, name in enumerate(sorted(map(key, range(keys))))]
     settings, getter = open_shared(system, directory, what == "pool_buffer")
     context = multiprocessing.get_context("fork")
     ready = context.Barrier(WORKERS)
 
     def work(seed: int, results: Connection) -> None:
         try:
-            get, rows = getter(), random.Random(seed).choices(stored, k=100_000)
-
-            def step(name: bytes, value: bytes) -> None:
-                found = get(name)
-                if len(found) != len(value) or found[-1] != value[-1]:
+            get, rows = getter(), [(name, b"") for name in draw_keys(keys, seed)]
+            # Also warms this process's caches and page tables.
+            for name, value in stored[::8] if what == "pool_get" else stored:
+                if bytes(get(name)) != value and system != "call":
                     raise AssertionError("a value differs from the one that was put")
-
-            # Warm this process's caches and page tables.
-            for name, value in stored[::16] if what == "pool_get" else stored:
-                step(name, value)
             ready.wait()
-            results.send(time_steps(step, rows, warm, seconds))
+            results.send(time_loop(functools.partial(read_rows, get), rows, warm, seconds))
         except Exception as error:
             results.send(repr(error))
 
@@ -233,7 +274,7 @@ def main() -> None:
     measure = measure_pool if what.startswith("pool_") else measure_single
     settings, timings = measure(system, what, directory, values, keys, warm, seconds)
     counts = sum((timing.latencies_ns for timing in timings), collections.Counter())
-    operations = sum(counts.values())
+    operations = sum(timing.operations for timing in timings)
     took_ns = max(timing.last_ns for timing in timings) - min(timing.first_ns for timing in timings)
     print(
         json.dumps(

@@ -65,21 +65,32 @@ impl Reporter {
     /// Measures a workload under each condition, if it is selected. `measure` returns `None` if the
     /// system does not support it.
     pub fn measure(&mut self, workload: &str, mut measure: impl FnMut() -> Outcome<Option<Measurement>>) {
-        if !self.wants(workload) {
+        self.measure_phases([workload], || Ok(measure()?.map(|measured| [measured])));
+    }
+
+    /// Like [`Reporter::measure`], for workloads that depend on each other. All of them run, in one
+    /// turn, if any is selected.
+    pub fn measure_phases<const N: usize>(
+        &mut self,
+        workloads: [&str; N],
+        mut measure: impl FnMut() -> Outcome<Option<[Measurement; N]>>,
+    ) {
+        if !workloads.iter().any(|workload| self.wants(workload)) {
             return;
         }
         for &condition in &self.conditions {
-            await_turn(workload, condition);
+            await_turn(workloads[0], condition);
             let spinners = (condition != Condition::Free).then(Spinners::start).transpose();
-            let result = spinners.and_then(|_spinning| measure());
-            let mut line = match result {
-                Ok(Some(measured)) => measured.to_json(),
+            let lines = match spinners.and_then(|_spinning| measure()) {
+                Ok(Some(phases)) => phases.map(|measured| measured.to_json()),
                 Ok(None) => return,
-                Err(why) => json!({ "failed": why }),
+                Err(why) => workloads.map(|_| json!({ "failed": why })),
             };
-            line["workload"] = json!(workload);
-            line["condition"] = json!(condition.name());
-            print(&line);
+            for (workload, mut line) in workloads.into_iter().zip(lines) {
+                line["workload"] = json!(workload);
+                line["condition"] = json!(condition.name());
+                print(&line);
+            }
         }
     }
 

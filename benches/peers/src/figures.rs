@@ -3,13 +3,23 @@
 use serde::Deserialize;
 
 use crate::results::Series;
-use crate::text::ratio;
+use crate::text::{ratio, time};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Figure {
     /// The rate without a change to the database, divided by the rate with it.
     Slowdown,
+    /// The rate divided by that of one thread.
+    Speedup,
+    /// The 99th percentile of the latency.
+    TailNs,
+    /// The latency of the slowest call.
+    LongestNs,
+    /// The latency of a workload's only call.
+    DurationNs,
+    /// The size of the database, logs included.
+    DiskGb,
     /// The largest error of an estimate.
     ErrorPercent,
     /// The number of retried transactions, including those of the warm-up.
@@ -25,6 +35,11 @@ pub enum Figure {
 impl Figure {
     pub const ALL: &[Figure] = &[
         Figure::Slowdown,
+        Figure::Speedup,
+        Figure::TailNs,
+        Figure::LongestNs,
+        Figure::DurationNs,
+        Figure::DiskGb,
         Figure::ErrorPercent,
         Figure::Conflicts,
         Figure::DiskBeforeMib,
@@ -37,6 +52,11 @@ impl Figure {
     pub fn name(self) -> &'static str {
         match self {
             Figure::Slowdown => "slowdown",
+            Figure::Speedup => "speedup",
+            Figure::TailNs => "tail_ns",
+            Figure::LongestNs => "longest_ns",
+            Figure::DurationNs => "duration_ns",
+            Figure::DiskGb => "disk_gb",
             Figure::ErrorPercent => "error_percent",
             Figure::Conflicts => "conflicts",
             Figure::DiskBeforeMib => "disk_before_mib",
@@ -46,14 +66,20 @@ impl Figure {
         }
     }
 
-    /// The median of the rounds for a timing, and otherwise the worst round.
+    /// The median of the rounds for a ratio, and otherwise the worst round.
     pub fn of(self, series: &Series) -> Option<f64> {
-        series.of(self.name()).map(|spread| if self == Figure::Slowdown { spread.median } else { spread.max })
+        let is_ratio = matches!(self, Figure::Slowdown | Figure::Speedup);
+        series.of(self.name()).map(|spread| if is_ratio { spread.median } else { spread.max })
     }
 
     pub fn format(self, value: f64) -> String {
         match self {
             Figure::Slowdown => format!("{} the time", ratio(value)),
+            Figure::Speedup => format!("{} one thread", ratio(value)),
+            Figure::TailNs => format!("p99 {}", time(value)),
+            Figure::LongestNs => format!("{} for the longest call", time(value)),
+            Figure::DurationNs => time(value),
+            Figure::DiskGb => format!("{value:.2} GB on disk"),
             Figure::ErrorPercent => format!("{value:.1} % error"),
             Figure::Conflicts => format!("{value:.0} conflicts"),
             Figure::DiskBeforeMib => format!("{value:.0} MiB on disk before"),

@@ -21,7 +21,7 @@ const TUNED: (&str, &str) = ("corering-tuned", "↳ tuned: Corering's memtables 
 /// Workloads and their row labels.
 type Rows = &'static [(&'static str, &'static str)];
 
-const TABLES: [Rows; 3] = [
+const TABLES: [Rows; 4] = [
     &[
         ("put_durable_1", "durable puts, 1 thread"),
         ("put_durable_8", "durable puts, 8 threads"),
@@ -37,6 +37,7 @@ const TABLES: [Rows; 3] = [
         ("scan_1m", "rows of a full scan, 1 million keys"),
         ("scan_first", "rows of the first scan after 1 million unsorted writes"),
         ("queue_fresh", "a queue: delete the first key, append a new one"),
+        ("queue_aged", "the same queue after 30,000 steps"),
         ("ycsb_e", "short scans with inserts (YCSB E), 4 threads"),
         ("tpcc", "durable transactions (TPC-C new-order and payment), 8 threads"),
         ("python_put_durable", "Python: durable puts"),
@@ -73,6 +74,13 @@ const TABLES: [Rows; 3] = [
         ("python_pool_get_100k", "Python, 4 forked workers: `get` of 100 kB"),
         ("python_pool_buffer", "Python, 4 forked workers: `get_buffer` of 100 kB"),
     ],
+    &[
+        ("overwrite_load", "2.5 GB in 1.5 GB of memory: puts of the load, in batches of 100"),
+        ("overwrite_put", "↳ then puts that overwrite a quarter"),
+        ("overwrite_get_4", "↳ then at once gets, 4 threads"),
+        ("overwrite_reopen", "↳ then reopening"),
+        ("get_1m_uniform_2", "gets, 1 million keys in memory, 2 threads"),
+    ],
 ];
 
 /// Names that select the workloads of a table on the command line.
@@ -90,7 +98,7 @@ const BEST_PEER: Layout = Layout {
 };
 const ALL_PEERS: Layout =
     Layout { columns: &["workload", "per second", "p50", "peers", "ratios", "other figures"], row: all_peers_row };
-const LAYOUTS: [Layout; TABLES.len()] = [BEST_PEER, BEST_PEER, ALL_PEERS];
+const LAYOUTS: [Layout; TABLES.len()] = [BEST_PEER, BEST_PEER, ALL_PEERS, ALL_PEERS];
 
 fn table(all: &[Results], rows: &[(&str, &str)], Layout { columns, row }: &Layout) -> String {
     let mut table = format!("| {} |\n|{}\n", columns.join(" | "), "---|".repeat(columns.len()));

@@ -17,6 +17,7 @@ mod python;
 mod resident_memory;
 mod results;
 mod run;
+mod selection;
 mod server;
 mod spin;
 mod store;
@@ -49,7 +50,7 @@ fn command() -> Command {
         .subcommand(
             Command::new("run")
                 .about("Run the benchmarks, print a summary, and write the results and pages")
-                .arg(Arg::new("names").value_name("WORKLOAD|GROUP").num_args(0..).help("Workloads or groups to run; `embedded` and `embedded-api` are tables of docs/performance.md [default: all for the size]"))
+                .arg(Arg::new("names").value_name("WORKLOAD|GROUP").num_args(0..).help("Workloads or groups to run; `embedded` and `embedded-api` are tables of docs/performance.md, and `core` is the main rows beside their fastest peers [default: all for the size]"))
                 .arg(Arg::new("size").long("size").default_value("quick").value_parser(["tiny", "quick", "full"]).help(
                     "quick takes a few minutes, full more than an hour; tiny is a smoke test",
                 ))
@@ -159,6 +160,10 @@ fn measure(matches: &ArgMatches) -> Outcome<()> {
             names.extend(rows.iter().map(|(name, _)| (*name).to_owned()));
         }
     }
+    let is_core = names.extract_if(.., |name| name == selection::NAME).count() > 0;
+    if is_core {
+        names.extend(selection::WORKLOADS.iter().map(|name| (*name).to_owned()));
+    }
     for name in &names {
         if work::find(name).is_none() && !Group::ALL.iter().any(|group| group.name() == name) {
             return Err(format!("unknown workload or group {name}; run `peers list` to see the names"));
@@ -171,7 +176,8 @@ fn measure(matches: &ArgMatches) -> Outcome<()> {
         results: results_dir(matches),
         data: data_dir(matches)?,
         rounds: matches.get_one("rounds").copied(),
-        free_only: matches.get_flag("free-only"),
+        free_only: matches.get_flag("free-only") || is_core,
+        is_core,
     };
     eprintln!("peers: about {} minutes", run::estimate(&plan).as_secs().div_ceil(60));
     let done = run::run(&plan);

@@ -115,6 +115,13 @@ pub fn run<W: Worker>(
     })
 }
 
+/// Measures with `threads` threads, and compares the rate with that of one thread just before.
+pub fn run_scaling(threads: u64, measure: impl Fn(u64) -> Outcome<Measurement>) -> Outcome<Measurement> {
+    let (one, many) = (measure(1)?, measure(threads)?);
+    let speedup = many.per_second / one.per_second;
+    Ok(many.with(Figure::Speedup, speedup))
+}
+
 /// Times `steps` steps that perform `operations` operations in total, without a warm-up.
 pub fn timed(steps: u64, operations: u64, mut step: impl FnMut() -> Outcome<()>) -> Outcome<Measurement> {
     let (cpu, began, mut latencies) = (cpu_time(), Instant::now(), histogram());

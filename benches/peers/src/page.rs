@@ -72,6 +72,14 @@ enum Goal {
         name: Figure,
         at_most: f64,
     },
+    /// Corering's rate as a multiple of its rate with one thread.
+    Speedup {
+        at_least: f64,
+    },
+    /// Corering's p99 latency as a multiple of the best peer's.
+    P99OfPeer {
+        at_most: f64,
+    },
     /// Throughput in GB/s.
     GigabytesPerSecond {
         at_least: f64,
@@ -170,6 +178,20 @@ impl Goal {
             Goal::Figure { name, at_most } => {
                 let (actual, target) = (name.of(ours)?, format!("at most {}", name.format(*at_most)));
                 GoalStatus { target, actual: name.format(actual), verdict: Verdict::of(actual <= *at_most, None) }
+            }
+            Goal::Speedup { at_least } => {
+                let actual = Figure::Speedup.of(ours)?;
+                let limit = here.limit("free").and_then(|(name, limit)| Some((name, Figure::Speedup.of(limit)?)));
+                GoalStatus {
+                    target: Figure::Speedup.format(*at_least),
+                    actual: ratio(actual) + &limit_suffix(limit, ratio),
+                    verdict: Verdict::of(actual >= *at_least, limit.map(|(_, limit)| limit >= *at_least)),
+                }
+            }
+            Goal::P99OfPeer { at_most } => {
+                let (peer, series) = here.best_peer("free")?;
+                let (actual, target) = (ours.ratio("p99_ns", series)?, format!("p99 at most {at_most} x {peer}"));
+                GoalStatus { target, actual: ratio(actual), verdict: Verdict::of(actual <= *at_most, None) }
             }
             Goal::GigabytesPerSecond { at_least } => {
                 let gigabytes = |series: &Series| Some(series.median("per_second")? / 1e9);

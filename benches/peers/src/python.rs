@@ -19,6 +19,10 @@ pub fn measure(system: &str, group: Group, size: Size, dir: &Path, reporter: &mu
     let python = interpreter()?;
     let mut settings = None;
     for workload in WORKLOADS.iter().filter(|workload| workload.group == group) {
+        // The limit of a durable put is the disk.
+        if system == "call" && workload.name == "python_put_durable" {
+            continue;
+        }
         let what = workload.name.trim_start_matches("python_");
         reporter.measure(workload.name, || {
             let _ = std::fs::remove_dir_all(dir);

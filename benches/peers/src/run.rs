@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::child::Condition;
 use crate::results::{Results, Series};
+use crate::selection;
 use crate::spin::at_priority;
 use crate::store::Outcome;
 use crate::turns::{Step, SystemProcess, TurnResult};
@@ -30,9 +31,20 @@ pub struct Plan {
     pub rounds: Option<u32>,
     /// Skip the measurements on busy processors.
     pub free_only: bool,
+    /// Use the systems and rounds of [`selection`].
+    pub is_core: bool,
 }
 
 impl Plan {
+    fn systems(&self, group: Group) -> &'static [&'static str] {
+        if self.is_core { selection::systems(group) } else { group.systems() }
+    }
+
+    fn rounds(&self, group: Group) -> u32 {
+        let rounds_min = if self.is_core { selection::rounds_min(group) } else { 1 };
+        self.rounds.unwrap_or(self.size.rounds(group).max(rounds_min))
+    }
+
     /// The conditions that one process is measured under.
     fn conditions(&self, real_time: bool) -> &'static [Condition] {
         match (real_time, self.free_only) {
@@ -55,8 +67,8 @@ pub fn run(plan: &Plan) -> Outcome<Vec<Results>> {
         if wanted.is_empty() {
             continue;
         }
-        let mut found = vec![GroupSeries::new(); group.systems().len()];
-        let rounds = plan.rounds.unwrap_or(plan.size.rounds(group));
+        let mut found = vec![GroupSeries::new(); plan.systems(group).len()];
+        let rounds = plan.rounds(group);
         measure(plan, group, &wanted, rounds, false, &mut found);
         // Only this group, where latency matters. For a server, the priority would have to exclude
         // the load generator.
@@ -68,7 +80,7 @@ pub fn run(plan: &Plan) -> Outcome<Vec<Results>> {
         }
         for workload in wanted {
             let mut results = Results::new(workload, plan.size, &machine);
-            for (system, found) in group.systems().iter().zip(&found) {
+            for (system, found) in plan.systems(group).iter().zip(&found) {
                 for ((name, condition), series) in found {
                     if name == workload.name {
                         results.add(condition, system, series.clone());
@@ -100,7 +112,7 @@ fn may_be_real_time() -> Outcome<()> {
 }
 
 fn measure(plan: &Plan, group: Group, wanted: &[&Workload], rounds: u32, real_time: bool, found: &mut [GroupSeries]) {
-    let systems = group.systems();
+    let systems = plan.systems(group);
     let mut failed = vec![false; systems.len()];
     for round in 0..rounds {
         // Rotate the order each round, so that no system is always first.
@@ -109,7 +121,7 @@ fn measure(plan: &Plan, group: Group, wanted: &[&Workload], rounds: u32, real_ti
         let priority = if real_time { " at real-time priority" } else { "" };
         eprintln!("peers: {}{priority}, round {} of {rounds}", group.name(), round + 1);
         // Memory holds several small databases, but not several large ones.
-        let at_once = if matches!(group, Group::Large | Group::Cold) { 1 } else { systems.len() };
+        let at_once = if matches!(group, Group::Large | Group::Cold | Group::Overwrite) { 1 } else { systems.len() };
         for indexes in order.chunks(at_once) {
             for (index, why) in measure_interleaved(plan, group, wanted, indexes, real_time, found) {
                 eprintln!("peers: skipping {}: {why}", systems[index]);
@@ -208,7 +220,7 @@ fn start_runner(
     is_real_time: bool,
     found: &mut GroupSeries,
 ) -> Outcome<Runner> {
-    let system = group.systems()[index];
+    let system = plan.systems(group)[index];
     let dir = dir_of(plan, group, system);
     if matches!(group, Group::Durable | Group::NoWait | Group::Ycsb) {
         let _ = std::fs::remove_dir_all(&dir);
@@ -254,6 +266,7 @@ pub fn estimate(plan: &Plan) -> Duration {
         }
         let loading = match (group, plan.size) {
             (Group::Large, _) => 8.0,
+            (Group::Overwrite, Size::Quick | Size::Full) => 60.0 * plan.conditions(false).len() as f64,
             (Group::Cold, _) => 4.0,
             (Group::Ycsb | Group::Recovery, Size::Full) => 12.0,
             (Group::Python | Group::PythonPool | Group::Ranges | Group::BulkLoad, _) => 4.0,
@@ -261,7 +274,7 @@ pub fn estimate(plan: &Plan) -> Duration {
         };
         let conditions = plan.conditions(false).len() as u32 + u32::from(group == Group::Durable && !plan.free_only);
         let each = (times.warm + times.count) * conditions * workloads + Duration::from_secs_f64(loading);
-        each * group.systems().len() as u32 * plan.rounds.unwrap_or(plan.size.rounds(group))
+        each * plan.systems(group).len() as u32 * plan.rounds(group)
     });
     groups.sum()
 }

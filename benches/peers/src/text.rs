@@ -18,6 +18,7 @@ pub fn time(ns: f64) -> String {
 /// Formats operations per second with about three digits.
 pub fn rate(rate: f64) -> String {
     match rate {
+        rate if rate < 10.0 => format!("{rate:.1}"),
         rate if rate < 1e3 => format!("{rate:.0}"),
         rate if rate < 1e5 => format!("{:.1}k", rate / 1e3),
         rate if rate < 1e6 => format!("{:.0}k", rate / 1e3),

@@ -81,7 +81,7 @@ fn the_embedded_api_workloads_run_and_report_their_figures() {
         .args(["run", "--size", "tiny", "--free-only", "--results", "results", "--page", "page.md", "--data"])
         .arg(dir.path().join("data"))
         .args(["seek_forward", "seek_backward", "count_500k", "estimate_500k", "counter_64"])
-        .args(["range_delete_500k", "get_after_deletes", "keyspace_drop_1k", "load_sorted"])
+        .args(["range_delete_500k", "get_after_deletes", "keyspace_drop_1k", "load_sorted", "overwrite"])
         .current_dir(&dir)
         .output()
         .expect("the program starts");
@@ -95,6 +95,9 @@ fn the_embedded_api_workloads_run_and_report_their_figures() {
         ("keyspace_drop_1k", "corering", ""),
         ("load_sorted", "corering", "MiB resident"),
         ("load_sorted", "disk", ""),
+        ("overwrite_put", "rocksdb", "GB on disk"),
+        ("overwrite_get_4", "corering", "p99"),
+        ("overwrite_reopen", "corering", ""),
         ("counter_64", "corering", " 0 conflicts"),
     ] {
         let row = table.lines().find(|line| line.split_whitespace().take(3).eq([workload, "free", system]));

@@ -29,6 +29,7 @@ pub fn input_bytes(size: Size) -> u64 {
 
 pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) -> Outcome<()> {
     let (rows, mut settings) = (size.keys(Group::BulkLoad), String::new());
+    let key_step = u64::MAX / rows;
     for (name, order, content, tuning) in LOADS {
         // RocksDB ingests only sorted files.
         if system == System::RocksDb && order == Order::Unsorted {
@@ -41,7 +42,7 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
                 settings = store.settings();
             }
             let mut values = Values::new(content, VALUE_LEN);
-            let mut keys = (0..rows).map(|i| if order == Order::Sorted { ascending_key(i, rows) } else { key(i) });
+            let mut keys = (0..rows).map(|i| if order == Order::Sorted { ascending_key(i, key_step) } else { key(i) });
             let (measured, peak) =
                 peak_during(|| timed(1, input_bytes(size), || store.bulk_load(order, &mut keys, &mut values)))?;
             let measured = measured?.with(Figure::ResidentMib, mib(peak.total));
@@ -53,7 +54,7 @@ pub fn measure(system: System, size: Size, dir: &Path, reporter: &mut Reporter) 
     Ok(())
 }
 
-/// The `i`-th of `count` keys that are spread evenly over the key space.
-fn ascending_key(i: u64, count: u64) -> Key {
-    (u128::from(u64::MAX / count * i) << 64 | u128::from(i)).to_be_bytes()
+/// The `i`-th of the keys whose upper halves are `step` apart.
+fn ascending_key(i: u64, step: u64) -> Key {
+    (u128::from(step * i) << 64 | u128::from(i)).to_be_bytes()
 }

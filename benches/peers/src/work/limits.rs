@@ -18,7 +18,7 @@ use super::recovery::LOGS;
 use super::{Group, Size};
 use crate::child::Reporter;
 use crate::data::{Content, IndexGenerator, KeyDistribution, POOL_VALUES, VALUE_LEN, Values};
-use crate::measure::{Measurement, run, timed};
+use crate::measure::{Measurement, run, run_scaling, timed};
 use crate::store::Outcome;
 
 const BLOCK: usize = 4096;
@@ -128,23 +128,25 @@ pub fn memory(group: Group, size: Size, reporter: &mut Reporter) -> Outcome<()> 
         .settings("one dependent load per operation, over 256 bytes per key, in huge pages if available".to_owned());
     let label = if group == Group::Small { "1m" } else { "10m" };
     let chain = Chain::new(size.keys(group))?;
-    for threads in [1, 4] {
-        reporter.measure(&format!("get_{label}_uniform_{threads}"), || {
-            run(threads, size.times(), |thread| {
-                let mut at = (thread * 7919) % chain.len;
-                let chain = &chain;
-                Ok(move || {
-                    // Several loads per clock reading, which costs more than one load.
-                    for _ in 0..16 {
-                        at = chain.next(at);
-                    }
-                    std::hint::black_box(at);
-                    Ok(16)
-                })
+    let chase = |threads| {
+        run(threads, size.times(), |thread| {
+            let mut at = (thread * 7919) % chain.len;
+            let chain = &chain;
+            Ok(move || {
+                // Several loads per clock reading, which costs more than one load.
+                for _ in 0..16 {
+                    at = chain.next(at);
+                }
+                std::hint::black_box(at);
+                Ok(16)
             })
-            .map(Some)
-        });
+        })
+    };
+    reporter.measure(&format!("get_{label}_uniform_1"), || chase(1).map(Some));
+    if group == Group::Small {
+        reporter.measure("get_1m_uniform_2", || run_scaling(2, chase).map(Some));
     }
+    reporter.measure(&format!("get_{label}_uniform_4"), || chase(4).map(Some));
     reporter.measure(&format!("multi_get16_{label}"), || {
         run(1, size.times(), |thread| {
             let mut numbers = IndexGenerator::new(KeyDistribution::Uniform, chain.len, thread);

@@ -8,6 +8,7 @@ pub mod counter;
 mod cursors;
 mod group_commit;
 pub mod limits;
+mod overwrite;
 mod ranges;
 pub mod recovery;
 pub mod scans;
@@ -27,6 +28,7 @@ pub enum Group {
     Random,
     Large,
     Cold,
+    Overwrite,
     Scans,
     Ycsb,
     Transactions,
@@ -41,13 +43,14 @@ pub enum Group {
 }
 
 impl Group {
-    pub const ALL: [Group; 17] = [
+    pub const ALL: [Group; 18] = [
         Group::Durable,
         Group::NoWait,
         Group::Small,
         Group::Random,
         Group::Large,
         Group::Cold,
+        Group::Overwrite,
         Group::Scans,
         Group::Ycsb,
         Group::Transactions,
@@ -69,6 +72,7 @@ impl Group {
             Group::Random => "random",
             Group::Large => "get10m",
             Group::Cold => "cold",
+            Group::Overwrite => "overwrite",
             Group::Scans => "scans",
             Group::Ycsb => "ycsb",
             Group::Transactions => "transactions",
@@ -97,11 +101,11 @@ impl Group {
             Group::Transactions => &["corering", "corering-kept", "rocksdb", "rocksdb-optimistic", "etcd"],
             Group::Recovery => &["corering", "rocksdb", "lmdb", "redb", "fjall", "disk"],
             Group::Cursors => &["corering", "rocksdb", "lmdb"],
-            Group::Ranges => &["corering", "rocksdb"],
+            Group::Overwrite | Group::Ranges => &["corering", "rocksdb"],
             Group::Counter => &["corering", "rocksdb", "rocksdb-optimistic"],
             Group::BulkLoad => &["corering", "rocksdb", "disk"],
-            Group::Python => &["corering", "lmdb", "rocksdict"],
-            Group::PythonPool => &["corering", "lmdb"],
+            Group::Python => &["corering", "lmdb", "rocksdict", "call"],
+            Group::PythonPool => &["corering", "lmdb", "call"],
             Group::Server => &[
                 "corering-sync",
                 "corering-none",
@@ -118,7 +122,7 @@ impl Group {
 
 /// Whether the name is one of the machine's limits, which do not count as peers.
 pub fn is_limit(system: &str) -> bool {
-    matches!(system, "disk" | "memory" | "loopback")
+    matches!(system, "disk" | "memory" | "loopback" | "call")
 }
 
 pub fn is_ours(system: &str) -> bool {
@@ -146,6 +150,7 @@ pub const WORKLOADS: &[Workload] = &[
     workload("put_nowait_1", Group::NoWait, "puts", "puts that do not wait for the disk, 1 thread"),
     workload("batch100_nowait", Group::NoWait, "puts", "atomic batches of 100 puts that do not wait, 1 thread"),
     workload("get_1m_uniform_1", Group::Small, "gets", "hot gets of 1 million keys, uniform, 1 thread"),
+    workload("get_1m_uniform_2", Group::Small, "gets", "hot gets of 1 million keys, uniform, 2 threads"),
     workload("get_1m_uniform_4", Group::Small, "gets", "hot gets of 1 million keys, uniform, 4 threads"),
     workload("get_1m_zipf_1", Group::Small, "gets", "hot gets of 1 million keys, Zipf 0.99, 1 thread"),
     workload("get_1m_zipf_4", Group::Small, "gets", "hot gets of 1 million keys, Zipf 0.99, 4 threads"),
@@ -177,6 +182,15 @@ pub const WORKLOADS: &[Workload] = &[
     ),
     workload("get_scarce_1", Group::Cold, "gets", "gets with memory for a quarter of the keys and values, 1 thread"),
     workload("get_scarce_4", Group::Cold, "gets", "gets with memory for a quarter of the keys and values, 4 threads"),
+    workload(
+        "overwrite_load",
+        Group::Overwrite,
+        "puts",
+        "6 million random values of 400 bytes in 1.5 GB of memory: unsorted batches of 100 that do not wait",
+    ),
+    workload("overwrite_put", Group::Overwrite, "puts", "then single puts that overwrite a quarter of the keys"),
+    workload("overwrite_get_4", Group::Overwrite, "gets", "then, at once, uniform gets by 4 threads"),
+    workload("overwrite_reopen", Group::Overwrite, "opens", "then, after a close, an open and one get"),
     workload(
         "scan_first",
         Group::Scans,
@@ -309,11 +323,16 @@ impl Size {
         PhaseDurations { warm: Duration::from_millis(warm), count: Duration::from_millis(count) }
     }
 
+    /// For gets right after an overwrite: long enough to span several compactions.
+    pub fn times_beside_compaction(self) -> PhaseDurations {
+        PhaseDurations { warm: Duration::ZERO, count: Duration::from_millis(self.pick(60, 10_000, 10_000)) }
+    }
+
     /// The number of rounds for a group.
     pub fn rounds(self, group: Group) -> u32 {
         match group {
             Group::Large | Group::Cold | Group::Scans | Group::Recovery => self.pick(1, 1, 3),
-            Group::Ycsb | Group::Transactions => self.pick(1, 1, 3),
+            Group::Overwrite | Group::Ycsb | Group::Transactions => self.pick(1, 1, 3),
             _ => self.pick(1, 3, 5),
         }
     }
@@ -323,6 +342,7 @@ impl Size {
         match group {
             Group::Large => self.pick(2000, 10_000_000, 10_000_000),
             Group::Cold => self.pick(2000, 6_000_000, 10_000_000),
+            Group::Overwrite => self.pick(2000, 6_000_000, 6_000_000),
             Group::Scans => self.pick(2000, 2_000_000, 8_000_000),
             Group::Ycsb => self.pick(2000, 100_000, 1_000_000),
             Group::BulkLoad => self.pick(20_000, 3_000_000, 20_000_000),
@@ -380,6 +400,7 @@ impl Size {
             // Some systems take one request per row, for loading and for verification.
             Group::Transactions => self.pick(60, 240, 900),
             Group::Counter => 60,
+            Group::Overwrite => self.pick(60, 900, 900),
             Group::BulkLoad => self.pick(60, 180, 900),
             // These runs are bounded by a request count, not by time.
             Group::Server => 180,

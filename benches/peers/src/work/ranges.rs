@@ -112,13 +112,17 @@ fn copy_database(from: &Path, to: &Path) -> Outcome<()> {
     drop_page_cache(to)
 }
 
-/// The allocated size of all files under `dir`, logs included.
-fn bytes_on_disk(dir: &Path) -> Outcome<u64> {
+/// The allocated size of all files under `dir`, logs included. The database may be open.
+pub fn bytes_on_disk(dir: &Path) -> Outcome<u64> {
     let entries = std::fs::read_dir(dir).map_err(|error| error.to_string())?;
     let sizes = entries.map(|entry| {
         let entry = entry.map_err(|error| error.to_string())?;
-        let metadata = entry.metadata().map_err(|error| error.to_string())?;
-        if metadata.is_dir() { bytes_on_disk(&entry.path()) } else { Ok(metadata.blocks() * 512) }
+        match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => bytes_on_disk(&entry.path()),
+            Ok(metadata) => Ok(metadata.blocks() * 512),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
+            Err(error) => Err(error.to_string()),
+        }
     });
     sizes.sum()
 }

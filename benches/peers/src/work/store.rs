@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::{Group, Size};
 use crate::child::Reporter;
 use crate::data::{Content, IndexGenerator, Key, KeyDistribution, VALUE_LEN, Values, key, sorted_keys, tagged_key};
-use crate::measure::{Measurement, PhaseDurations, run, run_async};
+use crate::measure::{Measurement, PhaseDurations, run, run_async, run_scaling};
 use crate::memory_limit::MemoryLimit;
 use crate::store::{Level, Outcome, Session, Store, StoreOptions, System, Tuning};
 
@@ -37,6 +37,7 @@ pub fn measure(system: System, group: Group, size: Size, dir: &Path, reporter: &
         }
         Group::Small | Group::Random | Group::Large => gets(system, group, size, dir, reporter),
         Group::Cold => cold(system, size, dir, reporter),
+        Group::Overwrite => super::overwrite::measure(system, size, dir, reporter),
         Group::Scans => super::scans::measure(system, size, dir, reporter),
         Group::Ycsb => ycsb(system, size, dir, reporter),
         Group::Cursors => super::cursors::measure(system, size, dir, reporter),
@@ -140,6 +141,11 @@ fn gets(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Rep
             if system == System::CoreringTuned || group == Group::Random {
                 return Ok(());
             }
+            if (group, distribution, threads) == (Group::Small, KeyDistribution::Uniform, 1) {
+                reporter.measure("get_1m_uniform_2", || {
+                    run_scaling(2, |threads| get_from(store, threads, keys, distribution, size.times())).map(Some)
+                });
+            }
         }
     }
     reporter.measure(&format!("multi_get16_{label}"), || {
@@ -171,12 +177,12 @@ fn gets(system: System, group: Group, size: Size, dir: &Path, reporter: &mut Rep
     Ok(())
 }
 
-/// Fills block caches and page tables, which a timed warm-up is too short for: reads every 16th key
+/// Fills block caches and page tables, which a timed warm-up is too short for: reads every 4th key
 /// in key order. A block of 4 KiB holds about 30.
 pub fn touch_every_block(store: &dyn Store, keys: u64, dir: &Path) -> Outcome<()> {
     warm_page_cache(dir);
     let mut session = store.session()?;
-    sorted_keys(keys).iter().step_by(16).try_for_each(|key| session.get(key).map(drop))
+    sorted_keys(keys).iter().step_by(4).try_for_each(|key| session.get(key).map(drop))
 }
 
 /// Reads all files under `dir` into the page cache, for hot gets. A machine that shares its memory
@@ -194,7 +200,7 @@ fn warm_page_cache(dir: &Path) {
     }
 }
 
-fn get_from(
+pub fn get_from(
     store: &dyn Store,
     threads: u64,
     keys: u64,
