@@ -16,6 +16,10 @@ lint_features() {
         echo "lint: add the libraries or features marked < to features/Cargo.toml, and remove those marked >" >&2
         return 1
     }
+    if cargo tree -p corering-ffi --edges normal --prefix none | grep '^protobuf '; then
+        echo "lint: the C library must be built without the feature raft-rs" >&2
+        return 1
+    fi
 }
 
 # Shell and Python. The Python package is type-checked after installation, by scripts/python-test.sh.

@@ -56,6 +56,7 @@ soak_readme() (
 soak_seeds() {
     local until=$((SECONDS + minutes * 60)) first
     export NEXTEST_PROFILE=soak
+    WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
     while :; do
         first=$((RANDOM * 32768 + RANDOM))
         say "seeds from $first"
@@ -64,6 +65,7 @@ soak_seeds() {
         make fuzz SECONDS=10
         CORERING_TEST_TAKE_OVERS=100 CORERING_TEST_CRASH_ROUNDS=30 CORERING_TEST_HISTORY_ROUNDS=30 CORERING_TEST_MESSAGES=1000000 \
             bash scripts/cargo.sh test "corering corering-engine" --test all --test real --test anchor -- cluster crash:: history:: disk kills::
+        CORERING_TEST_CONSENSUS=paxos CORERING_TEST_TAKE_OVERS=100 bash scripts/cargo.sh test corering --test all --test anchor -- cluster
         [ "$SECONDS" -lt "$until" ] || break
     done
 }

@@ -34,8 +34,8 @@ pub mod consensus {
     pub mod raft {
         pub use corering_raft::protocol::*;
         pub use corering_raft::protocol::{
-            HardState as Ballot, InitialState as Start, LeaderState as Lead, Membership as Config, RaftLog as Log,
-            Timeouts as Times, WriteRequest as Work,
+            Consensus as Raft, HardState as Ballot, InitialState as Start, LeaderState as Lead, Membership as Config,
+            RaftLog as Log, Timeouts as Times, WriteRequest as Work,
         };
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::mpsc;
 
+use corering_engine::raft::Algorithm;
 use corering_engine::{Engine, Error};
 use futures_channel::oneshot;
 
@@ -13,7 +14,7 @@ pub enum ControlEvent {
     EngineFailed(Error),
     /// Bootstrap a cluster with this server as its first node. The reply is an invitation or an
     /// error message. The string is the local address of the client's connection.
-    CreateCluster(oneshot::Sender<Result<String, String>>, String),
+    CreateCluster(oneshot::Sender<Result<String, String>>, String, Algorithm),
     /// The replica became the leader. This engine serves the clients.
     BecameLeader(Engine),
     /// The replica is no longer the leader.

@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use corering_engine::raft::{Member, Members, RaftGroup as _, ReplicaId};
+use corering_engine::raft::{FeatureLevel, Member, Members, RaftGroup as _, ReplicaId};
 
 use super::node::Node;
 use super::node_info::{NodeInfo, is_drained, may_vote};
@@ -58,8 +58,13 @@ fn plan_drain(members: &Members, caught_up: &[ReplicaId], target: &Member) -> Re
 /// Drains the named node. If that is the leader, it transfers leadership, and the operator's tool
 /// repeats the command at the new leader.
 pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
-    let (status, caught_up) = members::await_caught_up(node)?;
+    let (status, mut caught_up) = members::await_caught_up(node)?;
     let target = members::find(&status, name).map_err(Refusal::Refused)?;
+    if node.group.feature_level() < FeatureLevel::RAFT_RS {
+        // No vote can move to a spare during the upgrade.
+        caught_up
+            .retain(|id| *id == target.id || status.members.iter().any(|member| member.id == *id && member.is_voter));
+    }
     let next = plan_drain(&status.members, &caught_up, target).map_err(Refusal::Refused)?;
     let number = target.node;
     if target.id == status.id {
@@ -73,6 +78,7 @@ pub fn drain(node: &Arc<Node>, name: &str) -> Result<String, Refusal> {
     replace_members(node, &status.members, &next)?;
     // The node must have the flag to clear it at its next start, and the membership change must be
     // complete.
+    members::await_committed(&node.group).map_err(Refusal::Wait)?;
     if !members::await_caught_up(node)?.1.contains(&target.id) {
         return Err(Refusal::Wait(format!("node {number} has not acknowledged that it is drained")));
     }

@@ -65,7 +65,7 @@ fn was_removed(node: &Node, key: &Fingerprint, request: &Value) -> bool {
     peers.removals().contains(key)
         || peers.node_id_by_key(key).is_none()
             && has_valid_proof(&request["proofs"], &peers.first_secret, [key, &peers.tls.fingerprint])
-            && members::await_committed(&*node.group).is_ok_and(|status| !members::has_key(&status, key))
+            && members::await_committed(&node.group).is_ok_and(|status| !members::has_key(&status, key))
 }
 
 /// Checks one node and records the result.

@@ -15,7 +15,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use corering_engine::layout::{
     LOCK_FILE, MEMBER_FILE, NODE_FILE, RESTORING_FILE, SUPERBLOCK_FILE, UNFINISHED_NODE_FILE,
 };
-use corering_engine::raft::{Bootstrap, LogId, Member, RaftGroup as _, ReplicaId};
+use corering_engine::raft::{Algorithm, Bootstrap, FeatureLevel, LogId, Member, RaftGroup as _, ReplicaId};
 use corering_engine::replication::{has_replica, make_standalone, receive_snapshot};
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::net::{allow_stalls, connect};
@@ -127,14 +127,14 @@ pub fn first_invitation(dir: &Path, addresses: &AdvertisedAddresses) -> Result<S
 }
 
 /// Makes the closed database in `dir` the first replica of a new cluster.
-pub fn bootstrap_cluster(dir: &Path, addresses: &AdvertisedAddresses) -> Result<(), Failure> {
+pub fn bootstrap_cluster(dir: &Path, addresses: &AdvertisedAddresses, algorithm: Algorithm) -> Result<(), Failure> {
     let identity = NodeIdentity::load_or_create(dir)?;
     let info = addresses.node_info(addresses.host()?, &identity.tls()?);
     let id = new_replica_id();
     let member = Member { id, node: NodeId(0), is_voter: true, metadata: info.to_bytes().into() };
     let bootstrap =
         Bootstrap { cluster: cluster_id(&identity.secret), id, members: vec![member], last_included: LogId::default() };
-    Ok(bootstrap.create(&Machine::new(dir, false)?.fs())?)
+    Ok(bootstrap.create_with(&Machine::new(dir, false)?.fs(), algorithm)?)
 }
 
 fn check_empty(dir: &Path) -> Result<(), Failure> {
@@ -254,6 +254,7 @@ pub fn join(
                     if Instant::now() < deadline { continue } else { "its nodes disagree about the leader".to_owned() }
                 }
                 None => {
+                    let algorithm = algorithm_of(&reply)?;
                     let member =
                         apply_join_reply(&mut identity, &reply, addresses, &tls, &stream).ok_or_else(|| {
                             Failure::new(exit::DISK, "cannot parse the leader's reply to the join request")
@@ -261,7 +262,14 @@ pub fn join(
                     identity.save(dir)?;
                     let started_at = Instant::now();
                     let received = mark_restoring(dir).and_then(|()| {
-                        install_snapshot(dir, member, stream, cluster_id(&identity.secret), Arc::clone(transfer))
+                        install_snapshot(
+                            dir,
+                            member,
+                            stream,
+                            cluster_id(&identity.secret),
+                            algorithm,
+                            Arc::clone(transfer),
+                        )
                     });
                     if started_at.elapsed() > JOIN_TIMEOUT {
                         // The transfer made progress, so it is worth another attempt.
@@ -314,6 +322,7 @@ fn request_join(
     let proofs = key.map(|key| identity.removals.proofs(&identity.secret, [&tls.fingerprint, key]));
     let request = json!({
         "want": "join", "ticket": target.ticket, "proofs": proofs, "about": info.to_json(), "protection": protection.to_json(),
+        "feature_level": FeatureLevel::CURRENT.0,
     });
     let reply = protocol::call(&mut stream, &request)?;
     set_timeouts(stream.get_ref(), None)?;
@@ -328,6 +337,13 @@ fn own_info(addresses: &AdvertisedAddresses, tls: &NodeTls, stream: &OutgoingStr
         None => stream.get_ref().local_addr()?.ip().to_canonical().to_string(),
     };
     Ok(addresses.node_info(&host, tls))
+}
+
+/// The cluster's algorithm, from the reply to a join request. Release 0.1.0 names none.
+fn algorithm_of(reply: &Value) -> Result<Algorithm, Failure> {
+    let Some(name) = reply["consensus"].as_str() else { return Ok(Algorithm::Raft) };
+    Algorithm::from_name(name)
+        .ok_or_else(|| Failure::usage(format!("join: this release lacks the cluster's consensus algorithm, {name}")))
 }
 
 /// Stores the leader's reply in `identity` and returns the new member.
@@ -436,11 +452,14 @@ fn install_snapshot(
     member: Member,
     stream: OutgoingStream,
     cluster: u64,
+    algorithm: Algorithm,
     transfer: Arc<SnapshotTransfer>,
 ) -> Result<(), Error> {
     run_on_thread(dir, "corering-fill", move |host, executor| {
         Box::pin(async move {
-            receive_snapshot(&host, &executor, member, &mut FramedChunks(stream), &transfer).await?.join(cluster)
+            receive_snapshot(&host, &executor, member, &mut FramedChunks(stream), &transfer)
+                .await?
+                .join_with(cluster, algorithm)
         })
     })
 }

@@ -10,7 +10,8 @@ use std::thread;
 use std::time::Duration;
 
 use corering_engine::Client;
-use corering_engine::raft::RaftGroup as _;
+use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
+use corering_engine::raft::{FeatureLevel, RaftGroup as _};
 use corering_engine::runtime::net::{allow_stalls, tune};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
@@ -184,6 +185,14 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
         return Ok((None, json!({ "ask": leader.to_json() })));
     }
     let client = node.client().ok_or_else(wait)?;
+    let (algorithm, level) = (node.group.algorithm(), node.group.feature_level());
+    if request["feature_level"].as_u64().unwrap_or(0) < level.0.into() {
+        let cause = format!("this node's release is too old for the cluster, which uses {algorithm}: upgrade the node");
+        return Err(json!({ "refused": cause }));
+    }
+    if level < FeatureLevel::RAFT_RS {
+        return Err(json!({ "wait": UPGRADE_IN_PROGRESS }));
+    }
     let number = node.peers.node_id_by_key(key);
     let required = node.peers.access.get().protection();
     let shortfall = Protection::from_json(&request["protection"]).and_then(|offered| offered.shortfall(required));
@@ -200,6 +209,7 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
     let reply = json!({
         "secret": hex(&node.peers.first_secret),
         "removals": node.peers.removals().to_json(),
+        "consensus": algorithm.name(),
         "node": number.0,
         "peers": peers,
     });

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGroup, RaftStatus, ReplicaId};
+use corering_engine::raft::{LogId, LogIndex, Member, Members, RaftError, RaftGroup, RaftNode, RaftStatus, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 
 use super::node::Node;
@@ -49,18 +49,18 @@ pub fn has_key(status: &RaftStatus, key: &Fingerprint) -> bool {
 
 /// Waits until a quorum has confirmed this leader and its member list is committed. Returns the
 /// status.
-pub fn await_committed(group: &dyn RaftGroup) -> Result<RaftStatus, String> {
+pub fn await_committed(group: &RaftNode) -> Result<RaftStatus, String> {
     let (deadline, initial) = (Instant::now() + CHANGE_TIMEOUT, group.status());
-    // A change of voters takes two entries. The second is appended when the first is committed.
-    for _ in 0..2 {
-        let last = group.status().log_range.1;
+    loop {
+        let is_complete = !group.is_changing_members();
         futures_lite::future::block_on(group.read_index(initial.term)).map_err(|error| error.to_string())?;
-        while group.status().commit_index < last {
-            if Instant::now() > deadline {
-                return Err("the member list is not committed yet".to_owned());
-            }
-            std::thread::sleep(POLL_INTERVAL);
+        if is_complete {
+            break;
         }
+        if Instant::now() > deadline {
+            return Err("the member list is not committed yet".to_owned());
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
     let status = group.status();
     let is_same = status.term == initial.term && status.members == initial.members;
@@ -190,8 +190,7 @@ pub fn report(status: &RaftStatus, transfers: Vec<TransferReport>) -> ClusterRep
         nodes,
         advice: drained + &advice(status, transfers.len()),
         transfers,
-        unreachable: Vec::new(),
-        warnings: Vec::new(),
+        ..ClusterReport::default()
     }
 }
 

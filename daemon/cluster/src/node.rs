@@ -19,7 +19,8 @@ use std::time::Duration;
 use corering_engine::layout::NODE_FILE;
 use corering_engine::pending::pending;
 use corering_engine::raft::format::peer::may_overtake;
-use corering_engine::raft::{CLOCK_SKEW_MS_MAX, RaftGroup, RaftNode as GroupNode, RaftOptions, Term};
+use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
+use corering_engine::raft::{CLOCK_SKEW_MS_MAX, FeatureLevel, RaftGroup, RaftNode as GroupNode, RaftOptions, Term};
 use corering_engine::replication::{
     HealthMonitor, Promotion, Replica, VoterPolicy, convert_to_replica, fit_to_disk, send_snapshot,
 };
@@ -367,6 +368,8 @@ impl Cluster for Node {
         });
         let unreachable = problems.keys().filter(|(_, kind)| *kind == monitor::ProblemKind::Unreachable);
         unreachable.clone().for_each(|(node, _)| members::mark_unresponsive(&mut status, *node));
+        let incoming = self.group.incoming_voters();
+        status.members.iter_mut().for_each(|member| member.is_voter &= !incoming.contains(&member.id));
         let mut report = members::report(&status, transfers);
         if quarantine.is_some() {
             // The member list still counts it as a voter.
@@ -376,9 +379,12 @@ impl Cluster for Node {
                 .filter(|node| node.id == report.own_id)
                 .for_each(|own| own.role = NodeRole::Learner);
         }
+        let is_upgrading = status.leader == Some(status.id) && self.group.feature_level() < FeatureLevel::RAFT_RS;
+        let upgrade = is_upgrading.then(|| UPGRADE_IN_PROGRESS.to_owned());
         ClusterReport {
+            algorithm: self.group.algorithm(),
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
-            warnings: problems.into_values().chain(quarantine).collect(),
+            warnings: problems.into_values().chain(quarantine).chain(upgrade).collect(),
             ..report
         }
     }

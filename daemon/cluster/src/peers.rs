@@ -93,9 +93,14 @@ impl PeerDirectory {
         self.group.get().map(|group| group.status().members).unwrap_or_default()
     }
 
+    /// Also has the members that are being removed, because a quorum may still need them.
+    fn connected_members(&self) -> Vec<Member> {
+        self.group.get().map(|group| group.connected_members()).unwrap_or_default()
+    }
+
     fn find_listed(&self, key: &Fingerprint) -> Option<(NodeId, NodeInfo)> {
         let described = |member: &Member| Some((member.node, NodeInfo::from_member(member)?));
-        self.members().iter().filter_map(described).find(|(_, info)| info.key == *key)
+        self.connected_members().iter().filter_map(described).find(|(_, info)| info.key == *key)
     }
 
     /// The id of the member with this key.
@@ -200,7 +205,9 @@ impl PeerDirectory {
     }
 
     fn find(&self, node: NodeId) -> Option<NodeInfo> {
-        if let Some(listed) = self.members().iter().find(|member| member.node == node).and_then(NodeInfo::from_member) {
+        if let Some(listed) =
+            self.connected_members().iter().find(|member| member.node == node).and_then(NodeInfo::from_member)
+        {
             return Some(self.with_current_address(listed));
         }
         let key = *self.aliases.lock().get(usize::from(u16::MAX - node.0))?;

@@ -45,7 +45,7 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<(), String> {
     })?;
     let Some(info) = NodeInfo::from_member(members::find(&status, name)?) else { return Ok(()) };
     let unrecorded = |reason: String| format!("the node was removed, but its key could not be revoked: {reason}");
-    let committed = || members::await_committed(&*node.group);
+    let committed = || members::await_committed(&node.group);
     // The leader may promote a spare learner meanwhile.
     let status = committed().or_else(|_| committed()).map_err(unrecorded)?;
     // A node that is being rebuilt is listed twice.

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use corering_engine::raft::Algorithm;
+
 /// The client name of `corering cluster`. A follower serves such a connection itself instead of
 /// relaying it.
 pub const ADMIN_CLIENT: &str = "corering-cluster";
@@ -55,6 +57,7 @@ pub struct TransferReport {
 pub struct ClusterReport {
     /// The id of the reporting node.
     pub own_id: String,
+    pub algorithm: Algorithm,
     pub term: u64,
     /// The index of the last log entry.
     pub last_index: u64,

@@ -8,6 +8,7 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use corering_cluster::operator::Refusal;
 use corering_cluster::status::ADMIN_CLIENT;
 use corering_cluster::{join, operator, transfer};
+use corering_engine::raft::Algorithm;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use corering_resp::Value;
@@ -31,9 +32,17 @@ pub fn command() -> Command {
         .mut_args(|flag| flag.global(true))
         .about("Show cluster status, create a cluster, or change its members")
         .subcommand(
-            Command::new("start").about(
-                "Turn a running server into the first node of a cluster, and print an invitation for other nodes",
-            ),
+            Command::new("start")
+                .about(
+                    "Turn a running server into the first node of a cluster, and print an invitation for other nodes",
+                )
+                .arg(
+                    Arg::new("consensus")
+                        .long("consensus")
+                        .value_name("ALGORITHM")
+                        .value_parser(Algorithm::ALL.map(Algorithm::name))
+                        .help("Consensus algorithm; it cannot be changed later [default: raft]"),
+                ),
         )
         .subcommand(
             Command::new("invite").about("Print the command with which another node can join; valid for one hour"),
@@ -64,8 +73,12 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
         exit::print(format_args!("node {node} {outcome}\n"))
     };
     match matches.subcommand() {
-        Some(("start", matches)) => invite("START", matches).map(|()| await_restart(matches)),
-        Some(("invite", matches)) => invite("INVITE", matches),
+        Some(("start", matches)) => {
+            let mut words = vec!["CLUSTER", "START"];
+            words.extend(matches.get_one::<String>("consensus").into_iter().flat_map(|name| ["CONSENSUS", name]));
+            invite(&words, matches).map(|()| await_restart(matches))
+        }
+        Some(("invite", matches)) => invite(&["CLUSTER", "INVITE"], matches),
         Some(("lead", matches)) => run_node_command("LEAD", matches, "is taking over as leader"),
         Some((action @ ("drain" | "resume"), matches)) => {
             let reply =
@@ -139,8 +152,8 @@ fn await_restart(matches: &ArgMatches) {
     }
 }
 
-fn invite(subcommand: &str, matches: &ArgMatches) -> Result<(), Failure> {
-    let reply = call(matches, &["CLUSTER", subcommand])?;
+fn invite(words: &[&str], matches: &ArgMatches) -> Result<(), Failure> {
+    let reply = call(matches, words)?;
     let text = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default()).into_owned();
     exit::print(format_args!(
         "On another machine, within an hour:\n\n  corering serve --bind ADDRESS --join {text}\n\n\
@@ -211,7 +224,11 @@ fn format_status_table(status: &Value) -> String {
         let [number, address] = ["node", "address"].map(|name| text(field(transfer, name)));
         output += &row([&number, &address, "-", "joins", "syncing", &progress]);
     }
-    let _ = writeln!(output, "\n{}", text(field(status, "advice")));
+    output.push('\n');
+    if let algorithm @ Value::Bulk(_) = field(status, "consensus") {
+        let _ = writeln!(output, "consensus: {}", text(algorithm));
+    }
+    let _ = writeln!(output, "{}", text(field(status, "advice")));
     for warning in items(status, "warnings") {
         let _ = writeln!(output, "{}", text(warning));
     }

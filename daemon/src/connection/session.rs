@@ -15,6 +15,7 @@ use arc_swap::Guard;
 use corering_acl::Login;
 use corering_cluster::control::ControlEvent;
 use corering_cluster::status::Cluster;
+use corering_engine::raft::Algorithm;
 use corering_engine::raft::CLOCK_SKEW_MS_MAX;
 use corering_engine::runtime::off_core;
 use corering_engine::{Client, Error, Keyspace, SessionId, SessionKey, TransactionId, TransactionOptions};
@@ -312,9 +313,9 @@ impl Session {
     }
 
     /// Requests that this database become the first replica of a new cluster.
-    pub fn create_cluster(&self) -> oneshot::Receiver<Result<String, String>> {
+    pub fn create_cluster(&self, algorithm: Algorithm) -> oneshot::Receiver<Result<String, String>> {
         let (sender, receiver) = oneshot::channel();
-        self.server.shared.control.send(ControlEvent::CreateCluster(sender, self.info().laddr.clone()));
+        self.server.shared.control.send(ControlEvent::CreateCluster(sender, self.info().laddr.clone(), algorithm));
         receiver
     }
 

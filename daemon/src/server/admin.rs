@@ -25,7 +25,7 @@ use corering_resp::{OwnedRequest, Protocol, Reply, Request};
 use futures_lite::future::block_on;
 use serde_json::{Value, json};
 
-use crate::command::admin::cluster::write_status;
+use crate::command::admin::cluster::{parse_start, write_status};
 use crate::command::admin::server::parse_shutdown_save;
 use crate::command::dispatch::{Resolved, resolve};
 use crate::command::permissions;
@@ -148,7 +148,11 @@ impl AdminService {
             ("cluster|start", Some(_)) => Err(generic_error(ALREADY_A_NODE)),
             ("cluster|start", None) => {
                 let (sender, receiver) = futures_channel::oneshot::channel();
-                self.control.send(ControlEvent::CreateCluster(sender, caller.local_address.clone()));
+                self.control.send(ControlEvent::CreateCluster(
+                    sender,
+                    caller.local_address.clone(),
+                    parse_start(request)?,
+                ));
                 let invitation = block_on(receiver)
                     .map_err(|_| generic_error("the server is shutting down"))?
                     .map_err(generic_error)?;

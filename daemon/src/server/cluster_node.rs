@@ -227,7 +227,7 @@ impl NodeLoop<'_> {
                     self.backups = None;
                     return Err(restart_process());
                 }
-                Ok(ControlEvent::CreateCluster(reply, _)) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),
+                Ok(ControlEvent::CreateCluster(reply, ..)) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),
                 // Stale events from an earlier term as leader.
                 Ok(ControlEvent::EngineFailed(_) | ControlEvent::LostLeadership) => {}
                 Err(_) => self.program.levels.report_ended_repeats(),
@@ -263,7 +263,7 @@ impl NodeLoop<'_> {
         drain::step_down_if_drained(&self.node);
         let stop_reason = loop {
             match service.run(&self.program.events) {
-                StopReason::CreateCluster(reply, _) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),
+                StopReason::CreateCluster(reply, ..) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),
                 stop_reason => break stop_reason,
             }
         };

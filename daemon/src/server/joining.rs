@@ -102,9 +102,9 @@ pub fn wait_for_start(program: &mut ProcessState) -> Result<bool, Failure> {
     let interval = notify::watchdog_interval().map_or(SAMPLE_INTERVAL, |interval| interval.min(SAMPLE_INTERVAL));
     let first_node = loop {
         match program.events.recv_timeout(interval) {
-            Ok(ControlEvent::CreateCluster(reply, local_address)) => {
+            Ok(ControlEvent::CreateCluster(reply, local_address, algorithm)) => {
                 if let Some(addresses) = cluster_node::handle_cluster_start(program, reply, &local_address) {
-                    break Some(addresses);
+                    break Some((addresses, algorithm));
                 }
             }
             Ok(ControlEvent::Stop { reason, .. }) => {
@@ -117,5 +117,6 @@ pub fn wait_for_start(program: &mut ProcessState) -> Result<bool, Failure> {
     };
     relay.finish(SAMPLE_INTERVAL);
     relay.stop();
-    first_node.map_or(Ok(false), |addresses| join::bootstrap_cluster(&dir, &addresses).map(|()| true))
+    first_node
+        .map_or(Ok(false), |(addresses, algorithm)| join::bootstrap_cluster(&dir, &addresses, algorithm).map(|()| true))
 }

@@ -228,7 +228,9 @@ fn write_cluster(report: &ClusterReport, text: &mut Exposition) {
     let voters = || report.nodes.iter().filter(|node| node.role != NodeRole::Learner);
     text.single("corering_cluster_leads", GAUGE, "1 if this node is the leader.", u8::from(is_leader));
     text.single("corering_cluster_has_leader", GAUGE, "1 if this node knows of a leader.", u8::from(leader.is_some()));
-    text.single("corering_cluster_term", GAUGE, "Current Raft term.", report.term);
+    text.single("corering_cluster_term", GAUGE, "Current Raft term or Paxos ballot.", report.term);
+    text.family("corering_cluster_consensus_info", GAUGE, "Consensus algorithm, as a label; always 1.");
+    text.sample("corering_cluster_consensus_info", &[("algorithm", report.algorithm.name())], 1);
     text.single("corering_cluster_nodes", GAUGE, "Number of cluster members.", report.nodes.len());
     text.single("corering_cluster_voters", GAUGE, "Number of voters, including the leader.", voters().count());
     text.single("corering_cluster_agreed_entry", GAUGE, "Raft commit index known to this node.", report.commit_index);

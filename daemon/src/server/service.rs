@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use corering_cluster::control::ControlEvent;
 use corering_cluster::status::Cluster;
+use corering_engine::raft::Algorithm;
 use corering_engine::{Engine, Error};
 use corering_exec::exit::Failure;
 use corering_exec::{exit, flush};
@@ -37,7 +38,7 @@ pub enum StopReason {
     Failed(Error),
     /// The database must become the first replica of a cluster. The reply is an invitation. See
     /// [`ControlEvent::CreateCluster`].
-    CreateCluster(oneshot::Sender<Result<String, String>>, String),
+    CreateCluster(oneshot::Sender<Result<String, String>>, String, Algorithm),
     /// This cluster node is no longer the leader.
     LostLeadership,
 }
@@ -123,8 +124,8 @@ impl Service {
                 }
                 Ok(ControlEvent::EngineFailed(error)) => return StopReason::Failed(error),
                 Ok(ControlEvent::NodeFailed(error)) => return StopReason::Failed(error),
-                Ok(ControlEvent::CreateCluster(reply, local_address)) => {
-                    return StopReason::CreateCluster(reply, local_address);
+                Ok(ControlEvent::CreateCluster(reply, local_address, algorithm)) => {
+                    return StopReason::CreateCluster(reply, local_address, algorithm);
                 }
                 Ok(ControlEvent::LostLeadership | ControlEvent::BecameLeader(_) | ControlEvent::NeedsRebuild) => {
                     return StopReason::LostLeadership;

@@ -72,13 +72,13 @@ fn serve_standalone(program: &mut ProcessState) -> Result<bool, Failure> {
     program.settings.port = program.identity.port;
     let mut stop_reason = announce(program, &addresses, &format!("{} shards", service.shared.shard_count))
         .map(|()| service.run(&program.events));
-    while let Ok(StopReason::CreateCluster(reply, local_address)) = stop_reason {
+    while let Ok(StopReason::CreateCluster(reply, local_address, algorithm)) = stop_reason {
         program.save_runtime_config(&service.shared);
         program.settings.port = program.identity.port;
         if let Some(addresses) = cluster_node::handle_cluster_start(program, reply, &local_address) {
             drop(engine);
             service.shutdown(Ok(StopReason::Requested { save: true }))?;
-            join::bootstrap_cluster(&program.settings.dir, &addresses)?;
+            join::bootstrap_cluster(&program.settings.dir, &addresses, algorithm)?;
             return Ok(true);
         }
         stop_reason = Ok(service.run(&program.events));

@@ -222,3 +222,31 @@ fn an_isolated_leader_with_a_longer_failover_timeout_serves_no_stale_read() {
     let reply = reader.reply();
     assert!(matches!(reply, Err(_) | Ok(Value::Error(_))), "{reply:?}");
 }
+
+#[test]
+fn a_cluster_keeps_its_algorithm_through_joins_failovers_and_removals() {
+    for (chosen, name) in [(None, "raft"), (Some("paxos"), "paxos")] {
+        let mut cluster = Cluster::bootstrap_after(&[], |cluster| {
+            for arguments in [&["CONSENSUS", "zab"][..], &["CONSENSUS"], &["ALGORITHM", "paxos"]] {
+                let reply = call(cluster, 0, &[&["CLUSTER", "START"], arguments].concat());
+                assert!(matches!(reply, Some(Value::Error(_))), "{reply:?}");
+            }
+            cluster.consensus = chosen.map(str::to_owned);
+        });
+        write_keys(&cluster, 0);
+        let first = cluster.leader();
+        kill(&mut cluster, first);
+        let last = crate::cluster_failover::connect_to_next_leader(&cluster, first).1;
+        // No write follows the removals, and the last node must still know that they are committed.
+        for node in [first, NODES - first - last] {
+            let reply = call(&cluster, last, &["CLUSTER", "REMOVE", &node.to_string()]);
+            assert!(matches!(reply, Some(Value::Simple(_))), "{reply:?}");
+            cluster.nodes[node] = None;
+        }
+        kill(&mut cluster, last);
+        cluster.start(last, &[]);
+        assert_eq!(count_keys(&cluster, last), KEYS);
+        let status = cluster.run(&["cluster"]).unwrap();
+        assert!(status.contains(&format!("consensus: {name}\n")), "{status}");
+    }
+}

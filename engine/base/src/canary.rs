@@ -122,6 +122,12 @@ pub enum Canary {
     /// A voter stops standing for election as soon as its demotion is in its log
     /// (`tests/sim/planted.rs`).
     RetireBeforeCommit,
+    /// A Paxos candidate leads with its own log, although a promise reported a better one.
+    KeepOwnLog,
+    /// A Paxos candidate counts promises by the members that it knew before it adopted a log.
+    CountOldMembers,
+    /// Raft's vote messages do not carry the commit index.
+    VoteWithoutCommit,
     /// An acknowledgement with a stale receipt succeeds (`tests/sim/services/`).
     AcceptStaleReceipt,
     /// A message whose visibility timeout has passed is never delivered again

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::{LogId, LogIndex, RaftEvent, ReplicaId, Term};
-use crate::protocol::{Entry, LeaderState, Payload, Raft};
+use crate::protocol::{Consensus, Entry, LeaderState, Payload};
 
 #[derive(Default)]
 pub struct EventCursor {
@@ -26,7 +26,7 @@ impl EventCursor {
 
     /// The next event for a caller that has applied everything up to `applied`. `BecameLeader` is
     /// withheld until `has_group_time`.
-    pub fn next_event(&mut self, raft: &Raft, applied: LogIndex, has_group_time: bool) -> Option<RaftEvent> {
+    pub fn next_event(&mut self, raft: &Consensus, applied: LogIndex, has_group_time: bool) -> Option<RaftEvent> {
         if let Some(term) = self.leader_term.filter(|term| raft.leader_term() != Some(*term)) {
             self.leader_term = None;
             return Some(RaftEvent::LostLeadership { term });
@@ -42,7 +42,7 @@ impl EventCursor {
             .or_else(|| has_group_time.then(|| self.next_became_leader(raft))?)
     }
 
-    fn next_needs_snapshot(&mut self, raft: &Raft) -> Option<RaftEvent> {
+    fn next_needs_snapshot(&mut self, raft: &Consensus) -> Option<RaftEvent> {
         let own = raft.needs_snapshot().then(|| raft.id());
         let current: BTreeSet<ReplicaId> =
             raft.leader_state().into_iter().flat_map(LeaderState::needing_snapshot).chain(own).collect();
@@ -52,13 +52,13 @@ impl EventCursor {
         replica.map(|replica| RaftEvent::NeedsSnapshot { replica })
     }
 
-    fn next_committed(&mut self, raft: &Raft) -> Option<RaftEvent> {
+    fn next_committed(&mut self, raft: &Consensus) -> Option<RaftEvent> {
         self.leader_term.filter(|_| raft.commit_index() > self.commit_index)?;
         self.commit_index = raft.commit_index();
         Some(RaftEvent::Committed { through: self.commit_index })
     }
 
-    fn next_entry(&mut self, raft: &Raft, applied: LogIndex) -> Option<RaftEvent> {
+    fn next_entry(&mut self, raft: &Consensus, applied: LogIndex) -> Option<RaftEvent> {
         let until = raft.commit_index().min(raft.durable_index());
         // Compacted entries are in tables. There may be more of them than when the replica was
         // opened, if others needed the log until now.
@@ -81,7 +81,7 @@ impl EventCursor {
         None
     }
 
-    fn next_became_leader(&mut self, raft: &Raft) -> Option<RaftEvent> {
+    fn next_became_leader(&mut self, raft: &Consensus) -> Option<RaftEvent> {
         let term = raft.leader_term().filter(|term| self.leader_term != Some(*term))?;
         let first_index = raft.leader_state()?.first_index();
         if first_index > raft.commit_index().min(raft.durable_index()) {

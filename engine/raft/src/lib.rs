@@ -1,4 +1,5 @@
-//! Raft consensus: the replicas of a group agree on one log of opaque entries.
+//! Consensus: the replicas of a group agree on one log of opaque entries, by Raft or by Sequence
+//! Paxos ([`Algorithm`]). The interface, the files and their names are the same for both.
 //!
 //! Guards: a *committed* entry is durable on a quorum of the voters and is never lost. Every later
 //! leader has it at the same log index.
@@ -29,6 +30,7 @@
 mod disk_health;
 mod entry_index;
 mod events;
+mod feature_level;
 pub mod format;
 mod group_time;
 mod lease;
@@ -47,8 +49,10 @@ use corering_base::error::Error;
 use corering_runtime::peers::NodeId;
 use corering_runtime::{Clock, Executor, LocalFuture};
 
+pub use self::feature_level::FeatureLevel;
 pub use self::group_time::CLOCK_SKEW_MS_MAX;
 pub use self::node::{RaftNode, RaftOptions};
+pub use self::protocol::Algorithm;
 pub use self::store::Bootstrap;
 
 /// A Raft term: the number of an election. Each term has at most one leader.
@@ -287,6 +291,11 @@ pub trait RaftGroup: Send + Sync {
     /// time.
     fn clock(&self) -> Option<Arc<dyn Clock>> {
         None
+    }
+
+    /// The level that all members, including learners, are known to have. It never falls.
+    fn feature_level(&self) -> FeatureLevel {
+        FeatureLevel::RELEASE_0_1
     }
 
     /// Pins the current log, from its first entry on.

@@ -56,7 +56,7 @@ use parking_lot::Mutex;
 use super::entry_index::EntryIndex;
 use super::prealloc::SegmentPool;
 use super::replay::{Replay, SegmentListing, check_segments, list_segments};
-use super::{LogId, LogIndex, Members, ReplicaId};
+use super::{Algorithm, FeatureLevel, LogId, LogIndex, Members, ReplicaId};
 use crate::format::entry_log::{LogBatch, LogSegmentHeader};
 use crate::format::member::{LogExtent, MemberRecord};
 use crate::protocol::{Entry, HardState, Membership, Payload, RaftLog, WriteRequest};
@@ -146,9 +146,14 @@ fn segment_dir(fs: &Arc<dyn Fs>, cluster: u64, segment_bytes: u64) -> SegmentDir
 }
 
 impl Bootstrap {
+    /// [`Bootstrap::create_with`] for a Raft group.
+    pub fn create(&self, fs: &Arc<dyn Fs>) -> Result<()> {
+        self.create_with(fs, Algorithm::Raft)
+    }
+
     /// Creates the files. A crash leaves either all of them or none that count, and a retry
     /// restarts an interrupted attempt.
-    pub fn create(&self, fs: &Arc<dyn Fs>) -> Result<()> {
+    pub fn create_with(&self, fs: &Arc<dyn Fs>, algorithm: Algorithm) -> Result<()> {
         let (path, entries) = (Path::new(MEMBER_FILE), Path::new(ENTRIES_DIR));
         let shown = |path: &Path| fs.root().join(path);
         let exists = |path: &Path| fs.exists(path).map_err(|e| Error::io("look for", shown(path), e));
@@ -181,7 +186,12 @@ impl Bootstrap {
         for dir in [entries, Path::new("")] {
             fs.sync_dir(dir).map_err(|e| Error::io("sync directory", shown(dir), e))?;
         }
+        // A replica that joins learns the group's level from the leader.
+        let is_founder = self.members.iter().any(|member| member.id == self.id);
         let record = MemberRecord {
+            algorithm,
+            build_level: FeatureLevel::CURRENT,
+            group_level: if is_founder { FeatureLevel::CURRENT } else { FeatureLevel::RELEASE_0_1 },
             cluster: self.cluster,
             id: self.id,
             epoch: 0,
@@ -301,6 +311,19 @@ impl RaftStore {
             self.member.lock().save(&self.record.encode())?;
         }
         Ok(self.record.no_vote_ns)
+    }
+
+    /// Records durably that this build runs the replica.
+    pub fn record_build_level(&mut self) -> Result<()> {
+        if std::mem::replace(&mut self.record.build_level, FeatureLevel::CURRENT) != FeatureLevel::CURRENT {
+            self.member.lock().save(&self.record.encode())?;
+        }
+        Ok(())
+    }
+
+    /// Sets the group's feature level for the next save. Returns whether it has changed.
+    pub fn set_group_level(&mut self, level: FeatureLevel) -> bool {
+        std::mem::replace(&mut self.record.group_level, level) != level
     }
 
     /// Lowers the no-vote period once all longer promises have expired. The next save records that.

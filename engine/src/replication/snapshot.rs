@@ -43,7 +43,7 @@ use corering_base::error::{Error, Result};
 use corering_base::layout::{MEMBER_FILE, RESTORING_FILE, ShardPaths};
 use corering_format::backup::BackupRoot;
 use corering_format::mirror_file::MirrorFile;
-use corering_raft::{Bootstrap, LogId, LogPin, Member, Members, RaftError, RaftGroup, ReplicaId};
+use corering_raft::{Algorithm, Bootstrap, LogId, LogPin, Member, Members, RaftError, RaftGroup, ReplicaId};
 use corering_runtime::chunks::{CHUNK_LEN_MAX, ChunkStream};
 use corering_runtime::{Executor, Fs, Host};
 
@@ -84,11 +84,17 @@ pub struct ReceivedSnapshot {
 }
 
 impl ReceivedSnapshot {
+    /// [`ReceivedSnapshot::join_with`] for a Raft group.
+    pub fn join(self, cluster: u64) -> Result<()> {
+        self.join_with(cluster, Algorithm::Raft)
+    }
+
     /// Makes the directory a replica of this cluster. `RaftNode` and [`Replica`](super::Replica)
     /// can then open it.
-    pub fn join(self, cluster: u64) -> Result<()> {
+    pub fn join_with(self, cluster: u64, algorithm: Algorithm) -> Result<()> {
         let fs = self.host.fs();
-        Bootstrap { cluster, id: self.id, members: self.members, last_included: self.log_id }.create(&fs)?;
+        Bootstrap { cluster, id: self.id, members: self.members, last_included: self.log_id }
+            .create_with(&fs, algorithm)?;
         forget_mark(&fs)
     }
 }

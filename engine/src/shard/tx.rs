@@ -633,7 +633,7 @@ impl<'a> Tx<'a> {
 fn own_writes_in<'w>(writes: impl Iterator<Item = OpRef<'w>>, range: &Range) -> Vec<(Vec<u8>, Option<Value>)> {
     let bounds = (range.lower.as_ref().map(Vec::as_slice), range.upper.as_ref().map(Vec::as_slice));
     let mut own: Vec<(Vec<u8>, Option<Value>)> = writes
-        .filter(|op| op.keyspace == range.keyspace && bounds.contains(op.key))
+        .filter(|op| op.keyspace == range.keyspace && RangeBounds::<[u8]>::contains(&bounds, op.key))
         .map(|op| (op.key.to_vec(), own_value(op.change).map(ValueRef::to_value)))
         .collect();
     own.sort_unstable_by(|a, b| a.0.cmp(&b.0));

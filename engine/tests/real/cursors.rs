@@ -69,8 +69,10 @@ fn random_value(rng: &mut Rng) -> (Vec<u8>, Expiry) {
 }
 
 fn in_range<'m>(model: &'m Model, range: &ScanRange) -> Vec<&'m Vec<u8>> {
-    let mut keys: Vec<_> =
-        model.keys().filter(|key| (range.lower.as_ref(), range.upper.as_ref()).contains(*key)).collect();
+    let mut keys: Vec<_> = model
+        .keys()
+        .filter(|key| RangeBounds::<Vec<u8>>::contains(&(range.lower.as_ref(), range.upper.as_ref()), *key))
+        .collect();
     if range.reverse {
         keys.reverse();
     }

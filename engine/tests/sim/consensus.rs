@@ -1,4 +1,4 @@
-//! Simulation of Raft with three replicas. Nodes crash at any write, pause, suspend and drift. The
+//! Simulation of Raft and Paxos with three replicas. Nodes crash at any write, pause, suspend and drift. The
 //! network partitions, drops, delays, duplicates and reorders frames. Each leader proposes numbered
 //! entries.
 //!
@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::raft::{
-    Bootstrap, LogId, LogIndex, Member, Members, RaftError, RaftEvent, RaftGroup, RaftNode, RaftOptions, ReplicaId,
-    Term,
+    Algorithm, Bootstrap, LogId, LogIndex, Member, Members, RaftError, RaftEvent, RaftGroup, RaftNode, RaftOptions,
+    ReplicaId, Term,
 };
 use corering_engine::runtime::peers::NodeId;
 use corering_engine::runtime::{Executor, Host};
@@ -27,6 +27,16 @@ use crate::support::for_each_seed;
 pub const MS: Duration = Duration::from_millis(1);
 pub const REPLICAS: usize = 3;
 pub const CLUSTER: u64 = 0xc1;
+
+/// The algorithm of a seed, in tests that do not run each seed with both. `SIM_CONSENSUS` selects one
+/// for all seeds.
+pub fn algorithm_of(seed: u64) -> Algorithm {
+    match std::env::var("SIM_CONSENSUS") {
+        Ok(name) => Algorithm::from_name(&name).expect("SIM_CONSENSUS is raft or paxos"),
+        // Unlike a remainder, this is independent of the other choices that tests derive from a seed.
+        Err(_) => Algorithm::ALL[seed.count_ones() as usize % 2],
+    }
+}
 
 pub fn id(at: usize) -> ReplicaId {
     ReplicaId(at as u64 + 1)
@@ -72,6 +82,7 @@ impl ReplicaModel {
 }
 
 pub struct TestCluster {
+    algorithm: Algorithm,
     pub world: World,
     pub oracle: RefCell<Oracle>,
     pub setups: [Rc<NodeSetup>; REPLICAS],
@@ -149,6 +160,8 @@ impl TestCluster {
 
     fn on_became_leader(&self, at: usize, term: Term) {
         let mut oracle = self.oracle.borrow_mut();
+        // `watch_elections` only polls, so it may not have seen this election yet.
+        oracle.elected.entry(term).or_insert(at);
         let leader = *oracle.leaders.entry(term).or_insert(at);
         let mut replica = self.replicas[at].borrow_mut();
         let has = |log_id: &LogId| replica.applied.binary_search_by_key(&log_id.index, |log_id| log_id.index).is_ok();
@@ -190,7 +203,7 @@ async fn run_replica(group: Rc<TestCluster>, at: usize, sim: Sim, host: Arc<dyn 
     let executor = setup.with_slow_disk(sim.executor("consensus"));
     let bootstrap = Bootstrap { cluster: CLUSTER, id: id(at), members: members(), last_included: LogId::default() };
     // After a restart this is rejected, as it must be.
-    let _ = bootstrap.create(&host.fs());
+    let _ = bootstrap.create_with(&host.fs(), group.algorithm);
     let node = match RaftNode::open(&host, Arc::clone(&peers), &executor, setup.options()) {
         Ok(node) => Rc::new(node),
         Err(error) => {
@@ -531,12 +544,13 @@ fn node_config(seed: u64) -> SimConfig {
     SimConfig { latency: Latency { tail_one_in: config.latency.tail_one_in.max(200), ..config.latency }, ..config }
 }
 
-pub fn start_cluster(seed: u64, link: Link) -> Rc<TestCluster> {
+pub fn start_cluster(algorithm: Algorithm, seed: u64, link: Link) -> Rc<TestCluster> {
     let world = World::with(seed, link);
     for at in 0..REPLICAS as u64 {
         world.add_machine_with(node_config(seed ^ at << 32), Disk::new());
     }
     let group = Rc::new(TestCluster {
+        algorithm,
         world,
         oracle: RefCell::default(),
         setups: Default::default(),
@@ -561,14 +575,16 @@ pub struct RunStats {
     pub reads: u64,
     /// Nanoseconds from the end of all faults to the next committed entry.
     pub healed_ns: u64,
+    pub trace_hash: u64,
 }
 
-pub fn run(seed: u64) -> Result<RunStats, String> {
+pub fn run(algorithm: Algorithm, seed: u64) -> Result<RunStats, String> {
     let mut rng = Rng::stream(seed, "disturbances");
     // Half of the seeds inject faults of every kind. The others run only scenarios, which an
     // unreliable network would spoil.
     let scenarios_one_in = if seed.is_multiple_of(2) { 8 } else { 1 };
-    let group = start_cluster(seed, if scenarios_one_in == 1 { Link::RELIABLE } else { Link::of_seed(seed) });
+    let group =
+        start_cluster(algorithm, seed, if scenarios_one_in == 1 { Link::RELIABLE } else { Link::of_seed(seed) });
     let ran = run_with_faults(&group, &mut rng, scenarios_one_in);
     group.world.power_off();
     ran
@@ -628,12 +644,30 @@ fn run_with_faults(group: &Rc<TestCluster>, rng: &mut Rng, scenarios_one_in: u64
         overwritten: oracle.overwritten.len(),
         reads: oracle.reads,
         healed_ns,
+        trace_hash: group.world.trace_hash(),
     })
 }
 
 #[test]
-fn committed_entries_survive_all_faults() {
-    let stats = for_each_seed(0..24, run);
+fn committed_entries_survive_all_faults_with_raft() {
+    check_seeds(Algorithm::Raft);
+}
+
+#[test]
+fn committed_entries_survive_all_faults_with_paxos() {
+    check_seeds(Algorithm::Paxos);
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    for algorithm in Algorithm::ALL {
+        let traces = || for_each_seed(0..2, |seed| run(algorithm, seed).map(|stats| stats.trace_hash));
+        assert_eq!(traces(), traces(), "{algorithm}");
+    }
+}
+
+fn check_seeds(algorithm: Algorithm) {
+    let stats = for_each_seed(0..24, |seed| run(algorithm, seed));
     let sum = |of: fn(&RunStats) -> u64| stats.values().map(of).sum::<u64>();
     let (acknowledged, leaders, overwritten) =
         (sum(|s| s.acknowledged as u64), sum(|s| s.leaders as u64), sum(|s| s.overwritten as u64));
@@ -656,6 +690,7 @@ enum Failure {
 /// Returns the time until the next leader commits an entry.
 fn measure_failover(seed: u64, failure: Failure) -> Result<u64, String> {
     let group = start_cluster(
+        algorithm_of(seed),
         seed,
         Link { late_one_in: 0, lost: 0, duplicated: 0, delay_ns: (50_000, 200_000), ..Link::RELIABLE },
     );

@@ -5,6 +5,7 @@ pub mod damage;
 pub mod demotion;
 pub mod slow_disks;
 pub mod timeouts;
+mod upgrade;
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -18,7 +19,7 @@ use corering_engine::runtime::peers::{NodeId, ReceivedFrame};
 use corering_engine::runtime::{BlockingJob, DurableWay, Executor, File, IoDone, IoOp, LocalFuture, TaskClass};
 use corering_simulator::{Link, Rng};
 
-use crate::consensus::{MS, TestCluster, options, run_for, start_cluster};
+use crate::consensus::{MS, TestCluster, algorithm_of, options, run_for, start_cluster};
 
 /// How one node differs from the default.
 #[derive(Default)]
@@ -115,7 +116,7 @@ fn with_group(
     seed: u64,
     scenario: impl FnOnce(&Rc<TestCluster>, &mut Rng) -> Result<(), String>,
 ) -> Result<(), String> {
-    let group = start_cluster(seed, Link::RELIABLE);
+    let group = start_cluster(algorithm_of(seed), seed, Link::RELIABLE);
     group.transfers_leadership.set(false);
     let ran = await_commit_after(&group, Term(0), 10_000 * MS)
         .and_then(|_| scenario(&group, &mut Rng::stream(seed, "faults")));

@@ -25,6 +25,7 @@ use corering_engine::runtime::{Executor, Host};
 use corering_engine::{Client, Engine, Error, Keyspace, Options, WriteOptions};
 use corering_simulator::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
 
+use crate::consensus::algorithm_of;
 use crate::replication::{Contents, check_equal, read_all};
 use crate::support::connection::{Connection, connect};
 use crate::support::for_each_seed;
@@ -168,7 +169,7 @@ impl Process {
         let _ = convert_to_replica(&self.host, options(self.shared.seed)).await;
         let me = Member { is_voter: true, ..self.shared.new_member(self.at) };
         let bootstrap = Bootstrap { cluster: CLUSTER, id: me.id, members: vec![me], last_included: LogId::default() };
-        bootstrap.create(&self.host.fs()).map_err(text)
+        bootstrap.create_with(&self.host.fs(), algorithm_of(self.shared.seed)).map_err(text)
     }
 
     /// Requests a snapshot from the current leader until a transfer succeeds.
@@ -184,7 +185,7 @@ impl Process {
                 {
                     Ok(snapshot) => {
                         shared.count(|totals| totals.snapshots += 1);
-                        return snapshot.join(CLUSTER).map_err(text);
+                        return snapshot.join_with(CLUSTER, algorithm_of(self.shared.seed)).map_err(text);
                     }
                     Err(error) => {
                         shared.count(|totals| totals.failed_transfers += 1);

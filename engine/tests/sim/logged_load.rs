@@ -363,7 +363,9 @@ fn load_with_faults(group: &TestCluster, rng: &mut Rng) -> Result<(), String> {
         while !is_due() && outcome.get().is_none() {
             group.run_for(MS / 10)?;
         }
-        group.run_for(MS / 10 * rng.below(if stage == 0 { 100 } else { 30 }) as u32)?;
+        // Staging is often over within a millisecond, so half of its faults come early.
+        let staging = if generation % 2 == 0 { 5 } else { 100 };
+        group.run_for(MS / 10 * rng.below(if stage == 0 { staging } else { 30 }) as u32)?;
         drop(client);
         let follower = (leader + 1 + rng.index(NODES - 1)) % NODES;
         let fault = rng.below(5);

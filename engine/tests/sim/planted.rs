@@ -6,6 +6,7 @@
 //! found within the seeds of `make test`.
 
 use corering_engine::canary::{Canary, plant};
+use corering_engine::raft::Algorithm;
 use corering_simulator::harness::{run_seeds, seeds_from_env};
 
 use crate::consensus_faults::{damage, demotion, slow_disks, timeouts};
@@ -38,6 +39,11 @@ pub fn assert_detected<T: Send>(canary: Canary, seeds: u64, run: fn(u64) -> Resu
         }
     }
     panic!("no seed of {seeds:?} fails with {expected:?}; other failures: {others:#?}");
+}
+
+fn assert_detected_with_both_algorithms(canary: Canary, expected: &[&str]) {
+    assert_detected(canary, 24, |seed| consensus::run(Algorithm::Raft, seed), expected);
+    assert_detected(canary, 24, |seed| consensus::run(Algorithm::Paxos, seed), expected);
 }
 
 #[test]
@@ -152,42 +158,40 @@ fn accepting_a_frame_of_an_earlier_epoch_is_detected() {
 
 #[test]
 fn a_leader_that_counts_itself_in_the_quorum_early_is_detected() {
-    assert_detected(Canary::CountSelfEarly, 24, consensus::run, &["which was acknowledged"]);
+    assert_detected_with_both_algorithms(Canary::CountSelfEarly, &["which was acknowledged"]);
 }
 
 #[test]
 fn a_replica_that_acknowledges_before_its_sync_is_detected() {
-    assert_detected(
+    assert_detected_with_both_algorithms(
         Canary::AcceptAppendBeforeDisk,
-        24,
-        consensus::run,
         &["which was acknowledged", "needs a snapshot"],
     );
 }
 
 #[test]
 fn a_vote_sent_before_it_is_durable_is_detected() {
-    assert_detected(Canary::VoteBeforeDisk, 24, consensus::run, &["were both elected"]);
+    assert_detected_with_both_algorithms(Canary::VoteBeforeDisk, &["were both elected"]);
 }
 
 #[test]
 fn a_restarted_replica_that_votes_immediately_is_detected() {
-    assert_detected(Canary::VoteRightAfterRestart, 24, consensus::run, &["as it had a lease"]);
+    assert_detected_with_both_algorithms(Canary::VoteRightAfterRestart, &["as it had a lease"]);
 }
 
 #[test]
 fn a_lease_counted_from_the_reply_is_detected() {
-    assert_detected(Canary::LeaseFromReply, 24, consensus::run, &["as it had a lease"]);
+    assert_detected_with_both_algorithms(Canary::LeaseFromReply, &["as it had a lease"]);
 }
 
 #[test]
 fn a_lease_kept_during_leadership_transfer_is_detected() {
-    assert_detected(Canary::LeaseDuringTransfer, 24, consensus::run, &["as it had a lease"]);
+    assert_detected_with_both_algorithms(Canary::LeaseDuringTransfer, &["as it had a lease"]);
 }
 
 #[test]
 fn an_untruncated_log_conflict_is_detected() {
-    assert_detected(Canary::KeepConflict, 24, consensus::run, &["was committed"]);
+    assert_detected_with_both_algorithms(Canary::KeepConflict, &["was committed"]);
 }
 
 #[test]
@@ -238,4 +242,10 @@ fn an_election_that_times_out_while_votes_are_written_is_detected() {
 #[test]
 fn a_voter_that_retires_before_its_demotion_is_committed_is_detected() {
     assert_detected(Canary::RetireBeforeCommit, demotion::SEEDS, demotion::run, &["no leader is elected"]);
+}
+
+#[test]
+fn a_paxos_leader_that_keeps_its_own_log_is_detected() {
+    let expected = ["which was acknowledged", "was committed"];
+    assert_detected(Canary::KeepOwnLog, 24, |seed| consensus::run(Algorithm::Paxos, seed), &expected);
 }

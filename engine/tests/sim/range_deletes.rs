@@ -54,7 +54,7 @@ fn random_range(rng: &mut Rng, keyspace: Keyspace) -> ScanRange {
 }
 
 fn contains(range: &ScanRange, key: &Vec<u8>) -> bool {
-    (range.lower.as_ref(), range.upper.as_ref()).contains(key)
+    RangeBounds::<Vec<u8>>::contains(&(range.lower.as_ref(), range.upper.as_ref()), key)
 }
 
 async fn keyspaces(client: &Client) -> Result<[Keyspace; SPACES], String> {

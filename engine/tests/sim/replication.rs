@@ -22,6 +22,7 @@ use corering_engine::{Client, Error, Keyspace, Options, ScanRange};
 use corering_simulator::{CrashKind, Link, Phase, Rng, Sim, Stop, World};
 use parking_lot::Mutex;
 
+use crate::consensus::algorithm_of;
 use crate::support::clocks::ClockChecker;
 use crate::support::for_each_seed;
 use crate::support::group::{AppointedGroup, Coordinator, IsolatedGroup, NODES};
@@ -159,7 +160,7 @@ impl TestCluster {
                 let bootstrap =
                     Bootstrap { cluster: 7, id: ReplicaId(1 + at as u64), members, last_included: LogId::default() };
                 // After a restart this is rejected, as it must be.
-                let _ = bootstrap.create(&host.fs());
+                let _ = bootstrap.create_with(&host.fs(), algorithm_of(self.seed));
                 let options = RaftOptions {
                     failover: 100 * MS,
                     leases: self.seed % 4 != 3,

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use corering_cluster::status::{Cluster, ClusterReport, NodeRole};
+use corering_engine::raft::Algorithm;
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
@@ -22,13 +23,26 @@ fn command_error(reason: String) -> CommandError {
     CommandError::text(format!("ERR {reason}"))
 }
 
-pub fn start<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
+/// Parses the arguments of `CLUSTER START`.
+pub fn parse_start(request: Request<'_>) -> Result<Algorithm, CommandError> {
+    match [2, 3, 4].map(|at| request.get(at)) {
+        [None, ..] => Ok(Algorithm::default()),
+        [Some(option), Some(name), None] if option.eq_ignore_ascii_case(b"consensus") => {
+            Algorithm::from_name(&String::from_utf8_lossy(name))
+                .ok_or(CommandError::fixed("ERR CONSENSUS must be raft or paxos"))
+        }
+        _ => Err(CommandError::fixed("ERR syntax error")),
+    }
+}
+
+pub fn start<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         if session.cluster().is_some() {
             return Err(CommandError::fixed("ERR this server is already a cluster node"));
         }
+        let algorithm = parse_start(request)?;
         let invitation =
-            session.create_cluster().await.unwrap_or_else(|_| Err("the server is shutting down".to_owned()));
+            session.create_cluster(algorithm).await.unwrap_or_else(|_| Err("the server is shutting down".to_owned()));
         session.reply().bulk(invitation.map_err(command_error)?.as_bytes());
         Ok(())
     })
@@ -71,7 +85,7 @@ pub fn status(session: &mut Session, _: Request<'_>) -> CommandResult {
 pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
     let ClusterReport { own_id, nodes, advice, transfers, unreachable, warnings, .. } = report;
     let integer = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-    reply.map(6);
+    reply.map(7);
     reply.bulk(b"nodes");
     reply.array(nodes.len());
     for node in nodes {
@@ -116,6 +130,8 @@ pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
         reply.bulk(b"bytes_total");
         reply.integer(integer(transfer.bytes_total));
     }
+    reply.bulk(b"consensus");
+    reply.bulk(report.algorithm.name().as_bytes());
 }
 
 pub fn info(session: &mut Session, _: Request<'_>) -> CommandResult {

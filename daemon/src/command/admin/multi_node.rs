@@ -98,7 +98,7 @@ const CLUSTER: &[Command] = &[
     disabled_row("shards", 2, "7.0.0", STALE.or(Flags::LOADING)).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
     disabled_row("slaves", 3, "3.0.0", ADMIN_STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
     disabled_row("slots", 2, "3.0.0", STALE.or(Flags::LOADING)).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
-    server_row("start", 2, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::start)).summary("Creates a cluster with this database as its first replica. Returns an invitation for other nodes."),
+    server_row("start", -2, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::start)).usage("[CONSENSUS RAFT|PAXOS]").summary("Creates a cluster with this database as its first replica. Returns an invitation for other nodes."),
     server_row("invite", 2, "0.1.0", CLUSTER_ADMIN, Handler::Immediate(cluster::invite)).summary("Returns an invitation for another node to join, valid for one hour."),
     server_row("status", 2, "0.1.0", STALE, Handler::Immediate(cluster::status)).tips(NONDETERMINISTIC).summary("Returns the nodes, with the role of each and its replication lag in log entries."),
     server_row("lead", 3, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::lead)).usage("<node>").summary("Transfers leadership to a node, given by its number or address."),

@@ -15,6 +15,8 @@ pub struct Cluster {
     home: tempfile::TempDir,
     /// Flags for the nodes that are started from now on.
     pub flags: &'static [&'static str],
+    /// For `cluster start --consensus`. The default comes from `CORERING_TEST_CONSENSUS`.
+    pub consensus: Option<String>,
     /// Each node's client port and cluster port. The last pair is for a spare node.
     pub ports: Vec<(u16, u16)>,
     pub nodes: Vec<Option<Server>>,
@@ -63,11 +65,16 @@ impl Cluster {
     pub fn unstarted(flags: &'static [&'static str]) -> Cluster {
         let nodes = (0..NODES).map(|_| None).collect();
         let (_reserved, ports) = reserve_ports();
-        Cluster { home: tempfile::tempdir().unwrap(), ports, flags, nodes, _reserved }
+        let consensus = std::env::var("CORERING_TEST_CONSENSUS").ok();
+        Cluster { consensus, home: tempfile::tempdir().unwrap(), ports, flags, nodes, _reserved }
     }
 
     pub fn invitation(&self, subcommand: &str) -> String {
-        let text = self.run(&["cluster", subcommand]).unwrap();
+        let mut args = vec!["cluster", subcommand];
+        if let Some(algorithm) = self.consensus.as_deref().filter(|_| subcommand == "start") {
+            args.extend(["--consensus", algorithm]);
+        }
+        let text = self.run(&args).unwrap();
         text.split_whitespace().skip_while(|word| *word != "--join").nth(1).expect("an invitation").to_owned()
     }
 

@@ -1,8 +1,8 @@
 //! The file `member`: a replica's identity, its Raft hard state (term and vote) and the membership.
 //!
 //! ```text
-//!  0         2   8         16   24      32        40     48     56           64
-//!  | version | 0 | cluster | id | epoch | file_id | term | vote | members_at | members (`entry.rs`)
+//!  0         2       3       4   8         16   24      32        40     48     56           64
+//!  | version | build | group | 0 | cluster | id | epoch | file_id | term | vote | members_at | members (`entry.rs`)
 //!
 //!  after the members:
 //!  0            8               16             24                   32           40
@@ -12,19 +12,23 @@
 //! `epoch` counts the opens. `vote` is the id of the replica that this one voted for in `term`, or
 //! zero. `file_id` distinguishes this file from any copy of it. `members_at` is the index of the
 //! membership's log entry. `engine/format/src/mirror.rs` stores and checksums the record. Release
-//! 2d3b80d neither writes nor reads the part after the members.
+//! 2d3b80d neither writes nor reads the part after the members, or the feature levels `build` and
+//! `group`. `version` is 1 for Raft and 2 for Paxos.
 
 use corering_format::damage::Damage;
 use corering_format::le::Reader;
 
 use super::entry::{put_config, read_config};
+use super::{algorithm_of, version_of};
 use crate::protocol::{HardState, Membership};
-use crate::{LogIndex, ReplicaId, Term};
-
-const VERSION: u16 = 1;
+use crate::{Algorithm, FeatureLevel, LogIndex, ReplicaId, Term};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberRecord {
+    pub algorithm: Algorithm,
+    /// The level of the build that last ran this replica.
+    pub build_level: FeatureLevel,
+    pub group_level: FeatureLevel,
     pub cluster: u64,
     pub id: ReplicaId,
     pub epoch: u64,
@@ -70,9 +74,7 @@ impl LogExtent {
 
 impl MemberRecord {
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        out.extend_from_slice(&VERSION.to_le_bytes());
-        out.extend_from_slice(&[0; 6]);
+        let mut out = vec![version_of(self.algorithm), 0, self.build_level.0, self.group_level.0, 0, 0, 0, 0];
         let vote = self.hard_state.vote.map_or(0, |vote| vote.0);
         for number in [self.cluster, self.id.0, self.epoch, self.file_id, self.hard_state.term.0, vote, self.config.0.0]
         {
@@ -89,13 +91,11 @@ impl MemberRecord {
     pub fn decode(bytes: &[u8]) -> Result<MemberRecord, Damage> {
         let mut reader = Reader::new(bytes);
         let version = reader.u16("the version")?;
-        if version != VERSION {
-            return Err(Damage::new(
-                0,
-                format!("the member record has version {version}; this build reads version {VERSION}"),
-            ));
-        }
-        reader.take(6, "zeros")?;
+        let algorithm = algorithm_of(version).ok_or_else(|| {
+            Damage::new(0, format!("the member record has version {version}; this build reads versions 1 and 2"))
+        })?;
+        let levels = reader.take(6, "the feature levels")?;
+        let (build_level, group_level) = (FeatureLevel(levels[0]), FeatureLevel(levels[1]));
         let cluster = reader.u64("the cluster")?;
         let id = ReplicaId(reader.u64("the replica id")?);
         let epoch = reader.u64("the epoch")?;
@@ -107,6 +107,9 @@ impl MemberRecord {
         let no_vote_ns = if reader.remaining() > 0 { reader.u64("the no-vote period")? } else { 0 };
         let extent = (reader.remaining() > 0).then(|| LogExtent::read(&mut reader)).transpose()?;
         Ok(MemberRecord {
+            algorithm,
+            build_level,
+            group_level,
             cluster,
             id,
             epoch,
@@ -127,6 +130,9 @@ mod tests {
     #[test]
     fn golden_bytes_of_a_member() {
         let record = MemberRecord {
+            algorithm: Algorithm::Raft,
+            build_level: FeatureLevel(0),
+            group_level: FeatureLevel(0),
             cluster: 0x0102,
             id: ReplicaId(7),
             epoch: 3,
@@ -152,6 +158,10 @@ mod tests {
         assert_eq!(added[..24], [10, 0, 0, 0, 0, 0, 0, 0, 11, 0, 0, 0, 0, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(added[24..], [13, 0, 0, 0, 0, 0, 0, 0, 14, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255]);
         assert_eq!(MemberRecord::decode(&bytes).as_ref(), Ok(&record));
+        let (build_level, group_level) = (FeatureLevel(4), FeatureLevel(3));
+        let paxos = MemberRecord { algorithm: Algorithm::Paxos, build_level, group_level, ..record.clone() };
+        assert_eq!(paxos.encode()[..8], [2, 0, 4, 3, 0, 0, 0, 0]);
+        assert_eq!(MemberRecord::decode(&paxos.encode()), Ok(paxos));
         let released = MemberRecord { no_vote_ns: 0, extent: None, ..record };
         assert_eq!(MemberRecord::decode(&bytes[..released_len]), Ok(released));
         for len in (0..bytes.len()).filter(|len| ![released_len, released_len + 8].contains(len)) {

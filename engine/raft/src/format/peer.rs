@@ -1,13 +1,17 @@
 //! The wire format of a Raft message: one frame from one replica to another.
 //!
 //! ```text
-//!  0     4         5      6   8         16     24   32     40  48  56  64       72         80      84
-//!  | crc | version | kind | 0 | cluster | from | to | term | a | b | c | own_ms | group_ms | count | entries (`entry.rs`) ...
+//!  0     4         5      6       7       8         16     24   32     40  48  56  64       72         80      84
+//!  | crc | version | kind | build | group | cluster | from | to | term | a | b | c | own_ms | group_ms | count | entries (`entry.rs`) ...
 //! ```
 //!
 //! `crc` covers everything after it. The meaning of `a`, `b` and `c` depends on the kind; see
 //! [`Frame::encode`]. Unused fields are zero. In a heartbeat reply, release 2d3b80d sends zero for
 //! `b` and `c` and ignores both.
+//!
+//! `version` is 1 for Raft and 2 for Paxos. `build` and `group` are feature levels. A request for a
+//! vote or pre-vote ends with the term and index of the last committed entry. Release 2d3b80d
+//! neither sends nor reads these three, and takes `VoteRejected` for `StaleTerm`.
 
 use std::ops::Range;
 
@@ -15,11 +19,11 @@ use corering_format::damage::Damage;
 use corering_format::le::{Reader, u32_at};
 
 use super::entry::{entry_len, put_entry, read_entry};
+use super::{algorithm_of, version_of};
 use crate::protocol::{Entry, Message};
-use crate::{LogId, LogIndex, ReplicaId, Term};
+use crate::{Algorithm, FeatureLevel, LogId, LogIndex, ReplicaId, Term};
 
 const CRC: Range<usize> = 0..4;
-const VERSION: u8 = 1;
 const HEADER_LEN: usize = 84;
 const KIND_AT: usize = 5;
 
@@ -27,7 +31,7 @@ const KIND_AT: usize = 5;
 /// log would seem to have gaps.
 pub fn may_overtake(frame: &[u8]) -> bool {
     // Election messages, heartbeats and heartbeat replies.
-    frame.get(KIND_AT).is_some_and(|kind| (1..=7).contains(kind))
+    frame.get(KIND_AT).is_some_and(|kind| matches!(kind, 1..=7 | 13..=15))
 }
 
 /// The sender's wall-clock readings, in heartbeats and their replies. Unix milliseconds; zero: not
@@ -42,6 +46,11 @@ pub struct ClockReadings {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frame {
+    pub algorithm: Algorithm,
+    /// The level of the sender's build.
+    pub build_level: FeatureLevel,
+    /// The group's level, as the sender knows it.
+    pub group_level: FeatureLevel,
     pub cluster: u64,
     pub from: ReplicaId,
     pub to: ReplicaId,
@@ -54,8 +63,8 @@ pub struct Frame {
 impl Frame {
     pub fn encode(&self) -> Vec<u8> {
         let (kind, term, a, b, c, entries): (u8, Term, u64, u64, u64, &[Entry]) = match &self.message {
-            Message::PreVote { term, last } => (1, *term, last.term.0, last.index.0, 0, &[]),
-            Message::RequestVote { term, last, is_transfer } => {
+            Message::PreVote { term, last, .. } => (1, *term, last.term.0, last.index.0, 0, &[]),
+            Message::RequestVote { term, last, is_transfer, .. } => {
                 (2, *term, last.term.0, last.index.0, u64::from(*is_transfer), &[])
             }
             Message::PreVoteGranted { term } => (3, *term, 0, 0, 0, &[]),
@@ -72,15 +81,27 @@ impl Frame {
             Message::AppendRejected { term, rejected, hint } => (10, *term, hint.term.0, hint.index.0, rejected.0, &[]),
             Message::TimeoutNow { term } => (11, *term, 0, 0, 0, &[]),
             Message::LogCompacted { term, compacted } => (12, *term, compacted.term.0, compacted.index.0, 0, &[]),
+            Message::VoteRejected { term, committed, is_pre_vote } => {
+                (5, *term, committed.term.0, committed.index.0, 1 + u64::from(*is_pre_vote), &[])
+            }
+            Message::Prepare { term, is_transfer } => (13, *term, 0, 0, u64::from(*is_transfer), &[]),
+            Message::Promise { term, last } => (14, *term, last.term.0, last.index.0, 0, &[]),
+            Message::Fetch { term, last, after } => (15, *term, last.term.0, last.index.0, after.0, &[]),
+            Message::Suffix { term, prev, commit_index, entries } => {
+                (16, *term, prev.term.0, prev.index.0, commit_index.0, entries)
+            }
         };
         let mut out = Vec::with_capacity(HEADER_LEN + entries.iter().map(entry_len).sum::<usize>());
-        out.extend_from_slice(&[0, 0, 0, 0, VERSION, kind, 0, 0]);
+        out.extend_from_slice(&[0, 0, 0, 0, version_of(self.algorithm), kind, self.build_level.0, self.group_level.0]);
         for number in [self.cluster, self.from.0, self.to.0, term.0, a, b, c, self.clocks.own_ms, self.clocks.group_ms]
         {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
         entries.iter().for_each(|entry| put_entry(&mut out, entry));
+        if let Message::PreVote { committed, .. } | Message::RequestVote { committed, .. } = &self.message {
+            out.extend([committed.term.0, committed.index.0].into_iter().flat_map(u64::to_le_bytes));
+        }
         let crc = crc32fast::hash(&out[CRC.end..]);
         out[CRC].copy_from_slice(&crc.to_le_bytes());
         out
@@ -92,10 +113,10 @@ impl Frame {
         }
         let mut reader = Reader::new(bytes);
         reader.take(CRC.end, "a checksum")?;
-        let [version, kind, ..] = *reader.take(4, "version and kind")? else { unreachable!("four bytes") };
-        if version != VERSION {
-            return Err(Damage::new(4, format!("unknown frame version {version}")));
-        }
+        let [version, kind, build, group] = *reader.take(4, "version and kind")? else { unreachable!("four bytes") };
+        let algorithm =
+            algorithm_of(version.into()).ok_or_else(|| Damage::new(4, format!("unknown frame version {version}")))?;
+        let (build_level, group_level) = (FeatureLevel(build), FeatureLevel(group));
         let cluster = reader.u64("the cluster")?;
         let (from, to) = (ReplicaId(reader.u64("a sender")?), ReplicaId(reader.u64("a receiver")?));
         let term = Term(reader.u64("a term")?);
@@ -107,12 +128,18 @@ impl Frame {
         for _ in 0..count {
             entries.push(read_entry(&mut reader)?);
         }
+        let committed = if matches!(kind, 1 | 2) && reader.remaining() > 0 {
+            LogId { term: Term(reader.u64("a term")?), index: LogIndex(reader.u64("an index")?) }
+        } else {
+            LogId::default()
+        };
         let message = match kind {
-            1 => Message::PreVote { term, last: log_id },
-            2 => Message::RequestVote { term, last: log_id, is_transfer: c != 0 },
+            1 => Message::PreVote { term, last: log_id, committed },
+            2 => Message::RequestVote { term, last: log_id, committed, is_transfer: c != 0 },
             3 => Message::PreVoteGranted { term },
             4 => Message::VoteGranted { term },
-            5 => Message::StaleTerm { term },
+            5 if c == 0 => Message::StaleTerm { term },
+            5 => Message::VoteRejected { term, committed: log_id, is_pre_vote: c == 2 },
             6 => Message::Heartbeat { term, sent_at: a, commit_index: LogIndex(b), needed_after: LogIndex(c) },
             7 => Message::HeartbeatReply { term, sent_at: a, no_vote: b },
             8 => Message::AppendEntries { term, prev: log_id, commit_index: LogIndex(c), entries },
@@ -120,10 +147,14 @@ impl Frame {
             10 => Message::AppendRejected { term, rejected: LogIndex(c), hint: log_id },
             11 => Message::TimeoutNow { term },
             12 => Message::LogCompacted { term, compacted: log_id },
+            13 => Message::Prepare { term, is_transfer: c != 0 },
+            14 => Message::Promise { term, last: log_id },
+            15 => Message::Fetch { term, last: log_id, after: LogIndex(c) },
+            16 => Message::Suffix { term, prev: log_id, commit_index: LogIndex(c), entries },
             _ => return Err(Damage::new(5, format!("unknown frame kind {kind}"))),
         };
         let write_ns = if matches!(message, Message::HeartbeatReply { .. }) { c } else { 0 };
-        Ok(Frame { cluster, from, to, message, clocks, write_ns })
+        Ok(Frame { algorithm, build_level, group_level, cluster, from, to, message, clocks, write_ns })
     }
 }
 
@@ -138,6 +169,9 @@ mod tests {
         let prev = LogId { term: Term(5), index: LogIndex(6) };
         let message = Message::AppendEntries { term: Term(7), prev, commit_index: LogIndex(4), entries };
         let frame = Frame {
+            algorithm: Algorithm::Raft,
+            build_level: FeatureLevel(0),
+            group_level: FeatureLevel(0),
             cluster: 1,
             from: ReplicaId(2),
             to: ReplicaId(3),
@@ -162,10 +196,17 @@ mod tests {
     #[test]
     fn every_message_round_trips() {
         let (term, log_id) = (Term(1), LogId { term: Term(2), index: LogIndex(3) });
+        let committed = LogId { term: Term(7), index: LogIndex(8) };
         let messages = [
-            Message::PreVote { term, last: log_id },
-            Message::RequestVote { term, last: log_id, is_transfer: true },
-            Message::RequestVote { term, last: log_id, is_transfer: false },
+            Message::VoteRejected { term, committed, is_pre_vote: true },
+            Message::VoteRejected { term, committed, is_pre_vote: false },
+            Message::Prepare { term, is_transfer: true },
+            Message::Promise { term, last: log_id },
+            Message::Fetch { term, last: log_id, after: LogIndex(4) },
+            Message::Suffix { term, prev: log_id, commit_index: LogIndex(5), entries: Vec::new() },
+            Message::PreVote { term, last: log_id, committed },
+            Message::RequestVote { term, last: log_id, committed, is_transfer: true },
+            Message::RequestVote { term, last: log_id, committed, is_transfer: false },
             Message::PreVoteGranted { term },
             Message::VoteGranted { term },
             Message::StaleTerm { term },
@@ -179,6 +220,9 @@ mod tests {
         ];
         for message in messages {
             let frame = Frame {
+                algorithm: Algorithm::Paxos,
+                build_level: FeatureLevel(4),
+                group_level: FeatureLevel(3),
                 cluster: 1,
                 from: ReplicaId(2),
                 to: ReplicaId(3),
@@ -192,8 +236,10 @@ mod tests {
                     | Message::AppendAccepted { .. }
                     | Message::AppendRejected { .. }
                     | Message::TimeoutNow { .. }
+                    | Message::Suffix { .. }
                     | Message::LogCompacted { .. }
             );
+            assert_eq!([4, 6, 7].map(|at| frame.encode()[at]), [2, 4, 3]);
             assert_eq!(may_overtake(&frame.encode()), !is_replication);
             assert_eq!(Frame::decode(&frame.encode()), Ok(frame));
         }

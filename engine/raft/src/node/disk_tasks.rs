@@ -25,7 +25,7 @@ struct WriterRound {
     /// The index after which the in-memory log now starts, and the membership as of that index.
     compaction: Option<(LogIndex, (LogIndex, Membership))>,
     retention: Retention,
-    saves_extent: bool,
+    saves_record: bool,
 }
 
 /// The writer task: persists pending state until the node stops.
@@ -52,12 +52,13 @@ pub(super) async fn run_writer(shared: &Arc<NodeShared>, executor: Rc<dyn Execut
             };
             let request = state.raft.take_write();
             compacted_index = starts_after;
-            let saves_extent = request.is_none() && state.save_extent_at.is_some_and(|at| shared.clock.boot_ns() >= at);
+            let saves_record = store.set_group_level(state.raft.feature_level())
+                || request.is_none() && state.save_extent_at.is_some_and(|at| shared.clock.boot_ns() >= at);
             let has_cleanup =
                 compaction.is_some() || store.has_compacted_segment() || store.exceeds_retention(retention);
-            (request.is_some() || saves_extent || has_cleanup).then(|| {
+            (request.is_some() || saves_record || has_cleanup).then(|| {
                 state.disk.start_write(shared.clock.monotonic_ns());
-                WriterRound { request, compaction, retention, saves_extent }
+                WriterRound { request, compaction, retention, saves_record }
             })
         };
         let Some(round) = round else {
@@ -67,7 +68,8 @@ pub(super) async fn run_writer(shared: &Arc<NodeShared>, executor: Rc<dyn Execut
         let is_one_batch = round.request.as_ref().is_some_and(|request| store.is_one_batch(request));
         let has_no_cleanup =
             round.compaction.is_none() && !store.has_compacted_segment() && !store.exceeds_retention(round.retention);
-        let kind = if is_one_batch && has_no_cleanup { WriteKind::OneBatch } else { WriteKind::Other };
+        let kind =
+            if is_one_batch && has_no_cleanup && !round.saves_record { WriteKind::OneBatch } else { WriteKind::Other };
         if let Err(error) = run_round(store, &executor, round).await {
             transfer_after_write_failure(shared).await;
             shared.fail(error);
@@ -106,8 +108,8 @@ async fn transfer_after_write_failure(shared: &Arc<NodeShared>) {
 }
 
 async fn run_round(store: &mut RaftStore, executor: &Rc<dyn Executor>, round: WriterRound) -> Result<()> {
-    let WriterRound { request, compaction, retention, saves_extent } = round;
-    if saves_extent {
+    let WriterRound { request, compaction, retention, saves_record } = round;
+    if saves_record {
         store.save(executor).await?;
     }
     if let Some(request) = request {

@@ -10,7 +10,7 @@ mod disk_tasks;
 mod peers;
 mod startup;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -33,12 +33,12 @@ use super::group_time::{ClockAgreement, ClockSamples, GroupTime, SAMPLE_WAIT_NS}
 use super::lease::Lease;
 use super::store::{RaftStore, RecoveredStore};
 use super::{
-    CommittedEntries, ENTRY_LEN_MAX, LogId, LogIndex, LogPin, Members, RaftError, RaftEvent, RaftGroup, RaftStatus,
-    ReplicaId, Term,
+    Algorithm, CommittedEntries, ENTRY_LEN_MAX, FeatureLevel, LogId, LogIndex, LogPin, Members, RaftError, RaftEvent,
+    RaftGroup, RaftStatus, ReplicaId, Term,
 };
 use crate::format::member::MemberRecord;
 use crate::format::peer::{ClockReadings, Frame};
-use crate::protocol::{Entry, InitialState, LeaderState, Message, Payload, Raft, RaftLog, Timeouts};
+use crate::protocol::{Consensus, Entry, InitialState, LeaderState, Message, Payload, RaftLog, Timeouts};
 
 /// The settings of a Raft node.
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +81,7 @@ pub struct RaftNode {
 }
 
 struct NodeShared {
+    algorithm: Algorithm,
     cluster: u64,
     id: ReplicaId,
     options: RaftOptions,
@@ -101,10 +102,12 @@ struct NodeShared {
 }
 
 struct NodeState {
-    raft: Raft,
+    raft: Consensus,
     events: EventCursor,
     /// May include members that are not in this log's membership yet.
     peers: BTreeMap<ReplicaId, Peer>,
+    /// Replicas of another algorithm or release, whose rejection was logged.
+    rejected: BTreeSet<ReplicaId>,
     outbox: Vec<(NodeId, Frame)>,
     is_sending: bool,
     /// Entries up to this index are in tables, and may be compacted.
@@ -177,6 +180,8 @@ impl RaftNode {
         let promised = store.as_mut().map_or(Ok(0), |store| store.record_no_vote_period(timeouts.election_min))?;
         let start = InitialState {
             id: record.id,
+            algorithm: record.algorithm,
+            feature_level: record.group_level,
             hard_state: record.hard_state,
             config: record.config,
             log,
@@ -187,7 +192,10 @@ impl RaftNode {
         };
         let opened_at = clock.boot_ns();
         let (mut raft, entry_index) =
-            (Raft::new(start, opened_at), store.as_ref().map(RaftStore::entry_index).unwrap_or_default());
+            (Consensus::new(start, opened_at)?, store.as_ref().map(RaftStore::entry_index).unwrap_or_default());
+        if let Some(store) = &mut store {
+            startup::check_build(store, &raft)?;
+        }
         if !planted(Canary::ForgetLongerTimeout) {
             raft.withhold_votes(opened_at, promised);
         }
@@ -199,6 +207,7 @@ impl RaftNode {
             raft,
             events: EventCursor::default(),
             peers: BTreeMap::new(),
+            rejected: BTreeSet::new(),
             outbox: Vec::new(),
             is_sending: false,
             compactable_index: LogIndex::ZERO,
@@ -215,6 +224,7 @@ impl RaftNode {
             waiters: Vec::new(),
         };
         let shared = Arc::new(NodeShared {
+            algorithm: record.algorithm,
             cluster: record.cluster,
             id: record.id,
             options,
@@ -253,6 +263,11 @@ impl RaftNode {
             return Err(format!("the frame is addressed to replica {} of cluster {:016x}", frame.to, frame.cluster));
         }
         self.shared.update(|state, now| {
+            self.shared.check_sender(state, &frame).inspect_err(|cause| {
+                if state.rejected.insert(frame.from) {
+                    tracing::warn!(node = %on_frame.from, "rejecting the frames of a node: {cause}");
+                }
+            })?;
             self.shared.record_frame(state, now, on_frame.from, &frame);
             match frame.message {
                 Message::Heartbeat { term, .. } if term >= state.raft.term() => {
@@ -264,8 +279,37 @@ impl RaftNode {
                 _ => {}
             }
             state.raft.step(now, frame.from, frame.message);
-        });
-        Ok(())
+            Ok(())
+        })
+    }
+
+    /// The members, followed by those whose removal has not taken effect yet. Frames must reach all
+    /// of them.
+    pub fn connected_members(&self) -> Members {
+        let raft = &self.shared.state.lock().raft;
+        let leaving = raft.quorum_config().all_members().filter(|member| raft.config().member(member.id).is_none());
+        raft.config().all_members().chain(leaving).cloned().collect()
+    }
+
+    /// Leader only: the new voters of a change whose last membership is not committed. The group
+    /// cannot rely on them yet, because it still needs a quorum of the old voters.
+    pub fn incoming_voters(&self) -> Vec<ReplicaId> {
+        let raft = &self.shared.state.lock().raft;
+        let (_, committed) = raft.config_at(raft.commit_index());
+        let old = committed.outgoing.as_ref().unwrap_or(&committed.members);
+        let is_new =
+            |id: &ReplicaId| raft.leader_term().is_some() && !old.iter().any(|old| old.id == *id && old.is_voter);
+        raft.config().members.iter().filter(|member| member.is_voter).map(|member| member.id).filter(is_new).collect()
+    }
+
+    pub fn algorithm(&self) -> Algorithm {
+        self.shared.algorithm
+    }
+
+    /// Whether the latest membership may not be in effect for good yet, so that a replica which it
+    /// removes may still be needed. Always true on a follower.
+    pub fn is_changing_members(&self) -> bool {
+        self.shared.state.lock().raft.is_changing_members()
     }
 
     /// Why this replica takes no part in its group, if its log was unusable at startup. It reports
@@ -368,11 +412,11 @@ impl NodeShared {
     fn queue_messages(&self, state: &mut NodeState) {
         if let Some(reason) = state.raft.violation().filter(|_| state.failed.is_none()) {
             state.failed = Some(Error::invalid(format!(
-                "this replica cannot continue because a Raft invariant was violated: {reason}"
+                "this replica cannot continue because a consensus invariant was violated: {reason}"
             )));
         }
         for (to, message) in state.raft.take_messages() {
-            let known = state.raft.config().member(to).map(|member| member.node);
+            let known = state.raft.member(to).map(|member| member.node);
             if let Some(node) =
                 known.or_else(|| state.peers.get(&to).map(|peer| peer.node)).filter(|_| !state.is_stopped())
             {
@@ -380,9 +424,20 @@ impl NodeShared {
                 let clocks = if carries_clocks { self.clock.readings() } else { ClockReadings::default() };
                 let is_reply = matches!(message, Message::HeartbeatReply { .. });
                 let write_ns = if is_reply { state.disk.write_ns(self.clock.monotonic_ns()) } else { 0 };
-                state
-                    .outbox
-                    .push((node, Frame { cluster: self.cluster, from: self.id, to, message, clocks, write_ns }));
+                state.outbox.push((
+                    node,
+                    Frame {
+                        algorithm: self.algorithm,
+                        build_level: FeatureLevel::CURRENT,
+                        group_level: state.raft.feature_level(),
+                        cluster: self.cluster,
+                        from: self.id,
+                        to,
+                        message,
+                        clocks,
+                        write_ns,
+                    },
+                ));
             }
         }
     }
@@ -440,6 +495,7 @@ async fn tick(shared: Arc<NodeShared>, executor: Rc<dyn Executor>) {
         let deadline = shared.update(|state, now| {
             if now >= state.raft.next_tick_at() {
                 shared.check_disk(state, now);
+                shared.check_feature_level(state);
                 shared.update_group_time(state, now);
                 state.raft.tick(now);
                 if state.has_retained_segments || state.save_extent_at.is_some_and(|at| now >= at) {
@@ -537,6 +593,10 @@ impl RaftGroup for RaftNode {
 
     fn clock(&self) -> Option<Arc<dyn Clock>> {
         Some(Arc::clone(&self.shared.clock) as Arc<dyn Clock>)
+    }
+
+    fn feature_level(&self) -> FeatureLevel {
+        self.shared.state.lock().raft.feature_level()
     }
 
     fn pin_log(&self) -> LogPin {

@@ -5,9 +5,9 @@ use corering_runtime::Clock;
 use corering_runtime::peers::NodeId;
 
 use super::{NodeShared, NodeState};
-use crate::ReplicaId;
 use crate::format::peer::Frame;
 use crate::protocol::{Message, Timeouts};
+use crate::{FeatureLevel, ReplicaId};
 
 pub(super) struct Peer {
     /// The node that its frames come from.
@@ -17,12 +17,52 @@ pub(super) struct Peer {
     /// From its last heartbeat reply; zero: not reported.
     write_ns: u64,
     no_vote_ns: u64,
+    build_level: FeatureLevel,
 }
 
 impl NodeShared {
+    /// Rejects the frame of a replica that cannot be in one group with this one.
+    pub(super) fn check_sender(&self, state: &NodeState, frame: &Frame) -> Result<(), String> {
+        if frame.algorithm != self.algorithm {
+            Err(format!("the sender uses {}, and this node uses {}", frame.algorithm, self.algorithm))
+        } else if frame.build_level < state.raft.feature_level() {
+            Err("the sender runs an older release than the cluster was upgraded to".to_owned())
+        } else if frame.group_level > FeatureLevel::CURRENT {
+            Err("the cluster was upgraded to a newer release than this node runs".to_owned())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// A leader raises the group's level to the lowest that its members have reported.
+    pub(super) fn check_feature_level(&self, state: &mut NodeState) {
+        if state.raft.feature_level() == FeatureLevel::CURRENT || state.raft.is_changing_members() {
+            return;
+        }
+        let others = state.raft.config().members.iter().filter(|member| member.id != self.id);
+        let levels = others.map(|member| state.peers.get(&member.id).map(|peer| peer.build_level).unwrap_or_default());
+        let lowest = levels.fold(FeatureLevel::CURRENT, Ord::min);
+        self.raise_feature_level(state, lowest);
+    }
+
+    fn raise_feature_level(&self, state: &mut NodeState, level: FeatureLevel) {
+        if level > state.raft.feature_level() {
+            state.raft.raise_feature_level(level);
+            self.wake_writer.set();
+        }
+    }
+
     pub(super) fn record_frame(&self, state: &mut NodeState, now: u64, node: NodeId, frame: &Frame) {
-        let peer = state.peers.entry(frame.from).or_insert(Peer { node, heard_at: now, write_ns: 0, no_vote_ns: 0 });
-        (peer.node, peer.heard_at) = (node, now);
+        self.raise_feature_level(state, frame.group_level);
+        let build_level = frame.build_level;
+        let peer = state.peers.entry(frame.from).or_insert(Peer {
+            node,
+            heard_at: now,
+            write_ns: 0,
+            no_vote_ns: 0,
+            build_level,
+        });
+        (peer.node, peer.heard_at, peer.build_level) = (node, now, build_level);
         let Message::HeartbeatReply { no_vote, .. } = frame.message else { return };
         peer.write_ns = frame.write_ns;
         let is_new = std::mem::replace(&mut peer.no_vote_ns, no_vote) != no_vote && no_vote != 0;

@@ -16,8 +16,9 @@ use std::sync::Arc;
 use corering_base::error::{Error, Result};
 use corering_runtime::Fs;
 
+use crate::FeatureLevel;
 use crate::format::member::MemberRecord;
-use crate::protocol::Membership;
+use crate::protocol::{Consensus, Membership};
 use crate::store::{RaftStore, RecoveredStore};
 
 pub(super) enum OpenedStore {
@@ -43,4 +44,18 @@ pub(super) fn open(fs: &Arc<dyn Fs>, segment_bytes: u64) -> Result<OpenedStore> 
     }
     tracing::error!(%cause, "this node does not vote; it gets a new snapshot once the other nodes have a leader");
     Ok(OpenedStore::Quarantined { record: Box::new(record), members, cause })
+}
+
+/// Checks that this build can continue from what another one has written, and records that it does.
+pub(super) fn check_build(store: &mut RaftStore, consensus: &Consensus) -> Result<()> {
+    if store.record().group_level > FeatureLevel::CURRENT {
+        return Err(Error::invalid("the cluster was upgraded to a newer release than this one"));
+    }
+    if store.record().build_level < FeatureLevel::RAFT_RS && consensus.has_change_that_blocks_upgrade() {
+        return Err(Error::invalid(
+            "this node cannot be upgraded in the middle of a membership change. Start it with the previous \
+             release, wait until the cluster has accepted a write, and upgrade it then",
+        ));
+    }
+    store.record_build_level()
 }

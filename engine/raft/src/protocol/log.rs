@@ -13,7 +13,7 @@ pub enum Payload {
     Noop,
     /// Application data.
     Data(Arc<[u8]>),
-    /// A membership, effective from this entry on, committed or not.
+    /// A membership. Paxos applies it when it is appended, and Raft when it is committed.
     Membership(Membership),
 }
 
@@ -69,6 +69,12 @@ impl RaftLog {
 
     pub fn last_index(&self) -> LogIndex {
         LogIndex(self.compacted.index.0 + self.slots.len() as u64)
+    }
+
+    /// The index of the first entry in memory that has the term of the last one.
+    pub(super) fn first_index_of_last_term(&self) -> LogIndex {
+        let term = self.last().term;
+        LogIndex(self.compacted.index.0 + self.slots.partition_point(|slot| slot.entry.term < term) as u64).next()
     }
 
     fn slot(&self, index: LogIndex) -> Option<&Slot> {

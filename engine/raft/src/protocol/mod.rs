@@ -1,99 +1,52 @@
-//! Raft (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014) as a
-//! deterministic state machine.
+//! A replica's consensus protocol as a deterministic state machine.
 //!
 //! Guards: the same calls produce the same state and the same messages. There is no I/O, clock or
 //! random source. The caller passes the time, in nanoseconds of a clock that also runs during
 //! system suspend, and an initial random seed.
-//! Crash leaves: the [`WriteRequest`]s that were written. [`Raft::new`] continues from them.
-//!
-//! Extensions to the paper:
-//!
-//! - PreVote (Ongaro's thesis, 9.6).
-//! - Leader leases, backed by a no-vote period after each contact with a leader (`election.rs`).
-//! - Joint consensus that the leader leaves automatically.
-//! - Asynchronous log writes: new entries are accepted while a write is in flight.
+//! Crash leaves: the [`WriteRequest`]s that were written. [`Consensus::new`] continues from them.
+//! Leaves to `raft_rs/` or `paxos/`: who wins an election, which entries a log keeps, and what is
+//! committed. Timers, heartbeats, leases and leadership transfer are here, and the same for both.
 
+mod algorithm;
 mod config;
-mod election;
-mod follower;
+mod election_timer;
 mod leader;
 mod lease;
 mod log;
 mod message;
-mod progress;
+mod paxos;
+#[cfg(feature = "raft-rs")]
+mod raft_rs;
 #[cfg(test)]
 mod random_walk;
 #[cfg(test)]
-mod timing;
+mod scenarios;
+mod state;
+mod timeouts;
+mod upgrade;
 
-use std::collections::BTreeSet;
-
+pub use algorithm::Algorithm;
 pub use config::Membership;
 pub use leader::LeaderState;
 pub use log::{Entry, Payload, RaftLog};
 pub use message::Message;
+pub use state::{HardState, WriteRequest};
+pub use timeouts::Timeouts;
+pub use upgrade::UPGRADE_IN_PROGRESS;
 
 use corering_base::canary::{Canary, planted};
+use corering_base::error::{Error, Result};
 
-use super::{LogId, LogIndex, ReplicaId, Term};
-
-const MS: u64 = 1_000_000;
-
-/// Raft's timeouts, in nanoseconds. All derive from the failover time, within which a dead leader
-/// is replaced.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Timeouts {
-    /// The interval between the leader's heartbeats.
-    pub heartbeat_interval: u64,
-    /// No other replica can become leader for this long after a heartbeat that a quorum
-    /// acknowledged was sent.
-    pub lease: u64,
-    /// Also the no-vote period: a replica grants no vote for this long after contact with a leader,
-    /// and after startup. A leader steps down after this long without a quorum (CheckQuorum).
-    pub election_min: u64,
-    /// The election timeout is chosen at random between `election_min` and this.
-    pub election_max: u64,
-    /// Unacknowledged entries are sent again after this time.
-    pub resend: u64,
-}
-
-impl Timeouts {
-    /// The timeouts for a failover within about `failover`.
-    pub fn from_failover(failover: std::time::Duration) -> Timeouts {
-        let failover_ns = u64::try_from(failover.as_nanos()).unwrap_or(u64::MAX).clamp(70 * MS, 3_600_000 * MS);
-        Timeouts {
-            heartbeat_interval: failover_ns / 14,
-            lease: failover_ns * 5 / 14,
-            election_min: failover_ns / 2,
-            election_max: failover_ns,
-            resend: failover_ns / 7,
-        }
-    }
-
-    /// These timeouts, shortened as needed for a follower that reports this no-vote period.
-    fn for_follower(self, no_vote: u64) -> Timeouts {
-        let from_ns = |failover| Timeouts::from_failover(std::time::Duration::from_nanos(failover));
-        let follower = match no_vote {
-            // Release 2d3b80d reports none. Safety assumes the shortest timeout, liveness the
-            // default.
-            0 => Timeouts { lease: from_ns(0).lease, ..from_ns(700 * MS) },
-            _ => from_ns(no_vote.saturating_mul(2)),
-        };
-        let lease = if planted(Canary::LeaseByOwnTimeout) { self.lease } else { self.lease.min(follower.lease) };
-        Timeouts { heartbeat_interval: self.heartbeat_interval.min(follower.heartbeat_interval), lease, ..self }
-    }
-}
-
-/// The current term and vote. They must be durable before a vote is sent.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-pub struct HardState {
-    pub term: Term,
-    pub vote: Option<ReplicaId>,
-}
+use self::algorithm::{Core, Role};
+use self::election_timer::ElectionTimer;
+use self::state::ReplicaState;
+use super::{FeatureLevel, LogId, LogIndex, Member, ReplicaId, Term};
 
 /// The state with which a replica starts, as read from its disk.
 pub struct InitialState {
     pub id: ReplicaId,
+    pub algorithm: Algorithm,
+    pub feature_level: FeatureLevel,
     pub hard_state: HardState,
     /// The membership, and the index of its entry. Later memberships are in the log.
     pub config: (LogIndex, Membership),
@@ -107,303 +60,316 @@ pub struct InitialState {
     pub retained_bytes_max: u64,
 }
 
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-enum Role {
-    Follower {
-        leader: Option<ReplicaId>,
-    },
-    /// Collects pre-votes for the next term.
-    PreCandidate {
-        granted: BTreeSet<ReplicaId>,
-        /// The votes of its candidacy in the current term, if that timed out. A late vote may still
-        /// win it.
-        votes: Option<BTreeSet<ReplicaId>>,
-    },
-    Candidate {
-        granted: BTreeSet<ReplicaId>,
-    },
-    Leader(LeaderState),
-}
-
-/// A write in flight.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct InFlightWrite {
-    hard_state: HardState,
-    /// Up to this index, the log still equals what the write contains.
-    through: LogIndex,
-    /// Messages to send once the write is durable.
-    on_durable: Vec<(ReplicaId, Message)>,
-}
-
-/// The next state to persist. All of it must be durable before [`Raft::on_write_durable`] is
-/// called.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct WriteRequest {
-    /// Written first, if it changed.
-    pub hard_state: Option<HardState>,
-    /// The entries follow `prev`, and replace everything that the log has after it.
-    pub prev: LogId,
-    pub entries: Vec<Entry>,
-    pub commit_index: LogIndex,
-}
-
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Raft {
-    id: ReplicaId,
+pub struct Consensus {
+    core: Box<dyn Core>,
     timeouts: Timeouts,
-    /// The disk is too slow for a leader.
-    is_disk_slow: bool,
-    hard_state: HardState,
-    role: Role,
-    log: RaftLog,
-    commit_index: LogIndex,
-    /// The local log is durable up to this index.
-    durable_index: LogIndex,
-    /// Entries up to this index were submitted for writing. Truncation lowers it.
-    submitted_index: LogIndex,
-    submitted_hard_state: HardState,
-    in_flight: Option<InFlightWrite>,
+    timer: ElectionTimer,
+    /// Present while the core is leader.
+    leader_state: Option<LeaderState>,
+    feature_level: FeatureLevel,
     /// As reported by the leader: some replica may lack the entries after this index. They are
     /// retained in case this replica becomes leader.
     needed_after: LogIndex,
-    /// Entries after this index can be read from disk, even if they are no longer in memory.
-    on_disk_after: LogIndex,
-    /// Replicas that need such entries, each with the last index that it has.
-    disk_reads: Vec<(ReplicaId, LogIndex)>,
-    /// Memberships by the index of their entry, from the oldest that a truncation could restore.
-    configs: Vec<(LogIndex, Membership)>,
-    /// This replica neither votes nor campaigns before this time.
-    no_vote_until: u64,
-    /// When this replica cast a vote that is not durable yet.
-    voted_at: Option<u64>,
-    /// Added to the election timeout, so that an election outlasts the writes of its votes.
-    vote_grace: u64,
-    /// The time spent waiting for a leader. A process pause adds only a bounded step.
-    election_elapsed: u64,
-    election_timeout: u64,
-    ticked_at: u64,
-    rng_state: u64,
     retained_bytes_max: u64,
-    outbox: Vec<(ReplicaId, Message)>,
-    /// Messages to send once all state that is pending now is durable.
-    after_write: Vec<(ReplicaId, Message)>,
     /// The leader has compacted the next entries that this replica needs, or will not send them
     /// again.
     needs_snapshot: bool,
-    /// See [`Raft::quarantine`].
+    /// See [`Consensus::quarantine`].
     is_quarantined: bool,
-    violation: Option<&'static str>,
 }
 
-impl Raft {
-    pub fn new(initial: InitialState, now: u64) -> Raft {
-        let InitialState {
-            id,
-            mut hard_state,
-            config,
-            log,
-            commit_index,
+impl Consensus {
+    pub fn new(initial: InitialState, now: u64) -> Result<Consensus> {
+        let InitialState { algorithm, feature_level, timeouts, seed, retained_bytes_max, .. } = initial;
+        let mut consensus = Consensus {
+            core: algorithm.start(ReplicaState::new(initial)).map_err(Error::invalid)?,
             timeouts,
-            seed: rng_state,
-            retained_bytes_max,
-        } = initial;
-        // Entries in the log came from a leader of their term, so the term is at least that.
-        if log.last().term > hard_state.term {
-            hard_state = HardState { term: log.last().term, vote: None };
-        }
-        let mut configs = vec![config];
-        let first = log.compacted().index.next();
-        for index in (first.max(configs[0].0.next()).0..=log.last_index().0).map(LogIndex) {
-            if let Some(Entry { payload: Payload::Membership(config), .. }) = log.entry(index) {
-                configs.push((index, config.clone()));
-            }
-        }
-        let is_sole_voter = configs.last().is_some_and(|(_, config)| config.is_sole_voter(id));
-        let last = log.last_index();
-        let mut raft = Raft {
-            id,
-            timeouts,
-            is_disk_slow: false,
-            hard_state,
-            role: Role::Follower { leader: None },
-            commit_index: commit_index.clamp(log.compacted().index, last),
-            durable_index: last,
-            submitted_index: last,
-            submitted_hard_state: hard_state,
-            log,
-            in_flight: None,
+            timer: ElectionTimer::new(timeouts, seed, now),
+            leader_state: None,
+            feature_level,
             needed_after: LogIndex::ZERO,
-            on_disk_after: LogIndex(u64::MAX),
-            disk_reads: Vec::new(),
-            configs,
-            no_vote_until: now,
-            voted_at: None,
-            vote_grace: 0,
-            election_elapsed: 0,
-            election_timeout: 0,
-            ticked_at: now,
-            rng_state,
             retained_bytes_max,
-            outbox: Vec::new(),
-            after_write: Vec::new(),
             needs_snapshot: false,
             is_quarantined: false,
-            violation: None,
         };
-        raft.withhold_votes(now, timeouts.election_min);
-        raft.reset_election_timer();
-        if is_sole_voter {
-            raft.election_timeout = 0;
+        consensus.withhold_votes(now, timeouts.election_min);
+        if consensus.is_sole_voter() {
+            consensus.timer.expire_within(0);
         }
-        raft
+        Ok(consensus)
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        self.config().is_sole_voter(self.id()) && self.quorum_config().is_sole_voter(self.id())
     }
 
     /// After startup, withholds votes for this long: the lease of a leader that this replica
     /// followed may still be valid.
     pub fn withhold_votes(&mut self, now: u64, period: u64) {
-        if !self.config().is_sole_voter(self.id) && !planted(Canary::VoteRightAfterRestart) {
-            self.no_vote_until = self.no_vote_until.max(now.saturating_add(period));
+        if !self.is_sole_voter() && !planted(Canary::VoteRightAfterRestart) {
+            self.timer.withhold_votes_until(now.saturating_add(period));
         }
     }
 
     /// Marks a replica that may have lost acknowledged entries or votes. From now on it sends
-    /// nothing, and it [needs a snapshot](Raft::needs_snapshot) once it hears from a leader.
+    /// nothing, and it [needs a snapshot](Consensus::needs_snapshot) once it hears from a leader.
     pub fn quarantine(&mut self) {
         self.is_quarantined = true;
     }
 
-    /// Advances the timers. Call it at the time that [`Raft::next_tick_at`] returns.
-    pub fn tick(&mut self, now: u64) {
-        // A suspended or paused replica received nothing, but the leader may still have been
-        // sending.
-        self.election_elapsed += now.saturating_sub(self.ticked_at).min(2 * self.timeouts.heartbeat_interval);
-        self.ticked_at = now;
-        match &self.role {
-            Role::Leader(_) => self.tick_leader(now),
-            Role::Follower { .. } | Role::PreCandidate { .. } | Role::Candidate { .. } => {
-                let is_due =
-                    self.election_elapsed >= self.election_timeout + self.vote_grace && now >= self.no_vote_until;
-                if is_due && self.voted_at.is_none() && !self.is_quarantined {
-                    self.start_pre_vote(now);
-                }
-            }
+    /// Calls the core, then updates the timers and the leader's state from what it did.
+    fn drive(&mut self, now: u64, call: impl FnOnce(&mut dyn Core)) {
+        let before = self.state().hard_state;
+        call(&mut *self.core);
+        let hard_state = self.state().hard_state;
+        if hard_state != before && hard_state.vote.is_some() {
+            self.timer.on_vote_cast(now);
+        }
+        if self.core.role() == Role::Leader {
+            self.update_leader_state(now);
+        } else if self.leader_state.take().is_some() {
+            self.timer.reset();
         }
     }
 
-    /// When [`Raft::tick`] must be called next.
-    pub fn next_tick_at(&self) -> u64 {
-        let next_heartbeat = self.ticked_at + self.timeouts.heartbeat_interval;
-        match &self.role {
-            Role::Leader(leader_state) => leader_state.next_tick_at().min(next_heartbeat),
-            _ if self.is_quarantined => next_heartbeat,
-            _ => (self.ticked_at
-                + (self.election_timeout + self.vote_grace).saturating_sub(self.election_elapsed).max(MS))
-            .min(next_heartbeat),
+    /// Advances the timers. Call it at the time that [`Consensus::next_tick_at`] returns.
+    pub fn tick(&mut self, now: u64) {
+        self.timer.advance(now);
+        self.drive(now, |core| core.tick(now));
+        if self.leader_state.is_some() {
+            self.tick_leader(now);
+        } else if self.timer.is_due(now) && !self.is_quarantined {
+            self.campaign(now);
         }
+    }
+
+    /// When [`Consensus::tick`] must be called next.
+    pub fn next_tick_at(&self) -> u64 {
+        let latest = self.timer.ticked_at() + self.timeouts.heartbeat_interval;
+        match &self.leader_state {
+            Some(leader_state) => leader_state.next_heartbeat_at.min(latest),
+            None if self.is_quarantined => latest,
+            None => self.timer.deadline().min(latest),
+        }
+    }
+
+    fn campaign(&mut self, now: u64) {
+        self.timer.reset();
+        let has_retired = planted(Canary::RetireBeforeCommit) && !self.config().is_voter(self.id());
+        if self.has_ambiguous_quorum() || has_retired {
+            self.step_down(now, self.term());
+        } else {
+            self.drive(now, |core| core.campaign(now));
+        }
+    }
+
+    fn step_down(&mut self, now: u64, term: Term) {
+        self.drive(now, |core| core.follow(term, None));
     }
 
     pub fn step(&mut self, now: u64, from: ReplicaId, message: Message) {
         if self.is_quarantined {
-            self.needs_snapshot |= matches!(message, Message::Heartbeat { term, .. } if term >= self.hard_state.term);
+            self.needs_snapshot |= matches!(message, Message::Heartbeat { term, .. } if term >= self.term());
             return;
         }
-        match message {
-            Message::PreVote { term, last } => self.on_pre_vote(now, from, term, last),
-            Message::RequestVote { term, last, is_transfer } => {
-                self.on_request_vote(now, from, term, last, is_transfer)
+        if !self.admit(now, from, &message) {
+            return;
+        }
+        let is_pre_vote = matches!(message, Message::PreVote { .. });
+        let is_accepted = matches!(message, Message::AppendAccepted { .. });
+        let queued = self.state().outbox.len();
+        self.drive(now, |core| core.step(now, from, message));
+        let is_granted = || matches!(self.state().outbox[queued..], [.., (_, Message::PreVoteGranted { .. })]);
+        if is_accepted {
+            self.maybe_send_timeout_now();
+        } else if is_pre_vote
+            && !is_granted()
+            && !self.timer.is_disk_slow
+            && matches!(self.core.role(), Role::Follower { .. })
+        {
+            // The sender lacks entries and has no leader either. If the third replica is down, only
+            // this one can win.
+            self.campaign(now);
+        }
+    }
+
+    /// Applies a message to the timers and leases. Returns whether the core may see it.
+    fn admit(&mut self, now: u64, from: ReplicaId, message: &Message) -> bool {
+        match *message {
+            Message::PreVote { term, .. } => {
+                !self.must_withhold_vote(now)
+                    && !self.timer.is_writing_vote()
+                    && self.check_term(from, Term(term.0.saturating_sub(1)))
             }
-            Message::PreVoteGranted { term } => self.on_pre_vote_granted(now, from, term),
-            Message::VoteGranted { term } => self.on_vote_granted(now, from, term),
-            Message::StaleTerm { term } => self.observe_term(term),
-            Message::TimeoutNow { term } => self.on_timeout_now(now, from, term),
+            Message::PreVoteGranted { term } => term == self.state().next_term(),
+            Message::RequestVote { term, last, is_transfer, .. } => {
+                self.break_tie(term, (self.log().last(), self.id()) > (last, from));
+                (is_transfer || !self.must_withhold_vote(now)) && self.check_term(from, term)
+            }
+            Message::Prepare { term, is_transfer } => {
+                self.break_tie(term, self.id() > from);
+                (is_transfer || !self.must_withhold_vote(now)) && self.check_term(from, term)
+            }
+            Message::TimeoutNow { term } => {
+                term == self.term() && self.leader() == Some(from) && !self.has_ambiguous_quorum()
+            }
             Message::Heartbeat { term, sent_at, commit_index, needed_after } => {
-                if self.accept_leader(now, from, term) {
-                    self.on_heartbeat(from, sent_at, commit_index, needed_after);
+                if !self.accept_leader(now, from, term) {
+                    return false;
                 }
+                // A heartbeat's commit index never exceeds what this replica has acknowledged. If
+                // the log is shorter, the directory was rolled back, and its promises are lost too.
+                if commit_index > self.log().last_index() && !planted(Canary::KeepIdAfterRollback) {
+                    (self.is_quarantined, self.needs_snapshot) = (true, true);
+                    return false;
+                }
+                self.needed_after = needed_after;
+                self.send(from, Message::HeartbeatReply { term, sent_at, no_vote: self.timeouts.election_min });
+                true
             }
-            Message::AppendEntries { term, prev, commit_index, entries } => {
-                if self.accept_leader(now, from, term) {
-                    self.on_append_entries(from, prev, commit_index, entries);
-                }
+            Message::AppendEntries { term, prev, .. } => {
+                let is_accepted = self.accept_leader(now, from, term);
+                self.needs_snapshot &= !(is_accepted && self.state().matches(prev));
+                is_accepted
             }
             Message::LogCompacted { term, compacted } => {
                 if self.accept_leader(now, from, term) {
-                    self.needs_snapshot = compacted.index > self.commit_index && !self.log.contains(compacted);
+                    self.needs_snapshot = !self.state().matches(compacted);
                 }
+                false
             }
-            Message::HeartbeatReply { term, sent_at, no_vote } => {
-                self.on_heartbeat_reply(now, from, term, sent_at, no_vote)
+            Message::HeartbeatReply { term, sent_at, no_vote } if self.leader_term() == Some(term) => {
+                self.on_heartbeat_reply(now, from, sent_at, no_vote);
+                true
             }
-            Message::AppendAccepted { term, through } => self.on_append_accepted(now, from, term, through),
-            Message::AppendRejected { term, rejected, hint } => {
-                self.on_append_rejected(now, from, term, rejected, hint)
+            Message::AppendAccepted { term, through }
+                if self.leader_term() == Some(term) && through > self.log().last_index() =>
+            {
+                self.core.state_mut().violation =
+                    Some("a follower acknowledged entries that are not in the leader's log");
+                false
+            }
+            Message::StaleTerm { term }
+            | Message::VoteGranted { term }
+            | Message::VoteRejected { term, .. }
+            | Message::Promise { term, .. }
+            | Message::Fetch { term, .. }
+            | Message::Suffix { term, .. }
+            | Message::HeartbeatReply { term, .. }
+            | Message::AppendAccepted { term, .. }
+            | Message::AppendRejected { term, .. } => {
+                if term > self.term() {
+                    self.step_down(now, term);
+                }
+                term == self.term()
             }
         }
     }
 
-    /// Whether [`Raft::take_write`] would return a request.
+    /// Whether a lease that this replica supported may still be valid. A leader's own lease ends
+    /// when it steps down.
+    fn must_withhold_vote(&self, now: u64) -> bool {
+        self.timer.withholds_votes(now) || self.leader_state.is_some()
+    }
+
+    /// Whether the sender's term is not outdated. If it is, the sender is told.
+    fn check_term(&mut self, from: ReplicaId, term: Term) -> bool {
+        if term < self.term() {
+            self.send(from, Message::StaleTerm { term: self.term() });
+        }
+        term >= self.term()
+    }
+
+    /// Of two candidates in one term neither wins if the third replica is down, so one of them
+    /// retries after a heartbeat interval.
+    fn break_tie(&mut self, term: Term, is_preferred: bool) {
+        if is_preferred && term == self.term() && self.core.role() == Role::Candidate && !self.timer.is_disk_slow {
+            self.timer.expire_within(self.timeouts.heartbeat_interval);
+        }
+    }
+
+    /// Whether a message is from the current leader. If so, this replica becomes its follower.
+    fn accept_leader(&mut self, now: u64, from: ReplicaId, term: Term) -> bool {
+        if !self.check_term(from, term) {
+            return false;
+        }
+        if self.leader_term() == Some(term) {
+            self.core.state_mut().violation = Some("two replicas are leader in the same term");
+            return false;
+        }
+        if (self.term(), self.leader()) != (term, Some(from)) {
+            self.drive(now, |core| core.follow(term, Some(from)));
+        }
+        self.timer.on_leader_contact(now);
+        true
+    }
+
+    fn state(&self) -> &ReplicaState {
+        self.core.state()
+    }
+
+    fn send(&mut self, to: ReplicaId, message: Message) {
+        self.core.state_mut().send(to, message);
+    }
+
+    /// Whether [`Consensus::take_write`] would return a request.
     pub fn has_pending_write(&self) -> bool {
-        let is_new = self.hard_state != self.submitted_hard_state
-            || self.submitted_index < self.log.last_index()
-            || !self.after_write.is_empty();
-        is_new && self.in_flight.is_none()
+        self.state().has_pending_write()
     }
 
     /// Returns the next state to persist, unless a write is in flight or nothing is pending.
     pub fn take_write(&mut self) -> Option<WriteRequest> {
-        if !self.has_pending_write() {
-            return None;
-        }
-        let hard_state = (self.hard_state != self.submitted_hard_state).then_some(self.hard_state);
-        let entries = self.log.entries_after(self.submitted_index, WRITE_BYTES_MAX);
-        let prev =
-            LogId { term: self.log.term_at(self.submitted_index).unwrap_or_default(), index: self.submitted_index };
-        self.submitted_index = LogIndex(self.submitted_index.0 + entries.len() as u64);
-        self.submitted_hard_state = self.hard_state;
-        // Acknowledgements of later entries wait for the write of those entries.
-        let after_write = std::mem::take(&mut self.after_write);
-        let (on_durable, after_write) =
-            after_write.into_iter().partition(|(_, message)| self.is_covered_by_write(message));
-        self.after_write = after_write;
-        self.in_flight = Some(InFlightWrite { hard_state: self.hard_state, through: self.submitted_index, on_durable });
-        Some(WriteRequest { hard_state, prev, entries, commit_index: self.commit_index })
+        self.core.state_mut().take_write()
     }
 
-    /// Whether a message acknowledges only entries that were submitted for writing.
-    fn is_covered_by_write(&self, message: &Message) -> bool {
-        !matches!(message, Message::AppendAccepted { through, .. } if *through > self.submitted_index)
-    }
-
-    /// Reports that the request from [`Raft::take_write`] is durable.
+    /// Reports that the request from [`Consensus::take_write`] is durable.
     pub fn on_write_durable(&mut self, now: u64) {
-        let Some(in_flight) = self.in_flight.take() else { return };
-        self.durable_index = self.durable_index.max(in_flight.through);
-        self.outbox.extend(in_flight.on_durable);
-        if in_flight.hard_state == self.hard_state {
-            self.on_hard_state_durable(now);
+        if !self.core.state_mut().finish_write() {
+            return;
         }
-        self.maybe_commit(now);
+        if self.state().is_vote_durable() {
+            self.timer.on_vote_durable(now);
+        }
+        self.drive(now, |core| core.on_write_durable(now));
     }
 
     /// Takes the messages to send now, in order.
     pub fn take_messages(&mut self) -> Vec<(ReplicaId, Message)> {
-        std::mem::take(&mut self.outbox)
+        std::mem::take(&mut self.core.state_mut().outbox)
+    }
+
+    /// Whether [`Consensus::take_disk_read`] would return a request.
+    pub fn has_disk_reads(&self) -> bool {
+        !self.state().disk_reads.is_empty()
+    }
+
+    /// A follower that waits for entries from disk, and the index after which to read them.
+    pub fn take_disk_read(&mut self) -> Option<(ReplicaId, LogIndex)> {
+        self.has_disk_reads().then(|| self.core.state_mut().disk_reads.remove(0))
+    }
+
+    /// Sends entries that were read from disk for a follower. They are committed, so they are valid
+    /// in any term.
+    pub fn send_disk_entries(&mut self, now: u64, id: ReplicaId, prev: LogId, entries: Vec<Entry>) {
+        if let Some(term) = self.leader_term()
+            && self.core.on_disk_read(now, id, prev.index)
+        {
+            self.send(id, Message::AppendEntries { term, prev, commit_index: self.commit_index(), entries });
+        }
     }
 
     /// Compacts the in-memory log up to `through`, limited to committed and durable entries.
     /// Entries that a lagging replica needs are retained unless they are too large. So are entries
     /// after `pinned_after`, for a snapshot transfer.
     pub fn compact_log(&mut self, through: LogIndex, pinned_after: LogIndex) {
-        let through = through.min(self.commit_index).min(self.durable_index);
+        let through =
+            through.min(self.state().commit_index).min(self.state().durable_index).min(self.core.membership_index());
         let limit = |from: LogIndex| {
-            let fits = self.log.size_between(from, through) <= self.retained_bytes_max;
+            let fits = self.state().log.size_between(from, through) <= self.retained_bytes_max;
             if fits { through.min(from) } else { through }
         };
         let through = limit(self.needed_after()).min(limit(pinned_after));
-        self.log.compact(through);
-        let compacted = self.log.compacted().index;
-        let effective = self.configs.partition_point(|(index, _)| *index <= compacted);
-        self.configs.drain(..effective.saturating_sub(1));
+        self.core.state_mut().compact(through);
     }
 
     /// Some replica may lack the entries after this index.
@@ -413,66 +379,75 @@ impl Raft {
 
     /// Sets the index after which entries can be read from disk. `None`: none can.
     pub fn set_on_disk_after(&mut self, on_disk_after: Option<LogIndex>) {
-        self.on_disk_after = on_disk_after.unwrap_or(LogIndex(u64::MAX));
+        self.core.state_mut().on_disk_after = on_disk_after.unwrap_or(LogIndex(u64::MAX));
     }
 
     /// Entries after this index can be sent, from memory or from disk.
     pub fn retained_after(&self) -> LogIndex {
-        self.on_disk_after.min(self.log.compacted().index)
+        self.state().retained_after()
     }
 
     /// Sets whether this replica's disk is too slow for a leader. If so, it campaigns later than
     /// the others.
     pub fn set_disk_slow(&mut self, _now: u64, is_disk_slow: bool) {
-        self.is_disk_slow = is_disk_slow;
+        self.timer.is_disk_slow = is_disk_slow;
     }
 
     pub fn id(&self) -> ReplicaId {
-        self.id
+        self.state().id
     }
 
     pub fn term(&self) -> Term {
-        self.hard_state.term
+        self.state().hard_state.term
     }
 
     pub fn log(&self) -> &RaftLog {
-        &self.log
+        &self.state().log
     }
 
     pub fn commit_index(&self) -> LogIndex {
-        self.commit_index
+        self.state().commit_index
     }
 
     pub fn durable_index(&self) -> LogIndex {
-        self.durable_index
+        self.state().durable_index
     }
 
     /// The latest membership in the log, committed or not.
     pub fn config(&self) -> &Membership {
-        &self.configs.last().expect("there is always a membership").1
+        self.state().config()
     }
 
     /// The membership as of this index, and the index of its entry.
     pub fn config_at(&self, index: LogIndex) -> &(LogIndex, Membership) {
-        let later = self.configs.partition_point(|(at, _)| *at <= index);
-        &self.configs[later.saturating_sub(1)]
+        self.state().config_at(index)
+    }
+
+    /// The membership whose quorums count now.
+    pub fn quorum_config(&self) -> &Membership {
+        &self.config_at(self.core.membership_index()).1
+    }
+
+    /// A member, including one whose removal has not taken effect yet.
+    pub fn member(&self, id: ReplicaId) -> Option<&Member> {
+        self.config().member(id).or_else(|| self.quorum_config().member(id))
     }
 
     pub fn leader(&self) -> Option<ReplicaId> {
-        match &self.role {
-            Role::Follower { leader } => *leader,
-            Role::Leader(_) => Some(self.id),
-            Role::PreCandidate { .. } | Role::Candidate { .. } => None,
+        match self.core.role() {
+            Role::Follower { leader } => leader,
+            Role::Leader => Some(self.id()),
+            Role::PreCandidate | Role::Candidate => None,
         }
     }
 
     /// The term in which this replica is leader, even if it may not serve yet.
     pub fn leader_term(&self) -> Option<Term> {
-        matches!(self.role, Role::Leader(_)).then_some(self.hard_state.term)
+        self.leader_state.as_ref().map(|_| self.term())
     }
 
     pub fn leader_state(&self) -> Option<&LeaderState> {
-        if let Role::Leader(leader_state) = &self.role { Some(leader_state) } else { None }
+        self.leader_state.as_ref()
     }
 
     /// Whether this replica lacks entries that its leader has compacted, or has lost entries that
@@ -481,40 +456,9 @@ impl Raft {
         self.needs_snapshot
     }
 
-    /// The Raft invariant that was violated, if any, as by messages of another group. The replica
+    /// The invariant that was violated, if any, as by messages of another group. The replica
     /// must then stop.
     pub fn violation(&self) -> Option<&'static str> {
-        self.violation
-    }
-
-    fn reset_election_timer(&mut self) {
-        // SplitMix64.
-        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut random = (self.rng_state ^ (self.rng_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        random = (random ^ (random >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        self.election_timeout = self.timeouts.election_min
-            + (random ^ (random >> 31)) % (self.timeouts.election_max - self.timeouts.election_min);
-        if self.is_disk_slow {
-            self.election_timeout += self.timeouts.election_max;
-        }
-        (self.election_elapsed, self.vote_grace) = (0, 0);
-    }
-
-    /// Becomes a follower if `term` is newer. The leader of that term will announce itself.
-    fn observe_term(&mut self, term: Term) {
-        if term > self.hard_state.term {
-            self.hard_state = HardState { term, vote: None };
-            self.become_follower(None);
-        }
-    }
-
-    fn become_follower(&mut self, leader: Option<ReplicaId>) {
-        if matches!(self.role, Role::Leader(_)) {
-            self.reset_election_timer();
-        }
-        self.role = Role::Follower { leader };
+        self.state().violation
     }
 }
-
-/// The maximum size of the entries in one write.
-const WRITE_BYTES_MAX: u64 = 16 << 20;

@@ -4,28 +4,28 @@
 //! This runs on the state machine alone, since the window is a single message.
 
 use corering_engine::raft::protocol::{
-    Entry, HardState, InitialState, Membership, Message, Payload, Raft, RaftLog, Timeouts,
+    Consensus, Entry, HardState, InitialState, Membership, Message, Payload, RaftLog, Timeouts,
 };
-use corering_engine::raft::{LogId, LogIndex, Member, Members, ReplicaId};
+use corering_engine::raft::{FeatureLevel, LogId, LogIndex, Member, Members, ReplicaId};
 use corering_engine::runtime::peers::NodeId;
 
-use crate::consensus::options;
+use crate::consensus::{algorithm_of, options};
 use crate::support::for_each_seed;
 
 pub const SEEDS: u64 = 8;
 const STEP_NS: u64 = 10_000_000;
-const LEADER: u64 = 0;
-const DEMOTED: u64 = 2;
-const PROMOTED: u64 = 3;
+const LEADER: u64 = 1;
+const DEMOTED: u64 = 3;
+const PROMOTED: u64 = 4;
 
 fn members(learner: u64) -> Members {
-    (0..4)
+    (1..=4)
         .map(|id| Member { id: ReplicaId(id), node: NodeId(id as u16), is_voter: id != learner, metadata: [].into() })
         .collect()
 }
 
 /// Completes writes and delivers messages until nothing is left.
-fn exchange(replicas: &mut [Raft], now: u64, arrives: impl Fn(ReplicaId, ReplicaId, &Message) -> bool) {
+fn exchange(replicas: &mut [Consensus], now: u64, arrives: impl Fn(ReplicaId, ReplicaId, &Message) -> bool) {
     loop {
         let mut messages = Vec::new();
         for replica in replicas.iter_mut() {
@@ -38,7 +38,7 @@ fn exchange(replicas: &mut [Raft], now: u64, arrives: impl Fn(ReplicaId, Replica
             return;
         }
         for (from, to, message) in messages.into_iter().filter(|(from, to, message)| arrives(*from, *to, message)) {
-            replicas[to.0 as usize].step(now, from, message);
+            replicas[to.0 as usize - 1].step(now, from, message);
         }
     }
 }
@@ -51,6 +51,8 @@ fn leaves_joint_consensus(message: &Message) -> bool {
 pub fn run(seed: u64) -> Result<(), String> {
     let start = |id| InitialState {
         id: ReplicaId(id),
+        algorithm: algorithm_of(seed),
+        feature_level: FeatureLevel::CURRENT,
         hard_state: HardState::default(),
         config: (LogIndex::ZERO, Membership::new(members(PROMOTED))),
         log: RaftLog::starting_after(LogId::default()),
@@ -59,13 +61,13 @@ pub fn run(seed: u64) -> Result<(), String> {
         seed: seed << 8 | id,
         retained_bytes_max: 0,
     };
-    let mut replicas: Vec<Raft> = (0..4).map(|id| Raft::new(start(id), 0)).collect();
+    let mut replicas: Vec<Consensus> = (1..=4).map(|id| Consensus::new(start(id), 0).unwrap()).collect();
     let mut times = (1..).map(|step| step * STEP_NS);
     for now in times.by_ref().take(100) {
-        replicas[LEADER as usize].tick(now);
+        replicas[LEADER as usize - 1].tick(now);
         exchange(&mut replicas, now, |_, _, _| true);
     }
-    let (now, leader) = (times.next().expect("the iterator is endless"), &mut replicas[LEADER as usize]);
+    let (now, leader) = (times.next().expect("the iterator is endless"), &mut replicas[LEADER as usize - 1]);
     let joint = leader.change_members(now, leader.term(), members(DEMOTED)).map_err(|refused| refused.to_string())?;
     exchange(&mut replicas, now, |_, to, message| to.0 == DEMOTED || !leaves_joint_consensus(message));
     let lengths: Vec<u64> = replicas.iter().map(|replica| replica.log().last_index().0 - joint.index.0).collect();
