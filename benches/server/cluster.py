@@ -204,6 +204,7 @@ class Ours(Cluster):
     writer = RespWriter
     # The node closes the connection when the leader changes.
     retry_s = 5.0
+    start_arguments: Sequence[str] = ()
 
     def command(self, node: int) -> Sequence[object]:
         ports = ["--port", self.ports[node], "--cluster-port", self.peer_ports[node]]
@@ -214,7 +215,7 @@ class Ours(Cluster):
 
     def found(self) -> None:
         self.start(0)
-        invitation = self.until(lambda: self.ask(0, "CLUSTER", "START")).strip()
+        invitation = self.until(lambda: self.ask(0, "CLUSTER", "START", *self.start_arguments)).strip()
         for node in range(1, NODES):
             self.start(node, "--join", invitation)
 
@@ -223,6 +224,11 @@ class Ours(Cluster):
         whole = {int(port): does for port, does in re.findall(r":(\d+)\nversion\n.*\ndoes\n(leads|votes)\nbehind\n0\n", status)}
         roles = [whole.get(port) for port in self.ports]
         return roles.index("leads") if all(roles) else None
+
+
+class OursWithPaxos(Ours):
+    name = "Corering with Paxos"
+    start_arguments = ("CONSENSUS", "paxos")
 
 
 class Etcd(Cluster):
@@ -322,9 +328,11 @@ def puts(options: argparse.Namespace) -> Rows:
     rounds. The client is one Python thread: near 100 % CPU it is the bottleneck. The lower bound is three processes that each write a
     block and reply once two have written it, without TLS."""
     yield ["writers", "node", "cluster", "puts/s", "p50, us", "p99, us", "client CPU", "ratio to etcd"]
-    with running(Ours, options.program) as ours, running(Etcd, options.program) as etcd, running(Floor, options.program) as floor:
+    kinds: Sequence[type[Cluster]] = (Ours, OursWithPaxos, Etcd, Floor)
+    with ExitStack() as stack:
+        ours, paxos, etcd, floor = (stack.enter_context(running(kind, options.program)) for kind in kinds)
         for writers, place in ((1, "the leader"), (1, "a follower"), (64, "the leader")):
-            rounds: dict[Cluster, list[tuple[float, ...]]] = {ours: [], etcd: []}
+            rounds: dict[Cluster, list[tuple[float, ...]]] = {ours: [], paxos: [], etcd: []}
             if (writers, place) == (1, "the leader"):
                 rounds[floor] = []
             for cluster in [*rounds] * ROUNDS:
@@ -372,7 +380,7 @@ def take_overs(options: argparse.Namespace) -> Rows:
     starts after 0.35 to 0.7 s in Corering, and after 1 to 2 s in etcd."""
     yield ["signal to leader", "cluster", "failovers", "p50", "p90", "p99", "max"]
     for loss in (signal.SIGKILL, signal.SIGSTOP):
-        for kind in (Ours, Etcd):
+        for kind in (Ours, OursWithPaxos, Etcd):
             with running(kind, options.program) as cluster:
                 pauses = [take_over(cluster, loss) for _ in range(options.take_overs)]
             yield [loss.name, kind.name, str(len(pauses)), *(f"{percentile(pauses, percent):.2f}" for percent in (50, 90, 99, 100))]

@@ -101,6 +101,7 @@ class Servers(ABC):
 class Ours(Servers):
     name = "Corering"
     holds = OurHolds
+    start_arguments: Sequence[str] = ()
     # The node closes the connection when the leader changes.
     retry_s = PATIENCE_S
 
@@ -111,7 +112,7 @@ class Ours(Servers):
 
     async def found(self) -> None:
         self.start(0)
-        invitation = await self.until(lambda: self.ask(0, PORT, "CLUSTER", "START"))
+        invitation = await self.until(lambda: self.ask(0, PORT, "CLUSTER", "START", *self.start_arguments))
         for node in range(1, NODES):
             self.start(node, "--join", invitation)
 
@@ -123,6 +124,11 @@ class Ours(Servers):
         known = [nodes.get(f"{host.address}:{PORT}") for host in self.hosts]
         near = [node["does"] for node in known if node and node["does"] != "follows" and node["behind"] in range(10)]
         return near.index("leads") if len(near) == NODES else None
+
+
+class OursWithPaxos(Ours):
+    name = "Corering with Paxos"
+    start_arguments = ("CONSENSUS", "paxos")
 
 
 class Sentinels(Servers):
@@ -291,9 +297,10 @@ async def run(kind: type[Servers], first: int, program: Path, disturb: Disturb, 
 
 
 async def report(options: argparse.Namespace) -> int:
+    kind = OursWithPaxos if options.consensus == "paxos" else Ours
     runs = [
-        run(Ours, 1, options.program, partial(lose_leaders, options.take_overs), options.judges),
-        run(Ours, 21, options.program, partial(have_chaos, options.chaos_minutes), options.judges, CHAOS_PAUSE_S),
+        run(kind, 1, options.program, partial(lose_leaders, options.take_overs), options.judges),
+        run(kind, 21, options.program, partial(have_chaos, options.chaos_minutes), options.judges, CHAOS_PAUSE_S),
         run(Sentinels, 11, options.program, partial(lose_leaders, options.redis_take_overs), None),
     ]
     *ours, theirs = await asyncio.gather(*runs)
@@ -315,6 +322,7 @@ async def report(options: argparse.Namespace) -> int:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--program", type=Path, default=BUILT, help="the Corering daemon [default: the release build]")
+    parser.add_argument("--consensus", choices=("raft", "paxos"), default="raft", help="Corering's algorithm [default: raft]")
     parser.add_argument("--take-overs", type=int, default=2000, help="Corering failovers, just over 1 s each [default: 2000]")
     parser.add_argument("--redis-take-overs", type=int, default=30, help="Redis failovers, about 20 s each [default: 30]")
     parser.add_argument("--chaos-minutes", type=float, default=60, help="duration of `corering chaos`, on its own cluster [default: 60]")

@@ -1,0 +1,70 @@
+"""Upgrades a cluster of release 0.1.0 node by node while 100 clients write, with failovers while the versions are mixed.
+
+    python3 benches/server/upgrade.py RELEASED [--program FILE]
+
+RELEASED is a daemon built from commit 2d3b80d. Needs what losses.py needs, except Redis. Exits with status 1 if a check fails.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+from collections import Counter
+from functools import partial
+from pathlib import Path
+
+from cluster import NODES, READY_S
+from hosts import enter_own_network
+from losses import FAULTS, LOSSES, PORT, Ours, Outcome, Servers, run, take_over
+from servers import BUILT, print_table
+
+
+async def reports_upgrade(servers: Servers, expected: bool) -> bool | None:
+    """Returns true once the leader's warning that members cannot change is there, or gone, as expected."""
+    return ("members cannot change" in str(await servers.ask(0, PORT, "CLUSTER", "STATUS"))) == expected or None
+
+
+async def upgrade(program: Path, servers: Servers, _: Outcome) -> str:
+    programs = [servers.program] * NODES
+    failovers: Counter[str] = Counter()
+
+    async def await_leader(node: int) -> int | None:
+        if await servers.leader() == node:
+            return node
+        await servers.ask(0, PORT, "CLUSTER", "LEAD", node)
+        return None
+
+    for node in range(NODES):
+        await servers.until(servers.leader)
+        servers.servers[node].terminate()
+        assert await asyncio.to_thread(servers.servers[node].wait, READY_S) == 0, f"node {node} did not stop cleanly"
+        servers.program = programs[node] = program
+        servers.start(node)
+        await servers.until(partial(servers.ask, node, PORT, "SET", "probe", 1))
+        # Each node fails as the leader in each way.
+        for leader in range(NODES):
+            for loss in LOSSES:
+                await servers.until(partial(await_leader, leader), pause_s=0.5)
+                await servers.until(partial(reports_upgrade, servers, leader <= node < NODES - 1))
+                # A killed leader restarts with its own version.
+                servers.program = programs[leader]
+                await take_over(servers, loss)
+                successor = await servers.until(servers.leader)
+                failovers[" to ".join("new" if at <= node else "old" for at in (leader, successor))] += 1
+    return "failovers: " + ", ".join(f"{count} {kind}" for kind, count in sorted(failovers.items()))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("released", type=Path, help="the daemon of release 0.1.0")
+    parser.add_argument("--program", type=Path, default=BUILT, help="the new daemon [default: the release build]")
+    options = parser.parse_args()
+    enter_own_network()
+    outcome = asyncio.run(run(Ours, 1, options.released, partial(upgrade, options.program), None))
+    print_table([["system", "injected faults", "acknowledged writes", *FAULTS], outcome.faults])
+    sys.exit(int(outcome.is_wrong))
+
+
+if __name__ == "__main__":
+    main()
