@@ -342,7 +342,11 @@ async fn transfer_leadership(group: &TestCluster, node: &RaftNode, executor: &Rc
         }
         executor.sleep(MS).await;
     }
-    if node.transfer_leadership(term, None).is_ok() && !group.rng.borrow_mut().one_in(3) {
+    // The faults may have ended meanwhile, and nothing would heal this partition.
+    if group.transfers_leadership.get()
+        && node.transfer_leadership(term, None).is_ok()
+        && !group.rng.borrow_mut().one_in(3)
+    {
         group.drop_frames_to(NodeId(here));
     }
 }
