@@ -3,12 +3,13 @@
 //! Guards: readers take no lock. Concurrent updates of one bucket may lose or misattribute an
 //! access, which only affects the choice of a victim.
 
-use std::hint::select_unpredictable;
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
 
 use corering_base::prefetch::prefetch;
+
+use super::tags;
 
 /// Entries per bucket, which is one cache line.
 const WAYS: usize = 5;
@@ -52,26 +53,26 @@ impl Access {
     }
 
     /// The count, halved for each period up to that of `clock`.
-    #[inline]
+    #[inline(always)]
     fn count_at(self, clock: u64) -> u64 {
         self.count() >> ((clock >> PERIOD_SHIFT).wrapping_sub(self.0 >> PERIOD_SHIFT) % PERIODS)
     }
 }
 
 #[derive(Default)]
-#[repr(align(64))]
+#[repr(C, align(64))]
 struct Bucket {
-    accesses: [AtomicU64; WAYS],
     /// The low half of each key's hash, which also selects the bucket.
     tags: [AtomicU32; WAYS],
+    accesses: [AtomicU64; WAYS],
 }
 
 impl Bucket {
-    #[inline]
+    #[inline(always)]
     fn find(&self, tag: u32) -> Option<&AtomicU64> {
-        // A branch would be mispredicted for every other key.
-        let select = |found, way: usize| select_unpredictable(self.tags[way].load(Relaxed) == tag, way, found);
-        self.accesses.get((0..WAYS).fold(WAYS, select))
+        let [first @ .., _] = &self.tags;
+        let way = tags::position(first, tag);
+        (self.tags[way].load(Relaxed) == tag).then(|| &self.accesses[way])
     }
 
     /// Replaces the oldest entry that is not resident, or else the oldest.
@@ -96,11 +97,16 @@ pub(crate) struct PendingUse<'a> {
 
 impl PendingUse<'_> {
     /// The key may not exist, so a new entry is not resident.
-    #[inline]
+    #[inline(always)]
     pub fn record(self) {
         let PendingUse { bucket, tag, clock } = self;
         let Some(entry) = bucket.find(tag) else { return bucket.insert(tag, clock | 1) };
         let old = entry.load(Relaxed);
+        // Usually the key is resident, its period is the current one, and its count can grow.
+        let state = (old ^ clock) % (1 << TICK_SHIFT);
+        if (RESIDENT..RESIDENT | COUNT_MAX).contains(&state) {
+            return entry.store(clock + state + 1, Relaxed);
+        }
         let new = clock | RESIDENT | (Access(old).count_at(clock) + 1).min(COUNT_MAX);
         // The hottest keys have saturated counts, so their cache lines stay shared between cores.
         if new != old {
@@ -117,7 +123,7 @@ struct Partition {
 }
 
 impl Partition {
-    #[inline]
+    #[inline(always)]
     fn buckets(&self) -> Option<&[Bucket]> {
         self.tables.get(self.level.load(Acquire))?.get().map(|buckets| &**buckets)
     }
@@ -170,7 +176,7 @@ impl AccessTable {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn bucket(&self, hash: u64) -> Option<&Bucket> {
         let partition = ((hash >> 32) * self.partitions.len() as u64) >> 32;
         let buckets = self.partitions.get(partition as usize)?.buckets()?;
@@ -186,7 +192,7 @@ impl AccessTable {
     }
 
     /// Prefetches a key's bucket.
-    #[inline]
+    #[inline(always)]
     pub fn begin_use(&self, hash: u64) -> Option<PendingUse<'_>> {
         let bucket = self.bucket(hash)?;
         prefetch(std::ptr::from_ref(bucket).cast());

@@ -15,6 +15,7 @@ mod ledger;
 mod measure;
 pub(crate) mod meter;
 mod pages;
+mod tags;
 mod usage;
 
 use std::ops::Range;
