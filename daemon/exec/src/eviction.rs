@@ -28,19 +28,24 @@ fn shared_limit(settings: &Settings) -> Option<CacheLimit> {
 /// A database that has a limit: its own, or `maxmemory`.
 pub struct DatabaseCache {
     pub database: u16,
+    /// The name of a keyspace that a program has created.
+    pub name: Option<Vec<u8>>,
     pub limit: CacheLimit,
     pub stats: CacheStats,
 }
 
-/// Lists the databases that have a limit. Those that only share `maxmemory` are omitted while they
-/// are unused, except database 0.
+/// Lists the databases and other keyspaces that have a limit. Those that only share `maxmemory` are
+/// omitted while they are unused, except database 0.
 pub fn database_caches(client: &Client) -> Result<Vec<DatabaseCache>, Error> {
     let mut caches = Vec::new();
-    for database in 0..DATABASES {
+    let others = client.cache_limits()?.split_off(&Keyspace(DATABASES));
+    let names = if others.is_empty() { Vec::new() } else { client.keyspaces()? };
+    for database in (0..DATABASES).chain(others.keys().map(|keyspace| keyspace.0)) {
+        let name = names.iter().find(|(_, keyspace)| keyspace.0 == database).map(|(name, _)| name.clone());
         let stats = client.cache_stats(Keyspace(database))?;
         let is_listed = !stats.is_shared || database == 0 || stats.keys + stats.evicted_keys + stats.refused_writes > 0;
         let limit = stats.limit.filter(|limit| is_listed && limit.bytes != UNLIMITED);
-        caches.extend(limit.map(|limit| DatabaseCache { database, limit, stats }));
+        caches.extend(limit.map(|limit| DatabaseCache { database, name, limit, stats }));
     }
     Ok(caches)
 }

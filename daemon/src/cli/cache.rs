@@ -28,8 +28,10 @@ fn format_cache(cache: &Value) -> String {
     let names = ["db", "used-bytes", "limit-bytes", "keys", "evicted-keys", "refused-writes", "shared", "measuring"];
     let [db, used, limit, keys, evicted, refused, shared, measuring] =
         names.map(|name| field(cache, name).as_integer().unwrap_or(0));
+    let name = field(cache, "name");
+    let name = name.as_bytes().map(|_| format!(" ({})", printable(name))).unwrap_or_default();
     format!(
-        "db {db}: {used} of {limit} bytes ({:.1} %{}), {}, {keys} keys, {evicted} evicted, {refused} writes refused{}\n",
+        "db {db}{name}: {used} of {limit} bytes ({:.1} %{}), {}, {keys} keys, {evicted} evicted, {refused} writes refused{}\n",
         used as f64 * 100.0 / limit as f64,
         if shared == 1 { " of the shared maxmemory" } else { "" },
         printable(field(cache, "policy")),

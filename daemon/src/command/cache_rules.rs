@@ -4,6 +4,7 @@
 //! Guards: a command is refused before it starts, so an EXEC or a script is never cut off after its
 //! first write.
 
+use corering_engine::Keyspace;
 use corering_exec::errors::CommandResult;
 use corering_resp::Request;
 use corering_types::args::parse_database;
@@ -79,11 +80,10 @@ fn apply_in_general(session: &Session, entry: &CommandEntry, request: Request<'_
     let is_select = |index: u32| table::entry_at(index).is_some_and(|entry| entry.command.name == "select");
     // After a queued SELECT, only EXEC knows the database.
     if origin == Origin::Request
-        && !client.cache_admits(keyspace, 0)
-        && needs_space(session, entry, request)
+        && is_refused(session, keyspace, entry, request)
         && !session.queued().iter().any(|(index, _)| is_select(*index))
     {
-        client.check_cache_space(keyspace)?;
+        client.refuse_cache_write(keyspace)?;
     }
     let touches = || !session.info().has(ClientFlags::NO_TOUCH) || entry.command.name == "touch";
     if entry.read_keys != ReadKeys::None && !session.is_queueing() && touches() {
@@ -91,6 +91,19 @@ fn apply_in_general(session: &Session, entry: &CommandEntry, request: Request<'_
         specs.flat_map(|spec| spec.positions(request)).for_each(|at| client.touch(keyspace, request.arg(at)));
     }
     Ok(())
+}
+
+/// Whether a command needs space that no eviction can free. One that is larger than the whole limit
+/// would first evict all other keys, and then its own.
+fn is_refused(session: &Session, keyspace: Keyspace, entry: &CommandEntry, request: Request<'_>) -> bool {
+    let client = session.client();
+    let exceeds = |limit: u64| {
+        request.extent() as u64 > limit
+            && !script::runs_script(entry)
+            && request.skip(1).iter().map(|arg| arg.len() as u64).sum::<u64>() > limit
+    };
+    (!client.cache_admits(keyspace, 0) || client.cache_limit(keyspace).is_some_and(|limit| exceeds(limit.bytes)))
+        && needs_space(session, entry, request)
 }
 
 /// Whether a full database refuses the command.
@@ -111,11 +124,8 @@ pub fn check_space<'a>(
     for (entry, request) in commands {
         if entry.command.name == "select" {
             keyspace = parse_database(request.arg(1)).unwrap_or(keyspace);
-        } else if client.may_have_cache_limit(keyspace)
-            && !client.cache_admits(keyspace, 0)
-            && needs_space(session, entry, request)
-        {
-            client.check_cache_space(keyspace)?;
+        } else if client.may_have_cache_limit(keyspace) && is_refused(session, keyspace, entry, request) {
+            client.refuse_cache_write(keyspace)?;
         }
     }
     Ok(())

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use corering_engine::{CacheLimit, Engine, EvictionPolicy, Options};
 use corering_resp::Value;
 
 use crate::common::client::encode;
@@ -162,4 +163,30 @@ fn the_next_leader_enforces_the_limit() {
     let (mut client, _) = crate::cluster_failover::connect_to_next_leader(&cluster, first);
     fill(&mut client, 200..400);
     until("the new leader evicts", || (95..=100).contains(&client.integer("DBSIZE")));
+}
+
+#[test]
+fn a_write_that_is_larger_than_the_limit_fails_and_evicts_nothing() {
+    let server = Server::start(&["--maxmemory", "100000", "--maxmemory-policy", "allkeys-lru"]);
+    let (mut client, large) = (server.client(), "v".repeat(100_000));
+    fill(&mut client, 0..50);
+    fails(&mut client, &format!("SET k00000 {large}"), "OOM");
+    fails(&mut client, &format!("RPUSH list {0} {0}", &large[..60_000]), "OOM");
+    fails(&mut client, &format!("EVAL return(redis.call('set','a',ARGV[1])) 0 {large}"), "OOM");
+    assert_eq!(client.integer(&format!("EVAL return(#ARGV[1]) 0 {large}")), 100_000);
+    assert_eq!((client.integer("DBSIZE"), client.integer("STRLEN k00000")), (50, 994));
+    client.ok(&format!("SET fits {}", &large[..90_000]));
+}
+
+#[test]
+fn the_statistics_include_named_keyspaces() {
+    let home = tempfile::tempdir().unwrap();
+    let engine = Engine::open(home.path().join("data"), Options::default()).unwrap();
+    let pages = engine.client().keyspace("pages").wait().unwrap();
+    let limit = CacheLimit { bytes: 5000, policy: EvictionPolicy::AllKeysLfu };
+    engine.client().set_cache_limit(pages, Some(limit)).wait().unwrap();
+    engine.close().unwrap();
+    let server = Server::start_in(&home.path().join("data"), &[]);
+    let printed = String::from_utf8(corering(&["cache", "--port", &server.port.to_string()]).stdout).unwrap();
+    assert!(printed.starts_with(&format!("db {} (pages): 0 of 5000 bytes", pages.0)), "{printed}");
 }

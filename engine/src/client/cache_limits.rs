@@ -94,7 +94,7 @@ impl Client {
 
     /// Records an access to a key for LRU and LFU. Gets and writes do so themselves. Scans and reads
     /// through a [`Tx`] or a [`Look`](crate::Look) do not.
-    #[inline]
+    #[inline(always)]
     pub fn touch(&self, keyspace: Keyspace, key: &[u8]) {
         if let Some(access) = self.shared.caches.begin_read(keyspace, key) {
             access.record();
@@ -134,6 +134,12 @@ impl Client {
         if self.cache_admits(keyspace, 0) {
             return Ok(());
         }
+        self.refuse_cache_write(keyspace)
+    }
+
+    /// Counts a write that a server refuses for lack of space, and fails with its error. Must not be
+    /// called within an atomic operation.
+    pub fn refuse_cache_write(&self, keyspace: Keyspace) -> Result<()> {
         self.shared.shards[0].with_core(|core| core.with_meter(|meter, _| meter.refuse(keyspace))).unwrap_or(Ok(()))
     }
 

@@ -72,9 +72,13 @@ fn stats(session: &mut Session, _: Request<'_>) -> CommandResult {
     reply.array(caches.len());
     for cache in caches {
         let fields = fields(&cache);
-        reply.map(2 + fields.len());
+        reply.map(2 + usize::from(cache.name.is_some()) + fields.len());
         reply.bulk(b"db");
         reply.integer(cache.database.into());
+        if let Some(name) = &cache.name {
+            reply.bulk(b"name");
+            reply.bulk(name);
+        }
         reply.bulk(b"policy");
         reply.bulk(cache.limit.policy.name().as_bytes());
         for (name, value) in fields {
