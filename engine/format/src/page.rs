@@ -281,6 +281,14 @@ impl<'a> PageRef<'a> {
         (entries.skip_before(key, Ordering::is_lt).0, entries.next())
     }
 
+    /// Whether `key` belongs into the subtree of the inner entry that starts at this offset.
+    #[inline]
+    pub fn covers(self, start: usize, key: &[u8]) -> bool {
+        let mut entries = PageEntries { bytes: self.0, at: start };
+        entries.next().is_some_and(|entry| start == PAGE_HEAD || compare(entry.key, key).is_le())
+            && entries.next().is_none_or(|next| compare(next.key, key).is_gt())
+    }
+
     /// The offset of entry `index`, or the end of the page.
     pub fn start_of(self, index: usize) -> usize {
         self.entries().nth(index).map_or(self.0.len(), |entry| entry.start)
@@ -328,7 +336,9 @@ impl<'a> PageEntries<'a> {
 fn compare(one: &[u8], other: &[u8]) -> Ordering {
     let len = one.len().min(other.len());
     let (a, b) = (&one[..len], &other[..len]);
-    let (Some(last_a), Some(last_b)) = (a.last_chunk(), b.last_chunk()) else { return one.cmp(other) };
+    let (Some(last_a), Some(last_b)) = (a.last_chunk(), b.last_chunk()) else {
+        return a.iter().zip(b).find(|(a, b)| a != b).map_or(one.len().cmp(&other.len()), |(a, b)| a.cmp(b));
+    };
     let mut words = a.as_chunks().0.iter().zip(b.as_chunks().0);
     let (a, b) = words.find(|(a, b)| a != b).unwrap_or((last_a, last_b));
     u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b)).then(one.len().cmp(&other.len()))

@@ -67,7 +67,7 @@ enum Edge {
 /// The stored pages, overlaid with the modified ones.
 pub(super) struct TreeEditor<'a> {
     pub pages: &'a dyn Pages,
-    pub cache: PageCache,
+    pub cache: Box<PageCache>,
 }
 
 impl Pages for TreeEditor<'_> {
@@ -84,7 +84,7 @@ impl Pages for TreeEditor<'_> {
 }
 
 /// An entry's index in its page, and its byte range.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct EntrySpan {
     index: usize,
     start: usize,
@@ -92,30 +92,64 @@ struct EntrySpan {
 }
 
 /// The entry that the descent follows in one inner page.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct PathStep {
     span: EntrySpan,
-    child: Child,
+    /// The number of the page that it leads to.
+    pub child: u64,
+}
+
+impl PathStep {
+    /// `None` if the entry has no valid child pointer.
+    #[inline]
+    pub fn new(index: usize, entry: PageEntry<'_>) -> Option<PathStep> {
+        Some(PathStep { span: EntrySpan { index, start: entry.start, end: entry.end }, child: entry.child()?.number })
+    }
+
+    /// The current child pointer. Its count ends the entry, and may have changed since the descent.
+    #[inline]
+    fn child_in(self, page: &Page) -> Child {
+        let count = page.as_ref()[..self.span.end].last_chunk().expect("the entry has a child pointer");
+        Child { number: self.child, entries: u64::from_le_bytes(*count) }
+    }
 }
 
 impl TreeEditor<'_> {
-    /// Changes one entry of the tree with this root page.
-    pub fn edit_tree(&mut self, root: &mut Page, locator: Locator<'_>, change: Change<'_>) -> Result<ChangeOutcome> {
-        let mut path = std::mem::take(&mut self.cache.path);
-        path.clear();
+    /// Changes one entry of the tree with this number and root page.
+    pub fn edit_tree(
+        &mut self,
+        tree: usize,
+        root: &mut Page,
+        locator: Locator<'_>,
+        change: Change<'_>,
+    ) -> Result<ChangeOutcome> {
+        let (mut path, depth) = (std::mem::take(&mut self.cache.last_paths[tree]), root.view().level());
         let (mut page, mut locator) = (&mut *root, locator);
-        while page.view().level() > 0 {
-            let (parent_level, step) = (page.view().level(), find_child(self.pages, page.view(), &mut locator)?);
-            path.push(step);
-            page = self.cache.load_page(step.child.number, parent_level, self.pages)?;
+        if let Locator::Key(key) = locator
+            && let Some(known @ &[.., last]) = self.cache.lookaheads[tree].take_path(key)
+        {
+            known.clone_into(&mut path);
+            page = self.cache.load_page(last.child, 1, self.pages)?;
+        }
+        while let level @ 1.. = page.view().level() {
+            let at = usize::from(depth - level);
+            if !matches!((path.get(at), locator), (Some(last), Locator::Key(key)) if page.view().covers(last.span.start, key))
+            {
+                path.truncate(at);
+                path.push(find_child(self.pages, page.view(), &mut locator)?);
+            }
+            page = self.cache.load_page(path[at].child, level, self.pages)?;
         }
         let outcome = edit_leaf(page, locator, change);
         if outcome.is_change() {
             let is_balanced = is_within_bounds(page.view(), outcome.count_delta);
             let edge = self.update_ancestors(root, &path, &outcome, is_balanced)?;
             self.rebalance_root(root, edge)?;
+            if !is_balanced || root.view().level() != depth {
+                path.clear();
+            }
         }
-        self.cache.path = path;
+        self.cache.last_paths[tree] = path;
         self.cache.evict_large_pages();
         Ok(outcome)
     }
@@ -131,14 +165,16 @@ impl TreeEditor<'_> {
     ) -> Result<Edge> {
         let (count_delta, mut edge, mut level) = (outcome.count_delta, outcome.edge, 0);
         // First the pages that must be split, merged or removed.
-        while !is_balanced && let Some((&PathStep { span, child }, ancestors)) = path.split_last() {
+        while !is_balanced && let Some((step, ancestors)) = path.split_last() {
             (path, level) = (ancestors, level + 1);
-            let lower = self.take(child.number, level)?;
-            let number = path.last().map(|step| step.child.number);
+            let lower = self.take(step.child, level)?;
+            let number = path.last().map(|step| step.child);
             let mut page = match number {
                 Some(number) => self.take(number, level + 1)?,
                 None => std::mem::take(root),
             };
+            self.cache.drop_paths(number);
+            let (span, child) = (step.span, step.child_in(&page));
             let (count, became_small) = (page.view().count(), count_delta < 0 && is_small(lower.view()));
             let mut rewrote =
                 self.store_child(&mut page, span, child, child.entries.saturating_add_signed(count_delta), lower, edge);
@@ -160,15 +196,16 @@ impl TreeEditor<'_> {
         }
         // The remaining ancestors keep their size; only their entry counts change.
         if let Some(last) = path.last() {
-            self.cache.mark_dirty(last.child.number);
+            self.cache.mark_dirty(last.child);
         }
         while count_delta != 0
-            && let Some((&PathStep { span, child }, ancestors)) = path.split_last()
+            && let Some((step, ancestors)) = path.split_last()
         {
             path = ancestors;
-            let page = path.last().map_or(&mut *root, |step| self.cache.mark_dirty(step.child.number));
+            let page = path.last().map_or(&mut *root, |step| self.cache.mark_dirty(step.child));
+            let child = step.child_in(page);
             page.overwrite(
-                span.end,
+                step.span.end,
                 &Child { entries: child.entries.saturating_add_signed(count_delta), ..child }.encode(),
             );
         }
@@ -177,6 +214,7 @@ impl TreeEditor<'_> {
 
     /// Removes the entries with these ranks from the tree with this root page.
     pub fn remove_range(&mut self, root: &mut Page, ranks: Range<u64>) -> Result<()> {
+        self.cache.drop_paths(None);
         self.remove_from_subtree(root, ranks)?;
         self.rebalance_root(root, Edge::Inside)
     }
@@ -228,6 +266,10 @@ impl TreeEditor<'_> {
             let entries = entries_below(part.view());
             self.cache.write(number, std::mem::replace(&mut previous, part));
             self.cache.next += 1;
+            // A list that grows at one end does not return to its full leaves soon.
+            if separator.is_empty() && previous.view().level() == 0 && edge != Edge::Inside {
+                self.cache.cold.push(if edge == Edge::End { number } else { self.cache.next });
+            }
             number = self.cache.next;
             let len = page.view().byte_len();
             page.insert(at, &separator, &Child { number, entries }.encode());
@@ -242,8 +284,8 @@ impl TreeEditor<'_> {
         let count = page.view().count();
         let right = if index + 1 < count { index + 1 } else { count.saturating_sub(1) };
         let Some(left) = right.checked_sub(1) else { return Ok(false) };
-        let entries: Vec<_> = page.view().entries().skip(left).take(2).collect();
-        let [one, other] = entries[..] else { return Ok(false) };
+        let mut entries = page.view().entries();
+        let (Some(one), Some(other)) = (entries.nth(left), entries.next()) else { return Ok(false) };
         let (into, from) = (child_of(self, one)?, child_of(self, other)?);
         let parent_level = page.view().level();
         let (left_page, right_page) = (load(self, into.number, parent_level)?, load(self, from.number, parent_level)?);
@@ -354,12 +396,14 @@ impl TreeEditor<'_> {
             if lower.view().byte_len() > merged_bytes_max(lower.view().level()) {
                 break;
             }
+            self.cache.drop_paths(None);
             self.cache.free(number);
             *root = lower;
         }
         if !is_large(root.view()) {
             return Ok(());
         }
+        self.cache.drop_paths(None);
         let mut parts = Vec::new();
         let level = root.view().level() + 1;
         split_page(std::mem::replace(root, Page::new(level)), edge, &mut parts);
@@ -381,8 +425,7 @@ impl TreeEditor<'_> {
 #[inline(always)]
 fn find_child(pages: &dyn Pages, page: PageRef<'_>, locator: &mut Locator<'_>) -> Result<PathStep> {
     let step = |index, entry: PageEntry<'_>| {
-        child_of(pages, entry)
-            .map(|child| PathStep { span: EntrySpan { index, start: entry.start, end: entry.end }, child })
+        PathStep::new(index, entry).ok_or_else(|| pages.damaged("an entry has no valid child pointer".into()))
     };
     match locator {
         Locator::Key(key) => {

@@ -52,6 +52,9 @@ impl<'a> Edit<'a> {
                 EditOp::Insert { rank, .. } if rank > edit.tree(tree).len() => false,
                 EditOp::Insert { rank, value } => edit.insert_at(tree, rank, value).map(|()| true)?,
                 EditOp::Replace { rank, value } => edit.replace_at(tree, rank, value)?.is_some(),
+                EditOp::RemoveRange { ranks } if ranks.end - ranks.start == 1 => {
+                    edit.remove_at(tree, ranks.start)?.is_some()
+                }
                 EditOp::RemoveRange { ranks } if ranks.end > edit.tree(tree).len() => false,
                 EditOp::RemoveRange { ranks } => edit.remove_range(tree, ranks).map(|()| true)?,
             };
@@ -158,7 +161,7 @@ impl<'a> Edit<'a> {
         change: Change<'_>,
         op: EditOp<'_>,
     ) -> Result<Option<Vec<u8>>> {
-        let outcome = self.editor.edit_tree(&mut self.trees[tree], locator, change);
+        let outcome = self.editor.edit_tree(tree, &mut self.trees[tree], locator, change);
         let outcome = outcome.inspect_err(|_| self.is_changed = true)?;
         if outcome.is_change() {
             self.record_op(tree, op);

@@ -6,6 +6,7 @@
 
 mod change;
 pub mod edit;
+mod lookahead;
 pub mod pieces;
 pub mod recent;
 pub mod tree;

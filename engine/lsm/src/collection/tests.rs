@@ -287,3 +287,37 @@ fn corruption_is_reported_and_every_walk_terminates() {
     stored.pages.insert(page_id, first);
     stored.check();
 }
+
+#[test]
+fn prefetching_changes_no_result_and_no_page() {
+    let (mut stored, mut copies) = (Stored::default(), [WorkingCopy::new(1), WorkingCopy::new(1)]);
+    let (mut state, mut found) = (0_u64, 0);
+    let mut random = |below: u64| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (state >> 33) % below
+    };
+    for round in 0..1200 {
+        // The tree grows to several levels, and shrinks to its root again.
+        let put_percent = if round % 200 < 50 { 80 } else { 0 };
+        let ops: Vec<_> = (0..40).map(|_| (key(random(600) as u16), random(100), random(200) as u16)).collect();
+        copies[1].prefetch(0, ops.iter().map(|(key, ..)| [&key[..5], &key[5..]]));
+        found += (0..ops.len()).filter_map(|nth| copies[1].prefetched_value(0, nth)).count();
+        let [plain, prefetched] = copies.map(|copy| {
+            let mut edit = Edit::new(copy.begin(Generation::default()), &stored);
+            let results = Vec::from_iter(ops.iter().map(|(key, choice, len)| match *choice {
+                99 => edit.remove_range(0, u64::from(*len)..u64::from(*len) + 9).map(|()| None).unwrap(),
+                choice if choice < put_percent => edit.put(0, key, &filled(*len, round)).unwrap(),
+                _ => edit.remove(0, key).unwrap(),
+            }));
+            (edit.finish(), results)
+        });
+        assert!(plain.1 == prefetched.1 && plain.0.value() == prefetched.0.value(), "round {round}");
+        assert!(plain.0.changed().eq(prefetched.0.changed()), "round {round}");
+        stored
+            .pages
+            .extend(plain.0.changed().filter_map(|(n, page)| Some(((Generation::default(), n), page?.to_vec()))));
+        copies = [plain.0, prefetched.0];
+        copies.iter_mut().for_each(WorkingCopy::written);
+    }
+    assert!(found > 1000, "{found}");
+}

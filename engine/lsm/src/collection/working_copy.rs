@@ -11,12 +11,13 @@ use corering_base::error::Error;
 use corering_base::prefetch::{CACHE_LINE, prefetch_lines};
 use corering_format::damage::Damage;
 use corering_format::edits::EditOpWriter;
-use corering_format::page::{Generation, Page, PageRef, Root, TOP, Top, encode_root};
+use corering_format::page::{Generation, Page, PageRef, Root, TOP, TREES_MAX, Top, encode_root};
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use super::change::PathStep;
 use super::edit::{PAGE_BYTES, page_bytes};
+use super::lookahead::Lookahead;
 use super::tree::{Pages, load, missing_page_error};
 
 /// A larger page has a large entry and is reread each time instead of being cached.
@@ -28,7 +29,8 @@ const STALE_QUEUE_ENTRIES_MAX: usize = 64;
 pub struct WorkingCopy {
     pub(super) generation: Generation,
     pub(super) trees: Vec<Page>,
-    pub(super) pages: PageCache,
+    /// Boxed, because each change moves the working copy.
+    pub(super) pages: Box<PageCache>,
     /// Set while the collection's key has a stub.
     pub(super) edits: Option<Box<EditState>>,
 }
@@ -48,7 +50,7 @@ impl WorkingCopy {
     /// Creates an empty collection with `trees` trees.
     pub fn new(trees: usize) -> WorkingCopy {
         let trees = vec![Page::new(0); trees];
-        WorkingCopy { generation: Generation::default(), trees, pages: PageCache::default(), edits: None }
+        WorkingCopy { generation: Generation::default(), trees, pages: Box::default(), edits: None }
     }
 
     /// Opens the collection with this value, which must not be a stub.
@@ -57,7 +59,7 @@ impl WorkingCopy {
     }
 
     pub(super) fn from_root(root: &Root<PageRef<'_>>) -> WorkingCopy {
-        let pages = PageCache { next: root.next, last_written: root.next, ..PageCache::default() };
+        let pages = Box::new(PageCache { next: root.next, last_written: root.next, ..PageCache::default() });
         let trees = root.trees.iter().map(|page| page.to_page()).collect();
         WorkingCopy { generation: root.generation, trees, pages, edits: None }
     }
@@ -115,6 +117,21 @@ impl WorkingCopy {
         Root { generation: self.generation, next: self.pages.next, trees: self.trees.iter().map(Page::view).collect() }
     }
 
+    /// Prefetches the leaves of keys that are about to be changed in this order. Each key is given as
+    /// two parts. This is only a hint.
+    pub fn prefetch<'k>(&mut self, tree: usize, mut keys: impl Iterator<Item = [&'k [u8]; 2]>) {
+        if let Some(root) = self.trees.get(tree) {
+            let mut lookahead = std::mem::take(&mut self.pages.lookaheads[tree]);
+            lookahead.descend(root.view(), &self.pages, &mut keys);
+            self.pages.lookaheads[tree] = lookahead;
+        }
+    }
+
+    /// The value of the `nth` key that was just prefetched, if it is cached.
+    pub fn prefetched_value(&self, tree: usize, nth: usize) -> Option<&[u8]> {
+        self.pages.lookaheads.get(tree)?.value(nth, &self.pages)
+    }
+
     pub fn unwritten_pages(&self) -> usize {
         self.pages.dirty.len()
     }
@@ -131,7 +148,7 @@ impl WorkingCopy {
         debug_assert!(self.is_written() || self.is_recording(), "all changes have been written");
         if self.pages.next == 0 {
             self.generation = fresh;
-            self.pages = PageCache::default();
+            *self.pages = PageCache::default();
         }
         self
     }
@@ -200,8 +217,11 @@ pub(super) struct PageCache {
     dirty_bytes: usize,
     /// The eviction queue of leaf pages. Some may no longer be cached.
     leaves: VecDeque<u64>,
-    /// A reusable buffer for the path from the root to a leaf.
-    pub path: Vec<PathStep>,
+    /// The path of each tree's last change, which the next one often shares.
+    pub last_paths: [Vec<PathStep>; TREES_MAX],
+    pub lookaheads: [Lookahead; TREES_MAX],
+    /// Dirty pages that are evicted once they are written.
+    pub cold: Vec<u64>,
     /// Loaded pages that are too large to stay cached unless they are dirty.
     large: Vec<u64>,
     /// The last page number allocated.
@@ -212,8 +232,22 @@ pub(super) struct PageCache {
 
 impl PageCache {
     /// `None` if the page equals its stored version.
+    #[inline]
     pub fn get(&self, number: u64) -> Option<Option<&Page>> {
         self.slots.get(&number).map(|slot| slot.page.as_ref())
+    }
+
+    /// Drops the known paths through a page whose entries move. `None` stands for a root page.
+    pub fn drop_paths(&mut self, page: Option<u64>) {
+        if page.is_none() {
+            self.last_paths.iter_mut().for_each(Vec::clear);
+        }
+        for lookahead in &mut self.lookaheads {
+            match page {
+                Some(page) => lookahead.invalidate(page),
+                None => lookahead.clear(),
+            }
+        }
     }
 
     /// Loads and caches a child of a page at `parent_level`. A caller that modifies it must call
@@ -258,6 +292,7 @@ impl PageCache {
     pub fn evict_large_pages(&mut self) {
         while let Some(number) = self.large.pop() {
             if self.slots.get(&number).is_some_and(|slot| !slot.is_dirty) {
+                self.drop_paths(None);
                 self.slots.remove(&number);
             }
         }
@@ -308,6 +343,10 @@ impl PageCache {
     }
 
     fn mark_written(&mut self) {
+        self.drop_paths(None);
+        for number in self.cold.drain(..) {
+            self.slots.remove(&number);
+        }
         let PageCache { slots, dirty: changed, next, last_written: written, .. } = self;
         for number in changed.drain(..) {
             let Some(slot) = slots.get_mut(&number) else { continue };
@@ -327,6 +366,7 @@ impl PageCache {
     /// again.
     fn evict_to(&mut self, pages_max: usize) {
         debug_assert!(self.dirty.is_empty(), "all changes have been written");
+        self.drop_paths(None);
         while self.slots.len() > pages_max
             && let Some(number) = self.leaves.pop_front()
         {
