@@ -69,7 +69,8 @@ pub use options::{
 pub use pending::Pending;
 pub use report::{OpenReport, ShardStats, Stats};
 pub use shard::{
-    After, Counters, Draft, NameFilter, Refused, Released, StageTimes, Stages, Tx, Update, UpdateResult, Wait,
+    After, Counters, Draft, NameFilter, OpenDraft, Prefetcher, Refused, Released, StageTimes, Stages, Tx, Update,
+    UpdateResult, Wait,
 };
 pub use txn::stats::TxStats;
 pub use txn::{TxError, TxNumber};

@@ -10,6 +10,7 @@ mod count;
 mod cross_shard;
 mod cursor;
 mod deleted_ranges;
+mod drafts;
 mod estimate;
 pub(crate) mod forked;
 mod keyspaces;

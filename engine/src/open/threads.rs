@@ -224,6 +224,7 @@ async fn run_shard(
             OpenCommand::Sessions(ring, reply) => reply.complete(offline.sessions(&ring)),
             OpenCommand::Exit => return Ok(()),
             OpenCommand::Serve(command, reply) => {
+                offline.redo_buffered_edits().await;
                 let edits = offline.pending_edits(&command.ring);
                 let ((handle, tasks), edits) =
                     match edits.and_then(|edits| Ok((offline.into_tasks(&home, command)?, edits))) {

@@ -32,6 +32,21 @@ pub enum After {
     Gone,
 }
 
+/// Takes hints about the next changes of a collection. Wrong hints only cost time.
+pub struct Prefetcher<'a>(&'a mut WorkingCopy);
+
+impl Prefetcher<'_> {
+    /// Announces the next keys to change in a tree, in order. Each key is given as two parts.
+    pub fn keys<'k>(&mut self, tree: usize, keys: impl Iterator<Item = [&'k [u8]; 2]>) {
+        self.0.prefetch(tree, keys);
+    }
+
+    /// The value of the `nth` of those keys, if it is in memory.
+    pub fn value(&self, tree: usize, nth: usize) -> Option<&[u8]> {
+        self.0.prefetched_value(tree, nth)
+    }
+}
+
 impl View for Tx<'_> {
     fn value(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<ValueRef<'_>>> {
         self.stored(keyspace, key)
@@ -161,8 +176,7 @@ impl Tx<'_> {
                 },
             },
         };
-        let logs_edits = self.logs_edits_of(&opened)?;
-        opened.working_copy.set_recording(logs_edits);
+        opened.working_copy.set_recording(self.records_edits_of(&opened.working_copy));
         Ok(opened)
     }
 
@@ -172,6 +186,15 @@ impl Tx<'_> {
         let mut opened = self.opened.take()?;
         self.write_edit(&mut opened);
         Some(opened)
+    }
+
+    /// Lets `f` prefetch entries of a large collection, if it is the last one that this operation has
+    /// changed.
+    pub fn prefetch_entries(&mut self, keyspace: Keyspace, key: &[u8], f: impl FnOnce(&mut Prefetcher<'_>)) {
+        if let Some(opened) = self.opened.as_mut().filter(|it| it.working_copy.has_pages() && it.has_key(keyspace, key))
+        {
+            f(&mut Prefetcher(&mut opened.working_copy));
+        }
     }
 
     /// Returns the kind of a key's value.
@@ -193,10 +216,11 @@ impl Tx<'_> {
         self.check_collection_fits(keyspace, key, value.as_deref(), working)?;
         let (at, had_stub) = (self.shard_index(key)?, working.edits().is_some());
         let has_stub = working.has_pages() && self.context.logs_edits && kind != Kind::PIECES;
-        working.set_edits(has_stub.then_some(0));
+        working.set_edits(has_stub.then_some(self.first_edit()));
+        working.set_recording(has_stub);
         self.write_pages(at, keyspace, key, working, Destination::LogAndMemory);
         if has_stub {
-            value = Some(Stub { generation: working.generation(), edits: 0 }.encode().to_vec());
+            value = Some(Stub { generation: working.generation(), edits: self.first_edit() }.encode().to_vec());
         } else if had_stub {
             let top = page_key(keyspace, key, working.generation(), TOP);
             self.write_to(at, OpRef { keyspace: PAGES, key: &top, change: Op::Delete }, Destination::LogAndMemory);

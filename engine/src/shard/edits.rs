@@ -3,8 +3,8 @@
 //!
 //! Guards: a collection consists of its pages plus the edits that its stub counts beyond its top
 //! page. The pages and the top page enter the memtable in one commit, so SSTables have them
-//! together. Once a generation has an edit, a standalone node logs none of its pages: recovery may
-//! have older pages that are split differently.
+//! together. Once a generation has an edit, no later commit logs its pages: recovery or another
+//! replica may have pages that are split differently.
 //! Crash leaves: a stub that is ahead of its top page, with the missing edits stored as keys.
 //! Recovery redoes them.
 
@@ -35,6 +35,11 @@ const TOP_BYTES: usize = 2 * page_bytes(1) + PAGE_BYTES;
 /// most `DELETED_MAX` edits.
 const REDONE_MAX: usize = 16 << 20;
 const DELETED_MAX: u64 = 1 << 16;
+
+/// In a Raft group, edits are numbered from here. Such a stub shows every later leader that the
+/// replicas build their own pages. One with a lower number is from before the database became a
+/// group, and all replicas have copies of the same pages.
+const REPLICATED_EDITS_MIN: u64 = 1 << 62;
 
 /// The edits of one collection that recovery found stored as keys.
 #[derive(Clone, Debug)]
@@ -69,17 +74,24 @@ pub(super) fn drain_changed_pages(
 }
 
 impl Tx<'_> {
-    /// Whether this operation logs its changes to the collection as edits. The operation that
-    /// creates the stub logs pages until it ends.
-    pub(super) fn logs_edits_of(&self, opened: &OpenCollection) -> Result<bool> {
-        if !self.context.logs_edits || opened.working_copy.edits().is_none() {
-            return Ok(false);
+    /// The edit number of a new stub.
+    pub(super) fn first_edit(&self) -> u64 {
+        if self.context.is_replicated { REPLICATED_EDITS_MIN } else { 0 }
+    }
+
+    /// Whether changes of the collection are recorded as edits.
+    pub(super) fn records_edits_of(&self, working: &WorkingCopy) -> bool {
+        working.edits() >= Some(self.first_edit())
+    }
+
+    /// Where the changed pages of a collection with a stub go. The operation that creates the stub
+    /// logs pages until it ends, and needs its edits only to undo a refused change.
+    fn page_destination(&self, at: usize, keyspace: Keyspace, key: &[u8], working: &WorkingCopy) -> Destination {
+        if !self.records_edits_of(working) {
+            return Destination::LogAndMemory;
         }
-        if opened.version != CommitTs::MAX {
-            return Ok(true);
-        }
-        let top = page_key(opened.keyspace, &opened.key, opened.working_copy.generation(), TOP);
-        Ok(self.writes[self.shard_index(&opened.key)?].destination(PAGES, &top) != Some(Destination::LogAndMemory))
+        let top = page_key(keyspace, key, working.generation(), TOP);
+        self.writes[at].destination(PAGES, &top).unwrap_or(Destination::MemoryOnly)
     }
 
     /// Records that a change appended to the collection's actions, which had `actions_before`
@@ -111,9 +123,13 @@ impl Tx<'_> {
     /// Finishes the collection's open edit, if any. Its actions go to the log and its pages to the
     /// memtable.
     pub(super) fn write_edit(&mut self, opened: &mut OpenCollection) {
-        if let Some(at) = self.write_actions(opened, opened.working_copy.ops().len()) {
-            self.write_pages(at, opened.keyspace, &opened.key, &mut opened.working_copy, Destination::MemoryOnly);
+        let len @ 1.. = opened.working_copy.ops().len() else { return };
+        let at = self.shard_index(&opened.key).expect("the operation has written the stub");
+        let destination = self.page_destination(at, opened.keyspace, &opened.key, &opened.working_copy);
+        if destination == Destination::MemoryOnly {
+            self.write_actions(opened, len);
         }
+        self.write_pages(at, opened.keyspace, &opened.key, &mut opened.working_copy, destination);
     }
 
     /// Like [`Tx::close_collection`], at the end of the operation. If it wrote no other pages,
@@ -193,14 +209,10 @@ impl Tx<'_> {
         if working.edits() == before {
             return Err(edit_mismatch_error(&pages, stub, before.unwrap_or(0)));
         }
-        let (at, destination) = (self.shard_index(key)?, self.redo_destination());
+        let at = self.shard_index(key)?;
+        let destination = self.page_destination(at, keyspace, key, &working);
         self.write_pages(at, keyspace, key, &mut working, destination);
         Ok(working)
-    }
-
-    /// In a Raft group the pages must be logged, because the other replicas need them.
-    fn redo_destination(&self) -> Destination {
-        if self.context.logs_edits { Destination::MemoryOnly } else { Destination::LogAndMemory }
     }
 
     /// Returns the stub of a key, even if the key has expired.
@@ -226,8 +238,8 @@ impl Tx<'_> {
         let (at, mut edit_key) = (self.shard_index(key)?, page_key(keyspace, key, generation, TOP));
         for number in *numbers.start()..=last {
             set_number(&mut edit_key, number);
-            let destination =
-                if planted(Canary::ForgetEdits) { Destination::LogAndMemory } else { self.redo_destination() };
+            let is_logged = number < self.first_edit() || planted(Canary::ForgetEdits);
+            let destination = if is_logged { Destination::LogAndMemory } else { Destination::MemoryOnly };
             self.write_to(at, OpRef { keyspace: EDITS, key: &edit_key, change: Op::Delete }, destination);
         }
         Ok((last < *numbers.end()).then(|| PendingEdits { numbers: last + 1..=*pending.numbers.end(), ..pending }))

@@ -58,6 +58,9 @@ impl OfflineShard {
                 self.apply_load(id, version).await?;
             }
         }
+        if self.replay.edits.is_due(self.clock.monotonic_ns()) {
+            self.redo_buffered_edits().await;
+        }
         if self.replay.is_full() || Some(flushed_through(self.replay.memtables())) < overdue {
             self.flush_and_compact().await?;
         }
@@ -112,6 +115,7 @@ impl OfflineShard {
         if self.flush_retry_ns.is_some_and(|at| self.clock.monotonic_ns() < at) {
             return Ok(());
         }
+        self.redo_buffered_edits().await;
         if !self.replay.memory.table().is_empty() {
             let next = self.replay.memory.next(KeyOrder::Deferred);
             self.replay.full.push(std::mem::replace(&mut self.replay.memory, next).seal());

@@ -39,14 +39,15 @@ pub struct InternalKeys {
     pub(super) load_marker: Option<(CommitTs, Vec<u8>)>,
 }
 
-/// The range of edit numbers of each collection, by the common prefix of its edit keys.
+/// The range of edit numbers of each collection, by the common prefix of its edit keys. That includes
+/// the highest byte of the number, because the numbers jump when a database becomes a Raft group.
 #[derive(Clone, Default)]
 struct EditNumbers(BTreeMap<Vec<u8>, RangeInclusive<u64>>);
 
 impl EditNumbers {
     fn record(&mut self, key: &[u8]) {
         let Some((prefix, number)) = key.split_last_chunk() else { return };
-        let number = u64::from_be_bytes(*number);
+        let (prefix, number) = (&key[..=prefix.len()], u64::from_be_bytes(*number));
         match self.0.get_mut(prefix) {
             Some(range) => *range = number.min(*range.start())..=number.max(*range.end()),
             None => drop(self.0.insert(prefix.to_vec(), number..=number)),
@@ -126,7 +127,7 @@ impl OfflineShard {
             found.record(key);
         }
         let pending = found.0.into_iter().filter_map(|(prefix, numbers)| {
-            let first = [&prefix[..], &numbers.start().to_be_bytes()].concat();
+            let first = [&prefix[..], &numbers.start().to_be_bytes()[1..]].concat();
             let (keyspace, key, generation) = parse_page_key(&first)?;
             (ring.owner_of_key(key) == self.shard).then(|| PendingEdits {
                 keyspace,

@@ -18,6 +18,7 @@ pub(crate) mod edits;
 pub mod ephemeral;
 mod evicting;
 pub(crate) mod follower;
+mod follower_edits;
 mod gate;
 mod group_commit;
 mod growth;
@@ -52,7 +53,7 @@ pub mod waits;
 mod watermark;
 pub(crate) mod write_set;
 
-pub use collections::After;
+pub use collections::{After, Prefetcher};
 pub use conditional::Refused;
 pub use core::{Counters, ShardCore};
 pub use deferred::{Update, UpdateResult};
@@ -61,7 +62,7 @@ pub use lock_fast_path::FastPath;
 pub use lock_request::{LockRequest, NameFilter, Released, Wait};
 pub use request::Request;
 pub use stages::{StageTimes, Stages};
-pub use tx::{Draft, Tx};
+pub use tx::{Draft, OpenDraft, Tx};
 pub use view::ShardView;
 
 // For the files that `corering-models` compiles against loom's primitives.

@@ -143,6 +143,11 @@ impl Proposer {
         self.wanted.set();
     }
 
+    /// Replicates large collections as edits from now on. All members must be able to redo them.
+    pub fn replicate_edits(&self) {
+        self.shards().for_each(|(_, shard)| shard.with_core(|core| core.logs_edits = true));
+    }
+
     /// The shards that are still running, with their indexes.
     fn shards(&self) -> impl Iterator<Item = (usize, Arc<ShardHandle>)> {
         let shards = self.attached.get().into_iter().flat_map(|served| &served.shards).enumerate();

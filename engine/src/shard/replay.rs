@@ -11,6 +11,7 @@ use corering_base::ids::{CommitTs, Expiry, Keyspace, Lsn, ShardId};
 use corering_format::batch::Frames;
 use corering_format::block::Op;
 use corering_format::damage::Damage;
+use corering_format::edits::EDITS;
 use corering_format::proposal::ProposalRef;
 use corering_format::record::{BadRecord, RecordRef};
 use corering_format::staged_load::LOAD_COMMITS;
@@ -18,6 +19,7 @@ use corering_lsm::{Inserts, KeyOrder, MemWriter, Memtable, NewVersion};
 use corering_txn::in_doubt::{InDoubtRecord, InDoubtTail, RecordOutcome};
 use corering_txn::outcome::AbortFrom;
 
+use super::follower_edits::EditBuffer;
 use super::internal::InternalKeys;
 use super::memtables::SEALED_MAX;
 
@@ -38,6 +40,7 @@ pub struct Replay {
     pub full: Vec<Arc<Memtable>>,
     /// Changes of the engine's internal keys.
     pub internal_keys: InternalKeys,
+    pub(super) edits: EditBuffer,
     pub in_doubt: InDoubtTail,
     memtable_bytes: u64,
     shard: ShardId,
@@ -55,6 +58,7 @@ impl Replay {
             ),
             full: Vec::new(),
             internal_keys: InternalKeys::default(),
+            edits: EditBuffer::default(),
             in_doubt: InDoubtTail::new(shard, settled),
             memtable_bytes,
             shard,
@@ -109,6 +113,9 @@ impl Replay {
             }
             let read = record.for_each(|op| {
                 if is_own(op.keyspace, op.key) {
+                    if op.keyspace == EDITS && op.change != Op::Delete {
+                        return self.edits.push(op, record.commit_ts);
+                    }
                     self.internal_keys.record(op, record.commit_ts);
                     if op.keyspace != LOAD_COMMITS {
                         inserts.push(op.keyspace, op.key, NewVersion { ts: record.commit_ts, op: op.change });

@@ -98,9 +98,11 @@ pub struct TxContext<'a> {
     pub read_only: bool,
     /// Watches catch up from the log, which must therefore contain full values.
     pub keeps_history: bool,
-    /// Changes of large collections are logged as edits. This is off in a Raft group, because
-    /// followers do not build pages.
+    /// Large collections get a stub, after which their changes are logged as edits. In a Raft group
+    /// this is off until all members are known to redo edits.
     pub logs_edits: bool,
+    /// The database is the leader of a Raft group.
+    pub is_replicated: bool,
 }
 
 /// The last write of a key in an operation.
@@ -160,6 +162,13 @@ pub struct Draft {
     range_deletes: Option<Box<OwnRangeDeletes>>,
 }
 
+/// A [`Draft`] that keeps its last collection open, so that a run of changes writes each page once.
+#[derive(Default)]
+pub struct OpenDraft {
+    draft: Draft,
+    opened: Option<OpenCollection>,
+}
+
 /// The result of trying to remove a key that was believed to have expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExpiryCheck {
@@ -182,7 +191,7 @@ pub fn check_sizes(key: &[u8], value_len: usize) -> Result<()> {
 }
 
 impl<'a> Tx<'a> {
-    pub(super) fn new(shards: &'a [TxShard<'a>], context: TxContext<'a>) -> Tx<'a> {
+    pub(crate) fn new(shards: &'a [TxShard<'a>], context: TxContext<'a>) -> Tx<'a> {
         let writes = shards.iter().map(|part| WriteSet::new(part.state.active.hash_seed())).collect();
         Tx {
             shards,
@@ -601,6 +610,47 @@ impl<'a> Tx<'a> {
         (self.bytes, self.edit_bytes) = (bytes, edit_bytes);
         (self.written, self.wrote_pages) = (written, true);
         self.changes_owners = changes_owners;
+    }
+
+    /// Runs `f` on top of a draft's writes, and adds its writes to the draft. This operation must
+    /// hold all shards that the draft's earlier operations held.
+    pub fn with_draft<T>(&mut self, draft: &mut OpenDraft, f: impl FnOnce(&mut Tx<'a>) -> T) -> T {
+        draft.draft.bytes_max = draft.draft.bytes_max.max(self.bytes_max);
+        self.swap_draft(draft);
+        // Time has passed since the collection was opened.
+        if self.opened.as_ref().is_some_and(|it| !it.expiry.is_never() && self.now().is_past(it.expiry, it.version)) {
+            self.close_collection();
+        }
+        let result = f(self);
+        self.swap_draft(draft);
+        result
+    }
+
+    /// Like [`Tx::resume`]. The draft stays usable, because the operation may have to run again.
+    pub fn resume_open(&mut self, draft: &mut OpenDraft) {
+        let opened = self.with_draft(draft, Tx::close_collection);
+        self.resume(draft.draft.clone());
+        self.opened = opened.filter(|opened| opened.expiry.is_never());
+    }
+
+    fn swap_draft(&mut self, OpenDraft { draft, opened }: &mut OpenDraft) {
+        use std::mem::swap;
+        for (at, (part, own)) in self.shards.iter().zip(&mut self.writes).enumerate() {
+            if draft.writes.get(at).is_none_or(|(shard, _)| *shard != part.shard) {
+                draft.writes.insert(at, (part.shard, WriteSet::new(part.state.active.hash_seed())));
+            }
+            swap(own, &mut draft.writes[at].1);
+        }
+        assert!(draft.writes.len() == self.shards.len(), "the shards of a draft's keys are locked");
+        swap(&mut self.bytes, &mut draft.bytes);
+        swap(&mut self.bytes_max, &mut draft.bytes_max);
+        swap(&mut self.edit_bytes, &mut draft.edit_bytes);
+        swap(&mut self.written, &mut draft.written);
+        swap(&mut self.changes_owners, &mut draft.changes_owners);
+        swap(&mut self.range_deletes, &mut draft.range_deletes);
+        swap(&mut self.opened, opened);
+        self.wrote_pages = true;
+        self.assembled.take();
     }
 
     /// Sets the mark of the writing client, for the change listener.

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use corering_engine::backup::restore_on;
 use corering_engine::{
-    Client, Collection, Direction, Durability, Edit, Engine, Error, Expiry, Keys, Keyspace, Kind, Options, PagesOf,
-    RestoreOptions, Tx, View, WriteOptions,
+    Client, Collection, Direction, Durability, Edit, Engine, Error, Expiry, Keys, Keyspace, Kind, OpenDraft, Options,
+    PagesOf, RestoreOptions, Tx, View, WriteOptions,
 };
 use corering_simulator::{CrashKind, Rng, Sim};
 
@@ -130,7 +130,13 @@ async fn change(client: &Client, model: &mut Model, seed: u64) -> Result<(), Str
     let is_undone = seed.is_multiple_of(8);
     let program = move |tx: &mut Tx<'_>| {
         let mut model = before.clone();
-        random_op(tx, &mut model, &mut Rng::new(seed))?;
+        let (mut rng, mut draft) = (Rng::new(seed), OpenDraft::default());
+        // A third begin like a script.
+        if seed.is_multiple_of(3) {
+            (0..2).try_for_each(|_| tx.with_draft(&mut draft, |tx| random_op(tx, &mut model, &mut rng)))?;
+            tx.resume_open(&mut draft);
+        }
+        random_op(tx, &mut model, &mut rng)?;
         if is_undone { Err(Error::Closed) } else { Ok(model) }
     };
     match client.run_over(Keys::Of(&NAMES), Vec::new(), options, program).await {

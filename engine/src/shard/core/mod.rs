@@ -134,7 +134,7 @@ impl Outbox {
 }
 
 pub struct ShardCore {
-    pub(super) view: Arc<ShardView>,
+    pub(crate) view: Arc<ShardView>,
     pub(super) log: Log,
     pub(super) memory: MemWriter,
     /// The log position at which the active memtable started.
@@ -179,7 +179,7 @@ pub struct ShardCore {
     log_scope: corering_runtime::LogScope,
     read_only: bool,
     keeps_history: bool,
-    logs_edits: bool,
+    pub(super) logs_edits: bool,
     pub(super) memtable_bytes: u64,
     pub(super) timestamps: Arc<Timestamps>,
     pub(super) ring: Arc<Ring>,
@@ -279,7 +279,7 @@ impl ShardCore {
     }
 
     /// This shard as an operation sees it.
-    pub(super) fn tx_shard<'a>(&'a self, state: &'a ReadState) -> TxShard<'a> {
+    pub(crate) fn tx_shard<'a>(&'a self, state: &'a ReadState) -> TxShard<'a> {
         let ShardCore { key_locks: locks, ephemerals, recent, tally, .. } = self;
         TxShard {
             shard: self.view.id,
@@ -293,7 +293,7 @@ impl ShardCore {
     }
 
     /// The engine-wide state for an operation.
-    pub(super) fn tx_context(&self) -> TxContext<'_> {
+    pub(crate) fn tx_context(&self) -> TxContext<'_> {
         TxContext {
             ring: &self.ring,
             clock: &*self.clock,
@@ -302,6 +302,7 @@ impl ShardCore {
             read_only: self.read_only,
             keeps_history: self.keeps_history,
             logs_edits: self.logs_edits,
+            is_replicated: self.log.is_replicated(),
         }
     }
 
@@ -409,7 +410,7 @@ impl ShardCore {
         self.closing || self.view.is_poisoned()
     }
 
-    pub(super) fn refusal(&self) -> Option<Error> {
+    pub(crate) fn refusal(&self) -> Option<Error> {
         self.view.poisoned().or_else(|| self.closing.then_some(Error::Closed))
     }
 
