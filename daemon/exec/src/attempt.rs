@@ -11,12 +11,12 @@
 //! set and writes the draft. After a command over all keys, any later change by any client is a
 //! conflict.
 
-use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use corering_engine::{CommitTs, Draft, Error, Expiry, Guard, Keys, Keyspace, Pending, ScanRange, ShardId, Tx};
+use corering_engine::shard::tx::check_sizes;
+use corering_engine::{CommitTs, Error, Expiry, Guard, Keys, Keyspace, OpenDraft, Pending, ScanRange, ShardId, Tx};
 use corering_resp::{Value, direct};
-use parking_lot::Mutex;
+use hashbrown::HashSet;
 
 use super::cell::Response;
 use super::context::CommandContext;
@@ -30,15 +30,14 @@ use crate::config::DATABASES;
 /// One execution attempt of a script.
 #[derive(Default)]
 pub struct ScriptAttempt {
-    /// One key for each shard that the script needs. An operation over these keys may use any key
-    /// of their shards.
-    shard_keys: BTreeMap<ShardId, Vec<u8>>,
+    /// The shards that the script needs, in ascending order.
+    shards: Vec<ShardId>,
     guards: Vec<Guard>,
     seen_keys: HashSet<(Keyspace, Vec<u8>)>,
     watched: Vec<WatchedKey>,
     /// The latest commit when the script first read all keys, if it did.
     full_scan_ts: Option<CommitTs>,
-    draft: Draft,
+    draft: OpenDraft,
     notifications: Vec<Notification>,
     /// The script published a message. It must be delivered even if keyspace notifications are off.
     publishes: bool,
@@ -66,6 +65,12 @@ impl<T> AttemptResult<T> {
 }
 
 impl ScriptAttempt {
+    fn add_shard(&mut self, shard: ShardId) {
+        if let Err(at) = self.shards.binary_search(&shard) {
+            self.shards.insert(at, shard);
+        }
+    }
+
     /// Ends an all-or-nothing attempt because of an error reply.
     pub fn abort<T>(&mut self, error: CommandError) -> AttemptResult<T> {
         self.is_aborted = true;
@@ -84,24 +89,12 @@ impl ScriptAttempt {
     }
 }
 
-/// Passes an operation's result to the script, from whichever thread runs the operation.
-type ResultSlot = Arc<Mutex<Option<Result<DraftResult, Error>>>>;
-
-struct DraftResult {
-    response: Response,
-    notifications: Vec<Notification>,
-    draft: Draft,
-    read_set: Vec<WatchedKey>,
-    last: CommitTs,
-}
-
 impl CommandContext {
     /// Starts an attempt that commits only if the `watched` keys have not changed.
     pub fn attempt_if(&self, watched: &[WatchedKey]) -> ScriptAttempt {
         let mut attempt = ScriptAttempt { watched: watched.to_vec(), ..ScriptAttempt::default() };
         for watched in watched {
-            let key = watched.key();
-            attempt.shard_keys.entry(self.client().shard_of(key)).or_insert_with(|| key.to_vec());
+            attempt.add_shard(self.client().shard_of(watched.key()));
         }
         attempt
     }
@@ -137,51 +130,36 @@ impl CommandContext {
         {
             return AttemptResult::Failed(error.into());
         }
-        let keyspace = program.keyspace;
-        let mut new_keys = Vec::new();
-        for key in program.keys {
-            if attempt.seen_keys.insert((keyspace, key.clone())) {
-                attempt.shard_keys.entry(self.client().shard_of(&key)).or_insert_with(|| key.clone());
-                new_keys.push(key);
+        if starts_full_scan {
+            attempt.shards = (0..self.client().shard_count()).map(ShardId).collect();
+        }
+        let (keyspace, mut new_keys) = (program.keyspace, Vec::new());
+        for entry in program.keys.into_iter().map(|key| (keyspace, key)) {
+            if !attempt.seen_keys.contains(&entry) {
+                if let Err(error) = check_sizes(&entry.1, 0) {
+                    return AttemptResult::Failed(error.into());
+                }
+                attempt.add_shard(self.client().shard_of(&entry.1));
+                new_keys.push(entry.1.clone());
+                attempt.seen_keys.insert(entry);
             }
         }
-        let slot = ResultSlot::default();
-        let (result_slot, mut draft) = (Arc::clone(&slot), Some(std::mem::take(&mut attempt.draft)));
-        let program = move |tx: &mut Tx<'_>| {
-            let mut run = || {
-                let read_set = new_keys
-                    .iter()
-                    .map(|key| WatchedKey::capture(tx, keyspace, key.clone()))
-                    .collect::<Result<_, _>>()?;
-                // The operation commits no write that could run out of capacity, so it runs only
-                // once.
-                tx.resume(draft.take().unwrap_or_default());
-                let (response, notifications) = op(tx)?;
-                Ok(DraftResult { response, notifications, draft: tx.take_draft(), read_set, last: tx.last_commit() })
-            };
-            let result = run();
-            if result.is_err() {
-                // Discard the draft, so that none of it is committed.
-                drop(tx.take_draft());
+        let result = self.client().run_uncommitted(&attempt.shards, |tx| {
+            for key in new_keys {
+                attempt.watched.push(WatchedKey::capture(tx, keyspace, key)?);
             }
-            *result_slot.lock() = Some(result);
-            Ok(())
-        };
-        let keys: Vec<&[u8]> = attempt.shard_keys.values().map(Vec::as_slice).collect();
-        let keys = if starts_full_scan || attempt.full_scan_ts.is_some() { Keys::All } else { Keys::Of(&keys) };
-        // This runs at once on the calling thread, unless a shard has no capacity. The final
-        // operation waits until everything that was read is durable.
-        let pending = self.client().run_over(keys, Vec::new(), self.write_options(Expiry::NEVER), program);
-        let result = slot.lock().take();
+            if starts_full_scan {
+                attempt.full_scan_ts = Some(tx.last_commit());
+            }
+            tx.with_draft(&mut attempt.draft, |tx| op(tx))
+        });
         match result {
-            None => AttemptResult::Retry(pending),
+            None => {
+                let options = self.write_options(Expiry::NEVER);
+                AttemptResult::Retry(self.client().run_over(Keys::On(&attempt.shards), Vec::new(), options, |_| Ok(())))
+            }
             Some(Err(error)) => AttemptResult::Failed(error.into()),
-            Some(Ok(DraftResult { response, mut notifications, draft, mut read_set, last })) => {
-                attempt.draft = draft;
-                if starts_full_scan {
-                    attempt.full_scan_ts = Some(last);
-                }
-                attempt.watched.append(&mut read_set);
+            Some(Ok((response, mut notifications))) => {
                 attempt.notifications.append(&mut notifications);
                 match rollback_error(&response) {
                     Some(error) => AttemptResult::Failed(error.into()),
@@ -194,9 +172,10 @@ impl CommandContext {
     /// Commits the script's writes. Returns false, without any effect, if something that it read
     /// has changed.
     pub async fn commit_script(&self, attempt: ScriptAttempt) -> Result<bool, CommandError> {
-        let ScriptAttempt { shard_keys, guards, watched, full_scan_ts, draft, mut notifications, publishes, .. } =
-            attempt;
-        if shard_keys.is_empty() && full_scan_ts.is_none() {
+        let ScriptAttempt {
+            mut shards, guards, watched, full_scan_ts, mut draft, mut notifications, publishes, ..
+        } = attempt;
+        if shards.is_empty() {
             if publishes {
                 self.services.reserve_slot().publish(notifications);
             }
@@ -224,7 +203,7 @@ impl CommandContext {
                     }
                 }
             }
-            tx.resume(draft.clone());
+            tx.resume_open(&mut draft);
             let ready_keys = ready_keys.iter().map(|(keyspace, key)| Notification::key_ready(*keyspace, key)).collect();
             Ok(Some(services.serve(tx, &mut Vec::new(), ready_keys, notifies)))
         };
@@ -232,11 +211,9 @@ impl CommandContext {
             .services
             .blocked_clients
             .extra_keys_across(notifications.iter().filter_map(Notification::as_ready_key));
-        let keys: Vec<&[u8]> =
-            shard_keys.values().map(Vec::as_slice).chain(extra_keys.iter().map(|key| &**key)).collect();
-        let keys = if full_scan_ts.is_some() { Keys::All } else { Keys::Of(&keys) };
+        shards.extend(extra_keys.iter().map(|key| self.client().shard_of(key)));
         let options = self.write_options(Expiry::NEVER);
-        let result = self.client().run_over(keys, guards, options, program).await?;
+        let result = self.client().run_over(Keys::On(&shards), guards, options, program).await?;
         let Some(mut outbox) = result else { return Ok(false) };
         outbox.prepend(&mut notifications);
         outbox.publish();

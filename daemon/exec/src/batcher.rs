@@ -28,11 +28,13 @@ use corering_engine::{
     Client, Durability, Error, Expiry, KEY_LEN_MAX, Keys, Keyspace, Kind, Pending, ShardId, Tx, VALUE_LEN_MAX,
     WriteBatch, WriteOptions,
 };
+use corering_resp::Request;
 use hashbrown::{DefaultHashBuilder, HashTable};
 
+use super::batch_ops::{BatchOp, BatchOps};
 use super::cell::Response;
 use super::lookups::Lookups;
-use super::operation::{Notification, OpOutput, Operation};
+use super::operation::Notification;
 use super::services::KeyspaceServices;
 use super::shard_set::ShardSet;
 use super::write_budget::WriteBudget;
@@ -132,7 +134,7 @@ struct PendingBatch {
     /// One of the MSETs may name a key twice.
     has_duplicates: bool,
     /// All other operations. Their keys are not in `puts`.
-    ops: Vec<Operation>,
+    ops: BatchOps,
     /// The key of one of the operations.
     key: Option<Box<[u8]>>,
     bytes: usize,
@@ -166,13 +168,12 @@ impl PendingBatch {
             let mut seen = Vec::new();
             let mut outbox = services.serve(tx, &mut seen, Vec::new(), notifies);
             let mut responses = Vec::with_capacity(ops.len());
-            for op in &mut ops {
-                let (response, notifications) = run_op(op, tx);
+            ops.run(tx, &services.blocked_clients, |tx, (response, notifications)| {
                 responses.push(response);
                 // Blocked clients are served from this operation's result before the next operation
                 // sees it.
                 services.serve_next(tx, &mut seen, notifications, &mut outbox);
-            }
+            });
             Ok((responses, outbox))
         };
         let done = match (placement, key) {
@@ -371,12 +372,6 @@ impl BatchingPolicy {
     }
 }
 
-/// Runs one operation of a batch. A failed operation has changed nothing and does not affect the
-/// others.
-fn run_op(op: &mut Operation, tx: &mut Tx<'_>) -> OpOutput {
-    op(tx).unwrap_or_else(|error| (Response::Failed(error.into()), Vec::new()))
-}
-
 /// The size in bytes of an MSET, if it can be batched: it is small, and no key or value is too
 /// large.
 pub fn batchable_bytes<'a>(pairs: impl Pairs<'a>) -> Option<usize> {
@@ -446,7 +441,7 @@ impl Batcher {
         shares_key: bool,
         predecessors: Predecessors<'_>,
         options: WriteOptions,
-        op: Operation,
+        op: BatchOp<Request<'_>>,
     ) -> BatchTicket {
         let hash = self.hasher.hash_one((keyspace.0, key));
         let placement = Placement::One(self.client.shard_of(key));
@@ -479,7 +474,7 @@ impl Batcher {
                 shards: ShardSet::default(),
                 puts: WriteBatch::with_capacity(writes, bytes),
                 has_duplicates: false,
-                ops: Vec::new(),
+                ops: BatchOps::default(),
                 key: None,
                 bytes: 0,
                 keys: self.spare_keys.borrow_mut().pop().unwrap_or_default(),

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use corering_engine::{Durability, Error, Expiry, Guard, Keys, Pending, ShardId, Tx};
 use corering_resp::{Reply, Request};
 
+use super::batch_ops::BatchOp;
 use super::batcher::{BYTES_MAX, Batcher, BatchingPolicy, Pairs, Placement, batchable_bytes};
 use super::cell::Response;
 use super::context::CommandContext;
@@ -22,7 +23,7 @@ use super::operation::{Notification, Operation};
 use super::output::{OutputQueue, PendingReply, UNKNOWN_BYTES};
 use super::scan::KeyVisitor;
 use super::service_call::CallKind;
-use super::work::{RangeRead, ReadFn, Work, WorkKind, build_op, pairs};
+use super::work::{CollectionUpdate, RangeRead, ReadFn, Work, WorkKind, build_op, pairs};
 
 /// Bytes charged for a collection update, on top of the request's size. This limits a batch to
 /// about 300 updates, so that it does not hold its shard for long.
@@ -241,6 +242,16 @@ impl CommandExecutor {
             is_read_only,
             may_unblock: work.may_unblock,
         };
+        let update = match work.kind {
+            WorkKind::UpdateWithArgs(request, run) => Some((request, CollectionUpdate { run, prefetch: None })),
+            WorkKind::UpdateEntries(request, update) => Some((request, *update)),
+            _ => None,
+        };
+        if let (Some(len), Some((request, update))) = (batch_bytes, update) {
+            let (key, keyspace, notifies) = (request.arg(1), self.ctx.keyspace, self.ctx.notifies());
+            let op = BatchOp::Update { request, update, keyspace, notifies, may_unblock: work.may_unblock };
+            return self.batch_op(key, len, key.len(), submit_options, op);
+        }
         let keys = &*work.keys.all();
         let bytes = match &work.kind {
             WorkKind::Atomic(_, bytes) => *bytes,
@@ -377,7 +388,7 @@ impl CommandExecutor {
         mut op: Operation,
     ) {
         if let (Some(len), [key]) = (submit_options.batch_bytes, keys) {
-            return self.batch_op(key, len, bytes, submit_options, op);
+            return self.batch_op(key, len, bytes, submit_options, BatchOp::Closure(op));
         }
         let (keyspace, blocked_clients) = (self.ctx.keyspace, &self.ctx.services.blocked_clients);
         if submit_options.may_unblock
@@ -472,7 +483,14 @@ impl CommandExecutor {
 
     /// Adds a single-key operation to a batch. The request has `len` bytes. `bytes` count as in
     /// flight until the reply.
-    fn batch_op(&mut self, key: &[u8], len: usize, bytes: usize, submit_options: SubmitOptions, op: Operation) {
+    fn batch_op(
+        &mut self,
+        key: &[u8],
+        len: usize,
+        bytes: usize,
+        submit_options: SubmitOptions,
+        op: BatchOp<Request<'_>>,
+    ) {
         let options = self.ctx.write_options(Expiry::NEVER);
         let written = if submit_options.shares_key { len + COLLECTION_BYTES } else { len };
         let mut predecessors = self.output.predecessors();

@@ -9,6 +9,7 @@
 pub mod ages;
 pub mod all_keys;
 pub mod attempt;
+pub mod batch_ops;
 pub mod batcher;
 pub mod blocked_clients;
 pub mod cell;

@@ -134,6 +134,9 @@ impl KeyspaceServices {
         notifications: Vec<Notification>,
         outbox: &mut Outbox,
     ) {
+        if notifications.is_empty() && !self.blocked_clients.has_waiters() {
+            return;
+        }
         self.track_field_expiry(tx, &notifications);
         let more = self.blocked_clients.serve(tx, seen, &notifications);
         outbox.notifications.extend(notifications.into_iter().chain(more));

@@ -7,9 +7,10 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use corering_engine::services::Call;
-use corering_engine::{BATCH_BYTES_MAX, Error, Expiry, Guard, Keyspace, Tx, ValueRef};
+use corering_engine::{BATCH_BYTES_MAX, Error, Expiry, Guard, Keyspace, Prefetcher, Tx, ValueRef};
 use corering_resp::{OwnedRequest, Reply, Request};
 
+use super::blocked_clients::BlockedClients;
 use super::cell::{KeyCell, Response};
 use super::context::CommandContext;
 use super::entry_range::{FindRangeFn, ReplyShape};
@@ -35,6 +36,15 @@ pub type InspectWithArgsFn = fn(&KeyView<'_>, Request<'_>, &mut Reply<'_>) -> Co
 pub type UpdateFn = Box<dyn FnMut(&mut KeyCell<'_, '_>) -> Result<Response, CommandError> + Send>;
 /// Like [`UpdateFn`], with the request's arguments.
 pub type UpdateWithArgsFn = fn(&mut KeyCell<'_, '_>, Request<'_>) -> Result<Response, CommandError>;
+/// Announces the entries that several requests of one command are about to change.
+pub type PrefetchFn = fn(&mut Prefetcher<'_>, &[Request<'_>]);
+
+/// How a request modifies the collection that its first argument names.
+#[derive(Clone, Copy)]
+pub struct CollectionUpdate {
+    pub run: UpdateWithArgsFn,
+    pub prefetch: Option<PrefetchFn>,
+}
 
 /// The keys that a command names.
 #[derive(Clone)]
@@ -104,6 +114,8 @@ pub enum WorkKind<'a> {
     Delete,
     Update(UpdateFn),
     UpdateWithArgs(Request<'a>, UpdateWithArgsFn),
+    /// Like `UpdateWithArgs`, for a command that can prefetch.
+    UpdateEntries(Request<'a>, &'static CollectionUpdate),
     /// An operation over all named keys, and the approximate number of bytes that it carries.
     Atomic(Operation, usize),
     /// An operation that uses keys which the command does not name. Memtables are kept in key order
@@ -209,6 +221,18 @@ impl<'a> Work<'a> {
     /// Modifies a key's collection, with the request's arguments. The first argument is the key.
     pub fn update_with_args(request: Request<'a>, f: UpdateWithArgsFn) -> WorkResult<'a> {
         Ok(Work { shares_key: true, ..Work::new(WorkKeys::One(request.arg(1)), WorkKind::UpdateWithArgs(request, f)) })
+    }
+
+    /// Like [`Work::update_with_args`], for a command that can prefetch.
+    pub fn update_entries(request: Request<'a>, update: &'static CollectionUpdate) -> WorkResult<'a> {
+        let kind = WorkKind::UpdateEntries(request, update);
+        Ok(Work { shares_key: true, ..Work::new(WorkKeys::One(request.arg(1)), kind) })
+    }
+
+    /// Marks work that may add elements for blocked clients.
+    #[must_use]
+    pub fn unblocking(self) -> Work<'a> {
+        Work { may_unblock: true, ..self }
     }
 
     /// Like [`Work::update_with_args`], for a command that may add elements for blocked clients.
@@ -365,17 +389,26 @@ fn update_op(
 ) -> Operation {
     let (keyspace, notifies) = (ctx.keyspace(), ctx.notifies());
     let blocked_clients = may_unblock.then(|| std::sync::Arc::clone(&ctx.services.blocked_clients));
-    Box::new(move |tx| {
-        let mut cell = KeyCell::new(tx, keyspace, &key, notifies);
-        let response = f(&mut cell).unwrap_or_else(Response::Failed);
-        let is_awaited =
-            cell.is_changed() && blocked_clients.as_ref().is_some_and(|blocked_clients| blocked_clients.has_waiters());
-        let mut notifications = cell.into_notification().map_or_else(Vec::new, |notifications| vec![notifications]);
-        if is_awaited {
-            notifications.push(Notification::key_ready(keyspace, &key));
-        }
-        Ok((response, notifications))
-    })
+    Box::new(move |tx| Ok(run_update(tx, (keyspace, &key), notifies, blocked_clients.as_deref(), &mut f)))
+}
+
+/// Modifies a key. `blocked_clients` is given if that may add elements for them.
+#[inline]
+pub(crate) fn run_update(
+    tx: &mut Tx<'_>,
+    (keyspace, key): (Keyspace, &[u8]),
+    notifies: bool,
+    blocked_clients: Option<&BlockedClients>,
+    f: impl FnOnce(&mut KeyCell<'_, '_>) -> Result<Response, CommandError>,
+) -> OpOutput {
+    let mut cell = KeyCell::new(tx, keyspace, key, notifies);
+    let response = f(&mut cell).unwrap_or_else(Response::Failed);
+    let is_awaited = cell.is_changed() && blocked_clients.is_some_and(BlockedClients::has_waiters);
+    let mut notifications = cell.into_notification().map_or_else(Vec::new, |notifications| vec![notifications]);
+    if is_awaited {
+        notifications.push(Notification::key_ready(keyspace, key));
+    }
+    (response, notifications)
 }
 
 /// Keys and values of an MSET.
@@ -464,13 +497,12 @@ pub fn build_op<K: AsRef<[u8]>>(kind: WorkKind<'_>, keys: &[K], may_unblock: boo
         }),
         WorkKind::Update(f) => update_op(key(), may_unblock, ctx, f),
         // The kept request includes the key, so that needs no separate copy.
-        WorkKind::UpdateWithArgs(request, f) => {
+        WorkKind::UpdateWithArgs(request, run) | WorkKind::UpdateEntries(request, &CollectionUpdate { run, .. }) => {
             let (kept, keyspace, notifies) = (OwnedRequest::new(request), ctx.keyspace(), ctx.notifies());
+            let blocked = may_unblock.then(|| std::sync::Arc::clone(&ctx.services.blocked_clients));
             Box::new(move |tx| {
                 let request = kept.request();
-                let mut cell = KeyCell::new(tx, keyspace, request.arg(1), notifies);
-                let response = f(&mut cell, request).unwrap_or_else(Response::Failed);
-                Ok((response, cell.into_notification().into_iter().collect()))
+                Ok(run_update(tx, (keyspace, request.arg(1)), notifies, blocked.as_deref(), |cell| run(cell, request)))
             })
         }
         WorkKind::Atomic(op, _) | WorkKind::OverAllKeys(op) => op,

@@ -5,10 +5,10 @@ use corering_resp::{Protocol, Reply, Value};
 use super::numbers;
 use super::owned_value::OwnedValue;
 
-/// Converts the arguments of `redis.call` to a command's arguments.
+/// Converts the arguments of `redis.acl_check_cmd` to a command's arguments.
 pub fn command_args(items: Vec<OwnedValue>) -> Result<Vec<Vec<u8>>, &'static str> {
     if items.is_empty() {
-        return Err("ERR Please specify at least one argument for this redis lib call");
+        return Err(NO_ARGUMENT);
     }
     let to_arg = |item| match item {
         OwnedValue::Text(text) => Ok(text),
@@ -18,6 +18,7 @@ pub fn command_args(items: Vec<OwnedValue>) -> Result<Vec<Vec<u8>>, &'static str
     items.into_iter().map(to_arg).collect()
 }
 
+pub const NO_ARGUMENT: &str = "ERR Please specify at least one argument for this redis lib call";
 pub const BAD_ARGUMENT: &str = "ERR Lua redis lib command arguments must be strings or integers";
 
 fn single_field_table(name: &str, value: OwnedValue) -> OwnedValue {

@@ -7,14 +7,14 @@
 use std::cell::Cell;
 use std::ptr;
 
-use corering_resp::{Protocol, Value};
+use corering_resp::{OwnedRequest, Protocol, Value};
 use corosensei::Yielder;
 
 /// A script's request to its host.
 #[derive(Debug)]
 pub enum HostRequest {
     /// Run a command and reply in this protocol.
-    Call { args: Vec<Vec<u8>>, protocol: Protocol },
+    Call { args: OwnedRequest, protocol: Protocol },
     /// Check whether the ACL permits a command. The reply is an integer, or an error for an unknown
     /// command.
     AclCheck { args: Vec<Vec<u8>> },
@@ -74,7 +74,7 @@ impl HostChannel {
     }
 
     /// Runs a command. Returns `None` if the script was aborted.
-    pub fn call(&self, args: Vec<Vec<u8>>, protocol: Protocol) -> Option<Value> {
+    pub fn call(&self, args: OwnedRequest, protocol: Protocol) -> Option<Value> {
         self.request_reply(HostRequest::Call { args, protocol })
     }
 

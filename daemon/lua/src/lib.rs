@@ -12,6 +12,8 @@ mod arguments;
 mod bits;
 mod busy;
 mod cache;
+#[allow(unsafe_code)]
+mod call;
 mod convert;
 pub mod functions;
 #[allow(unsafe_code)]

@@ -2,7 +2,7 @@
 //!
 //! Guards: our functions raise errors as Lua's own do, either as a string prefixed with the call's
 //! location or as a table. `mlua` can only raise its own error values. All of the crate's unsafe
-//! code is here, in `owned_value.rs` and in `host.rs`.
+//! code is here, in `call.rs`, in `owned_value.rs` and in `host.rs`.
 //!
 //! These frames own nothing that needs dropping, so Lua may `longjmp` over them when it raises an
 //! error.

@@ -174,7 +174,8 @@ pub fn write_all(lua: &Lua, values: &[OwnedValue]) -> mlua::Result<mlua::MultiVa
     values.iter().map(|value| write(lua, value)).collect()
 }
 
-unsafe fn push(state: *mut lua_State, value: &OwnedValue) {
+/// Pushes a copy of the value. Lua may raise an error and jump over the caller.
+pub unsafe fn push(state: *mut lua_State, value: &OwnedValue) {
     // SAFETY: stack space is reserved before each push. If there is none, the check raises an
     // error.
     unsafe {

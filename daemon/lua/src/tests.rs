@@ -43,7 +43,9 @@ fn run(source: &str, yields_max: u32) -> Result<Value, ScriptError> {
                 reader.feed(&result?);
                 return Ok(reader.next_value().unwrap().unwrap());
             }
-            ScriptStatus::Yielded(HostRequest::Call { args, .. }) => HostResponse::Reply(stub_command(&args)),
+            ScriptStatus::Yielded(HostRequest::Call { args, .. }) => {
+                HostResponse::Reply(stub_command(&Vec::from_iter(args.request().iter().map(<[u8]>::to_vec))))
+            }
             ScriptStatus::Yielded(HostRequest::AclCheck { .. }) => HostResponse::Reply(Value::Integer(1)),
             ScriptStatus::Yielded(HostRequest::Yield) if yields == yields_max => HostResponse::Abort,
             ScriptStatus::Yielded(HostRequest::Yield) => {

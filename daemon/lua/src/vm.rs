@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Instant;
 
-use corering_resp::{Protocol, Reply, Value};
+use corering_resp::{Reply, Value};
 use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value as LuaValue, VmState};
 
@@ -19,8 +19,8 @@ use super::json::Options;
 use super::library::{FLAT, Rand48};
 use super::owned_value::{DepthLimit, OwnedValue, ReadError};
 use super::{
-    DEPTH_MAX, ScriptError, ScriptInput, SourceKind, TEXT_LEN_MAX, VmConfig, convert, library, native, owned_value,
-    strings,
+    DEPTH_MAX, ScriptError, ScriptInput, SourceKind, TEXT_LEN_MAX, VmConfig, call, convert, library, native,
+    owned_value, strings,
 };
 
 /// VM instructions between two abort checks. One instruction can be slow, because Lua interns
@@ -85,8 +85,9 @@ impl Vm {
         native.raw_set("sealed", sealed)?;
         native.raw_set("failing", lua.create_function(native::fallible)?)?;
         native.raw_set("matches", strings::make_gsub_helper(&lua, &host)?)?;
-        native.raw_set("call", make_call(&lua, &host, &resp3, true)?)?;
-        native.raw_set("pcall", make_call(&lua, &host, &resp3, false)?)?;
+        let (raising, returning) = call::functions(&lua, &host, &resp3)?;
+        native.raw_set("call", raising)?;
+        native.raw_set("pcall", returning)?;
         native.raw_set("check", make_acl_check(&lua, &host)?)?;
         native.raw_set("version", config.redis_version)?;
         native.raw_set("version_number", version_number(config.redis_version))?;
@@ -267,27 +268,6 @@ fn error_reply(error: &mlua::Error) -> Vec<u8> {
     // The remaining lines are a traceback through functions outside the script.
     let first = text.lines().next().unwrap_or_default();
     [b"ERR ", first.strip_prefix("runtime error: ").unwrap_or(first).as_bytes()].concat()
-}
-
-/// Creates `redis.call`, which raises a command's error, or `redis.pcall`, which returns it.
-fn make_call(lua: &Lua, host: &Rc<HostChannel>, resp3: &Rc<Cell<bool>>, raises: bool) -> mlua::Result<Function> {
-    let (host, resp3) = (Rc::clone(host), Rc::clone(resp3));
-    let call = lua.create_function(move |lua, (list, count): (LuaValue, usize)| {
-        let protocol = if resp3.get() { Protocol::Resp3 } else { Protocol::Resp2 };
-        let args = match library::read_arguments(lua, list, count, FLAT) {
-            Ok(items) => convert::command_args(items),
-            Err(ReadError::TooDeep) => Err(convert::BAD_ARGUMENT),
-            Err(ReadError::Lua(error)) => return Err(error),
-        };
-        let reply = match args {
-            Ok(args) => host.call(args, protocol).ok_or_else(abort_error)?,
-            Err(reason) => Value::Error(reason.as_bytes().to_vec()),
-        };
-        let failed = raises && reply.is_error();
-        let value = owned_value::write(lua, &convert::from_reply(reply, protocol))?;
-        Ok(if failed { (value, LuaValue::Nil) } else { (LuaValue::Nil, value) })
-    })?;
-    native::fallible_variadic(lua, call)
 }
 
 /// Creates `redis.acl_check_cmd`.

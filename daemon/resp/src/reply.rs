@@ -174,6 +174,10 @@ impl<'a> Reply<'a> {
     }
 
     pub fn double(&mut self, value: f64) {
+        // Most scores are integers, which need no allocation.
+        if (1.0..=INTEGRAL_MAX).contains(&value) && value as i64 as f64 == value {
+            return self.number(itoa::Buffer::new().format(value as i64));
+        }
         self.number(&double_text(value));
     }
 

@@ -4,6 +4,8 @@
 //! and a declared length reserves nothing. A value too large to store is discarded as it arrives.
 //! A request's arguments are slices of the input buffer. Only inline arguments are copied.
 
+use std::ops::Range;
+
 use super::inline;
 use super::lookahead::look_ahead;
 use super::number::{parse_header_fast, parse_i64};
@@ -168,13 +170,39 @@ impl<'a> Request<'a> {
 }
 
 /// A request that owns its bytes, for later execution.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct OwnedRequest {
     bytes: Vec<u8>,
     spans: Vec<Span>,
 }
 
 impl OwnedRequest {
+    /// Creates a request without arguments, and with space for some.
+    pub fn with_capacity(args: usize, bytes: usize) -> OwnedRequest {
+        OwnedRequest { bytes: Vec::with_capacity(bytes), spans: Vec::with_capacity(args) }
+    }
+
+    pub fn push(&mut self, arg: &[u8]) {
+        self.spans.push(Span { start: self.bytes.len() as u32, len: arg.len() as u32 });
+        self.bytes.extend_from_slice(arg);
+    }
+
+    /// Appends the arguments of a request, so that many requests share one buffer. Returns their
+    /// positions.
+    #[inline]
+    pub fn append(&mut self, request: Request<'_>) -> Range<usize> {
+        let (from, to) = (request.spans.first().map_or(0, |first| first.start), self.bytes.len() as u32);
+        self.bytes.extend_from_slice(&request.bytes[from as usize..][..request.extent()]);
+        self.spans.extend(request.spans.iter().map(|span| Span { start: span.start - from + to, len: span.len }));
+        self.spans.len() - request.len()..self.spans.len()
+    }
+
+    /// Returns the request that consists of the arguments at these positions.
+    #[inline]
+    pub fn slice(&self, args: Range<usize>) -> Request<'_> {
+        Request { bytes: &self.bytes, spans: &self.spans[args] }
+    }
+
     pub fn new(request: Request<'_>) -> OwnedRequest {
         // Copy one range, including the few framing bytes between the arguments.
         let start = request.spans.first().map_or(0, |first| first.start);

@@ -205,7 +205,9 @@ impl PreparedScript {
                 }
                 HostRequest::Call { args: words, protocol } => {
                     session.swap_protocol(protocol);
-                    match call_command(session, attempt, scheduler, &words, self.read_only, &mut checks_space).await {
+                    match call_command(session, attempt, scheduler, words.request(), self.read_only, &mut checks_space)
+                        .await
+                    {
                         Ok(AttemptResult::Done(value)) => HostResponse::Reply(value),
                         // The script can handle a command's error. Backpressure or an engine
                         // failure ends the attempt.
@@ -407,12 +409,10 @@ async fn call_command(
     session: &mut Session,
     attempt: &mut ScriptAttempt,
     scheduler: &mut ScriptScheduler,
-    words: &[Vec<u8>],
+    request: Request<'_>,
     read_only: bool,
     checks_space: &mut bool,
 ) -> Result<AttemptResult, CommandError> {
-    let owned = OwnedRequest::from_args(words);
-    let request = owned.request();
     let entry = resolve_command(&request)?;
     attempt.is_all_or_nothing |= services::is_all_or_nothing(entry, request);
     if !entry.command.accepts_argc(request.len()) {

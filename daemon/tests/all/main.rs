@@ -28,6 +28,7 @@ mod field_expiry;
 mod geo;
 mod history;
 mod hostile_clients;
+mod large_collections;
 mod lifecycle;
 mod lock_races;
 mod locks;

@@ -6,7 +6,7 @@ use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::fields::{remove, set_expiry};
 use corering_exec::key_view::{HASH, KeyView};
-use corering_exec::work::{Work, WorkResult};
+use corering_exec::work::{CollectionUpdate, Work, WorkResult};
 use corering_resp::long_double::LongDouble;
 use corering_resp::{Reply, Request, parse_i64};
 
@@ -133,11 +133,18 @@ fn set_fields(cell: &mut KeyCell<'_, '_>, request: Request<'_>) -> Result<i64, C
     })
 }
 
+const HSET: CollectionUpdate = CollectionUpdate {
+    run: |cell, request| set_fields(cell, request).map(Response::Integer),
+    prefetch: Some(|hash, requests| {
+        hash.keys(0, requests.iter().flat_map(|it| pairs(*it)).map(|(field, _)| [field, &[]]))
+    }),
+};
+
 fn hset<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     if !request.len().is_multiple_of(2) {
         return Err(CommandError::arity("hset"));
     }
-    Work::update_with_args(request, |cell, request| set_fields(cell, request).map(Response::Integer))
+    Work::update_entries(request, &HSET)
 }
 
 fn hmset<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {

@@ -1,7 +1,7 @@
 //! Commands on lists: pushing at either end, and access by index or value.
 
 use corering_engine::{Direction, Edit, Error, Tree};
-use corering_exec::cell::Response;
+use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
 use corering_exec::errors::CommandError;
@@ -118,33 +118,33 @@ impl ListEnd {
     }
 }
 
-/// Pushes the arguments that follow the key, and wakes blocked clients.
-fn push<'a>(_: &CommandContext, request: Request<'a>, end: ListEnd, only_if_present: bool) -> WorkResult<'a> {
-    Work::add_elements(request, move |cell, request| {
-        if only_if_present && cell.get()?.is_none() {
-            return Ok(Response::Integer(0));
-        }
-        cell.edit(LIST, end.push_event(), |list| {
-            request.skip(2).iter().try_for_each(|element| end.push(list, element))?;
-            Ok(Response::Integer(list.tree(0).len() as i64))
-        })
+/// Pushes the arguments that follow the key.
+fn push(cell: &mut KeyCell<'_, '_>, request: Request<'_>, end: ListEnd) -> Result<Response, CommandError> {
+    cell.edit(LIST, end.push_event(), |list| {
+        request.skip(2).iter().try_for_each(|element| end.push(list, element))?;
+        Ok(Response::Integer(list.tree(0).len() as i64))
     })
 }
 
-fn lpush<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    push(ctx, request, ListEnd::Left, false)
+fn push_if_present(cell: &mut KeyCell<'_, '_>, request: Request<'_>, end: ListEnd) -> Result<Response, CommandError> {
+    if cell.get()?.is_some() { push(cell, request, end) } else { Ok(Response::Integer(0)) }
 }
 
-fn rpush<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    push(ctx, request, ListEnd::Right, false)
+fn lpush<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::update_with_args(request, |cell, request| push(cell, request, ListEnd::Left)).map(Work::unblocking)
 }
 
-fn lpushx<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    push(ctx, request, ListEnd::Left, true)
+fn rpush<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::update_with_args(request, |cell, request| push(cell, request, ListEnd::Right)).map(Work::unblocking)
 }
 
-fn rpushx<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    push(ctx, request, ListEnd::Right, true)
+fn lpushx<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::update_with_args(request, |cell, request| push_if_present(cell, request, ListEnd::Left)).map(Work::unblocking)
+}
+
+fn rpushx<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::update_with_args(request, |cell, request| push_if_present(cell, request, ListEnd::Right))
+        .map(Work::unblocking)
 }
 
 fn llen<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {

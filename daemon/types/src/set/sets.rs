@@ -9,7 +9,7 @@ use corering_exec::entry_range::{EntryRange, FindRangeFn, ReplyShape};
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{KeyView, SET};
 use corering_exec::operation::lift_engine_error;
-use corering_exec::work::{Work, WorkResult};
+use corering_exec::work::{CollectionUpdate, Work, WorkResult};
 use corering_resp::{Reply, Request};
 
 use crate::args::{parse_counted_keys, parse_limit};
@@ -124,8 +124,11 @@ pub const COMMANDS: &[Command] = &[
         .summary("Iterates over the members with a cursor."),
 ];
 
-fn sadd<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
-    Work::update_with_args(request, |cell, request| {
+const SADD: CollectionUpdate = CollectionUpdate {
+    prefetch: Some(|set, requests| {
+        set.keys(0, requests.iter().flat_map(|it| (2..it.len()).map(|at| [it.arg(at), &[]])))
+    }),
+    run: |cell, request| {
         cell.edit(SET, "sadd", |set| {
             let mut added = 0;
             for member in request.skip(2).iter() {
@@ -136,7 +139,11 @@ fn sadd<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
             }
             Ok(Response::Integer(added))
         })
-    })
+    },
+};
+
+fn sadd<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
+    Work::update_entries(request, &SADD)
 }
 
 fn srem<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {

@@ -8,9 +8,12 @@ use corering_exec::work::{Work, WorkResult};
 use corering_resp::{Reply, Request};
 
 use super::sorted_ranges::{reply_all_scored, reply_flat};
-use super::sorted_sets::{BY_SCORE, ScoredMembers, decode_order_key, remove};
+use super::sorted_sets::{BY_SCORE, SCORES, ScoredMembers, decode_order_key};
 use crate::blocking::PopEnd as _;
 use crate::{blocking, collection};
+
+/// Enough for the reply with one typical member.
+const REPLY_BYTES: usize = 64;
 
 /// The lowest-scored or highest-scored end of a sorted set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,7 +43,8 @@ impl blocking::PopEnd for ScoreEnd {
                 let rank = if self == ScoreEnd::Min { 0 } else { members.len().saturating_sub(1) };
                 let Some((score, member)) = members.at(rank)?.map(|(key, _)| decode_order_key(key)) else { break };
                 let member = member.to_vec();
-                remove(zset, &member)?;
+                zset.remove_at(BY_SCORE, rank)?;
+                zset.remove(SCORES, &member)?;
                 popped.push((member, score));
             }
             Ok(popped)
@@ -74,7 +78,7 @@ fn pop<'a>(ctx: &CommandContext, request: Request<'a>, end: ScoreEnd) -> WorkRes
     let form = ctx.form();
     Work::update_collection(request.arg(1), move |cell| {
         let popped = end.pop_entries(cell, count.unwrap_or(1))?;
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(REPLY_BYTES);
         let mut reply = Reply::new(&mut bytes, form);
         if count.is_some() {
             reply_all_scored(&popped, true, &mut reply);

@@ -5,13 +5,14 @@
 
 use std::cmp::Ordering;
 
-use corering_engine::{Collection, Edit, Error, Tree};
+use corering_engine::{Collection, Edit, Error, Prefetcher, Tree};
+use corering_exec::batch_ops::PREFETCHED_MAX;
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::key_view::SORTED_SET;
-use corering_exec::work::{Work, WorkResult};
-use corering_resp::{OwnedRequest, Reply, ReplyFormat, Request, double_text, parse_float};
+use corering_exec::work::{CollectionUpdate, Work, WorkResult};
+use corering_resp::{OwnedRequest, Protocol, Reply, ReplyFormat, Request, double_text, parse_float};
 
 use super::{sorted_pops as pops, sorted_ranges as ranges};
 use crate::collection;
@@ -237,10 +238,12 @@ fn set_score_if(
         is_accepted && before != Some(score)
     })?;
     if is_accepted && before != Some(score) {
-        if let Some(before) = before {
-            zset.remove(BY_SCORE, &encode_order_key(before, member))?;
+        let mut key = encode_order_key(before.unwrap_or(score), member);
+        if before.is_some() {
+            zset.remove(BY_SCORE, &key)?;
+            key[..SCORE_LEN].copy_from_slice(&score_to_sort_key(score).to_be_bytes());
         }
-        zset.put(BY_SCORE, &encode_order_key(score, member), &[])?;
+        zset.put(BY_SCORE, &key, &[])?;
     }
     Ok((before, is_accepted))
 }
@@ -270,7 +273,7 @@ impl AddOptions {
     /// Returns the options and the number of arguments that they occupy.
     fn parse(args: Request<'_>) -> Result<(AddOptions, usize), CommandError> {
         let (mut options, mut count) = (AddOptions::default(), 0);
-        for arg in args.iter() {
+        for arg in args.iter().take_while(|arg| arg.first().is_some_and(u8::is_ascii_alphabetic)) {
             match arg.to_ascii_lowercase().as_slice() {
                 b"nx" => options.only_new = true,
                 b"xx" => options.only_present = true,
@@ -307,16 +310,37 @@ impl AddOptions {
     }
 }
 
-/// Parses score-member pairs.
-fn parse_score_pairs(args: Request<'_>) -> Result<Vec<(f64, &[u8])>, CommandError> {
-    let pairs = (0..args.len()).step_by(2).map(|at| (args.arg(at), args.arg(at + 1)));
-    pairs.map(|(score, member)| Ok((parse_float(score).ok_or(CommandError::NOT_A_FLOAT)?, member))).collect()
+fn parse_score(text: &[u8]) -> Result<f64, CommandError> {
+    parse_float(text).ok_or(CommandError::NOT_A_FLOAT)
+}
+
+/// ZADD without options. Its reply is an integer in every protocol.
+const PLAIN_ZADD: CollectionUpdate = CollectionUpdate {
+    run: |cell, request| add_to(cell, request.skip(2), AddOptions::default(), Protocol::Resp2.into()),
+    prefetch: Some(prefetch_members),
+};
+
+/// Prefetches the members' scores, and then their old and new places in the order.
+fn prefetch_members(zset: &mut Prefetcher<'_>, requests: &[Request<'_>]) {
+    let pairs = || requests.iter().flat_map(|request| request.skip(2).pairs()).take(PREFETCHED_MAX);
+    zset.keys(SCORES, pairs().map(|(_, member)| [member, &[]]));
+    let mut places = Vec::with_capacity(2 * PREFETCHED_MAX);
+    for (nth, (score, member)) in pairs().enumerate() {
+        let (old, new) = (zset.value(SCORES, nth).map(decode_score), parse_float(score));
+        if old != new {
+            places.extend(old.into_iter().chain(new).map(|score| (score_to_sort_key(score).to_be_bytes(), member)));
+        }
+    }
+    zset.keys(BY_SCORE, places.iter().map(|(score, member)| [&score[..], member]));
 }
 
 fn zadd<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let (options, count) = AddOptions::parse(request.skip(2))?;
-    parse_score_pairs(request.skip(2 + count))?;
-    add(ctx, request, options, 2 + count)
+    request.skip(2 + count).pairs().try_for_each(|(score, _)| parse_score(score).map(drop))?;
+    match count {
+        0 => Work::update_entries(request, &PLAIN_ZADD).map(Work::unblocking),
+        _ => add(ctx, request, options, 2 + count),
+    }
 }
 
 fn zincrby<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
@@ -347,9 +371,9 @@ fn add_to(
     let event = if options.incr { "zincr" } else { "zadd" };
     cell.edit(SORTED_SET, event, |zset| {
         let (mut added, mut changed, mut last) = (0, 0, None);
-        for (given, member) in parse_score_pairs(args)? {
+        for (given, member) in args.pairs() {
             let old = if options.incr { get_score(&zset.tree(SCORES), member)? } else { None };
-            let new = old.unwrap_or(0.0) + given;
+            let new = old.unwrap_or(0.0) + parse_score(given)?;
             if new.is_nan() {
                 return Err(CommandError::fixed("ERR resulting score is not a number (NaN)"));
             }
