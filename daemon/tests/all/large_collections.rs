@@ -82,7 +82,6 @@ fn each_leader_has_them() {
     let mut cluster = Cluster::bootstrap_after(&["--memtable-bytes", "1mb"], |alone| change(&mut connect(alone, 0), 0));
     let mut stopped = None;
     for seed in 1..5 {
-        // While a node is down, a new leader does not know whether that node can redo edits.
         let leader = cluster.leader();
         let mut clients = connect(&cluster, leader);
         compare(&mut clients);

@@ -15,7 +15,7 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Lsn};
 use corering_base::pending::{Completer, Pending, pending};
-use corering_raft::{ENTRY_LEN_MAX, LogIndex, RaftError, RaftEvent, RaftGroup, Term};
+use corering_raft::{ENTRY_LEN_MAX, FeatureLevel, LogIndex, RaftError, RaftEvent, RaftGroup, Term};
 use corering_runtime::{Executor, LocalFuture, TaskClass};
 
 use super::supervisor::Supervisor;
@@ -225,7 +225,8 @@ async fn run_read_index(context: Rc<LeaderContext>) {
     }
 }
 
-/// Promotes learners that have caught up, as long as more voters are needed.
+/// Promotes learners that have caught up, as long as more voters are needed. Switches to replicating
+/// edits once all members can redo them.
 async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
     let LeaderContext { group, term, executor, monitor, .. } = &*context;
     let mut commit_index = LogIndex(u64::MAX);
@@ -245,6 +246,9 @@ async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
         if let Some(members) = membership::next_membership(&status, voting, is_caught_up) {
             // Rejected while another change is in progress. The next round tries again.
             let _ = group.change_members(&status, members);
+        }
+        if group.feature_level() >= FeatureLevel::RAFT_RS {
+            context.entries.replicate_edits();
         }
         commit_index = status.commit_index;
         executor.sleep(MEMBERSHIP_INTERVAL).await;
