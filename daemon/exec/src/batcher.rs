@@ -269,6 +269,8 @@ impl Placement {
 pub struct BatchOutcome {
     /// The responses of the batch's operations, once it has finished.
     result: RefCell<Option<Result<Vec<Response>, Error>>>,
+    /// A delayed batch that waits for the disk has got its place in the logs.
+    has_place: Cell<bool>,
     waiting: RefCell<Vec<Waker>>,
 }
 
@@ -314,8 +316,20 @@ fn take_response(response: &mut Response) -> Response {
 }
 
 impl BatchOutcome {
-    fn is_finished(&self) -> bool {
-        self.result.borrow().is_some()
+    fn is_overtakable(&self) -> bool {
+        !self.has_place.get() && self.result.borrow().is_none()
+    }
+
+    /// Waits until a batch that is submitted next is ordered after this one.
+    async fn wait_for_place(&self) {
+        poll_fn(|context| {
+            if !self.is_overtakable() {
+                return Poll::Ready(());
+            }
+            self.waiting.borrow_mut().push(context.waker().clone());
+            Poll::Pending
+        })
+        .await
     }
 
     async fn wait(&self) -> Result<(), Error> {
@@ -572,7 +586,7 @@ impl Batcher {
 
     /// Whether a command submitted now could overtake a submitted batch.
     pub fn could_be_overtaken(&self) -> bool {
-        self.overtakable.borrow().as_ref().is_some_and(|last| !last.is_finished())
+        self.overtakable.borrow().as_ref().is_some_and(|last| last.is_overtakable())
     }
 
     /// Submits all pending batches.
@@ -590,7 +604,7 @@ impl Batcher {
         drop(spare);
         let writes = batch.puts.len();
         self.last_batch_size.set((writes, if writes == 0 { 0 } else { batch.bytes }));
-        let before = self.overtakable.borrow().clone().filter(|before| !before.is_finished());
+        let before = self.overtakable.borrow().clone().filter(|before| before.is_overtakable());
         let notifies = self.services.settings().notify_keyspace_events.notifies();
         let services = Arc::clone(&self.services);
         let (waits, placement) = (waits_for_disk(batch.options), batch.placement);
@@ -622,9 +636,15 @@ impl Batcher {
             let response = match submitted {
                 Ok(response) => response,
                 Err((before, submit)) => {
-                    // Only the completion matters here, not the result.
-                    let _ = before.wait().await;
-                    submit(&batcher.client)
+                    before.wait_for_place().await;
+                    let response = submit(&batcher.client);
+                    // If the next batch waited for this one's sync, each would take a sync of its
+                    // own, and under load the queue of delayed batches would never drain.
+                    if waits && response.has_place() {
+                        outcome.has_place.set(true);
+                        outcome.waiting.take().into_iter().for_each(Waker::wake);
+                    }
+                    response
                 }
             };
             outcome.finish(response.await);

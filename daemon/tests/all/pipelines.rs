@@ -62,3 +62,30 @@ fn pending_pubsub_messages_do_not_block_a_client_that_writes() {
     }
     assert!(replies.len() > 4 * message.len() + REQUESTS * 60);
 }
+
+#[test]
+fn pipelined_writes_share_commits_again_after_the_log_had_no_space() {
+    const WRITERS: usize = 20;
+    const ROUNDS: usize = 20;
+    const DEPTH: usize = 16;
+    let server = Server::start(&["--shards", "2"]);
+    std::thread::scope(|scope| {
+        for writer in 0..WRITERS {
+            let mut client = server.client();
+            scope.spawn(move || {
+                for round in 0..ROUNDS {
+                    if writer == 0 && round < 4 {
+                        // Each needs a larger segment than the log has.
+                        assert!(!client.call(&["SET", "large", &"v".repeat(1 << (20 + round))]).is_error());
+                    }
+                    let pipeline = String::from_iter((0..DEPTH).map(|nth| format!("SET {writer}-{round}-{nth} v\r\n")));
+                    client.send_raw(pipeline.as_bytes()).unwrap();
+                    (0..DEPTH).for_each(|_| assert!(!client.reply().unwrap().is_error()));
+                }
+            });
+        }
+    });
+    let info = server.client().text("INFO persistence");
+    let records = info.lines().find_map(|line| line.strip_prefix("rdb_changes_since_last_save:")).unwrap();
+    assert!(records.parse::<usize>().unwrap() < WRITERS * ROUNDS * DEPTH / 2, "{records} log records");
+}
