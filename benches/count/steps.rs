@@ -62,6 +62,8 @@ pub const STEPS: &[(&str, u64)] = &[
     ("get_table_lz4", TIMES as u64),
     ("collection_put", TIMES as u64),
     ("long_value_patch", TIMES as u64),
+    ("get_json_lz4_first", TIMES as u64),
+    ("get_json_lz4_again", TIMES as u64),
 ];
 
 /// Runs all steps in this order.
@@ -70,6 +72,7 @@ pub fn run() {
     let keys: Vec<[u8; 16]> = (0..TIMES as u64).map(|i| key(i * 97 % KEYS)).collect();
     with_engine(Compression::None, |sim, engine| uncompressed_steps(sim, engine, &keys));
     with_engine(Compression::Lz4, |sim, engine| compressed_steps(sim, engine, &keys));
+    with_engine(Compression::Lz4, |sim, engine| json_steps(sim, engine, &keys));
 }
 
 fn with_engine(compression: Compression, steps: impl FnOnce(&Sim, &Engine)) {
@@ -123,6 +126,24 @@ fn compressed_steps(sim: &Sim, engine: &Engine, keys: &[[u8; 16]]) {
         drain_writes(&client).await;
         counted_long_value_patch(&client);
     });
+}
+
+/// Gets from a compressed table whose values differ, as real ones do.
+fn json_steps(sim: &Sim, engine: &Engine, keys: &[[u8; 16]]) {
+    let client = engine.client();
+    for i in 0..KEYS {
+        let bits = i.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let (id, customer, cents) = (bits >> 32, bits % 999_983, bits % 99_991);
+        let value = format!(
+            r#"{{"id":{id},"customer":"c{customer}","status":"paid","cents":{cents},"note":"leave at the door"}}"#
+        );
+        wait(sim, client.put(KS, &key(i), value.as_bytes(), with_durability(Durability::None))).expect("a put");
+    }
+    wait(sim, engine.checkpoint_async()).expect("a checkpoint");
+    counted_get_json_lz4_first(&client, keys);
+    get_found(&client, &(0..KEYS).map(key).collect::<Vec<_>>());
+    wait(sim, drain_writes(&client));
+    counted_get_json_lz4_again(&client, keys);
 }
 
 fn wait<T>(sim: &Sim, future: impl Future<Output = T>) -> T {
@@ -425,6 +446,20 @@ fn counted_checkpoint_lz4(sim: &Sim, engine: &Engine) {
 #[inline(never)]
 fn counted_get_table_lz4(client: &Client, keys: &[[u8; 16]]) {
     black_box("get_table_lz4");
+    get_found(client, keys);
+}
+
+/// Most of these gets are the first of their block, which they verify and decompress.
+#[inline(never)]
+fn counted_get_json_lz4_first(client: &Client, keys: &[[u8; 16]]) {
+    black_box("get_json_lz4_first");
+    get_found(client, keys);
+}
+
+/// Every key of the table was read before.
+#[inline(never)]
+fn counted_get_json_lz4_again(client: &Client, keys: &[[u8; 16]]) {
+    black_box("get_json_lz4_again");
     get_found(client, keys);
 }
 
