@@ -12,17 +12,23 @@
 enum { SMALL_VALUE_MAX = 8192 };
 enum { PAGE_LEN = 4096, PREFETCHED_LEN_MAX = 64 * PAGE_LEN };
 
-static corering_read_options read_options(const crpy_call *call)
+/* Returns null for the defaults, which the library then need not validate, and else `storage`. */
+static const corering_read_options *read_options(const crpy_call *call, corering_read_options *storage)
 {
-    return (corering_read_options){sizeof(corering_read_options), call->keyspace, 0, call->target->snapshot};
+    if (call->keyspace == 0 && call->target->snapshot == NULL) {
+        return NULL;
+    }
+    *storage = (corering_read_options){sizeof *storage, call->keyspace, 0, call->target->snapshot};
+    return storage;
 }
 
 static corering_status pin(const crpy_call *call, corering_value *value)
 {
-    const corering_read_options options = read_options(call);
+    corering_read_options storage;
+    const corering_read_options *options = read_options(call, &storage);
     corering_status status;
     Py_BEGIN_ALLOW_THREADS
-    status = corering_get_pinned(call->target->db, call->key, call->key_len, &options, value);
+    status = corering_get_pinned(call->target->db, call->key, call->key_len, options, value);
     Py_END_ALLOW_THREADS
     return status;
 }
@@ -30,12 +36,13 @@ static corering_status pin(const crpy_call *call, corering_value *value)
 /* On CORERING_OK, this and `read_large` set `bytes` to the value, or to null with a MemoryError. */
 static corering_status read_small(const crpy_call *call, PyObject **bytes)
 {
-    const corering_read_options options = read_options(call);
+    corering_read_options storage;
+    const corering_read_options *options = read_options(call, &storage);
     char buffer[SMALL_VALUE_MAX];
     size_t len;
     corering_status status;
     Py_BEGIN_ALLOW_THREADS
-    status = corering_get_into(call->target->db, call->key, call->key_len, &options, buffer, sizeof buffer, &len, NULL);
+    status = corering_get_into(call->target->db, call->key, call->key_len, options, buffer, sizeof buffer, &len, NULL);
     Py_END_ALLOW_THREADS
     if (status == CORERING_OK) {
         *bytes = PyBytes_FromStringAndSize(buffer, (Py_ssize_t)len);
@@ -109,16 +116,17 @@ PyObject *crpy_call_get_buffer(const crpy_call *call)
         corering_value_free(&value);
         return NULL;
     }
-    return status == CORERING_OK ? crpy_pinned_view(&value) : none();
+    return status == CORERING_OK ? crpy_pinned_view(&value, call->target) : none();
 }
 
 PyObject *crpy_call_exists(const crpy_call *call)
 {
-    const corering_read_options options = read_options(call);
+    corering_read_options storage;
+    const corering_read_options *options = read_options(call, &storage);
     uint32_t type;
     corering_status status;
     Py_BEGIN_ALLOW_THREADS
-    status = corering_key_type(call->target->db, call->key, call->key_len, &options, &type);
+    status = corering_key_type(call->target->db, call->key, call->key_len, options, &type);
     Py_END_ALLOW_THREADS
     return crpy_target_check(call->target, status) ? PyBool_FromLong(status == CORERING_OK) : NULL;
 }

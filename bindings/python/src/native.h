@@ -29,6 +29,8 @@ typedef struct crpy_target {
     corering_db *db;
     corering_snapshot *snapshot;
     uint32_t keyspace;
+    /* The database is known to be read-only, so it deletes no SSTable. */
+    bool read_only;
     /* The last value that was read did not fit on the stack. */
     bool expects_large;
     /* The coarse time of the last call of `check`. */
@@ -62,7 +64,7 @@ bool crpy_method_init(void);
 /* pinned.c */
 extern PyType_Spec crpy_pinned_spec;
 /* Returns a read-only memoryview that owns `value`. Frees the value on failure. */
-PyObject *crpy_pinned_view(corering_value *value);
+PyObject *crpy_pinned_view(corering_value *value, const crpy_target *target);
 
 /* target.c */
 extern PyType_Spec crpy_target_spec;

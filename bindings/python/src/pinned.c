@@ -8,9 +8,10 @@
 typedef struct pinned {
     PyObject_HEAD
     corering_value value;
+    bool is_database_read_only;
 } pinned;
 
-PyObject *crpy_pinned_view(corering_value *value)
+PyObject *crpy_pinned_view(corering_value *value, const crpy_target *target)
 {
     pinned *owner = PyObject_New(pinned, crpy_pinned_type);
     if (owner == NULL) {
@@ -18,6 +19,7 @@ PyObject *crpy_pinned_view(corering_value *value)
         return NULL;
     }
     owner->value = *value;
+    owner->is_database_read_only = target->read_only;
     PyObject *view = PyMemoryView_FromObject((PyObject *)owner);
     Py_DECREF((PyObject *)owner);
     return view;
@@ -31,10 +33,15 @@ static int pinned_getbuffer(PyObject *self, void *view, int flags)
 
 static void pinned_dealloc(PyObject *self)
 {
-    /* The last pin of a deleted SSTable unmaps it, which can wait for the disk. */
-    Py_BEGIN_ALLOW_THREADS
-    corering_value_free(&((pinned *)self)->value);
-    Py_END_ALLOW_THREADS
+    pinned *owner = (pinned *)self;
+    if (owner->is_database_read_only) {
+        corering_value_free(&owner->value);
+    } else {
+        /* The last pin of a deleted SSTable unmaps it, which can wait for the disk. */
+        Py_BEGIN_ALLOW_THREADS
+        corering_value_free(&owner->value);
+        Py_END_ALLOW_THREADS
+    }
     crpy_free_object(self);
 }
 

@@ -22,11 +22,13 @@ bool crpy_target_check(crpy_target *target, corering_status status)
 
 static PyObject *target_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
-    static char *names[] = {"owner_class", "check", "db", "snapshot", "keyspace", NULL};
+    static char *names[] = {"owner_class", "check", "db", "snapshot", "keyspace", "read_only", NULL};
     PyObject *owner_class, *check;
     unsigned long long db, snapshot;
     unsigned int keyspace;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOKKI", names, &owner_class, &check, &db, &snapshot, &keyspace)) {
+    int read_only;
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOKKIp", names, &owner_class, &check, &db, &snapshot, &keyspace,
+                                     &read_only)) {
         return NULL;
     }
     crpy_target *target = (crpy_target *)PyType_GenericAlloc(type, 0);
@@ -40,6 +42,7 @@ static PyObject *target_new(PyTypeObject *type, PyObject *args, PyObject *keywor
     target->db = (corering_db *)(uintptr_t)db;
     target->snapshot = (corering_snapshot *)(uintptr_t)snapshot;
     target->keyspace = keyspace;
+    target->read_only = read_only;
     return (PyObject *)target;
 }
 

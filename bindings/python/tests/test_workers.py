@@ -57,10 +57,12 @@ def test_a_buffer_outlives_its_key_and_its_database(tmp_path: Path, flushed: boo
     assert bytes(part) == value[10:]
 
 
-def test_a_buffer_is_freed_with_its_last_reference(tmp_path: Path) -> None:
+@pytest.mark.parametrize("read_only", [False, True])
+def test_a_buffer_is_freed_with_its_last_reference(tmp_path: Path, read_only: bool) -> None:
     with corering.open(tmp_path, **SMALL) as db:
         db[b"k"] = os.urandom(100000)
         db.checkpoint()
+    with corering.open(tmp_path, read_only=read_only) as db:
         view = db.get_buffer(b"k")
     assert str(tmp_path) in Path("/proc/self/maps").read_text(), "the view points into the mapped table"
     del view

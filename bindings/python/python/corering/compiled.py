@@ -18,8 +18,10 @@ def compiled(function: F) -> F:
     return cast(F, Method(function, function.__qualname__))
 
 
-def new_target(owner_class: type, check: Callable[[int], int], db: Any, *, snapshot: Any = ffi.NULL, keyspace: int = 0) -> Target:
+def new_target(
+    owner_class: type, check: Callable[[int], int], db: Any, *, snapshot: Any = ffi.NULL, keyspace: int = 0, read_only: bool = False
+) -> Target:
     """Creates an object's `_target`. `check` must not refer to that object, because the garbage
     collector does not look into a target.
     """
-    return Target(owner_class, check, int(ffi.cast("uintptr_t", db)), int(ffi.cast("uintptr_t", snapshot)), keyspace)
+    return Target(owner_class, check, int(ffi.cast("uintptr_t", db)), int(ffi.cast("uintptr_t", snapshot)), keyspace, read_only)

@@ -98,11 +98,12 @@ class Database(Reader):
     #: The process that is expected to call `close`; None for an unpickled copy.
     _closer_pid: Optional[int] = None
 
-    def __init__(self, handle: Any, path: str) -> None:
+    def __init__(self, handle: Any, path: str, *, read_only: bool = False) -> None:
         self._db = handle
+        self._read_only = read_only
         self._home = home = Home(handle, path)
         self._check = home.messages.check
-        self._target = new_target(Database, self._check, handle)
+        self._target = new_target(Database, self._check, handle, read_only=read_only)
         self._closer_pid = os.getpid()
         self._path = path
         self._open = True
@@ -111,7 +112,7 @@ class Database(Reader):
 
     def _keyspace_target(self, number: int) -> Optional[Target]:
         """None for a subclass, whose keyspaces must call its overrides."""
-        return new_target(Keyspace, self._check, self._db, keyspace=number) if type(self) is Database else None
+        return new_target(Keyspace, self._check, self._db, keyspace=number, read_only=self._read_only) if type(self) is Database else None
 
     # -- writes --
 
@@ -841,7 +842,7 @@ def open_database(
     options.keep_log = log
     handle = ffi.new("corering_db **")
     check(_open(lib.CORERING_ABI_VERSION, directory, options, handle))
-    db = Database(handle[0], os.fspath(path))
+    db = Database(handle[0], os.fspath(path), read_only=read_only)
     db._keeps_history = history_bytes is not None
     if read_only:
         db._reopen = (os.path.realpath(path), given)
