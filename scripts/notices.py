@@ -28,7 +28,7 @@ C_SOURCES = {"lua-src"}
 APACHE = re.compile(r"\s*Apache License\s+Version 2\.0, January 2004")
 LICENCE_FILE = re.compile(r"^(LICEN[CS]E|COPYING|COPYRIGHT|NOTICE)([-._].*)?$", re.IGNORECASE)
 #: Directories whose files are not compiled into the binaries.
-NOT_SHIPPED = {"tests", "test", "benches", "examples", "third_party_tests", "fuzz", "docs", "doc"}
+NOT_SHIPPED = {"tests", "test", "benches", "examples", "third_party_tests", "fuzz", "docs", "doc", "contrib", "programs"}
 
 HEADER = """\
 Third-party software in Corering

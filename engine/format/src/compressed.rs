@@ -83,12 +83,12 @@ impl BlockCompressor {
 
     /// Compresses into `out`, leaving space for a header. Returns the codec and the length.
     fn compress(&mut self, body: &[u8]) -> Option<(u32, usize)> {
-        let len_max = lz4_flex::block::get_maximum_output_size(body.len()).max(zstd_safe::compress_bound(body.len()));
+        let len_max = lz4::block::compress_bound(body.len()).ok()?.max(zstd_safe::compress_bound(body.len()));
         self.out.resize(self.out.len().max(HEADER_LEN + len_max), 0);
         let out = &mut self.out[HEADER_LEN..];
         match self.compression {
             Compression::None => None,
-            Compression::Lz4 => Some((LZ4, lz4_flex::block::compress_into(body, out).ok()?)),
+            Compression::Lz4 => Some((LZ4, lz4::block::compress_to_buffer(body, None, false, out).ok()?)),
             Compression::Zstd => Some((ZSTD, self.zstd.get_or_insert_default().compress(out, body, ZSTD_LEVEL).ok()?)),
         }
     }
