@@ -7,7 +7,7 @@
 
 #![allow(unsafe_code)]
 
-use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
+use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,20 +26,35 @@ unsafe impl Send for AlignedBuf {}
 unsafe impl Sync for AlignedBuf {}
 
 impl AlignedBuf {
+    /// A buffer of this length asks for one huge page. A disk transfers that as a single segment
+    /// instead of 512.
+    pub const HUGE_PAGE_LEN: usize = 2 << 20;
+
     /// `len` zeroed bytes, rounded up to a multiple of [`BLOCK`].
     pub fn zeroed(len: usize) -> AlignedBuf {
         let len = len.max(1).next_multiple_of(BLOCK);
-        let layout = Layout::from_size_align(len, BLOCK).expect("a buffer is smaller than isize::MAX");
+        let layout = AlignedBuf::layout(len);
         // SAFETY: `layout` has a size above zero.
-        let ptr = unsafe { alloc_zeroed(layout) };
+        let ptr = unsafe { alloc(layout) };
         let Some(ptr) = NonNull::new(ptr) else { handle_alloc_error(layout) };
+        if len == AlignedBuf::HUGE_PAGE_LEN && !cfg!(miri) {
+            // SAFETY: the range is the new allocation. The advice changes no byte, and may fail.
+            unsafe { libc::madvise(ptr.as_ptr().cast(), len, libc::MADV_HUGEPAGE) };
+        }
+        // SAFETY: the allocation has `len` bytes.
+        unsafe { ptr.write_bytes(0, len) };
         AlignedBuf { ptr, len }
+    }
+
+    fn layout(len: usize) -> Layout {
+        let align = if len == AlignedBuf::HUGE_PAGE_LEN { len } else { BLOCK };
+        Layout::from_size_align(len, align).expect("a buffer is smaller than isize::MAX")
     }
 }
 
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
-        let layout = Layout::from_size_align(self.len, BLOCK).expect("the layout was valid at allocation");
+        let layout = AlignedBuf::layout(self.len);
         // SAFETY: allocated in `zeroed` with this layout, freed once, here.
         unsafe { dealloc(self.ptr.as_ptr(), layout) };
     }
