@@ -1,6 +1,7 @@
 //! Sequential direct I/O for a new file, through the shard's executor.
 //!
-//! Guards: `finish` returns only after a sync that covers every byte.
+//! Guards: `finish` returns only after a sync that covers every byte. With the buffers of a bulk
+//! load, it has also read every byte back.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use corering_runtime::{AlignedBuf, BLOCK, Executor, File, IoBuf, IoDone, IoOp, L
 /// Bytes per write: large enough for the disk's full rate, small enough not to delay other syncs.
 pub(super) const WRITE_LEN: usize = 256 << 10;
 /// A bulk load is not paced, and fills a smaller buffer before a sync has returned.
-const LOAD_WRITE_LEN_MAX: usize = 1 << 20;
+const LOAD_WRITE_LEN_MAX: usize = AlignedBuf::HUGE_PAGE_LEN;
 
 /// The two buffers of a table writer. A job that writes many small tables passes them on, because
 /// aligned allocations between those of the open tables fragment the heap.
@@ -19,19 +20,21 @@ pub struct WriteBuffers {
     first: AlignedBuf,
     /// Allocated once the first is full.
     second: Option<AlignedBuf>,
+    reads_back: bool,
 }
 
 impl Default for WriteBuffers {
     fn default() -> WriteBuffers {
-        WriteBuffers { first: AlignedBuf::zeroed(WRITE_LEN), second: None }
+        WriteBuffers { first: AlignedBuf::zeroed(WRITE_LEN), second: None, reads_back: false }
     }
 }
 
 impl WriteBuffers {
-    /// Buffers that are larger than the default ones, as far as `budget_bytes` allows.
+    /// Buffers that are larger than the default ones, as far as `budget_bytes` allows. The writer
+    /// also reads its finished file back into them, which leaves the page cache alone.
     pub fn for_bulk_load(budget_bytes: u64) -> WriteBuffers {
         let len = (budget_bytes / 2).clamp(WRITE_LEN as u64, LOAD_WRITE_LEN_MAX as u64);
-        WriteBuffers { first: AlignedBuf::zeroed(len as usize), second: None }
+        WriteBuffers { first: AlignedBuf::zeroed(len as usize), second: None, reads_back: true }
     }
 }
 
@@ -50,6 +53,8 @@ pub(super) struct BufferedWriter {
     /// The sync in flight, which makes everything before `sync_offset` durable.
     pending_sync: Option<LocalFuture<'static, IoDone>>,
     sync_offset: u64,
+    /// The checksum of each write, if the file will be read back.
+    checksums: Option<Vec<u32>>,
 }
 
 impl BufferedWriter {
@@ -64,6 +69,7 @@ impl BufferedWriter {
             pending_write: None,
             pending_sync: None,
             sync_offset: 0,
+            checksums: buffers.reads_back.then(Vec::new),
         }
     }
 
@@ -103,6 +109,9 @@ impl BufferedWriter {
             return Ok(());
         }
         assert!(self.filled.is_multiple_of(BLOCK));
+        if let Some(checksums) = &mut self.checksums {
+            checksums.push(crc32fast::hash(&self.buf[..self.filled]));
+        }
         let next = self.wait_for_io().await?.or_else(|| self.spare.take());
         let next = next.unwrap_or_else(|| AlignedBuf::zeroed(self.buf.len()));
         if self.offset - self.sync_offset >= UNSYNCED_MAX {
@@ -143,6 +152,18 @@ impl BufferedWriter {
         let second = self.wait_for_io().await?;
         self.start_sync();
         self.wait_for_io().await?;
-        Ok(WriteBuffers { first: self.buf, second })
+        let mut first = self.buf;
+        // Every write but the last was a full buffer.
+        for (offset, checksum) in (0..self.offset).step_by(first.len()).zip(self.checksums.iter().flatten()) {
+            let len = (self.offset - offset).min(first.len() as u64) as usize;
+            let read = self.executor.io(&self.file, IoOp::Read { offset, buf: IoBuf::heap(first, len) }).await;
+            let read_len = read.result.map_err(|error| Error::io_at("read back", self.file.path(), offset, error))?;
+            first = read.buf.expect("a read returns its buffer").into_heap();
+            if read_len != len || crc32fast::hash(&first[..len]) != *checksum {
+                let what = format!("the {len} bytes that were read back differ from those that were written");
+                return Err(Error::corrupt(self.file.path(), offset, what));
+            }
+        }
+        Ok(WriteBuffers { first, second, reads_back: self.checksums.is_some() })
     }
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use corering_engine::runtime::Host;
-use corering_engine::{Compression, Durability, Engine, Error, Keyspace, Options, WriteOptions};
+use corering_engine::{Compression, Durability, Engine, Error, Expiry, Keyspace, LoadOrder, Options, WriteOptions};
 use corering_simulator::{CrashKind, Disk, Fault, FaultRule, Faults, Sim, SimConfig, Trigger};
 
 const KS: Keyspace = Keyspace::DEFAULT;
@@ -136,6 +136,29 @@ async fn reshard(machine: FaultyMachine) -> Result<(), String> {
     }
 }
 
+/// The faulty write belongs to a bulk load, which fails and can be repeated. Each shard gets three
+/// tables of several writes, so some are read back while the next is written.
+async fn bulk_load(machine: FaultyMachine) -> Result<(), String> {
+    machine.sim.set_capacity(Some(160 << 20));
+    let options = Options { memtable_bytes: 1 << 20, ..options(2) };
+    let engine = Engine::open_on(machine.sim.host(), options).await.map_err(error_text)?;
+    let load_all = async || {
+        let mut load = engine.client().load(LoadOrder::Sorted)?;
+        for key in 0..KEYS {
+            load.put_async(KS, &key.to_be_bytes(), &vec![1; VALUE_LEN], Expiry::NEVER).await?;
+        }
+        load.commit().await
+    };
+    machine.arm_fault();
+    let mut loaded = load_all().await;
+    if loaded.as_ref().is_err_and(is_table_corruption) {
+        loaded = load_all().await;
+    }
+    loaded.map_err(error_text)?;
+    machine.model.borrow_mut().extend((0..KEYS).map(|key| (key, 1)));
+    verify(&engine, &machine.model)
+}
+
 /// Loses or misdirects each table write in turn. There must be `at_least` such writes.
 fn fault_each_write(at_least: u64, workload: fn(FaultyMachine) -> Workload) {
     for fault in [Fault::LostWrite, Fault::MisdirectedWrite] {
@@ -152,6 +175,11 @@ fn fault_each_write(at_least: u64, workload: fn(FaultyMachine) -> Workload) {
 #[test]
 fn a_table_with_a_lost_or_misdirected_write_is_rewritten() {
     fault_each_write(10, |machine| Box::pin(flush_and_compact(machine)));
+}
+
+#[test]
+fn a_load_into_a_corrupt_table_fails_and_can_be_repeated() {
+    fault_each_write(15, |machine| Box::pin(bulk_load(machine)));
 }
 
 #[test]

@@ -61,8 +61,8 @@ pub(super) struct ShardLoad {
     sorter: Sorter,
     /// The numbers of all its table files.
     files: BTreeSet<u64>,
-    /// The buffers of its last table, for the next one.
-    buffers: Option<WriteBuffers>,
+    /// The buffers of its finished tables, for the next ones.
+    buffers: Vec<WriteBuffers>,
 }
 
 /// What a step needs to write tables.
@@ -70,7 +70,7 @@ struct LoadContext<'a> {
     tasks: &'a ShardTasks,
     status: &'a LoadStatus,
     files: &'a mut BTreeSet<u64>,
-    buffers: &'a mut Option<WriteBuffers>,
+    buffers: &'a mut Vec<WriteBuffers>,
 }
 
 /// A shard's part of a load whose run is pending in the manifest.

@@ -5,12 +5,13 @@
 
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
-use corering_base::pending::Pending;
 use corering_format::block::EntryRef;
 use corering_format::record::OpRef;
 use corering_lsm::compaction::TABLE_BYTES;
 use corering_lsm::table_set::Run;
-use corering_lsm::writer::TableWriter;
+use corering_lsm::writer::{TableWriter, WriteBuffers};
+use corering_runtime::LocalFuture;
+use futures_lite::future::poll_once;
 
 use super::LoadContext;
 
@@ -30,8 +31,9 @@ pub(super) struct RunWriter {
     uncompressed_bytes_max: u64,
     /// The tables that are written and verified.
     run: Run,
-    /// The next table, which is read back while `table` is written.
-    verifying: Option<Pending<Run>>,
+    /// The next table, which is synced and read back while `table` is written. It is polled at each
+    /// yield, so it ends with the writer and needs no cancellation.
+    finishing: Option<LocalFuture<'static, Result<(Run, WriteBuffers)>>>,
     table: Option<TableWriter>,
     /// The keys that `table` may still take.
     keys_left: u64,
@@ -47,7 +49,7 @@ impl RunWriter {
             table_bytes: context.tasks.table_manager.table_bytes(),
             uncompressed_bytes_max: FIRST_TABLE_BYTES,
             run: Run::new(Vec::new()),
-            verifying: None,
+            finishing: None,
             table: None,
             keys_left: 0,
             allowance: 0,
@@ -57,7 +59,7 @@ impl RunWriter {
 
     /// The fast path of [`RunWriter::add`], for an entry that fits the current block. Returns false
     /// if it did nothing.
-    #[inline]
+    #[inline(always)]
     pub fn try_add(&mut self, op: OpRef<'_>) -> bool {
         let entry = EntryRef { keyspace: op.keyspace, key: op.key, ts: self.version, op: op.change };
         let len = entry.encoded_len() as u64;
@@ -85,7 +87,7 @@ impl RunWriter {
         let table = match &mut self.table {
             Some(table) => table,
             None => {
-                let (id, table) = tasks.table_manager.create_table(&tasks.executor, context.buffers.take())?;
+                let (id, table) = tasks.table_manager.create_table(&tasks.executor, context.buffers.pop())?;
                 context.files.insert(id);
                 self.keys_left = tasks.table_manager.load_table_keys_max();
                 self.table.insert(table)
@@ -103,31 +105,39 @@ impl RunWriter {
             if context.status.is_cancelled() || tasks.handle.jobs.is_closed() {
                 return Err(Error::Closed);
             }
+            if let Some(finishing) = &mut self.finishing
+                && let Some(finished) = poll_once(finishing).await
+            {
+                self.finishing = None;
+                self.append_finished(context, finished?);
+            }
         }
         Ok(())
     }
 
     async fn finish_table(&mut self, context: &mut LoadContext<'_>) -> Result<()> {
         let Some(table) = self.table.take() else { return Ok(()) };
-        let (meta, buffers) = table.finish_for_reuse().await?;
-        *context.buffers = Some(buffers);
+        self.await_finished(context).await?;
         self.uncompressed_bytes_max = (self.run.bytes() / TAIL_RATIO).clamp(FIRST_TABLE_BYTES, TABLE_BYTES);
-        self.await_verified().await?;
-        let jobs = &context.tasks.handle.jobs;
-        self.verifying = Some(jobs.run(async |tasks| tasks.table_manager.verify_table(&tasks.executor, meta).await));
+        self.finishing = Some(context.tasks.table_manager.finish_table(&context.tasks.executor, table));
         Ok(())
     }
 
-    async fn await_verified(&mut self) -> Result<()> {
-        if let Some(verifying) = self.verifying.take() {
-            self.run = self.run.with_appended(&verifying.await?);
+    async fn await_finished(&mut self, context: &mut LoadContext<'_>) -> Result<()> {
+        if let Some(finishing) = self.finishing.take() {
+            self.append_finished(context, finishing.await?);
         }
         Ok(())
     }
 
+    fn append_finished(&mut self, context: &mut LoadContext<'_>, (table, buffers): (Run, WriteBuffers)) {
+        self.run = self.run.with_appended(&table);
+        context.buffers.push(buffers);
+    }
+
     pub async fn finish(mut self, context: &mut LoadContext<'_>) -> Result<Run> {
         self.finish_table(context).await?;
-        self.await_verified().await?;
+        self.await_finished(context).await?;
         Ok(self.run)
     }
 }

@@ -13,9 +13,9 @@ use corering_format::manifest::{Manifest, TableMeta};
 use corering_format::staged_load::LoadId;
 use corering_lsm::compaction::{RunTarget, WriteExtent};
 use corering_lsm::file::TableIdentity;
-use corering_lsm::table_set::{Run, TableSet};
+use corering_lsm::table_set::{Run, TableSet, open_table};
 use corering_lsm::writer::{TableWriter, WriteBuffers};
-use corering_runtime::{Executor, off_core};
+use corering_runtime::{Executor, LocalFuture, off_core};
 
 use super::TableManager;
 use super::disk_budget::table_bytes;
@@ -67,13 +67,24 @@ impl TableManager {
         let identity = TableIdentity { db_id: self.home.db_id, shard: self.shard, id };
         let (ring_version, compression) = (self.serving().ring_version, self.home.options.compression);
         let (fs, dir) = (&*self.home.fs, &self.paths.tables);
-        let buffers = buffers.unwrap_or_else(|| WriteBuffers::for_bulk_load(self.home.options.memtable_bytes / 2));
+        let buffers = buffers.unwrap_or_else(|| WriteBuffers::for_bulk_load(self.home.options.memtable_bytes / 4));
         Ok((id, TableWriter::with_buffers(Rc::clone(executor), fs, dir, identity, ring_version, compression, buffers)?))
     }
 
-    /// Reads a new table back from the disk, and returns it as a run.
-    pub(crate) async fn verify_table(&self, executor: &Rc<dyn Executor>, meta: TableMeta) -> Result<Run> {
-        self.read_back(executor, self.shard, &[meta], None).await
+    /// Syncs a table from [`TableManager::create_table`] and reads it back. Returns it as a run, and
+    /// its buffers.
+    pub(crate) fn finish_table(
+        &self,
+        executor: &Rc<dyn Executor>,
+        table: TableWriter,
+    ) -> LocalFuture<'static, Result<(Run, WriteBuffers)>> {
+        let (executor, fs, dir) = (Rc::clone(executor), Arc::clone(&self.home.fs), self.paths.tables.clone());
+        let (db_id, shard) = (self.home.db_id, self.shard);
+        Box::pin(async move {
+            let (meta, buffers) = table.finish_for_reuse().await?;
+            let table = off_core(&*executor, move || open_table(&*fs, &dir, db_id, shard, &meta)).await?;
+            Ok((Run::new(vec![table]), buffers))
+        })
     }
 
     /// Makes the directory entries of new tables durable.
