@@ -97,6 +97,14 @@ pub struct EntryRef<'a> {
 }
 
 impl EntryRef<'_> {
+    /// Decodes the entry at the start of `bytes`; `None` if it is corrupt.
+    #[inline(always)]
+    pub fn decode(bytes: &[u8]) -> Option<EntryRef<'_>> {
+        let ([flags, ts @ ..], rest) = bytes.split_first_chunk::<FIRST_LEN>()?;
+        let (keyspace, key, op, _) = change::split(*flags, rest)?;
+        Some(EntryRef { keyspace, key, ts: CommitTs(u64::from_le_bytes(*ts)), op })
+    }
+
     /// The entry's size in a block, including its tag and offset.
     #[inline]
     pub fn encoded_len(&self) -> usize {
@@ -302,9 +310,7 @@ impl<'a> Entries<'a> {
     /// Entry `i`; `None` if it is corrupt or past the end.
     #[inline]
     pub fn get(&self, i: usize) -> Option<EntryRef<'a>> {
-        let ([flags, ts @ ..], rest) = self.bytes_from(i)?.split_first_chunk::<FIRST_LEN>()?;
-        let (keyspace, key, op, _) = change::split(*flags, rest)?;
-        Some(EntryRef { keyspace, key, ts: CommitTs(u64::from_le_bytes(*ts)), op })
+        EntryRef::decode(self.bytes_from(i)?)
     }
 
     /// The index of the first entry at or after `(keyspace, key, ts)`, or the entry count if there

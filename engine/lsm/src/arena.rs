@@ -39,8 +39,8 @@ pub const ADDRESS_BITS: u32 = 48;
 
 const _: () = assert!(usize::BITS == 64);
 
-/// One allocation.
-struct Chunk {
+/// One allocation, aligned to a cache line at least.
+pub(super) struct Chunk {
     ptr: NonNull<u8>,
     layout: Layout,
     mapped: bool,
@@ -52,7 +52,12 @@ struct Chunk {
 unsafe impl Send for Chunk {}
 
 impl Chunk {
-    fn zeroed(len: usize) -> Chunk {
+    #[inline(always)]
+    pub fn ptr(&self) -> NonNull<u8> {
+        self.ptr
+    }
+
+    pub fn zeroed(len: usize) -> Chunk {
         let mapped = len >= MAPPED_LEN_MIN && (len >= HUGE_PAGE || len.is_power_of_two()) && !cfg!(miri);
         let (len, align) = if mapped && len >= HUGE_PAGE { (len.next_multiple_of(PAGE), HUGE_PAGE) } else { (len, 64) };
         let layout = Layout::from_size_align(len, align).expect("an arena's chunk is smaller than isize::MAX");

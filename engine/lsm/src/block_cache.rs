@@ -1,4 +1,5 @@
-//! The block cache: the decompressed blocks of one SSTable (docs/internals/lsm.md).
+//! The block cache: the decompressed blocks of one SSTable, and its row index
+//! (docs/internals/lsm.md).
 //!
 //! Guards: a block stays in its cache while the cache lives, so readers borrow it without a lock or
 //! a reference count. Eviction replaces the cache with a smaller one.
@@ -9,6 +10,8 @@ use std::sync::{Arc, OnceLock};
 
 use corering_base::event::Event;
 use corering_format::compressed::DecompressedBlock;
+
+use super::row_index::RowIndex;
 
 /// Slots are allocated in rows of this size, so that blocks that are never read cost almost no
 /// memory.
@@ -83,12 +86,43 @@ pub struct BlockCache {
     budget: OnceLock<Arc<CacheBudget>>,
     /// Bytes charged to the budget.
     bytes: AtomicU64,
+    /// `None` inside if the table became hot while memory was scarce.
+    row_index: OnceLock<Option<RowIndex>>,
+    /// Gets from blocks that were already in memory, counted until the table is hot.
+    warm_gets: AtomicU64,
 }
 
 impl BlockCache {
     pub fn new(blocks: usize) -> BlockCache {
         let rows = (0..blocks.div_ceil(ROW)).map(|_| OnceLock::new()).collect();
-        BlockCache { rows, budget: OnceLock::new(), bytes: AtomicU64::new(0) }
+        BlockCache {
+            rows,
+            budget: OnceLock::new(),
+            bytes: AtomicU64::new(0),
+            row_index: OnceLock::new(),
+            warm_gets: AtomicU64::new(0),
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn row_index(&self) -> Option<&RowIndex> {
+        self.row_index.get()?.as_ref()
+    }
+
+    /// Counts a get from a block that was already in memory. After as many as it has blocks, the
+    /// table gets a row index, provided that half of the budget stays free.
+    #[inline]
+    pub(super) fn record_warm_get(&self, keys: u64, blocks: usize) -> Option<&RowIndex> {
+        if self.row_index.get().is_none() && self.warm_gets.fetch_add(1, Relaxed) < blocks as u64 {
+            return None;
+        }
+        let create = || {
+            let bytes = RowIndex::bytes_for(keys);
+            self.budget.get().filter(|budget| bytes <= (budget.max / 2).saturating_sub(budget.used()))?;
+            self.charge(bytes as usize);
+            Some(RowIndex::new(keys, blocks))
+        };
+        self.row_index.get_or_init(create).as_ref()
     }
 
     /// Charges all later insertions to this budget.
@@ -154,7 +188,7 @@ impl BlockCache {
         }
     }
 
-    /// A new cache with only the blocks that were read again after insertion.
+    /// A new cache with only the blocks that were read again after insertion, and no row index.
     pub fn retain_referenced(&self) -> BlockCache {
         let retained = BlockCache::new(self.rows.len() * ROW);
         let mut bytes = 0;

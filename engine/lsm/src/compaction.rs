@@ -63,9 +63,12 @@ pub struct RunTarget<'a> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteExtent {
     Full,
-    /// One table, starting after the given key or at the first key. Expired values become
+    /// This many tables, starting after the given key or at the first key. Expired values become
     /// tombstones, because they must shadow the versions that remain in the sources.
-    OneTable(Option<(Keyspace, Vec<u8>)>),
+    Part {
+        after: Option<(Keyspace, Vec<u8>)>,
+        tables: u64,
+    },
 }
 
 /// The output of [`write_run`].
@@ -96,9 +99,9 @@ impl<'a> Progress<'a> {
     pub const COMPLETE: u32 = 256;
     /// Cost per key of each of the two sort passes, and of writing.
     const SORT: u64 = 1;
-    const WRITE: u64 = 2;
+    const WRITE: u64 = 6;
     /// Reading back counts as `1 / READ_BACK` of the total.
-    const READ_BACK: u64 = 8;
+    const READ_BACK: u64 = 3;
 
     /// Progress of a flush.
     pub fn for_flush(memtables: &[Arc<Memtable>], callback: &'a ProgressCallback<'a>) -> Progress<'a> {
@@ -201,9 +204,9 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
             sort_in_steps(table, &*yielder.executor, progress).await;
         }
     }
-    let (is_partial, start_after) = match &target.extent {
-        WriteExtent::Full => (false, None),
-        WriteExtent::OneTable(start_after) => (true, start_after.clone()),
+    let (is_partial, start_after, mut tables_left) = match &target.extent {
+        WriteExtent::Full => (false, None, u64::MAX),
+        WriteExtent::Part { after, tables } => (true, after.clone(), *tables),
     };
     let stored = StoredTombstones::read(sources)?;
     let mut tombstones = RangeTombstones::build(&stored.tombstones, retention.snapshots);
@@ -274,7 +277,7 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
             yielder.yield_now().await;
         }
         let is_full = run.is_table_full();
-        if is_full && is_partial {
+        if is_full && tables_left == 1 {
             output.resume_after =
                 picker.tied().next().and_then(|i| cursors[i].key()).map(|(keyspace, key)| (keyspace, key.to_vec()));
         }
@@ -283,6 +286,7 @@ async fn write_tables(sources: &[Source], run: &mut RunBuilder<'_>, retention: &
             has_gaps |= !cursors[i].gaps().is_empty();
         }
         if is_full {
+            tables_left -= 1;
             run.finish_table().await?;
         }
         if output.resume_after.is_some() {

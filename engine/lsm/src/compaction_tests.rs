@@ -65,7 +65,7 @@ fn a_flush_reports_progress_in_small_steps_until_complete() {
         let run =
             TableFixture::new(TABLE_BYTES).write_with_progress(&sources, &keep_all(&[]), Some(&progress)).unwrap();
         let written = *reports.borrow().last().unwrap();
-        assert!((Progress::COMPLETE * 3 / 4..Progress::COMPLETE * 9 / 10).contains(&written), "{order:?}: {written}");
+        assert!(written.abs_diff(Progress::COMPLETE * 2 / 3) <= 2, "{order:?}: {written}");
         for at in (0..run.bytes()).step_by(100_000) {
             progress.add_read_back(100_000.min(run.bytes() - at), run.bytes());
             assert_eq!(progress.report(), Duration::ZERO);

@@ -20,7 +20,6 @@ use corering_format::footer::{FOOTER_LEN, Footer, FooterFault, TABLE_VERSION};
 use corering_format::manifest::TableMeta;
 use corering_format::table_index::{BlockHandle, IndexEntry, IndexRef};
 
-use super::Lookup;
 use super::block_cache::BlockCache;
 use super::fence::Fences;
 use super::merge::Direction;
@@ -40,13 +39,6 @@ const ENTRY_LINES_MAX: usize = 8;
 /// Cache lines prefetched before a block is read: the header, then the tags and offsets if they are
 /// short.
 const BLOCK_LINES: usize = 3;
-/// While memory seems plentiful, one get in this many checks that its block is still resident.
-const RESIDENCY_CHECK_PERIOD: u64 = 256;
-/// One filter prediction in this many records its outcome, so that threads rarely write a shared
-/// cache line.
-const HIT_SAMPLE_PERIOD: u64 = 16;
-/// After this many consecutive sampled filter hits, the next lookup is predicted to hit.
-const HIT_STREAK_MAX: u8 = 4;
 
 /// The identity that a table is expected to have when it is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,17 +66,17 @@ impl std::ops::Deref for Table {
 /// The part of a table that is shared when its block cache is replaced.
 pub struct TableFile {
     path: PathBuf,
-    map: Mapping,
+    pub(super) map: Mapping,
     footer: Footer,
-    fences: Fences,
+    pub(super) fences: Fences,
     /// One bit per block, set once its checksum is verified.
     checked: Box<[AtomicU64]>,
     /// One bit per block, set once it was found damaged. A lock would not be safe after a fork.
     damaged: Box<[AtomicU64]>,
     /// Damage is found and logged on the readers' threads.
     log: LogScope,
-    /// Consecutive sampled lookups that passed the bloom filter; at most [`HIT_STREAK_MAX`].
-    hit_streak: AtomicU8,
+    /// Consecutive sampled lookups that passed the bloom filter.
+    pub(super) hit_streak: AtomicU8,
 }
 
 impl Table {
@@ -328,7 +320,7 @@ impl Table {
         }
     }
 
-    fn is_checked(&self, number: usize) -> bool {
+    pub(super) fn is_checked(&self, number: usize) -> bool {
         self.checked.get(number / 64).is_some_and(|word| word.load(Ordering::Relaxed) & (1 << (number % 64)) != 0)
     }
 
@@ -399,7 +391,7 @@ impl Table {
 
     /// Returns the block with the first version at or after the given one, or the block count if
     /// there is none. The key must be within the table's bounds.
-    fn search(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<usize> {
+    pub(super) fn search(&self, keyspace: Keyspace, key: &[u8], ts: CommitTs) -> Result<usize> {
         let candidates = self.fences.narrow(keyspace, key);
         if candidates.is_empty() {
             return Ok(candidates.start);
@@ -419,82 +411,9 @@ impl Table {
         Ok(Some(self.search(keyspace, key, ts)?).filter(|number| *number < self.block_count()))
     }
 
-    /// The newest version at or before `at`. The key must be within the table's bounds; `hash` is
-    /// its [`bloom::hash`].
-    pub fn get(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
-        if at < self.footer.meta.min_ts || !self.may_hold(hash) {
-            return Ok(Lookup::Missing);
-        }
-        let number = self.search(keyspace, key, at)?;
-        self.prefetch_block(number);
-        self.get_in_block(number, keyspace, key, hash, at)
-    }
-
-    /// The newest version of a key within the table's bounds. Returns `None` if its block may not
-    /// be in memory or is damaged.
-    pub(super) fn peek(&self, keyspace: Keyspace, key: &[u8], hash: u64) -> Option<Lookup<'_>> {
-        if !self.may_hold(hash) {
-            return Some(Lookup::Missing);
-        }
-        let number = self.search(keyspace, key, CommitTs::MAX).ok()?;
-        let is_in_memory = self.is_checked(number) && !self.map.is_short_of_memory();
-        if is_in_memory { self.get_in_block(number, keyspace, key, hash, CommitTs::MAX).ok() } else { None }
-    }
-
-    /// Same as [`Table::get`], for a key that is probably present. It consults the bloom filter
-    /// only to avoid reading or decompressing the block.
-    pub(super) fn get_likely(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Result<Lookup<'_>> {
-        let number = self.search(keyspace, key, at)?;
-        self.prefetch_block(number);
-        if !self.is_searchable(number) && !self.may_hold(hash) {
-            return Ok(Lookup::Missing);
-        }
-        self.get_in_block(number, keyspace, key, hash, at)
-    }
-
-    /// Whether a block is in memory, verified and not compressed.
-    #[inline(always)]
-    fn is_searchable(&self, number: usize) -> bool {
-        let is_plain = |handle| !is_compressed(self.stored_bytes(handle));
-        self.cache.peek(number).is_some()
-            || (self.is_checked(number)
-                && !self.map.is_short_of_memory()
-                && self.fences.block_handle(number).is_some_and(is_plain))
-    }
-
-    /// Predicts the bloom filter's result from recent lookups.
-    pub(super) fn predicts_hit(&self, hash: u64) -> bool {
-        let before = self.hit_streak.load(Ordering::Relaxed);
-        if hash.is_multiple_of(HIT_SAMPLE_PERIOD) {
-            let found = if self.may_hold(hash) { HIT_STREAK_MAX.min(before + 1) } else { 0 };
-            if found != before {
-                self.hit_streak.store(found, Ordering::Relaxed);
-            }
-        }
-        before == HIT_STREAK_MAX
-    }
-
-    /// Same as [`Table::get`], for a key that can only be in this block.
-    #[inline(always)]
-    pub(super) fn get_in_block(
-        &self,
-        number: usize,
-        keyspace: Keyspace,
-        key: &[u8],
-        hash: u64,
-        at: CommitTs,
-    ) -> Result<Lookup<'_>> {
-        let Some(handle) = self.fences.block_handle(number) else { return Ok(Lookup::Missing) };
-        if hash.is_multiple_of(RESIDENCY_CHECK_PERIOD) && self.cache.peek(number).is_none() {
-            self.map.fetch(byte_range(handle));
-        }
-        let block = self.block_at(handle, number)?;
-        let found = block.find(keyspace, key, hash, at).map_err(|e| self.damaged(handle.at, e))?;
-        Ok(found.map_or(Lookup::Missing, |entry| Lookup::from_op(entry.ts, entry.op)))
-    }
-
-    /// Prefetches the bloom filter bits that [`Table::may_hold`] will read.
+    /// Prefetches the bloom filter bits and the row index bucket that a get will read.
     pub(super) fn prefetch_filter(&self, hash: u64) {
+        self.cache.row_index().inspect(|index| index.prefetch(hash));
         if let Some(group) = self.filter().group(hash) {
             prefetch(group.as_ptr());
         }
@@ -567,7 +486,7 @@ pub fn footer_fingerprint(footer: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(footer)
 }
 
-fn byte_range(handle: BlockHandle) -> Range<usize> {
+pub(super) fn byte_range(handle: BlockHandle) -> Range<usize> {
     handle.at as usize..handle.at as usize + handle.len as usize
 }
 

@@ -29,10 +29,12 @@ pub mod merge;
 pub mod merged_scan;
 pub mod multi_get;
 mod node;
+mod point_lookup;
 mod position;
 pub mod range;
 pub mod range_tombstones;
 pub mod read_state;
+mod row_index;
 pub mod run_builder;
 pub mod sample;
 mod scan_window;
@@ -60,6 +62,7 @@ pub use mem_cursor::MemCursor;
 pub use memtable::{KeyOrder, MemWriter, Memtable};
 pub use multi_get::TOGETHER;
 pub use node::NewVersion;
+pub use sorted::SortStep;
 
 /// The result of looking up a key at some version. The reader must check the value's expiry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -36,6 +36,8 @@ enum KeyLocation<'a> {
     InMemory(u8, Node<'a>),
     /// If any table has the key, its newest version is in this block.
     InTable(&'a Table, u32),
+    /// No newer table has the key, and this one's row index probably does.
+    Indexed(&'a Table),
     /// The key bounds or bloom filters of all tables exclude the key.
     InNoTable,
 }
@@ -75,6 +77,9 @@ impl<'a> PendingGet<'a> {
             KeyLocation::InNoTable => return Ok(Lookup::Missing),
             KeyLocation::InTable(table, block) => {
                 table.get_in_block(block as usize, keyspace, key, Table::hash(keyspace, key), at)?
+            }
+            KeyLocation::Indexed(table) => {
+                table.get_indexed(keyspace, key, Table::hash(keyspace, key), at).unwrap_or(Lookup::Missing)
             }
             KeyLocation::InMemory(..) | KeyLocation::Unknown => Lookup::Missing,
         };
@@ -169,6 +174,12 @@ fn prefetch_in_tables(keys: &mut [PendingGet<'_>]) {
         }
     }
     for key in &mut keys {
+        let is_indexed =
+            |table: &&Table| table.cache().row_index().is_some_and(|index| index.candidates(key.hash).next().is_some());
+        if let Some(table) = key.table.filter(|_| !key.is_ambiguous).filter(is_indexed) {
+            key.lookup.location = KeyLocation::Indexed(table);
+            continue;
+        }
         key.block = key.table.and_then(|table| table.block_of(key.lookup.keyspace, key.lookup.key));
         key.block_bytes = key.table.and_then(|table| table.prepare_block(key.block?));
         key.lookup.location = key.location();

@@ -15,6 +15,7 @@ use corering_runtime::{Fs, OpenMode};
 
 use super::Lookup;
 use super::block_cache::BlockCache;
+use super::fence::fence;
 use super::file::{Table, TableIdentity, file_name};
 
 /// A get prefetches the bloom filters of this many runs before it probes the first, so that their
@@ -24,13 +25,29 @@ const FILTERS_AT_ONCE: usize = 8;
 /// A sorted run: non-overlapping tables in key order. Cheap to clone.
 #[derive(Clone)]
 pub struct Run {
-    tables: Arc<[Arc<Table>]>,
+    tables: Arc<RunTables>,
+}
+
+struct RunTables {
+    list: Box<[Arc<Table>]>,
+    /// The fence of each table's upper bound.
+    ends: Box<[u128]>,
+}
+
+impl std::ops::Deref for RunTables {
+    type Target = [Arc<Table>];
+
+    #[inline(always)]
+    fn deref(&self) -> &[Arc<Table>] {
+        &self.list
+    }
 }
 
 impl Run {
     /// Takes the tables of one run, in the order in which `write_run` returned them.
     pub fn new(tables: Vec<Arc<Table>>) -> Run {
-        Run { tables: tables.into() }
+        let ends = tables.iter().map(|table| &table.meta().upper).map(|end| fence(end.keyspace, end.prefix(), 0));
+        Run { tables: Arc::new(RunTables { ends: ends.collect(), list: tables.into() }) }
     }
 
     /// Opens the tables listed by a manifest or by `write_run`. Each must match its metadata.
@@ -78,14 +95,21 @@ impl Run {
     }
 
     /// The first table that does not end before the key.
+    #[inline]
     pub(super) fn table_for(&self, keyspace: Keyspace, key: &[u8]) -> usize {
-        self.tables.partition_point(|table| table.meta().upper.cmp_key(keyspace, key).is_lt())
+        let fence = fence(keyspace, key, 0);
+        let first = self.tables.ends.partition_point(|end| *end < fence);
+        if self.tables.ends.get(first) != Some(&fence) {
+            return first;
+        }
+        first + self.tables[first..].partition_point(|table| table.meta().upper.cmp_key(keyspace, key).is_lt())
     }
 
     /// Whether there is no other reference to the run or any of its tables.
     pub fn is_unshared(&mut self) -> bool {
-        Arc::get_mut(&mut self.tables)
-            .is_some_and(|tables| tables.iter_mut().all(|table| Arc::get_mut(table).is_some_and(Table::is_unshared)))
+        Arc::get_mut(&mut self.tables).is_some_and(|tables| {
+            tables.list.iter_mut().all(|table| Arc::get_mut(table).is_some_and(Table::is_unshared))
+        })
     }
 
     fn is_same(&self, other: &Run) -> bool {
@@ -96,7 +120,12 @@ impl Run {
     /// The tables whose bounds include the key. Bounds hold only a prefix of long keys, so there
     /// may be several.
     pub(super) fn tables_of(&self, keyspace: Keyspace, key: &[u8]) -> &[Arc<Table>] {
-        let from = &self.tables[self.table_for(keyspace, key)..];
+        self.tables_from(self.table_for(keyspace, key), keyspace, key)
+    }
+
+    /// Same as [`Run::tables_of`], given [`Run::table_for`] the key.
+    fn tables_from(&self, first: usize, keyspace: Keyspace, key: &[u8]) -> &[Arc<Table>] {
+        let from = &self.tables[first..];
         let count = from.iter().take_while(|table| table.meta().may_hold(keyspace, key)).count();
         &from[..count]
     }
@@ -263,11 +292,17 @@ impl TableSet {
         let hash = Table::hash(keyspace, key);
         // A single run predicts its filter result. With several runs, the filters are prefetched
         // together instead.
-        if let [run] = &self.runs[..]
-            && let [table] = run.tables_of(keyspace, key)
-        {
-            let likely = table.predicts_hit(hash);
-            return if likely { table.get_likely(keyspace, key, hash, at) } else { table.get(keyspace, key, hash, at) };
+        if let [run] = &self.runs[..] {
+            let first = run.table_for(keyspace, key);
+            if let Some(table) = run.tables.get(first).filter(|table| table.predicts_hit(hash)) {
+                if let Some(found) = table.get_indexed(keyspace, key, hash, at) {
+                    return Ok(found);
+                }
+                if run.tables_from(first, keyspace, key).len() == 1 {
+                    return table.get_likely(keyspace, key, hash, at);
+                }
+            }
+            return run.get(first, keyspace, key, hash, at);
         }
         for runs in self.runs.chunks(FILTERS_AT_ONCE) {
             let mut first = [0; FILTERS_AT_ONCE];

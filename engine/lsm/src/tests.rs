@@ -13,6 +13,7 @@ use corering_format::block::Op;
 use corering_format::manifest::Manifest;
 use proptest::prelude::*;
 
+use super::block_cache::{BlockCache, CacheBudget};
 use super::compaction::{CompactionLimits, Retention, pick_compaction};
 use super::file::file_name;
 use super::memtable::{KeyOrder, MemWriter, Memtable};
@@ -26,6 +27,8 @@ use super::source::Source;
 use super::table_set::TableSet;
 use super::testing::{DB, SHARD, TableFixture};
 use super::*;
+
+mod row_index;
 
 const NOW: u64 = 1000;
 const SHARDS: usize = 3;
@@ -103,6 +106,13 @@ impl Shard {
             self.tables = Arc::new(self.tables.with_compacted(&job.runs, [run]));
         }
         assert!(self.tables.runs().len() <= limits.runs_max.max(1));
+    }
+
+    fn set_cache_budget(&mut self, bytes: u64) -> Arc<CacheBudget> {
+        let budget = Arc::new(CacheBudget::new(bytes));
+        self.tables = Arc::new(self.tables.with_caches(|table| Some(BlockCache::new(table.block_count()))));
+        self.tables.tables().for_each(|table| table.cache().charge_to(&budget));
+        budget
     }
 
     fn state(&self) -> ReadState {
@@ -255,6 +265,9 @@ proptest! {
         }
         let moments: Vec<CommitTs> = shard.snapshots.iter().copied().chain([CommitTs(shard.ts), CommitTs::MAX]).collect();
         moments.iter().for_each(|at| shard.check_gets(*at));
+        // Again with row indexes, which need a budget.
+        shard.set_cache_budget(1 << 40);
+        moments.iter().cycle().take(3 * moments.len()).for_each(|at| shard.check_gets(*at));
         if !kept {
             shard.seal();
         }

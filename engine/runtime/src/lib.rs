@@ -218,6 +218,9 @@ pub trait Mapped: Deref<Target = [u8]> + Send + Sync {
     /// The range is about to be read: loads it in one request, along with surrounding data while
     /// memory allows.
     fn fetch(&self, _range: Range<usize>) {}
+    /// Like [`Mapped::fetch`], for a sample of the point reads. A range that is not resident counts
+    /// towards [`Fs::read_misses`].
+    fn fetch_sampled(&self, _range: Range<usize>) {}
     /// Starts the I/O for an upcoming [`Mapped::fetch`] without waiting.
     fn begin_fetch(&self, _range: Range<usize>) {}
     /// Starts readahead of a range that a sequential reader will reach.
@@ -268,6 +271,10 @@ pub trait Fs: Send + Sync {
     /// disk.
     fn space(&self) -> Option<DiskSpace> {
         None
+    }
+    /// The number of sampled point reads that had to wait for the disk.
+    fn read_misses(&self) -> u64 {
+        0
     }
     /// The tree's root as a user would name it, for messages.
     fn root(&self) -> PathBuf;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result, Stage};
 use corering_base::pending::{Completer, pending};
-use corering_lsm::Progress;
+use corering_lsm::{KeyOrder, Progress, SortStep};
 use corering_runtime::{Clock, Executor, off_core};
 use corering_txn::timestamps::Timestamps;
 use corering_wal::{FlushStep, Segment, flush};
@@ -25,7 +25,7 @@ use super::bulk_load::ShardLoad;
 use super::core::ShardCore;
 use super::group_commit::GroupCommit;
 use super::handle::ShardHandle;
-use super::pace::{Throttle, URGENT};
+use super::pace::Throttle;
 use super::table_manager::TableManager;
 use crate::root::Root;
 
@@ -284,8 +284,10 @@ async fn flush_memtables_once(tasks: &ShardTasks, has_failed: bool) -> Result<bo
         if reported.replace(parts) != parts {
             handle.with_core(|core| core.set_flush_progress(parts));
         }
-        let urgency = || if handle.with_core(|core| core.is_flush_urgent()) { URGENT } else { 0 };
-        pace.pause(tasks.clock.monotonic_ns(), urgency)
+        if help_sort_for_scans(handle) {
+            return Duration::ZERO;
+        }
+        pace.pause_for(tasks.clock.monotonic_ns(), || handle.with_core(|core| core.flush_pace()))
     };
     let progress = Progress::for_flush(&memtables, &report_progress);
     let replay_from = handle.with_core(|core| core.log().replay_from(end));
@@ -299,6 +301,14 @@ async fn flush_memtables_once(tasks: &ShardTasks, has_failed: bool) -> Result<bo
     handle.preallocate.set();
     handle.pump().set();
     Ok(true)
+}
+
+/// Runs one step of sorting a sealed memtable that scans need. Returns false if there is none that
+/// no other thread is sorting.
+fn help_sort_for_scans(handle: &ShardHandle) -> bool {
+    let (state, _) = handle.view.latest();
+    state.active.order() == KeyOrder::Maintained
+        && state.sealed.iter().rev().any(|memtable| matches!(memtable.sort_step(), SortStep::Processed(_)))
 }
 
 /// Poisons the shard if the error leaves the on-disk state of the manifest unknown.

@@ -16,7 +16,7 @@ use corering_runtime::off_core;
 use futures_lite::future::or;
 
 use super::background::{RETRY, ShardTasks, poison_if_fatal};
-use super::pace::{Throttle, URGENT, compaction_urgency};
+use super::pace::{Pace, Throttle, URGENT};
 
 /// Interval between garbage samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -53,15 +53,16 @@ pub async fn compactor(tasks: Rc<ShardTasks>) {
         // Scan overhead counts towards this compaction, whatever triggered it.
         handle.scan_cost.set_compaction_bytes(tasks.table_manager.pending_compaction_bytes(limits_now));
         let urgency = || match handle.with_core(|core| core.compaction_waiters()) {
-            0 if !tasks.table_manager.is_disk_full() => {
-                compaction_urgency(tasks.table_manager.runs_behind()).max(handle.scan_cost.urgency(URGENT))
-            }
-            _ => URGENT,
+            0 if !tasks.table_manager.is_disk_full() => tasks.table_manager.pace(handle.scan_cost.urgency(URGENT)),
+            _ => Pace::Urgency(URGENT),
         };
-        let throttle = |_| pace.pause(tasks.clock.monotonic_ns(), urgency);
+        let throttle = |_| pace.pause_for(tasks.clock.monotonic_ns(), urgency);
         let compacted = tasks.table_manager.compact_once(&tasks.executor, limits_now, &throttle).await;
         let has_parts = tasks.table_manager.is_compacting_incrementally();
-        handle.with_core(|core| core.on_compaction_finished(&compacted, if has_parts { 0 } else { waiters }));
+        handle.with_core(|core| match &compacted {
+            Ok(Some(tables)) if has_parts => core.on_part_compacted(Arc::clone(tables)),
+            _ => core.on_compaction_finished(&compacted, waiters),
+        });
         match compacted {
             Ok(Some(_)) => {
                 failures = 0;
@@ -135,10 +136,10 @@ impl ShardTasks {
         }
     }
 
-    /// Waits for obsolete tables to be removed, because the next part needs their space.
+    /// Waits for obsolete tables to be removed, if the next part needs their space.
     async fn await_removal(&self) {
         let until_ns = self.clock.monotonic_ns() + REMOVAL_MAX.as_nanos() as u64;
-        while self.table_manager.has_retired() && self.clock.monotonic_ns() < until_ns {
+        while self.table_manager.needs_retired_space() && self.clock.monotonic_ns() < until_ns {
             self.executor.sleep(Duration::from_millis(10)).await;
         }
     }

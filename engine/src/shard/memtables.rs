@@ -17,6 +17,7 @@ use corering_runtime::BACKGROUND_WEIGHT;
 use corering_wal::{Segment, SpaceClass};
 
 use super::core::{ShardCore, WriteRefusal};
+use super::pace::{Pace, URGENT};
 use super::request::Reply;
 
 /// Number of sealed memtables that may wait for a flush before writers stall.
@@ -29,6 +30,8 @@ const WEIGHTS: [u32; SEALED_MAX + 1] = [BACKGROUND_WEIGHT, BACKGROUND_WEIGHT, 50
 const FILL_AHEAD: u32 = Progress::COMPLETE / 8;
 /// The log may always grow to this many segments, however small the memtables are.
 const LOG_SEGMENTS: u64 = 4;
+/// About the time to sort and scan a few full memtables.
+const FIRST_SCAN_NS: u64 = 200_000_000;
 
 /// An immutable memtable that waits for its flush.
 #[derive(Clone)]
@@ -79,7 +82,7 @@ impl ShardCore {
             self.sealed.len(),
             self.flush_progress,
         );
-        let full = self.memory.bytes() >= limit;
+        let full = self.memory.bytes() >= limit.max(self.granted_bytes);
         if !full && (self.memory.table().is_empty() || self.log_bytes() < self.log_bytes_max()) {
             return false;
         }
@@ -96,6 +99,13 @@ impl ShardCore {
 
     /// Records the progress of the running memtable flush.
     pub fn set_flush_progress(&mut self, parts: u32) {
+        // Growing the hash index takes the memtable far past its limit at once. Writers then go on
+        // at a quarter of their pace instead of waiting for the flush to catch up.
+        if parts > self.flush_progress && self.sealed.len() >= SEALED_MAX {
+            let step = self.memtable_bytes / u64::from(4 * Progress::COMPLETE);
+            self.granted_bytes =
+                (self.memory.bytes() + step).min(self.memtable_bytes.saturating_add(self.memtable_bytes / 4));
+        }
         // A retried flush does not lower the limit again.
         self.flush_progress = self.flush_progress.max(parts);
         self.outbox.kick_pump |= self.sealed.len() >= SEALED_MAX;
@@ -104,6 +114,21 @@ impl ShardCore {
     /// Whether a request waits for the running memtable flush, or soon will.
     pub fn is_flush_urgent(&self) -> bool {
         self.sealed.len() > 1 || self.log_bytes() >= self.log_bytes_max() / 4 || !self.memtable_flush_waiters.is_empty()
+    }
+
+    pub(super) fn flush_pace(&self) -> Pace {
+        if self.defers_flush() {
+            Pace::ReadersFirst
+        } else {
+            Pace::Urgency(if self.is_flush_urgent() { URGENT } else { 0 })
+        }
+    }
+
+    /// Whether the flush gives way to the first scan: nothing else waits for it, or soon will.
+    fn defers_flush(&self) -> bool {
+        self.clock.monotonic_ns() < self.first_scan_until_ns
+            && self.memtable_flush_waiters.len() <= 1
+            && self.sealed.len() < SEALED_MAX
     }
 
     /// Bytes of log that hold the active memtable's records.
@@ -185,7 +210,8 @@ impl ShardCore {
         tracing::debug!(shard = self.view.id.0, "memory is kept in key order from now on, for scans");
         self.order = KeyOrder::Maintained;
         // Scans need not wait for this flush, but are faster after it. The waiter makes it run
-        // unthrottled.
+        // unthrottled once the first scan has had its time.
+        self.first_scan_until_ns = self.clock.monotonic_ns() + FIRST_SCAN_NS;
         self.checkpoint(Reply::new(|_| {}));
     }
 
@@ -228,6 +254,7 @@ impl ShardCore {
         self.unsaved_load = None;
         self.flush_error = None;
         self.flush_progress = 0;
+        self.granted_bytes = 0;
         self.publish();
         self.counters.checkpoints += 1;
         let sealed = &self.sealed;
@@ -274,13 +301,18 @@ impl ShardCore {
         self.compaction_waiters.len()
     }
 
+    /// Installs the output of a compaction so far.
+    pub(super) fn on_part_compacted(&mut self, tables: Arc<TableSet>) {
+        self.set_tables(tables);
+        self.publish();
+    }
+
     /// Completes a compaction, and replies to the first `waiters` waiters. It replaced some tables,
     /// found nothing to compact, or failed.
     pub fn on_compaction_finished(&mut self, compacted: &Result<Option<Arc<TableSet>>>, waiters: usize) {
         if let Ok(Some(tables)) = compacted {
-            self.set_tables(Arc::clone(tables));
             self.counters.merges += 1;
-            self.publish();
+            self.on_part_compacted(Arc::clone(tables));
         }
         let result = || compacted.as_ref().map(|_| CommitTs::ZERO).map_err(Error::clone);
         // Waiters that were refused in the meantime are gone, and no new ones can have arrived

@@ -37,6 +37,7 @@ pub(crate) mod pace;
 mod preallocation;
 pub mod proposals;
 pub(crate) mod range_deletes;
+mod read_priority;
 pub(crate) mod read_view;
 pub mod recover;
 pub(crate) mod refill_leases;

@@ -14,6 +14,10 @@ const PAUSE_FACTOR: u32 = 3;
 pub const URGENT: u32 = PAUSE_FACTOR;
 /// Longest pause. A slow step spent part of its time waiting for the disk or the scheduler.
 const PAUSE_MAX: Duration = Duration::from_millis(4);
+/// The pause factor and the longest pause while readers wait for the disk. One work slice keeps the
+/// disk busy for several times its own length.
+const READERS_FIRST_FACTOR: u32 = 31;
+const READERS_FIRST_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// A compaction's urgency rises by one for this many runs that are added while it is running.
 const RUNS_BEHIND: usize = 2;
@@ -21,6 +25,15 @@ const RUNS_BEHIND: usize = 2;
 /// Returns the urgency of a compaction, which rises as compactions fall behind memtable flushes.
 pub fn compaction_urgency(runs_behind: usize) -> u32 {
     (runs_behind / RUNS_BEHIND).min(URGENT as usize) as u32
+}
+
+/// How fast a background job runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Pace {
+    /// From zero to [`URGENT`].
+    Urgency(u32),
+    /// Readers need the disk (`read_priority.rs`) or the processors.
+    ReadersFirst,
 }
 
 /// The throttle of one background job.
@@ -43,11 +56,19 @@ impl Throttle {
     /// Returns how long the job should pause now. `urgency`, from zero to [`URGENT`], is called
     /// only when a pause is due.
     pub fn pause(&self, now_ns: u64, urgency: impl FnOnce() -> u32) -> Duration {
+        self.pause_for(now_ns, || Pace::Urgency(urgency()))
+    }
+
+    /// Like [`Throttle::pause`], for a job that may give way to readers.
+    pub(super) fn pause_for(&self, now_ns: u64, pace: impl FnOnce() -> Pace) -> Duration {
         let worked = Duration::from_nanos(now_ns.saturating_sub(self.began_ns.get()));
         if worked < self.work {
             return Duration::ZERO;
         }
-        let pause = (worked * PAUSE_FACTOR.saturating_sub(urgency())).min(PAUSE_MAX);
+        let pause = match pace() {
+            Pace::Urgency(urgency) => (worked * PAUSE_FACTOR.saturating_sub(urgency)).min(PAUSE_MAX),
+            Pace::ReadersFirst => (worked * READERS_FIRST_FACTOR).min(READERS_FIRST_PAUSE_MAX),
+        };
         self.began_ns.set(now_ns + pause.as_nanos() as u64);
         pause
     }
@@ -66,6 +87,7 @@ mod tests {
         assert_eq!(throttle.pause(12_000_000, || URGENT), Duration::ZERO);
         assert_eq!(throttle.pause(13_000_000, || 1), Duration::from_millis(2));
         assert_eq!(throttle.pause(900_000_000, || 0), PAUSE_MAX);
+        assert_eq!(throttle.pause_for(905_000_000, || Pace::ReadersFirst), Duration::from_millis(31));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 mod backup;
 mod bulk_load;
 mod collections;
+mod compaction_parts;
 mod consensus;
 mod consensus_faults;
 mod destroy;

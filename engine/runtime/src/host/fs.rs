@@ -176,6 +176,10 @@ fn is_supported_alignment(alignment: u32) -> bool {
 }
 
 impl Fs for HostFs {
+    fn read_misses(&self) -> u64 {
+        self.memory_pressure.read_misses()
+    }
+
     fn space(&self) -> Option<DiskSpace> {
         let found = rustix::fs::fstatvfs(&self.dir).ok()?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);

@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io;
 use std::ops::{Deref, Range};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use memmap2::{Advice, Mmap};
 
@@ -23,24 +23,32 @@ const WINDOW_BYTES: usize = u32::BITS as usize * BLOCK;
 /// The number of fetches for which memory pressure is assumed after an eviction is observed.
 const PRESSURE_FETCHES: u32 = 1 << 16;
 
-/// An estimate of page cache pressure: the number of further fetches that assume memory is short.
+/// An estimate of page cache pressure.
 #[derive(Default)]
-pub struct MemoryPressure(AtomicU32);
+pub struct MemoryPressure {
+    /// The number of further fetches that assume memory is short.
+    fetches_left: AtomicU32,
+    read_misses: AtomicU64,
+}
 
 impl MemoryPressure {
+    pub fn read_misses(&self) -> u64 {
+        self.read_misses.load(Ordering::Relaxed)
+    }
+
     fn record_eviction(&self) {
-        self.0.store(PRESSURE_FETCHES, Ordering::Relaxed);
+        self.fetches_left.store(PRESSURE_FETCHES, Ordering::Relaxed);
     }
 
     fn is_active(&self) -> bool {
-        self.0.load(Ordering::Relaxed) > 0
+        self.fetches_left.load(Ordering::Relaxed) > 0
     }
 
     /// Concurrent updates may be lost.
     fn record_fetch(&self) {
-        let left = self.0.load(Ordering::Relaxed);
+        let left = self.fetches_left.load(Ordering::Relaxed);
         if left > 0 {
-            self.0.store(left - 1, Ordering::Relaxed);
+            self.fetches_left.store(left - 1, Ordering::Relaxed);
         }
     }
 }
@@ -72,15 +80,29 @@ impl MappedFile {
         if sys::is_resident(&map[range.clone()]) {
             return bit;
         }
-        if self.fetched[window].load(Ordering::Relaxed) & bit != 0 {
-            self.memory_pressure.record_eviction();
-        }
+        self.note_absent(range);
         if self.memory_pressure.is_active() {
             advise_will_need(map, range.clone());
             return bit;
         }
         advise_will_need(map, window * WINDOW_BYTES..range.end.max((window + 1) * WINDOW_BYTES).min(map.len()));
         u32::MAX
+    }
+
+    /// Marks `blocks` of the window in which the range starts.
+    fn mark_fetched(&self, range: &Range<usize>, blocks: u32) {
+        let fetched = &self.fetched[window_and_bit(range).0];
+        if fetched.load(Ordering::Relaxed) & blocks != blocks {
+            fetched.fetch_or(blocks, Ordering::Relaxed);
+        }
+    }
+
+    /// The range is not resident. If it was before, memory is short.
+    fn note_absent(&self, range: &Range<usize>) {
+        let (window, bit) = window_and_bit(range);
+        if self.fetched[window].load(Ordering::Relaxed) & bit != 0 {
+            self.memory_pressure.record_eviction();
+        }
     }
 
     /// Whether the range is covered by the last readahead. Asking the kernel for each block would
@@ -113,10 +135,17 @@ impl Mapped for MappedFile {
         // Mark the blocks only after the data has arrived, so that a concurrent reader does not
         // mistake them for evicted.
         std::hint::black_box(map[range.start]);
-        let fetched = &self.fetched[window_and_bit(&range).0];
-        if fetched.load(Ordering::Relaxed) & blocks != blocks {
-            fetched.fetch_or(blocks, Ordering::Relaxed);
+        self.mark_fetched(&range, blocks);
+    }
+
+    fn fetch_sampled(&self, range: Range<usize>) {
+        let Some(map) = self.map_containing(&range) else { return };
+        if sys::is_resident(&map[range.clone()]) {
+            return self.mark_fetched(&range, window_and_bit(&range).1);
         }
+        self.memory_pressure.read_misses.fetch_add(1, Ordering::Relaxed);
+        self.note_absent(&range);
+        self.fetch(range);
     }
 
     fn begin_fetch(&self, range: Range<usize>) {
@@ -144,11 +173,14 @@ impl Mapped for MappedFile {
         match map.advise_range(Advice::PopulateRead, range.start, range.len()) {
             // Linux before 5.14 lacks `MADV_POPULATE_READ`. Touching each page also waits for it.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                map[range].iter().step_by(BLOCK).for_each(|byte| _ = std::hint::black_box(*byte));
-                Ok(())
+                map[range.clone()].iter().step_by(BLOCK).for_each(|byte| _ = std::hint::black_box(*byte));
             }
-            loaded => loaded,
+            loaded => loaded?,
         }
+        for window in range.start.div_ceil(WINDOW_BYTES)..range.end / WINDOW_BYTES {
+            self.fetched[window].store(u32::MAX, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     fn is_short_of_memory(&self) -> bool {
@@ -234,6 +266,10 @@ mod tests {
         assert!(evict(&mapped, &file));
         mapped.load_blocking(at(60, 100)).unwrap();
         assert_eq!(blocks(map), (60..160).collect::<Vec<_>>());
+        mapped.fetch_sampled(at(100, 1));
+        assert_eq!(mapped.memory_pressure.read_misses(), 0);
+        mapped.fetch_sampled(at(170, 1));
+        assert_eq!(mapped.memory_pressure.read_misses(), 1);
         mapped.load_blocking(at(0, 1000)).unwrap();
         file.set_len(0).unwrap();
         assert!(mapped.load_blocking(at(60, 1)).is_err(), "no signal");

@@ -150,6 +150,10 @@ pub struct ShardCore {
     pub(super) sync_waiters: Vec<SyncWaiter>,
     /// Progress of the running memtable flush; see [`Progress`].
     pub(super) flush_progress: u32,
+    /// Under backpressure, the size that the last step of the flush allowed the active memtable.
+    pub(super) granted_bytes: u64,
+    /// Until this time, memtable flushes leave the processors to the first scan.
+    pub(super) first_scan_until_ns: u64,
     pub(super) stalled: Option<Stalled>,
     /// A bulk load is committing (`bulk_load/pause.rs`).
     pub(super) is_paused: bool,
@@ -240,6 +244,8 @@ impl ShardCore {
             sleepers: Sleepers::None,
             sync_waiters: Vec::new(),
             flush_progress: 0,
+            granted_bytes: 0,
+            first_scan_until_ns: 0,
             stalled: None,
             is_paused: false,
             unsaved_load: None,

@@ -1,5 +1,5 @@
-//! Incremental compaction, for when the disk cannot hold the whole output: one table at a time,
-//! each freeing the inputs that it replaces.
+//! Incremental compaction: the output is written in parts, each freeing the inputs that it
+//! replaces. Large compactions run this way, and those whose output the disk cannot hold.
 //!
 //! Guards: the table set returns the same result for every key at all times. The output so far is
 //! ordered before its input runs. The inputs keep the tables that extend further, so the output
@@ -14,7 +14,7 @@ use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Keyspace, Lsn};
 use corering_format::manifest::Manifest;
 use corering_format::placement::is_stored_on;
-use corering_lsm::compaction::{CompactionJob, Retention, WriteExtent};
+use corering_lsm::compaction::{CompactionJob, CompactionLimits, Retention, TABLE_BYTES, WriteExtent};
 use corering_lsm::gap::gap_runs;
 use corering_lsm::source::Source;
 use corering_lsm::table_set::{Run, TableSet};
@@ -22,7 +22,27 @@ use corering_lsm::{Progress, ProgressCallback};
 use corering_runtime::Executor;
 
 use super::disk_budget::DiskBudget;
-use super::{RunRequest, TableManager, WrittenRun};
+use super::{RunRequest, TableManager, WrittenRun, may_have_range_tombstones};
+
+/// A shard or a compaction is large from this many full-size tables.
+const LARGE_TABLES: u64 = 4;
+/// The runs of a large shard are cut into about this many tables or more, because a compaction can
+/// free only whole tables.
+const TABLES_PER_RUN: u64 = 8;
+/// A large compaction has about this many parts. Each saves the whole manifest.
+const PARTS: u64 = 16;
+/// Parts keep their tombstones. A compaction that could drop them is not split if they exceed one
+/// in this many entries.
+const ENTRIES_PER_TOMBSTONE_MIN: u64 = 16;
+
+/// How a compaction is split.
+#[derive(Clone, Copy)]
+pub(super) struct PartPlan {
+    /// The disk cannot hold the whole output, so the shard needs the compaction reserve.
+    pub uses_reserve: bool,
+    tables: u64,
+    table_bytes: u64,
+}
 
 /// The state of an unfinished incremental compaction.
 pub(super) struct IncrementalCompaction {
@@ -33,13 +53,21 @@ pub(super) struct IncrementalCompaction {
     gaps: Vec<Run>,
     resume_after: Option<(Keyspace, Vec<u8>)>,
     bottommost: bool,
+    parts: PartPlan,
 }
 
 impl IncrementalCompaction {
-    pub(super) fn new(CompactionJob { runs, bottommost, .. }: CompactionJob) -> IncrementalCompaction {
+    pub(super) fn new(CompactionJob { runs, bottommost, .. }: CompactionJob, parts: PartPlan) -> IncrementalCompaction {
         // Only a single input run cannot hold older versions of the keys dropped from it.
         let bottommost = bottommost && runs.len() == 1;
-        IncrementalCompaction { runs, output: Run::new(Vec::new()), gaps: Vec::new(), resume_after: None, bottommost }
+        IncrementalCompaction {
+            runs,
+            output: Run::new(Vec::new()),
+            gaps: Vec::new(),
+            resume_after: None,
+            bottommost,
+            parts,
+        }
     }
 
     /// The runs as they appear in the table set, which has no empty runs.
@@ -50,6 +78,40 @@ impl IncrementalCompaction {
 }
 
 impl TableManager {
+    /// The target table size for a run that is written from `input_bytes`.
+    pub(super) fn table_bytes_in_run(&self, input_bytes: u64) -> u64 {
+        let full = self.table_bytes();
+        let is_large = self.size().1 >= LARGE_TABLES * full;
+        if is_large { (input_bytes / TABLES_PER_RUN).max(TABLE_BYTES / TABLES_PER_RUN).min(full) } else { full }
+    }
+
+    /// Returns `None` for a compaction that runs in one piece.
+    pub(super) fn plan_parts(&self, job: &CompactionJob, limits: CompactionLimits) -> Option<PartPlan> {
+        let table_bytes = self.table_bytes_in_run(job.bytes);
+        if self.available_space().is_some_and(|left| left < job.bytes) {
+            return Some(PartPlan { uses_reserve: true, tables: 1, table_bytes });
+        }
+        let metas = job.runs.iter().flat_map(Run::tables).map(|table| table.meta());
+        let (deletes, entries) = metas.fold((0, 0), |sum, meta| (sum.0 + meta.deletes, sum.1 + meta.entries));
+        let has_range_tombstones = job.runs.iter().any(may_have_range_tombstones)
+            && self.serving().view.is_none_or(|view| !view.latest().0.range_tombstones.is_empty());
+        let has_tombstones =
+            deletes > entries / ENTRIES_PER_TOMBSTONE_MIN || has_range_tombstones || job.runs.iter().any(Run::is_gap);
+        let is_split = job.bytes >= LARGE_TABLES * self.table_bytes()
+            && limits != CompactionLimits::FULL
+            && !(job.bottommost && has_tombstones);
+        is_split.then(|| PartPlan {
+            uses_reserve: false,
+            tables: (job.bytes / PARTS / table_bytes).max(1),
+            table_bytes,
+        })
+    }
+
+    /// Whether the next part must wait for obsolete tables to be removed.
+    pub(in crate::shard) fn needs_retired_space(&self) -> bool {
+        self.has_retired() && self.state.borrow().incremental.as_ref().is_some_and(|next| next.parts.uses_reserve)
+    }
+
     /// Whether an incremental compaction is in progress.
     pub fn is_compacting_incrementally(&self) -> bool {
         self.state.borrow().incremental.is_some()
@@ -95,7 +157,8 @@ impl TableManager {
         let progress = Progress::for_compaction(&compaction.runs, on_progress);
         let request = RunRequest {
             progress: Some(&progress),
-            extent: WriteExtent::OneTable(compaction.resume_after.clone()),
+            extent: WriteExtent::Part { after: compaction.resume_after.clone(), tables: compaction.parts.tables },
+            table_bytes: compaction.parts.table_bytes,
             ..self.run_request(&sources, &retention, serving.ring_version)
         };
         let WrittenRun { run, gaps, resume_after, .. } = self.write_run(executor, request).await?;
@@ -105,7 +168,7 @@ impl TableManager {
         };
         let gap_tables = compaction.gaps.iter().chain(&gaps).flat_map(Run::tables).cloned().collect();
         let (output, gaps) = (compaction.output.with_appended(&run), gap_runs(gap_tables));
-        let next = IncrementalCompaction { runs, output, gaps, resume_after, bottommost: compaction.bottommost };
+        let next = IncrementalCompaction { runs, output, gaps, resume_after, ..*compaction };
         let (old, new) = (compaction.live_runs(), next.live_runs());
         let change = |manifest: &mut Manifest, tables: &TableSet| {
             let merged = tables.with_compacted(&old, new);

@@ -40,13 +40,14 @@ use corering_lsm::table_set::{Run, TableSet, open_table};
 use corering_lsm::{Memtable, Progress, ProgressCallback, compaction};
 use corering_runtime::{Clock, Executor, off_core};
 use corering_txn::snapshots::Snapshots;
-use disk_budget::table_bytes;
 use garbage::LivePages;
 use incremental::IncrementalCompaction;
 use loading::encode_with_pending;
 use manifest_io::{decode_manifest, drop_future_tables, open_run, open_tables, remove_unlisted_files};
 use notify::Notify;
 
+use super::pace::{Pace, compaction_urgency};
+use super::read_priority::{DiskDemand, ReadPriority};
 use super::recover::{ShardEnv, sync_dir};
 use super::view::ShardView;
 
@@ -65,6 +66,7 @@ pub struct TableManager {
     mirror_returned: Notify,
     failed_sync: FailedSync,
     block_caches: BlockCaches,
+    read_priority: RefCell<ReadPriority>,
 }
 
 struct ManagerState {
@@ -181,6 +183,7 @@ impl TableManager {
             mirror_returned: Notify::default(),
             failed_sync: FailedSync::default(),
             block_caches,
+            read_priority: RefCell::default(),
         })
     }
 
@@ -282,6 +285,20 @@ impl TableManager {
         compaction::count_runs(&self.state.borrow().tables).saturating_sub(CompactionLimits::default().runs_max + 1)
     }
 
+    /// The pace of compaction and of the removal of its inputs, with at least `urgency_min`.
+    pub(super) fn pace(&self, urgency_min: u32) -> Pace {
+        let ServingContext { view, clock, .. } = self.serving();
+        let sources = view.map_or(0, |view| {
+            let (state, _) = view.latest();
+            state.tables.runs().len() + state.sealed.len()
+        });
+        let demand = DiskDemand { read_misses: self.home.fs.read_misses(), sources };
+        if self.read_priority.borrow_mut().applies(clock.monotonic_ns(), demand) && urgency_min == 0 {
+            return Pace::ReadersFirst;
+        }
+        Pace::Urgency(compaction_urgency(self.runs_behind()).max(urgency_min))
+    }
+
     /// Runs one compaction if there are too many runs, or if some tables hold keys that moved to
     /// another shard.
     pub async fn compact_once(
@@ -297,14 +314,19 @@ impl TableManager {
         let is_in_progress = self.state.borrow().incremental.is_some();
         let job = match picked {
             _ if is_in_progress => return self.compact_next_part(executor, on_progress).await.map(Some),
-            None => return Ok(None),
+            None => {
+                if !self.has_retired() {
+                    self.read_priority.take();
+                }
+                return Ok(None);
+            }
             Some(job) => job,
         };
-        if self.is_too_large(&job) {
-            while !self.home.disk_space.try_start_compaction(self.shard) {
+        if let Some(parts) = self.plan_parts(&job, limits) {
+            while parts.uses_reserve && !self.home.disk_space.try_start_compaction(self.shard) {
                 executor.sleep(TURN_POLL_INTERVAL).await;
             }
-            self.state.borrow_mut().incremental = Some(IncrementalCompaction::new(job));
+            self.state.borrow_mut().incremental = Some(IncrementalCompaction::new(job, parts));
             return self.compact_next_part(executor, on_progress).await.map(Some);
         }
         let snapshots = serving.snapshots.list(self.shard);
@@ -316,11 +338,6 @@ impl TableManager {
         };
         let progress = Progress::for_compaction(&job.runs, on_progress);
         self.compact(executor, job, rules, Some(&progress)).await.map(Some)
-    }
-
-    /// Whether the compaction would need more disk space than is available.
-    fn is_too_large(&self, job: &CompactionJob) -> bool {
-        self.available_space().is_some_and(|left| left < job.bytes)
     }
 
     /// The input size of the next compaction under these limits; `None` if none is due.
@@ -367,13 +384,27 @@ impl TableManager {
         ring_version: u64,
     ) -> RunRequest<'a> {
         let extent = WriteExtent::Full;
-        RunRequest { into: self.shard, sources, retention, first_file: None, ring_version, progress: None, extent }
+        let bytes = |source: &Source| match source {
+            Source::Memtable(memtable) => memtable.bytes(),
+            Source::Run(run) => run.bytes(),
+        };
+        let table_bytes = self.table_bytes_in_run(sources.iter().map(bytes).sum());
+        RunRequest {
+            into: self.shard,
+            sources,
+            retention,
+            first_file: None,
+            ring_version,
+            progress: None,
+            extent,
+            table_bytes,
+        }
     }
 
     /// Writes a run into a shard's directory, syncs the directory, and reads the run back. A
     /// manifest may then list it.
     async fn write_run(&self, executor: &Rc<dyn Executor>, request: RunRequest<'_>) -> Result<WrittenRun> {
-        let RunRequest { into, sources, retention, first_file, ring_version, progress, extent } = request;
+        let RunRequest { into, sources, retention, first_file, ring_version, progress, extent, table_bytes } = request;
         let dir = ShardPaths::of(into).tables;
         let mut allocated = 0;
         let mut next_id = || match first_file {
@@ -395,7 +426,7 @@ impl TableManager {
             shard: into,
             ring_version,
             next_file: &mut next_id,
-            table_bytes: table_bytes(&*self.home.fs),
+            table_bytes,
             compression: self.home.options.compression,
             progress,
             extent,
@@ -530,6 +561,7 @@ struct RunRequest<'a> {
     ring_version: u64,
     progress: Option<&'a Progress<'a>>,
     extent: WriteExtent,
+    table_bytes: u64,
 }
 
 /// The result of a `RunRequest`.
@@ -550,9 +582,12 @@ fn pick_stale_ring_run(tables: &TableSet, ring_version: u64) -> Option<Compactio
     let at = runs.iter().rposition(has_stale_ring)?;
     // After an interrupted incremental compaction, a newer run may hold keys under this run's range
     // tombstones.
-    let may_have_tombstones = runs[at].tables().iter().any(|table| table.meta().upper.keyspace >= RANGE_TOMBSTONES);
-    let bottommost = at + 1 == runs.len() && (at == 0 || !may_have_tombstones);
+    let bottommost = at + 1 == runs.len() && (at == 0 || !may_have_range_tombstones(&runs[at]));
     Some(CompactionJob { runs: vec![runs[at].clone()], bottommost, bytes: runs[at].bytes() })
+}
+
+fn may_have_range_tombstones(run: &Run) -> bool {
+    run.tables().iter().any(|table| table.meta().upper.keyspace >= RANGE_TOMBSTONES)
 }
 
 // Former name.

@@ -8,10 +8,11 @@ use corering_lsm::table_set::Run;
 use corering_runtime::{Executor, IoOp, OpenMode, off_core};
 
 use super::TableManager;
-use crate::shard::pace::Throttle;
+use crate::shard::pace::{Pace, Throttle};
 
 /// Bytes freed per step when a file is deleted. On a file system that issues discards, freeing 64
-/// MiB delays durable writes by 50 ms or more.
+/// MiB delays durable writes by 50 ms or more. The step doubles with each level of urgency, so that
+/// removal keeps up with compaction.
 const TRUNCATE_STEP_BYTES: u64 = 1 << 20;
 
 impl TableManager {
@@ -49,16 +50,18 @@ impl TableManager {
             return;
         }
         let clock = self.serving().clock;
-        let pace = Throttle::new(clock.monotonic_ns());
+        let throttle = Throttle::new(clock.monotonic_ns());
         let mut left = meta.bytes;
         while left > 0 {
-            left = left.saturating_sub(TRUNCATE_STEP_BYTES);
+            let pace = self.pace(u32::from(self.is_disk_full() || self.needs_retired_space()));
+            let urgency = if let Pace::Urgency(urgency) = pace { urgency } else { 0 };
+            left = left.saturating_sub(TRUNCATE_STEP_BYTES << urgency);
             let handle = Arc::clone(&file);
             let is_truncated = off_core(&**executor, move || handle.set_len(left).is_ok()).await;
             if !is_truncated || executor.io(&file, IoOp::SyncData).await.result.is_err() {
                 return;
             }
-            executor.sleep(pace.pause(clock.monotonic_ns(), || 0)).await;
+            executor.sleep(throttle.pause_for(clock.monotonic_ns(), || pace)).await;
         }
     }
 
