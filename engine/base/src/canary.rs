@@ -122,6 +122,24 @@ pub enum Canary {
     /// A voter stops standing for election as soon as its demotion is in its log
     /// (`tests/sim/planted.rs`).
     RetireBeforeCommit,
+    /// A follower shows commits that its leader does not show yet (`tests/sim/follower_reads/`).
+    ShowBeforeLeader,
+    /// A follower's watermark moves shard by shard (`tests/sim/follower_reads/`).
+    ShowShardByShard,
+    /// A follower shows a collection before it has redone its edits (`tests/sim/follower_reads/`).
+    ShowWithoutEdits,
+    /// A follower's flushes drop the versions at its watermark (`tests/sim/follower_reads/`).
+    FlushWithoutWatermark,
+    /// A reopened follower shows tables of different ages (`tests/sim/follower_reads/`).
+    ShowUnevenTables,
+    /// Freshness counts from the arrival of the read index (`tests/sim/follower_reads/`).
+    FreshFromReply,
+    /// A leader gives a read index without a lease (`tests/sim/follower_reads/`).
+    ReadIndexWithoutLease,
+    /// A read of own writes ignores what the leader has replied (`tests/sim/follower_reads/`).
+    ForgetOwnWrites,
+    /// A read since a version does not wait for that version (`tests/sim/follower_reads/`).
+    IgnoreSinceVersion,
     /// A Paxos candidate leads with its own log, although a promise reported a better one.
     KeepOwnLog,
     /// A Paxos candidate counts promises by the members that it knew before it adopted a log.

@@ -16,6 +16,8 @@ impl FeatureLevel {
     pub const RELEASE_0_1: FeatureLevel = FeatureLevel(0);
     /// Raft applies a membership when its entry is committed.
     pub const RAFT_RS: FeatureLevel = FeatureLevel(1);
+    /// Followers serve clients themselves, and every leader answers their requests.
+    pub const EVERY_NODE_SERVES: FeatureLevel = FeatureLevel(2);
     /// The level of this build.
-    pub const CURRENT: FeatureLevel = FeatureLevel::RAFT_RS;
+    pub const CURRENT: FeatureLevel = FeatureLevel::EVERY_NODE_SERVES;
 }

@@ -268,6 +268,10 @@ pub trait RaftGroup: Send + Sync {
     /// the leader: just after an election, during a leadership transfer, and with leases disabled.
     fn read_index(&self, term: Term) -> LocalFuture<'static, Result<(), RaftError>>;
 
+    /// Reports that the leader of the entry's term has committed it, so that a follower need not
+    /// wait for the next heartbeat. Has no effect if this replica's log lacks the entry.
+    fn learn_commit(&self, _committed: LogId) {}
+
     /// Allows log compaction up to this index, because the entries are in tables. Their segments
     /// are removed once no replica that can still catch up needs them.
     fn compact_log(&self, through: LogIndex);

@@ -85,6 +85,7 @@ pub fn initially_written(space: Allocation, capacity: u64) -> u64 {
 }
 
 /// The segments in use, oldest first. The last one is active.
+#[derive(Clone)]
 pub struct SegmentSet {
     pub sealed: VecDeque<Segment>,
     pub active: Segment,

@@ -568,6 +568,10 @@ impl RaftGroup for RaftNode {
         })
     }
 
+    fn learn_commit(&self, committed: LogId) {
+        self.shared.update(|state, now| state.raft.learn_commit(now, committed));
+    }
+
     fn compact_log(&self, through: LogIndex) {
         self.shared.update(|state, _| state.compactable_index = state.compactable_index.max(through));
         self.shared.wake_writer.set();

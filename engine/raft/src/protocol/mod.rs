@@ -193,6 +193,21 @@ impl Consensus {
         }
     }
 
+    /// Advances a follower's commit index to an entry that its leader has committed in this term. A
+    /// log that has the entry matches the leader's up to there. Timers and leases are not affected.
+    pub fn learn_commit(&mut self, now: u64, committed: LogId) {
+        let LogId { term, index: commit_index } = committed;
+        if let Role::Follower { leader: Some(leader) } = self.core.role()
+            && term == self.term()
+            && commit_index > self.commit_index()
+            && self.log().contains(committed)
+            && !self.is_quarantined
+        {
+            let notice = Message::Heartbeat { term, sent_at: 0, commit_index, needed_after: self.needed_after };
+            self.drive(now, |core| core.step(now, leader, notice));
+        }
+    }
+
     /// Applies a message to the timers and leases. Returns whether the core may see it.
     fn admit(&mut self, now: u64, from: ReplicaId, message: &Message) -> bool {
         match *message {
