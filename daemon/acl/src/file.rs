@@ -65,7 +65,7 @@ impl Users {
         std::fs::File::open(dir)?.sync_all()
     }
 
-    fn read_line(&mut self, line: &[u8], file: &str, number: usize) -> Result<(), String> {
+    pub(super) fn read_line(&mut self, line: &[u8], file: &str, number: usize) -> Result<(), String> {
         let line = line.trim_ascii();
         if line.is_empty() || line.starts_with(b"#") {
             return Ok(());

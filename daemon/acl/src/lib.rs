@@ -20,6 +20,7 @@ mod password;
 mod password_hash;
 mod patterns;
 pub mod redact;
+mod restore;
 mod selector;
 mod user;
 mod users;

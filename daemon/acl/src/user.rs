@@ -19,7 +19,7 @@ pub struct User {
     /// Any password is accepted.
     nopass: bool,
     sanitize: Sanitize,
-    passwords: Vec<PasswordHash>,
+    pub(super) passwords: Vec<PasswordHash>,
     root: Selector,
     extra_selectors: Vec<Selector>,
     /// The user has all permissions, so no lookup is needed.

@@ -19,12 +19,12 @@ pub fn is_valid_user_name(name: &[u8]) -> bool {
 #[derive(Clone, Debug)]
 pub struct Users {
     catalog: Arc<Catalog>,
-    users: BTreeMap<Vec<u8>, Arc<User>>,
+    pub(super) users: BTreeMap<Vec<u8>, Arc<User>>,
     /// Number of users created so far, which is the highest serial.
-    last_serial: u64,
+    pub(super) last_serial: u64,
     /// The password of `default`, unless rules override it.
-    default_password: Option<PasswordHash>,
-    default_channels: DefaultChannels,
+    pub(super) default_password: Option<PasswordHash>,
+    pub(super) default_channels: DefaultChannels,
 }
 
 /// A rejected rule.

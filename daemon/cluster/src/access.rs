@@ -1,7 +1,7 @@
 //! What a node requires of its clients, and how that compares with another node.
 //!
-//! Users and TLS are settings of each node, but clients are authenticated by the leader. So nodes
-//! exchange their [`Protection`], and a node relays no client to a leader that requires less than
+//! TLS is a setting of each node, and so are users until the cluster has a catalog. So nodes
+//! exchange their [`Protection`], and a node passes no client to a leader that requires less than
 //! it does itself.
 
 use std::sync::{Arc, Weak};
@@ -13,6 +13,7 @@ use corering_tls::Tls;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use super::catalog::{Listener, Update};
 use super::identity::{Secret, hex};
 
 /// The settings, users and certificate of this process at one moment.
@@ -50,13 +51,15 @@ pub trait ClientService: Send + Sync {
 /// The current [`Access`]: that of the running service, where clients may change it, or else the
 /// last one known.
 pub struct LiveAccess {
+    /// The state at startup, from the node's own configuration.
+    pub(crate) configured: Access,
     last: Mutex<Access>,
     service: Mutex<Option<Weak<dyn ClientService>>>,
 }
 
 impl LiveAccess {
     pub fn new(access: Access) -> LiveAccess {
-        LiveAccess { last: Mutex::new(access), service: Mutex::default() }
+        LiveAccess { configured: access.clone(), last: Mutex::new(access), service: Mutex::default() }
     }
 
     pub fn get(&self) -> Access {
@@ -68,13 +71,24 @@ impl LiveAccess {
     }
 
     pub fn attach_service(&self, service: &Arc<impl ClientService + 'static>) {
-        *self.last.lock() = service.access();
+        self.remember(&**service);
         *self.service.lock() = Some(Arc::downgrade(service) as Weak<dyn ClientService>);
     }
 
     /// Saves the changes that clients made, so that they outlive the service.
     pub fn remember(&self, service: &dyn ClientService) {
-        *self.last.lock() = service.access();
+        let mut last = self.last.lock();
+        *last = service.access();
+    }
+}
+
+impl Listener for LiveAccess {
+    fn apply(&self, update: &Update<'_>) {
+        if update.touches_rights() {
+            let Access { settings, users, .. } = &mut *self.last.lock();
+            *settings = Arc::new(update.settings(settings));
+            update.apply_to_users(Arc::make_mut(users), settings);
+        }
     }
 }
 
@@ -103,12 +117,17 @@ impl Protection {
     /// The first requirement of `required` that `self` lacks, worded to follow "the node" in a
     /// message.
     pub fn shortfall(self, required: Protection) -> Option<&'static str> {
+        self.user_shortfall(required).or_else(|| self.transport_shortfall(required))
+    }
+
+    /// As [`Protection::shortfall`], for users alone.
+    pub fn user_shortfall(self, required: Protection) -> Option<&'static str> {
         if required.requires_password && !self.requires_password {
             Some("requires no password")
         } else if required.limits_anonymous && !self.limits_anonymous {
             Some("grants all permissions to clients without a password")
         } else {
-            self.transport_shortfall(required)
+            None
         }
     }
 

@@ -7,6 +7,7 @@
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+use std::sync::Arc;
 
 use aws_lc_rs::rand::{self, SystemRandom};
 use aws_lc_rs::signature::Ed25519KeyPair;
@@ -15,6 +16,7 @@ use corering_exec::exit;
 use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
+use super::catalog::Snapshot;
 use super::node_info::NodeInfo;
 use super::removals::Removals;
 use super::tls::NodeTls;
@@ -34,10 +36,13 @@ pub struct NodeIdentity {
     pub removals: Removals,
     /// This node was notified of its removal from the cluster.
     pub is_removed: bool,
+    /// The cluster's users and settings, as this node last knew them.
+    pub catalog: Arc<Snapshot>,
 }
 
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }
 
 pub fn unhex(text: &str) -> Option<Vec<u8>> {
@@ -76,6 +81,7 @@ impl NodeIdentity {
                     needs_rebuild: false,
                     removals: Removals::default(),
                     is_removed: false,
+                    catalog: Arc::default(),
                 };
                 identity.save(dir)?;
                 Ok(identity)
@@ -102,6 +108,10 @@ impl NodeIdentity {
             needs_rebuild,
             removals,
             is_removed,
+            catalog: match value.get("catalog") {
+                Some(saved) => Arc::new(Snapshot::from_json(saved, &Snapshot::default())?),
+                None => Arc::default(),
+            },
         })
     }
 
@@ -115,6 +125,7 @@ impl NodeIdentity {
             "is_left_behind": self.needs_rebuild,
             "removals": self.removals.to_json(),
             "is_removed": self.is_removed,
+            "catalog": self.catalog.to_json(&Snapshot::default()),
         })
         .to_string();
         let write = || {

@@ -110,7 +110,7 @@ pub fn must_join(dir: &Path) -> Result<bool, Failure> {
 }
 
 /// Derives the cluster id, which is the same on all nodes.
-fn cluster_id(secret: &Secret) -> u64 {
+pub(crate) fn cluster_id(secret: &Secret) -> u64 {
     let id = digest(&SHA256, &[b"cluster".as_slice(), secret].concat());
     id.as_ref().first_chunk().map_or(1, |bytes| u64::from_le_bytes(*bytes))
 }

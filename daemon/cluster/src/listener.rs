@@ -149,6 +149,7 @@ fn handle_request(
                 &shared_secret::handle_request(node.shared_secret.as_ref(), request, ends, || node.invite()),
             )
         }
+        Some("catalog") => crate::catalog::leader::serve(node, key, request, &mut stream),
         Some("order") => operator::handle_command(node, request, &mut stream),
         Some("fault") => match chaos::handle_notification(node, request) {
             Ok(fault) => {

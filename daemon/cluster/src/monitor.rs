@@ -11,6 +11,7 @@ use corering_engine::runtime::peers::NodeId;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 
+use super::access::Protection;
 use super::node::Node;
 use super::node_info::NodeInfo;
 use super::tls::Fingerprint;
@@ -44,8 +45,11 @@ pub fn problems(node: &Node, status: &RaftStatus) -> BTreeMap<(NodeId, ProblemKi
         } else if replicas.all(|member| members::is_unresponsive(status, member)) {
             problems.insert((number, ProblemKind::Unresponsive), format!("{name} does not acknowledge heartbeats"));
         }
-        let weaker = peer.protection.and_then(|theirs| theirs.shortfall(own_protection));
-        let stronger = peer.protection.filter(|_| !peer.is_legacy).and_then(|theirs| own_protection.shortfall(theirs));
+        // Reports about users lag behind the catalog, which makes them equal.
+        let has_catalog = node.catalog.version() > 0;
+        let shortfall = if has_catalog { Protection::transport_shortfall } else { Protection::shortfall };
+        let weaker = peer.protection.and_then(|theirs| shortfall(theirs, own_protection));
+        let stronger = peer.protection.filter(|_| !peer.is_legacy).and_then(|theirs| shortfall(own_protection, theirs));
         let other_name = format!("node {number}");
         let unequal = weaker.map(|what| (&other_name, what, &own_name));
         if let Some((weak, what, strong)) = unequal.or(stronger.map(|what| (&own_name, what, &other_name))) {

@@ -36,6 +36,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::access::{LiveAccess, Protection};
+use super::catalog::Catalog;
 use super::chaos::{Chaos, ChaosExecutor, ChaosTransport};
 use super::chunks::FramedChunks;
 use super::identity::NodeIdentity;
@@ -82,6 +83,7 @@ pub struct NodeConfig {
 pub struct Node {
     pub group: Arc<GroupNode>,
     pub peers: Arc<PeerDirectory>,
+    pub catalog: Arc<Catalog>,
     pub links: Arc<PeerLinks>,
     pub shared_secret: Option<SharedSecret>,
     pub failover: Duration,
@@ -153,7 +155,9 @@ impl Node {
         let own_control = control.clone();
         let identity = NodeIdentity::load_or_create(&dir)?;
         let lock = lock_directory(&dir)?;
+        let saved_catalog = Arc::clone(&identity.catalog);
         let peer_directory = Arc::new(PeerDirectory::new(&dir, identity, access)?);
+        let (catalog, catalog_workers) = Catalog::new(Arc::clone(&peer_directory), saved_catalog);
         let links = Arc::new(PeerLinks::new(Arc::clone(&peer_directory) as Arc<dyn Dial>, may_overtake));
         let machine = Arc::new(Machine::new(&dir, false)?);
         let host: Arc<dyn Host> = Arc::clone(&machine) as Arc<dyn Host>;
@@ -197,9 +201,10 @@ impl Node {
         let opened = receiver.recv().map_err(|_| Failure::new(exit::DISK, "the Raft thread exited during startup"))?;
         let group = opened?;
         let _ = peer_directory.group.set(Arc::clone(&group));
-        Ok(Arc::new_cyclic(|this| Node {
+        let node = Arc::new_cyclic(|this| Node {
             group,
             peers: peer_directory,
+            catalog,
             links,
             shared_secret,
             failover,
@@ -217,7 +222,9 @@ impl Node {
             last_node_id: Mutex::new(NodeId(0)),
             ended: Mutex::new(ended),
             _lock: lock,
-        }))
+        });
+        catalog_workers.start(&node)?;
+        Ok(node)
     }
 
     /// Records that this engine serves the clients.
@@ -344,6 +351,7 @@ impl Node {
         }
         let (peer, required) = (self.peers.peer(&info.key), self.peers.access.get().protection());
         let shortfall = match peer.protection.filter(|_| !peer.is_legacy || peer.probed_term == Some(status.term)) {
+            Some(protection) if self.catalog.version() > 0 => protection.transport_shortfall(required),
             Some(protection) => protection.shortfall(required),
             None if Protection::default().shortfall(required).is_some() => return None,
             None => None,
@@ -353,6 +361,10 @@ impl Node {
 }
 
 impl Cluster for Node {
+    fn catalog(&self) -> &Arc<Catalog> {
+        &self.catalog
+    }
+
     fn report(&self) -> ClusterReport {
         let mut status = self.group.status();
         let running = |(node, address, transfer): &(NodeId, String, Weak<SnapshotTransfer>)| {

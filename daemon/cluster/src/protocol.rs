@@ -50,10 +50,19 @@ pub fn write_message(stream: &mut dyn Write, message: &Value) -> io::Result<()> 
 }
 
 pub fn read_message(stream: &mut dyn Read) -> io::Result<Value> {
+    read_limited(stream, LEN_MAX)
+}
+
+/// Only for a peer that is known to be a member.
+pub fn read_long_message(stream: &mut dyn Read) -> io::Result<Value> {
+    read_limited(stream, u32::MAX)
+}
+
+fn read_limited(stream: &mut dyn Read, len_max: u32) -> io::Result<Value> {
     let mut len = [0; 4];
     stream.read_exact(&mut len)?;
     let len = u32::from_le_bytes(len);
-    if len > LEN_MAX {
+    if len > len_max {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "cluster message is too long"));
     }
     let mut text = vec![0; len as usize];

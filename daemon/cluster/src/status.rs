@@ -1,8 +1,11 @@
 //! Cluster status reports, and the interface through which commands control the cluster.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use corering_engine::raft::Algorithm;
+
+use crate::catalog::Catalog;
 
 /// The client name of `corering cluster`. A follower serves such a connection itself instead of
 /// relaying it.
@@ -74,6 +77,7 @@ pub struct ClusterReport {
 
 /// Cluster operations for commands. Errors are messages for the operator.
 pub trait Cluster: Send + Sync {
+    fn catalog(&self) -> &Arc<Catalog>;
     fn report(&self) -> ClusterReport;
     /// Creates an invitation for `--join`.
     fn invite(&self) -> String;

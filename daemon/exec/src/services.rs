@@ -97,6 +97,12 @@ impl KeyspaceServices {
         self.settings_version.fetch_add(1, Ordering::Release);
     }
 
+    /// Replaces the settings atomically. `change` is called again if another change comes first.
+    pub fn update_settings(&self, change: impl Fn(&Settings) -> Settings) {
+        self.settings.rcu(|current| change(current));
+        self.settings_version.fetch_add(1, Ordering::Release);
+    }
+
     /// Settings loaded after this call are at least as new as the returned version.
     pub fn settings_version(&self) -> u64 {
         self.settings_version.load(Ordering::Acquire)

@@ -106,6 +106,11 @@ impl Scripts {
         true
     }
 
+    /// The scripts from SCRIPT LOAD.
+    pub fn loaded(&self) -> HashMap<Sha, Arc<[u8]>> {
+        self.cache.read().loaded.clone()
+    }
+
     pub fn flush(&self) {
         *self.cache.write() = ScriptCache::default();
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use corering_resp::{Reply, ReplyReader, Value};
+use corering_resp::{Protocol, Reply, ReplyReader, Value};
 use parking_lot::RwLock;
 
 use super::{Sha, shebang};
@@ -94,6 +94,19 @@ impl Library {
 }
 
 impl Library {
+    /// The stored form: length of the registration: 4 | registration of its functions | source.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut registration = Vec::new();
+        self.write_registration(&mut Reply::new(&mut registration, Protocol::Resp2));
+        [&(registration.len() as u32).to_le_bytes()[..], &registration, &self.source].concat()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Library> {
+        let (len, rest) = bytes.split_first_chunk()?;
+        let (registration, source) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+        Library::new(source, registration)
+    }
+
     /// Writes the function list that [`Library::new`] parses.
     pub fn write_registration(&self, reply: &mut Reply<'_>) {
         reply.array(self.functions.len());

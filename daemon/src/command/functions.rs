@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use corering_acl::glob;
+use corering_cluster::catalog::{Edits, LIBRARY, key};
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{Client, Error, Expiry, Keyspace, ScanRange, WriteBatch};
 use corering_exec::errors::{CommandError, CommandResult};
@@ -20,6 +21,7 @@ use corering_resp::{Protocol, Reply, Request, Value};
 use corering_types::args::integer;
 use futures_lite::future;
 
+use super::catalog::{self, Scope};
 use super::script::{EVAL, EVAL_RO, KEYS, KEYS_RO, PreparedScript, WhenFull, execute, row, setup};
 use crate::command::spec::{Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
@@ -95,30 +97,15 @@ fn command_error(reason: impl Into<String>) -> CommandError {
 
 /// The keyspace for server metadata. Clients cannot access it.
 const METADATA: Keyspace = Keyspace(0xfe00);
-/// A library's key is this prefix and its name. Its value is: length of the registration: 4 |
-/// registration of its functions | source.
-const PREFIX: &[u8] = b"library/";
-
-fn encode_library(library: &Library) -> Vec<u8> {
-    let mut registration = Vec::new();
-    library.write_registration(&mut Reply::new(&mut registration, Protocol::Resp2));
-    [&(registration.len() as u32).to_le_bytes()[..], &registration, &library.source].concat()
-}
-
-fn decode_library(bytes: &[u8]) -> Option<Library> {
-    let (len, rest) = bytes.split_first_chunk()?;
-    let (registration, source) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-    Library::new(source, registration)
-}
 
 /// Loads the libraries that an earlier run of the server stored.
 pub fn load_stored_libraries(client: &Client, functions: &Functions) -> Result<(), Error> {
     future::block_on(async {
         let snapshot = client.snapshot_async().await?;
-        let mut records = client.scan_once(&snapshot, ScanRange::prefix(METADATA, PREFIX)).await?;
+        let mut records = client.scan_once(&snapshot, ScanRange::prefix(METADATA, LIBRARY)).await?;
         let mut found = Vec::new();
         while let Some((key, value)) = records.next_ref()? {
-            match decode_library(value.bytes) {
+            match Library::decode(value.bytes) {
                 Some(library) => found.push(library),
                 None => tracing::error!(key = %key.escape_ascii(), "cannot decode a stored function library"),
             }
@@ -144,19 +131,29 @@ async fn begin_change<'f>(session: &Session, functions: &'f Functions) -> Update
 /// Replaces the current libraries with those that `build` returns, first in the database and then
 /// in memory.
 async fn replace_libraries(
-    session: &Session,
-    build: impl FnOnce(&Functions) -> Result<LibraryMap, String>,
+    session: &mut Session,
+    request: Request<'_>,
+    build: impl Fn(&Functions) -> Result<LibraryMap, String>,
 ) -> CommandResult {
-    let functions = &session.scripts().functions;
-    let change = begin_change(session, functions).await;
-    let (before, after) = (functions.libraries(), build(functions).map_err(command_error)?);
-    let mut batch = WriteBatch::new();
-    let key = |name: &[u8]| [PREFIX, name].concat();
-    for name in before.keys().filter(|name| !after.contains_key(*name)) {
-        batch.delete(METADATA, &key(name));
-    }
-    for (name, library) in after.iter().filter(|(name, library)| before.get(*name) != Some(library)) {
-        batch.put(METADATA, &key(name), &encode_library(library));
+    let plan = |session: &Session| {
+        let functions = &session.scripts().functions;
+        let (before, after) = (functions.libraries(), build(functions).map_err(command_error)?);
+        let deleted = before.keys().filter(|name| !after.contains_key(*name)).map(|name| (key(LIBRARY, name), None));
+        let written = after.iter().filter(|(name, library)| before.get(*name) != Some(library));
+        let written = written.map(|(name, library)| (key(LIBRARY, name), Some(library.encode().into())));
+        Ok((deleted.chain(written).collect::<Edits>(), after))
+    };
+    let _permit = match catalog::scope(session) {
+        Scope::Process(permit) => permit,
+        Scope::Cluster(catalog) => return catalog::commit(session, request, &catalog, plan).await.map(drop),
+    };
+    let change = begin_change(session, &session.scripts().functions).await;
+    let ((edits, after), mut batch) = (plan(session)?, WriteBatch::new());
+    for (key, value) in edits {
+        match value {
+            Some(value) => batch.put(METADATA, &key, &value),
+            None => batch.delete(METADATA, &key),
+        };
     }
     if !batch.is_empty() {
         session.client().write_batch(batch, session.ctx().write_options(Expiry::NEVER)).await?;
@@ -229,7 +226,7 @@ fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
             return Err(already_exists());
         }
         let library = run_library(session, source).await?;
-        replace_libraries(session, |functions| functions.merged_with(vec![library], policy)).await?;
+        replace_libraries(session, request, |functions| functions.merged_with(vec![library.clone()], policy)).await?;
         session.reply().bulk(&name);
         Ok(())
     })
@@ -258,7 +255,7 @@ fn restore<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
         for source in sources {
             libraries.push(run_library(session, &source).await?);
         }
-        replace_libraries(session, |functions| functions.merged_with(libraries, policy)).await?;
+        replace_libraries(session, request, |functions| functions.merged_with(libraries.clone(), policy)).await?;
         session.reply().ok();
         Ok(())
     })
@@ -266,7 +263,7 @@ fn restore<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
 
 fn delete<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        replace_libraries(session, |functions| {
+        replace_libraries(session, request, |functions| {
             let mut all = (*functions.libraries()).clone();
             all.remove(request.arg(2)).map(|_| all).ok_or_else(|| "Library not found".to_owned())
         })
@@ -285,7 +282,7 @@ fn flush<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
         if !(mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async")) {
             return Err(command_error("FUNCTION FLUSH only supports SYNC|ASYNC option"));
         }
-        replace_libraries(session, |functions| functions.merged_with(Vec::new(), LoadPolicy::Flush)).await?;
+        replace_libraries(session, request, |functions| functions.merged_with(Vec::new(), LoadPolicy::Flush)).await?;
         session.reply().ok();
         Ok(())
     })

@@ -2,6 +2,7 @@
 //! connections.
 
 pub mod caching;
+mod catalog;
 pub mod handle;
 mod key_queries;
 mod lock_binding;

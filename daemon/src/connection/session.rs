@@ -30,7 +30,6 @@ use corering_exec::services::Audience;
 use corering_exec::watched::WatchedKey;
 use corering_lua::Scripts;
 use corering_resp::{Limits, Protocol};
-use corering_tls::Tls;
 use futures_channel::oneshot;
 
 use super::caching::Caching;
@@ -386,22 +385,6 @@ impl Session {
     pub fn close_after_reply(&mut self) {
         self.closing = true;
         self.info().set(ClientFlags::CLOSING, true);
-    }
-
-    /// Applies new settings to all clients. If `tls` is given, also installs the reloaded TLS
-    /// configuration.
-    pub fn change_settings(&mut self, settings: Settings, tls: Option<Option<Tls>>) {
-        let shared = &self.server.shared;
-        if let Some(tls) = tls {
-            shared.tls.store(tls.map(Arc::new));
-        }
-        shared.levels.set(settings.log_level);
-        if !settings.notify_keyspace_events.notifies_expired() {
-            shared.services.expiries.clear(None);
-        }
-        shared.services.set_settings(settings);
-        shared.services.configure_eviction(self.client());
-        self.refresh_settings();
     }
 
     // -- for the connection's loop

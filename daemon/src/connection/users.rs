@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use corering_acl::{
-    Accounts, Channel, KeyPermission, KeyRequirement, Login, LoginRefresh, StandingRequest, User, Users, WaitKind,
+    Accounts, Channel, KeyPermission, KeyRequirement, Login, LoginRefresh, StandingRequest, User, WaitKind,
 };
 use corering_exec::blocked_clients::WaitOutcome;
 use corering_exec::cell::Response;
@@ -68,20 +68,6 @@ impl Session {
         self.limits = self.executor.ctx.settings.request_limits(self.login.is_authenticated());
         self.info().set_user(self.login.user().name());
         self.info().rights.set_user(self.accounts(), self.login.user());
-    }
-
-    /// Changes the users for all connections. Wakes each connection to recheck its permissions.
-    /// Those that may not continue are closed.
-    pub fn change_users<T>(
-        &self,
-        change: impl FnOnce(&mut Users) -> Result<T, CommandError>,
-    ) -> Result<T, CommandError> {
-        let changed = self.accounts().change(change)?;
-        for client in self.registry().all() {
-            client.rights.refresh(self.accounts());
-            client.mailbox.wake();
-        }
-        Ok(changed)
     }
 
     /// Applies the current permissions, before each command and each message. Returns false if the

@@ -101,8 +101,10 @@ impl Service {
             cluster,
         };
         let shared = Arc::new(Shared::new(engine.clone(), init));
-        shared.services.configure_eviction(&client);
         functions::load_stored_libraries(&client, &shared.scripts.functions)?;
+        shared.cluster.iter().try_for_each(|cluster| cluster.catalog().load(&client))?;
+        shared.attach_catalog();
+        shared.services.configure_eviction(&client);
         let threads = Arc::new(ServingThreads::new(engine.shard_count()));
         let lock_sessions = Arc::clone(&shared.lock_sessions);
         engine.client().on_lock_lost(move |lost| lock_sessions.notify_lock_lost(lost));

@@ -9,6 +9,7 @@ mod blocking;
 mod client_pause;
 mod clients;
 mod cluster;
+mod cluster_catalog;
 mod cluster_consensus;
 mod cluster_failover;
 mod cluster_history;

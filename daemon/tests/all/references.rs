@@ -177,7 +177,8 @@ fn render_settings() -> String {
         3. a line in the TOML file named by `--config`: `tcp-keepalive = 60`\n\n\
         `corering serve --check` validates the settings without starting the server.\n\n\
         BYTES values accept a unit (`64kb`, `64mb`, `1gb`), and so do SECONDS values (`30s`, `5m`, `2h`, `1d`). MS values are milliseconds.\n\n\
-        *Live* settings can be changed at runtime with `CONFIG SET`. Such a change is lost at the next restart, so update the file as well.\n\n\
+        *Live* settings can be changed at runtime with `CONFIG SET`. Such a change is lost at the next restart, so update the file as well.\n\
+        In a cluster it affects one node, except for those marked *cluster*, which are [stored and shared by all nodes](cluster-settings.md).\n\n\
         | name | value | default | live | description |\n|---|---|---|---|---|\n"
         .to_owned();
     let cell = |text: &str| text.replace('|', "\\|");
@@ -185,7 +186,11 @@ fn render_settings() -> String {
         SETTINGS.iter().filter(|setting| matches!(setting.mutability, Mutability::AtStart | Mutability::AtRuntime))
     {
         let (help, default) = split_help(setting);
-        let runtime = if setting.mutability == Mutability::AtRuntime { "yes" } else { "" };
+        let runtime = match setting.mutability {
+            Mutability::AtRuntime if ConfigParameter::Native(setting).is_cluster_wide() => "cluster",
+            Mutability::AtRuntime => "yes",
+            _ => "",
+        };
         let (value, help, default) = (cell(setting.value_name), cell(help), cell(default));
         _ = writeln!(text, "| `{}` | {value} | {default} | {runtime} | {help} |", setting.name);
     }

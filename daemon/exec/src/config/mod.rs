@@ -8,12 +8,14 @@ mod file_errors;
 mod layers;
 mod redis;
 mod redis_flags;
+mod scope;
 mod settings;
 mod table;
 mod values;
 
 pub use self::layers::{ConfigError, LoadedSettings, Source, load};
 pub use self::redis_flags::redis_flags;
+pub use self::scope::cluster_parameters;
 pub use self::settings::{DebugCommand, LogFormat, LogLevel, OutputLimit, Settings, TlsMode};
 pub use self::table::{Mutability, SETTINGS, Setting, find};
 pub use self::values::BadValue;

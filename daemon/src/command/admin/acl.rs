@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use corering_acl as acl;
-use corering_acl::Selector;
+use corering_acl::{Selector, Users};
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
 use corering_types::args::integer;
 
+use crate::command::catalog::{self, Scope, change_users};
 use crate::command::spec::{ALL_NODES, Command, CommandGroup, Flags, Handler};
 use crate::command::{permissions, table};
 use crate::connection::session::Session;
@@ -39,7 +40,7 @@ const SUBCOMMANDS: &[Command] = &[
         .usage("[<category>]")
         .complexity("O(1), because the set of categories and commands is fixed")
         .summary("Returns the command categories, or the commands in one category.").differs("Commands that Redis does not have are in additional categories."),
-    sub("deluser", -3, "6.0.0", ADMIN, Handler::Immediate(deluser))
+    sub("deluser", -3, "6.0.0", ADMIN, Handler::Async(deluser))
         .tips(ALL_NODES)
         .usage("<username> [<username> ...]")
         .complexity("O(1) amortized, for a typical user")
@@ -66,7 +67,7 @@ const SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) where N is the number of entries returned")
         .summary("Returns the log of recent access denials, or clears it."),
     sub("save", 2, "6.0.0", ADMIN, Handler::Async(save)).tips(ALL_NODES).complexity(PER_USER).summary("Writes all users to the ACL file."),
-    sub("setuser", -3, "6.0.0", ADMIN, Handler::Immediate(setuser))
+    sub("setuser", -3, "6.0.0", ADMIN, Handler::Async(setuser))
         .tips(ALL_NODES)
         .usage("<username> [<rule> ...]")
         .complexity("O(N) where N is the number of rules given")
@@ -143,31 +144,38 @@ fn write_selector(reply: &mut Reply<'_>, selector: &Selector) {
     }
 }
 
-fn setuser(session: &mut Session, request: Request<'_>) -> CommandResult {
-    let name = request.arg(2);
-    if !acl::is_valid_user_name(name) {
-        return Err(CommandError::fixed("ERR Usernames can't contain spaces or null characters"));
-    }
-    let rules = acl::merge_selectors(request.skip(3).iter())
-        .map_err(|open| error_from_parts(&[b"ERR Unmatched parenthesis in acl selector starting at '", open, b"'."]))?;
-    session.change_users(|users| {
-        users.set(name, &rules).map_err(|bad| {
-            let reason = bad.error.to_string();
-            error_from_parts(&[b"ERR Error in ACL SETUSER modifier '", &bad.rule, b"': ", reason.as_bytes()])
+fn setuser<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(async move {
+        let name = request.arg(2);
+        if !acl::is_valid_user_name(name) {
+            return Err(CommandError::fixed("ERR Usernames can't contain spaces or null characters"));
+        }
+        let rules = acl::merge_selectors(request.skip(3).iter()).map_err(|open| {
+            error_from_parts(&[b"ERR Unmatched parenthesis in acl selector starting at '", open, b"'."])
+        })?;
+        change_users(session, request, |users| {
+            users.set(name, &rules).map_err(|bad| {
+                let reason = bad.error.to_string();
+                error_from_parts(&[b"ERR Error in ACL SETUSER modifier '", &bad.rule, b"': ", reason.as_bytes()])
+            })
         })
-    })?;
-    session.reply().ok();
-    Ok(())
+        .await?;
+        session.reply().ok();
+        Ok(())
+    })
 }
 
-fn deluser(session: &mut Session, request: Request<'_>) -> CommandResult {
-    let names = request.skip(2);
-    if names.iter().any(|name| name == acl::DEFAULT_USER) {
-        return Err(CommandError::fixed("ERR The 'default' user cannot be removed"));
-    }
-    let count = session.change_users(|users| Ok(names.iter().filter(|name| users.delete(name)).count()))?;
-    session.reply().integer(count as i64);
-    Ok(())
+fn deluser<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(async move {
+        let names = request.skip(2);
+        if names.iter().any(|name| name == acl::DEFAULT_USER) {
+            return Err(CommandError::fixed("ERR The 'default' user cannot be removed"));
+        }
+        let count =
+            change_users(session, request, |users| Ok(names.iter().filter(|name| users.delete(name)).count())).await?;
+        session.reply().integer(count as i64);
+        Ok(())
+    })
 }
 
 fn cat(session: &mut Session, request: Request<'_>) -> CommandResult {
@@ -273,30 +281,44 @@ fn acl_file(session: &Session) -> Result<PathBuf, CommandError> {
     session.settings().aclfile.clone().ok_or(NO_FILE)
 }
 
-fn load<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
+fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let (path, current) = (acl_file(session)?, Arc::clone(&session.accounts().users()));
         let loaded = session.off_core(move || current.read_file(&path)).await;
         let loaded = loaded.map_err(|reason| error_from_parts(&[b"ERR ", reason.trim_end().as_bytes()]))?;
-        session.change_users(|users| {
-            users.replace(loaded);
+        let replace = |users: &mut Users| {
+            users.replace(loaded.clone());
             Ok(())
-        })?;
+        };
+        match catalog::scope(session) {
+            Scope::Process(_permit) => session.shared().change_users(replace)?,
+            Scope::Cluster(catalog) => {
+                let build = |session: &Session| {
+                    let (mut edits, ()) = catalog::plan_users(session, replace)?;
+                    edits.extend(catalog.acl_file_edits(&loaded));
+                    Ok((edits, ()))
+                };
+                catalog::commit(session, request, &catalog, build).await?;
+            }
+        }
         session.reply().ok();
         Ok(())
     })
 }
 
-fn save<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
+fn save<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     const FAILED: CommandError = CommandError::fixed(
         "ERR There was an error trying to save the ACLs. Please check the server logs for more information",
     );
     Box::pin(async move {
         let (path, users) = (acl_file(session)?, Arc::clone(&session.accounts().users()));
-        let path_text = path.display().to_string();
+        let (path_text, saved) = (path.display().to_string(), Arc::clone(&users));
         if let Err(error) = session.off_core(move || users.write_file(&path)).await {
             tracing::warn!(error.message = %error, "cannot write the ACL file {path_text}");
             return Err(FAILED);
+        }
+        if let Scope::Cluster(catalog) = catalog::scope(session) {
+            catalog::commit(session, request, &catalog, |_| Ok((catalog.acl_file_edits(&saved), ()))).await?;
         }
         session.reply().ok();
         Ok(())

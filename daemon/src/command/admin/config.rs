@@ -1,13 +1,18 @@
 //! CONFIG and its subcommands. An accepted SET takes effect at once. Changing an immutable setting
 //! is an error.
 
-use corering_acl::glob;
+use std::sync::Arc;
+
+use corering_acl::{Users, glob};
+use corering_cluster::catalog::setting_edits;
+use corering_engine::runtime::LocalFuture;
 use corering_exec::config;
-use corering_exec::config::ConfigParameter;
+use corering_exec::config::{ConfigParameter, Settings};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 use corering_tls::Tls;
 
+use crate::command::catalog::{self, Scope};
 use crate::command::spec::{ALL_NODES, Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
@@ -36,7 +41,7 @@ const SUBCOMMANDS: &[Command] = &[
         .tips(ALL_NODES)
         .summary("Returns an error: the server does not modify its configuration file.")
         .differs("Not supported; edit the configuration file directly."),
-    sub("set", -4, "2.0.0", ADMIN, Handler::Immediate(set))
+    sub("set", -4, "2.0.0", ADMIN, Handler::Async(set))
         .usage("<setting> <value> [<setting> <value> ...]")
         .tips(ALL_NODES)
         .complexity("O(N) where N is the number of settings")
@@ -68,58 +73,103 @@ fn get(session: &mut Session, request: Request<'_>) -> CommandResult {
     Ok(())
 }
 
-fn set(session: &mut Session, request: Request<'_>) -> CommandResult {
-    let pairs = request.skip(2);
-    if !pairs.len().is_multiple_of(2) {
-        return Err(CommandError::SYNTAX);
-    }
-    let mut changes: Vec<(ConfigParameter, &str)> = Vec::new();
-    for (i, name) in pairs.iter().enumerate().step_by(2) {
-        let Some(setting) = std::str::from_utf8(name).ok().and_then(config::find_parameter) else {
-            let text = b"ERR Unknown option or number of arguments for CONFIG SET - '";
-            return Err(CommandError::bytes([&text[..], name, b"'"].concat()));
-        };
-        if changes.iter().any(|(other, _)| other.name() == setting.name()) {
-            return set_failed(name, "duplicate parameter");
+fn set<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(async move {
+        let pairs = request.skip(2);
+        if !pairs.len().is_multiple_of(2) {
+            return Err(CommandError::SYNTAX);
         }
-        let Ok(value) = std::str::from_utf8(pairs.arg(i + 1)) else {
-            return set_failed(name, "argument must be text in UTF-8");
-        };
-        changes.push((setting, value));
-    }
-    let mut settings = session.settings().clone();
-    for (setting, value) in &changes {
-        if let Err(reason) = setting.change(&mut settings, value) {
-            return set_failed(setting.name().as_bytes(), &reason.0);
+        let mut changes: Vec<(ConfigParameter, &str)> = Vec::new();
+        for (i, name) in pairs.iter().enumerate().step_by(2) {
+            let Some(setting) = std::str::from_utf8(name).ok().and_then(config::find_parameter) else {
+                let text = b"ERR Unknown option or number of arguments for CONFIG SET - '";
+                return Err(CommandError::bytes([&text[..], name, b"'"].concat()));
+            };
+            if changes.iter().any(|(other, _)| other.name() == setting.name()) {
+                return set_failed(name, "duplicate parameter");
+            }
+            let Ok(value) = std::str::from_utf8(pairs.arg(i + 1)) else {
+                return set_failed(name, "argument must be text in UTF-8");
+            };
+            changes.push((setting, value));
         }
+        let mut settings = session.settings().clone();
+        for (setting, value) in &changes {
+            if let Err(reason) = setting.change(&mut settings, value) {
+                return set_failed(setting.name().as_bytes(), &reason.0);
+            }
+        }
+        // Reload even if the path is unchanged, because the file may hold a new certificate.
+        let is_tls_setting = |setting: &ConfigParameter| matches!(setting, ConfigParameter::Native(setting) if setting.name.starts_with("tls"));
+        let tls = match changes.iter().find(|(setting, _)| is_tls_setting(setting)) {
+            None => None,
+            Some((setting, _)) => match Tls::load(&settings) {
+                Ok(tls) => Some(tls),
+                Err(reason) => return set_failed(setting.name().as_bytes(), &reason),
+            },
+        };
+        let (cluster_wide, local): (Vec<_>, Vec<_>) =
+            changes.into_iter().partition(|(setting, _)| setting.is_cluster_wide());
+        if !cluster_wide.is_empty() {
+            set_cluster_wide(session, request, &cluster_wide).await?;
+        }
+        let shared = session.shared();
+        if let Some(tls) = tls {
+            shared.tls.store(tls.map(Arc::new));
+        }
+        shared.change_settings(|current| with_changes(current, &local));
+        shared.levels.set(shared.services.settings().log_level);
+        session.refresh_settings();
+        session.reply().ok();
+        Ok(())
+    })
+}
+
+fn with_changes(current: &Settings, validated: &[(ConfigParameter, &str)]) -> Settings {
+    let mut settings = current.clone();
+    for (setting, value) in validated {
+        let changed = setting.change(&mut settings, value);
+        debug_assert!(changed.is_ok());
     }
-    // Reload even if the path is unchanged, because the file may hold a new certificate.
-    let is_tls_setting = |setting: &ConfigParameter| matches!(setting, ConfigParameter::Native(setting) if setting.name.starts_with("tls"));
-    let tls = match changes.iter().find(|(setting, _)| is_tls_setting(setting)) {
-        None => None,
-        Some((setting, _)) => match Tls::load(&settings) {
-            Ok(tls) => Some(tls),
-            Err(reason) => return set_failed(setting.name().as_bytes(), &reason),
-        },
-    };
-    if changes.iter().any(|(setting, _)| setting.name() == "requirepass") {
+    settings
+}
+
+async fn set_cluster_wide(
+    session: &mut Session,
+    request: Request<'_>,
+    changes: &[(ConfigParameter, &str)],
+) -> CommandResult {
+    let wanted = with_changes(session.settings(), changes);
+    let [sets_password, sets_channels] =
+        ["requirepass", "acl-pubsub-default"].map(|name| changes.iter().any(|(setting, _)| setting.name() == name));
+    let change_users = |users: &mut Users| {
         // Apply even if the password is unchanged, because ACL rules may have changed it in the
         // meantime.
-        let password = settings.default_password();
-        session.change_users(|users| {
-            users.set_default_password(password);
+        if sets_password {
+            users.set_default_password(wanted.default_password());
+        }
+        if sets_channels {
+            users.set_default_channels(wanted.default_channels);
+        }
+        Ok(())
+    };
+    match catalog::scope(session) {
+        Scope::Process(_permit) => {
+            if sets_password || sets_channels {
+                session.shared().change_users(change_users)?;
+            }
+            session.shared().change_settings(|current| with_changes(current, changes));
             Ok(())
-        })?;
+        }
+        Scope::Cluster(catalog) => {
+            let build = |session: &Session| {
+                let (mut edits, ()) = catalog::plan_users(session, change_users)?;
+                edits.extend(setting_edits(session.settings(), &with_changes(session.settings(), changes)));
+                Ok((edits, ()))
+            };
+            catalog::commit(session, request, &catalog, build).await
+        }
     }
-    if settings.default_channels != session.settings().default_channels {
-        session.change_users(|users| {
-            users.set_default_channels(settings.default_channels);
-            Ok(())
-        })?;
-    }
-    session.change_settings(settings, tls);
-    session.reply().ok();
-    Ok(())
 }
 
 fn set_failed(name: &[u8], reason: &str) -> CommandResult {

@@ -1,10 +1,13 @@
 //! SCRIPT and its subcommands: the script cache and running scripts.
 
+use corering_cluster::catalog::{Edits, SCRIPT, SCRIPT_FLUSH, key};
+use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_lua as script;
 use corering_lua::{KillResult, Sha};
 use corering_resp::Request;
 
+use crate::command::catalog::{self, Scope};
 use crate::command::script::{compile, parse_shebang, row};
 use crate::command::script_scheduler::busy_error;
 use crate::command::spec::{Command, CommandGroup, Flags, Handler};
@@ -23,7 +26,7 @@ const SUBCOMMANDS: &[Command] = &[
             "There is no debugger. `NO` is accepted. `YES` and `SYNC` are rejected, and so is the connection's next script.",
         )
         .summary("Reports that script debugging is not supported."),
-    row("load", 3, "2.6.0", Flags::NOSCRIPT.or(Flags::STALE), Handler::Immediate(load))
+    row("load", 3, "2.6.0", Flags::NOSCRIPT.or(Flags::STALE), Handler::Async(load))
         .usage("<script>")
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .complexity("O(N) where N is the size of the script in bytes")
@@ -33,7 +36,7 @@ const SUBCOMMANDS: &[Command] = &[
         .tips(&["request_policy:all_shards", "response_policy:agg_logical_and"])
         .complexity("O(N) where N is the number of hashes given")
         .summary("Returns, for each SHA-1, whether the script is cached."),
-    row("flush", -2, "2.6.0", Flags::NOSCRIPT, Handler::Immediate(flush))
+    row("flush", -2, "2.6.0", Flags::NOSCRIPT, Handler::Async(flush))
         .usage("[ASYNC|SYNC]")
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .complexity("O(N) where N is the number of cached scripts")
@@ -67,15 +70,27 @@ fn debug(session: &mut Session, request: Request<'_>) -> CommandResult {
     }
 }
 
-fn load(session: &mut Session, request: Request<'_>) -> CommandResult {
-    let source = request.arg(2);
-    let sha = Sha::of(source);
-    compile(session, &sha, parse_shebang(source)?.0)?;
-    if !session.scripts().load(&sha, source) {
-        return Err(CommandError::fixed("ERR the script cache is full; free it with SCRIPT FLUSH"));
-    }
-    session.reply().bulk(sha.hex().as_bytes());
-    Ok(())
+fn load<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(async move {
+        let source = request.arg(2);
+        let sha = Sha::of(source);
+        compile(session, &sha, parse_shebang(source)?.0)?;
+        match catalog::scope(session) {
+            Scope::Process(_permit) => {
+                if !session.scripts().load(&sha, source) {
+                    return Err(CommandError::fixed("ERR the script cache is full; free it with SCRIPT FLUSH"));
+                }
+            }
+            // Many clients load their scripts on each connection.
+            Scope::Cluster(catalog) if catalog.current().entries.contains_key(&key(SCRIPT, &sha.bytes())) => {}
+            Scope::Cluster(catalog) => {
+                let edits = Edits::from([(key(SCRIPT, &sha.bytes()), Some(source.into()))]);
+                catalog::commit(session, request, &catalog, |_| Ok((edits.clone(), ()))).await?;
+            }
+        }
+        session.reply().bulk(sha.hex().as_bytes());
+        Ok(())
+    })
 }
 
 fn exists(session: &mut Session, request: Request<'_>) -> CommandResult {
@@ -94,16 +109,24 @@ fn show(session: &mut Session, request: Request<'_>) -> CommandResult {
     Ok(())
 }
 
-fn flush(session: &mut Session, request: Request<'_>) -> CommandResult {
-    let mode = request.get(2).unwrap_or(b"SYNC");
-    let is_valid = mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async");
-    if request.len() > 3 || !is_valid {
-        return Err(CommandError::fixed("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
-    }
-    session.scripts().flush();
-    script::clear_vm_pool();
-    session.reply().ok();
-    Ok(())
+fn flush<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
+    Box::pin(async move {
+        let mode = request.get(2).unwrap_or(b"SYNC");
+        let is_valid = mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async");
+        if request.len() > 3 || !is_valid {
+            return Err(CommandError::fixed("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
+        }
+        match catalog::scope(session) {
+            Scope::Process(_permit) => session.scripts().flush(),
+            Scope::Cluster(catalog) => {
+                let edits = Edits::from([(SCRIPT_FLUSH.into(), Some([].into()))]);
+                catalog::commit(session, request, &catalog, |_| Ok((edits.clone(), ()))).await?;
+            }
+        }
+        script::clear_vm_pool();
+        session.reply().ok();
+        Ok(())
+    })
 }
 
 fn kill(session: &mut Session, _: Request<'_>) -> CommandResult {

@@ -1,0 +1,211 @@
+//! The catalog: the users, settings, scripts and functions that all nodes share
+//! (docs/internals/catalog.md).
+//!
+//! Guards: a node's version never falls, and its listeners have a version before it is published.
+
+mod canary;
+mod configured;
+mod follower;
+pub(crate) mod leader;
+mod proposer;
+mod records;
+#[cfg(test)]
+mod simulation;
+mod snapshot;
+mod store;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak, mpsc};
+use std::time::Duration;
+
+use corering_acl::Users;
+use corering_engine::{Client, Error};
+use corering_exec::errors::CommandError;
+use corering_exec::exit::{self, Failure};
+use futures_channel::oneshot;
+use parking_lot::{Condvar, Mutex};
+
+pub use self::proposer::Outcome;
+pub use self::records::{Arrival, Update, setting_edits, user_edits};
+pub use self::snapshot::{Edits, Entries, LIBRARY, SCRIPT, SCRIPT_FLUSH, Snapshot, key};
+use crate::join::cluster_id;
+use crate::node::Node;
+use crate::peers::PeerDirectory;
+
+/// How long the leader waits for a responsive follower to install a change.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The leader answers a follower's poll after this time, even without a change.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Server state that follows the catalog.
+pub trait Listener: Send + Sync {
+    fn apply(&self, update: &Update<'_>);
+
+    /// The scripts that were loaded before the cluster had a catalog.
+    fn loaded_scripts(&self) -> Entries {
+        Entries::new()
+    }
+}
+
+pub struct Catalog {
+    peers: Arc<PeerDirectory>,
+    current: Mutex<Arc<Snapshot>>,
+    /// That of `current`, for readers that take no lock.
+    version: AtomicU64,
+    changed: Condvar,
+    waiters: Mutex<Vec<(u64, oneshot::Sender<()>)>>,
+    /// Locked for the whole of an installation.
+    listeners: Mutex<Vec<Weak<dyn Listener>>>,
+    /// Each connection has at most one job here.
+    jobs: mpsc::Sender<proposer::Job>,
+    leader: leader::LeaderState,
+}
+
+/// Permission to change this process alone, as the leader does until all nodes are upgraded. The
+/// catalog is not created while one exists, so it includes the change.
+#[derive(Clone, Default)]
+pub struct LocalChange(Arc<()>);
+
+/// The catalog's threads, before they are started.
+pub(crate) struct Workers(mpsc::Receiver<proposer::Job>);
+
+impl Workers {
+    pub fn start(self, node: &Arc<Node>) -> Result<(), Failure> {
+        let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
+        let (follower, proposer) = (Arc::clone(node), Arc::clone(node));
+        let started = thread("corering-catalog").spawn(move || follower::run(&follower));
+        let started = started.and(thread("corering-change").spawn(move || proposer::run(&proposer, &self.0)));
+        started.map(drop).map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot start a thread: {error}")))
+    }
+}
+
+impl Catalog {
+    pub(crate) fn new(peers: Arc<PeerDirectory>, saved: Arc<Snapshot>) -> (Arc<Catalog>, Workers) {
+        let (jobs, receiver) = mpsc::channel();
+        let catalog = Catalog {
+            peers,
+            version: AtomicU64::new(saved.version),
+            current: Mutex::new(saved),
+            changed: Condvar::new(),
+            waiters: Mutex::default(),
+            listeners: Mutex::default(),
+            jobs,
+            leader: leader::LeaderState::default(),
+        };
+        catalog.attach(&catalog.peers.access);
+        (Arc::new(catalog), Workers(receiver))
+    }
+
+    /// Rights that are read after this call are at least as new as the returned version. It is 0
+    /// while this node has no catalog.
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    pub fn current(&self) -> Arc<Snapshot> {
+        Arc::clone(&self.current.lock())
+    }
+
+    /// Whether the leader may run a request that another node admitted at `version`. If not, that
+    /// node must [reach](Catalog::reached) the leader's version and admit the request again.
+    pub fn admits(&self, version: u64) -> bool {
+        version >= self.version() || self.current.lock().admits(version)
+    }
+
+    /// Resolves once this node has `version`.
+    pub async fn reached(&self, version: u64) {
+        let (sender, receiver) = oneshot::channel();
+        self.waiters.lock().push((version, sender));
+        self.wake_waiters();
+        // Dropping the sender is the signal.
+        let _ = receiver.await;
+    }
+
+    fn wake_waiters(&self) {
+        self.waiters.lock().retain(|(wanted, waiter)| *wanted > self.version() && !waiter.is_canceled());
+    }
+
+    /// Blocks until this node has `version`, for at most `timeout`. Returns the current snapshot.
+    fn await_version(&self, version: u64, timeout: Duration) -> Arc<Snapshot> {
+        let mut current = self.current.lock();
+        self.changed.wait_while_for(&mut current, |current| current.version < version, timeout);
+        Arc::clone(&current)
+    }
+
+    /// Applies the catalog to `listener` now and after each change, until it is dropped.
+    pub fn attach(&self, listener: &Arc<impl Listener + 'static>) {
+        let mut listeners = self.listeners.lock();
+        let snapshot = &self.current();
+        if snapshot.version > 0 {
+            let edits = snapshot::diff(&Entries::new(), &snapshot.entries);
+            listener.apply(&Update { snapshot, edits, arrival: Arrival::Late });
+        }
+        listeners.retain(|listener| listener.strong_count() > 0);
+        listeners.push(Arc::downgrade(listener) as Weak<dyn Listener>);
+    }
+
+    /// Reads the catalog from a new leader's engine, which must not serve any request before.
+    pub fn load(&self, client: &Client) -> Result<(), Error> {
+        self.install(Arc::new(store::load(client, self.cluster_id())?), Arrival::Late);
+        self.allow_local_changes();
+        Ok(())
+    }
+
+    fn cluster_id(&self) -> u64 {
+        cluster_id(&self.peers.first_secret)
+    }
+
+    fn install(&self, snapshot: Arc<Snapshot>, arrival: Arrival) {
+        let listeners = self.listeners.lock();
+        let before = self.current();
+        if !snapshot.supersedes(&before) {
+            return;
+        }
+        let update = Update { snapshot: &snapshot, edits: snapshot::diff(&before.entries, &snapshot.entries), arrival };
+        // `LiveAccess` comes last, because it may copy the state of a service at any time.
+        listeners.iter().rev().filter_map(Weak::upgrade).for_each(|listener| listener.apply(&update));
+        if update.touches_rights()
+            && let Err(failure) = self.peers.update_identity(|node| node.catalog = Arc::new(snapshot.rights_only()))
+        {
+            tracing::warn!(
+                "cannot save the cluster's users; after a restart this node begins with older ones: {failure}"
+            );
+        }
+        {
+            let mut current = self.current.lock();
+            self.version.store(snapshot.version, Ordering::Release);
+            *current = snapshot;
+        }
+        self.changed.notify_all();
+        self.wake_waiters();
+    }
+
+    /// Asks the leader to apply edits that were admitted and computed at version `base`.
+    pub async fn propose(&self, base: u64, edits: Edits) -> Result<Outcome, CommandError> {
+        proposer::submit(&self.jobs, base, edits).await
+    }
+
+    /// The edits that record the content of this node's ACL file, so that the next start does not
+    /// take it for an operator's edit.
+    pub fn acl_file_edits(&self, users: &Users) -> Edits {
+        self.configuration_edits(&self.current(), users, configured::Cause::AclFile).unwrap_or_default()
+    }
+
+    /// `None` until this node finds itself in the member list.
+    fn own_number(&self) -> Option<u16> {
+        self.peers.node_id_by_key(&self.peers.tls.fingerprint).map(|node| node.0)
+    }
+
+    fn configuration_edits(&self, base: &Snapshot, users: &Users, cause: configured::Cause) -> Option<Edits> {
+        let entries = records::to_entries(users, &self.peers.access.configured.settings);
+        let others: Vec<u16> = self.peers.others().iter().filter_map(|(node, _)| Some(node.as_ref()?.0)).collect();
+        Some(configured::merge(base, self.own_number()?, &others, &entries, cause))
+    }
+
+    /// The users and cluster settings with which this process was started.
+    fn configured_entries(&self) -> Entries {
+        let configured = &self.peers.access.configured;
+        records::to_entries(&configured.users, &configured.settings)
+    }
+}

@@ -1,0 +1,156 @@
+//! The thread that takes this node's changes to the leader, one at a time, through failovers.
+//!
+//! Guards: `CLUSTERDOWN` is returned only for a change that cannot have been applied.
+
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use corering_exec::errors::CommandError;
+use futures_channel::oneshot;
+use serde_json::{Value, json};
+
+use super::configured::{self, Cause};
+use super::snapshot::{Edits, Proposal};
+use super::{INSTALL_TIMEOUT, RETRY_INTERVAL, follower, leader};
+use crate::identity::random_bytes;
+use crate::node::Node;
+use crate::protocol::{read_message, write_message};
+
+/// How long a change waits for a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+const NOT_APPLIED: CommandError =
+    CommandError::fixed("CLUSTERDOWN the cluster has no leader that accepts the change; nothing was changed");
+const UNKNOWN: CommandError = CommandError::fixed("ERR the leader was lost; the outcome of the change is unknown");
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    Applied,
+    /// Another change came first, and this node has it now. The command must be admitted again.
+    Outdated,
+}
+
+/// The result of one attempt. A number is the leader's version.
+pub(super) enum Answer {
+    Applied(u64),
+    Outdated(u64),
+    /// The error reply for the client.
+    Failed(String),
+    NotLeader,
+    Unknown,
+}
+
+impl Answer {
+    pub fn to_json(&self) -> Value {
+        match self {
+            Answer::Applied(version) => json!(["applied", version]),
+            Answer::Outdated(version) => json!(["outdated", version]),
+            Answer::Failed(error) => json!(["failed", error]),
+            Answer::NotLeader => json!(["not_leader"]),
+            Answer::Unknown => json!(["unknown"]),
+        }
+    }
+
+    fn from_json(value: &Value) -> Option<Answer> {
+        Some(match value[0].as_str()? {
+            "applied" => Answer::Applied(value[1].as_u64()?),
+            "outdated" => Answer::Outdated(value[1].as_u64()?),
+            "failed" => Answer::Failed(value[1].as_str()?.to_owned()),
+            "not_leader" => Answer::NotLeader,
+            _ => Answer::Unknown,
+        })
+    }
+}
+
+pub(super) struct Job {
+    base: u64,
+    edits: Edits,
+    submitted_at: Instant,
+    reply: oneshot::Sender<Result<Outcome, CommandError>>,
+}
+
+pub(super) async fn submit(jobs: &mpsc::Sender<Job>, base: u64, edits: Edits) -> Result<Outcome, CommandError> {
+    let (reply, receiver) = oneshot::channel();
+    jobs.send(Job { base, edits, submitted_at: Instant::now(), reply }).map_err(|_| NOT_APPLIED)?;
+    receiver.await.unwrap_or(Err(UNKNOWN))
+}
+
+pub(super) fn run(node: &Node, jobs: &mpsc::Receiver<Job>) {
+    let (mut is_reported, mut last_success) = (false, Instant::now());
+    loop {
+        is_reported = is_reported || report_configuration(node);
+        let job = if is_reported { jobs.recv().ok() } else { jobs.recv_timeout(5 * RETRY_INTERVAL).ok() };
+        if let Some(Job { base, edits, submitted_at, reply }) = job {
+            // Time in the queue counts only while the cluster makes no progress.
+            let result = propose(node, base, edits, submitted_at.max(last_success) + LEADER_TIMEOUT);
+            if result.is_ok() {
+                last_success = Instant::now();
+            }
+            // The client may have disconnected.
+            let _ = reply.send(result);
+        }
+    }
+}
+
+/// Reports the configuration with which this process started. Returns false if it must be repeated.
+fn report_configuration(node: &Node) -> bool {
+    let (catalog, base) = (&node.catalog, node.catalog.current());
+    // The copy that the node saved has no records to compare with.
+    if !configured::has_records(&base) {
+        return false;
+    }
+    let edits = catalog.configuration_edits(&base, &node.peers.access.configured.users, Cause::Start);
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    if !edits
+        .is_some_and(|edits| edits.is_empty() || propose(node, base.version, edits, deadline) == Ok(Outcome::Applied))
+    {
+        return false;
+    }
+    let overridden = configured::overridden(&catalog.current(), &catalog.configured_entries());
+    if overridden.is_empty() {
+        tracing::info!("using the cluster's users and settings");
+    } else {
+        tracing::warn!(
+            "using the cluster's users and settings, which differ from this node's configuration in: {}. An edited \
+             configuration applies once all nodes have restarted with it; CONFIG SET and ACL apply at once",
+            overridden.join(", ")
+        );
+    }
+    true
+}
+
+fn propose(node: &Node, base: u64, edits: Edits, deadline: Instant) -> Result<Outcome, CommandError> {
+    let catalog = &node.catalog;
+    if !catalog.admits(base) {
+        return Ok(Outcome::Outdated);
+    }
+    let mut proposal = Proposal { node: 0, id: u64::from_le_bytes(random_bytes()), base, edits };
+    let mut may_be_applied = false;
+    while Instant::now() < deadline {
+        match attempt(node, &mut proposal, deadline) {
+            Answer::Applied(version) => {
+                catalog.await_version(version, INSTALL_TIMEOUT);
+                return Ok(Outcome::Applied);
+            }
+            Answer::Outdated(version) if catalog.await_version(version, INSTALL_TIMEOUT).version >= version => {
+                return Ok(Outcome::Outdated);
+            }
+            Answer::Failed(error) if !may_be_applied => return Err(CommandError::text(error)),
+            Answer::Unknown => may_be_applied = true,
+            Answer::Outdated(_) | Answer::Failed(_) | Answer::NotLeader => {}
+        }
+        std::thread::sleep(RETRY_INTERVAL);
+    }
+    Err(if may_be_applied { UNKNOWN } else { NOT_APPLIED })
+}
+
+fn attempt(node: &Node, proposal: &mut Proposal, deadline: Instant) -> Answer {
+    if let Some(number) = node.client().and(node.catalog.own_number()) {
+        proposal.node = number;
+        return leader::handle_proposal(node, proposal);
+    }
+    let Ok(mut stream) = follower::connect(node, "propose") else { return Answer::NotLeader };
+    let reply = write_message(&mut stream, &proposal.to_json())
+        .and_then(|()| follower::await_reply(node, &stream, deadline + INSTALL_TIMEOUT))
+        .and_then(|()| read_message(&mut stream));
+    reply.ok().and_then(|reply| Answer::from_json(&reply)).unwrap_or(Answer::Unknown)
+}

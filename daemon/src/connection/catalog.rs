@@ -1,0 +1,76 @@
+//! Applies changes of users, settings, scripts and functions to a running server.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use corering_acl::Users;
+use corering_cluster::catalog::{Entries, LIBRARY, Listener, SCRIPT, SCRIPT_FLUSH, Update, key};
+use corering_exec::config::Settings;
+use corering_lua::Sha;
+use corering_lua::functions::Library;
+
+use super::shared::Shared;
+
+impl Shared {
+    /// Makes a cluster node follow the catalog. Must be called before it serves clients.
+    pub fn attach_catalog(self: &Arc<Self>) {
+        self.cluster.iter().for_each(|cluster| cluster.catalog().attach(self));
+    }
+
+    /// Changes the users for all connections. Wakes each connection to recheck its permissions.
+    /// Those that may not continue are closed.
+    pub fn change_users<T, E>(&self, change: impl FnOnce(&mut Users) -> Result<T, E>) -> Result<T, E> {
+        let changed = self.accounts.change(change)?;
+        for client in self.registry.all() {
+            client.rights.refresh(&self.accounts);
+            client.mailbox.wake();
+        }
+        Ok(changed)
+    }
+
+    /// Changes the settings for all connections. `change` may be called more than once.
+    pub fn change_settings(&self, change: impl Fn(&Settings) -> Settings) {
+        self.services.update_settings(change);
+        if !self.services.settings().notify_keyspace_events.notifies_expired() {
+            self.services.expiries.clear(None);
+        }
+        if !self.services.is_stopping() {
+            self.services.configure_eviction(&self.engine.client());
+        }
+    }
+
+    fn apply_scripts(&self, update: &Update<'_>) {
+        let is_flushed = update.edits.contains_key(SCRIPT_FLUSH);
+        if is_flushed {
+            self.scripts.flush();
+        }
+        for (sha, source) in update.snapshot.with_prefix(SCRIPT) {
+            if is_flushed || update.edits.contains_key(&key(SCRIPT, sha)) {
+                self.scripts.load(&Sha::of(source), source);
+            }
+        }
+    }
+}
+
+impl Listener for Shared {
+    fn apply(&self, update: &Update<'_>) {
+        if update.touches_rights() {
+            self.change_settings(|local| update.settings(local));
+            let Ok(()) = self.change_users(|users| {
+                update.apply_to_users(users, &self.services.settings());
+                Ok::<(), Infallible>(())
+            });
+        }
+        self.apply_scripts(update);
+        if update.touches(LIBRARY)
+            && let Some(functions) = self.scripts.functions.try_begin_update()
+        {
+            let libraries = update.snapshot.with_prefix(LIBRARY).filter_map(|(_, bytes)| Library::decode(bytes));
+            functions.set(libraries.map(|library| (library.name.clone(), Arc::new(library))).collect());
+        }
+    }
+
+    fn loaded_scripts(&self) -> Entries {
+        self.scripts.loaded().into_iter().map(|(sha, source)| (key(SCRIPT, &sha.bytes()), source)).collect()
+    }
+}
