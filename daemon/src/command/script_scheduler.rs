@@ -13,6 +13,9 @@ use crate::connection::session::Session;
 
 /// Time that a script may run before it yields its thread, in milliseconds.
 const TIME_SLICE_MS: u64 = 1;
+/// A shutdown or a leadership transfer aborts only scripts that have run this long. It is well below
+/// the default `failover`, for which a transfer waits.
+const STOP_GRACE_MS: u64 = 250;
 /// After conflicts for this long, or this many conflicts, a script runs its next attempt
 /// exclusively.
 const CONFLICT_MS_MAX: u64 = 100;
@@ -52,7 +55,7 @@ impl ScriptScheduler {
         }
         session.yield_now().await;
         self.last_yield_ms = session.monotonic_ms();
-        if session.shared().services.is_stopping() {
+        if session.shared().services.is_stopping() && now > self.started_ms + STOP_GRACE_MS {
             return Err("ERR the server is shutting down; none of the script's writes were applied.");
         }
         match self.function {

@@ -404,3 +404,22 @@ fn cmsgpack_writes_tables_below_sixteen_levels_as_nil() {
     let packed = server.client().call(&["EVAL", "local t = {} t[1] = t return cmsgpack.pack(t)", "0"]);
     assert_eq!(packed.as_bytes().unwrap(), [&[0x91; 16][..], &[0xc0]].concat());
 }
+
+#[test]
+fn a_shutdown_lets_short_scripts_finish() {
+    let mut server = Server::start(&[]);
+    let clients = [(); 4].map(|()| server.client());
+    std::thread::scope(|scope| {
+        for mut client in clients {
+            client.cmd("PING");
+            scope.spawn(move || {
+                let mut sent_at = std::time::Instant::now();
+                while let Ok(reply) = client.try_call(&["EVAL", "for i = 1, 200 do redis.call('get', 'k') end", "0"]) {
+                    assert!(!reply.is_error() || sent_at.elapsed().as_millis() >= 250, "{reply:?}");
+                    sent_at = std::time::Instant::now();
+                }
+            });
+        }
+        assert!(server.stop().success());
+    });
+}
