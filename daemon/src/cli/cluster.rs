@@ -31,6 +31,7 @@ pub fn command() -> Command {
         // The flags are accepted before and after the subcommand.
         .mut_args(|flag| flag.global(true))
         .about("Show cluster status, create a cluster, or change its members")
+        .subcommand(super::cluster_demo::command())
         .subcommand(
             Command::new("start")
                 .about(
@@ -78,6 +79,7 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             words.extend(matches.get_one::<String>("consensus").into_iter().flat_map(|name| ["CONSENSUS", name]));
             invite(&words, matches).map(|()| await_restart(matches))
         }
+        Some(("demo", matches)) => super::cluster_demo::run(matches),
         Some(("invite", matches)) => invite(&["CLUSTER", "INVITE"], matches),
         Some(("lead", matches)) => run_node_command("LEAD", matches, "is taking over as leader"),
         Some((action @ ("drain" | "resume"), matches)) => {
@@ -162,19 +164,19 @@ fn invite(words: &[&str], matches: &ArgMatches) -> Result<(), Failure> {
     ))
 }
 
-fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
+pub(super) fn field<'a>(value: &'a Value, name: &str) -> &'a Value {
     let Value::Map(pairs) = value else { return &Value::Null };
     pairs.iter().find(|(key, _)| key.as_bytes() == Some(name.as_bytes())).map_or(&Value::Null, |(_, value)| value)
 }
 
-fn text(value: &Value) -> String {
+pub(super) fn text(value: &Value) -> String {
     match value {
         Value::Integer(n) => n.to_string(),
         other => String::from_utf8_lossy(other.as_bytes().unwrap_or_default()).replace(char::is_control, "?"),
     }
 }
 
-fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
+pub(super) fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
     field(value, name).as_array().unwrap_or_default()
 }
 

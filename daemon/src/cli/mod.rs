@@ -5,6 +5,7 @@ pub mod bench;
 pub mod cache;
 pub mod chaos;
 pub mod cluster;
+mod cluster_demo;
 mod connect;
 mod last_entry;
 mod live;
