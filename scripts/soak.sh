@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [seeds] (default: both)
+# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [clients] [seeds] (default: all)
 #
 # readme  runs the README's commands verbatim in a fresh clone of HEAD, with no time limit.
+# clients runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20.
 # seeds   repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-minutes=${1:?usage: soak.sh MINUTES [readme] [seeds]}
+minutes=${1:?usage: soak.sh MINUTES [readme] [clients] [seeds]}
 shift
 
 say() { echo "soak: $*"; }
@@ -53,6 +54,16 @@ soak_readme() (
     say "the README's commands work"
 )
 
+soak_clients() (
+    target=${CARGO_TARGET_DIR:-$PWD/target}
+    python=${CORERING_PYTHON_WORK:-$PWD/target/python-test}/clean/bin/python
+    # These steps build the daemon and install the clients.
+    bash scripts/test.sh python node
+    export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_TAKE_OVERS=100 PYTHONDONTWRITEBYTECODE=1
+    (cd daemon/tests/redis_py && "$python" -m pytest -q -s -p no:cacheprovider test_cluster_clients.py)
+    for file in cluster_clients.test.mjs bullmq.soak.mjs; do node --test "$target/node-test/$file"; done
+)
+
 soak_seeds() {
     local until=$((SECONDS + minutes * 60)) first
     export NEXTEST_PROFILE=soak
@@ -70,11 +81,11 @@ soak_seeds() {
     done
 }
 
-[ $# != 0 ] || set -- readme seeds
+[ $# != 0 ] || set -- readme clients seeds
 for part in "$@"; do
     case $part in
-        readme | seeds) "soak_$part" ;;
-        *) echo "usage: soak.sh MINUTES [readme] [seeds]" >&2; exit 2 ;;
+        readme | clients | seeds) "soak_$part" ;;
+        *) echo "usage: soak.sh MINUTES [readme] [clients] [seeds]" >&2; exit 2 ;;
     esac
 done
 say passed

@@ -47,6 +47,14 @@ pub struct NodeReport {
     pub lag_entries: Option<u64>,
 }
 
+impl NodeReport {
+    /// The client address. An IPv6 host has no brackets.
+    pub fn host_and_port(&self) -> (&str, u16) {
+        let (host, port) = self.address.rsplit_once(':').unwrap_or_default();
+        (host.trim_matches(['[', ']']), port.parse().unwrap_or_default())
+    }
+}
+
 /// A node that is receiving a snapshot from the leader. It may not be a member yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TransferReport {
@@ -73,6 +81,26 @@ pub struct ClusterReport {
     pub unreachable: Vec<u16>,
     /// A sentence for each problem with another node.
     pub warnings: Vec<String>,
+}
+
+impl ClusterReport {
+    pub fn leader(&self) -> Option<&NodeReport> {
+        self.nodes.iter().find(|node| node.role == NodeRole::Leader)
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = &NodeReport> {
+        self.nodes.iter().filter(|node| node.role != NodeRole::Learner)
+    }
+
+    pub fn quorum(&self) -> usize {
+        self.voters().count() / 2 + 1
+    }
+
+    /// Whether clients should be sent to this node.
+    pub fn is_up(&self, node: &NodeReport) -> bool {
+        let knows_lag = self.leader().is_some_and(|leader| leader.id == self.own_id);
+        !self.unreachable.contains(&node.number) && (node.lag_entries.is_some() || !knows_lag)
+    }
 }
 
 /// Cluster operations for commands. Errors are messages for the operator.

@@ -635,10 +635,10 @@ fn command_info_matches_redis() {
     let Some(redis) = Redis::start(&[]).filter(|redis| redis.since("7.4", "the tables of commands")) else { return };
     let server = Server::start(&["--durability", "none"]);
     let mut mismatches = Mismatches::default();
-    // Our own commands, and those from Redis 8 and Valkey 9.
+    // Our own commands, and those from Redis 8, Valkey 9 and Sentinel.
     let own = [
         "guard", "delex", "delifeq", "digest", "increx", "msetex", "xackdel", "xcfgset", "xdelex", "xnack", "hgetdel",
-        "hgetex", "hsetex",
+        "hgetex", "hsetex", "sentinel",
     ];
     let newer = ["script|show", "cluster|start", "cluster|invite", "cluster|status", "cluster|lead", "cluster|remove"];
     for protocol in [2, 3] {

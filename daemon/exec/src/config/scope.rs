@@ -4,7 +4,7 @@ use super::{ConfigParameter, find_parameter};
 
 /// The settings that decide what a command does. Those about a machine, its connections and its
 /// diagnostics stay with the node.
-const CLUSTER_WIDE: [&str; 11] = [
+const CLUSTER_WIDE: [&str; 12] = [
     "acl-pubsub-default",
     "busy-reply-threshold",
     "durability",
@@ -14,6 +14,7 @@ const CLUSTER_WIDE: [&str; 11] = [
     "proto-max-bulk-len",
     "requirepass",
     "script-memory-max",
+    "sentinel-master-names",
     "stream-node-max-bytes",
     "stream-node-max-entries",
 ];

@@ -162,6 +162,8 @@ pub struct Settings {
     pub cluster_secret_file: Option<PathBuf>,
     /// This node lets `corering chaos` inject faults.
     pub chaos: bool,
+    /// The names under which `SENTINEL MASTERS` lists the leader.
+    pub sentinel_master_names: Vec<String>,
 }
 
 impl Default for Settings {
@@ -232,6 +234,7 @@ impl Default for Settings {
             is_learner: false,
             cluster_secret_file: None,
             chaos: false,
+            sentinel_master_names: vec!["mymaster".to_owned()],
         }
     }
 }

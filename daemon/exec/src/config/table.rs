@@ -218,6 +218,8 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.is_learner = values::is_learner(v)?; Ok(()) }, |s| if s.is_learner { "reader" } else { "copy" }.to_owned()),
     row("cluster-secret-file", "FILE", "File with a shared secret of at least 32 bytes; nodes that have it join without an invitation [default: none]", AtStart,
         |s, v| { s.cluster_secret_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.cluster_secret_file)),
+    row("sentinel-master-names", "NAMES", "Master names that Sentinel clients use for this cluster, separated by spaces [default: mymaster]", AtRuntime,
+        |s, v| { s.sentinel_master_names = v.split_whitespace().map(str::to_owned).collect(); Ok(()) }, |s| s.sentinel_master_names.join(" ")),
     row("chaos", "YES|NO", "Allow `corering chaos` to inject faults into the cluster; must be enabled on every node [default: no]", AtStart,
         |s, v| { s.chaos = values::yes_no(v)?; Ok(()) }, |s| values::print_yes_no(s.chaos)),
 

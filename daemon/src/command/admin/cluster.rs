@@ -1,5 +1,4 @@
-//! The CLUSTER subcommands that a cluster node supports. This is not Redis Cluster: every node
-//! serves all keys.
+//! The CLUSTER subcommands that administer a cluster and list its nodes.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -10,12 +9,10 @@ use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
 
+use super::slots::SLOTS;
 use crate::connection::session::Session;
 
-/// Number of hash slots in Redis Cluster. The leader is reported as the owner of all of them.
-const SLOTS: u32 = 16_384;
-
-fn cluster(session: &Session) -> Result<&Arc<dyn Cluster>, CommandError> {
+pub(super) fn cluster(session: &Session) -> Result<&Arc<dyn Cluster>, CommandError> {
     session.cluster().ok_or(CommandError::fixed("ERR This instance has cluster support disabled"))
 }
 
@@ -137,10 +134,11 @@ pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
 pub fn info(session: &mut Session, _: Request<'_>) -> CommandResult {
     let report = cluster(session)?.report();
     let text = format!(
-        "cluster_state:ok\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{SLOTS}\r\ncluster_slots_pfail:0\r\n\
+        "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{SLOTS}\r\ncluster_slots_pfail:0\r\n\
          cluster_slots_fail:0\r\ncluster_known_nodes:{}\r\ncluster_size:1\r\ncluster_current_epoch:{term}\r\n\
          cluster_my_epoch:{term}\r\n",
         report.nodes.len(),
+        state = if report.leader().is_some() { "ok" } else { "fail" },
         term = report.term,
     );
     session.reply().verbatim("txt", text.as_bytes());
@@ -159,9 +157,25 @@ pub fn nodes(session: &mut Session, _: Request<'_>) -> CommandResult {
     Ok(())
 }
 
+pub fn replicas(session: &mut Session, request: Request<'_>) -> CommandResult {
+    let report = cluster(session)?.report();
+    match report.nodes.iter().find(|node| node.id.as_bytes() == request.arg(2)) {
+        None => return Err(CommandError::bytes([b"ERR Unknown node ", request.arg(2)].concat())),
+        Some(node) if node.role != NodeRole::Leader => {
+            return Err(CommandError::fixed("ERR The specified node is not a master"));
+        }
+        Some(_) => {}
+    }
+    let (text, mut reply) = (format_nodes(&report), session.reply());
+    let followers = text.lines().zip(&report.nodes).filter(|(_, node)| node.role != NodeRole::Leader);
+    reply.array(followers.clone().count());
+    followers.for_each(|(line, _)| reply.bulk(line.as_bytes()));
+    Ok(())
+}
+
 /// Formats one line per node, as in Redis's `nodes.conf`.
 fn format_nodes(report: &ClusterReport) -> String {
-    let leader = report.nodes.iter().find(|node| node.role == NodeRole::Leader).map_or("-", |node| &node.id);
+    let leader = report.leader().map_or("-", |node| &node.id);
     let mut text = String::new();
     for node in &report.nodes {
         let cluster_port = node.cluster_address.rsplit_once(':').map_or("0", |(_, port)| port);
@@ -171,7 +185,8 @@ fn format_nodes(report: &ClusterReport) -> String {
             NodeRole::Voter | NodeRole::Learner => ("slave", leader, String::new()),
         };
         let (id, address, term) = (&node.id, &node.address, report.term);
-        let _ = writeln!(text, "{id} {address}@{cluster_port} {own}{role} {of} 0 0 {term} connected{slots}");
+        let (failed, link) = if report.is_up(node) { ("", "connected") } else { (",fail", "disconnected") };
+        let _ = writeln!(text, "{id} {address}@{cluster_port} {own}{role}{failed} {of} 0 0 {term} {link}{slots}");
     }
     text
 }

@@ -4,7 +4,7 @@
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
 
-use super::cluster;
+use super::{cluster, slots};
 use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
@@ -21,15 +21,14 @@ const fn server_row(name: &'static str, arity: i32, since: &'static str, flags: 
 }
 
 const fn connection_row(name: &'static str, flags: Flags) -> Command {
-    Command::new(name, 1, CommandGroup::Connection, "3.0.0", Handler::Immediate(no_cluster))
+    Command::new(name, 1, CommandGroup::Connection, "3.0.0", Handler::Immediate(accept_on_node))
         .flags(flags.or(Flags::FAST))
         .categories(Categories::CONNECTION)
 }
 
-/// A disabled Redis Cluster subcommand. Clients use its error to distinguish a standalone server
-/// from a cluster node.
+/// A subcommand for the administration of a Redis Cluster.
 const fn disabled_row(name: &'static str, arity: i32, since: &'static str, flags: Flags) -> Command {
-    server_row(name, arity, since, flags, Handler::Immediate(no_cluster))
+    server_row(name, arity, since, flags, Handler::Immediate(unsupported))
 }
 
 const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
@@ -58,12 +57,12 @@ pub const COMMANDS: &[Command] = &[
     server_row("replconf", -1, "3.0.0", RESET.or(Flags::LOADING).or(Flags::ALLOW_BUSY), Handler::Immediate(no_replicas))
         .differs(NO_REPLICATION)
         .summary("Returns an error: a redis-server cannot be a replica of this server."),
-    connection_row("asking", Flags::NONE).summary("Returns an error: Redis Cluster is not supported."),
-    connection_row("readonly", Flags::LOADING.or(Flags::STALE)).summary("Returns an error: Redis Cluster is not supported."),
-    connection_row("readwrite", Flags::LOADING.or(Flags::STALE)).summary("Returns an error: Redis Cluster is not supported."),
+    connection_row("asking", Flags::NONE).summary("Has no effect on a cluster node, which accepts all keys."),
+    connection_row("readonly", Flags::LOADING.or(Flags::STALE)).summary("Has no effect on a cluster node, which accepts all keys."),
+    connection_row("readwrite", Flags::LOADING.or(Flags::STALE)).summary("Has no effect on a cluster node, which accepts all keys."),
     server_row("cluster", -2, "3.0.0", Flags::NONE, Handler::Container)
         .complexity("Depends on subcommand.")
-        .differs("Redis Cluster is not supported, so most subcommands fail as on a redis-server without `cluster-enabled`. For Corering's Raft cluster, see [cluster](cluster.md).")
+        .differs("A node of a [cluster](cluster.md) supports [Redis Cluster clients](cluster-clients.md). A standalone server replies as a redis-server without `cluster-enabled`.")
         .summary("Groups the subcommands for clusters.")
         .subcommands(CLUSTER),
 ];
@@ -71,33 +70,33 @@ pub const COMMANDS: &[Command] = &[
 #[rustfmt::skip]
 const CLUSTER: &[Command] = &[
     server_row("help", 2, "5.0.0", Flags::LOADING.or(Flags::STALE), Handler::Help).summary("Prints this help.").differs("It also works without a cluster, and shows how to create one."),
-    disabled_row("addslots", -3, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("addslotsrange", -4, "7.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("bumpepoch", 2, "3.0.0", NODE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("count-failure-reports", 3, "3.0.0", ADMIN_STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("countkeysinslot", 3, "3.0.0", STALE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("delslots", -3, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("delslotsrange", -4, "7.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("failover", -2, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported. See CLUSTER LEAD."),
-    disabled_row("flushslots", 2, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("forget", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported. See CLUSTER REMOVE."),
-    disabled_row("getkeysinslot", 4, "3.0.0", STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    disabled_row("addslots", -3, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("addslotsrange", -4, "7.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("bumpepoch", 2, "3.0.0", NODE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("count-failure-reports", 3, "3.0.0", ADMIN_STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("countkeysinslot", 3, "3.0.0", STALE).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("delslots", -3, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("delslotsrange", -4, "7.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("failover", -2, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported. See CLUSTER LEAD."),
+    disabled_row("flushslots", 2, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("forget", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported. See CLUSTER REMOVE."),
+    disabled_row("getkeysinslot", 4, "3.0.0", STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster administration is not supported."),
     server_row("info", 2, "3.0.0", STALE, Handler::Immediate(cluster::info)).tips(NONDETERMINISTIC).summary("Returns the state of the cluster, if this server is a cluster node."),
-    disabled_row("keyslot", 3, "3.0.0", STALE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("links", 2, "7.0.0", STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("meet", -4, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported. See CLUSTER INVITE."),
+    server_row("keyslot", 3, "3.0.0", STALE, Handler::Immediate(slots::keyslot)).usage("<key>").summary("Returns the hash slot of a key, on a cluster node."),
+    disabled_row("links", 2, "7.0.0", STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("meet", -4, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported. See CLUSTER INVITE."),
     server_row("myid", 2, "3.0.0", STALE, Handler::Immediate(cluster::my_id)).summary("Returns the ID of the cluster's leader, if this server is a cluster node."),
-    disabled_row("myshardid", 2, "7.2.0", STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    server_row("myshardid", 2, "7.2.0", STALE, Handler::Immediate(slots::my_shard_id)).tips(NONDETERMINISTIC).summary("Returns the ID of the only Redis Cluster shard, on a cluster node."),
     server_row("nodes", 2, "3.0.0", STALE, Handler::Immediate(cluster::nodes)).tips(NONDETERMINISTIC).summary("Returns the nodes of the cluster, if this server is one of them."),
-    disabled_row("replicas", 3, "5.0.0", ADMIN_STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("replicate", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("reset", -2, "3.0.0", RESET).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("saveconfig", 2, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("set-config-epoch", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("setslot", -4, "3.0.0", NODE).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("shards", 2, "7.0.0", STALE.or(Flags::LOADING)).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("slaves", 3, "3.0.0", ADMIN_STALE).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
-    disabled_row("slots", 2, "3.0.0", STALE.or(Flags::LOADING)).tips(NONDETERMINISTIC).summary("Returns an error: Redis Cluster is not supported."),
+    server_row("replicas", 3, "5.0.0", ADMIN_STALE, Handler::Immediate(cluster::replicas)).tips(NONDETERMINISTIC).usage("<node-id>").summary("Returns the followers of the leader, on a cluster node."),
+    disabled_row("replicate", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("reset", -2, "3.0.0", RESET).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("saveconfig", 2, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("set-config-epoch", 3, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
+    disabled_row("setslot", -4, "3.0.0", NODE).summary("Returns an error: Redis Cluster administration is not supported."),
+    server_row("shards", 2, "7.0.0", STALE.or(Flags::LOADING), Handler::Async(slots::shards)).tips(NONDETERMINISTIC).summary("Returns one shard with all slots and all nodes, on a cluster node."),
+    server_row("slaves", 3, "3.0.0", ADMIN_STALE, Handler::Immediate(cluster::replicas)).tips(NONDETERMINISTIC).usage("<node-id>").summary("Returns the followers of the leader, on a cluster node."),
+    server_row("slots", 2, "3.0.0", STALE.or(Flags::LOADING), Handler::Async(slots::slots)).tips(NONDETERMINISTIC).summary("Returns one slot range with the leader and its live followers, on a cluster node."),
     server_row("start", -2, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::start)).usage("[CONSENSUS RAFT|PAXOS]").summary("Creates a cluster with this database as its first replica. Returns an invitation for other nodes."),
     server_row("invite", 2, "0.1.0", CLUSTER_ADMIN, Handler::Immediate(cluster::invite)).summary("Returns an invitation for another node to join, valid for one hour."),
     server_row("status", 2, "0.1.0", STALE, Handler::Immediate(cluster::status)).tips(NONDETERMINISTIC).summary("Returns the nodes, with the role of each and its replication lag in log entries."),
@@ -105,8 +104,15 @@ const CLUSTER: &[Command] = &[
     server_row("remove", 3, "0.1.0", CLUSTER_ADMIN, Handler::Async(cluster::remove)).usage("<node>").summary("Removes a node from the cluster."),
 ];
 
-fn no_cluster(_: &mut Session, _: Request<'_>) -> CommandResult {
-    Err(CommandError::fixed("ERR This instance has cluster support disabled"))
+fn accept_on_node(session: &mut Session, _: Request<'_>) -> CommandResult {
+    cluster::cluster(session)?;
+    session.reply().ok();
+    Ok(())
+}
+
+fn unsupported(session: &mut Session, _: Request<'_>) -> CommandResult {
+    cluster::cluster(session)?;
+    Err(CommandError::fixed("ERR Redis Cluster administration is not supported; use `corering cluster`"))
 }
 
 fn replicaof(session: &mut Session, request: Request<'_>) -> CommandResult {
