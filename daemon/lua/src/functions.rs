@@ -206,6 +206,13 @@ impl Functions {
 impl UpdateGuard<'_> {
     /// Replaces all libraries.
     pub fn set(&self, libraries: LibraryMap) {
+        self.0.replace(libraries);
+    }
+}
+
+impl Functions {
+    /// Replaces all libraries with a set that does not depend on the current one.
+    pub fn replace(&self, libraries: LibraryMap) {
         let (mut by_name, mut by_lowercase_name) = (HashMap::new(), HashMap::new());
         for library in libraries.values() {
             for (index, Function { name, .. }) in library.functions.iter().enumerate() {
@@ -213,7 +220,7 @@ impl UpdateGuard<'_> {
                 by_lowercase_name.entry(name.to_ascii_lowercase()).or_insert_with(|| (Arc::clone(library), index));
             }
         }
-        *self.0.registry.write() = Registry { libraries: Arc::new(libraries), by_name, by_lowercase_name };
+        *self.registry.write() = Registry { libraries: Arc::new(libraries), by_name, by_lowercase_name };
     }
 }
 

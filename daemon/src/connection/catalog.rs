@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use corering_acl::Users;
-use corering_cluster::catalog::{Entries, LIBRARY, Listener, SCRIPT, SCRIPT_FLUSH, Update, key};
+use corering_cluster::catalog::{Arrival, Entries, LIBRARY, Listener, SCRIPT, SCRIPT_FLUSH, Update, key};
 use corering_exec::config::Settings;
 use corering_lua::Sha;
 use corering_lua::functions::Library;
@@ -62,11 +62,12 @@ impl Listener for Shared {
             });
         }
         self.apply_scripts(update);
-        if update.touches(LIBRARY)
-            && let Some(functions) = self.scripts.functions.try_begin_update()
-        {
+        // The first update also drops libraries that the catalog never had.
+        if update.touches(LIBRARY) || update.arrival == Arrival::Late {
             let libraries = update.snapshot.with_prefix(LIBRARY).filter_map(|(_, bytes)| Library::decode(bytes));
-            functions.set(libraries.map(|library| (library.name.clone(), Arc::new(library))).collect());
+            self.scripts
+                .functions
+                .replace(libraries.map(|library| (library.name.clone(), Arc::new(library))).collect());
         }
     }
 
