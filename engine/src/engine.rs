@@ -141,6 +141,35 @@ impl Engine {
         Ok(engine)
     }
 
+    fn new(
+        host: Arc<dyn Host>,
+        shared: Arc<ClientShared>,
+        spawns: Vec<Arc<Mailbox<SpawnTask>>>,
+        report: OpenReport,
+        running: Option<RunningShards>,
+    ) -> Engine {
+        let inner = EngineInner {
+            client: Client::new(Arc::clone(&shared)),
+            shared,
+            spawns,
+            running: Mutex::new(running),
+            report,
+            path: host.fs().root(),
+            io: host.ring_use(),
+            host,
+            backups: Backups::new(),
+            pid: std::process::id(),
+            fork_template: OnceLock::new(),
+            log: LogScope::current(),
+        };
+        Engine { inner: Arc::new(inner) }
+    }
+
+    /// Wraps the read-only shards of a follower. It owns no threads, and runs no tasks.
+    pub(crate) fn of_follower(host: Arc<dyn Host>, shared: ClientShared, report: OpenReport) -> Engine {
+        Engine::new(host, Arc::new(shared), Vec::new(), report, None)
+    }
+
     /// Wraps a database whose shards are running, and starts its background tasks.
     pub(crate) fn from_open_db(
         host: Arc<dyn Host>,
@@ -148,24 +177,7 @@ impl Engine {
         archive_dir: Option<Arc<dyn Fs>>,
     ) -> Result<Engine> {
         let OpenDb { shared, spawns, copy_detector: pulse, report, running } = opened;
-        let client = Client::new(Arc::clone(&shared));
-        let (path, io) = (host.fs().root(), host.ring_use());
-        let running = Mutex::new(Some(running));
-        let inner = EngineInner {
-            client,
-            shared,
-            spawns,
-            running,
-            report,
-            path,
-            io,
-            host,
-            backups: Backups::new(),
-            pid: std::process::id(),
-            fork_template: OnceLock::new(),
-            log: LogScope::current(),
-        };
-        let engine = Engine { inner: Arc::new(inner) };
+        let engine = Engine::new(host, shared, spawns, report, Some(running));
         engine.spawn_on(ShardId(0), |local| Box::pin(session_reaper::run(local)))?;
         engine.spawn_on(ShardId(0), |local| Box::pin(dispatch(local)))?;
         let root = Arc::clone(&engine.inner.shared.root);
@@ -323,14 +335,17 @@ impl Engine {
 impl EngineInner {
     fn begin_close(&self) -> Option<RunningShards> {
         self.shared.close();
-        let running = self.running.lock().take()?;
+        let running = self.running.lock().take();
+        if running.is_none() && self.shared.follower.is_none() {
+            return None;
+        }
         self.shared.hub.end(&Error::Closed);
         self.shared.wait_queues.iter().for_each(|queues| queues.close());
         self.shared.sessions.close_losses();
         for handle in &self.shared.shards {
             handle.close.set();
         }
-        Some(running)
+        running
     }
 }
 

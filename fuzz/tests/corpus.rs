@@ -134,6 +134,7 @@ for_each_target!(
     proposal,
     range_tombstone,
     rdb,
+    read_index,
     record,
     reply,
     request,

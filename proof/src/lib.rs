@@ -4,6 +4,7 @@
 //! [`history`] records invocations and completions with their times. [`register`] is the sequential
 //! specification of one key. [`linearizability`] searches for an order of one key's calls that
 //! explains every result. [`txn`] checks transactions by searching for dependency cycles.
+//! [`read_levels`] checks reads that may be stale.
 //! [`workload`] generates client operations, and [`text`] parses a history from another process.
 //! [`disk`] creates small disks that fill up and fail, and [`files`] copies databases.
 //!
@@ -16,6 +17,7 @@ pub mod disk;
 pub mod files;
 pub mod history;
 pub mod linearizability;
+pub mod read_levels;
 pub mod register;
 pub mod text;
 pub mod txn;

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Lsn, ShardId};
+use corering_base::pending::pending;
 use corering_format::superblock::Superblock;
 use corering_lsm::Memtable;
 use corering_lsm::table_set::TableSet;
 
 use crate::client::Client;
+use crate::shard::follower_view::{ReaderRequest, ReaderRequests};
 use crate::shard::{ShardCore, ShardHandle};
 
 pub struct Capture {
@@ -31,6 +33,30 @@ pub struct ShardCapture {
 
 impl Capture {
     pub async fn take(client: &Client) -> Result<Capture> {
+        let mut capture = match client.follower_requests() {
+            Some(requests) => Capture::of_follower(client, requests).await?,
+            None => Capture::of_writer(client).await?,
+        };
+        (capture.superblock.journal_salt, capture.superblock.file_identity) = (0, 0);
+        capture.superblock.is_replica = false;
+        Ok(capture)
+    }
+
+    /// All that a follower has applied is committed.
+    async fn of_follower(client: &Client, requests: &ReaderRequests) -> Result<Capture> {
+        let (reply, captured) = pending(None);
+        requests.push(ReaderRequest::Capture(reply));
+        let (at, states) = captured.await?;
+        let shards = client.shards().iter().zip(states).map(|(handle, state)| ShardCapture {
+            shard: handle.view.id,
+            memtables: state.sealed.clone(),
+            tables: Arc::clone(&state.tables),
+        });
+        let (wall_ms, superblock) = (client.clock().wall_ms(), client.root().record());
+        Ok(Capture { at, wall_ms, superblock, shards: shards.collect() })
+    }
+
+    async fn of_writer(client: &Client) -> Result<Capture> {
         // Flush first, because captured memtables stay in memory until the backup has written them.
         // On a full disk the flush fails, and they are larger.
         if let Err(error) = client.checkpoint().await {
@@ -60,7 +86,7 @@ impl Capture {
             let (at, wall_ms) = (client.last_commit(), client.clock().wall_ms());
             Some((Capture { at, wall_ms, superblock: client.root().record(), shards }, ends))
         };
-        let (mut capture, ends) = loop {
+        let (capture, ends) = loop {
             match ShardHandle::with_cores(&handles, &mut try_capture) {
                 Some(captured) => break captured,
                 // A paused shard executes this request when it resumes.
@@ -73,8 +99,6 @@ impl Capture {
         for logged in logged {
             logged.await?;
         }
-        (capture.superblock.journal_salt, capture.superblock.file_identity) = (0, 0);
-        capture.superblock.is_replica = false;
         Ok(capture)
     }
 }

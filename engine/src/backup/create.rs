@@ -54,8 +54,8 @@ pub async fn create_backup(
 }
 
 fn is_empty(client: &Client) -> bool {
-    let mut shards = client.shards().iter();
-    shards.all(|shard| shard.with_core(|core| core.tables().is_empty() && core.flushed_through() == CommitTs::MAX))
+    let mut states = client.shards().iter().map(|shard| shard.view.latest().0);
+    states.all(|state| state.tables.is_empty() && state.sealed.iter().chain([&state.active]).all(|it| it.is_empty()))
 }
 
 /// Refuses to replace a backup unless it is of this database, or of one that this was restored

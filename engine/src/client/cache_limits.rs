@@ -155,7 +155,8 @@ impl Client {
     /// Puts the stored limits in force, and a server's settings if they are given.
     pub(crate) fn load_cache_limits(&self, server: Option<CacheServer>) -> Result<()> {
         let (caches, shards) = (&self.shared.caches, &self.shared.shards);
-        if server.is_none() && self.cache_limits()? == caches.config.load().stored {
+        // Only the leader evicts.
+        if self.shared.follower.is_some() || server.is_none() && self.cache_limits()? == caches.config.load().stored {
             return Ok(());
         }
         let has_limits = ShardHandle::with_cores(&Vec::from_iter(shards), |cores| {

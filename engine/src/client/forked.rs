@@ -83,6 +83,7 @@ impl ForkTemplate {
             read_flags: Default::default(),
             caches: Arc::new(crate::eviction::caches::Caches::new(0, 0, 0)),
             proposer: None,
+            follower: None,
             wait_queues: parent.wait_queues.clone(),
             loads: super::Loads::new(&Default::default()),
             dropped_keyspaces: Arc::clone(&parent.dropped_keyspaces),

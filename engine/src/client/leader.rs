@@ -8,6 +8,7 @@ use corering_base::canary::{Canary, planted};
 use corering_base::pending::{Pending, pending};
 
 use super::Client;
+use crate::shard::follower_view::ReaderRequests;
 use crate::shard::proposals::Proposer;
 
 impl Client {
@@ -31,6 +32,11 @@ impl Client {
     /// Returns whether this engine belongs to a replica that believes it is the leader.
     pub(crate) fn is_leader(&self) -> bool {
         self.proposer().is_some_and(|proposer| !proposer.has_stepped_down())
+    }
+
+    /// Set if this client reads a follower's data.
+    pub(crate) fn follower_requests(&self) -> Option<&ReaderRequests> {
+        self.shared.follower.as_deref()
     }
 
     #[inline]

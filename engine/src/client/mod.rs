@@ -66,6 +66,7 @@ use crate::eviction::caches::Caches;
 use crate::root::Root;
 use crate::shard::ShardHandle;
 use crate::shard::dropped_keyspaces::DroppedKeyspaces;
+use crate::shard::follower_view::ReaderRequests;
 use crate::shard::proposals::Proposer;
 use crate::watch::hub::WatchHub;
 
@@ -96,6 +97,8 @@ pub struct ClientShared {
     pub(crate) caches: Arc<Caches>,
     /// Set if this engine is the leader of a Raft group.
     pub proposer: Option<Arc<Proposer>>,
+    /// Set if this engine reads a follower's data.
+    pub(crate) follower: Option<Arc<ReaderRequests>>,
     pub(crate) loads: Loads,
     /// The waiting polls of each shard.
     pub(crate) wait_queues: Vec<Arc<waiters::WaitQueues>>,

@@ -317,6 +317,10 @@ impl Client {
 
     /// Registers a snapshot, and fences each shard that has older commits in flight.
     fn begin_snapshot(&self) -> Result<(Snapshot, Vec<Pending<()>>)> {
+        if self.shared.follower.is_some() {
+            // All shards have the same watermark.
+            return Ok((self.view()?, Vec::new()));
+        }
         let registered = self.shared.snapshots.register(&*self.shared.clock);
         self.check_open()?;
         let at = registered.newest();

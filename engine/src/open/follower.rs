@@ -5,6 +5,8 @@
 //! numbers, the expiry time) is durable here before anything depends on it.
 //! Crash leaves: tables. The next open reapplies the proposals after them.
 
+mod readers;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,22 +17,28 @@ use corering_base::ids::CommitTs;
 use corering_base::layout::SUPERBLOCK_FILE;
 use corering_base::now::Now;
 use corering_base::options::Options;
+use corering_base::pending::Completer;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::proposal::{ProposalHeader, ProposalRef};
 use corering_format::superblock::Superblock;
 use corering_runtime::{Clock, Fs, Host};
+use corering_txn::snapshots::Snapshots;
+use corering_txn::timestamps::Timestamps;
 use parking_lot::Mutex;
 
 use super::serve::{self, EpochStart, OpenDb};
 use super::threads::{OpenCommand, broadcast, stop_shards};
 use super::{RecoveredDb, commit_outcomes, lock_directory, recover_database};
 use crate::report::RecoveryOutcome;
+use crate::shard::ShardHandle;
+use crate::shard::follower::{ApplyBatch, FollowerCommand};
+use crate::shard::follower_view::FollowerParams;
 use crate::shard::proposals::Proposer;
 use crate::shard::table_manager::disk_budget::DiskBudget;
 use crate::wall_clock::PERSIST_INTERVAL_MS;
 
 /// Proposals are passed to the shards in batches of this count or size. Waking the shards costs
-/// more than a short proposal, and a follower serves no reads.
+/// more than a short proposal. Only a follower that has readers does it sooner.
 const APPLY_BATCH_PROPOSALS: usize = 64;
 const APPLY_BATCH_BYTES: u64 = 256 << 10;
 
@@ -40,14 +48,20 @@ pub struct FollowerDb {
     db: RecoveredDb,
     clock: Arc<GroupClock>,
     found: RecoveryOutcome,
-    /// This replica has every commit up to this one.
+    /// The newest commit that this replica may have.
     through: CommitTs,
+    /// It has all commits up to `through`. After an open, the shards' tables differ in age.
+    is_consistent: bool,
+    /// The time in the newest proposal.
+    leader_time: Option<Now>,
+    readers: FollowerParams,
+    handles: Vec<Arc<ShardHandle>>,
     /// Proposals not yet passed to the shards.
     unapplied: Vec<Vec<u8>>,
 }
 
-/// The expiry clock of a follower: the time in the newest proposal. Nothing expires before the
-/// first one.
+/// The expiry clock of a follower's compactions: the time in the newest applied proposal. Nothing
+/// expires before the first one.
 struct GroupClock {
     local: Arc<dyn Clock>,
     leader_time: Mutex<Option<Now>>,
@@ -116,19 +130,42 @@ pub(super) fn copied_replica_error(fs: &Arc<dyn Fs>) -> Error {
 
 impl FollowerDb {
     /// Recovers this replica from its tables. A replica keeps its shard count. It uses `time` once
-    /// it is leader.
-    pub async fn open(host: &Arc<dyn Host>, options: Options, time: Arc<dyn Clock>) -> Result<FollowerDb> {
+    /// it is leader, and its readers use `read_clock`.
+    pub async fn open(
+        host: &Arc<dyn Host>,
+        options: Options,
+        time: Arc<dyn Clock>,
+        read_clock: Arc<dyn Clock>,
+    ) -> Result<FollowerDb> {
         if options.keep_log.is_some() {
             return Err(Error::invalid("a replica keeps no log archive: the other replicas have the log"));
         }
         let options = Options { create_if_missing: false, ..options };
         let clock = Arc::new(GroupClock { local: host.clock(), leader_time: Mutex::default() });
         let mut db = recover_database(host, options, time, Some(Arc::clone(&clock) as Arc<dyn Clock>)).await?;
-        match commit_outcomes::resolve(&db.root, &mut db.home, &db.workers).await {
-            Ok(decided) => {
+        let timestamps = Arc::<Timestamps>::default();
+        let snapshots = Arc::new(Snapshots::new(Arc::clone(&timestamps)));
+        let readers = FollowerParams { timestamps, snapshots, clock: read_clock, requests: Arc::default() };
+        let started = async {
+            let decided = commit_outcomes::resolve(&db.root, &mut db.home, &db.workers).await?;
+            Ok((decided, broadcast(&db.workers, |_, reply| OpenCommand::Follow(readers.clone(), reply)).await?))
+        };
+        match started.await {
+            Ok((decided, handles)) => {
                 let through = db.workers.iter().map(|shard| shard.opened.max_commit).max().unwrap_or_default();
                 let found = RecoveryOutcome { decided, resharded: None };
-                Ok(FollowerDb { host: Arc::clone(host), db, clock, found, through, unapplied: Vec::new() })
+                Ok(FollowerDb {
+                    host: Arc::clone(host),
+                    db,
+                    clock,
+                    found,
+                    through,
+                    is_consistent: planted(Canary::ShowUnevenTables),
+                    leader_time: None,
+                    readers,
+                    handles,
+                    unapplied: Vec::new(),
+                })
             }
             Err(error) => {
                 stop_shards(db.workers).await;
@@ -163,12 +200,23 @@ impl FollowerDb {
             self.observe_leader_time(now)?;
         }
         self.unapplied.push(proposal);
-        self.through = self.through.max(through);
+        self.note_received(through);
         Ok(through)
     }
 
-    fn observe_leader_time(&self, now: Now) -> Result<()> {
-        *self.clock.leader_time.lock() = Some(now);
+    /// Records that every commit up to `through` is queued, applied or in the tables.
+    pub fn note_received(&mut self, through: CommitTs) {
+        self.is_consistent |= through >= self.through;
+        self.through = self.through.max(through);
+    }
+
+    /// The leader's time as of the newest proposal.
+    pub fn leader_time(&self) -> Now {
+        self.leader_time.unwrap_or_else(|| self.saved_time())
+    }
+
+    fn observe_leader_time(&mut self, now: Now) -> Result<()> {
+        self.leader_time = Some(now);
         // Persist the time, for a restart that finds no proposal in the log.
         let saved = self.saved_time();
         if saved.set_backs != now.set_backs || now.unix_ms >= saved.unix_ms.saturating_add(PERSIST_INTERVAL_MS) {
@@ -190,19 +238,22 @@ impl FollowerDb {
     }
 
     /// Passes all queued proposals to the shards. Shards whose memtables hold a commit up to
-    /// `overdue` flush them. Returns the commit up to which everything is in tables.
-    pub async fn apply(&mut self, overdue: Option<CommitTs>) -> Result<CommitTs> {
-        let proposals: Arc<[Vec<u8>]> = std::mem::take(&mut self.unapplied).into();
-        let in_tables =
-            broadcast(&self.db.workers, |_, reply| OpenCommand::ApplyProposals(Arc::clone(&proposals), overdue, reply))
-                .await?;
+    /// `overdue` start to flush them. Returns the commit up to which everything is in tables.
+    pub async fn apply(&mut self, overdue: Option<CommitTs>, is_for_readers: bool) -> Result<CommitTs> {
+        let batch = ApplyBatch { proposals: std::mem::take(&mut self.unapplied).into(), overdue, is_for_readers };
+        let in_tables = self.command(|reply| FollowerCommand::Apply(batch.clone(), reply)).await?;
+        *self.clock.leader_time.lock() = self.leader_time;
         Ok(in_tables.into_iter().min().unwrap_or_default())
+    }
+
+    async fn command<T>(&self, command: impl Fn(Completer<T>) -> FollowerCommand) -> Result<Vec<T>> {
+        broadcast(&self.db.workers, |_, reply| OpenCommand::Follower(command(reply))).await
     }
 
     /// Has shards compact their tables if more than one part in `garbage_parts` is garbage. Returns
     /// the first known corruption in any table.
     pub async fn maintain(&mut self, garbage_parts: Option<u64>) -> Result<Option<Error>> {
-        let damage = broadcast(&self.db.workers, |_, reply| OpenCommand::Maintain { garbage_parts, reply }).await?;
+        let damage = self.command(|reply| FollowerCommand::Maintain { garbage_parts, reply }).await?;
         Ok(damage.into_iter().flatten().next())
     }
 
@@ -210,8 +261,7 @@ impl FollowerDb {
     /// follow the returned number, once that number is committed in Raft.
     pub fn start_epoch(&mut self) -> Result<CommitTs> {
         let root = &self.db.root;
-        let leader_time = *self.clock.leader_time.lock();
-        root.clock().adopt_group_time(leader_time.unwrap_or_else(|| self.saved_time()));
+        root.clock().adopt_group_time(self.leader_time());
         let (_, start) = root.begin_epoch(self.through, 0)?;
         // If this database later becomes standalone, the shards' own logs have nothing that a watch
         // could resume from.
@@ -224,8 +274,14 @@ impl FollowerDb {
         self.db.root.clock().now()
     }
 
-    /// Starts serving, once all proposals are applied. New commits go into `entries`, which must
-    /// already have a consumer.
+    /// Stops following. From then on nothing changes what readers see.
+    pub async fn stop(&self) -> Result<()> {
+        self.readers.requests.close();
+        self.command(FollowerCommand::Stop).await.map(drop)
+    }
+
+    /// Starts serving, after [`FollowerDb::stop`]. New commits go into `entries`, which must already
+    /// have a consumer.
     pub async fn serve(self, start: CommitTs, entries: Arc<Proposer>) -> Result<OpenDb> {
         let FollowerDb { host, db: RecoveredDb { lock, root, home, workers }, found, .. } = self;
         let epoch_start = EpochStart { start, journal: None, found, entries: Some(entries) };
@@ -234,6 +290,8 @@ impl FollowerDb {
 
     /// Shuts down without having become leader.
     pub async fn close(self) {
+        // The next open finds whatever has failed.
+        let _ = self.stop().await;
         stop_shards(self.db.workers).await;
     }
 }

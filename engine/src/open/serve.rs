@@ -177,6 +177,7 @@ pub async fn serve(
         occupied_keyspaces: Default::default(),
         closed: AtomicBool::new(false),
         proposer: entries,
+        follower: None,
         wait_queues: spawns.iter().map(WaitQueues::new).collect(),
         forked_ranges: None,
         loads: Loads::new(options),

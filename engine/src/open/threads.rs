@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corering_base::error::{Error, Result};
+use corering_base::error::Result;
 use corering_base::ids::{CommitTs, Epoch, SessionId, ShardId};
 use corering_base::mailbox::Mailbox;
 use corering_base::pending::{Completer, Pending, pending};
@@ -22,13 +22,19 @@ use corering_wal::journal_file::JournalContents;
 use super::reshard::{MoveOrder, Moved, Settled};
 use crate::shard::ShardHandle;
 use crate::shard::edits::PendingEdits;
+use crate::shard::follower::{FollowerCommand, FollowerShard};
+use crate::shard::follower_view::FollowerParams;
 use crate::shard::recover::{ShardEnv, ShardReport, recover_shard};
 use crate::shard::service::{ServeParams, SpawnTask, serve};
 
 /// A command to a shard's thread during an open.
 pub enum OpenCommand {
     /// Applies the outcome of the in-doubt commits at the end of the log. Always the first command.
-    Resolve { abort_from: AbortFrom, epoch: Epoch, reply: Completer<()> },
+    Resolve {
+        abort_from: AbortFrom,
+        epoch: Epoch,
+        reply: Completer<()>,
+    },
     /// Flushes everything into tables that hold only keys of the current ring.
     PrepareReshard(Completer<Settled>),
     /// Copies the keys that the new ring assigns to other shards into files of those shards.
@@ -36,11 +42,10 @@ pub enum OpenCommand {
     /// Adds the tables that other shards wrote for this one, and covers every commit up to the
     /// given one.
     ImportTables(Vec<Vec<TableMeta>>, CommitTs, Completer<()>),
-    /// Applies committed proposals and flushes the given commit to tables. Replies with the commit
-    /// up to which everything is in tables.
-    ApplyProposals(Arc<[Vec<u8>]>, Option<CommitTs>, Completer<CommitTs>),
-    /// At a follower: free disk space if asked to, and report a damaged table.
-    Maintain { garbage_parts: Option<u64>, reply: Completer<Option<Error>> },
+    /// Starts to follow, and replies with the handle for readers. Only [`OpenCommand::Follower`] may
+    /// come next, up to [`FollowerCommand::Stop`].
+    Follow(FollowerParams, Completer<Arc<ShardHandle>>),
+    Follower(FollowerCommand),
     /// Replies with the sessions that the given ring assigns to this shard.
     Sessions(Arc<Ring>, Completer<Vec<(SessionId, CommitTs, StoredSession)>>),
     /// Starts serving. Also replies with the collection edits that it found.
@@ -217,10 +222,18 @@ async fn run_shard(
             OpenCommand::ImportTables(tables, newest, reply) => {
                 reply.complete(offline.import_tables(tables, newest).await)
             }
-            OpenCommand::ApplyProposals(proposals, overdue, reply) => {
-                reply.complete(offline.apply_proposals(&proposals, overdue).await)
+            OpenCommand::Follow(params, reply) => {
+                let (mut follower, handle) = FollowerShard::start(&mut offline, &home, params);
+                reply.complete(Ok(handle));
+                loop {
+                    let OpenCommand::Follower(command) = mailboxes.commands.receive().await else { return Ok(()) };
+                    if !follower.execute(command).await {
+                        break;
+                    }
+                }
             }
-            OpenCommand::Maintain { garbage_parts, reply } => reply.complete(offline.maintain(garbage_parts).await),
+            // The shard has stopped following, so the command fails.
+            OpenCommand::Follower(_) => {}
             OpenCommand::Sessions(ring, reply) => reply.complete(offline.sessions(&ring)),
             OpenCommand::Exit => return Ok(()),
             OpenCommand::Serve(command, reply) => {

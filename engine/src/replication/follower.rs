@@ -7,12 +7,13 @@ use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
 use corering_base::options::Options;
 use corering_format::proposal::ProposalAssembler;
-use corering_raft::{LogIndex, RaftEvent, RaftGroup, Term};
+use corering_raft::{LogId, LogIndex, RaftEvent, RaftGroup, Term};
 use corering_runtime::{Executor, Host};
 use futures_lite::future::or;
 
-use super::leader::{self, Leadership};
+use super::leader::{self, LeaderDuties, Leadership};
 use super::monitor::SLOW_TICKS;
+use super::reads::{Publisher, ReadClock, ReplicaReads};
 use super::unflushed::UnflushedProposals;
 use super::{HealthMonitor, VoterPolicy};
 use crate::engine::Engine;
@@ -31,6 +32,22 @@ pub struct Replica {
     voting: VoterPolicy,
     monitor: Option<Arc<HealthMonitor>>,
     ticks: u64,
+    /// The read-only engine over this replica's data.
+    engine: Engine,
+    read_clock: Arc<ReadClock>,
+    publisher: Option<Publisher>,
+    /// It has received all entries that were known to be committed, at some time since the open.
+    has_caught_up: bool,
+}
+
+/// What a follower does next.
+enum Wake {
+    Tick,
+    /// Readers or the leader's announcements need attention.
+    Readers,
+    Event(RaftEvent),
+    /// No entry is waiting, and readers should see those received so far.
+    CaughtUp,
 }
 
 /// The outcome of [`Replica::promote`].
@@ -46,7 +63,11 @@ impl Replica {
     /// Opens a replica. It applies all entries that `group` still has, skipping commits that are
     /// already in its tables.
     pub async fn open(host: Arc<dyn Host>, options: Options, group: Arc<dyn RaftGroup>) -> Result<Replica> {
-        let following = FollowerDb::open(&host, options, group.clock().unwrap_or_else(|| host.clock())).await?;
+        let time = group.clock().unwrap_or_else(|| host.clock());
+        let read_clock = Arc::new(ReadClock::new(Arc::clone(&time)));
+        let following = FollowerDb::open(&host, options, time, Arc::clone(&read_clock) as _).await?;
+        let (shared, report) = following.read_only_client();
+        let engine = Engine::of_follower(Arc::clone(&host), shared, report);
         // Entries that were compacted from the log are in this replica's tables.
         let applied = group.status().compacted_index();
         Ok(Replica {
@@ -60,6 +81,10 @@ impl Replica {
             voting: VoterPolicy::default(),
             monitor: None,
             ticks: 0,
+            engine,
+            read_clock,
+            publisher: None,
+            has_caught_up: false,
         })
     }
 
@@ -76,19 +101,57 @@ impl Replica {
         Replica { monitor: Some(monitor), ..self }
     }
 
+    /// Makes the replica readable through [`ReplicaReads::reader`] while it follows, and lets it give
+    /// read indexes while it leads. If one replica of a group does this, all must.
+    #[must_use]
+    pub fn with_reads(mut self, reads: Arc<ReplicaReads>) -> Replica {
+        self.publisher = None;
+        let publisher = Publisher::new(reads, &self.following, Arc::clone(&self.read_clock), self.engine.clone());
+        Replica { publisher: Some(publisher), ..self }
+    }
+
+    async fn next_wake(&self) -> Wake {
+        let tick = async {
+            let Some(monitor) = &self.monitor else { return std::future::pending().await };
+            monitor.tick.wait().await;
+            Wake::Tick
+        };
+        let readers = async {
+            self.following.requests().wake.wait().await;
+            Wake::Readers
+        };
+        let event = async { Wake::Event(self.group.next_event(self.applied).await) };
+        let caught_up = async { if self.is_publication_due() { Wake::CaughtUp } else { std::future::pending().await } };
+        // In this order, since events never pause under load.
+        or(or(tick, readers), or(event, caught_up)).await
+    }
+
+    fn is_publication_due(&self) -> bool {
+        self.publisher.as_ref().is_some_and(|publisher| publisher.is_due(&self.following))
+    }
+
     /// Applies committed entries until this replica is elected. Also fails if it [needs a
     /// snapshot](Replica::needs_snapshot).
     pub async fn follow(&mut self) -> Result<Term> {
         loop {
-            let tick = async {
-                let Some(monitor) = &self.monitor else { return std::future::pending().await };
-                monitor.tick.wait().await;
-                None
-            };
-            // The tick comes first, since events never pause under load.
-            let Some(event) = or(tick, async { Some(self.group.next_event(self.applied).await) }).await else {
-                self.maintain().await?;
-                continue;
+            let event = match self.next_wake().await {
+                Wake::Tick => {
+                    self.maintain().await?;
+                    continue;
+                }
+                Wake::Readers => {
+                    self.following.serve_requests().await?;
+                    if let Some(publisher) = &mut self.publisher {
+                        publisher.on_wake(&mut self.following, self.applied);
+                    }
+                    continue;
+                }
+                Wake::CaughtUp => {
+                    self.has_caught_up = true;
+                    self.apply_buffered().await?;
+                    continue;
+                }
+                Wake::Event(event) => event,
             };
             match event {
                 RaftEvent::Entry { log_id, bytes } => self.apply_entry(log_id.index, &bytes).await?,
@@ -126,7 +189,7 @@ impl Replica {
         self.ticks += 1;
         self.following.disk_space().reserve_for_log(space.reserved_from_compaction());
         let overdue = self.unflushed.fit_to_space(space, is_slow_tick);
-        if is_slow_tick || overdue.is_some() {
+        if is_slow_tick || self.unflushed.awaits_flush() {
             self.apply_and_flush(overdue).await?;
         }
         if is_slow_tick && let Some(damage) = self.following.maintain(garbage_divisor).await? {
@@ -158,7 +221,12 @@ impl Replica {
     }
 
     async fn apply_and_flush(&mut self, overdue: Option<CommitTs>) -> Result<()> {
-        let in_tables = self.following.apply(overdue).await?;
+        // After an open, readers should not see the log being replayed.
+        let publishes = self.has_caught_up && self.is_publication_due();
+        let in_tables = self.following.apply(overdue, publishes).await?;
+        if let Some(publisher) = self.publisher.as_mut().filter(|_| publishes) {
+            publisher.publish(&self.following);
+        }
         if let Some(last) = self.unflushed.mark_flushed(in_tables) {
             self.group.compact_log(last);
         }
@@ -173,15 +241,27 @@ impl Replica {
             return Ok(Promotion::Follower(Box::new(self)));
         }
         self.apply_buffered().await?;
-        let Replica { host, group, following, applied, unflushed, voting, monitor, .. } = self;
+        self.following.serve_requests().await?;
+        if let Err(error) = self.following.stop().await {
+            self.close().await;
+            return Err(error);
+        }
+        let Replica { host, group, following, applied, unflushed, voting, monitor, publisher, .. } = self;
+        let reads = publisher.as_ref().map(Publisher::server);
+        reads.iter().for_each(|reads| reads.on_committed(LogId { term, index: applied }, start));
         let monitor = monitor.map(|monitor| (monitor, Arc::clone(following.disk_space())));
-        let (leadership, entries) = Leadership::start(group, term, applied, unflushed, voting, monitor, executor);
+        let duties = LeaderDuties { voting, monitor, reads: reads.clone() };
+        let (leadership, entries) = Leadership::start(group, term, applied, unflushed, duties, executor);
         let serving = following.serve(start, entries).await?;
-        Ok(Promotion::Leader(Engine::from_open_db(host, serving, None)?, leadership))
+        let engine = Engine::from_open_db(host, serving, None)?;
+        reads.iter().for_each(|reads| reads.serve(engine.client()));
+        Ok(Promotion::Leader(engine, leadership))
     }
 
     /// Closes a replica that is not serving.
     pub async fn close(self) {
+        // It has no shards of its own that could fail. Its backups end here.
+        let _ = self.engine.close_async().await;
         self.following.close().await;
     }
 }

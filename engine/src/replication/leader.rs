@@ -15,9 +15,10 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Lsn};
 use corering_base::pending::{Completer, Pending, pending};
-use corering_raft::{ENTRY_LEN_MAX, FeatureLevel, LogIndex, RaftError, RaftEvent, RaftGroup, Term};
+use corering_raft::{ENTRY_LEN_MAX, FeatureLevel, LogId, LogIndex, RaftError, RaftEvent, RaftGroup, Term};
 use corering_runtime::{Executor, LocalFuture, TaskClass};
 
+use super::reads::ReadIndexServer;
 use super::supervisor::Supervisor;
 use super::unflushed::UnflushedProposals;
 use super::{HealthMonitor, Replica, VoterPolicy, membership};
@@ -40,6 +41,13 @@ pub struct Leadership {
     ended: Pending<()>,
 }
 
+/// What a leader does besides replicating its commits.
+pub(super) struct LeaderDuties {
+    pub voting: VoterPolicy,
+    pub monitor: Option<(Arc<HealthMonitor>, Arc<DiskBudget>)>,
+    pub reads: Option<Arc<ReadIndexServer>>,
+}
+
 impl Leadership {
     /// Resolves once this replica is no longer the leader. Clients that were still waiting have
     /// been told that the outcome of their writes is unknown. Fails if this replica's disk failed.
@@ -52,8 +60,7 @@ impl Leadership {
         term: Term,
         applied: LogIndex,
         unflushed: UnflushedProposals,
-        voting: VoterPolicy,
-        monitor: Option<(Arc<HealthMonitor>, Arc<DiskBudget>)>,
+        LeaderDuties { voting, monitor, reads }: LeaderDuties,
         executor: Rc<dyn Executor>,
     ) -> (Leadership, Arc<Proposer>) {
         let entries = Arc::new(Proposer::new(Box::new(GroupInTerm { group: Arc::clone(&group), term })));
@@ -68,6 +75,7 @@ impl Leadership {
             in_flight: RefCell::default(),
             unflushed: RefCell::new(unflushed),
             monitor: monitor.as_ref().map(|(monitor, _)| Arc::clone(monitor)),
+            reads,
         });
         executor.spawn(TaskClass::Foreground, Box::pin(run_proposer(Rc::clone(&context))));
         executor.spawn(TaskClass::Foreground, Box::pin(run_read_index(Rc::clone(&context))));
@@ -116,6 +124,7 @@ pub(super) struct LeaderContext {
     in_flight: RefCell<VecDeque<InFlightProposal>>,
     pub unflushed: RefCell<UnflushedProposals>,
     monitor: Option<Arc<HealthMonitor>>,
+    reads: Option<Arc<ReadIndexServer>>,
 }
 
 struct InFlightProposal {
@@ -273,6 +282,7 @@ async fn run_event_loop(context: Rc<LeaderContext>, completer: Completer<()>) {
     let reason = ended.as_ref().err().map_or_else(|| "another replica is the leader".to_owned(), Error::to_string);
     // The tables forget their damage when they are reopened.
     context.report_damage();
+    context.reads.iter().for_each(|reads| reads.step_down());
     context.entries.step_down(&reason);
     completer.complete(ended);
 }
@@ -283,11 +293,12 @@ impl LeaderContext {
         let mut newest = None;
         for proposal in self.in_flight.borrow_mut().iter_mut().take_while(|proposal| proposal.last <= through) {
             if !std::mem::replace(&mut proposal.is_committed, true) {
-                newest = Some(proposal.ends.clone());
+                newest = Some((proposal.ends.clone(), proposal.last, proposal.through));
             }
         }
-        if let Some(ends) = newest {
+        if let Some((ends, index, through)) = newest {
             self.entries.on_committed(&ends);
+            self.reads.iter().for_each(|reads| reads.on_committed(LogId { term: self.term, index }, through));
         }
     }
 

@@ -76,6 +76,11 @@ impl UnflushedProposals {
         self.bytes > self.bytes_max.min(self.disk_max)
     }
 
+    /// Whether a flush that was ordered is not known to have finished.
+    pub fn awaits_flush(&self) -> bool {
+        self.proposals.front().is_some_and(|oldest| oldest.through <= self.flush_ordered)
+    }
+
     /// Records that the tables have every commit up to `in_tables`. Returns the index up to which
     /// this replica no longer needs the Raft log.
     pub fn mark_flushed(&mut self, in_tables: CommitTs) -> Option<LogIndex> {

@@ -39,7 +39,7 @@ pub struct ShardTasks {
     pub handle: Arc<ShardHandle>,
     pub executor: Rc<dyn Executor>,
     pub clock: Arc<dyn Clock>,
-    pub table_manager: TableManager,
+    pub table_manager: Rc<TableManager>,
     pub reservation: TimestampReservation,
     /// Trimmed segments whose files can be recycled.
     pub retired: RefCell<VecDeque<Segment>>,

@@ -1,8 +1,8 @@
 //! Builds the pages of collections on a follower, from the edits that its leader replicates
 //! (docs/internals/collections.md).
 //!
-//! Guards: edits are redone before a flush and before the shard serves. Until then they are only
-//! buffered, because a follower serves no reads, and a page that many of them change is then written
+//! Guards: edits are redone before their memtable is sealed, before readers see them, and before the
+//! shard serves. Until then they are buffered, so that a page that many of them change is written
 //! once. Edits that cannot be redone are stored as keys, as after a crash.
 //! Crash leaves: nothing of the buffer. The Raft log has all commits that are not flushed.
 

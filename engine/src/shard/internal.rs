@@ -68,6 +68,16 @@ impl InternalKeys {
         entries.filter_map(|(_, entry)| entry.as_ref().map(|entry| (entry.version, &entry.value[..])))
     }
 
+    /// Adds the changes of an earlier part of the log.
+    pub(super) fn add_older(&mut self, mut older: InternalKeys) {
+        older.last.append(&mut self.last);
+        self.last = older.last;
+        for (prefix, numbers) in older.edits.0 {
+            let range = self.edits.0.entry(prefix).or_insert(numbers.clone());
+            *range = *numbers.start().min(range.start())..=*numbers.end().max(range.end());
+        }
+    }
+
     pub fn record(&mut self, op: OpRef<'_>, version: CommitTs) {
         if op.keyspace < Keyspace::FIRST_INTERNAL || matches!(op.keyspace, PAGES | STAGED | SERVICE_DATA | BARRIERS) {
             return;

@@ -152,7 +152,7 @@ impl ShardCore {
             SpaceClass::Reserve => self.memtable_bytes.saturating_mul(2),
         };
         let may_seal = self.sealed.len() < SEALED_MAX && !self.exceeds_memory_budget();
-        if may_seal || self.memory.bytes() < bytes_max {
+        if (may_seal || self.memory.bytes() < bytes_max) && self.follower.is_none() {
             return Ok(());
         }
         Err(WriteRefusal::Failed(self.error_for_writers(cause)))
@@ -177,6 +177,7 @@ impl ShardCore {
     }
 
     pub(super) fn publish(&self) {
+        assert!(self.follower.is_none(), "a follower's core has no data of its own");
         let weight = WEIGHTS[self.sealed.len().min(SEALED_MAX)];
         self.view.background_weight.store(weight, Ordering::Relaxed);
         self.view.publish(self.read_state());
@@ -293,7 +294,8 @@ impl ShardCore {
         // If the reader sees some commits of a memtable, it also passes over the others.
         let is_seen = |memtable: &Arc<Memtable>| memtable.is_empty() || memtable.min_ts() <= at;
         let all_seen = self.tables.max_ts() <= at && in_memory.into_iter().all(is_seen);
-        all_seen.then(|| self.view.deleted_ranges.start_range(at, keyspace, key))
+        // A follower does not report its writes to the ranges.
+        (all_seen && self.follower.is_none()).then(|| self.view.deleted_ranges.start_range(at, keyspace, key))
     }
 
     /// Number of waiters for a full compaction.

@@ -19,6 +19,8 @@ pub mod ephemeral;
 mod evicting;
 pub(crate) mod follower;
 mod follower_edits;
+mod follower_tables;
+pub(crate) mod follower_view;
 mod gate;
 mod group_commit;
 mod growth;

@@ -43,15 +43,12 @@ pub struct OfflineShard {
     pub ring_version: u64,
     pub hash_seed: u64,
     pub fs: Arc<dyn Fs>,
-    pub table_manager: TableManager,
+    pub table_manager: Rc<TableManager>,
     pub log_dir: SegmentDir,
     pub recovered: RecoveredLog,
     /// The replayed contents of the log. Its active memtable takes the next writes.
     pub replay: Replay,
     pub report: ShardReport,
-    /// At a follower whose last flush found the disk full: when to try again, by the monotonic
-    /// clock.
-    pub(super) flush_retry_ns: Option<u64>,
 }
 
 impl OfflineShard {
@@ -184,7 +181,7 @@ pub async fn recover_shard(
 ) -> Result<OfflineShard> {
     let ring = Arc::new(Ring::new(env.shards, env.vnodes));
     let paths = ShardPaths::of(shard);
-    let table_manager = TableManager::load(env, shard)?;
+    let table_manager = Rc::new(TableManager::load(env, shard)?);
     let log_dir = env.log_dir(shard);
     check_segment_marker(env, &paths)?;
     let mut journal_contents = None;
@@ -232,7 +229,6 @@ pub async fn recover_shard(
         recovered,
         replay,
         report,
-        flush_retry_ns: None,
     })
 }
 

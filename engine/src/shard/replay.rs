@@ -4,6 +4,7 @@
 //! once every shard is known to have its own part. Until then it waits with all later records,
 //! because they may depend on it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corering_base::canary::{Canary, planted};
@@ -13,6 +14,7 @@ use corering_format::block::Op;
 use corering_format::damage::Damage;
 use corering_format::edits::EDITS;
 use corering_format::proposal::ProposalRef;
+use corering_format::range_tombstone::RANGE_TOMBSTONES;
 use corering_format::record::{BadRecord, RecordRef};
 use corering_format::staged_load::LOAD_COMMITS;
 use corering_lsm::{Inserts, KeyOrder, MemWriter, Memtable, NewVersion};
@@ -41,6 +43,8 @@ pub struct Replay {
     /// Changes of the engine's internal keys.
     pub internal_keys: InternalKeys,
     pub(super) edits: EditBuffer,
+    /// The encoded range tombstones of applied proposals, until the follower has indexed them.
+    pub(super) range_deletes: BTreeSet<(CommitTs, Vec<u8>)>,
     pub in_doubt: InDoubtTail,
     memtable_bytes: u64,
     shard: ShardId,
@@ -59,6 +63,7 @@ impl Replay {
             full: Vec::new(),
             internal_keys: InternalKeys::default(),
             edits: EditBuffer::default(),
+            range_deletes: BTreeSet::new(),
             in_doubt: InDoubtTail::new(shard, settled),
             memtable_bytes,
             shard,
@@ -116,6 +121,9 @@ impl Replay {
                     if op.keyspace == EDITS && op.change != Op::Delete {
                         return self.edits.push(op, record.commit_ts);
                     }
+                    if op.keyspace == RANGE_TOMBSTONES {
+                        self.range_deletes.insert((record.commit_ts, op.change.value().to_vec()));
+                    }
                     self.internal_keys.record(op, record.commit_ts);
                     if op.keyspace != LOAD_COMMITS {
                         inserts.push(op.keyspace, op.key, NewVersion { ts: record.commit_ts, op: op.change });
@@ -130,7 +138,11 @@ impl Replay {
 
     /// Whether at least one memtable's worth of data is in memory.
     pub fn is_full(&self) -> bool {
-        !self.full.is_empty() || self.memory.bytes() >= self.memtable_bytes
+        !self.full.is_empty() || self.is_active_full()
+    }
+
+    pub(super) fn is_active_full(&self) -> bool {
+        self.memory.bytes() >= self.memtable_bytes
     }
 
     /// All memtables, oldest first.

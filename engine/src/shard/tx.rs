@@ -80,6 +80,7 @@ pub(super) type ShardTimestamps = BTreeMap<ShardId, CommitTs>;
 pub struct TxShard<'a> {
     pub shard: ShardId,
     pub state: &'a ReadState,
+    pub(super) read_ts: CommitTs,
     pub locks: &'a KeyLocks,
     pub ephemerals: &'a Ephemerals,
     pub recent: &'a RefCell<CollectionCache>,
@@ -235,7 +236,7 @@ impl<'a> Tx<'a> {
         if self.is_range_deleted(keyspace, key) {
             return Ok(None);
         }
-        Ok(match self.shards[at].state.get(keyspace, key, CommitTs::MAX)? {
+        Ok(match self.shards[at].state.get(keyspace, key, self.shards[at].read_ts)? {
             Lookup::Found(value) if !self.now().is_past(value.expiry, value.version) => Some(value),
             Lookup::Found(_) | Lookup::Deleted { .. } | Lookup::Missing => None,
         })
@@ -262,7 +263,7 @@ impl<'a> Tx<'a> {
             let shard = part.shard;
             // SSTables may still contain keys that moved to another shard.
             let owns: OwnershipFilter<'_> = Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard);
-            ScanPart { state: part.state, at: CommitTs::MAX, owns: Some(owns) }
+            ScanPart { state: part.state, at: part.read_ts, owns: Some(owns) }
         });
         let mut own = own_writes_in(self.writes.iter().flat_map(WriteSet::ops), &range).into_iter().peekable();
         let (keyspace, direction) = (range.keyspace, range.direction);
@@ -357,7 +358,8 @@ impl<'a> Tx<'a> {
 
     /// Deletes a key if it has expired.
     pub(crate) fn remove_if_expired(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<ExpiryCheck> {
-        match self.shard_for(key)?.state.get(keyspace, key, CommitTs::MAX)? {
+        let part = self.shard_for(key)?;
+        match part.state.get(keyspace, key, part.read_ts)? {
             Lookup::Found(value) if self.now().is_past(value.expiry, value.version) => {
                 self.delete(keyspace, key)?;
                 Ok(ExpiryCheck::Removed)
@@ -510,7 +512,8 @@ impl<'a> Tx<'a> {
     /// Returns the timestamp of a key's last change, which may be a delete. This operation's writes
     /// do not count.
     pub fn last_change(&self, keyspace: Keyspace, key: &[u8]) -> Result<CommitTs> {
-        let last = self.shard_for(key)?.state.get(keyspace, key, CommitTs::MAX)?;
+        let part = self.shard_for(key)?;
+        let last = part.state.get(keyspace, key, part.read_ts)?;
         Ok(last.version().unwrap_or(CommitTs::ZERO))
     }
 

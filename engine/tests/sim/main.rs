@@ -13,6 +13,7 @@ mod engine;
 mod eviction;
 mod expiry;
 mod faults;
+mod follower_reads;
 mod growth;
 mod history;
 mod idle;

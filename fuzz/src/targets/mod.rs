@@ -32,6 +32,7 @@ mod peer;
 mod proposal;
 mod range_tombstone;
 mod rdb;
+mod read_index;
 mod record;
 mod reply;
 mod request;
@@ -85,6 +86,7 @@ pub const TARGETS: &[Target] = targets![
     proposal,
     range_tombstone,
     rdb,
+    read_index,
     record,
     reply,
     request,

@@ -1,4 +1,5 @@
-//! Byte layouts of snapshot transfer and of the health reports that replicas exchange.
+//! Byte layouts of snapshot transfer, health reports and read indexes.
 
 pub mod health;
+pub mod read_index;
 pub mod snapshot_wire;

@@ -42,6 +42,7 @@ use corering_wal::{Log, PendingWork, SpaceClass};
 use super::commit_queue::{LogWait, Sleepers, SyncTarget, SyncWaiter, Waiter};
 use super::dropped_keyspaces::DroppedKeyspaces;
 use super::ephemeral::Ephemerals;
+use super::follower_view::{ReaderRequest, ReaderRequests};
 use super::gate::GateEvents;
 use super::lock_request::LockRequest;
 use super::locking::LockManager;
@@ -178,6 +179,10 @@ pub struct ShardCore {
     /// The change feed, while there is a watch or a change listener.
     pub(super) feed: Option<Box<Feed>>,
     pub(super) order: KeyOrder,
+    /// Set if this core only reads a follower's data (`follower_view.rs`).
+    pub(super) follower: Option<Arc<ReaderRequests>>,
+    /// Operations read the commits up to this one: all, or those up to a follower's watermark.
+    pub(super) read_ts: CommitTs,
     closing: bool,
     /// A caller's thread may be the one that stops the shard.
     log_scope: corering_runtime::LogScope,
@@ -230,6 +235,8 @@ impl ShardCore {
         let logs_edits = !log.is_replicated();
         let memory_from = sealed.back().map_or(log.marks().applied(), |last| last.end);
         let range_tombstones = view.latest().0.range_tombstones.clone();
+        // A follower's readers may have asked for sorted memtables.
+        let order = memory.table().order();
         let mut core = ShardCore {
             view,
             log,
@@ -261,7 +268,9 @@ impl ShardCore {
             expired_keys: 0,
             meter: None,
             feed: None,
-            order: KeyOrder::Deferred,
+            order,
+            follower: None,
+            read_ts: CommitTs::MAX,
             closing: false,
             log_scope: corering_runtime::LogScope::current(),
             read_only,
@@ -290,6 +299,7 @@ impl ShardCore {
         TxShard {
             shard: self.view.id,
             state,
+            read_ts: self.read_ts,
             locks,
             ephemerals,
             recent,
@@ -385,9 +395,13 @@ impl ShardCore {
                 self.when_durable(SyncTarget::LogOrJournal, self.log.marks().appended(), plain_reply(reply));
             }
             Request::Order { is_permanent, reply } => {
+                if let Some(follower) = &self.follower {
+                    return follower.push(ReaderRequest::Order { is_permanent, reply });
+                }
                 self.ensure_ordered(is_permanent);
                 reply.complete(Ok(()));
             }
+            Request::Checkpoint { reply } if self.follower.is_some() => reply.complete(Err(Error::read_only())),
             Request::Checkpoint { reply } => self.checkpoint(plain_reply(reply)),
             Request::Compact { reply } => {
                 self.compaction_waiters.push(plain_reply(reply));

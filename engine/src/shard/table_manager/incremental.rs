@@ -109,7 +109,12 @@ impl TableManager {
 
     /// Whether the next part must wait for obsolete tables to be removed.
     pub(in crate::shard) fn needs_retired_space(&self) -> bool {
-        self.has_retired() && self.state.borrow().incremental.as_ref().is_some_and(|next| next.parts.uses_reserve)
+        self.has_retired() && self.holds_compaction_reserve()
+    }
+
+    /// Whether the compaction in progress uses the disk space that the shards take turns with.
+    pub(in crate::shard) fn holds_compaction_reserve(&self) -> bool {
+        self.state.borrow().incremental.as_ref().is_some_and(|next| next.parts.uses_reserve)
     }
 
     /// Whether an incremental compaction is in progress.
