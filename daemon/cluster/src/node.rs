@@ -20,9 +20,11 @@ use corering_engine::layout::NODE_FILE;
 use corering_engine::pending::pending;
 use corering_engine::raft::format::peer::may_overtake;
 use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
-use corering_engine::raft::{CLOCK_SKEW_MS_MAX, FeatureLevel, RaftGroup, RaftNode as GroupNode, RaftOptions, Term};
+use corering_engine::raft::{
+    CLOCK_SKEW_MS_MAX, FeatureLevel, RaftGroup, RaftNode as GroupNode, RaftOptions, RaftStatus, Term,
+};
 use corering_engine::replication::{
-    HealthMonitor, Promotion, Replica, VoterPolicy, convert_to_replica, fit_to_disk, send_snapshot,
+    HealthMonitor, Promotion, Replica, ReplicaReads, VoterPolicy, convert_to_replica, fit_to_disk, send_snapshot,
 };
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::links::{Dial, PeerLinks};
@@ -85,6 +87,7 @@ pub struct Node {
     pub peers: Arc<PeerDirectory>,
     pub catalog: Arc<Catalog>,
     pub links: Arc<PeerLinks>,
+    pub reads: Arc<ReplicaReads>,
     pub shared_secret: Option<SharedSecret>,
     pub failover: Duration,
     pub chaos: Arc<Chaos>,
@@ -188,24 +191,27 @@ impl Node {
                 }
                 let group =
                     GroupNode::open(&runner.host, Arc::clone(&peers), &log_executor, raft_options).map(Arc::new);
+                let reads = |group| ReplicaReads::new(&runner.host, group, Arc::clone(&peers));
+                let group = group.map(|group| (Arc::clone(&group), reads(group)));
                 let opened = group.as_ref().ok().cloned();
                 if sender.send(group).is_ok()
-                    && let Some(group) = opened
+                    && let Some((group, reads)) = opened
                 {
-                    runner.run(executor, group, peers).await;
+                    runner.run(executor, group, reads, peers).await;
                 }
                 drop(end);
             })
         })?;
         thread.started()?;
         let opened = receiver.recv().map_err(|_| Failure::new(exit::DISK, "the Raft thread exited during startup"))?;
-        let group = opened?;
+        let (group, reads) = opened?;
         let _ = peer_directory.group.set(Arc::clone(&group));
         let node = Arc::new_cyclic(|this| Node {
             group,
             peers: peer_directory,
             catalog,
             links,
+            reads,
             shared_secret,
             failover,
             chaos,
@@ -407,6 +413,14 @@ impl Cluster for Node {
         invite(&own.map_or_else(String::new, |info| info.cluster_address), &self.peers.tls.fingerprint, &secret)
     }
 
+    fn raft_status(&self) -> RaftStatus {
+        self.group.status()
+    }
+
+    fn reads(&self) -> &ReplicaReads {
+        &self.reads
+    }
+
     fn transfer_leadership(&self, node: &str) -> Result<(), String> {
         leadership_transfer::start_by_name(&self.this.upgrade().ok_or("the server is shutting down")?, node)
     }
@@ -449,13 +463,21 @@ async fn watch_clock(group: Arc<GroupNode>, executor: Rc<dyn Executor>) {
 }
 
 impl NodeRunner {
-    async fn run(self, executor: Rc<dyn Executor>, group: Arc<GroupNode>, peers: Arc<dyn PeerTransport>) {
+    async fn run(
+        self,
+        executor: Rc<dyn Executor>,
+        group: Arc<GroupNode>,
+        reads: Arc<ReplicaReads>,
+        peers: Arc<dyn PeerTransport>,
+    ) {
+        reads.start(&executor);
         let monitor = HealthMonitor::new(&self.host, Arc::clone(&group) as _, Arc::clone(&peers), self.raft_options);
-        let (raft, health) = (Arc::clone(&group), Arc::clone(&monitor));
+        let (raft, health, read_indexes) = (Arc::clone(&group), Arc::clone(&monitor), Arc::clone(&reads));
         let receive = async move {
             loop {
                 let frame = peers.receive().await;
                 if !health.on_frame(&frame)
+                    && !read_indexes.on_frame(&frame)
                     && let Err(reason) = raft.on_frame(&frame)
                 {
                     tracing::debug!("ignored a frame that is not for this node: {reason}");
@@ -483,7 +505,7 @@ impl NodeRunner {
         // must not wait for that, so the replica has its own thread.
         let (machine, control, (end, ended)) = (Arc::clone(&self.machine), self.control.clone(), pending(None));
         let thread = machine.start_thread("corering-replica", move |executor| {
-            Box::pin(async move { end.complete(self.replicate(&executor, group, &monitor).await) })
+            Box::pin(async move { end.complete(self.replicate(&executor, group, &monitor, &reads).await) })
         });
         let replicated = async { thread?.started().map(|()| ended)?.await };
         let close_requested = async {
@@ -501,9 +523,10 @@ impl NodeRunner {
         executor: &Rc<dyn Executor>,
         group: Arc<dyn RaftGroup>,
         monitor: &Arc<HealthMonitor>,
+        reads: &Arc<ReplicaReads>,
     ) -> Result<(), Error> {
         monitor.start(executor);
-        let Err(error) = self.follow_and_lead(executor, group, monitor).await else { return Ok(()) };
+        let Err(error) = self.follow_and_lead(executor, group, monitor, reads).await else { return Ok(()) };
         if !monitor.await_rebuild_permission(&error, &**executor).await {
             return Err(error);
         }
@@ -516,8 +539,10 @@ impl NodeRunner {
         executor: &Rc<dyn Executor>,
         group: Arc<dyn RaftGroup>,
         monitor: &Arc<HealthMonitor>,
+        reads: &Arc<ReplicaReads>,
     ) -> Result<(), Error> {
-        let mut replica = self.open_replica(&group).await?.with_monitor(Arc::clone(monitor));
+        let equip = |replica: Replica| replica.with_monitor(Arc::clone(monitor)).with_reads(Arc::clone(reads));
+        let mut replica = equip(self.open_replica(&group).await?);
         loop {
             let elected = async { Some(replica.follow().await) };
             let stopped = async {
@@ -540,7 +565,7 @@ impl NodeRunner {
                     leadership.ended().await?;
                     self.control.send(ControlEvent::LostLeadership);
                     self.signals.engine_closed.notified().await;
-                    self.open_replica(&group).await?.with_monitor(Arc::clone(monitor))
+                    equip(self.open_replica(&group).await?)
                 }
             };
         }

@@ -3,7 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use corering_engine::raft::Algorithm;
+use corering_engine::raft::{Algorithm, RaftStatus};
+use corering_engine::replication::ReplicaReads;
 
 use crate::catalog::Catalog;
 
@@ -109,6 +110,10 @@ pub trait Cluster: Send + Sync {
     fn report(&self) -> ClusterReport;
     /// Creates an invitation for `--join`.
     fn invite(&self) -> String;
+    /// The part of the report that is cheap to get.
+    fn raft_status(&self) -> RaftStatus;
+    /// Reads from this node's replica while it follows.
+    fn reads(&self) -> &ReplicaReads;
     /// Transfers leadership to the named node.
     fn transfer_leadership(&self, node: &str) -> Result<(), String>;
     /// Removes the named node from the cluster.

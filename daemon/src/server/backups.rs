@@ -32,16 +32,25 @@ fn socket_path(dir: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}/{CONTROL_FILE}", dir.as_raw_fd()))
 }
 
+/// Returns the engine to back up.
+pub type BackupSource = Arc<dyn Fn() -> Result<Engine, Failure> + Send + Sync>;
+
 /// Serves backup requests until it is stopped.
 pub struct BackupServer {
     dir: File,
     /// `None` after the stop.
-    engine: Arc<Mutex<Option<Engine>>>,
+    source: Arc<Mutex<Option<BackupSource>>>,
 }
 
 /// Starts serving backup requests. This process owns the directory, so an existing socket was left
 /// by a killed process.
 pub fn serve(dir: &Path, engine: &Engine) -> io::Result<BackupServer> {
+    let engine = engine.clone();
+    serve_from(dir, Arc::new(move || Ok(engine.clone())))
+}
+
+/// Like [`serve`], for an engine that is chosen at each request.
+pub fn serve_from(dir: &Path, source: BackupSource) -> io::Result<BackupServer> {
     let dir = File::open(dir)?;
     let path = socket_path(&dir);
     match std::fs::remove_file(&path) {
@@ -50,38 +59,40 @@ pub fn serve(dir: &Path, engine: &Engine) -> io::Result<BackupServer> {
     }
     let listener = UnixListener::bind(&path)?;
     std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
-    let engine = Arc::new(Mutex::new(Some(engine.clone())));
-    let thread_engine = Arc::clone(&engine);
+    let source = Arc::new(Mutex::new(Some(source)));
+    let thread_source = Arc::clone(&source);
     let accept_loop = move || {
         for client in listener.incoming() {
-            let Some(engine) = thread_engine.lock().clone() else { return };
-            if let Err(error) = client.and_then(|client| handle_request(client, &engine)) {
+            let Some(source) = thread_source.lock().clone() else { return };
+            if let Err(error) = client.and_then(|client| handle_request(client, &source)) {
                 tracing::warn!(error.message = %error, "backup request aborted");
+                // The process may be out of file descriptors.
+                std::thread::sleep(std::time::Duration::from_millis(100));
             }
         }
     };
     std::thread::Builder::new().name("corering-backup".to_owned()).spawn(accept_loop)?;
-    Ok(BackupServer { dir, engine })
+    Ok(BackupServer { dir, source })
 }
 
 impl BackupServer {
     /// Stops accepting requests.
     pub fn stop(self) {
         let path = socket_path(&self.dir);
-        self.engine.lock().take();
+        self.source.lock().take();
         // Wake the thread so that it exits.
         let _ = UnixStream::connect(&path);
         let _ = std::fs::remove_file(path);
     }
 }
 
-fn handle_request(mut client: UnixStream, engine: &Engine) -> io::Result<()> {
+fn handle_request(mut client: UnixStream, source: &BackupSource) -> io::Result<()> {
     let mut path = Vec::new();
     (&mut client).take(REPLACE.len() as u64 + PATH_LEN_MAX).read_to_end(&mut path)?;
     let mut options = BackupOptions::default();
     options.replace_other = path.starts_with(REPLACE);
     let dest = Path::new(OsStr::from_bytes(path.strip_prefix(REPLACE).unwrap_or(&path)));
-    let reply = match create_backup(engine, dest, options) {
+    let reply = match source().and_then(|engine| create_backup(&engine, dest, options)) {
         Ok(backup) => json!({ "report": as_json(&backup) }),
         Err(Failure { status, message }) => json!({ "status": status, "error": message }),
     };

@@ -190,7 +190,7 @@ fn a_server_with_the_shared_secret_and_no_data_waits_for_a_cluster() {
 }
 
 #[test]
-fn a_follower_answers_on_its_unix_socket_and_names_the_leader_for_a_backup() {
+fn a_follower_answers_on_its_unix_socket() {
     let home = tempfile::tempdir().unwrap();
     let socket = home.path().join("socket");
     let mut cluster = Cluster::new(&[]);
@@ -198,12 +198,6 @@ fn a_follower_answers_on_its_unix_socket_and_names_the_leader_for_a_backup() {
     cluster.stop(follower);
     cluster.start(follower, &["--unixsocket", socket.to_str().unwrap()]);
     until("the socket answers", || corering(&["cluster", "--socket", socket.to_str().unwrap()]).status.success());
-    let output =
-        corering(&["backup", cluster.dir(follower).to_str().unwrap(), home.path().join("image").to_str().unwrap()]);
-    assert!(
-        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("is a follower"),
-        "{output:?}"
-    );
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod cluster_history;
 mod cluster_maintenance;
 mod cluster_membership;
 mod cluster_operations;
+mod cluster_replicas;
 mod cluster_storage;
 mod collections;
 mod common;

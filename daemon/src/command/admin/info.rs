@@ -61,7 +61,7 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
                 "locks" => locks(session),
                 "stages" => stages(session),
                 "transactions" => transactions(session),
-                "replication" => replication(session),
+                "replication" => super::replication::info_section(session),
                 "cpu" => cpu(),
                 "commandstats" => commandstats(session),
                 "errorstats" => errorstats(session),
@@ -378,22 +378,6 @@ fn transactions(session: &Session) -> String {
         "recovered_commits_fell": counts.decided.fell,
         "exec_committed": session.stats().sum().exec_committed,
         "exec_refused_watched": session.stats().sum().exec_watched,
-    }
-}
-
-fn replication(session: &Session) -> String {
-    fields! {
-        "role": "master",
-        "connected_slaves": 0,
-        "master_failover_state": "no-failover",
-        "master_replid": session.identity().run_id,
-        "master_replid2": "0".repeat(40),
-        "master_repl_offset": 0,
-        "second_repl_offset": -1,
-        "repl_backlog_active": 0,
-        "repl_backlog_size": 0,
-        "repl_backlog_first_byte_offset": 0,
-        "repl_backlog_histlen": 0,
     }
 }
 

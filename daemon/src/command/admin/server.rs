@@ -1,12 +1,8 @@
 //! Server-wide commands: time, checkpoints and backups, shutdown.
 
-use std::time::Duration;
-
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::Request;
-use corering_types::args::integer;
-use futures_lite::future;
 
 use super::info;
 use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
@@ -50,21 +46,6 @@ pub const COMMANDS: &[Command] = &[
         .complexity("O(N) where N is the amount of data written since the last checkpoint")
         .summary("Stops the server, with a checkpoint unless NOSAVE is given.")
         .differs("`NOW` and `FORCE` have no effect. A shutdown cannot be aborted."),
-    Command::new("wait", 3, CommandGroup::Generic, "3.0.0", Handler::Async(wait))
-        .flags(Flags::BLOCKING)
-        .categories(Categories::CONNECTION.or(Categories::BLOCKING))
-        .tips(&["request_policy:all_shards", "response_policy:agg_min"])
-        .summary("Returns the number of Redis replicas that have all writes, which is always 0."),
-    Command::new("waitaof", 4, CommandGroup::Generic, "7.2.0", Handler::Async(wait_aof))
-        .flags(Flags::BLOCKING)
-        .categories(Categories::CONNECTION.or(Categories::BLOCKING))
-        .usage("<numlocal> <numreplicas> <timeout>")
-        .tips(&["request_policy:all_shards", "response_policy:agg_min"])
-        .summary("Waits until all writes are durable on this server. The replica count in the reply is always 0."),
-    Command::new("role", 1, CommandGroup::Server, "2.8.12", Handler::Immediate(role))
-        .flags(Flags::NOSCRIPT.or(Flags::LOADING).or(Flags::STALE).or(Flags::FAST))
-        .categories(Categories::ADMIN.or(Categories::DANGEROUS))
-        .summary("Returns the role in Redis replication, which is always a master without replicas."),
 ];
 
 fn time(session: &mut Session, _: Request<'_>) -> CommandResult {
@@ -158,60 +139,4 @@ pub fn parse_shutdown_save(request: Request<'_>) -> Result<bool, CommandError> {
         return Err(CommandError::fixed("ERR No shutdown in progress."));
     }
     Ok(save != Some(false))
-}
-
-/// There are no Redis replicas, so waiting cannot change the result. Replies at once, whatever the
-/// timeout.
-fn wait<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
-    Box::pin(async move {
-        integer(request.arg(1))?;
-        match corering_resp::parse_i64(request.arg(2)) {
-            None => return Err(CommandError::fixed("ERR timeout is not an integer or out of range")),
-            Some(..0) => return Err(CommandError::fixed("ERR timeout is negative")),
-            Some(_) => session.reply().integer(0),
-        }
-        Ok(())
-    })
-}
-
-fn wait_aof<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
-    Box::pin(async move {
-        if !(0..=1).contains(&integer(request.arg(1))?) {
-            return Err(CommandError::fixed("ERR value is out of range, value must between 0 and 1"));
-        }
-        if integer(request.arg(2))? < 0 {
-            return Err(CommandError::fixed("ERR value is out of range, must be positive"));
-        }
-        let timeout = match corering_resp::parse_i64(request.arg(3)) {
-            None => return Err(CommandError::fixed("ERR timeout is not an integer or out of range")),
-            Some(..0) => return Err(CommandError::fixed("ERR timeout is negative")),
-            Some(0) => None,
-            Some(ms) => Some(Duration::from_millis(ms as u64)),
-        };
-        let synced = session.client().sync();
-        // A script does not wait, and its own writes are not durable until it finishes.
-        let in_time =
-            future::or(async { if session.executor.ctx.is_script { None } else { Some(synced.await) } }, async {
-                session.timer(timeout).await;
-                None
-            });
-        let is_local = match in_time.await {
-            None => false,
-            Some(synced) => synced.map(|()| true)?,
-        };
-        let mut reply = session.reply();
-        reply.array(2);
-        reply.integer(i64::from(is_local));
-        reply.integer(0);
-        Ok(())
-    })
-}
-
-fn role(session: &mut Session, _: Request<'_>) -> CommandResult {
-    let mut reply = session.reply();
-    reply.array(3);
-    reply.bulk(b"master");
-    reply.integer(0);
-    reply.array(0);
-    Ok(())
 }
