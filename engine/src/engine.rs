@@ -197,6 +197,14 @@ impl Engine {
         Ok(engine)
     }
 
+    /// Returns a closed engine without data, for a server whose database is not open at the moment.
+    /// Only its clock and its statistics may be used.
+    #[doc(hidden)]
+    pub fn placeholder(host: Arc<dyn Host>, clock: Arc<dyn corering_runtime::Clock>) -> Engine {
+        let shared = crate::open::placeholder::closed_client(&host, clock);
+        Engine::new(host, Arc::new(shared), Vec::new(), OpenReport::default(), None)
+    }
+
     /// Returns a client, which any number of threads can share.
     pub fn client(&self) -> Client {
         self.inner.client.clone()

@@ -58,7 +58,8 @@ fn commit_ts_from_clock(now_ms: u64) -> CommitTs {
 
 /// The superblock of an open database.
 pub struct Root {
-    state: Mutex<(MirrorFile, Superblock)>,
+    /// A placeholder has no file.
+    state: Mutex<(Option<MirrorFile>, Superblock)>,
     boot: u64,
     /// The longest unsynced lease that is durably recorded for this boot. Read without the lock.
     promised_ms: AtomicU64,
@@ -73,10 +74,19 @@ pub struct Root {
 impl Root {
     /// `record` must be the superblock stored in `mirror`.
     pub fn new(host: &Arc<dyn Host>, clock: Arc<dyn Clock>, mirror: MirrorFile, record: Superblock) -> Root {
+        Root::with_file(host, clock, Some(mirror), record)
+    }
+
+    pub(crate) fn with_file(
+        host: &Arc<dyn Host>,
+        clock: Arc<dyn Clock>,
+        mirror: Option<MirrorFile>,
+        record: Superblock,
+    ) -> Root {
         let boot = host.boot();
         let clock = Arc::new(WallClock::new(clock, record.latest_ms, record.set_backs));
         let grace_until_ms = clock.monotonic_ms() + lost_lease_ms(&record, boot);
-        let file_identity = mirror.identity();
+        let file_identity = mirror.as_ref().map_or(0, MirrorFile::identity);
         let state = Mutex::new((mirror, record));
         Root { state, boot, promised_ms: AtomicU64::new(0), clock, file_identity, grace_until_ms }
     }
@@ -100,7 +110,7 @@ impl Root {
         let mut changed = *record;
         change(&mut changed);
         if changed != *record {
-            mirror.save(&changed.encode())?;
+            mirror.as_mut().ok_or(corering_base::error::Error::Closed)?.save(&changed.encode())?;
             *record = changed;
         }
         Ok(changed)

@@ -204,6 +204,16 @@ pub enum Canary {
     IgnoreCacheReads,
     /// A write is accepted although the cache is full (`tests/sim/eviction.rs`).
     AdmitOverLimit,
+    /// Law 14: a lock operation writes no receipt (`tests/sim/receipts.rs`).
+    OmitLockReceipt,
+    /// Law 15: a retry reads receipts while commits are in flight (`tests/sim/receipts.rs`).
+    ReadReceiptsTooEarly,
+    /// Law 16: the receipt of a lane's earlier batch counts (`tests/sim/receipts.rs`).
+    AcceptEarlierReceipt,
+    /// Law 16: a request whose receipt has expired runs again (`tests/sim/receipts.rs`).
+    IgnoreReceiptExpiry,
+    /// Law 17: a request that failed runs again after later ones (`tests/sim/receipts.rs`).
+    RunOvertakenRequest,
 }
 
 impl Canary {

@@ -292,8 +292,7 @@ impl Client {
     /// [`TransactionOptions::remember`] has passed.
     pub fn fate(&self, id: TransactionId) -> Pending<Fate> {
         let client = self.clone();
-        // Wait for all commits in flight.
-        self.on_every_shard(|reply| Request::Fence { reply }).then(move |()| {
+        self.await_commits_in_flight().then(move |()| {
             for tag in 0..TAGS {
                 if let Some(outcome) = client.get(COMMIT_OUTCOMES, &outcome_key(tag, id.0))? {
                     return Ok(Fate::Committed(outcome.version));
@@ -304,6 +303,14 @@ impl Client {
                 None => Ok(Fate::NotCommitted),
             }
         })
+    }
+
+    pub(crate) fn await_commits_in_flight(&self) -> Pending<()> {
+        self.on_every_shard(|reply| Request::Fence { reply })
+    }
+
+    pub(crate) fn receipt_tags(&self) -> impl Iterator<Item = &crate::receipts::Tag> {
+        self.shared.shards.iter().map(|handle| handle.view.services.receipt_tag(&self.shared.ring, handle.view.id))
     }
 
     /// Runs `f` in a transaction and commits it, retrying after conflicts. Returns the result of

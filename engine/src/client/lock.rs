@@ -17,6 +17,7 @@ use corering_txn::lock::{AskId, Grant, Mode, SessionKey, check_lease, check_mode
 
 use super::write::submit;
 use super::{Client, WriteOptions};
+use crate::receipts::RequestId;
 use crate::shard::{FastPath, LockRequest, NameFilter, Released, Request, ShardCore, ShardHandle, Wait};
 
 /// Maximum number of holders, and of waiters, that [`Client::lock_info`] reports.
@@ -347,12 +348,18 @@ impl Client {
     /// Fails with [`Error::Lock`] if the lock is not granted or the session has ended, and with
     /// [`Error::InvalidArgument`] if the name, mode or lease is invalid.
     pub fn acquire(&self, name: &[u8], acquire: Acquire) -> Pending<Grant> {
-        self.request_lock(name, acquire, None)
+        self.request_lock(name, acquire, None, None)
     }
 
     /// Like [`Client::acquire`], with an id by which [`Client::cancel`] can cancel the wait.
     pub fn acquire_as(&self, id: AskId, name: &[u8], acquire: Acquire) -> Pending<Grant> {
-        self.request_lock(name, acquire, Some(id))
+        self.request_lock(name, acquire, Some(id), None)
+    }
+
+    /// Like [`Client::acquire_as`]. The grant's commit has a [receipt](crate::receipts) for the
+    /// request, if one is given.
+    pub fn acquire_for(&self, request: Option<RequestId>, id: AskId, name: &[u8], acquire: Acquire) -> Pending<Grant> {
+        self.request_lock(name, acquire, Some(id), request.map(Box::new))
     }
 
     /// Cancels a wait, which then fails with `TimedOut`.
@@ -366,7 +373,13 @@ impl Client {
         }
     }
 
-    fn request_lock(&self, name: &[u8], acquire: Acquire, id: Option<AskId>) -> Pending<Grant> {
+    fn request_lock(
+        &self,
+        name: &[u8],
+        acquire: Acquire,
+        id: Option<AskId>,
+        receipt: Option<Box<RequestId>>,
+    ) -> Pending<Grant> {
         let lease = acquire.lease.map(|lease| check_lease("a lease", lease)).transpose();
         let checked = self.check_lock(name, acquire.session);
         let checked = checked.and_then(|ttl_ms| check_mode(acquire.mode).and(lease).map(|lease_ms| (ttl_ms, lease_ms)));
@@ -375,7 +388,8 @@ impl Client {
             Err(error) => return Pending::ready(Err(error)),
         };
         let spec = LockSpec { session: acquire.session.id, mode: acquire.mode, lease_ms };
-        let (wait, level) = (acquire.wait, acquire.durability.unwrap_or(Durability::Sync));
+        let (wait, level) =
+            (acquire.wait, acquire.durability.filter(|_| receipt.is_none()).unwrap_or(Durability::Sync));
         let handle = self.handle_of_lock(name);
         if level != Durability::Sync {
             if let Err(error) = self.shared.root.record_unsynced_lease(max_hold_ms(ttl_ms, lease_ms)) {
@@ -388,16 +402,27 @@ impl Client {
                 return result;
             }
         }
-        self.submit_for_lock(name, |name, reply| LockRequest::Acquire { name, spec, wait, level, id, reply })
+        self.submit_for_lock(name, |name, reply| LockRequest::Acquire { name, spec, wait, level, id, receipt, reply })
     }
 
     /// Releases a lock. With a `durability` of `None` the engine's level applies.
     pub fn release(&self, lock: LockHandle<'_>, durability: Option<Durability>) -> Pending<Released> {
+        self.release_for(None, lock, durability)
+    }
+
+    /// Like [`Client::release`], with a receipt as in [`Client::acquire_for`].
+    #[inline]
+    pub fn release_for(
+        &self,
+        request: Option<RequestId>,
+        lock: LockHandle<'_>,
+        durability: Option<Durability>,
+    ) -> Pending<Released> {
         let (session, token, level) = (lock.session.id, lock.token, self.level_of(durability));
         if let Err(error) = self.check_lock(lock.name, lock.session) {
             return Pending::ready(Err(error));
         }
-        if level != Durability::Sync {
+        if level != Durability::Sync && request.is_none() {
             let handle = self.handle_of_lock(lock.name);
             let name = lock.name;
             let fast_path = self.try_fast_path(handle, |core, make_completer| {
@@ -407,11 +432,28 @@ impl Client {
                 return result;
             }
         }
-        self.submit_for_lock(lock.name, |name, reply| LockRequest::Release { name, session, token, level, reply })
+        self.submit_for_lock(lock.name, |name, reply| LockRequest::Release {
+            name,
+            session,
+            token,
+            level,
+            receipt: request.map(Box::new),
+            reply,
+        })
     }
 
     /// Converts an exclusive hold to a shared one without releasing the lock.
     pub fn downgrade(&self, lock: LockHandle<'_>, durability: Option<Durability>) -> Pending<Grant> {
+        self.downgrade_for(None, lock, durability)
+    }
+
+    /// Like [`Client::downgrade`], with a receipt as in [`Client::acquire_for`].
+    pub fn downgrade_for(
+        &self,
+        request: Option<RequestId>,
+        lock: LockHandle<'_>,
+        durability: Option<Durability>,
+    ) -> Pending<Grant> {
         let (session, token, level) = (lock.session.id, lock.token, self.level_of(durability));
         match self.check_lock(lock.name, lock.session) {
             Ok(_) => self.submit_for_lock(lock.name, |name, reply| LockRequest::Downgrade {
@@ -419,6 +461,7 @@ impl Client {
                 session,
                 token,
                 level,
+                receipt: request.map(Box::new),
                 reply,
             }),
             Err(error) => Pending::ready(Err(error)),

@@ -66,12 +66,8 @@ fn first_shard_dir(fs: &Arc<dyn Fs>) -> Result<Option<String>> {
     Ok(names.into_iter().find(|name| parse_shard_dir(name).is_some()))
 }
 
-/// Creates a database: the marker file, the shards, and last the superblock, which commits the
-/// creation.
-fn create_database(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, Superblock)> {
-    let fs = host.fs();
-    let shards = options.initial_shards(host.processor_count());
-    let superblock = Superblock {
+pub(super) fn new_superblock(host: &Arc<dyn Host>, shards: u16) -> Superblock {
+    Superblock {
         db_id: host.random_u64(),
         epoch: Epoch(1),
         ring_version: 1,
@@ -89,7 +85,15 @@ fn create_database(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFil
         set_backs: SetBacks::default(),
         has_segment_markers: true,
         is_replica: false,
-    };
+    }
+}
+
+/// Creates a database: the marker file, the shards, and last the superblock, which commits the
+/// creation.
+fn create_database(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFile, Superblock)> {
+    let fs = host.fs();
+    let shards = options.initial_shards(host.processor_count());
+    let superblock = new_superblock(host, shards);
     let marker = Path::new(CREATING_FILE);
     let io = |op, path: &Path, e| Error::io(op, fs.root().join(path), e);
     if !creation_was_interrupted(&fs)? {

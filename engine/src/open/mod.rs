@@ -9,6 +9,7 @@
 mod commit_outcomes;
 mod create;
 pub mod follower;
+pub mod placeholder;
 mod redo;
 pub mod reshard;
 mod reshard_steps;

@@ -136,6 +136,19 @@ impl<T: 'static> Poll<T> {
         self.call.map(|(found, _)| found)
     }
 
+    /// Runs `f` in the atomic operation that finds something.
+    pub fn when_found(self, f: impl Fn(&mut Tx<'_>, &T) + Send + Sync + 'static) -> Poll<T> {
+        let Call { keyspace, key, bytes, body } = self.call;
+        let call = Call::new((keyspace, key), bytes, move |tx| {
+            let (found, readiness) = body(tx)?;
+            if readiness == Readiness::Ready {
+                f(tx, &found);
+            }
+            Ok((found, readiness))
+        });
+        Poll { call, topic: self.topic }
+    }
+
     /// Like [`Call::map`].
     pub fn map<U: 'static>(self, f: impl Fn(T) -> U + Send + Sync + 'static) -> Poll<U> {
         Poll { call: self.call.map(move |(found, readiness)| (f(found), readiness)), topic: self.topic }

@@ -55,7 +55,7 @@ impl ShardCore {
                 return FastPath::Unavailable;
             }
         };
-        let Ok((commit, need)) = self.log_hold(lock_id, hold, level) else {
+        let Ok((commit, need)) = self.log_hold(lock_id, hold, level, None) else {
             self.locks.table_mut().remove_if_idle(lock_id);
             return FastPath::Unavailable;
         };
@@ -93,8 +93,8 @@ impl ShardCore {
             return FastPath::Unavailable;
         };
         let (logged, remaining) = match self.locks.table().decide_release(lock_id, session, token, now_ms) {
-            Ok(Release::Decremented(hold)) => (self.log_hold(lock_id, hold, level), Some(hold)),
-            Ok(Release::Removed) => (self.log_removal(lock_id, session, level), None),
+            Ok(Release::Decremented(hold)) => (self.log_hold(lock_id, hold, level, None), Some(hold)),
+            Ok(Release::Removed) => (self.log_removal(lock_id, session, level, None), None),
             Ok(Release::Expired) | Err(_) => return FastPath::Unavailable,
         };
         let Ok((commit, need)) = logged else { return FastPath::Unavailable };

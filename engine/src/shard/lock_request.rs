@@ -12,6 +12,8 @@ use corering_txn::lock::inspect::{LockInfo, Page};
 use corering_txn::lock::table::LockSpec;
 use corering_txn::lock::{AskId, Grant};
 
+use crate::receipts::RequestId;
+
 /// A predicate on lock names.
 pub type NameFilter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
@@ -40,6 +42,7 @@ pub enum LockRequest {
         wait: Wait,
         level: Durability,
         id: Option<AskId>,
+        receipt: Option<Box<RequestId>>,
         reply: Completer<Grant>,
     },
     /// Cancels a waiting request. The reply says whether it was in the wait queue.
@@ -54,6 +57,7 @@ pub enum LockRequest {
         session: SessionId,
         token: Option<FencingToken>,
         level: Durability,
+        receipt: Option<Box<RequestId>>,
         reply: Completer<Released>,
     },
     Downgrade {
@@ -61,6 +65,7 @@ pub enum LockRequest {
         session: SessionId,
         token: Option<FencingToken>,
         level: Durability,
+        receipt: Option<Box<RequestId>>,
         reply: Completer<Grant>,
     },
     Renew {

@@ -25,6 +25,7 @@ use super::call::Topic;
 use super::recover::OfflineShard;
 use super::refill_leases::RefillLeases;
 use super::tx::Tx;
+use crate::receipts::{Tag, find_tag};
 
 type Names = BTreeMap<Keyspace, BTreeSet<Vec<u8>>>;
 type Signals = BTreeMap<Arc<[u8]>, Vec<Arc<Event>>>;
@@ -33,6 +34,7 @@ type Signals = BTreeMap<Arc<[u8]>, Vec<Arc<Event>>>;
 pub(crate) struct ServiceState {
     has_leases: AtomicBool,
     tables: Mutex<Tables>,
+    receipt_tag: std::sync::OnceLock<Tag>,
 }
 
 #[derive(Default)]
@@ -62,6 +64,11 @@ impl Tables {
 }
 
 impl ServiceState {
+    /// The hash tag of the receipts on this shard.
+    pub fn receipt_tag(&self, ring: &corering_base::ring::Ring, shard: corering_base::ids::ShardId) -> &Tag {
+        self.receipt_tag.get_or_init(|| find_tag(ring, shard))
+    }
+
     fn update<T>(&self, f: impl FnOnce(&mut Tables) -> T) -> T {
         let mut tables = self.tables.lock();
         let result = f(&mut tables);

@@ -35,6 +35,7 @@ use super::long_values::AssembledValues;
 use super::range_deletes::OwnRangeDeletes;
 use super::service_state::ServiceState;
 use super::write_set::WriteSet;
+use crate::receipts::Receipt;
 use crate::write_batch::{Destination, WriteBatch};
 
 /// The context in which a program reads and writes atomically.
@@ -337,6 +338,19 @@ impl<'a> Tx<'a> {
     pub fn delete(&mut self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
         check_sizes(key, 0)?;
         self.write(OpRef { keyspace, key, change: Op::Delete })
+    }
+
+    /// Adds a receipt to this operation's commit. It does not count towards the size limit.
+    pub fn put_receipt(&mut self, receipt: &Receipt) {
+        let at = self.writes.iter().position(|writes| !writes.is_empty()).unwrap_or(0);
+        let key = receipt.key(self.shards[at].services.receipt_tag(self.context.ring, self.shards[at].shard));
+        let op = receipt.op(&key, self.now_ms());
+        self.writes[at].write(op);
+    }
+
+    /// Returns false if this operation has certainly changed nothing so far.
+    pub fn may_have_written(&self) -> bool {
+        self.opened.is_some() || self.range_deletes.is_some() || self.writes.iter().any(|writes| !writes.is_empty())
     }
 
     /// Applies all writes of a batch. `owner` owns the keys that it puts.

@@ -26,6 +26,7 @@ mod lost_segment;
 mod order;
 mod planted;
 mod range_deletes;
+mod receipts;
 #[path = "../support/register.rs"]
 mod register;
 mod replica_faults;

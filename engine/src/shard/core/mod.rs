@@ -54,6 +54,7 @@ use super::tx::{Tx, TxContext, TxShard};
 use super::view::ShardView;
 use super::write_set::WriteSet;
 use crate::eviction::meter::Meter;
+use crate::receipts::RECEIPTS;
 use crate::watch::feed::Feed;
 use crate::watch::hub::WatchHub;
 use crate::watch::listener::{Follower, ListenerNotification};
@@ -635,12 +636,12 @@ impl ShardCore {
 }
 
 /// Returns the class of log space that a write may use. Deletes, with their transaction's outcome
-/// record or their catalog entry, free space and are accepted when nothing else is. So are the
+/// record, receipt or catalog entry, free space and are accepted when nothing else is. So are the
 /// receives and acknowledgements that drain a queue, and a new limit for a cache.
 pub(super) fn space_class_of<'a>(mut ops: impl Iterator<Item = OpRef<'a>>) -> SpaceClass {
     let frees = ops.all(|op| {
         matches!(op.change, Op::Delete)
-            || matches!(op.keyspace, COMMIT_OUTCOMES | RANGE_TOMBSTONES | CATALOG | CACHE_LIMITS)
+            || matches!(op.keyspace, COMMIT_OUTCOMES | RANGE_TOMBSTONES | CATALOG | CACHE_LIMITS | RECEIPTS)
             || op.keyspace >= Keyspace::FIRST_INTERNAL && is_queue_bookkeeping(op)
     });
     if frees { SpaceClass::Reserve } else { SpaceClass::Ordinary }

@@ -14,6 +14,7 @@ use corering_lsm::{NewVersion, insert_all};
 use corering_wal::{AppendError, Appended, SpaceClass};
 
 use super::{IDLE_WRITE_NS, ShardCore, WriteRefusal, space_class_of};
+use crate::receipts::RECEIPTS;
 use crate::shard::commit_queue::LogWait;
 use crate::shard::evicting::check_cache_limits;
 use crate::shard::read_view::Look;
@@ -158,7 +159,8 @@ impl ShardCore {
             feed.record_commit(commit, ops.clone());
             feed.record_previous(commit, &self.view, &*self.clock);
         }
-        let is_indexed = |op: OpRef<'_>| op.keyspace >= Keyspace::FIRST_INTERNAL && op.keyspace != PAGES;
+        let is_indexed =
+            |op: OpRef<'_>| op.keyspace >= Keyspace::FIRST_INTERNAL && !matches!(op.keyspace, PAGES | RECEIPTS);
         if ops.clone().any(is_indexed) || self.view.services.has_leases() {
             self.apply_internal(commit, ops.clone());
         }

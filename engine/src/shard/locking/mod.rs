@@ -30,9 +30,10 @@ use super::lock_counts::LockCounts;
 use super::lock_request::{LockRequest, Released, Wait};
 use super::request::Reply;
 use super::waits::Waits;
+use crate::receipts::{Receipt, RequestId};
 
 /// The largest record that one lock operation logs.
-const RECORD_MAX: usize = 256 + LOCK_NAME_MAX;
+const RECORD_MAX: usize = 384 + LOCK_NAME_MAX;
 /// Maximum number of expired or orphaned holds and waits that one pass removes, and of waiters that
 /// it serves. Other requests run between passes.
 const BATCH_MAX: usize = 1024;
@@ -43,6 +44,7 @@ const LOG_FULL: Error = Error::Busy { queue: "shard log", limit: 1 };
 pub struct PendingGrant {
     reply: Completer<Grant>,
     level: Durability,
+    receipt: Option<Box<RequestId>>,
 }
 
 /// A shard's lock table and its deferred work.
@@ -196,8 +198,8 @@ impl ShardCore {
     fn dispatch_lock_request(&mut self, request: LockRequest) {
         let before = self.locks.next_due_ms();
         match request {
-            LockRequest::Acquire { name, spec, wait, level, id, reply } => {
-                self.acquire(&name, spec, wait, id, PendingGrant { reply, level })
+            LockRequest::Acquire { name, spec, wait, level, id, receipt, reply } => {
+                self.acquire(&name, spec, wait, id, PendingGrant { reply, level, receipt })
             }
             LockRequest::Cancel { name, session, id, reply } => {
                 let lock_id = self.locks.table.find(&name);
@@ -213,11 +215,11 @@ impl ShardCore {
                 }
                 self.defer_reply(move || reply.complete(Ok(lock_id.is_some())));
             }
-            LockRequest::Release { name, session, token, level, reply } => {
-                self.release_hold(&name, session, token, level, reply);
+            LockRequest::Release { name, session, token, level, receipt, reply } => {
+                self.release_hold(&name, session, token, level, receipt, reply);
             }
-            LockRequest::Downgrade { name, session, token, level, reply } => {
-                self.downgrade(&name, session, token, PendingGrant { reply, level });
+            LockRequest::Downgrade { name, session, token, level, receipt, reply } => {
+                self.downgrade(&name, session, token, PendingGrant { reply, level, receipt });
             }
             LockRequest::Renew { name, session, token, reply } => {
                 let now_ms = self.now_ms();
@@ -335,8 +337,8 @@ impl ShardCore {
 
     /// Logs a hold and inserts it into the table. Log space has been checked.
     fn grant(&mut self, lock_id: LockId, hold: NewHold, pending: PendingGrant) {
-        let PendingGrant { reply, level } = pending;
-        match self.log_hold(lock_id, hold, level) {
+        let PendingGrant { reply, level, receipt } = pending;
+        match self.log_hold(lock_id, hold, level, receipt) {
             Ok((commit, need)) => {
                 let token = hold.token.unwrap_or(FencingToken(commit.0));
                 let now_ms = self.now_ms();
@@ -372,6 +374,7 @@ impl ShardCore {
         lock_id: LockId,
         hold: NewHold,
         level: Durability,
+        receipt: Option<Box<RequestId>>,
     ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
         let value = StoredHold {
             mode: hold.mode,
@@ -382,7 +385,8 @@ impl ShardCore {
         }
         .encode();
         let change = Op::Put { kind: Kind::BYTES, expiry: Expiry::NEVER, value: &value };
-        self.log_change(lock_id, hold.session, change, level)
+        let receipt = receipt.map(|request| Receipt::of_lock(*request, hold.token, hold.count, false));
+        self.log_change(lock_id, hold.session, change, level, receipt.as_ref())
     }
 
     pub(super) fn log_removal(
@@ -390,8 +394,9 @@ impl ShardCore {
         lock_id: LockId,
         session: SessionId,
         level: Durability,
+        receipt: Option<&Receipt>,
     ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
-        self.log_change(lock_id, session, Op::Delete, level)
+        self.log_change(lock_id, session, Op::Delete, level, receipt)
     }
 
     fn log_change(
@@ -400,14 +405,30 @@ impl ShardCore {
         session: SessionId,
         change: Op<'_>,
         level: Durability,
+        receipt: Option<&Receipt>,
     ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
         // A new leader could not wait out a lock that was never replicated to it.
         let level = if self.log.is_replicated() { Durability::Sync } else { level };
         let mut key = std::mem::take(&mut self.locks.key);
         hold_key(self.locks.table.name(lock_id), session, &mut key);
-        let logged = self.write(std::iter::once(OpRef { keyspace: HOLDS, key: &key, change }), level);
+        let op = OpRef { keyspace: HOLDS, key: &key, change };
+        let logged = match receipt.filter(|_| !planted(Canary::OmitLockReceipt)) {
+            None => self.write(std::iter::once(op), level),
+            Some(receipt) => self.write_with_receipt(op, receipt, level),
+        };
         self.locks.key = key;
         logged
+    }
+
+    #[inline(never)]
+    fn write_with_receipt(
+        &mut self,
+        op: OpRef<'_>,
+        receipt: &Receipt,
+        level: Durability,
+    ) -> std::result::Result<(CommitTs, LogWait), WriteRefusal> {
+        let key = receipt.key(self.view.services.receipt_tag(&self.ring, self.view.id));
+        self.write([op, receipt.op(&key, self.clock.wall_ms())].into_iter(), level)
     }
 
     fn release_hold(
@@ -416,6 +437,7 @@ impl ShardCore {
         session: SessionId,
         token: Option<FencingToken>,
         level: Durability,
+        receipt: Option<Box<RequestId>>,
         reply: Completer<Released>,
     ) {
         let now_ms = self.now_ms();
@@ -424,14 +446,15 @@ impl ShardCore {
             .and_then(|lock_id| Ok((lock_id, self.locks.table.decide_release(lock_id, session, token, now_ms)?)));
         let (lock_id, logged, released) = match decided {
             Ok((lock_id, Release::Decremented(hold))) => {
-                let logged = self.log_hold(lock_id, hold, level);
+                let logged = self.log_hold(lock_id, hold, level, receipt);
                 if logged.is_ok() {
                     self.locks.table.update_hold(lock_id, session, hold.mode, hold.count);
                 }
                 (lock_id, logged, Released { count: hold.count, expired: false })
             }
             Ok((lock_id, gone @ (Release::Removed | Release::Expired))) => {
-                let logged = self.log_removal(lock_id, session, level);
+                let receipt = receipt.map(|request| Receipt::of_lock(*request, None, 0, gone == Release::Expired));
+                let logged = self.log_removal(lock_id, session, level, receipt.as_ref());
                 if logged.is_ok() {
                     self.locks.table.remove(lock_id, session);
                     self.locks.counts.expired += u64::from(gone == Release::Expired);
@@ -464,8 +487,8 @@ impl ShardCore {
             Ok(decided) => decided,
             Err(refusal) => return self.refuse_lock_request(pending, refusal),
         };
-        let PendingGrant { reply, level } = pending;
-        match self.log_hold(lock_id, hold, level) {
+        let PendingGrant { reply, level, receipt } = pending;
+        match self.log_hold(lock_id, hold, level, receipt) {
             Ok((commit, need)) => {
                 self.locks.table.update_hold(lock_id, session, hold.mode, hold.count);
                 let token = hold.token.expect("an existing hold has a token");

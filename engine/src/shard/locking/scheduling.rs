@@ -179,7 +179,7 @@ impl ShardCore {
     /// has no space.
     fn remove_hold(&mut self, lock_id: LockId, session: SessionId) -> bool {
         let logged = match self.check_capacity(RECORD_MAX, SpaceClass::Reserve) {
-            Ok(()) => self.log_removal(lock_id, session, Durability::None).ok(),
+            Ok(()) => self.log_removal(lock_id, session, Durability::None, None).ok(),
             Err(_) => None,
         };
         let Some((commit, need)) = logged else {
