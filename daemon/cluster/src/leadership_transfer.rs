@@ -1,6 +1,6 @@
 //! Leadership transfer without errors for clients.
 //!
-//! Guards: clients get their replies and are disconnected before the transfer starts. During a
+//! Guards: the running commands are answered before the transfer starts. During a
 //! transfer the leader has no lease and accepts no proposals, so it would reject their reads and
 //! leave the outcome of their writes unknown.
 
@@ -16,8 +16,7 @@ use super::node_info::is_drained;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Replies to the requests that this node has accepted and disconnects the clients. The node serves
-/// no more clients in this term.
+/// Finishes the running commands. The engine runs no others in this term.
 pub type ReleaseClients = Box<dyn FnOnce() + Send>;
 
 /// The other voters that responded within half of `failover`. Raft transfers leadership to no other

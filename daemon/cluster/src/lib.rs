@@ -4,7 +4,7 @@
 //! Guards: only members talk to each other, authenticated by key or by a proof of membership.
 //! Others may only join or send operator commands, with an invitation or the shared secret. All
 //! traffic is encrypted (TLS 1.3).
-//! Leaves to `server/`: serving clients at the leader, and relaying them at a follower.
+//! Leaves to `server/`: serving clients.
 
 #![deny(unsafe_code)]
 
@@ -14,6 +14,7 @@ pub mod chaos;
 mod chunks;
 pub mod control;
 pub mod drain;
+pub mod forwarding;
 mod handshakes;
 mod health;
 pub mod identity;

@@ -96,13 +96,14 @@ pub struct Node {
     pub operator_lock: Mutex<()>,
     /// The local addresses of the relay's connections to the leader.
     pub relayed: Mutex<HashSet<String>>,
+    pub link_handler: std::sync::OnceLock<super::forwarding::LinkHandler>,
     pub(super) control: ControlSender,
     is_removed: AtomicBool,
     /// Snapshots that this node is sending, with the number and the client address of each
     /// receiver.
     transfers: Mutex<Vec<(NodeId, String, Weak<SnapshotTransfer>)>>,
     this: Weak<Node>,
-    machine: Arc<Machine>,
+    pub machine: Arc<Machine>,
     signals: Arc<NodeSignals>,
     /// A client of the engine, while this process serves clients.
     client: Mutex<Option<Client>>,
@@ -217,6 +218,7 @@ impl Node {
             chaos,
             operator_lock: Mutex::default(),
             relayed: Mutex::default(),
+            link_handler: Default::default(),
             control: own_control,
             is_removed: AtomicBool::new(false),
             transfers: Mutex::default(),

@@ -22,6 +22,7 @@ use super::cell::Response;
 use super::context::CommandContext;
 use super::errors::CommandError;
 use super::operation::{Notification, rollback_error};
+use super::receipts::ReceiptOrder;
 use super::services::Audience;
 use super::watched::WatchedKey;
 use super::work::PreparedCommand;
@@ -170,11 +171,20 @@ impl CommandContext {
     }
 
     /// Commits the script's writes. Returns false, without any effect, if something that it read
-    /// has changed.
-    pub async fn commit_script(&self, attempt: ScriptAttempt) -> Result<bool, CommandError> {
+    /// has changed. `result` returns what its receipt stores.
+    pub async fn commit_script(
+        &self,
+        attempt: ScriptAttempt,
+        result: impl FnOnce(ReceiptOrder) -> Vec<u8>,
+    ) -> Result<bool, CommandError> {
         let ScriptAttempt {
             mut shards, guards, watched, full_scan_ts, mut draft, mut notifications, publishes, ..
         } = attempt;
+        let order = self.receipt.map(|order| ReceiptOrder { is_required: order.is_required || publishes, ..order });
+        let receipt = order.map(|order| (order, result(order)));
+        if shards.is_empty() && order.is_some_and(|order| order.is_required) {
+            shards.push(ShardId(0));
+        }
         if shards.is_empty() {
             if publishes {
                 self.services.reserve_slot().publish(notifications);
@@ -204,6 +214,9 @@ impl CommandContext {
                 }
             }
             tx.resume_open(&mut draft);
+            if let Some((order, result)) = &receipt {
+                order.store(tx, || result.clone());
+            }
             let ready_keys = ready_keys.iter().map(|(keyspace, key)| Notification::key_ready(*keyspace, key)).collect();
             Ok(Some(services.serve(tx, &mut Vec::new(), ready_keys, notifies)))
         };

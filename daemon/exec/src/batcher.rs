@@ -35,6 +35,7 @@ use super::batch_ops::{BatchOp, BatchOps};
 use super::cell::Response;
 use super::lookups::Lookups;
 use super::operation::Notification;
+use super::receipts::{self, ReceiptOrder};
 use super::services::KeyspaceServices;
 use super::shard_set::ShardSet;
 use super::write_budget::WriteBudget;
@@ -85,8 +86,9 @@ impl Batcher {
         client: Client,
         executor: Rc<dyn Executor>,
         lookups: Arc<Lookups>,
+        threads: u16,
     ) -> Batcher {
-        let write_budget = WriteBudget::new(services.settings().inbox_len, client.shard_count());
+        let write_budget = WriteBudget::new(services.settings().inbox_len, threads);
         Batcher {
             services,
             client,
@@ -142,6 +144,8 @@ struct PendingBatch {
     keys: HashTable<BatchKey>,
     options: WriteOptions,
     notifications: Vec<Notification>,
+    /// The commands that need receipts, with their indexes in `ops`.
+    orders: Vec<(ReceiptOrder, Option<usize>)>,
     outcome: Rc<BatchOutcome>,
 }
 
@@ -149,10 +153,21 @@ impl PendingBatch {
     /// Submits the batch. If keyspace notifications are on, its events get a position in the
     /// notification order.
     fn run(self, client: &Client, services: Arc<KeyspaceServices>, notifies: bool) -> Pending<Vec<Response>> {
-        let PendingBatch { placement, shards, mut puts, has_duplicates, mut ops, key, options, notifications, .. } =
-            self;
+        let PendingBatch {
+            placement,
+            shards,
+            mut puts,
+            has_duplicates,
+            mut ops,
+            key,
+            options,
+            notifications,
+            orders,
+            ..
+        } = self;
         let is_single_shard = placement != Placement::Several;
-        if !notifies && is_single_shard && key.is_none() && !services.blocked_clients.has_waiters() {
+        if !notifies && is_single_shard && key.is_none() && orders.is_empty() && !services.blocked_clients.has_waiters()
+        {
             if !has_duplicates {
                 puts.promise_distinct_keys();
             }
@@ -174,6 +189,7 @@ impl PendingBatch {
                 // sees it.
                 services.serve_next(tx, &mut seen, notifications, &mut outbox);
             });
+            receipts::store_batch(tx, &orders, &responses);
             Ok((responses, outbox))
         };
         let done = match (placement, key) {
@@ -468,6 +484,13 @@ impl Batcher {
         })
     }
 
+    /// Makes the batch store the reply of the command that was just added.
+    pub fn order_receipt(&self, ticket: &BatchTicket, order: ReceiptOrder) {
+        let mut batches = self.batches.borrow_mut();
+        let batch = batches.iter_mut().rfind(|batch| Rc::ptr_eq(&batch.outcome, &ticket.outcome));
+        batch.expect("the batch has not been submitted").orders.push((order, ticket.op_index));
+    }
+
     fn add_entry(
         self: &Rc<Self>,
         entry: BatchEntry<'_>,
@@ -494,6 +517,7 @@ impl Batcher {
                 keys: self.spare_keys.borrow_mut().pop().unwrap_or_default(),
                 options,
                 notifications: Vec::new(),
+                orders: Vec::new(),
                 outcome: Rc::default(),
             });
             batches.len() - 1

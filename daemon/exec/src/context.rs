@@ -6,6 +6,7 @@ use corering_engine::{Client, Expiry, Keyspace, SessionKey, ShardId, WriteOption
 use corering_resp::{Protocol, ReplyFormat};
 
 use super::cursors::Cursors;
+use super::receipts::ReceiptOrder;
 use super::services::KeyspaceServices;
 use crate::config::Settings;
 
@@ -22,6 +23,8 @@ pub struct CommandContext {
     pub is_script: bool,
     /// The lock session that commands use unless they name another.
     pub lock_session: Option<SessionKey>,
+    /// Set if the current command may be sent again after a failover.
+    pub receipt: Option<ReceiptOrder>,
 }
 
 impl CommandContext {

@@ -89,7 +89,14 @@ impl CommandContext {
             // other guards.
             keys.extend(guards.first().map(|guard| guard.name.clone()));
         }
+        if keys.is_empty() && self.receipt.is_some_and(|order| order.is_required) {
+            // Any shard can store the receipt.
+            keys.push(Vec::new());
+        }
         if !keys.is_empty() || all_keys {
+            let receipt = self.receipt.map(|order| {
+                (order, Vec::from_iter(results.iter().map(|result| Some(order.encode_exec_result(result.as_ref()?)))))
+            });
             let (services, notifies) = (Arc::clone(&self.services), self.notifies());
             let mut keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
             let extra_keys = services.blocked_clients.extra_keys(self.keyspace(), &keys);
@@ -120,6 +127,9 @@ impl CommandContext {
                     if is_last {
                         break;
                     }
+                }
+                if let Some((order, known)) = &receipt {
+                    order.store_exec(tx, known, &op_responses);
                 }
                 // Blocked clients see only the state after all commands.
                 Ok(Ok(Some((op_responses, services.serve(tx, &mut Vec::new(), notifications, notifies)))))

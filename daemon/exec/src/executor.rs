@@ -69,6 +69,15 @@ struct SubmitOptions {
     may_unblock: bool,
 }
 
+/// Whether the work would take a shortcut that cannot write a receipt.
+fn would_skip_receipt(work: &Work<'_>, batch_bytes: Option<usize>) -> bool {
+    match work.kind {
+        WorkKind::Put(..) => batch_bytes.is_none(),
+        WorkKind::Delete => true,
+        _ => work.is_read_only() && !work.keys.all().is_empty(),
+    }
+}
+
 impl CommandExecutor {
     pub fn new(ctx: CommandContext, batcher: Rc<Batcher>) -> CommandExecutor {
         CommandExecutor {
@@ -165,6 +174,10 @@ impl CommandExecutor {
     /// Runs or starts a command's work. The work is passed by reference, to avoid a move for each
     /// command.
     pub fn run(&mut self, work: &mut Work<'_>, batch_bytes: Option<usize>) -> Result<Progress, CommandError> {
+        if self.ctx.receipt.is_some() && would_skip_receipt(work, batch_bytes) {
+            self.run_as_op(work, batch_bytes);
+            return Ok(Progress::Finished);
+        }
         let key = work.keys.first();
         match &mut work.kind {
             WorkKind::Put(value, expiry) => {
@@ -239,7 +252,7 @@ impl CommandExecutor {
         let submit_options = SubmitOptions {
             batch_bytes,
             shares_key: work.shares_key || is_read_only,
-            is_read_only,
+            is_read_only: is_read_only && self.ctx.receipt.is_none(),
             may_unblock: work.may_unblock,
         };
         let update = match work.kind {
@@ -390,6 +403,9 @@ impl CommandExecutor {
         if let (Some(len), [key]) = (submit_options.batch_bytes, keys) {
             return self.batch_op(key, len, bytes, submit_options, BatchOp::Closure(op));
         }
+        if let Some(order) = self.ctx.receipt {
+            op = order.wrap(op);
+        }
         let (keyspace, blocked_clients) = (self.ctx.keyspace, &self.ctx.services.blocked_clients);
         if submit_options.may_unblock
             || self.ctx.notifies()
@@ -426,6 +442,9 @@ impl CommandExecutor {
 
     /// Runs an operation over all keys. It may add elements for blocked clients.
     pub fn run_over_all_keys(&self, guards: Vec<Guard>, mut op: Operation) -> Pending<Response> {
+        if let Some(order) = self.ctx.receipt {
+            op = order.wrap(op);
+        }
         let (services, notifies, options) =
             (Arc::clone(&self.ctx.services), self.ctx.notifies(), self.ctx.write_options(Expiry::NEVER));
         let op = move |tx: &mut Tx<'_>| {
@@ -506,6 +525,9 @@ impl CommandExecutor {
             op,
         );
         self.batching.record_batched(ticket.splits_batch);
+        if let Some(order) = self.ctx.receipt {
+            self.batcher.order_receipt(&ticket, order);
+        }
         let shard = ticket.placement.shard_of(key, &self.ctx.client);
         self.queue_reply(shard, PendingReply::Batched(ticket), bytes);
     }
@@ -518,6 +540,9 @@ impl CommandExecutor {
         let (ticket, bytes) =
             self.batcher.add_puts(keyspace, pairs.clone(), self.output.predecessors(), expiry, options, notifications);
         self.batching.record_batched(ticket.splits_batch);
+        if let Some(order) = self.ctx.receipt {
+            self.batcher.order_receipt(&ticket, order);
+        }
         match ticket.placement {
             Placement::One(shard) => self.queue_reply(shard, PendingReply::Batched(ticket), bytes),
             Placement::Several => {

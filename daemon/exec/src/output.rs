@@ -285,6 +285,11 @@ impl OutputQueue {
         std::mem::take(&mut self.ready)
     }
 
+    /// Discards the bytes to send after the first `len`.
+    pub fn truncate_ready(&mut self, len: usize) {
+        self.ready.truncate(len);
+    }
+
     pub fn restore(&mut self, mut buffer: Vec<u8>) {
         if self.ready.is_empty() && buffer.capacity() <= IDLE_CAPACITY_MAX {
             buffer.clear();

@@ -43,12 +43,16 @@ pub trait Host: Send + Sync {
     fn report_error(&self, error: &Error);
 }
 
+struct LiveSettings {
+    current: ArcSwap<Settings>,
+    /// Incremented when the settings are replaced. Cheaper to read than the settings.
+    version: AtomicU64,
+}
+
 /// The state that the key commands of all connections share.
 pub struct KeyspaceServices {
-    host: Box<dyn Host>,
-    settings: ArcSwap<Settings>,
-    /// Incremented when the settings are replaced. Cheaper to read than the settings.
-    settings_version: AtomicU64,
+    host: Arc<dyn Host>,
+    settings: Arc<LiveSettings>,
     pub blocked_clients: Arc<BlockedClients>,
     pub sequencer: NotificationSequencer,
     pub expiries: Arc<ExpiryTracker>,
@@ -67,11 +71,21 @@ pub struct KeyspaceServices {
 
 impl KeyspaceServices {
     pub fn new(host: Box<dyn Host>, settings: Settings) -> KeyspaceServices {
-        let memory = usize::try_from(settings.memory.unwrap_or_else(|| cgroup::memory() / 2)).unwrap_or(usize::MAX);
+        let settings = LiveSettings { current: ArcSwap::from_pointee(settings), version: AtomicU64::new(0) };
+        KeyspaceServices::with(host.into(), Arc::new(settings), Instant::now())
+    }
+
+    /// Returns the services for another engine of the same server. They share its settings and clock.
+    pub fn for_new_engine(&self) -> KeyspaceServices {
+        KeyspaceServices::with(Arc::clone(&self.host), Arc::clone(&self.settings), self.started)
+    }
+
+    fn with(host: Arc<dyn Host>, settings: Arc<LiveSettings>, started: Instant) -> KeyspaceServices {
+        let memory = usize::try_from(settings.current.load().memory.unwrap_or_else(|| cgroup::memory() / 2))
+            .unwrap_or(usize::MAX);
         KeyspaceServices {
             host,
-            settings: ArcSwap::from_pointee(settings),
-            settings_version: AtomicU64::new(0),
+            settings,
             blocked_clients: Arc::default(),
             sequencer: NotificationSequencer::default(),
             // The larger share: a key that does not fit may expire without an event, whereas a hash
@@ -83,29 +97,29 @@ impl KeyspaceServices {
             ages: KeyAges::default(),
             field_expiry: FieldExpiry::new(memory / 16),
             eviction_settings: Mutex::default(),
-            started: Instant::now(),
+            started,
             stopping: AtomicBool::new(false),
         }
     }
 
     pub fn settings(&self) -> arc_swap::Guard<Arc<Settings>> {
-        self.settings.load()
+        self.settings.current.load()
     }
 
     pub fn set_settings(&self, settings: Settings) {
-        self.settings.store(Arc::new(settings));
-        self.settings_version.fetch_add(1, Ordering::Release);
+        self.settings.current.store(Arc::new(settings));
+        self.settings.version.fetch_add(1, Ordering::Release);
     }
 
     /// Replaces the settings atomically. `change` is called again if another change comes first.
     pub fn update_settings(&self, change: impl Fn(&Settings) -> Settings) {
-        self.settings.rcu(|current| change(current));
-        self.settings_version.fetch_add(1, Ordering::Release);
+        self.settings.current.rcu(|current| change(current));
+        self.settings.version.fetch_add(1, Ordering::Release);
     }
 
     /// Settings loaded after this call are at least as new as the returned version.
     pub fn settings_version(&self) -> u64 {
-        self.settings_version.load(Ordering::Acquire)
+        self.settings.version.load(Ordering::Acquire)
     }
 
     /// Nanoseconds since the start.
@@ -119,11 +133,11 @@ impl KeyspaceServices {
     }
 
     pub fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Acquire)
+        self.stopping.load(Ordering::SeqCst)
     }
 
     pub fn begin_stop(&self) {
-        self.stopping.store(true, Ordering::Release);
+        self.stopping.store(true, Ordering::SeqCst);
     }
 
     pub fn has_no_subscribers(&self) -> bool {

@@ -14,12 +14,12 @@ pub type Summarize = fn(&KeyView<'_>) -> Option<Vec<u8>>;
 /// A key that must not have changed.
 #[derive(Clone, Debug)]
 pub struct WatchedKey {
-    keyspace: Keyspace,
-    key: Vec<u8>,
+    pub keyspace: Keyspace,
+    pub key: Vec<u8>,
     /// The value's version. `None` if the key did not exist or had expired.
-    version: Option<CommitTs>,
-    last_change: CommitTs,
-    summary: Option<(Summarize, Vec<u8>)>,
+    pub version: Option<CommitTs>,
+    pub last_change: CommitTs,
+    pub summary: Option<(Summarize, Vec<u8>)>,
 }
 
 impl WatchedKey {

@@ -37,6 +37,17 @@ pub fn admit(session: &Session, entry: &CommandEntry, request: Request<'_>, orig
     admit_by_rules(session, entry, request, origin)
 }
 
+/// Checks a request before it is passed to the leader, which admits it again when it runs.
+#[inline]
+pub fn may_forward(session: &Session, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
+    if session.login().may_do_all() {
+        return Ok(());
+    }
+    admit_one(session, entry, request, Origin::Request)?;
+    guard::inner_command(entry, request)
+        .map_or(Ok(()), |(inner, rest)| admit_one(session, inner, rest, Origin::Request))
+}
+
 #[inline(never)]
 fn admit_by_rules(session: &Session, entry: &CommandEntry, request: Request<'_>, origin: Origin) -> CommandResult {
     admit_one(session, entry, request, origin)?;

@@ -16,6 +16,7 @@ mod key_audit;
 pub mod lock;
 pub mod migrate;
 pub mod permissions;
+pub mod route;
 pub mod run;
 pub mod script;
 pub mod script_scheduler;

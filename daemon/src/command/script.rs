@@ -10,6 +10,7 @@ use std::sync::Arc;
 use corering_engine::runtime::LocalFuture;
 use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::receipts::storable;
 use corering_exec::services::Audience;
 use corering_lua as script;
 use corering_lua::{
@@ -286,6 +287,14 @@ fn declared(session: &Session, entry: &CommandEntry, request: Request<'_>) -> Re
     }
 }
 
+/// Caches the script of an EVAL that another node will run.
+pub fn remember(session: &Session, request: Request<'_>) {
+    if session.scripts().get(&Sha::of(request.arg(1))).is_none() {
+        // The other node reports any error.
+        let _ = PreparedScript::from_source(session, request, false);
+    }
+}
+
 /// Whether a command runs a script.
 pub fn runs_script(entry: &CommandEntry) -> bool {
     entry.command.group == CommandGroup::Scripting && !entry.command.keys.is_empty()
@@ -374,7 +383,7 @@ pub(super) async fn execute(session: &mut Session, request: Request<'_>, prepare
             }
             AttemptResult::Failed(error) => return Err(error),
         };
-        if !session.ctx().commit_script(attempt).await? {
+        if !session.ctx().commit_script(attempt, |_| storable(&reply).to_vec()).await? {
             scheduler.record_conflict(session).await;
             continue;
         }

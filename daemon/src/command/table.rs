@@ -9,6 +9,7 @@ use hashbrown::DefaultHashBuilder;
 
 use crate::command::cache_rules::ReadKeys;
 use crate::command::families;
+use crate::command::route::Route;
 use crate::command::spec::Command;
 
 /// Maps lower-case names to entries. It is consulted for each request.
@@ -24,6 +25,7 @@ pub struct CommandEntry {
     /// Its index in [`CommandTable::names`].
     pub index: u32,
     pub read_keys: ReadKeys,
+    pub route: Route,
 }
 
 pub struct CommandTable {
@@ -56,7 +58,15 @@ impl CommandTable {
             .map(|sub| (sub.name.as_bytes(), CommandTable::build_entry(sub, Some(command.name), names)))
             .collect();
         let read_keys = ReadKeys::of(command, parent.unwrap_or(command.name));
-        CommandEntry { command, full_name, upper: command.name.to_ascii_uppercase(), subcommands, index, read_keys }
+        CommandEntry {
+            route: Route::of(command, &full_name),
+            command,
+            full_name,
+            upper: command.name.to_ascii_uppercase(),
+            subcommands,
+            index,
+            read_keys,
+        }
     }
 }
 

@@ -81,6 +81,20 @@ impl Session {
         Ok(())
     }
 
+    /// Enables tracking at a new leader, which does not know what the client has read.
+    pub(super) async fn resume_tracking(&mut self, mode: TrackingOptions) {
+        // A CLIENT CACHING may have been lost. It is harmless to track one read too many.
+        let scope = Cell::new(if mode.opt_in { OverrideScope::Next } else { OverrideScope::Unset });
+        let (tracker, started) = self.shared().tracking.enable(&self.connection.info, mode, &self.server.client);
+        // If this fails, leadership is lost again and the session will move on.
+        let _ = started.await;
+        // A target that has not arrived yet empties its cache when it does.
+        if tracker.mode.redirect == 0 || self.registry().find(tracker.mode.redirect).is_some() {
+            self.shared().tracking.invalidate(&tracker, None, &[]);
+        }
+        self.set_caching(Some(Caching { tracker, scope }));
+    }
+
     /// Invalidates `keys` again after the reply to a blocking read, because their first
     /// invalidation was sent before that reply.
     pub fn invalidate_again(&self, keys: &[&[u8]]) {

@@ -21,7 +21,7 @@ impl Shared {
     /// Those that may not continue are closed.
     pub fn change_users<T, E>(&self, change: impl FnOnce(&mut Users) -> Result<T, E>) -> Result<T, E> {
         let changed = self.accounts.change(change)?;
-        for client in self.registry.all() {
+        for client in self.registry.all_with_forwarded() {
             client.rights.refresh(&self.accounts);
             client.mailbox.wake();
         }
@@ -31,12 +31,13 @@ impl Shared {
     /// Changes the settings for all connections. `change` may be called more than once.
     pub fn change_settings(&self, change: impl Fn(&Settings) -> Settings) {
         self.services.update_settings(change);
+        let Some(serving) = self.latest.lock().upgrade().filter(|latest| !latest.services.is_stopping()) else {
+            return;
+        };
         if !self.services.settings().notify_keyspace_events.notifies_expired() {
-            self.services.expiries.clear(None);
+            serving.services.expiries.clear(None);
         }
-        if !self.services.is_stopping() {
-            self.services.configure_eviction(&self.engine.client());
-        }
+        serving.services.configure_eviction(&serving.engine.client());
     }
 
     fn apply_scripts(&self, update: &Update<'_>) {

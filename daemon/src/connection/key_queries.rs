@@ -14,6 +14,9 @@ use super::session::Session;
 impl Session {
     /// The key count of each database, if the engine currently knows it.
     pub async fn exact_key_counts(&self) -> Result<Option<Vec<KeyCount>>, CommandError> {
+        if self.shared().is_follower() {
+            return Ok(Some(Vec::new()));
+        }
         Ok(self.client().key_counts().await?)
     }
 

@@ -54,6 +54,10 @@ impl LockSessions {
         self.owners.lock().insert(session, client);
     }
 
+    pub fn is_owner(&self, session: SessionId, client: u64) -> bool {
+        self.owners.lock().get(&session) == Some(&client)
+    }
+
     /// Called when a connection closes. Returns whether it owned the session.
     pub fn disown(&self, session: SessionId, client: u64) -> bool {
         let mut owners = self.owners.lock();

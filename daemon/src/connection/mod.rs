@@ -3,6 +3,7 @@
 
 pub mod caching;
 mod catalog;
+pub mod forwarding;
 pub mod handle;
 mod key_queries;
 mod lock_binding;

@@ -56,10 +56,14 @@ impl Session {
     /// Ends the transaction and returns its commands and watched keys. No key is watched
     /// afterwards.
     pub fn end_multi(&mut self) -> Option<(MultiQueue, Vec<WatchedKey>)> {
-        let queue = self.queue.take()?;
-        self.info().set_queued(None);
+        let queue = self.take_queue()?;
         self.info().set_watched_keys(0);
         Some((queue, std::mem::take(&mut self.watched)))
+    }
+
+    /// Ends the transaction and returns its commands. The keys stay watched.
+    pub fn take_queue(&mut self) -> Option<MultiQueue> {
+        self.queue.take().inspect(|_| self.info().set_queued(None))
     }
 
     pub fn unwatch(&mut self) {

@@ -37,6 +37,12 @@ impl ClientFlags {
     pub const MONITOR: ClientFlags = ClientFlags(256);
     /// The client's SCRIPT DEBUG was refused, so its next script will be refused too.
     pub const WANTS_DEBUGGER: ClientFlags = ClientFlags(1 << 16);
+    /// The client is connected to another node, which forwards its commands.
+    pub const FORWARDED: ClientFlags = ClientFlags(1 << 17);
+    /// The client has a session at the node that leads now.
+    pub const LINKED: ClientFlags = ClientFlags(1 << 18);
+    /// Another client has redirected its invalidations to this one.
+    pub const REDIRECT_TARGET: ClientFlags = ClientFlags(1 << 19);
 }
 
 /// The names that a client has set.
@@ -142,6 +148,12 @@ impl ClientInfo {
     /// Records the thread that now serves the connection.
     pub fn set_thread(&self, thread: ShardId) {
         self.thread.store(thread.0, Ordering::Relaxed);
+    }
+
+    /// Makes the connection's task end. See also [`Registry::kill`].
+    pub fn kill(&self) {
+        self.killed.store(true, Ordering::Release);
+        self.mailbox.wake();
     }
 
     pub fn is_killed(&self) -> bool {
@@ -367,8 +379,27 @@ impl Registry {
             self.count.fetch_sub(1, Ordering::Relaxed);
             return None;
         }
-        let info = Arc::new(ClientInfo {
-            id: self.last_id.fetch_add(1, Ordering::Relaxed) + 1,
+        let info = self.new_client(self.last_id.fetch_add(1, Ordering::Relaxed) + 1, thread, addr, laddr, now_ms);
+        self.stripe_of(info.id).lock().insert(info.id, Arc::clone(&info));
+        Some(info)
+    }
+
+    /// Registers the client of another node, unless it is still registered. It does not count as a
+    /// connection.
+    pub fn register_forwarded(&self, info: &Arc<ClientInfo>) -> bool {
+        info.set(ClientFlags::FORWARDED, true);
+        Arc::ptr_eq(self.stripe_of(info.id).lock().entry(info.id).or_insert_with(|| Arc::clone(info)), info)
+    }
+
+    /// Gives later connections ids above this one.
+    pub fn skip_ids_to(&self, id: u64) {
+        self.last_id.fetch_max(id, Ordering::Relaxed);
+    }
+
+    /// Creates a client that is not registered.
+    pub fn new_client(&self, id: u64, thread: ShardId, addr: String, laddr: String, now_ms: u64) -> Arc<ClientInfo> {
+        Arc::new(ClientInfo {
+            id,
             thread: AtomicU16::new(thread.0),
             addr,
             laddr,
@@ -395,19 +426,22 @@ impl Registry {
             queued_bytes: AtomicUsize::new(0),
             mailbox: Mailbox::default(),
             rights: LivePermissions::default(),
-        });
-        self.stripe_of(info.id).lock().insert(info.id, Arc::clone(&info));
-        Some(info)
+        })
     }
 
     pub fn unregister(&self, info: &ClientInfo) {
-        if self.stripe_of(info.id).lock().remove(&info.id).is_some() {
+        if self.stripe_of(info.id).lock().remove(&info.id).is_some() && !info.has(ClientFlags::FORWARDED) {
             self.count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
     /// All connections that were not killed, in no particular order.
     pub fn all(&self) -> Vec<Arc<ClientInfo>> {
+        self.all_with_forwarded().into_iter().filter(|client| !client.has(ClientFlags::FORWARDED)).collect()
+    }
+
+    /// Like [`Registry::all`], with the clients that other nodes forward.
+    pub fn all_with_forwarded(&self) -> Vec<Arc<ClientInfo>> {
         let alive = |client: &&Arc<ClientInfo>| !client.is_killed();
         self.stripes
             .iter()
@@ -422,8 +456,7 @@ impl Registry {
 
     /// Kills a connection. It is unlisted at once, and its socket is closed soon.
     pub fn kill(&self, info: &ClientInfo) {
-        info.killed.store(true, Ordering::Release);
-        info.mailbox.wake();
+        info.kill();
         self.wake_thread(ShardId(info.thread.load(Ordering::Relaxed)));
     }
 

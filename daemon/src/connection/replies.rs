@@ -43,6 +43,8 @@ enum WaitEvent<T> {
     /// `None` at the end of the stream.
     Bytes(Option<Vec<u8>>),
     Mail,
+    /// The command had no effect before this time.
+    StillBlocked(u64),
 }
 
 /// The peer has disconnected. This error is never sent.
@@ -147,6 +149,9 @@ impl Session {
 
     /// Sends the ready output. If the peer has disconnected, the output is dropped.
     pub async fn send(&mut self) {
+        if self.attempt.is_running && Box::pin(self.hold_output()).await {
+            return;
+        }
         let ready = self.executor.output.take_ready();
         if ready.is_empty() || self.disconnected {
             self.executor.output.restore(Vec::new());
@@ -215,8 +220,8 @@ impl Session {
     pub async fn send_messages(&mut self) {
         loop {
             let all = self.take_messages(SEND_BYTES_MAX);
-            self.send().await;
-            if all || self.disconnected || self.info().is_killed() {
+            self.deliver().await;
+            if all || self.attempt.is_lost() || self.disconnected || self.info().is_killed() {
                 return;
             }
         }
@@ -238,11 +243,15 @@ impl Session {
     /// the connection must close, or the user has lost the permission for the request. The caller
     /// then writes no reply.
     pub async fn wait_blocked<F: Future + Unpin>(&mut self, result: &mut F) -> Option<F::Output> {
-        self.send().await;
         let connection = Rc::clone(&self.connection);
         let blocked = &Rc::clone(&self.server).shared.blocked;
-        blocked.fetch_add(1, Ordering::Relaxed);
+        // A client is counted by the node that it is connected to.
+        let count = usize::from(self.remote.is_none());
+        blocked.fetch_add(count, Ordering::Relaxed);
         connection.info.set(ClientFlags::BLOCKED, true);
+        self.attempt.has_blocked = true;
+        self.deliver().await;
+        let mut check = self.blocked_check();
         let mut is_interrupted = false;
         let completed = loop {
             connection.set_phase(Phase::Blocked, self.server.now_ms());
@@ -251,10 +260,16 @@ impl Session {
                 is_interrupted = true;
                 break None;
             }
-            if self.is_closing() || connection.info.is_killed() || self.server.shared.services.is_stopping() {
+            if self.is_attempt_over() || self.attempt.is_lost() {
+                self.attempt.mark_lost();
+                is_interrupted = true;
                 break None;
             }
-            let can_read_ahead = self.read_ahead.len() < READ_AHEAD_BYTES_MAX;
+            let is_stopping = self.server.shared.services.is_stopping() && !self.outlives_engine;
+            if self.is_closing() || connection.info.is_killed() || is_stopping {
+                break None;
+            }
+            let can_read_ahead = self.read_ahead.len() < READ_AHEAD_BYTES_MAX && self.remote.is_none();
             // A revocation takes precedence over a result that arrived after it.
             let completed = future::poll_fn(|context| {
                 if !was_revoked && connection.info.rights.is_wait_revoked() {
@@ -273,7 +288,16 @@ impl Session {
                 connection.info.mailbox.notified().await;
                 WaitEvent::Mail
             };
-            match future::or(completed, future::or(received, notified)).await {
+            let checked = async {
+                let Some((started_ms, timer)) = &mut check else { return future::pending().await };
+                timer.await;
+                WaitEvent::StillBlocked(*started_ms)
+            };
+            match future::or(future::or(completed, received), future::or(notified, checked)).await {
+                WaitEvent::StillBlocked(at_ms) => {
+                    (self.attempt.since_ms, check) = (at_ms, self.blocked_check());
+                    self.deliver().await;
+                }
                 WaitEvent::Done(result) => break Some(result),
                 WaitEvent::Bytes(Some(bytes)) => self.read_ahead.extend_from_slice(&bytes),
                 WaitEvent::Bytes(None) => break None,
@@ -282,7 +306,7 @@ impl Session {
         };
         connection.set_phase(Phase::Working, 0);
         connection.info.set(ClientFlags::BLOCKED, false);
-        blocked.fetch_sub(1, Ordering::Relaxed);
+        blocked.fetch_sub(count, Ordering::Relaxed);
         self.disconnected |= completed.is_none() && !is_interrupted;
         completed
     }

@@ -53,7 +53,12 @@ impl Session {
             WorkKind::Call(service) => {
                 let durability = Some(self.settings().durability);
                 let waiting = match service.kind {
-                    CallKind::Wait(poll, timeout) => self.client().poll_at(poll, timeout, durability),
+                    CallKind::Wait(mut poll, timeout) => {
+                        if let Some(order) = self.ctx().receipt {
+                            poll = poll.when_found(move |tx, (response, _)| order.store_response(tx, response));
+                        }
+                        self.client().poll_at(poll, self.time_left(timeout), durability)
+                    }
                     _ => self.client().call_at(service.call, durability).into(),
                 };
                 let Some(found) = self.wait_for_poll(waiting).await else { return Ok(()) };
@@ -82,10 +87,17 @@ impl Session {
     /// Waits for a poll. Cancels it and returns `None` if the client disconnects or loses its
     /// permission.
     pub async fn wait_for_poll<T>(&mut self, mut waiting: Waiting<T>) -> Option<Result<T, Error>> {
-        match future::poll_once(&mut waiting).await {
+        let found = match future::poll_once(&mut waiting).await {
             None => self.wait_blocked(&mut waiting).await,
             found => found,
+        };
+        if found.is_none() && self.attempt.is_lost() {
+            // The poll must not succeed after the next attempt has looked for its receipt.
+            let (result, cancel) = waiting.into_parts();
+            cancel.cancel();
+            let _ = result.await;
         }
+        found
     }
 
     /// Writes a response of any length.
@@ -209,7 +221,13 @@ impl Session {
 
     /// Runs `pop` until it finds something or the wait times out.
     async fn blocking_pop(&mut self, all: &[&[u8]], blocking_pop: BlockingPop) -> CommandResult {
-        let BlockingPop { value_type, extra_key_count, consumer, until, mut pop, .. } = blocking_pop;
+        let BlockingPop { value_type, extra_key_count, consumer, mut until, mut pop, .. } = blocking_pop;
+        if let Some(order) = self.ctx().receipt {
+            pop = order.wrap_pop(pop);
+        }
+        if let WaitDeadline::At(ms) = &mut until {
+            *ms = ms.saturating_sub(self.attempt.waited_ms);
+        }
         let (keys, extra_keys) = all.split_at(all.len() - extra_key_count);
         // A killed client does not block.
         let client = self.registry().find(self.info().id).filter(|_| until != WaitDeadline::Now);

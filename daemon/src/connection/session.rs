@@ -33,6 +33,7 @@ use corering_resp::{Limits, Protocol};
 use futures_channel::oneshot;
 
 use super::caching::Caching;
+use super::forwarding::execution::{Attempt, RemoteClient};
 use super::lock_sessions::LockSessions;
 use super::multi::MultiQueue;
 use super::pubsub::PubSub;
@@ -97,6 +98,11 @@ pub struct Session {
     pub(super) watches: Watches,
     /// Set while tracking is enabled.
     pub(super) caching: Option<Caching>,
+    /// On a cluster node: the session continues when its engine loses leadership.
+    pub outlives_engine: bool,
+    pub attempt: Attempt,
+    /// Set if the client is connected to another node.
+    pub remote: Option<Box<RemoteClient>>,
 }
 
 impl Session {
@@ -118,6 +124,7 @@ impl Session {
                     protocol: Protocol::Resp2,
                     is_script: false,
                     lock_session: None,
+                    receipt: None,
                 },
                 Rc::clone(&server.batcher),
             ),
@@ -134,6 +141,9 @@ impl Session {
             subscriptions: Subscriptions::default(),
             watches: Watches::default(),
             caching: None,
+            outlives_engine: false,
+            attempt: Attempt::default(),
+            remote: None,
         }
     }
 
@@ -217,7 +227,7 @@ impl Session {
     }
 
     pub fn publish(&self, audience: Audience, channel: &[u8], message: &[u8]) -> usize {
-        self.server.shared.services.publish(audience, channel, message)
+        if self.attempt.skips_messages { 0 } else { self.server.shared.services.publish(audience, channel, message) }
     }
 
     pub fn blocked_clients(&self) -> usize {
@@ -226,6 +236,10 @@ impl Session {
 
     pub fn info(&self) -> &ClientInfo {
         &self.connection.info
+    }
+
+    pub fn connection(&self) -> &Connection {
+        &self.connection
     }
 
     pub fn registry(&self) -> &Registry {
@@ -253,7 +267,7 @@ impl Session {
     }
 
     pub fn shard_count(&self) -> u16 {
-        self.server.shared.shard_count
+        if self.shared().is_follower() { self.shared().thread_count } else { self.client().shard_count() }
     }
 
     pub fn wall_ms(&self) -> u64 {
@@ -348,6 +362,16 @@ impl Session {
         self.executor.muted = self.reply_mode != ReplyMode::On;
     }
 
+    /// Sets the reply mode, and returns the previous one.
+    pub fn swap_reply_mode(&mut self, mode: ReplyMode) -> ReplyMode {
+        self.executor.muted = mode != ReplyMode::On;
+        std::mem::replace(&mut self.reply_mode, mode)
+    }
+
+    pub fn mutes_next_command(&self) -> bool {
+        matches!(self.reply_mode, ReplyMode::Off | ReplyMode::SkipNext)
+    }
+
     /// Resets the session to the state of a new connection.
     pub fn reset(&mut self) {
         self.select(Keyspace::DEFAULT);
@@ -439,13 +463,16 @@ impl Session {
     }
 
     pub(super) fn count_error(&self, error: &CommandError) {
+        if self.attempt.is_running && self.is_lost_by(error) {
+            return;
+        }
         if let Some(stats) = self.shard_stats() {
             stats.errors.add(1);
         }
         self.stats().count_error(error.code());
         if let Some(cause) = error.cause() {
             self.server.shared.services.report_error(cause);
-            if matches!(cause, Error::Poisoned(_)) && self.server.shared.cluster.is_some() {
+            if matches!(cause, Error::Poisoned(_)) && self.server.shared.cluster.is_some() && !self.outlives_engine {
                 // Another node is the leader and serves the client after it reconnects. This node
                 // cannot know the outcome of the request.
                 self.connection.stream.shutdown();

@@ -1,19 +1,23 @@
 //! Server state shared by the shard threads and the main thread.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::collections::HashSet;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use corering_acl::Accounts;
 use corering_cluster::access::{Access, ClientService};
 use corering_cluster::control::{ControlEvent, ControlSender};
+use corering_cluster::forwarding::LinkOrigin;
 use corering_cluster::status::Cluster;
 use corering_engine::{Engine, Error, ShardId};
 use corering_exec::config::Settings;
 use corering_exec::services::{Audience, Host, KeyspaceServices};
 use corering_lua::Scripts;
 use corering_tls::Tls;
+use crossbeam_utils::CachePadded;
 use parking_lot::{Condvar, Mutex};
 
 use super::lock_sessions::LockSessions;
@@ -85,21 +89,57 @@ pub struct SharedInit {
     pub cluster: Option<Arc<dyn Cluster>>,
 }
 
+/// The state that belongs to one engine. A cluster node has one for each term as leader, and one
+/// with a placeholder engine for all other times.
 pub struct Shared {
+    server: Arc<ServerState>,
     pub services: Arc<KeyspaceServices>,
-    pub accounts: Accounts,
     pub engine: Engine,
-    pub shard_count: u16,
-    /// The TLS configuration for new connections.
-    pub tls: ArcSwapOption<Tls>,
-    pub registry: Arc<Registry>,
+    is_follower: bool,
     pub lock_sessions: Arc<LockSessions>,
-    pub pubsub: Arc<PubSub>,
     pub tracking: Arc<Tracking>,
     pub pauses: Pauses,
     pub monitors: Monitors,
-    pub migrations: Migrations,
     pub transactions: OpenTransactions,
+    /// The number of batches that each thread is running on this engine.
+    running_batches: Vec<CachePadded<AtomicUsize>>,
+    /// A new leader is waiting for the other nodes to restore their subscriptions.
+    pub awaits_subscribers: AtomicBool,
+    /// The links on which they have.
+    pub resumed_links: Mutex<HashSet<LinkOrigin>>,
+    /// This leader's term began during an upgrade, so other nodes may relay clients to it.
+    pub may_have_relayed_clients: bool,
+}
+
+impl Deref for Shared {
+    type Target = ServerState;
+
+    fn deref(&self) -> &ServerState {
+        &self.server
+    }
+}
+
+/// Counts a batch as running until it is dropped.
+pub struct RunningBatch<'a>(&'a AtomicUsize);
+
+impl Drop for RunningBatch<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// The state that outlives a cluster node's engines.
+pub struct ServerState {
+    pub accounts: Accounts,
+    /// The number of threads that serve connections.
+    pub thread_count: u16,
+    /// The state of the engine that was opened last.
+    pub latest: Mutex<Weak<Shared>>,
+    /// The TLS configuration for new connections.
+    pub tls: ArcSwapOption<Tls>,
+    pub registry: Arc<Registry>,
+    pub pubsub: Arc<PubSub>,
+    pub migrations: Migrations,
     /// Number of connections blocked on a lock or an element.
     pub blocked: AtomicUsize,
     pub stats: Arc<Stats>,
@@ -117,32 +157,26 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn new(engine: Engine, init: SharedInit) -> Shared {
+    /// On a cluster node, `engine` is the placeholder.
+    pub fn new(engine: Engine, thread_count: u16, init: SharedInit) -> Shared {
         let SharedInit { settings, accounts, tls, control, levels, identity, names, cluster } = init;
-        let shard_count = engine.shard_count();
-        let registry = Arc::new(Registry::new(shard_count, names));
-        let (pubsub, stats) = (Arc::<PubSub>::default(), Arc::new(Stats::new(shard_count, names)));
+        let registry = Arc::new(Registry::new(thread_count, names));
+        let (pubsub, stats) = (Arc::<PubSub>::default(), Arc::new(Stats::new(thread_count, names)));
         let host = ClientHost {
             registry: Arc::clone(&registry),
             pubsub: Arc::clone(&pubsub),
             stats: Arc::clone(&stats),
             control: control.clone(),
         };
-        let services = Arc::new(KeyspaceServices::new(Box::new(host), settings));
-        Shared {
-            tracking: Arc::new(Tracking::new(Arc::clone(&registry), Arc::clone(&services))),
-            services,
-            pauses: Pauses::default(),
-            monitors: Monitors::default(),
+        let services = KeyspaceServices::new(Box::new(host), settings);
+        let server = ServerState {
+            latest: Mutex::default(),
             migrations: Migrations::default(),
             accounts,
-            engine,
-            shard_count,
+            thread_count,
             tls: ArcSwapOption::from_pointee(tls),
             registry,
-            lock_sessions: Arc::default(),
             pubsub,
-            transactions: OpenTransactions::default(),
             blocked: AtomicUsize::new(0),
             stats,
             saves: Saves::new(),
@@ -151,14 +185,55 @@ impl Shared {
             levels,
             identity: ArcSwap::from_pointee(identity),
             cluster,
-            heartbeats_ms: (0..shard_count).map(|_| AtomicU64::new(0)).collect(),
+            heartbeats_ms: (0..thread_count).map(|_| AtomicU64::new(0)).collect(),
             drained: Mutex::new(0),
             drained_changed: Condvar::new(),
+        };
+        Shared::with_engine(Arc::new(server), services, engine)
+    }
+
+    fn with_engine(server: Arc<ServerState>, services: KeyspaceServices, engine: Engine) -> Shared {
+        let services = Arc::new(services);
+        Shared {
+            tracking: Arc::new(Tracking::new(Arc::clone(&server.registry), Arc::clone(&services))),
+            services,
+            engine,
+            is_follower: server.cluster.is_some(),
+            lock_sessions: Arc::default(),
+            pauses: Pauses::default(),
+            monitors: Monitors::default(),
+            transactions: OpenTransactions::default(),
+            running_batches: (0..server.thread_count).map(|_| CachePadded::default()).collect(),
+            awaits_subscribers: AtomicBool::new(true),
+            resumed_links: Mutex::default(),
+            may_have_relayed_clients: false,
+            server,
         }
     }
 
+    /// Returns the state for a term in which this node leads.
+    pub fn for_leader(&self, engine: Engine) -> Shared {
+        let shared = Shared::with_engine(Arc::clone(&self.server), self.services.for_new_engine(), engine);
+        Shared { is_follower: false, ..shared }
+    }
+
+    /// Whether the engine is a placeholder without data.
+    pub fn is_follower(&self) -> bool {
+        self.is_follower
+    }
+
+    pub fn count_running(&self, thread: ShardId) -> RunningBatch<'_> {
+        let count = &self.running_batches[thread.index()];
+        count.fetch_add(1, Ordering::SeqCst);
+        RunningBatch(count)
+    }
+
+    pub fn has_running_batches(&self) -> bool {
+        self.running_batches.iter().any(|count| count.load(Ordering::SeqCst) > 0)
+    }
+
     pub fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
-        (0..self.shard_count).map(ShardId)
+        (0..self.thread_count).map(ShardId)
     }
 
     /// Stops accepting connections. The open ones close once their replies are sent.
@@ -192,7 +267,7 @@ impl Shared {
     pub fn wait_until_drained(&self, time: Duration) -> bool {
         let until = Instant::now() + time;
         let mut drained = self.drained.lock();
-        while *drained < self.shard_count {
+        while *drained < self.thread_count {
             if self.drained_changed.wait_until(&mut drained, until).timed_out() {
                 return false;
             }

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use corering_engine::{CommitTs, WatchKeys, WatchOptions};
 use corering_exec::errors::CommandError;
 
+use super::forwarding::state::SubscriptionChange;
 use super::pubsub::SubscriptionKind;
 use super::session::Session;
+use super::watches::SavedWatch;
 
 type Names = BTreeSet<Vec<u8>>;
 
@@ -62,6 +64,7 @@ impl Session {
     pub fn subscribe(&mut self, kind: SubscriptionKind, name: &[u8]) {
         if self.subscriptions.names_mut(kind).insert(name.to_vec()) {
             self.pubsub().add(kind, name, &self.connection.info);
+            self.report_subscription(kind, name, true);
             self.count_subscriptions();
         }
     }
@@ -70,8 +73,15 @@ impl Session {
     pub fn unsubscribe(&mut self, kind: SubscriptionKind, name: &[u8]) {
         if self.subscriptions.names_mut(kind).remove(name) {
             self.pubsub().remove(kind, name, &self.connection.info);
+            self.report_subscription(kind, name, false);
             self.count_subscriptions();
             self.connection.info.mailbox.take(self.executor.output.buffer(), usize::MAX);
+        }
+    }
+
+    fn report_subscription(&mut self, kind: SubscriptionKind, name: &[u8], is_subscribed: bool) {
+        if let Some(remote) = &mut self.remote {
+            remote.subscriptions.push(SubscriptionChange { kind, name: name.to_vec(), is_subscribed });
         }
     }
 
@@ -93,7 +103,18 @@ impl Session {
     pub fn watch_keys(&mut self, keys: WatchKeys, options: WatchOptions) -> Result<(u64, CommitTs), CommandError> {
         let watch = self.client().watch(self.executor.ctx.keyspace, keys.clone(), options)?;
         let from = options.from.unwrap_or_else(|| watch.progress());
-        Ok((self.watches.add(watch, keys, &self.server.executor, &self.connection.info), from))
+        self.watches.last_id += 1;
+        let saved = SavedWatch {
+            id: self.watches.last_id,
+            keyspace: self.keyspace(),
+            key: keys.bytes().to_vec(),
+            is_prefix: matches!(keys, WatchKeys::Prefix(_)),
+            limit_bytes: options.limit_bytes,
+            progress: from,
+            has_ended: false,
+        };
+        self.watches.add(Some(watch), saved, &self.server, &self.connection.info);
+        Ok((self.watches.last_id, from))
     }
 
     /// Ends a watch. Its earlier messages reach the client before the next reply.
@@ -114,11 +135,16 @@ impl Session {
         Some(progress)
     }
 
-    pub(super) fn unsubscribe_all(&mut self) {
+    /// Ends MONITOR and all watches.
+    pub(super) fn stop_watching(&mut self) {
         self.server.shared.monitors.remove(&self.connection.info);
         for id in self.watches.ids() {
             self.watches.remove(id, &self.connection.info);
         }
+    }
+
+    pub(super) fn unsubscribe_all(&mut self) {
+        self.stop_watching();
         for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
             for name in self.subscribed(kind) {
                 self.unsubscribe(kind, &name);

@@ -31,7 +31,13 @@ impl ServerThread {
         let services = Arc::clone(&shared.services);
         ServerThread {
             now_ms: Cell::new(services.monotonic_ms()),
-            batcher: Rc::new(Batcher::new(services, local.client.clone(), Rc::clone(&local.executor), lookups)),
+            batcher: Rc::new(Batcher::new(
+                services,
+                local.client.clone(),
+                Rc::clone(&local.executor),
+                lookups,
+                shared.thread_count,
+            )),
             shared,
             client: local.client,
             executor: local.executor,
@@ -58,6 +64,11 @@ impl ServerThread {
     /// Keeps alive a session that is already bound to one of this thread's connections.
     pub fn keep_alive(&self, key: SessionKey, client: u64) {
         self.bound.borrow_mut().insert((key.id, client), key);
+    }
+
+    /// The key of a live session that this connection was the last to bind.
+    pub fn owned_session(&self, id: SessionId, client: u64) -> Option<SessionKey> {
+        self.bound.borrow().get(&(id, client)).copied().filter(|_| self.shared.lock_sessions.is_owner(id, client))
     }
 
     /// Stops keeping a session alive, because another thread takes over. Returns `None` if the

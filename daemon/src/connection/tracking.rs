@@ -158,7 +158,7 @@ impl Tracking {
     }
 
     /// Updates the tracking fields of CLIENT LIST.
-    fn update_client_info(&self, info: &ClientInfo, mode: Option<&TrackingOptions>) {
+    pub(super) fn update_client_info(&self, info: &ClientInfo, mode: Option<&TrackingOptions>) {
         info.set(ClientFlags::TRACKING, mode.is_some());
         info.set(ClientFlags::BROADCASTS, mode.is_some_and(|mode| mode.broadcasts));
         info.set(ClientFlags::BROKEN_REDIRECT, false);

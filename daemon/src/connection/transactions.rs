@@ -28,6 +28,7 @@ const ENDED_MAX: usize = 32;
 const UNKNOWN: CommandError = CommandError::fixed(
     "NOTX this connection has no such transaction: start one with TX.BEGIN, or check its outcome with TX.FATE",
 );
+pub const LOST: CommandError = CommandError::fixed("CONFLICT the transaction has ended with its leader; begin another");
 const ABORTED_BY_QUERY: CommandError =
     CommandError::fixed("NOTX the transaction has ended: another connection ran TX.FATE on it; begin another");
 
@@ -221,6 +222,8 @@ struct TxLists {
     open: Vec<InteractiveTx>,
     /// Oldest first.
     ended: VecDeque<InteractiveTx>,
+    /// The transactions that were begun at an earlier leader.
+    lost: Vec<TransactionId>,
 }
 
 /// The transactions of one connection.
@@ -284,6 +287,9 @@ impl Transactions {
         if let Some(at) = lists.open.iter().position(|tx| tx.id() == id) {
             return Ok(lists.open.swap_remove(at));
         }
+        if lists.lost.contains(&id) {
+            return Err(LOST);
+        }
         let at = lists.ended.iter().position(|tx| tx.id() == id).ok_or(UNKNOWN)?;
         lists.ended.remove(at).ok_or(UNKNOWN)
     }
@@ -310,6 +316,21 @@ impl Transactions {
     pub fn is_empty(&self) -> bool {
         let lists = self.0.borrow();
         lists.open.is_empty() && lists.ended.is_empty()
+    }
+
+    /// The ids that the connection remembers: the open ones, then the latest others.
+    pub fn ids(&self) -> Vec<TransactionId> {
+        let lists = self.0.borrow();
+        let known = lists.open.iter().chain(lists.ended.iter().rev()).map(InteractiveTx::id);
+        known.chain(lists.lost.iter().copied()).take(OPEN_MAX + ENDED_MAX).collect()
+    }
+
+    pub fn set_lost(&self, ids: Vec<TransactionId>) {
+        self.0.borrow_mut().lost = ids;
+    }
+
+    pub fn is_lost(&self, id: TransactionId) -> bool {
+        self.0.borrow().lost.contains(&id)
     }
 
     /// Number of open transactions.

@@ -29,7 +29,8 @@ enum TransportMode {
 }
 
 pub struct Transport {
-    stream: Stream,
+    /// `None` for the client of another node. It sends nothing here.
+    stream: Option<Stream>,
     /// `None` if TLS is disabled.
     mode: Option<Box<RefCell<TransportMode>>>,
 }
@@ -42,7 +43,7 @@ pub struct DetachedTransport {
 
 impl DetachedTransport {
     pub fn attach(self, net: &Net) -> Transport {
-        Transport { stream: net.stream(self.stream), mode: self.mode }
+        Transport { stream: Some(net.stream(self.stream)), mode: self.mode }
     }
 }
 
@@ -141,7 +142,16 @@ impl TlsSession {
 impl Transport {
     /// Wraps a stream. `tls` decides whether the client may or must use TLS.
     pub fn new(stream: Stream, tls: Option<Arc<Tls>>) -> Transport {
-        Transport { stream, mode: tls.map(|tls| Box::new(RefCell::new(TransportMode::Unknown(tls)))) }
+        Transport { stream: Some(stream), mode: tls.map(|tls| Box::new(RefCell::new(TransportMode::Unknown(tls)))) }
+    }
+
+    /// A transport that can only be shut down.
+    pub fn without_socket() -> Transport {
+        Transport { stream: None, mode: None }
+    }
+
+    fn socket(&self) -> &Stream {
+        self.stream.as_ref().expect("the session of a forwarded client uses its channel")
     }
 
     fn with_tls<T>(&self, f: impl FnOnce(&mut TlsSession) -> T) -> Option<T> {
@@ -159,7 +169,7 @@ impl Transport {
 
     /// Like [`Stream::recv`].
     pub async fn recv(&self, buf: Vec<u8>) -> (io::Result<usize>, Vec<u8>) {
-        let Some(mode) = &self.mode else { return self.stream.recv(buf).await };
+        let Some(mode) = &self.mode else { return self.socket().recv(buf).await };
         let tls = match &*mode.borrow() {
             TransportMode::Unknown(tls) => Some(Arc::clone(tls)),
             TransportMode::Plain | TransportMode::Tls(_) => None,
@@ -167,19 +177,19 @@ impl Transport {
         match tls {
             Some(tls) => self.recv_first(buf, mode, &tls).await,
             None if self.with_tls(|_| ()).is_some() => self.recv_tls(buf).await,
-            None => self.stream.recv(buf).await,
+            None => self.socket().recv(buf).await,
         }
     }
 
     async fn recv_first(&self, buf: Vec<u8>, mode: &RefCell<TransportMode>, tls: &Tls) -> (io::Result<usize>, Vec<u8>) {
-        let (received, mut buf) = self.stream.recv(buf).await;
+        let (received, mut buf) = self.socket().recv(buf).await;
         let Ok(count @ 1..) = received else { return (received, buf) };
         let start = buf.len() - count;
         if buf[start] != HANDSHAKE {
             if tls.is_required() {
                 let text = b"-ERR this server wants TLS: use rediss:// or --tls\r\n";
                 // The client is rejected whether or not it reads this.
-                let _ = self.stream.send_all(text.to_vec()).await;
+                let _ = self.socket().send_all(text.to_vec()).await;
                 let error = io::Error::new(
                     io::ErrorKind::InvalidData,
                     "the client does not use TLS, which this server requires",
@@ -208,7 +218,7 @@ impl Transport {
                 return (result, buf);
             }
             let recv_bytes = self.with_tls(|session| session.recv_bytes).unwrap_or(RECV_BYTES);
-            let (received, bytes) = self.stream.recv(Vec::with_capacity(recv_bytes)).await;
+            let (received, bytes) = self.socket().recv(Vec::with_capacity(recv_bytes)).await;
             if !matches!(received, Ok(1..)) {
                 return (received, buf);
             }
@@ -222,7 +232,7 @@ impl Transport {
     async fn handshake_reply(&self, handshake_reply: io::Result<Vec<u8>>) -> io::Result<()> {
         let output = handshake_reply?;
         if !output.is_empty() {
-            self.stream.send(output).await?;
+            self.socket().send(output).await?;
         }
         Ok(())
     }
@@ -230,9 +240,9 @@ impl Transport {
     /// Like [`Stream::send`].
     pub async fn send(&self, mut buf: Vec<u8>) -> io::Result<Vec<u8>> {
         match self.with_tls(|session| session.encrypt(&buf)) {
-            None => self.stream.send(buf).await,
+            None => self.socket().send(buf).await,
             Some(encrypted) => {
-                self.stream.send(encrypted?).await?;
+                self.socket().send(encrypted?).await?;
                 buf.clear();
                 Ok(buf)
             }
@@ -241,13 +251,13 @@ impl Transport {
 
     /// Like [`Stream::sent`].
     pub async fn sent(&self) -> io::Result<Vec<u8>> {
-        self.stream.sent().await
+        self.socket().sent().await
     }
 
     /// Like [`Stream::send_all`].
     pub async fn send_all(&self, buf: Vec<u8>) -> io::Result<Vec<u8>> {
         let buf = self.send(buf).await?;
-        let earlier = self.stream.sent().await?;
+        let earlier = self.socket().sent().await?;
         Ok(if self.mode.is_some() { buf } else { earlier })
     }
 
@@ -260,18 +270,18 @@ impl Transport {
         });
         if let Some(Ok(encrypted)) = encrypted {
             // The client may have disconnected already.
-            let _ = self.stream.send_all(encrypted).await;
+            let _ = self.socket().send_all(encrypted).await;
         }
     }
 
     pub async fn pause(&self) {
-        self.stream.pause().await;
+        self.socket().pause().await;
     }
 
     /// Whether nothing is in flight or buffered, in the stream or in the TLS state.
     pub fn is_idle(&self) -> bool {
         let is_unknown = self.mode.as_ref().is_some_and(|mode| matches!(*mode.borrow(), TransportMode::Unknown(_)));
-        !is_unknown && self.stream.is_idle() && self.with_tls(|session| session.is_idle()).unwrap_or(true)
+        !is_unknown && self.socket().is_idle() && self.with_tls(|session| session.is_idle()).unwrap_or(true)
     }
 
     /// Detaches the transport from its thread. Returns `None` unless it is idle.
@@ -279,14 +289,14 @@ impl Transport {
         if !self.is_idle() {
             return None;
         }
-        Some(DetachedTransport { stream: self.stream.detach()?, mode: self.mode })
+        Some(DetachedTransport { stream: self.stream?.detach()?, mode: self.mode })
     }
 
     pub fn stop_receiving(&self) {
-        self.stream.stop_receiving();
+        self.stream.iter().for_each(Stream::stop_receiving);
     }
 
     pub fn shutdown(&self) {
-        self.stream.shutdown();
+        self.stream.iter().for_each(Stream::shutdown);
     }
 }

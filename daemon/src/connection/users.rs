@@ -13,6 +13,7 @@ use corering_exec::cell::Response;
 use corering_exec::errors::CommandError;
 
 use super::pubsub::SubscriptionKind;
+use super::registry::ClientFlags;
 use super::session::Session;
 
 impl Session {
@@ -55,6 +56,27 @@ impl Session {
                 "the client's certificate names {:?}, which is not an enabled user",
                 String::from_utf8_lossy(&name)
             ),
+        }
+    }
+
+    /// Continues as a user whom another node has authenticated.
+    pub(super) fn act_as(&mut self, name: &[u8]) {
+        if !self.refresh_user() || self.login.user().name() == name && !self.info().has(ClientFlags::FORWARDED) {
+            return;
+        }
+        let Some(user) = self.accounts().users().get(name).cloned() else {
+            return self.disconnect("its user was deleted");
+        };
+        let before = Arc::clone(self.login.user());
+        self.login.switch_user(user);
+        self.apply_login();
+        self.drop_lost_rights(&before);
+    }
+
+    /// Closes the connection if its user may not have the state that was just restored.
+    pub(super) fn check_standing_rights(&mut self) {
+        if self.refresh_user() {
+            self.drop_lost_rights(&Arc::clone(self.login.user()));
         }
     }
 

@@ -4,52 +4,102 @@
 //! and the engine cancels them. The connection then receives the version from which to resume,
 //! after the earlier messages.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use corering_engine::runtime::{Executor, TaskClass};
-use corering_engine::{CommitTs, Error, Kind, Watch, WatchEvent, WatchKeys, What};
+use corering_engine::{CommitTs, Error, Keyspace, Kind, Watch, WatchEvent, WatchKeys, WatchOptions, What};
 use corering_resp::{Protocol, Reply};
 
 use super::registry::ClientInfo;
+use super::thread::ServerThread;
 
 /// A watch pauses while the mailbox holds more than this number of bytes.
 const MAILBOX_BYTES_MAX: usize = 1 << 20;
 /// How often a paused watch checks the mailbox.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// What another leader needs to continue a watch.
+#[derive(Clone)]
+pub struct SavedWatch {
+    /// Its id within the connection.
+    pub id: u64,
+    pub keyspace: Keyspace,
+    pub key: Vec<u8>,
+    pub is_prefix: bool,
+    pub limit_bytes: u64,
+    pub progress: CommitTs,
+    /// The client was told of its end.
+    pub has_ended: bool,
+}
+
+struct OpenWatch {
+    /// `None` if it had ended before this engine was opened.
+    watch: Option<Watch>,
+    start: SavedWatch,
+    has_ended: Cell<bool>,
+}
+
+impl OpenWatch {
+    fn progress(&self) -> CommitTs {
+        self.watch.as_ref().map_or(self.start.progress, Watch::progress)
+    }
+}
+
 #[derive(Default)]
 pub struct Watches {
-    all: BTreeMap<u64, (Arc<Watch>, WatchKeys)>,
-    last_id: u64,
+    all: BTreeMap<u64, Rc<OpenWatch>>,
+    pub last_id: u64,
 }
 
 impl Watches {
-    /// Starts forwarding a watch's events to the client. Returns its id within the connection.
-    pub fn add(&mut self, watch: Watch, keys: WatchKeys, executor: &Rc<dyn Executor>, client: &Arc<ClientInfo>) -> u64 {
-        self.last_id += 1;
-        let watch = Arc::new(watch);
-        self.all.insert(self.last_id, (Arc::clone(&watch), keys));
+    /// Starts forwarding a watch's events to the client.
+    pub fn add(&mut self, watch: Option<Watch>, start: SavedWatch, thread: &ServerThread, client: &Arc<ClientInfo>) {
+        let open = Rc::new(OpenWatch { watch, has_ended: Cell::new(start.has_ended), start });
+        self.all.insert(open.start.id, Rc::clone(&open));
         client.set_watches(self.all.len());
-        let task = forward_events(watch, self.last_id, Rc::clone(executor), Arc::clone(client));
-        executor.spawn(TaskClass::Foreground, Box::pin(task));
-        self.last_id
+        let is_node = thread.shared.cluster.is_some();
+        let task = forward_events(open, Rc::clone(&thread.executor), Arc::clone(client), is_node);
+        thread.executor.spawn(TaskClass::Foreground, Box::pin(task));
+    }
+
+    pub fn save(&self) -> Vec<SavedWatch> {
+        let save = |open: &Rc<OpenWatch>| SavedWatch {
+            progress: open.progress().max(open.start.progress),
+            has_ended: open.has_ended.get(),
+            ..open.start.clone()
+        };
+        self.all.values().map(save).collect()
+    }
+
+    /// Continues the watch of an earlier leader, or tells the client why it has ended.
+    pub fn resume(&mut self, mut saved: SavedWatch, thread: &ServerThread, client: &Arc<ClientInfo>) {
+        let keys = if saved.is_prefix { WatchKeys::Prefix } else { WatchKeys::One }(saved.key.clone());
+        let options = WatchOptions { from: Some(saved.progress), limit_bytes: saved.limit_bytes };
+        let watch = match (!saved.has_ended).then(|| thread.client.watch(saved.keyspace, keys, options)) {
+            Some(Ok(watch)) => Some(watch),
+            None | Some(Err(Error::Closed | Error::Poisoned(_))) => None,
+            Some(Err(error)) => {
+                client.mailbox.put(encode_end(saved.id, &error, saved.progress, client.protocol()));
+                saved.has_ended = true;
+                None
+            }
+        };
+        self.add(watch, saved, thread, client);
     }
 
     pub fn remove(&mut self, id: u64, client: &ClientInfo) -> bool {
         let removed = self.all.remove(&id);
         client.set_watches(self.all.len());
-        if let Some((watch, _)) = &removed {
-            watch.stop();
-        }
-        removed.is_some()
+        removed.inspect(|open| open.watch.iter().for_each(Watch::stop)).is_some()
     }
 
     /// Each watched key or prefix, and whether it is a prefix.
     pub fn keys(&self) -> impl Iterator<Item = (&[u8], bool)> {
-        self.all.values().map(|(_, keys)| (keys.bytes(), matches!(keys, WatchKeys::Prefix(_))))
+        self.all.values().map(|open| (&open.start.key[..], open.start.is_prefix))
     }
 
     pub fn ids(&self) -> Vec<u64> {
@@ -58,22 +108,25 @@ impl Watches {
 
     /// The commit up to which all changes are in the mailbox or were sent.
     pub fn progress(&self, id: u64) -> Option<CommitTs> {
-        self.all.get(&id).map(|(watch, _)| watch.progress())
+        self.all.get(&id).map(|open| open.progress())
     }
 }
 
-async fn forward_events(watch: Arc<Watch>, id: u64, executor: Rc<dyn Executor>, client: Arc<ClientInfo>) {
+async fn forward_events(open: Rc<OpenWatch>, executor: Rc<dyn Executor>, client: Arc<ClientInfo>, is_node: bool) {
+    let (Some(watch), id) = (&open.watch, open.start.id) else { return };
     loop {
         let event = watch.next().await;
         let (bytes, is_last) = match event {
             Ok(event) => (encode_event(id, &event, client.protocol()), false),
             // The watch was stopped, or the server is stopping.
             Err(Error::Closed) => return,
+            // The next leader continues the watch.
+            Err(Error::Poisoned(_)) if is_node => return,
             Err(error) => (encode_end(id, &error, watch.progress(), client.protocol()), true),
         };
         client.mailbox.put(bytes);
         if is_last {
-            return;
+            return open.has_ended.set(true);
         }
         while client.mailbox.bytes() > MAILBOX_BYTES_MAX && !client.is_killed() {
             executor.sleep(POLL_INTERVAL).await;

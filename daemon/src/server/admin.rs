@@ -1,5 +1,5 @@
-//! Administrative commands in a process that serves no data: a follower, or a server that waits for
-//! `corering cluster start`.
+//! Administrative commands in a process that serves no data: a follower during an upgrade, or a
+//! server that waits for `corering cluster start`.
 //!
 //! Such a process serves its Unix socket and the TCP connections of `corering cluster` itself
 //! (`admin_session.rs`). `CLUSTER` commands are forwarded to the leader's cluster port with the
@@ -32,7 +32,7 @@ use crate::command::permissions;
 use crate::command::table::{CommandEntry, LastCommand};
 
 /// The maximum time that `CLUSTER STATUS` waits for an election.
-const STATUS_WAIT_MAX: Duration = Duration::from_secs(3);
+pub const STATUS_WAIT_MAX: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 pub const NO_LEADER: &str = "CLUSTERDOWN the cluster has no leader: a quorum of the voters is required";

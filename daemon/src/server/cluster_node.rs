@@ -1,8 +1,6 @@
-//! The main loop of a cluster node: it serves clients while it is the leader, and relays them while
-//! it is a follower.
+//! The main loop of a cluster node: it hands the engine to the node's threads while it is the leader.
 //!
-//! Guards: the client port always has a listener. Only the leader's engine executes client
-//! requests.
+//! Guards: client connections outlive every change of role. Only the leader's engine executes writes.
 
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
@@ -18,17 +16,18 @@ use corering_cluster::status::Cluster;
 use corering_cluster::{chaos, drain, join, leadership_transfer, listener, monitor};
 use corering_engine::Engine;
 use corering_engine::raft::RaftGroup as _;
+use corering_engine::runtime::Host as _;
 use corering_exec::config::Settings;
 use corering_exec::exit;
 use corering_exec::exit::Failure;
 use futures_channel::oneshot;
 
-use super::admin::{self, ALREADY_A_NODE, AdminService};
+use super::admin::{self, ALREADY_A_NODE};
 use super::follower_backups::FollowerBackups;
+use super::node::thread::NodeThreads;
 use super::process_state::ProcessState;
-use super::relay::Relay;
-use super::service::{SAMPLE_INTERVAL, Service, StopReason, close_after};
-use super::sockets::{PortSharing, Sockets, bind_cluster_port, check_free};
+use super::service::{HANG_TIMEOUT, SAMPLE_INTERVAL, Service, StopReason};
+use super::sockets::{Sockets, bind_cluster_port, check_free};
 use super::start::announce;
 use super::{joining, notify};
 use crate::connection::shared::Shared;
@@ -117,15 +116,12 @@ pub fn run(program: &mut ProcessState) -> Result<(), Failure> {
     listener::start(cluster_listeners, &node, admin::run_forwarded)?;
     join::announce_node_info(&node, &addresses);
     monitor::start(&node, settings.join.as_ref().and_then(|join| join.trim().split('/').next()).map(str::to_owned))?;
-    let (access, control) = (Arc::clone(&program.access), program.control.clone());
-    let relay = Arc::new(Relay::start(AdminService { node: Some(Arc::clone(&node)), access, control })?);
-    let listening_on = start_relaying(&relay, &program.listen_settings(), PortSharing::Exclusive)?;
-    let mut node_loop = NodeLoop { program, node, relay, backups: None };
+    let (threads, listening_on) = start_threads(program, &node)?;
+    let mut node_loop = NodeLoop { program, node, threads, backups: None };
     node_loop.serve_follower_backups();
     announce(node_loop.program, &listening_on, "cluster node")?;
     let ended = node_loop.run_as_follower();
     notify::stopping();
-    node_loop.relay.finish(node_loop.node.failover);
     node_loop.node.close_log();
     if node_loop.node.is_removed() { Err(Failure::usage(join::REMOVED)) } else { ended }
 }
@@ -139,24 +135,29 @@ fn restart_process() -> Failure {
 struct NodeLoop<'a> {
     program: &'a mut ProcessState,
     node: Arc<Node>,
-    relay: Arc<Relay>,
+    threads: NodeThreads,
     /// Set while this node is a follower.
     backups: Option<FollowerBackups>,
 }
 
-/// Starts relaying clients. Returns the listening addresses.
-fn start_relaying(relay: &Relay, settings: &Settings, sharing: PortSharing) -> Result<String, Failure> {
-    let sockets = Sockets::bind(settings, 1, sharing)?;
-    relay.listen(sockets.shards.into_iter().flatten().collect())?;
-    Ok(sockets.addresses.join(", "))
+/// Starts serving clients. Also returns the listening addresses.
+fn start_threads(program: &mut ProcessState, node: &Arc<Node>) -> Result<(NodeThreads, String), Failure> {
+    let options = program.settings.engine_options();
+    let count = options.shards.or(options.new_shards).unwrap_or(1);
+    let sockets = Sockets::bind(&program.listen_settings(), count)?;
+    program.identity.port = sockets.port;
+    let clock = node.group.clock().unwrap_or_else(|| node.machine.clock());
+    let engine = Engine::placeholder(Arc::clone(&node.machine) as _, clock);
+    let shared = program.new_server(engine, count, Some(Arc::clone(node) as Arc<dyn Cluster>));
+    let addresses = sockets.addresses.join(", ");
+    Ok((NodeThreads::start(node, shared, sockets)?, addresses))
 }
 
-/// Replies to the accepted requests and disconnects the clients. The cluster serves no client
-/// meanwhile, so this waits for at most one failover timeout.
-fn release_clients(shared: &Shared, failover: Duration) {
-    shared.stop();
-    if !shared.wait_until_drained(failover) {
-        tracing::warn!("some clients are still waiting for replies; transferring leadership anyway");
+/// Finishes the running commands, and holds later ones for the next leader. The cluster serves no
+/// client meanwhile, so this waits for at most one failover timeout.
+fn release_clients(threads: &NodeThreads, shared: &Shared, failover: Duration) {
+    if !threads.stop_leading(shared, failover) {
+        tracing::warn!("some commands are still running; transferring leadership anyway");
     }
     // Writes at weaker durability levels were acknowledged by this node alone.
     if let Err(error) = shared.engine.client().sync().wait() {
@@ -172,17 +173,10 @@ impl NodeLoop<'_> {
             started.inspect_err(|error| tracing::warn!(%error, "`corering backup` cannot connect to this node")).ok();
     }
 
-    /// The callback for a leadership transfer after which this node keeps running. New clients wait
-    /// in the relay for the next leader.
+    /// The callback for a leadership transfer after which this node keeps running.
     fn release_callback(&self, service: &Service) -> ReleaseClients {
-        let (relay, shared) = (Arc::clone(&self.relay), Arc::clone(&service.shared));
-        let (settings, failover) = (self.program.listen_settings(), self.node.failover);
-        Box::new(move || {
-            if let Err(failure) = start_relaying(&relay, &settings, PortSharing::WithinProcess) {
-                tracing::warn!("new clients are rejected during the leadership transfer: {failure}");
-            }
-            release_clients(&shared, failover);
-        })
+        let (threads, shared, failover) = (self.threads.clone(), Arc::clone(&service.shared), self.node.failover);
+        Box::new(move || release_clients(&threads, &shared, failover))
     }
 
     /// Transfers leadership before the process exits. Returns false if this node is still the
@@ -192,7 +186,8 @@ impl NodeLoop<'_> {
         let status = group.status();
         if status.leader == Some(status.id) {
             let Some(successor) = leadership_transfer::best_successor(&status, failover) else { return false };
-            release_clients(&service.shared, failover);
+            self.threads.close_clients(failover);
+            release_clients(&self.threads, &service.shared, failover);
             let _guard = self.node.operator_lock.lock();
             leadership_transfer::run(&self.node, successor.id);
         }
@@ -215,6 +210,7 @@ impl NodeLoop<'_> {
                 }
                 Ok(ControlEvent::Stop { reason, .. }) => {
                     tracing::info!("stopping: {reason}");
+                    self.threads.close_clients(self.program.settings.shutdown_timeout);
                     self.node.stop_follower();
                     return Ok(());
                 }
@@ -230,9 +226,12 @@ impl NodeLoop<'_> {
                 Ok(ControlEvent::CreateCluster(reply, ..)) => drop(reply.send(Err(ALREADY_A_NODE.to_owned()))),
                 // Stale events from an earlier term as leader.
                 Ok(ControlEvent::EngineFailed(_) | ControlEvent::LostLeadership) => {}
-                Err(_) => self.program.levels.report_ended_repeats(),
+                Err(_) => {
+                    self.threads.shared.stats.sample(Instant::now());
+                    self.program.levels.report_ended_repeats();
+                }
             }
-            if watchdog.is_some() {
+            if watchdog.is_some() && self.threads.shared.is_alive(HANG_TIMEOUT) {
                 notify::alive();
             }
         }
@@ -240,24 +239,16 @@ impl NodeLoop<'_> {
 
     /// Serves clients while this replica is the leader. Returns false if the process must stop.
     fn run_as_leader(&mut self, engine: Engine) -> Result<bool, Failure> {
-        let cluster = Arc::clone(&self.node) as Arc<dyn Cluster>;
         self.backups = None;
-        let sockets = Sockets::bind(&self.program.listen_settings(), engine.shard_count(), PortSharing::WithinProcess)
-            .map_err(|failure| close_after(&engine, failure))?;
-        let started = Service::start(self.program, &engine, sockets, Some(cluster));
-        let client = engine.client();
-        drop(engine);
-        let service = match started {
+        let (client, mut shared) = (engine.client(), self.threads.shared.for_leader(engine));
+        shared.may_have_relayed_clients = !self.node.may_forward();
+        let service = match Service::new(self.program, Arc::new(shared), Arc::clone(&self.threads.balance)) {
             Ok(service) => service,
             // Leadership may already be lost.
-            Err(_) if self.has_lost_leadership() => {
-                // The service had taken over the Unix socket's path.
-                start_relaying(&self.relay, &self.program.listen_settings(), PortSharing::WithinProcess)?;
-                return self.finish_step_down();
-            }
+            Err(_) if self.has_lost_leadership() => return self.finish_step_down(),
             Err(failure) => return Err(failure),
         };
-        self.relay.pause();
+        self.threads.set_role(Some(&service.shared));
         self.node.start_serving(client, self.release_callback(&service));
         tracing::info!("this node is now the leader: serving clients");
         drain::step_down_if_drained(&self.node);
@@ -268,7 +259,6 @@ impl NodeLoop<'_> {
             }
         };
         self.node.stop_serving();
-        self.program.save_runtime_config(&service.shared);
         let is_deposed = match &stop_reason {
             StopReason::LostLeadership => true,
             StopReason::Failed(_) => self.has_lost_leadership(),
@@ -276,6 +266,7 @@ impl NodeLoop<'_> {
                 notify::stopping();
                 if self.transfer_before_exit(&service) {
                     tracing::info!("another node has taken over leadership");
+                    self.threads.stop_leading(&service.shared, Duration::ZERO);
                     service.abort();
                     return Ok(false);
                 }
@@ -284,14 +275,13 @@ impl NodeLoop<'_> {
             StopReason::CreateCluster(..) => false,
         };
         if !is_deposed {
+            let timeout = service.shared.services.settings().shutdown_timeout;
+            self.threads.close_clients(timeout);
+            self.threads.stop_leading(&service.shared, self.node.failover);
             return service.shutdown(Ok(stop_reason)).map(|()| false);
         }
-        tracing::warn!("this node is no longer the leader: relaying clients to the next leader");
-        // After a planned leadership transfer the relay is already listening. New sockets would
-        // reset the clients in its backlog.
-        if !self.relay.is_listening() {
-            start_relaying(&self.relay, &self.program.listen_settings(), PortSharing::WithinProcess)?;
-        }
+        tracing::warn!("this node is no longer the leader: forwarding commands to the next leader");
+        self.threads.stop_leading(&service.shared, self.node.failover);
         service.abort();
         self.finish_step_down()
     }

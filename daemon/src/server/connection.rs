@@ -28,7 +28,7 @@ use crate::connection::handle::{Connection, Phase};
 use crate::connection::session::{MigratedSession, Session};
 
 /// The number of requests to run before yielding to other connections.
-const REQUESTS_PER_YIELD: usize = 128;
+pub const REQUESTS_PER_YIELD: usize = 128;
 
 /// Serves a connection until it closes, or returns it for migration to another thread. `state` is
 /// set if it migrated here.
@@ -44,21 +44,19 @@ pub async fn serve(
     let mut decoder = Decoder::new();
     let last = LastCommand::default();
     loop {
-        if server.should_migrate() && !decoder.has_partial_request() && session.can_migrate() {
-            session.flush().await;
-            connection.stream.pause().await;
-            if connection.stream.is_idle()
-                && let Some(to) = server.take_migration_target()
-            {
-                return Some((to, session.detach()));
-            }
+        if server.should_migrate()
+            && let Some(to) = prepare_migration(&server, &mut session, &decoder).await
+        {
+            return Some((to, session.detach()));
         }
-        if !session.has_read_ahead() && !receive(&server, &connection, &mut session, &mut decoder).await {
+        if !session.has_read_ahead()
+            && !receive(&server, &connection, &mut session, &mut decoder, Session::send_messages).await
+        {
             break;
         }
         session.refresh_settings();
         session.authenticate_by_certificate();
-        run_requests(&server, &connection, &mut session, &last, &mut decoder).await;
+        run_requests(&connection, &mut session, &last, &mut decoder).await;
         if !session.output().is_idle() {
             session.settle().await;
         }
@@ -79,8 +77,25 @@ pub async fn serve(
     None
 }
 
-/// Waits for more input. Returns false at the end of the stream.
-async fn receive(server: &ShardServer, connection: &Connection, session: &mut Session, decoder: &mut Decoder) -> bool {
+/// Returns the thread to which the connection must move now, if any.
+pub async fn prepare_migration(server: &ShardServer, session: &mut Session, decoder: &Decoder) -> Option<ShardId> {
+    if decoder.has_partial_request() || !session.can_migrate() {
+        return None;
+    }
+    session.flush().await;
+    session.connection().stream.pause().await;
+    session.connection().stream.is_idle().then(|| server.take_migration_target())?
+}
+
+/// Waits for more input, and calls `on_wake` whenever the mailbox is notified. Returns false at the
+/// end of the stream.
+pub async fn receive(
+    server: &ShardServer,
+    connection: &Connection,
+    session: &mut Session,
+    decoder: &mut Decoder,
+    mut on_wake: impl AsyncFnMut(&mut Session),
+) -> bool {
     let buffer = decoder.take_buffer();
     let buffered = buffer.len();
     let free = buffer.capacity() - buffered;
@@ -101,7 +116,7 @@ async fn receive(server: &ShardServer, connection: &Connection, session: &mut Se
         }
         // Keep receiving: a client that writes a lot before it reads takes its messages only after
         // that input is consumed.
-        let mut delivering = Box::pin(session.send_messages());
+        let mut delivering = Box::pin(on_wake(session));
         let delivered = async {
             delivering.as_mut().await;
             None
@@ -146,13 +161,7 @@ async fn receive(server: &ShardServer, connection: &Connection, session: &mut Se
 }
 
 /// Runs every complete request.
-async fn run_requests(
-    server: &ShardServer,
-    connection: &Connection,
-    session: &mut Session,
-    last: &LastCommand,
-    decoder: &mut Decoder,
-) {
+pub async fn run_requests(connection: &Connection, session: &mut Session, last: &LastCommand, decoder: &mut Decoder) {
     let mut executed = 0;
     if !confirm_leadership(session).await {
         return;
@@ -174,9 +183,9 @@ async fn run_requests(
                 continue;
             }
             Ok(Decoded::Request(request)) => {
-                if let Some((entry, remaining)) = run_inline(server, session, last, request) {
+                if let Some((entry, remaining)) = run_inline(session, last, request) {
                     // Boxed, so that the future of an idle connection stays small.
-                    Box::pin(run_deferred(server, session, entry, request, remaining)).await;
+                    Box::pin(run_deferred(session, entry, request, remaining)).await;
                 }
             }
             Ok(Decoded::Rejected(refusal)) => {
@@ -198,7 +207,7 @@ async fn run_requests(
         }
         executed += 1;
         if executed % REQUESTS_PER_YIELD == 0 {
-            server.thread.executor.yield_now().await;
+            session.yield_now().await;
         }
     }
 }
@@ -216,7 +225,7 @@ async fn confirm_leadership(session: &mut Session) -> bool {
 
 /// Prefetches the keys of the next requests.
 #[inline(never)]
-fn prefetch_keys(session: &Session, decoder: &Decoder) {
+pub fn prefetch_keys(session: &Session, decoder: &Decoder) {
     let mut keys = [&[][..]; TOGETHER];
     let count = decoder.peek_keys(&mut keys);
     if count > 1 {
@@ -224,7 +233,7 @@ fn prefetch_keys(session: &Session, decoder: &Decoder) {
     }
 }
 
-fn limit_error(refusal: Oversized) -> CommandError {
+pub fn limit_error(refusal: Oversized) -> CommandError {
     CommandError::text(match refusal {
         Oversized::Bulk { len, max } if max < corering_engine::VALUE_LEN_MAX as u64 => {
             format!("ERR the value has {len} bytes; at most {max} are allowed (client-query-buffer-limit)")
@@ -239,8 +248,7 @@ fn limit_error(refusal: Oversized) -> CommandError {
 /// Runs a request as far as it can without waiting. If it must wait, returns its command, and the
 /// remaining work if it has started.
 #[inline(always)]
-fn run_inline<'a>(
-    server: &ShardServer,
+pub fn run_inline<'a>(
     session: &mut Session,
     last: &LastCommand,
     request: Request<'a>,
@@ -252,7 +260,7 @@ fn run_inline<'a>(
     if queue_for_exec(session, entry, request) {
         return None;
     }
-    if server.thread.batcher.write_budget.is_full() {
+    if session.executor.batcher.write_budget.is_full() {
         return Some((entry, None));
     }
     match run::start(session, entry, request) {
@@ -304,14 +312,14 @@ fn queue_for_exec(session: &mut Session, entry: &'static CommandEntry, request: 
 
 /// Runs a request that must wait for a script, a client pause or write budget, or finishes its
 /// `remaining` work.
-async fn run_deferred(
-    server: &ShardServer,
+pub async fn run_deferred(
     session: &mut Session,
     entry: &'static CommandEntry,
     request: Request<'_>,
     remaining: Option<Remaining<'_>>,
 ) {
-    let (budget, mut waited) = (&server.thread.batcher.write_budget, false);
+    let batcher = Rc::clone(&session.executor.batcher);
+    let (budget, mut waited) = (&batcher.write_budget, false);
     let started = if let Some(remaining) = remaining {
         Started::Pending(remaining)
     } else {

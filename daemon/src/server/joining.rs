@@ -18,7 +18,7 @@ use super::admin::AdminService;
 use super::process_state::ProcessState;
 use super::relay::Relay;
 use super::service::SAMPLE_INTERVAL;
-use super::sockets::{PortSharing, Sockets};
+use super::sockets::Sockets;
 use super::start::announce;
 use super::{cluster_node, notify};
 
@@ -85,7 +85,7 @@ pub fn must_wait_for_start(settings: &Settings) -> bool {
 /// Serves no data until `corering cluster start`. Returns true if the directory is now the first
 /// node of a cluster.
 pub fn wait_for_start(program: &mut ProcessState) -> Result<bool, Failure> {
-    let sockets = Sockets::bind(&program.listen_settings(), 1, PortSharing::Exclusive)?;
+    let sockets = Sockets::bind(&program.listen_settings(), 1)?;
     program.settings.port = sockets.port;
     let dir = program.settings.dir.clone();
     std::fs::create_dir_all(&dir).map_err(|error| corering_engine::Error::io("create", &dir, error))?;

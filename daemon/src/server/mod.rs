@@ -1,7 +1,7 @@
 //! The server's lifecycle: startup, serving and shutdown.
 //!
-//! The shard threads serve the connections (`shard`, `connection`). The main thread waits for
-//! control events.
+//! The shard threads serve the connections (`shard`, `connection`), and on a cluster node threads of
+//! their own do (`node`). The main thread waits for control events.
 
 mod admin;
 mod admin_session;
@@ -12,6 +12,7 @@ mod connection;
 mod follower_backups;
 mod joining;
 mod metrics;
+mod node;
 pub mod node_metrics;
 mod notify;
 mod process_state;

@@ -6,12 +6,16 @@ use std::sync::{Arc, mpsc};
 use corering_acl::Accounts;
 use corering_cluster::access::{Access, LiveAccess};
 use corering_cluster::control::{ControlEvent, ControlSender};
+use corering_cluster::status::Cluster;
+use corering_engine::Engine;
 use corering_exec::config::Settings;
 use corering_exec::exit::Failure;
 use corering_tls::Tls;
 
 use super::{metrics, sockets, users};
-use crate::connection::shared::{Identity, Shared};
+use crate::command::table;
+use crate::connection::names::CommandNames;
+use crate::connection::shared::{Identity, Shared, SharedInit};
 use crate::logging::LevelHandle;
 
 pub struct ProcessState {
@@ -54,9 +58,26 @@ impl ProcessState {
         Settings { bind: self.bind.clone(), ..self.settings.clone() }
     }
 
-    /// The users for a new service. A file that has become invalid must not stop a node that wins
-    /// an election.
-    pub fn accounts(&mut self) -> Accounts {
+    /// Creates the state of a standalone server, or of a node if `cluster` is set.
+    pub fn new_server(&mut self, engine: Engine, threads: u16, cluster: Option<Arc<dyn Cluster>>) -> Arc<Shared> {
+        let init = SharedInit {
+            tls: self.tls(),
+            accounts: self.accounts(),
+            settings: self.settings.clone(),
+            control: self.control.clone(),
+            levels: self.levels.clone(),
+            identity: self.identity.clone(),
+            names: CommandNames { count: table::name_count(), name_at: table::name_at },
+            cluster,
+        };
+        let shared = Arc::new(Shared::new(engine, threads, init));
+        shared.attach_catalog();
+        self.access.attach_service(&shared);
+        shared
+    }
+
+    /// The users for a new server. A file that has become invalid since the start must not stop it.
+    fn accounts(&mut self) -> Accounts {
         self.accounts.take().map_or_else(|| users::load(&self.settings), Ok).unwrap_or_else(|reason| {
             tracing::warn!("cannot reload the users; keeping those read at startup: {reason}");
             Accounts::new(self.access.get().users.as_ref().clone())
@@ -64,7 +85,7 @@ impl ProcessState {
     }
 
     /// As [`ProcessState::accounts`], for the certificate, which may have been renewed.
-    pub fn tls(&self) -> Option<Tls> {
+    fn tls(&self) -> Option<Tls> {
         Tls::load(&self.settings).unwrap_or_else(|reason| {
             tracing::warn!("cannot reload the TLS certificate; keeping the previous one: {reason}");
             self.access.get().tls.as_deref().cloned()

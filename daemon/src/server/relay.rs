@@ -1,5 +1,6 @@
 //! The relay: a follower's TCP proxy, which forwards each client connection to the leader's client
-//! port.
+//! port. It is used only while the cluster has a node of release 0.1.0, which accepts no forwarded
+//! commands. A server that waits for `corering cluster start` uses its thread to reply to that.
 //!
 //! Guards: a connection belongs to one leader. It is closed when the leader changes, and the client
 //! finds the new leader by reconnecting. Without a leader, a client waits for three failover
@@ -11,7 +12,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -45,8 +45,6 @@ const MAX_CLIENTS_REPLY: &str = "-ERR max number of clients reached\r\n";
 enum RelayCommand {
     /// Relay the clients of these sockets, and acknowledge once accepting has started.
     Listen(Vec<BoundSocket>, mpsc::Sender<()>),
-    /// Stop accepting clients. Existing connections continue.
-    Pause,
     /// Stop accepting clients and requests, and acknowledge once the relayed requests have their
     /// replies.
     Finish(mpsc::Sender<()>),
@@ -55,11 +53,10 @@ enum RelayCommand {
 /// The handle of the relay thread.
 pub struct Relay {
     commands: UnboundedSender<RelayCommand>,
-    is_listening: AtomicBool,
     thread: Box<dyn ShardThread>,
 }
 
-struct RelayWorker {
+pub struct RelayWorker {
     sessions: AdminSessions,
     executor: Rc<dyn Executor>,
     net: Net,
@@ -72,6 +69,7 @@ struct RelayWorker {
     /// Resolves when the latest connection attempt has finished.
     last_attempt: Cell<Option<oneshot::Receiver<()>>>,
     is_finishing: Cell<bool>,
+    is_watching: Cell<bool>,
 }
 
 /// A client connection and its upstream connection to the leader.
@@ -87,23 +85,13 @@ impl Relay {
         let machine = Machine::new(&admin.access.get().settings.dir, false)?;
         let thread = machine.start_thread("corering-relay", move |executor| {
             Box::pin(async move {
-                let Some(net) = executor.net() else { return };
-                let worker = RelayWorker {
-                    sessions: AdminSessions::new(admin),
-                    admin_connections: RefCell::default(),
-                    clients: Cell::new(0),
-                    executor,
-                    net,
-                    next_id: Cell::new(0),
-                    connections: RefCell::default(),
-                    last_attempt: Cell::new(None),
-                    is_finishing: Cell::new(false),
-                };
-                Rc::new(worker).run(command_receiver).await;
+                if let Some(worker) = RelayWorker::new(admin, executor) {
+                    worker.run(command_receiver).await;
+                }
             })
         })?;
         thread.started()?;
-        Ok(Relay { commands, is_listening: AtomicBool::new(false), thread })
+        Ok(Relay { commands, thread })
     }
 
     /// Returns once the relay accepts clients.
@@ -111,18 +99,7 @@ impl Relay {
         let (sender, receiver) = mpsc::channel();
         let ended = |_| Failure::new(exit::UNSUPPORTED, "the relay thread has exited");
         self.commands.unbounded_send(RelayCommand::Listen(bound, sender)).map_err(|_| ended(mpsc::RecvError))?;
-        self.is_listening.store(true, Ordering::SeqCst);
         receiver.recv().map_err(ended)
-    }
-
-    pub fn is_listening(&self) -> bool {
-        self.is_listening.load(Ordering::SeqCst)
-    }
-
-    pub fn pause(&self) {
-        self.is_listening.store(false, Ordering::SeqCst);
-        // If the thread has exited, it is not listening anyway.
-        let _ = self.commands.unbounded_send(RelayCommand::Pause);
     }
 
     /// Waits for the replies to the relayed requests, for at most `timeout`. Called before the
@@ -142,6 +119,22 @@ impl Relay {
 }
 
 impl RelayWorker {
+    /// Returns `None` if the thread has no network.
+    pub fn new(admin: AdminService, executor: Rc<dyn Executor>) -> Option<Rc<RelayWorker>> {
+        Some(Rc::new(RelayWorker {
+            sessions: AdminSessions::new(admin),
+            admin_connections: RefCell::default(),
+            clients: Cell::new(0),
+            net: executor.net()?,
+            executor,
+            next_id: Cell::new(0),
+            connections: RefCell::default(),
+            last_attempt: Cell::new(None),
+            is_finishing: Cell::new(false),
+            is_watching: Cell::new(false),
+        }))
+    }
+
     fn leader(&self) -> Option<Upstream> {
         self.sessions.admin.node.as_ref()?.leader()
     }
@@ -151,13 +144,6 @@ impl RelayWorker {
     }
 
     async fn run(self: Rc<Self>, mut commands: UnboundedReceiver<RelayCommand>) {
-        let watcher = Rc::clone(&self);
-        self.spawn(async move {
-            loop {
-                watcher.executor.sleep(POLL_INTERVAL).await;
-                watcher.close_stale_connections();
-            }
-        });
         let mut listeners: Vec<Rc<Listener>> = Vec::new();
         while let Some(command) = commands.next().await {
             listeners.drain(..).for_each(|listener| listener.close());
@@ -170,11 +156,8 @@ impl RelayWorker {
                     }
                     let _ = sender.send(());
                 }
-                RelayCommand::Pause => {}
                 RelayCommand::Finish(sender) => {
-                    self.is_finishing.set(true);
-                    self.connections.borrow().values().for_each(|relayed| relayed.client.stop_receiving());
-                    self.admin_connections.borrow().values().for_each(|transport| transport.stop_receiving());
+                    self.stop_receiving();
                     while !self.connections.borrow().is_empty() || !self.admin_connections.borrow().is_empty() {
                         self.executor.sleep(POLL_INTERVAL).await;
                     }
@@ -184,19 +167,27 @@ impl RelayWorker {
         }
     }
 
-    /// Closes the connections to former leaders, which may be hung, and to a leader that has
-    /// lowered its protection.
-    fn close_stale_connections(&self) {
-        if self.connections.borrow().is_empty() {
-            return;
+    /// Accepts no more requests.
+    pub fn stop_receiving(&self) {
+        self.is_finishing.set(true);
+        self.connections.borrow().values().for_each(|relayed| relayed.client.stop_receiving());
+        self.admin_connections.borrow().values().for_each(|transport| transport.stop_receiving());
+    }
+
+    /// While there are clients, closes the connections to former leaders, which may be hung, and to
+    /// a leader that has lowered its protection.
+    async fn close_stale_connections(self: Rc<Self>) {
+        while self.clients.get() > 0 {
+            self.executor.sleep(POLL_INTERVAL).await;
+            let Some(Upstream { number, shortfall, .. }) = self.leader() else { continue };
+            for relayed in
+                self.connections.borrow().values().filter(|relayed| relayed.leader != number || shortfall.is_some())
+            {
+                // The client's end is closed later, after the replies that have already arrived.
+                relayed.server.shutdown();
+            }
         }
-        let Some(Upstream { number, shortfall, .. }) = self.leader() else { return };
-        for relayed in
-            self.connections.borrow().values().filter(|relayed| relayed.leader != number || shortfall.is_some())
-        {
-            // The client's end is closed later, after the replies that have already arrived.
-            relayed.server.shutdown();
-        }
+        self.is_watching.set(false);
     }
 
     async fn accept_all(self: Rc<Self>, listener: Rc<Listener>) {
@@ -213,7 +204,7 @@ impl RelayWorker {
         }
     }
 
-    async fn admit(self: Rc<Self>, client: Stream) {
+    pub async fn admit(self: Rc<Self>, client: Stream) {
         let (admin, access) = (&self.sessions.admin, self.sessions.admin.access.get());
         let is_remote = |ip: std::net::IpAddr| {
             !ip.to_canonical().is_loopback() && !admin.node.as_ref().is_some_and(|node| node.has_address(ip))
@@ -225,6 +216,9 @@ impl RelayWorker {
             return reject(client, MAX_CLIENTS_REPLY.to_owned()).await;
         }
         self.clients.update(|clients| clients + 1);
+        if !self.is_watching.replace(true) {
+            self.spawn(Rc::clone(&self).close_stale_connections());
+        }
         match (&admin.node, client.peer()) {
             (_, Address::Unix(_)) | (None, _) => self.serve_admin(client, Vec::new()).await,
             (Some(node), Address::Tcp(_)) => {

@@ -1,10 +1,10 @@
 //! The client service of one engine, from opening the engine to closing it.
 
+use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use corering_cluster::control::ControlEvent;
-use corering_cluster::status::Cluster;
 use corering_engine::raft::Algorithm;
 use corering_engine::{Engine, Error};
 use corering_exec::exit::Failure;
@@ -17,16 +17,16 @@ use super::shard::ShardServer;
 use super::sockets::Sockets;
 use super::threads::ServingThreads;
 use super::{backups, notify};
-use crate::command::{functions, table};
-use crate::connection::names::CommandNames;
-use crate::connection::shared::{Shared, SharedInit};
+use crate::command::functions;
+use crate::connection::shared::Shared;
 use crate::connection::stats::RefusalChange;
+use crate::connection::thread::ServerThread;
 use crate::process::Process;
 
 /// How often the main thread samples rates.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A shard counts as hung if its thread runs no task for this long.
-const HANG_TIMEOUT: Duration = Duration::from_secs(10);
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// The extra time that a shutdown waits for the shards to notice, beyond the clients' timeout.
 const DRAIN_GRACE: Duration = Duration::from_secs(2);
 
@@ -58,16 +58,11 @@ pub fn close_after(engine: &Engine, failure: Failure) -> Failure {
 }
 
 impl Service {
-    /// Starts serving on these sockets. `cluster` is set on a cluster node. Closes the engine on
-    /// failure.
-    pub fn start(
-        program: &mut ProcessState,
-        engine: &Engine,
-        sockets: Sockets,
-        cluster: Option<Arc<dyn Cluster>>,
-    ) -> Result<Service, Failure> {
-        let prepared = Service::prepare(program, engine, sockets.port, cluster);
-        let service = prepared.map_err(|failure| close_after(engine, failure))?;
+    /// Starts serving a standalone database on these sockets. Closes the engine on failure.
+    pub fn start(program: &mut ProcessState, engine: &Engine, sockets: Sockets) -> Result<Service, Failure> {
+        program.identity.port = sockets.port;
+        let shared = program.new_server(engine.clone(), engine.shard_count(), None);
+        let service = Service::new(program, shared, Arc::new(ServingThreads::new(engine.shard_count())))?;
         match start_shards(&service.shared, &service.threads, sockets) {
             Ok(()) => Ok(service),
             Err(failure) => {
@@ -76,41 +71,33 @@ impl Service {
         }
     }
 
-    fn prepare(
+    /// Prepares an engine for commands. Closes it on failure.
+    pub fn new(
         program: &mut ProcessState,
-        engine: &Engine,
-        port: u16,
-        cluster: Option<Arc<dyn Cluster>>,
+        shared: Arc<Shared>,
+        threads: Arc<ServingThreads>,
     ) -> Result<Service, Failure> {
-        let metrics = program.metrics()?;
-        let settings = program.settings.clone();
-        let backups = backups::serve(&settings.dir, engine).inspect_err(
+        let engine = shared.engine.clone();
+        Service::prepare(program, &shared).map_err(|failure| close_after(&engine, failure))?;
+        let backups = backups::serve(&program.settings.dir, &engine).inspect_err(
             |error| tracing::warn!(error.message = %error, "`corering backup` cannot connect to this server"),
         );
-        let client = engine.client();
+        Ok(Service { shared, threads, engine, backups: backups.ok() })
+    }
+
+    fn prepare(program: &mut ProcessState, shared: &Arc<Shared>) -> Result<(), Failure> {
+        let (metrics, client) = (program.metrics()?, shared.engine.client());
         flush::finish_interrupted(&client)?;
-        program.identity.port = port;
-        let init = SharedInit {
-            tls: program.tls(),
-            accounts: program.accounts(),
-            settings,
-            control: program.control.clone(),
-            levels: program.levels.clone(),
-            identity: program.identity.clone(),
-            names: CommandNames { count: table::name_count(), name_at: table::name_at },
-            cluster,
-        };
-        let shared = Arc::new(Shared::new(engine.clone(), init));
-        functions::load_stored_libraries(&client, &shared.scripts.functions)?;
         shared.cluster.iter().try_for_each(|cluster| cluster.catalog().load(&client))?;
-        shared.attach_catalog();
+        if shared.cluster.as_ref().is_none_or(|cluster| cluster.catalog().version() == 0) {
+            functions::load_stored_libraries(&client, &shared.scripts.functions)?;
+        }
+        *shared.latest.lock() = Arc::downgrade(shared);
         shared.services.configure_eviction(&client);
-        let threads = Arc::new(ServingThreads::new(engine.shard_count()));
         let lock_sessions = Arc::clone(&shared.lock_sessions);
-        engine.client().on_lock_lost(move |lost| lock_sessions.notify_lock_lost(lost));
-        metrics.set_server(&shared);
-        program.access.attach_service(&shared);
-        Ok(Service { shared, threads, engine: engine.clone(), backups: backups.ok() })
+        client.on_lock_lost(move |lost| lock_sessions.notify_lock_lost(lost));
+        metrics.set_server(shared);
+        Ok(())
     }
 
     /// Serves until there is a reason to stop.
@@ -178,18 +165,9 @@ impl Service {
         Ok(())
     }
 
-    /// Stops after the loss of leadership: disconnects all clients and closes the engine. Clients
-    /// find the new leader by reconnecting. State that was only in memory is discarded.
+    /// Closes the engine after the loss of leadership. State that was only in memory is discarded.
     pub fn abort(self) {
-        let Service { shared, threads, engine, backups } = self;
-        let mut settings = shared.services.settings().as_ref().clone();
-        settings.shutdown_timeout = Duration::ZERO;
-        shared.services.set_settings(settings);
-        shared.stop();
-        threads.notify_all();
-        if !shared.wait_until_drained(DRAIN_GRACE) {
-            tracing::warn!("some client connections are still open after the loss of leadership");
-        }
+        let Service { engine, backups, .. } = self;
         // The error would only report the loss of leadership.
         let _ = engine.close();
         if let Some(backups) = backups {
@@ -204,7 +182,7 @@ fn start_shards(shared: &Arc<Shared>, threads: &Arc<ServingThreads>, sockets: So
         let (shared, threads, started) = (Arc::clone(shared), Arc::clone(threads), started.clone());
         shared.clone().engine.spawn_on(shard, move |local| {
             Box::pin(async move {
-                let server = ShardServer::new(shared, threads, local);
+                let server = ShardServer::new(Rc::new(ServerThread::new(shared, local)), threads, None);
                 let listening = server.listen(bound);
                 let serves = listening.is_ok();
                 // The main thread waits until every shard has sent its result and dropped its

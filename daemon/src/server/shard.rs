@@ -12,18 +12,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_cluster::notifier::Notifier;
+use corering_engine::ShardId;
 use corering_engine::runtime::TaskClass;
 use corering_engine::runtime::net::{Address, BoundSocket, Listener, Stream};
-use corering_engine::{Local, ShardId};
 use futures_lite::future;
 
 use super::connection;
+use super::node::requests;
+use super::node::thread::NodeThread;
 use super::sockets::{PROTECTED, is_denied};
 use super::threads::{MigratingConnection, ServingThreads};
 use crate::connection::handle::{Connection, Phase};
 use crate::connection::registry::{ClientFlags, ClientInfo};
 use crate::connection::session::MigratedSession;
-use crate::connection::shared::Shared;
 use crate::connection::thread::ServerThread;
 use crate::connection::transport::Transport;
 
@@ -39,20 +40,21 @@ const KEEPALIVE_MS: u64 = 300;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 pub struct ShardServer {
+    /// On a cluster node, this has the placeholder engine.
     pub thread: Rc<ServerThread>,
+    node: Option<Rc<NodeThread>>,
     threads: Arc<ServingThreads>,
     connections: RefCell<HashMap<u64, Rc<Connection>>>,
     listeners: RefCell<Vec<Rc<Listener>>>,
 }
 
 impl ShardServer {
-    pub fn new(shared: Arc<Shared>, threads: Arc<ServingThreads>, local: Local) -> Rc<ShardServer> {
-        Rc::new(ShardServer {
-            thread: Rc::new(ServerThread::new(shared, local)),
-            threads,
-            connections: RefCell::default(),
-            listeners: RefCell::default(),
-        })
+    pub fn new(
+        thread: Rc<ServerThread>,
+        threads: Arc<ServingThreads>,
+        node: Option<Rc<NodeThread>>,
+    ) -> Rc<ShardServer> {
+        Rc::new(ShardServer { thread, node, threads, connections: RefCell::default(), listeners: RefCell::default() })
     }
 
     /// Starts accepting connections.
@@ -72,7 +74,10 @@ impl ShardServer {
     async fn accept_all(self: Rc<Self>, listener: &Listener) {
         while !self.thread.shared.services.is_stopping() {
             match listener.accept().await {
-                Ok(stream) => self.admit(stream),
+                Ok(stream) => match self.node.as_ref().filter(|node| !node.forwards()) {
+                    None => self.admit(stream),
+                    Some(node) => node.spawn(Rc::clone(&self).admit_or_relay(Rc::clone(node), stream)),
+                },
                 Err(_) if self.thread.shared.services.is_stopping() => return,
                 Err(error) => {
                     let address = listener.local_address();
@@ -81,6 +86,37 @@ impl ShardServer {
                 }
             }
         }
+    }
+
+    async fn admit_or_relay(self: Rc<Self>, node: Rc<NodeThread>, stream: Stream) {
+        if node.must_relay().await { Rc::clone(&node.relay).admit(stream).await } else { self.admit(stream) }
+    }
+
+    /// The thread's state for the open engine. A follower has none.
+    fn serving(&self) -> Option<Rc<ServerThread>> {
+        self.node.as_ref().map_or_else(|| Some(Rc::clone(&self.thread)), |node| node.leader())
+    }
+
+    pub fn add_connection(&self, connection: &Rc<Connection>) {
+        self.connections.borrow_mut().insert(connection.info.id, Rc::clone(connection));
+        self.count_connections();
+    }
+
+    pub fn remove_connection(&self, id: u64) {
+        self.connections.borrow_mut().remove(&id);
+        self.count_connections();
+    }
+
+    pub fn count_connections(&self) {
+        self.serving().inspect(|serving| serving.batcher.set_connections(self.connections.borrow().len()));
+    }
+
+    pub fn wake_connections(&self) {
+        self.connections.borrow().values().for_each(|connection| connection.info.mailbox.wake());
+    }
+
+    pub fn all_clients(&self, predicate: impl Fn(&ClientInfo) -> bool) -> bool {
+        self.connections.borrow().values().all(|connection| predicate(&connection.info))
     }
 
     fn admit(self: &Rc<Self>, stream: Stream) {
@@ -135,19 +171,22 @@ impl ShardServer {
     /// Serves a new connection, or one that migrated from another thread.
     fn serve(self: &Rc<Self>, info: Arc<ClientInfo>, stream: Transport, state: Option<MigratedSession>) {
         let connection = Rc::new(Connection::new(info, stream));
-        self.connections.borrow_mut().insert(connection.info.id, Rc::clone(&connection));
-        self.thread.batcher.set_connections(self.connections.borrow().len());
+        self.add_connection(&connection);
         let server = Rc::clone(self);
         self.thread.executor.spawn(
             TaskClass::Foreground,
             Box::pin(async move {
-                let served = connection::serve(Rc::clone(&server), Rc::clone(&connection), state);
-                let migrated = match server.thread.shared.stats.shard(server.thread.shard) {
-                    Some(stats) => stats.commands_by_name.count_polls(served).await,
-                    None => served.await,
+                let (own, handle) = (Rc::clone(&server), Rc::clone(&connection));
+                let migrated = match (server.node.clone(), server.thread.shared.stats.shard(server.thread.shard)) {
+                    (None, Some(stats)) => {
+                        stats.commands_by_name.count_polls(connection::serve(own, handle, state)).await
+                    }
+                    (Some(node), Some(stats)) => {
+                        stats.commands_by_name.count_polls(Box::pin(requests::serve(own, node, handle, state))).await
+                    }
+                    (_, None) => None,
                 };
-                server.connections.borrow_mut().remove(&connection.info.id);
-                server.thread.batcher.set_connections(server.connections.borrow().len());
+                server.remove_connection(connection.info.id);
                 let info = Arc::clone(&connection.info);
                 if let Some((to, state)) = migrated
                     && let Some(stream) = Rc::into_inner(connection).and_then(|connection| connection.stream.detach())
@@ -207,25 +246,16 @@ impl ShardServer {
             self.thread.shared.heartbeat(self.thread.shard, now_ms);
             let threads = &self.threads;
             threads.report_usage(self.thread.shard, now_ns, self.thread.executor.usage());
-            self.thread
-                .batcher
-                .write_budget
-                .rebalance(threads.serving().count(), threads.serving().any(|shard| shard == self.thread.shard));
-            if self.thread.shard.index() == 0 {
-                let (hub, client) = (&self.thread.shared.services, &self.thread.client);
-                hub.publish_expired(client, &self.thread.executor);
-                hub.remove_expired_fields(client, &self.thread.executor);
-                hub.ages.sample(now_ms / 1000, || client.view().ok().map(|view| view.version()));
-                self.thread.shared.tracking.tick(client, &self.thread.executor);
-                if now_ms - rebalanced_ms >= REBALANCE_MS {
-                    rebalanced_ms = now_ms;
-                    let may_migrate = self.thread.shared.services.settings().move_connections;
-                    self.thread.shared.engine.make_durable_on(threads.rebalance(now_ns, may_migrate));
-                }
+            let serving = self.serving();
+            serving.iter().for_each(|serving| self.maintain_engine(serving, now_ms));
+            if self.thread.shard.index() == 0 && now_ms - rebalanced_ms >= REBALANCE_MS {
+                rebalanced_ms = now_ms;
+                let may_migrate = self.thread.shared.services.settings().move_connections;
+                self.thread.shared.engine.make_durable_on(threads.rebalance(now_ns, may_migrate));
             }
             if now_ms - keepalive_ms >= KEEPALIVE_MS {
                 keepalive_ms = now_ms;
-                self.thread.keep_bound_alive();
+                serving.iter().for_each(|serving| serving.keep_bound_alive());
             }
             if is_notified || now_ms - swept_ms >= SWEEP_MS {
                 swept_ms = now_ms;
@@ -239,6 +269,24 @@ impl ShardServer {
             }
         }
         self.thread.shared.mark_drained(self.thread.shard);
+    }
+
+    fn maintain_engine(&self, serving: &ServerThread, now_ms: u64) {
+        let ServerThread { shared, client, executor, shard, batcher, .. } = serving;
+        serving.tick(now_ms);
+        // Links stay on their thread, so each thread of a leader may have forwarded commands.
+        match self.node {
+            Some(_) => batcher.write_budget.rebalance(shared.thread_count.into(), true),
+            None => batcher
+                .write_budget
+                .rebalance(self.threads.serving().count(), self.threads.serving().any(|it| it == *shard)),
+        }
+        if shard.index() == 0 {
+            shared.services.publish_expired(client, executor);
+            shared.services.remove_expired_fields(client, executor);
+            shared.services.ages.sample(now_ms / 1000, || client.view().ok().map(|view| view.version()));
+            shared.tracking.tick(client, executor);
+        }
     }
 
     /// Returns true when notified, or false after one tick.
@@ -266,6 +314,10 @@ impl ShardServer {
             connection.transactions.expire();
             let idle_ms = now_ms.saturating_sub(connection.since_ms.get());
             let client = &connection.info;
+            if client.has(ClientFlags::FORWARDED) && (client.is_subscriber() || !client.has(ClientFlags::BLOCKED)) {
+                // Its node gets the progress of its watches, and learns which lock sessions it has lost.
+                client.mailbox.wake();
+            }
             let (reason, detail) = match connection.phase.get() {
                 // The killer has already reported it.
                 _ if client.is_killed() => {
@@ -292,6 +344,9 @@ impl ShardServer {
                 tracing::warn!(client.address = %address, client_id = id, "disconnected a client: {detail}");
             }
             connection.stream.shutdown();
+            if client.has(ClientFlags::FORWARDED) {
+                client.kill();
+            }
         }
     }
 
@@ -301,6 +356,7 @@ impl ShardServer {
         for listener in self.listeners.borrow_mut().drain(..) {
             listener.close();
         }
+        self.node.iter().for_each(|node| node.relay.stop_receiving());
         for connection in self.connections.borrow().values() {
             if now_ms >= deadline_ms {
                 connection.stream.shutdown();

@@ -23,15 +23,6 @@ pub const PROTECTED: &str = "-DENIED Redis is running in protected mode because 
 const ADDR_IN_USE_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Whether the port may already have a listener.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PortSharing {
-    /// No other listener is allowed.
-    Exclusive,
-    /// This process may be listening already, as it switches between serving and relaying clients.
-    WithinProcess,
-}
-
 pub struct Sockets {
     /// The sockets on which each shard accepts.
     pub shards: Vec<Vec<BoundSocket>>,
@@ -42,7 +33,7 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    pub fn bind(settings: &Settings, shards: u16, sharing: PortSharing) -> Result<Sockets, Failure> {
+    pub fn bind(settings: &Settings, shards: u16) -> Result<Sockets, Failure> {
         let mut sockets =
             Sockets { shards: (0..shards).map(|_| Vec::new()).collect(), port: settings.port, addresses: Vec::new() };
         let options = TcpOptions {
@@ -51,13 +42,12 @@ impl Sockets {
             backlog: settings.tcp_backlog,
         };
         for BindAddress { ip, is_optional } in bind_addresses(settings)? {
-            sockets.bind_tcp(SocketAddr::new(ip, sockets.port), options, is_optional, sharing)?;
+            sockets.bind_tcp(SocketAddr::new(ip, sockets.port), options, is_optional)?;
         }
         if let Some(path) = &settings.unixsocket {
             let shown = path.display();
             let failed = |error| socket_failure(path, &error);
-            let bind = if sharing == PortSharing::Exclusive { BoundSocket::unix } else { BoundSocket::unix_replacing };
-            let bound = bind(path, settings.unixsocketperm, settings.tcp_backlog).map_err(failed)?;
+            let bound = BoundSocket::unix(path, settings.unixsocketperm, settings.tcp_backlog).map_err(failed)?;
             for shard in &mut sockets.shards {
                 shard.push(bound.try_clone().map_err(failed)?);
             }
@@ -75,15 +65,10 @@ impl Sockets {
         Ok(sockets)
     }
 
-    fn bind_tcp(
-        &mut self,
-        address: SocketAddr,
-        options: TcpOptions,
-        is_optional: bool,
-        sharing: PortSharing,
-    ) -> Result<(), Failure> {
-        let bind = if sharing == PortSharing::Exclusive { BoundSocket::tcp } else { BoundSocket::tcp_additional };
-        let Some(bound) = bind_with_retry(address, is_optional, || bind(address, self.shards.len(), options))? else {
+    fn bind_tcp(&mut self, address: SocketAddr, options: TcpOptions, is_optional: bool) -> Result<(), Failure> {
+        let Some(bound) =
+            bind_with_retry(address, is_optional, || BoundSocket::tcp(address, self.shards.len(), options))?
+        else {
             return Ok(());
         };
         if let Some(Address::Tcp(chosen)) = bound.first().map(BoundSocket::local_address) {
@@ -252,16 +237,14 @@ mod tests {
     #[test]
     fn each_shard_gets_a_socket_of_one_port() {
         let settings = Settings { port: 0, ..Settings::default() };
-        let sockets = Sockets::bind(&settings, 3, PortSharing::Exclusive).unwrap();
+        let sockets = Sockets::bind(&settings, 3).unwrap();
         assert_eq!(sockets.shards.len(), 3);
         assert!(sockets.port > 0);
         for shard in &sockets.shards {
             let [bound] = shard.as_slice() else { panic!("one socket each") };
             assert_eq!(bound.local_address().to_string(), format!("127.0.0.1:{}", sockets.port));
         }
-        let again = Sockets::bind(&Settings { port: sockets.port, ..settings }, 1, PortSharing::Exclusive)
-            .err()
-            .map(|failure| failure.status);
+        let again = Sockets::bind(&Settings { port: sockets.port, ..settings }, 1).err().map(|failure| failure.status);
         assert_eq!(again, Some(exit::IN_USE));
     }
 
@@ -270,7 +253,7 @@ mod tests {
         // 192.0.2.1 is reserved for documentation, so no machine has it.
         let bind = |names: &[&str]| {
             let bind = names.iter().map(|name| (*name).to_owned()).collect();
-            Sockets::bind(&Settings { port: 0, bind, ..Settings::default() }, 1, PortSharing::Exclusive)
+            Sockets::bind(&Settings { port: 0, bind, ..Settings::default() }, 1)
         };
         assert_eq!(bind(&["127.0.0.1", "-192.0.2.1"]).unwrap().addresses.len(), 1);
         assert_eq!(bind(&["127.0.0.1", "192.0.2.1"]).err().map(|failure| failure.status), Some(exit::IN_USE));
@@ -310,9 +293,6 @@ mod tests {
     #[test]
     fn no_address_is_an_error() {
         let settings = Settings { bind: Vec::new(), ..Settings::default() };
-        assert_eq!(
-            Sockets::bind(&settings, 1, PortSharing::Exclusive).err().map(|failure| failure.status),
-            Some(exit::USAGE)
-        );
+        assert_eq!(Sockets::bind(&settings, 1).err().map(|failure| failure.status), Some(exit::USAGE));
     }
 }

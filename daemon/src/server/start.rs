@@ -13,7 +13,7 @@ use corering_tls::Tls;
 
 use super::process_state::ProcessState;
 use super::service::{Service, StopReason, close_after};
-use super::sockets::{PortSharing, Sockets, check_free, is_loopback_name};
+use super::sockets::{Sockets, check_free, is_loopback_name};
 use super::{cluster_node, joining, notify, signals, users};
 use crate::directories;
 use crate::logging::LevelHandle;
@@ -59,7 +59,7 @@ fn serve_standalone(program: &mut ProcessState) -> Result<bool, Failure> {
     check_free(&program.listen_settings())?;
     let started_at = Instant::now();
     let engine = Engine::open(&program.settings.dir, program.settings.engine_options())?;
-    let sockets = Sockets::bind(&program.listen_settings(), engine.shard_count(), PortSharing::Exclusive);
+    let sockets = Sockets::bind(&program.listen_settings(), engine.shard_count());
     tracing::info!(
         took_ms = started_at.elapsed().as_millis() as u64,
         "opened {}: {}",
@@ -68,9 +68,9 @@ fn serve_standalone(program: &mut ProcessState) -> Result<bool, Failure> {
     );
     let sockets = sockets.map_err(|failure| close_after(&engine, failure))?;
     let addresses = sockets.addresses.join(", ");
-    let service = Service::start(program, &engine, sockets, None)?;
+    let service = Service::start(program, &engine, sockets)?;
     program.settings.port = program.identity.port;
-    let mut stop_reason = announce(program, &addresses, &format!("{} shards", service.shared.shard_count))
+    let mut stop_reason = announce(program, &addresses, &format!("{} shards", engine.shard_count()))
         .map(|()| service.run(&program.events));
     while let Ok(StopReason::CreateCluster(reply, local_address, algorithm)) = stop_reason {
         program.save_runtime_config(&service.shared);

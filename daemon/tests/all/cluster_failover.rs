@@ -1,7 +1,5 @@
 //! Guarantees for clients across a failover or leadership transfer, tested with real processes.
 
-use std::time::Duration;
-
 use corering_resp::Value;
 
 use crate::common::cluster::Cluster;
@@ -27,13 +25,10 @@ fn a_paused_leader_serves_no_stale_read() {
         assert_eq!(reader.text("GET greeting"), "old");
         let stopped = cluster.nodes[first].take().unwrap();
         stopped.signal("STOP");
-        // A client that is relayed to the paused node would wait for it.
-        std::thread::sleep(Duration::from_secs(1));
         connect_to_next_leader(&cluster, first).0.ok("SET greeting new");
         reader.send(&["GET", "greeting"]).unwrap();
         stopped.signal("CONT");
-        let reply = reader.reply();
-        assert!(reply.is_err(), "{flags:?}: {reply:?}");
+        assert_eq!(reader.reply().unwrap(), Value::Bulk(b"new".to_vec()), "{flags:?}");
     }
 }
 

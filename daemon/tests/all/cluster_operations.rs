@@ -154,10 +154,10 @@ fn shutdown_stops_the_node_that_was_called() {
     let mut cluster = Cluster::new(&[]);
     let (leader, called, other) = leader_and_followers(&cluster);
     await_write(&cluster, called);
-    // The connection of `corering cluster` is not relayed, so it would bypass the leader's ACL.
-    let mut direct = Client::connect(cluster.port(called));
-    direct.cmd("HELLO 3 SETNAME corering-cluster");
-    assert!(direct.cmd("SHUTDOWN").is_error());
+    let mut restricted = Client::connect(cluster.port(called));
+    restricted.ok("ACL SETUSER guest on nopass +@all -shutdown");
+    restricted.cmd("HELLO 3 AUTH guest any SETNAME corering-cluster");
+    assert!(restricted.text("SHUTDOWN").starts_with("NOPERM"));
     try_call(&cluster, called, &["SHUTDOWN"]);
     assert!(cluster.nodes[called].take().unwrap().wait().success());
     await_write(&cluster, other);

@@ -85,6 +85,11 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
 /// Sections with one line per command. They are not part of the default output.
 const PER_COMMAND_SECTIONS: [&str; 2] = ["commandstats", "latencystats"];
 
+/// Only the leader evicts.
+fn caches(session: &Session) -> Vec<corering_exec::eviction::DatabaseCache> {
+    if session.shared().is_follower() { Vec::new() } else { database_caches(session.client()).unwrap_or_default() }
+}
+
 fn requested_sections(request: Request<'_>) -> Vec<&'static str> {
     let named: Vec<Vec<u8>> = request.skip(1).iter().map(<[u8]>::to_ascii_lowercase).collect();
     let all = named.iter().any(|name| matches!(name.as_slice(), b"all" | b"everything"));
@@ -176,7 +181,7 @@ fn memory(session: &Session) -> String {
     let clients: u64 = session.registry().all().iter().map(|client| client.memory_bytes()).sum();
     let libraries = session.scripts().functions.libraries();
     let peak = memory.peak_rss.max(memory.anonymous);
-    let caches = database_caches(session.client()).unwrap_or_default();
+    let caches = caches(session);
     let maxmemory_used: u64 =
         caches.iter().filter(|cache| cache.stats.is_shared).map(|cache| cache.stats.used_bytes).sum();
     let percent = |part: u64, total: u64| format!("{:.2}%", part as f64 * 100.0 / total.max(1) as f64);
@@ -215,7 +220,7 @@ fn memory(session: &Session) -> String {
 
 fn cache(session: &Session) -> String {
     let mut text = String::new();
-    for cache in database_caches(session.client()).unwrap_or_default() {
+    for cache in caches(session) {
         let fields = cache_limits::fields(&cache).map(|(name, value)| format!("{}={value}", name.replace('-', "_")));
         let _ = write!(text, "cache_db{}:policy={},{}\r\n", cache.database, cache.limit.policy, fields.join(","));
     }
@@ -264,7 +269,7 @@ fn persistence(session: &Session) -> String {
 async fn stats(session: &Session) -> String {
     // The engine updates its count of expired keys when key counts are requested. If that fails,
     // the previous figure is shown.
-    let _ = session.client().key_counts().await;
+    let _ = session.exact_key_counts().await;
     let denied = |reason| session.accounts().log().count(reason);
     let sum = session.stats().sum();
     let rates = session.stats().rates();

@@ -107,10 +107,12 @@ async fn wait_until_durable(
     timeout: Option<Duration>,
 ) -> Result<Option<DurableAt>, CommandError> {
     // A script does not wait, and its own writes are not durable until it finishes.
-    if session.ctx().is_script {
+    // Nor can this leader vouch for writes that an earlier one may have lost.
+    if session.ctx().is_script || session.attempt.may_have_lost_writes {
         return Ok(Some(DurableAt::default()));
     }
-    let (synced, mut timer) = (session.client().sync(), session.timer(timeout));
+    let (synced, mut timer) =
+        (session.client().sync(), session.timer(timeout.map(|timeout| session.time_left(timeout))));
     let timed_out = async {
         (&mut timer).await;
         Ok(false)

@@ -103,7 +103,7 @@ fn shutdown<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
     Box::pin(async move {
         let save = parse_shutdown_save(request)?;
         let is_relayed = match (session.cluster().cloned(), session.info().addr.parse()) {
-            (Some(cluster), Ok(client)) => {
+            (Some(cluster), Ok(client)) if session.shared().may_have_relayed_clients => {
                 let stopped = session.off_core(move || cluster.stop_relaying_node(client, save)).await;
                 stopped.map_err(|reason| CommandError::text(format!("ERR {reason}")))?
             }

@@ -12,7 +12,7 @@ use corering_acl::{KeyPermission, KeyRequirement, glob};
 use corering_engine::runtime::LocalFuture;
 use corering_engine::{
     Acquire, Client, Durability, Error, FencingToken, Grant, Hold, LockCursor, LockFilter, LockHandle, LockInfo, Mode,
-    NameFilter, Pending, SessionId, SessionKey, Wait,
+    NameFilter, Pending, Released, SessionId, SessionKey, Wait,
 };
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request, parse_i64};
@@ -124,7 +124,12 @@ fn parse_lock_options(
             b"units" if is_acquire => units.replace(parse_u32(value()?)?).is_some(),
             b"wait" if is_acquire => {
                 let ms = parse_millis("the wait time", value()?)?.as_millis() as u64;
-                wait.replace(if ms == 0 { Wait::No } else { Wait::Ms(ms) }).is_some()
+                wait.replace(if ms == 0 {
+                    Wait::No
+                } else {
+                    Wait::Ms(ms.saturating_sub(session.attempt.waited_ms).max(1))
+                })
+                .is_some()
             }
             b"block" if is_acquire => wait.replace(Wait::AsLongAsTheSession).is_some(),
             b"lease" if is_acquire => lease.replace(parse_millis("the lease", value()?)?).is_some(),
@@ -167,7 +172,11 @@ fn token_to_i64(token: FencingToken) -> i64 {
     i64::try_from(token.0).unwrap_or(i64::MAX)
 }
 
-fn reply_grant(session: &mut Session, grant: Grant) {
+pub fn reply_released(session: &mut Session, released: Released) {
+    session.reply().integer(if released.expired { -1 } else { i64::from(released.count) });
+}
+
+pub fn reply_grant(session: &mut Session, grant: Grant) {
     let mut reply = session.reply();
     reply.array(2);
     reply.integer(token_to_i64(grant.token));
@@ -182,16 +191,18 @@ fn acquire<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
         let params = Acquire { session: key, mode, wait, lease, durability: Some(durability) };
         let id = session.lock_sessions().next_request_id();
         let client = session.client().clone();
-        let mut pending = client.acquire_as(id, name, params);
+        let mut pending = client.acquire_for(session.receipt_request(), id, name, params);
         let result = match wait {
             Wait::No => Some((&mut pending).await),
             Wait::Ms(_) | Wait::AsLongAsTheSession => session.wait_blocked(&mut pending).await,
         };
         let Some(result) = result else {
             // The client has disconnected. Cancel the wait, and release the lock if it was granted
-            // in the meantime.
+            // in the meantime. After a failover, the next attempt replies with that grant instead.
             retry_while_busy(session, || client.cancel(id, name, key.id)).await?;
-            if let Ok(grant) = pending.await {
+            if let Ok(grant) = pending.await
+                && !session.attempt.is_lost()
+            {
                 let lock = LockHandle { name, session: key, token: Some(grant.token) };
                 retry_while_busy(session, || client.release(lock, Some(Durability::None))).await?;
             }
@@ -217,8 +228,8 @@ fn release<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a
         let LockOptions { token, session: key, durability, .. } =
             parse_lock_options(session, request, LockCommand::Change)?;
         let lock = LockHandle { name: request.arg(1), session: key, token };
-        let released = session.client().release(lock, Some(durability)).await?;
-        session.reply().integer(if released.expired { -1 } else { i64::from(released.count) });
+        let released = session.client().release_for(session.receipt_request(), lock, Some(durability)).await?;
+        reply_released(session, released);
         Ok(())
     })
 }
@@ -237,7 +248,7 @@ fn downgrade<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<
         let LockOptions { token, session: key, durability, .. } =
             parse_lock_options(session, request, LockCommand::Change)?;
         let lock = LockHandle { name: request.arg(1), session: key, token };
-        let grant = session.client().downgrade(lock, Some(durability)).await?;
+        let grant = session.client().downgrade_for(session.receipt_request(), lock, Some(durability)).await?;
         reply_grant(session, grant);
         Ok(())
     })

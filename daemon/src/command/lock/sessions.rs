@@ -177,10 +177,18 @@ fn keepalive<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<
     })
 }
 
+/// A session may be missing because an earlier attempt of the same command has ended it.
+fn ignore_repetition(session: &Session, ended: Result<(), Error>) -> Result<(), Error> {
+    match ended {
+        Err(Error::Lock(LockError::NoSession { .. })) if session.attempt.is_retry => Ok(()),
+        ended => ended,
+    }
+}
+
 fn close<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let key = parse_session_key(request.arg(1), request.arg(2))?;
-        session.client().end_session(key).await?;
+        ignore_repetition(session, session.client().end_session(key).await)?;
         session.forget_lock_session(key.id);
         session.reply().ok();
         Ok(())
@@ -189,7 +197,7 @@ fn close<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
 
 fn kill<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
-        session.client().kill_session(parse_session_id(request.arg(1))?).await?;
+        ignore_repetition(session, session.client().kill_session(parse_session_id(request.arg(1))?).await)?;
         session.reply().ok();
         Ok(())
     })

@@ -55,7 +55,7 @@ fn get<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
         let lease = lease.time()?.unwrap_or(LookupOptions::default().lease);
         let options = LookupOptions { lease, stale: stale.time()?.unwrap_or_default() };
         let (key, cached) = (request.arg(1), cache_key(session.ctx(), request)?);
-        let waiting = session.client().cache_lookup(&cached, options, block.timeout()?);
+        let waiting = session.client().cache_lookup(&cached, options, session.time_left(block.timeout()?));
         let Some(lookup) = session.wait_for_poll(waiting).await else { return Ok(()) };
         if lookup.is_err() {
             let check_type =

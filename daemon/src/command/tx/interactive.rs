@@ -23,7 +23,7 @@ use crate::command::lock::locks::parse_token;
 use crate::command::lock::sessions::{parse_hex, parse_millis};
 use crate::command::spec::{Access, Categories, Command, CommandGroup, Flags, Handler, KeySpec};
 use crate::connection::session::Session;
-use crate::connection::transactions::{InteractiveTx, TxStatus};
+use crate::connection::transactions::{InteractiveTx, LOST, TxStatus};
 
 /// Limited because an open transaction prevents old versions from being garbage-collected.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
@@ -189,7 +189,10 @@ fn parse_begin_options(
             b"readonly" => options.read_only = true,
             b"timeout" => options.timeout = parse_bounded_millis("the transaction timeout", value()?, TIMEOUT_MAX)?,
             b"remember" => options.remember = parse_bounded_millis("the REMEMBER time", value()?, REMEMBER_MAX)?,
-            b"again" => options.again = Some(session.transactions().age_of(parse_transaction_id(value()?)?)?),
+            b"again" => {
+                let (id, transactions) = (parse_transaction_id(value()?)?, session.transactions());
+                options.again = (!transactions.is_lost(id)).then(|| transactions.age_of(id)).transpose()?;
+            }
             _ => return Err(CommandError::SYNTAX),
         }
     }
@@ -438,7 +441,10 @@ fn release(session: &mut Session, request: Request<'_>) -> CommandResult {
 }
 
 fn rollback(session: &mut Session, request: Request<'_>) -> CommandResult {
-    session.transactions().with(parse_transaction_id(request.arg(1))?, InteractiveTx::rollback)?;
+    let id = parse_transaction_id(request.arg(1))?;
+    if !session.transactions().is_lost(id) {
+        session.transactions().with(id, InteractiveTx::rollback)?;
+    }
     session.reply().ok();
     Ok(())
 }
@@ -446,6 +452,12 @@ fn rollback(session: &mut Session, request: Request<'_>) -> CommandResult {
 fn commit<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let id = parse_transaction_id(request.arg(1))?;
+        if session.transactions().is_lost(id) {
+            // An earlier attempt of this command may have committed it.
+            let Fate::Committed(commit) = session.client().fate(id).await? else { return Err(LOST) };
+            session.reply().integer(i64::try_from(commit.0).unwrap_or(i64::MAX));
+            return Ok(());
+        }
         let mut tx = session.transactions().take(id)?;
         let result = match tx.commit() {
             Ok(pending) => pending.await.map_err(|error| match error.may_have_committed() {

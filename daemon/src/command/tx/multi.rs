@@ -10,8 +10,9 @@ use corering_exec::attempt::{AttemptResult, ScriptAttempt};
 use corering_exec::cell::Response;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::exec_batch::{ExecBatch, ExecResult};
+use corering_exec::receipts::{ReceiptOrder, join_exec_results, split_exec_results};
 use corering_exec::watched::WatchedKey;
-use corering_resp::Request;
+use corering_resp::{OwnedRequest, Request};
 
 use crate::command::admit::{Origin, admit};
 use crate::command::services::{is_all_or_nothing, is_barrier};
@@ -148,6 +149,9 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
         if queue.refused {
             return Err(EXEC_ABORT);
         }
+        if let Some(order) = &mut session.executor.ctx.receipt {
+            order.is_required = queued_commands(&queue).any(|(entry, _)| entry.command.flags.has(Flags::PUBSUB));
+        }
         cache_rules::check_space(session, queued_commands(&queue)).map_err(|error| exec_abort(&error))?;
         if queued_commands(&queue).any(|(entry, _)| script::runs_script(entry)) {
             return exec_with_scripts(session, &queue, &watched).await;
@@ -172,6 +176,34 @@ fn exec<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, Command
             }
         }
     })
+}
+
+/// Queues the commands that the client's node has accepted for a forwarded EXEC.
+pub fn restore_queue<'a>(session: &mut Session, requests: impl Iterator<Item = Request<'a>>) {
+    // This stands for the MULTI, which ran at another node.
+    session.caching().filter(|_| session.remote.is_some()).inspect(|caching| caching.advance(false));
+    let queue = session.queue.insert(MultiQueue::default());
+    for request in requests {
+        match table::find_for_request(request) {
+            Some(entry) => queue.requests.push((entry.index, OwnedRequest::new(request))),
+            None => queue.refused = true,
+        }
+    }
+}
+
+/// Completes an EXEC whose atomic operation an earlier leader has committed, given its receipt.
+pub async fn replay(session: &mut Session, stored: &[u8]) -> CommandResult {
+    let (queue, _) = session.end_multi().ok_or(EXEC_ABORT)?;
+    let (selected, results) = (session.keyspace(), split_exec_results(stored));
+    for ((entry, request), result) in queued_commands(&queue).filter(|(entry, _)| is_in_atomic_op(entry)).zip(&results)
+    {
+        if entry.full_name == "select"
+            && matches!(result, ExecResult::Replied(Response::Raw(reply)) if reply == b"+OK\r\n")
+        {
+            run::prepare_command(session, entry, request).await?;
+        }
+    }
+    reply_exec(session, &queue, selected, Some(results)).await
 }
 
 /// Replies to EXEC with the results of its commands. `None` means that a watched key changed.
@@ -230,7 +262,9 @@ async fn exec_with_scripts(session: &mut Session, queue: &MultiQueue, watched: &
             }
             AttemptResult::Failed(_) => {}
             AttemptResult::Done(results) => {
-                if session.ctx().commit_script(attempt).await? {
+                let encode =
+                    |order: ReceiptOrder| join_exec_results(results.iter().map(|it| order.encode_exec_result(it)));
+                if session.ctx().commit_script(attempt, encode).await? {
                     return reply_exec(session, queue, selected, Some(results)).await;
                 }
             }

@@ -124,14 +124,31 @@ fn seq<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, Co
         let ephemeral = options.ephemeral || options.session.is_some();
         let owner = ephemeral.then(|| options.owner(session.ctx())).transpose()?;
         let write = corering_engine::WriteOptions { session: owner, ..session.ctx().write_options(options.expiry) };
-        let created =
-            session.client().put_sequential(session.keyspace(), request.arg(1), request.arg(2), write).await?;
-        let mut reply = session.reply();
-        reply.array(2);
-        reply.bulk(&created.key);
-        reply.integer(watch_number(created.version.0));
+        let (keyspace, receipt) = (session.keyspace(), session.ctx().receipt);
+        let (prefix, value) = (request.arg(1).to_vec(), request.arg(2).to_vec());
+        let put = move |tx: &mut corering_engine::Tx<'_>| {
+            let key = tx.put_sequential(
+                keyspace,
+                &prefix,
+                &value,
+                corering_engine::Kind::BYTES,
+                write.expiry,
+                owner.map(|key| key.id),
+            )?;
+            receipt.iter().for_each(|order| order.store(tx, || key.clone()));
+            Ok(key)
+        };
+        let (key, version) = session.client().run_commit(request.arg(1), write, put, |key, at| (key, at)).await?;
+        reply_created(session, &key, version);
         Ok(())
     })
+}
+
+pub fn reply_created(session: &mut Session, key: &[u8], version: CommitTs) {
+    let mut reply = session.reply();
+    reply.array(2);
+    reply.bulk(key);
+    reply.integer(watch_number(version.0));
 }
 
 fn owner<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, CommandResult> {

@@ -26,7 +26,7 @@ pub struct Cluster {
 /// Reserves a block of ports outside the ephemeral range, so that no connection takes one while its
 /// node is down. The listener on the first port excludes other tests, including those in other
 /// processes.
-fn reserve_ports() -> (TcpListener, Vec<(u16, u16)>) {
+pub fn reserve_ports() -> (TcpListener, Vec<(u16, u16)>) {
     const BLOCK: u16 = 2 * (NODES as u16 + 1) + 1;
     let bind = |port: u16| TcpListener::bind(("127.0.0.1", port)).ok();
     let start = std::process::id() % 1000;
@@ -160,6 +160,21 @@ impl Cluster {
         let mut node = self.nodes[index].take().unwrap();
         let status = node.stop();
         assert!(status.success(), "node {index} ended with {status}:\n{}", node.log_text());
+    }
+
+    /// Transfers leadership to a node as soon as that can take it.
+    pub fn move_leader_to(&self, node: usize) {
+        until("the node leads", || self.leader() == node || self.run(&["cluster", "lead", &node.to_string()]).is_ok());
+    }
+
+    /// Pauses the leader until another node has taken over.
+    pub fn depose_leader(&mut self) {
+        let former = self.leader();
+        let paused = self.nodes[former].take().unwrap();
+        paused.signal("STOP");
+        until("another node leads", || self.leader() != former);
+        paused.signal("CONT");
+        self.nodes[former] = Some(paused);
     }
 
     pub fn leader(&self) -> usize {

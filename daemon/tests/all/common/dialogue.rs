@@ -121,6 +121,10 @@ impl Clients {
         }
     }
 
+    fn without_node(&self, reply: String) -> String {
+        self.all.values().fold(reply, |reply, (_, id)| reply.replace(&id.to_string(), &(id % IDS_PER_NODE).to_string()))
+    }
+
     fn drain_all(&mut self, first: Option<&str>) -> Vec<String> {
         let names: Vec<String> = self
             .all
@@ -135,10 +139,13 @@ impl Clients {
     }
 }
 
+/// The client IDs of a cluster node start at a multiple of this.
+const IDS_PER_NODE: i64 = 1_000_000_000_000;
+
 /// Opens connections until both servers assign the same ID to their next client.
 fn align_client_ids(ours: u16, theirs: u16) {
     loop {
-        let id = |port| Client::connect(port).integer("CLIENT ID");
+        let id = |port| Client::connect(port).integer("CLIENT ID") % IDS_PER_NODE;
         let (our_id, their_id) = (id(ours), id(theirs));
         match our_id.cmp(&their_id) {
             std::cmp::Ordering::Less => (our_id..their_id).for_each(|_| _ = id(ours)),
@@ -170,7 +177,10 @@ pub fn compare(redis: &Redis, server: &Server, protocols: &[u8], lines: &str) {
                 }
                 break;
             }
-            let (ours, theirs) = (ours.run_line(line), theirs.run_line(line));
+            let (ours, theirs) = (
+                ours.run_line(line).into_iter().map(|reply| ours.without_node(reply)).collect::<Vec<_>>(),
+                theirs.run_line(line),
+            );
             if is_compared && ours != theirs {
                 differences.push(format!("{line}\n  ours:    {ours:?}\n  Redis's: {theirs:?}"));
             }

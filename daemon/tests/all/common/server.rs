@@ -27,11 +27,59 @@ pub struct Server {
     dir: PathBuf,
     /// The temporary directory, if the server owns one. Removed on drop.
     _home: Option<tempfile::TempDir>,
+    /// The other node of its cluster, and the reservation of their ports.
+    _cluster: Option<(Option<Box<Server>>, std::net::TcpListener)>,
 }
 
 impl Server {
-    /// Starts a server in a new temporary directory.
+    /// Starts a server in a new temporary directory. If `CORERING_TEST_ROLE` is `leader` or
+    /// `follower`, it is a cluster node with that role.
     pub fn start(flags: &[&str]) -> Server {
+        match std::env::var("CORERING_TEST_ROLE").as_deref() {
+            Ok("leader") => Server::start_node(flags, false),
+            Ok("follower") => Server::start_node(flags, true),
+            _ => Server::standalone(flags),
+        }
+    }
+
+    fn start_node(flags: &[&str], is_follower: bool) -> Server {
+        let (reserved, ports) = super::cluster::reserve_ports();
+        let (first, second) = (ports[0].1.to_string(), ports[1].1.to_string());
+        let is_address = |flag: &str| is_follower && matches!(flag, "--unixsocket" | "--metrics");
+        let is_kept = |at: &usize| !is_address(flags[*at]) && !is_address(flags[at.saturating_sub(1)]);
+        let mut own: Vec<&str> = (0..flags.len()).filter(is_kept).map(|at| flags[at]).collect();
+        own.extend(["--cluster-port", &first]);
+        // The Unix socket needs no TLS.
+        let socket = std::env::temp_dir().join(format!("corering-test-{first}.sock"));
+        let value_of =
+            |flags: &[&str], name| flags.iter().position(|flag| *flag == name).map(|at| flags[at + 1].to_owned());
+        if value_of(&own, "--unixsocket").is_none() {
+            own.extend(["--unixsocket", socket.to_str().unwrap()]);
+        }
+        let leader = Server::standalone(&own);
+        let started = Command::new(env!("CARGO_BIN_EXE_corering"))
+            .args(["cluster", "start", "--socket", &value_of(&own, "--unixsocket").unwrap()])
+            .envs(value_of(flags, "--requirepass").map(|password| ("CORERING_REQUIREPASS", password)))
+            .output()
+            .unwrap();
+        let printed = String::from_utf8_lossy(&started.stdout);
+        let invitation = printed.split_whitespace().skip_while(|word| *word != "--join").nth(1);
+        let invitation = invitation.unwrap_or_else(|| panic!("no cluster was started: {started:?}"));
+        super::until("it leads", || is_follower || leader.log_text().contains("now the leader"));
+        let (mut server, other) = match is_follower {
+            true => (
+                Server::standalone(&[flags, &["--cluster-port", &second, "--join", invitation]].concat()),
+                Some(Box::new(leader)),
+            ),
+            false => (leader, None),
+        };
+        let _ = std::fs::remove_file(&socket);
+        server._cluster = Some((other, reserved));
+        server
+    }
+
+    /// Like [`Server::start`], for a test of what only a server outside a cluster does.
+    pub fn standalone(flags: &[&str]) -> Server {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("data");
         let mut server = Server::start_in(&dir, flags);
@@ -77,7 +125,14 @@ impl Server {
             if let Ok(text) = std::fs::read_to_string(&port_file)
                 && let Ok(port) = text.trim().parse()
             {
-                return Ok(Server { child: Some(child), port, log, dir: dir.to_path_buf(), _home: None });
+                return Ok(Server {
+                    child: Some(child),
+                    port,
+                    log,
+                    dir: dir.to_path_buf(),
+                    _home: None,
+                    _cluster: None,
+                });
             }
             if let Some(status) = child.try_wait().unwrap() {
                 return Err((status, std::fs::read_to_string(&log).unwrap_or_default()));

@@ -1,0 +1,103 @@
+//! Opens the connections over which a node forwards its clients' commands to the leader.
+//!
+//! Guards: both ends are members of the cluster, authenticated by their keys.
+//! Leaves to the daemon: everything that is sent after the greeting.
+
+use std::io;
+use std::net::TcpStream;
+use std::time::Duration;
+
+use corering_engine::raft::{FeatureLevel, LogIndex, RaftGroup as _, Term};
+use corering_engine::runtime::net::allow_stalls;
+use serde_json::{Value, json};
+
+use super::listener::set_timeouts;
+use super::node::Node;
+use super::node_info::NodeInfo;
+pub use super::tls::Fingerprint;
+use super::tls::IncomingStream;
+use super::{members, protocol};
+
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A connection between two nodes, after the greeting.
+pub struct LinkSocket {
+    pub socket: TcpStream,
+    pub tls: rustls::Connection,
+}
+
+/// The thread of another node that has opened a link.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct LinkOrigin {
+    pub key: Fingerprint,
+    pub thread: u16,
+    /// The number of threads that serve clients at that node.
+    pub threads: u16,
+}
+
+/// Takes over an incoming link.
+pub type LinkHandler = Box<dyn Fn(LinkOrigin, LinkSocket) + Send + Sync>;
+
+impl Node {
+    /// `None` until this node finds itself in the member list.
+    pub fn number(&self) -> Option<u16> {
+        members::own_member(&self.group.status()).map(|own| own.node.0)
+    }
+
+    /// Whether every member can run forwarded commands, and this node knows the cluster's users.
+    pub fn may_forward(&self) -> bool {
+        self.group.feature_level() >= FeatureLevel::EVERY_NODE_SERVES && self.catalog.version() > 0
+    }
+
+    /// Whether a leader is known, and some member may run a release that cannot forward commands.
+    pub fn is_upgrading(&self) -> bool {
+        self.followed_term().is_some() && self.group.feature_level() < FeatureLevel::EVERY_NODE_SERVES
+    }
+
+    /// The current term, if another node is known to lead in it.
+    pub fn followed_term(&self) -> Option<Term> {
+        let status = self.group.status();
+        status.leader.filter(|leader| *leader != status.id).map(|_| status.term)
+    }
+
+    /// At the leader: the keys of the other nodes that have acknowledged entries in this term.
+    pub fn responsive_followers(&self) -> Vec<Fingerprint> {
+        let status = self.group.status();
+        let has_responded = |id| id != status.id && members::match_index(&status, id) > Some(LogIndex::ZERO);
+        let responsive = status.members.iter().filter(|member| has_responded(member.id));
+        responsive.filter_map(NodeInfo::from_member).map(|info| info.key).collect()
+    }
+
+    pub fn has_removed(&self, key: &Fingerprint) -> bool {
+        self.peers.removals().contains(key)
+    }
+
+    /// Connects one of this node's `threads` to the leader. Blocks.
+    pub fn dial_leader(&self, thread: u16, threads: u16) -> io::Result<LinkSocket> {
+        let leader = members::leader(&self.group.status()).and_then(NodeInfo::from_member);
+        let leader = self.peers.with_current_address(leader.ok_or_else(|| io::Error::other("its address is unknown"))?);
+        let mut request = self.peers.greeting(&leader.key);
+        (request["want"], request["thread"], request["threads"]) = ("forward".into(), thread.into(), threads.into());
+        let dial = || {
+            let mut stream = self.peers.connect(&leader.cluster_address, &leader.key, DIAL_TIMEOUT)?;
+            protocol::call(&mut stream, &request)?;
+            set_timeouts(&stream.sock, None)?;
+            Ok(LinkSocket { socket: stream.sock, tls: stream.conn.into() })
+        };
+        dial().map_err(|error: io::Error| io::Error::other(format!("{}: {error}", leader.cluster_address)))
+    }
+}
+
+/// Accepts the link of a trusted node.
+pub(super) fn accept(node: &Node, key: Fingerprint, request: &Value, mut stream: IncomingStream) -> io::Result<()> {
+    let number = |name: &str| request[name].as_u64().and_then(|number| u16::try_from(number).ok());
+    let (Some(handler), Some(thread), Some(threads)) = (node.link_handler.get(), number("thread"), number("threads"))
+    else {
+        return protocol::write_message(&mut stream, &json!({ "wait": "this node is starting" }));
+    };
+    protocol::write_message(&mut stream, &json!({}))?;
+    set_timeouts(&stream.sock, None)?;
+    allow_stalls(&stream.sock)?;
+    handler(LinkOrigin { key, thread, threads }, LinkSocket { socket: stream.sock, tls: stream.conn.into() });
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! The frames of a link. A link carries one *channel* for each client that needs the leader.
+//!
+//! ```text
+//!  | length of the rest: 8 | kind: 1 | channel, or 0: 8 | body ... |
+//! ```
+
+use super::batch::Batch;
+use super::state::{Context, LeaderState, SubscriptionChange};
+use super::wire::{Wire, wire_struct};
+
+/// Declares the kinds of frame, and the type of each one's body.
+macro_rules! frames {
+    ($($(#[$doc:meta])* $name:ident($body:ty) = $number:literal,)*) => {
+        #[derive(Clone, Copy)]
+        pub enum Kind {
+            $($name = $number,)*
+        }
+
+        pub enum Frame {
+            $($(#[$doc])* $name($body),)*
+        }
+
+        /// Decodes what follows a frame's length. Returns the channel and the frame.
+        pub fn decode(mut bytes: &[u8]) -> Option<(u64, Frame)> {
+            let (kind, channel) = (*bytes.split_off_first()?, u64::take(&mut bytes)?);
+            let frame = match kind {
+                $($number => Frame::$name(Wire::take(&mut bytes)?),)*
+                _ => return None,
+            };
+            bytes.is_empty().then_some((channel, frame))
+        }
+    };
+}
+
+frames! {
+    /// To the leader: creates the channel and its session.
+    Open(Box<Open>) = 1,
+    /// To the leader: the client has changed this at its node.
+    Context(Context) = 2,
+    /// To the leader. A channel has at most one unanswered batch.
+    Batch(Batch) = 3,
+    /// To the leader: the node has passed on this many bytes of output.
+    Credit(u64) = 4,
+    /// To the leader: the source of a script that a later `EVALSHA` names.
+    Script(Vec<u8>) = 5,
+    /// To the leader: the node is alive. True once its subscribers have channels on this link.
+    Heartbeat(bool) = 6,
+    /// In either direction: the client's connection ends. True if unsent output is discarded.
+    Close(bool) = 7,
+    /// To the node: the leader serves, and has closed the previous link of the node's thread.
+    Ready(()) = 8,
+    /// To the node.
+    Output(Output) = 9,
+    /// To the node: the link ends, and every `PUBLISH` that ran was answered.
+    Goodbye(()) = 10,
+    /// To the node: the channel waits until the login was checked by this version of the catalog.
+    Outdated(u64) = 11,
+    /// To the leader: the login is valid in this version of the catalog.
+    Admitted(u64) = 12,
+}
+
+pub fn encode(kind: Kind, channel: u64, body: &impl Wire, out: &mut Vec<u8>) {
+    let start = out.len();
+    0_u64.put(out);
+    out.push(kind as u8);
+    channel.put(out);
+    body.put(out);
+    let len = (out.len() - start - 8) as u64;
+    out[start..start + 8].copy_from_slice(&len.to_le_bytes());
+}
+
+pub struct Open {
+    /// The client's id, which is unique in the cluster.
+    pub client: u64,
+    pub addr: String,
+    pub laddr: String,
+    pub context: Context,
+    pub state: LeaderState,
+    pub subscriptions: Vec<SubscriptionChange>,
+}
+
+wire_struct!(Open { client, addr, laddr, context, state, subscriptions });
+
+/// Replies and messages for the client, and the state of its session after them.
+#[derive(Default)]
+pub struct Output {
+    /// The number of further commands that are now answered.
+    pub answered: u16,
+    /// The bytes may end within a reply.
+    pub is_partial: bool,
+    /// Set if the next command is blocked. It had no effect before this time.
+    pub blocked_at_ms: Option<u64>,
+    pub context: Option<Box<Context>>,
+    pub state: Option<Box<LeaderState>>,
+    pub subscriptions: Vec<SubscriptionChange>,
+    pub bytes: Vec<u8>,
+}
+
+wire_struct!(Output { answered, is_partial, blocked_at_ms, context, state, subscriptions, bytes });
+
+#[cfg(test)]
+mod tests {
+    use corering_engine::receipts::BatchId;
+    use corering_resp::OwnedRequest;
+
+    use super::*;
+
+    #[test]
+    fn a_batch_has_golden_bytes_and_no_prefix_of_it_decodes() {
+        let id = BatchId { lane: 1, number: 2 };
+        let mut batch = Batch { id, writes_end: 1, is_retry: true, since_ms: 3, waited_ms: 4, ..Batch::default() };
+        batch.commands.push(OwnedRequest::from_args(&[b"DEL".to_vec(), b"k".to_vec()]).request());
+        let mut bytes = Vec::new();
+        encode(Kind::Batch, 5, &batch, &mut bytes);
+        let golden =
+            b"\x47\0\0\0\0\0\0\0\x03\x05\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\x01\0\
+            \0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\0\x01\0\0\0\x02\0\0\0\x03\0\0\0DEL\x01\0\0\0k";
+        assert_eq!(bytes, golden);
+        let Some((5, Frame::Batch(decoded))) = decode(&bytes[8..]) else { panic!("not a batch") };
+        assert_eq!(decoded.to_bytes(), batch.to_bytes());
+        assert!((8..bytes.len()).all(|end| decode(&bytes[8..end]).is_none()));
+    }
+}

@@ -1,0 +1,184 @@
+//! Runs a batch at the leader, for a client of this node or of another.
+//!
+//! Guards: a command that an earlier attempt has applied is answered from its receipt, before any
+//! check of permissions (law 16). Every other command is admitted by this node's users (law 28).
+
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use corering_engine::receipts::{Outcome, RequestId, StoredResult};
+use corering_engine::{Expiry, Keys, ShardId};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::receipts::{ReceiptOrder, storable};
+use corering_exec::work::WorkKind;
+use corering_resp::Request;
+
+use crate::command::lock::locks;
+use crate::command::route::{Route, writes_in_steps};
+use crate::command::script;
+use crate::command::table::{self, CommandEntry, LastCommand};
+use crate::command::tx::{multi, watches};
+use crate::connection::forwarding::batch::Batch;
+use crate::connection::forwarding::execution::Attempt;
+use crate::connection::{ReplyMode, Session};
+use crate::server::connection::{REQUESTS_PER_YIELD, run_deferred, run_inline};
+
+const EXPIRED: CommandError =
+    CommandError::fixed("UNKNOWN the command may or may not have been executed: its receipt has expired");
+const OVERTAKEN: CommandError =
+    CommandError::fixed("TRYAGAIN the command failed without effect, and its error was lost in a failover");
+const INTERRUPTED: &[u8] =
+    b"-UNKNOWN a failover interrupted the command: it may have been executed in whole or in part\r\n";
+
+/// Runs the unanswered commands of a batch. Returns `None` if this node turned out not to be the
+/// leader before any of them started.
+pub async fn execute(session: &mut Session, batch: &Batch) -> Option<Attempt> {
+    if !session.client().lets_in() {
+        session.client().let_in().await.ok()?;
+    }
+    wait_for_subscribers(session, batch).await;
+    let thread = Rc::clone(session.thread());
+    let running = thread.shared.count_running(thread.shard);
+    session.begin_attempt();
+    let attempt = &mut session.attempt;
+    (attempt.position, attempt.delivered, attempt.waited_ms) = (batch.answered, batch.answered, batch.waited_ms);
+    (attempt.is_alone, attempt.is_retry, attempt.since_ms) = (batch.is_alone, batch.is_retry, batch.since_ms);
+    attempt.may_have_lost_writes = batch.may_have_lost_writes;
+    attempt.skips_messages = batch.may_have_published && !batch.is_alone;
+    let reply_mode = session.swap_reply_mode(if batch.is_muted { ReplyMode::Off } else { ReplyMode::On });
+    run_commands(session, batch).await;
+    session.executor.ctx.receipt = None;
+    session.settle().await;
+    session.swap_reply_mode(reply_mode);
+    session.take_queue();
+    drop(running);
+    if session.tracks() && !session.attempt.is_lost() {
+        session.drain_mailbox();
+    }
+    if session.remote.is_some() {
+        session.deliver().await;
+    } else if !session.attempt.is_lost() {
+        session.attempt.delivered = session.attempt.position;
+    }
+    Some(session.end_attempt())
+}
+
+/// A new leader publishes nothing until the other nodes have restored their subscriptions.
+async fn wait_for_subscribers(session: &Session, batch: &Batch) {
+    let publishes = |entry: &CommandEntry| entry.route == Route::Publish || script::runs_script(entry);
+    while session.shared().awaits_subscribers.load(Ordering::Acquire)
+        && (session.ctx().notifies() || batch.all_requests().filter_map(table::find_for_request).any(publishes))
+    {
+        session.sleep(Duration::from_millis(2)).await;
+    }
+}
+
+async fn run_commands(session: &mut Session, batch: &Batch) {
+    let mut outcomes = Vec::new();
+    if batch.is_retry && batch.answered < batch.writes_end {
+        match Box::pin(session.client().outcomes(batch.id, batch.writes_end, batch.since_ms)).await {
+            Ok(found) => outcomes = found,
+            Err(_) => return session.attempt.mark_lost(),
+        }
+    }
+    if let Some(queued) = &batch.queued {
+        multi::restore_queue(session, queued.iter());
+    }
+    let last = LastCommand::default();
+    session.executor.pipelined = batch.len() > 1;
+    for position in batch.answered..batch.len() {
+        if session.is_attempt_over() || session.is_closing() || session.info().is_killed() {
+            return;
+        }
+        let request = batch.commands.get(position.into());
+        session.executor.ctx.receipt = (position < batch.writes_end).then(|| ReceiptOrder {
+            request: RequestId { batch: batch.id, position },
+            is_required: position + 1 < batch.writes_end,
+            protocol: session.protocol(),
+        });
+        let outcome = match outcomes.get(usize::from(position)) {
+            Some(Outcome::Applied(stored)) => Box::pin(replay(session, batch, request, stored)).await,
+            Some(Outcome::Unknown) => Err(EXPIRED),
+            Some(Outcome::Overtaken) if uses_data(session, request) => Err(OVERTAKEN),
+            _ if batch.is_alone && table::find_for_request(request).is_some_and(writes_in_steps) => {
+                Box::pin(run_at_most_once(session, request)).await
+            }
+            None | Some(Outcome::NotApplied | Outcome::Overtaken) => {
+                if let Some((entry, remaining)) = run_inline(session, &last, request) {
+                    Box::pin(run_deferred(session, entry, request, remaining)).await;
+                }
+                Ok(())
+            }
+        };
+        if let Err(error) = outcome {
+            if batch.queued.is_some() {
+                session.unwatch();
+            }
+            session.fail(&error);
+        }
+        session.attempt.position = position + 1;
+        if session.output().must_settle() || session.output().is_full() {
+            session.settle().await;
+            Box::pin(session.deliver()).await;
+        }
+        if session.attempt.is_lost() {
+            return;
+        }
+        if usize::from(position + 1) % REQUESTS_PER_YIELD == 0 {
+            session.yield_now().await;
+        }
+    }
+}
+
+/// Whether the reply depends on more than the request, as that to a syntax error does not.
+fn uses_data(session: &Session, request: Request<'_>) -> bool {
+    let handler = table::find_for_request(request).and_then(|entry| entry.command.handler.key_handler());
+    handler.is_none_or(|handler| {
+        handler(session.ctx(), request).is_ok_and(|work| !matches!(work.kind, WorkKind::Respond(_)))
+    })
+}
+
+async fn replay(session: &mut Session, batch: &Batch, request: Request<'_>, stored: &StoredResult) -> CommandResult {
+    let entry = table::find_for_request(request).ok_or(EXPIRED)?;
+    session.info().set_command(entry.index);
+    match entry.full_name.as_str() {
+        "lock.acquire" | "lock.downgrade" => locks::reply_grant(session, stored.to_grant().ok_or(EXPIRED)?),
+        "lock.release" => locks::reply_released(session, stored.to_released().ok_or(EXPIRED)?),
+        "key.seq" => watches::reply_created(session, &stored.bytes, stored.version),
+        "exec" => {
+            session.attempt.skips_messages = batch.may_have_published;
+            multi::replay(session, &stored.bytes).await?;
+        }
+        _ => session.reply().raw(&stored.bytes),
+    }
+    // This leader does not know which keys the command has read.
+    if let Some(caching) = session.caching() {
+        session.shared().tracking.invalidate(&caching.tracker, None, &[]);
+    }
+    Ok(())
+}
+
+/// Runs a command between two receipts: an error for the case that it is interrupted, and its reply.
+async fn run_at_most_once(session: &mut Session, request: Request<'_>) -> CommandResult {
+    let order = session.executor.ctx.receipt.take().map(|order| ReceiptOrder { is_required: true, ..order });
+    let store = |session: &Session, reply: &[u8]| {
+        let (reply, options) = (storable(reply).to_vec(), session.ctx().write_options(Expiry::NEVER));
+        session.client().run_over(Keys::On(&[ShardId(0)]), Vec::new(), options, move |tx| {
+            order.iter().for_each(|order| order.store(tx, || reply.clone()));
+            Ok(())
+        })
+    };
+    store(session, INTERRUPTED).await?;
+    session.executor.capture();
+    if let Some((entry, remaining)) = run_inline(session, &LastCommand::default(), request) {
+        run_deferred(session, entry, request, remaining).await;
+    }
+    let reply = session.executor.take_captured();
+    if !session.attempt.is_lost() && !reply.is_empty() {
+        // The reply is true even if it cannot be stored.
+        let _ = store(session, &reply).await;
+    }
+    session.reply().raw(&reply);
+    Ok(())
+}

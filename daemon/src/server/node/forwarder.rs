@@ -1,0 +1,395 @@
+//! Gets one connection's batches answered, by whichever node leads.
+//!
+//! Guards: a batch keeps its id until all of it is answered or given up, and the next one starts
+//! only then (law 17). An error says whether the command may have been executed.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use corering_engine::Durability;
+use corering_exec::errors::CommandError;
+use corering_lua::Sha;
+use futures_lite::future;
+
+use super::execute::execute;
+use super::thread::{NodeThread, POLL_INTERVAL};
+use super::uplink::Uplink;
+use crate::command::admin::cluster::write_status;
+use crate::command::route::Route;
+use crate::command::{script, table};
+use crate::connection::forwarding::batch::Batch;
+use crate::connection::forwarding::execution::{Channel, WINDOW_BYTES};
+use crate::connection::forwarding::frames::{Frame, Kind, Open, Output};
+use crate::connection::forwarding::state::LeaderState;
+use crate::connection::forwarding::wire::Wire as _;
+use crate::connection::registry::ClientFlags;
+use crate::connection::{ReplyMode, Session};
+use crate::server::admin::{NO_LEADER, STATUS_WAIT_MAX};
+
+/// The connection's session at another node.
+struct RemoteSession {
+    uplink: Rc<Uplink>,
+    channel: Rc<Channel>,
+    /// The encoded context that it has.
+    context: Vec<u8>,
+    /// The client has received a part of a reply.
+    is_mid_reply: bool,
+    is_blocked: bool,
+}
+
+impl Drop for RemoteSession {
+    fn drop(&mut self) {
+        self.channel.client.set(ClientFlags::LINKED, false);
+        self.uplink.close_channel(&self.channel);
+    }
+}
+
+pub struct Forwarder {
+    pub thread: Rc<NodeThread>,
+    pub batch: Batch,
+    remote: Option<RemoteSession>,
+    /// Empty while this node leads, because the session itself has it then.
+    state: LeaderState,
+    /// A command has run at this node since the context was last sent.
+    pub may_have_new_context: bool,
+    /// Invalidations that other clients redirect to this one may have been lost.
+    missed_invalidations: bool,
+    /// The current leader has acknowledged writes below `sync`.
+    has_unsynced_writes: bool,
+    /// An earlier leader has, and no WAIT has reported that yet.
+    may_have_lost_writes: bool,
+    /// Since when the requests that were received together have been waiting for a leader.
+    pub waiting_since: Option<Instant>,
+}
+
+impl Forwarder {
+    pub fn new(thread: Rc<NodeThread>) -> Forwarder {
+        Forwarder {
+            thread,
+            batch: Batch::default(),
+            remote: None,
+            state: LeaderState::default(),
+            may_have_new_context: false,
+            missed_invalidations: false,
+            has_unsynced_writes: false,
+            may_have_lost_writes: false,
+            waiting_since: None,
+        }
+    }
+
+    /// Whether the connection has no state but its context.
+    pub fn is_stateless(&self, session: &Session) -> bool {
+        !self.has_unsynced_writes
+            && !self.may_have_lost_writes
+            && self.state.is_empty()
+            && session.leader_state().is_empty()
+            && !self.expects_messages(session)
+    }
+
+    fn expects_messages(&self, session: &Session) -> bool {
+        self.state.is_active() || session.info().is_subscriber() || session.info().has(ClientFlags::REDIRECT_TARGET)
+    }
+
+    /// Whether another node may have sent messages that have not arrived yet.
+    pub fn may_have_messages_in_flight(&self, session: &Session) -> bool {
+        self.remote.is_some() && self.expects_messages(session)
+    }
+
+    /// Ends the session at the leader, after RESET.
+    pub fn reset(&mut self, session: &Session) {
+        (self.remote, self.state) = (None, LeaderState::default());
+        // Without a session, the connection would not notice a failover.
+        self.may_have_lost_writes |= session.shared().is_follower() && self.has_unsynced_writes;
+        session.show_leader_state(&self.state);
+    }
+
+    /// Takes the leader's output, and moves the session to a new leader. No reply may be pending.
+    pub async fn catch_up(&mut self, session: &mut Session) {
+        if self.remote.is_some() {
+            self.take_output(session).await;
+        }
+        if !session.shared().is_follower() {
+            if !session.shared().services.is_stopping() {
+                return;
+            }
+            self.leave_own_engine(session);
+        }
+        if self.remote.is_none()
+            && let Some(leader) = self.thread.leader()
+        {
+            session.change_role(leader);
+            Box::pin(session.restore(std::mem::take(&mut self.state))).await;
+            self.invalidate_if_missed(session);
+        } else if self.expects_messages(session) {
+            self.update_remote(session);
+        }
+    }
+
+    fn leave_own_engine(&mut self, session: &mut Session) {
+        self.state = session.suspend();
+        session.change_role(Rc::clone(&self.thread.follower));
+        session.show_leader_state(&self.state);
+        self.on_leader_lost(session);
+        // The next leader may be of a release that accepts no links.
+        if !self.thread.forwards() {
+            session.close_after_reply();
+        }
+    }
+
+    fn on_leader_lost(&mut self, session: &Session) {
+        self.may_have_lost_writes |= std::mem::take(&mut self.has_unsynced_writes);
+        self.missed_invalidations = session.info().has(ClientFlags::REDIRECT_TARGET);
+        if self.missed_invalidations || self.state.receives_invalidations() {
+            session.invalidate_cache();
+        }
+    }
+
+    fn invalidate_if_missed(&mut self, session: &Session) {
+        if std::mem::take(&mut self.missed_invalidations) {
+            session.invalidate_cache();
+        }
+    }
+
+    /// Returns a version of the catalog in which the login is valid. Otherwise the connection closes.
+    fn check_login(&self, session: &mut Session) -> Option<u64> {
+        let version = self.thread.node.catalog.version();
+        (session.refresh_user() && !session.is_closing()).then_some(version)
+    }
+
+    /// Checks the login again once this node knows the users that the leader knows (law 28).
+    async fn admit_again(&self, session: &mut Session, channel: &Channel, wanted: u64) {
+        let (catalog, started) = (&self.thread.node.catalog, Instant::now());
+        while catalog.version() < wanted && !channel.link.is_closed() {
+            if started.elapsed() > self.thread.leader_wait() {
+                return session.close_after_reply();
+            }
+            session.sleep(POLL_INTERVAL).await;
+        }
+        self.check_login(session).inspect(|version| channel.send(Kind::Admitted, version));
+    }
+
+    /// Opens the session at the leader, or sends it a changed context.
+    fn update_remote(&mut self, session: &mut Session) {
+        let Some(version) = self.check_login(session) else { return };
+        if let Some(remote) = &mut self.remote {
+            if std::mem::take(&mut self.may_have_new_context) {
+                let context = session.context();
+                if std::mem::replace(&mut remote.context, context.to_bytes()) != remote.context {
+                    remote.channel.send(Kind::Admitted, &version);
+                    remote.channel.send(Kind::Context, &context);
+                }
+            }
+        } else if let Some(uplink) = self.thread.uplink() {
+            let client = &session.connection().info;
+            let open = Open {
+                client: client.id,
+                addr: client.addr.clone(),
+                laddr: client.laddr.clone(),
+                context: session.context(),
+                state: self.state.clone(),
+                subscriptions: session.all_subscriptions(),
+            };
+            let (channel, context) = (uplink.add_channel(Arc::clone(client)), open.context.to_bytes());
+            channel.send(Kind::Open, &open);
+            channel.send(Kind::Admitted, &version);
+            self.remote = Some(RemoteSession { uplink, channel, context, is_mid_reply: false, is_blocked: false });
+        }
+    }
+
+    async fn take_output(&mut self, session: &mut Session) {
+        while let Some(remote) = &self.remote {
+            match remote.channel.next_frame() {
+                Some(Frame::Output(output)) => self.apply(session, output),
+                Some(Frame::Outdated(wanted)) => Box::pin(self.admit_again(session, &remote.channel, wanted)).await,
+                Some(_) => session.close_after_reply(),
+                None if remote.channel.link.is_closed() => {
+                    if remote.is_mid_reply {
+                        session.abandon();
+                    }
+                    self.remote = None;
+                    self.on_leader_lost(session);
+                }
+                None => return,
+            }
+            if session.is_output_full() {
+                Box::pin(session.send()).await;
+            }
+        }
+    }
+
+    fn apply(&mut self, session: &mut Session, output: Output) {
+        let Some(remote) = &mut self.remote else { return };
+        let channel = &remote.channel;
+        channel.uncredited.update(|bytes| bytes + output.cost());
+        if channel.uncredited.get() >= WINDOW_BYTES / 2 {
+            channel.send(Kind::Credit, &channel.uncredited.take());
+        }
+        (remote.is_mid_reply, remote.is_blocked) = (output.is_partial, output.blocked_at_ms.is_some());
+        match session.executor.output.buffer() {
+            buffer if buffer.is_empty() => *buffer = output.bytes,
+            buffer => buffer.extend_from_slice(&output.bytes),
+        }
+        if let Some(context) = output.context {
+            remote.context = context.to_bytes();
+            session.set_context(*context);
+        }
+        session.change_subscriptions(output.subscriptions);
+        // The first output always has the state.
+        if let Some(state) = output.state {
+            session.info().set(ClientFlags::LINKED, !channel.link.is_closed());
+            session.show_leader_state(&state);
+            self.state = *state;
+            self.invalidate_if_missed(session);
+        }
+        self.note_progress(session, output.answered, output.blocked_at_ms);
+    }
+
+    fn note_progress(&mut self, session: &Session, answered: u16, blocked_at_ms: Option<u64>) {
+        self.has_unsynced_writes |=
+            answered > 0 && self.batch.writes_end > 0 && session.settings().durability != Durability::Sync;
+        self.batch.answered = self.batch.answered.saturating_add(answered);
+        self.batch.since_ms = blocked_at_ms.unwrap_or(self.batch.since_ms);
+        if answered > 0 || blocked_at_ms.is_some() {
+            self.waiting_since = None;
+        }
+    }
+
+    /// Writes the replies to the batch, and empties it.
+    pub async fn flush(&mut self, session: &mut Session) {
+        if self.batch.is_empty() {
+            return;
+        }
+        let started = Instant::now();
+        (self.batch.id, self.batch.since_ms) = (self.thread.take_lane(), session.wall_ms());
+        while !session.is_closing() && !session.info().is_killed() {
+            self.catch_up(session).await;
+            self.batch.may_have_lost_writes = self.may_have_lost_writes;
+            if session.shared().is_follower() {
+                self.run_remotely(session).await;
+            } else {
+                self.run_here(session).await;
+            }
+            if self.batch.is_answered() {
+                self.may_have_lost_writes &= !(self.batch.may_have_lost_writes && self.is_one_of(&["wait", "waitaof"]));
+                self.thread.return_lane(self.batch.id);
+                break;
+            }
+            if !Box::pin(self.wait_for_leader(session)).await {
+                self.give_up(session);
+                break;
+            }
+            self.batch.waited_ms = started.elapsed().as_millis() as u64;
+        }
+        self.batch = Batch::default();
+    }
+
+    async fn run_here(&mut self, session: &mut Session) {
+        let context = self.batch.queued.is_some().then(|| session.context());
+        let Some(attempt) = execute(session, &self.batch).await else { return };
+        self.batch.is_retry = true;
+        self.note_progress(
+            session,
+            attempt.delivered - self.batch.answered,
+            attempt.has_blocked.then_some(attempt.since_ms),
+        );
+        if !self.batch.is_answered() && !session.is_closing() && !session.info().is_killed() {
+            context.into_iter().for_each(|context| session.set_context(context));
+            self.leave_own_engine(session);
+        }
+    }
+
+    async fn run_remotely(&mut self, session: &mut Session) {
+        self.update_remote(session);
+        let Some(RemoteSession { uplink, channel, .. }) = self.remote.as_ref().filter(|_| !session.is_closing()) else {
+            return;
+        };
+        let uplink = Rc::clone(uplink);
+        if self.batch.is_alone {
+            self.share_scripts(session, &uplink);
+        }
+        channel.send(Kind::Batch, &self.batch);
+        self.batch.is_retry = true;
+        while let Some(remote) = &self.remote
+            && !self.batch.is_answered()
+            && !session.is_closing()
+            && !session.info().is_killed()
+        {
+            if remote.is_blocked {
+                // The mailbox wakes this task for each frame.
+                let channel = Rc::clone(&remote.channel);
+                let has_news = || !channel.is_idle() || channel.link.is_closed();
+                let mut news = future::poll_fn(|_| if has_news() { ().into() } else { std::task::Poll::Pending });
+                Box::pin(session.wait_blocked(&mut news)).await;
+            } else {
+                session.info().mailbox.notified().await;
+            }
+            self.take_output(session).await;
+        }
+        self.batch.may_have_published |= !uplink.has_ended_cleanly.get();
+    }
+
+    /// Remembers the scripts of EVAL, and passes them to a new leader before EVALSHA.
+    fn share_scripts(&self, session: &Session, uplink: &Uplink) {
+        for request in self.batch.all_requests() {
+            match table::find(request.arg(0)).map(|entry| entry.command.name) {
+                Some("eval" | "eval_ro") => script::remember(session, request),
+                Some("evalsha" | "evalsha_ro") => {
+                    if let Some(sha) = Sha::parse(request.arg(1))
+                        && let Some(source) = session.scripts().get(&sha)
+                    {
+                        uplink.send_script(sha, &source);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn is_one_of(&self, names: &[&str]) -> bool {
+        table::find_for_request(self.batch.commands.get(0)).is_some_and(|entry| names.contains(&&*entry.full_name))
+    }
+
+    /// Returns false if the batch has waited long enough.
+    async fn wait_for_leader(&mut self, session: &mut Session) -> bool {
+        if session.is_closing() || session.info().is_killed() {
+            return true;
+        }
+        session.send_messages().await;
+        let limit = if self.is_one_of(&["cluster|status"]) { STATUS_WAIT_MAX } else { self.thread.leader_wait() };
+        let left = limit.saturating_sub(self.waiting_since.get_or_insert_with(Instant::now).elapsed());
+        if left == Duration::ZERO || self.thread.follower.shared.services.is_stopping() {
+            return false;
+        }
+        if self.thread.leader().is_some() || self.thread.uplink().is_some() {
+            session.sleep(POLL_INTERVAL).await;
+        } else {
+            future::or(session.info().mailbox.notified(), session.sleep(left)).await;
+        }
+        true
+    }
+
+    fn give_up(&mut self, session: &mut Session) {
+        let refusal = match &*self.thread.link_error.borrow() {
+            Some(error) => format!("CLUSTERDOWN the leader cannot be reached: {error}"),
+            None => NO_LEADER.to_owned(),
+        };
+        let unknown = refusal.replacen("CLUSTERDOWN", "UNKNOWN the command may or may not have been executed:", 1);
+        let reply_mode = session.swap_reply_mode(if self.batch.is_muted { ReplyMode::Off } else { ReplyMode::On });
+        for request in self.batch.commands.iter().skip(self.batch.answered.into()) {
+            let may_have_run = table::find_for_request(request).is_some_and(|entry| match entry.route {
+                Route::Read => false,
+                Route::Publish => self.batch.may_have_published,
+                Route::Node | Route::Write | Route::Alone => self.batch.is_retry && self.batch.writes_end > 0,
+            });
+            match session.cluster().filter(|_| self.is_one_of(&["cluster|status"])).map(|cluster| cluster.report()) {
+                Some(report) => write_status(&mut session.reply(), &report),
+                None => session.fail(&CommandError::text(if may_have_run { &unknown } else { &refusal })),
+            }
+        }
+        session.swap_reply_mode(reply_mode);
+        if self.batch.queued.is_some() {
+            session.unwatch();
+        }
+    }
+}

@@ -1,0 +1,11 @@
+//! Serves the clients of a cluster node, whatever its role (docs/internals/forwarding.md).
+//!
+//! A client's commands go from `requests` through its `forwarder` to `execute`: directly at the
+//! leader, and otherwise over the thread's `uplink` and the leader's `downlink`.
+
+mod downlink;
+mod execute;
+mod forwarder;
+pub mod requests;
+pub mod thread;
+mod uplink;

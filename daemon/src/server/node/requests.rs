@@ -1,0 +1,272 @@
+//! The request loop of a connection to a cluster node: it decides where each command runs.
+//!
+//! Guards: a command runs at this node only after all earlier ones were answered. A read of the
+//! leader's own data runs only once the node is known to have led after the request arrived.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use corering_engine::{ShardId, TOGETHER};
+use corering_exec::errors::CommandError;
+use corering_resp::{Decoded, Decoder, Request, parse_i64};
+
+use super::forwarder::Forwarder;
+use super::thread::{NodeThread, POLL_INTERVAL};
+use crate::command::admit::may_forward;
+use crate::command::dispatch::{Resolved, resolve};
+use crate::command::route::{Route, route};
+use crate::command::spec::Flags;
+use crate::command::table::{self, CommandEntry, LastCommand};
+use crate::command::tx::multi;
+use crate::connection::forwarding::batch::Requests;
+use crate::connection::handle::Connection;
+use crate::connection::registry::ClientFlags;
+use crate::connection::{MigratedSession, Session};
+use crate::server::connection::{
+    self, REQUESTS_PER_YIELD, limit_error, prefetch_keys, receive, run_deferred, run_inline,
+};
+use crate::server::shard::ShardServer;
+
+struct NodeConnection {
+    session: Session,
+    forwarder: Forwarder,
+    last: LastCommand,
+    /// The batch consists of PUBLISH commands.
+    is_publishing: bool,
+    /// The session's engine held the lease after the current input had arrived.
+    has_lease: bool,
+}
+
+/// Like [`connection::serve`].
+pub async fn serve(
+    server: Rc<ShardServer>,
+    thread: Rc<NodeThread>,
+    connection: Rc<Connection>,
+    state: Option<MigratedSession>,
+) -> Option<(ShardId, MigratedSession)> {
+    let mut session =
+        Session::new(thread.leader().unwrap_or_else(|| Rc::clone(&thread.follower)), Rc::clone(&connection));
+    state.into_iter().for_each(|state| session.resume(state));
+    let (forwarder, last) = (Forwarder::new(thread), LastCommand::default());
+    let mut this = NodeConnection { session, forwarder, last, is_publishing: false, has_lease: false };
+    let mut decoder = Decoder::new();
+    while !this.session.is_closing() && !connection.info.is_killed() && !server.thread.shared.services.is_stopping() {
+        let NodeConnection { session, forwarder, .. } = &mut this;
+        if server.should_migrate()
+            && forwarder.is_stateless(session)
+            && let Some(to) = connection::prepare_migration(&server, session, &decoder).await
+        {
+            return Some((to, this.session.detach()));
+        }
+        let on_wake = async |session: &mut Session| {
+            forwarder.catch_up(session).await;
+            session.send_messages().await;
+        };
+        if !session.has_read_ahead() && !receive(&server, &connection, session, &mut decoder, on_wake).await {
+            break;
+        }
+        session.refresh_settings();
+        session.authenticate_by_certificate();
+        this.run_input(&connection, &mut decoder).await;
+        this.session.interrupt_timing();
+        this.forwarder.catch_up(&mut this.session).await;
+        this.session.send_messages().await;
+        this.session.shrink_buffers();
+    }
+    this.session.flush().await;
+    connection.stream.send_close_notify().await;
+    connection.stream.shutdown();
+    None
+}
+
+impl NodeConnection {
+    async fn run_input(&mut self, connection: &Connection, decoder: &mut Decoder) {
+        self.forwarder.catch_up(&mut self.session).await;
+        if self.forwarder.thread.forwards() {
+            self.session.outlives_engine = true;
+            self.run_requests(decoder).await;
+            self.flush().await;
+        } else if !self.session.shared().is_follower() {
+            // Older releases must not be sent receipts.
+            let running = Rc::clone(self.session.thread());
+            let _running = running.shared.count_running(running.shard);
+            if !running.shared.services.is_stopping() {
+                Box::pin(connection::run_requests(connection, &mut self.session, &self.last, decoder)).await;
+                self.session.settle().await;
+            }
+        }
+    }
+
+    fn on_new_input(&mut self) {
+        self.has_lease = !self.session.shared().is_follower() && self.session.client().lets_in();
+        self.forwarder.waiting_since = None;
+    }
+
+    async fn flush(&mut self) {
+        if !self.forwarder.batch.is_empty() {
+            // Boxed, so that the future of an idle connection stays small.
+            Box::pin(self.forwarder.flush(&mut self.session)).await;
+            self.has_lease = !self.session.shared().is_follower() && self.session.client().lets_in();
+        }
+    }
+
+    async fn run_requests(&mut self, decoder: &mut Decoder) {
+        self.on_new_input();
+        let mut count = 0;
+        while !self.session.is_closing() && !self.session.info().is_killed() {
+            if count % TOGETHER == 1 && self.may_read_here() && decoder.has_partial_request() {
+                prefetch_keys(&self.session, decoder);
+            }
+            match decoder.next(self.session.limits()) {
+                Ok(Decoded::Request(request)) => self.dispatch(request).await,
+                Ok(Decoded::Incomplete) if self.session.has_read_ahead() => {
+                    decoder.feed(&self.session.take_read_ahead());
+                    self.on_new_input();
+                }
+                Ok(Decoded::Incomplete) => return,
+                Ok(Decoded::Rejected(refusal)) => {
+                    self.flush().await;
+                    self.session.begin_command();
+                    multi::mark_failed(&mut self.session);
+                    self.session.fail(&limit_error(refusal));
+                }
+                Err(error) => {
+                    self.flush().await;
+                    self.session.fail(&CommandError::bytes(error.message()));
+                    return self.session.close_after_reply();
+                }
+            }
+            if self.forwarder.batch.is_full() {
+                decoder.free_large_request();
+                self.flush().await;
+            }
+            if self.session.is_output_full() {
+                self.session.send().await;
+            }
+            count += 1;
+            if count % REQUESTS_PER_YIELD == 0 {
+                self.session.yield_now().await;
+            }
+        }
+    }
+
+    async fn dispatch(&mut self, request: Request<'_>) {
+        if !self.session.refresh_user() {
+            return;
+        }
+        let Ok(Resolved::Run(entry)) = resolve(&self.last, request) else { return self.run_at_node(request).await };
+        let route = self.route(entry, request);
+        if route == Route::Node {
+            self.run_at_node(request).await;
+            if entry.full_name == "reset" {
+                self.forwarder.reset(&self.session);
+            }
+            return;
+        }
+        if route == Route::Read && self.may_read_here() && self.try_read_here(request).await {
+            return;
+        }
+        let (is_muted, is_publishing) = (self.session.mutes_next_command(), route == Route::Publish);
+        if route == Route::Alone || (is_muted, is_publishing) != (self.forwarder.batch.is_muted, self.is_publishing) {
+            self.flush().await;
+        }
+        self.session.begin_command();
+        self.session.info().set_command(entry.index);
+        if let Err(error) = may_forward(&self.session, entry, request) {
+            self.flush().await;
+            self.forwarder.may_have_new_context = true;
+            return multi::reject(&mut self.session, request, error);
+        }
+        self.is_publishing = is_publishing;
+        self.add_to_batch(entry, request, route, is_muted);
+        if route == Route::Alone && entry.full_name == "client|tracking" {
+            Box::pin(self.link_redirect_target(request)).await;
+        }
+    }
+
+    fn route(&self, entry: &CommandEntry, request: Request<'_>) -> Route {
+        let session = &self.session;
+        if let Some(queue) = &session.queue {
+            let needs_leader = |index| table::entry_at(index).is_some_and(|entry| entry.route != Route::Node);
+            let is_forwarded = entry.full_name == "exec"
+                && !queue.refused
+                && (!session.watched.is_empty() || queue.requests.iter().any(|(index, _)| needs_leader(*index)));
+            return if is_forwarded { Route::Alone } else { Route::Node };
+        }
+        match route(entry, request) {
+            // Clients rely on these to follow the messages that were sent to them before, and to end
+            // the effect of CLIENT CACHING.
+            Route::Node
+                if matches!(entry.command.name, "ping" | "echo" | "select")
+                    && self.forwarder.may_have_messages_in_flight(session) =>
+            {
+                Route::Alone
+            }
+            route => route,
+        }
+    }
+
+    fn add_to_batch(&mut self, entry: &CommandEntry, request: Request<'_>, route: Route, is_muted: bool) {
+        let batch = &mut self.forwarder.batch;
+        batch.commands.push(request);
+        (batch.is_muted, batch.is_alone) = (is_muted, route == Route::Alone);
+        if route == Route::Write
+            || batch.is_alone && !entry.command.flags.has(Flags::READONLY) && entry.route != Route::Node
+        {
+            batch.writes_end = batch.len();
+        }
+        if let Some(queue) = self.session.take_queue() {
+            let queued = batch.queued.insert(Requests::default());
+            queue.requests.into_iter().for_each(|(_, request)| queued.push(request.request()));
+        }
+        if let Some(stats) = self.session.shard_stats().filter(|_| self.session.shared().is_follower()) {
+            stats.commands.add(1);
+        }
+    }
+
+    async fn run_at_node(&mut self, request: Request<'_>) {
+        self.flush().await;
+        self.forwarder.may_have_new_context = true;
+        if !self.session.is_closing() {
+            self.run(request).await;
+        }
+    }
+
+    async fn run(&mut self, request: Request<'_>) {
+        if let Some((entry, remaining)) = run_inline(&mut self.session, &self.last, request) {
+            Box::pin(run_deferred(&mut self.session, entry, request, remaining)).await;
+        }
+        if !self.session.output().is_idle() {
+            Box::pin(self.session.settle()).await;
+        }
+    }
+
+    fn may_read_here(&self) -> bool {
+        self.has_lease && self.forwarder.batch.is_empty() && !self.session.shared().services.is_stopping()
+    }
+
+    /// Runs a read without a copy of the request. Returns false if leadership was lost meanwhile.
+    async fn try_read_here(&mut self, request: Request<'_>) -> bool {
+        let is_muted = self.session.mutes_next_command();
+        self.session.executor.pipelined = false;
+        self.session.begin_attempt();
+        self.run(request).await;
+        !self.session.end_attempt().is_lost() || is_muted
+    }
+
+    /// Makes sure that the leader knows the client to which CLIENT TRACKING redirects.
+    async fn link_redirect_target(&self, request: Request<'_>) {
+        let id = request.iter().skip_while(|arg| !arg.eq_ignore_ascii_case(b"redirect")).nth(1).and_then(parse_i64);
+        let Some(target) = id.and_then(|id| self.session.registry().find(id.cast_unsigned())) else { return };
+        target.set(ClientFlags::REDIRECT_TARGET, true);
+        target.mailbox.wake();
+        let (thread, started) = (&self.forwarder.thread, Instant::now());
+        while target.id != self.session.info().id
+            && !target.has(ClientFlags::LINKED)
+            && thread.leader().is_none()
+            && started.elapsed() < thread.leader_wait()
+        {
+            thread.sleep(POLL_INTERVAL).await;
+        }
+    }
+}

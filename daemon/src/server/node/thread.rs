@@ -1,0 +1,255 @@
+//! The threads that serve a node's clients. They run as long as the process, while engines open and
+//! close with the node's role.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use corering_cluster::forwarding::{LinkOrigin, LinkSocket};
+use corering_cluster::node::Node;
+use corering_engine::Local;
+use corering_engine::receipts::BatchId;
+use corering_engine::runtime::{Host as _, TaskClass};
+use corering_exec::exit::{self, Failure};
+use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
+use futures_lite::StreamExt as _;
+
+use super::downlink::{self, Downlink};
+use super::uplink::{self, Uplink};
+use crate::connection::shared::Shared;
+use crate::connection::thread::ServerThread;
+use crate::server::admin::AdminService;
+use crate::server::relay::RelayWorker;
+use crate::server::shard::ShardServer;
+use crate::server::sockets::Sockets;
+use crate::server::threads::ServingThreads;
+
+/// How long a request waits for a leader, unless elections are configured to take longer.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
+/// How long a new leader waits for the other nodes to restore their subscriptions.
+const SUBSCRIBER_WAIT: Duration = Duration::from_millis(500);
+/// Client ids start at the node's number times this, so they are unique in the cluster.
+const CLIENT_IDS_PER_NODE: u64 = 1_000_000_000_000;
+/// The interval of checks that are needed only around a change of leader.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+enum ThreadCommand {
+    /// The state of the node's engine while it leads.
+    SetRole(Option<Arc<Shared>>),
+    AcceptLink(LinkOrigin, Box<LinkSocket>),
+}
+
+/// The main thread's handle of all threads.
+#[derive(Clone)]
+pub struct NodeThreads {
+    /// The state that needs no engine. It stops only with the process.
+    pub shared: Arc<Shared>,
+    pub balance: Arc<ServingThreads>,
+    node: Arc<Node>,
+    commands: Vec<UnboundedSender<ThreadCommand>>,
+}
+
+impl NodeThreads {
+    /// Returns once the threads accept clients.
+    pub fn start(node: &Arc<Node>, shared: Arc<Shared>, sockets: Sockets) -> Result<NodeThreads, Failure> {
+        let balance = Arc::new(ServingThreads::new(shared.thread_count));
+        let mut commands = Vec::new();
+        for (shard, bound) in shared.shards().zip(sockets.shards) {
+            let ((sender, receiver), (started, listening)) = (unbounded(), mpsc::channel());
+            let (own_node, shared, balance) = (Arc::clone(node), Arc::clone(&shared), Arc::clone(&balance));
+            let thread = node.machine.start_thread(&format!("corering-node{shard}"), move |executor| {
+                Box::pin(async move {
+                    let local = Local { client: shared.engine.client(), executor, shard };
+                    let follower = Rc::new(ServerThread::new(shared, local));
+                    let Some(thread) = NodeThread::new(own_node, Rc::clone(&follower)).map(Rc::new) else { return };
+                    let server = ShardServer::new(follower, balance, Some(Rc::clone(&thread)));
+                    let _ = started.send(server.listen(bound));
+                    thread.run(server, receiver).await;
+                })
+            })?;
+            thread.started()?;
+            let listening = listening.recv().map_err(std::io::Error::other).flatten();
+            listening.map_err(|error| Failure::new(exit::UNSUPPORTED, format!("cannot listen: {error}")))?;
+            commands.push(sender);
+        }
+        let senders = commands.clone();
+        // The links of one origin always reach the same thread, so that each can replace the last.
+        let _ = node.link_handler.set(Box::new(move |origin, socket| {
+            let sender = &senders[usize::from(origin.thread) % senders.len()];
+            let _ = sender.unbounded_send(ThreadCommand::AcceptLink(origin, Box::new(socket)));
+        }));
+        Ok(NodeThreads { shared, balance, node: Arc::clone(node), commands })
+    }
+
+    pub fn set_role(&self, leader: Option<&Arc<Shared>>) {
+        for sender in &self.commands {
+            // The threads end only with the process.
+            let _ = sender.unbounded_send(ThreadCommand::SetRole(leader.cloned()));
+        }
+    }
+
+    /// Starts no more commands on this leader's engine. Returns whether those that are running have
+    /// finished within `timeout`.
+    pub fn stop_leading(&self, leader: &Shared, timeout: Duration) -> bool {
+        leader.services.begin_stop();
+        self.set_role(None);
+        wait_until(timeout, || !leader.has_running_batches())
+    }
+
+    /// Accepts no more clients, and waits until this node's own have their replies and are closed.
+    pub fn close_clients(&self, timeout: Duration) {
+        self.shared.stop();
+        self.balance.notify_all();
+        wait_until(timeout, || self.shared.registry.count() == 0 && self.node.relayed.lock().is_empty());
+    }
+}
+
+fn wait_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    true
+}
+
+/// One thread's view of the cluster.
+pub struct NodeThread {
+    pub node: Arc<Node>,
+    /// What sessions use while this node does not lead.
+    pub follower: Rc<ServerThread>,
+    leader: RefCell<Option<Rc<ServerThread>>>,
+    pub(super) uplink: RefCell<Option<Rc<Uplink>>>,
+    /// Why the leader cannot be reached, if there is one.
+    pub(super) link_error: RefCell<Option<String>>,
+    pub(super) downlinks: RefCell<HashMap<LinkOrigin, Rc<Downlink>>>,
+    /// The last batch of each lane that is not in use.
+    idle_lanes: RefCell<Vec<BatchId>>,
+    forwards: Cell<bool>,
+    pub relay: Rc<RelayWorker>,
+}
+
+impl NodeThread {
+    fn new(node: Arc<Node>, follower: Rc<ServerThread>) -> Option<NodeThread> {
+        let (access, control) = (Arc::clone(&node.peers.access), follower.shared.control.clone());
+        let admin = AdminService { node: Some(Arc::clone(&node)), access, control };
+        Some(NodeThread {
+            relay: RelayWorker::new(admin, Rc::clone(&follower.executor))?,
+            node,
+            follower,
+            leader: RefCell::default(),
+            uplink: RefCell::default(),
+            link_error: RefCell::default(),
+            downlinks: RefCell::default(),
+            idle_lanes: RefCell::default(),
+            forwards: Cell::new(false),
+        })
+    }
+
+    async fn run(self: Rc<Self>, server: Rc<ShardServer>, mut commands: UnboundedReceiver<ThreadCommand>) {
+        self.spawn(Rc::clone(&server).run_housekeeping());
+        self.spawn(uplink::maintain(Rc::clone(&self), Rc::clone(&server)));
+        while let Some(command) = commands.next().await {
+            match command {
+                ThreadCommand::AcceptLink(origin, socket) => {
+                    self.spawn(downlink::serve(Rc::clone(&self), Rc::clone(&server), origin, *socket));
+                }
+                ThreadCommand::SetRole(shared) => {
+                    self.leader.replace(shared.map(|shared| self.lead(shared)));
+                    self.downlinks.borrow().values().for_each(|downlink| downlink.changed.notify());
+                    server.count_connections();
+                    server.wake_connections();
+                }
+            }
+        }
+    }
+
+    fn lead(self: &Rc<Self>, shared: Arc<Shared>) -> Rc<ServerThread> {
+        self.uplink.take().iter().for_each(|uplink| uplink.link.close());
+        let ServerThread { executor, shard, .. } = &*self.follower;
+        if shard.index() == 0 {
+            self.spawn(Rc::clone(self).await_subscribers(Arc::clone(&shared)));
+        }
+        let local = Local { client: shared.engine.client(), executor: Rc::clone(executor), shard: *shard };
+        Rc::new(ServerThread::new(shared, local))
+    }
+
+    async fn await_subscribers(self: Rc<Self>, leader: Arc<Shared>) {
+        let has_all = |resumed: &HashSet<LinkOrigin>| {
+            self.node.responsive_followers().iter().all(|key| {
+                let mut links = resumed.iter().filter(|origin| origin.key == *key);
+                links.next().is_some_and(|first| links.count() + 1 >= first.threads.into())
+            })
+        };
+        let deadline = Instant::now() + SUBSCRIBER_WAIT;
+        while Instant::now() < deadline && !has_all(&leader.resumed_links.lock()) {
+            self.sleep(POLL_INTERVAL).await;
+        }
+        leader.awaits_subscribers.store(false, Ordering::Release);
+    }
+
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.follower.executor.spawn(TaskClass::Foreground, Box::pin(task));
+    }
+
+    pub async fn sleep(&self, time: Duration) {
+        self.follower.executor.sleep(time).await;
+    }
+
+    /// What sessions use while this node leads.
+    pub fn leader(&self) -> Option<Rc<ServerThread>> {
+        self.leader.borrow().clone().filter(|leader| !leader.shared.services.is_stopping())
+    }
+
+    pub(super) fn uplink(&self) -> Option<Rc<Uplink>> {
+        self.uplink.borrow().clone().filter(|uplink| !uplink.link.is_closed())
+    }
+
+    /// False while the cluster may have a node of a release that cannot forward commands.
+    pub fn forwards(&self) -> bool {
+        if !self.forwards.get()
+            && let Some(number) = self.node.number()
+        {
+            self.follower.shared.registry.skip_ids_to(u64::from(number) * CLIENT_IDS_PER_NODE);
+            self.forwards.set(self.node.may_forward());
+        }
+        self.forwards.get()
+    }
+
+    /// Whether a new client must be relayed. A node that has just joined first has to learn what the
+    /// others support.
+    pub async fn must_relay(&self) -> bool {
+        let deadline = Instant::now() + self.node.failover;
+        while !self.forwards() && self.leader().is_none() {
+            if Instant::now() >= deadline || self.node.is_upgrading() {
+                return true;
+            }
+            self.sleep(POLL_INTERVAL).await;
+        }
+        false
+    }
+
+    pub fn leader_wait(&self) -> Duration {
+        LEADER_WAIT.max(3 * self.node.failover)
+    }
+
+    /// Takes a lane, and returns the id of its next batch.
+    pub(super) fn take_lane(&self) -> BatchId {
+        let last = self
+            .idle_lanes
+            .borrow_mut()
+            .pop()
+            .unwrap_or_else(|| BatchId { lane: self.node.machine.random_u64(), number: 0 });
+        BatchId { number: last.number + 1, ..last }
+    }
+
+    /// Returns the lane of a batch that was answered in full.
+    pub(super) fn return_lane(&self, last: BatchId) {
+        self.idle_lanes.borrow_mut().push(last);
+    }
+}

@@ -1,0 +1,140 @@
+//! What a connection to a cluster node keeps over failovers, and what belongs to the node itself.
+
+use std::time::{Duration, Instant};
+
+use corering_resp::Value;
+
+use crate::common::client::encode;
+use crate::common::cluster::Cluster;
+use crate::common::{Client, until};
+
+fn connect(cluster: &Cluster, node: usize, setup: &[&str]) -> Client {
+    let mut client = Client::connect(cluster.port(node));
+    for line in setup {
+        let reply = client.cmd(line);
+        assert!(!matches!(reply, Value::Error(_)), "{line}: {reply:?}");
+    }
+    client
+}
+
+fn next(client: &mut Client) -> String {
+    String::from_utf8_lossy(&client.raw_reply().unwrap()).replace("\r\n", " ")
+}
+
+#[track_caller]
+fn assert_contains(text: String, part: &str) {
+    assert!(text.contains(part), "{text:?} lacks {part:?}");
+}
+
+#[test]
+fn a_connection_keeps_its_state_while_its_node_changes_roles() {
+    let mut cluster = Cluster::new(&[]);
+    let mut writer = connect(&cluster, 1, &[]);
+    let mut subscriber = connect(&cluster, 1, &["SUBSCRIBE news"]);
+    let mut watcher = connect(&cluster, 1, &["KEY.WATCH watched"]);
+    let mut tracker = connect(&cluster, 1, &["HELLO 3", "CLIENT TRACKING ON BCAST PREFIX watched"]);
+    let mut holder = connect(&cluster, 1, &["SESSION.OPEN TTL 2000 BIND 0", "LOCK.ACQUIRE door"]);
+    let mut unchanged = connect(&cluster, 1, &["SELECT 3", "SET n 1", "WATCH n", "MULTI", "INCR n"]);
+    let mut changed = connect(&cluster, 1, &["WATCH watched", "MULTI", "INCR n"]);
+    let (mut blocked, transaction) = (connect(&cluster, 1, &[]), writer.text("TX.BEGIN"));
+    blocked.send(&["BLPOP", "jobs", "0"]).unwrap();
+    let changes: [fn(&mut Cluster); 4] = [
+        |cluster| cluster.move_leader_to(2),
+        |cluster| cluster.move_leader_to(1),
+        Cluster::depose_leader,
+        |cluster| {
+            cluster.move_leader_to(0);
+            cluster.nodes[0].take().unwrap().kill();
+        },
+    ];
+    for (round, change) in changes.into_iter().enumerate() {
+        writer.ok(&format!("SET watched before{round}"));
+        change(&mut cluster);
+        writer.ok(&format!("SET watched after{round}"));
+        assert_contains(next(&mut watcher), &format!("before{round}"));
+        assert_contains(next(&mut watcher), &format!("after{round}"));
+        assert_eq!(writer.integer(&format!("PUBLISH news issue{round}")), 1);
+        assert_contains(next(&mut subscriber), &format!("issue{round}"));
+        until("the cache is emptied", || next(&mut tracker).ends_with("invalidate _ "));
+    }
+    assert_eq!(unchanged.cmd("EXEC"), Value::Array(vec![Value::Integer(2)]));
+    assert_eq!(changed.call_raw(&["EXEC"]), b"*-1\r\n");
+    assert_contains(writer.text(&format!("TX.GET {transaction} n")), "CONFLICT");
+    assert_eq!(writer.text(&format!("TX.BEGIN AGAIN {transaction}")).len(), transaction.len());
+    writer.integer("RPUSH jobs job");
+    assert_contains(next(&mut blocked), "job ");
+    writer.ok("SET watched-last 1");
+    until("tracking goes on", || next(&mut tracker).contains("watched-last"));
+    writer.cmd("SESSION.OPEN");
+    assert_contains(writer.text("LOCK.ACQUIRE door WAIT 2500"), "LOCKTIMEOUT");
+    holder.integer("LOCK.RENEW door");
+    drop(holder);
+    assert!(writer.cmd("LOCK.ACQUIRE door BLOCK").as_array().is_some());
+}
+
+#[test]
+fn without_a_leader_an_error_says_whether_the_command_may_have_happened() {
+    let cluster = Cluster::new(&[]);
+    let (mut sent, mut unsent) = (connect(&cluster, 2, &["SET n 0"]), connect(&cluster, 2, &[]));
+    let others = |signal| cluster.nodes[..2].iter().flatten().for_each(|node| node.signal(signal));
+    others("STOP");
+    sent.send_raw(b"INCR n\r\nGET n\r\n").unwrap();
+    assert!(unsent.cmd("CLUSTER STATUS").as_array().is_some(), "the node reports its own view");
+
+    // The node reads no more than one batch of a client that it cannot serve.
+    let mut flood = connect(&cluster, 2, &[]);
+    flood.stream().set_write_timeout(Some(Duration::from_millis(300))).unwrap();
+    let request = encode(&[b"GET".as_slice(), &[b'k'; 1000]]).repeat(1000);
+    assert!((0..64).any(|_| flood.send_raw(&request).is_err()));
+    drop(flood);
+
+    let started = Instant::now();
+    unsent.send_raw(b"INCR never\r\nPING\r\nBLPOP jobs 0\r\n").unwrap();
+    ["-CLUSTERDOWN", "+PONG", "-CLUSTERDOWN"].into_iter().for_each(|reply| assert_contains(next(&mut unsent), reply));
+    assert!((5..10).contains(&started.elapsed().as_secs()), "a pipeline waits once: {:?}", started.elapsed());
+    ["-UNKNOWN", "-CLUSTERDOWN"].into_iter().for_each(|reply| assert_contains(next(&mut sent), reply));
+    others("CONT");
+    cluster.leader();
+    assert_eq!(unsent.integer("EXISTS never"), 0);
+    assert!(sent.integer("INCR n") <= 2);
+}
+
+#[test]
+fn the_leader_drops_the_clients_of_a_silent_node_and_takes_them_back() {
+    let cluster = Cluster::new(&[]);
+    let mut local = connect(&cluster, 0, &["SESSION.OPEN"]);
+    let mut remote = connect(&cluster, 1, &["SESSION.OPEN TTL 2000 BIND 0", "LOCK.ACQUIRE door"]);
+    remote.send(&["BLPOP", "jobs", "0"]).unwrap();
+    let mut observer = connect(&cluster, 1, &[]);
+    until("the client is blocked", || observer.text("INFO clients").contains("blocked_clients:1"));
+    let follower = cluster.nodes[1].as_ref().unwrap();
+    follower.signal("STOP");
+    assert!(local.cmd("LOCK.ACQUIRE door WAIT 20000").as_array().is_some());
+    local.integer("RPUSH jobs first second");
+    assert_eq!(local.integer("LLEN jobs"), 2);
+    follower.signal("CONT");
+    assert_contains(next(&mut remote), "first");
+    assert_eq!(local.integer("LLEN jobs"), 1);
+}
+
+#[test]
+fn a_node_lists_its_own_clients() {
+    let cluster = Cluster::new(&[]);
+    let mut leader = connect(&cluster, 0, &[]);
+    let mut follower = connect(&cluster, 1, &["CLIENT SETNAME here", "SET k v"]);
+    let address = follower.stream().local_addr().unwrap();
+    assert_contains(follower.text("CLIENT LIST"), &format!("addr={address} "));
+    assert!(!leader.text("CLIENT LIST").contains("name=here"));
+    assert_contains(follower.text("INFO everything"), &format!("tcp_port:{}", cluster.port(1)));
+    assert_contains(follower.text("INFO keyspace"), "db0:keys=1");
+}
+
+#[test]
+fn wait_counts_no_replica_for_writes_that_a_failover_may_have_lost() {
+    let mut cluster = Cluster::new(&["--durability", "none"]);
+    let mut client = connect(&cluster, 1, &["SET k first"]);
+    cluster.nodes[0].take().unwrap().kill();
+    assert_eq!(client.integer("WAIT 1 0"), 0);
+    client.ok("SET k second");
+    assert_eq!(client.integer("WAIT 1 0"), 1);
+}
