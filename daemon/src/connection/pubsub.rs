@@ -113,13 +113,25 @@ impl PubSub {
         message: &[u8],
         check_limit: impl Fn(&ClientInfo, usize),
     ) -> usize {
+        self.publish_to(|_| true, audience, channel, message, check_limit)
+    }
+
+    /// Like [`PubSub::publish`], for some of the subscribers.
+    pub fn publish_to(
+        &self,
+        includes: impl Fn(&ClientInfo) -> bool,
+        audience: Audience,
+        channel: &[u8],
+        message: &[u8],
+        check_limit: impl Fn(&ClientInfo, usize),
+    ) -> usize {
         if self.has_no_subscribers() {
             return 0;
         }
         let tables = self.tables.read();
         let mut count = 0;
         let mut deliver = |subscribers: &HashMap<u64, Arc<ClientInfo>>, mut message: Message<'_>| {
-            for client in subscribers.values().filter(|client| !client.is_killed()) {
+            for client in subscribers.values().filter(|client| !client.is_killed() && includes(client)) {
                 let queued_bytes = client.mailbox.put(message.bytes(client.protocol()));
                 check_limit(client, queued_bytes);
                 count += 1;

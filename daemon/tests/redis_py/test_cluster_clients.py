@@ -8,6 +8,7 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,21 @@ def test_a_sentinel_client_finds_the_leader_and_its_replicas(demo: Demo) -> None
         assert call(port, "SENTINEL", "CKQUORUM", "any").startswith("OK 3 usable")
 
 
+def test_each_surviving_node_announces_the_new_leader_once(demo: Demo) -> None:
+    former = demo.leader()
+    call(former, "CONFIG", "SET", "sentinel-master-names", "mymaster")
+    survivors = [port for port in demo.ports if port != former]
+    with ExitStack() as stack:
+        listeners = [stack.enter_context(redis.Redis(HOST, port, decode_responses=True).pubsub()) for port in survivors]
+        for listener in listeners:
+            listener.subscribe("+switch-master")
+            until("it has subscribed", listener.get_message)
+        with demo.leader_down():
+            messages = [until("the announcement", listener.get_message)["data"] for listener in listeners]
+        assert messages == [f"mymaster {HOST} {former} {HOST} {demo.leader()}"] * 2
+        assert [listener.get_message() for listener in listeners] == [None, None]
+
+
 def test_both_modes_work_through_failovers(demo: Demo) -> None:
     sha = call(demo.leader(), "SCRIPT", "LOAD", APPEND)
     clients = {"cluster": redis.RedisCluster(HOST, demo.ports[0]), "sentinel": sentinel_of(demo).master_for("mymaster")}
@@ -74,9 +90,7 @@ def test_both_modes_work_through_failovers(demo: Demo) -> None:
                 assert clients[mode].evalsha(sha, 1, mode, number) == number
                 assert clients[mode].pipeline().set(f"last:{mode}", number).lindex(mode, -1).execute() == [True, number]
                 done[mode] += 1
-            except (redis.ConnectionError, redis.exceptions.RedisClusterException) as error:
-                # A failover also closes the relayed connections on which the client asks for the slot map.
-                assert isinstance(error, redis.ConnectionError) or isinstance(error.__cause__, redis.ConnectionError)
+            except redis.ConnectionError:
                 errors[mode] += 1
 
     def await_progress() -> None:

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use corering_engine::raft::RaftGroup as _;
@@ -31,6 +32,7 @@ pub fn run(node: &Node) {
             None if follow(node).is_err_and(|error| is_unknown_request(&error)) => POLL_INTERVAL,
             None => RETRY_INTERVAL,
         };
+        node.catalog.is_following.store(false, Ordering::Relaxed);
         std::thread::sleep(pause);
     }
 }
@@ -79,6 +81,7 @@ fn follow(node: &Node) -> io::Result<()> {
             known = next;
         }
         known_at = polled_at;
+        node.catalog.is_following.store(true, Ordering::Relaxed);
     }
     Ok(())
 }

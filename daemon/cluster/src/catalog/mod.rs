@@ -14,7 +14,7 @@ mod simulation;
 mod snapshot;
 mod store;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
@@ -54,6 +54,7 @@ pub struct Catalog {
     /// That of `current`, for readers that take no lock.
     version: AtomicU64,
     changed: Condvar,
+    is_following: AtomicBool,
     waiters: Mutex<Vec<(u64, oneshot::Sender<()>)>>,
     /// Locked for the whole of an installation.
     listeners: Mutex<Vec<Weak<dyn Listener>>>,
@@ -88,6 +89,7 @@ impl Catalog {
             version: AtomicU64::new(saved.version),
             current: Mutex::new(saved),
             changed: Condvar::new(),
+            is_following: AtomicBool::new(false),
             waiters: Mutex::default(),
             listeners: Mutex::default(),
             jobs,
@@ -101,6 +103,12 @@ impl Catalog {
     /// while this node has no catalog.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
+    }
+
+    /// Whether a serving leader answers this node's polls. It turns false as soon as that process
+    /// dies, long before an election.
+    pub fn is_following(&self) -> bool {
+        self.is_following.load(Ordering::Relaxed)
     }
 
     pub fn current(&self) -> Arc<Snapshot> {

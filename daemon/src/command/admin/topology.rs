@@ -22,11 +22,14 @@ impl Topology {
     pub async fn current(session: &Session) -> Result<Topology, CommandError> {
         let deadline_ms = session.monotonic_ms() + LEADER_TIMEOUT_MS;
         loop {
-            let report = cluster(session)?.report();
-            if let Some(leader) = report.leader().filter(|leader| report.is_up(leader)).cloned() {
+            let is_following = cluster(session)?.catalog().is_following();
+            let mut report = cluster(session)?.report();
+            if let Some(leader) = report.leader().filter(|leader| is_following || leader.id == report.own_id).cloned() {
+                // The last health check may be older.
+                report.unreachable.retain(|number| *number != leader.number);
                 return Ok(Topology { report, leader });
             }
-            if session.monotonic_ms() > deadline_ms || session.shared().services.is_stopping() {
+            if session.monotonic_ms() > deadline_ms {
                 return Err(CommandError::fixed("CLUSTERDOWN the cluster has no leader"));
             }
             session.sleep(POLL_INTERVAL).await;

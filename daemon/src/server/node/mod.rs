@@ -7,5 +7,6 @@ mod downlink;
 mod execute;
 mod forwarder;
 pub mod requests;
+mod switch_master;
 pub mod thread;
 mod uplink;

@@ -154,6 +154,9 @@ impl NodeThread {
     async fn run(self: Rc<Self>, server: Rc<ShardServer>, mut commands: UnboundedReceiver<ThreadCommand>) {
         self.spawn(Rc::clone(&server).run_housekeeping());
         self.spawn(uplink::maintain(Rc::clone(&self), Rc::clone(&server)));
+        if self.follower.shard.index() == 0 {
+            self.spawn(super::switch_master::announce(Rc::clone(&self)));
+        }
         while let Some(command) = commands.next().await {
             match command {
                 ThreadCommand::AcceptLink(origin, socket) => {
