@@ -68,6 +68,7 @@ soak_seeds() {
     local until=$((SECONDS + minutes * 60)) first
     export NEXTEST_PROFILE=soak
     WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
+    CORERING_TEST_FAILOVERS=1000 bash scripts/cargo.sh test corering --test all --test anchor -- cluster_exactly_once
     while :; do
         first=$((RANDOM * 32768 + RANDOM))
         say "seeds from $first"

@@ -138,9 +138,19 @@ struct PopWithReceipt(Box<dyn Pop>, ReceiptOrder);
 
 impl Pop for PopWithReceipt {
     fn pop(&mut self, tx: &mut Tx<'_>, ready_key: ReadyKey<'_>) -> Result<PopResult, CommandError> {
-        let found = self.0.pop(tx, ready_key)?;
-        found.0.iter().for_each(|response| self.1.store_response(tx, response));
-        Ok(found)
+        let (found, order) = (self.0.pop(tx, ready_key), self.1);
+        match &found {
+            Ok((Some(response), _)) => order.store_response(tx, response),
+            // Only a command that cannot block has others after it in its batch.
+            Ok((None, _)) if order.is_required => order.store(tx, || {
+                let mut bytes = Vec::new();
+                Reply::new(&mut bytes, order.protocol).null_array();
+                bytes
+            }),
+            Err(error) if order.is_required => order.store_response(tx, &Response::Failed(error.clone())),
+            Ok((None, _)) | Err(_) => {}
+        }
+        found
     }
 
     fn clone_box(&self) -> Box<dyn Pop> {

@@ -50,18 +50,7 @@ pub fn route(entry: &CommandEntry, request: Request<'_>) -> Route {
     // Commands like BLPOP always may, and the others take the option BLOCK.
     let may_block = entry.command.flags.has(Flags::BLOCKING)
         && (entry.command.name.starts_with('b') || request.iter().any(|arg| arg.eq_ignore_ascii_case(b"block")));
-    if may_block || entry.route == Route::Node && asks_about_database(entry, request) {
-        Route::Alone
-    } else {
-        entry.route
-    }
-}
-
-/// Whether the request is an INFO that names only sections about the database, not about a node.
-fn asks_about_database(entry: &CommandEntry, request: Request<'_>) -> bool {
-    const SECTIONS: [&[u8]; 5] = [b"keyspace", b"persistence", b"cache", b"locks", b"transactions"];
-    let is_listed = |name: &[u8]| SECTIONS.iter().any(|section| section.eq_ignore_ascii_case(name));
-    entry.full_name == "info" && request.len() > 1 && request.skip(1).iter().all(is_listed)
+    if may_block { Route::Alone } else { entry.route }
 }
 
 /// Whether a command that runs alone writes in several commits, so that no receipt can be part of

@@ -101,6 +101,8 @@ pub struct Session {
     /// On a cluster node: the session continues when its engine loses leadership.
     pub outlives_engine: bool,
     pub attempt: Attempt,
+    /// At a follower: the sections that the leader has sent for the next INFO.
+    pub leader_info: String,
     /// Set if the client is connected to another node.
     pub remote: Option<Box<RemoteClient>>,
 }
@@ -143,6 +145,7 @@ impl Session {
             caching: None,
             outlives_engine: false,
             attempt: Attempt::default(),
+            leader_info: String::new(),
             remote: None,
         }
     }
@@ -227,6 +230,7 @@ impl Session {
     }
 
     pub fn publish(&self, audience: Audience, channel: &[u8], message: &[u8]) -> usize {
+        self.attempt.has_published.set(true);
         if self.attempt.skips_messages { 0 } else { self.server.shared.services.publish(audience, channel, message) }
     }
 

@@ -179,7 +179,8 @@ const GAUGE: &str = "gauge";
 
 fn render(sources: &MetricSources) -> Option<String> {
     let mut text = Exposition::default();
-    let server = sources.server.upgrade();
+    // A connection may still hold the state of a term that has ended.
+    let server = sources.server.upgrade().filter(|shared| shared.cluster.is_none() || !shared.services.is_stopping());
     let is_serving = server.is_some();
     if let Some(shared) = server {
         write_server(&shared, &mut text);

@@ -376,7 +376,7 @@ fn bgrewriteaof_reclaims_the_space_of_deleted_keys() {
 
 #[test]
 fn info_reports_accurate_counters() {
-    let server = Server::start(&["--durability", "none"]);
+    let server = Server::standalone(&["--durability", "none"]);
     let mut client = server.client();
     client.ok("SET a 1");
     client.ok("SET b 1 EX 1000");

@@ -37,9 +37,11 @@ fn increment(client: &mut Client, key: &str, round: i64) {
 
 /// A read that ran again would see the writes after it.
 fn pipeline(client: &mut Client, key: &str, round: i64) {
-    let commands = ["STRLEN #", "APPEND # x", "SET #s 1", "GETDEL #s", "INCRBY # nan", "HINCRBY #h f 1"];
+    let commands =
+        ["STRLEN #", "APPEND # x", "SET #s 1", "GETDEL #s", "INCRBY # nan", "HINCRBY #h f 1", "XREAD STREAMS #x 0"];
     let lines = (0..4).flat_map(|n| commands.map(|line| line.replace('#', &format!("{key}:{n}"))));
     for replies in pipelined(client, &Vec::from_iter(lines)).chunks(commands.len()) {
+        assert!(!replies[6].is_error(), "{replies:?}");
         let numbers = [0, 1, 5].map(|at| replies[at].as_integer());
         assert_eq!(numbers, [round - 1, round, round].map(Some), "{replies:?}");
         assert_eq!([2, 3, 4].map(|at| text(&replies[at])), ["OK", "1", "ERR value is not an integer or out of range"]);

@@ -126,7 +126,7 @@ fn a_node_lists_its_own_clients() {
     assert_contains(follower.text("CLIENT LIST"), &format!("addr={address} "));
     assert!(!leader.text("CLIENT LIST").contains("name=here"));
     assert_contains(follower.text("INFO everything"), &format!("tcp_port:{}", cluster.port(1)));
-    assert_contains(follower.text("INFO keyspace"), "db0:keys=1");
+    assert_contains(follower.text("INFO"), "db0:keys=1");
 }
 
 #[test]

@@ -760,7 +760,7 @@ fn after_a_machine_crash_acquire_reports_how_long_grants_are_delayed() {
 
 #[test]
 fn info_locks_reports_accurate_counters() {
-    let server = Server::start(&["--shards", "2"]);
+    let server = Server::standalone(&["--shards", "2"]);
     let (mut a, mut b) = (server.client(), server.client());
     let (id, _) = open_session(&mut a, "");
     open_session(&mut b, "");

@@ -101,7 +101,7 @@ fn await_busy(client: &mut Client) -> String {
 
 #[test]
 fn a_long_script_runs_alongside_other_clients_until_it_is_killed() {
-    let server = Server::start(&["--shards", "1", "--busy-reply-threshold", "3000"]);
+    let server = Server::standalone(&["--shards", "1", "--busy-reply-threshold", "3000"]);
     let (mut long, mut other) = (server.client(), server.client());
     other.ok("SET k v");
     assert!(error(&other.cmd("SCRIPT KILL")).starts_with("NOTBUSY"));

@@ -298,7 +298,7 @@ fn the_reply_to_a_blocking_read_is_invalidated() {
 
 #[test]
 fn the_tracking_table_is_bounded_and_counted() {
-    let server = Server::start(&["--shards", "2"]);
+    let server = Server::standalone(&["--shards", "2"]);
     let (mut a, mut z) = (server.client(), server.client());
     let stat = |client: &mut Client, name: &str| -> i64 {
         let info = client.text("INFO everything");

@@ -14,7 +14,7 @@ use corering_exec::config::DATABASES;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::eviction::database_caches;
 use corering_exec::key_counts::KeyCount;
-use corering_resp::Request;
+use corering_resp::{OwnedRequest, Request};
 use corering_types::key::scan::CountScan;
 
 use super::cache_limits;
@@ -47,11 +47,14 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
     Box::pin(async move {
         let requested = requested_sections(request);
         let mut text = String::new();
+        let leader_info = std::mem::take(&mut session.leader_info);
         for section in SECTIONS.iter().filter(|section| requested.contains(section)) {
             if !text.is_empty() {
                 text.push_str("\r\n");
             }
+            let from_leader = section_in(&leader_info, section);
             let lines = match *section {
+                _ if from_leader.is_some() => from_leader.unwrap_or_default(),
                 "server" => server(session),
                 "clients" => clients(session),
                 "memory" => memory(session),
@@ -80,6 +83,25 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
         session.reply().verbatim("txt", text.as_bytes());
         Ok(())
     })
+}
+
+/// Sections about the database as a whole. A follower shows the leader's.
+const LEADER_SECTIONS: [&str; 5] = ["cache", "persistence", "locks", "transactions", "keyspace"];
+
+/// Returns the INFO that asks for those requested sections which only the leader knows.
+pub fn request_for_leader(request: Request<'_>) -> Option<OwnedRequest> {
+    let sections = requested_sections(request).into_iter().filter(|section| LEADER_SECTIONS.contains(section));
+    let args: Vec<Vec<u8>> = ["info"].into_iter().chain(sections).map(Vec::from).collect();
+    (args.len() > 1).then(|| OwnedRequest::from_args(&args))
+}
+
+/// Returns the lines of a section in an encoded INFO reply.
+fn section_in(reply: &str, section: &str) -> Option<String> {
+    let mut lines = reply.lines();
+    lines.find(|line| {
+        line.trim_start_matches("txt:").strip_prefix("# ").is_some_and(|title| title.eq_ignore_ascii_case(section))
+    })?;
+    Some(lines.take_while(|line| !line.is_empty()).flat_map(|line| [line, "\r\n"]).collect())
 }
 
 /// Sections with one line per command. They are not part of the default output.

@@ -65,6 +65,8 @@ pub struct Batch {
     pub is_muted: bool,
     /// Its only command may change the connection's state.
     pub is_alone: bool,
+    /// The node itself asks, and the client does not get the reply.
+    pub is_internal: bool,
     /// The number of commands whose replies the node has.
     pub answered: u16,
     /// An earlier attempt may have run commands.
@@ -87,6 +89,7 @@ wire_struct!(Batch {
     writes_end,
     is_muted,
     is_alone,
+    is_internal,
     answered,
     is_retry,
     may_have_published,

@@ -90,6 +90,8 @@ pub struct Attempt {
     pub is_running: bool,
     /// This node cannot answer the undelivered commands.
     is_lost: Cell<bool>,
+    /// It has published a message, so it must be answered from here.
+    pub has_published: Cell<bool>,
     /// Undelivered output was passed on.
     pub is_exposed: bool,
     /// The offset of the undelivered output.
@@ -164,6 +166,9 @@ impl Session {
     /// Marks the attempt as lost if a change of leader may have caused the error. Returns whether
     /// it is lost.
     pub(in crate::connection) fn is_lost_by(&self, error: &CommandError) -> bool {
+        if self.attempt.has_published.get() {
+            return false;
+        }
         if self.is_attempt_over() {
             self.attempt.mark_lost();
         } else if let Some(cause @ (Error::Poisoned(_) | Error::Closed)) = error.cause() {
@@ -221,7 +226,16 @@ impl Session {
             state.filter(|state| std::mem::replace(&mut remote.sent_state, state.to_bytes()) != remote.sent_state);
         let subscriptions = std::mem::take(&mut remote.subscriptions);
         if answered > 0 || blocked_at_ms.is_some() || state.is_some() || !self.output().is_empty() {
-            self.send_output(Output { answered, blocked_at_ms, context, state, subscriptions, ..Output::default() });
+            let internal_reply = if answered > 0 { self.executor.take_captured() } else { Vec::new() };
+            self.send_output(Output {
+                answered,
+                blocked_at_ms,
+                context,
+                state,
+                subscriptions,
+                internal_reply,
+                ..Output::default()
+            });
         }
     }
 

@@ -93,10 +93,12 @@ pub struct Output {
     pub context: Option<Box<Context>>,
     pub state: Option<Box<LeaderState>>,
     pub subscriptions: Vec<SubscriptionChange>,
+    /// The reply to an internal batch.
+    pub internal_reply: Vec<u8>,
     pub bytes: Vec<u8>,
 }
 
-wire_struct!(Output { answered, is_partial, blocked_at_ms, context, state, subscriptions, bytes });
+wire_struct!(Output { answered, is_partial, blocked_at_ms, context, state, subscriptions, internal_reply, bytes });
 
 #[cfg(test)]
 mod tests {
@@ -113,7 +115,7 @@ mod tests {
         let mut bytes = Vec::new();
         encode(Kind::Batch, 5, &batch, &mut bytes);
         let golden =
-            b"\x47\0\0\0\0\0\0\0\x03\x05\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\x01\0\
+            b"\x48\0\0\0\0\0\0\0\x03\x05\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\x01\0\
             \0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\0\x01\0\0\0\x02\0\0\0\x03\0\0\0DEL\x01\0\0\0k";
         assert_eq!(bytes, golden);
         let Some((5, Frame::Batch(decoded))) = decode(&bytes[8..]) else { panic!("not a batch") };

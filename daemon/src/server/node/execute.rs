@@ -47,6 +47,9 @@ pub async fn execute(session: &mut Session, batch: &Batch) -> Option<Attempt> {
     attempt.may_have_lost_writes = batch.may_have_lost_writes;
     attempt.skips_messages = batch.may_have_published && !batch.is_alone;
     let reply_mode = session.swap_reply_mode(if batch.is_muted { ReplyMode::Off } else { ReplyMode::On });
+    if batch.is_internal {
+        session.executor.capture();
+    }
     run_commands(session, batch).await;
     session.executor.ctx.receipt = None;
     session.settle().await;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use corering_engine::Durability;
 use corering_exec::errors::CommandError;
 use corering_lua::Sha;
+use corering_resp::Request;
 use futures_lite::future;
 
 use super::execute::execute;
@@ -59,6 +60,7 @@ pub struct Forwarder {
     has_unsynced_writes: bool,
     /// An earlier leader has, and no WAIT has reported that yet.
     may_have_lost_writes: bool,
+    internal_reply: Vec<u8>,
     /// Since when the requests that were received together have been waiting for a leader.
     pub waiting_since: Option<Instant>,
 }
@@ -74,6 +76,7 @@ impl Forwarder {
             missed_invalidations: false,
             has_unsynced_writes: false,
             may_have_lost_writes: false,
+            internal_reply: Vec::new(),
             waiting_since: None,
         }
     }
@@ -235,6 +238,7 @@ impl Forwarder {
             session.set_context(*context);
         }
         session.change_subscriptions(output.subscriptions);
+        self.internal_reply.extend(output.internal_reply);
         // The first output always has the state.
         if let Some(state) = output.state {
             session.info().set(ClientFlags::LINKED, !channel.link.is_closed());
@@ -282,6 +286,17 @@ impl Forwarder {
             self.batch.waited_ms = started.elapsed().as_millis() as u64;
         }
         self.batch = Batch::default();
+    }
+
+    /// Returns the leader's reply to a command that changes nothing, or no bytes if there is no link.
+    /// The batch must be empty.
+    pub async fn ask_leader(&mut self, session: &mut Session, request: Request<'_>) -> Vec<u8> {
+        self.batch.commands.push(request);
+        self.batch.is_internal = true;
+        self.take_output(session).await;
+        self.run_remotely(session).await;
+        self.batch = Batch::default();
+        std::mem::take(&mut self.internal_reply)
     }
 
     async fn run_here(&mut self, session: &mut Session) {

@@ -12,6 +12,7 @@ use corering_resp::{Decoded, Decoder, Request, parse_i64};
 
 use super::forwarder::Forwarder;
 use super::thread::{NodeThread, POLL_INTERVAL};
+use crate::command::admin::info;
 use crate::command::admit::may_forward;
 use crate::command::dispatch::{Resolved, resolve};
 use crate::command::route::{Route, route};
@@ -86,15 +87,16 @@ impl NodeConnection {
             self.session.outlives_engine = true;
             self.run_requests(decoder).await;
             self.flush().await;
-        } else if !self.session.shared().is_follower() {
-            // Older releases must not be sent receipts.
-            let running = Rc::clone(self.session.thread());
-            let _running = running.shared.count_running(running.shard);
-            if !running.shared.services.is_stopping() {
-                Box::pin(connection::run_requests(connection, &mut self.session, &self.last, decoder)).await;
-                self.session.settle().await;
-            }
+            return;
         }
+        // Older releases must not be sent receipts, so the commands cannot be repeated.
+        let thread = Rc::clone(self.session.thread());
+        let _running = thread.shared.count_running(thread.shard);
+        if thread.shared.is_follower() || thread.shared.services.is_stopping() {
+            return self.session.close_after_reply();
+        }
+        Box::pin(connection::run_requests(connection, &mut self.session, &self.last, decoder)).await;
+        self.session.settle().await;
     }
 
     fn on_new_input(&mut self) {
@@ -157,6 +159,9 @@ impl NodeConnection {
         let Ok(Resolved::Run(entry)) = resolve(&self.last, request) else { return self.run_at_node(request).await };
         let route = self.route(entry, request);
         if route == Route::Node {
+            if entry.full_name == "info" {
+                Box::pin(self.fetch_leader_info(request)).await;
+            }
             self.run_at_node(request).await;
             if entry.full_name == "reset" {
                 self.forwarder.reset(&self.session);
@@ -221,6 +226,18 @@ impl NodeConnection {
         }
         if let Some(stats) = self.session.shard_stats().filter(|_| self.session.shared().is_follower()) {
             stats.commands.add(1);
+        }
+    }
+
+    async fn fetch_leader_info(&mut self, request: Request<'_>) {
+        self.flush().await;
+        let session = &mut self.session;
+        if session.shared().is_follower()
+            && session.is_authenticated()
+            && let Some(request) = info::request_for_leader(request)
+        {
+            let reply = self.forwarder.ask_leader(session, request.request()).await;
+            session.leader_info = String::from_utf8(reply).unwrap_or_default();
         }
     }
 
