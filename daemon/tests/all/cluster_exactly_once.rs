@@ -134,10 +134,14 @@ fn clients_of_surviving_nodes_see_no_error_and_nothing_twice() {
     let (doomed, stop) = (AtomicUsize::new(NODES), AtomicBool::new(false));
     let await_rounds = |more: i64| {
         let before = rounds();
-        until("all clients go on", || {
-            assert!(!stop.load(SeqCst), "a client has failed");
-            rounds().iter().zip(&before).all(|(now, before)| *now >= before + more)
-        });
+        for round in 1..=more {
+            for (id, client) in progress.iter().enumerate() {
+                until(&format!("client {id} goes on"), || {
+                    assert!(!stop.load(SeqCst), "a client has failed");
+                    client.rounds.load(SeqCst) >= before[id] + round
+                });
+            }
+        }
     };
     std::thread::scope(|scope| {
         let _stop = SetOnDrop(&stop);

@@ -669,7 +669,7 @@ fn log_stats(server: &Server) -> impl Fn(&str) -> u64 {
 #[test]
 fn pipelined_cross_shard_writes_share_log_flushes() {
     let commands = 400;
-    let mut server = Server::start(&["--shards", "2"]);
+    let mut server = Server::standalone(&["--shards", "2"]);
     let mut client = server.client();
     let mut bytes = Vec::new();
     for i in 0..commands {

@@ -251,8 +251,9 @@ fn an_expired_key_is_reported_as_deleted() {
 #[test]
 fn history_bytes_retains_the_log_for_watches() {
     let write = |extra: &[&str]| -> String {
-        let server =
-            Server::start(&[&["--shards", "1", "--segment-bytes", "64kb", "--memtable-bytes", "64kb"], extra].concat());
+        let server = Server::standalone(
+            &[&["--shards", "1", "--segment-bytes", "64kb", "--memtable-bytes", "64kb"], extra].concat(),
+        );
         let (mut watcher, mut writer) = (Client::connect(server.port), Client::connect(server.port));
         writer.ok("SET first x");
         let value = "v".repeat(4000);

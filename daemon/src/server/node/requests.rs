@@ -36,6 +36,8 @@ struct NodeConnection {
     is_publishing: bool,
     /// The session's engine held the lease after the current input had arrived.
     has_lease: bool,
+    /// The leader has answered since the current input arrived.
+    has_heard_leader: bool,
 }
 
 /// Like [`connection::serve`].
@@ -49,7 +51,8 @@ pub async fn serve(
         Session::new(thread.leader().unwrap_or_else(|| Rc::clone(&thread.follower)), Rc::clone(&connection));
     state.into_iter().for_each(|state| session.resume(state));
     let (forwarder, last) = (Forwarder::new(thread), LastCommand::default());
-    let mut this = NodeConnection { session, forwarder, last, is_publishing: false, has_lease: false };
+    let mut this =
+        NodeConnection { session, forwarder, last, is_publishing: false, has_lease: false, has_heard_leader: false };
     let mut decoder = Decoder::new();
     while !this.session.is_closing() && !connection.info.is_killed() && !server.thread.shared.services.is_stopping() {
         let NodeConnection { session, forwarder, .. } = &mut this;
@@ -102,12 +105,14 @@ impl NodeConnection {
     fn on_new_input(&mut self) {
         self.has_lease = !self.session.shared().is_follower() && self.session.client().lets_in();
         self.forwarder.waiting_since = None;
+        self.has_heard_leader = false;
     }
 
     async fn flush(&mut self) {
         if !self.forwarder.batch.is_empty() {
             // Boxed, so that the future of an idle connection stays small.
             Box::pin(self.forwarder.flush(&mut self.session)).await;
+            self.has_heard_leader = true;
             self.has_lease = !self.session.shared().is_follower() && self.session.client().lets_in();
         }
     }
@@ -203,7 +208,8 @@ impl NodeConnection {
             // the effect of CLIENT CACHING.
             Route::Node
                 if matches!(entry.command.name, "ping" | "echo" | "select")
-                    && self.forwarder.may_have_messages_in_flight(session) =>
+                    && self.forwarder.may_have_messages_in_flight(session)
+                    && (!self.has_heard_leader || session.info().has(ClientFlags::TRACKING)) =>
             {
                 Route::Alone
             }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use corering_cluster::forwarding::{LinkOrigin, LinkSocket};
 use corering_cluster::node::Node;
+use corering_cluster::notifier::Notifier;
 use corering_engine::Local;
 use corering_engine::receipts::BatchId;
 use corering_engine::runtime::{Host as _, TaskClass};
@@ -125,6 +126,8 @@ pub struct NodeThread {
     pub follower: Rc<ServerThread>,
     leader: RefCell<Option<Rc<ServerThread>>>,
     pub(super) uplink: RefCell<Option<Rc<Uplink>>>,
+    /// Notified when the node's role changes or its link ends.
+    pub(super) leader_may_change: Notifier,
     /// Why the leader cannot be reached, if there is one.
     pub(super) link_error: RefCell<Option<String>>,
     pub(super) downlinks: RefCell<HashMap<LinkOrigin, Rc<Downlink>>>,
@@ -144,6 +147,7 @@ impl NodeThread {
             follower,
             leader: RefCell::default(),
             uplink: RefCell::default(),
+            leader_may_change: Notifier::default(),
             link_error: RefCell::default(),
             downlinks: RefCell::default(),
             idle_lanes: RefCell::default(),
@@ -165,6 +169,7 @@ impl NodeThread {
                 ThreadCommand::SetRole(shared) => {
                     self.leader.replace(shared.map(|shared| self.lead(shared)));
                     self.downlinks.borrow().values().for_each(|downlink| downlink.changed.notify());
+                    self.leader_may_change.notify();
                     server.count_connections();
                     server.wake_connections();
                 }

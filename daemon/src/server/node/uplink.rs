@@ -23,8 +23,9 @@ use crate::connection::registry::{ClientFlags, ClientInfo};
 use crate::server::shard::ShardServer;
 
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a thread checks which node leads.
+/// How often a thread checks which node leads, without and with a link.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+const LINKED_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause after a link has failed, unless the leader changes.
 const REDIAL_PAUSE: Duration = Duration::from_millis(50);
 /// The number of scripts that a link remembers having sent.
@@ -68,11 +69,12 @@ impl Uplink {
 pub async fn maintain(thread: Rc<NodeThread>, server: Rc<ShardServer>) {
     loop {
         let Some(term) = thread.node.followed_term().filter(|_| thread.forwards()) else {
-            thread.sleep(LEADER_CHECK_INTERVAL).await;
+            until_next_check(&thread).await;
             continue;
         };
         let unlink = || {
             if let Some(uplink) = thread.uplink.take() {
+                thread.leader_may_change.notify();
                 uplink.link.close();
                 uplink.channels.borrow().values().for_each(|channel| channel.client.set(ClientFlags::LINKED, false));
                 server.wake_connections();
@@ -88,12 +90,22 @@ pub async fn maintain(thread: Rc<NodeThread>, server: Rc<ShardServer>) {
         };
         let leader_changed = async {
             while thread.node.followed_term() == Some(term) {
-                thread.sleep(LEADER_CHECK_INTERVAL).await;
+                until_next_check(&thread).await;
             }
         };
         future::or(stay_linked, leader_changed).await;
         thread.link_error.take();
         unlink();
+    }
+}
+
+async fn until_next_check(thread: &NodeThread) {
+    let changed = thread.leader_may_change.notified();
+    let (is_leader, is_linked) = (thread.leader().is_some(), thread.uplink().is_some());
+    match (is_leader, is_linked) {
+        (true, _) => changed.await,
+        (false, true) => future::or(changed, thread.sleep(LINKED_CHECK_INTERVAL)).await,
+        (false, false) => thread.sleep(LEADER_CHECK_INTERVAL).await,
     }
 }
 
