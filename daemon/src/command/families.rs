@@ -12,7 +12,7 @@ use corering_types::zset::{geo, set_ops, sorted_sets};
 
 use super::admin::{
     acl, cache_limits, client, config as config_command, connection, debug, docs, latency, memory, modules, monitor,
-    multi_node, pubsub, replication, scripts, sentinel, server, slow_log,
+    multi_node, pubsub, read_levels, replication, scripts, sentinel, server, slow_log,
 };
 use super::functions;
 use super::lock::{guard, locks, sessions};
@@ -66,6 +66,7 @@ fn families() -> Vec<&'static [Command]> {
         bind(object::COMMANDS),
         server::COMMANDS,
         replication::COMMANDS,
+        read_levels::COMMANDS,
         slow_log::COMMANDS,
         monitor::COMMANDS,
         debug::COMMANDS,

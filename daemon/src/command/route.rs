@@ -30,7 +30,7 @@ impl Route {
             | ("function", "kill" | "stats") => Route::Alone,
             (_, "help")
             | ("auth" | "hello" | "ping" | "echo" | "quit" | "reset" | "select" | "client", _)
-            | ("multi" | "discard" | "unwatch" | "readonly" | "readwrite" | "asking", _)
+            | ("multi" | "discard" | "unwatch" | "read" | "readonly" | "readwrite" | "asking", _)
             | ("acl" | "config" | "script" | "function" | "cluster" | "sentinel", _)
             | ("info" | "role" | "shutdown" | "time" | "command" | "slowlog" | "latency" | "module" | "lolwut", _)
             | ("memory", "doctor" | "malloc-stats" | "purge") => Route::Node,

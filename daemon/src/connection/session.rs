@@ -17,6 +17,7 @@ use corering_cluster::control::ControlEvent;
 use corering_cluster::status::Cluster;
 use corering_engine::raft::Algorithm;
 use corering_engine::raft::CLOCK_SKEW_MS_MAX;
+use corering_engine::replication::ReadLevel;
 use corering_engine::runtime::off_core;
 use corering_engine::{Client, Error, Keyspace, SessionId, SessionKey, TransactionId, TransactionOptions};
 use corering_exec::config::Settings;
@@ -71,6 +72,7 @@ pub struct MigratedSession {
     /// The lock sessions bound to the connection, each with its keep-alive key and grace period.
     bound: Vec<(SessionId, Option<SessionKey>, Duration)>,
     caching: Option<Caching>,
+    read_level: ReadLevel,
 }
 
 pub struct Session {
@@ -100,6 +102,7 @@ pub struct Session {
     pub(super) caching: Option<Caching>,
     /// On a cluster node: the session continues when its engine loses leadership.
     pub outlives_engine: bool,
+    pub read_level: ReadLevel,
     pub attempt: Attempt,
     /// At a follower: the sections that the leader has sent for the next INFO.
     pub leader_info: String,
@@ -144,6 +147,7 @@ impl Session {
             watches: Watches::default(),
             caching: None,
             outlives_engine: false,
+            read_level: ReadLevel::default(),
             attempt: Attempt::default(),
             leader_info: String::new(),
             remote: None,
@@ -152,7 +156,9 @@ impl Session {
 
     /// Resumes a connection that migrated from another thread.
     pub fn resume(&mut self, migrated: MigratedSession) {
-        let MigratedSession { keyspace, protocol, login, reply_mode, lock_session, bound, caching } = migrated;
+        let MigratedSession { keyspace, protocol, login, reply_mode, lock_session, bound, caching, read_level } =
+            migrated;
+        self.read_level = read_level;
         self.set_caching(caching);
         (self.executor.ctx.keyspace, self.executor.ctx.protocol) = (keyspace, protocol);
         self.login = login;
@@ -186,6 +192,7 @@ impl Session {
         let bound = std::mem::take(&mut self.bound);
         MigratedSession {
             caching: self.caching.take(),
+            read_level: self.read_level,
             keyspace: self.executor.ctx.keyspace,
             protocol: self.executor.ctx.protocol,
             login: self.login.clone(),
@@ -381,6 +388,7 @@ impl Session {
         self.select(Keyspace::DEFAULT);
         self.set_protocol(Protocol::Resp2);
         self.log_out();
+        self.read_level = ReadLevel::default();
         self.reply_mode = ReplyMode::On;
         self.end_multi();
         self.unwatch();

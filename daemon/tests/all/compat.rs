@@ -637,10 +637,18 @@ fn command_info_matches_redis() {
     let mut mismatches = Mismatches::default();
     // Our own commands, and those from Redis 8, Valkey 9 and Sentinel.
     let own = [
-        "guard", "delex", "delifeq", "digest", "increx", "msetex", "xackdel", "xcfgset", "xdelex", "xnack", "hgetdel",
-        "hgetex", "hsetex", "sentinel",
+        "guard", "read", "delex", "delifeq", "digest", "increx", "msetex", "xackdel", "xcfgset", "xdelex", "xnack",
+        "hgetdel", "hgetex", "hsetex", "sentinel",
     ];
-    let newer = ["script|show", "cluster|start", "cluster|invite", "cluster|status", "cluster|lead", "cluster|remove"];
+    let newer = [
+        "client|reads",
+        "script|show",
+        "cluster|start",
+        "cluster|invite",
+        "cluster|status",
+        "cluster|lead",
+        "cluster|remove",
+    ];
     for protocol in [2, 3] {
         let mut pair = ClientPair::new(&redis, &server, protocol);
         let names = pair.ours.cmd("COMMAND LIST");
@@ -651,7 +659,7 @@ fn command_info_matches_redis() {
                 continue;
             }
             if own.contains(&name.as_str())
-                || ["lock.", "session.", "key.", "tx.", "mq.", "saga.", "cache."]
+                || ["lock.", "session.", "key.", "tx.", "mq.", "saga.", "cache.", "read."]
                     .iter()
                     .any(|family| name.starts_with(family))
             {

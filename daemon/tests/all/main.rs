@@ -18,6 +18,7 @@ mod cluster_history;
 mod cluster_maintenance;
 mod cluster_membership;
 mod cluster_operations;
+mod cluster_reads;
 mod cluster_replicas;
 mod cluster_storage;
 mod collections;

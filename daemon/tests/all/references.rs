@@ -64,6 +64,11 @@ const SECTIONS: &[Section] = &[
         includes: |command| command.name.starts_with("key."),
     },
     Section {
+        heading: "Read levels",
+        intro: "These commands are Corering extensions, like `CLIENT READS`. See [read levels](read-levels.md).",
+        includes: |command| matches!(command.name, "read" | "read.version"),
+    },
+    Section {
         heading: "Message queues",
         intro: "These commands are Corering extensions. See [message queues](queues.md) for their guarantees and defaults.",
         includes: |command| command.group == CommandGroup::Queue,

@@ -56,6 +56,9 @@ const SUBCOMMANDS: &[Command] = &[
     sub("pause", -3, "3.0.0", ADMIN, Handler::Immediate(pauses::pause))
         .usage("<timeout> [WRITE|ALL]")
         .summary("Suspends all client commands, or only writes, for the given number of milliseconds."),
+    sub("reads", -2, "0.2.0", BASE, Handler::Immediate(super::read_levels::client_reads))
+        .usage("[STRONG | STALE <ms> | OWN | SINCE <version> | ANY]")
+        .summary("Sets or returns the read level of this connection, which lets a follower serve its reads."),
     sub("reply", 3, "3.2.0", BASE, Handler::Immediate(reply))
         .usage("(ON|OFF|SKIP)")
         .summary("Turns replies on this connection on or off, or skips the next one."),

@@ -18,6 +18,7 @@ pub mod monitor;
 pub mod multi_node;
 pub mod pauses;
 pub mod pubsub;
+pub mod read_levels;
 pub mod replication;
 pub mod scripts;
 pub mod sentinel;

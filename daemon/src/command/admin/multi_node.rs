@@ -58,8 +58,6 @@ pub const COMMANDS: &[Command] = &[
         .differs(NO_REPLICATION)
         .summary("Returns an error: a redis-server cannot be a replica of this server."),
     connection_row("asking", Flags::NONE).summary("Has no effect on a cluster node, which accepts all keys."),
-    connection_row("readonly", Flags::LOADING.or(Flags::STALE)).summary("Has no effect on a cluster node, which accepts all keys."),
-    connection_row("readwrite", Flags::LOADING.or(Flags::STALE)).summary("Has no effect on a cluster node, which accepts all keys."),
     server_row("cluster", -2, "3.0.0", Flags::NONE, Handler::Container)
         .complexity("Depends on subcommand.")
         .differs("A node of a [cluster](cluster.md) supports [Redis Cluster clients](cluster-clients.md). A standalone server replies as a redis-server without `cluster-enabled`.")

@@ -17,7 +17,6 @@ use corering_types::args::integer;
 use futures_lite::future;
 
 use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
-use crate::command::table;
 use crate::connection::session::Session;
 
 /// The interval at which a wait checks the replicas doubles from the first to the second.
@@ -123,7 +122,7 @@ async fn wait_until_durable(
     let Some(cluster) = session.cluster().map(Arc::clone) else {
         return Ok(Some(DurableAt { local: 1, followers: 0 }));
     };
-    let is_in_exec = table::entry_at(session.output().command).is_some_and(|entry| entry.command.name == "exec");
+    let is_in_exec = session.info().is_running("exec");
     let (entry, mut interval) = (cluster.raft_status().commit_index, POLL_MIN);
     loop {
         let status = cluster.raft_status();

@@ -169,7 +169,8 @@ impl Session {
         if self.attempt.has_published.get() {
             return false;
         }
-        if self.is_attempt_over() {
+        // The leader may be able to read what this follower's replica cannot.
+        if self.is_attempt_over() || self.shared().is_follower() && error.cause().is_some() {
             self.attempt.mark_lost();
         } else if let Some(cause @ (Error::Poisoned(_) | Error::Closed)) = error.cause() {
             self.shared().services.report_error(cause);

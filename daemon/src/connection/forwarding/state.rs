@@ -104,6 +104,10 @@ impl LeaderState {
             || self.is_monitor
     }
 
+    pub fn tracks(&self) -> bool {
+        self.tracking.is_some()
+    }
+
     pub fn is_empty(&self) -> bool {
         !self.is_active() && self.transactions.is_empty() && self.last_watch_id == 0
     }

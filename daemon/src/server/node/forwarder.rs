@@ -90,6 +90,11 @@ impl Forwarder {
             && !self.expects_messages(session)
     }
 
+    /// Whether the leader tracks the keys that the connection reads.
+    pub fn tracks(&self) -> bool {
+        self.state.tracks()
+    }
+
     fn expects_messages(&self, session: &Session) -> bool {
         self.state.is_active() || session.info().is_subscriber() || session.info().has(ClientFlags::REDIRECT_TARGET)
     }

@@ -6,6 +6,7 @@
 mod downlink;
 mod execute;
 mod forwarder;
+mod replica_reads;
 pub mod requests;
 mod switch_master;
 pub mod thread;

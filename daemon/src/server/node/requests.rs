@@ -4,15 +4,19 @@
 //! leader's own data runs only once the node is known to have led after the request arrived.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
+use corering_engine::replication::ReadLevel;
 use corering_engine::{ShardId, TOGETHER};
 use corering_exec::errors::CommandError;
 use corering_resp::{Decoded, Decoder, Request, parse_i64};
 
 use super::forwarder::Forwarder;
+use super::replica_reads::{ReplicaAccess, is_replica_read};
 use super::thread::{NodeThread, POLL_INTERVAL};
 use crate::command::admin::info;
+use crate::command::admin::read_levels::unwrap_read;
 use crate::command::admit::may_forward;
 use crate::command::dispatch::{Resolved, resolve};
 use crate::command::route::{Route, route};
@@ -31,6 +35,7 @@ use crate::server::shard::ShardServer;
 struct NodeConnection {
     session: Session,
     forwarder: Forwarder,
+    replica: ReplicaAccess,
     last: LastCommand,
     /// The batch consists of PUBLISH commands.
     is_publishing: bool,
@@ -50,9 +55,17 @@ pub async fn serve(
     let mut session =
         Session::new(thread.leader().unwrap_or_else(|| Rc::clone(&thread.follower)), Rc::clone(&connection));
     state.into_iter().for_each(|state| session.resume(state));
+    let replica = ReplicaAccess::new(Arc::clone(&thread.node.reads));
     let (forwarder, last) = (Forwarder::new(thread), LastCommand::default());
-    let mut this =
-        NodeConnection { session, forwarder, last, is_publishing: false, has_lease: false, has_heard_leader: false };
+    let mut this = NodeConnection {
+        session,
+        forwarder,
+        replica,
+        last,
+        is_publishing: false,
+        has_lease: false,
+        has_heard_leader: false,
+    };
     let mut decoder = Decoder::new();
     while !this.session.is_closing() && !connection.info.is_killed() && !server.thread.shared.services.is_stopping() {
         let NodeConnection { session, forwarder, .. } = &mut this;
@@ -103,16 +116,19 @@ impl NodeConnection {
     }
 
     fn on_new_input(&mut self) {
+        self.replica.release();
         self.has_lease = !self.session.shared().is_follower() && self.session.client().lets_in();
         self.forwarder.waiting_since = None;
         self.has_heard_leader = false;
     }
 
     async fn flush(&mut self) {
+        self.replica.release();
         if !self.forwarder.batch.is_empty() {
             // Boxed, so that the future of an idle connection stays small.
             Box::pin(self.forwarder.flush(&mut self.session)).await;
             self.has_heard_leader = true;
+            self.replica.on_leader_reply();
             self.has_lease = !self.session.shared().is_follower() && self.session.client().lets_in();
         }
     }
@@ -162,6 +178,7 @@ impl NodeConnection {
             return;
         }
         let Ok(Resolved::Run(entry)) = resolve(&self.last, request) else { return self.run_at_node(request).await };
+        let (level, entry, request) = self.read_level(entry, request);
         let route = self.route(entry, request);
         if route == Route::Node {
             if entry.full_name == "info" {
@@ -174,6 +191,9 @@ impl NodeConnection {
             return;
         }
         if route == Route::Read && self.may_read_here() && self.try_read_here(request).await {
+            return;
+        }
+        if level != ReadLevel::Strong && is_replica_read(entry, route) && self.try_read_replica(level, request).await {
             return;
         }
         let (is_muted, is_publishing) = (self.session.mutes_next_command(), route == Route::Publish);
@@ -192,6 +212,19 @@ impl NodeConnection {
         if route == Route::Alone && entry.full_name == "client|tracking" {
             Box::pin(self.link_redirect_target(request)).await;
         }
+    }
+
+    /// Returns a request's read level, and unwraps a valid READ. Any other READ fails at this node.
+    fn read_level<'a>(
+        &self,
+        entry: &'static CommandEntry,
+        request: Request<'a>,
+    ) -> (ReadLevel, &'static CommandEntry, Request<'a>) {
+        let session = &self.session;
+        let is_wrapped =
+            entry.full_name == "read" && !session.is_queueing() && may_forward(session, entry, request).is_ok();
+        let unwrapped = is_wrapped.then(|| unwrap_read(request).ok()).flatten();
+        unwrapped.unwrap_or((session.read_level, entry, request))
     }
 
     fn route(&self, entry: &CommandEntry, request: Request<'_>) -> Route {
@@ -275,6 +308,20 @@ impl NodeConnection {
         self.session.begin_attempt();
         self.run(request).await;
         !self.session.end_attempt().is_lost() || is_muted
+    }
+
+    /// Runs a read on this follower's replica. Returns false if the leader must run it.
+    async fn try_read_replica(&mut self, level: ReadLevel, request: Request<'_>) -> bool {
+        let NodeConnection { session, forwarder, replica, .. } = self;
+        // EXEC validates, and tracking invalidates, only the changes after the leader's state.
+        let needs_leader = !session.watched.is_empty() || forwarder.tracks() || !forwarder.batch.is_empty();
+        if needs_leader || !session.shared().is_follower() || replica.admit(level).await.is_none() {
+            return false;
+        }
+        replica.swap_client(&mut session.executor.ctx.client);
+        let is_answered = self.try_read_here(request).await;
+        self.replica.swap_client(&mut self.session.executor.ctx.client);
+        is_answered
     }
 
     /// Makes sure that the leader knows the client to which CLIENT TRACKING redirects.
