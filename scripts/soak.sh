@@ -69,6 +69,8 @@ soak_seeds() {
     export NEXTEST_PROFILE=soak
     WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
     CORERING_TEST_FAILOVERS=1000 bash scripts/cargo.sh test corering --test all --test anchor -- cluster_exactly_once
+    CORERING_TEST_ROLE=follower bash scripts/cargo.sh test corering --test all --test anchor -- acl:: blocking:: client_pause:: clients:: \
+        locks:: permissions:: pipelines:: pubsub:: scripts:: services::atomicity services::commands tracking:: transactions:: tx:: watch::
     while :; do
         first=$((RANDOM * 32768 + RANDOM))
         say "seeds from $first"

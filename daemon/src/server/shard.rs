@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use corering_cluster::notifier::Notifier;
 use corering_engine::ShardId;
-use corering_engine::runtime::TaskClass;
 use corering_engine::runtime::net::{Address, BoundSocket, Listener, Stream};
+use corering_engine::runtime::{LocalFuture, TaskClass};
 use futures_lite::future;
 
 use super::connection;
@@ -177,14 +177,13 @@ impl ShardServer {
             TaskClass::Foreground,
             Box::pin(async move {
                 let (own, handle) = (Rc::clone(&server), Rc::clone(&connection));
-                let migrated = match (server.node.clone(), server.thread.shared.stats.shard(server.thread.shard)) {
-                    (None, Some(stats)) => {
-                        stats.commands_by_name.count_polls(connection::serve(own, handle, state)).await
-                    }
-                    (Some(node), Some(stats)) => {
-                        stats.commands_by_name.count_polls(Box::pin(requests::serve(own, node, handle, state))).await
-                    }
-                    (_, None) => None,
+                let served: LocalFuture<'_, _> = match server.node.clone() {
+                    None => Box::pin(connection::serve(own, handle, state)),
+                    Some(node) => Box::pin(requests::serve(own, node, handle, state)),
+                };
+                let migrated = match server.thread.shared.stats.shard(server.thread.shard) {
+                    Some(stats) => stats.commands_by_name.count_polls(served).await,
+                    None => served.await,
                 };
                 server.remove_connection(connection.info.id);
                 let info = Arc::clone(&connection.info);

@@ -134,7 +134,7 @@ impl Downlink {
             }
             let connection = Rc::new(Connection::new(Arc::clone(client), Transport::without_socket()));
             self.server.add_connection(&connection);
-            let served = self.run_session(Session::new(Rc::clone(&self.leader), connection), &channel, open);
+            let served = Box::pin(self.run_session(Session::new(Rc::clone(&self.leader), connection), &channel, open));
             match shared.stats.shard(self.leader.shard) {
                 Some(stats) => stats.commands_by_name.count_polls(served).await,
                 None => served.await,
