@@ -36,7 +36,7 @@ pub fn my_shard_id(session: &mut Session, _: Request<'_>) -> CommandResult {
 pub fn slots<'a>(session: &'a mut Session, _: Request<'a>) -> LocalFuture<'a, CommandResult> {
     Box::pin(async move {
         let topology = Topology::current(session).await?;
-        let replicas: Vec<_> = topology.replicas().filter(|node| topology.report.is_up(node)).collect();
+        let replicas = topology.live_replicas();
         let mut reply = session.reply();
         reply.array(1);
         reply.array(3 + replicas.len());

@@ -40,8 +40,41 @@ impl Topology {
         self.report.nodes.iter().filter(|node| node.id != self.leader.id)
     }
 
+    /// The replicas for the slot map. Clients forget the nodes that it omits, so it always has a
+    /// quorum: if fewer seem to be up, a new leader has not heard from them yet.
+    pub fn live_replicas(&self) -> Vec<&NodeReport> {
+        let live: Vec<_> = self.replicas().filter(|node| self.report.is_up(node)).collect();
+        if live.len() + 1 < self.report.quorum() { self.replicas().collect() } else { live }
+    }
+
     /// The node's log index, or 0 if this node does not know it.
     pub fn offset(&self, node: &NodeReport) -> u64 {
         node.lag_entries.map_or(0, |lag| self.report.last_index.saturating_sub(lag))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corering_cluster::status::NodeRole;
+
+    use super::*;
+
+    #[test]
+    fn a_new_leader_does_not_list_itself_alone() {
+        let node = |number: u16, role, lag_entries| NodeReport {
+            id: number.to_string(),
+            number,
+            address: String::new(),
+            cluster_address: String::new(),
+            version: String::new(),
+            role,
+            lag_entries,
+        };
+        for (lag, listed) in [(None, 2), (Some(0), 1)] {
+            let leader = node(0, NodeRole::Leader, Some(0));
+            let nodes = vec![leader.clone(), node(1, NodeRole::Voter, lag), node(2, NodeRole::Voter, None)];
+            let report = ClusterReport { own_id: leader.id.clone(), nodes, ..ClusterReport::default() };
+            assert_eq!(Topology { report, leader }.live_replicas().len(), listed);
+        }
     }
 }
