@@ -3,7 +3,7 @@
     cargo build --release -p corering
     python3 benches/server/replica_reads.py [--program FILE] [--reads N] [--writes N]
 
-Needs redis-cli and redis-benchmark (Debian: redis-tools). The leader's processor time includes its idle work, such as heartbeats.
+Needs redis-cli and redis-benchmark (Debian: redis-tools). The last column subtracts the nodes' idle work, such as heartbeats.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from cluster import HOST, NODES, Ours, percentile, running
 from servers import BUILT, print_table, processor
 
 KEYS = 10_000
+IDLE_S = 10
 LEVELS = ["STRONG", "STALE 0", "STALE 5", "STALE 100", "OWN", "ANY"]
 
 
@@ -43,14 +44,21 @@ def processor_seconds(pid: int) -> float:
     return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
 
 
-def cost(cluster: Ours, leader: int, follower: int, level: str, reads: int) -> list[str]:
-    pids = [cluster.processes[node].pid for node in (leader, follower)]
-    load = f"redis-benchmark -e -h {HOST} -p {cluster.ports[follower]} -c 50 -n {reads} -r {KEYS} READ {level} GET key:__rand_int__"
+def measure(pids: list[int], work: Callable[[], object]) -> tuple[float, list[float]]:
+    """Returns the seconds that `work` took, and the share of a processor that each process used meanwhile."""
     before, began = [processor_seconds(pid) for pid in pids], time.monotonic()
-    subprocess.run(load.split(), check=True, capture_output=True)
-    rate = reads / (time.monotonic() - began)
-    at_leader, at_follower = ((processor_seconds(pid) - before[nth]) / reads * 1e6 for nth, pid in enumerate(pids))
-    return [level, f"{rate:,.0f}", f"{at_follower:.2f}", f"{at_leader:.2f}", f"{at_leader / (at_leader + at_follower):.1%}"]
+    work()
+    seconds = time.monotonic() - began
+    return seconds, [(processor_seconds(pid) - before[nth]) / seconds for nth, pid in enumerate(pids)]
+
+
+def cost(port: int, pids: list[int], idle: list[float], level: str, reads: int) -> list[str]:
+    """`pids` and `idle` have the leader first, and then the follower."""
+    load = f"redis-benchmark -h {HOST} -p {port} -c 50 -n {reads} -r {KEYS} READ {level} GET key:__rand_int__"
+    seconds, (leader, follower) = measure(pids, lambda: subprocess.run(load.split(), check=True, stdout=subprocess.DEVNULL))
+    per_read = [f"{used * seconds / reads * 1e6:.2f}" for used in (follower, leader)]
+    shares = [leader / (leader + follower), (leader - idle[0]) / (leader + follower - sum(idle))]
+    return [level, f"{reads / seconds:,.0f}", *per_read, *(f"{share:.1%}" for share in shares)]
 
 
 def ages(write: Callable[[str], str], read: Callable[[str], str], writes: int) -> Iterator[float]:
@@ -75,10 +83,14 @@ def main() -> None:
         with connect(cluster.ports[leader]) as write, connect(cluster.ports[follower]) as read:
             for first in range(0, KEYS, 100):
                 write("MSET " + " ".join(f"key:{key:012} {os.urandom(50).hex()}" for key in range(first, first + 100)))
-            print(f"{processor()}; GET by 50 clients of one follower\n")
-            heading = ["level", "reads/s", "follower µs/read", "leader µs/read", "leader's share"]
-            print_table([heading, *(cost(cluster, leader, follower, level, options.reads) for level in LEVELS)])
-            measured = sorted(ages(write, read, options.writes))
+            pids = [cluster.processes[node].pid for node in (leader, follower)]
+            _, idle = measure(pids, lambda: time.sleep(IDLE_S))
+            print(f"{processor()}; GET by 50 clients of one follower. The idle leader uses {idle[0]:.1%} of a processor.\n")
+            heading = ["level", "reads/s", "follower µs/read", "leader µs/read", "leader's share", "above idle"]
+            print_table([heading, *(cost(cluster.ports[follower], pids, idle, level, options.reads) for level in LEVELS)])
+            measured = list(ages(write, read, options.writes))
+        if cluster.until(cluster.leader) != leader:
+            raise SystemExit("The leader changed during the run, so these figures are invalid.")
     print(f"\nA write is readable there after {percentile(measured, 50):.2f} ms (p50), {percentile(measured, 99):.2f} ms (p99).")
 
 
