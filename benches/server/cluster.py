@@ -36,7 +36,7 @@ from servers import BUILT, Server, environment, print_table, processor
 HOST = "127.0.0.1"
 NODES = 3
 ROUNDS = 3
-VALUE = b"v" * 100
+VALUE_LEN = 100
 #: Values per bulk-load request, and the length of each.
 BULK, BULK_LEN = 250, 4000
 #: Duration in seconds of a baseline measurement, with no background work.
@@ -82,7 +82,7 @@ class Writer(ABC):
 
 class RespWriter(Writer):
     def send(self, key: bytes) -> None:
-        self.socket.sendall(b"*3\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n%s\r\n" % (len(key), key, len(VALUE), VALUE))
+        self.socket.sendall(b"*3\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n%s\r\n" % (len(key), key, VALUE_LEN, random.randbytes(VALUE_LEN)))
 
     def is_answered(self) -> bool:
         if not self.unread.endswith(b"\r\n"):
@@ -123,7 +123,7 @@ class GrpcWriter(Writer):
 
     def send(self, key: bytes) -> None:
         # Fields 1 and 2 of PutRequest. Both are shorter than 128 bytes, so a length is one byte.
-        message = b"\x0a%c%s\x12%c%s" % (len(key), key, len(VALUE), VALUE)
+        message = b"\x0a%c%s\x12%c%s" % (len(key), key, VALUE_LEN, random.randbytes(VALUE_LEN))
         stream, self.has_message = next(self.streams), False
         data = self.frame(self.DATA, self.END_STREAM, stream, struct.pack(">BI", 0, len(message)) + message)
         self.socket.sendall(self.frame(self.HEADERS, self.END_HEADERS, stream, self.FIELDS) + data)
