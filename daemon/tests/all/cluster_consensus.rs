@@ -250,3 +250,23 @@ fn a_cluster_keeps_its_algorithm_through_joins_failovers_and_removals() {
         assert!(status.contains(&format!("consensus: {name}\n")), "{status}");
     }
 }
+
+#[test]
+fn the_log_gets_the_edit_of_a_large_collection_and_no_page() {
+    let cluster = Cluster::new(&[]);
+    let fill = "for i = 1, 2000 do redis.call('hset', 'large', i, 'untouched') end return 1";
+    until("the hash is filled", || call(&cluster, cluster.leader(), &["EVAL", fill, "0"]) == Some(Value::Integer(1)));
+    let occurrences = |node: usize, text: &str| {
+        let found = Command::new("grep").args(["-rahoF", text]).arg(cluster.dir(node).join("entries")).output();
+        found.unwrap().stdout.len() / (text.len() + 1)
+    };
+    // Pages, which repeat a field's neighbours, are logged until the leader knows that all members redo edits.
+    let mut round = 0;
+    until("a change is logged without its neighbours", || {
+        round += 1;
+        let (leader, value) = (cluster.leader(), format!("round {round}."));
+        let before = occurrences(leader, "untouched");
+        call(&cluster, leader, &["HSET", "large", "1000", &value]);
+        before > 0 && occurrences(leader, &value) > 0 && occurrences(leader, "untouched") == before
+    });
+}
