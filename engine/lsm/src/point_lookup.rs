@@ -41,7 +41,7 @@ impl Table {
     #[inline(always)]
     pub(super) fn get_indexed(&self, keyspace: Keyspace, key: &[u8], hash: u64, at: CommitTs) -> Option<Lookup<'_>> {
         let index = self.cache().row_index().filter(|_| !hash.is_multiple_of(RESIDENCY_CHECK_PERIOD))?;
-        let newest = index.get(keyspace, key, hash).filter(|newest| newest.ts <= at)?;
+        let newest = index.get(keyspace, key, hash, || &self.map[..]).filter(|newest| newest.ts <= at)?;
         Some(Lookup::from_op(newest.ts, newest.op))
     }
 

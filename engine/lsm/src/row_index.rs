@@ -26,6 +26,8 @@ const SLOTS: usize = 7;
 const KEYS_PER_BUCKET: u64 = 4;
 /// Cache lines of a row that are requested together.
 const ROW_LINES: usize = 3;
+/// A slot stores longer rows with this length.
+const ROW_LEN_MAX: usize = usize::MAX >> ADDRESS_BITS;
 /// The lowest bit of each slot's tag.
 const TAG_ONES: u64 = 0x0001_0101_0101_0101;
 
@@ -53,6 +55,11 @@ unsafe impl Sync for RowIndex {}
 /// The lowest byte is left out, because the sampling of gets uses it.
 fn tag_of(hash: u64) -> u64 {
     hash >> 8 & 0xff
+}
+
+#[cold]
+fn decode_long<'a>(start: &[u8], mapping: &'a [u8]) -> Option<EntryRef<'a>> {
+    EntryRef::decode(mapping.get(start.as_ptr().addr().checked_sub(mapping.as_ptr().addr())?..)?)
 }
 
 impl Table {
@@ -114,11 +121,18 @@ impl RowIndex {
         })
     }
 
-    /// The table's newest version of the key, if it is indexed.
+    /// The table's newest version of the key, if it is indexed. A row above [`ROW_LEN_MAX`] is found
+    /// only if it lies in the table's `mapping`.
     #[inline(always)]
-    pub fn get(&self, keyspace: Keyspace, key: &[u8], hash: u64) -> Option<EntryRef<'_>> {
+    pub fn get<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        key: &[u8],
+        hash: u64,
+        mapping: impl Fn() -> &'a [u8],
+    ) -> Option<EntryRef<'a>> {
         for row in self.candidates(hash) {
-            let entry = EntryRef::decode(row)?;
+            let entry = EntryRef::decode(row).or_else(|| decode_long(row, mapping()))?;
             if entry.keyspace == keyspace && entry.key == key {
                 return Some(entry);
             }
@@ -153,7 +167,7 @@ impl RowIndex {
     /// `row` starts with an entry and ends with its block.
     fn insert(&self, hash: u64, row: &[u8]) {
         let address = row.as_ptr().expose_provenance();
-        if address >> ADDRESS_BITS != 0 || row.len() >> (usize::BITS - ADDRESS_BITS) != 0 {
+        if address >> ADDRESS_BITS != 0 {
             return;
         }
         let bucket = self.bucket(hash);
@@ -161,7 +175,7 @@ impl RowIndex {
         let claim =
             |tags| (count(tags) < SLOTS).then(|| (tags + (1 << (8 * SLOTS))) | tag_of(hash) << (8 * count(tags)));
         if let Ok(before) = bucket.tags.fetch_update(Relaxed, Relaxed, claim) {
-            bucket.rows[count(before)].store(row.len() << ADDRESS_BITS | address, Release);
+            bucket.rows[count(before)].store(row.len().min(ROW_LEN_MAX) << ADDRESS_BITS | address, Release);
         }
     }
 }

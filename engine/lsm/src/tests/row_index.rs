@@ -59,3 +59,19 @@ fn a_row_index_needs_free_budget_and_eviction_frees_it() {
     shard.tables = Arc::new(shard.tables.with_caches(|table| Some(table.cache().retain_referenced())));
     assert_eq!((indexed_keys(&shard), ample.used()), (0, 0));
 }
+
+#[test]
+fn long_rows_are_indexed_unless_they_are_compressed() {
+    for compression in COMPRESSIONS {
+        let mut shard = Shard::new(KeyOrder::Deferred, 1 << 30);
+        shard.bench.compression = compression;
+        for key in 0..40u32 {
+            shard.write(&(0, key.to_be_bytes().to_vec()), Some((vec![key as u8; 65_500 + key as usize], 0)));
+        }
+        shard.seal();
+        shard.flush(1);
+        shard.set_cache_budget(1 << 30);
+        (0..4).for_each(|_| shard.check_gets(CommitTs::MAX));
+        assert_eq!(indexed_keys(&shard) > 30, compression == Compression::None, "{}", indexed_keys(&shard));
+    }
+}
