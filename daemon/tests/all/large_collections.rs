@@ -17,13 +17,14 @@ const SCRIPT: &str = "local replies = {}
 /// `#` stands for a random number.
 const CHANGES: &[&str] = &[
     "HSET h field-# a-value-of-some-length-# field-# #",
-    "ZADD z # a-member-of-some-length-#",
+    "ZADD z # a-member-of-some-length-# # another-member-#",
     "ZADD z #.5 member-# -# member-#",
     "SADD s a-member-of-some-length-# #",
     "LPUSH l an-element-of-some-length-#",
     "RPUSH l an-element-of-some-length-# #",
     "HDEL h field-#",
     "ZPOPMIN z",
+    "ZPOPMAX z",
     "RPOP l",
 ];
 

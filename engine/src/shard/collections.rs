@@ -16,6 +16,7 @@ use corering_format::page::{PAGE_KEY_TAIL, PAGES, Stub, TOP, page_key};
 use corering_format::record::OpRef;
 use corering_lsm::collection::recent::OpenCollection;
 use corering_lsm::collection::{Collection, Edit, Pages, PagesOf, View, WorkingCopy, edit_mismatch_error};
+use corering_lsm::merge::Direction;
 
 use super::edits::drain_changed_pages;
 use super::tx::{Tx, check_sizes};
@@ -44,6 +45,11 @@ impl Prefetcher<'_> {
     /// The value of the `nth` of those keys, if it is in memory.
     pub fn value(&self, tree: usize, nth: usize) -> Option<&[u8]> {
         self.0.prefetched_value(tree, nth)
+    }
+
+    /// Visits up to `count` keys from one end of a tree, as far as they are in memory.
+    pub fn peek_keys(&self, tree: usize, direction: Direction, count: usize, f: impl FnMut(&[u8])) {
+        self.0.peek_keys(tree, direction, count, f);
     }
 }
 

@@ -1,11 +1,12 @@
 //! Commands that pop members from sorted sets, including the blocking variants.
 
+use corering_engine::Direction;
 use corering_exec::cell::{KeyCell, Response};
 use corering_exec::context::CommandContext;
 use corering_exec::errors::CommandError;
 use corering_exec::key_view::{CollectionType, SORTED_SET};
-use corering_exec::work::{Work, WorkResult};
-use corering_resp::{Reply, Request};
+use corering_exec::work::{CollectionUpdate, Work, WorkResult};
+use corering_resp::{OwnedRequest, Protocol, Reply, ReplyFormat, Request};
 
 use super::sorted_ranges::{reply_all_scored, reply_flat};
 use super::sorted_sets::{BY_SCORE, SCORES, ScoredMembers, decode_order_key};
@@ -76,18 +77,50 @@ fn pop<'a>(ctx: &CommandContext, request: Request<'a>, end: ScoreEnd) -> WorkRes
         _ => return Err(CommandError::SYNTAX),
     };
     let form = ctx.form();
-    Work::update_collection(request.arg(1), move |cell| {
-        let popped = end.pop_entries(cell, count.unwrap_or(1))?;
-        let mut bytes = Vec::with_capacity(REPLY_BYTES);
-        let mut reply = Reply::new(&mut bytes, form);
-        if count.is_some() {
-            reply_all_scored(&popped, true, &mut reply);
-        } else {
-            reply.array(2 * popped.len());
-            reply_flat(&popped, &mut reply);
-        }
-        Ok(Response::Raw(bytes))
-    })
+    if count.is_some() || form.is_direct {
+        return Work::update_collection(request.arg(1), move |cell| pop_from(cell, end, count, form));
+    }
+    let update = match (end, form.is_resp3()) {
+        (ScoreEnd::Min, false) => &const { single_pop::<true, false>() },
+        (ScoreEnd::Min, true) => &const { single_pop::<true, true>() },
+        (ScoreEnd::Max, false) => &const { single_pop::<false, false>() },
+        (ScoreEnd::Max, true) => &const { single_pop::<false, true>() },
+    };
+    Work::update_entries(request, update)
+}
+
+fn pop_from(
+    cell: &mut KeyCell<'_, '_>,
+    end: ScoreEnd,
+    count: Option<u64>,
+    form: ReplyFormat,
+) -> Result<Response, CommandError> {
+    let popped = end.pop_entries(cell, count.unwrap_or(1))?;
+    let mut bytes = Vec::with_capacity(REPLY_BYTES);
+    let mut reply = Reply::new(&mut bytes, form);
+    if count.is_some() {
+        reply_all_scored(&popped, true, &mut reply);
+    } else {
+        reply.array(2 * popped.len());
+        reply_flat(&popped, &mut reply);
+    }
+    Ok(Response::Raw(bytes))
+}
+
+/// A pop without a count. A batch of them prefetches the next members' entries in the tree of scores.
+const fn single_pop<const MIN: bool, const RESP3: bool>() -> CollectionUpdate {
+    CollectionUpdate {
+        run: |cell, _| {
+            let protocol = if RESP3 { Protocol::Resp3 } else { Protocol::Resp2 };
+            pop_from(cell, if MIN { ScoreEnd::Min } else { ScoreEnd::Max }, None, protocol.into())
+        },
+        prefetch: Some(|zset, requests| {
+            let direction = if MIN { Direction::Forward } else { Direction::Reverse };
+            let mut members = OwnedRequest::with_capacity(requests.len(), requests.len() * REPLY_BYTES);
+            zset.peek_keys(BY_SCORE, direction, requests.len(), |key| members.push(decode_order_key(key).1));
+            zset.keys(SCORES, members.request().iter().map(|member| [member, &[]]));
+        }),
+    }
 }
 
 pub fn zpopmin<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {

@@ -7,15 +7,36 @@
 use std::ops::Range;
 
 use corering_base::prefetch::{CACHE_LINE, prefetch_lines};
-use corering_format::page::PageRef;
+use corering_format::page::{PageEntry, PageRef};
 
 use super::change::PathStep;
 use super::edit::page_bytes;
 use super::tree::child_for_key;
 use super::working_copy::PageCache;
+use crate::merge::Direction;
 
 /// Maximum number of keys that descend together. Their leaves fit into the first-level cache.
 const GROUP_MAX: usize = 32;
+
+/// Visits keys in order, until `f` returns `None` or a page is not cached.
+pub(super) fn walk_cached(
+    page: PageRef<'_>,
+    cache: &PageCache,
+    direction: Direction,
+    f: &mut dyn FnMut(&[u8]) -> Option<()>,
+) -> Option<()> {
+    let visit = |entry: PageEntry<'_>| {
+        if page.level() == 0 {
+            return f(entry.key);
+        }
+        let child = cache.get(entry.child()?.number)?.filter(|child| child.view().is_child_of(page.level()))?;
+        walk_cached(child.view(), cache, direction, f)
+    };
+    match direction {
+        Direction::Forward => page.entries().try_for_each(visit),
+        Direction::Reverse => Vec::from_iter(page.entries()).into_iter().rev().try_for_each(visit),
+    }
+}
 
 /// The paths to keys of one tree that are about to be changed.
 #[derive(Default)]

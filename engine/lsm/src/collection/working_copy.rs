@@ -17,8 +17,9 @@ use hashbrown::hash_map::Entry;
 
 use super::change::PathStep;
 use super::edit::{PAGE_BYTES, page_bytes};
-use super::lookahead::Lookahead;
+use super::lookahead::{Lookahead, walk_cached};
 use super::tree::{Pages, load, missing_page_error};
+use crate::merge::Direction;
 
 /// A larger page has a large entry and is reread each time instead of being cached.
 const CACHED_PAGE_BYTES_MAX: usize = page_bytes(1) + PAGE_BYTES;
@@ -130,6 +131,17 @@ impl WorkingCopy {
     /// The value of the `nth` key that was just prefetched, if it is cached.
     pub fn prefetched_value(&self, tree: usize, nth: usize) -> Option<&[u8]> {
         self.pages.lookaheads.get(tree)?.value(nth, &self.pages)
+    }
+
+    /// Visits up to `count` keys from one end of a tree, as far as their pages are cached.
+    pub fn peek_keys(&self, tree: usize, direction: Direction, mut count: usize, mut f: impl FnMut(&[u8])) {
+        if let Some(root) = self.trees.get(tree) {
+            walk_cached(root.view(), &self.pages, direction, &mut |key| {
+                count = count.checked_sub(1)?;
+                f(key);
+                Some(())
+            });
+        }
     }
 
     pub fn unwritten_pages(&self) -> usize {
