@@ -36,13 +36,15 @@ fn verify(client: &Client, snapshot: &Snapshot, model: &Model) {
     assert!(scan.next_ref().unwrap().is_none());
 }
 
-async fn write(client: &Client, model: &mut Model, rng: &mut Rng, deletes_ranges: bool) {
+async fn delete_range(client: &Client, model: &mut Model, key: u64) {
+    let [lower, upper] = [key, key + 100].map(|end| Bound::Included(end.to_be_bytes().to_vec()));
+    client.delete_range(ScanRange { lower, upper, ..ScanRange::all(KS) }, WriteOptions::default()).await.unwrap();
+    model.retain(|other, _| !(key..=key + 100).contains(other));
+}
+
+async fn write(client: &Client, model: &mut Model, rng: &mut Rng) {
     let (key, options) = (rng.below(KEYS), WriteOptions::default());
-    if deletes_ranges && rng.one_in(300) {
-        let [lower, upper] = [key, key + 20].map(|end| Bound::Included(end.to_be_bytes().to_vec()));
-        client.delete_range(ScanRange { lower, upper, ..ScanRange::all(KS) }, options).await.unwrap();
-        model.retain(|other, _| !(key..=key + 20).contains(other));
-    } else if rng.one_in(30) {
+    if rng.one_in(30) {
         client.delete(KS, &key.to_be_bytes(), options).await.unwrap();
         model.remove(&key);
     } else {
@@ -62,8 +64,12 @@ async fn write_through_parts(engine: &Engine, model: &mut Model, rng: &mut Rng, 
     let mut old = (client.snapshot_async().await.unwrap(), model.clone());
     for _ in 0..WRITES_MAX {
         let before = progress();
-        write(&client, model, rng, deletes_ranges).await;
+        write(&client, model, rng).await;
         if progress().0 == before.0 && progress().1 != before.1 {
+            // Only now: a compaction that starts with a range tombstone to drop is not split.
+            if deletes_ranges {
+                delete_range(&client, model, rng.below(KEYS)).await;
+            }
             verify(&client, &old.0, &old.1);
             old = (client.snapshot_async().await.unwrap(), model.clone());
             verify(&client, &old.0, model);
