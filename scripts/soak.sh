@@ -57,6 +57,7 @@ soak_seeds() {
     local until=$((SECONDS + minutes * 60)) first
     export NEXTEST_PROFILE=soak
     WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
+    bash scripts/cargo.sh test corering-peers --test smoke -- --ignored
     while :; do
         first=$((RANDOM * 32768 + RANDOM))
         say "seeds from $first"

@@ -7,6 +7,7 @@
 use std::process::Command;
 
 #[test]
+#[ignore = "takes minutes; `make soak` runs it"]
 fn every_system_is_measured_and_a_report_is_generated() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory beside the build");
     let page = dir.path().join("page.md");
