@@ -25,8 +25,25 @@ async def reports_upgrade(servers: Servers, expected: bool) -> bool | None:
     return ("members cannot change" in str(await servers.ask(0, PORT, "CLUSTER", "STATUS"))) == expected or None
 
 
+async def downgrade_a_follower(servers: Servers, released: Path) -> None:
+    """The status must say why an upgraded cluster rejects the node."""
+    leader = await servers.until(servers.leader)
+    node = (leader + 1) % NODES
+
+    async def reports_rejection(expected: bool) -> bool | None:
+        return ("no longer accepts" in str(await servers.ask(leader, PORT, "CLUSTER", "STATUS"))) == expected or None
+
+    for program in (released, servers.program):
+        servers.servers[node].kill()
+        await asyncio.to_thread(servers.servers[node].wait, READY_S)
+        servers.program = program
+        servers.start(node)
+        await servers.until(partial(reports_rejection, program == released))
+
+
 async def upgrade(program: Path, servers: Servers, _: Outcome) -> str:
-    programs = [servers.program] * NODES
+    released = servers.program
+    programs = [released] * NODES
     failovers: Counter[str] = Counter()
 
     async def await_leader(node: int) -> int | None:
@@ -52,6 +69,7 @@ async def upgrade(program: Path, servers: Servers, _: Outcome) -> str:
                 await take_over(servers, loss)
                 successor = await servers.until(servers.leader)
                 failovers[" to ".join("new" if at <= node else "old" for at in (leader, successor))] += 1
+    await downgrade_a_follower(servers, released)
     return "failovers: " + ", ".join(f"{count} {kind}" for kind, count in sorted(failovers.items()))
 
 

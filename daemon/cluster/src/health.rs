@@ -5,7 +5,7 @@
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 
-use corering_engine::raft::RaftGroup as _;
+use corering_engine::raft::{FeatureLevel, RaftGroup as _};
 use corering_engine::runtime::net::connect;
 use serde_json::{Value, json};
 
@@ -106,7 +106,12 @@ fn exchange(node: &Node, address: &str, key: &Fingerprint) -> io::Result<()> {
     match protocol::call(&mut stream, &request) {
         Ok(reply) if reply["removed"] == true => node.stop_as_removed(),
         Ok(reply) => record_message(node, key, &reply),
-        Err(error) if is_unknown_request(&error) => node.peers.update_peer(key, |peer| peer.is_legacy = true),
+        Err(error) if is_unknown_request(&error) => {
+            node.peers.update_peer(key, |peer| peer.is_legacy = true);
+            if node.group.feature_level() > FeatureLevel::RELEASE_0_1 {
+                return Err(io::Error::other("it runs release 0.1.0, which the cluster no longer accepts; upgrade it"));
+            }
+        }
         Err(error) => return Err(error),
     }
     Ok(())
