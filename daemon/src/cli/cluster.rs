@@ -67,11 +67,6 @@ pub fn command() -> Command {
 }
 
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
-    let run_node_command = |name: &str, matches: &ArgMatches, outcome: &str| {
-        let node = matches.get_one::<String>("node").map_or("", String::as_str);
-        call(matches, &["CLUSTER", name, node])?;
-        exit::print(format_args!("node {node} {outcome}\n"))
-    };
     match matches.subcommand() {
         Some(("start", matches)) => {
             let mut words = vec!["CLUSTER", "START"];
@@ -79,13 +74,16 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             invite(&words, matches).map(|()| await_restart(matches))
         }
         Some(("invite", matches)) => invite(&["CLUSTER", "INVITE"], matches),
-        Some(("lead", matches)) => run_node_command("LEAD", matches, "is taking over as leader"),
+        Some(("lead", matches)) => transfer_leadership(matches),
         Some((action @ ("drain" | "resume"), matches)) => {
             let reply =
                 request_with_retry(matches, &json!({ "do": action, "node": matches.get_one::<String>("node") }))?;
             exit::print(format_args!("{reply}\n"))
         }
-        Some(("remove", matches)) => run_node_command("REMOVE", matches, "was removed from the cluster"),
+        Some(("remove", matches)) => {
+            call(matches, &["CLUSTER", "REMOVE", node_name(matches)])?;
+            exit::print(format_args!("node {} was removed from the cluster\n", node_name(matches)))
+        }
         Some(("alone", matches)) => {
             let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
             let last = crate::cli::last_entry::LastEntry::read(&dir);
@@ -109,6 +107,10 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             }
         }
     }
+}
+
+fn node_name(matches: &ArgMatches) -> &str {
+    matches.get_one::<String>("node").map_or("", String::as_str)
 }
 
 /// Sends one command to the server that the flags name.
@@ -150,6 +152,25 @@ fn await_restart(matches: &ArgMatches) {
     {
         std::thread::sleep(RETRY_DELAY);
     }
+}
+
+/// Returns when another node serves as the leader, so that the transfer cuts no later connection. A user
+/// who may not read the status cannot wait for that.
+fn transfer_leadership(matches: &ArgMatches) -> Result<(), Failure> {
+    let name = node_name(matches);
+    let status = || call(matches, &["CLUSTER", "STATUS"]).ok();
+    let before = status().and_then(|status| leader(&status).map(text));
+    call(matches, &["CLUSTER", "LEAD", name])?;
+    let Some(before) = before else { return exit::print(format_args!("node {name} is taking over as leader\n")) };
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    while Instant::now() < deadline {
+        std::thread::sleep(RETRY_DELAY);
+        let now = status().filter(is_from_leader).and_then(|status| leader(&status).map(text));
+        if let Some(number) = now.filter(|number| *number != before) {
+            return exit::print(format_args!("node {number} is now the leader\n"));
+        }
+    }
+    Err(Failure::usage(format!("node {name} has not taken over within {RETRY_TIMEOUT:?}; see `corering cluster`")))
 }
 
 fn invite(words: &[&str], matches: &ArgMatches) -> Result<(), Failure> {

@@ -32,7 +32,8 @@ fn leader_and_followers(cluster: &Cluster) -> (usize, usize, usize) {
 fn a_node_that_joins_after_a_leadership_transfer_follows() {
     let mut cluster = Cluster::new(&[]);
     await_write(&cluster, 0);
-    assert_eq!(cluster.run(&["cluster", "lead", "1"]).unwrap(), "node 1 is taking over as leader\n");
+    assert_eq!(cluster.run(&["cluster", "lead", "1"]).unwrap(), "node 1 is now the leader\n");
+    Client::connect(cluster.port(1)).ok("SET at-once 1");
     await_write(&cluster, 0);
     cluster.add_spare();
     await_write(&cluster, NODES);
