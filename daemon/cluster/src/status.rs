@@ -1,8 +1,12 @@
 //! Cluster status reports, and the interface through which commands control the cluster.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
-use corering_engine::raft::Algorithm;
+use corering_engine::raft::{Algorithm, RaftStatus};
+use corering_engine::replication::ReplicaReads;
+
+use crate::catalog::Catalog;
 
 /// The client name of `corering cluster`. A follower serves such a connection itself instead of
 /// relaying it.
@@ -44,6 +48,14 @@ pub struct NodeReport {
     pub lag_entries: Option<u64>,
 }
 
+impl NodeReport {
+    /// The client address. An IPv6 host has no brackets.
+    pub fn host_and_port(&self) -> (&str, u16) {
+        let (host, port) = self.address.rsplit_once(':').unwrap_or_default();
+        (host.trim_matches(['[', ']']), port.parse().unwrap_or_default())
+    }
+}
+
 /// A node that is receiving a snapshot from the leader. It may not be a member yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TransferReport {
@@ -72,11 +84,36 @@ pub struct ClusterReport {
     pub warnings: Vec<String>,
 }
 
+impl ClusterReport {
+    pub fn leader(&self) -> Option<&NodeReport> {
+        self.nodes.iter().find(|node| node.role == NodeRole::Leader)
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = &NodeReport> {
+        self.nodes.iter().filter(|node| node.role != NodeRole::Learner)
+    }
+
+    pub fn quorum(&self) -> usize {
+        self.voters().count() / 2 + 1
+    }
+
+    /// Whether clients should be sent to this node.
+    pub fn is_up(&self, node: &NodeReport) -> bool {
+        let knows_lag = self.leader().is_some_and(|leader| leader.id == self.own_id);
+        !self.unreachable.contains(&node.number) && (node.lag_entries.is_some() || !knows_lag)
+    }
+}
+
 /// Cluster operations for commands. Errors are messages for the operator.
 pub trait Cluster: Send + Sync {
+    fn catalog(&self) -> &Arc<Catalog>;
     fn report(&self) -> ClusterReport;
     /// Creates an invitation for `--join`.
     fn invite(&self) -> String;
+    /// The part of the report that is cheap to get.
+    fn raft_status(&self) -> RaftStatus;
+    /// Reads from this node's replica while it follows.
+    fn reads(&self) -> &ReplicaReads;
     /// Transfers leadership to the named node.
     fn transfer_leadership(&self, node: &str) -> Result<(), String>;
     /// Removes the named node from the cluster.
