@@ -23,6 +23,7 @@ use corering_runtime::{Fs, OpenMode};
 
 use super::capture::{Capture, ShardCapture};
 use super::copier::{TableCopier, TransferMethod};
+use super::emptiness::is_empty;
 use super::restore::open_backup_table;
 use super::store::{BackupStore, backup_table_path};
 use super::{Backup, BackupOptions, BackupReport, LostRange};
@@ -51,11 +52,6 @@ pub async fn create_backup(
         let _ = store.clear_unfinished();
     }
     result
-}
-
-fn is_empty(client: &Client) -> bool {
-    let mut states = client.shards().iter().map(|shard| shard.view.latest().0);
-    states.all(|state| state.tables.is_empty() && state.sealed.iter().chain([&state.active]).all(|it| it.is_empty()))
 }
 
 /// Refuses to replace a backup unless it is of this database, or of one that this was restored

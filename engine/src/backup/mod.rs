@@ -12,6 +12,7 @@ mod archiver;
 mod capture;
 mod copier;
 mod create;
+mod emptiness;
 mod restore;
 mod snapshot_source;
 mod snapshot_target;

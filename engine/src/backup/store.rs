@@ -18,6 +18,7 @@ use corering_format::backup::{BackupRoot, BackupTable};
 use corering_runtime::host::Machine;
 use corering_runtime::{Fs, Host, LockError, OpenMode};
 
+use super::emptiness::has_only_catalog;
 use crate::shard::recover::sync_dir;
 
 /// The root file of a backup. A directory with this file is not a database.
@@ -79,9 +80,12 @@ impl BackupStore {
         }
     }
 
-    /// Whether there is a backup with at least one table.
+    /// Whether there is a backup with at least one table of data.
     pub fn has_data(&self) -> Result<bool> {
-        Ok(is_backup(&self.fs)? && !list(&self.fs, TABLES)?.is_empty())
+        let is_empty = |backup: BackupRoot| backup.tables().all(|table| has_only_catalog(table.meta));
+        Ok(is_backup(&self.fs)?
+            && !list(&self.fs, TABLES)?.is_empty()
+            && !read_backup_root(&self.fs).is_ok_and(is_empty))
     }
 
     /// Moves a complete and durable table to its final name. It replaces a damaged file of that
