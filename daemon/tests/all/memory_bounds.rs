@@ -67,11 +67,17 @@ fn renewing_a_field_takes_no_memory() {
 #[test]
 fn the_expiry_tables_stay_within_the_memory_limit() {
     let padding = "k".repeat(2000);
-    let (fields, keys) = (start("16mb", &[]), start("16mb", &["--notify-keyspace-events", "Ex"]));
+    // With such keys, the freed memory that the allocator keeps for a while varies by more than an
+    // unbounded table would take.
+    let start = |more: &[&str]| {
+        let flags = [&["--durability", "none", "--shards", "1", "--memory", "16mb"], more].concat();
+        Server::start_with_env(&[("MIMALLOC_PURGE_DELAY", "0")], &flags)
+    };
+    let (fields, keys) = (start(&[]), start(&["--notify-keyspace-events", "Ex"]));
     let grown = growth_by(&fields, COMMANDS, |nth| format!("HSETEX {nth}{padding} PXAT {IN_FUTURE_MS} FIELDS 1 a 1"));
     assert!(grown < 40, "{grown} MiB for fields");
     let grown = growth_by(&keys, COMMANDS, |nth| format!("SET {nth}{padding} 1 PXAT {IN_FUTURE_MS}"));
-    assert!(grown < 50, "{grown} MiB for keys");
+    assert!(grown < 40, "{grown} MiB for keys");
 }
 
 /// Compaction runs continuously, and must not keep flushed memtables alive.

@@ -39,6 +39,14 @@ impl Server {
         server
     }
 
+    /// Like [`Server::start`], with additional environment variables.
+    pub fn start_with_env(env: &[(&str, &str)], flags: &[&str]) -> Server {
+        let home = tempfile::tempdir().unwrap();
+        let mut server = Server::spawn(0, &home.path().join("data"), home.path(), flags, env).unwrap();
+        server._home = Some(home);
+        server
+    }
+
     /// Starts a server in `dir`, which is not removed on drop.
     pub fn start_in(dir: &Path, flags: &[&str]) -> Server {
         Server::try_start_in(dir, flags)
@@ -56,6 +64,16 @@ impl Server {
 
     /// Starts a server on this port, or on a free one if `port` is 0.
     pub fn start_at(port: u16, dir: &Path, log_dir: &Path, flags: &[&str]) -> Result<Server, (ExitStatus, String)> {
+        Server::spawn(port, dir, log_dir, flags, &[])
+    }
+
+    fn spawn(
+        port: u16,
+        dir: &Path,
+        log_dir: &Path,
+        flags: &[&str],
+        env: &[(&str, &str)],
+    ) -> Result<Server, (ExitStatus, String)> {
         let name = log_dir.join(dir.file_name().expect("a directory for data has a name"));
         let port_file = name.with_extension("port");
         let _ = std::fs::remove_file(&port_file);
@@ -67,6 +85,7 @@ impl Server {
             .args(["--port", &port.to_string(), "--log-format", "text"])
             .args(["--port-file".as_ref(), port_file.as_os_str()])
             .args(flags)
+            .envs(env.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log_file)
