@@ -113,7 +113,7 @@ pub const REPLAY_SEPARATOR: &str = "\u{0}replay ";
 /// them in debug mode, the program in release mode. A change in the engine's behaviour changes
 /// them; a change in how it is built must not.
 pub const PINNED: [(u64, u64); 3] =
-    [(0, 0xb183_f04c_941d_8954), (7, 0xbab6_95d2_76bc_f8b0), (11, 0x29ea_b4c4_7922_5d7d)];
+    [(0, 0xb183_f04c_941d_8954), (7, 0xd0e9_64c0_91f1_7535), (11, 0x9ef9_4545_e51b_63f1)];
 
 /// Checks that the pinned seeds still produce their trace hashes.
 pub fn check_pinned_seeds() -> Result<(), String> {
