@@ -41,7 +41,8 @@ def connect(port: int) -> Iterator[Callable[[str], str]]:
 
 
 def processor_seconds(pid: int) -> float:
-    return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
+    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
 def measure(pids: list[int], work: Callable[[], object]) -> tuple[float, list[float]]:
