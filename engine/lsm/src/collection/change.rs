@@ -306,6 +306,10 @@ impl TreeEditor<'_> {
             }
             _ => joined.append(right_page),
         }
+        // The separator can be much longer than the key that it replaces.
+        if is_large(joined.view()) {
+            return Ok(false);
+        }
         let child = Child { entries: into.entries + from.entries, ..into };
         let (end, gone) = (one.end, other.start..other.end);
         page.remove(gone, 1);
