@@ -68,9 +68,14 @@ impl Record for Vec<u8> {
     }
 
     fn read(input: &mut &[u8]) -> Option<Vec<u8>> {
-        let len = usize::try_from(u64::read(input)?).ok()?;
-        input.split_off(..len).map(<[u8]>::to_vec)
+        read_bytes(input).map(<[u8]>::to_vec)
     }
+}
+
+/// Reads a field of bytes without copying it.
+pub(super) fn read_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = usize::try_from(u64::read(input)?).ok()?;
+    input.split_off(..len)
 }
 
 impl<T: Record> Record for Vec<T> {

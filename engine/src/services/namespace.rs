@@ -27,7 +27,7 @@ const INDEX: u8 = b'i';
 pub(super) struct Namespace {
     pub headers: Keyspace,
     pub name: Arc<[u8]>,
-    pub index_key: Vec<u8>,
+    pub index_key: Arc<[u8]>,
 }
 
 impl Namespace {
@@ -39,7 +39,7 @@ impl Namespace {
         }
         let rest = if tag.len() == name.len() { &[] } else { name };
         let index_key = [b"{", tag, &[b'}', headers.0 as u8, rest.len() as u8], rest, &[INDEX]].concat();
-        Ok(Namespace { headers, name: name.into(), index_key })
+        Ok(Namespace { headers, name: name.into(), index_key: index_key.into() })
     }
 
     /// Returns the header key that a data key belongs to.
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn golden_bytes() {
         assert_eq!(Namespace::new(QUEUES, b"jobs").unwrap().key(b'm', b"7"), b"{jobs}\x20\0m7");
-        assert_eq!(Namespace::new(QUEUES, b"a{b}").unwrap().index_key, b"{b}\x20\x04a{b}i");
+        assert_eq!(&*Namespace::new(QUEUES, b"a{b}").unwrap().index_key, b"{b}\x20\x04a{b}i");
     }
 
     proptest! {

@@ -27,10 +27,14 @@ pub(super) trait Rebuild: Header {
     type Remembered: Default + Send + Sync + 'static;
 
     fn count(store: &Store<'_, '_, Self>) -> Result<u64>;
+    /// Returns the ids of the items in a record.
+    fn split(_: &mut Store<'_, '_, Self>, _table: u8, id: &[u8]) -> Result<Vec<Vec<u8>>> {
+        Ok(vec![id.to_vec()])
+    }
     fn remember(store: &Store<'_, '_, Self>, id: &[u8]) -> Result<Self::Remembered>;
     /// Makes the header match an empty index.
     fn reset(&mut self);
-    /// Indexes one record. The records of a table come in the order of their ids.
+    /// Indexes one item. The items of a table come in the order of their ids.
     fn restore(store: &mut Store<'_, '_, Self>, table: u8, id: &[u8], remembered: &Self::Remembered) -> Result<()>;
 }
 
@@ -73,10 +77,12 @@ fn rebuild<H: Rebuild>(client: &Client, before: &Snapshot, namespace: &Namespace
         let mut scan = client.scan(before, namespace.table(table))?;
         while let Some((key, _)) = scan.next_key()? {
             let id = key[namespace.index_key.len()..].to_vec();
-            let remembered =
-                client.look_at(before, name, |view| namespace.read(view, |store| H::remember(store, &id)))?;
-            let remembered = remembered.unwrap_or_default();
-            client.call(namespace.call(0, move |store, _| H::restore(store, table, &id, &remembered))).wait()?;
+            for id in client.call(namespace.call(0, move |store, _| H::split(store, table, &id))).wait()? {
+                let remembered =
+                    client.look_at(before, name, |view| namespace.read(view, |store| H::remember(store, &id)))?;
+                let remembered = remembered.unwrap_or_default();
+                client.call(namespace.call(0, move |store, _| H::restore(store, table, &id, &remembered))).wait()?;
+            }
         }
     }
     let had = client.look_at(before, name, |view| namespace.read(view, H::count))?;

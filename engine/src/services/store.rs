@@ -172,9 +172,13 @@ impl<'s, 'e, H: Header> Store<'s, 'e, H> {
     /// Reads a record or its first fields. A corrupt record counts as missing, so that it does not
     /// block all that are scheduled after it.
     pub fn get_intact<R: Record>(&self, table: u8, id: &[u8]) -> Result<Option<R>> {
+        Ok(self.intact_bytes(table, id)?.and_then(|mut bytes| R::read(&mut bytes)))
+    }
+
+    pub fn intact_bytes(&self, table: u8, id: &[u8]) -> Result<Option<&[u8]>> {
         match self.encoded(table, id) {
             Err(Error::Corrupt { .. }) => Ok(None),
-            found => Ok(found?.and_then(|mut bytes| R::read(&mut bytes))),
+            found => found,
         }
     }
 
@@ -187,7 +191,11 @@ impl<'s, 'e, H: Header> Store<'s, 'e, H> {
     }
 
     pub fn put(&mut self, table: u8, id: &[u8], record: &impl Record) {
-        self.put_encoded(table, id, &record.encode(), Expiry::NEVER);
+        self.put_bytes(table, id, &record.encode());
+    }
+
+    pub fn put_bytes(&mut self, table: u8, id: &[u8], value: &[u8]) {
+        self.put_encoded(table, id, value, Expiry::NEVER);
     }
 
     /// Stores a record that expires after `ttl_ms`.
@@ -201,12 +209,6 @@ impl<'s, 'e, H: Header> Store<'s, 'e, H> {
 
     pub fn delete(&mut self, table: u8, id: &[u8]) {
         self.write(table, id, Op::Delete);
-    }
-
-    /// Puts or deletes a record that this call does not use again, which saves indexing the write.
-    pub fn write_unread(&mut self, table: u8, id: &[u8], value: Option<&[u8]>) {
-        let (key, change) = (&self.namespace.key(table, id), value.map_or(Op::Delete, plain_put));
-        self.writes.append(OpRef { keyspace: SERVICE_DATA, key, change }, Destination::LogAndMemory);
     }
 
     fn write(&mut self, table: u8, id: &[u8], change: Op<'_>) {

@@ -20,10 +20,8 @@ fn open(dir: &Path) -> Engine {
 fn fill(dir: &Path, queue: &Queue, saga: &Saga) {
     let (engine, plan) = (open(dir), Plan { steps: vec![Step::named("a")], ..Plan::default() });
     let db = engine.client();
-    for n in 0..MESSAGES {
-        let ordering_key = (n % 4 != 0).then(|| vec![(n % 50) as u8]);
-        db.call(queue.send(NewMessage { ordering_key, ..NewMessage::new("body") }).unwrap()).wait().unwrap();
-    }
+    let message = |n| NewMessage { ordering_key: (n % 8 > 1).then(|| vec![(n % 50) as u8]), ..NewMessage::new("body") };
+    db.call(queue.send_many((0..MESSAGES).map(message).collect()).unwrap()).wait().unwrap();
     let first = db.call(queue.receive(1, None).unwrap().once()).wait().unwrap().remove(0);
     db.call(queue.reject(first.receipt, Retry::Never, b"").unwrap()).wait().unwrap();
     (0..RUNS).for_each(|n| drop(db.call(saga.start(Some(&n.to_be_bytes()), &plan, b"").unwrap()).wait().unwrap()));

@@ -2,14 +2,14 @@
 
 use corering_engine::services::codec::Record;
 use corering_engine::services::queue::Receipt;
-use corering_engine::services::queue::format::{Death, Delivery, Prepared, QueueHeader, StoredMessage};
+use corering_engine::services::queue::format::{Content, Death, Delivery, Prepared, QueueHeader};
 use corering_engine::services::saga::format::{SagaHeader, StoredRun};
 
 use crate::round_trip;
 
 pub fn check(input: &[u8]) {
     round_trip::check(input, QueueHeader::decode, Record::encode);
-    round_trip::check(input, StoredMessage::decode, Record::encode);
+    round_trip::check(input, <(u64, Content)>::decode, Record::encode);
     round_trip::check(input, Delivery::decode, Record::encode);
     round_trip::check(input, Death::decode, Record::encode);
     round_trip::check(input, Prepared::decode, Record::encode);

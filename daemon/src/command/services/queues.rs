@@ -1,6 +1,5 @@
 //! MQ.*: message queues (docs/queues.md).
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use corering_engine::Client;
@@ -24,6 +23,8 @@ use crate::command::spec::{Categories, Command, CommandGroup, Flags, Handler};
 use crate::connection::session::Session;
 
 const DEAD_LETTERS_DEFAULT: usize = 100;
+/// The usual size of a received message in a reply, without its body.
+const MESSAGE_FIELDS_BYTES: usize = 96;
 const PER_MESSAGE: &str = "O(N) where N is the number of messages";
 
 const fn row(name: &'static str, arity: i32, flags: Flags, handler: Handler) -> Command {
@@ -151,16 +152,23 @@ fn poll_options(request: Request<'_>) -> Result<(usize, Option<Duration>, Durati
 
 fn receive<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
     let (count, visibility, timeout) = poll_options(request)?;
-    let encode = encoder(ctx, |reply, messages| replies::list(reply, messages, write_message));
+    let encode = encoder(ctx, write_messages);
     replies::poll(request, queue(request)?.receive(count, visibility)?.map(encode), timeout)
 }
 
-fn write_message(reply: &mut Reply<'_>, Message { receipt, body, ordering_key, attempt, sent_ms, .. }: Message) {
-    let (mut text, key) = (String::with_capacity(48), Optional(ordering_key.as_deref()));
-    _ = write!(text, "{receipt}");
-    let fields =
-        [Bytes(text.as_bytes()), Bytes(&body), Number(receipt.id), Number(attempt.into()), Number(sent_ms), key];
-    replies::array(reply, &fields);
+fn write_messages(reply: &mut Reply<'_>, messages: Vec<Message>) {
+    reply.reserve(messages.iter().map(|message| message.body.len() + MESSAGE_FIELDS_BYTES).sum());
+    reply.array(messages.len());
+    let (mut text, mut digits) = (Vec::with_capacity(48), itoa::Buffer::new());
+    for Message { receipt, body, ordering_key, attempt, sent_ms, .. } in messages {
+        text.clear();
+        text.extend_from_slice(digits.format(receipt.id).as_bytes());
+        text.push(b'-');
+        text.extend_from_slice(digits.format(receipt.token).as_bytes());
+        let key = Optional(ordering_key.as_deref());
+        let fields = [Bytes(&text), Bytes(&body), Number(receipt.id), Number(attempt.into()), Number(sent_ms), key];
+        replies::array(reply, &fields);
+    }
 }
 
 fn ack<'a>(_: &CommandContext, request: Request<'a>) -> WorkResult<'a> {

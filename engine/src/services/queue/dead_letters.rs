@@ -6,8 +6,9 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::Result;
 
 use super::QueueStore;
+use super::bundles::StoredMessage;
 use super::delivery::non_empty;
-use super::format::{Content, DEAD, Death, Delivery, MESSAGES, Outgoing};
+use super::format::{Content, DEAD, Death, Delivery, Outgoing};
 use super::types::{DeadLetter, DeadLetters};
 use crate::services::codec::Record;
 use crate::services::limits::REPLY_BYTES;
@@ -29,9 +30,10 @@ impl QueueStore<'_, '_> {
         for rank in (self.rank_after(DEAD, 0, &after.to_be_bytes())?..).take(count) {
             let Some(entry) = self.entry_at(DEAD, rank)?.filter(|_| bytes < REPLY_BYTES) else { break };
             let (id, Death { attempts, reason }) = (self.parse_id(entry.id)?, self.namespace.decode(entry.value)?);
-            let (sent_ms, Content { ordering_key, body }) = self.message(id)?.unwrap_or_default();
+            let StoredMessage { sent_ms, ordering_key, body, .. } = self.message(id)?.unwrap_or_default();
             bytes += body.len();
-            letters.push(DeadLetter { id, body, ordering_key: non_empty(ordering_key), attempts, sent_ms, reason });
+            let (body, ordering_key) = (body.to_vec(), non_empty(ordering_key));
+            letters.push(DeadLetter { id, body, ordering_key, attempts, sent_ms, reason });
         }
         Ok(letters)
     }
@@ -50,7 +52,7 @@ impl QueueStore<'_, '_> {
         for id in ids {
             if self.unschedule(DEAD, 0, &id.to_be_bytes())?.is_some() {
                 f(self, *id)?;
-                self.delete(MESSAGES, &id.to_be_bytes());
+                self.delete_messages(*id..id + 1)?;
                 removed += 1;
             }
         }
@@ -58,9 +60,10 @@ impl QueueStore<'_, '_> {
     }
 
     pub(super) fn send_again(&mut self, id: u64) -> Result<()> {
-        let Some((_, content)) = self.message(id)? else {
+        let Some(message) = self.message(id)? else {
             return Err(self.namespace.damaged(&format!("the body of dead letter {id} is lost; discard it")));
         };
+        let content = Content { ordering_key: message.ordering_key.to_vec(), body: message.body.to_vec() };
         self.send(&Outgoing { content, ..Outgoing::default() })?;
         self.check_size()
     }

@@ -3,26 +3,47 @@
 //! Guards: each message is fresh, waiting, blocked, in flight or dead, and at most one receipt for
 //! it is valid. Of the messages of an ordering key, all but the first are blocked.
 
+use std::ops::Range;
+
 use corering_base::canary::{Canary, planted};
 use corering_base::error::Result;
 
 use super::QueueStore;
+use super::bundles::{NewBundle, StoredMessage};
 use super::format::*;
 use super::index::IndexEntry;
 use super::types::{Message, Receipt, Sent};
 use crate::services::Refusal;
-use crate::services::codec::Record;
 use crate::services::limits::{COUNT_MAX, REPLY_BYTES, backoff_ms};
 
 const TIMED_OUT: &[u8] = b"the visibility timeout ended";
 const LOST: &[u8] = b"the message is lost, because its data is damaged";
 
-pub(super) fn non_empty(bytes: Vec<u8>) -> Option<Vec<u8>> {
-    (!bytes.is_empty()).then_some(bytes)
+pub(super) fn non_empty(bytes: &[u8]) -> Option<Vec<u8>> {
+    (!bytes.is_empty()).then(|| bytes.to_vec())
 }
 
 impl QueueStore<'_, '_> {
-    pub(super) fn send(&mut self, Outgoing { delay_ms, dedup_id, content }: &Outgoing) -> Result<Sent> {
+    pub(super) fn send(&mut self, message: &Outgoing) -> Result<Sent> {
+        let mut bundle = NewBundle::default();
+        self.send_in(&mut bundle, message).inspect(|_| self.store_bundle(&mut bundle))
+    }
+
+    pub(super) fn send_many(&mut self, messages: &[Outgoing]) -> Result<Vec<Sent>> {
+        let (mut bundle, mut sent) = (NewBundle::default(), Vec::with_capacity(messages.len()));
+        for message in messages {
+            self.check_size()?;
+            sent.push(self.send_in(&mut bundle, message)?);
+            // Such messages are deleted one by one.
+            if message.delay_ms > 0 || !message.content.ordering_key.is_empty() {
+                self.store_bundle(&mut bundle);
+            }
+        }
+        self.store_bundle(&mut bundle);
+        Ok(sent)
+    }
+
+    fn send_in(&mut self, bundle: &mut NewBundle, Outgoing { delay_ms, dedup_id, content }: &Outgoing) -> Result<Sent> {
         let id = self.header.last_id + 1;
         if !dedup_id.is_empty() && !planted(Canary::IgnoreDeduplication) {
             if let Some(id) = self.get(DEDUPLICATION, dedup_id)? {
@@ -31,10 +52,7 @@ impl QueueStore<'_, '_> {
             self.put_for(self.header.settings.dedup_window_ms, DEDUPLICATION, dedup_id, &id);
         }
         self.header.last_id = id;
-        let mut stored = Vec::with_capacity(content.body.len() + content.ordering_key.len() + 16);
-        self.wall_ms.write(&mut stored);
-        content.write(&mut stored);
-        self.write_unread(MESSAGES, &id.to_be_bytes(), Some(&stored));
+        self.add_to_bundle(bundle, id, content);
         self.enqueue(id, &content.ordering_key, if planted(Canary::IgnoreDelay) { 0 } else { *delay_ms }, 0)?;
         Ok(Sent { id, is_duplicate: false })
     }
@@ -62,46 +80,55 @@ impl QueueStore<'_, '_> {
                 break;
             }
             let fresh = self.first_fresh()?.filter(|fresh| first_due.is_none_or(|due| fresh.start < due));
-            let message = match (fresh, first_due) {
+            let before = messages.len();
+            match (fresh, first_due) {
                 (Some(fresh), _) => {
-                    let id = self.pop_fresh(&fresh)?;
-                    if id != group.end {
-                        self.insert_group(std::mem::replace(&mut group, id..id), &first)?;
+                    if fresh.start != group.end {
+                        self.insert_group(std::mem::replace(&mut group, fresh.start..fresh.start), &first)?;
                     }
-                    self.deliver(id, &first)?.inspect(|_| group.end += 1)
+                    let end = fresh.end.min(fresh.start + (count - before) as u64);
+                    let delivered = self.deliver(fresh.start..end, &first, &mut messages)?;
+                    self.pop_fresh(&fresh, delivered.max(1))?;
+                    group.end += delivered;
                 }
                 (None, Some(id)) => {
-                    let message = self.deliver_indexed(id, &first)?;
+                    self.deliver_indexed(id, &first, &mut messages)?;
                     first_due = self.first_due_id()?;
-                    message
                 }
                 (None, None) => break,
-            };
-            bytes += message.as_ref().map_or(0, |message| message.body.len());
-            messages.extend(message);
+            }
+            bytes += messages[before..].iter().map(|message| message.body.len()).sum::<usize>();
         }
         self.insert_group(group, &first).map(|()| messages)
     }
 
     /// Starts the next attempt of a message that is due, or makes it a dead letter.
-    fn deliver_indexed(&mut self, id: u64, first: &Delivery) -> Result<Option<Message>> {
+    fn deliver_indexed(&mut self, id: u64, first: &Delivery, out: &mut Vec<Message>) -> Result<()> {
         let entry = self.find(id)?.ok_or_else(|| self.namespace.damaged("its indexes differ"))?;
         let last = self.remove(id..id + 1, entry)?;
         if self.is_exhausted(&last) {
-            return self.add_dead_letter(id, &last, TIMED_OUT).map(|()| None);
+            return self.add_dead_letter(id, &last, TIMED_OUT);
         }
         let next = Delivery { attempts: last.attempts.saturating_add(1), is_ordered: last.is_ordered, ..*first };
-        self.deliver(id, &next)?.map(|message| self.insert(id, &next).map(|()| message)).transpose()
+        let delivered = self.deliver(id..id + 1, &next, out)?;
+        self.insert_group(id..id + delivered, &next)
     }
 
-    /// Reads a message for its consumer. A lost one becomes a dead letter.
-    fn deliver(&mut self, id: u64, delivery: &Delivery) -> Result<Option<Message>> {
-        let Some((sent_ms, Content { ordering_key, body })) = self.message(id)? else {
-            return self.add_dead_letter(id, delivery, LOST).map(|()| None);
-        };
-        self.header.delivered += 1;
-        let (receipt, ordering_key) = (Receipt { id, token: delivery.token }, non_empty(ordering_key));
-        Ok(Some(Message { receipt, body, ordering_key, attempt: delivery.attempts, sent_ms }))
+    /// Reads messages for their consumer, as far as they share a bundle, and returns their number. If
+    /// the first is lost, it becomes a dead letter.
+    fn deliver(&mut self, ids: Range<u64>, delivery: &Delivery, out: &mut Vec<Message>) -> Result<u64> {
+        let (before, wanted) = (out.len(), (ids.end - ids.start) as usize);
+        out.reserve(wanted);
+        for StoredMessage { id, sent_ms, ordering_key, body } in self.messages_from(ids.start)?.take(wanted) {
+            let (receipt, ordering_key) = (Receipt { id, token: delivery.token }, non_empty(ordering_key));
+            out.push(Message { receipt, body: body.to_vec(), ordering_key, attempt: delivery.attempts, sent_ms });
+        }
+        let delivered = (out.len() - before) as u64;
+        if delivered == 0 {
+            self.add_dead_letter(ids.start, delivery, LOST)?;
+        }
+        self.header.delivered += delivered;
+        Ok(delivered)
     }
 
     pub(super) fn ack(&mut self, mut receipts: &[Receipt]) -> Result<()> {
@@ -115,7 +142,7 @@ impl QueueStore<'_, '_> {
             let ids = first..first + count as u64;
             let delivery = self.remove(ids.clone(), entry)?;
             self.release_key(first, &delivery)?;
-            ids.for_each(|id| self.write_unread(MESSAGES, &id.to_be_bytes(), None));
+            self.delete_messages(ids)?;
             self.header.acknowledged += count as u64;
             receipts = &receipts[count..];
         }
@@ -161,10 +188,6 @@ impl QueueStore<'_, '_> {
         (1..=delivery.attempts).contains(&self.header.settings.max_attempts)
     }
 
-    pub(super) fn message(&self, id: u64) -> Result<Option<StoredMessage>> {
-        self.get_intact(MESSAGES, &id.to_be_bytes())
-    }
-
     // -- ordering keys
 
     /// Makes a message the last of its ordering key. Returns whether it has a predecessor.
@@ -190,7 +213,7 @@ impl QueueStore<'_, '_> {
                 let due_ms = blocked.due_ms.max(self.now_ms);
                 self.insert(next, &Delivery { stage: Stage::Waiting, due_ms, ..blocked })?;
             }
-        } else if let Some((_, key)) = self.get_intact::<(u64, Vec<u8>)>(MESSAGES, &id.to_be_bytes())? {
+        } else if let Some(key) = self.message(id)?.map(|message| message.ordering_key.to_vec()) {
             self.delete(TAILS, &key);
         }
         Ok(())

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  table             id                  record
-//!  'm' MESSAGES      message id          StoredMessage
+//!  'm' MESSAGES      first message id    1 to 32 times: Unix milliseconds of the send, Content
 //!  'd' DEDUPLICATION deduplication id    message id; expires
 //!  't' TAILS         ordering key        id of its last message
 //!  'n' SUCCESSORS    message id          id of the next message of its ordering key
@@ -92,9 +92,6 @@ record! {
         pub body: Vec<u8>,
     }
 }
-
-/// The wall-clock time of the send, and the content.
-pub type StoredMessage = (u64, Content);
 
 record! {
     /// A message with the options of its send.

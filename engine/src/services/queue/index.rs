@@ -9,7 +9,7 @@ use corering_base::canary::{Canary, planted};
 use corering_base::error::Result;
 
 use super::QueueStore;
-use super::format::{DEAD, Delivery, FRESH, IN_FLIGHT, MESSAGES, QueueHeader, Stage, UNDECIDED, WAITING};
+use super::format::{DEAD, Delivery, FRESH, IN_FLIGHT, QueueHeader, Stage, UNDECIDED, WAITING};
 use super::types::QueueStats;
 use crate::services::codec::Record;
 use crate::services::limits::COUNT_MAX;
@@ -105,8 +105,8 @@ impl QueueStore<'_, '_> {
             return Ok(None);
         }
         let age_ms = |id: Option<u64>| -> Result<u64> {
-            let sent_ms = id.map(|id| self.get_intact(MESSAGES, &id.to_be_bytes())).transpose()?.flatten();
-            Ok(sent_ms.map_or(0, |sent_ms| self.wall_ms.saturating_sub(sent_ms)))
+            let message = id.map(|id| self.message(id)).transpose()?.flatten();
+            Ok(message.map_or(0, |message| self.wall_ms.saturating_sub(message.sent_ms)))
         };
         let indexed = self.index.tree(BY_ID).len() + self.header.grouped;
         let first_indexed = self.entry_by_rank(0)?.map(|entry| entry.ids.start);
@@ -157,8 +157,8 @@ impl QueueStore<'_, '_> {
         Ok((!last.is_empty()).then_some(last))
     }
 
-    pub(super) fn pop_fresh(&mut self, first: &Range<u64>) -> Result<u64> {
-        let (next, end) = (first.start + 1, first.end.to_be_bytes());
+    pub(super) fn pop_fresh(&mut self, first: &Range<u64>, count: u64) -> Result<()> {
+        let (next, end) = (first.start + count, first.end.to_be_bytes());
         if first.end == self.header.fresh_end {
             self.header.fresh_start = next;
         } else if next < first.end {
@@ -166,7 +166,7 @@ impl QueueStore<'_, '_> {
         } else {
             self.unschedule(FRESH, 0, &end)?;
         }
-        self.header.fresh = self.header.fresh.saturating_sub(1);
-        Ok(first.start)
+        self.header.fresh = self.header.fresh.saturating_sub(count);
+        Ok(())
     }
 }

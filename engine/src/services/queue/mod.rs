@@ -1,5 +1,6 @@
 //! Message queues (docs/queues.md). The [parent module](super) has an example.
 
+mod bundles;
 mod dead_letters;
 mod delivery;
 #[doc(hidden)]
@@ -110,7 +111,7 @@ impl Queue {
         check_count("messages", messages.len())?;
         let messages: Vec<_> = messages.into_iter().map(NewMessage::validate).collect::<Result<_>>()?;
         Ok(self.0.call(messages.iter().map(size_of_message).sum(), move |store: &mut QueueStore<'_, '_>, _| {
-            messages.iter().map(|message| store.check_size().and_then(|()| store.send(message))).collect()
+            store.send_many(&messages)
         }))
     }
 

@@ -17,6 +17,13 @@ impl Rebuild for QueueHeader {
         Ok(store.stats()?.map_or(0, |stats| stats.depth + stats.dead + stats.prepared))
     }
 
+    fn split(store: &mut QueueStore<'_, '_>, table: u8, id: &[u8]) -> Result<Vec<Vec<u8>>> {
+        match table {
+            MESSAGES => Ok(store.trim_bundle(store.parse_id(id)?)?.map(|id| id.to_be_bytes().to_vec()).collect()),
+            _ => Ok(vec![id.to_vec()]),
+        }
+    }
+
     fn remember(store: &QueueStore<'_, '_>, id: &[u8]) -> Result<Self::Remembered> {
         let delivery = store.delivery(store.parse_id(id)?).unwrap_or_default();
         Ok((delivery, store.scheduled(DEAD, 0, id).unwrap_or_default().map(<[u8]>::to_vec)))
@@ -41,7 +48,7 @@ impl Rebuild for QueueHeader {
         if let Some(death) = death {
             return store.schedule(DEAD, 0, id, death);
         }
-        let (_, ordering_key): (u64, Vec<u8>) = store.get_intact(MESSAGES, id)?.unwrap_or_default();
+        let ordering_key = store.message(number)?.unwrap_or_default().ordering_key.to_vec();
         let (due_ms, attempts) = delivery.as_ref().map_or((0, 0), |delivery| (delivery.due_ms, delivery.attempts));
         store.enqueue(number, &ordering_key, due_ms.saturating_sub(store.now_ms), attempts)
     }

@@ -5,8 +5,11 @@ use std::time::Duration;
 
 use corering_engine::canary::Canary;
 use corering_engine::services::Call;
+use corering_engine::services::codec::Record;
+use corering_engine::services::queue::format::Content;
 use corering_engine::services::queue::{DeadLetters, NewMessage, Queue, QueueConfig, Receipt, Retry};
 use corering_engine::{Result, WriteOptions};
+use corering_format::services::SERVICE_DATA;
 
 use super::{MS, User, is_stale, run_alone};
 use crate::planted::assert_detected;
@@ -19,6 +22,7 @@ const BACKOFF_MS: u64 = 10;
 #[derive(Default)]
 struct Entry {
     key: Option<Vec<u8>>,
+    body: Vec<u8>,
     sent_ms: u64,
     due_ms: u64,
     attempts: u32,
@@ -33,6 +37,10 @@ struct Model {
     receipts: Vec<Receipt>,
     last_id: u64,
     now_ms: u64,
+}
+
+fn body_of(id: u64) -> Vec<u8> {
+    id.to_le_bytes().repeat(if id.is_multiple_of(50) { 500 } else { id as usize % 4 })
 }
 
 impl Model {
@@ -55,11 +63,11 @@ impl Model {
         self.unblocked().filter(|(_, entry)| entry.due_ms <= self.now_ms).map(|(id, _)| *id).collect()
     }
 
-    fn add(&mut self, key: Option<Vec<u8>>, delay_ms: u64) {
+    fn add(&mut self, key: Option<Vec<u8>>, body: Vec<u8>, delay_ms: u64) {
         self.last_id += 1;
         self.live.insert(
             self.last_id,
-            Entry { key, sent_ms: self.now_ms, due_ms: self.now_ms + delay_ms, ..Entry::default() },
+            Entry { key, body, sent_ms: self.now_ms, due_ms: self.now_ms + delay_ms, ..Entry::default() },
         );
     }
 
@@ -97,8 +105,8 @@ impl Model {
             (entry.attempts, entry.due_ms, entry.receipt) =
                 (entry.attempts + 1, now_ms + visibility_ms, Some(message.receipt));
             assert_eq!(
-                (message.attempt, &message.ordering_key, message.sent_ms),
-                (entry.attempts, &entry.key, entry.sent_ms)
+                (message.attempt, &message.ordering_key, message.sent_ms, &message.body),
+                (entry.attempts, &entry.key, entry.sent_ms, &entry.body)
             );
             assert!(entry.attempts <= ATTEMPTS);
             self.receipts.push(message.receipt);
@@ -111,14 +119,24 @@ impl Model {
         let (rng, queue) = (&mut self.user.rng, self.queue.clone());
         let (ms, count) = (rng.between(1, 100), rng.between(1, 8) as usize);
         match rng.below(20) {
-            0..7 => {
-                let (key, ms) = (rng.one_in(3).then(|| vec![rng.below(4) as u8]), if rng.one_in(4) { ms } else { 0 });
-                let message =
-                    NewMessage { ordering_key: key.clone(), delay: MS * ms as u32, ..NewMessage::new("body") };
-                assert_eq!(self.call(queue.send(message)).await.unwrap().id, self.last_id + 1);
-                self.add(key, ms);
+            0 => {
+                let (count, mut messages) = (if ms <= 10 { 40 } else { count }, Vec::new());
+                for id in (self.last_id + 1..).take(count) {
+                    let ordering_key = rng.one_in(40).then(|| vec![0]);
+                    messages.push(NewMessage { ordering_key, ..NewMessage::new(body_of(id)) });
+                }
+                assert_eq!(self.call(queue.send_many(messages.clone())).await.unwrap().len(), count);
+                messages.into_iter().for_each(|message| self.add(message.ordering_key, message.body, 0));
             }
-            7..10 => self.receive(count, ms).await,
+            1..5 => {
+                let (key, ms) = (rng.one_in(3).then(|| vec![rng.below(4) as u8]), if rng.one_in(4) { ms } else { 0 });
+                let body = body_of(self.last_id + 1);
+                let message =
+                    NewMessage { ordering_key: key.clone(), delay: MS * ms as u32, ..NewMessage::new(&body[..]) };
+                assert_eq!(self.call(queue.send(message)).await.unwrap().id, self.last_id + 1);
+                self.add(key, body, ms);
+            }
+            5..10 => self.receive(count, ms).await,
             10..14 => {
                 let following = self.receipts.iter().skip_while(|earlier| **earlier != receipt);
                 let receipts = &match count {
@@ -154,7 +172,7 @@ impl Model {
                     self.call(queue.redrive(DeadLetters::Oldest(1))).await.unwrap(),
                     self.dead.len().min(1) as u64
                 );
-                self.dead.pop_first().into_iter().for_each(|(_, entry)| self.add(entry.key, 0));
+                self.dead.pop_first().into_iter().for_each(|(_, entry)| self.add(entry.key, entry.body, 0));
             }
             18 if ms <= 2 => {
                 let deleted = std::mem::take(&mut self.live).len() + std::mem::take(&mut self.dead).len();
@@ -162,6 +180,17 @@ impl Model {
             }
             _ => self.user.sleep(ms / 4).await,
         }
+    }
+
+    fn stored_ids(&self) -> Vec<u64> {
+        let (db, prefix, mut ids) = (&self.user.db, b"{b}\x20\x04a{b}m", Vec::new());
+        let id_key = |id: u64| [&prefix[..], &id.to_be_bytes()].concat();
+        for first in 1..=self.last_id {
+            let Some(bundle) = db.get(SERVICE_DATA, &id_key(first)).unwrap() else { continue };
+            let mut rest = &bundle.bytes[..];
+            ids.extend((first..).take_while(|_| <(u64, Content)>::read(&mut rest).is_some()));
+        }
+        ids
     }
 
     async fn compare_stats(&mut self) {
@@ -191,6 +220,10 @@ fn run(seed: u64) -> std::result::Result<(), String> {
             model.step().await;
             model.compare_stats().await;
         }
+        assert_eq!(
+            model.stored_ids(),
+            Vec::from_iter(BTreeSet::from_iter(model.live.into_keys().chain(model.dead.into_keys())))
+        );
         Ok(())
     })
 }
