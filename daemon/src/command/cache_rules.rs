@@ -62,14 +62,15 @@ fn is_source(spec: &KeySpec) -> bool {
 /// Applies the rules to a command that the client may run.
 #[inline(always)]
 pub fn apply(session: &Session, entry: &CommandEntry, request: Request<'_>, origin: Origin) -> CommandResult {
-    if !session.client().may_have_cache_limit(session.keyspace()) {
+    let (client, keyspace) = (session.client(), session.keyspace());
+    if !client.may_have_cache_limit(keyspace) {
         return Ok(());
     }
     if entry.read_keys != ReadKeys::First {
         return apply_in_general(session, entry, request, origin);
     }
     if !session.is_queueing() && !session.info().has(ClientFlags::NO_TOUCH) {
-        session.client().touch(session.keyspace(), request.arg(1));
+        client.touch(keyspace, request.arg(1));
     }
     Ok(())
 }

@@ -3,12 +3,12 @@
 //! Guards: readers take no lock. Concurrent updates of one bucket may lose or misattribute an
 //! access, which only affects the choice of a victim.
 
-use std::sync::OnceLock;
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use corering_base::prefetch::prefetch;
 
+use super::growing::GrowingTable;
 use super::tags;
 
 /// Entries per bucket, which is one cache line.
@@ -115,38 +115,17 @@ impl PendingUse<'_> {
     }
 }
 
-/// A part of the table that grows on its own, which bounds the pause.
-#[derive(Default)]
-struct Partition {
-    level: AtomicUsize,
-    tables: [OnceLock<Box<[Bucket]>>; LEVEL_MAX + 1],
-}
-
-impl Partition {
-    #[inline(always)]
-    fn buckets(&self) -> Option<&[Bucket]> {
-        self.tables.get(self.level.load(Acquire))?.get().map(|buckets| &**buckets)
-    }
-
-    #[cold]
-    fn grow_to(&self, level: usize) {
-        self.tables[level].get_or_init(|| {
-            let grown: Box<[Bucket]> = (0..1_usize << level).map(|_| Bucket::default()).collect();
-            for bucket in self.buckets().unwrap_or_default() {
-                for (tag, access) in bucket.tags.iter().zip(&bucket.accesses) {
-                    if let (tag, access @ 1..) = (tag.load(Relaxed), access.load(Relaxed)) {
-                        grown[tag as usize % grown.len()].insert(tag, access);
-                    }
-                }
-            }
-            grown
-        });
-        self.level.fetch_max(level, Release);
+fn copy_entries(old: &[Bucket], new: &[Bucket]) {
+    for (tag, access) in old.iter().flat_map(|bucket| bucket.tags.iter().zip(&bucket.accesses)) {
+        if let (tag, access @ 1..) = (tag.load(Relaxed), access.load(Relaxed)) {
+            new[tag as usize % new.len()].insert(tag, access);
+        }
     }
 }
 
 pub(crate) struct AccessTable {
-    partitions: Box<[Partition]>,
+    /// Each grows on its own, which bounds the pause.
+    partitions: Box<[GrowingTable<Bucket>]>,
     level_max: usize,
     /// The current tick and aging period, in the layout of an [`Access`]. It spares readers a look
     /// at the system clock.
@@ -156,11 +135,11 @@ pub(crate) struct AccessTable {
 }
 
 impl AccessTable {
-    /// Creates a table that has no buckets until [`AccessTable::reserve`] is called.
+    /// Creates a table with one bucket per partition, until [`AccessTable::reserve`] is called.
     pub fn new(partitions: u16, partition_bytes_max: u64) -> AccessTable {
         let level_max = (partition_bytes_max / size_of::<Bucket>() as u64).max(1).ilog2() as usize;
         AccessTable {
-            partitions: (0..partitions).map(|_| Partition::default()).collect(),
+            partitions: (0..partitions).map(|_| GrowingTable::new()).collect(),
             level_max: level_max.clamp(LEVEL_MIN, LEVEL_MAX),
             clock: AtomicU64::new(1 << TICK_SHIFT),
             created: AtomicU64::new(0),
@@ -171,16 +150,15 @@ impl AccessTable {
     pub fn reserve(&self, partition: usize, keys: u64) {
         let wanted = (keys / LOAD_MAX / self.partitions.len() as u64).next_power_of_two().ilog2() as usize;
         let level = self.level_max - (self.level_max - wanted.clamp(LEVEL_MIN, self.level_max)) / GROWTH * GROWTH;
-        if level > self.partitions[partition].level.load(Relaxed) {
-            self.partitions[partition].grow_to(level);
+        if 1 << level > self.partitions[partition].len() {
+            self.partitions[partition].grow_to(level, copy_entries);
         }
     }
 
     #[inline(always)]
     fn bucket(&self, hash: u64) -> Option<&Bucket> {
         let partition = ((hash >> 32) * self.partitions.len() as u64) >> 32;
-        let buckets = self.partitions.get(partition as usize)?.buckets()?;
-        buckets.get(hash as usize & buckets.len().wrapping_sub(1))
+        Some(self.partitions.get(partition as usize)?.slot(hash))
     }
 
     pub fn advance_clock(&self, now_ns: u64) {
@@ -253,8 +231,7 @@ mod tests {
             }
         }
         assert_eq!(table.get(hash(0)).map(Access::count), Some(2001));
-        let tables = table.partitions[0].tables.iter().filter_map(OnceLock::get);
-        assert!(tables.map(|buckets| size_of_val(&**buckets)).sum::<usize>() <= (4 << 20) / 3);
+        assert!(table.partitions[0].allocated_bytes() <= (4 << 20) / 3);
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub(crate) mod budget;
 pub(crate) mod caches;
 pub(crate) mod candidates;
 pub(crate) mod evictor;
+mod growing;
 mod ledger;
 mod measure;
 pub(crate) mod meter;
