@@ -4,8 +4,7 @@
 //! Guards: only the owner can read the file, and it is replaced atomically. A node's key never
 //! changes.
 
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,6 +16,7 @@ use corering_exec::exit::Failure;
 use serde_json::{Value, json};
 
 use super::catalog::Snapshot;
+use super::directory_lock::{DirectoryLock, create_node_file};
 use super::node_info::NodeInfo;
 use super::removals::Removals;
 use super::tls::NodeTls;
@@ -83,11 +83,17 @@ impl NodeIdentity {
                     is_removed: false,
                     catalog: Arc::default(),
                 };
-                identity.save(dir)?;
+                create_node_file(dir, identity.encode().as_bytes())?;
                 Ok(identity)
             }
             Err(error) => Err(failed(error)),
         }
+    }
+
+    /// Like [`NodeIdentity::load_or_create`], for the one process that may change the directory.
+    pub(super) fn lock_and_load(dir: &Path) -> Result<(DirectoryLock, NodeIdentity), Failure> {
+        NodeIdentity::load_or_create(dir)?;
+        Ok((DirectoryLock::acquire(dir)?, NodeIdentity::load_or_create(dir)?))
     }
 
     /// The TLS configuration for connections between nodes.
@@ -115,10 +121,13 @@ impl NodeIdentity {
         })
     }
 
-    pub fn save(&self, dir: &Path) -> Result<(), Failure> {
-        let (path, temporary) = (dir.join(NODE_FILE), dir.join(format!("{NODE_FILE}.new")));
+    pub(super) fn save(&self, lock: &mut DirectoryLock) -> Result<(), Failure> {
+        lock.replace_node_file(self.encode().as_bytes())
+    }
+
+    fn encode(&self) -> String {
         let peers: Vec<Value> = self.peers.iter().map(NodeInfo::to_json).collect();
-        let text = json!({
+        json!({
             "key": hex(&self.key),
             "secret": hex(&self.secret),
             "peers": peers,
@@ -127,17 +136,7 @@ impl NodeIdentity {
             "is_removed": self.is_removed,
             "catalog": self.catalog.to_json(&Snapshot::default()),
         })
-        .to_string();
-        let write = || {
-            std::fs::create_dir_all(dir)?;
-            let mut options = std::fs::OpenOptions::new();
-            let mut file = options.create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            std::fs::rename(&temporary, &path)?;
-            std::fs::File::open(dir)?.sync_all()
-        };
-        write().map_err(|error| Failure::new(exit::DISK, format!("{}: {error}", path.display())))
+        .to_string()
     }
 }
 

@@ -28,10 +28,11 @@ use serde_json::{Value, json};
 
 use super::access::Protection;
 use super::chunks::FramedChunks;
+use super::directory_lock::DirectoryLock;
 use super::identity::{NodeIdentity, Secret, random_bytes, unhex};
 use super::invitation::{Invitation, invite, is_address, ticket};
 use super::listener::set_timeouts;
-use super::node::{Node, lock_directory};
+use super::node::Node;
 use super::node_info::{NodeInfo, VERSION, format_address};
 use super::peers::CONNECT_TIMEOUT;
 use super::removals::Removals;
@@ -221,7 +222,7 @@ pub fn join(
     transfer: &Arc<SnapshotTransfer>,
     should_stop: impl Fn() -> bool,
 ) -> Result<bool, Failure> {
-    let mut identity = NodeIdentity::load_or_create(dir)?;
+    let (mut lock, mut identity) = NodeIdentity::lock_and_load(dir)?;
     let tls = identity.tls()?;
     let mut targets: Vec<JoinTarget> = Vec::new();
     for NodeInfo { cluster_address, key, .. } in &identity.peers {
@@ -259,7 +260,7 @@ pub fn join(
                         apply_join_reply(&mut identity, &reply, addresses, &tls, &stream).ok_or_else(|| {
                             Failure::new(exit::DISK, "cannot parse the leader's reply to the join request")
                         })?;
-                    identity.save(dir)?;
+                    identity.save(&mut lock)?;
                     let started_at = Instant::now();
                     let received = mark_restoring(dir).and_then(|()| {
                         install_snapshot(
@@ -279,7 +280,7 @@ pub fn join(
                         Ok(()) => {
                             tracing::info!("joined the cluster of the node at {}", target.address);
                             identity.needs_rebuild = false;
-                            return identity.save(dir).map(|()| true);
+                            return identity.save(&mut lock).map(|()| true);
                         }
                         Err(error) => error.to_string(),
                     }
@@ -418,7 +419,7 @@ pub fn convert_to_standalone(dir: &Path) -> Result<(), Failure> {
     if !dir.join(NODE_FILE).exists() {
         return Err(Failure::usage(format!("{} is not the directory of a cluster node", dir.display())));
     }
-    let _lock = lock_directory(dir)?;
+    let _lock = DirectoryLock::acquire(dir)?;
     let options = Options { create_if_missing: false, ..Options::default() };
     run_on_thread(dir, "corering-alone", move |host, executor| {
         Box::pin(async move { make_standalone(&host, options, executor).await })

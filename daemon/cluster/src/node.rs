@@ -7,16 +7,13 @@
 //! the engine [closed](Node::notify_engine_closed).
 
 use std::collections::HashSet;
-use std::fs::File;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
-use corering_engine::layout::NODE_FILE;
 use corering_engine::pending::pending;
 use corering_engine::raft::format::peer::may_overtake;
 use corering_engine::raft::protocol::UPGRADE_IN_PROGRESS;
@@ -112,8 +109,6 @@ pub struct Node {
     /// The last node id that was assigned.
     last_node_id: Mutex<NodeId>,
     ended: Mutex<mpsc::Receiver<()>>,
-    /// Keeps a second process out even while the engine is closed.
-    _lock: File,
 }
 
 #[derive(Default)]
@@ -137,19 +132,6 @@ struct NodeRunner {
     signals: Arc<NodeSignals>,
 }
 
-/// Locks a node's directory against other processes.
-pub fn lock_directory(dir: &Path) -> Result<File, Failure> {
-    let failed = |error: io::Error| Failure::new(exit::DISK, format!("{}: {error}", dir.display()));
-    let opened = File::open(dir.join(NODE_FILE)).map_err(failed)?;
-    match opened.try_lock() {
-        Ok(()) => Ok(opened),
-        Err(std::fs::TryLockError::WouldBlock) => {
-            Err(Failure::new(exit::IN_USE, format!("{} is in use by a running node", dir.display())))
-        }
-        Err(std::fs::TryLockError::Error(error)) => Err(failed(error)),
-    }
-}
-
 impl Node {
     /// Starts the node in the configured directory. It reports its state changes as events to
     /// `control`.
@@ -157,10 +139,9 @@ impl Node {
         let NodeConfig { dir, options, failover, leases, voter_count, shared_secret, allows_chaos, access, control } =
             config;
         let own_control = control.clone();
-        let identity = NodeIdentity::load_or_create(&dir)?;
-        let lock = lock_directory(&dir)?;
+        let (lock, identity) = NodeIdentity::lock_and_load(&dir)?;
         let saved_catalog = Arc::clone(&identity.catalog);
-        let peer_directory = Arc::new(PeerDirectory::new(&dir, identity, access)?);
+        let peer_directory = Arc::new(PeerDirectory::new(lock, identity, access)?);
         let (catalog, catalog_workers) = Catalog::new(Arc::clone(&peer_directory), saved_catalog);
         let links = Arc::new(PeerLinks::new(Arc::clone(&peer_directory) as Arc<dyn Dial>, may_overtake));
         let machine = Arc::new(Machine::new(&dir, false)?);
@@ -229,7 +210,6 @@ impl Node {
             release: Mutex::default(),
             last_node_id: Mutex::new(NodeId(0)),
             ended: Mutex::new(ended),
-            _lock: lock,
         });
         catalog_workers.start(&node)?;
         Ok(node)

@@ -9,8 +9,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, Write};
-use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -23,11 +22,13 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::access::{LiveAccess, Protection};
+use super::directory_lock::DirectoryLock;
 use super::identity::{NodeIdentity, Secret};
 use super::listener::set_timeouts;
 use super::node_info::NodeInfo;
 use super::protocol;
 use super::removals::{Removals, has_valid_proof};
+use super::resolver::Resolver;
 use super::tls::{Fingerprint, NodeTls, OutgoingStream};
 
 /// Timeout for each step of opening a Raft frame stream.
@@ -63,9 +64,9 @@ pub struct PeerDirectory {
     pub(super) group: OnceLock<Arc<GroupNode>>,
     /// The secret with which the cluster was created.
     pub first_secret: Secret,
-    dir: PathBuf,
     identity: Mutex<NodeIdentity>,
-    save_lock: Mutex<()>,
+    directory: Mutex<DirectoryLock>,
+    resolver: Resolver,
     /// This node's description, if it differs from the member list's.
     own_info: Mutex<Option<NodeInfo>>,
     peers: Mutex<HashMap<Fingerprint, PeerState>>,
@@ -74,15 +75,19 @@ pub struct PeerDirectory {
 }
 
 impl PeerDirectory {
-    pub fn new(dir: &Path, identity: NodeIdentity, access: Arc<LiveAccess>) -> Result<PeerDirectory, Failure> {
+    pub(super) fn new(
+        directory: DirectoryLock,
+        identity: NodeIdentity,
+        access: Arc<LiveAccess>,
+    ) -> Result<PeerDirectory, Failure> {
         Ok(PeerDirectory {
             tls: identity.tls()?,
             access,
             group: OnceLock::new(),
             first_secret: identity.secret,
-            dir: dir.to_owned(),
             identity: Mutex::new(identity),
-            save_lock: Mutex::default(),
+            directory: Mutex::new(directory),
+            resolver: Resolver::default(),
             own_info: Mutex::default(),
             peers: Mutex::default(),
             aliases: Mutex::default(),
@@ -222,11 +227,11 @@ impl PeerDirectory {
     /// Updates the identity, and rewrites the file `node` if it changed.
     pub fn update_identity(&self, update: impl FnOnce(&mut NodeIdentity)) -> Result<(), Failure> {
         // Dialling reads the identity, and must not wait for the disk.
-        let _one_writer = self.save_lock.lock();
+        let mut directory = self.directory.lock();
         let mut next = self.identity.lock().clone();
         update(&mut next);
         if next != *self.identity.lock() {
-            next.save(&self.dir)?;
+            next.save(&mut directory)?;
             *self.identity.lock() = next;
         }
         Ok(())
@@ -234,9 +239,12 @@ impl PeerDirectory {
 
     /// Connects to the cluster port of the node with this key.
     pub(super) fn connect(&self, address: &str, key: &Fingerprint, timeout: Duration) -> io::Result<OutgoingStream> {
-        let stream = connect(address, timeout)?;
-        set_timeouts(&stream, Some(timeout))?;
-        self.tls.connect(stream, key)
+        let connect_to = |resolved: SocketAddr| {
+            let stream = connect(&resolved.to_string(), timeout)?;
+            set_timeouts(&stream, Some(timeout))?;
+            self.tls.connect(stream, key)
+        };
+        self.resolver.connect(address, || address.to_socket_addrs(), connect_to)
     }
 
     /// Sends a request to another node on a new connection and returns the reply.
