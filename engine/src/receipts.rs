@@ -187,7 +187,9 @@ impl Client {
     }
 }
 
-fn read_runs(value: &[u8], batch: BatchId, version: CommitTs, outcomes: &mut [Outcome]) -> Option<()> {
+/// Decodes the value of a receipt. Returns `None` if it is malformed.
+#[doc(hidden)]
+pub fn read_runs(value: &[u8], batch: BatchId, version: CommitTs, outcomes: &mut [Outcome]) -> Option<()> {
     let (number, mut runs) = value.split_first_chunk()?;
     if u64::from_le_bytes(*number) != batch.number && !planted(Canary::AcceptEarlierReceipt) {
         return Some(());

@@ -116,6 +116,7 @@ for_each_target!(
     entry_log,
     ephemeral,
     footer,
+    forwarding,
     frame,
     glob,
     health,
@@ -135,6 +136,7 @@ for_each_target!(
     range_tombstone,
     rdb,
     read_index,
+    receipts,
     record,
     reply,
     request,
@@ -161,9 +163,20 @@ const COVERED_BY: [(&str, &str); 3] = [("change", "record"), ("le", "record"), (
 /// Format files that decode nothing.
 const WITHOUT_DECODER: [&str; 7] =
     ["commit_outcome", "damage", "lib", "mirror_file", "mod", "pending_load", "placement"];
-/// The other decoders: those of the log buffer and of client input.
-const OTHER_DECODERS: [&str; 9] =
-    ["der", "glob", "log_buffer", "long_double", "number", "rdb", "reply", "request", "tuple"];
+/// The other decoders: those of the log buffer, of forwarding and of client input.
+const OTHER_DECODERS: [&str; 11] = [
+    "der",
+    "forwarding",
+    "glob",
+    "log_buffer",
+    "long_double",
+    "number",
+    "rdb",
+    "receipts",
+    "reply",
+    "request",
+    "tuple",
+];
 
 #[test]
 fn every_decoder_has_a_target() {

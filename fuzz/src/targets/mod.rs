@@ -14,6 +14,7 @@ mod entry;
 mod entry_log;
 mod ephemeral;
 mod footer;
+mod forwarding;
 mod frame;
 mod glob;
 mod health;
@@ -33,6 +34,7 @@ mod proposal;
 mod range_tombstone;
 mod rdb;
 mod read_index;
+mod receipts;
 mod record;
 mod reply;
 mod request;
@@ -68,6 +70,7 @@ pub const TARGETS: &[Target] = targets![
     entry_log,
     ephemeral,
     footer,
+    forwarding,
     frame,
     glob,
     health,
@@ -87,6 +90,7 @@ pub const TARGETS: &[Target] = targets![
     range_tombstone,
     rdb,
     read_index,
+    receipts,
     record,
     reply,
     request,
