@@ -69,14 +69,14 @@ soak_seeds() {
     export NEXTEST_PROFILE=soak
     WALKS=20000 bash scripts/cargo.sh test corering-raft --lib random_walk
     CORERING_TEST_FAILOVERS=1000 bash scripts/cargo.sh test corering --test all --test anchor -- cluster_exactly_once
-    CORERING_TEST_ROLE=follower bash scripts/cargo.sh test corering --test all --test anchor -- acl:: blocking:: client_pause:: clients:: \
-        locks:: permissions:: pipelines:: pubsub:: scripts:: services::atomicity services::commands tracking:: transactions:: tx:: watch::
+    CORERING_TEST_ROLE=follower bash scripts/cargo.sh test corering --test all --test anchor
     bash scripts/cargo.sh test corering-peers --test smoke -- --ignored
     while :; do
         first=$((RANDOM * 32768 + RANDOM))
         say "seeds from $first"
         make sim SEEDS="$first..$((first + 5000))"
         SIM_SEEDS="$first..$((first + 50))" bash scripts/cargo.sh test corering-engine --test sim --test anchor
+        PROPTEST_RNG_SEED=$first bash scripts/cargo.sh test all --lib
         make fuzz SECONDS=10
         CORERING_TEST_TAKE_OVERS=100 CORERING_TEST_CRASH_ROUNDS=30 CORERING_TEST_HISTORY_ROUNDS=30 CORERING_TEST_MESSAGES=1000000 \
             bash scripts/cargo.sh test "corering corering-engine" --test all --test real --test anchor -- cluster crash:: history:: disk kills::
