@@ -47,6 +47,7 @@ use super::subscriptions::Subscriptions;
 use super::thread::ServerThread;
 use super::transactions::{OpenTransactions, Transactions};
 use super::watches::Watches;
+use crate::connection::forwarding::unsynced::UnsyncedWrites;
 use crate::connection::handle::Connection;
 use crate::connection::stats::command_times::slow_threshold_ns;
 
@@ -73,6 +74,7 @@ pub struct MigratedSession {
     bound: Vec<(SessionId, Option<SessionKey>, Duration)>,
     caching: Option<Caching>,
     read_level: ReadLevel,
+    pub unsynced: UnsyncedWrites,
 }
 
 pub struct Session {
@@ -156,7 +158,7 @@ impl Session {
 
     /// Resumes a connection that migrated from another thread.
     pub fn resume(&mut self, migrated: MigratedSession) {
-        let MigratedSession { keyspace, protocol, login, reply_mode, lock_session, bound, caching, read_level } =
+        let MigratedSession { keyspace, protocol, login, reply_mode, lock_session, bound, caching, read_level, .. } =
             migrated;
         self.read_level = read_level;
         self.set_caching(caching);
@@ -193,6 +195,7 @@ impl Session {
         MigratedSession {
             caching: self.caching.take(),
             read_level: self.read_level,
+            unsynced: UnsyncedWrites::default(),
             keyspace: self.executor.ctx.keyspace,
             protocol: self.executor.ctx.protocol,
             login: self.login.clone(),

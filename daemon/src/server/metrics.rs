@@ -84,6 +84,8 @@ impl ScrapeConnections {
 struct MetricSources {
     /// Cannot be upgraded while a cluster node is not the leader.
     server: Weak<Shared>,
+    /// The state of a cluster node that outlives its engines.
+    clients: Weak<Shared>,
     /// The cluster node and its directory.
     node: Option<(Weak<Node>, PathBuf)>,
     /// The snapshot that this node is receiving.
@@ -97,6 +99,10 @@ pub struct MetricsHandle(Arc<Mutex<MetricSources>>);
 impl MetricsHandle {
     pub fn set_server(&self, shared: &Arc<Shared>) {
         self.0.lock().server = Arc::downgrade(shared);
+    }
+
+    pub fn set_clients(&self, shared: &Arc<Shared>) {
+        self.0.lock().clients = Arc::downgrade(shared);
     }
 
     pub fn set_transfer(&self, transfer: &Arc<SnapshotTransfer>) {
@@ -182,9 +188,11 @@ fn render(sources: &MetricSources) -> Option<String> {
     // A connection may still hold the state of a term that has ended.
     let server = sources.server.upgrade().filter(|shared| shared.cluster.is_none() || !shared.services.is_stopping());
     let is_serving = server.is_some();
-    if let Some(shared) = server {
+    if let Some(shared) = server.clone().or_else(|| sources.clients.upgrade()) {
         write_server(&shared, &mut text);
         write_commands(&shared, &mut text);
+    }
+    if let Some(shared) = server {
         services::write(&shared.engine.client(), &mut text);
         write_process(&shared.services.settings().dir, &mut text);
         write_engine(&shared, &mut text);

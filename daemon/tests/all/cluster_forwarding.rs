@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use corering_resp::Value;
 
 use crate::common::client::encode;
-use crate::common::cluster::Cluster;
-use crate::common::{Client, until};
+use crate::common::cluster::{Cluster, NODES};
+use crate::common::{Client, Server, until};
 
 fn connect(cluster: &Cluster, node: usize, setup: &[&str]) -> Client {
     let mut client = Client::connect(cluster.port(node));
@@ -15,6 +15,11 @@ fn connect(cluster: &Cluster, node: usize, setup: &[&str]) -> Client {
         assert!(!matches!(reply, Value::Error(_)), "{line}: {reply:?}");
     }
     client
+}
+
+fn leader_and_follower(cluster: &Cluster) -> (usize, usize) {
+    let leader = cluster.leader();
+    (leader, (leader + 1) % NODES)
 }
 
 fn next(client: &mut Client) -> String {
@@ -75,6 +80,7 @@ fn a_connection_keeps_its_state_while_its_node_changes_roles() {
 #[test]
 fn without_a_leader_an_error_says_whether_the_command_may_have_happened() {
     let cluster = Cluster::new(&[]);
+    cluster.move_leader_to(0);
     let (mut sent, mut unsent) = (connect(&cluster, 2, &["SET n 0"]), connect(&cluster, 2, &[]));
     let others = |signal| cluster.nodes[..2].iter().flatten().for_each(|node| node.signal(signal));
     others("STOP");
@@ -132,9 +138,60 @@ fn a_node_lists_its_own_clients() {
 #[test]
 fn wait_counts_no_replica_for_writes_that_a_failover_may_have_lost() {
     let mut cluster = Cluster::new(&["--durability", "none"]);
-    let mut client = connect(&cluster, 1, &["SET k first"]);
-    cluster.nodes[0].take().unwrap().kill();
+    let (leader, follower) = leader_and_follower(&cluster);
+    let mut client = connect(&cluster, follower, &["SET k first"]);
+    // After RESET, as after a move to another thread, it has no session at the leader.
+    let mut unlinked = connect(&cluster, follower, &["SET k first", "RESET"]);
+    cluster.nodes[leader].take().unwrap().kill();
     assert_eq!(client.integer("WAIT 1 0"), 0);
+    assert_eq!(unlinked.integer("WAIT 1 0"), 0);
     client.ok("SET k second");
     assert_eq!(client.integer("WAIT 1 0"), 1);
+}
+
+#[test]
+fn a_large_reply_that_a_failover_loses_is_reported_and_not_repeated() {
+    let mut cluster = Cluster::new(&[]);
+    let (leader, follower) = leader_and_follower(&cluster);
+    let (mut local, mut remote) = (connect(&cluster, leader, &[]), connect(&cluster, follower, &[]));
+    // More than the socket of a stopped node takes.
+    local.call(&["RPUSH", "staged", &"x".repeat(3 << 20), "second"]);
+    remote.send(&["BLPOP", "jobs", "0"]).unwrap();
+    until("the client is blocked", || local.text("INFO clients").contains("blocked_clients:1"));
+    cluster.nodes[follower].as_ref().unwrap().signal("STOP");
+    local.ok("RENAME staged jobs");
+    until("the element is popped", || local.integer("LLEN jobs") == 1);
+    cluster.nodes[leader].take().unwrap().kill();
+    cluster.nodes[follower].as_ref().unwrap().signal("CONT");
+    assert!(next(&mut remote).starts_with("-REPLYLOST"));
+    assert_eq!(remote.text("LPOP jobs"), "second");
+}
+
+/// Law 28.
+#[test]
+fn a_node_that_has_missed_a_new_password_gets_no_command_run_with_the_old_one() {
+    let cluster = Cluster::new(&["--user", "app on >old ~* +@all"]);
+    let (leader, follower) = leader_and_follower(&cluster);
+    let (mut admin, mut client) = (connect(&cluster, leader, &[]), connect(&cluster, follower, &["PING"]));
+    let follower = cluster.nodes[follower].as_ref().unwrap();
+    follower.signal("STOP");
+    admin.ok("ACL SETUSER app resetpass >new");
+    admin.ok("ACL SETUSER default -set");
+    client.send_raw(b"AUTH app old\r\nSET k v\r\n").unwrap();
+    follower.signal("CONT");
+    let reply = client.reply().and_then(|_| client.reply());
+    assert!(matches!(reply, Err(_) | Ok(Value::Error(_))), "{reply:?}");
+    assert_eq!(admin.integer("EXISTS k"), 0);
+}
+
+#[test]
+fn no_second_process_enters_the_directory_of_a_node_that_has_saved_a_change() {
+    let cluster = Cluster::new(&[]);
+    connect(&cluster, 0, &["ACL SETUSER app on"]);
+    let spare_port = cluster.ports[NODES].1.to_string();
+    for dir in (0..NODES).map(|node| cluster.dir(node)) {
+        let (status, log) = Server::try_start_in(&dir, &["--cluster-port", &spare_port]).err().expect("no start");
+        assert_eq!(status.code(), Some(5), "{log}");
+        assert_contains(log, "is in use by a running node");
+    }
 }

@@ -251,7 +251,9 @@ fn command_scripts_match_redis() {
                 }
                 let line = parse(i + 1, text);
                 let replies = pair.both(&line.args);
-                if is_compared {
+                // The reference server has no replica.
+                let shows_replicas = matches!(&line.args[0][..], b"WAIT" | b"ROLE") && !replies.0.starts_with(b"-");
+                if is_compared && !(shows_replicas && server.is_follower()) {
                     mismatches.check(&location, &line.compare, &line.args, &replies);
                 }
             }

@@ -51,7 +51,7 @@ fn a_directory_that_was_renamed_or_lost_its_lock_file_has_one_server() {
 
 #[test]
 fn the_process_that_locks_the_directory_is_named() {
-    let server = Server::start(&["--shards", "1"]);
+    let server = Server::standalone(&["--shards", "1"]);
     let dir = server.dir().to_string_lossy().into_owned();
     let (_, log) = Server::try_start_in(server.dir(), &[]).err().expect("a second server");
     assert!(log.contains(&format!("is open in process {}", server.pid())), "{log}");
@@ -65,7 +65,7 @@ fn the_process_that_locks_the_directory_is_named() {
 
 #[test]
 fn writes_to_a_removed_directory_are_not_acknowledged() {
-    let server = Server::start(&["--shards", "1"]);
+    let server = Server::standalone(&["--shards", "1"]);
     let mut client = server.client();
     client.ok("SET before 1");
     std::fs::remove_dir_all(server.dir()).unwrap();

@@ -45,6 +45,8 @@ fn a_full_server_replies_like_redis() {
         MULTI; GET a; DEL a; EXEC
         CONFIG SET maxmemory-policy volatile-lru; SET b 1; LLEN list
         CONFIG SET maxmemory 0 maxmemory-policy allkeys-lfu; SET new 1; OBJECT FREQ missing";
+    // A follower queues the command, and its EXEC is refused, as in the first transaction.
+    let lines = if server.is_follower() { &lines.replace("MULTI; SET a 4; EXEC;", "") } else { lines };
     let mut clients = [[redis.client(), server.client()], [redis.client(), server.client()]];
     for line in lines.split([';', '\n']).map(str::trim) {
         let words = line.trim_start_matches('!').split(' ');
@@ -108,7 +110,7 @@ fn maxmemory_bounds_the_databases_without_their_own_limit() {
     }
     until("the size is at the limit", || (950_000..=1_000_000).contains(&info(&mut client, "maxmemory_used")));
     assert!(client.integer("DBSIZE") < 50 && info(&mut client, "evicted_keys") > 1000);
-    client.ok("CONFIG RESETSTAT");
+    server.leader().client().ok("CONFIG RESETSTAT");
     client.ok("SELECT 2");
     assert_eq!((client.integer("DBSIZE"), info(&mut client, "evicted_keys")), (1, 0));
 }

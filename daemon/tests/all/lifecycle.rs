@@ -43,7 +43,7 @@ fn data_survives_a_clean_restart() {
 #[test]
 fn writes_acknowledged_during_shutdown_are_durable() {
     for signal in ["TERM", "INT"] {
-        let mut server = Server::start(&["--durability", "sync"]);
+        let mut server = Server::standalone(&["--durability", "sync"]);
         let mut client = server.client();
         let idle = server.client();
         let mut bytes = Vec::new();
@@ -141,7 +141,7 @@ fn the_shutdown_command_stops_the_server() {
 
 #[test]
 fn a_second_server_reports_that_the_directory_or_port_is_in_use() {
-    let mut first = Server::start(&[]);
+    let mut first = Server::standalone(&[]);
     let dir = first.dir().to_path_buf();
     let second = Server::try_start_in(&dir, &[]).err();
     let Some((status, log)) = second else { panic!("two servers in one directory") };
@@ -351,7 +351,7 @@ fn a_second_signal_exits_immediately() {
 
 #[test]
 fn check_and_stat_report_on_a_closed_database() {
-    let mut server = Server::start(&["--shards", "2"]);
+    let mut server = Server::standalone(&["--shards", "2"]);
     let mut client = server.client();
     for i in 0..300 {
         client.ok(&format!("SET key:{i} {}", "v".repeat(200)));
@@ -487,7 +487,7 @@ fn http(port: u16, request: &str) -> (String, String) {
 
 #[test]
 fn the_metrics_endpoint_serves_prometheus() {
-    let server = Server::start(&["--metrics", "127.0.0.1:0", "--shards", "2"]);
+    let server = Server::standalone(&["--metrics", "127.0.0.1:0", "--shards", "2"]);
     let log = server.log_text();
     let port = log.split("metrics at http://127.0.0.1:").nth(1).and_then(|rest| rest.split('/').next()).unwrap();
     let port = port.parse().unwrap();

@@ -37,7 +37,11 @@ fn peak_growth_mib(server: &Server, work: impl FnOnce()) -> usize {
 }
 
 fn start(memory: &str, more: &[&str]) -> Server {
-    Server::start(&[&["--durability", "none", "--shards", "1", "--memory", memory], more].concat())
+    Server::start(&flags(memory, more))
+}
+
+fn flags<'a>(memory: &'a str, more: &[&'a str]) -> Vec<&'a str> {
+    [&["--durability", "none", "--shards", "1", "--memory", memory], more].concat()
 }
 
 /// Runs `count` commands in pipelines and returns [`peak_growth_mib`].
@@ -58,7 +62,7 @@ const COMMANDS: u64 = 20_000;
 
 #[test]
 fn renewing_a_field_takes_no_memory() {
-    let (server, key) = (start("16mb", &[]), "k".repeat(2000));
+    let (server, key) = (Server::standalone(&flags("16mb", &[])), "k".repeat(2000));
     server.client().call(&["HSET", &key, "a", "1"]);
     let grown = growth_by(&server, COMMANDS, |nth| format!("HPEXPIREAT {key} {} FIELDS 1 a", IN_FUTURE_MS + nth));
     assert!(grown < 24, "{grown} MiB");
@@ -69,10 +73,7 @@ fn the_expiry_tables_stay_within_the_memory_limit() {
     let padding = "k".repeat(2000);
     // With such keys, the freed memory that the allocator keeps for a while varies by more than an
     // unbounded table would take.
-    let start = |more: &[&str]| {
-        let flags = [&["--durability", "none", "--shards", "1", "--memory", "16mb"], more].concat();
-        Server::start_with_env(&[("MIMALLOC_PURGE_DELAY", "0")], &flags)
-    };
+    let start = |more: &[&str]| Server::start_with_env(&[("MIMALLOC_PURGE_DELAY", "0")], &flags("16mb", more));
     let (fields, keys) = (start(&[]), start(&["--notify-keyspace-events", "Ex"]));
     let grown = growth_by(&fields, COMMANDS, |nth| format!("HSETEX {nth}{padding} PXAT {IN_FUTURE_MS} FIELDS 1 a 1"));
     assert!(grown < 40, "{grown} MiB for fields");
@@ -117,7 +118,7 @@ fn a_request_is_limited_by_memory_and_needs_less_than_four_times_its_size() {
 
 #[test]
 fn an_mset_above_the_limit_is_refused_without_being_copied() {
-    let server = start("256mb", &["--client-query-buffer-limit", "1gb"]);
+    let server = Server::standalone(&flags("256mb", &["--client-query-buffer-limit", "1gb"]));
     let (mut client, value) = (server.client(), "v".repeat(MIB));
     let keys: Vec<String> = (0..130).map(|nth| nth.to_string()).collect();
     let words: Vec<&str> = std::iter::once("MSET").chain(keys.iter().flat_map(|key| [key.as_str(), &value])).collect();

@@ -39,7 +39,7 @@ fn add_families(scrape: &str, families: &mut Families) {
 fn add_standalone_families(families: &mut Families) {
     let home = tempfile::tempdir().unwrap();
     let [backup, archive] = ["backup", "archive"].map(|name| home.path().join(name).display().to_string());
-    let server = Server::start(&["--metrics", "127.0.0.1:0", "--save-to", &backup, "--keep-log", &archive]);
+    let server = Server::standalone(&["--metrics", "127.0.0.1:0", "--save-to", &backup, "--keep-log", &archive]);
     // Some families have no sample before their first event.
     for command in
         ["SAVE", "NOSUCHCOMMAND", "MQ.SEND jobs x", "SAGA.START order x STEP a", "CACHE.LIMIT 0 1gb allkeys-lru"]

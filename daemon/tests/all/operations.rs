@@ -82,7 +82,7 @@ fn sighup_changes_nothing() {
 /// The exit code matters: systemd restarts a server that exited for another reason.
 #[test]
 fn a_database_without_its_manifest_is_damaged() {
-    let mut server = Server::start(&["--shards", "1"]);
+    let mut server = Server::standalone(&["--shards", "1"]);
     assert!(server.stop().success());
     std::fs::remove_file(server.dir().join("shard-0000/manifest")).unwrap();
     let (status, log) = Server::try_start_in(server.dir(), &[]).err().expect("no start");
@@ -129,7 +129,7 @@ fn partial_metrics_requests_do_not_block_a_scrape() {
 
 #[test]
 fn command_latencies_and_refused_clients_are_reported() {
-    let server = Server::start(&[
+    let server = Server::standalone(&[
         "--shards",
         "1",
         "--metrics",
@@ -226,7 +226,8 @@ fn the_additions_of_redis_7_2_are_supported() {
     assert_eq!(client.cmd("ZREVRANK z b withscore").as_array().unwrap()[0], Value::Integer(0));
     assert!(client.cmd("ZRANK z c WITHSCORE") == Value::Null && client.cmd("ZRANK nothing c WITHSCORE") == Value::Null);
     assert!(client.cmd("ZRANK z b ODD").is_error() && client.cmd("ZRANK z b WITHSCORE x").is_error());
-    assert_eq!(client.cmd("WAITAOF 1 0 0"), Value::Array(vec![Value::Integer(1), Value::Integer(0)]));
+    let replicas = i64::from(server.is_follower());
+    assert_eq!(client.cmd(&format!("WAITAOF 1 {replicas} 0")), Value::Array([1, replicas].map(Value::Integer).into()));
     assert!(client.cmd("WAITAOF 2 0 0").is_error() && client.cmd("WAITAOF 1 0 -1").is_error());
     client.cmd("XADD s 1-1 f v");
     client.cmd("XGROUP CREATE s g 0");
@@ -305,6 +306,7 @@ fn every_node_of_a_cluster_has_metrics_and_the_leader_reports_a_lost_node() {
             && (0..3).filter(|at| has_metric(*at, "cluster_leads 1")).count() == 1
             && has_metric(cluster.leader(), "cluster_spare_voters 1")
     });
+    assert!((0..3).all(|at| has_metric(at, "connected_clients ")));
     let page = include_str!("../../../docs/cluster.md");
     for name in page.split(|c: char| c != '_' && !c.is_alphanumeric()).filter_map(|word| word.strip_prefix("corering_"))
     {

@@ -137,7 +137,7 @@ fn requirepass_overrides_a_default_user_without_a_password() {
     let path = file.path().to_str().unwrap();
     std::fs::write(path, "user default on nopass ~* &* +@all\n").unwrap();
     for users in [["--aclfile", path], ["--user", "default on nopass ~* +@all"]] {
-        let server = Server::start(&[&["--shards", "1", "--requirepass", "secret"], &users[..]].concat());
+        let server = Server::standalone(&[&["--shards", "1", "--requirepass", "secret"], &users[..]].concat());
         let mut client = server.client();
         assert!(client.text("GET a").starts_with("NOAUTH"));
         client.ok("AUTH secret");
@@ -146,7 +146,7 @@ fn requirepass_overrides_a_default_user_without_a_password() {
         assert!(!server.log_text().contains("is ignored"));
     }
     std::fs::write(path, "user default on >older ~* +@all\n").unwrap();
-    let server = Server::start(&["--shards", "1", "--requirepass", "secret", "--aclfile", path]);
+    let server = Server::standalone(&["--shards", "1", "--requirepass", "secret", "--aclfile", path]);
     server.client().ok("AUTH older");
     assert!(server.log_text().contains(&format!("`requirepass` is ignored: {path}")), "{}", server.log_text());
 }
@@ -155,6 +155,7 @@ fn requirepass_overrides_a_default_user_without_a_password() {
 fn one_event_is_one_line_of_the_text_log() {
     let server = Server::start(&["--shards", "1"]);
     server.client().call(&["EVAL", "redis.log(redis.LOG_WARNING, ARGV[1])", "0", "x\nERROR the disk\rfailed"]);
+    let server = server.leader();
     until("it is logged", || server.log_text().contains("failed"));
     assert!(server.log_text().contains(r"x\nERROR the disk\rfailed"), "{}", server.log_text());
 }
@@ -178,7 +179,7 @@ fn a_number_that_changes_as_text_is_kept_with_a_warning() {
 
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "requirepass = 0x1F").unwrap();
-    let server = Server::start(&["--config", file.path().to_str().unwrap()]);
+    let server = Server::standalone(&["--config", file.path().to_str().unwrap()]);
     server.client().ok("AUTH 31");
     until("the warning is logged", || server.log_text().contains("put it in quotes"));
 }
@@ -247,7 +248,7 @@ fn a_secret_in_place_of_a_path_is_not_shown() {
 #[test]
 fn former_names_of_settings_and_values_still_work() {
     for flags in [["--replicas", "5", "--role", "learner"], ["--copies", "5", "--role", "reader"]] {
-        let server = Server::start(&flags);
+        let server = Server::standalone(&flags);
         for (name, value) in [("replicas", "5"), ("copies", "5"), ("role", "reader")] {
             assert_eq!(server.client().call_raw(&["CONFIG", "GET", name]), encode(&[name, value]), "{flags:?}");
         }

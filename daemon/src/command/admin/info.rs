@@ -52,7 +52,7 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
             if !text.is_empty() {
                 text.push_str("\r\n");
             }
-            let from_leader = section_in(&leader_info, section);
+            let from_leader = section_in(&leader_info, section).filter(|_| LEADER_SECTIONS.contains(section));
             let lines = match *section {
                 _ if from_leader.is_some() => from_leader.unwrap_or_default(),
                 "server" => server(session),
@@ -73,6 +73,7 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
                 "keyspace" => keyspace(session).await?,
                 _ => String::new(),
             };
+            let lines = if leader_info.is_empty() { lines } else { with_leader_fields(&lines, &leader_info) };
             let mut title = (*section).to_owned();
             if let Some(first) = title.get_mut(..1) {
                 first.make_ascii_uppercase();
@@ -87,10 +88,23 @@ pub fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'
 
 /// Sections about the database as a whole. A follower shows the leader's.
 const LEADER_SECTIONS: [&str; 5] = ["cache", "persistence", "locks", "transactions", "keyspace"];
+/// Such fields in other sections.
+const LEADER_FIELDS: [(&str, &str); 3] =
+    [("memory", "maxmemory_used:"), ("stats", "expired_keys:"), ("stats", "evicted_keys:")];
+
+fn with_leader_fields(lines: &str, leader_info: &str) -> String {
+    let from_leader = |line: &str| {
+        let (_, field) = LEADER_FIELDS.iter().find(|(_, field)| line.starts_with(field))?;
+        leader_info.lines().find(|line| line.starts_with(field))
+    };
+    lines.lines().flat_map(|line| [from_leader(line).unwrap_or(line), "\r\n"]).collect()
+}
 
 /// Returns the INFO that asks for those requested sections which only the leader knows.
 pub fn request_for_leader(request: Request<'_>) -> Option<OwnedRequest> {
-    let sections = requested_sections(request).into_iter().filter(|section| LEADER_SECTIONS.contains(section));
+    let sections = requested_sections(request).into_iter().filter(|section| {
+        LEADER_SECTIONS.contains(section) || LEADER_FIELDS.iter().any(|(with_field, _)| with_field == section)
+    });
     let args: Vec<Vec<u8>> = ["info"].into_iter().chain(sections).map(Vec::from).collect();
     (args.len() > 1).then(|| OwnedRequest::from_args(&args))
 }

@@ -6,4 +6,5 @@ pub mod execution;
 pub mod frames;
 pub mod link;
 pub mod state;
+pub mod unsynced;
 pub mod wire;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corering_engine::Durability;
+use corering_engine::raft::Term;
 use corering_exec::errors::CommandError;
 use corering_lua::Sha;
 use corering_resp::Request;
@@ -23,6 +24,7 @@ use crate::connection::forwarding::batch::Batch;
 use crate::connection::forwarding::execution::{Channel, WINDOW_BYTES};
 use crate::connection::forwarding::frames::{Frame, Kind, Open, Output};
 use crate::connection::forwarding::state::LeaderState;
+use crate::connection::forwarding::unsynced::UnsyncedWrites;
 use crate::connection::forwarding::wire::Wire as _;
 use crate::connection::registry::ClientFlags;
 use crate::connection::{ReplyMode, Session};
@@ -56,17 +58,16 @@ pub struct Forwarder {
     pub may_have_new_context: bool,
     /// Invalidations that other clients redirect to this one may have been lost.
     missed_invalidations: bool,
-    /// The current leader has acknowledged writes below `sync`.
-    has_unsynced_writes: bool,
-    /// An earlier leader has, and no WAIT has reported that yet.
-    may_have_lost_writes: bool,
+    pub unsynced: UnsyncedWrites,
+    /// The term of the leader that got the last attempt.
+    term: Term,
     internal_reply: Vec<u8>,
     /// Since when the requests that were received together have been waiting for a leader.
     pub waiting_since: Option<Instant>,
 }
 
 impl Forwarder {
-    pub fn new(thread: Rc<NodeThread>) -> Forwarder {
+    pub fn new(thread: Rc<NodeThread>, unsynced: UnsyncedWrites) -> Forwarder {
         Forwarder {
             thread,
             batch: Batch::default(),
@@ -74,8 +75,8 @@ impl Forwarder {
             state: LeaderState::default(),
             may_have_new_context: false,
             missed_invalidations: false,
-            has_unsynced_writes: false,
-            may_have_lost_writes: false,
+            unsynced,
+            term: Term::default(),
             internal_reply: Vec::new(),
             waiting_since: None,
         }
@@ -83,11 +84,7 @@ impl Forwarder {
 
     /// Whether the connection has no state but its context.
     pub fn is_stateless(&self, session: &Session) -> bool {
-        !self.has_unsynced_writes
-            && !self.may_have_lost_writes
-            && self.state.is_empty()
-            && session.leader_state().is_empty()
-            && !self.expects_messages(session)
+        self.state.is_empty() && session.leader_state().is_empty() && !self.expects_messages(session)
     }
 
     /// Whether the leader tracks the keys that the connection reads.
@@ -107,8 +104,6 @@ impl Forwarder {
     /// Ends the session at the leader, after RESET.
     pub fn reset(&mut self, session: &Session) {
         (self.remote, self.state) = (None, LeaderState::default());
-        // Without a session, the connection would not notice a failover.
-        self.may_have_lost_writes |= session.shared().is_follower() && self.has_unsynced_writes;
         session.show_leader_state(&self.state);
     }
 
@@ -146,7 +141,7 @@ impl Forwarder {
     }
 
     fn on_leader_lost(&mut self, session: &Session) {
-        self.may_have_lost_writes |= std::mem::take(&mut self.has_unsynced_writes);
+        self.unsynced.on_leader_lost();
         self.missed_invalidations = session.info().has(ClientFlags::REDIRECT_TARGET);
         if self.missed_invalidations || self.state.receives_invalidations() {
             session.invalidate_cache();
@@ -255,8 +250,9 @@ impl Forwarder {
     }
 
     fn note_progress(&mut self, session: &Session, answered: u16, blocked_at_ms: Option<u64>) {
-        self.has_unsynced_writes |=
-            answered > 0 && self.batch.writes_end > 0 && session.settings().durability != Durability::Sync;
+        if answered > 0 && self.batch.writes_end > 0 && session.settings().durability != Durability::Sync {
+            self.unsynced.record(self.term);
+        }
         self.batch.answered = self.batch.answered.saturating_add(answered);
         self.batch.since_ms = blocked_at_ms.unwrap_or(self.batch.since_ms);
         if answered > 0 || blocked_at_ms.is_some() {
@@ -273,14 +269,17 @@ impl Forwarder {
         (self.batch.id, self.batch.since_ms) = (self.thread.take_lane(), session.wall_ms());
         while !session.is_closing() && !session.info().is_killed() {
             self.catch_up(session).await;
-            self.batch.may_have_lost_writes = self.may_have_lost_writes;
+            self.term = self.thread.term.get();
+            self.batch.may_have_lost_writes = self.unsynced.may_be_lost(self.term);
             if session.shared().is_follower() {
                 self.run_remotely(session).await;
             } else {
                 self.run_here(session).await;
             }
             if self.batch.is_answered() {
-                self.may_have_lost_writes &= !(self.batch.may_have_lost_writes && self.is_one_of(&["wait", "waitaof"]));
+                if self.batch.may_have_lost_writes && self.is_one_of(&["wait", "waitaof"]) {
+                    self.unsynced.on_reported(self.term);
+                }
                 self.thread.return_lane(self.batch.id);
                 break;
             }
@@ -377,8 +376,10 @@ impl Forwarder {
         }
         session.send_messages().await;
         let limit = if self.is_one_of(&["cluster|status"]) { STATUS_WAIT_MAX } else { self.thread.leader_wait() };
+        let is_stopping = self.thread.follower.shared.services.is_stopping();
+        let limit = if is_stopping { limit.min(self.thread.node.failover) } else { limit };
         let left = limit.saturating_sub(self.waiting_since.get_or_insert_with(Instant::now).elapsed());
-        if left == Duration::ZERO || self.thread.follower.shared.services.is_stopping() {
+        if left == Duration::ZERO {
             return false;
         }
         if self.thread.leader().is_some() || self.thread.uplink().is_some() {

@@ -54,9 +54,10 @@ pub async fn serve(
 ) -> Option<(ShardId, MigratedSession)> {
     let mut session =
         Session::new(thread.leader().unwrap_or_else(|| Rc::clone(&thread.follower)), Rc::clone(&connection));
+    let unsynced = state.as_ref().map(|state| state.unsynced).unwrap_or_default();
     state.into_iter().for_each(|state| session.resume(state));
     let replica = ReplicaAccess::new(Arc::clone(&thread.node.reads));
-    let (forwarder, last) = (Forwarder::new(thread), LastCommand::default());
+    let (forwarder, last) = (Forwarder::new(thread, unsynced), LastCommand::default());
     let mut this = NodeConnection {
         session,
         forwarder,
@@ -73,7 +74,9 @@ pub async fn serve(
             && forwarder.is_stateless(session)
             && let Some(to) = connection::prepare_migration(&server, session, &decoder).await
         {
-            return Some((to, this.session.detach()));
+            let mut state = this.session.detach();
+            state.unsynced = this.forwarder.unsynced;
+            return Some((to, state));
         }
         let on_wake = async |session: &mut Session| {
             forwarder.catch_up(session).await;

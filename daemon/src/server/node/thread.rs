@@ -12,6 +12,7 @@ use corering_cluster::forwarding::{LinkOrigin, LinkSocket};
 use corering_cluster::node::Node;
 use corering_cluster::notifier::Notifier;
 use corering_engine::Local;
+use corering_engine::raft::{RaftGroup as _, Term};
 use corering_engine::receipts::BatchId;
 use corering_engine::runtime::{Host as _, TaskClass};
 use corering_exec::exit::{self, Failure};
@@ -126,6 +127,8 @@ pub struct NodeThread {
     pub follower: Rc<ServerThread>,
     leader: RefCell<Option<Rc<ServerThread>>>,
     pub(super) uplink: RefCell<Option<Rc<Uplink>>>,
+    /// The term in which this node last led, or this thread last had a link.
+    pub(super) term: Cell<Term>,
     /// Notified when the node's role changes or its link ends.
     pub(super) leader_may_change: Notifier,
     /// Why the leader cannot be reached, if there is one.
@@ -147,6 +150,7 @@ impl NodeThread {
             follower,
             leader: RefCell::default(),
             uplink: RefCell::default(),
+            term: Cell::default(),
             leader_may_change: Notifier::default(),
             link_error: RefCell::default(),
             downlinks: RefCell::default(),
@@ -179,6 +183,7 @@ impl NodeThread {
 
     fn lead(self: &Rc<Self>, shared: Arc<Shared>) -> Rc<ServerThread> {
         self.uplink.take().iter().for_each(|uplink| uplink.link.close());
+        self.term.set(self.node.group.status().term);
         let ServerThread { executor, shard, .. } = &*self.follower;
         if shard.index() == 0 {
             self.spawn(Rc::clone(self).await_subscribers(Arc::clone(&shared)));

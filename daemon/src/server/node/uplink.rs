@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corering_cluster::notifier::Notifier;
+use corering_engine::raft::Term;
 use corering_lua::Sha;
 use futures_channel::oneshot;
 use futures_lite::future;
@@ -82,7 +83,7 @@ pub async fn maintain(thread: Rc<NodeThread>, server: Rc<ShardServer>) {
         };
         let stay_linked = async {
             loop {
-                let error = run_link(&thread, &server).await.err();
+                let error = run_link(&thread, &server, term).await.err();
                 thread.link_error.replace(error.map(|error| error.to_string()));
                 unlink();
                 thread.sleep(REDIAL_PAUSE).await;
@@ -109,7 +110,7 @@ async fn until_next_check(thread: &NodeThread) {
     }
 }
 
-async fn run_link(thread: &NodeThread, server: &ShardServer) -> io::Result<()> {
+async fn run_link(thread: &NodeThread, server: &ShardServer, term: Term) -> io::Result<()> {
     let (follower, node, (sender, dialled)) = (&thread.follower, Arc::clone(&thread.node), oneshot::channel());
     let (number, threads) = (follower.shard.0, follower.shared.thread_count);
     // A thread of its own, so that a leader that hangs does not delay the call to the next one.
@@ -136,6 +137,7 @@ async fn run_link(thread: &NodeThread, server: &ShardServer) -> io::Result<()> {
     };
     let send_heartbeats = async {
         ready.notified().await;
+        thread.term.set(term);
         thread.uplink.replace(Some(Rc::clone(&uplink)));
         server.wake_connections();
         let (mut is_resumed, mut interval) = (false, POLL_INTERVAL);

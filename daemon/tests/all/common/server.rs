@@ -28,7 +28,7 @@ pub struct Server {
     /// The temporary directory, if the server owns one. Removed on drop.
     _home: Option<tempfile::TempDir>,
     /// The other node of its cluster, and the reservation of their ports.
-    _cluster: Option<(Option<Box<Server>>, std::net::TcpListener)>,
+    cluster: Option<(Option<Box<Server>>, std::net::TcpListener)>,
 }
 
 impl Server {
@@ -74,20 +74,16 @@ impl Server {
             false => (leader, None),
         };
         let _ = std::fs::remove_file(&socket);
-        server._cluster = Some((other, reserved));
+        server.cluster = Some((other, reserved));
         server
     }
 
     /// Like [`Server::start`], for a test of what only a server outside a cluster does.
     pub fn standalone(flags: &[&str]) -> Server {
-        let home = tempfile::tempdir().unwrap();
-        let dir = home.path().join("data");
-        let mut server = Server::start_in(&dir, flags);
-        server._home = Some(home);
-        server
+        Server::start_with_env(&[], flags)
     }
 
-    /// Like [`Server::start`], with additional environment variables.
+    /// Like [`Server::standalone`], with additional environment variables.
     pub fn start_with_env(env: &[(&str, &str)], flags: &[&str]) -> Server {
         let home = tempfile::tempdir().unwrap();
         let mut server = Server::spawn(0, &home.path().join("data"), home.path(), flags, env).unwrap();
@@ -150,7 +146,7 @@ impl Server {
                     log,
                     dir: dir.to_path_buf(),
                     _home: None,
-                    _cluster: None,
+                    cluster: None,
                 });
             }
             if let Some(status) = child.try_wait().unwrap() {
@@ -166,6 +162,15 @@ impl Server {
 
     pub fn client(&self) -> Client {
         Client::connect(self.port)
+    }
+
+    /// The server that runs this one's key commands.
+    pub fn leader(&self) -> &Server {
+        self.cluster.as_ref().and_then(|(leader, _)| leader.as_deref()).unwrap_or(self)
+    }
+
+    pub fn is_follower(&self) -> bool {
+        self.leader().port != self.port
     }
 
     pub fn pid(&self) -> u32 {

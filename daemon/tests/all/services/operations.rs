@@ -27,7 +27,7 @@ fn names_need_key_permissions() {
 
 #[test]
 fn metrics_and_subcommands_show_names_as_text() {
-    let server = Server::start(&["--metrics", "127.0.0.1:0"]);
+    let server = Server::standalone(&["--metrics", "127.0.0.1:0"]);
     let client = &mut server.client();
     for name in [&b"jobs"[..], b"a\n\"b", b"\xfe", b"\xff"] {
         client.call(&[b"MQ.SEND", name, b"\x1b[2J"]);

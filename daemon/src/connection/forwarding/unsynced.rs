@@ -1,0 +1,31 @@
+//! Tracks whether a failover may have lost writes that a connection had acknowledged below `sync`.
+
+use corering_engine::raft::Term;
+
+#[derive(Clone, Copy, Default, Debug)]
+pub struct UnsyncedWrites {
+    /// The term whose leader has acknowledged the last of them.
+    term: Option<Term>,
+    /// An earlier leader has acknowledged some, and no WAIT has reported that yet.
+    has_earlier: bool,
+}
+
+impl UnsyncedWrites {
+    pub fn record(&mut self, term: Term) {
+        *self = UnsyncedWrites { term: Some(term), has_earlier: self.may_be_lost(term) };
+    }
+
+    pub fn on_leader_lost(&mut self) {
+        self.has_earlier |= self.term.take().is_some();
+    }
+
+    /// Whether the leader of `term` may lack some.
+    pub fn may_be_lost(self, term: Term) -> bool {
+        self.has_earlier || self.term.is_some_and(|own| own != term)
+    }
+
+    /// The leader of `term` has told the client so.
+    pub fn on_reported(&mut self, term: Term) {
+        *self = UnsyncedWrites { term: self.term.filter(|own| *own == term), has_earlier: false };
+    }
+}
