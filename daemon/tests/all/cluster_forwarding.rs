@@ -157,7 +157,9 @@ fn a_large_reply_that_a_failover_loses_is_reported_and_not_repeated() {
     // More than the socket of a stopped node takes.
     local.call(&["RPUSH", "staged", &"x".repeat(3 << 20), "second"]);
     remote.send(&["BLPOP", "jobs", "0"]).unwrap();
-    until("the client is blocked", || local.text("INFO clients").contains("blocked_clients:1"));
+    until("the client is blocked", || {
+        connect(&cluster, follower, &[]).text("INFO clients").contains("blocked_clients:1")
+    });
     cluster.nodes[follower].as_ref().unwrap().signal("STOP");
     local.ok("RENAME staged jobs");
     until("the element is popped", || local.integer("LLEN jobs") == 1);
