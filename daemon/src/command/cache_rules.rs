@@ -70,7 +70,7 @@ pub fn apply(session: &Session, entry: &CommandEntry, request: Request<'_>, orig
         return apply_in_general(session, entry, request, origin);
     }
     if !session.is_queueing() && !session.info().has(ClientFlags::NO_TOUCH) {
-        client.touch(keyspace, request.arg(1));
+        client.touch_cached(keyspace, request.arg(1));
     }
     Ok(())
 }

@@ -96,9 +96,16 @@ impl Client {
     /// through a [`Tx`] or a [`Look`](crate::Look) do not.
     #[inline(always)]
     pub fn touch(&self, keyspace: Keyspace, key: &[u8]) {
-        if let Some(access) = self.shared.caches.begin_read(keyspace, key) {
-            access.record();
+        if self.may_have_cache_limit(keyspace) {
+            self.touch_cached(keyspace, key);
         }
+    }
+
+    /// Like [`Client::touch`], after [`Client::may_have_cache_limit`] has returned true.
+    #[doc(hidden)]
+    #[inline(always)]
+    pub fn touch_cached(&self, keyspace: Keyspace, key: &[u8]) {
+        self.shared.caches.record_read(keyspace, key);
     }
 
     /// Returns the recorded accesses of a key in a keyspace that has a limit. Memory for them is

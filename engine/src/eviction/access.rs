@@ -157,7 +157,7 @@ impl AccessTable {
 
     #[inline(always)]
     fn bucket(&self, hash: u64) -> Option<&Bucket> {
-        let partition = ((hash >> 32) * self.partitions.len() as u64) >> 32;
+        let partition = (u128::from(hash) * self.partitions.len() as u128) >> 64;
         Some(self.partitions.get(partition as usize)?.slot(hash))
     }
 
@@ -177,8 +177,11 @@ impl AccessTable {
         Some(PendingUse { bucket, tag: hash as u32, clock: self.clock.load(Relaxed) })
     }
 
+    #[inline(always)]
     pub fn record_use(&self, hash: u64) {
-        self.begin_use(hash).into_iter().for_each(PendingUse::record);
+        if let Some(bucket) = self.bucket(hash) {
+            PendingUse { bucket, tag: hash as u32, clock: self.clock.load(Relaxed) }.record();
+        }
     }
 
     /// Records a new key, one of `keys`. It and the miss before it count as one access.

@@ -131,6 +131,13 @@ impl Caches {
         if is_recorded { self.accesses.begin_use(self.hash(keyspace, key)) } else { None }
     }
 
+    #[inline(always)]
+    pub fn record_read(&self, keyspace: Keyspace, key: &[u8]) {
+        if !planted(Canary::IgnoreCacheReads) {
+            self.accesses.record_use(self.hash(keyspace, key));
+        }
+    }
+
     /// Prefetches the access history of keys that are about to be used.
     pub fn prefetch(&self, keyspace: Keyspace, keys: &[&[u8]]) {
         if self.keys() >= PREFETCH_KEYS_MIN {
