@@ -20,7 +20,7 @@ from servers import BUILT, print_table, processor
 
 SET, GET = f"SET key:__rand_int__ {'__rand_int__' * 8}", "GET key:__rand_int__"
 # The command, the clients, their pipeline depth, and the requests of a round.
-LOADS = [(SET, 1, 1, 1000), (SET, 50, 1, 20_000), (SET, 50, 16, 200_000), (GET, 50, 1, 60_000), (GET, 50, 16, 400_000)]
+LOADS = [(SET, 1, 1, 300), (SET, 50, 1, 5_000), (SET, 50, 16, 60_000), (GET, 50, 1, 20_000), (GET, 50, 16, 160_000)]
 
 
 def rates(cluster: Ours, command: str, clients: int, pipeline: int, requests: int) -> Iterator[float]:
@@ -47,7 +47,7 @@ def rows(programs: list[Path], rounds: int) -> Iterator[list[str]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("programs", nargs="*", type=Path, default=[BUILT])
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=15)
     options = parser.parse_args()
     print(f"{processor()}; requests per second.\n")
     print_table(rows(options.programs, options.rounds))

@@ -182,6 +182,11 @@ impl OwnedRequest {
         OwnedRequest { bytes: Vec::with_capacity(bytes), spans: Vec::with_capacity(args) }
     }
 
+    pub fn clear(&mut self) {
+        self.bytes.clear();
+        self.spans.clear();
+    }
+
     pub fn push(&mut self, arg: &[u8]) {
         self.spans.push(Span { start: self.bytes.len() as u32, len: arg.len() as u32 });
         self.bytes.extend_from_slice(arg);

@@ -8,6 +8,8 @@ use super::wire::{Wire, put_bytes, take_bytes, wire_struct};
 /// A batch takes no further command once it has this many, or this many bytes.
 const COMMANDS_MAX: u16 = 1024;
 const BYTES_MAX: usize = 256 << 10;
+/// A connection keeps the buffers of a batch up to this size for its next one.
+const KEPT_BYTES_MAX: usize = 4 << 10;
 
 /// Requests that share one buffer.
 #[derive(Default, Debug)]
@@ -18,6 +20,16 @@ pub struct Requests {
 }
 
 impl Requests {
+    /// Returns no requests, in this one's buffers if they are small.
+    fn recycle(mut self) -> Requests {
+        if self.args.size() > KEPT_BYTES_MAX {
+            return Requests::default();
+        }
+        self.args.clear();
+        self.ends.clear();
+        self
+    }
+
     pub fn push(&mut self, request: Request<'_>) {
         self.ends.push(self.args.append(request).end);
     }
@@ -101,6 +113,10 @@ wire_struct!(Batch {
 });
 
 impl Batch {
+    pub fn clear(&mut self) {
+        *self = Batch { commands: std::mem::take(&mut self.commands).recycle(), ..Batch::default() };
+    }
+
     pub fn len(&self) -> u16 {
         self.commands.ends.len() as u16
     }

@@ -17,6 +17,8 @@ use super::wire::Wire;
 
 /// The bytes of one send or receive, and the capacity that an idle buffer keeps.
 const CHUNK_BYTES: usize = 256 << 10;
+/// A send of this size waits for no more frames, so that the other node can start on them.
+const PROMPT_BYTES: usize = 4 << 10;
 
 pub struct Link {
     stream: Stream,
@@ -72,7 +74,9 @@ impl Link {
         loop {
             self.has_output.notified().await;
             // Let the other connections that are ready add their frames.
-            executor.yield_now().await;
+            if self.outbox.borrow().len() < PROMPT_BYTES {
+                executor.yield_now().await;
+            }
             plain = self.outbox.replace(plain);
             for chunk in plain.chunks(CHUNK_BYTES) {
                 encrypted.clear();

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corering_engine::receipts::{Outcome, RequestId, StoredResult};
-use corering_engine::{Expiry, Keys, ShardId};
+use corering_engine::{Expiry, Keys, ShardId, TOGETHER};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::receipts::{ReceiptOrder, storable};
 use corering_exec::work::WorkKind;
@@ -94,6 +94,9 @@ async fn run_commands(session: &mut Session, batch: &Batch) {
         if session.is_attempt_over() || session.is_closing() || session.info().is_killed() {
             return;
         }
+        if position >= batch.writes_end && usize::from(position - batch.writes_end) % TOGETHER == 0 {
+            prefetch_reads(session, batch, position);
+        }
         let request = batch.commands.get(position.into());
         session.executor.ctx.receipt = (position < batch.writes_end).then(|| ReceiptOrder {
             request: RequestId { batch: batch.id, position },
@@ -131,6 +134,17 @@ async fn run_commands(session: &mut Session, batch: &Batch) {
         if usize::from(position + 1) % REQUESTS_PER_YIELD == 0 {
             session.yield_now().await;
         }
+    }
+}
+
+fn prefetch_reads(session: &Session, batch: &Batch, from: u16) {
+    let (mut keys, mut count) = ([&[][..]; TOGETHER], 0);
+    for position in (from..batch.len()).take(TOGETHER) {
+        keys[count] = batch.commands.get(position.into()).get(1).unwrap_or_default();
+        count += 1;
+    }
+    if count > 1 {
+        session.client().expect(session.keyspace(), &keys[..count]);
     }
 }
 

@@ -289,7 +289,7 @@ impl Forwarder {
             }
             self.batch.waited_ms = started.elapsed().as_millis() as u64;
         }
-        self.batch = Batch::default();
+        self.batch.clear();
     }
 
     /// Returns the leader's reply to a command that changes nothing, or no bytes if there is no link.
@@ -299,7 +299,7 @@ impl Forwarder {
         self.batch.is_internal = true;
         self.take_output(session).await;
         self.run_remotely(session).await;
-        self.batch = Batch::default();
+        self.batch.clear();
         std::mem::take(&mut self.internal_reply)
     }
 
