@@ -28,7 +28,7 @@ pub(super) trait Rebuild: Header {
 
     fn count(store: &Store<'_, '_, Self>) -> Result<u64>;
     /// Returns the ids of the items in a record.
-    fn split(_: &mut Store<'_, '_, Self>, _table: u8, id: &[u8]) -> Result<Vec<Vec<u8>>> {
+    fn split(_: &Store<'_, '_, Self>, _table: u8, id: &[u8]) -> Result<Vec<Vec<u8>>> {
         Ok(vec![id.to_vec()])
     }
     fn remember(store: &Store<'_, '_, Self>, id: &[u8]) -> Result<Self::Remembered>;
@@ -77,7 +77,7 @@ fn rebuild<H: Rebuild>(client: &Client, before: &Snapshot, namespace: &Namespace
         let mut scan = client.scan(before, namespace.table(table))?;
         while let Some((key, _)) = scan.next_key()? {
             let id = key[namespace.index_key.len()..].to_vec();
-            for id in client.call(namespace.call(0, move |store, _| H::split(store, table, &id))).wait()? {
+            for id in client.look(name, |view| namespace.read(view, |store| H::split(store, table, &id)))?? {
                 let remembered =
                     client.look_at(before, name, |view| namespace.read(view, |store| H::remember(store, &id)))?;
                 let remembered = remembered.unwrap_or_default();

@@ -24,6 +24,8 @@ fn fill(dir: &Path, queue: &Queue, saga: &Saga) {
     db.call(queue.send_many((0..MESSAGES).map(message).collect()).unwrap()).wait().unwrap();
     let first = db.call(queue.receive(1, None).unwrap().once()).wait().unwrap().remove(0);
     db.call(queue.reject(first.receipt, Retry::Never, b"").unwrap()).wait().unwrap();
+    let second = db.call(queue.receive(1, None).unwrap().once()).wait().unwrap().remove(0);
+    db.call(queue.ack(vec![second.receipt]).unwrap()).wait().unwrap();
     (0..RUNS).for_each(|n| drop(db.call(saga.start(Some(&n.to_be_bytes()), &plan, b"").unwrap()).wait().unwrap()));
     engine.compact().unwrap();
     engine.close().unwrap();

@@ -165,6 +165,8 @@ fn consumers_can_drain_a_queue_that_has_filled_the_disk() {
             }
             false
         };
+        // A receive ends within a bundle of these.
+        db.call(queue.send_many(vec![NewMessage::new("small"); 80]).unwrap()).await.unwrap();
         while sends_within(FULL_S).await {}
         while db.queue_stats(&queue).unwrap().unwrap().depth > 0 {
             let messages = db.call(queue.receive(50, None).unwrap().once()).await.unwrap();

@@ -1,15 +1,15 @@
 //! The records that hold messages. Small messages of one send share a record, a *bundle*, under the
 //! id of the first. A message that is stored alone is a bundle of one.
 //!
-//! Guards: each stored message is in one bundle. Deleting messages one by one rewrites each at most
-//! once.
+//! Guards: a bundle is deleted with its last message, and never rewritten. Until then the index notes
+//! which of its messages are deleted, so a consumer needs little space on a full disk.
 
 use std::ops::Range;
 
 use corering_base::error::Result;
 
 use super::QueueStore;
-use super::format::{Content, MESSAGES};
+use super::format::{Content, MESSAGES, PARTLY_DELETED};
 use crate::services::codec::{Record, read_bytes};
 
 /// The most messages in a bundle, and so the most keys that a search for one reads. It is part of the
@@ -21,7 +21,7 @@ const BUNDLE_BYTES_MAX: usize = 4096;
 /// A bundle that is being filled.
 #[derive(Default)]
 pub(super) struct NewBundle {
-    ids: Range<u64>,
+    first_id: u64,
     bytes: Vec<u8>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct StoredMessage<'a> {
 }
 
 /// Iterates over a stored bundle.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(super) struct Bundle<'a> {
     next_id: u64,
     rest: &'a [u8],
@@ -52,22 +52,15 @@ impl<'a> Iterator for Bundle<'a> {
     }
 }
 
-impl<'a> Bundle<'a> {
-    /// Skips the messages before `id`, and returns their bytes.
-    fn advance_to(&mut self, id: u64) -> &'a [u8] {
-        let before = self.rest;
-        while self.next_id < id && self.next().is_some() {}
-        &before[..before.len() - self.rest.len()]
-    }
-}
-
 impl QueueStore<'_, '_> {
     /// Adds the message that follows those of `bundle`, which is stored first if it is full.
     pub(super) fn add_to_bundle(&mut self, bundle: &mut NewBundle, id: u64, content: &Content) {
-        if id - bundle.ids.start >= BUNDLE_LEN_MAX || bundle.bytes.len() + content.body.len() > BUNDLE_BYTES_MAX {
+        if id - bundle.first_id >= BUNDLE_LEN_MAX || bundle.bytes.len() + content.body.len() > BUNDLE_BYTES_MAX {
             self.store_bundle(bundle);
         }
-        bundle.ids = if bundle.bytes.is_empty() { id } else { bundle.ids.start }..id + 1;
+        if bundle.bytes.is_empty() {
+            bundle.first_id = id;
+        }
         bundle.bytes.reserve(content.body.len() + content.ordering_key.len() + 16);
         self.wall_ms.write(&mut bundle.bytes);
         content.write(&mut bundle.bytes);
@@ -75,7 +68,7 @@ impl QueueStore<'_, '_> {
 
     pub(super) fn store_bundle(&mut self, bundle: &mut NewBundle) {
         if !bundle.bytes.is_empty() {
-            self.put_bytes(MESSAGES, &bundle.ids.start.to_be_bytes(), &bundle.bytes);
+            self.put_bytes(MESSAGES, &bundle.first_id.to_be_bytes(), &bundle.bytes);
             bundle.bytes.clear();
         }
     }
@@ -93,7 +86,7 @@ impl QueueStore<'_, '_> {
     /// Returns a message and those after it in its bundle, or nothing if it is lost.
     pub(super) fn messages_from(&self, id: u64) -> Result<Bundle<'_>> {
         let mut bundle = self.bundle_before(id)?;
-        bundle.advance_to(id);
+        while bundle.next_id < id && bundle.next().is_some() {}
         Ok(bundle)
     }
 
@@ -101,40 +94,40 @@ impl QueueStore<'_, '_> {
         Ok(self.messages_from(id)?.next())
     }
 
-    /// Ends a bundle before the next one, and returns its ids. They overlap if a salvage has brought
-    /// back an older version of it.
-    pub(super) fn trim_bundle(&mut self, first: u64) -> Result<Range<u64>> {
-        let mut bundle = self.bundle_before(first)?;
-        let end = first + bundle.clone().count().max(1) as u64;
-        for next in first + 1..end {
-            if self.intact_bytes(MESSAGES, &next.to_be_bytes())?.is_some() {
-                let bytes = bundle.advance_to(next).to_vec();
-                self.put_bytes(MESSAGES, &first.to_be_bytes(), &bytes);
-                return Ok(first..next);
-            }
-        }
-        Ok(first..end)
+    /// Returns the ids of a message's bundle. A lost message counts as a bundle of one.
+    pub(super) fn bundle_ids(&self, id: u64) -> Result<Range<u64>> {
+        let bundle = self.bundle_before(id)?;
+        let ids = bundle.next_id..bundle.next_id + bundle.take(BUNDLE_LEN_MAX as usize).count() as u64;
+        Ok(if ids.contains(&id) { ids } else { id..id + 1 })
+    }
+
+    /// Returns a bit for each deleted message of a bundle.
+    fn deleted_bits(&self, bundle: &Range<u64>) -> Result<u64> {
+        self.scheduled(PARTLY_DELETED, 0, &bundle.start.to_be_bytes())?
+            .map_or(Ok(0), |bits| self.namespace.decode(bits))
+    }
+
+    /// Whether a message was deleted from a bundle that still has others.
+    pub(super) fn is_deleted(&self, id: u64) -> Result<bool> {
+        let bundle = self.bundle_ids(id)?;
+        Ok(self.deleted_bits(&bundle)? >> (id - bundle.start) & 1 == 1)
     }
 
     pub(super) fn delete_messages(&mut self, mut ids: Range<u64>) -> Result<()> {
-        // The others are then likely to be deleted one by one too.
-        let kept_len_max = if ids.end - ids.start == 1 { 1 } else { BUNDLE_LEN_MAX };
         while !ids.is_empty() {
-            let (mut bundle, mut kept) = (self.bundle_before(ids.start)?, Vec::new());
-            let mut keep_until = |bundle: &mut Bundle<'_>, end: u64| {
-                while let (id, bytes @ [_, ..]) =
-                    (bundle.next_id, bundle.advance_to(end.min(bundle.next_id + kept_len_max)))
-                {
-                    kept.push((id, bytes.to_vec()));
+            let bundle = self.bundle_ids(ids.start)?;
+            let (part, key) = (ids.start..ids.end.min(bundle.end), bundle.start.to_be_bytes());
+            ids.start = part.end;
+            if part != bundle {
+                let bits = |ids: &Range<u64>| ((1_u64 << (ids.end - ids.start)) - 1) << (ids.start - bundle.start);
+                let deleted = self.deleted_bits(&bundle)? | bits(&part);
+                if deleted != bits(&bundle) {
+                    self.schedule(PARTLY_DELETED, 0, &key, &deleted.encode())?;
+                    continue;
                 }
-            };
-            keep_until(&mut bundle, ids.start);
-            // A lost message is in no bundle.
-            let next = if bundle.advance_to(ids.end).is_empty() { ids.start + 1 } else { bundle.next_id };
-            keep_until(&mut bundle, u64::MAX);
-            self.delete(MESSAGES, &ids.start.to_be_bytes());
-            kept.iter().for_each(|(id, bytes)| self.put_bytes(MESSAGES, &id.to_be_bytes(), bytes));
-            ids.start = next;
+                self.unschedule(PARTLY_DELETED, 0, &key)?;
+            }
+            self.delete(MESSAGES, &key);
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ impl QueueStore<'_, '_> {
         for message in messages {
             self.check_size()?;
             sent.push(self.send_in(&mut bundle, message)?);
-            // Such messages are deleted one by one.
+            // Such a message may stay long after its neighbours.
             if message.delay_ms > 0 || !message.content.ordering_key.is_empty() {
                 self.store_bundle(&mut bundle);
             }

@@ -18,6 +18,7 @@
 //!  2 FRESH           0                   end of a range   its first message id
 //!  3 UNDECIDED       next check          transaction id
 //!  4 DEAD            0                   message id       Death
+//!  5 PARTLY_DELETED  0                   first message id a bit for each deleted message of the bundle
 //! ```
 
 use super::super::codec::record;
@@ -34,6 +35,7 @@ pub const WAITING: u8 = 1;
 pub const FRESH: u8 = 2;
 pub const UNDECIDED: u8 = 3;
 pub const DEAD: u8 = 4;
+pub const PARTLY_DELETED: u8 = 5;
 
 record! {
     /// The settings of a queue.

@@ -10,23 +10,24 @@ impl Rebuild for QueueHeader {
     const ITEMS: &str = "messages";
     const DERIVED: &[u8] = &[TAILS, SUCCESSORS];
     const INDEXED: &[u8] = &[MESSAGES, PREPARED];
-    /// The delivery state of a live message, or the entry of a dead one.
-    type Remembered = (Option<Delivery>, Option<Vec<u8>>);
+    /// The delivery state of a live message, the entry of a dead one, and whether it is deleted.
+    type Remembered = (Option<Delivery>, Option<Vec<u8>>, bool);
 
     fn count(store: &QueueStore<'_, '_>) -> Result<u64> {
         Ok(store.stats()?.map_or(0, |stats| stats.depth + stats.dead + stats.prepared))
     }
 
-    fn split(store: &mut QueueStore<'_, '_>, table: u8, id: &[u8]) -> Result<Vec<Vec<u8>>> {
+    fn split(store: &QueueStore<'_, '_>, table: u8, id: &[u8]) -> Result<Vec<Vec<u8>>> {
         match table {
-            MESSAGES => Ok(store.trim_bundle(store.parse_id(id)?)?.map(|id| id.to_be_bytes().to_vec()).collect()),
+            MESSAGES => Ok(store.bundle_ids(store.parse_id(id)?)?.map(|id| id.to_be_bytes().to_vec()).collect()),
             _ => Ok(vec![id.to_vec()]),
         }
     }
 
     fn remember(store: &QueueStore<'_, '_>, id: &[u8]) -> Result<Self::Remembered> {
         let delivery = store.delivery(store.parse_id(id)?).unwrap_or_default();
-        Ok((delivery, store.scheduled(DEAD, 0, id).unwrap_or_default().map(<[u8]>::to_vec)))
+        let is_deleted = store.is_deleted(store.parse_id(id)?).unwrap_or_default();
+        Ok((delivery, store.scheduled(DEAD, 0, id).unwrap_or_default().map(<[u8]>::to_vec), is_deleted))
     }
 
     fn reset(&mut self) {
@@ -37,7 +38,7 @@ impl Rebuild for QueueHeader {
         store: &mut QueueStore<'_, '_>,
         table: u8,
         id: &[u8],
-        (delivery, death): &Self::Remembered,
+        (delivery, death, is_deleted): &Self::Remembered,
     ) -> Result<()> {
         if table == PREPARED {
             let prepared = store.get_intact::<Prepared>(PREPARED, id)?;
@@ -45,6 +46,9 @@ impl Rebuild for QueueHeader {
         }
         let number = store.parse_id(id)?;
         store.header.last_id = store.header.last_id.max(number);
+        if *is_deleted {
+            return store.delete_messages(number..number + 1);
+        }
         if let Some(death) = death {
             return store.schedule(DEAD, 0, id, death);
         }

@@ -182,15 +182,19 @@ impl Model {
         }
     }
 
-    fn stored_ids(&self) -> Vec<u64> {
-        let (db, prefix, mut ids) = (&self.user.db, b"{b}\x20\x04a{b}m", Vec::new());
+    /// The stored bundles hold all messages, and each holds at least one.
+    fn check_bundles(&self) {
+        let (db, prefix, mut found) = (&self.user.db, b"{b}\x20\x04a{b}m", 0);
         let id_key = |id: u64| [&prefix[..], &id.to_be_bytes()].concat();
         for first in 1..=self.last_id {
             let Some(bundle) = db.get(SERVICE_DATA, &id_key(first)).unwrap() else { continue };
             let mut rest = &bundle.bytes[..];
-            ids.extend((first..).take_while(|_| <(u64, Content)>::read(&mut rest).is_some()));
+            let ids = (first..).take_while(|_| <(u64, Content)>::read(&mut rest).is_some());
+            let needed = ids.filter(|id| self.live.contains_key(id) || self.dead.contains_key(id)).count();
+            assert!(needed > 0, "the bundle {first} is not deleted");
+            found += needed;
         }
-        ids
+        assert_eq!(found, self.live.len() + self.dead.len());
     }
 
     async fn compare_stats(&mut self) {
@@ -220,10 +224,7 @@ fn run(seed: u64) -> std::result::Result<(), String> {
             model.step().await;
             model.compare_stats().await;
         }
-        assert_eq!(
-            model.stored_ids(),
-            Vec::from_iter(BTreeSet::from_iter(model.live.into_keys().chain(model.dead.into_keys())))
-        );
+        model.check_bundles();
         Ok(())
     })
 }
