@@ -161,3 +161,15 @@ fn a_database_that_leaves_its_cluster_keeps_its_functions_and_uses_its_own_users
     let mut client = connect(&cluster, 0, "");
     assert_eq!((users(&mut client).as_str(), client.integer("FCALL seven 0")), ("default new", 7));
 }
+
+#[test]
+fn removing_an_outdated_password_from_the_configuration_keeps_the_current_one() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.flags = &["--requirepass", "outdated"];
+    (0..NODES).for_each(|at| drop(restart(&mut cluster, at, &[])));
+    connect(&cluster, 0, "outdated").ok("CONFIG SET requirepass current");
+    cluster.flags = &[];
+    (0..NODES).for_each(|at| drop(restart(&mut cluster, at, &[])));
+    connect(&cluster, 0, "current");
+    assert!(Client::connect(cluster.port(0)).text("GET k").starts_with("NOAUTH"));
+}

@@ -4,8 +4,9 @@
 //! takes effect when the last member restarts with it.
 //!
 //! Guards: a restart without an edit changes nothing, and neither does one misconfigured node.
+//! An edit removes no password or setting that a command has set.
 
-use super::snapshot::{Edits, Entries, Snapshot, diff, key};
+use super::snapshot::{Bytes, Edits, Entries, Snapshot, USER, diff, key};
 
 /// Followed by the node's number in two bytes, and the key of a user or a setting.
 const CONFIGURED: &[u8] = b"catalog/configured/";
@@ -52,12 +53,20 @@ pub fn merge(snapshot: &Snapshot, node: u16, others: &[u16], configured: &Entrie
     for (name, value) in diff(&recorded(snapshot, ALL_NODES), configured) {
         if others.iter().all(|other| other.get(&name) == value.as_ref()) {
             edits.insert(key(&prefix(ALL_NODES), &name), value.clone());
-            if cause == Cause::Start && !before.is_empty() && before.get(&name) != value.as_ref() {
+            let current = snapshot.entries.get(&name);
+            let is_cleanup = current != before.get(&name) && is_removal(&name, current, value.as_ref());
+            if cause == Cause::Start && !before.is_empty() && before.get(&name) != value.as_ref() && !is_cleanup {
                 edits.insert(name, value);
             }
         }
     }
     edits
+}
+
+/// Whether a change resets a setting, or leaves a user without a password.
+fn is_removal(name: &[u8], from: Option<&Bytes>, to: Option<&Bytes>) -> bool {
+    let is_open = |rules: &Bytes| rules.split(|byte| *byte == b' ').any(|rule| rule == b"nopass");
+    if name.starts_with(USER) { to.is_some_and(is_open) && !from.is_none_or(is_open) } else { to.is_none() }
 }
 
 /// Names the users and settings of `configured` that the cluster overrides.
@@ -68,7 +77,6 @@ pub fn overridden(snapshot: &Snapshot, configured: &Entries) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::snapshot::USER;
     use super::*;
 
     /// Starts one of three nodes with these one-letter users. Returns the cluster's users.
