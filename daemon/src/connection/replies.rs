@@ -28,9 +28,6 @@ const SEND_BYTES_MAX: usize = 256 << 10;
 /// read, and then the next send waits.
 const UNAWAITED_BYTES_MAX: usize = 4 << 10;
 
-/// Maximum bytes read ahead from a blocked client, in order to detect a disconnect. Beyond this, a
-/// disconnect goes unnoticed.
-const READ_AHEAD_BYTES_MAX: usize = 64 << 10;
 const BLOCKED_RECV_BYTES: usize = 4 << 10;
 
 /// A client that has not read its replies for this long may still be writing.
@@ -269,7 +266,8 @@ impl Session {
             if self.is_closing() || connection.info.is_killed() || is_stopping {
                 break None;
             }
-            let can_read_ahead = self.read_ahead.len() < READ_AHEAD_BYTES_MAX && self.remote.is_none();
+            // Only reading detects a disconnect.
+            let can_read_ahead = self.read_ahead.len() < self.limits.stored_request_len && self.remote.is_none();
             // A revocation takes precedence over a result that arrived after it.
             let completed = future::poll_fn(|context| {
                 if !was_revoked && connection.info.rights.is_wait_revoked() {

@@ -357,3 +357,14 @@ fn each_element_is_delivered_once_and_in_order() {
         assert_eq!(all, (0..EACH).collect::<Vec<_>>(), "{key}");
     }
 }
+
+#[test]
+fn a_client_that_disconnects_behind_a_large_pipeline_stops_waiting() {
+    let server = Server::start(&["--shards", "1"]);
+    let (mut gone, mut client) = (server.client(), server.client());
+    gone.send_raw(&[encode(&["BLPOP", "jobs", "0"]), encode(&["SET", "k", &"v".repeat(300_000)])].concat()).unwrap();
+    until("it is blocked", || client.text("INFO clients").contains("blocked_clients:1"));
+    drop(gone);
+    until("it is gone", || client.text("INFO clients").contains("connected_clients:1\r"));
+    assert_eq!(client.integer("EXISTS k"), 0);
+}
