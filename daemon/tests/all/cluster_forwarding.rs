@@ -132,6 +132,7 @@ fn a_node_lists_its_own_clients() {
     assert_contains(follower.text("CLIENT LIST"), &format!("addr={address} "));
     assert!(!leader.text("CLIENT LIST").contains("name=here"));
     assert_contains(follower.text("INFO everything"), &format!("tcp_port:{}", cluster.port(1)));
+    assert_contains(follower.text("REPLICAOF NO ONE"), "corering cluster lead");
     assert_contains(follower.text("INFO"), "db0:keys=1");
 }
 
@@ -140,11 +141,13 @@ fn wait_counts_no_replica_for_writes_that_a_failover_may_have_lost() {
     let mut cluster = Cluster::new(&["--durability", "none"]);
     let (leader, follower) = leader_and_follower(&cluster);
     let mut client = connect(&cluster, follower, &["SET k first"]);
+    let mut confirmed = connect(&cluster, follower, &["SET k first", "WAIT 1 0"]);
     // After RESET, as after a move to another thread, it has no session at the leader.
     let mut unlinked = connect(&cluster, follower, &["SET k first", "RESET"]);
     cluster.nodes[leader].take().unwrap().kill();
     assert_eq!(client.integer("WAIT 1 0"), 0);
     assert_eq!(unlinked.integer("WAIT 1 0"), 0);
+    assert_eq!(confirmed.integer("WAIT 1 0"), 1);
     client.ok("SET k second");
     assert_eq!(client.integer("WAIT 1 0"), 1);
 }
@@ -196,4 +199,30 @@ fn no_second_process_enters_the_directory_of_a_node_that_has_saved_a_change() {
         assert_eq!(status.code(), Some(5), "{log}");
         assert_contains(log, "is in use by a running node");
     }
+}
+
+#[test]
+fn a_failover_skips_no_stream_entry_and_keeps_no_lock_of_a_closed_connection() {
+    let mut cluster = Cluster::new(&[]);
+    let (leader, follower) = leader_and_follower(&cluster);
+    let other = (follower + 1) % NODES;
+    let mut writer = connect(&cluster, other, &["XADD events 1-1 old 1", "SESSION.OPEN TTL 600000"]);
+    let (mut reader, _probe) = (connect(&cluster, follower, &[]), connect(&cluster, follower, &["SUBSCRIBE probe"]));
+    reader.send(&["XREAD", "BLOCK", "0", "STREAMS", "events", "missing", "$", "$"]).unwrap();
+    until("it is blocked", || connect(&cluster, follower, &[]).text("INFO clients").contains("blocked_clients:1"));
+    // The entry is added while the reader has no session at the leader.
+    cluster.nodes[follower].as_ref().unwrap().signal("STOP");
+    until("the link is closed", || writer.integer("PUBLISH probe x") == 0);
+    writer.cmd("XADD events 2-1 new 1");
+    cluster.nodes[follower].as_ref().unwrap().signal("CONT");
+    let entries = next(&mut reader);
+    assert!(entries.contains("new") && !entries.contains("old"), "{entries}");
+
+    cluster.move_leader_to(leader);
+    let holder = connect(&cluster, follower, &["SESSION.OPEN TTL 600000 BIND 0", "LOCK.ACQUIRE door LEASE 600000"]);
+    cluster.nodes[leader].take().unwrap().kill();
+    // Its reply follows the end of the link.
+    reader.cmd("INFO keyspace");
+    drop(holder);
+    assert!(writer.cmd("LOCK.ACQUIRE door WAIT 20000").as_array().is_some());
 }

@@ -252,7 +252,10 @@ fn command_scripts_match_redis() {
                 let line = parse(i + 1, text);
                 let replies = pair.both(&line.args);
                 // The reference server has no replica.
-                let shows_replicas = matches!(&line.args[0][..], b"WAIT" | b"ROLE") && !replies.0.starts_with(b"-");
+                let shows_replicas = match &line.args[0][..] {
+                    b"WAIT" | b"ROLE" | b"REPLICAOF" | b"SLAVEOF" => !replies.0.starts_with(b"-"),
+                    name => name == b"FAILOVER",
+                };
                 if is_compared && !(shows_replicas && server.is_follower()) {
                     mismatches.check(&location, &line.compare, &line.args, &replies);
                 }

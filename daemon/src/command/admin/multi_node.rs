@@ -113,8 +113,14 @@ fn unsupported(session: &mut Session, _: Request<'_>) -> CommandResult {
     Err(CommandError::fixed("ERR Redis Cluster administration is not supported; use `corering cluster`"))
 }
 
+const USE_CLUSTER_LEAD: CommandError =
+    CommandError::fixed("ERR a cluster elects its leader; move it with `corering cluster lead`");
+
 fn replicaof(session: &mut Session, request: Request<'_>) -> CommandResult {
     if request.arg(1).eq_ignore_ascii_case(b"no") && request.arg(2).eq_ignore_ascii_case(b"one") {
+        if session.remote.is_some() {
+            return Err(USE_CLUSTER_LEAD);
+        }
         session.reply().ok();
         return Ok(());
     }
@@ -124,9 +130,12 @@ fn replicaof(session: &mut Session, request: Request<'_>) -> CommandResult {
     ))
 }
 
-fn failover(_: &mut Session, request: Request<'_>) -> CommandResult {
+fn failover(session: &mut Session, request: Request<'_>) -> CommandResult {
     if request.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"abort")) {
         return Err(CommandError::fixed("ERR No failover in progress."));
+    }
+    if session.cluster().is_some() {
+        return Err(USE_CLUSTER_LEAD);
     }
     Err(CommandError::fixed("ERR FAILOVER requires connected replicas."))
 }

@@ -119,6 +119,7 @@ async fn wait_until_durable(
     if !future::or(async { synced.await.map(|()| true) }, timed_out).await? {
         return Ok(Some(DurableAt::default()));
     }
+    session.attempt.effects.has_synced = true;
     let Some(cluster) = session.cluster().map(Arc::clone) else {
         return Ok(Some(DurableAt { local: 1, followers: 0 }));
     };

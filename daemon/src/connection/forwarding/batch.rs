@@ -68,6 +68,17 @@ impl Wire for Requests {
     }
 }
 
+/// What a command that runs alone tells its client's node, besides its reply.
+#[derive(Default)]
+pub struct Effects {
+    /// The connection's earlier writes are now committed.
+    pub has_synced: bool,
+    /// The command that continues this one at another leader, once it has blocked.
+    pub continuation: Option<Box<Requests>>,
+}
+
+wire_struct!(Effects { has_synced, continuation });
+
 #[derive(Default, Debug)]
 pub struct Batch {
     pub id: BatchId,

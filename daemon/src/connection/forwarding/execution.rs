@@ -15,6 +15,7 @@ use corering_engine::receipts::RequestId;
 use corering_engine::runtime::LocalFuture;
 use corering_exec::errors::CommandError;
 
+use super::batch::Effects;
 use super::frames::{Frame, Kind, Output};
 use super::link::Link;
 use super::state::SubscriptionChange;
@@ -108,6 +109,7 @@ pub struct Attempt {
     pub skips_messages: bool,
     pub may_have_lost_writes: bool,
     pub waited_ms: u64,
+    pub effects: Effects,
 }
 
 impl Attempt {
@@ -228,7 +230,9 @@ impl Session {
         let subscriptions = std::mem::take(&mut remote.subscriptions);
         if answered > 0 || blocked_at_ms.is_some() || state.is_some() || !self.output().is_empty() {
             let internal_reply = if answered > 0 { self.executor.take_captured() } else { Vec::new() };
+            let effects = std::mem::take(&mut self.attempt.effects);
             self.send_output(Output {
+                effects,
                 answered,
                 blocked_at_ms,
                 context,

@@ -4,7 +4,7 @@
 //!  | length of the rest: 8 | kind: 1 | channel, or 0: 8 | body ... |
 //! ```
 
-use super::batch::Batch;
+use super::batch::{Batch, Effects};
 use super::state::{Context, LeaderState, SubscriptionChange};
 use super::wire::{Wire, wire_struct};
 
@@ -96,9 +96,20 @@ pub struct Output {
     /// The reply to an internal batch.
     pub internal_reply: Vec<u8>,
     pub bytes: Vec<u8>,
+    pub effects: Effects,
 }
 
-wire_struct!(Output { answered, is_partial, blocked_at_ms, context, state, subscriptions, internal_reply, bytes });
+wire_struct!(Output {
+    answered,
+    is_partial,
+    blocked_at_ms,
+    context,
+    state,
+    subscriptions,
+    internal_reply,
+    bytes,
+    effects
+});
 
 #[cfg(test)]
 mod tests {

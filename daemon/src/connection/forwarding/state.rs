@@ -104,6 +104,10 @@ impl LeaderState {
             || self.is_monitor
     }
 
+    pub fn has_bound_sessions(&self) -> bool {
+        !self.bound.is_empty()
+    }
+
     pub fn tracks(&self) -> bool {
         self.tracking.is_some()
     }

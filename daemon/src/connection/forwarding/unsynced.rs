@@ -15,6 +15,10 @@ impl UnsyncedWrites {
         *self = UnsyncedWrites { term: Some(term), has_earlier: self.may_be_lost(term) };
     }
 
+    pub fn on_synced(&mut self) {
+        self.term = None;
+    }
+
     pub fn on_leader_lost(&mut self) {
         self.has_earlier |= self.term.take().is_some();
     }

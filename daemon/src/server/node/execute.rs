@@ -13,6 +13,7 @@ use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::receipts::{ReceiptOrder, storable};
 use corering_exec::work::WorkKind;
 use corering_resp::Request;
+use corering_types::stream::streams::pin_last_ids;
 
 use crate::command::lock::locks;
 use crate::command::route::{Route, writes_in_steps};
@@ -47,6 +48,12 @@ pub async fn execute(session: &mut Session, batch: &Batch) -> Option<Attempt> {
     attempt.may_have_lost_writes = batch.may_have_lost_writes;
     attempt.skips_messages = batch.may_have_published && !batch.is_alone;
     let reply_mode = session.swap_reply_mode(if batch.is_muted { ReplyMode::Off } else { ReplyMode::On });
+    if batch.is_alone
+        && let Some(request) = batch.commands.iter().find(|request| request.arg(0).eq_ignore_ascii_case(b"xread"))
+        && let Some(pinned) = pin_last_ids(session.ctx(), request)
+    {
+        session.attempt.effects.continuation.insert(Box::default()).push(pinned.request());
+    }
     if batch.is_internal {
         session.executor.capture();
     }

@@ -20,7 +20,7 @@ use super::uplink::Uplink;
 use crate::command::admin::cluster::write_status;
 use crate::command::route::Route;
 use crate::command::{script, table};
-use crate::connection::forwarding::batch::Batch;
+use crate::connection::forwarding::batch::{Batch, Effects};
 use crate::connection::forwarding::execution::{Channel, WINDOW_BYTES};
 use crate::connection::forwarding::frames::{Frame, Kind, Open, Output};
 use crate::connection::forwarding::state::LeaderState;
@@ -183,7 +183,29 @@ impl Forwarder {
                     remote.channel.send(Kind::Context, &context);
                 }
             }
-        } else if let Some(uplink) = self.thread.uplink() {
+        } else {
+            self.open_remote(session, version);
+        }
+    }
+
+    /// Lets the next leader end the lock sessions that are bound to a connection that has closed
+    /// during a failover.
+    pub async fn hand_over_bound_sessions(&mut self, session: &mut Session) {
+        let deadline = Instant::now() + self.thread.leader_wait();
+        while Instant::now() < deadline && !self.thread.follower.shared.services.is_stopping() {
+            self.catch_up(session).await;
+            if !self.state.has_bound_sessions() || session.info().has(ClientFlags::LINKED) {
+                return;
+            }
+            if self.remote.is_none() {
+                self.open_remote(session, self.thread.node.catalog.version());
+            }
+            session.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn open_remote(&mut self, session: &Session, version: u64) {
+        if let Some(uplink) = self.thread.uplink() {
             let client = &session.connection().info;
             let open = Open {
                 client: client.id,
@@ -246,12 +268,22 @@ impl Forwarder {
             self.state = *state;
             self.invalidate_if_missed(session);
         }
-        self.note_progress(session, output.answered, output.blocked_at_ms);
+        self.note_progress(session, output.answered, output.blocked_at_ms, output.effects);
     }
 
-    fn note_progress(&mut self, session: &Session, answered: u16, blocked_at_ms: Option<u64>) {
-        if answered > 0 && self.batch.writes_end > 0 && session.settings().durability != Durability::Sync {
+    fn note_progress(&mut self, session: &Session, answered: u16, blocked_at_ms: Option<u64>, effects: Effects) {
+        if answered > 0
+            && self.batch.writes_end > 0
+            && session.settings().durability != Durability::Sync
+            && !self.is_wait()
+        {
             self.unsynced.record(self.term);
+        }
+        if effects.has_synced && self.is_wait() {
+            self.unsynced.on_synced();
+        }
+        if let Some(continuation) = effects.continuation.filter(|_| blocked_at_ms.is_some()) {
+            self.batch.commands = *continuation;
         }
         self.batch.answered = self.batch.answered.saturating_add(answered);
         self.batch.since_ms = blocked_at_ms.unwrap_or(self.batch.since_ms);
@@ -277,7 +309,7 @@ impl Forwarder {
                 self.run_here(session).await;
             }
             if self.batch.is_answered() {
-                if self.batch.may_have_lost_writes && self.is_one_of(&["wait", "waitaof"]) {
+                if self.batch.may_have_lost_writes && self.is_wait() {
                     self.unsynced.on_reported(self.term);
                 }
                 self.thread.return_lane(self.batch.id);
@@ -311,6 +343,7 @@ impl Forwarder {
             session,
             attempt.delivered - self.batch.answered,
             attempt.has_blocked.then_some(attempt.since_ms),
+            attempt.effects,
         );
         if !self.batch.is_answered() && !session.is_closing() && !session.info().is_killed() {
             context.into_iter().for_each(|context| session.set_context(context));
@@ -363,6 +396,10 @@ impl Forwarder {
                 _ => {}
             }
         }
+    }
+
+    fn is_wait(&self) -> bool {
+        self.batch.is_alone && self.is_one_of(&["wait", "waitaof"])
     }
 
     fn is_one_of(&self, names: &[&str]) -> bool {

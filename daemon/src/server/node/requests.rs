@@ -96,6 +96,7 @@ pub async fn serve(
     this.session.flush().await;
     connection.stream.send_close_notify().await;
     connection.stream.shutdown();
+    Box::pin(this.forwarder.hand_over_bound_sessions(&mut this.session)).await;
     None
 }
 

@@ -14,7 +14,7 @@ use corering_exec::errors::CommandError;
 use corering_exec::key_view::{KeyView, STREAM};
 use corering_exec::wait::ReadyKey;
 use corering_exec::work::{Work, WorkResult};
-use corering_resp::{Reply, ReplyFormat, Request};
+use corering_resp::{OwnedRequest, Reply, ReplyFormat, Request};
 
 use super::id::{NewId, StreamId};
 use super::layout::STATE;
@@ -501,6 +501,22 @@ impl ReadStart {
             }
         }
     }
+}
+
+/// Returns an XREAD with the current last IDs in place of `$` and `+`, if it has any. Another server
+/// can continue the blocked command with it.
+pub fn pin_last_ids(ctx: &CommandContext, request: Request<'_>) -> Option<OwnedRequest> {
+    let is_last = |id: &[u8]| matches!(id, b"$" | b"+");
+    let options = ReadOptions::parse(request, false).ok().filter(|it| it.ids.iter().any(|id| is_last(id)))?;
+    let mut args: Vec<Vec<u8>> = request.iter().map(<[u8]>::to_vec).collect();
+    for (key, id) in options.keys.iter().rev().zip(args.iter_mut().rev()).filter(|(_, id)| is_last(id)) {
+        let last = ctx.client.look(key, |view| {
+            KeyView::new(view, ctx.keyspace(), key)?
+                .with_collection(STREAM, |stream| ReadStart::Last(Arc::default()).resolve(stream))
+        });
+        *id = last.ok()?.ok()?.to_string().into_bytes();
+    }
+    Some(OwnedRequest::from_args(&args))
 }
 
 fn xread<'a>(ctx: &CommandContext, request: Request<'a>) -> WorkResult<'a> {
