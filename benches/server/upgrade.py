@@ -49,7 +49,10 @@ async def upgrade(program: Path, servers: Servers, _: Outcome) -> str:
     async def await_leader(node: int) -> int | None:
         if await servers.leader() == node:
             return node
-        await servers.ask(0, PORT, "CLUSTER", "LEAD", node)
+        # The cluster numbers its nodes in the order in which they joined.
+        members = (await servers.ask(0, PORT, "CLUSTER", "STATUS"))[1]
+        [number] = [member[1] for member in members if f"{servers.hosts[node].address}:{PORT}" in member]
+        await servers.ask(0, PORT, "CLUSTER", "LEAD", number)
         return None
 
     for node in range(NODES):

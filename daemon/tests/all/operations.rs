@@ -252,6 +252,8 @@ fn the_additions_of_redis_7_2_are_supported() {
 fn expired_keys_are_counted_after_the_first_info() {
     let server = Server::start(&["--shards", "2"]);
     let mut client = server.client();
+    // Unlike INFO, this waits until a follower has reached its leader.
+    client.cmd("GET left");
     assert!(client.text("INFO").contains("expired_keys:0\r\n"));
     ["left", "set-again"].iter().for_each(|key| client.ok(&format!("SET {key} 1 PX 20")));
     ["stays", "deleted"].iter().for_each(|key| client.ok(&format!("SET {key} 1 EX 1000")));
