@@ -118,8 +118,8 @@ enum corering_status
      */
     CORERING_ERROR_CLOSED = -3,
     /**
-     * The handle belongs to the process that this one was forked from. The exception is a
-     * read through a handle that was opened with CORERING_OPEN_READ_ONLY.
+     * The handle belongs to the process that this one was forked from. The exceptions are a
+     * shared or connected database, and a read through one opened with CORERING_OPEN_READ_ONLY.
      */
     CORERING_ERROR_FORKED = -4,
     /**
@@ -295,6 +295,23 @@ enum corering_status
      * The keyspace is at its cache limit, and its policy cannot evict enough; nothing was written.
      */
     CORERING_ERROR_CACHE_FULL = -63,
+    /**
+     * The server was not reached in time, or a snapshot, iterator or load ended with its
+     * connection. Nothing was written.
+     */
+    CORERING_ERROR_DISCONNECTED = -70,
+    /**
+     * A write was sent, but its reply did not arrive in time. It may have happened, or happen later.
+     */
+    CORERING_ERROR_OUTCOME_UNKNOWN = -71,
+    /**
+     * A password or certificate was refused, or the user lacks a permission. Nothing was written.
+     */
+    CORERING_ERROR_DENIED = -72,
+    /**
+     * The server's reply is malformed. Nothing was written: a write gets OUTCOME_UNKNOWN instead.
+     */
+    CORERING_ERROR_PROTOCOL = -73,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -377,6 +394,13 @@ enum corering_open_flags
      * Compress new tables with Zstandard: smaller, but slower.
      */
     CORERING_OPEN_COMPRESS_ZSTD = 32,
+    /**
+     * Share the directory with other processes that pass this flag. One of them runs the engine with
+     * its options and serves the others on a socket in the directory; when it is gone, the next caller
+     * takes over. The handle works like that of `corering_connect`, and has the calls about a directory
+     * too. Not with READ_ONLY or MUST_NOT_EXIST.
+     */
+    CORERING_OPEN_SHARED = 64,
 };
 #ifndef __cplusplus
 #if __STDC_VERSION__ >= 202311L
@@ -1448,6 +1472,44 @@ typedef uint32_t corering_verdict;
 #endif // __cplusplus
 
 /**
+ * What a get outside a snapshot or transaction sees in a cluster. Below the strong level, the
+ * first node of the URL that answers serves it from its own replica.
+ */
+enum corering_read_level
+#if defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+  : uint32_t
+#endif // defined(__cplusplus) || __STDC_VERSION__ >= 202311L
+ {
+    /**
+     * Every write that was acknowledged before.
+     */
+    CORERING_READ_STRONG = 0,
+    /**
+     * Every write that was acknowledged up to `read_bound` milliseconds before.
+     */
+    CORERING_READ_STALE = 1,
+    /**
+     * Everything that this handle has written or read.
+     */
+    CORERING_READ_OWN = 2,
+    /**
+     * The commit whose version is `read_bound`, and all before it.
+     */
+    CORERING_READ_SINCE = 3,
+    /**
+     * Some committed state, also while the cluster has no quorum.
+     */
+    CORERING_READ_ANY = 4,
+};
+#ifndef __cplusplus
+#if __STDC_VERSION__ >= 202311L
+typedef enum corering_read_level corering_read_level;
+#else
+typedef uint32_t corering_read_level;
+#endif // __STDC_VERSION__ >= 202311L
+#endif // __cplusplus
+
+/**
  * An atomic write batch: all of its writes take effect or none, across any shards. For one thread
  * at a time.
  */
@@ -1644,6 +1706,57 @@ typedef struct corering_read_options {
      */
     struct corering_snapshot *snapshot;
 } corering_read_options;
+
+/**
+ * Options of `corering_connect`. Zero or null means the default.
+ */
+typedef struct corering_connect_options {
+    /**
+     * `sizeof(corering_connect_options)`.
+     */
+    size_t struct_size;
+    /**
+     * Default: the URL's, else the environment variable CORERING_USER, else "default".
+     */
+    const char *user;
+    /**
+     * Default: the URL's, else the environment variable CORERING_PASSWORD.
+     */
+    const char *password;
+    /**
+     * How long a call may take with all its retries, beyond a wait that it asks for. Default: 30 s.
+     */
+    uint64_t timeout_ms;
+    /**
+     * A `corering_durability`, for writes that name none. Default: the server's.
+     */
+    uint32_t durability;
+    /**
+     * For CORERING_DURABILITY_INTERVAL.
+     */
+    uint32_t interval_ms;
+    /**
+     * A `corering_read_level`.
+     */
+    uint32_t read_level;
+    /**
+     * Zero.
+     */
+    uint32_t reserved;
+    /**
+     * For CORERING_READ_STALE and CORERING_READ_SINCE.
+     */
+    uint64_t read_bound;
+    /**
+     * For TLS: a PEM file with the server's certificate or its CA. Default: the system's CAs.
+     */
+    const char *ca_file;
+    /**
+     * For TLS: PEM files with a client certificate and its private key.
+     */
+    const char *cert_file;
+    const char *key_file;
+} corering_connect_options;
 
 /**
  * Bytes allocated by the library. Free them with `corering_value_free`. An all-zero value (null
@@ -3089,7 +3202,7 @@ typedef int32_t (*corering_cache_loader)(void *context, struct corering_bytes *v
 /**
  * Every status, in the order of the header.
  */
-#define corering_status_ALL { CORERING_OK, CORERING_NOT_FOUND, CORERING_REFUSED, CORERING_END, CORERING_BUFFER_TOO_SMALL, CORERING_DAMAGED, CORERING_UNAVAILABLE, CORERING_ERROR_INVALID_ARGUMENT, CORERING_ERROR_INVALID_HANDLE, CORERING_ERROR_CLOSED, CORERING_ERROR_FORKED, CORERING_ERROR_ABI_MISMATCH, CORERING_ERROR_TOO_MANY_HANDLES, CORERING_ERROR_PANIC, CORERING_ERROR_KEY_TOO_LARGE, CORERING_ERROR_VALUE_TOO_LARGE, CORERING_ERROR_BATCH_TOO_LARGE, CORERING_ERROR_CROSS_SHARD, CORERING_ERROR_NOT_AN_INTEGER, CORERING_ERROR_OVERFLOW, CORERING_ERROR_BUSY, CORERING_ERROR_NO_SPACE, CORERING_ERROR_POISONED, CORERING_ERROR_LOCKED, CORERING_ERROR_CORRUPT, CORERING_ERROR_INCOMPATIBLE, CORERING_ERROR_UNSUPPORTED, CORERING_ERROR_IO, CORERING_ERROR_LOCK_HELD, CORERING_ERROR_LOCK_TIMEOUT, CORERING_ERROR_NOT_HELD, CORERING_ERROR_WRONG_TOKEN, CORERING_ERROR_LEASE_EXPIRED, CORERING_ERROR_FENCED, CORERING_ERROR_NO_SESSION, CORERING_ERROR_WRONG_SECRET, CORERING_ERROR_DEADLOCK, CORERING_ERROR_OTHER_PERMITS, CORERING_ERROR_COMPACTED, CORERING_ERROR_LAGGED, CORERING_ERROR_LOCK_NOT_YET, CORERING_ERROR_CONFLICT, CORERING_ERROR_TRANSACTION_ENDED, CORERING_ERROR_TRANSACTION_TOO_OLD, CORERING_ERROR_TRANSACTION_TOO_LARGE, CORERING_ERROR_NO_SAVEPOINT, CORERING_ERROR_READ_ONLY, CORERING_ERROR_CONDITION_FAILED, CORERING_ERROR_STALE, CORERING_ERROR_UNKNOWN_ID, CORERING_ERROR_WRONG_STATE, CORERING_ERROR_CACHE_FULL, }
+#define corering_status_ALL { CORERING_OK, CORERING_NOT_FOUND, CORERING_REFUSED, CORERING_END, CORERING_BUFFER_TOO_SMALL, CORERING_DAMAGED, CORERING_UNAVAILABLE, CORERING_ERROR_INVALID_ARGUMENT, CORERING_ERROR_INVALID_HANDLE, CORERING_ERROR_CLOSED, CORERING_ERROR_FORKED, CORERING_ERROR_ABI_MISMATCH, CORERING_ERROR_TOO_MANY_HANDLES, CORERING_ERROR_PANIC, CORERING_ERROR_KEY_TOO_LARGE, CORERING_ERROR_VALUE_TOO_LARGE, CORERING_ERROR_BATCH_TOO_LARGE, CORERING_ERROR_CROSS_SHARD, CORERING_ERROR_NOT_AN_INTEGER, CORERING_ERROR_OVERFLOW, CORERING_ERROR_BUSY, CORERING_ERROR_NO_SPACE, CORERING_ERROR_POISONED, CORERING_ERROR_LOCKED, CORERING_ERROR_CORRUPT, CORERING_ERROR_INCOMPATIBLE, CORERING_ERROR_UNSUPPORTED, CORERING_ERROR_IO, CORERING_ERROR_LOCK_HELD, CORERING_ERROR_LOCK_TIMEOUT, CORERING_ERROR_NOT_HELD, CORERING_ERROR_WRONG_TOKEN, CORERING_ERROR_LEASE_EXPIRED, CORERING_ERROR_FENCED, CORERING_ERROR_NO_SESSION, CORERING_ERROR_WRONG_SECRET, CORERING_ERROR_DEADLOCK, CORERING_ERROR_OTHER_PERMITS, CORERING_ERROR_COMPACTED, CORERING_ERROR_LAGGED, CORERING_ERROR_LOCK_NOT_YET, CORERING_ERROR_CONFLICT, CORERING_ERROR_TRANSACTION_ENDED, CORERING_ERROR_TRANSACTION_TOO_OLD, CORERING_ERROR_TRANSACTION_TOO_LARGE, CORERING_ERROR_NO_SAVEPOINT, CORERING_ERROR_READ_ONLY, CORERING_ERROR_CONDITION_FAILED, CORERING_ERROR_STALE, CORERING_ERROR_UNKNOWN_ID, CORERING_ERROR_WRONG_STATE, CORERING_ERROR_CACHE_FULL, CORERING_ERROR_DISCONNECTED, CORERING_ERROR_OUTCOME_UNKNOWN, CORERING_ERROR_DENIED, CORERING_ERROR_PROTOCOL, }
 
 #ifdef __cplusplus
 extern "C" {
@@ -3233,8 +3346,8 @@ corering_status corering_open(uint32_t abi_version,
  * Closes a database: makes all acknowledged writes durable and stops its threads. The handle
  * becomes invalid whatever the status. The database's batches, snapshots, iterators and queues
  * return CLOSED from now on, and must still be freed. Calls in progress on other threads finish
- * first, with their result or with CLOSED. In a forked child, closing an inherited read-only handle
- * does not affect the parent.
+ * first, with their result or with CLOSED. In a forked child, closing an inherited handle does not
+ * affect the parent. Closing a connected or shared database does not sync another process's engine.
  *
  * Owns: the handle becomes invalid.
  * Writes: nothing.
@@ -3307,6 +3420,54 @@ corering_status corering_open_report(struct corering_db *db,
                                      char *buffer,
                                      size_t capacity,
                                      size_t *len);
+
+/**
+ * Fills connect options with their defaults.
+ *
+ * Owns: the caller keeps the struct.
+ * Writes: `options`.
+ * Threads: any.
+ * Status: OK; INVALID_ARGUMENT.
+ * Safety: `options` has space for `struct_size` bytes.
+ */
+corering_status corering_connect_options_init(struct corering_connect_options *options,
+                                              size_t struct_size);
+
+/**
+ * Connects to a server or a cluster: `corering://[user:password@]host[:port][,host...]`, the same
+ * with `corerings://` for TLS, or `unix:///path`. `options` may be null for the defaults.
+ *
+ * The handle works like that of `corering_open`, also in a forked child. It finds the leader,
+ * reconnects, and repeats a write so that it takes effect once. Any call on it may also return
+ * DISCONNECTED, OUTCOME_UNKNOWN, DENIED or PROTOCOL. Backup, checkpoint, compaction and the open
+ * report return UNSUPPORTED. docs/connect.md lists the other differences.
+ *
+ * Owns: the caller owns the handle and releases it with `corering_close`.
+ * Writes: the handle to `db`, null on failure.
+ * Threads: any; blocks. A thread starts with the first asynchronous call, watch or reconnection.
+ * Status: OK; ABI_MISMATCH; INVALID_ARGUMENT; DISCONNECTED; DENIED; PROTOCOL; INCOMPATIBLE for a
+ *   server that is too old.
+ * Safety: `url` and the options' texts are zero-terminated; `options` is null or begins with its
+ *   size; `db` is writable.
+ */
+corering_status corering_connect(uint32_t abi_version,
+                                 const char *url,
+                                 const struct corering_connect_options *options,
+                                 struct corering_db **db);
+
+/**
+ * Sets a deadline, `wait_ms` from now, for the calls that this thread makes or submits on connected
+ * and shared databases. It replaces their timeout and shortens their waits for locks, messages and
+ * tasks. After it they return DISCONNECTED, or OUTCOME_UNKNOWN for a write that was sent.
+ * CORERING_WAIT_FOREVER removes the deadline.
+ *
+ * Owns: nothing.
+ * Writes: nothing.
+ * Threads: any; it affects only the calling thread.
+ * Status: OK; INVALID_ARGUMENT.
+ * Safety: no pointers.
+ */
+corering_status corering_set_deadline(uint64_t wait_ms);
 
 /**
  * Takes a consistent online backup of the database. The directory `dest` must be missing, be

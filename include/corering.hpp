@@ -285,6 +285,8 @@ struct open_options {
     /// are rejected. A forked child may use the handle for gets, snapshots and scans.
     bool read_only = false;
     corering::compression compression = corering::compression::lz4;
+    /// Shares the directory with other processes; see CORERING_OPEN_SHARED.
+    bool shared = false;
 };
 
 /// A duration in options. Each option documents what zero means. A negative duration, such as
@@ -507,6 +509,7 @@ private:
 
 } // namespace corering
 
+#include "corering/connect.hpp"
 #include "corering/objects.hpp"
 
 #endif /* C++17 */

@@ -27,8 +27,12 @@ pub mod shard;
 pub mod tuple;
 mod wall_clock;
 pub mod watch;
+#[doc(hidden)]
+pub mod wire;
 mod write_batch;
 
+#[doc(hidden)]
+pub use corering_base::event;
 pub use corering_base::{canary, error, now, options, pending, queue, ring, value};
 #[cfg(feature = "simulator")]
 pub use corering_simulator as simulator;

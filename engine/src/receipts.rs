@@ -24,7 +24,8 @@ use corering_format::record::OpRef;
 use corering_txn::lock::Grant;
 
 use crate::client::Client;
-use crate::shard::Released;
+use crate::shard::{Released, UpdateResult};
+use crate::wire::Wire;
 
 pub(crate) const RECEIPTS: Keyspace = Keyspace(0xff12);
 /// How long a receipt is kept, by the clock that expires keys.
@@ -33,6 +34,7 @@ pub const RECEIPT_TTL_MS: u64 = 10 * 60 * 1000;
 pub(crate) type Tag = [u8; 8];
 type Key = [u8; 18];
 const RUN_HEADER_LEN: usize = 8;
+const CALL_RESULT_BYTES_MAX: usize = 1 << 20;
 
 /// Identifies a batch of requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -95,6 +97,17 @@ impl Receipt {
     pub(crate) fn of_lock(request: RequestId, token: Option<FencingToken>, count: u32, expired: bool) -> Receipt {
         let token = token.map_or(0, |token| token.0);
         Receipt::new(request, &[&token.to_le_bytes()[..], &count.to_le_bytes(), &[expired.into()]].concat())
+    }
+
+    /// The results of the blind updates of a batch or transaction.
+    pub(crate) fn of_updates(request: RequestId, results: &[UpdateResult]) -> Receipt {
+        Receipt::of_call(request, &results.to_vec())
+    }
+
+    /// Returns the receipt of a remote call. It is empty if the result is too large to keep.
+    pub fn of_call<'a>(request: RequestId, result: &impl Wire<'a>) -> Receipt {
+        let bytes = result.to_wire();
+        Receipt::new(request, if bytes.len() <= CALL_RESULT_BYTES_MAX { &bytes } else { &[] })
     }
 
     pub(crate) fn key(&self, tag: &Tag) -> Key {

@@ -5,13 +5,13 @@
 use std::ffi::{CStr, OsStr, c_char};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::Arc;
 
-use crate::db::{Db, corering_db};
+use crate::backend::Backend::{Local, Remote};
+use crate::db::corering_db;
 use crate::engine::{RestoreOptions, RestoreReport, backup};
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
-use crate::object;
 use crate::raw::Caller;
 use crate::status::corering_status::{self, *};
 
@@ -41,7 +41,10 @@ pub(crate) fn path<'a>(what: &'static str, text: &'a CStr) -> Result<&'a Path, F
 pub unsafe extern "C" fn corering_backup(db: *mut corering_db, dest: *const c_char) -> corering_status {
     guarded!(|c| {
         let dest = path("dest", c.text("dest", dest)?)?;
-        object::using::<Arc<Db>, _>(db)?.engine.backup(dest)?;
+        match &writing(db)?.backend {
+            Local(local) => _ = local.engine.backup(dest)?,
+            Remote(remote) => _ = remote.backup(dest, Default::default())?,
+        }
         Ok(CORERING_OK)
     })
 }

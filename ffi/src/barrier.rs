@@ -6,6 +6,7 @@ use std::ffi::c_void;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backend::Backend::{Local, Remote};
 use crate::engine::services::barrier::{Barrier, Verdict};
 use crate::engine::services::saga::Phase;
 use crate::failure::Failure;
@@ -66,8 +67,13 @@ pub unsafe extern "C" fn corering_tx_barrier(
             CORERING_PHASE_COMPENSATE => Phase::Compensate,
         };
         let retention = (span::checked("retention_ms", retention_ms)? > 0).then(|| Duration::from_millis(retention_ms));
-        let barrier = Barrier::new(c.bytes("the id", id, id_len)?, phase, retention)?;
-        let verdict = match txn.lock()?.barrier(&barrier)? {
+        let id = c.bytes("the id", id, id_len)?;
+        let barrier = Barrier::new(id, phase, retention)?;
+        let verdict = match txn.lock()? {
+            Local(mut tx) => tx.barrier(&barrier)?,
+            Remote(tx) => tx.barrier(id, phase, retention)?,
+        };
+        let verdict = match verdict {
             Verdict::Proceed => CORERING_VERDICT_PROCEED,
             Verdict::Repeated => CORERING_VERDICT_REPEATED,
             Verdict::NothingToCompensate => CORERING_VERDICT_NOTHING_TO_COMPENSATE,

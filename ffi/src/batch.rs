@@ -6,13 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::c_void;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use corering_connect::Write;
+use corering_connect::service::ServiceOp;
+
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::{Started, either};
 use crate::db::{Db, corering_db};
-use crate::engine::services::{Call, Deferrable};
 use crate::engine::{
-    BATCH_BYTES_MAX, CommitTs, Committed, Durability, Error, Keyspace, Kind, Pending, ScanRange, SessionKey, Update,
-    WriteBatch,
+    BATCH_BYTES_MAX, Client, CommitTs, Committed, Durability, Error, Keyspace, Kind, Pending, ScanRange, SessionKey,
+    Update, WriteBatch, WriteOptions,
 };
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
 use crate::options::{self, corering_write_options};
@@ -27,6 +32,8 @@ pub struct corering_batch(());
 pub(crate) struct Batch {
     pub db: Arc<Db>,
     pub writes: WriteBatch,
+    /// For a remote database, the same writes as they are sent.
+    encoded: Option<corering_connect::Batch>,
     summary: OptionsSummary,
 }
 
@@ -66,6 +73,13 @@ fn stricter(one: Durability, other: Durability) -> Durability {
 }
 
 impl Batch {
+    #[inline]
+    fn encode<'a>(&mut self, write: impl FnOnce() -> Write<'a>) {
+        if let Some(encoded) = &mut self.encoded {
+            encoded.push(&write());
+        }
+    }
+
     /// Checks that a new write fits. Rejects early what the engine would reject at commit, so that a
     /// batch cannot grow without bound.
     fn check_fits(&self, bytes: usize) -> Result<(), Failure> {
@@ -89,14 +103,19 @@ impl Batch {
         if let Some(session) = write.options.session {
             summary.sessions.insert(self.writes.len(), session);
         }
-        self.writes.update(write.keyspace, key, update);
         summary.updates += 1;
-        Ok(summary.updates - 1)
+        let (keyspace, session) = (write.keyspace, write.options.session);
+        self.encode(|| Write::Update { keyspace, key, update: update.clone(), session });
+        self.writes.update(keyspace, key, update);
+        Ok(self.summary.updates - 1)
     }
 
     /// Adds a call of a service, and returns the index of its result.
-    pub(crate) fn call(&mut self, call: Call<impl Deferrable>) -> Result<usize, Failure> {
+    pub(crate) fn call(&mut self, op: ServiceOp<'_>) -> Result<usize, Failure> {
+        let copy = self.encoded.is_some().then(|| op.clone());
+        let call = op.deferred()?;
         self.check_fits(call.bytes())?;
+        copy.into_iter().for_each(|op| self.encode(|| Write::Service { op }));
         self.summary.keyspaces.insert(call.key().0);
         self.writes.call(call);
         self.summary.updates += 1;
@@ -106,13 +125,20 @@ impl Batch {
     pub(crate) fn delete_range(&mut self, range: ScanRange) -> Result<(), Failure> {
         self.check_fits(WriteBatch::new().delete_range(range.clone()).bytes())?;
         self.summary.keyspaces.insert(range.keyspace);
+        self.encode(|| Write::DeleteRange { range: range.clone() });
         self.writes.delete_range(range);
         Ok(())
     }
 
-    pub(crate) fn commit_with_results(&self, write: WriteParams) -> Pending<Committed> {
-        let (writes, sessions) = (self.writes.clone(), self.summary.sessions.clone());
-        self.db.client.write_batch_full(writes, sessions, write.guards, write.options)
+    pub(crate) fn commit_with_results(&self, write: WriteParams) -> Started<Committed> {
+        let WriteParams { guards, options, .. } = write;
+        match (self.db.client(), &self.encoded) {
+            (Local(client), _) => {
+                Local(client.write_batch_full(self.writes.clone(), self.summary.sessions.clone(), guards, options))
+            }
+            (Remote(remote), Some(encoded)) => Remote(remote.write_batch(encoded, guards, options)),
+            (Remote(_), None) => unreachable!("a remote batch is encoded"),
+        }
     }
 
     /// Checks the commit's options against those of the writes, and raises its durability to the
@@ -124,14 +150,15 @@ impl Batch {
             || summary.has_puts && !summary.has_expiry,
         )?;
         if let Some(level) = summary.durability {
-            let own = write.options.durability.unwrap_or(self.db.client.default_durability());
+            let own =
+                write.options.durability.unwrap_or(either!(self.db.client(), |client| client.default_durability()));
             write.options.durability = Some(stricter(own, level));
         }
         Ok(write)
     }
 
-    pub(crate) fn commit(&self, write: WriteParams) -> Pending<CommitTs> {
-        let (client, writes) = (&self.db.client, self.writes.clone());
+    pub(crate) fn commit(&self, client: &Client, write: WriteParams) -> Pending<CommitTs> {
+        let writes = self.writes.clone();
         if !self.summary.sessions.is_empty() {
             return client.write_batch_with_sessions(
                 writes,
@@ -164,8 +191,13 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> Result<MutexGuard<'_, T>, Failure> {
 pub unsafe extern "C" fn corering_batch_new(db: *mut corering_db, batch: *mut *mut corering_batch) -> corering_status {
     guarded!(|c| {
         let out = c.out(batch).required("batch")?;
-        let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
-        let new = Batch { db, writes: WriteBatch::new(), summary: OptionsSummary::default() };
+        let db = Arc::clone(&*writing(db)?);
+        let new = Batch {
+            encoded: matches!(db.backend, Remote(_)).then(Default::default),
+            db,
+            writes: WriteBatch::new(),
+            summary: OptionsSummary::default(),
+        };
         out.set(object::publish(Object::Batch(Box::new(Mutex::new(new))))?);
         Ok(CORERING_OK)
     })
@@ -219,6 +251,8 @@ pub unsafe extern "C" fn corering_batch_put(
             let at = batch.writes.len();
             batch.summary.sessions.insert(at, session);
         }
+        let WriteOptions { expiry, session, .. } = write.options;
+        batch.encode(|| Write::Put { keyspace: write.keyspace, key, value, expiry, session });
         batch.writes.put_full(write.keyspace, key, value, Kind::BYTES, write.options.expiry);
         Ok(CORERING_OK)
     })
@@ -246,6 +280,7 @@ pub unsafe extern "C" fn corering_batch_delete(
         let write = options::write(c, options, &batch.db)?.without_guards()?;
         batch.check_fits(key.len())?;
         batch.summary.record(&write);
+        batch.encode(|| Write::Delete { keyspace: write.keyspace, key });
         batch.writes.delete(write.keyspace, key);
         Ok(CORERING_OK)
     })
@@ -264,6 +299,7 @@ pub unsafe extern "C" fn corering_batch_clear(batch: *mut corering_batch) -> cor
         let batch = using::<Mutex<Batch>, _>(batch)?;
         let mut batch = lock(&batch)?;
         batch.writes.clear();
+        batch.encoded.iter_mut().for_each(corering_connect::Batch::clear);
         batch.summary = OptionsSummary::default();
         Ok(CORERING_OK)
     })
@@ -325,7 +361,10 @@ pub unsafe extern "C" fn corering_batch_commit(
         let batch = using::<Mutex<Batch>, _>(batch)?;
         let batch = lock(&batch)?;
         let write = batch.commit_options(options::write(c, options, &batch.db)?)?;
-        out.set(batch.commit(write).wait()?.0);
+        out.set(match batch.db.client() {
+            Local(client) => batch.commit(client, write).wait()?.0,
+            Remote(_) => batch.commit_with_results(write).wait()?.version.0,
+        });
         Ok(CORERING_OK)
     })
 }

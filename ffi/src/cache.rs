@@ -7,15 +7,16 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_connect::service::{CacheOp, ServiceOp};
+
 use crate::batch::corering_batch;
-use crate::cache_limits;
 use crate::cache_types::{corering_cache_kind::*, *};
 use crate::db::{Db, corering_db};
 use crate::engine::services::refill::{CacheKey, Lookup, LookupOptions};
-use crate::engine::{Durability, Keyspace};
+use crate::engine::{CacheLimit, Durability, EvictionPolicy};
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
-use crate::object::using;
 use crate::op::corering_bytes;
 use crate::options;
 use crate::queue::corering_queue;
@@ -31,8 +32,11 @@ impl corering_cache_op {
         options::durability(take(&mut self.durability), take(&mut self.interval_ms))
     }
 
-    fn take_key(&mut self, c: &Caller, keyspace: Keyspace) -> Result<CacheKey, Failure> {
-        Ok(CacheKey::new(keyspace, self.key.take(c, "key")?)?)
+    fn take_limit(&mut self) -> Result<Option<CacheLimit>, Failure> {
+        let (bytes, policy) = (take(&mut self.limit_bytes), take(&mut self.policy));
+        let unknown = || Failure::argument(format!("{policy} is not a valid corering_eviction_policy"));
+        let policy = *EvictionPolicy::ALL.get(policy as usize).ok_or_else(unknown)?;
+        Ok((bytes > 0 || policy != EvictionPolicy::NoEviction).then_some(CacheLimit { bytes, policy }))
     }
 
     fn take_stale(&mut self) -> Result<Duration, Failure> {
@@ -50,7 +54,7 @@ impl corering_cache_op {
 }
 
 impl Operation for corering_cache_op {
-    fn take_request(&mut self, c: &Caller, db: &Db) -> Result<Request, Failure> {
+    fn take_request<'c>(&mut self, c: &'c Caller, db: &Db) -> Result<Request<'c>, Failure> {
         let kind = variant!(
             "corering_cache_kind",
             self.kind,
@@ -66,31 +70,40 @@ impl Operation for corering_cache_op {
             ]
         )?;
         let keyspace = options::live_keyspace(take(&mut self.keyspace), db)?;
-        let write = match kind {
-            CORERING_CACHE_FILL => {
-                let (key, stale) = (self.take_key(c, keyspace)?, self.take_stale()?);
-                key.fill(take(&mut self.token), self.value.take(c, "value")?, self.take_lifetime(stale)?)?
-            }
-            CORERING_CACHE_ABANDON => self.take_key(c, keyspace)?.abandon(take(&mut self.token)),
-            CORERING_CACHE_INVALIDATE => self.take_key(c, keyspace)?.invalidate(self.take_stale()?)?,
-            CORERING_CACHE_LOOKUP => {
-                let (key, lookup) = (self.take_key(c, keyspace)?, self.take_lookup()?);
-                let timeout = take_wait(&mut self.wait_ms)?;
-                return Ok(Request::wait(move |db| db.cache_lookup(&key, lookup, timeout), Reply::Lookup));
-            }
-            CORERING_CACHE_REVOKE => {
-                return Ok(Request::in_place(move |db| db.revoke_refills(keyspace).map(Reply::done)));
-            }
-            CORERING_CACHE_SET_LIMIT => {
-                return cache_limits::set(keyspace, take(&mut self.limit_bytes), take(&mut self.policy));
-            }
-            CORERING_CACHE_STATS => return Ok(Request::in_place(move |db| cache_limits::stats(db, keyspace))),
-            CORERING_CACHE_ACCESS => {
-                let key = self.key.take(c, "key")?.to_vec();
-                return Ok(Request::in_place(move |db| Ok(cache_limits::access(db, keyspace, &key))));
-            }
+        let key = match kind {
+            CORERING_CACHE_REVOKE | CORERING_CACHE_SET_LIMIT | CORERING_CACHE_STATS => &[],
+            _ => self.key.take(c, "key")?,
         };
-        Ok(Request::Write(write.map(Reply::flag), self.take_level()?))
+        let op = match kind {
+            CORERING_CACHE_LOOKUP => CacheOp::Lookup { options: self.take_lookup()? },
+            CORERING_CACHE_FILL => {
+                let stale = self.take_stale()?;
+                CacheOp::Fill {
+                    token: take(&mut self.token),
+                    value: self.value.take(c, "value")?,
+                    ttl: self.take_lifetime(stale)?,
+                }
+            }
+            CORERING_CACHE_ABANDON => CacheOp::Abandon { token: take(&mut self.token) },
+            CORERING_CACHE_INVALIDATE => CacheOp::Invalidate { stale: self.take_stale()? },
+            CORERING_CACHE_REVOKE => CacheOp::Revoke,
+            CORERING_CACHE_SET_LIMIT => CacheOp::SetLimit { limit: self.take_limit()? },
+            CORERING_CACHE_STATS => CacheOp::Stats,
+            CORERING_CACHE_ACCESS => CacheOp::Access,
+        };
+        let wait = match kind {
+            CORERING_CACHE_LOOKUP => take_wait(&mut self.wait_ms)?,
+            _ => Duration::ZERO,
+        };
+        let level = match kind {
+            CORERING_CACHE_LOOKUP
+            | CORERING_CACHE_REVOKE
+            | CORERING_CACHE_SET_LIMIT
+            | CORERING_CACHE_STATS
+            | CORERING_CACHE_ACCESS => None,
+            _ => self.take_level()?,
+        };
+        Ok(Request { op: ServiceOp::Cache { keyspace, key, op }, wait, level })
     }
 
     check_unused!(
@@ -204,17 +217,21 @@ pub unsafe extern "C" fn corering_cache_get_or_load(
     guarded!(|c| {
         let out = c.out(value).required("value")?;
         // Unpin the handle, because the callback may close the database.
-        let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
+        let db = Arc::clone(&*writing(db)?);
         let (mut op, load) = (service::read(c, op)?, load.ok_or_else(|| Failure::argument("load is null"))?);
         variant!("kind here; use CORERING_CACHE_LOOKUP", op.kind, [CORERING_CACHE_LOOKUP])?;
         let keyspace = options::live_keyspace(take(&mut op.keyspace), &db)?;
-        let (key, lookup, level) = (op.take_key(c, keyspace)?, op.take_lookup()?, op.take_level()?);
+        let (key, lookup, level) = (op.key.take(c, "key")?, op.take_lookup()?, op.take_level()?);
         let ttl = op.take_lifetime(lookup.stale)?;
         let timeout = if op.wait_ms == 0 { Duration::MAX } else { take_wait(&mut op.wait_ms)? };
         op.check_unused()?;
         // Checks the time to live now, because errors of the real fill are not reported.
-        drop(key.fill(0, &[], ttl)?);
-        let bytes = match db.client.cache_lookup(&key, lookup, timeout).wait()? {
+        drop(CacheKey::new(keyspace, key)?.fill(0, &[], ttl)?);
+        let run = |op, wait| Request { op: ServiceOp::Cache { keyspace, key, op }, wait, level }.start(&db)?.wait();
+        let Reply::Lookup(found) = run(CacheOp::Lookup { options: lookup }, timeout)? else {
+            return Err(corering_connect::Error::malformed().into());
+        };
+        let bytes = match found {
             Lookup::Hit(bytes) | Lookup::Stale(bytes) => bytes,
             Lookup::Busy => return Err(Failure::LoadTimeout),
             Lookup::Load { token, .. } => {
@@ -223,10 +240,10 @@ pub unsafe extern "C" fn corering_cache_get_or_load(
                     0.. => loaded.take(c, "the loaded value"),
                     returned => Err(Failure::Loader { returned }),
                 };
-                let fill = |bytes| db.client.call_at(key.fill(token, bytes, ttl)?, level).wait();
+                let fill = |value| run(CacheOp::Fill { token, value, ttl }, Duration::ZERO);
                 if !loaded.as_ref().is_ok_and(|bytes| fill(bytes).is_ok()) {
                     // If this fails too, the lease ends by itself.
-                    let _ = db.client.call_at(key.abandon(token), level).wait();
+                    let _ = run(CacheOp::Abandon { token }, Duration::ZERO);
                 }
                 loaded?.to_vec()
             }

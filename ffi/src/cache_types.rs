@@ -4,6 +4,8 @@
 
 use std::ffi::c_void;
 
+use crate::engine::CacheStats;
+use crate::engine::services::refill::RefillStats;
 use crate::op::corering_bytes;
 use crate::raw::c_struct;
 
@@ -126,3 +128,22 @@ pub struct corering_cache_stats {
 pub type corering_cache_loader = Option<extern "C-unwind" fn(context: *mut c_void, value: *mut corering_bytes) -> i32>;
 
 c_struct!(growing corering_cache_op, first_len 112);
+
+impl From<(CacheStats, RefillStats)> for corering_cache_stats {
+    fn from((cache, refills): (CacheStats, RefillStats)) -> Self {
+        Self {
+            limit_bytes: cache.limit.map_or(0, |limit| limit.bytes),
+            policy: cache.limit.map_or(0, |limit| limit.policy as u32),
+            is_measuring: cache.is_measuring,
+            used_bytes: cache.used_bytes,
+            keys: cache.keys,
+            evicted_keys: cache.evicted_keys,
+            evicted_bytes: cache.evicted_bytes,
+            refused_writes: cache.refused_writes,
+            leases_granted: refills.granted,
+            refills_stored: refills.filled,
+            refills_refused: refills.refused,
+            stale_hits: refills.stale_hits,
+        }
+    }
+}

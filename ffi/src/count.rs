@@ -11,6 +11,7 @@ use crate::guard::guarded;
 use crate::iterator::{Iter, corering_scan_options};
 use crate::object::using;
 use crate::options::{self, corering_scan_flags::*};
+use crate::snapshot::Reader;
 use crate::status::corering_status::{self, *};
 use crate::transaction::{Txn, corering_tx};
 
@@ -39,10 +40,12 @@ pub unsafe extern "C" fn corering_count(
         let db = reading(db)?;
         let options = c.options(options, corering_scan_options::NEW)?;
         let is_plain = options.snapshot.is_null() && options.limit == 0 && !options.has(CORERING_SCAN_STRINGS_ONLY);
-        out.set(if is_plain {
-            db.client.count(options.range(c, &db)?)?
-        } else {
-            Iter::open(&db, c, &options)?.count()?
+        out.set(match db.reader(&options::snapshot_of(options.snapshot, &db)?) {
+            Reader::Latest(client) if is_plain => client.count(options.range(c, &db)?)?,
+            Reader::Remote(remote, at) => {
+                remote.count(at, options.for_cursor(options.range(c, &db)?), options.limit())?
+            }
+            Reader::Latest(_) | Reader::At(..) => Iter::open(&db, c, &options)?.count()?,
         });
         Ok(CORERING_OK)
     })
@@ -105,9 +108,10 @@ pub unsafe extern "C" fn corering_estimate(
         if options.limit != 0 || options.has(CORERING_SCAN_STRINGS_ONLY) {
             return Err(Failure::argument("an estimate takes neither a limit nor CORERING_SCAN_STRINGS_ONLY"));
         }
-        let estimate = match options::snapshot_of(options.snapshot, &db)? {
-            Some(snapshot) => db.client.estimate_at(&snapshot.view, range)?,
-            None => db.client.estimate(range)?,
+        let estimate = match db.reader(&options::snapshot_of(options.snapshot, &db)?) {
+            Reader::Latest(client) => client.estimate(range)?,
+            Reader::At(client, view) => client.estimate_at(view, range)?,
+            Reader::Remote(remote, at) => remote.estimate(at, range)?,
         };
         keys.set(estimate.keys);
         bytes.set(estimate.bytes);

@@ -8,13 +8,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use corering_connect::Connection;
+use corering_connect::signals::without_signals;
+
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::{Backend, either};
 use crate::engine::{AskId, Client, Engine, Error, Messages, Options};
 use crate::failure::{Failure, HandleFault};
-use crate::fork::{self, reading};
+use crate::fork::{self, reading, writing};
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object};
+use crate::options::corering_open_flags::CORERING_OPEN_SHARED;
 use crate::options::corering_options;
-use crate::process;
 use crate::status::corering_status::{self, *};
 use crate::version;
 
@@ -24,35 +29,76 @@ pub struct corering_db(());
 
 /// The object behind a database handle. Batches, snapshots, iterators and queues keep it alive.
 pub(crate) struct Db {
-    pub engine: Engine,
-    pub client: Client,
+    pub backend: Backend<Embedded, Box<Connection>>,
     pub messages: Messages,
-    /// `engine` belongs to an ancestor process, and `client` can only read (`fork.rs`).
-    is_inherited: bool,
+
     closed: AtomicBool,
     /// The next id for a lock request made through a queue.
     next_request_id: AtomicU64,
 }
 
+pub(crate) struct Embedded {
+    pub engine: Engine,
+    client: Client,
+    /// `engine` belongs to an ancestor process, and `client` can only read (`fork.rs`).
+    is_inherited: bool,
+}
+
 impl Db {
-    fn open(path: &Path, options: Options) -> Result<Db, Failure> {
-        let messages = Messages::default();
-        let engine = process::without_signals(|| Engine::open_with_messages(path, options, &messages))?;
-        let (closed, next_request_id) = Default::default();
-        Ok(Db { client: engine.client(), engine, messages, is_inherited: false, closed, next_request_id })
+    fn new(backend: Backend<Embedded, Box<Connection>>, messages: Messages) -> Db {
+        Db { backend, messages, closed: AtomicBool::default(), next_request_id: AtomicU64::default() }
     }
 
-    /// Returns the child's view of a database that it inherited, if that is read-only.
+    fn open(path: &Path, options: Options) -> Result<Db, Failure> {
+        let messages = Messages::default();
+        let engine = without_signals(|| Engine::open_with_messages(path, options, &messages))?;
+        Ok(Db::new(Local(Embedded { client: engine.client(), engine, is_inherited: false }), messages))
+    }
+
+    pub(crate) fn remote(connection: Connection) -> Db {
+        let messages = connection.messages().clone();
+        Db::new(Remote(Box::new(connection)), messages)
+    }
+
+    /// Returns the database's handle, or closes it if there is none left.
+    pub(crate) fn publish(self) -> Result<*mut corering_db, Failure> {
+        let db = Arc::new(self);
+        object::publish(Object::Db(Arc::clone(&db))).or_else(|failure| db.close().and(Err(failure)))
+    }
+
+    #[inline(always)]
+    pub(crate) fn client(&self) -> Backend<&Client, &Connection> {
+        match &self.backend {
+            Local(local) => Local(&local.client),
+            Remote(remote) => Remote(remote),
+        }
+    }
+
+    fn engine(&self) -> Backend<&Engine, &Connection> {
+        match &self.backend {
+            Local(local) => Local(&local.engine),
+            Remote(remote) => Remote(remote),
+        }
+    }
+
+    /// Returns the child's view of a database that it inherited, if that is remote or read-only.
     pub(crate) fn after_fork(&self) -> Option<Db> {
-        let client = self.engine.reader_after_fork().ok()?.into_client();
-        let (messages, closed, next_request_id) = Default::default();
-        Some(Db { engine: self.engine.clone(), client, messages, is_inherited: true, closed, next_request_id })
+        Some(match self.engine() {
+            Local(engine) => {
+                let client = engine.reader_after_fork().ok()?.into_client();
+                Db::new(Local(Embedded { engine: engine.clone(), client, is_inherited: true }), Messages::default())
+            }
+            Remote(remote) => Db::remote(remote.after_fork().ok()?),
+        })
     }
 
     fn close(&self) -> Result<(), Failure> {
         self.closed.store(true, Ordering::Release);
         self.messages.close();
-        if self.is_inherited { Ok(()) } else { Ok(self.engine.close()?) }
+        if !matches!(self.backend, Local(Embedded { is_inherited: true, .. })) {
+            either!(self.engine(), |engine| engine.close()?);
+        }
+        Ok(())
     }
 
     pub(crate) fn check_open(&self) -> Result<(), Failure> {
@@ -94,14 +140,12 @@ pub unsafe extern "C" fn corering_open(
         if path.as_os_str().is_empty() {
             return Err(Failure::argument("the path is empty"));
         }
-        let opened = Arc::new(Db::open(path, c.options(options, corering_options::new())?.to_engine(c)?)?);
-        match object::publish(Object::Db(opened.clone())) {
-            Ok(handle) => out.set(handle),
-            Err(failure) => {
-                opened.close()?;
-                return Err(failure);
-            }
-        }
+        let options = c.options(options, corering_options::new())?;
+        let opened = match options.flags & CORERING_OPEN_SHARED as u32 {
+            0 => Db::open(path, options.to_engine(c)?)?,
+            _ => Db::remote(Connection::open_shared(path, options.to_engine(c)?)?),
+        };
+        out.set(opened.publish()?);
         Ok(CORERING_OK)
     })
 }
@@ -109,8 +153,8 @@ pub unsafe extern "C" fn corering_open(
 /// Closes a database: makes all acknowledged writes durable and stops its threads. The handle
 /// becomes invalid whatever the status. The database's batches, snapshots, iterators and queues
 /// return CLOSED from now on, and must still be freed. Calls in progress on other threads finish
-/// first, with their result or with CLOSED. In a forked child, closing an inherited read-only handle
-/// does not affect the parent.
+/// first, with their result or with CLOSED. In a forked child, closing an inherited handle does not
+/// affect the parent. Closing a connected or shared database does not sync another process's engine.
 ///
 /// Owns: the handle becomes invalid.
 /// Writes: nothing.
@@ -144,7 +188,7 @@ pub unsafe extern "C" fn corering_close(db: *mut corering_db) -> corering_status
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_sync(db: *mut corering_db) -> corering_status {
     guarded!(|_c| {
-        object::using::<Arc<Db>, _>(db)?.client.sync().wait()?;
+        either!(writing(db)?.client(), |client| client.sync().wait()?);
         Ok(CORERING_OK)
     })
 }
@@ -160,7 +204,7 @@ pub unsafe extern "C" fn corering_sync(db: *mut corering_db) -> corering_status 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_checkpoint(db: *mut corering_db) -> corering_status {
     guarded!(|_c| {
-        object::using::<Arc<Db>, _>(db)?.engine.checkpoint()?;
+        either!(writing(db)?.engine(), |engine| engine.checkpoint()?);
         Ok(CORERING_OK)
     })
 }
@@ -177,7 +221,7 @@ pub unsafe extern "C" fn corering_checkpoint(db: *mut corering_db) -> corering_s
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_compact(db: *mut corering_db) -> corering_status {
     guarded!(|_c| {
-        object::using::<Arc<Db>, _>(db)?.engine.compact()?;
+        either!(writing(db)?.engine(), |engine| engine.compact()?);
         Ok(CORERING_OK)
     })
 }
@@ -193,7 +237,7 @@ pub unsafe extern "C" fn corering_compact(db: *mut corering_db) -> corering_stat
 pub unsafe extern "C" fn corering_shard_count(db: *mut corering_db, count: *mut u32) -> corering_status {
     guarded!(|c| {
         let out = c.out(count).required("count")?;
-        out.set(reading(db)?.engine.shard_count().into());
+        out.set(either!(reading(db)?.engine(), |engine| engine.shard_count()).into());
         Ok(CORERING_OK)
     })
 }
@@ -217,7 +261,10 @@ pub unsafe extern "C" fn corering_open_report(
     guarded!(|c| {
         let len = c.out(len);
         let buffer = c.buffer(buffer.cast::<c_void>(), capacity)?;
-        let text = reading(db)?.engine.report().to_string();
+        let text = match reading(db)?.engine() {
+            Local(engine) => engine.report().to_string(),
+            Remote(remote) => remote.report()?,
+        };
         len.set(text.len());
         buffer.put_text(&text);
         Ok(if text.len() < capacity { CORERING_OK } else { CORERING_BUFFER_TOO_SMALL })

@@ -4,13 +4,15 @@
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use crate::db::{Db, corering_db};
-use crate::engine::{Error, Pending, ShardId};
+use corering_connect::Connection;
+
+use crate::backend::Backend::{Local, Remote};
+use crate::db::corering_db;
+use crate::engine::{Client, Error, Pending, ShardId};
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
-use crate::object::using;
 use crate::op::{Op, Outcome, corering_op, corering_result};
 use crate::options::{self, corering_write_options};
 use crate::raw::Outs;
@@ -20,26 +22,28 @@ use crate::write::{self, WriteParams};
 /// The most bytes in one request to a shard. This keeps a log record well below the engine's limit,
 /// and a shard is not held for long.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
+/// Remote operations in flight. More could overflow the inbox of a shard.
+const PIPELINE_LEN: usize = 512;
 
 /// An operation and its index in the caller's array.
 type IndexedOp = (usize, Op);
 
 /// Runs `ops` and stores the outcome of each.
-fn run(db: &Arc<Db>, ops: Vec<IndexedOp>, write: &WriteParams, outcomes: &mut [Option<Outcome>]) {
+fn run(client: &Client, ops: Vec<IndexedOp>, write: &WriteParams, outcomes: &mut [Option<Outcome>]) {
     let mut reads = Vec::new();
     let mut chunks: Vec<(Vec<usize>, Pending<Vec<Outcome>>)> = Vec::new();
-    for (_, group) in by_shard(db, ops) {
+    for (_, group) in by_shard(client, ops) {
         if !write.is_guarded() && group.iter().all(|(_, op)| op.is_read()) {
             reads.extend(group);
             continue;
         }
         for chunk in split(group) {
-            chunks.push(send(db, chunk, write));
+            chunks.push(send(client, chunk, write));
         }
     }
     // Reads on shards that get no write run on this thread, while the writes go to disk.
     for (index, op) in reads {
-        let found = db.client.get(op.keyspace, &op.key);
+        let found = client.get(op.keyspace, &op.key);
         outcomes[index] = Some(found.map_or_else(|error| Outcome::Failed(error.into()), Outcome::Value));
     }
     for (indexes, pending) in chunks {
@@ -53,16 +57,26 @@ fn run(db: &Arc<Db>, ops: Vec<IndexedOp>, write: &WriteParams, outcomes: &mut [O
 }
 
 /// Fails every operation of a chunk that had no effect, or whose outcome is unknown.
+fn run_remote(remote: &Connection, ops: Vec<IndexedOp>, write: &WriteParams, outcomes: &mut [Option<Outcome>]) {
+    let mut calls =
+        ops.into_iter().map(|(index, op)| (index, remote.pipeline(op, write.guards.clone(), write.options)));
+    while calls.len() > 0 {
+        for (index, call) in calls.by_ref().take(PIPELINE_LEN).collect::<Vec<_>>() {
+            outcomes[index] = Some(call.wait().map_or_else(|error| Outcome::Failed(error.into()), Outcome::from));
+        }
+    }
+}
+
 fn fail(indexes: &[usize], error: &Error, outcomes: &mut [Option<Outcome>]) {
     for index in indexes {
         outcomes[*index] = Some(Outcome::Failed(error.clone().into()));
     }
 }
 
-fn by_shard(db: &Db, ops: Vec<IndexedOp>) -> BTreeMap<u16, Vec<IndexedOp>> {
+fn by_shard(client: &Client, ops: Vec<IndexedOp>) -> BTreeMap<u16, Vec<IndexedOp>> {
     let mut groups: BTreeMap<u16, Vec<IndexedOp>> = BTreeMap::new();
     for (index, op) in ops {
-        let ShardId(shard) = db.client.shard_of(&op.key);
+        let ShardId(shard) = client.shard_of(&op.key);
         groups.entry(shard).or_default().push((index, op));
     }
     groups
@@ -73,19 +87,19 @@ fn split(group: Vec<IndexedOp>) -> Vec<Vec<IndexedOp>> {
     let mut chunks = vec![Vec::new()];
     let mut bytes = 0;
     for indexed in group {
-        if bytes > 0 && bytes + indexed.1.len() > CHUNK_BYTES_MAX {
+        if bytes > 0 && bytes + indexed.1.bytes() > CHUNK_BYTES_MAX {
             chunks.push(Vec::new());
             bytes = 0;
         }
-        bytes += indexed.1.len();
+        bytes += indexed.1.bytes();
         chunks.last_mut().expect("the list starts with one chunk").push(indexed);
     }
     chunks
 }
 
-fn send(db: &Db, chunk: Vec<IndexedOp>, write: &WriteParams) -> (Vec<usize>, Pending<Vec<Outcome>>) {
+fn send(client: &Client, chunk: Vec<IndexedOp>, write: &WriteParams) -> (Vec<usize>, Pending<Vec<Outcome>>) {
     let (indexes, ops): (Vec<usize>, Vec<Op>) = chunk.into_iter().unzip();
-    (indexes, write::start(db, ops, write.guards.clone(), write.options))
+    (indexes, write::start(client, ops, write.guards.clone(), write.options))
 }
 
 fn deliver(outcomes: Vec<Option<Outcome>>, ops: &[corering_op], results: &Outs<'_, corering_result>) {
@@ -120,14 +134,14 @@ pub unsafe extern "C" fn corering_execute(
 ) -> corering_status {
     guarded!(|c| {
         let results = c.outs("results", results, count)?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let c_ops = c.array("ops", ops, count)?;
         let write = options::write(c, options, &db)?;
         write.check_applied_to(c_ops)?;
         let mut outcomes: Vec<Option<Outcome>> = Vec::with_capacity(count);
         let mut valid = Vec::with_capacity(count);
         for (index, op) in c_ops.iter().enumerate() {
-            match Op::from_c(c, op, &db) {
+            match op.parse(c, &db) {
                 Ok(op) => {
                     valid.push((index, op));
                     outcomes.push(None);
@@ -135,7 +149,10 @@ pub unsafe extern "C" fn corering_execute(
                 Err(failure) => outcomes.push(Some(Outcome::Failed(failure))),
             }
         }
-        run(&db, valid, &write, &mut outcomes);
+        match db.client() {
+            Local(client) => run(client, valid, &write, &mut outcomes),
+            Remote(remote) => run_remote(remote, valid, &write, &mut outcomes),
+        }
         deliver(outcomes, c_ops, &results);
         Ok(CORERING_OK)
     })

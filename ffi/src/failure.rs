@@ -12,12 +12,20 @@ use crate::status::corering_status::{self, *};
 #[derive(Clone, Debug)]
 pub(crate) enum Failure {
     Engine(Error),
+    /// From a connection, or from the engine behind it.
+    Remote(Box<corering_connect::Error>),
     Argument(Cow<'static, str>),
     Handle(HandleFault),
-    Abi { requested: u32 },
-    TooManyHandles { limit: u64 },
+    Abi {
+        requested: u32,
+    },
+    TooManyHandles {
+        limit: u64,
+    },
     Panic(String),
-    Loader { returned: i32 },
+    Loader {
+        returned: i32,
+    },
     LoadTimeout,
 }
 
@@ -46,6 +54,7 @@ impl Failure {
         match self {
             Failure::Engine(Error::Io { source, .. }) => source.raw_os_error().unwrap_or(0),
             Failure::Engine(Error::NoSpace { .. }) => rustix::io::Errno::NOSPC.raw_os_error(),
+            Failure::Remote(error) => error.errno,
             _ => 0,
         }
     }
@@ -53,6 +62,7 @@ impl Failure {
     pub(crate) fn status(&self) -> corering_status {
         match self {
             Failure::Engine(error) => error.into(),
+            Failure::Remote(error) => error.status,
             Failure::Argument(_) => CORERING_ERROR_INVALID_ARGUMENT,
             Failure::Handle(HandleFault::Null { .. } | HandleFault::Unknown { .. } | HandleFault::WrongKind { .. }) => {
                 CORERING_ERROR_INVALID_HANDLE
@@ -76,10 +86,18 @@ impl From<Error> for Failure {
     }
 }
 
+impl From<corering_connect::Error> for Failure {
+    #[cold]
+    fn from(error: corering_connect::Error) -> Failure {
+        Failure::Remote(Box::new(error))
+    }
+}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Failure::Engine(error) => error.fmt(f),
+            Failure::Remote(error) => error.fmt(f),
             Failure::Argument(what) => write!(f, "invalid argument: {what}"),
             Failure::Handle(fault) => fault.fmt(f),
             Failure::Abi { requested } => write!(

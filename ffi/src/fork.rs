@@ -1,10 +1,11 @@
-//! Read-only database handles that a child process inherits.
+//! Database handles that a child process inherits. A remote one gets a connection of its own.
 //!
-//! Guards: only calls that resolve their handle here accept an inherited one, and they only read.
-//! Every other call returns FORKED, because it could wait for a thread or lock of the parent.
+//! Guards: an inherited engine is used only if it is read-only, and only by calls that read. Every
+//! other call returns FORKED, because it could wait for a thread or lock of the parent.
 
 use std::sync::Arc;
 
+use crate::backend::Backend::{Local, Remote};
 use crate::db::{Db, corering_db};
 use crate::failure::{Failure, HandleFault};
 use crate::object::{HandleGuard, HandleKind, Object, using};
@@ -32,4 +33,22 @@ pub(crate) fn adopted(db: *mut corering_db) -> Result<*mut corering_db, Failure>
         Some(Object::Db(Arc::new(inherited.after_fork()?)))
     })?;
     Ok(std::ptr::without_provenance_mut(own as usize))
+}
+
+/// Resolves the database handle of any other call.
+#[inline(always)]
+pub(crate) fn writing(db: *mut corering_db) -> Result<HandleGuard<Arc<Db>>, Failure> {
+    match using(db) {
+        Err(Failure::Handle(HandleFault::Forked)) => writing_inherited(db),
+        found => found,
+    }
+}
+
+#[inline(never)]
+fn writing_inherited(db: *mut corering_db) -> Result<HandleGuard<Arc<Db>>, Failure> {
+    let db = reading_inherited(db)?;
+    match db.backend {
+        Local(_) => Err(Failure::Handle(HandleFault::Forked)),
+        Remote(_) => Ok(db),
+    }
 }

@@ -6,6 +6,8 @@ use std::ffi::c_void;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex};
 
+use corering_connect::CursorOptions;
+
 use crate::batch::lock;
 use crate::db::{Db, corering_db};
 use crate::engine::{Direction, Kind, Scan, ScanRange, ValueRef};
@@ -16,6 +18,7 @@ use crate::object::{self, HandleKind, Object, using};
 use crate::options::{self, corering_scan_flags::*};
 use crate::range::ScanLimits;
 use crate::raw::{Caller, c_struct};
+use crate::snapshot::Reader;
 use crate::snapshot::corering_snapshot;
 use crate::status::corering_status::{self, *};
 use crate::transaction::Txn;
@@ -133,6 +136,18 @@ impl corering_scan_options {
         self.flags & flag as u32 != 0
     }
 
+    pub(crate) fn limit(&self) -> u64 {
+        if self.limit == 0 { u64::MAX } else { self.limit }
+    }
+
+    pub(crate) fn for_cursor(&self, range: ScanRange) -> CursorOptions {
+        CursorOptions {
+            range,
+            keys_only: self.has(CORERING_SCAN_KEYS_ONLY),
+            strings_only: self.has(CORERING_SCAN_STRINGS_ONLY),
+        }
+    }
+
     pub(crate) fn range(&self, caller: &Caller, db: &Db) -> Result<ScanRange, Failure> {
         let known = CORERING_SCAN_REVERSE as u32
             | CORERING_SCAN_LOWER_EXCLUSIVE as u32
@@ -165,7 +180,7 @@ fn key_if_given(caller: &Caller, data: *const c_void, len: usize) -> Result<Opti
 /// Where an iterator's entries come from.
 enum Source {
     Stored(Box<Scan>),
-    Transaction(Box<Pages>),
+    Paged(Box<Pages>),
 }
 
 /// The direction of a step, relative to the order of the scan.
@@ -199,7 +214,7 @@ impl Source {
     fn release(&mut self) {
         match self {
             Source::Stored(scan) => scan.release(),
-            Source::Transaction(pages) => pages.release(),
+            Source::Paged(pages) => pages.release(),
         }
     }
 
@@ -209,7 +224,7 @@ impl Source {
         // One loop per source, so that there is no dispatch per row.
         match self {
             Source::Stored(scan) => fill(capacity, limit, emit, |_| Ok(scan.next_kept()?.map(corering_entry::of))),
-            Source::Transaction(pages) => {
+            Source::Paged(pages) => {
                 fill(capacity, limit, emit, |limit| Ok(pages.next_ref(limit)?.map(corering_entry::of)))
             }
         }
@@ -234,7 +249,7 @@ impl Source {
             let next = match self {
                 Source::Stored(scan) if keys_only => scan.next_stored_kept().map_err(Failure::from),
                 Source::Stored(scan) => scan.next_kept().map_err(Failure::from),
-                Source::Transaction(pages) => pages.next_ref(limit - filled as u64),
+                Source::Paged(pages) => pages.next_ref(limit - filled as u64),
             };
             let (key, value) = match next {
                 Ok(Some(row)) => row,
@@ -321,9 +336,14 @@ pub(crate) struct Iter {
 impl Iter {
     pub(crate) fn open(db: &Arc<Db>, caller: &Caller, options: &corering_scan_options) -> Result<Iter, Failure> {
         let range = options.range(caller, db)?;
-        let scan = match options::snapshot_of(options.snapshot, db)? {
-            Some(snapshot) => db.client.scan(&snapshot.view, range)?,
-            None => db.client.scan(&db.client.view()?, range)?,
+        let scan = match db.reader(&options::snapshot_of(options.snapshot, db)?) {
+            Reader::At(client, view) => client.scan(view, range)?,
+            Reader::Latest(client) => client.scan(&client.view()?, range)?,
+            Reader::Remote(remote, at) => {
+                let cursor = options.for_cursor(range);
+                let pages = Pages::of_remote(remote.cursor(at, cursor.clone())?, cursor);
+                return Ok(Iter::new(db, Source::Paged(Box::new(pages)), options));
+            }
         };
         Ok(Iter::new(db, Source::Stored(Box::new(scan)), options))
     }
@@ -338,13 +358,13 @@ impl Iter {
             return Err(Failure::argument("a transaction reads from its own view; do not pass a snapshot"));
         }
         let range = options.range(caller, &txn.db)?;
-        txn.lock()?.check_open()?;
-        let pages = Box::new(Pages::new(txn, range, &options));
-        Ok(Iter::new(&txn.db, Source::Transaction(pages), &options))
+        txn.check_open()?;
+        let pages = Box::new(Pages::new(txn, options.for_cursor(range)));
+        Ok(Iter::new(&txn.db, Source::Paged(pages), &options))
     }
 
     fn new(db: &Arc<Db>, scan: Source, options: &corering_scan_options) -> Iter {
-        let left = if options.limit == 0 { u64::MAX } else { options.limit };
+        let left = options.limit();
         Iter {
             db: Arc::clone(db),
             scan,
@@ -372,7 +392,7 @@ impl Iter {
                     skip_entry(scan, self.short_fill_flags)?;
                 }
             }
-            Source::Transaction(pages) => pages.begin(step, self.place)?,
+            Source::Paged(pages) => pages.begin(step, self.place)?,
         }
         Ok(())
     }
@@ -397,7 +417,7 @@ impl Iter {
                 scan.unread();
                 Ok(is_found)
             }
-            Source::Transaction(pages) => pages.seek(step, key.as_deref()),
+            Source::Paged(pages) => pages.seek(step, key.as_deref()),
         }
     }
 
@@ -420,7 +440,7 @@ impl Iter {
                 }
                 Ok(count)
             }
-            Source::Transaction(pages) => pages.count(self.left),
+            Source::Paged(pages) => pages.count(self.left),
         }
     }
 

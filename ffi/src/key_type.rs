@@ -9,6 +9,7 @@ use crate::engine::{Error, Kind, Look, View};
 use crate::fork::reading;
 use crate::guard::guarded;
 use crate::options::{self, corering_read_options};
+use crate::snapshot::Reader;
 use crate::status::corering_status::{self, *};
 
 /// The type of a key's value. Programs write strings. For any other type, gets, scans and watches
@@ -65,9 +66,10 @@ pub unsafe extern "C" fn corering_key_type(
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
         let kind = |look: &Look<'_>| Ok::<_, Error>(look.value(read.keyspace, key)?.map(|value| value.kind));
-        let found = match &read.snapshot {
-            Some(snapshot) => db.client.look_at(&snapshot.view, key, kind)??,
-            None => db.client.look(key, kind)??,
+        let found = match db.reader(&read.snapshot) {
+            Reader::At(client, view) => client.look_at(view, key, kind)??,
+            Reader::Latest(client) => client.look(key, kind)??,
+            Reader::Remote(remote, at) => remote.kind_of(at, read.keyspace, key)?,
         };
         let Some(kind) = found else { return Ok(CORERING_NOT_FOUND) };
         out.set(corering_type::of(kind) as u32);

@@ -3,13 +3,12 @@
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
-use std::sync::Arc;
 
-use crate::db::{Db, corering_db};
+use crate::backend::either;
+use crate::db::corering_db;
 use crate::failure::Failure;
-use crate::fork::reading;
+use crate::fork::{reading, writing};
 use crate::guard::guarded;
-use crate::object::using;
 use crate::status::corering_status::{self, *};
 use crate::value::corering_value;
 
@@ -50,9 +49,13 @@ pub unsafe extern "C" fn corering_keyspace_open(
         let db = reading(db)?;
         let name = c.key(name, name_len)?;
         let found = match flags {
-            0 => Some(db.client.keyspace(name).wait()?),
-            _ if flags == CORERING_KEYSPACE_MUST_EXIST as u32 => db.client.find_keyspace(name)?,
-            _ if flags == CORERING_KEYSPACE_MUST_NOT_EXIST as u32 => Some(db.client.create_keyspace(name).wait()?),
+            0 => Some(either!(db.client(), |client| client.keyspace(name).wait()?)),
+            _ if flags == CORERING_KEYSPACE_MUST_EXIST as u32 => {
+                either!(db.client(), |client| client.find_keyspace(name)?)
+            }
+            _ if flags == CORERING_KEYSPACE_MUST_NOT_EXIST as u32 => {
+                Some(either!(db.client(), |client| client.create_keyspace(name).wait()?))
+            }
             _ => return Err(Failure::argument(format!("flags is {flags}; use 0 or one of corering_keyspace_flags"))),
         };
         let Some(found) = found else { return Ok(CORERING_NOT_FOUND) };
@@ -74,7 +77,9 @@ pub unsafe extern "C" fn corering_keyspace_list(db: *mut corering_db, names: *mu
     guarded!(|c| {
         let out = c.out(names).required("names")?;
         let db = reading(db)?;
-        let entries = db.client.keyspaces()?.into_iter().map(|(name, _)| std::iter::once(name.len() as u8).chain(name));
+        let entries = either!(db.client(), |client| client.keyspaces()?)
+            .into_iter()
+            .map(|(name, _)| std::iter::once(name.len() as u8).chain(name));
         out.set(corering_value::publish_bytes(entries.flatten().collect(), 0, 0)?);
         Ok(CORERING_OK)
     })
@@ -97,8 +102,8 @@ pub unsafe extern "C" fn corering_keyspace_drop(
     name_len: usize,
 ) -> corering_status {
     guarded!(|c| {
-        let db = using::<Arc<Db>, _>(db)?;
-        let existed = db.client.drop_keyspace(c.key(name, name_len)?).wait()?;
+        let db = writing(db)?;
+        let existed = either!(db.client(), |client| client.drop_keyspace(c.key(name, name_len)?).wait()?);
         Ok(if existed { CORERING_OK } else { CORERING_NOT_FOUND })
     })
 }

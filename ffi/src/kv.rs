@@ -3,16 +3,17 @@
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
-use std::sync::Arc;
 
-use crate::db::{Db, corering_db};
+use crate::backend::either;
+use crate::db::corering_db;
 use crate::engine::PutIf;
+use crate::fork::writing;
 use crate::guard::guarded;
-use crate::object::using;
 use crate::op::{Action, Outcome};
 use crate::op::{corering_bytes, corering_condition};
 use crate::options::{self, corering_read_options, corering_write_options};
 use crate::raw::{Buffer, Out, Outs};
+use crate::snapshot::Reader;
 use crate::status::corering_status::{self, *};
 use crate::value::corering_value;
 
@@ -45,9 +46,10 @@ pub unsafe extern "C" fn corering_get(
         let db = crate::fork::reading(db)?;
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
-        let found = match &read.snapshot {
-            Some(snapshot) => db.client.get_at(&snapshot.view, read.keyspace, key)?,
-            None => db.client.get(read.keyspace, key)?,
+        let found = match db.reader(&read.snapshot) {
+            Reader::At(client, view) => client.get_at(view, read.keyspace, key)?,
+            Reader::Latest(client) => client.get(read.keyspace, key)?,
+            Reader::Remote(remote, at) => remote.get_at(at, read.keyspace, key)?,
         };
         let Some(found) = found else { return Ok(CORERING_NOT_FOUND) };
         out.set(corering_value::publish(found)?);
@@ -91,15 +93,18 @@ pub unsafe extern "C" fn corering_get_into(
             version.set(written);
             if buffer.put(bytes) { CORERING_OK } else { CORERING_BUFFER_TOO_SMALL }
         };
-        Ok(match &read.snapshot {
-            Some(snapshot) => match db.client.get_at(&snapshot.view, read.keyspace, key)? {
+        Ok(match db.reader(&read.snapshot) {
+            Reader::At(client, view) => match client.get_at(view, read.keyspace, key)? {
                 Some(found) => deliver(&found.bytes, found.version.0),
                 None => CORERING_NOT_FOUND,
             },
-            None => db.client.get_with(read.keyspace, key, |found| match found {
+            Reader::Latest(client) => client.get_with(read.keyspace, key, |found| match found {
                 Some(found) => deliver(found.bytes, found.version.0),
                 None => CORERING_NOT_FOUND,
             })?,
+            Reader::Remote(remote, at) => remote
+                .get_at(at, read.keyspace, key)?
+                .map_or(CORERING_NOT_FOUND, |found| deliver(&found.bytes, found.version.0)),
         })
     })
 }
@@ -128,11 +133,12 @@ pub unsafe extern "C" fn corering_multi_get(
         let keys = c.array("keys", keys, count)?;
         let keys = keys.iter().map(|key| c.key(key.data, key.len)).collect::<Result<Vec<_>, _>>()?;
         let read = options::read(c, options, &db)?;
-        let found = match &read.snapshot {
-            Some(snapshot) => {
-                keys.iter().map(|key| db.client.get_at(&snapshot.view, read.keyspace, key)).collect::<Result<_, _>>()?
+        let found = match db.reader(&read.snapshot) {
+            Reader::At(client, view) => {
+                keys.iter().map(|key| client.get_at(view, read.keyspace, key)).collect::<Result<_, _>>()?
             }
-            None => db.client.multi_get(read.keyspace, &keys)?,
+            Reader::Latest(client) => client.multi_get(read.keyspace, &keys)?,
+            Reader::Remote(remote, at) => remote.multi_get(at, read.keyspace, &keys)?,
         };
         publish_all(found, &outs)?;
         Ok(CORERING_OK)
@@ -173,13 +179,21 @@ pub unsafe extern "C" fn corering_multi_get_into(
         let read = options::read(c, options, &db)?;
         let keys = keys.iter().map(|key| c.key(key.data, key.len)).collect::<Result<Vec<_>, _>>()?;
         let mut copier = ValueCopier { buffer, outs: &outs, count: 0, len: 0, all_fit: true };
-        let done = match &read.snapshot {
-            Some(snapshot) => keys.iter().try_for_each(|key| {
-                let found = db.client.get_at(&snapshot.view, read.keyspace, key)?;
+        let done = match db.reader(&read.snapshot) {
+            Reader::At(client, view) => keys.iter().try_for_each(|key| {
+                let found = client.get_at(view, read.keyspace, key)?;
                 copier.add(found.as_ref().map(|found| &found.bytes[..]));
                 Ok(())
             }),
-            None => db.client.multi_get_with(read.keyspace, &keys, |found| copier.add(found.map(|found| found.bytes))),
+            Reader::Latest(client) => {
+                client.multi_get_with(read.keyspace, &keys, |found| copier.add(found.map(|found| found.bytes)))
+            }
+            Reader::Remote(remote, at) => {
+                for found in remote.multi_get(at, read.keyspace, &keys)? {
+                    copier.add(found.as_ref().map(|found| &found.bytes[..]));
+                }
+                Ok(())
+            }
         };
         let ValueCopier { len: needed, all_fit, .. } = copier;
         if done.is_err() || !all_fit {
@@ -256,7 +270,7 @@ pub unsafe extern "C" fn corering_put(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(version);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
         let write = options::write(c, options, &db)?;
         if write.is_guarded() {
@@ -266,7 +280,7 @@ pub unsafe extern "C" fn corering_put(
             }
             return Ok(CORERING_OK);
         }
-        out.set(db.client.put(write.keyspace, key, value, write.options).wait()?.0);
+        out.set(either!(db.client(), |client| client.put(write.keyspace, key, value, write.options).wait()?).0);
         Ok(CORERING_OK)
     })
 }
@@ -289,14 +303,14 @@ pub unsafe extern "C" fn corering_delete(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(existed);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let key = c.key(key, key_len)?;
         let write = options::write(c, options, &db)?;
         if write.is_guarded() {
             out.set(matches!(write.guarded(&db, key, Action::Delete)?, Outcome::Existed(true)));
             return Ok(CORERING_OK);
         }
-        out.set(db.client.delete(write.keyspace, key, write.options).wait()?);
+        out.set(either!(db.client(), |client| client.delete(write.keyspace, key, write.options).wait()?));
         Ok(CORERING_OK)
     })
 }
@@ -325,7 +339,7 @@ pub unsafe extern "C" fn corering_put_if(
 ) -> corering_status {
     guarded!(|c| {
         let out: Out<'_, u64> = c.out(version);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
         let condition = c.read_struct("the condition", condition)?.to_engine(c)?;
         let write = options::write(c, options, &db)?;
@@ -339,16 +353,21 @@ pub unsafe extern "C" fn corering_put_if(
             out.set(version);
             return Ok(status);
         }
-        Ok(match db.client.put_if(write.keyspace, key, value, condition, write.options).wait()? {
-            PutIf::Done(version) => {
-                out.set(version.0);
-                CORERING_OK
-            }
-            PutIf::Refused { current } => {
-                out.set(current.map_or(0, |version| version.0));
-                CORERING_REFUSED
-            }
-        })
+        Ok(
+            match either!(db.client(), |client| client
+                .put_if(write.keyspace, key, value, condition, write.options)
+                .wait()?)
+            {
+                PutIf::Done(version) => {
+                    out.set(version.0);
+                    CORERING_OK
+                }
+                PutIf::Refused { current } => {
+                    out.set(current.map_or(0, |version| version.0));
+                    CORERING_REFUSED
+                }
+            },
+        )
     })
 }
 
@@ -372,7 +391,7 @@ pub unsafe extern "C" fn corering_incr(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(result);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let key = c.key(key, key_len)?;
         let write = options::write(c, options, &db)?;
         if write.is_guarded() {
@@ -382,7 +401,7 @@ pub unsafe extern "C" fn corering_incr(
             }
             return Ok(CORERING_OK);
         }
-        out.set(db.client.incr(write.keyspace, key, by, write.options).wait()?);
+        out.set(either!(db.client(), |client| client.incr(write.keyspace, key, by, write.options).wait()?));
         Ok(CORERING_OK)
     })
 }

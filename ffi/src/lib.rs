@@ -17,12 +17,13 @@
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!("a handle is a 64-bit number in the form of a pointer");
 
+mod backend;
 mod backup;
 mod barrier;
 mod batch;
 mod cache;
-mod cache_limits;
 mod cache_types;
+mod connect;
 mod count;
 mod db;
 mod error;
@@ -59,7 +60,7 @@ mod session;
 mod snapshot;
 mod span;
 mod stats;
-mod status;
+
 mod transaction;
 mod transaction_keys;
 mod transaction_pages;
@@ -72,6 +73,7 @@ mod waits;
 mod watch;
 mod write;
 
+pub(crate) use corering_connect::status;
 pub(crate) use corering_engine as engine;
 
 pub use backup::*;
@@ -79,6 +81,7 @@ pub use barrier::*;
 pub use batch::*;
 pub use cache::*;
 pub use cache_types::*;
+pub use connect::*;
 pub use count::*;
 pub use db::*;
 pub use error::*;

@@ -5,10 +5,13 @@
 use std::ffi::c_void;
 use std::sync::{Arc, Mutex};
 
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::{Backend, either, map_either};
 use crate::batch::lock;
 use crate::db::{Db, corering_db};
 use crate::engine::{CommitTs, Error, Expiry, Keyspace, Load, LoadMonitor, LoadOrder, LoadPhase};
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
 use crate::options::{self, check_flags, check_zero, corering_write_options};
@@ -109,22 +112,24 @@ impl corering_load_options {
 /// The object behind a load handle.
 pub(crate) struct Loader {
     state: Mutex<LoaderState>,
-    monitor: LoadMonitor,
+    monitor: Backend<LoadMonitor, corering_connect::LoadMonitor>,
     db: Arc<Db>,
 }
 
+type OpenLoad = Backend<Load, corering_connect::Load>;
+
 enum LoaderState {
-    Open(Box<Load>),
+    Open(Box<OpenLoad>),
     /// The result of the commit.
-    Ended(Result<CommitTs, Error>),
+    Ended(Result<CommitTs, Failure>),
 }
 
 impl LoaderState {
-    fn open(&mut self) -> Result<&mut Load, Failure> {
+    fn open(&mut self) -> Result<&mut OpenLoad, Failure> {
         match self {
             LoaderState::Open(load) => Ok(load),
             LoaderState::Ended(Ok(_)) => Err(Failure::argument("the load is already committed; begin another")),
-            LoaderState::Ended(Err(error)) => Err(error.clone().into()),
+            LoaderState::Ended(Err(error)) => Err(error.clone()),
         }
     }
 }
@@ -178,13 +183,18 @@ pub unsafe extern "C" fn corering_load_begin(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(load).required("load")?;
-        let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
+        let db = Arc::clone(&*writing(db)?);
         let options = c.options(options, corering_load_options::NEW)?;
         let sorted = corering_load_flags::CORERING_LOAD_SORTED as u32;
         check_flags("flags", options.flags, sorted)?;
         check_zero("reserved", options.reserved)?;
-        let load = db.client.load(if options.flags & sorted != 0 { LoadOrder::Sorted } else { LoadOrder::Unsorted })?;
-        let loader = Loader { monitor: load.monitor(), state: Mutex::new(LoaderState::Open(Box::new(load))), db };
+        let order = if options.flags & sorted != 0 { LoadOrder::Sorted } else { LoadOrder::Unsorted };
+        let load = map_either!(db.client(), |client| client.load(order)?);
+        let loader = Loader {
+            monitor: map_either!(&load, |load| load.monitor()),
+            state: Mutex::new(LoaderState::Open(Box::new(load))),
+            db,
+        };
         out.set(object::publish(Object::Load(Box::new(loader)))?);
         Ok(CORERING_OK)
     })
@@ -216,7 +226,8 @@ pub unsafe extern "C" fn corering_load_put(
         let loader = using::<Loader, _>(load)?;
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
         let (keyspace, expiry) = put_options(c, options, &loader.db)?;
-        lock(&loader.state)?.open()?.put(keyspace, key, value, expiry)?;
+        loader.db.check_open()?;
+        either!(lock(&loader.state)?.open()?, |load| load.put(keyspace, key, value, expiry)?);
         Ok(CORERING_OK)
     })
 }
@@ -250,7 +261,7 @@ pub unsafe extern "C" fn corering_load_put_many(
         for entry in entries {
             let (key, value) = read(entry)?;
             let expiry = if entry.expires_at_ms == 0 { default_expiry } else { Expiry::at_ms(entry.expires_at_ms) };
-            load.put(keyspace, key, value, expiry)?;
+            either!(&mut *load, |load| load.put(keyspace, key, value, expiry)?);
         }
         Ok(CORERING_OK)
     })
@@ -269,7 +280,10 @@ pub unsafe extern "C" fn corering_load_progress(
     stats: *mut corering_load_stats,
 ) -> corering_status {
     guarded!(|c| {
-        let progress = using::<Loader, _>(load)?.monitor.progress();
+        let progress = match &using::<Loader, _>(load)?.monitor {
+            Local(monitor) => monitor.progress(),
+            Remote(monitor) => monitor.progress()?,
+        };
         let phase = match progress.phase {
             LoadPhase::Receiving => CORERING_LOAD_RECEIVING,
             LoadPhase::Merging => CORERING_LOAD_MERGING,
@@ -313,8 +327,11 @@ pub unsafe extern "C" fn corering_load_commit(load: *mut corering_load, version:
         let loader = using::<Loader, _>(load)?;
         let mut state = lock(&loader.state)?;
         loader.db.check_open()?;
-        let result = match std::mem::replace(&mut *state, LoaderState::Ended(Err(Error::Closed))) {
-            LoaderState::Open(load) => load.commit().wait(),
+        let result = match std::mem::replace(&mut *state, LoaderState::Ended(Err(Error::Closed.into()))) {
+            LoaderState::Open(load) => match *load {
+                Local(load) => load.commit().wait().map_err(Failure::from),
+                Remote(load) => load.commit().map_err(Failure::from),
+            },
             LoaderState::Ended(result) => result,
         };
         *state = LoaderState::Ended(result.clone());

@@ -6,11 +6,14 @@ use std::ffi::c_void;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::db::{Db, corering_db};
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::{either, map_either};
+use crate::db::corering_db;
 use crate::engine::{
     Acquire, FencingToken, Grant, Guard, LockCursor, LockFilter, LockHandle, Mode, Released, SessionKey, Wait,
 };
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
 use crate::object::using;
 use crate::op::{Outcome, corering_op_kind};
@@ -264,10 +267,10 @@ pub unsafe extern "C" fn corering_lock_acquire(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(grant);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
         let acquire = corering_lock_options::read(c, options)?.acquire(session)?;
-        out.set(corering_grant::of(db.client.acquire(name, acquire).wait()?));
+        out.set(corering_grant::of(either!(db.client(), |client| client.acquire(name, acquire).wait()?)));
         Ok(CORERING_OK)
     })
 }
@@ -299,12 +302,12 @@ pub unsafe extern "C" fn corering_lock_release(
 ) -> corering_status {
     guarded!(|c| {
         let (count, expired) = (c.out(count), c.out(expired));
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
         let options = corering_lock_options::read(c, options)?;
         let level = options::durability(options.durability, options.interval_ms)?;
         let lock = LockHandle { name, session, token: token_of(token) };
-        let released = db.client.release(lock, level).wait()?;
+        let released = either!(db.client(), |client| client.release(lock, level).wait()?);
         count.set(released.count);
         expired.set(released.expired);
         Ok(CORERING_OK)
@@ -332,10 +335,10 @@ pub unsafe extern "C" fn corering_lock_renew(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(current);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
         let lock = LockHandle { name, session, token: token_of(token) };
-        out.set(db.client.renew(lock).wait()?.0);
+        out.set(either!(db.client(), |client| client.renew(lock).wait()?).0);
         Ok(CORERING_OK)
     })
 }
@@ -362,12 +365,12 @@ pub unsafe extern "C" fn corering_lock_downgrade(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(grant);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let (session, name) = (session::read_key(c, session)?, name_of(c, name, name_len)?);
         let options = corering_lock_options::read(c, options)?;
         let level = options::durability(options.durability, options.interval_ms)?;
         let lock = LockHandle { name, session, token: token_of(token) };
-        out.set(corering_grant::of(db.client.downgrade(lock, level).wait()?));
+        out.set(corering_grant::of(either!(db.client(), |client| client.downgrade(lock, level).wait()?)));
         Ok(CORERING_OK)
     })
 }
@@ -394,10 +397,12 @@ pub unsafe extern "C" fn corering_lock_info(
         let count = c.out(count);
         let outs = c.outs("parts", parts, capacity)?;
         let count = count.required("count")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let name = name_of(c, name, name_len)?;
-        let Some(info) = db.client.lock_info_of(name, capacity).wait()? else { return Ok(CORERING_NOT_FOUND) };
-        let now_ms = db.client.clock().monotonic_ns() / 1_000_000;
+        let Some(info) = either!(db.client(), |client| client.lock_info_of(name, capacity).wait()?) else {
+            return Ok(CORERING_NOT_FOUND);
+        };
+        let now_ms = if let Local(client) = db.client() { client.clock().monotonic_ms() } else { 0 };
         let holds = info.holds.iter().map(|hold| {
             let left_ms = if hold.until_ms == u64::MAX { u64::MAX } else { hold.until_ms.saturating_sub(now_ms) };
             let (token, count, since_ms) = (hold.token.0, hold.count, hold.since_unix_ms);
@@ -408,7 +413,7 @@ pub unsafe extern "C" fn corering_lock_info(
             .iter()
             .map(|wait| corering_lock_part { waited_ms: wait.waited_ms, ..part(wait.session.0, wait.mode) });
         holds.chain(waits).take(capacity).enumerate().for_each(|(index, part)| outs.set(index, part));
-        let all = info.holders + info.waiters;
+        let all = info.holders.saturating_add(info.waiters);
         count.set(all);
         Ok(if all <= capacity { CORERING_OK } else { CORERING_BUFFER_TOO_SMALL })
     })
@@ -437,12 +442,15 @@ pub unsafe extern "C" fn corering_lock_scan(
         let (count, next) = (c.out(count), c.out(next));
         let outs = c.outs("locks", locks, capacity)?;
         let (count, next) = (count.required("count")?, next.required("next")?);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         if capacity == 0 {
             return Err(Failure::argument("capacity is 0; it must be at least 1"));
         }
         let filter = LockFilter { matches: Arc::new(|_| true), at_most: capacity, shown_max: 0 };
-        let (found, after) = db.client.locks(LockCursor(cursor), filter).wait()?;
+        let (found, after) = match db.client() {
+            Local(client) => client.locks(LockCursor(cursor), filter).wait()?,
+            Remote(remote) => remote.locks(LockCursor(cursor), capacity, 0).wait()?,
+        };
         for (index, info) in found.iter().take(capacity).enumerate() {
             let mut name = [0; CORERING_LOCK_NAME_MAX];
             let len = info.name.len().min(name.len());
@@ -450,7 +458,7 @@ pub unsafe extern "C" fn corering_lock_scan(
             let (holders, waiters) = (info.holders as u64, info.waiters as u64);
             outs.set(index, corering_lock_entry { holders, waiters, name_len: len as u32, reserved: 0, name });
         }
-        count.set(found.len());
+        count.set(found.len().min(capacity));
         next.set(after.map_or(0, |after| after.0));
         Ok(CORERING_OK)
     })
@@ -537,7 +545,7 @@ pub unsafe extern "C" fn corering_queue_release(
         let lock = LockHandle { name, session, token: token_of(token) };
         let kind = corering_op_kind::CORERING_OP_RELEASE as u32;
         let released = |Released { count, expired }| Outcome::Released { count, expired };
-        queue.submit(user_data, kind, released, |db| db.client.release(lock, level))?;
+        queue.submit(user_data, kind, released, |db| map_either!(db.client(), |client| client.release(lock, level)))?;
         Ok(CORERING_OK)
     })
 }

@@ -15,8 +15,8 @@ use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object};
 use crate::op::corering_bytes;
 use crate::raw::c_struct;
+use crate::registry;
 use crate::status::corering_status::{self, *};
-use crate::{process, registry};
 
 /// The kind of a `corering_finding`.
 #[allow(non_camel_case_types)]
@@ -211,7 +211,7 @@ pub unsafe extern "C" fn corering_salvage(
     guarded!(|c| {
         let out = c.out(report);
         let (from, to) = (path("dir", c.text("dir", dir)?)?, path("new_dir", c.text("new_dir", new_dir)?)?);
-        let salvaged = process::without_signals(|| salvage(from, to, &mut |_| ()))?;
+        let salvaged = corering_connect::signals::without_signals(|| salvage(from, to, &mut |_| ()))?;
         if !report.is_null() {
             out.set(corering_report::of_salvage(&salvaged)?);
         }

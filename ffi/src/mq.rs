@@ -5,17 +5,19 @@
 use std::mem::take;
 use std::time::Duration;
 
+use corering_connect::service::{QueueOp, ServiceOp};
+
 use crate::batch::corering_batch;
 use crate::db::{Db, corering_db};
 use crate::engine::Durability;
-use crate::engine::services::queue::{DeadLetters, NewMessage, Queue, QueueConfig, Receipt, Retry};
+use crate::engine::services::queue::{DeadLetters, NewMessage, QueueConfig, Receipt, Retry};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::mq_types::{corering_mq_changes::*, corering_mq_kind::*, corering_mq_retry::*, *};
 use crate::options;
 use crate::queue::corering_queue;
 use crate::raw::Caller;
-use crate::reply::{Reply, corering_reply};
+use crate::reply::corering_reply;
 use crate::service::{self, Operation, Request, check_unused, take_time, take_wait, variant};
 use crate::status::corering_status;
 use crate::transaction::corering_tx;
@@ -90,7 +92,7 @@ impl corering_mq_op {
 }
 
 impl Operation for corering_mq_op {
-    fn take_request(&mut self, c: &Caller, _: &Db) -> Result<Request, Failure> {
+    fn take_request<'c>(&mut self, c: &'c Caller, _: &Db) -> Result<Request<'c>, Failure> {
         let kind = variant!(
             "corering_mq_kind",
             self.kind,
@@ -115,66 +117,58 @@ impl Operation for corering_mq_op {
             ]
         )?;
         let name = self.queue.take(c, "queue")?;
-        let queue = Queue::named(name);
-        let write = match kind {
-            CORERING_MQ_SEND => queue?.send_many(self.take_messages(c)?)?.map(Reply::Sent),
+        let op = match kind {
+            CORERING_MQ_SEND => QueueOp::Send { messages: self.take_messages(c)? },
+            CORERING_MQ_RECEIVE => {
+                QueueOp::Receive { count: take(&mut self.count), visibility: self.take_visibility()? }
+            }
             CORERING_MQ_ACK => {
                 let receipts = c.array("receipts", take(&mut self.receipts), take(&mut self.count))?;
-                queue?.ack(receipts.iter().copied().map(receipt).collect())?.map(Reply::done)
+                QueueOp::Ack { receipts: receipts.iter().copied().map(receipt).collect() }
             }
-            CORERING_MQ_REJECT => {
-                let (retry, reason) = (self.take_retry()?, self.reason.take(c, "reason")?);
-                queue?.reject(receipt(take(&mut self.receipt)), retry, reason)?.map(Reply::flag)
-            }
+            CORERING_MQ_REJECT => QueueOp::Reject {
+                receipt: receipt(take(&mut self.receipt)),
+                retry: self.take_retry()?,
+                reason: self.reason.take(c, "reason")?,
+            },
             CORERING_MQ_EXTEND => {
-                queue?.extend(receipt(take(&mut self.receipt)), self.take_visibility()?)?.map(Reply::done)
+                QueueOp::Extend { receipt: receipt(take(&mut self.receipt)), visibility: self.take_visibility()? }
             }
             CORERING_MQ_PREPARE => {
                 let [message] = self.take_messages(c)?.try_into().map_err(|_| Failure::argument("count must be 1"))?;
-                let id = self.transaction_id.take(c, "transaction_id")?;
-                queue?.prepare(id, message, self.take_visibility()?)?.map(Reply::flag)
+                QueueOp::Prepare {
+                    id: self.transaction_id.take(c, "transaction_id")?,
+                    message,
+                    check_after: self.take_visibility()?,
+                }
             }
-            CORERING_MQ_COMMIT => {
-                queue?.commit(self.transaction_id.take(c, "transaction_id")?)?.map(|sent| Reply::Sent(vec![sent]))
-            }
-            CORERING_MQ_ROLLBACK => queue?.rollback(self.transaction_id.take(c, "transaction_id")?)?.map(Reply::flag),
-            CORERING_MQ_REDRIVE => queue?.redrive(self.take_selection(c)?)?.map(Reply::Number),
-            CORERING_MQ_DISCARD => queue?.discard(self.take_selection(c)?)?.map(Reply::Number),
-            CORERING_MQ_CONFIGURE => queue?.configure(self.take_config()?)?.map(Reply::done),
-            CORERING_MQ_RECEIVE => {
-                let poll = queue?.receive(take(&mut self.count), self.take_visibility()?)?.map(Reply::Messages);
-                return Ok(Request::poll(poll, take_wait(&mut self.wait_ms)?, self.take_level()?));
-            }
-            CORERING_MQ_CHECK => {
-                let poll = queue?.check(take(&mut self.count), self.take_visibility()?)?.map(Reply::Undecided);
-                return Ok(Request::poll(poll, take_wait(&mut self.wait_ms)?, self.take_level()?));
-            }
+            CORERING_MQ_COMMIT => QueueOp::Commit { id: self.transaction_id.take(c, "transaction_id")? },
+            CORERING_MQ_ROLLBACK => QueueOp::Rollback { id: self.transaction_id.take(c, "transaction_id")? },
+            CORERING_MQ_CHECK => QueueOp::Check { count: take(&mut self.count), visibility: self.take_visibility()? },
             CORERING_MQ_DEAD_LETTERS => {
-                let call = queue?.dead_letters(take(&mut self.after), take(&mut self.count))?;
-                return Ok(Request::query(call.map(Reply::DeadLetters)));
+                QueueOp::DeadLetters { after: take(&mut self.after), count: take(&mut self.count) }
             }
-            CORERING_MQ_STATS => {
-                let queue = queue?;
-                return Ok(Request::in_place(move |db| {
-                    Ok(db
-                        .queue_stats(&queue)?
-                        .map_or(Reply::NotFound, |stats| Reply::QueueStats(Box::new(stats.into()))))
-                }));
-            }
-            CORERING_MQ_PURGE => {
-                let queue = queue?;
-                return Ok(Request::direct(move |db| db.purge_queue(&queue), Reply::Number));
-            }
-            CORERING_MQ_DELETE => {
-                let queue = queue?;
-                return Ok(Request::direct(move |db| db.delete_queue(&queue), Reply::flag));
-            }
-            CORERING_MQ_LIST => {
-                let (after, count) = (name.to_vec(), take(&mut self.count));
-                return Ok(Request::in_place(move |db| db.queues(&after, count).map(Reply::Names)));
-            }
+            CORERING_MQ_REDRIVE => QueueOp::Redrive { selection: self.take_selection(c)? },
+            CORERING_MQ_DISCARD => QueueOp::Discard { selection: self.take_selection(c)? },
+            CORERING_MQ_CONFIGURE => QueueOp::Configure { config: self.take_config()? },
+            CORERING_MQ_STATS => QueueOp::Stats,
+            CORERING_MQ_PURGE => QueueOp::Purge,
+            CORERING_MQ_DELETE => QueueOp::Delete,
+            CORERING_MQ_LIST => QueueOp::List { count: take(&mut self.count) },
         };
-        Ok(Request::Write(write, self.take_level()?))
+        let wait = match kind {
+            CORERING_MQ_RECEIVE | CORERING_MQ_CHECK => take_wait(&mut self.wait_ms)?,
+            _ => Duration::ZERO,
+        };
+        let level = match kind {
+            CORERING_MQ_DEAD_LETTERS
+            | CORERING_MQ_STATS
+            | CORERING_MQ_PURGE
+            | CORERING_MQ_DELETE
+            | CORERING_MQ_LIST => None,
+            _ => self.take_level()?,
+        };
+        Ok(Request { op: ServiceOp::Queue { name, op }, wait, level })
     }
 
     check_unused!(

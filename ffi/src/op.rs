@@ -1,16 +1,15 @@
-//! Operations of multi-operation calls and queues: the C form, execution in the engine, and the
-//! result.
+//! Operations of multi-operation calls and queues: the C form and the result.
 
 use std::ffi::c_void;
 
+pub(crate) use corering_connect::op::{Action, Applied, Op};
+
 use crate::db::Db;
-use crate::engine::{
-    CommitTs, Condition, Error, Expiry, Keyspace, Kind, Refused, SessionId, Tx, UpdateResult, Value, ValueRef,
-};
+use crate::engine::{CommitTs, Committed, Condition, UpdateResult, Value};
 use crate::failure::Failure;
 use crate::options;
 use crate::raw::{Caller, c_struct};
-use crate::reply::Reply;
+use crate::reply::{self, Reply};
 use crate::session::corering_session;
 use crate::status::corering_status::{self, *};
 use crate::update_buffered::publish_results;
@@ -189,31 +188,10 @@ impl corering_condition {
     }
 }
 
-/// An operation that owns its bytes, so that it can be sent to its shard.
-pub(crate) struct Op {
-    pub keyspace: Keyspace,
-    pub key: Vec<u8>,
-    pub action: Action,
-}
-
-pub(crate) enum Action {
-    Get,
-    Put { value: Vec<u8>, expiry: Expiry },
-    Delete,
-    PutIf { value: Vec<u8>, expiry: Expiry, condition: Condition },
-    Incr { by: i64, expiry: Expiry },
-    Append { value: Vec<u8>, expiry: Expiry },
-    DeleteIf { condition: Condition },
-    PutSequential { value: Vec<u8>, expiry: Expiry },
-    Expire { expiry: Expiry },
-    Sync,
-}
-
 /// The outcome of an operation.
 pub(crate) enum Outcome {
     Value(Option<Value>),
-    /// Written, but the commit version is not known yet.
-    Put,
+
     Written {
         version: u64,
     },
@@ -226,7 +204,7 @@ pub(crate) enum Outcome {
         token: u64,
         count: u32,
     },
-    /// A sequential key. Its version is zero until the commit.
+    /// A sequential key.
     Created {
         key: Vec<u8>,
         version: u64,
@@ -249,8 +227,8 @@ pub(crate) enum Outcome {
     Deferred(Box<dyn FnOnce() -> Outcome + Send>),
 }
 
-impl Op {
-    pub(crate) fn from_c(caller: &Caller, c_op: &corering_op, db: &Db) -> Result<Op, Failure> {
+impl corering_op {
+    pub(crate) fn parse(&self, caller: &Caller, db: &Db) -> Result<Op, Failure> {
         const GET: u32 = CORERING_OP_GET as u32;
         const PUT: u32 = CORERING_OP_PUT as u32;
         const DELETE: u32 = CORERING_OP_DELETE as u32;
@@ -261,20 +239,20 @@ impl Op {
         const PUT_SEQUENTIAL: u32 = CORERING_OP_PUT_SEQUENTIAL as u32;
         const EXPIRE: u32 = CORERING_OP_EXPIRE as u32;
         const SYNC: u32 = CORERING_OP_SYNC as u32;
-        options::check_zero("the operation's reserved field", c_op.reserved.iter().fold(0, |all, part| all | part))?;
-        let value = || Ok::<_, Failure>(caller.value(c_op.value, c_op.value_len)?.to_vec());
-        let expiry = || options::expiry(c_op.expires_at_ms, c_op.ttl_ms, db);
-        let action = match c_op.kind {
+        options::check_zero("the operation's reserved field", self.reserved.iter().fold(0, |all, part| all | part))?;
+        let value = || Ok::<_, Failure>(caller.value(self.value, self.value_len)?.to_vec());
+        let expiry = || options::expiry(self.expires_at_ms, self.ttl_ms, db);
+        let action = match self.kind {
             GET => Action::Get,
             PUT => Action::Put { value: value()?, expiry: expiry()? },
             DELETE => Action::Delete,
             PUT_IF => {
-                let condition = c_op.condition.to_engine(caller)?;
+                let condition = self.condition.to_engine(caller)?;
                 Action::PutIf { value: value()?, expiry: expiry()?, condition }
             }
-            INCR => Action::Incr { by: c_op.delta, expiry: expiry()? },
+            INCR => Action::Incr { by: self.delta, expiry: expiry()? },
             APPEND => Action::Append { value: value()?, expiry: expiry()? },
-            DELETE_IF => Action::DeleteIf { condition: c_op.condition.to_engine(caller)? },
+            DELETE_IF => Action::DeleteIf { condition: self.condition.to_engine(caller)? },
             PUT_SEQUENTIAL => Action::PutSequential { value: value()?, expiry: expiry()? },
             EXPIRE => Action::Expire { expiry: expiry()? },
             SYNC => Action::Sync,
@@ -284,86 +262,34 @@ impl Op {
                 )));
             }
         };
-        let key = caller.key(c_op.key, c_op.key_len)?.to_vec();
-        Ok(Op { keyspace: options::live_keyspace(c_op.keyspace, db)?, key, action })
+        let key = caller.key(self.key, self.key_len)?.to_vec();
+        Ok(Op { keyspace: options::live_keyspace(self.keyspace, db)?, key, action })
     }
+}
 
-    pub(crate) fn is_read(&self) -> bool {
-        matches!(self.action, Action::Get)
-    }
-
-    /// The bytes that the operation adds to a log record.
-    pub(crate) fn len(&self) -> usize {
-        let value = match &self.action {
-            Action::Put { value, .. } | Action::PutIf { value, .. } | Action::Append { value, .. } => value.len(),
-            Action::PutSequential { value, .. } => value.len() + 20,
-            Action::Incr { .. } => 20,
-            Action::Get | Action::Delete | Action::DeleteIf { .. } | Action::Expire { .. } | Action::Sync => 0,
-        };
-        self.key.len() + value
-    }
-
-    /// Runs the operation on its shard. An error becomes its own outcome, so that the other
-    /// operations are not rolled back.
-    pub(crate) fn run(&self, tx: &mut Tx<'_>, owner: Option<SessionId>) -> Outcome {
-        self.try_run(tx, owner).unwrap_or_else(|error| Outcome::Failed(error.into()))
-    }
-
-    fn try_run(&self, tx: &mut Tx<'_>, owner: Option<SessionId>) -> Result<Outcome, Error> {
-        let (keyspace, key) = (self.keyspace, self.key.as_slice());
-        match &self.action {
-            Action::Get => Ok(Outcome::Value(tx.get(keyspace, key)?.map(ValueRef::to_value))),
-            Action::Put { value, expiry } => {
-                tx.put_as(keyspace, key, value, Kind::BYTES, *expiry, owner)?;
-                Ok(Outcome::Put)
-            }
-            Action::Delete => {
-                let existed = tx.stored(keyspace, key)?.is_some();
-                if existed {
-                    tx.delete(keyspace, key)?;
-                }
-                Ok(Outcome::Existed(existed))
-            }
-            Action::PutIf { value, expiry, condition } => {
-                Ok(match tx.put_if(keyspace, key, value, condition, *expiry, owner)? {
-                    Ok(()) => Outcome::Put,
-                    Err(Refused { current }) => Outcome::Refused { version: current.map_or(0, |version| version.0) },
-                })
-            }
-            Action::Incr { by, expiry } => tx.incr(keyspace, key, *by, *expiry, owner).map(Outcome::Number),
-            Action::Append { value, expiry } => {
-                tx.append(keyspace, key, value, *expiry, owner).map(|len| Outcome::Number(len as i64))
-            }
-            Action::DeleteIf { condition } => Ok(match tx.delete_if(keyspace, key, condition)? {
-                Ok(existed) => Outcome::Existed(existed),
-                Err(Refused { current }) => Outcome::Refused { version: current.map_or(0, |version| version.0) },
-            }),
-            Action::PutSequential { value, expiry } => {
-                let key = tx.put_sequential(keyspace, key, value, Kind::BYTES, *expiry, owner)?;
-                Ok(Outcome::Created { key, version: 0 })
-            }
-            Action::Expire { expiry } => {
-                Ok(if tx.expire(keyspace, key, *expiry)? { Outcome::Done } else { Outcome::NotFound })
-            }
-            Action::Sync => Err(Error::invalid("CORERING_OP_SYNC is only valid in a queue; call corering_sync")),
+impl From<Applied> for Outcome {
+    #[inline]
+    fn from(applied: Applied) -> Outcome {
+        match applied {
+            Applied::Value(value) => Outcome::Value(value),
+            Applied::Written { version } => Outcome::Written { version },
+            Applied::Refused { version } => Outcome::Refused { version },
+            Applied::Existed(existed) => Outcome::Existed(existed),
+            Applied::Number(number) => Outcome::Number(number),
+            Applied::Created { key, version } => Outcome::Created { key, version },
+            Applied::NotFound => Outcome::NotFound,
+            Applied::Put | Applied::Done => Outcome::Done,
         }
     }
 }
 
-impl Outcome {
-    /// Fills in the commit version once it is known: for the chunk's writes, and for its reads of
-    /// those writes.
-    pub(crate) fn committed(self, commit: CommitTs) -> Outcome {
-        let resolve = |version: CommitTs| if version == CommitTs::MAX { commit } else { version };
-        match self {
-            Outcome::Put => Outcome::Written { version: commit.0 },
-            Outcome::Value(Some(value)) => Outcome::Value(Some(Value { version: resolve(value.version), ..value })),
-            Outcome::Refused { version } => Outcome::Refused { version: resolve(CommitTs(version)).0 },
-            Outcome::Created { key, .. } => Outcome::Created { key, version: commit.0 },
-            other => other,
-        }
+impl From<Committed> for Outcome {
+    fn from(Committed { version, results }: Committed) -> Outcome {
+        Outcome::Committed { version: version.0, results }
     }
+}
 
+impl Outcome {
     /// Converts to the C result. If no handle is left for a value, the result is that error. If
     /// none is left for an error's message or for what a successful write returns, that is omitted.
     pub(crate) fn into_c(self, user_data: u64, kind: u32) -> corering_result {
@@ -416,11 +342,11 @@ impl Outcome {
                     Err(failure) => result.status = failure.status(),
                 }
             }
-            Outcome::Reply(reply) => match (reply.status(), reply.publish_as_value()) {
+            Outcome::Reply(reply) => match (reply::status(&reply), reply::publish_as_value(*reply)) {
                 (status, Ok(value)) => (result.status, result.value) = (status, value),
                 (_, Err(failure)) => result.status = failure.status(),
             },
-            Outcome::Put | Outcome::Done => {}
+            Outcome::Done => {}
             Outcome::Deferred(evaluate) => return evaluate().into_c(user_data, kind),
             Outcome::Failed(failure) => {
                 result.status = failure.status();

@@ -7,6 +7,7 @@ use std::ffi::{OsStr, c_char};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
+use crate::backend::Backend::{Local, Remote};
 use crate::db::Db;
 use crate::engine::{Compression, Durability, Expiry, Keyspace, Options, WriteOptions};
 use crate::failure::Failure;
@@ -61,6 +62,11 @@ pub enum corering_open_flags {
     CORERING_OPEN_COMPRESS_NONE = 16,
     /// Compress new tables with Zstandard: smaller, but slower.
     CORERING_OPEN_COMPRESS_ZSTD = 32,
+    /// Share the directory with other processes that pass this flag. One of them runs the engine with
+    /// its options and serves the others on a socket in the directory; when it is gone, the next caller
+    /// takes over. The handle works like that of `corering_connect`, and has the calls about a directory
+    /// too. Not with READ_ONLY or MUST_NOT_EXIST.
+    CORERING_OPEN_SHARED = 64,
 }
 use corering_open_flags::*;
 
@@ -197,7 +203,8 @@ impl corering_options {
             | CORERING_OPEN_PIN_THREADS as u32
             | CORERING_OPEN_READ_ONLY as u32
             | CORERING_OPEN_COMPRESS_NONE as u32
-            | CORERING_OPEN_COMPRESS_ZSTD as u32;
+            | CORERING_OPEN_COMPRESS_ZSTD as u32
+            | CORERING_OPEN_SHARED as u32;
         check_flags("flags", self.flags, known)?;
         check_zero("reserved", self.reserved)?;
         let default = Options::default();
@@ -312,7 +319,10 @@ pub(crate) fn snapshot_of(
 #[inline]
 pub(crate) fn live_keyspace(number: u32, db: &Db) -> Result<Keyspace, Failure> {
     let keyspace = keyspace(number)?;
-    db.client.check_keyspace(keyspace)?;
+    // A server checks it when the call arrives.
+    if let Local(client) = db.client() {
+        client.check_keyspace(keyspace)?;
+    }
     Ok(keyspace)
 }
 
@@ -353,7 +363,13 @@ pub(crate) fn expiry(expires_at_ms: u64, ttl_ms: u64, db: &Db) -> Result<Expiry,
     match (expires_at_ms, ttl_ms) {
         (0, 0) => Ok(Expiry::NEVER),
         (at, 0) => Ok(Expiry::at_ms(at)),
-        (0, ttl) => Ok(Expiry::at_ms(db.client.clock().wall_ms().saturating_add(span::checked("ttl_ms", ttl)?))),
+        (0, ttl) => {
+            let now_ms = match db.client() {
+                Local(client) => client.clock().wall_ms(),
+                Remote(remote) => remote.wall_ms(),
+            };
+            Ok(Expiry::at_ms(now_ms.saturating_add(span::checked("ttl_ms", ttl)?)))
+        }
         _ => Err(Failure::argument("both expires_at_ms and ttl_ms are set")),
     }
 }

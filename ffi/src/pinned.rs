@@ -10,6 +10,7 @@ use crate::guard::guarded;
 use crate::object::Object;
 use crate::options::{self, corering_read_options};
 use crate::registry;
+use crate::snapshot::Reader;
 use crate::status::corering_status::{self, *};
 use crate::value::corering_value;
 
@@ -40,9 +41,14 @@ pub unsafe extern "C" fn corering_get_pinned(
         let db = reading(db)?;
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
-        let found = match &read.snapshot {
-            Some(snapshot) => db.client.get_pinned_at(&snapshot.view, read.keyspace, key)?,
-            None => db.client.get_pinned(read.keyspace, key)?,
+        let found = match db.reader(&read.snapshot) {
+            Reader::At(client, view) => client.get_pinned_at(view, read.keyspace, key)?,
+            Reader::Latest(client) => client.get_pinned(read.keyspace, key)?,
+            Reader::Remote(remote, at) => {
+                let Some(found) = remote.get_at(at, read.keyspace, key)? else { return Ok(CORERING_NOT_FOUND) };
+                out.set(corering_value::publish(found)?);
+                return Ok(CORERING_OK);
+            }
         };
         let Some(pinned) = found else { return Ok(CORERING_NOT_FOUND) };
         let found = pinned.value();

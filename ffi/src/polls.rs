@@ -6,8 +6,11 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use crate::backend::{Backend, either};
 use crate::engine::AskId;
-use crate::engine::services::Cancel;
+use crate::engine::services;
+
+type Cancel = Backend<services::Cancel, corering_connect::Canceller>;
 
 #[derive(Default)]
 pub(crate) struct Polls(Mutex<BTreeMap<(u64, u64), Cancel>>);
@@ -30,7 +33,7 @@ impl Polls {
         let keys = (*tags.start(), 0)..=(*tags.end(), u64::MAX);
         // A cancellation runs the completion, which takes the mutex.
         let found: Vec<_> = self.open().range(keys).map(|(_, cancel)| cancel.clone()).collect();
-        found.iter().for_each(Cancel::cancel);
+        found.iter().for_each(|cancel| either!(cancel, |cancel| cancel.cancel()));
         !found.is_empty()
     }
 }

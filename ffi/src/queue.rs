@@ -19,21 +19,27 @@ use std::time::Duration;
 
 use rustix::event::{EventfdFlags, eventfd};
 
+use corering_connect::{Call, Connection};
+
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::{InFlight, either};
 use crate::batch::{Batch, corering_batch, lock};
 use crate::db::{Db, corering_db};
 use crate::engine::queue::Queue as Completions;
-use crate::engine::services::Cancel;
+use crate::engine::runtime::Clock;
+use crate::engine::runtime::host::SystemClock;
 use crate::engine::{
-    Acquire, Awaited, Client, CommitTs, Committed, Error, Grant, Pending, PutIf, ValueRef, Wakes, WriteOptions,
+    Acquire, AskId, Awaited, Client, CommitTs, Error, Grant, Pending, PutIf, ValueRef, Wakes, WriteOptions,
 };
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
 use crate::op::{Action, Op, Outcome, corering_op, corering_op_kind, corering_result};
 use crate::options::{self, corering_write_options};
 use crate::polls::Polls;
 use crate::raw::{Caller, Out, Outs};
-use crate::reply::Reply;
+use crate::service::Request;
 use crate::span;
 use crate::status::corering_status::{self, *};
 use crate::waits::LockWaits;
@@ -76,6 +82,8 @@ struct QueueState {
     completed: Condvar,
     waits: LockWaits,
     polls: Polls,
+    /// Remote waits for locks. Unlike polls, they go on when the queue is freed.
+    remote_locks: Polls,
 }
 
 #[derive(Default)]
@@ -115,6 +123,7 @@ impl QueueState {
             completed: Condvar::new(),
             waits: LockWaits::default(),
             polls: Polls::default(),
+            remote_locks: Polls::default(),
         })
     }
 
@@ -261,6 +270,25 @@ pub(crate) struct WaitGuard {
 }
 
 impl WaitGuard {
+    pub(crate) fn complete_after<T: 'static>(self, call: Call<T>, to_outcome: fn(T) -> Outcome) {
+        call.when_ready(move |result, _| self.complete(result.map_or_else(Outcome::Failed, to_outcome)));
+    }
+
+    /// Like [`WaitGuard::complete_after`]. Until then the call is in the list that `waits` selects.
+    fn complete_cancellable<T: 'static>(
+        self,
+        id: AskId,
+        waits: fn(&QueueState) -> &Polls,
+        call: Call<T>,
+        to_outcome: fn(T) -> Outcome,
+    ) {
+        waits(&self.shared).insert(self.user_data, id, Remote(call.canceller()));
+        call.when_ready(move |result, _| {
+            waits(&self.shared).remove(self.user_data, id);
+            self.complete(result.map_or_else(Outcome::Failed, to_outcome));
+        });
+    }
+
     pub(crate) fn complete(mut self, outcome: Outcome) {
         self.deliver(outcome);
     }
@@ -313,7 +341,7 @@ impl Queue {
             if !self.shared.reserve() {
                 break;
             }
-            match Op::from_c(c, c_op, &self.db) {
+            match c_op.parse(c, &self.db) {
                 Ok(op) => self.start(c_op.user_data, c_op.kind, op, &write),
                 Err(failure) => self.shared.complete(Completion {
                     user_data: c_op.user_data,
@@ -349,9 +377,12 @@ impl Queue {
     /// Reaps until there is a result, nothing is in flight, or `at_most` has passed. This thread
     /// flushes the log itself if no other is doing so.
     fn wait(&self, at_most: Option<Duration>, reap: impl Fn() -> usize) -> Result<(), Failure> {
-        let clock = self.db.client.clock();
+        let clock = SystemClock;
         let started_ns = clock.monotonic_ns();
-        self.db.client.help(&|| at_most == Some(Duration::ZERO) || self.shared.is_settled());
+        match self.db.client() {
+            Local(client) => client.help(&|| at_most == Some(Duration::ZERO) || self.shared.is_settled()),
+            Remote(remote) => remote.kick(),
+        }
         while reap() == 0 && self.shared.outstanding.load(Ordering::Acquire) > 0 {
             let passed = Duration::from_nanos(clock.monotonic_ns() - started_ns);
             let left = at_most.map(|at_most| at_most.saturating_sub(passed));
@@ -368,11 +399,15 @@ impl Queue {
     /// Submits one operation whose slot is already reserved.
     fn start(&self, user_data: u64, kind: u32, op: Op, write: &WriteParams) {
         let options = &write.options;
+        let client = match self.db.client() {
+            Local(client) => client,
+            Remote(remote) => return self.start_remote(remote, user_data, kind, op, write),
+        };
         if write.is_guarded() && !matches!(op.action, Action::Sync) {
-            return self.start_on_shard(user_data, kind, op, write);
+            return self.start_on_shard(client, user_data, kind, op, write);
         }
         let Op { keyspace, key, action } = op;
-        let client = &self.db.client;
+
         let with = |expiry| WriteOptions { expiry, ..*options };
         let written = |version: CommitTs| Outcome::Written { version: version.0 };
         match action {
@@ -398,7 +433,7 @@ impl Queue {
                 );
             }
             Action::Append { .. } | Action::DeleteIf { .. } | Action::PutSequential { .. } | Action::Expire { .. } => {
-                self.start_on_shard(user_data, kind, Op { keyspace, key, action }, write);
+                self.start_on_shard(client, user_data, kind, Op { keyspace, key, action }, write);
             }
             // Runs on the shard, so that it sees the writes submitted before it.
             Action::Get => {
@@ -411,27 +446,40 @@ impl Queue {
     }
 
     /// Submits an operation as a program for its shard, under the guards, if any.
-    fn start_on_shard(&self, user_data: u64, kind: u32, op: Op, write: &WriteParams) {
-        let pending = write::start(&self.db, vec![op], write.guards.clone(), write.options);
+    fn start_on_shard(&self, client: &Client, user_data: u64, kind: u32, op: Op, write: &WriteParams) {
+        let pending = write::start(client, vec![op], write.guards.clone(), write.options);
         self.complete_when_ready(user_data, kind, pending, |outcomes| {
             outcomes.into_iter().next().unwrap_or(Outcome::Done)
         });
     }
 
+    #[inline(never)]
+    fn start_remote(&self, remote: &Connection, user_data: u64, kind: u32, op: Op, write: &WriteParams) {
+        if matches!(op.action, Action::Sync) {
+            return self.complete_when_ready(user_data, kind, remote.sync(), |()| Outcome::Done);
+        }
+        self.complete_when_ready(
+            user_data,
+            kind,
+            remote.pipeline(op, write.guards.clone(), write.options),
+            Outcome::from,
+        );
+    }
+
     /// Starts work other than a single-key operation, if there is a slot for its completion.
-    pub(crate) fn submit<T: Send + 'static>(
+    pub(crate) fn submit<T: Send + 'static, P: InFlight<T>>(
         &self,
         user_data: u64,
         kind: u32,
         to_outcome: impl FnOnce(T) -> Outcome + Send + 'static,
-        start: impl FnOnce(&Db) -> Pending<T>,
+        start: impl FnOnce(&Db) -> P,
     ) -> Result<(), Failure> {
         self.db.check_open()?;
         if !self.shared.reserve() {
             return Err(self.full());
         }
         self.complete_when_ready(user_data, kind, start(&self.db), to_outcome);
-        self.db.client.kick();
+        either!(self.db.client(), |client| client.kick());
         Ok(())
     }
 
@@ -457,15 +505,23 @@ impl Queue {
 
     /// Requests a lock, and registers the wait for [`Queue::cancel`].
     pub(crate) fn acquire(&self, user_data: u64, name: &[u8], acquire: Acquire) -> Result<(), Failure> {
-        self.reserve_wait()?;
         let id = self.db.new_request_id();
-        let client = &self.db.client;
+        let granted = |grant: Grant| Outcome::Granted { token: grant.token.0, count: grant.count };
+        let client = match self.db.client() {
+            Local(client) => client,
+            Remote(remote) => {
+                let wait = self.begin_wait(user_data, corering_op_kind::CORERING_OP_ACQUIRE as u32)?;
+                wait.complete_cancellable(id, |state| &state.remote_locks, remote.acquire(name, acquire), granted);
+                return Ok(());
+            }
+        };
+        self.reserve_wait()?;
         let waits = &self.shared.waits;
         let pending = waits.send(user_data, id, name, acquire.session.id, || client.acquire_as(id, name, acquire));
         let shared = Arc::clone(&self.shared);
         pending.on_ready_among(move |outcome, wakes| {
             shared.waits.remove(user_data, id);
-            let granted = |grant: Grant| Outcome::Granted { token: grant.token.0, count: grant.count };
+
             let outcome = outcome.map_or_else(|error| Outcome::Failed(error.into()), granted);
             shared.complete_wait(
                 Completion { user_data, kind: corering_op_kind::CORERING_OP_ACQUIRE as u32, outcome },
@@ -476,16 +532,20 @@ impl Queue {
     }
 
     /// Starts a service's wait, and registers it for [`Queue::cancel`].
-    pub(crate) fn submit_poll(
-        &self,
-        user_data: u64,
-        start: impl FnOnce(&Client) -> (Pending<Reply>, Cancel),
-    ) -> Result<(), Failure> {
-        self.reserve_wait()?;
+    pub(crate) fn submit_poll(&self, user_data: u64, Request { op, wait, level }: Request<'_>) -> Result<(), Failure> {
         let (id, kind) = (self.db.new_request_id(), corering_op_kind::CORERING_OP_SERVICE as u32);
-        let (pending, cancel) = start(&self.db.client);
+        let (client, prepared) = match self.db.client() {
+            Local(client) => (client, op.prepare()?),
+            Remote(remote) => {
+                let (slot, outcome) = (self.begin_wait(user_data, kind)?, |reply| Outcome::Reply(Box::new(reply)));
+                slot.complete_cancellable(id, |state| &state.polls, remote.service(op, wait, level), outcome);
+                return Ok(());
+            }
+        };
+        self.reserve_wait()?;
+        let (pending, cancel) = prepared.start(client, wait, level);
         let shared = Arc::clone(&self.shared);
-        shared.polls.insert(user_data, id, cancel);
+        shared.polls.insert(user_data, id, Local(cancel));
         pending.on_ready_among(move |reply, wakes| {
             shared.polls.remove(user_data, id);
             let outcome = reply.map(Box::new).map_or_else(|error| Outcome::Failed(error.into()), Outcome::Reply);
@@ -498,7 +558,11 @@ impl Queue {
     pub(crate) fn cancel(&self, user_data: u64) -> Result<bool, Failure> {
         self.db.check_open()?;
         let had_polls = self.shared.polls.cancel(user_data..=user_data);
-        Ok(self.shared.waits.cancel(&self.db.client, user_data)? || had_polls)
+        let had_locks = match self.db.client() {
+            Local(client) => self.shared.waits.cancel(client, user_data)?,
+            Remote(_) => self.shared.remote_locks.cancel(user_data..=user_data),
+        };
+        Ok(had_locks || had_polls)
     }
 
     pub(crate) fn db(&self) -> &Db {
@@ -510,12 +574,12 @@ impl Queue {
         &self,
         user_data: u64,
         kind: u32,
-        pending: Pending<T>,
+        pending: impl InFlight<T>,
         to_outcome: impl FnOnce(T) -> Outcome + Send + 'static,
     ) {
         let shared = Arc::clone(&self.shared);
-        pending.on_ready_unhurried(move |outcome, wakes| {
-            let outcome = outcome.map_or_else(|error| Outcome::Failed(error.into()), to_outcome);
+        pending.when_ready(move |outcome, wakes| {
+            let outcome = outcome.map_or_else(Outcome::Failed, to_outcome);
             shared.complete_batched(Completion { user_data, kind, outcome }, wakes);
         });
     }
@@ -542,7 +606,7 @@ pub unsafe extern "C" fn corering_queue_new(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(queue).required("queue")?;
-        let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
+        let db = Arc::clone(&*writing(db)?);
         if !(1..=CAPACITY_MAX).contains(&capacity) {
             return Err(Failure::argument(format!("capacity is {capacity}; it must be 1 to {CAPACITY_MAX}")));
         }
@@ -595,7 +659,7 @@ pub unsafe extern "C" fn corering_queue_submit(
         let queue = using::<Queue, _>(queue)?;
         let ops = c.array("ops", ops, count)?;
         let taken = queue.submit_all(c, ops, options, accepted)?;
-        queue.db.client.kick();
+        either!(queue.db.client(), |client| client.kick());
         if taken == 0 && count > 0 { Err(queue.full()) } else { Ok(CORERING_OK) }
     })
 }
@@ -671,13 +735,12 @@ pub unsafe extern "C" fn corering_queue_submit_batch(
         }
         let write = batch.commit_options(options::write(c, options, &queue.db)?)?;
         let kind = corering_op_kind::CORERING_OP_BATCH as u32;
-        if batch.writes.has_updates() {
-            let committed = |Committed { version, results }| Outcome::Committed { version: version.0, results };
-            queue.submit(user_data, kind, committed, |_| batch.commit_with_results(write))?;
+        let (Local(client), false) = (queue.db.client(), batch.writes.has_updates()) else {
+            queue.submit(user_data, kind, Outcome::from, |_| batch.commit_with_results(write))?;
             return Ok(CORERING_OK);
-        }
+        };
         let written = |version: CommitTs| Outcome::Written { version: version.0 };
-        queue.submit(user_data, kind, written, |_| batch.commit(write))?;
+        queue.submit(user_data, kind, written, |_| batch.commit(client, write))?;
         Ok(CORERING_OK)
     })
 }

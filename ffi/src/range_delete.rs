@@ -4,10 +4,12 @@
 
 use std::sync::{Arc, Mutex};
 
+use crate::backend::either;
 use crate::batch::{Batch, corering_batch, lock};
 use crate::db::{Db, corering_db};
 use crate::engine::ScanRange;
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
 use crate::iterator::corering_scan_options;
 use crate::object::using;
@@ -49,10 +51,12 @@ pub unsafe extern "C" fn corering_delete_range(
 ) -> corering_status {
     guarded!(|c| {
         let version = c.out(version);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let (range, write) = (range_of(c, range, &db)?, options::write(c, options, &db)?);
         write.check_applied(|keyspace| keyspace != range.keyspace, || true)?;
-        version.set(db.client.delete_range_guarded(range, write.guards, write.options).wait()?.0);
+        version.set(
+            either!(db.client(), |client| client.delete_range_guarded(range, write.guards, write.options).wait()?).0,
+        );
         Ok(CORERING_OK)
     })
 }
@@ -97,7 +101,7 @@ pub unsafe extern "C" fn corering_tx_delete_range(
     guarded!(|c| {
         let txn = using::<Arc<Txn>, _>(tx)?;
         let range = range_of(c, range, &txn.db)?;
-        txn.lock()?.delete_range(range)?;
+        either!(&mut txn.lock()?, |tx| tx.delete_range(range)?);
         Ok(CORERING_OK)
     })
 }

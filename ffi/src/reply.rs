@@ -6,11 +6,11 @@
 
 use std::any::Any;
 
+pub(crate) use corering_connect::service::Reply;
+
 use crate::cache_types::{corering_cache_stats, corering_lookup::*};
 use crate::engine::services::Deferrable;
-use crate::engine::services::queue::{DeadLetter, Message, Sent, Undecided};
 use crate::engine::services::refill::Lookup;
-use crate::engine::services::saga::{Run, Started, Task};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::mq_types::{corering_mq_message, corering_mq_sent, corering_mq_stats};
@@ -50,35 +50,6 @@ pub struct corering_reply {
 
 c_struct!(plain corering_reply);
 
-pub(crate) enum Reply {
-    NotFound,
-    Number(u64),
-    Names(Vec<Vec<u8>>),
-    Sent(Vec<Sent>),
-    Messages(Vec<Message>),
-    DeadLetters(Vec<DeadLetter>),
-    Undecided(Vec<Undecided>),
-    QueueStats(Box<corering_mq_stats>),
-    Started(Started),
-    Tasks(Vec<Task>),
-    Runs(Vec<Run>),
-    SagaStats(corering_saga_stats),
-    Lookup(Lookup),
-    CacheStats(corering_cache_stats),
-    Access { count: u32, idle_ms: u64 },
-}
-
-impl Deferrable for Reply {
-    fn to_number(&self) -> i64 {
-        match self {
-            Reply::Number(number) => *number as i64,
-            Reply::Sent(sent) => sent.first().map_or(0, Sent::to_number),
-            Reply::Started(started) => started.to_number(),
-            _ => 0,
-        }
-    }
-}
-
 /// Owns the memory that a reply points to.
 #[derive(Default)]
 pub(crate) struct Arena(Vec<Box<dyn Any>>);
@@ -110,61 +81,51 @@ impl Arena {
     }
 }
 
-impl Reply {
-    pub(crate) fn done((): ()) -> Reply {
-        Reply::Number(0)
-    }
+pub(crate) fn status(reply: &Reply) -> corering_status {
+    if matches!(reply, Reply::NotFound) { CORERING_NOT_FOUND } else { CORERING_OK }
+}
 
-    pub(crate) fn flag(flag: bool) -> Reply {
-        Reply::Number(flag.into())
-    }
-
-    pub(crate) fn status(&self) -> corering_status {
-        if matches!(self, Reply::NotFound) { CORERING_NOT_FOUND } else { CORERING_OK }
-    }
-
-    fn into_c(self, arena: &mut Arena) -> corering_reply {
-        let mut out = corering_reply { number: self.to_number() as u64, ..corering_reply::default() };
-        match self {
-            Reply::NotFound | Reply::Number(_) => {}
-            Reply::Names(all) => (out.names, out.count) = arena.array(all, Arena::bytes),
-            Reply::Sent(all) => (out.sent, out.count) = arena.array(all, |_, sent| sent.into()),
-            Reply::Messages(all) => (out.messages, out.count) = arena.array(all, corering_mq_message::received),
-            Reply::DeadLetters(all) => (out.messages, out.count) = arena.array(all, corering_mq_message::dead),
-            Reply::Undecided(all) => (out.messages, out.count) = arena.array(all, corering_mq_message::undecided),
-            Reply::QueueStats(stats) => out.mq_stats = arena.keep(vec![*stats]),
-            Reply::Started(started) => out.data = arena.bytes(started.id),
-            Reply::Tasks(all) => (out.runs, out.count) = arena.array(all, corering_saga_run::claimed),
-            Reply::Runs(all) => (out.runs, out.count) = arena.array(all, corering_saga_run::new),
-            Reply::SagaStats(stats) => out.saga_stats = arena.keep(vec![stats]),
-            Reply::CacheStats(stats) => out.cache_stats = arena.keep(vec![stats]),
-            Reply::Access { count, idle_ms } => (out.number, out.idle_ms) = (count.into(), idle_ms),
-            Reply::Lookup(lookup) => {
-                let (state, token, value) = match lookup {
-                    Lookup::Hit(value) => (CORERING_LOOKUP_HIT, 0, Some(value)),
-                    Lookup::Load { token, stale } => (CORERING_LOOKUP_LOAD, token, stale),
-                    Lookup::Stale(value) => (CORERING_LOOKUP_STALE, 0, Some(value)),
-                    Lookup::Busy => (CORERING_LOOKUP_BUSY, 0, None),
-                };
-                (out.number, out.token, out.data) = (state as u64, token, arena.optional(value));
-            }
+fn into_c(reply: Reply, arena: &mut Arena) -> corering_reply {
+    let mut out = corering_reply { number: reply.to_number() as u64, ..corering_reply::default() };
+    match reply {
+        Reply::NotFound | Reply::Number(_) => {}
+        Reply::Names(all) => (out.names, out.count) = arena.array(all, Arena::bytes),
+        Reply::Sent(all) => (out.sent, out.count) = arena.array(all, |_, sent| sent.into()),
+        Reply::Messages(all) => (out.messages, out.count) = arena.array(all, corering_mq_message::received),
+        Reply::DeadLetters(all) => (out.messages, out.count) = arena.array(all, corering_mq_message::dead),
+        Reply::Undecided(all) => (out.messages, out.count) = arena.array(all, corering_mq_message::undecided),
+        Reply::QueueStats(stats) => out.mq_stats = arena.keep(vec![(*stats).into()]),
+        Reply::Started(started) => out.data = arena.bytes(started.id),
+        Reply::Tasks(all) => (out.runs, out.count) = arena.array(all, corering_saga_run::claimed),
+        Reply::Runs(all) => (out.runs, out.count) = arena.array(all, corering_saga_run::new),
+        Reply::SagaStats(stats) => out.saga_stats = arena.keep(vec![stats.into()]),
+        Reply::CacheStats(stats) => out.cache_stats = arena.keep(vec![(*stats).into()]),
+        Reply::Access { count, idle_ms } => (out.number, out.idle_ms) = (count.into(), idle_ms),
+        Reply::Lookup(lookup) => {
+            let (state, token, value) = match lookup {
+                Lookup::Hit(value) => (CORERING_LOOKUP_HIT, 0, Some(value)),
+                Lookup::Load { token, stale } => (CORERING_LOOKUP_LOAD, token, stale),
+                Lookup::Stale(value) => (CORERING_LOOKUP_STALE, 0, Some(value)),
+                Lookup::Busy => (CORERING_LOOKUP_BUSY, 0, None),
+            };
+            (out.number, out.token, out.data) = (state as u64, token, arena.optional(value));
         }
-        out
     }
+    out
+}
 
-    pub(crate) fn publish(self) -> Result<corering_reply, Failure> {
-        let mut arena = Arena::default();
-        let reply = self.into_c(&mut arena);
-        Ok(corering_reply { owner: arena.publish()?, ..reply })
-    }
+pub(crate) fn publish(reply: Reply) -> Result<corering_reply, Failure> {
+    let mut arena = Arena::default();
+    let reply = into_c(reply, &mut arena);
+    Ok(corering_reply { owner: arena.publish()?, ..reply })
+}
 
-    /// Returns a value whose bytes are a `corering_reply`, and which owns that reply's memory.
-    pub(crate) fn publish_as_value(self) -> Result<corering_value, Failure> {
-        let mut arena = Arena::default();
-        let reply = self.into_c(&mut arena);
-        let data = arena.keep(vec![reply]).cast();
-        Ok(corering_value { data, len: size_of::<corering_reply>(), owner: arena.publish()?, ..corering_value::NONE })
-    }
+/// Returns a value whose bytes are a `corering_reply`, and which owns that reply's memory.
+pub(crate) fn publish_as_value(reply: Reply) -> Result<corering_value, Failure> {
+    let mut arena = Arena::default();
+    let reply = into_c(reply, &mut arena);
+    let data = arena.keep(vec![reply]).cast();
+    Ok(corering_value { data, len: size_of::<corering_reply>(), owner: arena.publish()?, ..corering_value::NONE })
 }
 
 /// Frees a reply, and zeroes it. The reply in a completion is freed with its value instead.

@@ -3,18 +3,21 @@
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::mem::take;
+use std::time::Duration;
+
+use corering_connect::service::{SagaOp, ServiceOp};
 
 use crate::batch::corering_batch;
 use crate::db::{Db, corering_db};
 use crate::engine::Durability;
 use crate::engine::services::saga::Failure::{Permanent, Transient};
-use crate::engine::services::saga::{Plan, Resume, RunFilter, Saga, Step, Unfinished};
+use crate::engine::services::saga::{Plan, Resume, RunFilter, Step, Unfinished};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::options;
 use crate::queue::corering_queue;
 use crate::raw::Caller;
-use crate::reply::{Reply, corering_reply};
+use crate::reply::corering_reply;
 use crate::saga_types::{corering_saga_flags::*, corering_saga_kind::*, *};
 use crate::service::{self, Operation, Request, check_unused, take_time, take_wait, variant};
 use crate::status::corering_status;
@@ -57,7 +60,7 @@ impl corering_saga_op {
 }
 
 impl Operation for corering_saga_op {
-    fn take_request(&mut self, c: &Caller, _: &Db) -> Result<Request, Failure> {
+    fn take_request<'c>(&mut self, c: &'c Caller, _: &Db) -> Result<Request<'c>, Failure> {
         let kind = variant!(
             "corering_saga_kind",
             self.kind,
@@ -77,62 +80,60 @@ impl Operation for corering_saga_op {
             ]
         )?;
         let name = self.saga.take(c, "saga")?;
-        let saga = Saga::named(name);
-        let write = match kind {
-            CORERING_SAGA_START => {
-                let (id, plan) = (self.id.take_optional(c, "id")?, self.take_plan(c)?);
-                saga?.start(id, &plan, self.data.take(c, "data")?)?.map(Reply::Started)
-            }
-            CORERING_SAGA_COMPLETE => {
-                let (id, result) = (self.id.take(c, "id")?, self.data.take(c, "data")?);
-                saga?.complete(id, take(&mut self.token), result)?.map(Reply::done)
-            }
-            CORERING_SAGA_FAIL => {
-                let failure = if self.take_flag(CORERING_SAGA_PERMANENT) { Permanent } else { Transient };
-                let (id, reason) = (self.id.take(c, "id")?, self.data.take(c, "data")?);
-                saga?.fail(id, take(&mut self.token), failure, reason)?.map(Reply::done)
-            }
-            CORERING_SAGA_EXTEND => {
-                let timeout = take_time("timeout_ms", &mut self.timeout_ms)?;
-                saga?.extend(self.id.take(c, "id")?, take(&mut self.token), timeout)?.map(Reply::done)
-            }
-            CORERING_SAGA_ABORT => saga?.abort(self.id.take(c, "id")?, self.data.take(c, "data")?)?.map(Reply::done),
-            CORERING_SAGA_RESUME => {
-                let how = if self.take_flag(CORERING_SAGA_SKIP) { Resume::Skip } else { Resume::Retry };
-                saga?.resume(self.id.take(c, "id")?, how)?.map(Reply::done)
-            }
-            CORERING_SAGA_CLAIM => {
-                let poll = saga?.claim(take(&mut self.count))?.map(Reply::Tasks);
-                return Ok(Request::poll(poll, take_wait(&mut self.wait_ms)?, self.take_level()?));
-            }
-            CORERING_SAGA_GET => {
-                let poll = saga?.outcome(self.id.take(c, "id")?)?;
-                let poll = poll.map(|run| run.map_or(Reply::NotFound, |run| Reply::Runs(vec![run])));
-                return Ok(Request::poll(poll, take_wait(&mut self.wait_ms)?, None));
-            }
-            CORERING_SAGA_RUNS => {
-                let filter =
-                    if self.take_flag(CORERING_SAGA_ONLY_PARKED) { RunFilter::Parked } else { RunFilter::Unfinished };
-                let call = saga?.runs(filter, self.id.take(c, "id")?, take(&mut self.count))?;
-                return Ok(Request::query(call.map(Reply::Runs)));
-            }
-            CORERING_SAGA_STATS => {
-                let saga = saga?;
-                return Ok(Request::in_place(move |db| {
-                    Ok(db.saga_stats(&saga)?.map_or(Reply::NotFound, |stats| Reply::SagaStats(stats.into())))
-                }));
-            }
-            CORERING_SAGA_DELETE => {
-                let saga = saga?;
-                let runs = if self.take_flag(CORERING_SAGA_FORCE) { Unfinished::Abandon } else { Unfinished::Refuse };
-                return Ok(Request::direct(move |db| db.delete_saga(&saga, runs), Reply::flag));
-            }
-            CORERING_SAGA_LIST => {
-                let (after, count) = (name.to_vec(), take(&mut self.count));
-                return Ok(Request::in_place(move |db| db.sagas(&after, count).map(Reply::Names)));
-            }
+        let op = match kind {
+            CORERING_SAGA_START => SagaOp::Start {
+                id: self.id.take_optional(c, "id")?,
+                plan: self.take_plan(c)?,
+                input: self.data.take(c, "data")?,
+            },
+            CORERING_SAGA_CLAIM => SagaOp::Claim { count: take(&mut self.count) },
+            CORERING_SAGA_COMPLETE => SagaOp::Complete {
+                id: self.id.take(c, "id")?,
+                token: take(&mut self.token),
+                result: self.data.take(c, "data")?,
+            },
+            CORERING_SAGA_FAIL => SagaOp::Fail {
+                id: self.id.take(c, "id")?,
+                token: take(&mut self.token),
+                failure: if self.take_flag(CORERING_SAGA_PERMANENT) { Permanent } else { Transient },
+                reason: self.data.take(c, "data")?,
+            },
+            CORERING_SAGA_EXTEND => SagaOp::Extend {
+                id: self.id.take(c, "id")?,
+                token: take(&mut self.token),
+                timeout: take_time("timeout_ms", &mut self.timeout_ms)?,
+            },
+            CORERING_SAGA_ABORT => SagaOp::Abort { id: self.id.take(c, "id")?, reason: self.data.take(c, "data")? },
+            CORERING_SAGA_RESUME => SagaOp::Resume {
+                id: self.id.take(c, "id")?,
+                how: if self.take_flag(CORERING_SAGA_SKIP) { Resume::Skip } else { Resume::Retry },
+            },
+            CORERING_SAGA_GET => SagaOp::Outcome { id: self.id.take(c, "id")? },
+            CORERING_SAGA_RUNS => SagaOp::Runs {
+                filter: if self.take_flag(CORERING_SAGA_ONLY_PARKED) {
+                    RunFilter::Parked
+                } else {
+                    RunFilter::Unfinished
+                },
+                after: self.id.take(c, "id")?,
+                count: take(&mut self.count),
+            },
+            CORERING_SAGA_STATS => SagaOp::Stats,
+            CORERING_SAGA_DELETE => SagaOp::Delete {
+                unfinished: if self.take_flag(CORERING_SAGA_FORCE) { Unfinished::Abandon } else { Unfinished::Refuse },
+            },
+            CORERING_SAGA_LIST => SagaOp::List { count: take(&mut self.count) },
         };
-        Ok(Request::Write(write, self.take_level()?))
+        let wait = match kind {
+            CORERING_SAGA_CLAIM | CORERING_SAGA_GET => take_wait(&mut self.wait_ms)?,
+            _ => Duration::ZERO,
+        };
+        let level = match kind {
+            CORERING_SAGA_GET | CORERING_SAGA_RUNS | CORERING_SAGA_STATS | CORERING_SAGA_DELETE
+            | CORERING_SAGA_LIST => None,
+            _ => self.take_level()?,
+        };
+        Ok(Request { op: ServiceOp::Saga { name, op }, wait, level })
     }
 
     check_unused!(durability, interval_ms, flags, saga, id, token, data, count, wait_ms, timeout_ms, plan);

@@ -8,80 +8,45 @@ use std::mem::take;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use corering_connect::Write;
+use corering_connect::service::{CacheOp, ServiceOp};
+
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::Started;
 use crate::batch::{Batch, corering_batch, lock};
 use crate::db::{Db, corering_db};
-use crate::engine::services::{Call, Cancel, Poll, Waiting};
-use crate::engine::{Client, Durability, Error, Pending};
+use crate::engine::Durability;
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::object::using;
 use crate::op::{Outcome, corering_bytes, corering_op_kind};
 use crate::queue::{Queue, corering_queue};
 use crate::raw::{Caller, Growing};
-use crate::reply::{Reply, corering_reply};
+use crate::reply::{self, Reply, corering_reply};
 use crate::span;
 use crate::status::corering_status::{self, *};
 use crate::transaction::{Txn, corering_tx};
 
-type Start<T> = Box<dyn FnOnce(&Client) -> T>;
-
-/// A checked operation that has not started.
-pub(crate) enum Request {
-    /// Only these can be part of a commit.
-    Write(Call<Reply>, Option<Durability>),
-    /// Ends without the help of another client.
-    Direct(Start<Pending<Reply>>),
-    /// May wait for another client, and can be cancelled.
-    Wait(Start<(Pending<Reply>, Cancel)>),
+/// A parsed operation.
+pub(crate) struct Request<'c> {
+    pub op: ServiceOp<'c>,
+    pub wait: Duration,
+    pub level: Option<Durability>,
 }
 
-impl Request {
-    pub(crate) fn query(call: Call<Reply>) -> Request {
-        Request::Direct(Box::new(|client| client.call(call)))
+impl<'c> Request<'c> {
+    pub(crate) fn start(self, db: &Db) -> Result<Started<Reply>, Failure> {
+        let Request { op, wait, level } = self;
+        Ok(match db.client() {
+            Local(client) => Local(op.prepare()?.start(client, wait, level).0),
+            Remote(remote) => Remote(remote.service(op, wait, level)),
+        })
     }
 
-    pub(crate) fn in_place(run: impl FnOnce(&Client) -> Result<Reply, Error> + 'static) -> Request {
-        Request::Direct(Box::new(|client| Pending::ready(run(client))))
-    }
-
-    pub(crate) fn direct<T: Send + 'static>(
-        start: impl FnOnce(&Client) -> Pending<T> + 'static,
-        to_reply: fn(T) -> Reply,
-    ) -> Request {
-        Request::Direct(Box::new(move |client| start(client).then(move |found| Ok(to_reply(found)))))
-    }
-
-    pub(crate) fn wait<T: Send + 'static>(
-        start: impl FnOnce(&Client) -> Waiting<T> + 'static,
-        to_reply: fn(T) -> Reply,
-    ) -> Request {
-        Request::Wait(Box::new(move |client| {
-            let (pending, cancel) = start(client).into_parts();
-            (pending.then(move |found| Ok(to_reply(found))), cancel)
-        }))
-    }
-
-    pub(crate) fn poll(poll: Poll<Reply>, timeout: Duration, level: Option<Durability>) -> Request {
-        if timeout.is_zero() {
-            return Request::Direct(Box::new(move |client| client.call_at(poll.once(), level)));
-        }
-        Request::Wait(Box::new(move |client| client.poll_at(poll, timeout, level).into_parts()))
-    }
-
-    fn start(self, client: &Client) -> Pending<Reply> {
-        match self {
-            Request::Write(call, level) => client.call_at(call, level),
-            Request::Direct(start) => start(client),
-            Request::Wait(start) => start(client).0,
-        }
-    }
-
-    fn deferred(self) -> Result<Call<Reply>, Failure> {
-        match self {
-            Request::Write(call, None) => Ok(call),
-            Request::Write(..) => Err(Failure::argument("set the durability on the transaction or the batch's commit")),
-            Request::Direct(_) | Request::Wait(_) => {
-                Err(Failure::argument("this kind of operation cannot be part of a transaction or batch"))
-            }
+    fn deferred(self) -> Result<ServiceOp<'c>, Failure> {
+        match self.level {
+            None => Ok(self.op),
+            Some(_) => Err(Failure::argument("set the durability on the transaction or the batch's commit")),
         }
     }
 }
@@ -89,7 +54,7 @@ impl Request {
 /// The C form of one service's operations.
 pub(crate) trait Operation: Growing + Default {
     /// Builds the request, and zeroes the fields that it uses.
-    fn take_request(&mut self, c: &Caller, db: &Db) -> Result<Request, Failure>;
+    fn take_request<'c>(&mut self, c: &'c Caller, db: &Db) -> Result<Request<'c>, Failure>;
     /// Refuses the fields that are still set.
     fn check_unused(&self) -> Result<(), Failure>;
 }
@@ -149,7 +114,7 @@ pub(crate) fn read<O: Operation>(c: &Caller, op: *const O) -> Result<O, Failure>
     if op.is_null() { Err(Failure::argument("op is null")) } else { c.options(op, O::default()) }
 }
 
-fn parse(c: &Caller, op: *const impl Operation, db: &Db) -> Result<Request, Failure> {
+fn parse<'c>(c: &'c Caller, op: *const impl Operation, db: &Db) -> Result<Request<'c>, Failure> {
     db.check_open()?;
     let mut op = read(c, op)?;
     let request = op.take_request(c, db)?;
@@ -163,13 +128,13 @@ pub(crate) fn call(
     reply: *mut corering_reply,
 ) -> Result<corering_status, Failure> {
     let out = c.out(reply);
-    let db = using::<Arc<Db>, _>(db)?;
-    let pending = parse(c, op, &db)?.start(&db.client);
+    let db = writing(db)?;
+    let pending = parse(c, op, &db)?.start(&db)?;
     drop(db);
     let found = pending.wait()?;
-    let status = found.status();
+    let status = reply::status(&found);
     if !reply.is_null() {
-        out.set(found.publish()?);
+        out.set(reply::publish(found)?);
     }
     Ok(status)
 }
@@ -182,8 +147,11 @@ pub(crate) fn add_to_tx(
 ) -> Result<corering_status, Failure> {
     let index = c.out(index);
     let txn = using::<Arc<Txn>, _>(tx)?;
-    let call = parse(c, op, &txn.db)?.deferred()?;
-    index.set(txn.lock()?.call(call)?);
+    let op = parse(c, op, &txn.db)?.deferred()?;
+    index.set(match txn.lock()? {
+        Local(mut tx) => tx.call(op.deferred()?)?,
+        Remote(tx) => tx.write(Write::Service { op })?,
+    });
     Ok(CORERING_OK)
 }
 
@@ -196,8 +164,8 @@ pub(crate) fn add_to_batch(
     let index = c.out(index);
     let batch = using::<Mutex<Batch>, _>(batch)?;
     let mut batch = lock(&batch)?;
-    let call = parse(c, op, &batch.db)?.deferred()?;
-    index.set(batch.call(call)?);
+    let op = parse(c, op, &batch.db)?.deferred()?;
+    index.set(batch.call(op)?);
     Ok(CORERING_OK)
 }
 
@@ -208,12 +176,22 @@ pub(crate) fn submit(
     user_data: u64,
 ) -> Result<corering_status, Failure> {
     let queue = using::<Queue, _>(queue)?;
-    match parse(c, op, queue.db())? {
-        Request::Wait(start) => queue.submit_poll(user_data, start)?,
-        request => {
-            let kind = corering_op_kind::CORERING_OP_SERVICE as u32;
-            queue.submit(user_data, kind, |reply| Outcome::Reply(Box::new(reply)), |db| request.start(&db.client))?;
+    let request = parse(c, op, queue.db())?;
+    if let Remote(_) = queue.db().backend {
+        // An invalid operation fails here, not in its completion.
+        request.op.clone().prepare()?;
+    }
+    if !request.wait.is_zero() || matches!(request.op, ServiceOp::Cache { op: CacheOp::Lookup { .. }, .. }) {
+        return queue.submit_poll(user_data, request).map(|()| CORERING_OK);
+    }
+    let Request { op, wait, level } = request;
+    let (kind, outcome) = (corering_op_kind::CORERING_OP_SERVICE as u32, |reply| Outcome::Reply(Box::new(reply)));
+    match queue.db().client() {
+        Local(client) => {
+            let prepared = op.prepare()?;
+            queue.submit(user_data, kind, outcome, |_| prepared.start(client, wait, level).0)?;
         }
+        Remote(remote) => queue.submit(user_data, kind, outcome, |_| remote.service(op, wait, level))?,
     }
     Ok(CORERING_OK)
 }

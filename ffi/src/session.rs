@@ -4,12 +4,14 @@
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
-use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::{Started, either, map_either};
 use crate::db::{Db, corering_db};
 use crate::engine::{NewSession, Pending, SessionId, SessionKey};
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
 use crate::lock::CORERING_LOCK_NAME_MAX;
 use crate::object::using;
@@ -145,10 +147,11 @@ impl OpenRequest {
         Ok(OpenRequest { new, is_transient: options.flags & CORERING_SESSION_TRANSIENT as u32 != 0 })
     }
 
-    fn start(self, db: &Db) -> Pending<SessionKey> {
-        match self.is_transient {
-            true => Pending::ready(db.client.create_transient_session(self.new)),
-            false => db.client.create_session(self.new),
+    fn start(self, db: &Db) -> Started<SessionKey> {
+        match db.client() {
+            Local(client) if self.is_transient => Local(Pending::ready(client.create_transient_session(self.new))),
+            // A remote session is always stored, because its program outlives the engine.
+            client => map_either!(client, |client| client.create_session(self.new)),
         }
     }
 }
@@ -193,7 +196,7 @@ pub unsafe extern "C" fn corering_session_open(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(session).required("session")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         out.set(corering_session::of(OpenRequest::read(c, options)?.start(&db).wait()?));
         Ok(CORERING_OK)
     })
@@ -239,8 +242,8 @@ pub unsafe extern "C" fn corering_session_persist(
     session: *const corering_session,
 ) -> corering_status {
     guarded!(|c| {
-        let db = using::<Arc<Db>, _>(db)?;
-        db.client.persist_session(read_key(c, session)?).wait()?;
+        let db = writing(db)?;
+        either!(db.client(), |client| client.persist_session(read_key(c, session)?).wait()?);
         Ok(CORERING_OK)
     })
 }
@@ -258,8 +261,8 @@ pub unsafe extern "C" fn corering_session_keep_alive(
     session: *const corering_session,
 ) -> corering_status {
     guarded!(|c| {
-        let db = using::<Arc<Db>, _>(db)?;
-        db.client.keep_alive(read_key(c, session)?)?;
+        let db = writing(db)?;
+        either!(db.client(), |client| client.keep_alive(read_key(c, session)?)?);
         Ok(CORERING_OK)
     })
 }
@@ -277,8 +280,8 @@ pub unsafe extern "C" fn corering_session_end(
     session: *const corering_session,
 ) -> corering_status {
     guarded!(|c| {
-        let db = using::<Arc<Db>, _>(db)?;
-        db.client.end_session(read_key(c, session)?).wait()?;
+        let db = writing(db)?;
+        either!(db.client(), |client| client.end_session(read_key(c, session)?).wait()?);
         Ok(CORERING_OK)
     })
 }
@@ -294,8 +297,8 @@ pub unsafe extern "C" fn corering_session_end(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_session_kill(db: *mut corering_db, id: u64) -> corering_status {
     guarded!(|_c| {
-        let db = using::<Arc<Db>, _>(db)?;
-        db.client.kill_session(SessionId(id)).wait()?;
+        let db = writing(db)?;
+        either!(db.client(), |client| client.kill_session(SessionId(id)).wait()?);
         Ok(CORERING_OK)
     })
 }
@@ -319,9 +322,12 @@ pub unsafe extern "C" fn corering_session_list(
         let count = c.out(count);
         let outs = c.outs("sessions", sessions, capacity)?;
         let count = count.required("count")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         db.check_open()?;
-        let all = db.client.sessions();
+        let all = match db.client() {
+            Local(client) => client.sessions(),
+            Remote(remote) => remote.sessions()?,
+        };
         for (index, session) in all.iter().take(capacity).enumerate() {
             let mut label = [0; CORERING_SESSION_LABEL_MAX];
             let len = session.label.len().min(label.len());
@@ -355,9 +361,11 @@ pub unsafe extern "C" fn corering_session_lost(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(loss).required("loss")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let session = read_key(c, session)?;
-        let Some(lost) = db.client.take_loss(session, span::timeout(wait_ms)?)? else { return Ok(CORERING_END) };
+        let Some(lost) = either!(db.client(), |client| client.take_loss(session, span::timeout(wait_ms)?)?) else {
+            return Ok(CORERING_END);
+        };
         let mut name = [0; CORERING_LOCK_NAME_MAX];
         let len = lost.name.len().min(name.len());
         name[..len].copy_from_slice(&lost.name[..len]);
@@ -386,12 +394,20 @@ pub unsafe extern "C" fn corering_queue_lost(
         let queue = using::<Queue, _>(queue)?;
         let session = read_key(c, session)?;
         let kind = corering_op_kind::CORERING_OP_LOST as u32;
-        queue.submit_wait(
-            user_data,
-            kind,
-            |db| Ok(db.client.loss_ready(session)),
-            |lost| Ok(lost.map(|()| Outcome::Done)?),
-        )?;
+        match queue.db().client() {
+            Local(client) => queue.submit_wait(
+                user_data,
+                kind,
+                |_| Ok(client.loss_ready(session)),
+                |lost| Ok(lost.map(|()| Outcome::Done)?),
+            )?,
+            Remote(remote) => {
+                let outcome = |lost: corering_connect::Result<()>| {
+                    lost.map_or_else(|error| Outcome::Failed(error.into()), |()| Outcome::Done)
+                };
+                queue.begin_wait(user_data, kind)?.complete_after(remote.loss_ready(session), outcome);
+            }
+        }
         Ok(CORERING_OK)
     })
 }

@@ -4,8 +4,12 @@
 
 use std::sync::Arc;
 
+use corering_connect::Connection;
+
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::{Backend, either, map_either};
 use crate::db::{Db, corering_db};
-use crate::engine::Snapshot;
+use crate::engine::{Client, Snapshot};
 use crate::failure::Failure;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object};
@@ -17,8 +21,29 @@ use crate::status::corering_status::{self, *};
 pub struct corering_snapshot(());
 
 pub(crate) struct Snap {
-    pub view: Snapshot,
+    view: Backend<Snapshot, corering_connect::Snapshot>,
     db: Arc<Db>,
+}
+
+/// Where a read goes.
+pub(crate) enum Reader<'a> {
+    Latest(&'a Client),
+    At(&'a Client, &'a Snapshot),
+    Remote(&'a Connection, Option<&'a corering_connect::Snapshot>),
+}
+
+impl Db {
+    /// `snapshot` must be one of this database.
+    #[inline(always)]
+    pub(crate) fn reader<'a>(&'a self, snapshot: &'a Option<object::HandleGuard<Arc<Snap>>>) -> Reader<'a> {
+        match (self.client(), snapshot.as_ref().map(|snapshot| &snapshot.view)) {
+            (Local(client), None) => Reader::Latest(client),
+            (Local(client), Some(Local(view))) => Reader::At(client, view),
+            (Remote(remote), None) => Reader::Remote(remote, None),
+            (Remote(remote), Some(Remote(view))) => Reader::Remote(remote, Some(view)),
+            _ => unreachable!("the snapshot's database was checked"),
+        }
+    }
 }
 
 impl Snap {
@@ -42,7 +67,7 @@ pub unsafe extern "C" fn corering_snapshot_new(
     guarded!(|c| {
         let out = c.out(snapshot).required("snapshot")?;
         let db = crate::fork::reading(db)?;
-        let snap = Snap { view: db.client.snapshot()?, db: Arc::clone(&db) };
+        let snap = Snap { view: map_either!(db.client(), |client| client.snapshot()?), db: Arc::clone(&db) };
         out.set(object::publish(Object::Snapshot(Arc::new(snap)))?);
         Ok(CORERING_OK)
     })
@@ -79,7 +104,7 @@ pub unsafe extern "C" fn corering_snapshot_version(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(version).required("version")?;
-        out.set(object::using::<Arc<Snap>, _>(snapshot)?.view.version().0);
+        out.set(either!(&object::using::<Arc<Snap>, _>(snapshot)?.view, |view| view.version().0));
         Ok(CORERING_OK)
     })
 }

@@ -10,13 +10,16 @@ use std::ffi::c_void;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::{Backend, either};
 use crate::batch::lock;
 use crate::db::{Db, corering_db};
 use crate::engine::{
-    CommitTs, Error, Fate, Isolation, Keyspace, Pending, Savepoint, Transaction, TransactionId, TransactionOptions,
-    TxNumber, UpdateResults, Value,
+    CommitTs, Committed, Error, Fate, Isolation, Keyspace, Pending, Savepoint, Transaction, TransactionId,
+    TransactionOptions, TxNumber, Value,
 };
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
 use crate::lock::{self as locks, corering_guard};
 use crate::object::{self, HandleKind, Object, using};
@@ -179,14 +182,26 @@ pub(crate) struct Txn {
     /// Only `corering_transact` may commit it, so that the retry loop knows whether a retry is
     /// safe.
     is_managed: bool,
-    inner: Mutex<Transaction>,
+    inner: Backend<Mutex<Transaction>, corering_connect::Transaction>,
+    /// Only a repeated transaction has a turn to wait for.
+    is_repeated: bool,
+}
+
+/// What a caller needs from a commit.
+#[derive(Clone, Copy, PartialEq)]
+enum Wanted {
+    Version,
+    Results,
 }
 
 impl Txn {
     fn begin(db: &Arc<Db>, options: TransactionOptions, is_managed: bool) -> Result<Txn, Failure> {
-        let transaction = db.client.begin(options)?;
-        let (id, number) = (transaction.id(), transaction.number());
-        Ok(Txn { db: Arc::clone(db), id, number, is_managed, inner: Mutex::new(transaction) })
+        let is_repeated = options.again.is_some();
+        let (id, number, inner) = match db.client() {
+            Local(client) => client.begin(options).map(|tx| (tx.id(), tx.number(), Local(Mutex::new(tx))))?,
+            Remote(remote) => remote.begin(options).map(|tx| (tx.id(), tx.number(), Remote(tx)))?,
+        };
+        Ok(Txn { db: Arc::clone(db), id, number, is_managed, inner, is_repeated })
     }
 
     fn check_commit(&self) -> Result<(), Failure> {
@@ -199,43 +214,77 @@ impl Txn {
     }
 
     /// Locks the transaction for a short, non-blocking operation.
-    pub(crate) fn lock(&self) -> Result<MutexGuard<'_, Transaction>, Failure> {
+    pub(crate) fn lock(&self) -> Result<Backend<MutexGuard<'_, Transaction>, &corering_connect::Transaction>, Failure> {
         self.db.check_open()?;
-        lock(&self.inner)
+        Ok(match &self.inner {
+            Local(tx) => Local(lock(tx)?),
+            Remote(tx) => Remote(tx),
+        })
+    }
+
+    pub(crate) fn check_open(&self) -> Result<(), Failure> {
+        either!(&mut self.lock()?, |tx| Ok(tx.check_open()?))
+    }
+
+    /// Reads a key once a local transaction has locked it.
+    pub(crate) fn get_kept(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>, Failure> {
+        let Local(mut tx) = self.lock()? else { unreachable!("a server locks and reads in one call") };
+        Ok(tx.get_kept(keyspace, key)?)
+    }
+
+    /// Starts the commit, and returns the function that waits for it.
+    fn commit(&self, wanted: Wanted) -> Result<impl FnOnce() -> Result<Committed, Failure> + use<>, Failure> {
+        let started = match self.lock()? {
+            Local(mut tx) => Local(((wanted == Wanted::Results).then(|| tx.update_results()), tx.commit())),
+            Remote(tx) => Remote(tx.commit()),
+        };
+        Ok(move || match started {
+            Local((results, pending)) => Ok(Committed {
+                version: pending.wait()?,
+                results: results.map_or_else(Vec::new, |all| all.get().to_vec()),
+            }),
+            Remote(call) => Ok(call.wait()?),
+        })
     }
 
     /// Waits for the key lock without holding the transaction's mutex.
     pub(crate) fn get_for_update(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>, Failure> {
-        let granted = self.lock()?.keep(keyspace, key)?;
+        let granted = match self.lock()? {
+            Local(mut tx) => tx.keep(keyspace, key)?,
+            Remote(tx) => return Ok(tx.get_for_update(keyspace, key).wait()?),
+        };
         match granted.wait() {
-            Ok(()) => Ok(self.lock()?.get_kept(keyspace, key)?),
+            Ok(()) => self.get_kept(keyspace, key),
             Err(error) => Err(self.wait_failure(error)),
         }
     }
 
     /// Waits for the transaction's turn without holding its mutex.
     pub(crate) fn wait_turn(&self) -> Result<(), Failure> {
-        let waits = self.lock()?.turn()?;
+        let waits = match self.lock()? {
+            Local(mut tx) => tx.turn()?,
+            Remote(tx) if self.is_repeated => return Ok(tx.turn().wait()?),
+            Remote(tx) => return Ok(tx.check_open()?),
+        };
         waits.into_iter().try_for_each(Pending::wait).map_err(|error| self.wait_failure(error))
     }
 
     /// Maps the error of a failed wait. If the transaction has ended, reports that instead.
     pub(crate) fn wait_failure(&self, error: Error) -> Failure {
         match self.lock() {
-            Ok(mut inner) if !inner.is_open() => inner.rollback().map_or_else(Failure::from, |()| error.into()),
+            Ok(Local(mut inner)) if !inner.is_open() => inner.rollback().map_or_else(Failure::from, |()| error.into()),
             Ok(_) => error.into(),
             Err(failure) => failure,
         }
     }
 
     /// Commits or aborts, according to the return value of the `corering_transact` callback.
-    fn finish_attempt(&self, returned: i32) -> Result<Attempt, Failure> {
+    fn finish_attempt(&self, returned: i32, wanted: Wanted) -> Result<Attempt, Failure> {
         if returned >= 0 {
-            let pending = self.lock()?.commit();
-            return match pending.wait() {
+            return match self.commit(wanted)?() {
                 Ok(commit) => Ok(Attempt::Committed(commit)),
                 Err(error) if error.is_lost_race() => Ok(Attempt::Retry),
-                Err(error) => Err(error.into()),
+                Err(error) => Err(error),
             };
         }
         match corering_status::from_number(returned) {
@@ -247,16 +296,11 @@ impl Txn {
         }
     }
 
-    /// Returns the receiver of the results of its blind updates. This works after the database was
-    /// closed, so that a successful commit is never reported as a failure.
-    fn update_results(&self) -> UpdateResults {
-        lock(&self.inner).map(|mut inner| inner.update_results()).unwrap_or_default()
-    }
-
     /// Rolls back, which wakes any call that still waits for a key lock.
     fn end(&self) {
-        if let Ok(mut inner) = lock(&self.inner) {
-            let _ = inner.rollback();
+        match &self.inner {
+            Local(tx) => _ = lock(tx).map(|mut tx| tx.rollback()),
+            Remote(tx) => tx.abandon(),
         }
     }
 }
@@ -297,7 +341,7 @@ pub unsafe extern "C" fn corering_tx_begin(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(tx).required("tx")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         db.check_open()?;
         let options = c.options(options, corering_tx_options::NEW)?.to_engine()?;
         out.set(object::publish(Object::Tx(Arc::new(Txn::begin(&db, options, false)?)))?);
@@ -368,7 +412,10 @@ pub unsafe extern "C" fn corering_tx_number(tx: *mut corering_tx, number: *mut u
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_get_usage(tx: *mut corering_tx, usage: *mut corering_tx_usage) -> corering_status {
     guarded!(|c| {
-        let used = using::<Arc<Txn>, _>(tx)?.lock()?.usage();
+        let used = match using::<Arc<Txn>, _>(tx)?.lock()? {
+            Local(tx) => tx.usage(),
+            Remote(tx) => tx.usage()?,
+        };
         let filled = corering_tx_usage {
             struct_size: size_of::<corering_tx_usage>(),
             write_bytes: used.write_bytes,
@@ -394,7 +441,7 @@ pub unsafe extern "C" fn corering_tx_get_usage(tx: *mut corering_tx, usage: *mut
 pub unsafe extern "C" fn corering_tx_savepoint(tx: *mut corering_tx, savepoint: *mut u64) -> corering_status {
     guarded!(|c| {
         let out = c.out(savepoint).required("savepoint")?;
-        out.set(using::<Arc<Txn>, _>(tx)?.lock()?.savepoint()?.0);
+        out.set(either!(&mut using::<Arc<Txn>, _>(tx)?.lock()?, |tx| tx.savepoint()?).0);
         Ok(CORERING_OK)
     })
 }
@@ -410,7 +457,7 @@ pub unsafe extern "C" fn corering_tx_savepoint(tx: *mut corering_tx, savepoint: 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_rollback_to(tx: *mut corering_tx, savepoint: u64) -> corering_status {
     guarded!(|_c| {
-        using::<Arc<Txn>, _>(tx)?.lock()?.rollback_to(Savepoint(savepoint))?;
+        either!(&mut using::<Arc<Txn>, _>(tx)?.lock()?, |tx| tx.rollback_to(Savepoint(savepoint))?);
         Ok(CORERING_OK)
     })
 }
@@ -425,7 +472,7 @@ pub unsafe extern "C" fn corering_tx_rollback_to(tx: *mut corering_tx, savepoint
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_release(tx: *mut corering_tx, savepoint: u64) -> corering_status {
     guarded!(|_c| {
-        using::<Arc<Txn>, _>(tx)?.lock()?.release(Savepoint(savepoint))?;
+        either!(&mut using::<Arc<Txn>, _>(tx)?.lock()?, |tx| tx.release(Savepoint(savepoint))?);
         Ok(CORERING_OK)
     })
 }
@@ -447,8 +494,7 @@ pub unsafe extern "C" fn corering_tx_guard(
     guarded!(|c| {
         let txn = using::<Arc<Txn>, _>(tx)?;
         let guards = locks::guards(c, guards, count)?;
-        let mut inner = txn.lock()?;
-        guards.into_iter().try_for_each(|guard| inner.guard(guard))?;
+        either!(&mut txn.lock()?, |tx| guards.into_iter().try_for_each(|guard| tx.guard(guard))?);
         Ok(CORERING_OK)
     })
 }
@@ -470,9 +516,9 @@ pub unsafe extern "C" fn corering_tx_commit(tx: *mut corering_tx, version: *mut 
         let out = c.out(version);
         let txn = using::<Arc<Txn>, _>(tx)?;
         txn.check_commit()?;
-        let pending = txn.lock()?.commit();
+        let wait = txn.commit(Wanted::Version)?;
         drop(txn);
-        out.set(pending.wait()?.0);
+        out.set(wait()?.version.0);
         Ok(CORERING_OK)
     })
 }
@@ -498,12 +544,11 @@ pub unsafe extern "C" fn corering_tx_commit_results(
         let results = c.out(results).required("results")?;
         let txn = using::<Arc<Txn>, _>(tx)?;
         txn.check_commit()?;
-        let receiver = txn.update_results();
-        let pending = txn.lock()?.commit();
+        let wait = txn.commit(Wanted::Results)?;
         drop(txn);
-        let commit = pending.wait()?.0;
-        version.set(commit);
-        results.set(publish_results(receiver.get(), commit));
+        let committed = wait()?;
+        version.set(committed.version.0);
+        results.set(publish_results(&committed.results, committed.version.0));
         Ok(CORERING_OK)
     })
 }
@@ -519,7 +564,7 @@ pub unsafe extern "C" fn corering_tx_commit_results(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn corering_tx_rollback(tx: *mut corering_tx) -> corering_status {
     guarded!(|_c| {
-        using::<Arc<Txn>, _>(tx)?.lock()?.rollback()?;
+        either!(&mut using::<Arc<Txn>, _>(tx)?.lock()?, |tx| tx.rollback()?);
         Ok(CORERING_OK)
     })
 }
@@ -542,10 +587,10 @@ pub unsafe extern "C" fn corering_tx_fate(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(version);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         db.check_open()?;
         let id = c.read_struct("the id", id)?;
-        match db.client.fate(TransactionId(u128::from_be_bytes(id.bytes))).wait()? {
+        match either!(db.client(), |client| client.fate(TransactionId(u128::from_be_bytes(id.bytes))).wait()?) {
             Fate::Committed(commit) => {
                 out.set(commit.0);
                 Ok(CORERING_OK)
@@ -557,7 +602,7 @@ pub unsafe extern "C" fn corering_tx_fate(
 
 /// How an attempt of `corering_transact` ended.
 enum Attempt {
-    Committed(CommitTs),
+    Committed(Committed),
     /// The attempt lost to concurrent work and had no effect.
     Retry,
     /// The callback returned this error. The thread's message is that of the call that failed in
@@ -566,7 +611,7 @@ enum Attempt {
 }
 
 /// Runs the callback once, then commits or aborts according to its return value.
-fn attempt(txn: &Arc<Txn>, function: impl FnOnce(*mut corering_tx) -> i32) -> Result<Attempt, Failure> {
+fn attempt(txn: &Arc<Txn>, wanted: Wanted, function: impl FnOnce(*mut corering_tx) -> i32) -> Result<Attempt, Failure> {
     if let Err(failure) = txn.wait_turn() {
         txn.end();
         return if failure.is_lost_race() { Ok(Attempt::Retry) } else { Err(failure) };
@@ -575,7 +620,7 @@ fn attempt(txn: &Arc<Txn>, function: impl FnOnce(*mut corering_tx) -> i32) -> Re
     let returned = function(tx);
     // Invalidate the handle. The callback may already have freed it.
     let retired = object::retire(tx, HandleKind::Tx).ok().flatten();
-    let attempt = txn.finish_attempt(returned);
+    let attempt = txn.finish_attempt(returned, wanted);
     // Wake any call that waits for a key lock, so that no call uses the transaction any more.
     txn.end();
     drop(retired.map(Retired::finish));
@@ -589,10 +634,11 @@ fn transact(
     options: *const corering_tx_options,
     function: corering_tx_function,
     context: *mut c_void,
-    committed: impl FnOnce(&Txn, CommitTs),
+    wanted: Wanted,
+    committed: impl FnOnce(Committed),
 ) -> Result<corering_status, Failure> {
     // Unpin the handle, because the callback may close the database.
-    let db = Arc::clone(&*using::<Arc<Db>, _>(db)?);
+    let db = Arc::clone(&*writing(db)?);
     let mut options = c.options(options, corering_tx_options::NEW)?.to_engine()?;
     let function = function.ok_or_else(|| Failure::argument("function is null"))?;
     let mut attempts = 0_u32;
@@ -600,13 +646,13 @@ fn transact(
         db.check_open()?;
         let txn = Arc::new(Txn::begin(&db, options.clone(), true)?);
         options.again = Some(txn.number);
-        match attempt(&txn, |tx| function(tx, context))? {
+        match attempt(&txn, wanted, |tx| function(tx, context))? {
             Attempt::Committed(commit) => {
-                committed(&txn, commit);
+                committed(commit);
                 return Ok(CORERING_OK);
             }
             Attempt::Aborted(status) => return Ok(status),
-            Attempt::Retry => std::thread::sleep(db.client.pause(options.again, attempts)),
+            Attempt::Retry => std::thread::sleep(pause(&db, options.again, attempts)?),
         }
         attempts = attempts.saturating_add(1);
     }
@@ -648,7 +694,7 @@ pub unsafe extern "C" fn corering_transact(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(version);
-        transact(c, db, options, function, context, |_, commit| out.set(commit.0))
+        transact(c, db, options, function, context, Wanted::Version, |commit| out.set(commit.version.0))
     })
 }
 
@@ -672,9 +718,9 @@ pub unsafe extern "C" fn corering_transact_results(
     guarded!(|c| {
         let version = c.out(version);
         let results = c.out(results).required("results")?;
-        transact(c, db, options, function, context, |txn, commit| {
-            version.set(commit.0);
-            results.set(publish_results(txn.update_results().get(), commit.0));
+        transact(c, db, options, function, context, Wanted::Results, |commit| {
+            version.set(commit.version.0);
+            results.set(publish_results(&commit.results, commit.version.0));
         })
     })
 }
@@ -698,9 +744,9 @@ pub unsafe extern "C" fn corering_tx_pause_ns(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(nanoseconds).required("nanoseconds")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         db.check_open()?;
-        let pause = db.client.pause(again.checked_sub(1).map(TxNumber), attempt);
+        let pause = pause(&db, again.checked_sub(1).map(TxNumber), attempt)?;
         out.set(pause.as_nanos() as u64);
         Ok(CORERING_OK)
     })
@@ -743,9 +789,17 @@ pub unsafe extern "C" fn corering_queue_wait_turn(
     guarded!(|_c| {
         let queue = using::<Queue, _>(queue)?;
         let txn = txn_for_queue(&queue, tx)?;
-        let mut inner = txn.lock()?;
-        let weak_txn = Arc::downgrade(&txn);
         let kind = corering_op_kind::CORERING_OP_TURN as u32;
+        let mut inner = match txn.lock()? {
+            Local(tx) => tx,
+            Remote(tx) => {
+                tx.check_open()?;
+                queue.begin_wait(user_data, kind)?.complete_after(tx.turn(), |()| Outcome::Done);
+                return Ok(CORERING_OK);
+            }
+        };
+        let weak_txn = Arc::downgrade(&txn);
+
         queue.submit_wait(
             user_data,
             kind,
@@ -780,8 +834,15 @@ pub unsafe extern "C" fn corering_queue_commit(
         let queue = using::<Queue, _>(queue)?;
         let txn = txn_for_queue(&queue, tx)?;
         txn.check_commit()?;
-        let mut inner = txn.lock()?;
         let kind = corering_op_kind::CORERING_OP_COMMIT as u32;
+        let mut inner = match txn.lock()? {
+            Local(tx) => tx,
+            Remote(tx) => {
+                queue.submit(user_data, kind, Outcome::from, |_| tx.commit())?;
+                return Ok(CORERING_OK);
+            }
+        };
+
         let receiver = inner.update_results();
         let committed =
             move |commit: CommitTs| Outcome::Committed { version: commit.0, results: receiver.get().to_vec() };
@@ -794,4 +855,11 @@ pub unsafe extern "C" fn corering_queue_commit(
 pub(crate) fn txn_for_queue(queue: &Queue, tx: *mut corering_tx) -> Result<object::HandleGuard<Arc<Txn>>, Failure> {
     let txn = using::<Arc<Txn>, _>(tx)?;
     if txn.db.is(queue.db()) { Ok(txn) } else { Err(Failure::argument("the transaction belongs to another database")) }
+}
+
+fn pause(db: &Db, again: Option<TxNumber>, attempt: u32) -> Result<Duration, Failure> {
+    Ok(match db.client() {
+        Local(client) => client.pause(again, attempt),
+        Remote(remote) => remote.pause(again, attempt)?,
+    })
 }

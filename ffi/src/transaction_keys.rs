@@ -3,8 +3,12 @@
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use corering_connect::Write;
+
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::{Backend, either};
 use crate::engine::{Condition, Keyspace, Kind, Pending, Transaction, Value};
 use crate::failure::{Failure, HandleFault};
 use crate::guard::guarded;
@@ -40,10 +44,20 @@ pub(crate) fn write(caller: &Caller, raw: *const corering_write_options, txn: &T
     }
 }
 
-fn put(tx: &mut Transaction, key: &[u8], value: &[u8], write: &WriteParams) -> Result<(), Failure> {
-    Ok(match write.options.session {
-        None => tx.put_full(write.keyspace, key, value, Kind::BYTES, write.options.expiry),
-        Some(session) => tx.put_ephemeral(write.keyspace, key, value, write.options.expiry, session),
+fn put(
+    tx: Backend<MutexGuard<'_, Transaction>, &corering_connect::Transaction>,
+    key: &[u8],
+    value: &[u8],
+    write: &WriteParams,
+) -> Result<(), Failure> {
+    let (keyspace, expiry, session) = (write.keyspace, write.options.expiry, write.options.session);
+    let mut tx = match tx {
+        Local(tx) => tx,
+        Remote(tx) => return Ok(tx.write(Write::Put { keyspace, key, value, expiry, session }).map(drop)?),
+    };
+    Ok(match session {
+        None => tx.put_full(keyspace, key, value, Kind::BYTES, expiry),
+        Some(session) => tx.put_ephemeral(keyspace, key, value, expiry, session),
     }?)
 }
 
@@ -76,7 +90,7 @@ pub unsafe extern "C" fn corering_tx_get(
         let txn = using::<Arc<Txn>, _>(tx)?;
         let key = c.key(key, key_len)?;
         let keyspace = keyspace(c, options, &txn)?;
-        let found = txn.lock()?.get(keyspace, key)?;
+        let found = either!(&mut txn.lock()?, |tx| tx.get(keyspace, key)?);
         deliver(out, found)
     })
 }
@@ -131,7 +145,7 @@ pub unsafe extern "C" fn corering_tx_put(
         let txn = using::<Arc<Txn>, _>(tx)?;
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
         let write = write(c, options, &txn)?;
-        put(&mut *txn.lock()?, key, value, &write)?;
+        put(txn.lock()?, key, value, &write)?;
         Ok(CORERING_OK)
     })
 }
@@ -156,7 +170,7 @@ pub unsafe extern "C" fn corering_tx_delete(
         let txn = using::<Arc<Txn>, _>(tx)?;
         let key = c.key(key, key_len)?;
         let write = write(c, options, &txn)?;
-        txn.lock()?.delete(write.keyspace, key)?;
+        either!(&mut txn.lock()?, |tx| tx.delete(write.keyspace, key)?);
         Ok(CORERING_OK)
     })
 }
@@ -188,10 +202,10 @@ pub unsafe extern "C" fn corering_tx_put_if(
         let condition: Condition = c.read_struct("the condition", condition)?.to_engine(c)?;
         let write = write(c, options, &txn)?;
         let mut inner = txn.lock()?;
-        if !inner.may_put(write.keyspace, key, &condition)? {
+        if !either!(&mut inner, |inner| inner.may_put(write.keyspace, key, &condition)?) {
             return Ok(CORERING_REFUSED);
         }
-        put(&mut inner, key, value, &write)?;
+        put(inner, key, value, &write)?;
         Ok(CORERING_OK)
     })
 }
@@ -249,10 +263,18 @@ pub unsafe extern "C" fn corering_queue_get_for_update(
         let txn = txn_for_queue(&queue, tx)?;
         let key = c.key(key, key_len)?;
         let keyspace = keyspace(c, options, &txn)?;
-        let mut inner = txn.lock()?;
+        let kind = corering_op_kind::CORERING_OP_GET_FOR_UPDATE as u32;
+        let mut inner = match txn.lock()? {
+            Local(tx) => tx,
+            Remote(tx) => {
+                tx.check_open()?;
+                queue.begin_wait(user_data, kind)?.complete_after(tx.get_for_update(keyspace, key), Outcome::Value);
+                return Ok(CORERING_OK);
+            }
+        };
         let weak_txn = Arc::downgrade(&txn);
         let key = key.to_vec();
-        let kind = corering_op_kind::CORERING_OP_GET_FOR_UPDATE as u32;
+
         inner.check_open()?;
         // A key that the transaction has already locked is granted at once, however busy the shard
         // is.
@@ -267,7 +289,7 @@ pub unsafe extern "C" fn corering_queue_get_for_update(
                     return Err(Failure::Handle(HandleFault::Closed { kind: HandleKind::Tx }));
                 };
                 match granted {
-                    Ok(()) => Ok(Outcome::Value(txn.lock()?.get_kept(keyspace, &key)?)),
+                    Ok(()) => Ok(Outcome::Value(txn.get_kept(keyspace, &key)?)),
                     Err(error) => Err(txn.wait_failure(error)),
                 }
             }

@@ -1,15 +1,18 @@
-//! The entries of a transaction's iterator, copied from a cursor page by page.
+//! The entries of a transaction's or a remote iterator, copied from a cursor page by page.
 //!
 //! Guards: an iterator that only moves forward reads ahead, so it does not see the transaction's
 //! later writes within its current page. After a seek or a step back, a page is a single entry.
 
 use std::sync::{Arc, Weak};
 
-use crate::engine::{Entry, ScanRange, Transaction, TransactionCursor, ValueRef};
+use corering_connect::{Cursor, CursorOptions, PageRequest, Position};
+
+use crate::backend::Backend;
+use crate::backend::Backend::{Local, Remote};
+use crate::engine::{Entry, Transaction, TransactionCursor, ValueRef};
 use crate::failure::{Failure, HandleFault};
-use crate::iterator::{FILL_BYTES, Place, Step, corering_scan_options, is_string};
+use crate::iterator::{FILL_BYTES, Place, Step, is_string};
 use crate::object::HandleKind;
-use crate::options::corering_scan_flags::*;
 use crate::transaction::Txn;
 
 /// Entries per page. The first page is small, for callers that read only a few entries.
@@ -17,12 +20,12 @@ const PAGE_FIRST: usize = 16;
 const PAGE_MAX: usize = 256;
 
 pub(crate) struct Pages {
-    txn: Weak<Txn>,
-    range: ScanRange,
-    keys_only: bool,
-    strings_only: bool,
-    /// Created at the first read, which takes the transaction's snapshot.
-    cursor: Option<TransactionCursor>,
+    txn: Option<Weak<Txn>>,
+    options: CursorOptions,
+    /// A transaction's cursor is opened by the first read.
+    cursor: Option<Backend<TransactionCursor, Cursor>>,
+    /// Where the next page starts.
+    from: Position,
     step: Step,
     /// The entries before `at` were returned. The page is kept until there is another entry.
     page: Vec<Entry>,
@@ -44,13 +47,20 @@ enum ReadAhead {
 }
 
 impl Pages {
-    pub(crate) fn new(txn: &Arc<Txn>, range: ScanRange, options: &corering_scan_options) -> Pages {
+    pub(crate) fn new(txn: &Arc<Txn>, options: CursorOptions) -> Pages {
+        Pages { txn: Some(Arc::downgrade(txn)), ..Pages::empty(options) }
+    }
+
+    pub(crate) fn of_remote(cursor: Cursor, options: CursorOptions) -> Pages {
+        Pages { cursor: Some(Remote(cursor)), ..Pages::empty(options) }
+    }
+
+    fn empty(options: CursorOptions) -> Pages {
         Pages {
-            txn: Arc::downgrade(txn),
-            range,
-            keys_only: options.has(CORERING_SCAN_KEYS_ONLY),
-            strings_only: options.has(CORERING_SCAN_STRINGS_ONLY),
+            txn: None,
+            options,
             cursor: None,
+            from: Position::Current,
             step: Step::Next,
             page: Vec::new(),
             at: 0,
@@ -70,13 +80,17 @@ impl Pages {
         if has_read_ahead && step == Step::Next {
             return Ok(());
         }
-        self.txn()?.lock()?.check_open()?;
+        self.txn()?.map_or(Ok(()), |txn| txn.check_open())?;
         (self.step, self.read_ahead) = (step, ReadAhead::Off);
         if place == Place::PastEntry || (place == Place::OnEntry && has_read_ahead) {
             self.page.truncate(self.at);
-            if let (Some(cursor), Some(last)) = (&mut self.cursor, self.page.last()) {
-                cursor.set_position(&last.key);
+            if let Some(last) = self.page.last() {
+                self.from = Position::After { key: last.key.clone() };
             }
+        }
+        // A snapshot does not change, so it can be read ahead again.
+        if self.txn.is_none() && step == Step::Next {
+            self.read_ahead = ReadAhead::Entries(PAGE_FIRST);
         }
         Ok(())
     }
@@ -84,20 +98,9 @@ impl Pages {
     /// Finds the first entry from `key`, or from an end of the range, in the direction of `step`.
     /// Returns whether there is one.
     pub(crate) fn seek(&mut self, step: Step, key: Option<&[u8]>) -> Result<bool, Failure> {
-        let strings_only = self.strings_only;
-        let found = self.with_cursor(|cursor, tx| {
-            let found = match (step, key) {
-                (Step::Next, Some(key)) => cursor.seek(tx, key)?,
-                (Step::Prev, Some(key)) => cursor.seek_back(tx, key)?,
-                (Step::Next, None) => cursor.first(tx)?,
-                (Step::Prev, None) => cursor.last(tx)?,
-            };
-            match found.map(to_entry) {
-                Some(entry) if strings_only && !is_string(entry.value.kind) => read_entry(cursor, tx, step, true),
-                found => Ok(found),
-            }
-        })?;
-        (self.page, self.at, self.read_ahead) = (Vec::from_iter(found), 0, ReadAhead::Off);
+        self.from = key.map_or(Position::Edge, |key| Position::At { key: key.to_vec() });
+        let (found, _) = self.fetch(step, 1)?;
+        (self.page, self.at, self.read_ahead) = (found, 0, ReadAhead::Off);
         Ok(!self.page.is_empty())
     }
 
@@ -114,17 +117,18 @@ impl Pages {
 
     /// Counts up to `limit` entries of an iterator that has not been read.
     pub(crate) fn count(&mut self, limit: u64) -> Result<u64, Failure> {
-        self.keys_only = true;
-        let strings_only = self.strings_only;
-        self.with_cursor(|cursor, tx| {
-            let mut count = 0;
-            while count < limit
-                && let Some((_, value)) = cursor.next(tx)?
-            {
-                count += u64::from(!strings_only || is_string(value.kind));
-            }
-            Ok(count)
-        })
+        let txn = self.txn()?.expect("only a transaction counts through its iterator");
+        let mut tx = match txn.lock()? {
+            Local(tx) => tx,
+            Remote(tx) => return Ok(tx.count(self.options.clone(), limit)?),
+        };
+        let (mut cursor, mut count) = (tx.cursor(self.options.range.clone())?.keys_only(), 0);
+        while count < limit
+            && let Some((_, value)) = cursor.next(&mut tx)?
+        {
+            count += u64::from(!self.options.strings_only || is_string(value.kind));
+        }
+        Ok(count)
     }
 
     /// Returns false at the end of the range.
@@ -139,16 +143,7 @@ impl Pages {
             }
             ReadAhead::Finished => return Ok(false),
         };
-        let (step, strings_only) = (self.step, self.strings_only);
-        let (page, is_last) = self.with_cursor(|cursor, tx| {
-            let (mut page, mut bytes) = (Vec::with_capacity(len), 0);
-            while page.len() < len && bytes < FILL_BYTES {
-                let Some(entry) = read_entry(cursor, tx, step, strings_only)? else { return Ok((page, true)) };
-                bytes += entry.key.len() + entry.value.bytes.len();
-                page.push(entry);
-            }
-            Ok((page, false))
-        })?;
+        let (page, is_last) = self.fetch(self.step, len)?;
         if let ReadAhead::Entries(len) = self.read_ahead {
             self.read_ahead = match is_last {
                 true if page.is_empty() => ReadAhead::Finished,
@@ -164,45 +159,57 @@ impl Pages {
         Ok(true)
     }
 
-    fn txn(&self) -> Result<Arc<Txn>, Failure> {
-        self.txn.upgrade().ok_or(Failure::Handle(HandleFault::Closed { kind: HandleKind::Tx }))
+    fn txn(&self) -> Result<Option<Arc<Txn>>, Failure> {
+        let closed = Failure::Handle(HandleFault::Closed { kind: HandleKind::Tx });
+        self.txn.as_ref().map(|txn| txn.upgrade().ok_or(closed)).transpose()
     }
 
-    fn with_cursor<T>(
-        &mut self,
-        f: impl FnOnce(&mut TransactionCursor, &mut Transaction) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let txn = self.txn()?;
-        let mut tx = txn.lock()?;
-        let cursor = match &mut self.cursor {
-            Some(cursor) => cursor,
-            unset => {
-                let cursor = tx.cursor(self.range.clone())?;
-                unset.insert(if self.keys_only { cursor.keys_only() } else { cursor })
+    /// Returns up to `len` entries, and whether the range ends after them.
+    fn fetch(&mut self, step: Step, len: usize) -> Result<(Vec<Entry>, bool), Failure> {
+        let (txn, options) = (self.txn()?, &self.options);
+        let mut tx = txn.as_ref().map(|txn| txn.lock()).transpose()?;
+        match (&self.cursor, &mut tx) {
+            (None, Some(Local(tx))) => {
+                let cursor = tx.cursor(options.range.clone())?;
+                self.cursor = Some(Local(if options.keys_only { cursor.keys_only() } else { cursor }));
             }
-        };
-        f(cursor, &mut tx)
-    }
-}
-
-fn to_entry((key, value): (&[u8], ValueRef<'_>)) -> Entry {
-    Entry { key: key.to_vec(), value: value.to_value() }
-}
-
-/// Moves to the next entry that the scan does not leave out, and copies it.
-fn read_entry(
-    cursor: &mut TransactionCursor,
-    tx: &mut Transaction,
-    step: Step,
-    strings_only: bool,
-) -> Result<Option<Entry>, Failure> {
-    loop {
-        let found = match step {
-            Step::Next => cursor.next(tx)?,
-            Step::Prev => cursor.prev(tx)?,
-        };
-        if found.is_none_or(|(_, value)| !strings_only || is_string(value.kind)) {
-            return Ok(found.map(to_entry));
+            (None, Some(Remote(tx))) => self.cursor = Some(Remote(tx.cursor(options.clone())?)),
+            _ => {}
+        }
+        let from = std::mem::replace(&mut self.from, Position::Current);
+        let request = PageRequest { from, is_backward: step == Step::Prev, len };
+        match (&mut self.cursor, &mut tx) {
+            (Some(Local(cursor)), Some(Local(tx))) => read_local(cursor, tx, request, options.strings_only),
+            (Some(Remote(cursor)), _) => Ok(cursor.page(request)?),
+            _ => unreachable!("a local cursor belongs to a local transaction"),
         }
     }
+}
+
+fn read_local(
+    cursor: &mut TransactionCursor,
+    tx: &mut Transaction,
+    PageRequest { mut from, is_backward, len }: PageRequest,
+    strings_only: bool,
+) -> Result<(Vec<Entry>, bool), Failure> {
+    if let Position::After { key } = &from {
+        cursor.set_position(key);
+    }
+    let (mut page, mut bytes) = (Vec::with_capacity(len), 0);
+    while page.len() < len && bytes < FILL_BYTES {
+        let found = match (std::mem::replace(&mut from, Position::Current), is_backward) {
+            (Position::Current | Position::After { .. }, false) => cursor.next(tx)?,
+            (Position::Current | Position::After { .. }, true) => cursor.prev(tx)?,
+            (Position::Edge, false) => cursor.first(tx)?,
+            (Position::Edge, true) => cursor.last(tx)?,
+            (Position::At { key }, false) => cursor.seek(tx, &key)?,
+            (Position::At { key }, true) => cursor.seek_back(tx, &key)?,
+        };
+        let Some((key, value)) = found else { return Ok((page, true)) };
+        if !strings_only || is_string(value.kind) {
+            bytes += key.len() + value.bytes.len();
+            page.push(Entry { key: key.to_vec(), value: value.to_value() });
+        }
+    }
+    Ok((page, false))
 }

@@ -3,11 +3,10 @@
 #![allow(unsafe_code)] // exports only; raw.rs handles the pointers
 
 use std::ffi::c_void;
-use std::sync::Arc;
 
-use crate::db::{Db, corering_db};
+use crate::db::corering_db;
+use crate::fork::writing;
 use crate::guard::guarded;
-use crate::object::using;
 use crate::op::{Action, Outcome, corering_condition};
 use crate::options::{self, corering_write_options};
 use crate::status::corering_status::{self, *};
@@ -37,7 +36,7 @@ pub unsafe extern "C" fn corering_append(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(new_len);
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let (key, value) = (c.key(key, key_len)?, c.value(value, value_len)?);
         let write = options::write(c, options, &db)?;
         let action = Action::Append { value: value.to_vec(), expiry: write.options.expiry };
@@ -71,7 +70,7 @@ pub unsafe extern "C" fn corering_delete_if(
 ) -> corering_status {
     guarded!(|c| {
         let (existed, current) = (c.out(existed), c.out(current));
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let key = c.key(key, key_len)?;
         let condition = c.read_struct("the condition", condition)?.to_engine(c)?;
         let outcome = options::write(c, options, &db)?.guarded(&db, key, Action::DeleteIf { condition })?;
@@ -103,7 +102,7 @@ pub unsafe extern "C" fn corering_expire(
     options: *const corering_write_options,
 ) -> corering_status {
     guarded!(|c| {
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let key = c.key(key, key_len)?;
         let write = options::write(c, options, &db)?;
         let action = Action::Expire { expiry: write.options.expiry };

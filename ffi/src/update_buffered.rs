@@ -5,6 +5,8 @@
 use std::ffi::c_void;
 use std::sync::{Arc, Mutex};
 
+use crate::backend::Backend::Local;
+use crate::backend::either;
 use crate::batch::{Batch, corering_batch, lock};
 use crate::engine::{Expiry, Update, UpdateResult};
 use crate::failure::Failure;
@@ -65,7 +67,7 @@ impl Target {
         let key = c.key(self.key, self.key_len)?;
         let write = transaction_keys::write(c, self.options, &txn)?;
         let update = build(write.options.expiry)?;
-        index.set(txn.lock()?.update(write.keyspace, key, update, write.options.session)?);
+        index.set(either!(&mut txn.lock()?, |tx| tx.update(write.keyspace, key, update, write.options.session)?));
         Ok(CORERING_OK)
     }
 }
@@ -409,8 +411,8 @@ pub unsafe extern "C" fn corering_batch_commit_results(
         let batch = using::<Mutex<Batch>, _>(batch)?;
         let batch = lock(&batch)?;
         let write = batch.commit_options(options::write(c, options, &batch.db)?)?;
-        if !batch.writes.has_updates() {
-            version.set(batch.commit(write).wait()?.0);
+        if let (Local(client), false) = (batch.db.client(), batch.writes.has_updates()) {
+            version.set(batch.commit(client, write).wait()?.0);
             return Ok(CORERING_OK);
         }
         let committed = batch.commit_with_results(write).wait()?;

@@ -9,12 +9,15 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::backend::Backend::{Local, Remote};
+use crate::backend::{Backend, either, map_either};
 use crate::batch::lock;
 use crate::db::{Db, corering_db};
 use crate::engine::{
     Change, CommitTs, DeletedRange, Error, Previous, Watch, WatchKeys, WatchOptions, WatchSelection, WatchUpdate, What,
 };
 use crate::failure::Failure;
+use crate::fork::writing;
 use crate::guard::guarded;
 use crate::object::{self, HandleKind, Object, using};
 use crate::op::{Outcome, corering_op_kind};
@@ -110,6 +113,8 @@ pub struct corering_change {
 c_struct!(growing corering_watch_options, first_len 48);
 c_struct!(plain corering_change);
 
+type Feed = Backend<Watch, corering_connect::Watch>;
+
 impl corering_watch_options {
     const NEW: corering_watch_options = corering_watch_options {
         struct_size: size_of::<corering_watch_options>(),
@@ -123,7 +128,7 @@ impl corering_watch_options {
         upper_len: 0,
     };
 
-    fn open(&self, caller: &Caller, db: &Db) -> Result<Watch, Failure> {
+    fn open(&self, caller: &Caller, db: &Db) -> Result<Feed, Failure> {
         let known = [CORERING_WATCH_PREFIX, CORERING_WATCH_FROM, CORERING_WATCH_PREVIOUS, CORERING_WATCH_RANGE];
         options::check_flags("flags", self.flags, known.into_iter().fold(0, |all, flag| all | flag as u32))?;
         let has = |flag: corering_watch_flags| self.flags & flag as u32 != 0;
@@ -147,14 +152,15 @@ impl corering_watch_options {
             from: has(CORERING_WATCH_FROM).then_some(CommitTs(self.from)),
             limit_bytes: if self.limit_bytes == 0 { default.limit_bytes } else { self.limit_bytes },
         };
-        Ok(db.client.watch_selection(options::live_keyspace(self.keyspace, db)?, keys, watch_options)?)
+        let keyspace = options::live_keyspace(self.keyspace, db)?;
+        Ok(map_either!(db.client(), |client| client.watch_selection(keyspace, keys, watch_options)?))
     }
 }
 
 /// A watch and the unread rest of its last event.
 pub(crate) struct Watcher {
     db: Arc<Db>,
-    watch: Watch,
+    watch: Feed,
     cursor: Mutex<EventCursor>,
     /// The commit that still has unread changes; 0: none.
     partial_commit: AtomicU64,
@@ -169,7 +175,7 @@ struct EventCursor {
 }
 
 impl Watcher {
-    fn new(db: &Arc<Db>, watch: Watch) -> Watcher {
+    fn new(db: &Arc<Db>, watch: Feed) -> Watcher {
         Watcher {
             db: Arc::clone(db),
             watch,
@@ -201,10 +207,10 @@ impl Watcher {
     }
 
     fn wait(&self, at_most: Option<Duration>) -> Result<Option<WatchUpdate>, Failure> {
-        let event = if at_most == Some(Duration::ZERO) {
-            self.watch.try_next_update()
-        } else {
-            self.watch.wait_update(at_most)
+        let event = match &self.watch {
+            Local(watch) if at_most == Some(Duration::ZERO) => watch.try_next_update(),
+            Local(watch) => watch.wait_update(at_most),
+            Remote(watch) => return Ok(watch.wait_update(at_most)?),
         };
         event.map_err(|error| {
             if let Error::Compacted { oldest } = &error {
@@ -216,7 +222,7 @@ impl Watcher {
 
     fn progress(&self) -> u64 {
         let progress = match self.partial_commit.load(Ordering::Acquire) {
-            0 => self.watch.progress().0,
+            0 => either!(&self.watch, |watch| watch.progress().0),
             at => at - 1,
         };
         progress.max(self.oldest.load(Ordering::Acquire))
@@ -294,7 +300,7 @@ pub unsafe extern "C" fn corering_watch_new(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(watch).required("watch")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let engine_watch = c.options(options, corering_watch_options::NEW)?.open(c, &db)?;
         out.set(object::publish(Object::Watch(Box::new(Watcher::new(&db, engine_watch))))?);
         Ok(CORERING_OK)
@@ -417,7 +423,7 @@ pub unsafe extern "C" fn corering_queue_watch(
             return Err(Failure::argument("the watch belongs to another database"));
         }
         let slot = queue.begin_wait(user_data, corering_op_kind::CORERING_OP_WATCH as u32)?;
-        watcher.watch.on_ready(notify_once(slot));
+        either!(&watcher.watch, |watch| watch.on_ready(notify_once(slot)));
         Ok(CORERING_OK)
     })
 }
@@ -443,7 +449,7 @@ fn notify_once(slot: WaitGuard) -> impl Fn() + Send + Sync + 'static {
 pub unsafe extern "C" fn corering_watch_free(watch: *mut corering_watch) -> corering_status {
     guarded!(|_c| {
         if let Ok(watcher) = using::<Watcher, _>(watch) {
-            watcher.watch.stop();
+            either!(&watcher.watch, |watch| watch.stop());
         }
         if let Some(retired) = object::retire(watch, HandleKind::Watch)? {
             drop(retired.finish());
@@ -481,7 +487,7 @@ pub unsafe extern "C" fn corering_put_sequential(
     guarded!(|c| {
         let (len_out, version_out) = (c.out(key_len), c.out(version));
         let len_out = len_out.required("key_len")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let (prefix, value) = (c.key(prefix, prefix_len)?, c.value(value, value_len)?);
         let key_buffer = c.buffer(key, capacity)?;
         let write = options::write(c, options, &db)?;
@@ -494,9 +500,11 @@ pub unsafe extern "C" fn corering_put_sequential(
             len_out.set(needed);
             return Ok(CORERING_BUFFER_TOO_SMALL);
         }
-        let created = db.client.put_sequential(write.keyspace, prefix, value, write.options).wait()?;
+        let created = either!(db.client(), |client| client
+            .put_sequential(write.keyspace, prefix, value, write.options)
+            .wait()?);
         key_buffer.put(&created.key);
-        len_out.set(created.key.len());
+        len_out.set(needed);
         version_out.set(created.version.0);
         Ok(CORERING_OK)
     })
@@ -523,13 +531,15 @@ pub unsafe extern "C" fn corering_key_session(
 ) -> corering_status {
     guarded!(|c| {
         let out = c.out(session_id).required("session_id")?;
-        let db = using::<Arc<Db>, _>(db)?;
+        let db = writing(db)?;
         let key = c.key(key, key_len)?;
         let read = options::read(c, options, &db)?;
         if read.snapshot.is_some() {
             return Err(Failure::argument("the session of a key cannot be read from a snapshot"));
         }
-        let Some(id) = db.client.ephemeral_owner(read.keyspace, key).wait()? else { return Ok(CORERING_NOT_FOUND) };
+        let Some(id) = either!(db.client(), |client| client.ephemeral_owner(read.keyspace, key).wait()?) else {
+            return Ok(CORERING_NOT_FOUND);
+        };
         out.set(id.0);
         Ok(CORERING_OK)
     })

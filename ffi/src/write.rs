@@ -1,10 +1,11 @@
 //! The parameters of a write call: keyspace, durability level and guards.
 
+use crate::backend::Backend::{Local, Remote};
 use crate::db::Db;
-use crate::engine::{Guard, Keys, Keyspace, Pending, Tx, WriteOptions};
+use crate::engine::{Client, Error, Guard, Keys, Keyspace, Pending, Tx, WriteOptions};
 use crate::failure::Failure;
 use crate::op::corering_op_kind::*;
-use crate::op::{Action, Op, Outcome, corering_op};
+use crate::op::{Action, Applied, Op, Outcome, corering_op};
 
 /// A call's parsed `corering_write_options`.
 pub(crate) struct WriteParams {
@@ -74,7 +75,11 @@ impl WriteParams {
     /// Runs one operation, under the guards if there are any, and waits for its outcome.
     pub(crate) fn guarded(self, db: &Db, key: &[u8], action: Action) -> Result<Outcome, Failure> {
         let op = Op { keyspace: self.keyspace, key: key.to_vec(), action };
-        match start(db, vec![op], self.guards, self.options).wait()?.pop() {
+        let client = match db.client() {
+            Local(client) => client,
+            Remote(remote) => return Ok(remote.apply(op, self.guards, self.options).wait()?.into()),
+        };
+        match start(client, vec![op], self.guards, self.options).wait()?.pop() {
             Some(Outcome::Failed(failure)) => Err(failure),
             Some(outcome) => Ok(outcome),
             None => Err(Failure::Panic("an operation has no outcome".into())),
@@ -83,14 +88,20 @@ impl WriteParams {
 }
 
 /// Executes operations on one shard in a single commit, under the guards, if any.
-pub(crate) fn start(db: &Db, ops: Vec<Op>, guards: Vec<Guard>, options: WriteOptions) -> Pending<Vec<Outcome>> {
+pub(crate) fn start(client: &Client, ops: Vec<Op>, guards: Vec<Guard>, options: WriteOptions) -> Pending<Vec<Outcome>> {
     let key = ops.first().map(|op| op.key.clone()).unwrap_or_default();
     let owner = options.owner();
-    let all = move |tx: &mut Tx<'_>| Ok(ops.iter().map(|op| op.run(tx, owner)).collect::<Vec<Outcome>>());
-    let committed =
-        |outcomes: Vec<Outcome>, commit| outcomes.into_iter().map(|outcome| outcome.committed(commit)).collect();
+    // An error is the outcome of its own operation, so that the others are not rolled back.
+    let all = move |tx: &mut Tx<'_>| Ok(ops.iter().map(|op| op.run(tx, owner)).collect::<Vec<_>>());
+    let committed = |results: Vec<Result<Applied, Error>>, commit| {
+        let outcome = |result: Result<Applied, Error>| match result {
+            Ok(applied) => applied.committed(commit).into(),
+            Err(error) => Outcome::Failed(error.into()),
+        };
+        results.into_iter().map(outcome).collect()
+    };
     if guards.is_empty() {
-        return db.client.run_commit(&key, options, all, committed);
+        return client.run_commit(&key, options, all, committed);
     }
-    db.client.run_over_commit(Keys::Of(&[&key]), guards, options, all, committed)
+    client.run_over_commit(Keys::Of(&[&key]), guards, options, all, committed)
 }

@@ -107,6 +107,7 @@ for_each_target!(
     block,
     bloom,
     cache_limits,
+    calls,
     catalog,
     compressed,
     copy_marker,
@@ -162,8 +163,8 @@ const COVERED_BY: [(&str, &str); 3] = [("change", "record"), ("le", "record"), (
 const WITHOUT_DECODER: [&str; 7] =
     ["commit_outcome", "damage", "lib", "mirror_file", "mod", "pending_load", "placement"];
 /// The other decoders: those of the log buffer and of client input.
-const OTHER_DECODERS: [&str; 9] =
-    ["der", "glob", "log_buffer", "long_double", "number", "rdb", "reply", "request", "tuple"];
+const OTHER_DECODERS: [&str; 10] =
+    ["calls", "der", "glob", "log_buffer", "long_double", "number", "rdb", "reply", "request", "tuple"];
 
 #[test]
 fn every_decoder_has_a_target() {

@@ -26,7 +26,7 @@ public:
         raw.interval_ms = options.durability.interval_ms;
         raw.flags = (options.must_exist ? CORERING_OPEN_MUST_EXIST : 0u) |
                     (options.must_not_exist ? CORERING_OPEN_MUST_NOT_EXIST : 0u) |
-                    (options.pin_threads ? CORERING_OPEN_PIN_THREADS : 0u) |
+                    (options.pin_threads ? CORERING_OPEN_PIN_THREADS : 0u) | (options.shared ? CORERING_OPEN_SHARED : 0u) |
                     (options.read_only ? CORERING_OPEN_READ_ONLY : 0u) | static_cast<std::uint32_t>(options.compression);
         raw.memtable_bytes = options.memtable_bytes;
         raw.segment_bytes = options.segment_bytes;
@@ -36,6 +36,31 @@ public:
         raw.keep_log = options.keep_log.empty() ? nullptr : options.keep_log.c_str();
         return make_object<db>(
             [&](corering_db **out) { return corering_open(CORERING_ABI_VERSION, path.c_str(), &raw, out); });
+    }
+    /// Connects to `corering://host1,host2`, `corerings://...` with TLS, or `unix:///path`.
+    static result<db> try_connect(const std::string &url, const connect_options &options = {}) {
+        bool is_valid = !has_zero_byte(url);
+        const auto text = [&](const std::string &given) {
+            is_valid = is_valid && !has_zero_byte(given);
+            return given.empty() ? nullptr : given.c_str();
+        };
+        corering_connect_options raw{};
+        raw.struct_size = sizeof raw;
+        raw.user = text(options.user);
+        raw.password = text(options.password);
+        raw.timeout_ms = options.timeout.raw();
+        raw.durability = options.durability.level;
+        raw.interval_ms = options.durability.interval_ms;
+        raw.read_level = options.reads.level;
+        raw.read_bound = options.reads.bound;
+        raw.ca_file = text(options.ca_file);
+        raw.cert_file = text(options.cert_file);
+        raw.key_file = text(options.key_file);
+        if (!is_valid) {
+            return detail::invalid("the URL or an option contains a zero byte");
+        }
+        return make_object<db>(
+            [&](corering_db **out) { return corering_connect(CORERING_ABI_VERSION, url.c_str(), &raw, out); });
     }
     /// Restores the backup `image` into the directory `path`, which must be missing or empty. With
     /// `log`, the log archive that `open_options::keep_log` named, it replays later commits up to
@@ -500,6 +525,9 @@ public:
     CORERING_THROWING(
         static db open(const std::string &path, const open_options &options = {}) {
             return try_open(path, options).value();
+        }
+        static db connect(const std::string &url, const connect_options &options = {}) {
+            return try_connect(url, options).value();
         }
         static void restore(const std::string &image, const std::string &path, const std::string &log = {},
                             std::optional<std::chrono::system_clock::time_point> until = {}) {

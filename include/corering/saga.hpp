@@ -66,7 +66,7 @@ public:
                 return done{};
             }
             if (!worked) {
-                if (!worked.error().retryable()) {
+                if (!worked.error().retryable() && worked.error().code != CORERING_ERROR_OUTCOME_UNKNOWN) {
                     return worked.error();
                 }
                 std::this_thread::sleep_for(std::chrono::seconds(1));

@@ -227,6 +227,10 @@ static void *make_input(enum what what, struct call *call, corering_db *db)
         return copy_exact(&cache, sizeof cache);
     case EMPTY_REPLY:
         return copy_exact(&(corering_reply){0}, sizeof(corering_reply));
+    case UNSERVED_URL:
+        return copy_exact("unix:///dev/null/none", sizeof "unix:///dev/null/none");
+    case CONNECT_OPTIONS:
+        return copy_exact(&(corering_connect_options){.struct_size = sizeof(corering_connect_options)}, sizeof(corering_connect_options));
     case LOAD_OPTIONS:
         CHECK_OK(corering_load_options_init(&load_options, sizeof load_options));
         return copy_exact(&load_options, sizeof load_options);

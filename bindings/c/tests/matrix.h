@@ -14,7 +14,7 @@ enum what {
     KEY, NUMBER_KEY, PATH, OPTIONS, WRITE_OPTIONS, READ_OPTIONS, SCAN_OPTIONS, KEYS, OPS, CONDITION,
     SESSION, SESSION_OPTIONS, LOCK_NAME, LOCK_OPTIONS, WATCH_OPTIONS, TX_OPTIONS, TX_ID, TX_USAGE, GUARDS,
     ELEMENT, PACKED_TUPLE, EMPTY_REPORT,
-    LOAD_OPTIONS, LOAD_ENTRIES, MQ_OP, SAGA_OP, CACHE_OP, LOOKUP_OP, EMPTY_REPLY,
+    UNSERVED_URL, CONNECT_OPTIONS, LOAD_OPTIONS, LOAD_ENTRIES, MQ_OP, SAGA_OP, CACHE_OP, LOOKUP_OP, EMPTY_REPLY,
     /* inputs that the call also writes */
     LOAD_STATS, STATS, OWNED_VALUE,
     /* outputs */
@@ -70,6 +70,9 @@ CALL(options_init) { return corering_options_init(AT(0), LEN(0)); }
 CALL(write_options_init) { return corering_write_options_init(AT(0), LEN(0)); }
 CALL(read_options_init) { return corering_read_options_init(AT(0), LEN(0)); }
 CALL(scan_options_init) { return corering_scan_options_init(AT(0), LEN(0)); }
+CALL(connect_options_init) { return corering_connect_options_init(AT(0), LEN(0)); }
+CALL(connect) { return corering_connect(CORERING_ABI_VERSION, AT(0), AT(1), AT(2)); }
+CALL(set_deadline) { (void)a; return corering_set_deadline(CORERING_WAIT_FOREVER); }
 CALL(open) { return corering_open(CORERING_ABI_VERSION, AT(0), AT(1), AT(2)); }
 CALL(close) { return corering_close(AT(0)); }
 CALL(sync) { return corering_sync(AT(0)); }
@@ -291,6 +294,9 @@ static const struct function functions[] = {
     F(write_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_write_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_write_options), INVALID})),
     F(read_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_read_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_read_options), INVALID})),
     F(scan_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_scan_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_scan_options), INVALID})),
+    F(connect_options_init, OK, OK, POINTERS(OUT_BUFFER(options, PLAIN, sizeof(corering_connect_options), INVALID)), LENGTHS({"struct_size", sizeof(corering_connect_options), INVALID})),
+    F(connect, CORERING_ERROR_DISCONNECTED, OK, POINTERS(IN(url, UNSERVED_URL, INVALID), IN(options, CONNECT_OPTIONS, CORERING_ERROR_DISCONNECTED), OUT(db, NEW_DB, void *, INVALID)), NONE),
+    F(set_deadline, OK, OK, NONE, NONE),
     F(open, OK, OK, POINTERS(IN(path, PATH, INVALID), IN(options, OPTIONS, OK), OUT(db, NEW_DB, void *, INVALID)), NONE),
     F_END(close, db, DB),
     F(sync, OK, CLOSED, POINTERS(HANDLE(db, DB)), NONE),

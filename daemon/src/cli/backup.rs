@@ -157,6 +157,9 @@ fn check_writable(dir: &Path) -> std::io::Result<()> {
 /// Requests the backup from the server that has the database open, and returns its report. `None`
 /// if there is no server.
 fn backup_via_server(dir: &Path, dest: &Path, options: BackupOptions) -> Result<Option<Value>, Failure> {
+    if let Some(owner) = super::shared::owner(dir)? {
+        return Ok(Some(backups::as_json(&owner.backup(dest, options).map_err(super::shared::failure)?)));
+    }
     let reply = backups::request_backup(dir, dest, options).map_err(|error| {
         Failure::new(exit::DISK, format!("cannot request a backup from the server of {}: {error}", dir.display()))
     })?;

@@ -14,6 +14,12 @@ use super::values::{field, format_duration, items, printable, to_json};
 pub fn command() -> Command {
     with_connection_flags(Command::new("locks"))
         .about("List the locks of a running server, with their holders and waiters")
+        .arg(
+            Arg::new("dir")
+                .value_name("DIR")
+                .conflicts_with_all(["url", "socket", "host", "port"])
+                .help("A directory that programs have open as shared, instead of a server"),
+        )
         .arg(flag("match", "GLOB", "Show only locks whose names match this pattern"))
         .arg(
             flag("count", "N", "Maximum number of locks to show")
@@ -24,11 +30,13 @@ pub fn command() -> Command {
 }
 
 pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
-    let mut connection = connect(matches)?;
     let text = |name: &str| matches.get_one::<String>(name).cloned();
-    let count = matches.get_one::<u32>("count").copied().unwrap_or_default().to_string();
+    let count = matches.get_one::<u32>("count").copied().unwrap_or_default();
     let pattern = text("match").unwrap_or_else(|| "*".to_owned());
-    let list = connection.call(&["LOCK.LIST", "COUNT", &count, "MATCH", &pattern])?;
+    let list = match text("dir") {
+        Some(dir) => super::shared::locks(dir.as_ref(), &pattern, count as usize)?,
+        None => connect(matches)?.call(&["LOCK.LIST", "COUNT", &count.to_string(), "MATCH", &pattern])?,
+    };
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64);
     let output = if matches.get_flag("json") { format!("{:#}\n", to_json(&list)) } else { format_text(&list, now_ms) };
     exit::print(format_args!("{output}"))

@@ -13,6 +13,7 @@ pub mod locks;
 pub mod offline;
 pub mod salvage;
 pub mod services;
+mod shared;
 mod values;
 
 use std::path::PathBuf;

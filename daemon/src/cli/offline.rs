@@ -39,7 +39,9 @@ pub fn stat_command() -> Command {
     let command = Command::new("stat").about(
         "Show the size and state of a closed database without reading its data, or the activity of a running server",
     );
-    live::with_flags(with_dir(command)).mut_arg("dir", |dir| dir.required(false).required_unless_present("live"))
+    live::with_flags(with_dir(command)).mut_arg("dir", |dir| {
+        dir.help("Database directory, closed or shared").required(false).required_unless_present("live")
+    })
 }
 
 fn dir(matches: &ArgMatches) -> Result<PathBuf, Failure> {
@@ -74,6 +76,9 @@ pub fn run_stat(matches: &ArgMatches) -> Result<(), Failure> {
     }
     let dir = dir(matches)?;
     directories::refuse_backup(&dir)?;
+    if let Some(owner) = super::shared::owner(&dir)? {
+        return exit::print(format_args!("{}", super::shared::stat(&owner, &dir, matches.get_flag("json"))?));
+    }
     let stat = check::stat(&dir).map_err(with_locked_hint)?;
     let last = crate::cli::last_entry::LastEntry::read(&dir)?;
     if matches.get_flag("json") {

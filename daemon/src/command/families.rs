@@ -90,5 +90,6 @@ fn families() -> Vec<&'static [Command]> {
         scripts::COMMANDS,
         functions::COMMANDS,
         watches::COMMANDS,
+        super::calls::COMMANDS,
     ]
 }

@@ -6,6 +6,7 @@
 pub mod admin;
 pub mod admit;
 pub mod cache_rules;
+mod calls;
 mod catalog;
 pub mod dispatch;
 pub mod families;

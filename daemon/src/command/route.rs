@@ -29,7 +29,7 @@ impl Route {
             | ("script", "exists" | "show" | "kill" | "debug")
             | ("function", "kill" | "stats") => Route::Alone,
             (_, "help")
-            | ("auth" | "hello" | "ping" | "echo" | "quit" | "reset" | "select" | "client", _)
+            | ("auth" | "hello" | "ping" | "echo" | "quit" | "reset" | "select" | "client" | "calls", _)
             | ("multi" | "discard" | "unwatch" | "read" | "readonly" | "readwrite" | "asking", _)
             | ("acl" | "config" | "script" | "function" | "cluster" | "sentinel", _)
             | ("info" | "role" | "shutdown" | "time" | "command" | "slowlog" | "latency" | "module" | "lolwut", _)

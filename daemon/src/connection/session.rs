@@ -253,6 +253,10 @@ impl Session {
         &self.connection
     }
 
+    pub fn share_connection(&self) -> Rc<Connection> {
+        Rc::clone(&self.connection)
+    }
+
     pub fn registry(&self) -> &Registry {
         &self.server.shared.registry
     }

@@ -101,6 +101,8 @@ pub struct Shared {
     pub pauses: Pauses,
     pub monitors: Monitors,
     pub transactions: OpenTransactions,
+    /// The connections that `CALLS` has taken over.
+    pub library_clients: corering_connect::server::Clients,
     /// The number of batches that each thread is running on this engine.
     running_batches: Vec<CachePadded<AtomicUsize>>,
     /// A new leader is waiting for the other nodes to restore their subscriptions.
@@ -203,6 +205,7 @@ impl Shared {
             pauses: Pauses::default(),
             monitors: Monitors::default(),
             transactions: OpenTransactions::default(),
+            library_clients: Default::default(),
             running_batches: (0..server.thread_count).map(|_| CachePadded::default()).collect(),
             awaits_subscribers: AtomicBool::new(true),
             resumed_links: Mutex::default(),

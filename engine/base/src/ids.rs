@@ -118,6 +118,8 @@ impl Keyspace {
     pub const DEFAULT: Keyspace = Keyspace(0);
     /// Named keyspaces get their numbers from here up, starting with the highest.
     pub const FIRST_NAMED: Keyspace = Keyspace(0x8000);
+    /// The keyspaces in which the daemon keeps its own data. No name is assigned to them.
+    pub const OF_DAEMON: [Keyspace; 2] = [Keyspace(0xfe00), Keyspace(0xfe01)];
     /// The first keyspace that is reserved for the engine.
     pub const FIRST_INTERNAL: Keyspace = Keyspace(0xff00);
 

@@ -9,6 +9,7 @@
 //! restoring                         present until a restore is complete
 //! corering-destroying               the former superblock, until a destroy is complete
 //! control                           a server's socket for backup requests
+//! shared                            the socket of the owner of a shared directory
 //! member                            a replica's persistent Raft state
 //! entries/…016.seg                  the Raft log
 //! entries/…009.old                  Raft log segments retained for other replicas
@@ -44,6 +45,8 @@ pub const RESTORING_FILE: &str = "restoring";
 pub const DESTROYING_FILE: &str = "corering-destroying";
 /// A server's socket for backup requests. The engine only recognizes the name.
 pub const CONTROL_FILE: &str = "control";
+/// The socket on which the owner of a shared directory serves other processes.
+pub const SHARED_FILE: &str = "shared";
 /// A replica's persistent Raft state.
 pub const MEMBER_FILE: &str = "member";
 /// The directory of the Raft log. Its files are named like write-ahead log segments.
@@ -80,7 +83,7 @@ impl TopEntry {
             UNFINISHED_JOURNAL_FILE => Some(TopEntry::UnfinishedJournal),
             PULSE_FILE => Some(TopEntry::CopyDetector),
             RESTORING_FILE => Some(TopEntry::Restoring),
-            CONTROL_FILE => Some(TopEntry::Control),
+            CONTROL_FILE | SHARED_FILE => Some(TopEntry::Control),
             MEMBER_FILE => Some(TopEntry::Member),
             ENTRIES_DIR => Some(TopEntry::Entries),
             NODE_FILE | UNFINISHED_NODE_FILE => Some(TopEntry::Node),

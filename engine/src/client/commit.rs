@@ -18,6 +18,7 @@ use corering_txn::{TxError, TxNumber, TxStatus};
 
 use super::transaction::{Key, TransactionId, UpdateResults};
 use super::{Client, Isolation, Keys, Snapshot, Transaction, TransactionOptions, WriteOptions};
+use crate::receipts::{Receipt, RequestId};
 use crate::shard::cross_shard::{CrossShardOp, CrossShardProgram, ReadScope};
 use crate::shard::deferred::Deferred;
 use crate::shard::tx::TxWrite;
@@ -55,6 +56,7 @@ pub(super) struct PreparedCommit {
     pub deferred: Option<Box<DeferredCommit>>,
     /// The shards on which it holds key locks.
     pub shards: BTreeSet<ShardId>,
+    pub request: Option<Box<RequestId>>,
 }
 
 /// The deferred operations of a commit. They precede its buffered writes.
@@ -193,6 +195,7 @@ struct CommitProgram {
     transactions: Arc<Transactions>,
     completer: Completer<CommitTs>,
     writer_tag: u64,
+    request: Option<Box<RequestId>>,
 }
 
 impl CrossShardProgram for CommitProgram {
@@ -214,7 +217,12 @@ impl CrossShardProgram for CommitProgram {
             deferred.check_locks(tx, self.validation.status.number)?;
             deferred.resolve(tx)?;
         }
-        self.writes.iter().try_for_each(|((keyspace, key), write)| tx.apply_buffered(*keyspace, key, write))
+        self.writes.iter().try_for_each(|((keyspace, key), write)| tx.apply_buffered(*keyspace, key, write))?;
+        if let Some(request) = &self.request {
+            let results = self.deferred.as_ref().map_or(&[][..], |deferred| &deferred.results);
+            tx.put_receipt(&Receipt::of_updates(**request, results));
+        }
+        Ok(())
     }
 
     fn done(self: Box<Self>, result: Result<CommitTs>) {
@@ -235,7 +243,7 @@ impl Client {
         guards: Vec<Guard>,
         options: WriteOptions,
     ) -> Pending<CommitTs> {
-        let PreparedCommit { validation, writes, mut deferred, mut shards } = prepared;
+        let PreparedCommit { validation, writes, mut deferred, mut shards, request } = prepared;
         if let Some(deferred) = &mut deferred {
             deferred.classify_keys(&validation.reads);
             shards.append(&mut deferred.shards);
@@ -262,6 +270,7 @@ impl Client {
             transactions,
             completer,
             writer_tag: self.writer_tag,
+            request,
         });
         let level = self.level_of(options.durability);
         self.try_execute(CrossShardOp { key_shards: shards, guards, program, level, reads, releases_locks_of });

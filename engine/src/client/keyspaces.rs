@@ -22,7 +22,8 @@ use crate::shard::Tx;
 /// The maximum length of a keyspace's name, in bytes.
 pub const KEYSPACE_NAME_MAX: usize = 255;
 /// The maximum number of named keyspaces.
-pub const NAMED_KEYSPACES_MAX: usize = (Keyspace::FIRST_INTERNAL.0 - Keyspace::FIRST_NAMED.0) as usize;
+pub const NAMED_KEYSPACES_MAX: usize =
+    (Keyspace::FIRST_INTERNAL.0 - Keyspace::FIRST_NAMED.0) as usize - Keyspace::OF_DAEMON.len();
 
 /// A number must not be used before its name is durable.
 fn durable() -> WriteOptions {
@@ -58,7 +59,7 @@ fn create(tx: &mut Tx<'_>, name: &[u8], occupied: &BTreeSet<Keyspace>) -> Result
             Some(name) => name.bytes.is_empty(),
             None => !occupied.contains(&number),
         };
-        if is_free {
+        if is_free && !Keyspace::OF_DAEMON.contains(&number) {
             put(tx, &name_key(name), &encode_number(number))?;
             put(tx, &number_key(number), name)?;
             put(tx, ALLOCATION_KEY, &Allocation { last: number, lowest: lowest.min(number) }.encode())?;

@@ -9,6 +9,7 @@ use corering_base::value::Condition;
 use corering_txn::lock::{Guard, SessionKey};
 
 use super::{Client, WriteOptions};
+use crate::receipts::{Receipt, RequestId};
 use crate::shard::{Refused, Tx, UpdateResult};
 use crate::write_batch::WriteBatch;
 
@@ -83,6 +84,18 @@ impl Client {
         guards: Vec<Guard>,
         options: WriteOptions,
     ) -> Pending<Committed> {
+        self.write_batch_for(None, batch, sessions, guards, options)
+    }
+
+    /// Like [`Client::write_batch_full`]. The commit includes a receipt for `request`, with the results.
+    pub fn write_batch_for(
+        &self,
+        request: Option<RequestId>,
+        batch: WriteBatch,
+        sessions: BTreeMap<usize, SessionKey>,
+        guards: Vec<Guard>,
+        options: WriteOptions,
+    ) -> Pending<Committed> {
         let checked = sessions.values().try_for_each(|session| self.check_session_key(*session));
         let shards = match checked.and_then(|()| self.check_batch_with_deferred(&batch)) {
             Err(error) => return Pending::ready(Err(error)),
@@ -92,7 +105,12 @@ impl Client {
             Ok(shards) => shards,
         };
         let all = move |tx: &mut Tx<'_>| {
-            tx.write_in_order(&batch, |at| sessions.get(&at).map(|session| session.id).or(options.owner()))
+            let results =
+                tx.write_in_order(&batch, |at| sessions.get(&at).map(|session| session.id).or(options.owner()))?;
+            if let Some(request) = request {
+                tx.put_receipt(&Receipt::of_updates(request, &results));
+            }
+            Ok(results)
         };
         self.run_on_shards(shards, guards, options, all, |results, version| Committed { version, results })
     }

@@ -22,6 +22,11 @@ impl From<WatchKeys> for WatchSelection {
 }
 
 impl WatchSelection {
+    /// Returns a key or prefix that covers all selected keys.
+    pub fn keys(&self) -> &WatchKeys {
+        &self.keys
+    }
+
     /// Selects the keys from `lower` (inclusive) to `upper` (exclusive), or to the end of the
     /// keyspace. Fails if the range is empty.
     pub fn range(lower: &[u8], upper: Option<&[u8]>) -> Result<WatchSelection> {

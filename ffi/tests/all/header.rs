@@ -9,10 +9,11 @@ use crate::support::root;
 /// The source files, in the order of the header.
 const FILES: &[&str] = &[
     "version",
-    "status",
+    "../../connect/src/status",
     "error",
     "options",
     "db",
+    "connect",
     "backup",
     "value",
     "op",
@@ -33,6 +34,7 @@ const FILES: &[&str] = &[
     "update_buffered",
     "range_delete",
     "keyspace",
+    "../../connect/src/stats",
     "stats",
     "watch",
     "pinned",

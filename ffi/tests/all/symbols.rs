@@ -141,7 +141,10 @@ const ADDED: [(u32, &[&str]); 2] = [
             "corering_cache_in_tx",
             "corering_cache_submit",
             "corering_check",
+            "corering_connect",
+            "corering_connect_options_init",
             "corering_count",
+            "corering_set_deadline",
             "corering_delete_if",
             "corering_delete_range",
             "corering_destroy",
@@ -322,6 +325,10 @@ fn status_numbers_are_stable() {
         (-61, "unknown_id"),
         (-62, "wrong_state"),
         (-63, "cache_full"),
+        (-70, "disconnected"),
+        (-71, "outcome_unknown"),
+        (-72, "denied"),
+        (-73, "protocol"),
     ];
     for (number, name) in pinned {
         let status = corering_status::from_number(number).unwrap_or_else(|| panic!("{number} is gone"));

@@ -5,6 +5,7 @@ mod batch;
 mod block;
 mod bloom;
 mod cache_limits;
+mod calls;
 mod catalog;
 mod compressed;
 mod copy_marker;
@@ -59,6 +60,7 @@ pub const TARGETS: &[Target] = targets![
     block,
     bloom,
     cache_limits,
+    calls,
     catalog,
     compressed,
     copy_marker,

@@ -20,6 +20,7 @@ from ._native import ffi as _ffi
 from ._native import lib as _lib
 from .cache_types import CacheStats, KeyAccess, Lookup
 from .caching import Cache
+from .connecting import connect, deadline
 from .database import Batch, Database, Snapshot, restore
 from .database import open_database as open
 from .errors import (
@@ -34,6 +35,8 @@ from .errors import (
     CorruptError,
     CrossShardError,
     DeadlockError,
+    DeniedError,
+    DisconnectedError,
     Error,
     FencedError,
     ForkedError,
@@ -56,8 +59,10 @@ from .errors import (
     NotAnIntegerError,
     NotHeldError,
     OtherPermitsError,
+    OutcomeUnknownError,
     PanicError,
     PoisonedError,
+    ProtocolError,
     ReadOnlyError,
     StaleError,
     TooManyHandlesError,
@@ -116,6 +121,8 @@ __all__ = [
     "DeadLetter",
     "DeadlockError",
     "Deferred",
+    "DeniedError",
+    "DisconnectedError",
     "Durability",
     "Entry",
     "Error",
@@ -157,9 +164,11 @@ __all__ = [
     "NotHeldError",
     "Operation",
     "OtherPermitsError",
+    "OutcomeUnknownError",
     "PanicError",
     "PermanentFailure",
     "PoisonedError",
+    "ProtocolError",
     "PutIf",
     "QueueStats",
     "ReadOnlyError",
@@ -201,6 +210,8 @@ __all__ = [
     "WrongTokenError",
     "aio",
     "check",
+    "connect",
+    "deadline",
     "destroy",
     "open",
     "pack",

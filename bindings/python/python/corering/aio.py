@@ -2,7 +2,7 @@
 
 Writes are submitted to the queue, the event loop polls its descriptor, and completions resolve
 futures. Reads need no other thread and wait for no write, so they run directly in the event loop's
-thread.
+thread; those of a connected or shared database run in another thread.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Union, overload
 
-from . import maintenance
+from . import connecting, maintenance
 from ._native import ffi, lib
 from .async_keyspaces import AsyncKeyspace as AsyncKeyspace
 from .async_loading import AsyncLoad as AsyncLoad
@@ -104,7 +104,7 @@ class AsyncDatabase(Completions):
     def closed(self) -> bool:
         return self._closing or self._db.closed
 
-    # -- reads: no await inside --
+    # -- reads --
 
     @overload
     async def get(self, key: BytesLike, default: None = None, *, keyspace: KeyspaceLike = 0) -> Optional[bytes]: ...
@@ -112,26 +112,38 @@ class AsyncDatabase(Completions):
     async def get(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
     async def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
         """Returns the value of a key, or `default`. Sees every acknowledged write."""
+        if self._db._remote:
+            return await self._in_thread(lambda: self._db.get(key, default, keyspace=keyspace))
         return self._db.get(key, default, keyspace=keyspace)
 
     async def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
         """The value of a key with its version and expiry, or None."""
+        if self._db._remote:
+            return await self._in_thread(lambda: self._db.get_value(key, keyspace=keyspace))
         return self._db.get_value(key, keyspace=keyspace)
 
     async def get_buffer(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[memoryview]:
         """Like `Database.get_buffer`."""
+        if self._db._remote:
+            return await self._in_thread(lambda: self._db.get_buffer(key, keyspace=keyspace))
         return self._db.get_buffer(key, keyspace=keyspace)
 
     async def exists(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> bool:
         """Whether there is such a key."""
+        if self._db._remote:
+            return await self._in_thread(lambda: self._db.exists(key, keyspace=keyspace))
         return self._db.exists(key, keyspace=keyspace)
 
     async def type(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[str]:
         """Like `Database.type`."""
+        if self._db._remote:
+            return await self._in_thread(lambda: self._db.type(key, keyspace=keyspace))
         return self._db.type(key, keyspace=keyspace)
 
     async def multi_get(self, keys: list[BytesLike], *, keyspace: KeyspaceLike = 0) -> list[Optional[bytes]]:
         """Returns the values of many keys, in their order; None for a missing key."""
+        if self._db._remote:
+            return await self._in_thread(lambda: self._db.multi_get(keys, keyspace=keyspace))
         return self._db.multi_get(keys, keyspace=keyspace)
 
     async def snapshot(self) -> Snapshot:
@@ -399,6 +411,8 @@ class AsyncDatabase(Completions):
 
     async def report(self) -> str:
         """Returns the recovery report of the open."""
+        if self._db._remote:
+            return await self._in_thread(self._db.report)
         return self._db.report()
 
     async def log_messages(self) -> None:
@@ -498,6 +512,8 @@ class AsyncDatabase(Completions):
 
     async def sessions(self) -> list[SessionInfo]:
         """Lists the live sessions."""
+        if self._db._remote:
+            return await self._in_thread(self._db.sessions)
         return self._db.sessions()
 
     async def kill_session(self, id: int) -> None:
@@ -678,6 +694,15 @@ def open(path: Union[str, os.PathLike[str]], *, capacity: int = 1024, **options:
         loop = asyncio.get_running_loop()
         db = await loop.run_in_executor(None, lambda: open_database(path, **options))
         return AsyncDatabase(db, capacity=capacity, owns=True)
+
+    return Opening(begin)
+
+
+def connect(url: str, *, capacity: int = 1024, **options: Any) -> Opening:
+    """Like `open`, for a server or a cluster, with the options of `corering.connect`."""
+
+    async def begin() -> AsyncDatabase:
+        return AsyncDatabase(await asyncio.to_thread(connecting.connect, url, **options), capacity=capacity, owns=True)
 
     return Opening(begin)
 

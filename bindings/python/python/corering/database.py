@@ -8,6 +8,7 @@ import itertools
 import os
 import threading
 import warnings
+import weakref
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union, overload
 
@@ -86,8 +87,22 @@ def own_label() -> bytes:
     return label.encode("utf-8", "replace")[: lib.CORERING_SESSION_LABEL_MAX]
 
 
+_remote_databases: weakref.WeakValueDictionary[int, Database] = weakref.WeakValueDictionary()
+
+
+def _after_fork() -> None:
+    """A child must not share its parent's sessions, or its locks would exclude nobody."""
+    for db in list(_remote_databases.values()):
+        db._home.reset()
+        db._session_pool.reset()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
 class Database(Reader):
-    """An open database. Any number of threads may use it at the same time. Get one from `corering.open`.
+    """An open database. Any number of threads may use it at the same time. Get one from `corering.open`
+    or `corering.connect`.
 
     One that was opened with `read_only` can be read in a forked child, and is pickled as its path.
     """
@@ -98,9 +113,11 @@ class Database(Reader):
     #: The process that is expected to call `close`; None for an unpickled copy.
     _closer_pid: Optional[int] = None
 
-    def __init__(self, handle: Any, path: str, *, read_only: bool = False) -> None:
+    def __init__(self, handle: Any, path: str, *, read_only: bool = False, remote: bool = False) -> None:
         self._db = handle
         self._read_only = read_only
+        #: Connected or shared: any call may wait for another process.
+        self._remote = remote
         self._home = home = Home(handle, path)
         self._check = home.messages.check
         self._target = new_target(Database, self._check, handle, read_only=read_only)
@@ -109,6 +126,8 @@ class Database(Reader):
         self._open = True
         # The sessions must not reference this object, which owns them.
         self._session_pool = Parties(lambda: new_session(home, DEFAULT_TTL, own_label(), True, None, transient=True))
+        if remote:
+            _remote_databases[id(self)] = self
 
     def _keyspace_target(self, number: int) -> Optional[Target]:
         """None for a subclass, whose keyspaces must call its overrides."""
@@ -770,6 +789,7 @@ def open_database(
     must_not_exist: bool = False,
     pin_threads: bool = False,
     read_only: bool = False,
+    shared: bool = False,
     memtable_bytes: Optional[int] = None,
     segment_bytes: Optional[int] = None,
     inbox_len: Optional[int] = None,
@@ -780,7 +800,7 @@ def open_database(
 ) -> Database:
     """Opens the database in a directory, creating it if it does not exist. Close it, or use `with`.
 
-    One process at a time can have a directory open; others reach it through the server `corering`.
+    Unless it is `shared`, one process at a time can have a directory open.
 
     - `shards`: the number of shards, each with its own thread and files. An existing database is
       resharded to this number.
@@ -792,6 +812,9 @@ def open_database(
     - `read_only`: changes nothing in the directory, which may be on a read-only file system, and
       rejects writes and locks. Several processes may read at the same time, while none has it open
       for writing. The object can be read in a forked child, and is pickled as its path.
+    - `shared`: any number of processes, and their forked children, use the directory together. One
+      of them runs the engine with its options and serves the others; when it is gone, another takes
+      over.
     - `memtable_bytes`: the size at which a shard's memtable is flushed to an SSTable.
     - `segment_bytes`: the size of each file of the write-ahead log.
     - `inbox_len`: how many requests may queue for a shard before more are rejected with
@@ -819,6 +842,7 @@ def open_database(
         | (lib.CORERING_OPEN_MUST_NOT_EXIST if must_not_exist else 0)
         | (lib.CORERING_OPEN_PIN_THREADS if pin_threads else 0)
         | (lib.CORERING_OPEN_READ_ONLY if read_only else 0)
+        | (lib.CORERING_OPEN_SHARED if shared else 0)
         | codecs[compression]
     )
     given = {
@@ -842,7 +866,7 @@ def open_database(
     options.keep_log = log
     handle = ffi.new("corering_db **")
     check(_open(lib.CORERING_ABI_VERSION, directory, options, handle))
-    db = Database(handle[0], os.fspath(path), read_only=read_only)
+    db = Database(handle[0], os.fspath(path), read_only=read_only, remote=shared)
     db._keeps_history = history_bytes is not None
     if read_only:
         db._reopen = (os.path.realpath(path), given)

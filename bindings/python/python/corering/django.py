@@ -20,6 +20,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from .caching import Cache
+from .connecting import connect
 from .database import Database, open_database
 from .errors import BatchTooLargeError, CacheFullError, LockedError
 from .keyspaces import Keyspace
@@ -50,13 +51,14 @@ _directories: dict[tuple[int, str], _Directory] = {}
 
 def _open_shared(path: str, options: dict[str, Any]) -> Database:
     pid = os.getpid()
-    directory = _directories.setdefault((pid, os.path.realpath(path)), _Directory())
+    is_url = "://" in path
+    directory = _directories.setdefault((pid, path if is_url else os.path.realpath(path)), _Directory())
     with directory.mutex:
         if directory.db is None or directory.db.closed:
             try:
-                directory.db = db = open_database(path, **options)
+                directory.db = db = connect(path, **options) if is_url else open_database(path, **options)
             except LockedError as cause:
-                advice = "This cache backend serves one process; for several, run the corering server and use Django's RedisCache"
+                advice = "For several processes, set OPTIONS to {'open': {'shared': True}}, or LOCATION to a corering:// URL"
                 raise LockedError(f"{cause}. {advice}", cause.status) from None
             atexit.register(lambda: db.close() if os.getpid() == pid else None)
         return directory.db
@@ -78,7 +80,7 @@ class CoreringCache(BaseCache):  # type: ignore[misc]
         if unknown := sorted(self._options.keys() - _DEFAULTS.keys()):
             raise ImproperlyConfigured(f"CoreringCache has no option {unknown[0]!r}; it has {', '.join(_DEFAULTS)}")
         if bool(location) == (self._options["database"] is not None):
-            raise ImproperlyConfigured("CoreringCache needs either a directory as LOCATION or the option 'database'")
+            raise ImproperlyConfigured("CoreringCache needs either a directory or URL as LOCATION or the option 'database'")
         self._durability = self._options["durability"]
         self._opened: Optional[tuple[int, Keyspace]] = None
 

@@ -239,6 +239,24 @@ class LaggedError(Error):
     """
 
 
+class DisconnectedError(Error):
+    """The server was not reached in time, or a snapshot, scan or load ended with its connection;
+    nothing was written.
+    """
+
+
+class OutcomeUnknownError(Error):
+    """A write was sent, but its reply did not arrive in time. It may have happened, or happen later."""
+
+
+class DeniedError(Error):
+    """A password or certificate was refused, or the user lacks a permission."""
+
+
+class ProtocolError(Error):
+    """The server's reply is malformed; nothing was written."""
+
+
 class _Classes:
     """The exception class of each status."""
 
@@ -247,6 +265,10 @@ class _Classes:
         lib.CORERING_ERROR_INVALID_HANDLE: InvalidHandleError,
         lib.CORERING_ERROR_CLOSED: ClosedError,
         lib.CORERING_ERROR_FORKED: ForkedError,
+        lib.CORERING_ERROR_DISCONNECTED: DisconnectedError,
+        lib.CORERING_ERROR_OUTCOME_UNKNOWN: OutcomeUnknownError,
+        lib.CORERING_ERROR_DENIED: DeniedError,
+        lib.CORERING_ERROR_PROTOCOL: ProtocolError,
         lib.CORERING_ERROR_ABI_MISMATCH: AbiMismatchError,
         lib.CORERING_ERROR_TOO_MANY_HANDLES: TooManyHandlesError,
         lib.CORERING_ERROR_PANIC: PanicError,

@@ -39,6 +39,10 @@ class Parties:
 
     def __init__(self, make: Callable[[], Session]) -> None:
         self._create_session = make
+        self.reset()
+
+    def reset(self) -> None:
+        """Forgets all sessions without ending them."""
         self._local = threading.local()
         #: Strong references, so that a lock that was acquired and forgotten stays held.
         self._all: set[Session] = set()
@@ -82,6 +86,8 @@ class Parties:
 
     def leave(self, session: Session) -> None:
         """Records that the session's thread has ended, or now uses another session."""
+        if session.is_inherited:
+            return
         with self._mutex:
             session.thread_bound = False
             self._recycle_if_idle(session)

@@ -32,11 +32,15 @@ class Home:
     def __init__(self, db: Any, path: str) -> None:
         self.db = db
         self.messages = Messages(db, path)
+        self.reset()
+
+    def reset(self) -> None:
+        """Starts without watches, queues and sessions, as a forked child must."""
         #: The open watches.
         self.watches: weakref.WeakSet[object] = weakref.WeakSet()
         #: Completion queues, by the id of their event loop.
         self.loop_queues: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self.keep_alive_thread = KeepAliveThread(db)
+        self.keep_alive_thread = KeepAliveThread(self.db)
         self._idle: list[_Queue] = []
 
     @staticmethod

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import time
 import weakref
@@ -74,6 +75,7 @@ class Session:
     def __init__(self, home: Home, key: Any, ttl: float, keep_alive: bool, keeps: Any = None) -> None:
         self._home, self._db = home, home.db
         self._owner = keeps
+        self._pid = os.getpid()
         self._key: Any = key
         self._keep_alive = KeepAlive(home.keep_alive_thread, key, ttl)
         #: Whether the session ends at the next open of the database.
@@ -98,6 +100,11 @@ class Session:
             self._transient = False
         high, low = self._key.secret
         return SessionKey(self._key.id, int(high).to_bytes(8, "big") + int(low).to_bytes(8, "big"))
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether it belongs to the process that this one was forked from. Closing it then does nothing."""
+        return self._pid != os.getpid()
 
     @property
     def id(self) -> int:
@@ -211,7 +218,7 @@ class Session:
 
     def close(self) -> None:
         """Ends the session, with all its holds and waits. A second close does nothing."""
-        if not self._closed:
+        if not self._closed and not self.is_inherited:
             self._closed = True
             self._stop()
             check(lib.corering_session_end(self._db, self._key))
@@ -394,6 +401,8 @@ class Lock:
         parties = self._session_source if isinstance(self._session_source, Parties) else None
         if parties is None:
             session = self.session
+            if session.is_inherited:
+                raise error(lib.CORERING_ERROR_FORKED, "the session belongs to the parent process")
         else:
             session = parties.semaphore_session(self.name) if is_semaphore else parties.thread_session()
             parties.begin(session, self.name, is_semaphore)
@@ -425,6 +434,8 @@ class Lock:
             hold = self._held()
             is_last = self._decrement_hold(hold)
         session = hold.session
+        if session.is_inherited:
+            raise error(lib.CORERING_ERROR_FORKED, "the lock is held by the parent process")
         expired = ffi.new("bool *")
         try:
             check(

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable
 from typing import Any, Callable
 
-from .errors import ClosedError, Error
+from .errors import ClosedError, Error, OutcomeUnknownError
 from .messages import logger
 
 _RETRY_SECONDS = 1.0
@@ -17,7 +17,8 @@ _RETRY_SECONDS = 1.0
 def _should_retry(error: Error) -> bool:
     if isinstance(error, ClosedError):
         return False
-    if not error.retryable:
+    # What a worker may have claimed is offered again after its timeout.
+    if not error.retryable and not isinstance(error, OutcomeUnknownError):
         raise error
     logger.warning("a worker will retry: %s", error)
     return True

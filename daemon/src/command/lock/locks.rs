@@ -260,7 +260,7 @@ fn info<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
             None => session.reply().null(),
             Some(info) => {
                 let client = session.client().clone();
-                LockWriter(&client).write_lock(&mut session.reply(), &info);
+                LockWriter::new(client.clone()).write_lock(&mut session.reply(), &info);
             }
         }
         Ok(())
@@ -313,7 +313,7 @@ fn list<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
         let (mut found, mut count) = (Vec::new(), 0);
         for name in names {
             if let Some(info) = client.lock_info(&name).await? {
-                LockWriter(&client).write_lock(&mut Reply::new(&mut found, session.protocol()), &info);
+                LockWriter::new(client.clone()).write_lock(&mut Reply::new(&mut found, session.protocol()), &info);
                 count += 1;
             }
             if found.len() as u64 > max {
@@ -343,7 +343,7 @@ fn scan<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
         reply.bulk(next.map_or(0, |next| next.0).to_string().as_bytes());
         reply.array(found.len());
         for info in found {
-            LockWriter(&client).write_lock(&mut session.reply(), &info);
+            LockWriter::new(client.clone()).write_lock(&mut session.reply(), &info);
             session.send_if_full().await?;
         }
         Ok(())
@@ -351,10 +351,21 @@ fn scan<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, C
 }
 
 /// Writes lock descriptions to a reply, with the labels of their sessions.
-struct LockWriter<'a>(&'a Client);
+pub struct LockWriter {
+    pub label: Box<dyn Fn(SessionId) -> Option<Vec<u8>>>,
+    /// By the clock of the leases.
+    pub now_ms: u64,
+}
 
-impl LockWriter<'_> {
-    fn write_lock(&self, reply: &mut Reply<'_>, info: &LockInfo) {
+impl LockWriter {
+    fn new(client: Client) -> LockWriter {
+        LockWriter {
+            now_ms: client.clock().monotonic_ms(),
+            label: Box::new(move |id| client.session(id).map(|info| info.label)),
+        }
+    }
+
+    pub fn write_lock(&self, reply: &mut Reply<'_>, info: &LockInfo) {
         reply.map(5);
         reply.bulk(b"name");
         reply.bulk(&info.name);
@@ -381,7 +392,7 @@ impl LockWriter<'_> {
         reply.bulk(b"session");
         reply.bulk(id.to_string().as_bytes());
         reply.bulk(b"label");
-        reply.bulk(&self.0.session(id).map(|info| info.label).unwrap_or_default());
+        reply.bulk(&(self.label)(id).unwrap_or_default());
         reply.bulk(b"mode");
         reply.bulk(mode.to_string().as_bytes());
     }
@@ -398,7 +409,7 @@ impl LockWriter<'_> {
         // Without a lease, the lock is held as long as the session is alive.
         reply.bulk(b"lease-left-ms");
         match write_hold.lease_ms {
-            Some(_) => reply.integer(write_hold.until_ms.saturating_sub(self.0.clock().monotonic_ms()) as i64),
+            Some(_) => reply.integer(write_hold.until_ms.saturating_sub(self.now_ms) as i64),
             None => reply.null(),
         }
     }

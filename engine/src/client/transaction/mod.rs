@@ -28,6 +28,7 @@ pub use self::updates::UpdateResults;
 use self::updates::DeferredOps;
 use super::commit::{DeferredCommit, PreparedCommit, Validation};
 use super::{Client, Snapshot, WriteOptions};
+use crate::receipts::RequestId;
 use crate::shard::tx::TxWrite;
 
 /// Maximum number of keys and ranges that a transaction may read. This keeps validation quick.
@@ -258,6 +259,12 @@ impl Transaction {
     /// If [`Error::may_have_committed`] holds, the outcome is unknown until the database is
     /// reopened. Any other error means that the transaction had no effect.
     pub fn commit(&mut self) -> Pending<CommitTs> {
+        self.commit_for(None)
+    }
+
+    /// Like [`Transaction::commit`]. A commit that writes includes a receipt for `request`, with the
+    /// results of the blind updates.
+    pub fn commit_for(&mut self, request: Option<RequestId>) -> Pending<CommitTs> {
         if let Err(error) = self.check() {
             return Pending::ready(Err(error));
         }
@@ -278,6 +285,7 @@ impl Transaction {
             self.client.add_outcome_record(self.id, self.options.remember, &mut writes, deferred.as_deref());
         }
         let prepared = PreparedCommit {
+            request: request.filter(|_| !writes.is_empty() || deferred.is_some()).map(Box::new),
             validation: Validation {
                 isolation: self.options.isolation,
                 view: self.view.take(),

@@ -29,8 +29,8 @@ pub enum corering_status {
     CORERING_ERROR_INVALID_HANDLE = -2,
     /// The handle, or the database behind it, was closed.
     CORERING_ERROR_CLOSED = -3,
-    /// The handle belongs to the process that this one was forked from. The exception is a
-    /// read through a handle that was opened with CORERING_OPEN_READ_ONLY.
+    /// The handle belongs to the process that this one was forked from. The exceptions are a
+    /// shared or connected database, and a read through one opened with CORERING_OPEN_READ_ONLY.
     CORERING_ERROR_FORKED = -4,
     /// The program was compiled for an ABI that this library does not have.
     CORERING_ERROR_ABI_MISMATCH = -5,
@@ -123,13 +123,22 @@ pub enum corering_status {
     CORERING_ERROR_WRONG_STATE = -62,
     /// The keyspace is at its cache limit, and its policy cannot evict enough; nothing was written.
     CORERING_ERROR_CACHE_FULL = -63,
+    /// The server was not reached in time, or a snapshot, iterator or load ended with its
+    /// connection. Nothing was written.
+    CORERING_ERROR_DISCONNECTED = -70,
+    /// A write was sent, but its reply did not arrive in time. It may have happened, or happen later.
+    CORERING_ERROR_OUTCOME_UNKNOWN = -71,
+    /// A password or certificate was refused, or the user lacks a permission. Nothing was written.
+    CORERING_ERROR_DENIED = -72,
+    /// The server's reply is malformed. Nothing was written: a write gets OUTCOME_UNKNOWN instead.
+    CORERING_ERROR_PROTOCOL = -73,
 }
 
 use corering_status::*;
 
 impl corering_status {
     /// Every status, in the order of the header.
-    pub const ALL: [corering_status; 52] = [
+    pub const ALL: [corering_status; 56] = [
         CORERING_OK,
         CORERING_NOT_FOUND,
         CORERING_REFUSED,
@@ -182,6 +191,10 @@ impl corering_status {
         CORERING_ERROR_UNKNOWN_ID,
         CORERING_ERROR_WRONG_STATE,
         CORERING_ERROR_CACHE_FULL,
+        CORERING_ERROR_DISCONNECTED,
+        CORERING_ERROR_OUTCOME_UNKNOWN,
+        CORERING_ERROR_DENIED,
+        CORERING_ERROR_PROTOCOL,
     ];
 
     /// The status with this number, if there is one.
@@ -248,6 +261,10 @@ impl corering_status {
             CORERING_ERROR_UNKNOWN_ID => c"unknown_id",
             CORERING_ERROR_WRONG_STATE => c"wrong_state",
             CORERING_ERROR_CACHE_FULL => c"cache_full",
+            CORERING_ERROR_DISCONNECTED => c"disconnected",
+            CORERING_ERROR_OUTCOME_UNKNOWN => c"outcome_unknown",
+            CORERING_ERROR_DENIED => c"denied",
+            CORERING_ERROR_PROTOCOL => c"protocol",
         }
     }
 
@@ -262,17 +279,18 @@ impl corering_status {
                 | CORERING_ERROR_DEADLOCK
                 | CORERING_ERROR_LOCK_NOT_YET
                 | CORERING_ERROR_CONFLICT
+                | CORERING_ERROR_DISCONNECTED
         )
     }
 
     /// As [`Error::is_lost_race`].
-    pub(crate) fn is_lost_race(self) -> bool {
+    pub fn is_lost_race(self) -> bool {
         matches!(self, CORERING_ERROR_CONFLICT | CORERING_ERROR_BUSY)
     }
 
     /// Whether the write may have committed although it was not acknowledged.
     pub fn may_have_committed(self) -> bool {
-        matches!(self, CORERING_ERROR_POISONED | CORERING_ERROR_PANIC)
+        matches!(self, CORERING_ERROR_POISONED | CORERING_ERROR_PANIC | CORERING_ERROR_OUTCOME_UNKNOWN)
     }
 }
 

@@ -1,0 +1,40 @@
+"""Runs the C and C++ suites against `CORERING_TEST_BACKEND`. scripts/backends.sh compiles them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+from pathlib import Path
+from typing import Union
+
+import pytest
+
+from .backends import BACKEND, Cluster, Server, cluster
+
+BUILT = Path(os.environ["CORERING_TEST_PROGRAMS"])
+
+
+@pytest.mark.parametrize("name", sorted(program.name for program in BUILT.glob("*.test")))
+def test_suite(name: str, tmp_path: Path) -> None:
+    served: dict[str, Union[Server, Cluster]] = {}
+    environment = {**os.environ, "LD_PRELOAD": str(BUILT / "backend.so")}
+    pipe = subprocess.PIPE
+    with contextlib.ExitStack() as stack:
+        program = subprocess.Popen([BUILT / name, tmp_path], cwd=tmp_path, env=environment, stdin=pipe, stdout=pipe, text=True)
+        stack.enter_context(program)
+        assert program.stdout is not None
+        path = ""
+        for line in program.stdout:
+            if line.startswith("open "):
+                path, home = line, tmp_path / f"served-{len(served)}"
+                if BACKEND == "server" and path not in served:
+                    served[path] = stack.enter_context(contextlib.closing(Server(home)))
+                elif BACKEND == "cluster" and path not in served:
+                    served[path] = stack.enter_context(cluster(home))
+                print(served[path].url if served else BACKEND, file=program.stdin, flush=True)
+            elif line == "connected\n":
+                if isinstance(nodes := served[path], Cluster):
+                    nodes.fail_over()
+                print("go", file=program.stdin, flush=True)
+        assert program.wait() == 0 and path

@@ -1,0 +1,217 @@
+"""What only a connection has: logins, TLS, deadlines, failovers and read levels."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Callable
+
+import corering
+import corering.aio
+import pytest
+
+from .backends import Server, cluster, until
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Server]:
+    with contextlib.closing(Server(tmp_path / "db", "--unixsocket", tmp_path / "s")) as started:
+        yield started
+
+
+def test_redis_clients_see_the_same_keys_and_not_the_directory(server: Server, tmp_path: Path) -> None:
+    with corering.connect(f"unix://{tmp_path}/s") as db:
+        db[b"a"] = b"1"
+        assert server.command("INCR", "a") == 2 and server.command("SADD", "set", "x") == 1
+        assert (db[b"a"], db.type(b"set"), len(db), server.command("DBSIZE")) == (b"2", "set", 2, 2)
+        calls: list[Callable[[], object]] = [db.compact, db.checkpoint, db.report, lambda: db.backup(tmp_path / "b")]
+        for call in calls:
+            pytest.raises(corering.UnsupportedError, call)
+        pytest.raises(ValueError, db.put, b"k", b"", keyspace=0xFE00)
+
+
+def test_a_login_comes_from_the_options_the_url_or_the_environment(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    server.command("ACL", "SETUSER", "ann", "on", ">p@ss", "~*", "+@all")
+    server.command("CONFIG", "SET", "requirepass", "other")
+    for login in ["", "ann:wrong@"]:
+        pytest.raises(corering.DeniedError, corering.connect, f"corering://{login}{server.address}")
+    with corering.connect(f"corering://ann:p%40ss@{server.address}") as db:
+        assert db.path == server.url
+    corering.connect(f"corering://ann:wrong@{server.address}", password="p@ss").close()
+    monkeypatch.setenv("CORERING_PASSWORD", "other")
+    corering.connect(server.url).close()
+
+
+def test_calls_need_the_permissions_of_their_commands(server: Server) -> None:
+    server.command("ACL", "SETUSER", "app", "on", ">pw", "~app:*", "+@all", "-incrby", "-select")
+    with corering.connect(server.url, user="app", password="pw") as db:
+
+        def batch(key: bytes) -> None:
+            with db.batch() as writes:
+                writes.put(key, b"")
+
+        def load(key: bytes) -> None:
+            with db.load() as entries:
+                entries.put(key, b"")
+
+        calls: list[Callable[[bytes], object]] = [
+            db.get,
+            db.delete,
+            db.count,
+            db.delete_range,
+            batch,
+            load,
+            lambda key: db.put(key, b""),
+            lambda key: db.multi_get([b"app:a", key]),
+            lambda key: list(db.scan(key)),
+            lambda key: db.snapshot().get(key),
+            lambda key: db.transact(lambda tx: tx.get(key)),
+            lambda key: db.transact(lambda tx: tx.put(key, b"")),
+            lambda key: db.watch(key).close(),
+            lambda key: db.lock(key).acquire(),
+            lambda key: db.queue(key).send(b""),
+        ]
+        for call in calls:
+            call(b"app:")
+            pytest.raises(corering.DeniedError, call, b"app")
+        pytest.raises(corering.DeniedError, db.incr, b"app:n")
+        pytest.raises(corering.DeniedError, db.get, b"app:n", keyspace=1)
+        assert "incrby" in str(server.command("ACL", "LOG"))
+
+        with db.watch(b"app:") as watch:
+            server.command("ACL", "SETUSER", "app", "resetkeys")
+            server.command("SET", "app:secret", "1")
+            pytest.raises(corering.DeniedError, watch.next, 10)
+        server.command("ACL", "DELUSER", "app")
+        pytest.raises(corering.DeniedError, db.stats)
+
+
+def test_tls_verifies_both_sides(tmp_path: Path) -> None:
+    def certificate(name: str) -> tuple[Path, Path]:
+        files = tmp_path / f"{name}.crt", tmp_path / f"{name}.key"
+        request = "openssl req -x509 -nodes -newkey ed25519 -addext basicConstraints=CA:FALSE -subj".split()
+        subprocess.run([*request, f"/CN={name}", "-out", str(files[0]), "-keyout", str(files[1])], check=True, capture_output=True)
+        return files
+
+    own, client = certificate("server"), certificate("client")
+    flags = ["--tls", "yes", "--tls-cert-file", own[0], "--tls-key-file", own[1], "--tls-ca-cert-file", client[0]]
+    with contextlib.closing(Server(tmp_path / "db", *flags)) as server:
+        url = f"corerings://{server.address}"
+        identity: dict[str, Any] = {"cert_file": client[0], "key_file": client[1]}
+        with corering.connect(url, ca_file=own[0], **identity) as db:
+            db[b"large"] = value = os.urandom(8 << 20)
+            assert db[b"large"] == value
+        pytest.raises(corering.DeniedError, corering.connect, url, ca_file=client[0], **identity)
+        pytest.raises(corering.DeniedError, corering.connect, url, ca_file=own[0])
+        pytest.raises(corering.DeniedError, corering.connect, server.url).match("corerings://")
+        pytest.raises(ValueError, corering.connect, server.url, ca_file=own[0])
+
+
+def test_an_error_says_whether_the_write_may_have_happened(server: Server) -> None:
+    with corering.connect(server.url) as db:
+        with corering.deadline(0.5):
+            assert not db.queue("empty").receive(timeout=600)
+        server.process.send_signal(signal.SIGSTOP)
+        os.waitpid(server.process.pid, os.WUNTRACED)
+        with corering.deadline(0.1), corering.deadline(600):
+            assert pytest.raises(corering.DisconnectedError, db.get, b"n").value.retryable
+        with corering.deadline(0.1):
+            assert pytest.raises(corering.OutcomeUnknownError, db.incr, b"n").value.may_have_committed
+        server.process.send_signal(signal.SIGCONT)
+        assert db.incr(b"n") == 2
+        server.kill()
+        with corering.deadline(0.1):
+            assert not pytest.raises(corering.DisconnectedError, db.incr, b"n").value.may_have_committed
+        pytest.raises(corering.DisconnectedError, corering.connect, server.url)
+        server.start()
+        assert db.incr(b"n") == 3
+        server.process.terminate()
+        assert server.process.wait(5) == 0
+
+
+def test_the_event_loop_runs_while_the_server_does_not_answer(server: Server) -> None:
+    async def main() -> None:
+        async with corering.aio.connect(server.url) as db:
+            server.process.send_signal(signal.SIGSTOP)
+            calls = asyncio.gather(db.get(b"missing"), *(db.incr(b"n") for _ in range(2000)))
+            await asyncio.sleep(0.1)
+            server.process.send_signal(signal.SIGCONT)
+            assert await calls == [None, *range(1, 2001)]
+
+    asyncio.run(main())
+
+
+def test_every_kind_of_call_takes_effect_once_through_failovers(tmp_path: Path) -> None:
+    # The URL names only a follower.
+    with cluster(tmp_path) as nodes, corering.connect(nodes.nodes[1].url) as db, db.watch(b"n") as watch:
+        stop, jobs = threading.Event(), db.queue("jobs")
+
+        def fenced() -> None:
+            with db.lock("lock") as lock:
+                db.put(b"locked", b"%d" % (int(db.get(b"locked", b"0")) + 1), guard=lock)
+
+        def queued() -> None:
+            jobs.send(b"job")
+            message = jobs.receive(timeout=30)
+            assert message is not None and message.attempt == 1
+            jobs.ack(message)
+
+        def transacted() -> None:
+            db.transact(lambda tx: tx.put(b"tx", b"%d" % (int(tx.get(b"tx") or 0) + 1)))
+
+        steps: list[Callable[[], object]] = [lambda: db.incr(b"n"), fenced, fenced, transacted, transacted, queued]
+        counts = [0] * len(steps)
+
+        def repeat(index: int) -> None:
+            while not stop.is_set():
+                steps[index]()
+                counts[index] += 1
+
+        def progress() -> None:
+            before = list(counts)
+            until(lambda: any(worker.done() for worker in workers) or all(now > then + 3 for now, then in zip(counts, before)))
+
+        with ThreadPoolExecutor(len(steps)) as pool:
+            workers = [pool.submit(repeat, index) for index in range(len(steps))]
+            try:
+                for number in range(int(os.environ.get("CORERING_TEST_FAILOVERS", "3"))):
+                    progress()
+                    leader = nodes.leader()
+                    leader.process.send_signal(fault := [signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM][number % 3])
+                    progress()
+                    if fault == signal.SIGSTOP:
+                        leader.process.send_signal(signal.SIGCONT)
+                    else:
+                        leader.process.wait()
+                        leader.start()
+            finally:
+                stop.set()
+        assert [worker.exception() for worker in workers] == [None] * len(steps)
+        assert [int(db[key]) for key in (b"n", b"locked", b"tx")] == [counts[0], sum(counts[1:3]), sum(counts[3:5])]
+        stats = jobs.stats()
+        assert stats is not None and (stats.sent, stats.acknowledged) == (counts[5], counts[5])
+        for number, event in zip(range(1, counts[0] + 1), watch):
+            assert event.changes[0].value == b"%d" % number
+
+
+def test_a_follower_serves_reads_below_the_strong_level(tmp_path: Path) -> None:
+    with cluster(tmp_path) as nodes, contextlib.ExitStack() as stack:
+        url = nodes.nodes[1].url
+        strong, own, any_ = (stack.enter_context(corering.connect(url, reads=reads)) for reads in ("strong", "own", "any"))
+        fresh = stack.enter_context(corering.connect(url, reads="stale", max_staleness=0))
+        for _ in range(30):
+            assert own.incr(b"n") == int(own[b"n"])
+            assert strong.incr(b"n") == int(fresh[b"n"])
+        nodes.nodes[0].kill()
+        nodes.nodes[2].kill()
+        assert 0 < int(any_[b"n"]) <= 60
+        for db in (strong, fresh):
+            with corering.deadline(0.2):
+                pytest.raises(corering.DisconnectedError, db.get, b"n")

@@ -1,0 +1,126 @@
+"""Several processes on one directory."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import corering
+import pytest
+
+from .backends import Server, tool, until
+from .conftest import SMALL
+
+OPEN = f"import corering, os, sys\ndb = corering.open('db', shared=True, **{SMALL})\n"
+
+
+@contextlib.contextmanager
+def running(script: str, home: Path) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen([sys.executable, "-c", script], cwd=home, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.readline()
+        yield process
+
+
+@pytest.mark.parametrize("end", ["db.close()", "os.kill(os.getpid(), 9)", "os.kill(os.getpid(), 9) if os.fork() else sys.stdin.read()"])
+def test_another_process_takes_over_within_a_second(tmp_path: Path, end: str) -> None:
+    with running(f"{OPEN}print(flush=True)\ninput()\n{end}", tmp_path) as owner, corering.open(tmp_path / "db", shared=True, **SMALL) as db:
+        with db.lock("held") as lock, db.watch(b"n") as watch:
+            db.incr(b"n", durability="none")
+            assert owner.stdin is not None
+            os.write(owner.stdin.fileno(), b"\n")
+            owner.wait()
+            started = time.monotonic()
+            assert db.incr(b"n", guard=lock) == 2
+            assert time.monotonic() - started < 1
+            assert [event.changes[0].value for _, event in zip(range(2), watch)] == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("backend", ["shared", "server"])
+def test_a_forked_child_has_its_own_connection_and_locks(tmp_path: Path, backend: str) -> None:
+    script = """
+lock = db.lock("a")
+with lock:
+    if os.fork() == 0:
+        assert db.incr(b"n") == 1 and not lock.acquire(timeout=0.05) and db.lock("b").acquire()
+        db.close()
+        os._exit(0)
+    assert os.wait()[1] == 0 and db.incr(b"n", guard=lock) == 2 and not db.lock_info("b")
+db.close()
+"""
+    with contextlib.closing(Server(tmp_path / "server")) as server:
+        start = OPEN if backend == "shared" else f"import corering, os\ndb = corering.connect({server.url!r})"
+        subprocess.run([sys.executable, "-c", start + script], cwd=tmp_path, check=True)
+
+
+def test_the_tools_work_beside_a_shared_directory(tmp_path: Path) -> None:
+    path = tmp_path / ("deep" * 40)
+    with corering.open(path, shared=True, **SMALL) as db, db.lock("job") as lock:
+        db[b"k"] = b"v"
+        assert f"token {lock.token}" in tool("locks", path)
+        assert json.loads(tool("stat", path, "--json"))["lock_holds"] == 1
+        tool("backup", path, tmp_path / "image")
+        pytest.raises(corering.LockedError, corering.open, path)
+    corering.restore(tmp_path / "image", tmp_path / "restored")
+    with corering.open(tmp_path / "restored") as db:
+        assert db[b"k"] == b"v" and not (tmp_path / "restored/shared").exists()
+        with corering.deadline(0.3):
+            pytest.raises(corering.LockedError, corering.open, tmp_path / "restored", shared=True)
+
+
+@pytest.mark.parametrize(("directory", "expected"), [(0o755, 0o600), (0o775, 0o620)])
+def test_only_writers_of_the_directory_may_connect(tmp_path: Path, directory: int, expected: int) -> None:
+    corering.open(tmp_path, **SMALL).close()
+    tmp_path.chmod(directory)
+    descriptors = len(os.listdir("/proc/self/fd"))
+    with corering.open(tmp_path, shared=True, **SMALL):
+        assert (tmp_path / "shared").stat().st_mode & 0o777 == expected
+    assert len(os.listdir("/proc/self/fd")) <= descriptors
+
+
+@pytest.mark.parametrize("flags", [[], ["--preload"]])
+def test_a_counter_under_gunicorn_is_exact(tmp_path: Path, flags: list[str]) -> None:
+    application = "import flask\napp = flask.Flask('app')\napp.get('/')(lambda: str(db.incr(b'n')))\n"
+    (tmp_path / "app.py").write_text(OPEN + application)
+    with contextlib.ExitStack() as stack:
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        command = [sys.executable, "-m", "gunicorn", "-w", "4", "-b", f"fd://{listener.fileno()}", *flags, "app:app"]
+        seen: list[int] = []
+
+        def start() -> subprocess.Popen[bytes]:
+            master = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, pass_fds=[listener.fileno()]))
+            stack.callback(master.terminate)
+            return master
+
+        def visit() -> None:
+            client = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            with client.open(f"http://127.0.0.1:{listener.getsockname()[1]}/") as reply:
+                seen.append(int(reply.read()))
+
+        master, pool = start(), stack.enter_context(ThreadPoolExecutor(4))
+        visits = [pool.submit(visit) for _ in range(600)]
+        until(lambda: len(seen) >= 100)
+        master.send_signal(signal.SIGHUP)
+        assert not any(done.exception() for done in visits)
+        visits = [pool.submit(visit) for _ in range(600)]
+        until(lambda: len(seen) >= 700)
+        owner = int(until(lambda: (tmp_path / "db/LOCK").read_text().strip()))
+        os.kill(owner, signal.SIGKILL)
+        assert (owner == master.pid) == bool(flags)
+        if flags:
+            # The workers of a killed master finish their requests and exit.
+            start()
+        # A killed worker takes its own request with it, which may have been counted.
+        failed = sum(done.exception() is not None for done in visits)
+        assert failed <= (0 if flags else 1)
+        visit()
+        assert len(set(seen)) == len(seen) <= seen[-1] <= len(seen) + failed

@@ -1,0 +1,144 @@
+//! [`Call`], the result of a remote call in flight.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::channel::Channel;
+use crate::engine::pending::pending;
+use crate::engine::wire::Wire;
+use crate::protocol::{Effect, Request};
+use crate::{Error, Result};
+
+/// A call in flight. Wait for it, await it, or give it a callback. Dropping it does not stop it.
+#[must_use = "this carries the result of the call"]
+pub struct Call<T> {
+    channel: Arc<Channel>,
+    /// `None` once the result was claimed.
+    id: Option<Result<u64>>,
+    decoder: Decoder<T>,
+}
+
+struct Decoder<T> {
+    decode: fn(&[u8]) -> Option<T>,
+    effect: Effect,
+}
+
+impl<T> Decoder<T> {
+    fn run(&self, reply: Result<Vec<u8>>) -> Result<T> {
+        (self.decode)(&reply?).ok_or_else(|| match self.effect {
+            Effect::Read => Error::malformed(),
+            _ => Error::unknown(Error::malformed()),
+        })
+    }
+}
+
+/// Ends the wait of a call for a lock, a message, a task or a refill, as if it had timed out.
+#[derive(Clone)]
+pub struct Canceller(Arc<Channel>, u64);
+
+impl Canceller {
+    pub fn cancel(&self) {
+        self.0.cancel(self.1);
+    }
+}
+
+impl Channel {
+    pub(super) fn call<T: for<'a> Wire<'a>>(self: &Arc<Self>, request: &Request<'_>) -> Call<T> {
+        self.call_waiting(request, Duration::ZERO)
+    }
+
+    pub(super) fn call_waiting<T: for<'a> Wire<'a>>(
+        self: &Arc<Self>,
+        request: &Request<'_>,
+        wait: Duration,
+    ) -> Call<T> {
+        self.track(request, self.start(request, wait, false))
+    }
+
+    pub(super) fn track<T: for<'a> Wire<'a>>(self: &Arc<Self>, request: &Request<'_>, id: Result<u64>) -> Call<T> {
+        let decoder = Decoder { decode: |bytes| T::from_wire(bytes), effect: request.effect() };
+        Call { channel: Arc::clone(self), id: Some(id), decoder }
+    }
+}
+
+impl<T> Call<T> {
+    pub(super) fn id(&self) -> u64 {
+        self.id.as_ref().and_then(|id| id.as_ref().ok().copied()).unwrap_or_default()
+    }
+
+    pub(super) fn decoded_by<U>(mut self, decode: fn(&[u8]) -> Option<U>) -> Call<U> {
+        Call {
+            channel: Arc::clone(&self.channel),
+            id: self.id.take(),
+            decoder: Decoder { decode, effect: self.decoder.effect },
+        }
+    }
+
+    fn claim(&mut self) -> Result<u64> {
+        self.id.take().expect("claiming the result consumes the call")
+    }
+
+    pub fn wait(mut self) -> Result<T> {
+        let id = self.claim()?;
+        self.decoder.run(self.channel.wait(id))
+    }
+
+    pub fn canceller(&self) -> Canceller {
+        Canceller(Arc::clone(&self.channel), self.id())
+    }
+}
+
+impl<T: 'static> Call<T> {
+    /// Passes the result to `callback`, on any thread that uses the connection. It must not block.
+    pub fn on_ready(mut self, callback: impl FnOnce(Result<T>) + Send + 'static) {
+        let decoder = Decoder { ..self.decoder };
+        match self.claim() {
+            Ok(id) => self.channel.on_ready(id, Box::new(move |reply| callback(decoder.run(reply)))),
+            Err(error) => callback(Err(error)),
+        }
+    }
+}
+
+impl<T: Send + 'static> IntoFuture for Call<T> {
+    type Output = Result<T>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let (completer, result) = pending(None);
+        self.channel.flush();
+        self.on_ready(|result| completer.complete(Ok(result)));
+        Box::pin(async { result.await? })
+    }
+}
+
+impl<T> Drop for Call<T> {
+    fn drop(&mut self) {
+        if let Some(Ok(id)) = self.id.take() {
+            self.channel.on_ready(id, Box::new(drop));
+        }
+    }
+}
+
+/// An object at the server, which is freed with this.
+pub(super) struct Object {
+    pub channel: Arc<Channel>,
+    pub id: u64,
+}
+
+impl Object {
+    pub fn create<T: for<'a> Wire<'a>>(channel: &Arc<Channel>, request: &Request<'_>) -> Result<(Object, T)> {
+        let call = channel.call(request);
+        Ok((Object { channel: Arc::clone(channel), id: call.id() }, call.wait()?))
+    }
+
+    pub fn free(&self) {
+        self.channel.notify(&Request::Free { object: self.id });
+    }
+}
+
+impl Drop for Object {
+    fn drop(&mut self) {
+        self.free();
+    }
+}

@@ -1,0 +1,267 @@
+//! Finds the leader, or the owner of a shared directory, and opens a link to it.
+
+use std::collections::VecDeque;
+use std::net::ToSocketAddrs;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use rustls::{ClientConfig, ClientConnection};
+use socket2::{Domain, SockAddr, Socket, Type};
+
+use super::link::{Link, Liveness};
+use super::options::{ConnectOptions, with_port};
+use super::{lock, random};
+use crate::engine::wire::Wire;
+use crate::engine::{Messages, Options};
+use crate::protocol::{Hello, ReplyFrame, VERSION, Welcome, write_frame};
+use crate::shared::{Directory, Owner};
+use crate::status::corering_status::*;
+use crate::{Error, Result};
+
+/// How long one address may take before the next is tried.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+const CLUSTER_SILENCE_MAX: Duration = Duration::from_secs(3);
+/// Without another server to turn to, giving up early would only end transactions.
+const SERVER_SILENCE_MAX: Duration = Duration::from_secs(15);
+const ADDRESSES_MAX: usize = 256;
+
+#[derive(Clone)]
+pub enum Target {
+    Servers {
+        addresses: Vec<String>,
+        tls: Option<Arc<ClientConfig>>,
+        accepts_follower: bool,
+    },
+    /// Without options, this process never becomes the owner.
+    Directory {
+        path: PathBuf,
+        options: Option<Options>,
+    },
+}
+
+pub struct Dialer {
+    pub target: Target,
+    pub options: ConnectOptions,
+    pub messages: Messages,
+    pub owner: OnceLock<Owner>,
+    /// The cluster's nodes at the first connection. A forked child can read this without a lock.
+    pub first_nodes: OnceLock<Vec<String>>,
+    client: u128,
+    state: Mutex<DialState>,
+}
+
+#[derive(Default)]
+struct DialState {
+    generation: u64,
+    /// The cluster's nodes, as the last one reported them.
+    nodes: Vec<String>,
+    /// The address that was tried last.
+    last: String,
+}
+
+pub struct Dialed {
+    pub link: Link,
+    pub welcome: Welcome,
+    pub wall_ms: u64,
+}
+
+/// Whether another attempt to connect may succeed.
+pub fn is_transient(error: &Error) -> bool {
+    matches!(error.status, CORERING_ERROR_DISCONNECTED | CORERING_ERROR_BUSY | CORERING_ERROR_LOCKED)
+}
+
+fn connect_unix(path: &Path) -> Result<Socket> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // Bounds the wait for a full backlog.
+    socket.set_write_timeout(Some(Duration::from_millis(100)))?;
+    socket.connect(&SockAddr::unix(path)?)?;
+    Ok(socket)
+}
+
+fn connect_tcp(address: &str, timeout: Duration) -> Result<Socket> {
+    let mut last = Error::disconnected("the host has no address");
+    for address in address.to_socket_addrs()? {
+        let connect = |socket: Socket| {
+            socket
+                .connect_timeout(&address.into(), timeout)
+                .and_then(|()| socket.set_tcp_nodelay(true))
+                .map(|()| socket)
+        };
+        match Socket::new(Domain::for_address(address), Type::STREAM, None).and_then(connect) {
+            Ok(socket) => return Ok(socket),
+            Err(error) => last = Error { status: CORERING_ERROR_DISCONNECTED, ..error.into() },
+        }
+    }
+    Err(last)
+}
+
+/// Sends a RESP command whose reply is one line.
+fn command(link: &mut Link, words: &[&[u8]], deadline: Instant) -> Result<String> {
+    link.output.extend(format!("*{}\r\n", words.len()).bytes());
+    for word in words {
+        link.output.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
+    }
+    link.exchange(deadline, |input| {
+        let line = input.iter().position(|byte| *byte == b'\n').and_then(|end| input.split_off(..=end));
+        Ok(line.map(|line| String::from_utf8_lossy(line).trim_end().to_owned()))
+    })
+}
+
+fn refusal(line: &str) -> Error {
+    let Some(text) = line.strip_prefix('-') else { return Error::malformed() };
+    let is = |prefixes: &[&str]| prefixes.iter().any(|prefix| text.starts_with(prefix));
+    if is(&["CLUSTERDOWN", "TRYAGAIN", "LOADING", "BUSY", "ERR max number"]) {
+        Error::new(CORERING_ERROR_BUSY, text)
+    } else if is(&["ERR unknown command", "NOPROTO"]) {
+        Error::new(CORERING_ERROR_INCOMPATIBLE, "the server does not speak this library's protocol; upgrade it")
+    } else {
+        Error::new(CORERING_ERROR_DENIED, text.replace("rediss:// or --tls", "corerings://"))
+    }
+}
+
+impl Dialer {
+    pub fn new(target: Target, options: ConnectOptions) -> Dialer {
+        let (messages, owner, first_nodes, state) = Default::default();
+        Dialer {
+            target,
+            options,
+            messages,
+            owner,
+            first_nodes,
+            client: u128::from(random()) << 64 | u128::from(random()),
+            state,
+        }
+    }
+
+    /// Tries each address once. `BUSY` means that a server answered, but none leads.
+    pub fn dial(&self, deadline: Instant) -> Result<Dialed> {
+        let state = &mut *lock(&self.state);
+        let addresses = match &self.target {
+            Target::Directory { path, options } => return self.dial_owner(state, path, options.as_ref(), deadline),
+            Target::Servers { addresses, .. } => addresses,
+        };
+        let known = if state.nodes.is_empty() { self.first_nodes.get().unwrap_or(addresses) } else { &state.nodes };
+        let mut left: VecDeque<String> =
+            addresses.iter().chain(known.iter().filter(|node| !addresses.contains(node))).cloned().collect();
+        // The address that has just failed comes last.
+        left.rotate_left(left.iter().position(|address| *address == state.last).map_or(0, |at| at + 1));
+        let (mut tried, mut failure) = (Vec::new(), Error::disconnected("no server answered in time"));
+        while let Some(address) = left.pop_front().filter(|_| Instant::now() < deadline && tried.len() < ADDRESSES_MAX)
+        {
+            if tried.contains(&address) {
+                continue;
+            }
+            state.last.clone_from(&address);
+            let error = match self.dial_server(state, &address, deadline, &mut left) {
+                Ok(dialed) => return Ok(dialed),
+                Err(error) => Error { message: format!("{address}: {error}"), ..error },
+            };
+            if failure.status == CORERING_ERROR_DISCONNECTED || error.status == CORERING_ERROR_BUSY {
+                failure = error;
+            } else {
+                failure.message += &format!("; {error}");
+            }
+            tried.push(address);
+        }
+        Err(failure)
+    }
+
+    fn dial_server(
+        &self,
+        state: &mut DialState,
+        address: &str,
+        deadline: Instant,
+        left: &mut VecDeque<String>,
+    ) -> Result<Dialed> {
+        let Target::Servers { tls, accepts_follower, .. } = &self.target else {
+            unreachable!("the caller has checked")
+        };
+        let timeout =
+            ATTEMPT_TIMEOUT.min(deadline.saturating_duration_since(Instant::now())).max(Duration::from_millis(1));
+        let liveness = Liveness::Answers(SERVER_SILENCE_MAX);
+        let mut link = if address.starts_with('/') {
+            Link::new(connect_unix(Path::new(address))?, None, liveness)?
+        } else {
+            let start = |config: &Arc<ClientConfig>| {
+                ClientConnection::new(Arc::clone(config), crate::tls::server_name(address)?)
+                    .map_err(|error| error.to_string())
+            };
+            Link::new(
+                connect_tcp(address, timeout)?,
+                tls.as_ref().map(start).transpose().map_err(Error::invalid)?,
+                liveness,
+            )?
+        };
+        let deadline = deadline.min(Instant::now() + timeout);
+        let ConnectOptions { user, password, .. } = &self.options;
+        if user.is_some() || password.is_some() {
+            let words = [b"AUTH", user.as_deref().unwrap_or(b"default"), password.as_deref().unwrap_or_default()];
+            let line = command(&mut link, &words, deadline)?;
+            if line != "+OK" {
+                return Err(refusal(&line));
+            }
+        }
+        let role: &[u8] = if *accepts_follower { b"ANY" } else { b"LEADER" };
+        let line = command(&mut link, &[b"CALLS", VERSION.to_string().as_bytes(), role], deadline)?;
+        if let Some(leader) = line.strip_prefix("-REDIRECT ") {
+            left.push_front(with_port(leader).ok_or_else(Error::malformed)?);
+            return Err(Error::new(CORERING_ERROR_BUSY, format!("the leader is {leader}")));
+        }
+        let nodes = line.strip_prefix("+OK").ok_or_else(|| refusal(&line))?;
+        state.nodes = nodes.split(' ').filter_map(with_port).take(ADDRESSES_MAX).collect();
+        self.first_nodes.get_or_init(|| state.nodes.clone());
+        if state.nodes.len() > 1 {
+            link.liveness = Liveness::Answers(CLUSTER_SILENCE_MAX);
+        }
+        self.greet(state, link, deadline)
+    }
+
+    fn dial_owner(
+        &self,
+        state: &mut DialState,
+        path: &Path,
+        options: Option<&Options>,
+        deadline: Instant,
+    ) -> Result<Dialed> {
+        let mut connect = || {
+            let dir = Directory::open(path)?;
+            if dir.is_free() {
+                return Err(Error::disconnected(format_args!("no process serves {}", path.display())));
+            }
+            let (identity, socket) = (dir.socket_identity(), connect_unix(&dir.socket_path())?);
+            self.greet(
+                state,
+                Link::new(socket, None, Liveness::Owns(dir, identity))?,
+                deadline.max(Instant::now() + ATTEMPT_TIMEOUT),
+            )
+        };
+        match (connect(), options) {
+            (Err(error), Some(options)) if is_transient(&error) && self.owner.get().is_none() => {
+                // A directory that was removed meanwhile must not come back empty.
+                let create_if_missing = options.create_if_missing && self.first_nodes.get().is_none();
+                let owner = Owner::start(path, Options { create_if_missing, ..options.clone() }, &self.messages)?;
+                self.owner.get_or_init(|| owner);
+                connect()
+            }
+            (result, _) => result,
+        }
+        .inspect(|_| _ = self.first_nodes.get_or_init(Vec::new))
+    }
+
+    fn greet(&self, state: &mut DialState, mut link: Link, deadline: Instant) -> Result<Dialed> {
+        state.generation += 1;
+        let hello = Hello {
+            version: VERSION,
+            client: self.client,
+            generation: state.generation,
+            durability: self.options.durability,
+        };
+        write_frame(&mut link.output, |out| hello.encode(out));
+        let (welcome, wall_ms) = link.exchange(deadline, |input| {
+            let Some(reply) = ReplyFrame::take(input)? else { return Ok(None) };
+            Ok(Some((Welcome::from_wire(reply.result?).ok_or_else(Error::malformed)?, reply.wall_ms)))
+        })?;
+        Ok(Dialed { link, welcome, wall_ms })
+    }
+}

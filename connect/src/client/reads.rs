@@ -1,0 +1,178 @@
+//! Gets, snapshots and cursors, and the choice between a replica and the leader.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use super::call::Object;
+use super::channel::{Channel, set_deadline};
+use super::dial::{Dialer, Target};
+use super::{Call, Connection, lock};
+use crate::engine::replication::ReadLevel;
+use crate::engine::wire::Wire;
+use crate::engine::{CommitTs, Entry, Estimate, Keyspace, Kind, ScanRange, SessionId, Value};
+use crate::protocol::{CursorOptions, PageRequest, Position, Request, Source};
+use crate::status::corering_status::*;
+use crate::{Error, Result};
+
+/// How long a replica may take to answer, and how long the leader is asked after it has not.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A second channel, to the first node that answers, for reads below the strong level.
+pub(super) struct Replica {
+    channel: Arc<Channel>,
+    /// The replica has all that the leader had at this many replies.
+    synced_replies: AtomicU64,
+    unused_until: Mutex<Instant>,
+}
+
+impl Replica {
+    pub fn beside(leader: &Channel) -> Result<Option<Replica>> {
+        let (mut target, options) = (leader.dialer.target.clone(), leader.dialer.options.clone());
+        match &mut target {
+            Target::Servers { accepts_follower, .. } if options.read_level != ReadLevel::Strong => {
+                *accepts_follower = true
+            }
+            _ => return Ok(None),
+        }
+        let channel = Channel::new(Dialer::new(target, options))?;
+        Ok(Some(Replica { channel, synced_replies: AtomicU64::new(0), unused_until: Mutex::new(Instant::now()) }))
+    }
+
+    pub fn close(&self) -> Result<()> {
+        self.channel.close()
+    }
+
+    /// `None` if the leader must answer.
+    fn read<'r, T: for<'a> Wire<'a>>(&self, leader: &Channel, request: impl Fn(Source) -> Request<'r>) -> Option<T> {
+        let (now, replies) = (Instant::now(), leader.replies.load(Relaxed));
+        if now < *lock(&self.unused_until) {
+            return None;
+        }
+        let level = match self.channel.dialer.options.read_level {
+            ReadLevel::Own if self.synced_replies.load(Relaxed) < replies => ReadLevel::Stale(Duration::ZERO),
+            level => level,
+        };
+        let outer = set_deadline(None);
+        set_deadline(outer.into_iter().chain([now + REPLICA_TIMEOUT]).min());
+        let call = self.channel.call(&request(Source::Replica { level }));
+        set_deadline(outer);
+        let found = call.wait().inspect_err(|_| *lock(&self.unused_until) = Instant::now() + REPLICA_TIMEOUT).ok()?;
+        self.synced_replies.fetch_max(replies, Relaxed);
+        Some(found)
+    }
+}
+
+/// A consistent view. It ends with the connection's link: reads then fail with `DISCONNECTED`.
+pub struct Snapshot {
+    object: Object,
+    version: CommitTs,
+}
+
+impl Snapshot {
+    pub fn version(&self) -> CommitTs {
+        self.version
+    }
+}
+
+/// A position in a range. It ends with the connection's link.
+pub struct Cursor {
+    object: Object,
+    is_in_transaction: bool,
+}
+
+impl Cursor {
+    pub(super) fn open(channel: &Arc<Channel>, source: Source, options: CursorOptions) -> Result<Cursor> {
+        let (object, ()) = Object::create(channel, &Request::Cursor { source, options })?;
+        Ok(Cursor { object, is_in_transaction: matches!(source, Source::Transaction { .. }) })
+    }
+
+    /// Returns about a megabyte of entries at most, and whether the range ends after them.
+    pub fn page(&mut self, page: PageRequest) -> Result<(Vec<Entry>, bool)> {
+        let page = self.object.channel.call(&Request::Page { object: self.object.id, page }).wait();
+        page.map_err(|error| match error.status {
+            CORERING_ERROR_DISCONNECTED if self.is_in_transaction => Error { status: CORERING_ERROR_CONFLICT, ..error },
+            _ => error,
+        })
+    }
+
+    /// Iterates over the remaining entries. An error is the last item.
+    pub fn entries(mut self) -> impl Iterator<Item = Result<Entry>> {
+        let mut is_finished = false;
+        let pages = std::iter::from_fn(move || {
+            let page = (!is_finished)
+                .then(|| self.page(PageRequest { from: Position::Current, is_backward: false, len: 1024 }))?;
+            is_finished = !matches!(page, Ok((_, false)));
+            Some(page.map_or_else(|error| vec![Err(error)], |(entries, _)| entries.into_iter().map(Ok).collect()))
+        });
+        pages.flatten()
+    }
+}
+
+impl Connection {
+    fn source(&self, at: Option<&Snapshot>) -> Result<Source> {
+        match at {
+            None => Ok(Source::Latest),
+            Some(Snapshot { object, .. }) if Arc::ptr_eq(&object.channel, &self.channel) => {
+                Ok(Source::Snapshot { object: object.id })
+            }
+            Some(_) => Err(Error::invalid("the snapshot belongs to another database")),
+        }
+    }
+
+    fn read<'r, T: for<'a> Wire<'a>>(
+        &self,
+        at: Option<&Snapshot>,
+        request: impl Fn(Source) -> Request<'r>,
+    ) -> Result<T> {
+        match self.replica.as_ref().filter(|_| at.is_none()).and_then(|replica| replica.read(&self.channel, &request)) {
+            Some(found) => Ok(found),
+            None => self.channel.call(&request(self.source(at)?)).wait(),
+        }
+    }
+
+    pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
+        self.get_at(None, keyspace, key)
+    }
+
+    pub fn get_at(&self, at: Option<&Snapshot>, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
+        if let Some(owner) =
+            self.channel.dialer.owner.get().filter(|_| at.is_none() && keyspace < Keyspace::FIRST_INTERNAL)
+        {
+            owner.client.check_keyspace(keyspace)?;
+            return Ok(owner.client.get(keyspace, key)?);
+        }
+        self.read(at, |source| Request::Get { source, keyspace, key })
+    }
+
+    pub fn multi_get(&self, at: Option<&Snapshot>, keyspace: Keyspace, keys: &[&[u8]]) -> Result<Vec<Option<Value>>> {
+        let found: Vec<_> = self.read(at, |source| Request::MultiGet { source, keyspace, keys: keys.to_vec() })?;
+        if found.len() == keys.len() { Ok(found) } else { Err(Error::malformed()) }
+    }
+
+    pub fn kind_of(&self, at: Option<&Snapshot>, keyspace: Keyspace, key: &[u8]) -> Result<Option<Kind>> {
+        self.read(at, |source| Request::KindOf { source, keyspace, key })
+    }
+
+    pub fn ephemeral_owner(&self, keyspace: Keyspace, key: &[u8]) -> Call<Option<SessionId>> {
+        self.channel.call(&Request::OwnerOf { keyspace, key })
+    }
+
+    pub fn snapshot(&self) -> Result<Snapshot> {
+        Object::create(&self.channel, &Request::Snapshot).map(|(object, version)| Snapshot { object, version })
+    }
+
+    pub fn cursor(&self, at: Option<&Snapshot>, options: impl Into<CursorOptions>) -> Result<Cursor> {
+        Cursor::open(&self.channel, self.source(at)?, options.into())
+    }
+
+    /// Counts the keys of a range, up to `limit`.
+    pub fn count(&self, at: Option<&Snapshot>, options: impl Into<CursorOptions>, limit: u64) -> Result<u64> {
+        let request = Request::Count { source: self.source(at)?, options: options.into(), limit };
+        self.channel.call_waiting(&request, Duration::MAX).wait()
+    }
+
+    pub fn estimate(&self, at: Option<&Snapshot>, range: ScanRange) -> Result<Estimate> {
+        self.channel.call(&Request::Estimate { source: self.source(at)?, range }).wait()
+    }
+}

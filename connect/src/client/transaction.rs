@@ -1,0 +1,180 @@
+//! Transactions, which live at the server.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use super::call::Object;
+use super::{Call, Connection, Cursor};
+use crate::Result;
+use crate::engine::services::barrier::Verdict;
+use crate::engine::services::saga::Phase;
+use crate::engine::wire::Wire;
+use crate::engine::{
+    self, CommitTs, Committed, Condition, Expiry, Fate, Guard, Keyspace, Savepoint, ScanRange, SessionKey,
+    TransactionId, TransactionOptions, TxError, TxNumber, Update, Usage, Value,
+};
+use crate::protocol::{CursorOptions, Request, Source, TxOp, Write};
+
+/// An open transaction. If the connection's link breaks before the commit, it fails with `CONFLICT`.
+pub struct Transaction {
+    object: Object,
+    id: TransactionId,
+    number: TxNumber,
+    /// How it ended. A server that has lost a committed transaction would ask for a retry.
+    ended: OnceLock<&'static str>,
+}
+
+impl Connection {
+    pub fn begin(&self, options: TransactionOptions) -> Result<Transaction> {
+        let (object, (id, number)) = Object::create(&self.channel, &Request::Begin { options })?;
+        Ok(Transaction { object, id, number, ended: OnceLock::new() })
+    }
+
+    /// Runs `f` in a transaction and commits it, again after each conflict.
+    pub fn transact<T>(
+        &self,
+        mut options: TransactionOptions,
+        mut f: impl FnMut(&Transaction) -> Result<T>,
+    ) -> Result<(T, CommitTs)> {
+        let mut attempt = 0_u32;
+        loop {
+            let tx = self.begin(options.clone())?;
+            let turn = options.again.replace(tx.number).map_or(Ok(()), |_| tx.turn().wait());
+            let value = turn.and_then(|()| f(&tx));
+            let was_ended_by_f = tx.ended.get().is_some();
+            match value.and_then(|value| Ok((value, tx.commit().wait()?.version))) {
+                Err(error) if error.status.is_lost_race() && !was_ended_by_f => drop(tx),
+                done => return done,
+            }
+            std::thread::sleep(self.pause(options.again, attempt)?);
+            attempt = attempt.saturating_add(1);
+        }
+    }
+
+    pub fn pause(&self, number: Option<TxNumber>, attempt: u32) -> Result<Duration> {
+        let pause = self.channel.call(&Request::Pause { number, attempt }).wait().map(Duration::from_nanos)?;
+        Ok(pause.min(Duration::from_secs(1)))
+    }
+
+    pub fn fate(&self, id: TransactionId) -> Call<Fate> {
+        self.channel.call(&Request::Fate { id })
+    }
+}
+
+impl Transaction {
+    pub fn id(&self) -> TransactionId {
+        self.id
+    }
+
+    pub fn number(&self) -> TxNumber {
+        self.number
+    }
+
+    /// Fails if the transaction was committed or rolled back. Does not ask the server.
+    pub fn check_open(&self) -> Result<()> {
+        self.ended.get().map_or(Ok(()), |how| Err(engine::Error::Tx(TxError::Ended { how }).into()))
+    }
+
+    fn source(&self) -> Result<Source> {
+        self.check_open().map(|()| Source::Transaction { object: self.object.id })
+    }
+
+    fn call<T: for<'a> Wire<'a>>(&self, op: TxOp<'_>) -> Call<T> {
+        let wait =
+            if matches!(op, TxOp::GetForUpdate { .. } | TxOp::WaitTurn) { Duration::MAX } else { Duration::ZERO };
+        let is_open = match op {
+            TxOp::Commit => self.ended.set("it was committed").or_else(|_| self.check_open()),
+            TxOp::Rollback => self.ended.set("it was rolled back").or_else(|_| self.check_open()),
+            TxOp::Usage => Ok(()),
+            _ => self.check_open(),
+        };
+        let (channel, request) = (&self.object.channel, Request::Tx { object: self.object.id, op });
+        channel.track(&request, is_open.and_then(|()| channel.start(&request, wait, false)))
+    }
+
+    pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Value>> {
+        self.object.channel.call(&Request::Get { source: self.source()?, keyspace, key }).wait()
+    }
+
+    pub fn get_for_update(&self, keyspace: Keyspace, key: &[u8]) -> Call<Option<Value>> {
+        self.call(TxOp::GetForUpdate { keyspace, key })
+    }
+
+    pub fn cursor(&self, options: impl Into<CursorOptions>) -> Result<Cursor> {
+        Cursor::open(&self.object.channel, self.source()?, options.into())
+    }
+
+    pub fn count(&self, options: impl Into<CursorOptions>, limit: u64) -> Result<u64> {
+        let request = Request::Count { source: self.source()?, options: options.into(), limit };
+        self.object.channel.call_waiting(&request, Duration::MAX).wait()
+    }
+
+    /// Adds any write. For an update or a service's operation, returns the index of its result.
+    pub fn write(&self, write: Write<'_>) -> Result<usize> {
+        self.call(TxOp::Write { write }).wait()
+    }
+
+    pub fn put(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Result<()> {
+        self.write(Write::Put { keyspace, key, value, expiry: Expiry::NEVER, session: None }).map(drop)
+    }
+
+    pub fn delete(&self, keyspace: Keyspace, key: &[u8]) -> Result<()> {
+        self.write(Write::Delete { keyspace, key }).map(drop)
+    }
+
+    pub fn delete_range(&self, range: ScanRange) -> Result<()> {
+        self.write(Write::DeleteRange { range }).map(drop)
+    }
+
+    pub fn update(&self, keyspace: Keyspace, key: &[u8], update: Update, session: Option<SessionKey>) -> Result<usize> {
+        self.write(Write::Update { keyspace, key, update, session })
+    }
+
+    pub fn may_put(&self, keyspace: Keyspace, key: &[u8], condition: &Condition) -> Result<bool> {
+        self.call(TxOp::MayPut { keyspace, key, condition: condition.clone() }).wait()
+    }
+
+    pub fn guard(&self, guard: Guard) -> Result<()> {
+        self.call(TxOp::Guard { guard }).wait()
+    }
+
+    pub fn barrier(&self, id: &[u8], phase: Phase, retention: Option<Duration>) -> Result<Verdict> {
+        self.call(TxOp::Barrier { id, phase, retention }).wait()
+    }
+
+    pub fn savepoint(&self) -> Result<Savepoint> {
+        self.call(TxOp::Savepoint).wait()
+    }
+
+    pub fn rollback_to(&self, savepoint: Savepoint) -> Result<()> {
+        self.call(TxOp::RollbackTo { savepoint }).wait()
+    }
+
+    pub fn release(&self, savepoint: Savepoint) -> Result<()> {
+        self.call(TxOp::Release { savepoint }).wait()
+    }
+
+    pub fn usage(&self) -> Result<Usage> {
+        self.call(TxOp::Usage).wait()
+    }
+
+    /// Locks the keys on which the earlier attempt had a conflict.
+    pub fn turn(&self) -> Call<()> {
+        self.call(TxOp::WaitTurn)
+    }
+
+    pub fn commit(&self) -> Call<Committed> {
+        self.call(TxOp::Commit)
+    }
+
+    pub fn rollback(&self) -> Result<()> {
+        self.call(TxOp::Rollback).wait()
+    }
+
+    /// Rolls back without waiting for the server, as dropping does.
+    pub fn abandon(&self) {
+        if self.ended.set("it was rolled back").is_ok() {
+            self.object.free();
+        }
+    }
+}

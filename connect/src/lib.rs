@@ -1,0 +1,41 @@
+//! Corering's calls for a server, a cluster, or a directory that several processes share
+//! (docs/connect.md, docs/internals/remote-calls.md).
+//!
+//! A [`Connection`] has the calls of the engine's `Client` that take no closure over a shard.
+//!
+//! ```
+//! use corering_connect::Connection;
+//! use corering_engine::{Keyspace, Options, WriteOptions};
+//!
+//! let dir = tempfile::tempdir()?;
+//! // Or: Connection::connect("corering://host1,host2", ConnectOptions::default())
+//! let db = Connection::open_shared(dir.path(), Options::default())?;
+//! assert_eq!(db.incr(Keyspace::DEFAULT, b"visits", 1, WriteOptions::default()).wait()?, 1);
+//! db.close()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#![deny(unsafe_code)]
+
+mod client;
+mod error;
+pub mod op;
+#[doc(hidden)]
+pub mod protocol;
+pub mod server;
+pub mod service;
+mod shared;
+#[doc(hidden)]
+pub mod signals;
+pub mod stats;
+pub mod status;
+#[doc(hidden)]
+pub mod tls;
+
+pub use client::{
+    Batch, Call, Canceller, ConnectOptions, Connection, Cursor, Load, LoadMonitor, Snapshot, Transaction, Watch,
+    set_deadline,
+};
+pub(crate) use corering_engine as engine;
+pub use error::{Error, Result};
+pub use protocol::{CursorOptions, PageRequest, Position, Write};

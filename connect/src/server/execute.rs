@@ -1,0 +1,100 @@
+//! Dispatches a call.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use super::session::{Encoded, Session, encoded};
+use crate::Error;
+use crate::engine::Watch;
+use crate::engine::wire::Wire;
+use crate::protocol::{DirectoryOp, Header, KeyspaceOp, Request};
+use crate::stats::corering_stats;
+
+impl Session {
+    pub async fn execute(&self, header: Header, request: &[u8]) -> Encoded {
+        let request = Request::from_wire(request).ok_or_else(Error::malformed)?;
+        self.admit(&request)?;
+        match request {
+            Request::Get { source, keyspace, key } => encoded(self.view(source).await?.get(keyspace, key)?),
+            Request::Op { op, guards, options } => encoded(self.run_op(header, op, guards, options).await?),
+            // Boxed, so that the future of a get or put stays small.
+            other => Box::pin(self.execute_other(header, other)).await,
+        }
+    }
+
+    async fn execute_other(&self, header: Header, request: Request<'_>) -> Encoded {
+        let client = &self.client;
+        match request {
+            Request::Get { .. } | Request::Op { .. } => unreachable!("the caller runs these"),
+            Request::Ping => encoded(()),
+            Request::Cancel { call } => encoded(self.cancel(call)),
+            Request::Close => encoded(self.cancel_all()),
+            Request::Free { object } => {
+                // Calls that wait on the object keep it alive, so they are woken.
+                let _ = self.transaction(object).map(|tx| tx.borrow_mut().rollback());
+                encoded(self.remove(object))
+            }
+
+            Request::MultiGet { source, keyspace, keys } => self.view(source).await?.multi_get(keyspace, &keys),
+            Request::KindOf { source, keyspace, key } => encoded(self.view(source).await?.kind_of(keyspace, key)?),
+            Request::OwnerOf { keyspace, key } => encoded(client.ephemeral_owner(keyspace, key).await?),
+            Request::Snapshot => {
+                let snapshot = self.cancellable(header, client.snapshot_async()).await??;
+                encoded(self.insert(header.id, snapshot)?.version())
+            }
+            Request::Cursor { source, options } => {
+                let cursor = self.cancellable(header, self.cursor(source, options)).await??;
+                encoded(self.insert(header.id, cursor).map(drop)?)
+            }
+            Request::Page { object, page } => self.page(object, page).await,
+            Request::Count { source, options, limit } => encoded(self.count(header, source, options, limit).await?),
+            Request::Estimate { source, range } => self.estimate(source, range).await,
+            Request::Watch { object, spec } => {
+                let watch = match self.object::<Watch>(object) {
+                    Ok(watch) => watch,
+                    Err(_) => self.insert(object, client.watch_selection(spec.keyspace, spec.keys, spec.options)?)?,
+                };
+                self.poll_watch(header, &watch).await
+            }
+
+            Request::Batch { writes, guards, options } => {
+                encoded(self.write_batch(header, writes, guards, options)?.await?)
+            }
+            Request::Service { op, level } => self.run_service(header, op, level).await,
+            Request::Sync => encoded(client.sync().await?),
+
+            Request::Begin { options } => self.begin(header, options),
+            Request::Tx { object, op } => self.run_in_transaction(header, object, op).await,
+            Request::Fate { id } => encoded(client.fate(id).await?),
+            Request::Pause { number, attempt } => encoded(client.pause(number, attempt).as_nanos() as u64),
+
+            Request::Lock { name, op } => self.run_lock(header, name, op).await,
+            Request::Locks { from, at_most, shown_max } => self.list_locks(from, at_most, shown_max).await,
+            Request::Session { op } => self.run_session(header, op).await,
+
+            Request::Load { order } => self.begin_load(header, order),
+            Request::LoadPut { object, writes } => self.add_to_load(object, writes).await,
+            Request::LoadProgress { object } => self.load_progress(object),
+            Request::LoadCommit { object } => self.commit_load(object).await,
+
+            Request::Keyspace { name, op } => match op {
+                KeyspaceOp::Open => encoded(client.keyspace(name).await?),
+                KeyspaceOp::Find => encoded(client.find_keyspace(name)?),
+                KeyspaceOp::Create => encoded(client.create_keyspace(name).await?),
+                KeyspaceOp::Drop => encoded(client.drop_keyspace(name).await?),
+            },
+            Request::Keyspaces => encoded(client.keyspaces()?),
+            Request::Stats { shard } => encoded(corering_stats::of_engine(&self.engine, shard)?),
+            Request::Directory { op } => match op {
+                DirectoryOp::Checkpoint => encoded(self.cancellable(header, self.engine.checkpoint_async()).await??),
+                DirectoryOp::Compact => encoded(self.cancellable(header, self.engine.compact_async()).await??),
+                DirectoryOp::Report => encoded(self.engine.report().to_string()),
+                DirectoryOp::Backup { dest, options } => {
+                    let (engine, dest) = (self.engine.clone(), PathBuf::from(OsStr::from_bytes(dest)));
+                    encoded(self.blocking(header, move || engine.backup_with(&dest, options).wait()).await?)
+                }
+            },
+        }
+    }
+}

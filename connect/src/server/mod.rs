@@ -1,0 +1,242 @@
+//! Serves the calls of one connection on an engine.
+//!
+//! Guards: calls start in the order of their arrival, and only while the engine is known to lead. A
+//! client's connection starts no call before all calls of its earlier one have finished.
+//! Leaves to the [`Host`]: the socket, authentication and permissions.
+
+#![allow(clippy::unit_arg)] // an empty result is encoded like any other
+
+mod access;
+mod execute;
+mod locks;
+mod reads;
+mod session;
+mod transactions;
+mod writes;
+
+use std::collections::HashMap;
+use std::io;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_lite::future::{self, or};
+
+pub use self::access::{Access, Need};
+use self::session::Session;
+use crate::engine::event::Event;
+use crate::engine::replication::ReadLevel;
+use crate::engine::runtime::{Executor, LocalFuture};
+use crate::engine::wire::Wire;
+use crate::engine::{Client, Durability, Engine};
+use crate::protocol::{FRAME_BYTES_MAX, Hello, VERSION, Welcome, take_frame};
+use crate::status::corering_status::*;
+use crate::{Error, Result};
+
+/// A client with calls in flight pings every second.
+const SILENT_SECONDS_MAX: u32 = 10;
+const STOP_MS_MAX: u32 = 500;
+const HELLO_BYTES_MAX: usize = 1024;
+const BUFFER_BYTES: usize = 256 << 10;
+const CALLS_PER_YIELD: usize = 128;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum HostKind {
+    SharedDirectory,
+    /// A single server, or the leader of a cluster.
+    Server,
+    /// A cluster node that serves only reads with a level.
+    Follower,
+}
+
+/// The program that a connection belongs to.
+pub trait Host {
+    fn kind(&self) -> HostKind;
+    /// Appends received bytes to the buffer, and returns their number.
+    fn receive(&self, buffer: Vec<u8>) -> LocalFuture<'_, (io::Result<usize>, Vec<u8>)>;
+    /// Sends the bytes, and returns a buffer for reuse.
+    fn send(&self, bytes: Vec<u8>) -> LocalFuture<'_, io::Result<Vec<u8>>>;
+    fn default_durability(&self) -> Durability;
+
+    fn request_bytes_max(&self) -> usize {
+        FRAME_BYTES_MAX
+    }
+
+    /// Whether the connection may go on. Asked before calls start and before replies are sent.
+    fn is_serving(&self) -> bool {
+        true
+    }
+
+    /// Whether the connection must end once its writes in flight are answered.
+    fn is_stopping(&self) -> bool {
+        false
+    }
+
+    /// Resolves when [`Host::is_serving`] or [`Host::is_stopping`] may have changed.
+    fn changed(&self) -> LocalFuture<'_, ()> {
+        Box::pin(future::pending())
+    }
+
+    fn authorize(&self, _need: Need<'_>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns a follower's replica once it is fresh enough for `level`.
+    fn replica(&self, _level: ReadLevel) -> LocalFuture<'_, Option<Client>> {
+        Box::pin(future::ready(None))
+    }
+
+    fn on_call(&self) {}
+
+    /// The engine was poisoned.
+    fn on_engine_failure(&self, _error: &crate::engine::Error) {}
+}
+
+/// The connections of an engine by client, with their generation and the event that ends them.
+#[derive(Default)]
+pub struct Clients(Mutex<HashMap<u128, (u64, Arc<Event>)>>);
+
+struct Registration<'a>(&'a Clients, u128);
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+    }
+}
+
+impl Clients {
+    /// Ends the client's earlier connection and waits for its calls. `None` if it has a later one.
+    async fn register(&self, hello: &Hello, session: &Session) -> Option<Registration<'_>> {
+        loop {
+            {
+                let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+                match all.get(&hello.client) {
+                    Some((generation, _)) if *generation >= hello.generation => return None,
+                    Some((_, hang_up)) => hang_up.set(),
+                    None => {
+                        all.insert(hello.client, (hello.generation, Arc::clone(&session.hang_up)));
+                        return Some(Registration(self, hello.client));
+                    }
+                }
+            }
+            session.executor.sleep(Duration::from_millis(1)).await;
+        }
+    }
+}
+
+/// Serves a connection until it ends, and then calls `close`. Returns once its calls have finished.
+pub async fn serve(
+    host: Rc<dyn Host>,
+    engine: Engine,
+    executor: Rc<dyn Executor>,
+    clients: &Clients,
+    close: &dyn Fn(),
+) {
+    let session = Rc::new(Session::new(host, engine, executor));
+    let mut registration = None;
+    let run = async {
+        let hello = receive_hello(&session).await?;
+        registration = Some(clients.register(&hello, &session).await?);
+        session.confirm_leadership().await?;
+        session.durability.set(hello.durability);
+        let welcome = Welcome {
+            shards: session.client.shard_count(),
+            durability: session.level(None)?,
+            request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),
+        };
+        session.reply(1, Ok(welcome.to_wire()));
+        or(receive_calls(&session, welcome.request_bytes_max), send_replies(&session)).await
+    };
+    or(supervise(&session), async { _ = run.await }).await;
+    close();
+    session.drain().await;
+    drop(registration);
+}
+
+/// Resolves when the connection must end.
+async fn supervise(session: &Session) {
+    let stopped = async {
+        while session.host.is_serving() && !session.host.is_stopping() {
+            or(session.host.changed(), session.executor.sleep(Duration::from_secs(1))).await;
+        }
+        for _ in 0..STOP_MS_MAX {
+            let is_over = session.is_settled() || !session.host.is_serving();
+            // The last reply needs a moment to reach the socket.
+            session.executor.sleep(Duration::from_millis(1)).await;
+            if is_over {
+                break;
+            }
+        }
+    };
+    let silent = async {
+        while session.silent_seconds.get() < SILENT_SECONDS_MAX {
+            session.executor.sleep(Duration::from_secs(1)).await;
+            session.silent_seconds.update(|seconds| if session.has_waits() { seconds + 1 } else { 0 });
+        }
+    };
+    or(session.hang_up.wait(), or(stopped, silent)).await;
+}
+
+async fn receive(session: &Session, mut input: Vec<u8>) -> Option<Vec<u8>> {
+    input.reserve(4096);
+    let (received, input) = session.host.receive(input).await;
+    session.silent_seconds.set(0);
+    matches!(received, Ok(1..)).then_some(input)
+}
+
+async fn receive_hello(session: &Session) -> Option<Hello> {
+    let mut input = Vec::new();
+    loop {
+        input = receive(session, input).await?;
+        let Some(frame) = take_frame(&mut &input[..], HELLO_BYTES_MAX).ok()? else { continue };
+        if frame.starts_with(&VERSION.to_le_bytes()) {
+            return Hello::from_wire(frame);
+        }
+        let message = format!("the database's process speaks only version {VERSION} of the protocol");
+        session.reply(1, Err(Error::new(CORERING_ERROR_INCOMPATIBLE, message)));
+        session.host.send(session.output.take()).await.ok()?;
+        input.clear();
+    }
+}
+
+async fn receive_calls(session: &Rc<Session>, bytes_max: usize) -> Option<()> {
+    let (mut input, mut count) = (Vec::new(), 0);
+    loop {
+        input = receive(session, input).await?;
+        session.confirm_leadership().await?;
+        let mut rest = &input[..];
+        while let Some(frame) = take_frame(&mut rest, bytes_max).ok()? {
+            while session.output.borrow().len() > BUFFER_BYTES {
+                session.output_taken.wait().await;
+            }
+            session.start(frame).await?;
+            count += 1;
+            if count % CALLS_PER_YIELD == 0 && !rest.is_empty() {
+                session.executor.yield_now().await;
+            }
+        }
+        input.drain(..input.len() - rest.len());
+        if input.is_empty() {
+            input.shrink_to(BUFFER_BYTES);
+        }
+    }
+}
+
+async fn send_replies(session: &Session) -> Option<()> {
+    let mut spare = Vec::new();
+    loop {
+        session.await_output().await;
+        spare.clear();
+        let output = session.output.replace(std::mem::take(&mut spare));
+        session.host.is_serving().then_some(())?;
+        if output.len() <= BUFFER_BYTES {
+            spare = session.host.send(output).await.ok()?;
+            continue;
+        }
+        session.output_taken.set();
+        for chunk in output.chunks(BUFFER_BYTES) {
+            session.host.send(chunk.to_vec()).await.ok()?;
+            session.silent_seconds.set(0);
+        }
+    }
+}

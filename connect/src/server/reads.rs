@@ -1,0 +1,214 @@
+//! Gets, cursors and watches.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::or;
+
+use super::HostKind;
+use super::session::{Encoded, RESULT_BYTES_MAX, Session, encoded, too_large};
+use crate::engine::View as _;
+use crate::engine::wire::Wire;
+use crate::engine::{
+    self, Client, Cursor, Entry, Keyspace, Kind, Look, ScanRange, Snapshot, Transaction, TransactionCursor, Value,
+    Watch, WatchUpdate,
+};
+use crate::protocol::{CursorOptions, Header, PAGE_BYTES, PageRequest, Position, Source, WatchPage};
+use crate::{Error, Result};
+
+const ROWS_PER_YIELD: u64 = 1024;
+const WATCH_WAIT_MS_MAX: u64 = 60_000;
+
+/// A resolved [`Source`].
+pub enum View<'a> {
+    Latest(&'a Client),
+    Replica(Client),
+    Snapshot(&'a Client, Rc<Snapshot>),
+    Transaction(Rc<RefCell<Transaction>>),
+}
+
+impl View<'_> {
+    pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> engine::Result<Option<Value>> {
+        match self {
+            View::Latest(client) => client.get(keyspace, key),
+            View::Replica(client) => client.get(keyspace, key),
+            View::Snapshot(client, snapshot) => client.get_at(snapshot, keyspace, key),
+            View::Transaction(tx) => tx.borrow_mut().get(keyspace, key),
+        }
+    }
+
+    pub fn multi_get(&self, keyspace: Keyspace, keys: &[&[u8]]) -> Encoded {
+        if let &View::Latest(client) | View::Replica(client) = self {
+            return View::Snapshot(client, Rc::new(client.view()?)).multi_get(keyspace, keys);
+        }
+        let mut out = (keys.len() as u32).to_wire();
+        for key in keys {
+            self.get(keyspace, key)?.encode(&mut out);
+            if out.len() > RESULT_BYTES_MAX {
+                return Err(too_large(out.len()));
+            }
+        }
+        Ok(out)
+    }
+
+    pub fn kind_of(&self, keyspace: Keyspace, key: &[u8]) -> engine::Result<Option<Kind>> {
+        let kind = |look: &Look<'_>| Ok(look.value(keyspace, key)?.map(|value| value.kind));
+        match self {
+            View::Latest(client) => client.look(key, kind)?,
+            View::Snapshot(client, snapshot) => client.look_at(snapshot, key, kind)?,
+            View::Replica(_) | View::Transaction(_) => Ok(self.get(keyspace, key)?.map(|value| value.kind)),
+        }
+    }
+}
+
+pub struct OpenCursor {
+    rows: RefCell<Rows>,
+    strings_only: bool,
+}
+
+enum Rows {
+    Stored(Box<Cursor>),
+    Transaction(Box<TransactionCursor>, Rc<RefCell<Transaction>>),
+}
+
+impl OpenCursor {
+    fn step(&self, from: &Position, is_backward: bool) -> Result<Option<Entry>> {
+        macro_rules! step {
+            ($cursor:ident $(, $tx:expr)?) => {
+                match (from, is_backward) {
+                    (Position::Current | Position::After { .. }, false) => $cursor.next($($tx)?),
+                    (Position::Current | Position::After { .. }, true) => $cursor.prev($($tx)?),
+                    (Position::Edge, false) => $cursor.first($($tx)?),
+                    (Position::Edge, true) => $cursor.last($($tx)?),
+                    (Position::At { key }, false) => $cursor.seek($($tx,)? key),
+                    (Position::At { key }, true) => $cursor.seek_back($($tx,)? key),
+                }
+            };
+        }
+        let rows = &mut *self.rows.borrow_mut();
+        match (from, &mut *rows) {
+            (Position::After { key }, Rows::Stored(cursor)) => _ = cursor.seek(key)?,
+            (Position::After { key }, Rows::Transaction(cursor, _)) => cursor.set_position(key),
+            _ => {}
+        }
+        let row = match rows {
+            Rows::Stored(cursor) => step!(cursor)?,
+            Rows::Transaction(cursor, tx) => step!(cursor, &mut tx.borrow_mut())?,
+        };
+        Ok(row.map(|(key, value)| Entry { key: key.to_vec(), value: value.to_value() }))
+    }
+}
+
+impl Session {
+    pub async fn view(&self, source: Source) -> Result<View<'_>> {
+        Ok(match source {
+            Source::Replica { level } if self.host.kind() == HostKind::Follower => {
+                let replica = self.host.replica(level).await;
+                View::Replica(replica.ok_or_else(|| Error::disconnected("the replica is not fresh enough"))?)
+            }
+            Source::Latest | Source::Replica { .. } => View::Latest(&self.client),
+            Source::Snapshot { object } => View::Snapshot(&self.client, self.object(object)?),
+            Source::Transaction { object } => View::Transaction(self.transaction(object)?),
+        })
+    }
+
+    /// Sorts the memtables first, because a scan would block this thread until they are sorted.
+    async fn snapshot_to_scan(&self, source: Source) -> Result<Rc<Snapshot>> {
+        self.client.in_order().await?;
+        match source {
+            Source::Latest => Ok(Rc::new(self.client.view()?)),
+            Source::Snapshot { object } => self.object(object),
+            Source::Transaction { .. } | Source::Replica { .. } => Err(Error::malformed()),
+        }
+    }
+
+    pub async fn cursor(&self, source: Source, options: CursorOptions) -> Result<OpenCursor> {
+        let CursorOptions { range, keys_only, strings_only } = options;
+        let rows = if let Source::Transaction { object } = source {
+            self.client.in_order().await?;
+            let tx = self.transaction(object)?;
+            let cursor = tx.borrow_mut().cursor(range)?;
+            Rows::Transaction(Box::new(if keys_only { cursor.keys_only() } else { cursor }), tx)
+        } else {
+            let cursor = self.client.cursor(&*self.snapshot_to_scan(source).await?, range)?;
+            Rows::Stored(Box::new(if keys_only { cursor.keys_only() } else { cursor }))
+        };
+        Ok(OpenCursor { rows: RefCell::new(rows), strings_only })
+    }
+
+    /// Passes entries to `take` until it returns false. Returns true at the end of the range.
+    async fn walk(
+        &self,
+        cursor: &OpenCursor,
+        mut from: Position,
+        is_backward: bool,
+        mut take: impl FnMut(Entry) -> bool,
+    ) -> Result<bool> {
+        let mut rows = 0;
+        while let Some(entry) = cursor.step(&from, is_backward)? {
+            let is_string = entry.value.kind.0 < Kind::FIRST_COLLECTION.0 || entry.value.kind == Kind::PIECES;
+            if (is_string || !cursor.strings_only) && !take(entry) {
+                return Ok(false);
+            }
+            (from, rows) = (Position::Current, rows + 1);
+            if rows % ROWS_PER_YIELD == 0 {
+                self.executor.yield_now().await;
+            }
+        }
+        Ok(true)
+    }
+
+    pub async fn page(&self, object: u64, PageRequest { from, is_backward, len }: PageRequest) -> Encoded {
+        let (cursor, mut entries, mut bytes) = (self.object(object)?, Vec::new(), 0);
+        let take = |entry: Entry| {
+            bytes += entry.key.len() + entry.value.bytes.len();
+            entries.push(entry);
+            entries.len() < len && bytes < PAGE_BYTES
+        };
+        let is_last = self.walk(&cursor, from, is_backward, take).await?;
+        encoded((entries, is_last))
+    }
+
+    pub async fn count(&self, header: Header, source: Source, options: CursorOptions, limit: u64) -> Result<u64> {
+        // Only here can the engine's counts be used: the daemon decides itself which keyspaces it counts.
+        let is_plain = matches!(source, Source::Latest) && !options.strings_only && limit == u64::MAX;
+        if is_plain && self.host.kind() == HostKind::SharedDirectory {
+            let client = self.client.clone();
+            return self.blocking(header, move || client.count(options.range)).await;
+        }
+        let (cursor, mut count) = (self.cursor(source, CursorOptions { keys_only: true, ..options }).await?, 0);
+        let take = |_| {
+            count += 1;
+            count < limit
+        };
+        self.cancellable(header, self.walk(&cursor, Position::Current, false, take)).await??;
+        Ok(count.min(limit))
+    }
+
+    pub async fn estimate(&self, source: Source, range: ScanRange) -> Encoded {
+        encoded(self.client.estimate_at(&*self.snapshot_to_scan(source).await?, range)?)
+    }
+
+    pub async fn poll_watch(&self, header: Header, watch: &Watch) -> Encoded {
+        let timeout = async {
+            if header.wait_ms > 0 {
+                self.executor.sleep(Duration::from_millis(header.wait_ms.min(WATCH_WAIT_MS_MAX))).await;
+            }
+            Ok(None)
+        };
+        let mut next = self.cancellable(header, or(async { watch.next_update().await.map(Some) }, timeout)).await?;
+        let (mut updates, mut bytes) = (Vec::<WatchUpdate>::new(), 0);
+        while let Ok(Some(update)) = next {
+            bytes += update.to_wire().len();
+            updates.push(update);
+            next = if bytes < PAGE_BYTES { watch.try_next_update() } else { Ok(None) };
+        }
+        let progress = match &next {
+            Err(error @ (engine::Error::Closed | engine::Error::Poisoned(_))) => return Err(error.clone().into()),
+            Err(engine::Error::Compacted { oldest }) => *oldest,
+            _ => watch.progress(),
+        };
+        encoded(WatchPage { updates, progress, end: next.err().map(Error::from) })
+    }
+}

@@ -1,0 +1,276 @@
+//! The state of one connection: its calls in flight, their waits, and its objects.
+
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures_lite::future::{or, poll_fn};
+
+use super::{Host, HostKind};
+use crate::engine::event::Event;
+use crate::engine::receipts::{BatchId, Outcome, RequestId};
+use crate::engine::runtime::{Executor, TaskClass};
+use crate::engine::wire::Wire;
+use crate::engine::{self, Client, Durability, Engine};
+use crate::protocol::{FRAME_BYTES_MAX, Header, NO_REPLY, ReplyFrame};
+use crate::status::corering_status::*;
+use crate::{Error, Result};
+
+const CALLS_MAX: usize = 1 << 17;
+const OBJECTS_MAX: usize = 1 << 16;
+const THREADS_MAX: usize = 8;
+pub const RESULT_BYTES_MAX: usize = FRAME_BYTES_MAX - 64;
+
+/// An encoded result.
+pub type Encoded = Result<Vec<u8>>;
+
+pub fn encoded<'a>(result: impl Wire<'a>) -> Encoded {
+    Ok(result.to_wire())
+}
+
+pub fn too_large(bytes: usize) -> Error {
+    engine::Error::BatchTooLarge { bytes: bytes as u64, max: RESULT_BYTES_MAX as u64 }.into()
+}
+
+impl Header {
+    pub(super) fn receipt(&self) -> RequestId {
+        RequestId { batch: BatchId { lane: self.lane, number: self.id }, position: 0 }
+    }
+}
+
+pub struct Session {
+    pub host: Rc<dyn Host>,
+    pub engine: Engine,
+    pub client: Client,
+    pub executor: Rc<dyn Executor>,
+    pub durability: Cell<Option<Durability>>,
+    pub hang_up: Arc<Event>,
+    pub silent_seconds: Cell<u32>,
+    pub output: RefCell<Vec<u8>>,
+    pub output_taken: Event,
+    /// No call may wait any more.
+    pub is_closing: Cell<bool>,
+    /// Wakes the connection's task when a call finishes in a task of its own.
+    waker: RefCell<Waker>,
+    /// The number of those calls, and the size of their requests.
+    in_flight: Cell<(usize, usize)>,
+    waits: RefCell<HashMap<u64, Rc<Event>>>,
+    objects: RefCell<HashMap<u64, Rc<dyn Any>>>,
+    /// Each helper thread holds a reference.
+    threads: Arc<()>,
+}
+
+impl Session {
+    pub fn new(host: Rc<dyn Host>, engine: Engine, executor: Rc<dyn Executor>) -> Session {
+        Session {
+            client: engine.client(),
+            host,
+            engine,
+            executor,
+            durability: Cell::default(),
+            hang_up: Arc::default(),
+            silent_seconds: Cell::default(),
+            output: RefCell::default(),
+            output_taken: Event::default(),
+            is_closing: Cell::default(),
+            waker: RefCell::new(Waker::noop().clone()),
+            in_flight: Cell::default(),
+            waits: RefCell::default(),
+            objects: RefCell::default(),
+            threads: Arc::default(),
+        }
+    }
+
+    /// Fills in the default, so the result is never `None`.
+    pub fn level(&self, level: Option<Durability>) -> Option<Durability> {
+        level.or(self.durability.get()).or_else(|| Some(self.host.default_durability()))
+    }
+
+    pub async fn confirm_leadership(&self) -> Option<()> {
+        if self.client.lets_in() { Some(()) } else { self.client.let_in().await.ok() }
+    }
+
+    /// Runs a call up to its first wait. `None` if the connection must end.
+    pub async fn start(self: &Rc<Self>, mut frame: &[u8]) -> Option<()> {
+        let header = Header::decode(&mut frame)?;
+        if let Some(result) = self.earlier_result(header, frame).await {
+            self.reply(header.id, result);
+            return Some(());
+        }
+        self.host.is_serving().then_some(())?;
+        if self.host.is_stopping() {
+            // The client repeats the call at the next server.
+            return Some(());
+        }
+        self.host.on_call();
+        let ((calls, bytes), len) = (self.in_flight.get(), frame.len());
+        if header.id != NO_REPLY && (calls >= CALLS_MAX || bytes >= FRAME_BYTES_MAX) {
+            let busy = engine::Error::Busy { queue: "the connection has too many calls in flight", limit: 0 };
+            self.reply(header.id, Err(busy.into()));
+            return Some(());
+        }
+        let (session, frame) = (Rc::clone(self), frame.to_vec());
+        let mut call = Box::pin(async move {
+            let result = session.execute(header, &frame).await;
+            session.finish(header.id, result);
+        });
+        if call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            self.in_flight.set((calls + 1, bytes + len));
+            let session = Rc::clone(self);
+            let task = async move {
+                call.await;
+                session.in_flight.update(|(calls, bytes)| (calls - 1, bytes - len));
+                session.waker.borrow().wake_by_ref();
+            };
+            self.executor.spawn(TaskClass::Foreground, Box::pin(task));
+        }
+        Some(())
+    }
+
+    /// Returns the result of a repeated call that must not run again.
+    async fn earlier_result(&self, header: Header, request: &[u8]) -> Option<Encoded> {
+        let age_ms = header.repeat_age_ms.filter(|_| header.lane != 0)?;
+        let since_ms = self.client.clock().wall_ms().saturating_sub(age_ms);
+        match Box::pin(self.client.outcomes(header.receipt().batch, 1, since_ms)).await.as_deref() {
+            Ok([Outcome::NotApplied]) => None,
+            Ok([Outcome::Applied(stored)]) => {
+                let result = super::writes::replay(request, stored);
+                Some(result.ok_or_else(|| Error::unknown("its reply was lost, and was too large for a receipt")))
+            }
+            Ok(_) => Some(Err(Error::unknown("its receipt has expired"))),
+            Err(error) if self.hangs_up_for(&error.clone().into()) => std::future::pending().await,
+            Err(error) => Some(Err(Error::unknown(error))),
+        }
+    }
+
+    /// Ends the connection if `error` means that another engine will take over.
+    pub fn hangs_up_for(&self, error: &Error) -> bool {
+        let is_lost = match error.status {
+            CORERING_ERROR_POISONED if self.host.kind() != HostKind::SharedDirectory => {
+                error.poisoned.clone().map(engine::Error::Poisoned).inspect(|error| self.host.on_engine_failure(error));
+                true
+            }
+            CORERING_ERROR_CLOSED => !self.is_closing.get(),
+            _ => false,
+        };
+        if is_lost {
+            self.hang_up.set();
+        }
+        is_lost
+    }
+
+    fn finish(&self, id: u64, result: Encoded) {
+        match result {
+            Err(error) if self.hangs_up_for(&error) => {}
+            _ if id == NO_REPLY => {}
+            // The client does not read its replies.
+            _ if self.output.borrow().len() > FRAME_BYTES_MAX => self.hang_up.set(),
+            Ok(bytes) if bytes.len() > RESULT_BYTES_MAX => self.reply(id, Err(too_large(bytes.len()))),
+            result => self.reply(id, result),
+        }
+    }
+
+    pub fn reply(&self, id: u64, result: Encoded) {
+        let (wall_ms, result) = (self.client.clock().wall_ms(), result.as_deref().map_err(Error::clone));
+        ReplyFrame { id, wall_ms, result }.write(&mut self.output.borrow_mut());
+    }
+
+    async fn until(&self, condition: impl Fn() -> bool) {
+        poll_fn(|context| {
+            self.waker.borrow_mut().clone_from(context.waker());
+            if condition() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    /// Calls that finish at once wake nobody, so the connection's task polls this after them.
+    pub async fn await_output(&self) {
+        self.until(|| !self.output.borrow().is_empty()).await;
+    }
+
+    /// Ends all waits, and returns once no call can take effect any more.
+    pub async fn drain(&self) {
+        self.cancel_all();
+        drop(self.objects.take());
+        self.until(|| self.in_flight.get().0 == 0).await;
+    }
+
+    /// Whether every call that does not wait for others has been answered.
+    pub fn is_settled(&self) -> bool {
+        self.in_flight.get().0 <= self.waits.borrow().len() && self.output.borrow().is_empty()
+    }
+
+    pub fn has_waits(&self) -> bool {
+        !self.waits.borrow().is_empty()
+    }
+
+    /// Awaits `future`, unless the call is cancelled first.
+    pub async fn cancellable<T>(&self, header: Header, future: impl Future<Output = T>) -> Result<T> {
+        let cancelled = async {
+            if !self.is_closing.get() && !self.waits.borrow().contains_key(&header.id) {
+                let event = Rc::clone(self.waits.borrow_mut().entry(header.id).or_default());
+                event.wait().await;
+            }
+            Err(if self.is_closing.get() { Error::closed() } else { Error::disconnected("the call was cancelled") })
+        };
+        let result = or(async { Ok(future.await) }, cancelled).await;
+        // A call with the same id is a client's mistake, but must not wait for ever.
+        self.waits.borrow_mut().remove(&header.id).inspect(|event| event.set());
+        result
+    }
+
+    pub fn cancel(&self, call: u64) {
+        self.waits.borrow().get(&call).inspect(|event| event.set());
+    }
+
+    pub fn cancel_all(&self) {
+        self.is_closing.set(true);
+        self.waits.borrow().values().for_each(|event| event.set());
+    }
+
+    /// Runs work that blocks on a thread of its own.
+    pub async fn blocking<T: Send + 'static>(
+        &self,
+        header: Header,
+        work: impl FnOnce() -> engine::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let run = async {
+            while Arc::strong_count(&self.threads) > THREADS_MAX {
+                self.executor.sleep(Duration::from_millis(2)).await;
+            }
+            let ((completer, result), counted) = (engine::pending::pending(None), Arc::clone(&self.threads));
+            let thread = std::thread::Builder::new().name("corering-call".into()).spawn(move || {
+                completer.complete(work());
+                drop(counted);
+            });
+            thread.map_err(|_| engine::Error::Busy { queue: "no thread can be started", limit: 0 })?;
+            result.await
+        };
+        Ok(self.cancellable(header, run).await??)
+    }
+
+    pub fn insert<T: Any>(&self, id: u64, object: T) -> Result<Rc<T>> {
+        if self.objects.borrow().len() >= OBJECTS_MAX {
+            let message = format!("the connection has {OBJECTS_MAX} open objects; close some");
+            return Err(Error::new(CORERING_ERROR_TOO_MANY_HANDLES, message));
+        }
+        let object = Rc::new(object);
+        self.objects.borrow_mut().insert(id, object.clone());
+        Ok(object)
+    }
+
+    pub fn object<T: Any>(&self, id: u64) -> Result<Rc<T>> {
+        let found = self.objects.borrow().get(&id).cloned().and_then(|object| object.downcast().ok());
+        found.ok_or_else(|| {
+            Error::disconnected("the snapshot, iterator or load ended with its connection; begin a new one")
+        })
+    }
+
+    pub fn remove(&self, id: u64) {
+        self.objects.borrow_mut().remove(&id);
+    }
+}

@@ -1,0 +1,131 @@
+//! A directory that several processes share: who owns it, and the owner's socket.
+//!
+//! Guards: only users who may write to the directory can connect. The socket is replaced only under
+//! the directory's lock.
+//! Crash leaves: a socket file that nobody serves, which the next owner replaces.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::fs::{FlockOperation, flock};
+
+use crate::Result;
+use crate::engine::layout::SHARED_FILE;
+use crate::engine::runtime::net::{BoundSocket, Stream};
+use crate::engine::runtime::{LocalFuture, TaskClass};
+use crate::engine::{self, Client, Durability, Engine, Local, Messages, Options, ShardId};
+use crate::server::{self, Clients, Host, HostKind};
+use crate::signals::without_signals;
+
+const BACKLOG: u32 = 1024;
+
+pub(crate) struct Directory(File);
+
+/// Tells one socket file from its successors: the inode, and when it was created.
+pub(crate) type SocketIdentity = Option<(u64, i64, i64)>;
+
+impl Directory {
+    pub fn open(path: &Path) -> io::Result<Directory> {
+        File::open(path).map(Directory)
+    }
+
+    /// A path that is short enough for a socket however deep the directory is.
+    pub fn socket_path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}/{SHARED_FILE}", self.0.as_raw_fd()).into()
+    }
+
+    pub fn socket_identity(&self) -> SocketIdentity {
+        fs::symlink_metadata(self.socket_path()).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()))
+    }
+
+    /// Whether no process has the directory open for writing.
+    pub fn is_free(&self) -> bool {
+        flock(&self.0, FlockOperation::NonBlockingLockShared)
+            .and_then(|()| flock(&self.0, FlockOperation::Unlock))
+            .is_ok()
+    }
+
+    fn bind(&self) -> io::Result<BoundSocket> {
+        let (path, dir) = (self.socket_path(), self.0.metadata()?);
+        let bound = BoundSocket::unix_replacing(&path, 0o600, BACKLOG)?;
+        let chown = |user| std::os::unix::fs::lchown(&path, user, Some(dir.gid()));
+        let writers = dir.mode() & if chown(Some(dir.uid())).or_else(|_| chown(None)).is_ok() { 0o022 } else { 0o002 };
+        if writers != 0 {
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600 | writers))?;
+        }
+        Ok(bound)
+    }
+}
+
+/// The engine of the process that owns a shared directory.
+pub(crate) struct Owner {
+    engine: Engine,
+    pub client: Client,
+    dir: Directory,
+}
+
+impl Owner {
+    /// Opens the engine and serves it. Fails with `LOCKED` if another process was faster.
+    pub fn start(path: &Path, options: Options, messages: &Messages) -> Result<Owner> {
+        let engine = without_signals(|| Engine::open_with_messages(path, options, messages))?;
+        let failed = |error| engine::Error::io("listen on", path.join(SHARED_FILE), error);
+        let dir = Directory::open(path).map_err(failed)?;
+        let (bound, clients) = (dir.bind().map_err(failed)?, Arc::new(Clients::default()));
+        let sockets = (0..engine.shard_count()).map(|_| bound.try_clone()).collect::<io::Result<Vec<_>>>();
+        for (shard, socket) in (0..).zip(sockets.map_err(failed)?) {
+            let (served, clients) = (engine.clone(), Arc::clone(&clients));
+            engine.spawn_on(ShardId(shard), move |local| Box::pin(accept(local, socket, served, clients)))?;
+        }
+        Ok(Owner { client: engine.client(), engine, dir })
+    }
+
+    pub fn close(&self) -> Result<()> {
+        // If this fails, the next owner replaces the file.
+        let _ = fs::remove_file(self.dir.socket_path());
+        Ok(self.engine.close()?)
+    }
+}
+
+async fn accept(Local { executor, client, .. }: Local, socket: BoundSocket, engine: Engine, clients: Arc<Clients>) {
+    let Some(listener) = executor.net().map(|net| net.listener(socket)) else { return };
+    loop {
+        let Ok(stream) = listener.accept().await else {
+            // The process may be out of descriptors.
+            executor.sleep(Duration::from_millis(100)).await;
+            continue;
+        };
+        let peer = Rc::new(Peer { stream, durability: client.default_durability() });
+        let (engine, own, clients) = (engine.clone(), Rc::clone(&executor), Arc::clone(&clients));
+        let serve = async move { server::serve(peer.clone(), engine, own, &clients, &|| peer.stream.shutdown()).await };
+        executor.spawn(TaskClass::Foreground, Box::pin(serve));
+    }
+}
+
+struct Peer {
+    stream: Stream,
+    durability: Durability,
+}
+
+impl Host for Peer {
+    fn kind(&self) -> HostKind {
+        HostKind::SharedDirectory
+    }
+
+    fn receive(&self, buffer: Vec<u8>) -> LocalFuture<'_, (io::Result<usize>, Vec<u8>)> {
+        Box::pin(self.stream.recv(buffer))
+    }
+
+    fn send(&self, bytes: Vec<u8>) -> LocalFuture<'_, io::Result<Vec<u8>>> {
+        Box::pin(self.stream.send(bytes))
+    }
+
+    fn default_durability(&self) -> Durability {
+        self.durability
+    }
+}
