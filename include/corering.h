@@ -1716,11 +1716,11 @@ typedef struct corering_connect_options {
      */
     size_t struct_size;
     /**
-     * Default: the URL's, else the environment variable CORERING_USER, else "default".
+     * Default: the URL's, else the environment variable CORERING_CLIENT_USER, else "default".
      */
     const char *user;
     /**
-     * Default: the URL's, else the environment variable CORERING_PASSWORD.
+     * Default: the URL's, else the environment variable CORERING_CLIENT_PASSWORD.
      */
     const char *password;
     /**

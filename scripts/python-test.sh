@@ -34,13 +34,20 @@ export CARGO_TARGET_DIR
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/dist" "$binding"
 "$work/tools/bin/pip" --disable-pip-version-check --quiet wheel --wheel-dir "$work/test-dist" \
     'pytest>=8,<9' 'mypy>=1.11,<2' 'redis>=6.1,<7' 'celery>=5.5,<6' 'rq>=2.6,<4' 'huey>=2.5,<4' 'django>=4.2,<7' \
-    'django-cacheops>=7,<9' 'hiredis>=3.2,<4' 'rocksdict>=0.3.25,<0.4' 'lmdb>=1.5,<4'
+    'django-cacheops>=7,<9' 'hiredis>=3.2,<4' 'rocksdict>=0.3.25,<0.4' 'lmdb>=1.5,<4' 'flask>=3,<4' 'gunicorn>=23'
 
 "$python" -m venv "$work/clean"
 install="$work/clean/bin/pip --disable-pip-version-check --quiet install --no-index --no-compile"
 $install --find-links "$work/dist" corering
 "$work/clean/bin/python" -c 'import corering; print("corering", corering.__version__, "is installed from its wheel alone")'
-$install --find-links "$work/test-dist" --find-links "$work/dist" pytest mypy redis celery rq huey django django-cacheops rocksdict lmdb
+$install --find-links "$work/test-dist" --find-links "$work/dist" pytest mypy redis celery rq huey django django-cacheops rocksdict lmdb flask gunicorn
+
+# The caller may have built the daemon already.
+if [ -z "${CORERING_TEST_SERVER:-}" ]; then
+    cargo build --manifest-path "$root/Cargo.toml" -p corering
+    CORERING_TEST_SERVER=$CARGO_TARGET_DIR/debug/corering
+    export CORERING_TEST_SERVER
+fi
 
 # Run outside the source tree, where `import corering` would find the package without its native library.
 rm -rf "$work/run"
@@ -52,12 +59,7 @@ cd "$work/run/bindings/python"
 "$work/clean/bin/python" -m pytest -q "$@"
 "$work/clean/bin/python" -m mypy --strict -p corering -p tests -m examples.copy_database
 
-# Test unmodified Redis clients and task queues against the daemon. The caller may have built it already.
-if [ -z "${CORERING_TEST_SERVER:-}" ]; then
-    cargo build --manifest-path "$root/Cargo.toml" -p corering
-    CORERING_TEST_SERVER=$CARGO_TARGET_DIR/debug/corering
-    export CORERING_TEST_SERVER
-fi
+# Test unmodified Redis clients and task queues against the daemon.
 cd "$root/daemon/tests/redis_py"
 PYTHONDONTWRITEBYTECODE=1 "$work/clean/bin/python" -m pytest -q -p no:cacheprovider -W error --ignore test_own_cache.py
 # Installed last, because redis-py parses all replies with hiredis once it is present.

@@ -44,9 +44,9 @@ use corering_read_level::*;
 pub struct corering_connect_options {
     /// `sizeof(corering_connect_options)`.
     pub struct_size: usize,
-    /// Default: the URL's, else the environment variable CORERING_USER, else "default".
+    /// Default: the URL's, else the environment variable CORERING_CLIENT_USER, else "default".
     pub user: *const c_char,
-    /// Default: the URL's, else the environment variable CORERING_PASSWORD.
+    /// Default: the URL's, else the environment variable CORERING_CLIENT_PASSWORD.
     pub password: *const c_char,
     /// How long a call may take with all its retries, beyond a wait that it asks for. Default: 30 s.
     pub timeout_ms: u64,

@@ -140,6 +140,12 @@ pub unsafe extern "C" fn corering_open(
         if path.as_os_str().is_empty() {
             return Err(Failure::argument("the path is empty"));
         }
+        if ["corering://", "corerings://", "unix://"]
+            .iter()
+            .any(|scheme| path.as_os_str().as_bytes().starts_with(scheme.as_bytes()))
+        {
+            return Err(Failure::argument("the path is a URL; use connect instead of open"));
+        }
         let options = c.options(options, corering_options::new())?;
         let opened = match options.flags & CORERING_OPEN_SHARED as u32 {
             0 => Db::open(path, options.to_engine(c)?)?,

@@ -520,6 +520,10 @@ static void test_stats(corering_db *db)
     longer.known.struct_size = sizeof longer;
     CHECK_OK(corering_get_stats(db, CORERING_ALL_SHARDS, &longer.known));
     CHECK(longer.later[0] == 0 && longer.later[3] == 0);
+    if (!has_directory()) {
+        CHECK_STATUS(CORERING_ERROR_UNSUPPORTED, corering_checkpoint(db));
+        return;
+    }
     CHECK_OK(corering_open_report(db, report, sizeof report, &len));
     CHECK(len > 0 && strlen(report) == len);
     CHECK_OK(corering_checkpoint(db));
@@ -868,6 +872,8 @@ static void test_cancelled_waits(corering_db *db)
     /* Another thread cancels while the holder releases the lock. */
     for (round = 0; round < 300; round++) {
         pthread_t thread;
+        CHECK_OK(corering_session_keep_alive(db, &holder));
+        CHECK_OK(corering_session_keep_alive(db, &session));
         wait.durability = round % 2 ? CORERING_DURABILITY_NONE : CORERING_DURABILITY_DEFAULT;
         CHECK_OK(corering_lock_acquire(db, &holder, TEXT("cancelled"), &wait, NULL));
         CHECK_OK(corering_queue_acquire(queue, &session, TEXT("cancelled"), &wait, 3));
@@ -1569,7 +1575,9 @@ int main(int argc, char **argv)
     test_cancelled_waits(db);
     test_lost_locks(db);
     test_session_after_restart(dir);
-    test_locks_after_the_machine_was_stopped(dir);
+    if (has_directory()) {
+        test_locks_after_the_machine_was_stopped(dir);
+    }
     test_transactions(db);
     test_scan_of_a_transaction(db);
     test_savepoints(db);
@@ -1580,7 +1588,9 @@ int main(int argc, char **argv)
     test_transact(dir);
     test_fate(dir);
     test_stats(db);
-    test_open(dir);
+    if (backend_is("directory")) {
+        test_open(dir);
+    }
     CHECK_OK(corering_close(db));
     printf("basic: %lu checks\n", checks_done);
     return 0;

@@ -4,6 +4,8 @@
 
 #include <corering.h>
 
+#include "backend.h"
+
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>

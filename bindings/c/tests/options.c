@@ -191,8 +191,8 @@ static void short_fills(corering_db *db)
         scan.limit = 9;
         CHECK_OK(n < 4 ? corering_scan(db, &scan, &iterator) : corering_tx_scan(tx, &scan, &iterator));
         CHECK(count_entries(iterator, scan.flags == CORERING_SCAN_KEYS_ONLY ? 0 : sizeof value, &first) == 9);
-        /* A transaction's scan of keys retains no values, so they do not end its fill. */
-        CHECK(first == (scan.flags == 0 || (n >= 4 && scan.flags == CORERING_SCAN_KEYS_ONLY) ? 9u : 4u));
+        /* A transaction's or a remote scan of keys retains no values, so they do not end its fill. */
+        CHECK(first == (scan.flags == 0 || ((n >= 4 || !backend_is("directory")) && scan.flags == CORERING_SCAN_KEYS_ONLY) ? 9u : 4u));
     }
     CHECK_OK(corering_tx_free(tx));
 }
@@ -233,8 +233,12 @@ int main(int argc, char **argv)
     a_commit_honours_the_durability_of_its_writes(db);
     short_fills(db);
     CHECK_OK(corering_close(db));
-    transient_sessions(dir);
-    error_numbers();
+    if (backend_is("directory")) {
+        transient_sessions(dir);
+    }
+    if (has_directory()) {
+        error_numbers();
+    }
     printf("options.c: %lu checks\n", checks_done);
     return 0;
 }

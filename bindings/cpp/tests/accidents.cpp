@@ -1,5 +1,7 @@
 // Accidental uses of corering.hpp either work, are rejected, or do not compile. Usage: accidents DIR
 #include <corering.hpp>
+
+#include "../../c/tests/backend.h"
 #include <corering/recipes.hpp>
 
 #include <cstdio>
@@ -248,7 +250,9 @@ int main(int argc, char **argv) {
     a_string_that_once_was_large(db);
     stop_ends_a_loop_over_a_watch(db);
     a_snapshot_that_was_moved(db);
-    a_transient_session_that_is_detached(dir + "/transient", small);
+    if (backend_is("directory")) {
+        a_transient_session_that_is_detached(dir + "/transient", small);
+    }
     CHECK(refused([&] { corering::db::open(dir + std::string("/cut\0here", 9)); }) == CORERING_ERROR_INVALID_ARGUMENT);
     std::puts("accidents.cpp: all well");
 }

@@ -1,5 +1,7 @@
 // Tests every function of corering.hpp, in its throwing and `try_` forms. Usage: basic DIR
 #include <corering.hpp>
+
+#include "../../c/tests/backend.h"
 #include <corering/recipes.hpp>
 
 #include <cstdio>
@@ -102,6 +104,12 @@ void failures(corering::db &db, const std::string &dir) {
     auto tried = db.try_put(long_key, "v");
     CHECK(!tried && tried.error().code == CORERING_ERROR_KEY_TOO_LARGE);
     CHECK(db.try_put("k2", "v").ok());
+    CHECK(corering::db::try_connect("unix://" + dir + "/none").error().code == CORERING_ERROR_DISCONNECTED);
+    if (!backend_is("directory")) {
+        const corering::deadline passed(std::chrono::seconds(0)), inner(std::chrono::hours(1));
+        CHECK(db.try_put("k2", "late").error().code == CORERING_ERROR_DISCONNECTED);
+        return;
+    }
     auto locked = corering::db::try_open(dir + "/cpp", small());
     CHECK(!locked && locked.error().code == CORERING_ERROR_LOCKED);
     corering::open_options existing = small();
@@ -777,14 +785,16 @@ int main(int argc, char **argv) {
     watches(db);
     members(db);
     db.sync();
-    db.checkpoint();
-    db.compact();
-    db.backup(dir + "/image");
-    const std::string cut_short = dir + std::string("/restored\0x", 11);
-    CHECK(!db.try_backup(cut_short) && !corering::db::try_restore(dir + "/image", cut_short));
-    CHECK(!corering::db::try_restore(dir + "/image", dir + "/restored", {}, std::chrono::system_clock::time_point{}));
-    corering::db::restore(dir + "/image", dir + "/restored");
-    CHECK(corering::db::open(dir + "/restored").stats().tables > 0);
+    if (has_directory()) {
+        db.checkpoint();
+        db.compact();
+        db.backup(dir + "/image");
+        const std::string cut_short = dir + std::string("/restored\0x", 11);
+        CHECK(!db.try_backup(cut_short) && !corering::db::try_restore(dir + "/image", cut_short));
+        CHECK(!corering::db::try_restore(dir + "/image", dir + "/restored", {}, std::chrono::system_clock::time_point{}));
+        corering::db::restore(dir + "/image", dir + "/restored");
+        CHECK(corering::db::open(dir + "/restored").stats().tables > 0);
+    }
     const auto stats = db.stats();
     CHECK(stats.struct_size == sizeof(corering_stats));
     CHECK(stats.lock_grants > 0 && stats.lock_cancelled > 0 && stats.lock_fenced > 0 && stats.lock_waiters == 0);

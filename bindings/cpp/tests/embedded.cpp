@@ -1,5 +1,7 @@
 // Tests cursors, range deletes, keyspaces, blind updates, bulk loads and maintenance. Usage: embedded DIR
 #include <corering.hpp>
+
+#include "../../c/tests/backend.h"
 #include <corering/recipes.hpp>
 
 #include <poll.h>
@@ -300,6 +302,10 @@ void bulk_loads(corering::db db) {
 }
 
 void log_messages(corering::db db) {
+    if (!has_directory()) {
+        CHECK(db.message_count() == 0);
+        return;
+    }
     pollfd ready{db.message_fd(), POLLIN, 0};
     CHECK(db.message_count() > 0 && poll(&ready, 1, 0) == 1);
     const auto message = db.next_message();
@@ -319,7 +325,7 @@ void pinned_values_and_forks(const std::string &path) {
     CHECK(pinned->view() == "old");
 
     corering::open_options options;
-    options.read_only = true;
+    options.read_only = backend_is("directory");
     db = corering::db::open(path, options);
     const pid_t child = fork();
     if (child == 0) {
@@ -394,5 +400,7 @@ int main(int argc, char **argv) {
         test(open_db(dir + "/db" + std::to_string(nth++)));
     }
     pinned_values_and_forks(dir + "/pinned");
-    maintenance(dir + "/maintenance");
+    if (has_directory()) {
+        maintenance(dir + "/maintenance");
+    }
 }

@@ -9,10 +9,20 @@ from pathlib import Path
 from typing import Union
 
 import pytest
+import redis
 
 from .backends import BACKEND, Cluster, Server, cluster
 
 BUILT = Path(os.environ["CORERING_TEST_PROGRAMS"])
+
+
+def seed_collections(url: str) -> None:
+    """Writes what ffi/tests/all/cursors.rs does."""
+    with redis.Redis.from_url(url.replace("corering", "redis").split(",")[0], db=1) as client:
+        client.mset(dict.fromkeys("bdf", "x"))
+        client.setrange("d", 1 << 20, "x")
+        for key in "aceg":
+            client.rpush(key, "entry")
 
 
 @pytest.mark.parametrize("name", sorted(program.name for program in BUILT.glob("*.test")))
@@ -32,6 +42,12 @@ def test_suite(name: str, tmp_path: Path) -> None:
                     served[path] = stack.enter_context(contextlib.closing(Server(home)))
                 elif BACKEND == "cluster" and path not in served:
                     served[path] = stack.enter_context(cluster(home))
+                if name == "cursors.c.test" and served:
+                    seed_collections(served[path].url)
+                elif name == "cursors.c.test":
+                    writer = Server(Path(line.removeprefix("open ").strip()))
+                    seed_collections(writer.url)
+                    writer.kill()
                 print(served[path].url if served else BACKEND, file=program.stdin, flush=True)
             elif line == "connected\n":
                 if isinstance(nodes := served[path], Cluster):

@@ -34,6 +34,7 @@ def test_redis_clients_see_the_same_keys_and_not_the_directory(server: Server, t
         calls: list[Callable[[], object]] = [db.compact, db.checkpoint, db.report, lambda: db.backup(tmp_path / "b")]
         for call in calls:
             pytest.raises(corering.UnsupportedError, call)
+        pytest.raises(ValueError, corering.open, server.url).match("connect")
         pytest.raises(ValueError, db.put, b"k", b"", keyspace=0xFE00)
 
 
@@ -45,7 +46,7 @@ def test_a_login_comes_from_the_options_the_url_or_the_environment(server: Serve
     with corering.connect(f"corering://ann:p%40ss@{server.address}") as db:
         assert db.path == server.url
     corering.connect(f"corering://ann:wrong@{server.address}", password="p@ss").close()
-    monkeypatch.setenv("CORERING_PASSWORD", "other")
+    monkeypatch.setenv("CORERING_CLIENT_PASSWORD", "other")
     corering.connect(server.url).close()
 
 
@@ -127,6 +128,9 @@ def test_an_error_says_whether_the_write_may_have_happened(server: Server) -> No
         server.process.send_signal(signal.SIGCONT)
         assert db.incr(b"n") == 2
         server.kill()
+        # The kernel may close the socket a moment after the process has gone.
+        with corering.deadline(1):
+            pytest.raises(corering.DisconnectedError, db.get, b"n")
         with corering.deadline(0.1):
             assert not pytest.raises(corering.DisconnectedError, db.incr, b"n").value.may_have_committed
         pytest.raises(corering.DisconnectedError, corering.connect, server.url)
@@ -159,8 +163,8 @@ def test_every_kind_of_call_takes_effect_once_through_failovers(tmp_path: Path) 
 
         def queued() -> None:
             jobs.send(b"job")
-            message = jobs.receive(timeout=30)
-            assert message is not None and message.attempt == 1
+            [message] = jobs.receive(timeout=30)
+            assert message.attempt == 1
             jobs.ack(message)
 
         def transacted() -> None:

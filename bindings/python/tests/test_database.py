@@ -174,6 +174,7 @@ def test_execute(db: corering.Database) -> None:
     assert db[b"{e}a"] == b"10"
 
 
+@pytest.mark.backends("directory", "shared")
 def test_checkpoint_compaction_and_stats(db: corering.Database, tmp_path: Path) -> None:
     db[b"k"] = b"v"
     db.checkpoint()

@@ -78,6 +78,7 @@ def test_threads_and_tasks_load_once_and_count_exactly(caches: Any) -> None:
     assert next(loads) == 1
 
 
+@pytest.mark.backends("directory", "shared")
 def test_a_second_process_is_told_what_to_do(db: corering.Database) -> None:
     code = "import sys, corering; assert 'django' not in sys.modules; import corering.django as d; d.CoreringCache(sys.argv[1], {}).get(1)"
     done = subprocess.run([sys.executable, "-c", code, db.path], capture_output=True, text=True, timeout=120, check=False)

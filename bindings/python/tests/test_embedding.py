@@ -30,6 +30,7 @@ def eventually(holds: Callable[[], object]) -> None:
         time.sleep(0.005)
 
 
+@pytest.mark.backends("directory", "shared")
 def test_a_snapshot_keeps_what_expires_while_it_is_open(db: corering.Database) -> None:
     ttl = 0.2
     while True:

@@ -45,6 +45,7 @@ def test_the_message_includes_details(db: corering.Database) -> None:
         db.put(b"k", bytes(corering.VALUE_LEN_MAX + 1))
 
 
+@pytest.mark.backends("directory", "shared")
 def test_a_directory_is_open_once(db: corering.Database) -> None:
     with pytest.raises(corering.LockedError, match="already in this process"):
         corering.open(db.path, **SMALL)

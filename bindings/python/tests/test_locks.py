@@ -269,6 +269,7 @@ def test_a_lost_shared_lock_cannot_be_upgraded(db: corering.Database) -> None:
             assert part.mode == "exclusive" and part.left is not None and part.left <= 60
 
 
+@pytest.mark.backends("directory")
 def test_a_lock_is_changed_and_released_as_durably_as_it_was_acquired(db: corering.Database) -> None:
     with db.session() as session:
         with session.lock("l", durability="none"):

@@ -134,6 +134,7 @@ def test_a_cancelled_receive_keeps_no_message(db: corering.Database) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.backends("directory")
 def test_a_read_only_database_can_be_inspected(db: corering.Database) -> None:
     db.queue("jobs").send(b"a")
     db.saga("s").step("a").start(id="7")

@@ -71,8 +71,8 @@ impl Connection {
             return Err(Error::invalid("certificates are given, but the URL does not begin with corerings://"));
         }
         let variable = |name| std::env::var_os(name).map(OsStringExt::into_vec).filter(|value| !value.is_empty());
-        options.user = options.user.or(user).or_else(|| variable("CORERING_USER"));
-        options.password = options.password.or(password).or_else(|| variable("CORERING_PASSWORD"));
+        options.user = options.user.or(user).or_else(|| variable("CORERING_CLIENT_USER"));
+        options.password = options.password.or(password).or_else(|| variable("CORERING_CLIENT_PASSWORD"));
         options.timeout = options.timeout.min(TIMEOUT_MAX);
         let tls = uses_tls.then(|| crate::tls::config(&options)).transpose().map_err(Error::invalid)?;
         Connection::open(Target::Servers { addresses, tls, accepts_follower: false }, options)

@@ -12,9 +12,9 @@ const DEFAULT_PORT: u16 = 6380;
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct ConnectOptions {
-    /// Replaces the URL's. Without either, `CORERING_USER` is used.
+    /// Replaces the URL's. Without either, `CORERING_CLIENT_USER` is used.
     pub user: Option<Vec<u8>>,
-    /// Replaces the URL's. Without either, `CORERING_PASSWORD` is used.
+    /// Replaces the URL's. Without either, `CORERING_CLIENT_PASSWORD` is used.
     pub password: Option<Vec<u8>>,
     /// How long a call may take, with all its retries, in addition to a wait that it asks for.
     pub timeout: Duration,

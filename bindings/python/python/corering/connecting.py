@@ -54,7 +54,7 @@ def connect(
     The result works like that of `corering.open`, also in a forked child. It finds the leader,
     reconnects, and repeats a write so that it takes effect once.
 
-    - `user`, `password`: by default those of the URL, else `CORERING_USER` and `CORERING_PASSWORD`.
+    - `user`, `password`: by default those of the URL, else `CORERING_CLIENT_USER` and `CORERING_CLIENT_PASSWORD`.
     - `timeout`: how long a call may take with all its retries, beyond a wait that it asks for. Then
       it raises `DisconnectedError`, or `OutcomeUnknownError` for a write that was sent.
     - `durability`: the default for writes; by default the server's.

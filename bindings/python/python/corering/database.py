@@ -93,6 +93,8 @@ _remote_databases: weakref.WeakValueDictionary[int, Database] = weakref.WeakValu
 def _after_fork() -> None:
     """A child must not share its parent's sessions, or its locks would exclude nobody."""
     for db in list(_remote_databases.values()):
+        # A thread of the parent may have held this lock, which the sessions' finalizers take.
+        db._home.keep_alive_thread.changed = threading.Condition()
         db._home.reset()
         db._session_pool.reset()
 
