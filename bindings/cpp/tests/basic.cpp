@@ -226,7 +226,8 @@ void many_at_once(corering::db &db) {
     ops[2].kind = CORERING_OP_GET;
     const auto done = db.execute(ops);
     CHECK(done.size() == 3 && done[0].version() > 0 && done[1].integer() == 42 && done[2].value() == "42");
-    CHECK(done[2].version() == done[0].version());
+    /* Each remote operation is a commit of its own. */
+    CHECK(backend_is("directory") ? done[2].version() == done[0].version() : done[2].version() > done[0].version());
 }
 
 void moving(const std::string &dir) {

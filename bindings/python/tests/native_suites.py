@@ -19,7 +19,6 @@ BUILT = Path(os.environ["CORERING_TEST_PROGRAMS"])
 def seed_collections(url: str) -> None:
     """Writes what ffi/tests/all/cursors.rs does."""
     with redis.Redis.from_url(url.replace("corering", "redis").split(",")[0], db=1) as client:
-        client.mset(dict.fromkeys("bdf", "x"))
         client.setrange("d", 1 << 20, "x")
         for key in "aceg":
             client.rpush(key, "entry")

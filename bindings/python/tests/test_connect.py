@@ -167,10 +167,14 @@ def test_every_kind_of_call_takes_effect_once_through_failovers(tmp_path: Path) 
             assert message.attempt == 1
             jobs.ack(message)
 
+        def watched() -> None:
+            number, event = db.incr(b"n"), watch.next(30)
+            assert event is not None and event.changes[0].value == b"%d" % number
+
         def transacted() -> None:
             db.transact(lambda tx: tx.put(b"tx", b"%d" % (int(tx.get(b"tx") or 0) + 1)))
 
-        steps: list[Callable[[], object]] = [lambda: db.incr(b"n"), fenced, fenced, transacted, transacted, queued]
+        steps: list[Callable[[], object]] = [watched, fenced, fenced, transacted, transacted, queued]
         counts = [0] * len(steps)
 
         def repeat(index: int) -> None:
@@ -201,8 +205,6 @@ def test_every_kind_of_call_takes_effect_once_through_failovers(tmp_path: Path) 
         assert [int(db[key]) for key in (b"n", b"locked", b"tx")] == [counts[0], sum(counts[1:3]), sum(counts[3:5])]
         stats = jobs.stats()
         assert stats is not None and (stats.sent, stats.acknowledged) == (counts[5], counts[5])
-        for number, event in zip(range(1, counts[0] + 1), watch):
-            assert event.changes[0].value == b"%d" % number
 
 
 def test_a_follower_serves_reads_below_the_strong_level(tmp_path: Path) -> None:
