@@ -1317,6 +1317,12 @@ static void test_asynchronous_transactions(corering_db *db)
     CHECK_OK(corering_queue_free(queue));
     CHECK_OK(corering_queue_new(db, 1, &queue));
     CHECK_OK(corering_queue_get_for_update(queue, younger, TEXT("turn"), NULL, 5));
+    if (!backend_is("directory")) {
+        /* A wait takes its slot when its reply arrives. */
+        struct pollfd arrived = {.events = POLLIN};
+        CHECK_OK(corering_queue_fd(queue, &arrived.fd));
+        CHECK(poll(&arrived, 1, 30000) == 1);
+    }
     CHECK_STATUS(CORERING_ERROR_BUSY, corering_queue_commit(queue, younger, 6));
     result = reap_one(queue);
     CHECK_OK(corering_value_free(&result.value));

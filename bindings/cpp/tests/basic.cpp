@@ -323,7 +323,8 @@ void locks_keep_their_options(corering::db &db) {
             lock.unlock();
         }
     }
-    CHECK(db.stats().flushes - before < 25);
+    /* A remote grant is always durable. */
+    CHECK((db.stats().flushes - before < 25) == (backend_is("directory") != 0));
 }
 
 /// The session's thread renews locks with a ttl until release, and reports failure. It does not renew leases.
