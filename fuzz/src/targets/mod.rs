@@ -15,6 +15,7 @@ mod entry;
 mod entry_log;
 mod ephemeral;
 mod footer;
+mod forwarding;
 mod frame;
 mod glob;
 mod health;
@@ -34,6 +35,7 @@ mod proposal;
 mod range_tombstone;
 mod rdb;
 mod read_index;
+mod receipts;
 mod record;
 mod reply;
 mod request;
@@ -70,6 +72,7 @@ pub const TARGETS: &[Target] = targets![
     entry_log,
     ephemeral,
     footer,
+    forwarding,
     frame,
     glob,
     health,
@@ -89,6 +92,7 @@ pub const TARGETS: &[Target] = targets![
     range_tombstone,
     rdb,
     read_index,
+    receipts,
     record,
     reply,
     request,

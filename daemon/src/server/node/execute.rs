@@ -8,11 +8,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corering_engine::receipts::{Outcome, RequestId, StoredResult};
-use corering_engine::{Expiry, Keys, ShardId};
+use corering_engine::{Expiry, Keys, ShardId, TOGETHER};
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_exec::receipts::{ReceiptOrder, storable};
 use corering_exec::work::WorkKind;
 use corering_resp::Request;
+use corering_types::stream::streams::pin_last_ids;
 
 use crate::command::lock::locks;
 use crate::command::route::{Route, writes_in_steps};
@@ -47,6 +48,12 @@ pub async fn execute(session: &mut Session, batch: &Batch) -> Option<Attempt> {
     attempt.may_have_lost_writes = batch.may_have_lost_writes;
     attempt.skips_messages = batch.may_have_published && !batch.is_alone;
     let reply_mode = session.swap_reply_mode(if batch.is_muted { ReplyMode::Off } else { ReplyMode::On });
+    if batch.is_alone
+        && let Some(request) = batch.commands.iter().find(|request| request.arg(0).eq_ignore_ascii_case(b"xread"))
+        && let Some(pinned) = pin_last_ids(session.ctx(), request)
+    {
+        session.attempt.effects.continuation.insert(Box::default()).push(pinned.request());
+    }
     if batch.is_internal {
         session.executor.capture();
     }
@@ -94,6 +101,9 @@ async fn run_commands(session: &mut Session, batch: &Batch) {
         if session.is_attempt_over() || session.is_closing() || session.info().is_killed() {
             return;
         }
+        if position >= batch.writes_end && usize::from(position - batch.writes_end) % TOGETHER == 0 {
+            prefetch_reads(session, batch, position);
+        }
         let request = batch.commands.get(position.into());
         session.executor.ctx.receipt = (position < batch.writes_end).then(|| ReceiptOrder {
             request: RequestId { batch: batch.id, position },
@@ -131,6 +141,17 @@ async fn run_commands(session: &mut Session, batch: &Batch) {
         if usize::from(position + 1) % REQUESTS_PER_YIELD == 0 {
             session.yield_now().await;
         }
+    }
+}
+
+fn prefetch_reads(session: &Session, batch: &Batch, from: u16) {
+    let (mut keys, mut count) = ([&[][..]; TOGETHER], 0);
+    for position in (from..batch.len()).take(TOGETHER) {
+        keys[count] = batch.commands.get(position.into()).get(1).unwrap_or_default();
+        count += 1;
+    }
+    if count > 1 {
+        session.client().expect(session.keyspace(), &keys[..count]);
     }
 }
 

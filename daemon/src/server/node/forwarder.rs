@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use corering_engine::Durability;
+use corering_engine::raft::Term;
 use corering_exec::errors::CommandError;
 use corering_lua::Sha;
 use corering_resp::Request;
@@ -19,10 +20,11 @@ use super::uplink::Uplink;
 use crate::command::admin::cluster::write_status;
 use crate::command::route::Route;
 use crate::command::{script, table};
-use crate::connection::forwarding::batch::Batch;
+use crate::connection::forwarding::batch::{Batch, Effects};
 use crate::connection::forwarding::execution::{Channel, WINDOW_BYTES};
 use crate::connection::forwarding::frames::{Frame, Kind, Open, Output};
 use crate::connection::forwarding::state::LeaderState;
+use crate::connection::forwarding::unsynced::UnsyncedWrites;
 use crate::connection::forwarding::wire::Wire as _;
 use crate::connection::registry::ClientFlags;
 use crate::connection::{ReplyMode, Session};
@@ -56,17 +58,16 @@ pub struct Forwarder {
     pub may_have_new_context: bool,
     /// Invalidations that other clients redirect to this one may have been lost.
     missed_invalidations: bool,
-    /// The current leader has acknowledged writes below `sync`.
-    has_unsynced_writes: bool,
-    /// An earlier leader has, and no WAIT has reported that yet.
-    may_have_lost_writes: bool,
+    pub unsynced: UnsyncedWrites,
+    /// The term of the leader that got the last attempt.
+    term: Term,
     internal_reply: Vec<u8>,
     /// Since when the requests that were received together have been waiting for a leader.
     pub waiting_since: Option<Instant>,
 }
 
 impl Forwarder {
-    pub fn new(thread: Rc<NodeThread>) -> Forwarder {
+    pub fn new(thread: Rc<NodeThread>, unsynced: UnsyncedWrites) -> Forwarder {
         Forwarder {
             thread,
             batch: Batch::default(),
@@ -74,8 +75,8 @@ impl Forwarder {
             state: LeaderState::default(),
             may_have_new_context: false,
             missed_invalidations: false,
-            has_unsynced_writes: false,
-            may_have_lost_writes: false,
+            unsynced,
+            term: Term::default(),
             internal_reply: Vec::new(),
             waiting_since: None,
         }
@@ -83,11 +84,7 @@ impl Forwarder {
 
     /// Whether the connection has no state but its context.
     pub fn is_stateless(&self, session: &Session) -> bool {
-        !self.has_unsynced_writes
-            && !self.may_have_lost_writes
-            && self.state.is_empty()
-            && session.leader_state().is_empty()
-            && !self.expects_messages(session)
+        self.state.is_empty() && session.leader_state().is_empty() && !self.expects_messages(session)
     }
 
     /// Whether the leader tracks the keys that the connection reads.
@@ -107,8 +104,6 @@ impl Forwarder {
     /// Ends the session at the leader, after RESET.
     pub fn reset(&mut self, session: &Session) {
         (self.remote, self.state) = (None, LeaderState::default());
-        // Without a session, the connection would not notice a failover.
-        self.may_have_lost_writes |= session.shared().is_follower() && self.has_unsynced_writes;
         session.show_leader_state(&self.state);
     }
 
@@ -146,7 +141,7 @@ impl Forwarder {
     }
 
     fn on_leader_lost(&mut self, session: &Session) {
-        self.may_have_lost_writes |= std::mem::take(&mut self.has_unsynced_writes);
+        self.unsynced.on_leader_lost();
         self.missed_invalidations = session.info().has(ClientFlags::REDIRECT_TARGET);
         if self.missed_invalidations || self.state.receives_invalidations() {
             session.invalidate_cache();
@@ -188,7 +183,29 @@ impl Forwarder {
                     remote.channel.send(Kind::Context, &context);
                 }
             }
-        } else if let Some(uplink) = self.thread.uplink() {
+        } else {
+            self.open_remote(session, version);
+        }
+    }
+
+    /// Lets the next leader end the lock sessions that are bound to a connection that has closed
+    /// during a failover.
+    pub async fn hand_over_bound_sessions(&mut self, session: &mut Session) {
+        let deadline = Instant::now() + self.thread.leader_wait();
+        while Instant::now() < deadline && !self.thread.follower.shared.services.is_stopping() {
+            self.catch_up(session).await;
+            if !self.state.has_bound_sessions() || session.info().has(ClientFlags::LINKED) {
+                return;
+            }
+            if self.remote.is_none() {
+                self.open_remote(session, self.thread.node.catalog.version());
+            }
+            session.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn open_remote(&mut self, session: &Session, version: u64) {
+        if let Some(uplink) = self.thread.uplink() {
             let client = &session.connection().info;
             let open = Open {
                 client: client.id,
@@ -251,12 +268,23 @@ impl Forwarder {
             self.state = *state;
             self.invalidate_if_missed(session);
         }
-        self.note_progress(session, output.answered, output.blocked_at_ms);
+        self.note_progress(session, output.answered, output.blocked_at_ms, output.effects);
     }
 
-    fn note_progress(&mut self, session: &Session, answered: u16, blocked_at_ms: Option<u64>) {
-        self.has_unsynced_writes |=
-            answered > 0 && self.batch.writes_end > 0 && session.settings().durability != Durability::Sync;
+    fn note_progress(&mut self, session: &Session, answered: u16, blocked_at_ms: Option<u64>, effects: Effects) {
+        if answered > 0
+            && self.batch.writes_end > 0
+            && session.settings().durability != Durability::Sync
+            && !self.is_wait()
+        {
+            self.unsynced.record(self.term);
+        }
+        if effects.has_synced && self.is_wait() {
+            self.unsynced.on_synced();
+        }
+        if let Some(continuation) = effects.continuation.filter(|_| blocked_at_ms.is_some()) {
+            self.batch.commands = *continuation;
+        }
         self.batch.answered = self.batch.answered.saturating_add(answered);
         self.batch.since_ms = blocked_at_ms.unwrap_or(self.batch.since_ms);
         if answered > 0 || blocked_at_ms.is_some() {
@@ -273,14 +301,17 @@ impl Forwarder {
         (self.batch.id, self.batch.since_ms) = (self.thread.take_lane(), session.wall_ms());
         while !session.is_closing() && !session.info().is_killed() {
             self.catch_up(session).await;
-            self.batch.may_have_lost_writes = self.may_have_lost_writes;
+            self.term = self.thread.term.get();
+            self.batch.may_have_lost_writes = self.unsynced.may_be_lost(self.term);
             if session.shared().is_follower() {
                 self.run_remotely(session).await;
             } else {
                 self.run_here(session).await;
             }
             if self.batch.is_answered() {
-                self.may_have_lost_writes &= !(self.batch.may_have_lost_writes && self.is_one_of(&["wait", "waitaof"]));
+                if self.batch.may_have_lost_writes && self.is_wait() {
+                    self.unsynced.on_reported(self.term);
+                }
                 self.thread.return_lane(self.batch.id);
                 break;
             }
@@ -290,7 +321,7 @@ impl Forwarder {
             }
             self.batch.waited_ms = started.elapsed().as_millis() as u64;
         }
-        self.batch = Batch::default();
+        self.batch.clear();
     }
 
     /// Returns the leader's reply to a command that changes nothing, or no bytes if there is no link.
@@ -300,7 +331,7 @@ impl Forwarder {
         self.batch.is_internal = true;
         self.take_output(session).await;
         self.run_remotely(session).await;
-        self.batch = Batch::default();
+        self.batch.clear();
         std::mem::take(&mut self.internal_reply)
     }
 
@@ -312,6 +343,7 @@ impl Forwarder {
             session,
             attempt.delivered - self.batch.answered,
             attempt.has_blocked.then_some(attempt.since_ms),
+            attempt.effects,
         );
         if !self.batch.is_answered() && !session.is_closing() && !session.info().is_killed() {
             context.into_iter().for_each(|context| session.set_context(context));
@@ -366,6 +398,10 @@ impl Forwarder {
         }
     }
 
+    fn is_wait(&self) -> bool {
+        self.batch.is_alone && self.is_one_of(&["wait", "waitaof"])
+    }
+
     fn is_one_of(&self, names: &[&str]) -> bool {
         table::find_for_request(self.batch.commands.get(0)).is_some_and(|entry| names.contains(&&*entry.full_name))
     }
@@ -377,8 +413,10 @@ impl Forwarder {
         }
         session.send_messages().await;
         let limit = if self.is_one_of(&["cluster|status"]) { STATUS_WAIT_MAX } else { self.thread.leader_wait() };
+        let is_stopping = self.thread.follower.shared.services.is_stopping();
+        let limit = if is_stopping { limit.min(self.thread.node.failover) } else { limit };
         let left = limit.saturating_sub(self.waiting_since.get_or_insert_with(Instant::now).elapsed());
-        if left == Duration::ZERO || self.thread.follower.shared.services.is_stopping() {
+        if left == Duration::ZERO {
             return false;
         }
         if self.thread.leader().is_some() || self.thread.uplink().is_some() {

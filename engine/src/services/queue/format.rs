@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  table             id                  record
-//!  'm' MESSAGES      message id          StoredMessage
+//!  'm' MESSAGES      first message id    1 to 32 times: Unix milliseconds of the send, Content
 //!  'd' DEDUPLICATION deduplication id    message id; expires
 //!  't' TAILS         ordering key        id of its last message
 //!  'n' SUCCESSORS    message id          id of the next message of its ordering key
@@ -18,6 +18,7 @@
 //!  2 FRESH           0                   end of a range   its first message id
 //!  3 UNDECIDED       next check          transaction id
 //!  4 DEAD            0                   message id       Death
+//!  5 PARTLY_DELETED  0                   first message id a bit for each deleted message of the bundle
 //! ```
 
 use super::super::codec::record;
@@ -34,6 +35,7 @@ pub const WAITING: u8 = 1;
 pub const FRESH: u8 = 2;
 pub const UNDECIDED: u8 = 3;
 pub const DEAD: u8 = 4;
+pub const PARTLY_DELETED: u8 = 5;
 
 record! {
     /// The settings of a queue.
@@ -92,9 +94,6 @@ record! {
         pub body: Vec<u8>,
     }
 }
-
-/// The wall-clock time of the send, and the content.
-pub type StoredMessage = (u64, Content);
 
 record! {
     /// A message with the options of its send.
