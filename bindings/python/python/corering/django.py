@@ -51,7 +51,7 @@ _directories: dict[tuple[int, str], _Directory] = {}
 
 def _open_shared(path: str, options: dict[str, Any]) -> Database:
     pid = os.getpid()
-    is_url = "://" in path
+    is_url = "://" in str(path)
     directory = _directories.setdefault((pid, path if is_url else os.path.realpath(path)), _Directory())
     with directory.mutex:
         if directory.db is None or directory.db.closed:
