@@ -210,7 +210,9 @@ def test_every_kind_of_call_takes_effect_once_through_failovers(tmp_path: Path) 
 def test_a_follower_serves_reads_below_the_strong_level(tmp_path: Path) -> None:
     with cluster(tmp_path) as nodes, contextlib.ExitStack() as stack:
         url = nodes.nodes[1].url
-        strong, own, any_ = (stack.enter_context(corering.connect(url, reads=reads)) for reads in ("strong", "own", "any"))
+        strong = stack.enter_context(corering.connect(url))
+        own = stack.enter_context(corering.connect(url, reads="own"))
+        any_ = stack.enter_context(corering.connect(url, reads="any"))
         fresh = stack.enter_context(corering.connect(url, reads="stale", max_staleness=0))
         for _ in range(30):
             assert own.incr(b"n") == int(own[b"n"])
