@@ -508,7 +508,8 @@ static void test_stats(corering_db *db)
     CHECK(stats.lock_waits > 3 && stats.lock_wait_ms_max <= stats.lock_wait_ms_total && stats.lock_expired > 0);
     CHECK(stats.lock_orphaned > 0 && stats.lock_fenced > 0 && stats.lock_waiters == 0);
     CHECK(stats.appended.count > 0 && stats.appended.p50_ns > 0 && stats.appended.p50_ns <= stats.appended.max_ns);
-    CHECK(stats.durable.count > 0 && stats.durable.p50_ns <= stats.durable.p999_ns);
+    /* A cluster does not time this stage. */
+    CHECK((stats.durable.count > 0 || backend_is("cluster")) && stats.durable.p50_ns <= stats.durable.p999_ns);
     CHECK_OK(corering_get_stats(db, 1, &stats));
     CHECK(stats.shards == 1);
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_get_stats(db, 2, &stats));

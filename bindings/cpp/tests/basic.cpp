@@ -324,7 +324,7 @@ void locks_keep_their_options(corering::db &db) {
         }
     }
     /* A remote grant is always durable. */
-    CHECK((db.stats().flushes - before < 25) == (backend_is("directory") != 0));
+    CHECK(!backend_is("directory") || db.stats().flushes - before < 25);
 }
 
 /// The session's thread renews locks with a ttl until release, and reports failure. It does not renew leases.

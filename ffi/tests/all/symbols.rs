@@ -338,7 +338,7 @@ fn status_numbers_are_stable() {
     let retryable: Vec<_> = corering_status::ALL.into_iter().filter(|s| s.is_retryable()).map(|s| s as i32).collect();
     let unsure: Vec<_> =
         corering_status::ALL.into_iter().filter(|s| s.may_have_committed()).map(|s| s as i32).collect();
-    assert_eq!((retryable, unsure), (vec![-14, -15, -22, -23, -30, -34, -40], vec![-7, -16]));
+    assert_eq!((retryable, unsure), (vec![-14, -15, -22, -23, -30, -34, -40, -70], vec![-7, -16, -71]));
 }
 
 #[test]
