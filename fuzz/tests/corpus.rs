@@ -107,6 +107,7 @@ for_each_target!(
     block,
     bloom,
     cache_limits,
+    calls,
     catalog,
     compressed,
     copy_marker,
@@ -163,8 +164,10 @@ const COVERED_BY: [(&str, &str); 3] = [("change", "record"), ("le", "record"), (
 /// Format files that decode nothing.
 const WITHOUT_DECODER: [&str; 7] =
     ["commit_outcome", "damage", "lib", "mirror_file", "mod", "pending_load", "placement"];
+
 /// The other decoders: those of the log buffer, of forwarding and of client input.
-const OTHER_DECODERS: [&str; 11] = [
+const OTHER_DECODERS: [&str; 12] = [
+    "calls",
     "der",
     "forwarding",
     "glob",

@@ -508,7 +508,8 @@ static void test_stats(corering_db *db)
     CHECK(stats.lock_waits > 3 && stats.lock_wait_ms_max <= stats.lock_wait_ms_total && stats.lock_expired > 0);
     CHECK(stats.lock_orphaned > 0 && stats.lock_fenced > 0 && stats.lock_waiters == 0);
     CHECK(stats.appended.count > 0 && stats.appended.p50_ns > 0 && stats.appended.p50_ns <= stats.appended.max_ns);
-    CHECK(stats.durable.count > 0 && stats.durable.p50_ns <= stats.durable.p999_ns);
+    /* A cluster does not time this stage. */
+    CHECK((stats.durable.count > 0 || backend_is("cluster")) && stats.durable.p50_ns <= stats.durable.p999_ns);
     CHECK_OK(corering_get_stats(db, 1, &stats));
     CHECK(stats.shards == 1);
     CHECK_STATUS(CORERING_ERROR_INVALID_ARGUMENT, corering_get_stats(db, 2, &stats));
@@ -520,6 +521,10 @@ static void test_stats(corering_db *db)
     longer.known.struct_size = sizeof longer;
     CHECK_OK(corering_get_stats(db, CORERING_ALL_SHARDS, &longer.known));
     CHECK(longer.later[0] == 0 && longer.later[3] == 0);
+    if (!has_directory()) {
+        CHECK_STATUS(CORERING_ERROR_UNSUPPORTED, corering_checkpoint(db));
+        return;
+    }
     CHECK_OK(corering_open_report(db, report, sizeof report, &len));
     CHECK(len > 0 && strlen(report) == len);
     CHECK_OK(corering_checkpoint(db));
@@ -868,6 +873,8 @@ static void test_cancelled_waits(corering_db *db)
     /* Another thread cancels while the holder releases the lock. */
     for (round = 0; round < 300; round++) {
         pthread_t thread;
+        CHECK_OK(corering_session_keep_alive(db, &holder));
+        CHECK_OK(corering_session_keep_alive(db, &session));
         wait.durability = round % 2 ? CORERING_DURABILITY_NONE : CORERING_DURABILITY_DEFAULT;
         CHECK_OK(corering_lock_acquire(db, &holder, TEXT("cancelled"), &wait, NULL));
         CHECK_OK(corering_queue_acquire(queue, &session, TEXT("cancelled"), &wait, 3));
@@ -1311,6 +1318,12 @@ static void test_asynchronous_transactions(corering_db *db)
     CHECK_OK(corering_queue_free(queue));
     CHECK_OK(corering_queue_new(db, 1, &queue));
     CHECK_OK(corering_queue_get_for_update(queue, younger, TEXT("turn"), NULL, 5));
+    if (!backend_is("directory")) {
+        /* A wait takes its slot when its reply arrives. */
+        struct pollfd arrived = {.events = POLLIN};
+        CHECK_OK(corering_queue_fd(queue, &arrived.fd));
+        CHECK(poll(&arrived, 1, 30000) == 1);
+    }
     CHECK_STATUS(CORERING_ERROR_BUSY, corering_queue_commit(queue, younger, 6));
     result = reap_one(queue);
     CHECK_OK(corering_value_free(&result.value));
@@ -1569,7 +1582,9 @@ int main(int argc, char **argv)
     test_cancelled_waits(db);
     test_lost_locks(db);
     test_session_after_restart(dir);
-    test_locks_after_the_machine_was_stopped(dir);
+    if (has_directory()) {
+        test_locks_after_the_machine_was_stopped(dir);
+    }
     test_transactions(db);
     test_scan_of_a_transaction(db);
     test_savepoints(db);
@@ -1580,7 +1595,9 @@ int main(int argc, char **argv)
     test_transact(dir);
     test_fate(dir);
     test_stats(db);
-    test_open(dir);
+    if (backend_is("directory")) {
+        test_open(dir);
+    }
     CHECK_OK(corering_close(db));
     printf("basic: %lu checks\n", checks_done);
     return 0;
