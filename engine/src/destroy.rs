@@ -136,6 +136,8 @@ impl Remover {
             let path = Path::new(&name);
             match TopEntry::parse(&name) {
                 Some(TopEntry::Lock) => {}
+                // Each replica in it is a database of its own.
+                Some(TopEntry::Groups) => self.remove_dir_of(path, |_| false)?,
                 Some(TopEntry::Shard(shard)) => self.remove_shard(&ShardPaths::of(shard))?,
                 Some(TopEntry::Entries) => self.remove_dir_of(path, is_segment)?,
                 Some(_) => self.remove_file(path)?,

@@ -31,9 +31,9 @@ pub mod watch;
 pub mod wire;
 mod write_batch;
 
+pub use corering_base::{canary, error, now, options, pending, queue, ring, slots, value};
 #[doc(hidden)]
-pub use corering_base::event;
-pub use corering_base::{canary, error, now, options, pending, queue, ring, value};
+pub use corering_base::{event, mailbox};
 #[cfg(feature = "simulator")]
 pub use corering_simulator as simulator;
 pub use released::{collection, format, ids, layout, lock, runtime, txn, wal};

@@ -214,6 +214,14 @@ pub enum Canary {
     IgnoreReceiptExpiry,
     /// Law 17: a request that failed runs again after later ones (`tests/sim/receipts.rs`).
     RunOvertakenRequest,
+    /// Law 19: a split's commit point precedes the child's directory (`groups/src/simulation/`).
+    CommitSplitBeforeChild,
+    /// Law 21: lock holds and pages go by the slot of their stored key (`groups/src/simulation/`).
+    SplitByStoredKey,
+    /// Law 21: a child gets only what was in tables already (`groups/src/simulation/`).
+    SplitWithoutFlush,
+    /// Law 22: a group expires the sessions of the root group (`groups/src/simulation/`).
+    TimeGuestSessions,
 }
 
 impl Canary {

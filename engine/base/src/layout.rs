@@ -14,6 +14,7 @@
 //! entries/…016.seg                  the Raft log
 //! entries/…009.old                  Raft log segments retained for other replicas
 //! node                              a node's key, owned by the daemon; `node.new` while written
+//! groups/08192/                     a node's replica of the group whose first slot is 8192
 //! shard-0000/manifest               lists the shard's tables
 //! shard-0000/stage                  the log buffer: batches that are not in the log yet
 //! shard-0000/pulse
@@ -54,6 +55,8 @@ pub const ENTRIES_DIR: &str = "entries";
 /// The key that identifies a cluster node. The engine only recognizes the name.
 pub const NODE_FILE: &str = "node";
 pub const UNFINISHED_NODE_FILE: &str = "node.new";
+/// Holds a database directory for each further group that has a replica on this node.
+pub const GROUPS_DIR: &str = "groups";
 
 /// The kinds of entries in the database directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,6 +72,7 @@ pub enum TopEntry {
     Member,
     Entries,
     Node,
+    Groups,
     Shard(ShardId),
 }
 
@@ -86,6 +90,7 @@ impl TopEntry {
             CONTROL_FILE | SHARED_FILE => Some(TopEntry::Control),
             MEMBER_FILE => Some(TopEntry::Member),
             ENTRIES_DIR => Some(TopEntry::Entries),
+            GROUPS_DIR => Some(TopEntry::Groups),
             NODE_FILE | UNFINISHED_NODE_FILE => Some(TopEntry::Node),
             other => parse_shard_dir(other).map(TopEntry::Shard),
         }

@@ -21,6 +21,7 @@ pub mod prefetch;
 pub mod queue;
 pub mod refusal;
 pub mod ring;
+pub mod slots;
 pub mod sync;
 pub mod tx_error;
 pub mod value;

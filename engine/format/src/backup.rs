@@ -178,6 +178,7 @@ mod tests {
             set_backs: SetBacks::default(),
             has_segment_markers: true,
             is_replica: false,
+            slots: None,
         };
         let key = KeyBound::new(Keyspace::DEFAULT, b"k");
         let table = |id| TableMeta {

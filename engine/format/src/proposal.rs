@@ -63,6 +63,8 @@ const _: () = assert!(FRAGMENT_HEADER_LEN == 8 && PROPOSAL_HEADER_LEN == 24 && C
 
 const BASE_VERSION: u8 = 1;
 const CURRENT_VERSION: u8 = 2;
+/// The header of a log entry that is not a proposal, but a step of a split.
+pub const SPLIT_HEADER: [u8; FRAGMENT_HEADER_LEN] = [0x80, 0, 0, 0, 0, 0, 0, 0];
 const FIRST: u8 = 1;
 const LAST: u8 = 2;
 
@@ -170,6 +172,9 @@ impl ProposalAssembler {
     /// Adds the next log entry. Returns the proposal that it completes, if any.
     pub fn add(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, Damage> {
         let header = entry.get(..FRAGMENT_HEADER_LEN).ok_or_else(|| Damage::new(0, "the log entry has no header"))?;
+        if header == SPLIT_HEADER {
+            return Ok(None);
+        }
         let (version, flags) = (header[VERSION][0], header[FRAGMENT][0]);
         if !(BASE_VERSION..=CURRENT_VERSION).contains(&version) {
             return Err(Damage::new(

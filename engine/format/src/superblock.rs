@@ -12,12 +12,16 @@
 //! without replication reject it. Version 2 ends before `file_identity`; builds that wrote it made
 //! no segment markers (`segment_marker.rs`).
 //!
+//! In a cluster with several groups, bytes 34 to 40 are `| 1 | first slot | end slot |`, two bytes
+//! each. Earlier builds require zeros there, and so reject the database.
+//!
 //! It is stored as a mirrored record (`engine/format/src/mirror.rs`), which provides the checksum.
 
 use std::ops::Range;
 
 use corering_base::ids::{CommitTs, Epoch};
 use corering_base::now::SetBacks;
+use corering_base::slots::SlotRange;
 
 use super::le::{fixed_u16, fixed_u64, is_zero};
 use super::set_backs::{self, PAIR_LEN};
@@ -28,7 +32,10 @@ const DB_ID: Range<usize> = VNODES.end + 4..VNODES.end + 12;
 const EPOCH: Range<usize> = DB_ID.end..DB_ID.end + 8;
 const RING_VERSION: Range<usize> = EPOCH.end..EPOCH.end + 8;
 const SHARDS: Range<usize> = RING_VERSION.end..RING_VERSION.end + 2;
-const RESERVED_COMMITS: Range<usize> = SHARDS.end + 6..SHARDS.end + 14;
+const HAS_SLOTS: Range<usize> = SHARDS.end..SHARDS.end + 2;
+const FIRST_SLOT: Range<usize> = HAS_SLOTS.end..HAS_SLOTS.end + 2;
+const END_SLOT: Range<usize> = FIRST_SLOT.end..FIRST_SLOT.end + 2;
+const RESERVED_COMMITS: Range<usize> = END_SLOT.end..END_SLOT.end + 8;
 const UNSYNCED_LEASE: Range<usize> = RESERVED_COMMITS.end..RESERVED_COMMITS.end + 8;
 const BOOT: Range<usize> = UNSYNCED_LEASE.end..UNSYNCED_LEASE.end + 8;
 const HISTORY_AFTER: Range<usize> = BOOT.end..BOOT.end + 8;
@@ -83,6 +90,9 @@ pub struct Superblock {
     /// The database is a replica: data not in its tables is in the Raft log, and its own logs are
     /// not written. Implies `has_segment_markers`.
     pub is_replica: bool,
+    /// Set if the database is one of several groups. Saving a smaller range is the commit point of
+    /// a split.
+    pub slots: Option<SlotRange>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -124,6 +134,10 @@ impl Superblock {
         out[EPOCH].copy_from_slice(&self.epoch.0.to_le_bytes());
         out[RING_VERSION].copy_from_slice(&self.ring_version.to_le_bytes());
         out[SHARDS].copy_from_slice(&self.shards.to_le_bytes());
+        if let Some(slots) = self.slots {
+            out[HAS_SLOTS.start..END_SLOT.end]
+                .copy_from_slice([1, slots.start(), slots.end()].map(u16::to_le_bytes).as_flattened());
+        }
         out[RESERVED_COMMITS].copy_from_slice(&self.reserved_commits.0.to_le_bytes());
         out[UNSYNCED_LEASE].copy_from_slice(&self.unsynced_lease_ms.to_le_bytes());
         out[BOOT].copy_from_slice(&self.boot.to_le_bytes());
@@ -151,6 +165,11 @@ impl Superblock {
         };
         let set_backs = set_backs.ok_or(BadSuperblock::Length(bytes.len()))?;
         let has_segment_markers = version != PREVIOUS_VERSION;
+        let slots = match [HAS_SLOTS, FIRST_SLOT, END_SLOT].map(|field| fixed_u16(bytes, field)) {
+            [0, 0, 0] => None,
+            [1, start, end] => Some(SlotRange::new(start, end).ok_or(BadSuperblock::Fields("invalid range of slots"))?),
+            _ => return Err(BadSuperblock::Fields("reserved bytes are not zero")),
+        };
         let found = Superblock {
             db_id: fixed_u64(bytes, DB_ID),
             epoch: Epoch(fixed_u64(bytes, EPOCH)),
@@ -169,12 +188,12 @@ impl Superblock {
             set_backs,
             has_segment_markers,
             is_replica: version == REPLICA_VERSION,
+            slots,
         };
         if found.shards == 0 || found.vnodes == 0 {
             return Err(BadSuperblock::Fields("the ring has no shards or no virtual nodes"));
         }
-        let reserved = [VNODES.end..DB_ID.start, SHARDS.end..RESERVED_COMMITS.start];
-        if reserved.into_iter().any(|range| !is_zero(&bytes[range])) {
+        if !is_zero(&bytes[VNODES.end..DB_ID.start]) {
             return Err(BadSuperblock::Fields("reserved bytes are not zero"));
         }
         Ok(found)
@@ -210,6 +229,7 @@ mod tests {
             ]),
             has_segment_markers: true,
             is_replica: false,
+            slots: None,
         };
         let mut expected = vec![3, 0, 0, 2, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 3, 0, 0, 0, 0, 0, 0, 0];
         expected.extend([2, 0, 0, 0, 0, 0, 0, 0, 4, 0]);
@@ -242,6 +262,9 @@ mod tests {
         assert_eq!(superblock.encode(), before);
         expected[0] = 4;
         let superblock = Superblock { is_replica: true, ..Superblock::decode(&expected).unwrap() };
+        assert_eq!((Superblock::decode(&expected), superblock.encode()), (Ok(superblock), expected.clone()));
+        expected[34..40].copy_from_slice(&[1, 0, 0, 0x20, 0, 0x40]);
+        let superblock = Superblock { slots: SlotRange::new(8192, 16_384), ..superblock };
         assert_eq!((Superblock::decode(&expected), superblock.encode()), (Ok(superblock), expected.clone()));
         expected[0] = 9;
         assert_eq!(Superblock::decode(&expected), Err(BadSuperblock::Version(9)));

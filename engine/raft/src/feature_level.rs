@@ -18,6 +18,8 @@ impl FeatureLevel {
     pub const RAFT_RS: FeatureLevel = FeatureLevel(1);
     /// Followers serve clients themselves, and every leader answers their requests.
     pub const EVERY_NODE_SERVES: FeatureLevel = FeatureLevel(2);
+    /// A cluster may have several groups.
+    pub const GROUPS: FeatureLevel = FeatureLevel(3);
     /// The level of this build.
-    pub const CURRENT: FeatureLevel = FeatureLevel::EVERY_NODE_SERVES;
+    pub const CURRENT: FeatureLevel = FeatureLevel::GROUPS;
 }

@@ -33,6 +33,20 @@ pub struct ShardCapture {
 
 impl Capture {
     pub async fn take(client: &Client) -> Result<Capture> {
+        // Flush first, because captured memtables stay in memory until the backup has written them.
+        // On a full disk the flush fails, and they are larger.
+        if client.follower_requests().is_none()
+            && let Err(error) = client.checkpoint().await
+        {
+            match error {
+                Error::Closed | Error::Poisoned(_) => return Err(error),
+                error => tracing::info!(%error, "the checkpoint before the backup failed; continuing without it"),
+            }
+        }
+        Capture::take_without_flush(client).await
+    }
+
+    pub async fn take_without_flush(client: &Client) -> Result<Capture> {
         let mut capture = match client.follower_requests() {
             Some(requests) => Capture::of_follower(client, requests).await?,
             None => Capture::of_writer(client).await?,
@@ -57,14 +71,6 @@ impl Capture {
     }
 
     async fn of_writer(client: &Client) -> Result<Capture> {
-        // Flush first, because captured memtables stay in memory until the backup has written them.
-        // On a full disk the flush fails, and they are larger.
-        if let Err(error) = client.checkpoint().await {
-            match error {
-                Error::Closed | Error::Poisoned(_) => return Err(error),
-                error => tracing::info!(%error, "the checkpoint before the backup failed; continuing without it"),
-            }
-        }
         let handles: Vec<&Arc<ShardHandle>> = client.shards().iter().collect();
         let mut early = Vec::new();
         if planted(Canary::BackUpShardByShard) {

@@ -46,7 +46,7 @@ pub async fn create_backup(
     if !options.replace_other && (!record.is_replica || (is_empty(client) && store.has_data()?)) {
         check_lineage(&store, &source, record.db_id)?;
     }
-    let result = write_backup(copier, client, &source, &store).await;
+    let result = async { write_backup(copier, Capture::take(client).await?, &source, &store).await }.await;
     if result.is_err() {
         // Free the space of unfinished files. The database may be on the same disk.
         let _ = store.clear_unfinished();
@@ -73,13 +73,13 @@ fn check_lineage(store: &BackupStore, source: &Arc<dyn Fs>, db_id: u64) -> Resul
     )))
 }
 
-async fn write_backup(
+pub(super) async fn write_backup(
     copier: &TableCopier,
-    client: &Client,
+    capture: Capture,
     source: &Arc<dyn Fs>,
     store: &BackupStore,
 ) -> Result<Backup> {
-    let Capture { at, wall_ms, superblock, mut shards } = Capture::take(client).await?;
+    let Capture { at, wall_ms, superblock, mut shards } = capture;
     let mut writer = BackupWriter {
         copier,
         store,
@@ -257,7 +257,7 @@ fn describe_table(table: &Table) -> BackupTable<'_> {
 
 /// Builds one shard's entry of a backup. `runs` are sorted newest first and hold every commit up to
 /// `at`.
-pub(super) fn describe_shard(
+pub(crate) fn describe_shard(
     (db_id, ring_version): (u64, u64),
     shard: ShardId,
     at: CommitTs,

@@ -13,6 +13,7 @@ mod capture;
 mod copier;
 mod create;
 mod emptiness;
+mod groups;
 mod restore;
 mod snapshot_source;
 mod snapshot_target;
@@ -23,6 +24,7 @@ mod workers;
 use std::path::Path;
 use std::sync::Arc;
 
+pub use groups::{GroupCapture, ROOT_GROUP_DIR};
 pub use restore::{RestoreOptions, RestoreReport, restore, restore_on};
 pub(crate) use restore::{
     check_openable, open_backup_table, remove_restore_marker as forget_mark, restored_superblock,
@@ -33,7 +35,7 @@ pub use stats::{ArchiveGap, ArchiveStats, BackupStats};
 pub use store::check_destination;
 pub(crate) use store::{backup_table_path, is_backup, read_backup_root};
 
-use corering_base::error::Result;
+use corering_base::error::{Error, Result};
 use corering_base::ids::{CommitTs, Keyspace};
 use corering_base::pending::{Pending, pending};
 use corering_runtime::{Fs, Host, ShardMain};
@@ -44,6 +46,7 @@ use self::workers::{CancelledWorkers, Workers};
 use crate::client::Client;
 use crate::engine::Engine;
 pub(crate) use copier::TableCopier;
+pub(crate) use create::describe_shard;
 
 /// The summary of a finished backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -167,6 +170,11 @@ impl Engine {
     /// Like [`Engine::backup_async`], with options. The result also lists the key ranges that were
     /// lost to damaged blocks.
     pub fn backup_with(&self, dest: impl AsRef<Path>, options: BackupOptions) -> Pending<Backup> {
+        if self.client().slots().is_some() {
+            return Pending::ready(Err(Error::invalid(
+                "this node holds only a part of the cluster's data: use `corering cluster backup`",
+            )));
+        }
         let (host, client, dest) = (Arc::clone(self.host()), self.client(), dest.as_ref().to_path_buf());
         let Backups { workers, recorder, .. } = self.backups();
         let (task_recorder, (done, backup)) = (Arc::clone(recorder), pending(None));

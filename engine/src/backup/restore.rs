@@ -87,7 +87,16 @@ pub async fn restore_on(
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
     let (source, fs) = (backup, host.fs());
+    if super::groups::is_cluster_backup(source)? {
+        if logs.is_some() || options.until_ms.is_some() {
+            return Err(Error::invalid("the backup of a cluster with several groups has no log archive"));
+        }
+        return super::groups::restore(executor, source, host).await;
+    }
     let backup = read_backup_root(source)?;
+    if backup.superblock.slots.is_some() {
+        return Err(crate::open::follower::partial_database_error(source));
+    }
     let replay = match (logs, options.until_ms) {
         (Some(logs), until_ms) => Some(ArchiveReplay::plan(logs, &backup, until_ms)?),
         (None, Some(_)) => {
@@ -99,21 +108,7 @@ pub async fn restore_on(
     let (at, wall_ms) = replay.as_ref().map_or((backup.at, backup.wall_ms), ArchiveReplay::end);
     let clock = host.clock();
     let superblock = restored_superblock(&backup, at, &**host);
-    let env = ShardEnv {
-        fs: Arc::clone(&fs),
-        db_id: superblock.db_id,
-        epoch: superblock.epoch,
-        ring_version: superblock.ring_version,
-        history_after: superblock.history_after,
-        shards: superblock.shards,
-        vnodes: superblock.vnodes,
-        hash_seed: host.random_u64(),
-        has_segment_marker: false,
-        copied: None,
-        disk_space: Arc::default(),
-        clock: Arc::clone(&clock),
-        options: Options::default(),
-    };
+    let env = restored_env(&superblock, &**host);
     let mut restorer = Restorer {
         copier: TableCopier::urgent(Rc::clone(executor), &clock),
         source,
@@ -129,17 +124,40 @@ pub async fn restore_on(
         restorer.report.commits_from_logs =
             replay.apply(&restorer.copier, &env, &mut manifests, clock.wall_ms()).await?;
     }
-    for manifest in &manifests {
-        let paths = ShardPaths::of(manifest.shard);
-        sync_dir(&fs, &paths.tables)?;
-        MirrorFile::load(&fs, &paths.manifest)?.0.save(&manifest.encode()?)?;
-    }
-    // The superblock makes the directory a database. The marker is removed afterwards.
-    MirrorFile::create(&fs, Path::new(SUPERBLOCK_FILE))?.save(&superblock.encode())?;
-    remove_restore_marker(&fs)?;
+    finish_restore(&fs, &manifests, &superblock)?;
     let tables = manifests.iter().flat_map(|manifest| manifest.runs.iter().flatten());
     let (tables, bytes) = tables.fold((0, 0), |(count, bytes), table| (count + 1, bytes + table.bytes));
     Ok(RestoreReport { tables, bytes, lost_ranges: lost_ranges(&backup).len() as u64, ..restorer.report })
+}
+
+pub(super) fn restored_env(superblock: &Superblock, host: &dyn Host) -> ShardEnv {
+    ShardEnv {
+        fs: host.fs(),
+        db_id: superblock.db_id,
+        epoch: superblock.epoch,
+        ring_version: superblock.ring_version,
+        history_after: superblock.history_after,
+        shards: superblock.shards,
+        vnodes: superblock.vnodes,
+        slots: superblock.slots,
+        hash_seed: host.random_u64(),
+        has_segment_marker: false,
+        copied: None,
+        disk_space: Arc::default(),
+        clock: host.clock(),
+        options: Options::default(),
+    }
+}
+
+pub(super) fn finish_restore(fs: &Arc<dyn Fs>, manifests: &[Manifest], superblock: &Superblock) -> Result<()> {
+    for manifest in manifests {
+        let paths = ShardPaths::of(manifest.shard);
+        sync_dir(fs, &paths.tables)?;
+        MirrorFile::load(fs, &paths.manifest)?.0.save(&manifest.encode()?)?;
+    }
+    // The superblock makes the directory a database. The marker is removed afterwards.
+    MirrorFile::create(fs, Path::new(SUPERBLOCK_FILE))?.save(&superblock.encode())?;
+    remove_restore_marker(fs)
 }
 
 /// Returns the superblock of a new database that has the original's commits up to `at`.
@@ -161,7 +179,7 @@ pub fn restored_superblock(backup: &BackupRoot, at: CommitTs, host: &dyn Host) -
 }
 
 /// Locks and marks a directory that is empty or holds an interrupted restore.
-fn begin_restore(fs: &Arc<dyn Fs>) -> Result<DirLock> {
+pub(super) fn begin_restore(fs: &Arc<dyn Fs>) -> Result<DirLock> {
     let names = list(fs, "")?;
     let was_interrupted = names.iter().any(|name| name == RESTORING_FILE);
     if let Some(name) = names.iter().find(|name| !was_interrupted && *name != LOCK_FILE) {

@@ -20,7 +20,7 @@ use corering_format::manifest::Manifest;
 use corering_format::mirror_file::MirrorFile;
 use corering_format::superblock::Superblock;
 use corering_runtime::chunks::ChunkStream;
-use corering_runtime::{AlignedBuf, BLOCK, Executor, Host, IoBuf, IoOp, OpenMode};
+use corering_runtime::{AlignedBuf, BLOCK, Executor, Fs, Host, IoBuf, IoOp, OpenMode};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::copier::TableCopier;
@@ -98,6 +98,7 @@ impl SnapshotTarget {
             history_after: backup.superblock.history_after,
             shards: backup.superblock.shards,
             vnodes: backup.superblock.vnodes,
+            slots: backup.superblock.slots,
             hash_seed: self.host.random_u64(),
             has_segment_marker: false,
             copied: None,
@@ -110,6 +111,16 @@ impl SnapshotTarget {
             .run_blocking(move || (0..task_env.shards).try_for_each(|shard| create_shard(&task_env, ShardId(shard))))
             .await?;
         self.env = Some(env);
+        Ok(())
+    }
+
+    /// Takes all tables of the plan from a database on this machine, by hard links if possible.
+    pub async fn link_tables(&self, source: &Arc<dyn Fs>, backup: &BackupRoot) -> Result<()> {
+        let (copier, fs) = (TableCopier::urgent(Rc::clone(&self.copier.executor), &self.host.clock()), self.host.fs());
+        for table in backup.tables() {
+            let path = ShardPaths::of(table.shard).table(table.meta.id);
+            copier.link_or_copy(source, &path, &fs, &path).await?;
+        }
         Ok(())
     }
 

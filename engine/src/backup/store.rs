@@ -161,7 +161,11 @@ fn table_path(name: &str) -> PathBuf {
 
 /// Reads the root file of the backup in a directory.
 pub fn read_backup_root(fs: &Arc<dyn Fs>) -> Result<BackupRoot> {
-    let path = Path::new(BACKUP_ROOT_FILE);
+    read_backup_root_in(fs, Path::new(""))
+}
+
+pub fn read_backup_root_in(fs: &Arc<dyn Fs>, dir: &Path) -> Result<BackupRoot> {
+    let path = &dir.join(BACKUP_ROOT_FILE);
     let full_path = fs.root().join(path);
     if !fs.exists(path).map_err(|error| Error::io("look for", &full_path, error))? {
         return Err(Error::invalid(format!("{} holds no complete backup", fs.root().display())));

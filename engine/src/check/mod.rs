@@ -126,7 +126,12 @@ fn check_names(fs: &Arc<dyn Fs>, superblock: &Superblock, out: &mut Findings<'_>
             }
             Some(TopEntry::Shard(_) | TopEntry::Lock | TopEntry::Superblock | TopEntry::Journal) => {}
             Some(
-                TopEntry::CopyDetector | TopEntry::Control | TopEntry::Member | TopEntry::Entries | TopEntry::Node,
+                TopEntry::CopyDetector
+                | TopEntry::Control
+                | TopEntry::Member
+                | TopEntry::Entries
+                | TopEntry::Node
+                | TopEntry::Groups,
             ) => {}
             Some(TopEntry::Restoring) => {
                 out.note(path, "marker of a restore that was interrupted at its very end; the next open removes it");

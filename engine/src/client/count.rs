@@ -215,7 +215,7 @@ impl Counting {
             self.keyspace = 0;
         }
         let Some((shard, state)) = self.states.front() else { return Ok(false) };
-        let owns = self.client.owner_filter(state, *shard);
+        let owns = self.client.owner_filter(state, *shard, Keyspace(self.keyspace));
         let part = ScanPart { state: Arc::clone(state), at: self.view.newest(), owns };
         let range = Range::all(Keyspace(self.keyspace), Direction::Forward);
         self.scan = Some(MergedScan::new(vec![part], range, self.now)?);

@@ -13,6 +13,7 @@ mod deleted_ranges;
 mod drafts;
 mod estimate;
 pub(crate) mod forked;
+mod group;
 mod keyspaces;
 mod leader;
 mod load;

@@ -8,6 +8,7 @@ use corering_base::ids::{CommitTs, Keyspace, Kind, ShardId};
 use corering_base::now::Now;
 use corering_base::pending::{Helper, Pending, pending};
 use corering_base::value::{Entry, Value, ValueRef};
+use corering_format::placement::is_in_group;
 use corering_lsm::deleted_ranges::DeletedRangeIndex;
 use corering_lsm::merge::Direction;
 use corering_lsm::merged_scan::{MergedScan, OwnershipFilter, ScanPart};
@@ -391,7 +392,7 @@ impl Client {
     fn merged_scan(&self, range: ScanRange, view: &RegisteredSnapshot) -> Result<MergedScan<'static>> {
         let parts = self.shared.shards.iter().map(|handle| {
             let (state, at) = handle.view.at(view.at(handle.view.id));
-            let owns = self.owner_filter(&state, handle.view.id);
+            let owns = self.owner_filter(&state, handle.view.id, range.keyspace);
             ScanPart { state, at, owns }
         });
         let scan = MergedScan::new(parts.collect(), range.into(), view.now())?;
@@ -399,14 +400,20 @@ impl Client {
     }
 
     /// Returns a filter for the keys that `shard` owns, if it needs one. Tables written before the
-    /// last resharding may hold keys that have moved away.
-    pub(super) fn owner_filter(&self, state: &ReadState, shard: ShardId) -> Option<OwnershipFilter<'static>> {
+    /// last resharding or split may hold keys that have moved away.
+    pub(super) fn owner_filter(
+        &self,
+        state: &ReadState,
+        shard: ShardId,
+        keyspace: Keyspace,
+    ) -> Option<OwnershipFilter<'static>> {
         let version = self.shared.ring_version;
         let is_current =
             state.tables.runs().iter().flat_map(|run| run.tables()).all(|t| t.meta().ring_version == version);
         let ring = Arc::clone(&self.shared.ring);
-        (!is_current)
-            .then(|| -> OwnershipFilter<'static> { Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard) })
+        (!is_current).then(|| -> OwnershipFilter<'static> {
+            Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard && is_in_group(&ring, keyspace, key))
+        })
     }
 
     pub(super) fn ensure_sorted(&self) -> Result<()> {

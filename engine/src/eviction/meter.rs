@@ -49,7 +49,7 @@ pub(crate) struct ShardData<'a> {
 
 impl ShardData<'_> {
     pub fn owns(&self, key: &[u8]) -> bool {
-        self.ring.owner_of_key(key) == self.id
+        self.ring.owner_of_key(key) == self.id && self.ring.has_slot_of(key)
     }
 }
 

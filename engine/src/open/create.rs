@@ -85,6 +85,7 @@ pub(super) fn new_superblock(host: &Arc<dyn Host>, shards: u16) -> Superblock {
         set_backs: SetBacks::default(),
         has_segment_markers: true,
         is_replica: false,
+        slots: None,
     }
 }
 
@@ -110,6 +111,7 @@ fn create_database(host: &Arc<dyn Host>, options: &Options) -> Result<(MirrorFil
         history_after: superblock.history_after,
         shards: superblock.shards,
         vnodes: superblock.vnodes,
+        slots: superblock.slots,
         hash_seed: host.random_u64(),
         has_segment_marker: false,
         copied: None,

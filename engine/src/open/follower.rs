@@ -6,6 +6,7 @@
 //! Crash leaves: tables. The next open reapplies the proposals after them.
 
 mod readers;
+mod slots;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -109,6 +110,7 @@ pub fn mark_as_replica(host: &Arc<dyn Host>) -> Result<()> {
 pub(super) fn check_kind(fs: &Arc<dyn Fs>, superblock: &Superblock, as_replica: bool) -> Result<()> {
     let path = fs.root();
     match (superblock.is_replica, as_replica) {
+        (_, false) if superblock.slots.is_some() => Err(partial_database_error(fs)),
         (true, false) => Err(Error::invalid(format!(
             "{} belongs to a node of a cluster, whose latest writes are only in the cluster's log; `corering cluster alone` makes a standalone database of it",
             path.display()
@@ -116,6 +118,14 @@ pub(super) fn check_kind(fs: &Arc<dyn Fs>, superblock: &Superblock, as_replica: 
         (false, true) => Err(Error::invalid(format!("{} is not a replica of a cluster", path.display()))),
         _ => Ok(()),
     }
+}
+
+/// The error for an attempt to use one of several groups as a whole database.
+pub(crate) fn partial_database_error(fs: &Arc<dyn Fs>) -> Error {
+    Error::invalid(format!(
+        "{} holds only one group of a cluster that has several: restore a backup of the cluster instead",
+        fs.root().display()
+    ))
 }
 
 /// The error for a replica whose files were copied while it was open. The cluster would count it

@@ -98,6 +98,7 @@ async fn recover_database(
         history_after: superblock.history_after,
         shards: superblock.shards,
         vnodes: superblock.vnodes,
+        slots: superblock.slots,
         hash_seed: host.random_u64(),
         has_segment_marker: superblock.has_segment_markers,
         copied,

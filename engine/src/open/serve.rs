@@ -7,6 +7,7 @@ use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
 use corering_base::mailbox::Mailbox;
@@ -79,7 +80,7 @@ pub async fn serve(
     let timestamps = Arc::new(Timestamps::starting_after(start));
     root.clock().begin(&timestamps);
     let snapshots = Arc::new(Snapshots::new(Arc::clone(&timestamps)));
-    let ring = Arc::new(Ring::new(superblock.shards, superblock.vnodes));
+    let ring = Arc::new(Ring::new(superblock.shards, superblock.vnodes).with_slots(superblock.slots));
     let sessions = match read_sessions(host, &workers, &ring, superblock.sessions_lost).await {
         Ok(sessions) => Arc::new(sessions),
         Err(error) => {
@@ -201,7 +202,9 @@ async fn read_sessions(
     let sessions = Sessions::default();
     for (id, created_at, StoredSession { secret, ttl_ms, label }) in stored.into_iter().flatten() {
         let key = SessionKey { id, secret };
-        if created_at <= lost {
+        if ring.slots().is_some_and(|slots| !slots.is_empty()) && !planted(Canary::TimeGuestSessions) {
+            sessions.add_guest(key, ttl_ms, label);
+        } else if created_at <= lost {
             sessions.add_lost(key, ttl_ms, label, now_ms);
         } else {
             sessions.add(key, ttl_ms, label, now_ms);

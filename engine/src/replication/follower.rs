@@ -6,22 +6,24 @@ use std::sync::Arc;
 use corering_base::error::{Error, Result};
 use corering_base::ids::CommitTs;
 use corering_base::options::Options;
-use corering_format::proposal::ProposalAssembler;
+use corering_format::proposal::{ProposalAssembler, SPLIT_HEADER};
 use corering_raft::{LogId, LogIndex, RaftEvent, RaftGroup, Term};
 use corering_runtime::{Executor, Host};
 use futures_lite::future::or;
 
+use super::format::split::{Split, SplitEntry};
 use super::leader::{self, LeaderDuties, Leadership};
 use super::monitor::SLOW_TICKS;
 use super::reads::{Publisher, ReadClock, ReplicaReads};
 use super::unflushed::UnflushedProposals;
 use super::{HealthMonitor, VoterPolicy};
+use crate::client::Client;
 use crate::engine::Engine;
 use crate::open::follower::FollowerDb;
 
 /// A replica that is not serving. See the module documentation.
 pub struct Replica {
-    host: Arc<dyn Host>,
+    pub(super) host: Arc<dyn Host>,
     pub(super) group: Arc<dyn RaftGroup>,
     pub(super) following: FollowerDb,
     assembler: ProposalAssembler,
@@ -38,6 +40,16 @@ pub struct Replica {
     publisher: Option<Publisher>,
     /// It has received all entries that were known to be committed, at some time since the open.
     has_caught_up: bool,
+    /// See [`Replica::leading_after`].
+    leads_after: Option<LogId>,
+}
+
+/// Why a replica has stopped following.
+pub enum Followed {
+    /// It must be [promoted](Replica::promote).
+    Elected(Term),
+    /// It must be [split](Replica::split).
+    Split(Split),
 }
 
 /// What a follower does next.
@@ -85,6 +97,7 @@ impl Replica {
             read_clock,
             publisher: None,
             has_caught_up: false,
+            leads_after: None,
         })
     }
 
@@ -110,6 +123,18 @@ impl Replica {
         Replica { publisher: Some(publisher), ..self }
     }
 
+    /// For a replica that is reopened after [`Leadership::resign`]: if it still leads in the term of
+    /// `last`, the end of its log, it counts as elected once it has applied that entry.
+    #[must_use]
+    pub fn leading_after(self, last: Option<LogId>) -> Replica {
+        Replica { leads_after: last, ..self }
+    }
+
+    /// A read-only client. Its reads need the admission of a [`FollowerReader`](super::FollowerReader).
+    pub fn client(&self) -> Client {
+        self.engine.client()
+    }
+
     async fn next_wake(&self) -> Wake {
         let tick = async {
             let Some(monitor) = &self.monitor else { return std::future::pending().await };
@@ -133,7 +158,24 @@ impl Replica {
     /// Applies committed entries until this replica is elected. Also fails if it [needs a
     /// snapshot](Replica::needs_snapshot).
     pub async fn follow(&mut self) -> Result<Term> {
+        match self.follow_or_split().await? {
+            Followed::Elected(term) => Ok(term),
+            Followed::Split(_) => Err(Error::invalid("the log has a split, so this replica is one of several groups")),
+        }
+    }
+
+    /// Like [`Replica::follow`], and also returns at a split that this replica has not applied.
+    pub async fn follow_or_split(&mut self) -> Result<Followed> {
         loop {
+            if let Some(last) = self.leads_after
+                && let status = self.group.status()
+                && self.applied.max(status.compacted_index()) >= last.index
+            {
+                self.leads_after = None;
+                if (status.term, status.leader) == (last.term, Some(status.id)) {
+                    return Ok(Followed::Elected(last.term));
+                }
+            }
             let event = match self.next_wake().await {
                 Wake::Tick => {
                     self.maintain().await?;
@@ -154,8 +196,14 @@ impl Replica {
                 Wake::Event(event) => event,
             };
             match event {
+                RaftEvent::Entry { log_id, bytes } if bytes.starts_with(&SPLIT_HEADER) => {
+                    self.applied = log_id.index;
+                    if let Some(split) = self.on_split_entry(&bytes).await? {
+                        return Ok(Followed::Split(split));
+                    }
+                }
                 RaftEvent::Entry { log_id, bytes } => self.apply_entry(log_id.index, &bytes).await?,
-                RaftEvent::BecameLeader { term } => return Ok(term),
+                RaftEvent::BecameLeader { term } => return Ok(Followed::Elected(term)),
                 RaftEvent::MembersChanged { log_id, .. } => self.applied = log_id.index,
                 RaftEvent::Failed { error } => return Err(error),
                 RaftEvent::NeedsSnapshot { replica } if replica == self.group.status().id => {
@@ -170,6 +218,17 @@ impl Replica {
                 | RaftEvent::LeaderChanged { .. }
                 | RaftEvent::Overwritten { .. }
                 | RaftEvent::NeedsSnapshot { .. } => {}
+            }
+        }
+    }
+
+    /// Returns the split, unless the tables are from after it.
+    async fn on_split_entry(&mut self, entry: &[u8]) -> Result<Option<Split>> {
+        match SplitEntry::from_entry(entry) {
+            None => Err(Error::corrupt(self.host.fs().root(), 0, "the log has a malformed split entry")),
+            Some(SplitEntry::Flush) => self.apply_and_flush(Some(self.following.through())).await.map(|()| None),
+            Some(SplitEntry::Split(split)) => {
+                Ok(self.following.slots().is_none_or(|slots| slots.contains(split.given.start())).then_some(split))
             }
         }
     }

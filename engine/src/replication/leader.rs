@@ -9,14 +9,17 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use corering_base::canary::{Canary, planted};
 use corering_base::error::{Error, Result};
+use corering_base::event::Event;
 use corering_base::ids::{CommitTs, Lsn};
 use corering_base::pending::{Completer, Pending, pending};
 use corering_raft::{ENTRY_LEN_MAX, FeatureLevel, LogId, LogIndex, RaftError, RaftEvent, RaftGroup, Term};
 use corering_runtime::{Executor, LocalFuture, TaskClass};
+use futures_lite::future::{or, poll_fn};
 
 use super::reads::ReadIndexServer;
 use super::supervisor::Supervisor;
@@ -39,6 +42,7 @@ const TRANSFER_RETRY: Duration = Duration::from_millis(1);
 /// A replica's leadership in one term.
 pub struct Leadership {
     ended: Pending<()>,
+    resign: Arc<Event>,
 }
 
 /// What a leader does besides replicating its commits.
@@ -52,6 +56,18 @@ impl Leadership {
     /// Resolves once this replica is no longer the leader. Clients that were still waiting have
     /// been told that the outcome of their writes is unknown. Fails if this replica's disk failed.
     pub async fn ended(self) -> Result<()> {
+        self.ended.await
+    }
+
+    /// Like [`Leadership::ended`], for a caller that may [resign](Leadership::resign) instead.
+    pub async fn wait(&mut self) -> Result<()> {
+        (&mut self.ended).await
+    }
+
+    /// Stops the engine as if it were deposed, although the Raft node stays leader. Afterwards the
+    /// engine proposes nothing more (law 18).
+    pub async fn resign(self) -> Result<()> {
+        self.resign.set();
         self.ended.await
     }
 
@@ -73,19 +89,21 @@ impl Leadership {
             applied: Cell::new(applied),
             proposed: Cell::new((applied, 0)),
             in_flight: RefCell::default(),
+            has_resigned: Cell::new(false),
             unflushed: RefCell::new(unflushed),
             monitor: monitor.as_ref().map(|(monitor, _)| Arc::clone(monitor)),
             reads,
         });
-        executor.spawn(TaskClass::Foreground, Box::pin(run_proposer(Rc::clone(&context))));
-        executor.spawn(TaskClass::Foreground, Box::pin(run_read_index(Rc::clone(&context))));
+        context.spawn(Box::pin(run_proposer(Rc::clone(&context))));
+        context.spawn(Box::pin(run_read_index(Rc::clone(&context))));
         if let Some((monitor, disk_budget)) = monitor {
             let supervisor = Supervisor::new(Rc::clone(&context), monitor, disk_budget);
-            executor.spawn(TaskClass::Foreground, Box::pin(supervisor.run()));
+            context.spawn(Box::pin(supervisor.run()));
         }
-        executor.spawn(TaskClass::Foreground, Box::pin(run_membership(Rc::clone(&context), voting)));
-        executor.spawn(TaskClass::Foreground, Box::pin(run_event_loop(context, completer)));
-        (Leadership { ended }, entries)
+        context.spawn(Box::pin(run_membership(Rc::clone(&context), voting)));
+        let resign = Arc::<Event>::default();
+        executor.spawn(TaskClass::Foreground, Box::pin(run_event_loop(context, Arc::clone(&resign), completer)));
+        (Leadership { ended, resign }, entries)
     }
 }
 
@@ -123,6 +141,7 @@ pub(super) struct LeaderContext {
     /// Proposals that may not be both committed and durable here yet, oldest first.
     in_flight: RefCell<VecDeque<InFlightProposal>>,
     pub unflushed: RefCell<UnflushedProposals>,
+    has_resigned: Cell<bool>,
     monitor: Option<Arc<HealthMonitor>>,
     reads: Option<Arc<ReadIndexServer>>,
 }
@@ -264,9 +283,17 @@ async fn run_membership(context: Rc<LeaderContext>, voting: VoterPolicy) {
     }
 }
 
-async fn run_event_loop(context: Rc<LeaderContext>, completer: Completer<()>) {
+async fn run_event_loop(context: Rc<LeaderContext>, resign: Arc<Event>, completer: Completer<()>) {
     let ended = loop {
-        match context.group.next_event(context.applied.get()).await {
+        let resigned = async {
+            resign.wait().await;
+            context.has_resigned.set(true);
+            // Lets the tasks that wait for these end.
+            context.entries.wanted.set();
+            context.entries.read_requested.set();
+            RaftEvent::LostLeadership { term: context.term }
+        };
+        match or(resigned, context.group.next_event(context.applied.get())).await {
             RaftEvent::Committed { through } => context.on_committed(through),
             RaftEvent::Entry { log_id, .. } => context.on_durable(log_id.index),
             RaftEvent::MembersChanged { log_id, .. } => context.applied.set(log_id.index),
@@ -288,6 +315,13 @@ async fn run_event_loop(context: Rc<LeaderContext>, completer: Completer<()>) {
 }
 
 impl LeaderContext {
+    /// Starts a task that takes no further step after a resignation.
+    fn spawn(self: &Rc<Self>, task: LocalFuture<'static, ()>) {
+        let context = Rc::clone(self);
+        let resigned = poll_fn(move |_| if context.has_resigned.get() { Poll::Ready(()) } else { Poll::Pending });
+        self.executor.spawn(TaskClass::Foreground, Box::pin(or(resigned, task)));
+    }
+
     /// The entries up to this index are committed.
     fn on_committed(&self, through: LogIndex) {
         let mut newest = None;

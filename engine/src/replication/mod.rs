@@ -22,13 +22,14 @@ mod repair;
 mod snapshot;
 mod snapshot_progress;
 mod space;
+mod split;
 mod standalone;
 mod supervisor;
 mod unflushed;
 
 use std::sync::Arc;
 
-pub use follower::{Promotion, Replica};
+pub use follower::{Followed, Promotion, Replica};
 pub use last_entry::{LastEntry, last_entry};
 pub use leader::Leadership;
 pub use membership::VoterPolicy;
@@ -37,6 +38,7 @@ pub use reads::{FollowerReader, Freshness, ReadLevel, ReplicaReads};
 pub use snapshot::{ReceivedSnapshot, fetch_snapshot, has_replica, receive_snapshot, send_snapshot, serve_snapshot};
 pub use snapshot_progress::{SnapshotTransfer, TransferProgress};
 pub use space::fit_to_disk;
+pub use split::stored_slots;
 pub use standalone::make_standalone;
 
 use corering_base::error::Result;

@@ -148,6 +148,9 @@ impl RaftGroup for SoloGroup {
 pub async fn make_standalone(host: &Arc<dyn Host>, options: Options, executor: Rc<dyn Executor>) -> Result<()> {
     let (fs, member) = (host.fs(), Path::new(MEMBER_FILE));
     let shown = |path: &Path| fs.root().join(path);
+    if super::stored_slots(&fs)?.is_some() {
+        return Err(crate::open::follower::partial_database_error(&fs));
+    }
     // An interrupted attempt may have completed this step.
     if fs.exists(member).map_err(|error| Error::io("look for", shown(member), error))? {
         let RecoveredStore { store, log, .. } = RaftStore::open(&fs, options.segment_bytes)?;

@@ -218,12 +218,15 @@ impl Tx<'_> {
             let len = (prefix.len() + SEQUENCE_DIGITS) as u64;
             return Err(Error::KeyTooLarge { len, max: KEY_LEN_MAX as u64 });
         }
+        if !self.context.ring.has_slot_of(prefix) {
+            return Err(Error::invalid("the prefix belongs to another group"));
+        }
         let mut key = prefix.to_vec();
         loop {
             let number = self.context.timestamps.allocate_number();
             key.truncate(prefix.len());
             key.extend_from_slice(format!("{number:0SEQUENCE_DIGITS$}").as_bytes());
-            if self.context.ring.owner_of_key(&key) == shard {
+            if self.context.ring.owner_of_key(&key) == shard && self.context.ring.has_slot_of(&key) {
                 break;
             }
         }

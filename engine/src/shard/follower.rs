@@ -110,6 +110,10 @@ impl<'a> FollowerShard<'a> {
         shard.table_manager.serve(Some(view), snapshots, clock, ring, shard.ring_version);
         let tables =
             FollowerTables::start(Arc::clone(&handle), Rc::clone(&shard.table_manager), Rc::clone(&shard.executor));
+        if env.slots.is_some() {
+            // Drops the keys that a split has given away.
+            tables.compact(CompactionLimits::default());
+        }
         let order = KeyOrder::Deferred;
         (FollowerShard { shard, tables, order, flush: None, overdue: None, flush_retry_ns: None }, handle)
     }

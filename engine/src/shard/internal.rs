@@ -14,7 +14,7 @@ use corering_format::damage::Damage;
 use corering_format::edits::EDITS;
 use corering_format::hold::{HOLDS, SESSIONS, StoredHold, StoredSession, parse_hold_key, parse_session_key};
 use corering_format::page::{PAGES, parse_page_key};
-use corering_format::placement::routing_key;
+use corering_format::placement::{is_in_group, routing_key};
 use corering_format::record::OpRef;
 use corering_format::services::{BARRIERS, SERVICE_DATA};
 use corering_format::staged_load::{LOAD_COMMITS, STAGED};
@@ -142,7 +142,7 @@ impl OfflineShard {
         let pending = found.0.into_iter().filter_map(|(prefix, numbers)| {
             let first = [&prefix[..], &numbers.start().to_be_bytes()[1..]].concat();
             let (keyspace, key, generation) = parse_page_key(&first)?;
-            (ring.owner_of_key(key) == self.shard).then(|| PendingEdits {
+            (ring.owner_of_key(key) == self.shard && is_in_group(ring, keyspace, key)).then(|| PendingEdits {
                 keyspace,
                 key: key.to_vec(),
                 generation,
@@ -181,7 +181,9 @@ impl OfflineShard {
                 }
             }
         }
-        found.retain(|key, _| ring.owner_of_key(routing_key(keyspace, key)) == self.shard);
+        found.retain(|key, _| {
+            ring.owner_of_key(routing_key(keyspace, key)) == self.shard && is_in_group(ring, keyspace, key)
+        });
         Ok(found)
     }
 }

@@ -13,6 +13,7 @@ use corering_base::layout::ShardPaths;
 use corering_base::options::Options;
 use corering_base::pending::Pending;
 use corering_base::ring::Ring;
+use corering_base::slots::SlotRange;
 use corering_format::record::{ABORT_LEN, encode_abort};
 use corering_runtime::{Clock, Executor, Fs};
 use corering_txn::outcome::AbortFrom;
@@ -81,6 +82,7 @@ pub struct ShardEnv {
     pub history_after: CommitTs,
     pub shards: u16,
     pub vnodes: u16,
+    pub slots: Option<SlotRange>,
     /// Chosen at random at each open, so that clients cannot pick keys that collide in hash tables.
     pub hash_seed: u64,
     /// Each log has a marker file that names its most recently started segment.
@@ -179,7 +181,7 @@ pub async fn recover_shard(
     clock: Arc<dyn Clock>,
     executor: Rc<dyn Executor>,
 ) -> Result<OfflineShard> {
-    let ring = Arc::new(Ring::new(env.shards, env.vnodes));
+    let ring = Arc::new(Ring::new(env.shards, env.vnodes).with_slots(env.slots));
     let paths = ShardPaths::of(shard);
     let table_manager = Rc::new(TableManager::load(env, shard)?);
     let log_dir = env.log_dir(shard);

@@ -15,6 +15,7 @@ use corering_base::value::{Value, ValueRef};
 use corering_format::block::Op;
 use corering_format::ephemeral::{EPHEMERALS, decode_entry, encode_entry, entry_key};
 use corering_format::page::{Generation, PAGES};
+use corering_format::placement::is_in_group;
 use corering_format::placement::routing_key;
 use corering_format::record::OpRef;
 use corering_lsm::collection::recent::{CollectionCache, OpenCollection};
@@ -261,9 +262,10 @@ impl<'a> Tx<'a> {
         let range = range.into();
         let ring = self.context.ring;
         let parts = self.shards.iter().map(|part| {
-            let shard = part.shard;
-            // SSTables may still contain keys that moved to another shard.
-            let owns: OwnershipFilter<'_> = Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard);
+            let (shard, keyspace) = (part.shard, range.keyspace);
+            // SSTables may still contain keys that moved to another shard or group.
+            let owns: OwnershipFilter<'_> =
+                Arc::new(move |key: &[u8]| ring.owner_of_key(key) == shard && is_in_group(ring, keyspace, key));
             ScanPart { state: part.state, at: part.read_ts, owns: Some(owns) }
         });
         let mut own = own_writes_in(self.writes.iter().flat_map(WriteSet::ops), &range).into_iter().peekable();

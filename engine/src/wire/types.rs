@@ -33,7 +33,12 @@ wire_as!(
     }
 );
 
+wire_as!(slots::SlotRange as (u16, u16), |slots| (slots.start(), slots.end()), |ends| slots::SlotRange::new(
+    ends.0, ends.1
+));
+
 wire_structs! {
+    runtime::peers::NodeId { 0 } raft::ReplicaId { 0 } raft::Term { 0 }
     CommitTs { 0 } Expiry { 0 } FencingToken { 0 } Keyspace { 0 } LockCursor { 0 } Savepoint { 0 }
     SessionId { 0 } TransactionId { 0 } TxNumber { 0 }
 

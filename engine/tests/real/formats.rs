@@ -155,6 +155,7 @@ proptest! {
             set_backs: SetBacks::from_iter([SetBack { up_to: CommitTs(history), latest_ms: sessions }]),
             has_segment_markers: true,
             is_replica: false,
+            slots: None,
         };
         prop_assert_eq!(Superblock::decode(&superblock.encode()), Ok(superblock));
     }

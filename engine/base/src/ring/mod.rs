@@ -12,6 +12,7 @@ use memchr::memchr;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::ids::{ShardId, Token};
+use crate::slots::{SlotRange, slot_of};
 
 /// Virtual nodes per shard in a new database. This keeps the shards' shares within a few percent of
 /// each other.
@@ -78,6 +79,8 @@ pub struct Ring {
     /// For each bucket (a value of a token's upper bits), the first node at or after its start.
     starts: Vec<u32>,
     shift: u32,
+    /// Set if the database is one of several groups.
+    slots: Option<SlotRange>,
 }
 
 /// Buckets per node. Most buckets then hold no node, which makes the lookup's branch predictable.
@@ -95,7 +98,24 @@ impl Ring {
         let starts = (0..1u64 << bits)
             .map(|upper| nodes.partition_point(|(token, _)| token.0 < upper << shift) as u32)
             .collect();
-        Ring { shards, nodes, first, starts, shift }
+        Ring { shards, nodes, first, starts, shift, slots: None }
+    }
+
+    /// Restricts the ring to the keys of these slots.
+    #[must_use]
+    pub fn with_slots(self, slots: Option<SlotRange>) -> Ring {
+        Ring { slots, ..self }
+    }
+
+    #[inline]
+    pub fn slots(&self) -> Option<SlotRange> {
+        self.slots
+    }
+
+    /// Whether a user's key belongs to this database rather than to another group.
+    #[inline]
+    pub fn has_slot_of(&self, key: &[u8]) -> bool {
+        self.slots.is_none_or(|slots| slots.contains(slot_of(key)))
     }
 
     pub fn shards(&self) -> u16 {

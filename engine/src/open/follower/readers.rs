@@ -29,7 +29,7 @@ impl FollowerDb {
         let hub = Arc::new(WatchHub::new(Arc::clone(&self.readers.timestamps), home.shards));
         hub.end(&Error::invalid("only the leader serves watches"));
         let shared = ClientShared {
-            ring: Arc::new(Ring::new(home.shards, home.vnodes)),
+            ring: Arc::new(Ring::new(home.shards, home.vnodes).with_slots(home.slots)),
             ring_version: home.ring_version,
             shards: self.handles.clone(),
             snapshots: Arc::clone(&self.readers.snapshots),

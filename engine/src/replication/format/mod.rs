@@ -3,3 +3,4 @@
 pub mod health;
 pub mod read_index;
 pub mod snapshot_wire;
+pub mod split;

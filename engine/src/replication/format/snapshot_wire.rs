@@ -236,6 +236,7 @@ mod tests {
             set_backs: SetBacks::default(),
             has_segment_markers: true,
             is_replica: false,
+            slots: None,
         };
         let manifest = Manifest {
             db_id: 7,

@@ -22,6 +22,8 @@ use super::{LockError, SessionKey, margin_ms};
 const ENDED: u64 = 0;
 /// The deadline of a lost session: it is not live, but is ended only when its TTL has passed.
 const LOST: u64 = 1;
+/// The deadline of a guest, which has no timer.
+const NEVER: u64 = u64::MAX;
 
 struct Session {
     secret: u128,
@@ -83,6 +85,11 @@ impl Sessions {
         self.insert(key, ttl_ms, label, now_ms, LOST);
     }
 
+    /// Adds a session that another group times. It is live until it is ended.
+    pub fn add_guest(&self, key: SessionKey, ttl_ms: u64, label: Vec<u8>) {
+        self.insert(key, ttl_ms, label, 0, NEVER);
+    }
+
     fn insert(&self, key: SessionKey, ttl_ms: u64, label: Vec<u8>, now_ms: u64, deadline_ms: u64) {
         let session = Session {
             secret: key.secret,
@@ -97,6 +104,9 @@ impl Sessions {
             all.insert(key.id, Arc::new(session));
             all.len()
         };
+        if deadline_ms == NEVER {
+            return;
+        }
         let mut timers = self.timers.lock();
         timers.add(now_ms.saturating_add(ttl_ms) + margin_ms(ttl_ms), key.id);
         timers.sweep(sessions, |id| self.contains(*id));
