@@ -120,6 +120,7 @@ for_each_target!(
     forwarding,
     frame,
     glob,
+    groups,
     health,
     hold,
     journal,
@@ -145,6 +146,7 @@ for_each_target!(
     segment_marker,
     services,
     snapshot_wire,
+    split,
     staged_load,
     superblock,
     table_index,
@@ -166,11 +168,12 @@ const WITHOUT_DECODER: [&str; 7] =
     ["commit_outcome", "damage", "lib", "mirror_file", "mod", "pending_load", "placement"];
 
 /// The other decoders: those of the log buffer, of forwarding and of client input.
-const OTHER_DECODERS: [&str; 12] = [
+const OTHER_DECODERS: [&str; 13] = [
     "calls",
     "der",
     "forwarding",
     "glob",
+    "groups",
     "log_buffer",
     "long_double",
     "number",

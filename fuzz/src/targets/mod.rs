@@ -18,6 +18,7 @@ mod footer;
 mod forwarding;
 mod frame;
 mod glob;
+mod groups;
 mod health;
 mod hold;
 mod journal;
@@ -43,6 +44,7 @@ mod segment;
 mod segment_marker;
 mod services;
 mod snapshot_wire;
+mod split;
 mod staged_load;
 mod superblock;
 mod table_index;
@@ -75,6 +77,7 @@ pub const TARGETS: &[Target] = targets![
     forwarding,
     frame,
     glob,
+    groups,
     health,
     hold,
     journal,
@@ -100,6 +103,7 @@ pub const TARGETS: &[Target] = targets![
     segment_marker,
     services,
     snapshot_wire,
+    split,
     staged_load,
     superblock,
     table_index,

@@ -4,3 +4,4 @@ mod commit;
 mod handoff;
 mod lease;
 mod shard;
+mod two_phase;

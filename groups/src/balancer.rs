@@ -1,0 +1,191 @@
+//! The balancer, which the root group's leader runs: it turns the placement's steps into orders.
+//!
+//! Guards: one split at a time, one order for a group, and one snapshot to and from each node.
+//! Crash leaves: nothing. The next leader plans anew, and a group drops a learner that no order wants.
+
+use std::collections::BTreeMap;
+
+use corering_engine::raft::RaftGroup as _;
+use corering_engine::runtime::peers::NodeId;
+use corering_engine::slots::{SLOTS, SlotRange};
+
+use crate::placement::{Group, Layout, Move, Node, NodeState, groups_wanted};
+use crate::report::Order;
+use crate::{GroupId, GroupView, Groups, View};
+
+/// No group splits while one of its nodes has this many replicas.
+const REPLICAS_PER_NODE_MAX: usize = 32;
+const PLAN_LEN_MAX: usize = 64;
+/// Added to each slot's bytes, so that memtables do not matter: 1 GiB for the whole cluster.
+const SLOT_BYTES_MIN: f64 = 65_536.0;
+/// In failover timeouts: how long a split or a leadership transfer is tried, and the pause before
+/// the same transfer is ordered again. A leader with a slow disk hands its leadership back.
+const ORDER_TIMEOUT: u64 = 20;
+
+#[derive(Default)]
+pub(crate) struct Balancer {
+    /// The orders in force, and recent leadership transfers, with the times at which they were issued.
+    orders: Vec<(Order, u64)>,
+    recent: Vec<(Order, u64)>,
+    /// The splits that an operator has asked for.
+    requested: Vec<SlotRange>,
+    /// When a member of the root group was first seen.
+    first_seen_ns: BTreeMap<NodeId, u64>,
+}
+
+impl Balancer {
+    pub fn orders(&self) -> Vec<Order> {
+        self.orders.iter().map(|(order, _)| *order).collect()
+    }
+}
+
+/// A group's slots, scaled by its bytes per slot relative to the cluster's. That ratio is rounded to
+/// a power of two, so that compactions do not make replicas move back and forth.
+fn weight(group: &GroupView, cluster_bytes: u64) -> u64 {
+    let density = |bytes: u64, slots: u16| bytes as f64 / f64::from(slots) + SLOT_BYTES_MIN;
+    let ratio = density(group.table_bytes, group.slots.len()) / density(cluster_bytes, SLOTS);
+    (f64::from(group.slots.len()) * ratio.log2().round().exp2()).ceil() as u64
+}
+
+impl Groups {
+    /// The nodes, and the groups that have a leader.
+    pub fn layout(&self, view: &View) -> Layout {
+        let (members, now_ns) = (self.root.raft.status().members, self.now_ns());
+        let first_seen_ns = &mut self.balancer.lock().first_seen_ns;
+        let nodes = members.iter().map(|member| {
+            let (seen_ns, report) = (*first_seen_ns.entry(member.node).or_insert(now_ns), view.nodes.get(&member.node));
+            let silent_ns = now_ns.saturating_sub(report.map_or(0, |(_, at_ns)| *at_ns).max(seen_ns));
+            let state = match self.is_reporting(view, member.node) {
+                _ if !self.env.may_hold_data(member) => NodeState::Leaving,
+                true => NodeState::Active,
+                false if u128::from(silent_ns) > self.config.rebuild_after.as_nanos() => NodeState::Leaving,
+                false => NodeState::Silent,
+            };
+            (member.node, Node { zone: report.map(|(report, _)| report.zone.clone()).unwrap_or_default(), state })
+        });
+        let cluster_bytes = view.groups.values().map(|group| group.table_bytes).sum();
+        let groups = view.groups.iter().filter_map(|(id, group)| {
+            let mut replicas = group.members.voters.clone();
+            let learners = group.members.learners.iter().filter(|node| !group.members.voters.contains(node));
+            replicas.extend(learners.take(self.config.replicas.saturating_sub(replicas.len())));
+            Some((*id, Group { weight: weight(group, cluster_bytes), replicas, leader: group.leader? }))
+        });
+        Layout { nodes: nodes.collect(), groups: groups.collect(), replicas_per_group: self.config.replicas }
+    }
+
+    /// At the root group's leader: has a group halved as soon as it is ready for that.
+    pub fn request_split(&self, slots: SlotRange) -> Result<(), String> {
+        if !has_room(&self.view(), slots) {
+            return Err(format!(
+                "a group needs two slots to split, and nodes with fewer than {REPLICAS_PER_NODE_MAX} replicas"
+            ));
+        }
+        let requested = &mut self.balancer.lock().requested;
+        requested.extend((!requested.contains(&slots)).then_some(slots));
+        Ok(())
+    }
+
+    /// The next steps, after the orders in force. Repairs come first, then splits, moves and leaders.
+    pub fn plan(&self, view: &View, in_force: &[Order]) -> Vec<Order> {
+        let mut layout = self.layout(view);
+        let is_whole = layout.groups.len() == view.groups.len() && view.slot_map().is_complete();
+        let is_healthy = is_whole && layout.nodes.values().all(|node| node.state != NodeState::Silent);
+        let leader = layout.next_leader().filter(|(group, to)| view.groups[group].members.voters.contains(to));
+        let is_urgent =
+            leader.is_some_and(|(group, _)| layout.state(layout.groups[&group].leader) == NodeState::Leaving);
+        let leader = leader.map(|(group, to)| Order::Lead { group, to });
+        for order in in_force {
+            if let Order::Move(step) = order {
+                layout.apply(*step);
+            }
+        }
+        let mut plan = Vec::from_iter(leader.filter(|_| is_urgent));
+        plan.extend(moves(&mut layout, Layout::next_repair));
+        if plan.is_empty() && is_healthy {
+            plan.extend(self.due_splits(view, &layout).into_iter().map(Order::Split));
+        }
+        if plan.is_empty() && is_healthy {
+            plan.extend(moves(&mut layout, Layout::next_balancing_move));
+        }
+        if plan.is_empty() && is_whole && in_force.is_empty() {
+            plan.extend(leader);
+        }
+        plan.retain(|order| !in_force.contains(order));
+        plan
+    }
+
+    fn due_splits(&self, view: &View, layout: &Layout) -> Vec<SlotRange> {
+        let wanted = groups_wanted(layout.active().count(), self.config.groups_per_node);
+        let requested = self.balancer.lock().requested.clone();
+        let is_due =
+            |slots: &SlotRange| usize::from(slots.len()) > usize::from(SLOTS) / wanted || requested.contains(slots);
+        view.groups.values().map(|group| group.slots).filter(|slots| is_due(slots) && has_room(view, *slots)).collect()
+    }
+
+    /// Drops the orders that are done or hopeless, and issues those that can start.
+    pub(crate) fn balance(&self) {
+        let (view, now_ns) = (self.view(), self.now_ns());
+        let layout = self.layout(&view);
+        let is_recent = |at_ns: u64| now_ns - at_ns < ORDER_TIMEOUT * self.failover_ns();
+        let in_force = {
+            let mut balancer = self.balancer.lock();
+            balancer.requested.retain(|slots| view.groups.values().any(|group| group.slots == *slots));
+            balancer.recent.retain(|(_, at_ns)| is_recent(*at_ns));
+            balancer.orders.retain(|(order, at_ns)| {
+                let GroupView { slots, leader, members, .. } = &view.groups[&order.group()];
+                match *order {
+                    Order::Split(ordered) => *slots == ordered && is_recent(*at_ns),
+                    Order::Lead { to, .. } => *leader != Some(to) && is_recent(*at_ns),
+                    Order::Move(Move { from, to, .. }) => {
+                        let is_open = from.map_or(!members.contains(to), |from| {
+                            members.contains(from) && !members.voters.contains(&to)
+                        });
+                        is_open && layout.state(to) == NodeState::Active
+                    }
+                }
+            });
+            balancer.orders()
+        };
+        let plan = self.plan(&view, &in_force);
+        let Balancer { orders, recent, .. } = &mut *self.balancer.lock();
+        for (at, order) in plan.iter().copied().enumerate() {
+            // A later step of a group presumes the earlier ones.
+            let is_first = plan[..at].iter().all(|earlier| earlier.group() != order.group());
+            let is_free = orders.iter().all(|(other, _)| !conflicts(&view, order, *other));
+            if is_first && is_free && is_ready(&view, order) && recent.iter().all(|(other, _)| *other != order) {
+                tracing::info!("balancing: {order}");
+                orders.push((order, now_ns));
+                recent.extend(matches!(order, Order::Lead { .. }).then_some((order, now_ns)));
+            }
+        }
+    }
+}
+
+fn moves(layout: &mut Layout, next: fn(&Layout) -> Option<Move>) -> impl Iterator<Item = Order> {
+    std::iter::from_fn(move || next(layout).inspect(|step| layout.apply(*step))).map(Order::Move).take(PLAN_LEN_MAX)
+}
+
+fn has_room(view: &View, slots: SlotRange) -> bool {
+    let mut voters = view.groups.get(&GroupId::of(slots)).into_iter().flat_map(|group| &group.members.voters);
+    slots.len() > 1 && voters.all(|node| view.replica_count(*node) < REPLICAS_PER_NODE_MAX)
+}
+
+fn conflicts(view: &View, order: Order, other: Order) -> bool {
+    let sender = |step: Move| view.groups[&step.group].leader;
+    order.group() == other.group()
+        || match (order, other) {
+            (Order::Move(one), Order::Move(other)) => one.to == other.to || sender(one) == sender(other),
+            (one, other) => std::mem::discriminant(&one) == std::mem::discriminant(&other),
+        }
+}
+
+/// The compactions after a split must be done: the next split would pause for them, and a move would
+/// send foreign keys.
+fn is_ready(view: &View, order: Order) -> bool {
+    let GroupView { slots, leader, members, .. } = &view.groups[&order.group()];
+    match order {
+        Order::Split(_) => members.voters.iter().all(|node| view.is_pure(*node, *slots)),
+        Order::Move(_) => leader.is_some_and(|leader| view.is_pure(leader, *slots)),
+        Order::Lead { .. } => true,
+    }
+}

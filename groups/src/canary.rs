@@ -1,0 +1,28 @@
+//! Bugs that the simulation plants in this crate and must find. The engine has further ones.
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Canary {
+    /// Law 18: the leader goes on serving after it has proposed the split.
+    ServeDuringSplit,
+    /// Law 20: the parent's replicas move before the child has committed an entry.
+    MoveBeforeChildCommits,
+    /// Law 22: guests end when the root group does not answer.
+    EndGuestsOnSilence,
+    /// Law 27: a capture counts although its pause has timed out.
+    CountLapsedPause,
+}
+
+#[cfg(not(test))]
+pub const fn planted(_: Canary) -> bool {
+    false
+}
+
+#[cfg(test)]
+thread_local! {
+    pub static PLANTED: std::cell::Cell<Option<Canary>> = const { std::cell::Cell::new(None) };
+}
+
+#[cfg(test)]
+pub fn planted(canary: Canary) -> bool {
+    PLANTED.get() == Some(canary)
+}

@@ -1,0 +1,305 @@
+//! The directories of data groups on this node: each is fetched, run and finally deleted by one thread.
+//!
+//! Guards: a directory is left alone while another replica on this node has its first slot, because
+//! that one may still create it (law 19). A whole replica is discarded only with its leader's consent.
+//! Crash leaves: whole replicas, and directories without a valid `member`, which are deleted.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use corering_engine::layout::{GROUPS_DIR, MEMBER_FILE};
+use corering_engine::pending::pending;
+use corering_engine::raft::{Member, RaftGroup as _, ReplicaId};
+use corering_engine::replication::{
+    Replica, SnapshotTransfer, TransferProgress, VoterPolicy, has_replica, receive_snapshot, stored_slots,
+};
+use corering_engine::runtime::{Executor, Fs, Host, ShardMain};
+use corering_engine::slots::SlotRange;
+use corering_engine::{Error, Result};
+use futures_lite::future::or;
+
+use crate::calls::CallResult;
+use crate::frames::{Call, GroupTransport};
+use crate::report::{ReplicaReport, TransferReport};
+use crate::{CallError, Ended, Environment, GroupId, Groups, LocalReplica};
+
+#[derive(Default)]
+pub(crate) struct Hosted {
+    /// Set if the directory holds a whole replica.
+    pub slots: Option<SlotRange>,
+    pub replica: Option<Arc<LocalReplica>>,
+    transfer: Option<Arc<SnapshotTransfer>>,
+    thread: ThreadState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum ThreadState {
+    #[default]
+    NotStarted,
+    Running,
+    Failed,
+}
+
+pub(crate) fn scan(fs: &Arc<dyn Fs>, env: &dyn Environment) -> Result<BTreeMap<GroupId, Hosted>> {
+    let names = match fs.list(Path::new(GROUPS_DIR)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        names => names.map_err(|error| Error::io("list", fs.root().join(GROUPS_DIR), error))?,
+    };
+    let describe = |group| {
+        let host = env.host(group)?;
+        // A process that was killed may not have synced the removal of a marker.
+        host.fs().sync_dir(Path::new("")).map_err(|error| Error::io("sync", host.fs().root(), error))?;
+        let slots = if has_replica(&host)? { stored_slots(&host.fs())? } else { None };
+        Ok((group, Hosted { slots, ..Hosted::default() }))
+    };
+    names.iter().filter_map(|name| GroupId::from_dir_name(name)).map(describe).collect()
+}
+
+fn remove_tree(fs: &dyn Fs, path: &Path) -> io::Result<()> {
+    match fs.list(path) {
+        Ok(names) => {
+            names.iter().try_for_each(|name| remove_tree(fs, &path.join(name)))?;
+            fs.remove_dir(path)
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(_) => fs.remove_file(path),
+    }
+}
+
+impl Groups {
+    pub(crate) fn create_directory(&self, group: GroupId) -> Result<Arc<dyn Host>> {
+        let fs = self.root.host.fs();
+        for (parent, dir) in [("", Path::new(GROUPS_DIR)), (GROUPS_DIR, &group.dir())] {
+            let created = fs.create_dir(dir).or_else(|error| if fs.exists(dir)? { Ok(()) } else { Err(error) });
+            created
+                .and_then(|()| fs.sync_dir(Path::new(parent)))
+                .map_err(|error| Error::io("create", fs.root().join(dir), error))?;
+        }
+        self.env.host(group)
+    }
+
+    fn delete_directory(&self, group: GroupId) -> Result<()> {
+        let (fs, dir) = (self.root.host.fs(), group.dir());
+        let delete = || {
+            if fs.exists(&dir)? {
+                remove_tree(&*fs, &dir.join(MEMBER_FILE))?;
+                fs.sync_dir(&dir)?;
+            }
+            remove_tree(&*fs, &dir)
+        };
+        delete().map_err(|error| Error::io("remove", fs.root().join(&dir), error))
+    }
+
+    fn update_hosted(&self, group: GroupId, update: impl FnOnce(&mut Hosted)) {
+        self.hosted.lock().entry(group).and_modify(update);
+        self.changed.set();
+    }
+
+    /// The groups of which this node should have a replica, according to their leaders and the balancer.
+    fn wanted_groups(&self) -> Vec<GroupId> {
+        let Some(own) = self.own_node() else { return Vec::new() };
+        let ordered =
+            self.orders().into_iter().filter(|order| order.receiver() == Some(own)).map(|order| order.group());
+        self.view
+            .lock()
+            .groups
+            .iter()
+            .filter(|(_, group)| group.members.contains(own))
+            .map(|(id, _)| *id)
+            .chain(ordered)
+            .collect()
+    }
+
+    pub(crate) fn describe_replicas(&self) -> (Vec<ReplicaReport>, Vec<TransferReport>) {
+        let (mut replicas, mut transfers) = (Vec::new(), Vec::new());
+        for (group, hosted) in self.hosted.lock().iter() {
+            replicas.extend(hosted.replica.clone());
+            transfers.extend(hosted.transfer.iter().map(|transfer| {
+                let TransferProgress { bytes_done, bytes_total } = transfer.progress();
+                TransferReport { group: *group, bytes_done, bytes_total }
+            }));
+        }
+        (replicas.iter().filter_map(|replica| replica.report()).collect(), transfers)
+    }
+
+    pub(crate) fn start_replicas(self: &Arc<Self>) {
+        if self.root.slots().is_none() {
+            return;
+        }
+        let (wanted, mut starting) = (self.wanted_groups(), Vec::new());
+        {
+            let (mut hosted, mut covered_below) = (self.hosted.lock(), 0);
+            if self.is_stopping.load(Ordering::Relaxed) {
+                return;
+            }
+            wanted.into_iter().for_each(|group| _ = hosted.entry(group).or_default());
+            for (group, hosted) in hosted.iter_mut() {
+                if hosted.thread == ThreadState::NotStarted && group.0 >= covered_below {
+                    hosted.thread = ThreadState::Running;
+                    starting.push((*group, hosted.slots.is_some()));
+                }
+                covered_below = covered_below.max(hosted.slots.map_or(0, SlotRange::end));
+            }
+        }
+        for (group, is_whole) in starting {
+            let this = Arc::clone(self);
+            let main: ShardMain = Box::new(move |executor| {
+                Box::pin(
+                    async move { this.on_thread_ended(group, this.host_replica(group, is_whole, &executor).await) },
+                )
+            });
+            if let Err(error) =
+                self.root.host.start_worker("corering-replica", main).and_then(|thread| thread.started())
+            {
+                self.on_thread_ended(group, Err(error));
+            }
+        }
+    }
+
+    fn on_thread_ended(&self, group: GroupId, result: Result<()>) {
+        match result {
+            Ok(()) => drop(self.hosted.lock().remove(&group)),
+            Err(error) => {
+                self.update_hosted(group, |hosted| hosted.thread = ThreadState::Failed);
+                self.env.on_failure(group, error);
+            }
+        }
+    }
+
+    /// Has all data groups hand over their leadership and close. Returns whether they have.
+    pub fn stop_replicas(&self) -> bool {
+        let hosted = self.hosted.lock();
+        self.is_stopping.store(true, Ordering::Relaxed);
+        hosted.values().flat_map(|hosted| &hosted.replica).for_each(|replica| replica.stop.set());
+        hosted.values().all(|hosted| hosted.thread != ThreadState::Running || hosted.transfer.is_some())
+    }
+
+    async fn host_replica(&self, group: GroupId, is_whole: bool, executor: &Rc<dyn Executor>) -> Result<()> {
+        if !is_whole {
+            self.delete_directory(group)?;
+        }
+        let mut has_replica = is_whole || self.fetch(group, None, executor).await?;
+        while has_replica {
+            has_replica = match self.run_replica(group, executor).await? {
+                (Ended::NeedsSnapshot, id) => self.fetch(group, Some(id), executor).await?,
+                (Ended::Stopped, _) => false,
+            };
+        }
+        if self.is_stopping.load(Ordering::Relaxed) { Ok(()) } else { self.delete_directory(group) }
+    }
+
+    async fn is_removed(&self, group: GroupId, id: ReplicaId, executor: &dyn Executor) -> bool {
+        self.call(executor, group, Call::IsRemoved(id)).await == Ok(true)
+    }
+
+    /// Receives a snapshot, in place of the replica `old`. Returns false if the node is stopping, or
+    /// needs neither of them.
+    async fn fetch(&self, group: GroupId, old: Option<ReplicaId>, executor: &Rc<dyn Executor>) -> Result<bool> {
+        let transfer = Arc::<SnapshotTransfer>::default();
+        self.update_hosted(group, |hosted| hosted.transfer = Some(Arc::clone(&transfer)));
+        while !self.is_stopping.load(Ordering::Relaxed) {
+            let mut pause = self.tick();
+            if self.wanted_groups().contains(&group) {
+                match self.try_fetch(group, &transfer, executor).await {
+                    Ok(host) => {
+                        let slots = stored_slots(&host.fs())?;
+                        self.update_hosted(group, |hosted| (hosted.slots, hosted.transfer) = (slots, None));
+                        return Ok(true);
+                    }
+                    Err(CallError::Unavailable) => {}
+                    Err(CallError::Failed(error)) => {
+                        tracing::warn!(%group, %error, "cannot receive the snapshot of a group; trying again");
+                        pause = self.config.raft.failover;
+                    }
+                }
+            } else if match old {
+                Some(id) => self.is_removed(group, id, &**executor).await,
+                None => true,
+            } {
+                break;
+            }
+            executor.sleep(pause).await;
+        }
+        Ok(false)
+    }
+
+    async fn try_fetch(
+        &self,
+        group: GroupId,
+        transfer: &SnapshotTransfer,
+        executor: &Rc<dyn Executor>,
+    ) -> CallResult<Arc<dyn Host>> {
+        let (node, (leader, _)) = self.own_node().zip(self.leader_of(group)).ok_or(CallError::Unavailable)?;
+        let id = self.new_replica_id();
+        let mut stream = self.open_stream(&**executor, leader, id.0).ok_or(CallError::Unavailable)?;
+        self.call::<()>(&**executor, group, Call::Snapshot(id.0)).await?;
+        let (host, member) = (self.create_directory(group)?, Member { id, node, is_voter: false, metadata: [].into() });
+        let received = receive_snapshot(&host, executor, member, &mut stream, transfer).await?;
+        received.join_with(self.cluster_of(group), self.root.raft.algorithm())?;
+        Ok(host)
+    }
+
+    /// [`Ended::Stopped`] means that the node is stopping, or that the replica was removed.
+    async fn run_replica(&self, group: GroupId, executor: &Rc<dyn Executor>) -> Result<(Ended, ReplicaId)> {
+        let ((opened, local), (_keeps_thread, released)) = (pending(None), pending::<()>(None));
+        let (host, env, options) = (self.env.host(group)?, Arc::clone(&self.env), self.config.raft);
+        let peers = Arc::new(GroupTransport { group, peers: Arc::clone(&self.peers) });
+        let main: ShardMain = Box::new(move |executor| {
+            Box::pin(async move {
+                opened.complete(LocalReplica::open(group, host, peers, &env.log_executor(executor), options));
+                let _ = released.await;
+            })
+        });
+        self.root.host.start_worker("corering-group", main)?.started()?;
+        let local = local.await?;
+        self.update_hosted(group, |hosted| hosted.replica = Some(Arc::clone(&local)));
+        let ended = or(self.replicate(&local, executor), self.stop_when_removed(&local, &**executor)).await;
+        // The successor in a leadership transfer may need the last entries, and a vote.
+        let deadline_ns = self.now_ns() + self.failover_ns();
+        while self.now_ns() < deadline_ns
+            && let status = local.raft.status()
+            && status.leader.is_none_or(|leader| leader == status.id)
+        {
+            executor.sleep(self.tick() / 4).await;
+        }
+        self.update_hosted(group, |hosted| hosted.replica = None);
+        local.raft.shutdown().await;
+        Ok((ended?, local.raft.status().id))
+    }
+
+    async fn replicate(&self, local: &LocalReplica, executor: &Rc<dyn Executor>) -> Result<Ended> {
+        if local.raft.quarantine_cause().is_some() {
+            return Ok(local.await_rebuild(&**executor).await);
+        }
+        let open = async || {
+            let replica =
+                Replica::open(Arc::clone(&local.host), self.config.options.clone(), Arc::clone(&local.raft) as _);
+            Ok(replica.await?.voting(VoterPolicy { voters: self.config.replicas, ..VoterPolicy::default() }))
+        };
+        self.follow_and_lead(local, executor, open).await
+    }
+
+    /// A removed replica gets no more entries, so it may never learn of its removal from the log.
+    async fn stop_when_removed<T>(&self, local: &LocalReplica, executor: &dyn Executor) -> T {
+        loop {
+            executor.sleep(self.config.raft.failover).await;
+            let own = self.own_node();
+            let is_listed = self
+                .view
+                .lock()
+                .groups
+                .get(&local.group)
+                .zip(own)
+                .is_some_and(|(group, own)| group.members.contains(own));
+            let status = local.raft.status();
+            if !(is_listed && status.leader.is_some()) && self.is_removed(local.group, status.id, executor).await {
+                tracing::info!("group {} no longer has a replica on this node", local.group);
+                local.stop.set();
+            }
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! What a group's leader does besides serving clients: it answers calls and carries out orders.
+//!
+//! Guards: all of it ends with the engine. After a split the group keeps its replicas until the
+//! child has committed an entry, because they may not have created theirs yet (law 20).
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use corering_engine::event::Event;
+use corering_engine::mailbox::Mailbox;
+use corering_engine::raft::{FeatureLevel, LogIndex, Member, RaftGroup, RaftNode, RaftStatus, ReplicaId, Term};
+use corering_engine::replication::format::split::SplitEntry;
+use corering_engine::replication::serve_snapshot;
+use corering_engine::runtime::peers::NodeId;
+use corering_engine::runtime::{Executor, LocalFuture};
+use corering_engine::slots::{SLOTS, SlotRange};
+use corering_engine::wire::Wire;
+use corering_engine::{Client, Engine, Result};
+use futures_lite::future::or;
+
+use crate::backup::Barrier;
+use crate::calls::{CallResult, IncomingCall};
+use crate::canary::{Canary, planted};
+use crate::frames::{Call, Message};
+use crate::guests::{self, GuestRequests};
+use crate::members::{Step, next_step, without_strays};
+use crate::report::Order;
+use crate::tasks::run_each;
+use crate::{CallError, GroupId, Groups, LocalReplica};
+
+/// A learner without an order is removed after this many ticks. A new balancer may still want it.
+const STRAY_TICKS: u32 = 70;
+
+/// One opening of a replica as leader. Its slots never change.
+pub struct Leader {
+    pub group: GroupId,
+    pub term: Term,
+    pub engine: Engine,
+    pub client: Client,
+    pub(crate) raft: Arc<RaftNode>,
+    pub(crate) calls: Mailbox<IncomingCall>,
+    pub(crate) guests: GuestRequests,
+    pub(crate) barrier: Barrier,
+    grow: Event,
+}
+
+/// Why a leader closes its engine.
+#[derive(Clone, Copy)]
+pub(crate) enum Resignation {
+    /// The slots that it keeps, and those that it gives away.
+    Split([SlotRange; 2]),
+    Transfer(Option<ReplicaId>),
+}
+
+impl Leader {
+    pub(crate) fn new(local: &LocalReplica, term: Term, engine: Engine) -> Leader {
+        let (calls, guests, barrier, grow) = Default::default();
+        Leader {
+            group: local.group,
+            term,
+            client: engine.client(),
+            engine,
+            raft: Arc::clone(&local.raft),
+            calls,
+            guests,
+            barrier,
+            grow,
+        }
+    }
+
+    /// Resolves when the requests that arrived before this call may run. Replaces [`Client::let_in`].
+    pub async fn admit(&self, executor: &dyn Executor) -> Result<()> {
+        self.await_end_of_pause(executor).await;
+        self.client.let_in().await
+    }
+
+    async fn is_removed(&self, id: ReplicaId) -> CallResult<bool> {
+        let lacks = || self.raft.status().members.iter().all(|member| member.id != id);
+        let is_removed = lacks() && !self.raft.is_changing_members();
+        self.raft.read_index(self.term).await.map_err(|_| CallError::Unavailable)?;
+        Ok(is_removed)
+    }
+}
+
+impl Groups {
+    /// At the root group's leader: starts to give all slots to the first data group. Must be
+    /// repeated until the cluster [has grown](Groups::is_grown).
+    pub fn grow(&self) -> std::result::Result<(), &'static str> {
+        if self.root.raft.feature_level() < FeatureLevel::GROUPS {
+            return Err("all nodes must run a release that supports groups");
+        }
+        self.root.leader().inspect(|leader| leader.grow.set());
+        Ok(())
+    }
+
+    /// Whether a group with these slots may lose or discard a replica (law 20).
+    pub fn may_change_members(&self, slots: Option<SlotRange>) -> bool {
+        let is_established = |child| self.view.lock().groups.get(&child).is_some_and(|child| child.is_established);
+        slots.is_none_or(|slots| slots.end() == SLOTS || is_established(GroupId(slots.end())))
+            || planted(Canary::MoveBeforeChildCommits)
+    }
+
+    /// Returns when the engine is idle and must be closed.
+    pub(crate) async fn run_duties(&self, leader: &Arc<Leader>, executor: &Rc<dyn Executor>) -> Resignation {
+        let calls = run_each(async || {
+            Box::pin(self.answer(leader, leader.calls.receive().await, executor)) as LocalFuture<'_, ()>
+        });
+        let orders = async {
+            let resignation = if leader.group.is_root() {
+                self.await_growth(leader, &**executor).await
+            } else {
+                self.follow_orders(leader, &**executor).await
+            };
+            self.env.drain(leader, &**executor).await;
+            // Writes below `sync` were acknowledged by this node alone. On failure it is deposed.
+            let _ = leader.client.sync().await;
+            resignation
+        };
+        or(orders, or(calls, self.keep_guests(leader, &**executor))).await
+    }
+
+    /// Whether a member responds, and has what was committed a moment ago.
+    fn is_caught_up(&self, status: &RaftStatus, recent: LogIndex, member: &Member) -> bool {
+        let responds = status
+            .since_last_contact
+            .iter()
+            .any(|(id, time)| *id == member.id && *time < self.config.raft.failover / 2);
+        member.id == status.id
+            || responds && status.match_indexes.iter().any(|(id, index)| *id == member.id && *index >= recent)
+    }
+
+    /// Has all replicas flush while they serve. Returns whether the split can follow.
+    async fn prepare_split(&self, leader: &Leader, executor: &dyn Executor) -> bool {
+        let are_all_caught_up = async || {
+            let recent = leader.raft.status().commit_index;
+            executor.sleep(self.tick()).await;
+            let status = leader.raft.status();
+            !leader.raft.is_changing_members()
+                && status.members.iter().all(|it| !it.is_voter || self.is_caught_up(&status, recent, it))
+        };
+        are_all_caught_up().await
+            && leader.raft.propose(leader.term, SplitEntry::Flush.to_entry()).is_ok()
+            && leader.client.flush_memtables().await.is_ok()
+            && are_all_caught_up().await
+    }
+
+    async fn await_growth(&self, leader: &Leader, executor: &dyn Executor) -> Resignation {
+        loop {
+            leader.grow.wait().await;
+            if leader.client.slots().is_none() && self.prepare_split(leader, executor).await {
+                return Resignation::Split([SlotRange::EMPTY, SlotRange::ALL]);
+            }
+        }
+    }
+
+    fn order_for(&self, group: GroupId) -> Option<Order> {
+        self.orders().into_iter().find(|order| order.group() == group)
+    }
+
+    async fn follow_orders(&self, leader: &Leader, executor: &dyn Executor) -> Resignation {
+        let mut stray_ticks = 0;
+        while !self.is_stopping.load(Ordering::Relaxed) {
+            let recent = leader.raft.status().commit_index;
+            executor.sleep(self.tick()).await;
+            leader.drop_abandoned_capture(self.failover_ns());
+            if !self.may_change_members(leader.client.slots())
+                || leader.raft.is_changing_members()
+                || leader.is_backing_up()
+            {
+                continue;
+            }
+            let (status, order) = (leader.raft.status(), self.order_for(leader.group));
+            if let Some(Order::Split(slots)) = order
+                && let Some(halves) = slots.halves().filter(|_| leader.client.slots() == Some(slots))
+                && self.prepare_split(leader, executor).await
+            {
+                return Resignation::Split(halves);
+            }
+            let cleaned = without_strays(&status.members, order, self.config.replicas);
+            stray_ticks = if cleaned.is_some() { stray_ticks + 1 } else { 0 };
+            let step = order.and_then(|order| next_step(&status, order, |it| self.is_caught_up(&status, recent, it)));
+            match step.or(cleaned.filter(|_| stray_ticks > STRAY_TICKS).map(Step::Change)) {
+                Some(Step::Transfer(to)) => return Resignation::Transfer(Some(to)),
+                // If Raft rejects it, the next round tries again.
+                Some(Step::Change(members)) if status.term == leader.term => {
+                    drop(leader.raft.change_members(&status, members))
+                }
+                Some(Step::Change(_)) | None => {}
+            }
+        }
+        Resignation::Transfer(None)
+    }
+
+    async fn answer(
+        &self,
+        leader: &Leader,
+        IncomingCall { from, id, call }: IncomingCall,
+        executor: &Rc<dyn Executor>,
+    ) {
+        fn encoded<'a>(result: CallResult<impl Wire<'a>>) -> CallResult {
+            result.map(|value| value.to_wire())
+        }
+        let reply = |result| self.send(from, Message::Reply { id, result });
+        reply(match call {
+            Call::IsRemoved(replica) => encoded(leader.is_removed(replica).await),
+            Call::Snapshot(stream) => return self.send_snapshot(leader, from, stream, reply, executor).await,
+            Call::Sessions { wanted, guests } => encoded(guests::look_up(&leader.client, &wanted, &guests).await),
+            Call::Flush => encoded(leader.client.flush_memtables().await.map_err(CallError::from)),
+            Call::Pause(attempt) => encoded(leader.pause(attempt, self.failover_ns())),
+            Call::Capture(attempt) => encoded(leader.capture(attempt).await),
+            Call::WriteBackup { attempt, dir } => encoded(leader.write_backup(attempt, &dir)),
+        });
+    }
+
+    async fn send_snapshot(
+        &self,
+        leader: &Leader,
+        to: NodeId,
+        stream: u64,
+        reply: impl Fn(CallResult),
+        executor: &Rc<dyn Executor>,
+    ) {
+        let is_wanted = self.order_for(leader.group).and_then(Order::receiver) == Some(to)
+            || leader.raft.status().members.iter().any(|member| member.node == to);
+        if !is_wanted || !self.may_change_members(leader.client.slots()) || leader.client.let_in().await.is_err() {
+            return reply(Err(CallError::Unavailable));
+        }
+        let Some(mut stream) = self.open_stream(&**executor, to, stream) else { return };
+        reply(Ok(Vec::new()));
+        let raft: Arc<dyn RaftGroup> = Arc::clone(&leader.raft) as _;
+        if let Err(error) = serve_snapshot(&leader.client, &raft, executor, &mut stream).await {
+            tracing::warn!(group = %leader.group, node = %to, %error, "snapshot transfer failed; the node will retry");
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Several Raft groups in one cluster (docs/internals/groups.md). Each *data group* owns a range of
+//! hash slots. The *root group* has every node as a member, and owns no slot.
+//!
+//! Guards: laws 18 to 27. Only the groups' own logs are durable. The slot map and the balancer's
+//! orders are derived from reports, so safety depends on neither.
+//! Leaves to the [`Environment`]: directories, and serving clients. All I/O uses the runtime's traits.
+
+#![deny(unsafe_code)]
+
+mod backup;
+mod balancer;
+mod calls;
+mod canary;
+pub mod frames;
+mod guests;
+mod hosting;
+mod leader;
+mod members;
+mod node;
+pub mod placement;
+mod replica;
+pub mod report;
+#[cfg(test)]
+mod simulation;
+mod slot_map;
+mod stream;
+mod tasks;
+mod view;
+
+pub use calls::CallError;
+pub use leader::Leader;
+pub use node::{Config, Environment, Groups};
+pub use replica::{Ended, LocalReplica};
+pub use slot_map::{GroupId, SlotMap};
+pub use view::{GroupView, View};

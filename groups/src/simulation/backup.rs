@@ -1,0 +1,110 @@
+//! Law 27: a backup is one moment of all groups, although calls are late.
+
+use std::path::Path;
+use std::rc::Rc;
+
+use corering_engine::backup::restore_on;
+use corering_engine::runtime::peers::NodeId;
+use corering_engine::runtime::{Fs, OpenMode};
+use corering_engine::{Client, Engine, Options, Result};
+use corering_simulator::Link;
+
+use super::cluster::{Cluster, FAILOVER, KEYS, key_in, with_cluster};
+use super::{Bug, Canary, finds, for_each_seed};
+use crate::frames::{Call, Frame, Message};
+
+const FIRST: NodeId = NodeId(0);
+
+fn copy_tree(from: &dyn Fs, to: &dyn Fs, path: &Path) {
+    if let Ok(names) = from.list(path) {
+        let _ = to.create_dir(path);
+        return names.iter().for_each(|name| copy_tree(from, to, &path.join(name)));
+    }
+    let file = from.open(path, OpenMode::Read).unwrap();
+    let mut bytes = vec![0; file.size().unwrap() as usize];
+    file.read_all_blocking(0, &mut bytes).unwrap();
+    to.open(path, OpenMode::CreateNew).unwrap().write_blocking(0, &bytes).unwrap();
+}
+
+pub fn back_up(cluster: &Rc<Cluster>) {
+    cluster.nodes.borrow().values().for_each(|node| node.root.host.fs().create_dir("backup".as_ref()).unwrap());
+    let root = cluster.root_leader().unwrap();
+    let sim = cluster.world.machine(root.own_node().unwrap());
+    let executor = sim.executor("backup");
+    cluster
+        .block_on(async move |_| sim.spawn("backup", async move { root.back_up("backup", &*executor).await }).await)
+        .unwrap();
+}
+
+pub fn gather(cluster: &Cluster) {
+    let to = cluster.world.machine(FIRST).host().fs();
+    cluster.nodes.borrow().values().skip(1).for_each(|node| copy_tree(&*node.root.host.fs(), &*to, "backup".as_ref()));
+}
+
+pub fn restore<T: 'static>(cluster: &Rc<Cluster>, read: impl FnOnce(&Client) -> T + 'static) -> Result<T> {
+    let sim = cluster.world.machine(FIRST);
+    let (executor, host) = (sim.executor("restore"), sim.host_at("restored"));
+    let restored = sim.spawn("restore", async move {
+        host.fs_at("restored".as_ref())?;
+        restore_on(&executor, &host.fs_at("backup".as_ref())?, None, &host, &Default::default()).await?;
+        let engine = Engine::open_on(host, Options { segment_bytes: 64 << 10, ..Options::default() }).await?;
+        let found = read(&engine.client());
+        engine.close_async().await.map(|()| found)
+    });
+    cluster.block_on(async move |_| restored.await)
+}
+
+/// Holds back the first `Capture` between two nodes until the pauses have timed out.
+fn delay_one_capture(cluster: &Rc<Cluster>) {
+    let this = std::cell::Cell::new(Some(Rc::clone(cluster)));
+    *cluster.drops.borrow_mut() = Box::new(move |frame| {
+        let Some(Frame::Message(message @ Message::Call { group, call: Call::Capture(_), .. })) = frame else {
+            return false;
+        };
+        let (Some(cluster), group, message) = (this.take(), *group, message.clone()) else { return false };
+        cluster.spawn(async move |cluster| {
+            cluster.executor.sleep(FAILOVER * 4 / 5).await;
+            let root = cluster.root_leader().unwrap();
+            root.send(root.leader_of(group).unwrap().0, message);
+        });
+        true
+    });
+}
+
+fn run(seed: u64) {
+    with_cluster(
+        seed,
+        3,
+        Link::RELIABLE,
+        |_| (),
+        |cluster| {
+            cluster.split_into(4);
+            cluster.settle();
+            let keys = Vec::from_iter(cluster.view().groups.values().map(|group| key_in(group.slots, "key", 0)));
+            let written = keys.clone();
+            cluster.spawn(async move |cluster| {
+                for (number, key) in (0_u64..).zip(written.iter().cycle()) {
+                    cluster.put(key, &number.to_le_bytes()).await;
+                    cluster.executor.sleep(FAILOVER / 100).await;
+                }
+            });
+            cluster.run_for(FAILOVER);
+            delay_one_capture(cluster);
+            back_up(cluster);
+            assert!(restore(cluster, |_| ()).is_err_and(|error| error.to_string().contains("not a complete backup")));
+            gather(cluster);
+            let number = |client: &Client, key: &[u8]| {
+                u64::from_le_bytes(client.get(KEYS, key).unwrap().unwrap().bytes.try_into().unwrap())
+            };
+            let numbers =
+                restore(cluster, move |client| Vec::from_iter(keys.iter().map(|key| number(client, key)))).unwrap();
+            assert_eq!(numbers.iter().max().unwrap() - numbers.iter().min().unwrap(), 3, "not one moment: {numbers:?}");
+        },
+    );
+}
+
+#[test]
+fn a_backup_is_one_moment_of_all_groups() {
+    for_each_seed(0..3, run);
+    finds(Bug::Own(Canary::CountLapsedPause), "not one moment", 0..3, run);
+}

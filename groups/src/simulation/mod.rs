@@ -1,0 +1,44 @@
+//! Whole nodes of this crate, with real engines and Raft, on simulated machines. `SIM_SEEDS` selects
+//! the seeds of the randomized tests.
+
+mod backup;
+mod cluster;
+mod faults;
+mod moves;
+mod sessions;
+mod splits;
+
+use std::ops::Range;
+use std::panic::RefUnwindSafe;
+
+use corering_base::canary::{Canary as EngineCanary, plant};
+use corering_simulator::harness::{run_seeds, seeds_from_env};
+
+use crate::canary::{Canary, PLANTED};
+
+fn for_each_seed<T: Send>(seeds: Range<u64>, run: impl Fn(u64) -> T + Sync + RefUnwindSafe) -> Vec<T> {
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let (results, failures) = run_seeds(seeds_from_env(seeds), threads, 1, |seed| Ok(run(seed)), |_, _| ());
+    failures.iter().for_each(|failure| panic!("SIM_SEEDS={}: {}", failure.seed, failure.message));
+    results.into_values().collect()
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Bug {
+    Own(Canary),
+    Engine(EngineCanary),
+}
+
+/// Asserts that one of the seeds fails with the bug, and with this in its message.
+fn finds<T>(bug: Bug, symptom: &str, seeds: Range<u64>, run: fn(u64) -> T) {
+    let planted = |seed| {
+        match bug {
+            Bug::Own(canary) => PLANTED.set(Some(canary)),
+            Bug::Engine(canary) => plant(Some(canary)),
+        }
+        run(seed);
+        Ok(())
+    };
+    let (_, failures) = run_seeds(seeds, 1, 1, planted, |_, _| ());
+    assert!(failures.iter().any(|failure| failure.message.contains(symptom)), "{bug:?} was not found: {failures:?}");
+}

@@ -1,0 +1,93 @@
+//! Laws 21 and 22: a lock stays with its session through splits, and is freed only by its end.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use corering_engine::{Acquire, Error, Grant, Mode, NewSession, Result, SessionKey, Wait};
+use corering_simulator::Link;
+
+use super::cluster::{Cluster, FAILOVER, MS, with_cluster};
+use super::{Bug, Canary, EngineCanary, finds, for_each_seed};
+use crate::frames::{Call, Frame, Message};
+
+const LOCKS: u8 = 8;
+
+/// The session is renewed until the flag is cleared.
+fn open_session(cluster: &Rc<Cluster>) -> (SessionKey, Rc<Cell<bool>>) {
+    let key = cluster.block_on(async |cluster| {
+        let create = cluster.request(None, async |leader| {
+            leader.client.create_session(NewSession { ttl: 1000 * MS, label: Vec::new() }).await
+        });
+        create.await.unwrap()
+    });
+    let is_renewed = Rc::new(Cell::new(true));
+    let flag = Rc::clone(&is_renewed);
+    cluster.spawn(async move |cluster| {
+        while flag.get() {
+            cluster.request(None, async move |leader| leader.client.keep_alive(key)).await.unwrap();
+            cluster.executor.sleep(100 * MS).await;
+        }
+    });
+    (key, is_renewed)
+}
+
+/// The brace gives the stored key of a hold another hash tag than its name.
+fn acquire_all(cluster: &Rc<Cluster>, session: SessionKey) -> Vec<Result<Grant>> {
+    cluster.block_on(async move |cluster| {
+        let mut grants = Vec::new();
+        for name in (0..LOCKS).map(|number| [b'}', number]) {
+            let acquire = cluster.request(Some(&name), async move |leader| {
+                leader.admit_session(session).await.map_err(|_| Error::Closed)?;
+                leader
+                    .client
+                    .acquire(
+                        &name,
+                        Acquire { session, mode: Mode::Exclusive, wait: Wait::No, lease: None, durability: None },
+                    )
+                    .await
+            });
+            grants.push(acquire.await);
+        }
+        grants
+    })
+}
+
+fn run(seed: u64) {
+    with_cluster(
+        seed,
+        3,
+        Link::RELIABLE,
+        |_| (),
+        |cluster| {
+            let (holder, is_renewed) = open_session(cluster);
+            let first = acquire_all(cluster, holder);
+            cluster.split_into(2);
+            *cluster.drops.borrow_mut() = Box::new(|frame| {
+                matches!(frame, Some(Frame::Message(Message::Call { call: Call::Sessions { .. }, .. })))
+            });
+            cluster.settle();
+            cluster.run_for(10 * FAILOVER);
+            *cluster.drops.borrow_mut() = Box::new(|_| false);
+            let (rival, _) = open_session(cluster);
+            assert!(acquire_all(cluster, rival).iter().all(Result::is_err), "a lock has two holders");
+            is_renewed.set(false);
+            cluster.run_for(2000 * MS);
+            assert!(acquire_all(cluster, holder).iter().all(Result::is_err), "an ended session came back");
+            for (first, second) in first.into_iter().zip(acquire_all(cluster, rival)) {
+                assert!(first.unwrap().token < second.unwrap().token);
+            }
+        },
+    );
+}
+
+#[test]
+fn a_lock_is_freed_only_by_the_end_of_its_session() {
+    for_each_seed(0..2, run);
+    for bug in [
+        Bug::Own(Canary::EndGuestsOnSilence),
+        Bug::Engine(EngineCanary::TimeGuestSessions),
+        Bug::Engine(EngineCanary::SplitByStoredKey),
+    ] {
+        finds(bug, "two holders", 0..2, run);
+    }
+}

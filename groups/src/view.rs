@@ -1,0 +1,73 @@
+//! One node's picture of the cluster, assembled from reports. No I/O.
+//!
+//! Guards: a group's range never grows and its term never falls, in whatever order reports arrive.
+
+use std::collections::BTreeMap;
+
+use corering_engine::raft::Term;
+use corering_engine::runtime::peers::NodeId;
+use corering_engine::slots::SlotRange;
+
+use crate::report::{Membership, NodeReport, ReplicaReport};
+use crate::{GroupId, SlotMap};
+
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    /// The last report of each node, and its arrival by the monotonic clock, in nanoseconds.
+    pub nodes: BTreeMap<NodeId, (NodeReport, u64)>,
+    pub groups: BTreeMap<GroupId, GroupView>,
+}
+
+#[derive(Clone, Debug)]
+pub struct GroupView {
+    pub slots: SlotRange,
+    pub term: Term,
+    pub is_established: bool,
+    pub leader: Option<NodeId>,
+    /// These two are from the last report of a leader.
+    pub members: Membership,
+    pub table_bytes: u64,
+}
+
+impl View {
+    pub(crate) fn record(&mut self, from: NodeId, report: NodeReport, now_ns: u64) {
+        if self.nodes.get(&from).is_some_and(|(last, _)| last.run == report.run && last.sequence >= report.sequence) {
+            return;
+        }
+        self.forget_leader(from);
+        for ReplicaReport { slots, term, is_established, table_bytes, leads, .. } in report.replicas.iter().cloned() {
+            let new =
+                GroupView { slots, term, is_established, leader: None, members: Membership::default(), table_bytes };
+            let group = self.groups.entry(GroupId::of(slots)).or_insert(new);
+            group.is_established |= is_established;
+            if slots.end() < group.slots.end() {
+                (group.slots, group.leader) = (slots, None);
+            }
+            if term > group.term {
+                (group.term, group.leader) = (term, None);
+            }
+            if let Some(members) = leads.filter(|_| (term, slots) == (group.term, group.slots)) {
+                (group.leader, group.members, group.table_bytes) = (Some(from), members, table_bytes);
+            }
+        }
+        self.nodes.insert(from, (report, now_ns));
+    }
+
+    pub(crate) fn forget_leader(&mut self, node: NodeId) {
+        self.groups.values_mut().for_each(|group| _ = group.leader.take_if(|leader| *leader == node));
+    }
+
+    pub fn slot_map(&self) -> SlotMap {
+        SlotMap::new(self.groups.values().map(|group| group.slots).collect())
+    }
+
+    /// Whether the node has a replica with exactly these slots, and without foreign keys.
+    pub fn is_pure(&self, node: NodeId, slots: SlotRange) -> bool {
+        let mut replicas = self.nodes.get(&node).into_iter().flat_map(|(report, _)| &report.replicas);
+        replicas.any(|replica| replica.slots == slots && replica.is_pure)
+    }
+
+    pub fn replica_count(&self, node: NodeId) -> usize {
+        self.groups.values().filter(|group| group.members.contains(node)).count()
+    }
+}
