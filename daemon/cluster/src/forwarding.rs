@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use corering_engine::raft::{FeatureLevel, LogIndex, RaftGroup as _, Term};
 use corering_engine::runtime::net::allow_stalls;
+use corering_groups::GroupId;
 use serde_json::{Value, json};
 
 use super::listener::set_timeouts;
@@ -30,6 +31,7 @@ pub struct LinkSocket {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct LinkOrigin {
     pub key: Fingerprint,
+    pub group: GroupId,
     pub thread: u16,
     /// The number of threads that serve clients at that node.
     pub threads: u16,
@@ -72,12 +74,18 @@ impl Node {
         self.peers.removals().contains(key)
     }
 
-    /// Connects one of this node's `threads` to the leader. Blocks.
-    pub fn dial_leader(&self, thread: u16, threads: u16) -> io::Result<LinkSocket> {
-        let leader = members::leader(&self.group.status()).and_then(NodeInfo::from_member);
-        let leader = self.peers.with_current_address(leader.ok_or_else(|| io::Error::other("its address is unknown"))?);
+    /// The term of the leader to which this node needs a link. That of a data group may be this node.
+    pub fn linked_term(&self, group: GroupId) -> Option<Term> {
+        if group.is_root() { self.followed_term() } else { self.groups.leader_of(group).map(|(_, term)| term) }
+    }
+
+    /// Connects one of this node's `threads` to a group's leader. Blocks.
+    pub fn dial_leader(&self, group: GroupId, thread: u16, threads: u16) -> io::Result<LinkSocket> {
+        let leader = self.groups.leader_of(group).and_then(|(node, _)| self.peers.find(node));
+        let leader = leader.ok_or_else(|| io::Error::other("its address is unknown"))?;
         let mut request = self.peers.greeting(&leader.key);
         (request["want"], request["thread"], request["threads"]) = ("forward".into(), thread.into(), threads.into());
+        request["group"] = group.0.into();
         let dial = || {
             let mut stream = self.peers.connect(&leader.cluster_address, &leader.key, DIAL_TIMEOUT)?;
             protocol::call(&mut stream, &request)?;
@@ -98,6 +106,7 @@ pub(super) fn accept(node: &Node, key: Fingerprint, request: &Value, mut stream:
     protocol::write_message(&mut stream, &json!({}))?;
     set_timeouts(&stream.sock, None)?;
     allow_stalls(&stream.sock)?;
-    handler(LinkOrigin { key, thread, threads }, LinkSocket { socket: stream.sock, tls: stream.conn.into() });
+    let group = number("group").map_or(GroupId::ROOT, GroupId);
+    handler(LinkOrigin { key, group, thread, threads }, LinkSocket { socket: stream.sock, tls: stream.conn.into() });
     Ok(())
 }

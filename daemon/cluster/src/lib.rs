@@ -16,6 +16,7 @@ pub mod control;
 mod directory_lock;
 pub mod drain;
 pub mod forwarding;
+pub mod groups;
 mod handshakes;
 mod health;
 pub mod identity;

@@ -195,6 +195,9 @@ fn admit_join(key: &Fingerprint, request: &Value, node: &Node) -> Result<(Option
     if level < FeatureLevel::RAFT_RS {
         return Err(json!({ "wait": UPGRADE_IN_PROGRESS }));
     }
+    if !node.groups.may_change_members(client.slots()) {
+        return Err(json!({ "wait": "the first data group has not reported yet" }));
+    }
     let number = node.peers.node_id_by_key(key);
     let required = node.peers.access.get().protection();
     let shortfall = Protection::from_json(&request["protection"]).and_then(|offered| offered.shortfall(required));

@@ -6,7 +6,7 @@
 //! Leaves to `server/`: the leader's engine, from [`ControlEvent::BecameLeader`] until it reports
 //! the engine [closed](Node::notify_engine_closed).
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -21,15 +21,16 @@ use corering_engine::raft::{
     CLOCK_SKEW_MS_MAX, FeatureLevel, RaftGroup, RaftNode as GroupNode, RaftOptions, RaftStatus, Term,
 };
 use corering_engine::replication::{
-    HealthMonitor, Promotion, Replica, ReplicaReads, VoterPolicy, convert_to_replica, fit_to_disk, send_snapshot,
+    Replica, ReplicaReads, VoterPolicy, convert_to_replica, fit_to_disk, send_snapshot,
 };
 use corering_engine::runtime::host::Machine;
 use corering_engine::runtime::links::{Dial, PeerLinks};
-use corering_engine::runtime::peers::{NodeId, PeerTransport};
+use corering_engine::runtime::peers::{NodeId, PeerTransport, ReceivedFrame};
 use corering_engine::runtime::{Executor, Host, TaskClass};
 use corering_engine::{Client, Error, Options};
 use corering_exec::exit;
 use corering_exec::exit::Failure;
+use corering_groups::{Ended, GroupId, Groups, LocalReplica};
 use futures_lite::future;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -38,6 +39,7 @@ use super::access::{LiveAccess, Protection};
 use super::catalog::Catalog;
 use super::chaos::{Chaos, ChaosExecutor, ChaosTransport};
 use super::chunks::FramedChunks;
+use super::groups::{self, NodeEnvironment};
 use super::identity::NodeIdentity;
 use super::invitation::invite;
 use super::leadership_transfer::{self, ReleaseClients};
@@ -80,7 +82,10 @@ pub struct NodeConfig {
 }
 
 pub struct Node {
+    /// The root group, of which every node is a member.
     pub group: Arc<GroupNode>,
+    pub groups: Arc<Groups>,
+    pub(super) environment: Arc<NodeEnvironment>,
     pub peers: Arc<PeerDirectory>,
     pub catalog: Arc<Catalog>,
     pub links: Arc<PeerLinks>,
@@ -113,10 +118,6 @@ pub struct Node {
 
 #[derive(Default)]
 struct NodeSignals {
-    /// The engine was closed after the loss of leadership.
-    engine_closed: Notifier,
-    /// The process is stopping.
-    stop_replica: Notifier,
     /// The Raft log must be closed.
     close_log: Notifier,
 }
@@ -125,7 +126,7 @@ struct NodeSignals {
 struct NodeRunner {
     host: Arc<dyn Host>,
     machine: Arc<Machine>,
-    raft_options: RaftOptions,
+
     options: Options,
     voter_policy: VoterPolicy,
     control: ControlSender,
@@ -152,16 +153,18 @@ impl Node {
         let raft_options =
             RaftOptions { failover, leases, history_bytes: options.history_bytes, ..RaftOptions::default() };
         let raft_options = fit_to_disk(raft_options, &*host.fs());
+        let group_config = groups::config(&peer_directory, raft_options, &options, host.memory());
         let runner = NodeRunner {
             host,
             machine: Arc::clone(&machine),
-            raft_options,
             options,
             voter_policy,
             control,
             signals: Arc::clone(&signals),
         };
         let chaos = Arc::new(Chaos::new(allows_chaos));
+        let environment = Arc::new(NodeEnvironment::new(dir, own_control.clone(), Arc::clone(&chaos)));
+        let (thread_environment, directory) = (Arc::clone(&environment), Arc::clone(&peer_directory));
         let (thread_links, thread_chaos) = (Arc::clone(&links), Arc::clone(&chaos));
         let thread = machine.start_thread("corering-group", move |executor| {
             Box::pin(async move {
@@ -171,25 +174,34 @@ impl Node {
                     peers = Arc::new(ChaosTransport { peers, chaos: Arc::clone(&thread_chaos) });
                     log_executor = Rc::new(ChaosExecutor { executor: log_executor, chaos: thread_chaos });
                 }
-                let group =
-                    GroupNode::open(&runner.host, Arc::clone(&peers), &log_executor, raft_options).map(Arc::new);
-                let reads = |group| ReplicaReads::new(&runner.host, group, Arc::clone(&peers));
-                let group = group.map(|group| (Arc::clone(&group), reads(group)));
-                let opened = group.as_ref().ok().cloned();
-                if sender.send(group).is_ok()
-                    && let Some((group, reads)) = opened
+                let root = LocalReplica::open(
+                    GroupId::ROOT,
+                    Arc::clone(&runner.host),
+                    Arc::clone(&peers),
+                    &log_executor,
+                    raft_options,
+                );
+                let groups =
+                    root.and_then(|root| Groups::new(group_config, thread_environment, root, Arc::clone(&peers)));
+                if sender.send(groups.clone()).is_ok()
+                    && let Ok(groups) = groups
                 {
-                    runner.run(executor, group, reads, peers).await;
+                    executor
+                        .spawn(TaskClass::Foreground, Box::pin(receive_frames(peers, directory, Arc::clone(&groups))));
+                    runner.run(executor, groups).await;
                 }
                 drop(end);
             })
         })?;
         thread.started()?;
         let opened = receiver.recv().map_err(|_| Failure::new(exit::DISK, "the Raft thread exited during startup"))?;
-        let (group, reads) = opened?;
+        let groups = opened?;
+        let (group, reads) = (Arc::clone(&groups.root.raft), Arc::clone(&groups.root.reads));
         let _ = peer_directory.group.set(Arc::clone(&group));
         let node = Arc::new_cyclic(|this| Node {
             group,
+            groups,
+            environment,
             peers: peer_directory,
             catalog,
             links,
@@ -310,19 +322,21 @@ impl Node {
 
     /// Reports that the engine was closed after the loss of leadership.
     pub fn notify_engine_closed(&self) {
-        self.signals.engine_closed.notify();
+        self.environment.root_engine_closed.notify();
     }
 
     /// Closes the Raft log, so that the next start can distinguish corruption of its last entries
     /// from a torn write.
     pub fn close_log(&self) {
+        self.stop_groups();
         self.signals.close_log.notify();
         let _ = self.ended.lock().recv_timeout(SHUTDOWN_TIMEOUT);
     }
 
     /// Stops the follower replica before the process exits, and waits for it.
     pub fn stop_follower(&self) {
-        self.signals.stop_replica.notify();
+        self.stop_groups();
+        self.groups.root.stop.set();
         // The sender is dropped when the thread exits. Whatever the replica has not applied by then
         // is in the log.
         let _ = self.ended.lock().recv_timeout(SHUTDOWN_TIMEOUT);
@@ -383,6 +397,7 @@ impl Cluster for Node {
         let upgrade = is_upgrading.then(|| UPGRADE_IN_PROGRESS.to_owned());
         ClusterReport {
             algorithm: self.group.algorithm(),
+            groups: groups::status::report(&self.groups),
             unreachable: unreachable.map(|(node, _)| node.0).collect(),
             warnings: problems.into_values().chain(quarantine).chain(upgrade).collect(),
             ..report
@@ -397,6 +412,10 @@ impl Cluster for Node {
 
     fn raft_status(&self) -> RaftStatus {
         self.group.status()
+    }
+
+    fn groups(&self) -> &Arc<Groups> {
+        &self.groups
     }
 
     fn reads(&self) -> &ReplicaReads {
@@ -444,113 +463,55 @@ async fn watch_clock(group: Arc<GroupNode>, executor: Rc<dyn Executor>) {
     }
 }
 
-impl NodeRunner {
-    async fn run(
-        self,
-        executor: Rc<dyn Executor>,
-        group: Arc<GroupNode>,
-        reads: Arc<ReplicaReads>,
-        peers: Arc<dyn PeerTransport>,
-    ) {
-        reads.start(&executor);
-        let monitor = HealthMonitor::new(&self.host, Arc::clone(&group) as _, Arc::clone(&peers), self.raft_options);
-        let (raft, health, read_indexes) = (Arc::clone(&group), Arc::clone(&monitor), Arc::clone(&reads));
-        let receive = async move {
-            loop {
-                let frame = peers.receive().await;
-                if !health.on_frame(&frame)
-                    && !read_indexes.on_frame(&frame)
-                    && let Err(reason) = raft.on_frame(&frame)
-                {
-                    tracing::debug!("ignored a frame that is not for this node: {reason}");
-                }
-            }
-        };
-        executor.spawn(TaskClass::Foreground, Box::pin(receive));
-        executor.spawn(TaskClass::Foreground, Box::pin(watch_clock(Arc::clone(&group), Rc::clone(&executor))));
-        if group.quarantine_cause().is_some() {
-            // Do not open the tables: they will be replaced, and may be as unusable as the log.
-            let await_rebuild = async {
-                group.await_needs_snapshot().await;
-                // These tables may be the last intact ones. Every replica reports within a second.
-                let reports = || executor.sleep(Duration::from_millis(1200));
-                reports().await;
-                while monitor.are_others_damaged() {
-                    reports().await;
-                }
-                self.control.send(ControlEvent::NeedsRebuild);
-            };
-            return future::or(await_rebuild, self.signals.stop_replica.notified()).await;
+/// Passes on the frames from other nodes.
+async fn receive_frames(peers: Arc<dyn PeerTransport>, directory: Arc<PeerDirectory>, groups: Arc<Groups>) {
+    let mut resolved = HashMap::new();
+    loop {
+        let frame = peers.receive().await;
+        // A sender that the member list lacked when it connected has an alias, which only Raft can use.
+        if !resolved.contains_key(&frame.from)
+            && let Some(node) = directory.resolve_alias(frame.from)
+        {
+            resolved.insert(frame.from, node);
         }
-        let (log, signals) = (Arc::clone(&group), Arc::clone(&self.signals));
-        // The replica waits for shard locks and for its disk, and copies large values. Heartbeats
-        // must not wait for that, so the replica has its own thread.
-        let (machine, control, (end, ended)) = (Arc::clone(&self.machine), self.control.clone(), pending(None));
-        let thread = machine.start_thread("corering-replica", move |executor| {
-            Box::pin(async move { end.complete(self.replicate(&executor, group, &monitor, &reads).await) })
-        });
-        let replicated = async { thread?.started().map(|()| ended)?.await };
+        match resolved.get(&frame.from) {
+            Some(from) => groups.on_frame(&ReceivedFrame { from: *from, ..frame }),
+            None => groups.root.on_frame(&frame),
+        }
+    }
+}
+
+impl NodeRunner {
+    async fn run(self, executor: Rc<dyn Executor>, groups: Arc<Groups>) {
+        let (root, signals, control) = (Arc::clone(&groups.root), Arc::clone(&self.signals), self.control.clone());
+        executor.spawn(TaskClass::Foreground, Box::pin(watch_clock(Arc::clone(&root.raft), Rc::clone(&executor))));
+        let replicated = async {
+            if root.raft.quarantine_cause().is_some() {
+                return Ok(root.await_rebuild(&*executor).await);
+            }
+            // The replica waits for shard locks and for its disk, and copies large values. Heartbeats
+            // must not wait for that, so the replica has its own thread.
+            let (end, ended) = pending(None);
+            let thread = Arc::clone(&self.machine).start_thread("corering-replica", move |executor| {
+                Box::pin(async move {
+                    let raft: Arc<dyn RaftGroup> = Arc::clone(&groups.root.raft) as _;
+                    end.complete(
+                        groups.follow_and_lead(&groups.root, &executor, async || self.open_replica(&raft).await).await,
+                    );
+                })
+            });
+            thread?.started().map(|()| ended)?.await
+        };
         let close_requested = async {
             signals.close_log.notified().await;
-            Ok(())
+            Ok(Ended::Stopped)
         };
-        if let Err(error) = future::or(replicated, close_requested).await {
-            control.send(ControlEvent::NodeFailed(error));
+        match future::or(replicated, close_requested).await {
+            Ok(Ended::Stopped) => {}
+            Ok(Ended::NeedsSnapshot) => control.send(ControlEvent::NeedsRebuild),
+            Err(error) => control.send(ControlEvent::NodeFailed(error)),
         }
-        log.shutdown().await;
-    }
-
-    async fn replicate(
-        &self,
-        executor: &Rc<dyn Executor>,
-        group: Arc<dyn RaftGroup>,
-        monitor: &Arc<HealthMonitor>,
-        reads: &Arc<ReplicaReads>,
-    ) -> Result<(), Error> {
-        monitor.start(executor);
-        let Err(error) = self.follow_and_lead(executor, group, monitor, reads).await else { return Ok(()) };
-        if !monitor.await_rebuild_permission(&error, &**executor).await {
-            return Err(error);
-        }
-        self.control.send(ControlEvent::NeedsRebuild);
-        Ok(())
-    }
-
-    async fn follow_and_lead(
-        &self,
-        executor: &Rc<dyn Executor>,
-        group: Arc<dyn RaftGroup>,
-        monitor: &Arc<HealthMonitor>,
-        reads: &Arc<ReplicaReads>,
-    ) -> Result<(), Error> {
-        let equip = |replica: Replica| replica.with_monitor(Arc::clone(monitor)).with_reads(Arc::clone(reads));
-        let mut replica = equip(self.open_replica(&group).await?);
-        loop {
-            let elected = async { Some(replica.follow().await) };
-            let stopped = async {
-                self.signals.stop_replica.notified().await;
-                None
-            };
-            let Some(term) = future::or(elected, stopped).await else {
-                replica.close().await;
-                return Ok(());
-            };
-            if replica.needs_snapshot() {
-                replica.close().await;
-                self.control.send(ControlEvent::NeedsRebuild);
-                return Ok(());
-            }
-            replica = match replica.promote(term?, Rc::clone(executor)).await? {
-                Promotion::Follower(replica) => *replica,
-                Promotion::Leader(engine, leadership) => {
-                    self.control.send(ControlEvent::BecameLeader(engine));
-                    leadership.ended().await?;
-                    self.control.send(ControlEvent::LostLeadership);
-                    self.signals.engine_closed.notified().await;
-                    equip(self.open_replica(&group).await?)
-                }
-            };
-        }
+        root.raft.shutdown().await;
     }
 
     /// Opens the replica. A directory that has just joined or bootstrapped a cluster may still hold

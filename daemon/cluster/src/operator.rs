@@ -12,6 +12,7 @@ use std::time::Duration;
 use corering_engine::runtime::net::connect;
 use serde_json::{Value, json};
 
+use super::groups::commands;
 use super::identity::new_key;
 use super::invitation::Invitation;
 use super::listener::set_timeouts;
@@ -31,7 +32,7 @@ pub fn send_command(invitation: &str, command: &Value) -> Result<String, Refusal
         .ok_or_else(|| Refusal::Refused("the server returned no valid invitation".to_owned()))?;
     let open_stream = || {
         let stream = connect(&address, CONNECT_TIMEOUT)?;
-        set_timeouts(&stream, Some(REPLY_TIMEOUT))?;
+        set_timeouts(&stream, Some(REPLY_TIMEOUT).filter(|_| command["do"] != "backup"))?;
         NodeTls::new(&new_key()?).map_err(io::Error::other)?.connect(stream, &key)
     };
     let connect_failed = |error| Refusal::Wait(format!("cannot reach the leader's cluster port, {address}: {error}"));
@@ -52,9 +53,12 @@ pub(super) fn handle_command(node: &Arc<Node>, request: &Value, stream: &mut Inc
         return reply(Err(Refusal::Refused("an operator command needs an invitation from this cluster".to_owned())));
     }
     let command = &request["order"];
+    if let Some(result) = commands::run(node, command) {
+        return reply(result);
+    }
     let _guard = node.operator_lock.lock();
     match (command["do"].as_str(), command["node"].as_str()) {
-        (Some("drain"), Some(name)) => reply(drain::drain(node, name)),
+        (Some("drain"), Some(name)) => reply(commands::drain(node, name)),
         (Some("resume"), Some(name)) => reply(drain::resume(node, name)),
         (Some("chaos"), _) => {
             let fault = chaos::start_fault(node, command);

@@ -209,7 +209,13 @@ impl PeerDirectory {
         NodeId(u16::MAX - index as u16)
     }
 
-    fn find(&self, node: NodeId) -> Option<NodeInfo> {
+    /// Returns the number of the member behind an alias, and any other id as it is.
+    pub fn resolve_alias(&self, node: NodeId) -> Option<NodeId> {
+        let key = self.aliases.lock().get(usize::from(u16::MAX - node.0)).copied();
+        key.map_or(Some(node), |key| self.node_id_by_key(&key))
+    }
+
+    pub(super) fn find(&self, node: NodeId) -> Option<NodeInfo> {
         if let Some(listed) =
             self.connected_members().iter().find(|member| member.node == node).and_then(NodeInfo::from_member)
         {

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use corering_engine::raft::{Algorithm, RaftStatus};
 use corering_engine::replication::ReplicaReads;
+use corering_groups::Groups;
 
 use crate::catalog::Catalog;
+use crate::groups::status::GroupReport;
 
 /// The client name of `corering cluster`. A follower serves such a connection itself instead of
 /// relaying it.
@@ -82,6 +84,8 @@ pub struct ClusterReport {
     pub unreachable: Vec<u16>,
     /// A sentence for each problem with another node.
     pub warnings: Vec<String>,
+    /// Empty until the cluster has grown.
+    pub groups: Vec<GroupReport>,
 }
 
 impl ClusterReport {
@@ -107,6 +111,7 @@ impl ClusterReport {
 /// Cluster operations for commands. Errors are messages for the operator.
 pub trait Cluster: Send + Sync {
     fn catalog(&self) -> &Arc<Catalog>;
+    fn groups(&self) -> &Arc<Groups>;
     fn report(&self) -> ClusterReport;
     /// Creates an invitation for `--join`.
     fn invite(&self) -> String;

@@ -5,6 +5,7 @@
 use std::sync::{Arc, Weak};
 
 use corering_engine::eviction::{CacheServer, EvictionListener};
+use corering_engine::slots::SLOTS;
 use corering_engine::{CacheLimit, CacheStats, Client, Error, Keyspace};
 
 use super::context::CommandContext;
@@ -17,11 +18,15 @@ use crate::config::{DATABASES, Settings};
 /// A limit that is never reached. Under an LFU policy, OBJECT FREQ works without `maxmemory`.
 const UNLIMITED: u64 = u64::MAX;
 
-fn shared_limit(settings: &Settings) -> Option<CacheLimit> {
+/// One of several groups gets its slots' share of `maxmemory`.
+fn shared_limit(settings: &Settings, client: &Client) -> Option<CacheLimit> {
     let policy = settings.maxmemory_policy;
     match settings.maxmemory {
         0 => policy.is_lfu().then_some(CacheLimit { bytes: UNLIMITED, policy }),
-        bytes => Some(CacheLimit { bytes, policy }),
+        bytes => {
+            let parts = client.slots().and_then(|slots| SLOTS.checked_div(slots.len())).unwrap_or(1);
+            Some(CacheLimit { bytes: bytes.div_ceil(parts.into()), policy })
+        }
     }
 }
 
@@ -73,7 +78,7 @@ impl KeyspaceServices {
     pub fn configure_eviction(self: &Arc<Self>, client: &Client) {
         let mut applied = self.eviction_settings.lock();
         let settings = self.settings();
-        let (shared_limit, durability) = (shared_limit(&settings), settings.durability);
+        let (shared_limit, durability) = (shared_limit(&settings, client), settings.durability);
         if *applied == Some((shared_limit, durability)) {
             return;
         }

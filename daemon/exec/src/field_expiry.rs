@@ -131,7 +131,9 @@ impl KeyspaceServices {
             table.prune_at_bytes = usize::MAX;
         }
         drop(table);
-        if !is_empty && !field_expiry.has_marker.swap(true, Ordering::Relaxed) {
+        // A cluster's restore takes the marker from the root group, for the hashes of all groups.
+        let is_root = client.slots().is_some_and(|slots| slots.is_empty());
+        if (is_root || !is_empty) && !field_expiry.has_marker.swap(true, Ordering::Relaxed) {
             executor.spawn(TaskClass::Background, Box::pin(worker().write_marker()));
         }
         if searches {

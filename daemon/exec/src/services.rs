@@ -80,6 +80,11 @@ impl KeyspaceServices {
         KeyspaceServices::with(Arc::clone(&self.host), Arc::clone(&self.settings), self.started)
     }
 
+    /// Like [`KeyspaceServices::for_new_engine`], with another way to reach the server's clients.
+    pub fn for_new_engine_with(&self, host: Arc<dyn Host>) -> KeyspaceServices {
+        KeyspaceServices::with(host, Arc::clone(&self.settings), self.started)
+    }
+
     fn with(host: Arc<dyn Host>, settings: Arc<LiveSettings>, started: Instant) -> KeyspaceServices {
         let memory = usize::try_from(settings.current.load().memory.unwrap_or_else(|| cgroup::memory() / 2))
             .unwrap_or(usize::MAX);

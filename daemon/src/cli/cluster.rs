@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use corering_cluster::groups::commands::{HOLDS_REPLICAS, IN_PROGRESS};
 use corering_cluster::operator::Refusal;
 use corering_cluster::status::ADMIN_CLIENT;
 use corering_cluster::{join, operator, transfer};
@@ -60,6 +61,7 @@ pub fn command() -> Command {
                 .about("Remove a node permanently; refused if the cluster could not accept writes without it")
                 .arg(node()),
         )
+        .subcommands(super::cluster_groups::commands())
         .subcommand(
             Command::new("alone")
                 .about("Convert a stopped node's directory into a standalone database, keeping all of its data")
@@ -83,9 +85,18 @@ pub fn run(matches: &ArgMatches) -> Result<(), Failure> {
             exit::print(format_args!("{reply}\n"))
         }
         Some(("remove", matches)) => {
-            call(matches, &["CLUSTER", "REMOVE", node_name(matches)])?;
+            let remove = || call(matches, &["CLUSTER", "REMOVE", node_name(matches)]);
+            match remove() {
+                Err(failure) if failure.message.ends_with(HOLDS_REPLICAS) => {
+                    let drained = request_with_retry(matches, &json!({ "do": "drain", "node": node_name(matches) }))?;
+                    exit::print(format_args!("{drained}\n"))?;
+                    remove()?
+                }
+                removed => removed?,
+            };
             exit::print(format_args!("node {} was removed from the cluster\n", node_name(matches)))
         }
+        Some((name @ ("grow" | "split" | "balance" | "backup"), matches)) => super::cluster_groups::run(name, matches),
         Some(("alone", matches)) => {
             let dir = matches.get_one::<PathBuf>("dir").cloned().unwrap_or_default();
             let last = crate::cli::last_entry::LastEntry::read(&dir);
@@ -116,7 +127,7 @@ fn node_name(matches: &ArgMatches) -> &str {
 }
 
 /// Sends one command to the server that the flags name.
-fn call(matches: &ArgMatches, words: &[&str]) -> Result<Value, Failure> {
+pub(super) fn call(matches: &ArgMatches, words: &[&str]) -> Result<Value, Failure> {
     connect_as(matches, Some(ADMIN_CLIENT))?.call(words).map_err(|mut failure| {
         if failure.message.ends_with("cluster support disabled") {
             failure.message +=
@@ -133,11 +144,19 @@ pub fn invitation(matches: &ArgMatches) -> Result<String, Failure> {
 
 /// Sends a request to the leader, and retries while the leader asks to wait. Only the first
 /// connection must succeed.
-fn request_with_retry(matches: &ArgMatches, request: &serde_json::Value) -> Result<String, Failure> {
-    let (deadline, mut invited) = (Instant::now() + RETRY_TIMEOUT, Ok(invitation(matches)?));
+pub(super) fn request_with_retry(matches: &ArgMatches, request: &serde_json::Value) -> Result<String, Failure> {
+    let mut progress = String::new();
+    let (mut deadline, mut invited) = (Instant::now() + RETRY_TIMEOUT, Ok(invitation(matches)?));
     loop {
         match invited.and_then(|invitation: String| operator::send_command(&invitation, request)) {
             Ok(reply) => return Ok(reply),
+            Err(Refusal::Wait(reason)) if reason.starts_with(IN_PROGRESS) => {
+                if reason != progress {
+                    exit::print(format_args!("{reason}\n"))?;
+                }
+                (progress, deadline) = (reason, Instant::now() + RETRY_TIMEOUT);
+                std::thread::sleep(5 * RETRY_DELAY);
+            }
             Err(Refusal::Wait(_)) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
             Err(Refusal::Wait(reason) | Refusal::Refused(reason)) => return Err(Failure::usage(reason)),
         }
@@ -247,6 +266,7 @@ fn format_status_table(status: &Value) -> String {
         let [number, address] = ["node", "address"].map(|name| text(field(transfer, name)));
         output += &row([&number, &address, "-", "joins", "syncing", &progress]);
     }
+    output += &super::cluster_groups::format_table(items(status, "groups"));
     output.push('\n');
     if let algorithm @ Value::Bulk(_) = field(status, "consensus") {
         let _ = writeln!(output, "consensus: {}", text(algorithm));

@@ -6,6 +6,7 @@ pub mod cache;
 pub mod chaos;
 pub mod cluster;
 mod cluster_demo;
+mod cluster_groups;
 mod connect;
 mod last_entry;
 mod live;

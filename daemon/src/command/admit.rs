@@ -69,6 +69,7 @@ fn admit_one(session: &Session, entry: &CommandEntry, request: Request<'_>, orig
     }
     if let Origin::Script { read_only } = origin {
         admit_to_script(entry, read_only)?;
+        super::reach::admit_to_script(session.client(), entry, request)?;
     }
     if !session.login().is_unrestricted() {
         permissions::admit(session, entry, request, origin)?;

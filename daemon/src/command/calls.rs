@@ -43,6 +43,9 @@ fn calls<'a>(session: &'a mut Session, request: Request<'a>) -> LocalFuture<'a, 
         if !is("leader") && !is("any") || session.remote.is_some() {
             return Err(CommandError::SYNTAX);
         }
+        if session.cluster().is_some_and(|cluster| cluster.groups().is_grown()) {
+            return Err(super::reach::UNSUPPORTED);
+        }
         let greeting = greeting(session, is("leader"))?;
         session.reply().simple(&greeting);
         session.send().await;
@@ -183,7 +186,7 @@ impl Host for Caller {
     fn replica(&self, level: ReadLevel) -> LocalFuture<'_, Option<Client>> {
         Box::pin(async move {
             let reads = self.thread.shared.cluster.as_ref()?.reads();
-            let reader = reads.reader()?;
+            let reader = reads.reader().filter(|reader| reader.client().slots().is_none())?;
             reader.admit(level.freshness(reads.now_ns(), self.opened_ns)?).await.ok()?;
             Some(reader.client().clone())
         })

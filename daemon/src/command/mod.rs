@@ -17,6 +17,7 @@ mod key_audit;
 pub mod lock;
 pub mod migrate;
 pub mod permissions;
+pub mod reach;
 pub mod route;
 pub mod run;
 pub mod script;

@@ -428,6 +428,9 @@ async fn call_command(
         return Err(CommandError::fixed("ERR Wrong number of args calling Redis command from script"));
     }
     admit(session, entry, request, Origin::Script { read_only })?;
+    if session.shared().group.is_some() {
+        session.admit_lock_sessions(super::reach::lock_sessions(entry, request, session.lock_session())).await?;
+    }
     if *checks_space {
         cache_rules::check_space(session, [(entry, request)])?;
         *checks_space = !entry.command.flags.has(Flags::WRITE);

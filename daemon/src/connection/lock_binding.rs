@@ -3,12 +3,25 @@
 use std::time::Duration;
 
 use corering_engine::{SessionId, SessionKey};
+use corering_exec::errors::{CommandError, CommandResult};
 
 use super::session::Session;
 
 impl Session {
     pub fn lock_session(&self) -> Option<SessionKey> {
         self.executor.ctx.lock_session
+    }
+
+    /// At a data group's leader: makes these sessions of the root group usable here, if they are live.
+    pub async fn admit_lock_sessions(&self, keys: Vec<SessionKey>) -> CommandResult {
+        let Some(leader) = &self.shared().group else { return Ok(()) };
+        for key in keys {
+            leader
+                .admit_session(key)
+                .await
+                .map_err(|error| CommandError::text(format!("CLUSTERDOWN cannot check the session: {error}")))?;
+        }
+        Ok(())
     }
 
     /// Makes this the session that the LOCK commands use.
@@ -18,7 +31,7 @@ impl Session {
         self.lock_sessions().begin_use(key.id, &self.connection.info);
     }
 
-    fn stop_using_lock_session(&mut self) {
+    pub(super) fn stop_using_lock_session(&mut self) {
         if let Some(key) = self.executor.ctx.lock_session.take() {
             self.lock_sessions().end_use(key.id, &self.connection.info);
         }

@@ -15,6 +15,7 @@ use corering_cluster::status::Cluster;
 use corering_engine::{Engine, Error, ShardId};
 use corering_exec::config::Settings;
 use corering_exec::services::{Audience, Host, KeyspaceServices};
+use corering_groups::Leader;
 use corering_lua::Scripts;
 use corering_tls::Tls;
 use crossbeam_utils::CachePadded;
@@ -96,6 +97,8 @@ pub struct Shared {
     pub services: Arc<KeyspaceServices>,
     pub engine: Engine,
     is_follower: bool,
+    /// Set if the engine is that of a data group's leader.
+    pub group: Option<Arc<Leader>>,
     pub lock_sessions: Arc<LockSessions>,
     pub tracking: Arc<Tracking>,
     pub pauses: Pauses,
@@ -201,6 +204,7 @@ impl Shared {
             services,
             engine,
             is_follower: server.cluster.is_some(),
+            group: None,
             lock_sessions: Arc::default(),
             pauses: Pauses::default(),
             monitors: Monitors::default(),
@@ -218,6 +222,16 @@ impl Shared {
     pub fn for_leader(&self, engine: Engine) -> Shared {
         let shared = Shared::with_engine(Arc::clone(&self.server), self.services.for_new_engine(), engine);
         Shared { is_follower: false, ..shared }
+    }
+
+    /// Returns the state for a data group that this node leads. Subscribers are at the root group.
+    pub fn for_group(&self, leader: &Arc<Leader>, host: Arc<dyn Host>) -> Shared {
+        let shared = Shared::with_engine(
+            Arc::clone(&self.server),
+            self.services.for_new_engine_with(host),
+            leader.engine.clone(),
+        );
+        Shared { is_follower: false, group: Some(Arc::clone(leader)), awaits_subscribers: false.into(), ..shared }
     }
 
     /// Whether the engine is a placeholder without data.

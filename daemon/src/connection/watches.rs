@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corering_engine::ring::hash_tag;
 use corering_engine::runtime::{Executor, TaskClass};
 use corering_engine::{CommitTs, Error, Keyspace, Kind, Watch, WatchEvent, WatchKeys, WatchOptions, What};
 use corering_resp::{Protocol, Reply};
@@ -79,7 +80,14 @@ impl Watches {
     pub fn resume(&mut self, mut saved: SavedWatch, thread: &ServerThread, client: &Arc<ClientInfo>) {
         let keys = if saved.is_prefix { WatchKeys::Prefix } else { WatchKeys::One }(saved.key.clone());
         let options = WatchOptions { from: Some(saved.progress), limit_bytes: saved.limit_bytes };
-        let watch = match (!saved.has_ended).then(|| thread.client.watch(saved.keyspace, keys, options)) {
+        let (client_of_group, key) = (&thread.client, &saved.key);
+        let is_spread = saved.is_prefix && client_of_group.slots().is_some() && hash_tag(key).len() == key.len();
+        let resume = || match client_of_group.owns(key) && !is_spread {
+            true => client_of_group.watch(saved.keyspace, keys, options),
+            // A split has given the keys to a group whose log starts later.
+            false => Err(Error::Compacted { oldest: saved.progress }),
+        };
+        let watch = match (!saved.has_ended).then(resume) {
             Some(Ok(watch)) => Some(watch),
             None | Some(Err(Error::Closed | Error::Poisoned(_))) => None,
             Some(Err(error)) => {

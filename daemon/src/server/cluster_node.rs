@@ -24,6 +24,7 @@ use futures_channel::oneshot;
 
 use super::admin::{self, ALREADY_A_NODE};
 use super::follower_backups::FollowerBackups;
+use super::node::data_groups::DataGroups;
 use super::node::thread::NodeThreads;
 use super::process_state::ProcessState;
 use super::service::{HANG_TIMEOUT, SAMPLE_INTERVAL, Service, StopReason};
@@ -118,6 +119,7 @@ pub fn run(program: &mut ProcessState) -> Result<(), Failure> {
     monitor::start(&node, settings.join.as_ref().and_then(|join| join.trim().split('/').next()).map(str::to_owned))?;
     let (threads, listening_on) = start_threads(program, &node)?;
     metrics.set_clients(&threads.shared);
+    node.start_groups(Arc::new(DataGroups::new(threads.clone())))?;
     let mut node_loop = NodeLoop { program, node, threads, backups: None };
     node_loop.serve_follower_backups();
     announce(node_loop.program, &listening_on, "cluster node")?;

@@ -92,9 +92,9 @@ impl ShardServer {
         if node.must_relay().await { Rc::clone(&node.relay).admit(stream).await } else { self.admit(stream) }
     }
 
-    /// The thread's state for the open engine. A follower has none.
-    fn serving(&self) -> Option<Rc<ServerThread>> {
-        self.node.as_ref().map_or_else(|| Some(Rc::clone(&self.thread)), |node| node.leader())
+    /// The thread's state for each engine that serves. A follower has none.
+    fn serving(&self) -> Vec<Rc<ServerThread>> {
+        self.node.as_ref().map_or_else(|| vec![Rc::clone(&self.thread)], |node| node.leaders())
     }
 
     pub fn add_connection(&self, connection: &Rc<Connection>) {
@@ -108,7 +108,7 @@ impl ShardServer {
     }
 
     pub fn count_connections(&self) {
-        self.serving().inspect(|serving| serving.batcher.set_connections(self.connections.borrow().len()));
+        self.serving().iter().for_each(|serving| serving.batcher.set_connections(self.connections.borrow().len()));
     }
 
     pub fn wake_connections(&self) {
@@ -285,6 +285,10 @@ impl ShardServer {
             shared.services.remove_expired_fields(client, executor);
             shared.services.ages.sample(now_ms / 1000, || client.view().ok().map(|view| view.version()));
             shared.tracking.tick(client, executor);
+            if shared.group.is_some() {
+                // A change of the settings reaches only the root group by itself.
+                shared.services.configure_eviction(client);
+            }
         }
     }
 

@@ -151,6 +151,11 @@ pub struct Settings {
     pub announce: Option<String>,
     /// A failed leader is replaced within about this time.
     pub failover: Duration,
+    pub zone: String,
+    pub groups_per_node: u8,
+    pub rebuild_after: Duration,
+    /// Bytes per second.
+    pub move_rate: u64,
     /// Leader leases: the leader serves without a quorum check for a while after a quorum
     /// acknowledged it.
     pub leases: bool,
@@ -229,6 +234,10 @@ impl Default for Settings {
             cluster_port: None,
             announce: None,
             failover: Duration::from_millis(700),
+            zone: String::new(),
+            groups_per_node: 2,
+            rebuild_after: Duration::from_secs(600),
+            move_rate: 64 << 20,
             leases: true,
             replicas: 3,
             is_learner: false,

@@ -3,13 +3,14 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use corering_cluster::groups::status::GroupReport;
 use corering_cluster::status::{Cluster, ClusterReport, NodeRole};
 use corering_engine::raft::Algorithm;
 use corering_engine::runtime::LocalFuture;
+use corering_engine::slots::SLOTS;
 use corering_exec::errors::{CommandError, CommandResult};
 use corering_resp::{Reply, Request};
 
-use super::slots::SLOTS;
 use crate::connection::session::Session;
 
 pub(super) fn cluster(session: &Session) -> Result<&Arc<dyn Cluster>, CommandError> {
@@ -82,7 +83,7 @@ pub fn status(session: &mut Session, _: Request<'_>) -> CommandResult {
 pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
     let ClusterReport { own_id, nodes, advice, transfers, unreachable, warnings, .. } = report;
     let integer = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-    reply.map(7);
+    reply.map(7 + usize::from(!report.groups.is_empty()));
     reply.bulk(b"nodes");
     reply.array(nodes.len());
     for node in nodes {
@@ -129,6 +130,31 @@ pub fn write_status(reply: &mut Reply<'_>, report: &ClusterReport) {
     }
     reply.bulk(b"consensus");
     reply.bulk(report.algorithm.name().as_bytes());
+    if !report.groups.is_empty() {
+        reply.bulk(b"groups");
+        reply.array(report.groups.len());
+        report.groups.iter().for_each(|group| write_group(reply, group));
+    }
+}
+
+fn write_group(reply: &mut Reply<'_>, GroupReport { slots, leader, voters, table_bytes, state }: &GroupReport) {
+    reply.map(6);
+    reply.bulk(b"group");
+    reply.integer(slots.start().into());
+    reply.bulk(b"slots");
+    reply.bulk(slots.to_string().as_bytes());
+    reply.bulk(b"leader");
+    match leader {
+        Some(node) => reply.integer(node.0.into()),
+        None => reply.null(),
+    }
+    reply.bulk(b"voters");
+    reply.array(voters.len());
+    voters.iter().for_each(|node| reply.integer(node.0.into()));
+    reply.bulk(b"table_bytes");
+    reply.integer(table_bytes.cast_signed());
+    reply.bulk(b"state");
+    reply.bulk(state.as_bytes());
 }
 
 pub fn info(session: &mut Session, _: Request<'_>) -> CommandResult {

@@ -2,6 +2,7 @@
 //! keys, so there are no redirections.
 
 use corering_engine::runtime::LocalFuture;
+use corering_engine::slots::{SLOTS, slot_of};
 use corering_exec::errors::CommandResult;
 use corering_resp::Request;
 
@@ -9,21 +10,9 @@ use super::cluster::cluster;
 use super::topology::Topology;
 use crate::connection::session::Session;
 
-/// Number of hash slots in Redis Cluster.
-pub const SLOTS: u16 = 16_384;
-
-/// CRC-16/XMODEM of the key, or of its first `{tag}` unless that is empty.
-fn key_slot(key: &[u8]) -> u16 {
-    let after_brace = memchr::memchr(b'{', key).map(|open| &key[open + 1..]);
-    let tag = after_brace.and_then(|rest| Some(&rest[..memchr::memchr(b'}', rest)?]));
-    let shift = |crc: u16, _| (crc << 1) ^ if crc & 0x8000 == 0 { 0 } else { 0x1021 };
-    let hashed = tag.filter(|tag| !tag.is_empty()).unwrap_or(key);
-    hashed.iter().fold(0, |crc, byte| (0..8).fold(crc ^ (u16::from(*byte) << 8), shift)) % SLOTS
-}
-
 pub fn keyslot(session: &mut Session, request: Request<'_>) -> CommandResult {
     cluster(session)?;
-    session.reply().integer(key_slot(request.arg(2)).into());
+    session.reply().integer(slot_of(request.arg(2)).into());
     Ok(())
 }
 

@@ -26,7 +26,7 @@ use crate::connection::session::Session;
 const FAST: Flags = Flags::NOSCRIPT.or(Flags::FAST);
 /// Delay before a request that must not be dropped is retried on a busy shard.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(5);
-const LIST_DEFAULT: usize = 1000;
+pub const LIST_DEFAULT: usize = 1000;
 /// Default number of locks in one LOCK.SCAN reply.
 const SCAN_DEFAULT: usize = 10;
 const SCAN_MAX: usize = 1000;

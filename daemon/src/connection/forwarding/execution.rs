@@ -101,6 +101,8 @@ pub struct Attempt {
     pub position: u16,
     pub delivered: u16,
     pub has_blocked: bool,
+    /// The current command belongs to another group.
+    pub is_misrouted: bool,
     /// The undelivered commands had no effect before this time.
     pub since_ms: u64,
     pub is_alone: bool,

@@ -5,7 +5,7 @@
 //! ```
 
 use super::batch::{Batch, Effects};
-use super::state::{Context, LeaderState, SubscriptionChange};
+use super::state::{Context, Inherited, LeaderState, SubscriptionChange};
 use super::wire::{Wire, wire_struct};
 
 /// Declares the kinds of frame, and the type of each one's body.
@@ -57,6 +57,13 @@ frames! {
     Outdated(u64) = 11,
     /// To the leader: the login is valid in this version of the catalog.
     Admitted(u64) = 12,
+    /// To the node: the next command of the batch belongs to another group. It and the later ones
+    /// have not run, in any attempt.
+    Misrouted(()) = 13,
+    /// To the node, before `Ready`: the end of the slots of the link's data group.
+    SlotsEnd(u16) = 14,
+    /// To a data group's leader: the client has changed this at another group.
+    Inherited(Inherited) = 15,
 }
 
 pub fn encode(kind: Kind, channel: u64, body: &impl Wire, out: &mut Vec<u8>) {

@@ -47,10 +47,13 @@ pub struct Downlink {
 
 pub async fn serve(thread: Rc<NodeThread>, server: Rc<ShardServer>, origin: LinkOrigin, socket: LinkSocket) {
     let deadline = Instant::now() + ROLE_CHANGE_WAIT;
-    while thread.leader().is_none() && Instant::now() < deadline {
+    while thread.leader_of(origin.group).is_none() && Instant::now() < deadline {
         thread.sleep(POLL_INTERVAL).await;
     }
-    let (Some(leader), Ok(link)) = (thread.leader(), Link::new(&*thread.follower.executor, socket)) else { return };
+    let (Some(leader), Ok(link)) = (thread.leader_of(origin.group), Link::new(&*thread.follower.executor, socket))
+    else {
+        return;
+    };
     let downlink = Rc::new(Downlink {
         link: Rc::new(link),
         thread: Rc::clone(&thread),
@@ -62,6 +65,9 @@ pub async fn serve(thread: Rc<NodeThread>, server: Rc<ShardServer>, origin: Link
     });
     let previous = thread.downlinks.borrow_mut().insert(origin, Rc::clone(&downlink));
     previous.into_iter().for_each(|previous| previous.close());
+    if let Some(slots) = downlink.leader.client.slots().filter(|_| !origin.group.is_root()) {
+        downlink.link.send(Kind::SlotsEnd, 0, &slots.end());
+    }
     downlink.link.send(Kind::Ready, 0, &());
     let frames = async {
         let handle = |number, frame| downlink.handle(origin, number, frame);
@@ -114,7 +120,9 @@ impl Downlink {
             (Frame::Script(source), _) => drop(shared.scripts.cache_evaluated(&Sha::of(&source), &source)),
             (Frame::Open(open), None) if !self.is_ending() => {
                 let (addr, laddr, now_ms) = (open.addr.clone(), open.laddr.clone(), shared.services.monotonic_ms());
-                let client = shared.registry.new_client(open.client, self.leader.shard, addr, laddr, now_ms);
+                // A client may have a session with each group that this node leads, and be its own too.
+                let id = open.client.wrapping_add(u64::from(origin.group.0.wrapping_add(1)) << 48);
+                let client = shared.registry.new_client(id, self.leader.shard, addr, laddr, now_ms);
                 let channel = Channel::new(Rc::clone(&self.link), number, client);
                 self.channels.borrow_mut().insert(number, Rc::clone(&channel));
                 self.thread.spawn(Rc::clone(self).serve_client(channel, open));
@@ -174,7 +182,8 @@ impl Downlink {
         while !session.is_closing() && !client.is_killed() && !self.is_ending() {
             match channel.next_frame() {
                 Some(Frame::Context(context)) if self.await_admission(channel).await => session.set_context(context),
-                Some(Frame::Batch(batch)) => self.run_batch(&mut session, &batch).await,
+                Some(Frame::Batch(batch)) => self.run_batch(&mut session, channel, &batch).await,
+                Some(Frame::Inherited(inherited)) => session.inherit(inherited),
                 _ => session.send_messages().await,
             }
             if channel.is_idle() && client.mailbox.bytes() == 0 && !session.is_closing() && !client.is_killed() {
@@ -195,13 +204,17 @@ impl Downlink {
         }
     }
 
-    async fn run_batch(&self, session: &mut Session, batch: &Batch) {
+    async fn run_batch(&self, session: &mut Session, channel: &Channel, batch: &Batch) {
         session.refresh_settings();
         if session.info().mailbox.bytes() > 0 {
             session.send_messages().await;
         }
         self.server.count_active(session.connection());
-        let is_answered = execute(session, batch).await.is_some_and(|attempt| attempt.delivered == batch.len());
+        let attempt = execute(session, batch).await;
+        if attempt.as_ref().is_some_and(|attempt| attempt.is_misrouted && !attempt.is_lost()) {
+            return channel.send(Kind::Misrouted, &());
+        }
+        let is_answered = attempt.is_some_and(|attempt| attempt.delivered == batch.len());
         if !is_answered && !session.is_closing() && !session.info().is_killed() {
             self.has_failed.set(true);
             self.changed.notify();

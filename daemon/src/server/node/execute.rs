@@ -16,6 +16,7 @@ use corering_resp::Request;
 use corering_types::stream::streams::pin_last_ids;
 
 use crate::command::lock::locks;
+use crate::command::reach::{Reach, lock_sessions};
 use crate::command::route::{Route, writes_in_steps};
 use crate::command::script;
 use crate::command::table::{self, CommandEntry, LastCommand};
@@ -35,7 +36,9 @@ const INTERRUPTED: &[u8] =
 /// Runs the unanswered commands of a batch. Returns `None` if this node turned out not to be the
 /// leader before any of them started.
 pub async fn execute(session: &mut Session, batch: &Batch) -> Option<Attempt> {
-    if !session.client().lets_in() {
+    if let Some(leader) = &session.shared().group {
+        leader.admit(&*session.thread().executor).await.ok()?;
+    } else if !session.client().lets_in() {
         session.client().let_in().await.ok()?;
     }
     wait_for_subscribers(session, batch).await;
@@ -110,7 +113,18 @@ async fn run_commands(session: &mut Session, batch: &Batch) {
             is_required: position + 1 < batch.writes_end,
             protocol: session.protocol(),
         });
-        let outcome = match outcomes.get(usize::from(position)) {
+        let (earlier, mut admitted) = (outcomes.get(usize::from(position)), Ok(()));
+        if let Some(slots) = session.client().slots()
+            && matches!(earlier, None | Some(Outcome::NotApplied))
+        {
+            if !reach_of(session, batch, position).fits(slots) {
+                session.attempt.is_misrouted = true;
+                return;
+            }
+            admitted = admit_lock_sessions(session, batch, request).await;
+        }
+        let outcome = match earlier {
+            _ if admitted.is_err() => admitted,
             Some(Outcome::Applied(stored)) => Box::pin(replay(session, batch, request, stored)).await,
             Some(Outcome::Unknown) => Err(EXPIRED),
             Some(Outcome::Overtaken) if uses_data(session, request) => Err(OVERTAKEN),
@@ -142,6 +156,20 @@ async fn run_commands(session: &mut Session, batch: &Batch) {
             session.yield_now().await;
         }
     }
+}
+
+pub fn reach_of(session: &Session, batch: &Batch, position: u16) -> Reach {
+    match &batch.queued {
+        Some(queued) => Reach::of_exec(queued.iter(), &session.watched),
+        None => Reach::of_request(batch.commands.get(position.into())),
+    }
+}
+
+async fn admit_lock_sessions(session: &Session, batch: &Batch, request: Request<'_>) -> CommandResult {
+    let requests = batch.queued.iter().flat_map(|queued| queued.iter()).chain([request]);
+    let keys = requests
+        .filter_map(|request| Some(lock_sessions(table::find_for_request(request)?, request, session.lock_session())));
+    session.admit_lock_sessions(keys.flatten().collect()).await
 }
 
 fn prefetch_reads(session: &Session, batch: &Batch, from: u16) {

@@ -16,19 +16,22 @@ use futures_lite::future;
 
 use super::execute::execute;
 use super::thread::{NodeThread, POLL_INTERVAL};
-use super::uplink::Uplink;
+use super::uplink::{LeaderLink, Uplink};
 use crate::command::admin::cluster::write_status;
 use crate::command::route::Route;
 use crate::command::{script, table};
 use crate::connection::forwarding::batch::{Batch, Effects};
 use crate::connection::forwarding::execution::{Channel, WINDOW_BYTES};
 use crate::connection::forwarding::frames::{Frame, Kind, Open, Output};
-use crate::connection::forwarding::state::LeaderState;
+use crate::connection::forwarding::state::{Inherited, LeaderState};
 use crate::connection::forwarding::unsynced::UnsyncedWrites;
 use crate::connection::forwarding::wire::Wire as _;
 use crate::connection::registry::ClientFlags;
 use crate::connection::{ReplyMode, Session};
 use crate::server::admin::{NO_LEADER, STATUS_WAIT_MAX};
+
+/// How often a command that is blocked in one group looks after the connection's other sessions.
+const OTHERS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The connection's session at another node.
 struct RemoteSession {
@@ -43,14 +46,23 @@ struct RemoteSession {
 
 impl Drop for RemoteSession {
     fn drop(&mut self) {
-        self.channel.client.set(ClientFlags::LINKED, false);
+        if self.uplink.slots_end.get().is_none() {
+            self.channel.client.set(ClientFlags::LINKED, false);
+        }
         self.uplink.close_channel(&self.channel);
     }
 }
 
 pub struct Forwarder {
     pub thread: Rc<NodeThread>,
+    link: Rc<LeaderLink>,
     pub batch: Batch,
+    /// The leader has refused the rest of the batch, which is for other groups.
+    is_misrouted: bool,
+    /// While this is set, it gets the leader's output in place of the client.
+    pub captured: Option<Vec<u8>>,
+    /// The end of the slots of the data group's leader that answered last.
+    pub slots_end: Option<u16>,
     remote: Option<RemoteSession>,
     /// Empty while this node leads, because the session itself has it then.
     state: LeaderState,
@@ -67,9 +79,13 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    pub fn new(thread: Rc<NodeThread>, unsynced: UnsyncedWrites) -> Forwarder {
+    pub fn new(thread: Rc<NodeThread>, link: Rc<LeaderLink>, unsynced: UnsyncedWrites) -> Forwarder {
         Forwarder {
             thread,
+            link,
+            is_misrouted: false,
+            captured: None,
+            slots_end: None,
             batch: Batch::default(),
             remote: None,
             state: LeaderState::default(),
@@ -87,13 +103,30 @@ impl Forwarder {
         self.state.is_empty() && session.leader_state().is_empty() && !self.expects_messages(session)
     }
 
+    /// Only the root group has subscriptions, and runs commands in the connection's own session.
+    fn is_root(&self) -> bool {
+        self.link.group.is_root()
+    }
+
+    pub fn state(&self) -> &LeaderState {
+        &self.state
+    }
+
+    pub fn inherit(&mut self, inherited: Inherited) {
+        if self.state.inherited() != inherited {
+            self.state.inherit(inherited);
+            self.remote.iter().for_each(|remote| remote.channel.send(Kind::Inherited, &inherited));
+        }
+    }
+
     /// Whether the leader tracks the keys that the connection reads.
     pub fn tracks(&self) -> bool {
         self.state.tracks()
     }
 
     fn expects_messages(&self, session: &Session) -> bool {
-        self.state.is_active() || session.info().is_subscriber() || session.info().has(ClientFlags::REDIRECT_TARGET)
+        self.state.is_active()
+            || self.is_root() && (session.info().is_subscriber() || session.info().has(ClientFlags::REDIRECT_TARGET))
     }
 
     /// Whether another node may have sent messages that have not arrived yet.
@@ -112,13 +145,14 @@ impl Forwarder {
         if self.remote.is_some() {
             self.take_output(session).await;
         }
-        if !session.shared().is_follower() {
+        if self.is_root() && !session.shared().is_follower() {
             if !session.shared().services.is_stopping() {
                 return;
             }
             self.leave_own_engine(session);
         }
         if self.remote.is_none()
+            && self.is_root()
             && let Some(leader) = self.thread.leader()
         {
             session.change_role(leader);
@@ -205,7 +239,7 @@ impl Forwarder {
     }
 
     fn open_remote(&mut self, session: &Session, version: u64) {
-        if let Some(uplink) = self.thread.uplink() {
+        if let Some(uplink) = self.link.uplink() {
             let client = &session.connection().info;
             let open = Open {
                 client: client.id,
@@ -213,7 +247,7 @@ impl Forwarder {
                 laddr: client.laddr.clone(),
                 context: session.context(),
                 state: self.state.clone(),
-                subscriptions: session.all_subscriptions(),
+                subscriptions: if self.is_root() { session.all_subscriptions() } else { Vec::new() },
             };
             let (channel, context) = (uplink.add_channel(Arc::clone(client)), open.context.to_bytes());
             channel.send(Kind::Open, &open);
@@ -227,6 +261,7 @@ impl Forwarder {
             match remote.channel.next_frame() {
                 Some(Frame::Output(output)) => self.apply(session, output),
                 Some(Frame::Outdated(wanted)) => Box::pin(self.admit_again(session, &remote.channel, wanted)).await,
+                Some(Frame::Misrouted(())) => self.is_misrouted = true,
                 Some(_) => session.close_after_reply(),
                 None if remote.channel.link.is_closed() => {
                     if remote.is_mid_reply {
@@ -251,7 +286,8 @@ impl Forwarder {
             channel.send(Kind::Credit, &channel.uncredited.take());
         }
         (remote.is_mid_reply, remote.is_blocked) = (output.is_partial, output.blocked_at_ms.is_some());
-        match session.executor.output.buffer() {
+        self.slots_end = remote.uplink.slots_end.get();
+        match self.captured.as_mut().unwrap_or_else(|| session.executor.output.buffer()) {
             buffer if buffer.is_empty() => *buffer = output.bytes,
             buffer => buffer.extend_from_slice(&output.bytes),
         }
@@ -263,8 +299,10 @@ impl Forwarder {
         self.internal_reply.extend(output.internal_reply);
         // The first output always has the state.
         if let Some(state) = output.state {
-            session.info().set(ClientFlags::LINKED, !channel.link.is_closed());
-            session.show_leader_state(&state);
+            if self.link.group.is_root() {
+                session.info().set(ClientFlags::LINKED, !channel.link.is_closed());
+                session.show_leader_state(&state);
+            }
             self.state = *state;
             self.invalidate_if_missed(session);
         }
@@ -292,21 +330,23 @@ impl Forwarder {
         }
     }
 
-    /// Writes the replies to the batch, and empties it.
-    pub async fn flush(&mut self, session: &mut Session) {
-        if self.batch.is_empty() {
-            return;
-        }
-        let started = Instant::now();
+    /// Writes the replies to the batch, and empties it. Returns it instead if its unanswered commands
+    /// belong to other groups. `others` are the connection's other forwarders.
+    pub async fn flush(&mut self, session: &mut Session, others: &mut [&mut Forwarder]) -> Option<Batch> {
+        let (started, waited_ms) = (Instant::now(), self.batch.waited_ms);
         (self.batch.id, self.batch.since_ms) = (self.thread.take_lane(), session.wall_ms());
         while !session.is_closing() && !session.info().is_killed() {
             self.catch_up(session).await;
-            self.term = self.thread.term.get();
+            self.term = self.link.term.get();
             self.batch.may_have_lost_writes = self.unsynced.may_be_lost(self.term);
-            if session.shared().is_follower() {
-                self.run_remotely(session).await;
+            if session.shared().is_follower() || !self.is_root() {
+                self.run_remotely(session, others).await;
             } else {
                 self.run_here(session).await;
+            }
+            if std::mem::take(&mut self.is_misrouted) {
+                self.thread.return_lane(self.batch.id);
+                return Some(std::mem::take(&mut self.batch));
             }
             if self.batch.is_answered() {
                 if self.batch.may_have_lost_writes && self.is_wait() {
@@ -319,9 +359,13 @@ impl Forwarder {
                 self.give_up(session);
                 break;
             }
-            self.batch.waited_ms = started.elapsed().as_millis() as u64;
+            for other in others.iter_mut() {
+                other.catch_up(session).await;
+            }
+            self.batch.waited_ms = waited_ms + started.elapsed().as_millis() as u64;
         }
         self.batch.clear();
+        None
     }
 
     /// Returns the leader's reply to a command that changes nothing, or no bytes if there is no link.
@@ -330,7 +374,7 @@ impl Forwarder {
         self.batch.commands.push(request);
         self.batch.is_internal = true;
         self.take_output(session).await;
-        self.run_remotely(session).await;
+        self.run_remotely(session, &mut []).await;
         self.batch.clear();
         std::mem::take(&mut self.internal_reply)
     }
@@ -338,20 +382,20 @@ impl Forwarder {
     async fn run_here(&mut self, session: &mut Session) {
         let context = self.batch.queued.is_some().then(|| session.context());
         let Some(attempt) = execute(session, &self.batch).await else { return };
-        self.batch.is_retry = true;
+        (self.batch.is_retry, self.is_misrouted) = (true, attempt.is_misrouted && !attempt.is_lost());
         self.note_progress(
             session,
             attempt.delivered - self.batch.answered,
             attempt.has_blocked.then_some(attempt.since_ms),
             attempt.effects,
         );
-        if !self.batch.is_answered() && !session.is_closing() && !session.info().is_killed() {
+        if !self.batch.is_answered() && !self.is_misrouted && !session.is_closing() && !session.info().is_killed() {
             context.into_iter().for_each(|context| session.set_context(context));
             self.leave_own_engine(session);
         }
     }
 
-    async fn run_remotely(&mut self, session: &mut Session) {
+    async fn run_remotely(&mut self, session: &mut Session, others: &mut [&mut Forwarder]) {
         self.update_remote(session);
         let Some(RemoteSession { uplink, channel, .. }) = self.remote.as_ref().filter(|_| !session.is_closing()) else {
             return;
@@ -364,6 +408,7 @@ impl Forwarder {
         self.batch.is_retry = true;
         while let Some(remote) = &self.remote
             && !self.batch.is_answered()
+            && !self.is_misrouted
             && !session.is_closing()
             && !session.info().is_killed()
         {
@@ -371,8 +416,12 @@ impl Forwarder {
                 // The mailbox wakes this task for each frame.
                 let channel = Rc::clone(&remote.channel);
                 let has_news = || !channel.is_idle() || channel.link.is_closed();
-                let mut news = future::poll_fn(|_| if has_news() { ().into() } else { std::task::Poll::Pending });
+                let news = future::poll_fn(|_| if has_news() { ().into() } else { std::task::Poll::Pending });
+                let mut news = future::or(news, session.timer((!others.is_empty()).then_some(OTHERS_INTERVAL)));
                 Box::pin(session.wait_blocked(&mut news)).await;
+                for other in others.iter_mut() {
+                    Box::pin(other.catch_up(session)).await;
+                }
             } else {
                 session.info().mailbox.notified().await;
             }
@@ -419,7 +468,7 @@ impl Forwarder {
         if left == Duration::ZERO {
             return false;
         }
-        if self.thread.leader().is_some() || self.thread.uplink().is_some() {
+        if self.is_root() && self.thread.leader().is_some() || self.link.uplink().is_some() {
             session.sleep(POLL_INTERVAL).await;
         } else {
             future::or(session.info().mailbox.notified(), session.sleep(left)).await;
@@ -428,7 +477,7 @@ impl Forwarder {
     }
 
     fn give_up(&mut self, session: &mut Session) {
-        let refusal = match &*self.thread.link_error.borrow() {
+        let refusal = match &*self.link.link_error.borrow() {
             Some(error) => format!("CLUSTERDOWN the leader cannot be reached: {error}"),
             None => NO_LEADER.to_owned(),
         };
@@ -442,7 +491,10 @@ impl Forwarder {
             });
             match session.cluster().filter(|_| self.is_one_of(&["cluster|status"])).map(|cluster| cluster.report()) {
                 Some(report) => write_status(&mut session.reply(), &report),
-                None => session.fail(&CommandError::text(if may_have_run { &unknown } else { &refusal })),
+                None => match (&mut self.captured, if may_have_run { &unknown } else { &refusal }) {
+                    (Some(captured), error) => captured.extend(format!("-{error}\r\n").bytes()),
+                    (None, error) => session.fail(&CommandError::text(error)),
+                },
             }
         }
         session.swap_reply_mode(reply_mode);

@@ -1,13 +1,17 @@
 //! Serves the clients of a cluster node, whatever its role (docs/internals/forwarding.md).
 //!
 //! A client's commands go from `requests` through its `forwarder` to `execute`: directly at the
-//! leader, and otherwise over the thread's `uplink` and the leader's `downlink`.
+//! leader, and otherwise over the thread's `uplink` and the leader's `downlink`. With several
+//! groups, the `router` comes first and has a forwarder for each.
 
+pub mod data_groups;
 mod downlink;
+mod each_group;
 mod execute;
 mod forwarder;
 mod replica_reads;
 pub mod requests;
+mod router;
 mod switch_master;
 pub mod thread;
 mod uplink;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use corering_engine::Client;
 use corering_engine::replication::{FollowerReader, ReadLevel, ReplicaReads};
+use corering_engine::slots::SlotRange;
 
 use crate::command::route::Route;
 use crate::command::spec::CommandGroup;
@@ -46,6 +47,18 @@ impl ReplicaAccess {
     /// Must be called before further input runs. It also frees the replica's state.
     pub fn release(&mut self) {
         self.current = None;
+    }
+
+    /// Makes later reads use this replica.
+    pub fn select(&mut self, reads: &Arc<ReplicaReads>) {
+        if !Arc::ptr_eq(&self.reads, reads) {
+            (self.reads, self.current) = (Arc::clone(reads), None);
+        }
+    }
+
+    /// The slots of the state that was admitted last, if it is that of one of several groups.
+    pub fn slots(&self) -> Option<SlotRange> {
+        self.current.as_ref()?.client.slots()
     }
 
     pub fn on_leader_reply(&mut self) {

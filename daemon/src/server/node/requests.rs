@@ -10,15 +10,18 @@ use std::time::Instant;
 use corering_engine::replication::ReadLevel;
 use corering_engine::{ShardId, TOGETHER};
 use corering_exec::errors::CommandError;
+use corering_groups::GroupId;
 use corering_resp::{Decoded, Decoder, Request, parse_i64};
 
 use super::forwarder::Forwarder;
 use super::replica_reads::{ReplicaAccess, is_replica_read};
+use super::router::Router;
 use super::thread::{NodeThread, POLL_INTERVAL};
 use crate::command::admin::info;
 use crate::command::admin::read_levels::unwrap_read;
 use crate::command::admit::may_forward;
 use crate::command::dispatch::{Resolved, resolve};
+use crate::command::reach::Reach;
 use crate::command::route::{Route, route};
 use crate::command::spec::Flags;
 use crate::command::table::{self, CommandEntry, LastCommand};
@@ -34,7 +37,9 @@ use crate::server::shard::ShardServer;
 
 struct NodeConnection {
     session: Session,
+    /// That of the root group. All batches are assembled in it.
     forwarder: Forwarder,
+    router: Router,
     replica: ReplicaAccess,
     last: LastCommand,
     /// The batch consists of PUBLISH commands.
@@ -57,10 +62,12 @@ pub async fn serve(
     let unsynced = state.as_ref().map(|state| state.unsynced).unwrap_or_default();
     state.into_iter().for_each(|state| session.resume(state));
     let replica = ReplicaAccess::new(Arc::clone(&thread.node.reads));
-    let (forwarder, last) = (Forwarder::new(thread, unsynced), LastCommand::default());
+    let root_link = Rc::clone(&thread.root_link);
+    let (forwarder, last) = (Forwarder::new(thread, root_link, unsynced), LastCommand::default());
     let mut this = NodeConnection {
         session,
         forwarder,
+        router: Router::new(Rc::clone(&server)),
         replica,
         last,
         is_publishing: false,
@@ -69,9 +76,10 @@ pub async fn serve(
     };
     let mut decoder = Decoder::new();
     while !this.session.is_closing() && !connection.info.is_killed() && !server.thread.shared.services.is_stopping() {
-        let NodeConnection { session, forwarder, .. } = &mut this;
+        let NodeConnection { session, forwarder, router, .. } = &mut this;
         if server.should_migrate()
             && forwarder.is_stateless(session)
+            && router.is_stateless(session)
             && let Some(to) = connection::prepare_migration(&server, session, &decoder).await
         {
             let mut state = this.session.detach();
@@ -80,6 +88,7 @@ pub async fn serve(
         }
         let on_wake = async |session: &mut Session| {
             forwarder.catch_up(session).await;
+            router.catch_up(session).await;
             session.send_messages().await;
         };
         if !session.has_read_ahead() && !receive(&server, &connection, session, &mut decoder, on_wake).await {
@@ -90,6 +99,7 @@ pub async fn serve(
         this.run_input(&connection, &mut decoder).await;
         this.session.interrupt_timing();
         this.forwarder.catch_up(&mut this.session).await;
+        this.router.catch_up(&mut this.session).await;
         this.session.send_messages().await;
         this.session.shrink_buffers();
     }
@@ -119,9 +129,14 @@ impl NodeConnection {
         self.session.settle().await;
     }
 
+    fn check_lease(&mut self) {
+        let client = self.session.client();
+        self.has_lease = !self.session.shared().is_follower() && client.slots().is_none() && client.lets_in();
+    }
+
     fn on_new_input(&mut self) {
         self.replica.release();
-        self.has_lease = !self.session.shared().is_follower() && self.session.client().lets_in();
+        self.check_lease();
         self.forwarder.waiting_since = None;
         self.has_heard_leader = false;
     }
@@ -130,10 +145,17 @@ impl NodeConnection {
         self.replica.release();
         if !self.forwarder.batch.is_empty() {
             // Boxed, so that the future of an idle connection stays small.
-            Box::pin(self.forwarder.flush(&mut self.session)).await;
+            let NodeConnection { session, forwarder, router, .. } = self;
+            let unrouted = match forwarder.thread.node.groups.is_grown() {
+                true => Some(std::mem::take(&mut forwarder.batch)),
+                false => Box::pin(forwarder.flush(session, &mut [])).await,
+            };
+            if let Some(batch) = unrouted {
+                Box::pin(router.run(session, forwarder, batch)).await;
+            }
             self.has_heard_leader = true;
             self.replica.on_leader_reply();
-            self.has_lease = !self.session.shared().is_follower() && self.session.client().lets_in();
+            self.check_lease();
         }
     }
 
@@ -191,6 +213,7 @@ impl NodeConnection {
             self.run_at_node(request).await;
             if entry.full_name == "reset" {
                 self.forwarder.reset(&self.session);
+                self.router.reset();
             }
             return;
         }
@@ -319,7 +342,23 @@ impl NodeConnection {
         let NodeConnection { session, forwarder, replica, .. } = self;
         // EXEC validates, and tracking invalidates, only the changes after the leader's state.
         let needs_leader = !session.watched.is_empty() || forwarder.tracks() || !forwarder.batch.is_empty();
-        if needs_leader || !session.shared().is_follower() || replica.admit(level).await.is_none() {
+        if needs_leader || !session.shared().is_follower() {
+            return false;
+        }
+        let groups = &forwarder.thread.node.groups;
+        if groups.is_grown() {
+            let Reach::Keys(span) = Reach::of_request(request) else { return false };
+            let Some(local) =
+                groups.slot_map().range_of(span.lowest).and_then(|slots| groups.replica(GroupId::of(slots)))
+            else {
+                return false;
+            };
+            replica.select(&local.reads);
+        }
+        // The slots are those of the state that is read (law 13).
+        if replica.admit(level).await.is_none()
+            || replica.slots().is_some_and(|slots| !Reach::of_request(request).fits(slots))
+        {
             return false;
         }
         replica.swap_client(&mut session.executor.ctx.client);

@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 
 use corering_cluster::forwarding::{LinkOrigin, LinkSocket};
 use corering_cluster::node::Node;
-use corering_cluster::notifier::Notifier;
+use corering_groups::GroupId;
+
 use corering_engine::Local;
-use corering_engine::raft::{RaftGroup as _, Term};
+use corering_engine::raft::RaftGroup as _;
 use corering_engine::receipts::BatchId;
 use corering_engine::runtime::{Host as _, TaskClass};
 use corering_exec::exit::{self, Failure};
@@ -20,7 +21,7 @@ use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures_lite::StreamExt as _;
 
 use super::downlink::{self, Downlink};
-use super::uplink::{self, Uplink};
+use super::uplink::{self, LeaderLink};
 use crate::connection::shared::Shared;
 use crate::connection::thread::ServerThread;
 use crate::server::admin::AdminService;
@@ -41,6 +42,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(2);
 enum ThreadCommand {
     /// The state of the node's engine while it leads.
     SetRole(Option<Arc<Shared>>),
+    SetGroupRole(GroupId, Option<Arc<Shared>>),
     AcceptLink(LinkOrigin, Box<LinkSocket>),
 }
 
@@ -50,7 +52,7 @@ pub struct NodeThreads {
     /// The state that needs no engine. It stops only with the process.
     pub shared: Arc<Shared>,
     pub balance: Arc<ServingThreads>,
-    node: Arc<Node>,
+    pub(super) node: Arc<Node>,
     commands: Vec<UnboundedSender<ThreadCommand>>,
 }
 
@@ -93,11 +95,20 @@ impl NodeThreads {
         }
     }
 
+    pub fn set_group_role(&self, group: GroupId, leader: Option<&Arc<Shared>>) {
+        for sender in &self.commands {
+            let _ = sender.unbounded_send(ThreadCommand::SetGroupRole(group, leader.cloned()));
+        }
+    }
+
     /// Starts no more commands on this leader's engine. Returns whether those that are running have
     /// finished within `timeout`.
     pub fn stop_leading(&self, leader: &Shared, timeout: Duration) -> bool {
         leader.services.begin_stop();
-        self.set_role(None);
+        match &leader.group {
+            Some(leader) => self.set_group_role(leader.group, None),
+            None => self.set_role(None),
+        }
         wait_until(timeout, || !leader.has_running_batches())
     }
 
@@ -126,13 +137,10 @@ pub struct NodeThread {
     /// What sessions use while this node does not lead.
     pub follower: Rc<ServerThread>,
     leader: RefCell<Option<Rc<ServerThread>>>,
-    pub(super) uplink: RefCell<Option<Rc<Uplink>>>,
-    /// The term in which this node last led, or this thread last had a link.
-    pub(super) term: Cell<Term>,
-    /// Notified when the node's role changes or its link ends.
-    pub(super) leader_may_change: Notifier,
-    /// Why the leader cannot be reached, if there is one.
-    pub(super) link_error: RefCell<Option<String>>,
+    pub(super) root_link: Rc<LeaderLink>,
+    /// The data groups that this node leads, and those that this thread's clients have used.
+    group_leaders: RefCell<HashMap<GroupId, Rc<ServerThread>>>,
+    group_links: RefCell<HashMap<GroupId, Rc<LeaderLink>>>,
     pub(super) downlinks: RefCell<HashMap<LinkOrigin, Rc<Downlink>>>,
     /// The last batch of each lane that is not in use.
     idle_lanes: RefCell<Vec<BatchId>>,
@@ -149,10 +157,9 @@ impl NodeThread {
             node,
             follower,
             leader: RefCell::default(),
-            uplink: RefCell::default(),
-            term: Cell::default(),
-            leader_may_change: Notifier::default(),
-            link_error: RefCell::default(),
+            root_link: LeaderLink::new(GroupId::ROOT),
+            group_leaders: RefCell::default(),
+            group_links: RefCell::default(),
             downlinks: RefCell::default(),
             idle_lanes: RefCell::default(),
             forwards: Cell::new(false),
@@ -161,7 +168,7 @@ impl NodeThread {
 
     async fn run(self: Rc<Self>, server: Rc<ShardServer>, mut commands: UnboundedReceiver<ThreadCommand>) {
         self.spawn(Rc::clone(&server).run_housekeeping());
-        self.spawn(uplink::maintain(Rc::clone(&self), Rc::clone(&server)));
+        self.spawn(uplink::maintain(Rc::clone(&self), Rc::clone(&server), Rc::clone(&self.root_link)));
         if self.follower.shard.index() == 0 {
             self.spawn(super::switch_master::announce(Rc::clone(&self)));
         }
@@ -170,10 +177,20 @@ impl NodeThread {
                 ThreadCommand::AcceptLink(origin, socket) => {
                     self.spawn(downlink::serve(Rc::clone(&self), Rc::clone(&server), origin, *socket));
                 }
+                ThreadCommand::SetGroupRole(group, shared) => {
+                    self.group_leaders.borrow_mut().remove(&group);
+                    self.group_leaders.borrow_mut().extend(shared.map(|shared| (group, self.serve_engine(shared))));
+                    let downlinks = self.downlinks.borrow();
+                    downlinks
+                        .iter()
+                        .filter(|(origin, _)| origin.group == group)
+                        .for_each(|(_, link)| link.changed.notify());
+                    server.count_connections();
+                }
                 ThreadCommand::SetRole(shared) => {
                     self.leader.replace(shared.map(|shared| self.lead(shared)));
                     self.downlinks.borrow().values().for_each(|downlink| downlink.changed.notify());
-                    self.leader_may_change.notify();
+                    self.root_link.leader_may_change.notify();
                     server.count_connections();
                     server.wake_connections();
                 }
@@ -182,12 +199,16 @@ impl NodeThread {
     }
 
     fn lead(self: &Rc<Self>, shared: Arc<Shared>) -> Rc<ServerThread> {
-        self.uplink.take().iter().for_each(|uplink| uplink.link.close());
-        self.term.set(self.node.group.status().term);
-        let ServerThread { executor, shard, .. } = &*self.follower;
-        if shard.index() == 0 {
+        self.root_link.uplink.take().iter().for_each(|uplink| uplink.link.close());
+        self.root_link.term.set(self.node.group.status().term);
+        if self.follower.shard.index() == 0 {
             self.spawn(Rc::clone(self).await_subscribers(Arc::clone(&shared)));
         }
+        self.serve_engine(shared)
+    }
+
+    fn serve_engine(&self, shared: Arc<Shared>) -> Rc<ServerThread> {
+        let ServerThread { executor, shard, .. } = &*self.follower;
         let local = Local { client: shared.engine.client(), executor: Rc::clone(executor), shard: *shard };
         Rc::new(ServerThread::new(shared, local))
     }
@@ -219,8 +240,24 @@ impl NodeThread {
         self.leader.borrow().clone().filter(|leader| !leader.shared.services.is_stopping())
     }
 
-    pub(super) fn uplink(&self) -> Option<Rc<Uplink>> {
-        self.uplink.borrow().clone().filter(|uplink| !uplink.link.is_closed())
+    pub fn leader_of(&self, group: GroupId) -> Option<Rc<ServerThread>> {
+        let of_data =
+            || self.group_leaders.borrow().get(&group).filter(|leader| !leader.shared.services.is_stopping()).cloned();
+        if group.is_root() { self.leader() } else { of_data() }
+    }
+
+    pub fn leaders(&self) -> Vec<Rc<ServerThread>> {
+        self.group_leaders.borrow().keys().filter_map(|group| self.leader_of(*group)).chain(self.leader()).collect()
+    }
+
+    /// From the first call on, the thread stays linked to the data group's leader.
+    pub(super) fn link_to(self: &Rc<Self>, group: GroupId, server: &Rc<ShardServer>) -> Rc<LeaderLink> {
+        let start = || {
+            let link = LeaderLink::new(group);
+            self.spawn(uplink::maintain(Rc::clone(self), Rc::clone(server), Rc::clone(&link)));
+            link
+        };
+        Rc::clone(self.group_links.borrow_mut().entry(group).or_insert_with(start))
     }
 
     /// False while the cluster may have a node of a release that cannot forward commands.

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use corering_cluster::notifier::Notifier;
 use corering_engine::raft::Term;
+use corering_groups::GroupId;
 use corering_lua::Sha;
 use futures_channel::oneshot;
 use futures_lite::future;
@@ -32,6 +33,29 @@ const REDIAL_PAUSE: Duration = Duration::from_millis(50);
 /// The number of scripts that a link remembers having sent.
 const SCRIPTS_MAX: usize = 256;
 
+/// One thread's way to the changing leaders of one group.
+pub struct LeaderLink {
+    pub group: GroupId,
+    pub uplink: RefCell<Option<Rc<Uplink>>>,
+    /// The term in which this node last led the root group, or this thread last had a link.
+    pub term: Cell<Term>,
+    /// Notified when the node's role changes or the link ends.
+    pub leader_may_change: Notifier,
+    /// Why the leader cannot be reached, if there is one.
+    pub link_error: RefCell<Option<String>>,
+}
+
+impl LeaderLink {
+    pub fn new(group: GroupId) -> Rc<LeaderLink> {
+        let (uplink, term, leader_may_change, link_error) = Default::default();
+        Rc::new(LeaderLink { group, uplink, term, leader_may_change, link_error })
+    }
+
+    pub fn uplink(&self) -> Option<Rc<Uplink>> {
+        self.uplink.borrow().clone().filter(|uplink| !uplink.link.is_closed())
+    }
+}
+
 pub struct Uplink {
     pub link: Rc<Link>,
     channels: RefCell<HashMap<u64, Rc<Channel>>>,
@@ -39,6 +63,8 @@ pub struct Uplink {
     sent_scripts: RefCell<HashSet<Sha>>,
     /// See [`Frame::Goodbye`].
     pub has_ended_cleanly: Cell<bool>,
+    /// See [`Frame::SlotsEnd`]. `None` for the root group.
+    pub slots_end: Cell<Option<u16>>,
 }
 
 impl Uplink {
@@ -67,42 +93,48 @@ impl Uplink {
 }
 
 /// Keeps the thread linked to the leader.
-pub async fn maintain(thread: Rc<NodeThread>, server: Rc<ShardServer>) {
+pub async fn maintain(thread: Rc<NodeThread>, server: Rc<ShardServer>, to: Rc<LeaderLink>) {
     loop {
-        let Some(term) = thread.node.followed_term().filter(|_| thread.forwards()) else {
-            until_next_check(&thread).await;
+        let Some(term) = thread.node.linked_term(to.group).filter(|_| thread.forwards()) else {
+            until_next_check(&thread, &to).await;
             continue;
         };
         let unlink = || {
-            if let Some(uplink) = thread.uplink.take() {
-                thread.leader_may_change.notify();
+            if let Some(uplink) = to.uplink.take() {
+                to.leader_may_change.notify();
                 uplink.link.close();
-                uplink.channels.borrow().values().for_each(|channel| channel.client.set(ClientFlags::LINKED, false));
+                if to.group.is_root() {
+                    uplink
+                        .channels
+                        .borrow()
+                        .values()
+                        .for_each(|channel| channel.client.set(ClientFlags::LINKED, false));
+                }
                 server.wake_connections();
             }
         };
         let stay_linked = async {
             loop {
-                let error = run_link(&thread, &server, term).await.err();
-                thread.link_error.replace(error.map(|error| error.to_string()));
+                let error = run_link(&thread, &to, &server, term).await.err();
+                to.link_error.replace(error.map(|error| error.to_string()));
                 unlink();
                 thread.sleep(REDIAL_PAUSE).await;
             }
         };
         let leader_changed = async {
-            while thread.node.followed_term() == Some(term) {
-                until_next_check(&thread).await;
+            while thread.node.linked_term(to.group) == Some(term) {
+                until_next_check(&thread, &to).await;
             }
         };
         future::or(stay_linked, leader_changed).await;
-        thread.link_error.take();
+        to.link_error.take();
         unlink();
     }
 }
 
-async fn until_next_check(thread: &NodeThread) {
-    let changed = thread.leader_may_change.notified();
-    let (is_leader, is_linked) = (thread.leader().is_some(), thread.uplink().is_some());
+async fn until_next_check(thread: &NodeThread, to: &LeaderLink) {
+    let changed = to.leader_may_change.notified();
+    let (is_leader, is_linked) = (to.group.is_root() && thread.leader().is_some(), to.uplink().is_some());
     match (is_leader, is_linked) {
         (true, _) => changed.await,
         (false, true) => future::or(changed, thread.sleep(LINKED_CHECK_INTERVAL)).await,
@@ -110,11 +142,11 @@ async fn until_next_check(thread: &NodeThread) {
     }
 }
 
-async fn run_link(thread: &NodeThread, server: &ShardServer, term: Term) -> io::Result<()> {
+async fn run_link(thread: &NodeThread, to: &LeaderLink, server: &ShardServer, term: Term) -> io::Result<()> {
     let (follower, node, (sender, dialled)) = (&thread.follower, Arc::clone(&thread.node), oneshot::channel());
-    let (number, threads) = (follower.shard.0, follower.shared.thread_count);
+    let (group, number, threads) = (to.group, follower.shard.0, follower.shared.thread_count);
     // A thread of its own, so that a leader that hangs does not delay the call to the next one.
-    let dial = move || drop(sender.send(node.dial_leader(number, threads)));
+    let dial = move || drop(sender.send(node.dial_leader(group, number, threads)));
     std::thread::Builder::new().name("corering-dial".to_owned()).spawn(dial)?;
     let uplink = Rc::new(Uplink {
         link: Rc::new(Link::new(&*follower.executor, dialled.await.map_err(io::Error::other)??)?),
@@ -122,10 +154,12 @@ async fn run_link(thread: &NodeThread, server: &ShardServer, term: Term) -> io::
         last_channel: Cell::new(0),
         sent_scripts: RefCell::default(),
         has_ended_cleanly: Cell::new(false),
+        slots_end: Cell::new(None),
     });
     let ready = Notifier::default();
     let handle = |number, frame| match (frame, uplink.channels.borrow().get(&number)) {
         (Frame::Ready(()), _) => ready.notify(),
+        (Frame::SlotsEnd(end), _) => uplink.slots_end.set(Some(end)),
         (Frame::Goodbye(()), _) => {
             uplink.has_ended_cleanly.set(true);
             uplink.link.close();
@@ -137,8 +171,8 @@ async fn run_link(thread: &NodeThread, server: &ShardServer, term: Term) -> io::
     };
     let send_heartbeats = async {
         ready.notified().await;
-        thread.term.set(term);
-        thread.uplink.replace(Some(Rc::clone(&uplink)));
+        to.term.set(term);
+        to.uplink.replace(Some(Rc::clone(&uplink)));
         server.wake_connections();
         let (mut is_resumed, mut interval) = (false, POLL_INTERVAL);
         loop {

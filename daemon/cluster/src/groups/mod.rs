@@ -1,0 +1,148 @@
+//! Runs `corering_groups` on a real node (docs/internals/groups.md).
+//!
+//! Leaves to the daemon's main thread: serving the root group. To a [`GroupService`]: the others.
+
+pub mod commands;
+pub mod status;
+
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use corering_engine::options::MEMORY_MIN;
+use corering_engine::raft::{Member, RaftOptions};
+use corering_engine::runtime::host::Machine;
+use corering_engine::runtime::{Executor, Host, LocalFuture, off_core};
+use corering_engine::{Error, Options, Result};
+use corering_groups::{Config, Environment, GroupId, Leader};
+
+use crate::chaos::{Chaos, ChaosExecutor};
+use crate::control::{ControlEvent, ControlSender};
+use crate::join::cluster_id;
+use crate::node::Node;
+use crate::node_info::NodeInfo;
+use crate::notifier::Notifier;
+use crate::peers::PeerDirectory;
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves the clients of the data groups that this node leads. See [`Environment`].
+pub trait GroupService: Send + Sync {
+    /// These two may block.
+    fn start(&self, leader: &Arc<Leader>);
+    fn stop(&self, leader: &Arc<Leader>);
+    fn on_notice(&self, bytes: &[u8]);
+}
+
+pub(crate) fn config(peers: &PeerDirectory, raft: RaftOptions, options: &Options, machine_bytes: u64) -> Config {
+    let settings = &peers.access.configured.settings;
+    // The most replicas that a balanced node has, since the number of groups is rounded up.
+    let replicas = 2 * u64::from(settings.groups_per_node.max(1)) * u64::from(settings.replicas);
+    let memory = options.fitted(1, machine_bytes).memory.map(|memory| (memory / replicas).max(MEMORY_MIN));
+    Config {
+        cluster: cluster_id(&peers.first_secret),
+        raft: RaftOptions {
+            segment_bytes: raft.segment_bytes.min(8 << 20),
+            retained_memory_bytes: raft.retained_memory_bytes / replicas,
+            ..raft
+        },
+        options: Options { memory, ..options.clone() },
+        replicas: settings.replicas.into(),
+        zone: settings.zone.clone(),
+        groups_per_node: settings.groups_per_node.into(),
+        rebuild_after: settings.rebuild_after,
+        move_rate: settings.move_rate,
+    }
+}
+
+pub(crate) struct NodeEnvironment {
+    dir: PathBuf,
+    control: ControlSender,
+    chaos: Arc<Chaos>,
+    /// Set before any data group runs.
+    started: OnceLock<(Arc<Node>, Arc<dyn GroupService>)>,
+    pub root_engine_closed: Notifier,
+}
+
+impl NodeEnvironment {
+    pub fn new(dir: PathBuf, control: ControlSender, chaos: Arc<Chaos>) -> NodeEnvironment {
+        NodeEnvironment { dir, control, chaos, started: OnceLock::new(), root_engine_closed: Notifier::default() }
+    }
+
+    fn run_blocking<'a>(
+        &self,
+        leader: &Arc<Leader>,
+        executor: &'a dyn Executor,
+        work: fn(&Node, &dyn GroupService, &Arc<Leader>),
+    ) -> LocalFuture<'a, ()> {
+        let (started, leader) = (self.started.get().cloned(), Arc::clone(leader));
+        Box::pin(off_core(executor, move || started.iter().for_each(|(node, service)| work(node, &**service, &leader))))
+    }
+}
+
+impl Environment for NodeEnvironment {
+    fn host(&self, group: GroupId) -> Result<Arc<dyn Host>> {
+        Ok(Arc::new(Machine::new(&self.dir.join(group.dir()), false)?))
+    }
+
+    fn log_executor(&self, executor: Rc<dyn Executor>) -> Rc<dyn Executor> {
+        if self.chaos.is_allowed {
+            Rc::new(ChaosExecutor { executor, chaos: Arc::clone(&self.chaos) })
+        } else {
+            executor
+        }
+    }
+
+    fn may_hold_data(&self, member: &Member) -> bool {
+        NodeInfo::from_member(member).is_none_or(|info| !info.is_drained && !info.is_reader)
+    }
+
+    fn start_serving<'a>(&'a self, leader: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
+        match leader.group.is_root() {
+            true => Box::pin(async { self.control.send(ControlEvent::BecameLeader(leader.engine.clone())) }),
+            false => self.run_blocking(leader, executor, |_, service, leader| service.start(leader)),
+        }
+    }
+
+    fn drain<'a>(&'a self, leader: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
+        match leader.group.is_root() {
+            true => self.run_blocking(leader, executor, |node, _, leader| node.release_clients(leader.term)),
+            false => self.run_blocking(leader, executor, |_, service, leader| service.stop(leader)),
+        }
+    }
+
+    fn stop_serving<'a>(&'a self, leader: &'a Arc<Leader>, executor: &'a dyn Executor) -> LocalFuture<'a, ()> {
+        if !leader.group.is_root() {
+            return self.drain(leader, executor);
+        }
+        self.control.send(ControlEvent::LostLeadership);
+        Box::pin(self.root_engine_closed.notified())
+    }
+
+    fn on_failure(&self, group: GroupId, error: Error) {
+        tracing::error!(%group, %error, "this node's replica of a group has failed");
+        self.control.send(ControlEvent::NodeFailed(error));
+    }
+
+    fn on_notice(&self, bytes: &[u8]) {
+        self.started.get().inspect(|(_, service)| service.on_notice(bytes));
+    }
+}
+
+impl Node {
+    /// Starts the replicas of the data groups, now or when the cluster grows.
+    pub fn start_groups(self: &Arc<Self>, service: Arc<dyn GroupService>) -> Result<()> {
+        self.environment.started.get_or_init(|| (Arc::clone(self), service));
+        let groups = Arc::clone(&self.groups);
+        self.machine.start_thread("corering-groups", move |executor| Box::pin(groups.run(executor)))?.started()
+    }
+
+    /// Hands over the data groups that this node leads, and closes their replicas.
+    pub(crate) fn stop_groups(&self) {
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while !self.groups.stop_replicas() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Which groups a command needs, in a cluster that has several (docs/groups.md).
+//!
+//! Guards: a command's names are those that its permissions are checked for. The client's node routes
+//! by them, and the leader checks the same (law 18).
+
+use corering_acl::KeyTarget;
+use corering_engine::ring::hash_tag;
+use corering_engine::slots::{SlotRange, slot_of};
+use corering_engine::{Client, SessionKey};
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_exec::watched::WatchedKey;
+use corering_resp::Request;
+
+use super::admin::read_levels::unwrap_read;
+use super::lock::{guard, sessions};
+use super::permissions::required_keys;
+use super::route::Route;
+use super::script::runs_script;
+use super::table::{self, CommandEntry};
+
+pub const CROSS_SLOT: CommandError =
+    CommandError::fixed("CROSSSLOT this request needs its keys in one group: give them the same {hash tag}");
+pub const UNSUPPORTED: CommandError =
+    CommandError::fixed("ERR this request is not supported in a cluster with several groups");
+
+/// The slots of a command's keys. A group has them all if it has both ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Span {
+    pub lowest: u16,
+    pub highest: u16,
+}
+
+impl Span {
+    pub fn is_within(self, slots: SlotRange) -> bool {
+        slots.contains(self.lowest) && slots.contains(self.highest)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reach {
+    /// It names no key, and runs in the root group.
+    Keyless,
+    Keys(Span),
+    /// It runs in one group after another.
+    EachGroup,
+    /// It needs all keys at one moment.
+    AnyKey,
+    Unsupported,
+}
+
+impl Reach {
+    fn of_key(key: &[u8]) -> Reach {
+        let slot = slot_of(key);
+        Reach::Keys(Span { lowest: slot, highest: slot })
+    }
+
+    /// The reach of both in one atomic operation.
+    fn and(self, other: Reach) -> Reach {
+        match (self, other) {
+            (Reach::Unsupported | Reach::EachGroup, _) | (_, Reach::Unsupported | Reach::EachGroup) => {
+                Reach::Unsupported
+            }
+            (Reach::AnyKey, _) | (_, Reach::AnyKey) => Reach::AnyKey,
+            (Reach::Keyless, only) | (only, Reach::Keyless) => only,
+            (Reach::Keys(one), Reach::Keys(other)) => {
+                Reach::Keys(Span { lowest: one.lowest.min(other.lowest), highest: one.highest.max(other.highest) })
+            }
+        }
+    }
+
+    pub fn of(entry: &CommandEntry, request: Request<'_>) -> Reach {
+        let name = entry.full_name.as_str();
+        match name {
+            "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall" | "lock.list" | "lock.scan"
+            | "mq.list" | "saga.list" | "cache.limit" | "cache.stats" => return Reach::EachGroup,
+            "swapdb" | "monitor" | "client|pause" | "client|unblock" => return Reach::Unsupported,
+            "client|tracking" if !request.arg(2).eq_ignore_ascii_case(b"off") => return Reach::Unsupported,
+            // The engine picks a number that puts the key into the prefix's group.
+            "key.seq" => return Reach::of_key(request.arg(1)),
+            "read" => return unwrap_read(request).map_or(Reach::Keyless, |(_, entry, inner)| Reach::of(entry, inner)),
+            _ if name.starts_with("tx.") || name.starts_with("debug") => return Reach::Unsupported,
+            _ => {}
+        }
+        let guarded =
+            guard::inner_command(entry, request).map_or(Reach::Keyless, |(entry, inner)| Reach::of(entry, inner));
+        required_keys(entry, request).fold(guarded, |reach, required| {
+            reach.and(match required.target {
+                KeyTarget::Prefix(prefix) if hash_tag(prefix).len() == prefix.len() => Reach::AnyKey,
+                KeyTarget::Key(name) | KeyTarget::Prefix(name) => Reach::of_key(name),
+            })
+        })
+    }
+
+    pub fn of_request(request: Request<'_>) -> Reach {
+        table::find_for_request(request).map_or(Reach::Keyless, |entry| Reach::of(entry, request))
+    }
+
+    pub fn of_exec<'a>(queued: impl Iterator<Item = Request<'a>>, watched: &[WatchedKey]) -> Reach {
+        let mut reach = watched.iter().fold(Reach::Keyless, |reach, watched| reach.and(Reach::of_key(watched.key())));
+        let mut needs_root = false;
+        for (entry, request) in queued.filter_map(|request| Some((table::find_for_request(request)?, request))) {
+            needs_root |= entry.route == Route::Alone && !runs_script(entry);
+            reach = reach.and(Reach::of(entry, request));
+        }
+        if needs_root && reach != Reach::Keyless { Reach::Unsupported } else { reach }
+    }
+
+    /// Whether a group with these slots may run it.
+    pub fn fits(self, slots: SlotRange) -> bool {
+        match self {
+            Reach::Keyless => true,
+            Reach::Keys(span) => span.is_within(slots),
+            Reach::EachGroup => !slots.is_empty(),
+            Reach::AnyKey | Reach::Unsupported => false,
+        }
+    }
+}
+
+/// A script may use keys that it has not declared.
+pub fn admit_to_script(client: &Client, entry: &CommandEntry, request: Request<'_>) -> CommandResult {
+    let Some(slots) = client.slots() else { return Ok(()) };
+    match Reach::of(entry, request) {
+        Reach::EachGroup | Reach::Unsupported => Err(UNSUPPORTED),
+        reach => reach.fits(slots).then_some(()).ok_or(CROSS_SLOT),
+    }
+}
+
+/// The lock sessions that a command may act for: those that it names, and the connection's.
+pub fn lock_sessions(entry: &CommandEntry, request: Request<'_>, current: Option<SessionKey>) -> Vec<SessionKey> {
+    let (entry, request) = guard::inner_command(entry, request).unwrap_or((entry, request));
+    if !entry.full_name.starts_with("lock.") && !matches!(entry.command.name, "key.put" | "key.seq") {
+        return Vec::new();
+    }
+    let options = (2..request.len()).filter(|at| request.arg(*at).eq_ignore_ascii_case(b"session"));
+    let named = options.filter_map(|at| sessions::parse_session_key(request.get(at + 1)?, request.get(at + 2)?).ok());
+    named.chain(current).collect()
+}

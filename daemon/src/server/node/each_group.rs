@@ -1,0 +1,228 @@
+//! Commands that run in one group after another, and whose replies are combined.
+//!
+//! Guards: every slot is visited, also during a split. The next group starts where the slots of the
+//! leader that has just answered end.
+
+use corering_engine::services::COUNT_MAX;
+use corering_engine::slots::{SLOTS, slot_of};
+use corering_exec::cursors::ScanPosition;
+use corering_exec::errors::{CommandError, CommandResult};
+use corering_groups::GroupId;
+use corering_resp::{OwnedRequest, ReplyReader, Request, Value, parse_i64};
+use corering_types::args::parse_cursor;
+
+use super::router::{NO_OWNER, Routing};
+use crate::command::lock::locks::LIST_DEFAULT;
+use crate::command::script::error_in;
+
+use crate::command::spec::Flags;
+use crate::command::table;
+use crate::connection::forwarding::batch::Batch;
+
+/// Tells a cursor over groups from one that was issued before the cluster grew.
+const CURSOR_MARK: u64 = 1 << 52;
+
+/// An encoded reply, and the first slot of the next group.
+type Answer = (Vec<u8>, u16);
+
+fn split_replies(bytes: &[u8]) -> Vec<Vec<u8>> {
+    let mut reader = ReplyReader::new();
+    reader.feed(bytes);
+    std::iter::from_fn(|| reader.next_raw().ok()?).collect()
+}
+
+fn decode(reply: &[u8]) -> Value {
+    let mut reader = ReplyReader::new();
+    reader.feed(reply);
+    reader.next_value().ok().flatten().unwrap_or(Value::Null)
+}
+
+fn elements(array: &[u8]) -> Vec<Vec<u8>> {
+    split_replies(memchr::memchr(b'\n', array).map_or(&[], |at| &array[at + 1..]))
+}
+
+/// In RESP2, the event of a watch is an array of its kind, its watch's id and more.
+fn is_push(reply: &[u8]) -> bool {
+    reply.starts_with(b">") || matches!(decode(reply).as_array(), Some([Value::Bulk(_), Value::Integer(_), _, ..]))
+}
+
+/// The name in a listing's element, which is the name itself or has it as its first field.
+fn name_in(element: &[u8]) -> Option<Vec<u8>> {
+    match &decode(element) {
+        Value::Map(fields) => &fields.first()?.1,
+        Value::Array(fields) => fields.get(1)?,
+        name => name,
+    }
+    .as_bytes()
+    .map(<[u8]>::to_vec)
+}
+
+fn sum(replies: &[Vec<u8>]) -> i64 {
+    replies.iter().filter_map(|reply| decode(reply).as_integer()).sum()
+}
+
+impl Routing<'_> {
+    /// Returns false, without a reply, for any other command.
+    pub async fn run_in_several_groups(&mut self, request: Request<'_>) -> Result<bool, CommandError> {
+        let forwarders = self.router.forwarders.iter();
+        let watching = Vec::from_iter(forwarders.filter(|(_, it)| it.state().has_watches()).map(|(group, _)| *group));
+        match table::find_for_request(request).map_or("", |entry| entry.full_name.as_str()) {
+            "scan" | "lock.scan" => self.scan(request).await?,
+            "keys" | "cache.stats" => self.list(request, None).await?,
+            "lock.list" => self.list(request, Some(LIST_DEFAULT)).await?,
+            "mq.list" | "saga.list" => self.list(request, Some(COUNT_MAX)).await?,
+            "dbsize" => self.ask_all(request).await.map(|counts| self.session.reply().integer(sum(&counts)))?,
+            "flushdb" | "flushall" | "cache.limit" => self.ask_all(request).await.map(|_| self.session.reply().ok())?,
+            "randomkey" => self.random_key(request).await?,
+            "watch" => self.watch(request).await?,
+            "wait" | "waitaof" if !self.router.forwarders.is_empty() => {
+                let replies = self.ask_each(self.router.forwarders.keys().copied().collect(), request).await?;
+                // The counts have one digit, so the encodings are ordered like them.
+                self.session.reply().raw(&replies.into_iter().min().unwrap_or_default());
+            }
+            "key.unwatch" if !watching.is_empty() => {
+                self.ask_each(watching, request).await.map(|counts| self.session.reply().integer(sum(&counts)))?;
+            }
+            "key.progress" => return Ok(self.ask_any(watching, request).await),
+            "script|kill" | "function|kill" => {
+                let all = self.root.thread.node.groups.slot_map().ranges().iter().copied().map(GroupId::of).collect();
+                return Ok(self.ask_any(all, request).await);
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Returns `None` if the request's keys have left the group.
+    async fn try_ask(&mut self, group: GroupId, request: Request<'_>) -> Result<Option<Answer>, CommandError> {
+        let writes = table::find_for_request(request).is_some_and(|entry| entry.command.flags.has(Flags::WRITE));
+        let mut batch = Batch { is_alone: true, writes_end: writes.into(), ..Batch::default() };
+        batch.commands.push(request);
+        self.forwarder(group).captured = Some(Vec::new());
+        self.forward(group, batch).await;
+        let (mut answer, forwarder) = (None, self.forwarder(group));
+        let (end, may_push) = (forwarder.slots_end.unwrap_or(SLOTS), forwarder.state().is_active());
+        let replies = split_replies(&forwarder.captured.take().unwrap_or_default());
+        let may_push = may_push || replies.len() > 1;
+        for reply in replies {
+            if may_push && is_push(&reply) {
+                self.session.executor.output.buffer().extend(reply);
+            } else {
+                answer = Some(error_in(&reply).map_or(Ok((reply, end)), Err));
+            }
+        }
+        answer.transpose()
+    }
+
+    async fn ask(&mut self, group: GroupId, request: Request<'_>) -> Result<Answer, CommandError> {
+        self.try_ask(group, request).await?.ok_or(NO_OWNER)
+    }
+
+    async fn ask_all(&mut self, request: Request<'_>) -> Result<Vec<Vec<u8>>, CommandError> {
+        let (mut replies, mut slot) = (Vec::new(), 0);
+        while slot < SLOTS {
+            let reply;
+            (reply, slot) = self.ask(GroupId(slot), request).await?;
+            replies.push(reply);
+            if replies.iter().map(Vec::len).sum::<usize>() as u64 > self.session.reply_bytes_max() {
+                return Err(CommandError::fixed("ERR the reply would be longer than client-output-buffer-limit"));
+            }
+        }
+        Ok(replies)
+    }
+
+    async fn ask_each(&mut self, groups: Vec<GroupId>, request: Request<'_>) -> Result<Vec<Vec<u8>>, CommandError> {
+        let mut replies = Vec::new();
+        for group in groups {
+            replies.push(self.ask(group, request).await?.0);
+        }
+        Ok(replies)
+    }
+
+    /// Passes on the first reply that is no error, and returns whether there was one.
+    async fn ask_any(&mut self, groups: Vec<GroupId>, request: Request<'_>) -> bool {
+        for group in groups {
+            if let Ok((reply, _)) = self.ask(group, request).await {
+                self.session.reply().raw(&reply);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// With `default_count`, the reply has the first `COUNT` elements by name.
+    async fn list(&mut self, request: Request<'_>, default_count: Option<usize>) -> CommandResult {
+        let mut all = Vec::from_iter(self.ask_all(request).await?.iter().flat_map(|reply| elements(reply)));
+        if let Some(default) = default_count {
+            let option = (1..request.len()).step_by(2).rfind(|at| request.arg(*at).eq_ignore_ascii_case(b"count"));
+            all.sort_by_cached_key(|element| name_in(element));
+            all.truncate(option.and_then(|at| parse_i64(request.arg(at + 1))).map_or(default, |count| count as usize));
+        }
+        let mut reply = self.session.reply();
+        reply.array(all.len());
+        all.iter().for_each(|element| reply.raw(element));
+        Ok(())
+    }
+
+    /// This node's cursor stands for a group and that group's cursor. If it is unknown here, its two
+    /// bytes of prefix still name the group, which is then scanned from its start.
+    async fn scan(&mut self, request: Request<'_>) -> CommandResult {
+        let services = std::sync::Arc::clone(&self.root.thread.follower.shared.services);
+        let cursor = parse_cursor(request.arg(1)).ok_or(CommandError::INVALID_CURSOR)?;
+        let mut position = match services.cursors.position(cursor.saturating_sub(CURSOR_MARK)) {
+            ScanPosition::Start => Vec::new(),
+            ScanPosition::After(position) | ScanPosition::From(position) => position,
+        };
+        if position.len() <= 2 {
+            position.resize(2, 0);
+            position.push(b'0');
+        }
+        let slot = u16::from_be_bytes([position[0], position[1]]) % SLOTS;
+        let group = GroupId::of(self.range_of(slot).await?);
+        let mut args = Vec::from_iter(request.iter().map(<[u8]>::to_vec));
+        args[1] = if group.0 == slot { position.split_off(2) } else { b"0".to_vec() };
+        let (reply, end) = self.ask(group, OwnedRequest::from_args(&args).request()).await?;
+        let [inner, found] = &elements(&reply)[..] else { return Err(CommandError::INVALID_CURSOR) };
+        let inner = decode(inner).as_bytes().unwrap_or_default().to_vec();
+        let next = match if inner == b"0" { end } else { group.0 } {
+            SLOTS => 0,
+            slot => {
+                CURSOR_MARK + services.cursors.after(&[&slot.to_be_bytes()[..], &inner].concat(), || fastrand::u64(..))
+            }
+        };
+        let mut reply = self.session.reply();
+        reply.array(2);
+        reply.bulk(next.to_string().as_bytes());
+        reply.raw(found);
+        Ok(())
+    }
+
+    async fn random_key(&mut self, request: Request<'_>) -> CommandResult {
+        let first = self.range_of(fastrand::u16(..SLOTS)).await?.start();
+        let mut slot = first;
+        loop {
+            let (reply, end) = self.ask(GroupId(slot), request).await?;
+            slot = end % SLOTS;
+            if decode(&reply) != Value::Null || slot == first {
+                self.session.reply().raw(&reply);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Each group adds its keys to the connection's context.
+    async fn watch(&mut self, request: Request<'_>) -> CommandResult {
+        let mut keys = Vec::from_iter(request.skip(1).iter());
+        while let Some(first) = keys.first() {
+            let slots = self.range_of(slot_of(first)).await?;
+            let (own, others): (Vec<&[u8]>, _) = keys.iter().partition(|key| slots.contains(slot_of(key)));
+            let args = Vec::from_iter([request.arg(0)].into_iter().chain(own).map(<[u8]>::to_vec));
+            match self.try_ask(GroupId::of(slots), OwnedRequest::from_args(&args).request()).await? {
+                Some(_) => keys = others,
+                None => self.await_map().await?,
+            }
+        }
+        self.session.reply().ok();
+        Ok(())
+    }
+}

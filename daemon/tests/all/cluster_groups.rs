@@ -1,0 +1,160 @@
+//! Real nodes with several groups (docs/groups.md). `groups/src/simulation/` has the faults.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use corering_resp::Value;
+
+use crate::common::cluster::Cluster;
+use crate::common::{Client, Server, SetOnDrop, corering, until};
+
+const FLAGS: &[&str] = &["--groups-per-node", "1", "--segment-bytes", "1mb"];
+/// One for each quarter of the slots, in order.
+const TAGS: [&str; 4] = ["b", "c", "d", "a"];
+
+fn admin(cluster: &Cluster, args: &[&str]) -> String {
+    cluster.run(&[&["cluster"], args].concat()).unwrap_or_else(|error| panic!("{args:?}: {error}\n{}", cluster.logs()))
+}
+
+fn grow(cluster: &Cluster) {
+    admin(cluster, &["grow"]);
+    assert!(admin(cluster, &["balance"]).contains("balanced, with 4 groups"));
+}
+
+fn text(value: &Value) -> String {
+    match value {
+        Value::Array(items) => Vec::from_iter(items.iter().map(text)).join(" "),
+        Value::Integer(number) => number.to_string(),
+        Value::Error(text) | Value::Simple(text) | Value::Bulk(text) => String::from_utf8_lossy(text).into_owned(),
+        other => format!("{other:?}"),
+    }
+}
+
+/// Each line is a command, `=>`, and its reply. A reply that ends with `…` is a prefix.
+#[track_caller]
+fn expect(client: &mut Client, lines: &str) {
+    for (command, expected) in lines.lines().filter_map(|line| line.trim().split_once(" => ")) {
+        let reply = text(&client.cmd(command));
+        assert!(
+            expected.strip_suffix('…').map_or(reply == expected, |start| reply.starts_with(start)),
+            "{command}: {reply}"
+        );
+    }
+}
+
+fn scan(client: &mut Client) -> BTreeSet<String> {
+    let (mut keys, mut cursor) = (BTreeSet::new(), "0".to_owned());
+    loop {
+        let reply = text(&client.cmd(&format!("SCAN {cursor} COUNT 7")));
+        let mut words = reply.split_whitespace().map(str::to_owned);
+        cursor = words.next().unwrap();
+        keys.extend(words);
+        if cursor.parse::<u64>().unwrap() == 0 {
+            return keys;
+        }
+    }
+}
+
+fn check_locks_and_messages(holder: &mut Client, other: &mut Client, session: &str) {
+    other.cmd("SESSION.OPEN");
+    for tag in TAGS {
+        assert_eq!(other.cmd(&format!("LOCK.ACQUIRE {tag}")).as_array(), None);
+    }
+    holder.ok(&format!("SESSION.CLOSE {session}"));
+    for tag in TAGS {
+        assert!(other.cmd(&format!("LOCK.ACQUIRE {tag} BLOCK")).as_array().is_some());
+        until("the ephemeral key is gone", || other.integer(&format!("EXISTS {{{tag}}}owner")) == 0);
+    }
+    expect(holder, "KEY.WATCH a => 1 …\nKEY.WATCH {b} PREFIX => 2 …\nKEY.WATCH b PREFIX => CROSSSLOT…");
+    other.ok("SET {b}watched 1");
+    assert!(text(&holder.reply().unwrap()).starts_with("key-change 2 "));
+    expect(
+        holder,
+        "KEY.UNWATCH => 2\nCONFIG SET notify-keyspace-events Eg => OK\nSUBSCRIBE __keyevent@0__:del => subscribe…",
+    );
+    other.integer("DEL {b}watched");
+    assert!(text(&holder.reply().unwrap()).ends_with("{b}watched"));
+}
+
+#[test]
+fn a_grown_cluster_is_one_database_at_every_node_and_in_its_backup() {
+    let mut cluster = Cluster::new(FLAGS);
+    let [mut holder, mut other, mut blocked] = [0, 1, 2].map(|node| Client::connect(cluster.port(node)));
+    (0..50).for_each(|number| other.ok(&format!("SET key:{number} {number}")));
+    let session = text(&holder.cmd("SESSION.OPEN TTL 600000"));
+    for tag in TAGS {
+        assert!(holder.cmd(&format!("LOCK.ACQUIRE {tag}")).as_array().is_some());
+        holder.ok(&format!("KEY.PUT {{{tag}}}owner me"));
+        assert!(!holder.cmd(&format!("MQ.SEND {tag} hello")).is_error());
+    }
+    blocked.send(&["BLPOP", "a", "0"]).unwrap();
+    grow(&cluster);
+    other.integer("RPUSH a x");
+    assert_eq!(text(&blocked.reply().unwrap()), "a x");
+    check_locks_and_messages(&mut holder, &mut other, &session);
+    for mut client in [0, 1, 2].map(|node| Client::connect(cluster.port(node))) {
+        assert_eq!(scan(&mut client).len(), 50);
+        client.send_raw(String::from_iter((0..50).map(|number| format!("GET key:{number}\r\n"))).as_bytes()).unwrap();
+        (0..50).for_each(|number| assert_eq!(text(&client.reply().unwrap()), number.to_string()));
+        assert_eq!(client.cmd("KEYS key:?").as_array().unwrap().len(), 10);
+        expect(
+            &mut client,
+            "
+            DBSIZE => 50
+            RANDOMKEY => key:…
+            MQ.LIST COUNT 3 => a b c
+            LOCK.LIST COUNT 1 => name a …
+            SWAPDB 0 1 => ERR this request is not supported…
+            SELECT 1 => OK
+            WATCH {a}1 => OK
+            MULTI => OK
+            MSET {a}1 x {a}2 y => QUEUED
+            EXEC => OK
+            READ STALE 0 GET {a}2 => y
+            FLUSHDB => OK
+            DBSIZE => 0",
+        );
+    }
+    let [backup, restored] = ["backup", "restored"].map(|name| cluster.dir(0).with_file_name(name));
+    admin(&cluster, &["backup", backup.to_str().unwrap()]);
+    let output = corering(&["restore", backup.to_str().unwrap(), restored.to_str().unwrap()]);
+    assert!(output.status.success(), "{output:?}");
+    expect(&mut Server::start_in(&restored, &[]).client(), "DBSIZE => 50\nGET key:7 => 7\nMQ.LIST => a b c d");
+    cluster.stop(2);
+    let output = corering(&["cluster", "alone", cluster.dir(2).to_str().unwrap()]);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("only one group"), "{output:?}");
+    cluster.start(2, &[]);
+    expect(&mut Client::connect(cluster.port(2)), "DBSIZE => 50");
+}
+
+#[test]
+fn each_write_happens_once_while_a_cluster_grows_loses_a_node_and_shrinks() {
+    let (mut cluster, is_over) = (Cluster::new(FLAGS), &AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let _stop = SetOnDrop(is_over);
+        for node in 0..2 {
+            let mut client = Client::connect(cluster.port(node));
+            scope.spawn(move || {
+                let pipeline = TAGS.map(|tag| format!("INCR {{{tag}}}{node}\r\n")).concat();
+                for count in (1..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                    client.send_raw(pipeline.as_bytes()).unwrap();
+                    assert_eq!(TAGS.map(|_| text(&client.reply().unwrap())), TAGS.map(|_| format!("{count}")));
+                    std::thread::sleep(Duration::from_millis(20));
+                }
+            });
+        }
+        grow(&cluster);
+        cluster.add_spare();
+        let replicas = |cluster: &Cluster| {
+            [0, 1, 2, 3].map(|node| std::fs::read_dir(cluster.dir(node).join("groups")).map_or(0, Iterator::count))
+        };
+        admin(&cluster, &["balance"]);
+        until("each node has its share", || replicas(&cluster) == [3; 4]);
+        cluster.nodes[2].take().unwrap().kill();
+        cluster.start(2, &[]);
+        admin(&cluster, &["split", "8192"]);
+        admin(&cluster, &["remove", "3"]);
+        until("the others have all replicas", || replicas(&cluster)[..3] == [5; 3]);
+    });
+}
