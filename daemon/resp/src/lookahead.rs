@@ -5,12 +5,12 @@
 
 use super::number::parse_header_fast;
 
-/// Fills `keys` with the first argument, usually a key, of each request in `bytes`. Returns how
-/// many it found. Stops if the first two requests have the same key, because such a pipeline
-/// usually targets one collection.
+/// Fills `keys` with the first argument, usually a key, of the first `keys.len()` requests in
+/// `bytes`. Returns how many it found. Stops if the first two requests have the same key, because
+/// such a pipeline usually targets one collection.
 pub fn look_ahead<'a>(mut bytes: &'a [u8], keys: &mut [&'a [u8]]) -> usize {
     let mut count = 0;
-    while count < keys.len() {
+    for _ in 0..keys.len() {
         if count == 2 && keys[0] == keys[1] {
             return 1;
         }
@@ -50,6 +50,13 @@ mod tests {
         let mut first = [&[][..]];
         assert_eq!((look_ahead(set, &mut first), first[0]), (1, &b"key"[..]));
         assert_eq!(keys_ahead(b"*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n$1\r\nx\r\n"), [b"x"]);
+    }
+
+    /// Otherwise a pipeline without keys would take quadratic time.
+    #[test]
+    fn requests_without_keys_count_towards_the_limit() {
+        let pings = b"*1\r\n$4\r\nPING\r\n".repeat(3);
+        assert!(keys_ahead(&[&pings[..], b"*2\r\n$3\r\nGET\r\n$1\r\nx\r\n"].concat()).is_empty());
     }
 
     #[test]
