@@ -119,7 +119,9 @@ fn shutdown_waits_until_pending_replies_are_read() {
         assert_eq!(bytes.len() % reply, 0, "half a reply");
         bytes.len() / reply
     };
-    assert_eq!(clients.iter_mut().map(read).sum::<usize>(), gets);
+    // Requests that were received together with the last one that ran are answered too.
+    let replies: usize = clients.iter_mut().map(read).sum();
+    assert!(replies >= gets, "{replies} replies to {gets} requests");
     assert!(gets < (30..80).sum(), "no socket was full");
     assert!(server.wait().success());
 }
