@@ -2,7 +2,8 @@
 # Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [clients] [seeds] (default: all)
 #
 # readme  runs the README's commands verbatim in a fresh clone of HEAD, with no time limit.
-# clients runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20.
+# clients runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20; then the
+#         C, C++ and Python suites against every backend.
 # seeds   repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -62,6 +63,7 @@ soak_clients() (
     export CORERING_TEST_SERVER=$target/debug/corering CORERING_TEST_TAKE_OVERS=100 PYTHONDONTWRITEBYTECODE=1
     (cd daemon/tests/redis_py && "$python" -m pytest -q -s -p no:cacheprovider test_cluster_clients.py soak_workers.py)
     for file in cluster_clients.test.mjs bullmq.soak.mjs; do node --test "$target/node-test/$file"; done
+    PYTHON=$python bash scripts/backends.sh
 )
 
 soak_seeds() {

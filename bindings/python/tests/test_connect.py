@@ -33,16 +33,20 @@ def test_redis_clients_see_the_same_keys_and_not_the_directory(server: Server, t
         assert (db[b"a"], db.type(b"set"), len(db), server.command("DBSIZE")) == (b"2", "set", 2, 2)
         calls: list[Callable[[], object]] = [db.compact, db.checkpoint, db.report, lambda: db.backup(tmp_path / "b")]
         for call in calls:
-            pytest.raises(corering.UnsupportedError, call)
-        pytest.raises(ValueError, corering.open, server.url).match("connect")
-        pytest.raises(ValueError, db.put, b"k", b"", keyspace=0xFE00)
+            with pytest.raises(corering.UnsupportedError):
+                call()
+        with pytest.raises(ValueError, match="connect"):
+            corering.open(server.url)
+        with pytest.raises(ValueError):
+            db.put(b"k", b"", keyspace=0xFE00)
 
 
 def test_a_login_comes_from_the_options_the_url_or_the_environment(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     server.command("ACL", "SETUSER", "ann", "on", ">p@ss", "~*", "+@all")
     server.command("CONFIG", "SET", "requirepass", "other")
     for login in ["", "ann:wrong@"]:
-        pytest.raises(corering.DeniedError, corering.connect, f"corering://{login}{server.address}")
+        with pytest.raises(corering.DeniedError):
+            corering.connect(f"corering://{login}{server.address}")
     with corering.connect(f"corering://ann:p%40ss@{server.address}") as db:
         assert db.path == server.url
     corering.connect(f"corering://ann:wrong@{server.address}", password="p@ss").close()
@@ -81,23 +85,28 @@ def test_calls_need_the_permissions_of_their_commands(server: Server) -> None:
         ]
         for call in calls:
             call(b"app:")
-            pytest.raises(corering.DeniedError, call, b"app")
-        pytest.raises(corering.DeniedError, db.incr, b"app:n")
-        pytest.raises(corering.DeniedError, db.get, b"app:n", keyspace=1)
+            with pytest.raises(corering.DeniedError):
+                call(b"app")
+        with pytest.raises(corering.DeniedError):
+            db.incr(b"app:n")
+        with pytest.raises(corering.DeniedError):
+            db.get(b"app:n", keyspace=1)
         assert "incrby" in str(server.command("ACL", "LOG"))
 
         with db.watch(b"app:") as watch:
             server.command("ACL", "SETUSER", "app", "resetkeys")
             server.command("SET", "app:secret", "1")
-            pytest.raises(corering.DeniedError, watch.next, 10)
+            with pytest.raises(corering.DeniedError):
+                watch.next(10)
         server.command("ACL", "DELUSER", "app")
-        pytest.raises(corering.DeniedError, db.stats)
+        with pytest.raises(corering.DeniedError):
+            db.stats()
 
 
 def test_tls_verifies_both_sides(tmp_path: Path) -> None:
     def certificate(name: str) -> tuple[Path, Path]:
         files = tmp_path / f"{name}.crt", tmp_path / f"{name}.key"
-        request = "openssl req -x509 -nodes -newkey ed25519 -addext basicConstraints=CA:FALSE -subj".split()
+        request = ["openssl", "req", "-x509", "-nodes", "-newkey", "ed25519", "-addext", "basicConstraints=CA:FALSE", "-subj"]
         subprocess.run([*request, f"/CN={name}", "-out", str(files[0]), "-keyout", str(files[1])], check=True, capture_output=True)
         return files
 
@@ -109,10 +118,14 @@ def test_tls_verifies_both_sides(tmp_path: Path) -> None:
         with corering.connect(url, ca_file=own[0], **identity) as db:
             db[b"large"] = value = os.urandom(8 << 20)
             assert db[b"large"] == value
-        pytest.raises(corering.DeniedError, corering.connect, url, ca_file=client[0], **identity)
-        pytest.raises(corering.DeniedError, corering.connect, url, ca_file=own[0])
-        pytest.raises(corering.DeniedError, corering.connect, server.url).match("corerings://")
-        pytest.raises(ValueError, corering.connect, server.url, ca_file=own[0])
+        with pytest.raises(corering.DeniedError):
+            corering.connect(url, ca_file=client[0], **identity)
+        with pytest.raises(corering.DeniedError):
+            corering.connect(url, ca_file=own[0])
+        with pytest.raises(corering.DeniedError, match="corerings://"):
+            corering.connect(server.url)
+        with pytest.raises(ValueError):
+            corering.connect(server.url, ca_file=own[0])
 
 
 def test_an_error_says_whether_the_write_may_have_happened(server: Server) -> None:
@@ -121,19 +134,23 @@ def test_an_error_says_whether_the_write_may_have_happened(server: Server) -> No
             assert not db.queue("empty").receive(timeout=600)
         server.process.send_signal(signal.SIGSTOP)
         os.waitpid(server.process.pid, os.WUNTRACED)
-        with corering.deadline(0.1), corering.deadline(600):
-            assert pytest.raises(corering.DisconnectedError, db.get, b"n").value.retryable
-        with corering.deadline(0.1):
-            assert pytest.raises(corering.OutcomeUnknownError, db.incr, b"n").value.may_have_committed
+        with corering.deadline(0.1), corering.deadline(600), pytest.raises(corering.DisconnectedError) as failure:
+            db.get(b"n")
+        assert failure.value.retryable
+        with corering.deadline(0.1), pytest.raises(corering.OutcomeUnknownError) as failure:
+            db.incr(b"n")
+        assert failure.value.may_have_committed
         server.process.send_signal(signal.SIGCONT)
         assert db.incr(b"n") == 2
         server.kill()
         # The kernel may close the socket a moment after the process has gone.
-        with corering.deadline(1):
-            pytest.raises(corering.DisconnectedError, db.get, b"n")
-        with corering.deadline(0.1):
-            assert not pytest.raises(corering.DisconnectedError, db.incr, b"n").value.may_have_committed
-        pytest.raises(corering.DisconnectedError, corering.connect, server.url)
+        with corering.deadline(1), pytest.raises(corering.DisconnectedError):
+            db.get(b"n")
+        with corering.deadline(0.1), pytest.raises(corering.DisconnectedError) as failure:
+            db.incr(b"n")
+        assert not failure.value.may_have_committed
+        with pytest.raises(corering.DisconnectedError):
+            corering.connect(server.url)
         server.start()
         assert db.incr(b"n") == 3
         server.process.terminate()
@@ -221,5 +238,5 @@ def test_a_follower_serves_reads_below_the_strong_level(tmp_path: Path) -> None:
         nodes.nodes[2].kill()
         assert 0 < int(any_[b"n"]) <= 60
         for db in (strong, fresh):
-            with corering.deadline(0.2):
-                pytest.raises(corering.DisconnectedError, db.get, b"n")
+            with corering.deadline(0.2), pytest.raises(corering.DisconnectedError):
+                db.get(b"n")

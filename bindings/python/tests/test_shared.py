@@ -33,8 +33,9 @@ def running(script: str, home: Path) -> Iterator[subprocess.Popen[bytes]]:
 
 @pytest.mark.parametrize("end", ["db.close()", "os.kill(os.getpid(), 9)", "os.kill(os.getpid(), 9) if os.fork() else sys.stdin.read()"])
 def test_another_process_takes_over_within_a_second(tmp_path: Path, end: str) -> None:
-    with running(f"{OPEN}print(flush=True)\ninput()\n{end}", tmp_path) as owner, corering.open(tmp_path / "db", shared=True, **SMALL) as db:
-        with db.lock("held") as lock, db.watch(b"n") as watch:
+    with running(f"{OPEN}print(flush=True)\ninput()\n{end}", tmp_path) as owner:
+        db = corering.open(tmp_path / "db", shared=True, **SMALL)
+        with db, db.lock("held") as lock, db.watch(b"n") as watch:
             db.incr(b"n", durability="none")
             assert owner.stdin is not None
             os.write(owner.stdin.fileno(), b"\n")
@@ -69,12 +70,13 @@ def test_the_tools_work_beside_a_shared_directory(tmp_path: Path) -> None:
         assert f"token {lock.token}" in tool("locks", path)
         assert json.loads(tool("stat", path, "--json"))["lock_holds"] == 1
         tool("backup", path, tmp_path / "image")
-        pytest.raises(corering.LockedError, corering.open, path)
+        with pytest.raises(corering.LockedError):
+            corering.open(path)
     corering.restore(tmp_path / "image", tmp_path / "restored")
     with corering.open(tmp_path / "restored") as db:
         assert db[b"k"] == b"v" and not (tmp_path / "restored/shared").exists()
-        with corering.deadline(0.3):
-            pytest.raises(corering.LockedError, corering.open, tmp_path / "restored", shared=True)
+        with corering.deadline(0.3), pytest.raises(corering.LockedError):
+            corering.open(tmp_path / "restored", shared=True)
 
 
 @pytest.mark.parametrize(("directory", "expected"), [(0o755, 0o600), (0o775, 0o620)])
