@@ -137,9 +137,9 @@ def test_an_error_says_whether_the_write_may_have_happened(server: Server) -> No
         with corering.deadline(0.1), corering.deadline(600), pytest.raises(corering.DisconnectedError) as failure:
             db.get(b"n")
         assert failure.value.retryable
-        with corering.deadline(0.1), pytest.raises(corering.OutcomeUnknownError) as failure:
+        with corering.deadline(0.1), pytest.raises(corering.OutcomeUnknownError) as unknown:
             db.incr(b"n")
-        assert failure.value.may_have_committed
+        assert unknown.value.may_have_committed
         server.process.send_signal(signal.SIGCONT)
         assert db.incr(b"n") == 2
         server.kill()
