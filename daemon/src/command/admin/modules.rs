@@ -83,7 +83,7 @@ fn lolwut(session: &mut Session, request: Request<'_>) -> CommandResult {
 
 /// Returns the character at a point of two concentric rings, each divided into shards.
 fn ring(x: f64, y: f64) -> char {
-    let (distance, turn) = (x.hypot(y), y.atan2(x) / std::f64::consts::TAU + 0.5);
+    let (distance, turn) = ((x * x + y * y).sqrt(), y.atan2(x) / std::f64::consts::TAU + 0.5);
     let shard = |count: f64| (turn * count) as usize;
     match distance {
         d if (7.0..9.2).contains(&d) => ['#', '+', 'o', '='][shard(16.0) % 4],

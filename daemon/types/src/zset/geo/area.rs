@@ -37,7 +37,8 @@ impl Area {
     pub fn cells(&self) -> Vec<GeoCell> {
         let (half_width, half_height, reach) = match self.shape {
             Shape::Circle { radius } => (radius, radius, radius),
-            Shape::Box { width, height } => (width / 2.0, height / 2.0, (width / 2.0).hypot(height / 2.0)),
+            // Not `hypot`, which would make the packages need glibc 2.35.
+            Shape::Box { width, height } => (width / 2.0, height / 2.0, (width * width + height * height).sqrt() / 2.0),
         };
         let Bounds { longitude: (west, east), latitude: (south, north) } =
             Bounds::around(self.centre, half_width, half_height);
