@@ -47,6 +47,8 @@ has_program clang++      |clang          |comparing the C++ API with released ve
 has_program shellcheck   |shellcheck     |linting shell scripts
 has_program node         |nodejs         |Node.js Redis clients
 has_program npm          |npm            |Node.js Redis clients
+has_program chromium     |chromium       |the console's tests
+has_program promtool     |prometheus     |the tests of the alert rules and the dashboard
 has_program valgrind     |valgrind       |the C programs under valgrind
 has_program redis-cli    |redis-tools    |the README's commands
 has_program openssl      |openssl        |the manual's certificate
@@ -100,7 +102,7 @@ install_packages() {
                 "${packages[@]}" > /dev/null
     } || status=$?
     local service
-    for service in redis-server prometheus-redis-exporter; do
+    for service in redis-server prometheus prometheus-redis-exporter; do
         [[ " ${packages[*]} " == *" $service "* ]] || continue
         # Only the binary is needed. Stop the service if an existing policy let it start, and keep it from starting at boot.
         if [ -d /run/systemd/system ]; then

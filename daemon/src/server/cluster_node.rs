@@ -118,6 +118,7 @@ pub fn run(program: &mut ProcessState) -> Result<(), Failure> {
     monitor::start(&node, settings.join.as_ref().and_then(|join| join.trim().split('/').next()).map(str::to_owned))?;
     let (threads, listening_on) = start_threads(program, &node)?;
     metrics.set_clients(&threads.shared);
+    program.console.iter().for_each(|console| console.attach(&threads.shared, &threads.balance));
     let mut node_loop = NodeLoop { program, node, threads, backups: None };
     node_loop.serve_follower_backups();
     announce(node_loop.program, &listening_on, "cluster node")?;

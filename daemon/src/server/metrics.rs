@@ -1,21 +1,18 @@
 //! The Prometheus endpoint: the counters and gauges of `INFO`, in the text exposition format.
 //!
 //! Guards: a scrape blocks no client, and no peer blocks a scrape. Each connection has its own
-//! thread and one second to send its request. At the limit, the oldest connection is closed to
-//! admit the newest.
+//! thread and one second to send its request.
 
 mod backups;
 mod caches;
 mod http;
 mod services;
 
-use std::collections::VecDeque;
 use std::fmt::{Display, Write as _};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use corering_cluster::chaos::{Chaos, FaultKind};
 use corering_cluster::node::Node;
@@ -23,15 +20,10 @@ use corering_cluster::status::{Cluster as _, ClusterReport, NodeRole};
 use corering_cluster::transfer::SnapshotTransfer;
 use corering_engine::ShardStats;
 use corering_engine::shard::stages::Stage;
-use corering_exec::exit;
-use corering_exec::exit::Failure;
 use parking_lot::Mutex;
 
 use crate::connection::shared::Shared;
 use crate::process::Process;
-
-/// The maximum number of concurrent connections. A scrape takes a few milliseconds.
-const CONNECTIONS_MAX: usize = 64;
 
 /// Histogram bucket bounds for write latency, in nanoseconds: from a memory hit to a hung disk.
 const BOUNDS_NS: [u64; 16] = [
@@ -52,32 +44,6 @@ const BOUNDS_NS: [u64; 16] = [
     1_000_000_000,
     10_000_000_000,
 ];
-
-pub fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
-    TcpListener::bind(address)
-        .map_err(|error| Failure::new(exit::IN_USE, format!("cannot listen on {address} (metrics): {error}")))
-}
-
-/// Open connections, oldest first.
-#[derive(Default)]
-struct ScrapeConnections(Mutex<VecDeque<(u64, TcpStream)>>);
-
-impl ScrapeConnections {
-    fn register(&self, id: u64, stream: TcpStream) {
-        let mut connections = self.0.lock();
-        if connections.len() >= CONNECTIONS_MAX
-            && let Some((_, oldest)) = connections.pop_front()
-        {
-            // This wakes the connection's thread. An error means that the peer is already gone.
-            let _ = oldest.shutdown(Shutdown::Both);
-        }
-        connections.push_back((id, stream));
-    }
-
-    fn unregister(&self, id: u64) {
-        self.0.lock().retain(|(other, _)| *other != id);
-    }
-}
 
 /// The objects that metrics are read from.
 #[derive(Clone, Default)]
@@ -119,28 +85,11 @@ pub fn serve(listener: TcpListener, handle: MetricsHandle) {
     if let Ok(address) = listener.local_addr() {
         tracing::info!("metrics at http://{address}/metrics");
     }
-    let connections = Arc::new(ScrapeConnections::default());
-    let accept = move || {
-        for (id, stream) in (0..).zip(listener.incoming()) {
-            let duplicate = stream.and_then(|stream| Ok((stream.try_clone()?, stream)));
-            let Ok((duplicate, stream)) = duplicate else {
-                // For example, the process is out of file descriptors. Do not retry immediately.
-                std::thread::sleep(Duration::from_millis(100));
-                continue;
-            };
-            connections.register(id, duplicate);
-            let (sources, thread_connections) = (handle.0.lock().clone(), Arc::clone(&connections));
-            let started = std::thread::Builder::new().name("metrics-peer".to_owned()).spawn(move || {
-                // Errors are ignored, because the scraper retries.
-                let _ = http::serve_request(stream, || render(&sources));
-                thread_connections.unregister(id);
-            });
-            if started.is_err() {
-                connections.unregister(id);
-            }
-        }
+    let scrape = move |stream| {
+        let sources = handle.0.lock().clone();
+        http::serve_request(stream, || render(&sources))
     };
-    if let Err(error) = std::thread::Builder::new().name("metrics".to_owned()).spawn(accept) {
+    if let Err(error) = super::http::accept_all(listener, "metrics", scrape) {
         tracing::warn!(error.message = %error, "cannot start the metrics thread; metrics are unavailable");
     }
 }
@@ -333,8 +282,6 @@ fn write_commands(shared: &Shared, text: &mut Exposition) {
         "Writes rejected because the disk is full.",
         stats.no_space(),
     );
-    let refuses = u8::from(stats.refuses_writes());
-    text.single("corering_refuses_writes", GAUGE, "1 while writes are rejected because the disk is full.", refuses);
 }
 
 fn write_process(dir: &Path, text: &mut Exposition) {
@@ -362,6 +309,8 @@ fn write_process(dir: &Path, text: &mut Exposition) {
 }
 
 fn write_engine(shared: &Shared, text: &mut Exposition) {
+    let refuses = u8::from(shared.stats.refuses_writes());
+    text.single("corering_refuses_writes", GAUGE, "1 while writes are rejected because the disk is full.", refuses);
     let stats = shared.engine.stats();
     let shards = &stats.shards;
     type Row = (&'static str, &'static str, &'static str, fn(&ShardStats) -> u64);

@@ -12,7 +12,8 @@ use corering_exec::config::Settings;
 use corering_exec::exit::Failure;
 use corering_tls::Tls;
 
-use super::{metrics, sockets, users};
+use super::console::Console;
+use super::{http, metrics, sockets, users};
 use crate::command::table;
 use crate::connection::names::CommandNames;
 use crate::connection::shared::{Identity, Shared, SharedInit};
@@ -30,6 +31,7 @@ pub struct ProcessState {
     pub events: mpsc::Receiver<ControlEvent>,
     pub levels: LevelHandle,
     pub identity: Identity,
+    pub console: Option<Arc<Console>>,
     /// The metrics endpoint, started on first use.
     metrics: Option<metrics::MetricsHandle>,
 }
@@ -50,7 +52,19 @@ impl ProcessState {
             settings: Arc::new(settings.clone()),
         }));
         let bind = sockets::resolved_bind(&settings)?;
-        Ok(ProcessState { settings, accounts: None, access, bind, control, events, levels, identity, metrics: None })
+        let console = settings.console.map(|address| Console::start(address, Arc::clone(&access))).transpose()?;
+        Ok(ProcessState {
+            settings,
+            accounts: None,
+            access,
+            bind,
+            control,
+            events,
+            levels,
+            identity,
+            console,
+            metrics: None,
+        })
     }
 
     /// The settings for binding sockets.
@@ -106,7 +120,7 @@ impl ProcessState {
         }
         let handle = metrics::MetricsHandle::default();
         if let Some(address) = self.settings.metrics {
-            metrics::serve(metrics::bind(address)?, handle.clone());
+            metrics::serve(http::bind(address, "metrics")?, handle.clone());
         }
         self.metrics = Some(handle.clone());
         Ok(handle)

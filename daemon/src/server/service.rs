@@ -63,6 +63,7 @@ impl Service {
         program.identity.port = sockets.port;
         let shared = program.new_server(engine.clone(), engine.shard_count(), None);
         let service = Service::new(program, shared, Arc::new(ServingThreads::new(engine.shard_count())))?;
+        program.console.iter().for_each(|console| console.attach(&service.shared, &service.threads));
         match start_shards(&service.shared, &service.threads, sockets) {
             Ok(()) => Ok(service),
             Err(failure) => {

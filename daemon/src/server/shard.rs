@@ -7,6 +7,8 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +23,7 @@ use super::connection;
 use super::node::requests;
 use super::node::thread::NodeThread;
 use super::sockets::{PROTECTED, is_denied};
-use super::threads::{MigratingConnection, ServingThreads};
+use super::threads::{ConsoleConnection, MigratingConnection, ServingThreads};
 use crate::connection::handle::{Connection, Phase};
 use crate::connection::registry::{ClientFlags, ClientInfo};
 use crate::connection::session::MigratedSession;
@@ -75,7 +77,7 @@ impl ShardServer {
         while !self.thread.shared.services.is_stopping() {
             match listener.accept().await {
                 Ok(stream) => match self.node.as_ref().filter(|node| !node.forwards()) {
-                    None => self.admit(stream),
+                    None => self.admit(stream, None),
                     Some(node) => node.spawn(Rc::clone(&self).admit_or_relay(Rc::clone(node), stream)),
                 },
                 Err(_) if self.thread.shared.services.is_stopping() => return,
@@ -89,7 +91,18 @@ impl ShardServer {
     }
 
     async fn admit_or_relay(self: Rc<Self>, node: Rc<NodeThread>, stream: Stream) {
-        if node.must_relay().await { Rc::clone(&node.relay).admit(stream).await } else { self.admit(stream) }
+        if node.must_relay().await { Rc::clone(&node.relay).admit(stream).await } else { self.admit(stream, None) }
+    }
+
+    async fn admit_console(self: Rc<Self>, ConsoleConnection { socket, browser }: ConsoleConnection) {
+        // `adopt` works for any stream socket.
+        let Some(Ok(stream)) = self.thread.executor.net().map(|net| net.adopt(OwnedFd::from(socket).into())) else {
+            return;
+        };
+        match &self.node {
+            Some(node) if node.must_relay().await => reject(stream, CANNOT_FORWARD_REPLY).await,
+            _ => self.admit(stream, Some(browser)),
+        }
     }
 
     /// The thread's state for the open engine. A follower has none.
@@ -119,7 +132,8 @@ impl ShardServer {
         self.connections.borrow().values().all(|connection| predicate(&connection.info))
     }
 
-    fn admit(self: &Rc<Self>, stream: Stream) {
+    /// `browser` is the client on whose behalf the console has connected.
+    fn admit(self: &Rc<Self>, stream: Stream, browser: Option<SocketAddr>) {
         let stats = self.thread.shared.stats.shard(self.thread.shard);
         if self.thread.shared.services.is_stopping() {
             return;
@@ -136,6 +150,7 @@ impl ShardServer {
         let is_unix = matches!(stream.local(), Address::Unix(_));
         // The client's end of a Unix socket has no name. Redis shows the socket's path instead.
         let peer = if is_unix { local.clone() } else { peer };
+        let peer = browser.map_or(peer, |browser| browser.to_string());
         let Some(info) = self.thread.shared.registry.register(
             self.thread.shard,
             peer,
@@ -203,11 +218,14 @@ impl ShardServer {
         );
     }
 
-    /// Serves the connections that migrate from other threads, until the server stops.
+    /// Serves the connections that come from other threads or the console, until the server stops.
     async fn receive_migrations(self: Rc<Self>) {
         let Some(net) = self.thread.executor.net() else { return };
         loop {
             let migrations = self.threads.take_incoming(self.thread.shard).await;
+            for connection in self.threads.take_from_console() {
+                self.thread.executor.spawn(TaskClass::Foreground, Box::pin(Rc::clone(&self).admit_console(connection)));
+            }
             if self.thread.shared.services.is_stopping() {
                 return migrations.iter().for_each(|migration| self.thread.shared.registry.unregister(&migration.info));
             }
@@ -378,6 +396,7 @@ fn format_address(address: &Address) -> String {
     }
 }
 
+const CANNOT_FORWARD_REPLY: &str = "-CLUSTERDOWN this node cannot forward commands yet: use the leader's console\r\n";
 const MAX_CLIENTS_REPLY: &str = "-ERR max number of clients reached\r\n";
 
 async fn reject(stream: Stream, reply: &str) {

@@ -4,6 +4,8 @@
 //! it has nothing in flight (`connection.rs`).
 //! Does not: decide which threads serve (`balance.rs`).
 
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -25,6 +27,13 @@ pub struct MigratingConnection {
     pub stream: DetachedTransport,
     pub info: Arc<ClientInfo>,
     pub state: MigratedSession,
+}
+
+/// A connection that the console makes on behalf of a browser.
+pub struct ConsoleConnection {
+    /// The server's end of a socket pair.
+    pub socket: UnixStream,
+    pub browser: SocketAddr,
 }
 
 #[derive(Default)]
@@ -67,6 +76,7 @@ pub struct ServingThreads {
     /// The number of the next balancing round.
     round: AtomicU32,
     planner: Mutex<Planner>,
+    from_console: Mutex<Vec<ConsoleConnection>>,
 }
 
 impl ServingThreads {
@@ -74,6 +84,7 @@ impl ServingThreads {
         ServingThreads {
             threads: (0..count).map(|_| CachePadded::default()).collect(),
             round: AtomicU32::new(1),
+            from_console: Mutex::default(),
             planner: Mutex::new(Planner {
                 balancer: None,
                 samples: vec![LoadSample::default(); usize::from(count)],
@@ -142,6 +153,15 @@ impl ServingThreads {
         let Some(thread) = self.threads.get(thread.index()) else { return Vec::new() };
         thread.notifier.notified().await;
         std::mem::take(&mut *thread.incoming.lock())
+    }
+
+    pub fn send_from_console(&self, connection: ConsoleConnection) {
+        self.from_console.lock().push(connection);
+        self.threads[self.serving().next().map_or(0, |thread| thread.index())].notifier.notify();
+    }
+
+    pub fn take_from_console(&self) -> Vec<ConsoleConnection> {
+        std::mem::take(&mut *self.from_console.lock())
     }
 
     pub fn notify_all(&self) {

@@ -9,21 +9,27 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 const PATIENCE_MS = 60_000;
 
-export async function serve() {
+export const serve = async () => (await start()).port;
+
+// `atEnd` registers the cleanup.
+export async function start(flags = [], atEnd = after) {
     const program = process.env.CORERING_TEST_SERVER;
     if (!program) throw new Error("CORERING_TEST_SERVER names the built program");
     const home = mkdtempSync(join(tmpdir(), "corering-node-"));
     const [portFile, logFile] = [join(home, "port"), join(home, "log")];
     const words = ["serve", "--dir", join(home, "data"), "--shards", "2", "--port", "0", "--port-file", portFile];
     const log = openSync(logFile, "w");
-    const server = spawn(program, words, { stdio: ["ignore", log, log] });
+    const server = spawn(program, [...words, ...flags], { stdio: ["ignore", log, log] });
     const ended = new Promise((resolve) => server.once("exit", resolve));
-    after(async () => {
+    const kill = () => {
         server.kill("SIGKILL");
-        await ended;
+        return ended;
+    };
+    atEnd(async () => {
+        await kill();
         rmSync(home, { recursive: true, force: true });
         // A test that failed leaves clients that would look for the server for ever.
-        setTimeout(() => process.exit(), 1000).unref();
+        if (atEnd === after) setTimeout(() => process.exit(), 1000).unref();
     });
     const began = Date.now();
     while (!(existsSync(portFile) && readFileSync(portFile, "utf8").trim())) {
@@ -32,5 +38,5 @@ export async function serve() {
         }
         await sleep(10);
     }
-    return Number(readFileSync(portFile, "utf8"));
+    return { port: Number(readFileSync(portFile, "utf8")), log: () => readFileSync(logFile, "utf8"), kill };
 }

@@ -67,6 +67,8 @@ pub struct Settings {
     pub port_file: Option<PathBuf>,
     /// Address of the Prometheus endpoint.
     pub metrics: Option<SocketAddr>,
+    /// Address of the web console.
+    pub console: Option<SocketAddr>,
     pub tls: TlsMode,
     pub tls_cert_file: Option<PathBuf>,
     pub tls_key_file: Option<PathBuf>,
@@ -175,6 +177,7 @@ impl Default for Settings {
             port: 6380,
             port_file: None,
             metrics: None,
+            console: None,
             tls: TlsMode::No,
             tls_cert_file: None,
             tls_key_file: None,

@@ -94,6 +94,8 @@ pub static SETTINGS: &[Setting] = &[
         |s, v| { s.port_file = values::optional_path(v)?; Ok(()) }, |s| values::print_optional_path(&s.port_file)),
     row("metrics", "ADDR:PORT", "Serve Prometheus metrics on this address, at /metrics, without authentication [default: none]", AtStart,
         |s, v| { s.metrics = values::optional_address(v)?; Ok(()) }, |s| s.metrics.map(|a| a.to_string()).unwrap_or_default()),
+    row("console", "ADDR:PORT", "Serve the read-only web console on this address, with the server's users and TLS settings [default: none]", AtStart,
+        |s, v| { s.console = values::optional_address(v)?; Ok(()) }, |s| s.console.map(|a| a.to_string()).unwrap_or_default()),
     row("tls", "MODE", "TLS for TCP clients: no, optional, or yes (required) [default: no]", AtRuntime,
         |s, v| { s.tls = values::tls_mode(v)?; Ok(()) }, |s| values::print_tls_mode(s.tls)),
     row("tls-cert-file", "FILE", "Server certificate and its chain, in PEM format", AtRuntime,

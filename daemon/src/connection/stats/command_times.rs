@@ -192,6 +192,16 @@ pub struct CommandSum {
 }
 
 impl CommandSum {
+    pub fn merge(mut self, other: &CommandSum) -> CommandSum {
+        self.calls += other.calls;
+        self.ns += other.ns;
+        self.rejected += other.rejected;
+        self.failed += other.failed;
+        self.buckets.resize(BUCKETS, 0);
+        self.buckets.iter_mut().zip(&other.buckets).for_each(|(bucket, other)| *bucket += other);
+        self
+    }
+
     pub fn since(mut self, base: &CommandSum) -> CommandSum {
         self.calls = self.calls.saturating_sub(base.calls);
         self.ns = self.ns.saturating_sub(base.ns);

@@ -1,51 +1,21 @@
-//! Serves one HTTP request with hyper on a blocking socket, without an async runtime.
-//!
-//! Guards: the request head is limited in size and time. The body is never waited for.
+//! The HTTP responses of the Prometheus endpoint.
 
-use std::cell::Cell;
-use std::convert::Infallible;
-use std::future::ready;
-use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::io;
 use std::net::TcpStream;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hyper::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE};
-use hyper::rt::ReadBufCursor;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
+
+use crate::server::http::{self, TimedStream};
 
 /// Time limit for the whole request head.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time limit for each write of the response.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests from browsers and scrapers are far smaller.
-const REQUEST_BYTES_MAX: usize = 16 << 10;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// `metrics` returns the page, or `None` while there is nothing to report.
 pub fn serve_request(stream: TcpStream, metrics: impl Fn() -> Option<String>) -> io::Result<()> {
-    stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
-    let has_head = Cell::new(false);
-    let deadline = Instant::now() + REQUEST_TIMEOUT;
-    let socket = Socket { stream, deadline, has_head: &has_head, has_read: false, has_written: false };
-    let service = service_fn(|request| {
-        has_head.set(true);
-        ready(Ok::<_, Infallible>(respond(&request, &metrics)))
-    });
-    let connection = http1::Builder::new()
-        .keep_alive(false)
-        .half_close(true)
-        .max_header_size(REQUEST_BYTES_MAX)
-        // Only the size limits the number of headers: the shortest has four bytes.
-        .max_headers(REQUEST_BYTES_MAX / 4)
-        .ignore_invalid_headers(true)
-        .title_case_headers(true)
-        .auto_date_header(false)
-        .serve_connection(socket, service);
-    futures_lite::future::block_on(connection).map_err(io::Error::other)
+    http::serve_request(&mut TimedStream::new(stream, REQUEST_TIMEOUT)?, &|request| respond(request, &metrics))
 }
 
 fn respond<B>(request: &Request<B>, metrics: impl Fn() -> Option<String>) -> Response<String> {
@@ -66,67 +36,11 @@ fn respond<B>(request: &Request<B>, metrics: impl Fn() -> Option<String>) -> Res
         .expect("the headers are valid")
 }
 
-/// Blocks instead of returning `Pending`: each connection has a thread.
-struct Socket<'a> {
-    stream: TcpStream,
-    deadline: Instant,
-    /// Once set, reads report the end of input.
-    has_head: &'a Cell<bool>,
-    has_read: bool,
-    has_written: bool,
-}
-
-impl hyper::rt::Read for Socket<'_> {
-    fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, mut into: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
-        const VERSION: &[u8] = b" HTTP/1.0";
-        if self.has_head.get() {
-            return Poll::Ready(Ok(()));
-        }
-        let remaining = self.deadline.saturating_duration_since(Instant::now());
-        if remaining.is_zero() {
-            return Poll::Ready(Err(ErrorKind::TimedOut.into()));
-        }
-        self.stream.set_read_timeout(Some(remaining))?;
-        let mut bytes = vec![0; into.remaining().min(4096)];
-        let count = self.stream.read(&mut bytes)?;
-        bytes.truncate(count);
-        // Scripts may send `GET /metrics` without a version, which hyper refuses.
-        if !std::mem::replace(&mut self.has_read, true)
-            && let Some(end) = memchr::memchr(b'\r', &bytes)
-            && memchr::memchr_iter(b' ', &bytes[..end]).count() == 1
-            && count + VERSION.len() <= into.remaining()
-        {
-            bytes.splice(end..end, VERSION.iter().copied());
-        }
-        into.put_slice(&bytes);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl hyper::rt::Write for Socket<'_> {
-    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        // hyper echoes the client's version. Health checks may match `HTTP/1.1 200` for any
-        // request.
-        let is_first = !std::mem::replace(&mut self.has_written, true);
-        match bytes.strip_prefix(b"HTTP/1.0").filter(|_| is_first) {
-            Some(rest) => self.stream.write_all(&[b"HTTP/1.1", rest].concat())?,
-            None => self.stream.write_all(bytes)?,
-        }
-        Poll::Ready(Ok(bytes.len()))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::server::http::REQUEST_BYTES_MAX;
+    use std::io::{Read as _, Write as _};
     use std::net::TcpListener;
 
     /// The request is sent before the server starts its clock. The client keeps its side open.
