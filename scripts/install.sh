@@ -17,6 +17,7 @@ sysconfdir=$(absolute "${SYSCONFDIR:-$sysconfdir}")
 destdir=${DESTDIR:-}
 bindir=$prefix/bin
 docdir=$prefix/share/doc/corering
+datadir=$prefix/share/corering
 # systemd always searches lib/, whatever the architecture's library directory is.
 unitdir=$prefix/lib/systemd/system
 usersdir=$prefix/lib/sysusers.d
@@ -74,6 +75,8 @@ make_files() {
     install -m 644 "$root/LICENSE-APACHE" "$root/LICENSE-MIT" "$root/packaging/THIRD-PARTY.txt" "$root/README.md" "$root/CHANGELOG.md" "$stage$docdir/"
     install -m 644 "$root"/docs/*.md "$stage$docdir/docs/"
     install -m 644 "$root"/docs/internals/*.md "$stage$docdir/docs/internals/"
+    install -m 644 "$root/docs/console.png" "$stage$docdir/docs/"
+    install -D -m 644 -t "$stage$datadir" "$root"/packaging/monitoring/*
     install -m 644 "$root/packaging/systemd/corering.sysusers.conf" "$stage$usersdir/corering.conf"
     place "$root/packaging/systemd/corering.service" > "$stage$unitdir/corering.service"
     settings=$sysconfdir/corering/corering.toml
@@ -148,11 +151,12 @@ uninstall_all() {
     done
     rm -f "$destdir$libdir/cmake/corering/corering-config.cmake" \
         "$destdir$libdir/cmake/corering/corering-config-version.cmake"
+    rm -f "$destdir$docdir/docs/console.png" "$destdir$datadir/alerts.yml" "$destdir$datadir/grafana-dashboard.json"
     settings=$destdir$sysconfdir/corering/corering.toml
     rm -f "$settings.new"
     ! cmp -s "$settings" "$root/packaging/systemd/corering.toml" || rm -f "$settings"
     # Directories that contain other files are kept.
-    rmdir "$destdir$bindir/.debug" "$destdir$libdir/.debug" "$destdir$libdir/cmake/corering" "$destdir$includedir/corering" \
+    rmdir "$destdir$datadir" "$destdir$bindir/.debug" "$destdir$libdir/.debug" "$destdir$libdir/cmake/corering" "$destdir$includedir/corering" \
         "$destdir$docdir/docs/internals" "$destdir$docdir/docs" "$destdir$docdir" "$destdir$sysconfdir/corering" 2> /dev/null || true
 }
 

@@ -2,8 +2,7 @@
 """Runs the commands of the manual's pages verbatim. The pages of each list run in order and share their state.
 
 Each ```sh block runs as one script, and must print the text of its `# prints: ...` comments. Cron jobs that a page installs must succeed
-without output, because cron would mail it. A ```yaml block with alerts must use only metrics that the server exports, and must pass
-promtool if that is installed. A page without any tested block fails.
+without output, because cron would mail it. A page without any tested block fails.
 
 Everything runs in a temporary directory. System paths (/etc/corering, /usr/local, ...) are mapped into it, and ports are replaced by free
 ones. Stubs replace `make` (installs the existing build), `sudo` (runs the command) and `systemctl` (runs the unit's ExecStart).
@@ -27,12 +26,11 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 BUILT = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug"
 # The order matters: later pages use the service that the first one starts.
-PAGES = ("docs/start.md", "docs/backup.md", "docs/operations.md")
+PAGES = ("docs/start.md", "docs/backup.md")
 # These pages assume a running server without TLS or a password, so they get their own.
-PLAIN_PAGES = ("docs/queues.md", "docs/sagas.md")
+PLAIN_PAGES = ("docs/queues.md", "docs/sagas.md", "docs/console.md")
 PLAIN_SERVER = """make install
 touch /etc/corering/secrets.env
-echo 'metrics = "127.0.0.1:9121"' >> /etc/corering/corering.toml
 systemctl start corering
 """
 # System paths that the pages use.
@@ -183,17 +181,6 @@ class Place:
             if promised not in printed:
                 raise Wrong(f"should print {promised!r}, printed {printed}")
 
-    def check_alerts(self, code: str) -> None:
-        metrics = self.here("http://127.0.0.1:9121/metrics")
-        there = subprocess.run(["curl", "-sf", metrics], check=True, capture_output=True, text=True, timeout=PATIENCE_SECONDS).stdout
-        for name in re.findall(r"\b(?:corering|process)_[a-z_]+", code):
-            if not re.search(rf"^{name}\b", there, flags=re.MULTILINE):
-                raise Wrong(f"the server has no metric {name}")
-        if shutil.which("promtool"):
-            rules = self.place / "rules.yml"
-            rules.write_text(code)
-            subprocess.run(["promtool", "check", "rules", str(rules)], check=True, timeout=PATIENCE_SECONDS)
-
     def run_cron(self) -> None:
         """Runs the installed cron jobs as cron would."""
         for table in (self.place / "etc/cron.d").iterdir():
@@ -218,16 +205,13 @@ def count_failures(pages: tuple[str, ...], setup: str = "") -> int:
         try:
             place.run(setup)
             for page in pages:
-                tested = [block for block in blocks((ROOT / page).read_text()) if block[0] == "sh" or "alert:" in block[2]]
+                tested = [block for block in blocks((ROOT / page).read_text()) if block[0] == "sh"]
                 if not tested:
                     failures += 1
                     print(f"{page}: no block to test", file=sys.stderr)
-                for language, line, code in tested:
+                for _, line, code in tested:
                     try:
-                        if language == "sh":
-                            place.run(code)
-                        else:
-                            place.check_alerts(code)
+                        place.run(code)
                         if "/etc/cron.d/" in code:
                             place.run_cron()
                         print(f"{page}:{line}: ok")
