@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [clients] [seeds] (default: all)
+# Tests that take too long for `make test`. Usage: bash scripts/soak.sh MINUTES [readme] [packages] [clients] [seeds] (default: all)
 #
 # readme  runs the README's commands verbatim in a fresh clone of HEAD, with no time limit.
+# packages builds every package from source, and installs and runs it in a clean root or environment.
 # clients runs Cluster and Sentinel clients through 100 failovers, and job queue workers through 20.
 # seeds   repeats rounds of new seeds, fuzzing, crash tests, real-disk tests and failovers. No round starts after MINUTES.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-minutes=${1:?usage: soak.sh MINUTES [readme] [clients] [seeds]}
+minutes=${1:?usage: soak.sh MINUTES [readme] [packages] [clients] [seeds]}
 shift
 
 say() { echo "soak: $*"; }
@@ -54,6 +55,8 @@ soak_readme() (
     say "the README's commands work"
 )
 
+soak_packages() { bash scripts/package-test.sh; }
+
 soak_clients() (
     target=${CARGO_TARGET_DIR:-$PWD/target}
     python=${CORERING_PYTHON_WORK:-$PWD/target/python-test}/clean/bin/python
@@ -85,11 +88,11 @@ soak_seeds() {
     done
 }
 
-[ $# != 0 ] || set -- readme clients seeds
+[ $# != 0 ] || set -- readme packages clients seeds
 for part in "$@"; do
     case $part in
-        readme | clients | seeds) "soak_$part" ;;
-        *) echo "usage: soak.sh MINUTES [readme] [clients] [seeds]" >&2; exit 2 ;;
+        readme | packages | clients | seeds) "soak_$part" ;;
+        *) echo "usage: soak.sh MINUTES [readme] [packages] [clients] [seeds]" >&2; exit 2 ;;
     esac
 done
 say passed

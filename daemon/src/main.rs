@@ -38,6 +38,8 @@ fn main() {
         Some(("cluster", matches)) => cluster::run(matches),
         Some(("chaos", matches)) => chaos::run(matches),
         Some(("bench", matches)) => bench::cli::run(matches),
+        Some(("completions", matches)) => cli::generate::run_completions(matches),
+        Some(("man-pages", matches)) => cli::generate::run_man_pages(matches),
         _ => Err(Failure::usage("no such command")),
     };
     let status = match result {

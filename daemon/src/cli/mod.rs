@@ -7,6 +7,7 @@ pub mod chaos;
 pub mod cluster;
 mod cluster_demo;
 mod connect;
+pub mod generate;
 mod last_entry;
 mod live;
 pub mod locks;
@@ -44,6 +45,8 @@ pub fn command() -> Command {
         .subcommand(cluster::command())
         .subcommand(chaos::command())
         .subcommand(bench::cli::command())
+        .subcommand(generate::completions_command())
+        .subcommand(generate::man_pages_command())
 }
 
 fn serve() -> Command {

@@ -44,6 +44,7 @@ mod newer_commands;
 mod numbers;
 mod operations;
 mod ordering;
+mod packaging;
 mod pages;
 mod permissions;
 mod pipelines;
