@@ -643,7 +643,7 @@ fn command_info_matches_redis() {
     // Our own commands, and those from Redis 8, Valkey 9 and Sentinel.
     let own = [
         "guard", "read", "delex", "delifeq", "digest", "increx", "msetex", "xackdel", "xcfgset", "xdelex", "xnack",
-        "hgetdel", "hgetex", "hsetex", "sentinel",
+        "hgetdel", "hgetex", "hsetex", "sentinel", "calls",
     ];
     let newer = [
         "client|reads",
