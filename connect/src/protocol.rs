@@ -59,6 +59,8 @@ pub struct Hello {
     pub generation: u64,
     /// Replaces the host's default.
     pub durability: Option<Durability>,
+    /// The named keyspaces that the client opened on earlier connections.
+    pub keyspaces: Vec<(Keyspace, Vec<u8>)>,
 }
 
 #[derive(Clone, Copy)]
@@ -120,7 +122,7 @@ pub struct WatchPage {
 }
 
 wire_structs! {
-    Hello { version, client, generation, durability }
+    Hello { version, client, generation, durability, keyspaces }
     Welcome { shards, durability, request_bytes_max }
     Header { id, wait_ms, lane, repeat_age_ms, is_pipelined }
     CursorOptions { range, keys_only, strings_only }

@@ -94,6 +94,17 @@ pub fn server_name(address: &str) -> Result<ServerName<'static>, String> {
     ServerName::try_from(host.to_owned()).map_err(|error| format!("{host}: {error}"))
 }
 
+pub(crate) fn describe(error: &Error) -> String {
+    let hint = match error {
+        Error::InvalidCertificate(_) => {
+            "; ca_file must hold the server's certificate, or a CA that issued it for this host"
+        }
+        Error::InvalidMessage(_) => "; if the server does not use TLS, begin the URL with corering://",
+        _ => "",
+    };
+    format!("TLS: {error}{hint}")
+}
+
 pub(crate) fn config(options: &ConnectOptions) -> Result<Arc<ClientConfig>, String> {
     let builder = options.ca_file.as_deref().map(certificates).transpose().and_then(trusting);
     let builder = builder.map_err(|error| format!("ca_file: {error}"))?;

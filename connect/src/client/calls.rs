@@ -17,6 +17,7 @@ pub struct Entry {
     pub request: Vec<u8>,
     pub effect: Effect,
     pub changed_object: Option<u64>,
+    pub names_keyspace: bool,
     pub is_pipelined: bool,
     pub started: Instant,
     /// The end of the wait that the call asks for. `None`: no limit.

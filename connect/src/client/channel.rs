@@ -111,19 +111,28 @@ impl Channel {
         Ok(Arc::new(Channel { dialer, welcome, replies, clock_offset_ms, wake, state: Mutex::new(state) }))
     }
 
-    /// Returns an unconnected channel to the same database. Takes no lock of this one.
+    /// Returns an unconnected channel to the same database. Waits for no lock of this one.
     pub fn after_fork(&self) -> Result<Arc<Channel>> {
-        let new = Channel::new(Dialer::new(self.dialer.target.clone(), self.dialer.options.clone()))?;
-        new.dialer.first_nodes.get_or_init(|| self.dialer.first_nodes.get().cloned().unwrap_or_default());
-        self.welcome.get().inspect(|welcome| _ = new.welcome.set(**welcome));
-        new.clock_offset_ms.store(self.clock_offset_ms.load(Relaxed), Relaxed);
+        let keyspaces = self.dialer.keyspaces.after_fork();
+        let new = Channel::new(Dialer::new(self.dialer.target.clone(), self.dialer.options.clone(), keyspaces))?;
+        new.learn_from(self);
         Ok(new)
     }
 
+    fn learn_from(&self, other: &Channel) {
+        self.dialer.first_nodes.get_or_init(|| other.dialer.first_nodes.get().cloned().unwrap_or_default());
+        other.welcome.get().inspect(|welcome| _ = self.welcome.set(**welcome));
+        self.clock_offset_ms.store(other.clock_offset_ms.load(Relaxed), Relaxed);
+    }
+
+    fn deadline(&self) -> Instant {
+        DEADLINE.get().unwrap_or(Instant::now() + self.dialer.options.timeout)
+    }
+
     /// Makes the first connection. Waits for an election or a starting owner, but not for a server
-    /// that is down.
-    pub fn connect(&self) -> Result<()> {
-        let deadline = DEADLINE.get().unwrap_or(Instant::now() + self.dialer.options.timeout);
+    /// that is down. Without a leader, it is enough that `fallback` connects.
+    pub fn connect(&self, fallback: Option<&Channel>) -> Result<()> {
+        let deadline = self.deadline();
         let may_own = matches!(self.dialer.target, Target::Directory { options: Some(_), .. });
         for failures in 0.. {
             let error = match self.dialer.dial(deadline) {
@@ -134,6 +143,9 @@ impl Channel {
                 Err(error) => error,
             };
             let (pause, is_busy) = (pause(failures), error.status == CORERING_ERROR_BUSY);
+            if let Some(fallback) = fallback.filter(|_| is_busy) {
+                return fallback.connect(None).map(|()| self.learn_from(fallback));
+            }
             if Instant::now() + pause >= deadline || !(is_busy || may_own && is_transient(&error)) {
                 return Err(if is_busy { Error::disconnected(error) } else { error });
             }
@@ -201,6 +213,7 @@ impl Channel {
             request: bytes,
             effect,
             changed_object,
+            names_keyspace: matches!(request, Request::Keyspace { .. }),
             is_pipelined,
             started: now,
             wait_until,
@@ -379,6 +392,10 @@ impl Channel {
         let mut rest = &link.input[..];
         while let Some(ReplyFrame { id, wall_ms, result }) = ReplyFrame::take(&mut rest)? {
             self.replies.fetch_add(1, Relaxed);
+            if let (Some(entry @ Entry { names_keyspace: true, .. }), Ok(reply)) = (state.calls.open.get(&id), &result)
+            {
+                self.dialer.keyspaces.record(&entry.request, reply);
+            }
             if state.calls.on_reply(id, result).is_some_and(|started| now < started + CLOCK_SKEW_MAX) {
                 self.set_clock(wall_ms);
             }
@@ -415,6 +432,12 @@ impl Channel {
             None => Error::disconnected("timed out while waiting for the server's reply"),
         };
         let is_due = |entry: &Entry| deadline(entry).is_some_and(|at| at <= now);
+        // Calls with short deadlines end before a ping is due, and must notice a dead server too.
+        if let Ok(link) = &mut state.link
+            && state.calls.open.values().any(is_due)
+        {
+            link.ping(now);
+        }
         state.calls.detach(state.link.as_mut().ok(), is_due, error, now + DETACHED_MAX);
         state.calls.give_up(state.link.as_mut().ok(), is_due, error);
         state.next_sweep = state.calls.open.values().filter_map(deadline).fold(now + TICK, Instant::min);
@@ -427,7 +450,7 @@ impl Channel {
             return Ok(());
         }
         self.notify(&Request::Close);
-        let (mut state, deadline) = (lock(&self.state), Instant::now() + self.dialer.options.timeout);
+        let (mut state, deadline) = (lock(&self.state), self.deadline());
         while state.link.is_ok() && !state.calls.open.is_empty() && Instant::now() < deadline {
             drop(self.read(state, false));
             thread::sleep(Duration::from_micros(100));

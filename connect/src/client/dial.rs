@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use rustls::{ClientConfig, ClientConnection};
 use socket2::{Domain, SockAddr, Socket, Type};
 
+use super::keyspaces::OpenKeyspaces;
 use super::link::{Link, Liveness};
 use super::options::{ConnectOptions, with_port};
 use super::{lock, random};
@@ -43,6 +44,7 @@ pub enum Target {
 pub struct Dialer {
     pub target: Target,
     pub options: ConnectOptions,
+    pub keyspaces: OpenKeyspaces,
     pub messages: Messages,
     pub owner: OnceLock<Owner>,
     /// The cluster's nodes at the first connection. A forked child can read this without a lock.
@@ -121,11 +123,12 @@ fn refusal(line: &str) -> Error {
 }
 
 impl Dialer {
-    pub fn new(target: Target, options: ConnectOptions) -> Dialer {
+    pub fn new(target: Target, options: ConnectOptions, keyspaces: OpenKeyspaces) -> Dialer {
         let (messages, owner, first_nodes, state) = Default::default();
         Dialer {
             target,
             options,
+            keyspaces,
             messages,
             owner,
             first_nodes,
@@ -177,8 +180,9 @@ impl Dialer {
         let Target::Servers { tls, accepts_follower, .. } = &self.target else {
             unreachable!("the caller has checked")
         };
-        let timeout =
-            ATTEMPT_TIMEOUT.min(deadline.saturating_duration_since(Instant::now())).max(Duration::from_millis(1));
+        // A node that hangs must leave time for the others.
+        let share = deadline.saturating_duration_since(Instant::now()) / if left.is_empty() { 1 } else { 2 };
+        let timeout = share.clamp(Duration::from_millis(1), ATTEMPT_TIMEOUT);
         let liveness = Liveness::Answers(SERVER_SILENCE_MAX);
         let mut link = if address.starts_with('/') {
             Link::new(connect_unix(Path::new(address))?, None, liveness)?
@@ -230,17 +234,28 @@ impl Dialer {
                 return Err(Error::disconnected(format_args!("no process serves {}", path.display())));
             }
             let (identity, socket) = (dir.socket_identity(), connect_unix(&dir.socket_path())?);
-            self.greet(
-                state,
-                Link::new(socket, None, Liveness::Owns(dir, identity))?,
-                deadline.max(Instant::now() + ATTEMPT_TIMEOUT),
-            )
+            let deadline = deadline.max(Instant::now() + ATTEMPT_TIMEOUT);
+            match self.greet(state, Link::new(socket, None, Liveness::Owns(dir, identity))?, deadline) {
+                Err(_) if Instant::now() >= deadline => {
+                    let message =
+                        format!("the owner of {} does not answer; its process id is in the file LOCK", path.display());
+                    Err(Error::new(CORERING_ERROR_LOCKED, message))
+                }
+                greeted => greeted,
+            }
         };
         match (connect(), options) {
-            (Err(error), Some(options)) if is_transient(&error) && self.owner.get().is_none() => {
+            (Err(error), Some(options))
+                if error.status == CORERING_ERROR_DISCONNECTED && self.owner.get().is_none() =>
+            {
                 // A directory that was removed meanwhile must not come back empty.
-                let create_if_missing = options.create_if_missing && self.first_nodes.get().is_none();
-                let owner = Owner::start(path, Options { create_if_missing, ..options.clone() }, &self.messages)?;
+                let is_takeover = self.first_nodes.get().is_some();
+                let create_if_missing = options.create_if_missing && !is_takeover;
+                let owner = match Owner::start(path, Options { create_if_missing, ..options.clone() }, &self.messages) {
+                    // A process of another user may yet take over.
+                    Err(error) if is_takeover && error.errno == libc::EACCES => return Err(Error::disconnected(error)),
+                    started => started?,
+                };
                 self.owner.get_or_init(|| owner);
                 connect()
             }
@@ -256,6 +271,7 @@ impl Dialer {
             client: self.client,
             generation: state.generation,
             durability: self.options.durability,
+            keyspaces: self.keyspaces.list(),
         };
         write_frame(&mut link.output, |out| hello.encode(out));
         let (welcome, wall_ms) = link.exchange(deadline, |input| {

@@ -153,7 +153,7 @@ impl Link {
         while !bytes.is_empty() && tls.read_tls(&mut bytes)? > 0 {
             let state = tls
                 .process_new_packets()
-                .map_err(|error| Error::new(CORERING_ERROR_DENIED, format!("TLS: {error}")))?;
+                .map_err(|error| Error::new(CORERING_ERROR_DENIED, crate::tls::describe(&error)))?;
             let start = self.input.len();
             self.input.resize(start + state.plaintext_bytes_to_read(), 0);
             tls.reader().read_exact(&mut self.input[start..])?;
@@ -185,10 +185,14 @@ impl Link {
     /// Tells the server that the client still waits, and asks for a sign of life.
     pub fn ping_if_due(&mut self, now: Instant) {
         if now >= self.pinged + PING_INTERVAL {
-            self.pinged = now;
-            self.asked.get_or_insert(now);
-            self.push(Header { id: PING_ID, ..Header::default() }, &Request::Ping.to_wire());
+            self.ping(now);
         }
+    }
+
+    pub fn ping(&mut self, now: Instant) {
+        self.pinged = now;
+        self.asked.get_or_insert(now);
+        self.push(Header { id: PING_ID, ..Header::default() }, &Request::Ping.to_wire());
     }
 
     pub fn check_alive(&self, now: Instant) -> Result<()> {
@@ -211,7 +215,7 @@ impl Link {
         if now < self.heard + Duration::from_millis(1) {
             return true;
         }
-        (self.pinged, self.asked) = (now, None);
+        self.pinged = now;
         !matches!(poll(&mut [PollFd::new(&*self.socket, PollFlags::RDHUP)], Some(&Timespec::default())), Ok(1))
     }
 

@@ -4,6 +4,7 @@ mod call;
 mod calls;
 mod channel;
 mod dial;
+mod keyspaces;
 mod link;
 mod load;
 mod locks;
@@ -23,6 +24,7 @@ pub use self::call::{Call, Canceller};
 use self::channel::Channel;
 pub use self::channel::set_deadline;
 use self::dial::{Dialer, Target};
+use self::keyspaces::OpenKeyspaces;
 pub use self::load::{Load, LoadMonitor};
 pub use self::options::ConnectOptions;
 use self::options::Url;
@@ -99,8 +101,8 @@ impl Connection {
     }
 
     fn open(target: Target, options: ConnectOptions) -> Result<Connection> {
-        let connection = Connection::over(Channel::new(Dialer::new(target, options))?)?;
-        connection.channel.connect().map(|()| connection)
+        let connection = Connection::over(Channel::new(Dialer::new(target, options, OpenKeyspaces::default()))?)?;
+        connection.channel.connect(connection.replica.as_ref().and_then(Replica::without_leader)).map(|()| connection)
     }
 
     fn over(channel: Arc<Channel>) -> Result<Connection> {

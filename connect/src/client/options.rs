@@ -69,7 +69,7 @@ impl Url {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let addresses = match (scheme, hosts, path) {
             ("corering" | "corerings", _, "" | "/") => hosts.split(',').map(with_port).collect::<Option<_>>()?,
-            ("unix", "", _) if path.len() > 1 => vec![String::from_utf8(unescape(path)?).ok()?],
+            ("unix", "", _) if path.len() > 1 && !path.contains('?') => vec![String::from_utf8(unescape(path)?).ok()?],
             _ => return None,
         };
         let [user, password] = [unescape(user)?, unescape(password)?].map(|text| (!text.is_empty()).then_some(text));
@@ -110,6 +110,8 @@ mod tests {
         for rest in ["", "a,", "a:x", "a:65536", "a/0", "a?x=1", "::1", "%4@a", ":secret/@a"] {
             assert!(!Url::parse(&format!("corering://{rest}")).unwrap_err().message.contains("secret"));
         }
-        assert!(["redis://a", "unix://a", "a"].into_iter().all(|url| Url::parse(url).is_err()));
+        assert!(
+            ["redis://a", "unix://a", "unix:///a?password=secret", "a"].into_iter().all(|url| Url::parse(url).is_err())
+        );
     }
 }

@@ -35,8 +35,13 @@ impl Replica {
             }
             _ => return Ok(None),
         }
-        let channel = Channel::new(Dialer::new(target, options))?;
+        let channel = Channel::new(Dialer::new(target, options, leader.dialer.keyspaces.clone()))?;
         Ok(Some(Replica { channel, synced_replies: AtomicU64::new(0), unused_until: Mutex::new(Instant::now()) }))
+    }
+
+    /// The channel, if its reads need no leader.
+    pub fn without_leader(&self) -> Option<&Channel> {
+        (self.channel.dialer.options.read_level == ReadLevel::Any).then_some(&self.channel)
     }
 
     pub fn close(&self) -> Result<()> {

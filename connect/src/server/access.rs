@@ -1,11 +1,12 @@
 //! What each call needs: the permissions of the Redis command that does the same, a keyspace that
 //! programs may use, and space in a cache.
 
+use std::collections::hash_map::Entry;
 use std::ops::Bound;
 
 use super::HostKind;
 use super::session::Session;
-use crate::engine::{Condition, Guard, Keyspace, ScanRange, SessionKey, Update, WatchKeys};
+use crate::engine::{Client, Condition, Guard, Keyspace, ScanRange, SessionKey, Update, WatchKeys};
 use crate::op::{Action, Op};
 use crate::protocol::*;
 use crate::service::{CacheOp, QueueOp, SagaOp, ServiceOp};
@@ -69,7 +70,24 @@ impl Session {
         if matches!(source, Source::Latest | Source::Transaction { .. }) {
             self.client.check_keyspace(keyspace)?;
         }
+        if self.host.kind() != HostKind::Follower {
+            self.confirm_keyspace(&self.client, keyspace)?;
+        }
         self.may("select")
+    }
+
+    /// Fails if the number no longer has the name under which the client opened it.
+    pub fn confirm_keyspace(&self, client: &Client, keyspace: Keyspace) -> Result<Keyspace> {
+        if let Entry::Occupied(name) = self.unconfirmed_keyspaces.borrow_mut().entry(keyspace) {
+            if client.find_keyspace(name.get())? != Some(keyspace) {
+                let name = name.get().escape_ascii();
+                return Err(Error::invalid(format!(
+                    "the database was restored or replaced since this handle opened the keyspace \"{name}\"; connect again"
+                )));
+            }
+            name.remove();
+        }
+        Ok(keyspace)
     }
 
     /// The daemon's engine leaves it to its callers to count reads and to refuse writes to a full cache.

@@ -16,7 +16,7 @@ impl Session {
         let request = Request::from_wire(request).ok_or_else(Error::malformed)?;
         self.admit(&request)?;
         match request {
-            Request::Get { source, keyspace, key } => encoded(self.view(source).await?.get(keyspace, key)?),
+            Request::Get { source, keyspace, key } => encoded(self.view(source, keyspace).await?.get(keyspace, key)?),
             Request::Op { op, guards, options } => encoded(self.run_op(header, op, guards, options).await?),
             // Boxed, so that the future of a get or put stays small.
             other => Box::pin(self.execute_other(header, other)).await,
@@ -36,8 +36,12 @@ impl Session {
                 encoded(self.remove(object))
             }
 
-            Request::MultiGet { source, keyspace, keys } => self.view(source).await?.multi_get(keyspace, &keys),
-            Request::KindOf { source, keyspace, key } => encoded(self.view(source).await?.kind_of(keyspace, key)?),
+            Request::MultiGet { source, keyspace, keys } => {
+                self.view(source, keyspace).await?.multi_get(keyspace, &keys)
+            }
+            Request::KindOf { source, keyspace, key } => {
+                encoded(self.view(source, keyspace).await?.kind_of(keyspace, key)?)
+            }
             Request::OwnerOf { keyspace, key } => encoded(client.ephemeral_owner(keyspace, key).await?),
             Request::Snapshot => {
                 let snapshot = self.cancellable(header, client.snapshot_async()).await??;
@@ -79,9 +83,9 @@ impl Session {
             Request::LoadCommit { object } => self.commit_load(object).await,
 
             Request::Keyspace { name, op } => match op {
-                KeyspaceOp::Open => encoded(client.keyspace(name).await?),
+                KeyspaceOp::Open => encoded(self.confirm_keyspace(client, client.keyspace(name).await?)?),
                 KeyspaceOp::Find => encoded(client.find_keyspace(name)?),
-                KeyspaceOp::Create => encoded(client.create_keyspace(name).await?),
+                KeyspaceOp::Create => encoded(self.confirm_keyspace(client, client.create_keyspace(name).await?)?),
                 KeyspaceOp::Drop => encoded(client.drop_keyspace(name).await?),
             },
             Request::Keyspaces => encoded(client.keyspaces()?),

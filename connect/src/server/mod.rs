@@ -28,7 +28,7 @@ use crate::engine::event::Event;
 use crate::engine::replication::ReadLevel;
 use crate::engine::runtime::{Executor, LocalFuture};
 use crate::engine::wire::Wire;
-use crate::engine::{Client, Durability, Engine};
+use crate::engine::{Client, Durability, Engine, KEYSPACE_NAME_MAX, NAMED_KEYSPACES_MAX};
 use crate::protocol::{FRAME_BYTES_MAX, Hello, VERSION, Welcome, take_frame};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
@@ -36,7 +36,7 @@ use crate::{Error, Result};
 /// A client with calls in flight pings every second.
 const SILENT_SECONDS_MAX: u32 = 10;
 const STOP_MS_MAX: u32 = 500;
-const HELLO_BYTES_MAX: usize = 1024;
+const HELLO_BYTES_MAX: usize = 1024 + NAMED_KEYSPACES_MAX * (KEYSPACE_NAME_MAX + 8);
 const BUFFER_BYTES: usize = 256 << 10;
 const CALLS_PER_YIELD: usize = 128;
 
@@ -139,8 +139,11 @@ pub async fn serve(
         registration = Some(clients.register(&hello, &session).await?);
         session.confirm_leadership().await?;
         session.durability.set(hello.durability);
+        session.unconfirmed_keyspaces.borrow_mut().extend(hello.keyspaces);
+        let is_follower = session.host.kind() == HostKind::Follower;
+        let replica = if is_follower { session.host.replica(ReadLevel::Any).await } else { None };
         let welcome = Welcome {
-            shards: session.client.shard_count(),
+            shards: replica.map_or(session.client.shard_count(), |replica| replica.shard_count()),
             durability: session.level(None)?,
             request_bytes_max: session.host.request_bytes_max().min(FRAME_BYTES_MAX),
         };

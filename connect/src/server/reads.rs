@@ -101,11 +101,13 @@ impl OpenCursor {
 }
 
 impl Session {
-    pub async fn view(&self, source: Source) -> Result<View<'_>> {
+    pub async fn view(&self, source: Source, keyspace: Keyspace) -> Result<View<'_>> {
         Ok(match source {
             Source::Replica { level } if self.host.kind() == HostKind::Follower => {
                 let replica = self.host.replica(level).await;
-                View::Replica(replica.ok_or_else(|| Error::disconnected("the replica is not fresh enough"))?)
+                let replica = replica.ok_or_else(|| Error::disconnected("the replica is not fresh enough"))?;
+                self.confirm_keyspace(&replica, keyspace)?;
+                View::Replica(replica)
             }
             Source::Latest | Source::Replica { .. } => View::Latest(&self.client),
             Source::Snapshot { object } => View::Snapshot(&self.client, self.object(object)?),

@@ -15,7 +15,7 @@ use crate::engine::event::Event;
 use crate::engine::receipts::{BatchId, Outcome, RequestId};
 use crate::engine::runtime::{Executor, TaskClass};
 use crate::engine::wire::Wire;
-use crate::engine::{self, Client, Durability, Engine};
+use crate::engine::{self, Client, Durability, Engine, Keyspace};
 use crate::protocol::{FRAME_BYTES_MAX, Header, NO_REPLY, ReplyFrame};
 use crate::status::corering_status::*;
 use crate::{Error, Result};
@@ -48,6 +48,8 @@ pub struct Session {
     pub client: Client,
     pub executor: Rc<dyn Executor>,
     pub durability: Cell<Option<Durability>>,
+    /// The names that the client expects behind these numbers.
+    pub unconfirmed_keyspaces: RefCell<HashMap<Keyspace, Vec<u8>>>,
     pub hang_up: Arc<Event>,
     pub silent_seconds: Cell<u32>,
     pub output: RefCell<Vec<u8>>,
@@ -72,6 +74,7 @@ impl Session {
             engine,
             executor,
             durability: Cell::default(),
+            unconfirmed_keyspaces: RefCell::default(),
             hang_up: Arc::default(),
             silent_seconds: Cell::default(),
             output: RefCell::default(),
