@@ -6,6 +6,7 @@ import contextlib
 import os
 import random
 import shutil
+import signal
 import socket
 import subprocess
 import time
@@ -67,6 +68,10 @@ class Server:
         client: Any = redis.Redis(self.host, self.port, protocol=3, decode_responses=True)
         with client:
             return client.execute_command(*words)
+
+    def freeze(self) -> None:
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitpid(self.process.pid, os.WUNTRACED)
 
     def kill(self) -> None:
         self.process.kill()

@@ -130,10 +130,14 @@ def test_tls_verifies_both_sides(tmp_path: Path) -> None:
 
 def test_an_error_says_whether_the_write_may_have_happened(server: Server) -> None:
     with corering.connect(server.url) as db:
-        with corering.deadline(0.5):
-            assert not db.queue("empty").receive(timeout=600)
-        server.process.send_signal(signal.SIGSTOP)
-        os.waitpid(server.process.pid, os.WUNTRACED)
+        # On a busy machine, the reply that ends the wait can miss the deadline.
+        for _ in range(10):
+            with corering.deadline(0.5), contextlib.suppress(corering.OutcomeUnknownError):
+                assert not db.queue("empty").receive(timeout=600)
+                break
+        else:
+            pytest.fail("the wait never ended in time")
+        server.freeze()
         with corering.deadline(0.1), corering.deadline(600), pytest.raises(corering.DisconnectedError) as failure:
             db.get(b"n")
         assert failure.value.retryable
@@ -167,6 +171,67 @@ def test_the_event_loop_runs_while_the_server_does_not_answer(server: Server) ->
             assert await calls == [None, *range(1, 2001)]
 
     asyncio.run(main())
+
+
+def test_no_awaited_call_blocks_the_event_loop(server: Server) -> None:
+    async def enter(manager: Any) -> None:
+        async with manager:
+            pass
+
+    async def main() -> None:
+        async with corering.aio.connect(server.url) as db, db.transaction() as tx, db.watch(b"w") as watch:
+            cache = db.cache(await db.keyspace("cache"))
+            server.freeze()
+            calls = asyncio.gather(
+                *(db.pop(b"a", None), tx.get(b"b"), tx.get(b"c"), db.transact(lambda tx: tx.get(b"d"))),
+                *(enter(db.lock("e")), cache.get_or_load(b"f", bytes), watch.next(), db.put(b"w", b"")),
+            )
+            # A call that blocked the loop would time out before the server continues.
+            await asyncio.sleep(0.1)
+            server.process.send_signal(signal.SIGCONT)
+            assert (await calls)[:6] == [None] * 5 + [b""]
+
+    asyncio.run(main())
+
+
+def test_a_deadline_does_not_pass_for_a_granted_lock(server: Server) -> None:
+    with corering.connect(server.url) as db, db.session() as holder, holder.lock("a"):
+        lock = db.lock("a")
+        with corering.deadline(0.5), pytest.raises(corering.Error):
+            lock.acquire()
+
+
+def test_a_keyspace_of_a_replaced_database_does_not_become_another(server: Server) -> None:
+    with corering.connect(server.url) as db:
+        users = db.keyspace("users")
+        users[b"a"] = b"user"
+        server.kill()
+        server.start()
+        assert users[b"a"] == b"user"
+        server.close()
+        server.start()
+        with corering.connect(server.url) as other:
+            orders = other.keyspace("orders")
+            orders[b"a"] = b"order"
+            calls: list[Callable[[], object]] = [users.clear, lambda: users.get(b"a"), lambda: db.keyspace("orders")]
+            for call in calls:
+                with pytest.raises(ValueError, match="restored or replaced"):
+                    call()
+            assert (orders.number, orders[b"a"], db.incr(b"n")) == (users.number, b"order", 1)
+
+
+def test_calls_with_short_deadlines_leave_a_frozen_leader(tmp_path: Path) -> None:
+    def succeeds(call: Callable[[], object]) -> bool:
+        for _ in range(60):
+            with corering.deadline(0.5), contextlib.suppress(corering.DisconnectedError):
+                call()
+                return True
+        return False
+
+    with cluster(tmp_path) as nodes, corering.connect(nodes.url) as db:
+        nodes.leader().freeze()
+        assert succeeds(lambda: db.get(b"k"))
+        assert succeeds(lambda: corering.connect(nodes.url).close())
 
 
 def test_every_kind_of_call_takes_effect_once_through_failovers(tmp_path: Path) -> None:
@@ -236,7 +301,8 @@ def test_a_follower_serves_reads_below_the_strong_level(tmp_path: Path) -> None:
             assert strong.incr(b"n") == int(fresh[b"n"])
         nodes.nodes[0].kill()
         nodes.nodes[2].kill()
-        assert 0 < int(any_[b"n"]) <= 60
+        late = stack.enter_context(corering.connect(url, reads="any"))
+        assert 0 < int(any_[b"n"]) <= int(late[b"n"]) <= 60 and late.shards == strong.shards
         for db in (strong, fresh):
             with corering.deadline(0.2), pytest.raises(corering.DisconnectedError):
                 db.get(b"n")

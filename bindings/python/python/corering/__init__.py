@@ -20,9 +20,10 @@ from ._native import ffi as _ffi
 from ._native import lib as _lib
 from .cache_types import CacheStats, KeyAccess, Lookup
 from .caching import Cache
-from .connecting import connect, deadline
+from .connecting import connect
 from .database import Batch, Database, Snapshot, restore
 from .database import open_database as open
+from .deadlines import deadline
 from .errors import (
     AbiMismatchError,
     BatchTooLargeError,

@@ -62,7 +62,7 @@ from .tasks import AsyncBatch as AsyncBatch
 from .tasks import AsyncLock as AsyncLock
 from .tasks import AsyncTransaction as AsyncTransaction
 from .tasks import AsyncWatch as AsyncWatch
-from .tasks import OpeningSession
+from .tasks import OpeningSession, RemoteTransaction
 from .transactions import How, is_lost_race, pause
 from .updates import resolve
 
@@ -85,6 +85,7 @@ class AsyncDatabase(Completions):
     def __init__(self, db: Database, *, capacity: int = 1024, owns: bool = False) -> None:
         super().__init__(db, capacity)
         self._owns = owns
+        self._transaction_class = RemoteTransaction if db._remote else AsyncTransaction
         self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
 
     @property
@@ -340,6 +341,8 @@ class AsyncDatabase(Completions):
     async def pop(self, key: BytesLike, default: T, *, keyspace: KeyspaceLike = 0) -> Union[bytes, T]: ...
     async def pop(self, key: BytesLike, default: Any = RAISES, *, keyspace: KeyspaceLike = 0) -> Any:
         """Like `Database.pop`."""
+        if self._db._remote:
+            return await self._in_thread(lambda: self._db.pop(key, default, keyspace=keyspace))
 
         async def take(tx: AsyncTransaction) -> Optional[bytes]:
             found = await tx.get_for_update(key, keyspace=keyspace)
@@ -448,17 +451,17 @@ class AsyncDatabase(Completions):
 
     def transaction(self, **how: Any) -> AsyncTransaction:
         """Like `Database.transaction`, for `async with db.transaction() as tx:`."""
-        return AsyncTransaction(self, How(**how))
+        return self._transaction_class(self, How(**how))
 
     async def transact(self, f: Callable[[AsyncTransaction], Awaitable[T]], **how: Any) -> T:
         """Like `Database.transact`, for a coroutine function."""
         given = How(**how)
         again = attempt = 0
         while True:
-            tx = AsyncTransaction(self, given, again)
-            again = tx.number
+            tx = self._transaction_class(self, given, again)
             try:
                 async with tx:
+                    again = tx.number
                     if attempt > 0:
                         await tx._wait_turn()
                     outcome = await f(tx)
@@ -466,7 +469,8 @@ class AsyncDatabase(Completions):
             except Error as error:
                 if tx._committed or not is_lost_race(error):
                     raise
-            await asyncio.sleep(pause(self._db._db, again, attempt))
+            backoff = functools.partial(pause, self._db._db, again, attempt)
+            await asyncio.sleep(await self._in_thread(backoff) if self._db._remote else backoff())
             attempt += 1
 
     def transactional(
@@ -606,7 +610,8 @@ class AsyncDatabase(Completions):
         Only one task at a time may wait per session.
         """
         while True:
-            loss = session.next_loss(timeout=0)
+            take = functools.partial(session.next_loss, timeout=0)
+            loss = await self._in_thread(take) if self._db._remote else take()
             if loss is not None:
                 return loss
             key = session._key

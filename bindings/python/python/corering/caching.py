@@ -207,7 +207,7 @@ class AsyncCache(_Cache):
         timeout: Optional[Span] = None,
     ) -> bytes:
         """Like `Cache.get_or_load`. `load` may be a coroutine function."""
-        if not stale and (value := self._db.get(key, keyspace=self._keyspace)) is not None:
+        if not stale and not self._db._remote and (value := self._db.get(key, keyspace=self._keyspace)) is not None:
             return value
         optional_ms(ttl, "ttl")
         found = await self.lookup(key, stale=stale, lease=lease, timeout=timeout)

@@ -1,20 +1,15 @@
-"""Connections to a server or a cluster, and deadlines for their calls."""
+"""Connections to a server or a cluster."""
 
 from __future__ import annotations
 
-import contextlib
-import math
 import os
 import re
-import threading
-import time
-from collections.abc import Iterator
 from typing import Any, Literal, Optional, Union
 
 from ._native import ffi, lib
 from .database import Database
 from .errors import check
-from .settings import DurabilityLike, Span, as_durability, as_path, milliseconds, seconds_of
+from .settings import DurabilityLike, Span, as_durability, as_path, milliseconds
 
 File = Union[str, "os.PathLike[str]"]
 
@@ -83,28 +78,3 @@ def connect(
     handle = ffi.new("corering_db **")
     check(lib.corering_connect(lib.CORERING_ABI_VERSION, _text(url, "the URL"), options, handle))
     return Database(handle[0], re.sub(r"//[^/]*@", "//", url, count=1), remote=True)
-
-
-class _Deadline(threading.local):
-    at = math.inf
-
-    def set(self, at: float) -> None:
-        left = max(0.0, at - time.monotonic())
-        check(lib.corering_set_deadline(lib.CORERING_WAIT_FOREVER if left == math.inf else math.ceil(left * 1000)))
-        self.at = at
-
-
-_deadline = _Deadline()
-
-
-@contextlib.contextmanager
-def deadline(within: Span) -> Iterator[None]:
-    """Limits the total time of this thread's calls on connected and shared databases in a `with`
-    block. An inner block cannot extend it. Coroutines share a thread, so they use `asyncio.wait_for`.
-    """
-    outer = _deadline.at
-    _deadline.set(min(outer, time.monotonic() + seconds_of(within, "the deadline")))
-    try:
-        yield
-    finally:
-        _deadline.set(outer)

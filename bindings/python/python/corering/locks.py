@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Optional, Union
 
 from ._native import ffi, lib
+from .deadlines import has_deadline
 from .errors import (
     ClosedError,
     Error,
@@ -387,11 +388,15 @@ class Lock:
 
     def acquire(self, blocking: Optional[bool] = None, timeout: Optional[Span] = None) -> bool:
         """Acquires the lock, which is reentrant. Returns false if others hold it, on timeout, or if
-        locks are not granted yet after a machine crash.
+        locks are not granted yet after a machine crash. A wait without a timeout raises if a
+        `corering.deadline` ends it, because its caller need not check the result.
         """
+        wait_ms = self.wait_ms(blocking, timeout)
         try:
-            self.take(self.wait_ms(blocking, timeout))
+            self.take(wait_ms)
         except (LockHeldError, LockNotYetError, LockTimeoutError):
+            if wait_ms == lib.CORERING_WAIT_FOREVER and has_deadline():
+                raise
             return False
         return True
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Coroutine
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, TypeVar, Union, overload
@@ -209,6 +210,49 @@ class AsyncTransaction(TransactionBase):
             self._abandon()
 
 
+class RemoteTransaction(AsyncTransaction):
+    """On a connected or shared database, awaited calls make their round trips in another thread. The
+    transaction therefore begins at `async with`, or else at its first use.
+    """
+
+    def _begin(self, how: How, again: int) -> None:
+        self._arguments = how, again
+        self._turn = asyncio.Lock()
+
+    @functools.cached_property
+    def _tx(self) -> Any:
+        super()._begin(*self._arguments)
+        return self.__dict__["_tx"]
+
+    async def _in_thread(self, call: Callable[[], T]) -> T:
+        """Runs one call at a time, each to its end even if the task is cancelled."""
+
+        async def run() -> T:
+            async with self._turn:
+                return await asyncio.to_thread(call)
+
+        return await asyncio.shield(run())
+
+    async def get(self, key: BytesLike, default: Any = None, *, keyspace: KeyspaceLike = 0) -> Any:
+        return await self._in_thread(lambda: self._get(lib.corering_tx_get, key, default, keyspace))
+
+    async def get_value(self, key: BytesLike, *, keyspace: KeyspaceLike = 0) -> Optional[Value]:
+        return await self._in_thread(lambda: self._value(lib.corering_tx_get, key, keyspace))
+
+    async def __aenter__(self) -> AsyncTransaction:
+        if "_tx" not in self.__dict__:
+            await self._in_thread(functools.partial(super()._begin, *self._arguments))
+        return self
+
+    async def __aexit__(
+        self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
+    ) -> None:
+        if kind is None:
+            await super().__aexit__(kind, error, trace)
+        else:
+            await self._in_thread(self._abandon)
+
+
 class AsyncLock:
     """A lock of one task. Cancelling the task while it waits cancels the wait, and releases a grant
     that arrived at the same time.
@@ -222,7 +266,9 @@ class AsyncLock:
 
     async def __aenter__(self) -> Lock:
         session = self._session
-        if session is None:
+        if session is None and self._db._db._remote:
+            session = await self._db.session(transient=True)
+        elif session is None:
             # Does not wait: a transient session is not stored.
             session = self._db._db.session(transient=True)
         try:

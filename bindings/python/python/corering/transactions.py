@@ -103,11 +103,14 @@ class TransactionBase(Updates):
         self._home, self._owner = home, keeps
         self._db = home.db
         self._updates: list[Deferred[Any]] = []
-        out = ffi.new("corering_tx **")
-        check(lib.corering_tx_begin(home.db, how.options(again), out))
-        self._tx = ffi.gc(out[0], lib.corering_tx_free)
         self._open = True
         self._committed = False
+        self._begin(how, again)
+
+    def _begin(self, how: How, again: int) -> None:
+        out = ffi.new("corering_tx **")
+        check(lib.corering_tx_begin(self._db, how.options(again), out))
+        self._tx = ffi.gc(out[0], lib.corering_tx_free)
         if how.guard is not None:
             self.guard(how.guard)
 
