@@ -29,6 +29,8 @@ pub struct WallClock {
     clock: Arc<dyn Clock>,
     /// The latest time that the clock has shown since it was last set back.
     latest_ms: AtomicU64,
+    /// The clock shows no later time than this. Lowering it is not a set-back.
+    ceiling_ms: AtomicU64,
     was_set_back: AtomicBool,
     set_backs: Mutex<SetBacks>,
     /// The source of this epoch's commit numbers. Unset until the database serves.
@@ -44,6 +46,7 @@ impl WallClock {
         WallClock {
             clock,
             latest_ms: AtomicU64::new(latest_ms),
+            ceiling_ms: AtomicU64::new(u64::MAX),
             was_set_back: AtomicBool::new(set_backs != SetBacks::default()),
             set_backs: Mutex::new(set_backs),
             timestamps: OnceLock::new(),
@@ -77,6 +80,10 @@ impl WallClock {
         self.persist_at_ms.store(latest_ms.saturating_add(PERSIST_INTERVAL_MS), Ordering::Relaxed);
     }
 
+    pub fn set_ceiling(&self, unix_ms: Option<u64>) {
+        self.ceiling_ms.store(unix_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
     fn record_set_back(&self) -> Now {
         let mut set_backs = self.set_backs.lock();
         let latest_ms = self.latest_ms.load(Ordering::Acquire);
@@ -89,7 +96,7 @@ impl WallClock {
             self.latest_ms.store(unix_ms, Ordering::Release);
             self.persist_due.set();
         }
-        Now { unix_ms, set_backs: *set_backs }
+        Now { unix_ms: unix_ms.min(self.ceiling_ms.load(Ordering::Relaxed)), set_backs: *set_backs }
     }
 }
 
@@ -123,7 +130,7 @@ impl Clock for WallClock {
         }
         let was_set_back = self.was_set_back.load(Ordering::Acquire);
         let set_backs = if was_set_back { *self.set_backs.lock() } else { SetBacks::default() };
-        Now { unix_ms, set_backs }
+        Now { unix_ms: unix_ms.min(self.ceiling_ms.load(Ordering::Relaxed)), set_backs }
     }
 
     fn pause(&self, time: Duration) {

@@ -184,6 +184,14 @@ impl Client {
         &self.shared.clock
     }
 
+    /// Stops the clock that expires keys at `unix_ms`, or releases it, to replay another server's
+    /// writes as of their own time. Keys that expired after `unix_ms` may be visible again meanwhile.
+    /// The hold is neither stored nor replicated.
+    #[doc(hidden)]
+    pub fn hold_clock(&self, unix_ms: Option<u64>) {
+        self.shared.root.clock().set_ceiling(unix_ms);
+    }
+
     /// Returns the durability level of writes that do not specify one.
     pub fn default_durability(&self) -> Durability {
         self.shared.durability
