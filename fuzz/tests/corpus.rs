@@ -102,6 +102,7 @@ macro_rules! for_each_target {
 }
 
 for_each_target!(
+    aof,
     backup,
     batch,
     block,
@@ -136,6 +137,7 @@ for_each_target!(
     proposal,
     range_tombstone,
     rdb,
+    rdb_file,
     read_index,
     receipts,
     record,
@@ -166,7 +168,8 @@ const WITHOUT_DECODER: [&str; 7] =
     ["commit_outcome", "damage", "lib", "mirror_file", "mod", "pending_load", "placement"];
 
 /// The other decoders: those of the log buffer, of forwarding and of client input.
-const OTHER_DECODERS: [&str; 12] = [
+const OTHER_DECODERS: [&str; 14] = [
+    "aof",
     "calls",
     "der",
     "forwarding",
@@ -175,6 +178,7 @@ const OTHER_DECODERS: [&str; 12] = [
     "long_double",
     "number",
     "rdb",
+    "rdb_file",
     "receipts",
     "reply",
     "request",

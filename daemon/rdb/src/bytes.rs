@@ -7,6 +7,8 @@
 //!  11000011 | compressed length | length | LZF data
 //! ```
 
+use std::borrow::Cow;
+
 use corering_resp::parse_i64;
 
 use super::{DECODED_MAX, Damaged, Result, lzf};
@@ -78,13 +80,6 @@ impl<'a> Reader<'a> {
         Reader { bytes, string_len_max, decoded: 0 }
     }
 
-    /// Accounts for bytes that are about to be allocated. Compression and shared field names let a
-    /// short payload expand greatly.
-    pub fn charge(&mut self, bytes: usize) -> Result<()> {
-        self.decoded = self.decoded.saturating_add(bytes);
-        if self.is_too_large() { Err(Damaged) } else { Ok(()) }
-    }
-
     /// Whether reading has failed because of [`DECODED_MAX`].
     pub fn is_too_large(&self) -> bool {
         self.decoded > DECODED_MAX
@@ -93,22 +88,51 @@ impl<'a> Reader<'a> {
     pub fn is_at_end(&self) -> bool {
         self.bytes.is_empty()
     }
+}
 
-    pub fn take(&mut self, len: usize) -> Result<&'a [u8]> {
+impl Decode for Reader<'_> {
+    fn take(&mut self, len: usize) -> Result<&[u8]> {
         let (taken, rest) = self.bytes.split_at_checked(len).ok_or(Damaged)?;
         self.bytes = rest;
         Ok(taken)
     }
 
-    pub fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+    fn charge(&mut self, bytes: usize) -> Result<()> {
+        self.decoded = self.decoded.saturating_add(bytes);
+        if self.is_too_large() { Err(Damaged) } else { Ok(()) }
+    }
+
+    fn string_len_max(&self) -> usize {
+        self.string_len_max
+    }
+
+    fn remaining_max(&self) -> usize {
+        self.bytes.len()
+    }
+}
+
+/// Decodes from a payload or a file.
+pub trait Decode: Sized {
+    fn take(&mut self, len: usize) -> Result<&[u8]>;
+
+    /// Accounts for bytes that are about to be allocated. Compression and shared field names let a
+    /// short input expand greatly.
+    fn charge(&mut self, bytes: usize) -> Result<()>;
+
+    fn string_len_max(&self) -> usize;
+
+    /// An upper bound on the number of unread bytes.
+    fn remaining_max(&self) -> usize;
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         self.take(N)?.try_into().map_err(|_| Damaged)
     }
 
-    pub fn byte(&mut self) -> Result<u8> {
+    fn byte(&mut self) -> Result<u8> {
         Ok(u8::from_le_bytes(self.array()?))
     }
 
-    pub fn len(&mut self) -> Result<u64> {
+    fn len(&mut self) -> Result<u64> {
         let first = self.byte()?;
         self.decode_len(first)
     }
@@ -126,45 +150,53 @@ impl<'a> Reader<'a> {
     /// Reads a string length and checks it against the limit.
     fn string_len(&mut self) -> Result<usize> {
         let len = self.len()?;
-        usize::try_from(len).ok().filter(|len| *len <= self.string_len_max).ok_or(Damaged)
+        usize::try_from(len).ok().filter(|len| *len <= self.string_len_max()).ok_or(Damaged)
     }
 
-    pub fn string(&mut self) -> Result<Vec<u8>> {
-        let text = |number: i64| number.to_string().into_bytes();
-        match self.byte()? {
-            INTEGER_1 => Ok(text(i64::from(i8::from_le_bytes(self.array()?)))),
-            INTEGER_2 => Ok(text(i64::from(i16::from_le_bytes(self.array()?)))),
-            INTEGER_4 => Ok(text(i64::from(i32::from_le_bytes(self.array()?)))),
+    fn string(&mut self) -> Result<Vec<u8>> {
+        self.with_string(|text| text.into_owned())
+    }
+
+    /// Calls `f` with the next string, which is copied only if it is compressed.
+    fn with_string<T>(&mut self, f: impl FnOnce(Cow<'_, [u8]>) -> T) -> Result<T> {
+        let number = match self.byte()? {
+            INTEGER_1 => i32::from(i8::from_le_bytes(self.array()?)),
+            INTEGER_2 => i32::from(i16::from_le_bytes(self.array()?)),
+            INTEGER_4 => i32::from_le_bytes(self.array()?),
             COMPRESSED => {
                 let (compressed, len) = (self.string_len()?, self.string_len()?);
-                let compressed = self.take(compressed)?;
-                self.charge(len)?;
-                lzf::decompress(compressed, len)
+                return Ok(f(lzf::decompress(self.take_charged(compressed, len)?, len)?.into()));
             }
             first => {
-                let len = usize::try_from(self.decode_len(first)?)
-                    .ok()
-                    .filter(|len| *len <= self.string_len_max)
-                    .ok_or(Damaged)?;
-                let text = self.take(len)?;
-                self.charge(len)?;
-                Ok(text.to_vec())
+                let len = usize::try_from(self.decode_len(first)?).map_err(|_| Damaged)?;
+                if len > self.string_len_max() {
+                    return Err(Damaged);
+                }
+                return Ok(f(self.take_charged(len, len)?.into()));
             }
+        };
+        Ok(f(itoa::Buffer::new().format(number).as_bytes().into()))
+    }
+
+    fn take_charged(&mut self, len: usize, decoded_len: usize) -> Result<&[u8]> {
+        if len <= self.remaining_max() {
+            self.charge(decoded_len)?;
         }
+        self.take(len)
     }
 
     /// Reads a count and then that many items. Each item takes at least one byte.
-    pub fn read_counted<T>(&mut self, mut read_item: impl FnMut(&mut Reader<'a>) -> Result<T>) -> Result<Vec<T>> {
-        let count = usize::try_from(self.len()?).ok().filter(|count| *count <= self.bytes.len()).ok_or(Damaged)?;
+    fn read_counted<T>(&mut self, mut read_item: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+        let count = usize::try_from(self.len()?).ok().filter(|count| *count <= self.remaining_max()).ok_or(Damaged)?;
         (0..count).map(|_| read_item(self)).collect()
     }
 
-    pub fn double(&mut self) -> Result<f64> {
+    fn double(&mut self) -> Result<f64> {
         Ok(f64::from_le_bytes(self.array()?))
     }
 
     /// Reads a double stored as text, as Redis wrote it before 4.0.
-    pub fn text_double(&mut self) -> Result<f64> {
+    fn text_double(&mut self) -> Result<f64> {
         match self.byte()? {
             253 => Err(Damaged),
             254 => Ok(f64::INFINITY),

@@ -6,6 +6,12 @@ use crc::{CRC_64_REDIS, Crc, Table};
 /// Slice-by-16, because DUMP and RESTORE checksum whole values.
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
+pub type Digest = crc::Digest<'static, u64, Table<16>>;
+
+pub fn digest() -> Digest {
+    CRC.digest()
+}
+
 pub fn checksum(bytes: &[u8]) -> u64 {
     CRC.checksum(bytes)
 }

@@ -1,4 +1,5 @@
-//! Encodes and decodes values in Redis's RDB format, for DUMP and RESTORE.
+//! Encodes and decodes values in Redis's RDB format, for DUMP and RESTORE. [`file_reader`],
+//! [`file_writer`] and [`aof`] handle whole files.
 //!
 //! Guards: every Redis since 7.0 and every Valkey either reads a payload correctly or rejects it.
 //! All of them read it, with the exceptions in `target.rs`. Any input gives a valid value or an
@@ -11,8 +12,12 @@
 
 #![deny(unsafe_code)]
 
+pub mod aof;
 mod bytes;
 mod crc64;
+pub mod file_reader;
+pub mod file_writer;
+mod input;
 mod listpack;
 mod lzf;
 mod stream;
@@ -22,8 +27,9 @@ mod ziplist;
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use self::bytes::{Reader, put_len, put_string};
+use self::bytes::{Decode, Reader, put_len, put_string};
 pub use self::crc64::checksum;
+pub use self::input::{Input, ReadError};
 use self::listpack::BackLength;
 pub use self::stream::{Consumer, Entry, Group, Id, PendingEntry, Stream};
 pub use self::target::Target;
@@ -131,6 +137,36 @@ mod kinds {
     pub const STREAM_LISTPACKS_4: u8 = 26;
     pub const STREAM_LISTPACKS_5: u8 = 27;
     pub const ARRAY: u8 = 28;
+}
+
+/// The records of an RDB file other than keys and [`FUNCTION`].
+mod opcodes {
+    /// Redis: a module's metadata of a key. Valkey: a slot import in progress.
+    pub const VENDOR: u8 = 243;
+    pub const SLOT_INFO: u8 = 244;
+    pub const FUNCTION_PRE_GA: u8 = 246;
+    pub const MODULE_AUX: u8 = 247;
+    pub const IDLE: u8 = 248;
+    pub const FREQUENCY: u8 = 249;
+    pub const AUX: u8 = 250;
+    pub const RESIZE: u8 = 251;
+    pub const EXPIRY_MS: u8 = 252;
+    pub const EXPIRY_S: u8 = 253;
+    pub const SELECT: u8 = 254;
+    pub const END: u8 = 255;
+}
+
+/// The type of a key in an RDB file.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum ValueType {
+    #[default]
+    String,
+    List,
+    Set,
+    SortedSet,
+    Hash,
+    HashWithExpiry,
+    Stream,
 }
 
 impl Value {

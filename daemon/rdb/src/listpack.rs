@@ -111,51 +111,55 @@ pub fn depends_on_form(text: &[u8]) -> bool {
 
 /// Decodes all entries. Integers are returned as text.
 pub fn read(bytes: &[u8]) -> Result<Vec<Vec<u8>>> {
+    let mut entries = Vec::new();
+    for_each(bytes, |entry| entries.push(entry.to_vec()))?;
+    Ok(entries)
+}
+
+/// Like [`read`], without allocations.
+pub fn for_each(bytes: &[u8], mut visit: impl FnMut(&[u8])) -> Result<()> {
     let (header, mut rest) = bytes.split_at_checked(HEADER_LEN).ok_or(Damaged)?;
     let (len, count) = header.split_first_chunk().ok_or(Damaged)?;
     let count = u16::from_le_bytes(count.try_into().map_err(|_| Damaged)?);
     if u32::from_le_bytes(*len) as usize != bytes.len() {
         return Err(Damaged);
     }
-    let mut entries = Vec::new();
+    let (mut entries, mut digits) = (0, itoa::Buffer::new());
     while rest != [END] {
-        let (entry, len) = read_entry(rest)?;
-        entries.push(entry);
+        let (entry, len) = read_entry(rest, &mut digits)?;
+        visit(entry);
+        entries += 1;
         let form = if rest.get(len) == Some(&0) { BackLength::Padded } else { BackLength::Minimal };
         rest = rest.get(len + back_len(len, form)..).ok_or(Damaged)?;
     }
-    if count == UNKNOWN_COUNT || usize::from(count) == entries.len() { Ok(entries) } else { Err(Damaged) }
+    if count == UNKNOWN_COUNT || usize::from(count) == entries { Ok(()) } else { Err(Damaged) }
 }
 
 /// Decodes the first entry and returns it with its size, excluding the back length.
-fn read_entry(bytes: &[u8]) -> Result<(Vec<u8>, usize)> {
+fn read_entry<'a>(bytes: &'a [u8], digits: &'a mut itoa::Buffer) -> Result<(&'a [u8], usize)> {
     let first = *bytes.first().ok_or(Damaged)?;
     let string = |header: usize, len: usize| {
         let text = bytes.get(header..header.checked_add(len).ok_or(Damaged)?).ok_or(Damaged)?;
-        Ok((text.to_vec(), header + len))
-    };
-    let integer = |len: usize| {
-        let bytes = bytes.get(1..1 + len).ok_or(Damaged)?;
-        Ok((decode_integer(bytes).to_string().into_bytes(), 1 + len))
+        Ok((text, header + len))
     };
     let second = || bytes.get(1).copied().map(usize::from).ok_or(Damaged);
     match first {
-        0..0x80 => Ok((first.to_string().into_bytes(), 1)),
+        0..0x80 => Ok((digits.format(first).as_bytes(), 1)),
         0x80..0xc0 => string(1, usize::from(first & 0x3f)),
         0xc0..0xe0 => {
             // A signed 13-bit integer.
             let number = (usize::from(first & 0x1f) << 8 | second()?) as i16;
-            Ok(((number << 3 >> 3).to_string().into_bytes(), 2))
+            Ok((digits.format(number << 3 >> 3).as_bytes(), 2))
         }
         0xe0..0xf0 => string(2, usize::from(first & 0x0f) << 8 | second()?),
         0xf0 => {
             let len = bytes.get(1..5).and_then(|len| len.try_into().ok()).ok_or(Damaged)?;
             string(LONG_STRING_HEADER_LEN, u32::from_le_bytes(len) as usize)
         }
-        0xf1 => integer(2),
-        0xf2 => integer(3),
-        0xf3 => integer(4),
-        0xf4 => integer(8),
+        0xf1..=0xf4 => {
+            let len = [2, 3, 4, 8][usize::from(first - 0xf1)];
+            Ok((digits.format(decode_integer(bytes.get(1..1 + len).ok_or(Damaged)?)).as_bytes(), 1 + len))
+        }
         _ => Err(Damaged),
     }
 }

@@ -79,8 +79,11 @@ pub fn decompress(mut bytes: &[u8], len: usize) -> Result<Vec<u8>> {
             };
             let distance = ((first & 31) << 8 | next(&mut bytes)?) + 1;
             let start = out.len().checked_sub(distance).ok_or(Damaged)?;
-            // The source range may overlap the output.
-            (start..start + length + 2).for_each(|position| out.push(out[position]));
+            // The source range may overlap the output, which then repeats.
+            let end = out.len() + length + 2;
+            while out.len() < end {
+                out.extend_from_within(start..out.len().min(start + end - out.len()));
+            }
         }
         if out.len() > len {
             return Err(Damaged);

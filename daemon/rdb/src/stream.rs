@@ -6,7 +6,7 @@
 //!  entry: flags (1: deleted, 2: same fields as the first) | ms delta | sequence delta | fields and values, or only values | count of the preceding items
 //! ```
 
-use super::bytes::{Reader, put_len, put_string};
+use super::bytes::{Decode, put_len, put_string};
 use super::listpack::{self, BackLength};
 use super::{Damaged, Result};
 
@@ -78,11 +78,11 @@ impl Id {
         put_len(out, self.sequence);
     }
 
-    fn read(reader: &mut Reader<'_>) -> Result<Id> {
+    fn read(reader: &mut impl Decode) -> Result<Id> {
         Ok(Id { ms: reader.len()?, sequence: reader.len()? })
     }
 
-    fn bytes(self) -> [u8; 16] {
+    pub(super) fn bytes(self) -> [u8; 16] {
         (u128::from(self.ms) << 64 | u128::from(self.sequence)).to_be_bytes()
     }
 
@@ -105,9 +105,14 @@ impl Stream {
             put_string(out, &first.bytes());
             put_string(out, &node);
         }
-        put_len(out, self.entries.len() as u64);
+        self.put_metadata(out, self.entries.len() as u64, self.entries.first().map_or(Id::default(), |first| first.id));
+    }
+
+    /// Encodes what follows the nodes.
+    pub(super) fn put_metadata(&self, out: &mut Vec<u8>, len: u64, first: Id) {
+        put_len(out, len);
         self.last_id.put(out);
-        self.entries.first().map_or(Id::default(), |first| first.id).put(out);
+        first.put(out);
         self.max_deleted_id.put(out);
         put_len(out, self.entries_added);
         put_len(out, self.groups.len() as u64);
@@ -116,12 +121,15 @@ impl Stream {
 
     /// `version`: 2 adds the entry counters, 3 the consumers' active time, 4 idempotent producers,
     /// 5 entries released by XNACK.
-    pub fn read(reader: &mut Reader<'_>, version: u8) -> Result<Stream> {
-        let nodes = reader.read_counted(|reader| {
-            let first = reader.string()?.try_into().map_err(|_| Damaged)?;
-            read_node(Id::from_bytes(first), &reader.string()?, reader)
-        })?;
-        let entries: Vec<Entry> = nodes.into_iter().flatten().collect();
+    pub(super) fn read(reader: &mut impl Decode, version: u8) -> Result<Stream> {
+        let mut seen = SeenEntries::default();
+        let entries = reader.read_counted(|reader| seen.read_node(reader))?.into_iter().flatten().collect();
+        let (metadata, len) = Stream::read_metadata(reader, version, seen)?;
+        if len == seen.count { Ok(Stream { entries, ..metadata }) } else { Err(Damaged) }
+    }
+
+    /// Decodes what follows the nodes. Returns a stream without entries, and its declared length.
+    pub(super) fn read_metadata(reader: &mut impl Decode, version: u8, seen: SeenEntries) -> Result<(Stream, u64)> {
         let (len, last) = (reader.len()?, Id::read(reader)?);
         let (deleted, added) = if version >= 2 {
             Id::read(reader)?;
@@ -131,31 +139,53 @@ impl Stream {
         };
         let mut groups = reader.read_counted(|reader| Group::read(reader, version))?;
         if version == 1 {
-            groups.iter_mut().for_each(|group| group.entries_read = entries_read(&entries, last, group.last_delivered));
+            groups.iter_mut().for_each(|group| group.entries_read = entries_read(seen, last, group.last_delivered));
         }
         if version >= 4 {
             skip_idempotent_producers(reader)?;
         }
-        let is_ascending = entries.windows(2).all(|pair| pair[0].id < pair[1].id);
-        if len != entries.len() as u64 || !is_ascending || entries.last().is_some_and(|entry| entry.id > last) {
+        if seen.last > Some(last) {
             return Err(Damaged);
         }
-        Ok(Stream { entries, last_id: last, max_deleted_id: deleted, entries_added: added, groups })
+        Ok((Stream { entries: Vec::new(), last_id: last, max_deleted_id: deleted, entries_added: added, groups }, len))
+    }
+}
+
+/// A summary of the entries of a stream that were read so far.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SeenEntries {
+    count: u64,
+    first: Option<Id>,
+    last: Option<Id>,
+}
+
+impl SeenEntries {
+    /// Reads the next node, whose entries must follow the earlier ones.
+    pub fn read_node(&mut self, reader: &mut impl Decode) -> Result<Vec<Entry>> {
+        let first = reader.string()?.try_into().map_err(|_| Damaged)?;
+        let entries = read_node(Id::from_bytes(first), &reader.string()?, reader)?;
+        for entry in &entries {
+            if self.last.replace(entry.id) >= Some(entry.id) {
+                return Err(Damaged);
+            }
+            (self.count, self.first) = (self.count + 1, self.first.or(self.last));
+        }
+        Ok(entries)
     }
 }
 
 /// Derives `entries_read` for a payload without that counter. As in Redis, it is known only at the
 /// stream's ends.
-fn entries_read(entries: &[Entry], last: Id, delivered: Id) -> Option<u64> {
-    match entries.first() {
+fn entries_read(entries: SeenEntries, last: Id, delivered: Id) -> Option<u64> {
+    match entries.first {
         None => Some(0),
-        Some(_) if delivered == last => Some(entries.len() as u64),
-        Some(first) => (delivered <= first.id).then_some(u64::from(delivered == first.id)),
+        Some(_) if delivered == last => Some(entries.count),
+        Some(first) => (delivered <= first).then_some(u64::from(delivered == first)),
     }
 }
 
 /// Skips the state that `XADD … IDMP` uses to recognise a retry.
-fn skip_idempotent_producers(reader: &mut Reader<'_>) -> Result<()> {
+fn skip_idempotent_producers(reader: &mut impl Decode) -> Result<()> {
     let (_duration_s, _size_max) = (reader.len()?, reader.len()?);
     reader.read_counted(|reader| {
         reader.string()?;
@@ -189,7 +219,7 @@ impl Group {
         }
     }
 
-    fn read(reader: &mut Reader<'_>, version: u8) -> Result<Group> {
+    fn read<D: Decode>(reader: &mut D, version: u8) -> Result<Group> {
         let (name, last) = (reader.string()?, Id::read(reader)?);
         let read = if version >= 2 { reader.len()? } else { ENTRIES_READ_UNKNOWN };
         // The owners of pending entries are stored later, with the consumers.
@@ -204,7 +234,7 @@ impl Group {
             })
         })?;
         pending.sort_by_key(|entry| entry.id);
-        let mut read_pending_of = |consumer: usize, reader: &mut Reader<'_>| {
+        let mut read_pending_of = |consumer: usize, reader: &mut D| {
             reader.read_counted(|reader| {
                 let id = Id::from_bytes(reader.array()?);
                 let index = pending.binary_search_by_key(&id, |entry| entry.id).map_err(|_| Damaged)?;
@@ -262,7 +292,7 @@ fn encode_nodes(mut entries: &[Entry], form: BackLength) -> Vec<(Id, Vec<u8>)> {
     nodes
 }
 
-fn encode_node(entries: &[Entry], form: BackLength) -> Vec<u8> {
+pub(super) fn encode_node(entries: &[Entry], form: BackLength) -> Vec<u8> {
     let first = &entries[0];
     let names = |entry: &Entry| entry.fields.iter().step_by(2).cloned().collect::<Vec<_>>();
     let common = names(first);
@@ -289,7 +319,7 @@ fn encode_node(entries: &[Entry], form: BackLength) -> Vec<u8> {
     out.finish()
 }
 
-fn read_node(first: Id, bytes: &[u8], reader: &mut Reader<'_>) -> Result<Vec<Entry>> {
+fn read_node(first: Id, bytes: &[u8], reader: &mut impl Decode) -> Result<Vec<Entry>> {
     let mut items = listpack::read(bytes)?.into_iter();
     let mut next = || items.next().ok_or(Damaged);
     let number = |text: Vec<u8>| corering_resp::parse_i64(&text).ok_or(Damaged);

@@ -6,7 +6,7 @@
 //!  entry: length of the previous entry: 1, or 0xfe and 4 | encoding, with a length or an integer | string or integer
 //! ```
 
-use super::bytes::Reader;
+use super::bytes::{Decode, Reader};
 use super::listpack::decode_integer;
 use super::{Damaged, Result};
 

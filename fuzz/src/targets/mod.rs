@@ -1,5 +1,6 @@
 //! The fuzz targets, one file per decoder.
 
+mod aof;
 mod backup;
 mod batch;
 mod block;
@@ -34,6 +35,7 @@ mod peer;
 mod proposal;
 mod range_tombstone;
 mod rdb;
+mod rdb_file;
 mod read_index;
 mod receipts;
 mod record;
@@ -57,6 +59,7 @@ macro_rules! targets {
 }
 
 pub const TARGETS: &[Target] = targets![
+    aof,
     backup,
     batch,
     block,
@@ -91,6 +94,7 @@ pub const TARGETS: &[Target] = targets![
     proposal,
     range_tombstone,
     rdb,
+    rdb_file,
     read_index,
     receipts,
     record,
